@@ -5,7 +5,7 @@
 //! may have sent the input.
 
 mod json;
-mod libyaml_compat;
+pub mod libyaml_compat;
 mod yaml;
 mod yaml_writer;
 
@@ -86,7 +86,7 @@ impl DecodeError {
         DecodeError { fault: DecodeErrorKind::TooLarge, message, at: None }
     }
 
-    fn syntax(message: impl Into<String>, at: (usize, usize)) -> Self {
+    pub fn syntax(message: impl Into<String>, at: (usize, usize)) -> Self {
         DecodeError { fault: DecodeErrorKind::Syntax, message: message.into(), at: Some(at) }
     }
 

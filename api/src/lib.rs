@@ -7,6 +7,7 @@ pub mod address_pools;
 pub mod apply;
 pub mod certificates;
 pub mod cluster_network;
+pub mod compose;
 pub mod decode;
 mod error_chain;
 pub mod ingress;

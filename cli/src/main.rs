@@ -96,6 +96,8 @@ enum Command {
     /// Writes the manual as pages for man(1)
     #[command(hide = true)]
     Pages(pages::Pages),
+    /// Prints the manifests that Compose files stand for
+    Convert(verbs::convert::ConvertArgs),
     #[command(flatten)]
     Verb(verbs::OperatorCommand),
 }
@@ -184,6 +186,7 @@ async fn run(cli: Cli, matches: &ArgMatches) -> CliResult {
             Ok(())
         }
         Command::Pages(asked) => pages::run(&asked),
+        Command::Convert(asked) => verbs::convert::run(asked).await,
         Command::Verb(verb) => verbs::run(verb, &connect(&global).await?, global.namespace.as_deref()).await,
     }
 }

@@ -2,6 +2,7 @@
 
 mod apply;
 mod console;
+pub(crate) mod convert;
 mod cordon;
 mod cp;
 mod delete;

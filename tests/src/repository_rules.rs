@@ -84,9 +84,21 @@ const CRATES: &[CrateRule] = &[
         ],
     ),
     // Binary and tests.
+    pure("compose", &["api"]),
     impure(
         "cli",
-        &["api", "registry", "identity", "console", "control-plane", "runtime", "images", "gateway", "node-agent"],
+        &[
+            "api",
+            "registry",
+            "identity",
+            "console",
+            "control-plane",
+            "runtime",
+            "images",
+            "gateway",
+            "node-agent",
+            "compose",
+        ],
     ),
     impure("tests", &["api", "store", "registry", "scheduler", "controllers"]),
     impure("bench", &["api", "store", "replica", "scheduler", "identity", "control-plane", "node-agent"]),

@@ -81,7 +81,7 @@ async fn targets(delete: &Delete, client: &Client, namespace: Option<&str>) -> C
     let mut targets = Vec::new();
     // In reverse order of creation, so that objects go before their namespace.
     if !delete.sources.is_empty() {
-        let manifests = manifests::read(&delete.sources, client, namespace).await?.into_iter().rev();
+        let manifests = manifests::read_to_delete(&delete.sources, client, namespace).await?.into_iter().rev();
         targets.extend(manifests.map(|it| Target { kind: it.kind, namespace: it.namespace, name: it.name, uid: None }));
     }
     if delete.what.is_empty() {

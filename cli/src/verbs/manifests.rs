@@ -1,5 +1,6 @@
 //! Parses manifests into objects, and keeps each object's position, so that errors can show its line.
 
+mod compose;
 pub(crate) mod download;
 pub(crate) mod sources;
 
@@ -9,6 +10,7 @@ use copepod_api::{
     Kind, Status,
     decode::{self, DecodeError, DecodeLimits},
 };
+use copepod_compose::is_compose;
 use serde_json::Value;
 
 use super::{
@@ -62,16 +64,80 @@ pub async fn read(
     client: &Client,
     namespace: Option<&str>,
 ) -> CliResult<Vec<ObjectManifest>> {
+    let parsed = parse(sources).await?;
+    parsed.warn();
+    resolve(parsed, client, namespace).await
+}
+
+/// As `read`, without the volumes of Compose projects, which `docker compose down` keeps too.
+pub async fn read_to_delete(
+    sources: &ManifestSources,
+    client: &Client,
+    namespace: Option<&str>,
+) -> CliResult<Vec<ObjectManifest>> {
+    let mut manifests = resolve(parse(sources).await?, client, namespace).await?;
+    for kept in manifests.extract_if(.., |it| it.source.is_compose() && it.kind.name == "PersistentVolumeClaim") {
+        eprintln!("{0} is kept; `copepod delete {0} -n {1}` deletes its data", kept.label(), kept.namespace);
+    }
+    Ok(manifests)
+}
+
+/// The objects of all sources, without asking a cluster about them.
+pub async fn read_objects(sources: &ManifestSources) -> CliResult<Vec<Value>> {
+    let mut parsed = parse(sources).await?;
+    parsed.warn();
+    let strays = parsed.objects.iter().filter(|(object, _)| !object["kind"].is_string());
+    let what = "this is neither a Compose file with `services` nor a manifest with `kind`";
+    parsed.failures.extend(strays.map(|(_, source)| CliError::new(format!("{}: {what}", source.place("")))));
+    combine_errors(parsed.failures, 0)?;
+    if parsed.objects.is_empty() {
+        return Err(CliError::new("there are no objects in what was named"));
+    }
+    Ok(parsed.objects.into_iter().map(|(object, _)| object).collect())
+}
+
+#[derive(Default)]
+struct Parsed {
+    objects: Vec<(Value, ManifestPosition)>,
+    warnings: Vec<String>,
+    failures: Vec<CliError>,
+}
+
+impl Parsed {
+    fn warn(&self) {
+        self.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    }
+}
+
+async fn parse(sources: &ManifestSources) -> CliResult<Parsed> {
     if sources.is_empty() {
         return Err(CliError::new("say which manifests: -f FILE, or -k DIRECTORY"));
     }
-    let (mut objects, mut failures) = (Vec::new(), Vec::new());
-    for text in sources.read().await? {
+    let mut parsed = Parsed::default();
+    let (projects, texts): (Vec<_>, Vec<_>) = sources.read().await?.into_iter().partition(|it| is_compose(&it.text));
+    for text in texts {
         match documents(text) {
-            Ok(more) => objects.extend(more),
-            Err(more) => failures.extend(more),
+            Ok(more) => parsed.objects.extend(more),
+            Err(more) => parsed.failures.extend(more),
         }
     }
+    for project in compose::projects(&projects) {
+        match sources.compose.convert(project) {
+            Ok((objects, warnings)) => {
+                parsed
+                    .objects
+                    .extend(objects.into_iter().map(|it| (it.object, ManifestPosition::in_compose(it.file, it.line))));
+                parsed.warnings.extend(warnings);
+            }
+            Err(more) => parsed.failures.extend(more),
+        }
+    }
+    Ok(parsed)
+}
+
+/// Finds the kind and namespace of each object.
+async fn resolve(parsed: Parsed, client: &Client, namespace: Option<&str>) -> CliResult<Vec<ObjectManifest>> {
+    let Parsed { objects, mut failures, .. } = parsed;
     let mut kinds = RestMapper::new(client);
     objects.iter().for_each(|(object, _)| kinds.define(object));
     let mut manifests = Vec::new();
@@ -235,6 +301,10 @@ impl ObjectManifest {
             404 if status.message().contains("namespaces") => {
                 failure.hint(format!("make the namespace first: add a Namespace {} to the manifests", self.namespace))
             }
+            422 if self.source.is_compose() && named == "spec.selector" => {
+                CliError::new(format!("{place}: {} belongs to another project or manifest", self.label()))
+                    .hint("give each project a namespace of its own, with -n")
+            }
             409 => failure.hint("another manager set these fields; leave them out, or take them over with --force"),
             _ => failure,
         }
@@ -242,6 +312,16 @@ impl ObjectManifest {
 }
 
 impl ManifestPosition {
+    /// Fields of the object are not in that file, so there is no text to find them in.
+    fn in_compose(name: String, line: usize) -> ManifestPosition {
+        let text = Rc::new(ManifestText { name, text: String::new() });
+        ManifestPosition { text, document: 0, line, within: String::new() }
+    }
+
+    fn is_compose(&self) -> bool {
+        self.text.text.is_empty()
+    }
+
     /// The position `file:line:column` of a field, or of the nearest parent that is written, and the text of that line.
     fn place(&self, path: &str) -> String {
         let text = &self.text;

@@ -81,6 +81,7 @@ pub const ALL: &[Controller] = &[
     workloads::daemonset::CONTROLLER,
     workloads::job::CONTROLLER,
     workloads::cronjob::CONTROLLER,
+    workloads::compose::CONTROLLER,
     services::endpointslice::CONTROLLER,
     services::endpointslicemirroring::CONTROLLER,
     services::endpoints::CONTROLLER,

@@ -1,5 +1,6 @@
 //! Controllers of the kinds that run pods, from Deployments to CronJobs, and what they share.
 
+pub mod compose;
 pub(crate) mod controller_revisions;
 pub mod cronjob;
 pub mod daemonset;

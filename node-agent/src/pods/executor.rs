@@ -16,7 +16,7 @@ use crate::{
     images::{image_volumes, pull_credentials},
     machine_context::{MachineContext, PodSources},
     pods::{
-        container, device_plugins, etc_files, security_context,
+        compose, container, device_plugins, etc_files, security_context,
         worker::{ContainerLaunchError, pod_ref},
     },
     state::pod_checkpoint::{self, SandboxCheckpoint},
@@ -259,7 +259,7 @@ pub async fn start(
     id: &str,
     sandbox_id: &str,
     target: Option<String>,
-    image: ContainerImageConfig,
+    mut image: ContainerImageConfig,
     volumes: &PreparedVolumes,
     ips: &[String],
 ) -> Result<Timestamp, ContainerLaunchError> {
@@ -276,6 +276,7 @@ pub async fn start(
     };
     let rootfs = rootfs
         .map_err(|error| ContainerLaunchError::Runtime(StartError::Create(format!("root file system: {error}"))))?;
+    let prepared = compose::prepare(machine, (pod, wanted), (&mut image, &rootfs), volumes).await;
     let context = container::ContainerContext {
         machine,
         pod,
@@ -289,7 +290,7 @@ pub async fn start(
         id,
         target,
     };
-    let spec = match container::spec(&context, wanted, env) {
+    let spec = match prepared.and_then(|()| container::spec(&context, wanted, env)) {
         Ok(spec) => spec,
         Err(message) => {
             let _ = machine.backends.images.release(id).await;

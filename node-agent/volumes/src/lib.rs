@@ -24,6 +24,7 @@ mod nfs;
 mod ownership;
 mod payload;
 mod persistent_volume;
+mod populate;
 mod subpath;
 #[cfg(test)]
 mod tests;
@@ -44,6 +45,7 @@ pub use container_files::read as read_file;
 pub use directories::mounts_below;
 use ownership::FsGroup;
 pub use persistent_volume::own as own_volume;
+pub use populate::populate;
 pub use subpath::mount_source;
 
 /// Where volumes get their content: objects of the cluster, tokens and facts about the pod.

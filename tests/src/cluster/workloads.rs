@@ -2,6 +2,7 @@
 
 pub(crate) mod address_pools;
 pub(crate) mod autoscaling;
+pub(crate) mod compose;
 pub(crate) mod daemons;
 pub(crate) mod gateway;
 pub(crate) mod ordered_certificates;

@@ -10,7 +10,10 @@ use std::{
 use clap::Args;
 
 use crate::error::{CliError, CliResult, ErrorContext};
-use crate::verbs::manifests::download;
+use crate::verbs::manifests::{
+    compose::{self, ComposeOptions},
+    download,
+};
 
 /// Upper bound of a file's size. Projects publish all their manifests as one file; the largest in use have about 5 MB.
 pub const FILE_BYTES_MAX: usize = 16 << 20;
@@ -18,10 +21,10 @@ pub const FILE_BYTES_MAX: usize = 16 << 20;
 /// Programs that build a kustomization, in the order in which they are tried.
 const BUILDERS: [&[&str]; 2] = [&["kustomize", "build"], &["kubectl", "kustomize"]];
 
-#[derive(Args)]
+#[derive(Args, Default)]
 pub struct ManifestSources {
-    /// A file, a directory (its .yaml, .yml and .json files), an http(s) address or - for standard input; several with commas,
-    /// or given several times
+    /// Manifests or a Compose file: a file, a directory (its .yaml, .yml and .json files), an http(s) address or - for
+    /// standard input; several with commas, or given several times
     #[arg(long = "filename", short = 'f', value_name = "FILE")]
     files: Vec<String>,
     /// Takes directories with all that is below them
@@ -30,6 +33,8 @@ pub struct ManifestSources {
     /// A directory with a kustomization.yaml, which this machine's kustomize or kubectl builds
     #[arg(long, short = 'k', value_name = "DIRECTORY")]
     kustomize: Vec<PathBuf>,
+    #[command(flatten)]
+    pub compose: ComposeOptions,
 }
 
 /// The text of a source, with its name for messages.
@@ -66,6 +71,11 @@ impl ManifestSources {
         if !path.is_dir() {
             texts.push(text(&path.display().to_string(), fs::read(path).context(path.display())?)?);
             return Ok(());
+        }
+        // What else lies in a Compose project belongs to its programs.
+        let project = compose::files_of(path);
+        if !project.is_empty() {
+            return project.iter().try_for_each(|file| self.read_path(file, texts));
         }
         let entries = fs::read_dir(path).context(path.display())?;
         let mut entries = entries.collect::<Result<Vec<_>, _>>().context(path.display())?;
@@ -107,7 +117,7 @@ fn build(directory: &Path) -> CliResult<ManifestText> {
 }
 
 /// Decodes UTF-8, or UTF-16 as PowerShell writes it.
-fn text(name: &str, bytes: Vec<u8>) -> CliResult<ManifestText> {
+pub fn text(name: &str, bytes: Vec<u8>) -> CliResult<ManifestText> {
     let text = match utf16(&bytes) {
         Some(units) => String::from_utf16(&units).context(name)?,
         None => String::from_utf8(bytes)
@@ -149,7 +159,7 @@ mod tests {
             fs::write(at(name), name).unwrap();
         }
         let read = |recursive| {
-            let sources = ManifestSources { files: Vec::new(), recursive, kustomize: Vec::new() };
+            let sources = ManifestSources { recursive, ..ManifestSources::default() };
             let mut texts = Vec::new();
             sources.read_path(directory.path(), &mut texts).unwrap();
             texts.into_iter().map(|text| text.text).collect::<Vec<_>>()

@@ -1,0 +1,261 @@
+//! Converts the services of a project, pod by pod. A pod is a service, and those that share its network.
+
+mod container;
+mod dependencies;
+mod environment;
+mod files;
+mod mounts;
+mod networks;
+mod placement;
+mod ports;
+mod resources;
+mod security;
+mod workload;
+
+use std::{collections::BTreeMap, fmt::Display};
+
+use copepod_api::compose::{PROJECT_LABEL, SERVICE_LABEL};
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+use crate::{
+    Checked, ComposeHost, ComposeMessage, ComposeObject, ConvertedProject,
+    load::{ComposeModel, SECTIONS},
+    tree::YamlNode,
+};
+
+/// The length of a DNS label, which most names have to be.
+const NAME_MAX: usize = 63;
+
+/// Each service is compared with all others.
+const SERVICES_MAX: usize = 500;
+
+/// Kinds with their versions, in the order in which they are applied. A changed Job is there before the pods that wait
+/// for it, which its predecessor would otherwise let start.
+const KINDS: &[(&str, &str)] = &[
+    ("ConfigMap", "v1"),
+    ("Secret", "v1"),
+    ("PersistentVolumeClaim", "v1"),
+    ("NetworkPolicy", "networking.k8s.io/v1"),
+    ("Service", "v1"),
+    ("Job", "batch/v1"),
+    ("DaemonSet", "apps/v1"),
+    ("Deployment", "apps/v1"),
+];
+
+struct Project<'a> {
+    model: &'a ComposeModel,
+    host: &'a dyn ComposeHost,
+    /// Those that the profiles enable.
+    services: Vec<&'a YamlNode>,
+    /// By the place of their kind in `KINDS`, and their name.
+    objects: BTreeMap<(usize, String), ComposeObject>,
+    /// The service that has each published port.
+    published: BTreeMap<(u16, String), &'a str>,
+    warnings: Vec<ComposeMessage>,
+}
+
+/// A pod while it is put together.
+struct Pod<'a> {
+    service: &'a YamlNode,
+    name: String,
+    metadata: Value,
+    spec: Value,
+    /// The container that is being put together.
+    container: Value,
+    /// Two of them must not run at once, as they would write the same files or need the same port.
+    is_exclusive: bool,
+    /// Of the content of the ConfigMaps and Secrets that are made for it.
+    configuration: Sha256,
+}
+
+pub fn project(model: &ComposeModel, host: &dyn ComposeHost) -> Result<ConvertedProject, Vec<ComposeMessage>> {
+    let services = enabled_services(model).map_err(|error| vec![error])?;
+    let (objects, published, warnings) = Default::default();
+    let mut project = Project { model, host, services, objects, published, warnings };
+    let (mut pods, mut errors) = (Vec::new(), Vec::new());
+    for service in project.services.clone() {
+        match project.pod(service) {
+            Ok(pod) => pods.extend(pod),
+            Err(error) => errors.push(error),
+        }
+    }
+    placement::keep_volumes_together(&project, &mut pods);
+    errors.extend(dependencies::refuse_circles(&project).err());
+    errors.extend(pods.into_iter().filter_map(|pod| workload::add(&mut project, pod).err()));
+    if !errors.is_empty() {
+        errors.sort();
+        errors.dedup();
+        return Err(errors);
+    }
+    // What no service uses has no effect with Compose either.
+    let definitions = SECTIONS.iter().filter_map(|section| model.root.get(section)).flat_map(YamlNode::children);
+    definitions.filter(|it| !it.is_read.get()).for_each(YamlNode::dismiss);
+    ["name", "version"].iter().filter_map(|key| model.root.peek(key)).for_each(YamlNode::dismiss);
+    Ok(ConvertedProject { objects: project.objects.into_values().collect(), warnings: project.warnings })
+}
+
+fn enabled_services(model: &ComposeModel) -> Checked<Vec<&YamlNode>> {
+    let mut enabled = Vec::new();
+    for service in model.root.entries("services")? {
+        let profiles = service.texts("profiles")?;
+        match profiles.is_empty() || model.profiles.iter().any(|it| it == "*" || profiles.contains(&it.as_str())) {
+            true => enabled.push(service),
+            false => service.dismiss(),
+        }
+    }
+    match enabled.len() {
+        0 => Err(model.root.message("there are no services, or all need a --profile")),
+        1..=SERVICES_MAX => Ok(enabled),
+        _ => Err(model.root.message(format!("a project may have {SERVICES_MAX} services"))),
+    }
+}
+
+impl<'a> Project<'a> {
+    /// `None` for a service that runs in the pod of another.
+    fn pod(&mut self, service: &'a YamlNode) -> Checked<Option<Pod<'a>>> {
+        if self.pod_of(service)?.key != service.key {
+            return Ok(None);
+        }
+        let name = dns_label(&service.key);
+        let mut pod = Pod {
+            service,
+            metadata: json!({"labels": self.selector(&name)}),
+            // Variables such as DB_PORT=tcp://… mean something else to many programs.
+            spec: json!({"automountServiceAccountToken": false, "enableServiceLinks": false}),
+            name,
+            container: Value::Null,
+            is_exclusive: false,
+            configuration: Sha256::new(),
+        };
+        for member in self.members(service) {
+            container::begin(self, &mut pod, member)?;
+            environment::add(self, &mut pod, member)?;
+            resources::add(&mut pod, member)?;
+            security::add(self, &mut pod, member)?;
+            mounts::add(self, &mut pod, member)?;
+            networks::add_names(self, &mut pod, member)?;
+            push(&mut pod.spec["containers"], pod.container.take());
+        }
+        let open = ports::add(self, &mut pod)?;
+        networks::add(self, &mut pod, &open)?;
+        dependencies::add(self, &mut pod)?;
+        placement::add(self, &mut pod)?;
+        Ok(Some(pod))
+    }
+
+    /// The service that a setting names.
+    fn service(&self, name: &str, at: &YamlNode) -> Checked<&'a YamlNode> {
+        self.services.iter().copied().find(|service| *service.key == *name).ok_or_else(|| {
+            match self.model.root.peek("services").and_then(|all| all.peek(name)) {
+                Some(_) => at.message(format!("the service {name} is not enabled: name its profile with --profile")),
+                None => at.message(format!("there is no service {name}")),
+            }
+        })
+    }
+
+    /// The service in whose pod a service runs: mostly itself.
+    fn pod_of(&self, service: &'a YamlNode) -> Checked<&'a YamlNode> {
+        let Some(mode) = service.get("network_mode") else { return Ok(service) };
+        let Some(name) = mode.text()?.strip_prefix("service:") else { return Ok(service) };
+        let other = self.service(name, mode)?;
+        match other.text_at("network_mode")?.is_some_and(|mode| mode.starts_with("service:")) {
+            true => Err(mode.message(format!("{name} has no network of its own: name the service that has"))),
+            false => Ok(other),
+        }
+    }
+
+    /// The services in the pod of this one, itself first.
+    fn members(&self, service: &'a YamlNode) -> Vec<&'a YamlNode> {
+        let joins =
+            |other: &&'a YamlNode| other.key != service.key && self.pod_of(other).is_ok_and(|it| it.key == service.key);
+        [service].into_iter().chain(self.services.iter().copied().filter(joins)).collect()
+    }
+
+    /// An entry of `volumes`, `networks`, `configs` or `secrets`.
+    fn definition(&self, section: &str, name: &str, at: &YamlNode) -> Checked<&'a YamlNode> {
+        let found = self.model.root.peek(section).and_then(|all| all.peek(name)).inspect(|it| it.is_read.set(true));
+        found.ok_or_else(|| at.message(format!("{name} is not defined: add it to `{section}` at the top level")))
+    }
+
+    /// The name of a definition in the cluster.
+    fn name_of(&self, definition: &YamlNode) -> Checked<String> {
+        Ok(match definition.text_at("name")?.or(definition.text_at("external.name")?) {
+            Some(name) => dns_label(name),
+            None if is_external(definition)? => dns_label(&definition.key),
+            None => self.prefixed(&definition.key),
+        })
+    }
+
+    fn prefixed(&self, name: &str) -> String {
+        dns_label(&format!("{}-{name}", self.model.name))
+    }
+
+    fn labels(&self) -> Value {
+        json!({PROJECT_LABEL: dns_label(&self.model.name)})
+    }
+
+    fn selector(&self, pod: &str) -> Value {
+        json!({PROJECT_LABEL: dns_label(&self.model.name), SERVICE_LABEL: pod})
+    }
+
+    fn warn(&mut self, at: &YamlNode, text: impl Display) {
+        self.warnings.push(at.message(text));
+    }
+
+    /// Adds an object, unless it is there already.
+    fn add(&mut self, at: &YamlNode, kind: &str, name: &str, mut object: Value) -> Checked {
+        let place = KINDS.iter().position(|(known, _)| *known == kind).expect("only these kinds are made");
+        object["apiVersion"] = json!(KINDS[place].1);
+        object["kind"] = json!(kind);
+        object["metadata"]["name"] = json!(name);
+        object["metadata"]["labels"][PROJECT_LABEL] = json!(dns_label(&self.model.name));
+        let new = || ComposeObject { object: object.clone(), file: at.file.name.clone(), line: at.line };
+        let known = self.objects.entry((place, name.to_owned())).or_insert_with(new);
+        match known.object == object {
+            true => Ok(()),
+            false => Err(at.message(format!("{}:{} makes a {kind} {name} too: rename one", known.file, known.line))),
+        }
+    }
+}
+
+impl Pod<'_> {
+    /// Adds a word to an annotation that is a list.
+    fn annotate(&mut self, annotation: &str, word: &str) {
+        let list = &mut self.metadata["annotations"][annotation];
+        *list = json!(list.as_str().map_or(word.to_owned(), |before| format!("{before},{word}")));
+    }
+}
+
+fn is_external(definition: &YamlNode) -> Checked<bool> {
+    Ok(definition.get("external").is_some_and(YamlNode::is_map) || definition.flag("external", false)?)
+}
+
+/// Adds an item to a list, which may be missing, unless it is in it.
+fn push(list: &mut Value, item: Value) {
+    match list {
+        Value::Array(items) if items.contains(&item) => (),
+        Value::Array(items) => items.push(item),
+        _ => *list = json!([item]),
+    }
+}
+
+fn list(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+/// The nearest name that the API takes.
+fn dns_label(name: &str) -> String {
+    let plain = name.to_ascii_lowercase().replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
+    let plain = plain.trim_matches('-');
+    let hash = short_hash(name.as_bytes());
+    match plain.len() {
+        0 => hash,
+        1..=NAME_MAX => plain.to_owned(),
+        _ => format!("{}-{hash}", &plain[..NAME_MAX - 1 - hash.len()]),
+    }
+}
+
+fn short_hash(bytes: &[u8]) -> String {
+    Sha256::digest(bytes)[..4].iter().map(|byte| format!("{byte:02x}")).collect()
+}

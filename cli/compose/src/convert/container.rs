@@ -1,0 +1,131 @@
+//! What a container runs: its image, command, health check and hooks.
+
+use serde_json::{Value, json};
+
+use super::{Pod, Project, dns_label, environment::escape};
+use crate::{
+    Checked,
+    tree::{YamlNode, YamlValue},
+};
+
+/// Docker's defaults.
+const CHECK_SECONDS: u64 = 30;
+const CHECK_RETRIES: u32 = 3;
+const GRACE_SECONDS: u64 = 10;
+
+pub(super) fn begin(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> Checked {
+    let mut container = image(project, service)?;
+    container["name"] = json!(dns_label(&service.key));
+    let (mut entrypoint, mut command) = (words(service, "entrypoint")?, words(service, "command")?);
+    // An empty entrypoint removes that of the image.
+    if service.get("entrypoint").is_some() && entrypoint.iter().all(String::is_empty) {
+        entrypoint = std::mem::take(&mut command);
+    }
+    for (field, words) in [("command", entrypoint), ("args", command)].into_iter().filter(|(_, it)| !it.is_empty()) {
+        container[field] = words.iter().map(|word| escape(word)).collect();
+    }
+    if let Some(directory) = service.text_at("working_dir")? {
+        container["workingDir"] = json!(directory);
+    }
+    for (key, field) in [("tty", "tty"), ("stdin_open", "stdin")] {
+        if service.flag(key, false)? {
+            container[field] = json!(true);
+        }
+    }
+    if let Some(probe) = probe(service)? {
+        container["readinessProbe"] = probe;
+    }
+    for (key, field) in [("post_start", "postStart"), ("pre_stop", "preStop")] {
+        match service.items(key)? {
+            [] => (),
+            [hook] => container["lifecycle"][field] = json!({"exec": {"command": words(hook, "command")?}}),
+            [_, second, ..] => return Err(second.message("a container has one such hook: join them with `sh -c`")),
+        }
+    }
+    if let Some(signal) = service.text_at("stop_signal")? {
+        container["lifecycle"]["stopSignal"] = json!(format!("SIG{}", signal.to_uppercase().trim_start_matches("SIG")));
+        pod.spec["os"] = json!({"name": "linux"});
+    }
+    let grace = &mut pod.spec["terminationGracePeriodSeconds"];
+    *grace = json!(service.seconds_at("stop_grace_period")?.or(Some(GRACE_SECONDS)).max(grace.as_u64()));
+    pod.container = container;
+    Ok(())
+}
+
+fn image(project: &mut Project, service: &YamlNode) -> Checked<Value> {
+    let policy = match service.text_at("pull_policy")? {
+        None | Some("missing" | "if_not_present") => "IfNotPresent",
+        Some("never" | "build") => "Never",
+        Some("always" | "refresh" | "daily" | "weekly") => "Always",
+        Some(period) if period.starts_with("every_") => "Always",
+        Some(_) => return Err(service.require("pull_policy")?.expected("always, never or missing")),
+    };
+    let (image, policy) = match (service.text_at("image")?, service.get("build")) {
+        (Some(image), _) => (image.to_owned(), policy),
+        // The name that `docker compose build` gives. What a registry has under it is something else.
+        (None, Some(_)) => (format!("{}-{}", project.model.name, service.key.to_lowercase()), "Never"),
+        (None, None) => return Err(service.message("image is missing")),
+    };
+    if !image.bytes().all(|byte| byte.is_ascii_graphic()) || image.ends_with(':') || image.starts_with('/') {
+        return Err(service.require("image")?.expected("the name of an image"));
+    }
+    if let Some(build) = service.get("build") {
+        build.dismiss();
+        project.warn(build, format!("nothing is built here: build {image}, and bring it to the cluster"));
+    }
+    Ok(json!({"image": image, "imagePullPolicy": policy}))
+}
+
+/// A readiness probe and no liveness probe, as Compose does not restart unhealthy containers.
+pub(super) fn probe(service: &YamlNode) -> Checked<Option<Value>> {
+    let Some(check) = service.get("healthcheck") else { return Ok(None) };
+    let test = check.texts("test")?;
+    if check.flag("disable", false)? || test.first() == Some(&"NONE") {
+        check.dismiss();
+        return Ok(None);
+    }
+    let Some(written) = check.get("test") else { return Ok(None) };
+    let command = match test[..] {
+        [line] if written.children().is_empty() => json!(["/bin/sh", "-c", line]),
+        ["CMD-SHELL", _, ..] => json!([&["/bin/sh", "-c"], &test[1..]].concat()),
+        ["CMD", _, ..] => json!(test[1..]),
+        _ => return Err(written.message("a list begins with CMD or CMD-SHELL and the command, or is NONE")),
+    };
+    // A container that has never passed is asked often, and its failures have no effect: as in a start period.
+    check.seconds_at("start_period")?;
+    check.seconds_at("start_interval")?;
+    let seconds = |key| Ok(check.seconds_at(key)?.filter(|seconds| *seconds > 0).unwrap_or(CHECK_SECONDS));
+    Ok(Some(json!({
+        "exec": {"command": command}, "periodSeconds": seconds("interval")?, "timeoutSeconds": seconds("timeout")?,
+        "failureThreshold": check.number_at("retries")?.filter(|retries| *retries > 0).unwrap_or(CHECK_RETRIES),
+    })))
+}
+
+fn words(parent: &YamlNode, key: &str) -> Checked<Vec<String>> {
+    match parent.get(key) {
+        Some(it @ YamlNode { value: YamlValue::Text(line), .. }) => {
+            split(line).ok_or_else(|| it.message("a quote is not closed, or a backslash is at the end"))
+        }
+        _ => Ok(parent.texts(key)?.into_iter().map(str::to_owned).collect()),
+    }
+}
+
+/// Splits a line at spaces outside of quotes. No shell is involved.
+fn split(line: &str) -> Option<Vec<String>> {
+    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    let mut letters = line.chars();
+    while let Some(letter) = letters.next() {
+        match (letter, quote) {
+            (_, None) if letter.is_ascii_whitespace() => words.extend(word.take()),
+            ('"' | '\'', None) => {
+                quote = Some(letter);
+                word.get_or_insert_default();
+            }
+            (_, Some(open)) if letter == open => quote = None,
+            ('\\', None | Some('"')) => word.get_or_insert_default().push(letters.next()?),
+            _ => word.get_or_insert_default().push(letter),
+        }
+    }
+    words.extend(word);
+    quote.is_none().then_some(words)
+}

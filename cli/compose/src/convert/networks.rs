@@ -1,0 +1,145 @@
+//! The names by which services find each other, and the policies that keep networks apart.
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use serde_json::{Value, json};
+
+use super::{Pod, Project, dns_label, is_external, push};
+use crate::{Checked, tree::YamlNode};
+
+/// Labels of pods: the networks that they are in, and their further names, which several services may share.
+const NETWORK_LABEL_PREFIX: &str = "network.compose.copepod.io/";
+const ALIAS_LABEL_PREFIX: &str = "alias.compose.copepod.io/";
+
+struct Network {
+    name: String,
+    is_internal: bool,
+    is_external: bool,
+}
+
+/// Each name is a headless Service: it resolves to the pods themselves, so all their ports are reached without being
+/// listed, and before they are healthy.
+pub(super) fn add_names(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> Checked {
+    let mut names = vec![(service, &*service.key)];
+    let mut aliases: Vec<&YamlNode> =
+        ["container_name", "hostname"].iter().filter_map(|key| service.get(key)).collect();
+    for network in service.entries("networks")? {
+        aliases.extend(network.items("aliases")?);
+    }
+    for alias in aliases {
+        names.push((alias, alias.text()?));
+    }
+    for other in project.services.clone() {
+        for link in other.items("links")? {
+            names.extend(
+                link.text()?.split_once(':').filter(|(to, _)| **to == *service.key).map(|(_, name)| (link, name)),
+            );
+        }
+    }
+    for (at, written) in names.into_iter().filter(|(_, name)| !name.is_empty()) {
+        let name = dns_label(written);
+        if !name.eq_ignore_ascii_case(written) {
+            project.warn(at, format!("others reach it as {name}, since {written} cannot be the name of a Service"));
+        }
+        let mut selector = project.selector(&pod.name);
+        if name != pod.name {
+            let label = format!("{ALIAS_LABEL_PREFIX}{name}");
+            selector = project.labels();
+            selector[&label] = json!("true");
+            pod.metadata["labels"][&label] = json!("true");
+        }
+        let spec = json!({"clusterIP": "None", "publishNotReadyAddresses": true, "selector": selector});
+        project.add(at, "Service", &name, json!({"spec": spec}))?;
+    }
+    Ok(())
+}
+
+/// `open` are the pod's published ports.
+pub(super) fn add(project: &mut Project, pod: &mut Pod, open: &Value) -> Checked {
+    let service = pod.service;
+    add_resolver(project, pod)?;
+    if service.choice("network_mode", &["bridge", "default", "host", "none", "service:NAME"])? == Some("host") {
+        pod.spec["hostNetwork"] = json!(true);
+        pod.spec["dnsPolicy"] = json!("ClusterFirstWithHostNet");
+        pod.is_exclusive = true;
+        return Ok(());
+    }
+    let own = networks_of(project, service)?;
+    let mut peers = Vec::new();
+    for label in own.iter().map(|network| format!("{NETWORK_LABEL_PREFIX}{}", network.name)) {
+        pod.metadata["labels"][&label] = json!("true");
+        peers.push(json!({"podSelector": {"matchLabels": {label: "true"}}}));
+    }
+    let is_internal = own.iter().all(|network| network.is_internal);
+    let has_networks = project.services.iter().any(|other| other.peek("networks").is_some());
+    // Who else is in an external network is not known here.
+    if own.iter().any(|network| network.is_external) || !(has_networks || is_internal) {
+        return Ok(());
+    }
+    let types = if is_internal { json!(["Ingress", "Egress"]) } else { json!(["Ingress"]) };
+    let mut spec = json!({"podSelector": {"matchLabels": project.selector(&pod.name)}, "policyTypes": types});
+    // A rule without peers would allow everybody.
+    if !peers.is_empty() {
+        spec["ingress"] = json!([{"from": peers}]);
+        if is_internal {
+            let names = json!([{"port": 53, "protocol": "UDP"}, {"port": 53, "protocol": "TCP"}]);
+            spec["egress"] = json!([{"to": peers}, {"ports": names}]);
+        } else if !open.is_null() {
+            push(&mut spec["ingress"], json!({"ports": open}));
+        }
+    }
+    project.add(service, "NetworkPolicy", &project.prefixed(&pod.name), json!({"spec": spec}))
+}
+
+fn networks_of(project: &Project, service: &YamlNode) -> Checked<Vec<Network>> {
+    let network = |name: &str, at: &YamlNode| match project.definition("networks", name, at) {
+        Err(_) if name == "default" => {
+            Ok(Network { name: project.prefixed(name), is_internal: false, is_external: false })
+        }
+        definition => {
+            let definition = definition?;
+            if let Some(driver) = definition.get("driver") {
+                driver.is_read.set(["bridge", "overlay"].contains(&driver.text()?));
+            }
+            definition.flag("attachable", false)?;
+            let (is_internal, is_external) = (definition.flag("internal", false)?, is_external(definition)?);
+            Ok(Network { name: project.name_of(definition)?, is_internal, is_external })
+        }
+    };
+    match service.entries("networks")? {
+        _ if service.text_at("network_mode")? == Some("none") => Ok(Vec::new()),
+        [] => Ok(vec![network("default", service)?]),
+        named => named.iter().map(|it| network(&it.key, it)).collect(),
+    }
+}
+
+fn add_resolver(project: &mut Project, pod: &mut Pod) -> Checked {
+    let service = pod.service;
+    if let Some(name) = service.text_at("hostname")? {
+        pod.spec["hostname"] = json!(dns_label(name));
+    }
+    for server in service.items("dns")? {
+        project.warn(server, "is asked only if the cluster's name server does not answer");
+        push(&mut pod.spec["dnsConfig"]["nameservers"], json!(server.text()?));
+    }
+    for domain in service.texts("dns_search")? {
+        push(&mut pod.spec["dnsConfig"]["searches"], json!(domain));
+    }
+    for option in service.texts("dns_opt")? {
+        let with_value = option.split_once(':').map(|(name, value)| json!({"name": name, "value": value}));
+        push(&mut pod.spec["dnsConfig"]["options"], with_value.unwrap_or(json!({"name": option})));
+    }
+    let mut hosts = BTreeMap::<IpAddr, Vec<&str>>::new();
+    for host in service.items("extra_hosts")? {
+        let (name, address) = host.text()?.split_once(['=', ':']).unwrap_or_default();
+        match address.trim_matches(['[', ']']).parse() {
+            Ok(address) => hosts.entry(address).or_default().push(name),
+            Err(_) if address == "host-gateway" => project.warn(host, "host-gateway is left out: name an address"),
+            Err(_) => return Err(host.expected("NAME=ADDRESS")),
+        }
+    }
+    for (address, names) in hosts {
+        push(&mut pod.spec["hostAliases"], json!({"ip": address.to_string(), "hostnames": names}));
+    }
+    Ok(())
+}

@@ -1,0 +1,105 @@
+//! What keeps a pod running: a Deployment, a DaemonSet, or a Job.
+
+use serde_json::{Value, json};
+use sha2::Digest;
+
+use super::{Pod, Project, dependencies, dns_label, environment, short_hash};
+use crate::{Checked, tree::YamlNode};
+
+/// Changes with the files and variables of a pod, so that it is replaced when they do.
+const CONFIGURATION_ANNOTATION: &str = "compose.copepod.io/configuration";
+
+#[derive(Clone, Copy, PartialEq)]
+enum Restart {
+    Always,
+    OnFailure { attempts: Option<u32> },
+    Never,
+}
+
+pub(super) fn add(project: &mut Project, mut pod: Pod) -> Checked {
+    let service = pod.service;
+    pod.annotate(CONFIGURATION_ANNOTATION, &short_hash(&pod.configuration.clone().finalize()));
+    let mut metadata = json!({"labels": project.selector(&pod.name)});
+    environment::annotate(project, &mut metadata, service.entries("deploy.labels")?)?;
+    let mode = service.choice("deploy.mode", &["replicated", "global", "replicated-job"])?;
+    let restart = restart(service)?;
+    let may_end = restart.filter(|(restart, _)| *restart != Restart::Always);
+    let serves = ["ports", "expose", "healthcheck"].iter().any(|key| service.peek(key).is_some());
+    let is_task = may_end.is_some() && !serves && mode.is_none() && project.members(service).len() == 1;
+    if is_task || mode == Some("replicated-job") || dependencies::is_awaited(project, service) {
+        let name = pod.name.clone();
+        let spec = job(pod, restart.map_or(Restart::Never, |(restart, _)| restart))?;
+        // A Job cannot be changed. The cluster deletes it when there is a newer one of its service.
+        let name = dns_label(&format!("{name}-{}", short_hash(spec.to_string().as_bytes())));
+        return project.add(service, "Job", &name, json!({"metadata": metadata, "spec": spec}));
+    }
+    if let Some((_, at)) = may_end {
+        project.warn(at, "this service is kept running; `deploy.mode: replicated-job` lets it end");
+    }
+    let mut spec = json!({"selector": {"matchLabels": project.selector(&pod.name)}});
+    if let Some(seconds) = service.seconds_at("deploy.update_config.delay")? {
+        spec["minReadySeconds"] = json!(seconds);
+    }
+    let is_global = mode == Some("global");
+    spec[if is_global { "updateStrategy" } else { "strategy" }] = strategy(&pod, is_global)?;
+    // Without a number, `scale` and autoscalers keep theirs.
+    if let Some(replicas) = replicas(service)?.filter(|_| !is_global) {
+        spec["replicas"] = json!(replicas);
+    }
+    spec["template"] = json!({"metadata": pod.metadata, "spec": pod.spec});
+    let kind = if is_global { "DaemonSet" } else { "Deployment" };
+    project.add(service, kind, &pod.name, json!({"metadata": metadata, "spec": spec}))
+}
+
+pub(super) fn replicas(service: &YamlNode) -> Checked<Option<u32>> {
+    Ok(service.number_at("deploy.replicas")?.or(service.number_at("scale")?))
+}
+
+fn restart(service: &YamlNode) -> Checked<Option<(Restart, &YamlNode)>> {
+    let Some(at) = service.get("deploy.restart_policy.condition").or(service.get("restart")) else { return Ok(None) };
+    let restart = match at.text()? {
+        "always" | "unless-stopped" | "any" => Restart::Always,
+        "no" | "none" | "false" => Restart::Never,
+        "on-failure" => Restart::OnFailure { attempts: service.number_at("deploy.restart_policy.max_attempts")? },
+        other => match other.strip_prefix("on-failure:").and_then(|attempts| attempts.parse().ok()) {
+            None => return Err(at.expected("no, always, on-failure or unless-stopped")),
+            attempts => Restart::OnFailure { attempts },
+        },
+    };
+    Ok(Some((restart, at)))
+}
+
+fn job(mut pod: Pod, restart: Restart) -> Checked<Value> {
+    // The gate also waits for the pods of the Job before.
+    dependencies::close_gate(&mut pod);
+    let n = replicas(pod.service)?.unwrap_or(1);
+    let mut spec = json!({"completions": n, "parallelism": n});
+    spec["backoffLimit"] = match restart {
+        Restart::Never => json!(0),
+        Restart::OnFailure { attempts: Some(attempts @ 1..) } => json!(attempts),
+        _ => json!(i32::MAX),
+    };
+    pod.spec["restartPolicy"] = json!(if restart == Restart::Never { "Never" } else { "OnFailure" });
+    if restart == Restart::Never {
+        // It is not the program's failure if its node is drained.
+        let evicted = json!([{"type": "DisruptionTarget", "status": "True"}]);
+        spec["podFailurePolicy"] = json!({"rules": [{"action": "Ignore", "onPodConditions": evicted}]});
+    }
+    spec["template"] = json!({"metadata": pod.metadata, "spec": pod.spec});
+    Ok(spec)
+}
+
+fn strategy(pod: &Pod, is_global: bool) -> Checked<Value> {
+    let order = pod.service.choice("deploy.update_config.order", &["start-first", "stop-first"])?;
+    let step = match pod.service.number_at("deploy.update_config.parallelism")? {
+        Some(0) => json!("100%"),
+        step => json!(step.unwrap_or(1)),
+    };
+    let stops_first = order.map_or(pod.is_exclusive || is_global, |order| order == "stop-first");
+    // Only `Recreate` waits until the old pod has ended.
+    if stops_first && !is_global && replicas(pod.service)?.is_none_or(|n| n <= 1) {
+        return Ok(json!({"type": "Recreate"}));
+    }
+    let (surge, unavailable) = if stops_first { (json!(0), step) } else { (step, json!(0)) };
+    Ok(json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable}}))
+}

@@ -1,0 +1,95 @@
+//! Turns Compose files into objects of the Kubernetes API.
+//!
+//! `load` makes one tree of all files, as Docker Compose does: variables, `include`, `extends`, overrides. `convert`
+//! reads that tree. Each value knows its file and line, and whether it was read. So nothing is dropped in silence:
+//! `unread_keys` names whatever no conversion has asked for.
+
+mod convert;
+mod load;
+#[cfg(test)]
+mod tests;
+mod tree;
+mod unread_keys;
+
+use std::{
+    fmt,
+    path::{Path, PathBuf},
+};
+
+use serde_json::Value;
+
+pub use load::is_compose;
+
+/// How much of a project's directory one mount may bring into the cluster, where servers hold it in memory.
+pub const MOUNT_BYTES_MAX: usize = 8 << 20;
+
+/// Each file of a mount is named in the spec of its pods.
+pub const MOUNT_FILES_MAX: usize = 1000;
+
+/// The machine that the files are on. Paths are absolute; `None` says that there is nothing at a path.
+pub trait ComposeHost {
+    fn variable(&self, name: &str) -> Option<String>;
+    fn text(&self, path: &Path) -> Result<Option<String>, String>;
+    /// A file, or all files below a directory, in order. An error beyond `MOUNT_BYTES_MAX` or `MOUNT_FILES_MAX`.
+    fn files(&self, path: &Path) -> Result<Option<Vec<ProjectFile>>, String>;
+}
+
+pub struct ProjectFile {
+    /// Below the directory that was asked for; empty if the file itself was.
+    pub path: String,
+    pub content: Vec<u8>,
+    pub mode: u32,
+}
+
+/// What the command line says of a project.
+#[derive(Default)]
+pub struct ComposeProject<'a> {
+    /// Names for messages, and texts. Later files override earlier ones.
+    pub files: Vec<(&'a str, &'a str)>,
+    /// Where relative paths begin.
+    pub directory: PathBuf,
+    pub name: Option<&'a str>,
+    pub profiles: &'a [String],
+    /// Files with variables, instead of `.env`.
+    pub env_files: Vec<PathBuf>,
+}
+
+pub struct ConvertedProject {
+    /// In an order in which they can be applied one by one.
+    pub objects: Vec<ComposeObject>,
+    pub warnings: Vec<ComposeMessage>,
+}
+
+/// An object, and the line that it comes from.
+pub struct ComposeObject {
+    pub object: Value,
+    pub file: String,
+    pub line: usize,
+}
+
+/// An error or a warning.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ComposeMessage {
+    file: String,
+    line: usize,
+    text: String,
+}
+
+impl fmt::Display for ComposeMessage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}: {}", self.file, self.line, self.text)
+    }
+}
+
+type Checked<T = ()> = Result<T, ComposeMessage>;
+
+pub fn convert(project: &ComposeProject, host: &dyn ComposeHost) -> Result<ConvertedProject, Vec<ComposeMessage>> {
+    let model = load::load(project, host).map_err(|error| vec![error])?;
+    unread_keys::refuse_unknown(&model.root)?;
+    let mut converted = convert::project(&model, host)?;
+    converted.warnings.extend(unread_keys::warnings(&model.root));
+    converted.warnings.extend(model.warnings);
+    converted.warnings.sort();
+    converted.warnings.dedup();
+    Ok(converted)
+}

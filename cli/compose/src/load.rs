@@ -1,0 +1,234 @@
+//! Makes one tree of the files of a project.
+
+mod merge;
+pub mod variables;
+mod yaml;
+
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    rc::Rc,
+};
+
+use self::variables::DotEnv;
+use crate::{
+    Checked, ComposeHost, ComposeMessage, ComposeProject,
+    tree::{ComposeFile, YamlNode, YamlValue},
+};
+
+/// Values of a file, with aliases written out: a hundred for each of a thousand services.
+const VALUES_MAX: usize = 100_000;
+
+/// How many files and services may include or extend each other in a row. More is a circle.
+const CHAIN_MAX: usize = 16;
+
+/// How often further files are read: files that include each other twice double that with each level.
+const READS_MAX: usize = 1000;
+
+const PROJECT_NAME: &str = "COMPOSE_PROJECT_NAME";
+
+pub const SECTIONS: [&str; 5] = ["services", "networks", "volumes", "configs", "secrets"];
+
+pub struct ComposeModel {
+    pub name: String,
+    pub directory: PathBuf,
+    pub root: YamlNode,
+    pub profiles: Vec<String>,
+    pub warnings: Vec<ComposeMessage>,
+}
+
+/// Whether a text is a Compose file rather than manifests.
+pub fn is_compose(text: &str) -> bool {
+    // Manifests can be large, and are not parsed twice.
+    if text.lines().any(|line| line.starts_with("kind:") || line.starts_with("apiVersion:")) {
+        return false;
+    }
+    yaml::parse(text, &Rc::default()).unwrap_or_default().first().is_some_and(|root| {
+        root.peek("kind").is_none() && SECTIONS.iter().chain(&["include"]).any(|key| root.peek(key).is_some())
+    })
+}
+
+pub fn load(project: &ComposeProject, host: &dyn ComposeHost) -> Checked<ComposeModel> {
+    let mut loader = Loader { host, top: &project.directory, warnings: Vec::new(), n_reads: 0 };
+    let file = |name: &str, variables: &BTreeMap<String, String>| {
+        Rc::new(ComposeFile {
+            name: name.to_owned(),
+            directory: project.directory.clone(),
+            variables: variables.clone(),
+        })
+    };
+    let first = project.files.first().map_or("", |(name, _)| name);
+    let mut root = YamlNode { file: file(first, &BTreeMap::new()), line: 1, ..YamlNode::default() };
+    let mut variables = loader.variables(&root, &project.directory, &project.env_files)?;
+    let variable = |name| file(first, &variables).variable(name, host).filter(|value| !value.is_empty());
+    let profiles = match project.profiles {
+        [] => variable("COMPOSE_PROFILES").unwrap_or_default().split(',').map(|it| it.trim().to_owned()).collect(),
+        named => named.to_vec(),
+    };
+    // The name is a variable for all other values, so it is found first.
+    let mut name = project.directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    for (file_name, text) in &project.files {
+        for mut named in yaml::parse(text, &file(file_name, &variables))?.iter_mut().filter_map(|it| it.take("name")) {
+            loader.interpolate(&mut named)?;
+            name = named.text()?.to_owned();
+            if !name.is_ascii() {
+                return Err(named.expected("the letters a to z, digits, - and _"));
+            }
+        }
+    }
+    let name = project.name.map(str::to_owned).or(variable(PROJECT_NAME)).unwrap_or(name).to_lowercase();
+    let name: String = name.chars().filter(|it| it.is_ascii_alphanumeric() || "-_".contains(*it)).collect();
+    let name = name.trim_start_matches(['-', '_']).to_owned();
+    if name.is_empty() {
+        return Err(root.message(
+            "the project has no name of the letters a to z or digits: add `name: NAME`, or use --project-name",
+        ));
+    }
+    variables.insert(PROJECT_NAME.to_owned(), name.clone());
+    for (name, text) in &project.files {
+        merge::merge(&mut root, loader.resolved(text, &file(name, &variables), 0)?);
+    }
+    merge::remove_reset(&mut root);
+    Ok(ComposeModel { name, directory: project.directory.clone(), root, profiles, warnings: loader.warnings })
+}
+
+/// The text of a file that a setting names.
+pub fn read_named(at: &YamlNode, path: &Path, is_required: bool, host: &dyn ComposeHost) -> Checked<String> {
+    match host.text(path).map_err(|why| at.message(why))? {
+        None if is_required => Err(at.message(format!("there is no file {}", path.display()))),
+        text => Ok(text.unwrap_or_default()),
+    }
+}
+
+struct Loader<'a> {
+    host: &'a dyn ComposeHost,
+    top: &'a Path,
+    warnings: Vec<ComposeMessage>,
+    n_reads: usize,
+}
+
+impl Loader<'_> {
+    fn shown(&self, path: &Path) -> String {
+        path.strip_prefix(self.top).unwrap_or(path).display().to_string()
+    }
+
+    /// The variables of some files, or else of a directory's `.env`. Those that hold at `at` go first.
+    fn variables(&mut self, at: &YamlNode, directory: &Path, files: &[PathBuf]) -> Checked<BTreeMap<String, String>> {
+        let mut all = BTreeMap::new();
+        let usual = [directory.join(".env")];
+        for path in if files.is_empty() { &usual[..] } else { files } {
+            let text = read_named(at, path, !files.is_empty(), self.host)?;
+            let file = DotEnv { name: &self.shown(path), text: &text, is_raw: false };
+            self.warnings.extend(file.read_into(&mut all, &|name| at.file.variable(name, self.host))?);
+        }
+        all.extend(at.file.variables.clone());
+        Ok(all)
+    }
+
+    fn interpolate(&mut self, setting: &mut YamlNode) -> Checked {
+        if let YamlValue::Text(text) = &setting.value
+            && text.contains('$')
+        {
+            let result = variables::interpolate(text, &|name| setting.file.variable(name, self.host));
+            let result = result.map_err(|why| setting.message(why))?;
+            self.warnings.extend(result.unset.iter().map(|name| setting.message(variables::unset_warning(name))));
+            (setting.value, setting.is_interpolated) = (YamlValue::Text(result.text.into()), result.has_values);
+        }
+        setting.children_mut().into_iter().flatten().try_for_each(|child| self.interpolate(child))
+    }
+
+    /// One file by itself.
+    fn parsed(&mut self, text: &str, file: &Rc<ComposeFile>) -> Checked<YamlNode> {
+        let mut root = YamlNode { file: file.clone(), line: 1, ..YamlNode::default() };
+        for mut document in yaml::parse(text, file)? {
+            if !document.is_map() {
+                return Err(document.expected("a mapping with services"));
+            }
+            self.interpolate(&mut document)?;
+            services(&mut document).try_for_each(merge::normalize)?;
+            merge::merge(&mut root, document);
+        }
+        Ok(root)
+    }
+
+    /// One file with what it extends and includes.
+    fn resolved(&mut self, text: &str, file: &Rc<ComposeFile>, depth: usize) -> Checked<YamlNode> {
+        let written = self.parsed(text, file)?;
+        let mut root = written.clone();
+        services(&mut root).try_for_each(|service| self.extend(service, &written, 0))?;
+        root.take("include");
+        let mut all = root.with("", YamlValue::Null);
+        for include in written.items("include")? {
+            let mut included = self.included(include, depth)?;
+            let mut names = services(&mut included).map(|service| service.key.clone());
+            if let Some(twice) = names.find(|name| all.peek("services").is_some_and(|it| it.peek(name).is_some())) {
+                return Err(include.message(format!("the service {twice} is included twice")));
+            }
+            drop(names);
+            merge::merge(&mut all, included);
+        }
+        merge::merge(&mut all, root);
+        Ok(all)
+    }
+
+    fn read(&mut self, at: &YamlNode, path: &Path) -> Checked<String> {
+        self.n_reads += 1;
+        if self.n_reads > READS_MAX {
+            return Err(at.message(format!("a project may include and extend files {READS_MAX} times")));
+        }
+        read_named(at, path, true, self.host)
+    }
+
+    fn extend(&mut self, service: &mut YamlNode, root: &YamlNode, depth: usize) -> Checked {
+        let Some(extends) = service.take("extends") else { return Ok(()) };
+        if depth == CHAIN_MAX {
+            return Err(extends.message("services extend each other in a circle"));
+        }
+        let mut other = None;
+        if let Some(path) = extends.text_at("file")? {
+            let path = extends.resolve(path, self.host)?;
+            let (name, variables) = (self.shown(&path), extends.file.variables.clone());
+            let text = self.read(&extends, &path)?;
+            other = Some(self.parsed(&text, &Rc::new(ComposeFile { name, directory: parent(&path), variables }))?);
+        }
+        let root = other.as_ref().unwrap_or(root);
+        let name = extends.short_or("service")?.text()?;
+        let base = root.peek("services").and_then(|services| services.peek(name));
+        let base = base.ok_or_else(|| extends.message(format!("{} has no service {name}", root.file.name)))?;
+        let mut base = service.with(&service.key, base.value.clone());
+        self.extend(&mut base, root, depth + 1)?;
+        let own = std::mem::replace(service, base);
+        merge::merge(service, own);
+        Ok(())
+    }
+
+    fn included(&mut self, include: &YamlNode, depth: usize) -> Checked<YamlNode> {
+        if depth == CHAIN_MAX {
+            return Err(include.message("files include each other in a circle"));
+        }
+        let host = self.host;
+        let resolve =
+            |paths: Vec<&str>| paths.iter().map(|path| include.resolve(path, host)).collect::<Checked<Vec<_>>>();
+        let paths = resolve(if include.is_map() { include.texts("path")? } else { vec![include.text()?] })?;
+        let first = paths.first().ok_or_else(|| include.message("path is missing"))?;
+        let directory = resolve(include.texts("project_directory")?)?.pop().unwrap_or_else(|| parent(first));
+        let variables = self.variables(include, &directory, &resolve(include.texts("env_file")?)?)?;
+        let mut all = YamlNode::default();
+        for path in &paths {
+            let file =
+                ComposeFile { name: self.shown(path), directory: directory.clone(), variables: variables.clone() };
+            let text = self.read(include, path)?;
+            merge::merge(&mut all, self.resolved(&text, &Rc::new(file), depth + 1)?);
+        }
+        Ok(all)
+    }
+}
+
+fn services(root: &mut YamlNode) -> impl Iterator<Item = &mut YamlNode> {
+    let sections = root.children_mut().into_iter().flatten();
+    sections.filter(|section| &*section.key == "services").filter_map(YamlNode::children_mut).flatten()
+}
+
+fn parent(path: &Path) -> PathBuf {
+    path.parent().unwrap_or(path).to_owned()
+}

@@ -1,0 +1,174 @@
+//! Variables: `${NAME:-default}` in texts, and the files that set them.
+
+use std::collections::BTreeMap;
+
+use crate::{Checked, ComposeMessage};
+
+/// How deep defaults may be nested.
+const DEPTH_MAX: usize = 16;
+
+/// Variables that repeat each other would otherwise double a text with each line.
+const TEXT_BYTES_MAX: usize = 1 << 20;
+
+type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
+
+#[derive(Default)]
+pub struct Interpolated {
+    pub text: String,
+    pub has_values: bool,
+    /// Variables without a value or a default.
+    pub unset: Vec<String>,
+}
+
+pub fn interpolate(text: &str, lookup: Lookup) -> Result<Interpolated, String> {
+    let mut result = Interpolated::default();
+    result.append(text, lookup, 0)?;
+    Ok(result)
+}
+
+impl Interpolated {
+    fn append(&mut self, mut rest: &str, lookup: Lookup, depth: usize) -> Result<(), String> {
+        while let Some((before, after)) = rest.split_once('$') {
+            if depth > DEPTH_MAX || self.text.len() > TEXT_BYTES_MAX {
+                return Err(format!("variables may nest {DEPTH_MAX} deep, and give {TEXT_BYTES_MAX} bytes"));
+            }
+            self.text += before;
+            rest = if let Some(inner) = after.strip_prefix('{') {
+                let end = closing_brace(inner).ok_or("${ has no }; write $$ for a dollar sign")?;
+                self.substitute(&inner[..end], lookup, depth)?;
+                &inner[end + 1..]
+            } else if name_length(after) > 0 {
+                let (name, after) = after.split_at(name_length(after));
+                self.substitute(name, lookup, depth)?;
+                after
+            } else {
+                self.text.push('$');
+                after.strip_prefix('$').unwrap_or(after)
+            };
+        }
+        self.text += rest;
+        Ok(())
+    }
+
+    fn substitute(&mut self, expression: &str, lookup: Lookup, depth: usize) -> Result<(), String> {
+        let invalid = || format!("${{{expression}}} is no variable; write $$ for a dollar sign");
+        let (name, rest) = expression.split_at(name_length(expression));
+        if name.is_empty() || rest == ":" {
+            return Err(invalid());
+        }
+        let value = lookup(name).filter(|value| !(rest.starts_with(':') && value.is_empty()));
+        let mut operand = rest.strip_prefix(':').unwrap_or(rest).chars();
+        match (operand.next(), value) {
+            (None | Some('-' | '?'), Some(value)) => {
+                self.text += &value;
+                self.has_values = true;
+            }
+            (None, None) => self.unset.push(name.to_owned()),
+            (Some('-'), None) | (Some('+'), Some(_)) => self.append(operand.as_str(), lookup, depth + 1)?,
+            (Some('+'), None) => (),
+            (Some('?'), None) => return Err(format!("the variable {name} needs a value: {}", operand.as_str())),
+            _ => return Err(invalid()),
+        }
+        Ok(())
+    }
+}
+
+fn name_length(text: &str) -> usize {
+    match text.starts_with(|first: char| first.is_ascii_digit()) {
+        true => 0,
+        false => text.bytes().take_while(|byte| byte.is_ascii_alphanumeric() || *byte == b'_').count(),
+    }
+}
+
+fn closing_brace(text: &str) -> Option<usize> {
+    let mut open = 1;
+    text.bytes().position(|byte| {
+        open += i32::from(byte == b'{') - i32::from(byte == b'}');
+        open == 0
+    })
+}
+
+pub fn unset_warning(name: &str) -> String {
+    format!("the variable {name} is not set, and counts as empty; write $$ for a dollar sign")
+}
+
+/// A file of lines `NAME=value`.
+pub struct DotEnv<'a> {
+    pub name: &'a str,
+    pub text: &'a str,
+    /// Quotes, comments after values and variables mean nothing.
+    pub is_raw: bool,
+}
+
+impl DotEnv<'_> {
+    /// Adds its variables to `all`, and returns warnings. Values may use those of `lookup`, and earlier ones.
+    pub fn read_into(&self, all: &mut BTreeMap<String, String>, lookup: Lookup) -> Checked<Vec<ComposeMessage>> {
+        let mut warnings = Vec::new();
+        let text = self.text.replace("\r\n", "\n").replace('\r', "\n");
+        let mut lines = text.lines().zip(1..);
+        while let Some((text, line)) = lines.next() {
+            let message = |text: String| ComposeMessage { file: self.name.to_owned(), line, text };
+            let text = text.trim_start();
+            if text.is_empty() || text.starts_with('#') {
+                continue;
+            }
+            let text = text.strip_prefix("export ").unwrap_or(text);
+            let (name, value) = text.split_once(['=', ':']).map_or((text, None), |(name, value)| (name, Some(value)));
+            let name = name.trim();
+            if name.is_empty() || !name.chars().all(|it| it.is_ascii_alphanumeric() || "_.-[]".contains(it)) {
+                return Err(message("expected NAME=value".to_owned()));
+            }
+            let value = match value {
+                None => lookup(name),
+                Some(value) if self.is_raw => Some(value.to_owned()),
+                Some(value) => {
+                    let template = unquote(value, &mut lines.by_ref().map(|(text, _)| text));
+                    let lookup = |name: &str| lookup(name).or_else(|| all.get(name).cloned());
+                    let value = template.and_then(|template| interpolate(&template, &lookup));
+                    let value = value.map_err(|why| message(format!("{name}: {why}")))?;
+                    warnings.extend(value.unset.iter().map(|name| message(unset_warning(name))));
+                    Some(value.text)
+                }
+            };
+            all.extend(value.map(|value| (name.to_owned(), value)));
+        }
+        Ok(warnings)
+    }
+}
+
+/// A value without quotes and comment, and with `$$` for dollar signs that are text. Quotes may span further lines.
+fn unquote<'a>(value: &'a str, lines: &mut dyn Iterator<Item = &'a str>) -> Result<String, String> {
+    let mut letters = value.trim_start().chars();
+    let Some(quote @ ('"' | '\'')) = letters.next() else {
+        return Ok(value.split(" #").next().unwrap_or_default().trim().to_owned());
+    };
+    let mut text = String::new();
+    loop {
+        match letters.next() {
+            None => {
+                letters = lines.next().ok_or(format!("the quote {quote} is never closed"))?.chars();
+                text.push('\n');
+            }
+            Some(letter) if letter == quote => break,
+            Some('$') if quote == '\'' => text += "$$",
+            Some('\\') => {
+                let escaped = match (quote, letters.clone().next()) {
+                    ('\'', Some('\'')) => Some("'"),
+                    ('"', Some('"')) => Some("\""),
+                    ('"', Some('n')) => Some("\n"),
+                    ('"', Some('r')) => Some("\r"),
+                    ('"', Some('t')) => Some("\t"),
+                    ('"', Some('\\')) => Some("\\"),
+                    ('"', Some('$')) => Some("$$"),
+                    _ => None,
+                };
+                text += escaped.and_then(|escaped| letters.next().map(|_| escaped)).unwrap_or("\\");
+            }
+            Some(letter) => text.push(letter),
+        }
+    }
+    match letters.as_str().trim_start().chars().next() {
+        None | Some('#') => Ok(text),
+        Some(_) => Err(format!("there is text after the closing {quote}")),
+    }
+}

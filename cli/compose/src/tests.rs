@@ -1,0 +1,238 @@
+//! Projects as short texts. A line `== NAME` begins another file; those named `override…` are laid over the first.
+
+use std::collections::BTreeMap;
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use serde_json::json;
+
+use super::*;
+
+struct Files<'a>(BTreeMap<PathBuf, &'a str>);
+
+impl ComposeHost for Files<'_> {
+    fn variable(&self, name: &str) -> Option<String> {
+        [("SET", "set"), ("EMPTY", "")].iter().find(|(known, _)| *known == name).map(|(_, value)| value.to_string())
+    }
+
+    fn text(&self, path: &Path) -> Result<Option<String>, String> {
+        Ok(self.0.get(path).map(|text| text.to_string()))
+    }
+
+    fn files(&self, top: &Path) -> Result<Option<Vec<ProjectFile>>, String> {
+        let file = |(path, text): (&PathBuf, &&str)| {
+            let path = path.strip_prefix(top).ok()?.display().to_string();
+            Some(ProjectFile { path, content: text.as_bytes().to_vec(), mode: 0o644 })
+        };
+        Ok(Some(self.0.iter().filter_map(file).collect::<Vec<_>>()).filter(|files| !files.is_empty()))
+    }
+}
+
+/// The objects by `Kind/name`, with `warnings` or `errors` beside them.
+fn converted(text: &str) -> Value {
+    let text = format!("compose.yaml\n{text}");
+    let mut files: Vec<(&str, &str)> = text.split("\n== ").map(|file| file.split_once('\n').unwrap()).collect();
+    let host = Files(files.iter().map(|(name, text)| (Path::new("/shop").join(name), *text)).collect());
+    files.retain(|(name, _)| *name == "compose.yaml" || name.starts_with("override"));
+    let lines = |messages: &[ComposeMessage]| messages.iter().map(ToString::to_string).collect::<Value>();
+    match convert(&ComposeProject { files, directory: "/shop".into(), ..ComposeProject::default() }, &host) {
+        Err(errors) => json!({"errors": lines(&errors)}),
+        Ok(project) => {
+            let mut all = json!({"warnings": lines(&project.warnings)});
+            for ComposeObject { object, .. } in project.objects {
+                let key = format!("{}/{}", object["kind"], object["metadata"]["name"]).replace('"', "");
+                all[key] = object;
+            }
+            all
+        }
+    }
+}
+
+/// A project with the service `web`, which has these keys in line 2.
+fn web(keys: &str, rest: &str) -> Value {
+    converted(&format!("services:\n  web: {{image: web, {keys}}}\n{rest}"))
+}
+
+fn pod(all: &Value) -> &Value {
+    assert!(all["errors"].is_null(), "{all}");
+    &all["Deployment/web"]["spec"]["template"]["spec"]
+}
+
+fn container(all: &Value) -> &Value {
+    &pod(all)["containers"][0]
+}
+
+fn named<'a>(all: &'a Value, prefix: &str) -> Vec<&'a Value> {
+    all.as_object().unwrap().iter().filter(|(key, _)| key.starts_with(prefix)).map(|(_, object)| object).collect()
+}
+
+fn hidden(all: &Value) -> Value {
+    let data = all["Secret/shop-web-env"]["data"].as_object().unwrap_or_else(|| panic!("{all}"));
+    let decoded = |value: &Value| String::from_utf8(BASE64_STANDARD.decode(value.as_str().unwrap()).unwrap()).unwrap();
+    data.iter().map(|(name, value)| (name, decoded(value))).collect()
+}
+
+#[test]
+fn compose_files_are_told_from_manifests() {
+    assert!(is_compose("services: {}") && is_compose("{\"include\": []}"));
+    assert!(!is_compose("{\"kind\": \"ServiceAccount\", \"secrets\": []}") && !is_compose("a: b") && !is_compose(""));
+}
+
+#[test]
+fn keys_become_fields_of_the_container() {
+    for (keys, field, value) in [
+        (r#"command: "sh -c 'a  b' \"\" c\\ d""#, "/args", json!(["sh", "-c", "a  b", "", "c d"])),
+        ("command: [echo, '$$(date) $$$$']", "/args/1", json!("$$(date) $$$$")),
+        ("entrypoint: [], command: run", "/command", json!(["run"])),
+        (
+            "environment: {A: yes, B: 1.10}",
+            "/env",
+            json!([{"name": "A", "value": "yes"}, {"name": "B", "value": "1.10"}]),
+        ),
+        ("environment: [A=1, A=b=c, UNSET]", "/env", json!([{"name": "A", "value": "b=c"}])),
+        ("mem_limit: 1.5G", "/resources", json!({"limits": {"memory": "1536Mi"}, "requests": {"memory": "0"}})),
+        ("deploy: {resources: {reservations: {cpus: .25}}}", "/resources", json!({"requests": {"cpu": "250m"}})),
+        ("healthcheck: {test: 'a || b'}", "/readinessProbe/exec/command", json!(["/bin/sh", "-c", "a || b"])),
+        ("healthcheck: {test: [CMD, a], interval: 1m500ms}", "/readinessProbe/periodSeconds", json!(61)),
+        ("user: '7:8'", "/securityContext", json!({"runAsUser": 7, "runAsGroup": 8, "runAsNonRoot": true})),
+        ("cap_add: [cap_net_admin]", "/securityContext/capabilities/add/0", json!("NET_ADMIN")),
+        ("stop_signal: quit", "/lifecycle/stopSignal", json!("SIGQUIT")),
+    ] {
+        let all = web(keys, "");
+        assert_eq!((container(&all).pointer(field), &all["warnings"]), (Some(&value), &json!([])), "{keys}");
+    }
+}
+
+#[test]
+fn variables_are_replaced() {
+    for (written, value) in [
+        ("$SET-${SET}", "set-set"),
+        ("${EMPTY:-a}${EMPTY-b}${UNSET-c}", "ac"),
+        ("${SET:+a}${EMPTY:+b}${EMPTY+c}", "ac"),
+        ("${UNSET:-${FILE:-x}}", "file"),
+        ("$$SET $1 ä$", "$SET $1 ä$"),
+        ("$COMPOSE_PROJECT_NAME", "shop"),
+    ] {
+        assert_eq!(container(&web(&format!("command: ['{written}']"), "== .env\nFILE=file\nSET=no"))["args"][0], value);
+    }
+}
+
+#[test]
+fn what_is_kept_out_of_the_file_becomes_a_secret() {
+    let file = "== a.env\n# note\r\nexport A=1 # note\r\nB=\"x\\n$A\\$\"\nC='$A\n#'\nD=a#b\nE=lost";
+    let all = web("env_file: [a.env, {path: none, required: false}], environment: [E=e, F=$SET, SET]", file);
+    assert_eq!(hidden(&all), json!({"A": "1", "B": "x\n1$", "C": "$A\n#", "D": "a#b", "F": "set", "SET": "set"}));
+    assert_eq!(container(&all)["env"], json!([{"name": "E", "value": "e"}]));
+}
+
+#[test]
+fn files_are_included_extended_and_overridden() {
+    let all = converted(
+        "include: [db/db.yaml]
+x-usual: &usual {tty: true, working_dir: /lost}
+services:
+  web: {<<: *usual, working_dir: /own, extends: {file: lib/base.yaml, service: base}, environment: [A=own]}
+  debug: {image: debug, profiles: [debug], ulimits: {nproc: 1}}
+== lib/base.yaml
+services:
+  base: {image: base, env_file: vars, environment: {A: a, B: b}, command: [a], ports: [80], cap_add: [A], volumes: ['/a:/x']}
+== lib/vars
+V=lib
+== db/db.yaml
+services: {db: {image: 'db:$TAG'}}
+== db/.env
+TAG=7
+== override.yaml
+services:
+  web: {command: [b], ports: !reset [], cap_add: !override [B], environment: {B: !reset }, volumes: ['/b:/x/']}",
+    );
+    let web = container(&all);
+    assert_eq!(json!([web["tty"], web["workingDir"], web["args"]]), json!([true, "/own", ["b"]]));
+    assert_eq!((&web["env"], hidden(&all)), (&json!([{"name": "A", "value": "own"}]), json!({"V": "lib"})));
+    assert_eq!(web["securityContext"]["capabilities"]["add"], json!(["B"]));
+    assert_eq!(all["Deployment/db"]["spec"]["template"]["spec"]["containers"][0]["image"], "db:7");
+    assert_eq!(named(&all, "Service/").len(), 2);
+    assert_eq!(all["warnings"], json!(["override.yaml:2: volumes: /b is that of whichever node runs the pod"]));
+}
+
+#[test]
+fn a_port_is_published_no_wider_than_it_says() {
+    let all = web("ports: ['80-81:90-91/udp', 3000, '127.0.0.1:5432:5432', {target: 1, published: 2}]", "");
+    let ports = &all["Service/web-published"]["spec"]["ports"];
+    assert_eq!(ports.as_array().unwrap().len(), 3);
+    assert_eq!(ports[1], json!({"name": "udp-81", "port": 81, "targetPort": 91, "protocol": "UDP"}));
+    assert_eq!(all["Service/web-node-ports"]["spec"]["ports"][0]["port"], 3000);
+    assert_eq!(container(&all)["ports"][0]["hostIP"], "127.0.0.1");
+}
+
+#[test]
+fn data_gets_claims_and_files_are_copied() {
+    let large = "x".repeat(2 << 20);
+    let rest = format!("volumes: {{db: }}\n== conf/a/b\ntext\n== key\n-----END PRIVATE KEY-----\n== large\n{large}");
+    let all = web("volumes: ['db:/db', './db:/new', './conf:/etc/x:ro', './key:/key:ro', './large:/large:ro']", &rest);
+    assert_eq!(named(&all, "PersistentVolumeClaim/shop-db").len(), 2);
+    assert_eq!(all["Deployment/web"]["spec"]["strategy"]["type"], "Recreate");
+    assert_eq!(pod(&all)["volumes"][2]["projected"]["sources"][0]["configMap"]["items"][0]["path"], "a/b");
+    assert_eq!(named(&all, "Secret/shop-key").len(), 1);
+    let parts = named(&all, "ConfigMap/shop-large").into_iter().flat_map(|it| it["data"].as_object().unwrap().values());
+    assert!(parts.filter_map(Value::as_str).collect::<String>() == large);
+}
+
+#[test]
+fn networks_are_kept_apart() {
+    assert!(named(&web("", ""), "NetworkPolicy/").is_empty());
+    let rest = "  db: {image: db, networks: [back]}\n  off: {image: off, network_mode: none}\nnetworks: {back: {internal: true}}";
+    let all = web("networks: [default, back], ports: ['80:8080']", rest);
+    let policy = |name: &str| &all[format!("NetworkPolicy/shop-{name}")]["spec"];
+    assert_eq!(policy("web")["ingress"][1], json!({"ports": [{"port": 8080, "protocol": "TCP"}]}));
+    assert_eq!(policy("db")["egress"][0]["to"], json!([policy("web")["ingress"][0]["from"][0]]));
+    assert!(policy("off")["policyTypes"][1] == "Egress" && policy("off")["egress"].is_null());
+    assert_eq!(pod(&web("", "  guest: {image: guest, network_mode: 'service:web'}"))["containers"][1]["name"], "guest");
+}
+
+#[test]
+fn a_changed_task_is_another_job() {
+    let job = |value: &str| {
+        let rest = format!("  task: {{image: task, env_file: vars}}\n== vars\nA={value}");
+        named(&web("depends_on: {task: {condition: service_completed_successfully}}", &rest), "Job/")[0].clone()
+    };
+    assert_eq!(job("1"), job("1"));
+    assert_ne!(job("1")["metadata"]["name"], job("2")["metadata"]["name"]);
+}
+
+#[test]
+fn keys_without_a_counterpart_are_named_with_their_lines() {
+    let all = web(
+        "x-own: 1,\n    ulimits: {nproc: 1},\n    deploy: {replicas: 2, rollback_config: {delay: 1s}}",
+        "version: 3",
+    );
+    let left_out = |place: &str| format!("compose.yaml:{place}: has no counterpart and is left out");
+    assert_eq!(all["warnings"], json!([left_out("3: ulimits"), left_out("4: rollback_config")]));
+}
+
+#[test]
+fn mistakes_are_named_with_their_lines() {
+    for (keys, rest, error) in [
+        ("enviroment: []", "", ":2: enviroment: Compose has no such key here; is it environment?"),
+        ("image: again", "", ":2: image is written twice"),
+        ("ports: ['70000:80']", "", ":2: ports: \"70000\" is no port"),
+        ("ports: ['80:80']", "  b: {image: b, ports: ['80:81']}", ":3: ports: web publishes 80 too"),
+        ("volumes: ['data:/data']", "", ":2: volumes: data is not defined"),
+        ("volumes: ['a_b:/a']", "volumes: {a_b: , a-b: }", ":3: a_b: it would share the claim"),
+        ("healthcheck: {test: a, interval: 5}", "", ":2: interval: expected a duration"),
+        ("deploy: 3", "", ":2: deploy: expected a mapping"),
+        ("mem_limit: '1,5g'", "", ":2: mem_limit: expected a size"),
+        ("user: '${UNSET:?who}'", "", ":2: user: the variable UNSET needs a value: who"),
+        ("env_file: a", "== a\nA=1\nB='open", "a:2: B: the quote ' is never closed"),
+        ("secrets: [a]", "secrets: {a: {file: none}}", ":3: file: there is no file /shop/none"),
+        ("depends_on: [b]", "  b: {image: b, profiles: [x]}", ":2: b: the service b is not enabled"),
+        ("depends_on: [b]", "  b: {image: b, links: [web]}", "b, web would wait for each other"),
+        ("extends: web", "", ":2: extends: services extend each other in a circle"),
+        ("", "include: [compose.yaml]", ":3: include: files include each other in a circle"),
+        ("", "  WEB: {image: other}", ":3: WEB: compose.yaml:2 makes a Deployment web too"),
+    ] {
+        let all = web(keys, rest);
+        assert!(all["errors"][0].as_str().is_some_and(|told| told.contains(error)), "{keys}: {}", all["errors"]);
+    }
+    let levels: String = (1..40).map(|n| format!("x-{n}: &a{n} [*a{0}, *a{0}]\n", n - 1)).collect();
+    assert!(web("x-0: &a0 x", &levels)["errors"].to_string().contains("a file may have"));
+}

@@ -1,0 +1,157 @@
+//! Compose files among the manifests: which belong together, and what they may read of this machine.
+
+use std::{
+    fs,
+    io::{ErrorKind, Read},
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+};
+
+use clap::Args;
+use copepod_compose::{ComposeHost, ComposeObject, ComposeProject, MOUNT_BYTES_MAX, MOUNT_FILES_MAX, ProjectFile};
+
+use super::{
+    download,
+    sources::{self, ManifestText},
+};
+use crate::error::{CliError, ErrorContext};
+
+/// The names that Compose looks for in a directory, in its order.
+const MAIN_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+
+#[derive(Args, Default)]
+pub struct ComposeOptions {
+    /// Also the services of a Compose file that have this profile; may be given several times
+    #[arg(long = "profile", value_name = "PROFILE", help_heading = "Compose files")]
+    profiles: Vec<String>,
+    /// Variables for a Compose file, instead of the .env beside it; may be given several times
+    #[arg(long = "env-file", value_name = "FILE", help_heading = "Compose files")]
+    env_files: Vec<PathBuf>,
+    /// The name of the project [default: its `name`, or that of its directory]
+    #[arg(long, value_name = "NAME", help_heading = "Compose files")]
+    project_name: Option<String>,
+}
+
+/// The Compose file of a directory and its override; nothing if it has none.
+pub fn files_of(directory: &Path) -> Vec<PathBuf> {
+    let first = |names: [String; 4]| names.iter().map(|name| directory.join(name)).find(|path| path.is_file());
+    let is_compose = |path: &PathBuf| match (Machine { only: None }).text(path) {
+        // What cannot be parsed is reported when it is read.
+        Ok(Some(text)) => copepod_compose::is_compose(&text) || text.lines().any(|line| line.starts_with("services:")),
+        _ => false,
+    };
+    let Some(main) = first(MAIN_FILES.map(str::to_owned)).filter(is_compose) else { return Vec::new() };
+    [main].into_iter().chain(first(MAIN_FILES.map(|name| name.replace(".y", ".override.y")))).collect()
+}
+
+/// Files override those before them, until the main file of another directory begins a project of its own.
+pub fn projects(texts: &[ManifestText]) -> impl Iterator<Item = &[ManifestText]> {
+    texts.chunk_by(|before, next| {
+        let (before, next) = (Path::new(&before.name), Path::new(&next.name));
+        before.parent() == next.parent() || !MAIN_FILES.iter().any(|name| next.ends_with(name))
+    })
+}
+
+impl ComposeOptions {
+    /// The objects of one project, and its warnings.
+    pub fn convert(&self, texts: &[ManifestText]) -> Result<(Vec<ComposeObject>, Vec<String>), Vec<CliError>> {
+        let absolute =
+            |path: &Path| Path::new(".").join(path).canonicalize().context(path.display()).map_err(|it| vec![it]);
+        let first = Path::new(&texts[0].name);
+        let project = ComposeProject {
+            files: texts.iter().map(|text| (text.name.as_str(), text.text.as_str())).collect(),
+            directory: absolute(first.parent().filter(|_| first.is_file()).unwrap_or(Path::new("")))?,
+            name: self.project_name.as_deref(),
+            profiles: &self.profiles,
+            env_files: self.env_files.clone(),
+        };
+        let is_downloaded = texts.iter().any(|text| download::is_address(&text.name));
+        match copepod_compose::convert(&project, &Machine { only: is_downloaded.then_some(&self.env_files) }) {
+            Ok(converted) => Ok((converted.objects, converted.warnings.iter().map(ToString::to_string).collect())),
+            Err(errors) => Err(errors.iter().map(|error| CliError::new(error.to_string())).collect()),
+        }
+    }
+}
+
+struct Machine<'a> {
+    /// A file from the web could hand this machine's keys to its containers. So it gets these files, and nothing else.
+    only: Option<&'a [PathBuf]>,
+}
+
+impl ComposeHost for Machine<'_> {
+    fn variable(&self, name: &str) -> Option<String> {
+        std::env::var(name).ok().filter(|_| self.only.is_none())
+    }
+
+    fn text(&self, path: &Path) -> Result<Option<String>, String> {
+        // `.env` is also a usual name for Python's virtual environments.
+        if self.only.is_some_and(|only| !only.iter().any(|it| it == path)) || !path.exists() || path.is_dir() {
+            return Ok(None);
+        }
+        let text = sources::text(&path.display().to_string(), read(path, MOUNT_BYTES_MAX)?);
+        text.map(|text| Some(text.text)).map_err(|error| error.message)
+    }
+
+    fn files(&self, top: &Path) -> Result<Option<Vec<ProjectFile>>, String> {
+        if self.only.is_some() || top.metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+            return Ok(None);
+        }
+        let top = top.canonicalize().map_err(|error| format!("{}: {error}", top.display()))?;
+        let (mut files, mut pending, mut room) = (Vec::new(), vec![top.clone()], MOUNT_BYTES_MAX);
+        for _ in 0..=MOUNT_FILES_MAX {
+            let Some(path) = pending.pop() else {
+                files.sort_by(|one: &ProjectFile, other| one.path.cmp(&other.path));
+                return Ok(Some(files));
+            };
+            let failed = |error: std::io::Error| format!("{}: {error}", path.display());
+            if !path.canonicalize().map_err(failed)?.starts_with(&top) {
+                return Err(format!("the link {} leads out of the directory", path.display()));
+            }
+            let metadata = path.metadata().map_err(failed)?;
+            if metadata.is_dir() {
+                let entries = fs::read_dir(&path).and_then(Iterator::collect::<Result<Vec<_>, _>>).map_err(failed)?;
+                pending.extend(entries.iter().filter(|it| it.file_name() != ".git").map(fs::DirEntry::path));
+                continue;
+            }
+            let below = path.strip_prefix(&top).ok().and_then(Path::to_str).filter(|_| metadata.is_file());
+            let below = below.ok_or_else(|| format!("{} is no regular file with a name in UTF-8", path.display()))?;
+            let content = read(&path, room)?;
+            room -= content.len();
+            files.push(ProjectFile { path: below.to_owned(), content, mode: metadata.mode() });
+        }
+        Err(format!("{} has more than {MOUNT_FILES_MAX} files and directories", top.display()))
+    }
+}
+
+fn read(path: &Path, room: usize) -> Result<Vec<u8>, String> {
+    let mut bytes = Vec::new();
+    match fs::File::open(path).and_then(|file| file.take(room as u64 + 1).read_to_end(&mut bytes)) {
+        Ok(n) if n <= room => Ok(bytes),
+        Ok(_) => Err(format!("with {} it has more than {} MiB", path.display(), MOUNT_BYTES_MAX >> 20)),
+        Err(error) => Err(format!("{}: {error}", path.display())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_project_reads_only_what_it_mounts() {
+        let top = tempfile::tempdir().unwrap();
+        let at = |path: &str| top.path().join(path);
+        fs::create_dir_all(at("site/css")).unwrap();
+        for name in ["site/index", "site/css/a", "key", "compose.yml", "compose.override.yaml", "compose.test.yml"] {
+            fs::write(at(name), "services: {}").unwrap();
+        }
+        assert_eq!(files_of(top.path()), [at("compose.yml"), at("compose.override.yaml")]);
+        let names = |only| {
+            let files = Machine { only }.files(&at("site"))?;
+            Ok::<Vec<String>, String>(files.into_iter().flatten().map(|file| file.path).collect())
+        };
+        assert_eq!(names(None).unwrap(), ["css/a", "index"]);
+        assert!(names(Some(&[])).unwrap().is_empty(), "a file from the web");
+        std::os::unix::fs::symlink("../key", at("site/link")).unwrap();
+        assert!(names(None).unwrap_err().contains("leads out"));
+    }
+}

@@ -1,0 +1,163 @@
+//! Starts the services of a Compose project in order, and keeps one Job for each service that runs to its end.
+
+use std::sync::Arc;
+
+use copepod_api::{
+    DeleteOptions, Key, Object, Plan, PodPhase, Resource, Timestamp, User,
+    compose::{COMPLETED, DEPENDS_ON, HEALTHY, PROJECT_LABEL, SERVICE_LABEL, STARTED},
+    request::DeletionPropagation,
+    resource::PODS,
+};
+use copepod_store::{View, WatchEvent, WatchEventKind};
+use serde_json::{Value, json};
+
+use crate::{Controller, pods, requests};
+
+pub const CONTROLLER: Controller =
+    Controller { name: "compose-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
+
+const JOBS: Resource = Resource::known("batch", "jobs");
+
+fn all(view: &View) -> Vec<Key> {
+    keys(view, None)
+}
+
+/// Jobs of projects, and their pods that have no node yet.
+fn keys(view: &View, namespace: Option<&str>) -> Vec<Key> {
+    let objects = view.objects(&PODS, namespace).filter(|pod| pod.node.is_none()).chain(view.objects(&JOBS, namespace));
+    objects.filter(|it| it.meta.labels.contains_key(SERVICE_LABEL)).map(|it| it.key.clone()).collect()
+}
+
+fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
+    let key = &event.object.key;
+    if key.resource != PODS && key.resource != JOBS || !event.object.meta.labels.contains_key(SERVICE_LABEL) {
+        return Vec::new();
+    }
+    let state = |pod: &Object| (pod.facts().phase, pod.facts().is_ready);
+    let has_advanced = event.previous.as_ref().is_some_and(|before| state(before) != state(&event.object));
+    match has_advanced || key.resource == JOBS || event.kind == WatchEventKind::Deleted {
+        true => keys(view, Some(key.namespace())),
+        false => vec![key.clone()],
+    }
+}
+
+fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
+    let mut plan = Plan::nothing();
+    let Some(object) = view.object(key).filter(|it| it.node.is_none() && !it.meta.is_terminating()) else {
+        return plan;
+    };
+    let Some(service) = object.meta.labels.get(SERVICE_LABEL) else { return plan };
+    let user = User::system("system:controller:compose-controller");
+    if key.resource == JOBS {
+        if newest_job(view, object, service).is_some_and(|newest| newest.key != *key) {
+            let options =
+                DeleteOptions { propagation: Some(DeletionPropagation::Background), ..DeleteOptions::default() };
+            plan.push(requests::delete(&user, object, options));
+        }
+        return plan;
+    }
+    let gates = object.value()["spec"]["schedulingGates"].as_array().into_iter().flatten();
+    let (own, others): (Vec<&Value>, Vec<&Value>) = gates.partition(|gate| gate["name"] == DEPENDS_ON);
+    if own.is_empty() {
+        return plan;
+    }
+    let dependencies = object.meta.annotations.get(DEPENDS_ON).unwrap_or_default().split_terminator(',');
+    plan.reasons.extend(dependencies.filter_map(|dependency| unmet(view, object, dependency)));
+    plan.reasons.extend(predecessor(view, object, service).map(|pod| format!("waits for the pod {pod} to end")));
+    if plan.reasons.is_empty() {
+        plan.push(requests::patch(&user, object, json!({"spec": {"schedulingGates": others}})));
+    }
+    plan
+}
+
+/// The pods or Jobs of a service in the project of `beside`.
+fn of_service<'a>(view: &'a View, resource: &Resource, beside: &'a Object, service: &str) -> Vec<&'a Arc<Object>> {
+    let wanted = (beside.meta.labels.get(PROJECT_LABEL), Some(service));
+    let all = view.objects(resource, Some(beside.key.namespace()));
+    all.filter(|it| (it.meta.labels.get(PROJECT_LABEL), it.meta.labels.get(SERVICE_LABEL)) == wanted).collect()
+}
+
+fn newest_job<'a>(view: &'a View, beside: &'a Object, service: &str) -> Option<&'a Arc<Object>> {
+    let jobs = of_service(view, &JOBS, beside, service).into_iter().filter(|job| !job.meta.is_terminating());
+    jobs.max_by_key(|job| (job.meta.creation_timestamp, job.revision))
+}
+
+/// What a pod still waits for because of one `SERVICE=CONDITION`.
+fn unmet(view: &View, pod: &Object, dependency: &str) -> Option<String> {
+    let (service, condition) = dependency.split_once('=').unwrap_or((dependency, STARTED));
+    let job = newest_job(view, pod, service);
+    let job_is = |state: &str| {
+        let mut conditions = job.and_then(|job| job.value()["status"]["conditions"].as_array()).into_iter().flatten();
+        conditions.any(|condition| condition["type"] == state && condition["status"] == "True")
+    };
+    let mut pods = of_service(view, &PODS, pod, service).into_iter().filter(|pod| !pod.meta.is_terminating());
+    let (is_met, awaited) = match condition {
+        _ if job_is("Complete") => return None,
+        STARTED => (job_is("Failed") || pods.any(|pod| pod.facts().phase == PodPhase::Running), "to start"),
+        HEALTHY => (pods.any(|pod| pods::is_ready(pod)), "to be healthy"),
+        COMPLETED if job_is("Failed") => (false, "to complete, but its Job has failed: delete that and apply again"),
+        COMPLETED => (false, "to complete"),
+        _ => (false, "with an unknown condition"),
+    };
+    (!is_met).then(|| format!("waits for the service {service} {awaited}"))
+}
+
+/// For the pod of a Job, a pod of the Job before that still runs: both might write the same data.
+fn predecessor<'a>(view: &'a View, pod: &'a Object, service: &str) -> Option<&'a str> {
+    let job = pod.meta.controller().filter(|owner| owner.kind == "Job")?;
+    let mut running =
+        of_service(view, &PODS, pod, service).into_iter().filter(|it| it.node.is_some() && !pods::has_ended(it));
+    running.find(|other| other.meta.controller() != Some(job)).map(|other| other.key.name())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::ControllerFixture;
+
+    fn of(project: &str, service: &str) -> Value {
+        json!({"metadata": {"labels": {PROJECT_LABEL: project, SERVICE_LABEL: service}}})
+    }
+
+    fn waiting_for(dependencies: &str) -> ControllerFixture {
+        let (mut world, mut web) = (ControllerFixture::read("configmap x"), of("shop", "web"));
+        web["metadata"]["annotations"] = json!({DEPENDS_ON: dependencies});
+        web["spec"] = json!({"schedulingGates": [{"name": DEPENDS_ON}, {"name": "other"}]});
+        world.create("", "pods", "Pod", "default", "web", web);
+        world
+    }
+
+    fn reasons(world: &ControllerFixture) -> Vec<String> {
+        world.plan(&CONTROLLER, "pods default/web").reasons
+    }
+
+    #[test]
+    fn the_gate_opens_when_the_service_of_the_same_project_is_healthy() {
+        let mut world = waiting_for("db=service_started,db=service_healthy");
+        let ready = json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
+        world.create("", "pods", "Pod", "default", "db", of("shop", "db"));
+        world.create("", "pods", "Pod", "default", "foreign", of("blog", "db"));
+        world.edit("pods default/foreign", |pod| pod["status"] = ready.clone());
+        assert_eq!(reasons(&world).len(), 2);
+        world.edit("pods default/db", |pod| pod["status"]["phase"] = json!("Running"));
+        assert_eq!(reasons(&world), ["waits for the service db to be healthy"]);
+        let web = world.key("pods default/web");
+        assert!(world.woken(&CONTROLLER, "pods default/db", |pod| pod["status"] = ready).contains(&web));
+        world.apply(&world.plan(&CONTROLLER, "pods default/web"));
+        assert_eq!(world.value(&web)["spec"]["schedulingGates"], json!([{"name": "other"}]));
+        assert!(world.plan(&CONTROLLER, "pods default/web").is_nothing());
+    }
+
+    #[test]
+    fn only_the_newest_job_counts_and_stays() {
+        let mut world = waiting_for("migrate=service_completed_successfully");
+        let mut done = of("shop", "migrate");
+        done["status"] = json!({"conditions": [{"type": "Complete", "status": "True"}]});
+        world.create("batch", "jobs", "Job", "default", "old", done);
+        assert!(reasons(&world).is_empty());
+        world.create("batch", "jobs", "Job", "default", "new", of("shop", "migrate"));
+        assert_eq!(reasons(&world), ["waits for the service migrate to complete"]);
+        let n_deleted = |name| reconcile(&world.view, &Key::new(JOBS, "default", name), world.now).requests.len();
+        assert_eq!((n_deleted("old"), n_deleted("new")), (1, 0));
+    }
+}
