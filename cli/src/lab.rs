@@ -76,6 +76,9 @@ pub async fn fault(fault: LabCommand) -> CliResult {
     }
 }
 
+/// Each lab has a directory of its name in here.
+const DIRECTORY: &str = "/var/lib/copepod";
+
 /// A local cluster. Several can run side by side under different names, each with a network of its own.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lab {
@@ -100,7 +103,7 @@ impl Lab {
     }
 
     pub fn directory(&self) -> PathBuf {
-        PathBuf::from("/var/lib/copepod").join(&self.name)
+        PathBuf::from(DIRECTORY).join(&self.name)
     }
 
     pub fn run_directory(&self) -> PathBuf {

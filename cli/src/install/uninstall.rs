@@ -169,6 +169,7 @@ impl Installation {
         node_cleanup::unmount_below(&[&mounts[..], &[self.sandboxes(), self.memory()]].concat())?;
         for cgroup in &cgroups {
             node_cleanup::remove_cgroups(cgroup)?;
+            node_cleanup::remove_unused_root_cgroup();
         }
         if let Some(record) = &self.record {
             record.close_links()?;

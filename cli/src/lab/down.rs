@@ -4,7 +4,7 @@ use std::fs;
 
 use copepod_runtime::host::cgroup_mount;
 
-use super::{Lab, LabRole, Ledger, network, node_cleanup};
+use super::{Lab, LabRole, Ledger, ledger, network, node_cleanup};
 use crate::error::{CliResult, ErrorContext};
 
 pub fn down() -> CliResult {
@@ -36,17 +36,30 @@ pub fn down() -> CliResult {
         network::detach(member)?;
     }
     network::close(&lab, &ledger)?;
-    if let Some(before) = ledger.quick_moves_before {
-        cgroup_mount::set_favordynmods(before).context("the cgroups' mount option favordynmods")?;
+    let _alone = ledger::lock()?;
+    let is_last = Ledger::of_others(&lab).is_empty();
+    if is_last {
+        restore_machine(&ledger)?;
     }
     for directory in [lab.run_directory(), lab.directory()] {
         if directory.exists() {
             fs::remove_dir_all(&directory).context(directory.display())?;
         }
-        // The parent directory is shared with other labs and real servers of this machine, so it is removed only when
-        // empty.
-        let _ = directory.parent().map(fs::remove_dir);
+        // The parent directory is shared with real servers of this machine, so it is removed only when empty.
+        let _ = directory.parent().filter(|_| is_last).map(fs::remove_dir);
     }
     println!("the local cluster is gone");
+    Ok(())
+}
+
+/// Takes back what all labs of a machine share.
+fn restore_machine(ledger: &Ledger) -> CliResult {
+    node_cleanup::remove_unused_root_cgroup();
+    if let Some(before) = &ledger.ip_forward_before {
+        fs::write(network::IP_FORWARD, before).context(network::IP_FORWARD)?;
+    }
+    if let Some(before) = ledger.quick_moves_before {
+        cgroup_mount::set_favordynmods(before).context("the cgroups' mount option favordynmods")?;
+    }
     Ok(())
 }

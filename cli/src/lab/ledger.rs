@@ -3,9 +3,10 @@
 use std::{collections::BTreeMap, fs, path::PathBuf};
 
 use copepod_node_agent::firewall::FirewallChain;
+use copepod_runtime::host::cgroup_mount;
 use serde::{Deserialize, Serialize};
 
-use super::{Lab, LabMember, LabRole, process};
+use super::{Lab, LabMember, LabRole, network, process};
 use crate::error::{CliError, CliResult, ErrorContext};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,9 +39,41 @@ pub struct TrackedProcess {
 
 const VERSION: u32 = 1;
 
+/// Keeps other labs from beginning and ending, until it is dropped. The lock is on a directory that every machine has, so that no
+/// file of ours stays behind.
+pub fn lock() -> CliResult<fs::File> {
+    const LOCKED: &str = "/var/lib";
+    let directory = fs::File::open(LOCKED).context(LOCKED)?;
+    directory.lock().context(LOCKED)?;
+    Ok(directory)
+}
+
 impl Ledger {
-    pub fn new() -> Ledger {
-        Ledger { version: VERSION, ..Ledger::default() }
+    /// Begins the ledger of a lab. What the machine was like before is taken from other labs, which have changed it since.
+    pub fn begin(lab: &Lab) -> CliResult<Ledger> {
+        let _alone = lock()?;
+        let others = Ledger::of_others(lab);
+        let ledger = Ledger {
+            version: VERSION,
+            ip_forward_before: match others.is_empty() {
+                true => network::disabled_forwarding()?,
+                false => others.iter().find_map(|other| other.ip_forward_before.clone()),
+            },
+            quick_moves_before: others
+                .iter()
+                .find_map(|other| other.quick_moves_before)
+                .or_else(cgroup_mount::has_favordynmods),
+            ..Ledger::default()
+        };
+        ledger.write(lab)?;
+        Ok(ledger)
+    }
+
+    /// The ledgers of this machine's other labs.
+    pub fn of_others(lab: &Lab) -> Vec<Ledger> {
+        let entries = fs::read_dir(super::DIRECTORY).into_iter().flatten().flatten();
+        let labs = entries.filter_map(|entry| entry.file_name().into_string().ok()).map(|name| Lab { name });
+        labs.filter(|other| other != lab).filter_map(|other| Ledger::read(&other).ok()?).collect()
     }
 
     pub fn read(lab: &Lab) -> CliResult<Option<Ledger>> {

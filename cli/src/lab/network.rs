@@ -17,8 +17,7 @@ pub fn open(lab: &Lab, ledger: &mut Ledger) -> CliResult {
         );
         system("ip", &["-batch", "-"], &commands)?;
     }
-    let before = fs::read_to_string(IP_FORWARD).context(IP_FORWARD)?.trim().to_owned();
-    if before == "0" {
+    if let Some(before) = disabled_forwarding()? {
         ledger.ip_forward_before.get_or_insert(before);
         ledger.write(lab)?;
         fs::write(IP_FORWARD, "1").context(IP_FORWARD)?;
@@ -51,11 +50,13 @@ pub fn close(lab: &Lab, ledger: &Ledger) -> CliResult {
         system("ip", &["link", "del", &lab.bridge()], "")?;
     }
     let table = table(lab);
-    system("nft", &["-f", "-"], &format!("table ip {table} {{}}\ndelete table ip {table}\n"))?;
-    if let Some(before) = &ledger.ip_forward_before {
-        fs::write(IP_FORWARD, before).context(IP_FORWARD)?;
-    }
-    Ok(())
+    system("nft", &["-f", "-"], &format!("table ip {table} {{}}\ndelete table ip {table}\n")).map(drop)
+}
+
+/// The machine's setting, if it forwards no packets.
+pub fn disabled_forwarding() -> CliResult<Option<String>> {
+    let setting = fs::read_to_string(IP_FORWARD).context(IP_FORWARD)?.trim().to_owned();
+    Ok((setting == "0").then_some(setting))
 }
 
 /// Creates a member's namespace and link, unless they exist.

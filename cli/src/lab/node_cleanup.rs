@@ -97,9 +97,15 @@ fn directories(directory: &Path) -> Vec<PathBuf> {
 pub fn remove_cgroups(cgroup: &str) -> CliResult {
     for directory in cgroups(cgroup) {
         remove_cgroup(&directory).context(directory.display())?;
-        let _ = directory.parent().map(fs::remove_dir);
     }
     Ok(())
+}
+
+/// Removes the cgroup above those of all nodes, if no node has one in it.
+pub fn remove_unused_root_cgroup() {
+    for directory in cgroups("") {
+        let _ = fs::remove_dir(directory);
+    }
 }
 
 /// Removes a cgroup. It may stay busy for a moment after its processes have ended.

@@ -32,7 +32,7 @@ pub async fn up(wanted: UpArgs) -> CliResult {
     for mirror in &wanted.mirrors {
         crate::agent::mirror(mirror).map_err(|error| CliError::new(format!("--mirror {mirror}: {error}")))?;
     }
-    let mut ledger = Ledger::read(&lab)?.unwrap_or_else(Ledger::new);
+    let mut ledger = Ledger::read(&lab)?.map_or_else(|| Ledger::begin(&lab), Ok)?;
     if wanted.servers < ledger.servers || wanted.nodes < ledger.nodes {
         return Err(CliError::new(format!(
             "the local cluster has {} servers and {} nodes already",

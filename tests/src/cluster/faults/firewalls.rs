@@ -36,7 +36,8 @@ RULES
 rules() { nft --stateless list ruleset; iptables-legacy -S || true; }
 before=$(rules)
 
-trap '"$COPEPOD" down' EXIT
+echo 0 > /proc/sys/net/ipv4/ip_forward
+trap '"$COPEPOD" down; COPEPOD_LAB=${COPEPOD_LAB}b "$COPEPOD" down' EXIT
 "$COPEPOD" up --servers 1 --nodes 1
 node="ip netns exec copepod-$COPEPOD_LAB-n1"
 $node busybox ping -c 1 -w 10 192.0.2.2
@@ -49,7 +50,11 @@ fi
 iptables-nft -F FORWARD
 "$COPEPOD" up --servers 1 --nodes 1
 $node busybox ping -c 1 -w 10 192.0.2.2
+# Another lab begins later and ends later: the machine forwards for as long as one of them is there.
+COPEPOD_LAB=${COPEPOD_LAB}b "$COPEPOD" up --servers 1 --nodes 0
 "$COPEPOD" down
+ip netns exec "copepod-${COPEPOD_LAB}b-s1" busybox ping -c 1 -w 10 192.0.2.2
+COPEPOD_LAB=${COPEPOD_LAB}b "$COPEPOD" down
 after=$(rules)
 [ "$before" = "$after" ] || { echo "left behind: $after"; exit 1; }
 echo "all is well"
