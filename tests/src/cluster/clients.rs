@@ -9,12 +9,13 @@ use std::{
     process::{Command, Stdio},
 };
 
-use super::harness::{HELLO, LabCluster, beside_program, text};
+use super::harness::{HELLO, LabCluster, beside_program, making, text};
 
 const CLIENTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/clients");
 
 /// The directory in which the clients are installed. It is created on first use, and again when their versions change.
 pub fn installed() -> PathBuf {
+    let _alone = making("clients");
     let directory = beside_program("clients");
     let wanted = fs::read_to_string(Path::new(CLIENTS).join("requirements.txt")).expect("the list of clients");
     let done = directory.join("installed.txt");

@@ -1,5 +1,7 @@
 //! The test harness: a local cluster for one test, and helpers around it.
 
+mod lab_name;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
@@ -17,8 +19,7 @@ use std::{
 
 use serde_json::Value;
 
-/// Name of the tests' local cluster, which can run beside the developer's own.
-pub const LAB: &str = "test";
+pub use self::lab_name::LAB;
 
 /// How long a condition may take before a test fails: far longer than it should.
 pub const PATIENCE: Duration = Duration::from_secs(90);
@@ -517,7 +518,8 @@ pub fn busybox_root() -> PathBuf {
     const APPLETS: &[&str] = &[
         "cat", "chmod", "dd", "echo", "hostname", "id", "nslookup", "rm", "sleep", "tar", "test", "touch", "wget", "sh",
     ];
-    let root = program().with_file_name("busybox-root");
+    let _alone = making("busybox-root");
+    let root = beside_program("busybox-root");
     fs::create_dir_all(root.join("bin")).expect("made");
     fs::create_dir_all(root.join("tmp")).expect("made");
     if !root.join("bin/busybox").exists() {
@@ -532,6 +534,13 @@ pub fn busybox_root() -> PathBuf {
 /// The path of an artefact that tests create once and reuse.
 pub fn beside_program(name: &str) -> PathBuf {
     program().with_file_name(name)
+}
+
+/// Keeps other tests from making the same artefact, until it is dropped.
+pub fn making(name: &str) -> fs::File {
+    let lock = fs::File::create(beside_program(&format!("{name}.lock"))).expect("made");
+    lock.lock().expect("locked");
+    lock
 }
 
 /// The binary under test, which is beside the tests' own.
@@ -555,6 +564,7 @@ pub fn clock() -> PathBuf {
 
 /// Compiles a single source file, unless an up-to-date result exists beside the binary.
 fn compiled(name: &str, source: &str, how: &[&str]) -> PathBuf {
+    let _alone = making(name);
     let made = beside_program(name);
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(source);
     let changed = |path: &Path| fs::metadata(path).and_then(|metadata| metadata.modified()).ok();

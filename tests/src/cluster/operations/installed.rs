@@ -13,7 +13,7 @@ use std::{
 
 use serde_json::json;
 
-use crate::cluster::harness::{self, BUSYBOX, LabCluster, text, within};
+use crate::cluster::harness::{self, BUSYBOX, LAB, LabCluster, text, within};
 
 /// Name of the node. Only its cgroups are on the real machine.
 const NODE: &str = "test-installed";
@@ -284,7 +284,7 @@ fn containers_are_told_when_the_machine_shuts_down() {
 #[test]
 fn a_node_that_was_deleted_says_so_and_how_to_come_back() {
     let cluster = LabCluster::up(1, 1);
-    let status = || text(&cluster.try_run(&["agent", "status", "--run-dir", "/run/copepod/test/n1"]));
+    let status = || text(&cluster.try_run(&["agent", "status", "--run-dir", &format!("/run/copepod/{LAB}/n1")]));
     cluster.until("the node is led", || status().contains("node n1 is led by server"));
     cluster.ok(&["delete", "node", "n1"]);
     cluster.until("the agent knows it", || status().contains("node n1 was deleted from the cluster"));
