@@ -3,7 +3,7 @@
 mod node;
 mod record;
 mod registries;
-mod resources;
+pub(crate) mod resources;
 mod status;
 mod stop_pods;
 

@@ -46,7 +46,7 @@ pub enum Install {
     /// A node; takes what `copepod agent` takes
     Agent(agent::AgentRunArgs),
     /// A server that runs pods, too: alone, a cluster of one machine
-    Both(Both),
+    Both(Box<Both>),
 }
 
 #[derive(Args)]
@@ -71,7 +71,7 @@ pub async fn install(wanted: Install, matches: &ArgMatches) -> CliResult {
     let fits = match &wanted {
         Install::Server(server) => server.check(),
         Install::Agent(agent) => agent.check(),
-        Install::Both(Both { server, node }) => server.check().and_then(|()| node.check()),
+        Install::Both(both) => both.server.check().and_then(|()| both.node.check()),
     };
     fits.map_err(CliError::new)?;
     let of_verb = |matches: &ArgMatches| matches.subcommand().map(|(_, verb)| verb.clone()).unwrap_or_default();

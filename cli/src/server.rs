@@ -3,6 +3,7 @@
 //! Without a verb it runs a server on this machine. The verbs send requests to a cluster, except `recover`, whose
 //! cluster cannot answer.
 
+mod acme;
 mod list;
 mod members;
 mod recover;

@@ -12,9 +12,10 @@ mod server;
 
 pub use admin_api::{BackupError, BackupSummary, check_backup, restore};
 pub use copepod_apiserver::accept_websocket_token;
+pub use copepod_controllers::services::certificates::AcmeDirectory;
 pub use copepod_replica::{Founder, RecoveredCluster};
 pub use error::ServerError;
-pub use leader::certificates::acme::AcmeSettings;
+pub use leader::certificates::acme::{AcmeSettings, DnsProvider, DnsSolver};
 pub use membership::server_identity::{ServerRecoveryError, recover};
 pub use raft_cluster_store::RaftClusterStore;
 pub use server::{JoinTarget, ServerConfig, run, run_and_notify};

@@ -38,7 +38,8 @@ pub struct GatewayState {
     pub backends: BTreeMap<String, Arc<Backend>>,
     /// By Secret, as `NAMESPACE/NAME`.
     pub certificates: BTreeMap<String, Arc<TlsCertificate>>,
-    /// What certificate authorities are answered that ask for `/.well-known/acme-challenge/TOKEN`, by token.
+    /// What certificate authorities are answered that ask for `/.well-known/acme-challenge/TOKEN`, by token; and those that ask
+    /// in a TLS handshake, by host.
     pub challenges: BTreeMap<String, Arc<String>>,
 }
 

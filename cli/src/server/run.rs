@@ -1,13 +1,13 @@
 //! `copepod server` without a verb: one server of the control plane.
 
-use std::{fs, net::SocketAddr, path::PathBuf};
+use std::net::SocketAddr;
 
 use clap::Args;
 use copepod_api::{ClusterNetwork, cluster_network::NetworkSettings};
-use copepod_control_plane::{AcmeSettings, JoinTarget, ServerConfig};
+use copepod_control_plane::{JoinTarget, ServerConfig};
 use tokio_util::sync::CancellationToken;
 
-use super::ServerIdentityArgs;
+use super::{ServerIdentityArgs, acme::AcmeArgs};
 use crate::{
     error::{CliError, CliResult},
     os::{host, sd_notify},
@@ -55,51 +55,6 @@ struct ClusterNetworkArgs {
     /// What names of services and pods end in, in a new cluster; it never changes [default: cluster.local]
     #[arg(long, env = "COPEPOD_CLUSTER_DOMAIN", value_name = "DOMAIN")]
     cluster_domain: Option<String>,
-}
-
-/// Where certificates for applications are ordered: the same on all servers, since the leader does it.
-#[derive(Args)]
-struct AcmeArgs {
-    /// ACME directory of an authority that certificates for Ingresses are ordered from, such as
-    /// https://acme-v02.api.letsencrypt.org/directory; without it the cluster's own authority signs them
-    #[arg(long, env = "COPEPOD_ACME_DIRECTORY", value_name = "URL")]
-    acme_directory: Option<String>,
-    /// Where that authority writes to about certificates
-    #[arg(long, env = "COPEPOD_ACME_EMAIL", value_name = "ADDRESS")]
-    acme_email: Option<String>,
-    /// Whether you agree to that authority's terms of service: true or false. It issues nothing to those who do not
-    #[arg(
-        long, env = "COPEPOD_ACME_AGREE_TOS", value_name = "BOOL", num_args = 0..=1, require_equals = true,
-        default_missing_value = "true"
-    )]
-    acme_agree_tos: Option<bool>,
-    /// File with the authority (PEM) that certifies the directory's server, if the machine does not know it
-    #[arg(long, env = "COPEPOD_ACME_CA_FILE", value_name = "FILE")]
-    acme_ca_file: Option<PathBuf>,
-}
-
-impl AcmeArgs {
-    fn settings(&self) -> Result<Option<AcmeSettings>, String> {
-        let Some(directory) = self.acme_directory.clone().filter(|directory| !directory.is_empty()) else {
-            return Ok(None);
-        };
-        if !directory.starts_with("https://") {
-            return Err(format!("--acme-directory: {directory:?} does not begin with https://"));
-        }
-        if self.acme_agree_tos != Some(true) {
-            return Err(format!(
-                "--acme-directory: {directory} issues certificates only to those who agree to its terms of service; if you \
-                 do, say --acme-agree-tos"
-            ));
-        }
-        let read = |path: &PathBuf| {
-            fs::read_to_string(path).map_err(|error| format!("--acme-ca-file: {}: {error}", path.display()))
-        };
-        let authority_pem = self.acme_ca_file.as_ref().map(read).transpose()?;
-        let settings = AcmeSettings { directory, email: self.acme_email.clone(), authority_pem };
-        settings.check().map_err(|why| format!("--acme-ca-file: {why}"))?;
-        Ok(Some(settings))
-    }
 }
 
 impl ClusterNetworkArgs {

@@ -3,7 +3,9 @@
 pub(crate) mod acme;
 
 use copepod_api::{Key, Plan, Status, Timestamp, k8s_openapi::api::core::v1::Secret, resource::SECRETS};
-use copepod_controllers::services::certificates::{self, AUTHORITY_NAMESPACE, AUTHORITY_SECRET, CertificateFiles};
+use copepod_controllers::services::certificates::{
+    self, AUTHORITY_NAMESPACE, AUTHORITY_SECRET, AcmeDirectory, CertificateFiles,
+};
 use copepod_identity::{ApplicationAuthority, IssuedCertificate};
 use copepod_store::{View, WatchEvent};
 
@@ -11,8 +13,7 @@ use crate::leader::controller_manager::Reconciler;
 
 /// Makes what is missing, and renews it.
 pub struct ApplicationCertificates {
-    /// The URL of the ACME directory that certificates are ordered from.
-    pub directory: Option<String>,
+    pub directory: Option<AcmeDirectory>,
 }
 
 impl Reconciler for ApplicationCertificates {
@@ -29,7 +30,7 @@ impl Reconciler for ApplicationCertificates {
     }
 
     fn reconcile(&self, view: &View, key: &Key, now: Timestamp) -> Plan {
-        certificates::reconcile(view, key, &|hosts| sign(view, hosts, now), self.directory.as_deref(), now)
+        certificates::reconcile(view, key, &|hosts| sign(view, hosts, now), self.directory.as_ref(), now)
     }
 
     fn refused(&self, view: &View, key: &Key, why: &Status, now: Timestamp) -> Plan {

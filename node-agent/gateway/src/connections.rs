@@ -23,7 +23,7 @@ use hyper_util::{
 use recorded_stream::RecordedStream;
 use rustls::server::Acceptor;
 use tokio::{
-    io::{AsyncRead, AsyncWrite},
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt},
     net::TcpStream,
     sync::{mpsc, watch},
     time::timeout,
@@ -35,7 +35,7 @@ use crate::{
     proxy::Proxy,
     streams,
     table::{ListenerGroup, RoutingTable, ServedListener, ServedPort},
-    tls::clients,
+    tls::{acme, clients},
 };
 
 /// Who has not sent the head of a request by then is not going to.
@@ -155,6 +155,13 @@ async fn serve_tls(
     let hello = LazyConfigAcceptor::new(Acceptor::default(), RecordedStream::new(stream));
     let mut start = timeout(HANDSHAKE_MAX, hello).await??;
     let name = start.client_hello().server_name().unwrap_or_default().to_ascii_lowercase();
+    if acme::is_challenge(&start.client_hello())
+        && let Some(proof) = table.challenge(&name)
+    {
+        let settings = acme::settings(&name, proof).map_err(io::Error::other)?;
+        start.io.forget();
+        return timeout(HANDSHAKE_MAX, async { start.into_stream(settings).await?.shutdown().await }).await?;
+    }
     let Some((group, listener)) = table.find_listener(port, &name) else {
         return Err(io::Error::other(format!("no listener is for {name}")));
     };

@@ -1,5 +1,6 @@
 //! Certificates, and who is trusted, on both sides of the gateway.
 
+pub mod acme;
 pub mod clients;
 pub mod pods;
 

@@ -36,7 +36,7 @@ use self::{
 };
 pub use self::{
     made_certificate::CertificateFiles,
-    orders::{CertificateOrder, OrderRefusal},
+    orders::{AcmeDirectory, CertificateOrder, OrderRefusal},
 };
 use crate::{
     controller_refs::owner_references,
@@ -140,13 +140,15 @@ impl CertificateNeed {
         foreign
     }
 
-    /// The directory, if its authority may have these hosts proved by HTTP.
-    fn directory<'d>(&self, directory: Option<&'d str>) -> Option<&'d str> {
-        directory.filter(|_| !self.hosts.iter().any(|host| host.starts_with("*.")))
+    /// The directory, if its authority can have all these hosts proved.
+    fn directory<'d>(&self, directory: Option<&'d AcmeDirectory>) -> Option<&'d str> {
+        let directory = directory?;
+        let is_provable = |host: &String| !host.starts_with("*.") || directory.is_proved_in_dns(host);
+        self.hosts.iter().all(is_provable).then_some(&directory.url)
     }
 
     /// When another certificate has to take the place of this one.
-    fn due(&self, made: &MadeCertificate, issuer: &str, directory: Option<&str>) -> Timestamp {
+    fn due(&self, made: &MadeCertificate, issuer: &str, directory: Option<&AcmeDirectory>) -> Timestamp {
         let directory = self.directory(directory);
         let is_of_wanted = match directory {
             Some(directory) => made.issuer == directory,
@@ -167,7 +169,7 @@ impl CertificateNeed {
         view: &View,
         key: &Key,
         (sign, issuer): (CertificateSigner<'_>, &str),
-        directory: Option<&str>,
+        directory: Option<&AcmeDirectory>,
         now: Timestamp,
     ) {
         let hosts: Vec<String> = self.hosts.iter().cloned().collect();
@@ -178,7 +180,9 @@ impl CertificateNeed {
                 plan.requests.extend(write(key, secret, &made, &files, &self.consumers));
                 if self.directory(directory).is_none() {
                     let way_out = match directory {
-                        Some(_) => "names with * cannot be proved by HTTP",
+                        Some(_) => {
+                            "names with * cannot be proved by HTTP, only in a domain that servers know by --acme-dns-domains"
+                        }
                         None => "servers with --acme-directory get some that all trust",
                     };
                     let message = format!(
@@ -210,9 +214,15 @@ fn secret_of_foreign(certificate: &Object) -> Option<String> {
     value["spec"]["secretName"].as_str().map(str::to_owned)
 }
 
-/// Makes or renews the certificate in a Secret. `directory` is the URL of an authority's ACME directory, if the servers know one: then
+/// Makes or renews the certificate in a Secret. Where the servers know a `directory`,
 /// the cluster's own certificate serves until the ordered one is there.
-pub fn reconcile(view: &View, key: &Key, sign: CertificateSigner<'_>, directory: Option<&str>, now: Timestamp) -> Plan {
+pub fn reconcile(
+    view: &View,
+    key: &Key,
+    sign: CertificateSigner<'_>,
+    directory: Option<&AcmeDirectory>,
+    now: Timestamp,
+) -> Plan {
     let mut plan = Plan::nothing();
     let order = renew(&mut plan, view, key, sign, directory, whole_seconds(now));
     plan.requests.extend(place(view, key, order));
@@ -225,7 +235,7 @@ fn renew(
     view: &View,
     key: &Key,
     sign: CertificateSigner<'_>,
-    directory: Option<&str>,
+    directory: Option<&AcmeDirectory>,
     now: Timestamp,
 ) -> Option<CertificateOrder> {
     let secret = view.object(key);
@@ -325,6 +335,13 @@ pub fn made_by(view: &View, directory: &str) -> Vec<(Key, String, Timestamp)> {
         Some((secret.key.clone(), chain(secret)?, made.renewal()))
     };
     view.objects(&SECRETS, None).filter_map(of_directory).collect()
+}
+
+/// The chain that an order's certificate is to replace, if the same authority has issued it.
+pub fn replaced_chain(view: &View, order: &CertificateOrder) -> Option<String> {
+    let secret = view.object(&order.target())?;
+    MadeCertificate::read(secret).filter(|made| made.issuer == order.directory)?;
+    chain(secret)
 }
 
 /// Has a certificate renewed at another time, if it is still there.

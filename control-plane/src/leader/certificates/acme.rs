@@ -5,8 +5,10 @@
 
 mod account;
 mod challenges;
+mod dns;
 mod http_client;
 mod order;
+mod proofs;
 mod renewal_information;
 
 use std::{
@@ -16,12 +18,13 @@ use std::{
 };
 
 use copepod_api::{Key, Timestamp, resource::SECRETS};
-use copepod_controllers::services::certificates::CertificateOrder;
+use copepod_controllers::services::certificates::{AcmeDirectory, CertificateOrder};
 use copepod_nodes::NodeService;
 use copepod_store::ClusterStore;
 use futures::{StreamExt, stream::FuturesUnordered};
 
 use self::account::AcmeAccount;
+pub use self::dns::{DnsProvider, DnsSolver};
 
 /// How many orders are under way at once. Each waits for the authority most of the time.
 const ORDERS_AT_ONCE: usize = 16;
@@ -36,8 +39,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(600);
 /// Which authority certificates are ordered from.
 #[derive(Clone, Debug)]
 pub struct AcmeSettings {
-    /// The URL of its directory.
-    pub directory: String,
+    pub directory: AcmeDirectory,
+    /// Writes the proofs for the directory's `dns_domains`.
+    pub dns: Option<DnsSolver>,
     /// Where it writes to about certificates.
     pub email: Option<String>,
     /// Who certifies its own server, as PEM. Without it, those that the machine trusts.

@@ -14,16 +14,21 @@ use crate::cluster::harness::{LAB, LabCluster, beside_program, hello_manifest, r
 const DIRECTORY: &str = "https://127.0.0.1:14000/dir";
 const NAMES: &str = "127.0.0.1:8053";
 
-/// The authority, and a name server that sends it to a node for all hosts.
+const TSIG_SECRET: &str = "YSBzZWNyZXQgdGhhdCBvbmx5IHRlc3RzIGtub3cgb2Yu";
+
+/// The type of Secrets with orders, and their annotation.
+const ORDER: &str = "copepod.io/acme-order";
+
+/// The authority, and a name server that sends it to a node.
 struct Authority(Vec<Child>);
 
 impl Authority {
-    fn start(cluster: &LabCluster) -> Authority {
+    fn start(cluster: &LabCluster, http_port: u16) -> Authority {
         let directory = cluster.directory();
         let config = json!({"pebble": {
             "listenAddress": "127.0.0.1:14000", "managementListenAddress": "127.0.0.1:15000",
-            "certificate": beside_program("acme.crt"), "privateKey": beside_program("acme.key"),
-            "httpPort": 80, "tlsPort": 5001, "domainBlocklist": ["blocked.test"],
+            "certificate": own_file("crt"), "privateKey": own_file("key"),
+            "httpPort": http_port, "tlsPort": 443, "domainBlocklist": ["blocked.test"],
         }});
         let file = directory.join("pebble.json");
         fs::write(&file, config.to_string()).expect("written");
@@ -38,14 +43,43 @@ impl Authority {
                 .stdout(log.try_clone().expect("a file"))
                 .stderr(log)
                 .spawn()
-                .expect("pebble is installed")
+                .expect("pebble and knot are installed")
         };
-        let names = ["-dns01", NAMES, "-http01=", "-https01=", "-tlsalpn01=", "-management", "127.0.0.1:8055"];
-        let node = cluster.node_address("n1");
-        let names = start(&[&["pebble-challtestsrv", "-defaultIPv6=", "-defaultIPv4", &node], &names[..]].concat());
+        let names = start(&["knotd", "--config", &name_server_config(cluster)]);
         let authority = start(&["pebble", "-config", &file.display().to_string(), "-dnsserver", NAMES]);
         Authority(vec![names, authority])
     }
+}
+
+/// Writes the settings of Knot with the zone `test`, which takes signed updates. Returns their path.
+fn name_server_config(cluster: &LabCluster) -> String {
+    let directory = cluster.directory().display().to_string();
+    let zone = format!("@ 1 SOA web me 1 60 60 60 1\n@ 1 NS web\nweb 1 A {}\n", cluster.node_address("n1"));
+    fs::write(format!("{directory}/test.zone"), zone).expect("written");
+    let config = format!(
+        "
+server:
+  listen: 127.0.0.1@8053
+  rundir: {directory}
+database:
+  storage: {directory}
+key:
+  - id: acme
+    algorithm: hmac-sha256
+    secret: {TSIG_SECRET}
+acl:
+  - id: proofs
+    key: acme
+    action: update
+zone:
+  - domain: test
+    storage: {directory}
+    acl: proofs
+"
+    );
+    let path = format!("{directory}/knot.conf");
+    fs::write(&path, config).expect("written");
+    path
 }
 
 impl Drop for Authority {
@@ -68,55 +102,88 @@ fn ingress(name: &str, host: &str) -> Value {
     })
 }
 
-#[test]
-fn a_certificate_is_ordered_served_and_renewed() {
-    let [certificate, key] = ["acme.crt", "acme.key"].map(|file| beside_program(file).display().to_string());
-    let curve = "ec_paramgen_curve:prime256v1";
-    run(
-        "openssl",
-        &[
-            "req",
-            "-x509",
-            "-newkey",
-            "ec",
-            "-pkeyopt",
-            curve,
-            "-nodes",
-            "-days",
-            "2",
-            "-subj",
-            "/CN=acme",
-            "-addext",
-            "subjectAltName=IP:127.0.0.1",
-            "-keyout",
-            &key,
-            "-out",
-            &certificate,
-        ],
-    );
-    let settings = beside_program("acme.yaml");
+/// A cluster that knows the authority, with an application. `http_port` is where the authority looks for proofs by HTTP.
+fn cluster_with_authority(http_port: u16) -> (LabCluster, Authority) {
+    let [certificate, key, tsig, settings] = ["crt", "key", "tsig", "yaml"].map(own_file);
+    let request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN=acme -addext \
+                   subjectAltName=IP:127.0.0.1";
+    run("openssl", &request.split(' ').chain(["-keyout", &key, "-out", &certificate]).collect::<Vec<_>>());
+    fs::write(&tsig, format!("hmac-sha256:acme:{TSIG_SECRET}\n")).expect("written");
     let server = json!({
         "acmeDirectory": DIRECTORY, "acmeAgreeTOS": true, "acmeEmail": "me@example.org", "acmeCAFile": certificate,
+        "acmeDNSDomains": ["own.test", "lost.example"], "acmeDNSServer": NAMES, "acmeDNSKeyFile": tsig, "acmeDNSWait": "0s",
     });
     fs::write(&settings, json!({ "server": server }).to_string()).expect("written");
-    let cluster = LabCluster::up_with(1, 1, &["--config", &settings.display().to_string()]);
-    let _authority = Authority::start(&cluster);
-
+    let cluster = LabCluster::up_with(1, 1, &["--config", &settings]);
+    let authority = Authority::start(&cluster, http_port);
     cluster.apply(&hello_manifest(1, "hello"));
     cluster.until_ready("hello", 1);
-    cluster.apply(&ingress("web", "web.test").to_string());
-    let root = cluster.directory().join("root.crt");
-    let node = cluster.node_address("n1");
+    cluster.until("the name server answers", || records("A", "web.test").contains(&cluster.node_address("n1")));
+    cluster.until("the authority answers", || root_certificate().contains("CERTIFICATE"));
+    (cluster, authority)
+}
+
+fn own_file(extension: &str) -> String {
+    beside_program(&format!("acme-{LAB}.{extension}")).display().to_string()
+}
+
+/// What a command prints in the server's network.
+fn at_server(command: &str) -> String {
+    let mut ip = Command::new("ip");
+    text(&ip.args(["netns", "exec", &format!("copepod-{LAB}-s1")]).args(command.split(' ')).output().expect("it runs"))
+}
+
+fn root_certificate() -> String {
+    at_server("curl -sk --noproxy * https://127.0.0.1:15000/roots/0")
+}
+
+fn records(kind: &str, name: &str) -> String {
+    at_server(&format!("busybox nslookup -type={kind} {name} {NAMES}"))
+}
+
+/// Waits until a client that trusts the authority alone gets an answer.
+#[track_caller]
+fn until_trusted(cluster: &LabCluster, host: &str) {
+    let (root, node) = (cluster.directory().join("root.crt"), cluster.node_address("n1"));
+    fs::write(&root, root_certificate()).expect("written");
     cluster.until("the ordered certificate is served", || {
-        let namespace = format!("copepod-{LAB}-s1");
-        let words = ["netns", "exec", &namespace, "curl", "-sk", "--noproxy", "*", "https://127.0.0.1:15000/roots/0"];
-        let known = Command::new("ip").args(words).output().expect("curl is installed");
-        fs::write(&root, known.stdout).expect("written");
         let mut curl = Command::new("curl");
         curl.args(["-sS", "--noproxy", "*", "--max-time", "5", "--cacert"]).arg(&root);
-        curl.args(["--resolve", &format!("web.test:443:{node}"), "https://web.test/"]);
+        curl.args(["--resolve", &format!("{host}:443:{node}"), &format!("https://{host}/")]);
         text(&curl.output().expect("curl is installed")).starts_with("hello from")
     });
+}
+
+#[test]
+fn hosts_are_proved_in_the_dns_and_by_tls_where_port_80_is_closed() {
+    let (cluster, _authority) = cluster_with_authority(81);
+    // Both proofs stand under one name.
+    let mut wild = ingress("wild", "*.own.test");
+    wild["spec"]["tls"][0]["hosts"] = json!(["*.own.test", "own.test"]);
+    cluster.apply(&wild.to_string());
+    until_trusted(&cluster, "any.own.test");
+    cluster.until("the proofs are gone", || records("TXT", "_acme-challenge.own.test").contains("NXDOMAIN"));
+
+    cluster.apply(&ingress("web", "web.test").to_string());
+    cluster.until("the proof by HTTP has failed", || cluster.ok(&["why", "ingress/web"]).contains("web.test:81"));
+    let secrets = cluster.items(&["secrets", "-n", "kube-system"]);
+    let secret = secrets.iter().find(|secret| secret["type"] == ORDER).expect("an order");
+    let mut order: Value = serde_json::from_str(&string(&secret["metadata"]["annotations"][ORDER])).expect("JSON");
+    (order["nextTry"], order["refusal"]) = (Value::Null, Value::Null);
+    let name = string(&secret["metadata"]["name"]);
+    cluster.kubectl(&format!("annotate --overwrite -n kube-system secret {name} {ORDER}={order}"));
+    until_trusted(&cluster, "web.test");
+
+    cluster.apply(&ingress("lost", "*.lost.example").to_string());
+    cluster
+        .until("the name server's refusal is told", || cluster.ok(&["why", "ingress/lost"]).contains("it has no zone"));
+}
+
+#[test]
+fn a_certificate_is_ordered_served_and_renewed() {
+    let (cluster, _authority) = cluster_with_authority(80);
+    cluster.apply(&ingress("web", "web.test").to_string());
+    until_trusted(&cluster, "web.test");
     let proofs = || cluster.get(&["configmaps", "acme-challenges", "-n", "kube-system"])["data"].clone();
     assert!(proofs().as_object().is_none_or(serde_json::Map::is_empty), "{}", proofs());
 
@@ -129,7 +196,7 @@ fn a_certificate_is_ordered_served_and_renewed() {
     cluster.kubectl(&format!("annotate --overwrite secret web-tls copepod.io/certificate={made}"));
     cluster.until("the certificate is renewed", || !chain().is_empty() && chain() != first);
     let mut orders = cluster.items(&["secrets", "-n", "kube-system"]);
-    orders.retain(|secret| secret["type"] == "copepod.io/acme-order");
+    orders.retain(|secret| secret["type"] == ORDER);
     assert!(orders.is_empty(), "nothing is left to order: {orders:?}");
 
     cluster.apply(&ingress("blocked", "blocked.test").to_string());

@@ -25,6 +25,21 @@ const SECRET_TYPE: &str = "copepod.io/acme-order";
 const RETRY_MIN: i64 = 60;
 const RETRY_MAX: i64 = 12 * 3600;
 
+/// An authority that certificates are ordered from.
+#[derive(Clone, Debug)]
+pub struct AcmeDirectory {
+    pub url: String,
+    /// The domains in whose DNS the servers can write proofs, in lower case.
+    pub dns_domains: Vec<String>,
+}
+
+impl AcmeDirectory {
+    pub fn is_proved_in_dns(&self, host: &str) -> bool {
+        let mut rests = self.dns_domains.iter().filter_map(|domain| host.strip_suffix(domain.as_str()));
+        rests.any(|rest| rest.is_empty() || rest.ends_with('.'))
+    }
+}
+
 /// Why a certificate could not be had.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OrderRefusal {

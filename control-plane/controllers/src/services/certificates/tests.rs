@@ -39,7 +39,9 @@ fn look(world: &mut ControllerFixture, secret: &str) -> String {
 fn look_knowing(directory: Option<&str>, world: &mut ControllerFixture, secret: &str) -> String {
     let now = world.now;
     let sign = |hosts: &[String]| Ok(files(&format!("{} since {}", hosts.join(" "), now.as_second()), now));
-    let plan = reconcile(&world.view, &world.key(&format!("secrets {secret}")), &sign, directory, now);
+    let directory =
+        directory.map(|url| AcmeDirectory { url: url.to_owned(), dns_domains: vec!["own.test".to_owned()] });
+    let plan = reconcile(&world.view, &world.key(&format!("secrets {secret}")), &sign, directory.as_ref(), now);
     let told = world.print(&plan);
     world.apply(&plan);
     told
@@ -317,4 +319,14 @@ fn names_with_a_star_are_signed_by_the_cluster() {
     ingress(&mut world, "default", json!([{"hosts": ["*.a.test"]}]));
     assert!(look_knowing(DIRECTORY, &mut world, "default/web-tls").contains("cannot be proved by HTTP"));
     assert_eq!(order(&world), None);
+}
+
+#[test]
+fn names_with_a_star_are_ordered_in_domains_whose_dns_servers_can_change() {
+    for (host, is_ordered) in [("*.own.test", true), ("*.a.own.test", true), ("*.unknown.test", false)] {
+        let mut world = world();
+        ingress(&mut world, "default", json!([{"hosts": [host, "a.test"]}]));
+        look_knowing(DIRECTORY, &mut world, "default/web-tls");
+        assert_eq!(order(&world).is_some(), is_ordered, "{host}");
+    }
 }

@@ -43,7 +43,7 @@ impl AcmeAccount {
                 let contact: Vec<&str> = contact.iter().map(String::as_str).collect();
                 let wanted =
                     NewAccount { contact: &contact, terms_of_service_agreed: true, only_return_existing: false };
-                let made = builder.create(&wanted, self.settings.directory.clone(), None).await;
+                let made = builder.create(&wanted, self.settings.directory.url.clone(), None).await;
                 let (account, credentials) = made.map_err(|error| format!("no account can be made: {error}"))?;
                 self.keep(&credentials).await?;
                 account
@@ -65,7 +65,7 @@ impl AcmeAccount {
     fn kept(&self) -> Option<AccountCredentials> {
         let view = self.store.view();
         let secret = view.object(&Key::new(SECRETS, NAMESPACE, NAME))?;
-        let is_known = secret.meta.annotations.get(DIRECTORY) == Some(&self.settings.directory);
+        let is_known = secret.meta.annotations.get(DIRECTORY) == Some(&self.settings.directory.url);
         let data = secret.decoded::<Secret>().ok().filter(|_| is_known)?.data?;
         serde_json::from_slice(&data.get(CREDENTIALS)?.0).ok()
     }
@@ -73,7 +73,7 @@ impl AcmeAccount {
     async fn keep(&self, credentials: &AccountCredentials) -> Result<(), String> {
         let text = serde_json::to_string(credentials).map_err(|error| error.to_string())?;
         let mut object = json!({
-            "metadata": {"annotations": {DIRECTORY: self.settings.directory}},
+            "metadata": {"annotations": {DIRECTORY: self.settings.directory.url}},
             "data": {CREDENTIALS: BASE64_STANDARD.encode(text)},
         });
         let user = User::system("system:leader");

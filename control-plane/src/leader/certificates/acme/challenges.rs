@@ -1,5 +1,5 @@
 //! Proofs that hosts are the cluster's: what nodes answer an authority that asks for
-//! `http://HOST/.well-known/acme-challenge/TOKEN`.
+//! `http://HOST/.well-known/acme-challenge/TOKEN`, or for the protocol `acme-tls/1`.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::AcmeClient;
 
-/// The ConfigMap with the answers, by token. All nodes are told of it.
+/// The ConfigMap with the answers: by token for HTTP, by host for TLS. All nodes are told of it.
 const NAMESPACE: &str = "kube-system";
 const NAME: &str = "acme-challenges";
 

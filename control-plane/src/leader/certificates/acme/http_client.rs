@@ -36,27 +36,8 @@ pub struct AcmeHttpClient {
 }
 
 impl AcmeHttpClient {
-    /// `authorities` (PEM) certify the server, or are its own certificate; without them, the machine's do.
     pub fn new(authorities: Option<&str>) -> Result<AcmeHttpClient, String> {
-        let trusted = match authorities {
-            Some(pem) => {
-                let certificates = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>();
-                let certificates = certificates.map_err(|error| format!("not PEM certificates: {error}"))?;
-                if certificates.is_empty() {
-                    return Err("there is no PEM certificate".to_owned());
-                }
-                TrustedCertificates::of(certificates)
-            }
-            None => {
-                let mut roots = RootCertStore::empty();
-                roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-                TrustedCertificates::from_roots(roots)
-            }
-        };
-        let trusted = trusted.map_err(|error| error.to_string())?;
-        let tls = ClientConfig::builder_with_provider(ring::default_provider().into());
-        let tls = tls.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
-        let tls = tls.dangerous().with_custom_certificate_verifier(trusted).with_no_client_auth();
+        let tls = tls_config(authorities)?;
         let connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_only().enable_http1().build();
         Ok(AcmeHttpClient { client: Client::builder(TokioExecutor::new()).build(connector), rest: Arc::default() })
     }
@@ -88,6 +69,29 @@ impl HttpClient for AcmeHttpClient {
     }
 }
 
+/// `authorities` (PEM) certify the server, or are its own certificate; without them, the machine's do.
+pub fn tls_config(authorities: Option<&str>) -> Result<ClientConfig, String> {
+    let trusted = match authorities {
+        Some(pem) => {
+            let certificates = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>();
+            let certificates = certificates.map_err(|error| format!("not PEM certificates: {error}"))?;
+            if certificates.is_empty() {
+                return Err("there is no PEM certificate".to_owned());
+            }
+            TrustedCertificates::of(certificates)
+        }
+        None => {
+            let mut roots = RootCertStore::empty();
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+            TrustedCertificates::from_roots(roots)
+        }
+    };
+    let trusted = trusted.map_err(|error| error.to_string())?;
+    let tls = ClientConfig::builder_with_provider(ring::default_provider().into());
+    let tls = tls.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
+    Ok(tls.dangerous().with_custom_certificate_verifier(trusted).with_no_client_auth())
+}
+
 /// Seconds, or a date.
 fn retry_after(said: &str) -> Option<SystemTime> {
     match said.trim().parse() {
@@ -97,7 +101,7 @@ fn retry_after(said: &str) -> Option<SystemTime> {
 }
 
 /// The error with all its causes, which say what went wrong.
-fn whole(error: &(dyn std::error::Error + 'static)) -> String {
+pub fn whole(error: &(dyn std::error::Error + 'static)) -> String {
     let causes = std::iter::successors(Some(error), |&error| error.source());
     causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }

@@ -1,17 +1,15 @@
 //! One order: from the proofs that its hosts are the cluster's to the certificate.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use copepod_api::{Plan, Timestamp, k8s_openapi::api::core::v1::Secret};
 use copepod_controllers::services::certificates::{self, CertificateFiles, CertificateOrder, OrderRefusal};
 use copepod_identity::ApplicationKey;
-use instant_acme::{
-    AuthorizationStatus, ChallengeStatus, ChallengeType, Identifier, NewOrder, Order, OrderStatus, Problem, RetryPolicy,
-};
+use instant_acme::{Account, Identifier, NewOrder, Order, OrderStatus, Problem, RetryPolicy};
 use serde_json::json;
 
-use super::{AcmeClient, challenges, renewal_information};
+use super::{AcmeClient, proofs::Proofs, renewal_information};
 
 /// Until an authority has decided. Most do in seconds.
 const ORDER_TIME_MAX: Duration = Duration::from_secs(600);
@@ -26,13 +24,10 @@ const WRITES_MAX: usize = 10;
 /// The account is not there any more: somebody has deactivated it, or the authority has lost it.
 const NO_ACCOUNT: &str = "urn:ietf:params:acme:error:accountDoesNotExist";
 
-/// What authorities say to a proof that is not waited for any more.
-const MALFORMED: &str = "urn:ietf:params:acme:error:malformed";
-
 /// Does what is left to do for an order, and writes down what has come of it.
 pub async fn process(client: &AcmeClient, order: &CertificateOrder) {
-    let mut answers = BTreeMap::new();
-    let outcome = tokio::time::timeout(ORDER_TIME_MAX, complete(client, order, &mut answers)).await;
+    let mut proofs = Proofs::default();
+    let outcome = tokio::time::timeout(ORDER_TIME_MAX, complete(client, order, &mut proofs)).await;
     let outcome = outcome.unwrap_or_else(|_| Err(interrupted("the authority has not decided in ten minutes")));
     if let Err(OrderRefusal { message, .. }) = &outcome {
         tracing::warn!(secret = %order.target(), message, "a certificate could not be had");
@@ -43,17 +38,16 @@ pub async fn process(client: &AcmeClient, order: &CertificateOrder) {
             Ok((files, renewal)) => certificates::issued(&view, order, files, *renewal, now),
             Err(refusal) => certificates::refuse(&view, order, refusal, now),
         };
-        if !answers.is_empty() {
-            plan.push(challenges::withdrawal(answers.keys()));
-        }
+        plan.requests.extend(proofs.withdrawal());
         if plan.requests.is_empty() {
-            return;
+            break;
         }
         match client.store.submit(plan.requests).await {
-            Ok(_) => return,
+            Ok(_) => break,
             Err(status) => tracing::debug!(%status, "what came of an order could not be written"),
         }
     }
+    proofs.remove_records(client).await;
 }
 
 /// Something that says nothing about the order: it goes on from where it is.
@@ -65,7 +59,7 @@ fn interrupted(message: impl Into<String>) -> OrderRefusal {
 async fn complete(
     client: &AcmeClient,
     order: &CertificateOrder,
-    answers: &mut BTreeMap<String, String>,
+    proofs: &mut Proofs,
 ) -> Result<(CertificateFiles, Option<Timestamp>), OrderRefusal> {
     let (account, http) = client.account.open().await.map_err(interrupted)?;
     let refused = |error: instant_acme::Error| match error {
@@ -85,21 +79,16 @@ async fn complete(
     let (mut placed, key) = match placed.zip(kept_key(client, order)) {
         Some(both) => both,
         None => {
-            let hosts: Vec<Identifier> = order.hosts.iter().map(|host| Identifier::Dns(host.clone())).collect();
-            let placed = account.new_order(&NewOrder::new(&hosts)).await;
-            if let Err(instant_acme::Error::Api(Problem { r#type: Some(kind), .. })) = &placed
-                && kind == NO_ACCOUNT
-            {
-                client.account.forget().await;
-            }
-            let placed = placed.map_err(refused)?;
+            let placed = place(client, &account, order).await.map_err(refused)?;
             let key = ApplicationKey::generate().map_err(|error| interrupted(error.to_string()))?;
             keep(client, order, placed.url(), &key).await?;
             (placed, key)
         }
     };
     if placed.state().status == OrderStatus::Pending {
-        prove(client, &mut placed, answers).await.map_err(|failure| failure.into_refusal(&refused))?;
+        proofs.gather(client, order, &mut placed).await.map_err(refused)?;
+        proofs.publish(client).await.map_err(interrupted)?;
+        proofs.submit(&mut placed).await.map_err(refused)?;
         placed.poll_ready(&DECISION).await.map_err(refused)?;
     }
     if placed.state().status == OrderStatus::Invalid {
@@ -122,58 +111,24 @@ async fn complete(
     Ok((CertificateFiles { chain, key: key.to_pem(), authority: None, end }, renewal))
 }
 
-enum ProofFailure {
-    Acme(instant_acme::Error),
-    Other(String),
-}
-
-impl ProofFailure {
-    fn into_refusal(self, refused: &dyn Fn(instant_acme::Error) -> OrderRefusal) -> OrderRefusal {
-        match self {
-            ProofFailure::Acme(error) => refused(error),
-            ProofFailure::Other(message) => interrupted(message),
+/// Places a new order. One that names the certificate that it replaces is spared the authority's rate limits.
+async fn place(client: &AcmeClient, account: &Account, order: &CertificateOrder) -> Result<Order, instant_acme::Error> {
+    let hosts: Vec<Identifier> = order.hosts.iter().map(|host| Identifier::Dns(host.clone())).collect();
+    let replaced = certificates::replaced_chain(&client.store.view(), order);
+    if let Some(replaced) = replaced.and_then(|chain| renewal_information::identifier(&chain)) {
+        match account.new_order(&NewOrder::new(&hosts).replaces(replaced)).await {
+            Ok(placed) => return Ok(placed),
+            // It does not know the field, another account has ordered the certificate, or another order replaces it.
+            Err(error) => tracing::debug!(%error, "an order is not taken as a renewal"),
         }
     }
-}
-
-/// Has nodes answer for all hosts that are not proved yet, and then the authority look.
-async fn prove(
-    client: &AcmeClient,
-    placed: &mut Order,
-    answers: &mut BTreeMap<String, String>,
-) -> Result<(), ProofFailure> {
-    let mut authorizations = placed.authorizations();
-    while let Some(authorization) = authorizations.next().await {
-        let mut authorization = authorization.map_err(ProofFailure::Acme)?;
-        if authorization.status == AuthorizationStatus::Valid {
-            continue;
-        }
-        let host = authorization.identifier().to_string();
-        let challenge = authorization.challenge(ChallengeType::Http01);
-        let challenge = challenge
-            .ok_or_else(|| ProofFailure::Other(format!("the authority takes no proof by HTTP that {host} is ours")))?;
-        answers.insert(challenge.token.clone(), challenge.key_authorization().as_str().to_owned());
+    let placed = account.new_order(&NewOrder::new(&hosts)).await;
+    if let Err(instant_acme::Error::Api(Problem { r#type: Some(kind), .. })) = &placed
+        && kind == NO_ACCOUNT
+    {
+        client.account.forget().await;
     }
-    if !answers.is_empty() {
-        challenges::publish(client, answers).await.map_err(ProofFailure::Other)?;
-    }
-    let mut authorizations = placed.authorizations();
-    while let Some(authorization) = authorizations.next().await {
-        let mut authorization = authorization.map_err(ProofFailure::Acme)?;
-        if authorization.status == AuthorizationStatus::Valid {
-            continue;
-        }
-        let challenge = authorization.challenge(ChallengeType::Http01);
-        let Some(mut challenge) = challenge.filter(|challenge| challenge.status == ChallengeStatus::Pending) else {
-            continue;
-        };
-        match challenge.set_ready().await {
-            // An earlier leader had the authority look, which has decided meanwhile. The order says how.
-            Err(instant_acme::Error::Api(problem)) if problem.r#type.as_deref() == Some(MALFORMED) => (),
-            ready => ready.map_err(ProofFailure::Acme)?,
-        }
-    }
-    Ok(())
+    placed
 }
 
 /// What the authority says of the hosts that it has refused.

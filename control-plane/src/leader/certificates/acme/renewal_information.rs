@@ -13,11 +13,15 @@ use super::AcmeClient;
 /// How often it is asked. Authorities revoke a day after they have said so at the earliest.
 const INTERVAL: Duration = Duration::from_secs(6 * 3600);
 
+/// How an authority knows the first certificate of a chain.
+pub fn identifier(chain: &str) -> Option<CertificateIdentifier<'static>> {
+    let certificate = CertificateDer::from_pem_slice(chain.as_bytes()).ok()?;
+    CertificateIdentifier::try_from(&certificate).ok().map(CertificateIdentifier::into_owned)
+}
+
 /// A time that the authority suggests for a certificate; `known` if it still suits. `None` if it makes no suggestions.
 pub async fn suggested(account: &Account, chain: &str, known: Option<Timestamp>) -> Option<Timestamp> {
-    let certificate = CertificateDer::from_pem_slice(chain.as_bytes()).ok()?;
-    let identifier = CertificateIdentifier::try_from(&certificate).ok()?;
-    let (information, _) = account.renewal_info(&identifier).await.ok()?;
+    let (information, _) = account.renewal_info(&identifier(chain)?).await.ok()?;
     let window = information.suggested_window;
     let (start, end) = (window.start.unix_timestamp(), window.end.unix_timestamp());
     let is_within = |known: &Timestamp| (start..=end).contains(&known.as_second());
@@ -29,7 +33,7 @@ pub async fn suggested(account: &Account, chain: &str, known: Option<Timestamp>)
 pub async fn keep(client: &AcmeClient) {
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let made = certificates::made_by(&client.store.view(), &client.account.settings.directory);
+        let made = certificates::made_by(&client.store.view(), &client.account.settings.directory.url);
         if made.is_empty() {
             continue;
         }

@@ -1,0 +1,97 @@
+//! Proofs in the DNS (DNS-01): the only ones for names with `*`, and for clusters that an authority cannot reach.
+
+mod dynamic_update;
+mod webhook;
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use self::{dynamic_update::UpdateServer, webhook::DnsWebhook};
+
+/// For one record. A webhook may call a provider's API, and some of those take long.
+const CHANGE_MAX: Duration = Duration::from_secs(120);
+
+/// Who changes records.
+pub enum DnsProvider<'a> {
+    /// `host:port` of a name server that takes updates.
+    Server(&'a str),
+    /// The URL of a program.
+    Webhook(&'a str),
+}
+
+/// Writes proofs into the DNS.
+#[derive(Clone)]
+pub struct DnsSolver {
+    writer: Arc<RecordWriter>,
+    /// Until all name servers of a zone have a new record.
+    propagation: Duration,
+}
+
+enum RecordWriter {
+    Server(UpdateServer),
+    Webhook(Box<DnsWebhook>),
+}
+
+pub struct TxtRecord {
+    /// With a dot at its end.
+    name: String,
+    value: String,
+}
+
+#[derive(Clone, Copy)]
+enum RecordChange {
+    Add,
+    Remove,
+}
+
+impl TxtRecord {
+    pub fn proving(host: &str, value: String) -> TxtRecord {
+        TxtRecord { name: format!("_acme-challenge.{}.", host.trim_start_matches("*.")), value }
+    }
+}
+
+/// Without its key.
+impl fmt::Debug for DnsSolver {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("DnsSolver")
+    }
+}
+
+impl DnsSolver {
+    /// `key` is a TSIG key for a server, and `USER:PASSWORD` for a webhook.
+    pub fn new(provider: &DnsProvider<'_>, key: Option<&str>, propagation: Duration) -> Result<DnsSolver, String> {
+        let key = key.map(|key| key.trim_start_matches('\u{feff}').trim());
+        let writer = match provider {
+            DnsProvider::Server(address) => RecordWriter::Server(UpdateServer::new(address, key)?),
+            DnsProvider::Webhook(url) => RecordWriter::Webhook(Box::new(DnsWebhook::new(url, key)?)),
+        };
+        Ok(DnsSolver { writer: Arc::new(writer), propagation })
+    }
+
+    /// Adds records beside those that their names have, and waits until they have spread.
+    pub(super) async fn publish(&self, records: &[TxtRecord]) -> Result<(), String> {
+        for record in records {
+            let added = self.change(RecordChange::Add, record).await;
+            added.map_err(|why| format!("the record {} cannot be written: {why}", record.name))?;
+        }
+        tokio::time::sleep(self.propagation).await;
+        Ok(())
+    }
+
+    pub(super) async fn withdraw(&self, records: &[TxtRecord]) {
+        for record in records {
+            if let Err(why) = self.change(RecordChange::Remove, record).await {
+                tracing::warn!(record = record.name, why, "a proof cannot be taken out of the DNS");
+            }
+        }
+    }
+
+    async fn change(&self, change: RecordChange, record: &TxtRecord) -> Result<(), String> {
+        let changed = async {
+            match &*self.writer {
+                RecordWriter::Server(server) => server.change(change, record).await,
+                RecordWriter::Webhook(webhook) => webhook.change(change, record).await,
+            }
+        };
+        tokio::time::timeout(CHANGE_MAX, changed).await.unwrap_or_else(|_| Err("no answer".to_owned()))
+    }
+}
