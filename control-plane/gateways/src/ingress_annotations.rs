@@ -6,10 +6,17 @@ use copepod_routes::{BackendProtocol, BackendTls, CorsPolicy, Redirect, Rewrite,
 const PREFIX: &str = "nginx.ingress.kubernetes.io/";
 
 /// Those that say how requests are served.
-const FOLLOWED: [&str; 27] = [
+const FOLLOWED: [&str; 34] = [
     "affinity",
     "app-root",
     "backend-protocol",
+    "canary",
+    "canary-by-cookie",
+    "canary-by-header",
+    "canary-by-header-pattern",
+    "canary-by-header-value",
+    "canary-weight",
+    "canary-weight-total",
     "cors-allow-credentials",
     "cors-allow-headers",
     "cors-allow-methods",
@@ -64,11 +71,11 @@ const LARGEST_BODY: &str = "0";
 pub struct IngressAnnotations<'a>(pub &'a StringMap);
 
 impl<'a> IngressAnnotations<'a> {
-    fn get(self, name: &str) -> Option<&'a str> {
+    pub(crate) fn get(self, name: &str) -> Option<&'a str> {
         self.0.get(&format!("{PREFIX}{name}")).filter(|value| !value.is_empty())
     }
 
-    fn is_true(self, name: &str) -> bool {
+    pub(crate) fn is_true(self, name: &str) -> bool {
         self.get(name) == Some("true")
     }
 
@@ -210,7 +217,7 @@ mod tests {
 
     #[test]
     fn what_is_not_followed_is_named_and_guards_close() {
-        let said = annotations(&[("proxy-read-timeout", "600"), ("canary", "true"), ("auth-url", "http://a/")]);
+        let said = annotations(&[("proxy-read-timeout", "600"), ("server-snippet", "a"), ("auth-url", "http://a/")]);
         let said = IngressAnnotations(&said);
         assert_eq!(said.unserved().count(), 2);
         assert_eq!(said.guard(), Some("nginx.ingress.kubernetes.io/auth-url"));

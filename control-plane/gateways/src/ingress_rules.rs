@@ -16,6 +16,7 @@ use copepod_store::View;
 
 use crate::{
     backends::{BackendContext, NamedTarget, secret_name},
+    canaries::Canary,
     http_rules::route_name,
     ingress_annotations::IngressAnnotations,
     parts::{self, DEFAULT_FORM, HostPart, RankedMatch, RouteParts},
@@ -112,6 +113,7 @@ impl IngressConverter<'_> {
         let pattern = host.strip_prefix('*').map_or_else(|| host.to_owned(), |rest| format!("+{rest}"));
         let part = self.parts.hosts.entry(format!("{INGRESS_LISTENER} {pattern}")).or_default();
         part.is_exclusive = true;
+        part.canary = Canary::of(self.annotations);
         part
     }
 
@@ -192,7 +194,7 @@ fn host_of(rule: &IngressRule) -> String {
 }
 
 /// Whether a name of a certificate is that of the host.
-fn covers(name: &str, host: &str) -> bool {
+pub(crate) fn covers(name: &str, host: &str) -> bool {
     let wildcard = || name.strip_prefix("*.").zip(host.split_once('.')).is_some_and(|(name, (_, rest))| name == rest);
     name == host || wildcard()
 }

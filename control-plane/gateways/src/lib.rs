@@ -4,11 +4,13 @@
 
 pub mod attachments;
 pub mod backends;
+mod canaries;
 pub mod entry_points;
 mod hostnames;
 mod http_rules;
 pub mod index;
 pub mod ingress_annotations;
+pub mod ingress_conversion;
 pub mod ingress_rules;
 pub mod listeners;
 pub mod objects;

@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use copepod_api::{Key, Object, Timestamp};
 use copepod_routes::{BackendTarget, HostKey, PathMatch, RouteAction, RouteMatch, StreamRoute};
 
+use crate::canaries::Canary;
+
 /// Sorts routes that want the same: the older one has it.
 pub type RouteAge = (Option<Timestamp>, Key);
 
@@ -26,6 +28,8 @@ pub struct HostPart {
     pub matches: Vec<RankedMatch>,
     pub actions: Vec<RouteAction>,
     pub certificate: Option<String>,
+    /// It serves no path by itself, and takes a share of others' requests.
+    pub canary: Option<Canary>,
 }
 
 #[derive(Clone, Debug, PartialEq)]

@@ -18,6 +18,7 @@ use copepod_store::{View, WatchEvent, WatchEventKind};
 
 use crate::{
     attachments::listeners_of_parent,
+    canaries,
     entry_points::{GATEWAY_NAME_LABEL, entry_points},
     index, ingress_rules,
     listeners::{self, GatewayListeners},
@@ -286,7 +287,8 @@ fn merged(parts: &[(&RouteAge, &HostPart)]) -> VirtualHost {
     let is_let_in =
         |part: &HostPart, namespace: &str| !part.is_exclusive || owner.is_none_or(|owner| owner == namespace);
     let (mut host, mut ranked) = (VirtualHost::default(), Vec::<RankedMatch>::new());
-    for (_, part) in parts.iter().filter(|(age, part)| is_let_in(part, age.1.namespace())) {
+    let parts = parts.iter().filter(|(age, part)| is_let_in(part, age.1.namespace())).map(|(_, part)| *part);
+    for part in parts.clone().filter(|part| part.canary.is_none()) {
         let before = host.actions.len();
         host.actions.extend(part.actions.iter().cloned());
         host.certificate = host.certificate.take().or_else(|| part.certificate.clone());
@@ -298,6 +300,7 @@ fn merged(parts: &[(&RouteAge, &HostPart)]) -> VirtualHost {
     // A stable sort: what was first stays first.
     ranked.sort_by_key(|ranked| std::cmp::Reverse(ranked.rank));
     host.matches = ranked.into_iter().map(|ranked| ranked.matches).collect();
+    canaries::share(&mut host, parts);
     host
 }
 

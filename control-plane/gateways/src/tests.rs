@@ -216,6 +216,19 @@ fn a_host_belongs_to_the_namespace_whose_ingress_named_it_first() {
 }
 
 #[test]
+fn a_canary_shares_the_requests_of_its_own_namespace_only() {
+    let mut cluster = Cluster::new();
+    let mut canary = ingress("a.test", "/", "api");
+    canary["metadata"]["annotations"] =
+        json!({"nginx.ingress.kubernetes.io/canary": "true", "nginx.ingress.kubernetes.io/canary-weight": "10"});
+    cluster.put(INGRESSES, "default", "web", ingress("a.test", "/", "web"));
+    cluster.put(INGRESSES, "other", "canary", canary.clone());
+    assert_eq!(cluster.hosts(), "ingress a.test: /→default/web:80");
+    cluster.put(INGRESSES, "default", "canary", canary);
+    assert_eq!(cluster.hosts(), "ingress a.test: /→default/web:80+default/api:80");
+}
+
+#[test]
 fn an_application_is_closed_where_nobody_would_keep_clients_out() {
     let mut cluster = Cluster::new();
     let mut closed = ingress("a.test", "/", "web");
