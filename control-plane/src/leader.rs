@@ -76,9 +76,10 @@ fn spawn_leader_tasks(context: &LeaderContext) -> JoinSet<()> {
     let controllers = copepod_controllers::ALL
         .iter()
         .map(|controller| Box::new(controller) as Box<dyn controller_manager::Reconciler>);
+    let autoscaling = Arc::new(Autoscaling::new(tunnels.clone(), nodes.demand()));
     let others: [Box<dyn controller_manager::Reconciler>; 3] = [
         Box::new(LocalApiServices),
-        Box::new(Autoscaling::new(tunnels.clone())),
+        Box::new(autoscaling.clone()),
         Box::new(ApplicationCertificates { directory: acme.as_ref().map(|acme| acme.directory.clone()) }),
     ];
     let reconcilers = controllers.chain(authority_controllers::reconcilers(authority)).chain(others).collect();
@@ -86,6 +87,7 @@ fn spawn_leader_tasks(context: &LeaderContext) -> JoinSet<()> {
     loops.spawn(bootstrap::run(store.clone(), replica.clone(), network.clone()));
     loops.spawn(lease::run(store.clone(), replica.clone()));
     loops.spawn(controller_manager::run(store.clone(), reconcilers));
+    loops.spawn(autoscaling.scale_from_zero(store.clone()));
     loops.spawn(scheduling::run(store.clone()));
     loops.spawn(api_services::run(store.clone(), tunnels.clone()));
     if let Some(acme) = acme {

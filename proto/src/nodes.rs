@@ -82,7 +82,7 @@ pub struct TokenReply {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FromNode {
-    #[prost(oneof = "from_node::Message", tags = "1, 2, 3, 4, 5")]
+    #[prost(oneof = "from_node::Message", tags = "1, 2, 3, 4, 5, 12")]
     pub message: ::core::option::Option<from_node::Message>,
 }
 /// Nested message and enum types in `FromNode`.
@@ -102,6 +102,9 @@ pub mod from_node {
         /// An event to record, as JSON of a core/v1 Event.
         #[prost(bytes, tag = "5")]
         Event(::prost::bytes::Bytes),
+        /// What the node's gateway is asked of services that autoscalers follow, as JSON of a DemandReport.
+        #[prost(bytes, tag = "12")]
+        Demand(::prost::bytes::Bytes),
     }
 }
 #[allow(clippy::all)]

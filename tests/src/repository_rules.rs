@@ -59,6 +59,7 @@ const CRATES: &[CrateRule] = &[
             "store",
             "access",
             "registry",
+            "gateways",
             "scheduler",
             "controllers",
             "forecast",

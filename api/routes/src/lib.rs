@@ -4,10 +4,12 @@
 //! entries that have changed. Agents add the pods of services, and gateways read it. All of it is JSON on the way, in which a field
 //! that a reader does not know means nothing to it.
 
+mod demand;
 mod http;
 mod state;
 mod stream;
 
+pub use demand::{DemandReport, ServiceDemand};
 pub use http::{
     CorsPolicy, HeaderChanges, Mirror, PathMatch, PathRewrite, Redirect, RetryPolicy, Rewrite, RouteAction, RouteMatch,
     SessionPersistence, TextMatch, VirtualHost, WeightedBackend,

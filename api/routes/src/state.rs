@@ -66,6 +66,8 @@ pub struct GatewayUpdate {
 #[serde(default)]
 pub struct Backend {
     pub endpoints: Vec<SocketAddr>,
+    /// An autoscaler follows its requests: they are reported, and wait while there is no pod.
+    pub is_autoscaled: bool,
     pub protocol: BackendProtocol,
     pub tls: Option<BackendTls>,
 }
@@ -171,6 +173,7 @@ pub struct BackendTarget {
     pub service: String,
     pub port: u16,
     pub is_udp: bool,
+    pub is_autoscaled: bool,
     pub protocol: BackendProtocol,
     pub tls: Option<BackendTls>,
 }

@@ -2,4 +2,5 @@
 
 pub(crate) mod aggregation;
 pub(crate) mod https_client;
+pub mod own_requests;
 pub(crate) mod webhooks;

@@ -27,6 +27,7 @@ pub use auth::browsers::{accept_websocket_token, check_origin};
 pub use auth::tokens::{AccountKeysCache, pod_token};
 pub use connections::serve::{ClientAddress, serve};
 pub use extensions::aggregation::{API_SERVICES, availability, front_proxy};
+pub use extensions::own_requests;
 pub use extensions::webhooks::Webhooks;
 pub use flow_control::defaults::all as flow_defaults;
 pub use nodes::logs::{LogQuery, LogStream, Tunnels};

@@ -8,6 +8,7 @@ use copepod_routes::{BackendProtocol, BackendTarget, BackendTls};
 use copepod_store::View;
 
 use crate::{
+    autoscaled::autoscalers_of,
     objects::{self, BACKEND_TLS_POLICIES, BackendReference, BackendTlsPolicy, BackendTlsPolicySpec},
     references::{self, AuthorityReasons, GatewayFault, Referrer},
 };
@@ -91,6 +92,7 @@ impl BackendContext<'_> {
             service: name.to_owned(),
             port: number,
             is_udp,
+            is_autoscaled: !autoscalers_of(self.view, namespace, name).is_empty(),
             protocol,
             tls,
         };

@@ -3,6 +3,7 @@
 //! `table.rs` has what all gateways serve, for the nodes. Controllers use the rest, to say in statuses what comes of an object.
 
 pub mod attachments;
+pub mod autoscaled;
 pub mod backends;
 mod canaries;
 pub mod entry_points;

@@ -18,6 +18,7 @@ use copepod_store::{View, WatchEvent, WatchEventKind};
 
 use crate::{
     attachments::listeners_of_parent,
+    autoscaled::{self, AUTOSCALERS},
     canaries,
     entry_points::{GATEWAY_NAME_LABEL, entry_points},
     index, ingress_rules,
@@ -77,7 +78,7 @@ impl RouteTable {
         let is_changed = event.kind == WatchEventKind::Deleted
             || event.previous.as_deref().is_none_or(|former| !is_same(former, &event.object));
         (decides(resource) || *resource == INGRESSES || route_kind(resource).is_some()) && is_changed
-            || [SERVICES, CONFIG_MAPS, NAMESPACES].contains(resource)
+            || [SERVICES, CONFIG_MAPS, NAMESPACES, AUTOSCALERS].contains(resource)
     }
 
     /// Takes events into account that `view` has. Returns the entries that are otherwise than before.
@@ -124,12 +125,18 @@ impl RouteTable {
                 (false, false) => Effect::Routes(vec![key.clone()]),
             };
         }
+        let users_of = |service: &Key| {
+            index::routes_naming(view, service).into_iter().chain(index::ingresses_naming(view, service))
+        };
         if *resource == SERVICES {
             if object.meta.labels.contains_key(GATEWAY_NAME_LABEL) {
                 return Effect::Everything;
             }
-            let users = index::routes_naming(view, key).into_iter().chain(index::ingresses_naming(view, key));
-            return Effect::Routes(users.collect());
+            return Effect::Routes(users_of(key).collect());
+        }
+        if *resource == AUTOSCALERS {
+            let services = event.previous.iter().chain([object]).flat_map(autoscaled::services_of);
+            return Effect::Routes(services.flat_map(|service| users_of(&service)).collect());
         }
         if *resource == SECRETS || *resource == CONFIG_MAPS {
             let is_challenge = *resource == CONFIG_MAPS && (key.namespace(), key.name()) == CHALLENGES;

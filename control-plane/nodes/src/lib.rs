@@ -13,6 +13,7 @@ mod sessions;
 
 pub use certificates::join::CredentialIssuer;
 pub use certificates::serving::CallerAddress;
+pub use reports::demand::GatewayDemand;
 pub use service::NodeService;
 pub use sessions::hub::NodeHub;
 pub use sessions::tunnel::Tunnel;

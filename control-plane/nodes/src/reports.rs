@@ -1,6 +1,7 @@
-//! What agents report: the status of pods and nodes, events, and what containers use.
+//! What agents report: the status of pods and nodes, events, what containers use, and what gateways are asked.
 
 pub(crate) mod backlog;
+pub(crate) mod demand;
 pub(crate) mod events;
 pub(crate) mod status;
 pub(crate) mod submit;

@@ -65,6 +65,10 @@ impl NodeService {
         self.hub.until_programmed(revision).await;
     }
 
+    pub fn demand(&self) -> Arc<crate::GatewayDemand> {
+        self.hub.demand.clone()
+    }
+
     /// Closes all sessions, so that the agents look for the new leader.
     pub fn stop_leading(&self) {
         self.hub.close_all();

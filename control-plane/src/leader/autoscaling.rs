@@ -1,34 +1,75 @@
-//! Runs the HorizontalPodAutoscalers: gives them the usage that agents report, and finds the objects that they scale.
+//! Runs the HorizontalPodAutoscalers: gives them usage and metrics, and finds the objects that they scale.
+
+mod exposition;
+mod metric_cache;
+mod metric_sources;
 
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, PoisonError},
+    time::Duration,
 };
 
 use copepod_api::{
-    Key, LabelSelector, Plan, Resource, Status, Timestamp, TypedObject, UsageSource,
+    Key, LabelSelector, Object, Plan, Status, Timestamp, TypedObject,
     k8s_openapi::api::autoscaling::v2::{CrossVersionObjectReference, HorizontalPodAutoscaler},
 };
-use copepod_controllers::workloads::horizontalpodautoscaler::{AutoscalerState, ScaleTarget, reconcile, refused};
+use copepod_apiserver::Tunnels;
+use copepod_controllers::workloads::horizontalpodautoscaler::{
+    AutoscalerState, MetricQuery, MetricSample, ScaleTarget, reconcile, refused,
+};
+use copepod_gateways::autoscaled::{AUTOSCALERS, autoscalers_of};
+use copepod_nodes::GatewayDemand;
 use copepod_registry::Catalog;
-use copepod_store::{View, WatchEvent};
+use copepod_store::{ClusterStore, View, WatchEvent};
 
+use self::metric_cache::MetricCache;
 use crate::leader::controller_manager::Reconciler;
 
-const AUTOSCALERS: Resource = Resource::known("autoscaling", "horizontalpodautoscalers");
+/// How often what no autoscaler asks for any more is forgotten.
+const FORGET_INTERVAL: Duration = Duration::from_secs(60);
 
 pub struct Autoscaling {
-    usages: Arc<dyn UsageSource>,
+    tunnels: Arc<dyn Tunnels>,
+    demand: Arc<GatewayDemand>,
+    metrics: MetricCache,
     memories: Mutex<BTreeMap<Key, AutoscalerState>>,
 }
 
 impl Autoscaling {
-    pub fn new(usages: Arc<dyn UsageSource>) -> Autoscaling {
-        Autoscaling { usages, memories: Mutex::default() }
+    pub fn new(tunnels: Arc<dyn Tunnels>, demand: Arc<GatewayDemand>) -> Autoscaling {
+        Autoscaling { metrics: MetricCache::new(tunnels.clone()), tunnels, demand, memories: Mutex::default() }
+    }
+
+    /// Runs an autoscaler out of turn when its service gets a first request, which waits for a pod. Runs until dropped.
+    pub async fn scale_from_zero(self: Arc<Self>, store: Arc<dyn ClusterStore>) {
+        let followers = |service: &str| {
+            let (namespace, name) = service.split_once('/').unwrap_or_default();
+            autoscalers_of(&store.view(), namespace, name)
+        };
+        let mut forget = tokio::time::interval(FORGET_INTERVAL);
+        loop {
+            let risen = tokio::select! {
+                risen = self.demand.risen() => risen,
+                _ = forget.tick() => {
+                    self.demand.retain(|service| !followers(service).is_empty());
+                    self.metrics.forget_unused(FORGET_INTERVAL);
+                    continue;
+                }
+            };
+            for key in risen.iter().flat_map(|service| followers(service)).collect::<Vec<_>>() {
+                let requests = self.reconcile(&store.view(), &key, Timestamp::now()).requests;
+                if !requests.is_empty()
+                    && let Err(status) = store.submit(requests).await
+                {
+                    tracing::debug!(%key, %status, "a first pod has to wait for the autoscaler's turn");
+                }
+            }
+        }
     }
 }
 
-impl Reconciler for Autoscaling {
+impl Reconciler for Arc<Autoscaling> {
     fn name(&self) -> &'static str {
         "horizontal-pod-autoscaler-controller"
     }
@@ -50,7 +91,14 @@ impl Reconciler for Autoscaling {
             return Plan::nothing();
         };
         let target = target(view, key.namespace(), &scaler.spec.scale_target_ref);
-        reconcile(view, &scaler, target, &*self.usages, memories.entry(key.clone()).or_default(), now)
+        let metrics = |query: &MetricQuery, pods: &[&Arc<Object>]| match query {
+            MetricQuery::Gateway { service, metric } => {
+                let thousandths = self.demand.read(&format!("{}/{service}", key.namespace()), *metric, now);
+                Some(Ok(vec![MetricSample { pod: String::new(), thousandths }]))
+            }
+            query => self.metrics.read(view, key, query, pods),
+        };
+        reconcile(view, &scaler, target, (&*self.tunnels, &metrics), memories.entry(key.clone()).or_default(), now)
     }
 
     fn refused(&self, view: &View, key: &Key, why: &Status, now: Timestamp) -> Plan {

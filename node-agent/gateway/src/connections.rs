@@ -56,7 +56,7 @@ pub struct ConnectionFacts {
     /// In the table of ports.
     pub port_key: String,
     pub tls: Option<TlsFacts>,
-    proxy: Arc<Proxy>,
+    pub proxy: Arc<Proxy>,
     /// Held for as long as the connection is there, in whatever protocol.
     _held: (ClientSeat, mpsc::Sender<()>),
 }

@@ -1,5 +1,6 @@
 //! The socket by which an agent tells its gateway what to serve: a line of JSON for each change, answered with an empty line. The line
-//! `"metrics"` asks for what is counted, which comes before the empty line.
+//! `"metrics"` asks for what is counted, which comes before the empty line. After the line `"demand"` the gateway only reports
+//! (`demand.rs`).
 
 use std::{
     fs, io,
@@ -21,6 +22,7 @@ use tokio::{
 use crate::{difference::difference, ports::Ports, proxy::Proxy};
 
 const METRICS: &[u8] = b"\"metrics\"\n";
+const DEMAND: &[u8] = b"\"demand\"\n";
 
 /// Makes the socket, in the place of one that a former gateway has left.
 pub fn bind(path: &Path) -> io::Result<StdUnixListener> {
@@ -75,6 +77,13 @@ async fn hear(agent: UnixStream, proxy: &Proxy, orders: &mpsc::Sender<Order>) ->
     let mut agent = BufReader::new(agent);
     let mut line = Vec::new();
     while agent.read_until(b'\n', &mut line).await? > 0 {
+        if line == DEMAND {
+            tokio::select! {
+                _agent_has_ended = proxy.report_demand(&mut agent) => return Ok(()),
+                // The agent has to turn to the gateway that has taken over.
+                () = orders.closed() => return Ok(()),
+            }
+        }
         let (answer_written, answered) = oneshot::channel();
         if line == METRICS {
             agent.write_all(proxy.metrics().text().as_bytes()).await?;
@@ -129,6 +138,16 @@ impl GatewayLink {
     pub async fn metrics(&mut self) -> io::Result<String> {
         self.stream.write_all(METRICS).await?;
         self.answer().await
+    }
+
+    /// Calls `heard` with the JSON of each `DemandReport`, until the gateway ends.
+    pub async fn follow_demand(mut self, mut heard: impl FnMut(String)) -> io::Result<()> {
+        self.stream.write_all(DEMAND).await?;
+        let mut reports = self.stream.lines();
+        while let Some(report) = reports.next_line().await? {
+            heard(report);
+        }
+        Ok(())
     }
 
     /// Has the gateway answer the requests that it has, and end.

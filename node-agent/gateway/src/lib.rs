@@ -13,6 +13,7 @@ mod client_limit;
 mod connections;
 mod control;
 mod datagrams;
+mod demand;
 mod difference;
 mod metrics;
 mod pods;

@@ -31,6 +31,16 @@ impl RouteMetrics {
         self.n_active.fetch_add(1, Ordering::Relaxed);
     }
 
+    pub fn n_active(&self) -> u64 {
+        self.n_active.load(Ordering::Relaxed)
+    }
+
+    /// Requests and led on connections that have ever begun.
+    pub fn n_begun(&self) -> u64 {
+        let counts = self.by_class.iter().chain([&self.connections, &self.n_active]);
+        counts.map(|count| count.load(Ordering::Relaxed)).sum()
+    }
+
     /// It is counted elsewhere.
     pub fn leave(&self) {
         self.n_active.fetch_sub(1, Ordering::Relaxed);
@@ -75,6 +85,12 @@ impl GatewayMetrics {
     pub fn of(&self, route: &str, backend: &str) -> Arc<RouteMetrics> {
         let mut routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner);
         routes.entry((route.to_owned(), backend.to_owned())).or_default().clone()
+    }
+
+    /// Calls `visit` with the name of the backend, for each route and backend.
+    pub fn for_each(&self, mut visit: impl FnMut(&str, &RouteMetrics)) {
+        let routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner);
+        routes.iter().for_each(|((_, backend), metrics)| visit(backend, metrics));
     }
 
     /// In Prometheus' text format. It has no empty lines.

@@ -5,7 +5,7 @@ use std::{fmt, io, sync::Arc};
 use arc_swap::ArcSwap;
 use copepod_routes::GatewayUpdate;
 use rustls::sign::CertifiedKey;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use crate::{
     access_log::{AccessLog, LogFiles},
@@ -20,6 +20,10 @@ const MIRRORS_MAX: usize = 1024;
 
 pub struct Proxy {
     table: ArcSwap<RoutingTable>,
+    /// Wakes those who wait for another table.
+    pub table_changed: Notify,
+    /// Wakes the report of demand: a request waits for a first pod.
+    pub pod_wanted: Notify,
     /// For names without a certificate.
     pub self_signed: Arc<CertifiedKey>,
     metrics: Arc<GatewayMetrics>,
@@ -39,6 +43,8 @@ impl Proxy {
         let metrics: Arc<GatewayMetrics> = Arc::default();
         Ok(Proxy {
             table: ArcSwap::from_pointee(RoutingTable::new(metrics.clone())),
+            table_changed: Notify::new(),
+            pod_wanted: Notify::new(),
             self_signed: Arc::new(tls::self_signed()?),
             unrouted: metrics.of("", ""),
             log: log.map(|log| log.start(metrics.clone())).transpose()?,
@@ -52,6 +58,7 @@ impl Proxy {
         let mut table = RoutingTable::clone(&self.table.load());
         table.apply(update);
         self.table.store(Arc::new(table));
+        self.table_changed.notify_waiters();
     }
 
     pub fn table(&self) -> Arc<RoutingTable> {

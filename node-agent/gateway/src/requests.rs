@@ -103,7 +103,7 @@ impl Proxy {
         if let Some(answer) = own_answer(action, &request, &routed, connection)? {
             return Ok(answer);
         }
-        let backend = choose_backend(table, action, request.headers())?;
+        let mut backend = choose_backend(table, action, request.headers())?;
         record.count_for(&backend.route.metrics);
         if let Some(log) = &mut record.log {
             log.backend.clone_from(&backend.route.name);
@@ -140,6 +140,10 @@ impl Proxy {
         }
 
         let deadline = after(started, source.timeout_milliseconds);
+        if backend.pods.is_scaled_to_zero() {
+            let pods = Box::pin(self.hold(&backend.route.name, &backend.route.metrics, deadline)).await;
+            backend.pods = pods.unwrap_or(backend.pods);
+        }
         let sent =
             retries::send(source, &backend.pods, backend.pinned, &pod_request, &body, upgrade.is_some(), deadline);
         let (answer, guard, deadline) = sent.await?;

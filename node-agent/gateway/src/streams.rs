@@ -31,12 +31,16 @@ pub async fn lead<S: AsyncRead + AsyncWrite + Unpin>(
     let chosen = choose_by_weight(&places, |place| u64::from(route.source.backends[*place].weight));
     let place = *chosen.ok_or_else(|| nowhere("the route leads nowhere"))?;
     let backend = table.backend(&route.source.backends[place].backend);
-    let backend = backend.ok_or_else(|| nowhere("the service is not there"))?;
-    let (mut pod, guard) = connect(backend).await?;
+    let mut backend = backend.ok_or_else(|| nowhere("the service is not there"))?.clone();
     // It may take days, and what is served then is another thing.
     drop(table);
     let metrics = &route.metrics[place];
     metrics.begin();
+    if backend.is_scaled_to_zero() {
+        backend = facts.proxy.hold(&backend.name, metrics, None).await.unwrap_or(backend);
+    }
+    let (mut pod, guard) = connect(&backend).await.inspect_err(|_| metrics.leave())?;
+    drop(backend);
     let led = async {
         pod.write_all(&first).await?;
         tokio::io::copy_bidirectional_with_sizes(&mut client, &mut pod, BUFFER_BYTES, BUFFER_BYTES).await

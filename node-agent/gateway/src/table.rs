@@ -17,7 +17,7 @@ use std::{
 };
 
 use copepod_routes::{Backend, GatewayUpdate, ListenerProtocol, StreamRoute, TlsCertificate};
-use imbl::{HashMap, OrdMap};
+use imbl::{HashMap, OrdMap, OrdSet};
 use rustls::sign::CertifiedKey;
 
 pub use action::{CompiledAction, CompiledBackend, choose_by_weight};
@@ -41,6 +41,8 @@ pub struct RoutingTable {
     /// The listener that a port of this machine belongs to.
     datagrams: OrdMap<u16, Arc<str>>,
     backends: HashMap<String, Arc<PodBackend>>,
+    /// The names of the backends that autoscalers follow.
+    autoscaled: OrdSet<String>,
     certificates: HashMap<String, Arc<CertifiedKey>>,
     challenges: HashMap<String, Arc<str>>,
     metrics: Arc<GatewayMetrics>,
@@ -141,6 +143,10 @@ impl RoutingTable {
             changes.extend(others);
         }
         for (name, backend) in changes {
+            match backend.as_ref().is_some_and(|backend| backend.is_autoscaled) {
+                true => self.autoscaled.insert(name.clone()),
+                false => self.autoscaled.remove(&name),
+            };
             let backend = backend.map(|source| {
                 let certificate = shown(&source).and_then(|secret| self.certificates.get(&secret).cloned());
                 Arc::new(PodBackend::new(&name, source, certificate, before.get(&name).map(AsRef::as_ref)))
@@ -188,6 +194,10 @@ impl RoutingTable {
 
     pub fn backends(&self) -> impl Iterator<Item = &Arc<PodBackend>> {
         self.backends.values()
+    }
+
+    pub fn autoscaled(&self) -> &OrdSet<String> {
+        &self.autoscaled
     }
 
     pub fn challenge(&self, token: &str) -> Option<&Arc<str>> {

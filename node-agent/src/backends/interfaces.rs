@@ -206,6 +206,10 @@ pub trait NetworkBackend: Send + Sync + 'static {
     async fn keep(&self) {
         std::future::pending().await
     }
+    /// Waits for the gateway's next `DemandReport`, as JSON; `None` if there never is one. May be cancelled without loss.
+    async fn gateway_demand(&self) -> Option<String> {
+        None
+    }
     /// What the gateway has counted, in Prometheus' text format. Empty while there is none.
     async fn gateway_metrics(&self) -> String {
         String::new()

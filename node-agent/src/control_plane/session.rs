@@ -326,6 +326,9 @@ async fn exchange_messages(
                 let removed_volumes = machine.storage.take();
                 Some(from_node::Message::Statuses(StatusBatch { removed_volumes, ..StatusBatch::default() }))
             }
+            Some(report) = machine.backends.network.gateway_demand(), if open.is_welcome => {
+                Some(from_node::Message::Demand(report.into()))
+            }
             () = machine.conditions.changed(), if open.is_welcome => Some(node_status(machine)),
             () = machine.devices.changed(), if open.is_welcome => Some(node_status(machine)),
             changed = applied_revision.changed(), if open.flush_at.is_none() => {

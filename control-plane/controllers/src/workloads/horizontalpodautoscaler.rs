@@ -3,10 +3,12 @@
 //! The algorithm is that of Kubernetes, so that what people know of it holds. Agents report every second what their
 //! pods use, so a rise is answered within seconds and not within half a minute.
 //!
-//! Usage is in no view, and earlier recommendations have to be remembered. This loop gets both as arguments, so it is
+//! Metrics are in no view, and earlier recommendations have to be remembered. This loop gets both as arguments, so it is
 //! no [`Controller`](crate::Controller).
 
 mod behavior;
+mod custom_metrics;
+mod metric_queries;
 mod pod_loads;
 mod replica_calculator;
 mod status;
@@ -24,6 +26,7 @@ use copepod_api::{
 use copepod_store::View;
 use serde_json::json;
 
+pub use self::metric_queries::{MetricQuery, MetricReader, MetricSample, MetricSamples};
 use self::{
     behavior::{ScalingHistory, ScalingRules},
     pod_loads::{PodLoads, UsageTarget},
@@ -68,7 +71,7 @@ pub fn reconcile(
     view: &View,
     scaler: &TypedObject<HorizontalPodAutoscaler>,
     target: Result<ScaleTarget, String>,
-    usages: &dyn UsageSource,
+    (usages, metrics): (&dyn UsageSource, MetricReader<'_>),
     memory: &mut AutoscalerState,
     now: Timestamp,
 ) -> Plan {
@@ -93,7 +96,8 @@ pub fn reconcile(
                 "the HPA controller was able to get the target's current scale",
             );
             memory.past.record_size(target.replicas, now);
-            let measured = MetricsContext { view, target: &target, usages, now, is_early };
+            let measured =
+                MetricsContext { view, scaler: scaler.object(), target: &target, usages, metrics, now, is_early };
             let Some(size) = size(&scaler.spec, &measured, &mut memory.past, &mut report) else { return plan };
             report.set_replicas(target.replicas, size.replicas);
             if size.replicas != target.replicas {
@@ -145,8 +149,10 @@ fn scale(target: &ScaleTarget, replicas: i32) -> copepod_api::Request {
 /// What load is measured with.
 struct MetricsContext<'a> {
     view: &'a View,
+    scaler: &'a Object,
     target: &'a ScaleTarget,
     usages: &'a dyn UsageSource,
+    metrics: MetricReader<'a>,
     now: Timestamp,
     /// The agents may not have reported yet what their pods use.
     is_early: bool,
@@ -216,6 +222,8 @@ fn size(
         }
     }
     let replicas = clamp_to_limits(stabilized, (least, most), (&growth, &shrinking), past, measured, report);
+    // The first pod waits for no window, and no share of nothing would allow it.
+    let replicas = replicas.max(recommendation.replicas.min(1));
     let why = match replicas.cmp(&size) {
         std::cmp::Ordering::Greater => format!("{} above target", recommendation.metric),
         _ => "All metrics below target".to_owned(),
@@ -264,7 +272,7 @@ struct Recommendation {
 struct MetricFailure {
     reason: &'static str,
     why: String,
-    /// No agent has reported yet what the pods use.
+    /// Nobody has reported or answered yet.
     is_unknown: bool,
 }
 
@@ -275,9 +283,14 @@ fn recommendation(
 ) -> Result<Recommendation, MetricFailure> {
     let tolerance = Tolerance::of(spec.behavior.as_ref());
     let (mut most, mut failure): (Option<Recommendation>, Option<MetricFailure>) = (None, None);
-    for metric in spec.metrics.iter().flatten() {
+    let is_of_pods = |metric: &MetricSpec| metric.object.is_none() && metric.external.is_none();
+    for metric in spec.metrics.iter().flatten().filter(|metric| measured.target.replicas > 0 || !is_of_pods(metric)) {
         match recommendation_of(metric, measured, tolerance) {
-            Ok((recommendation, status)) => {
+            Ok((mut recommendation, status)) => {
+                // An idle pod uses something, too. Whether there has to be one is for the other metrics to say.
+                if spec.min_replicas == Some(0) && is_of_pods(metric) && recommendation.replicas == 1 {
+                    recommendation.replicas = 0;
+                }
                 report.measured(status);
                 if most.as_ref().is_none_or(|most| recommendation.replicas > most.replicas) {
                     most = Some(recommendation);
@@ -305,18 +318,7 @@ fn recommendation_of(
     let (resource, container, target, reason) = match (&metric.resource, &metric.container_resource) {
         (Some(own), _) => (&own.name, None, &own.target, "FailedGetResourceMetric"),
         (_, Some(own)) => (&own.name, Some(own.container.as_str()), &own.target, "FailedGetContainerResourceMetric"),
-        _ => {
-            let reason = match metric.type_.as_str() {
-                "Pods" => "FailedGetPodsMetric",
-                "Object" => "FailedGetObjectMetric",
-                _ => "FailedGetExternalMetric",
-            };
-            let why = format!(
-                "metrics of the type {} are not measured here; Resource and ContainerResource are",
-                metric.type_
-            );
-            return Err(MetricFailure { reason, why, is_unknown: false });
-        }
+        _ => return custom_metrics::recommendation(metric, measured, tolerance),
     };
     let fails = |why: String| MetricFailure {
         reason,

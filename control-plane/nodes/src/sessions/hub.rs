@@ -37,6 +37,7 @@ pub struct NodeHub {
     seen: DashMap<Arc<str>, Instant>,
     pub(crate) tunnels: PendingTunnels,
     pub(crate) news: NodeEventQueue,
+    pub(crate) demand: Arc<crate::GatewayDemand>,
     /// Changes that concern all nodes have been sent to all sessions up to this revision.
     shared_revision: AtomicU64,
     /// Notifies whenever the data path of some node may have come further.
@@ -111,6 +112,7 @@ impl NodeHub {
             seen: DashMap::new(),
             tunnels: PendingTunnels::default(),
             news: NodeEventQueue::default(),
+            demand: Arc::default(),
             shared_revision: AtomicU64::new(0),
             acknowledged: watch::Sender::default(),
             programmed_revision: watch::Sender::default(),

@@ -54,6 +54,7 @@ pub async fn read_session(
             Some(from_node::Message::Acknowledged(acknowledged)) => hub.acknowledge(session, acknowledged.revision),
             Some(from_node::Message::Statuses(batch)) => backlog.add(batch),
             Some(from_node::Message::Event(event)) => hub.news.add(user.clone(), event),
+            Some(from_node::Message::Demand(report)) => hub.demand.add(&session.node, &report, Timestamp::now()),
             Some(from_node::Message::Heartbeat(beat)) => {
                 session.usage().add(beat, Timestamp::now());
                 if heartbeats::is_answered(n_beats, hub.heartbeat()) {

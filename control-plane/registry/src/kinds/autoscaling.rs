@@ -176,7 +176,9 @@ const PERIOD_SECONDS_MAX: i64 = 1800;
 
 fn validate(scaler: &Value, errors: &mut FieldErrors) {
     let spec = LocatedValue { value: at(scaler, "spec"), path: "spec" };
-    spec.at_least("minReplicas", 1, errors);
+    let from_outside = |metric: &Value| ["External", "Object"].contains(&text_at(metric, "type"));
+    let works_without_pods = list_at(spec.value, "metrics").iter().any(from_outside);
+    spec.at_least("minReplicas", if works_without_pods { 0 } else { 1 }, errors);
     let (least, most) = (at(spec.value, "minReplicas").as_i64(), at(spec.value, "maxReplicas").as_i64().unwrap_or(0));
     match most {
         0 => errors.required("spec.maxReplicas", ""),
@@ -197,8 +199,7 @@ fn validate(scaler: &Value, errors: &mut FieldErrors) {
     for (path, metric) in field_checks::each_with_path(scaler, "spec.metrics") {
         validate_metric(&LocatedValue { value: metric, path: &path }, errors);
     }
-    let from_outside = |metric: &Value| ["External", "Object"].contains(&text_at(metric, "type"));
-    if least == Some(0) && !list_at(spec.value, "metrics").iter().any(from_outside) {
+    if least == Some(0) && !works_without_pods {
         errors.forbidden(
             "spec.metrics",
             "must specify at least one Object or External metric to support scaling to zero replicas",

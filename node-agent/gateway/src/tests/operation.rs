@@ -1,10 +1,11 @@
 //! What operators see of a gateway.
 
+use copepod_routes::DemandReport;
 use serde_json::Value;
 
 use super::{
     Gateway,
-    clients::{get, request, status},
+    clients::{ask_on, get, request, status},
     log_path,
     pods::pod,
 };
@@ -61,4 +62,29 @@ async fn requests_of_routes_that_want_it_are_written_down() {
     }
     assert_eq!(line["trace"].as_str().map(str::len), Some(55));
     assert_eq!((&line["status"], &line["received_bytes"]), (&Value::from(200), &Value::from(5)));
+}
+
+#[tokio::test]
+async fn a_request_waits_for_the_pod_that_its_report_brings() {
+    let mut gateway = Gateway::with_routes(&["a / d/web:80", "b / d/other:80"], &[]).await;
+    gateway.backend("d/web:80", &[]).is_autoscaled = true;
+    gateway.backend("d/other:80", &[]);
+    gateway.serve().await;
+    let (tell, mut reports) = tokio::sync::mpsc::unbounded_channel();
+    let link = crate::GatewayLink::connect(&gateway.socket).await.unwrap();
+    tokio::spawn(link.follow_demand(move |report| drop(tell.send(report))));
+    assert_eq!(status(&gateway.ask(&get("b", "/")).await), "503", "nobody would start a pod for it");
+
+    let connection = gateway.connect().await;
+    let held = tokio::spawn(async { ask_on(connection, &request("POST /", "a", &[], "12345")).await });
+    let report: DemandReport = serde_json::from_str(&reports.recv().await.unwrap()).unwrap();
+    assert_eq!((report.len(), report["d/web"].n_active), (1, 1));
+    gateway.backend("d/web:80", &[pod("web").await]).is_autoscaled = true;
+    gateway.serve().await;
+    assert_eq!(status(&held.await.unwrap()), "200");
+
+    gateway.backend("d/web:80", &[]).is_autoscaled = true;
+    gateway.change_action("http a", |action| action.timeout_milliseconds = 1);
+    gateway.serve().await;
+    assert_eq!(status(&gateway.ask(&get("a", "/")).await), "503", "it waits no longer than its route allows");
 }

@@ -10,7 +10,10 @@ use std::{
 use copepod_gateway::GatewayLink;
 use copepod_routes::GatewayState;
 use copepod_runtime::cgroup;
-use tokio::{process::Command, sync::watch};
+use tokio::{
+    process::Command,
+    sync::{Mutex, mpsc, watch},
+};
 
 use crate::AgentConfig;
 
@@ -37,6 +40,7 @@ pub struct GatewayManager {
     /// The version that the gateway serves.
     served: watch::Receiver<u64>,
     socket: PathBuf,
+    demand: Mutex<mpsc::Receiver<String>>,
 }
 
 #[derive(Default)]
@@ -69,7 +73,14 @@ impl GatewayManager {
         };
         let socket = process.socket.clone();
         tokio::spawn(process.keep(receiver, serving));
-        Ok(GatewayManager { wanted, served, socket })
+        let (reports, demand) = mpsc::channel(2);
+        tokio::spawn(follow_demand(socket.clone(), served.clone(), reports));
+        Ok(GatewayManager { wanted, served, socket, demand: Mutex::new(demand) })
+    }
+
+    /// The gateway's next report of demand.
+    pub async fn demand(&self) -> Option<String> {
+        self.demand.lock().await.recv().await
     }
 
     /// What the gateway has counted; empty while there is none.
@@ -181,6 +192,16 @@ impl GatewayProcess {
         // Somebody has to hear how it ends.
         tokio::spawn(async move { child.wait().await });
         link
+    }
+}
+
+/// Listens to one gateway after the other: a new one has been told something when `served` changes.
+async fn follow_demand(socket: PathBuf, mut served: watch::Receiver<u64>, reports: mpsc::Sender<String>) {
+    while served.changed().await.is_ok() {
+        if let Ok(link) = GatewayLink::connect(&socket).await {
+            // While no server listens, reports are of no use.
+            let _ = link.follow_demand(|report| drop(reports.try_send(report))).await;
+        }
     }
 }
 

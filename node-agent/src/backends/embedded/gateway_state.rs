@@ -37,6 +37,7 @@ pub fn gateway_state(cluster: &ClusterNetworkState, services: &[Service]) -> Opt
                 let service = services.get(&(target.namespace.as_str(), target.service.as_str()));
                 let backend = Backend {
                     endpoints: service.map(|service| endpoints(service, target)).unwrap_or_default(),
+                    is_autoscaled: target.is_autoscaled,
                     protocol: target.protocol,
                     tls: target.tls.clone(),
                 };
@@ -54,7 +55,8 @@ fn endpoints(service: &Service, target: &BackendTarget) -> Vec<SocketAddr> {
     let is_meant = |port: &&ServicePort| port.port == target.port && port.protocol == protocol;
     let Some(port) = service.ports.iter().find(is_meant) else { return Vec::new() };
     let ready = port.endpoints.iter().filter(|endpoint| endpoint.is_ready);
-    let ending = port.endpoints.iter().filter(|endpoint| endpoint.is_terminating);
+    // Where a request gets a new pod, it waits for that.
+    let ending = port.endpoints.iter().filter(|endpoint| endpoint.is_terminating && !target.is_autoscaled);
     let chosen = if ready.clone().next().is_some() { ready.collect::<Vec<_>>() } else { ending.collect() };
     let mut addresses: Vec<SocketAddr> =
         chosen.iter().map(|endpoint| SocketAddr::from((endpoint.address, endpoint.port))).collect();

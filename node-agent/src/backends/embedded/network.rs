@@ -219,6 +219,10 @@ impl NetworkBackend for EmbeddedNetworkBackend {
         tokio::join!(self.node.keep(), self.announcer.run(), follow);
     }
 
+    async fn gateway_demand(&self) -> Option<String> {
+        self.gateway.demand().await
+    }
+
     async fn gateway_metrics(&self) -> String {
         self.gateway.metrics().await
     }

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::cluster::harness::{BUSYBOX, LabCluster, text};
+use crate::cluster::harness::{BUSYBOX, LabCluster, fetch, hello_manifest, text};
 
 /// Pods that use processor time for as long as a ConfigMap says so. Each requests a tenth of a core.
 fn workers() -> String {
@@ -66,4 +66,53 @@ fn a_deployment_follows_its_load() {
     cluster.until_ready("worker", 1);
     let scaler = cluster.get(&["hpa", "worker"]);
     assert_eq!(scaler["status"]["desiredReplicas"], 1, "{scaler:#}");
+}
+
+fn autoscaler(target: &str, least: u32, metrics: &Value) -> Value {
+    json!({
+        "apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler", "metadata": {"name": target},
+        "spec": {
+            "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": target},
+            "minReplicas": least, "maxReplicas": 3, "metrics": metrics, "behavior": {"scaleDown": {"stabilizationWindowSeconds": 0}},
+        },
+    })
+}
+
+#[test]
+fn the_first_request_brings_back_an_application_without_pods() {
+    let cluster = LabCluster::up(1, 1);
+    cluster.apply(&hello_manifest(1, "awake"));
+    cluster.kubectl("create ingress hello --rule=test/*=hello:80");
+    let requests = json!([{"type": "Object", "object": {
+        "describedObject": {"apiVersion": "v1", "kind": "Service", "name": "hello"},
+        "metric": {"name": "gateway-requests-per-second"}, "target": {"type": "AverageValue", "averageValue": "100"},
+    }}]);
+    cluster.until_ready("hello", 1);
+    cluster.apply(&autoscaler("hello", 0, &requests).to_string());
+    cluster.until("no pod is left", || cluster.items(&["pods"]).is_empty());
+    let answer = fetch(&format!("{}:80", cluster.node_address("n1")), "/");
+    assert!(answer.as_ref().is_ok_and(|answer| answer.starts_with("awake")), "{answer:?}");
+}
+
+/// Pods that have a metric of their own, and answer as Prometheus does.
+const MEASURED: &str = r#"mkdir -p /tmp/api/v1; echo 'jobs{queue="a"} 2' > /tmp/metrics
+echo '{"data": {"resultType": "scalar", "result": [0, "25"]}}' > /tmp/api/v1/query; exec busybox httpd -f -p 9090 -h /tmp"#;
+
+#[test]
+fn pods_and_prometheus_are_asked_for_metrics() {
+    let cluster = LabCluster::up(1, 1);
+    let create = ["create", "deployment", "worker", "--image", BUSYBOX, "--", "sh", "-c", MEASURED];
+    assert!(cluster.try_kubectl(&create).status.success());
+    cluster.kubectl("expose deployment worker --port=9090");
+    let source =
+        |name: &str| json!({"metric": {"name": name}, "target": {"type": "AverageValue", "averageValue": "10"}});
+    let metrics =
+        json!([{"type": "Pods", "pods": source("jobs")}, {"type": "External", "external": source("waiting")}]);
+    let mut scaler = autoscaler("worker", 1, &metrics);
+    scaler["metadata"]["annotations"] = json!({
+        "copepod.io/scrape": "9090", "copepod.io/prometheus": "worker:9090", "query.copepod.io/waiting": r#"sum(a{b="c d"})"#,
+    });
+    cluster.apply(&scaler.to_string());
+    cluster.until_ready("worker", 3);
+    cluster.until("the pods' own metric is told", || cluster.kubectl("get hpa worker").contains(" 2/10"));
 }

@@ -1,29 +1,17 @@
 //! Checks whether an extension API server is available, for the condition `Available` of its APIService.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use copepod_api::{
     Key, Status, User,
     resource::{ENDPOINT_SLICES, SERVICES},
 };
 use copepod_store::View;
-use http::{
-    StatusCode,
-    header::{ACCEPT, HOST},
-};
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper_util::rt::TokioIo;
+use http::header::{ACCEPT, HOST};
+use http_body_util::Empty;
 use serde_json::Value;
 
 use super::{ApiServiceRegistrations, RemoteApiServer, connect};
-use crate::{Tunnels, auth::authentication, extensions::https_client::AbortOnDrop};
-
-/// How long an extension API server may take to answer.
-const ANSWER_MAX: Duration = Duration::from_secs(5);
-
-/// The size of an answer: hundreds of kinds, each with a dozen subresources.
-const ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024;
+use crate::{Tunnels, auth::authentication, extensions::own_requests};
 
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
@@ -114,26 +102,9 @@ pub async fn get(
     path: &str,
     accept: &str,
 ) -> Result<Bytes, String> {
-    let exchange = async {
-        let stream = connect(view, tunnels, remote).await?;
-        let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
-        let (mut sender, connection) = handshake.map_err(|error| error.to_string())?;
-        let _connection = AbortOnDrop(tokio::spawn(async move { drop(connection.await) }));
-        let mut request = http::Request::get(path)
-            .header(HOST, remote.host())
-            .header(ACCEPT, accept)
-            .body(Empty::<Bytes>::new())
-            .map_err(|error| error.to_string())?;
-        let reason = |status: Status| status.message().to_owned();
-        authentication::write_user_headers(&User::system(AGGREGATOR), request.headers_mut()).map_err(reason)?;
-        let response = sender.send_request(request).await.map_err(|error| error.to_string())?;
-        let code = response.status();
-        let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
-        let body = body.map_err(|error| error.to_string())?.to_bytes();
-        match code {
-            StatusCode::OK => Ok(body),
-            other => Err(format!("bad status from the program: {}", other.as_u16())),
-        }
-    };
-    tokio::time::timeout(ANSWER_MAX, exchange).await.unwrap_or_else(|_| Err("context deadline exceeded".to_owned()))
+    let request = http::Request::get(path).header(HOST, remote.host()).header(ACCEPT, accept);
+    let mut request = request.body(Empty::new()).map_err(|error| error.to_string())?;
+    let reason = |status: Status| status.message().to_owned();
+    authentication::write_user_headers(&User::system(AGGREGATOR), request.headers_mut()).map_err(reason)?;
+    own_requests::exchange(async { Ok(Box::new(connect(view, tunnels, remote).await?) as _) }, request).await
 }

@@ -120,7 +120,7 @@ impl PodLoads {
 }
 
 /// The pods below a target. Pods of the built-in kinds are found by their owners; if there are none, by their labels.
-fn pods_of<'a>(view: &'a View, target: &'a ScaleTarget) -> Vec<&'a Arc<Object>> {
+pub fn pods_of<'a>(view: &'a View, target: &'a ScaleTarget) -> Vec<&'a Arc<Object>> {
     let is_meant = |pod: &&Arc<Object>| target.selector.matches(&pod.meta.labels);
     let mut pods = Vec::new();
     let mut owners = vec![target.object.meta.uid.clone()];

@@ -79,6 +79,15 @@ pub fn replicas(loads: &PodLoads, percent: u64, current: i32, tolerance: Toleran
     Some(if sum.is_above() { wanted.max(current) } else { wanted.min(current) })
 }
 
+/// How many pods would bring a value to `aim`, if it falls as it is shared by more than the `n_sharing` pods of now.
+pub fn replicas_for_value(value: u64, aim: u128, n_sharing: usize, current: i32, tolerance: Tolerance) -> i32 {
+    let sum = Sum { taken: value.into(), aim };
+    if current > 0 && sum.is_within(tolerance) {
+        return current;
+    }
+    i32::try_from((sum.taken * n_sharing as u128).div_ceil(aim)).unwrap_or(i32::MAX)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -11,7 +11,7 @@ use copepod_api::{
 use insta::assert_snapshot;
 use serde_json::{Value, json};
 
-use super::{AutoscalerState, ScaleTarget, reconcile};
+use super::{AutoscalerState, MetricSample, MetricSamples, ScaleTarget, reconcile};
 use crate::fixture::ControllerFixture;
 
 /// Each pod uses so many thousandths of a core.
@@ -35,6 +35,8 @@ impl UsageSource for Busy {
 struct Scaled {
     world: ControllerFixture,
     memory: AutoscalerState,
+    /// What every query for a metric is answered.
+    answer: Option<MetricSamples>,
 }
 
 impl Scaled {
@@ -62,7 +64,7 @@ impl Scaled {
         world.edit("horizontalpodautoscalers.autoscaling default/web", |scaler| {
             scaler["apiVersion"] = json!("autoscaling/v2");
         });
-        let mut scaled = Scaled { world, memory: AutoscalerState::default() };
+        let mut scaled = Scaled { world, memory: AutoscalerState::default(), answer: None };
         scaled.wait(60);
         scaled
     }
@@ -77,7 +79,24 @@ impl Scaled {
         let replicas = set.value()["spec"]["replicas"].as_i64().unwrap() as i32;
         let target = ScaleTarget { object: set, replicas, selector: LabelSelector::parse("app=web").unwrap() };
         let busy = Busy { millicores, at: self.world.now };
-        reconcile(view, &view.get("default", "web").unwrap(), Ok(target), &busy, &mut self.memory, self.world.now)
+        reconcile(
+            view,
+            &view.get("default", "web").unwrap(),
+            Ok(target),
+            (&busy, &|_, _| self.answer.clone()),
+            &mut self.memory,
+            self.world.now,
+        )
+    }
+
+    /// The size after other programs have said these values, one for each pod in turn.
+    fn size_at(&mut self, values: &[u64]) -> i64 {
+        let sample =
+            |(pod, value): (usize, &u64)| MetricSample { pod: format!("web-{pod}"), thousandths: value * 1000 };
+        self.answer = Some(Ok(values.iter().enumerate().map(sample).collect()));
+        self.tell(Some(1));
+        let set = self.world.view.object(&Key::new(REPLICA_SETS, "default", "web")).unwrap();
+        set.value()["spec"]["replicas"].as_i64().unwrap()
     }
 
     /// Reconciles, carries the plan out and prints it.
@@ -148,13 +167,6 @@ fn nothing_is_done_about_what_nobody_knows() {
     because the HPA was unable to compute the replica count: failed to get cpu utilization: did not receive metrics for targeted pods (pods might be unready)
     ");
     assert_snapshot!(scaled.tell(None), @"look again in 2s");
-    let pods = json!([{"type": "Pods", "pods": {"metric": {"name": "requests"}, "target": {"type": "AverageValue"}}}]);
-    assert_snapshot!(Scaled::new(2, json!({"metrics": pods})).tell(Some(1)), @r"
-    event FailedGetPodsMetric: the HPA was unable to compute the replica count: metrics of the type Pods are not measured here; Resource and ContainerResource are
-    status horizontalpodautoscaler web {conditions:[AbleToScale=True:SucceededGetScale,ScalingActive=False:FailedGetPodsMetric],currentReplicas:2,desiredReplicas:2,observedGeneration:1}
-    look again in 2s
-    because the HPA was unable to compute the replica count: metrics of the type Pods are not measured here; Resource and ContainerResource are
-    ");
 }
 
 #[test]
@@ -208,4 +220,57 @@ fn pods_that_start_say_nothing_of_their_load() {
     look again in 2s
     because New size: 4; reason: cpu resource utilization (percentage of request) above target
     ");
+}
+
+/// A metric of a type, whose target has the field `target` at ten.
+fn metric(type_: &str, name: &str, target: &str) -> Value {
+    let about = json!({"kind": "Service", "name": "web"});
+    json!({"type": type_, type_.to_lowercase(): {"describedObject": about, "metric": {"name": name}, "target": {target: "10"}}})
+}
+
+#[test]
+fn metrics_of_other_programs_count_as_in_kubernetes() {
+    for (type_, target, values, size) in [
+        ("Pods", "averageValue", &[20, 25][..], 5),
+        ("Pods", "averageValue", &[20], 2),
+        ("External", "averageValue", &[20, 25], 5),
+        ("External", "averageValue", &[21], 2),
+        ("External", "value", &[21], 5),
+        ("Object", "value", &[10], 2),
+        ("Object", "averageValue", &[31], 4),
+        ("Object", "averageValue", &[], 2),
+    ] {
+        let mut scaled = Scaled::new(2, json!({"metrics": [metric(type_, "jobs", target)]}));
+        assert_eq!(scaled.size_at(values), size, "{type_} {target} {values:?}");
+    }
+}
+
+#[test]
+fn a_target_without_requests_has_no_pod_and_gets_the_first_at_once() {
+    let cpu = json!({"type": "Resource", "resource": {"name": "cpu", "target": {"averageUtilization": 50}}});
+    let slowly =
+        json!({"stabilizationWindowSeconds": 60, "policies": [{"type": "Percent", "value": 10, "periodSeconds": 1}]});
+    let metrics = [cpu, metric("Object", "gateway-requests-per-second", "averageValue")];
+    let mut scaled = Scaled::new(1, json!({"minReplicas": 0, "metrics": metrics, "behavior": {"scaleUp": slowly}}));
+    assert_eq!(scaled.size_at(&[0]), 1);
+    scaled.wait(301);
+    assert_eq!([scaled.size_at(&[0]), scaled.size_at(&[0])], [0, 0]);
+    scaled.wait(2);
+    assert_eq!(scaled.size_at(&[10]), 1);
+}
+
+#[test]
+fn the_prometheus_of_another_namespace_is_asked_only_if_it_agrees() {
+    let mut scaled = Scaled::new(2, json!({"metrics": [metric("External", "jobs", "averageValue")]}));
+    scaled.world.create("", "services", "Service", "other", "prometheus", json!({"spec": {}}));
+    scaled.world.edit("horizontalpodautoscalers.autoscaling default/web", |scaler| {
+        scaler["metadata"]["annotations"] =
+            json!({"copepod.io/prometheus": "prometheus.other:9090", "query.copepod.io/jobs": "up"});
+    });
+    assert!(scaled.tell(None).contains("has no Service prometheus with the label copepod.io/shared-metrics=true"));
+    assert_eq!(scaled.size_at(&[40]), 2);
+    scaled.world.edit("services other/prometheus", |service| {
+        service["metadata"]["labels"] = json!({"copepod.io/shared-metrics": "true"});
+    });
+    assert_eq!(scaled.size_at(&[40]), 4);
 }

@@ -1,0 +1,100 @@
+//! Services that autoscalers follow: their requests are reported, and held while they have no pod.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use copepod_routes::{DemandReport, ServiceDemand};
+use tokio::{
+    io::{AsyncWrite, AsyncWriteExt},
+    time::{sleep, timeout, timeout_at},
+};
+
+use crate::{metrics::RouteMetrics, pods::PodBackend, proxy::Proxy};
+
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A request that waits is reported at once, and those that come right after it together.
+const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(100);
+
+/// Enough to pull a usual image. Few clients wait longer.
+const HOLD_MAX: Duration = Duration::from_secs(60);
+
+/// For each route, so that a service that does not start takes no room from others.
+const HELD_MAX: u64 = 1024;
+
+impl PodBackend {
+    /// Whether it has no pod, and a request gets it one.
+    pub fn is_scaled_to_zero(&self) -> bool {
+        self.source.is_autoscaled && self.endpoints.is_empty()
+    }
+}
+
+impl Proxy {
+    /// Waits until a backend has a pod. The request has to be counted in `counted` already. `None` if it is not to wait any more.
+    pub async fn hold(
+        &self,
+        backend: &str,
+        counted: &RouteMetrics,
+        deadline: Option<Instant>,
+    ) -> Option<Arc<PodBackend>> {
+        if counted.n_active() > HELD_MAX {
+            return None;
+        }
+        self.pod_wanted.notify_one();
+        let last = Instant::now() + HOLD_MAX;
+        let last = deadline.map_or(last, |deadline| deadline.min(last));
+        loop {
+            let changed = self.table_changed.notified();
+            let pods = self.table().backend(backend)?.clone();
+            if !pods.is_scaled_to_zero() {
+                return Some(pods);
+            }
+            timeout_at(last.into(), changed).await.ok()?;
+        }
+    }
+
+    /// Writes a line of JSON each second in which there is demand, until that fails.
+    pub async fn report_demand(&self, agent: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+        let mut before = BTreeMap::new();
+        loop {
+            let changed = self.table_changed.notified();
+            if self.table().autoscaled().is_empty() {
+                before.clear();
+                changed.await;
+                continue;
+            }
+            let report = self.demand_since(&mut before);
+            if !report.is_empty() {
+                agent.write_all((serde_json::to_string(&report)? + "\n").as_bytes()).await?;
+                sleep(REPORT_INTERVAL_MIN).await;
+            }
+            let _ = timeout(REPORT_INTERVAL - REPORT_INTERVAL_MIN, self.pod_wanted.notified()).await;
+        }
+    }
+
+    /// `before` has how many requests of each service had begun at the last call.
+    fn demand_since(&self, before: &mut BTreeMap<String, u64>) -> DemandReport {
+        let table = self.table();
+        let mut totals: BTreeMap<String, (u64, u64)> = BTreeMap::new();
+        self.metrics().for_each(|backend, metrics| {
+            if table.autoscaled().contains(backend) {
+                let service = backend.split_once(':').map_or(backend, |(service, _)| service);
+                let (n_begun, n_active) = totals.entry(service.to_owned()).or_default();
+                *n_begun += metrics.n_begun();
+                *n_active += metrics.n_active();
+            }
+        });
+        let small = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
+        let demands = totals.iter().map(|(service, (n_begun, n_active))| {
+            let n_begun = before.get(service).map_or(*n_active, |before| n_begun.saturating_sub(*before));
+            (service.clone(), ServiceDemand { n_begun: small(n_begun), n_active: small(*n_active) })
+        });
+        let report = demands.filter(|(_, demand)| *demand != ServiceDemand::default()).collect();
+        *before = totals.into_iter().map(|(service, (n_begun, _))| (service, n_begun)).collect();
+        report
+    }
+}
