@@ -42,9 +42,9 @@ const TICKET_SECONDS: u64 = 600;
 #[derive(Subcommand)]
 pub enum Install {
     /// A server of the control plane; takes what `copepod server` takes
-    Server(server::ServerRunArgs),
+    Server(Box<server::ServerRunArgs>),
     /// A node; takes what `copepod agent` takes
-    Agent(agent::AgentRunArgs),
+    Agent(Box<agent::AgentRunArgs>),
     /// A server that runs pods, too: alone, a cluster of one machine
     Both(Box<Both>),
 }
