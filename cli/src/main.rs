@@ -96,7 +96,7 @@ enum Command {
     /// Writes the manual as pages for man(1)
     #[command(hide = true)]
     Pages(pages::Pages),
-    /// Prints the manifests that Compose files stand for
+    /// Prints the manifests that Compose files stand for, or Ingresses as Gateway API
     Convert(verbs::convert::ConvertArgs),
     #[command(flatten)]
     Verb(verbs::OperatorCommand),

@@ -93,6 +93,7 @@ const CRATES: &[CrateRule] = &[
             "registry",
             "identity",
             "console",
+            "gateways",
             "control-plane",
             "runtime",
             "images",

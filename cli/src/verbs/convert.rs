@@ -2,18 +2,39 @@
 
 use clap::Args;
 use copepod_api::decode;
+use copepod_gateways::ingress_conversion;
+use serde_json::Value;
 
 use super::manifests::{self, sources::ManifestSources};
-use crate::error::CliResult;
+use crate::error::{CliError, CliResult};
 
 #[derive(Args)]
 pub struct ConvertArgs {
     #[command(flatten)]
     sources: ManifestSources,
+    /// Prints Gateways and HTTPRoutes in the place of Ingresses
+    #[arg(long)]
+    gateway_api: bool,
 }
 
 pub async fn run(convert: ConvertArgs) -> CliResult {
-    let objects = manifests::read_objects(&convert.sources).await?;
+    let mut objects = manifests::read_objects(&convert.sources).await?;
+    if convert.gateway_api {
+        replace_ingresses(&mut objects)?;
+    }
     print!("{}", objects.iter().map(decode::to_yaml).collect::<Vec<_>>().join("---\n"));
+    Ok(())
+}
+
+fn replace_ingresses(objects: &mut Vec<Value>) -> CliResult {
+    if !objects.iter().any(ingress_conversion::is_ingress) {
+        let of_cluster =
+            "for those of a cluster: kubectl get ingresses,services -A -o yaml | copepod convert --gateway-api -f -";
+        return Err(CliError::new("there is no Ingress in what was named").hint(of_cluster));
+    }
+    let converted = ingress_conversion::convert(objects).map_err(CliError::new)?;
+    converted.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    objects.retain(|object| !ingress_conversion::is_ingress(object));
+    objects.extend(converted.objects);
     Ok(())
 }

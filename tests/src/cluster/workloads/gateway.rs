@@ -64,6 +64,21 @@ fn a_host_is_served_while_pods_and_agents_are_replaced() {
 }
 
 #[test]
+fn an_ingress_that_is_written_as_gateway_api_serves_the_same_host() {
+    let cluster = LabCluster::up(1, 1);
+    let file = cluster.directory().join("front.yaml").display().to_string();
+    fs::write(&file, hello_manifest(1, "hello")).unwrap();
+    let said = cluster.fails(&["convert", "--gateway-api", "-f", &file]);
+    assert!(said.contains("there is no Ingress"), "{said}");
+
+    fs::write(&file, format!("{}\n---{FRONT}", hello_manifest(1, "hello"))).unwrap();
+    cluster.apply(&cluster.ok(&["convert", "--gateway-api", "-f", &file]));
+    assert!(cluster.items(&["ingresses"]).is_empty());
+    let address = format!("{}:80", cluster.node_address("n1"));
+    cluster.until("the gateway answers", || fetch(&address, "/").is_ok_and(|answer| answer.starts_with("hello")));
+}
+
+#[test]
 fn a_secret_gives_a_host_its_certificate() {
     let cluster = LabCluster::up(1, 1);
     cluster.apply(&hello_manifest(1, "hello"));
