@@ -126,6 +126,19 @@ pub struct WriteOptions {
     /// Server-side apply: why the user may not create the object if it does not exist.
     #[serde(default)]
     pub creation_refused: Option<String>,
+    /// Set on each request of a transaction that a client has put together.
+    #[serde(default)]
+    pub purpose: Option<TxnPurpose>,
+}
+
+/// Why a client sends several requests as one transaction.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum TxnPurpose {
+    /// To apply the manifests of this source.
+    Apply(Arc<str>),
+    /// To undo the transaction of this revision. The requests bring the managed fields that the objects had before it.
+    Undo(Revision),
 }
 
 /// How to treat unknown and duplicate fields.

@@ -1,6 +1,8 @@
 //! Transactions: changes that succeed or fail together.
 
-use crate::{EncodedObject, Key, Revision};
+use std::sync::Arc;
+
+use crate::{EncodedObject, Key, Resource, Revision};
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Txn {
@@ -46,5 +48,44 @@ impl Op {
         match self {
             Op::Put { expect, .. } | Op::Delete { expect, .. } | Op::Check { expect, .. } => *expect,
         }
+    }
+}
+
+/// Who made a transaction, for the history. It travels as the last operation, a check that always holds, which servers
+/// of every version can read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TxnOrigin {
+    pub author: TxnAuthor,
+    pub user: Arc<str>,
+    /// With what: `kubectl-edit`, `apply shop/k8s`.
+    pub by: Arc<str>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TxnAuthor {
+    Client,
+    /// The control plane or a node.
+    System,
+    /// Whoever only reports how things are.
+    Reporter,
+}
+
+/// No kind can be defined in this group, as it is no domain name.
+const ORIGIN_GROUP: &str = "@";
+const AUTHORS: [(TxnAuthor, &str); 3] =
+    [(TxnAuthor::Client, "client"), (TxnAuthor::System, "system"), (TxnAuthor::Reporter, "reporter")];
+
+impl Txn {
+    pub fn add_origin(&mut self, origin: TxnOrigin) {
+        let author = AUTHORS.iter().find(|(author, _)| *author == origin.author).map_or("", |(_, name)| name);
+        let key = Key::new(Resource::known(ORIGIN_GROUP, author), origin.user, origin.by);
+        self.ops.push(Op::Check { key, expect: Precondition::Any });
+    }
+
+    /// `None` for transactions of servers that keep no history.
+    pub fn origin(&self) -> Option<TxnOrigin> {
+        let key = self.ops.last().map(Op::key).filter(|key| key.resource.group == ORIGIN_GROUP)?;
+        let (author, _) = AUTHORS.iter().find(|(_, name)| *name == key.resource.plural)?;
+        Some(TxnOrigin { author: *author, user: key.name.namespace.clone(), by: key.name.name.clone() })
     }
 }

@@ -81,6 +81,7 @@ pub async fn plan(
         field_validation: FieldValidation::Strict,
         force: wish.force,
         creation_refused: None,
+        purpose: None,
     };
     let requests = wish.objects.into_iter().map(|wished| Request {
         user: user.clone(),

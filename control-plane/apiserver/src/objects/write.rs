@@ -174,6 +174,7 @@ fn options(verb: &str, headers: &HeaderMap, query: &Query) -> StatusResult<Write
         field_validation,
         force: query.flag("force"),
         creation_refused: None,
+        purpose: None,
     })
 }
 
