@@ -53,6 +53,7 @@ struct Global {
 }
 
 #[derive(Subcommand)]
+#[allow(clippy::large_enum_variant, reason = "a process has one")]
 enum Command {
     /// Brings up a cluster on this machine: every server and node in a network namespace of its own
     Up(lab::UpArgs),
