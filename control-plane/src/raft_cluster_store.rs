@@ -10,7 +10,8 @@
 //!
 //! When a proposal is lost (leadership moved, the disk is full), everything that was decided on top of it is lost too,
 //! and the next decision starts from the committed state again. A write that webhooks must be asked about is put off
-//! until they have answered, and is then decided again with their answers.
+//! until they have answered, and is then decided again with their answers. So is one with expensive steps, which
+//! run on another thread meanwhile.
 
 use std::{
     sync::{
@@ -22,11 +23,11 @@ use std::{
 
 use copepod_api::{Request, Resource, Revision, Status, Timestamp, WriteResponse};
 use copepod_apiserver::Webhooks;
-use copepod_registry::{PreparedTxn, TransactError, TxnEnv, WebhookAnswers};
+use copepod_registry::{DeferredWork, LineOutcome, PreparedTxn, TransactError, TxnEnv, WebhookAnswers};
 use copepod_replica::{RaftRole, Replica};
 use copepod_store::{ClusterStore, Cursor, LeaderLocation, View, cluster_store::BoxFuture};
 use rand::{Rng, SeedableRng, rngs::StdRng};
-use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 
 /// Submissions that may wait to be decided. Each holds a few kilobytes; beyond this, callers wait.
 const SUBMISSIONS_MAX: usize = 4096;
@@ -37,8 +38,16 @@ const PROPOSALS_MAX: usize = 2048;
 /// How long a consistent read may take before the caller is told that no majority answers.
 const READ_MAX: Duration = Duration::from_secs(5);
 
-type SubmissionResult = Result<Vec<WriteResponse>, (Vec<Request>, TransactError)>;
+/// How often the expensive steps of one write are run, if its objects keep changing meanwhile.
+const DEFERRALS_MAX: usize = 5;
+
+type SubmissionResult = Result<Vec<WriteResponse>, (Vec<Request>, Undecided)>;
 type Answer = oneshot::Sender<SubmissionResult>;
+
+enum Undecided {
+    Error(TransactError),
+    Deferred(DeferredWork),
+}
 
 struct Submission {
     requests: Vec<Request>,
@@ -52,6 +61,8 @@ pub struct RaftClusterStore {
     replica: Replica,
     submissions: mpsc::Sender<Submission>,
     webhooks: Webhooks,
+    /// Threads for deferred work: half of the cores, so that the others keep serving.
+    workers: Arc<Semaphore>,
 }
 
 impl RaftClusterStore {
@@ -59,7 +70,36 @@ impl RaftClusterStore {
     pub fn open(replica: Replica, webhooks: Webhooks) -> Arc<RaftClusterStore> {
         let (submissions, queue) = mpsc::channel(SUBMISSIONS_MAX);
         tokio::spawn(Decider::new(replica.clone()).run(queue));
-        Arc::new(RaftClusterStore { replica, submissions, webhooks })
+        let n_workers = std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2));
+        Arc::new(RaftClusterStore { replica, submissions, webhooks, workers: Arc::new(Semaphore::new(n_workers)) })
+    }
+
+    /// Decides, and runs the steps that the decider defers.
+    async fn decide_and_work(
+        &self,
+        mut requests: Vec<Request>,
+        mut answers: WebhookAnswers,
+    ) -> Result<Vec<WriteResponse>, (Vec<Request>, TransactError)> {
+        let failed = |status| (Vec::new(), TransactError::Refused(status));
+        for _ in 0..DEFERRALS_MAX {
+            let (mut again, work) = match self.decide(requests, answers).await {
+                Ok(replies) => return Ok(replies),
+                Err((again, Undecided::Error(error))) => return Err((again, error)),
+                Err((again, Undecided::Deferred(work))) => (again, work),
+            };
+            // The thread holds the permit, as it goes on when the client has left.
+            let permit = self.workers.clone().acquire_owned().await;
+            let worked = tokio::task::spawn_blocking(move || {
+                let mut dice = rand::rng();
+                let answers =
+                    work.run(&mut again, &mut TxnEnv { now: Timestamp::now(), dice: &mut || dice.next_u64() });
+                drop(permit);
+                (again, answers)
+            });
+            (requests, answers) = worked.await.map_err(|error| failed(Status::internal(error.to_string())))?;
+        }
+        let why = "the object changed each time while this expensive write was checked; try again, or split the write";
+        Err(failed(Status::new(409, "Conflict", why)))
     }
 
     async fn decide(&self, requests: Vec<Request>, answers: WebhookAnswers) -> SubmissionResult {
@@ -106,7 +146,7 @@ impl ClusterStore for RaftClusterStore {
             let held = || requests.lock().unwrap_or_else(PoisonError::into_inner);
             let decide = async |answers| {
                 let taken = std::mem::take(&mut *held());
-                self.decide(taken, answers).await.map_err(|(again, open)| {
+                self.decide_and_work(taken, answers).await.map_err(|(again, open)| {
                     *held() = again;
                     open
                 })
@@ -198,12 +238,15 @@ impl Decider {
         let now = Timestamp::now().max(view.at());
         let dice = &mut self.dice;
         let mut env = TxnEnv { now, dice: &mut || dice.next_u64() };
-        let decided = copepod_registry::transact_with_answers(&view, &mut requests, &mut env, answers);
+        let decided = match copepod_registry::transact_in_line(&view, &mut requests, &mut env, answers) {
+            LineOutcome::Done(decided) => decided,
+            LineOutcome::Deferred(work) => return drop(answer.send(Err((requests, Undecided::Deferred(work))))),
+        };
         let transaction = match decided {
             Ok(transaction) if !transaction.txn.ops.is_empty() => transaction,
             Ok(PreparedTxn { replies, .. }) => return self.confirm(term, Ok(replies), answer),
             Err(TransactError::Refused(status)) => return self.confirm(term, Err(status), answer),
-            Err(open) => return drop(answer.send(Err((requests, open)))),
+            Err(open) => return drop(answer.send(Err((requests, Undecided::Error(open))))),
         };
         let next = (transaction.view.clone(), transaction.events);
         let (committed, expected) =
@@ -248,8 +291,8 @@ impl Decider {
 }
 
 /// A final answer: the requests are not returned, because nobody decides about them again.
-fn refused(status: Status) -> (Vec<Request>, TransactError) {
-    (Vec::new(), TransactError::Refused(status))
+fn refused(status: Status) -> (Vec<Request>, Undecided) {
+    (Vec::new(), Undecided::Error(TransactError::Refused(status)))
 }
 
 /// Checks that a decision still holds: this server still leads in `term`, and the proposal that the decision rests on
@@ -332,8 +375,8 @@ mod tests {
     async fn code(decided: Waiting) -> u16 {
         match decided.await.unwrap() {
             Ok(_) => 200,
-            Err((_, TransactError::Refused(status))) => status.code(),
-            Err((_, TransactError::PendingCalls { .. })) => panic!("nobody is to be asked"),
+            Err((_, Undecided::Error(TransactError::Refused(status)))) => status.code(),
+            Err(_) => panic!("nothing is to be waited for"),
         }
     }
 

@@ -169,14 +169,14 @@ impl<'a> Composer<'a> {
                 (self.mapping(path, depth)?, anchor)
             }
             Event::Alias(id) => {
-                let Some((value, weight)) = self.anchors.get(&id).cloned() else {
+                let Some(&(_, weight)) = self.anchors.get(&id) else {
                     return Err(DecodeError::syntax(
                         "this alias refers to a value that contains it",
                         place(span.start),
                     ));
                 };
                 self.weigh(weight, span)?;
-                (value, 0)
+                (self.anchors[&id].0.clone(), 0)
             }
             _ => return Err(DecodeError::syntax("a value is missing here", place(span.start))),
         };

@@ -197,13 +197,14 @@ impl<'a> Evaluation<'a> {
     fn fold(&mut self, fold: &'a Comprehension) -> Result<CelValue, EvalError> {
         self.budget.spend(1)?;
         let range = self.node(&fold.range)?;
-        let pairs: Vec<(CelValue, CelValue)> = match &range {
+        // Elements are taken one by one: a loop that ends early pays for no others.
+        let pairs: Box<dyn Iterator<Item = (CelValue, CelValue)>> = match &range {
             CelValue::List(items) if fold.second.is_some() => {
-                items.iter().enumerate().map(|(at, item)| (CelValue::Int(at as i64), item.clone())).collect()
+                Box::new(items.iter().enumerate().map(|(at, item)| (CelValue::Int(at as i64), item.clone())))
             }
-            CelValue::List(items) => items.iter().map(|item| (item.clone(), CelValue::Null)).collect(),
+            CelValue::List(items) => Box::new(items.iter().map(|item| (item.clone(), CelValue::Null))),
             CelValue::Map(fields) => {
-                fields.iter().map(|(key, value)| (CelValue::from(key.clone()), value.clone())).collect()
+                Box::new(fields.iter().map(|(key, value)| (CelValue::from(key.clone()), value.clone())))
             }
             _ => return Err(no_overload()),
         };

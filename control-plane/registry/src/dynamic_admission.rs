@@ -29,19 +29,22 @@ pub use webhook_calls::{
     AdmissionCall, AdmissionResponse, AdmissionResult, PendingCalls, TransactError, WebhookAnswers,
 };
 
-use crate::pipeline::WriteTxn;
+use crate::{deferred_work, pipeline::WriteTxn};
 
 /// The group of the resources that configure admission. No policy or webhook applies to them, because a broken one
 /// could not be repaired otherwise.
 const GROUP: &str = "admissionregistration.k8s.io";
 
-/// Whether one of these requests may need a webhook. Custom resources may need a conversion webhook.
-pub(crate) fn may_call_webhooks(view: &View, requests: &[Request]) -> bool {
-    let may_ask = |request: &Request| {
+/// Whether these requests may have to be carried out more than once: for a webhook, or for a step that is deferred.
+/// Custom resources may need either.
+pub(crate) fn may_run_again(view: &View, requests: &[Request]) -> bool {
+    let may_wait = |request: &Request| {
         let target = &request.target;
-        &*target.resource.group == GROUP || crate::entry(&target.resource, &target.version).is_none()
+        [GROUP, "apiextensions.k8s.io"].contains(&&*target.resource.group)
+            || crate::entry(&target.resource, &target.version).is_none()
+            || deferred_work::has_costly_patch(request)
     };
-    webhooks::CONFIGURATIONS.iter().any(|resource| view.count(resource) > 0) || requests.iter().any(may_ask)
+    has_webhooks_or_policies(view) || requests.iter().any(may_wait)
 }
 
 /// Whether there are any webhooks or policies. They see whole objects.
@@ -60,7 +63,9 @@ pub(crate) fn mutate(
     if &*attributes.entry.kind.group == GROUP {
         return Ok(false);
     }
-    let by_policies = mutating_policies::mutate(txn, attributes, object)?;
+    let step = attributes.costly_step("mutating policies", object);
+    let changed = step.run(txn, |txn| mutating_policies::mutate(txn, attributes, object))?;
+    let by_policies = changed.map(|changed| *object = changed).is_some();
     let by_webhooks = webhooks::mutate(txn, attributes, object)?;
     Ok(by_policies || by_webhooks)
 }
@@ -74,7 +79,8 @@ pub(crate) fn validate(
     if &*attributes.entry.kind.group == GROUP {
         return Ok(());
     }
-    validating_policies::validate(txn, attributes, object)?;
+    let step = attributes.costly_step("validating policies", object);
+    step.run(txn, |txn| validating_policies::validate(txn, attributes, object).map(|()| None))?;
     webhooks::validate(txn, attributes, object)
 }
 

@@ -17,6 +17,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::{
+    deferred_work::Allowance,
     field_subresource::FieldSubresource,
     human_duration,
     json::{self, find_text},
@@ -300,9 +301,14 @@ impl KindEntry {
     }
 
     /// Adds the errors of the CEL rules in its CustomResourceDefinition, if any.
-    pub(crate) fn evaluate_rules(&self, object: &Value, old: Option<&Value>, errors: &mut FieldErrors) {
+    pub(crate) fn evaluate_rules(
+        &self,
+        change: (&Value, Option<&Value>),
+        allowance: &Allowance,
+        errors: &mut FieldErrors,
+    ) {
         if let Some(definition) = &self.definition {
-            definition.evaluate_rules(object, old, errors);
+            definition.evaluate_rules(change, allowance, errors);
         }
     }
 

@@ -118,3 +118,12 @@ pub fn drop_nulls(value: &mut Value) {
         _ => {}
     }
 }
+
+/// The number of values in a value, itself included.
+pub fn n_values(value: &Value) -> u64 {
+    match value {
+        Value::Array(list) => 1 + list.iter().map(n_values).sum::<u64>(),
+        Value::Object(map) => 1 + map.values().map(n_values).sum::<u64>(),
+        _ => 1,
+    }
+}

@@ -8,6 +8,7 @@
 
 mod admission;
 mod catalog;
+mod deferred_work;
 mod dynamic_admission;
 mod entry;
 mod field_subresource;
@@ -26,6 +27,7 @@ use copepod_api::{Resource, Timestamp, Txn, WriteResponse};
 use copepod_store::{View, WatchEvent};
 
 pub use catalog::Catalog;
+pub use deferred_work::{DeferredWork, LineOutcome, transact_in_line};
 pub use dynamic_admission::{
     AdmissionCall, AdmissionResponse, AdmissionResult, ConnectRequest, PendingCalls, TransactError, WebhookAnswers,
     admit_connect,

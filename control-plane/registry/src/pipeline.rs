@@ -31,7 +31,8 @@
 //! stored that was not checked. Quotas come last, so that a rejected write is never charged.
 //!
 //! A webhook cannot be called from here. The transaction then ends with pending calls, and the whole path runs again
-//! with the answers (`dynamic_admission.rs`).
+//! with the answers (`dynamic_admission.rs`). Steps that are too expensive for the line of writes take the same way
+//! (`deferred_work.rs`).
 
 mod conversion;
 mod create;
@@ -113,7 +114,7 @@ pub fn transact_with_answers(
     answers: WebhookAnswers,
 ) -> Result<PreparedTxn, TransactError> {
     let mut txn = WriteTxn::fork(view, env, answers);
-    txn.is_final = !dynamic_admission::may_call_webhooks(view, requests);
+    txn.is_final = !dynamic_admission::may_run_again(view, requests);
     let decided = execute_all(&mut txn, requests);
     let mut txn = txn.without_pending_calls()?;
     let (is_dry, replies) = match decided {

@@ -144,6 +144,7 @@ impl ViewData {
             now.into_iter().for_each(|object| self.orphans.insert(object));
         }
         self.tallies.change(before, now);
+        self.services.change(before, now);
         if differ(before, now, |object| &object.node_facts().range) {
             if let Some(range) = before.and_then(|object| object.node_facts().range.as_ref()) {
                 self.node_ranges.remove(range);

@@ -16,6 +16,7 @@ pub mod object_packer;
 mod orphans;
 mod pod_counts;
 pub mod resume_point;
+mod service_index;
 pub mod view;
 
 pub use apply::{TxnError, WatchEvent, WatchEventKind};
@@ -23,4 +24,5 @@ pub use cluster_store::{ClusterStore, Cursor, LeaderLocation};
 pub use event_log::{CompactedError, EventLog};
 pub use object_packer::ObjectPacker;
 pub use pod_counts::ManagedPodState;
+pub use service_index::ServiceAllocation;
 pub use view::{CollectionSnapshot, View};

@@ -1,6 +1,6 @@
 //! Views: immutable, consistent snapshots of the cluster's state.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use copepod_api::{
     ClusterNetwork, Key, NamespacedName, Object, Resource, Revision, StringMap, Timestamp, TypedObject, TypedResource,
@@ -14,6 +14,7 @@ use crate::{
     dependents,
     orphans::{ADOPTABLE, OrphanIndex},
     pod_counts::{ManagedPodState, PodCountIndex},
+    service_index::{ServiceAllocation, ServiceIndex},
 };
 
 /// The whole state at one revision. Clones share all data.
@@ -37,6 +38,7 @@ pub(crate) struct ViewData {
     pub tallies: PodCountIndex,
     /// The pod address ranges of the nodes, `spec.podCIDR`.
     pub node_ranges: OrdSet<Box<str>>,
+    pub services: ServiceIndex,
 }
 
 impl View {
@@ -203,6 +205,20 @@ impl View {
     /// Whether a node has this pod address range, `spec.podCIDR`.
     pub fn has_node_range(&self, range: &str) -> bool {
         self.inner.node_ranges.contains(range)
+    }
+
+    /// Whether a Service has this address or port.
+    pub fn is_allocated(&self, allocation: ServiceAllocation) -> bool {
+        self.inner.services.is_allocated(allocation)
+    }
+
+    /// The names of the Services of a namespace that may select one of these sets of labels. No other Service does.
+    pub fn services_that_may_select<'a>(
+        &'a self,
+        namespace: &str,
+        labels: impl Iterator<Item = &'a StringMap>,
+    ) -> BTreeSet<&'a str> {
+        labels.flat_map(|labels| self.inner.services.candidates(namespace, labels)).map(|name| &**name).collect()
     }
 
     /// The pods bound to a node.

@@ -73,7 +73,8 @@ fn services_of<'a>(view: &View, pods: impl Iterator<Item = &'a Arc<Object>>) -> 
         by_namespace.entry(pod.key.namespace()).or_default().push(pod);
     }
     let selected = |(namespace, pods): (&str, Vec<&Object>)| {
-        let services = view.list::<Service>(Some(namespace));
+        let names = view.services_that_may_select(namespace, pods.iter().map(|pod| &pod.meta.labels));
+        let services = names.into_iter().filter_map(|name| view.get::<Service>(namespace, name));
         let services = services.filter(|service| pods.iter().any(|pod| selects(service, &pod.meta.labels)));
         services.map(|service| service.key().clone()).collect::<Vec<_>>()
     };

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use crate::{
     KindEntry,
+    deferred_work::CostlyStep,
     json::{self, text_at},
     pipeline::WriteTxn,
 };
@@ -60,6 +61,11 @@ impl<'a> AdmissionAttributes<'a> {
             old,
             asked: Some((&request.action, &request.options)),
         }
+    }
+
+    /// A step of admission that looks at `object` and the old one.
+    pub(crate) fn costly_step<'s>(&'s self, name: &'s str, object: &'s Value) -> CostlyStep<'s> {
+        CostlyStep { name, target: self.target, inputs: [object, self.old.unwrap_or(&Value::Null)] }
     }
 
     /// The kind of the object in the request. A subresource may have a kind of its own.

@@ -1,12 +1,13 @@
 //! CEL expressions about writes: their variables, `matchConditions`, and validation of stored expressions.
 
-use copepod_api::{Status, StatusResult, validation::field::FieldErrors};
+use copepod_api::{StatusResult, validation::field::FieldErrors};
 use copepod_cel::{Budget, Declarations, EvalError, Program, Type, Variables};
 use serde_json::Value;
 
 use super::{attributes::AdmissionAttributes, authorizer};
 use crate::{
     KindEntry,
+    deferred_work::Allowance,
     json::{self, list_at, text_at},
     pipeline::WriteTxn,
     validation::field_checks::{LocatedValue, each_with_path},
@@ -83,12 +84,15 @@ impl MatchConditions {
     }
 
     /// Whether all conditions hold. If one is false the result is false, even if others fail.
-    pub fn hold(&self, variables: &Variables) -> Result<bool, String> {
-        let mut budget = Budget::new(CONDITIONS_COST_MAX);
+    pub fn hold(&self, variables: &Variables, allowance: &Allowance) -> Result<bool, String> {
+        allowance.evaluate(CONDITIONS_COST_MAX, |budget| self.evaluate(variables, budget))
+    }
+
+    fn evaluate(&self, variables: &Variables, budget: &mut Budget) -> Result<bool, String> {
         let mut fault = None;
         for (name, program) in &self.0 {
             let value = match program {
-                Ok(program) => program.evaluate(variables, &mut budget).map_err(|fault| fault.to_string()),
+                Ok(program) => program.evaluate(variables, budget).map_err(|fault| fault.to_string()),
                 Err(why) => Err(why.clone()),
             };
             match value {
@@ -98,22 +102,6 @@ impl MatchConditions {
             }
         }
         fault.map_or(Ok(true), Err)
-    }
-
-    /// Whether all conditions hold. If they fail, `may_fail` decides whether the write is rejected or the webhook or
-    /// policy is skipped.
-    pub fn decide(
-        &self,
-        variables: &Variables,
-        may_fail: bool,
-        attributes: &AdmissionAttributes<'_>,
-        name: &str,
-    ) -> StatusResult<bool> {
-        match self.hold(variables) {
-            Ok(holds) => Ok(holds),
-            Err(_) if may_fail => Ok(false),
-            Err(why) => Err(Status::forbidden(&attributes.entry.kind.resource(), name, why)),
-        }
     }
 }
 

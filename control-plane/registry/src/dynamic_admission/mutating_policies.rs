@@ -63,22 +63,27 @@ pub fn result_type(is_json_patch: bool) -> [Type; 1] {
 }
 
 /// Applies all mutating policies in the order of their names. Policies that ask for reinvocation run once more if
-/// others changed the object after them. Returns whether anything changed.
-pub fn mutate(txn: &mut WriteTxn<'_>, attributes: &AdmissionAttributes<'_>, object: &mut Value) -> StatusResult<bool> {
+/// others changed the object after them. Returns the object if anything changed.
+pub fn mutate(
+    txn: &mut WriteTxn<'_>,
+    attributes: &AdmissionAttributes<'_>,
+    object: &Value,
+) -> StatusResult<Option<Value>> {
     let policies = txn.view.derived(&POLICIES, |policies| {
         policies.filter_map(|policy| policy.derived(MutatingPolicy::of)).collect::<Vec<Arc<MutatingPolicy>>>()
     });
-    let Some(policies) = policies.filter(|_| !object.is_null() && attributes.is_of_kind()) else { return Ok(false) };
+    let Some(policies) = policies.filter(|_| !object.is_null() && attributes.is_of_kind()) else { return Ok(None) };
+    let mut object = object.clone();
     let mut last_change = None;
     for (place, mutating) in policies.iter().enumerate() {
-        if apply_policy(txn, mutating, attributes, object)? {
+        if apply_policy(txn, mutating, attributes, &mut object)? {
             last_change = Some(place);
         }
     }
     for mutating in policies[..last_change.unwrap_or(0)].iter().filter(|mutating| mutating.is_reinvoked) {
-        apply_policy(txn, mutating, attributes, object)?;
+        apply_policy(txn, mutating, attributes, &mut object)?;
     }
-    Ok(last_change.is_some())
+    Ok(last_change.map(|_| object))
 }
 
 /// Returns whether the policy changed the object.
@@ -101,14 +106,16 @@ fn apply_policy(
             Err(_) if own.may_fail => continue,
             Err(unfit) => return failed(unfit.binding.map_or("", |binding| &binding.name), &unfit.why, object),
         };
-        let mut budget = Budget::new(POLICY_COST_MAX);
-        for change in &mutating.changes {
-            match apply_mutation(txn, attributes, change, &case, object, &mut budget) {
-                Ok(new) => *object = new,
-                Err(_) if own.may_fail => {}
-                Err(why) => return failed(&case.binding.name, &why, object),
+        txn.allowance.evaluate(POLICY_COST_MAX, |budget| {
+            for change in &mutating.changes {
+                match apply_mutation(txn, attributes, change, &case, object, budget) {
+                    Ok(new) => *object = new,
+                    Err(_) if own.may_fail => {}
+                    Err(why) => return failed(&case.binding.name, &why, object),
+                }
             }
-        }
+            Ok(true)
+        })?;
     }
     Ok(*object != before)
 }

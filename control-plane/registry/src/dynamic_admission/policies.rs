@@ -189,7 +189,7 @@ pub fn invocations<'a>(
         for param in params {
             let mut values = base.clone();
             values.set("params", param.as_ref().map_or(CelValue::Null, CelValue::from));
-            match policy.conditions.hold(&values) {
+            match policy.conditions.hold(&values, &txn.allowance) {
                 Ok(true) => cases
                     .push(Ok(PolicyInvocation { binding, variables: PolicyVariables::new(values, &policy.variables) })),
                 Ok(false) => {}

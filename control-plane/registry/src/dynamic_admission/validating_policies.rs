@@ -81,7 +81,8 @@ pub fn validate(txn: &mut WriteTxn<'_>, attributes: &AdmissionAttributes<'_>, ob
         for case in policies::invocations(txn, own, &bindings, attributes, object) {
             match case {
                 Ok(case) => {
-                    let objections = violations(validating, &case);
+                    let objections =
+                        txn.allowance.evaluate(POLICY_COST_MAX, |budget| violations(validating, &case, budget));
                     enforce(txn, &own.name, case.binding, objections, attributes, object, &mut refused);
                 }
                 Err(_) if own.may_fail => {}
@@ -100,14 +101,13 @@ pub fn validate(txn: &mut WriteTxn<'_>, attributes: &AdmissionAttributes<'_>, ob
     refused.map_or(Ok(()), Err)
 }
 
-fn violations(validating: &ValidatingPolicy, case: &PolicyInvocation<'_>) -> Vec<Violation> {
-    let mut budget = Budget::new(POLICY_COST_MAX);
+fn violations(validating: &ValidatingPolicy, case: &PolicyInvocation<'_>, budget: &mut Budget) -> Vec<Violation> {
     let mut objections = Vec::new();
     for rule in &validating.rules {
-        let value = evaluate(&rule.program, case, &mut budget);
+        let value = evaluate(&rule.program, case, budget);
         let objection = match value {
             Ok(CelValue::Bool(true)) => continue,
-            Ok(_) => Violation { message: message(rule, case, &mut budget), reason: rule.reason.clone() },
+            Ok(_) => Violation { message: message(rule, case, budget), reason: rule.reason.clone() },
             Err(_) if validating.policy.may_fail => continue,
             Err(fault) => {
                 Violation { message: expressions::fault_message(&fault, &rule.text), reason: rule.reason.clone() }
@@ -119,7 +119,7 @@ fn violations(validating: &ValidatingPolicy, case: &PolicyInvocation<'_>) -> Vec
         }
     }
     for (text, program) in validating.notes.iter().filter(|_| !validating.policy.may_fail) {
-        if let Err(fault) = evaluate(program, case, &mut budget) {
+        if let Err(fault) = evaluate(program, case, budget) {
             objections.push(Violation { message: expressions::fault_message(&fault, text), reason: String::new() });
         }
     }

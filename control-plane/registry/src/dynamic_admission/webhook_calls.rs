@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use copepod_api::{Status, StatusResult, Timestamp};
 use serde_json::Value;
 
-use crate::kinds::apiextensions::ConversionCall;
+use crate::{deferred_work::StepResults, kinds::apiextensions::ConversionCall};
 
 /// A call to a webhook that must be answered before a write can be decided.
 #[derive(Clone, Debug, PartialEq)]
@@ -43,6 +43,7 @@ pub struct AdmissionResponse {
 pub struct WebhookAnswers {
     pub(crate) since: Option<Timestamp>,
     pub(crate) random_numbers: Vec<u64>,
+    pub(crate) steps: Box<StepResults>,
     answers: BTreeMap<String, AdmissionResult>,
     converted: BTreeMap<String, StatusResult<Vec<Value>>>,
 }
@@ -52,6 +53,8 @@ pub struct WebhookAnswers {
 pub struct PendingCalls {
     pub questions: Vec<AdmissionCall>,
     pub conversions: Vec<ConversionCall>,
+    /// Whether a step has to run beside the line of writes first.
+    pub(crate) is_deferred: bool,
 }
 
 /// Why there is no transaction.
@@ -83,7 +86,7 @@ impl AdmissionCall {
 
 impl PendingCalls {
     pub fn is_empty(&self) -> bool {
-        self.questions.is_empty() && self.conversions.is_empty()
+        self.questions.is_empty() && self.conversions.is_empty() && !self.is_deferred
     }
 
     /// Adds a call once, even if several places need its answer.

@@ -79,7 +79,7 @@ impl AdmissionWebhook {
     /// The version in which the webhook wants to see the object; `None` if it does not apply to the write.
     fn matching_version(
         &self,
-        txn: &WriteTxn<'_>,
+        txn: &mut WriteTxn<'_>,
         attributes: &AdmissionAttributes<'_>,
         object: &Value,
     ) -> StatusResult<Option<MatchedVersion>> {
@@ -87,9 +87,15 @@ impl AdmissionWebhook {
         if self.conditions.is_empty() {
             return Ok(Some(found));
         }
-        let variables = expressions::variables(txn, attributes, found.entry(attributes), object)?;
-        let holds = self.conditions.decide(&variables, self.may_fail, attributes, attributes.name(object))?;
-        Ok(holds.then_some(found))
+        let holds = attributes.costly_step(&self.place, object).run(txn, |txn| {
+            let variables = expressions::variables(txn, attributes, found.entry(attributes), object)?;
+            match self.conditions.hold(&variables, &txn.allowance) {
+                Ok(holds) => Ok(holds.then_some(Value::Null)),
+                Err(_) if self.may_fail => Ok(None),
+                Err(why) => Err(Status::forbidden(&attributes.entry.kind.resource(), attributes.name(object), why)),
+            }
+        })?;
+        Ok(holds.map(|_| found))
     }
 
     fn question(

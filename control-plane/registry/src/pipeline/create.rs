@@ -83,7 +83,7 @@ pub fn create_decoded(
     node_restriction::record_event_source(entry, request, &mut object);
     node_restriction::check(txn, entry, request, Some(&object), None)?;
     (entry.strategy.admit)(txn, &mut object)?;
-    request_object::validate(entry, &object, None, None)?;
+    request_object::validate(txn, entry, request, &object, None)?;
     request_object::warn(txn, entry, &object, None);
     admission::validate(txn, &write, &object)?;
     dynamic_admission::validate(txn, &attributes, &object)?;

@@ -16,6 +16,7 @@ use super::{
 };
 use crate::{
     KindEntry,
+    deferred_work::{self, CostlyStep},
     json::{self, find_text},
 };
 
@@ -40,7 +41,7 @@ pub fn patch(
         }
         _ => {
             let live = LiveObject::whole(txn.find(entry, &request.target)?);
-            let changed = apply_patch(entry.schema(), live.value(), patch)?;
+            let changed = apply_patch(txn, request, entry.schema(), live.value(), patch)?;
             (live, request_object::decode_object(txn, entry, request, changed)?)
         }
     };
@@ -55,9 +56,22 @@ fn is_of_status_alone(entry: &KindEntry, request: &Request, patch: &Value) -> bo
 }
 
 /// Applies any patch but a server-side apply to a document.
-pub fn apply_patch(schema: &Schema, document: &Value, patch: &Patch) -> StatusResult<Value> {
+pub fn apply_patch(
+    txn: &mut WriteTxn<'_>,
+    request: &Request,
+    schema: &Schema,
+    document: &Value,
+    patch: &Patch,
+) -> StatusResult<Value> {
     match patch {
-        Patch::Json(patch) => Ok(patches::json(document, patch)?),
+        Patch::Json(operations) => {
+            let step = CostlyStep { name: "patch", target: &request.target, inputs: [document, operations] };
+            let patched = step.run(txn, |txn| {
+                let may_run = txn.allowance.spend(deferred_work::patch_cost(patch));
+                Ok(may_run.then(|| patches::json(document, operations)).transpose()?)
+            })?;
+            Ok(patched.unwrap_or_default())
+        }
         Patch::Merge(patch) => Ok(patches::merge(document.clone(), patch)),
         Patch::Strategic(patch) => Ok(patches::strategic(schema, document, patch)?),
         Patch::Apply(_) => Err(Status::unsupported_media_type("an apply patch needs an object to be merged into")),

@@ -13,6 +13,7 @@ use serde_json::Value;
 use super::WriteTxn;
 use crate::{
     KindEntry,
+    deferred_work::{Allowance, CostlyStep},
     field_subresource::FieldSubresource,
     json::{self, find_text, text_at},
     validation::{object_meta, warnings::Warnings},
@@ -20,6 +21,9 @@ use crate::{
 
 /// How many unknown fields an error or the warnings of a request name.
 const FINDINGS_SHOWN_MAX: usize = 20;
+
+/// What each value of a CustomResourceDefinition is charged: its patterns and rules are compiled to validate it.
+const DEFINITION_COST: u64 = 10;
 
 /// What the client sent, without nulls and unknown fields. Name and namespace are filled in from the request.
 pub fn decode_object(
@@ -283,10 +287,23 @@ pub fn desired_state_differs(new: &Value, old: &Value) -> bool {
 ///
 /// A change through a field subresource has update rules of its own.
 pub fn validate(
+    txn: &mut WriteTxn<'_>,
     entry: &KindEntry,
+    request: &Request,
     object: &Value,
     old: Option<&Value>,
+) -> StatusResult<()> {
+    let field_subresource = entry.field_subresource(&request.target.subresource);
+    let step =
+        CostlyStep { name: "validation", target: &request.target, inputs: [object, old.unwrap_or(&Value::Null)] };
+    step.run(txn, |txn| check_rules(entry, (object, old), field_subresource, &txn.allowance).map(|()| None)).map(drop)
+}
+
+fn check_rules(
+    entry: &KindEntry,
+    (object, old): (&Value, Option<&Value>),
     field_subresource: Option<&FieldSubresource>,
+    allowance: &Allowance,
 ) -> StatusResult<()> {
     let mut errors = FieldErrors::default();
     object_meta::validate(entry, object, &mut errors);
@@ -294,6 +311,9 @@ pub fn validate(
         object_meta::validate_update(object, old, &mut errors);
     }
     if old.is_none_or(|old| desired_state_differs(object, old)) {
+        if &*entry.kind.group == "apiextensions.k8s.io" && !allowance.spend(DEFINITION_COST * json::n_values(object)) {
+            return Ok(());
+        }
         let mut found = FieldErrors::default();
         (entry.strategy.validate)(object, &mut found).map_err(|why| decode_error(&entry.kind, &why))?;
         if let Some(old) = old.filter(|_| !found.is_empty()) {
@@ -331,7 +351,7 @@ pub fn validate(
         errors.merge(found);
     }
     if differs && errors.is_empty() {
-        entry.evaluate_rules(object, old, &mut errors);
+        entry.evaluate_rules((object, old), allowance, &mut errors);
     }
     match errors.is_empty() {
         true => Ok(()),

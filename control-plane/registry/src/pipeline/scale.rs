@@ -62,7 +62,7 @@ pub fn scale(txn: &mut WriteTxn<'_>, entry: &KindEntry, request: &Request) -> St
     }
     let mut wanted = match &request.action {
         RequestAction::Update { object } => object.clone(),
-        RequestAction::Patch { patch } => patch::apply_patch(scale_schema(&kind), &current, patch)?,
+        RequestAction::Patch { patch } => patch::apply_patch(txn, request, scale_schema(&kind), &current, patch)?,
         _ => current.clone(),
     };
     let attributes = AdmissionAttributes::of(entry, request, Some(&current));

@@ -93,7 +93,7 @@ pub fn replace(
         (entry.strategy.admit_update)(txn, &mut new, live)?;
     }
     bump_generation(entry, &mut new, old);
-    request_object::validate(entry, &new, Some(old), entry.field_subresource(&request.target.subresource))?;
+    request_object::validate(txn, entry, request, &new, Some(old))?;
     if changes_desired_state {
         request_object::warn(txn, entry, &new, Some(old));
     }

@@ -1,22 +1,19 @@
 //! A transaction that is being built: a fork of the view, and the operations that led to it.
 
-use std::{
-    cell::RefCell,
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{cell::RefCell, collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
 use copepod_api::{
     EncodedObject, Key, Object, Op, Precondition, RequestTarget, Resource, Status, StatusResult, Timestamp, Txn,
-    WriteResponse, resource,
+    WriteResponse, decode::BODY_BYTES_MAX, resource,
 };
-use copepod_store::{TxnError, View, WatchEvent};
+use copepod_store::{ServiceAllocation, TxnError, View, WatchEvent};
 use serde_json::Value;
 
 use super::LiveObject;
 use crate::{
     KindEntry, TxnEnv,
+    deferred_work::{Allowance, Lane},
     dynamic_admission::{PendingCalls, TransactError, WebhookAnswers},
 };
 
@@ -30,9 +27,10 @@ pub(crate) struct WriteTxn<'e> {
     /// The time of the first attempt at these requests.
     pub now: Timestamp,
     pub warnings: Vec<String>,
-    /// Addresses and ports in use, which allocation derives from whole collections. Cleared when a Service changes.
-    pub taken: BTreeMap<&'static str, BTreeSet<u32>>,
-    /// No webhook can be called, so this is the only attempt, and the objects of the requests may be taken instead of
+    /// What was given to the Service that is being admitted, and that the view does not show yet.
+    pub allocated: BTreeSet<ServiceAllocation>,
+    pub allowance: Allowance,
+    /// Nothing can be pending, so this is the only attempt, and the objects of the requests may be taken instead of
     /// cloned.
     pub is_final: bool,
     /// The answers that webhooks gave to earlier attempts at the same requests.
@@ -72,7 +70,8 @@ impl<'e> WriteTxn<'e> {
             view: view.clone(),
             now: *answers.since.get_or_insert(env.now),
             warnings: Vec::new(),
-            taken: BTreeMap::new(),
+            allocated: BTreeSet::new(),
+            allowance: Allowance::of(answers.steps.lane),
             is_final: false,
             answers,
             pending: RefCell::default(),
@@ -85,9 +84,9 @@ impl<'e> WriteTxn<'e> {
         }
     }
 
-    /// The transaction, unless webhook calls are pending.
+    /// The transaction, unless something is pending. An attempt beside the line only collects results.
     pub fn without_pending_calls(self) -> Result<WriteTxn<'e>, TransactError> {
-        if self.pending.borrow().is_empty() {
+        if self.pending.borrow().is_empty() && self.answers.steps.lane != Lane::Beside {
             return Ok(self);
         }
         Err(TransactError::PendingCalls { answers: self.answers, pending: Box::new(self.pending.into_inner()) })
@@ -162,14 +161,7 @@ impl<'e> WriteTxn<'e> {
         body: EncodedObject,
         expect: Precondition,
     ) -> StatusResult<Arc<Object>> {
-        if body.bytes.len() > OBJECT_BYTES_MAX {
-            return Err(Status::too_large(format!(
-                "{} \"{}\" is too large: {} bytes, and an object may have {OBJECT_BYTES_MAX}",
-                key.resource,
-                key.name(),
-                body.bytes.len()
-            )));
-        }
+        check_size(entry, &key, &body.bytes)?;
         self.apply(Op::Put { key: key.clone(), body, expect })?;
         match self.view.object(&key) {
             Some(stored) => self.show(entry, stored),
@@ -196,7 +188,7 @@ impl<'e> WriteTxn<'e> {
 
     fn apply(&mut self, op: Op) -> StatusResult<()> {
         if op.key().resource == resource::SERVICES {
-            self.taken.clear();
+            self.allocated.clear();
         }
         let one = Txn { ops: vec![op] };
         let (view, events) = self.view.apply(&one, self.at).map_err(|refusal| refusal_status(&refusal))?;
@@ -236,6 +228,47 @@ impl<'e> WriteTxn<'e> {
             object: None,
         }
     }
+}
+
+/// Kubernetes stores built-in kinds as protobuf, where a line end or a quote in a text takes one byte. Their JSON may be
+/// longer by its escapes, as long as a request can carry it.
+fn check_size(entry: &KindEntry, key: &Key, json: &[u8]) -> StatusResult<()> {
+    if json.len() <= OBJECT_BYTES_MAX {
+        return Ok(());
+    }
+    let size = if entry.is_custom() { json.len() } else { unescaped_len(json) };
+    let why = match size {
+        _ if size > OBJECT_BYTES_MAX => format!("{size} bytes, and an object may have {OBJECT_BYTES_MAX}"),
+        _ if json.len() > BODY_BYTES_MAX => {
+            format!("{} bytes as JSON, and a request may have {BODY_BYTES_MAX}", json.len())
+        }
+        _ => return Ok(()),
+    };
+    let object: Value = serde_json::from_slice(json).unwrap_or_default();
+    let (resource, name, field) = (&key.resource, key.name(), largest_field(&object));
+    Err(Status::too_large(format!("{resource} \"{name}\" is too large: {why}; its largest part is {field}")))
+}
+
+fn unescaped_len(json: &[u8]) -> usize {
+    let (mut at, mut length) = (0, 0);
+    while at < json.len() {
+        at += match json[at..] {
+            [b'\\', b'u', ..] => 6,
+            [b'\\', ..] => 2,
+            _ => 1,
+        };
+        length += 1;
+    }
+    length
+}
+
+/// The path of the largest field of the largest field.
+fn largest_field(object: &Value) -> String {
+    fn largest(value: &Value) -> Option<(&String, &Value)> {
+        value.as_object()?.iter().max_by_key(|(_, field)| field.to_string().len())
+    }
+    let path = std::iter::successors(largest(object), |(_, field)| largest(field)).take(2);
+    path.map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(".")
 }
 
 fn unconditional(op: Op) -> Op {

@@ -3,7 +3,7 @@
 use copepod_api::{DeleteOptions, Patch, Request, RequestAction};
 use serde_json::{Value, json};
 
-use super::fixture::{Fixture, deployment, pod, request, service};
+use super::fixture::{Fixture, deployment, pod, refusal, request, service};
 
 /// Deterministic numbers that look random.
 struct Dice(u64);
@@ -148,4 +148,14 @@ fn spoiled_requests() {
         }
     }
     assert!(done > 500 && refused > 500, "{done} done, {refused} refused");
+}
+
+#[test]
+fn texts_are_measured_without_their_escapes() {
+    let mut fixture = Fixture::new();
+    let lines = json!({"metadata": {"name": "lines"}, "data": {"text": "\n".repeat(1_000_000)}});
+    fixture.create("configmaps", lines).unwrap();
+    let controls = json!({"metadata": {"name": "controls"}, "data": {"text": "\u{1}".repeat(1_000_000)}});
+    let refused = refusal(fixture.create("configmaps", controls));
+    assert!(refused.starts_with("413") && refused.ends_with("its largest part is data.text"), "{refused}");
 }

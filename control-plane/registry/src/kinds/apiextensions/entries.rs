@@ -14,6 +14,7 @@ use super::{
 };
 use crate::{
     KindEntry,
+    deferred_work::Allowance,
     entry::{self, AGE, NAME, SCALE, STATUS, ScalePaths, StorageVersion, Strategy, TableColumn},
     human_duration,
     json::{at, list_at, text_at},
@@ -41,13 +42,14 @@ pub struct CustomResourceVersion {
 
 impl CustomResourceVersion {
     /// Validates an object, and the change from the old one to it, with the CEL rules of the schema.
-    pub fn evaluate_rules(&self, object: &Value, old: Option<&Value>, errors: &mut FieldErrors) {
-        validations::evaluate_rules(
-            self.validations.get_or_init(|| ValidationTree::of(&self.document)),
-            object,
-            old,
-            errors,
-        );
+    pub(crate) fn evaluate_rules(
+        &self,
+        change: (&Value, Option<&Value>),
+        allowance: &Allowance,
+        errors: &mut FieldErrors,
+    ) {
+        let tree = self.validations.get_or_init(|| ValidationTree::of(&self.document));
+        validations::evaluate_rules(tree, change, allowance, errors);
     }
 
     pub fn cells(&self, object: &Object, now: Timestamp) -> Vec<Value> {

@@ -1,44 +1,25 @@
 //! Allocates addresses, ports and ranges in the transaction that uses them.
 //!
-//! The objects themselves say what is taken, so there is no second record that could disagree. They are read once per
-//! transaction, on the first allocation. The search for a free number starts at a random one, so that a number that was
+//! The objects themselves say what is taken, so there is no second record that could disagree. The store indexes
+//! them. The search for a free number starts at a random one, so that a number that was
 //! just released is not reused at once (clients that still remember it would connect to the wrong service). The ranges
 //! are chosen when a cluster is founded (`api/src/cluster_network.rs`).
 
-use std::{collections::BTreeSet, net::Ipv4Addr};
+use std::net::Ipv4Addr;
 
 use copepod_api::{
     ClusterNetwork,
     cluster_network::Ipv4Cidr,
-    k8s_openapi::api::core::v1 as core,
     resource,
     validation::field::{FieldErrors, FieldPath},
 };
+use copepod_store::ServiceAllocation::{self, ClusterIp, NodePort};
 
 use crate::pipeline::WriteTxn;
 
-fn service_addresses<'w>(txn: &'w mut WriteTxn<'_>) -> &'w mut BTreeSet<u32> {
-    let view = txn.view.clone();
-    txn.taken.entry("service addresses").or_insert_with(|| {
-        view.list::<core::Service>(None)
-            .filter_map(|service| service.spec.as_ref()?.cluster_ip.as_ref()?.parse::<Ipv4Addr>().ok().map(u32::from))
-            .collect()
-    })
-}
-
-fn node_ports<'w>(txn: &'w mut WriteTxn<'_>) -> &'w mut BTreeSet<u32> {
-    let view = txn.view.clone();
-    txn.taken.entry("node ports").or_insert_with(|| {
-        view.list::<core::Service>(None)
-            .flat_map(|service| {
-                let spec = service.spec.as_ref();
-                let ports = spec.and_then(|spec| spec.ports.as_ref()).into_iter().flatten();
-                let checked = spec.and_then(|spec| spec.health_check_node_port);
-                let numbers = ports.filter_map(|port| port.node_port).chain(checked);
-                numbers.filter_map(|number| u32::try_from(number).ok()).collect::<Vec<_>>()
-            })
-            .collect()
-    })
+/// Takes an address or a port, unless a Service has it.
+fn take(txn: &mut WriteTxn<'_>, wanted: ServiceAllocation) -> bool {
+    !txn.view.is_allocated(wanted) && txn.allocated.insert(wanted)
 }
 
 /// The ranges that nodes can get, numbered through all ranges of the cluster.
@@ -70,11 +51,11 @@ impl NodeRanges {
     }
 }
 
-/// A free number in `range`. The search starts at a random number and wraps around.
-fn find_free(taken: &BTreeSet<u32>, range: (u32, u32), dice: u64, allowed: impl Fn(u32) -> bool) -> Option<u32> {
+/// All numbers of `range`, from a random one on and around.
+fn from_random(range: (u32, u32), dice: u64) -> impl Iterator<Item = u32> {
     let size = u64::from(range.1 - range.0) + 1;
     let start = range.0 + (dice % size) as u32;
-    (start..=range.1).chain(range.0..start).find(|number| allowed(*number) && !taken.contains(number))
+    (start..=range.1).chain(range.0..start)
 }
 
 /// A free address for a Service, or the reason why there is none.
@@ -82,14 +63,12 @@ pub fn service_address(txn: &mut WriteTxn<'_>) -> Result<Ipv4Addr, String> {
     let dice = txn.random();
     let network = txn.view.network();
     // These are not allocated, but a Service may ask for them explicitly.
-    let kept = [network.api_address(), network.dns_address()].map(u32::from);
-    let taken = service_addresses(txn);
+    let kept = [network.api_address(), network.dns_address()];
     // The first address is that of the network, the last one the broadcast address.
     let range = (network.services.first() + 1, network.services.last() - 1);
-    let address = find_free(taken, range, dice, |address| !kept.contains(&address));
-    let address = address.ok_or_else(|| format!("every address of the service range {} is taken", network.services))?;
-    taken.insert(address);
-    Ok(address.into())
+    let mut addresses = from_random(range, dice).map(Ipv4Addr::from);
+    let address = addresses.find(|address| !kept.contains(address) && take(txn, ClusterIp(*address)));
+    address.ok_or_else(|| format!("every address of the service range {} is taken", network.services))
 }
 
 /// Claims the address that a Service asks for.
@@ -108,7 +87,7 @@ pub fn claim_service_address(
              IPs is {range}"
         );
         errors.invalid(path, text, &why);
-    } else if !service_addresses(txn).insert(number) {
+    } else if !take(txn, ClusterIp(address)) {
         let why = format!("failed to allocate IP {address}: provided IP is already allocated");
         errors.invalid(path, text, &why);
     }
@@ -118,11 +97,8 @@ pub fn claim_service_address(
 pub fn node_port(txn: &mut WriteTxn<'_>) -> Result<u32, String> {
     let dice = txn.random();
     let range = txn.view.network().node_ports;
-    let taken = node_ports(txn);
-    let port = find_free(taken, range, dice, |_| true);
-    let port = port.ok_or_else(|| format!("every node port of {}-{} is taken", range.0, range.1))?;
-    taken.insert(port);
-    Ok(port)
+    let port = from_random(range, dice).find(|port| take(txn, NodePort(*port)));
+    port.ok_or_else(|| format!("every node port of {}-{} is taken", range.0, range.1))
 }
 
 /// Claims the node port that a Service asks for.
@@ -134,7 +110,7 @@ pub fn claim_node_port(txn: &mut WriteTxn<'_>, port: u32, path: &FieldPath<'_>, 
             port,
             &format!("provided port is not in the valid range. The range of valid ports is {first}-{last}"),
         );
-    } else if !node_ports(txn).insert(port) {
+    } else if !take(txn, NodePort(port)) {
         errors.invalid(path, port, "provided port is already allocated");
     }
 }
@@ -157,7 +133,7 @@ pub fn is_free_node_range(txn: &WriteTxn<'_>, cidr: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use copepod_api::{DeleteOptions, Request, RequestAction, Status, User};
+    use copepod_api::{DeleteOptions, Request, RequestAction, Status, User, k8s_openapi::api::core::v1 as core};
     use serde_json::{Value, json};
 
     use super::*;
@@ -220,6 +196,28 @@ mod tests {
         let ended = txn.one(Request::of::<core::ConfigMap>(&User::system("tester"), namespace, name, "", ends));
         let refused = fixture::refusal(ended.map(|reply| fixture::body(&reply)));
         assert!(refused.contains("for as long as the cluster is there"), "{refused}");
+    }
+
+    #[test]
+    fn what_a_service_gives_up_can_be_had_again() {
+        let mut txn = Fixture::new();
+        let wanted = |name| {
+            let ports = json!([{"port": 80, "nodePort": 30080}]);
+            fixture::service(name, json!({"type": "NodePort", "clusterIP": "10.96.0.7", "ports": ports}))
+        };
+        let mut first = txn.create("services", wanted("a")).unwrap();
+        let refused = fixture::refusal(txn.create("services", wanted("b")));
+        assert!(
+            refused.contains("IP is already allocated") && refused.contains("port is already allocated"),
+            "{refused}"
+        );
+
+        first["spec"]["ports"][0]["nodePort"] = json!(30081);
+        txn.update("services/a", first).unwrap();
+        let refused = fixture::refusal(txn.create("services", wanted("b")));
+        assert!(refused.contains("IP is already allocated") && !refused.contains("port is already"), "{refused}");
+        txn.delete("services/a", DeleteOptions::default()).unwrap();
+        txn.create("services", wanted("b")).unwrap();
     }
 
     #[test]

@@ -5,6 +5,7 @@ use copepod_cel::{Budget, CelValue, EvalError, Program, Variables};
 use serde_json::Value;
 
 use super::tree::{CelShape, ValidationRule, ValidationTree};
+use crate::deferred_work::Allowance;
 
 /// The cost limit of all rules together for one object, as in Kubernetes.
 const OBJECT_COST_MAX: u64 = 10_000_000;
@@ -15,13 +16,19 @@ const MESSAGE_BYTES_MAX: usize = 5 * 1024;
 /// Validates an object, and the change from the old one to it.
 ///
 /// Values that did not change are not validated again, except by transition rules.
-pub fn evaluate_rules(tree: &ValidationTree, object: &Value, old: Option<&Value>, errors: &mut FieldErrors) {
-    let mut judge = RuleEvaluator { budget: Budget::new(OBJECT_COST_MAX), is_over: false, errors };
-    judge.place(tree, "", object, old);
+pub fn evaluate_rules(
+    tree: &ValidationTree,
+    (object, old): (&Value, Option<&Value>),
+    allowance: &Allowance,
+    errors: &mut FieldErrors,
+) {
+    allowance.evaluate(OBJECT_COST_MAX, |budget| {
+        RuleEvaluator { budget, is_over: false, errors }.place(tree, "", object, old)
+    });
 }
 
 struct RuleEvaluator<'e> {
-    budget: Budget,
+    budget: &'e mut Budget,
     /// Set when the cost limit is reached: no further rules are evaluated.
     is_over: bool,
     errors: &'e mut FieldErrors,
@@ -85,7 +92,7 @@ impl RuleEvaluator<'_> {
             message => message.trim().to_owned(),
         };
         let outcome = match &rule.program {
-            Ok(program) => program.evaluate_once(names, &mut self.budget),
+            Ok(program) => program.evaluate_once(names, self.budget),
             Err(why) => Err(EvalError::Failed(why.clone())),
         };
         let why = match outcome {
@@ -120,7 +127,7 @@ impl RuleEvaluator<'_> {
     }
 
     fn text(&mut self, program: &Program, names: &Variables) -> Option<String> {
-        let CelValue::String(text) = program.evaluate_once(names, &mut self.budget).ok()? else { return None };
+        let CelValue::String(text) = program.evaluate_once(names, self.budget).ok()? else { return None };
         let text = text.trim();
         (!text.is_empty() && !text.contains('\n') && text.len() <= MESSAGE_BYTES_MAX).then(|| text.to_owned())
     }
