@@ -1,4 +1,7 @@
-//! `copepod image`: the image store of this machine, which its nodes share.
+//! `copepod image`: the image store of this machine, which its nodes share, and pushes to a cluster.
+
+mod push;
+mod source;
 
 use std::path::PathBuf;
 
@@ -6,6 +9,7 @@ use clap::{Args, Subcommand};
 use copepod_images::{BuildContent, BuildSpec, ImageRunConfig, Store};
 
 use crate::{
+    Global,
     error::{CliError, CliResult, ErrorContext},
     lab::Lab,
 };
@@ -28,6 +32,8 @@ enum ImageCommand {
     Build(Build),
     /// Takes the images of an OCI or docker archive (docker save), or of an OCI directory
     Import(Import),
+    /// Sends an image to the cluster, for the pods of one namespace; needs no registry
+    Push(push::ImagePushArgs),
     /// Lists the images
     List,
     /// Forgets an image
@@ -71,25 +77,32 @@ struct Import {
     name: Option<String>,
 }
 
-pub fn run(images: ImageArgs) -> CliResult {
+pub async fn run(images: ImageArgs, global: &Global) -> CliResult {
     let directory = images.images_dir.unwrap_or_else(default_directory);
-    let store = Store::open(&directory).context(directory.display())?;
+    // Not for a push: whoever pushes need not be root, and so may have no store.
+    let open = || Store::open(&directory).context(directory.display());
     match images.verb {
-        ImageCommand::Build(build) => make(&store, build),
+        ImageCommand::Push(wanted) => {
+            let client = crate::connect(global).await?;
+            push::run(&client, global.namespace.as_deref().unwrap_or(client.namespace()), wanted, directory.clone())
+                .await
+        }
+        ImageCommand::Build(build) => make(&open()?, build),
         ImageCommand::Import(import) => {
-            let references = store.import(&import.path, import.name.as_deref()).context(import.path.display())?;
+            let references = open()?.import(&import.path, import.name.as_deref()).context(import.path.display())?;
             for reference in references {
                 println!("{reference}");
             }
             Ok(())
         }
         ImageCommand::List => {
-            for entry in store.list().context(directory.display())? {
+            for entry in open()?.list().context(directory.display())? {
                 println!("{:<50} {}", entry.reference.to_string(), entry.id);
             }
             Ok(())
         }
         ImageCommand::Remove { reference } => {
+            let store = open()?;
             let parsed = reference.parse().context(format_args!("{reference:?}"))?;
             if !store.remove(&parsed).context(&reference)? {
                 return Err(CliError::new(format!("there is no image {reference}")));
@@ -99,7 +112,7 @@ pub fn run(images: ImageArgs) -> CliResult {
             Ok(())
         }
         ImageCommand::Prune => {
-            let collected = store.collect_garbage().context("removing what nobody needs")?;
+            let collected = open()?.collect_garbage().context("removing what nobody needs")?;
             println!("{} MB are free again", collected.bytes / 1_000_000);
             Ok(())
         }

@@ -53,6 +53,9 @@ pub struct UpArgs {
     /// File of settings for all servers and nodes, as /etc/copepod/config.yaml, which is not read for them
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
+    /// Gives each node an image store of its own, as on separate machines; images reach them by `image push`
+    #[arg(long)]
+    separate_images: bool,
 }
 
 #[derive(Subcommand)]

@@ -80,7 +80,7 @@ enum Command {
     /// Checks and shows the settings of this machine's server and agent
     #[command(subcommand)]
     Config(config::ConfigCommand),
-    /// Builds, imports and lists images of this machine
+    /// Builds, imports and lists images of this machine, and pushes images to the cluster
     Image(image::ImageArgs),
     /// Measures this machine and this build: clusters of its own are brought up and taken down
     Bench(bench::Bench),
@@ -175,7 +175,7 @@ async fn run(cli: Cli, matches: &ArgMatches) -> CliResult {
             bench::run(bench).await
         }
         Command::Config(asked) => config::run(asked),
-        Command::Image(images) => image::run(images),
+        Command::Image(images) => image::run(images, &global).await,
         Command::Keys(keys) => admin::keys::run(&connect(&global).await?, keys).await,
         Command::Token(token) => admin::token::run(&connect(&global).await?, token).await,
         Command::Completion(asked) => {

@@ -24,6 +24,7 @@ use tokio::sync::{Notify, watch};
 use crate::{
     backends::interfaces::{ClusterNetworkState, PodRef, SandboxState, SharedObjects},
     config::AgentError,
+    images::pushed,
     machine_context::MachineContext,
     pods::{
         static_pods::MirrorPod,
@@ -317,7 +318,11 @@ impl NodeAgent {
     }
 
     fn notify_config_changes(&self, places: &BTreeSet<AssignedObjectKey>) {
-        const NAMED_BY_PODS: [&str; 4] = ["configmaps", "secrets", "persistentvolumeclaims", "persistentvolumes"];
+        const NAMED_BY_PODS: [&str; 5] =
+            ["configmaps", "secrets", "persistentvolumeclaims", "persistentvolumes", "pushedimages"];
+        if places.iter().any(|place| place.plural == "pushedimages") {
+            self.machine.pushed.changed.notify_one();
+        }
         let mut named = places.iter().filter(|place| NAMED_BY_PODS.contains(&place.plural.as_str())).peekable();
         if named.peek().is_none() {
             return;
@@ -481,6 +486,7 @@ impl NodeAgent {
 fn refers_to(pod: &Pod, place: &AssignedObjectKey) -> bool {
     match place.plural.as_str() {
         "persistentvolumeclaims" => return persistent_volumes::claims(pod).any(|(_, claim, _)| claim == place.name),
+        "pushedimages" => return pushed::is_named_by(pod, &place.name),
         // Only the claim names its volume, so this takes all pods with claims. Volumes are few.
         "persistentvolumes" => return persistent_volumes::claims(pod).next().is_some(),
         _ => {}

@@ -23,7 +23,7 @@ use crate::{
     backends::interfaces::{AgentBackends, ClusterNetworkState, PodRef},
     control_plane::{event_recorder::EventRecorder, status_manager::StatusManager},
     host::node_conditions::NodeConditions,
-    images::image_volumes::ImageVolumePaths,
+    images::{image_volumes::ImageVolumePaths, pushed::NodePushedImages},
     kubelet_api::KubeletApi,
     pods::{
         admission::NodeAdmission, host_ports::HostPortClaims, local_volumes::LocalVolumes,
@@ -62,6 +62,7 @@ pub struct MachineContext {
     pub conditions: NodeConditions,
     pub tokens: ServiceAccountTokens,
     pub storage: Arc<LocalVolumes>,
+    pub pushed: NodePushedImages,
     pub host_ports: HostPortClaims,
     /// The unsafe sysctls that pods may set.
     pub sysctls: sysctl::SysctlAllowlist,

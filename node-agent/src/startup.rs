@@ -29,7 +29,7 @@ use crate::{
         status_manager::StatusManager,
     },
     host::{eviction_manager, handover, node_conditions::NodeConditions, node_info, node_shutdown},
-    images::node_images,
+    images::{node_images, pushed},
     kubelet_api::{self, KubeletApi},
     machine_context::MachineContext,
     pods::{
@@ -159,6 +159,7 @@ pub(crate) async fn run_agent(
         () = eviction_manager::run_eviction_manager(&agent, config) => (),
         () = static_pods.keep(&agent) => (),
         () = node_images::report_images(&agent.machine) => (),
+        () = pushed::keep(&agent.machine) => (),
         () = kubelet_api::serve(listener, agent.clone()) => (),
         () = device_plugins::serve(&agent.machine, config.device_plugins.as_deref()) => (),
         // The final statuses of pods that end with their machine must still reach the control plane.
@@ -214,6 +215,7 @@ fn open_machine(
         conditions: NodeConditions::new(Timestamp::now()),
         tokens: ServiceAccountTokens::default(),
         storage: Arc::new(LocalVolumes::new(&config.data_dir)),
+        pushed: pushed::NodePushedImages::new(config),
         host_ports: HostPortClaims::default(),
         sysctls: config.allowed_sysctls.clone(),
         gate: match config.runtime {

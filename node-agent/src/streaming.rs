@@ -1,5 +1,6 @@
 //! Exec, attach, port-forward and logs, for clients at the other end of a tunnel.
 
 pub(crate) mod exec;
+pub(crate) mod image_content;
 pub(crate) mod port_forward;
 pub(crate) mod tunnels;

@@ -346,7 +346,7 @@ pub struct OpenTunnel {
     #[prost(string, tag = "1")]
     pub id: ::prost::alloc::string::String,
     /// JSON, by `kind`: what to open.
-    #[prost(oneof = "open_tunnel::Request", tags = "2, 3, 4")]
+    #[prost(oneof = "open_tunnel::Request", tags = "2, 3, 4, 5")]
     pub request: ::core::option::Option<open_tunnel::Request>,
 }
 /// Nested message and enum types in `OpenTunnel`.
@@ -361,6 +361,9 @@ pub mod open_tunnel {
         Exec(super::ExecRequest),
         #[prost(message, tag = "4")]
         PortForward(super::PortForwardRequest),
+        /// JSON of an ImageContentRequest. Its body follows in the tunnel, and after the end of that comes the answer.
+        #[prost(string, tag = "5")]
+        ImageContent(::prost::alloc::string::String),
     }
 }
 #[allow(clippy::all)]

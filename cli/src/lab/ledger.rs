@@ -25,6 +25,9 @@ pub struct Ledger {
     /// The configuration file of all members.
     #[serde(default)]
     pub config: Option<PathBuf>,
+    /// Each node has an image store of its own.
+    #[serde(default)]
+    pub separate_images: bool,
     /// Firewall chains with accept rules for the lab. Older ledgers do not have this field.
     #[serde(default)]
     pub gates: Vec<FirewallChain>,

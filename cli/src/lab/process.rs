@@ -51,7 +51,8 @@ pub fn start(lab: &Lab, ledger: &mut Ledger, member: &LabMember, ticket: Option<
                 ledger.write(lab)?;
             }
             command.args(["agent", "--name", &member.name, "--data-dir"]).arg(&member.directory);
-            command.arg("--run-dir").arg(&member.run_directory).arg("--images-dir").arg(lab.images());
+            let images = if ledger.separate_images { member.directory.join("images") } else { lab.images() };
+            command.arg("--run-dir").arg(&member.run_directory).arg("--images-dir").arg(images);
             command.args(["--address", &member.address.to_string(), "--cgroup", &member.cgroup]);
             // The machine's own log directory is for nodes that stay.
             command.arg("--log-dir").arg(member.directory.join("var/log"));

@@ -43,6 +43,7 @@ pub async fn up(wanted: UpArgs) -> CliResult {
     ledger.servers = wanted.servers;
     ledger.nodes = wanted.nodes;
     ledger.mirrors = wanted.mirrors;
+    ledger.separate_images |= wanted.separate_images;
     if let Some(config) = wanted.config {
         // Members are started in another directory.
         ledger.config = Some(config.canonicalize().context(config.display())?);

@@ -13,6 +13,7 @@ use copepod_api::{
     k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim},
     node::restriction::is_mirror_pod,
     persistent_volumes,
+    pushed_images::{self, PUSHED_IMAGES, PushedImage},
     resource::PODS,
 };
 use copepod_store::View;
@@ -58,6 +59,9 @@ pub fn allows(view: &View, node: &str, wish: &AccessRequest<'_>) -> bool {
         ("resource.k8s.io", "resourceclaims", _) => own.verb == "get" && read && claims_device(view, node, own),
         // An agent deletes the devices that it published before when it starts.
         ("resource.k8s.io", "resourceslices", _) => own.verb == "deletecollection" && own.selected_node == node,
+        ("copepod.io", "pushedimages", "content") => {
+            ["get", "patch"].contains(&own.verb) && needs_image(view, node, own)
+        }
         ("storage.k8s.io", "volumeattachments", _) => own.verb == "get" && read && attaches(view, node, own.name),
         ("coordination.k8s.io", "leases", "") => {
             own.namespace == LEASES_NAMESPACE
@@ -162,6 +166,14 @@ fn claims_device(view: &View, node: &str, wish: &RequestAttributes<'_>) -> bool 
         let claims = [&pod["spec"]["resourceClaims"], &pod["status"]["resourceClaimStatuses"]];
         claims.into_iter().filter_map(Value::as_array).flatten().any(|claim| claim["resourceClaimName"] == wish.name)
     })
+}
+
+/// Whether the node keeps a pushed image, or has a pod that names it.
+fn needs_image(view: &View, node: &str, wish: &RequestAttributes<'_>) -> bool {
+    let key = Key::new(PUSHED_IMAGES, wish.namespace, wish.name);
+    let mut pods = assigned_pods(view, node).filter(|pod| pod.key.namespace() == wish.namespace);
+    view.object(&key).is_some_and(|image| PushedImage::of(image).keeper(node).is_some())
+        || wish.verb == "get" && pods.any(|pod| pushed_images::is_named_by(pod, &key))
 }
 
 fn attaches(view: &View, node: &str, name: &str) -> bool {

@@ -1,6 +1,7 @@
-//! What only nodes can answer: logs, commands, forwarded ports, proxied requests, and the resource use of pods and
-//! nodes.
+//! What only nodes can answer: logs, commands, forwarded ports, proxied requests, the blobs of pushed images, and the
+//! resource use of pods and nodes.
 
+pub(crate) mod image_content;
 pub(crate) mod logs;
 pub(crate) mod proxy;
 pub(crate) mod resource_metrics;

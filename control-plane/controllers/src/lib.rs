@@ -95,6 +95,7 @@ pub const ALL: &[Controller] = &[
     gateways::backend_tls_policy::CONTROLLER,
     nodes::node_lifecycle::CONTROLLER,
     nodes::podgc::CONTROLLER,
+    nodes::image_keepers::CONTROLLER,
     cleanup::garbage_collector::CONTROLLER,
     cleanup::namespace::CONTROLLER,
     policy::disruption::CONTROLLER,

@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use copepod_api::{
     Object, Status, UsageSource,
     node::resource_usage::{CpuAndMemory, UsageByContainer, UsageSample},
+    pushed_images::ImageContentRequest,
 };
 use copepod_apiserver::{ChannelFrame, ExecQuery, LogQuery, LogStream, PortForwardQuery, TunnelChannels, Tunnels};
 use copepod_nodes::NodeHub;
@@ -106,6 +107,17 @@ impl Tunnels for NodeTunnels {
                 attach: query.attach,
             };
             self.link(&query.node, open_tunnel::Request::Exec(request)).await
+        })
+    }
+
+    fn image_content(
+        &self,
+        node: String,
+        request: ImageContentRequest,
+    ) -> BoxFuture<'_, Result<TunnelChannels, Status>> {
+        Box::pin(async move {
+            let request = serde_json::to_string(&request).map_err(Status::internal)?;
+            self.link(&node, open_tunnel::Request::ImageContent(request)).await
         })
     }
 

@@ -5,6 +5,7 @@ pub(crate) mod address_pools;
 pub(crate) mod cluster_roles;
 pub(crate) mod flow_schemas;
 pub(crate) mod gateway_api;
+pub(crate) mod pushed_images;
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
@@ -131,6 +132,7 @@ fn missing(
     requests.extend(storage_class(view, user));
     requests.extend(ingress_class(view, user));
     requests.extend(address_pools::missing(view, user));
+    requests.extend(pushed_images::missing(view, user));
     requests.extend(account_keys(view, user));
     requests.extend(front_proxy(view, user, now));
     requests.extend(application_authority(view, user, now));

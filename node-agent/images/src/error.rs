@@ -18,6 +18,9 @@ pub enum ImageError {
     /// A registry refused the request or did not answer.
     #[error("{0}")]
     Registry(String),
+    /// A limit or the disk does not allow it.
+    #[error("{0}")]
+    NoRoom(String),
     /// Another process is using the store.
     #[error("{0}")]
     Busy(String),

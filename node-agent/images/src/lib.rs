@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! registry ─ pull ─┐
+//! client ─── push ─┤
 //! archive ─ import ┼─▶ blobs ──▶ layers (unpacked, shared, read only) ──▶ a container's root (overlay)
 //! files ──── build ┘      ▲
 //!                references (name → manifest)
@@ -13,7 +14,7 @@
 //! the store's lock shared, and garbage collection takes it exclusively. A pull takes too long to hold that lock, so it
 //! holds a lock on its image instead (`store::PullLock`).
 //!
-//! What is deliberately absent: nothing is executed, nothing is pushed, and no image is ever changed.
+//! What is deliberately absent: nothing is executed, nothing is sent to a registry, and no image is ever changed.
 
 mod digest;
 mod error;
@@ -39,4 +40,5 @@ pub use snapshot::{RootfsIdMapping, Snapshotter};
 pub use store::build::{BuildContent, BuildSpec};
 pub use store::garbage_collection::ImageGcResult;
 pub use store::gc_policy::{ImageFsSpace, ImageGcPolicy};
+pub use store::pushed::{PushLimits, PushedBlobs, SizedBlob};
 pub use store::{ImageRunConfig, ImageSummary, Layer, Store, StoredImage};

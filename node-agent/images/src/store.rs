@@ -7,6 +7,7 @@
 //! layers/<hex>/diff     an unpacked layer; <hex> is the digest of its uncompressed archive. The file `implied` beside
 //!                       it lists the directories for which the archive has no entry, if there are any
 //! leases/<hex>          one small file per mounted container: which layers it is mounted on
+//! pushed/               what namespaces have pushed (`pushed`)
 //! ingest/               files that are being written
 //! locks/                a lock per blob, layer or image that is being pulled, and `store` for the whole store
 //! ```
@@ -15,6 +16,7 @@ pub(crate) mod build;
 pub(crate) mod garbage_collection;
 pub(crate) mod gc_policy;
 pub(crate) mod import;
+pub(crate) mod pushed;
 
 use std::{
     fs::{self, File},
@@ -42,6 +44,8 @@ pub struct Store {
     dir: Arc<PathBuf>,
     /// A sync of the store's file system is scheduled.
     is_syncing: Arc<AtomicBool>,
+    /// What imported images are for.
+    platform: Platform,
 }
 
 /// An image whose blobs are all in the store.
@@ -170,7 +174,12 @@ impl Store {
                 .create(&path)
                 .map_err(ImageError::io(format!("the image store {}", path.display())))?;
         }
-        Ok(Store { dir: Arc::new(dir), is_syncing: Arc::default() })
+        Ok(Store { dir: Arc::new(dir), is_syncing: Arc::default(), platform: Platform::here() })
+    }
+
+    /// The same store, for importing images that are to run on another machine.
+    pub fn for_architecture(self, name: &str) -> Store {
+        Store { platform: Platform { architecture: architecture(name) }, ..self }
     }
 
     pub fn dir(&self) -> &Path {
@@ -266,13 +275,14 @@ impl Store {
     pub(crate) fn image_for_this_machine(&self, digest: &Digest, what: &str) -> Result<StoredImage, ImageError> {
         let image = self.image(digest)?;
         let configuration = self.configuration(&image.id)?;
-        let here = Platform::here().architecture;
+        let here = &self.platform.architecture;
         let os = configuration.os.filter(|os| !os.is_empty()).unwrap_or_else(|| "linux".into()).to_ascii_lowercase();
         let named = configuration.architecture.filter(|text| !text.is_empty());
         let architecture = named.map_or_else(|| here.clone(), |name| architecture(&name));
         if (os.as_str(), architecture.as_str()) != ("linux", here.as_str()) {
+            let machine = if self.platform == Platform::here() { "this machine" } else { "the cluster" };
             return Err(ImageError::Missing(format!(
-                "{what} is for {os}/{architecture}, and this machine is linux/{here}"
+                "{what} is for {os}/{architecture}, and {machine} is linux/{here}"
             )));
         }
         Ok(image)

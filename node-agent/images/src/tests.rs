@@ -4,6 +4,7 @@ mod collect;
 mod import;
 mod mount;
 mod pull;
+mod pushed;
 mod registry;
 mod scripted;
 mod sources;

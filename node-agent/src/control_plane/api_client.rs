@@ -2,6 +2,7 @@
 
 use std::{fmt::Display, time::Duration};
 
+use bytes::Bytes;
 use http::{Method, Request};
 use http_body_util::BodyExt;
 use serde::de::DeserializeOwned;
@@ -30,12 +31,28 @@ pub async fn create<T: DeserializeOwned>(server: Option<Channel>, path: &str, ob
     ask(server, Method::POST, path, Body::new(object.to_string())).await
 }
 
+/// A request whose answer is no object, and may take its time.
+pub async fn bytes(server: Option<Channel>, method: Method, path: &str, patience: Duration) -> Result<Bytes, ApiError> {
+    exchange(server, method, path, Body::empty(), patience).await
+}
+
 async fn ask<T: DeserializeOwned>(
     server: Option<Channel>,
     method: Method,
     path: &str,
     body: Body,
 ) -> Result<T, ApiError> {
+    let answer = exchange(server, method, path, body, ANSWER_MAX).await?;
+    serde_json::from_slice(&answer).map_err(|error| ApiError::Unanswered(error.to_string()))
+}
+
+async fn exchange(
+    server: Option<Channel>,
+    method: Method,
+    path: &str,
+    body: Body,
+    patience: Duration,
+) -> Result<Bytes, ApiError> {
     let unanswered = |why: &dyn Display| ApiError::Unanswered(why.to_string());
     let server = server.ok_or_else(|| unanswered(&"none is connected"))?;
     let request = Request::builder().method(method).uri(path);
@@ -47,11 +64,11 @@ async fn ask<T: DeserializeOwned>(
         let body = answer.into_body().collect().await.map_err(|error| unanswered(&error))?.to_bytes();
         Ok::<_, ApiError>((status, body))
     };
-    let (status, body) = tokio::time::timeout(ANSWER_MAX, answer).await.map_err(|late| unanswered(&late))??;
+    let (status, body) = tokio::time::timeout(patience, answer).await.map_err(|late| unanswered(&late))??;
     if !status.is_success() {
         let told: Value = serde_json::from_slice(&body).unwrap_or_default();
         let message = told["message"].as_str().unwrap_or("no reason was given").to_owned();
         return Err(ApiError::Refused { code: status.as_u16(), message });
     }
-    serde_json::from_slice(&body).map_err(|error| unanswered(&error))
+    Ok(body)
 }

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, fs, net::IpAddr, path::Path};
 
 use copepod_api::{
     node::restriction::{label_command, may_node_set_label},
+    pushed_images::KEEPS_IMAGES,
     quantity::Quantity,
 };
 use serde_json::{Value, json};
@@ -119,7 +120,7 @@ pub fn node_object(
     }
     json!({
         "apiVersion": "v1", "kind": "Node",
-        "metadata": {"name": config.name, "labels": labels},
+        "metadata": {"name": config.name, "labels": labels, "annotations": {KEEPS_IMAGES: "true"}},
         "spec": {"taints": config.taints},
         "status": {
             "capacity": capacity, "allocatable": allocatable,

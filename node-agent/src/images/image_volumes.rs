@@ -7,7 +7,6 @@ use k8s_openapi::api::core::v1::{ImageVolumeSource, Pod};
 
 use crate::{
     backends::interfaces::{BackendError, ContainerPullPolicy, PullError},
-    images::pull_credentials,
     machine_context::MachineContext,
 };
 
@@ -35,9 +34,8 @@ pub async fn mount(machine: &MachineContext, pod: &Pod) -> Result<ImageVolumePat
             Some("Never") => ContainerPullPolicy::Never,
             _ => ContainerPullPolicy::IfNotPresent,
         };
-        let credentials = pull_credentials::pod_credentials(machine, pod);
         let store = &machine.backends.images;
-        let image = store.ensure(reference, policy, &credentials, &|_| ()).await.map_err(|error| match error {
+        let image = super::ensure(machine, pod, reference, policy, &|_| ()).await.map_err(|error| match error {
             PullError::InvalidName(why) | PullError::NeverPull(why) | PullError::Failed(why) => missing(why),
         })?;
         let path = store.volume(&image, &id(pod, volume)).await.map_err(|error| missing(error.0))?;

@@ -13,7 +13,7 @@ use crate::{
         SandboxNetwork, SandboxSpec, StartError,
     },
     container_logs::{directories, retained},
-    images::{image_volumes, pull_credentials},
+    images::{self, image_volumes},
     machine_context::{MachineContext, PodSources},
     pods::{
         compose, container, device_plugins, etc_files, security_context,
@@ -221,13 +221,12 @@ pub async fn ensure_image(
     if reference.trim().is_empty() {
         return Err(PullError::InvalidName("the container names no image".into()));
     }
-    let credentials = pull_credentials::pod_credentials(machine, pod);
     let (pod_ref, place) = (pod_ref(pod), spec::field_path(pod, &container.name));
     let tell = |progress: PullProgress| {
         let (reason, text) = told(reference, progress);
         machine.events.normal(&pod_ref, Some(&place), reason, text);
     };
-    machine.backends.images.ensure(reference, policy, &credentials, &tell).await
+    images::ensure(machine, pod, reference, policy, &tell).await
 }
 
 /// The event for the progress of a pull, worded as by kubelets.

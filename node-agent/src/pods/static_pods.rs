@@ -18,6 +18,7 @@ use copepod_api::node::restriction::MIRROR_POD_ANNOTATION;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use serde_json::{Value, json};
 
+pub use self::manifest::is_static;
 use crate::{
     agent::NodeAgent,
     backends::interfaces::PodRef,

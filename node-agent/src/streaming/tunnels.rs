@@ -17,7 +17,7 @@ use crate::{
     },
     kubelet_api,
     pods::worker::WorkerHandle,
-    streaming::{exec, port_forward},
+    streaming::{exec, image_content, port_forward},
 };
 
 /// The size of the queue of outgoing messages, which have at most 64 KiB each.
@@ -60,6 +60,9 @@ pub fn open(agent: Arc<NodeAgent>, channel: Channel, request: OpenTunnel) {
                 port_forward::forward(&agent, &query, &up, &mut down).await
             }
             Some(open_tunnel::Request::Exec(query)) => exec::exec(&agent, &query, &up, &mut down).await,
+            Some(open_tunnel::Request::ImageContent(query)) => {
+                image_content::answer(&agent.machine, &query, &up, &mut down).await
+            }
             None => Err(Status::bad_request("the tunnel asks for nothing")),
         };
         if let Err(status) = done {

@@ -5,6 +5,7 @@ pub(crate) mod images;
 pub(crate) mod monitoring;
 pub(crate) mod pressure;
 pub(crate) mod protection;
+pub(crate) mod pushed_images;
 
 use std::fs;
 

@@ -11,6 +11,7 @@ use copepod_api::{
         resource_usage::{CpuAndMemory, UsageSample},
         restriction::REPORTING_NODE_ANNOTATION,
     },
+    pushed_images::ImageContentRequest,
     resource::{EVENTS, PODS},
 };
 use copepod_store::{View, cluster_store::BoxFuture};
@@ -52,6 +53,11 @@ pub trait Tunnels: UsageSource + 'static {
 
     /// Connects to a port of a pod. Fails if the connection cannot be made.
     fn forward(&self, query: PortForwardQuery) -> BoxFuture<'_, Result<TunnelChannels, Status>>;
+
+    /// Asks a node about pushed blobs. The body of the request goes down, and after its end the answer comes up.
+    fn image_content(&self, node: String, _: ImageContentRequest) -> BoxFuture<'_, Result<TunnelChannels, Status>> {
+        Box::pin(async move { Err(Status::unavailable(format!("node {node} is not connected"))) })
+    }
 
     /// What a node has used in each minute of the last hour, as far as that is known. The oldest is first.
     fn history_of_node(&self, _name: &str) -> Vec<UsageSample<CpuAndMemory>> {

@@ -30,7 +30,10 @@ use tokio_rustls::TlsConnector;
 use crate::{
     auth::{authentication, authorization},
     extensions::https_client,
-    nodes::streams::{self, TunnelChannels, byte_stream::AnyConnection},
+    nodes::{
+        image_content,
+        streams::{self, TunnelChannels, byte_stream::AnyConnection},
+    },
     objects::read,
     requests::{
         handler::ApiFrontend,
@@ -55,12 +58,15 @@ const HOP_BY_HOP_HEADERS: [HeaderName; 7] = [
 /// A page is read whole to rewrite its links. A larger one is not a page that people read.
 const PAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// Whether the subresource is a proxy to the object's backend.
+/// Whether the subresource is passed on to a node: a proxy to the object's backend, or the content of an image.
 pub fn is_proxy(info: &RequestInfo) -> bool {
-    info.subresource == "proxy"
+    info.subresource == "proxy" || image_content::is_content(info)
 }
 
 pub async fn answer(front: &ApiFrontend, request: Request, user: &User, info: &RequestInfo) -> StatusResult<Response> {
+    if image_content::is_content(info) {
+        return image_content::answer(front, request, user, info).await;
+    }
     let (prefix, rest) = split_path(request.uri().path());
     let (prefix, rest) = (prefix.to_owned(), rest.to_owned());
     let reads = [Method::GET, Method::HEAD].contains(request.method());

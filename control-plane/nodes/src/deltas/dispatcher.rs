@@ -13,6 +13,7 @@ use std::{
 use bytes::Bytes;
 use copepod_api::{
     Resource, Revision,
+    pushed_images::PUSHED_IMAGES,
     resource::{
         CONFIG_MAPS, ENDPOINT_SLICES, INGRESS_CLASSES, INGRESSES, NAMESPACES, NETWORK_POLICIES, NODES,
         PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, RUNTIME_CLASSES, SECRETS, SERVICES,
@@ -40,7 +41,7 @@ use crate::{
 const MESSAGE_COST: Duration = Duration::from_micros(75);
 
 /// The resources that nodes get, or that decide what their gateways serve.
-pub(crate) const SENT_RESOURCES: [Resource; 23] = [
+pub(crate) const SENT_RESOURCES: [Resource; 24] = [
     PODS,
     NODES,
     SERVICES,
@@ -52,6 +53,7 @@ pub(crate) const SENT_RESOURCES: [Resource; 23] = [
     PERSISTENT_VOLUME_CLAIMS,
     PERSISTENT_VOLUMES,
     RUNTIME_CLASSES,
+    PUSHED_IMAGES,
     INGRESSES,
     INGRESS_CLASSES,
     GATEWAYS,

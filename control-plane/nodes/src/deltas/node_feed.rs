@@ -1,5 +1,5 @@
 //! What only one node gets: its pods, and the ConfigMaps, Secrets and volumes that they refer to. Also volumes that no
-//! pod uses any more, whose files the node must remove.
+//! pod uses any more, whose files the node must remove, and the pushed images that it keeps.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,6 +10,7 @@ use copepod_api::{
     Key, Object, Resource,
     k8s_openapi::api::core::v1::{PersistentVolume, Pod},
     persistent_volumes,
+    pushed_images::PUSHED_IMAGES,
     resource::{CONFIG_MAPS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, RUNTIME_CLASSES, SECRETS},
 };
 use copepod_proto::nodes::Change;
@@ -19,7 +20,8 @@ use crate::deltas::{references, shared_changes};
 
 /// The objects that one node holds in addition to those that all nodes have.
 pub struct NodeFeed {
-    /// The objects that each of the node's pods refers to. A volume whose files the node must remove refers to itself.
+    /// The objects that each of the node's pods refers to. A volume whose files the node must remove refers to itself,
+    /// and so does an image that it keeps.
     references: BTreeMap<Key, BTreeSet<Key>>,
     /// The Secrets with the certificates of its gateway, which are the same on all nodes.
     of_gateway: Arc<BTreeSet<Key>>,
@@ -39,6 +41,9 @@ impl NodeFeed {
         }
         for volume in view.objects(&PERSISTENT_VOLUMES, None).filter(|volume| volume.meta.is_terminating()) {
             feed.volume(node, volume, &mut own);
+        }
+        for image in view.objects(&PUSHED_IMAGES, None) {
+            feed.image(node, image, &mut own);
         }
         feed.gateway(of_gateway, view, &mut own);
         (feed, own)
@@ -75,6 +80,7 @@ impl NodeFeed {
                 gone.insert(object.key.clone());
             } else if is_named_by_pods(resource) && is_deleted && self.refers_to(&object.key)
                 || *resource == PERSISTENT_VOLUMES
+                || *resource == PUSHED_IMAGES
             {
                 gone.insert(object.key.clone());
             }
@@ -110,6 +116,16 @@ impl NodeFeed {
             own.put(volume);
         } else {
             self.release(key, own);
+        }
+    }
+
+    /// Adds a pushed image that the node keeps, or drops one that it does not keep.
+    pub fn image(&mut self, node: &str, image: &Arc<Object>, own: &mut NodeChanges) {
+        if image_keepers(image).any(|keeper| keeper == node) {
+            self.references.insert(image.key.clone(), BTreeSet::from([image.key.clone()]));
+            own.put(image);
+        } else {
+            self.release(&image.key, own);
         }
     }
 
@@ -157,7 +173,15 @@ impl NodeFeed {
 
 /// Resources that a node holds only while one of its pods refers to them.
 pub fn is_named_by_pods(resource: &Resource) -> bool {
-    [CONFIG_MAPS, SECRETS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, RUNTIME_CLASSES].contains(resource)
+    [CONFIG_MAPS, SECRETS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, RUNTIME_CLASSES, PUSHED_IMAGES]
+        .contains(resource)
+}
+
+/// The nodes that keep a pushed image; none for another object. Every new session asks this of every image, so the
+/// decoded form is kept.
+pub fn image_keepers(object: &Object) -> impl Iterator<Item = &str> {
+    let nodes = (object.key.resource == PUSHED_IMAGES).then(|| object.value()["status"]["nodes"].as_array());
+    nodes.flatten().into_iter().flatten().filter_map(|keeper| keeper["name"].as_str())
 }
 
 /// The node that must remove the files of a volume; `None` also for an object that is no volume.

@@ -17,6 +17,7 @@ use std::{
 use bytes::Bytes;
 use copepod_api::{
     Key, Revision,
+    pushed_images::PUSHED_IMAGES,
     resource::{NETWORK_POLICIES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS},
 };
 use copepod_gateways::RouteTable;
@@ -25,7 +26,7 @@ use copepod_store::{View, WatchEvent, WatchEventKind};
 
 use crate::deltas::{
     echo::is_echo,
-    node_feed::{NodeChanges, NodeFeed, holder, is_named_by_pods, volume_cleanup_node},
+    node_feed::{NodeChanges, NodeFeed, holder, image_keepers, is_named_by_pods, volume_cleanup_node},
     peers::EncodedPeers,
     shared_changes::{EncodedDelta, SharedChanges, encode, parts},
 };
@@ -172,6 +173,7 @@ impl DeltaPlanner {
         let key = &event.object.key;
         let mut holders: BTreeSet<SharedNodeName> = self.holders.get(key).cloned().unwrap_or_default();
         holders.extend(volume_cleanup_node(&event.object).map(SharedNodeName::from));
+        holders.extend(image_keepers(&event.object).map(SharedNodeName::from));
         holders.retain(|node| self.feeds.contains_key(node) && self.is_behind(node, event.revision));
         for node in &holders {
             own.entry(node.clone()).or_default().take(event);
@@ -179,6 +181,7 @@ impl DeltaPlanner {
                 _ if key.resource == PERSISTENT_VOLUME_CLAIMS => feed.claim(key, view, own),
                 WatchEventKind::Deleted => feed.release(key, own),
                 _ if key.resource == PERSISTENT_VOLUMES => feed.volume(node, &event.object, own),
+                _ if key.resource == PUSHED_IMAGES => feed.image(node, &event.object, own),
                 _ => {}
             });
         }

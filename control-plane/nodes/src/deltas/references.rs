@@ -4,17 +4,19 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use copepod_api::{
-    Key, Object, Resource,
-    k8s_openapi::api::core::v1::{Container, PersistentVolume, PersistentVolumeClaim, Pod, Volume},
+    Key, Object,
+    config_copies::{in_environment, in_volume},
+    k8s_openapi::api::core::v1::{Container, PersistentVolume, PersistentVolumeClaim, Pod},
     node::restriction::{MIRROR_POD_ANNOTATION, is_mirror_pod},
     persistent_volumes,
     pod::ephemeral_containers::as_container,
-    resource::{CONFIG_MAPS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, RUNTIME_CLASSES, SECRETS},
+    pushed_images,
+    resource::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, RUNTIME_CLASSES, SECRETS},
 };
 use copepod_store::View;
 
-/// The ConfigMaps and Secrets of a pod's volumes, environment and image pulls, its claims with their volumes, and its
-/// RuntimeClass.
+/// The ConfigMaps and Secrets of a pod's volumes, environment and image pulls, its claims with their volumes, its
+/// RuntimeClass, and what its images are if they were pushed.
 pub fn of(namespace: &str, pod: &Pod, view: &View) -> BTreeSet<Key> {
     let is_mirror =
         pod.metadata.annotations.as_ref().is_some_and(|annotations| annotations.contains_key(MIRROR_POD_ANNOTATION));
@@ -34,6 +36,7 @@ pub fn of(namespace: &str, pod: &Pod, view: &View) -> BTreeSet<Key> {
         .chain(pulls)
         .map(|(resource, name)| Key::new(resource, namespace, name))
         .chain(claims)
+        .chain(pushed_images::named_by(spec).filter_map(|image| pushed_images::key_of(namespace, image)))
         .chain(class.map(|name| Key::new(RUNTIME_CLASSES, "", name)))
         .collect()
 }
@@ -61,32 +64,6 @@ pub fn projects_token(pod: &Object, audience: &str) -> bool {
     let sources = volumes.filter_map(|volume| volume.projected?.sources).flatten();
     let mut tokens = sources.filter_map(|source| source.service_account_token);
     tokens.any(|token| token.audience.as_deref().unwrap_or_default() == audience)
-}
-
-type Reference<'a> = (Resource, &'a str);
-
-fn in_environment(container: &Container) -> Vec<Reference<'_>> {
-    let mut found = Vec::new();
-    for from in container.env_from.iter().flatten() {
-        found.extend(from.config_map_ref.as_ref().map(|source| (CONFIG_MAPS, source.name.as_str())));
-        found.extend(from.secret_ref.as_ref().map(|source| (SECRETS, source.name.as_str())));
-    }
-    for from in container.env.iter().flatten().filter_map(|variable| variable.value_from.as_ref()) {
-        found.extend(from.config_map_key_ref.as_ref().map(|source| (CONFIG_MAPS, source.name.as_str())));
-        found.extend(from.secret_key_ref.as_ref().map(|source| (SECRETS, source.name.as_str())));
-    }
-    found
-}
-
-fn in_volume(volume: &Volume) -> Vec<Reference<'_>> {
-    let mut found = Vec::new();
-    found.extend(volume.config_map.as_ref().map(|source| (CONFIG_MAPS, source.name.as_str())));
-    found.extend(volume.secret.as_ref().and_then(|source| source.secret_name.as_deref()).map(|name| (SECRETS, name)));
-    for source in volume.projected.iter().flat_map(|projected| projected.sources.iter().flatten()) {
-        found.extend(source.config_map.as_ref().map(|source| (CONFIG_MAPS, source.name.as_str())));
-        found.extend(source.secret.as_ref().map(|source| (SECRETS, source.name.as_str())));
-    }
-    found
 }
 
 #[cfg(test)]

@@ -16,7 +16,17 @@ const RANGE_LENGTH_MAX: usize = 40;
 
 /// The request that creates the definition, unless there is one.
 pub fn missing(view: &View, user: &User) -> Option<Request> {
-    let name = format!("{}.{}", ADDRESS_POOLS.plural, ADDRESS_POOLS.group);
+    missing_definition(view, user, &ADDRESS_POOLS, definition)
+}
+
+/// The same for any resource. `definition` gets the definition's name.
+pub(super) fn missing_definition(
+    view: &View,
+    user: &User,
+    resource: &Resource,
+    definition: fn(&str) -> Value,
+) -> Option<Request> {
+    let name = format!("{}.{}", resource.plural, resource.group);
     if view.object(&Key::new(DEFINITIONS, "", name.as_str())).is_some() {
         return None;
     }
@@ -31,8 +41,11 @@ pub fn missing(view: &View, user: &User) -> Option<Request> {
     Some(Request { user: user.clone(), target, action: RequestAction::Create { object: definition(&name) }, options })
 }
 
+pub(super) fn column(name: &str, kind: &str, path: &str, description: &str) -> Value {
+    json!({"name": name, "type": kind, "jsonPath": path, "description": description})
+}
+
 fn definition(name: &str) -> Value {
-    let column = |name: &str, kind: &str, path: &str, description: &str| json!({"name": name, "type": kind, "jsonPath": path, "description": description});
     json!({
         "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": name},
         "spec": {

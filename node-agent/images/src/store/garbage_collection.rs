@@ -47,6 +47,8 @@ struct ImageInStore {
     /// Its blobs and unpacked layers.
     content: BTreeSet<PathBuf>,
     is_mounted: bool,
+    /// It has no name, and what goes of it here is linked and unpacked again when it is needed (`pushed`).
+    is_pushed: bool,
     last_used: SystemTime,
 }
 
@@ -62,7 +64,7 @@ impl Store {
     pub fn collect_garbage(&self) -> Result<ImageGcResult, ImageError> {
         self.collect(Duration::ZERO, |images, _| {
             let has_name = |image: &ImageInStore| image.names.iter().any(|name| !name.is_former);
-            images.into_iter().partition(|image| image.is_mounted || has_name(image))
+            images.into_iter().partition(|image| image.is_mounted || image.is_pushed || has_name(image))
         })
     }
 
@@ -226,6 +228,9 @@ impl Store {
             image.content.extend([&record.config].into_iter().chain(&record.index).map(|blob| self.blob_path(blob)));
             image.names.push(record);
         }
+        for manifest in self.pushed_manifests() {
+            self.entry(&mut images, &manifest)?.is_pushed = true;
+        }
         let mut mounted = BTreeSet::new();
         for path in self.entries("leases")? {
             let Some(lease) = Lease::read(&path)?.filter(|lease| lease.container.exists()) else {
@@ -272,7 +277,7 @@ impl Store {
             Err(ImageError::Missing(_) | ImageError::Malformed(_)) => (),
             Err(error) => return Err(error),
         }
-        Ok(ImageInStore { names: Vec::new(), content, is_mounted: false, last_used })
+        Ok(ImageInStore { names: Vec::new(), content, is_mounted: false, is_pushed: false, last_used })
     }
 }
 
@@ -348,11 +353,11 @@ fn path(store: &Store, container: &Path) -> PathBuf {
     store.dir().join("leases").join(Digest::of(container.as_os_str().as_bytes()).hex())
 }
 
-fn name(path: &Path) -> String {
+pub(super) fn name(path: &Path) -> String {
     path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
 }
 
-fn remove_file(path: &Path) -> Result<(), ImageError> {
+pub(super) fn remove_file(path: &Path) -> Result<(), ImageError> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(ImageError::io(path.display().to_string())(error)),
         _ => Ok(()),

@@ -16,7 +16,7 @@ use serde_json::json;
 use tar::{Archive, EntryType};
 
 use crate::{
-    Digest, ImageError, Platform, Reference, Store, StoredImage,
+    Digest, ImageError, Reference, Store, StoredImage,
     layer::decompress,
     manifest::{
         Configuration, Descriptor, INDEX_DEPTH_MAX, ManifestOrIndex, OCI_CONFIG, OCI_LAYER_TAR, OCI_MANIFEST, parse,
@@ -164,7 +164,7 @@ impl Import<'_> {
             match ManifestOrIndex::parse(&self.store.read_document(&entry.digest)?, &what)? {
                 ManifestOrIndex::Index(entries) => {
                     index.get_or_insert(entry.digest.clone());
-                    entry = Platform::here().select_manifest(&entries, &what)?.clone();
+                    entry = self.store.platform.select_manifest(&entries, &what)?.clone();
                 }
                 ManifestOrIndex::Manifest(manifest) => {
                     self.take(&manifest.config.digest)?;

@@ -6,7 +6,7 @@ use std::{
     time::SystemTime,
 };
 
-use copepod_images::{EnsureError, ImageError, Puller, Reference, Snapshotter, Store};
+use copepod_images::{EnsureError, ImageError, Puller, Reference, Snapshotter, Store, StoredImage};
 
 use crate::{
     AgentConfig, AgentError,
@@ -69,16 +69,7 @@ impl ImageBackend for EmbeddedImageBackend {
             EnsureError::NeverPull(reason) => PullError::NeverPull(reason),
             EnsureError::Failed(reason) => PullError::Failed(reason),
         })?;
-        Ok(ContainerImageConfig {
-            id: image.repo_digest(&name).to_string(),
-            manifest: image.manifest.to_string(),
-            entrypoint: image.config.entrypoint,
-            command: image.config.cmd,
-            env: image.config.env,
-            working_dir: image.config.working_dir,
-            user: image.config.user,
-            stop_signal: image.config.stop_signal,
-        })
+        Ok(ContainerImageConfig::of(image, &name))
     }
 
     async fn rootfs(&self, image: &ContainerImageConfig, container_id: &str) -> Result<PathBuf, BackendError> {
@@ -120,6 +111,21 @@ impl ImageBackend for EmbeddedImageBackend {
         let images = blocking(move || store.list()).await?;
         *last() = Some(changed);
         Ok(Some(images))
+    }
+}
+
+impl ContainerImageConfig {
+    pub(crate) fn of(image: StoredImage, name: &Reference) -> ContainerImageConfig {
+        ContainerImageConfig {
+            id: image.repo_digest(name).to_string(),
+            manifest: image.manifest.to_string(),
+            entrypoint: image.config.entrypoint,
+            command: image.config.cmd,
+            env: image.config.env,
+            working_dir: image.config.working_dir,
+            user: image.config.user,
+            stop_signal: image.config.stop_signal,
+        }
     }
 }
 

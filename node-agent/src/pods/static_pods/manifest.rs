@@ -71,6 +71,11 @@ pub fn pod(text: &[u8], node: &str, uid: &str) -> Result<Pod, String> {
     Ok(Pod { metadata, spec: Some(spec), ..Pod::default() })
 }
 
+/// Whether a pod comes from a file of this machine.
+pub fn is_static(pod: &Pod) -> bool {
+    pod.metadata.annotations.as_ref().and_then(|annotations| annotations.get(SOURCE)).is_some_and(|it| it == "file")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -503,3 +503,30 @@ fn whenever_a_node_comes_it_misses_nothing_and_unlearns_nothing() {
         }
     }
 }
+
+#[test]
+fn a_pushed_image_is_told_to_its_keepers_and_to_the_nodes_whose_pods_name_it() {
+    let mut world = World::with(&["n1", "n2", "n3"]);
+    let name = copepod_api::pushed_images::key_of("d", "web").unwrap().name().to_owned();
+    let kept_by = |node: &str| json!({"metadata": {}, "status": {"nodes": [{"name": node}]}});
+    let holders = |world: &mut World| {
+        world.flush();
+        ["n1", "n2", "n3"].into_iter().for_each(|node| world.check(node));
+        ["n1", "n2", "n3"].map(|node| world.nodes[node].objects.contains_key(&format!("pushedimages/{name}")))
+    };
+    world.put(
+        PODS,
+        "p",
+        json!({"metadata": {}, "spec": {"nodeName": "n1", "containers": [{"name": "c", "image": "web"}]}}),
+    );
+    world.put(PUSHED_IMAGES, &name, kept_by("n2"));
+    assert_eq!(holders(&mut world), [true, true, false]);
+    world.put(PUSHED_IMAGES, &name, kept_by("n1"));
+    world.delete(PODS, "p");
+    assert_eq!(holders(&mut world), [true, false, false]);
+    world.put(PUSHED_IMAGES, &name, kept_by("n3"));
+    world.misses();
+    assert_eq!(holders(&mut world), [false, false, true]);
+    world.delete(PUSHED_IMAGES, &name);
+    assert_eq!(holders(&mut world), [false; 3]);
+}

@@ -5,7 +5,12 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use copepod_api::{Kind, Object, Scope, Timestamp, kind::SchemaSource, validation::field::FieldErrors};
+use copepod_api::{
+    Kind, Object, Scope, Subresource, SubresourceMode, Timestamp,
+    kind::SchemaSource,
+    pushed_images::{CONTENT, PUSHED_IMAGES},
+    validation::field::FieldErrors,
+};
 use serde_json::{Value, json};
 
 use super::{
@@ -19,6 +24,14 @@ use crate::{
     human_duration,
     json::{at, list_at, text_at},
     jsonpath::JsonPath,
+};
+
+/// The blobs of a pushed image, which the API server passes on to nodes. A definition has no way to ask for that.
+const IMAGE_CONTENT: Subresource = Subresource {
+    name: CONTENT,
+    kind: None,
+    verbs: &["create", "get", "patch", "update"],
+    mode: SubresourceMode::Proxy,
 };
 
 /// What a definition states about one of its versions beside the `Kind`.
@@ -157,6 +170,10 @@ fn entry(
     }
     if at(version, "subresources.status").is_object() {
         subresources.push(STATUS);
+    }
+    if text_at(definition, "spec.group") == &*PUSHED_IMAGES.group && text_at(names, "plural") == &*PUSHED_IMAGES.plural
+    {
+        subresources.push(IMAGE_CONTENT);
     }
     let document = Arc::new(at(version, "schema.openAPIV3Schema").clone());
     let kind = Kind {

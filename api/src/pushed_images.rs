@@ -1,0 +1,215 @@
+//! Images that were pushed to a namespace: their objects, the nodes that keep them, and what servers ask of these nodes.
+//!
+//! A PushedImage says which manifest a name means to the pods of its namespace. Its content is never on a server. It is
+//! on the nodes in its status, and on those whose pods name it.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use crate::{Key, NodeReadiness, Object, Resource};
+
+/// The group and the resource that a CustomResourceDefinition defines in every cluster.
+pub const PUSHED_IMAGES: Resource = Resource::known("copepod.io", "pushedimages");
+
+/// The subresource through which blobs are written and read.
+pub const CONTENT: &str = "content";
+
+/// The annotation of nodes whose agents keep pushed images. Agents of earlier versions do not.
+pub const KEEPS_IMAGES: &str = "copepod.io/keeps-images";
+
+/// How many nodes keep an image, so that it survives the loss of one.
+pub const COPIES: usize = 2;
+
+/// How many nodes a status lists at most. Nodes that are away stay listed, as they may have the only copy.
+pub const KEEPERS_MAX: usize = 8;
+
+/// How much of a blob one request carries: below the limit of a body, and quick enough not to delay heartbeats.
+pub const CHUNK_BYTES: usize = 2 << 20;
+
+/// The part of a PushedImage that is not metadata.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct PushedImage {
+    pub spec: PushedImageSpec,
+    pub status: PushedImageStatus,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PushedImageSpec {
+    /// The name, complete: `docker.io/library/web:1`.
+    pub image: String,
+    /// The digest of the manifest.
+    pub manifest: String,
+    pub size: u64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PushedImageStatus {
+    pub nodes: Vec<ImageKeeper>,
+    /// How many of them are ready, and have the image as it is now.
+    pub copies: usize,
+}
+
+/// A node that keeps an image whether or not a pod needs it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ImageKeeper {
+    pub name: String,
+    /// The manifest of which it has said that it has all; empty before that.
+    pub manifest: String,
+}
+
+impl PushedImage {
+    pub fn from_json(bytes: &[u8]) -> PushedImage {
+        serde_json::from_slice(bytes).unwrap_or_default()
+    }
+
+    pub fn of(object: &Object) -> PushedImage {
+        PushedImage::from_json(&object.bytes())
+    }
+
+    pub fn keeper(&self, node: &str) -> Option<&ImageKeeper> {
+        self.status.nodes.iter().find(|keeper| keeper.name == node)
+    }
+
+    /// Whether a container with this `image` means this one. A digest beside the tag has to match too.
+    pub fn is_meant_by(&self, image: &str) -> bool {
+        complete_name(image).is_some_and(|name| name == self.spec.image)
+            && image.split_once('@').is_none_or(|(_, digest)| digest == self.spec.manifest)
+    }
+}
+
+/// A name with its registry and its tag; `None` for one that has a digest instead of a tag.
+pub fn complete_name(image: &str) -> Option<String> {
+    let named = image.split_once('@').map_or(image, |(named, _)| named);
+    // A colon before the last slash is a port.
+    let (name, tag) = match named.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')) {
+        Some(tagged) => tagged,
+        None if named.len() < image.len() => return None,
+        None => (named, "latest"),
+    };
+    let (registry, repository) = match name.split_once('/') {
+        Some(("index.docker.io" | "registry-1.docker.io", repository)) => ("docker.io", repository),
+        Some((first, repository)) if first == "localhost" || first.contains(['.', ':']) => (first, repository),
+        _ => ("docker.io", name),
+    };
+    let library = if registry == "docker.io" && !repository.contains('/') { "library/" } else { "" };
+    Some(format!("{registry}/{library}{repository}:{tag}"))
+}
+
+/// The object that an image would be if it were pushed to the namespace: `web-1-` and a hash of the complete name.
+pub fn key_of(namespace: &str, image: &str) -> Option<Key> {
+    const WORDS_MAX: usize = 4;
+    const READABLE_MAX: usize = 48;
+    let name = complete_name(image)?;
+    let last = name.rsplit('/').next().unwrap_or_default().to_ascii_lowercase();
+    let words = last.split(|letter: char| !letter.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
+    let mut readable: String = words.take(WORDS_MAX).flat_map(|word| [word, "-"]).collect();
+    readable.truncate(READABLE_MAX);
+    Some(Key::new(PUSHED_IMAGES, namespace, format!("{readable}{:012x}", hash(&[&name]) >> 16)))
+}
+
+/// The images of a pod's containers and volumes.
+pub fn named_by(spec: &PodSpec) -> impl Iterator<Item = &str> {
+    let containers = spec.init_containers.iter().flatten().chain(&spec.containers).map(|container| &container.image);
+    let ephemeral = spec.ephemeral_containers.iter().flatten().map(|container| &container.image);
+    let volumes = spec.volumes.iter().flatten().filter_map(|volume| Some(&volume.image.as_ref()?.reference));
+    containers.chain(ephemeral).chain(volumes).filter_map(|image| image.as_deref())
+}
+
+/// Whether a stored pod names the PushedImage with this key.
+pub fn is_named_by(pod: &Object, key: &Key) -> bool {
+    let Some(spec) = pod.decoded::<Pod>().ok().and_then(|pod| pod.spec) else { return false };
+    named_by(&spec).any(|image| key_of(pod.key.namespace(), image).as_ref() == Some(key))
+}
+
+fn hash(parts: &[&str]) -> u64 {
+    let digest = parts.iter().fold(Sha256::new(), |hash, part| hash.chain_update(part).chain_update([0])).finalize();
+    digest.iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte))
+}
+
+/// Whether a node can be asked for blobs.
+pub fn serves(node: &Object) -> bool {
+    node.node_facts().health == NodeReadiness::Ready && node.meta.annotations.contains_key(KEEPS_IMAGES)
+}
+
+/// Whether a node counts as a place for a copy. One that is cordoned may be about to leave for good.
+pub fn may_keep(node: &Object) -> bool {
+    let is_cordoned = node.node_facts().taints.iter().any(|taint| taint.key == "node.kubernetes.io/unschedulable");
+    serves(node) && !is_cordoned && !node.meta.is_terminating()
+}
+
+/// The node that should get an image of a namespace. Nodes that keep its other `images` go first, as images share layers.
+/// Among equals a hash decides (rendezvous hashing), so namespaces are spread and every server chooses alike.
+pub fn best_keeper<'a, 'b>(
+    namespace: &str,
+    images: impl Iterator<Item = &'b Arc<Object>>,
+    nodes: impl Iterator<Item = &'a Arc<Object>>,
+) -> Option<&'a Arc<Object>> {
+    let keepers = images.flat_map(|image| PushedImage::of(image).status.nodes);
+    let keepers: BTreeSet<String> = keepers.map(|keeper| keeper.name).collect();
+    nodes.filter(|node| may_keep(node)).max_by_key(|node| {
+        let name = node.key.name();
+        (node.node_facts().taints.is_empty(), keepers.contains(name), hash(&[namespace, name]))
+    })
+}
+
+/// A blob as a manifest describes it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PushedBlob {
+    pub digest: String,
+    pub size: u64,
+}
+
+/// What a server asks of a node. The node looks at nothing but what was pushed to this namespace.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImageContentRequest {
+    pub namespace: String,
+    pub operation: ImageContentOperation,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum ImageContentOperation {
+    /// The body is a list of `PushedBlob`. The answer has for each the offset at which it goes on, or `null` if it is whole.
+    Offsets,
+    /// The body is a chunk. The answer is the offset at which the blob goes on, or `null`.
+    Write { blob: PushedBlob, offset: u64 },
+    /// Verifies that an image is whole. The answer is its size.
+    Seal { manifest: String },
+    /// The answer is a chunk of a blob of a sealed image.
+    Read { manifest: String, digest: String, offset: u64 },
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_ways_to_write_a_name_lead_to_one_object() {
+        let name = |image: &str| key_of("a", image).map(|key| key.name().to_owned());
+        // Objects are stored under this name, so it may never change.
+        assert_eq!(name("web").as_deref(), Some("web-latest-8903f23c2dde"));
+        for same in ["web:latest", "library/web", "index.docker.io/web", "docker.io/library/web:latest@sha256:0"] {
+            assert_eq!(name(same), name("web"), "{same}");
+        }
+        for other in ["web:Latest", "team/web", "localhost/web", "example.org:5000/web"] {
+            assert_ne!(name(other), name("web"), "{other}");
+        }
+        assert_eq!(name("example.org:5000/web@sha256:0"), None);
+        assert!(name(&format!("{}:é", "x".repeat(300))).is_some_and(|name| name.len() == 60));
+    }
+
+    #[test]
+    fn a_digest_beside_the_tag_has_to_match() {
+        let spec = PushedImageSpec { image: "docker.io/library/web:1".into(), manifest: "sha256:1".into(), size: 0 };
+        let image = PushedImage { spec, ..PushedImage::default() };
+        assert!(image.is_meant_by("web:1") && image.is_meant_by("web:1@sha256:1"));
+        assert!(!image.is_meant_by("web:1@sha256:2") && !image.is_meant_by("web:2"));
+    }
+}

@@ -1,0 +1,209 @@
+//! `copepod image push`: sends the blobs that a node lacks through the API, and waits for the second copy.
+
+use std::{
+    fs::File,
+    os::unix::fs::FileExt,
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use clap::Args;
+use copepod_api::{
+    Status,
+    pushed_images::{self, CHUNK_BYTES, CONTENT, PushedBlob, PushedImage},
+};
+use copepod_images::{Reference, Store, StoredImage};
+use futures::{StreamExt, TryStreamExt};
+use http::Method;
+use serde_json::{Value, json};
+
+use super::source::{ImageLookup, ImageSource, StagingDirectory};
+use crate::{
+    client::{Client, refused},
+    error::{CliError, CliResult, ErrorContext},
+};
+
+/// How many blobs are sent at once. Each waits for the answer to one chunk before it sends the next.
+const BLOBS_AT_ONCE: usize = 4;
+
+/// How often a request is made while a server or the node is away: a new leader has its nodes within seconds.
+const ATTEMPTS_MAX: u32 = 8;
+const RETRY: Duration = Duration::from_secs(1);
+
+/// How long an answer may take. The last chunk of a blob waits until the node has hashed all of it.
+const ANSWER_MAX: Duration = Duration::from_secs(600);
+
+/// How long the second copy may take: this, and the time of its bytes at the speed below.
+const COPY_MIN: Duration = Duration::from_secs(30);
+const COPY_BYTES_A_SECOND: u64 = 5_000_000;
+const COPY_POLL: Duration = Duration::from_millis(100);
+
+#[derive(Args)]
+pub struct ImagePushArgs {
+    /// An image of Docker, Podman or this machine's store; an archive (docker save, OCI); an OCI directory; - for standard input
+    image: String,
+    /// What pods call it [default: the name that it has]
+    #[arg(long)]
+    name: Option<String>,
+    /// Where an image of this name is [default: the first of these that has it]
+    #[arg(long, value_enum)]
+    from: Option<ImageSource>,
+    /// The architecture of the nodes that run it: amd64, arm64 [default: that of the node that takes it]
+    #[arg(long)]
+    arch: Option<String>,
+}
+
+pub async fn run(client: &Client, namespace: &str, wanted: ImagePushArgs, local_store: PathBuf) -> CliResult {
+    let directory = StagingDirectory::create()?;
+    let pushed = async {
+        // The name in a file is not known yet, but rights and the architecture are better known before it is read.
+        let guess = wanted.name.as_deref().unwrap_or(&wanted.image);
+        let architecture = match wanted.arch {
+            Some(architecture) => architecture,
+            None => {
+                let node = Upload::of(client, namespace, guess)?.begin(&[]).await?;
+                node["architecture"].as_str().unwrap_or(std::env::consts::ARCH).to_owned()
+            }
+        };
+        let staging = Store::open(&directory.0).context(directory.0.display())?.for_architecture(&architecture);
+        let lookup = ImageLookup { image: wanted.image, from: wanted.from, name: wanted.name, local_store, staging };
+        // On a thread that nobody waits for, so that an interruption ends the command even while it reads a pipe.
+        let (found, wait) = tokio::sync::oneshot::channel();
+        std::thread::spawn(move || found.send(lookup.find()).ok());
+        let (store, images) = wait.await.context("reading the image")??;
+        for (name, image) in &images {
+            push(client, namespace, &store, name, image).await?;
+        }
+        Ok(())
+    };
+    tokio::select! {
+        pushed = pushed => pushed,
+        () = crate::stop_on_signal().cancelled_owned() => Err(broke_off("it was interrupted")),
+    }
+}
+
+async fn push(client: &Client, namespace: &str, store: &Store, name: &Reference, image: &StoredImage) -> CliResult {
+    let upload = Upload::of(client, namespace, &name.to_string())?;
+    let files = store.files_of(image).context(name)?;
+    let blobs: Vec<PushedBlob> =
+        files.keys().map(|(digest, size)| PushedBlob { digest: digest.to_string(), size: *size }).collect();
+    let begun = upload.begin(&blobs).await?;
+    let offsets = begun["offsets"].as_array().into_iter().flatten().map(Value::as_u64);
+    let missing: Vec<_> = blobs
+        .iter()
+        .zip(files.values())
+        .zip(offsets)
+        .filter_map(|((blob, path), at)| Some((blob, path, at?)))
+        .collect();
+    let sent = futures::stream::iter(&missing).map(|(blob, path, offset)| upload.send_blob(blob, path, *offset));
+    let sent: Vec<u64> = sent.buffer_unordered(BLOBS_AT_ONCE).try_collect().await?;
+    let query =
+        format!("?image={}&manifest={}", name.to_string().replace('[', "%5B").replace(']', "%5D"), image.manifest);
+    let committed = upload.request(Method::POST, &query, Bytes::new()).await?;
+    let is_missing = |digest: String| missing.iter().any(|(blob, ..)| blob.digest == digest);
+    let n_sent = image.layers.iter().filter(|layer| is_missing(layer.blob.to_string())).count();
+    let nodes = upload.keepers(image, committed["copies"].as_u64().unwrap_or(1)).await;
+    println!(
+        "{name}@{} pushed to {namespace}: {n_sent} of {} layers sent ({:.1} MB), kept on {}",
+        image.manifest,
+        image.layers.len(),
+        sent.iter().sum::<u64>() as f64 / 1e6,
+        if nodes.is_empty() { begun["node"].as_str().unwrap_or_default().to_owned() } else { nodes.join(", ") }
+    );
+    Ok(())
+}
+
+/// The requests for one name.
+struct Upload<'a> {
+    client: &'a Client,
+    /// Of the object.
+    path: String,
+}
+
+impl<'a> Upload<'a> {
+    fn of(client: &'a Client, namespace: &str, name: &str) -> CliResult<Upload<'a>> {
+        let key = pushed_images::key_of(namespace, name).ok_or_else(|| {
+            CliError::new(format!("{name} has a digest and no tag")).hint("say with --name what pods call it: web:1")
+        })?;
+        Ok(Upload { client, path: format!("/apis/copepod.io/v1/namespaces/{namespace}/pushedimages/{}", key.name()) })
+    }
+
+    async fn begin(&self, blobs: &[PushedBlob]) -> CliResult<Value> {
+        self.request(Method::POST, "", json!(blobs).to_string().into()).await
+    }
+
+    /// Returns how many bytes were sent.
+    async fn send_blob(&self, blob: &PushedBlob, path: &Path, offset: u64) -> CliResult<u64> {
+        let file = File::open(path).context(path.display())?;
+        let (mut next, mut n_bytes) = (Some(offset), 0);
+        while let Some(offset) = next {
+            let mut chunk = vec![0; blob.size.saturating_sub(offset).min(CHUNK_BYTES as u64) as usize];
+            file.read_exact_at(&mut chunk, offset).context(path.display())?;
+            n_bytes += chunk.len() as u64;
+            let query = format!("?digest={}&size={}&offset={offset}", blob.digest, blob.size);
+            next = self.request(Method::PUT, &query, chunk.into()).await?["offset"].as_u64();
+        }
+        Ok(n_bytes)
+    }
+
+    /// Every request of a push may be made twice.
+    async fn request(&self, method: Method, query: &str, body: Bytes) -> CliResult<Value> {
+        let path = format!("{}/{CONTENT}{query}", self.path);
+        let mut attempt = 1;
+        loop {
+            let sent = self.client.send(method.clone(), &path, "application/octet-stream", body.clone());
+            let why = match tokio::time::timeout(ANSWER_MAX, sent).await {
+                Ok(Ok(Ok(answer))) => return Ok(answer),
+                Ok(Ok(Err(status))) if [429, 503, 504].contains(&status.code()) => status.message().to_owned(),
+                Ok(Ok(Err(status))) => return Err(explained(&status)),
+                Ok(Err(error)) => error.message,
+                Err(_) => return Err(broke_off("the server does not answer")),
+            };
+            if attempt == ATTEMPTS_MAX {
+                return Err(broke_off(&why));
+            }
+            attempt += 1;
+            tokio::time::sleep(RETRY).await;
+        }
+    }
+
+    /// Waits until so many nodes have the image, and returns those that do.
+    async fn keepers(&self, image: &StoredImage, copies: u64) -> Vec<String> {
+        let give_up = Instant::now() + COPY_MIN + Duration::from_secs(image.size() / COPY_BYTES_A_SECOND);
+        let manifest = image.manifest.to_string();
+        loop {
+            let Ok(Ok(object)) = self.client.get(&self.path).await else { return Vec::new() };
+            let PushedImage { spec, status } = serde_json::from_value(object).unwrap_or_default();
+            let keepers = status.nodes.into_iter().filter(|keeper| keeper.manifest == manifest);
+            let nodes: Vec<String> = keepers.map(|keeper| keeper.name).collect();
+            if nodes.len() as u64 >= copies || spec.manifest != manifest {
+                return nodes;
+            }
+            if Instant::now() > give_up {
+                eprintln!("warning: no second node has the image yet; `copepod get pushedimages` counts the copies");
+                return nodes;
+            }
+            tokio::time::sleep(COPY_POLL).await;
+        }
+    }
+}
+
+fn broke_off(why: &str) -> CliError {
+    CliError::new(format!("the push broke off: {why}"))
+        .hint("push again: what has arrived is kept for an hour, and pods get the new image only when all of it has")
+}
+
+fn explained(status: &Status) -> CliError {
+    match status.code() {
+        403 if status.message().contains(" cannot ") => refused(status)
+            .hint("the ClusterRole image-pusher has the rights; an administrator binds it in the namespace"),
+        404 if status.message().starts_with("node ") => broke_off(status.message()),
+        404 if status.message() == Status::no_such_path().message() => {
+            CliError::new("this cluster takes no pushed images")
+                .hint("its servers are of an earlier version; upgrade them")
+        }
+        413 => refused(status).hint("`copepod delete pushedimage NAME` frees the room of an image within 70 minutes"),
+        _ => refused(status),
+    }
+}

@@ -1,0 +1,311 @@
+//! `pushedimages/content`: passes the blobs of an image from a client to a node, and from node to node.
+//!
+//! | request | what it does |
+//! |---|---|
+//! | `POST` with a list of blobs | names the node that takes the push, and where each blob goes on |
+//! | `PUT ?digest&size&offset` | a chunk |
+//! | `POST ?image&manifest` | has the node verify the image, and then writes the object |
+//! | `GET ?manifest&digest&offset` | a chunk, from any node that has it |
+//! | `PATCH ?manifest` | a node says that it has its copy |
+//!
+//! Servers store no blob and remember no push, so a push goes on through any server and after a change of leader. The
+//! object is written last: until then pods get the image as it was.
+
+use std::{sync::Arc, time::Duration};
+
+use axum::{extract::Request, response::Response};
+use bytes::Bytes;
+use copepod_access::{AccessRequest, RequestAttributes, node_authorizer};
+use copepod_api::{
+    Key, Object, Patch, RequestAction, RequestTarget, Status, StatusResult, User, WriteOptions,
+    pushed_images::{
+        self, CONTENT, COPIES, ImageContentOperation, ImageContentRequest, ImageKeeper, KEEPERS_MAX, PUSHED_IMAGES,
+        PushedBlob, PushedImage, PushedImageSpec,
+    },
+    resource::{NAMESPACES, NODES, PODS},
+};
+use copepod_store::View;
+use futures::{SinkExt, StreamExt};
+use http::Method;
+use serde_json::{Value, json};
+
+use crate::{
+    auth::authorization,
+    nodes::streams::{ChannelFrame, ENDS, ERROR, STDIN},
+    objects::read,
+    requests::{
+        handler::ApiFrontend,
+        leader_forwarding::{self, StreamForwardOutcome},
+        negotiation::Encoding,
+        query::Query,
+        response,
+        route::RequestInfo,
+    },
+};
+
+/// How many images a namespace may have. Each node that keeps one is told of it.
+const IMAGES_MAX: usize = 200;
+
+/// How many nodes are asked for a chunk.
+const SOURCES_MAX: usize = 16;
+
+/// The size of the messages that a chunk is cut into.
+const PART_BYTES: usize = 64 << 10;
+
+/// How long a node may take to read a chunk, and to write one or verify an image: then it hashes gigabytes.
+const READ_MAX: Duration = Duration::from_secs(20);
+const WRITE_MAX: Duration = Duration::from_secs(540);
+
+/// How often a write is made again because nodes and the controller have written the status meanwhile.
+const ATTEMPTS_MAX: usize = 5;
+
+pub fn is_content(info: &RequestInfo) -> bool {
+    info.subresource == CONTENT && info.entry.kind.resource() == PUSHED_IMAGES
+}
+
+struct Call<'a> {
+    front: &'a ApiFrontend,
+    user: &'a User,
+    info: &'a RequestInfo,
+    query: Query,
+    view: View,
+    key: Key,
+}
+
+pub async fn answer(front: &ApiFrontend, request: Request, user: &User, info: &RequestInfo) -> StatusResult<Response> {
+    // Only the leader has sessions with agents.
+    let forwarder = front.config.forwarder.as_ref();
+    let request = match leader_forwarding::forward_streaming(&*front.store, forwarder, user, request).await? {
+        StreamForwardOutcome::Here(request) => request,
+        StreamForwardOutcome::Done(response) => return Ok(response),
+    };
+    let (head, body) = request.into_parts();
+    let query = Query::of(&head.uri)?;
+    if query.text("dryRun").is_some() {
+        return Err(Status::bad_request("dryRun: the content of an image has no dry run"));
+    }
+    let body = front.bodies.read(user, &head.headers, body).await?;
+    let view = read::view(&*front.store, None).await?;
+    let call = Call { front, user, info, query, view, key: info.target().key() };
+    let answer = match head.method {
+        Method::GET => return Ok(response::typed(200, "application/octet-stream", call.read().await?)),
+        Method::PATCH => call.confirm().await?,
+        Method::PUT => call.write(body.bytes.clone()).await?,
+        _ if call.query.text("manifest").is_some() => call.commit().await?,
+        _ => call.begin(body.bytes.clone()).await?,
+    };
+    Ok(response::value(200, &answer, Encoding::Json))
+}
+
+impl Call<'_> {
+    fn text(&self, name: &str) -> StatusResult<String> {
+        let text = self.query.text(name).map(str::to_owned);
+        text.ok_or_else(|| Status::bad_request(format!("the parameter {name} is missing")))
+    }
+
+    fn number(&self, name: &str) -> StatusResult<u64> {
+        self.text(name)?.parse().map_err(|_| Status::bad_request(format!("{name} is not a number of bytes")))
+    }
+
+    /// The node that takes a push, if the user may push. The choice is the server's, so that a namespace cannot fill the
+    /// disks of all nodes.
+    fn receiver(&self) -> StatusResult<&Arc<Object>> {
+        let (view, namespace) = (&self.view, self.key.namespace());
+        let exists = view.object(&self.key).is_some();
+        let wish = authorization::attributes(self.info, if exists { "update" } else { "create" }, &self.query);
+        let wish = RequestAttributes { subresource: "", ..wish };
+        self.front.access.at(view).check(self.user, &AccessRequest::Object(wish))?;
+        if view.object(&Key::new(NAMESPACES, "", namespace)).is_none() {
+            return Err(Status::not_found(&NAMESPACES, namespace));
+        }
+        if !exists && view.count_in(&PUSHED_IMAGES, Some(namespace)) >= IMAGES_MAX {
+            let why = format!("a namespace may have {IMAGES_MAX} pushed images; delete those that nothing runs");
+            return Err(Status::forbidden(&PUSHED_IMAGES, self.key.name(), why));
+        }
+        let images = view.objects(&PUSHED_IMAGES, Some(namespace));
+        pushed_images::best_keeper(namespace, images, view.objects(&NODES, None)).ok_or_else(|| {
+            Status::unavailable("no node takes images: none is ready, not cordoned, and has an agent of this version")
+        })
+    }
+
+    async fn begin(&self, blobs: Bytes) -> StatusResult<Value> {
+        let node = self.receiver()?;
+        let offsets = self.ask_for_value(node, ImageContentOperation::Offsets, blobs).await?;
+        let architecture = node.meta.labels.get("kubernetes.io/arch");
+        Ok(json!({"node": node.key.name(), "architecture": architecture, "offsets": offsets}))
+    }
+
+    async fn write(&self, chunk: Bytes) -> StatusResult<Value> {
+        let blob = PushedBlob { digest: self.text("digest")?, size: self.number("size")? };
+        let write = ImageContentOperation::Write { blob, offset: self.number("offset")? };
+        Ok(json!({"offset": self.ask_for_value(self.receiver()?, write, chunk).await?}))
+    }
+
+    async fn commit(&self) -> StatusResult<Value> {
+        let (image, manifest) = (self.text("image")?, self.text("manifest")?);
+        let is_named = pushed_images::key_of(self.key.namespace(), &image).is_some_and(|key| key == self.key);
+        let Some(image) = pushed_images::complete_name(&image).filter(|_| is_named) else {
+            return Err(Status::bad_request(format!("image: {image:?} is not the image of {}", self.key.name())));
+        };
+        let node = self.receiver()?;
+        let seal = ImageContentOperation::Seal { manifest: manifest.clone() };
+        let size = self.ask_for_value(node, seal, Bytes::new()).await?.as_u64().unwrap_or_default();
+        let keeper = ImageKeeper { name: node.key.name().to_owned(), manifest: manifest.clone() };
+        let spec = PushedImageSpec { image, manifest, size };
+        let existed = self.view.object(&self.key).is_some();
+        self.submit(|stored| {
+            let write = match stored {
+                Some(stored) if existed => {
+                    let metadata = json!({"resourceVersion": stored.revision.to_string()});
+                    RequestAction::Patch { patch: Patch::Merge(json!({"metadata": metadata, "spec": spec})) }
+                }
+                None if existed => return Err(Status::changed_meanwhile(&PUSHED_IMAGES, self.key.name())),
+                // Refused if another push was first: this user's right to update it was not checked.
+                _ => RequestAction::Create {
+                    object: json!({
+                        "apiVersion": self.info.entry.kind.api_version(), "kind": self.info.entry.kind.name,
+                        "metadata": {"name": self.key.name(), "namespace": self.key.namespace()}, "spec": spec,
+                    }),
+                },
+            };
+            let mut nodes = stored.map(|stored| PushedImage::of(stored).status.nodes).unwrap_or_default();
+            nodes.retain(|other| other.name != keeper.name);
+            nodes.insert(0, keeper.clone());
+            nodes.truncate(KEEPERS_MAX);
+            Ok(vec![self.request(self.user, "", write), self.status(json!({"status": {"nodes": nodes}}))])
+        })
+        .await?;
+        let copies = self.view.objects(&NODES, None).filter(|node| pushed_images::may_keep(node)).take(COPIES).count();
+        Ok(json!({"copies": copies}))
+    }
+
+    async fn confirm(&self) -> StatusResult<Value> {
+        let (node, manifest) = (node_authorizer::name(self.user), self.text("manifest")?);
+        self.submit(|stored| {
+            let stored = stored.ok_or_else(|| Status::not_found(&PUSHED_IMAGES, self.key.name()))?;
+            let mut nodes = PushedImage::of(stored).status.nodes;
+            let Some(keeper) = nodes.iter_mut().find(|keeper| Some(keeper.name.as_str()) == node) else {
+                return Err(Status::forbidden(&PUSHED_IMAGES, self.key.name(), "only its keepers say what they have"));
+            };
+            keeper.manifest = manifest.clone();
+            let metadata = json!({"resourceVersion": stored.revision.to_string()});
+            Ok(vec![self.status(json!({"metadata": metadata, "status": {"nodes": nodes}}))])
+        })
+        .await?;
+        Ok(json!({}))
+    }
+
+    async fn read(&self) -> StatusResult<Bytes> {
+        let stored = self.view.object(&self.key).ok_or_else(|| Status::not_found(&PUSHED_IMAGES, self.key.name()))?;
+        let (image, manifest) = (PushedImage::of(stored), self.text("manifest")?);
+        if manifest != image.spec.manifest {
+            return Err(Status::conflict(&PUSHED_IMAGES, self.key.name(), "it was pushed again meanwhile"));
+        }
+        let read =
+            ImageContentOperation::Read { manifest, digest: self.text("digest")?, offset: self.number("offset")? };
+        let mut keepers = image.status.nodes;
+        keepers.sort_by_key(|keeper| keeper.manifest != image.spec.manifest);
+        let keepers: Vec<String> = keepers.into_iter().map(|keeper| keeper.name).collect();
+        let mut reasons = Vec::new();
+        if let Some(chunk) = self.read_from(&keepers, &read, &mut reasons).await {
+            return Ok(chunk);
+        }
+        // Nodes whose pods run the image have it too, and are worth looking for only now.
+        let mut users: Vec<String> = Vec::new();
+        for pod in self.view.objects(&PODS, Some(self.key.namespace())) {
+            let node = pod.node.as_deref().filter(|node| !users.iter().chain(&keepers).any(|known| known == node));
+            if let Some(node) = node.filter(|_| users.len() < SOURCES_MAX && pushed_images::is_named_by(pod, &self.key))
+            {
+                users.push(node.to_owned());
+            }
+        }
+        self.read_from(&users, &read, &mut reasons).await.ok_or_else(|| {
+            let message =
+                format!("no node that answers has it ({}); bring one back, or push it again", reasons.join("; "));
+            Status::new(404, "NotFound", message)
+        })
+    }
+
+    async fn read_from(
+        &self,
+        nodes: &[String],
+        read: &ImageContentOperation,
+        reasons: &mut Vec<String>,
+    ) -> Option<Bytes> {
+        for name in nodes.iter().filter(|name| Some(name.as_str()) != node_authorizer::name(self.user)) {
+            let node = self.view.object(&Key::new(NODES, "", name.as_str())).filter(|node| pushed_images::serves(node));
+            let Some(node) = node else {
+                reasons.push(format!("node {name} is not ready"));
+                continue;
+            };
+            match self.ask(node, read.clone(), Bytes::new(), READ_MAX).await {
+                Ok(chunk) => return Some(chunk),
+                Err(refusal) => reasons.push(refusal.message().to_owned()),
+            }
+        }
+        None
+    }
+
+    async fn ask_for_value(&self, node: &Object, operation: ImageContentOperation, body: Bytes) -> StatusResult<Value> {
+        serde_json::from_slice(&self.ask(node, operation, body, WRITE_MAX).await?).map_err(Status::internal)
+    }
+
+    async fn ask(
+        &self,
+        node: &Object,
+        operation: ImageContentOperation,
+        mut body: Bytes,
+        patience: Duration,
+    ) -> StatusResult<Bytes> {
+        let node = node.key.name();
+        let request = ImageContentRequest { namespace: self.key.namespace().to_owned(), operation };
+        let exchange = async {
+            let mut tunnel = self.front.tunnels.image_content(node.to_owned(), request).await?;
+            while !body.is_empty() {
+                let data = body.split_to(body.len().min(PART_BYTES));
+                tunnel.to_node.send(ChannelFrame { channel: STDIN, data }).await?;
+            }
+            tunnel.to_node.send(ChannelFrame { channel: ENDS, data: Bytes::new() }).await?;
+            let mut answer = Vec::new();
+            while let Some(frame) = tunnel.from_node.next().await.filter(|_| answer.len() <= pushed_images::CHUNK_BYTES)
+            {
+                match frame? {
+                    ChannelFrame { channel: ENDS, .. } => return Ok(answer.into()),
+                    ChannelFrame { channel: ERROR, data } => {
+                        let refusal = serde_json::from_slice(&data).ok().and_then(Status::from_value);
+                        return Err(refusal.unwrap_or_else(|| Status::internal(String::from_utf8_lossy(&data))));
+                    }
+                    frame => answer.extend_from_slice(&frame.data),
+                }
+            }
+            Err(Status::unavailable(format!("the answer of node {node} broke off")))
+        };
+        let answer = tokio::time::timeout(patience, exchange).await;
+        answer.unwrap_or_else(|_| Err(Status::timeout(format!("node {node} does not answer"))))
+    }
+
+    fn request(&self, user: &User, subresource: &str, action: RequestAction) -> copepod_api::Request {
+        let target = RequestTarget { subresource: subresource.into(), ..self.info.target() };
+        let options = WriteOptions { field_manager: "copepod-image-push".to_owned(), ..WriteOptions::default() };
+        copepod_api::Request { user: user.clone(), target, action, options }
+    }
+
+    /// Where an image is, is for the cluster to say.
+    fn status(&self, patch: Value) -> copepod_api::Request {
+        self.request(&User::system("system:apiserver"), "status", RequestAction::Patch { patch: Patch::Merge(patch) })
+    }
+
+    async fn submit(
+        &self,
+        requests: impl Fn(Option<&Arc<Object>>) -> StatusResult<Vec<copepod_api::Request>>,
+    ) -> StatusResult<()> {
+        let mut attempt = 1;
+        loop {
+            let view = read::view(&*self.front.store, None).await?;
+            match self.front.store.submit(requests(view.object(&self.key))?).await {
+                Err(refusal) if refusal.reason() == "Conflict" && attempt < ATTEMPTS_MAX => attempt += 1,
+                written => return written.map(drop),
+            }
+        }
+    }
+}

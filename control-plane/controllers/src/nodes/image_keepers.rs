@@ -1,0 +1,110 @@
+//! Keeps each pushed image on two nodes.
+//!
+//! A node in the status fetches the image and says when it has it. A node that is away is replaced, but leaves the list
+//! only when the copies are complete without it: until then it may have the only one.
+
+use copepod_api::{
+    Key, Object, Plan, Timestamp, User,
+    pushed_images::{self, COPIES, ImageKeeper, KEEPERS_MAX, PUSHED_IMAGES, PushedImage},
+    resource::NODES,
+};
+use copepod_store::{View, WatchEvent, WatchEventKind};
+
+use crate::{Controller, requests};
+
+pub const CONTROLLER: Controller =
+    Controller { name: "image-keeper-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
+
+fn all(view: &View) -> Vec<Key> {
+    view.objects(&PUSHED_IMAGES, None).map(|image| image.key.clone()).collect()
+}
+
+fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
+    let key = &event.object.key;
+    if key.resource == PUSHED_IMAGES {
+        return vec![key.clone()];
+    }
+    let state = |node: &Object| (pushed_images::serves(node), pushed_images::may_keep(node));
+    let is_same = || event.previous.as_ref().is_some_and(|before| state(before) == state(&event.object));
+    if key.resource == NODES && (event.kind == WatchEventKind::Deleted || !is_same()) { all(view) } else { Vec::new() }
+}
+
+fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
+    let mut plan = Plan::nothing();
+    let Some(object) = view.object(key) else { return plan };
+    let PushedImage { spec, mut status } = PushedImage::of(object);
+    let node = |keeper: &ImageKeeper| view.object(&Key::new(NODES, "", keeper.name.as_str()));
+    let counts = |keeper: &ImageKeeper| node(keeper).is_some_and(|node| pushed_images::may_keep(node));
+    let has_it = |keeper: &ImageKeeper| keeper.manifest == spec.manifest;
+    if status.nodes.iter().filter(|keeper| counts(keeper) && has_it(keeper)).count() >= COPIES {
+        status.nodes.retain(|keeper| counts(keeper) && has_it(keeper));
+        status.nodes.truncate(COPIES);
+    }
+    status.nodes.retain(|keeper| counts(keeper) || has_it(keeper));
+    while status.nodes.iter().filter(|keeper| counts(keeper)).count() < COPIES && status.nodes.len() < KEEPERS_MAX {
+        let is_new = |name: &str| status.nodes.iter().all(|keeper| keeper.name != name);
+        let others = view.objects(&NODES, None).filter(|node| is_new(node.key.name()));
+        let images = view.objects(&PUSHED_IMAGES, Some(key.namespace()));
+        let Some(best) = pushed_images::best_keeper(key.namespace(), images, others) else { break };
+        status.nodes.push(ImageKeeper { name: best.key.name().to_owned(), manifest: String::new() });
+    }
+    let serves = |keeper: &ImageKeeper| node(keeper).is_some_and(|node| pushed_images::serves(node));
+    status.copies = status.nodes.iter().filter(|keeper| has_it(keeper) && serves(keeper)).count();
+    if status.copies == 0 {
+        plan.because("no node that keeps it is ready: bring one back, or push it again");
+    }
+    let awaited = status.nodes.iter().filter(|keeper| !has_it(keeper));
+    plan.reasons.extend(awaited.map(|keeper| format!("waits for the node {} to fetch its copy", keeper.name)));
+    let user = User::system("system:controller:image-keeper-controller");
+    plan.requests.extend(requests::set_status_fields(&user, object, &status));
+    plan
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::fixture::ControllerFixture;
+
+    fn add_node(world: &mut ControllerFixture, name: &str) {
+        let node = json!({
+            "metadata": {"annotations": {pushed_images::KEEPS_IMAGES: "true"}},
+            "status": {"conditions": [{"type": "Ready", "status": "True"}]},
+        });
+        world.create("", "nodes", "Node", "", name, node);
+    }
+
+    /// The keepers after a round, each with a mark if it has the image; then they all get it.
+    fn round(world: &mut ControllerFixture) -> (String, usize) {
+        let key = Key::new(PUSHED_IMAGES, "default", "web");
+        world.apply(&reconcile(&world.view, &key, world.now));
+        assert!(reconcile(&world.view, &key, world.now).requests.is_empty());
+        let object = world.view.object(&key).unwrap().clone();
+        let status = PushedImage::of(&object).status;
+        let shown: Vec<String> = status.nodes.iter().map(|it| format!("{}{}", it.name, it.manifest)).collect();
+        let nodes: Vec<Value> = status.nodes.iter().map(|it| json!({"name": it.name, "manifest": "+"})).collect();
+        let confirmed = requests::set_status_fields(&User::system("node"), &object, &json!({"nodes": nodes}));
+        world.apply(&Plan { requests: confirmed.into_iter().collect(), ..Plan::nothing() });
+        (shown.join(" "), status.copies)
+    }
+
+    #[test]
+    fn a_node_that_is_away_stays_listed_until_the_copies_are_complete_without_it() {
+        let mut world = ControllerFixture::read("node old");
+        add_node(&mut world, "a");
+        let image = json!({"spec": {"manifest": "+"}, "status": {"nodes": [{"name": "a", "manifest": "+"}]}});
+        world.create("copepod.io", "pushedimages", "PushedImage", "default", "web", image);
+        assert_eq!(round(&mut world), ("a+".into(), 1), "an agent of an earlier version keeps nothing");
+        add_node(&mut world, "b");
+        assert_eq!(round(&mut world), ("a+ b".into(), 1));
+        let woken =
+            world.woken(&CONTROLLER, "nodes a", |node| node["status"]["conditions"][0]["status"] = json!("Unknown"));
+        assert_eq!(woken.len(), 1);
+        assert_eq!(round(&mut world), ("a+ b+".into(), 1));
+        add_node(&mut world, "c");
+        assert_eq!(round(&mut world), ("a+ b+ c".into(), 1));
+        assert_eq!(round(&mut world), ("b+ c+".into(), 2));
+        assert!(world.woken(&CONTROLLER, "nodes b", |node| node["status"]["images"] = json!([])).is_empty());
+    }
+}

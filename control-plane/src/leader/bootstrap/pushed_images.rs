@@ -1,0 +1,72 @@
+//! The definition of PushedImages. Every cluster has it, so that an image can be pushed without installing anything.
+
+use copepod_api::{
+    Request, User,
+    pushed_images::{KEEPERS_MAX, PUSHED_IMAGES},
+};
+use copepod_store::View;
+use serde_json::{Value, json};
+
+use super::address_pools::{column, missing_definition};
+
+/// The request that creates the definition, unless there is one.
+pub fn missing(view: &View, user: &User) -> Option<Request> {
+    missing_definition(view, user, &PUSHED_IMAGES, definition)
+}
+
+fn definition(name: &str) -> Value {
+    json!({
+        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": name},
+        "spec": {
+            "group": PUSHED_IMAGES.group, "scope": "Namespaced",
+            "names": {"plural": PUSHED_IMAGES.plural, "singular": "pushedimage", "kind": "PushedImage"},
+            "versions": [{
+                "name": "v1", "served": true, "storage": true, "subresources": {"status": {}},
+                "schema": {"openAPIV3Schema": schema()},
+                "additionalPrinterColumns": [
+                    column("Image", "string", ".spec.image", "What pods call it"),
+                    column("Bytes", "integer", ".spec.size", "The size of its layers"),
+                    column("Copies", "integer", ".status.copies", "Nodes that keep it and are ready"),
+                    column("Age", "date", ".metadata.creationTimestamp", "Since when there is an image of this name"),
+                ],
+            }],
+        },
+    })
+}
+
+fn schema() -> Value {
+    let text = |description: &str| json!({"type": "string", "maxLength": 512, "description": description});
+    let number =
+        |description: &str| json!({"type": "integer", "format": "int64", "minimum": 0, "description": description});
+    json!({
+        "type": "object", "required": ["spec"],
+        "description": "PushedImage is an image that `copepod image push` has sent to the nodes. Pods of its namespace get it instead of what a registry has under that name.",
+        "properties": {
+            "spec": {
+                "type": "object", "required": ["image", "manifest"],
+                "properties": {
+                    "image": text("The name, with registry and tag."),
+                    "manifest": {"type": "string", "pattern": "^sha256:[0-9a-f]{64}$", "description": "The digest of its manifest."},
+                    "size": number("The size of its layers as they were sent, in bytes."),
+                },
+            },
+            "status": {
+                "type": "object",
+                "properties": {
+                    "copies": number("How many of the nodes are ready and have the image."),
+                    "nodes": {
+                        "type": "array", "maxItems": KEEPERS_MAX, "x-kubernetes-list-type": "atomic",
+                        "description": "The nodes that keep the image whether or not a pod needs it.",
+                        "items": {
+                            "type": "object", "required": ["name"],
+                            "properties": {
+                                "name": text("The node."),
+                                "manifest": text("The manifest of which it has everything; empty before its first copy is whole."),
+                            },
+                        },
+                    },
+                },
+            },
+        },
+    })
+}

@@ -1,0 +1,400 @@
+//! The blobs that were pushed to one node, by namespace.
+//!
+//! ```text
+//! pushed/<node>/<namespace>/<hex>                 a blob whose digest was verified
+//!                           <hex>.<size>.partial  one that is arriving
+//!                           <hex>.sealed          the manifest <hex> and all that it names belong to the namespace
+//! ```
+//! A namespace has a blob only if it has sent its bytes, to this node or another: to know a digest is not enough. These
+//! files have no name in `references`, so no pod finds them by itself, and garbage collection leaves them alone. To be
+//! mounted they are linked into `blobs`.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::{self, File},
+    io::{self, BufReader, Read, Seek, SeekFrom, Write},
+    path::{Path, PathBuf},
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+
+use nix::sys::statvfs::statvfs;
+
+use crate::{
+    Digest, ImageError, Store, StoredImage,
+    digest::HashingReader,
+    layer::{decompress, unpack_once},
+    manifest::{Configuration, ImageManifest, ManifestOrIndex},
+    store::{
+        Durability, assemble,
+        garbage_collection::{name, remove_file},
+        publish, read_bounded,
+    },
+};
+
+const DIRECTORY: &str = "pushed";
+const SEALED: &str = "sealed";
+const PARTIAL: &str = "partial";
+
+/// A push leaves a tenth of the disk free, and of a large one this much.
+const RESERVE_BYTES_MAX: u64 = 10 << 30;
+
+/// What a namespace may push to a node.
+#[derive(Clone, Copy, Debug)]
+pub struct PushLimits {
+    pub bytes: u64,
+    pub files: usize,
+    /// What the layers of one image may unpack to.
+    pub unpacked_bytes: u64,
+}
+
+impl Default for PushLimits {
+    /// Room for two versions of an image with a GPU toolkit, and for dozens of usual ones.
+    fn default() -> PushLimits {
+        PushLimits { bytes: 20 << 30, files: 10_000, unpacked_bytes: 40 << 30 }
+    }
+}
+
+/// A blob and its size.
+pub type SizedBlob = (Digest, u64);
+
+pub struct PushedBlobs {
+    store: Store,
+    dir: PathBuf,
+    limits: PushLimits,
+    /// When each blob was last needed, by namespace and hex. Also held while room is counted and taken. After a restart
+    /// the time begins again, which only keeps blobs longer.
+    needed_at: Mutex<BTreeMap<(String, String), Instant>>,
+}
+
+impl PushedBlobs {
+    /// Agents that share a store have their own pushed blobs, as each removes those that it does not need.
+    pub fn new(store: Store, node: &str, limits: PushLimits) -> PushedBlobs {
+        let dir = store.dir().join(DIRECTORY).join(node);
+        PushedBlobs { store, dir, limits, needed_at: Mutex::default() }
+    }
+
+    /// Whether anything was ever pushed to a node with the store in this directory.
+    pub fn exist_in(store_dir: &Path) -> bool {
+        store_dir.join(DIRECTORY).exists()
+    }
+
+    fn needed_at(&self) -> MutexGuard<'_, BTreeMap<(String, String), Instant>> {
+        self.needed_at.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn path(&self, namespace: &str, digest: &Digest) -> Result<PathBuf, ImageError> {
+        let is_label = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+        if namespace.is_empty() || !namespace.bytes().all(is_label) {
+            return Err(ImageError::InvalidName(format!("{namespace:?} is not the name of a namespace")));
+        }
+        Ok(self.dir.join(namespace).join(digest.hex()))
+    }
+
+    /// Where a blob goes on; `None` if it is whole.
+    pub fn offset(&self, namespace: &str, (digest, size): &SizedBlob) -> Result<Option<u64>, ImageError> {
+        let path = self.path(namespace, digest)?;
+        let mut needed_at = self.needed_at();
+        let offset = match length(&path) {
+            Some(_) => None,
+            None => Some(length(&partial(&path, *size)).unwrap_or(0)),
+        };
+        // Only what is on the disk is remembered, so that questions take no memory.
+        if offset != Some(0) {
+            needed_at.insert((namespace.to_owned(), digest.hex().to_owned()), Instant::now());
+        }
+        Ok(offset)
+    }
+
+    /// Appends a chunk, and returns the next offset. A chunk for another offset is ignored, so requests may be repeated.
+    pub fn write(
+        &self,
+        namespace: &str,
+        blob: &SizedBlob,
+        offset: u64,
+        chunk: &[u8],
+    ) -> Result<Option<u64>, ImageError> {
+        let (digest, size) = blob;
+        if offset.saturating_add(chunk.len() as u64) > *size {
+            return Err(ImageError::Malformed(format!("{digest} should have {size} bytes, and more were sent")));
+        }
+        let expected = self.offset(namespace, blob)?;
+        if expected != Some(offset) {
+            return Ok(expected);
+        }
+        let path = self.path(namespace, digest)?;
+        let partial = partial(&path, *size);
+        let failed = || ImageError::io(partial.display().to_string());
+        let mut file = self.open_partial(&partial, *size, chunk.len() as u64)?;
+        file.lock().map_err(failed())?;
+        // Another request may have written meanwhile.
+        match self.offset(namespace, blob)? {
+            None => return remove_file(&partial).map(|()| None),
+            Some(expected) if expected != offset => return Ok(Some(expected)),
+            Some(_) => (),
+        }
+        file.write_all(chunk).map_err(failed())?;
+        if offset + (chunk.len() as u64) < *size {
+            return Ok(Some(offset + chunk.len() as u64));
+        }
+        let found = hash(&partial)?;
+        if found != *digest {
+            remove_file(&partial)?;
+            return Err(ImageError::Malformed(format!("what was sent as {digest} is {found}")));
+        }
+        file.sync_all().map_err(failed())?;
+        publish(&partial, &path).map(|()| None)
+    }
+
+    /// A new file counts with its final size, so that a blob without room is refused at its first byte.
+    fn open_partial(&self, partial: &Path, size: u64, chunk: u64) -> Result<File, ImageError> {
+        let _alone = self.needed_at();
+        let is_new = !partial.exists();
+        if is_new {
+            self.make_room(partial.parent().unwrap_or(partial), size)?;
+        }
+        let disk = statvfs(self.store.dir()).map_err(ImageError::io(self.store.dir().display().to_string()))?;
+        let (all, free) = (disk.blocks() * disk.fragment_size(), disk.blocks_available() * disk.fragment_size());
+        if free.saturating_sub(if is_new { size } else { chunk }) < (all / 10).min(RESERVE_BYTES_MAX) {
+            return Err(ImageError::NoRoom(format!("the disk has {} MiB left, too little for this image", free >> 20)));
+        }
+        File::options().append(true).create(true).open(partial).map_err(ImageError::io(partial.display().to_string()))
+    }
+
+    fn make_room(&self, dir: &Path, size: u64) -> Result<(), ImageError> {
+        fs::create_dir_all(dir).map_err(ImageError::io(dir.display().to_string()))?;
+        let files = children(dir);
+        let final_size = |path: &PathBuf| name(path).split('.').nth(1)?.parse().ok();
+        let taken: u64 = files.iter().filter_map(|path| final_size(path).or_else(|| length(path))).sum();
+        if taken.saturating_add(size) <= self.limits.bytes && files.len() < self.limits.files {
+            return Ok(());
+        }
+        Err(ImageError::NoRoom(format!(
+            "a namespace may have {} MiB in {} blobs on a node; this one has {} MiB in {}, and the next has {} MiB",
+            self.limits.bytes >> 20,
+            self.limits.files,
+            taken >> 20,
+            files.len(),
+            size >> 20
+        )))
+    }
+
+    /// Takes a blob from the store instead of having it sent, if it is there. Only for the blobs of an image that another
+    /// node has sealed for this namespace.
+    pub fn adopt(&self, namespace: &str, (digest, size): &SizedBlob) -> Result<(), ImageError> {
+        let (own, shared) = (self.path(namespace, digest)?, self.store.blob_path(digest));
+        let _shared = self.store.lock_shared()?;
+        if own.exists() || length(&shared) != Some(*size) || hash(&shared)? != *digest {
+            return Ok(());
+        }
+        File::open(&shared).and_then(|file| file.sync_all()).map_err(ImageError::io(shared.display().to_string()))?;
+        let _alone = self.needed_at();
+        self.make_room(&self.dir.join(namespace), *size)?;
+        self.link(&shared, &own)
+    }
+
+    fn link(&self, from: &Path, to: &Path) -> Result<(), ImageError> {
+        let temporary = self.store.temporary_path("link");
+        fs::hard_link(from, &temporary).map_err(ImageError::io(from.display().to_string()))?;
+        publish(&temporary, to)?;
+        // A rename leaves both names if they are one file already.
+        remove_file(&temporary)
+    }
+
+    fn open(&self, namespace: &str, digest: &Digest) -> Result<File, ImageError> {
+        let path = self.path(namespace, digest)?;
+        File::open(&path).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => ImageError::Missing(format!("{digest} has not arrived")),
+            _ => ImageError::io(path.display().to_string())(error),
+        })
+    }
+
+    fn document(&self, namespace: &str, digest: &Digest) -> Result<Vec<u8>, ImageError> {
+        read_bounded(&mut self.open(namespace, digest)?, &digest.to_string())
+    }
+
+    fn manifest(&self, namespace: &str, digest: &Digest) -> Result<ImageManifest, ImageError> {
+        match ManifestOrIndex::parse(&self.document(namespace, digest)?, &format!("the manifest {digest}"))? {
+            ManifestOrIndex::Manifest(manifest) => Ok(manifest),
+            ManifestOrIndex::Index(_) => {
+                Err(ImageError::Malformed(format!("{digest} is an index; push the image of one platform")))
+            }
+        }
+    }
+
+    /// The configuration and the layers that a manifest names.
+    pub fn blobs_of(&self, namespace: &str, manifest: &Digest) -> Result<Vec<SizedBlob>, ImageError> {
+        let parsed = self.manifest(namespace, manifest)?;
+        Ok([parsed.config].into_iter().chain(parsed.layers).map(|blob| (blob.digest, blob.size)).collect())
+    }
+
+    /// An image of which the namespace has every blob.
+    fn image(&self, namespace: &str, digest: &Digest) -> Result<StoredImage, ImageError> {
+        for (blob, size) in self.blobs_of(namespace, digest)? {
+            let found = self.open(namespace, &blob)?.metadata().map_err(ImageError::io(blob.to_string()))?.len();
+            if found != size {
+                return Err(ImageError::Malformed(format!("{blob} should have {size} bytes and has {found}")));
+            }
+        }
+        let manifest = self.manifest(namespace, digest)?;
+        let what = format!("the configuration {}", manifest.config.digest);
+        let configuration = Configuration::parse(&self.document(namespace, &manifest.config.digest)?, &what)?;
+        assemble(digest.clone(), manifest, configuration)
+    }
+
+    /// Makes sure that each layer unpacks to what the configuration says. Unpacked layers are shared by that digest, so a
+    /// false one would have another namespace's files mounted.
+    pub fn verify(&self, namespace: &str, manifest: &Digest) -> Result<(), ImageError> {
+        let mut left = self.limits.unpacked_bytes;
+        for layer in self.image(namespace, manifest)?.layers {
+            let damaged = |error: io::Error| ImageError::Malformed(format!("layer {}: {error}", layer.blob));
+            let file = BufReader::with_capacity(128 << 10, self.open(namespace, &layer.blob)?);
+            let mut archive = HashingReader::new(decompress(file).map_err(damaged)?.take(left + 1));
+            let n_bytes = io::copy(&mut archive, &mut io::sink()).map_err(damaged)?;
+            left = left.checked_sub(n_bytes).ok_or_else(|| {
+                ImageError::NoRoom(format!("the image unpacks to more than {} MiB", self.limits.unpacked_bytes >> 20))
+            })?;
+            let found = archive.hasher.digest();
+            if found != layer.diff_id {
+                let (blob, stated) = (&layer.blob, &layer.diff_id);
+                return Err(ImageError::Malformed(format!(
+                    "layer {blob} should unpack to {stated} and unpacks to {found}"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Records that an image is whole and was verified, here or on the node that it came from. Returns its size.
+    pub fn seal(&self, namespace: &str, manifest: &Digest) -> Result<u64, ImageError> {
+        let size = self.image(namespace, manifest)?.size();
+        let marker = self.path(namespace, manifest)?.with_extension(SEALED);
+        self.store.write_file(&marker, b"", Durability::PowerCuts)?;
+        Ok(size)
+    }
+
+    fn has_seal(&self, namespace: &str, manifest: &Digest) -> bool {
+        self.path(namespace, manifest).is_ok_and(|path| path.with_extension(SEALED).exists())
+    }
+
+    pub fn is_sealed(&self, namespace: &str, manifest: &Digest) -> bool {
+        self.has_seal(namespace, manifest) && self.image(namespace, manifest).is_ok()
+    }
+
+    /// At most `limit` bytes of a blob of a sealed image, or of its manifest.
+    pub fn read(
+        &self,
+        namespace: &str,
+        manifest: &Digest,
+        digest: &Digest,
+        offset: u64,
+        limit: usize,
+    ) -> Result<Vec<u8>, ImageError> {
+        let is_part = || self.blobs_of(namespace, manifest).is_ok_and(|all| all.iter().any(|blob| blob.0 == *digest));
+        if !self.has_seal(namespace, manifest) || digest != manifest && !is_part() {
+            return Err(ImageError::Missing(format!("{digest} of the image {manifest} is not here")));
+        }
+        let (mut file, mut chunk) = (self.open(namespace, digest)?, Vec::new());
+        let read = file.seek(SeekFrom::Start(offset)).and_then(|_| file.take(limit as u64).read_to_end(&mut chunk));
+        read.map(|_| chunk).map_err(ImageError::io(digest.to_string()))
+    }
+
+    /// Makes a sealed image ready to be mounted. `what` names it in errors.
+    pub fn unpack(&self, namespace: &str, manifest: &Digest, what: &str) -> Result<StoredImage, ImageError> {
+        if !self.has_seal(namespace, manifest) {
+            return Err(ImageError::Missing(format!("{what} has not arrived")));
+        }
+        let _shared = self.store.lock_shared()?;
+        let mut digests = vec![manifest.clone()];
+        let unpacked = self.blobs_of(namespace, manifest).and_then(|blobs| {
+            digests.extend(blobs.into_iter().map(|(digest, _)| digest));
+            for digest in &digests {
+                let (own, shared) = (self.path(namespace, digest)?, self.store.blob_path(digest));
+                if length(&own) != length(&shared) {
+                    self.link(&own, &shared)?;
+                }
+            }
+            self.store.note_use(manifest);
+            let image = self.store.image_for_this_machine(manifest, what)?;
+            image.layers.iter().try_for_each(|layer| unpack_once(&self.store, layer)).map(|()| image)
+        });
+        if matches!(unpacked, Err(ImageError::Malformed(_))) {
+            // What the disk has damaged comes again from another node.
+            for digest in &digests {
+                let path = self.path(namespace, digest)?;
+                if hash(&path).is_ok_and(|found| found != *digest) {
+                    remove_file(&path)?;
+                }
+            }
+        }
+        unpacked
+    }
+
+    /// Removes the blobs that no push and none of these images has needed for the time of `grace`.
+    pub fn sweep(&self, images: &[(String, Digest)], now: Instant, grace: Duration) -> Result<(), ImageError> {
+        let mut needed = BTreeSet::new();
+        for (namespace, manifest) in images {
+            let blobs = self.blobs_of(namespace, manifest).unwrap_or_default().into_iter().map(|(digest, _)| digest);
+            needed.extend(blobs.chain([manifest.clone()]).map(|digest| (namespace.clone(), digest.hex().to_owned())));
+        }
+        let mut needed_at = self.needed_at();
+        let mut kept = BTreeMap::new();
+        for dir in children(&self.dir) {
+            for path in children(&dir) {
+                let key = (name(&dir), name(&path).split('.').next().unwrap_or_default().to_owned());
+                let at = needed_at.get(&key).filter(|_| !needed.contains(&key)).map_or(now, |at| *at);
+                match now.saturating_duration_since(at) < grace {
+                    true => drop(kept.insert(key, at)),
+                    false => remove_file(&path)?,
+                }
+            }
+            // Fails unless it is empty.
+            let _ = fs::remove_dir(&dir);
+        }
+        *needed_at = kept;
+        Ok(())
+    }
+}
+
+impl Store {
+    /// The manifests that any agent of this store has sealed.
+    pub(crate) fn pushed_manifests(&self) -> Vec<Digest> {
+        let namespaces = children(&self.dir().join(DIRECTORY)).into_iter().flat_map(|node| children(&node));
+        let names = namespaces.flat_map(|namespace| children(&namespace)).map(|path| name(&path));
+        names
+            .filter_map(|name| format!("sha256:{}", name.strip_suffix(SEALED)?.strip_suffix('.')?).parse().ok())
+            .collect()
+    }
+
+    /// The files of an image that a push sends: its manifest, its configuration and its layers, each once.
+    pub fn files_of(&self, image: &StoredImage) -> Result<BTreeMap<SizedBlob, PathBuf>, ImageError> {
+        let digests = [&image.manifest, &image.id].into_iter().chain(image.layers.iter().map(|layer| &layer.blob));
+        let file = |digest: &Digest| {
+            let path = self.blob_path(digest);
+            let size = path.metadata().map_err(ImageError::io(path.display().to_string()))?.len();
+            Ok(((digest.clone(), size), path))
+        };
+        digests.map(file).collect()
+    }
+}
+
+fn partial(path: &Path, size: u64) -> PathBuf {
+    path.with_extension(format!("{size}.{PARTIAL}"))
+}
+
+fn length(path: &Path) -> Option<u64> {
+    path.metadata().ok().map(|metadata| metadata.len())
+}
+
+fn hash(path: &Path) -> Result<Digest, ImageError> {
+    let read = || {
+        let mut file = HashingReader::new(BufReader::with_capacity(128 << 10, File::open(path)?));
+        io::copy(&mut file, &mut io::sink()).map(|_| file.hasher.digest())
+    };
+    read().map_err(ImageError::io(path.display().to_string()))
+}
+
+/// A directory that is not there has none.
+fn children(dir: &Path) -> Vec<PathBuf> {
+    fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
+}

@@ -1,0 +1,119 @@
+//! Pushed blobs: what a namespace can and cannot get by them, and how long they stay.
+
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
+
+use super::{ImageFixture, archive, write_layout_of};
+use crate::{Digest, ImageError, ImageFsSpace, ImageGcPolicy, PushLimits, PushedBlobs, StoredImage};
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+fn node(limits: PushLimits) -> (ImageFixture, PushedBlobs) {
+    let node = ImageFixture::new();
+    let blobs = PushedBlobs::new(node.store.clone(), "n1", limits);
+    (node, blobs)
+}
+
+/// Sends what is missing in small chunks, and returns how many blobs that were.
+fn push(from: &ImageFixture, image: &StoredImage, to: &PushedBlobs, namespace: &str) -> Result<usize, ImageError> {
+    let mut n_sent = 0;
+    for (blob, path) in from.store.files_of(image)? {
+        let (bytes, mut next) = (fs::read(path).unwrap(), to.offset(namespace, &blob)?);
+        n_sent += usize::from(next.is_some());
+        while let Some(offset) = next {
+            next =
+                to.write(namespace, &blob, offset, &bytes[offset as usize..bytes.len().min(offset as usize + 700)])?;
+        }
+    }
+    to.verify(namespace, &image.manifest)?;
+    to.seal(namespace, &image.manifest).map(|_| n_sent)
+}
+
+#[test]
+fn a_blob_goes_on_where_it_broke_off_and_is_verified() {
+    let (node, blobs) = node(PushLimits::default());
+    let blob = (Digest::of(b"abcdef"), 6);
+    assert_eq!(blobs.write("a", &blob, 0, b"abc").unwrap(), Some(3));
+    let blobs = PushedBlobs::new(node.store.clone(), "n1", PushLimits::default());
+    assert_eq!(blobs.write("a", &blob, 0, b"abc").unwrap(), Some(3), "a chunk that is sent twice");
+    assert!(blobs.write("a", &blob, 3, b"defg").unwrap_err().to_string().contains("more were sent"));
+    assert!(blobs.write("a", &blob, 3, b"xyz").unwrap_err().to_string().contains("what was sent as"));
+    assert_eq!(blobs.offset("a", &blob).unwrap(), Some(0));
+    assert_eq!(blobs.write("a", &blob, 0, b"abcdef").unwrap(), None);
+    assert!(blobs.write("../a", &blob, 0, b"abcdef").is_err());
+}
+
+#[test]
+fn a_namespace_has_only_the_layers_that_it_has_sent() {
+    let (laptop, (node, blobs)) = (ImageFixture::new(), node(PushLimits::default()));
+    let first = laptop.image("app:1", &["file key secret", "file app 1"]);
+    let second = laptop.image("app:2", &["file key secret", "file app 2"]);
+    assert_eq!(push(&laptop, &first, &blobs, "a").unwrap(), 4);
+    assert_eq!(push(&laptop, &second, &blobs, "a").unwrap(), 3, "the lower layer is there");
+    assert_eq!(node.seen(&blobs.unpack("a", &first.manifest, "it").unwrap(), "c"), "app 1\nkey secret");
+    assert!(node.store.list().unwrap().is_empty(), "no name leads to it");
+
+    // Another namespace knows all digests.
+    let secret = &first.layers[0];
+    assert_eq!(blobs.offset("b", &(secret.blob.clone(), secret.size)).unwrap(), Some(0));
+    assert!(blobs.unpack("b", &first.manifest, "it").is_err());
+    assert!(blobs.read("b", &first.manifest, &secret.blob, 0, 10).is_err());
+    assert!(blobs.read("a", &second.manifest, &first.layers[1].blob, 0, 10).is_err(), "a layer of another image");
+    for (blob, path) in laptop.store.files_of(&first).unwrap().into_iter().filter(|(blob, _)| blob.0 != secret.blob) {
+        blobs.write("b", &blob, 0, &fs::read(path).unwrap()).unwrap();
+    }
+    assert!(blobs.seal("b", &first.manifest).unwrap_err().to_string().contains("has not arrived"));
+
+    // It says that its own layer unpacks to the other's, which is unpacked here already.
+    write_layout_of(&laptop.path("forged"), "forged:1", &[archive("file x 1")], std::slice::from_ref(&secret.diff_id));
+    let name = laptop.store.import(&laptop.path("forged"), None).unwrap().remove(0);
+    let refusal = push(&laptop, &laptop.store.find(&name).unwrap().unwrap(), &blobs, "b").unwrap_err();
+    assert!(refusal.to_string().contains("should unpack to"), "{refusal}");
+}
+
+#[test]
+fn what_a_namespace_pushes_is_bounded() {
+    let (laptop, (_node, blobs)) =
+        (ImageFixture::new(), node(PushLimits { bytes: 10_000, files: 5, unpacked_bytes: 100 }));
+    assert_eq!(blobs.write("a", &(Digest::of(b"1"), 6_000), 0, b"x").unwrap(), Some(1));
+    assert!(matches!(blobs.write("a", &(Digest::of(b"2"), 6_000), 0, b"x"), Err(ImageError::NoRoom(_))));
+    let accepted = (0..9).filter(|n| blobs.write("b", &(Digest::of(&[*n]), 2), 0, b"x").is_ok());
+    assert_eq!(accepted.count(), 5);
+    let refusal = push(&laptop, &laptop.image("app:1", &["file a 1"]), &blobs, "c").unwrap_err();
+    assert!(refusal.to_string().contains("unpacks to more"), "{refusal}");
+}
+
+#[test]
+fn a_pushed_image_outlives_a_full_disk_and_goes_an_hour_after_its_object() {
+    let (laptop, (node, blobs)) = (ImageFixture::new(), node(PushLimits::default()));
+    let (kept, deleted) = (laptop.image("app:1", &["file a 1"]), laptop.image("app:2", &["file a 1", "file b 2"]));
+    for image in [&kept, &deleted] {
+        push(&laptop, image, &blobs, "a").unwrap();
+        blobs.unpack("a", &image.manifest, "it").unwrap();
+    }
+    assert_eq!(node.store.collect_garbage().unwrap().layers, 0);
+    let at_once = ImageGcPolicy { minimum_age: Duration::ZERO, ..ImageGcPolicy::default() };
+    let full = ImageFsSpace { capacity_bytes: 1 << 40, available_bytes: 0 };
+    assert_eq!(node.store.collect_unused(&at_once, full).unwrap().layers, 2);
+
+    let (needed, now) = ([("a".to_owned(), kept.manifest.clone())], Instant::now());
+    blobs.sweep(&needed, now + HOUR / 2, HOUR).unwrap();
+    assert!(blobs.is_sealed("a", &deleted.manifest));
+    blobs.sweep(&needed, now + HOUR * 2, HOUR).unwrap();
+    assert!(!blobs.is_sealed("a", &deleted.manifest));
+    assert_eq!(fs::read_dir(node.path("images/pushed/n1/a")).unwrap().count(), 4);
+    assert_eq!(node.seen(&blobs.unpack("a", &kept.manifest, "it").unwrap(), "c"), "a 1");
+}
+
+#[test]
+fn a_layer_that_the_disk_has_damaged_counts_as_missing() {
+    let (laptop, (node, blobs)) = (ImageFixture::new(), node(PushLimits::default()));
+    let image = laptop.image("app:1", &["file a 1"]);
+    push(&laptop, &image, &blobs, "a").unwrap();
+    fs::write(node.path("images/pushed/n1/a").join(image.layers[0].blob.hex()), archive("file a 2")).unwrap();
+    assert!(blobs.unpack("a", &image.manifest, "it").is_err());
+    assert_eq!(push(&laptop, &image, &blobs, "a").unwrap(), 1);
+    assert_eq!(node.seen(&blobs.unpack("a", &image.manifest, "it").unwrap(), "c"), "a 1");
+}

@@ -1,0 +1,269 @@
+//! Images that were pushed to the cluster: fetches those that this node keeps or that its pods name, and removes the rest.
+//!
+//! Blobs come from other nodes, through the leader: no agent dials another.
+
+use std::{
+    collections::BTreeMap,
+    path::PathBuf,
+    sync::{Arc, Mutex, OnceLock, PoisonError, Weak},
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use copepod_api::{
+    Key,
+    pushed_images::{self, CHUNK_BYTES, CONTENT, PUSHED_IMAGES, PushedImage},
+};
+use copepod_images::{Digest, ImageError, PullProgress, PushLimits, PushedBlobs, SizedBlob, Store};
+use http::Method;
+use k8s_openapi::api::core::v1::Pod;
+use tokio::sync::Notify;
+
+use crate::{
+    backends::interfaces::{ContainerImageConfig, PullError, PullProgressCallback},
+    config::{AgentConfig, RuntimeChoice},
+    control_plane::api_client::{self, ApiError},
+    machine_context::MachineContext,
+    pods::static_pods,
+    state::assignments::AssignedObjectKey,
+};
+
+/// How long blobs stay that nothing needs: a push that broke off goes on, and a deletion can be undone.
+const GRACE: Duration = Duration::from_secs(3600);
+
+/// How often such blobs are looked for.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
+
+/// The first pause after an image could not be fetched, and the longest.
+const RETRY: Duration = Duration::from_secs(1);
+const RETRY_MAX: Duration = Duration::from_secs(60);
+
+/// How often a chunk is asked for while servers are busy or change their leader.
+const ATTEMPTS_MAX: u32 = 5;
+
+/// A chunk takes this long at less than a megabit per second.
+const CHUNK_MAX: Duration = Duration::from_secs(60);
+
+type FetchLock = tokio::sync::Mutex<()>;
+
+pub struct NodePushedImages {
+    store_dir: PathBuf,
+    node: String,
+    /// A CRI runtime has an image store of its own, and no call that adds to it.
+    can_run: bool,
+    /// Opened when it is first needed.
+    blobs: OnceLock<Arc<PushedBlobs>>,
+    /// A lock for each namespace and manifest that is being fetched.
+    fetches: Mutex<BTreeMap<(String, Digest), Weak<FetchLock>>>,
+    /// Signalled when the node was told of a PushedImage.
+    pub changed: Notify,
+}
+
+impl NodePushedImages {
+    pub fn new(config: &AgentConfig) -> NodePushedImages {
+        NodePushedImages {
+            store_dir: config.images_dir.clone(),
+            node: config.name.clone(),
+            can_run: matches!(config.runtime, RuntimeChoice::Embedded),
+            blobs: OnceLock::new(),
+            fetches: Mutex::default(),
+            changed: Notify::new(),
+        }
+    }
+
+    /// Works on the files outside of the async runtime's threads.
+    pub async fn with_blobs<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&PushedBlobs) -> Result<T, ImageError> + Send + 'static,
+    ) -> Result<T, ImageError> {
+        let blobs = match self.blobs.get() {
+            Some(blobs) => blobs.clone(),
+            None => {
+                let opened = PushedBlobs::new(Store::open(&self.store_dir)?, &self.node, PushLimits::default());
+                self.blobs.get_or_init(|| opened.into()).clone()
+            }
+        };
+        let done = tokio::task::spawn_blocking(move || work(&blobs)).await;
+        done.unwrap_or_else(|error| Err(ImageError::Busy(format!("work on pushed images ended early: {error}"))))
+    }
+
+    fn lock_of(&self, namespace: &str, manifest: &Digest) -> Arc<FetchLock> {
+        let mut fetches = self.fetches.lock().unwrap_or_else(PoisonError::into_inner);
+        fetches.retain(|_, lock| lock.strong_count() > 0);
+        let known = fetches.entry((namespace.to_owned(), manifest.clone())).or_default();
+        let lock = known.upgrade().unwrap_or_default();
+        *known = Arc::downgrade(&lock);
+        lock
+    }
+}
+
+/// The pushed image that a pod means by a name. A static pod is the machine's, and nothing in the API changes what it runs.
+pub fn meant_by(machine: &MachineContext, pod: &Pod, reference: &str) -> Option<(Key, PushedImage)> {
+    let key = pushed_images::key_of(pod.metadata.namespace.as_deref()?, reference)?;
+    let place = AssignedObjectKey::new(&PUSHED_IMAGES.plural, key.namespace(), key.name());
+    let image = PushedImage::from_json(machine.assignments().get(&place)?);
+    (image.is_meant_by(reference) && !static_pods::is_static(pod)).then_some((key, image))
+}
+
+/// Whether a pod names the PushedImage of this name.
+pub fn is_named_by(pod: &Pod, name: &str) -> bool {
+    let Some(spec) = &pod.spec else { return false };
+    pushed_images::named_by(spec).filter_map(|image| pushed_images::key_of("", image)).any(|key| key.name() == name)
+}
+
+/// Makes a pushed image ready for a container.
+pub async fn ensure(
+    machine: &MachineContext,
+    key: &Key,
+    image: &PushedImage,
+    tell: PullProgressCallback<'_>,
+) -> Result<ContainerImageConfig, PullError> {
+    let failed = |why: &dyn std::fmt::Display| {
+        PullError::Failed(format!("{} was pushed to the namespace {}: {why}", image.spec.image, key.namespace()))
+    };
+    if !machine.pushed.can_run {
+        return Err(failed(&"the CRI runtime of this node takes images from registries only"));
+    }
+    let (begun, bytes) = (Instant::now(), Some(image.spec.size));
+    let unpacked = async {
+        let transfer = Transfer { machine, key, manifest: image.spec.manifest.parse()? };
+        let was_here = transfer.is_here().await?;
+        if !was_here {
+            tell(PullProgress::Pulling { bytes });
+            transfer.fetch().await?;
+        }
+        let unpacked = transfer.on_disk(|blobs, namespace, manifest| blobs.unpack(namespace, manifest, "it")).await?;
+        tell(if was_here { PullProgress::Present } else { PullProgress::Pulled { bytes, took: begun.elapsed() } });
+        Ok::<_, ImageError>(ContainerImageConfig::of(unpacked, &image.spec.image.parse()?))
+    };
+    unpacked.await.map_err(|error| failed(&error))
+}
+
+/// Fetches every image that the node was told of before a pod asks for it, and says so for those that it keeps. Runs for
+/// as long as the agent does.
+pub async fn keep(machine: &MachineContext) {
+    let mut retry = RETRY;
+    loop {
+        let told: Vec<(Key, PushedImage)> = {
+            let assignments = machine.assignments();
+            let key = |place: &AssignedObjectKey| Key::new(PUSHED_IMAGES, &*place.namespace, &*place.name);
+            assignments.of("pushedimages").map(|(place, bytes)| (key(place), PushedImage::from_json(bytes))).collect()
+        };
+        let (mut needed, mut has_failed) = (Vec::new(), false);
+        for (key, image) in &told {
+            let Ok(manifest) = image.spec.manifest.parse::<Digest>() else { continue };
+            needed.push((key.namespace().to_owned(), manifest.clone()));
+            if let Err(error) = Box::pin(Transfer { machine, key, manifest }.keep(image)).await {
+                tracing::warn!(image = image.spec.image, namespace = key.namespace(), %error, "a pushed image is not here yet");
+                has_failed = true;
+            }
+        }
+        if PushedBlobs::exist_in(&machine.pushed.store_dir)
+            && let Err(error) =
+                machine.pushed.with_blobs(move |blobs| blobs.sweep(&needed, Instant::now(), GRACE)).await
+        {
+            tracing::warn!(%error, "pushed blobs that nothing needs cannot be removed");
+        }
+        let pause = if has_failed { retry } else { SWEEP_INTERVAL };
+        retry = if has_failed { (retry * 2).min(RETRY_MAX) } else { RETRY };
+        let _ = tokio::time::timeout(pause, machine.pushed.changed.notified()).await;
+    }
+}
+
+/// An image on its way to this node.
+struct Transfer<'a> {
+    machine: &'a MachineContext,
+    key: &'a Key,
+    manifest: Digest,
+}
+
+impl Transfer<'_> {
+    async fn on_disk<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&PushedBlobs, &str, &Digest) -> Result<T, ImageError> + Send + 'static,
+    ) -> Result<T, ImageError> {
+        let (namespace, manifest) = (self.key.namespace().to_owned(), self.manifest.clone());
+        self.machine.pushed.with_blobs(move |blobs| work(blobs, &namespace, &manifest)).await
+    }
+
+    async fn is_here(&self) -> Result<bool, ImageError> {
+        self.on_disk(|blobs, namespace, manifest| Ok(blobs.is_sealed(namespace, manifest))).await
+    }
+
+    async fn keep(&self, image: &PushedImage) -> Result<(), ImageError> {
+        let keeper = image.keeper(&self.machine.name);
+        if keeper.is_some() || self.machine.pushed.can_run {
+            self.fetch().await?;
+        }
+        if keeper.is_some_and(|keeper| keeper.manifest != image.spec.manifest) {
+            self.request(Method::PATCH, "").await?;
+        }
+        Ok(())
+    }
+
+    async fn fetch(&self) -> Result<(), ImageError> {
+        let lock = self.machine.pushed.lock_of(self.key.namespace(), &self.manifest);
+        let _alone = lock.lock().await;
+        if self.is_here().await? {
+            return Ok(());
+        }
+        // Asked for even if it is here: only a node that has sealed the image gives it out, and that proves that the
+        // namespace owns all that it names.
+        let mut document = Vec::new();
+        while document.len() % CHUNK_BYTES == 0 && document.len() <= 4 * CHUNK_BYTES {
+            let chunk = self.chunk(&self.manifest, document.len() as u64).await?;
+            if chunk.is_empty() {
+                break;
+            }
+            document.extend_from_slice(&chunk);
+        }
+        let named = self.on_disk(move |blobs, namespace, manifest| {
+            blobs.write(namespace, &(manifest.clone(), document.len() as u64), 0, &document)?;
+            blobs.blobs_of(namespace, manifest)
+        });
+        for blob in named.await? {
+            self.fetch_blob(blob).await?;
+        }
+        self.on_disk(|blobs, namespace, manifest| blobs.seal(namespace, manifest)).await.map(drop)
+    }
+
+    async fn fetch_blob(&self, blob: SizedBlob) -> Result<(), ImageError> {
+        let own = blob.clone();
+        let first = self.on_disk(move |blobs, namespace, _| {
+            blobs.adopt(namespace, &own)?;
+            blobs.offset(namespace, &own)
+        });
+        let mut next = first.await?;
+        while let Some(offset) = next {
+            let (chunk, own) = (self.chunk(&blob.0, offset).await?, blob.clone());
+            if chunk.is_empty() && offset < blob.1 {
+                return Err(ImageError::Malformed(format!("{} ends after {offset} of {} bytes", blob.0, blob.1)));
+            }
+            next = self.on_disk(move |blobs, namespace, _| blobs.write(namespace, &own, offset, &chunk)).await?;
+        }
+        Ok(())
+    }
+
+    async fn chunk(&self, digest: &Digest, offset: u64) -> Result<Bytes, ImageError> {
+        self.request(Method::GET, &format!("&digest={digest}&offset={offset}")).await
+    }
+
+    async fn request(&self, method: Method, query: &str) -> Result<Bytes, ImageError> {
+        let (namespace, name, manifest) = (self.key.namespace(), self.key.name(), &self.manifest);
+        let path = format!(
+            "/apis/copepod.io/v1/namespaces/{namespace}/pushedimages/{name}/{CONTENT}?manifest={manifest}{query}"
+        );
+        let mut attempt = 1;
+        loop {
+            match api_client::bytes(self.machine.tokens.server(), method.clone(), &path, CHUNK_MAX).await {
+                Err(ApiError::Unanswered(_) | ApiError::Refused { code: 429 | 503 | 504, .. })
+                    if attempt < ATTEMPTS_MAX =>
+                {
+                    attempt += 1;
+                    tokio::time::sleep(RETRY).await;
+                }
+                answer => return answer.map_err(|error| ImageError::Registry(error.to_string())),
+            }
+        }
+    }
+}
