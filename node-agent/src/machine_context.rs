@@ -7,16 +7,27 @@ use std::{
 };
 
 use bytes::Bytes;
-use copepod_api::{FromJson, persistent_volumes, pod::sysctl, quantity::Quantity};
+use copepod_api::{
+    FromJson, Resource,
+    config_copies::{COPY_OF, ConfigPins},
+    persistent_volumes,
+    pod::sysctl,
+    quantity::Quantity,
+    resource::{CONFIG_MAPS, SECRETS},
+};
 use copepod_devices::DeviceManager;
 use copepod_pods::{downward_api::DownwardApiValues, env, spec};
 use copepod_volumes::PreparedVolumes;
-use k8s_openapi::api::{
-    core::v1::{
-        ConfigMap, ObjectFieldSelector, PersistentVolume, PersistentVolumeClaim, Pod, ResourceFieldSelector, Secret,
-        Service,
+use k8s_openapi::{
+    Metadata,
+    api::{
+        core::v1::{
+            ConfigMap, ObjectFieldSelector, PersistentVolume, PersistentVolumeClaim, Pod, ResourceFieldSelector,
+            Secret, Service,
+        },
+        node::v1::RuntimeClass,
     },
-    node::v1::RuntimeClass,
+    apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
 
 use crate::{
@@ -130,7 +141,22 @@ impl MachineContext {
     }
 
     pub fn secret(&self, namespace: &str, name: &str) -> Option<Secret> {
-        self.object("secrets", namespace, name)
+        self.configuration(&SECRETS, namespace, name, &ConfigPins::default())
+    }
+
+    /// The ConfigMap or Secret of a name, or the copy that it is pinned to. A copy cannot be had by its own name: policies
+    /// that keep a pod from the original do not know that one.
+    fn configuration<T: FromJson + Metadata<Ty = ObjectMeta>>(
+        &self,
+        resource: &Resource,
+        namespace: &str,
+        name: &str,
+        pins: &ConfigPins,
+    ) -> Option<T> {
+        let copy = pins.copy(resource, name);
+        let found: T = self.object(&resource.plural, namespace, copy.as_deref().unwrap_or(name))?;
+        let original = found.metadata().annotations.as_ref().and_then(|annotations| annotations.get(COPY_OF));
+        (original.map(String::as_str) == copy.map(|_| name)).then_some(found)
     }
 }
 
@@ -181,11 +207,11 @@ impl PodSources<'_> {
 
 impl env::EnvSources for PodSources<'_> {
     fn config_map(&self, name: &str) -> Option<ConfigMap> {
-        self.machine.object("configmaps", self.namespace(), name)
+        self.machine.configuration(&CONFIG_MAPS, self.namespace(), name, &ConfigPins::of_pod(self.pod))
     }
 
     fn secret(&self, name: &str) -> Option<Secret> {
-        self.machine.secret(self.namespace(), name)
+        self.machine.configuration(&SECRETS, self.namespace(), name, &ConfigPins::of_pod(self.pod))
     }
 
     fn file(&self, volume: &str, path: &str) -> Result<Option<String>, String> {

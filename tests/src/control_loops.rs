@@ -3,6 +3,8 @@
 //! Events wake the controllers as on a leader. Every plan goes through the real registry, and a refused plan fails the
 //! test. Nodes are simulated: pods bound to them run, and terminating pods go.
 
+mod configuration;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Write,

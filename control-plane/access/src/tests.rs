@@ -294,3 +294,24 @@ fn defaults_are_mended_and_what_was_added_stays() {
     kept.object["metadata"]["annotations"]["rbac.authorization.kubernetes.io/autoupdate"] = json!("false");
     assert!(default_roles::plan_repair(&put(&view, vec![kept]), &find("system:public-info-viewer")).is_none());
 }
+
+#[test]
+fn a_node_reads_the_pushed_images_that_it_keeps_or_runs() {
+    let image = copepod_api::pushed_images::key_of("a", "web").expect("a tag");
+    let pod = |namespace: &str, node: &str| DefaultRbacObject {
+        key: copepod_api::Key::new(copepod_api::resource::PODS, namespace, node),
+        object: json!({"metadata": {"name": node}, "spec": {"nodeName": node, "containers": [{"name": "c", "image": "web"}]}}),
+    };
+    let object = json!({"metadata": {"name": image.name()}, "status": {"nodes": [{"name": "keeps"}]}});
+    let view = put(
+        &View::default(),
+        vec![DefaultRbacObject { key: image.clone(), object }, pod("a", "runs"), pod("b", "other")],
+    );
+    let may = |verb: &str| {
+        let text = format!("{verb} pushedimages/content.copepod.io {} in a", image.name());
+        ["keeps", "runs", "other"].map(|node| crate::node_authorizer::allows(&view, node, &wish(&text)))
+    };
+    assert_eq!(may("get"), [true, true, false]);
+    assert_eq!(may("patch"), [true, false, false]);
+    assert_eq!((may("create"), may("update")), ([false; 3], [false; 3]));
+}

@@ -82,6 +82,7 @@ pub const ALL: &[Controller] = &[
     workloads::job::CONTROLLER,
     workloads::cronjob::CONTROLLER,
     workloads::compose::CONTROLLER,
+    workloads::configuration::CONTROLLER,
     services::endpointslice::CONTROLLER,
     services::endpointslicemirroring::CONTROLLER,
     services::endpoints::CONTROLLER,

@@ -1,6 +1,7 @@
 //! Controllers of the kinds that run pods, from Deployments to CronJobs, and what they share.
 
 pub mod compose;
+pub mod configuration;
 pub(crate) mod controller_revisions;
 pub mod cronjob;
 pub mod daemonset;

@@ -3,6 +3,7 @@
 pub(crate) mod address_pools;
 pub(crate) mod autoscaling;
 pub(crate) mod compose;
+pub(crate) mod configuration;
 pub(crate) mod daemons;
 pub(crate) mod gateway;
 pub(crate) mod ordered_certificates;

@@ -92,6 +92,9 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     let user = User::system("system:controller:daemon-set-controller");
     let mut plan = Plan::nothing();
     let Some(set) = view.get::<DaemonSet>(key.namespace(), key.name()) else { return plan };
+    if let Some(waiting) = super::configuration::wait_for_pins(set.object()) {
+        return waiting;
+    }
     let selector = match selector(&set) {
         Ok(selector) => selector,
         Err(error) => {

@@ -69,6 +69,9 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     let Some(deployment) = view.get::<Deployment>(key.namespace(), key.name()) else {
         return plan;
     };
+    if let Some(waiting) = super::configuration::wait_for_pins(deployment.object()) {
+        return waiting;
+    }
     let selector = match selector(&deployment) {
         Ok(selector) if !selector.is_everything() => selector,
         Ok(_) => {

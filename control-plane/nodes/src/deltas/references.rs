@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use copepod_api::{
     Key, Object,
-    config_copies::{in_environment, in_volume},
+    config_copies::{COPY_OF, ConfigPins, in_environment, in_volume},
     k8s_openapi::api::core::v1::{Container, PersistentVolume, PersistentVolumeClaim, Pod},
     node::restriction::{MIRROR_POD_ANNOTATION, is_mirror_pod},
     persistent_volumes,
@@ -15,8 +15,8 @@ use copepod_api::{
 };
 use copepod_store::View;
 
-/// The ConfigMaps and Secrets of a pod's volumes, environment and image pulls, its claims with their volumes, its
-/// RuntimeClass, and what its images are if they were pushed.
+/// The ConfigMaps and Secrets of a pod's volumes, environment and image pulls with the copies that it is pinned to, its
+/// claims with their volumes, its RuntimeClass, and what its images are if they were pushed.
 pub fn of(namespace: &str, pod: &Pod, view: &View) -> BTreeSet<Key> {
     let is_mirror =
         pod.metadata.annotations.as_ref().is_some_and(|annotations| annotations.contains_key(MIRROR_POD_ANNOTATION));
@@ -30,11 +30,19 @@ pub fn of(namespace: &str, pod: &Pod, view: &View) -> BTreeSet<Key> {
     });
     let claims: Vec<Key> = claims.flatten().collect();
     let class = spec.runtime_class_name.as_deref().filter(|name| !name.is_empty());
-    containers
-        .flat_map(in_environment)
-        .chain(spec.volumes.iter().flatten().flat_map(in_volume))
+    let used: Vec<_> =
+        containers.flat_map(in_environment).chain(spec.volumes.iter().flatten().flat_map(in_volume)).collect();
+    let pins = ConfigPins::of_pod(pod);
+    // A node may write the annotations of its pods, so they lead to nothing but copies of what the spec names.
+    let copies = used.iter().filter_map(|(resource, name)| {
+        let key = Key::new(resource.clone(), namespace, pins.copy(resource, name)?);
+        (view.object(&key)?.meta.annotations.get(COPY_OF) == Some(name)).then_some(key)
+    });
+    used.iter()
+        .cloned()
         .chain(pulls)
         .map(|(resource, name)| Key::new(resource, namespace, name))
+        .chain(copies)
         .chain(claims)
         .chain(pushed_images::named_by(spec).filter_map(|image| pushed_images::key_of(namespace, image)))
         .chain(class.map(|name| Key::new(RUNTIME_CLASSES, "", name)))
@@ -69,6 +77,24 @@ pub fn projects_token(pod: &Object, audience: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_annotation_leads_to_copies_and_to_no_other_secret() {
+        use copepod_api::{EncodedObject, Op, Precondition, Timestamp, Txn, config_copies::PINS};
+        use serde_json::json;
+        let ops = [("db-x", json!({COPY_OF: "db"})), ("db-root", json!({}))].map(|(name, annotations)| {
+            let body = EncodedObject::encode(&json!({"metadata": {"name": name, "annotations": annotations}}));
+            Op::Put { key: Key::new(SECRETS, "d", name), body, expect: Precondition::Any }
+        });
+        let (view, _) = View::default().apply(&Txn { ops: ops.into() }, Timestamp::UNIX_EPOCH).unwrap();
+        let told = |pins: &str| {
+            let spec = json!({"containers": [{"name": "c", "envFrom": [{"secretRef": {"name": "db"}}]}]});
+            let pod = serde_json::from_value(json!({"metadata": {"annotations": {PINS: pins}}, "spec": spec})).unwrap();
+            of("d", &pod, &view).iter().map(|key| key.name().to_owned()).collect::<Vec<_>>()
+        };
+        assert_eq!(told("secret/db=x"), ["db", "db-x"]);
+        assert_eq!(told("secret/db=root"), ["db"]);
+    }
 
     #[test]
     fn every_way_to_name_something_is_found() {

@@ -1,0 +1,371 @@
+//! Rolls a workload out when the ConfigMaps and Secrets that it uses change, and keeps for each revision what they held.
+//!
+//! The workload owns immutable copies, and an annotation of its template pins its pods to them (`api/src/config_copies.rs`).
+//! So a change of configuration is a change of the template, and whatever brings an old template back brings its
+//! configuration back. The annotation is this controller's field, which an apply leaves alone. It holds no hash of what a
+//! Secret contains, as whoever may read the workload could test guesses against that.
+//!
+//! After a rollback the pins differ from the originals, and must stay so. Therefore a change is told by the copies that are
+//! marked as the last seen, and not by the pins.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use copepod_api::{
+    FromJson, Key, Object, Plan, Request, RequestAction, Resource, Status, Timestamp, User,
+    config_copies::{self, COPY_OF, ConfigPins, PINS, ROLL_ON_CHANGE},
+    k8s_openapi::api::core::v1::{ConfigMap, PodTemplateSpec, Secret},
+    resource::{CONFIG_MAPS, DEPLOYMENTS, REPLICA_SETS, SECRETS},
+};
+use copepod_store::{View, WatchEvent, WatchEventKind};
+use serde_json::{Value, json};
+
+use crate::{
+    Controller, hash,
+    requests::{self, ControllerEvent},
+    time,
+};
+
+pub const CONTROLLER: Controller = Controller { name: "configuration-controller", wakes, all, reconcile, refused };
+
+const WORKLOADS: [(Resource, &str); 3] = [
+    (DEPLOYMENTS, "Deployment"),
+    (Resource::known("apps", "statefulsets"), "StatefulSet"),
+    (Resource::known("apps", "daemonsets"), "DaemonSet"),
+];
+const REVISIONS: Resource = Resource::known("apps", "controllerrevisions");
+
+/// The annotation of the copy that equals its original as this controller saw it last.
+const LAST_SEEN: &str = "copepod.io/last-seen";
+
+/// Helm and kubectl write one object after the other, and the workload last. A change waits for the rest, so that all of
+/// it is one revision. `copepod apply` writes everything at once.
+const SETTLE_SECONDS: i64 = 2;
+const ATOMIC_MANAGER: &str = "copepod";
+
+fn user() -> User {
+    User::system("system:controller:configuration-controller")
+}
+
+fn workloads<'a>(view: &'a View, namespace: Option<&'a str>) -> impl Iterator<Item = &'a Arc<Object>> {
+    WORKLOADS.into_iter().flat_map(move |(resource, _)| view.objects(&resource, namespace).collect::<Vec<_>>())
+}
+
+/// Cheaper than decoding, and wrong only towards yes.
+fn mentions(object: &Object, text: &str) -> bool {
+    std::str::from_utf8(&object.bytes()).is_ok_and(|json| json.contains(text))
+}
+
+fn is_concerned(view: &View, workload: &Object) -> bool {
+    workload.meta.annotations.contains_key(ROLL_ON_CHANGE)
+        || mentions(workload, PINS)
+        || copies(view, workload).next().is_some()
+}
+
+fn all(view: &View) -> Vec<Key> {
+    workloads(view, None).filter(|workload| is_concerned(view, workload)).map(|it| it.key.clone()).collect()
+}
+
+fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
+    let (object, resource) = (&event.object, &event.object.key.resource);
+    let namespace = object.key.namespace();
+    let owner = || {
+        let owner = object.meta.controller()?;
+        let (resource, _) = WORKLOADS.into_iter().find(|(_, kind)| owner.kind == *kind)?;
+        Some(Key::new(resource, namespace, owner.name.as_str()))
+    };
+    let is_configuration = *resource == CONFIG_MAPS || *resource == SECRETS;
+    if is_configuration && !object.meta.annotations.contains_key(COPY_OF) {
+        let asking = workloads(view, Some(namespace)).filter(|it| it.meta.annotations.contains_key(ROLL_ON_CHANGE));
+        asking.filter(|workload| mentions(workload, object.key.name())).map(|it| it.key.clone()).collect()
+    } else if is_configuration || event.kind == WatchEventKind::Deleted && [REPLICA_SETS, REVISIONS].contains(resource)
+    {
+        owner().into_iter().collect()
+    } else if WORKLOADS.iter().any(|(own, _)| own == resource) {
+        let is_same = event.previous.as_ref().is_some_and(|before| {
+            let asked = [before, object].map(|it| it.meta.annotations.get(ROLL_ON_CHANGE));
+            before.meta.generation == object.meta.generation && asked[0] == asked[1]
+        });
+        if is_same || !is_concerned(view, object) { Vec::new() } else { vec![object.key.clone()] }
+    } else {
+        Vec::new()
+    }
+}
+
+/// Which of its ConfigMaps and Secrets a workload follows.
+enum Followed<'a> {
+    Nothing,
+    All,
+    /// By `config_copies::label`.
+    Listed(Vec<&'a str>),
+}
+
+impl Followed<'_> {
+    fn by(workload: &Object) -> Result<Followed<'_>, String> {
+        let list = match workload.meta.annotations.get(ROLL_ON_CHANGE) {
+            None | Some("false") => return Ok(Followed::Nothing),
+            Some("true") => return Ok(Followed::All),
+            Some(list) => list,
+        };
+        let labels: Vec<&str> = list.split(',').map(str::trim).collect();
+        match labels.iter().find(|label| !label.starts_with("configmap/") && !label.starts_with("secret/")) {
+            None => Ok(Followed::Listed(labels)),
+            Some(wrong) => Err(format!(
+                "the annotation {ROLL_ON_CHANGE} has {wrong:?}; write \"true\", \"false\", or a list like configmap/web,secret/db"
+            )),
+        }
+    }
+
+    /// The originals that a template uses, by label.
+    fn originals(&self, namespace: &str, template: &Value) -> BTreeMap<String, Key> {
+        let template = PodTemplateSpec::from_json(template.to_string().as_bytes()).unwrap_or_default();
+        let spec = template.spec.unwrap_or_default();
+        let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
+        let in_volumes = spec.volumes.iter().flatten().flat_map(config_copies::in_volume);
+        let used = containers.flat_map(config_copies::in_environment).chain(in_volumes);
+        let used =
+            used.map(|(resource, name)| (config_copies::label(&resource, name), Key::new(resource, namespace, name)));
+        used.filter(|(label, _)| match self {
+            Followed::Nothing => false,
+            Followed::All => true,
+            Followed::Listed(labels) => labels.contains(&label.as_str()),
+        })
+        .collect()
+    }
+}
+
+/// The plan of a workload's own controller while its template is new and not pinned yet: a revision that was made now would
+/// be replaced a moment later.
+pub fn wait_for_pins(workload: &Object) -> Option<Plan> {
+    if workload.meta.is_terminating()
+        || !workload.meta.annotations.contains_key(ROLL_ON_CHANGE) && !mentions(workload, PINS)
+    {
+        return None;
+    }
+    let template = &workload.value()["spec"]["template"];
+    let is_pending = match (Followed::by(workload).ok()?, pins_of(template)) {
+        (Followed::Nothing, pins) => pins.is_some(),
+        (_, pins) => pins.is_none_or(|pins| pins.template != template_hash(template)),
+    };
+    is_pending.then(|| {
+        let mut plan = Plan::nothing();
+        plan.because("waits for copies of its ConfigMaps and Secrets; its events say if they are refused");
+        plan
+    })
+}
+
+fn pins_of(template: &Value) -> Option<ConfigPins> {
+    template["metadata"]["annotations"][PINS].as_str().map(ConfigPins::parse)
+}
+
+/// Without the pins, and without what is empty: a rollback by kubectl spells that differently.
+fn template_hash(template: &Value) -> String {
+    fn pruned(value: &Value) -> Value {
+        let Value::Object(fields) = value else {
+            return value.as_array().map_or_else(|| value.clone(), |items| items.iter().map(pruned).collect());
+        };
+        let empty = [json!(null), json!({}), json!([]), json!(false), json!(0), json!("")];
+        let fields = fields.iter().filter(|(name, value)| *name != PINS && (*name != "divisor" || *value != "0"));
+        let fields =
+            fields.map(|(name, value)| (name.clone(), pruned(value))).filter(|(_, value)| !empty.contains(value));
+        Value::Object(fields.collect::<BTreeMap<_, _>>().into_iter().collect())
+    }
+    hash::encode(hash::fnv1a(&[pruned(template).to_string().as_bytes()]), 10)
+}
+
+fn copies<'a>(view: &'a View, workload: &'a Object) -> impl Iterator<Item = &'a Arc<Object>> {
+    view.dependents(&workload.meta.uid).filter(|it| {
+        [CONFIG_MAPS, SECRETS].contains(&it.key.resource)
+            && it.key.namespace() == workload.key.namespace()
+            && it.meta.annotations.contains_key(COPY_OF)
+    })
+}
+
+/// The label of a copy's original, and the suffix of its name.
+fn pin_of(copy: &Object) -> (String, String) {
+    let original = copy.meta.annotations.get(COPY_OF).unwrap_or_default();
+    let suffix = copy.key.name().rsplit('-').next().unwrap_or_default();
+    (config_copies::label(&copy.key.resource, original), suffix.to_owned())
+}
+
+/// Not `Object::value`, which would keep the decoded form of every Secret.
+fn decode(object: &Object) -> Value {
+    serde_json::from_slice(&object.bytes()).unwrap_or_default()
+}
+
+/// What a copy of this ConfigMap or Secret holds.
+fn content(object: &Object) -> Value {
+    let mut object = decode(object);
+    let fields = ["data", "binaryData"].map(|field| (field.to_owned(), object[field].take()));
+    Value::Object(fields.into_iter().filter(|(_, it)| it.as_object().is_some_and(|it| !it.is_empty())).collect())
+}
+
+/// The copies of a workload, against the originals as they are now.
+#[derive(Default)]
+struct Comparison {
+    /// The pins for the originals as they are.
+    current: BTreeMap<String, String>,
+    /// Those that differ from what was last seen.
+    changed: Vec<String>,
+    /// When whoever changed them is taken to have finished.
+    settled_at: Option<Timestamp>,
+    /// The copies that are the last seen after `requests`.
+    last_seen: BTreeSet<Key>,
+    requests: Vec<Request>,
+}
+
+impl Comparison {
+    fn of(view: &View, workload: &Object, originals: &BTreeMap<String, Key>, own: &[&Arc<Object>]) -> Comparison {
+        let mut comparison = Comparison::default();
+        for (label, key) in originals {
+            let of_it = || own.iter().filter(|copy| pin_of(copy).0 == *label && !copy.meta.is_terminating());
+            let seen = of_it().find(|copy| copy.meta.annotations.contains_key(LAST_SEEN));
+            let Some(original) = view.object(key).filter(|it| !it.meta.annotations.contains_key(COPY_OF)) else {
+                // Pods that start without it would fail, so a deletion is no change. What comes in its place may be one.
+                comparison.last_seen.extend(seen.map(|copy| copy.key.clone()));
+                continue;
+            };
+            let held = content(original);
+            let equal = seen.into_iter().chain(of_it()).find(|copy| content(copy) == held);
+            if seen.is_some_and(|seen| equal.is_none_or(|equal| equal.key != seen.key)) {
+                comparison.changed.push(label.clone());
+                comparison.settled_at = comparison.settled_at.max(settled_at(original));
+            }
+            let suffix = match equal {
+                Some(copy) => {
+                    comparison.last_seen.insert(copy.key.clone());
+                    pin_of(copy).1
+                }
+                None => {
+                    let (suffix, request) = new_copy(view, workload, original, held);
+                    comparison.requests.push(request);
+                    suffix
+                }
+            };
+            comparison.current.insert(label.clone(), suffix);
+        }
+        comparison
+    }
+}
+
+fn settled_at(original: &Object) -> Option<Timestamp> {
+    let original = decode(original);
+    let writes = original["metadata"]["managedFields"].as_array()?.iter();
+    let writes =
+        writes.filter_map(|write| Some((write["time"].as_str()?.parse().ok()?, write["manager"] != ATOMIC_MANAGER)));
+    let (at, is_piecemeal): (Timestamp, bool) = writes.max()?;
+    is_piecemeal.then(|| time::after(at, SETTLE_SECONDS))
+}
+
+/// A copy has nothing of its original but the data: no labels that others select, and no type that others act on.
+fn new_copy(view: &View, workload: &Object, original: &Object, mut object: Value) -> (String, Request) {
+    let (resource, namespace) = (&original.key.resource, workload.key.namespace());
+    let mut seed = hash::fnv1a(&[workload.meta.uid.as_bytes(), &original.revision.0.to_be_bytes()]);
+    let (suffix, name) = loop {
+        let suffix = hash::encode(seed, 10);
+        let name = config_copies::copy_name(original.key.name(), &suffix);
+        if view.object(&Key::new(resource.clone(), namespace, name.as_str())).is_none() {
+            break (suffix, name);
+        }
+        seed = seed.wrapping_add(1);
+    };
+    let owner = json!({
+        "apiVersion": "apps/v1", "kind": workload.value()["kind"], "name": workload.key.name(), "uid": workload.meta.uid,
+        "controller": true,
+    });
+    object["apiVersion"] = json!("v1");
+    object["kind"] = json!(if *resource == SECRETS { "Secret" } else { "ConfigMap" });
+    object["immutable"] = json!(true);
+    object["metadata"] = json!({
+        "name": name, "namespace": namespace, "ownerReferences": [owner],
+        "annotations": {COPY_OF: original.key.name(), LAST_SEEN: "true"},
+    });
+    let of = if *resource == SECRETS { Request::of::<Secret> } else { Request::of::<ConfigMap> };
+    (suffix, of(&user(), namespace, &name, "", RequestAction::Create { object }))
+}
+
+fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
+    let mut plan = Plan::nothing();
+    let workload = view.object(key).filter(|it| !it.meta.is_terminating() && is_concerned(view, it));
+    let Some(workload) = workload.filter(|_| requests::is_namespace_active(view, key.namespace())) else { return plan };
+    let followed = match Followed::by(workload) {
+        Ok(followed) => followed,
+        Err(message) => {
+            plan.because(&message);
+            let news = ControllerEvent { kind: "Warning", reason: "InvalidAnnotation", message };
+            requests::record_event(&mut plan, view, &user(), workload, news, now);
+            return plan;
+        }
+    };
+    let template = &workload.value()["spec"]["template"];
+    let (originals, pins) = (followed.originals(key.namespace(), template), pins_of(template));
+    let own: Vec<&Arc<Object>> = copies(view, workload).collect();
+    let Comparison { current, changed, settled_at, last_seen, requests } =
+        Comparison::of(view, workload, &originals, &own);
+    let current = ConfigPins { template: template_hash(template), suffixes: current };
+    let there: BTreeSet<(String, String)> = own.iter().map(|copy| pin_of(copy)).collect();
+    let fits = pins.as_ref().is_some_and(|pins| {
+        pins.template == current.template
+            && current.suffixes.keys().all(|label| pins.suffixes.contains_key(label))
+            && pins.suffixes.clone().into_iter().all(|pin| originals.contains_key(&pin.0) && there.contains(&pin))
+    });
+    // Clients may write the times of managed fields, so one that lies ahead does not count.
+    if let Some(at) = settled_at.filter(|at| fits && now < *at && *at <= time::after(now, SETTLE_SECONDS)) {
+        plan.because(format!("{} changed; waits a moment for further changes", changed.join(", ")));
+        plan.requeue_at(at);
+        return plan;
+    }
+    let wanted = match followed {
+        Followed::Nothing => None,
+        _ if fits && changed.is_empty() => pins.clone(),
+        _ => Some(current),
+    };
+    plan.requests = requests;
+    if wanted != pins {
+        let annotations = json!({PINS: wanted.as_ref().map(ToString::to_string)});
+        plan.push(requests::patch(
+            &user(),
+            workload,
+            json!({"spec": {"template": {"metadata": {"annotations": annotations}}}}),
+        ));
+        if !changed.is_empty() {
+            let message = format!("Rolling out, as {} changed", changed.join(", "));
+            let news = ControllerEvent { kind: "Normal", reason: "ConfigurationChanged", message };
+            requests::record_event(&mut plan, view, &user(), workload, news, now);
+        }
+    }
+    let pinned = history(view, workload).chain(pins).chain(wanted).flat_map(|pins| pins.suffixes).collect();
+    plan.requests.extend(own.iter().filter_map(|copy| tidy(copy, &last_seen, &pinned)));
+    plan
+}
+
+/// The pins of all revisions that a workload keeps.
+fn history<'a>(view: &'a View, workload: &'a Object) -> impl Iterator<Item = ConfigPins> + 'a {
+    let revisions =
+        view.dependents(&workload.meta.uid).filter(|it| [REPLICA_SETS, REVISIONS].contains(&it.key.resource));
+    revisions.map(|revision| decode(revision)).filter_map(|revision| {
+        pins_of(&revision["spec"]["template"]).or_else(|| pins_of(&revision["data"]["spec"]["template"]))
+    })
+}
+
+/// Deletes a copy that nothing needs, or corrects its mark.
+fn tidy(copy: &Object, last_seen: &BTreeSet<Key>, pinned: &BTreeSet<(String, String)>) -> Option<Request> {
+    let is_last = last_seen.contains(&copy.key);
+    if !is_last && !pinned.contains(&pin_of(copy)) && !copy.meta.is_terminating() {
+        return Some(requests::delete_unchanged(&user(), copy));
+    }
+    let mark = json!({"metadata": {"annotations": {LAST_SEEN: is_last.then_some("true")}}});
+    (is_last != copy.meta.annotations.contains_key(LAST_SEEN)).then(|| requests::patch(&user(), copy, mark))
+}
+
+fn refused(view: &View, key: &Key, refusal: &Status, now: Timestamp) -> Plan {
+    let mut plan = Plan::nothing();
+    if let Some(workload) = view.object(key) {
+        let message = format!("Its configuration cannot be pinned: {}", refusal.message());
+        let news = ControllerEvent { kind: "Warning", reason: "FailedCreate", message };
+        requests::record_repeated_event(&mut plan, view, &user(), workload, news, now);
+    }
+    plan
+}
