@@ -72,6 +72,7 @@ pub async fn run(client: &Client, namespace: &str, wanted: ImagePushArgs, local_
         let (found, wait) = tokio::sync::oneshot::channel();
         std::thread::spawn(move || found.send(lookup.find()).ok());
         let (store, images) = wait.await.context("reading the image")??;
+        let store = store.for_architecture(&architecture);
         for (name, image) in &images {
             push(client, namespace, &store, name, image).await?;
         }

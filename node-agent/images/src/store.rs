@@ -44,7 +44,7 @@ pub struct Store {
     dir: Arc<PathBuf>,
     /// A sync of the store's file system is scheduled.
     is_syncing: Arc<AtomicBool>,
-    /// What imported images are for.
+    /// What images have to be for.
     platform: Platform,
 }
 
@@ -177,7 +177,7 @@ impl Store {
         Ok(Store { dir: Arc::new(dir), is_syncing: Arc::default(), platform: Platform::here() })
     }
 
-    /// The same store, for importing images that are to run on another machine.
+    /// The same store, for images that are to run on another machine.
     pub fn for_architecture(self, name: &str) -> Store {
         Store { platform: Platform { architecture: architecture(name) }, ..self }
     }

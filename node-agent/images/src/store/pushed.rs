@@ -366,8 +366,10 @@ impl Store {
             .collect()
     }
 
-    /// The files of an image that a push sends: its manifest, its configuration and its layers, each once.
+    /// The files of an image that a push sends: its manifest, its configuration and its layers, each once. An error if it
+    /// is for another architecture.
     pub fn files_of(&self, image: &StoredImage) -> Result<BTreeMap<SizedBlob, PathBuf>, ImageError> {
+        self.image_for_this_machine(&image.manifest, "it")?;
         let digests = [&image.manifest, &image.id].into_iter().chain(image.layers.iter().map(|layer| &layer.blob));
         let file = |digest: &Digest| {
             let path = self.blob_path(digest);

@@ -74,6 +74,14 @@ fn a_namespace_has_only_the_layers_that_it_has_sent() {
 }
 
 #[test]
+fn an_image_for_another_architecture_is_not_sent() {
+    let laptop = ImageFixture::new();
+    let image = laptop.image("app:1", &["file a 1"]);
+    let refusal = laptop.store.clone().for_architecture("s390x").files_of(&image).unwrap_err();
+    assert!(refusal.to_string().ends_with("and the cluster is linux/s390x"), "{refusal}");
+}
+
+#[test]
 fn what_a_namespace_pushes_is_bounded() {
     let (laptop, (_node, blobs)) =
         (ImageFixture::new(), node(PushLimits { bytes: 10_000, files: 5, unpacked_bytes: 100 }));
