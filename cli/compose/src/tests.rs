@@ -236,3 +236,22 @@ fn mistakes_are_named_with_their_lines() {
     let levels: String = (1..40).map(|n| format!("x-{n}: &a{n} [*a{0}, *a{0}]\n", n - 1)).collect();
     assert!(web("x-0: &a0 x", &levels)["errors"].to_string().contains("a file may have"));
 }
+
+#[test]
+fn webassembly_asks_for_a_runtime_class_and_for_no_architecture() {
+    let all = web("platform: wasi/wasm32, runtime: spin", "");
+    assert_eq!((&pod(&all)["nodeSelector"], &pod(&all)["runtimeClassName"]), (&Value::Null, &json!("spin")));
+    assert_eq!(
+        all["warnings"],
+        json!(["compose.yaml:2: runtime: no pod is made unless the cluster has the RuntimeClass spin"])
+    );
+    let all = web("platform: linux/arm64, runtime: runc", "");
+    assert_eq!((&pod(&all)["nodeSelector"]["kubernetes.io/arch"], &all["warnings"]), (&json!("arm64"), &json!([])));
+}
+
+#[test]
+fn a_space_that_separates_no_arguments_is_named() {
+    let all = web("command: serve\u{a0}--quiet now", "");
+    assert_eq!(container(&all)["args"], json!(["serve\u{a0}--quiet", "now"]));
+    assert!(all["warnings"][0].as_str().unwrap().starts_with("compose.yaml:2: command: U+00A0"), "{all}");
+}

@@ -16,7 +16,7 @@ const GRACE_SECONDS: u64 = 10;
 pub(super) fn begin(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> Checked {
     let mut container = image(project, service)?;
     container["name"] = json!(dns_label(&service.key));
-    let (mut entrypoint, mut command) = (words(service, "entrypoint")?, words(service, "command")?);
+    let (mut entrypoint, mut command) = (words(project, service, "entrypoint")?, words(project, service, "command")?);
     // An empty entrypoint removes that of the image.
     if service.get("entrypoint").is_some() && entrypoint.iter().all(String::is_empty) {
         entrypoint = std::mem::take(&mut command);
@@ -38,7 +38,7 @@ pub(super) fn begin(project: &mut Project, pod: &mut Pod, service: &YamlNode) ->
     for (key, field) in [("post_start", "postStart"), ("pre_stop", "preStop")] {
         match service.items(key)? {
             [] => (),
-            [hook] => container["lifecycle"][field] = json!({"exec": {"command": words(hook, "command")?}}),
+            [hook] => container["lifecycle"][field] = json!({"exec": {"command": words(project, hook, "command")?}}),
             [_, second, ..] => return Err(second.message("a container has one such hook: join them with `sh -c`")),
         }
     }
@@ -71,7 +71,7 @@ fn image(project: &mut Project, service: &YamlNode) -> Checked<Value> {
     }
     if let Some(build) = service.get("build") {
         build.dismiss();
-        project.warn(build, format!("nothing is built here: build {image}, and bring it to the cluster"));
+        project.warn(build, format!("nothing is built here: build {image}, and run `copepod image push {image}`"));
     }
     Ok(json!({"image": image, "imagePullPolicy": policy}))
 }
@@ -101,9 +101,14 @@ pub(super) fn probe(service: &YamlNode) -> Checked<Option<Value>> {
     })))
 }
 
-fn words(parent: &YamlNode, key: &str) -> Checked<Vec<String>> {
+fn words(project: &mut Project, parent: &YamlNode, key: &str) -> Checked<Vec<String>> {
     match parent.get(key) {
         Some(it @ YamlNode { value: YamlValue::Text(line), .. }) => {
+            if let Some(space) = line.chars().find(|letter| letter.is_whitespace() && !letter.is_ascii()) {
+                let code = u32::from(space);
+                project
+                    .warn(it, format!("U+{code:04X} looks like a space and separates no arguments: type a plain one"));
+            }
             split(line).ok_or_else(|| it.message("a quote is not closed, or a backslash is at the end"))
         }
         _ => Ok(parent.texts(key)?.into_iter().map(str::to_owned).collect()),

@@ -16,7 +16,9 @@ const VOLUMES_LABEL: &str = "compose.copepod.io/volumes";
 
 pub(super) fn add(project: &mut Project, pod: &mut Pod) -> Checked {
     let service = pod.service;
-    if let Some(architecture) = service.text_at("platform")?.and_then(|platform| platform.split('/').nth(1)) {
+    // WebAssembly runs on every architecture, by the service's `runtime`.
+    let platform = service.text_at("platform")?.filter(|platform| !platform.starts_with("wasi"));
+    if let Some(architecture) = platform.and_then(|platform| platform.split('/').nth(1)) {
         pod.spec["nodeSelector"][ARCHITECTURE] = json!(go_architecture(architecture));
     }
     let mut expressions = Vec::new();

@@ -48,6 +48,10 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> C
     }
     if let Some(runtime) = service.text_at("runtime")?.filter(|runtime| *runtime != "runc") {
         pod.spec["runtimeClassName"] = json!(runtime);
+        project.warn(
+            service.require("runtime")?,
+            format!("no pod is made unless the cluster has the RuntimeClass {runtime}"),
+        );
     }
     Ok(())
 }
