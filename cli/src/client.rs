@@ -1,9 +1,12 @@
 //! HTTP client of the API. Each request opens a connection, which is cheap enough for a command that lives for a
-//! second.
+//! second. Commands that make many requests keep their connections.
 
 pub(crate) mod kubeconfig;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use copepod_api::Status;
@@ -36,7 +39,11 @@ pub type ApiWebSocket = WebSocketStream<TlsStream<TcpStream>>;
 pub struct Client {
     access: Arc<RestConfig>,
     tls: TlsConnector,
+    /// Connections that no request uses at the moment, if they are kept.
+    idle: Option<Arc<Mutex<Vec<RequestSender>>>>,
 }
+
+type RequestSender = hyper::client::conn::http1::SendRequest<Full<Bytes>>;
 
 /// A response of the API: an object, or the `Status` of a refusal.
 pub type ObjectResult = Result<Value, Status>;
@@ -46,7 +53,12 @@ impl Client {
         let client = access.client.as_ref().map(|(certificate, key)| (certificate.as_str(), key.as_str()));
         let tls =
             copepod_identity::client_config(&access.authority_pem, client).context("certificates of the kubeconfig")?;
-        Ok(Client { access: Arc::new(access), tls: TlsConnector::from(Arc::new(tls)) })
+        Ok(Client { access: Arc::new(access), tls: TlsConnector::from(Arc::new(tls)), idle: None })
+    }
+
+    /// A client that uses its connections again.
+    pub fn keeping_connections(&self) -> Client {
+        Client { idle: Some(Arc::default()), ..self.clone() }
     }
 
     /// A client with the same credentials for another server of the cluster.
@@ -89,8 +101,8 @@ impl Client {
         self.send(Method::PATCH, path, "application/merge-patch+json", patch.to_string().into()).await
     }
 
-    pub async fn apply(&self, path: &str, object: &Value) -> CliResult<ObjectResult> {
-        self.send(Method::PATCH, path, "application/apply-patch+yaml", object.to_string().into()).await
+    pub async fn apply(&self, path: &str, object: &str) -> CliResult<ObjectResult> {
+        self.send(Method::PATCH, path, "application/apply-patch+yaml", object.to_owned().into()).await
     }
 
     pub async fn delete(&self, path: &str, options: &Value) -> CliResult<ObjectResult> {
@@ -114,8 +126,22 @@ impl Client {
     }
 
     pub async fn send(&self, method: Method, path: &str, content: &str, body: Bytes) -> CliResult<ObjectResult> {
-        let response = self.request(method, path, "application/json", content, body).await?;
-        self.answer(response).await
+        let idle = || self.idle.as_ref().map(|idle| idle.lock().unwrap_or_else(PoisonError::into_inner));
+        let mut kept = idle().and_then(|mut idle| idle.pop());
+        if let Some(sender) = &mut kept
+            && sender.ready().await.is_err()
+        {
+            kept = None;
+        }
+        let mut connection = match kept {
+            Some(sender) => KeepAliveConnection { client: self.clone(), sender },
+            None => self.connect().await?,
+        };
+        let answer = self.answer(connection.request(method, path, "application/json", content, body).await?).await?;
+        if let Some(mut idle) = idle() {
+            idle.push(connection.sender);
+        }
+        Ok(answer)
     }
 
     /// Streams the response body, as logs and watches need it.
@@ -228,7 +254,7 @@ impl Client {
 /// A keep-alive connection to the API.
 pub struct KeepAliveConnection {
     client: Client,
-    sender: hyper::client::conn::http1::SendRequest<Full<Bytes>>,
+    sender: RequestSender,
 }
 
 impl KeepAliveConnection {

@@ -10,15 +10,18 @@ mod describe;
 mod drain;
 mod exec;
 mod get;
+mod history;
 mod logs;
 mod manifests;
 mod plan;
 mod port_forward;
+mod progress;
 pub(crate) mod resources;
 mod rollout;
 mod scale;
 pub(crate) mod streams;
 mod top;
+mod undo;
 mod why;
 
 use clap::Subcommand;
@@ -34,6 +37,12 @@ pub enum OperatorCommand {
     Apply(apply::Apply),
     /// Shows what applying manifests would lead to, down to the nodes of pods, and changes nothing
     Plan(plan::PlanArgs),
+    /// Shows who changed what, and when
+    History(history::HistoryArgs),
+    /// Shows how objects differ from what they were
+    Diff(history::DiffArgs),
+    /// Takes a transaction of the history back, after showing its plan
+    Undo(undo::UndoArgs),
     /// Says what an object waits for
     Why(why::Why),
     /// Shows objects
@@ -74,6 +83,9 @@ pub async fn run(verb: OperatorCommand, client: &Client, namespace: Option<&str>
     match verb {
         OperatorCommand::Apply(apply) => apply::run(apply, client, namespace).await,
         OperatorCommand::Plan(plan) => plan::run(plan, client, namespace).await,
+        OperatorCommand::History(history) => history::history(history, client, namespace).await,
+        OperatorCommand::Diff(diff) => history::diff(diff, client, namespace).await,
+        OperatorCommand::Undo(undo) => undo::run(undo, client, scope).await,
         OperatorCommand::Why(why) => why::run(why, client, scope).await,
         OperatorCommand::Get(get) => get::run(get, client, namespace).await,
         OperatorCommand::Describe(describe) => describe::run(describe, client, namespace).await,

@@ -2,7 +2,8 @@
 //! do (`plan`), what an object waits for (`why`), and tokens for new servers.
 //!
 //! It is on the same port as the Kubernetes API, below `/copepod/v1/`. It is for administrators with a client
-//! certificate only: a backup holds the authority's key, and whoever has that can pass for everybody.
+//! certificate only: a backup holds the authority's key, and whoever has that can pass for everybody. What every user
+//! may ask below that path is served with the API (`apiserver/src/transactions.rs`).
 
 mod backup;
 mod plan;

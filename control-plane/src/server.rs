@@ -4,10 +4,11 @@ use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
 use arc_swap::ArcSwap;
 use copepod_api::{ClusterNetwork, Timestamp, cluster_network::NetworkSettings};
-use copepod_apiserver::{Forwarder, StaticFiles, Webhooks};
+use copepod_apiserver::{Forwarder, HistorySource, StaticFiles, Webhooks};
+use copepod_history::HistoryLimits;
 use copepod_identity::CertificateAuthority;
 use copepod_nodes::{NodeHub, NodeService};
-use copepod_replica::{RaftMember, Replica, ReplicaConfig};
+use copepod_replica::{RaftMember, Replica, ReplicaConfig, TxnObserver};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
@@ -20,6 +21,7 @@ use crate::{
         peer_connections::PeerConnections,
         peers::{PeerService, PeerTransport},
     },
+    history::{self, HistoryRecorder},
     leader::{self, LeaderContext, certificates::acme::AcmeSettings},
     membership::{
         join_service::JoinService,
@@ -48,6 +50,7 @@ pub struct ServerConfig {
     pub console: Option<StaticFiles>,
     /// The authority that certificates for applications are ordered from. Without it, the cluster's own signs them.
     pub acme: Option<AcmeSettings>,
+    pub history: HistoryLimits,
 }
 
 #[derive(Clone, Debug)]
@@ -97,7 +100,7 @@ pub async fn run_and_notify(
 
     let listener = TcpListener::bind(config.listen).await.map_err(|error| listening(&config, error))?;
     let links = PeerConnections::new(&certificate, &issued.certificate_pem, &issued.key_pem);
-    let replica = Replica::open(replica_config(&config, &identity), Arc::new(PeerTransport::new(links)))?;
+    let (replica, history) = open_replica(&config, &identity, PeerTransport::new(links))?;
     let hub = NodeHub::new();
     let tunnels = Arc::new(NodeTunnels::new(hub.clone()));
     let store = RaftClusterStore::open(replica.clone(), Webhooks::new(tunnels.clone()));
@@ -111,7 +114,7 @@ pub async fn run_and_notify(
     let certificate_and_key = Some((issued.certificate_pem.as_str(), issued.key_pem.as_str()));
     let forwarder =
         Forwarder::new(copepod_identity::client_config(&certificate, certificate_and_key).map_err(identity_error)?);
-    let front = copepod_apiserver::ApiServerConfig { forwarder: Some(forwarder), console: config.console };
+    let front = copepod_apiserver::ApiServerConfig { forwarder: Some(forwarder), console: config.console, history };
     let rest = copepod_apiserver::router(store.clone(), tunnels.clone(), front);
     let admin_api = AdminApi {
         name: config.name.clone(),
@@ -153,6 +156,21 @@ fn check_network(network: &ClusterNetwork, settings: &NetworkSettings) -> Result
     let Some((name, current)) = network.first_difference(settings) else { return Ok(()) };
     let requested = settings.get(&name).cloned().unwrap_or_default();
     Err(ServerError::Settled { name, current, requested })
+}
+
+fn open_replica(
+    config: &ServerConfig,
+    identity: &ServerIdentity,
+    transport: PeerTransport,
+) -> Result<(Replica, Option<HistorySource>), ServerError> {
+    let settings = replica_config(config, identity);
+    let journal = history::open(&config.data_dir.join("history"), &settings.data_dir, config.history)?;
+    let observer = journal.clone().map(|journal| Arc::new(HistoryRecorder(journal)) as Arc<dyn TxnObserver>);
+    let replica = Replica::open_observed(settings, Arc::new(transport), observer)?;
+    let (members, id) = (replica.membership(), identity.id);
+    let peers =
+        Arc::new(move || members.borrow().iter().filter(|it| it.id != id).map(|it| it.address.clone()).collect());
+    Ok((replica, journal.map(|journal| HistorySource { journal, peers })))
 }
 
 fn replica_config(config: &ServerConfig, identity: &ServerIdentity) -> ReplicaConfig {

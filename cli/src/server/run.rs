@@ -1,14 +1,15 @@
 //! `copepod server` without a verb: one server of the control plane.
 
-use std::net::SocketAddr;
+use std::{net::SocketAddr, time::Duration};
 
 use clap::Args;
-use copepod_api::{ClusterNetwork, cluster_network::NetworkSettings};
-use copepod_control_plane::{JoinTarget, ServerConfig};
+use copepod_api::{ClusterNetwork, Quantity, cluster_network::NetworkSettings};
+use copepod_control_plane::{HistoryLimits, JoinTarget, ServerConfig};
 use tokio_util::sync::CancellationToken;
 
 use super::{ServerIdentityArgs, acme::AcmeArgs};
 use crate::{
+    agent::resources::duration,
     error::{CliError, CliResult},
     os::{host, sd_notify},
 };
@@ -31,10 +32,21 @@ pub struct ServerRunArgs {
     /// Token for servers, from `copepod token create --role server`
     #[arg(long, env = "COPEPOD_TOKEN", hide_env_values = true)]
     token: Option<String>,
+    /// How long changes are kept for `history`, `--at` and `undo`; 0 keeps none [default: 24h]
+    #[arg(long, env = "COPEPOD_HISTORY_RETENTION", value_name = "TIME", value_parser = duration)]
+    history_retention: Option<Duration>,
+    /// How much of the disk they may take; beyond that the oldest go earlier [default: 256Mi]
+    #[arg(long, env = "COPEPOD_HISTORY_SIZE", value_name = "BYTES", value_parser = history_size)]
+    history_size: Option<u64>,
     #[command(flatten)]
     network: ClusterNetworkArgs,
     #[command(flatten)]
     acme: AcmeArgs,
+}
+
+fn history_size(text: &str) -> Result<u64, String> {
+    let bytes = u64::try_from(Quantity::parse(text)?.value()).ok().filter(|bytes| *bytes >= 1 << 20);
+    bytes.ok_or_else(|| format!("{text} is less than 1Mi; a retention of 0 keeps no history"))
 }
 
 /// What the network of a new cluster is to be like. It never changes.
@@ -99,7 +111,12 @@ pub async fn run(server: ServerRunArgs, stop: CancellationToken) -> CliResult {
             () = stop.cancelled() => return Ok(()),
         },
     };
+    let usual = HistoryLimits::default();
     let config = ServerConfig {
+        history: HistoryLimits {
+            keep: server.history_retention.unwrap_or(usual.keep),
+            bytes: server.history_size.unwrap_or(usual.bytes),
+        },
         name: server.itself.name()?,
         data_dir: server.itself.data_dir,
         listen: server.listen,

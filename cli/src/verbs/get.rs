@@ -1,10 +1,13 @@
 //! `copepod get`.
 
 use clap::Args;
-use copepod_api::{Kind, decode};
+use copepod_api::{Kind, Status, decode};
 use serde_json::{Value, json};
 
-use super::resources::paths::{self, encode};
+use super::{
+    history::unanswered,
+    resources::paths::{self, encode},
+};
 use crate::{
     client::{Client, refused},
     error::{CliError, CliResult},
@@ -33,6 +36,15 @@ pub struct Get {
     /// Leaves the first line of tables out
     #[arg(long)]
     no_headers: bool,
+    /// As they were: 10m ago, at a time such as 2030-01-31T14:00:00Z, or after the transaction with this number
+    #[arg(long, value_name = "MOMENT", conflicts_with = "watch")]
+    at: Option<String>,
+}
+
+impl Get {
+    fn refused(&self, status: &Status) -> CliError {
+        if self.at.is_some() { unanswered(status) } else { refused(status) }
+    }
 }
 
 pub async fn run(get: Get, client: &Client, namespace: Option<&str>) -> CliResult {
@@ -51,7 +63,7 @@ pub async fn run(get: Get, client: &Client, namespace: Option<&str>) -> CliResul
     let mut nothing = true;
     for (kind, name) in &targets {
         let path = path_of(kind, name.as_deref(), scope, &get);
-        let table = client.table(&path).await?.map_err(|status| refused(&status))?;
+        let table = client.table(&path).await?.map_err(|status| get.refused(&status))?;
         let rows = table["rows"].as_array().map_or(0, Vec::len);
         if rows > 0 && !nothing && !get.no_headers {
             println!();
@@ -82,11 +94,12 @@ pub async fn run(get: Get, client: &Client, namespace: Option<&str>) -> CliResul
 }
 
 fn path_of(kind: &Kind, name: Option<&str>, scope: Option<&str>, get: &Get) -> String {
+    let past = get.at.as_ref().map(|moment| format!("/copepod/v1/at/{}", encode(moment))).unwrap_or_default();
     if let Some(name) = name {
         let namespace = scope.unwrap_or_default();
-        return format!("{}?includeObject=Metadata", paths::path(kind, namespace, name));
+        return format!("{past}{}?includeObject=Metadata", paths::path(kind, namespace, name));
     }
-    let mut path = format!("{}?includeObject=Metadata", paths::collection(kind, scope));
+    let mut path = format!("{past}{}?includeObject=Metadata", paths::collection(kind, scope));
     if let Some(labels) = &get.labels {
         path.push_str(&format!("&labelSelector={}", encode(labels)));
     }
@@ -107,7 +120,7 @@ async fn print_objects(
     for (kind, name) in targets {
         let path = path_of(kind, name.as_deref(), scope, get).replace("includeObject=Metadata", "");
         match name {
-            Some(_) => items.push(client.get(&path).await?.map_err(|status| refused(&status))?),
+            Some(_) => items.push(client.get(&path).await?.map_err(|status| get.refused(&status))?),
             None => items.extend(paths::items(client, &path).await?.into_iter().map(|mut item| {
                 item["apiVersion"] = json!(kind.api_version());
                 item["kind"] = json!(kind.name);

@@ -14,7 +14,7 @@ use copepod_compose::is_compose;
 use serde_json::Value;
 
 use super::{
-    manifests::sources::{FILE_BYTES_MAX, ManifestSources, ManifestText},
+    manifests::sources::{ManifestSources, ManifestText},
     resources::{paths, rest_mapper::RestMapper},
 };
 use crate::{
@@ -22,7 +22,10 @@ use crate::{
     error::{CliError, CliResult},
 };
 
-const LIMITS: DecodeLimits = DecodeLimits { bytes: FILE_BYTES_MAX, depth: decode::DEPTH_MAX };
+const LIMITS: DecodeLimits = DecodeLimits { bytes: usize::MAX, depth: decode::DEPTH_MAX };
+
+/// Reading ends at this many mistakes. Nobody reads more, and each costs a search for its line.
+pub const MISTAKES_MAX: usize = copepod_registry::REFUSALS_MAX;
 
 /// Maximum length of a line in messages.
 const SHOWN_CHARACTERS_MAX: usize = 120;
@@ -39,9 +42,13 @@ const FIRST: [&str; 8] = [
     "Role",
 ];
 
+/// Kinds that are applied last: the programs that they name are often among the manifests, and do not run yet.
+const LAST: [&str; 2] = ["MutatingWebhookConfiguration", "ValidatingWebhookConfiguration"];
+
 /// An object of a manifest file.
 pub struct ObjectManifest {
-    pub object: Value,
+    /// As text, it takes a tenth of the memory.
+    pub json: String,
     pub kind: &'static Kind,
     pub namespace: String,
     pub name: String,
@@ -50,8 +57,10 @@ pub struct ObjectManifest {
 
 #[derive(Clone)]
 struct ManifestPosition {
+    /// The part of the file that has the document, and how many lines precede it.
     text: Rc<ManifestText>,
-    /// Index of the document in the text, from 0, and its first line, from 1.
+    n_lines_before: usize,
+    /// Index of the document in that part, from 0, and its first line in the file, from 1.
     document: usize,
     line: usize,
     /// Path of the object within the document: `items[2].` in a list.
@@ -86,19 +95,25 @@ pub async fn read_to_delete(
 pub async fn read_objects(sources: &ManifestSources) -> CliResult<Vec<Value>> {
     let mut parsed = parse(sources).await?;
     parsed.warn();
-    let strays = parsed.objects.iter().filter(|(object, _)| !object["kind"].is_string());
+    let objects: Vec<_> = parsed.objects.into_iter().map(|(json, source)| (value(&json), source)).collect();
+    let strays = objects.iter().filter(|(object, _)| !object["kind"].is_string());
     let what = "this is neither a Compose file with `services` nor a manifest with `kind`";
     parsed.failures.extend(strays.map(|(_, source)| CliError::new(format!("{}: {what}", source.place("")))));
     combine_errors(parsed.failures, 0)?;
-    if parsed.objects.is_empty() {
+    if objects.is_empty() {
         return Err(CliError::new("there are no objects in what was named"));
     }
-    Ok(parsed.objects.into_iter().map(|(object, _)| object).collect())
+    Ok(objects.into_iter().map(|(object, _)| object).collect())
+}
+
+/// Reads again what was read before.
+fn value(json: &str) -> Value {
+    serde_json::from_str(json).unwrap_or_default()
 }
 
 #[derive(Default)]
 struct Parsed {
-    objects: Vec<(Value, ManifestPosition)>,
+    objects: Vec<(String, ManifestPosition)>,
     warnings: Vec<String>,
     failures: Vec<CliError>,
 }
@@ -124,9 +139,11 @@ async fn parse(sources: &ManifestSources) -> CliResult<Parsed> {
     for project in compose::projects(&projects) {
         match sources.compose.convert(project) {
             Ok((objects, warnings)) => {
-                parsed
-                    .objects
-                    .extend(objects.into_iter().map(|it| (it.object, ManifestPosition::in_compose(it.file, it.line))));
+                parsed.objects.extend(
+                    objects
+                        .into_iter()
+                        .map(|it| (it.object.to_string(), ManifestPosition::in_compose(it.file, it.line))),
+                );
                 parsed.warnings.extend(warnings);
             }
             Err(more) => parsed.failures.extend(more),
@@ -139,10 +156,14 @@ async fn parse(sources: &ManifestSources) -> CliResult<Parsed> {
 async fn resolve(parsed: Parsed, client: &Client, namespace: Option<&str>) -> CliResult<Vec<ObjectManifest>> {
     let Parsed { objects, mut failures, .. } = parsed;
     let mut kinds = RestMapper::new(client);
-    objects.iter().for_each(|(object, _)| kinds.define(object));
+    let definitions = objects.iter().filter(|(json, _)| json.contains("\"CustomResourceDefinition\""));
+    definitions.for_each(|(json, _)| kinds.define(&value(json)));
     let mut manifests = Vec::new();
-    for (object, source) in objects {
-        match manifest(object, source, &kinds, namespace, client.namespace()).await {
+    for (json, source) in objects {
+        if failures.len() >= MISTAKES_MAX {
+            break;
+        }
+        match manifest(&json, source, &kinds, namespace, client.namespace()).await {
             Ok(manifest) => manifests.push(manifest),
             Err(failure) => failures.push(failure),
         }
@@ -153,7 +174,10 @@ async fn resolve(parsed: Parsed, client: &Client, namespace: Option<&str>) -> Cl
             CliError::new("there are no objects in what was named").hint("are there .yaml files in the directory?")
         );
     }
-    manifests.sort_by_key(|it| FIRST.iter().position(|first| *first == it.kind.name).unwrap_or(FIRST.len()));
+    manifests.sort_by_key(|it| {
+        let rank = FIRST.iter().position(|first| *first == it.kind.name).unwrap_or(FIRST.len());
+        (rank, LAST.contains(&&*it.kind.name))
+    });
     Ok(manifests)
 }
 
@@ -167,44 +191,73 @@ pub fn combine_errors(mut failures: Vec<CliError>, n_applied: usize) -> CliResul
         0 => Ok(()),
         1 if n_applied == 0 => Err(failures.remove(0)),
         n => {
-            let texts: Vec<String> = failures.iter().map(|failure| failure.to_string()).collect();
-            let mistakes = if n == 1 { "1 mistake".to_owned() } else { format!("{n} mistakes") };
+            let texts: Vec<String> = failures.iter().take(MISTAKES_MAX).map(|failure| failure.to_string()).collect();
+            let mistakes = match n {
+                1 => "1 mistake".to_owned(),
+                MISTAKES_MAX.. => format!("{MISTAKES_MAX} mistakes or more"),
+                n => format!("{n} mistakes"),
+            };
             Err(CliError::new(format!("{mistakes}, {state}:\n{}", texts.join("\n"))))
         }
     }
 }
 
 /// The objects of a text. Those in lists are returned one by one.
-fn documents(text: ManifestText) -> Result<Vec<(Value, ManifestPosition)>, Vec<CliError>> {
+fn documents(text: ManifestText) -> Result<Vec<(String, ManifestPosition)>, Vec<CliError>> {
     if Path::new(&text.name).file_stem().is_some_and(|name| name == "kustomization") {
         let failure = CliError::new(format!("{} is for kustomize and holds no objects", text.name));
         return Err(vec![failure.hint("name its directory with -k instead of -f")]);
     }
-    let text = Rc::new(text);
-    let documents = decode::documents(&text.text, &LIMITS).map_err(|error| vec![unreadable(&text, &error)])?;
     let (mut objects, mut failures) = (Vec::new(), Vec::new());
-    for (place, document) in documents.into_iter().enumerate() {
-        let source =
-            ManifestPosition { text: text.clone(), document: place, line: document.line, within: String::new() };
-        if let Some(twice) = document.duplicates.first() {
-            let path = &twice.path;
-            failures.push(CliError::new(format!("{}: {path} is written twice", source.place(path))));
-            continue;
+    for (n_lines_before, part) in parts(&text.text) {
+        let text = Rc::new(ManifestText { name: text.name.clone(), text: part.to_owned() });
+        let documents = decode::documents(part, &LIMITS).unwrap_or_else(|error| {
+            failures.push(unreadable(&text, n_lines_before, &error));
+            Vec::new()
+        });
+        for (place, document) in documents.into_iter().enumerate() {
+            let line = n_lines_before + document.line;
+            let source =
+                ManifestPosition { text: text.clone(), n_lines_before, document: place, line, within: String::new() };
+            match document.duplicates.first().map(|twice| &twice.path) {
+                Some(_) if failures.len() >= MISTAKES_MAX => return Err(failures),
+                Some(path) => failures.push(CliError::new(format!("{}: {path} is written twice", source.place(path)))),
+                None => objects
+                    .extend(items(document.value, source).into_iter().map(|(it, source)| (it.to_string(), source))),
+            }
         }
-        objects.extend(items(document.value, source));
     }
     if failures.is_empty() { Ok(objects) } else { Err(failures) }
 }
 
-fn unreadable(text: &ManifestText, error: &DecodeError) -> CliError {
+/// Cuts a text before each `---`, so that a document is decoded, and searched for a mistake's line, without the others.
+/// Each part comes with the number of lines before it.
+fn parts(text: &str) -> Vec<(usize, &str)> {
+    let (mut parts, mut start, mut offset) = (Vec::new(), (0, 0), 0);
+    // A directive belongs to the document behind the next marker.
+    let has_directives = text.lines().any(|line| line.starts_with('%'));
+    for (number, line) in text.split_inclusive('\n').enumerate() {
+        let is_marker = line.strip_prefix("---").is_some_and(|rest| rest.starts_with([' ', '\t', '\r', '\n']));
+        if is_marker && !has_directives && offset > 0 {
+            parts.push((start.0, &text[start.1..offset]));
+            start = (number, offset);
+        }
+        offset += line.len();
+    }
+    parts.push((start.0, &text[start.1..]));
+    parts
+}
+
+fn unreadable(text: &ManifestText, n_lines_before: usize, error: &DecodeError) -> CliError {
     let Some((line, column)) = error.at else { return CliError::new(format!("{}: {}", text.name, error.message)) };
     let shown = short(text.text.lines().nth(line - 1).unwrap_or_default().trim_end());
-    let failure = CliError::new(format!("{}:{line}:{column}: {}\n    {shown}", text.name, error.message));
+    let failure =
+        CliError::new(format!("{}:{}:{column}: {}\n    {shown}", text.name, n_lines_before + line, error.message));
     // A non-breaking space looks like any other.
     match text.text.lines().take(line).position(|line| line.contains('\u{a0}')) {
         Some(before) => failure.hint(format!(
             "line {} has a non-breaking space (U+00A0), as it comes from web pages: type a plain one instead",
-            before + 1
+            n_lines_before + before + 1
         )),
         None => failure,
     }
@@ -229,12 +282,13 @@ fn items(mut object: Value, source: ManifestPosition) -> Vec<(Value, ManifestPos
 }
 
 async fn manifest(
-    mut object: Value,
+    json: &str,
     source: ManifestPosition,
     kinds: &RestMapper<'_>,
     namespace: Option<&str>,
     usual: &str,
 ) -> CliResult<ObjectManifest> {
+    let (mut object, n_bytes) = (value(json), json.len());
     let at = |failure: CliError| CliError {
         message: format!("{}: {}", source.place("kind"), failure.message),
         hint: failure.hint,
@@ -243,7 +297,6 @@ async fn manifest(
         return Err(at(CliError::new("a manifest is a mapping with apiVersion, kind and metadata")));
     }
     let kind = kinds.of(&object).await.map_err(at)?;
-    let n_bytes = object.to_string().len();
     if n_bytes > decode::BODY_BYTES_MAX {
         let limit = decode::BODY_BYTES_MAX;
         return Err(at(CliError::new(format!(
@@ -271,7 +324,7 @@ async fn manifest(
         // Many charts set a namespace on cluster-scoped objects, where it has no meaning.
         metadata.remove("namespace");
     }
-    Ok(ObjectManifest { object, kind, namespace: chosen, name, source })
+    Ok(ObjectManifest { json: object.to_string(), kind, namespace: chosen, name, source })
 }
 
 impl ObjectManifest {
@@ -281,6 +334,15 @@ impl ObjectManifest {
 
     pub fn label(&self) -> String {
         paths::label(self.kind, &self.name)
+    }
+
+    pub fn place(&self) -> Value {
+        paths::place(self.kind, &self.namespace, &self.name)
+    }
+
+    /// Whether it is of a kind that goes first, because others may need it.
+    pub fn is_referred_to(&self) -> bool {
+        FIRST.contains(&&*self.kind.name)
     }
 
     /// Whether this is the CustomResourceDefinition of a kind.
@@ -294,7 +356,9 @@ impl ObjectManifest {
         let mut fields = causes.into_iter().flatten().filter_map(|cause| cause.field.clone());
         // The refusal of a forecast also names the request that failed.
         let field = fields.find(|field| !field.starts_with("requests["));
-        let named = field.or_else(|| status.message().split('"').nth(1).map(str::to_owned)).unwrap_or_default();
+        let mistyped = status.message().split_once(": Invalid value").and_then(|(before, _)| before.rsplit(' ').next());
+        let named =
+            field.or_else(|| mistyped.or(status.message().split('"').nth(1)).map(str::to_owned)).unwrap_or_default();
         let place = self.source.place(&named);
         let failure = CliError::new(format!("{place}: {} cannot be applied: {}", self.label(), status.message()));
         match status.code() {
@@ -315,7 +379,7 @@ impl ManifestPosition {
     /// Fields of the object are not in that file, so there is no text to find them in.
     fn in_compose(name: String, line: usize) -> ManifestPosition {
         let text = Rc::new(ManifestText { name, text: String::new() });
-        ManifestPosition { text, document: 0, line, within: String::new() }
+        ManifestPosition { text, n_lines_before: 0, document: 0, line, within: String::new() }
     }
 
     fn is_compose(&self) -> bool {
@@ -333,7 +397,7 @@ impl ManifestPosition {
             }
             if let Some((line, column)) = decode::yaml_position(text.text.as_bytes(), &LIMITS, self.document, path) {
                 let shown = text.text.lines().nth(line - 1).map(str::trim).unwrap_or_default();
-                return format!("{}:{line}:{column} ({})", text.name, short(shown));
+                return format!("{}:{}:{column} ({})", text.name, self.n_lines_before + line, short(shown));
             }
             path = path.rfind(['.', '[']).map_or("", |end| &path[..end]);
         }
@@ -390,6 +454,16 @@ spec:
     }
 
     #[test]
+    fn a_file_is_read_document_by_document() {
+        let file = "a: |\n  ---\n---x: 1\n--- # two\n\nb: [\n---\n--- {c: 1, c: 2}\n";
+        let failures = documents(text(file)).err().unwrap();
+        assert!(failures[0].message.starts_with("web.yaml:7:"), "{}", failures[0]);
+        assert!(failures[1].message.starts_with("web.yaml:8:"), "{}", failures[1]);
+        assert_eq!(parts(file).len(), 4);
+        assert_eq!(documents(text("%YAML 1.1\n---\na: 1\n...\n%YAML 1.1\n---\nb: 1\n")).unwrap_or_default().len(), 2);
+    }
+
+    #[test]
     fn a_space_that_cannot_be_seen_is_told() {
         let failures = documents(text("apiVersion: v1\nkind:\u{a0}Pod\nmetadata: {}\n")).err().unwrap();
         assert!(failures[0].to_string().contains("line 2 has a non-breaking space"), "{}", failures[0]);
@@ -400,7 +474,7 @@ spec:
         let list = "apiVersion: v1\nkind: ConfigMapList\nitems:\n- metadata: {name: a}\n- metadata:\n    name: b\n";
         let objects = documents(text(list)).unwrap_or_default();
         let b = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "b"}});
-        assert_eq!(objects[1].0, b);
+        assert_eq!(value(&objects[1].0), b);
         assert_eq!(objects[1].1.place("metadata.name"), "web.yaml:6:5 (name: b)");
         let of = |text_: &str| documents(text(text_)).unwrap_or_default().len();
         assert_eq!(of("kind: List\n"), 0);

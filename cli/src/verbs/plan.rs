@@ -1,15 +1,21 @@
 //! `copepod plan`: forecasts the result of applying manifests, including the nodes of new pods. Nothing is changed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
-use copepod_api::{Kind, Status};
+use copepod_api::Kind;
+use http::Method;
 use serde_json::{Value, json};
 
 use super::{
-    apply,
+    apply::{
+        one_by_one,
+        transaction::{ApplyOptions, CheckedParts, Transactions, kinds_of, print_warnings},
+    },
+    history::list,
     manifests::{self, ObjectManifest, sources::ManifestSources},
-    resources::{paths::label, rest_mapper::built_in},
+    progress::with_progress,
+    resources::paths::label_of,
 };
 use crate::{
     client::{Client, ObjectResult, refused},
@@ -20,9 +26,8 @@ use crate::{
 pub struct PlanArgs {
     #[command(flatten)]
     sources: ManifestSources,
-    /// Takes over fields that others manage
-    #[arg(long)]
-    force: bool,
+    #[command(flatten)]
+    options: ApplyOptions,
     /// `json` for what the server says
     #[arg(long, short, value_parser = ["json"])]
     output: Option<String>,
@@ -30,13 +35,32 @@ pub struct PlanArgs {
 
 pub async fn run(plan: PlanArgs, client: &Client, namespace: Option<&str>) -> CliResult {
     let manifests = manifests::read(&plan.sources, client, namespace).await?;
-    let manifests: Vec<&ObjectManifest> = manifests.iter().collect();
-    let forecast = forecast(client, &manifests, plan.force).await?;
-    let forecast = forecast.map_err(|status| match refused_of(&status, &manifests) {
-        Some(manifest) => manifest.refused(&status),
-        None => refused(&status),
-    })?;
-    let kinds: Vec<_> = manifests.iter().map(|manifest| manifest.kind).collect();
+    let transactions = Transactions::of(client, &manifests, &plan.sources, &plan.options, namespace).await?;
+    let checked = match &transactions {
+        Some(transactions) => transactions.check().await?,
+        None => None,
+    };
+    let (forecast, kinds) = match transactions.zip(checked) {
+        Some((transactions, checked)) => {
+            let kinds = transactions.kinds().await;
+            print_warnings(&checked.results, &kinds);
+            let forecast = transactions.forecast(&checked).await?.map(|forecast| with_pruned(forecast, &checked));
+            let forecast = forecast.unwrap_or_else(|status| {
+                eprintln!("warning: what would follow, such as pods, is not shown: {}", status.message());
+                direct_changes(checked)
+            });
+            (forecast, kinds)
+        }
+        None => {
+            plan.options.check_without_transactions()?;
+            let all: Vec<&ObjectManifest> = manifests.iter().collect();
+            let forecast = one_by_one::forecast(client, &all, plan.options.force).await?.map_err(|status| {
+                let manifest = copepod_registry::failed_request(&status).and_then(|index| all.get(index));
+                manifest.map_or_else(|| refused(&status), |manifest| manifest.refused(&status))
+            })?;
+            (forecast, kinds_of(&manifests))
+        }
+    };
     match plan.output {
         Some(_) => println!("{forecast:#}"),
         None => lines(&forecast, &kinds).iter().for_each(|line| println!("{line}")),
@@ -44,52 +68,62 @@ pub async fn run(plan: PlanArgs, client: &Client, namespace: Option<&str>) -> Cl
     Ok(())
 }
 
-/// Asks the server for the result of applying these manifests, one after the other.
-pub async fn forecast(client: &Client, manifests: &[&ObjectManifest], force: bool) -> CliResult<ObjectResult> {
-    let objects = manifests.iter().map(|manifest| {
-        json!({
-            "group": manifest.kind.group, "version": manifest.kind.version, "plural": manifest.kind.plural,
-            "namespace": manifest.namespace, "name": manifest.name, "object": manifest.object,
-        })
-    });
-    let wish = json!({"objects": objects.collect::<Vec<_>>(), "force": force, "manager": apply::MANAGER});
-    client.post("/copepod/v1/plan", &wish).await
+/// Asks the server what a transaction would lead to.
+pub async fn forecast(client: &Client, txn: String) -> CliResult<ObjectResult> {
+    let asked = client.send(Method::POST, "/copepod/v1/plan", "application/json", txn.into());
+    with_progress(|| "the server plays it through".to_owned(), asked).await
 }
 
-/// The manifest that made a forecast fail.
-pub fn refused_of<'a>(status: &Status, manifests: &[&'a ObjectManifest]) -> Option<&'a ObjectManifest> {
-    let causes = status.details()?.causes.as_ref()?;
-    let place = |field: &str| field.strip_prefix("requests[")?.strip_suffix(']')?.parse::<usize>().ok();
-    let place = causes.iter().find_map(|cause| place(cause.field.as_deref()?))?;
-    manifests.get(place).copied()
+/// Marks what is pruned, as opposed to what follows from that.
+fn with_pruned(mut forecast: Value, checked: &CheckedParts) -> Value {
+    let place = |change: &Value| ["group", "plural", "namespace", "name"].map(|field| change[field].to_string());
+    let pruned: BTreeSet<_> = checked.results.iter().filter(|it| it["change"] == "deleted").map(place).collect();
+    let changes = forecast["changes"].as_array_mut().into_iter().flatten();
+    changes.filter(|change| pruned.contains(&place(change))).for_each(|change| change["pruned"] = true.into());
+    forecast
+}
+
+/// The results of a dry run, in the form of a forecast.
+fn direct_changes(checked: CheckedParts) -> Value {
+    let mut changes = checked.results;
+    changes.retain(|change| change["change"] != "unchanged" && change["change"] != "kept");
+    changes
+        .iter_mut()
+        .filter(|change| change["change"] == "configured")
+        .for_each(|change| change["change"] = "changed".into());
+    json!({ "changes": changes })
+}
+
+/// Pods are counted where the forecast knows what becomes of them.
+fn is_counted(change: &Value) -> bool {
+    change["plural"] == "pods"
+        && change["change"] != "changed"
+        && change.get("node").is_some()
+        && change["pruned"] != true
 }
 
 /// Formats a forecast for people; `kinds` are those that are not built in.
 fn lines(forecast: &Value, kinds: &[&'static Kind]) -> Vec<String> {
-    let (mut lines, mut starts, mut ends, mut waits) = (Vec::new(), BTreeMap::new(), 0, BTreeMap::new());
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    for change in forecast["changes"].as_array().into_iter().flatten() {
-        let (plural, what) = (text(&change["plural"]), text(&change["change"]));
-        match (plural.as_str(), what.as_str(), change["waits"].as_str()) {
-            ("pods", "deleted", _) => ends += 1,
-            ("pods", "created", Some(why)) => *waits.entry(why.to_owned()).or_insert(0) += 1,
-            ("pods", "created", None) => *starts.entry(text(&change["node"])).or_insert(0) += 1,
-            _ => {
-                let group = change["group"].as_str().unwrap_or_default();
-                let mut kinds = built_in().chain(kinds.iter().copied());
-                let kind = kinds.find(|kind| kind.plural == plural && kind.group == group);
-                let name = text(&change["name"]);
-                let name = kind.map_or_else(|| format!("{plural}/{name}"), |kind| label(kind, &name));
-                lines.push(format!("{name} would be {what}"));
-            }
+    let named = list(&forecast["changes"]).iter().filter(|change| !is_counted(change));
+    let line = |change: &Value| {
+        format!("{} would be {}", label_of(change, kinds), change["change"].as_str().unwrap_or_default())
+    };
+    let lines: Vec<String> = named.map(line).chain(pod_lines(forecast)).collect();
+    if lines.is_empty() { vec!["nothing would change".to_owned()] } else { lines }
+}
+
+pub fn pod_lines(forecast: &Value) -> Vec<String> {
+    let (mut starts, mut ends, mut waits) = (BTreeMap::new(), 0, BTreeMap::new());
+    for change in list(&forecast["changes"]).iter().filter(|change| is_counted(change)) {
+        match change["waits"].as_str() {
+            _ if change["change"] == "deleted" => ends += 1,
+            Some(why) => *waits.entry(why).or_insert(0) += 1,
+            None => *starts.entry(change["node"].as_str().unwrap_or("a node")).or_insert(0) += 1,
         }
     }
-    lines.extend(starts.iter().map(|(node, n)| format!("{} would start on {node}", pods(*n))));
+    let mut lines: Vec<String> = starts.iter().map(|(node, n)| format!("{} would start on {node}", pods(*n))).collect();
     lines.extend((ends > 0).then(|| format!("{} would end", pods(ends))));
     lines.extend(waits.iter().map(|(why, n)| format!("{} would wait: {why}", pods(*n))));
-    if lines.is_empty() {
-        lines.push("nothing would change".to_owned());
-    }
     if forecast["settled"] == false {
         lines.push("and more: it did not come to rest while it was played through".to_owned());
     }

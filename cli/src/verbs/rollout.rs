@@ -25,7 +25,7 @@ const LAST_LINES: usize = 10;
 /// Crashes of a new container after which the rollout is considered failed.
 const CRASHES_MAX: u64 = 3;
 
-const REVISION: &str = "deployment.kubernetes.io/revision";
+pub const REVISION: &str = "deployment.kubernetes.io/revision";
 const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
 
 /// Waiting reasons that do not resolve by themselves.
@@ -186,28 +186,10 @@ impl<'a> Deployment<'a> {
             [] => reason,
         });
         let hopeless = match hopeless {
-            Some((why, pod)) => Some(why + &self.last_words(&pod).await),
+            Some((why, pod)) => Some(why + &last_words(self.client, self.namespace, &pod).await),
             None => None,
         };
         Ok((reasons.collect(), hopeless))
-    }
-
-    /// The end of a crashing container's log, on lines of its own.
-    async fn last_words(&self, pod: &Value) -> String {
-        let Some(container) = crashes(pod) else { return String::new() };
-        let name = pod["metadata"]["name"].as_str().unwrap_or_default();
-        let path = format!(
-            "/api/v1/namespaces/{}/pods/{name}/log?container={container}&tailLines={LAST_LINES}",
-            self.namespace
-        );
-        // Without permission to read logs, the rest of the message is still useful.
-        let Ok(Ok(mut log)) = self.client.stream(&path, "*/*").await else { return String::new() };
-        let mut words = String::new();
-        while let Some(line) = log.line().await {
-            words.push_str("\n  ");
-            words.push_str(&String::from_utf8_lossy(&line));
-        }
-        words
     }
 
     async fn restart(&self) -> CliResult {
@@ -273,8 +255,23 @@ impl<'a> Deployment<'a> {
     }
 }
 
+/// The end of a crashing container's log, on lines of its own.
+pub async fn last_words(client: &Client, namespace: &str, pod: &Value) -> String {
+    let Some(container) = crashes(pod) else { return String::new() };
+    let name = pod["metadata"]["name"].as_str().unwrap_or_default();
+    let path = format!("/api/v1/namespaces/{namespace}/pods/{name}/log?container={container}&tailLines={LAST_LINES}");
+    // Without permission to read logs, the rest of the message is still useful.
+    let Ok(Ok(mut log)) = client.stream(&path, "*/*").await else { return String::new() };
+    let mut words = String::new();
+    while let Some(line) = log.line().await {
+        words.push_str("\n  ");
+        words.push_str(&String::from_utf8_lossy(&line));
+    }
+    words
+}
+
 /// What the deployment as a whole waits for; `None` when the rollout is complete.
-fn waits_for(deployment: &Value) -> Option<String> {
+pub fn waits_for(deployment: &Value) -> Option<String> {
     let status = |field: &str| deployment["status"][field].as_u64().unwrap_or(0);
     if deployment["status"]["observedGeneration"].as_u64() < deployment["metadata"]["generation"].as_u64() {
         return Some("waiting for the change to be seen".to_owned());
@@ -296,21 +293,26 @@ fn waits_for(deployment: &Value) -> Option<String> {
     None
 }
 
-fn past_deadline(deployment: &Value) -> Option<&str> {
+pub fn past_deadline(deployment: &Value) -> Option<&str> {
     let conditions = deployment["status"]["conditions"].as_array()?;
     let progress = conditions.iter().find(|condition| condition["reason"] == "ProgressDeadlineExceeded")?;
     progress["message"].as_str()
 }
 
+/// The statuses of a pod's containers, in the order in which they start. Init containers that are done are left out.
+fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
+    let of = |field: &str| pod["status"][field].as_array().into_iter().flatten();
+    of("initContainerStatuses").filter(|it| it["state"]["terminated"]["exitCode"] != 0).chain(of("containerStatuses"))
+}
+
 /// The container of a pod that has crashed too often to recover.
-fn crashes(pod: &Value) -> Option<&str> {
-    let mut containers = pod["status"]["containerStatuses"].as_array()?.iter();
-    let crashed = containers.find(|container| container["restartCount"].as_u64().unwrap_or(0) >= CRASHES_MAX);
+pub fn crashes(pod: &Value) -> Option<&str> {
+    let crashed = containers(pod).find(|container| container["restartCount"].as_u64().unwrap_or(0) >= CRASHES_MAX);
     crashed?["name"].as_str()
 }
 
 /// Why a pod is not ready, and whether it can never become ready.
-fn pod_waits(pod: &Value) -> Option<(String, bool)> {
+pub fn pod_waits(pod: &Value) -> Option<(String, bool)> {
     let conditions = pod["status"]["conditions"].as_array().cloned().unwrap_or_default();
     let condition = |kind: &str| conditions.iter().find(|condition| condition["type"] == kind);
     if condition("Ready").is_some_and(|ready| ready["status"] == "True") {
@@ -320,7 +322,7 @@ fn pod_waits(pod: &Value) -> Option<(String, bool)> {
     if let Some(unscheduled) = scheduled.filter(|scheduled| scheduled["status"] == "False") {
         return Some((format!("is not scheduled: {}", unscheduled["message"].as_str().unwrap_or_default()), false));
     }
-    for container in pod["status"]["containerStatuses"].as_array().into_iter().flatten() {
+    for container in containers(pod) {
         let restarts = container["restartCount"].as_u64().unwrap_or(0);
         let waiting = &container["state"]["waiting"];
         if let Some(reason) = waiting["reason"].as_str() {

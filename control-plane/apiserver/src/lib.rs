@@ -16,6 +16,7 @@ mod openapi;
 mod requests;
 #[cfg(test)]
 mod tests;
+mod transactions;
 
 use std::sync::Arc;
 
@@ -33,6 +34,7 @@ pub use flow_control::defaults::all as flow_defaults;
 pub use nodes::logs::{LogQuery, LogStream, Tunnels};
 pub use nodes::streams::{ChannelFrame, ExecQuery, PortForwardQuery, TunnelChannels};
 pub use requests::leader_forwarding::Forwarder;
+pub use transactions::{ClientTxn, ClientTxnRequests, history::HistorySource};
 
 /// What the API server needs besides the cluster store.
 #[derive(Clone, Default)]
@@ -41,6 +43,8 @@ pub struct ApiServerConfig {
     pub forwarder: Option<Forwarder>,
     /// The console, at `/console/`.
     pub console: Option<StaticFiles>,
+    /// Without it, questions about the past are refused.
+    pub history: Option<HistorySource>,
 }
 
 /// Answers requests for files that are the same for everybody. A function, so that whoever changes a file compiles the

@@ -9,6 +9,7 @@ mod compromised_node;
 mod console;
 mod conversion;
 mod encodings;
+mod history;
 mod hostile;
 mod kubectl;
 mod memory;
@@ -18,6 +19,7 @@ mod probes;
 mod properties;
 mod resource_metrics;
 mod tokens;
+mod transactions;
 mod watch_event_cache;
 mod webhooks;
 

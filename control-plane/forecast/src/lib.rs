@@ -38,16 +38,17 @@ pub struct Forecast {
     pub is_settled: bool,
 }
 
-/// Carries out requests on a fork of `view`, and simulates what follows from them.
+/// Carries out requests on a fork of `view`, and simulates what follows from them for as long as `goes_on` says so.
 pub fn forecast(
     view: &View,
     requests: &[Request],
     now: Timestamp,
     dice: &mut dyn FnMut() -> u64,
+    goes_on: &dyn Fn() -> bool,
 ) -> StatusResult<Forecast> {
     let mut fork = Fork { view: view.clone(), now, dice, events: Vec::new(), before: BTreeMap::new() };
     fork.commit(requests)?;
-    let is_settled = fork.run_until_stable();
+    let is_settled = fork.run_until_stable(goes_on);
     let after = |key: &Key| fork.view.object(key).cloned();
     let changes = fork.before.iter().map(|(key, before)| (key.clone(), (before.clone(), after(key)))).collect();
     Ok(Forecast { changes, is_settled })
@@ -82,7 +83,7 @@ impl Fork<'_> {
     }
 
     /// Runs controllers, scheduler and nodes until nothing is left to do. Returns whether that was reached.
-    fn run_until_stable(&mut self) -> bool {
+    fn run_until_stable(&mut self, goes_on: &dyn Fn() -> bool) -> bool {
         let mut scheduler = Scheduler::new();
         let mut dirty: BTreeSet<Work> = BTreeSet::new();
         let mut timers: BTreeSet<(Timestamp, Work)> = BTreeSet::new();
@@ -95,18 +96,21 @@ impl Fork<'_> {
                 });
                 dirty.extend(woken);
             }
-            for plan in scheduler.schedule(&self.view, &events, self.now) {
+            for plan in scheduler.schedule(&self.view, &events, self.now).into_iter().take_while(|_| goes_on()) {
                 // A refused plan is made again, on another view.
                 let _ = self.commit(&plan.requests);
             }
-            for (place, key) in std::mem::take(&mut dirty) {
+            for (place, key) in std::mem::take(&mut dirty).into_iter().take_while(|_| goes_on()) {
                 let plan = (ALL[place].reconcile)(&self.view, &key, self.now);
                 timers.extend(plan.requeue_at.map(|at| (at, (place, key))));
                 if !plan.requests.is_empty() {
                     let _ = self.commit(&plan.requests);
                 }
             }
-            self.play_nodes(&events);
+            self.play_nodes(&events, goes_on);
+            if !goes_on() {
+                return false;
+            }
             if !self.events.is_empty() {
                 continue;
             }
@@ -120,11 +124,11 @@ impl Fork<'_> {
         false
     }
 
-    fn play_nodes(&mut self, events: &[WatchEvent]) {
+    fn play_nodes(&mut self, events: &[WatchEvent], goes_on: &dyn Fn() -> bool) {
         let user = User::system("system:forecast");
         let pods: BTreeSet<&Key> =
             events.iter().map(|event| &event.object.key).filter(|key| key.resource == PODS).collect();
-        for key in pods {
+        for key in pods.into_iter().take_while(|_| goes_on()) {
             let Some(pod) = self.view.object(key).filter(|pod| pod.node.is_some()) else { continue };
             let (namespace, name) = (key.namespace(), key.name());
             let request = if pod.meta.is_terminating() {
@@ -213,7 +217,7 @@ mod tests {
 
     fn play(view: &View, request: Request) -> Forecast {
         let mut seed = 2;
-        forecast(view, &[request], Timestamp::UNIX_EPOCH, &mut || roll(&mut seed)).unwrap()
+        forecast(view, &[request], Timestamp::UNIX_EPOCH, &mut || roll(&mut seed), &|| true).unwrap()
     }
 
     /// Where the pods would be that are there in the end; nowhere is empty.
@@ -255,7 +259,7 @@ mod tests {
             before: BTreeMap::new(),
         };
         fork.commit(&[deployment(2, "web:1", "500m")]).unwrap();
-        assert!(fork.run_until_stable() && first.is_settled);
+        assert!(fork.run_until_stable(&|| true) && first.is_settled);
         view = fork.view;
         let second = play(&view, deployment(2, "web:2", "500m"));
         let gone = |forecast: &Forecast| {
@@ -276,8 +280,18 @@ mod tests {
     }
 
     #[test]
+    fn a_forecast_ends_when_it_is_told_to() {
+        let (mut seed, n_steps) = (2, std::cell::Cell::new(0));
+        let goes_on = || n_steps.replace(n_steps.get() + 1) < 100;
+        let requests = [deployment(1_000_000, "web:1", "1m")];
+        let cut = forecast(&cluster(), &requests, Timestamp::UNIX_EPOCH, &mut || roll(&mut seed), &goes_on).unwrap();
+        assert!(!cut.is_settled && (1..5_000).contains(&places(&cut).values().sum::<usize>()));
+    }
+
+    #[test]
     fn what_is_refused_is_refused_here_too() {
-        let refused = forecast(&View::default(), &[deployment(1, "web:1", "1")], Timestamp::UNIX_EPOCH, &mut || 1);
+        let refused =
+            forecast(&View::default(), &[deployment(1, "web:1", "1")], Timestamp::UNIX_EPOCH, &mut || 1, &|| true);
         assert_eq!(refused.err().unwrap().code(), 404);
     }
 }

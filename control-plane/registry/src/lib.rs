@@ -35,7 +35,8 @@ pub use dynamic_admission::{
 pub use entry::{KindEntry, TableColumn};
 pub use kinds::apiextensions::{ConversionCall, ConversionWebhook};
 pub use kinds::scheduling::SYSTEM as SYSTEM_PRIORITIES;
-pub use pipeline::{failed_request, transact, transact_with_answers};
+pub use pipeline::refusals::{REFUSALS_MAX, TXN_TOO_LARGE, combine_refusals, split_refusals};
+pub use pipeline::{REQUESTS_MAX, failed_request, transact, transact_with_answers};
 
 /// What a decision may depend on besides the view and the requests: the time and unpredictable random numbers.
 pub struct TxnEnv<'a> {

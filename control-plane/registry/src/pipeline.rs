@@ -41,7 +41,9 @@ mod live_object;
 mod managed_fields;
 mod new_defaults;
 mod node_restriction;
+mod origin;
 mod patch;
+pub(crate) mod refusals;
 mod request_object;
 mod scale;
 mod status_writes;
@@ -71,8 +73,12 @@ use crate::{
 };
 
 /// The number of requests in one transaction. A transaction is one Raft entry and delays all writes behind it. A
-/// directory of manifests has hundreds of objects; a controller's plan for a large deployment has a few thousand.
-pub const REQUESTS_MAX: usize = 5_000;
+/// directory of manifests has hundreds of objects, and a large bundle or a controller's plan a few thousand.
+pub const REQUESTS_MAX: usize = 10_000;
+
+/// The size of the objects in a client's transaction as they are stored. Defaults and patches of large objects make
+/// that much more than was sent, and a message between servers has to hold it.
+const CLIENT_TXN_BYTES_MAX: usize = 24 << 20;
 
 /// Every object stores the names of the managers that wrote to it.
 const FIELD_MANAGER_BYTES_MAX: usize = 128;
@@ -121,7 +127,13 @@ pub fn transact_with_answers(
         Ok(decided) => decided,
         Err(refusal) => return Err(TransactError::Refused(refusal.with_warnings(std::mem::take(&mut txn.warnings)))),
     };
-    let (txn, after, events) = txn.into_parts();
+    let (mut txn, after, events) = txn.into_parts();
+    if !is_dry
+        && !txn.ops.is_empty()
+        && let Some(origin) = origin::origin(requests)
+    {
+        txn.add_origin(origin);
+    }
     Ok(if is_dry {
         let replies = replies.into_iter().map(|reply| dry_run_reply(view, reply)).collect();
         PreparedTxn { txn: Default::default(), view: view.clone(), events: Vec::new(), replies }
@@ -145,7 +157,8 @@ fn dry_run_reply(view: &View, reply: WriteResponse) -> WriteResponse {
 fn execute_all(txn: &mut WriteTxn<'_>, requests: &mut [Request]) -> StatusResult<(bool, Vec<WriteResponse>)> {
     if requests.len() > REQUESTS_MAX {
         let count = requests.len();
-        return Err(Status::too_large(format!("{count} requests in one transaction; at most {REQUESTS_MAX} may be")));
+        let why = format!("{count} requests in one transaction; at most {REQUESTS_MAX} may be");
+        return Err(Status::new(413, refusals::TXN_TOO_LARGE, why));
     }
     let dry_runs = requests.iter().filter(|request| is_dry_run(request)).count();
     if dry_runs != 0 && dry_runs != requests.len() {
@@ -154,13 +167,20 @@ fn execute_all(txn: &mut WriteTxn<'_>, requests: &mut [Request]) -> StatusResult
 
     let n_requests = requests.len();
     let mut replies = Vec::with_capacity(n_requests);
+    let (mut refused, mut n_bytes) = (Vec::new(), 0);
     for (index, request) in requests.iter_mut().enumerate() {
+        let is_of_client = request.options.purpose.is_some();
         let name = (n_requests > 1).then(|| request_name(request));
         match execute(txn, request) {
-            Ok(reply) => replies.push(reply),
+            Ok(reply) => {
+                n_bytes += reply.body.len();
+                replies.push(reply);
+            }
             // Later requests may depend on the one that waits, but their webhook calls can be collected in the same
             // round.
             Err(_) if !txn.pending.borrow().is_empty() => {}
+            // People want to know of all their mistakes at once.
+            Err(refusal) if is_of_client => refused.push((index, refusal)),
             Err(refusal) => {
                 return Err(match name {
                     Some(name) => name_failed_request(refusal, &request.target, &name, (index, n_requests)),
@@ -168,7 +188,15 @@ fn execute_all(txn: &mut WriteTxn<'_>, requests: &mut [Request]) -> StatusResult
                 });
             }
         }
+        if is_of_client && n_bytes > CLIENT_TXN_BYTES_MAX {
+            let why = format!("the objects of a transaction may have {} MiB: send fewer", CLIENT_TXN_BYTES_MAX >> 20);
+            return Err(Status::new(413, refusals::TXN_TOO_LARGE, why));
+        }
+        if refused.len() == refusals::REFUSALS_MAX {
+            break;
+        }
     }
+    refusals::combine_refusals(refused)?;
     Ok((dry_runs != 0, replies))
 }
 
@@ -187,7 +215,7 @@ fn is_dry_run(request: &Request) -> bool {
 pub fn failed_request(refusal: &Status) -> Option<usize> {
     let causes = refusal.details()?.causes.as_ref()?;
     let cause = causes.iter().find(|cause| cause.reason.as_deref() == Some(REQUEST_REFUSED))?;
-    cause.field.as_deref()?.strip_prefix("requests[")?.strip_suffix(']')?.parse().ok()
+    refusals::request_index(cause.field.as_deref()?)
 }
 
 fn name_failed_request(

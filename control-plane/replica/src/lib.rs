@@ -28,7 +28,7 @@ pub use raft_node::{RaftEffects, RaftInput, RaftNode, RaftRng, ReadyOutcome, Sna
 pub use recovery::{Founder, RecoveredCluster, RecoveryError, recover, restore};
 pub use replica::{
     MembershipChangeError, OpenError, ProposeError, RaftRole, ReadError, Replica, ReplicaConfig, SnapshotDelivery,
-    Transport,
+    Transport, TxnObserver,
 };
 pub use snapshot::{SnapshotError, SnapshotSummary, verify_snapshot};
 

@@ -19,7 +19,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use copepod_api::Revision;
+use copepod_api::{Revision, request::txn::TxnOrigin};
 use copepod_store::{View, WatchEvent};
 use prost::Message as _;
 use raft::{
@@ -76,6 +76,8 @@ pub trait RaftEffects {
     fn write_snapshot(&mut self, work: SnapshotWork);
     /// Drops something large on another thread, because freeing it takes longer than an election may.
     fn drop_in_background(&mut self, what: Box<dyn Any + Send>);
+    /// Tells a `TxnObserver`, if there is one.
+    fn applied(&mut self, _before: &View, _after: &View, _origin: Option<TxnOrigin>, _events: &[WatchEvent]) {}
 }
 
 /// Random numbers, for election timeouts and the id of a new cluster.
@@ -94,6 +96,7 @@ pub enum RaftInput {
     Propose {
         term: u64,
         data: Vec<u8>,
+        origin: Option<TxnOrigin>,
         base: View,
         next: (View, Vec<WatchEvent>),
         answer: ProposalAnswer,
@@ -235,6 +238,7 @@ struct LogWrite {
 struct Proposal {
     index: u64,
     term: u64,
+    origin: Option<TxnOrigin>,
     /// What `next` was computed from.
     base: View,
     next: (View, Vec<WatchEvent>),
@@ -393,9 +397,9 @@ impl<D: ReplicaDisk> RaftNode<D> {
             self.propose();
         }
         match input {
-            RaftInput::Propose { term, data, base, next, answer } => {
+            RaftInput::Propose { term, data, origin, base, next, answer } => {
                 self.proposed_bytes += data.len();
-                self.proposed.push((data, Proposal { index: 0, term, base, next, answer }));
+                self.proposed.push((data, Proposal { index: 0, term, origin, base, next, answer }));
                 if self.proposed_bytes >= PROPOSALS_BYTES_MAX {
                     self.propose();
                 }
@@ -589,11 +593,11 @@ impl<D: ReplicaDisk> RaftNode<D> {
         if entry.data.is_empty() {
             return;
         }
-        if let Some(Proposal { base, next: (view, events), answer, .. }) = proposal {
+        if let Some(Proposal { origin, base, next: (view, events), answer, .. }) = proposal {
             // The proposer's view may be adopted only if it was computed from this very view. Equal revisions are not
             // enough: where one transaction was lost and another refused, the revisions agree and the states do not.
             if base.ptr_eq(&self.view) {
-                self.adopt(view, events);
+                self.adopt(view, origin, events);
                 return self.answers.push((answer, Ok(self.view.revision())));
             }
             let outcome = self.apply_txn(entry.data);
@@ -613,14 +617,15 @@ impl<D: ReplicaDisk> RaftNode<D> {
         };
         match self.view.apply(&txn, at) {
             Ok((view, events)) => {
-                self.adopt(view, events);
+                self.adopt(view, txn.origin(), events);
                 Ok(self.view.revision())
             }
             Err(refusal) => Err(ProposeError::Refused(refusal)),
         }
     }
 
-    fn adopt(&mut self, view: View, events: Vec<WatchEvent>) {
+    fn adopt(&mut self, view: View, origin: Option<TxnOrigin>, events: Vec<WatchEvent>) {
+        self.effects.applied(&self.view, &view, origin, &events);
         self.view = view;
         self.events.extend(events);
     }

@@ -15,10 +15,12 @@ use std::{
 };
 
 use bytes::Bytes;
+use copepod_api::request::txn::TxnOrigin;
+use copepod_store::{View, WatchEvent};
 use tokio::sync::oneshot;
 
 use crate::{
-    OpenError, RaftMember, Transport,
+    OpenError, RaftMember, Transport, TxnObserver,
     cursor::PublishedState,
     disk::ReplicaDisk,
     log::LogError,
@@ -37,12 +39,13 @@ pub fn spawn<D: ReplicaDisk>(
     config: ReplicaConfig,
     disk: D,
     transport: Arc<dyn Transport>,
+    observer: Option<Arc<dyn TxnObserver>>,
     lock: Option<fs::File>,
 ) -> Result<(mpsc::Sender<RaftInput>, RaftObservers), OpenError> {
     let failed = |error| OpenError::Io { path: PathBuf::from("thread"), error };
     let (inputs, queue) = mpsc::channel();
     let (started, opened) = mpsc::sync_channel(1);
-    let effects = ThreadEffects { transport, inputs: inputs.clone(), writing: None };
+    let effects = ThreadEffects { transport, observer, inputs: inputs.clone(), writing: None };
     std::thread::Builder::new()
         .name("raft".to_owned())
         .spawn(move || match RaftNode::open(config, disk, Box::new(effects), Box::new(rand::random::<u64>)) {
@@ -116,6 +119,7 @@ fn exit_on_log_error(error: &LogError) -> ! {
 /// Carries out a node's `RaftEffects`, with threads and the transport.
 struct ThreadEffects {
     transport: Arc<dyn Transport>,
+    observer: Option<Arc<dyn TxnObserver>>,
     inputs: mpsc::Sender<RaftInput>,
     writing: Option<SnapshotThread>,
 }
@@ -135,13 +139,20 @@ impl RaftEffects for ThreadEffects {
 
     fn write_snapshot(&mut self, work: SnapshotWork) {
         let is_stopping = Arc::new(AtomicBool::new(false));
-        let (stop, inputs) = (is_stopping.clone(), self.inputs.clone());
+        let (stop, inputs, observer) = (is_stopping.clone(), self.inputs.clone(), self.observer.clone());
         let thread = std::thread::Builder::new().name("snapshot".to_owned()).spawn(move || {
+            observer.inspect(|observer| observer.before_snapshot());
             let _ = inputs.send(work.carry_out(&stop));
         });
         match thread {
             Ok(thread) => self.writing = Some(SnapshotThread { is_stopping, thread: Some(thread) }),
             Err(error) => drop(self.inputs.send(RaftInput::Written { written: Err(error) })),
+        }
+    }
+
+    fn applied(&mut self, before: &View, after: &View, origin: Option<TxnOrigin>, events: &[WatchEvent]) {
+        if let Some(observer) = &self.observer {
+            observer.applied(before, after, origin, events);
         }
     }
 

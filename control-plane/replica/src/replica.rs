@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use copepod_api::{Resource, Revision, Timestamp, Txn};
+use copepod_api::{Resource, Revision, Timestamp, Txn, request::txn::TxnOrigin};
 use copepod_store::{View, WatchEvent};
 use tokio::sync::{oneshot, watch};
 
@@ -55,6 +55,16 @@ pub trait Transport: Send + Sync + 'static {
         data: Box<dyn Read + Send>,
         done: Box<dyn FnOnce(SnapshotDelivery) + Send>,
     );
+}
+
+/// Follows the transactions that a replica applies. After a start, those since the last snapshot come again; those in a
+/// snapshot from the leader never come.
+pub trait TxnObserver: Send + Sync + 'static {
+    /// Called by the Raft thread before anybody can see `after`, so it must return at once.
+    fn applied(&self, before: &View, after: &View, origin: Option<TxnOrigin>, events: &[WatchEvent]);
+
+    /// What was applied so far will not come again. This may block.
+    fn before_snapshot(&self);
 }
 
 /// Whether a snapshot has arrived.
@@ -184,11 +194,20 @@ impl Read for TeeReader<'_> {
 impl Replica {
     /// Reads the disk and starts the thread.
     pub fn open(config: ReplicaConfig, transport: Arc<dyn Transport>) -> Result<Replica, OpenError> {
+        Replica::open_observed(config, transport, None)
+    }
+
+    pub fn open_observed(
+        config: ReplicaConfig,
+        transport: Arc<dyn Transport>,
+        observer: Option<Arc<dyn TxnObserver>>,
+    ) -> Result<Replica, OpenError> {
         let failed = |error| OpenError::Io { path: config.data_dir.clone(), error };
         let directory = ReplicaDirectory::open(&config.data_dir).map_err(failed)?;
         let lock = lock(&config.data_dir)?;
         directory.clean().map_err(failed)?;
-        Replica::open_on_disk(config, directory, transport, Some(lock))
+        let (inputs, shown) = raft_thread::spawn(config, directory, transport, observer, Some(lock))?;
+        Ok(Replica::of(inputs, shown))
     }
 
     /// The same on any disk.
@@ -198,7 +217,7 @@ impl Replica {
         transport: Arc<dyn Transport>,
         lock: Option<fs::File>,
     ) -> Result<Replica, OpenError> {
-        let (inputs, shown) = raft_thread::spawn(config, disk, transport, lock)?;
+        let (inputs, shown) = raft_thread::spawn(config, disk, transport, None, lock)?;
         Ok(Replica::of(inputs, shown))
     }
 
@@ -248,7 +267,8 @@ impl Replica {
     ) -> oneshot::Receiver<Result<Revision, ProposeError>> {
         let (answer, receiver) = oneshot::channel();
         let data = codec::write_txn(&txn, at);
-        let _ = self.inputs.send(RaftInput::Propose { term, data, base: base.clone(), next, answer });
+        let _ =
+            self.inputs.send(RaftInput::Propose { term, data, origin: txn.origin(), base: base.clone(), next, answer });
         receiver
     }
 

@@ -1,6 +1,10 @@
 //! The requests `plan` and `why`: what would happen if manifests were applied, and what an object waits for.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use axum::{
     Extension, Json,
@@ -8,18 +12,20 @@ use axum::{
     response::Response,
 };
 use copepod_api::{
-    DeleteOptions, Key, Object, Patch, Request, RequestAction, RequestTarget, Resource, Status, Timestamp, User,
-    WriteOptions,
+    Key, Object, Resource, Status, Timestamp, User,
     k8s_openapi::api::core::v1::Pod,
-    request::FieldValidation,
     resource::{ENDPOINT_SLICES, EVENTS, PODS},
 };
+use copepod_apiserver::ClientTxn;
 use copepod_controllers::ALL;
 use copepod_forecast::{Forecast, forecast};
+use copepod_history::changed_fields;
 use copepod_store::{ClusterStore, View};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
 
 use super::{AdminApiState, answer, refusal};
 
@@ -27,81 +33,31 @@ use super::{AdminApiState, answer, refusal};
 const DERIVED_RESOURCES: [Resource; 4] =
     [EVENTS, ENDPOINT_SLICES, Resource::known("", "endpoints"), Resource::known("apps", "controllerrevisions")];
 
-/// What is to be done, one after the other.
-#[derive(Deserialize)]
-pub struct PlanRequest {
-    objects: Vec<PlannedRequest>,
-    #[serde(default)]
-    force: bool,
-    manager: String,
-}
+/// How long a forecast is played; then it tells what it has so far. `replicas: 1000000` would take a quarter of an hour.
+const PLAY_MAX: Duration = Duration::from_secs(20);
 
-#[derive(Deserialize)]
-struct PlannedRequest {
-    group: String,
-    version: String,
-    plural: String,
-    #[serde(default)]
-    namespace: String,
-    name: String,
-    #[serde(flatten)]
-    action: PlannedAction,
-}
-
-/// The field that an object of a plan has besides its place.
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-enum PlannedAction {
-    /// A manifest that is applied.
-    Object(Value),
-    MergePatch(Value),
-    JsonPatch(Value),
-    Delete {},
-}
-
-impl From<PlannedAction> for RequestAction {
-    fn from(planned: PlannedAction) -> RequestAction {
-        match planned {
-            PlannedAction::Object(object) => RequestAction::Patch { patch: Patch::Apply(object) },
-            PlannedAction::MergePatch(patch) => RequestAction::Patch { patch: Patch::Merge(patch) },
-            PlannedAction::JsonPatch(patch) => RequestAction::Patch { patch: Patch::Json(patch) },
-            PlannedAction::Delete {} => RequestAction::Delete { options: DeleteOptions::default() },
-        }
-    }
-}
+/// Each forecast takes a core, and memory for all that it makes.
+static PLAYING: Semaphore = Semaphore::const_new(1);
 
 pub async fn plan(
     State(context): AdminApiState,
     Extension(user): Extension<User>,
-    Json(wish): Json<PlanRequest>,
+    Json(wish): Json<ClientTxn>,
 ) -> Response {
-    let options = WriteOptions {
-        dry_run: false,
-        field_manager: wish.manager,
-        field_validation: FieldValidation::Strict,
-        force: wish.force,
-        creation_refused: None,
-        purpose: None,
-    };
-    let requests = wish.objects.into_iter().map(|wished| Request {
-        user: user.clone(),
-        target: RequestTarget {
-            resource: Resource::new(wished.group, wished.plural),
-            version: wished.version.into(),
-            namespace: wished.namespace.into(),
-            name: wished.name.into(),
-            subresource: "".into(),
-        },
-        action: wished.action.into(),
-        options: options.clone(),
-    });
-    let (requests, view) = (requests.collect::<Vec<_>>(), context.store.view());
+    let turn = PLAYING.acquire().await;
+    let view = context.store.view();
+    let has_left = CancellationToken::new();
+    // This future is dropped when its client leaves.
+    let _is_waiting = has_left.clone().drop_guard();
     let play = move || {
+        let (_turn, began) = (turn, Instant::now());
+        let requests = wish.requests_to_forecast(&user, &view)?.requests;
         let mut dice = StdRng::from_rng(&mut rand::rng());
-        forecast(&view, &requests, Timestamp::now(), &mut || dice.next_u64())
+        let goes_on = || !has_left.is_cancelled() && began.elapsed() < PLAY_MAX;
+        forecast(&view, &requests, Timestamp::now(), &mut || dice.next_u64(), &goes_on).map(|it| forecast_to_json(&it))
     };
     match tokio::task::spawn_blocking(play).await {
-        Ok(Ok(forecast)) => answer(200, &forecast_to_json(&forecast)),
+        Ok(Ok(forecast)) => answer(200, &forecast),
         Ok(Err(status)) => refusal(&status),
         Err(error) => refusal(&Status::internal(error)),
     }
@@ -114,11 +70,12 @@ fn forecast_to_json(forecast: &Forecast) -> Value {
 }
 
 fn change(key: &Key, before: &Option<Arc<Object>>, after: &Option<Arc<Object>>) -> Option<Value> {
+    let value = |object: &Object| serde_json::from_slice(&object.bytes_without_managed_fields()).ok();
     let what = match (before, after) {
         (None, None) => return None,
         (None, Some(_)) => "created",
         (Some(_), None) => "deleted",
-        (Some(before), Some(after)) if desired_fields(before) == desired_fields(after) => return None,
+        (Some(before), Some(after)) if changed_fields(value(before), value(after)).is_empty() => return None,
         (Some(_), Some(_)) => "changed",
     };
     let pod = after.as_ref().or(before.as_ref()).filter(|object| object.key.resource == PODS);
@@ -126,17 +83,6 @@ fn change(key: &Key, before: &Option<Arc<Object>>, after: &Option<Arc<Object>>) 
         "group": key.resource.group, "plural": key.resource.plural, "namespace": key.namespace(), "name": key.name(),
         "change": what, "node": pod.map(|pod| &pod.node), "waits": pod.and_then(|pod| unscheduled(pod)),
     }))
-}
-
-/// The fields that users set, without the status.
-fn desired_fields(object: &Object) -> Value {
-    let mut value: Value = serde_json::from_slice(&object.bytes()).unwrap_or_default();
-    let metadata = json!({"labels": value["metadata"]["labels"], "annotations": value["metadata"]["annotations"]});
-    if let Some(fields) = value.as_object_mut() {
-        fields.remove("status");
-        fields.insert("metadata".to_owned(), metadata);
-    }
-    value
 }
 
 /// Why a pod is not scheduled.

@@ -5,6 +5,7 @@ pub(crate) mod invalid_requests;
 pub(crate) mod manifests;
 pub(crate) mod readme;
 pub(crate) mod refusals;
+pub(crate) mod transactions;
 pub(crate) mod why;
 
 use std::{

@@ -102,6 +102,39 @@ fn people_see_and_change_a_cluster_in_a_browser() {
 }
 
 #[test]
+fn people_take_a_rollout_back_and_drain_a_node() {
+    let cluster = LabCluster::up(1, 2);
+    cluster.apply(&hello_manifest(2, "first"));
+    cluster.until_ready("hello", 2);
+    let template = || cluster.get(&["deployment", "hello"])["spec"]["template"].clone();
+    let first = template();
+    cluster.apply(&hello_manifest(2, "second"));
+    cluster.ok(&["rollout", "status", "deployment/hello"]);
+    let console = ConsoleProcess::start(&cluster);
+    let browser = Browser::start(cluster.directory().join("browser"));
+    browser.open(&console.link);
+    browser.until_shown("2 nodes ready");
+
+    browser.open(&console.page("/apis/apps/v1/namespaces/default/deployments/hello"));
+    browser.click("button", "Go back");
+    browser.until_shown("2 pods would end");
+    browser.click("dialog button", "Go back to 1");
+    cluster.until("it is as at first", || template() == first);
+    cluster.ok(&["rollout", "status", "deployment/hello"]);
+
+    cluster.apply(&BOX.replace("IMAGE", BUSYBOX).replace("MARKUP", "").replace("spec:", "spec:\n  nodeName: n1"));
+    browser.open(&console.page("/api/v1/nodes/n1"));
+    browser.click("button", "Drain");
+    browser.until_shown("nothing creates these pods anew: box");
+    browser.click("dialog input", "");
+    browser.until_shown("node/n1 would be changed");
+    browser.click("dialog button", "Drain");
+    cluster.until("all pods are on the other node", || cluster.spread("hello") == [("n2".to_owned(), 2)].into());
+    cluster.until("the dialog is closed", || browser.run("return document.querySelector('dialog[open]');").is_null());
+    assert!(cluster.get(&["pod", "box"]).is_null());
+}
+
+#[test]
 fn a_server_lets_people_in_with_a_token() {
     let cluster = LabCluster::up(1, 1);
     cluster.kubectl("create serviceaccount viewer");
@@ -132,31 +165,4 @@ fn the_modules_of_the_console_do_what_they_say() {
     browser.open(&console.link);
     let faults = browser.run(include_str!("console/modules.js"));
     assert_eq!(faults, Value::Array(Vec::new()));
-}
-
-/// The time from a click on a link until the overview shows 1,000 pods: `./tests/run --run-ignored only --no-capture -E
-/// 'test(console_is_usable)'`, on an idle machine.
-#[test]
-#[ignore = "a measurement"]
-fn how_soon_the_console_is_usable() {
-    let cluster = LabCluster::up(1, 2);
-    let many = hello_manifest(1_000, "hello")
-        .replace("      containers:", "      nodeSelector: {of: none}\n      containers:");
-    cluster.apply(&many);
-    cluster.until("all pods are there", || cluster.pods("hello").len() == 1_000);
-    let console = ConsoleProcess::start(&cluster);
-    let browser = Browser::start(cluster.directory().join("browser"));
-    browser.open(&console.link);
-    for place in ["/", "/api/v1/pods"] {
-        let mut times: Vec<f64> = (0..15)
-            .map(|_| {
-                browser.open("about:blank");
-                browser.open(&console.page(place));
-                browser.until_shown("1,000");
-                browser.run("return performance.getEntriesByName('shown')[0].startTime;").as_f64().expect("a time")
-            })
-            .collect();
-        times.sort_by(f64::total_cmp);
-        println!("{place}: {:.0} ms, between {:.0} and {:.0}", times[7], times[0], times[14]);
-    }
 }

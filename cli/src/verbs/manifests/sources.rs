@@ -15,8 +15,11 @@ use crate::verbs::manifests::{
     download,
 };
 
-/// Upper bound of a file's size. Projects publish all their manifests as one file; the largest in use have about 5 MB.
-pub const FILE_BYTES_MAX: usize = 16 << 20;
+/// Upper bound of a download, which might never end. The largest bundles in use have about 10 MB.
+const DOWNLOAD_BYTES_MAX: usize = 256 << 20;
+
+/// What the server takes as the name of a source.
+const NAME_BYTES_MAX: usize = 400;
 
 /// Programs that build a kustomization, in the order in which they are tried.
 const BUILDERS: [&[&str]; 2] = [&["kustomize", "build"], &["kubectl", "kustomize"]];
@@ -48,6 +51,35 @@ impl ManifestSources {
         self.files.is_empty() && self.kustomize.is_empty()
     }
 
+    /// What the history calls these sources. An address may have a password or a token in it, which is left out.
+    pub fn name(&self) -> String {
+        let file = |file: &str| match file.split_once("://") {
+            Some((_, address)) => {
+                address.split(['?', '#']).next().and_then(|it| it.rsplit('@').next()).unwrap_or_default().to_owned()
+            }
+            None => lasting_name(Path::new(file)).unwrap_or_else(|| file.to_owned()),
+        };
+        let files = self.files.iter().flat_map(|it| parts(it)).map(file);
+        let names: Vec<String> = files.chain(self.kustomize.iter().filter_map(|it| lasting_name(it))).collect();
+        let mut name = names.join(",").replace(char::is_control, " ");
+        name.truncate(name.floor_char_boundary(NAME_BYTES_MAX));
+        name
+    }
+
+    /// The apply set of these manifests: the named one, or that of their one directory. A single file is often one of a
+    /// directory, and its objects stay in that set unless `also_file`.
+    pub fn apply_set(&self, named: Option<&str>, also_file: bool, namespace: &str) -> Option<String> {
+        if let Some(name) = named {
+            return Some(format!("{namespace}:{name}"));
+        }
+        let files = self.files.iter().flat_map(|it| parts(it)).map(Path::new);
+        let paths: Vec<&Path> = files.chain(self.kustomize.iter().map(PathBuf::as_path)).collect();
+        let [path] = paths[..] else { return None };
+        let name = lasting_name(path).filter(|_| path.is_dir() || also_file && path.is_file())?;
+        // Otherwise a forgotten -R would prune everything below the directory.
+        Some(format!("{namespace}:{name}{}", if self.recursive && path.is_dir() { "/**" } else { "" }))
+    }
+
     pub async fn read(&self) -> CliResult<Vec<ManifestText>> {
         let mut texts = Vec::new();
         for file in self.files.iter().flat_map(|file| parts(file)) {
@@ -56,7 +88,7 @@ impl ManifestSources {
                 std::io::stdin().read_to_end(&mut bytes).context("standard input")?;
                 texts.push(text(file, bytes)?);
             } else if download::is_address(file) {
-                texts.push(text(file, download::read(file, FILE_BYTES_MAX).await?)?);
+                texts.push(text(file, download::read(file, DOWNLOAD_BYTES_MAX).await?)?);
             } else {
                 self.read_path(Path::new(file), &mut texts)?;
             }
@@ -91,6 +123,14 @@ impl ManifestSources {
         }
         Ok(())
     }
+}
+
+/// A path that is the same in each checkout of a Git repository: from the repository's own directory on.
+fn lasting_name(path: &Path) -> Option<String> {
+    let path = path.canonicalize().ok()?;
+    let repository = path.ancestors().find(|directory| directory.join(".git").exists());
+    let within = repository.and_then(Path::parent).and_then(|above| path.strip_prefix(above).ok());
+    Some(within.unwrap_or(&path).display().to_string())
 }
 
 /// Splits `a.yaml,b.yaml` into two files, unless there is a file of that name.
@@ -171,6 +211,29 @@ mod tests {
         assert_eq!(parts(&comma).len(), 2);
         fs::write(&comma, "").unwrap();
         assert_eq!(parts(&comma), [&comma]);
+    }
+
+    #[test]
+    fn a_directory_is_the_same_set_in_every_checkout() {
+        let top = tempfile::tempdir().unwrap();
+        for directory in ["a/shop/.git", "a/shop/k8s", "b/shop/.git", "b/shop/k8s"] {
+            fs::create_dir_all(top.path().join(directory)).unwrap();
+        }
+        fs::write(top.path().join("a/shop/k8s/web.yaml"), "").unwrap();
+        let set = |path: &str, recursive, also_file| {
+            let files = vec![top.path().join(path).display().to_string()];
+            ManifestSources { files, recursive, ..ManifestSources::default() }
+                .apply_set(None, also_file, "prod")
+                .unwrap_or_default()
+        };
+        assert_eq!([set("a/shop/k8s", false, false), set("b/shop/k8s/", false, false)], ["prod:shop/k8s"; 2]);
+        assert_eq!(set("a/shop/k8s", true, false), "prod:shop/k8s/**");
+        assert_eq!(
+            [false, true].map(|prunes| set("a/shop/k8s/web.yaml", false, prunes)),
+            ["", "prod:shop/k8s/web.yaml"]
+        );
+        let files = vec!["https://ada:secret@example.org/a.yaml?token=secret".to_owned()];
+        assert_eq!(ManifestSources { files, ..ManifestSources::default() }.name(), "example.org/a.yaml");
     }
 
     #[test]

@@ -2,9 +2,9 @@
 
 use copepod_api::Kind;
 pub use copepod_api::percent_encoding::encode;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use crate::verbs::resources::rest_mapper::RestMapper;
+use crate::verbs::resources::rest_mapper::{RestMapper, built_in};
 use crate::{
     client::Client,
     error::{CliError, CliResult},
@@ -82,6 +82,18 @@ pub fn check_scope(kind: &Kind, namespace: Option<&str>) -> CliResult {
 pub fn label(kind: &Kind, name: &str) -> String {
     let dot = if kind.group.is_empty() { "" } else { "." };
     format!("{}{dot}{}/{name}", kind.singular, kind.group)
+}
+
+/// An object as Copepod's own endpoints name it.
+pub fn place(kind: &Kind, namespace: &str, name: &str) -> Value {
+    json!({"group": kind.group, "plural": kind.plural, "namespace": namespace, "name": name})
+}
+
+/// The label of an object that is named so; `kinds` are those that are not built in.
+pub fn label_of(place: &Value, kinds: &[&'static Kind]) -> String {
+    let [group, plural, name] = ["group", "plural", "name"].map(|field| place[field].as_str().unwrap_or_default());
+    let kind = built_in().chain(kinds.iter().copied()).find(|kind| kind.plural == plural && kind.group == group);
+    kind.map_or_else(|| format!("{plural}/{name}"), |kind| label(kind, name))
 }
 
 /// All items of a list, read page by page.

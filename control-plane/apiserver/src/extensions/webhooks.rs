@@ -11,7 +11,7 @@ use copepod_registry::{
     AdmissionCall, AdmissionResponse, AdmissionResult, ConversionCall, TransactError, WebhookAnswers,
 };
 use copepod_store::View;
-use futures::future::join_all;
+use futures::StreamExt;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
@@ -27,6 +27,10 @@ const DECISIONS_MAX: usize = 256;
 
 /// The number of concurrent calls. Each holds a connection and a copy of an object.
 const CALLS_MAX: usize = 512;
+
+/// The number of these that one write has. A transaction of thousands of objects would otherwise use up the time of its
+/// own calls, and of those of others, with waiting.
+const CALLS_OF_A_WRITE_MAX: usize = 64;
 
 /// How long a conversion may take, as in Kubernetes.
 const CONVERSION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -61,8 +65,9 @@ impl Webhooks {
             };
             known = answers;
             let view = view();
-            let answers = join_all(pending.questions.iter().map(|question| self.ask(&view, question)));
-            let converted = join_all(pending.conversions.iter().map(|conversion| self.convert(&view, conversion)));
+            let answers = few_at_a_time(pending.questions.iter().map(|question| self.ask(&view, question)).collect());
+            let converted =
+                few_at_a_time(pending.conversions.iter().map(|conversion| self.convert(&view, conversion)).collect());
             let (answers, converted) = futures::join!(answers, converted);
             for (question, answer) in pending.questions.into_iter().zip(answers) {
                 known.answer(question, answer);
@@ -112,6 +117,10 @@ impl Webhooks {
         parse_admission_response(question, &review, &uid, answer)
             .map_err(|why| format!("received invalid webhook response: {why}"))
     }
+}
+
+async fn few_at_a_time<F: Future>(calls: Vec<F>) -> Vec<F::Output> {
+    futures::stream::iter(calls).buffered(CALLS_OF_A_WRITE_MAX).collect().await
 }
 
 fn admission_review(question: &AdmissionCall, uid: &str) -> Value {

@@ -113,7 +113,7 @@ pub async fn answer(
     Ok(response)
 }
 
-async fn submit(store: &dyn ClusterStore, requests: Vec<Request>) -> StatusResult<Vec<WriteResponse>> {
+pub async fn submit(store: &dyn ClusterStore, requests: Vec<Request>) -> StatusResult<Vec<WriteResponse>> {
     tokio::time::timeout(SUBMIT_MAX, store.submit(requests)).await.unwrap_or_else(|_| {
         Err(Status::timeout(format!(
             "most servers did not confirm the change within {} s: it may or may not have been carried out",

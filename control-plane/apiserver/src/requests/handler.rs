@@ -51,6 +51,7 @@ use crate::{
         route::{ApiRoute, RequestInfo},
         timeout,
     },
+    transactions::{self, TxnTurns, past_objects},
 };
 
 /// Prometheus' text format.
@@ -72,6 +73,8 @@ pub struct ApiFrontend {
     pub keys: AccountKeysCache,
     pub metrics: Arc<Metrics>,
     pub health: ServerHealth,
+    pub large_transactions: TxnTurns,
+    pub history_readers: TxnTurns,
 }
 
 impl ApiFrontend {
@@ -92,6 +95,8 @@ impl ApiFrontend {
             stream_limiter: streams::StreamLimiter::default(),
             metrics: Arc::default(),
             health: ServerHealth::default(),
+            large_transactions: TxnTurns::default(),
+            history_readers: TxnTurns::default(),
         }
     }
 }
@@ -200,6 +205,22 @@ async fn answer(front: &Arc<ApiFrontend>, request: Request, counted: &mut Reques
             let access = component_status::access_request(&name);
             let _seat = admit(front, &view, &authorizer, &user, &access, counted).await?;
             component_status::answer(&*front.store, &request, &name, &query)
+        }
+        ApiRoute::Transactions(endpoint) => {
+            let verb = request.method().as_str().to_lowercase();
+            let access = AccessRequest::Path { verb: &verb, path: request.uri().path() };
+            let seat = front.fairness.seat(&view, &user, &access).await?;
+            counted.class = Some(seat.class());
+            transactions::answer(front, request, user, endpoint).await
+        }
+        ApiRoute::Past(moment, info) => {
+            let verb = verb(request.method(), &info, &query)?;
+            if !["get", "list"].contains(&verb) {
+                return Err(Status::method_not_allowed("the past can only be read"));
+            }
+            let access = authorization::access_request(&info, verb, &query);
+            let seat = admit(front, &view, &authorizer, &user, &access, counted).await?;
+            Ok(seat.release_after(past_objects::answer(front, request, &user, (&moment, &info), &query).await?))
         }
         route => {
             let verb = request.method().as_str().to_lowercase();

@@ -122,6 +122,23 @@ impl<'a> LeaderRequest<'a> {
         let (method, uri, headers) = (request.method(), request.uri(), request.headers());
         LeaderRequest { user, method, uri, headers, body: &NOTHING, is_forwarded }
     }
+
+    fn passed_on(&self, server: &str) -> StatusResult<Request<Full<Bytes>>> {
+        let path = self.uri.path_and_query().map_or("/", |path| path.as_str());
+        let mut passed_on = Request::builder()
+            .method(self.method)
+            .uri(format!("https://{server}{path}"))
+            .version(Version::HTTP_2)
+            .body(Full::new(self.body.clone()))
+            .map_err(Status::internal)?;
+        for name in FORWARDED_HEADERS {
+            for value in self.headers.get_all(&name) {
+                passed_on.headers_mut().append(name.clone(), value.clone());
+            }
+        }
+        authentication::write_user_headers(self.user, passed_on.headers_mut())?;
+        Ok(passed_on)
+    }
 }
 
 /// What to do with a request that may upgrade its connection, after the leader was determined.
@@ -203,6 +220,12 @@ pub async fn forward_buffered(
 }
 
 impl Forwarder {
+    /// The response of any server to a request that changes nothing; `None` if it gives none.
+    pub async fn ask(&self, server: &str, request: &LeaderRequest<'_>) -> Option<Response> {
+        let answered = tokio::time::timeout(ANSWER_MAX, self.client.request(request.passed_on(server).ok()?)).await;
+        Some(answered.ok()?.ok()?.map(Body::new))
+    }
+
     /// The leader's response; `None` if it certainly did nothing, so that the request can be sent again.
     async fn try_forward_buffered(
         &self,
@@ -210,20 +233,7 @@ impl Forwarder {
         leader: &str,
         request: &LeaderRequest<'_>,
     ) -> StatusResult<Option<Response>> {
-        let path = request.uri.path_and_query().map_or("/", |path| path.as_str());
-        let mut passed_on = Request::builder()
-            .method(request.method)
-            .uri(format!("https://{leader}{path}"))
-            .version(Version::HTTP_2)
-            .body(Full::new(request.body.clone()))
-            .map_err(Status::internal)?;
-        for name in FORWARDED_HEADERS {
-            for value in request.headers.get_all(&name) {
-                passed_on.headers_mut().append(name.clone(), value.clone());
-            }
-        }
-        authentication::write_user_headers(request.user, passed_on.headers_mut())?;
-
+        let passed_on = request.passed_on(leader)?;
         let answered = tokio::select! {
             answered = tokio::time::timeout(ANSWER_MAX, self.client.request(passed_on)) => answered,
             () = wait_until_replaced(store, leader) => {

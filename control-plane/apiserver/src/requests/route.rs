@@ -9,6 +9,7 @@ use crate::{
     auth::reviews::{self, Review},
     monitoring::component_status,
     nodes::resource_metrics,
+    transactions::TxnEndpoint,
 };
 
 /// Longer than any valid path.
@@ -51,6 +52,10 @@ pub enum ApiRoute {
     ResourceMetrics(RequestInfo),
     /// A component of the control plane; all of them if empty.
     ComponentStatus(String),
+    /// Transactions of clients, and their history.
+    Transactions(TxnEndpoint),
+    /// An object or a collection at a past moment.
+    Past(String, RequestInfo),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -124,8 +129,26 @@ impl ApiRoute {
             }
             ["api", version, rest @ ..] => resource_route(catalog, "", version, rest),
             ["apis", group, version, rest @ ..] if !group.is_empty() => resource_route(catalog, group, version, rest),
+            ["copepod", "v1", rest @ ..] => own_route(catalog, rest),
             _ => Err(Status::no_such_path()),
         }
+    }
+}
+
+/// What every user may ask beside the Kubernetes API.
+fn own_route(catalog: &Catalog, path: &[&str]) -> StatusResult<ApiRoute> {
+    let (moment, route) = match path {
+        ["apply"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Apply)),
+        ["history"] => return Ok(ApiRoute::Transactions(TxnEndpoint::History)),
+        ["diff"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Diff)),
+        ["undo"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Undo)),
+        ["at", moment, "api", version, rest @ ..] => (moment, resource_route(catalog, "", version, rest)?),
+        ["at", moment, "apis", group, version, rest @ ..] => (moment, resource_route(catalog, group, version, rest)?),
+        _ => return Err(Status::no_such_path()),
+    };
+    match route {
+        ApiRoute::Object(info) if info.subresource.is_empty() => Ok(ApiRoute::Past((*moment).to_owned(), info)),
+        _ => Err(Status::no_such_path()),
     }
 }
 

@@ -69,6 +69,13 @@ impl TestApiServer {
         let forwarder = Forwarder::new(client_config(authority.certificate_pem(), own).unwrap());
         let config = ApiServerConfig {
             forwarder: Some(forwarder),
+            history: Some(crate::HistorySource {
+                journal: memory.journal.clone(),
+                peers: Arc::new({
+                    let memory = memory.clone();
+                    move || memory.peers.lock().unwrap().clone()
+                }),
+            }),
             console: Some(|_, path, _| Response::new(path.to_owned().into())),
         };
         let router = crate::router(Arc::new(MemoryDoor(memory.clone())), Arc::new(Echo), config);

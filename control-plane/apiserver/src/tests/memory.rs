@@ -14,6 +14,7 @@ use copepod_api::{
     Timestamp, Txn, UsageSource, User, WriteOptions, WriteResponse,
     node::resource_usage::{CpuAndMemory, UsageByContainer, UsageSample},
 };
+use copepod_history::HistoryJournal;
 use copepod_registry::{TransactError, TxnEnv, WebhookAnswers, transact_with_answers};
 use copepod_store::{
     ClusterStore, CompactedError, Cursor, EventLog, LeaderLocation, View, WatchEvent, cluster_store::BoxFuture,
@@ -32,6 +33,9 @@ pub struct MemoryCluster {
     pub n_submits: AtomicUsize,
     /// Requests are accepted and never answered.
     pub is_silent: AtomicBool,
+    pub journal: Arc<HistoryJournal>,
+    _journal_files: tempfile::TempDir,
+    pub peers: Mutex<Vec<String>>,
 }
 
 struct State {
@@ -43,7 +47,11 @@ struct State {
 impl MemoryCluster {
     /// A new cluster, with its roles and namespaces.
     pub fn new() -> Arc<MemoryCluster> {
+        let files = tempfile::tempdir().unwrap();
         let memory = MemoryCluster {
+            journal: Arc::new(HistoryJournal::open(files.path(), Default::default()).unwrap()),
+            _journal_files: files,
+            peers: Mutex::default(),
             state: Mutex::new(State {
                 view: with_default_roles(),
                 history: EventLog::beginning(Revision::ZERO),
@@ -89,6 +97,7 @@ impl MemoryCluster {
             &mut TxnEnv { now: Timestamp::now(), dice: &mut throw },
             answers,
         )?;
+        self.journal.record(view, &done.view, done.txn.origin(), &done.events);
         done.events.into_iter().for_each(|event| history.push(event));
         *view = done.view;
         self.revision.send_replace(view.revision());

@@ -1,6 +1,6 @@
 //! Calls that admission webhooks must answer, and their answers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{Status, StatusResult, Timestamp};
 use serde_json::Value;
@@ -53,6 +53,8 @@ pub struct WebhookAnswers {
 pub struct PendingCalls {
     pub questions: Vec<AdmissionCall>,
     pub conversions: Vec<ConversionCall>,
+    /// The keys of both. A transaction may have thousands.
+    asked: BTreeSet<String>,
     /// Whether a step has to run beside the line of writes first.
     pub(crate) is_deferred: bool,
 }
@@ -91,13 +93,13 @@ impl PendingCalls {
 
     /// Adds a call once, even if several places need its answer.
     pub(crate) fn ask(&mut self, question: AdmissionCall) {
-        if !self.questions.contains(&question) {
+        if self.asked.insert(question.key.clone()) {
             self.questions.push(question);
         }
     }
 
     pub(crate) fn ask_for(&mut self, conversion: ConversionCall) {
-        if !self.conversions.contains(&conversion) {
+        if self.asked.insert(conversion.key()) {
             self.conversions.push(conversion);
         }
     }

@@ -42,7 +42,7 @@ pub(crate) fn create_object(
     sent: Value,
 ) -> StatusResult<Arc<Object>> {
     let object = request_object::decode_object(txn, entry, request, sent)?;
-    create_decoded(txn, entry, request, object, FieldTracking::Update)
+    create_decoded(txn, entry, request, object, FieldTracking::of(request))
 }
 
 /// Creates an object that has been decoded and checked against its schema.

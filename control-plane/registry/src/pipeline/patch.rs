@@ -45,7 +45,7 @@ pub fn patch(
             (live, request_object::decode_object(txn, entry, request, changed)?)
         }
     };
-    let stored = replace(txn, entry, request, &live, new, FieldTracking::Update)?;
+    let stored = replace(txn, entry, request, &live, new, FieldTracking::of(request))?;
     Ok(txn.reply(stored, false))
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use copepod_api::{Object, Request, Status, StatusResult, WriteResponse};
+use copepod_api::{Object, Request, Status, StatusResult, WriteResponse, request::TxnPurpose};
 use serde_json::Value;
 
 use super::{LiveObject, WriteTxn, managed_fields, new_defaults, node_restriction, request_object, status_writes};
@@ -44,8 +44,18 @@ pub fn update(
 pub enum FieldTracking {
     /// From the difference between the old and the new object.
     Update,
-    /// Server-side apply has updated them in the new object.
+    /// The new object has them: from a server-side apply, or from before the change that is undone.
     Done,
+}
+
+impl FieldTracking {
+    /// For a write that is no apply.
+    pub fn of(request: &Request) -> FieldTracking {
+        match request.options.purpose {
+            Some(TxnPurpose::Undo(_)) => FieldTracking::Done,
+            _ => FieldTracking::Update,
+        }
+    }
 }
 
 /// Replaces `live` with `new`, as far as the request may: a request for the status changes the status, any other

@@ -50,7 +50,12 @@ fn the_transaction_rests_on_the_pods_that_are_offered_anew() {
     world.create("pods", pod("a")).unwrap();
     let offered = slice(&world, MANAGER, &[("a", true)]);
     let decided = world.decide(&[request("endpointslices", RequestAction::Create { object: offered })]).unwrap();
-    let checks: Vec<_> = decided.txn.ops.iter().filter(|op| matches!(op, Op::Check { .. })).collect();
+    let checks: Vec<_> = decided
+        .txn
+        .ops
+        .iter()
+        .filter(|op| matches!(op, Op::Check { expect, .. } if *expect != Precondition::Any))
+        .collect();
     assert_eq!(checks.len(), 1);
     assert_eq!((checks[0].key().name(), matches!(checks[0].expect(), Precondition::At(_))), ("a", true));
 }

@@ -38,6 +38,7 @@ pub fn run(data_dir: PathBuf) -> ExitCode {
         acme: None,
         names: Vec::new(),
         console: None,
+        history: Default::default(),
     };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let ended = runtime.map(|runtime| runtime.block_on(copepod_control_plane::run(config, CancellationToken::new())));

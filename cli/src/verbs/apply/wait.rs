@@ -1,0 +1,296 @@
+//! `copepod apply --wait`: follows the workloads among the manifests until they are ready, or cannot become so.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use serde_json::Value;
+
+use crate::{
+    client::Client,
+    error::{CliError, CliResult},
+    verbs::{
+        manifests::{MISTAKES_MAX, ObjectManifest},
+        resources::paths::{self, items},
+        rollout::{self, REVISION},
+    },
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How long everything has to be stuck. Controllers mend some things in a moment, such as a missing service account.
+const STUCK_MAX: Duration = Duration::from_secs(3);
+
+/// What waits is told at most this often.
+const TELL_INTERVAL: Duration = Duration::from_secs(2);
+
+const WORKLOADS: [(&str, &str); 5] =
+    [("apps", "deployments"), ("apps", "statefulsets"), ("apps", "daemonsets"), ("batch", "jobs"), ("", "pods")];
+
+/// Words of a registry that has no such image for us.
+const NO_IMAGE: [&str; 4] = ["does not have it", "not found", "denied", "unauthorized"];
+
+/// From best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Outlook {
+    Waits,
+    /// Only something else can help, perhaps another of these workloads: a Job that makes a Secret.
+    Stuck,
+    Hopeless,
+}
+
+/// Why a workload is not ready.
+#[derive(Debug)]
+struct Delay {
+    outlook: Outlook,
+    why: String,
+    pod: Option<Value>,
+}
+
+pub async fn until_ready(client: &Client, manifests: &[ObjectManifest], timeout: Duration) -> CliResult {
+    let is_workload = |it: &&ObjectManifest| WORKLOADS.contains(&(&*it.kind.group, &*it.kind.plural));
+    let mut left: Vec<&ObjectManifest> = manifests.iter().filter(is_workload).collect();
+    let began = Instant::now();
+    let (mut moved, mut told) = (began, (began, String::new()));
+    loop {
+        let asked = Instant::now();
+        let mut lists = Lists { client, listed: BTreeMap::new(), indexed: BTreeMap::new() };
+        let mut delays = Vec::new();
+        for manifest in left {
+            match lists.delay_of(manifest).await? {
+                Some(delay) => delays.push((manifest, delay)),
+                None => println!(
+                    "{} is {}",
+                    manifest.label(),
+                    if manifest.kind.name == "Job" { "complete" } else { "ready" }
+                ),
+            }
+        }
+        delays.sort_by_key(|(_, delay)| std::cmp::Reverse(delay.outlook));
+        let (Some((first, worst)), Some((_, best))) = (delays.first(), delays.last()) else { return Ok(()) };
+        if best.outlook == Outlook::Waits {
+            moved = Instant::now();
+        }
+        if worst.outlook == Outlook::Hopeless || moved.elapsed() > STUCK_MAX {
+            let failed = delays.partition_point(|(_, delay)| delay.outlook == worst.outlook);
+            return Err(failure(client, "cannot become ready", &delays[..failed]).await);
+        }
+        if began.elapsed() > timeout {
+            return Err(failure(client, &format!("is not ready after {} s", timeout.as_secs()), &delays).await);
+        }
+        let more = if delays.len() > 1 { format!(" (and {} more)", delays.len() - 1) } else { String::new() };
+        let text = format!("{}: {}{more}", first.label(), worst.why);
+        if text != told.1 && told.0.elapsed() > TELL_INTERVAL {
+            eprintln!("{text}");
+            told = (Instant::now(), text);
+        }
+        left = delays.into_iter().map(|(manifest, _)| manifest).collect();
+        tokio::time::sleep(POLL_INTERVAL.max(asked.elapsed())).await;
+    }
+}
+
+async fn failure(client: &Client, what: &str, delays: &[(&ObjectManifest, Delay)]) -> CliError {
+    let mut lines = Vec::new();
+    for (manifest, delay) in delays.iter().take(MISTAKES_MAX) {
+        let last_words = match &delay.pod {
+            Some(pod) => rollout::last_words(client, &manifest.namespace, pod).await,
+            None => String::new(),
+        };
+        lines.push(format!("{} {what}: {}{last_words}", manifest.label(), delay.why));
+    }
+    CliError::new(lines.join("\n")).hint("the manifests are applied; `copepod history` shows the transaction to undo")
+}
+
+/// One look at the cluster: a list for each kind and namespace.
+struct Lists<'a> {
+    client: &'a Client,
+    /// By path, and by name.
+    listed: BTreeMap<String, BTreeMap<String, Value>>,
+    /// By path, and by the uid of the controller.
+    indexed: BTreeMap<String, BTreeMap<String, Vec<Value>>>,
+}
+
+impl Lists<'_> {
+    async fn delay_of(&mut self, manifest: &ObjectManifest) -> CliResult<Option<Delay>> {
+        let path = paths::collection(manifest.kind, Some(&manifest.namespace));
+        if !self.listed.contains_key(&path) {
+            let named =
+                items(self.client, &path).await?.into_iter().map(|it| (text(&it["metadata"]["name"]).to_owned(), it));
+            self.listed.insert(path.clone(), named.collect());
+        }
+        let Some(object) = self.listed[&path].get(&manifest.name).cloned() else {
+            // A Job may have itself deleted when it ends.
+            let is_job = manifest.kind.name == "Job";
+            return Ok((!is_job).then(|| Delay {
+                outlook: Outlook::Hopeless,
+                why: "it was deleted".to_owned(),
+                pod: None,
+            }));
+        };
+        let Some((outlook, why)) = own_delay(&manifest.kind.name, &object) else { return Ok(None) };
+        let mut delay = Delay { outlook, why, pod: None };
+        for pod in self.newest_pods(manifest, object).await? {
+            let Some((outlook, why)) = pod_delay(&pod, manifest.kind.name == "Job") else { continue };
+            if outlook > delay.outlook || outlook == Outlook::Waits && delay.outlook == outlook && delay.pod.is_none() {
+                delay = Delay { outlook, why: format!("pod {} {why}", text(&pod["metadata"]["name"])), pod: Some(pod) };
+            }
+        }
+        Ok(Some(delay))
+    }
+
+    /// The pods of what was applied. Those of before may be broken: that is often why it was applied.
+    async fn newest_pods(&mut self, manifest: &ObjectManifest, mut owner: Value) -> CliResult<Vec<Value>> {
+        if manifest.kind.name == "Pod" {
+            return Ok(vec![owner]);
+        }
+        if manifest.kind.name != "Job" && is_unseen(&owner) {
+            return Ok(Vec::new());
+        }
+        let namespace = &manifest.namespace;
+        if manifest.kind.name == "Deployment" {
+            let sets = self.owned_by(format!("/apis/apps/v1/namespaces/{namespace}/replicasets"), &owner).await?;
+            let revision = &owner["metadata"]["annotations"][REVISION];
+            let Some(newest) = sets.into_iter().find(|set| set["metadata"]["annotations"][REVISION] == *revision)
+            else {
+                return Ok(Vec::new());
+            };
+            owner = newest;
+        }
+        let mut pods = self.owned_by(format!("/api/v1/namespaces/{namespace}/pods"), &owner).await?;
+        let hash = |object: &Value| object["metadata"]["labels"]["controller-revision-hash"].clone();
+        let newest = match &*manifest.kind.name {
+            "StatefulSet" => owner["status"]["updateRevision"].clone(),
+            "DaemonSet" => {
+                let revisions =
+                    self.owned_by(format!("/apis/apps/v1/namespaces/{namespace}/controllerrevisions"), &owner).await?;
+                revisions.iter().max_by_key(|it| it["revision"].as_u64()).map(hash).unwrap_or_default()
+            }
+            _ => Value::Null,
+        };
+        let is_making_room = pods.iter().any(|pod| !pod["metadata"]["deletionTimestamp"].is_null());
+        pods.retain(|pod| !is_making_room && (newest.is_null() || hash(pod) == newest));
+        Ok(pods)
+    }
+
+    async fn owned_by(&mut self, path: String, owner: &Value) -> CliResult<Vec<Value>> {
+        if !self.indexed.contains_key(&path) {
+            let mut owned: BTreeMap<String, Vec<Value>> = BTreeMap::new();
+            // Whoever may not list these still learns what the workload itself says.
+            for object in items(self.client, &path).await.unwrap_or_default() {
+                let uid = text(&object["metadata"]["ownerReferences"][0]["uid"]).to_owned();
+                owned.entry(uid).or_default().push(object);
+            }
+            self.indexed.insert(path.clone(), owned);
+        }
+        Ok(self.indexed[&path].get(text(&owner["metadata"]["uid"])).cloned().unwrap_or_default())
+    }
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+fn is_unseen(object: &Value) -> bool {
+    object["status"]["observedGeneration"].as_u64() < object["metadata"]["generation"].as_u64()
+}
+
+/// The message of a condition that holds.
+fn condition<'a>(object: &'a Value, kind: &str) -> Option<&'a str> {
+    let mut conditions = object["status"]["conditions"].as_array()?.iter();
+    conditions.find(|it| it["type"] == kind && it["status"] == "True").map(|it| text(&it["message"]))
+}
+
+/// What the status of a workload says; `None` if it is ready.
+fn own_delay(kind: &str, object: &Value) -> Option<(Outlook, String)> {
+    let (spec, count) = (&object["spec"], |field: &str| object["status"][field].as_u64().unwrap_or(0));
+    let short_of = |wanted: u64, field: &str, what: &str| {
+        (count(field) < wanted).then(|| (Outlook::Waits, format!("{} of {wanted} pods {what}", count(field))))
+    };
+    let is_rolled = spec["updateStrategy"]["type"] != "OnDelete";
+    match kind {
+        "Pod" if object["status"]["phase"] == "Failed" => Some((Outlook::Hopeless, "it has failed".to_owned())),
+        "Pod" if object["status"]["phase"] == "Succeeded" || condition(object, "Ready").is_some() => None,
+        "Pod" => Some((Outlook::Waits, "is not ready yet".to_owned())),
+        "Job" => match condition(object, "Failed").or_else(|| condition(object, "FailureTarget")) {
+            Some(why) => Some((Outlook::Hopeless, format!("it has failed: {why}"))),
+            None if spec["suspend"] == true => Some((Outlook::Stuck, "it is suspended".to_owned())),
+            None => condition(object, "Complete").is_none().then(|| (Outlook::Waits, "is not complete yet".to_owned())),
+        },
+        _ if is_unseen(object) => Some((Outlook::Waits, "waiting for the change to be seen".to_owned())),
+        "Deployment" => {
+            let waits = rollout::waits_for(object)?;
+            Some(match (rollout::past_deadline(object), condition(object, "ReplicaFailure")) {
+                _ if spec["paused"] == true => (Outlook::Hopeless, "it is paused".to_owned()),
+                (Some(why), _) => (Outlook::Hopeless, why.to_owned()),
+                (_, Some(why)) => (Outlook::Stuck, why.to_owned()),
+                _ => (Outlook::Waits, waits),
+            })
+        }
+        "StatefulSet" => {
+            let wanted = spec["replicas"].as_u64().unwrap_or(1);
+            let held = spec["updateStrategy"]["rollingUpdate"]["partition"].as_u64().unwrap_or(0);
+            let updated = short_of(wanted.saturating_sub(held), "updatedReplicas", "updated").filter(|_| is_rolled);
+            updated.or_else(|| short_of(wanted, "readyReplicas", "ready"))
+        }
+        _ => {
+            let wanted = count("desiredNumberScheduled");
+            let updated = short_of(wanted, "updatedNumberScheduled", "updated").filter(|_| is_rolled);
+            updated.or_else(|| short_of(wanted, "numberAvailable", "available"))
+        }
+    }
+}
+
+/// A Job decides by itself how often its pods may fail.
+fn pod_delay(pod: &Value, is_of_job: bool) -> Option<(Outlook, String)> {
+    if ["Succeeded", "Failed"].contains(&text(&pod["status"]["phase"])) {
+        return None;
+    }
+    let (why, is_lasting) = rollout::pod_waits(pod)?;
+    let says = |words: &[&str]| words.iter().any(|word| why.contains(word));
+    let outlook = match () {
+        () if says(&["InvalidImageName", "ErrImageNeverPull"]) || says(&["ErrImagePull"]) && says(&NO_IMAGE) => {
+            Outlook::Hopeless
+        }
+        () if is_of_job && rollout::crashes(pod).is_some() => Outlook::Waits,
+        // A provisioner may be at work.
+        () if says(&["is not scheduled"]) && says(&["unbound"]) => Outlook::Waits,
+        () if is_lasting || says(&["ErrImagePull", "is not scheduled", "not found"]) => Outlook::Stuck,
+        () => Outlook::Waits,
+    };
+    Some((outlook, why))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn pods_are_given_up_only_if_nothing_can_help() {
+        let outlook = |reason: &str, message: &str, n_restarts: u64, is_of_job| {
+            let container = json!({"name": "c", "restartCount": n_restarts, "state": {"waiting": {"reason": reason, "message": message}}});
+            pod_delay(&json!({"status": {"initContainerStatuses": [container]}}), is_of_job).unwrap().0
+        };
+        assert_eq!(
+            outlook("ImagePullBackOff", "ErrImagePull: r.example does not have it", 0, false),
+            Outlook::Hopeless
+        );
+        assert_eq!(outlook("ErrImagePull", "timed out", 0, false), Outlook::Stuck);
+        assert_eq!(outlook("CreateContainerConfigError", "secret \"a\" not found", 0, false), Outlook::Stuck);
+        assert_eq!(outlook("ContainerCreating", "", 0, false), Outlook::Waits);
+        assert_eq!([1, 3].map(|n| outlook("CrashLoopBackOff", "", n, false)), [Outlook::Waits, Outlook::Stuck]);
+        assert_eq!(outlook("CrashLoopBackOff", "", 3, true), Outlook::Waits);
+    }
+
+    #[test]
+    fn a_stateful_set_is_ready_when_all_beyond_its_partition_are_new() {
+        let delay = |n_updated: u64, n_ready: u64| {
+            let spec = json!({"replicas": 3, "updateStrategy": {"rollingUpdate": {"partition": 1}}});
+            let set = json!({"spec": spec, "status": {"updatedReplicas": n_updated, "readyReplicas": n_ready}});
+            own_delay("StatefulSet", &set).map(|(_, why)| why).unwrap_or_default()
+        };
+        assert_eq!([delay(1, 3), delay(2, 2), delay(2, 3)], ["1 of 2 pods updated", "2 of 3 pods ready", ""]);
+    }
+}

@@ -1,0 +1,111 @@
+//! `copepod undo`: takes a transaction back by another one, after showing what that leads to.
+
+use std::io::{IsTerminal, Write};
+
+use clap::Args;
+use copepod_api::Status;
+use copepod_registry::split_refusals;
+use serde_json::{Value, json};
+
+use super::{
+    apply::{
+        MANAGER,
+        transaction::{APPLY_PATH, print_warnings, results},
+    },
+    history::{field_lines, label_in, list, other_kinds, text, time, unanswered},
+    manifests::combine_errors,
+    plan,
+};
+use crate::{
+    client::{Client, refused},
+    error::{CliError, CliResult, ErrorContext},
+};
+
+#[derive(Args)]
+pub struct UndoArgs {
+    /// Its number, from `copepod history`
+    transaction: u64,
+    /// Does not ask after the plan
+    #[arg(long, short)]
+    yes: bool,
+    /// Shows the plan, and changes nothing
+    #[arg(long, conflicts_with = "yes")]
+    dry_run: bool,
+}
+
+pub async fn run(undo: UndoArgs, client: &Client, namespace: &str) -> CliResult {
+    let client = &client.keeping_connections();
+    let steps = client.post("/copepod/v1/undo", &json!({"transaction": undo.transaction})).await?;
+    let steps = steps.map_err(|status| match status.code() {
+        409 => CliError::new(status.message())
+            .hint("nothing was changed; undo the later transactions first, the newest first"),
+        _ => unanswered(&status),
+    })?;
+    let (objects, number) = (list(&steps["objects"]), &steps["transaction"]);
+    println!("transaction {number}: {} by {} at {}", text(&steps["by"]), text(&steps["user"]), time(&steps["at"]));
+    if objects.is_empty() {
+        println!("nothing would change");
+        return Ok(());
+    }
+    let kinds = other_kinds(client).await;
+    let labels: Vec<String> = objects.iter().map(|object| label_in(object, &kinds, namespace)).collect();
+    let mut txn = json!({"objects": objects, "manager": MANAGER, "purpose": {"undo": number}, "dryRun": true});
+    client.post(APPLY_PATH, &txn).await?.map(drop).or_else(|status| not_undone(&status, &labels))?;
+    for ((object, fields), label) in objects.iter().zip(list(&steps["fields"])).zip(&labels) {
+        println!("{label} would be {}", outcome(object));
+        field_lines(fields).iter().for_each(|line| println!("{line}"));
+    }
+    // The server tells administrators what follows from it.
+    if let Ok(forecast) = plan::forecast(client, txn.to_string()).await? {
+        plan::pod_lines(&forecast).iter().for_each(|line| println!("{line}"));
+    }
+    if undo.dry_run {
+        return Ok(());
+    }
+    if !undo.yes {
+        confirm()?;
+    }
+    txn["dryRun"] = false.into();
+    match client.post(APPLY_PATH, &txn).await? {
+        Ok(answer) => print_warnings(&results(answer), &kinds),
+        Err(status) => not_undone(&status, &labels)?,
+    }
+    println!("transaction {number} is undone");
+    Ok(())
+}
+
+fn outcome(object: &Value) -> &'static str {
+    let holders = ["namespaces", "customresourcedefinitions", "persistentvolumeclaims", "persistentvolumes"];
+    match (object.get("create"), object.get("delete"), holders.iter().any(|plural| object["plural"] == *plural)) {
+        (Some(_), _, true) => "created, without what was in it",
+        (Some(_), _, false) => "created",
+        (_, Some(_), true) => "deleted, with all that is in it",
+        (_, Some(_), false) => "deleted",
+        (None, None, _) => "changed",
+    }
+}
+
+fn not_undone(status: &Status, labels: &[String]) -> CliResult {
+    let refusals = split_refusals(status);
+    let failure = |(index, refusal): &(usize, Status)| {
+        CliError::new(format!(
+            "{} cannot be taken back: {}",
+            labels.get(*index).map_or("an object", String::as_str),
+            refusal.message()
+        ))
+    };
+    combine_errors(refusals.iter().map(failure).collect(), 0)?;
+    Err(refused(status))
+}
+
+fn confirm() -> CliResult {
+    let declined = CliError::new("nothing was changed");
+    if !std::io::stdin().is_terminal() {
+        return Err(declined.hint("nobody can be asked here; --yes carries the plan out"));
+    }
+    eprint!("undo it? [y/N] ");
+    std::io::stderr().flush().context("standard error")?;
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer).context("standard input")?;
+    if ["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) { Ok(()) } else { Err(declined) }
+}

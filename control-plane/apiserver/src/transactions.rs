@@ -1,0 +1,200 @@
+//! `/copepod/v1/apply`: several objects in one transaction. It needs no right of its own: each object needs those of an
+//! ordinary request for it, and takes the same way through admission.
+
+mod apply_sets;
+pub(crate) mod history;
+pub(crate) mod past_objects;
+mod request;
+
+use std::{sync::Arc, time::Duration};
+
+use axum::{body::Body, extract::Request as HttpRequest, response::Response};
+use bytes::Bytes;
+use copepod_api::{
+    Key, RequestTarget, Status, StatusResult, User, WriteResponse,
+    decode::{self, BODY_BYTES_MAX, DecodeLimits},
+};
+use copepod_history::changed_fields;
+use copepod_registry::{Catalog, REQUESTS_MAX, TXN_TOO_LARGE};
+use copepod_store::View;
+use http::{HeaderMap, Method, header::CONTENT_LENGTH};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::timeout,
+};
+
+pub use request::{ClientTxn, ClientTxnRequests};
+
+use crate::{
+    auth::authentication::{self, ANONYMOUS},
+    objects::{read, write},
+    requests::{
+        handler::ApiFrontend,
+        leader_forwarding::{self, ForwardOutcome, LeaderRequest},
+        negotiation::Encoding,
+        response,
+    },
+};
+
+/// The size of a transaction as it is sent. It becomes one entry of the log, which heartbeats wait behind.
+const TXN_BYTES_MAX: usize = 8 << 20;
+
+/// How long a large transaction waits for its turn, and how long it may take to arrive.
+const LARGE_WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// What a route beside the Kubernetes API is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum TxnEndpoint {
+    Apply,
+    History,
+    Diff,
+    Undo,
+}
+
+/// Turns for work that takes much memory. Administrators have their own.
+pub struct TxnTurns {
+    administrators: Arc<Semaphore>,
+    others: Arc<Semaphore>,
+}
+
+impl Default for TxnTurns {
+    fn default() -> Self {
+        TxnTurns { administrators: Arc::new(Semaphore::new(2)), others: Arc::new(Semaphore::new(2)) }
+    }
+}
+
+impl TxnTurns {
+    async fn take(&self, user: &User) -> StatusResult<OwnedSemaphorePermit> {
+        let turns = if user.is_in(copepod_identity::MASTERS_GROUP) { &self.administrators } else { &self.others };
+        let turn = timeout(LARGE_WAIT_MAX, turns.clone().acquire_owned()).await.ok().and_then(Result::ok);
+        turn.ok_or_else(|| Status::too_many_requests("too many such requests are under way; ask again later", 1))
+    }
+}
+
+pub async fn answer(
+    front: &ApiFrontend,
+    request: HttpRequest,
+    user: User,
+    endpoint: TxnEndpoint,
+) -> StatusResult<Response> {
+    if &*user.name == ANONYMOUS {
+        return Err(Status::unauthorized());
+    }
+    match (endpoint, request.method()) {
+        (TxnEndpoint::Apply, &Method::GET | &Method::POST) => apply(front, request, user).await,
+        (TxnEndpoint::History, &Method::GET) => history::horizon(front, &user).await,
+        (_, &Method::POST) => history::answer(front, request, user, endpoint).await,
+        _ => Err(Status::method_not_allowed("only POST is supported here")),
+    }
+}
+
+/// A GET tells the limits, and that the leader knows transactions.
+async fn apply(front: &ApiFrontend, request: HttpRequest, user: User) -> StatusResult<Response> {
+    let is_forwarded = authentication::is_forwarded(&request);
+    let (parts, body) = request.into_parts();
+    let (bytes, _turn, _memory) = match stated_length(&parts.headers).filter(|length| *length > BODY_BYTES_MAX) {
+        Some(length) => {
+            let turn = front.large_transactions.take(&user).await?;
+            (read_large(body, length).await?, Some(turn), None)
+        }
+        None => {
+            let body = front.bodies.read(&user, &parts.headers, body).await?;
+            (body.bytes.clone(), None, Some(body))
+        }
+    };
+    let (method, uri, headers) = (&parts.method, &parts.uri, &parts.headers);
+    let for_leader = LeaderRequest { user: &user, method, uri, headers, body: &bytes, is_forwarded };
+    let forwarder = front.config.forwarder.as_ref();
+    if let ForwardOutcome::Done(response) =
+        leader_forwarding::forward_buffered(&*front.store, forwarder, &for_leader).await?
+    {
+        return Ok(response);
+    }
+    if method == Method::GET {
+        return Ok(response::value(
+            200,
+            &json!({"bytesMax": TXN_BYTES_MAX, "objectsMax": REQUESTS_MAX}),
+            Encoding::Json,
+        ));
+    }
+
+    let view = read::view(&*front.store, None).await?;
+    let (authorizer, at) = (front.access.at(&view), view.clone());
+    let prepare = move || parse::<ClientTxn>(&bytes)?.authorized_requests(&user, &at, &authorizer);
+    let ClientTxnRequests { requests, kept } = blocking(prepare).await?;
+    let targets: Vec<(RequestTarget, bool)> =
+        requests.iter().map(|it| (it.target.clone(), request::is_deletion(it))).collect();
+    let replies = if requests.is_empty() { Vec::new() } else { write::submit(&*front.store, requests).await? };
+
+    let mut results = Vec::with_capacity(targets.len() + kept.len());
+    for ((target, is_deletion), reply) in targets.iter().zip(replies) {
+        let change = if *is_deletion { "deleted" } else { change(front, &view, target, &reply).await };
+        results.push(with_key(&target.key(), json!({"change": change, "warnings": reply.warnings})));
+        tokio::task::consume_budget().await;
+    }
+    results.extend(kept.iter().map(|key| with_key(key, json!({"change": "kept"}))));
+    Ok(response::value(200, &json!({ "results": results }), Encoding::Json))
+}
+
+fn stated_length(headers: &HeaderMap) -> Option<usize> {
+    headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
+}
+
+async fn read_large(body: Body, length: usize) -> StatusResult<Bytes> {
+    if length > TXN_BYTES_MAX {
+        let why = format!("{length} bytes are more than the {TXN_BYTES_MAX} of a transaction: send fewer objects");
+        return Err(Status::new(413, TXN_TOO_LARGE, why));
+    }
+    match timeout(LARGE_WAIT_MAX, axum::body::to_bytes(body, length)).await {
+        Ok(read) => read.map_err(|error| Status::bad_request(format!("the body cannot be read: {error}"))),
+        Err(_) => {
+            Err(Status::new(408, "Timeout", format!("the body did not arrive within {} s", LARGE_WAIT_MAX.as_secs())))
+        }
+    }
+}
+
+fn parse<T: DeserializeOwned>(bytes: &[u8]) -> StatusResult<T> {
+    let refused = |why: &dyn std::fmt::Display| Status::bad_request(format!("the body cannot be read: {why}"));
+    let limits = DecodeLimits { bytes: TXN_BYTES_MAX, ..DecodeLimits::default() };
+    let (value, duplicates) = decode::json(bytes, &limits).map_err(|error| refused(&error))?;
+    match duplicates.first() {
+        Some(path) => Err(refused(&format_args!("duplicate field {path:?}"))),
+        None => serde_json::from_value(value).map_err(|error| refused(&error)),
+    }
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> StatusResult<T> + Send + 'static) -> StatusResult<T> {
+    tokio::task::spawn_blocking(work).await.map_err(Status::internal)?
+}
+
+/// What a write did. Revisions would not tell: a dry run makes none, and a status may have changed meanwhile.
+async fn change(front: &ApiFrontend, view: &View, target: &RequestTarget, reply: &WriteResponse) -> &'static str {
+    if reply.created {
+        return "created";
+    }
+    let catalog = Catalog::of(view);
+    let Some(entry) = catalog.entry(&target.resource, &target.version) else { return "configured" };
+    let key = Key::new(entry.resource(), Arc::clone(&target.namespace), Arc::clone(&target.name));
+    let Some(stored) = view.object(&key) else { return "configured" };
+    let Ok(before) = front.versions.one(view, entry, stored).await.map(|before| before.bytes()) else {
+        return "configured";
+    };
+    let is_same = before == reply.body || {
+        let [before, after] =
+            [&before, &reply.body].map(|text| serde_json::from_slice::<Value>(text).unwrap_or_default());
+        let is_status_kept = entry.kind.subresource("status").is_some() || before["status"] == after["status"];
+        is_status_kept && changed_fields(Some(before), Some(after)).is_empty()
+    };
+    if is_same { "unchanged" } else { "configured" }
+}
+
+/// Adds the fields by which all answers here name an object.
+fn with_key(key: &Key, mut fields: Value) -> Value {
+    fields["group"] = json!(key.resource.group);
+    fields["plural"] = json!(key.resource.plural);
+    fields["namespace"] = json!(key.namespace());
+    fields["name"] = json!(key.name());
+    fields
+}

@@ -1,0 +1,306 @@
+//! `/copepod/v1/history`, `diff` and `undo`: questions about the past. They change nothing, and any server answers them.
+//!
+//! A user learns of the past of those objects that they may read now.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use axum::{extract::Request, response::Response};
+use bytes::Bytes;
+use copepod_access::{AccessRequest, RequestAttributes};
+use copepod_api::{
+    Key, Revision, Status, StatusResult, Timestamp, User,
+    resource::{NAMESPACES, SECRETS},
+};
+use copepod_history::{
+    FieldChange, HistoryHorizon, HistoryJournal, ObjectState, PastChange, PastChangeKind, PastPoint, PastReader,
+    PastTxn, changed_fields,
+};
+use http::{HeaderMap, Method, Uri, request::Parts};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::{sync::OwnedSemaphorePermit, time::timeout};
+
+use super::{
+    TxnEndpoint, blocking, parse,
+    request::{ObjectPlace, access_to, may_read},
+    with_key,
+};
+use crate::{
+    auth::{authentication, authorization::Authorizer},
+    objects::read,
+    requests::{handler::ApiFrontend, leader_forwarding::LeaderRequest, negotiation::Encoding, response},
+};
+
+/// How long another server may take to say how far back its history goes.
+const PEER_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// The size of the objects that one answer is made of.
+pub const ANSWER_BYTES_MAX: usize = 64 << 20;
+
+/// Changes after which a list of transactions ends, whatever its limit.
+const CHANGES_MAX: usize = 20_000;
+
+/// Fields that a list of transactions names for each change.
+const FIELDS_MAX: usize = 20;
+
+/// What the API server needs to tell of the past.
+#[derive(Clone)]
+pub struct HistorySource {
+    pub journal: Arc<HistoryJournal>,
+    /// `host:port` of the other servers.
+    pub peers: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Question {
+    /// An empty name stands for all of a kind, and with it an empty namespace for all namespaces.
+    #[serde(default)]
+    objects: Vec<ObjectPlace>,
+    /// Besides these, whatever is or was in this apply set.
+    set: Option<String>,
+    /// Without either, everything in this namespace; without that, everything.
+    namespace: Option<String>,
+    /// Also what controllers and nodes did.
+    #[serde(default)]
+    all: bool,
+    limit: Option<usize>,
+    at: Option<String>,
+    transaction: Option<Revision>,
+}
+
+/// A user, and the past that they ask about.
+pub struct PastAccess {
+    pub past: PastReader,
+    user: User,
+    authorizer: Authorizer,
+    /// It goes with the work, which goes on when its client has left.
+    _turn: OwnedSemaphorePermit,
+}
+
+pub enum PastOutcome {
+    Here(PastAccess),
+    /// A server with a longer history has answered.
+    Done(Response),
+}
+
+impl PastAccess {
+    async fn own(front: &ApiFrontend, user: &User) -> StatusResult<PastAccess> {
+        let Some(HistorySource { journal, .. }) = front.config.history.clone() else {
+            return Err(Status::new(501, "NoHistory", "this server keeps no history: its historyRetention is 0"));
+        };
+        // A node may read what its pods need, and they need nothing that was.
+        if user.is_in(copepod_identity::NODES_GROUP) {
+            return Err(Status::new(403, "Forbidden", "nodes may not read the history"));
+        }
+        let turn = front.history_readers.take(user).await?;
+        let view = read::view(&*front.store, None).await?;
+        let authorizer = front.access.at(&view);
+        let past = blocking(move || Ok(journal.past(view, Timestamp::now()))).await?;
+        Ok(PastAccess { past, user: user.clone(), authorizer, _turn: turn })
+    }
+
+    /// A server that came late, or was sent a snapshot, lacks what others may have.
+    pub async fn find(front: &ApiFrontend, request: &LeaderRequest<'_>) -> StatusResult<PastOutcome> {
+        let own = PastAccess::own(front, request.user).await?.past.horizon(None);
+        if let (Some(source), Some(forwarder), false) =
+            (&front.config.history, &front.config.forwarder, request.is_forwarded)
+            && source.journal.is_cut_short(own, Timestamp::now())
+        {
+            let (uri, headers, body) = (&Uri::from_static("/copepod/v1/history"), &HeaderMap::new(), &Bytes::new());
+            let question = LeaderRequest { method: &Method::GET, uri, headers, body, ..*request };
+            let ask = async |peer: String| {
+                let answer = timeout(PEER_WAIT_MAX, forwarder.ask(&peer, &question)).await.ok()??;
+                let answer = axum::body::to_bytes(answer.into_body(), 1024).await.ok()?;
+                Some((serde_json::from_slice::<HistoryHorizon>(&answer).ok()?, peer))
+            };
+            let horizons = futures::future::join_all((source.peers)().into_iter().map(ask)).await;
+            if let Some((_, peer)) = horizons.into_iter().flatten().min().filter(|(horizon, _)| *horizon < own)
+                && let Some(response) = forwarder.ask(&peer, request).await
+            {
+                return Ok(PastOutcome::Done(response));
+            }
+        }
+        PastAccess::own(front, request.user).await.map(PastOutcome::Here)
+    }
+
+    /// Roles in a namespace say nothing about an earlier one of its name.
+    pub fn may_read(&self, change: &PastChange) -> bool {
+        let object = access_to(&change.key, "get");
+        let namespace = if change.is_of_former_namespace { "" } else { object.namespace };
+        may_read(&self.authorizer, &self.user, RequestAttributes { namespace, ..object })
+    }
+}
+
+pub fn as_forwarded<'a>(user: &'a User, parts: &'a Parts, body: &'a Bytes, is_forwarded: bool) -> LeaderRequest<'a> {
+    LeaderRequest { user, method: &parts.method, uri: &parts.uri, headers: &parts.headers, body, is_forwarded }
+}
+
+pub async fn horizon(front: &ApiFrontend, user: &User) -> StatusResult<Response> {
+    let access = PastAccess::own(front, user).await?;
+    Ok(response::value(200, &json!(access.past.horizon(None)), Encoding::Json))
+}
+
+pub async fn answer(
+    front: &ApiFrontend,
+    request: Request,
+    user: User,
+    endpoint: TxnEndpoint,
+) -> StatusResult<Response> {
+    let is_forwarded = authentication::is_forwarded(&request);
+    let (parts, body) = request.into_parts();
+    let body = front.bodies.read(&user, &parts.headers, body).await?;
+    let access = match PastAccess::find(front, &as_forwarded(&user, &parts, &body.bytes, is_forwarded)).await? {
+        PastOutcome::Here(access) => access,
+        PastOutcome::Done(response) => return Ok(response),
+    };
+    let bytes = body.bytes.clone();
+    let answer = blocking(move || {
+        let mut question: Question = parse(&bytes)?;
+        let selected = Selected::of(&mut question, &access)?;
+        let needed = |field: &str| Status::bad_request(format!("{field}: is needed"));
+        let answer = match endpoint {
+            TxnEndpoint::Undo => undo(&access, question.transaction.ok_or_else(|| needed("transaction"))?),
+            TxnEndpoint::Diff => diff(&access, &selected, &question.at.ok_or_else(|| needed("at"))?),
+            _ => transactions(&access, &selected, &question),
+        };
+        Ok(answer?.to_string())
+    });
+    Ok(response::json(200, answer.await?, Encoding::Json))
+}
+
+/// The objects that a question is about.
+struct Selected {
+    keys: BTreeSet<Key>,
+    set: Option<String>,
+    namespace: Option<String>,
+}
+
+impl Selected {
+    fn of(question: &mut Question, access: &PastAccess) -> StatusResult<Selected> {
+        let keys: BTreeSet<Key> = question.objects.drain(..).map(ObjectPlace::key).collect();
+        // Silence would be taken for an object that nobody has changed.
+        if let (Some(key), 1) = (keys.first(), keys.len())
+            && !may_read(&access.authorizer, &access.user, access_to(key, "get"))
+        {
+            access.authorizer.check(&access.user, &AccessRequest::Object(access_to(key, "get")))?;
+        }
+        Ok(Selected { keys, set: question.set.take(), namespace: question.namespace.take() })
+    }
+
+    fn names(&self, key: &Key) -> bool {
+        if self.keys.is_empty() && self.set.is_none() {
+            let own = if key.resource == NAMESPACES { key.name() } else { key.namespace() };
+            return self.namespace.as_ref().is_none_or(|namespace| namespace == own);
+        }
+        let has_all = |namespace: &str| self.keys.contains(&Key::new(key.resource.clone(), namespace, ""));
+        self.keys.contains(key) || has_all(key.namespace()) || has_all("")
+    }
+
+    /// Any object may have been a member.
+    fn may_have(&self, key: &Key) -> bool {
+        self.set.is_some() || self.names(key)
+    }
+
+    fn has(&self, change: &PastChange) -> bool {
+        self.set.is_some() && change.set == self.set || self.names(&change.key)
+    }
+}
+
+fn describe(txn: &PastTxn) -> Value {
+    json!({"transaction": txn.revision, "at": txn.at, "user": txn.user, "by": txn.by})
+}
+
+/// Newest first.
+fn transactions(access: &PastAccess, selected: &Selected, question: &Question) -> StatusResult<Value> {
+    let (mut found, mut n_changes, mut has_more) = (Vec::new(), 0, false);
+    for txn in access.past.transactions(|key| selected.may_have(key)) {
+        let txn = txn?;
+        let is_shown =
+            |change: &&PastChange| (question.all || !txn.is_system) && selected.has(change) && access.may_read(change);
+        let mut changes = Vec::new();
+        for change in txn.changes.iter().filter(is_shown) {
+            let mut fields = Vec::new();
+            if change.kind == PastChangeKind::Changed {
+                let changed = changed_fields(change.before.read()?, change.after.read()?);
+                fields.extend(changed.into_iter().take(FIELDS_MAX).map(|field| field.path));
+            }
+            if change.kind != PastChangeKind::Changed || !fields.is_empty() {
+                changes.push(with_key(&change.key, json!({"change": change.kind, "fields": fields})));
+            }
+        }
+        if changes.is_empty() {
+            continue;
+        }
+        has_more = question.limit == Some(found.len()) || n_changes >= CHANGES_MAX;
+        if has_more {
+            break;
+        }
+        n_changes += changes.len();
+        let mut told = describe(&txn);
+        told["changes"] = changes.into();
+        found.push(told);
+    }
+    Ok(json!({"transactions": found, "more": has_more, "since": access.past.horizon(None)}))
+}
+
+fn diff(access: &PastAccess, selected: &Selected, at: &str) -> StatusResult<Value> {
+    let (past, point) = (&access.past, PastPoint::parse(at, Timestamp::now())?);
+    let churn = selected.keys.iter().map(|key| &key.resource).find(|resource| copepod_history::is_churn(resource));
+    let changed = past.changed_since(point, churn, |key| selected.may_have(key))?;
+    let (mut changes, mut n_bytes) = (Vec::new(), 0);
+    for (key, change) in changed.iter().filter(|(_, change)| selected.has(change) && access.may_read(change)) {
+        let (before, now) = (change.before.read()?, ObjectState::live(&past.view, key).read()?);
+        // What a controller makes follows from its owner, and is shown to those who ask for its kind.
+        let is_derived =
+            before.iter().chain(&now).any(|object| object["metadata"]["ownerReferences"][0]["controller"] == true);
+        let (kind, fields) = match (before, now) {
+            _ if is_derived && selected.keys.is_empty() => continue,
+            (None, None) => continue,
+            (None, Some(_)) => (PastChangeKind::Created, Vec::new()),
+            (Some(_), None) => (PastChangeKind::Deleted, Vec::new()),
+            (before, now) => (PastChangeKind::Changed, changed_fields(before, now)),
+        };
+        if kind != PastChangeKind::Changed || !fields.is_empty() {
+            let told = with_key(key, json!({"change": kind, "fields": shown_fields(key, fields)}));
+            n_bytes += told.to_string().len();
+            check_size(n_bytes)?;
+            changes.push(told);
+        }
+    }
+    Ok(json!({ "changes": changes }))
+}
+
+pub fn check_size(n_bytes: usize) -> StatusResult<()> {
+    match n_bytes > ANSWER_BYTES_MAX {
+        true => Err(Status::too_large(format!(
+            "more than {} MiB have changed since: ask for fewer objects",
+            ANSWER_BYTES_MAX >> 20
+        ))),
+        false => Ok(()),
+    }
+}
+
+/// Differences end up in terminals and in the logs of pipelines, so they hide the values of Secrets.
+fn shown_fields(key: &Key, fields: Vec<FieldChange>) -> Value {
+    let shown =
+        |value: Option<Value>| value.map(|value| if key.resource == SECRETS { "(hidden)".into() } else { value });
+    let field =
+        |field: FieldChange| json!({"path": field.path, "before": shown(field.before), "after": shown(field.after)});
+    fields.into_iter().map(field).collect()
+}
+
+/// `objects` are those of a transaction for `/copepod/v1/apply`, which checks the rights to write them.
+fn undo(access: &PastAccess, revision: Revision) -> StatusResult<Value> {
+    let (txn, steps) = copepod_history::undo(&access.past, revision, &|change| access.may_read(change))?;
+    let (mut objects, mut fields) = (Vec::new(), Vec::new());
+    for step in steps {
+        let mut object = with_key(&step.key, json!(step.action));
+        object["version"] = step.version.into();
+        objects.push(object);
+        fields.push(shown_fields(&step.key, step.fields));
+    }
+    let mut answer = describe(&txn);
+    (answer["objects"], answer["fields"]) = (objects.into(), fields.into());
+    Ok(answer)
+}

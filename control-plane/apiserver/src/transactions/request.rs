@@ -1,0 +1,232 @@
+//! A transaction as clients send it, and the requests that it stands for.
+
+use std::collections::BTreeSet;
+
+use copepod_access::{AccessRequest, RequestAttributes, permissions::ExtraPermission};
+use copepod_api::{
+    DeleteOptions, Key, Patch, Request, RequestAction, RequestTarget, Resource, Status, StatusResult, User,
+    WriteOptions,
+    request::{DeletionPropagation, FieldValidation, TxnPurpose},
+    resource::NAMESPACES,
+    validation::names,
+};
+use copepod_registry::{Catalog, REFUSALS_MAX, combine_refusals};
+use copepod_store::View;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::apply_sets;
+use crate::{auth::authorization::Authorizer, extensions::aggregation::ApiServiceRegistrations};
+
+/// The length of the name of a set or a source. A path fits.
+const NAME_BYTES_MAX: usize = 512;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct ClientTxn {
+    /// What is to be done, one after the other.
+    objects: Vec<TxnObject>,
+    manager: String,
+    #[serde(default)]
+    force: bool,
+    #[serde(default)]
+    dry_run: bool,
+    purpose: Option<TxnPurpose>,
+    /// The apply set that the applied objects become members of.
+    set: Option<String>,
+    /// Deletes its other members.
+    prune: Option<Prune>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct Prune {
+    /// Members that other transactions apply.
+    #[serde(default)]
+    keep: Vec<ObjectPlace>,
+    /// Also if no member would be left.
+    #[serde(default)]
+    all: bool,
+}
+
+#[derive(Deserialize)]
+pub struct ObjectPlace {
+    #[serde(default)]
+    group: String,
+    plural: String,
+    #[serde(default)]
+    namespace: String,
+    #[serde(default)]
+    name: String,
+}
+
+impl ObjectPlace {
+    pub fn key(self) -> Key {
+        Key::new(Resource::new(self.group, self.plural), self.namespace, self.name)
+    }
+}
+
+#[derive(Deserialize)]
+struct TxnObject {
+    #[serde(flatten)]
+    place: ObjectPlace,
+    version: String,
+    #[serde(flatten)]
+    action: TxnAction,
+}
+
+/// The field that an object has besides its place.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+enum TxnAction {
+    /// A manifest that is applied.
+    Object(Value),
+    Create(Value),
+    MergePatch(Value),
+    JsonPatch(Value),
+    Delete {
+        uid: Option<String>,
+    },
+}
+
+pub struct ClientTxnRequests {
+    /// One for each object, and then those that prune.
+    pub requests: Vec<Request>,
+    /// Members that are not pruned, because data would go with them.
+    pub kept: Vec<Key>,
+}
+
+impl ClientTxn {
+    /// The requests of a user who may do everything, to be carried out on a fork.
+    pub fn requests_to_forecast(self, user: &User, view: &View) -> StatusResult<ClientTxnRequests> {
+        ClientTxn { dry_run: false, ..self }.requests(user, view, &|_| true)
+    }
+
+    pub(super) fn authorized_requests(
+        mut self,
+        user: &User,
+        view: &View,
+        authorizer: &Authorizer,
+    ) -> StatusResult<ClientTxnRequests> {
+        self.purpose.get_or_insert_with(|| TxnPurpose::Apply("".into()));
+        let mut all = self.requests(user, view, &|key| may_read(authorizer, user, access_to(key, "get")))?;
+        let (catalog, extensions) = (Catalog::of(view), ApiServiceRegistrations::of(view));
+        let mut refusals = Vec::new();
+        for (index, request) in all.requests.iter_mut().enumerate() {
+            let RequestTarget { resource, version, .. } = &request.target;
+            if extensions.remote(&resource.group, version).is_some() {
+                let why = format!("{resource} are kept by an extension server, which takes no part in transactions");
+                return Err(Status::new(422, "NotTransactional", why));
+            }
+            refusals.extend(authorize(request, authorizer, &catalog).err().map(|refusal| (index, refusal)));
+            if refusals.len() == REFUSALS_MAX {
+                break;
+            }
+        }
+        combine_refusals(refusals).map(|()| all)
+    }
+
+    fn requests(self, user: &User, view: &View, may_read: &dyn Fn(&Key) -> bool) -> StatusResult<ClientTxnRequests> {
+        self.check()?;
+        let ClientTxn { objects, manager: field_manager, force, dry_run, purpose, set, prune } = self;
+        let field_validation = FieldValidation::Strict;
+        let options = WriteOptions { dry_run, field_manager, field_validation, force, creation_refused: None, purpose };
+        let request = |key: Key, version: &str, action| {
+            let (namespace, name) = (key.name.namespace, key.name.name);
+            let target = RequestTarget {
+                resource: key.resource,
+                version: version.into(),
+                namespace,
+                name,
+                subresource: "".into(),
+            };
+            Request { user: user.clone(), target, action, options: options.clone() }
+        };
+        let deletion = |uid| {
+            let options =
+                DeleteOptions { uid, propagation: Some(DeletionPropagation::Background), ..DeleteOptions::default() };
+            RequestAction::Delete { options }
+        };
+        let mut requests = Vec::with_capacity(objects.len());
+        for TxnObject { place, version, action } in objects {
+            let key = place.key();
+            let action = match action {
+                TxnAction::Object(mut object) => {
+                    apply_sets::mark(&mut object, set.as_deref(), view.object(&key));
+                    RequestAction::Patch { patch: Patch::Apply(object) }
+                }
+                TxnAction::Create(object) => RequestAction::Create { object },
+                TxnAction::MergePatch(patch) => RequestAction::Patch { patch: Patch::Merge(patch) },
+                TxnAction::JsonPatch(patch) => RequestAction::Patch { patch: Patch::Json(patch) },
+                TxnAction::Delete { uid } => deletion(uid),
+            };
+            requests.push(request(key, &version, action));
+        }
+        let (Some(set), Some(Prune { keep, all })) = (set, prune) else {
+            return Ok(ClientTxnRequests { requests, kept: Vec::new() });
+        };
+        let named: BTreeSet<Key> =
+            requests.iter().map(|it| it.target.key()).chain(keep.into_iter().map(ObjectPlace::key)).collect();
+        let (kept, pruned): (Vec<_>, Vec<_>) = apply_sets::left_over(view, &set, &named, all, may_read)?
+            .into_iter()
+            .partition(|member| apply_sets::holds_data(&member.key.resource));
+        requests.extend(pruned.iter().map(|it| request(it.key.clone(), "", deletion(Some(it.meta.uid.clone())))));
+        Ok(ClientTxnRequests { requests, kept: kept.iter().map(|member| member.key.clone()).collect() })
+    }
+
+    fn check(&self) -> StatusResult<()> {
+        let refused = |field: &str, why: &str| Err(Status::bad_request(format!("{field}: {why}")));
+        if let Err(why) = names::field_manager(&self.manager) {
+            return refused("manager", &why);
+        }
+        let source = if let Some(TxnPurpose::Apply(source)) = &self.purpose { Some(&**source) } else { None };
+        for (field, name) in [("set", self.set.as_deref()), ("purpose.apply", source)] {
+            if name.is_some_and(|name| name.len() > NAME_BYTES_MAX || name.contains(char::is_control)) {
+                return refused(field, &format!("may have {NAME_BYTES_MAX} bytes that can be printed"));
+            }
+        }
+        match self.prune.is_some() && self.set.as_ref().is_none_or(String::is_empty) {
+            true => refused("set", "is needed to prune"),
+            false => Ok(()),
+        }
+    }
+}
+
+pub fn is_deletion(request: &Request) -> bool {
+    matches!(request.action, RequestAction::Delete { .. })
+}
+
+/// As the path of an ordinary request for this object would give it.
+pub fn access_to<'a>(key: &'a Key, verb: &'a str) -> RequestAttributes<'a> {
+    let namespace = if key.resource == NAMESPACES { key.name() } else { key.namespace() };
+    let (group, resource) = (&*key.resource.group, &*key.resource.plural);
+    RequestAttributes { verb, group, resource, namespace, name: key.name(), ..RequestAttributes::default() }
+}
+
+pub fn may_read(authorizer: &Authorizer, user: &User, object: RequestAttributes<'_>) -> bool {
+    let may = |verb| authorizer.decide(user, &AccessRequest::Object(RequestAttributes { verb, ..object })).is_allowed;
+    may("get") || may("list")
+}
+
+fn authorize(request: &mut Request, authorizer: &Authorizer, catalog: &Catalog) -> StatusResult<()> {
+    let key = request.target.key();
+    let access = match &request.action {
+        RequestAction::Create { .. } => {
+            // The name is in the object, where roles do not look.
+            RequestAttributes { name: "", namespace: key.namespace(), ..access_to(&key, "create") }
+        }
+        RequestAction::Delete { .. } => access_to(&key, "delete"),
+        RequestAction::Update { .. } => access_to(&key, "update"),
+        RequestAction::Patch { .. } => access_to(&key, "patch"),
+    };
+    authorizer.check(&request.user, &AccessRequest::Object(access))?;
+    // A kind that is not there yet is being defined, and has all verbs.
+    if catalog.entry(&key.resource, &request.target.version).is_some_and(|entry| !entry.verbs.contains(&access.verb)) {
+        return Err(Status::method_not_allowed(format!("{} do not allow {}", key.resource, access.verb)));
+    }
+    if let RequestAction::Patch { patch: Patch::Apply(_) } = request.action {
+        let creation = AccessRequest::Object(ExtraPermission::CreateByApply.needs(access));
+        request.options.creation_refused = authorizer.refusal(&request.user, &creation);
+    }
+    Ok(())
+}

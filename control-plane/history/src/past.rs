@@ -1,0 +1,220 @@
+//! Reads a journal backwards from a view.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::File,
+    io,
+    sync::Arc,
+};
+
+use copepod_api::{
+    Key, Object, Resource, Revision, Status, StatusResult, Timestamp,
+    resource::NAMESPACES,
+    time::{self, parse_duration},
+};
+use copepod_store::View;
+use serde_json::Value;
+
+use crate::{
+    HistoryHorizon, PastChangeKind, is_churn,
+    ring::{IndexEntry, JournalSegment, KeptText},
+};
+
+/// A moment that somebody asks about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PastPoint {
+    At(Timestamp),
+    /// When the transaction with this revision was done.
+    After(Revision),
+}
+
+impl PastPoint {
+    pub fn parse(text: &str, now: Timestamp) -> StatusResult<PastPoint> {
+        let ago = || now.checked_sub(parse_duration(text)?).ok();
+        let at = || text.parse().ok().or_else(ago).map(PastPoint::At);
+        text.parse().ok().map(|revision| PastPoint::After(Revision(revision))).or_else(at).ok_or_else(|| {
+            Status::bad_request(format!(
+                "at: {text:?} is no moment: say how long ago (10m, 1h30m), a time (2030-01-31T14:00:00Z) or the number of \
+                 a transaction"
+            ))
+        })
+    }
+
+    fn is_before(self, txn: &PastTxn) -> bool {
+        match self {
+            PastPoint::At(at) => at < txn.at,
+            PastPoint::After(revision) => revision < txn.first,
+        }
+    }
+}
+
+/// An object at some moment. It is read when it is needed.
+#[derive(Clone, Default)]
+pub struct ObjectState(Option<Held>);
+
+#[derive(Clone)]
+enum Held {
+    Live(Arc<Object>),
+    Kept(Arc<File>, KeptText),
+}
+
+impl ObjectState {
+    pub fn live(view: &View, key: &Key) -> ObjectState {
+        ObjectState(view.object(key).cloned().map(Held::Live))
+    }
+
+    /// `None` if there was no such object.
+    pub fn read(&self) -> StatusResult<Option<Value>> {
+        let parse = |text: &[u8]| serde_json::from_slice(text).map(Some).map_err(Status::internal);
+        match &self.0 {
+            None => Ok(None),
+            Some(Held::Live(object)) => parse(&object.bytes()),
+            Some(Held::Kept(objects, text)) => parse(&text.read(objects).map_err(unreadable)?),
+        }
+    }
+}
+
+fn unreadable(error: io::Error) -> Status {
+    Status::internal(format!("this server's history cannot be read ({error}); ask another server"))
+}
+
+pub struct PastTxn {
+    /// The revisions of its first and last change. It is known by the last.
+    pub first: Revision,
+    pub revision: Revision,
+    pub at: Timestamp,
+    /// Both are empty if the leader was of a version without a history.
+    pub user: Arc<str>,
+    pub by: Arc<str>,
+    pub is_system: bool,
+    pub changes: Vec<PastChange>,
+}
+
+pub struct PastChange {
+    pub key: Key,
+    pub kind: PastChangeKind,
+    /// The apply set of the object.
+    pub set: Option<String>,
+    pub before: ObjectState,
+    pub after: ObjectState,
+    /// The namespace of that name has been made anew since, perhaps for somebody else.
+    pub is_of_former_namespace: bool,
+}
+
+/// A view, and the journal that leads to it.
+pub struct PastReader {
+    pub view: View,
+    rings: [Vec<JournalSegment>; 2],
+}
+
+impl PastReader {
+    pub(crate) fn new(view: View, rings: [Vec<JournalSegment>; 2]) -> PastReader {
+        PastReader { view, rings }
+    }
+
+    /// Since when all changes of a resource are known; `None`: all but the churn of controllers.
+    pub fn horizon(&self, resource: Option<&Resource>) -> HistoryHorizon {
+        let now = HistoryHorizon { revision: self.view.revision(), at: self.view.at() };
+        let [main, churn] = self.rings.each_ref().map(|ring| ring.first().map_or(now, |oldest| oldest.after));
+        if resource.is_some_and(is_churn) { main.max(churn) } else { main }
+    }
+
+    pub(crate) fn check_reaches(&self, point: PastPoint, resource: Option<&Resource>) -> StatusResult<()> {
+        let horizon = self.horizon(resource);
+        match point {
+            PastPoint::At(at) if at >= horizon.at || horizon.revision == Revision::ZERO => Ok(()),
+            PastPoint::After(revision) if revision >= horizon.revision => Ok(()),
+            _ => {
+                let of = resource.filter(|it| is_churn(it)).map(|it| format!(" of {it}")).unwrap_or_default();
+                let (at, revision) = (time::rfc3339(horizon.at), horizon.revision);
+                Err(Status::expired(format!("the history{of} goes back to {at} (transaction {revision}) only")))
+            }
+        }
+    }
+
+    /// Transactions with their changes of the selected objects, newest first.
+    pub fn transactions<'a>(
+        &'a self,
+        selects: impl Fn(&Key) -> bool + 'a,
+    ) -> impl Iterator<Item = StatusResult<PastTxn>> + 'a {
+        let mut rings = self.rings.each_ref().map(|segments| Backwards { segments, entries: Vec::new() });
+        let (mut later, mut made_anew) = (BTreeMap::<Key, ObjectState>::new(), BTreeSet::<Arc<str>>::new());
+        let mut next = move || -> io::Result<Option<PastTxn>> {
+            let newest = self.view.revision();
+            let Some(revision) = rings[0].peek(newest)?.max(rings[1].peek(newest)?) else { return Ok(None) };
+            let mut txn: Option<PastTxn> = None;
+            // A controller's transaction may have a part in each ring.
+            for (entry, objects) in rings.iter_mut().filter_map(|ring| ring.take(revision)) {
+                let IndexEntry { first, revision, at, user, by, is_system, changes } = entry;
+                let txn = txn.get_or_insert(PastTxn { first, revision, at, user, by, is_system, changes: Vec::new() });
+                for change in changes.into_iter().rev() {
+                    let is_namespace = change.key.resource == NAMESPACES;
+                    let namespace = if is_namespace { &change.key.name.name } else { &change.key.name.namespace };
+                    let is_of_former_namespace = made_anew.contains(namespace);
+                    if is_namespace && change.kind == PastChangeKind::Created {
+                        made_anew.insert(namespace.clone());
+                    }
+                    if !selects(&change.key) {
+                        continue;
+                    }
+                    let before = ObjectState(change.before.map(|text| Held::Kept(objects.clone(), text)));
+                    let after = later.insert(change.key.clone(), before.clone());
+                    let after = after.unwrap_or_else(|| ObjectState::live(&self.view, &change.key));
+                    let (key, kind, set) = (change.key, change.kind, change.set);
+                    txn.changes.push(PastChange { key, kind, set, before, after, is_of_former_namespace });
+                }
+                txn.changes.reverse();
+            }
+            Ok(txn)
+        };
+        std::iter::from_fn(move || next().map_err(unreadable).transpose())
+    }
+
+    /// For each selected object that has changed since a moment, its first change: so `before` is how it was then.
+    pub fn changed_since(
+        &self,
+        point: PastPoint,
+        resource: Option<&Resource>,
+        selects: impl Fn(&Key) -> bool,
+    ) -> StatusResult<BTreeMap<Key, PastChange>> {
+        self.check_reaches(point, resource)?;
+        let mut changed = BTreeMap::new();
+        for txn in self.transactions(selects) {
+            let txn = txn?;
+            if !point.is_before(&txn) {
+                break;
+            }
+            for mut change in txn.changes {
+                let later: Option<PastChange> = changed.remove(&change.key);
+                change.set = later.and_then(|later| later.set).or(change.set);
+                changed.insert(change.key.clone(), change);
+            }
+        }
+        Ok(changed)
+    }
+}
+
+/// The entries of a ring, newest first, with one segment in memory.
+struct Backwards<'a> {
+    /// Those not read yet.
+    segments: &'a [JournalSegment],
+    entries: Vec<(IndexEntry, Arc<File>)>,
+}
+
+impl Backwards<'_> {
+    /// The revision of the next entry that is not beyond `newest`.
+    fn peek(&mut self, newest: Revision) -> io::Result<Option<Revision>> {
+        while self.entries.is_empty()
+            && let Some((last, older)) = self.segments.split_last()
+        {
+            self.segments = older;
+            let entries = last.entries()?.into_iter().filter(|entry| entry.revision <= newest);
+            self.entries = entries.map(|entry| (entry, last.objects.clone())).collect();
+        }
+        Ok(self.entries.last().map(|(entry, _)| entry.revision))
+    }
+
+    fn take(&mut self, revision: Revision) -> Option<(IndexEntry, Arc<File>)> {
+        self.entries.pop_if(|(entry, _)| entry.revision == revision)
+    }
+}

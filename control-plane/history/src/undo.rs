@@ -1,0 +1,214 @@
+//! Works out the requests that take a transaction back. They are ordinary requests, with preconditions.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use copepod_api::{Key, Resource, Revision, Status, StatusResult, resource};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::{
+    FieldChange, ObjectState, PastChange, PastChangeKind, PastPoint, PastReader, PastTxn, changed_fields,
+    fields::{desired_state, differences, revert},
+};
+
+/// Conflicts that a refusal names.
+const CONFLICTS_MAX: usize = 20;
+
+const DEFINITIONS: Resource = Resource::known("apiextensions.k8s.io", "customresourcedefinitions");
+
+pub struct UndoStep {
+    pub key: Key,
+    /// The version of its kind that the action is written in.
+    pub version: String,
+    pub action: UndoAction,
+    /// What a patch changes.
+    pub fields: Vec<FieldChange>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub enum UndoAction {
+    Create(Value),
+    JsonPatch(Value),
+    Delete { uid: Value },
+}
+
+/// What has happened since the transaction.
+#[derive(Default)]
+struct Since {
+    /// The last transaction of a client on each object, in words.
+    last: BTreeMap<Key, String>,
+    /// Namespaces and definitions in which clients have made objects that are still there.
+    filled: BTreeSet<Key>,
+}
+
+impl Since {
+    fn add(&mut self, past: &PastReader, txn: PastTxn) {
+        let told = format!(" by {} in transaction {}", txn.user, txn.revision);
+        for PastChange { key, kind, .. } in txn.changes.into_iter().filter(|_| !txn.is_system) {
+            if kind == PastChangeKind::Created && past.view.object(&key).is_some() {
+                self.filled.insert(Key::new(resource::NAMESPACES, "", key.name.namespace.clone()));
+                self.filled.insert(Key::new(DEFINITIONS, "", key.resource.to_string()));
+            }
+            self.last.entry(key).or_insert_with(|| told.clone());
+        }
+    }
+}
+
+/// The transaction that has this revision, and the steps that undo it, in their order.
+pub fn undo(
+    past: &PastReader,
+    revision: Revision,
+    may_read: &dyn Fn(&PastChange) -> bool,
+) -> StatusResult<(PastTxn, Vec<UndoStep>)> {
+    past.check_reaches(PastPoint::After(Revision(revision.0.saturating_sub(1))), None)?;
+    let unknown =
+        || Status::new(404, "NotFound", format!("the history has no transaction {revision} that you may read"));
+    let (mut since, mut transactions) = (Since::default(), past.transactions(|_| true));
+    let txn = loop {
+        match transactions.next().transpose()? {
+            Some(txn) if txn.first > revision => since.add(past, txn),
+            Some(txn) if txn.revision >= revision && txn.changes.iter().any(may_read) => break txn,
+            _ => return Err(unknown()),
+        }
+    };
+    if !txn.changes.iter().all(may_read) {
+        let why = format!("transaction {revision} also changed objects that you may not read, so you cannot undo it");
+        return Err(Status::new(403, "Forbidden", why));
+    }
+    let (mut steps, mut conflicts) = (Vec::new(), Vec::new());
+    // Deletions follow the creations that they needed, so what is made anew comes in the right order as well.
+    for change in txn.changes.iter().rev() {
+        match step(change, ObjectState::live(&past.view, &change.key).read()?, &since)? {
+            Ok(step) => steps.extend(step),
+            Err(why) => conflicts.push(format!("{} {}: {why}", change.key.resource, change.key.name)),
+        }
+    }
+    if conflicts.is_empty() {
+        return Ok((txn, steps));
+    }
+    let n_more = conflicts.len().saturating_sub(CONFLICTS_MAX);
+    conflicts.truncate(CONFLICTS_MAX);
+    conflicts.extend((n_more > 0).then(|| format!("and {n_more} more")));
+    let why =
+        format!("transaction {revision} cannot be undone, because of later changes:\n  {}", conflicts.join("\n  "));
+    Err(Status::new(409, "Conflict", why))
+}
+
+/// The step for one object, nothing if it is as it was, or the conflict.
+fn step(change: &PastChange, current: Option<Value>, since: &Since) -> StatusResult<Result<Option<UndoStep>, String>> {
+    let by = since.last.get(&change.key);
+    let conflict = |what: &str| Ok(Err(format!("{what}{}", by.map_or("", String::as_str))));
+    let step = |object: &Value, action, fields| {
+        let version =
+            object["apiVersion"].as_str().unwrap_or_default().rsplit('/').next().unwrap_or_default().to_owned();
+        Ok(Ok(Some(UndoStep { key: change.key.clone(), version, action, fields })))
+    };
+    let is_ending = |object: &Value| !object["metadata"]["deletionTimestamp"].is_null();
+    let (before, after) = (change.before.read()?, change.after.read()?);
+    match (before, current) {
+        (None, Some(current)) if !is_ending(&current) => {
+            // What controllers have done to it since goes with it.
+            let changed = changed_fields(after, Some(current.clone()));
+            match changed.first().filter(|_| by.is_some()) {
+                Some(field) => conflict(&format!("{} was changed", field.path)),
+                None if since.filled.contains(&change.key) => Ok(Err("objects were made in it since".to_owned())),
+                None => step(&current, UndoAction::Delete { uid: current["metadata"]["uid"].clone() }, Vec::new()),
+            }
+        }
+        (None, _) => Ok(Ok(None)),
+        (Some(before), current) if change.kind == PastChangeKind::Deleted => match current {
+            _ if is_controlled(&before) => Ok(Ok(None)),
+            None => step(&before, UndoAction::Create(as_new(&change.key, before.clone())), Vec::new()),
+            Some(current) if is_ending(&current) => {
+                Ok(Err("it is still being deleted; try again when it is gone".to_owned()))
+            }
+            Some(current) if changed_fields(Some(before), Some(current.clone())).is_empty() => Ok(Ok(None)),
+            Some(_) => conflict("it was made anew"),
+        },
+        (Some(before), Some(current)) if !is_ending(&current) => {
+            let after = after.unwrap_or_default();
+            let [desired_before, desired_after] = [&before, &after].map(|state| desired_state(state.clone()));
+            let (reverted, conflicts) = revert(Some(&desired_before), Some(&desired_after), Some(&current));
+            match (conflicts.as_slice(), reverted) {
+                ([], Some(reverted)) if reverted != current => {
+                    let patch = patch(&current, &reverted, managed_fields([&before, &after, &current]));
+                    step(&current, UndoAction::JsonPatch(patch), changed_fields(Some(current.clone()), Some(reverted)))
+                }
+                ([], _) => Ok(Ok(None)),
+                (fields, _) => conflict(&format!("{} was changed again", fields.join(", "))),
+            }
+        }
+        (Some(_), _) => conflict("it was deleted"),
+    }
+}
+
+/// Its controller makes it again, if it is wanted.
+fn is_controlled(object: &Value) -> bool {
+    object["metadata"]["ownerReferences"].as_array().into_iter().flatten().any(|owner| owner["controller"] == true)
+}
+
+/// A patch that fails if one of its fields has changed meanwhile. A status may change.
+fn patch(current: &Value, reverted: &Value, managed_fields: Vec<Value>) -> Value {
+    let mut operations = vec![json!({"op": "test", "path": "/metadata/uid", "value": current["metadata"]["uid"]})];
+    for FieldChange { pointer, before, after, .. } in differences(current, reverted) {
+        let operation = if before.is_some() { "replace" } else { "add" };
+        operations.extend(before.map(|value| json!({"op": "test", "path": pointer, "value": value})));
+        operations.push(match after {
+            Some(value) => json!({"op": operation, "path": pointer, "value": value}),
+            None => json!({"op": "remove", "path": pointer}),
+        });
+    }
+    operations.push(json!({"op": "add", "path": "/metadata/managedFields", "value": managed_fields}));
+    operations.into()
+}
+
+/// Gives fields back to the managers that had them, so that the next apply meets no conflict.
+fn managed_fields(states: [&Value; 3]) -> Vec<Value> {
+    let states = states.map(|object| {
+        let id = |entry: &Value| ["manager", "operation", "subresource"].map(|field| entry[field].to_string());
+        let entries = object["metadata"]["managedFields"].as_array().into_iter().flatten();
+        entries.map(|entry| (id(entry), entry)).collect::<BTreeMap<_, _>>()
+    });
+    let ids: BTreeSet<_> = states.iter().flat_map(BTreeMap::keys).collect();
+    let entry = |id| {
+        let [before, after, current] = states.each_ref().map(|entries| entries.get(id).copied());
+        let mut entry = current.or(before)?.clone();
+        if entry["subresource"] == "status" {
+            return current.cloned();
+        }
+        let [before, after, current] = [before, after, current].map(|entry| entry?.get("fieldsV1"));
+        entry["fieldsV1"] = revert(before, after, current).0?;
+        Some(entry)
+    };
+    ids.into_iter().filter_map(entry).collect()
+}
+
+/// A deleted object without what belonged to its former life.
+fn as_new(key: &Key, mut object: Value) -> Value {
+    const OF_LIFE: [&str; 5] =
+        ["uid", "resourceVersion", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds"];
+    let is_bound_by_controller = !object["metadata"]["annotations"]["pv.kubernetes.io/bound-by-controller"].is_null();
+    let has_generated_selector =
+        key.resource == Resource::known("batch", "jobs") && object["spec"]["manualSelector"] != true;
+    let mut remove = |pointer: &str, is_removed: &dyn Fn(&str) -> bool| {
+        if let Some(Value::Object(fields)) = object.pointer_mut(pointer) {
+            fields.retain(|name, _| !is_removed(name));
+        }
+    };
+    remove("", &|name| name == "status");
+    remove("/metadata", &|name| OF_LIFE.contains(&name));
+    if key.resource == resource::PERSISTENT_VOLUME_CLAIMS && is_bound_by_controller {
+        remove("/spec", &|name| name == "volumeName");
+        remove("/metadata/annotations", &|name| {
+            name.starts_with("pv.kubernetes.io/") || name.ends_with("/selected-node")
+        });
+    }
+    if has_generated_selector {
+        remove("/spec", &|name| name == "selector");
+        for labels in ["/metadata/labels", "/spec/template/metadata/labels"] {
+            remove(labels, &|name| name.ends_with("controller-uid"));
+        }
+    }
+    object
+}

@@ -1,0 +1,48 @@
+//! Connects the journal of the history to this server's replica.
+
+use std::{fs, io, path::Path, sync::Arc, time::Duration};
+
+use copepod_api::{Timestamp, request::txn::TxnOrigin};
+use copepod_history::{HistoryJournal, HistoryLimits};
+use copepod_replica::TxnObserver;
+use copepod_store::{View, WatchEvent};
+
+use crate::ServerError;
+
+/// How often what is queued is written. A question writes it at once.
+const FLUSH_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Opens the journal of a server whose log is in `raft`; `None` if it is to keep none.
+pub fn open(directory: &Path, raft: &Path, limits: HistoryLimits) -> Result<Option<Arc<HistoryJournal>>, ServerError> {
+    let failed = |error: io::Error| ServerError::Disk { path: directory.to_owned(), cause: error.to_string() };
+    // Without its log, a journal may be of another cluster.
+    if directory.exists() && (limits.keep.is_zero() || !raft.exists()) {
+        fs::remove_dir_all(directory).map_err(failed)?;
+    }
+    if limits.keep.is_zero() {
+        return Ok(None);
+    }
+    let journal = Arc::new(HistoryJournal::open(directory, limits).map_err(failed)?);
+    let weak = Arc::downgrade(&journal);
+    let write = move || {
+        while let Some(journal) = weak.upgrade() {
+            journal.flush(Timestamp::now());
+            drop(journal);
+            std::thread::sleep(FLUSH_INTERVAL);
+        }
+    };
+    std::thread::Builder::new().name("history".to_owned()).spawn(write).map_err(failed)?;
+    Ok(Some(journal))
+}
+
+pub struct HistoryRecorder(pub Arc<HistoryJournal>);
+
+impl TxnObserver for HistoryRecorder {
+    fn applied(&self, before: &View, after: &View, origin: Option<TxnOrigin>, events: &[WatchEvent]) {
+        self.0.record(before, after, origin, events);
+    }
+
+    fn before_snapshot(&self) {
+        self.0.sync(Timestamp::now());
+    }
+}

@@ -1,0 +1,101 @@
+//! Directories as transactions, and their history, as the command line shows them.
+
+use std::fs;
+
+use crate::cluster::harness::{LabCluster, text};
+
+fn config(name: &str, value: &str) -> String {
+    format!("---\napiVersion: v1\nkind: ConfigMap\nmetadata: {{name: {name}}}\ndata:\n  key: {value}\n")
+}
+
+/// The number of the last transaction in a history.
+fn last(history: &str) -> &str {
+    history.lines().rev().find(|line| !line.starts_with(' ')).unwrap().split(' ').next().unwrap()
+}
+
+#[test]
+fn a_directory_is_pruned_and_that_is_undone_under_another_leader() {
+    let cluster = LabCluster::up(3, 0);
+    let directory = cluster.directory().join("app");
+    let path = directory.display().to_string();
+    fs::create_dir_all(&directory).unwrap();
+    fs::write(directory.join("a.yaml"), config("a", "one")).unwrap();
+    fs::write(directory.join("b.yaml"), config("b", "one")).unwrap();
+    assert_eq!(cluster.ok(&["apply", "-f", &path]), "configmap/a created\nconfigmap/b created\n");
+    let first = last(&cluster.ok(&["history", "-f", &path])).to_owned();
+
+    fs::write(directory.join("a.yaml"), config("a", "two")).unwrap();
+    fs::remove_file(directory.join("b.yaml")).unwrap();
+    assert_eq!(
+        cluster.ok(&["plan", "-f", &path, "--prune"]),
+        "configmap/a would be changed\nconfigmap/b would be deleted\n"
+    );
+    assert_eq!(cluster.ok(&["apply", "-f", &path, "--prune"]), "configmap/a configured\nconfigmap/b deleted\n");
+
+    let leader = cluster.leader();
+    let kubeconfig = cluster.directory().join(&leader).join("admin.kubeconfig").display().to_string();
+    cluster.ok(&["lab", "stop", &leader]);
+    cluster.ok(&["lab", "heal", &leader]);
+    let history = ["--kubeconfig", &kubeconfig, "history", "-f", &path];
+    cluster.until("it is back, and a server leads", || cluster.try_run(&history).status.success());
+    let history = cluster.ok(&history);
+    assert!(history.contains("configmap/a changed: data.key") && history.contains("configmap/b deleted"), "{history}");
+    assert_eq!(cluster.get(&["configmap", "b", "--at", &first])["data"]["key"], "one");
+    let diff = "configmap/a changed\n  - data.key: \"one\"\n  + data.key: \"two\"\nconfigmap/b deleted\n";
+    assert_eq!(cluster.ok(&["diff", "-f", &path, "--at", &first]), diff);
+
+    let said = cluster.fails(&["undo", &first]);
+    assert!(said.contains("data.key was changed by admin in transaction"), "{said}");
+    let unasked =
+        text(&cluster.command(&["undo", last(&history)]).stdin(std::process::Stdio::null()).output().unwrap());
+    assert!(unasked.contains("configmap/b would be created") && unasked.contains("--yes"), "{unasked}");
+    assert!(cluster.get(&["configmap", "b"]).is_null());
+    cluster.ok(&["undo", last(&history), "--yes"]);
+    assert_eq!(["a", "b"].map(|name| cluster.get(&["configmap", name])["data"]["key"].clone()), ["one"; 2]);
+}
+
+#[test]
+fn a_bundle_beyond_one_transaction_is_checked_whole_before_its_parts_are_applied() {
+    let cluster = LabCluster::up(1, 0);
+    let file = cluster.directory().join("bundle.yaml");
+    let apply = ["apply", "-f", file.to_str().unwrap(), "-n", "big", "--prune"];
+    let bundle = |n_objects: usize, end: &str| {
+        let objects: String = (0..n_objects).map(|n| config(&format!("m{n}"), &"x".repeat(900_000))).collect();
+        fs::write(&file, format!("{{apiVersion: v1, kind: Namespace, metadata: {{name: big}}}}\n{objects}{end}"))
+            .unwrap();
+    };
+    bundle(11, &config("last", "[]"));
+    let said = cluster.fails(&apply);
+    assert!(said.contains("bundle.yaml:73:3 (key: [])") && !said.contains("not found"), "{said}");
+    assert!(cluster.get(&["namespace", "big"]).is_null());
+    bundle(11, &config("last", "one"));
+    assert_eq!(cluster.ok(&apply).matches(" created\n").count(), 13);
+    bundle(11, "");
+    assert!(cluster.ok(&apply).ends_with("configmap/m10 unchanged\nconfigmap/last deleted\n"));
+}
+
+#[test]
+fn waiting_ends_with_readiness_or_with_the_reason() {
+    let cluster = LabCluster::up(1, 1);
+    let file = cluster.directory().join("web.yaml");
+    let apply = |image: &str, cpu: &str| {
+        let container =
+            format!("{{name: c, image: '{image}', command: [sleep, '3600'], resources: {{requests: {{cpu: {cpu}}}}}}}");
+        let pod = format!(
+            "{{metadata: {{labels: {{app: web}}}}, spec: {{terminationGracePeriodSeconds: 0, containers: [{container}]}}}}"
+        );
+        let spec = format!("{{selector: {{matchLabels: {{app: web}}}}, template: {pod}}}");
+        fs::write(&file, format!("{{apiVersion: apps/v1, kind: Deployment, metadata: {{name: web}}, spec: {spec}}}"))
+            .unwrap();
+        let output = cluster.try_run(&["apply", "-f", file.to_str().unwrap(), "--wait", "--timeout", "1m"]);
+        (output.status.success(), text(&output))
+    };
+    let busybox = "copepod.local/busybox:1";
+    for (image, cpu, reason) in [("No Image", "1m", "InvalidImageName"), (busybox, "500", "Insufficient cpu")] {
+        let (is_ready, said) = apply(image, cpu);
+        assert!(!is_ready && said.contains("web cannot become ready") && said.contains(reason), "{said}");
+    }
+    let (is_ready, said) = apply(busybox, "1m");
+    assert!(is_ready && said.contains("deployment.apps/web is ready"), "{said}");
+    assert_eq!(cluster.ready_pods("web").len(), 1);
+}
