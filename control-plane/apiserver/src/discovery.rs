@@ -200,10 +200,11 @@ fn with_etag(mut response: Response, document: &[u8], headers: &HeaderMap) -> Re
 fn groups<'a>(offer: &'a ServedApis<'_>) -> Vec<(&'a str, Vec<&'a str>)> {
     let of_rows = offer.catalog.entries().iter().map(|entry| (&*entry.kind.group, &*entry.kind.version));
     let of_others = unstored_resources().map(|other| (other.group, other.version));
-    let mut groups: Vec<(&str, Vec<&str>)> = Vec::new();
+    let (mut groups, mut places): (Vec<(&str, Vec<&str>)>, _) = (Vec::new(), BTreeMap::new());
     let of_programs = offer.registrations.remotes().map(|(group, version, _)| (group, version));
     for (group, version) in of_rows.chain(of_others).chain(of_programs) {
-        match groups.iter_mut().find(|(known, _)| *known == group) {
+        let place = *places.entry(group).or_insert(groups.len());
+        match groups.get_mut(place) {
             Some((_, versions)) if versions.contains(&version) => {}
             Some((_, versions)) => versions.push(version),
             None => groups.push((group, vec![version])),
@@ -222,8 +223,13 @@ fn api_group(group: &str, versions: &[&str]) -> Value {
     })
 }
 
-fn rows_of<'a>(catalog: &'a Catalog, group: &'a str, version: &'a str) -> impl Iterator<Item = &'a Arc<KindEntry>> {
-    catalog.entries().iter().filter(move |entry| entry.kind.group == group && entry.kind.version == version)
+/// The kinds of each group and version, in the order of the catalog.
+pub fn kinds_by_version(catalog: &Catalog) -> BTreeMap<(&str, &str), Vec<&Arc<KindEntry>>> {
+    let mut kinds: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for entry in catalog.entries() {
+        kinds.entry((&*entry.kind.group, &*entry.kind.version)).or_default().push(entry);
+    }
+    kinds
 }
 
 /// A resource that is served and never stored, and so has no entry in the catalog.
@@ -278,11 +284,10 @@ fn unstored_resources_of<'a>(group: &'a str, version: &'a str) -> impl Iterator<
 
 /// `APIResourceList` of a group and version.
 fn resources(offer: &ServedApis<'_>, group: &str, version: &str) -> StatusResult<Value> {
-    if !groups(offer).iter().any(|(known, versions)| *known == group && versions.contains(&version)) {
-        return Err(Status::no_such_path());
-    }
     let mut resources = Vec::new();
-    for entry in rows_of(offer.catalog, group, version) {
+    for entry in
+        offer.catalog.entries().iter().filter(|entry| entry.kind.group == group && entry.kind.version == version)
+    {
         let kind = &entry.kind;
         let mut resource = json!({
             "name": kind.plural, "singularName": kind.singular, "namespaced": kind.is_namespaced(),
@@ -315,6 +320,9 @@ fn resources(offer: &ServedApis<'_>, group: &str, version: &str) -> StatusResult
         }
         resources.push(resource);
     }
+    if resources.is_empty() && offer.registrations.remote(group, version).is_none() {
+        return Err(Status::no_such_path());
+    }
     let group_version = openapi::group_path(group, version);
     let group_version = group_version.trim_start_matches("/apis/").trim_start_matches("/api/");
     Ok(json!({
@@ -333,6 +341,7 @@ fn add_names(resource: &mut Value, kind: &Kind) {
 
 /// The aggregated document: of the core group, or of all others.
 fn aggregated_document(offer: &ServedApis<'_>, core: bool, version: &str) -> Value {
+    let kinds = kinds_by_version(offer.catalog);
     let items: Vec<Value> = groups(offer)
         .into_iter()
         .filter(|(group, _)| group.is_empty() == core)
@@ -345,8 +354,12 @@ fn aggregated_document(offer: &ServedApis<'_>, core: bool, version: &str) -> Val
                         let unknown = || json!({"version": version, "resources": [], "freshness": "Stale"});
                         return discovered.cloned().unwrap_or_else(unknown);
                     }
-                    let mut resources: Vec<Value> =
-                        rows_of(offer.catalog, group, version).map(|entry| aggregated_resource(entry)).collect();
+                    let mut resources: Vec<Value> = kinds
+                        .get(&(group, *version))
+                        .into_iter()
+                        .flatten()
+                        .map(|entry| aggregated_resource(entry))
+                        .collect();
                     resources.extend(unstored_resources_of(group, version).map(|other| {
                         let mut resource = json!({
                             "resource": other.plural, "singularResource": other.singular,

@@ -4,6 +4,7 @@ pub(crate) mod continue_token;
 pub(crate) mod conversion;
 pub(crate) mod list;
 pub(crate) mod list_at_revision;
+pub(crate) mod list_body;
 pub(crate) mod list_options;
 pub(crate) mod page_offset;
 pub(crate) mod read;

@@ -2,36 +2,49 @@
 //!
 //! v3 has an index and a document for each group and version; v2 has one document for everything.
 //!
-//! Documents are generated on request, and only their hashes are kept. Clients read a few documents once and cache them
-//! by hash, while every server would hold all of them in memory forever.
+//! Documents of v3 are generated on request, and only their hashes are kept, each for as long as its kinds stay the same.
+//! Clients read a few documents once and cache them by hash, while every server would hold all of them in memory forever.
+//! The document of v2 takes seconds to make, so it is kept, compressed.
 
 mod gnostic_v2;
 mod gnostic_v3;
+mod packed;
+#[cfg(test)]
+mod tests;
 mod v2;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Weak},
+};
 
 use axum::{body::Body, response::Response};
 use copepod_api::{
     Status, StatusResult,
     schema::openapi::{self, ServedKind},
 };
-use copepod_registry::Catalog;
+use copepod_registry::{Catalog, KindEntry};
 use http::{
     HeaderMap, HeaderValue, StatusCode, Uri,
     header::{CACHE_CONTROL, ETAG, IF_NONE_MATCH, LOCATION, VARY},
 };
 use serde_json::{Map, Value};
-use tokio::sync::Semaphore;
+use tokio::sync::Mutex;
 
-use crate::requests::{
-    negotiation::{self, Encoding},
-    query::Query,
-    response,
+use self::packed::PackedDocument;
+use crate::{
+    discovery::kinds_by_version,
+    requests::{
+        compression,
+        negotiation::{self, Encoding},
+        query::Query,
+        response,
+    },
 };
 
-/// Generating documents keeps a processor busy for a moment, so only one request does it at a time.
-static GENERATION_TURN: Semaphore = Semaphore::const_new(1);
+/// Generating documents keeps a processor busy for a moment, so only the request that holds one of these does it.
+static HASHES: Mutex<DocumentHashes> = Mutex::const_new(DocumentHashes(BTreeMap::new()));
+static LAST_V2: Mutex<Option<KeptV2>> = Mutex::const_new(None);
 
 /// The document of a hash never changes, so clients may keep it for the longest time that caches allow.
 const CACHE_FOREVER: &str = "public, immutable, max-age=31536000";
@@ -46,7 +59,7 @@ pub async fn answer(
 ) -> StatusResult<Response> {
     // The index exists in JSON only, whatever else the client accepts.
     let Some(path) = path.map(str::to_owned) else {
-        let mut index = make(move || index(&catalog)).await?;
+        let mut index = make(&HASHES, move |hashes| hashes.index(&catalog)).await?;
         if let Some(paths) = index["paths"].as_object_mut() {
             paths.extend(programs);
         }
@@ -61,7 +74,8 @@ pub async fn answer(
     };
     let in_protobuf = wants_protobuf(headers, [gnostic_v3::MEDIA_TYPE, gnostic_v3::ACCEPT_NAME])?;
     let (own_path, own_catalog) = (path.clone(), catalog.clone());
-    let hash = make(move || hash(&own_catalog, &own_path)).await?.ok_or_else(Status::no_such_path)?;
+    let hash =
+        make(&HASHES, move |hashes| hashes.of_path(&own_catalog, &own_path)).await?.ok_or_else(Status::no_such_path)?;
     let tag = format!("\"{hash}\"");
     let query = Query::of(uri)?;
     let mut response = match (query.text("hash"), known(headers, &tag)) {
@@ -75,11 +89,11 @@ pub async fn answer(
         (_, true) => empty_response(StatusCode::NOT_MODIFIED),
         (requested_hash, false) => {
             let is_for_good = requested_hash.is_some();
-            let make_it = move || {
-                let document = document(&catalog, &path)?;
+            let make_it = move |_: &mut DocumentHashes| {
+                let document = document(&kinds_at(&catalog, &path))?;
                 Some(if in_protobuf { gnostic_v3::document(&document) } else { document.to_string().into_bytes() })
             };
-            let document = make(make_it).await?.ok_or_else(Status::no_such_path)?;
+            let document = make(&HASHES, make_it).await?.ok_or_else(Status::no_such_path)?;
             let mut response = match in_protobuf {
                 true => response::typed(200, gnostic_v3::MEDIA_TYPE, document),
                 false => response::json(200, document, Encoding::Json),
@@ -94,10 +108,13 @@ pub async fn answer(
     Ok(response)
 }
 
-/// Runs `make` on a blocking thread, one call at a time.
-async fn make<T: Send + 'static>(make: impl FnOnce() -> T + Send + 'static) -> StatusResult<T> {
-    let _turn = GENERATION_TURN.acquire().await.map_err(Status::internal)?;
-    tokio::task::spawn_blocking(make).await.map_err(Status::internal)
+/// Runs `make` on a blocking thread, one call at a time for each state.
+async fn make<S: Send, T: Send + 'static>(
+    state: &'static Mutex<S>,
+    make: impl FnOnce(&mut S) -> T + Send + 'static,
+) -> StatusResult<T> {
+    let mut state = state.lock().await;
+    tokio::task::spawn_blocking(move || make(&mut state)).await.map_err(Status::internal)
 }
 
 /// Whether the client has the document with this tag.
@@ -115,20 +132,16 @@ fn tagged(response: &mut Response, tag: &str) {
     if let Ok(tag) = HeaderValue::from_str(tag) {
         response.headers_mut().insert(ETAG, tag);
     }
-    response.headers_mut().insert(VARY, HeaderValue::from_static("Accept"));
+    response.headers_mut().append(VARY, HeaderValue::from_static("Accept"));
 }
 
-/// `api/v1`, `apis/apps/v1` and so on, each with its group and version.
-fn paths(catalog: &Catalog) -> Vec<(String, &str, &str)> {
-    let mut paths: Vec<(String, &str, &str)> = Vec::new();
-    for entry in catalog.entries() {
-        let (group, version) = (&*entry.kind.group, &*entry.kind.version);
-        let path = openapi::group_path(group, version).trim_start_matches('/').to_owned();
-        if !paths.iter().any(|(known, ..)| *known == path) {
-            paths.push((path, group, version));
-        }
-    }
-    paths
+/// `api/v1`, `apis/apps/v1` and so on.
+fn path_of(entry: &KindEntry) -> String {
+    openapi::group_path(&entry.kind.group, &entry.kind.version).trim_start_matches('/').to_owned()
+}
+
+fn kinds_at<'a>(catalog: &'a Catalog, path: &str) -> Vec<&'a Arc<KindEntry>> {
+    catalog.entries().iter().filter(|entry| path.ends_with(&*entry.kind.version) && path_of(entry) == path).collect()
 }
 
 /// Whether the client wants protobuf, by one of these names, and not JSON.
@@ -144,8 +157,33 @@ fn wants_protobuf(headers: &HeaderMap, names: [&str; 2]) -> StatusResult<bool> {
     known.ok_or_else(|| Status::not_acceptable(format!("only application/json and {} are served here", names[0])))
 }
 
-/// The tag of the last v2 document, for clients that ask whether it changed.
-static LAST_V2_TAG: Mutex<Option<(Arc<Catalog>, String)>> = Mutex::new(None);
+/// The last document of v2, and what it was made of.
+struct KeptV2 {
+    catalog: Weak<Catalog>,
+    programs: Vec<(Arc<Value>, String)>,
+    tag: String,
+    json: PackedDocument,
+    protobuf: PackedDocument,
+}
+
+impl KeptV2 {
+    fn make(catalog: &Arc<Catalog>, programs: Vec<(Arc<Value>, String)>) -> KeptV2 {
+        let mut whole = v2::V2Document::default();
+        let mut groups = kinds_by_version(catalog);
+        // In the order of the catalog: of definitions with one name the first counts, and built-in kinds come first.
+        let groups =
+            catalog.entries().iter().filter_map(|entry| groups.remove(&(&*entry.kind.group, &*entry.kind.version)));
+        groups.filter_map(|kinds| document(&kinds)).for_each(|group| whole.add_group(group));
+        whole.add_kinds();
+        programs.iter().for_each(|(program, prefix)| whole.add_extension(program, prefix));
+        let (tag, json) = {
+            let json = whole.to_json();
+            (format!("\"{}\"", openapi::hash(&json)), PackedDocument::of(&json))
+        };
+        let protobuf = PackedDocument::of(&gnostic_v2::document(&whole));
+        KeptV2 { catalog: Arc::downgrade(catalog), programs, tag, json, protobuf }
+    }
+}
 
 /// The document of v2. `programs`: the documents of extension API servers, each with the path prefix that it may
 /// define.
@@ -155,50 +193,27 @@ pub async fn answer_v2(
     headers: &HeaderMap,
 ) -> StatusResult<Response> {
     let in_protobuf = wants_protobuf(headers, [gnostic_v2::MEDIA_TYPE, gnostic_v2::ACCEPT_NAME])?;
-    let last = LAST_V2_TAG.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    let is_ours = programs.is_empty();
-    if let Some((of, tag)) = last
-        && is_ours
-        && Arc::ptr_eq(&of, &catalog)
-        && known(headers, &tag)
-    {
-        let mut response = empty_response(StatusCode::NOT_MODIFIED);
-        tagged(&mut response, &tag);
-        return Ok(response);
-    }
-    let (document, tag) = make(move || {
-        let groups = paths(&catalog).into_iter().map(|(_, group, version)| of_group(&catalog, group, version));
-        let mut document = v2::document(groups);
-        programs.iter().for_each(|(program, prefix)| v2::add(&mut document, program, prefix));
-        let text = document.to_string();
-        let tag = format!("\"{}\"", openapi::hash(text.as_bytes()));
-        if is_ours {
-            *LAST_V2_TAG.lock().unwrap_or_else(PoisonError::into_inner) = Some((catalog.clone(), tag.clone()));
-        }
-        (if in_protobuf { gnostic_v2::document(&document) } else { text.into_bytes() }, tag)
+    let (document, tag) = make(&LAST_V2, move |last| {
+        last.take_if(|last| !std::ptr::eq(last.catalog.as_ptr(), &*catalog) || last.programs != programs);
+        let kept = last.get_or_insert_with(|| KeptV2::make(&catalog, programs));
+        (if in_protobuf { &kept.protobuf } else { &kept.json }.clone(), kept.tag.clone())
     })
     .await?;
-    let mut response = match in_protobuf {
-        _ if known(headers, &tag) => empty_response(StatusCode::NOT_MODIFIED),
-        true => response::typed(200, gnostic_v2::MEDIA_TYPE, document),
-        false => response::json(200, document, Encoding::Json),
+    let media_type = if in_protobuf { gnostic_v2::MEDIA_TYPE } else { "application/json" };
+    let mut response = match known(headers, &tag) {
+        true => empty_response(StatusCode::NOT_MODIFIED),
+        false => document.response(media_type, compression::accepts_gzip(headers)),
     };
     tagged(&mut response, &tag);
     Ok(response)
 }
 
-fn document(catalog: &Catalog, path: &str) -> Option<Value> {
-    let (_, group, version) = paths(catalog).into_iter().find(|(own, ..)| own == path)?;
-    Some(of_group(catalog, group, version))
-}
-
-fn of_group(catalog: &Catalog, group: &str, version: &str) -> Value {
-    let served: Vec<ServedKind<'_>> = catalog
-        .entries()
-        .iter()
-        .filter(|entry| entry.kind.group == group && entry.kind.version == version)
-        .map(|entry| ServedKind { kind: &entry.kind, verbs: entry.verbs })
-        .collect();
+/// The document of v3 for the kinds of one group and version; `None` if there are none.
+fn document(kinds: &[&Arc<KindEntry>]) -> Option<Value> {
+    let first = &kinds.first()?.kind;
+    let served: Vec<ServedKind<'_>> =
+        kinds.iter().map(|entry| ServedKind { kind: &entry.kind, verbs: entry.verbs }).collect();
+    let (group, version) = (&first.group, &first.version);
     let mut document = openapi::document(group, version, &served);
     // Clients in Go drop an empty list when they write the document again, and then find that its hash differs.
     let items = document["paths"].as_object_mut().into_iter().flat_map(|paths| paths.values_mut());
@@ -208,35 +223,34 @@ fn of_group(catalog: &Catalog, group: &str, version: &str) -> Value {
             operation.remove("parameters");
         }
     }
-    document
+    Some(document)
 }
 
-/// The paths and hashes of the documents.
-type Hashes = Arc<Vec<(String, String)>>;
+/// The hash of each document of v3 by its path, with the kinds that it was made of. These are not kept alive by it.
+#[derive(Default)]
+struct DocumentHashes(BTreeMap<String, (Vec<Weak<KindEntry>>, String)>);
 
-/// The hashes for the last catalog. Computing them generates all documents, and clients read the index often.
-static LAST_HASHES: Mutex<Option<(Arc<Catalog>, Hashes)>> = Mutex::new(None);
-
-fn hashes(catalog: &Arc<Catalog>) -> Hashes {
-    let mut hashed = LAST_HASHES.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some((of, hashes)) = &*hashed
-        && Arc::ptr_eq(of, catalog)
-    {
-        return hashes.clone();
+impl DocumentHashes {
+    fn of_kinds(&mut self, kinds: &[&Arc<KindEntry>]) -> Option<(String, String)> {
+        let path = path_of(kinds.first()?);
+        let is_current =
+            |made_of: &[Weak<KindEntry>]| made_of.iter().map(Weak::as_ptr).eq(kinds.iter().map(|it| Arc::as_ptr(it)));
+        if !self.0.get(&path).is_some_and(|(made_of, _)| is_current(made_of)) {
+            let hash = openapi::hash(document(kinds)?.to_string().as_bytes());
+            self.0.insert(path.clone(), (kinds.iter().map(|entry| Arc::downgrade(entry)).collect(), hash));
+        }
+        let hash = self.0.get(&path)?.1.clone();
+        Some((path, hash))
     }
-    let hash = |(path, ..): (String, _, _)| {
-        let hash = openapi::hash(document(catalog, &path).unwrap_or_default().to_string().as_bytes());
-        (path, hash)
-    };
-    let hashes: Hashes = Arc::new(paths(catalog).into_iter().map(hash).collect());
-    *hashed = Some((catalog.clone(), hashes.clone()));
-    hashes
-}
 
-fn hash(catalog: &Arc<Catalog>, path: &str) -> Option<String> {
-    hashes(catalog).iter().find(|(own, _)| own == path).map(|(_, hash)| hash.clone())
-}
+    fn of_path(&mut self, catalog: &Catalog, path: &str) -> Option<String> {
+        self.of_kinds(&kinds_at(catalog, path)).map(|(_, hash)| hash)
+    }
 
-fn index(catalog: &Arc<Catalog>) -> Value {
-    openapi::index(hashes(catalog).iter().map(|(path, hash)| (path.as_str(), hash.as_str())))
+    fn index(&mut self, catalog: &Catalog) -> Value {
+        let all: BTreeMap<String, String> =
+            kinds_by_version(catalog).values().filter_map(|kinds| self.of_kinds(kinds)).collect();
+        self.0.retain(|path, _| all.contains_key(path));
+        openapi::index(all.iter().map(|(path, hash)| (path.as_str(), hash.as_str())))
+    }
 }

@@ -15,6 +15,7 @@ pub fn encode_object(known: &ProtobufKind, object: &Value) -> Vec<u8> {
         encoder::message(&mut raw, known.message, object);
     }
     let mut out = envelope_header(&known.api_version, &known.kind, raw.len());
+    out.reserve(raw.len() + TAIL.len());
     out.extend_from_slice(&raw);
     out.extend_from_slice(TAIL);
     out
@@ -22,7 +23,7 @@ pub fn encode_object(known: &ProtobufKind, object: &Value) -> Vec<u8> {
 
 /// The part of a body before a message of this length.
 fn envelope_header(api_version: &str, kind: &str, length: usize) -> Vec<u8> {
-    let mut out = Vec::with_capacity(MAGIC.len() + api_version.len() + kind.len() + 24 + length);
+    let mut out = Vec::with_capacity(MAGIC.len() + api_version.len() + kind.len() + 24);
     out.extend_from_slice(MAGIC);
     put_message(&mut out, 1, |out| {
         put_bytes(out, 1, api_version.as_bytes());
@@ -35,41 +36,27 @@ fn envelope_header(api_version: &str, kind: &str, length: usize) -> Vec<u8> {
 /// Empty `contentEncoding` and `contentType`: the message is plain protobuf.
 const TAIL: &[u8] = &[3 << 3 | 2, 0, 4 << 3 | 2, 0];
 
-/// Encodes the items of a list one by one. Their total length precedes them in the body, so they are buffered until the
-/// last.
-pub struct ListEncoder {
-    item: ProtobufKind,
-    written: Vec<u8>,
+/// Appends one item of a list.
+pub fn encode_list_item(out: &mut Vec<u8>, item: &ProtobufKind, object: &Value) {
+    put_message(out, 2, |out| {
+        if let Some(object) = object.as_object() {
+            encoder::message(out, item.message, object);
+        }
+    });
 }
 
-impl ListEncoder {
-    pub fn new(item: ProtobufKind) -> ListEncoder {
-        ListEncoder { item, written: Vec::new() }
-    }
-
-    pub fn push(&mut self, object: &Value) {
-        put_message(&mut self.written, 2, |out| {
-            if let Some(object) = object.as_object() {
-                encoder::message(out, self.item.message, object);
-            }
-        });
-    }
-}
-
-/// The body of a list in two pieces. Its `kind` is that of the items with `List` appended.
-pub fn encode_list(parts: ListEncoder, metadata: &Value) -> [Vec<u8>; 2] {
+/// What comes before and after the items of a list, which are `items_len` bytes together. Its `kind` is that of the items
+/// with `List` appended.
+pub fn encode_list_frame(item: &ProtobufKind, metadata: &Value, items_len: usize) -> [Vec<u8>; 2] {
     let mut own = Vec::new();
     put_message(&mut own, 1, |out| {
         if let Some(metadata) = metadata.as_object() {
             encoder::message(out, "meta.ListMeta", metadata);
         }
     });
-    let kind = format!("{}List", parts.item.kind);
-    let mut out = envelope_header(&parts.item.api_version, &kind, own.len() + parts.written.len());
-    out.extend_from_slice(&own);
-    let mut items = parts.written;
-    items.extend_from_slice(TAIL);
-    [out, items]
+    let mut head = envelope_header(&item.api_version, &format!("{}List", item.kind), own.len() + items_len);
+    head.extend_from_slice(&own);
+    [head, TAIL.to_vec()]
 }
 
 /// Encodes one watch event: its length in four bytes, then a `meta.WatchEvent` with the object's body.

@@ -15,7 +15,7 @@ mod tests;
 pub mod wire_format;
 
 pub use decoder::decode;
-pub use envelope::{ListEncoder, encode_list, encode_object, encode_watch_event};
+pub use envelope::{encode_list_frame, encode_list_item, encode_object, encode_watch_event};
 pub use message_types::{ProtobufKind, protobuf_kind};
 
 pub const MEDIA_TYPE: &str = "application/vnd.kubernetes.protobuf";

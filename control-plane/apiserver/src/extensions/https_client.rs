@@ -3,7 +3,11 @@
 //! Servers are not part of the pod network. A service is therefore reached through a tunnel to the node of one of its
 //! pods, like the proxy subresources.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    sync::{Arc, Mutex, PoisonError},
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use copepod_api::{Status, resource::SERVICES};
@@ -216,14 +220,26 @@ pub fn tls_config(
     builder.with_client_auth_cert(vec![certificate], key).map_err(|error| error.to_string())
 }
 
+/// To read the machine's certificates takes longer than most calls. An authority that is added counts after this time.
+const MACHINE_ROOTS_KEPT: Duration = Duration::from_secs(30);
+
+fn machine_roots() -> Result<Arc<TrustedCertificates>, String> {
+    static KEPT: Mutex<Option<(Instant, Arc<TrustedCertificates>)>> = Mutex::new(None);
+    let mut kept = KEPT.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some((_, roots)) = kept.as_ref().filter(|(read, _)| read.elapsed() < MACHINE_ROOTS_KEPT) {
+        return Ok(roots.clone());
+    }
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    let roots =
+        TrustedCertificates::from_roots(roots).map_err(|error| format!("this machine trusts nobody: {error}"))?;
+    Ok(kept.insert((Instant::now(), roots)).1.clone())
+}
+
 /// The CA certificates of a `caBundle` (PEM, in base64), or those that this machine trusts.
 pub fn trust_roots(bundle: Option<&str>) -> Result<Arc<TrustedCertificates>, String> {
     use base64::{Engine, engine::general_purpose::STANDARD};
-    let Some(bundle) = bundle.filter(|bundle| !bundle.is_empty()) else {
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        return TrustedCertificates::from_roots(roots).map_err(|error| format!("this machine trusts nobody: {error}"));
-    };
+    let Some(bundle) = bundle.filter(|bundle| !bundle.is_empty()) else { return machine_roots() };
     let pem = STANDARD.decode(bundle).map_err(|error| format!("caBundle is not base64: {error}"))?;
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
     let certificates = certificates.map_err(|error| format!("caBundle is not PEM: {error}"))?;

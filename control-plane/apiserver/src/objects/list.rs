@@ -2,32 +2,21 @@
 
 use std::{ops::Bound, sync::Arc};
 
-use axum::{body::Body, response::Response};
-use bytes::Bytes;
+use axum::response::Response;
 use copepod_api::{Object, Revision, Status, StatusResult, Timestamp};
 use copepod_registry::KindEntry;
 use copepod_store::View;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::{
     objects::{
         continue_token::{self, PageStart},
         list_at_revision::{self, PastObjects},
-        list_options, page_offset, read,
+        list_body, list_options, read,
         selection::Selection,
-        shape,
     },
-    requests::{
-        handler::ApiFrontend,
-        negotiation::{Encoding, ObjectShape, ResponseFormat},
-        query::Query,
-        response,
-        route::RequestInfo,
-    },
+    requests::{handler::ApiFrontend, negotiation::ResponseFormat, query::Query, route::RequestInfo},
 };
-
-/// Lists are sent in pieces of about this size, so that a large one is never in memory twice.
-const PIECE_BYTES: usize = 128 * 1024;
 
 pub async fn answer(
     front: &ApiFrontend,
@@ -182,113 +171,7 @@ async fn respond(
             metadata["remainingItemCount"] = remaining.into();
         }
     }
-    if wanted.encoding == Encoding::Protobuf {
-        return in_protobuf(entry, page.objects, metadata, wanted.shape).await;
-    }
-    let pieces = ListBody {
-        entry: entry.clone(),
-        shape: wanted.shape,
-        now: Timestamp::now(),
-        objects: page.objects,
-        next: 0,
-        head: Some(head(entry, &metadata.to_string(), wanted.shape)),
-    };
-    let size: usize = pieces.objects.iter().map(|object| object.size()).sum();
-    if wanted.encoding != Encoding::Json || size <= PIECE_BYTES {
-        let whole: Vec<u8> = pieces.flatten().collect();
-        return Ok(response::json(200, whole, wanted.encoding));
-    }
-    let stream = futures::stream::iter(pieces.map(Ok::<Bytes, std::convert::Infallible>));
-    Ok(response::long("application/json", Body::from_stream(stream)))
-}
-
-/// A list in protobuf. Its length comes first in the message, so the list is encoded whole, on a blocking thread.
-async fn in_protobuf(
-    entry: &Arc<KindEntry>,
-    objects: Vec<Arc<Object>>,
-    metadata: Value,
-    shape: ObjectShape,
-) -> StatusResult<Response> {
-    let item = match shape {
-        ObjectShape::Metadata(meta) => copepod_protobuf::protobuf_kind(meta.api_version(), "PartialObjectMetadata"),
-        _ => copepod_protobuf::protobuf_kind(&entry.kind.api_version(), &entry.kind.name),
-    };
-    let item =
-        item.ok_or_else(|| Status::not_acceptable(format!("{} have no protobuf messages", entry.kind.plural)))?;
-    let entry = entry.clone();
-    let make = move || {
-        let mut parts = copepod_protobuf::ListEncoder::new(item);
-        for object in objects {
-            parts.push(&serde_json::from_slice(&entry.show(&object).bytes()).unwrap_or_default());
-        }
-        copepod_protobuf::encode_list(parts, &metadata).map(page_offset::offset_from_page_start)
-    };
-    let pieces = tokio::task::spawn_blocking(make).await.map_err(Status::internal)?;
-    let is_long = pieces.iter().map(Bytes::len).sum::<usize>() > PIECE_BYTES;
-    let body = Body::from_stream(futures::stream::iter(pieces.map(Ok::<Bytes, std::convert::Infallible>)));
-    Ok(match is_long {
-        true => response::long(copepod_protobuf::MEDIA_TYPE, body),
-        false => response::typed(200, copepod_protobuf::MEDIA_TYPE, body),
-    })
-}
-
-/// A list up to its first item.
-fn head(entry: &KindEntry, metadata: &str, shape: ObjectShape) -> Vec<u8> {
-    let mut out = Vec::with_capacity(PIECE_BYTES);
-    let (kind, version) = match shape {
-        ObjectShape::Table(_, meta) => {
-            shape::write_table_head(&mut out, entry, meta, metadata, true);
-            return out;
-        }
-        ObjectShape::Metadata(meta) => ("PartialObjectMetadataList".to_owned(), meta.api_version().to_owned()),
-        ObjectShape::Whole => (format!("{}List", entry.kind.name), entry.kind.api_version()),
-    };
-    out.extend_from_slice(
-        format!(r#"{{"kind":"{kind}","apiVersion":"{version}","metadata":{metadata},"items":["#).as_bytes(),
-    );
-    out
-}
-
-/// The body of a list, in pieces.
-struct ListBody {
-    entry: Arc<KindEntry>,
-    shape: ObjectShape,
-    now: Timestamp,
-    objects: Vec<Arc<Object>>,
-    next: usize,
-    /// The part before the first item, until it is written.
-    head: Option<Vec<u8>>,
-}
-
-impl Iterator for ListBody {
-    type Item = Bytes;
-
-    fn next(&mut self) -> Option<Bytes> {
-        if self.next > self.objects.len() {
-            return None;
-        }
-        let mut out = self.head.take().unwrap_or_else(|| Vec::with_capacity(PIECE_BYTES + PIECE_BYTES / 4));
-        while out.len() < PIECE_BYTES {
-            let Some(object) = self.objects.get(self.next) else {
-                out.extend_from_slice(b"]}");
-                self.next += 1;
-                break;
-            };
-            if self.next > 0 {
-                out.push(b',');
-            }
-            let object = &self.entry.show(object);
-            match self.shape {
-                ObjectShape::Whole => out.extend_from_slice(&object.bytes()),
-                ObjectShape::Metadata(meta) => shape::write_metadata(&mut out, &object.bytes(), meta),
-                ObjectShape::Table(include, meta) => {
-                    shape::write_row(&mut out, &self.entry, object, (include, meta), self.now);
-                }
-            }
-            self.next += 1;
-        }
-        Some(page_offset::offset_from_page_start(out))
-    }
+    list_body::respond(entry, page.objects, &metadata, wanted).await
 }
 
 /// Responds with a list of these objects, in one page.

@@ -3,9 +3,11 @@
 //! Only the fields that our documents use are written. Maps become lists of named entries. Values without a message of
 //! their own (defaults, extensions) are YAML text, and JSON is valid YAML.
 
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use copepod_protobuf::wire_format::{put_bytes, put_double, put_message, put_number};
+
+use super::v2::{self, V2Document};
 
 pub const MEDIA_TYPE: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
 
@@ -13,12 +15,16 @@ pub const MEDIA_TYPE: &str = "application/com.github.proto-openapi.spec.v2.v1.0+
 pub const ACCEPT_NAME: &str = "application/com.github.proto-openapi.spec.v2@v1.0+protobuf";
 
 /// `openapi.v2.Document`.
-pub fn document(document: &Value) -> Vec<u8> {
-    let mut out = Vec::new();
+pub fn document(whole: &V2Document) -> Vec<u8> {
+    let (mut out, document) = (Vec::new(), &v2::head());
     texts(&mut out, document, &[(1, "swagger")]);
     put_message(&mut out, 2, |out| texts(out, &document["info"], &[(1, "title"), (2, "version")]));
-    put_message(&mut out, 8, |out| named(out, 2, &document["paths"], path_item));
-    put_message(&mut out, 9, |out| named(out, 1, &document["definitions"], schema));
+    put_message(&mut out, 8, |out| {
+        whole.paths.iter().for_each(|(path, item)| entry(out, 2, path, &v2::parsed(item), path_item))
+    });
+    put_message(&mut out, 9, |out| {
+        whole.definitions.iter().for_each(|(name, own)| entry(out, 1, name, &v2::parsed(own), schema))
+    });
     for requirement in list(&document["security"]) {
         put_message(&mut out, 12, |out| {
             named(out, 1, requirement, |out, scopes| list(scopes).for_each(|scope| text(out, 1, scope)));
@@ -127,16 +133,19 @@ fn schema(out: &mut Vec<u8>, object: &Value) {
 /// The entries of a map: each is a message with a name and a value.
 pub fn named(out: &mut Vec<u8>, number: u64, map: &Value, write: impl Fn(&mut Vec<u8>, &Value)) {
     for (name, value) in map.as_object().into_iter().flatten() {
-        put_message(out, number, |out| {
-            put_bytes(out, 1, name.as_bytes());
-            put_message(out, 2, |out| write(out, value));
-        });
+        entry(out, number, name, value, &write);
     }
 }
 
+fn entry(out: &mut Vec<u8>, number: u64, name: &str, value: &Value, write: impl Fn(&mut Vec<u8>, &Value)) {
+    put_message(out, number, |out| {
+        put_bytes(out, 1, name.as_bytes());
+        put_message(out, 2, |out| write(out, value));
+    });
+}
+
 pub fn extensions(out: &mut Vec<u8>, number: u64, object: &Value) {
-    let all: Map<String, Value> = object.as_object().cloned().unwrap_or_default();
-    for (name, value) in all.iter().filter(|(name, _)| name.starts_with("x-")) {
+    for (name, value) in object.as_object().into_iter().flatten().filter(|(name, _)| name.starts_with("x-")) {
         put_message(out, number, |out| {
             put_bytes(out, 1, name.as_bytes());
             any(out, 2, value);

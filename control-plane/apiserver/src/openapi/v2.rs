@@ -3,32 +3,79 @@
 //! Current clients read v3. Older ones, and client generators, read v2. What v2 cannot express (alternatives, nullable
 //! values) is omitted, as in Kubernetes.
 
-use serde_json::{Map, Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Serialize;
+use serde_json::{Map, Value, json, value::RawValue};
 
 const SCHEMAS: &str = "#/components/schemas/";
 const DEFINITIONS: &str = "#/definitions/";
 
-/// Merges the documents of all groups and versions into one.
-pub fn document(groups: impl Iterator<Item = Value>) -> Value {
-    let (mut definitions, mut paths) = (Map::new(), Map::new());
-    for mut group in groups {
+/// The parts are kept as text: as values they would take ten times the memory.
+#[derive(Default)]
+pub struct V2Document {
+    pub definitions: BTreeMap<String, Box<RawValue>>,
+    pub paths: BTreeMap<String, Box<RawValue>>,
+    /// The kinds of each definition. Several groups share definitions, and each group lists its own kinds in them.
+    kinds: BTreeMap<String, Vec<Value>>,
+}
+
+impl V2Document {
+    /// Merges the document of v3 for one group and version.
+    pub fn add_group(&mut self, mut group: Value) {
         if let Value::Object(schemas) = group["components"]["schemas"].take() {
             for (name, mut schema) in schemas {
-                // Several groups share definitions, and each group lists its own kinds in them.
                 let kinds = kinds_of(&mut schema);
-                let definition = definitions.entry(name).or_insert_with(|| whole(schema));
-                add_kinds(definition, kinds);
+                self.kinds.entry(name.clone()).or_default().extend(kinds);
+                self.definitions.entry(name).or_insert_with(|| text(&whole(schema)));
             }
         }
-        if let Value::Object(group_paths) = group["paths"].take() {
-            paths.extend(group_paths.into_iter().map(|(path, item)| (path, path_item(item))));
+        if let Value::Object(paths) = group["paths"].take() {
+            self.paths.extend(paths.into_iter().map(|(path, item)| (path, text(&path_item(item)))));
         }
     }
+
+    /// Lists the kinds in their definitions, once all groups are there.
+    pub fn add_kinds(&mut self) {
+        for (name, kinds) in std::mem::take(&mut self.kinds).into_iter().filter(|(_, kinds)| !kinds.is_empty()) {
+            let Some(definition) = self.definitions.get_mut(&name) else { continue };
+            let mut seen = BTreeSet::new();
+            let mut value = parsed(definition);
+            value[KINDS] = kinds.into_iter().filter(|kind| seen.insert(kind.to_string())).collect();
+            *definition = text(&value);
+        }
+    }
+
+    /// Merges the paths of an extension API server below `prefix`. For definitions that exist in both, ours stay: they
+    /// are the types that all groups share.
+    pub fn add_extension(&mut self, program: &Value, prefix: &str) {
+        let entries = |field: &str| program[field].as_object().into_iter().flatten();
+        for (name, definition) in entries("definitions") {
+            self.definitions.entry(name.clone()).or_insert_with(|| text(definition));
+        }
+        let is_own = |path: &str| path.starts_with(prefix) || Some(path) == prefix.strip_suffix('/');
+        self.paths
+            .extend(entries("paths").filter(|(path, _)| is_own(path)).map(|(path, item)| (path.clone(), text(item))));
+    }
+
+    pub fn to_json(&self) -> Vec<u8> {
+        #[derive(Serialize)]
+        struct Whole<'a> {
+            #[serde(flatten)]
+            head: Value,
+            definitions: &'a BTreeMap<String, Box<RawValue>>,
+            paths: &'a BTreeMap<String, Box<RawValue>>,
+        }
+        let whole = Whole { head: head(), definitions: &self.definitions, paths: &self.paths };
+        serde_json::to_vec(&whole).expect("JSON always encodes into memory")
+    }
+}
+
+/// Everything but paths and definitions.
+pub fn head() -> Value {
     json!({
         "swagger": "2.0",
         "info": {"title": "Kubernetes", "version": "v1.36.0"},
-        "paths": paths,
-        "definitions": definitions,
         "securityDefinitions": {"BearerToken": {
             "type": "apiKey", "description": "Bearer token authentication", "name": "authorization", "in": "header",
         }},
@@ -36,20 +83,12 @@ pub fn document(groups: impl Iterator<Item = Value>) -> Value {
     })
 }
 
-/// Merges the paths of an extension API server below `prefix` into a document. For definitions that exist in both, ours
-/// stay: they are the types that all groups share.
-pub fn add(document: &mut Value, program: &Value, prefix: &str) {
-    let entries = |field: &str| program[field].as_object().into_iter().flatten();
-    if let Some(definitions) = document["definitions"].as_object_mut() {
-        for (name, definition) in entries("definitions") {
-            definitions.entry(name).or_insert_with(|| definition.clone());
-        }
-    }
-    if let Some(paths) = document["paths"].as_object_mut() {
-        let is_own = |path: &str| path.starts_with(prefix) || Some(path) == prefix.strip_suffix('/');
-        paths
-            .extend(entries("paths").filter(|(path, _)| is_own(path)).map(|(path, item)| (path.clone(), item.clone())));
-    }
+fn text(value: &Value) -> Box<RawValue> {
+    serde_json::value::to_raw_value(value).expect("JSON always encodes into memory")
+}
+
+pub fn parsed(text: &RawValue) -> Value {
+    serde_json::from_str(text.get()).unwrap_or_else(|_| json!({}))
 }
 
 const KINDS: &str = "x-kubernetes-group-version-kind";
@@ -58,21 +97,6 @@ fn kinds_of(schema: &mut Value) -> Vec<Value> {
     match schema.as_object_mut().and_then(|schema| schema.remove(KINDS)) {
         Some(Value::Array(kinds)) => kinds,
         _ => Vec::new(),
-    }
-}
-
-fn add_kinds(definition: &mut Value, kinds: Vec<Value>) {
-    if kinds.is_empty() {
-        return;
-    }
-    if let Some(known) = definition.as_object_mut().map(|definition| definition.entry(KINDS).or_insert(json!([])))
-        && let Some(known) = known.as_array_mut()
-    {
-        for kind in kinds {
-            if !known.contains(&kind) {
-                known.push(kind);
-            }
-        }
     }
 }
 

@@ -20,7 +20,10 @@ use copepod_api::{
     schema::Schema,
 };
 use copepod_identity::{MASTERS_GROUP, SERVERS_GROUP};
-use http::{HeaderMap, header::CONTENT_LENGTH, header::CONTENT_TYPE};
+use http::{
+    HeaderMap,
+    header::{CONTENT_LENGTH, CONTENT_TYPE, EXPECT},
+};
 use http_body::Body as _;
 use http_body_util::BodyExt;
 use serde_json::Value;
@@ -53,6 +56,9 @@ const READ_MAX: Duration = Duration::from_secs(30);
 /// `SLOW_MAX`.
 const SOON_MAX: Duration = Duration::from_secs(1);
 const SLOW_MAX: usize = 16;
+
+/// How long the rest of a body that is too large is read and dropped.
+const DISCARD_MAX: Duration = Duration::from_secs(2);
 
 /// Reads bodies within the limits.
 pub struct BodyReader {
@@ -116,7 +122,8 @@ impl BodyReader {
     pub async fn read(&self, user: &User, headers: &HeaderMap, mut body: Body) -> StatusResult<BoundedBody> {
         let stated = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<usize>().ok());
         if stated.is_some_and(|length| length > BODY_BYTES_MAX) {
-            return Err(too_large());
+            // A client that expects to be asked for its body has not sent it.
+            return Err(too_large(if headers.contains_key(EXPECT) { Body::empty() } else { body }).await);
         }
         let is_trusted = [MASTERS_GROUP, SERVERS_GROUP].iter().any(|group| user.is_in(group));
         let mut arrived = PartialBody::default();
@@ -138,7 +145,8 @@ impl BodyReader {
             let Ok(piece) = frame.into_data() else { continue };
             let n_bytes = arrived.len() + piece.len();
             if n_bytes > BODY_BYTES_MAX {
-                return Err(too_large());
+                drop((arrived, memory));
+                return Err(too_large(body).await);
             }
             if n_bytes > SMALL_BYTES_MAX && memory.is_none() {
                 let whole = stated.unwrap_or(BODY_BYTES_MAX).max(n_bytes);
@@ -223,8 +231,12 @@ impl PartialBody {
     }
 }
 
-fn too_large() -> Status {
-    Status::too_large(format!("Request entity too large: limit is {BODY_BYTES_MAX} bytes"))
+/// Many clients send the whole body before they read, and would see a broken connection instead of the answer.
+async fn too_large(mut rest: Body) -> Status {
+    let _ = timeout(DISCARD_MAX, async { while let Some(Ok(_)) = rest.frame().await {} }).await;
+    Status::too_large(format!(
+        "Request entity too large: limit is {BODY_BYTES_MAX} bytes; split the request, or keep large data in a volume"
+    ))
 }
 
 /// 408 and not 504, because it was the client that took too long.

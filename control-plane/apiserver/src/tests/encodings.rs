@@ -11,9 +11,48 @@ const METADATA: &str = "application/vnd.kubernetes.protobuf;as=PartialObjectMeta
 
 /// A list's message, built from the objects that it should contain.
 fn list_of(list: &Value) -> Vec<u8> {
-    let mut parts = copepod_protobuf::ListEncoder::new(copepod_protobuf::protobuf_kind("v1", "ConfigMap").unwrap());
-    list["items"].as_array().unwrap().iter().for_each(|item| parts.push(item));
-    copepod_protobuf::encode_list(parts, &list["metadata"]).concat()
+    let (kind, mut items) = (copepod_protobuf::protobuf_kind("v1", "ConfigMap").unwrap(), Vec::new());
+    list["items"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .for_each(|item| copepod_protobuf::encode_list_item(&mut items, &kind, item));
+    let [head, tail] = copepod_protobuf::encode_list_frame(&kind, &list["metadata"], items.len());
+    [head, items, tail].concat()
+}
+
+#[tokio::test]
+async fn a_list_that_is_sent_in_pieces_is_the_same_text_as_a_whole_one() {
+    let (server, http) = cluster().await;
+    let add = |numbers: std::ops::Range<u32>, text: String| {
+        for number in numbers {
+            server
+                .memory
+                .write("configmaps", json!({"metadata": {"name": format!("c{number}")}, "data": {"text": text}}));
+        }
+    };
+    let agrees_in_protobuf =
+        async || http.bytes(MAPS, &[("accept", MEDIA_TYPE)]).await.1 == list_of(&http.get(MAPS).await.json());
+    add(0..40, "- null\n    null\n".repeat(500));
+    assert!(agrees_in_protobuf().await);
+    let shapes = ["", ";as=Table;v=v1;g=meta.k8s.io", ";as=PartialObjectMetadataList;v=v1;g=meta.k8s.io"];
+    for shape in shapes {
+        let (path, json) = (format!("{MAPS}?includeObject=Object"), format!("application/json{shape}"));
+        let pretty = http.get_as(&format!("{path}&pretty=true"), &json).await;
+        assert_eq!(pretty.text, format!("{:#}\n", pretty.json()), "{shape}");
+        let yaml = http.get_as(&path, &format!("application/yaml{shape}")).await.text;
+        let (read, _) = copepod_api::decode::yaml(yaml.as_bytes(), &Default::default()).unwrap();
+        assert_eq!(yaml, copepod_api::decode::to_yaml(&read), "{shape}");
+        // Cells tell ages.
+        let objects = |list: &Value| match list["rows"].as_array() {
+            Some(rows) => rows.iter().map(|row| row["object"].clone()).collect(),
+            None => list.clone(),
+        };
+        let plain = objects(&http.get_as(&path, &json).await.json());
+        assert!(objects(&pretty.json()) == plain && objects(&read) == plain, "{shape}");
+    }
+    add(40..60, "x".repeat(900_000));
+    assert!(agrees_in_protobuf().await, "also where it is too large to be kept while its length is counted");
 }
 
 #[tokio::test]

@@ -176,3 +176,16 @@ async fn an_address_with_too_many_connections_is_told_so_and_others_are_served()
         tokio::task::yield_now().await;
     }
 }
+
+#[tokio::test]
+async fn who_sends_too_much_before_reading_still_gets_the_answer() {
+    let (server, _) = cluster().await;
+    let mut stream = server.connect_as(As::Admin, b"http/1.1").await;
+    let length = 8 << 20;
+    let head = format!("POST {MAPS} HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n");
+    stream.write_all(&[head.into_bytes(), vec![b' '; length]].concat()).await.unwrap();
+    stream.flush().await.unwrap();
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).await.unwrap();
+    assert!(answer.starts_with("HTTP/1.1 413") && answer.contains("split the request"), "{answer}");
+}

@@ -76,7 +76,7 @@ impl ApiServiceRegistrations {
         let priority = |group: &str, versions: &[&str]| {
             versions.iter().filter_map(|version| of(group, version)).map(|known| known.group_priority).max()
         };
-        groups.sort_by_key(|(group, versions)| Reverse(priority(group, versions)));
+        groups.sort_by_cached_key(|(group, versions)| Reverse(priority(group, versions)));
     }
 }
 
