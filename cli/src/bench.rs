@@ -5,8 +5,10 @@
 
 mod api;
 mod growth;
+mod node_costs;
 mod pods;
 mod report;
+mod server_costs;
 
 use std::{
     fs,
@@ -15,7 +17,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
 use self::report::{BenchReport, rss};
@@ -50,11 +52,22 @@ pub struct Bench {
     #[arg(long, default_value_t = 20)]
     pods: usize,
     /// Measure how figures grow with what is asked for, instead
-    #[arg(long)]
-    growth: bool,
+    #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "all")]
+    growth: Option<GrowthPart>,
     /// Print a line of JSON a figure
     #[arg(long)]
     json: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, ValueEnum)]
+enum GrowthPart {
+    All,
+    /// Objects, watchers and pods
+    Objects,
+    /// What one change costs a node, among many services, pods and policies
+    Node,
+    /// What one request costs a server: definitions, large lists, long patches, directories
+    Server,
 }
 
 pub async fn run(bench: Bench) -> CliResult {
@@ -70,11 +83,26 @@ pub async fn run(bench: Bench) -> CliResult {
     run_copepod(&["down"])?;
     let report = BenchReport::begin(bench.json);
     let measured = match bench.growth {
-        true => growth::measure(&bench, &report).await,
-        false => measure(&bench, &report).await,
+        Some(part) => measure_growth(&bench, part, &report).await,
+        None => measure(&bench, &report).await,
     };
     // Take the cluster down even after a failure.
     measured.and(run_copepod(&["down"]))
+}
+
+async fn measure_growth(bench: &Bench, part: GrowthPart, report: &BenchReport) -> CliResult {
+    let is_wanted = |own| part == own || part == GrowthPart::All;
+    if is_wanted(GrowthPart::Objects) {
+        growth::measure(bench, report).await?;
+        run_copepod(&["down"])?;
+    }
+    if is_wanted(GrowthPart::Node) {
+        node_costs::measure(bench, report).await?;
+    }
+    if is_wanted(GrowthPart::Server) {
+        server_costs::measure(report).await?;
+    }
+    Ok(())
 }
 
 async fn measure(bench: &Bench, report: &BenchReport) -> CliResult {

@@ -22,7 +22,7 @@ use crate::{
 };
 
 pub const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
-const PODS: &str = "/api/v1/namespaces/default/pods";
+pub const PODS: &str = "/api/v1/namespaces/default/pods";
 
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 
@@ -132,7 +132,12 @@ where
 }
 
 /// Sends a request that has to succeed. Returns the size of the response.
-async fn done(connection: &mut KeepAliveConnection, method: Method, path: &str, object: &Value) -> CliResult<usize> {
+pub async fn done(
+    connection: &mut KeepAliveConnection,
+    method: Method,
+    path: &str,
+    object: &Value,
+) -> CliResult<usize> {
     let content = match method {
         Method::PATCH => "application/merge-patch+json",
         _ => "application/json",

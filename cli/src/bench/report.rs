@@ -4,7 +4,7 @@ use std::{fs, time::Duration};
 
 use serde_json::json;
 
-/// Reads a size in bytes, by `read`, from each process of this lab whose first argument is `word`.
+/// Reads a number, by `read`, from each process of this lab whose first argument is `word`.
 fn processes(word: &str, read: impl Fn(u32) -> Option<u64>) -> Vec<u64> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     entries
@@ -26,6 +26,15 @@ fn field(path: String, name: &str) -> Option<u64> {
 
 pub fn rss(word: &str) -> f64 {
     mean(processes(word, |pid| field(format!("/proc/{pid}/status"), "VmRSS")))
+}
+
+/// The processor time that a process has taken so far, in the kernel too. `/proc` counts it in hundredths of a second.
+pub fn processor_time(word: &str) -> Duration {
+    let ticks = processes(word, |pid| {
+        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+        stat.rsplit_once(") ")?.1.split(' ').skip(11).take(2).map(|ticks| ticks.parse::<u64>().ok()).sum()
+    });
+    Duration::from_secs_f64(mean(ticks) / 100.0)
 }
 
 pub fn shim_pss() -> f64 {
@@ -65,7 +74,7 @@ impl BenchReport {
             return println!("{}", json!({"what": what, "value": value, "unit": unit}));
         }
         let places = if value.abs() < 100.0 { 2 } else { 0 };
-        println!("{what:<56} {value:>10.places$} {unit}");
+        println!("{what:<88} {value:>10.places$} {unit}");
     }
 
     pub fn seconds(&self, what: &str, took: Duration) {
@@ -79,6 +88,11 @@ impl BenchReport {
 
     pub fn memory(&self, what: &str, bytes: f64) {
         self.figure(what, bytes / 1024.0 / 1024.0, "MiB");
+    }
+
+    /// Processor time as a part of one core.
+    pub fn load(&self, what: &str, used: Duration, during: Duration) {
+        self.figure(what, 100.0 * used.div_duration_f64(during), "% of a core");
     }
 
     pub fn rate(&self, what: &str, n: usize, took: Duration) {

@@ -1,0 +1,137 @@
+//! What one request costs a server and its other clients, at one and ten times a size.
+
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
+
+use http::Method;
+use serde_json::{Map, Value, json};
+
+use super::{
+    answer,
+    api::{self, BenchRequest, CONFIG_MAPS, IN_FLIGHT},
+    connect,
+    report::{BenchReport, rss},
+    run_copepod, until,
+};
+use crate::{
+    client::{Client, refused},
+    error::{CliResult, ErrorContext},
+    lab::{Lab, kubeconfig_path},
+};
+
+const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+
+/// Makes a definition of about 34 kB, a usual size for operators.
+const FIELDS: usize = 200;
+const MORE_DEFINITIONS: usize = 10;
+
+const READERS: usize = 50;
+const PAYLOAD_BYTES: usize = 2_600;
+
+/// Until the buffers of readers that do not read are full.
+const FILLING: Duration = Duration::from_secs(3);
+
+const OPERATIONS: usize = 10_000;
+
+pub async fn measure(report: &BenchReport) -> CliResult {
+    for scale in [1, 10] {
+        on_new_server(async |client| definitions(client, report, 30 * scale).await).await?;
+        on_new_server(async |client| slow_readers(client, report, 1_000 * scale).await).await?;
+        on_new_server(async |client| long_patch(client, report, 40_000 * scale).await).await?;
+        on_new_server(async |_| apply(report, 500 * scale)).await?;
+    }
+    Ok(())
+}
+
+async fn on_new_server(measure: impl AsyncFnOnce(&Client) -> CliResult) -> CliResult {
+    run_copepod(&["up", "--servers", "1", "--nodes", "0"])?;
+    measure(&connect()?).await?;
+    run_copepod(&["down"])
+}
+
+/// A definition of `things` in a group of its own.
+fn definition(number: usize) -> BenchRequest {
+    let field =
+        |field| (format!("field{field}"), json!({"type": "string", "description": "What it is for. ".repeat(8)}));
+    let mut fields: Map<String, Value> = (0..FIELDS).map(field).collect();
+    fields.insert("list".to_owned(), json!({"type": "array", "items": {"type": "integer"}}));
+    let schema = json!({"openAPIV3Schema": {"type": "object", "properties": fields}});
+    let object = json!({
+        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+        "metadata": {"name": format!("things.g{number}.example.org")},
+        "spec": {
+            "group": format!("g{number}.example.org"), "scope": "Cluster", "names": {"plural": "things", "kind": "Thing"},
+            "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}],
+        },
+    });
+    (Method::POST, DEFINITIONS.to_owned(), object)
+}
+
+async fn definitions(client: &Client, report: &BenchReport, n_definitions: usize) -> CliResult {
+    api::run_load(client, n_definitions, 1, definition).await?;
+    answer(client.get("/openapi/v3").await?)?;
+    let mut took = Vec::new();
+    for number in n_definitions..n_definitions + MORE_DEFINITIONS {
+        let (began, (_, path, object)) = (Instant::now(), definition(number));
+        answer(client.post(&path, &object).await?)?;
+        let document = format!("apis/g{number}.example.org/v1");
+        until(|| async { Ok(answer(client.get("/openapi/v3").await?)?["paths"][&document].is_object()) }).await?;
+        took.push(began.elapsed());
+    }
+    report.spread(&format!("growth: one more definition at {n_definitions} → in the OpenAPI index"), &mut took);
+    Ok(())
+}
+
+async fn slow_readers(client: &Client, report: &BenchReport, n_objects: usize) -> CliResult {
+    let large = |number| {
+        let (method, path, mut object) = api::config_map(number);
+        object["data"]["payload"] = json!("x".repeat(PAYLOAD_BYTES));
+        (method, path, object)
+    };
+    api::run_load(client, n_objects, IN_FLIGHT, large).await?;
+    let before = rss("server");
+    let read = async |_| {
+        client.stream(CONFIG_MAPS, "application/vnd.kubernetes.protobuf").await?.map_err(|status| refused(&status))
+    };
+    let readers = futures::future::try_join_all((0..READERS).map(read)).await?;
+    tokio::time::sleep(FILLING).await;
+    let what = format!("growth: server, {READERS} slow readers of a protobuf list of {} MB", n_objects * 3 / 1_000);
+    report.memory(&what, rss("server") - before);
+    drop(readers);
+    Ok(())
+}
+
+async fn long_patch(client: &Client, report: &BenchReport, n_elements: usize) -> CliResult {
+    const THINGS: &str = "/apis/g0.example.org/v1/things";
+    api::run_load(client, 1, 1, definition).await?;
+    let thing = json!({"apiVersion": "g0.example.org/v1", "kind": "Thing", "metadata": {"name": "long"}, "list": vec![1; n_elements]});
+    until(|| async { Ok(client.post(THINGS, &thing).await?.is_ok()) }).await?;
+    let patch = Value::from(vec![json!({"op": "add", "path": "/list/0", "value": 2}); OPERATIONS]).to_string();
+    let (patcher, path) = (client.clone(), format!("{THINGS}/long"));
+    let patched =
+        tokio::spawn(
+            async move { patcher.send(Method::PATCH, &path, "application/json-patch+json", patch.into()).await },
+        );
+    let (mut connection, mut longest, mut number) = (client.connect().await?, Duration::ZERO, 0);
+    while !patched.is_finished() {
+        let (began, (method, path, object)) = (Instant::now(), api::config_map(number));
+        api::done(&mut connection, method, &path, &object).await?;
+        (longest, number) = (longest.max(began.elapsed()), number + 1);
+    }
+    answer(patched.await.context("the patch")??)?;
+    report.seconds(&format!("growth: longest write beside {OPERATIONS} operations on a list of {n_elements}"), longest);
+    Ok(())
+}
+
+fn apply(report: &BenchReport, n_objects: usize) -> CliResult {
+    let file = Lab::current().directory().join("many.yaml");
+    let documents: Vec<String> =
+        (0..n_objects).map(|number| copepod_api::decode::to_yaml(&api::config_map(number).2)).collect();
+    fs::write(&file, documents.join("---\n")).context("a file of manifests")?;
+    let (kubeconfig, began) = (kubeconfig_path(), Instant::now());
+    run_copepod(&["apply", "--kubeconfig", &kubeconfig.to_string_lossy(), "-f", &file.to_string_lossy()])?;
+    report.seconds(&format!("growth: copepod apply of {n_objects} new objects"), began.elapsed());
+    Ok(())
+}
