@@ -22,7 +22,10 @@ use k8s_openapi::{
 use tokio::sync::{Notify, watch};
 
 use crate::{
-    backends::interfaces::{ClusterNetworkState, PodRef, SandboxState, SharedObjects},
+    backends::{
+        interfaces::{PodRef, SandboxState},
+        network_state::{ClusterNetworkState, PolicyPod, SharedObjects},
+    },
     config::AgentError,
     images::pushed,
     machine_context::MachineContext,
@@ -353,41 +356,48 @@ impl NodeAgent {
                 ROUTE_ENTRIES => update_route(&mut cluster.routes, place, bytes.as_ref()),
                 "namespaces" => update::<Namespace>(&mut cluster.namespaces, place.name.clone(), place, bytes.as_ref()),
                 "neighbours" => {
-                    update::<List<Pod>>(&mut cluster.pods_by_node, place.name.clone(), place, bytes.as_ref())
+                    let pods = bytes.and_then(|bytes| decode::<List<Pod>>(place, &bytes));
+                    let pods = pods.map(|pods| pods.items.iter().map(|pod| Arc::new(PolicyPod::of(pod))).collect());
+                    put(&mut cluster.pods_by_node, place.name.clone(), pods);
                 }
                 _ => continue,
             }
             changed = true;
         }
         if places.iter().any(|place| [ROUTE_ENTRIES, "secrets"].contains(&place.plural.as_str())) {
-            changed |= self.update_certificates();
+            changed |= self.update_certificates(places);
         }
         changed
     }
 
-    /// Reads the certificates of the gateway; true if one has changed.
-    fn update_certificates(&self) -> bool {
+    /// Reads those certificates of the gateway that are new or among `changed`; true if one differs.
+    fn update_certificates(&self, changed: &BTreeSet<AssignedObjectKey>) -> bool {
         let assignments = self.machine.assignments();
         let mut cluster = self.machine.cluster();
         let named: BTreeSet<&str> =
             cluster.routes.iter().flat_map(|routes| routes.values()).flat_map(|entry| entry.secrets()).collect();
-        let mut certificates = BTreeMap::new();
+        let mut certificates = cluster.certificates.clone();
+        for unused in cluster.certificates.keys().filter(|secret| !named.contains(secret.as_str())) {
+            certificates.remove(unused);
+        }
         for (secret, (namespace, name)) in
             named.into_iter().filter_map(|secret| Some((secret, secret.split_once('/')?)))
         {
             let place = AssignedObjectKey::new("secrets", namespace, name);
+            if certificates.contains_key(secret) && !changed.contains(&place) {
+                continue;
+            }
             let object = assignments.get(&place).and_then(|bytes| decode::<Secret>(&place, bytes));
             let data = object.and_then(|object| object.data).unwrap_or_default();
             let text = |key: &str| data.get(key).and_then(|bytes| String::from_utf8(bytes.0.clone()).ok());
-            if let (Some(chain), Some(key)) = (text("tls.crt"), text("tls.key")) {
-                certificates.insert(secret.to_owned(), Arc::new(TlsCertificate { chain, key }));
-            }
+            match (text("tls.crt"), text("tls.key")) {
+                (Some(chain), Some(key)) => {
+                    certificates.insert(secret.to_owned(), Arc::new(TlsCertificate { chain, key }))
+                }
+                _ => certificates.remove(secret),
+            };
         }
-        let is_new = *cluster.certificates != certificates;
-        if is_new {
-            cluster.certificates = Arc::new(certificates);
-        }
-        is_new
+        std::mem::replace(&mut cluster.certificates, certificates.clone()) != certificates
     }
 
     /// Writes what was not written as it came. Runs for as long as the agent does.
@@ -520,9 +530,12 @@ fn update<T: FromJson>(
     place: &AssignedObjectKey,
     bytes: Option<&bytes::Bytes>,
 ) {
-    let map = Arc::make_mut(map);
-    match bytes.and_then(|bytes| decode(place, bytes)) {
-        Some(object) => drop(map.insert(key, Arc::new(object))),
+    put(map, key, bytes.and_then(|bytes| decode(place, bytes)));
+}
+
+fn put<T>(map: &mut SharedObjects<T>, key: String, object: Option<T>) {
+    match object {
+        Some(object) => drop(map.insert(key, object.into())),
         None => drop(map.remove(&key)),
     }
 }
@@ -532,17 +545,15 @@ fn update_route(
     place: &AssignedObjectKey,
     bytes: Option<&bytes::Bytes>,
 ) {
-    let routes = Arc::make_mut(routes.get_or_insert_default());
+    let routes = routes.get_or_insert_default();
     let key = entry_key(&place.name);
     if place.name == ALL_ENTRIES {
         return;
     }
     // Of a later version, perhaps.
     let unknown = |error: &serde_json::Error| tracing::warn!(key, %error, "the gateway is not told a route");
-    match bytes.and_then(|bytes| serde_json::from_slice(bytes).inspect_err(unknown).ok()) {
-        Some(entry) => drop(routes.insert(key, Arc::new(entry))),
-        None => drop(routes.remove(&key)),
-    }
+    let entry = bytes.and_then(|bytes| serde_json::from_slice(bytes).inspect_err(unknown).ok());
+    put(routes, key, entry);
 }
 
 fn decode<T: FromJson>(place: &AssignedObjectKey, bytes: &bytes::Bytes) -> Option<T> {

@@ -5,3 +5,4 @@ pub mod embedded;
 #[cfg(any(test, feature = "hollow"))]
 pub mod hollow;
 pub mod interfaces;
+pub mod network_state;

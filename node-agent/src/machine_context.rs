@@ -120,13 +120,10 @@ impl MachineContext {
 
     /// The services in the environment of a pod in this namespace.
     pub fn services_for(&self, namespace: &str) -> Vec<Arc<Service>> {
-        let cluster = self.cluster();
-        let services = cluster.services.values().filter(|service| {
-            let from = service.metadata.namespace.as_deref();
-            from == Some(namespace)
-                || (from == Some("default") && service.metadata.name.as_deref() == Some("kubernetes"))
-        });
-        services.cloned().collect()
+        let (cluster, prefix) = (self.cluster(), format!("{namespace}/"));
+        let own = cluster.services.range(prefix.clone()..).take_while(|(key, _)| key.starts_with(&prefix));
+        let api = cluster.services.get("default/kubernetes").filter(|_| namespace != "default");
+        api.into_iter().chain(own.map(|(_, service)| service)).map(|service| service.0.clone()).collect()
     }
 
     fn object<T: FromJson>(&self, plural: &str, namespace: &str, name: &str) -> Option<T> {

@@ -7,6 +7,7 @@ use std::{
     sync::Arc,
 };
 
+use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -28,19 +29,19 @@ pub type HostKey = String;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GatewayState {
     /// The gateway that an address belongs to. Connections to all others, which are those of the node, mean the shared one.
-    pub addresses: BTreeMap<AddressKey, Arc<String>>,
-    pub ports: BTreeMap<PortKey, Arc<PortListeners>>,
-    pub hosts: BTreeMap<HostKey, Arc<VirtualHost>>,
-    pub streams: BTreeMap<HostKey, Arc<StreamRoute>>,
+    pub addresses: OrdMap<AddressKey, Arc<String>>,
+    pub ports: OrdMap<PortKey, Arc<PortListeners>>,
+    pub hosts: OrdMap<HostKey, Arc<VirtualHost>>,
+    pub streams: OrdMap<HostKey, Arc<StreamRoute>>,
     /// The listener whose stream takes what comes by UDP, by the port of the machine. Datagrams do not say which address was dialled,
     /// so each listener has a port of its own.
-    pub datagrams: BTreeMap<u16, Arc<String>>,
-    pub backends: BTreeMap<String, Arc<Backend>>,
+    pub datagrams: OrdMap<u16, Arc<String>>,
+    pub backends: OrdMap<String, Arc<Backend>>,
     /// By Secret, as `NAMESPACE/NAME`.
-    pub certificates: BTreeMap<String, Arc<TlsCertificate>>,
+    pub certificates: OrdMap<String, Arc<TlsCertificate>>,
     /// What certificate authorities are answered that ask for `/.well-known/acme-challenge/TOKEN`, by token; and those that ask
     /// in a TLS handshake, by host.
-    pub challenges: BTreeMap<String, Arc<String>>,
+    pub challenges: OrdMap<String, Arc<String>>,
 }
 
 /// What of a state has changed. `None` takes something away.

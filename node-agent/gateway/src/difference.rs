@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use copepod_routes::{GatewayState, GatewayUpdate};
+use imbl::{OrdMap, ordmap::DiffItem};
 
 /// What has to be said to whom knows `from`, so that he knows `to`. Entries that both share are not looked into.
 pub fn difference(from: &GatewayState, to: &GatewayState) -> GatewayUpdate {
@@ -20,36 +21,16 @@ pub fn difference(from: &GatewayState, to: &GatewayState) -> GatewayUpdate {
 }
 
 fn differing<K: Clone + Ord, T: Clone + Eq>(
-    from: &BTreeMap<K, Arc<T>>,
-    to: &BTreeMap<K, Arc<T>>,
+    from: &OrdMap<K, Arc<T>>,
+    to: &OrdMap<K, Arc<T>>,
 ) -> BTreeMap<K, Option<T>> {
-    let mut changes = BTreeMap::new();
-    let (mut before, mut after) = (from.iter().peekable(), to.iter().peekable());
-    // Both are in order, so neither has to be searched.
-    loop {
-        match (before.peek(), after.peek()) {
-            (None, None) => return changes,
-            (Some((old, _)), Some((new, _))) if old < new => {
-                changes.insert((*old).clone(), None);
-                before.next();
-            }
-            (Some((old, held)), Some((new, wanted))) if old == new => {
-                if !Arc::ptr_eq(held, wanted) && held != wanted {
-                    changes.insert((*new).clone(), Some((***wanted).clone()));
-                }
-                before.next();
-                after.next();
-            }
-            (Some((old, _)), None) => {
-                changes.insert((*old).clone(), None);
-                before.next();
-            }
-            (_, Some((new, wanted))) => {
-                changes.insert((*new).clone(), Some((***wanted).clone()));
-                after.next();
-            }
+    let change = |item| match item {
+        DiffItem::Add(key, new) | DiffItem::Update { new: (key, new), .. } => {
+            (K::clone(key), Some(T::clone(Arc::as_ref(new))))
         }
-    }
+        DiffItem::Remove(key, _) => (K::clone(key), None),
+    };
+    from.diff(to).map(change).collect()
 }
 
 #[cfg(test)]

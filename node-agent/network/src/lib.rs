@@ -6,6 +6,7 @@
 
 mod announcer;
 mod connectivity_check;
+mod data_path;
 mod dns;
 pub mod firewall;
 mod layout;
@@ -17,11 +18,12 @@ mod routing;
 mod services;
 
 pub use announcer::AddressAnnouncer;
+pub use data_path::DataPathChanges;
 pub use dns::DnsSearchPath;
 pub use dns::resolv_conf::{DnsConfig, DnsPolicy, RESOLV_CONF, host_resolv_conf, resolv_conf};
 pub use layout::NetworkLayout;
 pub use monitor::NetworkCondition;
-pub use netfilter::policies::{Allowance, NetworkPolicies, PodAddresses, PolicyPeers, PolicyPorts};
+pub use netfilter::policies::{AllowedTraffic, PeerSetName, PodIsolation, PolicyPeers, PolicyPorts};
 pub use node_network::{NetworkError, NodeNetwork, NodeNetworkConfig, PodLink};
 pub use pod_state::ipam::Subnet;
 pub use pod_state::settings::PodNetworkSettings;

@@ -1,7 +1,6 @@
 //! The network of one node: the interface for the agent.
 
 use std::{
-    collections::BTreeMap,
     net::Ipv4Addr,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, PoisonError},
@@ -12,20 +11,15 @@ use tokio::sync::{Notify, watch};
 
 use crate::{
     NetworkLayout, TunnelMode,
+    data_path::{DataPath, DataPathChanges},
     dns::{ClusterZone, DnsServer},
     monitor::{self, NetworkCondition},
-    netfilter::{
-        base_chains::BaseChainParams,
-        elements::ruleset,
-        policies::{self, NetworkPolicies},
-        table::NftTable,
-    },
+    netfilter::{base_chains::BaseChainParams, table::NftTable},
     pod_state::{
         ipam::{Ipam, Subnet},
         settings::{PodNetworkSettings, PodSettingsStore},
     },
     routing::{links, reachability::PeerReachability, routes, vxlan},
-    services::{HostPortForward, Service},
 };
 
 pub struct NodeNetworkConfig {
@@ -87,18 +81,17 @@ pub struct NodeNetwork {
 }
 
 pub(crate) struct DesiredNetwork {
-    /// `None` until the first `set_services`. Until then, the kernel keeps the rules that it has.
-    services: Option<Vec<Service>>,
-    policies: NetworkPolicies,
+    path: DataPath,
+    /// Until the first `change`, the kernel keeps the rules that it has.
+    has_services: bool,
     pods: PodSettingsStore,
-    host_ports: BTreeMap<String, (Ipv4Addr, Vec<HostPortForward>)>,
     table: NftTable,
     pub(crate) reach: PeerReachability,
 }
 
 impl NodeNetwork {
     /// Takes over the network as it is. Attached pods stay attached, and services are served as before until
-    /// `set_services` is called.
+    /// `change` is called.
     pub async fn open(config: NodeNetworkConfig) -> Result<NodeNetwork, NetworkError> {
         let NodeNetworkConfig { state_dir, resolv_conf, layout, tunnel, connects_pods } = config;
         links::sysctl("ip_forward", "1")?;
@@ -109,19 +102,16 @@ impl NodeNetwork {
         let addresses = Ipam::open(&directory).map_err(|error| NetworkError::io(directory.display(), error))?;
         let directory = state_dir.join("pods");
         let pods = PodSettingsStore::open(&directory).map_err(|error| NetworkError::io(directory.display(), error))?;
-        let mut host_ports = BTreeMap::new();
+        let mut path = DataPath::new(layout.clone());
         for (pod, settings) in pods.all() {
             let Some(address) = addresses.of(pod) else { continue };
             dns.set_search(address, Some(settings.search.clone()));
-            if !settings.host_ports.is_empty() {
-                host_ports.insert(pod.to_owned(), (address, settings.host_ports.clone()));
-            }
+            path.set_host_ports(pod, Some((address, settings.host_ports.clone())));
         }
         let reach = PeerReachability::found(&handle, tunnel).await?;
         let table =
             NftTable::new(BaseChainParams { layout: layout.clone(), names_port, has_tunnel: reach.has_tunnel() });
-        let desired =
-            DesiredNetwork { services: None, policies: NetworkPolicies::default(), pods, host_ports, table, reach };
+        let desired = DesiredNetwork { path, has_services: false, pods, table, reach };
         Ok(NodeNetwork {
             handle,
             layout,
@@ -156,19 +146,17 @@ impl NodeNetwork {
         let mut desired = self.desired.lock().await;
         let kept = desired.pods.keep(&pod.uid, &pod.settings);
         kept.map_err(|error| NetworkError::io("writing down what a pod asks for", error))?;
-        let ports = (address, pod.settings.host_ports.clone());
-        if ports.1.is_empty() || desired.host_ports.get(&pod.uid) == Some(&ports) {
-            return Ok(());
+        match desired.path.set_host_ports(&pod.uid, Some((address, pod.settings.host_ports.clone()))) {
+            true => desired.apply_to_kernel(),
+            false => Ok(()),
         }
-        desired.host_ports.insert(pod.uid.clone(), ports);
-        desired.apply_to_kernel()
     }
 
     pub async fn detach(&self, uid: &str) -> Result<(), NetworkError> {
         links::detach(&self.handle, uid).await?;
         {
             let mut desired = self.desired.lock().await;
-            if desired.host_ports.remove(uid).is_some() {
+            if desired.path.set_host_ports(uid, None) {
                 desired.apply_to_kernel()?;
             }
             desired.pods.forget(uid).map_err(|error| NetworkError::io("forgetting what a pod asked for", error))?;
@@ -207,16 +195,35 @@ impl NodeNetwork {
         links::mtu(&self.handle, uplink).await
     }
 
-    /// Sets all services and network policies. When it returns, they apply to every new connection on this node.
-    pub async fn set_services(&self, services: Vec<Service>, policies: NetworkPolicies) -> Result<(), NetworkError> {
+    /// Changes services and network policies; the first call brings all of them. When it returns, they apply to every
+    /// new connection on this node. After an error the changes are kept, and the next call applies them.
+    pub async fn change(&self, changes: DataPathChanges) -> Result<(), NetworkError> {
         let mut desired = self.desired.lock().await;
-        if desired.services.as_ref() != Some(&services) {
-            self.dns.set_names(ClusterZone::of(&services, &self.layout));
+        if !changes.is_empty() || !desired.table.is_known() {
+            desired.path.change(changes, &mut self.dns.zone());
+            desired.has_services = true;
+            desired.apply_to_kernel()?;
         }
-        desired.services = Some(services);
-        desired.policies = policies;
-        desired.apply_to_kernel()?;
         desired.enable_route_localnet(&self.handle).await
+    }
+
+    /// Makes the rules again if another program has removed some.
+    pub async fn repair(&self) -> Result<(), NetworkError> {
+        self.desired.lock().await.apply_to_kernel()
+    }
+
+    /// Compares what all changes so far have built with `whole`, the same state as one change. Returns false if they
+    /// differ; `whole` counts from then on.
+    pub async fn verify(&self, whole: DataPathChanges) -> Result<bool, NetworkError> {
+        let mut desired = self.desired.lock().await;
+        let (mut path, mut zone) = (desired.path.with_host_ports_only(), ClusterZone::new(&self.layout));
+        path.change(whole, &mut zone);
+        if path == desired.path && zone == *self.dns.zone() {
+            return Ok(true);
+        }
+        (desired.path, *self.dns.zone()) = (path, zone);
+        desired.table.forget();
+        desired.apply_to_kernel().map(|()| false)
     }
 
     /// The condition of the network, and its changes.
@@ -251,16 +258,12 @@ impl DesiredNetwork {
     pub(crate) fn apply_to_kernel(&mut self) -> Result<(), NetworkError> {
         let has_tunnel = self.reach.has_tunnel();
         self.table.change_params(|params| params.has_tunnel = has_tunnel);
-        let Some(services) = &self.services else { return Ok(()) };
-        let host_ports = self.host_ports.values().map(|(pod, ports)| (*pod, ports.as_slice()));
-        let mut ruleset = ruleset(self.table.layout(), services, host_ports);
-        policies::add(&mut ruleset, &self.policies);
-        self.table.apply(ruleset)
+        if self.has_services { self.table.apply(&mut self.path.rules) } else { Ok(()) }
     }
 
     /// Lets node ports at 127.0.0.1 lead to other nodes, once the rules exist that keep others out of the loopback.
     pub(crate) async fn enable_route_localnet(&mut self, handle: &Handle) -> Result<(), NetworkError> {
-        if self.services.is_none() {
+        if !self.has_services {
             return Ok(());
         }
         self.reach.enable_route_localnet(handle).await

@@ -1,6 +1,7 @@
 //! The embedded backends: container runtime, network and image store of this machine.
 
 pub mod announcements;
+mod data_path;
 mod gateway;
 mod gateway_state;
 pub mod images;

@@ -4,25 +4,15 @@
 //! runtime's interface are those of `copepod_runtime`.
 
 use std::{
-    collections::BTreeMap,
-    net::{IpAddr, Ipv4Addr},
+    net::IpAddr,
     path::{Path, PathBuf},
-    sync::Arc,
     time::Duration,
 };
 
 use copepod_api::Timestamp;
 pub use copepod_images::{ImageFsSpace, ImageGcPolicy, ImageGcResult, ImageSummary, PullProgress};
 pub use copepod_network::{NetworkCondition, Subnet};
-pub use copepod_proto::nodes::SlicePort;
-use copepod_routes::{RouteEntry, TlsCertificate};
-use k8s_openapi::{
-    List,
-    api::{
-        core::v1::{Namespace, Pod, Service},
-        networking::v1::NetworkPolicy,
-    },
-};
+use k8s_openapi::api::core::v1::Pod;
 
 pub use copepod_runtime::{
     AppArmor, AttachedProcess, BoxedReader, BoxedWriter, Capabilities, Cgroup, ContainerSpec, ContainerState,
@@ -32,6 +22,7 @@ pub use copepod_runtime::{
 };
 use tokio::sync::watch;
 
+pub use super::network_state::ClusterNetworkState;
 use crate::host::{
     eviction::SignalObservations,
     eviction_manager,
@@ -136,58 +127,6 @@ pub struct PodNetworkRequest {
     pub hostname: String,
     /// The content of `/etc/resolv.conf` in its containers.
     pub resolv_conf: String,
-}
-
-/// Objects by namespace and name. Clones share the objects.
-pub type SharedObjects<T> = Arc<BTreeMap<String, Arc<T>>>;
-
-pub type EndpointSlices = SharedObjects<EndpointSliceData>;
-
-/// Everything that the node's data path depends on.
-#[derive(Clone, Debug, Default)]
-pub struct ClusterNetworkState {
-    pub services: SharedObjects<Service>,
-    pub slices: EndpointSlices,
-    pub peers: PodCidrRoutes,
-    pub policies: SharedObjects<NetworkPolicy>,
-    pub namespaces: SharedObjects<Namespace>,
-    /// What the node's gateway serves, by the key of the entry; `None` until a server has said it.
-    pub routes: Option<SharedObjects<RouteEntry>>,
-    /// Those of the gateway, by the name of their Secret.
-    pub certificates: SharedObjects<TlsCertificate>,
-    /// All pods by node, with only their labels, addresses and named ports. Empty without network policies.
-    pub pods_by_node: SharedObjects<List<Pod>>,
-}
-
-/// The fields of an EndpointSlice that the data path needs.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct EndpointSliceData {
-    pub namespace: String,
-    /// The name of the service.
-    pub service: String,
-    pub revision: u64,
-    pub ports: Vec<SlicePort>,
-    pub endpoints: BTreeMap<Ipv4Addr, SliceEndpoint>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SliceEndpoint {
-    /// Accepts requests.
-    pub is_ready: bool,
-    /// Is terminating and still accepts requests.
-    pub is_terminating: bool,
-    /// Its pod runs on this node.
-    pub is_local: bool,
-    pub hostname: Option<Box<str>>,
-}
-
-/// The pod CIDRs of all nodes, with the address that each is reached by.
-#[derive(Clone, Debug, Default)]
-pub struct PodCidrRoutes {
-    /// The pod CIDR of this node, and the node's address.
-    pub own: Option<(Subnet, Ipv4Addr)>,
-    /// Those of the other nodes.
-    pub others: Arc<BTreeMap<Subnet, Ipv4Addr>>,
 }
 
 #[tonic::async_trait]

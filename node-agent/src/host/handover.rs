@@ -21,7 +21,10 @@ const LOOK: Duration = Duration::from_millis(20);
 /// Has the leader choose other nodes, and waits until it has. An agent that is only restarted keeps its addresses: it is
 /// back at once, and connections would break if they moved.
 pub async fn leave_addresses(agent: &NodeAgent) {
-    let announces = || !announced(&agent.machine.cluster(), &agent.machine.name, |_| false).is_empty();
+    let announces = || {
+        let services = agent.machine.cluster().services.clone();
+        services.values().any(|service| !announced(service, &agent.machine.name, |_| false).is_empty())
+    };
     let is_alone = agent.machine.cluster().peers.others.is_empty();
     if !announces() || is_alone || is_restarting().await {
         return;

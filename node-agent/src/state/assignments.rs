@@ -21,7 +21,7 @@ use copepod_routes::{ALL_ENTRIES, ROUTE_ENTRIES};
 use serde::Deserialize;
 
 use crate::{
-    backends::interfaces::{EndpointSlices, PodCidrRoutes},
+    backends::network_state::{EndpointSlices, PodCidrRoutes},
     state::{
         endpoints_and_routes::EndpointsAndRoutes,
         journal::Journal,
@@ -228,7 +228,9 @@ impl Assignments {
         }
         let all_routes = AssignedObjectKey::new(ROUTE_ENTRIES, "", ALL_ENTRIES);
         let has_all_routes = changed.get(&all_routes).is_some_and(Option::is_some);
-        for place in self.objects.keys().filter(|place| reset || has_all_routes && place.plural == ROUTE_ENTRIES) {
+        let all = reset.then(|| self.objects.keys()).into_iter().flatten();
+        let routes = has_all_routes.then(|| self.of(ROUTE_ENTRIES)).into_iter().flatten().map(|(place, _)| place);
+        for place in all.chain(routes) {
             changed.entry(place.clone()).or_default();
         }
         changed.retain(|place, object| self.objects.get(place) != object.as_ref());

@@ -20,7 +20,7 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    backends::interfaces::{EndpointSliceData, EndpointSlices, PodCidrRoutes, SliceEndpoint},
+    backends::network_state::{EndpointSliceData, EndpointSlices, PodCidrRoutes, SliceEndpoint},
     state::assignments::{is_safe, remove, write},
 };
 
@@ -126,7 +126,7 @@ impl EndpointsAndRoutes {
             let named: BTreeSet<String> = delta.slices.iter().map(key).collect();
             let others: Vec<String> = slices.keys().filter(|key| !named.contains(*key)).cloned().collect();
             for other in others {
-                Arc::make_mut(slices).remove(&other);
+                slices.remove(&other);
                 self.changed.insert(other);
                 changed = true;
             }
@@ -153,7 +153,7 @@ impl EndpointsAndRoutes {
         }
         let held = slices.get(&key);
         if change.gone {
-            let was_held = held.is_some() && Arc::make_mut(slices).remove(&key).is_some();
+            let was_held = held.is_some() && slices.remove(&key).is_some();
             self.changed.extend(was_held.then_some(key));
             return Ok(was_held);
         }
@@ -175,7 +175,7 @@ impl EndpointsAndRoutes {
         slice.endpoints.extend(endpoints);
         let is_same = slices.get(&key).is_some_and(|held| **held == slice);
         if !is_same {
-            Arc::make_mut(slices).insert(key.clone(), Arc::new(slice));
+            slices.insert(key.clone(), slice.into());
             self.changed.insert(key);
         }
         Ok(!is_same)

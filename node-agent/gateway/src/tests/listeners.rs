@@ -123,7 +123,8 @@ async fn clients_show_who_they_are() {
         (true, Some(&strange), true),
         (true, None, true),
     ] {
-        let port = Arc::make_mut(gateway.state.ports.values_mut().next().unwrap());
+        let key = gateway.state.ports.keys().next().unwrap().clone();
+        let port = Arc::make_mut(&mut gateway.state.ports[&key]);
         let validation = ClientValidation { authorities: own.chain.clone(), is_optional };
         port.listeners.get_mut("a.test").unwrap()[0].client_validation = Some(validation);
         gateway.serve().await;

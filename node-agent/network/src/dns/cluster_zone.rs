@@ -1,7 +1,7 @@
-//! All names in the cluster's domain, as maps.
+//! All names in the cluster's domain, changed service by service.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, btree_map::Entry},
     net::Ipv4Addr,
 };
 
@@ -20,17 +20,29 @@ const SCHEMA: &str = "1.1.0";
 const PRIORITY: u16 = 0;
 const WEIGHT: u16 = 100;
 
-#[derive(Default)]
+#[derive(Debug, PartialEq)]
 pub struct ClusterZone {
     /// The cluster's domain.
     domain: String,
-    addresses: BTreeMap<String, BTreeSet<Ipv4Addr>>,
-    services: BTreeMap<String, BTreeSet<(u16, String)>>,
-    aliases: BTreeMap<String, String>,
-    pointers: BTreeMap<String, String>,
-    /// Names that have others below them: they exist without records of their own.
-    parents: BTreeSet<String>,
+    /// Names and their records, each with the number of times that services have it.
+    records: BTreeMap<(String, ZoneRecord), u32>,
 }
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum ZoneRecord {
+    /// The name exists without a record of its own: it has others below it, or is a service without hosts.
+    Empty,
+    Address(Ipv4Addr),
+    Service(u16, String),
+    Alias(String),
+    /// For a host of several services, a hostname that was set explicitly comes first.
+    Pointer {
+        is_generated: bool,
+        target: String,
+    },
+}
+
+type Records = Vec<(String, ZoneRecord)>;
 
 /// The result of a look-up.
 #[derive(Debug, PartialEq)]
@@ -46,80 +58,53 @@ pub enum ZoneLookup {
 }
 
 impl ClusterZone {
+    pub fn new(layout: &NetworkLayout) -> ClusterZone {
+        let mut zone = ClusterZone { domain: layout.domain.clone(), records: BTreeMap::new() };
+        let server = vec![(format!("ns.dns.{}", layout.domain), ZoneRecord::Address(layout.dns))];
+        zone.records.extend(zone.with_parents(server).into_iter().map(|record| (record, 1)));
+        zone
+    }
+
+    #[cfg(test)]
     pub fn of(services: &[Service], layout: &NetworkLayout) -> ClusterZone {
-        let domain = &layout.domain;
-        let mut names = ClusterZone { domain: domain.clone(), ..ClusterZone::default() };
-        names.address(&format!("ns.dns.{domain}"), layout.dns);
-        for service in services {
-            let name = format!("{}.{}.svc.{domain}", service.name, service.namespace).to_lowercase();
-            if let Some(elsewhere) = &service.external_name {
-                names.parents_of(&name);
-                names.aliases.insert(name, elsewhere.trim_end_matches('.').to_lowercase());
-            } else if let Some(address) = service.address {
-                names.address(&name, address);
-                names.pointers.insert(reversed(address), name.clone());
-                for port in service.ports.iter().filter(|port| !port.name.is_empty()) {
-                    let record = format!("_{}._{}.{name}", port.name, port.protocol.word());
-                    names.service(record, port.port, name.clone());
-                }
-            } else {
-                names.headless(service, &name);
-            }
-        }
-        names
+        let mut zone = ClusterZone::new(layout);
+        services.iter().for_each(|service| zone.replace(None, Some(service)));
+        zone
     }
 
-    /// A headless service: its name has the addresses of its hosts, and each host has a name below it.
-    fn headless(&mut self, service: &Service, name: &str) {
-        // The name exists even if the service has no endpoints.
-        self.parents_of(name);
-        self.parents.insert(name.to_owned());
-        let mut hosts: BTreeMap<Ipv4Addr, String> = BTreeMap::new();
-        for host in &service.hosts {
-            let named = host.hostname.clone().unwrap_or_else(|| host.address.to_string().replace('.', "-"));
-            let named = format!("{named}.{name}").to_lowercase();
-            self.address(name, host.address);
-            self.address(&named, host.address);
-            // For a host of several services, a hostname that was set explicitly takes precedence.
-            let pointer = self.pointers.entry(reversed(host.address)).or_insert_with(|| named.clone());
-            if host.hostname.is_some() {
-                pointer.clone_from(&named);
-            }
-            hosts.insert(host.address, named);
+    /// Replaces the records of a service. `old` must be what it was last.
+    pub fn replace(&mut self, old: Option<&Service>, new: Option<&Service>) {
+        let [old, new] = [old, new].map(|service| service.map(|it| records(it, &self.domain)).unwrap_or_default());
+        if old == new {
+            return;
         }
-        for port in service.ports.iter().filter(|port| !port.name.is_empty()) {
-            let record = format!("_{}._{}.{name}", port.name, port.protocol.word()).to_lowercase();
-            for endpoint in port.endpoints.iter().filter(|endpoint| endpoint.is_ready) {
-                if let Some(host) = hosts.get(&endpoint.address) {
-                    self.service(record.clone(), endpoint.port, host.clone());
-                }
+        for record in self.with_parents(new) {
+            *self.records.entry(record).or_default() += 1;
+        }
+        for record in self.with_parents(old) {
+            match self.records.entry(record) {
+                Entry::Occupied(count) if *count.get() == 1 => drop(count.remove()),
+                entry => drop(entry.and_modify(|count| *count -= 1)),
             }
         }
     }
 
-    fn address(&mut self, name: &str, address: Ipv4Addr) {
-        self.parents_of(name);
-        self.addresses.entry(name.to_owned()).or_default().insert(address);
-    }
-
-    fn service(&mut self, record: String, port: u16, host: String) {
-        self.parents_of(&record);
-        self.services.entry(record).or_default().insert((port, host));
-    }
-
-    fn parents_of(&mut self, name: &str) {
-        let mut rest = name;
-        while let Some((_, parent)) = rest.split_once('.') {
-            if !parent.ends_with(&self.domain) || !self.parents.insert(parent.to_owned()) {
-                return;
-            }
-            rest = parent;
-        }
+    fn with_parents(&self, mut records: Records) -> Records {
+        let names = records.iter().flat_map(|(name, _)| name.match_indices('.').map(|(at, _)| &name[at + 1..]));
+        let mut parents: Vec<&str> = names.filter(|parent| parent.ends_with(&self.domain)).collect();
+        parents.sort_unstable();
+        parents.dedup();
+        let parents: Records = parents.into_iter().map(|parent| (parent.to_owned(), ZoneRecord::Empty)).collect();
+        records.extend(parents);
+        records
     }
 
     /// `name` is in lower case, without a trailing dot.
     pub fn find(&self, name: &str, kind: RecordType) -> ZoneLookup {
-        if let Some(target) = self.pointers.get(name) {
+        let from = self.records.range((name.to_owned(), ZoneRecord::Empty)..).map(|(record, _)| record);
+        let found = from.take_while(|(own, _)| own == name).map(|(_, record)| record);
+        let first = found.clone().find(|record| **record != ZoneRecord::Empty);
+        if let Some(ZoneRecord::Pointer { target, .. }) = first {
             let pointer = fqdn(target).filter(|_| kind == RecordType::PTR).map(|name| RData::PTR(PTR(name)));
             return ZoneLookup::Records(pointer.into_iter().collect());
         }
@@ -134,27 +119,56 @@ impl ClusterZone {
         if let Some(pod) = rest.strip_suffix("pod.").filter(|pod| pod.is_empty() || pod.ends_with('.')) {
             return of_pod(pod, kind);
         }
-        if let Some(target) = self.aliases.get(name) {
+        if let Some(ZoneRecord::Alias(target)) = first {
             return fqdn(target).map_or(ZoneLookup::Records(Vec::new()), ZoneLookup::Alias);
         }
-        let addresses = self.addresses.get(name);
-        let services = self.services.get(name);
-        if addresses.is_none() && services.is_none() && !self.parents.contains(name) && !rest.is_empty() {
+        if found.clone().next().is_none() && !rest.is_empty() {
             return ZoneLookup::Missing;
         }
-        ZoneLookup::Records(match kind {
-            RecordType::A => addresses.into_iter().flatten().map(|address| RData::A(A(*address))).collect(),
-            RecordType::SRV => services
-                .into_iter()
-                .flatten()
-                .filter_map(|(port, host)| Some(RData::SRV(SRV::new(PRIORITY, WEIGHT, *port, fqdn(host)?))))
-                .collect(),
-            RecordType::SOA if rest.is_empty() => {
-                super::soa_record(&self.domain).map(|zone| zone.data).into_iter().collect()
+        if kind == RecordType::SOA && rest.is_empty() {
+            return ZoneLookup::Records(super::soa_record(&self.domain).map(|zone| zone.data).into_iter().collect());
+        }
+        let data = found.filter_map(|record| match (kind, record) {
+            (RecordType::A, ZoneRecord::Address(address)) => Some(RData::A(A(*address))),
+            (RecordType::SRV, ZoneRecord::Service(port, host)) => {
+                Some(RData::SRV(SRV::new(PRIORITY, WEIGHT, *port, fqdn(host)?)))
             }
-            _ => Vec::new(),
-        })
+            _ => None,
+        });
+        ZoneLookup::Records(data.collect())
     }
+}
+
+fn records(service: &Service, domain: &str) -> Records {
+    let name = format!("{}.{}.svc.{domain}", service.name, service.namespace).to_lowercase();
+    if let Some(elsewhere) = &service.external_name {
+        return vec![(name, ZoneRecord::Alias(elsewhere.trim_end_matches('.').to_lowercase()))];
+    }
+    let ports = service.ports.iter().filter(|port| !port.name.is_empty());
+    let ports = ports.map(|port| (format!("_{}._{}.{name}", port.name, port.protocol.word()).to_lowercase(), port));
+    if let Some(address) = service.address {
+        let pointer = ZoneRecord::Pointer { is_generated: false, target: name.clone() };
+        let ports = ports.map(|(record, port)| (record, ZoneRecord::Service(port.port, name.clone())));
+        return ports.chain([(name.clone(), ZoneRecord::Address(address)), (reversed(address), pointer)]).collect();
+    }
+    // The name of a headless service has the addresses of its hosts, and each host has a name below it.
+    let mut records = vec![(name.clone(), ZoneRecord::Empty)];
+    let mut hosts: BTreeMap<Ipv4Addr, String> = BTreeMap::new();
+    for host in &service.hosts {
+        let named = host.hostname.clone().unwrap_or_else(|| host.address.to_string().replace('.', "-"));
+        let named = format!("{named}.{name}").to_lowercase();
+        records.extend([name.clone(), named.clone()].map(|name| (name, ZoneRecord::Address(host.address))));
+        let pointer = ZoneRecord::Pointer { is_generated: host.hostname.is_none(), target: named.clone() };
+        records.push((reversed(host.address), pointer));
+        hosts.insert(host.address, named);
+    }
+    for (record, port) in ports {
+        for endpoint in port.endpoints.iter().filter(|endpoint| endpoint.is_ready) {
+            let host = hosts.get(&endpoint.address);
+            records.extend(host.map(|host| (record.clone(), ZoneRecord::Service(endpoint.port, host.clone()))));
+        }
+    }
+    records
 }
 
 /// Names that contain their address: `10-244-0-2.default.pod.cluster.local`. It is not checked whether such a pod

@@ -5,7 +5,7 @@ use std::{
     io,
     net::{IpAddr, Ipv4Addr},
     path::PathBuf,
-    sync::{Arc, PoisonError, RwLock},
+    sync::{Arc, PoisonError, RwLock, RwLockWriteGuard},
     time::Duration,
 };
 
@@ -81,15 +81,15 @@ impl DnsServer {
     fn new(layout: &NetworkLayout, machine: HostNameservers) -> DnsServer {
         DnsServer {
             domain: layout.domain.clone(),
-            names: RwLock::new(ClusterZone::of(&[], layout)),
+            names: RwLock::new(ClusterZone::new(layout)),
             searches: RwLock::default(),
             upstream: Upstream::new(machine),
             connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
         }
     }
 
-    pub fn set_names(&self, names: ClusterZone) {
-        *self.names.write().unwrap_or_else(PoisonError::into_inner) = names;
+    pub fn zone(&self) -> RwLockWriteGuard<'_, ClusterZone> {
+        self.names.write().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sets the search path of the pod with this address; `None` when the pod is gone.

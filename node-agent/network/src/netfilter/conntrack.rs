@@ -12,7 +12,7 @@ use std::{
 use crate::{
     layout::NetworkLayout,
     netfilter::{
-        elements::ServiceBackends,
+        composed_ruleset::ComposedRuleset,
         nfnetlink::{CONNECTIONS, NetfilterSocket, attribute, find, nested},
         uapi::*,
     },
@@ -32,8 +32,8 @@ struct Flow {
 }
 
 /// Deletes the entries that would send datagrams to removed endpoints.
-pub fn forget_datagrams(backends: &ServiceBackends, layout: &NetworkLayout) -> Result<(), NetworkError> {
-    forget(|flow| is_stale(flow, backends, layout)).map_err(|error| NetworkError::io("forgetting datagrams", error))
+pub fn forget_datagrams(rules: &ComposedRuleset, layout: &NetworkLayout) -> Result<(), NetworkError> {
+    forget(|flow| is_stale(flow, rules, layout)).map_err(|error| NetworkError::io("forgetting datagrams", error))
 }
 
 fn forget(is_stale: impl Fn(&Flow) -> bool) -> io::Result<()> {
@@ -80,19 +80,19 @@ fn tuple(attributes: &[u8]) -> Option<(SocketAddrV4, SocketAddrV4)> {
     Some((from, to))
 }
 
-fn is_stale(flow: &Flow, backends: &ServiceBackends, layout: &NetworkLayout) -> bool {
+fn is_stale(flow: &Flow, rules: &ComposedRuleset, layout: &NetworkLayout) -> bool {
     let is_pod = |address: &Ipv4Addr| layout.pods.iter().any(|range| range.contains(*address));
     let (to, end) = (flow.to, flow.answers_from);
     let is_led = to != end;
-    if let Some(backends) = backends.at(to, Protocol::Udp) {
-        return !backends.contains(&end);
+    if let Some(leads) = rules.leads(to, Protocol::Udp, end) {
+        return !leads;
     }
     if layout.services.contains(*to.ip()) {
         return is_led;
     }
     // Other destinations are addresses of this machine, or have nothing to do with the cluster.
-    match backends.at_node(to.port(), Protocol::Udp) {
-        Some(backends) if is_led => is_pod(end.ip()) && !backends.contains(&end),
+    match rules.node_port_leads(to.port(), Protocol::Udp, end) {
+        Some(leads) if is_led => is_pod(end.ip()) && !leads,
         // The entry is older than the first endpoint, so it was not translated. If its source was translated, it went
         // to another machine.
         Some(_) => flow.answers_to == flow.from && !is_pod(to.ip()),
@@ -103,16 +103,22 @@ fn is_stale(flow: &Flow, backends: &ServiceBackends, layout: &NetworkLayout) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::netfilter::elements::{ElementValue, KeyPart, MapElements};
+    use crate::netfilter::{
+        composed_ruleset::RuleOwner,
+        elements::{DynamicRuleset, ElementValue, KeyPart, MapElements},
+    };
 
-    fn backends() -> ServiceBackends {
+    fn backends() -> ComposedRuleset {
         let to = ElementValue::DnatTo("10.244.1.2:5353".parse().unwrap());
         let udp = |port| [KeyPart::Protocol(Protocol::Udp), KeyPart::Port(port), KeyPart::Index(0)].to_vec();
         let service = [vec![KeyPart::Address(Ipv4Addr::new(10, 96, 0, 5))], udp(53)].concat();
-        ServiceBackends::of(&MapElements::from([
+        let elements = MapElements::from([
             ("endpoints", [(service, to.clone())].into()),
             ("node_endpoints", [(udp(30053), to)].into()),
-        ]))
+        ]);
+        let (mut rules, none) = (ComposedRuleset::default(), DynamicRuleset::default());
+        rules.replace(&RuleOwner::Service("d/dns".into()), none.clone(), DynamicRuleset { elements, ..none });
+        rules
     }
 
     fn stale(from: &str, to: &str, answers_from: &str, answers_to: &str) -> bool {

@@ -6,6 +6,8 @@ use std::{
     net::{Ipv4Addr, SocketAddrV4},
 };
 
+use sha2::{Digest, Sha256};
+
 use crate::{
     layout::NetworkLayout,
     netfilter::{
@@ -87,7 +89,7 @@ pub struct DynamicRuleset {
     pub elements: MapElements,
     /// Chains that elements refer to. The content of a chain follows from its name.
     pub chains: BTreeMap<String, Vec<NftRule>>,
-    /// Sets of addresses that these chains use, named in the same way.
+    /// Sets of addresses that these chains use.
     pub sets: BTreeMap<String, BTreeSet<Ipv4Addr>>,
 }
 
@@ -98,50 +100,39 @@ impl DynamicRuleset {
         self.chains.entry(name.clone()).or_insert(rules);
         name
     }
+}
 
-    /// Adds a set with these addresses, unless there is one, and returns its name.
-    pub fn add_set(&mut self, prefix: &str, addresses: &BTreeSet<Ipv4Addr>) -> String {
-        let octets: Vec<[u8; 4]> = addresses.iter().map(Ipv4Addr::octets).collect();
-        let name = name_by_content(prefix, octets.iter().map(|octets| octets.as_slice()));
-        self.sets.entry(name.clone()).or_insert_with(|| addresses.clone());
-        name
+/// A name made from what it stands for, so a restarted agent finds it again. Tenants choose the content, so the hash
+/// must not let one of them make the name of another's chain. Each part is hashed with its length: the same bytes in
+/// other parts are different content.
+pub fn name_by_content<'a>(prefix: &str, parts: impl Iterator<Item = &'a [u8]>) -> String {
+    let mut hash = Sha256::new();
+    for part in parts {
+        hash.update((part.len() as u64).to_le_bytes());
+        hash.update(part);
     }
+    let first = hash.finalize().iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte));
+    format!("{prefix}-{first:016x}")
 }
 
-/// A name made from what is sent to the kernel (FNV-1a), so it does not depend on how our types are called. Each part
-/// is hashed with its length: the same bytes in other parts are different content.
-fn name_by_content<'a>(prefix: &str, parts: impl Iterator<Item = &'a [u8]>) -> String {
-    let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
-    let hash = parts.fold(0xcbf2_9ce4_8422_2325, |hash, part| {
-        let length = (part.len() as u64).to_le_bytes();
-        length.iter().chain(part).fold(hash, step)
-    });
-    format!("{prefix}-{hash:016x}")
-}
-
-/// `host_ports`: the host ports of each pod, with the pod's address.
-pub fn ruleset<'a>(
-    layout: &NetworkLayout,
-    services: &[Service],
-    host_ports: impl IntoIterator<Item = (Ipv4Addr, &'a [HostPortForward])>,
-) -> DynamicRuleset {
+pub fn service_rules(layout: &NetworkLayout, service: &Service) -> DynamicRuleset {
     let mut writer = RulesetBuilder { ruleset: DynamicRuleset::default(), layout };
-    for service in services.iter().filter(|service| !service.has_other_proxy) {
-        for port in &service.ports {
-            writer.port(service, port);
-        }
+    for port in service.ports.iter().filter(|_| !service.has_other_proxy) {
+        writer.port(service, port);
     }
-    for (pod, ports) in host_ports {
-        for port in ports {
-            let key = vec![KeyPart::Protocol(port.protocol), KeyPart::Port(port.host_port)];
-            let to = ElementValue::DnatTo(SocketAddrV4::new(pod, port.container_port));
-            writer.hairpin(pod);
-            match port.host_ip.filter(|address| !address.is_unspecified()) {
-                Some(address) => {
-                    writer.put("host_address_ports", [vec![KeyPart::Address(address)], key].concat(), to);
-                }
-                None => writer.put("host_ports", key, to),
-            }
+    writer.ruleset
+}
+
+/// The rules for the host ports of the pod at this address.
+pub fn host_port_rules(layout: &NetworkLayout, pod: Ipv4Addr, ports: &[HostPortForward]) -> DynamicRuleset {
+    let mut writer = RulesetBuilder { ruleset: DynamicRuleset::default(), layout };
+    for port in ports {
+        let key = vec![KeyPart::Protocol(port.protocol), KeyPart::Port(port.host_port)];
+        let to = ElementValue::DnatTo(SocketAddrV4::new(pod, port.container_port));
+        writer.hairpin(pod);
+        match port.host_ip.filter(|address| !address.is_unspecified()) {
+            Some(address) => writer.put("host_address_ports", [vec![KeyPart::Address(address)], key].concat(), to),
+            None => writer.put("host_ports", key, to),
         }
     }
     writer.ruleset
@@ -260,44 +251,6 @@ fn reached(port: &ServicePort, counts: impl Fn(&ServiceEndpoint) -> bool) -> Vec
     reached.into_iter().collect()
 }
 
-/// The endpoints of each address and port, derived from elements.
-#[derive(Debug, Default, PartialEq)]
-pub struct ServiceBackends(BTreeMap<ElementKey, BTreeSet<SocketAddrV4>>);
-
-impl ServiceBackends {
-    pub fn of(elements: &MapElements) -> ServiceBackends {
-        let mut backends: BTreeMap<ElementKey, BTreeSet<SocketAddrV4>> = BTreeMap::new();
-        for (key, value) in elements.values().flatten() {
-            let ElementValue::DnatTo(to) = value else { continue };
-            let is_place = matches!(key.last(), Some(KeyPart::Index(_)));
-            let front = &key[..key.len() - usize::from(is_place)];
-            backends.entry(front.to_vec()).or_default().insert(*to);
-        }
-        ServiceBackends(backends)
-    }
-
-    /// The endpoints of a service's address and port.
-    pub fn at(&self, to: SocketAddrV4, protocol: Protocol) -> Option<&BTreeSet<SocketAddrV4>> {
-        self.0.get([KeyPart::Address(*to.ip()), KeyPart::Protocol(protocol), KeyPart::Port(to.port())].as_slice())
-    }
-
-    /// The endpoints of a port at any address of the node.
-    pub fn at_node(&self, port: u16, protocol: Protocol) -> Option<&BTreeSet<SocketAddrV4>> {
-        self.0.get([KeyPart::Protocol(protocol), KeyPart::Port(port)].as_slice())
-    }
-
-    /// Whether the endpoints for this protocol differ.
-    pub fn differ(&self, other: &ServiceBackends, protocol: Protocol) -> bool {
-        fn of(
-            backends: &ServiceBackends,
-            protocol: Protocol,
-        ) -> impl Iterator<Item = (&ElementKey, &BTreeSet<SocketAddrV4>)> {
-            backends.0.iter().filter(move |(front, _)| front.contains(&KeyPart::Protocol(protocol)))
-        }
-        !of(self, protocol).eq(of(other, protocol))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -305,11 +258,8 @@ mod tests {
     use super::*;
     use crate::DNS_ADDRESS;
 
-    fn ruleset<'a>(
-        services: &[Service],
-        host_ports: impl IntoIterator<Item = (Ipv4Addr, &'a [HostPortForward])>,
-    ) -> DynamicRuleset {
-        super::ruleset(&NetworkLayout::default(), services, host_ports)
+    fn ruleset(service: &Service) -> DynamicRuleset {
+        service_rules(&NetworkLayout::default(), service)
     }
 
     fn endpoint(last: u8, is_local: bool, is_ready: bool) -> ServiceEndpoint {
@@ -333,7 +283,7 @@ mod tests {
     }
 
     fn text(service: Service) -> String {
-        written(ruleset(&[service], []).elements)
+        written(ruleset(&service).elements)
     }
 
     fn written(elements: MapElements) -> String {
@@ -355,15 +305,14 @@ mod tests {
     }
 
     #[test]
-    fn names_of_chains_and_sets_follow_from_what_the_kernel_is_sent() {
+    fn names_of_chains_follow_from_what_the_kernel_is_sent() {
         let mut ruleset = DynamicRuleset::default();
         let rule = |bytes: &[u8]| NftRule { expressions: bytes.to_vec() };
         // Fixed, because a restarted agent must give its existing chains the same names.
-        assert_eq!(ruleset.add_chain("in", vec![rule(&[1, 2])]), "in-9b19e1d327944d90");
-        assert_eq!(ruleset.add_set("peers", &[Ipv4Addr::new(10, 244, 0, 7)].into()), "peers-6c61f3ac7210bfbe");
+        assert_eq!(ruleset.add_chain("in", vec![rule(&[1, 2])]), "in-09c8048c70b1581f");
         let divided = ruleset.add_chain("in", vec![rule(&[1]), rule(&[2])]);
         assert_eq!(ruleset.add_chain("in", vec![rule(&[1]), rule(&[2])]), divided);
-        assert_eq!((ruleset.chains.len(), ruleset.sets.len()), (2, 1));
+        assert_eq!(ruleset.chains.len(), 2);
     }
 
     #[test]
@@ -428,18 +377,6 @@ mod tests {
     }
 
     #[test]
-    fn where_things_lead_is_read_back() {
-        let before = ruleset(&[service(vec![endpoint(2, true, true), endpoint(3, true, true)], false)], []).elements;
-        let backends = ServiceBackends::of(&before);
-        let both = BTreeSet::from(["10.244.0.2:8080".parse().unwrap(), "10.244.0.3:8080".parse().unwrap()]);
-        assert_eq!(backends.at("10.96.0.5:80".parse().unwrap(), Protocol::Tcp), Some(&both));
-        assert_eq!(backends.at_node(30080, Protocol::Tcp), Some(&both));
-        assert_eq!(backends.at_node(30080, Protocol::Udp), None);
-        let after = ServiceBackends::of(&ruleset(&[service(vec![endpoint(2, true, true)], false)], []).elements);
-        assert!(backends.differ(&after, Protocol::Tcp) && !backends.differ(&after, Protocol::Udp));
-    }
-
-    #[test]
     fn ports_of_the_node_belong_to_all_of_its_addresses_or_to_one() {
         let port = |host_ip: Option<[u8; 4]>| HostPortForward {
             protocol: Protocol::Udp,
@@ -448,7 +385,7 @@ mod tests {
             container_port: 5353,
         };
         let ports = [port(None), port(Some([192, 0, 2, 1]))];
-        let text = written(ruleset(&[], [(Ipv4Addr::new(10, 244, 0, 2), ports.as_slice())]).elements);
+        let text = written(host_port_rules(&NetworkLayout::default(), Ipv4Addr::new(10, 244, 0, 2), &ports).elements);
         for expected in
             ["host_ports: udp 53 → 10.244.0.2:5353", "host_address_ports: 192.0.2.1 udp 53 → 10.244.0.2:5353"]
         {

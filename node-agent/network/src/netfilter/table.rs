@@ -17,11 +17,11 @@ use std::{
 
 use crate::{
     firewall,
-    layout::NetworkLayout,
     netfilter::{
         base_chains::{BaseChainParams, ChainHook, TABLE, chains},
+        composed_ruleset::{ComposedRuleset, RulesetChange},
         conntrack,
-        elements::{DynamicRuleset, ElementKey, ElementValue, KeyPart, MapElements, ServiceBackends},
+        elements::{DynamicRuleset, ElementKey, ElementValue, KeyPart, MapElements},
         expressions::{NftRule, PacketField, text, value},
         maps::{AFFINITY, MAPS, MapData, NftMap},
         nfnetlink::{NFTABLES, NetfilterSocket, NftBatch, attribute, attributes, find, nested},
@@ -42,45 +42,47 @@ const ENOENT: i32 = 2;
 /// The table, and what is known of its content in the kernel.
 pub struct NftTable {
     params: BaseChainParams,
-    /// What the kernel has. `None` while that is unknown: at first, and after a change that failed.
-    held: Option<DynamicRuleset>,
+    /// Whether the kernel has all changes so far. That is unknown at first, and after a change that failed.
+    is_known: bool,
     /// The generation of nftables after our last change.
     generation: Option<u32>,
 }
 
 impl NftTable {
     pub fn new(params: BaseChainParams) -> NftTable {
-        NftTable { params, held: None, generation: None }
-    }
-
-    pub fn layout(&self) -> &NetworkLayout {
-        &self.params.layout
+        NftTable { params, is_known: false, generation: None }
     }
 
     /// Changes the parameters of the base chains. They take effect with the next `apply`.
     pub fn change_params(&mut self, change: impl FnOnce(&mut BaseChainParams)) {
         let before = self.params.clone();
         change(&mut self.params);
-        if self.params != before {
-            self.held = None;
-        }
+        self.is_known &= self.params == before;
+    }
+
+    pub fn is_known(&self) -> bool {
+        self.is_known
+    }
+
+    /// Has the next `apply` write the whole table.
+    pub fn forget(&mut self) {
+        self.is_known = false;
     }
 
     /// Makes the kernel's table equal to `wanted`. When it returns, the change is in effect, and no tracked datagram
     /// and no client with session affinity is still led to a removed endpoint.
-    pub fn apply(&mut self, wanted: DynamicRuleset) -> Result<(), NetworkError> {
+    pub fn apply(&mut self, wanted: &mut ComposedRuleset) -> Result<(), NetworkError> {
         let generation = firewall::generation();
-        let now = ServiceBackends::of(&wanted.elements);
-        let before = self.held.as_ref().map(|held| ServiceBackends::of(&held.elements));
-        let is_sticky = STICKY_FRONTS.iter().any(|map| wanted.elements.contains_key(map));
-        let mut n_commits = self.hold(wanted).map_err(|error| NetworkError::io("nftables", error))?;
-        let changed = |protocol| before.as_ref().is_none_or(|before| before.differ(&now, protocol));
-        let affinity = match is_sticky && Protocol::ALL.into_iter().any(changed) {
-            true => forget_clients(&now, &mut n_commits),
+        let (changed, was_known) = (wanted.take_changes(), self.is_known);
+        let mut n_commits = self.hold(&changed, wanted).map_err(|error| NetworkError::io("nftables", error))?;
+        let affinity = match !was_known || concerns_affinity(&changed, wanted) {
+            true => forget_clients(wanted, &mut n_commits),
             false => Ok(()),
         };
-        let datagrams =
-            if changed(Protocol::Udp) { conntrack::forget_datagrams(&now, &self.params.layout) } else { Ok(()) };
+        let datagrams = match !was_known || concerns_datagrams(&changed) {
+            true => conntrack::forget_datagrams(wanted, &self.params.layout),
+            false => Ok(()),
+        };
         if let Err(error) = affinity.and(datagrams) {
             tracing::warn!(%error, "some clients may be led to endpoints that are gone");
         }
@@ -101,23 +103,24 @@ impl NftTable {
     }
 
     /// Returns the number of transactions.
-    fn hold(&mut self, wanted: DynamicRuleset) -> io::Result<u32> {
-        if let Some(held) = self.held.take() {
+    fn hold(&mut self, changed: &RulesetChange, wanted: &ComposedRuleset) -> io::Result<u32> {
+        if std::mem::take(&mut self.is_known) {
             let mut batch = NftBatch::default();
-            change(&mut batch, &held, &wanted);
+            change(&mut batch, &changed.held, &changed.wanted);
             // Without a change there is no transaction that would fail if another program had removed the table.
             let outcome = match batch.is_empty() {
-                true => check_chains(&self.params, &wanted).map(|()| 0),
+                true => check_chains(&self.params, wanted).map(|()| 0),
                 false => batch.commit().map(|()| 1),
             };
             match outcome {
                 Ok(n_commits) => {
-                    self.held = Some(wanted);
+                    self.is_known = true;
                     return Ok(n_commits);
                 }
                 Err(error) => tracing::warn!(%error, "the rules are made as a whole"),
             }
         }
+        let wanted = wanted.whole();
         if let Err(error) = replace_in_place(&self.params, &wanted).and_then(NftBatch::commit) {
             tracing::debug!(%error, "the table of before cannot be used");
             let mut batch = NftBatch::default();
@@ -126,7 +129,7 @@ impl NftTable {
             change(&mut batch, &DynamicRuleset::default(), &wanted);
             batch.commit()?;
         }
-        self.held = Some(wanted);
+        self.is_known = true;
         Ok(1)
     }
 
@@ -136,6 +139,19 @@ impl NftTable {
         drop_table(&mut batch);
         batch.commit().map_err(|error| NetworkError::io("nftables", error))
     }
+}
+
+/// Whether a service with session affinity has other endpoints, or has got or lost its affinity.
+fn concerns_affinity(changed: &RulesetChange, wanted: &ComposedRuleset) -> bool {
+    changed.elements().any(|(map, key, _)| match key.split_last() {
+        Some((KeyPart::Index(_), front)) => STICKY_FRONTS.iter().any(|sticky| wanted.has_element(sticky, front)),
+        _ => STICKY_FRONTS.contains(&map),
+    })
+}
+
+fn concerns_datagrams(changed: &RulesetChange) -> bool {
+    let udp = KeyPart::Protocol(Protocol::Udp);
+    changed.elements().any(|(_, key, value)| matches!(value, ElementValue::DnatTo(_)) && key.contains(&udp))
 }
 
 /// The generation of nftables after this many transactions, if no other program makes any. It is never zero.
@@ -192,20 +208,19 @@ fn replace_in_place(params: &BaseChainParams, wanted: &DynamicRuleset) -> io::Re
     }
     for name in names(NFT_MSG_GETSET, NFTA_SET_NAME)?.into_iter().filter(|name| MAPS.iter().all(|map| map.name != name))
     {
+        batch.delete(NFT_MSG_DELSETELEM, &named(&name));
         before.sets.insert(name, BTreeSet::new());
     }
     // Chains of the same name should have the same content, but another version of this program may have written them.
-    for (name, rules) in wanted.chains.iter().filter(|(name, _)| before.chains.contains_key(*name)) {
-        make(&mut batch, name, None);
-        fill(&mut batch, name, rules);
-    }
+    // So they are emptied and filled like new ones.
+    before.chains.retain(|name, _| !wanted.chains.contains_key(name));
     change(&mut batch, &before, wanted);
     Ok(batch)
 }
 
-fn check_chains(params: &BaseChainParams, wanted: &DynamicRuleset) -> io::Result<()> {
+fn check_chains(params: &BaseChainParams, wanted: &ComposedRuleset) -> io::Result<()> {
     let held: BTreeSet<String> = names(NFT_MSG_GETCHAIN, NFTA_CHAIN_NAME)?.into_iter().collect();
-    let all = chains(params).into_iter().map(|chain| chain.name).chain(wanted.chains.keys().cloned());
+    let all = chains(params).into_iter().map(|chain| chain.name).chain(wanted.chain_names().cloned());
     match all.into_iter().find(|name| !held.contains(name)) {
         Some(gone) => Err(io::Error::other(format!("the chain {gone} is gone"))),
         None => Ok(()),
@@ -280,12 +295,17 @@ fn fill(batch: &mut NftBatch, chain: &str, rules: &[NftRule]) {
 /// Adds the differences between `held` and `wanted`. Chains and sets are created before the elements that refer to
 /// them, and removed after those.
 fn change(batch: &mut NftBatch, held: &DynamicRuleset, wanted: &DynamicRuleset) {
-    for (name, addresses) in wanted.sets.iter().filter(|(name, _)| !held.sets.contains_key(*name)) {
-        create_set(batch, &NftMap { name, key: &[PacketField::Source], data: MapData::Membership, dynamic_size: None });
-        let elements: Vec<_> =
-            addresses.iter().map(|address| (vec![KeyPart::Address(*address)], ElementValue::Member)).collect();
-        let elements: Vec<_> = elements.iter().map(|(key, value)| (key, value)).collect();
-        list(batch, name, &elements, true);
+    let none = BTreeSet::new();
+    for (name, addresses) in &wanted.sets {
+        let before = held.sets.get(name).unwrap_or_else(|| {
+            let key = &[PacketField::Source];
+            create_set(batch, &NftMap { name, key, data: MapData::Membership, dynamic_size: None });
+            &none
+        });
+        for (from, to, is_added) in [(before, addresses, false), (addresses, before, true)] {
+            let keys: Vec<ElementKey> = from.difference(to).map(|address| vec![KeyPart::Address(*address)]).collect();
+            list(batch, name, &keys.iter().map(|key| (key, &ElementValue::Member)).collect::<Vec<_>>(), is_added);
+        }
     }
     for (name, rules) in wanted.chains.iter().filter(|(name, _)| !held.chains.contains_key(*name)) {
         make(batch, name, None);
@@ -354,15 +374,15 @@ fn element(key: &[KeyPart], given: Option<&ElementValue>) -> Vec<u8> {
 }
 
 /// Removes clients from the affinity map whose endpoint is gone.
-fn forget_clients(backends: &ServiceBackends, n_commits: &mut u32) -> Result<(), NetworkError> {
+fn forget_clients(rules: &ComposedRuleset, n_commits: &mut u32) -> Result<(), NetworkError> {
     let mut gone = Vec::new();
     let listed = NetfilterSocket::open().and_then(|mut socket| {
         socket.dump(NFTABLES | NFT_MSG_GETSETELEM, &named(AFFINITY), |message| {
             let elements = find(message, NFTA_SET_ELEM_LIST_ELEMENTS).into_iter().flat_map(attributes);
             for client in elements.filter_map(|(_, element)| AffinityEntry::read(element)) {
-                let known = backends.at(client.frontend, client.protocol);
-                let known = known.or_else(|| backends.at_node(client.frontend.port(), client.protocol));
-                if !known.is_some_and(|known| known.contains(&client.backend)) {
+                let AffinityEntry { frontend, protocol, backend, .. } = client;
+                let leads = rules.leads(frontend, protocol, backend);
+                if leads.or_else(|| rules.node_port_leads(frontend.port(), protocol, backend)) != Some(true) {
                     gone.push(client.key);
                 }
             }

@@ -1,32 +1,45 @@
 //! Policies, held by the nodes of the pods that they are about.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::Ipv4Addr,
-};
+use std::collections::BTreeSet;
 
-use copepod_network::{Allowance, NetworkPolicies, PolicyPeers, PolicyPorts, Protocol, Subnet};
+use copepod_network::{
+    AllowedTraffic, DataPathChanges, PeerSetName, PodIsolation, PolicyPeers, PolicyPorts, Protocol, Subnet,
+};
 
 use crate::{
     traffic::{WEB, service, two_nodes},
     world::{NetnsNode, NetnsPod, again},
 };
 
-fn allowed(peers: PolicyPeers, ports: Option<(u16, u16)>) -> Allowance {
+fn allowed(peers: PolicyPeers, ports: Option<(u16, u16)>) -> AllowedTraffic {
     let ports = ports.map(|(first, last)| BTreeSet::from([PolicyPorts { protocol: Protocol::Tcp, first, last }]));
-    Allowance { peers, ports }
+    AllowedTraffic { peers, ports }
 }
 
+/// A set whose name lists its members.
 fn pods(pods: &[&NetnsPod]) -> PolicyPeers {
-    PolicyPeers::Pods(pods.iter().map(|pod| pod.address).collect())
+    PolicyPeers::Pods(PeerSetName(pods.iter().map(|pod| format!("{} ", pod.address)).collect::<String>().into()))
 }
 
-fn only(pod: &NetnsPod, allowances: &[Allowance]) -> BTreeMap<Ipv4Addr, BTreeSet<Allowance>> {
-    BTreeMap::from([(pod.address, allowances.iter().cloned().collect())])
+type Allowed<'a> = Option<&'a [AllowedTraffic]>;
+
+/// Pods with what may come in and go out.
+fn isolated(pods: &[(&NetnsPod, Allowed<'_>, Allowed<'_>)]) -> DataPathChanges {
+    let mut changes = DataPathChanges::default();
+    for (pod, ingress, egress) in pods {
+        for allowance in [ingress, egress].into_iter().flatten().copied().flatten() {
+            let PolicyPeers::Pods(name) = &allowance.peers else { continue };
+            let members = name.0.split_whitespace().map(|address| (address.parse().unwrap(), true));
+            changes.peers.insert(name.clone(), members.collect());
+        }
+        let [ingress, egress] = [ingress, egress].map(|all| all.map(|all| all.iter().cloned().collect()));
+        changes.isolated.insert(pod.address, Some(PodIsolation { ingress, egress }));
+    }
+    changes
 }
 
-fn ingress(node: &NetnsNode, pod: &NetnsPod, allowances: &[Allowance]) {
-    node.services_and_policies(&[], NetworkPolicies { ingress: only(pod, allowances), ..NetworkPolicies::default() });
+fn ingress(node: &NetnsNode, pod: &NetnsPod, allowances: &[AllowedTraffic]) {
+    node.services_and_policies(&[], isolated(&[(pod, Some(allowances), None)]));
 }
 
 /// Whether the first pod reaches the other one at port 8080.
@@ -74,11 +87,8 @@ fn an_isolated_pod_speaks_to_whom_a_policy_names_also_through_services() {
     far.space.serve("far", 8080);
     outside.serve("outside", 8080);
     let services = [service(&[&far], 1, Protocol::Tcp)];
-    let egress = |allowances: &[Allowance]| {
-        one.services_and_policies(
-            &services,
-            NetworkPolicies { egress: only(&client, allowances), ..NetworkPolicies::default() },
-        );
+    let egress = |allowances: &[AllowedTraffic]| {
+        one.services_and_policies(&services, isolated(&[(&client, None, Some(allowances))]));
         let out = client.space.tcp_soon("192.0.2.3:8080").contains(" to ");
         let by_name = client.space.tcp_soon(WEB).contains(" to ");
         [reaches(&client, &web), reaches(&client, &far), by_name, out]
@@ -88,7 +98,7 @@ fn an_isolated_pod_speaks_to_whom_a_policy_names_also_through_services() {
     let world = PolicyPeers::Block { range: Subnet::parse("192.0.2.0/24").unwrap(), except: Vec::new() };
     assert_eq!(egress(&[allowed(world, None)]), [false, false, false, true]);
     // Allowed to send is not yet allowed to get.
-    let both = NetworkPolicies { ingress: only(&web, &[]), egress: only(&client, &[allowed(pods(&[&web]), None)]) };
+    let both = isolated(&[(&web, Some(&[]), None), (&client, None, Some(&[allowed(pods(&[&web]), None)]))]);
     one.services_and_policies(&services, both);
     assert!(!reaches(&client, &web));
     assert!(web.space.tcp_soon(&format!("{}:8080", web.address)).contains("web"), "nobody is kept from himself");
@@ -108,4 +118,30 @@ fn an_agent_that_starts_again_keeps_pods_isolated() {
     assert!(!one.space.sh("nft list ruleset").contains("peers-"), "nothing is left of the life before");
     one.services(&[]);
     assert!(reaches(&near, &web));
+}
+
+#[test]
+fn peers_come_and_go_and_those_that_left_during_a_restart_are_gone() {
+    let (one, _two, _outside) = two_nodes();
+    let (web, a, b) = (one.pod("web"), one.pod("a"), one.pod("b"));
+    web.space.serve("web", 8080);
+    let name = PeerSetName("".into());
+    let members = |a_is: bool, b_is: bool| [(name.clone(), [(a.address, a_is), (b.address, b_is)].into())].into();
+    let whole = |a_is, b_is| {
+        let allowance = allowed(PolicyPeers::Pods(name.clone()), None);
+        DataPathChanges { peers: members(a_is, b_is), ..isolated(&[(&web, Some(&[allowance]), None)]) }
+    };
+    let both = || [&a, &b].map(|pod| reaches(pod, &web));
+    one.change(whole(true, false));
+    assert_eq!(both(), [true, false]);
+    one.change(DataPathChanges { peers: members(false, true), ..DataPathChanges::default() });
+    assert_eq!(both(), [false, true]);
+    let one = one.restart();
+    one.change(whole(true, false));
+    assert_eq!(both(), [true, false]);
+
+    let verify = |whole| one.with(async move |network| network.verify(whole).await).unwrap();
+    assert!(verify(whole(true, false)));
+    assert!(!verify(whole(true, true)), "a change was lost");
+    assert_eq!(both(), [true, true]);
 }

@@ -9,12 +9,12 @@ use std::{
     os::fd::AsRawFd,
     path::PathBuf,
     process::{Child, Command, Stdio},
-    sync::Arc,
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use copepod_network::{
-    DnsSearchPath, NetworkCondition, NetworkLayout, NetworkPolicies, NodeNetwork, NodeNetworkConfig, PodLink,
+    DataPathChanges, DnsSearchPath, NetworkCondition, NetworkLayout, NodeNetwork, NodeNetworkConfig, PodLink,
     PodNetworkSettings, Service, Subnet, TunnelMode,
 };
 use nix::sched::{CloneFlags, setns, unshare};
@@ -253,6 +253,8 @@ pub struct NetnsNode {
     runtime: Runtime,
     network: Arc<NodeNetwork>,
     tunnel: TunnelMode,
+    /// What takes away everything that it was told last.
+    undo: Mutex<DataPathChanges>,
 }
 
 impl NetnsNode {
@@ -269,7 +271,7 @@ impl NetnsNode {
         let config = NodeNetworkConfig { state_dir, resolv_conf, layout, tunnel, connects_pods: true };
         let opened = runtime.spawn(NodeNetwork::open(config));
         let network = Arc::new(runtime.block_on(opened).unwrap().unwrap());
-        NetnsNode { space, address, number, state, runtime, network, tunnel }
+        NetnsNode { space, address, number, state, runtime, network, tunnel, undo: Mutex::default() }
     }
 
     /// Simulates a restart of the agent's process.
@@ -331,12 +333,27 @@ impl NetnsNode {
     }
 
     pub fn services(&self, services: &[Service]) {
-        self.services_and_policies(services, NetworkPolicies::default());
+        self.services_and_policies(services, DataPathChanges::default());
     }
 
-    pub fn services_and_policies(&self, services: &[Service], policies: NetworkPolicies) {
-        let services = services.to_vec();
-        self.with(async move |network| network.set_services(services, policies).await).unwrap();
+    /// Replaces all services and policies.
+    pub fn services_and_policies(&self, services: &[Service], mut new: DataPathChanges) {
+        let keyed = |service: &Service| (service.name.as_str().into(), Some(Arc::new(service.clone())));
+        new.services = services.iter().map(keyed).collect();
+        let undo = DataPathChanges {
+            services: new.services.keys().map(|key| (key.clone(), None)).collect(),
+            isolated: new.isolated.keys().map(|pod| (*pod, None)).collect(),
+            ..DataPathChanges::default()
+        };
+        let mut changes = std::mem::replace(&mut *self.undo.lock().unwrap(), undo);
+        changes.services.extend(new.services);
+        changes.isolated.extend(new.isolated);
+        self.change(DataPathChanges { peers: new.peers, ..changes });
+    }
+
+    /// An empty change still has it look at the kernel, as the agent does now and then.
+    pub fn change(&self, changes: DataPathChanges) {
+        self.with(async move |network| network.change(changes).await.and(network.repair().await)).unwrap();
     }
 
     pub fn pod(&self, uid: &str) -> NetnsPod {

@@ -4,49 +4,57 @@ use std::{
     collections::BTreeMap,
     net::{IpAddr, Ipv4Addr},
     path::Path,
+    time::{Duration, Instant},
 };
 
 use copepod_network::{
     AddressAnnouncer, DnsConfig, DnsPolicy, DnsSearchPath, HostPortForward, NetworkCondition, NetworkError,
-    NetworkLayout, NodeNetwork as Node, NodeNetworkConfig, PodLink, PodNetworkSettings, RESOLV_CONF, Service,
-    host_resolv_conf, resolv_conf,
+    NetworkLayout, NodeNetwork as Node, NodeNetworkConfig, PodLink, PodNetworkSettings, RESOLV_CONF, host_resolv_conf,
+    resolv_conf,
 };
-use k8s_openapi::{
-    api::core::v1::{self, Pod},
-    apimachinery::pkg::apis::meta::v1::ObjectMeta,
-};
+use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::watch;
 
 use super::{
-    announcements::announced,
-    gateway::GatewayManager,
-    gateway_state::gateway_state,
-    network_policies::policies,
-    proxy_health::ProxyHealthServer,
-    services::{health_checks, protocol, services},
+    data_path::DataPathCompiler, gateway::GatewayManager, proxy_health::ProxyHealthServer, services::protocol,
 };
 use crate::{
     AgentConfig, AgentConnectionState, AgentError, RuntimeChoice,
-    backends::interfaces::{BackendError, ClusterNetworkState, NetworkBackend, PodNetworkRequest, PodRef},
+    backends::{
+        interfaces::{BackendError, NetworkBackend, PodNetworkRequest, PodRef},
+        network_state::{ClusterNetworkState, PodCidrRoutes, PolicyPod},
+    },
 };
+
+/// Links that go down take routes with them, and firewalls remove chains, without telling anybody. To look for that
+/// costs as much as there are nodes, so the next look waits this many times as long as the last one took, within limits.
+const REPAIR_PAUSE_FACTOR: u32 = 200;
+const REPAIR_PAUSE_MIN: Duration = Duration::from_secs(1);
+const REPAIR_PAUSE_MAX: Duration = Duration::from_secs(20);
+
+/// How often the state that changes have built is compared with one that is made from scratch, while nothing changes.
+const VERIFY_INTERVAL: Duration = Duration::from_secs(600);
 
 pub struct EmbeddedNetworkBackend {
     node: Node,
-    name: String,
     layout: NetworkLayout,
     health: ProxyHealthServer,
     gateway: GatewayManager,
     announcer: AddressAnnouncer,
     connection_state: watch::Receiver<AgentConnectionState>,
-    /// The last applied state, and the pods that were attached here. A pod is attached before the cluster knows its
-    /// address, and its policies must apply from then on.
     known: tokio::sync::Mutex<Known>,
 }
 
-#[derive(Default)]
 struct Known {
-    cluster: Option<ClusterNetworkState>,
-    pods: BTreeMap<String, Pod>,
+    compiler: DataPathCompiler,
+    /// Until the first state of the cluster has come, the kernel keeps the rules of the agent before.
+    has_cluster: bool,
+    /// The addresses of attached pods, by uid.
+    pods: BTreeMap<String, Ipv4Addr>,
+    /// The routes that the kernel has; `None` after a failure.
+    routes: Option<PodCidrRoutes>,
+    repair_at: Instant,
+    verify_at: Instant,
 }
 
 impl EmbeddedNetworkBackend {
@@ -65,64 +73,55 @@ impl EmbeddedNetworkBackend {
         let node = opened.await.map_err(|error| AgentError::Room { room: "network", reason: error.to_string() })?;
         Ok(EmbeddedNetworkBackend {
             node,
-            name: config.name.clone(),
             layout: config.layout.clone(),
             health: ProxyHealthServer::open().await,
             gateway: GatewayManager::start(config)
                 .map_err(|error| AgentError::Room { room: "gateway", reason: error.to_string() })?,
             announcer: AddressAnnouncer::default(),
             connection_state,
-            known: tokio::sync::Mutex::default(),
+            known: tokio::sync::Mutex::new(Known {
+                compiler: DataPathCompiler::new(config.name.clone(), config.layout.clone()),
+                has_cluster: false,
+                pods: BTreeMap::new(),
+                routes: None,
+                repair_at: Instant::now(),
+                verify_at: Instant::now() + VERIFY_INTERVAL,
+            }),
         })
     }
-}
 
-impl EmbeddedNetworkBackend {
     /// Applies the policies that select a pod before anything runs in it.
     async fn isolate_pod(&self, pod: &PodNetworkRequest, address: Ipv4Addr) -> Result<(), BackendError> {
         let mut known = self.known.lock().await;
-        known.pods.insert(pod.pod.uid.clone(), seen_by_policies(&pod.object, address));
-        match &known.cluster {
-            Some(cluster) if !cluster.policies.is_empty() => {
-                self.apply_to_kernel(cluster, services(cluster), &known.pods).await
-            }
-            _ => Ok(()),
+        known.pods.insert(pod.pod.uid.clone(), address);
+        let seen = PolicyPod { addresses: vec![address], ..PolicyPod::of(&pod.object) };
+        let changes = known.compiler.set_attached(address, Some(seen));
+        if known.has_cluster { self.node.change(changes).await.map_err(failure) } else { Ok(()) }
+    }
+
+    /// Sets the routes to other nodes if they have changed, and repairs the kernel's state if that is due.
+    async fn route(&self, known: &mut Known, peers: &PodCidrRoutes) -> Result<(), NetworkError> {
+        let began = Instant::now();
+        if known.routes.as_ref() == Some(peers) && began < known.repair_at {
+            return Ok(());
         }
+        known.routes = None;
+        self.node.set_nodes(peers.own, &peers.others).await.and(self.node.repair().await)?;
+        known.routes = Some(peers.clone());
+        known.repair_at =
+            Instant::now() + (began.elapsed() * REPAIR_PAUSE_FACTOR).clamp(REPAIR_PAUSE_MIN, REPAIR_PAUSE_MAX);
+        Ok(())
     }
 
-    async fn apply_to_kernel(
-        &self,
-        cluster: &ClusterNetworkState,
-        services: Vec<Service>,
-        pods: &BTreeMap<String, Pod>,
-    ) -> Result<(), BackendError> {
-        let policies = policies(cluster, &self.name, pods.values());
-        self.node.set_services(services, policies).await.map_err(failure)
-    }
-}
-
-/// The fields of a pod that policies refer to. Only these are kept while the pod is here.
-fn seen_by_policies(pod: &Pod, address: Ipv4Addr) -> Pod {
-    let (meta, spec) = (&pod.metadata, pod.spec.as_ref());
-    let container =
-        |own: &v1::Container| v1::Container { name: own.name.clone(), ports: own.ports.clone(), ..Default::default() };
-    Pod {
-        metadata: ObjectMeta {
-            name: meta.name.clone(),
-            namespace: meta.namespace.clone(),
-            labels: meta.labels.clone(),
-            ..ObjectMeta::default()
-        },
-        spec: spec.map(|spec| v1::PodSpec {
-            host_network: spec.host_network,
-            init_containers: spec.init_containers.as_ref().map(|own| own.iter().map(container).collect()),
-            containers: spec.containers.iter().map(container).collect(),
-            ..v1::PodSpec::default()
-        }),
-        status: Some(v1::PodStatus {
-            pod_ips: Some(vec![v1::PodIP { ip: address.to_string() }]),
-            ..v1::PodStatus::default()
-        }),
+    async fn verify(&self, known: &mut Known) -> Result<(), NetworkError> {
+        known.verify_at = Instant::now() + VERIFY_INTERVAL;
+        let (fresh, whole) = known.compiler.rebuilt();
+        let agrees = known.compiler.agrees_with(&fresh);
+        known.compiler = fresh;
+        if !(self.node.verify(whole).await? && agrees) {
+            tracing::error!("the data path differed from one made from scratch, and was replaced; please report this");
+        }
+        Ok(())
     }
 }
 
@@ -135,8 +134,13 @@ impl NetworkBackend for EmbeddedNetworkBackend {
     }
 
     async fn detach(&self, pod: &PodRef) -> Result<(), BackendError> {
-        self.known.lock().await.pods.remove(&pod.uid);
-        self.node.detach(&pod.uid).await.map_err(failure)
+        self.node.detach(&pod.uid).await.map_err(failure)?;
+        let mut known = self.known.lock().await;
+        // Another pod may have got the address meanwhile.
+        let address = known.pods.remove(&pod.uid).filter(|address| known.pods.values().all(|other| other != address));
+        let Some(address) = address else { return Ok(()) };
+        let changes = known.compiler.set_attached(address, None);
+        if known.has_cluster { self.node.change(changes).await.map_err(failure) } else { Ok(()) }
     }
 
     async fn adopt(&self, pod: &PodNetworkRequest, addresses: &[IpAddr]) -> Result<(), BackendError> {
@@ -151,20 +155,26 @@ impl NetworkBackend for EmbeddedNetworkBackend {
 
     async fn apply(&self, cluster: &ClusterNetworkState) -> Result<(), BackendError> {
         self.health.begins_to_change();
-        // If one node cannot be reached, services must still be applied.
-        let routed = self.node.set_nodes(cluster.peers.own, &cluster.peers.others).await;
         let mut known = self.known.lock().await;
-        let services = services(cluster);
-        let gateway = gateway_state(cluster, &services);
-        self.apply_to_kernel(cluster, services, &known.pods).await?;
-        known.cluster = Some(cluster.clone());
+        // If one node cannot be reached, services must still be applied.
+        let routed = self.route(&mut known, &cluster.peers).await;
+        let changes = known.compiler.update(cluster);
+        let is_at_rest = changes.is_empty();
+        known.has_cluster = true;
+        self.node.change(changes).await.map_err(failure)?;
+        if is_at_rest && Instant::now() >= known.verify_at {
+            self.verify(&mut known).await.map_err(failure)?;
+        }
+        let compiled = &known.compiler;
+        let (gateway, announced, checks) =
+            (compiled.gateway().cloned(), compiled.announced(), compiled.health_checks());
         drop(known);
         if let Some(gateway) = gateway {
             self.gateway.serve(gateway).await;
         }
         // Only now: who is told of an address comes at once.
-        self.announcer.announce(announced(cluster, &self.name, |address| self.layout.has(address)));
-        self.health.has_changed(cluster.peers.own.is_some(), health_checks(cluster)).await;
+        self.announcer.announce(announced);
+        self.health.has_changed(cluster.peers.own.is_some(), checks).await;
         // Services have been applied, so the change counts as such. A missing route is tried again with the next
         // change, and must not delay the termination of pods.
         if let Err(error) = routed {

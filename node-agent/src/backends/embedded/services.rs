@@ -1,17 +1,12 @@
 //! Translates Services to rules of the data path: frontends and endpoints.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::Ipv4Addr,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, net::Ipv4Addr, time::Duration};
 
 use copepod_network::{ExternalIp, Protocol, Service, ServiceEndpoint, ServiceHost, ServicePort, Subnet};
 use k8s_openapi::api::core::v1;
 
 use super::proxy_health::ServiceHealthCheck;
-use crate::backends::interfaces::{ClusterNetworkState, EndpointSliceData};
+use crate::backends::network_state::EndpointSliceData;
 
 /// The API's default timeout of ClientIP affinity.
 const AFFINITY_SECONDS: u64 = 10800;
@@ -27,29 +22,9 @@ pub fn protocol(name: &str) -> Protocol {
     }
 }
 
-/// All services, with the endpoints of their slices.
-pub fn services(cluster: &ClusterNetworkState) -> Vec<Service> {
-    let mut slices: BTreeMap<(&str, &str), Vec<&EndpointSliceData>> = BTreeMap::new();
-    for slice in cluster.slices.values() {
-        slices.entry((&slice.namespace, &slice.service)).or_default().push(slice);
-    }
-    cluster
-        .services
-        .values()
-        .filter_map(|service| {
-            let (namespace, name) = (service.metadata.namespace.as_deref()?, service.metadata.name.as_deref()?);
-            let own = slices.get(&(namespace, name)).map(Vec::as_slice).unwrap_or_default();
-            convert_service(service, namespace, name, own)
-        })
-        .collect()
-}
-
-fn convert_service(
-    service: &v1::Service,
-    namespace: &str,
-    name: &str,
-    slices: &[&EndpointSliceData],
-) -> Option<Service> {
+/// A service with the endpoints of its slices.
+pub fn convert_service(service: &v1::Service, slices: &[&EndpointSliceData]) -> Option<Service> {
+    let (namespace, name) = (service.metadata.namespace.as_deref()?, service.metadata.name.as_deref()?);
     let spec = service.spec.as_ref()?;
     let ports = spec.ports.iter().flatten().map(|port| {
         let named = port.name.as_deref().unwrap_or_default();
@@ -108,22 +83,18 @@ fn sources(spec: &v1::ServiceSpec) -> Vec<Subnet> {
     if ranges.is_empty() && !named.is_empty() { vec![nobody] } else { ranges }
 }
 
-/// The health check ports of services, with the number of local endpoints.
-pub fn health_checks(cluster: &ClusterNetworkState) -> BTreeMap<u16, ServiceHealthCheck> {
+/// The health check port of a service, with the number of its local endpoints.
+pub fn health_check(service: &v1::Service, slices: &[&EndpointSliceData]) -> Option<(u16, ServiceHealthCheck)> {
     let is_local = |spec: &v1::ServiceSpec| {
         spec.type_.as_deref() == Some("LoadBalancer") && spec.external_traffic_policy.as_deref() == Some("Local")
     };
-    let check = |service: &Arc<v1::Service>| {
-        let spec = service.spec.as_ref().filter(|spec| is_local(spec) && !has_other_proxy(service))?;
-        let port = spec.health_check_node_port.and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0)?;
-        let (namespace, name) = (service.metadata.namespace.clone()?, service.metadata.name.clone()?);
-        let slices = cluster.slices.values().filter(|slice| slice.namespace == namespace && slice.service == name);
-        let endpoints = slices.flat_map(|slice| &slice.endpoints);
-        let here = endpoints.filter(|(_, endpoint)| endpoint.is_local && endpoint.is_ready).map(|(address, _)| address);
-        let n_local = here.collect::<BTreeSet<_>>().len();
-        Some((port, ServiceHealthCheck { namespace, name, n_local }))
-    };
-    cluster.services.values().filter_map(check).collect()
+    let spec = service.spec.as_ref().filter(|spec| is_local(spec) && !has_other_proxy(service))?;
+    let port = spec.health_check_node_port.and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0)?;
+    let (namespace, name) = (service.metadata.namespace.clone()?, service.metadata.name.clone()?);
+    let endpoints = slices.iter().flat_map(|slice| &slice.endpoints);
+    let here = endpoints.filter(|(_, endpoint)| endpoint.is_local && endpoint.is_ready).map(|(address, _)| address);
+    let n_local = here.collect::<BTreeSet<_>>().len();
+    Some((port, ServiceHealthCheck { namespace, name, n_local }))
 }
 
 /// How long a client stays with its endpoint.
@@ -167,11 +138,10 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::backends::interfaces;
+    use crate::backends::network_state::SliceEndpoint;
 
-    fn cluster(service: Value) -> ClusterNetworkState {
-        let endpoint =
-            |is_local| interfaces::SliceEndpoint { is_ready: true, is_terminating: false, is_local, hostname: None };
+    fn converted(service: Value) -> (Service, Option<(u16, ServiceHealthCheck)>) {
+        let endpoint = |is_local| SliceEndpoint { is_ready: true, is_terminating: false, is_local, hostname: None };
         let endpoints = [(2, true), (3, true), (4, false)];
         let endpoints = endpoints.map(|(last, is_local)| (Ipv4Addr::new(10, 244, 0, last), endpoint(is_local)));
         let slice = EndpointSliceData {
@@ -181,11 +151,7 @@ mod tests {
             ..EndpointSliceData::default()
         };
         let service: v1::Service = serde_json::from_value(service).unwrap();
-        ClusterNetworkState {
-            services: Arc::new([("d/web".to_owned(), Arc::new(service))].into()),
-            slices: Arc::new([("d/web-1".to_owned(), Arc::new(slice))].into()),
-            ..ClusterNetworkState::default()
-        }
+        (convert_service(&service, &[&slice]).unwrap(), health_check(&service, &[&slice]))
     }
 
     fn balanced(more: Value) -> Value {
@@ -208,7 +174,7 @@ mod tests {
     #[test]
     fn a_service_is_at_the_addresses_that_lead_to_nodes() {
         let outer = |more: Value| {
-            let outer = services(&cluster(balanced(more))).remove(0).outer;
+            let outer = converted(balanced(more)).0.outer;
             let said = outer.iter().map(|outer| {
                 let sources: Vec<String> = outer.sources.iter().map(ToString::to_string).collect();
                 format!("{} {}", outer.address, sources.join(" "))
@@ -223,21 +189,21 @@ mod tests {
 
     #[test]
     fn who_balances_load_learns_how_many_pods_are_here() {
-        let checks = |more: Value| health_checks(&cluster(balanced(more)));
+        let checks = |more: Value| converted(balanced(more)).1;
         let wanted = json!({"externalTrafficPolicy": "Local", "healthCheckNodePort": 30100});
         let check = ServiceHealthCheck { namespace: "d".into(), name: "web".into(), n_local: 2 };
-        assert_eq!(checks(wanted), BTreeMap::from([(30100, check)]));
-        assert!(checks(json!({"externalTrafficPolicy": "Cluster", "healthCheckNodePort": 30100})).is_empty());
+        assert_eq!(checks(wanted), Some((30100, check)));
+        assert!(checks(json!({"externalTrafficPolicy": "Cluster", "healthCheckNodePort": 30100})).is_none());
     }
 
     #[test]
     fn a_service_with_a_proxy_of_its_own_keeps_its_name_only() {
         let mut service = balanced(json!({"externalTrafficPolicy": "Local", "healthCheckNodePort": 30100}));
-        assert!(!services(&cluster(service.clone()))[0].has_other_proxy);
+        assert!(!converted(service.clone()).0.has_other_proxy);
         for label in OF_OTHERS {
             service["metadata"]["labels"] = json!({label: ""});
-            let cluster = cluster(service.clone());
-            assert!(services(&cluster)[0].has_other_proxy && health_checks(&cluster).is_empty(), "{label}");
+            let (service, check) = converted(service.clone());
+            assert!(service.has_other_proxy && check.is_none(), "{label}");
         }
     }
 }

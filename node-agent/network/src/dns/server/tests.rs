@@ -43,7 +43,7 @@ async fn outside() -> (SocketAddr, Arc<AtomicUsize>) {
 async fn server() -> (DnsServer, Arc<AtomicUsize>) {
     let (address, asked) = outside().await;
     let server = DnsServer::new(&NetworkLayout::default(), HostNameservers::with(vec![address]));
-    server.set_names(names());
+    *server.zone() = names();
     let IpAddr::V4(pod) = POD else { unreachable!() };
     let conf = "search d.svc.cluster.local svc.cluster.local cluster.local\noptions ndots:5\n";
     server.set_search(pod, Some(DnsSearchPath::of(conf)));
@@ -146,7 +146,7 @@ async fn a_circle_of_names_ends() {
         external_name: Some(format!("{to}.d.svc.cluster.local")),
         ..crate::Service::default()
     };
-    server.set_names(ClusterZone::of(&[circle("a", "b"), circle("b", "a")], &NetworkLayout::default()));
+    *server.zone() = ClusterZone::of(&[circle("a", "b"), circle("b", "a")], &NetworkLayout::default());
     let answer = asked(&server, &question("a.d.svc.cluster.local.", RecordType::A), POD).await;
     assert_eq!(answer.answers.len(), ALIASES_MAX + 1);
 }
@@ -170,7 +170,7 @@ async fn of_too_many_records_as_many_are_said_as_fit() {
     let (server, _) = server().await;
     let hosts = (0..40).map(|last| ServiceHost { address: Ipv4Addr::new(10, 244, 1, last), hostname: None }).collect();
     let many = crate::Service { namespace: "d".into(), name: "many".into(), hosts, ..crate::Service::default() };
-    server.set_names(ClusterZone::of(&[many], &NetworkLayout::default()));
+    *server.zone() = ClusterZone::of(&[many], &NetworkLayout::default());
     let mut question = question("many.d.svc.cluster.local.", RecordType::A);
     let told = async |question: &Message, datagram| {
         let answer = server.answer(&question.to_vec().unwrap(), POD, datagram).await.unwrap();

@@ -1,0 +1,152 @@
+//! What changes build is what would be made from scratch, in memory and in a model of the kernel.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use rand::{RngExt, SeedableRng, rngs::StdRng};
+
+use super::*;
+use crate::{
+    AllowedTraffic, ExternalIp, PolicyPeers, Protocol, ServiceEndpoint, ServiceHost, ServicePort, Subnet,
+    netfilter::{composed_ruleset::RulesetChange, elements::DynamicRuleset},
+};
+
+fn pod(last: u8) -> Ipv4Addr {
+    Ipv4Addr::new(10, 244, 0, last)
+}
+
+fn peer_set(dice: &mut StdRng) -> PeerSetName {
+    PeerSetName(dice.random_range(0..3).to_string().into())
+}
+
+/// Addresses and ports are few, so that services ask for the same elements.
+fn service(name: &str, dice: &mut StdRng) -> Service {
+    let endpoint = |dice: &mut StdRng| ServiceEndpoint {
+        address: pod(dice.random_range(1..6)),
+        port: 8080,
+        is_local: dice.random(),
+        is_ready: dice.random_bool(0.7),
+        is_terminating: dice.random(),
+    };
+    let endpoints: Vec<ServiceEndpoint> = (0..dice.random_range(0..4)).map(|_| endpoint(dice)).collect();
+    let host = |own: &ServiceEndpoint| ServiceHost { address: own.address, hostname: own.is_local.then(|| "h".into()) };
+    let sources = Subnet::parse("192.0.2.0/24").filter(|_| dice.random()).into_iter().collect();
+    Service {
+        namespace: "d".into(),
+        name: name.into(),
+        address: dice.random_bool(0.7).then(|| Ipv4Addr::new(10, 96, 1, dice.random_range(1..5))),
+        hosts: endpoints.iter().map(host).collect(),
+        ports: vec![ServicePort {
+            name: "web".into(),
+            protocol: if dice.random() { Protocol::Tcp } else { Protocol::Udp },
+            port: 80,
+            node_port: dice.random_bool(0.3).then_some(30080),
+            endpoints,
+        }],
+        external_name: dice.random_bool(0.1).then(|| "example.org".into()),
+        external_traffic_local: dice.random(),
+        affinity: dice.random_bool(0.2).then_some(Duration::from_secs(60)),
+        outer: dice
+            .random_bool(0.4)
+            .then(|| ExternalIp { address: [203, 0, 113, 1].into(), sources })
+            .into_iter()
+            .collect(),
+        ..Service::default()
+    }
+}
+
+fn changes(dice: &mut StdRng) -> DataPathChanges {
+    let mut changes = DataPathChanges::default();
+    for _ in 0..dice.random_range(1..4) {
+        let name = format!("s{}", dice.random_range(0..6));
+        let service = dice.random_bool(0.7).then(|| Arc::new(service(&name, dice)));
+        changes.services.insert(name.into(), service);
+        let allowance = AllowedTraffic { peers: PolicyPeers::Pods(peer_set(dice)), ports: None };
+        let isolation =
+            PodIsolation { ingress: Some([allowance].into()), egress: dice.random::<bool>().then(BTreeSet::new) };
+        changes.isolated.insert(pod(dice.random_range(1..4)), Some(isolation).filter(|_| dice.random()));
+        changes.peers.entry(peer_set(dice)).or_default().insert(pod(dice.random_range(1..6)), dice.random());
+    }
+    changes
+}
+
+/// Applies a change, and fails where the kernel would: on removing what is not there, and on adding what is.
+fn commit(kernel: &mut DynamicRuleset, RulesetChange { held, wanted }: RulesetChange) {
+    for (map, elements) in held.elements {
+        elements
+            .into_iter()
+            .for_each(|(key, value)| assert_eq!(kernel.elements.get_mut(map).unwrap().remove(&key), Some(value)));
+    }
+    for (map, elements) in wanted.elements {
+        elements
+            .into_iter()
+            .for_each(|(key, value)| assert_eq!(kernel.elements.entry(map).or_default().insert(key, value), None));
+    }
+    kernel.elements.retain(|_, elements| !elements.is_empty());
+    held.chains.keys().for_each(|name| assert!(kernel.chains.remove(name).is_some()));
+    wanted.chains.into_iter().for_each(|(name, rules)| assert!(kernel.chains.insert(name, rules).is_none()));
+    for (name, added) in &wanted.sets {
+        assert_eq!(kernel.sets.contains_key(name), held.sets.contains_key(name));
+        let members = kernel.sets.entry(name.clone()).or_default();
+        held.sets.get(name).into_iter().flatten().for_each(|address| assert!(members.remove(address)));
+        added.iter().for_each(|address| assert!(members.insert(*address)));
+    }
+    held.sets
+        .keys()
+        .filter(|name| !wanted.sets.contains_key(*name))
+        .for_each(|name| assert!(kernel.sets.remove(name).is_some()));
+}
+
+fn empty() -> (DataPath, ClusterZone) {
+    (DataPath::new(NetworkLayout::default()), ClusterZone::new(&NetworkLayout::default()))
+}
+
+#[test]
+fn any_history_of_changes_leads_to_the_state_that_is_made_from_scratch() {
+    for seed in 0..40 {
+        let mut dice = StdRng::seed_from_u64(seed);
+        let ((mut path, mut zone), mut kernel) = (empty(), DynamicRuleset::default());
+        let mut all = DataPathChanges::default();
+        for step in 0..40 {
+            let changes = changes(&mut dice);
+            all.services.extend(changes.services.clone());
+            all.isolated.extend(changes.isolated.clone());
+            changes.peers.iter().for_each(|(set, members)| all.peers.entry(set.clone()).or_default().extend(members));
+            path.change(changes, &mut zone);
+            // Some changes reach the kernel together.
+            if dice.random_bool(0.7) {
+                commit(&mut kernel, path.rules.take_changes());
+                let (mut fresh, mut fresh_zone) = empty();
+                fresh.change(all.clone(), &mut fresh_zone);
+                assert!(path == fresh && zone == fresh_zone, "seed {seed}, step {step}");
+                assert_eq!(kernel, fresh.rules.whole(), "seed {seed}, step {step}");
+            }
+        }
+    }
+}
+
+#[test]
+fn one_more_endpoint_touches_the_elements_of_its_service_only() {
+    let with = |number: u8, n_endpoints: u8| {
+        let endpoint = |last| ServiceEndpoint {
+            address: pod(last),
+            port: 80,
+            is_local: false,
+            is_ready: true,
+            is_terminating: false,
+        };
+        let ports = vec![ServicePort {
+            port: 80,
+            endpoints: (0..n_endpoints).map(endpoint).collect(),
+            ..ServicePort::default()
+        }];
+        let service = Service { address: Some(Ipv4Addr::new(10, 96, 1, number)), ports, ..Service::default() };
+        (number.to_string().into(), Some(Arc::new(service)))
+    };
+    let (mut path, mut zone) = empty();
+    let all = DataPathChanges { services: (0..200).map(|number| with(number, 2)).collect(), ..Default::default() };
+    path.change(all, &mut zone);
+    assert_eq!(path.rules.take_changes().elements().count(), 600);
+    path.change(DataPathChanges { services: [with(7, 3)].into(), ..Default::default() }, &mut zone);
+    let changed = path.rules.take_changes();
+    assert_eq!(changed.elements().map(|(map, ..)| map).collect::<Vec<_>>(), ["services", "endpoints", "services"]);
+}

@@ -1,0 +1,225 @@
+//! The rules of all services and pods together, changed one owner at a time.
+//!
+//! Owners share chains and sets, which are counted, and may ask for the same element: two services with one external
+//! address and port, say. All claims are kept and the last owner in their order wins, so the result does not depend on
+//! the order of changes. What differs from the kernel is noted as it changes, so nothing is ever compared as a whole.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    net::{Ipv4Addr, SocketAddrV4},
+    sync::Arc,
+};
+
+use crate::{
+    netfilter::{
+        elements::{DynamicRuleset, ElementKey, ElementValue, KeyPart},
+        expressions::NftRule,
+        maps::{MAPS, MapData},
+    },
+    services::Protocol,
+};
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RuleOwner {
+    Service(Arc<str>),
+    /// By the uid of the pod.
+    HostPorts(Arc<str>),
+    Isolation(Ipv4Addr),
+}
+
+/// Ordered by owner, and never empty.
+type Claims = Vec<(RuleOwner, ElementValue)>;
+
+#[derive(Debug, Default)]
+pub struct ComposedRuleset {
+    elements: BTreeMap<(&'static str, ElementKey), Claims>,
+    /// With the number of their owners.
+    chains: BTreeMap<String, (usize, Vec<NftRule>)>,
+    sets: BTreeMap<String, usize>,
+    /// The members of sets. The kernel has only those sets that a chain uses.
+    members: BTreeSet<(String, Ipv4Addr)>,
+    before: Before,
+}
+
+/// What was there at the last `take_changes`, of everything that has been touched since.
+#[derive(Debug, Default)]
+struct Before {
+    elements: BTreeMap<(&'static str, ElementKey), Option<ElementValue>>,
+    chains: BTreeMap<String, bool>,
+    sets: BTreeMap<String, bool>,
+    members: BTreeMap<(String, Ipv4Addr), bool>,
+}
+
+/// The parts of a ruleset that were touched. Chains and sets that both have stay.
+#[derive(Debug, Default)]
+pub struct RulesetChange {
+    pub held: DynamicRuleset,
+    pub wanted: DynamicRuleset,
+}
+
+impl ComposedRuleset {
+    /// Replaces the rules of an owner. `old` must be what it was given last.
+    pub fn replace(&mut self, owner: &RuleOwner, old: DynamicRuleset, new: DynamicRuleset) {
+        let has = |ruleset: &DynamicRuleset, map, key: &ElementKey| ruleset.elements.get(map)?.get(key).cloned();
+        for (map, elements) in &old.elements {
+            for key in elements.keys().filter(|key| has(&new, map, key).is_none()) {
+                self.claim((map, key.clone()), owner, None);
+            }
+        }
+        for (map, elements) in &new.elements {
+            for (key, value) in elements.iter().filter(|(key, value)| has(&old, map, key).as_ref() != Some(value)) {
+                self.claim((map, key.clone()), owner, Some(value.clone()));
+            }
+        }
+        for (name, rules) in new.chains {
+            self.before.chains.entry(name.clone()).or_insert(self.chains.contains_key(&name));
+            self.chains.entry(name).or_insert((0, rules)).0 += 1;
+        }
+        for name in old.chains.into_keys() {
+            self.before.chains.entry(name.clone()).or_insert(true);
+            release(self.chains.entry(name), |chain| &mut chain.0);
+        }
+        for name in new.sets.into_keys() {
+            self.before.sets.entry(name.clone()).or_insert(self.sets.contains_key(&name));
+            *self.sets.entry(name).or_default() += 1;
+        }
+        for name in old.sets.into_keys() {
+            self.before.sets.entry(name.clone()).or_insert(true);
+            release(self.sets.entry(name), |count| count);
+        }
+    }
+
+    fn claim(&mut self, element: (&'static str, ElementKey), owner: &RuleOwner, value: Option<ElementValue>) {
+        let claims = self.elements.entry(element.clone()).or_insert_with(|| Vec::with_capacity(1));
+        self.before.elements.entry(element.clone()).or_insert_with(|| winner(claims).cloned());
+        let place = claims.binary_search_by(|(other, _)| other.cmp(owner));
+        match (place, value) {
+            (Ok(place), Some(value)) => claims[place].1 = value,
+            (Err(place), Some(value)) => claims.insert(place, (owner.clone(), value)),
+            (Ok(place), None) => drop(claims.remove(place)),
+            (Err(_), None) => (),
+        }
+        if claims.is_empty() {
+            self.elements.remove(&element);
+        }
+    }
+
+    pub fn set_member(&mut self, set: String, address: Ipv4Addr, is_member: bool) {
+        let member = (set, address);
+        let was_member = if is_member { !self.members.insert(member.clone()) } else { self.members.remove(&member) };
+        self.before.members.entry(member).or_insert(was_member);
+    }
+
+    fn members_of(&self, set: &str) -> BTreeSet<Ipv4Addr> {
+        let all = (set.to_owned(), Ipv4Addr::UNSPECIFIED)..=(set.to_owned(), Ipv4Addr::BROADCAST);
+        self.members.range(all).map(|(_, address)| *address).collect()
+    }
+
+    /// What has changed since the last call.
+    pub fn take_changes(&mut self) -> RulesetChange {
+        let Before { elements, chains, sets, members } = std::mem::take(&mut self.before);
+        let RulesetChange { mut held, mut wanted } = RulesetChange::default();
+        for (element, before) in elements {
+            let now = self.elements.get(&element).and_then(winner);
+            if before.as_ref() != now {
+                for (ruleset, value) in [(&mut wanted, now.cloned()), (&mut held, before)] {
+                    let Some(value) = value else { continue };
+                    ruleset.elements.entry(element.0).or_default().insert(element.1.clone(), value);
+                }
+            }
+        }
+        for (name, was_there) in chains {
+            match (was_there, self.chains.get(&name)) {
+                (false, Some((_, rules))) => drop(wanted.chains.insert(name, rules.clone())),
+                (true, None) => drop(held.chains.insert(name, Vec::new())),
+                _ => (),
+            }
+        }
+        for (member, was_member) in members {
+            let stays = self.sets.contains_key(&member.0) && sets.get(&member.0) != Some(&false);
+            if stays && was_member != self.members.contains(&member) {
+                let (with, without) = if was_member { (&mut held, &mut wanted) } else { (&mut wanted, &mut held) };
+                without.sets.entry(member.0.clone()).or_default();
+                with.sets.entry(member.0).or_default().insert(member.1);
+            }
+        }
+        for (name, was_there) in sets {
+            match (was_there, self.sets.contains_key(&name)) {
+                (false, true) => drop(wanted.sets.insert(name.clone(), self.members_of(&name))),
+                (true, false) => drop(held.sets.insert(name, BTreeSet::new())),
+                _ => (),
+            }
+        }
+        RulesetChange { held, wanted }
+    }
+
+    /// Everything, for a kernel whose content is not known.
+    pub fn whole(&self) -> DynamicRuleset {
+        let mut whole = DynamicRuleset {
+            chains: self.chains.iter().map(|(name, (_, rules))| (name.clone(), rules.clone())).collect(),
+            sets: self.sets.keys().map(|name| (name.clone(), self.members_of(name))).collect(),
+            ..DynamicRuleset::default()
+        };
+        for ((map, key), claims) in &self.elements {
+            whole.elements.entry(map).or_default().extend(winner(claims).map(|value| (key.clone(), value.clone())));
+        }
+        whole
+    }
+
+    pub fn chain_names(&self) -> impl Iterator<Item = &String> {
+        self.chains.keys()
+    }
+
+    pub fn has_element(&self, map: &'static str, key: &[KeyPart]) -> bool {
+        self.elements.contains_key(&(map, key.to_vec()))
+    }
+
+    /// Whether `endpoint` is behind a service's address and port; `None` if nobody is.
+    pub fn leads(&self, to: SocketAddrV4, protocol: Protocol, endpoint: SocketAddrV4) -> Option<bool> {
+        self.front_leads(&[KeyPart::Address(*to.ip()), KeyPart::Protocol(protocol), KeyPart::Port(to.port())], endpoint)
+    }
+
+    /// The same for a port at any address of the node.
+    pub fn node_port_leads(&self, port: u16, protocol: Protocol, endpoint: SocketAddrV4) -> Option<bool> {
+        self.front_leads(&[KeyPart::Protocol(protocol), KeyPart::Port(port)], endpoint)
+    }
+
+    fn front_leads(&self, front: &[KeyPart], endpoint: SocketAddrV4) -> Option<bool> {
+        let maps = MAPS.iter().filter(|map| map.data == MapData::AddressAndPort);
+        let elements = maps.flat_map(|map| {
+            let from = self.elements.range((map.name, front.to_vec())..);
+            from.take_while(|((name, key), _)| *name == map.name && key.starts_with(front))
+        });
+        let mut backends = elements.filter_map(|(_, claims)| winner(claims)).peekable();
+        backends.peek()?;
+        Some(backends.any(|backend| *backend == ElementValue::DnatTo(endpoint)))
+    }
+}
+
+impl PartialEq for ComposedRuleset {
+    fn eq(&self, other: &ComposedRuleset) -> bool {
+        (&self.elements, &self.chains, &self.sets, &self.members)
+            == (&other.elements, &other.chains, &other.sets, &other.members)
+    }
+}
+
+impl RulesetChange {
+    /// The maps and keys of the elements that differ.
+    pub fn elements(&self) -> impl Iterator<Item = (&'static str, &ElementKey, &ElementValue)> {
+        let maps = self.held.elements.iter().chain(&self.wanted.elements);
+        maps.flat_map(|(map, elements)| elements.iter().map(|(key, value)| (*map, key, value)))
+    }
+}
+
+fn winner(claims: &Claims) -> Option<&ElementValue> {
+    claims.last().map(|(_, value)| value)
+}
+
+/// Counts one owner less, and removes what has none left.
+fn release<V>(entry: Entry<'_, String, V>, count: impl Fn(&mut V) -> &mut usize) {
+    let Entry::Occupied(mut entry) = entry else { return };
+    *count(entry.get_mut()) -= 1;
+    if *count(entry.get_mut()) == 0 {
+        entry.remove();
+    }
+}

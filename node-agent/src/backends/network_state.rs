@@ -1,0 +1,146 @@
+//! What a node knows of the cluster's network, as a value that is cheap to copy and to compare with an earlier one.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::Ipv4Addr,
+    ops::Deref,
+    sync::Arc,
+};
+
+use copepod_network::Subnet;
+use copepod_proto::nodes::SlicePort;
+use copepod_routes::{RouteEntry, TlsCertificate};
+use imbl::{OrdMap, ordmap::DiffItem};
+use k8s_openapi::api::{
+    core::v1::{Namespace, Pod, Service},
+    networking::v1::NetworkPolicy,
+};
+
+/// Objects by namespace and name. A clone costs a pointer, and shares with the original what does not change.
+pub type SharedObjects<T> = OrdMap<String, SharedObject<T>>;
+
+/// Equal to its clones only, so that comparing two maps looks into no object.
+#[derive(Debug)]
+pub struct SharedObject<T>(pub Arc<T>);
+
+impl<T> From<T> for SharedObject<T> {
+    fn from(object: T) -> SharedObject<T> {
+        SharedObject(Arc::new(object))
+    }
+}
+
+impl<T> Clone for SharedObject<T> {
+    fn clone(&self) -> SharedObject<T> {
+        SharedObject(self.0.clone())
+    }
+}
+
+impl<T> PartialEq for SharedObject<T> {
+    fn eq(&self, other: &SharedObject<T>) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl<T> Deref for SharedObject<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.0
+    }
+}
+
+/// The objects that differ between a map and a later one: the key, the old and the new object. The cost is that of the
+/// changes between them.
+pub fn changed<'a, T>(
+    before: &'a SharedObjects<T>,
+    now: &'a SharedObjects<T>,
+) -> impl Iterator<Item = (&'a str, Option<&'a T>, Option<&'a T>)> {
+    before.diff(now).map(|item| match item {
+        DiffItem::Add(key, new) => (key.as_str(), None, Some(&**new)),
+        DiffItem::Update { old: (key, old), new: (_, new) } => (key.as_str(), Some(&**old), Some(&**new)),
+        DiffItem::Remove(key, old) => (key.as_str(), Some(&**old), None),
+    })
+}
+
+pub type EndpointSlices = SharedObjects<EndpointSliceData>;
+
+/// Everything that the node's data path depends on.
+#[derive(Clone, Debug, Default)]
+pub struct ClusterNetworkState {
+    pub services: SharedObjects<Service>,
+    pub slices: EndpointSlices,
+    pub peers: PodCidrRoutes,
+    pub policies: SharedObjects<NetworkPolicy>,
+    pub namespaces: SharedObjects<Namespace>,
+    /// What the node's gateway serves, by the key of the entry; `None` until a server has said it.
+    pub routes: Option<SharedObjects<RouteEntry>>,
+    /// Those of the gateway, by the name of their Secret.
+    pub certificates: OrdMap<String, Arc<TlsCertificate>>,
+    /// All pods by node. Empty without network policies.
+    pub pods_by_node: SharedObjects<BTreeSet<Arc<PolicyPod>>>,
+}
+
+/// What network policies ask of a pod.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PolicyPod {
+    pub namespace: String,
+    pub name: String,
+    pub labels: BTreeMap<String, String>,
+    pub addresses: Vec<Ipv4Addr>,
+    /// Named ports: name, protocol and number.
+    pub ports: Vec<(String, String, u16)>,
+}
+
+impl PolicyPod {
+    pub fn of(pod: &Pod) -> PolicyPod {
+        let addresses = pod.status.iter().flat_map(|status| status.pod_ips.iter().flatten());
+        let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
+        let ports = containers.flat_map(|container| container.ports.iter().flatten()).filter_map(|port| {
+            let protocol = port.protocol.clone().unwrap_or_else(|| "TCP".to_owned());
+            Some((port.name.clone()?, protocol, u16::try_from(port.container_port).ok()?))
+        });
+        PolicyPod {
+            namespace: pod.metadata.namespace.clone().unwrap_or_default(),
+            name: pod.metadata.name.clone().unwrap_or_default(),
+            labels: pod.metadata.labels.clone().unwrap_or_default(),
+            addresses: addresses.filter_map(|address| address.ip.parse().ok()).collect(),
+            ports: ports.collect(),
+        }
+    }
+
+    pub fn ports_named(&self, name: &str, protocol: &str) -> impl Iterator<Item = u16> {
+        let named = self.ports.iter().filter(move |port| (port.0.as_str(), port.1.as_str()) == (name, protocol));
+        named.map(|port| port.2)
+    }
+}
+
+/// The fields of an EndpointSlice that the data path needs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EndpointSliceData {
+    pub namespace: String,
+    /// The name of the service.
+    pub service: String,
+    pub revision: u64,
+    pub ports: Vec<SlicePort>,
+    pub endpoints: BTreeMap<Ipv4Addr, SliceEndpoint>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SliceEndpoint {
+    /// Accepts requests.
+    pub is_ready: bool,
+    /// Is terminating and still accepts requests.
+    pub is_terminating: bool,
+    /// Its pod runs on this node.
+    pub is_local: bool,
+    pub hostname: Option<Box<str>>,
+}
+
+/// The pod CIDRs of all nodes, with the address that each is reached by.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PodCidrRoutes {
+    /// The pod CIDR of this node, and the node's address.
+    pub own: Option<(Subnet, Ipv4Addr)>,
+    /// Those of the other nodes.
+    pub others: Arc<BTreeMap<Subnet, Ipv4Addr>>,
+}
