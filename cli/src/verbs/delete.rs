@@ -45,6 +45,7 @@ struct Target {
 }
 
 pub async fn run(delete: Delete, client: &Client, namespace: Option<&str>) -> CliResult {
+    let client = &client.keeping_connections();
     let mut targets = targets(&delete, client, namespace).await?;
     if targets.is_empty() {
         eprintln!("nothing to delete");

@@ -47,7 +47,7 @@ export function overview({ namespace, onEnd }) {
     if (error && !rows.length) setText(summary, error.message);
     else if (pods.isComplete || rows.length) {
       const size = nodes.rows.size && `${nReady === nodes.rows.size ? plural(nReady, "node") : `${nReady} of ${plural(nodes.rows.size, "node")}`} ready`;
-      const all = [size, `${plural(nRunning, "pod")} running`, nBad && `${nBad} not well`, error && `${error.message}; this is how it was`];
+      const all = [size, `${plural(nRunning, "pod")} running`, nBad && `${nBad.toLocaleString("en")} not well`, error && `${error.message}; this is how it was`];
       setText(summary, all.filter(Boolean).join(" · "));
       if (nodes.rows.size) shownOnce();
     }
@@ -71,7 +71,7 @@ export function overview({ namespace, onEnd }) {
           draw();
         });
       }
-      const count = group.rows.length > 1 ? `${group.rows.length} pods` : "pod";
+      const count = group.rows.length > 1 ? plural(group.rows.length, "pod") : "pod";
       items.push(trouble(hrefOf({ plural: "pods" }, first), first.name, `${count} in ${first.namespace}`, status, reasons.get(first.meta.uid).text ?? ""));
     }
     const rest = groups.length - PROBLEMS_MAX;

@@ -29,7 +29,7 @@ const WORKLOADS: [(&str, &str); 5] =
     [("apps", "deployments"), ("apps", "statefulsets"), ("apps", "daemonsets"), ("batch", "jobs"), ("", "pods")];
 
 /// Words of a registry that has no such image for us.
-const NO_IMAGE: [&str; 4] = ["does not have it", "not found", "denied", "unauthorized"];
+const NO_IMAGE: [&str; 5] = ["does not have it", "does not exist", "not found", "denied", "unauthorized"];
 
 /// From best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
