@@ -12,7 +12,6 @@ pub(crate) mod tar_reader;
 pub(crate) mod unpack;
 
 use std::{
-    collections::BTreeSet,
     fs::{self, File},
     io::{self, BufReader, Read},
     path::{Path, PathBuf},
@@ -28,19 +27,32 @@ use crate::{
 const UNSYNCED: &str = "unsynced";
 
 pub(crate) fn unpack_once(store: &Store, layer: &Layer) -> Result<(), ImageError> {
+    unpack_if_missing(store, layer).map(drop)
+}
+
+/// Also makes sure that a layer which is there already is what the blob unpacks to.
+pub(crate) fn unpack_or_check(store: &Store, layer: &Layer) -> Result<(), ImageError> {
+    match unpack_if_missing(store, layer)? {
+        true => Ok(()),
+        false => read_verified(store, layer, |_| Ok(())),
+    }
+}
+
+/// Returns whether it was missing.
+fn unpack_if_missing(store: &Store, layer: &Layer) -> Result<bool, ImageError> {
     let dir = store.layer_dir(&layer.diff_id);
     if is_whole(&dir)? {
-        return Ok(());
+        return Ok(false);
     }
     let _lock = store.lock_content("layer", &layer.diff_id)?;
     if is_whole(&dir)? {
-        return Ok(());
+        return Ok(false);
     }
     let unfinished = dir.with_extension("unfinished");
     remove_tree(&unfinished)?;
     let diff = unfinished.join("diff");
     fs::create_dir_all(&diff).map_err(ImageError::io(diff.display().to_string()))?;
-    let unpacked = unpack_verified(store, layer, &diff).and_then(|implied| {
+    let unpacked = read_verified(store, layer, |archive| unpack(archive, &diff)).and_then(|implied| {
         let what = || dir.display().to_string();
         implied_directories::write_implied(&unfinished, &implied).map_err(ImageError::io(what()))?;
         fs::write(unfinished.join(UNSYNCED), this_boot()?).map_err(ImageError::io(what()))?;
@@ -62,7 +74,7 @@ pub(crate) fn unpack_once(store: &Store, layer: &Layer) -> Result<(), ImageError
         }
     }
     store.sync_soon();
-    unpacked
+    unpacked.map(|()| true)
 }
 
 fn is_whole(dir: &Path) -> Result<bool, ImageError> {
@@ -93,14 +105,18 @@ impl Store {
     }
 }
 
-/// Returns the directories that the layer implies without an entry of their own.
-fn unpack_verified(store: &Store, layer: &Layer, diff: &Path) -> Result<BTreeSet<PathBuf>, ImageError> {
+/// Has `read` read the layer's archive, and checks its digest.
+fn read_verified<T>(
+    store: &Store,
+    layer: &Layer,
+    read: impl FnOnce(&mut dyn io::Read) -> Result<T, ImageError>,
+) -> Result<T, ImageError> {
     let path = store.blob_path(&layer.blob);
     let what = || format!("unpacking layer {}", layer.blob);
     let file = File::open(&path).map_err(ImageError::io(what()))?;
     let mut archive =
         HashingReader::new(decompress(BufReader::with_capacity(128 << 10, file)).map_err(ImageError::io(what()))?);
-    let implied = unpack(&mut archive, diff).map_err(|error| match error {
+    let result = read(&mut archive).map_err(|error| match error {
         ImageError::Malformed(reason) => ImageError::Malformed(format!("{}: {reason}", what())),
         ImageError::Io { what: path, source } => ImageError::Io { what: format!("{}: {path}", what()), source },
         other => other,
@@ -114,7 +130,7 @@ fn unpack_verified(store: &Store, layer: &Layer, diff: &Path) -> Result<BTreeSet
             layer.blob, layer.diff_id
         )));
     }
-    Ok(implied)
+    Ok(result)
 }
 
 /// Removes a blob that was damaged on disk, so that the next pull or import brings a good one. A blob that was built

@@ -3,6 +3,7 @@
 pub(crate) mod access;
 pub(crate) mod blob;
 pub(crate) mod fetch;
+pub(crate) mod reuse;
 
 use std::{
     collections::BTreeMap,

@@ -553,6 +553,7 @@ impl Store {
     pub(crate) fn lock_file(&self, name: &str) -> Result<File, ImageError> {
         let path = self.dir.join("locks").join(name);
         File::options()
+            .read(true)
             .write(true)
             .create(true)
             .truncate(false)

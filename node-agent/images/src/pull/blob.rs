@@ -19,7 +19,10 @@ use tokio::{
 use crate::{
     Digest, ImageError, Store,
     digest::{Hasher, HashingReader},
-    pull::fetch::{FetchError, blocking},
+    pull::{
+        fetch::{FetchError, blocking},
+        reuse::ReusableContent,
+    },
     registry::{RegistryClient, RegistryError},
     store::PARTIAL,
 };
@@ -30,19 +33,21 @@ const STALLED_ATTEMPTS_MAX: u32 = 3;
 /// The pause before the first resumption; doubled for each further one.
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(250);
 
-/// Makes sure that the store has a blob, and downloads it from the registry if it is missing.
+/// Makes sure that the store has a blob, and downloads it from the registry unless it can be reused.
 pub(crate) async fn fetch_blob(
     store: &Store,
-    registry: &RegistryClient<'_>,
+    (registry, reusable): (&RegistryClient<'_>, &ReusableContent),
     digest: &Digest,
     size: u64,
 ) -> Result<(), FetchError> {
-    if store.has_blob_of_size(digest, size) {
+    if reusable.has_blob(digest) && store.has_blob_of_size(digest, size) {
         return Ok(());
     }
     let (shared, locked) = (store.clone(), digest.clone());
-    let _lock = blocking(move || shared.lock_content("blob", &locked)).await?;
-    if store.has_blob_of_size(digest, size) {
+    let lock = blocking(move || shared.lock_content("blob", &locked)).await?;
+    let lock_error = || ImageError::io(format!("the lock of blob {digest}"));
+    let was_served = reusable.was_served(&lock).map_err(lock_error())?;
+    if was_served && store.has_blob_of_size(digest, size) {
         return Ok(());
     }
     let path = store.dir().join("ingest").join(format!("{PARTIAL}{}", digest.hex()));
@@ -72,7 +77,8 @@ pub(crate) async fn fetch_blob(
     }
     let to = store.blob_path(digest);
     // There is no fsync. If a power cut damages the blob, its digest shows that, and it is downloaded again.
-    Ok(blocking(move || fs::rename(&path, &to).map_err(ImageError::io(to.display().to_string()))).await?)
+    blocking(move || fs::rename(&path, &to).map_err(ImageError::io(to.display().to_string()))).await?;
+    Ok(reusable.note_served(&lock, registry.used_login().is_some()).map_err(lock_error())?)
 }
 
 /// A partly downloaded blob, and the state of its hash.

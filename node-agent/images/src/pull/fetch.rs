@@ -16,9 +16,9 @@ use tokio::sync::{Semaphore, watch};
 use crate::{
     Digest, EnsureError, ImageAccessPolicy, ImageError, Layer, NodeCredentialSource, Platform, Reference, Registries,
     RegistryAuthConfig, Store, StoredImage,
-    layer::unpack_once,
+    layer::{unpack_once, unpack_or_check},
     manifest::{INDEX_DEPTH_MAX, ImageManifest, ManifestOrIndex},
-    pull::blob::fetch_blob,
+    pull::{blob::fetch_blob, reuse::ReusableContent},
     registry::{
         RegistryClient, RegistryError,
         credentials::matching_credentials,
@@ -79,6 +79,9 @@ struct Login<'a> {
 impl Login<'_> {
     const NONE: Login<'static> = Login { credential: None, is_of_node: false };
 }
+
+/// A registry, and what need not come from it.
+type BlobSource<'a> = (&'a RegistryClient<'a>, &'a ReusableContent);
 
 /// The available logins.
 struct Logins<'a> {
@@ -246,7 +249,9 @@ impl Fetcher {
                     index.get_or_insert(found);
                 }
                 ManifestOrIndex::Manifest(manifest) => {
-                    let image = self.fetch_content(&registry, reference, manifest, (found, index), size).await?;
+                    let reusable = self.reusable(reference, &found, login).await?;
+                    let image =
+                        self.fetch_content((&registry, &reusable), reference, manifest, (found, index), size).await?;
                     let login = registry.used_login().filter(|_| !login.is_of_node).cloned();
                     let (store, rights) = (self.store.clone(), self.rights.clone());
                     let (name, named) = (reference.clone(), image.clone());
@@ -257,6 +262,17 @@ impl Fetcher {
         }
         Err(RegistryError::Content(format!("{} nests an index more than {INDEX_DEPTH_MAX} times", endpoint.base))
             .into())
+    }
+
+    async fn reusable(
+        &self,
+        name: &Reference,
+        manifest: &Digest,
+        login: Login<'_>,
+    ) -> Result<ReusableContent, ImageError> {
+        let (store, rights, name, manifest) = (self.store.clone(), self.rights.clone(), name.clone(), manifest.clone());
+        let login = login.credential.cloned();
+        blocking(move || ReusableContent::of(&store, (&name, &manifest), login.as_slice(), &rights)).await
     }
 
     async fn is_known(&self, reference: &Reference) -> Result<bool, ImageError> {
@@ -272,30 +288,31 @@ impl Fetcher {
 
     async fn fetch_content(
         &self,
-        registry: &RegistryClient<'_>,
+        source: BlobSource<'_>,
         reference: &Reference,
         manifest: ImageManifest,
         (digest, index): (Digest, Option<Digest>),
         size: &watch::Sender<Option<u64>>,
     ) -> Result<StoredImage, FetchError> {
-        fetch_blob(&self.store, registry, &manifest.config.digest, manifest.config.size).await?;
+        fetch_blob(&self.store, source, &manifest.config.digest, manifest.config.size).await?;
         // Platform and number of layers are checked before the first layer is downloaded.
         let image = self.store.image_for_this_machine(&digest, &reference.to_string())?;
         if !image.layers.iter().all(|layer| self.store.has_blob(&layer.blob)) {
             size.send_replace(Some(image.size()));
         }
         let turns = Semaphore::new(LAYERS_OF_AN_IMAGE_AT_ONCE);
-        try_join_all(image.layers.iter().map(|layer| self.layer(registry, layer, &turns))).await?;
+        try_join_all(image.layers.iter().map(|layer| self.layer(source, layer, &turns))).await?;
         Ok(StoredImage { index, ..image })
     }
 
-    async fn layer(&self, registry: &RegistryClient<'_>, layer: &Layer, turns: &Semaphore) -> Result<(), FetchError> {
+    async fn layer(&self, source: BlobSource<'_>, layer: &Layer, turns: &Semaphore) -> Result<(), FetchError> {
         // The semaphores are never closed. If they were, pulls would continue without a limit rather than fail.
         let _turn = turns.acquire().await.ok();
         let _permit = self.layers.acquire().await.ok();
-        fetch_blob(&self.store, registry, &layer.blob, layer.size).await?;
+        fetch_blob(&self.store, source, &layer.blob, layer.size).await?;
+        let unpack = if source.1.has_unpacked(layer) { unpack_once } else { unpack_or_check };
         let (store, layer) = (self.store.clone(), layer.clone());
-        Ok(blocking(move || unpack_once(&store, &layer)).await?)
+        Ok(blocking(move || unpack(&store, &layer)).await?)
     }
 }
 

@@ -27,9 +27,9 @@ use crate::{
 /// The annotations in which tools store an image's name, the complete name first.
 const NAME_ANNOTATIONS: &[&str] = &["io.containerd.image.name", "org.opencontainers.image.ref.name"];
 
-/// Enough for ten images with a hundred layers each. An archive with more files is something else, mostly a root file
-/// system, and is better refused after a second than after an hour.
-const FILES_MAX: usize = 4096;
+/// Older versions of Docker write three files a layer, so this is a bundle of some hundred images. An archive with more
+/// is mostly a root file system, and is better refused after seconds than after an hour.
+const FILES_MAX: usize = 20_000;
 
 impl Store {
     /// Imports all images of a file or directory. `name` is for a single image, and replaces the name in the file.
@@ -299,7 +299,7 @@ fn read_archive(store: &Store, reader: &mut dyn Read, what: &str) -> Result<Arch
             EntryType::Regular | EntryType::Continuous => {
                 if files.by_path.len() == FILES_MAX {
                     return Err(ImageError::Malformed(format!(
-                        "{what} is no archive of an image: it has more than {FILES_MAX} files"
+                        "{what} has more than {FILES_MAX} files: save fewer images at a time; a root file system needs `image build`"
                     )));
                 }
                 let mut ingest = store.ingest_all(&mut entry)?;

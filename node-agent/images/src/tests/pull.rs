@@ -399,3 +399,42 @@ async fn garbage_is_collected_while_an_image_is_fetched() {
     assert_eq!(world.seen(&image, "c"), "a 1");
     assert!(world.is_tidy());
 }
+
+#[tokio::test]
+async fn to_know_the_digests_of_a_private_image_is_not_to_have_it() {
+    let (world, layer) = (ImageFixture::new(), archive("secret=1"));
+    let (puller, image) = (world.puller(&[]), ScriptedImage::image(&layer));
+    let served = image.clone();
+    let private = ScriptedRegistry::start(move |request| match request.headers().contains_key(header::AUTHORIZATION) {
+        true => served.answer(request),
+        false => {
+            let mut response = refuse(StatusCode::UNAUTHORIZED, "");
+            response.headers_mut().insert(header::WWW_AUTHENTICATE, "Basic realm=\"r\"".parse().unwrap());
+            response
+        }
+    })
+    .await;
+    let own = [login(&private.address, "secret")];
+    puller.ensure(&format!("{}/app:1", private.address), IfNotPresent, &own).await.unwrap();
+    let n_blobs = |registry: &ScriptedRegistry| registry.asked().iter().filter(|line| line.contains("/blobs/")).count();
+    let before = n_blobs(&private);
+    puller.ensure(&format!("{}/other:1", private.address), IfNotPresent, &own).await.unwrap();
+    assert_eq!(n_blobs(&private), before, "the same login shares content between repositories");
+
+    let pull = async |image: ScriptedImage| {
+        let registry = ScriptedRegistry::start(move |request| image.answer(request)).await;
+        puller.ensure(&format!("{}/app:1", registry.address), IfNotPresent, &[]).await
+    };
+    let without = |is_left_out: &dyn Fn(&str) -> bool| {
+        let mut image = image.clone();
+        image.by_name.retain(|name, _| !is_left_out(name));
+        image
+    };
+    let reason = failure(pull(without(&|name| name.starts_with("blobs/"))).await);
+    assert!(reason.contains("no such thing"), "{reason}");
+    let reason = failure(pull(without(&|name| name.ends_with(Digest::of(&layer).hex()))).await);
+    assert!(reason.contains("no such thing"), "{reason}");
+    let reason = failure(pull(ScriptedImage::said_to_unpack_to(&archive("other=1"), &Digest::of(&layer))).await);
+    assert!(reason.contains("should unpack to"), "{reason}");
+    pull(image).await.expect("who has the bytes may have the image");
+}

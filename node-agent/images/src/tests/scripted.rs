@@ -73,10 +73,14 @@ pub(crate) struct ScriptedImage {
 impl ScriptedImage {
     /// An image `app:1` of one layer.
     pub fn image(layer: &[u8]) -> ScriptedImage {
+        ScriptedImage::said_to_unpack_to(layer, &Digest::of(layer))
+    }
+
+    pub fn said_to_unpack_to(layer: &[u8], diff_id: &Digest) -> ScriptedImage {
         let mut content = ScriptedImage::default();
         let configuration = json!({
             "architecture": Platform::here().architecture, "os": "linux",
-            "rootfs": { "type": "layers", "diff_ids": [Digest::of(layer)] },
+            "rootfs": { "type": "layers", "diff_ids": [diff_id] },
         });
         let config = content.blob(configuration.to_string());
         let layer = content.blob(layer.to_vec());
