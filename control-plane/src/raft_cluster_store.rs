@@ -38,8 +38,8 @@ const PROPOSALS_MAX: usize = 2048;
 /// How long a consistent read may take before the caller is told that no majority answers.
 const READ_MAX: Duration = Duration::from_secs(5);
 
-/// How often the expensive steps of one write are run, if its objects keep changing meanwhile.
-const DEFERRALS_MAX: usize = 5;
+/// How often a write with expensive steps is tried, if its objects keep changing meanwhile.
+const ATTEMPTS_MAX: usize = 5;
 
 type SubmissionResult = Result<Vec<WriteResponse>, (Vec<Request>, Undecided)>;
 type Answer = oneshot::Sender<SubmissionResult>;
@@ -81,10 +81,11 @@ impl RaftClusterStore {
         mut answers: WebhookAnswers,
     ) -> Result<Vec<WriteResponse>, (Vec<Request>, TransactError)> {
         let failed = |status| (Vec::new(), TransactError::Refused(status));
-        for _ in 0..DEFERRALS_MAX {
+        for attempt in 1..=ATTEMPTS_MAX {
             let (mut again, work) = match self.decide(requests, answers).await {
                 Ok(replies) => return Ok(replies),
                 Err((again, Undecided::Error(error))) => return Err((again, error)),
+                Err((_, Undecided::Deferred(_))) if attempt == ATTEMPTS_MAX => break,
                 Err((again, Undecided::Deferred(work))) => (again, work),
             };
             // The thread holds the permit, as it goes on when the client has left.

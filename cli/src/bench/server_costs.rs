@@ -5,11 +5,13 @@ use std::{
     time::{Duration, Instant},
 };
 
+use copepod_api::decode::to_yaml;
 use http::Method;
 use serde_json::{Map, Value, json};
+use tokio::task::JoinHandle;
 
 use super::{
-    answer,
+    POLL_INTERVAL, answer,
     api::{self, BenchRequest, CONFIG_MAPS, IN_FLIGHT},
     connect,
     report::{BenchReport, rss},
@@ -40,7 +42,7 @@ pub async fn measure(report: &BenchReport) -> CliResult {
         on_new_server(async |client| definitions(client, report, 30 * scale).await).await?;
         on_new_server(async |client| slow_readers(client, report, 1_000 * scale).await).await?;
         on_new_server(async |client| long_patch(client, report, 40_000 * scale).await).await?;
-        on_new_server(async |_| apply(report, 500 * scale)).await?;
+        on_new_server(async |client| apply(client, report, 500 * scale).await).await?;
     }
     Ok(())
 }
@@ -114,24 +116,38 @@ async fn long_patch(client: &Client, report: &BenchReport, n_elements: usize) ->
         tokio::spawn(
             async move { patcher.send(Method::PATCH, &path, "application/json-patch+json", patch.into()).await },
         );
-    let (mut connection, mut longest, mut number) = (client.connect().await?, Duration::ZERO, 0);
-    while !patched.is_finished() {
-        let (began, (method, path, object)) = (Instant::now(), api::config_map(number));
-        api::done(&mut connection, method, &path, &object).await?;
-        (longest, number) = (longest.max(began.elapsed()), number + 1);
-    }
+    let longest = longest_write(client, &patched).await?;
     answer(patched.await.context("the patch")??)?;
     report.seconds(&format!("growth: longest write beside {OPERATIONS} operations on a list of {n_elements}"), longest);
     Ok(())
 }
 
-fn apply(report: &BenchReport, n_objects: usize) -> CliResult {
+/// The longest of the small writes that one client makes, one after the other, until `other` has ended.
+async fn longest_write<T>(client: &Client, other: &JoinHandle<T>) -> CliResult<Duration> {
+    let (mut connection, mut longest) = (client.connect().await?, Duration::ZERO);
+    while !other.is_finished() {
+        let (began, object) = (Instant::now(), json!({"metadata": {"generateName": "small-"}}));
+        api::done(&mut connection, Method::POST, CONFIG_MAPS, &object).await?;
+        longest = longest.max(began.elapsed());
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(longest)
+}
+
+async fn apply(client: &Client, report: &BenchReport, n_objects: usize) -> CliResult {
     let file = Lab::current().directory().join("many.yaml");
-    let documents: Vec<String> =
-        (0..n_objects).map(|number| copepod_api::decode::to_yaml(&api::config_map(number).2)).collect();
+    let documents: Vec<String> = (0..n_objects).map(|number| to_yaml(&api::config_map(number).2)).collect();
     fs::write(&file, documents.join("---\n")).context("a file of manifests")?;
-    let (kubeconfig, began) = (kubeconfig_path(), Instant::now());
-    run_copepod(&["apply", "--kubeconfig", &kubeconfig.to_string_lossy(), "-f", &file.to_string_lossy()])?;
-    report.seconds(&format!("growth: copepod apply of {n_objects} new objects"), began.elapsed());
+    let applied = tokio::task::spawn_blocking(move || {
+        let (kubeconfig, began) = (kubeconfig_path(), Instant::now());
+        let arguments = ["apply", "--kubeconfig", &kubeconfig.to_string_lossy(), "-f", &file.to_string_lossy()];
+        run_copepod(&arguments).map(|()| began.elapsed())
+    });
+    let longest = longest_write(client, &applied).await?;
+    report.seconds(
+        &format!("growth: copepod apply of {n_objects} new objects"),
+        applied.await.context("copepod apply")??,
+    );
+    report.seconds(&format!("growth: longest write beside that apply of {n_objects}"), longest);
     Ok(())
 }

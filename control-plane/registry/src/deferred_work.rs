@@ -25,6 +25,7 @@ use crate::{
 /// hundred for an object.
 const ALLOWANCE: u64 = 50_000;
 const ALLOWANCE_PER_REQUEST: u64 = 2_000;
+const ALLOWANCE_MAX: u64 = 1_000_000;
 
 /// Each operation of a JSON patch may move a whole list. Patches that people and programs write have a handful.
 const QUICK_OPERATIONS_MAX: usize = 32;
@@ -48,7 +49,8 @@ pub fn transact_in_line(
     env: &mut TxnEnv<'_>,
     mut answers: WebhookAnswers,
 ) -> LineOutcome {
-    answers.steps.lane = Lane::Line { allowance: ALLOWANCE + ALLOWANCE_PER_REQUEST * requests.len() as u64 };
+    answers.steps.lane =
+        Lane::Line { allowance: ALLOWANCE_MAX.min(ALLOWANCE + ALLOWANCE_PER_REQUEST * requests.len() as u64) };
     match transact_with_answers(view, requests, env, answers) {
         Err(TransactError::PendingCalls { answers, pending }) if pending.is_deferred => {
             LineOutcome::Deferred(DeferredWork { view: view.clone(), answers })
