@@ -402,7 +402,7 @@ async fn garbage_is_collected_while_an_image_is_fetched() {
 
 #[tokio::test]
 async fn to_know_the_digests_of_a_private_image_is_not_to_have_it() {
-    let (world, layer) = (ImageFixture::new(), archive("secret=1"));
+    let (world, layer) = (ImageFixture::new(), archive("file secret 1"));
     let (puller, image) = (world.puller(&[]), ScriptedImage::image(&layer));
     let served = image.clone();
     let private = ScriptedRegistry::start(move |request| match request.headers().contains_key(header::AUTHORIZATION) {
@@ -434,7 +434,7 @@ async fn to_know_the_digests_of_a_private_image_is_not_to_have_it() {
     assert!(reason.contains("no such thing"), "{reason}");
     let reason = failure(pull(without(&|name| name.ends_with(Digest::of(&layer).hex()))).await);
     assert!(reason.contains("no such thing"), "{reason}");
-    let reason = failure(pull(ScriptedImage::said_to_unpack_to(&archive("other=1"), &Digest::of(&layer))).await);
+    let reason = failure(pull(ScriptedImage::said_to_unpack_to(&archive("file other 1"), &Digest::of(&layer))).await);
     assert!(reason.contains("should unpack to"), "{reason}");
     pull(image).await.expect("who has the bytes may have the image");
 }
