@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 use tokio::task::JoinHandle;
 
 use super::{
-    POLL_INTERVAL, answer,
+    POLL_INTERVAL, RESTED, answer,
     api::{self, BenchRequest, CONFIG_MAPS, IN_FLIGHT},
     connect,
     report::{BenchReport, rss},
@@ -93,6 +93,7 @@ async fn slow_readers(client: &Client, report: &BenchReport, n_objects: usize) -
         (method, path, object)
     };
     api::run_load(client, n_objects, IN_FLIGHT, large).await?;
+    tokio::time::sleep(RESTED).await;
     let before = rss("server");
     let read = async |_| {
         client.stream(CONFIG_MAPS, "application/vnd.kubernetes.protobuf").await?.map_err(|status| refused(&status))

@@ -1,6 +1,6 @@
 //! What changes build is what would be made from scratch, in memory and in a model of the kernel.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddrV4, time::Duration};
 
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
@@ -12,6 +12,10 @@ use crate::{
 
 fn pod(last: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 244, 0, last)
+}
+
+fn ready(last: u8) -> ServiceEndpoint {
+    ServiceEndpoint { address: pod(last), port: 80, is_local: false, is_ready: true, is_terminating: false }
 }
 
 fn peer_set(dice: &mut StdRng) -> PeerSetName {
@@ -127,18 +131,8 @@ fn any_history_of_changes_leads_to_the_state_that_is_made_from_scratch() {
 #[test]
 fn one_more_endpoint_touches_the_elements_of_its_service_only() {
     let with = |number: u8, n_endpoints: u8| {
-        let endpoint = |last| ServiceEndpoint {
-            address: pod(last),
-            port: 80,
-            is_local: false,
-            is_ready: true,
-            is_terminating: false,
-        };
-        let ports = vec![ServicePort {
-            port: 80,
-            endpoints: (0..n_endpoints).map(endpoint).collect(),
-            ..ServicePort::default()
-        }];
+        let ports =
+            vec![ServicePort { port: 80, endpoints: (0..n_endpoints).map(ready).collect(), ..ServicePort::default() }];
         let service = Service { address: Some(Ipv4Addr::new(10, 96, 1, number)), ports, ..Service::default() };
         (number.to_string().into(), Some(Arc::new(service)))
     };
@@ -148,5 +142,28 @@ fn one_more_endpoint_touches_the_elements_of_its_service_only() {
     assert_eq!(path.rules.take_changes().elements().count(), 600);
     path.change(DataPathChanges { services: [with(7, 3)].into(), ..Default::default() }, &mut zone);
     let changed = path.rules.take_changes();
-    assert_eq!(changed.elements().map(|(map, ..)| map).collect::<Vec<_>>(), ["services", "endpoints", "services"]);
+    assert_eq!(changed.elements().map(|(map, ..)| map).collect::<Vec<_>>(), ["endpoints"]);
+}
+
+#[test]
+fn of_two_services_at_one_external_address_one_gets_all_connections() {
+    let front = Ipv4Addr::new(203, 0, 113, 1);
+    let with = |name: &str, pods: &[u8]| {
+        let ports = vec![ServicePort {
+            port: 80,
+            endpoints: pods.iter().copied().map(ready).collect(),
+            ..ServicePort::default()
+        }];
+        let outer = vec![ExternalIp { address: front, sources: Vec::new() }];
+        (name.into(), Some(Arc::new(Service { ports, outer, ..Service::default() })))
+    };
+    let (mut path, mut zone) = empty();
+    let mut reached = |services| {
+        path.change(DataPathChanges { services, ..Default::default() }, &mut zone);
+        let leads =
+            |last| path.rules.leads(SocketAddrV4::new(front, 80), Protocol::Tcp, SocketAddrV4::new(pod(last), 80));
+        (1..=4).filter(|last| leads(*last) == Some(true)).collect::<Vec<_>>()
+    };
+    assert_eq!(reached([with("a", &[1, 2, 3]), with("b", &[4])].into()), [4]);
+    assert_eq!(reached([("b".into(), None)].into()), [1, 2, 3]);
 }

@@ -212,7 +212,7 @@ impl RulesetChange {
 }
 
 fn winner(claims: &Claims) -> Option<&ElementValue> {
-    claims.last().map(|(_, value)| value)
+    claims.last().map(|(_, value)| value).filter(|value| **value != ElementValue::Vacant)
 }
 
 /// Counts one owner less, and removes what has none left.

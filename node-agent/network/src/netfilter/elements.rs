@@ -12,7 +12,7 @@ use crate::{
     layout::NetworkLayout,
     netfilter::{
         expressions::{NftCompare, NftRule, NftVerdict, PacketField},
-        service_chains::{FrontendKind, ServiceChain},
+        service_chains::{FrontendKind, ServiceChain, slots_for},
     },
     pod_state::ipam::Subnet,
     services::{ExternalIp, HostPortForward, Protocol, Service, ServiceEndpoint, ServicePort},
@@ -67,6 +67,8 @@ pub enum ElementValue {
     /// No endpoint of this node may answer, but others exist. The packet is dropped, so that the client tries again and
     /// reaches another node.
     Drop,
+    /// No element, whatever another service with the same address and port has there.
+    Vacant,
 }
 
 impl ElementValue {
@@ -75,7 +77,7 @@ impl ElementValue {
             ElementValue::Goto(chain) => Some(NftVerdict::Goto(chain.clone())),
             ElementValue::Jump(chain) => Some(NftVerdict::Jump(chain.clone())),
             ElementValue::Drop => Some(NftVerdict::Drop),
-            ElementValue::Member | ElementValue::DnatTo(_) => None,
+            ElementValue::Member | ElementValue::DnatTo(_) | ElementValue::Vacant => None,
         }
     }
 }
@@ -228,13 +230,17 @@ impl RulesetBuilder<'_> {
     }
 
     fn front(&mut self, family: FrontendKind, key: &[KeyPart], sticky: bool, endpoints: &[SocketAddrV4]) {
-        let value = match endpoints.len() as u32 {
+        let slots = slots_for(endpoints.len());
+        let value = match slots {
             0 => ElementValue::Drop,
-            endpoints => self.goes(ServiceChain::Pick { family, endpoints, sticky }),
+            slots => self.goes(ServiceChain::Pick { family, slots, sticky }),
         };
         self.put(family.fronts(), key.to_vec(), value);
-        for (place, endpoint) in (0..).zip(endpoints) {
-            self.put(family.endpoints(), [key, &[KeyPart::Index(place)]].concat(), ElementValue::DnatTo(*endpoint));
+        // Only external addresses can be those of two services.
+        let vacant = matches!(family, FrontendKind::Outer | FrontendKind::OuterKept).then_some(ElementValue::Vacant);
+        let values = endpoints.iter().copied().map(ElementValue::DnatTo).chain(vacant.into_iter().cycle());
+        for (place, value) in (0..slots).zip(values) {
+            self.put(family.endpoints(), [key, &[KeyPart::Index(place)]].concat(), value);
         }
     }
 }
@@ -297,6 +303,7 @@ mod tests {
                     ElementValue::Goto(chain) => chain,
                     ElementValue::Jump(chain) => format!("{chain}?"),
                     ElementValue::Drop => "drop".to_owned(),
+                    ElementValue::Vacant => continue,
                 };
                 text.push_str(&format!("{map}: {} → {value}\n", key.join(" ")));
             }
@@ -325,22 +332,22 @@ mod tests {
              hairpins: 10.244.0.2 10.244.0.2 → \n\
              node_endpoints: tcp 30080 #0 → 10.244.0.2:8080\n\
              node_endpoints: tcp 30080 #1 → 10.244.0.3:8080\n\
-             node_ports: tcp 30080 → port-2\n\
-             services: 10.96.0.5 tcp 80 → pick-2\n"
+             node_ports: tcp 30080 → port-4\n\
+             services: 10.96.0.5 tcp 80 → pick-4\n"
         );
     }
 
     #[test]
     fn one_that_leaves_is_reached_while_nobody_else_is_there() {
         let leaving = ServiceEndpoint { is_terminating: true, ..endpoint(4, true, false) };
-        assert!(text(service(vec![endpoint(2, true, true), leaving.clone()], false)).contains("pick-1"));
+        assert!(text(service(vec![endpoint(2, true, true), leaving.clone()], false)).contains("pick-4"));
         assert!(text(service(vec![leaving], false)).contains("10.244.0.4:8080"));
     }
 
     #[test]
     fn a_local_policy_leads_to_pods_of_this_node() {
         let text = text(service(vec![endpoint(2, true, true), endpoint(3, false, true)], true));
-        for expected in ["kept_ports: tcp 30080 → keep-1", "services: 10.96.0.5 tcp 80 → pick-2"] {
+        for expected in ["kept_ports: tcp 30080 → keep-4", "services: 10.96.0.5 tcp 80 → pick-4"] {
             assert!(text.contains(expected), "{text}");
         }
     }
@@ -350,17 +357,17 @@ mod tests {
         let far = || vec![endpoint(3, false, true)];
         assert!(text(service(far(), true)).contains("kept_ports: tcp 30080 → drop"));
         let inside = text(Service { internal_traffic_local: true, ..service(far(), false) });
-        assert!(inside.contains("services: 10.96.0.5 tcp 80 → drop") && inside.contains("→ port-1"));
+        assert!(inside.contains("services: 10.96.0.5 tcp 80 → drop") && inside.contains("→ port-4"));
     }
 
     #[test]
     fn a_service_may_prefer_pods_of_this_node() {
         let prefers = |endpoints| text(Service { prefers_same_node: true, ..service(endpoints, false) });
         let near = prefers(vec![endpoint(2, true, true), endpoint(3, false, true)]);
-        assert!(near.contains("pick-1") && near.contains("port-1") && !near.contains("10.244.0.3"), "{near}");
+        assert!(near.contains("pick-4") && near.contains("port-4") && !near.contains("10.244.0.3"), "{near}");
         let leaving = ServiceEndpoint { is_terminating: true, ..endpoint(2, true, false) };
         let far = prefers(vec![leaving, endpoint(3, false, true)]);
-        assert!(far.contains("pick-1") && far.contains("→ 10.244.0.3:8080"), "{far}");
+        assert!(far.contains("pick-4") && far.contains("→ 10.244.0.3:8080"), "{far}");
     }
 
     #[test]
@@ -368,7 +375,7 @@ mod tests {
         let text =
             text(Service { affinity: Some(Duration::from_secs(9)), ..service(vec![endpoint(3, true, true)], false) });
         for expected in [
-            "services: 10.96.0.5 tcp 80 → pick-1-sticky",
+            "services: 10.96.0.5 tcp 80 → pick-4-sticky",
             "sticky_services: 10.96.0.5 tcp 80 → record-9",
             "sticky_ports: tcp 30080 → record-9",
         ] {
@@ -404,9 +411,9 @@ mod tests {
         let text = text(Service { outer, ..service(vec![endpoint(2, true, true), endpoint(3, false, true)], true) });
         for expected in [
             "outer: 198.51.100.7 → outer?",
-            "outer_services: 198.51.100.7 tcp 80 → outer-2",
+            "outer_services: 198.51.100.7 tcp 80 → outer-4",
             "endpoints: 198.51.100.7 tcp 80 #1 → 10.244.0.3:8080",
-            "outer_kept: 198.51.100.7 tcp 80 → outer-keep-1",
+            "outer_kept: 198.51.100.7 tcp 80 → outer-keep-4",
             "outer_kept_endpoints: 198.51.100.7 tcp 80 #0 → 10.244.0.2:8080",
             "outer_sources: 198.51.100.8 tcp 80 → from-",
         ] {

@@ -11,12 +11,23 @@ use crate::netfilter::{
     maps::{AFFINITY, NODE_KEY},
 };
 
+/// Services share a chain if their numbers of endpoints round up to the same multiple of this. When an element gets another
+/// chain, the kernel walks all maps of chains to look for loops, at a cost that grows with the number of services. So most
+/// changes of endpoints should not cause that; and each further rule of a chain may cost a new connection a look-up.
+const SLOTS_STEP: u32 = 4;
+
+/// The number of slots for this many endpoints, which take the first ones.
+pub fn slots_for(n_endpoints: usize) -> u32 {
+    (n_endpoints as u32).next_multiple_of(SLOTS_STEP)
+}
+
 /// A shared chain. Its name determines its content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ServiceChain {
-    /// Picks one of `endpoints` endpoints at random. If `sticky`, a client that is in the affinity map keeps its
+    /// Draws one of `slots` slots, and one of fewer each time that it is empty. The draw among as many as there are
+    /// endpoints always hits, so all are equally likely. If `sticky`, a client that is in the affinity map keeps its
     /// endpoint.
-    Pick { family: FrontendKind, endpoints: u32, sticky: bool },
+    Pick { family: FrontendKind, slots: u32, sticky: bool },
     /// Records the endpoint of a client in the affinity map, with this timeout.
     Record(Duration),
 }
@@ -61,7 +72,7 @@ impl FrontendKind {
 impl ServiceChain {
     pub fn name(self) -> String {
         match self {
-            ServiceChain::Pick { family, endpoints, sticky } => {
+            ServiceChain::Pick { family, slots, sticky } => {
                 let family = match family {
                     FrontendKind::Service => "pick",
                     FrontendKind::Port => "port",
@@ -69,7 +80,7 @@ impl ServiceChain {
                     FrontendKind::Outer => "outer",
                     FrontendKind::OuterKept => "outer-keep",
                 };
-                format!("{family}-{endpoints}{}", if sticky { "-sticky" } else { "" })
+                format!("{family}-{slots}{}", if sticky { "-sticky" } else { "" })
             }
             ServiceChain::Record(time) => format!("record-{}", time.as_secs()),
         }
@@ -81,7 +92,7 @@ impl ServiceChain {
                 let fields = [OriginalSource, OriginalDestination, PacketField::Protocol, OriginalPort];
                 vec![NftRule::new().update_map(&fields, AFFINITY, time)]
             }
-            ServiceChain::Pick { family, endpoints, sticky } => {
+            ServiceChain::Pick { family, slots, sticky } => {
                 let address: &[PacketField] = match family {
                     FrontendKind::Service | FrontendKind::Outer | FrontendKind::OuterKept => &[Destination],
                     FrontendKind::Port | FrontendKind::Kept => &[],
@@ -90,8 +101,9 @@ impl ServiceChain {
                     .then(|| NftRule::new().mark(NODE_PORT_MARK));
                 let before = [Source, Destination, PacketField::Protocol, Port];
                 let again = sticky.then(|| NftRule::new().dnat(&before, AFFINITY));
-                let key = [address, NODE_KEY, &[Random(endpoints)]].concat();
-                marked.into_iter().chain(again).chain([NftRule::new().dnat(&key, family.endpoints())]).collect()
+                let draw =
+                    |below| NftRule::new().dnat(&[address, NODE_KEY, &[Random(below)]].concat(), family.endpoints());
+                marked.into_iter().chain(again).chain((0..SLOTS_STEP).map(|fewer| draw(slots - fewer))).collect()
             }
         }
     }

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! packet to 10.96.7.8 tcp 80
-//!   services:  10.96.7.8 . tcp . 80       → goto pick-3        (three endpoints)
-//!   pick-3:    10.96.7.8 . tcp . 80 . random below 3
+//!   services:  10.96.7.8 . tcp . 80       → goto pick-4        (one to four endpoints)
+//!   pick-4:    10.96.7.8 . tcp . 80 . random below 4, or else below 3, 2, 1
 //!   endpoints: 10.96.7.8 . tcp . 80 . 2   → 10.244.1.9 . 8080
 //! ```
 //! Such chains depend on the number of endpoints only and are shared by all services. So a change to a service is a

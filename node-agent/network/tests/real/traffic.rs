@@ -212,7 +212,7 @@ fn a_connection_that_begins_amid_a_change_is_not_refused() {
     c.space.serve("c", 8080);
     serve(&[&one, &two], &[&c]);
     // As a packet sees it for which the front is of one state, and what it leads to of another.
-    one.space.sh("nft 'flush chain ip copepod pick-1; flush chain ip copepod port-1'");
+    one.space.sh("nft 'flush chain ip copepod pick-4; flush chain ip copepod port-4'");
     let seen = [a.space.tcp_soon(WEB), one.space.tcp_soon(WEB), outside.tcp_soon("192.0.2.1:30080")];
     assert_eq!(seen, ["TimedOut"; 3], "it is to try again");
     assert_eq!(one.space.tcp_soon("192.0.2.1:30081"), "ConnectionRefused", "nobody was ever there");
@@ -286,6 +286,23 @@ fn answering(from: &TestNetns, to: &str) -> Vec<String> {
     names.sort();
     names.dedup();
     names
+}
+
+#[test]
+fn each_endpoint_gets_its_share_also_where_slots_are_empty() {
+    let (one, _two, _outside) = two_nodes();
+    let names = ["a", "b", "c", "d", "e"];
+    let (client, pods) = (one.pod("client"), names.map(|name| one.pod(name)));
+    pods.iter().zip(names).for_each(|(pod, name)| pod.space.serve(name, 8080));
+    for n_endpoints in [2, 5] {
+        serve(&[&one], &pods[..n_endpoints].iter().collect::<Vec<_>>());
+        let answers: Vec<String> = (0..200 * n_endpoints).map(|_| client.space.tcp(WEB)).collect();
+        let counts =
+            names.map(|name| answers.iter().filter(|answer| answer.starts_with(&format!("{name} to"))).count());
+        // Seven standard deviations.
+        assert!(counts[..n_endpoints].iter().all(|count| (110..290).contains(count)), "{counts:?}");
+        assert_eq!(counts[..n_endpoints].iter().sum::<usize>(), answers.len());
+    }
 }
 
 #[test]
