@@ -340,7 +340,8 @@ mod tests {
     #[test]
     fn one_that_leaves_is_reached_while_nobody_else_is_there() {
         let leaving = ServiceEndpoint { is_terminating: true, ..endpoint(4, true, false) };
-        assert!(text(service(vec![endpoint(2, true, true), leaving.clone()], false)).contains("pick-4"));
+        let both = text(service(vec![endpoint(2, true, true), leaving.clone()], false));
+        assert!(both.contains("10.244.0.2:8080") && !both.contains("10.244.0.4"), "{both}");
         assert!(text(service(vec![leaving], false)).contains("10.244.0.4:8080"));
     }
 
