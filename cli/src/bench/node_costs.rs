@@ -33,6 +33,9 @@ const N_POLICIES: usize = 50;
 const PODS_A_NODE: usize = 100;
 
 const CHANGES: usize = 200;
+/// The median counts. The agent writes endpoints to its disk some time after it applied them, so one round pays for the
+/// creation of all services.
+const CHANGE_ROUNDS: usize = 3;
 const CHANGE_INTERVAL: Duration = Duration::from_millis(50);
 const PROBES: usize = 20;
 const NODE_PORT: u16 = 30080;
@@ -140,14 +143,20 @@ async fn among_services(client: &Client, report: &BenchReport, n_services: usize
     report.spread(&told("endpoint ready → its node port answers"), &mut until_in_kernel(client).await?);
 
     let mut connection = client.connect().await?;
-    let (began, used) = (Instant::now(), processor_time("agent"));
-    let mut ticks = tokio::time::interval(CHANGE_INTERVAL);
-    for number in 0..CHANGES {
-        ticks.tick().await;
-        let patch = json!({"endpoints": endpoints(&three(number, true))});
-        api::done(&mut connection, Method::PATCH, &format!("{SLICES}/s{number}"), &patch).await?;
+    let mut rounds = Vec::new();
+    for round in 0..CHANGE_ROUNDS {
+        let (began, used) = (Instant::now(), processor_time("agent"));
+        let mut ticks = tokio::time::interval(CHANGE_INTERVAL);
+        for number in round * CHANGES..(round + 1) * CHANGES {
+            ticks.tick().await;
+            let patch = json!({"endpoints": endpoints(&three(number, true))});
+            api::done(&mut connection, Method::PATCH, &format!("{SLICES}/s{number}"), &patch).await?;
+        }
+        rounds.push((processor_time("agent") - used, began.elapsed()));
     }
-    report.load(&told("agent at 20 endpoint changes a second"), processor_time("agent") - used, began.elapsed());
+    rounds.sort();
+    let (used, elapsed) = rounds[CHANGE_ROUNDS / 2];
+    report.load(&told("agent at 20 endpoint changes a second"), used, elapsed);
     report.memory(&told("agent RSS"), rss("agent"));
 
     let more = |number| {
