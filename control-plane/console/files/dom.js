@@ -34,13 +34,20 @@ export function setText(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }
 
+let isShown = false;
+
 // Marks when the page had something to show, for whoever measures that: performance.getEntriesByName("shown").
 export function shownOnce() {
-  if (!performance.getEntriesByName("shown").length) performance.mark("shown");
+  if (!isShown) performance.mark("shown");
+  isShown = true;
 }
 
 // A drawing that takes longer is followed by a pause, so that the page stays quick while thousands of objects change.
+// The first ones are slow for another reason, the browser's cold start, and people wait for them.
 const SLOW_MS = 8;
+
+// Whether a drawing is under way. What it asks for belongs to the same frame: an informer tells a view, which draws.
+let isInFrame = false;
 
 // Calls `draw` once before the next frame, however often it is asked for. Hidden pages have no frames.
 export function eachFrame(draw) {
@@ -49,15 +56,21 @@ export function eachFrame(draw) {
   const run = () => {
     isAsked = false;
     const began = performance.now();
-    draw();
+    isInFrame = true;
+    try {
+      draw();
+    } finally {
+      isInFrame = false;
+    }
     const took = performance.now() - began;
-    rest = took > SLOW_MS ? 4 * took : 0;
+    rest = isShown && took > SLOW_MS ? 4 * took : 0;
   };
   return () => {
     if (isAsked) return;
     isAsked = true;
     if (document.hidden) setTimeout(run, 250);
     else if (rest) setTimeout(() => requestAnimationFrame(run), rest);
+    else if (isInFrame) queueMicrotask(run);
     else requestAnimationFrame(run);
   };
 }

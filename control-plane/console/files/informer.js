@@ -7,7 +7,7 @@ import { ApiError, getTable, lines, pathOf, pause, TABLE } from "./api.js";
 import { eachFrame } from "./dom.js";
 
 // The first page is shown while the others are on their way.
-const PAGE = 500;
+const PAGE = 100;
 const NEXT_PAGES = 5000;
 
 // A collection that nobody looks at is kept for a while, as people go back and forth.

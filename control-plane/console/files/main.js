@@ -148,8 +148,8 @@ async function start() {
   try {
     await api.login();
     // The views begin to load at once; who we are is asked meanwhile. Without a token, it may be nobody.
+    collection({ plural: "pods", namespace: place.namespace }).subscribe(() => {})();
     if (api.hasToken()) open();
-    else collection({ plural: "pods", namespace: place.namespace }).subscribe(() => {})();
     const user = await whoAmI();
     if (user.username === "system:anonymous") return askForToken();
     open();

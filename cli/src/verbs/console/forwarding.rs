@@ -60,12 +60,16 @@ impl ApiForwarder {
             let builder = HttpsConnectorBuilder::new().with_tls_config(tls).https_only();
             Ok(builder.with_server_name_resolver(FixedServerNameResolver::new(name)))
         };
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        // Else a request behind another one waits 40 ms for the server's acknowledgement.
+        tcp.set_nodelay(true);
         Ok(ApiForwarder {
             address: client.address().to_owned(),
             authorization: authorization.transpose()?,
             requests: HttpClient::builder(TokioExecutor::new())
-                .build(connector()?.enable_http1().enable_http2().build()),
-            upgrades: HttpClient::builder(TokioExecutor::new()).build(connector()?.enable_http1().build()),
+                .build(connector()?.enable_http1().enable_http2().wrap_connector(tcp.clone())),
+            upgrades: HttpClient::builder(TokioExecutor::new()).build(connector()?.enable_http1().wrap_connector(tcp)),
         })
     }
 
