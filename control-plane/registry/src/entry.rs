@@ -108,8 +108,9 @@ pub(crate) struct Strategy {
     pub deprecated: Option<&'static str>,
     /// Adds errors about the status and its changes: new object, old object.
     pub validate_status: fn(&Value, &Value, &mut FieldErrors),
-    /// Creates further objects together with the new one, in the same transaction.
-    pub after_create: fn(&mut WriteTxn<'_>, &Object) -> Result<(), Status>,
+    /// Creates further objects together with the new one, in the same transaction. It gets the value that was stored,
+    /// because a stored object that is decoded keeps the result, which is ten times as large.
+    pub after_create: fn(&mut WriteTxn<'_>, &Value) -> Result<(), Status>,
     /// Rejects a deletion.
     pub admit_delete: fn(&WriteTxn<'_>, &Object) -> Result<(), Status>,
     /// Changes an object whose deletion begins. Gets the options of the deletion and the time.

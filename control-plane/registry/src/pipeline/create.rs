@@ -91,7 +91,7 @@ pub fn create_decoded(
     entry.schema().omit_empty(&mut object);
     let name = text_at(&object, "metadata.name");
     let stored = txn.create(entry, (&request.target.namespace, name), &object, &managed_fields)?;
-    (entry.strategy.after_create)(txn, &stored)?;
+    (entry.strategy.after_create)(txn, &object)?;
     Ok(stored)
 }
 

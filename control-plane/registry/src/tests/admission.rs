@@ -176,6 +176,14 @@ fn a_volume_of_a_pods_own_has_a_claim_that_goes_with_it() {
 }
 
 #[test]
+fn a_new_pod_is_stored_without_its_decoded_form() {
+    let mut world = Fixture::new();
+    world.create("pods", pod("a")).unwrap();
+    let stored = world.view.objects(&copepod_api::resource::PODS, None).map(|pod| pod.is_decoded());
+    assert_eq!(stored.collect::<Vec<_>>(), [false], "it would take ten times the memory");
+}
+
+#[test]
 fn what_names_no_class_has_the_default_one() {
     let mut world = Fixture::new();
     let annotations = json!({"storageclass.kubernetes.io/is-default-class": "true"});

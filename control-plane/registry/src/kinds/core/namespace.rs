@@ -2,7 +2,7 @@
 //! deletes its objects and removes its finalizer through `/finalize`, and it is gone.
 
 use copepod_api::{
-    Object, Request, RequestAction, Scope, Status, StatusResult, Subresource, User, WriteResponse,
+    Request, RequestAction, Scope, Status, StatusResult, Subresource, User, WriteResponse,
     validation::{field::FieldPath, names},
 };
 use k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
@@ -92,8 +92,8 @@ fn default(object: &mut Value) {
 }
 
 /// Creates the service account `default`, for pods that name none.
-fn after_create(txn: &mut WriteTxn<'_>, namespace: &Object) -> StatusResult<()> {
-    let name = namespace.key.name();
+fn after_create(txn: &mut WriteTxn<'_>, namespace: &Value) -> StatusResult<()> {
+    let name = text_at(namespace, "metadata.name");
     let Some(entry) = crate::entry(&copepod_api::resource::SERVICE_ACCOUNTS, "v1") else { return Ok(()) };
     let account = json!({
         "apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "default", "namespace": name},

@@ -61,7 +61,7 @@ pub fn entry() -> KindEntry {
             },
             warn: warnings::warn_about_pod,
             validate_new: crate::kinds::core::pod_validation::validate_new,
-            after_create: |txn, pod| ephemeral_volume_claims::make(txn, pod.value()),
+            after_create: ephemeral_volume_claims::make,
             validate_update: update_rules::validate_update,
             terminating: eviction::mark_disrupted,
             partial: Some(&["nodeName", "schedulingGates", "terminationGracePeriodSeconds"]),
