@@ -51,7 +51,10 @@ export function tone(status) {
 // "ingresses" → "ingress", for texts; the API names kinds in the plural.
 export const singular = (name) => name.replace(/ies$/, "y").replace(/(ss|x|ch)es$/, "$1").replace(/([^s])s$/, "$1");
 
-export const plural = (n, one, many = `${one}s`) => `${n.toLocaleString("en")} ${n === 1 ? one : many}`;
+// Without Intl, whose first use delays the first page.
+export const digits = (n) => String(n).replace(/\B(?=(\d{3})+$)/g, ",");
+
+export const plural = (n, one, many = `${one}s`) => `${digits(n)} ${n === 1 ? one : many}`;
 
 // An object as YAML, for people: what kubectl prints with -o yaml.
 export function yaml(value, indent = "") {

@@ -3,7 +3,7 @@
 import { get } from "./api.js";
 import { bar, Curve } from "./charts.js";
 import { eachFrame, h, setText, shownOnce } from "./dom.js";
-import { bytes, cores, plural, tone } from "./format.js";
+import { bytes, cores, digits, plural, tone } from "./format.js";
 import { cell, collection, owner } from "./informer.js";
 import { hrefOf } from "./place.js";
 import { nodeProblem, problemsOf } from "./problems.js";
@@ -47,7 +47,7 @@ export function overview({ namespace, onEnd }) {
     if (error && !rows.length) setText(summary, error.message);
     else if (pods.isComplete || rows.length) {
       const size = nodes.rows.size && `${nReady === nodes.rows.size ? plural(nReady, "node") : `${nReady} of ${plural(nodes.rows.size, "node")}`} ready`;
-      const all = [size, `${plural(nRunning, "pod")} running`, nBad && `${nBad.toLocaleString("en")} not well`, error && `${error.message}; this is how it was`];
+      const all = [size, `${plural(nRunning, "pod")} running`, nBad && `${digits(nBad)} not well`, error && `${error.message}; this is how it was`];
       setText(summary, all.filter(Boolean).join(" · "));
       if (nodes.rows.size) shownOnce();
     }
@@ -182,8 +182,9 @@ function drawNodes(grid, more, nodes, pods) {
     byNode.get(node).push(pod);
   }
   const rank = (row) => (nodeProblem(row.object) ? 0 : 1);
-  const order = new Intl.Collator("en", { numeric: true }).compare;
-  const all = [...nodes.rows.values()].sort((a, b) => rank(a) - rank(b) || order(a.name, b.name));
+  // Numbers in names count by their value: n2 comes before n10.
+  const keyed = [...nodes.rows.values()].map((row) => [rank(row) + row.name.replace(/\d+/g, (n) => n.padStart(20, "0")), row]);
+  const all = keyed.sort(([a], [b]) => (a < b ? -1 : Number(a > b))).map(([, row]) => row);
   const colours = getComputedStyle(document.documentElement);
   const palette = Object.fromEntries(["good", "moving", "bad"].map((name) => [name, colours.getPropertyValue(`--${name}`)]));
   const cards = new Map([...grid.children].map((card) => [card.name, card]));
