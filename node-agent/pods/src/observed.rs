@@ -145,6 +145,8 @@ pub struct ObservedContainer {
     pub ends: u32,
     pub probes: BTreeMap<ProbeKind, ProbeRecord>,
     pub stop: Option<StopRecord>,
+    /// When the stop began that ended the newest run.
+    pub stopped_since: Option<Timestamp>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -265,6 +267,7 @@ impl ObservedContainer {
         self.start_failure = None;
         self.resize_failure = None;
         self.stop = None;
+        self.stopped_since = None;
         self.probes.clear();
     }
 
@@ -272,7 +275,7 @@ impl ObservedContainer {
     pub fn ended_with(&mut self, ended: ContainerTermination) {
         self.ends = backoff::ends_after(self.ends, &ended);
         self.probes.clear();
-        self.stop = None;
+        self.stopped_since = self.stop.take().map(|stop| stop.since);
         if let Some(run) = &mut self.run {
             run.state = RunState::Ended(ended);
         }

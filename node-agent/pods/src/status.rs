@@ -103,7 +103,9 @@ pub fn status(pod: &Pod, observed: &ObservedPod, now: Timestamp) -> PodStatus {
         .map(|container| ContainerStatus { ready: false, ..container_status(pod, &container, false, observed, now) })
         .collect();
     let comes_to = phase(pod, observed, &init_statuses, &container_statuses);
-    let mut conditions = conditions(pod, observed, comes_to, &container_statuses, now);
+    let sidecars = spec::init_containers(pod).iter().zip(&init_statuses).filter(|(init, _)| spec::is_sidecar(init));
+    let serving: Vec<&ContainerStatus> = sidecars.map(|(_, status)| status).chain(&container_statuses).collect();
+    let mut conditions = conditions(pod, observed, comes_to, &serving, now);
     let is_ending = matches!(comes_to, "Succeeded" | "Failed") && spec::final_phase(pod).is_none();
     // When a pod reaches a final phase, others take over its volumes and its name. So the phase is reported only when
     // none of its processes is left.
@@ -389,11 +391,12 @@ fn foreign(pod: &Pod) -> Vec<PodCondition> {
     told.filter(|condition| !is_own(condition)).cloned().collect()
 }
 
+/// `statuses` are those of the containers that must be ready: sidecars and regular containers.
 fn conditions(
     pod: &Pod,
     observed: &ObservedPod,
     phase: &str,
-    statuses: &[ContainerStatus],
+    statuses: &[&ContainerStatus],
     now: Timestamp,
 ) -> Vec<PodCondition> {
     let over = match phase {

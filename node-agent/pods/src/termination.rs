@@ -108,10 +108,7 @@ fn starting(observed: &ObservedPod) -> bool {
 /// Stops the regular containers, then the sidecars in reverse order. True when nothing runs any more.
 fn stop_all(pod: &Pod, observed: &ObservedPod, hooks: PreStopHooks, now: Timestamp, actions: &mut NextActions) -> bool {
     let grace = spec::grace_seconds(pod).min(observed.grace_seconds_max.unwrap_or(i64::MAX));
-    let began = observed.containers.values().filter_map(|seen| seen.stop.as_ref()).map(|stop| stop.since).min();
-    // The whole pod has one grace period: sidecars get what the others left of it.
-    let left = began.map_or(grace, |began| (grace - now.duration_since(began).as_secs()).max(0));
-
+    let began = stop_began(observed).unwrap_or(now);
     let mut running = false;
     let sidecars: Vec<&Container> = spec::init_containers(pod).iter().filter(|c| spec::is_sidecar(c)).collect();
     for container in spec::all_containers(pod).filter(|container| !sidecars.iter().any(|s| s.name == container.name)) {
@@ -121,13 +118,15 @@ fn stop_all(pod: &Pod, observed: &ObservedPod, hooks: PreStopHooks, now: Timesta
         }
     }
     for container in sidecars.iter().rev() {
-        if running {
-            return false;
+        let Some(seen) = seen(observed, container).filter(|seen| seen.running().is_some()) else { continue };
+        // The whole pod has one grace period: a sidecar gets what the others have left of it.
+        let since = seen.stop.as_ref().map_or(now, |stop| stop.since);
+        let left = (grace - since.duration_since(began).as_secs()).clamp(LAST_GRACE_SECONDS.min(grace), grace);
+        // Only its signal waits for its turn. By the hook, a proxy learns to drain while the others still work.
+        if !running || (seen.stop.is_none() && runs_hook(container, hooks, left)) {
+            stop_container(container, seen, left, hooks, now, actions);
         }
-        if let Some(seen) = seen(observed, container).filter(|seen| seen.running().is_some()) {
-            running = true;
-            stop_container(container, seen, left.min(grace), hooks, now, actions);
-        }
+        running = true;
     }
     // Ephemeral containers, and containers that the spec does not name: it has changed, or the agent found the pod
     // without its object.
@@ -139,6 +138,19 @@ fn stop_all(pod: &Pod, observed: &ObservedPod, hooks: PreStopHooks, now: Timesta
         }
     }
     !running
+}
+
+/// When the first container was asked to stop. Of those that have ended, only such count as ended with the pod: others
+/// may have been stopped long ago, for a restart.
+fn stop_began(observed: &ObservedPod) -> Option<Timestamp> {
+    let leaving = observed.terminating_since.or(observed.shutdown_since);
+    let with_pod = |since: &Timestamp| leaving.is_some_and(|leaving| *since >= leaving);
+    let all = observed.containers.values();
+    all.filter_map(|seen| seen.stop.as_ref().map(|stop| stop.since).or(seen.stopped_since.filter(with_pod))).min()
+}
+
+fn runs_hook(container: &Container, hooks: PreStopHooks, grace: i64) -> bool {
+    spec::pre_stop(container).is_some() && hooks == PreStopHooks::Run && grace > 0
 }
 
 /// Stops one container so that it can be restarted.
@@ -166,7 +178,7 @@ fn stop_container(
     actions: &mut NextActions,
 ) {
     let name = &container.name;
-    let has_hook = spec::pre_stop(container).is_some() && hooks == PreStopHooks::Run && grace > 0;
+    let has_hook = runs_hook(container, hooks, grace);
     let end = |since: Timestamp| later(since, SignedDuration::from_secs(grace));
     let Some(stop) = &seen.stop else {
         // The agent records `since` when it starts the first of these two.

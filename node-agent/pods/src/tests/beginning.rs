@@ -149,8 +149,8 @@ fn sidecars_start_before_and_end_after_the_others() {
          1.5s start a 0
          Running Ready s=Running(0) t=Running(0) a=Running(0)
          3.0s stop a 30s
-         4.0s stop t 30s
-         4.0s stop s 30s
+         4.0s stop t 29s
+         4.0s stop s 29s
          4.0s tear down",
     );
 }

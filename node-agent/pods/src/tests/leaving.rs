@@ -96,3 +96,20 @@ fn a_pod_that_left_for_others_says_so_with_its_end() {
     life.tell("until 2s\na exits 137");
     assert_eq!(disrupted(&mut life).as_deref(), Some("no room"));
 }
+
+#[test]
+fn sidecars_run_their_hooks_at_once_and_share_the_grace_period_of_their_pod() {
+    let hook = json!({"preStop": {"sleep": {"seconds": 0}}});
+    let mut life = Life::of(json!({
+        "initContainers": [
+            {"name": "s", "image": "x:1", "restartPolicy": "Always"},
+            {"name": "t", "image": "x:1", "restartPolicy": "Always", "lifecycle": hook},
+            {"name": "u", "image": "x:1", "restartPolicy": "Always"}],
+        "containers": [{"name": "a", "image": "x:1"}],
+    }));
+    life.tell("until 0s\na ignores signals\nu ignores signals\nt ignores signals");
+    story(&mut life, "delete 30\nreleased\nuntil 10s", "0.0s stop a 30s\n0.0s preStop t 30s");
+    story(&mut life, "a exits 0\nuntil 15s\nuntil 20s", "10.0s stop u 20s");
+    story(&mut life, "u exits 0\nuntil 30s", "20.0s stop t 10s");
+    story(&mut life, "t exits 137\nuntil 31s", "30.0s stop s 2s\n30.0s tear down");
+}

@@ -95,3 +95,19 @@ fn readiness_gates_and_foreign_conditions_are_respected() {
     story(&mut life, "status", "Running Ready a=Running(0)");
     assert!(life.status().conditions.unwrap().iter().any(|condition| condition.type_ == "x/y"));
 }
+
+#[test]
+fn a_pod_is_only_ready_while_its_sidecars_are() {
+    let mut life = Life::of(json!({
+        "initContainers": [
+            {"name": "s", "image": "x:1", "restartPolicy": "Always", "readinessProbe": {"periodSeconds": 1}}],
+        "containers": [{"name": "a", "image": "x:1"}],
+    }));
+    life.tell("s Readiness fails\nuntil 5s");
+    story(&mut life, "status", "Running s=Running(0) a=Running(0)");
+    let conditions = life.status().conditions.unwrap();
+    let ready = conditions.iter().find(|condition| condition.type_ == "ContainersReady").unwrap();
+    assert_eq!(ready.message.as_deref(), Some("containers with unready status: [s]"));
+    story(&mut life, "s Readiness passes\nuntil 7s\nstatus", "Running Ready s=Running(0) a=Running(0)");
+    story(&mut life, "s exits 1\nstatus", "Running s=Error:1(0) a=Running(0)");
+}
