@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use copepod_api::quantity::Quantity;
 use k8s_openapi::api::core::v1::{Pod, ResourceFieldSelector};
 
-use crate::spec;
+use crate::{qos, spec};
 
 /// Facts about the pod that its object may not contain yet.
 #[derive(Clone, Debug, Default)]
 pub struct DownwardApiValues {
     pub host_ips: Vec<String>,
     pub pod_ips: Vec<String>,
-    /// The node's allocatable resources: the value for a container without a limit.
+    /// The node's allocatable resources: the value where neither container nor pod has a limit.
     pub allocatable: BTreeMap<String, Quantity>,
 }
 
@@ -72,7 +72,9 @@ pub fn resource(
         map.and_then(|map| map.get(resource)).and_then(|quantity| Quantity::parse(&quantity.0).ok())
     };
     let amount = if kind == "limits" {
-        listed(true).filter(|q| !q.is_zero()).or_else(|| facts.allocatable.get(resource).copied()).unwrap_or_default()
+        let of_pod = || qos::amount(pod.spec.as_ref()?.resources.as_ref(), true, resource);
+        let of_node = || facts.allocatable.get(resource).copied();
+        listed(true).filter(|q| !q.is_zero()).or_else(of_pod).or_else(of_node).unwrap_or_default()
     } else {
         listed(false).unwrap_or_default()
     };

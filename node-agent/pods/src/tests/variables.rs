@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::life::Life;
 use crate::{
-    downward_api::DownwardApiValues,
+    downward_api::{self, DownwardApiValues},
     env::{self, ContainerEnv},
 };
 
@@ -109,4 +109,13 @@ fn missing_configuration_is_named() {
     for (source, message) in cases {
         assert_eq!(env_of(json!({"name": "a", "env": [{"name": "X", "valueFrom": source}]})).unwrap_err(), message);
     }
+}
+
+#[test]
+fn a_container_without_a_limit_is_told_that_of_its_pod() {
+    let own = json!({"name": "a", "resources": {"limits": {"cpu": "1"}}});
+    let pod = Life::of(json!({"resources": {"limits": {"cpu": "3"}}, "containers": [own, {"name": "b"}]})).pod;
+    let selector = serde_json::from_value(json!({"resource": "limits.cpu"})).unwrap();
+    let limit = |container| downward_api::resource(&pod, container, &selector, &DownwardApiValues::default()).unwrap();
+    assert_eq!([limit("a"), limit("b")], ["1", "3"]);
 }
