@@ -7,9 +7,10 @@ use copepod_api::{
     pushed_images::KEEPS_IMAGES,
     quantity::Quantity,
 };
+use copepod_runtime::user_namespace;
 use serde_json::{Value, json};
 
-use crate::config::AgentConfig;
+use crate::config::{AgentConfig, RuntimeChoice};
 
 /// The version of Kubernetes whose API this node implements.
 pub const KUBELET_VERSION: &str = concat!("v1.36.0+copepod.", env!("CARGO_PKG_VERSION"));
@@ -118,7 +119,7 @@ pub fn node_object(
             "a node may not give itself this label: it joins without, and an administrator sets it"
         );
     }
-    json!({
+    let mut node = json!({
         "apiVersion": "v1", "kind": "Node",
         "metadata": {"name": config.name, "labels": labels, "annotations": {KEEPS_IMAGES: "true"}},
         "spec": {"taints": config.taints},
@@ -139,7 +140,14 @@ pub fn node_object(
                 "kubeletVersion": KUBELET_VERSION, "kubeProxyVersion": KUBELET_VERSION,
             },
         },
-    })
+    });
+    if matches!(config.runtime, RuntimeChoice::Embedded) {
+        let has_users = user_namespace::unsupported_reason().is_none();
+        let features = json!({"recursiveReadOnlyMounts": true, "userNamespaces": has_users});
+        node["status"]["runtimeHandlers"] = json!([{"name": "", "features": features}]);
+        node["status"]["features"] = json!({"supplementalGroupsPolicy": true});
+    }
+    node
 }
 
 pub const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";

@@ -319,7 +319,8 @@ fn user(
         groups.extend(entries(&groups_file).filter(member).filter_map(|entry| entry.get(2)?.parse::<u32>().ok()));
     }
     groups.extend(groups_said(pod_security)?);
-    groups.retain(|group| *group != gid);
+    // Otherwise a setgid program would rid the user of this group, and of what is denied to it (CVE-2023-25173).
+    groups.push(gid);
     groups.sort_unstable();
     groups.dedup();
     let home = known.as_ref().and_then(|entry| entry.get(5)).filter(|home| !home.is_empty()).unwrap_or(&"/");
@@ -411,12 +412,11 @@ pub fn resources(machine: &MachineContext, pod: &Pod, wanted: &Container) -> Res
     let own = wanted.resources.as_ref();
     let limit = |name: &str| amount(own, true, name).or_else(|| amount(whole(pod), true, name));
     let memory_bytes = machine.allocatable.get("memory").map_or(0, Quantity::value);
-    let memory_request = requested(own, "memory").map_or(0, |quantity| quantity.value());
     Resources {
         cpu_shares: Some(shares(requested(own, "cpu"))),
         cpu_quota: limit("cpu").map(quota),
         memory_limit_bytes: limit("memory").map(|quantity| quantity.value()),
-        oom_score_adj: Some(oom_score(QosClass::of(pod), memory_request, memory_bytes)),
+        oom_score_adj: Some(oom_score(pod, wanted, memory_bytes)),
     }
 }
 
@@ -431,22 +431,29 @@ fn huge_pages(allocatable: &BTreeMap<String, Quantity>, wanted: &Container) -> B
     there.collect()
 }
 
-/// The resources of the pod as a whole: its own, or the sum over its containers if each of them has a limit.
+/// The resources of the pod as a whole: its own, or the sum over its containers if each of them has a limit. The
+/// overhead of its RuntimeClass comes on top.
 pub fn pod_resources(pod: &Pod) -> Resources {
     let add = |amounts: Vec<Quantity>| amounts.into_iter().sum::<Quantity>();
+    let with_overhead = |name: &str, own: Quantity| {
+        let overhead = pod.spec.as_ref().and_then(|spec| spec.overhead.as_ref()?.get(name));
+        add(vec![own, overhead.and_then(|overhead| Quantity::parse(&overhead.0).ok()).unwrap_or_default()])
+    };
     let limit = |name: &str| {
         // With init containers there is no sum, because they may use more than the regular containers. Each has its own
         // limit.
         let containers = spec::containers(pod).iter().filter(|_| spec::init_containers(pod).is_empty());
         let limits: Vec<_> = containers.map(|one| amount(one.resources.as_ref(), true, name)).collect();
         let all: Option<Vec<Quantity>> = limits.into_iter().collect();
-        amount(whole(pod), true, name).or_else(|| all.filter(|all| !all.is_empty()).map(add))
+        let limit = amount(whole(pod), true, name).or_else(|| all.filter(|all| !all.is_empty()).map(add));
+        limit.map(|limit| with_overhead(name, limit))
     };
     let sidecars = spec::init_containers(pod).iter().filter(|container| spec::is_sidecar(container));
     let running = spec::containers(pod).iter().chain(sidecars);
     let requests = running.filter_map(|one| requested(one.resources.as_ref(), "cpu")).collect();
+    let request = requested(whole(pod), "cpu").unwrap_or_else(|| add(requests));
     Resources {
-        cpu_shares: Some(shares(Some(requested(whole(pod), "cpu").unwrap_or_else(|| add(requests))))),
+        cpu_shares: Some(shares(Some(with_overhead("cpu", request)))),
         cpu_quota: limit("cpu").map(quota),
         memory_limit_bytes: limit("memory").map(|quantity| quantity.value()),
         oom_score_adj: None,
@@ -475,9 +482,18 @@ fn quota(cpu: Quantity) -> i64 {
 }
 
 /// The OOM score adjustment, calculated as in Kubernetes: the kernel kills processes with a high score first.
-fn oom_score(class: QosClass, request_bytes: i64, machine_bytes: i64) -> i32 {
-    match class {
-        QosClass::Guaranteed => -997,
+fn oom_score(pod: &Pod, wanted: &Container, machine_bytes: i64) -> i32 {
+    const PROTECTED: i32 = -997;
+    if pod.spec.as_ref().and_then(|spec| spec.priority_class_name.as_deref()) == Some("system-node-critical") {
+        return PROTECTED;
+    }
+    let request = |one: &Container| requested(one.resources.as_ref(), "memory").map_or(0, |bytes| bytes.value());
+    // A sidecar is not killed before all of the containers that it serves.
+    let is_sidecar = spec::init_containers(pod).iter().any(|init| init.name == wanted.name && spec::is_sidecar(init));
+    let served = spec::containers(pod).iter().filter(|_| is_sidecar).map(request).min();
+    let request_bytes = request(wanted).max(served.unwrap_or(0));
+    match QosClass::of(pod) {
+        QosClass::Guaranteed => PROTECTED,
         QosClass::BestEffort => 1000,
         QosClass::Burstable => {
             let used = if machine_bytes > 0 { 1000 * request_bytes.min(machine_bytes) / machine_bytes } else { 0 };
@@ -529,17 +545,18 @@ mod tests {
     #[test]
     fn users_come_from_the_spec_or_the_image() {
         let cases = [
-            ("", json!({}), json!({}), Ok("0:0 [] /root")),
-            ("web", json!({}), json!({}), Ok("33:34 [99] /var/web")),
-            ("web:www", json!({}), json!({}), Ok("33:34 [99] /var/web")),
-            ("33:7", json!({}), json!({}), Ok("33:7 [99] /var/web")),
+            ("", json!({}), json!({}), Ok("0:0 [0] /root")),
+            ("web", json!({}), json!({}), Ok("33:34 [34, 99] /var/web")),
+            ("web", json!({}), json!({"supplementalGroupsPolicy": "Strict"}), Ok("33:34 [34] /var/web")),
+            ("web:www", json!({}), json!({}), Ok("33:34 [34, 99] /var/web")),
+            ("33:7", json!({}), json!({}), Ok("33:7 [7, 99] /var/web")),
             (
                 "web",
                 json!({"runAsUser": 1000}),
                 json!({"fsGroup": 5, "supplementalGroups": [6, 5]}),
-                Ok("1000:0 [5, 6] /"),
+                Ok("1000:0 [0, 5, 6] /"),
             ),
-            ("", json!({"runAsGroup": 8}), json!({"runAsUser": 33}), Ok("33:8 [99] /var/web")),
+            ("", json!({"runAsGroup": 8}), json!({"runAsUser": 33}), Ok("33:8 [8, 99] /var/web")),
             ("", json!({"runAsNonRoot": true}), json!({}), Err("runAsNonRoot")),
             ("ghost", json!({}), json!({}), Err("\"ghost\" is not in its /etc/passwd")),
             ("", json!({"runAsUser": -1}), json!({}), Err("runAsUser -1")),
@@ -621,7 +638,21 @@ mod tests {
         let cpu = |text: &str| Quantity::parse(text).unwrap();
         assert_eq!((shares(None), shares(Some(cpu("1"))), shares(Some(cpu("250m")))), (2, 1024, 256));
         assert_eq!((quota(cpu("1500m")), quota(cpu("1m"))), (150_000, 1000));
-        assert_eq!(oom_score(QosClass::Burstable, 1 << 30, 4 << 30), 750);
+    }
+
+    #[test]
+    fn the_kernel_kills_sidecars_no_sooner_than_what_they_serve_and_what_a_node_needs_last() {
+        let scores = |class: &str| {
+            let one = |name: &str, memory: &str| json!({"name": name, "resources": {"requests": {"memory": memory}}});
+            let mut sidecar = one("s", "1Mi");
+            sidecar["restartPolicy"] = json!("Always");
+            let (init, regular) = ([one("i", "1Mi"), sidecar], [one("a", "1Gi"), one("b", "2Gi")]);
+            let spec = json!({"priorityClassName": class, "initContainers": init, "containers": regular});
+            let pod: Pod = serde_json::from_value(json!({"metadata": {}, "spec": spec})).unwrap();
+            spec::all_containers(&pod).map(|container| oom_score(&pod, container, 4 << 30)).collect::<Vec<_>>()
+        };
+        assert_eq!(scores("system-cluster-critical"), [999, 750, 750, 500]);
+        assert_eq!(scores("system-node-critical"), [-997; 4]);
     }
 
     #[test]
@@ -652,5 +683,8 @@ mod tests {
         assert_eq!(bounds(json!({"containers": [small()], "initContainers": [large()]})), (256, None, None));
         let whole = json!({"requests": {"cpu": "2"}, "limits": {"memory": "8Ki"}});
         assert_eq!(bounds(json!({"containers": [small(), free()], "resources": whole})), (2048, None, Some(8192)));
+        let overhead = json!({"cpu": "250m", "memory": "1Ki"});
+        assert_eq!(bounds(json!({"containers": [small()], "overhead": overhead})), (512, Some(125_000), Some(2048)));
+        assert_eq!(bounds(json!({"containers": [free()], "overhead": overhead})), (256, None, None));
     }
 }
