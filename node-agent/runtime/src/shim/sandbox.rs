@@ -63,7 +63,7 @@ fn namespaces(directory: &Path, spec: &SandboxSpec) -> Result<Option<Pid>, StepE
         }
     };
     if !spec.host_network {
-        sethostname(&spec.hostname).map_err(failed("setting the hostname"))?;
+        set_hostname(&spec.hostname).map_err(|error| ("setting the hostname", error))?;
         loopback_up().map_err(|error| ("bringing the loopback up", error))?;
         let root = Path::new("/proc/sys/net/ipv4");
         UNPRIVILEGED_SYSCTLS
@@ -80,6 +80,17 @@ fn namespaces(directory: &Path, spec: &SandboxSpec) -> Result<Option<Pid>, StepE
             .map_err(failed("mounting the shared memory"))?;
     }
     Ok(first)
+}
+
+/// The kernel's limit.
+const HOSTNAME_MAX: usize = 64;
+
+fn set_hostname(name: &str) -> io::Result<()> {
+    if name.len() > HOSTNAME_MAX {
+        let remedy = "shorten spec.hostname or spec.subdomain, or leave out spec.setHostnameAsFQDN";
+        return Err(io::Error::other(format!("{name} is longer than {HOSTNAME_MAX} characters: {remedy}")));
+    }
+    Ok(sethostname(name)?)
 }
 
 /// Whatever configures the pod's network looks for it at the shim, so the shim enters the namespaces of the first

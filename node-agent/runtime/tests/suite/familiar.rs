@@ -10,7 +10,8 @@ use std::{
 };
 
 use copepod_runtime::{
-    Capabilities, ContainerSpec, DeviceFile, Mount, Resources, SandboxSpec, StartError, State, StdioOptions, UserIds,
+    Capabilities, ContainerSpec, DeviceFile, Mount, Propagation, Resources, SandboxSpec, StartError, State,
+    StdioOptions, UserIds,
 };
 use serde_json::json;
 use tokio::io::AsyncReadExt;
@@ -335,5 +336,54 @@ async fn huge_pages_have_a_bound_where_the_machine_counts_them() {
     });
     let found: Vec<String> = found.flatten().collect();
     assert_eq!(found, if counts { vec!["4194304\n".to_owned()] } else { Vec::new() });
+    world.end().await;
+}
+
+#[tokio::test]
+async fn a_host_name_that_is_too_long_is_refused_with_what_to_change() {
+    let world = RuntimeFixture::<EmbeddedSubject>::new().await;
+    let named = |length| SandboxSpec { hostname: "a".repeat(length), ..world.sandbox() };
+    let refusal = world.runtime.create_sandbox(&named(65)).await.unwrap_err().0;
+    assert!(refusal.contains("longer than 64 characters") && refusal.contains("setHostnameAsFQDN"), "{refusal}");
+    world.runtime.remove_sandbox("pod-0").await.unwrap();
+    world.runtime.create_sandbox(&named(64)).await.unwrap();
+    world.end().await;
+}
+
+#[tokio::test]
+async fn later_mounts_travel_as_far_as_each_container_asks() {
+    let world = RuntimeFixture::<EmbeddedSubject>::with_sandbox().await;
+    let shared = world.directory.path().join("shared");
+    let on_machine = |script: &str| {
+        let output = Command::new("sh").args(["-ec", script]).env("D", &shared).output().unwrap();
+        assert!(output.status.success(), "{script}: {output:?}");
+        String::from_utf8(output.stdout).unwrap().replace('\n', " ")
+    };
+    on_machine("mkdir $D; mount -t tmpfs shared $D; mount --make-shared $D; mkdir $D/both $D/in $D/none $D/machine");
+    let containers =
+        [("both", Propagation::Bidirectional), ("in", Propagation::HostToContainer), ("none", Propagation::Private)];
+    for (id, propagation) in containers {
+        let mounts = vec![Mount { source: shared.clone(), target: "/shared".into(), propagation, ..Mount::default() }];
+        let spec = ContainerSpec { mounts, privileged: true, ..world.container(id, "sleep 600") };
+        world.runtime.start(&spec).await.unwrap();
+    }
+    let within = async |id: &str, script: &str| {
+        let script = words(&format!("D=/shared; {script}"));
+        let said = world.runtime.exec(id, &script, Duration::ZERO).await.unwrap();
+        assert_eq!(said.exit_code, 0, "{id}: {}", said.output);
+        said.output.replace('\n', " ")
+    };
+    let mount = |name: &str| format!("mount -t tmpfs {name} $D/{name} && echo {name} > $D/{name}/file");
+    on_machine(&mount("machine"));
+    let mut seen = Vec::new();
+    for (id, _) in containers {
+        within(id, &mount(id)).await;
+    }
+    for (id, _) in containers {
+        seen.push(within(id, "cat $D/*/file").await);
+    }
+    seen.push(on_machine("cat $D/*/file"));
+    on_machine("umount -R $D");
+    assert_eq!(seen, ["both machine ", "both in machine ", "none ", "both machine "]);
     world.end().await;
 }

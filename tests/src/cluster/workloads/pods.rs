@@ -107,6 +107,27 @@ fn all_containers_run_anew_where_one_asks_for_it() {
 }
 
 #[test]
+fn any_answer_ends_a_hook_and_a_missing_variable_makes_no_directory() {
+    let cluster = LabCluster::up(1, 1);
+    let mut server = shell("server", "exec /bin/busybox httpd -f -p 8080 -h /tmp");
+    server["restartPolicy"] = json!("Always");
+    server["startupProbe"] = json!({"tcpSocket": {"port": 8080}, "failureThreshold": 30});
+    let mut hooked = shell("main", "sleep 3600");
+    hooked["lifecycle"] = json!({"postStart": {"httpGet": {"port": 8080, "path": "/not-there"}}});
+    cluster.apply(&pod("hooked", json!({"initContainers": [server], "containers": [hooked]})));
+    let mut unnamed = shell("main", "sleep 3600");
+    unnamed["volumeMounts"] = json!([{"name": "v", "mountPath": "/v", "subPathExpr": "$(NOT_THERE)"}]);
+    cluster.apply(&pod("unnamed", json!({"containers": [unnamed], "volumes": [{"name": "v", "emptyDir": {}}]})));
+
+    let status = |name: &str| cluster.get(&["pod", name])["status"]["containerStatuses"][0].take();
+    cluster.until_ready("hooked", 1);
+    assert_eq!(status("hooked")["restartCount"], 0);
+    let waiting = || status("unnamed")["state"]["waiting"].take();
+    cluster.until("it says why it waits", || waiting()["reason"] == "CreateContainerConfigError");
+    assert_eq!(waiting()["message"], "missing value for NOT_THERE");
+}
+
+#[test]
 fn a_pod_that_is_done_is_done() {
     let cluster = LabCluster::up(1, 1);
     cluster.apply(&pod("once", json!({"restartPolicy": "Never", "containers": [shell("main", "echo done")]})));
