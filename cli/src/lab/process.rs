@@ -3,7 +3,7 @@
 use std::{
     fs,
     io::Write,
-    os::unix::fs::OpenOptionsExt,
+    os::unix::{fs::OpenOptionsExt, process::CommandExt},
     path::Path,
     process::{Command, Stdio},
     time::{Duration, Instant},
@@ -11,8 +11,9 @@ use std::{
 
 use copepod_runtime::host::cgroup_mount;
 use nix::{
+    sched::{CloneFlags, unshare},
     sys::signal::{Signal, kill},
-    unistd::Pid,
+    unistd::{Pid, sethostname},
 };
 
 use super::{Lab, LabMember, LabRole, Ledger, ledger::TrackedProcess};
@@ -69,11 +70,19 @@ pub fn start(lab: &Lab, ledger: &mut Ledger, member: &LabMember, ticket: Option<
     }
     let errors = log.try_clone().context(member.log.display())?;
     command.stdin(Stdio::null()).stdout(log).stderr(errors).current_dir("/");
+    give_host_name(&mut command, member.name.clone());
     let child = command.spawn().context("cannot start setsid and nsenter (package util-linux)")?;
     let pid = child.id() as i32;
     let start_ticks = start_ticks(pid).unwrap_or_default();
     ledger.processes.insert(member.name.clone(), TrackedProcess { pid, start_ticks });
     ledger.write(lab)
+}
+
+/// Pods with `hostNetwork` have the host name of their machine, and take it for the name of their node.
+fn give_host_name(command: &mut Command, name: String) {
+    let rename = move || Ok(unshare(CloneFlags::CLONE_NEWUTS).and_then(|()| sethostname(&name))?);
+    // SAFETY: between fork and exec this makes two system calls, and neither allocates nor locks.
+    unsafe { command.pre_exec(rename) };
 }
 
 impl TrackedProcess {
