@@ -26,7 +26,7 @@ pub use action::{ActionKey, NextActions, PodAction};
 pub use next::{DesiredPod, next};
 pub use observed::{
     AttemptFailure, ContainerRun, ContainerTermination, ObservedContainer, ObservedImage, ObservedPod, ObservedSandbox,
-    PodFailure, RunState, VolumeSetup,
+    PodFailure, RunSetup, RunState, VolumeSetup,
 };
 pub use probe::{ProbeKind, ProbeRecord};
 pub use qos::QosClass;

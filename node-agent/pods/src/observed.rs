@@ -8,7 +8,9 @@ use std::{
 };
 
 use copepod_api::time::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{Pod, PodStatus, ResourceRequirements};
+use k8s_openapi::api::core::v1::{
+    ContainerStatus, ContainerUser, Pod, PodStatus, ResourceRequirements, VolumeMountStatus,
+};
 
 use crate::{
     ActionKey, backoff,
@@ -135,6 +137,8 @@ pub struct ObservedContainer {
     pub resize_failure: Option<AttemptFailure>,
     /// The newest run, in whatever state.
     pub run: Option<ContainerRun>,
+    /// What the newest run was given.
+    pub setup: RunSetup,
     /// The newest run was in a former sandbox, so the effects of an init container are lost.
     pub is_of_former_sandbox: bool,
     /// The container restarts together with all others of the pod, whatever the state of its newest run.
@@ -173,6 +177,19 @@ pub struct ContainerRun {
     pub resources: Option<ResourceRequirements>,
     pub state: RunState,
     pub post_start: LifecycleHookState,
+}
+
+/// What the status says of a run, and the spec alone does not: it depends on image and machine.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct RunSetup {
+    pub user: Option<ContainerUser>,
+    pub volume_mounts: Option<Vec<VolumeMountStatus>>,
+}
+
+impl RunSetup {
+    pub fn reported(status: &ContainerStatus) -> RunSetup {
+        RunSetup { user: status.user.clone(), volume_mounts: status.volume_mounts.clone() }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -268,6 +285,7 @@ impl ObservedContainer {
         self.resize_failure = None;
         self.stop = None;
         self.stopped_since = None;
+        self.setup = RunSetup::default();
         self.probes.clear();
     }
 

@@ -252,6 +252,8 @@ fn container_status(
             seen.running().map(|(run, _)| run),
             resize::pending(pod, observed).is_some(),
         ),
+        user: seen.setup.user.clone(),
+        volume_mounts: seen.setup.volume_mounts.clone(),
         ..ContainerStatus::default()
     }
 }

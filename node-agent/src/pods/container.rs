@@ -9,13 +9,16 @@ use std::{
 use copepod_api::quantity::Quantity;
 use copepod_devices::DeviceRunOptions;
 use copepod_pods::{
-    ContainerTermination, QosClass,
+    ContainerTermination, QosClass, RunSetup,
     env::{ContainerEnv, expand, expand_all, resolve},
     qos::amount,
     spec,
 };
 use copepod_volumes::PreparedVolumes;
-use k8s_openapi::api::core::v1::{Container, Pod, PodSecurityContext, ResourceRequirements, SecurityContext};
+use k8s_openapi::api::core::v1::{
+    Container, ContainerUser, LinuxContainerUser, Pod, PodSecurityContext, ResourceRequirements, SecurityContext,
+    VolumeMount, VolumeMountStatus,
+};
 use nix::{
     fcntl::{OFlag, OpenHow, ResolveFlag, open, openat2},
     sys::stat::Mode,
@@ -162,6 +165,31 @@ pub fn spec(context: &ContainerContext, wanted: &Container, mut env: ContainerEn
         target: context.target.clone(),
         env: env.0,
     })
+}
+
+/// What a container has got, for its status. Mounts are only listed where they may differ from the spec: every status
+/// is stored and sent to all who watch.
+pub fn setup(wanted: &Container, spec: &ContainerSpec) -> RunSetup {
+    let UserIds { uid, gid, groups } = &spec.user;
+    let supplemental_groups = Some(groups.iter().copied().map(i64::from).collect());
+    let linux = Some(LinuxContainerUser { uid: (*uid).into(), gid: (*gid).into(), supplemental_groups });
+    let status = |mount: &VolumeMount| {
+        let target = Path::new("/").join(&mount.mount_path);
+        let is_recursive = spec.mounts.iter().any(|made| made.target == target && made.recursive_read_only);
+        let recursive = if is_recursive { "Enabled" } else { "Disabled" };
+        VolumeMountStatus {
+            name: mount.name.clone(),
+            mount_path: mount.mount_path.clone(),
+            read_only: mount.read_only,
+            recursive_read_only: (mount.read_only == Some(true)).then(|| recursive.to_owned()),
+            ..VolumeMountStatus::default()
+        }
+    };
+    let mounts = wanted.volume_mounts.as_ref().filter(|all| all.iter().any(|one| one.recursive_read_only.is_some()));
+    RunSetup {
+        user: spec.user_asked.is_none().then_some(ContainerUser { linux }),
+        volume_mounts: mounts.map(|mounts| mounts.iter().map(status).collect()),
+    }
 }
 
 fn stop_signal(wanted: &Container) -> Option<String> {

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, fs, io, sync::Arc, time::Duration};
 
 use copepod_api::Timestamp;
-use copepod_pods::spec;
+use copepod_pods::{RunSetup, spec};
 use copepod_volumes::{PodDirectories, PreparedVolumes, VolumeError};
 use k8s_openapi::api::core::v1::{Container, Pod};
 
@@ -261,7 +261,7 @@ pub async fn start(
     mut image: ContainerImageConfig,
     volumes: &PreparedVolumes,
     ips: &[String],
-) -> Result<Timestamp, ContainerLaunchError> {
+) -> Result<(Timestamp, RunSetup), ContainerLaunchError> {
     security_context::check_user_namespaces(machine, pod).map_err(ContainerLaunchError::Config)?;
     let devices = device_plugins::allocate(machine, pod, wanted).await.map_err(ContainerLaunchError::Config)?;
     let env =
@@ -303,7 +303,7 @@ pub async fn start(
         tracing::warn!(id, %error, "the pod keeps its former amounts");
     }
     match machine.backends.runtime.start(&spec).await {
-        Ok(started) => Ok(started),
+        Ok(started) => Ok((started, container::setup(wanted, &spec))),
         Err(error) => {
             let _ = machine.backends.runtime.remove_container(id).await;
             let _ = machine.backends.images.release(id).await;

@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, fs, io, path::Path, sync::Arc};
 use copepod_api::Timestamp;
 use copepod_pods::{
     ContainerRun, ContainerTermination, ObservedContainer, ObservedPod, ObservedSandbox, ProbeKind, ProbeRecord,
-    RunState, backoff,
+    RunSetup, RunState, backoff,
     observed::LifecycleHookState,
     spec,
     status::{ID_SCHEME, RESTARTING_ALL, public_container_id},
@@ -191,6 +191,7 @@ fn seen(
     let is_its = |told: &str| told == newest.id || told == public_container_id(&newest.id);
     let told = |known: &ContainerStatus| known.container_id.as_deref()?.strip_prefix(ID_SCHEME).map(is_its);
     let same = known.filter(|known| told(known) == Some(true));
+    seen.setup = same.map(RunSetup::reported).unwrap_or_default();
     if let Some(same) = same.filter(|_| seen.running().is_some()) {
         let passed = || ProbeRecord { verdict: Some(true), successes: 1, ..ProbeRecord::default() };
         if same.started == Some(true) {
@@ -246,6 +247,7 @@ fn container_before_reboot(pod: &Pod, known: &ContainerStatus, now: Timestamp) -
     Some(ObservedContainer {
         ends: if is_known { backoff::ends_after(attempt, &ended) } else { 0 },
         is_of_former_sandbox: true,
+        setup: RunSetup::reported(known),
         restarts_with_all: restarts_with_all(known),
         run: Some(ContainerRun {
             id,

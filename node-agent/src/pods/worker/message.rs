@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use copepod_api::Timestamp;
-use copepod_pods::{ActionKey, PodFailure, ProbeKind};
+use copepod_pods::{ActionKey, PodFailure, ProbeKind, RunSetup};
 use copepod_volumes::{PreparedVolumes, VolumeError};
 use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
 
@@ -77,7 +77,7 @@ pub enum PodActionOutcome {
         attempt: u32,
         id: String,
         resources: Option<ResourceRequirements>,
-        started: Result<Timestamp, ContainerLaunchError>,
+        started: Result<(Timestamp, RunSetup), ContainerLaunchError>,
     },
     Resized {
         container: String,

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use copepod_api::Timestamp;
 use copepod_pods::{
-    ActionKey, AttemptFailure, ContainerRun, ObservedImage as ImageSeen, ObservedSandbox, ProbeKind, RunState,
-    VolumeSetup, next, observed::LifecycleHookState, spec, status::full_name,
+    ActionKey, AttemptFailure, ContainerRun, ObservedImage as ImageSeen, ObservedSandbox, ProbeKind, RunSetup,
+    RunState, VolumeSetup, next, observed::LifecycleHookState, spec, status::full_name,
 };
 use copepod_volumes::{PreparedVolumes, VolumeError};
 use k8s_openapi::api::core::v1::ResourceRequirements;
@@ -210,17 +210,23 @@ impl PodWorker {
         }
     }
 
-    fn started(&mut self, begun: LaunchedRun, started: Result<Timestamp, ContainerLaunchError>, now: Timestamp) {
+    fn started(
+        &mut self,
+        begun: LaunchedRun,
+        started: Result<(Timestamp, RunSetup), ContainerLaunchError>,
+        now: Timestamp,
+    ) {
         let LaunchedRun { container: name, attempt, id, resources } = begun;
         let image = spec::container(&self.pod, &name).map(|c| spec::image(&c).to_owned()).unwrap_or_default();
         let image_id = self.images.get(&name).map(|image| image.id.clone()).unwrap_or_default();
         let (state, post_start) = (RunState::Running { since: now }, LifecycleHookState::Pending);
         let mut run = ContainerRun { id, attempt, image, image_id, resources, state, post_start };
         match started {
-            Ok(since) => {
+            Ok((since, setup)) => {
                 run.state = RunState::Running { since };
                 let id = run.id.clone();
                 self.seen(&name).began(run);
+                self.seen(&name).setup = setup;
                 self.machine.kubelet.runs.begins(&self.pod, &name);
                 // Tools look for both events; the runtime creates and starts a container in one step.
                 self.record_event(&name, "Created", format!("Created container: {name}"));
@@ -279,6 +285,8 @@ impl PodWorker {
                 run.resources = resources;
                 seen.resize_failure = None;
                 self.record_event(name, "ResizeCompleted", format!("Container {name} was resized"));
+                // The downward API shows resources.
+                self.refresh_volumes();
             }
             Err(message) => {
                 let text = format!("Container {name} could not be resized: {message}");

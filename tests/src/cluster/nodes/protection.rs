@@ -63,6 +63,35 @@ fn a_node_refuses_what_it_cannot_keep() {
 }
 
 #[test]
+fn the_status_says_what_a_container_has_got() {
+    let cluster = LabCluster::up(1, 1);
+    let more = json!({
+        "hostNetwork": true, "automountServiceAccountToken": false, "volumes": [{"name": "v", "emptyDir": {}}],
+        "securityContext": {"runAsUser": 1000, "runAsGroup": 2000, "supplementalGroups": [3000]},
+    });
+    let mut own: Value = serde_json::from_str(&pod("own", "sleep 1000", more)).expect("a pod");
+    let mount = |mode: &str| json!([{"name": "v", "mountPath": "/v", "readOnly": true, "recursiveReadOnly": mode}]);
+    own["spec"]["containers"][0]["volumeMounts"] = mount("IfPossible");
+    cluster.apply(&own.to_string());
+    cluster.until("it runs", || cluster.get(&["pod", "own"])["status"]["phase"] == "Running");
+    assert_eq!(cluster.ok(&["exec", "own", "--", "hostname"]).trim(), "n1", "it has the name of its machine");
+    let groups = cluster.ok(&["exec", "own", "--", "/bin/busybox", "grep", "^Groups:", "/proc/1/status"]);
+    assert_eq!(groups.split_whitespace().collect::<Vec<_>>(), ["Groups:", "2000", "3000"]);
+
+    // The status that shows the new generation is made by an agent that has not started the container.
+    cluster.ok(&["lab", "stop", "n1"]);
+    cluster.kubectl(r#"patch pod own -p {"spec":{"activeDeadlineSeconds":5000}}"#);
+    cluster.ok(&["up", "--servers", "1", "--nodes", "1"]);
+    cluster.until("the agent reports", || cluster.get(&["pod", "own"])["status"]["observedGeneration"] == 2);
+    let status = cluster.get(&["pod", "own"])["status"]["containerStatuses"][0].take();
+    assert_eq!(status["user"]["linux"], json!({"uid": 1000, "gid": 2000, "supplementalGroups": [2000, 3000]}));
+    assert_eq!(status["volumeMounts"], mount("Enabled"));
+    let node = cluster.get(&["node", "n1"])["status"].take();
+    assert_eq!(node["features"]["supplementalGroupsPolicy"], true);
+    assert_eq!(node["runtimeHandlers"][0]["features"]["recursiveReadOnlyMounts"], true);
+}
+
+#[test]
 fn proxies_reach_a_pods_address_and_forwarded_ports_its_loopback() {
     let cluster = LabCluster::up(1, 1);
     let script = "echo open > /tmp/open; echo own > /tmp/own
