@@ -11,3 +11,4 @@ pub(crate) mod planner;
 pub(crate) mod references;
 pub(crate) mod shared_changes;
 pub(crate) mod termination;
+pub(crate) mod topology;

@@ -4,6 +4,7 @@
 //! maps at once, and still know connections to it. Endpoints stay in the slice that they are in, so that a change of
 //! one pod changes one slice.
 
+mod hints;
 mod ports;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -53,10 +54,11 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
         if zone(&event.object) != event.previous.as_deref().and_then(zone) {
             return all(view);
         }
-        return match event.previous.as_deref().is_some_and(|before| is_silent(before) != is_silent(&event.object)) {
-            true => services_of(view, view.pods_on(key.name())),
-            false => Vec::new(),
-        };
+        let mut services = hints::wakes(view, event);
+        if event.previous.as_deref().is_some_and(|before| is_silent(before) != is_silent(&event.object)) {
+            services.extend(services_of(view, view.pods_on(key.name())));
+        }
+        return services;
     }
     let is_gone = event.kind == WatchEventKind::Deleted;
     let tells_nothing = || event.previous.as_deref().map(facts) == Some(facts(&event.object));
@@ -209,6 +211,9 @@ fn wanted(view: &View, service: &TypedObject<Service>, spec: &ServiceSpec) -> BT
             group.ports = ports;
             group.endpoints.insert(object.meta.uid.clone(), endpoint(view, service, spec, object, addresses));
         }
+    }
+    for group in groups.values_mut() {
+        hints::add(view, service, group.endpoints.values_mut().collect());
     }
     groups
 }

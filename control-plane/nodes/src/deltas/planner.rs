@@ -29,6 +29,7 @@ use crate::deltas::{
     node_feed::{NodeChanges, NodeFeed, holder, image_keepers, is_named_by_pods, volume_cleanup_node},
     peers::EncodedPeers,
     shared_changes::{EncodedDelta, SharedChanges, encode, parts},
+    topology,
 };
 
 pub use crate::deltas::shared_changes::Urgency;
@@ -119,7 +120,7 @@ impl DeltaPlanner {
             let (feed, own) = NodeFeed::of(node, view, self.routes.secrets());
             self.note(node, &feed);
             let gone = since.map_or_else(Vec::new, |events| feed.gone(node, events, view));
-            let changes = own.changes().chain(gone).collect();
+            let changes = own.changes().chain(gone).chain(topology::at_start(node, view, since)).collect();
             self.feeds.insert(node.clone(), feed);
             let newcomer = Newcomer { view: view.revision(), routes_version: self.routes_version };
             self.newcomers.insert(node.clone(), newcomer);
@@ -141,9 +142,17 @@ impl DeltaPlanner {
     /// single nodes are to be sent now. Changes that concern all nodes wait for `flush`.
     pub fn after(&mut self, events: &[WatchEvent], view: &View, position: Revision) -> Vec<NodeDelta> {
         let mut own: BTreeMap<SharedNodeName, NodeChanges> = BTreeMap::new();
+        let mut zones = BTreeMap::new();
         for event in events {
             self.common.add(event, self.with_neighbours);
             let key = &event.object.key;
+            if let Some(zone) = topology::after(event) {
+                let node = SharedNodeName::from(key.name());
+                if self.feeds.contains_key(&node) && self.is_behind(&node, event.revision) {
+                    own.entry(node.clone()).or_default();
+                    zones.insert(node, zone);
+                }
+            }
             if key.resource == NETWORK_POLICIES && !self.with_neighbours {
                 // From the first policy on, nodes get all pods.
                 self.with_neighbours = true;
@@ -160,9 +169,11 @@ impl DeltaPlanner {
             self.told = position;
         }
         let revision = self.told.0;
-        let told = own.into_iter().filter(|(_, own)| !own.is_empty()).map(|(node, own)| {
+        let told = own.into_iter().filter(|(node, own)| !own.is_empty() || zones.contains_key(node));
+        let told = told.map(|(node, own)| {
             let revision = self.newcomers.get(&node).map_or(revision, |newcomer| newcomer.view.0);
-            let delta = Delta { revision, changes: own.changes().collect(), ..Delta::default() };
+            let changes = own.changes().chain(zones.get(&node).cloned()).collect();
+            let delta = Delta { revision, changes, ..Delta::default() };
             NodeDelta { delta: encode(delta), node, data_path: false }
         });
         told.collect()

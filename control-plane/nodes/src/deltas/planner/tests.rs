@@ -301,6 +301,29 @@ fn a_node_hears_of_the_volumes_of_its_pods_and_of_those_whose_files_are_to_go() 
 }
 
 #[test]
+fn a_node_is_told_its_own_zone_whenever_that_changes() {
+    let mut world = World::with(&["n1", "n2"]);
+    let label = |world: &mut World, labels: Value| world.put(NODES, "n1", json!({"metadata": {"labels": labels}}));
+    let zones = |world: &mut World| {
+        world.flush();
+        ["n1", "n2"].into_iter().for_each(|node| world.check(node));
+        ["n1", "n2"].map(|node| world.nodes[node].objects.get("topology/n1").cloned().unwrap_or_default())
+    };
+    label(&mut world, json!({"topology.kubernetes.io/zone": "a"}));
+    assert_eq!(zones(&mut world), [r#"{"zone":"a"}"#, ""]);
+    label(&mut world, json!({"topology.kubernetes.io/zone": "a", "disk": "ssd"}));
+    assert!(world.read(usize::MAX).is_empty());
+    label(&mut world, json!({"topology.kubernetes.io/zone": "b"}));
+    world.misses();
+    assert_eq!(zones(&mut world), [r#"{"zone":"b"}"#, ""]);
+    world.board.leave(&"n1".into());
+    label(&mut world, json!({}));
+    world.flush();
+    world.returns("n1");
+    assert_eq!(zones(&mut world), ["", ""]);
+}
+
+#[test]
 fn nodes_know_each_others_pods_while_there_are_policies() {
     let mut world = World::with(&["n1"]);
     let known = |address: &str, label: &str| {
