@@ -2,4 +2,5 @@
 
 pub(crate) mod backup;
 pub(crate) mod keys;
+pub(crate) mod restore;
 pub(crate) mod token;

@@ -66,10 +66,10 @@ enum Command {
     Lab(lab::LabCommand),
     /// Runs a server of the control plane on this machine; its verbs list, remove and recover servers
     Server(server::ServerArgs),
-    /// Writes the whole cluster into one file, while it runs
+    /// Saves the whole cluster, and the data of its volumes, while it runs
     Backup(admin::backup::Backup),
-    /// Makes an empty directory that of the first server of a cluster that was backed up
-    Restore(admin::backup::Restore),
+    /// Makes an empty directory that of the first server of a cluster that was backed up; brings volumes back
+    Restore(admin::restore::Restore),
     /// Makes this machine a node; its verbs say how it stands, and end its pods
     Agent(agent::AgentArgs),
     /// Has systemd run a server, a node or both on this machine, from now on and whenever it starts
@@ -159,9 +159,8 @@ async fn run(cli: Cli, matches: &ArgMatches) -> CliResult {
             os::code_pages::release_periodically();
             server::run(run, stop_on_signal()).await
         }
-        Command::Backup(admin::backup::Backup { verb: Some(verb), .. }) => admin::backup::verify(verb),
-        Command::Backup(backup) => admin::backup::back_up(&connect(&global).await?, backup).await,
-        Command::Restore(restore) => admin::backup::restore(restore),
+        Command::Backup(backup) => admin::backup::run(backup, &global).await,
+        Command::Restore(restore) => admin::restore::run(restore, &global).await,
         Command::Agent(agent::AgentArgs { verb: Some(verb), .. }) => agent::verb(verb).await,
         Command::Agent(agent::AgentArgs { verb: None, run }) => {
             log_to_stderr();

@@ -1,4 +1,4 @@
-//! The admin API, for the operators of a cluster: backups, the list of servers and changes of it, what a change would
+//! The admin API, for the operators of a cluster: backups and their volumes, the list of servers and changes of it, what a change would
 //! do (`plan`), what an object waits for (`why`), and tokens for new servers.
 //!
 //! It is on the same port as the Kubernetes API, below `/copepod/v1/`. It is for administrators with a client
@@ -6,9 +6,11 @@
 //! may ask below that path is served with the API (`apiserver/src/transactions.rs`).
 
 mod backup;
+mod backup_schedules;
 mod plan;
 mod servers;
 mod tokens;
+mod volumes;
 
 use std::sync::Arc;
 
@@ -26,9 +28,13 @@ use copepod_identity::CertificateAuthority;
 use copepod_replica::{RaftMember, Replica};
 use serde_json::Value;
 
-use crate::{caller_authorization, membership::key_directory::KeyDirectory, raft_cluster_store::RaftClusterStore};
+use crate::{
+    backups::ClusterBackups, caller_authorization, membership::key_directory::KeyDirectory,
+    raft_cluster_store::RaftClusterStore,
+};
 
-pub use backup::{BackupError, BackupSummary, check_backup, restore};
+pub use backup::{BackupError, BackupSummary, backup_beginning, check_backup, check_vacant, restore};
+pub use volumes::VOLUME_PROTOCOL;
 
 /// The size of the manifests of one plan: a large directory, written out.
 const MANIFESTS_BYTES_MAX: usize = 32 << 20;
@@ -40,11 +46,14 @@ pub struct AdminApi {
     pub store: Arc<RaftClusterStore>,
     pub keys: KeyDirectory,
     pub authority: Arc<CertificateAuthority>,
+    pub backups: Arc<ClusterBackups>,
 }
 
 pub fn router(operations: AdminApi) -> Router {
     Router::new()
         .route("/copepod/v1/backup", get(backup::stream))
+        .route("/copepod/v1/backup-schedules/seal", post(backup_schedules::seal))
+        .route("/copepod/v1/volume", get(volumes::connect))
         .route("/copepod/v1/plan", post(plan::plan).layer(DefaultBodyLimit::max(MANIFESTS_BYTES_MAX)))
         .route("/copepod/v1/why", get(plan::why))
         .route("/copepod/v1/server", get(servers::server_status))

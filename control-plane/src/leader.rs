@@ -4,6 +4,7 @@
 pub(crate) mod api_services;
 pub(crate) mod authority_controllers;
 pub(crate) mod autoscaling;
+pub(crate) mod backup_schedules;
 pub(crate) mod bootstrap;
 pub(crate) mod certificates;
 pub(crate) mod controller_manager;
@@ -36,6 +37,7 @@ pub struct LeaderContext {
     pub nodes: NodeService,
     pub tunnels: Arc<dyn Tunnels>,
     pub authority: Arc<CertificateAuthority>,
+    pub backups: Arc<crate::backups::ClusterBackups>,
     /// Where certificates for applications are ordered.
     pub acme: Option<AcmeSettings>,
     /// The network settings for a new cluster.
@@ -72,7 +74,7 @@ pub async fn while_leading(context: LeaderContext) {
 /// Each loop is a task of its own: the scheduler may compute for a second with thousands of pods, and the readers of
 /// the event log must not fall behind meanwhile.
 fn spawn_leader_tasks(context: &LeaderContext) -> JoinSet<()> {
-    let LeaderContext { replica, store, nodes, tunnels, authority, acme, network } = context;
+    let LeaderContext { replica, store, nodes, tunnels, authority, backups, acme, network } = context;
     let controllers = copepod_controllers::ALL
         .iter()
         .map(|controller| Box::new(controller) as Box<dyn controller_manager::Reconciler>);
@@ -90,6 +92,7 @@ fn spawn_leader_tasks(context: &LeaderContext) -> JoinSet<()> {
     loops.spawn(autoscaling.scale_from_zero(store.clone()));
     loops.spawn(scheduling::run(store.clone()));
     loops.spawn(api_services::run(store.clone(), tunnels.clone()));
+    loops.spawn(backup_schedules::run(backups.clone()));
     if let Some(acme) = acme {
         loops.spawn(certificates::acme::run(store.clone(), nodes.clone(), acme.clone()));
     }

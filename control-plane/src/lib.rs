@@ -1,6 +1,7 @@
 //! The control plane: assembles the control plane's crates into a server.
 
 mod admin_api;
+mod backups;
 mod caller_authorization;
 mod error;
 mod grpc;
@@ -11,7 +12,12 @@ mod packing;
 mod raft_cluster_store;
 mod server;
 
-pub use admin_api::{BackupError, BackupSummary, check_backup, restore};
+pub use admin_api::{BackupError, BackupSummary, VOLUME_PROTOCOL, check_backup, check_vacant, restore};
+pub use backups::{
+    destination::{RepositoryAccess, S3_SCHEME},
+    schedule::BackupScheduleSpec,
+    volumes::VolumeRequest,
+};
 pub use copepod_apiserver::accept_websocket_token;
 pub use copepod_controllers::services::certificates::AcmeDirectory;
 pub use copepod_history::HistoryLimits;

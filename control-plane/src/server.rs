@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     ServerError,
     admin_api::{self, AdminApi},
+    backups::ClusterBackups,
     grpc::{
         self,
         node_tunnels::NodeTunnels,
@@ -116,12 +117,19 @@ pub async fn run_and_notify(
         Forwarder::new(copepod_identity::client_config(&certificate, certificate_and_key).map_err(identity_error)?);
     let front = copepod_apiserver::ApiServerConfig { forwarder: Some(forwarder), console: config.console, history };
     let rest = copepod_apiserver::router(store.clone(), tunnels.clone(), front);
+    let backups = Arc::new(ClusterBackups {
+        replica: replica.clone(),
+        store: store.clone(),
+        keys: keys.clone(),
+        tunnels: tunnels.clone(),
+    });
     let admin_api = AdminApi {
         name: config.name.clone(),
         replica: replica.clone(),
         store: store.clone(),
         keys,
         authority: authority.clone(),
+        backups: backups.clone(),
     };
     let router = grpc.merge(admin_api::router(admin_api)).merge(rest);
 
@@ -132,6 +140,7 @@ pub async fn run_and_notify(
         nodes,
         tunnels,
         authority,
+        backups,
         acme: config.acme.clone(),
         network,
     };

@@ -125,7 +125,7 @@ impl NodeAgent {
         Ok(agent)
     }
 
-    fn workers(&self) -> MutexGuard<'_, BTreeMap<String, WorkerHandle>> {
+    pub fn workers(&self) -> MutexGuard<'_, BTreeMap<String, WorkerHandle>> {
         self.workers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

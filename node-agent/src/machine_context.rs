@@ -260,7 +260,8 @@ impl copepod_volumes::VolumeSources for PodSources<'_> {
         let name = found.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).filter(|name| !name.is_empty());
         let volume = name.and_then(|name| self.machine.object("persistentvolumes", "", name));
         let volume = volume.filter(|volume| persistent_volumes::is_bound_to(&found, volume));
-        volume.ok_or_else(|| format!("persistentvolumeclaim {claim:?} has no volume yet"))
+        let volume = volume.ok_or_else(|| format!("persistentvolumeclaim {claim:?} has no volume yet"))?;
+        self.machine.storage.admit(&found, &volume).map(|()| volume)
     }
 
     fn image(&self, volume: &str) -> Option<PathBuf> {

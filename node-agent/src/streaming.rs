@@ -1,6 +1,7 @@
-//! Exec, attach, port-forward and logs, for clients at the other end of a tunnel.
+//! Exec, attach, port-forward, logs, images and volumes, for clients at the other end of a tunnel.
 
 pub(crate) mod exec;
 pub(crate) mod image_content;
 pub(crate) mod port_forward;
 pub(crate) mod tunnels;
+pub(crate) mod volume_content;

@@ -346,7 +346,7 @@ pub struct OpenTunnel {
     #[prost(string, tag = "1")]
     pub id: ::prost::alloc::string::String,
     /// JSON, by `kind`: what to open.
-    #[prost(oneof = "open_tunnel::Request", tags = "2, 3, 4, 5")]
+    #[prost(oneof = "open_tunnel::Request", tags = "2, 3, 4, 5, 6")]
     pub request: ::core::option::Option<open_tunnel::Request>,
 }
 /// Nested message and enum types in `OpenTunnel`.
@@ -364,6 +364,9 @@ pub mod open_tunnel {
         /// JSON of an ImageContentRequest. Its body follows in the tunnel, and after the end of that comes the answer.
         #[prost(string, tag = "5")]
         ImageContent(::prost::alloc::string::String),
+        /// JSON of a VolumeTransfer. Records of an archive follow, in both directions.
+        #[prost(string, tag = "6")]
+        VolumeContent(::prost::alloc::string::String),
     }
 }
 #[allow(clippy::all)]

@@ -36,7 +36,9 @@ const CRATES: &[CrateRule] = &[
     pure("api", &["kinds"]),
     pure("routes", &[]),
     impure("proto", &[]),
+    impure("archive", &[]),
     // Control plane.
+    impure("backup", &["api", "archive"]),
     pure("store", &["api"]),
     pure("access", &["api", "store"]),
     pure("cel", &["api"]),
@@ -69,6 +71,8 @@ const CRATES: &[CrateRule] = &[
             "replica",
             "apiserver",
             "nodes",
+            "archive",
+            "backup",
         ],
     ),
     // Node agent.
@@ -82,8 +86,8 @@ const CRATES: &[CrateRule] = &[
     impure(
         "node-agent",
         &[
-            "api", "routes", "proto", "identity", "pods", "runtime", "images", "network", "volumes", "devices",
-            "gateway",
+            "api", "routes", "proto", "identity", "archive", "pods", "runtime", "images", "network", "volumes",
+            "devices", "gateway",
         ],
     ),
     // Binary and tests.
@@ -102,6 +106,8 @@ const CRATES: &[CrateRule] = &[
             "gateway",
             "node-agent",
             "compose",
+            "archive",
+            "backup",
         ],
     ),
     impure("tests", &["api", "store", "registry", "scheduler", "controllers"]),

@@ -71,8 +71,17 @@ pub enum RecoveryError {
 }
 
 /// Creates a Raft directory from a snapshot. Nothing is written before the whole snapshot is read and found intact.
-pub fn restore(directory: &Path, source: &mut dyn Read, founder: Founder) -> Result<RecoveredCluster, RecoveryError> {
-    create_cluster(directory, SnapshotState::read(source)?, founder)
+/// `amend` makes the state that the cluster begins with of the one that was found.
+pub fn restore(
+    directory: &Path,
+    source: &mut dyn Read,
+    founder: Founder,
+    amend: impl FnOnce(copepod_store::View) -> copepod_store::View,
+) -> Result<RecoveredCluster, RecoveryError> {
+    let state = SnapshotState::read(source)?;
+    let found = state.view.revision();
+    let recovered = create_cluster(directory, SnapshotState { view: amend(state.view), ..state }, founder)?;
+    Ok(RecoveredCluster { found, ..recovered })
 }
 
 /// Turns the Raft directory of a server whose cluster lost its majority into that of a cluster of one. Every entry in
@@ -262,10 +271,10 @@ mod tests {
         };
         replica.save(&view, &mut { copied }).unwrap();
         let other = root.path().join("other");
-        let cut = restore(&other, &mut &saved[..saved.len() - 1], founder());
+        let cut = restore(&other, &mut &saved[..saved.len() - 1], founder(), |view| view);
         assert!(matches!(cut, Err(RecoveryError::Snapshot(SnapshotError::Damaged { .. }))));
         assert!(!other.exists());
-        let recovered = restore(&other, &mut &saved[..], founder()).unwrap();
+        let recovered = restore(&other, &mut &saved[..], founder(), |view| view).unwrap();
         assert_eq!(recovered.cluster_id, replica.cluster_id());
         let restored = open(&other, recovered.id).await;
         assert!(restored.view().object(&key("a")).is_some());

@@ -10,20 +10,27 @@ use std::{
     fs,
     io::{self, Read},
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use axum::{body::Body, extract::State, response::Response};
 use bytes::Bytes;
-use copepod_api::{Status, Timestamp};
+use copepod_api::{
+    EncodedObject, Key, Object, Op, Precondition, Status, Timestamp, Txn, resource::PERSISTENT_VOLUME_CLAIMS,
+};
+use copepod_archive::{AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST};
+use copepod_backup::SavedVolume;
 use copepod_replica::{Founder, RecoveredCluster, RecoveryError, SnapshotError, crc32c};
-use copepod_store::ClusterStore;
+use copepod_store::{ClusterStore, View};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{AdminApiState, refusal};
 use crate::{
     ServerError,
+    backups::{ClusterBackups, schedule::BACKUP_SCHEDULES},
     membership::{key_directory::KeyDirectory, server_identity},
 };
 
@@ -78,13 +85,7 @@ pub async fn stream(State(context): AdminApiState) -> Response {
         Ok(view) => view,
         Err(status) => return refusal(&status),
     };
-    let keys = match context.keys.shared() {
-        Ok(keys) => keys,
-        Err(error) => return refusal(&Status::internal(error)),
-    };
-    let keys = keys.into_iter().map(|(name, text)| (name, String::from_utf8_lossy(&text).into_owned())).collect();
-    let head = BackupHeader { cluster: context.replica.cluster_id(), taken: Timestamp::now(), keys };
-    let beginning = match beginning(&head) {
+    let beginning = match backup_beginning(&context.backups) {
         Ok(beginning) => beginning,
         Err(error) => return refusal(&Status::internal(error)),
     };
@@ -100,6 +101,13 @@ pub async fn stream(State(context): AdminApiState) -> Response {
         }
     });
     Response::new(Body::from_stream(ReceiverStream::new(pieces)))
+}
+
+/// What precedes the snapshot in a backup that is taken now.
+pub fn backup_beginning(backups: &ClusterBackups) -> io::Result<Vec<u8>> {
+    let keys = backups.keys.shared().map_err(io::Error::other)?;
+    let keys = keys.into_iter().map(|(name, text)| (name, String::from_utf8_lossy(&text).into_owned())).collect();
+    Ok(beginning(&BackupHeader { cluster: backups.replica.cluster_id(), taken: Timestamp::now(), keys })?)
 }
 
 fn beginning(head: &BackupHeader) -> serde_json::Result<Vec<u8>> {
@@ -129,25 +137,64 @@ pub fn check_backup(source: &mut dyn Read) -> Result<BackupSummary, BackupError>
     })
 }
 
-/// Turns an empty directory into that of the first server of the same cluster, as it was when the backup was taken.
-pub fn restore(source: &mut dyn Read, data_dir: &Path, founder: Founder) -> Result<RecoveredCluster, BackupError> {
-    let is_empty = match fs::read_dir(data_dir) {
-        Ok(mut entries) => entries.next().is_none(),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => true,
-        Err(error) => return Err(error.into()),
-    };
-    if !is_empty {
-        return Err(BackupError::NotEmpty { path: data_dir.to_owned() });
+/// Refuses a directory that a cluster cannot be restored into.
+pub fn check_vacant(data_dir: &Path) -> Result<(), BackupError> {
+    match fs::read_dir(data_dir).map(|mut entries| entries.next()) {
+        Ok(Some(_)) => Err(BackupError::NotEmpty { path: data_dir.to_owned() }),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
+        _ => Ok(()),
     }
+}
+
+/// Turns an empty directory into that of the first server of the same cluster, as it was when the backup was taken.
+/// `claims` are those whose data the backup has. Returns also the names of the schedules that it has suspended.
+pub fn restore(
+    source: &mut dyn Read,
+    data_dir: &Path,
+    founder: Founder,
+    claims: &[SavedVolume],
+) -> Result<(RecoveredCluster, Vec<String>), BackupError> {
+    check_vacant(data_dir)?;
     let (head, start) = read_head(source)?;
-    let recovered = copepod_replica::restore(&data_dir.join("raft"), source, founder).map_err(|error| match error {
-        RecoveryError::Snapshot(error) => placed(error, start),
-        other => BackupError::Recovery(other),
-    })?;
+    let mut suspended = Vec::new();
+    let amend = |view: View| hold_back(view, claims, &mut suspended);
+    let recovered =
+        copepod_replica::restore(&data_dir.join("raft"), source, founder, amend).map_err(|error| match error {
+            RecoveryError::Snapshot(error) => placed(error, start),
+            other => BackupError::Recovery(other),
+        })?;
     let keys = head.keys.into_iter().map(|(name, text)| (name, Bytes::from(text))).collect();
     KeyDirectory::in_directory(data_dir.join("keys"))?.keep_shared(&keys)?;
     server_identity::write_identity(data_dir, recovered.id)?;
-    Ok(recovered)
+    Ok((recovered, suspended))
+}
+
+/// Keeps a restored cluster from acting before its volumes are back. Pods would start on empty directories; schedules
+/// would save those, and remove good backups for them, even if the cluster is only a rehearsal.
+fn hold_back(view: View, claims: &[SavedVolume], suspended: &mut Vec<String>) -> View {
+    let put = |object: &Object, change: &dyn Fn(&mut Value)| {
+        let mut value = object.value().clone();
+        change(&mut value);
+        Op::Put { key: object.key.clone(), body: EncodedObject::encode(&value), expect: Precondition::Present }
+    };
+    let mut ops = Vec::new();
+    for claim in claims {
+        let stored = view.object(&Key::new(PERSISTENT_VOLUME_CLAIMS, claim.namespace.as_str(), claim.name.as_str()));
+        let hold = |claim: &mut Value| {
+            claim["metadata"]["annotations"][AWAITS_RESTORE_ANNOTATION] = AWAITS_RESTORE_IF_LOST.into()
+        };
+        let is_free = |stored: &&Arc<Object>| stored.meta.annotations.get(AWAITS_RESTORE_ANNOTATION).is_none();
+        ops.extend(stored.filter(is_free).map(|stored| put(stored, &hold)));
+    }
+    for schedule in view.objects(&BACKUP_SCHEDULES, None).filter(|it| it.value()["spec"]["suspend"] != true) {
+        suspended.push(schedule.key.name().to_owned());
+        ops.push(put(schedule, &|schedule| schedule["spec"]["suspend"] = true.into()));
+    }
+    match ops.is_empty() {
+        true => view,
+        // Each object was just read from this view, so nothing can be refused.
+        false => view.apply(&Txn { ops }, view.at()).map_or(view.clone(), |(amended, _)| amended),
+    }
 }
 
 /// Reads what precedes the snapshot. Returns it, and where the snapshot begins.
@@ -227,7 +274,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("server.json"), "{}").unwrap();
         let founder = Founder { name: "s1".to_owned(), address: "s1:1".to_owned() };
-        let refused = restore(&mut &b""[..], directory.path(), founder);
+        let refused = restore(&mut &b""[..], directory.path(), founder, &[]);
         assert!(matches!(refused, Err(BackupError::NotEmpty { .. })));
     }
 }

@@ -8,6 +8,7 @@ use copepod_api::{
     pushed_images::ImageContentRequest,
 };
 use copepod_apiserver::{ChannelFrame, ExecQuery, LogQuery, LogStream, PortForwardQuery, TunnelChannels, Tunnels};
+use copepod_archive::VolumeTransfer;
 use copepod_nodes::NodeHub;
 use copepod_proto::nodes::{ExecRequest, LogRequest, PortForwardRequest, TunnelData, open_tunnel};
 use copepod_store::cluster_store::BoxFuture;
@@ -137,6 +138,16 @@ impl Tunnels for NodeTunnels {
 }
 
 impl NodeTunnels {
+    /// Has a node save or restore a volume.
+    pub async fn volume_content(&self, node: &str, transfer: &VolumeTransfer) -> Result<TunnelChannels, Status> {
+        let request = serde_json::to_string(transfer).map_err(Status::internal)?;
+        self.link(node, open_tunnel::Request::VolumeContent(request)).await.map_err(|status| match status.code() {
+            // It does not know the request.
+            400 => Status::bad_request(format!("the agent of node {node} is too old for this; upgrade it")),
+            _ => status,
+        })
+    }
+
     /// Opens a tunnel that is used in both directions. The node's first message says whether it accepts.
     async fn link(&self, node: &str, request: open_tunnel::Request) -> Result<TunnelChannels, Status> {
         let id = format!("{:032x}", rand::random::<u128>());

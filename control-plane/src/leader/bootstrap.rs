@@ -2,6 +2,7 @@
 //! and the Service under which pods reach the API.
 
 pub(crate) mod address_pools;
+pub(crate) mod backup_schedules;
 pub(crate) mod cluster_roles;
 pub(crate) mod flow_schemas;
 pub(crate) mod gateway_api;
@@ -133,6 +134,7 @@ fn missing(
     requests.extend(ingress_class(view, user));
     requests.extend(address_pools::missing(view, user));
     requests.extend(pushed_images::missing(view, user));
+    requests.extend(backup_schedules::missing(view, user));
     requests.extend(account_keys(view, user));
     requests.extend(front_proxy(view, user, now));
     requests.extend(application_authority(view, user, now));

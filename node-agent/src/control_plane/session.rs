@@ -231,7 +231,10 @@ impl<'a> OpenSession<'a> {
             Some(to_node::Message::Welcome(welcome)) => self.handle_welcome(&welcome),
             Some(to_node::Message::Delta(part)) => return self.handle_delta_part(part),
             Some(to_node::Message::Released(released)) => agent.released(&released.uid),
-            Some(to_node::Message::OpenTunnel(open)) => tunnels::open(agent.clone(), self.channel.clone(), open),
+            Some(to_node::Message::OpenTunnel(open)) => {
+                let (dialer, server) = (self.session.dial.clone(), self.server.to_owned());
+                tunnels::open(agent.clone(), self.channel.clone(), dialer, server, open);
+            }
             Some(to_node::Message::Redirect(redirect)) => return Err(SessionEnd::Redirect(redirect.leader)),
             Some(to_node::Message::Heard(_)) | None => (),
         }

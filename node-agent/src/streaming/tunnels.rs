@@ -15,9 +15,10 @@ use crate::{
         reader::{FOLLOW_INTERVAL, LogReader},
         retained,
     },
+    control_plane::connection::ServerDialer,
     kubelet_api,
     pods::worker::WorkerHandle,
-    streaming::{exec, image_content, port_forward},
+    streaming::{exec, image_content, port_forward, volume_content},
 };
 
 /// The size of the queue of outgoing messages, which have at most 64 KiB each.
@@ -32,9 +33,22 @@ pub const ERROR: u32 = 3;
 
 pub type TunnelSender = mpsc::Sender<TunnelData>;
 
-/// Opens a requested tunnel in a task of its own.
-pub fn open(agent: Arc<NodeAgent>, channel: Channel, request: OpenTunnel) {
+/// Opens a requested tunnel in a task of its own. `channel` is the session's connection to `server`.
+pub fn open(
+    agent: Arc<NodeAgent>,
+    mut channel: Channel,
+    dialer: Arc<dyn ServerDialer>,
+    server: String,
+    request: OpenTunnel,
+) {
     tokio::spawn(async move {
+        // Behind a slow store, a volume would fill the window of the session's connection, and hold up its heartbeats.
+        if matches!(request.request, Some(open_tunnel::Request::VolumeContent(_))) {
+            match dialer.dial(&server).await {
+                Ok(own) => channel = own,
+                Err(error) => return tracing::warn!(error, "no connection for a volume could be opened"),
+            }
+        }
         let (up, outbound) = mpsc::channel(QUEUE);
         let first = TunnelData { id: request.id.clone(), ..TunnelData::default() };
         if up.send(first).await.is_err() {
@@ -62,6 +76,9 @@ pub fn open(agent: Arc<NodeAgent>, channel: Channel, request: OpenTunnel) {
             Some(open_tunnel::Request::Exec(query)) => exec::exec(&agent, &query, &up, &mut down).await,
             Some(open_tunnel::Request::ImageContent(query)) => {
                 image_content::answer(&agent.machine, &query, &up, &mut down).await
+            }
+            Some(open_tunnel::Request::VolumeContent(query)) => {
+                volume_content::answer(agent, &query, &up, &mut down).await
             }
             None => Err(Status::bad_request("the tunnel asks for nothing")),
         };

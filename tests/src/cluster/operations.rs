@@ -1,5 +1,6 @@
 //! Operations on a cluster: backup, restore, recovery, and replacing servers.
 
+pub(crate) mod backups;
 pub(crate) mod certificates;
 pub(crate) mod installed;
 pub(crate) mod settings;

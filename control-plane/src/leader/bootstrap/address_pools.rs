@@ -68,7 +68,6 @@ fn definition(name: &str) -> Value {
 }
 
 fn schema() -> Value {
-    let text = |description: &str| json!({"type": "string", "description": description});
     let number = |description: &str| json!({"type": "integer", "format": "int64", "description": description});
     json!({
         "type": "object", "required": ["spec"],
@@ -103,21 +102,27 @@ fn schema() -> Value {
                 "properties": {
                     "used": number("Addresses that services have."),
                     "free": number("Addresses that are left."),
-                    "conditions": {
-                        "type": "array", "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["type"],
-                        "items": {
-                            "type": "object", "required": ["type", "status"],
-                            "properties": {
-                                "type": text("Ready: services get addresses of the pool."),
-                                "status": text("True, False or Unknown."),
-                                "reason": text("A word for programs."),
-                                "message": text("What is wrong, with the field, and what to do."),
-                                "observedGeneration": number("The generation of the spec that this is about."),
-                                "lastTransitionTime": {"type": "string", "format": "date-time", "description": "Since when the status holds."},
-                            },
-                        },
-                    },
+                    "conditions": conditions("Ready: services get addresses of the pool."),
                 },
+            },
+        },
+    })
+}
+
+/// The conditions of a status; `types` says which there are.
+pub(super) fn conditions(types: &str) -> Value {
+    let text = |description: &str| json!({"type": "string", "description": description});
+    json!({
+        "type": "array", "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["type"],
+        "items": {
+            "type": "object", "required": ["type", "status"],
+            "properties": {
+                "type": text(types),
+                "status": text("True, False or Unknown."),
+                "reason": text("A word for programs."),
+                "message": text("What is wrong, with the field, and what to do."),
+                "observedGeneration": {"type": "integer", "format": "int64", "description": "The generation of the spec that this is about."},
+                "lastTransitionTime": {"type": "string", "format": "date-time", "description": "Since when the status holds."},
             },
         },
     })

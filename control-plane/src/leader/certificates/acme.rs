@@ -6,7 +6,7 @@
 mod account;
 mod challenges;
 mod dns;
-mod http_client;
+pub(crate) mod http_client;
 mod order;
 mod proofs;
 mod renewal_information;

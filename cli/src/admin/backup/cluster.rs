@@ -1,0 +1,126 @@
+//! A running cluster as backups and restores reach it, from a thread that may block.
+
+use std::io::{self, Read, Write};
+
+use bytes::Bytes;
+use copepod_api::percent_encoding::encode;
+use copepod_archive::{TreeTotals, VolumeLink, VolumeOperation};
+use copepod_backup::{BackupSource, SavedVolume, size_for_people};
+use copepod_control_plane::{BackupError, BackupSummary, VOLUME_PROTOCOL, VolumeRequest};
+use futures::{SinkExt, StreamExt};
+use serde_json::Value;
+use tokio::runtime::Handle;
+use tokio_tungstenite::tungstenite::Message;
+
+use crate::{
+    client::{Client, ResponseReader, refused},
+    error::{CliError, CliResult},
+    verbs::items,
+};
+
+pub struct RemoteCluster {
+    pub client: Client,
+    pub runtime: Handle,
+}
+
+impl RemoteCluster {
+    pub fn wait<T>(&self, request: impl Future<Output = CliResult<T>>) -> io::Result<T> {
+        self.runtime.block_on(request).map_err(|error| io::Error::other(error.message))
+    }
+
+    /// Writes the backup of the state as it arrives, and verifies it on the way.
+    pub fn copy_state(&self, out: &mut dyn Write) -> io::Result<BackupSummary> {
+        let body = self.wait(async {
+            self.client
+                .stream("/copepod/v1/backup", "application/octet-stream")
+                .await?
+                .map_err(|status| refused(&status))
+        })?;
+        let mut arriving = CopyingReader { runtime: &self.runtime, body, rest: Bytes::new(), out };
+        copepod_control_plane::check_backup(&mut arriving).map_err(|error| match error {
+            BackupError::Io(error) => error,
+            error => io::Error::other(format!("the state did not arrive whole: {error}")),
+        })
+    }
+
+    /// A link to the node of a volume, through the server that leads.
+    pub fn open_volume(&self, request: &VolumeRequest) -> io::Result<VolumeLink> {
+        let path = format!("/copepod/v1/volume?request={}", encode(&serde_json::to_string(request)?));
+        let socket = self.wait(async {
+            let server = self.client.get("/copepod/v1/server").await?.map_err(|status| refused(&status))?;
+            let leader = server["leader"]["address"].as_str().filter(|_| server["leading"] != true);
+            let client = leader.map_or_else(|| Ok(self.client.clone()), |address| self.client.at(address))?;
+            client.websocket(&path, VOLUME_PROTOCOL).await?.map_err(|status| match status.code() {
+                404 => CliError::new("the server that leads is older than backups of volumes; upgrade it"),
+                _ => CliError::new(status.message()),
+            })
+        })?;
+        let (to_server, from_server) = socket.split();
+        let from_server = from_server.filter_map(|message| async {
+            match message {
+                Ok(Message::Binary(data)) => Some(Ok(data)),
+                Ok(_) => None,
+                Err(error) => Some(Err(io::Error::other(format!("the connection broke: {error}")))),
+            }
+        });
+        let to_server = to_server.sink_map_err(|error| io::Error::other(format!("the connection broke: {error}")));
+        let to_server = to_server.with(|data| std::future::ready(Ok(Message::Binary(data))));
+        Ok(VolumeLink::over_messages(self.runtime.clone(), from_server, to_server))
+    }
+}
+
+impl BackupSource for RemoteCluster {
+    fn claims(&self) -> io::Result<Vec<Value>> {
+        self.wait(items(&self.client, "/api/v1/persistentvolumeclaims"))
+    }
+
+    fn write_state(&self, out: &mut dyn Write) -> io::Result<String> {
+        let summary = self.copy_state(out)?;
+        eprintln!("state: {}", super::describe(&summary));
+        Ok(summary.cluster)
+    }
+
+    fn open(&self, volume: &SavedVolume, deduplicates: bool) -> io::Result<VolumeLink> {
+        self.open_volume(&VolumeRequest::of(volume, None, VolumeOperation::Save { deduplicates }))
+    }
+
+    fn has_finished(&self, volume: &SavedVolume) -> io::Result<()> {
+        let (amount, new) = (SavedVolume::amount(&volume.totals), size_for_people(volume.n_new_bytes));
+        match &volume.failure {
+            Some(why) => eprintln!("{}: not saved: {why}", volume.label()),
+            None => eprintln!("{}: {amount} from node {}, {new} stored", volume.label(), volume.node),
+        }
+        print_notes(&volume.totals);
+        Ok(())
+    }
+}
+
+pub fn print_notes(totals: &TreeTotals) {
+    for (texts, count) in [(&totals.losses, totals.n_losses), (&totals.notes, totals.n_notes)] {
+        texts.iter().for_each(|text| eprintln!("  {text}"));
+        if count > texts.len() as u64 {
+            eprintln!("  and {} more", count - texts.len() as u64);
+        }
+    }
+}
+
+/// Reads a response, and writes all that arrives.
+struct CopyingReader<'a> {
+    runtime: &'a Handle,
+    body: ResponseReader,
+    rest: Bytes,
+    out: &'a mut dyn Write,
+}
+
+impl Read for CopyingReader<'_> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        while self.rest.is_empty() {
+            let Some(piece) = self.runtime.block_on(self.body.chunk()) else { return Ok(0) };
+            self.out.write_all(&piece)?;
+            self.rest = piece;
+        }
+        let length = self.rest.len().min(into.len());
+        into[..length].copy_from_slice(&self.rest.split_to(length));
+        Ok(length)
+    }
+}

@@ -1,0 +1,56 @@
+//! `copepod backup schedule`: makes or changes a BackupSchedule, with the seal that only administrators get.
+
+use clap::Args;
+use copepod_api::percent_encoding::encode;
+use copepod_control_plane::BackupScheduleSpec;
+use serde_json::json;
+
+use super::location::RepositoryArgs;
+use crate::{
+    Global,
+    client::refused,
+    connect,
+    error::{CliError, CliResult},
+};
+
+#[derive(Args)]
+pub struct ScheduleArgs {
+    name: String,
+    /// s3://BUCKET/PREFIX, or a directory that every server has mounted
+    destination: String,
+    /// When, as for a CronJob
+    #[arg(long, default_value = "@daily")]
+    cron: String,
+    /// The zone of those times
+    #[arg(long, value_name = "ZONE", default_value = "UTC")]
+    time_zone: String,
+    /// Also saves the data of these claims: all, or a selector such as app=db or metadata.name=data
+    #[arg(long, value_name = "SELECTOR")]
+    volumes: Option<String>,
+    /// How many of its backups stay; 0 for all
+    #[arg(long, value_name = "N", default_value_t = 14)]
+    keep: u32,
+    #[command(flatten)]
+    repository: RepositoryArgs,
+}
+
+pub async fn run(wanted: ScheduleArgs, global: &Global) -> CliResult {
+    let ScheduleArgs { name, destination, cron, time_zone, volumes, keep, repository } = wanted;
+    let volumes = super::selector(volumes.as_deref(), global)?.map(|it| it.as_str().to_owned()).unwrap_or_default();
+    let access = repository.access(&destination)?;
+    let mut spec = BackupScheduleSpec { schedule: cron, time_zone, destination, volumes, keep, ..Default::default() };
+    let client = connect(global).await?;
+    let unsealed = json!({"name": name, "spec": spec, "access": access});
+    let seal =
+        client.post("/copepod/v1/backup-schedules/seal", &unsealed).await?.map_err(|status| match status.code() {
+            404 => CliError::new("the server is older than schedules of backups; upgrade it"),
+            _ => refused(&status),
+        })?;
+    spec.sealed = seal["sealed"].as_str().unwrap_or_default().to_owned();
+    let schedule =
+        json!({"apiVersion": "copepod.io/v1", "kind": "BackupSchedule", "metadata": {"name": name}, "spec": spec});
+    let path = format!("/apis/copepod.io/v1/backupschedules/{}?fieldManager=copepod-backup&force=true", encode(&name));
+    client.apply(&path, &schedule.to_string()).await?.map_err(|status| refused(&status))?;
+    println!("backupschedule/{name} takes a backup now; `copepod get backupschedules` says how it went");
+    Ok(())
+}

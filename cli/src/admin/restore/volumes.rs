@@ -1,0 +1,148 @@
+//! Brings the data of a claim back into the claim that has its name now, and makes that claim if there is none.
+
+use std::{
+    io,
+    time::{Duration, Instant},
+};
+
+use copepod_api::{
+    percent_encoding::encode,
+    persistent_volumes::{LOCAL_PROVISIONER, SELECTED_NODE_ANNOTATION},
+};
+use copepod_archive::{
+    AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST, AWAITS_RESTORE_UNTIL_DONE, ArchiveRecord, NodeGreeting,
+    RestoreOptions, TreeTotals, VolumeLink, VolumeOperation,
+};
+use copepod_backup::{BackupReader, SavedVolume};
+use copepod_control_plane::VolumeRequest;
+use serde_json::{Value, json};
+
+use crate::{
+    admin::backup::cluster::RemoteCluster,
+    client::{ObjectResult, refused},
+    error::CliResult,
+};
+
+/// How long a claim may take to get its volume. One of the local class takes a transaction.
+const BINDING_MAX: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+pub struct VolumeRestore {
+    pub cluster: RemoteCluster,
+    pub options: RestoreOptions,
+    pub node: Option<String>,
+    /// In place of the claims' own.
+    pub namespace: Option<String>,
+}
+
+impl VolumeRestore {
+    pub fn restore(&self, backup: &mut dyn BackupReader, saved: &SavedVolume) -> io::Result<(TreeTotals, String)> {
+        let mut volume = saved.clone();
+        volume.namespace = self.namespace.clone().unwrap_or(volume.namespace);
+        volume.node = self.node.clone().unwrap_or(volume.node);
+        let mut claim = self.find(&path_of(&volume))?;
+        if claim.as_ref().is_none_or(|claim| claim["status"]["phase"] == "Pending") {
+            let outcome = self.ask_for_volume(&volume, claim.as_ref())?;
+            if self.options.check {
+                return Ok((copepod_backup::check_volume(backup)?, outcome));
+            }
+            claim = Some(self.wait_until_bound(&volume)?);
+        }
+        let metadata = &claim.unwrap_or_default()["metadata"];
+        volume.uid = metadata["uid"].as_str().unwrap_or_default().to_owned();
+        let operation =
+            VolumeOperation::Restore(RestoreOptions { n_bytes: volume.totals.n_bytes, ..self.options.clone() });
+        let mut link = self.cluster.open_volume(&VolumeRequest::of(&volume, Some(volume.node.clone()), operation))?;
+        let node = link.reader.read_document::<NodeGreeting>()?.node;
+        if self.options.check {
+            return Ok((copepod_backup::check_volume(backup)?, format!("would be restored on node {node}")));
+        }
+        let was_held = !metadata["annotations"][AWAITS_RESTORE_ANNOTATION].is_null();
+        Ok((self.transfer(backup, &volume, &mut link, was_held)?, format!("restored on node {node}")))
+    }
+
+    /// The claim's pods are held from the first byte to the last, whatever becomes of this program or of the node.
+    fn transfer(
+        &self,
+        backup: &mut dyn BackupReader,
+        volume: &SavedVolume,
+        link: &mut VolumeLink,
+        was_held: bool,
+    ) -> io::Result<TreeTotals> {
+        let hold = |value: Option<&str>| self.annotate(volume, json!({AWAITS_RESTORE_ANNOTATION: value}));
+        let still_held =
+            |error: io::Error| io::Error::other(format!("{error}; its pods wait until a restore succeeds"));
+        hold(Some(AWAITS_RESTORE_UNTIL_DONE))?;
+        let sent =
+            copepod_backup::send_volume(backup, link).map_err(|error| match !was_held && hold(None).is_ok() {
+                true => io::Error::other(format!("{error}; its files are as they were")),
+                false => still_held(error),
+            })?;
+        let written = link.send(&ArchiveRecord::End).and_then(|()| link.reader.read_document::<TreeTotals>());
+        let written = written.map_err(still_held)?;
+        hold(None).map_err(still_held)?;
+        let notes = written.notes.iter().map(|note| note.replace(char::is_control, "?")).collect();
+        Ok(TreeTotals { n_notes: written.n_notes, notes, ..sent })
+    }
+
+    /// Makes the claim if need be, and names its node if its class is local. Returns what that leads to.
+    fn ask_for_volume(&self, volume: &SavedVolume, claim: Option<&Value>) -> io::Result<String> {
+        let class = claim.map_or(&volume.spec, |claim| &claim["spec"])["storageClassName"]
+            .as_str()
+            .filter(|name| !name.is_empty());
+        let class = class.map(|name| self.find(&format!("/apis/storage.k8s.io/v1/storageclasses/{}", encode(name))));
+        let mut annotations = json!({AWAITS_RESTORE_ANNOTATION: AWAITS_RESTORE_IF_LOST});
+        let mut outcome = "would be restored once its claim has a volume".to_owned();
+        if class.transpose()?.flatten().is_some_and(|class| class["provisioner"] == LOCAL_PROVISIONER) {
+            if self.find(&format!("/api/v1/nodes/{}", encode(&volume.node)))?.is_none() {
+                return Err(io::Error::other(format!("there is no node {}: name another with --node", volume.node)));
+            }
+            annotations[SELECTED_NODE_ANNOTATION] = json!(volume.node);
+            outcome = format!("would be restored into a new volume on node {}", volume.node);
+        }
+        if claim.is_some() {
+            return if self.options.check { Ok(outcome) } else { self.annotate(volume, annotations).map(|()| outcome) };
+        }
+        let new = json!({
+            "apiVersion": "v1", "kind": "PersistentVolumeClaim", "spec": volume.spec,
+            "metadata": {"name": volume.name, "labels": volume.labels, "annotations": annotations},
+        });
+        let path = format!("{}{}", claims_of(volume), if self.options.check { "?dryRun=All" } else { "" });
+        self.expect(self.cluster.client.post(&path, &new)).map(|_| outcome)
+    }
+
+    fn wait_until_bound(&self, volume: &SavedVolume) -> io::Result<Value> {
+        let began = Instant::now();
+        while began.elapsed() < BINDING_MAX {
+            match self.find(&path_of(volume))? {
+                Some(claim) if claim["status"]["phase"] == "Bound" => return Ok(claim),
+                _ => std::thread::sleep(POLL_INTERVAL),
+            }
+        }
+        Err(io::Error::other("its claim has no volume yet; restore again when it has one, which may need a pod"))
+    }
+
+    fn annotate(&self, volume: &SavedVolume, annotations: Value) -> io::Result<()> {
+        let patch = json!({"metadata": {"annotations": annotations}});
+        self.expect(self.cluster.client.merge(&path_of(volume), &patch)).map(drop)
+    }
+
+    fn find(&self, path: &str) -> io::Result<Option<Value>> {
+        match self.cluster.wait(self.cluster.client.get(path))? {
+            Err(status) if status.code() == 404 => Ok(None),
+            found => found.map(Some).map_err(|status| io::Error::other(refused(&status).message)),
+        }
+    }
+
+    fn expect(&self, request: impl Future<Output = CliResult<ObjectResult>>) -> io::Result<Value> {
+        self.cluster.wait(async { request.await?.map_err(|status| refused(&status)) })
+    }
+}
+
+fn claims_of(volume: &SavedVolume) -> String {
+    format!("/api/v1/namespaces/{}/persistentvolumeclaims", encode(&volume.namespace))
+}
+
+fn path_of(volume: &SavedVolume) -> String {
+    format!("{}/{}", claims_of(volume), encode(&volume.name))
+}

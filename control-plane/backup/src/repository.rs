@@ -1,0 +1,175 @@
+//! A repository: many backups of one cluster, which share the chunks of their volumes.
+//!
+//! ```text
+//! repository.json   the version, and how the key follows from the password
+//! backups/<id>      a manifest: where the state is, and the tree of each volume
+//! packs/<random>    sealed pieces, one after the other: chunks of one volume, or a tree, or the state
+//! running/<id>      says that a backup is being written, and when it last showed life
+//! ```
+//!
+//! No file is ever changed but those in `running/`, and the manifest is written last. So a backup that is cut off harms
+//! none before it. A tree says where each of its chunks is, so there is no index that could be lost, and each backup is
+//! whole without the others' manifests.
+
+mod packs;
+mod prune;
+mod read;
+mod write;
+
+use std::{collections::BTreeSet, io, num::NonZeroU32, sync::Arc};
+
+use copepod_api::Timestamp;
+use copepod_archive::{PackId, PackRange, about, malformed};
+use serde::{Deserialize, Serialize};
+
+use crate::{BackupCipher, BackupStore, SavedVolume};
+
+pub use prune::PruneSummary;
+
+const VERSION: u32 = 1;
+const SETTINGS: &str = "repository.json";
+const BACKUPS: &str = "backups";
+const PACKS: &str = "packs";
+const RUNNING: &str = "running";
+
+/// Of PBKDF2 with HMAC-SHA256: what OWASP recommends, and a bound on what a repository can make its reader do.
+const ITERATIONS: NonZeroU32 = NonZeroU32::new(600_000).unwrap();
+const ITERATIONS_MAX: u32 = 50_000_000;
+
+#[derive(Serialize, Deserialize)]
+struct RepositorySettings {
+    version: u32,
+    encryption: Option<Encryption>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Encryption {
+    salt: [u8; 16],
+    iterations: NonZeroU32,
+    /// Nothing, sealed: it opens with the right password.
+    proof: Vec<u8>,
+}
+
+#[derive(Clone)]
+pub struct BackupRepository {
+    store: Arc<dyn BackupStore>,
+    cipher: Arc<BackupCipher>,
+}
+
+/// One backup of a repository.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct BackupManifest {
+    /// Ids sort by time.
+    pub id: String,
+    pub cluster: String,
+    pub taken: Timestamp,
+    /// The schedule that took it; empty for a person.
+    pub schedule: String,
+    /// Empty for the state alone.
+    pub selector: String,
+    state: StoredStream,
+    volumes: Vec<StoredVolume>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct StoredVolume {
+    claim: SavedVolume,
+    tree: StoredStream,
+    /// Those with its chunks.
+    packs: BTreeSet<PackId>,
+}
+
+/// The pieces of a stream, each as its pack, offset and length.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct StoredStream(Vec<(PackId, u32, u32)>);
+
+impl StoredStream {
+    fn ranges(&self) -> Vec<PackRange> {
+        self.0.iter().map(|&(pack, offset, length)| PackRange { pack, offset, length }).collect()
+    }
+}
+
+impl BackupManifest {
+    pub fn volumes(&self) -> impl Iterator<Item = &SavedVolume> {
+        self.volumes.iter().map(|volume| &volume.claim)
+    }
+}
+
+impl BackupRepository {
+    pub fn open(store: Arc<dyn BackupStore>, password: Option<&str>) -> io::Result<BackupRepository> {
+        let settings = store.get(SETTINGS, None).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => about("there is no repository of backups")(error),
+            _ => error,
+        })?;
+        let settings: RepositorySettings =
+            serde_json::from_slice(&settings).map_err(|error| about(SETTINGS)(error.into()))?;
+        if settings.version != VERSION {
+            return Err(malformed("the repository was written by a newer version of copepod"));
+        }
+        let cipher = match (settings.encryption, password) {
+            (None, None) => BackupCipher::PLAIN,
+            // Whoever can write to the store must not be able to switch the encryption off.
+            (None, Some(_)) => return Err(malformed("the repository is not encrypted, and a password is given")),
+            (Some(_), None) => {
+                return Err(malformed("the repository is encrypted: give its password with --password-file"));
+            }
+            (Some(Encryption { iterations, .. }), _) if iterations.get() > ITERATIONS_MAX => {
+                return Err(malformed(format!("{SETTINGS} is damaged")));
+            }
+            (Some(Encryption { salt, iterations, proof }), Some(password)) => {
+                let cipher = BackupCipher::from_password(password, &salt, iterations);
+                cipher
+                    .open(SETTINGS.as_bytes(), &proof)
+                    .map_err(|_| malformed("the password is not the repository's"))?;
+                cipher
+            }
+        };
+        Ok(BackupRepository { store, cipher: Arc::new(cipher) })
+    }
+
+    /// A new repository is encrypted if there is a password.
+    pub fn open_or_create(store: Arc<dyn BackupStore>, password: Option<&str>) -> io::Result<BackupRepository> {
+        match BackupRepository::open(store.clone(), password) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => (),
+            opened => return opened,
+        }
+        if store.list(BACKUPS)?.iter().any(|(name, _)| is_id(name)) {
+            return Err(malformed(format!(
+                "there are backups, but {SETTINGS} is missing: put it back, or name another place"
+            )));
+        }
+        let (mut cipher, mut encryption) = (BackupCipher::PLAIN, None);
+        if let Some(password) = password {
+            let salt: [u8; 16] = rand::random();
+            cipher = BackupCipher::from_password(password, &salt, ITERATIONS);
+            let proof = cipher.seal(SETTINGS.as_bytes(), Vec::new())?;
+            encryption = Some(Encryption { salt, iterations: ITERATIONS, proof });
+        }
+        store.put(SETTINGS, serde_json::to_vec(&RepositorySettings { version: VERSION, encryption })?)?;
+        Ok(BackupRepository { store, cipher: Arc::new(cipher) })
+    }
+
+    /// The oldest first.
+    pub fn ids(&self) -> io::Result<Vec<String>> {
+        let ids = self.store.list(BACKUPS)?.into_iter().map(|(name, _)| name).filter(|name| is_id(name));
+        Ok(ids.collect::<BTreeSet<_>>().into_iter().collect())
+    }
+
+    pub fn manifest(&self, id: &str) -> io::Result<BackupManifest> {
+        let name = format!("{BACKUPS}/{id}");
+        let json = self.cipher.open(name.as_bytes(), &self.store.get(&name, None)?).map_err(about(&name))?;
+        serde_json::from_slice(&json).map_err(|error| about(&name)(error.into()))
+    }
+}
+
+/// `20261127T001437.120Z-9f3c`.
+fn new_id(now: Timestamp) -> String {
+    format!("{}-{:04x}", now.strftime("%Y%m%dT%H%M%S%.3fZ"), rand::random::<u16>())
+}
+
+fn is_id(name: &str) -> bool {
+    name.len() == 25
+        && name.get(19..21) == Some("Z-")
+        && name.bytes().all(|byte| byte.is_ascii_hexdigit() || b"TZ.-".contains(&byte))
+}

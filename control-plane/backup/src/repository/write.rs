@@ -1,0 +1,158 @@
+//! Adds a backup to a repository. Of each volume it stores what the last backup of that claim does not have.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    io,
+};
+
+use copepod_api::Timestamp;
+use copepod_archive::{
+    ArchiveRecord, ChunkContent, FileChunk, PackId, PackRange, RecordReader, RecordWriter, TreeEntryKind,
+};
+
+use super::{
+    BACKUPS, BackupManifest, BackupRepository, PACKS, StoredStream, StoredVolume, new_id,
+    packs::{PackWriter, StreamPacker},
+    prune::RunningMark,
+};
+use crate::{
+    BackupReport, BackupSource, ClaimSelector, SavedVolume, hex,
+    save::{KnownContent, VolumeSink, save_volume},
+};
+
+/// How many backups are searched for the last one of a claim. A new claim is in none, and there may be thousands.
+const PARENTS_MAX: usize = 50;
+
+impl BackupRepository {
+    /// Returns the id of the new backup. With `is_full`, it shares nothing with those before.
+    pub fn save(
+        &self,
+        source: &dyn BackupSource,
+        selector: Option<&ClaimSelector>,
+        schedule: &str,
+        is_full: bool,
+    ) -> io::Result<(String, BackupReport)> {
+        let taken = Timestamp::now();
+        let id = new_id(taken);
+        let mut mark = RunningMark::set(self, &id)?;
+        let mut report = BackupReport::select(source, selector)?;
+        // A backup that cannot be read is no reason to take no new one.
+        let earlier = self.ids()?.into_iter().rev().take(PARENTS_MAX).filter_map(|id| self.manifest(&id).ok());
+        let mut earlier = earlier.peekable();
+        let mut state = StreamPacker::new(self);
+        let cluster = source.write_state(&mut state)?;
+        if let Some(other) = earlier.peek().filter(|last| last.cluster != cluster) {
+            let whose = &other.cluster;
+            return Err(io::Error::other(format!(
+                "the repository is of cluster {whose}, and this is {cluster}: name another place"
+            )));
+        }
+        let state = state.finish()?;
+        let mut parents = if is_full { HashMap::new() } else { parents(earlier, &report.volumes) };
+        let sizes: BTreeMap<String, u64> = self.store.list(PACKS)?.into_iter().collect();
+        let mut volumes = Vec::new();
+        for volume in &mut report.volumes {
+            let known = parents.remove(&volume.uid).and_then(|tree| self.known_content(&tree, &sizes).ok());
+            let tree = RecordWriter::new(StreamPacker::new(self));
+            let mut sink =
+                RepositorySink { tree, chunks: PackWriter::new(self), packs: BTreeSet::new(), mark: &mut mark };
+            save_volume(source, volume, Some(known.unwrap_or_default()), &mut sink)?;
+            volumes.push(sink.finish(volume)?);
+            source.has_finished(volume)?;
+        }
+        let selector = selector.map(ClaimSelector::as_str).unwrap_or_default().to_owned();
+        let manifest = BackupManifest { id, cluster, taken, schedule: schedule.to_owned(), selector, state, volumes };
+        mark.confirm()?;
+        let name = format!("{BACKUPS}/{}", manifest.id);
+        self.store.put(&name, self.cipher.seal(name.as_bytes(), serde_json::to_vec(&manifest)?)?)?;
+        Ok((manifest.id, report))
+    }
+
+    /// What a tree has, but for packs that are gone or of which it needs less than half. Their chunks are stored again,
+    /// so the packs go with the backups that have them, and a backup holds on to at most twice its size.
+    fn known_content(&self, tree: &StoredStream, sizes: &BTreeMap<String, u64>) -> io::Result<KnownContent> {
+        let (mut records, mut known) = (RecordReader::new(self.read_stream(tree), 0), KnownContent::default());
+        let (mut used, mut file) = (HashMap::<PackId, u64>::new(), None);
+        loop {
+            match records.read()? {
+                ArchiveRecord::End => break,
+                ArchiveRecord::Entry(entry) => {
+                    file = if let TreeEntryKind::File { fingerprint, .. } = entry.kind { fingerprint } else { None };
+                    known.files.extend(file.map(|fingerprint| (fingerprint, Vec::new())));
+                }
+                ArchiveRecord::Chunk(FileChunk { offset, length, id, content: ChunkContent::Stored(range) }) => {
+                    if known.chunks.insert(id, (length, range)).is_none() {
+                        *used.entry(range.pack).or_default() += u64::from(range.length);
+                    }
+                    if let Some(chunks) = file.and_then(|fingerprint| known.files.get_mut(&fingerprint)) {
+                        chunks.push((offset, id));
+                    }
+                }
+                _ => (),
+            }
+        }
+        used.retain(|pack, n_used| sizes.get(&hex(pack)).is_some_and(|size| (*n_used..=*n_used * 2).contains(size)));
+        known.chunks.retain(|_, (_, range)| used.contains_key(&range.pack));
+        known.files.retain(|_, chunks| chunks.iter().all(|(_, id)| known.chunks.contains_key(id)));
+        Ok(known)
+    }
+}
+
+/// The last tree of each claim by its uid, from backups that come newest first.
+fn parents(
+    mut earlier: impl Iterator<Item = BackupManifest>,
+    volumes: &[SavedVolume],
+) -> HashMap<String, StoredStream> {
+    let mut wanted: BTreeSet<&str> = volumes.iter().map(|volume| volume.uid.as_str()).collect();
+    let mut parents = HashMap::new();
+    while !wanted.is_empty()
+        && let Some(manifest) = earlier.next()
+    {
+        for StoredVolume { claim, tree, .. } in manifest.volumes {
+            if claim.failure.is_none() && wanted.remove(claim.uid.as_str()) {
+                parents.insert(claim.uid, tree);
+            }
+        }
+    }
+    parents
+}
+
+struct RepositorySink<'a> {
+    tree: RecordWriter<StreamPacker>,
+    chunks: PackWriter,
+    packs: BTreeSet<PackId>,
+    mark: &'a mut RunningMark,
+}
+
+impl RepositorySink<'_> {
+    fn finish(mut self, volume: &SavedVolume) -> io::Result<StoredVolume> {
+        let claim = volume.clone();
+        if claim.failure.is_some() {
+            return Ok(StoredVolume { claim, tree: StoredStream::default(), packs: BTreeSet::new() });
+        }
+        self.chunks.finish()?;
+        Ok(StoredVolume { claim, tree: self.tree.get_mut().finish()?, packs: self.packs })
+    }
+}
+
+impl VolumeSink for RepositorySink<'_> {
+    fn begin(&mut self, _: &SavedVolume) -> io::Result<()> {
+        self.mark.keep_alive()
+    }
+
+    fn write(&mut self, mut record: ArchiveRecord) -> io::Result<Option<PackRange>> {
+        self.mark.keep_alive()?;
+        let mut stored = None;
+        if let ArchiveRecord::Chunk(FileChunk { content, .. }) = &mut record {
+            let range = match content {
+                ChunkContent::Compressed(bytes) => self.chunks.add(std::mem::take(bytes))?,
+                ChunkContent::Stored(range) => *range,
+                ChunkContent::Known => return Err(copepod_archive::malformed("a chunk is nowhere")),
+            };
+            *content = ChunkContent::Stored(range);
+            self.packs.insert(range.pack);
+            stored = Some(range);
+        }
+        self.tree.write(&record).map(|_| stored)
+    }
+}

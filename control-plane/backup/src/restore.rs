@@ -1,0 +1,90 @@
+//! Reads the volumes of a backup: to check them, to write them to this machine, or to send them to their nodes.
+
+use std::{
+    io::{self, Read},
+    path::Path,
+};
+
+use copepod_archive::{ArchiveRecord, TreeChecker, TreeExtractor, TreeTotals, VolumeLink, malformed};
+
+use crate::SavedVolume;
+
+/// So much is sent in vain at most when the node's disk is full.
+const CHECKPOINT_BYTES: usize = 32 << 20;
+
+/// One backup, read from its beginning to its end. Any part may be skipped.
+pub trait BackupReader: Send {
+    /// The claims that it was to save.
+    fn claims(&self) -> Vec<SavedVolume>;
+    /// The backup of the state alone. It comes first.
+    fn state(&mut self) -> Box<dyn Read + '_>;
+    fn next_volume(&mut self) -> io::Result<Option<SavedVolume>>;
+    /// The next record of that volume's tree. Chunks come with their bytes.
+    fn next_record(&mut self) -> io::Result<ArchiveRecord>;
+}
+
+/// Reads the present volume and verifies every chunk.
+pub fn check_volume(backup: &mut dyn BackupReader) -> io::Result<TreeTotals> {
+    let mut checker = TreeChecker::default();
+    loop {
+        let record = backup.next_record()?;
+        if !checker.check(&record)? {
+            return Ok(checker.totals);
+        }
+        if let ArchiveRecord::Chunk(chunk) = &record {
+            chunk.verified().map_err(copepod_archive::about(checker.path()))?;
+        }
+    }
+}
+
+/// Writes the present volume into a directory, in place of what is there.
+pub fn extract_volume(backup: &mut dyn BackupReader, directory: &Path) -> io::Result<TreeTotals> {
+    let mut extractor = TreeExtractor::begin(directory)?;
+    while extractor.write(&backup.next_record()?)? {}
+    extractor.commit()
+}
+
+/// Sends the present volume to a node that has agreed to restore it, all but its end. The node replaces nothing before
+/// that has come, and then answers with the totals. Returns the totals of what was sent.
+pub fn send_volume(backup: &mut dyn BackupReader, link: &mut VolumeLink) -> io::Result<TreeTotals> {
+    let (mut checker, mut n_unconfirmed) = (TreeChecker::default(), 0);
+    loop {
+        let record = backup.next_record()?;
+        let goes_on = checker.check(&record)?;
+        if goes_on {
+            n_unconfirmed += link.queue(&record)?;
+        }
+        if n_unconfirmed > CHECKPOINT_BYTES || !goes_on {
+            n_unconfirmed = 0;
+            link.send(&ArchiveRecord::Checkpoint)?;
+            match link.reader.read()? {
+                ArchiveRecord::Checkpoint if goes_on => (),
+                ArchiveRecord::Checkpoint => return Ok(checker.totals),
+                ArchiveRecord::Failed(why) => return Err(io::Error::other(why)),
+                _ => return Err(malformed("the node's answer is out of place")),
+            }
+        }
+    }
+}
+
+/// Reads pieces one after the other, until there is none.
+pub(crate) struct Concatenation<F> {
+    next: F,
+    piece: io::Cursor<Vec<u8>>,
+}
+
+impl<F: FnMut() -> io::Result<Option<Vec<u8>>>> Concatenation<F> {
+    pub fn of(next: F) -> Concatenation<F> {
+        Concatenation { next, piece: io::Cursor::default() }
+    }
+}
+
+impl<F: FnMut() -> io::Result<Option<Vec<u8>>>> Read for Concatenation<F> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        while self.piece.position() == self.piece.get_ref().len() as u64 {
+            let Some(piece) = (self.next)()? else { return Ok(0) };
+            self.piece = io::Cursor::new(piece);
+        }
+        self.piece.read(into)
+    }
+}

@@ -1,0 +1,211 @@
+//! Writes a tree into a directory, in place of what is there.
+//!
+//! The tree is built in a directory of its own inside, and takes the place of the old files only when it is whole and
+//! durable. That works where the directory is a mount point, and where a pod has it mounted.
+
+use std::{
+    ffi::OsStr,
+    fs::{self, File, Permissions},
+    io,
+    os::{
+        fd::{AsFd, OwnedFd},
+        unix::{
+            ffi::OsStrExt,
+            fs::{FileExt, PermissionsExt, chown},
+        },
+    },
+    path::Path,
+};
+
+use nix::{
+    fcntl::{AT_FDCWD, AtFlags, OFlag, openat, renameat},
+    sys::{
+        stat::{Mode, UtimensatFlags, mkdirat, utimensat},
+        time::TimeSpec,
+    },
+    unistd::{linkat, mkfifoat, symlinkat, syncfs},
+};
+
+use crate::{
+    ArchiveRecord, FileTime, InodeAttributes, TreeChecker, TreeEntry, TreeEntryKind, TreeTotals, about,
+    checker::STAGING,
+    descriptors::{names, open_directory, open_root, path_of, pin},
+    malformed,
+    removal::remove_entry,
+};
+
+/// Whether a directory has nothing that somebody put there.
+pub fn is_vacant(root: &Path) -> io::Result<bool> {
+    for entry in fs::read_dir(root)? {
+        let name = entry?.file_name();
+        if name != STAGING && name != "lost+found" {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Dropped before `commit`, it leaves the directory as it was.
+pub struct TreeExtractor {
+    root: OwnedFd,
+    staging: OwnedFd,
+    /// Has a name for each inode with several, which is its number.
+    links: OwnedFd,
+    /// The open directories. Their attributes are set when they end, as each entry changes their times.
+    directories: Vec<(OwnedFd, InodeAttributes)>,
+    root_attributes: InodeAttributes,
+    file: Option<(File, InodeAttributes)>,
+    checker: TreeChecker,
+    /// Counts the attributes that could not be set.
+    refused: TreeTotals,
+    holds_old_files: bool,
+}
+
+impl TreeExtractor {
+    pub fn begin(root: &Path) -> io::Result<TreeExtractor> {
+        let root = open_root(root)?;
+        remove_entry(root.as_fd(), STAGING.as_bytes())?;
+        let staging = make_directory(&root, STAGING.as_bytes())?;
+        // Otherwise every file would inherit the root's access control list. There may be none to remove.
+        let _ = xattr::remove_deref(path_of(&staging), "system.posix_acl_default");
+        Ok(TreeExtractor {
+            links: make_directory(&staging, b"links")?,
+            root,
+            staging,
+            directories: Vec::new(),
+            root_attributes: InodeAttributes::default(),
+            file: None,
+            checker: TreeChecker::default(),
+            refused: TreeTotals::default(),
+            holds_old_files: false,
+        })
+    }
+
+    /// Returns whether the tree goes on after this record.
+    pub fn write(&mut self, record: &ArchiveRecord) -> io::Result<bool> {
+        if matches!(record, ArchiveRecord::Entry(_) | ArchiveRecord::Up)
+            && let Some((file, attributes)) = self.file.take()
+        {
+            self.set_attributes(&file, &attributes);
+        }
+        let goes_on = self.checker.check(record)?;
+        let written = match (record, &self.file) {
+            (ArchiveRecord::Entry(entry), _) => self.create(entry),
+            (ArchiveRecord::Chunk(chunk), Some((file, _))) => {
+                chunk.verified().and_then(|bytes| file.write_all_at(&bytes, chunk.offset))
+            }
+            (ArchiveRecord::Up, _) => {
+                match self.directories.pop() {
+                    Some((_, attributes)) if self.directories.is_empty() => self.root_attributes = attributes,
+                    Some((directory, attributes)) => self.set_attributes(&directory, &attributes),
+                    None => (),
+                }
+                Ok(())
+            }
+            _ => Ok(()),
+        };
+        written.map(|()| goes_on).map_err(|error| about(self.checker.path())(error))
+    }
+
+    fn create(&mut self, entry: &TreeEntry) -> io::Result<()> {
+        let (name, attributes) = (&entry.name[..], entry.attributes.clone());
+        let Some((parent, _)) = self.directories.last() else {
+            self.directories.push((make_directory(&self.staging, b"new")?, attributes));
+            return Ok(());
+        };
+        let (number, private) = (entry.inode.to_string(), Mode::S_IRUSR | Mode::S_IWUSR);
+        match &entry.kind {
+            TreeEntryKind::Directory => {
+                self.directories.push((make_directory(parent, name)?, attributes));
+                return Ok(());
+            }
+            TreeEntryKind::HardLink => return Ok(linkat(&self.links, &*number, parent, name, AtFlags::empty())?),
+            TreeEntryKind::File { size, .. } => {
+                let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_CLOEXEC;
+                let file = File::from(openat(parent, name, flags, private)?);
+                file.set_len(*size)?;
+                self.file = Some((file, attributes));
+            }
+            TreeEntryKind::Symlink(target) => symlinkat(&target[..], parent, name)?,
+            TreeEntryKind::Fifo => mkfifoat(parent, name, private)?,
+        }
+        if entry.inode != 0 {
+            linkat(parent, name, &self.links, &*number, AtFlags::empty())?;
+        }
+        if self.file.is_none() {
+            let inode = pin(parent, name)?;
+            self.set_attributes(&inode, &entry.attributes);
+        }
+        Ok(())
+    }
+
+    /// The data is worth more than an attribute that this file system refuses, so that is only noted. A new owner
+    /// takes away capabilities and the set-user-id bit, so it comes first.
+    fn set_attributes(&mut self, inode: impl AsFd, attributes: &InodeAttributes) {
+        let path = path_of(&inode);
+        let mut note = |what: &str, outcome: io::Result<()>| {
+            if let Err(error) = &outcome {
+                self.refused.note(false, &format!("{} is without its {what}: {error}", self.checker.path()));
+            }
+            outcome.is_ok()
+        };
+        let is_owned = note("owner", chown(&path, Some(attributes.uid), Some(attributes.gid)));
+        for (name, value) in &attributes.extended {
+            let name = OsStr::from_bytes(name);
+            note(&format!("attribute {name:?}"), xattr::set_deref(&path, name, value));
+        }
+        if fs::metadata(&path).is_ok_and(|found| !found.is_symlink()) {
+            // A program must not run as whoever restores it.
+            let mode = if is_owned { attributes.mode } else { attributes.mode & !0o6000 };
+            note("mode", fs::set_permissions(&path, Permissions::from_mode(mode)));
+        }
+        let time = |time: FileTime| TimeSpec::new(time.seconds, time.nanoseconds.into());
+        let (accessed, modified) = (time(attributes.accessed), time(attributes.modified));
+        let set = utimensat(AT_FDCWD, &path, &accessed, &modified, UtimensatFlags::FollowSymlink);
+        note("times", set.map_err(io::Error::from));
+    }
+
+    /// Puts the tree in place. Returns what is in it; the notes are about attributes that could not be set.
+    pub fn commit(mut self) -> io::Result<TreeTotals> {
+        if self.checker.check(&ArchiveRecord::End)? {
+            return Err(malformed("the tree is not whole"));
+        }
+        syncfs(&self.staging)?;
+        let (new, old) = (open_directory(&self.staging, b"new")?, make_directory(&self.staging, b"old")?);
+        self.holds_old_files = true;
+        if let Err(error) = move_entries(&self.root, &old) {
+            self.holds_old_files = move_entries(&old, &self.root).is_err();
+            return Err(about("the old files cannot be moved away")(error));
+        }
+        move_entries(&new, &self.root)
+            .map_err(about(format!("the old files are in {STAGING}/old, the new ones not in place")))?;
+        self.holds_old_files = false;
+        syncfs(&self.root)?;
+        remove_entry(self.root.as_fd(), STAGING.as_bytes()).map_err(about("the old files cannot be removed"))?;
+        let (root, attributes) = (self.root.try_clone()?, std::mem::take(&mut self.root_attributes));
+        self.set_attributes(&root, &attributes);
+        File::from(root).sync_all()?;
+        let TreeTotals { n_entries, n_bytes, .. } = self.checker.totals;
+        Ok(TreeTotals { n_entries, n_bytes, ..std::mem::take(&mut self.refused) })
+    }
+}
+
+impl Drop for TreeExtractor {
+    fn drop(&mut self) {
+        if !self.holds_old_files {
+            // What stays is removed by the next restore.
+            let _ = remove_entry(self.root.as_fd(), STAGING.as_bytes());
+        }
+    }
+}
+
+fn make_directory(parent: &OwnedFd, name: &[u8]) -> io::Result<OwnedFd> {
+    mkdirat(parent, name, Mode::S_IRWXU)?;
+    Ok(open_directory(parent, name)?)
+}
+
+fn move_entries(from: &OwnedFd, to: &OwnedFd) -> io::Result<()> {
+    let names = names(from)?.collect::<io::Result<Vec<_>>>()?;
+    let mut moved = names.iter().filter(|name| *name != STAGING.as_bytes());
+    moved.try_for_each(|name| Ok(renameat(from, &name[..], to, &name[..])?))
+}

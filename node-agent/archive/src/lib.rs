@@ -1,0 +1,43 @@
+//! The files of a volume as a stream of records, and back: how backups read and write volumes.
+//!
+//! Tenants write what is in a volume, and may change it while root reads it. So no path is ever resolved: a record has
+//! one name, and each step goes from an open directory to an entry of it, without following a link or crossing a mount.
+
+mod checker;
+mod chunks;
+mod descriptors;
+mod extract;
+mod framing;
+mod link;
+mod record;
+mod removal;
+#[cfg(test)]
+mod tests;
+mod transfer;
+mod walk;
+
+use std::io;
+
+pub use checker::{CHUNKS_MAX, ENTRIES_MAX, TreeChecker, TreeTotals};
+pub use extract::{TreeExtractor, is_vacant};
+pub use framing::{RecordReader, RecordWriter};
+pub use link::VolumeLink;
+pub use record::{
+    ArchiveRecord, ChunkContent, ContentId, FileChunk, FileTime, InodeAttributes, PackId, PackRange, TreeEntry,
+    TreeEntryKind,
+};
+pub use removal::remove_tree;
+pub use transfer::{
+    AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST, AWAITS_RESTORE_UNTIL_DONE, NodeGreeting, RestoreOptions,
+    VolumeOperation, VolumePlace, VolumeTransfer, check_restore, receive_tree, send_tree,
+};
+
+/// The error for data that breaks the format.
+pub fn malformed(what: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, what.into())
+}
+
+/// Adds to an error what it is about.
+pub fn about(what: impl std::fmt::Display) -> impl FnOnce(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("{what}: {error}"))
+}

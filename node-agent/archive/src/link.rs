@@ -1,0 +1,113 @@
+//! The connection between the node of a volume and whoever saves or restores it, for threads that may block.
+
+use std::{
+    io::{self, BufReader, BufWriter, Read, Write},
+    pin::Pin,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use futures::{Sink, SinkExt, Stream, StreamExt};
+use tokio::runtime::Handle;
+
+use crate::{ArchiveRecord, RecordReader, RecordWriter};
+
+/// The size of a message in a tunnel.
+const MESSAGE_BYTES: usize = 64 << 10;
+
+/// How long the other side may be silent. It may be writing gigabytes to its disk, or removing millions of files.
+const SILENCE_MAX: Duration = Duration::from_secs(15 * 60);
+
+/// How long records wait for more. A file that has not changed makes only a few bytes.
+const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
+
+pub struct VolumeLink {
+    pub reader: RecordReader<BufReader<Box<dyn Read + Send>>>,
+    writer: RecordWriter<BufWriter<Box<dyn Write + Send>>>,
+    flushed: Instant,
+}
+
+impl VolumeLink {
+    pub fn new(from: impl Read + Send + 'static, to: impl Write + Send + 'static) -> VolumeLink {
+        VolumeLink {
+            reader: RecordReader::new(BufReader::new(Box::new(from)), 0),
+            writer: RecordWriter::new(BufWriter::with_capacity(MESSAGE_BYTES, Box::new(to))),
+            flushed: Instant::now(),
+        }
+    }
+
+    /// A link over messages, which `runtime` carries. It must be used and dropped outside of that runtime's tasks.
+    pub fn over_messages(
+        runtime: Handle,
+        from: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
+        to: impl Sink<Bytes, Error = io::Error> + Send + 'static,
+    ) -> VolumeLink {
+        let reader = MessageReader { runtime: runtime.clone(), messages: Box::pin(from), rest: Bytes::new() };
+        VolumeLink::new(reader, MessageWriter { runtime, messages: Box::pin(to) })
+    }
+
+    /// Returns the number of bytes that the record takes.
+    pub fn queue(&mut self, record: &ArchiveRecord) -> io::Result<usize> {
+        let n_bytes = self.writer.write(record)?;
+        if self.flushed.elapsed() > FLUSH_INTERVAL {
+            self.flush()?;
+        }
+        Ok(n_bytes)
+    }
+
+    /// Sends a record that the other side waits for.
+    pub fn send(&mut self, record: &ArchiveRecord) -> io::Result<()> {
+        self.writer.write(record)?;
+        self.flush()
+    }
+
+    pub fn send_document(&mut self, document: &impl serde::Serialize) -> io::Result<()> {
+        self.writer.write_document(document)?;
+        self.flush()
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.flushed = Instant::now();
+        self.writer.get_mut().flush()
+    }
+}
+
+fn in_time<T>(runtime: &Handle, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    let silent = || format!("the other side has been silent for {} minutes", SILENCE_MAX.as_secs() / 60);
+    let done = runtime.block_on(async { tokio::time::timeout(SILENCE_MAX, work).await });
+    done.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, silent())))
+}
+
+struct MessageReader {
+    runtime: Handle,
+    messages: Pin<Box<dyn Stream<Item = io::Result<Bytes>> + Send>>,
+    rest: Bytes,
+}
+
+impl Read for MessageReader {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        while self.rest.is_empty() {
+            let broken = || Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the connection broke"));
+            self.rest = in_time(&self.runtime, async { self.messages.next().await.unwrap_or_else(broken) })?;
+        }
+        let length = self.rest.len().min(into.len());
+        into[..length].copy_from_slice(&self.rest.split_to(length));
+        Ok(length)
+    }
+}
+
+struct MessageWriter {
+    runtime: Handle,
+    messages: Pin<Box<dyn Sink<Bytes, Error = io::Error> + Send>>,
+}
+
+impl Write for MessageWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let length = bytes.len().min(MESSAGE_BYTES);
+        in_time(&self.runtime, self.messages.send(Bytes::copy_from_slice(&bytes[..length]))).map(|()| length)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

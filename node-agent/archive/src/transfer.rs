@@ -1,0 +1,162 @@
+//! A node's side of saving and restoring a volume. The two sides take turns, so neither waits while the other does.
+//!
+//! | | the client | the node |
+//! |---|---|---|
+//! | both begin | | a `Document` with its name |
+//! | save | `Known` records, `End` | the tree, `End` |
+//! | restore | the tree with a `Checkpoint` now and then, `End` | each `Checkpoint`, then a `Document` with the totals |
+//!
+//! `Failed` may stand for whatever the node would say next.
+
+use std::{collections::HashSet, fs::File, io, path::Path};
+
+use nix::sys::statvfs::statvfs;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    ArchiveRecord, CHUNKS_MAX, ChunkContent, ContentId, ENTRIES_MAX, FileChunk, TreeEntry, TreeEntryKind,
+    TreeExtractor, VolumeLink, about,
+    chunks::{content_id, read_chunks},
+    is_vacant, malformed,
+    walk::walk,
+};
+
+/// On a claim: its pods wait for its data. A database that finds an empty directory begins anew.
+pub const AWAITS_RESTORE_ANNOTATION: &str = "copepod.io/awaits-restore";
+/// They wait if the node does not have the volume's directory.
+pub const AWAITS_RESTORE_IF_LOST: &str = "if-lost";
+/// They wait in any case: a restore has begun, and may have been cut off.
+pub const AWAITS_RESTORE_UNTIL_DONE: &str = "until-done";
+
+/// zstd's default, which is faster than most disks.
+const COMPRESSION_LEVEL: i32 = 3;
+
+/// What a server asks of a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct VolumeTransfer {
+    pub namespace: String,
+    pub claim: String,
+    pub place: VolumePlace,
+    pub operation: VolumeOperation,
+}
+
+/// What a node says first.
+#[derive(Serialize, Deserialize)]
+pub struct NodeGreeting {
+    pub node: String,
+}
+
+/// Where the files of a volume are on a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum VolumePlace {
+    /// The directory of a volume of the local class.
+    Local { handle: String },
+    /// A directory of the machine.
+    Path { path: String },
+    /// A mount below the directory of a pod.
+    Mounted { pod: String, path: String },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum VolumeOperation {
+    /// With `deduplicates`, a chunk that has been sent is only named from then on.
+    Save {
+        deduplicates: bool,
+    },
+    Restore(RestoreOptions),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct RestoreOptions {
+    /// Files that are there may be replaced.
+    pub overwrite: bool,
+    /// Pods may be using the volume.
+    pub in_use: bool,
+    /// The node only says whether it would.
+    pub check: bool,
+    /// The size of the data, as far as it is known.
+    pub n_bytes: u64,
+}
+
+/// Sends the tree at `root`, without the chunks that the other side has. Files that were last changed before the second
+/// `settled`, and that it has too, are not even read.
+pub fn send_tree(root: &Path, link: &mut VolumeLink, deduplicates: bool, settled: i64) -> io::Result<()> {
+    let mut known = read_known(link)?;
+    let mut compressor = zstd::bulk::Compressor::new(COMPRESSION_LEVEL)?;
+    let mut visit = |record: ArchiveRecord, file: Option<&File>| {
+        link.queue(&record)?;
+        let (ArchiveRecord::Entry(TreeEntry { kind: TreeEntryKind::File { size, fingerprint }, .. }), Some(file)) =
+            (record, file)
+        else {
+            return Ok(());
+        };
+        if fingerprint.is_some_and(|fingerprint| known.contains(&fingerprint)) {
+            return link.queue(&ArchiveRecord::Unchanged).map(drop);
+        }
+        read_chunks(file, size, &mut |offset, bytes| {
+            let id = content_id(bytes);
+            let content = match deduplicates && !known.insert(id) {
+                true => ChunkContent::Known,
+                false => ChunkContent::Compressed(compressor.compress(bytes)?),
+            };
+            link.queue(&ArchiveRecord::Chunk(FileChunk { offset, length: bytes.len() as u32, id, content })).map(drop)
+        })
+    };
+    walk(root, settled, &mut visit)?;
+    link.send(&ArchiveRecord::End)
+}
+
+fn read_known(link: &mut VolumeLink) -> io::Result<HashSet<ContentId>> {
+    let mut known = HashSet::new();
+    loop {
+        match link.reader.read()? {
+            ArchiveRecord::Known(ids) if known.len() as u64 <= ENTRIES_MAX + CHUNKS_MAX => known.extend(ids),
+            ArchiveRecord::End => return Ok(known),
+            _ => return Err(malformed("a record is out of place")),
+        }
+    }
+}
+
+/// Refuses a restore into `root`, which need not exist, that would replace files unasked or fill the disk.
+pub fn check_restore(root: &Path, options: &RestoreOptions) -> io::Result<()> {
+    if root.exists() && !options.overwrite && !is_vacant(root).map_err(about(root.display()))? {
+        return Err(io::Error::other("it has files; --overwrite replaces them"));
+    }
+    let disk = statvfs(root.ancestors().find(|path| path.exists()).unwrap_or(Path::new(".")))?;
+    let free = disk.blocks_available().saturating_mul(disk.fragment_size());
+    if free < options.n_bytes {
+        let needed = options.n_bytes;
+        return Err(io::Error::other(format!("it needs {needed} bytes beside what is there, and {free} are free")));
+    }
+    Ok(())
+}
+
+/// Takes a tree from the link, to be committed. `begin` is called when its first record has arrived.
+pub fn receive_tree(
+    link: &mut VolumeLink,
+    begin: impl FnOnce() -> io::Result<TreeExtractor>,
+) -> io::Result<TreeExtractor> {
+    let mut record = link.reader.read()?;
+    let mut extractor = begin();
+    loop {
+        match (&record, &mut extractor) {
+            (ArchiveRecord::Checkpoint, Ok(_)) => link.send(&record)?,
+            // Only now does the other side listen for what has failed.
+            (ArchiveRecord::Checkpoint | ArchiveRecord::End, Err(_)) => return extractor,
+            (_, Err(_)) => (),
+            (_, Ok(writing)) => match writing.write(&record) {
+                Ok(true) => (),
+                Ok(false) => return extractor,
+                Err(error) => {
+                    extractor = Err(error);
+                    continue;
+                }
+            },
+        }
+        record = link.reader.read()?;
+    }
+}

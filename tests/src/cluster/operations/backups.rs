@@ -1,0 +1,132 @@
+//! Backups with their volumes: a cluster that loses every disk comes back with its data, and schedules say how they fare.
+
+use std::{fs, path::PathBuf};
+
+use serde_json::{Value, json};
+
+use super::{crash, directory, endpoint};
+use crate::cluster::harness::{LabCluster, string, text};
+
+/// A database that notes each of its starts in its volume.
+fn database() -> String {
+    let set = json!({
+        "apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "db"},
+        "spec": {
+            "replicas": 1, "serviceName": "db", "selector": {"matchLabels": {"app": "db"}},
+            "volumeClaimTemplates": [{
+                "metadata": {"name": "data"},
+                "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
+            }],
+            "template": {
+                "metadata": {"labels": {"app": "db"}},
+                "spec": {
+                    "terminationGracePeriodSeconds": 0, "securityContext": {"runAsUser": 1000},
+                    "containers": [{
+                        "name": "main", "image": "copepod.local/busybox:1",
+                        "command": ["sh", "-c", "echo started >> /data/log; sleep 3600"],
+                        "volumeMounts": [{"name": "data", "mountPath": "/data"}],
+                    }],
+                },
+            },
+        },
+    });
+    set.to_string()
+}
+
+/// The directory of the database's volume, if that is on `node`.
+fn volume(cluster: &LabCluster, node: &str) -> PathBuf {
+    let name = string(&cluster.get(&["pvc", "data-db-0"])["spec"]["volumeName"]);
+    cluster.directory().join(node).join("storage").join(name)
+}
+
+fn until_started(cluster: &LabCluster, node: &str, n_times: usize) {
+    let log = || fs::read_to_string(volume(cluster, node).join("log")).unwrap_or_default();
+    cluster.until("the database has started", || log() == "started\n".repeat(n_times));
+    cluster.until_ready("db", 1);
+}
+
+fn has_event(cluster: &LabCluster, reason: &str, words: &str) -> bool {
+    let events = cluster.items(&["events"]);
+    events.iter().any(|event| event["reason"] == reason && string(&event["message"]).contains(words))
+}
+
+#[test]
+fn servers_and_volumes_are_lost_and_come_back_from_a_repository() {
+    let cluster = LabCluster::up(1, 2);
+    cluster.apply(&database());
+    cluster.until_ready("db", 1);
+    let node = string(&cluster.get(&["pod", "db-0"])["spec"]["nodeName"]);
+    until_started(&cluster, &node, 1);
+    let table: Vec<u8> =
+        (0..300_000_u64).flat_map(|row| row.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes()).collect();
+    fs::write(volume(&cluster, &node).join("table"), &table).expect("written");
+    let [repository, stream] = ["backups/", "stream"].map(|name| cluster.directory().join(name).display().to_string());
+    cluster.ok(&["backup", &stream, "--volumes", "app=db"]);
+    cluster.ok(&["backup", "schedule", "often", &repository, "--volumes", "all"]);
+    let condition = || cluster.get(&["backupschedule", "often"])["status"]["conditions"][0].clone();
+    cluster.until("the first backup is taken at once", || condition()["status"] == "True");
+    let second = text(&cluster.try_run(&["backup", &repository, "--volumes", "all"]));
+    assert!(second.contains("default/data-db-0: 2 files, 2.3 MiB") && second.contains(" 0 bytes stored"), "{second}");
+    assert!(cluster.ok(&["restore", &repository, "--check"]).contains("default/data-db-0: 2 files"));
+    let refusal = cluster.fails(&["restore", &repository, "--volumes", "all", "--overwrite"]);
+    assert!(refusal.contains("pod db-0 is using it"), "{refusal}");
+    is_for_administrators(&cluster, &repository);
+
+    let lost = volume(&cluster, &node);
+    crash(&cluster, "s1");
+    fs::remove_dir_all(directory(&cluster, "s1")).expect("removed");
+    let founder = ["--data-dir", &directory(&cluster, "s1"), "--name", "s1", "--advertise", &endpoint(&cluster, "s1")];
+    cluster.ok(&[&["restore", &repository][..], &founder].concat());
+    cluster.ok(&["up", "--servers", "1", "--nodes", "2"]);
+    cluster.until("the schedule waits for people", || condition()["reason"] == "Suspended");
+    fs::remove_dir_all(&lost).expect("removed");
+    cluster.kubectl("delete pod db-0");
+    cluster.until("the pod says what it waits for", || has_event(&cluster, "FailedMount", "waits for its data"));
+    let resume =
+        |spec: Value| cluster.kubectl(&format!("patch backupschedule often --type merge -p {}", json!({"spec": spec})));
+    resume(json!({"suspend": false}));
+    cluster.until("the schedule shouts", || has_event(&cluster, "BackupIncomplete", "default/data-db-0 was not saved"));
+    assert_eq!(condition()["status"], "False");
+    assert!(cluster.fails(&["restore", &repository, "--volumes", "all"]).contains("it was not saved"));
+    let listed = cluster.ok(&["backup", "list", &repository]);
+    let whole = listed.lines().find(|line| line.contains(" 1/1 ")).and_then(|line| line.split(' ').next());
+    let restore = ["restore", &repository, "--id", whole.expect("a whole backup"), "--volumes", "all"];
+    assert!(cluster.ok(&[&restore[..], &["--check"]].concat()).contains("would be restored") && !lost.exists());
+    cluster.ok(&restore);
+    until_started(&cluster, &node, 2);
+    assert!(fs::read(lost.join("table")).expect("the table") == table);
+
+    // A claim that is gone is made again, on any node.
+    cluster.kubectl("scale statefulset db --replicas 0");
+    cluster.kubectl("delete pvc data-db-0");
+    let other = if node == "n1" { "n2" } else { "n1" };
+    cluster.ok(&["restore", &stream, "--volumes", "all", "--node", other]);
+    assert!(cluster.fails(&["restore", &stream, "--volumes", "all"]).contains("--overwrite"));
+    cluster.kubectl("scale statefulset db --replicas 1");
+    until_started(&cluster, other, 2);
+
+    let elsewhere = cluster.directory().join("elsewhere");
+    resume(json!({"destination": elsewhere}));
+    cluster.until("an edited schedule is refused", || has_event(&cluster, "BackupFailed", "spec.sealed"));
+    assert!(!elsewhere.exists());
+}
+
+/// Not even every right that roles can give is enough.
+fn is_for_administrators(cluster: &LabCluster, repository: &str) {
+    cluster.kubectl("create clusterrolebinding all --clusterrole=cluster-admin --serviceaccount=default:default");
+    let kubeconfig = cluster.directory().join("account.kubeconfig");
+    let mut settings: Value = serde_json::from_str(&cluster.kubectl("config view --raw -o json")).expect("JSON");
+    settings["users"][0]["user"] = json!({"token": cluster.kubectl("create token default").trim()});
+    fs::write(&kubeconfig, settings.to_string()).expect("written");
+    let account = ["--kubeconfig", kubeconfig.to_str().expect("a path")];
+    for words in [
+        &["backup", repository, "--volumes", "all"][..],
+        &["backup", "schedule", "own", repository],
+        &["restore", repository, "--volumes", "all", "--overwrite", "--in-use"],
+    ] {
+        let refusal = cluster.fails(&[words, &account].concat());
+        assert!(refusal.contains("only a certificate of the group"), "{refusal}");
+    }
+    let direct = cluster.try_kubectl(&[&["get", "--raw", "/copepod/v1/volume"][..], &account].concat());
+    assert!(text(&direct).contains("only a certificate of the group"), "{}", text(&direct));
+}
