@@ -9,6 +9,7 @@ pub mod certificates;
 pub mod cluster_network;
 pub mod compose;
 pub mod config_copies;
+pub mod csi;
 pub mod decode;
 mod error_chain;
 pub mod ingress;

@@ -33,6 +33,9 @@ pub const PVC_PROTECTION_FINALIZER: &str = "kubernetes.io/pvc-protection";
 /// Keeps a volume while it is bound to a claim.
 pub const PV_PROTECTION_FINALIZER: &str = "kubernetes.io/pv-protection";
 
+/// Keeps a VolumeAttributesClass while a volume or a claim names it.
+pub const VAC_PROTECTION_FINALIZER: &str = "kubernetes.io/vac-protection";
+
 /// Keeps a volume until its node has removed its files.
 pub const FILES_FINALIZER: &str = "local.copepod.io/files";
 
@@ -161,6 +164,8 @@ pub fn suits(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option
     let size = size(has);
     let fits = has.storage_class_name.as_deref().unwrap_or_default()
         == asks.storage_class_name.as_deref().unwrap_or_default()
+        && has.volume_attributes_class_name.as_deref().unwrap_or_default()
+            == asks.volume_attributes_class_name.as_deref().unwrap_or_default()
         && mode(&has.volume_mode) == mode(&asks.volume_mode)
         && asks.access_modes.iter().flatten().all(|mode| modes.contains(mode))
         && selector.matches(&labels)
@@ -176,6 +181,11 @@ pub fn size(spec: &PersistentVolumeSpec) -> Quantity {
 pub fn requested_size(claim: &PersistentVolumeClaim) -> Quantity {
     let resources = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref());
     amount(resources.and_then(|resources| resources.requests.as_ref()))
+}
+
+/// The size that the claim's pods have. While its volume grows, that is ahead of it.
+pub fn capacity(claim: &PersistentVolumeClaim) -> Quantity {
+    amount(claim.status.as_ref().and_then(|status| status.capacity.as_ref()))
 }
 
 type Amounts = std::collections::BTreeMap<String, k8s_openapi::apimachinery::pkg::api::resource::Quantity>;

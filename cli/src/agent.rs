@@ -133,7 +133,12 @@ pub async fn run(agent: AgentRunArgs, stop: CancellationToken) -> CliResult {
         Some(_) => agent.place.data_dir.join("device-plugins"),
         None => DEVICE_PLUGINS.into(),
     };
+    let kubelet_dir = match agent.cgroup {
+        Some(_) => agent.place.data_dir.join("kubelet"),
+        None => copepod_node_agent::KUBELET_DIRECTORY.into(),
+    };
     let config = AgentConfig {
+        kubelet_dir: Some(kubelet_dir),
         cgroup: agent.cgroup.unwrap_or_else(|| name.clone()),
         name,
         data_dir: agent.place.data_dir,

@@ -17,6 +17,7 @@ use k8s_openapi::{
     api::{
         core::v1::{Namespace, PersistentVolume, Pod, Secret, Service},
         networking::v1::NetworkPolicy,
+        storage::v1::VolumeAttachment,
     },
 };
 use tokio::sync::{Notify, watch};
@@ -298,15 +299,28 @@ impl NodeAgent {
                 uid = pod.uid,
                 "stopping a pod that nobody asked for"
             );
-            let found = self.claim(&pod.uid);
-            let mut object = Pod::default();
-            object.metadata.name = Some(pod.name);
-            object.metadata.namespace = Some(pod.namespace);
-            object.metadata.uid = Some(pod.uid.clone());
-            let handle = worker::spawn(self.machine.clone(), Arc::new(object), false, found);
-            let _ = handle.messages.send(WorkerMessage::Vanished);
-            self.workers().insert(pod.uid, handle);
+            self.remove_pod(pod);
         }
+    }
+
+    /// Unmounts the volumes of drivers that no pod has, as when the journal was lost. Called once the control plane has
+    /// sent its assignments.
+    pub fn unmount_orphaned_volumes(&self) {
+        for uid in self.machine.csi.pods().into_iter().filter(|uid| self.worker(uid).is_none()) {
+            self.remove_pod(PodRef { namespace: String::new(), name: uid.clone(), uid });
+        }
+    }
+
+    /// Removes what is left of a pod whose object is not known.
+    fn remove_pod(&self, pod: PodRef) {
+        let found = self.claim(&pod.uid);
+        let mut object = Pod::default();
+        object.metadata.name = Some(pod.name);
+        object.metadata.namespace = Some(pod.namespace);
+        object.metadata.uid = Some(pod.uid.clone());
+        let handle = worker::spawn(self.machine.clone(), Arc::new(object), false, found);
+        let _ = handle.messages.send(WorkerMessage::Vanished);
+        self.workers().insert(pod.uid, handle);
     }
 
     /// Removes the files of released volumes: of all, or of those in `changed`.
@@ -322,15 +336,19 @@ impl NodeAgent {
 
     fn notify_config_changes(&self, places: &BTreeSet<AssignedObjectKey>) {
         const NAMED_BY_PODS: [&str; 5] =
-            ["configmaps", "secrets", "persistentvolumeclaims", "persistentvolumes", "pushedimages"];
+            ["configmaps", "secrets", "persistentvolumeclaims", "csidrivers", "pushedimages"];
         if places.iter().any(|place| place.plural == "pushedimages") {
             self.machine.pushed.changed.notify_one();
         }
-        let mut named = places.iter().filter(|place| NAMED_BY_PODS.contains(&place.plural.as_str())).peekable();
-        if named.peek().is_none() {
+        if places.iter().any(|place| place.plural == "volumeattachments") {
+            self.machine.csi.attachments.send_replace(());
+        }
+        let claims: Vec<AssignedObjectKey> = places.iter().filter_map(|place| self.claim_behind(place)).collect();
+        let named = places.iter().filter(|place| NAMED_BY_PODS.contains(&place.plural.as_str()));
+        let named: Vec<&AssignedObjectKey> = named.chain(&claims).collect();
+        if named.is_empty() {
             return;
         }
-        let named: Vec<&AssignedObjectKey> = named.collect();
         for handle in self.workers().values() {
             let (pod, spec) = {
                 let view = handle.view.borrow();
@@ -341,6 +359,20 @@ impl NodeAgent {
                 let _ = handle.messages.send(WorkerMessage::Configuration);
             }
         }
+    }
+
+    /// The claim by which pods know a volume, or the attachment of one.
+    fn claim_behind(&self, place: &AssignedObjectKey) -> Option<AssignedObjectKey> {
+        let volume = match place.plural.as_str() {
+            "persistentvolumes" => place.name.clone(),
+            "volumeattachments" => {
+                let attachment: VolumeAttachment = self.machine.object(&place.plural, "", &place.name)?;
+                attachment.spec.source.persistent_volume_name?
+            }
+            _ => return None,
+        };
+        let claim = persistent_volumes::claim_of_volume(&self.machine.object("persistentvolumes", "", &volume)?)?;
+        Some(AssignedObjectKey::new("persistentvolumeclaims", claim.namespace(), claim.name()))
     }
 
     /// Decodes changed objects of the data path; true if there are any.
@@ -442,7 +474,7 @@ impl NodeAgent {
         loop {
             for uid in self.machine.tokens.due().await {
                 match self.worker(&uid) {
-                    Some(worker) => drop(worker.messages.send(WorkerMessage::Tokens)),
+                    Some(worker) => drop(worker.messages.send(WorkerMessage::RefreshVolumes)),
                     None => self.machine.tokens.forget(&uid),
                 }
             }
@@ -497,8 +529,7 @@ fn refers_to(pod: &Pod, place: &AssignedObjectKey) -> bool {
     match place.plural.as_str() {
         "persistentvolumeclaims" => return persistent_volumes::claims(pod).any(|(_, claim, _)| claim == place.name),
         "pushedimages" => return pushed::is_named_by(pod, &place.name),
-        // Only the claim names its volume, so this takes all pods with claims. Volumes are few.
-        "persistentvolumes" => return persistent_volumes::claims(pod).next().is_some(),
+        "csidrivers" => return copepod_volumes::may_need_driver(pod),
         _ => {}
     }
     let (config_maps, secrets) = copepod_volumes::references(pod);

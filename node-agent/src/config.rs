@@ -27,6 +27,8 @@ pub struct AgentConfig {
     pub log_root: PathBuf,
     /// The directory in which device plugins look for the node; `None` for a hollow node.
     pub device_plugins: Option<PathBuf>,
+    /// What pods and CSI drivers know as `/var/lib/kubelet`; `None` for a hollow node.
+    pub kubelet_dir: Option<PathBuf>,
     /// The port of the kubelet API (`kubelet_api`); `None` for a hollow node.
     pub api_port: Option<u16>,
     /// The directory with the manifests of static pods.
@@ -74,6 +76,7 @@ impl AgentConfig {
             log_root: data_dir.join("var/log"),
             data_dir,
             device_plugins: None,
+            kubelet_dir: None,
             api_port: None,
             static_pods: None,
             server: None,
@@ -104,6 +107,11 @@ impl AgentConfig {
 
 pub fn pod_dir(data_dir: &Path, uid: &str) -> PathBuf {
     data_dir.join("pods").join(uid)
+}
+
+/// The directory that says which volumes CSI drivers have mounted since the machine started.
+pub fn csi_markers(run_dir: &Path) -> PathBuf {
+    run_dir.join("memory/csi")
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -23,6 +23,7 @@ mod request_attributes;
 mod serving_certificate;
 mod stats;
 mod summary;
+mod volume_stats;
 
 use std::{collections::BTreeMap, convert::Infallible, io, sync::Arc};
 
@@ -40,11 +41,8 @@ use serde_json::Value;
 use tonic::Streaming;
 
 use self::{
-    auth::DelegatedAuth,
-    ephemeral_storage::EphemeralStorageScanner,
-    request::KubeletRequest,
-    stats::NodeStatsSnapshot,
-    summary::{CpuRates, PendingStatfs},
+    auth::DelegatedAuth, ephemeral_storage::EphemeralStorageScanner, request::KubeletRequest, stats::NodeStatsSnapshot,
+    summary::CpuRates, volume_stats::PendingStatfs,
 };
 pub use self::{container_metrics::ContainerRunMetrics, listener::KubeletListener, probe_metrics::ProbeMetrics};
 use crate::{

@@ -14,6 +14,7 @@ pub mod backends;
 mod config;
 mod container_logs;
 mod control_plane;
+mod csi;
 mod host;
 mod images;
 mod kubelet_api;
@@ -26,10 +27,11 @@ mod streaming;
 mod tests;
 
 pub use backends::embedded::{run, tear_down_network};
-pub use config::{AgentConfig, AgentError, RuntimeChoice};
+pub use config::{AgentConfig, AgentError, RuntimeChoice, csi_markers};
 pub use container_logs::directories::remove_all as remove_logs;
 pub use control_plane::connection_state::AgentConnectionState;
 pub use control_plane::node_identity::has_joined;
+pub use copepod_csi::KUBELET_DIRECTORY;
 pub use copepod_network::{NetworkLayout, TunnelMode, firewall};
 pub use copepod_volumes::mounts_below;
 pub use host::eviction::{

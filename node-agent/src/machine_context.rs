@@ -2,7 +2,8 @@
 
 use std::{
     collections::BTreeMap,
-    path::PathBuf,
+    io,
+    path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
@@ -17,7 +18,7 @@ use copepod_api::{
 };
 use copepod_devices::DeviceManager;
 use copepod_pods::{downward_api::DownwardApiValues, env, spec};
-use copepod_volumes::PreparedVolumes;
+use copepod_volumes::{PreparedVolume, PreparedVolumes};
 use k8s_openapi::{
     Metadata,
     api::{
@@ -33,6 +34,7 @@ use k8s_openapi::{
 use crate::{
     backends::interfaces::{AgentBackends, ClusterNetworkState, PodRef},
     control_plane::{event_recorder::EventRecorder, status_manager::StatusManager},
+    csi::NodeCsi,
     host::node_conditions::NodeConditions,
     images::{image_volumes::ImageVolumePaths, pushed::NodePushedImages},
     kubelet_api::KubeletApi,
@@ -73,6 +75,7 @@ pub struct MachineContext {
     pub conditions: NodeConditions,
     pub tokens: ServiceAccountTokens,
     pub storage: Arc<LocalVolumes>,
+    pub csi: NodeCsi,
     pub pushed: NodePushedImages,
     pub host_ports: HostPortClaims,
     /// The unsafe sysctls that pods may set.
@@ -126,7 +129,7 @@ impl MachineContext {
         api.into_iter().chain(own.map(|(_, service)| service)).map(|service| service.0.clone()).collect()
     }
 
-    fn object<T: FromJson>(&self, plural: &str, namespace: &str, name: &str) -> Option<T> {
+    pub fn object<T: FromJson>(&self, plural: &str, namespace: &str, name: &str) -> Option<T> {
         let bytes: Bytes = self.assignments().get(&AssignedObjectKey::new(plural, namespace, name))?.clone();
         T::from_json(&bytes)
             .map_err(|error| tracing::warn!(plural, namespace, name, %error, "an object cannot be decoded"))
@@ -266,6 +269,14 @@ impl copepod_volumes::VolumeSources for PodSources<'_> {
 
     fn image(&self, volume: &str) -> Option<PathBuf> {
         self.images.get(volume).cloned()
+    }
+
+    fn published(&self, volume: &str) -> Option<PreparedVolume> {
+        self.volumes.get(volume).cloned()
+    }
+
+    fn host_path(&self, named: &Path) -> io::Result<PathBuf> {
+        self.machine.csi.host_path(named)
     }
 
     fn storage_dir(&self) -> PathBuf {

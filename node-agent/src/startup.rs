@@ -28,6 +28,7 @@ use crate::{
         session::{self, ControlPlaneSession},
         status_manager::StatusManager,
     },
+    csi::{self, NodeCsi},
     host::{eviction_manager, handover, node_conditions::NodeConditions, node_info, node_shutdown},
     images::{node_images, pushed},
     kubelet_api::{self, KubeletApi},
@@ -160,6 +161,7 @@ pub(crate) async fn run_agent(
         () = static_pods.keep(&agent) => (),
         () = node_images::report_images(&agent.machine) => (),
         () = pushed::keep(&agent.machine) => (),
+        () = csi::serve(&agent) => (),
         () = kubelet_api::serve(listener, agent.clone()) => (),
         () = device_plugins::serve(&agent.machine, config.device_plugins.as_deref()) => (),
         // The final statuses of pods that end with their machine must still reach the control plane.
@@ -215,6 +217,7 @@ fn open_machine(
         conditions: NodeConditions::new(Timestamp::now()),
         tokens: ServiceAccountTokens::default(),
         storage: Arc::new(LocalVolumes::new(&config.data_dir)),
+        csi: NodeCsi::new(config),
         pushed: pushed::NodePushedImages::new(config),
         host_ports: HostPortClaims::default(),
         sysctls: config.allowed_sysctls.clone(),

@@ -16,6 +16,8 @@ const CONTRACTS: &[(&str, &str, HowToMake)] = &[
     ("node-agent/devices/plugins.proto", "node-agent/devices/src/proto.rs", || {
         tonic_prost_build::configure().generate_default_stubs(true)
     }),
+    ("node-agent/csi/csi.proto", "node-agent/csi/src/proto.rs", || tonic_prost_build::configure().btree_map(".")),
+    ("node-agent/csi/registration.proto", "node-agent/csi/src/registration.rs", tonic_prost_build::configure),
 ];
 
 fn ours() -> tonic_prost_build::Builder {

@@ -11,4 +11,5 @@ mod harness;
 mod nodes;
 mod operations;
 mod released;
+mod storage;
 pub(crate) mod workloads;

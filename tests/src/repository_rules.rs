@@ -81,12 +81,13 @@ const CRATES: &[CrateRule] = &[
     impure("images", &["api"]),
     impure("network", &[]),
     impure("volumes", &["api"]),
+    impure("csi", &["api", "volumes"]),
     impure("devices", &[]),
     impure("gateway", &["routes"]),
     impure(
         "node-agent",
         &[
-            "api", "routes", "proto", "identity", "archive", "pods", "runtime", "images", "network", "volumes",
+            "api", "routes", "proto", "identity", "archive", "pods", "runtime", "images", "network", "volumes", "csi",
             "devices", "gateway",
         ],
     ),
@@ -110,7 +111,7 @@ const CRATES: &[CrateRule] = &[
             "backup",
         ],
     ),
-    impure("tests", &["api", "store", "registry", "scheduler", "controllers"]),
+    impure("tests", &["api", "store", "registry", "scheduler", "controllers", "csi"]),
     impure("bench", &["api", "store", "replica", "scheduler", "identity", "control-plane", "node-agent"]),
     impure(
         "simulation",
@@ -206,7 +207,15 @@ const FOREIGN_WORDS_MAY_STAND_IN: &[&str] = &["Cargo.lock", "api/facts/", "contr
 const FOREIGN_PLACES: &[&str] = &["/tw/pmt/", "/tegrat/pmt/", "/krow/"];
 
 /// What other projects have named.
-const GENERATED_OR_FOREIGN: &[&str] = &["proto/src/", "cri/proto.rs", "devices/src/proto.rs", "stand-ins/", "fuzz/"];
+const GENERATED_OR_FOREIGN: &[&str] = &[
+    "proto/src/",
+    "cri/proto.rs",
+    "devices/src/proto.rs",
+    "csi/src/proto.rs",
+    "csi/src/registration.rs",
+    "stand-ins/",
+    "fuzz/",
+];
 
 #[test]
 fn crates_use_only_the_crates_below_them() {

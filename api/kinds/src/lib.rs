@@ -60,5 +60,9 @@ from_json! {
     policy::PodDisruptionBudget,
     rbac::ClusterRole,
     scheduling::PriorityClass,
+    storage::CSIDriver,
+    storage::CSINode,
+    storage::CSIStorageCapacity,
     storage::StorageClass,
+    storage::VolumeAttachment,
 }

@@ -14,6 +14,8 @@ pub fn stop(names: &[String]) -> CliResult {
         }
         if member.role == LabRole::Node {
             node_cleanup::end_containers(&member.run_directory, &member.cgroup)?;
+            // A machine that starts has no volume mounted.
+            let _ = std::fs::remove_dir_all(copepod_node_agent::csi_markers(&member.run_directory));
         }
         ledger.write(&lab)?;
         println!("{} is off", member.name);

@@ -108,4 +108,7 @@ pub const ALL: &[Controller] = &[
     policy::resourcequota::CONTROLLER,
     storage::persistentvolumeclaim::CONTROLLER,
     storage::persistentvolume::CONTROLLER,
+    storage::attach::CONTROLLER,
+    storage::detach::CONTROLLER,
+    storage::attributes_class::CONTROLLER,
 ];

@@ -1,4 +1,10 @@
-//! Controllers that bind PersistentVolumes and PersistentVolumeClaims to each other.
+//! Controllers that bind PersistentVolumes and PersistentVolumeClaims to each other, and attach volumes to nodes.
 
+pub mod attach;
+pub mod attributes_class;
+mod claim_users;
+pub mod detach;
 pub mod persistentvolume;
 pub mod persistentvolumeclaim;
+#[cfg(test)]
+mod tests;

@@ -117,7 +117,7 @@ impl Nodes for NodeService {
             |pod: &&Arc<Object>| pod.meta.uid == token_request.uid && pod.node.as_deref() == Some(node.as_str());
         let pod =
             view.object(&key).filter(runs_here).ok_or_else(|| Status::not_found("no such pod runs on this node"))?;
-        if !references::projects_token(pod, &token_request.audience) {
+        if !references::needs_token(&view, pod, &token_request.audience) {
             return Err(Status::permission_denied("the pod has no volume that shows such a token"));
         }
         let issued = self.issuer.pod_token(&view, pod, &token_request.audience, token_request.expiration_seconds);

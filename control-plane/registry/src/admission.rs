@@ -4,6 +4,7 @@
 //! To add a plugin, write it in a file here and add a line to `PLUGINS`. The pipeline runs the plugins for writes of
 //! all kinds (`pipeline.rs` draws the order).
 
+mod claim_resize;
 mod default_class;
 mod default_toleration_seconds;
 mod disabled_fields;
@@ -59,6 +60,7 @@ const PLUGINS: &[AdmissionPlugin] = &[
     default_toleration_seconds::PLUGIN,
     default_class::PLUGIN,
     storage_object_in_use_protection::PLUGIN,
+    claim_resize::PLUGIN,
     pod_security::PLUGIN,
     resource_quota::PLUGIN,
 ];

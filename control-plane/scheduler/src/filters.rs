@@ -10,6 +10,7 @@ mod node_affinity;
 mod node_ports;
 mod node_resources;
 mod node_unschedulable;
+pub mod node_volume_limits;
 pub mod pod_topology_spread;
 mod taint_toleration;
 pub mod volume_binding;
@@ -50,8 +51,13 @@ pub const FIXED: &[Filter] = &[node_unschedulable::FILTER, node_affinity::FILTER
 /// relies on two rules. A placed pod changes the result for its own node only. A node that has refused a pod of the
 /// class also refuses the rest of the class. `could_fit` calls these filters without any `PreFilterState`, to see
 /// whether a change of a node can help a waiting pod; they must then judge the node alone.
-pub const CHANGING: &[Filter] =
-    &[node_resources::FILTER, node_ports::FILTER, volume_binding::FILTER, dynamic_resources::FILTER];
+pub const CHANGING: &[Filter] = &[
+    node_resources::FILTER,
+    node_ports::FILTER,
+    volume_binding::FILTER,
+    node_volume_limits::FILTER,
+    dynamic_resources::FILTER,
+];
 
 /// Filters that count other pods on the node and in its topology domains.
 ///

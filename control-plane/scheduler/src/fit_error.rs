@@ -34,6 +34,10 @@ pub enum FilterReason<'a> {
     Volume,
     /// The node has no free volume for a claim, and none can be made there.
     NoVolume,
+    /// The driver has no room for a new volume where the node is.
+    NoStorage,
+    /// The node has as many volumes of a driver as it can take.
+    VolumeLimit,
     /// The node cannot use the devices of the pod.
     Device,
 }
@@ -62,6 +66,8 @@ impl FilterReason<'_> {
             FilterReason::Claim(obstacle) => obstacle,
             FilterReason::Volume => "node(s) didn't match PersistentVolume's node affinity",
             FilterReason::NoVolume => "node(s) didn't find available persistent volumes to bind",
+            FilterReason::NoStorage => "node(s) did not have enough free storage",
+            FilterReason::VolumeLimit => "node(s) exceed max volume count",
             FilterReason::Device => "node(s) cannot use the devices that were allocated",
             FilterReason::Cordoned => "node(s) were unschedulable",
             FilterReason::NodeAffinity => "node(s) didn't match Pod's node affinity/selector",
@@ -81,8 +87,8 @@ impl FilterReason<'_> {
     /// Whether `detail` can say what this very node lacks.
     fn has_detail(&self) -> bool {
         use FilterReason::{
-            Claim, Device, ExistingAntiAffinity, NoVolume, NodeAffinity, PodAffinity, PodAntiAffinity, TopologySpread,
-            Volume,
+            Claim, Device, ExistingAntiAffinity, NoStorage, NoVolume, NodeAffinity, PodAffinity, PodAntiAffinity,
+            TopologySpread, Volume, VolumeLimit,
         };
         !matches!(
             self,
@@ -94,6 +100,8 @@ impl FilterReason<'_> {
                 | Claim(_)
                 | Volume
                 | NoVolume
+                | NoStorage
+                | VolumeLimit
                 | Device
         )
     }

@@ -21,7 +21,7 @@ mod tests;
 use std::{collections::BTreeSet, sync::Arc};
 
 use copepod_api::{
-    Key, NamespacedName, Object, Plan, Resource, Revision, Timestamp, k8s_openapi::api::core::v1::Pod, resource,
+    Key, NamespacedName, Object, Plan, Resource, Revision, Timestamp, csi, k8s_openapi::api::core::v1::Pod, resource,
 };
 use copepod_store::{View, WatchEvent, WatchEventKind};
 
@@ -41,8 +41,15 @@ const NAME: &str = "default-scheduler";
 const AWAITS_VOLUMES: &str = "WaitingForVolumes";
 
 /// These decide where pods with claims for volumes or devices can run.
-const CLAIM_RESOURCES: [Resource; 4] =
-    [resource::PERSISTENT_VOLUME_CLAIMS, resource::PERSISTENT_VOLUMES, resource::STORAGE_CLASSES, RESOURCE_CLAIMS];
+const CLAIM_RESOURCES: [Resource; 7] = [
+    resource::PERSISTENT_VOLUME_CLAIMS,
+    resource::PERSISTENT_VOLUMES,
+    resource::STORAGE_CLASSES,
+    csi::CSI_DRIVERS,
+    csi::CSI_NODES,
+    csi::CSI_STORAGE_CAPACITIES,
+    RESOURCE_CLAIMS,
+];
 
 /// Places pods on nodes.
 #[derive(Default)]

@@ -31,6 +31,11 @@ pub async fn create<T: DeserializeOwned>(server: Option<Channel>, path: &str, ob
     ask(server, Method::POST, path, Body::new(object.to_string())).await
 }
 
+/// Sends a JSON merge patch, and returns the object after it.
+pub async fn merge(server: Option<Channel>, path: &str, patch: &Value) -> Result<Value, ApiError> {
+    ask(server, Method::PATCH, path, Body::new(patch.to_string())).await
+}
+
 /// A request whose answer is no object, and may take its time.
 pub async fn bytes(server: Option<Channel>, method: Method, path: &str, patience: Duration) -> Result<Bytes, ApiError> {
     exchange(server, method, path, Body::empty(), patience).await
@@ -55,8 +60,9 @@ async fn exchange(
 ) -> Result<Bytes, ApiError> {
     let unanswered = |why: &dyn Display| ApiError::Unanswered(why.to_string());
     let server = server.ok_or_else(|| unanswered(&"none is connected"))?;
+    let content_type = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
     let request = Request::builder().method(method).uri(path);
-    let request = request.header("content-type", "application/json").header("accept", "application/json");
+    let request = request.header("content-type", content_type).header("accept", "application/json");
     let request = request.body(body).map_err(|error| unanswered(&error))?;
     let answer = async {
         let answer = server.oneshot(request).await.map_err(|error| unanswered(&error))?;

@@ -284,6 +284,7 @@ impl<'a> OpenSession<'a> {
             // Only now the agent knows which pods are still assigned to this node, and so may be reported.
             agent.machine.reports.resend_all(Instant::now().into_std());
             agent.remove_volumes(None);
+            agent.unmount_orphaned_volumes();
             self.has_assignments = true;
         }
         Ok(())

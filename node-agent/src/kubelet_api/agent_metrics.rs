@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::{
     metrics_page::MetricsPage,
     stats::NodeStatsSnapshot,
-    summary::{self, MountedClaim},
+    volume_stats::{self, MountedClaim},
 };
 use crate::{AgentConfig, agent::NodeAgent, host::node_info::KUBELET_VERSION};
 
@@ -16,7 +16,7 @@ const TICKS: f64 = 100.0;
 
 pub async fn page(agent: &NodeAgent) -> String {
     let scene = NodeStatsSnapshot::of(agent).await;
-    let claims = summary::claims(agent, &scene).await;
+    let claims = volume_stats::claims(agent, &scene).await;
     let mut page = MetricsPage::default();
     page.family("kubernetes_build_info", "gauge", "The version of Kubernetes that this node speaks.");
     page.sample("kubernetes_build_info", &[("git_version", KUBELET_VERSION)], 1, None);

@@ -4,38 +4,26 @@
 use std::{
     collections::BTreeMap,
     fs,
-    path::PathBuf,
     sync::{Mutex, PoisonError},
     time::Duration,
 };
 
 use copepod_api::{
-    Timestamp, persistent_volumes,
+    Timestamp,
     time::{SignedDuration, rfc3339},
 };
 use copepod_runtime::stats::{CgroupStats, InterfaceStats};
-use copepod_volumes::{PreparedVolumes, VolumeSources, own_volume};
-use k8s_openapi::api::core::v1::Pod;
-use nix::sys::statvfs::{Statvfs, statvfs};
 use serde_json::{Value, json};
-use tokio::task::JoinHandle;
 
 use super::{
     metrics_page::{MetricsPage, seconds},
     stats::{ContainerStatsSnapshot, NodeStatsSnapshot, PodStatsSnapshot},
+    volume_stats::{FileSystemUsage, claims, statfs_in_time},
 };
-use crate::{
-    agent::NodeAgent,
-    host::eviction_manager,
-    images::image_volumes::ImageVolumePaths,
-    machine_context::{MachineContext, PodSources},
-};
+use crate::{agent::NodeAgent, host::eviction_manager};
 
 /// The shortest time between two samples for a CPU rate. Over a shorter time the result would mean nothing.
 const SPAN_MIN: SignedDuration = SignedDuration::from_secs(1);
-
-/// How long statfs may take. On a network file system it may never return.
-const FILES_MAX: Duration = Duration::from_secs(5);
 
 /// The CPU times at the last request, and the rates until then.
 #[derive(Default)]
@@ -99,7 +87,7 @@ pub async fn document(agent: &NodeAgent, scene: &NodeStatsSnapshot, is_short: bo
         let written = agent.machine.kubelet.walks.of(&agent.machine, scene).await;
         let disk = statfs_in_time(&agent.machine.kubelet.silent, agent.machine.data_dir.clone())
             .await
-            .map(|disk| file_system_stats(&disk, &at))
+            .map(|disk| FileSystemUsage::of(&disk).told(&at))
             .unwrap_or_default();
         node["fs"] = disk.clone();
         node["runtime"] = json!({"imageFs": disk});
@@ -189,117 +177,6 @@ fn started() -> Timestamp {
     Timestamp::now() - Duration::from_secs(seconds as u64)
 }
 
-/// The state of the file system at a path.
-async fn statfs_in_time(silent: &PendingStatfs, path: PathBuf) -> Option<Statvfs> {
-    let silent = || silent.0.lock().unwrap_or_else(PoisonError::into_inner);
-    if silent().get(&path).is_some_and(|statfs_call| !statfs_call.is_finished()) {
-        return None;
-    }
-    let mut statfs_call = tokio::task::spawn_blocking({
-        let path = path.clone();
-        move || statvfs(&path)
-    });
-    match tokio::time::timeout(FILES_MAX, &mut statfs_call).await {
-        Ok(answered) => answered.ok()?.ok(),
-        Err(_) => {
-            silent().insert(path, statfs_call);
-            None
-        }
-    }
-}
-
-/// Calls of statfs that have not returned yet. Each of them blocks a thread, so there is at most one per path.
-#[derive(Default)]
-pub struct PendingStatfs(Mutex<BTreeMap<PathBuf, JoinHandle<nix::Result<Statvfs>>>>);
-
-fn file_system_stats(files: &Statvfs, at: &str) -> Value {
-    json!({
-        "time": at, "availableBytes": left(files), "capacityBytes": whole(files), "usedBytes": whole(files) - free(files),
-        "inodesFree": files.files_free(), "inodes": files.files(), "inodesUsed": files.files() - files.files_free(),
-    })
-}
-
-fn whole(files: &Statvfs) -> u64 {
-    files.blocks().saturating_mul(files.fragment_size())
-}
-
-fn free(files: &Statvfs) -> u64 {
-    files.blocks_free().saturating_mul(files.fragment_size())
-}
-
-fn left(files: &Statvfs) -> u64 {
-    files.blocks_available().saturating_mul(files.fragment_size())
-}
-
-/// A mounted claim of a pod.
-pub struct MountedClaim {
-    uid: String,
-    volume: String,
-    pub namespace: String,
-    pub name: String,
-    files: Statvfs,
-}
-
-impl MountedClaim {
-    fn told(&self, at: &str) -> Value {
-        let mut told = file_system_stats(&self.files, at);
-        told["name"] = json!(self.volume);
-        told["pvcRef"] = json!({"name": self.name, "namespace": self.namespace});
-        told
-    }
-
-    /// The metrics that alerts about full volumes use.
-    pub fn numbers(&self) -> [(&'static str, &'static str, u64); 6] {
-        let files = &self.files;
-        [
-            ("kubelet_volume_stats_capacity_bytes", "Size of a volume.", whole(files)),
-            ("kubelet_volume_stats_available_bytes", "Bytes that can be written.", left(files)),
-            ("kubelet_volume_stats_used_bytes", "Bytes in use.", whole(files) - free(files)),
-            ("kubelet_volume_stats_inodes", "Files that can be there at most.", files.files()),
-            ("kubelet_volume_stats_inodes_free", "Files that can still be made.", files.files_free()),
-            ("kubelet_volume_stats_inodes_used", "Files that are there.", files.files() - files.files_free()),
-        ]
-    }
-}
-
-/// The claims of all running pods, with the usage of their volumes.
-pub async fn claims(agent: &NodeAgent, scene: &NodeStatsSnapshot) -> Vec<MountedClaim> {
-    let mut found = Vec::new();
-    for seen in &scene.pods {
-        for (volume, name) in claims_of_pod(&seen.spec) {
-            let Some(path) = place(&agent.machine, &seen.spec, &name) else { continue };
-            let Some(files) = statfs_in_time(&agent.machine.kubelet.silent, path).await else { continue };
-            let (uid, namespace) = (seen.pod.uid.clone(), seen.pod.namespace.clone());
-            found.push(MountedClaim { uid, volume, namespace, name, files });
-        }
-    }
-    found
-}
-
-/// The volumes of a pod with their claims.
-fn claims_of_pod(pod: &Pod) -> Vec<(String, String)> {
-    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    let claim = |volume: &k8s_openapi::api::core::v1::Volume| match (&volume.persistent_volume_claim, &volume.ephemeral)
-    {
-        (Some(source), _) => Some(source.claim_name.clone()),
-        (None, Some(_)) => Some(persistent_volumes::ephemeral_claim_name(pod.metadata.name.as_deref()?, &volume.name)),
-        _ => None,
-    };
-    volumes.filter_map(|volume| Some((volume.name.clone(), claim(volume)?))).collect()
-}
-
-/// The path of a claim's volume on this machine.
-fn place(machine: &MachineContext, pod: &Pod, claim: &str) -> Option<PathBuf> {
-    let sources =
-        PodSources { machine, pod, pod_ips: &[], images: &ImageVolumePaths::new(), volumes: &PreparedVolumes::new() };
-    let spec = sources.persistent_volume(claim).ok()?.spec?;
-    if let Some((_, name)) = persistent_volumes::local(&spec) {
-        return own_volume(machine.storage.dir(), name);
-    }
-    let path = spec.host_path.map(|source| source.path).or_else(|| spec.local.map(|source| source.path));
-    path.map(PathBuf::from)
-}
-
 /// A metric: the end of its name, its type, its help text, and how to read it.
 type Number = (&'static str, &'static str, &'static str, fn(&CgroupStats) -> Option<f64>);
 
@@ -368,15 +245,6 @@ mod tests {
         assert_eq!(ask(2, 9_000), Some(2_000));
         assert_eq!(ask(2, 9_900), Some(2_000), "too soon to say anything new");
         assert_eq!(ask(3, 1), None, "it began anew");
-    }
-
-    #[test]
-    fn the_claims_of_a_pod_are_those_that_it_names_and_its_own() {
-        let pod = json!({"metadata": {"name": "w"}, "spec": {"containers": [], "volumes": [
-            {"name": "a", "persistentVolumeClaim": {"claimName": "data"}}, {"name": "b", "ephemeral": {}}, {"name": "c"},
-        ]}});
-        let claims = claims_of_pod(&serde_json::from_value(pod).unwrap());
-        assert_eq!(claims, [("a".to_owned(), "data".to_owned()), ("b".to_owned(), "w-b".to_owned())]);
     }
 
     #[test]

@@ -13,6 +13,7 @@ use crate::{
         SandboxNetwork, SandboxSpec, StartError,
     },
     container_logs::{directories, retained},
+    csi,
     images::{self, image_volumes},
     machine_context::{MachineContext, PodSources},
     pods::{
@@ -39,14 +40,9 @@ pub async fn prepare_volumes(
 ) -> Result<PreparedVolumes, VolumeError> {
     machine.tokens.obtain(&pod).await;
     let images = image_volumes::mount(&machine, &pod).await?;
+    let published = csi::mount(&machine, &pod).await?;
     let work = move || {
-        let sources = PodSources {
-            machine: &machine,
-            pod: &pod,
-            pod_ips: &ips,
-            images: &images,
-            volumes: &PreparedVolumes::new(),
-        };
+        let sources = PodSources { machine: &machine, pod: &pod, pod_ips: &ips, images: &images, volumes: &published };
         let version = Timestamp::now().as_nanosecond().to_string();
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let homes = PodDirectories { disk: &machine.pod_dir(uid), memory: &machine.pod_memory(uid) };
@@ -189,6 +185,7 @@ pub async fn clean_up(
 ) -> Result<(), String> {
     remove_sandboxes(machine, pod, ids, containers).await?;
     image_volumes::release(machine, &object).await.map_err(|error| format!("images in volumes: {error}"))?;
+    csi::unmount(machine, pod).await?;
     if is_gone {
         directories::unlink_all(machine, pod);
     }

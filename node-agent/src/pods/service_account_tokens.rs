@@ -48,8 +48,8 @@ pub struct ServiceAccountTokens {
 }
 
 struct CachedToken {
-    /// `None` if no server has issued it yet.
-    text: Option<String>,
+    /// With the time when it expires; `None` if no server has issued it yet.
+    text: Option<(String, Timestamp)>,
     renew_at: Timestamp,
     /// When `due` last returned it.
     told_at: Option<Timestamp>,
@@ -90,6 +90,12 @@ impl ServiceAccountTokens {
         self.channel.borrow().clone()
     }
 
+    /// Returns when a connection begins or ends after this call.
+    pub fn connection_changed(&self) -> impl Future<Output = ()> + use<> {
+        let mut channel = self.channel.subscribe();
+        async move { drop(channel.changed().await) }
+    }
+
     /// Whether there has been no connection for a while.
     pub fn is_issuer_unreachable(&self) -> bool {
         let since = *self.alone_since.lock().unwrap_or_else(PoisonError::into_inner);
@@ -97,39 +103,48 @@ impl ServiceAccountTokens {
     }
 
     pub fn get(&self, uid: &str, audience: &str, seconds: i64) -> Option<String> {
-        self.kept().get(&(uid.to_owned(), audience.to_owned(), seconds))?.text.clone()
+        self.kept().get(&(uid.to_owned(), audience.to_owned(), seconds))?.text.clone().map(|(text, _)| text)
     }
 
     /// Requests the tokens of the pod's volumes that are missing or old. Those that are not available are recorded as
     /// missing.
     pub async fn obtain(&self, pod: &Pod) {
-        let reference = pod_ref(pod);
         for (audience, seconds) in copepod_volumes::tokens(pod) {
-            let key = (reference.uid.clone(), audience, seconds);
-            let now = Timestamp::now();
-            if self.kept().get(&key).is_some_and(|kept| kept.text.is_some() && now < kept.renew_at) {
-                continue;
-            }
-            let request = TokenRequest {
-                namespace: reference.namespace.clone(),
-                pod: reference.name.clone(),
-                uid: key.0.clone(),
-                audience: key.1.clone(),
-                expiration_seconds: key.2,
-            };
-            match self.ask(request).await {
-                Ok((text, expires_at)) => {
-                    let kept = CachedToken { text: Some(text), renew_at: renew_at(now, expires_at), told_at: None };
-                    self.kept().insert(key, kept);
-                }
-                Err(why) => {
-                    tracing::debug!(pod = reference.name, why, "no token to be had");
-                    let nothing = CachedToken { text: None, renew_at: now, told_at: None };
-                    self.kept().entry(key).or_insert(nothing).told_at = Some(now);
-                }
-            }
-            self.changed.notify_one();
+            self.obtain_one(pod, &audience, seconds).await;
         }
+    }
+
+    /// The same for one token. Returns it with the time when it expires.
+    pub async fn obtain_one(&self, pod: &Pod, audience: &str, seconds: i64) -> Option<(String, Timestamp)> {
+        let reference = pod_ref(pod);
+        let key = (reference.uid.clone(), audience.to_owned(), seconds);
+        let now = Timestamp::now();
+        if let Some(fresh) = self.kept().get(&key).filter(|kept| now < kept.renew_at).and_then(|kept| kept.text.clone())
+        {
+            return Some(fresh);
+        }
+        let request = TokenRequest {
+            namespace: reference.namespace,
+            pod: reference.name.clone(),
+            uid: reference.uid,
+            audience: audience.to_owned(),
+            expiration_seconds: seconds,
+        };
+        let answer = self.ask(request).await;
+        let mut all = self.kept();
+        self.changed.notify_one();
+        let kept = all.entry(key).or_insert(CachedToken { text: None, renew_at: now, told_at: None });
+        match answer {
+            Ok((text, expires_at)) => {
+                let text = Some((text, Timestamp::from_second(expires_at).unwrap_or(now)));
+                *kept = CachedToken { text, renew_at: renew_at(now, expires_at), told_at: None };
+            }
+            Err(why) => {
+                tracing::debug!(pod = reference.name, why, "no token to be had");
+                kept.told_at = Some(now);
+            }
+        }
+        kept.text.clone()
     }
 
     async fn ask(&self, request: TokenRequest) -> Result<(String, i64), String> {

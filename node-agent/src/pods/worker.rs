@@ -132,6 +132,10 @@ impl PodWorker {
         }
         let pod = self.pod.clone();
         self.take_pod(pod);
+        if found.is_empty() && self.is_over() && !self.machine.csi.publications.of_pod(&self.pod_ref.uid).is_empty() {
+            // An earlier agent has removed the sandbox, and not all volumes.
+            self.observed.sandbox = ObservedSandbox::Broken { attempt: 0 };
+        }
     }
 
     async fn run(&mut self) {
@@ -240,8 +244,8 @@ impl PodWorker {
                 self.observed.reset_backoff();
                 self.refresh_volumes();
             }
-            WorkerMessage::Tokens => {
-                // Volumes that waited for a token need not wait for their next attempt.
+            WorkerMessage::RefreshVolumes => {
+                // Volumes that waited for a token or a driver need not wait for their next attempt.
                 if matches!(self.observed.volumes, VolumeSetup::Failed(_)) {
                     self.observed.volumes = VolumeSetup::Pending;
                 }
@@ -308,7 +312,8 @@ impl PodWorker {
 
     /// Updates volumes after a change of configuration. What cannot be read keeps its last version.
     fn refresh_volumes(&self) {
-        if self.observed.volumes != VolumeSetup::Done || !copepod_volumes::shows_configuration(&self.pod) {
+        let can_change = copepod_volumes::shows_configuration(&self.pod) || copepod_volumes::may_need_driver(&self.pod);
+        if self.observed.volumes != VolumeSetup::Done || !can_change {
             return;
         }
         let (machine, pod, ips, lock) = (self.machine.clone(), self.pod.clone(), self.ips(), self.volumes_lock.clone());

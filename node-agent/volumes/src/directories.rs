@@ -79,6 +79,26 @@ pub(crate) fn is_mount(path: &Path) -> io::Result<bool> {
     Ok(mounts_below(&path)?.contains(&path))
 }
 
+/// Makes mounts below a directory propagate between the machine and containers that ask for it. Where the mount that has
+/// the directory is private, the directory becomes a mount of its own, so that nothing else of the machine changes.
+pub fn make_shared(directory: &Path) -> io::Result<()> {
+    let directory = directory.canonicalize()?;
+    let text = fs::read_to_string("/proc/self/mountinfo")?;
+    let above = text.lines().filter_map(|line| {
+        let mut fields = line.split(' ').skip(4);
+        let point = PathBuf::from(unescape(fields.next()?));
+        let is_shared = fields.take_while(|field| *field != "-").any(|field| field.starts_with("shared:"));
+        directory.starts_with(&point).then_some((point, is_shared))
+    });
+    let none = None::<&str>;
+    match above.max_by_key(|(point, _)| point.as_os_str().len()) {
+        Some((_, true)) => return Ok(()),
+        Some((point, _)) if point == directory => (),
+        _ => mount(Some(&directory), &directory, none, MsFlags::MS_BIND | MsFlags::MS_REC, none)?,
+    }
+    Ok(mount(none, &directory, none, MsFlags::MS_SHARED | MsFlags::MS_REC, none)?)
+}
+
 /// Bind-mounts a directory with mount flags of its own.
 pub(crate) fn bind(source: &Path, target: &Path, flags: MsFlags) -> io::Result<()> {
     if is_mount(target)? {

@@ -37,13 +37,13 @@ use std::{
 
 use copepod_api::persistent_volumes;
 use k8s_openapi::api::core::v1::{
-    ConfigMap, Container, EmptyDirVolumeSource, ObjectFieldSelector, PersistentVolume, Pod, ResourceFieldSelector,
-    Secret, Volume,
+    ConfigMap, Container, EmptyDirVolumeSource, HostPathVolumeSource, ObjectFieldSelector, PersistentVolume, Pod,
+    ResourceFieldSelector, Secret, Volume,
 };
 
 pub use container_files::read as read_file;
-pub use directories::mounts_below;
-use ownership::FsGroup;
+pub use directories::{make_shared, mounts_below};
+pub use ownership::{FsGroup, change_group};
 pub use persistent_volume::own as own_volume;
 pub use populate::populate;
 pub use subpath::mount_source;
@@ -68,6 +68,10 @@ pub trait VolumeSources {
     fn persistent_volume(&self, claim: &str) -> Result<PersistentVolume, String>;
     /// The directory of the image that an image volume shows.
     fn image(&self, volume: &str) -> Option<PathBuf>;
+    /// A volume that a CSI driver has mounted.
+    fn published(&self, volume: &str) -> Option<PreparedVolume>;
+    /// Where the path of a `hostPath` volume is on this machine.
+    fn host_path(&self, named: &Path) -> io::Result<PathBuf>;
     /// The directory in which this node keeps local persistent volumes.
     fn storage_dir(&self) -> PathBuf;
     /// The cluster's certificate authority, for `kube-root-ca.crt` if the config map of that name is missing.
@@ -150,6 +154,11 @@ pub fn shows_configuration(pod: &Pod) -> bool {
         .any(|v| v.config_map.is_some() || v.secret.is_some() || v.projected.is_some() || v.downward_api.is_some())
 }
 
+/// Whether any of the pod's volumes may be one of a CSI driver.
+pub fn may_need_driver(pod: &Pod) -> bool {
+    volumes(pod).iter().any(|v| v.csi.is_some() || v.persistent_volume_claim.is_some() || v.ephemeral.is_some())
+}
+
 /// The names of the config maps and of the secrets that the pod's volumes refer to.
 pub fn references(pod: &Pod) -> (Vec<String>, Vec<String>) {
     let mut config_maps = Vec::new();
@@ -157,6 +166,7 @@ pub fn references(pod: &Pod) -> (Vec<String>, Vec<String>) {
     for volume in volumes(pod) {
         config_maps.extend(volume.config_map.iter().map(|source| source.name.clone()));
         secrets.extend(volume.secret.iter().filter_map(|source| source.secret_name.clone()));
+        secrets.extend(volume.csi.iter().filter_map(|source| Some(source.node_publish_secret_ref.clone()?.name)));
         for source in volume.projected.iter().flat_map(|projected| projected.sources.iter().flatten()) {
             config_maps.extend(source.config_map.iter().map(|source| source.name.clone()));
             secrets.extend(source.secret.iter().map(|source| source.name.clone()));
@@ -212,8 +222,14 @@ fn prepare_volume(
 ) -> Result<PreparedVolume, VolumeError> {
     let group = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref()).and_then(FsGroup::of);
     let fs_group = group.map(|group| group.id);
+    if let Some(published) = sources.published(&volume.name) {
+        return Ok(published);
+    }
     if let Some(source) = &volume.host_path {
-        return host_path::make(&volume.name, source).map(|path| PreparedVolume { path, read_only: false });
+        let named = Path::new(&source.path);
+        let path = sources.host_path(named).map_err(|error| directories::io(&volume.name, named, error))?;
+        let source = HostPathVolumeSource { path: path.to_string_lossy().into_owned(), type_: source.type_.clone() };
+        return host_path::make(&volume.name, &source).map(|path| PreparedVolume { path, read_only: false });
     }
     if let Some(mut payload) = payload::of(volume, sources)? {
         let user = only_user(pod);
@@ -256,6 +272,6 @@ fn prepare_volume(
         return persistent_volume::make(&volume.name, &spec, (homes.disk, &sources.storage_dir()), group, read_only);
     }
     let what = "its source is not supported by this node: use configMap, secret, projected, downwardAPI, emptyDir, hostPath, nfs, \
-                image or persistentVolumeClaim";
+                image, csi or persistentVolumeClaim";
     Err(VolumeError::Invalid { volume: volume.name.clone(), what: what.into() })
 }

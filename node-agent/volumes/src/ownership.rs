@@ -27,7 +27,7 @@ const DIRECTORY_MODE: u32 = 0o2770;
 
 /// The group of a pod, and how to apply it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct FsGroup {
+pub struct FsGroup {
     pub id: u32,
     /// If the root of the volume is right, so is everything in it (`OnRootMismatch`).
     pub trusts_root: bool,
@@ -41,7 +41,7 @@ impl FsGroup {
 }
 
 /// Gives a volume with its content to a group. The root comes last, so if it is right, all of it is.
-pub(crate) fn change_group(root: &Path, group: FsGroup) -> io::Result<()> {
+pub fn change_group(root: &Path, group: FsGroup) -> io::Result<()> {
     let top = open(root, OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
     if group.trusts_root && is_given(&fstat(&top)?, group) {
         return Ok(());

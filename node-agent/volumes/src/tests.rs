@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
+    fs, io,
     os::unix::fs::{MetadataExt, PermissionsExt, symlink},
     path::{Path, PathBuf},
 };
@@ -17,8 +17,8 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::{
-    PodDirectories, PreparedVolumes, VolumeError, VolumeSources, mount_source, prepare, remove_legacy_volumes,
-    tear_down,
+    PodDirectories, PreparedVolume, PreparedVolumes, VolumeError, VolumeSources, mount_source, prepare,
+    remove_legacy_volumes, tear_down,
 };
 
 #[derive(Default)]
@@ -45,6 +45,14 @@ impl Cluster {
 }
 
 impl VolumeSources for Cluster {
+    fn published(&self, _: &str) -> Option<PreparedVolume> {
+        None
+    }
+
+    fn host_path(&self, named: &Path) -> io::Result<PathBuf> {
+        Ok(named.to_owned())
+    }
+
     fn config_map(&self, name: &str) -> Option<ConfigMap> {
         self.config_maps.get(name).map(|data| ConfigMap { data: Some(data.clone()), ..ConfigMap::default() })
     }

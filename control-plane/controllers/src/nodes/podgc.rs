@@ -13,7 +13,7 @@ use copepod_api::{
 };
 use copepod_store::{View, WatchEvent};
 
-use crate::{Controller, nodes::tolerations, pods, requests, time};
+use crate::{Controller, nodes::tolerations, pods, requests, storage::detach::OUT_OF_SERVICE, time};
 
 pub const CONTROLLER: Controller =
     Controller { name: "pod-garbage-collector", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
@@ -29,9 +29,6 @@ const BURST: usize = 256;
 /// How long a node has to be silent until its terminating pods are given up. They are replaced long before. This is
 /// about the objects alone: a node that comes back within this time still reports how its pods ended.
 const LOST_SECONDS: i64 = 300;
-
-/// The taint with which an administrator says that a node is switched off.
-const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 /// The key under which ended pods are counted.
 fn ended() -> Key {

@@ -79,7 +79,10 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
         } else if holds(persistent_volumes::FILES_FINALIZER) {
             plan.because("its node has not removed its files yet");
         }
-        return plan;
+        // A provisioner keeps its volume by a finalizer, and deletes it when it is released.
+        if !plan.requests.is_empty() || persistent_volumes::local(&spec).is_some() {
+            return plan;
+        }
     }
     let obstacle = if holder == Holder::Former { reclaim_obstacle(&volume) } else { None };
     let phase = match holder {

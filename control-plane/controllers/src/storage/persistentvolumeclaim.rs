@@ -8,7 +8,7 @@
 //! the pod can run, and reserves one for the claim.
 
 use copepod_api::{
-    Key, Patch, Plan, Quantity, Request, RequestAction, Timestamp, TypedObject, User,
+    Key, Patch, Plan, Quantity, Request, RequestAction, Timestamp, TypedObject, User, csi,
     k8s_openapi::api::{
         core::v1::{PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimStatus, Pod},
         storage::v1::StorageClass,
@@ -20,6 +20,7 @@ use copepod_api::{
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::{Value, json};
 
+use super::claim_users;
 use crate::{Controller, pods, requests};
 
 pub const CONTROLLER: Controller =
@@ -27,6 +28,9 @@ pub const CONTROLLER: Controller =
 
 /// A directory on a node can only serve pods of that node.
 const ACCESS_MODES: [&str; 2] = ["ReadWriteOnce", "ReadWriteOncePod"];
+
+/// Operators and other schedulers look for this on a claim that is bound.
+const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 
 fn all(view: &View) -> Vec<Key> {
     view.objects(&PERSISTENT_VOLUME_CLAIMS, None).map(|claim| claim.key.clone()).collect()
@@ -90,14 +94,11 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     match found {
         Ok(BindingStep::Bind(volume)) => {
             plan.push(requests::patch(&user, volume.object(), json!({"spec": {"claimRef": reference(&claim)}})));
-            let spec = volume.spec.as_ref();
-            let (modes, capacity) = spec.map(|spec| (&spec.access_modes, &spec.capacity)).unzip();
-            plan.requests.extend(bound(&user, &claim, volume.key().name(), &json!(modes), &json!(capacity)));
+            plan.requests.extend(bound(&user, &claim, volume.key().name(), &volume.object().value()["spec"]));
         }
         Ok(BindingStep::Provision(volume)) => {
             if let RequestAction::Create { object } = &volume.action {
-                let (name, spec) = (volume.target.key(), &object["spec"]);
-                plan.requests.extend(bound(&user, &claim, name.name(), &spec["accessModes"], &spec["capacity"]));
+                plan.requests.extend(bound(&user, &claim, volume.target.key().name(), &object["spec"]));
             }
             plan.push(*volume);
         }
@@ -190,15 +191,13 @@ fn reference(claim: &TypedObject<PersistentVolumeClaim>) -> serde_json::Value {
 }
 
 /// Records on the claim which volume it has, and that it is bound: its pods wait for both.
-fn bound(
-    user: &User,
-    claim: &TypedObject<PersistentVolumeClaim>,
-    volume: &str,
-    modes: &Value,
-    capacity: &Value,
-) -> [Request; 2] {
-    let named = requests::patch(user, claim.object(), json!({"spec": {"volumeName": volume}}));
-    let status = json!({"phase": "Bound", "accessModes": modes, "capacity": capacity});
+fn bound(user: &User, claim: &TypedObject<PersistentVolumeClaim>, volume: &str, spec: &Value) -> [Request; 2] {
+    let patch = json!({"metadata": {"annotations": {BIND_COMPLETED: "yes"}}, "spec": {"volumeName": volume}});
+    let named = requests::patch(user, claim.object(), patch);
+    let mut status = json!({"phase": "Bound", "accessModes": spec["accessModes"], "capacity": spec["capacity"]});
+    if let Some(class) = spec.get("volumeAttributesClassName") {
+        status["currentVolumeAttributesClassName"] = class.clone();
+    }
     // The request before this one checks the revision that was read, and then changes it. So this one checks the uid
     // alone.
     let patch = Patch::Merge(json!({"metadata": {"uid": claim.uid()}, "status": status}));
@@ -338,11 +337,14 @@ fn update_bound_claim(
         plan.push(requests::patch(user, volume.object(), patch));
         return;
     }
+    let before = claim.status.clone().unwrap_or_default();
+    // A driver's volume is larger than its file system until resizer and node are done, and they write the capacity.
+    let is_theirs = csi::source(&spec).is_some() && before.phase.as_deref() == Some("Bound");
     let status = PersistentVolumeClaimStatus {
         phase: Some("Bound".to_owned()),
         access_modes: spec.access_modes,
-        capacity: spec.capacity,
-        ..claim.status.clone().unwrap_or_default()
+        capacity: before.capacity.clone().filter(|_| is_theirs).or(spec.capacity),
+        ..before
     };
     if claim.status.as_ref() != Some(&status) {
         plan.push(requests::update_status(user, claim, &status));
@@ -350,13 +352,7 @@ fn update_bound_claim(
 }
 
 fn pod_that_uses(view: &View, claim: &TypedObject<PersistentVolumeClaim>) -> Option<String> {
-    let pods = view.objects(&PODS, Some(claim.key().namespace())).filter(|pod| !pods::has_ended(pod));
-    let name = claim.key().name();
-    // Of thousands of pods, only those are decoded whose text could name the claim.
-    let could_name =
-        |text: &[u8]| std::str::from_utf8(text).is_ok_and(|text| text.contains(name) || text.contains("\"ephemeral\""));
-    let names = |pod: &Pod| persistent_volumes::claims(pod).any(|(_, claim, _)| claim == name);
-    let mut users = pods.filter(|pod| could_name(&pod.bytes()) && pod.decoded().is_ok_and(|pod| names(&pod)));
+    let mut users = claim_users::pods_of(view, claim.key().namespace(), claim.key().name());
     users.next().map(|pod| pod.key.name().to_owned())
 }
 

@@ -8,6 +8,7 @@ use std::{
 
 use copepod_api::{
     Key, Object, Resource,
+    csi::{CSI_DRIVERS, VOLUME_ATTACHMENTS},
     k8s_openapi::api::core::v1::{PersistentVolume, Pod},
     persistent_volumes,
     pushed_images::PUSHED_IMAGES,
@@ -81,6 +82,7 @@ impl NodeFeed {
             } else if is_named_by_pods(resource) && is_deleted && self.refers_to(&object.key)
                 || *resource == PERSISTENT_VOLUMES
                 || *resource == PUSHED_IMAGES
+                || *resource == VOLUME_ATTACHMENTS && is_deleted
             {
                 gone.insert(object.key.clone());
             }
@@ -175,6 +177,7 @@ impl NodeFeed {
 pub fn is_named_by_pods(resource: &Resource) -> bool {
     [CONFIG_MAPS, SECRETS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, RUNTIME_CLASSES, PUSHED_IMAGES]
         .contains(resource)
+        || [CSI_DRIVERS, VOLUME_ATTACHMENTS].contains(resource)
 }
 
 /// The nodes that keep a pushed image; none for another object. Every new session asks this of every image, so the

@@ -4,9 +4,13 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use copepod_api::{
-    Key, Object,
+    Key, Object, TypedObject,
     config_copies::{COPY_OF, ConfigPins, in_environment, in_volume},
-    k8s_openapi::api::core::v1::{Container, PersistentVolume, PersistentVolumeClaim, Pod},
+    csi::{self, CSI_DRIVERS, CsiVolumeId},
+    k8s_openapi::api::{
+        core::v1::{Container, PersistentVolume, PersistentVolumeClaim, Pod},
+        storage::v1::CSIDriver,
+    },
     node::restriction::{MIRROR_POD_ANNOTATION, is_mirror_pod},
     persistent_volumes,
     pod::ephemeral_containers::as_container,
@@ -16,7 +20,7 @@ use copepod_api::{
 use copepod_store::View;
 
 /// The ConfigMaps and Secrets of a pod's volumes, environment and image pulls with the copies that it is pinned to, its
-/// claims with their volumes, its RuntimeClass, and what its images are if they were pushed.
+/// claims with their volumes, what CSI drivers need, its RuntimeClass, and what its images are if they were pushed.
 pub fn of(namespace: &str, pod: &Pod, view: &View) -> BTreeSet<Key> {
     let is_mirror =
         pod.metadata.annotations.as_ref().is_some_and(|annotations| annotations.contains_key(MIRROR_POD_ANNOTATION));
@@ -24,11 +28,7 @@ pub fn of(namespace: &str, pod: &Pod, view: &View) -> BTreeSet<Key> {
     let ephemeral: Vec<Container> = spec.ephemeral_containers.iter().flatten().map(as_container).collect();
     let containers = spec.init_containers.iter().flatten().chain(&spec.containers).chain(&ephemeral);
     let pulls = spec.image_pull_secrets.iter().flatten().map(|pull| (SECRETS, pull.name.as_str()));
-    let claims = persistent_volumes::claims(pod).flat_map(|(_, claim, _)| {
-        let volume = bound_volume(namespace, &claim, view);
-        [Some(Key::new(PERSISTENT_VOLUME_CLAIMS, namespace, claim)), volume]
-    });
-    let claims: Vec<Key> = claims.flatten().collect();
+    let storage = storage(namespace, pod, view);
     let class = spec.runtime_class_name.as_deref().filter(|name| !name.is_empty());
     let used: Vec<_> =
         containers.flat_map(in_environment).chain(spec.volumes.iter().flatten().flat_map(in_volume)).collect();
@@ -43,17 +43,40 @@ pub fn of(namespace: &str, pod: &Pod, view: &View) -> BTreeSet<Key> {
         .chain(pulls)
         .map(|(resource, name)| Key::new(resource, namespace, name))
         .chain(copies)
-        .chain(claims)
+        .chain(storage)
         .chain(pushed_images::named_by(spec).filter_map(|image| pushed_images::key_of(namespace, image)))
         .chain(class.map(|name| Key::new(RUNTIME_CLASSES, "", name)))
         .collect()
 }
 
+/// The claims of a pod and their volumes; for volumes of CSI drivers also the CSIDriver, the attachment to the pod's node,
+/// and the Secrets that the driver gets there.
+fn storage(namespace: &str, pod: &Pod, view: &View) -> Vec<Key> {
+    let Some(spec) = &pod.spec else { return Vec::new() };
+    let mut keys = Vec::new();
+    for (_, claim, _) in persistent_volumes::claims(pod) {
+        let volume = bound_volume(namespace, &claim, view);
+        keys.push(Key::new(PERSISTENT_VOLUME_CLAIMS, namespace, claim));
+        keys.extend(volume.as_ref().map(|volume| volume.key().clone()));
+        let Some(source) = volume.as_ref().and_then(|volume| csi::source(volume.spec.as_ref()?)) else { continue };
+        keys.push(Key::new(CSI_DRIVERS, "", source.driver.as_str()));
+        keys.push(CsiVolumeId::of(source).attachment(spec.node_name.as_deref().unwrap_or_default()));
+        let secrets = [&source.node_stage_secret_ref, &source.node_publish_secret_ref, &source.node_expand_secret_ref];
+        let secrets = secrets.into_iter().flatten();
+        keys.extend(secrets.filter_map(|it| Some(Key::new(SECRETS, it.namespace.as_deref()?, it.name.as_deref()?))));
+    }
+    for source in spec.volumes.iter().flatten().filter_map(|volume| volume.csi.as_ref()) {
+        keys.push(Key::new(CSI_DRIVERS, "", source.driver.as_str()));
+        keys.extend(source.node_publish_secret_ref.iter().map(|it| Key::new(SECRETS, namespace, it.name.as_str())));
+    }
+    keys
+}
+
 /// The volume that a claim is bound to.
-fn bound_volume(namespace: &str, claim: &str, view: &View) -> Option<Key> {
+fn bound_volume(namespace: &str, claim: &str, view: &View) -> Option<TypedObject<PersistentVolume>> {
     let claim = view.get::<PersistentVolumeClaim>(namespace, claim)?;
     let volume = view.get::<PersistentVolume>("", claim.spec.as_ref()?.volume_name.as_deref()?)?;
-    persistent_volumes::is_bound_to(&claim, &volume).then(|| volume.key().clone())
+    persistent_volumes::is_bound_to(&claim, &volume).then_some(volume)
 }
 
 /// The volume that a claim names, whether or not it is bound to it.
@@ -62,16 +85,22 @@ pub fn volume_of(claim: &Arc<Object>) -> Option<Key> {
     Some(Key::new(PERSISTENT_VOLUMES, "", name))
 }
 
-/// Whether a volume of the pod projects a token of its service account for this audience.
-pub fn projects_token(pod: &Object, audience: &str) -> bool {
-    if is_mirror_pod(&pod.meta) {
+/// Whether a volume of the pod projects a token of its service account for this audience, or has a CSI driver that asks
+/// for one.
+pub fn needs_token(view: &View, object: &Object, audience: &str) -> bool {
+    if is_mirror_pod(&object.meta) {
         return false;
     }
-    let Ok(pod) = <Pod as copepod_api::FromJson>::from_json(&pod.bytes()) else { return false };
-    let volumes = pod.spec.into_iter().flat_map(|spec| spec.volumes.unwrap_or_default());
-    let sources = volumes.filter_map(|volume| volume.projected?.sources).flatten();
-    let mut tokens = sources.filter_map(|source| source.service_account_token);
+    let Ok(pod) = <Pod as copepod_api::FromJson>::from_json(&object.bytes()) else { return false };
+    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    let sources = volumes.filter_map(|volume| volume.projected.as_ref()?.sources.as_ref()).flatten();
+    let mut tokens = sources.filter_map(|source| source.service_account_token.as_ref());
+    let asks = |key: &Key| {
+        let driver = (key.resource == CSI_DRIVERS).then(|| view.get::<CSIDriver>("", key.name())).flatten();
+        driver.is_some_and(|driver| driver.spec.token_requests.iter().flatten().any(|it| it.audience == audience))
+    };
     tokens.any(|token| token.audience.as_deref().unwrap_or_default() == audience)
+        || storage(object.key.namespace(), &pod, view).iter().any(asks)
 }
 
 #[cfg(test)]

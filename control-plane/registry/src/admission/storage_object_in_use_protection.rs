@@ -1,8 +1,10 @@
-//! StorageObjectInUseProtection: finalizers that keep a claim while a pod uses it, and a volume while a claim is bound
-//! to it.
+//! StorageObjectInUseProtection: finalizers that keep a claim while a pod uses it, a volume while a claim is bound to
+//! it, and a class of attributes while either names it.
 
 use copepod_api::{
-    StatusResult, persistent_volumes,
+    StatusResult,
+    csi::VOLUME_ATTRIBUTES_CLASSES,
+    persistent_volumes,
     resource::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES},
 };
 use serde_json::{Value, json};
@@ -19,6 +21,7 @@ fn mutate(_: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, made: &mut Value) -> St
     let held = [
         (PERSISTENT_VOLUME_CLAIMS, persistent_volumes::PVC_PROTECTION_FINALIZER),
         (PERSISTENT_VOLUMES, persistent_volumes::PV_PROTECTION_FINALIZER),
+        (VOLUME_ATTRIBUTES_CLASSES, persistent_volumes::VAC_PROTECTION_FINALIZER),
     ];
     let Some((_, finalizer)) = held.iter().find(|(resource, _)| write.is_new(resource)) else { return Ok(()) };
     let Some(metadata) = object(made, "metadata") else { return Ok(()) };

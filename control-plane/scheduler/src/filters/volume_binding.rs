@@ -4,11 +4,13 @@
 //! pod: an existing free volume, or a new one. Agents make their volumes while the pod starts. Where an external
 //! provisioner makes the volume, the pod waits, nominated for the node that the provisioner was given.
 
+use std::collections::BTreeSet;
+
 use copepod_api::{
-    TypedObject,
+    LabelSelector, Quantity, TypedObject,
     k8s_openapi::api::{
         core::v1::{PersistentVolume, PersistentVolumeClaim, TopologySelectorTerm},
-        storage::v1::StorageClass,
+        storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass},
     },
     persistent_volumes,
 };
@@ -49,6 +51,11 @@ pub struct UnboundClaim {
     pub maker: VolumeProvisioner,
     /// Where the class allows volumes; everywhere if empty.
     topologies: Vec<TopologySelectorTerm>,
+    /// The nodes from which the driver has room for the volume; `None` if it does not say.
+    room: Option<Vec<LabelSelector>>,
+    /// The rows of the nodes at which the driver has registered. A provisioner that is given another node fails for good.
+    /// Empty if there are none, as for provisioners that are no CSI drivers.
+    with_driver: BTreeSet<usize>,
 }
 
 /// Who makes the volumes of a storage class.
@@ -134,7 +141,11 @@ impl VolumeBindingState {
                 }
                 let free = persistent_volumes::available_volumes(view.list::<PersistentVolume>(None), &claim);
                 let topologies = class.allowed_topologies.clone().unwrap_or_default();
-                self.unbound.push(UnboundClaim { claim, free, maker, topologies });
+                let room = room(view, &class, &claim);
+                let has_driver = |node: &CSINode| node.spec.drivers.iter().any(|it| it.name == class.provisioner);
+                let with_driver = view.list::<CSINode>(None).filter(|node| has_driver(node));
+                let with_driver = with_driver.filter_map(|node| table.row(node.key().name())).collect();
+                self.unbound.push(UnboundClaim { claim, free, maker, topologies, room, with_driver });
             }
         }
         Ok(())
@@ -171,8 +182,26 @@ impl UnboundClaim {
             let mut rules = term.match_label_expressions.iter().flatten();
             rules.all(|rule| labels.get(&rule.key).is_some_and(|value| rule.values.contains(value)))
         };
-        self.maker != VolumeProvisioner::Nobody && (self.topologies.is_empty() || self.topologies.iter().any(holds))
+        let is_allowed = self.topologies.is_empty() || self.topologies.iter().any(holds);
+        let has_driver = self.with_driver.is_empty() || self.with_driver.contains(&row);
+        self.maker != VolumeProvisioner::Nobody && is_allowed && has_driver && self.has_room(table, row)
     }
+
+    fn has_room(&self, table: &NodeTable, row: usize) -> bool {
+        self.room.as_ref().is_none_or(|places| places.iter().any(|place| place.matches(&table.labels[row])))
+    }
+}
+
+/// Where a driver that publishes its capacity has enough for a claim.
+fn room(view: &View, class: &TypedObject<StorageClass>, claim: &PersistentVolumeClaim) -> Option<Vec<LabelSelector>> {
+    view.get::<CSIDriver>("", &class.provisioner).filter(|driver| driver.spec.storage_capacity == Some(true))?;
+    let asked = persistent_volumes::requested_size(claim);
+    let of_class = view.list::<CSIStorageCapacity>(None).filter(|it| it.storage_class_name == class.key().name());
+    let places = of_class.filter_map(|it| {
+        let largest = Quantity::parse(&it.maximum_volume_size.as_ref().or(it.capacity.as_ref())?.0).ok()?;
+        LabelSelector::from_typed(it.node_topology.as_ref().filter(|_| largest >= asked)?).ok()
+    });
+    Some(places.collect())
 }
 
 fn is_kept(volume: &PersistentVolume, claim: &TypedObject<PersistentVolumeClaim>) -> bool {
@@ -195,6 +224,9 @@ fn why<'a>(context: &SchedulingContext<'a>, row: usize, reasons: &mut Vec<Filter
         Some(obstacle) => reasons.push(FilterReason::Claim(obstacle)),
         None if fits(context, row) => {}
         None if context.claims.unbound.is_empty() => reasons.push(FilterReason::Volume),
+        None if !context.claims.unbound.iter().all(|claim| claim.has_room(context.table, row)) => {
+            reasons.push(FilterReason::NoStorage);
+        }
         None => reasons.push(FilterReason::NoVolume),
     }
 }

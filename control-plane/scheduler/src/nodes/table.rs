@@ -34,6 +34,8 @@ pub struct NodeTable {
     pub capacity: Vec<ResourceAmounts>,
     pub used: Vec<ResourceAmounts>,
     pub ports: Vec<BTreeMap<HostPortRequest, usize>>,
+    /// How many claims the pods of a node name, each as often as it is named.
+    pub n_claims: Vec<usize>,
     pub images: Vec<BTreeSet<String>>,
     pods_on: Vec<BTreeSet<NamespacedName>>,
     pods: BTreeMap<NamespacedName, PlacedPod>,
@@ -136,6 +138,7 @@ impl NodeTable {
             self.capacity.push(ResourceAmounts::default());
             self.used.push(ResourceAmounts::default());
             self.ports.push(BTreeMap::new());
+            self.n_claims.push(0);
             self.images.push(BTreeSet::new());
             self.pods_on.push(BTreeSet::new());
             self.names.len() - 1
@@ -143,6 +146,7 @@ impl NodeTable {
         self.names[row] = Some(name.clone());
         self.used[row] = ResourceAmounts::default();
         self.ports[row].clear();
+        self.n_claims[row] = 0;
         self.pods_on[row].clear();
         self.rows.insert(name, row);
         self.nodes_changed();
@@ -241,6 +245,7 @@ impl NodeTable {
     /// Takes the room of one pod without recording which one: for trying.
     pub fn take(&mut self, row: usize, shape: &PodShape) {
         self.used[row].add(&shape.requests);
+        self.n_claims[row] += shape.claims.len();
         for port in &shape.ports {
             *self.ports[row].entry(port.clone()).or_insert(0) += 1;
         }
@@ -248,6 +253,7 @@ impl NodeTable {
 
     pub fn release(&mut self, row: usize, shape: &PodShape) {
         self.used[row].subtract(&shape.requests);
+        self.n_claims[row] -= shape.claims.len();
         for port in &shape.ports {
             if let Some(users) = self.ports[row].get_mut(port) {
                 *users -= 1;

@@ -1,6 +1,6 @@
 //! Pods and their volumes come together.
 
-use copepod_api::{Key, persistent_volumes::LOCAL_PROVISIONER, resource};
+use copepod_api::{Key, csi, persistent_volumes::LOCAL_PROVISIONER, resource};
 use insta::assert_snapshot;
 use serde_json::json;
 
@@ -201,4 +201,69 @@ fn one_pod_at_a_time_has_a_claim_that_says_so() {
     world.schedule();
     world.delete("db-0");
     assert_eq!(world.schedule().lines().next(), Some("n2: db-1"));
+}
+
+#[test]
+fn a_node_takes_as_many_volumes_as_its_driver_says() {
+    let mut world = World::read("node n1 | pods a 2 claim=a");
+    let limit = |world: &mut World, count: i32| {
+        let drivers = json!([{"name": "disks", "nodeID": "1", "allocatable": {"count": count}}]);
+        world.put(
+            Key::new(csi::CSI_NODES, "", "n1"),
+            &json!({"metadata": {"name": "n1"}, "spec": {"drivers": drivers}}),
+        );
+    };
+    limit(&mut world, 1);
+    for (name, driver) in [("a", "disks"), ("b", "disks"), ("c", "shares")] {
+        let claim = json!({"namespace": "default", "name": name, "uid": name});
+        let spec = json!({"claimRef": claim, "csi": {"driver": driver, "volumeHandle": name}});
+        world.put(Key::new(resource::PERSISTENT_VOLUMES, "", name), &json!({"metadata": {"name": name}, "spec": spec}));
+        world.claim(name, "", name);
+    }
+    assert_snapshot!(world.schedule(), @"n1: a-0 a-1");
+    world.add("pods b 1 claim=b | pods c 1 claim=c");
+    assert_snapshot!(world.schedule(), @r"
+        n1: c-0
+        b-0: 0/1 nodes are available: 1 node(s) exceed max volume count.
+    ");
+    limit(&mut world, 2);
+    assert_snapshot!(world.schedule(), @"n1: b-0");
+}
+
+#[test]
+fn a_volume_is_made_where_its_driver_has_room() {
+    let mut world = World::read("node n1 zone=a | node n2 zone=b | pods db 1 claim=c");
+    world.late_class("late", "disks", &[]);
+    let driver = json!({"metadata": {"name": "disks"}, "spec": {"storageCapacity": true}});
+    world.put(Key::new(csi::CSI_DRIVERS, "", "disks"), &driver);
+    let spec = json!({"storageClassName": "late", "resources": {"requests": {"storage": "2Gi"}}});
+    let claim = json!({"metadata": {"name": "c", "namespace": "default", "uid": "c"}, "spec": spec});
+    world.put(Key::new(resource::PERSISTENT_VOLUME_CLAIMS, "default", "c"), &claim);
+    let publish = |world: &mut World, zone: &str, largest: &str| {
+        let capacity = json!({
+            "metadata": {"name": zone, "namespace": "default"}, "storageClassName": "late", "capacity": "9Gi",
+            "maximumVolumeSize": largest, "nodeTopology": {"matchLabels": {"topology.kubernetes.io/zone": zone}},
+        });
+        world.put(Key::new(csi::CSI_STORAGE_CAPACITIES, "default", zone), &capacity);
+    };
+    publish(&mut world, "a", "1Gi");
+    assert_snapshot!(world.schedule(), @"db-0: 0/2 nodes are available: 2 node(s) did not have enough free storage.");
+    publish(&mut world, "b", "2Gi");
+    world.schedule();
+    let claim = world.object(resource::PERSISTENT_VOLUME_CLAIMS, "default", "c");
+    assert_eq!(claim["metadata"]["annotations"]["volume.kubernetes.io/selected-node"], "n2");
+}
+
+#[test]
+fn a_volume_is_made_for_a_node_that_has_its_driver() {
+    for with_driver in ["n1", "n2"] {
+        let mut world = World::read("node n1 | node n2 | pods db 1 claim=c");
+        world.late_class("late", "disks", &[]);
+        world.claim("c", "late", "");
+        let node = json!({"metadata": {"name": with_driver}, "spec": {"drivers": [{"name": "disks", "nodeID": "1"}]}});
+        world.put(Key::new(csi::CSI_NODES, "", with_driver), &node);
+        world.schedule();
+        let claim = world.object(resource::PERSISTENT_VOLUME_CLAIMS, "default", "c");
+        assert_eq!(claim["metadata"]["annotations"]["volume.kubernetes.io/selected-node"], with_driver);
+    }
 }

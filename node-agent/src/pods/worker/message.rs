@@ -22,8 +22,8 @@ pub enum WorkerMessage {
     Released,
     /// A config map or secret has changed that the pod may use.
     Configuration,
-    /// A token in a volume of the pod is due for renewal.
-    Tokens,
+    /// A token in a volume of the pod is due for renewal, or a CSI driver may have something to do.
+    RefreshVolumes,
     Evict(Box<PodEviction>),
     /// The machine shuts down, and containers have this many seconds to end.
     NodeShutdown(i64),

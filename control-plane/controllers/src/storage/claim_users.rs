@@ -1,0 +1,39 @@
+//! Which pods use which claims and volumes. Of thousands of pods, only those are decoded whose text could name a claim.
+
+use std::sync::Arc;
+
+use copepod_api::{
+    Object, TypedObject,
+    k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod},
+    persistent_volumes,
+    resource::PODS,
+};
+use copepod_store::View;
+
+use crate::pods;
+
+/// The names of a pod's claims, if its text has this word or an ephemeral volume.
+fn claims_if_named(pod: &Object, word: &str) -> Vec<String> {
+    let text = pod.bytes();
+    let could_name = std::str::from_utf8(&text).is_ok_and(|text| text.contains(word) || text.contains("\"ephemeral\""));
+    let pod = could_name.then(|| pod.decoded::<Pod>().ok()).flatten();
+    pod.iter().flat_map(persistent_volumes::claims).map(|(_, claim, _)| claim).collect()
+}
+
+/// The pods that use a claim and have not ended.
+pub fn pods_of<'v>(view: &'v View, namespace: &'v str, claim: &'v str) -> impl Iterator<Item = &'v Arc<Object>> {
+    let uses = move |pod: &Object| claims_if_named(pod, claim).iter().any(|name| name == claim);
+    view.objects(&PODS, Some(namespace)).filter(move |pod| !pods::has_ended(pod) && uses(pod))
+}
+
+/// The volumes that a pod's claims are bound to; none once it has ended.
+pub fn volumes_of(view: &View, pod: &Object) -> Vec<TypedObject<PersistentVolume>> {
+    let claims = if pods::has_ended(pod) { Vec::new() } else { claims_if_named(pod, "\"claimName\"") };
+    claims.iter().filter_map(|claim| bound_volume(view, pod.key.namespace(), claim)).collect()
+}
+
+pub fn bound_volume(view: &View, namespace: &str, claim: &str) -> Option<TypedObject<PersistentVolume>> {
+    let claim = view.get::<PersistentVolumeClaim>(namespace, claim)?;
+    let volume = view.get::<PersistentVolume>("", claim.spec.as_ref()?.volume_name.as_deref()?)?;
+    persistent_volumes::is_bound_to(&claim, &volume).then_some(volume)
+}

@@ -1,0 +1,101 @@
+//! The client of one driver.
+
+use std::{
+    fmt,
+    fs::File,
+    io,
+    os::fd::AsRawFd,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use hyper_util::rt::TokioIo;
+use tokio::net::UnixStream;
+use tonic::{
+    Code, Response, Status,
+    transport::{Channel, Endpoint},
+};
+
+use crate::proto::{NoFields, NodeGetInfoResponse, NodeRpcType, node_client::NodeClient};
+
+/// The time limit of a call, as with kubelets. A driver may format or check a file system meanwhile.
+const ANSWER_MAX: Duration = Duration::from_secs(120);
+
+/// A driver that has registered.
+pub struct CsiDriverClient {
+    pub name: String,
+    /// How the driver knows this node.
+    pub node: NodeGetInfoResponse,
+    capabilities: Vec<i32>,
+    client: NodeClient<Channel>,
+}
+
+/// A call that has failed.
+#[derive(Debug)]
+pub struct CsiCallError {
+    call: &'static str,
+    pub code: Code,
+    message: String,
+}
+
+impl CsiDriverClient {
+    pub(crate) async fn connect(name: &str, socket: &Path) -> Result<CsiDriverClient, CsiCallError> {
+        let client = NodeClient::new(channel(socket));
+        let node = call("NodeGetInfo", client.clone().node_get_info(NoFields {})).await?;
+        let told = call("NodeGetCapabilities", client.clone().node_get_capabilities(NoFields {})).await?;
+        let capabilities = told.capabilities.iter().filter_map(|capability| Some(capability.rpc?.r#type)).collect();
+        Ok(CsiDriverClient { name: name.to_owned(), node, capabilities, client })
+    }
+
+    pub fn can(&self, capability: NodeRpcType) -> bool {
+        self.capabilities.contains(&capability.into())
+    }
+
+    pub(crate) fn client(&self) -> NodeClient<Channel> {
+        self.client.clone()
+    }
+}
+
+impl CsiCallError {
+    /// Whether the same call will never succeed.
+    pub fn is_infeasible(&self) -> bool {
+        matches!(self.code, Code::InvalidArgument | Code::OutOfRange | Code::NotFound)
+    }
+}
+
+impl fmt::Display for CsiCallError {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{} failed: {:?}: {}", self.call, self.code, self.message)
+    }
+}
+
+/// Connects with the first call, and again after the other side has restarted.
+pub(crate) fn channel(socket: &Path) -> Channel {
+    let socket = socket.to_owned();
+    let connect = tower::service_fn(move |_| connect(socket.clone()));
+    // The address is never used, but HTTP needs one.
+    Endpoint::from_static("http://localhost").connect_with_connector_lazy(connect)
+}
+
+/// Goes through the opened directory, since the address of a socket has room for 107 bytes only.
+async fn connect(socket: PathBuf) -> io::Result<TokioIo<UnixStream>> {
+    let (directory, name) = socket.parent().zip(socket.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
+    let directory = File::open(directory)?;
+    let short = Path::new(&format!("/proc/self/fd/{}", directory.as_raw_fd())).join(name);
+    UnixStream::connect(short).await.map(TokioIo::new)
+}
+
+pub(crate) async fn call<T>(
+    call: &'static str,
+    answer: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, CsiCallError> {
+    match tokio::time::timeout(ANSWER_MAX, answer).await {
+        Ok(Ok(answer)) => Ok(answer.into_inner()),
+        Ok(Err(refusal)) => Err(CsiCallError { call, code: refusal.code(), message: refusal.message().to_owned() }),
+        Err(_) => Err(CsiCallError {
+            call,
+            code: Code::DeadlineExceeded,
+            message: format!("no answer within {ANSWER_MAX:?}"),
+        }),
+    }
+}

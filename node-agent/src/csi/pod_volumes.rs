@@ -1,0 +1,205 @@
+//! Mounts and unmounts the volumes of a pod that drivers serve.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use copepod_api::{
+    csi::{self, CsiVolumeId},
+    persistent_volumes,
+};
+use copepod_csi::{CsiDriverClient, CsiPublication};
+use copepod_volumes::{PreparedVolume, PreparedVolumes, VolumeError, VolumeSources};
+use futures::future::join_all;
+use k8s_openapi::api::{
+    core::v1::{CSIPersistentVolumeSource, PersistentVolume, PersistentVolumeSpec, Pod, SecretReference},
+    storage::v1::{CSIDriver, VolumeAttachment},
+};
+
+use super::{expansion, publish_options};
+use crate::{
+    backends::interfaces::PodRef,
+    control_plane::api_client,
+    images::image_volumes::ImageVolumePaths,
+    machine_context::{MachineContext, PodSources},
+    pods::worker::pod_ref,
+};
+
+/// How long a pod waits for an attachment before it says so. Meanwhile it cannot be stopped.
+const ATTACH_PATIENCE: Duration = Duration::from_secs(5);
+
+/// A volume of a driver, as one pod wants it. An inline volume is put into the form of a persistent one.
+pub(super) struct WantedVolume {
+    /// Its names in the pod, which may name a claim several times, and whether each is read-only.
+    uses: Vec<(String, bool)>,
+    pub claim: Option<String>,
+    pub record: CsiPublication,
+    pub spec: PersistentVolumeSpec,
+    pub source: CSIPersistentVolumeSource,
+    pub driver: Option<CSIDriver>,
+}
+
+impl WantedVolume {
+    pub fn is_read_only(&self) -> bool {
+        self.source.read_only == Some(true) || self.uses.iter().all(|(_, read_only)| *read_only)
+    }
+}
+
+/// Mounts what is not mounted yet, and keeps the rest up to date.
+pub async fn mount(machine: &MachineContext, pod: &Pod) -> Result<PreparedVolumes, VolumeError> {
+    let wanted = wanted(machine, pod)?;
+    let outcomes = join_all(wanted.iter().map(|volume| mount_one(machine, pod, volume))).await;
+    let mut prepared = PreparedVolumes::new();
+    for (volume, outcome) in wanted.iter().zip(outcomes) {
+        for (name, read_only) in &volume.uses {
+            outcome.clone().map_err(|what| VolumeError::Missing { volume: name.clone(), what })?;
+            let path = machine.csi.publications.path(&volume.record);
+            prepared.insert(name.clone(), PreparedVolume { path, read_only: *read_only || volume.is_read_only() });
+        }
+    }
+    Ok(prepared)
+}
+
+/// Unmounts by the records, so it needs no object of the cluster. The pod's containers must have ended.
+pub async fn unmount(machine: &MachineContext, pod: &PodRef) -> Result<(), String> {
+    let csi = &machine.csi;
+    let records = csi.publications.of_pod(&pod.uid);
+    let outcomes = join_all(records.iter().map(|record| csi.publications.unpublish(&csi.drivers, record))).await;
+    if !records.is_empty() {
+        csi.in_use.report_soon();
+    }
+    for (record, outcome) in records.iter().zip(outcomes) {
+        if let Err(why) = outcome {
+            let message = format!("UnmountVolume.TearDown failed for volume {:?}: {why}", record.name);
+            machine.events.warning(pod, None, "FailedUnmount", message.clone());
+            return Err(message);
+        }
+        csi.sizes.forget(record);
+    }
+    Ok(())
+}
+
+fn wanted(machine: &MachineContext, pod: &Pod) -> Result<Vec<WantedVolume>, VolumeError> {
+    let sources =
+        PodSources { machine, pod, pod_ips: &[], images: &ImageVolumePaths::new(), volumes: &PreparedVolumes::new() };
+    let PodRef { namespace, uid, .. } = pod_ref(pod);
+    let want = |usage: (String, bool), claim: Option<String>, name: String, spec: PersistentVolumeSpec| {
+        let source = csi::source(&spec)?.clone();
+        let driver: Option<CSIDriver> = machine.object("csidrivers", "", &source.driver);
+        let record = CsiPublication {
+            pod_uid: uid.clone(),
+            name,
+            id: CsiVolumeId::of(&source),
+            is_inline: claim.is_none(),
+            is_block: spec.volume_mode.as_deref() == Some("Block"),
+            is_attached: claim.is_some() && csi::needs_attachment(driver.as_ref()),
+        };
+        Some(WantedVolume { uses: vec![usage], claim, record, spec, source, driver })
+    };
+    let mut all: Vec<WantedVolume> = Vec::new();
+    for (volume, claim, read_only) in persistent_volumes::claims(pod) {
+        let usage = (volume.to_owned(), read_only);
+        if let Some(known) = all.iter_mut().find(|known| known.claim.as_ref() == Some(&claim)) {
+            known.uses.push(usage);
+            continue;
+        }
+        let PersistentVolume { metadata, spec, .. } =
+            sources.persistent_volume(&claim).map_err(|what| VolumeError::Missing { volume: volume.into(), what })?;
+        all.extend(want(usage, Some(claim), metadata.name.unwrap_or_default(), spec.unwrap_or_default()));
+    }
+    for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
+        let Some(inline) = volume.csi.clone() else { continue };
+        let secret = |name| SecretReference { name: Some(name), namespace: Some(namespace.clone()) };
+        let source = CSIPersistentVolumeSource {
+            volume_handle: CsiVolumeId::inline(&inline.driver, &uid, &volume.name).handle,
+            driver: inline.driver,
+            fs_type: inline.fs_type,
+            volume_attributes: inline.volume_attributes,
+            node_publish_secret_ref: inline.node_publish_secret_ref.map(|reference| secret(reference.name)),
+            ..Default::default()
+        };
+        let spec = PersistentVolumeSpec { csi: Some(source), ..Default::default() };
+        all.extend(want((volume.name.clone(), inline.read_only == Some(true)), None, volume.name.clone(), spec));
+    }
+    Ok(all)
+}
+
+async fn mount_one(machine: &MachineContext, pod: &Pod, volume: &WantedVolume) -> Result<(), String> {
+    let csi = &machine.csi;
+    if !csi.publications.is_published(&volume.record) {
+        publish(machine, pod, volume).await?;
+        csi.stats.due.notify_one();
+    } else if volume.driver.as_ref().is_some_and(|driver| driver.spec.requires_republish == Some(true))
+        && let Err(why) = publish(machine, pod, volume).await
+    {
+        // Containers keep what they have, and may start again with it.
+        let message = format!("MountVolume.SetUp failed for volume {:?}: {why}", volume.record.name);
+        machine.events.warning(&pod_ref(pod), None, "FailedMount", message);
+    }
+    expansion::expand_if_due(machine, pod, volume).await;
+    Ok(())
+}
+
+async fn publish(machine: &MachineContext, pod: &Pod, volume: &WantedVolume) -> Result<(), String> {
+    let (csi, record) = (&machine.csi, &volume.record);
+    check_lifecycle_mode(volume)?;
+    if record.is_attached {
+        await_attachment(machine, record).await?;
+    }
+    let driver: Arc<CsiDriverClient> = csi.drivers.get(&record.id.driver)?;
+    let mut options = publish_options::of(machine, pod, volume, &driver).await?;
+    csi.publications.record(record).await?;
+    if record.is_attached {
+        options.attachment_metadata = hold_attachment(machine, record).await?;
+    }
+    csi.publications.publish(&driver, record, options).await
+}
+
+/// Whoever may create pods chooses the attributes of an inline volume, so a driver must ask for such volumes.
+fn check_lifecycle_mode(volume: &WantedVolume) -> Result<(), String> {
+    let (name, mode) = (&volume.source.driver, if volume.record.is_inline { "Ephemeral" } else { "Persistent" });
+    let modes = volume.driver.as_ref().and_then(|driver| driver.spec.volume_lifecycle_modes.as_ref());
+    match modes {
+        Some(modes) if modes.iter().any(|supported| supported == mode) => Ok(()),
+        None if !volume.record.is_inline => Ok(()),
+        _ => Err(format!(
+            "volume mode {mode:?} not supported by driver {name}: no CSIDriver has it in volumeLifecycleModes"
+        )),
+    }
+}
+
+/// Waits until the node has heard that the volume is attached.
+async fn await_attachment(machine: &MachineContext, record: &CsiPublication) -> Result<(), String> {
+    let key = record.id.attachment(&machine.name);
+    let told = || attached(machine.object("volumeattachments", "", key.name()), key.name()).map(drop);
+    let mut changes = machine.csi.attachments.subscribe();
+    let wait = async { while told().is_err() && changes.changed().await.is_ok() {} };
+    let _ = tokio::time::timeout(ATTACH_PATIENCE, wait).await;
+    told()
+}
+
+/// Makes sure that a recorded volume is attached and stays so. What the node has heard may be old: it may have been
+/// away while the volume went to another node. So it first says that it uses the volume, after which no attachment is
+/// deleted, and then asks. Without a server, it mounts nothing.
+async fn hold_attachment(
+    machine: &MachineContext,
+    record: &CsiPublication,
+) -> Result<BTreeMap<String, String>, String> {
+    let unconfirmed = |error| format!("it cannot be confirmed that the volume is attached to this node: {error}");
+    machine.csi.in_use.report(machine).await.map_err(unconfirmed)?;
+    let key = record.id.attachment(&machine.name);
+    let path = format!("/apis/storage.k8s.io/v1/volumeattachments/{}", key.name());
+    attached(Some(api_client::get(machine.tokens.server(), &path).await.map_err(unconfirmed)?), key.name())
+}
+
+/// What the driver has answered when it attached a volume, or why it is not attached.
+fn attached(attachment: Option<VolumeAttachment>, name: &str) -> Result<BTreeMap<String, String>, String> {
+    let Some(VolumeAttachment { metadata, spec, status }) = attachment else {
+        return Err("the volume is not attached to this node: another node may have it".to_owned());
+    };
+    let status = status.unwrap_or_default();
+    match status.attach_error.and_then(|error| error.message) {
+        _ if metadata.deletion_timestamp.is_some() => Err(format!("VolumeAttachment {name} is being deleted")),
+        _ if status.attached => Ok(status.attachment_metadata.unwrap_or_default()),
+        Some(why) => Err(format!("{} cannot attach the volume: {why}", spec.attacher)),
+        None => Err(format!("{} has not attached the volume yet: see that its attacher runs", spec.attacher)),
+    }
+}

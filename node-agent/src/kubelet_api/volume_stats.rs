@@ -1,0 +1,155 @@
+//! How full the volumes of claims are, and the numbers of file systems.
+
+use std::{
+    collections::BTreeMap,
+    path::PathBuf,
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
+
+use copepod_api::{csi, persistent_volumes};
+use copepod_csi::proto::{NodeGetVolumeStatsResponse, VolumeUsageUnit};
+use copepod_volumes::{PreparedVolumes, VolumeSources, own_volume};
+use k8s_openapi::api::core::v1::Pod;
+use nix::sys::statvfs::{Statvfs, statvfs};
+use serde_json::{Value, json};
+use tokio::task::JoinHandle;
+
+use super::stats::NodeStatsSnapshot;
+use crate::{
+    agent::NodeAgent,
+    images::image_volumes::ImageVolumePaths,
+    machine_context::{MachineContext, PodSources},
+};
+
+/// How long statfs may take. On a network file system it may never return.
+const FILES_MAX: Duration = Duration::from_secs(5);
+
+/// The size of something, how much of it is used, and how much is left for others than root.
+#[derive(Clone, Copy, Default)]
+struct Fullness {
+    whole: u64,
+    used: u64,
+    left: u64,
+}
+
+#[derive(Clone, Copy)]
+pub struct FileSystemUsage {
+    bytes: Fullness,
+    inodes: Fullness,
+}
+
+impl FileSystemUsage {
+    pub fn of(files: &Statvfs) -> FileSystemUsage {
+        let bytes = |blocks: u64| blocks.saturating_mul(files.fragment_size());
+        let (whole, free) = (bytes(files.blocks()), bytes(files.blocks_free()));
+        let (inodes, free_inodes) = (files.files(), files.files_free());
+        FileSystemUsage {
+            bytes: Fullness { whole, used: whole.saturating_sub(free), left: bytes(files.blocks_available()) },
+            inodes: Fullness { whole: inodes, used: inodes.saturating_sub(free_inodes), left: free_inodes },
+        }
+    }
+
+    fn of_driver(stats: &NodeGetVolumeStatsResponse) -> FileSystemUsage {
+        let of = |unit: VolumeUsageUnit| {
+            let usage = stats.usage.iter().find(|usage| usage.unit() == unit).copied().unwrap_or_default();
+            let [whole, used, left] = [usage.total, usage.used, usage.available].map(|it| it.max(0).unsigned_abs());
+            Fullness { whole, used, left }
+        };
+        FileSystemUsage { bytes: of(VolumeUsageUnit::Bytes), inodes: of(VolumeUsageUnit::Inodes) }
+    }
+
+    pub fn told(&self, at: &str) -> Value {
+        let FileSystemUsage { bytes, inodes } = self;
+        json!({
+            "time": at, "availableBytes": bytes.left, "capacityBytes": bytes.whole, "usedBytes": bytes.used,
+            "inodesFree": inodes.left, "inodes": inodes.whole, "inodesUsed": inodes.used,
+        })
+    }
+}
+
+/// A mounted claim of a pod.
+pub struct MountedClaim {
+    pub uid: String,
+    volume: String,
+    pub namespace: String,
+    pub name: String,
+    usage: FileSystemUsage,
+    /// Its driver says that something is wrong with it.
+    is_abnormal: bool,
+}
+
+impl MountedClaim {
+    pub fn told(&self, at: &str) -> Value {
+        let mut told = self.usage.told(at);
+        told["name"] = json!(self.volume);
+        told["pvcRef"] = json!({"name": self.name, "namespace": self.namespace});
+        told
+    }
+
+    /// The metrics that alerts about volumes use.
+    pub fn numbers(&self) -> [(&'static str, &'static str, u64); 7] {
+        let FileSystemUsage { bytes, inodes } = self.usage;
+        [
+            ("kubelet_volume_stats_capacity_bytes", "Size of a volume.", bytes.whole),
+            ("kubelet_volume_stats_available_bytes", "Bytes that can be written.", bytes.left),
+            ("kubelet_volume_stats_used_bytes", "Bytes in use.", bytes.used),
+            ("kubelet_volume_stats_inodes", "Files that can be there at most.", inodes.whole),
+            ("kubelet_volume_stats_inodes_free", "Files that can still be made.", inodes.left),
+            ("kubelet_volume_stats_inodes_used", "Files that are there.", inodes.used),
+            ("kubelet_volume_stats_health_status_abnormal", "1 if its driver finds a fault.", self.is_abnormal.into()),
+        ]
+    }
+}
+
+/// The claims of all running pods, with the usage of their volumes.
+pub async fn claims(agent: &NodeAgent, scene: &NodeStatsSnapshot) -> Vec<MountedClaim> {
+    let mut found = Vec::new();
+    for seen in &scene.pods {
+        let claims: Vec<_> = persistent_volumes::claims(&seen.spec).collect();
+        for (volume, name, _) in claims {
+            let Some((usage, is_abnormal)) = measure(&agent.machine, &seen.spec, &name).await else { continue };
+            let (uid, namespace) = (seen.pod.uid.clone(), seen.pod.namespace.clone());
+            found.push(MountedClaim { uid, volume: volume.to_owned(), namespace, name, usage, is_abnormal });
+        }
+    }
+    found
+}
+
+async fn measure(machine: &MachineContext, pod: &Pod, claim: &str) -> Option<(FileSystemUsage, bool)> {
+    let sources =
+        PodSources { machine, pod, pod_ips: &[], images: &ImageVolumePaths::new(), volumes: &PreparedVolumes::new() };
+    let spec = sources.persistent_volume(claim).ok()?.spec?;
+    if let Some(source) = csi::source(&spec) {
+        let stats = machine.csi.stats.get(&csi::CsiVolumeId::of(source))?;
+        return Some((FileSystemUsage::of_driver(&stats), stats.volume_condition.is_some_and(|it| it.abnormal)));
+    }
+    let path = match persistent_volumes::local(&spec) {
+        Some((_, name)) => own_volume(machine.storage.dir(), name)?,
+        None => spec.host_path.map(|source| source.path).or(spec.local.map(|source| source.path))?.into(),
+    };
+    Some((FileSystemUsage::of(&statfs_in_time(&machine.kubelet.silent, path).await?), false))
+}
+
+/// The state of the file system at a path.
+pub async fn statfs_in_time(silent: &PendingStatfs, path: PathBuf) -> Option<Statvfs> {
+    let silent = || silent.0.lock().unwrap_or_else(PoisonError::into_inner);
+    if silent().get(&path).is_some_and(|statfs_call| !statfs_call.is_finished()) {
+        return None;
+    }
+    let mut statfs_call = tokio::task::spawn_blocking({
+        let path = path.clone();
+        move || statvfs(&path)
+    });
+    match tokio::time::timeout(FILES_MAX, &mut statfs_call).await {
+        Ok(answered) => answered.ok()?.ok(),
+        Err(_) => {
+            silent().insert(path, statfs_call);
+            None
+        }
+    }
+}
+
+/// Calls of statfs that have not returned yet. Each of them blocks a thread, so there is at most one per path.
+#[derive(Default)]
+pub struct PendingStatfs(Mutex<BTreeMap<PathBuf, JoinHandle<nix::Result<Statvfs>>>>);
