@@ -1,12 +1,17 @@
 //! Volumes of CSI drivers: the names by which control plane, nodes and the drivers' sidecars know them.
 
+mod iscsi;
+
+use std::borrow::Cow;
+
 use k8s_openapi::api::{
-    core::v1::{CSIPersistentVolumeSource, PersistentVolumeSpec},
+    core::v1::{CSIPersistentVolumeSource, PersistentVolumeSpec, SecretReference, Volume},
     storage::v1::CSIDriver,
 };
 use sha2::{Digest, Sha256};
 
-use crate::{Key, Resource, persistent_volumes::LOCAL_PROVISIONER};
+pub use self::iscsi::{ISCSI_DRIVER, IscsiLun};
+use crate::{Key, Resource, persistent_volumes::LOCAL_PROVISIONER, resource::SECRETS};
 
 pub const CSI_DRIVERS: Resource = Resource::known("storage.k8s.io", "csidrivers");
 pub const CSI_NODES: Resource = Resource::known("storage.k8s.io", "csinodes");
@@ -27,11 +32,6 @@ pub struct CsiVolumeId {
 impl CsiVolumeId {
     pub fn of(source: &CSIPersistentVolumeSource) -> CsiVolumeId {
         CsiVolumeId { driver: source.driver.clone(), handle: source.volume_handle.clone() }
-    }
-
-    /// A volume that is written in a pod's spec, and lives as long as the pod.
-    pub fn inline(driver: &str, pod_uid: &str, volume: &str) -> CsiVolumeId {
-        CsiVolumeId { driver: driver.to_owned(), handle: format!("csi-{}", sha256(&[pod_uid, volume])) }
     }
 
     /// Its name in `volumesInUse` and `volumesAttached` of a node's status.
@@ -63,8 +63,42 @@ pub fn is_attachment_name(name: &str) -> bool {
 }
 
 /// The source of a volume that a driver serves. Volumes of the class `local` look the same, but need none.
-pub fn source(spec: &PersistentVolumeSpec) -> Option<&CSIPersistentVolumeSource> {
-    spec.csi.as_ref().filter(|source| source.driver != LOCAL_PROVISIONER)
+pub fn source(spec: &PersistentVolumeSpec) -> Option<Cow<'_, CSIPersistentVolumeSource>> {
+    match (&spec.csi, &spec.iscsi) {
+        (Some(source), _) => (source.driver != LOCAL_PROVISIONER).then_some(Cow::Borrowed(source)),
+        (None, Some(source)) => {
+            let namespace = spec.claim_ref.as_ref().and_then(|claim| claim.namespace.as_deref());
+            Some(Cow::Owned(iscsi::source(source, namespace.unwrap_or_default())))
+        }
+        (None, None) => None,
+    }
+}
+
+/// The same for a volume in a pod's spec.
+pub fn inline_source(volume: &Volume, namespace: &str, pod_uid: &str) -> Option<CSIPersistentVolumeSource> {
+    if let Some(source) = &volume.iscsi {
+        return Some(iscsi::inline_source(source, namespace));
+    }
+    let inline = volume.csi.clone()?;
+    let secret = |name| SecretReference { name: Some(name), namespace: Some(namespace.to_owned()) };
+    Some(CSIPersistentVolumeSource {
+        volume_handle: format!("csi-{}", sha256(&[pod_uid, &volume.name])),
+        driver: inline.driver,
+        fs_type: inline.fs_type,
+        read_only: inline.read_only,
+        volume_attributes: inline.volume_attributes,
+        node_publish_secret_ref: inline.node_publish_secret_ref.map(|reference| secret(reference.name)),
+        ..Default::default()
+    })
+}
+
+/// The Secrets that a driver gets on a node.
+pub fn node_secrets(source: &CSIPersistentVolumeSource) -> impl Iterator<Item = Key> {
+    let secrets = [&source.node_stage_secret_ref, &source.node_publish_secret_ref, &source.node_expand_secret_ref];
+    secrets
+        .into_iter()
+        .flatten()
+        .filter_map(|it| Some(Key::new(SECRETS, it.namespace.as_deref()?, it.name.as_deref()?)))
 }
 
 /// Whether volumes are attached to a node before it mounts them. They are, unless a CSIDriver says otherwise.
@@ -92,7 +126,8 @@ mod tests {
         // The digest of "abc".
         let name = "csi-ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
         assert_eq!(id.attachment("c").name(), name);
-        assert_eq!(CsiVolumeId::inline("d", "a", "bc").handle, name);
+        let inline = serde_json::from_value(serde_json::json!({"name": "bc", "csi": {"driver": "d"}})).unwrap();
+        assert_eq!(inline_source(&inline, "default", "a").unwrap().volume_handle, name);
         assert!(is_attachment_name(name) && !is_attachment_name("csi-by-hand"));
         let odd = CsiVolumeId { driver: "nfs.example.org".into(), handle: "server#/a^b".into() };
         assert_eq!(odd.unique_name(), "kubernetes.io/csi/nfs.example.org^server#/a^b");

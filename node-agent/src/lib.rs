@@ -31,7 +31,7 @@ pub use config::{AgentConfig, AgentError, RuntimeChoice, csi_markers};
 pub use container_logs::directories::remove_all as remove_logs;
 pub use control_plane::connection_state::AgentConnectionState;
 pub use control_plane::node_identity::has_joined;
-pub use copepod_csi::KUBELET_DIRECTORY;
+pub use copepod_csi::{KUBELET_DIRECTORY, KubeletDirectory};
 pub use copepod_network::{NetworkLayout, TunnelMode, firewall};
 pub use copepod_volumes::mounts_below;
 pub use host::eviction::{

@@ -189,6 +189,8 @@ impl Installation {
                 overcommit::restore(before).context("vm.overcommit_memory")?;
             }
         }
+        let kubelet = copepod_node_agent::KUBELET_DIRECTORY;
+        copepod_node_agent::KubeletDirectory::at(kubelet.into()).tear_down().context(kubelet)?;
         // Device plugins may have files of their own there.
         for directory in Path::new(agent::DEVICE_PLUGINS).ancestors().take(2) {
             let _ = fs::remove_dir(directory);

@@ -47,6 +47,16 @@ impl CsiDriverClient {
         Ok(CsiDriverClient { name: name.to_owned(), node, capabilities, client })
     }
 
+    pub(crate) fn built_in(name: &str, channel: Channel, capabilities: &[NodeRpcType]) -> CsiDriverClient {
+        let capabilities = capabilities.iter().map(|capability| i32::from(*capability)).collect();
+        CsiDriverClient {
+            name: name.to_owned(),
+            node: Default::default(),
+            capabilities,
+            client: NodeClient::new(channel),
+        }
+    }
+
     pub fn can(&self, capability: NodeRpcType) -> bool {
         self.capabilities.contains(&capability.into())
     }

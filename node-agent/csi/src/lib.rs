@@ -9,6 +9,7 @@
 
 mod directory;
 mod driver;
+mod iscsi;
 mod plugin_watcher;
 pub mod proto;
 mod publications;

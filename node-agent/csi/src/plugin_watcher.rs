@@ -8,11 +8,11 @@ use std::{
         unix::fs::{FileTypeExt, MetadataExt},
     },
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
-use copepod_api::{persistent_volumes::LOCAL_PROVISIONER, validation::names};
+use copepod_api::{csi::ISCSI_DRIVER, persistent_volumes::LOCAL_PROVISIONER, validation::names};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use tokio::{
     io::{Interest, unix::AsyncFd},
@@ -24,6 +24,7 @@ use crate::{
     CsiDriverClient, KubeletDirectory,
     directory::{CSI_PLUGIN, PLUGINS_REGISTRY, create_private},
     driver::{call, channel},
+    iscsi,
     registration::{InfoRequest, PluginInfo, RegistrationStatus, registration_client::RegistrationClient},
 };
 
@@ -40,15 +41,16 @@ type PluginSocket = (PathBuf, i64, i64);
 /// The drivers of a node.
 pub struct CsiDrivers {
     directory: KubeletDirectory,
+    iscsi: OnceLock<Arc<CsiDriverClient>>,
     registered: watch::Sender<BTreeMap<PluginSocket, Arc<CsiDriverClient>>>,
 }
 
 impl CsiDrivers {
     pub fn new(directory: KubeletDirectory) -> CsiDrivers {
-        CsiDrivers { directory, registered: watch::Sender::default() }
+        CsiDrivers { directory, iscsi: OnceLock::new(), registered: watch::Sender::default() }
     }
 
-    /// All drivers by name. While one is upgraded, it may have two sockets; the newer one counts.
+    /// All registered drivers by name. While one is upgraded, it may have two sockets; the newer one counts.
     pub fn all(&self) -> BTreeMap<String, Arc<CsiDriverClient>> {
         let registered = self.registered.borrow();
         let mut by_age: Vec<_> = registered.iter().collect();
@@ -57,6 +59,9 @@ impl CsiDrivers {
     }
 
     pub fn get(&self, name: &str) -> Result<Arc<CsiDriverClient>, String> {
+        if name == ISCSI_DRIVER {
+            return Ok(self.iscsi.get_or_init(|| Arc::new(iscsi::driver(self.directory.clone()))).clone());
+        }
         self.all().remove(name).ok_or_else(|| {
             format!(
                 "driver name {name} not found in the list of registered CSI drivers: see that its pod runs on this node"
@@ -143,8 +148,8 @@ fn refusal(info: &PluginInfo) -> Option<String> {
         Some(format!("this node takes plugins of the type CSIPlugin here, not {:?}", info.r#type))
     } else if let Err(why) = names::dns_subdomain(&info.name.to_lowercase()) {
         Some(format!("the driver's name {:?} is not valid: {why}", info.name))
-    } else if info.name == LOCAL_PROVISIONER {
-        Some(format!("the name {LOCAL_PROVISIONER} is that of the built-in class"))
+    } else if [LOCAL_PROVISIONER, ISCSI_DRIVER].contains(&info.name.as_str()) {
+        Some(format!("the name {} is that of a built-in driver", info.name))
     } else if !info.supported_versions.iter().any(speaks_one) {
         Some(format!("this node speaks CSI 1, and the driver {:?}", info.supported_versions))
     } else {

@@ -61,6 +61,7 @@ impl CsiPublications {
     /// Reads what earlier agents have recorded.
     pub fn open(node: &str, directory: KubeletDirectory, markers: PathBuf) -> CsiPublications {
         let mut volumes: BTreeMap<CsiVolumeId, VolumeOnNode> = BTreeMap::new();
+        record::remove_unfinished(&directory);
         for record in record::read_all(&directory) {
             volumes.entry(record.id.clone()).or_default().records.push(record);
         }

@@ -88,6 +88,7 @@ impl CsiPublication {
             volume_mode: if self.is_block { "Block" } else { "Filesystem" }.to_owned(),
         };
         let home = directory.join(self.home());
+        create_private(&directory.join(CSI_PLUGIN))?;
         create_private(&home)?;
         let mut unfinished = File::create(home.join(UNFINISHED_RECORD))?;
         unfinished.write_all(&serde_json::to_vec(&file)?)?;
@@ -105,21 +106,28 @@ impl CsiPublication {
     }
 }
 
+/// The directories of a node's volumes, each with the uid of its pod.
+fn homes(directory: &KubeletDirectory) -> impl Iterator<Item = (PathBuf, String)> {
+    let entries = |path: PathBuf| fs::read_dir(path).into_iter().flatten().flatten();
+    entries(directory.join(PODS)).flat_map(move |pod| {
+        let pod_uid = pod.file_name().to_string_lossy().into_owned();
+        entries(pod.path().join(VOLUMES)).map(move |volume| (volume.path(), pod_uid.clone()))
+    })
+}
+
+/// Removes what an agent was writing when it ended. No driver was called for that.
+pub(crate) fn remove_unfinished(directory: &KubeletDirectory) {
+    for (home, _) in homes(directory).filter(|(home, _)| fs::remove_file(home.join(UNFINISHED_RECORD)).is_ok()) {
+        let _ = home.ancestors().take(4).try_for_each(fs::remove_dir);
+    }
+}
+
 /// The records of a node.
 pub(crate) fn read_all(directory: &KubeletDirectory) -> Vec<CsiPublication> {
-    let entries = |path: PathBuf| fs::read_dir(path).into_iter().flatten().flatten();
-    let of_pod = |pod: fs::DirEntry| {
-        let pod_uid = pod.file_name().to_string_lossy().into_owned();
-        entries(pod.path().join(VOLUMES)).filter_map(move |volume| read(&volume.path(), &pod_uid))
-    };
-    entries(directory.join(PODS)).flat_map(of_pod).collect()
+    homes(directory).filter_map(|(home, pod_uid)| read(&home, &pod_uid)).collect()
 }
 
 fn read(home: &Path, pod_uid: &str) -> Option<CsiPublication> {
-    // No driver was called for a record that was not finished.
-    if fs::remove_file(home.join(UNFINISHED_RECORD)).is_ok() {
-        let _ = home.ancestors().take(4).try_for_each(fs::remove_dir);
-    }
     let file: RecordFile = serde_json::from_slice(&fs::read(home.join(RECORD)).ok()?).ok()?;
     (file.copepod_version == VERSION).then(|| CsiPublication {
         pod_uid: pod_uid.to_owned(),

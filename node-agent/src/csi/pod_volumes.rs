@@ -10,7 +10,7 @@ use copepod_csi::{CsiDriverClient, CsiPublication};
 use copepod_volumes::{PreparedVolume, PreparedVolumes, VolumeError, VolumeSources};
 use futures::future::join_all;
 use k8s_openapi::api::{
-    core::v1::{CSIPersistentVolumeSource, PersistentVolume, PersistentVolumeSpec, Pod, SecretReference},
+    core::v1::{CSIPersistentVolumeSource, PersistentVolume, PersistentVolumeSpec, Pod},
     storage::v1::{CSIDriver, VolumeAttachment},
 };
 
@@ -82,13 +82,14 @@ fn wanted(machine: &MachineContext, pod: &Pod) -> Result<Vec<WantedVolume>, Volu
         PodSources { machine, pod, pod_ips: &[], images: &ImageVolumePaths::new(), volumes: &PreparedVolumes::new() };
     let PodRef { namespace, uid, .. } = pod_ref(pod);
     let want = |usage: (String, bool), claim: Option<String>, name: String, spec: PersistentVolumeSpec| {
-        let source = csi::source(&spec)?.clone();
+        let source = csi::source(&spec)?.into_owned();
         let driver: Option<CSIDriver> = machine.object("csidrivers", "", &source.driver);
         let record = CsiPublication {
             pod_uid: uid.clone(),
             name,
             id: CsiVolumeId::of(&source),
-            is_inline: claim.is_none(),
+            // An iSCSI disk outlives the pod that names it, and is staged for all of them.
+            is_inline: claim.is_none() && source.driver != csi::ISCSI_DRIVER,
             is_block: spec.volume_mode.as_deref() == Some("Block"),
             is_attached: claim.is_some() && csi::needs_attachment(driver.as_ref()),
         };
@@ -106,18 +107,12 @@ fn wanted(machine: &MachineContext, pod: &Pod) -> Result<Vec<WantedVolume>, Volu
         all.extend(want(usage, Some(claim), metadata.name.unwrap_or_default(), spec.unwrap_or_default()));
     }
     for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
-        let Some(inline) = volume.csi.clone() else { continue };
-        let secret = |name| SecretReference { name: Some(name), namespace: Some(namespace.clone()) };
-        let source = CSIPersistentVolumeSource {
-            volume_handle: CsiVolumeId::inline(&inline.driver, &uid, &volume.name).handle,
-            driver: inline.driver,
-            fs_type: inline.fs_type,
-            volume_attributes: inline.volume_attributes,
-            node_publish_secret_ref: inline.node_publish_secret_ref.map(|reference| secret(reference.name)),
-            ..Default::default()
-        };
-        let spec = PersistentVolumeSpec { csi: Some(source), ..Default::default() };
-        all.extend(want((volume.name.clone(), inline.read_only == Some(true)), None, volume.name.clone(), spec));
+        if volume.csi.as_ref().is_some_and(|source| source.driver == csi::ISCSI_DRIVER) {
+            let what = format!("{} serves no csi volumes: use the field iscsi", csi::ISCSI_DRIVER);
+            return Err(VolumeError::Invalid { volume: volume.name.clone(), what });
+        }
+        let spec = PersistentVolumeSpec { csi: csi::inline_source(volume, &namespace, &uid), ..Default::default() };
+        all.extend(want((volume.name.clone(), false), None, volume.name.clone(), spec));
     }
     Ok(all)
 }

@@ -121,7 +121,7 @@ async fn measure(machine: &MachineContext, pod: &Pod, claim: &str) -> Option<(Fi
         PodSources { machine, pod, pod_ips: &[], images: &ImageVolumePaths::new(), volumes: &PreparedVolumes::new() };
     let spec = sources.persistent_volume(claim).ok()?.spec?;
     if let Some(source) = csi::source(&spec) {
-        let stats = machine.csi.stats.get(&csi::CsiVolumeId::of(source))?;
+        let stats = machine.csi.stats.get(&csi::CsiVolumeId::of(&source))?;
         return Some((FileSystemUsage::of_driver(&stats), stats.volume_condition.is_some_and(|it| it.abnormal)));
     }
     let path = match persistent_volumes::local(&spec) {

@@ -71,7 +71,7 @@ pub fn mounts_below(root: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Whether something is mounted exactly at `path`.
-pub(crate) fn is_mount(path: &Path) -> io::Result<bool> {
+pub fn is_mount(path: &Path) -> io::Result<bool> {
     // The kernel lists mounts by paths without links. Only the parent is resolved: the mount itself may be of a server
     // that does not answer.
     let parent = path.parent().and_then(|parent| parent.canonicalize().ok());

@@ -42,7 +42,8 @@ use k8s_openapi::api::core::v1::{
 };
 
 pub use container_files::read as read_file;
-pub use directories::{make_shared, mounts_below};
+pub use directories::{is_mount, make_shared, mounts_below};
+pub use mount_options::split as split_mount_options;
 pub use ownership::{FsGroup, change_group};
 pub use persistent_volume::own as own_volume;
 pub use populate::populate;
@@ -156,7 +157,9 @@ pub fn shows_configuration(pod: &Pod) -> bool {
 
 /// Whether any of the pod's volumes may be one of a CSI driver.
 pub fn may_need_driver(pod: &Pod) -> bool {
-    volumes(pod).iter().any(|v| v.csi.is_some() || v.persistent_volume_claim.is_some() || v.ephemeral.is_some())
+    volumes(pod)
+        .iter()
+        .any(|v| v.csi.is_some() || v.iscsi.is_some() || v.persistent_volume_claim.is_some() || v.ephemeral.is_some())
 }
 
 /// The names of the config maps and of the secrets that the pod's volumes refer to.
@@ -167,6 +170,7 @@ pub fn references(pod: &Pod) -> (Vec<String>, Vec<String>) {
         config_maps.extend(volume.config_map.iter().map(|source| source.name.clone()));
         secrets.extend(volume.secret.iter().filter_map(|source| source.secret_name.clone()));
         secrets.extend(volume.csi.iter().filter_map(|source| Some(source.node_publish_secret_ref.clone()?.name)));
+        secrets.extend(volume.iscsi.iter().filter_map(|source| Some(source.secret_ref.clone()?.name)));
         for source in volume.projected.iter().flat_map(|projected| projected.sources.iter().flatten()) {
             config_maps.extend(source.config_map.iter().map(|source| source.name.clone()));
             secrets.extend(source.secret.iter().map(|source| source.name.clone()));
@@ -272,6 +276,6 @@ fn prepare_volume(
         return persistent_volume::make(&volume.name, &spec, (homes.disk, &sources.storage_dir()), group, read_only);
     }
     let what = "its source is not supported by this node: use configMap, secret, projected, downwardAPI, emptyDir, hostPath, nfs, \
-                image, csi or persistentVolumeClaim";
+                iscsi, image, csi or persistentVolumeClaim";
     Err(VolumeError::Invalid { volume: volume.name.clone(), what: what.into() })
 }

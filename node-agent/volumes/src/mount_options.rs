@@ -21,7 +21,7 @@ const FLAGS: [(&str, MsFlags); 14] = [
 ];
 
 /// The mount flags, and the options for the file system.
-pub(crate) fn split(options: &[String]) -> (MsFlags, Vec<&str>) {
+pub fn split(options: &[String]) -> (MsFlags, Vec<&str>) {
     let mut flags = MsFlags::empty();
     let mut words = Vec::new();
     for word in options.iter().flat_map(|option| option.split(',')).map(str::trim).filter(|word| !word.is_empty()) {

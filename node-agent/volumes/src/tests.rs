@@ -395,8 +395,7 @@ fn a_sub_path_never_leaves_its_volume() {
 
 #[test]
 fn a_volume_that_cannot_be_made_here_says_what_can() {
-    let made = World::new()
-        .make(&pod(json!({"name": "n", "iscsi": {"targetPortal": "s", "iqn": "i", "lun": 0}})), &Cluster::default());
+    let made = World::new().make(&pod(json!({"name": "n", "fc": {"wwids": ["w"]}})), &Cluster::default());
     assert!(made.unwrap_err().to_string().contains("use configMap, secret, projected"));
 }
 

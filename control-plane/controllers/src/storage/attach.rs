@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use copepod_api::{
-    Key, Object, Plan, Request, RequestAction, Timestamp, TypedObject, User,
+    Key, Object, Patch, Plan, Request, RequestAction, Timestamp, TypedObject, User,
     csi::{self, CSI_DRIVERS, CsiVolumeId, VOLUME_ATTACHMENTS},
     k8s_openapi::api::{
         core::v1::PersistentVolume,
@@ -56,7 +56,7 @@ pub(super) fn is_attached(attachment: &TypedObject<VolumeAttachment>) -> bool {
 /// `None` for a volume that needs no attachment.
 pub(super) fn attachable(view: &View, volume: &PersistentVolume) -> Option<CsiVolumeId> {
     let source = csi::source(volume.spec.as_ref()?)?;
-    csi::needs_attachment(view.get::<CSIDriver>("", &source.driver).as_deref()).then(|| CsiVolumeId::of(source))
+    csi::needs_attachment(view.get::<CSIDriver>("", &source.driver).as_deref()).then(|| CsiVolumeId::of(&source))
 }
 
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
@@ -114,6 +114,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
                 let holder = (!is_shareable).then(holder).flatten();
                 if holder.is_none() {
                     plan.push(attachment(&user, &own, &id, key.name(), node));
+                    plan.requests.extend((id.driver == csi::ISCSI_DRIVER).then(|| attached_at_once(&user, &own)));
                     asked.push(node);
                 }
                 holder.map(|holder| multi_attach(key.name(), &holder))
@@ -142,6 +143,12 @@ fn multi_attach(volume: &str, holder: &str) -> String {
          machine is switched off for good, say so: kubectl taint node {holder} {}=nodeshutdown:NoExecute",
         detach::OUT_OF_SERVICE,
     )
+}
+
+/// A node logs in to an iSCSI target by itself. The attachment only says that it is the one that may.
+fn attached_at_once(user: &User, key: &Key) -> Request {
+    let patch = Patch::Merge(json!({"status": {"attached": true}}));
+    Request::of::<VolumeAttachment>(user, "", key.name(), "status", RequestAction::Patch { patch })
 }
 
 fn attachment(user: &User, key: &Key, id: &CsiVolumeId, volume: &str, node: &str) -> Request {

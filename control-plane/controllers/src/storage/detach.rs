@@ -86,7 +86,7 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
             (true, _) => (),
         }
         let volume = view.get::<PersistentVolume>("", volume).filter(|_| attach::is_attached(attachment));
-        let id = volume.and_then(|volume| Some(CsiVolumeId::of(csi::source(volume.spec.as_ref()?)?)));
+        let id = volume.and_then(|volume| Some(CsiVolumeId::of(&*csi::source(volume.spec.as_ref()?)?)));
         attached.extend(id.map(|id| AttachedVolume { name: id.unique_name(), device_path: String::new() }));
     }
     let is_listed = status.volumes_attached.unwrap_or_default() == attached;

@@ -8,7 +8,7 @@
 //! the pod can run, and reserves one for the claim.
 
 use copepod_api::{
-    Key, Patch, Plan, Quantity, Request, RequestAction, Timestamp, TypedObject, User, csi,
+    Key, Patch, Plan, Quantity, Request, RequestAction, Timestamp, TypedObject, User,
     k8s_openapi::api::{
         core::v1::{PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimStatus, Pod},
         storage::v1::StorageClass,
@@ -339,7 +339,8 @@ fn update_bound_claim(
     }
     let before = claim.status.clone().unwrap_or_default();
     // A driver's volume is larger than its file system until resizer and node are done, and they write the capacity.
-    let is_theirs = csi::source(&spec).is_some() && before.phase.as_deref() == Some("Bound");
+    let is_theirs =
+        spec.csi.is_some() && persistent_volumes::local(&spec).is_none() && before.phase.as_deref() == Some("Bound");
     let status = PersistentVolumeClaimStatus {
         phase: Some("Bound".to_owned()),
         access_modes: spec.access_modes,

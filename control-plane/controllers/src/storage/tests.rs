@@ -117,6 +117,19 @@ fn a_node_lists_what_is_attached_and_a_deletion_rests_on_its_status() {
 }
 
 #[test]
+fn an_iscsi_disk_is_one_nodes_without_an_attacher() {
+    let mut world = world("ReadWriteOnce");
+    world.edit("persistentvolumes v", |volume| {
+        volume["spec"]["csi"] = json!(null);
+        volume["spec"]["iscsi"] = json!({"targetPortal": "nas", "iqn": "iqn.2026-01.org.example:a", "lun": 1});
+    });
+    add_pod(&mut world, "a", "n1");
+    add_pod(&mut world, "b", "n2");
+    assert_eq!(attached(&mut world), ["n1"]);
+    assert!(world.view.list(None).all(|attachment| attach::is_attached(&attachment)));
+}
+
+#[test]
 fn a_class_of_attributes_stays_while_a_volume_names_it() {
     let mut world = world("ReadWriteOnce");
     let metadata = json!({"finalizers": ["kubernetes.io/vac-protection"], "deletionTimestamp": "2001-09-09T01:46:40Z"});

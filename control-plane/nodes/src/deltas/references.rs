@@ -60,14 +60,12 @@ fn storage(namespace: &str, pod: &Pod, view: &View) -> Vec<Key> {
         keys.extend(volume.as_ref().map(|volume| volume.key().clone()));
         let Some(source) = volume.as_ref().and_then(|volume| csi::source(volume.spec.as_ref()?)) else { continue };
         keys.push(Key::new(CSI_DRIVERS, "", source.driver.as_str()));
-        keys.push(CsiVolumeId::of(source).attachment(spec.node_name.as_deref().unwrap_or_default()));
-        let secrets = [&source.node_stage_secret_ref, &source.node_publish_secret_ref, &source.node_expand_secret_ref];
-        let secrets = secrets.into_iter().flatten();
-        keys.extend(secrets.filter_map(|it| Some(Key::new(SECRETS, it.namespace.as_deref()?, it.name.as_deref()?))));
+        keys.push(CsiVolumeId::of(&source).attachment(spec.node_name.as_deref().unwrap_or_default()));
+        keys.extend(csi::node_secrets(&source));
     }
-    for source in spec.volumes.iter().flatten().filter_map(|volume| volume.csi.as_ref()) {
+    for source in spec.volumes.iter().flatten().filter_map(|volume| csi::inline_source(volume, namespace, "")) {
         keys.push(Key::new(CSI_DRIVERS, "", source.driver.as_str()));
-        keys.extend(source.node_publish_secret_ref.iter().map(|it| Key::new(SECRETS, namespace, it.name.as_str())));
+        keys.extend(csi::node_secrets(&source));
     }
     keys
 }
