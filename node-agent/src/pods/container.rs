@@ -224,12 +224,14 @@ fn mounts(
     env: &ContainerEnv,
 ) -> Result<Vec<Mount>, String> {
     let mut mounts = Vec::new();
-    for mount in wanted.volume_mounts.iter().flatten() {
+    let home = context.machine.pod_dir(&pod.uid);
+    for (index, mount) in wanted.volume_mounts.iter().flatten().enumerate() {
         let sub_path = match (&mount.sub_path, &mount.sub_path_expr) {
             (_, Some(expression)) if !expression.is_empty() => Some(expand_all(expression, env)?),
             (path, _) => path.clone(),
         };
-        let source = copepod_volumes::mount_source(context.volumes, mount, sub_path.as_deref())
+        let slot = copepod_volumes::ContainerMountSlot { home: &home, container: &wanted.name, index };
+        let source = copepod_volumes::mount_source(context.volumes, mount, sub_path.as_deref(), slot)
             .map_err(|error| error.to_string())?;
         let read_only_volume = context.volumes.get(&mount.name).is_some_and(|made| made.read_only);
         let target = PathBuf::from(&mount.mount_path);

@@ -185,6 +185,7 @@ pub async fn clean_up(
 ) -> Result<(), String> {
     remove_sandboxes(machine, pod, ids, containers).await?;
     image_volumes::release(machine, &object).await.map_err(|error| format!("images in volumes: {error}"))?;
+    copepod_volumes::release_sub_paths(&machine.pod_dir(&pod.uid)).map_err(|error| format!("subPath: {error}"))?;
     csi::unmount(machine, pod).await?;
     if is_gone {
         directories::unlink_all(machine, pod);

@@ -47,7 +47,7 @@ pub use mount_options::split as split_mount_options;
 pub use ownership::{FsGroup, change_group};
 pub use persistent_volume::own as own_volume;
 pub use populate::populate;
-pub use subpath::mount_source;
+pub use subpath::{ContainerMountSlot, mount_source, release_sub_paths};
 
 /// Where volumes get their content: objects of the cluster, tokens and facts about the pod.
 ///

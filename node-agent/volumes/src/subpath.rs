@@ -1,31 +1,45 @@
 //! `subPath`: mounts a path inside a volume instead of all of it.
 //!
-//! A container may have written to the volume before, so the path is not trusted: a symbolic link in it could lead to
-//! any file of the machine. The kernel therefore resolves the path inside the volume (`openat2` with RESOLVE_BENEATH,
-//! which refuses to leave it; with RESOLVE_IN_ROOT, such a link would lead to another place inside).
+//! Containers write to the volume, also at this moment, so no path in it is trusted: any part may become a symbolic link
+//! to any file of the machine. The kernel resolves the path inside the volume (`openat2` with RESOLVE_BENEATH), and what
+//! was opened is mounted in the pod's directory, where no container can replace it. The runtime gets that mount.
 
 use std::{
-    fs,
-    os::{fd::AsRawFd, unix::fs::PermissionsExt},
+    fs, io,
+    os::fd::{AsRawFd, OwnedFd},
     path::{Component, Path, PathBuf},
 };
 
 use k8s_openapi::api::core::v1::VolumeMount;
 use nix::{
     errno::Errno,
-    fcntl::{OFlag, OpenHow, ResolveFlag, open, openat2},
-    sys::stat::Mode,
+    fcntl::{OFlag, OpenHow, ResolveFlag, open, openat, openat2},
+    mount::{MntFlags, MsFlags, mount, umount2},
+    sys::stat::{Mode, fchmod, fstat, mkdirat},
 };
 
 use crate::{PreparedVolumes, VolumeError, directories};
 
-/// The path on this machine to mount for `mount`. `sub_path` is its `subPath` or expanded `subPathExpr`.
+/// Named as by kubelets.
+const PINS: &str = "volume-subpaths";
+
+/// One of the mounts of a container.
+#[derive(Clone, Copy)]
+pub struct ContainerMountSlot<'a> {
+    /// The pod's directory on disk.
+    pub home: &'a Path,
+    pub container: &'a str,
+    pub index: usize,
+}
+
+/// The path on this machine to mount for `wanted`. `sub_path` is its `subPath` or expanded `subPathExpr`.
 pub fn mount_source(
     volumes: &PreparedVolumes,
-    mount: &VolumeMount,
+    wanted: &VolumeMount,
     sub_path: Option<&str>,
+    slot: ContainerMountSlot<'_>,
 ) -> Result<PathBuf, VolumeError> {
-    let volume = &mount.name;
+    let volume = &wanted.name;
     let invalid = |what: String| VolumeError::Invalid { volume: volume.clone(), what };
     let made =
         volumes.get(volume).ok_or_else(|| invalid("a container mounts it, and the pod does not have it".into()))?;
@@ -34,46 +48,61 @@ pub fn mount_source(
     if !relative.components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir)) {
         return Err(invalid(format!("subPath {sub_path:?} must be relative and without `..`")));
     }
-    inside(volume, &made.path, relative)
-}
-
-/// Resolves a directory inside the volume, and creates it if need be.
-fn inside(volume: &str, root: &Path, relative: &Path) -> Result<PathBuf, VolumeError> {
-    let io = |error: Errno| directories::io(volume, &root.join(relative), error.into());
-    let dir = open(root, OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty()).map_err(io)?;
-    let how = || OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC).resolve(ResolveFlag::RESOLVE_BENEATH);
-    let found = match openat2(&dir, relative, how()) {
-        Err(Errno::ENOENT) => {
-            make_missing(volume, root, relative)?;
-            openat2(&dir, relative, how())
-        }
-        other => other,
-    };
-    let found = match found {
+    let failed = |error: io::Error| directories::io(volume, &made.path.join(relative), error);
+    let opened = match open_inside(&made.path, relative) {
         Err(Errno::EXDEV | Errno::ELOOP) => {
-            let what = format!("subPath {:?} leaves the volume through a symbolic link", relative.display());
-            return Err(VolumeError::Invalid { volume: volume.into(), what });
+            return Err(invalid(format!("subPath {sub_path:?} leaves the volume through a symbolic link")));
         }
-        other => other.map_err(io)?,
+        opened => opened.map_err(|error| failed(error.into()))?,
     };
-    // The kernel's name for the opened directory contains no links.
-    let path = format!("/proc/self/fd/{}", found.as_raw_fd());
-    fs::read_link(&path).map_err(|error| directories::io(volume, root, error))
+    let source = PathBuf::from(format!("/proc/self/fd/{}", opened.as_raw_fd()));
+    // Only a privileged container may ask for this. Its mounts must reach the machine, which it owns anyway.
+    if wanted.mount_propagation.as_deref() == Some("Bidirectional") {
+        return fs::read_link(source).map_err(failed);
+    }
+    let target = slot.home.join(PINS).join(volume).join(slot.container).join(slot.index.to_string());
+    pin(&source, &target).map_err(failed)?;
+    Ok(target)
 }
 
-/// Creates the missing directories one by one, never through a link that leaves the volume.
-fn make_missing(volume: &str, root: &Path, relative: &Path) -> Result<(), VolumeError> {
-    let mut done = PathBuf::new();
+/// Unmounts what `mount_source` has mounted for a pod, which would keep its volumes busy.
+pub fn release_sub_paths(home: &Path) -> io::Result<()> {
+    directories::unmount_below(&home.join(PINS))
+}
+
+/// Opens a path inside the volume, and makes the directories that are missing.
+fn open_inside(root: &Path, relative: &Path) -> nix::Result<OwnedFd> {
+    let top = open(root, OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
+    let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC).resolve(ResolveFlag::RESOLVE_BENEATH);
+    let (mut found, mut walked) = (openat2(&top, ".", how)?, PathBuf::new());
     for part in relative.components().filter(|part| matches!(part, Component::Normal(_))) {
-        let parent = if done.as_os_str().is_empty() { root.to_path_buf() } else { inside(volume, root, &done)? };
-        let path = parent.join(part);
-        match fs::create_dir(&path) {
-            Ok(()) => fs::set_permissions(&path, fs::Permissions::from_mode(0o777))
-                .map_err(|error| directories::io(volume, &path, error))?,
-            Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => (),
-            Err(error) => return Err(directories::io(volume, &path, error)),
-        }
-        done.push(part);
+        walked.push(part);
+        found = match openat2(&top, &walked, how) {
+            Err(Errno::ENOENT) => make_directory(&found, part.as_ref()).and_then(|()| openat2(&top, &walked, how)),
+            other => other,
+        }?;
     }
-    Ok(())
+    Ok(found)
+}
+
+/// Any user may write there. In a volume that was given to a group, it hands that group on as well.
+fn make_directory(parent: &OwnedFd, name: &Path) -> nix::Result<()> {
+    match mkdirat(parent, name, Mode::S_IRWXU) {
+        Err(Errno::EEXIST) => return Ok(()),
+        made => made?,
+    }
+    let made = openat(parent, name, OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC, Mode::empty())?;
+    fchmod(&made, Mode::from_bits_truncate(fstat(&made)?.st_mode | 0o777))
+}
+
+/// Replaces the mount of the container's last run: the path may lead to something else by now.
+fn pin(source: &Path, target: &Path) -> io::Result<()> {
+    let _ = umount2(target, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW);
+    let _ = fs::remove_dir(target).or_else(|_| fs::remove_file(target));
+    target.parent().map_or(Ok(()), fs::create_dir_all)?;
+    if source.is_dir() { fs::create_dir(target) } else { fs::File::create_new(target).map(drop) }?;
+    let none = None::<&str>;
+    mount(Some(source), target, none, MsFlags::MS_BIND | MsFlags::MS_REC, none)?;
+    // Or else to unmount it would also unmount what the machine has mounted in the volume.
+    Ok(mount(none, target, none, MsFlags::MS_SLAVE | MsFlags::MS_REC, none)?)
 }

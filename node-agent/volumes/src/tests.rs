@@ -17,8 +17,8 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::{
-    PodDirectories, PreparedVolume, PreparedVolumes, VolumeError, VolumeSources, mount_source, prepare,
-    remove_legacy_volumes, tear_down,
+    ContainerMountSlot, PodDirectories, PreparedVolume, PreparedVolumes, VolumeError, VolumeSources, mount_source,
+    prepare, release_sub_paths, remove_legacy_volumes, tear_down,
 };
 
 #[derive(Default)]
@@ -372,21 +372,37 @@ fn host_paths_are_what_they_are_said_to_be() {
 
 #[test]
 fn a_sub_path_never_leaves_its_volume() {
+    if !nix::unistd::geteuid().is_root() {
+        return; // Mounting needs root.
+    }
     let mut world = World::new();
     let made = world.make(&pod(json!({"name": "d", "emptyDir": {}})), &Cluster::default()).unwrap();
     let root = made["d"].path.canonicalize().unwrap();
     symlink("/etc", root.join("out")).unwrap();
     fs::create_dir(root.join("in")).unwrap();
     symlink("in", root.join("link")).unwrap();
+    let home = root.ancestors().nth(3).unwrap();
     let source = |sub_path: &str| {
         let mount = VolumeMount { name: "d".into(), ..VolumeMount::default() };
-        mount_source(&made, &mount, Some(sub_path))
+        mount_source(&made, &mount, Some(sub_path), ContainerMountSlot { home, container: "c", index: 0 })
     };
+    let inode = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino())).unwrap();
     assert_eq!(source("").unwrap(), made["d"].path);
-    assert_eq!(source("a/b").unwrap(), root.join("a/b"));
-    assert!(root.join("a/b").is_dir());
-    assert_eq!(source("link").unwrap(), root.join("in"));
-    assert_eq!(source("link/new").unwrap(), root.join("in/new"));
+    fs::write(root.join("file"), "").unwrap();
+    for (sub_path, inside) in [("a/b", "a/b"), ("file", "file"), ("link", "in"), ("link/new", "in/new")] {
+        assert_eq!(inode(&source(sub_path).unwrap()), inode(&root.join(inside)), "{sub_path}");
+    }
+
+    // Another container of the pod is quicker than the runtime.
+    let handed_over = source("swapped").unwrap();
+    fs::rename(root.join("swapped"), root.join("aside")).unwrap();
+    symlink("/etc", root.join("swapped")).unwrap();
+    assert_eq!(inode(&handed_over), inode(&root.join("aside")));
+
+    fs::set_permissions(&root, fs::Permissions::from_mode(0o2770)).unwrap();
+    assert_eq!(fs::metadata(source("of/group").unwrap()).unwrap().mode() & 0o7777, 0o2777);
+    release_sub_paths(home).unwrap();
+    assert_eq!(crate::mounts_below(home).unwrap(), [] as [PathBuf; 0]);
     for bad in ["out", "out/x", "../x", "/etc", "out/../../x"] {
         assert!(source(bad).is_err(), "{bad}");
     }

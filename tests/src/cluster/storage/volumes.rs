@@ -42,12 +42,21 @@ fn a_driver_is_told_of_pod_and_volume_and_the_pod_gets_files_and_devices() {
         json!({"name": "inline", "csi": {"driver": DRIVER, "volumeAttributes": {"csi.storage.k8s.io/pod.name": "another"}}}),
     ]);
     app["spec"]["containers"][0]["volumeDevices"] = json!([{"name": "device", "devicePath": "/dev/disk0"}]);
+    let mounts = app["spec"]["containers"][0]["volumeMounts"].as_array_mut().expect("a list");
+    mounts.push(json!({"name": "data", "mountPath": "/part", "subPath": "a/b"}));
     let device = claim("device", |spec| spec["volumeMode"] = json!("Block"));
     cluster.apply(&format!("{}{files}{device}{app}", csi_driver(DRIVER, asks)));
     cluster.until_pod_runs("app");
     cluster
         .until("it has written", || fs::read_to_string(driver.disk("files").join("log")).is_ok_and(|it| it == "app\n"));
-    let seen = cluster.ok(&["exec", "app", "--", "sh", "-c", "stat -c %g /data/log; stat -c '%F %t:%T' /dev/disk0"]);
+    let seen = cluster.ok(&[
+        "exec",
+        "app",
+        "--",
+        "sh",
+        "-c",
+        "touch /part/f; stat -c %g /data/a/b/f; stat -c '%F %t:%T' /dev/disk0",
+    ]);
     assert_eq!(seen, "2000\nblock special file 3c:7\n");
     {
         let disks = driver.disks.lock();
