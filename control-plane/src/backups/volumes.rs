@@ -86,14 +86,14 @@ fn locate(view: &View, request: &VolumeRequest) -> Result<(String, VolumePlace),
         );
         return Ok((node.ok_or(why)?.to_owned(), VolumePlace::Path { path: path.clone() }));
     }
-    if spec.csi.is_none() && spec.nfs.is_none() {
+    if spec.csi.is_none() && spec.iscsi.is_none() && spec.nfs.is_none() {
         return Err("nodes cannot mount a volume of its kind".to_owned());
     }
     let why = "a volume of NFS or of a CSI driver is reached through a running pod that mounts it, and there is none";
     let user = users.into_iter().find(|user| user.is_running).ok_or(why)?;
-    let path = match spec.csi {
-        Some(_) => format!("volumes/kubernetes.io~csi/{name}/mount"),
-        None => format!("volumes/kubernetes.io~nfs/{}", user.volume),
+    let path = match spec.nfs {
+        None => format!("volumes/kubernetes.io~csi/{name}/mount"),
+        Some(_) => format!("volumes/kubernetes.io~nfs/{}", user.volume),
     };
     Ok((user.node, VolumePlace::Mounted { pod: user.uid, path }))
 }

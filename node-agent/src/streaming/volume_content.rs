@@ -95,9 +95,13 @@ fn root_of(agent: &NodeAgent, place: &VolumePlace) -> io::Result<PathBuf> {
             .ok_or_else(|| io::Error::other("spec.csi.volumeHandle of its volume is no name of a directory")),
         VolumePlace::Path { path } => Ok(path.into()),
         VolumePlace::Mounted { pod, path } => {
+            let publications = &agent.machine.csi.publications;
+            let mut of_driver = publications.of_pod(pod).into_iter().map(|record| publications.path(&record));
+            let root = match of_driver.find(|mount| mount.ends_with(path)) {
+                Some(mount) => mount.canonicalize()?,
+                None => crate::config::pod_dir(&agent.machine.data_dir.canonicalize()?, pod).join(path),
+            };
             // Without the mount there is an empty directory, which would pass for an empty volume.
-            let root =
-                agent.machine.data_dir.canonicalize().map(|data| crate::config::pod_dir(&data, pod).join(path))?;
             match copepod_volumes::mounts_below(&root)?.contains(&root) {
                 true => Ok(root),
                 false => Err(io::Error::other(format!("nothing is mounted at {}", root.display()))),

@@ -125,6 +125,12 @@ fn a_lost_node_gives_up_its_volume_when_it_is_out_of_service_and_does_not_touch_
     let log = || fs::read_to_string(driver.disk("db").join("log")).unwrap_or_default();
     cluster.apply(&format!("{}{}\n---\n{}", claim("db", |_| ()), pod("a", "n1", "db"), pod("b", "n1", "db")));
     cluster.until("both pods of the node have written", || log().lines().count() == 2);
+    let backup = cluster.directory().join("backup").display().to_string();
+    cluster.ok(&["backup", &backup, "--volumes", "all"]);
+    let saved = log();
+    fs::remove_file(driver.disk("db").join("log")).expect("removed");
+    cluster.ok(&["restore", &backup, "--volumes", "all", "--in-use"]);
+    assert_eq!(log(), saved);
     cluster.kubectl("delete pod a");
     assert_eq!(driver.disks.lock().stagings.len(), 1);
     assert_eq!(driver.disks.lock().staged.len(), 1);
