@@ -3,6 +3,7 @@
 mod conditions;
 mod containers;
 mod hints;
+mod states;
 
 use clap::Args;
 use copepod_api::{Kind, persistent_volumes::ephemeral_claim_name};
@@ -79,7 +80,15 @@ impl Teller<'_> {
             self.tell_reasons(pods, name).await?;
             has_told = true;
         }
-        let reasons = self.tell_reasons(kind, name).await?;
+        let own = states::waits(&kind.plural, object);
+        if !own.is_empty() {
+            println!("{}:", label(kind, name));
+            tell_with_hints(&own);
+            has_told = true;
+        }
+        // Of a pod that has a node the scheduler can only say which, and that is no cause.
+        let is_placed = is_pod && !text(&object["spec"]["nodeName"]).is_empty();
+        let reasons = if is_placed && has_told { Vec::new() } else { self.tell_reasons(kind, name).await? };
         has_told |= !reasons.is_empty();
         if let Some(pod) = waiting {
             has_told |= self.tell_of_claims(pod).await?;
@@ -160,6 +169,7 @@ impl Teller<'_> {
 fn tell_with_hints(reasons: &[String]) {
     reasons.iter().for_each(|reason| println!("  {reason}"));
     hints::of(reasons).iter().for_each(|hint| println!("  hint: {hint}"));
+    hints::smaller_request(reasons).iter().for_each(|hint| println!("  hint: {hint}"));
 }
 
 fn waits_for_node(pod: &Value) -> bool {

@@ -108,6 +108,11 @@ fn trouble<'a>(pod: &Value, status: &'a Value, events: &[Value]) -> Option<Conta
         "" if state["running"].is_object() => match before["exitCode"].as_i64() {
             // The container was restarted a moment ago, and will probably fail again.
             Some(1..) => ended(pod, status, before, Log::Previous, events),
+            _ if is_init_step(pod, container) => (
+                "this init container has not ended yet, and the others wait for it".to_owned(),
+                Some(Log::Current),
+                "one that is meant to run on beside them needs `restartPolicy: Always`".to_owned(),
+            ),
             _ => {
                 let probe = probe(container, events, &["Readiness", "Startup"]);
                 let what = probe.unwrap_or("nothing has said yet that it is ready").to_owned();
@@ -120,6 +125,12 @@ fn trouble<'a>(pod: &Value, status: &'a Value, events: &[Value]) -> Option<Conta
         _ => (message.to_owned(), None, "the pod goes on by itself once this is mended".to_owned()),
     };
     Some(ContainerProblem { container, what, log, hint })
+}
+
+/// Whether the container is one that has to end before the next one starts.
+fn is_init_step(pod: &Value, container: &str) -> bool {
+    let mut all = pod["spec"]["initContainers"].as_array().into_iter().flatten();
+    all.any(|one| one["name"] == container && one["restartPolicy"] != "Always")
 }
 
 fn ended(pod: &Value, status: &Value, end: &Value, log: Log, events: &[Value]) -> (String, Option<Log>, String) {

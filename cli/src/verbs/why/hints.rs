@@ -1,5 +1,7 @@
 //! What to do about a reason that the control plane gives.
 
+use copepod_api::Quantity;
+
 /// Words of reasons, each with what helps.
 const HINTS: &[(&str, &str)] = &[
     (
@@ -25,6 +27,33 @@ const HINTS: &[(&str, &str)] = &[
     ("didn't match Pod's node affinity/selector", "label a node, or change nodeSelector or affinity"),
     ("didn't match pod anti-affinity rules", "add a node, or only prefer that such pods are apart"),
     ("didn't have free ports", "a hostPort can be had once on each node: a Service needs none"),
+    (
+        "topology spread constraints",
+        "add a node with the label of its topologyKey, raise maxSkew, or let whenUnsatisfiable be ScheduleAnyway",
+    ),
+    ("it is cordoned", "`copepod uncordon` opens the node"),
+    ("it has the taint", "a toleration with this key lets it onto the node"),
+    (
+        "resourceclaim \"",
+        "nothing here allocates ResourceClaims; ask for the device of a device plugin in resources.limits",
+    ),
+    (
+        "nobody serves it",
+        "`copepod get ingressclasses` lists the classes; with `ingressClassName: copepod` the nodes serve it",
+    ),
+    ("missing request for", "a utilization is a share of the request: set one in the pod's template"),
+    (
+        "no node is meant to run it",
+        "label a node as its nodeSelector and affinity ask, or let it tolerate the nodes' taints",
+    ),
+    ("no pod may be evicted", "drains go on with one more healthy pod, or with a budget that wants one fewer"),
+    ("its rollout is paused", "it goes on when spec.paused is false"),
+    ("readiness gate", "the program that owns this condition sets it in the pod's status; see that it runs"),
+    (
+        "held by the finalizers",
+        "the controller that set a finalizer removes it when it has cleaned up; see that it runs",
+    ),
+    ("its containers have ended", "that takes up to terminationGracePeriodSeconds, and a node that answers"),
     ("persistentvolumeclaim \"", "make the claim, or correct its name in the pod's volumes"),
     (
         "storageclass \"",
@@ -40,6 +69,21 @@ pub fn of(reasons: &[String]) -> Vec<&'static str> {
     HINTS.iter().filter(|(words, _)| is_meant(words)).map(|(_, hint)| *hint).collect()
 }
 
+/// The largest request that some node has room for, if that is all the node lacks. The scheduler says of such a node
+/// `n1: needs 64 cpu, 2 free of 2`.
+pub fn smaller_request(reasons: &[String]) -> Option<String> {
+    let room = |reason: &String| match reason.split(' ').collect::<Vec<_>>()[..] {
+        [node, "needs", _, resource, free, "free", "of", _] => {
+            let free = Quantity::parse(free).ok().filter(|free| !free.is_zero())?;
+            Some((free, node.strip_suffix(':')?.to_owned(), resource.strip_suffix(',')?.to_owned()))
+        }
+        _ => None,
+    };
+    let rooms: Vec<_> = reasons.iter().filter_map(room).collect();
+    let (free, node, resource) = rooms.iter().filter(|room| room.2 == rooms[0].2).max()?;
+    Some(format!("with a request of at most {free} {resource} it would fit {node}; or add a node"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -51,5 +95,22 @@ mod tests {
         assert_eq!(told.len(), 2, "{told:?}");
         assert!(told[0].contains("request less") && told[1].contains("toleration"));
         assert!(of(&["it is bound to node n1".to_owned()]).is_empty());
+    }
+
+    #[test]
+    fn the_node_with_most_room_says_how_much_may_be_requested() {
+        let reasons = [
+            "0 of 4 nodes fit",
+            "n1: needs 4 cpu, 500m free of 2",
+            "n2: needs 4 cpu, 1500m free of 2",
+            "n3: needs 4 cpu, 3 free of 4; it is cordoned",
+            "n4: needs 2Gi memory, 1Gi free of 4Gi",
+        ]
+        .map(str::to_owned);
+        assert_eq!(
+            smaller_request(&reasons).unwrap(),
+            "with a request of at most 1500m cpu it would fit n2; or add a node"
+        );
+        assert_eq!(smaller_request(&["n1: needs 4 cpu, 0 free of 2".to_owned()]), None);
     }
 }

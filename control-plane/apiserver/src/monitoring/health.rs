@@ -112,7 +112,10 @@ impl ServerHealth {
         uri: &Uri,
     ) -> StatusResult<Response> {
         if let Some(only) = only {
-            let check = probe.checks().iter().find(|check| check.name == only);
+            // Monitors ask `/healthz/etcd`, too, although it is no part of `/healthz` here.
+            let check = [PING, LEADER]
+                .into_iter()
+                .find(|check| check.name == only && (!matches!(probe, HealthEndpoint::Livez) || only == PING.name));
             return Ok(match check.map(|check| (check.fault)(store)) {
                 None => text(404, "404 page not found\n".to_owned()),
                 Some(None) => text(200, "ok".to_owned()),

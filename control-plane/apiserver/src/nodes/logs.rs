@@ -123,12 +123,29 @@ pub async fn answer(
         return Ok(response);
     }
 
-    let lines = front.tunnels.logs(selected).await?;
+    let container = selected.container.clone();
+    let lines = front
+        .tunnels
+        .logs(selected)
+        .await
+        .map_err(|refusal| with_waiting_reason(refusal, view.object(&key).map(|pod| &**pod), &container))?;
     // The response has begun when the stream breaks, so only its end can tell the client.
     let lines = lines.map(|piece| piece.map_err(std::io::Error::other));
     let mut response = response::typed(200, "text/plain", Body::from_stream(lines));
     response::warn(&mut response, gone.iter().map(String::as_str));
     Ok(response)
+}
+
+/// A node says of every container that has not run yet that it is being created. The pod's status knows better.
+fn with_waiting_reason(refusal: Status, pod: Option<&Object>, container: &str) -> Status {
+    let (Some(start), Some(pod)) = (refusal.message().strip_suffix("ContainerCreating"), pod) else { return refusal };
+    let pod: Value = serde_json::from_slice(&pod.bytes()).unwrap_or_default();
+    let lists = ["initContainerStatuses", "containerStatuses"].map(|list| pod["status"][list].as_array());
+    let own = lists.into_iter().flatten().flatten().find(|status| status["name"] == container);
+    match own.and_then(|status| status["state"]["waiting"]["reason"].as_str()) {
+        Some(reason) => Status::bad_request(format!("{start}{reason}")),
+        None => refusal,
+    }
 }
 
 /// The node that runs or ran a pod.

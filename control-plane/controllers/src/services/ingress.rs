@@ -8,7 +8,8 @@ use copepod_api::{
         core::v1::Service,
         discovery::v1::{Endpoint, EndpointSlice},
         networking::v1::{
-            Ingress, IngressLoadBalancerIngress, IngressLoadBalancerStatus, IngressServiceBackend, IngressStatus,
+            Ingress, IngressClass, IngressLoadBalancerIngress, IngressLoadBalancerStatus, IngressServiceBackend,
+            IngressStatus,
         },
     },
     resource,
@@ -17,7 +18,10 @@ use copepod_gateways::{index, ingress_annotations::IngressAnnotations, ingress_r
 use copepod_store::{View, WatchEvent};
 
 use super::{certificates, load_balancer, node_addresses};
-use crate::{Controller, requests, requests::ControllerEvent};
+use crate::{
+    Controller,
+    requests::{self, ControllerEvent},
+};
 
 pub const CONTROLLER: Controller =
     Controller { name: "ingress-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
@@ -67,9 +71,31 @@ fn served(view: &View, key: &Key) -> Option<TypedObject<Ingress>> {
     (!ingress.meta().is_terminating() && is_served(view, &ingress)).then_some(ingress)
 }
 
+/// Why nobody serves an Ingress that the gateways do not serve, unless another controller has given it an address.
+fn unserved(view: &View, key: &Key) -> Option<String> {
+    let own = view.get::<Ingress>(key.namespace(), key.name()).filter(|own| !own.meta().is_terminating())?;
+    let addresses = own.status.as_ref().and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref());
+    if addresses.is_some_and(|addresses| !addresses.is_empty()) {
+        return None;
+    }
+    let Some(name) = ingress::class_name(&own) else {
+        return Some("nobody serves it: it names no IngressClass".to_owned());
+    };
+    let class = view.get::<IngressClass>("", name);
+    Some(match class.as_ref().and_then(|class| class.spec.as_ref()?.controller.as_ref()) {
+        None => format!("nobody serves it: there is no IngressClass {name}"),
+        Some(controller) => {
+            format!("nobody serves it: {controller}, the controller of its class {name}, has given it no address")
+        }
+    })
+}
+
 fn warn(view: &View, key: &Key, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
-    let Some(ingress) = served(view, key) else { return plan };
+    let Some(ingress) = served(view, key) else {
+        unserved(view, key).into_iter().for_each(|reason| plan.because(reason));
+        return plan;
+    };
     let annotations = IngressAnnotations(&ingress.meta().annotations);
     let unserved: Vec<&str> = annotations.unserved().collect();
     let closed = annotations.guard().map_or("", |_| "; requests are refused, since nobody would keep clients out");
@@ -233,7 +259,8 @@ mod tests {
     #[test]
     fn ingresses_of_other_classes_are_left_to_others() {
         let mut world = world("nginx");
-        assert_eq!((look(&mut world), warnings(&mut world)), (String::new(), String::new()));
+        assert_eq!(look(&mut world), "");
+        assert_eq!(warnings(&mut world), "because nobody serves it: there is no IngressClass nginx");
     }
 
     #[test]
