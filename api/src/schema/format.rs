@@ -62,12 +62,22 @@ fn is_cidr(text: &str) -> bool {
 
 /// In Go's format (`1h30m`), or in words (`3 days`).
 fn is_duration(text: &str) -> bool {
-    !text.trim().is_empty() && !text.starts_with(['P', 'p']) && text.parse::<Span>().is_ok()
+    text == "0" || !text.trim().is_empty() && !text.starts_with(['P', 'p']) && text.parse::<Span>().is_ok()
 }
 
 fn is_email(text: &str) -> bool {
-    let Some((name, host)) = text.rsplit_once('@') else { return false };
-    !name.is_empty() && !name.contains([' ', '@', '<', '>']) && names::dns_subdomain(&host.to_lowercase()).is_ok()
+    // An address may follow a name: `Ann <ann@example.org>`.
+    let address = text
+        .trim()
+        .strip_suffix('>')
+        .and_then(|text| text.rsplit_once('<'))
+        .map_or(text.trim(), |(_, address)| address);
+    let is_atoms = |text: &str| {
+        text.split('.').all(|atom| {
+            !atom.is_empty() && !atom.contains(|letter: char| letter.is_control() || " \"(),:;<>@[\\]".contains(letter))
+        })
+    };
+    address.split_once('@').is_some_and(|(name, host)| is_atoms(name) && is_atoms(host))
 }
 
 fn is_hex_colour(text: &str) -> bool {

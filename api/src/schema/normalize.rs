@@ -80,6 +80,11 @@ impl Schema {
                     *number = whole.into();
                 }
             }
+            (Node::Number, Value::Number(number)) if self.is_built_in => {
+                if let Some(whole) = whole(number) {
+                    *number = whole.into();
+                }
+            }
             _ => (),
         }
     }
@@ -148,7 +153,14 @@ impl Schema {
                     }
                 }
             }
-            (Node::List(items), Value::Array(list)) => list.iter_mut().for_each(|value| self.fill(items, value)),
+            (Node::List(items), Value::Array(list)) => {
+                for value in list {
+                    if let Some(default) = items.default.as_ref().filter(|_| value.is_null() && !items.is_nullable) {
+                        *value = (**default).clone();
+                    }
+                    self.fill(items, value);
+                }
+            }
             _ => (),
         }
     }

@@ -89,16 +89,27 @@ impl Schema {
             (Node::List(items), Value::Array(list)) => {
                 for (at, value) in list.iter().enumerate() {
                     let path = path.map(|path| path.index(at));
-                    self.check_value(items, value, path.as_ref(), findings);
+                    let is_missing = value.is_null() && !items.is_nullable && !self.is_built_in && !findings.is_part;
+                    match path.as_ref().filter(|_| is_missing) {
+                        Some(path) => {
+                            if let Err(why) = check_leaf(self.node(items), value, Some(path)) {
+                                findings.errors.type_invalid(path, "null", &why);
+                            }
+                        }
+                        None => self.check_value(items, value, path.as_ref(), findings),
+                    }
                 }
             }
             (node, value) => {
-                // Patches of a part are decoded less strictly, in Kubernetes as well.
-                let is_typed = self.is_built_in && !findings.is_part;
+                // Numbers in patches of a part are decoded less strictly, in Kubernetes as well.
+                let is_typed = self.is_built_in && !(findings.is_part && value.is_number());
                 let checked = check_leaf(node, value, path)
                     .and_then(|()| if is_typed { check_typed_leaf(node, value, path) } else { Ok(()) });
                 if let (Err(why), Some(path)) = (checked, path) {
                     findings.errors.type_invalid(path, json_type(value), &why);
+                    if let Some(rules) = slot.rules.as_ref().filter(|_| !findings.is_part) {
+                        check_enum(rules, value, path, findings);
+                    }
                     return;
                 }
             }
@@ -189,6 +200,12 @@ fn check_leaf(node: &Node, value: &Value, path: Path<'_>) -> Result<(), String> 
 fn check_typed_leaf(node: &Node, value: &Value, path: Path<'_>) -> Result<(), String> {
     let place = || path.map(ToString::to_string).unwrap_or_default();
     match (node, value) {
+        (Node::Integer(..) | Node::IntOrString, Value::Number(number))
+            if number.as_f64().is_some_and(|zero| zero == 0.0 && zero.is_sign_negative()) =>
+        {
+            // `-0` is a whole number, which the JSON parser reads as a fraction to keep its sign.
+            Ok(())
+        }
         (Node::Integer(..) | Node::IntOrString, Value::Number(number)) if number.is_f64() => {
             let plain = whole(number).unwrap_or_default();
             Err(format!("{} in body must be of type integer: {number} (write {plain})", place()))
@@ -284,15 +301,10 @@ pub(super) fn check_rules(
         }
         if let Some(format) = rules.format.filter(|format| !format.holds(text)) {
             let why = format!("{path} in body must be of type {}: {text:?}", format.name);
-            findings.errors.invalid(path, text, &why);
+            findings.errors.type_invalid(path, text, &why);
         }
     }
-    if !rules.allowed.is_empty() && !rules.allowed.contains(value) {
-        let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-        let allowed: Vec<String> = rules.allowed.iter().map(text).collect();
-        let allowed: Vec<&str> = allowed.iter().map(String::as_str).collect();
-        findings.errors.not_supported(path, &text(value), &allowed);
-    }
+    check_enum(rules, value, path, findings);
     if let Some(number) = value.as_f64() {
         let beyond = |bound: &f64, is_beyond: bool, is_excluded: bool| is_beyond || (is_excluded && number == *bound);
         if let Some(least) = rules.minimum.filter(|least| beyond(least, number < *least, rules.excludes_minimum)) {
@@ -320,7 +332,20 @@ pub(super) fn check_rules(
         findings.errors.invalid(path, value, &format!("{path} in body should {verb} at least {least} {unit}"));
     }
     if let Some(most) = rules.most.filter(|most| (length as u64) > *most) {
-        findings.errors.invalid(path, value, &format!("{path} in body should {verb} at most {most} {unit}"));
+        let most = usize::try_from(most).unwrap_or(usize::MAX);
+        match value.is_string() {
+            true => findings.errors.too_long(path, most),
+            false => findings.errors.too_many(path, length, most),
+        }
+    }
+}
+
+fn check_enum(rules: &ValueConstraints, value: &Value, path: &field::FieldPath<'_>, findings: &mut SchemaFindings) {
+    if !rules.allowed.is_empty() && !rules.allowed.contains(value) {
+        let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        let allowed: Vec<String> = rules.allowed.iter().map(text).collect();
+        let allowed: Vec<&str> = allowed.iter().map(String::as_str).collect();
+        findings.errors.not_supported(path, &text(value), &allowed);
     }
 }
 

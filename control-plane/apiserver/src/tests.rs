@@ -88,11 +88,12 @@ async fn applying_creates_and_warns_and_takes_yaml() {
     let yaml = "data: {key: one}\ndatum: 1\n";
     let headers = [("content-type", "application/apply-patch+yaml")];
     let path = format!("{MAPS}/a?fieldManager=me");
-    let applied = http.send(Method::PATCH, &path, &headers, yaml).await;
+    let applied = http.send(Method::PATCH, &path, &headers, "data: {key: one}\n").await;
     assert_eq!(applied.code, 201, "{}", applied.text);
-    assert_eq!(applied.headers["warning"], r#"299 - "unknown field \"datum\"""#);
+    let patched = http.patch(&path, MERGE, &json!({"datum": 1})).await;
+    assert_eq!(patched.headers["warning"], r#"299 - "unknown field \"datum\"""#);
     assert_eq!(applied.json()["metadata"]["managedFields"][0]["manager"], "me");
-    let strict = http.send(Method::PATCH, &format!("{path}&fieldValidation=Strict"), &headers, yaml).await;
+    let strict = http.send(Method::PATCH, &path, &headers, yaml).await;
     let undeclared =
         "failed to create typed patch object (default/a; v1, Kind=ConfigMap): .datum: field not declared in schema";
     assert!(strict.refusal().contains(undeclared), "{}", strict.text);

@@ -108,6 +108,14 @@ pub(crate) struct Strategy {
     pub deprecated: Option<&'static str>,
     /// Adds errors about the status and its changes: new object, old object.
     pub validate_status: fn(&Value, &Value, &mut FieldErrors),
+    /// Further rules for the desired state, which do not hold for the cluster's own controllers. Those pass on what other
+    /// objects say, and an odd value that is stored there must not keep a service from its endpoints.
+    pub validate_foreign: fn(&Value, &mut FieldErrors),
+    /// Further rules for the status, which do not hold for the cluster's own controllers and nodes, whatever their
+    /// version: a status that is refused would leave a stale one. Gets the new object and the old one, whose errors are ignored.
+    pub validate_foreign_status: fn(&Value, &Value, &mut FieldErrors),
+    /// Completes a status that is written: new object, old object, time.
+    pub complete_status: fn(&mut Value, &Value, Timestamp),
     /// Creates further objects together with the new one, in the same transaction. It gets the value that was stored,
     /// because a stored object that is decoded keeps the result, which is ten times as large.
     pub after_create: fn(&mut WriteTxn<'_>, &Value) -> Result<(), Status>,
@@ -135,8 +143,8 @@ pub(crate) struct Strategy {
     pub cells: fn(&Object, Timestamp) -> Vec<Value>,
     /// Whether `metadata.generation` counts changes of the desired state.
     pub generation: bool,
-    /// Whether changed annotations count as well.
-    pub generation_counts_annotations: bool,
+    /// Whether a changed annotation with this key counts as well.
+    pub generation_counts_annotation: Option<fn(&str) -> bool>,
     /// Whether a deletion returns the object instead of a Status.
     pub returns_deleted: bool,
     /// Whether the status that a client sends with a new object is kept. A node registers with its status.
@@ -166,6 +174,9 @@ impl Strategy {
         warn: |_, _, _| (),
         deprecated: None,
         validate_status: |_, _, _| (),
+        validate_foreign: |_, _| (),
+        validate_foreign_status: |_, _, _| (),
+        complete_status: |_, _, _| (),
         prepare: |_, _, _| (),
         parts: &[],
         field_subresources: &[],
@@ -180,7 +191,7 @@ impl Strategy {
         columns: &[NAME, AGE],
         cells: |object, now| vec![name(object), age(object, now)],
         generation: false,
-        generation_counts_annotations: false,
+        generation_counts_annotation: None,
         returns_deleted: false,
         keeps_status: false,
         revision_required: false,
@@ -311,6 +322,11 @@ impl KindEntry {
         if let Some(definition) = &self.definition {
             definition.evaluate_rules(change, allowance, errors);
         }
+    }
+
+    /// What its CustomResourceDefinition states about this version, if it has one.
+    pub(crate) fn definition(&self) -> Option<&CustomResourceVersion> {
+        self.definition.as_ref()
     }
 
     /// Fills in what the client left out.

@@ -3,6 +3,7 @@
 mod accounts;
 mod admission;
 mod certificates;
+mod changes;
 mod deferred_work;
 mod definitions;
 mod encodings;

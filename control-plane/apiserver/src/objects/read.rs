@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::response::Response;
-use copepod_api::{Key, Revision, Status, StatusResult, Timestamp};
+use copepod_api::{Key, Revision, Status, StatusResult, Timestamp, validation::names};
 use copepod_store::{ClusterStore, View};
 
 use crate::{
@@ -24,6 +24,8 @@ pub async fn answer(
     query: &Query,
     wanted: &ResponseFormat,
 ) -> StatusResult<Response> {
+    names::path_segment(&info.name)
+        .map_err(|why| Status::bad_request(format!("Name parameter invalid: {:?}: {why}", info.name)))?;
     let view = view(&*front.store, query.revision()?).await?;
     let resource = info.entry.resource();
     let key = Key::new(resource, info.namespace.as_str(), info.name.as_str());

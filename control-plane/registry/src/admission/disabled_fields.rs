@@ -22,7 +22,11 @@ const OF_PODS: &[&str] = &[
 ];
 
 /// Fields of other kinds, by their resource.
-const OF_KINDS: &[(&str, &str)] = &[("endpointslices", "endpoints[].deprecatedTopology")];
+const OF_KINDS: &[(&str, &str)] = &[
+    ("endpointslices", "endpoints[].deprecatedTopology"),
+    ("leases", "spec.preferredHolder"),
+    ("leases", "spec.strategy"),
+];
 
 fn mutate(_: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &mut Value) -> StatusResult<()> {
     let kind = &write.entry.kind;
@@ -34,8 +38,10 @@ fn mutate(_: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &mut Value) -> 
         if let Some(spec) = new.and_then(|pod| pod.get_mut("spec")) {
             OF_PODS.iter().for_each(|field| drop_unless_old(spec, old, field));
         }
-    } else if let Some((_, field)) = OF_KINDS.iter().find(|(plural, _)| kind.plural == *plural) {
-        drop_unless_old(object, write.old, field);
+    } else if !write.entry.is_custom() {
+        for (_, field) in OF_KINDS.iter().filter(|(plural, _)| kind.plural == *plural) {
+            drop_unless_old(object, write.old, field);
+        }
     }
     Ok(())
 }
@@ -59,6 +65,9 @@ fn drop_field(value: &mut Value, field: &str) {
             let items = find_mut(value, list).and_then(Value::as_array_mut);
             items.into_iter().flatten().for_each(|item| drop_field(item, rest));
         }
-        None => remove(value, field),
+        None => match field.rsplit_once('.') {
+            Some((parent, field)) => find_mut(value, parent).into_iter().for_each(|parent| remove(parent, field)),
+            None => remove(value, field),
+        },
     }
 }

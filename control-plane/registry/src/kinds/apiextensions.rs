@@ -6,6 +6,8 @@
 mod accepted_names;
 mod conversion;
 mod customresourcedefinition;
+mod defaults;
+mod embedded_resources;
 mod entries;
 mod structural_schema;
 mod validations;

@@ -1,14 +1,20 @@
 //! HorizontalPodAutoscalers: `autoscaling/v2`, and `autoscaling/v1`, which has fewer fields for the same objects.
 
-use copepod_api::{Scope, validation::field::FieldErrors};
+use copepod_api::{
+    Scope,
+    validation::{field::FieldErrors, names},
+};
 use k8s_openapi::api::autoscaling::{v1, v2};
 use serde_json::{Value, json};
 
 use crate::{
     KindEntry,
     entry::{self, AGE, NAME, STATUS, StorageVersion, Strategy, TableColumn, column, in_category_all, kind},
-    json::{self, at, default, has, list_at, object, text_at},
-    validation::field_checks::{self, LocatedValue},
+    json::{self, at, default, default_if_absent, find_number, has, list_at, object, text_at},
+    validation::{
+        field_checks::{self, LocatedValue},
+        resource_names,
+    },
 };
 
 const COLUMNS: &[TableColumn] = &[
@@ -38,6 +44,12 @@ pub(crate) fn entries() -> Vec<KindEntry> {
         validate: |scaler, errors| {
             validate(scaler, errors);
             Ok(())
+        },
+        validate_foreign_status: |scaler, _, errors| {
+            let whole = LocatedValue::whole(scaler);
+            ["status.currentReplicas", "status.desiredReplicas"]
+                .iter()
+                .for_each(|field| whole.at_least(field, 0, errors));
         },
         columns: COLUMNS,
         cells,
@@ -86,7 +98,7 @@ fn defaults(scaler: &mut Value) {
         ("scaleDown", json!([{"type": "Percent", "value": 100, "periodSeconds": 15}]), None),
     ] {
         let Some(rules) = object(behavior, direction) else { continue };
-        default(rules, "selectPolicy", "Max");
+        default_if_absent(rules, "selectPolicy", "Max");
         if let Some(seconds) = window {
             default(rules, "stabilizationWindowSeconds", seconds);
         }
@@ -188,12 +200,11 @@ fn validate(scaler: &Value, errors: &mut FieldErrors) {
     if least.is_some_and(|least| most < least) {
         errors.invalid("spec.maxReplicas", most, "must be greater than or equal to `minReplicas`");
     }
-    spec.required("scaleTargetRef.kind", errors);
-    spec.required("scaleTargetRef.name", errors);
+    reference(&spec, "scaleTargetRef", errors);
     let (kind, version) =
         (text_at(spec.value, "scaleTargetRef.kind"), text_at(spec.value, "scaleTargetRef.apiVersion"));
     // Of the kinds without a group, only ReplicationControllers can be scaled.
-    if !version.contains('/') && kind != "ReplicationController" {
+    if version.split_once('/').is_none_or(|(group, _)| group.is_empty()) && kind != "ReplicationController" {
         errors.invalid("spec.scaleTargetRef.apiVersion", version, "apiVersion must specify API group");
     }
     for (path, metric) in field_checks::each_with_path(scaler, "spec.metrics") {
@@ -208,40 +219,48 @@ fn validate(scaler: &Value, errors: &mut FieldErrors) {
     for direction in ["scaleUp", "scaleDown"] {
         let path = format!("spec.behavior.{direction}");
         let rules = LocatedValue { value: at(scaler, &path), path: &path };
-        rules.one_of("selectPolicy", &["Disabled", "Max", "Min"], errors);
+        rules.one_of_if_set("selectPolicy", &["Disabled", "Max", "Min"], errors);
         rules.at_least("stabilizationWindowSeconds", 0, errors);
-        at_most(&rules, "stabilizationWindowSeconds", WINDOW_SECONDS_MAX, errors);
+        rules.at_most("stabilizationWindowSeconds", WINDOW_SECONDS_MAX, errors);
+        if field_checks::parse_quantity(&rules.value["tolerance"]).is_ok_and(|share| share.is_negative()) {
+            errors.invalid(rules.path_of("tolerance"), &rules.value["tolerance"], "must be greater than or equal to 0");
+        }
         if !rules.value.is_null() && list_at(rules.value, "policies").is_empty() {
             errors.required(rules.path_of("policies"), "must specify at least one Policy");
         }
         for (own, policy) in field_checks::each_with_path(rules.value, "policies") {
             let path = rules.path_of(&own);
             let policy = LocatedValue { value: policy, path: &path };
-            policy.one_of("type", &["Percent", "Pods"], errors);
-            policy.at_least("value", 1, errors);
-            policy.at_least("periodSeconds", 1, errors);
-            at_most(&policy, "periodSeconds", PERIOD_SECONDS_MAX, errors);
+            policy.always_one_of("type", &["Percent", "Pods"], errors);
+            for field in ["value", "periodSeconds"] {
+                let number = find_number(policy.value, field).unwrap_or(0);
+                if number <= 0 {
+                    errors.invalid(policy.path_of(field), number, "must be greater than zero");
+                }
+            }
+            policy.at_most("periodSeconds", PERIOD_SECONDS_MAX, errors);
         }
     }
 }
 
-fn at_most(part: &LocatedValue<'_>, field: &str, most: i64, errors: &mut FieldErrors) {
-    if let Some(number) = at(part.value, field).as_i64().filter(|number| *number > most) {
-        errors.invalid(part.path_of(field), number, &format!("must be less than or equal to {most}"));
+/// Validates a reference to an object. Its parts become segments of a path.
+fn reference(part: &LocatedValue<'_>, field: &str, errors: &mut FieldErrors) {
+    for own in ["kind", "name"] {
+        part.required_name(&format!("{field}.{own}"), names::path_segment, errors);
     }
+    part.named(&format!("{field}.apiVersion"), field_checks::group_version, errors);
 }
 
 fn validate_metric(metric: &LocatedValue<'_>, errors: &mut FieldErrors) {
     metric.required("type", errors);
     let type_ = text_at(metric.value, "type");
-    let Some((_, field)) = METRICS.iter().find(|(name, _)| *name == type_) else {
-        return metric.one_of("type", &METRICS.map(|(name, _)| name), errors);
-    };
+    metric.always_one_of("type", &METRICS.map(|(name, _)| name), errors);
+    let field = METRICS.iter().find(|(name, _)| *name == type_).map(|(_, field)| *field);
     let mut stated = METRICS.iter().filter(|(_, field)| has(metric.value, field));
-    for (_, other) in stated.clone().filter(|(_, other)| other != field) {
+    for (_, other) in stated.clone().filter(|(_, other)| Some(*other) != field && stated.clone().count() > 1) {
         errors.forbidden(metric.path_of(other), "must populate the given metric source only");
     }
-    if !has(metric.value, field) {
+    if let Some(field) = field.filter(|field| !has(metric.value, field)) {
         errors.required(metric.path_of(field), "must populate information for the given metric source");
     }
     // If several fields are set, the first one is validated.
@@ -251,10 +270,13 @@ fn validate_metric(metric: &LocatedValue<'_>, errors: &mut FieldErrors) {
     match *type_ {
         "Resource" => source.required("name", errors),
         "ContainerResource" => {
-            source.required("name", errors);
-            source.required("container", errors);
+            source.required_name("name", resource_names::of_containers, errors);
+            source.required_name("container", names::dns_label, errors);
         }
-        _ => source.required("metric.name", errors),
+        _ => source.required_name("metric.name", names::path_segment, errors),
+    }
+    if *type_ == "Object" {
+        reference(&source, "describedObject", errors);
     }
     target(&source, type_, errors);
 }
@@ -291,6 +313,9 @@ fn target(source: &LocatedValue<'_>, type_: &str, errors: &mut FieldErrors) {
         "Pods" if !average => {
             errors.required(path("averageValue"), "must specify a positive target averageValue");
         }
+        "External" if average && value => {
+            errors.forbidden(path("value"), "may not set both a target value for metric and a per-pod target");
+        }
         "Object" | "External" if !average && !value => {
             errors.required(path("averageValue"), "must set either a target value for metric or a per-pod target");
         }
@@ -320,8 +345,8 @@ fn cells(object: &copepod_api::Object, now: copepod_api::Timestamp) -> Vec<Value
         json!(format!("{}/{}", text_at(target, "kind"), text_at(target, "name"))),
         json!(if shown.is_empty() { "<none>" } else { &shown }),
         json!(least),
-        json!(number("spec.maxReplicas").unwrap_or(0).to_string()),
-        json!(number("status.currentReplicas").unwrap_or(0).to_string()),
+        json!(number("spec.maxReplicas").unwrap_or(0)),
+        json!(number("status.currentReplicas").unwrap_or(0)),
         entry::age(object, now),
     ]
 }

@@ -2,6 +2,8 @@
 
 mod stale_endpoints;
 
+use std::collections::BTreeSet;
+
 use copepod_api::{
     Scope,
     validation::{
@@ -18,6 +20,7 @@ use crate::{
     KindEntry,
     entry::{self, AGE, NAME, Strategy, TableColumn, column, kind},
     json::{self, each, find_number, find_text, list_at, text_at},
+    validation::field_checks::LocatedValue,
 };
 
 /// A changed address causes its whole slice to be sent, so larger sets are divided into several slices.
@@ -66,6 +69,7 @@ fn endpoint_slice() -> KindEntry {
                     errors.invalid("addressType", new.get("addressType"), "field is immutable");
                 }
             },
+            validate_foreign,
             admit: |txn, slice| stale_endpoints::check(txn, slice, None),
             admit_update: |txn, slice, live| stale_endpoints::check(txn, slice, Some(live.value())),
             warn: |slice, _, warnings| {
@@ -134,7 +138,7 @@ fn validate(slice: &EndpointSlice, errors: &mut FieldErrors) {
         }
     }
     let path = FieldPath::root("ports");
-    let mut seen = std::collections::BTreeSet::new();
+    let mut seen = BTreeSet::new();
     for (index, port) in ports.iter().enumerate() {
         let path = path.index(index);
         let name = port.name.as_deref().unwrap_or_default();
@@ -151,6 +155,28 @@ fn validate(slice: &EndpointSlice, errors: &mut FieldErrors) {
             other => errors.not_supported(path.at("protocol"), other.unwrap_or_default(), &["SCTP", "TCP", "UDP"]),
         }
     }
+}
+
+fn validate_foreign(slice: &Value, errors: &mut FieldErrors) {
+    let slice = LocatedValue::whole(slice);
+    slice.each("ports", |port| port.named_if_set("appProtocol", names::qualified_name, errors));
+    slice.each("endpoints", |endpoint| {
+        endpoint.named_if_set("hostname", names::dns_label, errors);
+        endpoint.named_if_set("nodeName", names::dns_subdomain, errors);
+        for (list, rule) in [
+            ("hints.forZones", names::label_value as fn(&str) -> Result<(), String>),
+            ("hints.forNodes", names::dns_subdomain),
+        ] {
+            let mut seen = BTreeSet::new();
+            endpoint.each(list, |hint| {
+                let name = text_at(hint.value, "name");
+                if !seen.insert(name.to_owned()) {
+                    errors.duplicate(hint.path_of("name"), name);
+                }
+                hint.always_named("name", rule, errors);
+            });
+        }
+    });
 }
 
 fn listed(mut all: Vec<String>, none: &str) -> String {

@@ -1,16 +1,22 @@
 //! Runtime classes: `node.k8s.io/v1`.
 
-use copepod_api::{Scope, validation::names};
+use std::collections::BTreeSet;
+
+use copepod_api::{
+    Scope,
+    validation::{field::FieldPath, names},
+};
 use k8s_openapi::api::node::v1::RuntimeClass;
 use serde_json::json;
 
 use crate::{
     KindEntry,
     entry::{self, AGE, NAME, Strategy, TableColumn, column, kind},
-    json::{map_at, text_at},
+    json::{at, map_at, text_at},
+    kinds::core::pod_validation::{resources, validate_toleration},
     validation::{
         field_checks::{LocatedValue, immutable},
-        warnings,
+        object_meta, warnings,
     },
 };
 
@@ -24,7 +30,19 @@ pub(crate) fn entries() -> Vec<KindEntry> {
                 let class = LocatedValue::whole(class);
                 class.required("handler", errors);
                 class.named("handler", names::dns_label, errors);
-                class.amounts("overhead.podFixed", errors);
+                resources::of_overhead(at(class.value, "overhead.podFixed"), &FieldPath::root("overhead"), errors);
+                if let Some(labels) = at(class.value, "scheduling.nodeSelector").as_object() {
+                    object_meta::labels(labels, &FieldPath::root("scheduling.nodeSelector"), errors);
+                }
+                let mut seen = BTreeSet::new();
+                class.each("scheduling.tolerations", |toleration| {
+                    validate_toleration(toleration.value, &FieldPath::root(toleration.path), errors);
+                    if !seen.insert(
+                        ["key", "operator", "value", "effect"].map(|field| text_at(toleration.value, field).to_owned()),
+                    ) {
+                        errors.duplicate(toleration.path, toleration.value);
+                    }
+                });
                 Ok(())
             },
             validate_update: |new, old, errors| immutable(new, old, &["handler"], errors),

@@ -2,7 +2,6 @@
 
 use copepod_api::{
     Object, Scope, Timestamp,
-    selector::LabelSelector,
     validation::{
         field::{FieldErrors, FieldPath},
         names,
@@ -15,7 +14,8 @@ use serde_json::{Value, json};
 use crate::{
     KindEntry,
     entry::{self, AGE, NAME, STATUS, Strategy, TableColumn, column, kind},
-    json::{find, find_number},
+    json::{at, find, find_number},
+    validation::{field_checks::LocatedValue, label_selector},
 };
 
 const COLUMNS: &[TableColumn] = &[
@@ -42,7 +42,18 @@ fn pod_disruption_budget() -> KindEntry {
         Strategy {
             validate: |object, errors| {
                 validate(&PodDisruptionBudget::deserialize(object).map_err(|error| error.to_string())?, errors);
+                label_selector::validate(at(object, "spec.selector"), &FieldPath::root("spec.selector"), errors);
                 Ok(())
+            },
+            validate_foreign_status: |budget, _, errors| {
+                for field in [
+                    "status.currentHealthy",
+                    "status.desiredHealthy",
+                    "status.disruptionsAllowed",
+                    "status.expectedPods",
+                ] {
+                    LocatedValue::whole(budget).at_least(field, 0, errors);
+                }
             },
             columns: COLUMNS,
             cells,
@@ -86,11 +97,7 @@ fn validate(budget: &PodDisruptionBudget, errors: &mut FieldErrors) {
             _ => {}
         }
     }
-    if let Some(selector) = &spec.selector
-        && let Err(why) = LabelSelector::from_typed(selector)
-    {
-        errors.invalid(path.at("selector"), selector, &why);
-    }
+
     match spec.unhealthy_pod_eviction_policy.as_deref() {
         None | Some("AlwaysAllow" | "IfHealthyBudget") => {}
         Some(other) => {

@@ -9,7 +9,7 @@ use crate::{
     entry::{self, AGE, NAME, Strategy, TableColumn, column, kind},
     json::{self, at, text_at},
     pipeline::WriteTxn,
-    validation::field_checks::{LocatedValue, immutable},
+    validation::field_checks::{self, immutable},
 };
 
 /// The classes that every cluster has. No other class may have a higher value.
@@ -30,7 +30,7 @@ pub(crate) fn entries() -> Vec<KindEntry> {
     vec![KindEntry::new(
         kind::<PriorityClass>("priorityclasses", "priorityclass", &["pc"], Scope::Cluster, &[]),
         Strategy {
-            default: |class| json::default(class, "preemptionPolicy", "PreemptLowerPriority"),
+            default: |class| json::default_if_absent(class, "preemptionPolicy", "PreemptLowerPriority"),
             admit: only_default,
             validate: |class, errors| {
                 validate(class, errors);
@@ -93,5 +93,10 @@ fn validate(class: &Value, errors: &mut FieldErrors) {
         }
         _ => {}
     }
-    LocatedValue::whole(class).one_of("preemptionPolicy", &["Never", "PreemptLowerPriority"], errors);
+    field_checks::one_of(
+        text_at(class, "preemptionPolicy"),
+        "preemptionPolicy",
+        &["Never", "PreemptLowerPriority"],
+        errors,
+    );
 }

@@ -157,7 +157,7 @@ fn fill_system_fields(txn: &mut WriteTxn<'_>, entry: &KindEntry, object: &mut Va
         _ => None,
     };
     let Some(metadata) = json::object(object, "metadata") else { return Ok(()) };
-    for field in ["deletionTimestamp", "deletionGracePeriodSeconds", "resourceVersion"] {
+    for field in ["deletionTimestamp", "deletionGracePeriodSeconds", "resourceVersion", "selfLink"] {
         json::remove(metadata, field);
     }
     json::set(metadata, "uid", uuid(high, low));

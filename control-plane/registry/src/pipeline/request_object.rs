@@ -8,13 +8,13 @@ use copepod_api::{
     schema::{Schema, SchemaFindings},
     validation::field::FieldErrors,
 };
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::StatusCause;
 use serde_json::Value;
 
 use super::WriteTxn;
 use crate::{
     KindEntry,
     deferred_work::{Allowance, CostlyStep},
-    field_subresource::FieldSubresource,
     json::{self, find_text, text_at},
     validation::{object_meta, warnings::Warnings},
 };
@@ -97,7 +97,7 @@ pub fn check_merged(entry: &KindEntry, object: &mut Value, live: Option<&Value>)
     let errors = ratchet(entry, entry.schema().check(object), live).errors;
     match errors.is_empty() {
         true => Ok(()),
-        false => Err(Status::invalid(&entry.kind, text_at(object, "metadata.name"), errors)),
+        false => Err(against_schema(entry, object, errors)),
     }
 }
 
@@ -127,9 +127,12 @@ fn match_request_target(kind: &Kind, request: &Request, object: &mut Value) -> S
             None => json::set(object, field, expected),
             Some(found) if found == expected => {}
             Some(found) => {
-                return Err(Status::bad_request(format!(
-                    "the {field} in the data ({found}) does not match the expected {field} ({expected})"
-                )));
+                let why = format!("the {field} in the data ({found}) does not match the expected {field} ({expected})");
+                return Err(if patches_stored(request) {
+                    malformed(kind, request, &why)
+                } else {
+                    Status::bad_request(why)
+                });
             }
         }
     }
@@ -138,11 +141,11 @@ fn match_request_target(kind: &Kind, request: &Request, object: &mut Value) -> S
         json::remove(object, "metadata");
     }
     let Some(metadata) = json::object(object, "metadata") else {
-        return Err(decode_error(kind, "metadata: must be an object"));
+        return Err(malformed(kind, request, "metadata: must be an object"));
     };
     for field in ["name", "namespace", "generateName"] {
         if metadata.get(field).is_some_and(|value| !value.is_string() && !value.is_null()) {
-            return Err(decode_error(kind, &format!("metadata.{field}: must be a string")));
+            return Err(malformed(kind, request, &format!("metadata.{field}: must be a string")));
         }
     }
     match find_text(metadata, "namespace") {
@@ -163,12 +166,31 @@ fn match_request_target(kind: &Kind, request: &Request, object: &mut Value) -> S
                 "the name of the object ({name}) does not match the name on the URL ({url})"
             )))
         }
+        None if is_of_whole_object(request) => Err(Status::bad_request(format!(
+            "the name of the object ({} based on URL) was undeterminable: name must be provided",
+            target.name
+        ))),
         None if !target.name.is_empty() => {
             json::set(metadata, "name", &*target.name);
             Ok(())
         }
         _ => Ok(()),
     }
+}
+
+fn is_apply(request: &Request) -> bool {
+    matches!(request.action, RequestAction::Patch { patch: Patch::Apply(_) })
+}
+
+/// Whether what is decoded is the result of a patch, and not what the client sent.
+fn patches_stored(request: &Request) -> bool {
+    matches!(request.action, RequestAction::Patch { .. }) && !is_apply(request)
+}
+
+/// Whether the request leads to a whole object that replaces a stored one. If that has no name, its metadata were lost.
+fn is_of_whole_object(request: &Request) -> bool {
+    (matches!(request.action, RequestAction::Update { .. }) || patches_stored(request))
+        && request.target.subresource.is_empty()
 }
 
 /// Rejects values of the wrong type. Rejects, reports or drops unknown fields, depending on `fieldValidation` of the
@@ -180,12 +202,16 @@ fn apply_field_validation(
     object: &mut Value,
     findings: SchemaFindings,
 ) -> StatusResult<()> {
-    if entry.is_custom() && !findings.errors.is_empty() {
-        let name = text_at(object, "metadata.name");
-        return Err(Status::invalid(&entry.kind, name, findings.errors));
+    // The metadata of a custom resource are typed like those of every object.
+    let is_of_metadata = |cause: &StatusCause| {
+        cause.reason.as_deref() == Some("FieldValueTypeInvalid")
+            && cause.field.as_ref().is_some_and(|field| field.starts_with("metadata."))
+    };
+    if entry.is_custom() && !findings.errors.is_empty() && !findings.errors.causes().iter().any(is_of_metadata) {
+        return Err(against_schema(entry, object, findings.errors));
     }
     if !findings.errors.is_empty() {
-        return Err(decode_error(&entry.kind, &join_errors(findings.errors)));
+        return Err(malformed(&entry.kind, request, &join_errors(findings.errors)));
     }
     if !findings.unknown.is_empty() {
         let mut sentences = findings.unknown_sentences();
@@ -196,10 +222,9 @@ fn apply_field_validation(
         }
         match request.options.field_validation {
             FieldValidation::Ignore => {}
+            // A manager cannot own a field that does not exist, so a warning is not enough.
+            _ if is_apply(request) => return Err(undeclared_fields(entry, request, &findings)),
             FieldValidation::Warn => sentences.into_iter().for_each(|sentence| txn.warn(sentence)),
-            FieldValidation::Strict if matches!(request.action, RequestAction::Patch { patch: Patch::Apply(_) }) => {
-                return Err(undeclared_fields(entry, request, &findings));
-            }
             FieldValidation::Strict => {
                 let meant: Vec<String> = findings
                     .suggestions
@@ -207,7 +232,7 @@ fn apply_field_validation(
                     .map(|(unknown, meant)| format!("; did you mean {meant:?} where you wrote {unknown:?}?"))
                     .collect();
                 let sentence = format!("strict decoding error: {}{}", sentences.join(", "), meant.concat());
-                return Err(decode_error(&entry.kind, &sentence));
+                return Err(malformed(&entry.kind, request, &sentence));
             }
         }
         entry.schema().prune(object);
@@ -271,6 +296,28 @@ pub fn decode_error(kind: &Kind, why: &str) -> Status {
     Status::bad_request(format!("{name} in version \"{version}\" cannot be handled as a {name}: {why}"))
 }
 
+/// The same for the body of a request. If that is a patch, the result of applying it cannot be decoded.
+fn malformed(kind: &Kind, request: &Request, why: &str) -> Status {
+    if !patches_stored(request) {
+        return decode_error(kind, why);
+    }
+    let mut errors = FieldErrors::default();
+    errors.add("FieldValueInvalid", "patch", format!("Invalid value: {why}"));
+    Status::invalid(kind, &request.target.name, errors)
+}
+
+/// The error for a custom resource that does not fit its schema. Its CEL rules rely on the shape that the schema
+/// promises, and the client is told if it will hear more from them.
+fn against_schema(entry: &KindEntry, object: &Value, mut errors: FieldErrors) -> Status {
+    let is_of_shape = |cause: &StatusCause| cause.reason.as_deref() != Some("FieldValueInvalid");
+    if errors.causes().iter().any(is_of_shape) && entry.definition().is_some_and(|definition| definition.has_rules()) {
+        let why = "some validation rules were not checked because the object was invalid; correct the existing errors \
+                   to complete validation";
+        errors.invalid("<nil>", Value::Null, why);
+    }
+    Status::invalid(&entry.kind, text_at(object, "metadata.name"), errors)
+}
+
 /// Whether the desired state differs: anything but metadata and status.
 pub fn desired_state_differs(new: &Value, old: &Value) -> bool {
     fn wants(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
@@ -293,20 +340,43 @@ pub fn validate(
     object: &Value,
     old: Option<&Value>,
 ) -> StatusResult<()> {
-    let field_subresource = entry.field_subresource(&request.target.subresource);
     let step =
         CostlyStep { name: "validation", target: &request.target, inputs: [object, old.unwrap_or(&Value::Null)] };
-    step.run(txn, |txn| check_rules(entry, (object, old), field_subresource, &txn.allowance).map(|()| None)).map(drop)
+    step.run(txn, |txn| check_rules(entry, request, (object, old), &txn.allowance).map(|()| None)).map(drop)
+}
+
+/// Adds the errors that `check` finds in an object, but for those that it finds in the old one too.
+fn add_new_errors(
+    (object, old): (&Value, Option<&Value>),
+    errors: &mut FieldErrors,
+    check: impl Fn(&Value, &mut FieldErrors),
+) {
+    let mut found = FieldErrors::default();
+    check(object, &mut found);
+    if let Some(old) = old.filter(|_| !found.is_empty()) {
+        let mut before = FieldErrors::default();
+        check(old, &mut before);
+        found.remove_known(&before);
+    }
+    errors.merge(found);
+}
+
+/// Whether a controller, a node or another part of the cluster itself makes the request.
+fn is_own(request: &Request) -> bool {
+    request.user.name.strip_prefix("system:").is_some_and(|part| {
+        ["controller:", "node:", "node-front", "kube-scheduler"].iter().any(|own| part.starts_with(own))
+    })
 }
 
 fn check_rules(
     entry: &KindEntry,
+    request: &Request,
     (object, old): (&Value, Option<&Value>),
-    field_subresource: Option<&FieldSubresource>,
     allowance: &Allowance,
 ) -> StatusResult<()> {
+    let field_subresource = entry.field_subresource(&request.target.subresource);
     let mut errors = FieldErrors::default();
-    object_meta::validate(entry, object, &mut errors);
+    add_new_errors((object, old), &mut errors, |object, errors| object_meta::validate(entry, object, errors));
     if let Some(old) = old {
         object_meta::validate_update(object, old, &mut errors);
     }
@@ -322,6 +392,9 @@ fn check_rules(
             found.remove_known(&before);
         }
         errors.merge(found);
+        if !is_own(request) {
+            add_new_errors((object, old), &mut errors, entry.strategy.validate_foreign);
+        }
         if old.is_none() {
             (entry.strategy.validate_new)(object, &mut errors);
         }
@@ -338,17 +411,18 @@ fn check_rules(
         && object.get("status") != old.get("status")
     {
         (entry.strategy.validate_status)(object, old, &mut errors);
+        if !is_own(request) {
+            add_new_errors((object, Some(old)), &mut errors, |object, errors| {
+                (entry.strategy.validate_foreign_status)(object, old, errors);
+            });
+        }
     }
     let differs = old.is_none_or(|old| desired_state_differs(object, old) || object.get("status") != old.get("status"));
-    if differs && entry.is_custom() {
-        let mut found = FieldErrors::default();
-        entry.schema().check_lists(object, &mut found);
-        if let Some(old) = old.filter(|_| !found.is_empty()) {
-            let mut before = FieldErrors::default();
-            entry.schema().check_lists(old, &mut before);
-            found.remove_known(&before);
-        }
-        errors.merge(found);
+    if let Some(definition) = entry.definition().filter(|_| differs) {
+        add_new_errors((object, old), &mut errors, |object, errors| {
+            entry.schema().check_lists(object, errors);
+            definition.validate_parts(object, errors);
+        });
     }
     if differs && errors.is_empty() {
         entry.evaluate_rules((object, old), allowance, &mut errors);

@@ -10,7 +10,7 @@ use crate::{
     KindEntry,
     admission::{self, ObjectWrite},
     dynamic_admission::{self, AdmissionAttributes},
-    json::{self, find_number, find_text, list_at},
+    json::{self, find_number, find_text, list_at, map_at},
 };
 
 pub fn update(
@@ -88,6 +88,7 @@ pub fn replace(
         &*request.target.subresource == "status" || entry.status_field(&request.target.subresource).is_some();
     if is_of_status {
         (entry.strategy.prepare)(txn, request, &mut new);
+        (entry.strategy.complete_status)(&mut new, old, txn.now);
     }
     apply_defaults(&mut new);
     let mut changes_desired_state = live.partial().is_none() && request_object::desired_state_differs(&new, old);
@@ -190,12 +191,20 @@ fn restrict_to_subresource(entry: &KindEntry, subresource: &str, new: &mut Value
         *new = field_subresource.changed(old, new);
         return;
     }
-    const SYSTEM: &[&str] =
-        &["uid", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds", "generation", "generateName"];
+
     let old_metadata = old.get("metadata").unwrap_or(&Value::Null);
     if let Some(metadata) = json::object(new, "metadata") {
-        for field in SYSTEM {
+        for field in ["uid", "creationTimestamp", "generation", "selfLink"] {
             json::copy_field(metadata, field, old_metadata);
+        }
+        // Only a deletion sets these. An update that tries it on a living object is refused by validation.
+        if !subresource.is_empty() || old_metadata.get("deletionTimestamp").is_some() {
+            for field in ["deletionTimestamp", "deletionGracePeriodSeconds"] {
+                json::copy_field(metadata, field, old_metadata);
+            }
+        }
+        if !subresource.is_empty() {
+            json::copy_field(metadata, "generateName", old_metadata);
         }
         json::remove(metadata, "resourceVersion");
         if subresource == "status" || entry.status_field(subresource).is_some() {
@@ -237,9 +246,12 @@ fn bump_generation(entry: &KindEntry, new: &mut Value, old: &Value) {
         .flat_map(|map| map.keys().map(String::as_str))
         .filter(|field| *field != "metadata" && *field != "status")
         .collect();
-    let annotations = |object: &'_ Value| json::find(object, "metadata.annotations").cloned();
+    let annotations_differ = |counts: fn(&str) -> bool| {
+        let counted = |object| map_at(object, "metadata.annotations").filter(move |(key, _)| counts(key));
+        !counted(new).eq(counted(old))
+    };
     let is_wanted_otherwise = fields.iter().any(|field| new.get(field) != old.get(field))
-        || entry.strategy.generation_counts_annotations && annotations(new) != annotations(old);
+        || entry.strategy.generation_counts_annotation.is_some_and(annotations_differ);
     if is_wanted_otherwise {
         let generation = find_number(old, "metadata.generation").unwrap_or(0) + 1;
         if let Some(metadata) = json::object(new, "metadata") {

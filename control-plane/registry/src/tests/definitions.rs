@@ -345,7 +345,7 @@ fn a_webhook_for_conversion_is_named_in_full_or_not_at_all() {
         ),
         (
             json!({"strategy": "None", "webhook": {"clientConfig": client}}),
-            "spec.conversion.webhook: Forbidden: should not be set when strategy is not set to Webhook",
+            "spec.conversion.webhook.clientConfig: Forbidden: should not be set when strategy is not set to Webhook",
         ),
         (json!({"strategy": "Magic"}), "spec.conversion.strategy: Unsupported value: \"Magic\""),
     ] {
@@ -437,4 +437,26 @@ fn the_status_of_a_new_object_may_lack_required_fields() {
     let said =
         refusal(world.one(request("v1", "a/status", RequestAction::Update { object })).map(|reply| body(&reply)));
     assert!(said.contains("status.parents: Required value"), "{said}");
+}
+
+#[test]
+fn objects_inside_an_object_and_its_replicas_are_validated() {
+    let inner =
+        json!({"type": "object", "x-kubernetes-embedded-resource": true, "x-kubernetes-preserve-unknown-fields": true});
+    let spec = json!({"type": "object", "properties": {"size": {"type": "integer"}, "all": {"type": "array", "items": inner}}});
+    let mut world = defined(json!({
+    "schema": {"openAPIV3Schema": {"type": "object", "properties": {"spec": spec}}},
+    "subresources": {"scale": {"specReplicasPath": ".spec.size", "statusReplicasPath": ".status.size"}},
+    }));
+    let pod = |name: &str| json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}});
+    for (spec, why) in [
+        (json!({"all": [pod("a"), {"apiVersion": "v1"}]}), "spec.all[1].kind: Required value"),
+        (json!({"all": [pod("a/b")]}), "spec.all[0].metadata.name: Invalid value"),
+        (json!({"all": [null]}), "spec.all[0] in body must be of type object"),
+        (json!({"size": -1}), ".spec.size: Invalid value: -1"),
+    ] {
+        let said = refusal(create(&mut world, spec));
+        assert!(said.contains(why), "{said}");
+    }
+    create(&mut world, json!({"size": 0, "all": [pod("a")]})).unwrap();
 }

@@ -373,7 +373,7 @@ fn some_decisions_are_made_once() {
         (
             "storageclasses",
             json!({"provisioner": "other"}),
-            "provisioner: Invalid value: \"other\": field is immutable",
+            "provisioner: Forbidden: updates to provisioner are forbidden",
         ),
         ("runtimeclasses", json!({"handler": "other"}), "field is immutable"),
         (

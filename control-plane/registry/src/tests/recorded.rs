@@ -5,12 +5,16 @@
 //! list of JSON pointers, each with its value, or alone if the field was left out. A response is `ok`, the code of an
 //! error, or its causes: reasons and fields, in order and each once. After `ok: ` follows a warning.
 //!
+//! `v1.34.tsv` has the answers of a kube-apiserver 1.34.3 with the features of 1.36 switched on. There a line may end in
+//! `update` or `status`: the valid object is stored, and then replaced by a changed one. After `ok ` follow a pointer
+//! into the object that comes back, and its value.
+//!
 //! Left out are cases in which Copepod answers differently on purpose; `docs/kubernetes.md` lists them.
 
 use copepod_api::{RequestAction, Status};
 use serde_json::Value;
 
-use super::fixture::{Fixture, request};
+use super::fixture::{Fixture, body, request};
 use crate::PreparedTxn;
 
 const RECORDED: &[&str] = &[
@@ -19,11 +23,17 @@ const RECORDED: &[&str] = &[
     include_str!("recorded/network.tsv"),
     include_str!("recorded/pods.tsv"),
     include_str!("recorded/storage.tsv"),
+    include_str!("recorded/v1.34.tsv"),
     include_str!("recorded/workloads.tsv"),
 ];
 
 /// Our response. Warnings count only if `expected` has one.
 fn answer(result: Result<PreparedTxn, Status>, expected: &str) -> String {
+    if let (Ok(done), Some((pointer, _))) =
+        (&result, expected.strip_prefix("ok ").and_then(|rest| rest.split_once('=')))
+    {
+        return format!("ok {pointer}={}", body(&done.replies[0]).pointer(pointer).unwrap_or(&Value::Null));
+    }
     let refusal = match (result, expected.strip_prefix("ok: ")) {
         (Err(refusal), _) => refusal,
         (Ok(_), None) => return "ok".to_owned(),
@@ -74,7 +84,7 @@ fn objects_are_judged_as_kubernetes_judges_them() {
     let (mut resource, mut good) = (("", ""), Value::Null);
     let (mut wrong, mut count) = (String::new(), 0);
     for line in RECORDED.iter().flat_map(|table| table.lines()) {
-        let mut parts = line.splitn(3, '\t');
+        let mut parts = line.split('\t');
         let (first, second) = (parts.next().unwrap_or_default(), parts.next().expect("two columns"));
         if !first.is_empty() {
             resource = first.rsplit_once('/').expect("a version");
@@ -82,9 +92,26 @@ fn objects_are_judged_as_kubernetes_judges_them() {
             continue;
         }
         let changes = parts.next().expect("changes");
-        let mut create = request(resource.0, RequestAction::Create { object: changed(&good, changes) });
-        create.target.version = resource.1.into();
-        let ours = answer(fixture.decide(&[create]), second);
+        let sent = |target: &str, action| {
+            let mut request = request(target, action);
+            request.target.version = resource.1.into();
+            request
+        };
+        let result = match parts.next() {
+            None => fixture.decide(&[sent(resource.0, RequestAction::Create { object: changed(&good, changes) })]),
+            Some(way) => {
+                let mut world = Fixture::new();
+                let stored = body(
+                    &world
+                        .one(sent(resource.0, RequestAction::Create { object: good.clone() }))
+                        .expect("a valid object"),
+                );
+                let name = stored["metadata"]["name"].as_str().expect("a name");
+                let target = format!("{}/{name}/{}", resource.0, if way == "status" { way } else { "" });
+                world.decide(&[sent(&target, RequestAction::Update { object: changed(&stored, changes) })])
+            }
+        };
+        let ours = answer(result, second);
         if ours != second {
             wrong += &format!(
                 "{} {}\n  {changes}\n  Kubernetes: {second}\n  Copepod:    {ours}\n",

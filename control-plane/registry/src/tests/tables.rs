@@ -79,7 +79,9 @@ fn pods_say_what_they_do() {
 fn other_kinds() {
     let mut world = Fixture::new();
     world.create("deployments", deployment("web")).unwrap();
-    world.merge("deployments/web/status", json!({"status": {"readyReplicas": 1, "updatedReplicas": 1}})).unwrap();
+    world
+        .merge("deployments/web/status", json!({"status": {"replicas": 1, "readyReplicas": 1, "updatedReplicas": 1}}))
+        .unwrap();
     assert_eq!(row(&world, "deployments/web"), "web | 1/1 | 1 | 0 | 0s | c | web | app=web");
     assert_eq!(
         row(&world, "services/kubernetes"),

@@ -320,7 +320,7 @@ fn what_is_of_a_status_alone_does_what_does_that_names_the_rest() {
                 RequestAction::Patch { patch: Patch::Merge(json!({"status": {"conditions": "none"}})) },
             );
             refused.options.field_validation = FieldValidation::Strict;
-            assert_eq!(world.one(refused).unwrap_err().code(), 400, "{plural}");
+            assert_eq!(world.one(refused).unwrap_err().code(), 422, "{plural}");
             answer
         };
         let (alone, with_rest) = (after(json!({})), after(json!({"spec": {}})));

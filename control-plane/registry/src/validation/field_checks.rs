@@ -5,7 +5,10 @@
 
 use std::fmt::Display;
 
-use copepod_api::{quantity::Quantity, validation::field::FieldErrors};
+use copepod_api::{
+    quantity::Quantity,
+    validation::{field::FieldErrors, names},
+};
 use serde_json::Value;
 
 use crate::json::{at, has, list_at, map_at, text_at};
@@ -95,6 +98,61 @@ impl<'a> LocatedValue<'a> {
         }
     }
 
+    /// The field, if set, must be one of `supported`. An empty text is set.
+    pub fn one_of_if_set(&self, field: &str, supported: &[&str], errors: &mut FieldErrors) {
+        if has(self.value, field) {
+            one_of_at(self.value, field, self.path_of(field), supported, errors);
+        }
+    }
+
+    /// The field must be one of `supported`, which an absent one is not.
+    pub fn always_one_of(&self, field: &str, supported: &[&str], errors: &mut FieldErrors) {
+        let value = text_at(self.value, field);
+        if !supported.contains(&value) {
+            errors.not_supported(self.path_of(field), value, supported);
+        }
+    }
+
+    /// The field must satisfy a rule for names. An absent one counts as empty.
+    pub fn always_named(&self, field: &str, rule: fn(&str) -> Result<(), String>, errors: &mut FieldErrors) {
+        let value = text_at(self.value, field);
+        if let Err(why) = rule(value) {
+            errors.invalid(self.path_of(field), value, &why);
+        }
+    }
+
+    /// The field, if set, must satisfy a rule for names. An empty text is set.
+    pub fn named_if_set(&self, field: &str, rule: fn(&str) -> Result<(), String>, errors: &mut FieldErrors) {
+        if has(self.value, field) {
+            self.always_named(field, rule, errors);
+        }
+    }
+
+    /// The field is required, and must satisfy a rule for names.
+    pub fn required_name(&self, field: &str, rule: fn(&str) -> Result<(), String>, errors: &mut FieldErrors) {
+        self.required(field, errors);
+        self.named(field, rule, errors);
+    }
+
+    /// Checks each element of the list in a field.
+    pub fn each(&self, field: &str, mut check: impl FnMut(&LocatedValue<'_>)) {
+        for (own, value) in each_with_path(self.value, field) {
+            check(&LocatedValue { value, path: &self.path_of(&own) });
+        }
+    }
+
+    /// The value itself as a text; empty if it is none.
+    pub fn text(&self) -> &'a str {
+        self.value.as_str().unwrap_or_default()
+    }
+
+    /// The field, if set, must be at most `most`.
+    pub fn at_most(&self, field: &str, most: i64, errors: &mut FieldErrors) {
+        if let Some(number) = at(self.value, field).as_i64().filter(|number| *number > most) {
+            errors.invalid(self.path_of(field), number, &format!("must be less than or equal to {most}"));
+        }
+    }
+
     /// The field, if set, must be at least `least`.
     pub fn at_least(&self, field: &str, least: i64, errors: &mut FieldErrors) {
         if let Some(number) = at(self.value, field).as_i64().filter(|number| *number < least) {
@@ -133,5 +191,32 @@ pub fn immutable(new: &Value, old: &Value, paths: &[&str], errors: &mut FieldErr
         if new != at(old, path) {
             errors.invalid(path, new, "field is immutable");
         }
+    }
+}
+
+/// The name of a kind, which may have capital letters.
+pub fn kind_name(name: &str) -> Result<(), String> {
+    names::dns1035_label(&name.to_lowercase())
+        .map_err(|why| format!("may have mixed case, but should otherwise match: {why}"))
+}
+
+/// `version` or `group/version`.
+pub fn group_version(text: &str) -> Result<(), String> {
+    match text.matches('/').count() {
+        0 | 1 => Ok(()),
+        _ => Err(format!("unexpected GroupVersion string: {text}")),
+    }
+}
+
+/// The name of a controller: `acme.io/foo`.
+pub fn domain_prefixed_path(text: &str) -> Result<(), String> {
+    let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || b"/-._~%!$&'()*+,;=:".contains(&byte);
+    match text.split_once('/') {
+        Some((domain, path))
+            if names::dns_subdomain(domain).is_ok() && !path.is_empty() && path.bytes().all(is_legal) =>
+        {
+            Ok(())
+        }
+        _ => Err("must be a domain-prefixed path (such as \"acme.io/foo\")".to_owned()),
     }
 }

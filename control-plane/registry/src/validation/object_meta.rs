@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 
 use crate::{
     KindEntry,
-    json::{find, find_number, find_text, list_at, text_at},
+    json::{at, find_number, find_text, list_at, text_at},
     validation::{field_checks::report_invalid, warnings::Warnings},
 };
 
@@ -21,32 +21,49 @@ pub const ANNOTATIONS_BYTES_MAX: usize = 256 * 1024;
 const OWN_FINALIZERS: &[&str] = &["foregroundDeletion", "orphan", "kubernetes"];
 
 pub fn validate(entry: &KindEntry, object: &Value, errors: &mut FieldErrors) {
-    let path = FieldPath::root("metadata");
-    match find_text(object, "metadata.name") {
-        None => errors.required(path.at("name"), "name or generateName is required"),
-        Some(name) => {
-            if let Err(why) = (entry.strategy.name_rule)(name) {
-                errors.invalid(path.at("name"), name, &why);
-            }
-        }
+    let (metadata, path) = (at(object, "metadata"), FieldPath::root("metadata"));
+    if find_text(metadata, "name").is_none() {
+        errors.required(path.at("name"), "name or generateName is required");
     }
-    if let Some(base) = find_text(object, "metadata.generateName") {
+    let is_free = entry.is_custom() || FREE_GROUPS.contains(&&*entry.kind.group);
+    fields(metadata, entry.strategy.name_rule, is_free, &path, errors);
+}
+
+/// Validates the metadata of an object inside a custom resource, which may be of any kind and needs no name.
+pub fn validate_embedded(metadata: &Value, path: &FieldPath<'_>, errors: &mut FieldErrors) {
+    if let Some(namespace) = find_text(metadata, "namespace") {
+        report_invalid(names::dns_label(namespace), namespace, path.at("namespace"), errors);
+    }
+    fields(metadata, names::path_segment, true, path, errors);
+}
+
+/// `is_free`: whether finalizers may lack a domain.
+fn fields(
+    metadata: &Value,
+    name_rule: fn(&str) -> Result<(), String>,
+    is_free: bool,
+    path: &FieldPath<'_>,
+    errors: &mut FieldErrors,
+) {
+    if let Some(name) = find_text(metadata, "name") {
+        report_invalid(name_rule(name), name, path.at("name"), errors);
+    }
+    if let Some(base) = find_text(metadata, "generateName") {
         // A generated suffix follows the dash, so a trailing dash is valid.
         let name = base.strip_suffix('-').map_or_else(|| base.to_owned(), |start| format!("{start}a"));
-        report_invalid((entry.strategy.name_rule)(&name), base, path.at("generateName"), errors);
+        report_invalid(name_rule(&name), base, path.at("generateName"), errors);
     }
-    if let Some(generation) = find_number(object, "metadata.generation").filter(|generation| *generation < 0) {
+    if let Some(generation) = find_number(metadata, "generation").filter(|generation| *generation < 0) {
         errors.invalid(path.at("generation"), generation, "must be greater than or equal to 0");
     }
-    let map = |field: &str| object.get("metadata").and_then(|metadata| metadata.get(field)).and_then(Value::as_object);
-    if let Some(map) = map("labels") {
+    if let Some(map) = metadata["labels"].as_object() {
         labels(map, &path.at("labels"), errors);
     }
-    if let Some(map) = map("annotations") {
+    if let Some(map) = metadata["annotations"].as_object() {
         annotations(map, &path.at("annotations"), errors);
     }
-    finalizers(entry, object, errors);
-    owners(object, errors);
+    finalizers(list_at(metadata, "finalizers"), is_free, path.at("finalizers"), errors);
+    owners(list_at(metadata, "ownerReferences"), path.at("ownerReferences"), errors);
 }
 
 /// Validates the labels of an object or a template.
@@ -83,13 +100,20 @@ pub fn annotations(map: &Map<String, Value>, path: &FieldPath<'_>, errors: &mut 
 }
 
 /// Groups whose objects may have finalizers with a plain domain, like custom resources.
-const FREE_GROUPS: &[&str] = &["admissionregistration.k8s.io", "apiextensions.k8s.io", "apiregistration.k8s.io"];
+const FREE_GROUPS: &[&str] = &[
+    "admissionregistration.k8s.io",
+    "apiextensions.k8s.io",
+    "apiregistration.k8s.io",
+    "coordination.k8s.io",
+    "node.k8s.io",
+    "policy",
+];
 
-fn finalizers(entry: &KindEntry, object: &Value, errors: &mut FieldErrors) {
-    let is_free = entry.is_custom() || FREE_GROUPS.contains(&&*entry.kind.group);
-    let path = FieldPath::root("metadata");
-    let path = path.at("finalizers");
-    for (index, name) in list_at(object, "metadata.finalizers").iter().enumerate() {
+fn finalizers(all: &[Value], is_free: bool, path: FieldPath<'_>, errors: &mut FieldErrors) {
+    if ["orphan", "foregroundDeletion"].iter().all(|way| all.iter().any(|name| name == way)) {
+        errors.invalid(path, all, "finalizer orphan and foregroundDeletion cannot be both set");
+    }
+    for (index, name) in all.iter().enumerate() {
         let name = name.as_str().unwrap_or_default();
         match is_free {
             true => report_invalid(names::qualified_name(name), name, path, errors),
@@ -124,11 +148,9 @@ pub fn warn(entry: &KindEntry, object: &Value, old: Option<&Value>, warnings: &m
 }
 
 /// Kubernetes reports an error in one owner reference at the whole list.
-fn owners(object: &Value, errors: &mut FieldErrors) {
-    let path = FieldPath::root("metadata");
-    let path = path.at("ownerReferences");
+fn owners(all: &[Value], path: FieldPath<'_>, errors: &mut FieldErrors) {
     let mut controllers = 0;
-    for owner in list_at(object, "metadata.ownerReferences") {
+    for owner in all {
         let version = text_at(owner, "apiVersion");
         if version.is_empty() || version.matches('/').count() > 1 || version.ends_with('/') {
             errors.invalid(path.at("apiVersion"), version, "version must not be empty");
@@ -147,10 +169,10 @@ fn owners(object: &Value, errors: &mut FieldErrors) {
 
 pub fn validate_update(new: &Value, old: &Value, errors: &mut FieldErrors) {
     let path = FieldPath::root("metadata");
-    for field in ["name", "namespace", "uid", "creationTimestamp"] {
-        let field_path = format!("metadata.{field}");
-        if find(new, &field_path) != find(old, &field_path) {
-            errors.invalid(path.at(field), find(new, &field_path), "field is immutable");
+    for field in ["name", "namespace", "uid", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds"] {
+        let stated = new["metadata"].get(field);
+        if stated != old["metadata"].get(field) {
+            errors.invalid(path.at(field), stated, "field is immutable");
         }
     }
     if find_text(old, "metadata.deletionTimestamp").is_some() {

@@ -1,11 +1,13 @@
 //! Validates the address of a webhook and its review versions, in the same way for admission and conversion webhooks.
 
+use std::collections::BTreeSet;
+
 use copepod_api::validation::{field::FieldErrors, names};
 use serde_json::Value;
 
 use crate::{
     json::{self, at, has, list_at, text_at},
-    validation::field_checks::LocatedValue,
+    validation::field_checks::{LocatedValue, report_invalid},
 };
 
 /// The default port of a webhook's Service.
@@ -21,6 +23,11 @@ pub fn default(webhook: &mut Value) {
 pub fn review_versions(webhook: &LocatedValue<'_>, field: &str, errors: &mut FieldErrors) {
     let versions = list_at(webhook.value, field);
     let path = webhook.path_of(field);
+    let mut seen = BTreeSet::new();
+    webhook.each(field, |version| match seen.insert(version.text().to_owned()) {
+        true => report_invalid(names::dns1035_label(version.text()), version.text(), version.path, errors),
+        false => errors.invalid(version.path, version.text(), "duplicate version"),
+    });
     if versions.is_empty() {
         errors.required(path, "must specify one of v1, v1beta1");
     } else if !versions.iter().any(|version| version == "v1" || version == "v1beta1") {
@@ -62,6 +69,13 @@ pub fn validate(webhook: &LocatedValue<'_>, errors: &mut FieldErrors) {
             let path = text_at(client.value, "service.path");
             if !path.is_empty() && !path.starts_with('/') {
                 errors.invalid(client.path_of("service.path"), path, "must start with a '/'");
+            }
+            let inner = path.strip_prefix('/').unwrap_or(path);
+            for (index, step) in
+                inner.strip_suffix('/').unwrap_or(inner).split('/').enumerate().filter(|_| !inner.is_empty())
+            {
+                let checked = names::dns_subdomain(step).map_err(|why| format!("segment[{index}]: {why}"));
+                report_invalid(checked, path, client.path_of("service.path"), errors);
             }
         }
     }

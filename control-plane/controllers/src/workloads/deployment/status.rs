@@ -56,11 +56,7 @@ pub fn write(plan: &mut Plan, user: &User, rollout: &DeploymentRollout<'_>, now:
     }
     status.conditions = (!conditions.list.is_empty()).then_some(conditions.list);
     let own = plan.requests.iter().position(|request| request.target.key() == *rollout.deployment.key());
-    if own.is_some() {
-        // The annotation in this plan counts as a new generation (`generation_counts_annotations`), in which nothing
-        // else is new.
-        status.observed_generation = status.observed_generation.map(|generation| generation + 1);
-    }
+
     if rollout.deployment.status.as_ref() == Some(&status) {
         return;
     }

@@ -16,7 +16,7 @@ fn the_first_set_gets_all_replicas() {
     assert_snapshot!(plan("deployment web 3"), @r#"
         create replicaset web-qlmbsgw527 replicas=3 {"deployment.kubernetes.io/desired-replicas":"3","deployment.kubernetes.io/max-replicas":"4","deployment.kubernetes.io/revision":"1"}
         event ScalingReplicaSet: Scaled up replica set web-qlmbsgw527 from 0 to 3
-        status deployment web {conditions:[Available=False:MinimumReplicasUnavailable,Progressing=True:NewReplicaSetCreated],observedGeneration:2,terminatingReplicas:0,unavailableReplicas:3}
+        status deployment web {conditions:[Available=False:MinimumReplicasUnavailable,Progressing=True:NewReplicaSetCreated],observedGeneration:1,terminatingReplicas:0,unavailableReplicas:3}
         patch deployment web {metadata:{annotations:{deployment.kubernetes.io/revision:1}}}
         look again in 600s
         because Scaled up replica set web-qlmbsgw527 from 0 to 3

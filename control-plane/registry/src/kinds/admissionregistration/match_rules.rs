@@ -64,6 +64,18 @@ pub fn rule(rule: &LocatedValue<'_>, errors: &mut FieldErrors) {
     {
         errors.required(rule.path_of(&own), "");
     }
+    let resources = list_at(rule.value, "resources");
+    let is_plain =
+        |resource: &Value| resource.as_str().is_some_and(|name| name != "*" && !name.is_empty() && !name.contains('/'));
+    if resources.len() > 1 && resources.iter().any(|resource| resource == "*/*") {
+        errors.invalid(rule.path_of("resources"), resources, "if '*/*' is present, must not specify other resources");
+    } else if resources.iter().any(|resource| resource == "*") && resources.iter().any(is_plain) {
+        errors.invalid(
+            rule.path_of("resources"),
+            resources,
+            "if '*' is present, must not specify other resources without subresources",
+        );
+    }
     let mut seen = Vec::new();
     for (own, name) in each_with_path(rule.value, "resourceNames") {
         let text = name.as_str().unwrap_or_default();
@@ -108,7 +120,7 @@ pub fn conditions(of: &LocatedValue<'_>, errors: &mut FieldErrors) {
         written(&condition, "expression", errors);
         condition.named("name", names::qualified_name, errors);
         let name = text_at(value, "name");
-        if seen.contains(&name) {
+        if !name.is_empty() && seen.contains(&name) {
             errors.duplicate(condition.path_of("name"), name);
         }
         seen.push(name);

@@ -1,6 +1,14 @@
 //! Admission policies in CEL and their bindings.
 
-use copepod_api::{Resource, Scope, validation::field::FieldErrors};
+use std::collections::BTreeSet;
+
+use copepod_api::{
+    Resource, Scope,
+    validation::{
+        field::{FieldErrors, FieldPath},
+        names,
+    },
+};
 use copepod_cel::{Declarations, Type};
 use k8s_openapi::api::admissionregistration::v1::{
     MutatingAdmissionPolicy, MutatingAdmissionPolicyBinding, ValidatingAdmissionPolicy,
@@ -13,10 +21,13 @@ use crate::{
     KindEntry,
     dynamic_admission::{expressions, mutating_policies, policies, type_checking},
     entry::{self, AGE, NAME, STATUS, Strategy, TableColumn, column, kind},
-    json::{self, at, find_number, list_at, text_at},
+    json::{self, at, find_number, has, list_at, text_at},
     kinds::apiextensions::is_reserved,
     pipeline::WriteTxn,
-    validation::field_checks::{LocatedValue, each_with_path},
+    validation::{
+        field_checks::{self, LocatedValue, each_with_path, report_invalid},
+        label_selector,
+    },
 };
 
 pub fn validating() -> KindEntry {
@@ -41,19 +52,30 @@ pub fn validating() -> KindEntry {
                 let declared = shared(policy, errors);
                 let spec = LocatedValue { value: at(policy, "spec"), path: "spec" };
                 if !spec.is_set("validations") && !spec.is_set("auditAnnotations") {
-                    errors
-                        .required("spec.validations", "validations or auditAnnotations must contain at least one item");
+                    for field in ["spec.validations", "spec.auditAnnotations"] {
+                        errors.required(field, "validations or auditAnnotations must contain at least one item");
+                    }
                 }
                 for (path, rule) in each_with_path(policy, "spec.validations") {
                     let rule = LocatedValue { value: rule, path: &path };
                     match_rules::written(&rule, "expression", errors);
-                    rule.one_of("reason", &["Forbidden", "Invalid", "RequestEntityTooLarge", "Unauthorized"], errors);
+                    messages(&rule, errors);
+                    rule.one_of_if_set(
+                        "reason",
+                        &["Forbidden", "Invalid", "RequestEntityTooLarge", "Unauthorized"],
+                        errors,
+                    );
                     expressions::check(&rule, "expression", &declared, &[Type::Bool], errors);
                     expressions::check(&rule, "messageExpression", &declared, &[Type::String], errors);
                 }
+                let mut keys = BTreeSet::new();
                 for (path, note) in each_with_path(policy, "spec.auditAnnotations") {
                     let note = LocatedValue { value: note, path: &path };
-                    note.required("key", errors);
+                    let key = text_at(note.value, "key");
+                    report_invalid(names::qualified_name(&format!("policy/{key}")), key, note.path_of("key"), errors);
+                    if !keys.insert(key.to_owned()) {
+                        errors.duplicate(note.path_of("key"), key);
+                    }
                     match_rules::written(&note, "valueExpression", errors);
                     expressions::check(&note, "valueExpression", &declared, &[Type::String, Type::Null], errors);
                 }
@@ -75,6 +97,20 @@ pub fn validating() -> KindEntry {
             ..Strategy::DEFAULT
         },
     )
+}
+
+/// What a client is told when a validation fails: one line that says something.
+fn messages(rule: &LocatedValue<'_>, errors: &mut FieldErrors) {
+    for field in ["message", "messageExpression"] {
+        let text = text_at(rule.value, field);
+        if !text.is_empty() && text.trim().is_empty() {
+            errors.invalid(rule.path_of(field), text, "must be non-empty if specified");
+        }
+    }
+    let message = text_at(rule.value, "message");
+    if message.trim().contains('\n') {
+        errors.invalid(rule.path_of("message"), message, "must not contain line breaks");
+    }
 }
 
 /// Records in the status which expressions do not fit the kinds that the policy applies to.
@@ -167,22 +203,31 @@ fn constraint_defaults(constraints: &mut Value) {
 fn shared(policy: &Value, errors: &mut FieldErrors) -> Declarations {
     let spec = LocatedValue { value: at(policy, "spec"), path: "spec" };
     match_rules::choice(&spec, "failurePolicy", &["Fail", "Ignore"], errors);
-    if spec.is_set("paramKind") {
-        spec.required("paramKind.apiVersion", errors);
-        spec.required("paramKind.kind", errors);
+    if has(spec.value, "paramKind") {
+        let rule = |text: &str| match text.split_once('/') {
+            None => names::dns1035_label(text),
+            Some(("", version)) => names::dns1035_label(version),
+            Some((group, version)) => names::dns_subdomain(group).and_then(|()| names::dns1035_label(version)),
+        };
+        spec.required_name("paramKind.apiVersion", rule, errors);
+        spec.required_name("paramKind.kind", field_checks::kind_name, errors);
     }
     match_rules::conditions(&spec, errors);
     let declared = policies::declared(spec.value);
     expressions::check_conditions(&spec, &declared, errors);
     let (declared, programs) = policies::declare_variables(spec.value, declared);
-    spec.required("matchConstraints", errors);
+
     let constraints = LocatedValue { value: at(spec.value, "matchConstraints"), path: "spec.matchConstraints" };
-    constraints.required("resourceRules", errors);
+    if constraints.value.is_null() {
+        errors.required(constraints.path, "");
+    } else {
+        constraints.required("resourceRules", errors);
+    }
     matched(&constraints, errors);
     let mut seen = Vec::new();
     for ((path, variable), (_, program)) in each_with_path(policy, "spec.variables").zip(programs) {
         let part = LocatedValue { value: variable, path: &path };
-        part.required("name", errors);
+        match_rules::written(&part, "name", errors);
         match_rules::written(&part, "expression", errors);
         if let (Err(why), false) = (program, text_at(variable, "expression").trim().is_empty()) {
             errors.invalid(part.path_of("expression"), text_at(variable, "expression"), &why);
@@ -192,7 +237,7 @@ fn shared(policy: &Value, errors: &mut FieldErrors) -> Declarations {
             .chars()
             .enumerate()
             .all(|(at, letter)| letter == '_' || letter.is_ascii_alphabetic() || (at > 0 && letter.is_ascii_digit()));
-        if !is_identifier || is_reserved(name) {
+        if !name.trim().is_empty() && (!is_identifier || is_reserved(name)) {
             errors.invalid(part.path_of("name"), name, "name is not a valid CEL identifier");
         }
         if seen.contains(&name) {
@@ -242,11 +287,21 @@ const BINDING: Strategy = Strategy {
 
 fn binding(binding: &Value, errors: &mut FieldErrors) {
     let spec = LocatedValue { value: at(binding, "spec"), path: "spec" };
-    spec.required("policyName", errors);
-    if spec.is_set("paramRef") {
+    spec.required_name("policyName", names::dns_subdomain, errors);
+    if has(spec.value, "paramRef") {
+        spec.named("paramRef.name", names::path_segment, errors);
+        label_selector::validate(
+            at(spec.value, "paramRef.selector"),
+            &FieldPath::root("spec.paramRef.selector"),
+            errors,
+        );
         match (spec.is_set("paramRef.name"), at(spec.value, "paramRef.selector").is_object()) {
             (false, false) => errors.required("spec.paramRef", "one of name or selector must be specified"),
-            (true, true) => errors.forbidden("spec.paramRef.name", "name and selector are mutually exclusive"),
+            (true, true) => {
+                for field in ["spec.paramRef.name", "spec.paramRef.selector"] {
+                    errors.forbidden(field, "name and selector are mutually exclusive");
+                }
+            }
             _ => {}
         }
         spec.required("paramRef.parameterNotFoundAction", errors);
@@ -276,8 +331,12 @@ pub fn validating_binding() -> KindEntry {
                 if actions.is_empty() {
                     errors.required("spec.validationActions", "at least one validation action is required");
                 }
+                let mut seen = BTreeSet::new();
                 for (path, action) in each_with_path(object, "spec.validationActions") {
                     let action = action.as_str().unwrap_or_default();
+                    if !seen.insert(action) {
+                        errors.duplicate(&path, action);
+                    }
                     if !["Audit", "Deny", "Warn"].contains(&action) {
                         errors.not_supported(path, action, &["Audit", "Deny", "Warn"]);
                     }

@@ -63,13 +63,13 @@ pub fn mutating() -> KindEntry {
             default: |configuration| {
                 for webhook in json::each(configuration, "webhooks") {
                     default(webhook);
-                    json::default(webhook, "reinvocationPolicy", "Never");
+                    json::default_if_absent(webhook, "reinvocationPolicy", "Never");
                 }
             },
             validate: |configuration, errors| {
                 validate(configuration, errors);
                 for (path, webhook) in each_with_path(configuration, "webhooks") {
-                    LocatedValue { value: webhook, path: &path }.one_of(
+                    LocatedValue { value: webhook, path: &path }.one_of_if_set(
                         "reinvocationPolicy",
                         &["IfNeeded", "Never"],
                         errors,

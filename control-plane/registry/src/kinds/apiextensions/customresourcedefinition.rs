@@ -9,19 +9,21 @@ use copepod_api::{
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use serde_json::{Value, json};
 
-use super::{accepted_names, structural_schema, validations};
+use super::{accepted_names, defaults, structural_schema, validations};
 use crate::{
     KindEntry,
     entry::{self, CREATED_AT, NAME, STATUS, Strategy, kind},
-    json::{self, at, list_at, text_at},
+    json::{self, at, find_text, has, list_at, text_at},
     jsonpath::JsonPath,
     pipeline::WriteTxn,
     validation::{
-        field_checks::{LocatedValue, each_with_path, immutable},
+        field_checks::{self, LocatedValue, each_with_path, immutable, report_invalid},
         webhook_client_config,
     },
 };
 
+const COLUMN_FORMATS: &[&str] = &["byte", "date", "date-time", "double", "float", "int32", "int64", "password"];
+const DEPRECATION_BYTES_MAX: usize = 256;
 const COLUMN_TYPES: &[&str] = &["boolean", "date", "integer", "number", "string"];
 
 pub fn entry() -> KindEntry {
@@ -45,6 +47,13 @@ pub fn entry() -> KindEntry {
             validate: |definition, errors| {
                 validate(definition, errors);
                 Ok(())
+            },
+            validate_new: |definition, errors| {
+                let wanted =
+                    format!("{}.{}", text_at(definition, "spec.names.plural"), text_at(definition, "spec.group"));
+                if let Some(name) = find_text(definition, "metadata.name").filter(|name| *name != wanted) {
+                    errors.invalid("metadata.name", name, "must be spec.names.plural+\".\"+spec.group");
+                }
             },
             validate_update: |new, old, errors| {
                 immutable(new, old, &["spec.group", "spec.scope", "spec.names.plural", "spec.names.kind"], errors);
@@ -82,11 +91,10 @@ fn default(definition: &mut Value) {
         json::default(names, "singular", kind.to_lowercase());
         json::default(names, "listKind", format!("{kind}List"));
     }
-    if let Some(conversion) = json::object(spec, "conversion") {
-        json::default(conversion, "strategy", "None");
-        if let Some(webhook) = conversion.get_mut("webhook") {
-            webhook_client_config::default(webhook);
-        }
+
+    json::default(spec, "conversion", json!({"strategy": "None"}));
+    if let Some(webhook) = json::find_mut(spec, "conversion.webhook") {
+        webhook_client_config::default(webhook);
     }
     if at(spec, "preserveUnknownFields") == false {
         json::remove(spec, "preserveUnknownFields");
@@ -110,11 +118,7 @@ fn admit(txn: &mut WriteTxn<'_>, definition: &mut Value, old: Option<&Object>) -
 
 fn validate(definition: &Value, errors: &mut FieldErrors) {
     let spec = LocatedValue { value: at(definition, "spec"), path: "spec" };
-    let (group, plural) = (text_at(spec.value, "group"), text_at(spec.value, "names.plural"));
-    let name = text_at(definition, "metadata.name");
-    if name != format!("{plural}.{group}") {
-        errors.invalid("metadata.name", name, "must be spec.names.plural+\".\"+spec.group");
-    }
+    let group = text_at(spec.value, "group");
     spec.required("group", errors);
     spec.named("group", rules_of_names::dns_subdomain, errors);
     if !group.is_empty() && !group.contains('.') {
@@ -132,7 +136,7 @@ fn validate(definition: &Value, errors: &mut FieldErrors) {
             errors.invalid(spec.path_of(field), name, &why);
         }
     }
-    if text_at(spec.value, "names.kind") == text_at(spec.value, "names.listKind") {
+    if spec.is_set("names.kind") && text_at(spec.value, "names.kind") == text_at(spec.value, "names.listKind") {
         let kind = text_at(spec.value, "names.listKind");
         errors.invalid("spec.names.listKind", kind, "kind and listKind may not be the same");
     }
@@ -177,23 +181,44 @@ fn validate(definition: &Value, errors: &mut FieldErrors) {
 
 fn conversion(spec: &LocatedValue<'_>, errors: &mut FieldErrors) {
     let webhook = LocatedValue { value: at(spec.value, "conversion.webhook"), path: "spec.conversion.webhook" };
-    match text_at(spec.value, "conversion.strategy") {
-        "None" | "" if webhook.value.is_null() => {}
-        "None" | "" => errors.forbidden(webhook.path, "should not be set when strategy is not set to Webhook"),
-        "Webhook" if webhook.value.is_null() => {
-            errors.required(webhook.path, "required when strategy is set to Webhook")
+    let strategy = text_at(spec.value, "conversion.strategy");
+    field_checks::one_of(strategy, "spec.conversion.strategy", &["None", "Webhook"], errors);
+    if strategy != "Webhook" {
+        for field in ["clientConfig", "conversionReviewVersions"]
+            .iter()
+            .filter(|field| webhook.is_set(field) || webhook.value[field].is_object())
+        {
+            errors.forbidden(webhook.path_of(field), "should not be set when strategy is not set to Webhook");
         }
-        "Webhook" => {
-            webhook_client_config::review_versions(&webhook, "conversionReviewVersions", errors);
-            webhook_client_config::validate(&webhook, errors);
-        }
-        other => errors.not_supported("spec.conversion.strategy", other, &["None", "Webhook"]),
+    } else if webhook.value.is_null() {
+        errors.required(webhook.path, "required when strategy is set to Webhook");
+    } else {
+        webhook_client_config::review_versions(&webhook, "conversionReviewVersions", errors);
+        webhook_client_config::validate(&webhook, errors);
     }
 }
 
 fn one_version(version: &LocatedValue<'_>, has_valid_schema: bool, errors: &mut FieldErrors) {
-    version.required("name", errors);
-    version.named("name", rules_of_names::dns1035_label, errors);
+    version.always_named("name", rules_of_names::dns1035_label, errors);
+    if let Some(warning) = version.value["deprecationWarning"].as_str() {
+        let checked = if version.value["deprecated"] != true {
+            Err("can only be set for deprecated versions".to_owned())
+        } else if !(1..=DEPRECATION_BYTES_MAX).contains(&warning.len()) || warning.contains(char::is_control) {
+            Err(format!("must be 1 to {DEPRECATION_BYTES_MAX} characters that can be printed"))
+        } else {
+            Ok(())
+        };
+        report_invalid(checked, warning, version.path_of("deprecationWarning"), errors);
+    }
+    if has(version.value, "subresources.status") {
+        structural_schema::validate_root_beside_status(
+            &LocatedValue {
+                value: at(version.value, "schema.openAPIV3Schema"),
+                path: &version.path_of("schema.openAPIV3Schema"),
+            },
+            errors,
+        );
+    }
     let path = version.path_of("schema.openAPIV3Schema");
     if has_valid_schema {
         // Another version has the same one.
@@ -202,6 +227,7 @@ fn one_version(version: &LocatedValue<'_>, has_valid_schema: bool, errors: &mut 
         let before = errors.len();
         structural_schema::validate(&schema, errors);
         if errors.len() == before {
+            defaults::validate(&schema, errors);
             validations::check(&schema, errors);
         }
     } else {
@@ -217,6 +243,10 @@ fn one_version(version: &LocatedValue<'_>, has_valid_schema: bool, errors: &mut 
             let why = format!("must be one of {}", COLUMN_TYPES.join(","));
             errors.invalid(column.path_of("type"), type_, &why);
         }
+        let format = text_at(column.value, "format");
+        if !format.is_empty() && !COLUMN_FORMATS.contains(&format) {
+            errors.invalid(column.path_of("format"), format, &format!("must be one of {}", COLUMN_FORMATS.join(",")));
+        }
         json_path(&column, "jsonPath", errors);
     }
     for (own, field) in each_with_path(version.value, "selectableFields") {
@@ -228,7 +258,15 @@ fn one_version(version: &LocatedValue<'_>, has_valid_schema: bool, errors: &mut 
             errors.invalid(field.path_of("jsonPath"), text, &why);
         }
     }
-    if version.is_set("subresources.scale") {
+    if has(version.value, "subresources.scale") {
+        let selector = text_at(version.value, "subresources.scale.labelSelectorPath");
+        if !selector.is_empty() && ![".spec.", ".status."].iter().any(|root| selector.starts_with(root)) {
+            errors.invalid(
+                version.path_of("subresources.scale.labelSelectorPath"),
+                selector,
+                "should be a json path under either .spec or .status",
+            );
+        }
         for (field, root) in [("specReplicasPath", ".spec."), ("statusReplicasPath", ".status.")] {
             let own = format!("subresources.scale.{field}");
             json_path(version, &own, errors);

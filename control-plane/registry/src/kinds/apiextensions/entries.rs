@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 
 use super::{
     conversion::ConversionWebhook,
+    embedded_resources,
     validations::{self, ValidationTree},
 };
 use crate::{
@@ -24,6 +25,7 @@ use crate::{
     human_duration,
     json::{at, list_at, text_at},
     jsonpath::JsonPath,
+    validation::field_checks::LocatedValue,
 };
 
 /// The blobs of a pushed image, which the API server passes on to nodes. A definition has no way to ask for that.
@@ -45,6 +47,8 @@ pub struct CustomResourceVersion {
     /// The schema with the CEL rules.
     document: Arc<Value>,
     validations: OnceLock<ValidationTree>,
+    /// Where objects have whole objects inside them.
+    embedded: Option<Value>,
     /// The webhook that converts between versions. If `None`, versions differ only in their names.
     pub converter: Option<Arc<ConversionWebhook>>,
     /// The warning for requests that use this version, if it is deprecated.
@@ -61,8 +65,33 @@ impl CustomResourceVersion {
         allowance: &Allowance,
         errors: &mut FieldErrors,
     ) {
-        let tree = self.validations.get_or_init(|| ValidationTree::of(&self.document));
-        validations::evaluate_rules(tree, change, allowance, errors);
+        validations::evaluate_rules(self.rules(), change, allowance, errors);
+    }
+
+    fn rules(&self) -> &ValidationTree {
+        self.validations.get_or_init(|| ValidationTree::of(&self.document))
+    }
+
+    pub(crate) fn has_rules(&self) -> bool {
+        self.rules().has_rules
+    }
+
+    /// Validates the fields that have a meaning beyond their schema: embedded objects, and numbers of replicas.
+    pub(crate) fn validate_parts(&self, object: &Value, errors: &mut FieldErrors) {
+        if let Some(paths) = &self.embedded {
+            embedded_resources::validate(paths, &LocatedValue::whole(object), errors);
+        }
+        for path in self.scale.iter().flat_map(|scale| [&scale.spec, &scale.status]) {
+            if let Some(count) =
+                path.find(object).and_then(Value::as_i64).filter(|count| !(0..=i64::from(i32::MAX)).contains(count))
+            {
+                errors.invalid(
+                    format_args!(".{}", path.names().unwrap_or_default().join(".")),
+                    count,
+                    "should be a non-negative integer of 32 bits",
+                );
+            }
+        }
     }
 
     pub fn cells(&self, object: &Object, now: Timestamp) -> Vec<Value> {
@@ -209,7 +238,7 @@ fn entry(
         cells.push((text_at(column, "type").to_owned(), path));
     }
     if cells.is_empty() {
-        columns.push(AGE);
+        columns.push(TableColumn { kind: "date".into(), ..AGE });
     }
     let fields = list_at(version, "selectableFields").iter().filter_map(|field| {
         let text = text_at(field, "jsonPath");
@@ -230,6 +259,7 @@ fn entry(
             fields,
             scale,
             fills,
+            embedded: embedded_resources::paths_in(&document),
             document,
             validations: OnceLock::new(),
             converter,

@@ -75,7 +75,47 @@ pub fn validate(schema: &LocatedValue<'_>, errors: &mut FieldErrors) {
     if !["", "object"].contains(&text_at(schema.value, "type")) {
         errors.invalid(schema.path_of("type"), text_at(schema.value, "type"), "must be object at the root");
     }
+    if schema.value["additionalProperties"].is_object() {
+        errors.forbidden(schema.path_of("additionalProperties"), "must not be used at the root");
+    }
+    if schema.value["nullable"] == true {
+        errors.forbidden(schema.path_of("nullable"), "nullable cannot be true at the root");
+    }
     part(schema, 0, errors);
+}
+
+/// With the subresource `status`, the status is validated apart from the rest, so the root may not relate the two.
+pub fn validate_root_beside_status(schema: &LocatedValue<'_>, errors: &mut FieldErrors) {
+    const RELATING: &[&str] = &[
+        "additionalItems",
+        "additionalProperties",
+        "allOf",
+        "anyOf",
+        "default",
+        "definitions",
+        "dependencies",
+        "enum",
+        "id",
+        "maxProperties",
+        "minProperties",
+        "not",
+        "nullable",
+        "oneOf",
+        "patternProperties",
+        "x-kubernetes-embedded-resource",
+        "x-kubernetes-int-or-string",
+        "x-kubernetes-list-map-keys",
+        "x-kubernetes-list-type",
+        "x-kubernetes-map-type",
+    ];
+
+    if let Some(field) = RELATING.iter().find(|field| has(schema.value, field) && schema.value[field] != false) {
+        errors.invalid(
+            schema.path,
+            field,
+            "may not be used at the root of the schema if the status subresource is enabled",
+        );
+    }
 }
 
 fn part(schema: &LocatedValue<'_>, depth: usize, errors: &mut FieldErrors) {
@@ -117,9 +157,12 @@ fn part(schema: &LocatedValue<'_>, depth: usize, errors: &mut FieldErrors) {
         "deprecated",
         "discriminator",
     ] {
-        if !at(value, field).is_null() {
+        if schema.is_set(field) {
             errors.forbidden(schema.path_of(field), "is not supported");
         }
+    }
+    if schema.is_set("$schema") {
+        errors.invalid(schema.path, "", "OpenAPIV3Schema 'schema' is not supported");
     }
     if at(value, "uniqueItems") == true {
         errors.forbidden(
@@ -214,5 +257,35 @@ fn lists(schema: &LocatedValue<'_>, errors: &mut FieldErrors) {
             schema.path_of("x-kubernetes-list-type"),
             "must be map if x-kubernetes-list-map-keys is non-empty",
         );
+    }
+    if is_map && schema.value["items"].is_object() {
+        map_keys(schema, errors);
+    }
+}
+
+/// Every element of a keyed list must have its keys, or the list could not be merged.
+fn map_keys(schema: &LocatedValue<'_>, errors: &mut FieldErrors) {
+    let (items, keys) = (&schema.value["items"], list_at(schema.value, "x-kubernetes-list-map-keys"));
+    let required: BTreeSet<&str> = list_at(items, "required").iter().filter_map(Value::as_str).collect();
+    for key in keys.iter().filter_map(Value::as_str) {
+        let (field, path) = (&items["properties"][key], schema.path_of(&format!("items.properties[{key}]")));
+        if field.is_null() {
+            errors.invalid(
+                schema.path_of("x-kubernetes-list-map-keys"),
+                key,
+                "entries must all be names of item properties",
+            );
+        } else if ["array", "object"].contains(&text_at(field, "type")) {
+            errors.invalid(
+                format_args!("{path}.type"),
+                &field["type"],
+                "must be a scalar type if parent array's x-kubernetes-list-type is map",
+            );
+        } else if !required.contains(key) && !has(field, "default") {
+            errors.required(
+                format_args!("{path}.default"),
+                "this property is in x-kubernetes-list-map-keys, so it must have a default or be a required property",
+            );
+        }
     }
 }

@@ -12,9 +12,9 @@ use super::{immutable_selector, int_or_percent, pod_template_cells, validate_sel
 use crate::{
     KindEntry,
     entry::{self, AGE, NAME, STATUS, Strategy, TableColumn, column, in_category_all, kind, wide_column},
-    json::{at, default, default_if_absent, find_number, map_at, object, text_at},
+    json::{self, at, default, default_if_absent, find_number, map_at, object, text_at},
     kinds::core::pod::{template_defaults, validate_template, warn_about_spec_template},
-    validation::field_checks::LocatedValue,
+    validation::{field_checks::LocatedValue, replica_status},
 };
 
 const COLUMNS: &[TableColumn] = &[
@@ -46,6 +46,17 @@ pub fn entry() -> KindEntry {
                 Ok(())
             },
             validate_update: immutable_selector,
+            validate_foreign_status: replica_status::validate,
+            admit: |_, set| {
+                note_template_generation(set, template_generation(set).max(1));
+                Ok(())
+            },
+            admit_update: |_, set, old| {
+                let old = old.value();
+                let is_changed = at(set, "spec.template") != at(old, "spec.template");
+                note_template_generation(set, template_generation(old).saturating_add(is_changed.into()));
+                Ok(())
+            },
             warn: warn_about_spec_template,
             columns: COLUMNS,
             cells: |object, now| {
@@ -71,6 +82,22 @@ pub fn entry() -> KindEntry {
             ..Strategy::DEFAULT
         },
     )
+}
+
+/// Counts changes of the template. Nothing here reads it, but older tools wait for it to change.
+const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
+
+fn template_generation(set: &Value) -> i64 {
+    at(set, "metadata.annotations")[TEMPLATE_GENERATION].as_str().and_then(|text| text.parse().ok()).unwrap_or(0)
+}
+
+/// A set that was stored without the annotation gets it with its next template.
+fn note_template_generation(set: &mut Value, generation: i64) {
+    if generation > 0
+        && let Some(annotations) = object(set, "metadata").and_then(|metadata| object(metadata, "annotations"))
+    {
+        json::set(annotations, TEMPLATE_GENERATION, generation.to_string());
+    }
 }
 
 fn defaults(set: &mut Value) {
@@ -110,7 +137,7 @@ fn validate(set: &Value, errors: &mut FieldErrors) {
         |field, errors: &mut FieldErrors| int_or_percent(at(rolling, field), path.at(field), Some(100), errors);
     match (number("maxUnavailable", errors), number("maxSurge", errors)) {
         (Some(0), Some(0) | None) => {
-            errors.invalid(path.at("maxUnavailable"), 0, "cannot be 0 when maxSurge is 0");
+            errors.required(path.at("maxUnavailable"), "cannot be 0 when maxSurge is 0");
         }
         (Some(1..), surge @ Some(1..)) => {
             errors.invalid(path.at("maxSurge"), surge, "may not be set when maxUnavailable is non-zero");

@@ -13,7 +13,7 @@ use crate::{
     entry::{self, AGE, NAME, SCALE, STATUS, Strategy, TableColumn, column, in_category_all, kind, wide_column},
     json::{at, default, default_if_absent, find_number, find_text, object, remove, text_at},
     kinds::core::pod::{template_defaults, warn_about_workload},
-    validation::field_checks::LocatedValue,
+    validation::{field_checks::LocatedValue, replica_status},
 };
 
 const COLUMNS: &[TableColumn] = &[
@@ -47,11 +47,13 @@ pub fn entry() -> KindEntry {
                 Ok(())
             },
             validate_update: immutable_selector,
+            validate_foreign_status: replica_status::validate,
             warn: warn_about_workload,
             columns: COLUMNS,
             cells,
             generation: true,
-            generation_counts_annotations: true,
+            // The controller copies annotations to the sets, but for the one that it writes itself.
+            generation_counts_annotation: Some(|key| key != "deployment.kubernetes.io/revision"),
             scale: true,
             ..Strategy::DEFAULT
         },

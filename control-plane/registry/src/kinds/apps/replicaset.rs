@@ -13,7 +13,7 @@ use crate::{
     entry::{self, AGE, NAME, SCALE, STATUS, Strategy, TableColumn, column, in_category_all, kind, wide_column},
     json::{at, default, find_number, object},
     kinds::core::pod::{template_defaults, warn_about_workload},
-    validation::field_checks::LocatedValue,
+    validation::{field_checks::LocatedValue, replica_status},
 };
 
 const COLUMNS: &[TableColumn] = &[
@@ -45,6 +45,7 @@ pub fn entry() -> KindEntry {
                 Ok(())
             },
             validate_update: immutable_selector,
+            validate_foreign_status: replica_status::validate,
             warn: warn_about_workload,
             fields: &[("status.replicas", |set| Some(find_number(set, "status.replicas").unwrap_or(0).to_string()))],
             columns: COLUMNS,

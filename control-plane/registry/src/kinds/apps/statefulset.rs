@@ -14,12 +14,12 @@ use super::{pod_template_cells, validate_selector_and_template};
 use crate::{
     KindEntry,
     entry::{self, AGE, NAME, SCALE, STATUS, Strategy, TableColumn, column, in_category_all, kind, wide_column},
-    json::{at, default, each, find_number, find_text, list_at, object, text_at},
+    json::{self, at, default, default_if_absent, each, find_number, find_text, list_at, object, text_at},
     kinds::core::{
         claim_spec,
         pod::{template_defaults, warn_about_spec_template},
     },
-    validation::{field_checks::LocatedValue, warnings},
+    validation::{field_checks::LocatedValue, replica_status, warnings},
 };
 
 const COLUMNS: &[TableColumn] = &[
@@ -58,8 +58,11 @@ pub fn entry() -> KindEntry {
                 validate(set, errors);
                 Ok(())
             },
-            // Names of pods and of the service become host names.
+            // These cannot change. Names of pods and of the service become host names.
             validate_new: |set, errors| {
+                LocatedValue::whole(set).each("spec.volumeClaimTemplates", |claim| {
+                    claim_spec(&claim.value["spec"], &FieldPath::root(claim.path).at("spec"), errors);
+                });
                 for path in ["metadata.name", "spec.serviceName"] {
                     let name = text_at(set, path);
                     if let Err(why) = names::dns_label(name)
@@ -76,6 +79,7 @@ pub fn entry() -> KindEntry {
                     if let Some(fields) = spec.as_object_mut() {
                         fields.retain(|field, _| !CHANGEABLE.contains(&field.as_str()));
                     }
+                    each(&mut spec, "volumeClaimTemplates").for_each(name_type);
                     spec
                 };
                 if fixed(new) != fixed(old) {
@@ -85,6 +89,7 @@ pub fn entry() -> KindEntry {
                     errors.forbidden("spec", why);
                 }
             },
+            validate_foreign_status: replica_status::validate,
             warn: |set, old, warnings| {
                 warn_about_spec_template(set, old, warnings);
                 let path = FieldPath::root("spec");
@@ -133,10 +138,9 @@ fn defaults(set: &mut Value) {
         }
     }
     for claim in each(spec, "volumeClaimTemplates") {
-        default(claim, "apiVersion", "v1");
-        default(claim, "kind", "PersistentVolumeClaim");
+        name_type(claim);
         if let Some(spec) = object(claim, "spec") {
-            default(spec, "volumeMode", "Filesystem");
+            default_if_absent(spec, "volumeMode", "Filesystem");
         }
         if let Some(status) = object(claim, "status") {
             default(status, "phase", "Pending");
@@ -149,12 +153,21 @@ fn defaults(set: &mut Value) {
     }
 }
 
+/// A template is a claim, whatever it says that it is.
+fn name_type(claim: &mut Value) {
+    json::set(claim, "apiVersion", "v1");
+    json::set(claim, "kind", "PersistentVolumeClaim");
+}
+
 fn validate(set: &Value, errors: &mut FieldErrors) {
     let spec = LocatedValue { value: at(set, "spec"), path: "spec" };
     for field in ["replicas", "minReadySeconds", "ordinals.start", "updateStrategy.rollingUpdate.partition"] {
         spec.at_least(field, 0, errors);
     }
-    spec.one_of("podManagementPolicy", &["OrderedReady", "Parallel"], errors);
+    let policy = text_at(spec.value, "podManagementPolicy");
+    if !["OrderedReady", "Parallel"].contains(&policy) {
+        errors.invalid("spec.podManagementPolicy", policy, "must be 'OrderedReady' or 'Parallel'");
+    }
     spec.one_of("updateStrategy.type", &["OnDelete", "RollingUpdate"], errors);
     if text_at(spec.value, "updateStrategy.type") == "OnDelete" && spec.is_set("updateStrategy.rollingUpdate") {
         errors.invalid("spec.updateStrategy.rollingUpdate", "", "only allowed for updateStrategy 'RollingUpdate'");
@@ -163,16 +176,15 @@ fn validate(set: &Value, errors: &mut FieldErrors) {
     for field in ["whenDeleted", "whenScaled"] {
         spec.one_of(&format!("persistentVolumeClaimRetentionPolicy.{field}"), &["Delete", "Retain"], errors);
     }
-    let path = FieldPath::root("spec");
-    let path = path.at("volumeClaimTemplates");
-    for (index, claim) in list_at(set, "spec.volumeClaimTemplates").iter().enumerate() {
-        claim_spec(at(claim, "spec"), &path.index(index).at("spec"), errors);
-    }
 }
 
 /// The template as its pods will have it: with the volumes of their claims, which containers may mount.
 fn template_with_claims(spec: &Value) -> Value {
     let mut template = at(spec, "template").clone();
+    // The controller sets these for each pod.
+    if let Some(pod) = template.get_mut("spec") {
+        ["hostname", "subdomain"].iter().for_each(|field| json::remove(pod, field));
+    }
     let claims = list_at(spec, "volumeClaimTemplates");
     if let Some(pod) = template.get_mut("spec").filter(|_| !claims.is_empty()) {
         default(pod, "volumes", json!([]));

@@ -16,7 +16,7 @@ use crate::{
     KindEntry,
     entry::{self, AGE, NAME, STATUS, Strategy, TableColumn, column, in_category_all, kind, wide_column},
     human_duration,
-    json::{self, at, default, list_at, object, text_at},
+    json::{at, default, has, list_at, object, text_at},
     kinds::{apps::pod_template_cells, core::pod::warn_about_template},
     validation::{field_checks::LocatedValue, warnings},
 };
@@ -47,10 +47,8 @@ pub fn entry() -> KindEntry {
                 default(spec, "suspend", false);
                 default(spec, "successfulJobsHistoryLimit", 3);
                 default(spec, "failedJobsHistoryLimit", 1);
-                if let Some(template) = json::find_mut(spec, "jobTemplate.spec.template.spec") {
-                    let mut spec = json!({"template": {"spec": template.take()}});
-                    crate::kinds::core::pod::template_defaults(&mut spec);
-                    *template = spec["template"]["spec"].take();
+                if let Some(job) = object(spec, "jobTemplate").and_then(|template| object(template, "spec")) {
+                    crate::kinds::core::pod::template_defaults(job);
                 }
             },
             validate: |cron, errors| {
@@ -118,6 +116,9 @@ fn validate(cron: &Value, errors: &mut FieldErrors) {
     }
     let job_spec = LocatedValue { value: at(spec.value, "jobTemplate.spec"), path: "spec.jobTemplate.spec" };
     job::validate_spec(&job_spec, errors);
+    if has(job_spec.value, "selector") {
+        errors.invalid(job_spec.path_of("selector"), &job_spec.value["selector"], "`selector` will be auto-generated");
+    }
     if at(job_spec.value, "manualSelector") == true {
         errors.not_supported(job_spec.path_of("manualSelector"), "true", &["nil", "false"]);
     }

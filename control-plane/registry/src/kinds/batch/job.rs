@@ -1,6 +1,6 @@
 //! Jobs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
     Object, Scope, StatusResult, Timestamp,
@@ -15,23 +15,22 @@ use k8s_openapi::api::batch::v1::Job;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::job_policies;
 use crate::{
     KindEntry,
     entry::{self, AGE, NAME, STATUS, Strategy, TableColumn, column, in_category_all, kind, wide_column},
     human_duration,
-    json::{self, at, default, each, list_at, map_at, object, text_at},
+    json::{self, at, default, default_if_absent, each, find_number, find_text, has, list_at, map_at, object, text_at},
     kinds::{
         apps::pod_template_cells,
         core::pod::{template_defaults, validate_any_template, warn_about_workload},
     },
     pipeline::WriteTxn,
     validation::{
-        field_checks::{self, LocatedValue, immutable},
-        label_selector,
+        field_checks::{self, LocatedValue, immutable, report_invalid},
+        label_selector, replica_status,
     },
 };
-
-use super::job_policies;
 
 const COLUMNS: &[TableColumn] = &[
     NAME,
@@ -51,6 +50,7 @@ const NAMES: [&str; 2] = ["batch.kubernetes.io/job-name", "job-name"];
 /// The status of an indexed job lists its completions.
 const INDEXED_MAX: i64 = 1_000_000;
 
+const INDEXED_PARALLELISM_MAX: i64 = 100_000;
 const MANAGER_MAX: usize = 63;
 
 pub fn entry() -> KindEntry {
@@ -66,6 +66,13 @@ pub fn entry() -> KindEntry {
                 Ok(())
             },
             validate_update,
+            validate_foreign_status: |job, _, errors| validate_status(job, errors),
+            admit_update: |_, job, old| {
+                if !old.meta.labels.is_empty() {
+                    label_like_pods(job);
+                }
+                Ok(())
+            },
             warn: warn_about_workload,
             fields: &[("status.successful", |job| Some(at(job, "status.succeeded").as_i64().unwrap_or(0).to_string()))],
             columns: COLUMNS,
@@ -82,13 +89,13 @@ pub fn defaults(job: &mut Value) {
         default(spec, "completions", 1);
     }
     default(spec, "parallelism", 1);
-    default(spec, "completionMode", "NonIndexed");
+    default_if_absent(spec, "completionMode", "NonIndexed");
     default(spec, "suspend", false);
     default(spec, "manualSelector", false);
     let per_index = !at(spec, "backoffLimitPerIndex").is_null();
     default(spec, "backoffLimit", if per_index { i64::from(i32::MAX) } else { 6 });
     let replaces = !at(spec, "podFailurePolicy").is_null();
-    default(spec, "podReplacementPolicy", if replaces { "Failed" } else { "TerminatingOrFailed" });
+    default_if_absent(spec, "podReplacementPolicy", if replaces { "Failed" } else { "TerminatingOrFailed" });
     if let Some(policy) = spec.get_mut("podFailurePolicy") {
         for rule in each(policy, "rules") {
             for condition in each(rule, "onPodConditions") {
@@ -102,13 +109,16 @@ pub fn defaults(job: &mut Value) {
     template_defaults(spec);
 }
 
-/// A job selects its pods by its own uid, unless `manualSelector` is set.
 fn admit(_: &mut WriteTxn<'_>, job: &mut Value) -> StatusResult<()> {
+    generate_selector(job);
+    label_like_pods(job);
+    Ok(())
+}
+
+/// A job selects its pods by its own uid, unless `manualSelector` is set.
+fn generate_selector(job: &mut Value) {
     let (uid, name) = (text_at(job, "metadata.uid").to_owned(), text_at(job, "metadata.name").to_owned());
-    let Some(spec) = object(job, "spec") else { return Ok(()) };
-    if at(spec, "manualSelector") == true {
-        return Ok(());
-    }
+    let Some(spec) = object(job, "spec").filter(|spec| spec["manualSelector"] != true) else { return };
     let labels = object(spec, "template").and_then(|template| object(template, "metadata"));
     if let Some(labels) = labels.and_then(|metadata| object(metadata, "labels")) {
         for label in UID {
@@ -121,7 +131,18 @@ fn admit(_: &mut WriteTxn<'_>, job: &mut Value) -> StatusResult<()> {
     if let Some(matched) = object(spec, "selector").and_then(|selector| object(selector, "matchLabels")) {
         json::set(matched, UID[0], uid.as_str());
     }
-    Ok(())
+}
+
+/// A job without labels has those of its pods, so that `kubectl get jobs -l job-name=NAME` finds it.
+fn label_like_pods(job: &mut Value) {
+    // Wrong labels are reported where they were written.
+    let is_valid = |(key, value): (&str, &Value)| {
+        names::label_key(key).is_ok() && value.as_str().is_some_and(|value| names::label_value(value).is_ok())
+    };
+    if map_at(job, "metadata.labels").next().is_none() && map_at(job, "spec.template.metadata.labels").all(is_valid) {
+        let template = at(job, "spec.template.metadata").clone();
+        object(job, "metadata").into_iter().for_each(|metadata| json::copy_field(metadata, "labels", &template));
+    }
 }
 
 /// Pods of an indexed job are named after their index, and the name is their host name.
@@ -141,6 +162,9 @@ fn validate_selector(job: &Value, errors: &mut FieldErrors) {
     let value = at(job, "spec.selector");
     let path = FieldPath::root("spec");
     let path = path.at("selector");
+    if value.is_null() {
+        errors.required(path, "");
+    }
     label_selector::validate(value, &path, errors);
     let typed = meta::LabelSelector::deserialize(value).unwrap_or_default();
     let labels = map_at(job, "spec.template.metadata.labels");
@@ -153,7 +177,7 @@ fn validate_selector(job: &Value, errors: &mut FieldErrors) {
         errors.invalid("spec.template.metadata.labels", &labels, why);
     }
     let own = UID.map(|label| (label.to_owned(), text_at(job, "metadata.uid").to_owned()));
-    if at(job, "spec.manualSelector") != true && !parsed.matches(&BTreeMap::from(own)) {
+    if at(job, "spec.manualSelector") != true && !value.is_null() && !parsed.matches(&BTreeMap::from(own)) {
         errors.invalid(path, value, "`selector` not auto-generated");
     }
 }
@@ -171,7 +195,7 @@ pub fn validate_spec(spec: &LocatedValue<'_>, errors: &mut FieldErrors) {
     ] {
         spec.at_least(field, 0, errors);
     }
-    spec.one_of("completionMode", &["Indexed", "NonIndexed"], errors);
+    spec.one_of_if_set("completionMode", &["Indexed", "NonIndexed"], errors);
     indexes(spec, errors);
     managed_by(spec, errors);
     let replaces: &[&str] = match at(spec.value, "podFailurePolicy").is_null() {
@@ -206,8 +230,9 @@ fn indexes(spec: &LocatedValue<'_>, errors: &mut FieldErrors) {
             let why = format!("must be less than or equal to {INDEXED_MAX} when completion mode is Indexed");
             errors.invalid(spec.path_of("completions"), completions, &why);
         }
-    } else {
-        for field in ["backoffLimitPerIndex", "maxFailedIndexes", "successPolicy"] {
+        spec.at_most("parallelism", INDEXED_PARALLELISM_MAX, errors);
+    } else if ["", "NonIndexed"].contains(&text_at(spec.value, "completionMode")) {
+        for field in ["backoffLimitPerIndex", "maxFailedIndexes"] {
             if !at(spec.value, field).is_null() {
                 errors.invalid(spec.path_of(field), at(spec.value, field), "requires indexed completion mode");
             }
@@ -229,14 +254,7 @@ fn managed_by(spec: &LocatedValue<'_>, errors: &mut FieldErrors) {
         "" if at(spec.value, "managedBy").is_null() => {}
         "" => errors.required(path, "must be a domain-prefixed path (such as \"acme.io/foo\")"),
         name if name.len() > MANAGER_MAX => errors.too_long(path, MANAGER_MAX),
-        name => {
-            if !name
-                .split_once('/')
-                .is_some_and(|(domain, rest)| names::dns_subdomain(domain).is_ok() && !rest.is_empty())
-            {
-                errors.invalid(path, name, "must be a domain-prefixed path (such as \"acme.io/foo\")");
-            }
-        }
+        name => report_invalid(field_checks::domain_prefixed_path(name), name, path, errors),
     }
 }
 
@@ -259,24 +277,69 @@ fn validate_update(new: &Value, old: &Value, errors: &mut FieldErrors) {
     if !elastic {
         immutable(new, old, &["spec.completions"], errors);
     }
-    // Scheduling fields of the template can be set or changed while the job is suspended and has not started.
-    let not_begun = at(old, "spec.suspend") == true && text_at(old, "status.startTime").is_empty();
-    let shown = |job: &Value| {
+    let fixed = |job: &Value| {
         let mut template = at(job, "spec.template").clone();
-        if not_begun {
-            for (part, wishes) in [
-                ("metadata", ["labels", "annotations", "", ""]),
-                ("spec", ["nodeSelector", "tolerations", "affinity", "schedulingGates"]),
-            ] {
-                if let Some(part) = object(&mut template, part) {
-                    wishes.iter().for_each(|field| json::remove(part, field));
-                }
-            }
+        if is_at_rest(old) {
+            remove_placement(&mut template);
         }
         template
     };
-    if shown(new) != shown(old) {
+    if fixed(new) != fixed(old) {
         errors.invalid("spec.template", at(new, "spec.template"), "field is immutable");
+    }
+}
+
+/// Whether the job is suspended and has no pods: it has not started, or its controller has stopped it.
+fn is_at_rest(job: &Value) -> bool {
+    let is_stopped = || {
+        list_at(job, "status.conditions")
+            .iter()
+            .any(|condition| condition["type"] == "Suspended" && condition["status"] == "True")
+    };
+    at(job, "spec.suspend") == true
+        && find_number(job, "status.active").unwrap_or(0) == 0
+        && (!has(job, "status.startTime") || is_stopped())
+}
+
+/// Removes what a queue may change in the template of a job at rest: where its pods run, and what they get there.
+fn remove_placement(template: &mut Value) {
+    if let Some(metadata) = object(template, "metadata") {
+        ["labels", "annotations"].iter().for_each(|field| json::remove(metadata, field));
+    }
+    let Some(spec) = object(template, "spec") else { return };
+    ["nodeSelector", "tolerations", "schedulingGates"].iter().for_each(|field| json::remove(spec, field));
+    object(spec, "affinity").into_iter().for_each(|affinity| json::remove(affinity, "nodeAffinity"));
+    for list in ["containers", "initContainers"] {
+        each(spec, list).for_each(|container| json::remove(container, "resources"));
+    }
+}
+
+/// Validates what another controller says of a job that it manages.
+fn validate_status(job: &Value, errors: &mut FieldErrors) {
+    replica_status::not_negative(job, errors);
+    let status = LocatedValue { value: at(job, "status"), path: "status" };
+    let count = |field: &str| find_number(status.value, field).unwrap_or(0);
+    if count("ready") > count("active") {
+        errors.invalid("status.ready", count("ready"), "cannot set more ready pods than active");
+    }
+    for (field, is_possible, needs) in [
+        ("completedIndexes", text_at(job, "spec.completionMode") == "Indexed", "completionMode Indexed"),
+        ("failedIndexes", has(job, "spec.backoffLimitPerIndex"), "backoffLimitPerIndex"),
+    ] {
+        let Some(text) = find_text(status.value, field) else { continue };
+        let counted = match is_possible {
+            true => job_policies::count_indexes(text, find_number(job, "spec.completions")).map(drop),
+            false => Err(format!("requires {needs}")),
+        };
+        report_invalid(counted, text, status.path_of(field), errors);
+    }
+    let mut seen = BTreeSet::new();
+    for list in ["uncountedTerminatedPods.succeeded", "uncountedTerminatedPods.failed"] {
+        status.each(list, |uid| match uid.text() {
+            "" => errors.invalid(uid.path, "", "must not be empty"),
+            text if !seen.insert(text.to_owned()) => errors.duplicate(uid.path, text),
+            _ => {}
+        });
     }
 }
 

@@ -1,6 +1,6 @@
 //! Failure policies (KEP-3329) and success policies (KEP-3998) of jobs.
 
-use copepod_api::validation::field::FieldErrors;
+use copepod_api::validation::{field::FieldErrors, names};
 
 use crate::{
     json::{at, has, list_at, text_at},
@@ -12,7 +12,7 @@ const RULES_MAX: usize = 20;
 const VALUES_MAX: usize = 255;
 
 pub fn validate_failure_policy(spec: &LocatedValue<'_>, errors: &mut FieldErrors) {
-    if !spec.is_set("podFailurePolicy") {
+    if !has(spec.value, "podFailurePolicy") {
         return;
     }
     let restart = text_at(spec.value, "template.spec.restartPolicy");
@@ -32,15 +32,21 @@ pub fn validate_failure_policy(spec: &LocatedValue<'_>, errors: &mut FieldErrors
         if text_at(rule.value, "action") == "FailIndex" && !has(spec.value, "backoffLimitPerIndex") {
             errors.invalid(rule.path_of("action"), "FailIndex", "requires the backoffLimitPerIndex to be set");
         }
-        match (rule.is_set("onExitCodes"), rule.is_set("onPodConditions")) {
+        if has(rule.value, "onExitCodes") {
+            exit_codes(&rule, spec, errors);
+        }
+        rule.each("onPodConditions", |condition| {
+            condition.always_named("type", names::qualified_name, errors);
+            condition.one_of("status", &["False", "True", "Unknown"], errors);
+        });
+        match (has(rule.value, "onExitCodes"), rule.is_set("onPodConditions")) {
             (true, true) => {
                 errors.invalid(&path, "", "specifying both OnExitCodes and OnPodConditions is not supported");
             }
             (false, false) => {
                 errors.invalid(&path, "", "specifying one of OnExitCodes and OnPodConditions is required");
             }
-            (true, false) => exit_codes(&rule, spec, errors),
-            (false, true) => {}
+            _ => {}
         }
     }
 }
@@ -50,7 +56,9 @@ fn exit_codes(rule: &LocatedValue<'_>, spec: &LocatedValue<'_>, errors: &mut Fie
     rule.one_of("onExitCodes.operator", &["In", "NotIn"], errors);
     let container = text_at(rule.value, "onExitCodes.containerName");
     let lists = ["containers", "initContainers"].map(|list| list_at(spec.value, &format!("template.spec.{list}")));
-    if !container.is_empty() && !lists.into_iter().flatten().any(|one| text_at(one, "name") == container) {
+    if has(rule.value, "onExitCodes.containerName")
+        && !lists.into_iter().flatten().any(|one| text_at(one, "name") == container)
+    {
         let why = "must be one of the container or initContainer names in the pod template";
         errors.invalid(rule.path_of("onExitCodes.containerName"), container, why);
     }
@@ -117,7 +125,7 @@ pub fn validate_success_policy(spec: &LocatedValue<'_>, errors: &mut FieldErrors
 }
 
 /// The number of indexes in a text like `1,3-5`. They must be in order and below `completions`.
-fn count_indexes(text: &str, completions: Option<i64>) -> Result<i64, String> {
+pub fn count_indexes(text: &str, completions: Option<i64>) -> Result<i64, String> {
     let (mut count, mut next) = (0, 0);
     for part in text.split(',') {
         let (first, last) = part.split_once('-').unwrap_or((part, part));

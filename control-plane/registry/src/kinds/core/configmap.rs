@@ -21,7 +21,7 @@ use crate::{
 /// The size of all data of one ConfigMap or Secret, as in Kubernetes.
 pub const DATA_BYTES_MAX: usize = 1024 * 1024;
 
-const COLUMNS: &[TableColumn] = &[NAME, column("Data", "integer", "The number of entries."), AGE];
+const COLUMNS: &[TableColumn] = &[NAME, column("Data", "string", "The number of entries."), AGE];
 
 pub fn entry() -> KindEntry {
     KindEntry::new(

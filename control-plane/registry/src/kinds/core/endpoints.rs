@@ -2,7 +2,10 @@
 
 use copepod_api::{
     Scope,
-    validation::field::{FieldErrors, FieldPath},
+    validation::{
+        field::{FieldErrors, FieldPath},
+        names,
+    },
 };
 use k8s_openapi::api::core::v1::Endpoints;
 use serde::Deserialize;
@@ -12,7 +15,7 @@ use crate::{
     KindEntry,
     entry::{self, AGE, NAME, Strategy, TableColumn, column, kind},
     json::{self, find_number, find_text, list_at, text_at},
-    validation::warnings,
+    validation::{addresses, field_checks::LocatedValue, warnings},
 };
 
 /// How many addresses the table shows.
@@ -35,6 +38,7 @@ pub fn entry() -> KindEntry {
                 validate(&Endpoints::deserialize(object).map_err(|error| error.to_string())?, errors);
                 Ok(())
             },
+            validate_foreign,
             warn: |object, _, warnings| {
                 let path = FieldPath::root("subsets");
                 for (index, subset) in list_at(object, "subsets").iter().enumerate() {
@@ -62,13 +66,42 @@ fn validate(endpoints: &Endpoints, errors: &mut FieldErrors) {
         for (field, all) in [("addresses", &subset.addresses), ("notReadyAddresses", &subset.not_ready_addresses)] {
             let path = path.at(field);
             for (index, address) in all.iter().flatten().enumerate() {
-                let read = address.ip.parse().map_err(|_| "must be a valid IP address".to_owned());
-                if let Err(why) = read.and_then(copepod_api::validation::endpoint_ip::validate_endpoint_ip) {
+                // `validate_foreign` says what is wrong with the form.
+                let Ok(read) = address.ip.parse() else { continue };
+                if let Err(why) = copepod_api::validation::endpoint_ip::validate_endpoint_ip(read) {
                     errors.invalid(path.index(index).at("ip"), &address.ip, &why);
                 }
             }
         }
     }
+}
+
+fn validate_foreign(endpoints: &Value, errors: &mut FieldErrors) {
+    LocatedValue::whole(endpoints).each("subsets", |subset| {
+        if !subset.is_set("addresses") && !subset.is_set("notReadyAddresses") {
+            errors.required(subset.path, "must specify `addresses` or `notReadyAddresses`");
+        }
+        for list in ["addresses", "notReadyAddresses"] {
+            subset.each(list, |address| {
+                address.always_named("ip", addresses::ip, errors);
+                address.named("hostname", names::dns_label, errors);
+                address.named_if_set("nodeName", names::dns_subdomain, errors);
+            });
+        }
+        let has_several = list_at(subset.value, "ports").len() > 1;
+        subset.each("ports", |port| {
+            if has_several {
+                port.required("name", errors);
+            }
+            port.named("name", names::dns_label, errors);
+            let number = find_number(port.value, "port").unwrap_or(0);
+            if let Err(why) = names::port_number(number) {
+                errors.invalid(port.path_of("port"), number, &why);
+            }
+            port.one_of("protocol", &["SCTP", "TCP", "UDP"], errors);
+            port.named_if_set("appProtocol", names::qualified_name, errors);
+        });
+    });
 }
 
 fn addresses(object: &Value) -> String {

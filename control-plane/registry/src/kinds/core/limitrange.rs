@@ -1,6 +1,10 @@
 //! LimitRanges: limits for single objects of a namespace.
 
-use copepod_api::{Scope, quantity::Quantity, validation::field::FieldErrors};
+use copepod_api::{
+    Scope,
+    quantity::Quantity,
+    validation::{field::FieldErrors, names},
+};
 use k8s_openapi::api::core::v1::LimitRange;
 use serde_json::Value;
 
@@ -8,7 +12,10 @@ use crate::{
     KindEntry,
     entry::{self, CREATED_AT, NAME, Strategy, kind},
     json::{self, at, map_at, text_at},
-    validation::field_checks::{LocatedValue, each_with_path, parse_quantity},
+    validation::{
+        field_checks::{LocatedValue, each_with_path, parse_quantity, report_invalid},
+        resource_names,
+    },
 };
 
 const TYPES: &[&str] = &["Container", "PersistentVolumeClaim", "Pod"];
@@ -57,13 +64,18 @@ fn default(range: &mut Value) {
 
 fn validate(limit: &LocatedValue<'_>, errors: &mut FieldErrors) {
     let type_ = text_at(limit.value, "type");
-    if type_.is_empty() {
-        errors.invalid(limit.path_of("type"), type_, "name part must be non-empty");
+    limit.always_named("type", names::qualified_name, errors);
+    if !type_.contains('/') && !TYPES.contains(&type_) {
+        errors.invalid(limit.path_of("type"), type_, "must be a standard limit type or fully qualified");
     }
-    limit.one_of("type", TYPES, errors);
+    let rule = if ["Container", "Pod"].contains(&type_) { resource_names::of_containers } else { resource_names::any };
     for field in ["max", "min", "default", "defaultRequest", "maxLimitRequestRatio"] {
         limit.amounts(field, errors);
+        for (name, _) in map_at(limit.value, field) {
+            report_invalid(rule(name), name, format_args!("{}[{name}]", limit.path_of(field)), errors);
+        }
     }
+    ratios(limit, errors);
     if type_ == "Pod" {
         for field in ["default", "defaultRequest"] {
             if limit.is_set(field) {
@@ -104,6 +116,31 @@ fn validate(limit: &LocatedValue<'_>, errors: &mut FieldErrors) {
                 let why = format!("{low_name} {smaller} is greater than {high_name} {larger}");
                 errors.invalid(format!("{}[{name}]", limit.path_of(told_at)), shown.to_string(), &why);
             }
+        }
+    }
+}
+
+/// Validates how far limits may be above requests.
+fn ratios(limit: &LocatedValue<'_>, errors: &mut FieldErrors) {
+    let amount = |field: &str, name: &str| parse_quantity(&limit.value[field][name]).ok();
+    for (name, stated) in map_at(limit.value, "maxLimitRequestRatio") {
+        let Ok(ratio) = parse_quantity(stated) else { continue };
+        let path = format!("{}[{name}]", limit.path_of("maxLimitRequestRatio"));
+        if ratio < Quantity::from_value(1) {
+            errors.invalid(&path, stated, &format!("ratio {ratio} is less than 1"));
+        }
+        if let (Some(least), Some(most)) = (amount("min", name), amount("max", name))
+            && i128::from(ratio.milli()) * i128::from(least.milli()) > i128::from(most.milli()) * 1000
+        {
+            errors.invalid(&path, stated, &format!("ratio {ratio} is greater than max/min = {most}/{least}"));
+        }
+    }
+    for (name, stated) in map_at(limit.value, "defaultRequest").filter(|(name, _)| !resource_names::is_shared(name)) {
+        if let Some(default) =
+            amount("default", name).filter(|default| amount("defaultRequest", name) != Some(*default))
+        {
+            let why = format!("must be equal to the default limit of {default}: {name} cannot be overcommitted");
+            errors.invalid(format_args!("{}[{name}]", limit.path_of("defaultRequest")), stated, &why);
         }
     }
 }

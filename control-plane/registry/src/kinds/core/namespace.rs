@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::{
     KindEntry,
     entry::{self, AGE, NAME, STATUS, Strategy, TableColumn, column, field_text, kind},
-    json::{self, find_text, list_at, text_at},
+    json::{self, at, find_text, has, list_at, text_at},
     pipeline::{LiveObject, WriteTxn, create_object, store_update},
     validation::object_meta,
 };
@@ -57,6 +57,21 @@ pub fn entry() -> KindEntry {
             let path = path.at("finalizers");
             for name in list_at(object, "spec.finalizers") {
                 object_meta::standard_finalizer(name.as_str().unwrap_or_default(), path, path, errors);
+            }
+        },
+        complete_status: |new, _, _| {
+            if let Some(status) = json::object(new, "status") {
+                json::default(status, "phase", "Active");
+            }
+        },
+        validate_foreign_status: |new, _, errors| {
+            let wanted = if has(new, "metadata.deletionTimestamp") { "Terminating" } else { "Active" };
+            if text_at(new, "status.phase") != wanted {
+                errors.invalid(
+                    "status.phase",
+                    at(new, "status.phase"),
+                    &format!("must be {wanted}, as `deletionTimestamp` says"),
+                );
             }
         },
         after_create,

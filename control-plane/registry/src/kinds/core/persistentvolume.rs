@@ -1,7 +1,7 @@
 //! PersistentVolumes.
 
 use copepod_api::{
-    Scope,
+    Scope, Timestamp, time,
     validation::{
         field::{FieldErrors, FieldPath},
         names,
@@ -19,7 +19,7 @@ use crate::{
     entry::{self, AGE, NAME, STATUS, Strategy, TableColumn, column, kind, wide_column},
     json::{self, at, has, list_at, map_at, text_at},
     validation::{
-        field_checks::{immutable, one_of_at, parse_quantity, report_invalid},
+        field_checks::{LocatedValue, immutable, one_of_at, parse_quantity, report_invalid},
         warnings::{self, Warnings},
     },
 };
@@ -60,7 +60,7 @@ pub fn entry() -> KindEntry {
             default: |volume| {
                 if let Some(spec) = json::object(volume, "spec") {
                     json::default(spec, "persistentVolumeReclaimPolicy", "Retain");
-                    json::default(spec, "volumeMode", "Filesystem");
+                    json::default_if_absent(spec, "volumeMode", "Filesystem");
                     source_defaults(spec);
                 }
                 if let Some(status) = json::object(volume, "status") {
@@ -80,6 +80,12 @@ pub fn entry() -> KindEntry {
                 }
                 immutable(new, old, &["spec.volumeMode"], errors);
             },
+            admit: |txn, volume| {
+                note_phase(volume, &Value::Null, txn.now);
+                Ok(())
+            },
+            complete_status: note_phase,
+            returns_deleted: true,
             warn,
             columns: COLUMNS,
             cells: |object, now| {
@@ -111,6 +117,21 @@ pub fn entry() -> KindEntry {
             ..Strategy::DEFAULT
         },
     )
+}
+
+/// Records when the phase changed, unless the writer says so itself.
+fn note_phase(new: &mut Value, old: &Value, now: Timestamp) {
+    const SINCE: &str = "lastPhaseTransitionTime";
+    let (Some(status), before) = (json::object(new, "status"), &old["status"]) else { return };
+    json::default(status, "phase", "Pending");
+    let is_stated = has(status, SINCE);
+    if status["phase"] == before["phase"] {
+        if !is_stated {
+            json::copy_field(status, SINCE, before);
+        }
+    } else if !is_stated || status[SINCE] == before[SINCE] {
+        json::set(status, SINCE, time::rfc3339(now));
+    }
 }
 
 /// Annotations that fields have replaced.
@@ -174,11 +195,21 @@ fn validate(volume: &Value, errors: &mut FieldErrors) {
     if has(spec, "local") && sources(volume).count() == 1 && !has(spec, "nodeAffinity.required") {
         errors.required(path.at("nodeAffinity"), "Local volume requires node affinity");
     }
-    if has(spec, "iscsi.secretRef") && text_at(spec, "iscsi.secretRef.name").is_empty() {
-        errors.required("spec.iscsi.secretRef.name", "");
+    let located = LocatedValue { value: spec, path: "spec" };
+    // A volume is in no namespace, so its references must name one.
+    for field in ["iscsi.secretRef.name", "cinder.secretRef.namespace", "storageos.secretRef.namespace"] {
+        if field.rsplit_once('.').is_some_and(|(reference, _)| has(spec, reference)) {
+            located.required(field, errors);
+        }
     }
+    located.named_if_set("glusterfs.endpointsNamespace", names::dns_label, errors);
     if has(spec, "csi") {
         driver(at(spec, "csi"), &path.at("csi"), errors);
+    } else if has(spec, "volumeAttributesClassName") {
+        errors.required(path.at("csi"), "has to be specified when using volumeAttributesClassName");
+    }
+    if spec["volumeAttributesClassName"] == "" {
+        errors.required(path.at("volumeAttributesClassName"), "an empty string is disallowed");
     }
     for field in ["storageClassName", "volumeAttributesClassName"] {
         let name = text_at(spec, field);

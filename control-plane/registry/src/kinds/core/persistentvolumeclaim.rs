@@ -13,10 +13,10 @@ use serde_json::{Value, json};
 use crate::{
     KindEntry,
     entry::{self, AGE, NAME, STATUS, Strategy, TableColumn, column, kind, wide_column},
-    json::{self, at, list_at, text_at},
+    json::{self, at, list_at, map_at, text_at},
     validation::{
-        field_checks::{one_of_at, parse_quantity, report_invalid},
-        label_selector, warnings,
+        field_checks::{LocatedValue, one_of_at, parse_quantity, report_invalid},
+        label_selector, resource_names, warnings,
     },
 };
 
@@ -64,6 +64,8 @@ pub fn entry() -> KindEntry {
                 Ok(())
             },
             validate_update,
+            validate_foreign_status: |claim, _, errors| validate_status(claim, errors),
+            returns_deleted: true,
             warn: |claim, _, warnings| {
                 warnings::deprecated_annotations(claim, &[CLASS_ANNOTATION], &FieldPath::root("metadata"), warnings);
                 warnings::claim(at(claim, "spec"), &FieldPath::root("spec"), warnings);
@@ -192,14 +194,17 @@ pub fn abbreviate_access_modes(modes: &[Value]) -> String {
     shown.collect::<Vec<_>>().join(",")
 }
 
-/// A claim may grow, be bound to a volume, and change its attributes class. All other fields are immutable.
+/// A claim may be bound to a volume, and then grow and change its attributes class. All other fields are immutable.
 fn validate_update(new: &Value, old: &Value, errors: &mut FieldErrors) {
+    let is_bound = text_at(old, "status.phase") == "Bound";
     let fixed = |claim: &Value| {
         let mut spec = at(claim, "spec").clone();
-        if let Some(resources) = spec.get_mut("resources").and_then(Value::as_object_mut) {
-            resources.remove("requests");
+        if is_bound {
+            json::find_mut(&mut spec, "resources.requests")
+                .into_iter()
+                .for_each(|requests| json::remove(requests, "storage"));
+            json::remove(&mut spec, "volumeAttributesClassName");
         }
-        json::remove(&mut spec, "volumeAttributesClassName");
         if text_at(old, "spec.volumeName").is_empty() {
             json::remove(&mut spec, "volumeName");
         }
@@ -218,13 +223,36 @@ fn validate_update(new: &Value, old: &Value, errors: &mut FieldErrors) {
     let (wanted, before) =
         (amount(new, "spec.resources.requests.storage"), amount(old, "spec.resources.requests.storage"));
     let has = amount(old, "status.capacity.storage");
-    let is_bound = text_at(old, "status.phase") == "Bound";
-    if wanted != before && !is_bound {
-        errors.forbidden(
-            "spec",
-            "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims",
-        );
-    } else if wanted < before && wanted <= has {
+    if wanted < before && wanted <= has {
         errors.forbidden("spec.resources.requests.storage", "field can not be less than status.capacity");
+    }
+}
+
+fn validate_status(claim: &Value, errors: &mut FieldErrors) {
+    const STEPS: &[&str] = &[
+        "ControllerResizeInProgress",
+        "ControllerResizeInfeasible",
+        "NodeResizeInProgress",
+        "NodeResizeInfeasible",
+        "NodeResizePending",
+    ];
+    let status = LocatedValue { value: at(claim, "status"), path: "status" };
+    for field in ["capacity", "allocatedResources"] {
+        status.amounts(field, errors);
+    }
+    for field in ["allocatedResources", "allocatedResourceStatuses"] {
+        for (name, value) in map_at(status.value, field) {
+            let step = value.as_str().unwrap_or_default();
+            match names::qualified_name(name) {
+                Err(why) => errors.invalid(status.path_of(field), name, &why),
+                Ok(()) if resource_names::is_native(name) && name != "storage" => {
+                    errors.not_supported(status.path_of(field), name, &["storage"])
+                }
+                Ok(()) if field != "allocatedResources" && !STEPS.contains(&step) => {
+                    errors.not_supported(status.path_of(field), step, STEPS)
+                }
+                Ok(()) => {}
+            }
+        }
     }
 }

@@ -7,6 +7,7 @@ mod ephemeral_volume_claims;
 mod eviction;
 mod qos;
 mod resize;
+mod status;
 mod table;
 mod update_rules;
 mod warnings;
@@ -63,6 +64,8 @@ pub fn entry() -> KindEntry {
             validate_new: crate::kinds::core::pod_validation::validate_new,
             after_create: ephemeral_volume_claims::make,
             validate_update: update_rules::validate_update,
+            complete_status: status::complete,
+            validate_foreign_status: status::validate,
             terminating: eviction::mark_disrupted,
             partial: Some(&["nodeName", "schedulingGates", "terminationGracePeriodSeconds"]),
             grace: Some(grace),

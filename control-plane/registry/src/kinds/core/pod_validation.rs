@@ -21,7 +21,7 @@ mod volumes;
 use copepod_api::validation::field::{FieldErrors, FieldPath};
 use serde_json::Value;
 
-pub use self::{affinity::node_selector, volumes::source};
+pub use self::{affinity::node_selector, spec::validate_toleration, volumes::source};
 use crate::{
     json::{at, list_at, text_at},
     validation::object_meta,

@@ -42,6 +42,7 @@ pub fn entry() -> KindEntry {
                 vec![entry::name(object), names, images, json!(labels.join(","))]
             },
             generation: true,
+            returns_deleted: true,
             ..Strategy::DEFAULT
         },
     )

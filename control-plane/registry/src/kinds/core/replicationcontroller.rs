@@ -11,9 +11,9 @@ use super::pod::{template_defaults, validate_template, warn_about_workload};
 use crate::{
     KindEntry,
     entry::{self, AGE, NAME, SCALE, STATUS, Strategy, TableColumn, column, in_category_all, kind, wide_column},
-    json::{at, default, find_number, map_at, object, set},
+    json::{at, default, find_number, has, map_at, object, set},
     kinds::apps::pod_template_cells,
-    validation::field_checks::LocatedValue,
+    validation::{field_checks::LocatedValue, replica_status},
 };
 
 const COLUMNS: &[TableColumn] = &[
@@ -44,7 +44,9 @@ pub fn entry() -> KindEntry {
                     if !labels.is_null() && at(spec, "selector").as_object().is_none_or(serde_json::Map::is_empty) {
                         set(spec, "selector", labels.clone());
                     }
-                    template_defaults(spec);
+                    if has(spec, "template") {
+                        template_defaults(spec);
+                    }
                 }
                 if let Some(metadata) = object(controller, "metadata")
                     && at(metadata, "labels").is_null()
@@ -60,6 +62,7 @@ pub fn entry() -> KindEntry {
                 validate(controller, errors);
                 Ok(())
             },
+            validate_foreign_status: replica_status::validate,
             warn: warn_about_workload,
             fields: &[("status.replicas", |controller| {
                 Some(find_number(controller, "status.replicas").unwrap_or(0).to_string())

@@ -1,9 +1,6 @@
 //! ResourceQuotas: limits for all objects of a namespace together.
 
-use copepod_api::{
-    Scope,
-    validation::{field::FieldErrors, names},
-};
+use copepod_api::{Scope, validation::field::FieldErrors};
 use k8s_openapi::api::core::v1::ResourceQuota;
 use serde_json::{Value, json};
 
@@ -11,7 +8,10 @@ use crate::{
     KindEntry,
     entry::{self, AGE, NAME, STATUS, Strategy, TableColumn, column, kind},
     json::{at, list_at, map_at, text_at},
-    validation::field_checks::{LocatedValue, immutable},
+    validation::{
+        field_checks::{LocatedValue, immutable, parse_quantity, report_invalid},
+        resource_names,
+    },
 };
 
 const COLUMNS: &[TableColumn] = &[
@@ -37,29 +37,6 @@ const WITH_VALUES: &[&str] = &["PriorityClass", "VolumeAttributesClass"];
 /// The resources that a quota with a scope for pods can limit.
 const OF_PODS: &[&str] = &["cpu", "limits.cpu", "limits.memory", "memory", "pods", "requests.cpu", "requests.memory"];
 
-/// The standard resources. All others may be limited in any scope.
-const STANDARD: &[&str] = &[
-    "configmaps",
-    "cpu",
-    "ephemeral-storage",
-    "limits.cpu",
-    "limits.ephemeral-storage",
-    "limits.memory",
-    "memory",
-    "persistentvolumeclaims",
-    "pods",
-    "replicationcontrollers",
-    "requests.cpu",
-    "requests.ephemeral-storage",
-    "requests.memory",
-    "requests.storage",
-    "resourcequotas",
-    "secrets",
-    "services",
-    "services.loadbalancers",
-    "services.nodeports",
-];
-
 pub fn entry() -> KindEntry {
     KindEntry::new(
         kind::<ResourceQuota>("resourcequotas", "resourcequota", &["quota"], Scope::Namespaced, &[STATUS]),
@@ -69,6 +46,11 @@ pub fn entry() -> KindEntry {
                 Ok(())
             },
             validate_update: |new, old, errors| immutable(new, old, &["spec.scopes"], errors),
+            validate_foreign_status: |quota, _, errors| {
+                let status = LocatedValue { value: at(quota, "status"), path: "status" };
+                ["hard", "used"].iter().for_each(|field| amounts(&status, field, errors));
+            },
+            returns_deleted: true,
             columns: COLUMNS,
             cells: |object, now| {
                 let quota = object.value();
@@ -89,12 +71,7 @@ pub fn entry() -> KindEntry {
 
 fn validate(quota: &Value, errors: &mut FieldErrors) {
     let spec = LocatedValue { value: at(quota, "spec"), path: "spec" };
-    spec.amounts("hard", errors);
-    for (name, _) in map_at(quota, "spec.hard") {
-        if let Err(why) = names::qualified_name(name) {
-            errors.invalid(format!("spec.hard[{name}]"), name, &why);
-        }
-    }
+    amounts(&spec, "hard", errors);
     let scopes = LocatedValue { value: at(quota, "spec.scopes"), path: "spec.scopes" };
     let stated: Vec<&str> = list_at(quota, "spec.scopes").iter().filter_map(Value::as_str).collect();
     for scope in &stated {
@@ -160,8 +137,20 @@ fn fits(quota: &Value, scope: &str, part: &LocatedValue<'_>, errors: &mut FieldE
         _ => return,
     };
     for (name, _) in map_at(quota, "spec.hard") {
-        if STANDARD.contains(&name) && !limited.contains(&name) {
+        if resource_names::is_standard_in_quotas(name) && !limited.contains(&name) {
             errors.invalid(part.path, part.value, "unsupported scope applied to resource");
+        }
+    }
+}
+
+/// A resource that nothing is counted as would be a limit that never limits.
+fn amounts(part: &LocatedValue<'_>, field: &str, errors: &mut FieldErrors) {
+    part.amounts(field, errors);
+    for (name, amount) in map_at(part.value, field) {
+        let path = format!("{}[{name}]", part.path_of(field));
+        report_invalid(resource_names::of_quotas(name), name, &path, errors);
+        if resource_names::is_counted(name) && parse_quantity(amount).is_ok_and(|amount| !amount.is_whole()) {
+            errors.invalid(&path, amount, "must be an integer");
         }
     }
 }

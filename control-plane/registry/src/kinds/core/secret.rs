@@ -16,12 +16,8 @@ use crate::{
     json::{self, find_text, text_at},
 };
 
-const COLUMNS: &[TableColumn] = &[
-    NAME,
-    column("Type", "string", "What the data is for."),
-    column("Data", "integer", "The number of entries."),
-    AGE,
-];
+const COLUMNS: &[TableColumn] =
+    &[NAME, column("Type", "string", "What the data is for."), column("Data", "string", "The number of entries."), AGE];
 
 pub fn entry() -> KindEntry {
     KindEntry::new(
@@ -118,7 +114,9 @@ fn validate(secret: &Secret, errors: &mut FieldErrors) {
         |key: &str| value(key).map(|bytes| serde_json::from_slice::<serde_json::Map<String, Value>>(&bytes.0).is_ok());
     match secret.type_.as_deref().unwrap_or_default() {
         "kubernetes.io/tls" => ["tls.crt", "tls.key"].into_iter().for_each(needs),
-        "kubernetes.io/ssh-auth" => needs("ssh-privatekey"),
+        "kubernetes.io/ssh-auth" if value("ssh-privatekey").is_none_or(|key| key.0.is_empty()) => {
+            errors.required(path.key("ssh-privatekey"), "");
+        }
         "kubernetes.io/basic-auth" if value("username").is_none() && value("password").is_none() => {
             ["username", "password"].into_iter().for_each(needs);
         }

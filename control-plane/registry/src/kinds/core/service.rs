@@ -1,13 +1,11 @@
 //! Services. Their cluster addresses and node ports are allocated here, in the transaction that stores them.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
     Kind, Object, Scope, Status, StatusResult, Subresource, Timestamp,
     validation::{
+        endpoint_ip::validate_endpoint_ip,
         field::{FieldErrors, FieldPath},
         names,
     },
@@ -25,7 +23,12 @@ use crate::{
     entry::{self, AGE, NAME, STATUS, Strategy, TableColumn, column, field_text, in_category_all, kind, wide_column},
     json::{self, at, find, find_number, find_text, list_at, text_at},
     pipeline::WriteTxn,
-    validation::warnings::{self, Warnings},
+    validation::{
+        addresses::{self, IpRange},
+        field_checks::report_invalid,
+        load_balancer_status,
+        warnings::{self, Warnings},
+    },
 };
 
 const PROXY: Subresource = Subresource::proxy(("", "v1", "ServiceProxyOptions"));
@@ -42,6 +45,8 @@ const COLUMNS: &[TableColumn] = &[
 
 const TYPES: &[&str] = &["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"];
 const PROTOCOLS: &[&str] = &["SCTP", "TCP", "UDP"];
+const TRAFFIC_POLICIES: &[&str] = &["Cluster", "Local"];
+const DISTRIBUTIONS: &[&str] = &["PreferClose", "PreferSameNode", "PreferSameZone"];
 const AFFINITY_SECONDS_MAX: i32 = 86_400;
 const AFFINITY_SECONDS: i32 = 10_800;
 
@@ -64,6 +69,13 @@ pub fn entry() -> KindEntry {
                 Ok(())
             },
             validate_update,
+            validate_foreign_status: |service, _, errors| match kind_of(service) == "LoadBalancer"
+                || list_at(service, "status.loadBalancer.ingress").is_empty()
+            {
+                true => load_balancer_status::validate(service, errors),
+                false => errors
+                    .forbidden("status.loadBalancer.ingress", "may only be used when `spec.type` is 'LoadBalancer'"),
+            },
             warn,
             fields: &[
                 ("spec.clusterIP", |object| field_text(object, "spec.clusterIP")),
@@ -115,8 +127,10 @@ fn default(object: &mut Value) {
     json::default(spec, "type", "ClusterIP");
     json::default(spec, "sessionAffinity", "None");
     if find_text(spec, "sessionAffinity") == Some("ClientIP") {
-        let seconds = json!({"clientIP": {"timeoutSeconds": AFFINITY_SECONDS}});
-        json::default(spec, "sessionAffinityConfig", seconds);
+        if let Some(config) = json::object(spec, "sessionAffinityConfig").and_then(|all| json::object(all, "clientIP"))
+        {
+            json::default(config, "timeoutSeconds", AFFINITY_SECONDS);
+        }
     } else {
         json::remove(spec, "sessionAffinityConfig");
     }
@@ -126,7 +140,9 @@ fn default(object: &mut Value) {
         // An empty text is not defaulted: validation rejects it.
         fields.entry("internalTrafficPolicy").or_insert("Cluster".into());
         fields.entry("ipFamilyPolicy").or_insert("SingleStack".into());
-        fields.entry("ipFamilies").or_insert(json!(["IPv4"]));
+        if fields.get("ipFamilies").and_then(Value::as_array).is_none_or(Vec::is_empty) {
+            fields.insert("ipFamilies".to_owned(), json!(["IPv4"]));
+        }
     }
     if ["NodePort", "LoadBalancer"].contains(&&*kind)
         || (kind == "ClusterIP" && !list_at(spec, "externalIPs").is_empty())
@@ -136,18 +152,12 @@ fn default(object: &mut Value) {
     if kind == "LoadBalancer" {
         json::default(spec, "allocateLoadBalancerNodePorts", true);
     }
-    if find_text(spec, "clusterIP").is_none()
-        && let Some(first) = list_at(spec, "clusterIPs").first().and_then(Value::as_str).map(str::to_owned)
-    {
-        json::set(spec, "clusterIP", first);
-    }
+
     for port in json::each(spec, "ports") {
         json::default(port, "protocol", "TCP");
         let target = port.get("targetPort");
-        if target.is_none_or(|target| target == 0 || target == "")
-            && let Some(own) = port.get("port").cloned()
-        {
-            json::set(port, "targetPort", own);
+        if target.is_none_or(|target| target == 0 || target == "") {
+            json::set(port, "targetPort", find_number(port, "port").unwrap_or(0));
         }
     }
 }
@@ -188,7 +198,7 @@ fn keep_allocations(object: &mut Value, old: &Value) {
     if !external && find_text(spec, "clusterIP").is_none() {
         json::copy_field(spec, "clusterIP", old_spec);
     }
-    if !external && spec.get("clusterIP") == old_spec.get("clusterIP") {
+    if !external && spec.get("clusterIP") == old_spec.get("clusterIP") && list_at(spec, "clusterIPs").is_empty() {
         json::copy_field(spec, "clusterIPs", old_spec);
     }
     for port in json::each(spec, "ports") {
@@ -216,6 +226,7 @@ fn allocate(txn: &mut WriteTxn<'_>, object: &mut Value, old: Option<&Value>) -> 
     let path = FieldPath::root("spec");
     let Some(spec) = json::object(object, "spec") else { return Ok(()) };
 
+    same_addresses(spec, old, &mut errors);
     if needs_address {
         let wanted = find_text(spec, "clusterIP").map(str::to_owned);
         let before = old.and_then(|old| find_text(old, "spec.clusterIP"));
@@ -290,6 +301,29 @@ fn allocate(txn: &mut WriteTxn<'_>, object: &mut Value, old: Option<&Value>) -> 
     }
 }
 
+/// `clusterIPs` begins with `clusterIP`. Clients that know only the latter leave the list as it was.
+fn same_addresses(spec: &Value, old: Option<&Value>, errors: &mut FieldErrors) {
+    let all = list_at(spec, "clusterIPs");
+    if all.is_empty() || old.is_some_and(|old| list_at(old, "spec.clusterIPs") == all) {
+        return;
+    }
+    match find_text(spec, "clusterIP") {
+        None => errors.invalid("spec.clusterIPs", all, "must be empty when `clusterIP` is not specified"),
+        Some(address) if all[0] != address => {
+            errors.invalid("spec.clusterIPs", all, "first value must match `clusterIP`")
+        }
+        Some(_) if all.len() > 1 => errors.invalid(
+            "spec.clusterIPs",
+            all,
+            "may have one address: this cluster is not configured for dual-stack services",
+        ),
+        Some(_) => {}
+    }
+    for (index, address) in all.iter().filter_map(Value::as_str).enumerate().filter(|(_, address)| *address != "None") {
+        report_invalid(addresses::ip(address), address, format_args!("spec.clusterIPs[{index}]"), errors);
+    }
+}
+
 fn validate(service: &Service, errors: &mut FieldErrors) {
     let root = FieldPath::root("spec");
     let empty = ServiceSpec::default();
@@ -349,15 +383,11 @@ fn validate(service: &Service, errors: &mut FieldErrors) {
         None | Some("None") => {}
         Some(other) => errors.not_supported(root.at("sessionAffinity"), other, &["ClientIP", "None"]),
     }
-    for (field, policy) in [
-        ("externalTrafficPolicy", &spec.external_traffic_policy),
-        ("internalTrafficPolicy", &spec.internal_traffic_policy),
-    ] {
-        match policy.as_deref() {
-            None | Some("Cluster" | "Local") => {}
-            Some("") if kind == "ExternalName" => {}
-            Some(other) => errors.not_supported(root.at(field), other, &["Cluster", "Local"]),
-        }
+    if let Some(policy) = spec.internal_traffic_policy.as_deref().filter(|policy| !TRAFFIC_POLICIES.contains(policy)) {
+        errors.not_supported(root.at("internalTrafficPolicy"), policy, TRAFFIC_POLICIES);
+    }
+    if let Some(way) = spec.traffic_distribution.as_deref().filter(|way| !DISTRIBUTIONS.contains(way)) {
+        errors.not_supported(root.at("trafficDistribution"), way, DISTRIBUTIONS);
     }
     validate_ports(ports, kind, &root.at("ports"), errors);
 }
@@ -375,11 +405,10 @@ fn validate_families(spec: &ServiceSpec, kind: &str, root: &FieldPath<'_>, error
         return;
     }
     // Clients of a headless service without a selector get its endpoints, whatever their family is.
-    if spec.cluster_ip.as_deref() == Some("None") && spec.selector.as_ref().is_none_or(BTreeMap::is_empty) {
-        return;
-    }
+    let has_any = spec.cluster_ip.as_deref() == Some("None") && spec.selector.as_ref().is_none_or(BTreeMap::is_empty);
     match policy {
         None | Some("SingleStack" | "PreferDualStack") => {}
+        Some("RequireDualStack") if has_any => {}
         Some("RequireDualStack") => {
             let why = "this cluster is not configured for dual-stack services";
             errors.invalid(root.at("ipFamilyPolicy"), policy, why);
@@ -389,9 +418,15 @@ fn validate_families(spec: &ServiceSpec, kind: &str, root: &FieldPath<'_>, error
             errors.not_supported(root.at("ipFamilyPolicy"), other, known);
         }
     }
-    for (index, family) in families.iter().enumerate().filter(|(_, family)| *family != "IPv4") {
+    let mut seen = BTreeSet::new();
+    for (index, family) in families.iter().enumerate() {
         let path = root.at("ipFamilies");
+        if !seen.insert(family) {
+            errors.duplicate(path.index(index), family);
+        }
         match &**family {
+            "IPv4" => {}
+            "IPv6" if has_any => {}
             "IPv6" => errors.invalid(path.index(index), family, "not configured on this cluster"),
             other => errors.not_supported(path.index(index), other, &["IPv4", "IPv6"]),
         }
@@ -416,28 +451,22 @@ fn validate_outside(spec: &ServiceSpec, kind: &str, root: &FieldPath<'_>, errors
     if !policy.is_empty() && !["NodePort", "LoadBalancer"].contains(&kind) && !has_addresses {
         let why = "may only be set for externally-accessible services";
         errors.invalid(root.at("externalTrafficPolicy"), policy, why);
+    } else if !policy.is_empty() && !TRAFFIC_POLICIES.contains(&policy) {
+        errors.not_supported(root.at("externalTrafficPolicy"), policy, TRAFFIC_POLICIES);
     }
     for (index, address) in spec.external_ips.iter().flatten().enumerate() {
-        let why = match address.parse::<IpAddr>() {
-            Err(_) => "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)",
-            Ok(address) if address.is_unspecified() => "may not be unspecified (0.0.0.0 or ::)",
-            Ok(address) if address.is_loopback() => "may not be in the loopback range (127.0.0.0/8, ::1/128)",
-            Ok(address) if address.is_multicast() => "may not be in the multicast range (224.0.0.0/4, ff00::/8)",
-            Ok(_) => continue,
-        };
-        errors.invalid(root.at("externalIPs").index(index), address, why);
+        let checked = addresses::parse_ip(address).and_then(|address| match address.is_multicast() {
+            true => Err("may not be in the multicast range (224.0.0.0/4, ff00::/8)".to_owned()),
+            false => validate_endpoint_ip(address),
+        });
+        report_invalid(checked, address, root.at("externalIPs").index(index), errors);
     }
     for (index, range) in spec.load_balancer_source_ranges.iter().flatten().enumerate() {
         let path = root.at("loadBalancerSourceRanges");
-        if kind != "LoadBalancer" {
+        if kind != "LoadBalancer" && index == 0 {
             errors.forbidden(path, "may only be used when `type` is 'LoadBalancer'");
-            break;
         }
-        let parts = range.trim().split_once('/');
-        let bits = parts.and_then(|(address, bits)| Some((address.parse::<IpAddr>().ok()?, bits.parse::<u8>().ok()?)));
-        if bits.is_none_or(|(address, bits)| bits > if address.is_ipv4() { 32 } else { 128 }) {
-            errors.invalid(path.index(index), range, "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)");
-        }
+        report_invalid(IpRange::parse(range.trim()).map(drop), range, path.index(index), errors);
     }
     let is_local = spec.external_traffic_policy.as_deref() == Some("Local");
     if let Some(port) = spec.health_check_node_port.filter(|port| *port != 0 && !(kind == "LoadBalancer" && is_local)) {
@@ -484,6 +513,9 @@ fn validate_ports(ports: &[ServicePort], kind: &str, path: &FieldPath<'_>, error
                 }
             }
             None => {}
+        }
+        if let Some(name) = &port.app_protocol {
+            report_invalid(names::qualified_name(name), name, path.at("appProtocol"), errors);
         }
         if !numbers_seen.insert((port.port, protocol)) {
             errors.duplicate(path, json!({"port": port.port, "protocol": protocol}));

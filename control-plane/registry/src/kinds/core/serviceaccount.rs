@@ -3,15 +3,15 @@
 use copepod_api::{Scope, Subresource};
 use k8s_openapi::api::core::v1::ServiceAccount;
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
     KindEntry,
     entry::{self, AGE, NAME, Strategy, TableColumn, column, kind},
-    json::list_at,
+    json::{self, list_at},
 };
 
-const COLUMNS: &[TableColumn] = &[NAME, column("Secrets", "integer", "The number of secrets it names."), AGE];
+const COLUMNS: &[TableColumn] = &[NAME, column("Secrets", "string", "The number of secrets it names."), AGE];
 
 /// The API server handles it, as nothing is stored.
 const TOKEN: Subresource = Subresource::command("token", ("authentication.k8s.io", "v1", "TokenRequest"));
@@ -20,6 +20,12 @@ pub fn entry() -> KindEntry {
     KindEntry::new(
         kind::<ServiceAccount>("serviceaccounts", "serviceaccount", &["sa"], Scope::Namespaced, &[TOKEN]),
         Strategy {
+            // Only the name of such a reference means anything.
+            default: |account| {
+                for secret in json::each(account, "secrets").filter_map(Value::as_object_mut) {
+                    secret.retain(|field, _| field == "name");
+                }
+            },
             validate: |object, _| ServiceAccount::deserialize(object).map(|_| ()).map_err(|error| error.to_string()),
             columns: COLUMNS,
             cells: |object, now| {

@@ -10,8 +10,11 @@ use serde_json::{Value, json};
 use crate::{
     KindEntry,
     entry::{self, AGE, NAME, STATUS, Strategy, TableColumn, column, kind},
-    json::{self, at, has, list_at, text_at},
-    validation::field_checks::{LocatedValue, each_with_path, immutable, report_invalid},
+    json::{self, at, find, has, list_at, text_at},
+    validation::{
+        field_checks::{self, LocatedValue, each_with_path, immutable, report_invalid},
+        load_balancer_status,
+    },
 };
 
 /// The annotation that named the class before there was a field for it.
@@ -38,6 +41,19 @@ pub fn entry() -> KindEntry {
                 validate(ingress, errors);
                 Ok(())
             },
+            validate_new: |ingress, errors| {
+                let annotated = &at(ingress, "metadata.annotations")[CLASS];
+                if !annotated.is_null()
+                    && find(ingress, "spec.ingressClassName").is_some_and(|class| class != annotated)
+                {
+                    errors.invalid(
+                        format_args!("annotations.{CLASS}"),
+                        annotated,
+                        "must match `ingressClassName` when both are specified",
+                    );
+                }
+            },
+            validate_foreign_status: |ingress, _, errors| load_balancer_status::validate(ingress, errors),
             warn: |ingress, old, warnings| {
                 let is_old = at(ingress, "metadata.annotations").get(CLASS).is_some();
                 if old.is_none() && is_old && at(ingress, "spec.ingressClassName").is_null() {
@@ -61,7 +77,7 @@ fn validate(ingress: &Value, errors: &mut FieldErrors) {
     if has(ingress, "spec.defaultBackend") {
         backend(&LocatedValue { value: at(spec.value, "defaultBackend"), path: "spec.defaultBackend" }, errors);
     }
-    spec.named("ingressClassName", names::dns_subdomain, errors);
+    spec.named_if_set("ingressClassName", names::dns_subdomain, errors);
     for (path, rule) in each_with_path(ingress, "spec.rules") {
         let part = LocatedValue { value: rule, path: &path };
         let host = text_at(rule, "host");
@@ -96,11 +112,11 @@ fn validate(ingress: &Value, errors: &mut FieldErrors) {
 fn one_path(way: &LocatedValue<'_>, errors: &mut FieldErrors) {
     const TYPES: &[&str] = &["Exact", "ImplementationSpecific", "Prefix"];
     let (path, type_) = (text_at(way.value, "path"), text_at(way.value, "pathType"));
-    if type_.is_empty() {
+    if !has(way.value, "pathType") {
         // The remaining checks depend on it.
         return errors.required(way.path_of("pathType"), "pathType must be specified");
     }
-    way.one_of("pathType", TYPES, errors);
+    way.one_of_if_set("pathType", TYPES, errors);
     if ["Exact", "Prefix"].contains(&type_) {
         if !path.starts_with('/') {
             errors.invalid(way.path_of("path"), path, "must be an absolute path");
@@ -111,7 +127,7 @@ fn one_path(way: &LocatedValue<'_>, errors: &mut FieldErrors) {
         for end in ["/..", "/."].iter().filter(|end| path.ends_with(**end)) {
             errors.invalid(way.path_of("path"), path, &format!("cannot end with '{end}'"));
         }
-    } else if !path.is_empty() && !path.starts_with('/') {
+    } else if type_ == "ImplementationSpecific" && !path.is_empty() && !path.starts_with('/') {
         errors.invalid(way.path_of("path"), path, "must be an absolute path");
     }
     let own = way.path_of("backend");
@@ -137,7 +153,9 @@ fn backend(backend: &LocatedValue<'_>, errors: &mut FieldErrors) {
             backend.named("service.name", names::dns_label, errors);
             let number = at(backend.value, "service.port.number").as_i64().unwrap_or(0);
             match (backend.is_set("service.port.name"), number) {
-                (true, 1..) => errors.invalid(backend.path, "", "cannot set both port name & port number"),
+                (true, number) if number != 0 => {
+                    errors.invalid(backend.path, "", "cannot set both port name & port number")
+                }
                 (true, _) => backend.named("service.port.name", names::port_name, errors),
                 (false, 0) => errors.required(backend.path, "port name or number is required"),
                 (false, number) => {
@@ -193,7 +211,7 @@ pub fn class() -> KindEntry {
         Strategy {
             default: |class| {
                 if let Some(parameters) = json::find_mut(class, "spec.parameters") {
-                    json::default(parameters, "scope", "Cluster");
+                    json::default_if_absent(parameters, "scope", "Cluster");
                 }
             },
             validate: |class, errors| {
@@ -203,24 +221,9 @@ pub fn class() -> KindEntry {
                 if controller.len() > CONTROLLER_BYTES_MAX {
                     errors.too_long("spec.controller", CONTROLLER_BYTES_MAX);
                 }
-                match controller.split_once('/') {
-                    _ if controller.is_empty() => {}
-                    Some((domain, path)) if names::dns_subdomain(domain).is_ok() && !path.is_empty() => {}
-                    _ => {
-                        let why = "must be a domain-prefixed path (such as \"acme.io/foo\")";
-                        errors.invalid("spec.controller", controller, why);
-                    }
-                }
-                if whole.is_set("spec.parameters") {
-                    whole.required("spec.parameters.kind", errors);
-                    whole.required("spec.parameters.name", errors);
-                    whole.one_of("spec.parameters.scope", &["Cluster", "Namespace"], errors);
-                    let needs = text_at(class, "spec.parameters.scope") == "Namespace";
-                    if needs {
-                        whole.required("spec.parameters.namespace", errors);
-                    } else if whole.is_set("spec.parameters.namespace") {
-                        errors.forbidden("spec.parameters.namespace", "`parameters.scope` is set to 'Cluster'");
-                    }
+                whole.named("spec.controller", field_checks::domain_prefixed_path, errors);
+                if has(class, "spec.parameters") {
+                    parameters(&LocatedValue { value: at(class, "spec.parameters"), path: "spec.parameters" }, errors);
                 }
                 Ok(())
             },
@@ -243,4 +246,21 @@ pub fn class() -> KindEntry {
             ..Strategy::DEFAULT
         },
     )
+}
+
+/// Validates the reference of a class to the object that has its settings.
+fn parameters(reference: &LocatedValue<'_>, errors: &mut FieldErrors) {
+    reference.named_if_set("apiGroup", names::dns_subdomain, errors);
+    for field in ["kind", "name"] {
+        reference.required_name(field, names::path_segment, errors);
+    }
+    reference.one_of_if_set("scope", &["Cluster", "Namespace"], errors);
+    match (text_at(reference.value, "scope"), has(reference.value, "namespace")) {
+        ("Namespace", false) => {
+            errors.required(reference.path_of("namespace"), "`parameters.scope` is set to 'Namespace'")
+        }
+        ("Namespace", true) => reference.always_named("namespace", names::dns_label, errors),
+        ("Cluster", true) => errors.forbidden(reference.path_of("namespace"), "`parameters.scope` is set to 'Cluster'"),
+        _ => {}
+    }
 }

@@ -18,6 +18,7 @@ use crate::{
     entry::{self, AGE, NAME, Strategy, TableColumn, column, kind},
     json::{self, at, list_at, text_at},
     validation::{
+        addresses::IpRange,
         field_checks::{LocatedValue, each_with_path, one_of_at},
         label_selector,
     },
@@ -114,7 +115,7 @@ fn one_port(port: &LocatedValue<'_>, errors: &mut FieldErrors) {
             }
         }
         Value::String(_) => {
-            port.named("port", names::port_name, errors);
+            port.always_named("port", names::port_name, errors);
             if port.is_set("endPort") {
                 let why = "may not be specified when `port` is non-numeric";
                 errors.invalid(port.path_of("endPort"), at(port.value, "endPort"), why);
@@ -144,42 +145,16 @@ fn one_peer(peer: &LocatedValue<'_>, errors: &mut FieldErrors) {
     }
 }
 
-/// The address and prefix length of a CIDR like `10.0.0.0/8`.
-fn network(text: &str) -> Option<(std::net::IpAddr, u32)> {
-    let (address, bits) = text.split_once('/')?;
-    let (address, bits): (std::net::IpAddr, u32) = (address.parse().ok()?, bits.parse().ok()?);
-    (bits <= if address.is_ipv4() { 32 } else { 128 }).then_some((address, bits))
-}
-
-fn bits_of(address: std::net::IpAddr) -> (u128, u32) {
-    match address {
-        std::net::IpAddr::V4(address) => (u128::from(u32::from(address)) << 96, 32),
-        std::net::IpAddr::V6(address) => (u128::from(address), 128),
-    }
-}
-
 fn block(peer: &LocatedValue<'_>, errors: &mut FieldErrors) {
-    const NO_CIDR: &str = "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)";
     let cidr = text_at(peer.value, "ipBlock.cidr");
-    let whole = network(cidr);
-    match (cidr, whole) {
-        ("", _) => errors.required(peer.path_of("ipBlock.cidr"), ""),
-        (_, None) => errors.invalid(peer.path_of("ipBlock.cidr"), cidr, NO_CIDR),
-        _ => {}
-    }
-    for (own, except) in each_with_path(peer.value, "ipBlock.except") {
-        let text = except.as_str().unwrap_or_default();
-        let Some((address, bits)) = network(text) else {
-            errors.invalid(peer.path_of(&own), text, NO_CIDR);
-            continue;
-        };
-        let is_inside = whole.is_some_and(|(outer, outer_bits)| {
-            let ((inner, width), (outer, outer_width)) = (bits_of(address), bits_of(outer));
-            let mask = if outer_bits == 0 { 0 } else { u128::MAX << (128 - outer_bits) };
-            width == outer_width && bits > outer_bits && inner & mask == outer & mask
-        });
-        if !is_inside {
-            errors.invalid(peer.path_of(&own), text, &format!("must be a strict subset of `cidr`: {cidr:?}"));
-        }
-    }
+    let whole = match IpRange::parse(cidr) {
+        Ok(whole) => whole,
+        Err(_) if cidr.is_empty() => return errors.required(peer.path_of("ipBlock.cidr"), ""),
+        Err(why) => return errors.invalid(peer.path_of("ipBlock.cidr"), cidr, &why),
+    };
+    peer.each("ipBlock.except", |except| match IpRange::parse(except.text()) {
+        Ok(inner) if whole.encloses(&inner) => {}
+        Ok(_) => errors.invalid(except.path, except.value, &format!("must be a strict subset of `cidr`: {cidr:?}")),
+        Err(why) => errors.invalid(except.path, except.value, &why),
+    });
 }

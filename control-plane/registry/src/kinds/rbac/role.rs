@@ -15,9 +15,10 @@ use crate::{
     KindEntry,
     entry::{self, NAME, Strategy, TableColumn, column, kind},
     json::text_at,
+    validation::{field_checks::LocatedValue, label_selector},
 };
 
-const COLUMNS: &[TableColumn] = &[NAME, column("Created At", "string", "When the object was created.")];
+const COLUMNS: &[TableColumn] = &[NAME, column("Created At", "date", "When the object was created.")];
 
 const SHARED: Strategy = Strategy {
     authorize: |txn, request, new, old| {
@@ -51,6 +52,9 @@ pub fn cluster_entry() -> KindEntry {
                 let role = ClusterRole::deserialize(object).map_err(|error| error.to_string())?;
                 rules(role.rules.as_deref().unwrap_or_default(), false, errors);
                 role.aggregation_rule.iter().for_each(|rule| aggregation(rule, errors));
+                LocatedValue::whole(object).each("aggregationRule.clusterRoleSelectors", |selector| {
+                    label_selector::validate(selector.value, &FieldPath::root(selector.path), errors);
+                });
                 Ok(())
             },
             ..SHARED

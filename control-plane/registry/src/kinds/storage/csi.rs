@@ -1,6 +1,11 @@
 //! CSI drivers, the nodes that run them, volume attachments and storage capacity.
 
-use copepod_api::{Scope, validation::names};
+use std::collections::BTreeSet;
+
+use copepod_api::{
+    Scope,
+    validation::{field::FieldErrors, names},
+};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, VolumeAttachment};
 use serde_json::{Value, json};
 
@@ -43,24 +48,13 @@ pub fn driver() -> KindEntry {
                 ] {
                     json::default(spec, field, value);
                 }
-                json::default(spec, "fsGroupPolicy", "ReadWriteOnceWithFSType");
+                json::default_if_absent(spec, "fsGroupPolicy", "ReadWriteOnceWithFSType");
                 if list_at(spec, "volumeLifecycleModes").is_empty() {
                     json::set(spec, "volumeLifecycleModes", json!(["Persistent"]));
                 }
             },
             validate: |driver, errors| {
-                LocatedValue::whole(driver).named("metadata.name", names::dns_subdomain, errors);
-                LocatedValue::whole(driver).one_of(
-                    "spec.fsGroupPolicy",
-                    &["File", "None", "ReadWriteOnceWithFSType"],
-                    errors,
-                );
-                for (path, mode) in each_with_path(driver, "spec.volumeLifecycleModes") {
-                    let mode = mode.as_str().unwrap_or_default();
-                    if !["Ephemeral", "Persistent"].contains(&mode) {
-                        errors.not_supported(path, mode, &["Ephemeral", "Persistent"]);
-                    }
-                }
+                validate_driver(&LocatedValue::whole(driver), errors);
                 Ok(())
             },
             validate_update: |new, old, errors| {
@@ -91,9 +85,31 @@ pub fn driver() -> KindEntry {
                 ]
             },
             name_rule: driver_name,
+            returns_deleted: true,
             ..Strategy::DEFAULT
         },
     )
+}
+
+fn validate_driver(driver: &LocatedValue<'_>, errors: &mut FieldErrors) {
+    driver.named("metadata.name", names::dns_subdomain, errors);
+    driver.one_of_if_set("spec.fsGroupPolicy", &["File", "None", "ReadWriteOnceWithFSType"], errors);
+    driver.at_least("spec.nodeAllocatableUpdatePeriodSeconds", 10, errors);
+    driver.each("spec.volumeLifecycleModes", |mode| {
+        const MODES: &[&str] = &["Ephemeral", "Persistent"];
+        if !MODES.contains(&mode.text()) {
+            errors.not_supported("spec.volumeLifecycleModes", mode.text(), MODES);
+        }
+    });
+    let mut audiences = BTreeSet::new();
+    driver.each("spec.tokenRequests", |request| {
+        let audience = text_at(request.value, "audience");
+        if !audiences.insert(audience.to_owned()) {
+            errors.duplicate(request.path_of("audience"), audience);
+        }
+        request.at_least("expirationSeconds", 600, errors);
+        request.at_most("expirationSeconds", 1 << 32, errors);
+    });
 }
 
 fn joined<'a>(items: &'a [Value], text: impl Fn(&'a Value) -> &'a str) -> String {

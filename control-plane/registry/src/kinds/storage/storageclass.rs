@@ -1,5 +1,7 @@
 //! StorageClasses and VolumeAttributesClasses.
 
+use std::collections::BTreeSet;
+
 use copepod_api::{
     Scope,
     validation::{field::FieldErrors, names},
@@ -37,8 +39,8 @@ pub fn storage() -> KindEntry {
         kind::<StorageClass>("storageclasses", "storageclass", &["sc"], Scope::Cluster, &[]),
         Strategy {
             default: |class| {
-                json::default(class, "reclaimPolicy", "Delete");
-                json::default(class, "volumeBindingMode", "Immediate");
+                json::default_if_absent(class, "reclaimPolicy", "Delete");
+                json::default_if_absent(class, "volumeBindingMode", "Immediate");
             },
             validate: |class, errors| {
                 let whole = LocatedValue::whole(class);
@@ -46,21 +48,18 @@ pub fn storage() -> KindEntry {
                 whole.named("provisioner", |name| names::qualified_name(&name.to_lowercase()), errors);
                 parameters(class, errors);
                 whole.one_of("reclaimPolicy", &["Delete", "Retain"], errors);
-                whole.one_of("volumeBindingMode", &["Immediate", "WaitForFirstConsumer"], errors);
-                for (path, term) in each_with_path(class, "allowedTopologies") {
-                    for (path, rule) in
-                        each_with_path(term, "matchLabelExpressions").map(|(own, rule)| (format!("{path}.{own}"), rule))
-                    {
-                        let rule = LocatedValue { value: rule, path: &path };
-                        rule.required("key", errors);
-                        rule.named("key", names::label_key, errors);
-                        rule.required("values", errors);
-                    }
-                }
+                whole.one_of_if_set("volumeBindingMode", &["Immediate", "WaitForFirstConsumer"], errors);
+                topologies(&whole, errors);
                 Ok(())
             },
             validate_update: |new, old, errors| {
-                immutable(new, old, &["parameters", "provisioner", "reclaimPolicy", "volumeBindingMode"], errors);
+                for field in ["parameters", "provisioner", "reclaimPolicy"]
+                    .iter()
+                    .filter(|field| new.get(field) != old.get(field))
+                {
+                    errors.forbidden(field, &format!("updates to {field} are forbidden."));
+                }
+                immutable(new, old, &["volumeBindingMode"], errors);
             },
             warn: |class, _, warnings| {
                 for (path, term) in each_with_path(class, "allowedTopologies") {
@@ -83,13 +82,38 @@ pub fn storage() -> KindEntry {
                     json!(text_at(class, "provisioner")),
                     json!(text_at(class, "reclaimPolicy")),
                     json!(text_at(class, "volumeBindingMode")),
-                    json!(at(class, "allowVolumeExpansion").as_bool().unwrap_or(false).to_string()),
+                    json!(at(class, "allowVolumeExpansion").as_bool().unwrap_or(false)),
                     entry::age(object, now),
                 ]
             },
+            returns_deleted: true,
             ..Strategy::DEFAULT
         },
     )
+}
+
+fn topologies(class: &LocatedValue<'_>, errors: &mut FieldErrors) {
+    let mut terms = BTreeSet::new();
+    class.each("allowedTopologies", |term| {
+        let mut keys = BTreeSet::new();
+        term.each("matchLabelExpressions", |rule| {
+            rule.always_named("key", names::label_key, errors);
+            let key = text_at(rule.value, "key");
+            if !keys.insert(key.to_owned()) {
+                errors.duplicate(rule.path_of("key"), key);
+            }
+            rule.required("values", errors);
+            let mut values = BTreeSet::new();
+            rule.each("values", |value| {
+                if !values.insert(value.text().to_owned()) {
+                    errors.duplicate(value.path, value.value);
+                }
+            });
+        });
+        if !terms.insert(term.value.to_string()) {
+            errors.duplicate(term.path_of("matchLabelExpressions"), "");
+        }
+    });
 }
 
 fn parameters(class: &Value, errors: &mut FieldErrors) {

@@ -3,7 +3,10 @@
 use copepod_api::resource_quota;
 use serde_json::{Value, json};
 
-use crate::json::{self, at, default, each, find_number, find_text, object, set};
+use crate::{
+    json::{self, at, default, default_if_absent, each, find_number, find_text, object, set, text_at},
+    validation::resource_names,
+};
 
 const MODE: i64 = 0o644;
 const TOKEN_SECONDS: i64 = 3600;
@@ -23,6 +26,10 @@ pub fn pod_defaults(pod: &mut Value) {
             }
         }
     }
+    // Templates get no such default: stored ones lack it, and their sets would no longer count as theirs.
+    for source in each(spec, "volumes").filter_map(|volume| volume.get_mut("image")) {
+        default(source, "pullPolicy", pull_policy(text_at(source, "reference")));
+    }
     requests_of_pod(spec);
 }
 
@@ -39,7 +46,9 @@ fn requests_of_pod(spec: &mut Value) {
         default(requests, name, amount.to_string());
     }
     for (name, limit) in limits {
-        default(requests, &name, limit);
+        if matches!(&*name, "cpu" | "memory") || name.starts_with(resource_names::HUGE_PAGES) {
+            default(requests, &name, limit);
+        }
     }
 }
 
@@ -73,17 +82,13 @@ fn pod_spec(spec: &mut Value) {
     for one in each(spec, "volumes") {
         volume(one);
     }
-    for constraint in each(spec, "topologySpreadConstraints") {
-        default(constraint, "whenUnsatisfiable", "DoNotSchedule");
-    }
 }
 
 fn container(container: &mut Value) {
     default(container, "terminationMessagePath", "/dev/termination-log");
     default(container, "terminationMessagePolicy", "File");
     default(container, "resources", json!({}));
-    let moving = find_text(container, "image").is_some_and(is_moving);
-    default(container, "imagePullPolicy", if moving { "Always" } else { "IfNotPresent" });
+    default(container, "imagePullPolicy", pull_policy(text_at(container, "image")));
     for port in each(container, "ports") {
         default(port, "protocol", "TCP");
     }
@@ -123,16 +128,32 @@ fn http_get(handler: &mut Value) {
     }
 }
 
+fn pull_policy(image: &str) -> &'static str {
+    if is_moving(image) { "Always" } else { "IfNotPresent" }
+}
+
 /// Whether an image's tag may point to another image later: `latest`, or no tag. A digest never changes. What cannot be
 /// the name of an image has no tag, and so no `latest` one.
 fn is_moving(image: &str) -> bool {
-    let last = image.rsplit('/').next().unwrap_or_default();
-    let name = last.split(':').next().unwrap_or_default();
-    let is_legal = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit() || "._-".contains(letter);
-    if image.contains('@') || name.is_empty() || !name.chars().all(is_legal) {
-        return false;
-    }
-    last.split_once(':').is_none_or(|(_, tag)| tag == "latest")
+    /// The length of a name with `library/` or a registry before it is limited.
+    const NAME_MAX: usize = 255 - "library/".len();
+    let name = image.strip_suffix(":latest").unwrap_or(image);
+    let path = match name.split_once('/') {
+        Some((host, path)) if host.contains(['.', ':']) || host.contains(char::is_uppercase) => {
+            let is_host = host.starts_with(char::is_alphanumeric) && !host.contains("..");
+            if is_host { path } else { return false }
+        }
+        _ => name,
+    };
+    let is_id = path.len() == 64 && path.bytes().all(|byte| byte.is_ascii_hexdigit());
+    path.len() <= NAME_MAX && !is_id && path.split('/').all(is_image_component)
+}
+
+/// Words of lower case letters and digits, joined by a dot, one or two underscores, or dashes.
+fn is_image_component(text: &str) -> bool {
+    let is_letter = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit();
+    let is_joint = |joint: &str| matches!(joint, "." | "_" | "__") || joint.bytes().all(|byte| byte == b'-');
+    text.starts_with(is_letter) && text.ends_with(is_letter) && text.split(is_letter).all(is_joint)
 }
 
 fn volume(volume: &mut Value) {
@@ -147,7 +168,7 @@ fn volume(volume: &mut Value) {
     }
     source_defaults(volume);
     if let Some(spec) = json::find_mut(volume, "ephemeral.volumeClaimTemplate.spec") {
-        default(spec, "volumeMode", "Filesystem");
+        default_if_absent(spec, "volumeMode", "Filesystem");
     }
     if let Some(source) = volume.get_mut("downwardAPI") {
         field_references(source);

@@ -4,7 +4,7 @@
 use copepod_api::validation::field::{FieldErrors, FieldPath};
 use serde_json::Value;
 
-use crate::json::{self, copy_field, each, find_number, list_at, set};
+use crate::json::{self, copy_field, each, find_number, list_at, map_at, set, text_at};
 
 const SENTENCE: &str = "pod updates may not change fields other than `spec.containers[*].image`, \
     `spec.initContainers[*].image`, `spec.activeDeadlineSeconds`, `spec.tolerations` (only additions to existing \
@@ -27,27 +27,36 @@ pub fn validate_update(new: &Value, old: &Value, errors: &mut FieldErrors) {
     // The update is valid if the old spec with the allowed changes equals the new spec.
     let mut allowed = old_spec.clone();
     for list in ["containers", "initContainers"] {
-        let images: Vec<Option<Value>> =
-            list_at(new_spec, list).iter().map(|container| container.get("image").cloned()).collect();
-        for (container, image) in each(&mut allowed, list).zip(images) {
-            if let Some(image) = image {
-                set(container, "image", image);
-            }
+        for (container, new) in each(&mut allowed, list).zip(list_at(new_spec, list)) {
+            copy_field(container, "image", new);
         }
     }
     copy_field(&mut allowed, "activeDeadlineSeconds", new_spec);
     let (before, after) = (list_at(old_spec, "tolerations"), list_at(new_spec, "tolerations"));
-    if before.iter().all(|toleration| after.iter().any(|other| same_but_seconds(toleration, other))) {
-        copy_field(&mut allowed, "tolerations", new_spec);
+    if !before.iter().all(|toleration| after.iter().any(|other| same_but_seconds(toleration, other))) {
+        errors
+            .forbidden(path.at("tolerations"), "existing toleration can not be modified except its tolerationSeconds");
     }
+    copy_field(&mut allowed, "tolerations", new_spec);
     if find_number(old_spec, "terminationGracePeriodSeconds").is_some_and(|seconds| seconds < 0)
         && find_number(new_spec, "terminationGracePeriodSeconds") == Some(1)
     {
         set(&mut allowed, "terminationGracePeriodSeconds", 1);
     }
-    let gates = list_at(new_spec, "schedulingGates");
-    if gates.iter().all(|gate| list_at(old_spec, "schedulingGates").contains(gate)) {
-        copy_field(&mut allowed, "schedulingGates", new_spec);
+    let gates = list_at(old_spec, "schedulingGates");
+    for (index, gate) in
+        list_at(new_spec, "schedulingGates").iter().enumerate().filter(|(_, gate)| !gates.contains(gate))
+    {
+        let why = format!("only deletion is allowed, but found new scheduling gate '{}'", text_at(gate, "name"));
+        errors.forbidden(path.at("schedulingGates").index(index).at("name"), &why);
+    }
+    copy_field(&mut allowed, "schedulingGates", new_spec);
+    if !gates.is_empty() {
+        narrows_nodes(new_spec, old_spec, errors);
+        copy_field(&mut allowed, "nodeSelector", new_spec);
+        if others_affinity(new_spec).eq(others_affinity(old_spec)) {
+            copy_field(&mut allowed, "affinity", new_spec);
+        }
     }
     if allowed != *new_spec {
         let changed: Vec<&str> = new_spec
@@ -88,6 +97,43 @@ fn deadline(new: &Value, old: &Value, path: &FieldPath<'_>, errors: &mut FieldEr
             );
         }
         _ => {}
+    }
+}
+
+/// The affinity of a pod to other pods.
+fn others_affinity(spec: &Value) -> impl Iterator<Item = (&str, &Value)> {
+    map_at(spec, "affinity").filter(|(field, _)| *field != "nodeAffinity")
+}
+
+/// Whoever holds a pod by a scheduling gate may narrow down the nodes that it runs on, but not widen them (KEP-3838).
+fn narrows_nodes(new: &Value, old: &Value, errors: &mut FieldErrors) {
+    const TERMS: &str = "affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms";
+    if map_at(old, "nodeSelector").any(|(key, value)| new["nodeSelector"][key] != *value) {
+        errors.invalid(
+            "spec.nodeSelector",
+            &new["nodeSelector"],
+            "only additions to spec.nodeSelector are allowed (no mutations or deletions)",
+        );
+    }
+    let (after, before) = (list_at(new, TERMS), list_at(old, TERMS));
+    if !before.is_empty() && after.len() != before.len() {
+        return errors.invalid(
+            format_args!("spec.{TERMS}"),
+            after,
+            "no additions/deletions to non-empty NodeSelectorTerms list are allowed",
+        );
+    }
+    for (index, (after, before)) in after.iter().zip(before).enumerate() {
+        if !["matchExpressions", "matchFields"]
+            .iter()
+            .all(|field| list_at(after, field).starts_with(list_at(before, field)))
+        {
+            errors.invalid(
+                format_args!("spec.{TERMS}[{index}]"),
+                after,
+                "only additions are allowed (no mutations or deletions)",
+            );
+        }
     }
 }
 

@@ -107,6 +107,9 @@ fn key(reference: &Value, path: &FieldPath<'_>, errors: &mut FieldErrors) {
 fn key_of_file(reference: &Value, scene: &PodReferences<'_>, path: &FieldPath<'_>, errors: &mut FieldErrors) {
     required(reference, &["volumeName", "path", "key"], path, errors);
     let volume = text_at(reference, "volumeName");
+    if !volume.is_empty() {
+        report_invalid(names::dns_label(volume), volume, path.at("volumeName"), errors);
+    }
     match scene.volumes.get(volume) {
         None => errors.not_found(path.at("volumeName"), volume),
         Some(source) if !has(source, "emptyDir") => {

@@ -15,15 +15,14 @@ use serde_json::Value;
 
 use crate::{
     json::{at, has, list_at, map_at, text_at},
-    validation::field_checks::{parse_quantity, report_invalid},
+    validation::{
+        field_checks::{parse_quantity, report_invalid},
+        resource_names::{self, HUGE_PAGES},
+    },
 };
 
 const RESIZE_POLICIES: &[&str] = &["NotRequired", "RestartContainer"];
 const RESIZED: &[&str] = &["cpu", "memory"];
-const HUGE_PAGES: &str = "hugepages-";
-
-/// Resources that quotas and volumes use, but not containers.
-const ELSEWHERE: &[&str] = &["configmaps", "persistentvolumeclaims", "pods", "secrets", "services", "storage"];
 
 /// Checks the name of a resource.
 type Rule = fn(&str, &FieldPath<'_>, &mut FieldErrors);
@@ -130,22 +129,12 @@ pub fn of_pod(spec: &Value, claims: &BTreeSet<&str>, path: &FieldPath<'_>, error
 }
 
 fn for_containers(name: &str, path: &FieldPath<'_>, errors: &mut FieldErrors) {
-    if let Err(why) = names::qualified_name(name) {
-        errors.invalid(path, name, &why);
-    } else if !name.contains('/') && !is_compute(name) {
-        errors.invalid(path, name, "must be a standard resource for containers");
-    } else if !is_native(name)
-        && (name.starts_with("requests.") || names::qualified_name(&format!("requests.{name}")).is_err())
-    {
-        errors.invalid(path, name, "doesn't follow extended resource name standard");
-    }
+    report_invalid(resource_names::of_containers(name), name, path, errors);
 }
 
 fn for_pods(name: &str, path: &FieldPath<'_>, errors: &mut FieldErrors) {
-    if let Err(why) = names::qualified_name(name) {
+    if let Err(why) = resource_names::any(name) {
         errors.invalid(path, name, &why);
-    } else if !name.contains('/') && !is_compute(name) && !ELSEWHERE.contains(&name) {
-        errors.invalid(path, name, "must be a standard resource type or fully qualified");
     } else if !RESIZED.contains(&name) && !name.starts_with(HUGE_PAGES) {
         errors.not_supported(path, name, &["cpu", HUGE_PAGES, "memory"]);
     }
@@ -155,8 +144,7 @@ fn validate(resources: &Value, rule: Rule, path: &FieldPath<'_>, errors: &mut Fi
     let limits = amounts(resources, "limits", rule, path, errors);
     let requests = amounts(resources, "requests", rule, path, errors);
     for (name, wanted) in &requests {
-        // Devices and huge pages cannot be overcommitted, so their requests must equal their limits.
-        let is_shared = is_native(name) && !name.starts_with(HUGE_PAGES);
+        let is_shared = resource_names::is_shared(name);
         match limits.get(name) {
             None if is_shared => {}
             None => errors.required(path.at("limits"), "Limit must be set for non overcommitable resources"),
@@ -199,7 +187,7 @@ fn amounts<'a>(
         if amount.is_negative() {
             errors.invalid(path, value, "must be greater than or equal to 0");
         }
-        if !is_native(name) && !amount.is_whole() {
+        if !resource_names::is_native(name) && !amount.is_whole() {
             errors.invalid(path, value, "must be an integer");
         }
         if let Some(page) = name.strip_prefix(HUGE_PAGES).and_then(|size| Quantity::parse(size).ok())
@@ -210,13 +198,4 @@ fn amounts<'a>(
         parsed.insert(name, amount);
     }
     parsed
-}
-
-/// Whether it is a resource of Kubernetes, and not an extended resource.
-fn is_native(name: &str) -> bool {
-    !name.contains('/') || name.contains("kubernetes.io/")
-}
-
-fn is_compute(name: &str) -> bool {
-    matches!(name, "cpu" | "memory" | "ephemeral-storage") || name.starts_with(HUGE_PAGES)
 }

@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::volumes::relative_path;
 use crate::{
     json::{at, has, list_at, text_at},
-    validation::field_checks::one_of_at,
+    validation::field_checks::{one_of_at, report_invalid},
 };
 
 const PROFILES: &[&str] = &["Localhost", "RuntimeDefault", "Unconfined"];
@@ -138,6 +138,29 @@ fn windows(options: &Value, path: &FieldPath<'_>, errors: &mut FieldErrors) {
         if has(options, field) && text_at(options, field).is_empty() {
             errors.invalid(path.at(field), "", &format!("{field} cannot be an empty string"));
         }
+    }
+    let user = text_at(options, "runAsUserName");
+    if !user.is_empty() {
+        report_invalid(windows_user(user), user, path.at("runAsUserName"), errors);
+    }
+}
+
+/// `user` or `domain\user`.
+fn windows_user(text: &str) -> Result<(), String> {
+    const FORBIDDEN: &str = "\"/\\:;|=,+*?<>@[]";
+    const USER_MAX: usize = 104;
+    const DOMAIN_MAX: usize = 255;
+    let (domain, user) = text.split_once('\\').unwrap_or(("", text));
+    if text.contains(char::is_control) {
+        Err("runAsUserName cannot contain control characters".to_owned())
+    } else if user.contains(|letter| FORBIDDEN.contains(letter)) {
+        Err(format!("runAsUserName's User cannot contain the following characters: {FORBIDDEN}"))
+    } else if user.trim_matches(['.', ' ']).is_empty() {
+        Err("runAsUserName's User cannot be empty, or contain only periods or spaces".to_owned())
+    } else if user.len() > USER_MAX || domain.len() > DOMAIN_MAX {
+        Err(format!("runAsUserName's User may have {USER_MAX} characters, and its Domain {DOMAIN_MAX}"))
+    } else {
+        Ok(())
     }
 }
 

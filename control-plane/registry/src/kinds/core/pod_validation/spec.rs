@@ -13,6 +13,7 @@ use crate::{
     json::{at, has, list_at, text_at},
     kinds::core::pod_validation::resources,
     validation::{
+        addresses,
         field_checks::{one_of, one_of_at, report_invalid},
         object_meta,
     },
@@ -173,9 +174,7 @@ fn dns(spec: &Value, path: &FieldPath<'_>, errors: &mut FieldErrors) {
 
 fn address(value: &Value, path: FieldPath<'_>, errors: &mut FieldErrors) {
     let text = value.as_str().unwrap_or_default();
-    if text.parse::<std::net::IpAddr>().is_err() {
-        errors.invalid(path, text, "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)");
-    }
+    report_invalid(addresses::ip(text), text, path, errors);
 }
 
 fn host_aliases(spec: &Value, path: &FieldPath<'_>, errors: &mut FieldErrors) {
@@ -207,7 +206,7 @@ fn gates(spec: &Value, path: &FieldPath<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_toleration(toleration: &Value, path: &FieldPath<'_>, errors: &mut FieldErrors) {
+pub fn validate_toleration(toleration: &Value, path: &FieldPath<'_>, errors: &mut FieldErrors) {
     let [key, operator, value, effect] = ["key", "operator", "value", "effect"].map(|field| text_at(toleration, field));
     if !key.is_empty() {
         report_invalid(names::label_key(key), key, path.at("key"), errors);

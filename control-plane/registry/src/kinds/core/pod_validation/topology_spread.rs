@@ -29,9 +29,8 @@ pub fn validate(constraints: &[Value], path: &FieldPath<'_>, errors: &mut FieldE
             errors.invalid(path.at("maxSkew"), skew, "must be greater than zero");
         }
         let topology = text_at(constraint, "topologyKey");
-        match topology {
-            "" => errors.required(path.at("topologyKey"), "can not be empty"),
-            _ => report_invalid(names::label_key(topology), topology, path.at("topologyKey"), errors),
+        if topology.is_empty() {
+            errors.required(path.at("topologyKey"), "can not be empty");
         }
         let when = text_at(constraint, "whenUnsatisfiable");
         if !UNSATISFIABLE.contains(&when) {

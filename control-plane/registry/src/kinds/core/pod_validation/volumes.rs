@@ -91,6 +91,7 @@ const HOST_PATHS: &[&str] =
 const OF_TEMPLATES: &[&str] = &["annotations", "labels"];
 
 const DRIVER_NAME_MAX: usize = 63;
+const QUOBYTE_TENANT_MAX: usize = 64;
 
 /// Returns the valid volumes: only these can be mounted.
 pub fn validate<'a>(
@@ -184,6 +185,15 @@ pub fn source(volume: &Value, pod: Option<&str>, path: &FieldPath<'_>, errors: &
         "azureDisk" => azure_disk(value, &own, errors),
         "projected" => projected_volumes::validate(value, &own, errors),
         "csi" => csi(value, &own, errors),
+        "image" => {
+            // A template may leave the image to whoever makes its pods.
+            if pod.is_some() {
+                required(value, &["reference"], &own, errors);
+            }
+            if !text_at(value, "pullPolicy").is_empty() {
+                one_of_at(value, "pullPolicy", own.at("pullPolicy"), &["Always", "IfNotPresent", "Never"], errors);
+            }
+        }
         "ephemeral" => ephemeral(value, volume, pod, path, errors),
         _ => {}
     }
@@ -264,14 +274,42 @@ pub fn inner_path(inner: &str, path: FieldPath<'_>, errors: &mut FieldErrors) {
 }
 
 fn iscsi(value: &Value, path: &FieldPath<'_>, errors: &mut FieldErrors) {
-    let name = text_at(value, "iqn");
-    if !name.is_empty() && !["iqn", "eui", "naa"].iter().any(|start| name.starts_with(start)) {
-        errors.invalid(path.at("iqn"), name, "must be valid format starting with iqn, eui, or naa");
+    for field in ["iqn", "initiatorName"] {
+        let name = text_at(value, field);
+        if (!name.is_empty() || field != "iqn" && has(value, field)) && !is_iscsi_name(name) {
+            errors.invalid(
+                path.at(field),
+                name,
+                "must be valid format starting with iqn, eui, or naa (iqn.2001-04.com.example:disk)",
+            );
+        }
     }
     in_a_byte(value, "lun", path, errors);
     let asks_for_login = ["chapAuthDiscovery", "chapAuthSession"].iter().any(|field| at(value, field) == true);
     if asks_for_login && !has(value, "secretRef") {
         errors.required(path.at("secretRef"), "");
+    }
+}
+
+/// The three forms of RFC 3720 and RFC 3980.
+fn is_iscsi_name(name: &str) -> bool {
+    let is_code =
+        |code: &str, length: usize| code.len() == length && code.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    let is_digits = |text: &str, length: usize| text.len() == length && text.bytes().all(|byte| byte.is_ascii_digit());
+    let is_qualified = |rest: &str| {
+        let ((year, month), (domain, own)) =
+            rest.split_once('.').and_then(|(date, rest)| date.split_once('-').zip(rest.split_once(':')))?;
+        let is_domain =
+            !domain.is_empty() && domain.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
+        let is_own =
+            !own.is_empty() && !own.contains(|letter: char| letter.is_whitespace() || ",;*&$|".contains(letter));
+        Some(is_digits(year, 4) && is_digits(month, 2) && is_domain && is_own)
+    };
+    match name.split_once('.') {
+        Some(("iqn", rest)) => is_qualified(rest) == Some(true),
+        Some(("eui", code)) => is_code(code, 16),
+        Some(("naa", code)) => is_code(code, 32),
+        _ => false,
     }
 }
 
@@ -300,6 +338,12 @@ fn quobyte(value: &Value, path: &FieldPath<'_>, errors: &mut FieldErrors) {
         }
     }
     required(value, &["volume"], path, errors);
+    if text_at(value, "tenant").len() > QUOBYTE_TENANT_MAX {
+        errors.required(
+            path.at("tenant"),
+            &format!("must be a UUID and may not exceed a length of {QUOBYTE_TENANT_MAX} characters"),
+        );
+    }
 }
 
 fn fibre_channel(value: &Value, path: &FieldPath<'_>, errors: &mut FieldErrors) {
