@@ -16,6 +16,7 @@ mod ephemeral_storage;
 mod listener;
 mod log_files;
 mod metrics_page;
+mod pod_resources;
 mod pods;
 mod probe_metrics;
 mod request;
@@ -25,7 +26,7 @@ mod stats;
 mod summary;
 mod volume_stats;
 
-use std::{collections::BTreeMap, convert::Infallible, io, sync::Arc};
+use std::{collections::BTreeMap, convert::Infallible, io, path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
 use copepod_api::{Quantity, Status};
@@ -62,6 +63,8 @@ pub struct KubeletApi {
     settings: Value,
     /// The capacity of the machine.
     capacity: BTreeMap<String, Quantity>,
+    /// The directory of the PodResources API, beside that of device plugins.
+    pod_resources: Option<PathBuf>,
     callers: DelegatedAuth,
     rates: CpuRates,
     walks: EphemeralStorageScanner,
@@ -76,6 +79,7 @@ impl KubeletApi {
             dial,
             settings: agent_metrics::settings(config),
             capacity,
+            pod_resources: config.device_plugins.as_ref().map(|plugins| plugins.with_file_name("pod-resources")),
             callers: DelegatedAuth::default(),
             rates: CpuRates::default(),
             walks: EphemeralStorageScanner::default(),
@@ -86,12 +90,14 @@ impl KubeletApi {
     }
 }
 
-/// Serves the API at the node's port, if there is one. Runs for as long as the agent does.
-pub async fn serve(store: Option<KubeletListener>, agent: Arc<NodeAgent>) {
-    match store {
-        Some(store) => store.serve(agent).await,
-        None => std::future::pending().await,
-    }
+/// Serves the API at the node's port, if there is one, and the PodResources API. Runs for as long as the agent does.
+pub async fn serve(listener: Option<KubeletListener>, agent: Arc<NodeAgent>) {
+    let at_port = async {
+        if let Some(listener) = listener {
+            listener.serve(agent.clone()).await;
+        }
+    };
+    tokio::join!(at_port, pod_resources::serve(agent.clone()));
 }
 
 /// The buffer of a connection through a tunnel.

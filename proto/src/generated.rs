@@ -18,6 +18,10 @@ const CONTRACTS: &[(&str, &str, HowToMake)] = &[
     }),
     ("node-agent/csi/csi.proto", "node-agent/csi/src/proto.rs", || tonic_prost_build::configure().btree_map(".")),
     ("node-agent/csi/registration.proto", "node-agent/csi/src/registration.rs", tonic_prost_build::configure),
+    ("node-agent/devices/pod_resources.proto", "node-agent/devices/src/pod_resources/proto.rs", || {
+        // Only tests need the client.
+        tonic_prost_build::configure().client_mod_attribute(".", "#[cfg(test)]")
+    }),
 ];
 
 fn ours() -> tonic_prost_build::Builder {

@@ -211,6 +211,7 @@ const GENERATED_OR_FOREIGN: &[&str] = &[
     "proto/src/",
     "cri/proto.rs",
     "devices/src/proto.rs",
+    "pod_resources/proto.rs",
     "csi/src/proto.rs",
     "csi/src/registration.rs",
     "stand-ins/",

@@ -192,7 +192,9 @@ impl Installation {
         let kubelet = copepod_node_agent::KUBELET_DIRECTORY;
         copepod_node_agent::KubeletDirectory::at(kubelet.into()).tear_down().context(kubelet)?;
         // Device plugins may have files of their own there.
-        for directory in Path::new(agent::DEVICE_PLUGINS).ancestors().take(2) {
+        let plugins = Path::new(agent::DEVICE_PLUGINS);
+        let _ = fs::remove_dir(plugins.with_file_name("pod-resources"));
+        for directory in plugins.ancestors().take(2) {
             let _ = fs::remove_dir(directory);
         }
         // What containers have written outside their volumes ends with them.

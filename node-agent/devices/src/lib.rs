@@ -6,6 +6,7 @@
 
 mod allocations;
 mod plugin;
+mod pod_resources;
 #[allow(clippy::all, reason = "generated")]
 mod proto;
 #[cfg(test)]
@@ -14,7 +15,7 @@ mod tests;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
-    os::unix::fs::FileTypeExt,
+    os::unix::fs::{FileTypeExt, PermissionsExt},
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
@@ -23,8 +24,12 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tokio::{net::UnixListener, sync::Notify};
 use tokio_stream::wrappers::UnixListenerStream;
-use tonic::{Request, Response, Status, Streaming, transport::Server};
+use tonic::{
+    Request, Response, Status, Streaming,
+    transport::{Server, server::Router},
+};
 
+pub use self::pod_resources::{ActivePod, serve_pod_resources};
 use self::{
     allocations::{DeviceAllocation, PodDevices},
     plugin::PluginConnection,
@@ -34,12 +39,12 @@ use self::{
     },
 };
 
-/// The socket at which plugins register.
+/// The name of the node's sockets, each in a directory of its own.
 const SOCKET: &str = "kubelet.sock";
 
 const VERSION: &str = "v1beta1";
 
-/// The pause before the next attempt to open that socket.
+/// The pause before the next attempt to open one.
 const OPEN_AGAIN: Duration = Duration::from_secs(30);
 
 /// What a container needs to use its devices.
@@ -125,6 +130,12 @@ struct DeviceResource {
     registration: u64,
 }
 
+impl DeviceResource {
+    fn healthy(&self) -> impl Iterator<Item = &String> {
+        self.devices.iter().filter(|(_, is_healthy)| **is_healthy).map(|(id, _)| id)
+    }
+}
+
 impl DeviceManager {
     pub fn new(memory: Box<dyn DeviceCheckpointStore>) -> DeviceManager {
         let mut shares = PodDevices::default();
@@ -157,7 +168,7 @@ impl DeviceManager {
     pub fn amounts(&self) -> BTreeMap<String, DeviceCounts> {
         let of = |resource: &DeviceResource| DeviceCounts {
             all: resource.devices.len(),
-            healthy: resource.devices.values().filter(|is_healthy| **is_healthy).count(),
+            healthy: resource.healthy().count(),
         };
         self.resources().iter().map(|(name, resource)| (name.clone(), of(resource))).collect()
     }
@@ -204,11 +215,8 @@ impl DeviceManager {
         for (resource, amount) in amounts {
             let plugin =
                 self.plugin(&resource).ok_or_else(|| format!("the device plugin of {resource} is not there"))?;
-            let healthy: BTreeSet<String> = {
-                let resources = self.resources();
-                let devices = resources.get(&resource).into_iter().flat_map(|resource| &resource.devices);
-                devices.filter(|(_, is_healthy)| **is_healthy).map(|(name, _)| name.clone()).collect()
-            };
+            let healthy: BTreeSet<String> =
+                self.resources().get(&resource).into_iter().flat_map(DeviceResource::healthy).cloned().collect();
             let choice = self.shares().choice(wanted.pod, wanted.container, &resource, &healthy);
             let there = choice.held.len() + choice.free.len();
             if there < amount {
@@ -251,23 +259,10 @@ impl DeviceManager {
 
     /// Serves registrations of plugins for as long as the agent runs.
     pub async fn serve(self: &Arc<Self>, directory: &Path) {
-        loop {
-            let socket = directory.join(SOCKET);
-            let error = match open(directory, &socket) {
-                Ok(listener) => {
-                    let _socket = SocketFile(socket);
-                    let store = RegistrationService { devices: self.clone(), directory: directory.to_owned() };
-                    let server = Server::builder().add_service(RegistrationServer::new(store));
-                    match server.serve_with_incoming(UnixListenerStream::new(listener)).await {
-                        Ok(()) => return,
-                        Err(error) => error.to_string(),
-                    }
-                }
-                Err(error) => error.to_string(),
-            };
-            tracing::warn!(directory = %directory.display(), error, "device plugins cannot register");
-            tokio::time::sleep(OPEN_AGAIN).await;
-        }
+        let service =
+            RegistrationServer::new(RegistrationService { devices: self.clone(), directory: directory.into() });
+        let server = || Server::builder().add_service(service.clone());
+        serve_socket(directory, server, "device plugins cannot register").await;
     }
 
     /// Records a plugin, and returns the number of its registration.
@@ -312,6 +307,25 @@ impl DeviceManager {
     }
 }
 
+/// Serves at the node's socket in `directory`. While that fails, `consequence` is logged.
+async fn serve_socket(directory: &Path, server: impl Fn() -> Router, consequence: &str) {
+    loop {
+        let socket = directory.join(SOCKET);
+        let error = match open(directory, &socket) {
+            Ok(listener) => {
+                let _socket = SocketFile(socket);
+                match server().serve_with_incoming(UnixListenerStream::new(listener)).await {
+                    Ok(()) => return,
+                    Err(error) => error.to_string(),
+                }
+            }
+            Err(error) => error.to_string(),
+        };
+        tracing::warn!(directory = %directory.display(), error, "{consequence}");
+        tokio::time::sleep(OPEN_AGAIN).await;
+    }
+}
+
 /// Removes the socket's file when the server ends.
 struct SocketFile(PathBuf);
 
@@ -332,7 +346,10 @@ fn open(directory: &Path, socket: &Path) -> io::Result<UnixListener> {
             fs::remove_file(entry.path())?;
         }
     }
-    UnixListener::bind(socket)
+    let listener = UnixListener::bind(socket)?;
+    // Nobody authenticates here, so only root may connect, whatever the agent's umask is.
+    fs::set_permissions(socket, fs::Permissions::from_mode(0o600))?;
+    Ok(listener)
 }
 
 /// The gRPC service at which plugins register.

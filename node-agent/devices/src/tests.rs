@@ -3,9 +3,16 @@
 use hyper_util::rt::TokioIo;
 use tokio::{net::UnixStream, sync::watch, task::JoinHandle};
 use tokio_stream::{StreamExt, wrappers::WatchStream};
-use tonic::{codegen::BoxStream, transport::Endpoint};
+use tonic::{
+    codegen::BoxStream,
+    transport::{Channel, Endpoint},
+};
 
 use super::*;
+use crate::pod_resources::proto::{
+    AllocatableResourcesRequest, ContainerDevices, GetPodResourcesRequest, ListPodResourcesRequest,
+    pod_resources_lister_client::PodResourcesListerClient,
+};
 use crate::proto::{
     AllocateRequest, AllocateResponse, CdiDevice, ContainerAllocateResponse, ContainerPreferredAllocationResponse,
     DevicePluginOptions, DeviceSpec, PreStartContainerRequest, PreStartContainerResponse, PreferredAllocationRequest,
@@ -94,9 +101,7 @@ impl World {
         let devices = Arc::new(DeviceManager::new(Box::new(Files(memory))));
         let (served, directory) = (devices.clone(), self.directory.path().to_owned());
         let server = tokio::spawn(async move { served.serve(&directory).await });
-        while UnixStream::connect(self.directory.path().join(SOCKET)).await.is_err() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        connect(self.directory.path()).await;
         (devices, server)
     }
 
@@ -108,17 +113,25 @@ impl World {
         let offer = Offer { devices: self.tell.subscribe(), prepared: self.prepared.clone() };
         let server = Server::builder().add_service(DevicePluginServer::new(offer));
         tokio::spawn(server.serve_with_incoming(UnixListenerStream::new(listener)));
-        let node = self.directory.path().join(SOCKET);
-        let connect = tower::service_fn(move |_| {
-            let node = node.clone();
-            async move { UnixStream::connect(node).await.map(TokioIo::new) }
-        });
-        let channel = Endpoint::from_static("http://localhost").connect_with_connector(connect).await.unwrap();
+        let channel = connect(self.directory.path()).await;
         let request =
             RegisterRequest { version: VERSION.into(), endpoint: "x.sock".into(), resource_name: resource.into() };
         let answer = RegistrationClient::new(channel).register(request).await;
         answer.map(drop).map_err(|refusal| refusal.message().to_owned())
     }
+}
+
+/// Connects to the node's socket in a directory, once it is there.
+async fn connect(directory: &Path) -> Channel {
+    let socket = directory.join(SOCKET);
+    while UnixStream::connect(&socket).await.is_err() {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    let connect = tower::service_fn(move |_| {
+        let socket = socket.clone();
+        async move { UnixStream::connect(socket).await.map(TokioIo::new) }
+    });
+    Endpoint::from_static("http://localhost").connect_with_connector(connect).await.unwrap()
 }
 
 struct Files(PathBuf);
@@ -192,4 +205,34 @@ async fn plugins_are_told_what_is_wrong_with_their_registration() {
     }
     let directory = world.directory.path();
     assert!(open(directory, &directory.join(SOCKET)).unwrap_err().to_string().contains("another program"));
+}
+
+#[tokio::test]
+async fn programs_of_the_machine_learn_which_container_has_which_device() {
+    let world = World::new();
+    let (devices, _server) = world.devices().await;
+    world.register(GPU).await.unwrap();
+    until(&devices, 3, 2).await;
+    allocate(&devices, "p1", 1).await.unwrap();
+    let pod = |uid: &str, name: &str| ActivePod {
+        uid: uid.into(),
+        namespace: "d".into(),
+        name: name.into(),
+        containers: vec!["c".into()],
+    };
+    let directory = world.directory.path().join("pod-resources");
+    let (served, pods) = (directory.clone(), vec![pod("p1", "train"), pod("p2", "web")]);
+    tokio::spawn(async move { serve_pod_resources(devices, &served, move || pods.clone()).await });
+    let mut client = PodResourcesListerClient::new(connect(&directory).await);
+    let gpu = |id: &str| ContainerDevices { resource_name: GPU.into(), device_ids: vec![id.into()] };
+
+    let listed = client.list(ListPodResourcesRequest {}).await.unwrap().into_inner().pod_resources;
+    let held: Vec<_> = listed.iter().map(|pod| (pod.name.as_str(), pod.containers[0].devices.clone())).collect();
+    assert_eq!(held, [("train", vec![gpu("b")]), ("web", vec![])]);
+    let named = |namespace: &str| GetPodResourcesRequest { pod_name: "train".into(), pod_namespace: namespace.into() };
+    assert_eq!(client.get(named("d")).await.unwrap().into_inner().pod_resources.as_ref(), listed.first());
+    assert_eq!(client.get(named("other")).await.unwrap_err().code(), tonic::Code::NotFound);
+    let all = client.get_allocatable_resources(AllocatableResourcesRequest {}).await.unwrap().into_inner();
+    assert_eq!(all.devices, [gpu("a"), gpu("b")]);
+    assert_eq!(fs::metadata(directory.join(SOCKET)).unwrap().permissions().mode() & 0o777, 0o600);
 }
