@@ -114,7 +114,7 @@ impl NodeAgent {
         });
         let places: BTreeSet<AssignedObjectKey> = {
             let assignments = agent.machine.assignments();
-            ["services", "networkpolicies", "namespaces", "neighbours", ROUTE_ENTRIES]
+            ["services", "networkpolicies", "namespaces", "neighbours", "topology", ROUTE_ENTRIES]
                 .iter()
                 .flat_map(|plural| assignments.of(plural).map(|(place, _)| place.clone()).collect::<Vec<_>>())
                 .collect()
@@ -387,6 +387,10 @@ impl NodeAgent {
                 "networkpolicies" => update::<NetworkPolicy>(&mut cluster.policies, key, place, bytes.as_ref()),
                 ROUTE_ENTRIES => update_route(&mut cluster.routes, place, bytes.as_ref()),
                 "namespaces" => update::<Namespace>(&mut cluster.namespaces, place.name.clone(), place, bytes.as_ref()),
+                "topology" => {
+                    let told = bytes.and_then(|bytes| serde_json::from_slice::<serde_json::Value>(&bytes).ok());
+                    cluster.zone = told.and_then(|told| told["zone"].as_str().map(Arc::from));
+                }
                 "neighbours" => {
                     let pods = bytes.and_then(|bytes| decode::<List<Pod>>(place, &bytes));
                     let pods = pods.map(|pods| pods.items.iter().map(|pod| Arc::new(PolicyPod::of(pod))).collect());

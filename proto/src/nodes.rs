@@ -320,6 +320,9 @@ pub struct Endpoint {
     pub node: ::prost::alloc::string::String,
     #[prost(string, tag = "5")]
     pub hostname: ::prost::alloc::string::String,
+    /// The zones whose clients it is meant for.
+    #[prost(string, repeated, tag = "6")]
+    pub for_zones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Where the pods of a node are.
 #[allow(clippy::all)]

@@ -1,6 +1,6 @@
 //! Services and endpoints, as this crate needs them.
 
-use std::{net::Ipv4Addr, time::Duration};
+use std::{collections::BTreeSet, net::Ipv4Addr, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
@@ -24,6 +24,8 @@ pub struct Service {
     pub internal_traffic_local: bool,
     /// Pods of this node are preferred while some of them are ready (trafficDistribution PreferSameNode).
     pub prefers_same_node: bool,
+    /// The endpoints that are meant for this node's zone. They are preferred next, while some of them are ready.
+    pub same_zone: BTreeSet<Ipv4Addr>,
     /// A client keeps its endpoint if its last connection is no longer ago than this (sessionAffinity ClientIP).
     pub affinity: Option<Duration>,
     /// External addresses of the service.

@@ -70,6 +70,8 @@ pub struct ClusterNetworkState {
     pub services: SharedObjects<Service>,
     pub slices: EndpointSlices,
     pub peers: PodCidrRoutes,
+    /// The zone of this node.
+    pub zone: Option<Arc<str>>,
     pub policies: SharedObjects<NetworkPolicy>,
     pub namespaces: SharedObjects<Namespace>,
     /// What the node's gateway serves, by the key of the entry; `None` until a server has said it.
@@ -94,7 +96,7 @@ pub struct PolicyPod {
 impl PolicyPod {
     pub fn of(pod: &Pod) -> PolicyPod {
         let addresses = pod.status.iter().flat_map(|status| status.pod_ips.iter().flatten());
-        let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
+        let containers = copepod_pods::spec::all_containers(pod);
         let ports = containers.flat_map(|container| container.ports.iter().flatten()).filter_map(|port| {
             let protocol = port.protocol.clone().unwrap_or_else(|| "TCP".to_owned());
             Some((port.name.clone()?, protocol, u16::try_from(port.container_port).ok()?))
@@ -125,7 +127,7 @@ pub struct EndpointSliceData {
     pub endpoints: BTreeMap<Ipv4Addr, SliceEndpoint>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SliceEndpoint {
     /// Accepts requests.
     pub is_ready: bool,
@@ -134,6 +136,8 @@ pub struct SliceEndpoint {
     /// Its pod runs on this node.
     pub is_local: bool,
     pub hostname: Option<Box<str>>,
+    /// The zones whose clients it is meant for.
+    pub for_zones: Box<[String]>,
 }
 
 /// The pod CIDRs of all nodes, with the address that each is reached by.
@@ -143,4 +147,20 @@ pub struct PodCidrRoutes {
     pub own: Option<(Subnet, Ipv4Addr)>,
     /// Those of the other nodes.
     pub others: Arc<BTreeMap<Subnet, Ipv4Addr>>,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn policies_find_the_named_ports_of_sidecars() {
+        let sidecar =
+            json!({"name": "s", "restartPolicy": "Always", "ports": [{"name": "admin", "containerPort": 90}]});
+        let pod = json!({"metadata": {}, "spec": {"initContainers": [sidecar], "containers": []}});
+        let pod = PolicyPod::of(&serde_json::from_value(pod).unwrap());
+        assert_eq!(pod.ports_named("admin", "TCP").collect::<Vec<_>>(), [90]);
+    }
 }

@@ -37,6 +37,9 @@ struct Counts {
     slices: usize,
     /// The number of lines for other nodes in the file. The last line for a node counts.
     peers: usize,
+    /// Agents of former versions did not keep the topology hints of slices.
+    #[serde(default)]
+    has_hints: bool,
 }
 
 /// Tracks the changes that are not on disk.
@@ -105,9 +108,17 @@ impl EndpointsAndRoutes {
             (peers, paths.n_lines) = (written, Some(n_lines));
         }
         paths.changed.clear();
-        let counts: Counts = serde_json::from_slice(&read(COUNTS)?).unwrap_or_default();
-        let is_whole = counts == Counts { slices: slices.len(), peers: paths.n_lines.unwrap_or(0) };
+        let counts = serde_json::from_slice(&read(COUNTS)?).unwrap_or(Counts { has_hints: true, ..Counts::default() });
+        if !counts.has_hints {
+            // So that the counts are written again, even if asking for everything changes nothing.
+            paths.peers = ChangedPeers::All;
+        }
+        let is_whole = counts == paths.counts(&slices);
         Ok((paths, slices, peers, is_whole))
+    }
+
+    fn counts(&self, slices: &EndpointSlices) -> Counts {
+        Counts { slices: slices.len(), peers: self.n_lines.unwrap_or(0), has_hints: true }
     }
 
     fn slices(&self) -> PathBuf {
@@ -189,6 +200,7 @@ impl EndpointsAndRoutes {
             is_terminating: message.leaving,
             is_local: message.node == self.node,
             hostname: Some(message.hostname.as_str()).filter(|name| !name.is_empty()).map(Into::into),
+            for_zones: message.for_zones.as_slice().into(),
         };
         let address = message.addresses.first().filter(|address| endpoint_ip::is_valid_endpoint_ip(address))?;
         Some((address.parse().ok()?, endpoint))
@@ -247,8 +259,7 @@ impl EndpointsAndRoutes {
             self.changed.pop_first();
         }
         n_bytes += self.write_peers(peers)?;
-        let counts = Counts { slices: slices.len(), peers: self.n_lines.unwrap_or(0) };
-        write(&self.dir, COUNTS, &serde_json::to_vec(&counts).map_err(io::Error::other)?)?;
+        write(&self.dir, COUNTS, &serde_json::to_vec(&self.counts(slices)).map_err(io::Error::other)?)?;
         Ok(n_bytes)
     }
 
@@ -287,6 +298,7 @@ impl EndpointsAndRoutes {
             leaving: endpoint.is_terminating,
             node: if endpoint.is_local { self.node.clone() } else { String::new() },
             hostname: endpoint.hostname.as_deref().unwrap_or_default().to_owned(),
+            for_zones: endpoint.for_zones.to_vec(),
         });
         nodes::Slice {
             namespace: slice.namespace.clone(),
@@ -436,6 +448,29 @@ mod tests {
         assert_eq!(world.apply(vec![], vec![], true), Ok(true), "what a reset does not name is gone");
         world.paths.write(&world.slices, &world.peers).unwrap();
         assert_eq!(world.written(), "own 10.1.1.0/24");
+    }
+
+    #[test]
+    fn hints_outlive_the_agent() {
+        let mut world = World::new();
+        let mut hinted = slice(5, 0, &[("10.1.2.2", true)], &[]);
+        hinted.endpoints[0].for_zones = vec!["a".into()];
+        world.apply(vec![hinted], vec![], true).unwrap();
+        world.paths.write(&world.slices, &world.peers).unwrap();
+        let (_, slices, ..) = EndpointsAndRoutes::open(world.dir.path(), "n1").unwrap();
+        assert_eq!(*slices["d/web-1"].endpoints[&Ipv4Addr::new(10, 1, 2, 2)].for_zones, ["a"]);
+    }
+
+    #[test]
+    fn what_was_written_without_hints_is_used_and_asked_for_once_more() {
+        let mut world = World::new();
+        world.apply(vec![slice(5, 0, &[("10.1.2.2", true)], &[])], vec![], true).unwrap();
+        world.paths.write(&world.slices, &world.peers).unwrap();
+        fs::write(world.dir.path().join(COUNTS), r#"{"slices":1,"peers":0}"#).unwrap();
+        let (mut paths, slices, peers, is_whole) = EndpointsAndRoutes::open(world.dir.path(), "n1").unwrap();
+        assert_eq!((told(&slices, &peers), is_whole), (world.told(), false));
+        paths.write(&slices, &peers).unwrap();
+        assert!(EndpointsAndRoutes::open(world.dir.path(), "n1").unwrap().3);
     }
 
     #[test]

@@ -61,6 +61,7 @@ fn by_address(slice: &v1::EndpointSlice) -> BTreeMap<&str, Endpoint> {
 
 fn endpoint(listed: &v1::Endpoint) -> Endpoint {
     let conditions = listed.conditions.as_ref();
+    let zones = listed.hints.iter().flat_map(|hints| hints.for_zones.iter().flatten());
     Endpoint {
         addresses: listed.addresses.clone(),
         ready: conditions.and_then(|conditions| conditions.ready) != Some(false),
@@ -68,6 +69,7 @@ fn endpoint(listed: &v1::Endpoint) -> Endpoint {
             .is_some_and(|conditions| conditions.terminating == Some(true) && conditions.serving != Some(false)),
         node: listed.node_name.clone().unwrap_or_default(),
         hostname: listed.hostname.clone().unwrap_or_default(),
+        for_zones: zones.map(|zone| zone.name.clone()).collect(),
     }
 }
 

@@ -173,8 +173,7 @@ impl RulesetBuilder<'_> {
 
     fn port(&mut self, service: &Service, port: &ServicePort) {
         let local = reached(port, |endpoint| endpoint.is_local);
-        let is_here = port.endpoints.iter().any(|endpoint| endpoint.is_local && endpoint.is_ready);
-        let all = if service.prefers_same_node && is_here { local.clone() } else { reached(port, |_| true) };
+        let all = nearest(service, port);
         for endpoint in &local {
             self.hairpin(*endpoint.ip());
         }
@@ -242,6 +241,20 @@ impl RulesetBuilder<'_> {
         for (place, value) in (0..slots).zip(values) {
             self.put(family.endpoints(), [key, &[KeyPart::Index(place)]].concat(), value);
         }
+    }
+}
+
+/// The endpoints for traffic that may leave the node: those that the service prefers, or else all.
+fn nearest(service: &Service, port: &ServicePort) -> Vec<SocketAddrV4> {
+    let of_node = |endpoint: &ServiceEndpoint| service.prefers_same_node && endpoint.is_local;
+    let of_zone = |endpoint: &ServiceEndpoint| service.same_zone.contains(&endpoint.address);
+    let ready = || port.endpoints.iter().filter(|endpoint| endpoint.is_ready);
+    if ready().any(of_node) {
+        reached(port, of_node)
+    } else if ready().any(of_zone) {
+        reached(port, of_zone)
+    } else {
+        reached(port, |_| true)
     }
 }
 
@@ -369,6 +382,20 @@ mod tests {
         let leaving = ServiceEndpoint { is_terminating: true, ..endpoint(2, true, false) };
         let far = prefers(vec![leaving, endpoint(3, false, true)]);
         assert!(far.contains("pick-4") && far.contains("→ 10.244.0.3:8080"), "{far}");
+    }
+
+    #[test]
+    fn pods_of_the_zone_come_after_those_of_the_node_and_before_all_others() {
+        let reached = |prefers_same_node, [here, zone]: [bool; 2]| {
+            let endpoints = vec![endpoint(2, true, here), endpoint(3, false, zone), endpoint(4, false, true)];
+            let same_zone = endpoints[..2].iter().map(|endpoint| endpoint.address).collect();
+            let service = Service { prefers_same_node, same_zone, ..service(endpoints, false) };
+            nearest(&service, &service.ports[0]).iter().map(|to| to.ip().octets()[3]).collect::<Vec<_>>()
+        };
+        assert_eq!(reached(false, [true, true]), [2, 3]);
+        assert_eq!(reached(true, [true, true]), [2]);
+        assert_eq!(reached(true, [false, true]), [3]);
+        assert_eq!(reached(true, [false, false]), [4]);
     }
 
     #[test]

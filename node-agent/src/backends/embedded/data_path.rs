@@ -68,6 +68,9 @@ impl DataPathCompiler {
         let before = std::mem::replace(&mut self.cluster, now.clone());
         let mut due: BTreeSet<String> =
             changed(&before.services, &now.services).map(|(key, ..)| key.to_owned()).collect();
+        if before.zone != now.zone {
+            due.extend(now.services.keys().cloned());
+        }
         for (key, old, new) in changed(&before.slices, &now.slices) {
             let [old, new] =
                 [old, new].map(|slice| slice.map(|slice| format!("{}/{}", slice.namespace, slice.service)));
@@ -93,7 +96,7 @@ impl DataPathCompiler {
         put(&mut self.health_checks, &key, object.and_then(|object| health_check(object, &slices)));
         let addresses = object.map(|object| announced(object, &self.node, |address| self.layout.has(address)));
         put(&mut self.announced, &key, addresses.filter(|addresses| !addresses.is_empty()));
-        let service = object.and_then(|object| convert_service(object, &slices)).map(Arc::new);
+        let service = object.and_then(|object| convert_service(object, &slices, cluster.zone.as_deref())).map(Arc::new);
         if self.services.get(&key) != service.as_ref() {
             put(&mut self.services, &key, service.clone());
             changes.services.insert(key, service);

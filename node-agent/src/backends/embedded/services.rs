@@ -22,8 +22,8 @@ pub fn protocol(name: &str) -> Protocol {
     }
 }
 
-/// A service with the endpoints of its slices.
-pub fn convert_service(service: &v1::Service, slices: &[&EndpointSliceData]) -> Option<Service> {
+/// A service with the endpoints of its slices, for a node in `zone`.
+pub fn convert_service(service: &v1::Service, slices: &[&EndpointSliceData], zone: Option<&str>) -> Option<Service> {
     let (namespace, name) = (service.metadata.namespace.as_deref()?, service.metadata.name.as_deref()?);
     let spec = service.spec.as_ref()?;
     let ports = spec.ports.iter().flatten().map(|port| {
@@ -50,9 +50,21 @@ pub fn convert_service(service: &v1::Service, slices: &[&EndpointSliceData]) -> 
         internal_traffic_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
         affinity: affinity(spec),
         prefers_same_node: spec.traffic_distribution.as_deref() == Some("PreferSameNode"),
+        same_zone: zone.map(|zone| meant_for(zone, slices)).unwrap_or_default(),
         outer: outer(service, spec),
         has_other_proxy: has_other_proxy(service),
     })
+}
+
+/// The ready endpoints with a hint for a zone. Hints only count once all have them: while they are being written, the
+/// first endpoint with one would get all the traffic of its zone.
+fn meant_for(zone: &str, slices: &[&EndpointSliceData]) -> BTreeSet<Ipv4Addr> {
+    let ready = || slices.iter().flat_map(|slice| &slice.endpoints).filter(|(_, endpoint)| endpoint.is_ready);
+    if ready().any(|(_, endpoint)| endpoint.for_zones.is_empty()) {
+        return BTreeSet::new();
+    }
+    let meant = ready().filter(|(_, endpoint)| endpoint.for_zones.iter().any(|hint| hint == zone));
+    meant.map(|(address, _)| *address).collect()
 }
 
 fn has_other_proxy(service: &v1::Service) -> bool {
@@ -141,7 +153,7 @@ mod tests {
     use crate::backends::network_state::SliceEndpoint;
 
     fn converted(service: Value) -> (Service, Option<(u16, ServiceHealthCheck)>) {
-        let endpoint = |is_local| SliceEndpoint { is_ready: true, is_terminating: false, is_local, hostname: None };
+        let endpoint = |is_local| SliceEndpoint { is_ready: true, is_local, ..SliceEndpoint::default() };
         let endpoints = [(2, true), (3, true), (4, false)];
         let endpoints = endpoints.map(|(last, is_local)| (Ipv4Addr::new(10, 244, 0, last), endpoint(is_local)));
         let slice = EndpointSliceData {
@@ -151,7 +163,7 @@ mod tests {
             ..EndpointSliceData::default()
         };
         let service: v1::Service = serde_json::from_value(service).unwrap();
-        (convert_service(&service, &[&slice]).unwrap(), health_check(&service, &[&slice]))
+        (convert_service(&service, &[&slice], None).unwrap(), health_check(&service, &[&slice]))
     }
 
     fn balanced(more: Value) -> Value {
@@ -205,5 +217,20 @@ mod tests {
             let (service, check) = converted(service.clone());
             assert!(service.has_other_proxy && check.is_none(), "{label}");
         }
+    }
+
+    #[test]
+    fn hints_for_zones_count_when_all_ready_endpoints_have_some() {
+        let meant = |endpoints: &[(&str, bool)]| {
+            let endpoints = (1..).zip(endpoints).map(|(last, (zones, is_ready))| {
+                let for_zones = zones.split_whitespace().map(str::to_owned).collect();
+                let endpoint = SliceEndpoint { is_ready: *is_ready, for_zones, ..SliceEndpoint::default() };
+                (Ipv4Addr::new(10, 244, 0, last), endpoint)
+            });
+            let slice = EndpointSliceData { endpoints: endpoints.collect(), ..EndpointSliceData::default() };
+            meant_for("a", &[&slice]).iter().map(|address| address.octets()[3]).collect::<Vec<_>>()
+        };
+        assert_eq!(meant(&[("a", true), ("b", true), ("b a", true), ("", false)]), [1, 3]);
+        assert!(meant(&[("a", true), ("", true)]).is_empty());
     }
 }

@@ -58,3 +58,19 @@ fn a_load_balancer_finds_the_nodes_that_have_pods() {
     let health = fetch(&format!("{}:10256", cluster.node_address("n1")), "/healthz").expect("the node is well");
     assert!(health.contains("lastUpdated"), "{health}");
 }
+
+#[test]
+fn requests_stay_in_their_zone_while_it_has_pods() {
+    let cluster = LabCluster::up(1, 3);
+    let near = "type: NodePort\n  trafficDistribution: PreferSameZone\n  selector";
+    cluster.kubectl("cordon n3");
+    cluster.apply(&hello_manifest(2, "hello").replace("type: NodePort\n  selector", near));
+    cluster.until_ready("hello", 2);
+    for (node, zone) in [("n1", "a"), ("n2", "b")] {
+        cluster.kubectl(&format!("label node {node} topology.kubernetes.io/zone={zone}"));
+    }
+    for (zone, expected) in [("a", &["n1"][..]), ("c", &["n1", "n2"]), ("b", &["n2"])] {
+        cluster.kubectl(&format!("label node n3 --overwrite topology.kubernetes.io/zone={zone}"));
+        cluster.until(&format!("{expected:?} answer in the zone {zone}"), || answering(&cluster, "n3") == expected);
+    }
+}

@@ -59,11 +59,13 @@ impl History {
 
     fn slice(&mut self, namespace: &str) -> EndpointSliceData {
         let [is_ready, is_terminating, is_local] = self.dice.random();
+        let for_zones = [self.one(&["east", "west"]).to_owned()].into();
+        let endpoint = SliceEndpoint { is_ready, is_terminating, is_local, hostname: None, for_zones };
         EndpointSliceData {
             namespace: namespace.into(),
             service: self.one(&["x", "y"]).into(),
             ports: vec![copepod_proto::nodes::SlicePort { protocol: "TCP".into(), port: 8080, ..Default::default() }],
-            endpoints: [(self.address(), SliceEndpoint { is_ready, is_terminating, is_local, hostname: None })].into(),
+            endpoints: [(self.address(), endpoint)].into(),
             ..EndpointSliceData::default()
         }
     }
@@ -81,7 +83,7 @@ impl History {
         }
         let (namespace, name, is_there) = (self.one(&["a", "b"]), self.one(&["x", "y"]), self.dice.random_bool(0.8));
         let (key, mut cluster) = (format!("{namespace}/{name}"), self.cluster.clone());
-        match self.dice.random_range(0..8) {
+        match self.dice.random_range(0..9) {
             0 => put(&mut cluster.services, key, parsed(self.service(namespace, name)), is_there),
             1 => put(&mut cluster.slices, key, self.slice(namespace), is_there),
             2 => put(&mut cluster.policies, key, parsed(self.policy()), is_there),
@@ -96,6 +98,7 @@ impl History {
                 put(routes, format!("backend {key}:80"), RouteEntry::Backend(target.into()), is_there);
                 put(routes, format!("host {name}"), RouteEntry::Host(VirtualHost::default().into()), is_there);
             }
+            5 => cluster.zone = is_there.then(|| self.one(&["east", "west"]).into()),
             _ => {
                 let node = self.one(&["here", "there", "yonder"]);
                 let old = cluster.pods_by_node.get(node).into_iter().flat_map(|pods| pods.iter().cloned());
