@@ -9,6 +9,7 @@ pub(crate) mod bootstrap;
 pub(crate) mod certificates;
 pub(crate) mod controller_manager;
 pub(crate) mod lease;
+pub(crate) mod local_copies;
 pub(crate) mod scheduling;
 
 use std::{sync::Arc, time::Duration};
@@ -93,6 +94,7 @@ fn spawn_leader_tasks(context: &LeaderContext) -> JoinSet<()> {
     loops.spawn(scheduling::run(store.clone()));
     loops.spawn(api_services::run(store.clone(), tunnels.clone()));
     loops.spawn(backup_schedules::run(backups.clone()));
+    loops.spawn(local_copies::run(backups.clone()));
     if let Some(acme) = acme {
         loops.spawn(certificates::acme::run(store.clone(), nodes.clone(), acme.clone()));
     }

@@ -197,7 +197,11 @@ fn extract(
     }
     // Closed to other users: the files keep their owners and modes, set-user-id included.
     let root = directory.join(&volume.namespace).join(&volume.name);
-    copepod_archive::check_restore(&root, &RestoreOptions { n_bytes: volume.totals.n_bytes, ..options.clone() })?;
+    copepod_archive::check_restore(
+        &root,
+        &root,
+        &RestoreOptions { n_bytes: volume.totals.n_bytes, ..options.clone() },
+    )?;
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&root)?;
     Ok((copepod_backup::extract_volume(backup, &root)?, format!("written to {}", root.display())))
 }

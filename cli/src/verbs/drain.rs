@@ -1,5 +1,7 @@
 //! `copepod drain`: evicts the pods of a node, and reports what it waits for.
 
+mod stranded;
+
 use std::{
     collections::BTreeMap,
     time::{Duration, Instant},
@@ -40,6 +42,7 @@ pub struct Drain {
 }
 
 pub async fn run(drain: Drain, client: &Client) -> CliResult {
+    look_ahead(client, &drain.nodes).await?;
     for node in &drain.nodes {
         let is_last = is_last_open(client, node).await?;
         if is_last && drain.surge {
@@ -58,14 +61,34 @@ pub async fn run(drain: Drain, client: &Client) -> CliResult {
 
 /// Whether no other node is ready and accepts pods without tolerations.
 async fn is_last_open(client: &Client, node: &str) -> CliResult<bool> {
+    Ok(!items(client, "/api/v1/nodes").await?.iter().any(|other| other["metadata"]["name"] != node && is_open(other)))
+}
+
+fn is_open(node: &Value) -> bool {
     let closes = |taint: &Value| matches!(taint["effect"].as_str(), Some("NoSchedule" | "NoExecute"));
-    let is_open = |other: &Value| {
-        other["metadata"]["name"] != node
-            && condition(other, "Ready").is_some_and(|ready| ready["status"] == "True")
-            && other["spec"]["unschedulable"] != true
-            && !other["spec"]["taints"].as_array().into_iter().flatten().any(closes)
-    };
-    Ok(!items(client, "/api/v1/nodes").await?.iter().any(is_open))
+    condition(node, "Ready").is_some_and(|ready| ready["status"] == "True")
+        && node["spec"]["unschedulable"] != true
+        && !node["spec"]["taints"].as_array().into_iter().flatten().any(closes)
+}
+
+/// The pods that have to leave a node.
+async fn pods_to_evict(client: &Client, node: &str) -> CliResult<Vec<Value>> {
+    let path = format!("/api/v1/pods?fieldSelector={}", encode(&format!("spec.nodeName={node}")));
+    Ok(items(client, &path).await?.into_iter().filter(|pod| !stays(pod)).collect())
+}
+
+/// Warns of the volumes that a drain of these nodes strands. Returns the pods that it evicts.
+pub async fn look_ahead(client: &Client, nodes: &[String]) -> CliResult<Vec<Value>> {
+    let mut pods = Vec::new();
+    for node in nodes {
+        pods.extend(pods_to_evict(client, node).await?);
+    }
+    // Whoever may drain need not be allowed to read volumes.
+    let warnings = stranded::warnings(client, nodes, &pods).await;
+    for warning in warnings.unwrap_or_else(|error| vec![format!("volumes were not looked at: {}", error.message)]) {
+        eprintln!("warning: {warning}");
+    }
+    Ok(pods)
 }
 
 async fn empty(drain: &Drain, client: &Client, node: &str, is_last: bool) -> CliResult {
@@ -73,8 +96,7 @@ async fn empty(drain: &Drain, client: &Client, node: &str, is_last: bool) -> Cli
     let mut told: BTreeMap<String, String> = BTreeMap::new();
     let mut checked = false;
     loop {
-        let path = format!("/api/v1/pods?fieldSelector={}", encode(&format!("spec.nodeName={node}")));
-        let pods: Vec<Value> = items(client, &path).await?.into_iter().filter(|pod| !stays(pod)).collect();
+        let pods = pods_to_evict(client, node).await?;
         if pods.is_empty() {
             return Ok(());
         }

@@ -1,4 +1,4 @@
-//! `copepod plan`: forecasts the result of applying manifests, including the nodes of new pods. Nothing is changed.
+//! `copepod plan`: forecasts the result of applying manifests or of a drain, including the nodes of new pods. Nothing is changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,12 +28,18 @@ pub struct PlanArgs {
     sources: ManifestSources,
     #[command(flatten)]
     options: ApplyOptions,
+    /// Shows instead what draining these nodes would lead to, and which volumes would stay behind
+    #[arg(long, value_name = "NODE", value_delimiter = ',', conflicts_with_all = ["files", "kustomize"])]
+    drain: Vec<String>,
     /// `json` for what the server says
     #[arg(long, short, value_parser = ["json"])]
     output: Option<String>,
 }
 
 pub async fn run(plan: PlanArgs, client: &Client, namespace: Option<&str>) -> CliResult {
+    if !plan.drain.is_empty() {
+        return forecast_drain(client, &plan.drain).await.map(|forecast| print(&plan, &forecast, &[]));
+    }
     let manifests = manifests::read(&plan.sources, client, namespace).await?;
     let transactions = Transactions::of(client, &manifests, &plan.sources, &plan.options, namespace).await?;
     let checked = match &transactions {
@@ -61,11 +67,28 @@ pub async fn run(plan: PlanArgs, client: &Client, namespace: Option<&str>) -> Cl
             (forecast, kinds_of(&manifests))
         }
     };
+    print(&plan, &forecast, &kinds);
+    Ok(())
+}
+
+fn print(plan: &PlanArgs, forecast: &Value, kinds: &[&'static Kind]) {
     match plan.output {
         Some(_) => println!("{forecast:#}"),
-        None => lines(&forecast, &kinds).iter().for_each(|line| println!("{line}")),
+        None => lines(forecast, kinds).iter().for_each(|line| println!("{line}")),
     }
-    Ok(())
+}
+
+/// Plays a drain through as if no disruption budget held it up.
+async fn forecast_drain(client: &Client, nodes: &[String]) -> CliResult<Value> {
+    let cordon = |name| json!({"plural": "nodes", "version": "v1", "name": name, "mergePatch": {"spec": {"unschedulable": true}}});
+    let evict = |pod: Value| {
+        let [namespace, name] = ["namespace", "name"].map(|field| &pod["metadata"][field]);
+        json!({"plural": "pods", "version": "v1", "namespace": namespace, "name": name, "delete": {}})
+    };
+    let pods = super::drain::look_ahead(client, nodes).await?;
+    let objects: Vec<Value> = nodes.iter().map(cordon).chain(pods.into_iter().map(evict)).collect();
+    let txn = json!({"manager": "copepod", "objects": objects});
+    forecast(client, txn.to_string()).await?.map_err(|status| refused(&status))
 }
 
 /// Asks the server what a transaction would lead to.

@@ -106,6 +106,8 @@ pub const ALL: &[Controller] = &[
     policy::flowschema::CONTROLLER,
     policy::serviceaccount::CONTROLLER,
     policy::resourcequota::CONTROLLER,
+    storage::local::size_limit::CONTROLLER,
+    storage::local::snapshots::CONTROLLER,
     storage::persistentvolumeclaim::CONTROLLER,
     storage::persistentvolume::CONTROLLER,
     storage::attach::CONTROLLER,

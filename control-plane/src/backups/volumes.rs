@@ -47,8 +47,16 @@ impl ClusterBackups {
         let view = self.store.linearizable_view().await?;
         let (node, place) = locate(&view, &request).map_err(|why| Status::new(409, "Conflict", why))?;
         let VolumeRequest { namespace, claim, operation, .. } = request;
-        let TunnelChannels { from_node, to_node } =
-            self.tunnels.volume_content(&node, &VolumeTransfer { namespace, claim, place, operation }).await?;
+        self.open_tunnel(&node, VolumeTransfer { namespace, claim, place, operation }).await
+    }
+
+    pub async fn open_tunnel(
+        &self,
+        node: &str,
+        transfer: VolumeTransfer,
+    ) -> StatusResult<(impl Stream<Item = io::Result<Bytes>> + use<>, impl Sink<Bytes, Error = io::Error> + use<>)>
+    {
+        let TunnelChannels { from_node, to_node } = self.tunnels.volume_content(node, &transfer).await?;
         let broken = |status: Status| io::Error::other(status.message().to_owned());
         let to_node =
             to_node.sink_map_err(broken).with(|data| std::future::ready(Ok(ChannelFrame { channel: 0, data })));

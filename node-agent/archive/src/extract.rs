@@ -107,6 +107,11 @@ impl TreeExtractor {
         written.map(|()| goes_on).map_err(|error| about(self.checker.path())(error))
     }
 
+    /// The file whose entry was written last.
+    pub(crate) fn open_file(&self) -> Option<&File> {
+        self.file.as_ref().map(|(file, _)| file)
+    }
+
     fn create(&mut self, entry: &TreeEntry) -> io::Result<()> {
         let (name, attributes) = (&entry.name[..], entry.attributes.clone());
         let Some((parent, _)) = self.directories.last() else {

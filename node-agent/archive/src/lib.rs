@@ -5,6 +5,7 @@
 
 mod checker;
 mod chunks;
+mod copy;
 mod descriptors;
 mod extract;
 mod framing;
@@ -19,6 +20,7 @@ mod walk;
 use std::io;
 
 pub use checker::{CHUNKS_MAX, ENTRIES_MAX, TreeChecker, TreeTotals};
+pub use copy::copy_tree;
 pub use extract::{TreeExtractor, is_vacant};
 pub use framing::{RecordReader, RecordWriter};
 pub use link::VolumeLink;

@@ -114,6 +114,10 @@ fn everything_about_files_comes_back() {
     assert_eq!((totals.n_entries, totals.notes), (10, Vec::new()));
     assert_eq!(listing(&to), listing(&from));
     assert_eq!(listing(&secret), outside);
+    let late = std::time::Instant::now() - Duration::from_secs(1);
+    assert_eq!(copy_tree(&from, &to, Some(late), || ()).err().map(|error| error.kind()), Some(io::ErrorKind::TimedOut));
+    copy_tree(&from, &to, None, || ()).unwrap().commit().unwrap();
+    assert_eq!(listing(&to), listing(&from));
     let (sparse, mut middle) = (File::open(to.join("sparse")).unwrap(), [0; 6]);
     sparse.read_exact_at(&mut middle, 1 << 39).unwrap();
     assert!(&middle == b"middle" && sparse.metadata().unwrap().blocks() < 1000);

@@ -67,6 +67,13 @@ pub enum VolumeOperation {
         deduplicates: bool,
     },
     Restore(RestoreOptions),
+    /// Makes a local directory as a copy of another, which is that of the claim. The node greets when it is done.
+    Copy {
+        from: String,
+        is_volume: bool,
+    },
+    /// Removes a local directory, and greets when it is done.
+    Remove,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -122,11 +129,12 @@ fn read_known(link: &mut VolumeLink) -> io::Result<HashSet<ContentId>> {
 }
 
 /// Refuses a restore into `root`, which need not exist, that would replace files unasked or fill the disk.
-pub fn check_restore(root: &Path, options: &RestoreOptions) -> io::Result<()> {
+/// `disk` is a path on its file system.
+pub fn check_restore(root: &Path, disk: &Path, options: &RestoreOptions) -> io::Result<()> {
     if root.exists() && !options.overwrite && !is_vacant(root).map_err(about(root.display()))? {
         return Err(io::Error::other("it has files; --overwrite replaces them"));
     }
-    let disk = statvfs(root.ancestors().find(|path| path.exists()).unwrap_or(Path::new(".")))?;
+    let disk = statvfs(disk.ancestors().find(|path| path.exists()).unwrap_or(Path::new(".")))?;
     let free = disk.blocks_available().saturating_mul(disk.fragment_size());
     if free < options.n_bytes {
         let needed = options.n_bytes;

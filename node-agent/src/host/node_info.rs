@@ -10,7 +10,10 @@ use copepod_api::{
 use copepod_runtime::user_namespace;
 use serde_json::{Value, json};
 
-use crate::config::{AgentConfig, RuntimeChoice};
+use crate::{
+    config::{AgentConfig, RuntimeChoice},
+    pods::local_volumes::{QUOTAS_ANNOTATION, quota},
+};
 
 /// The version of Kubernetes whose API this node implements.
 pub const KUBELET_VERSION: &str = concat!("v1.36.0+copepod.", env!("CARGO_PKG_VERSION"));
@@ -119,9 +122,10 @@ pub fn node_object(
             "a node may not give itself this label: it joins without, and an administrator sets it"
         );
     }
+    let has_quotas = quota::is_enforced(&config.data_dir.join("storage"));
     let mut node = json!({
         "apiVersion": "v1", "kind": "Node",
-        "metadata": {"name": config.name, "labels": labels, "annotations": {KEEPS_IMAGES: "true"}},
+        "metadata": {"name": config.name, "labels": labels, "annotations": {KEEPS_IMAGES: "true", QUOTAS_ANNOTATION: has_quotas.to_string()}},
         "spec": {"taints": config.taints},
         "status": {
             "capacity": capacity, "allocatable": allocatable,

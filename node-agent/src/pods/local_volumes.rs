@@ -1,10 +1,16 @@
 //! Persistent volumes that are directories of this node. Each is kept until the control plane says that it is released.
 
+mod copies;
+mod freezer;
+pub(crate) mod quota;
+
 use std::{
     collections::BTreeSet,
+    fs::{self, File, Permissions},
     io,
+    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
 };
 
 use copepod_api::persistent_volumes;
@@ -12,7 +18,33 @@ use copepod_archive::{AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST, is_vaca
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use tokio::sync::Notify;
 
+/// On the node: whether its disk enforces project quotas.
+pub const QUOTAS_ANNOTATION: &str = "local.copepod.io/quotas";
+
+/// On a volume: its size is to be enforced.
+const LIMITED_ANNOTATION: &str = "local.copepod.io/limited";
+
+/// Directories by their names.
+#[derive(Default)]
+struct DirectoryStates {
+    /// They are being made, copied or removed.
+    busy: BTreeSet<String>,
+    /// Copies that took longer than pods may be paused.
+    too_slow: BTreeSet<String>,
+}
+
+struct Occupation<'a>(&'a LocalVolumes, Vec<String>);
+
+impl Drop for Occupation<'_> {
+    fn drop(&mut self) {
+        self.0.state().busy.retain(|name| !self.1.contains(name));
+        self.0.freed.notify_all();
+    }
+}
+
 pub struct LocalVolumes {
+    state: Mutex<DirectoryStates>,
+    freed: Condvar,
     dir: PathBuf,
     /// Volumes whose files were removed, which is not reported yet.
     removed: Mutex<Vec<String>>,
@@ -35,7 +67,10 @@ impl Drop for RestoreLock<'_> {
 
 impl LocalVolumes {
     pub fn new(data_dir: &Path) -> LocalVolumes {
+        freezer::FrozenPods::thaw_all(&data_dir.join("storage"));
         LocalVolumes {
+            state: Mutex::default(),
+            freed: Condvar::new(),
             dir: data_dir.join("storage"),
             removed: Mutex::default(),
             came: Notify::new(),
@@ -55,6 +90,71 @@ impl LocalVolumes {
         self.restoring.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn state(&self) -> MutexGuard<'_, DirectoryStates> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until nobody else works on these directories.
+    fn occupy(&self, names: &[&str]) -> Occupation<'_> {
+        let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
+        let free = self.freed.wait_while(self.state(), |state| names.iter().any(|name| state.busy.contains(name)));
+        free.unwrap_or_else(PoisonError::into_inner).busy.extend(names.clone());
+        Occupation(self, names)
+    }
+
+    fn path(&self, name: &str) -> io::Result<PathBuf> {
+        copepod_volumes::own_volume(&self.dir, name)
+            .ok_or_else(|| io::Error::other(format!("{name:?} is no name of a directory")))
+    }
+
+    fn staging(&self, name: &str) -> PathBuf {
+        self.dir.join(format!(".new-{name}"))
+    }
+
+    /// Makes a directory, which gets its name when `fill` is done with it.
+    fn create_with(&self, name: &str, is_volume: bool, fill: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
+        let (path, staging) = (self.path(name)?, self.staging(name));
+        self.remove_files(name)?;
+        let create = || {
+            fs::create_dir_all(&staging)?;
+            if is_volume && quota::is_enforced(&self.dir) {
+                quota::assign(&self.dir, name, &staging, rand::random)?;
+            }
+            fill(&staging)?;
+            fs::rename(&staging, path)
+        };
+        create().inspect_err(|_| drop(self.remove_files(name)))?;
+        File::open(&self.dir)?.sync_all()
+    }
+
+    /// Makes the directory of a volume if it is missing, and sets its limit; 0 for none.
+    pub fn provide(&self, name: &str, limit: u64) -> io::Result<()> {
+        let path = self.path(name)?;
+        if !path.exists() {
+            let _busy = self.occupy(&[name]);
+            if !path.exists() {
+                self.create_with(name, true, |new| fs::set_permissions(new, Permissions::from_mode(0o777)))?;
+            }
+        }
+        quota::set_limit(&self.dir, name, limit)
+    }
+
+    /// Removes a directory, once no copy needs it.
+    pub fn delete(&self, name: &str) -> io::Result<()> {
+        let _busy = self.occupy(&[name]);
+        self.state().too_slow.remove(name);
+        self.remove_files(name)
+    }
+
+    fn remove_files(&self, name: &str) -> io::Result<()> {
+        [self.path(name)?, self.staging(name)].iter().try_for_each(|path| copepod_archive::remove_tree(path))?;
+        quota::release(&self.dir, name)
+    }
+
+    pub fn is_restoring(&self, namespace: &str, claim: &str) -> bool {
+        self.restoring().contains(&(namespace.to_owned(), claim.to_owned()))
+    }
+
     pub fn lock(&self, namespace: &str, claim: &str) -> io::Result<RestoreLock<'_>> {
         let claim = (namespace.to_owned(), claim.to_owned());
         match self.restoring().insert(claim.clone()) {
@@ -63,7 +163,7 @@ impl LocalVolumes {
         }
     }
 
-    /// Refuses a pod the volume of a claim that waits for its data.
+    /// Refuses a pod the volume of a claim that waits for its data. Otherwise brings its limit up to date.
     pub fn admit(&self, claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Result<(), String> {
         let [namespace, name] =
             [&claim.metadata.namespace, &claim.metadata.name].map(|it| it.clone().unwrap_or_default());
@@ -75,10 +175,20 @@ impl LocalVolumes {
                  remove its annotation {AWAITS_RESTORE_ANNOTATION}"
             ));
         }
-        match self.restoring().contains(&(namespace, name.clone())) {
-            true => Err(format!("persistentvolumeclaim {name:?} is being restored")),
-            false => Ok(()),
+        if self.is_restoring(&namespace, &name) {
+            return Err(format!("persistentvolumeclaim {name:?} is being restored"));
         }
+        let Some((spec, (_, handle))) =
+            volume.spec.as_ref().and_then(|spec| Some((spec, persistent_volumes::local(spec)?)))
+        else {
+            return Ok(());
+        };
+        let limited = volume.metadata.annotations.as_ref().and_then(|annotations| annotations.get(LIMITED_ANNOTATION));
+        let limited = match limited.is_some_and(|value| value == "true") {
+            true => self.provide(handle, persistent_volumes::size(spec).value().unsigned_abs()),
+            false => self.path(handle).and_then(|_| quota::set_limit(&self.dir, handle, 0)),
+        };
+        limited.map_err(|error| format!("the limit of persistentvolumeclaim {name:?} cannot be set: {error}"))
     }
 
     /// A directory of the machine that is empty counts as lost: people make it anew with the machine.
@@ -103,7 +213,7 @@ impl LocalVolumes {
             let name = volume.metadata.name.unwrap_or_default();
             let source = volume.spec.and_then(|spec| spec.csi).map(|source| source.volume_handle).unwrap_or_default();
             let Some(path) = copepod_volumes::own_volume(&storage.dir, &source) else { return };
-            match copepod_archive::remove_tree(&path) {
+            match storage.delete(&source) {
                 Err(error) => {
                     tracing::warn!(volume = name, path = %path.display(), %error, "files of a volume cannot be removed");
                 }

@@ -1,4 +1,4 @@
-//! Reads a volume for a backup, or writes it from one, at a server's request.
+//! Reads a volume for a backup, writes it from one, or copies it, at a server's request.
 
 use std::{
     io,
@@ -14,12 +14,13 @@ use copepod_archive::{
 };
 use copepod_proto::nodes::TunnelData;
 use futures::{SinkExt, StreamExt};
+use k8s_openapi::api::core::v1::Pod;
 use tokio::{runtime::Handle, sync::mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::PollSender;
 use tonic::Streaming;
 
-use crate::{agent::NodeAgent, streaming::tunnels::TunnelSender};
+use crate::{agent::NodeAgent, pods::container::cgroup_parent, streaming::tunnels::TunnelSender};
 
 /// Messages that have arrived and wait for the disk.
 const QUEUE: usize = 8;
@@ -44,7 +45,7 @@ pub async fn answer(
     let work = tokio::task::spawn_blocking(move || {
         if let Err(error) = carry_out(&agent, &request, &mut link) {
             let (namespace, claim) = (&request.namespace, &request.claim);
-            tracing::warn!(namespace, claim, operation = ?request.operation, %error, "a volume was not transferred");
+            tracing::info!(namespace, claim, operation = ?request.operation, %error, "a volume was not transferred");
             let _ = link.send(&ArchiveRecord::Failed(format!("node {}: {error}", agent.machine.name)));
         }
     });
@@ -64,8 +65,22 @@ pub async fn answer(
 fn carry_out(agent: &NodeAgent, request: &VolumeTransfer, link: &mut VolumeLink) -> io::Result<()> {
     let root = root_of(agent, &request.place)?;
     let greeting = NodeGreeting { node: agent.machine.name.clone() };
+    let storage = &agent.machine.storage;
+    let handle = if let VolumePlace::Local { handle } = &request.place { Some(handle.as_str()) } else { None };
     let options = match &request.operation {
         VolumeOperation::Restore(options) => options,
+        VolumeOperation::Remove => {
+            return storage.delete(handle.unwrap_or_default()).and_then(|()| link.send_document(&greeting));
+        }
+        VolumeOperation::Copy { from, is_volume } => {
+            if storage.is_restoring(&request.namespace, &request.claim) {
+                return Err(io::Error::other("it is being restored"));
+            }
+            let cgroups =
+                || users_of(agent, request).iter().map(|pod| cgroup_parent(&agent.machine.cgroup, pod)).collect();
+            storage.copy((from, handle.unwrap_or_default()), *is_volume, &cgroups)?;
+            return link.send_document(&greeting);
+        }
         VolumeOperation::Save { deduplicates } => {
             root.metadata().map_err(about(root.display()))?;
             link.send_document(&greeting)?;
@@ -79,7 +94,11 @@ fn carry_out(agent: &NodeAgent, request: &VolumeTransfer, link: &mut VolumeLink)
     if options.check {
         return Ok(());
     }
-    let begin = || std::fs::create_dir_all(&root).and_then(|()| TreeExtractor::begin(&root));
+    let begin = || {
+        // Old and new files together may exceed the limit. It is set again when a pod is given the volume.
+        handle.map_or_else(|| std::fs::create_dir_all(&root), |handle| storage.provide(handle, 0))?;
+        TreeExtractor::begin(&root)
+    };
     let extractor = copepod_archive::receive_tree(link, begin)?;
     // A pod that had the volume before the lock was taken may have started meanwhile.
     check_restore(agent, request, &RestoreOptions { n_bytes: 0, ..options.clone() }, &root)?;
@@ -111,7 +130,8 @@ fn root_of(agent: &NodeAgent, place: &VolumePlace) -> io::Result<PathBuf> {
 }
 
 fn check_restore(agent: &NodeAgent, request: &VolumeTransfer, options: &RestoreOptions, root: &Path) -> io::Result<()> {
-    if let Some(pod) = user_of(agent, request).filter(|_| !options.in_use) {
+    if let Some(pod) = users_of(agent, request).first().filter(|_| !options.in_use) {
+        let pod = pod.metadata.name.as_deref().unwrap_or_default();
         let way_out = "stop it first, or say --in-use if it leaves the files alone";
         return Err(io::Error::other(format!("pod {pod} is using it: {way_out}")));
     }
@@ -123,16 +143,22 @@ fn check_restore(agent: &NodeAgent, request: &VolumeTransfer, options: &RestoreO
             return Err(io::Error::other(format!("something is mounted at {}; unmount it first", mount.display())));
         }
     }
-    copepod_archive::check_restore(root, options)
+    // A directory with a limit shows that as the size of its disk.
+    let is_local = matches!(request.place, VolumePlace::Local { .. });
+    copepod_archive::check_restore(root, if is_local { agent.machine.storage.dir() } else { root }, options)
 }
 
-/// A pod of which a container runs, or has run and may run again. One that waits for its volumes is none.
-fn user_of(agent: &NodeAgent, request: &VolumeTransfer) -> Option<String> {
-    agent.workers().values().find_map(|handle| {
-        let view = handle.view.borrow();
-        let is_user = view.pod.namespace == request.namespace
-            && view.runs.values().any(|run| run.running || view.sandbox.is_some())
-            && persistent_volumes::claims(&view.spec).any(|(_, claim, _)| claim == request.claim);
-        is_user.then(|| view.pod.name.clone())
-    })
+/// The pods of which a container runs, or has run and may run again. One that waits for its volumes is none.
+fn users_of(agent: &NodeAgent, request: &VolumeTransfer) -> Vec<Arc<Pod>> {
+    agent
+        .workers()
+        .values()
+        .filter_map(|handle| {
+            let view = handle.view.borrow();
+            let is_user = view.pod.namespace == request.namespace
+                && view.runs.values().any(|run| run.running || view.sandbox.is_some())
+                && persistent_volumes::claims(&view.spec).any(|(_, claim, _)| claim == request.claim);
+            is_user.then(|| view.spec.clone())
+        })
+        .collect()
 }

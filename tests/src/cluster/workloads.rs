@@ -6,6 +6,7 @@ pub(crate) mod compose;
 pub(crate) mod configuration;
 pub(crate) mod daemons;
 pub(crate) mod gateway;
+pub(crate) mod local_class;
 pub(crate) mod ordered_certificates;
 pub(crate) mod pods;
 pub(crate) mod stateful;

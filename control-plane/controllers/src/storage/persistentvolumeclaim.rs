@@ -14,13 +14,18 @@ use copepod_api::{
         storage::v1::StorageClass,
     },
     persistent_volumes,
-    pod::node_affinity::node_name_requirement,
     resource::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES},
 };
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::{Value, json};
 
-use super::claim_users;
+use super::{
+    claim_users,
+    local::{
+        self,
+        clones::{self, CloneProgress},
+    },
+};
 use crate::{Controller, pods, requests};
 
 pub const CONTROLLER: Controller =
@@ -39,7 +44,7 @@ fn all(view: &View) -> Vec<Key> {
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
     let object = &event.object;
     if object.key.resource == PERSISTENT_VOLUME_CLAIMS {
-        return vec![object.key.clone()];
+        return [vec![object.key.clone()], clones::wakes(view, event)].concat();
     }
     if object.key.resource == PODS {
         // The pod may have been the last one that used its claims. It is decoded only if the namespace has claims.
@@ -55,7 +60,7 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
             .ok()
             .and_then(|volume| persistent_volumes::claim_of_volume(&volume)),
         false if object.key.resource == STORAGE_CLASSES => None,
-        false => return Vec::new(),
+        false => return clones::wakes(view, event),
     };
     match holder {
         Some(holder) => vec![holder],
@@ -88,8 +93,16 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     }
     let found = match claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).filter(|name| !name.is_empty()) {
         Some(name) => named(view, &claim, name),
-        None => find_matching_volume(view, &claim)
-            .map_or_else(|| provision(view, &user, &claim), |volume| Ok(BindingStep::Bind(volume))),
+        None => match clones::progress(view, &claim) {
+            Some(CloneProgress::Create(volume)) => {
+                plan.push(*volume);
+                return plan;
+            }
+            Some(CloneProgress::Copying(why)) => Err(pending(EXTERNAL_PROVISIONING, why)),
+            Some(CloneProgress::Failed(why)) => Err(pending("ProvisioningFailed", why)),
+            None => find_matching_volume(view, &claim)
+                .map_or_else(|| provision(view, &claim), |volume| Ok(BindingStep::Bind(volume))),
+        },
     };
     match found {
         Ok(BindingStep::Bind(volume)) => {
@@ -254,11 +267,7 @@ fn class(view: &View, claim: &PersistentVolumeClaim) -> Option<TypedObject<Stora
 }
 
 /// Makes a directory on the node of the claim's first pod, or leaves it to an external provisioner.
-fn provision(
-    view: &View,
-    user: &User,
-    claim: &TypedObject<PersistentVolumeClaim>,
-) -> Result<BindingStep, PendingReason> {
+fn provision(view: &View, claim: &TypedObject<PersistentVolumeClaim>) -> Result<BindingStep, PendingReason> {
     let spec = claim.spec.clone().unwrap_or_default();
     let Some(name) = spec.storage_class_name.filter(|name| !name.is_empty()) else {
         let why = "no persistent volumes available for this claim and no storage class is set";
@@ -279,28 +288,7 @@ fn provision(
         return Err(pending("ProvisioningFailed", why));
     }
     let Some(node) = node else { return Err(pending(WAIT_FOR_FIRST_CONSUMER, FIRST_CONSUMER_MESSAGE)) };
-    let name = format!("pvc-{}", claim.uid());
-    let policy = class.reclaim_policy.as_deref().unwrap_or("Delete");
-    let object = json!({
-        "apiVersion": "v1", "kind": "PersistentVolume",
-        "metadata": {
-            "name": name, "finalizers": [persistent_volumes::FILES_FINALIZER],
-            "annotations": {persistent_volumes::PROVISIONED_BY_ANNOTATION: persistent_volumes::LOCAL_PROVISIONER},
-        },
-        "spec": {
-            "accessModes": modes, "capacity": {"storage": persistent_volumes::requested_size(claim).to_string()}, "claimRef": reference(claim),
-            "csi": {"driver": persistent_volumes::LOCAL_PROVISIONER, "volumeHandle": name}, "mountOptions": class.mount_options,
-            "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchFields": [node_name_requirement(node)]}]}},
-            "persistentVolumeReclaimPolicy": policy, "storageClassName": class.key().name(), "volumeMode": "Filesystem",
-        },
-    });
-    Ok(BindingStep::Provision(Box::new(Request::of::<PersistentVolume>(
-        user,
-        "",
-        &name,
-        "",
-        RequestAction::Create { object },
-    ))))
+    Ok(BindingStep::Provision(Box::new(local::new_volume(view, claim, &class, node, None))))
 }
 
 const FIRST_CONSUMER_MESSAGE: &str = "waiting for first consumer to be created before binding";

@@ -121,6 +121,13 @@ impl VolumeBindingState {
             persistent_volumes::NO_PROVISIONER => VolumeProvisioner::Nobody,
             _ => VolumeProvisioner::Provisioner,
         };
+        // A copy of a local volume is made on the node of its source, whatever pod asks for it.
+        let source = spec.data_source_ref.map(|it| it.kind).or(spec.data_source.map(|it| it.kind));
+        if maker == VolumeProvisioner::Agent
+            && matches!(source.as_deref(), Some("PersistentVolumeClaim" | "VolumeSnapshot"))
+        {
+            return Err(format!("{UNBOUND}: \"{name}\" waits for a copy of its source"));
+        }
         if maker != VolumeProvisioner::Agent && !persistent_volumes::waits_for_pod(&class) {
             return Err(UNBOUND.to_owned());
         }

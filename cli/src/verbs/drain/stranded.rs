@@ -1,0 +1,52 @@
+//! Finds the volumes that no pod can reach any more when nodes are drained.
+
+use copepod_api::{
+    k8s_openapi::api::core::v1::{PersistentVolume, Pod},
+    persistent_volumes,
+};
+use serde_json::Value;
+
+use super::{is_open, named, text};
+use crate::{client::Client, error::CliResult, verbs::items};
+
+/// A warning for each such volume. `pods` are those that are evicted.
+pub async fn warnings(client: &Client, drained: &[String], pods: &[Value]) -> CliResult<Vec<String>> {
+    let (nodes, volumes) = (items(client, "/api/v1/nodes").await?, items(client, "/api/v1/persistentvolumes").await?);
+    Ok(find(&nodes, volumes, drained, pods))
+}
+
+fn find(nodes: &[Value], volumes: Vec<Value>, drained: &[String], pods: &[Value]) -> Vec<String> {
+    let name = |node: &Value| text(&node["metadata"]["name"]).to_owned();
+    let (leaving, others): (Vec<&Value>, Vec<&Value>) = nodes.iter().partition(|node| drained.contains(&name(node)));
+    let evicted = pods.iter();
+    let evicted: Vec<(String, Pod)> =
+        evicted.filter_map(|pod| Some((named(pod), serde_json::from_value(pod.clone()).ok()?))).collect();
+    let stranded = volumes.into_iter().filter_map(|volume| {
+        let volume: PersistentVolume = serde_json::from_value(volume).ok()?;
+        let spec = volume.spec.as_ref().filter(|spec| spec.node_affinity.is_some())?;
+        let claim = persistent_volumes::claim_of_volume(&volume)
+            .filter(|_| volume.status.as_ref().is_some_and(|it| it.phase.as_deref() == Some("Bound")))?;
+        let reaches = |node: &Value| {
+            persistent_volumes::is_reachable(spec, &name(node), |key| node["metadata"]["labels"][key].as_str())
+        };
+        let node = leaving
+            .iter()
+            .find(|node| reaches(node))
+            .filter(|_| !others.iter().any(|other| is_open(other) && reaches(other)))?;
+        let users = evicted.iter().filter(|(_, pod)| {
+            pod.metadata.namespace.as_deref() == Some(claim.namespace())
+                && persistent_volumes::claims(pod).any(|(_, name, _)| name == claim.name())
+        });
+        let users: Vec<&str> = users.map(|(name, _)| name.as_str()).collect();
+        let who = if users.is_empty() {
+            "pods that use it".to_owned()
+        } else {
+            format!("what replaces pod {}", users.join(", "))
+        };
+        let (claim, node) = (format!("{}/{}", claim.namespace(), claim.name()), name(node));
+        Some(format!(
+            "the volume of claim {claim} stays on {node}: {who} cannot start until that node takes pods again"
+        ))
+    });
+    stranded.collect()
+}

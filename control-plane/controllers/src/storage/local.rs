@@ -1,0 +1,84 @@
+//! The local class: its volumes, whether their size is enforced, their clones and their snapshots.
+
+pub mod clones;
+pub mod size_limit;
+pub mod snapshots;
+pub mod tasks;
+
+use copepod_api::{
+    Key, Request, RequestAction, TypedObject, User,
+    k8s_openapi::api::{
+        core::v1::{PersistentVolume, PersistentVolumeClaim},
+        storage::v1::StorageClass,
+    },
+    persistent_volumes::{self, FILES_FINALIZER, LOCAL_PROVISIONER, PROVISIONED_BY_ANNOTATION},
+    pod::node_affinity::node_name_requirement,
+    resource::NODES,
+};
+use copepod_store::View;
+use serde_json::{Value, json};
+
+/// On a node, by its agent: `true` if its disk enforces project quotas.
+const QUOTAS_ANNOTATION: &str = "local.copepod.io/quotas";
+
+/// On a volume: `true` has its node enforce its size.
+const LIMITED_ANNOTATION: &str = "local.copepod.io/limited";
+
+fn user() -> User {
+    User::system("system:controller:persistent-volume-binder")
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+fn has_quotas(view: &View, node: &str) -> bool {
+    view.object(&Key::new(NODES, "", node))
+        .is_some_and(|node| node.meta.annotations.get(QUOTAS_ANNOTATION) == Some("true"))
+}
+
+fn volume_name(claim: &TypedObject<PersistentVolumeClaim>) -> String {
+    format!("pvc-{}", claim.uid())
+}
+
+/// The volume of the local class that a claim is bound to.
+fn bound_volume(view: &View, claim: &PersistentVolumeClaim) -> Option<TypedObject<PersistentVolume>> {
+    let volume = view.get::<PersistentVolume>("", claim.spec.as_ref()?.volume_name.as_deref()?)?;
+    let is_local = persistent_volumes::local(volume.spec.as_ref()?).is_some();
+    (is_local && persistent_volumes::is_bound_to(claim, &volume)).then_some(volume)
+}
+
+/// Creates the volume of a claim on a node. `source` is the directory there that it is to be a copy of.
+pub(super) fn new_volume(
+    view: &View,
+    claim: &TypedObject<PersistentVolumeClaim>,
+    class: &TypedObject<StorageClass>,
+    node: &str,
+    source: Option<&str>,
+) -> Request {
+    let (name, key) = (volume_name(claim), claim.key());
+    let mut annotations = json!({PROVISIONED_BY_ANNOTATION: LOCAL_PROVISIONER});
+    if has_quotas(view, node) && class.object().value()["parameters"]["enforceSize"] != "false" {
+        annotations[LIMITED_ANNOTATION] = json!("true");
+    }
+    if let Some(source) = source {
+        annotations[clones::SOURCE_ANNOTATION] = json!(source);
+    }
+    let object = json!({
+        "apiVersion": "v1", "kind": "PersistentVolume",
+        "metadata": {"name": name, "finalizers": [FILES_FINALIZER], "annotations": annotations},
+        "spec": {
+            "accessModes": claim.spec.as_ref().map(|spec| &spec.access_modes),
+            "capacity": {"storage": persistent_volumes::requested_size(claim).to_string()},
+            "claimRef": {
+                "apiVersion": "v1", "kind": "PersistentVolumeClaim", "namespace": key.namespace(), "name": key.name(),
+                "uid": claim.uid(), "resourceVersion": claim.object().revision.to_string(),
+            },
+            "csi": {"driver": LOCAL_PROVISIONER, "volumeHandle": name}, "mountOptions": class.mount_options,
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchFields": [node_name_requirement(node)]}]}},
+            "persistentVolumeReclaimPolicy": class.reclaim_policy.as_deref().unwrap_or("Delete"),
+            "storageClassName": class.key().name(), "volumeMode": "Filesystem",
+        },
+    });
+    Request::of::<PersistentVolume>(&user(), "", &name, "", RequestAction::Create { object })
+}

@@ -1,0 +1,104 @@
+//! What nodes have to do for clones and snapshots, and what is written when they have answered. The leader carries the
+//! tasks to them (`control-plane/src/leader/local_copies.rs`). Each may be done twice.
+
+use std::sync::Arc;
+
+use copepod_api::{
+    Key, Object, Request, Timestamp,
+    k8s_openapi::api::core::v1::PersistentVolume,
+    persistent_volumes::{self, FILES_FINALIZER},
+    resource::PERSISTENT_VOLUMES,
+    time,
+};
+use copepod_store::View;
+use serde_json::json;
+
+use super::{
+    clones::{CloneSource, ERROR_ANNOTATION, SOURCE_ANNOTATION},
+    snapshots::{self, SNAPSHOT_CONTENTS},
+    user,
+};
+use crate::requests;
+
+#[derive(Clone)]
+pub struct LocalTask {
+    /// The new volume, or the content of the snapshot.
+    pub object: Arc<Object>,
+    pub node: String,
+    /// The directory to make or to remove.
+    pub handle: String,
+    /// The directory to copy; `None` to remove.
+    pub source: Option<String>,
+    /// The claim whose pods write to the source.
+    pub claim: Option<Key>,
+    size: i64,
+}
+
+impl LocalTask {
+    pub fn all(view: &View) -> Vec<LocalTask> {
+        let volumes = view.objects(&PERSISTENT_VOLUMES, None).filter(|volume| !volume.meta.is_terminating());
+        let mut tasks: Vec<LocalTask> = volumes.filter_map(|volume| LocalTask::of_clone(view, volume)).collect();
+        for content in view.objects(&SNAPSHOT_CONTENTS, None).filter(|content| snapshots::is_local(content)) {
+            // A snapshot stays while a clone of it is not filled.
+            let is_needed = |task: &LocalTask| tasks.iter().any(|clone| clone.source.as_ref() == Some(&task.handle));
+            let task = LocalTask::of_content(view, content).filter(|task| task.source.is_some() || !is_needed(task));
+            tasks.extend(task);
+        }
+        tasks
+    }
+
+    fn of_clone(view: &View, volume: &Arc<Object>) -> Option<LocalTask> {
+        let source = volume.meta.annotations.get(SOURCE_ANNOTATION)?;
+        let CloneSource { node, handle, .. } = CloneSource::of(&volume.decoded().ok()?)?;
+        let claim = claim_of(view, source);
+        Some(LocalTask { object: volume.clone(), node, handle, source: Some(source.to_owned()), claim, size: 0 })
+    }
+
+    fn of_content(view: &View, content: &Arc<Object>) -> Option<LocalTask> {
+        let ((node, handle), value) = (snapshots::place(content)?, content.value());
+        let (node, handle) = (node.to_owned(), handle.to_owned());
+        let removal = LocalTask { object: content.clone(), node, handle, source: None, claim: None, size: 0 };
+        if content.meta.is_terminating() {
+            let has_files = content.meta.finalizers().iter().any(|name| name == FILES_FINALIZER);
+            let is_due =
+                has_files && value["spec"]["deletionPolicy"] == "Delete" && !snapshots::has_snapshot(view, content);
+            return is_due.then_some(removal);
+        }
+        let source =
+            value["spec"]["source"]["volumeHandle"].as_str().filter(|_| value["status"]["readyToUse"] != true)?;
+        let size = snapshots::source_volume(view, content).map_or(0, |volume| volume.size.value());
+        Some(LocalTask { source: Some(source.to_owned()), claim: claim_of(view, source), size, ..removal })
+    }
+
+    pub fn makes_volume(&self) -> bool {
+        self.object.key.resource == PERSISTENT_VOLUMES
+    }
+
+    /// Records the node's answer on the object as it is in `view`; `None` if there is nothing new.
+    pub fn finish(&self, view: &View, failure: Option<&str>, now: Timestamp) -> Option<Request> {
+        let object = view.object(&self.object.key).filter(|object| object.meta.uid == self.object.meta.uid)?;
+        let annotate =
+            |annotations| requests::patch(&user(), object, json!({"metadata": {"annotations": annotations}}));
+        match (self.makes_volume(), failure) {
+            (true, None) => Some(annotate(json!({SOURCE_ANNOTATION: null, ERROR_ANNOTATION: null}))),
+            (true, Some(why)) => (object.meta.annotations.get(ERROR_ANNOTATION) != Some(why))
+                .then(|| annotate(json!({ERROR_ANNOTATION: why}))),
+            (false, None) if self.source.is_none() => snapshots::release(object),
+            (false, None) => {
+                let status = json!({
+                    "readyToUse": true, "error": null, "snapshotHandle": format!("{}/{}", self.node, self.handle),
+                    "creationTime": now.as_nanosecond() as i64, "restoreSize": self.size,
+                });
+                Some(snapshots::status_patch(object, status))
+            }
+            (false, Some(why)) => (object.value()["status"]["error"]["message"] != why).then(|| {
+                snapshots::status_patch(object, json!({"error": {"message": why, "time": time::rfc3339(now)}}))
+            }),
+        }
+    }
+}
+
+fn claim_of(view: &View, handle: &str) -> Option<Key> {
+    let is_it = |volume: &PersistentVolume| CloneSource::of(volume).is_some_and(|it| it.handle == handle);
+    persistent_volumes::claim_of_volume(&*view.list::<PersistentVolume>(None).find(|volume| is_it(volume))?)
+}
