@@ -156,6 +156,7 @@ fn users_of(agent: &NodeAgent, request: &VolumeTransfer) -> Vec<Arc<Pod>> {
         .filter_map(|handle| {
             let view = handle.view.borrow();
             let is_user = view.pod.namespace == request.namespace
+                && !view.gone
                 && view.runs.values().any(|run| run.running || view.sandbox.is_some())
                 && persistent_volumes::claims(&view.spec).any(|(_, claim, _)| claim == request.claim);
             is_user.then(|| view.spec.clone())
