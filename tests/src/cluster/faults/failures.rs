@@ -175,7 +175,9 @@ fn an_agent_restarts_under_its_pods() {
     let address = format!("{}:30080", cluster.node_address("n1"));
     cluster.until("it answers", || fetch(&address, "/").is_ok());
     let load = HttpLoad::on(vec![address], "/", 2);
-    kill(Pid::from_raw(cluster.process("n1")), Signal::SIGKILL).expect("it runs");
+    let agent = cluster.process("n1");
+    kill(Pid::from_raw(agent), Signal::SIGKILL).expect("it runs");
+    cluster.until_ended(agent);
     cluster.ok(&["up", "--servers", "1", "--nodes", "1"]);
     cluster.until_ready("hello", 3);
     let (_, failures) = load.end();

@@ -135,7 +135,9 @@ fn pods_go_on_while_the_registry_is_down_and_new_ones_start_when_it_is_back() {
             && seen.contains(&format!("{NAME}/hello:two"))
     });
     // A restarted agent needs no registry for images in the store.
-    kill(Pid::from_raw(cluster.process("n2")), Signal::SIGKILL).expect("it runs");
+    let agent = cluster.process("n2");
+    kill(Pid::from_raw(agent), Signal::SIGKILL).expect("it runs");
+    cluster.until_ended(agent);
     cluster.ok(&["lab", "heal", "n2"]);
     cluster.apply(&deployment("same", "one"));
     cluster.until_ready("same", 1);
