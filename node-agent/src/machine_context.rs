@@ -136,6 +136,13 @@ impl MachineContext {
             .ok()
     }
 
+    /// The volume that a claim is bound to. To ask this prepares nothing, and says nothing of who may use it.
+    pub fn bound_volume(&self, namespace: &str, claim: &str) -> Option<PersistentVolume> {
+        let claim: PersistentVolumeClaim = self.object("persistentvolumeclaims", namespace, claim)?;
+        let volume = self.object("persistentvolumes", "", claim.spec.as_ref()?.volume_name.as_deref()?)?;
+        persistent_volumes::is_bound_to(&claim, &volume).then_some(volume)
+    }
+
     pub fn runtime_class(&self, name: &str) -> Option<RuntimeClass> {
         self.object("runtimeclasses", "", name)
     }
@@ -260,9 +267,7 @@ impl copepod_volumes::VolumeSources for PodSources<'_> {
             let why = "is for one pod at a time (ReadWriteOncePod)";
             return Err(format!("persistentvolumeclaim {claim:?} {why}, and pod {other} has it"));
         }
-        let name = found.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).filter(|name| !name.is_empty());
-        let volume = name.and_then(|name| self.machine.object("persistentvolumes", "", name));
-        let volume = volume.filter(|volume| persistent_volumes::is_bound_to(&found, volume));
+        let volume = self.machine.bound_volume(self.namespace(), claim);
         let volume = volume.ok_or_else(|| format!("persistentvolumeclaim {claim:?} has no volume yet"))?;
         self.machine.storage.admit(&found, &volume).map(|()| volume)
     }

@@ -97,6 +97,11 @@ fn wanted(machine: &MachineContext, pod: &Pod) -> Result<Vec<WantedVolume>, Volu
     };
     let mut all: Vec<WantedVolume> = Vec::new();
     for (volume, claim, read_only) in persistent_volumes::claims(pod) {
+        // Other volumes are prepared on a thread that may block.
+        let spec = machine.bound_volume(&namespace, &claim).and_then(|volume| volume.spec);
+        if spec.is_some_and(|spec| csi::source(&spec).is_none()) {
+            continue;
+        }
         let usage = (volume.to_owned(), read_only);
         if let Some(known) = all.iter_mut().find(|known| known.claim.as_ref() == Some(&claim)) {
             known.uses.push(usage);

@@ -9,18 +9,13 @@ use std::{
 
 use copepod_api::{csi, persistent_volumes};
 use copepod_csi::proto::{NodeGetVolumeStatsResponse, VolumeUsageUnit};
-use copepod_volumes::{PreparedVolumes, VolumeSources, own_volume};
-use k8s_openapi::api::core::v1::Pod;
+use copepod_volumes::own_volume;
 use nix::sys::statvfs::{Statvfs, statvfs};
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
 use super::stats::NodeStatsSnapshot;
-use crate::{
-    agent::NodeAgent,
-    images::image_volumes::ImageVolumePaths,
-    machine_context::{MachineContext, PodSources},
-};
+use crate::{agent::NodeAgent, machine_context::MachineContext};
 
 /// How long statfs may take. On a network file system it may never return.
 const FILES_MAX: Duration = Duration::from_secs(5);
@@ -108,7 +103,9 @@ pub async fn claims(agent: &NodeAgent, scene: &NodeStatsSnapshot) -> Vec<Mounted
     for seen in &scene.pods {
         let claims: Vec<_> = persistent_volumes::claims(&seen.spec).collect();
         for (volume, name, _) in claims {
-            let Some((usage, is_abnormal)) = measure(&agent.machine, &seen.spec, &name).await else { continue };
+            let Some((usage, is_abnormal)) = measure(&agent.machine, &seen.pod.namespace, &name).await else {
+                continue;
+            };
             let (uid, namespace) = (seen.pod.uid.clone(), seen.pod.namespace.clone());
             found.push(MountedClaim { uid, volume: volume.to_owned(), namespace, name, usage, is_abnormal });
         }
@@ -116,10 +113,8 @@ pub async fn claims(agent: &NodeAgent, scene: &NodeStatsSnapshot) -> Vec<Mounted
     found
 }
 
-async fn measure(machine: &MachineContext, pod: &Pod, claim: &str) -> Option<(FileSystemUsage, bool)> {
-    let sources =
-        PodSources { machine, pod, pod_ips: &[], images: &ImageVolumePaths::new(), volumes: &PreparedVolumes::new() };
-    let spec = sources.persistent_volume(claim).ok()?.spec?;
+async fn measure(machine: &MachineContext, namespace: &str, claim: &str) -> Option<(FileSystemUsage, bool)> {
+    let spec = machine.bound_volume(namespace, claim)?.spec?;
     if let Some(source) = csi::source(&spec) {
         let stats = machine.csi.stats.get(&csi::CsiVolumeId::of(&source))?;
         return Some((FileSystemUsage::of_driver(&stats), stats.volume_condition.is_some_and(|it| it.abnormal)));

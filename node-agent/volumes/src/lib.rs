@@ -65,7 +65,8 @@ pub trait VolumeSources {
     /// True if no server that issues tokens has been reachable for a while. A token would be useless then, and a pod
     /// that was here before starts without one.
     fn is_token_issuer_unreachable(&self) -> bool;
-    /// The volume that a claim of the pod's namespace is bound to, or why there is none yet.
+    /// The volume that a claim of the pod's namespace is bound to, or why the pod cannot have it now. It may make
+    /// the directory of a local volume, and wait for a copy of it.
     fn persistent_volume(&self, claim: &str) -> Result<PersistentVolume, String>;
     /// The directory of the image that an image volume shows.
     fn image(&self, volume: &str) -> Option<PathBuf>;
