@@ -27,6 +27,12 @@ pub const PROVISIONED_BY_ANNOTATION: &str = "pv.kubernetes.io/provisioned-by";
 /// The annotation of a claim with the node of its first pod. The scheduler sets it (KEP-490).
 pub const SELECTED_NODE_ANNOTATION: &str = "volume.kubernetes.io/selected-node";
 
+/// On a node, by its agent: `true` if its disk enforces project quotas.
+pub const QUOTAS_ANNOTATION: &str = "local.copepod.io/quotas";
+
+/// On a local volume: `true` has its node enforce its size.
+pub const LIMITED_ANNOTATION: &str = "local.copepod.io/limited";
+
 /// Keeps a claim while a pod uses it.
 pub const PVC_PROTECTION_FINALIZER: &str = "kubernetes.io/pvc-protection";
 

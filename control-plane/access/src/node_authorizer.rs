@@ -9,7 +9,8 @@
 use std::sync::{Arc, LazyLock};
 
 use copepod_api::{
-    Key, Object, Resource, User,
+    Key, Object, User,
+    csi::VOLUME_ATTACHMENTS,
     k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim},
     node::restriction::is_mirror_pod,
     persistent_volumes,
@@ -24,8 +25,6 @@ use crate::{AccessRequest, PolicyRule, RequestAttributes, default_roles};
 const GROUP: &str = "system:nodes";
 const USER: &str = "system:node:";
 const LEASES_NAMESPACE: &str = "kube-node-lease";
-
-const ATTACHMENTS: Resource = Resource::known("storage.k8s.io", "volumeattachments");
 
 const READ_VERBS: &[&str] = &["get", "list", "watch"];
 const OWNER_VERBS: &[&str] = &["create", "delete", "get", "patch", "update"];
@@ -177,6 +176,6 @@ fn needs_image(view: &View, node: &str, wish: &RequestAttributes<'_>) -> bool {
 }
 
 fn attaches(view: &View, node: &str, name: &str) -> bool {
-    let attachment = view.object(&Key::new(ATTACHMENTS, "", name));
+    let attachment = view.object(&Key::new(VOLUME_ATTACHMENTS, "", name));
     attachment.is_some_and(|attachment| spec(attachment)["nodeName"] == node)
 }

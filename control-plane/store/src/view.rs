@@ -4,10 +4,10 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use copepod_api::{
     ClusterNetwork, Key, NamespacedName, Object, Resource, Revision, StringMap, Timestamp, TypedObject, TypedResource,
-    resource::PODS, selector::LabelSelector,
+    persistent_volumes, resource::PODS, selector::LabelSelector,
 };
 use imbl::{OrdMap, OrdSet};
-use k8s_openapi::api::core::v1::ConfigMap;
+use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim};
 
 use crate::{
     collection::Collection,
@@ -193,6 +193,13 @@ impl View {
         set: &str,
     ) -> impl Iterator<Item = (&'a StringMap, ManagedPodState, usize)> + use<'a> {
         self.inner.tallies.of(set)
+    }
+
+    /// The volume that a claim is bound to: each names the other.
+    pub fn bound_volume(&self, namespace: &str, claim: &str) -> Option<TypedObject<PersistentVolume>> {
+        let claim = self.get::<PersistentVolumeClaim>(namespace, claim)?;
+        let volume = self.get::<PersistentVolume>("", claim.spec.as_ref()?.volume_name.as_deref()?)?;
+        persistent_volumes::is_bound_to(&claim, &volume).then_some(volume)
     }
 
     /// The network settings of the cluster. Clusters that were created before the settings existed have the defaults.

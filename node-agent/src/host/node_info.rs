@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, fs, net::IpAddr, path::Path};
 
 use copepod_api::{
     node::restriction::{label_command, may_node_set_label},
+    persistent_volumes::QUOTAS_ANNOTATION,
     pushed_images::KEEPS_IMAGES,
     quantity::Quantity,
 };
@@ -12,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::{
     config::{AgentConfig, RuntimeChoice},
-    pods::local_volumes::{QUOTAS_ANNOTATION, quota},
+    pods::local_volumes::quota,
 };
 
 /// The version of Kubernetes whose API this node implements.

@@ -13,16 +13,10 @@ use std::{
     sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
 };
 
-use copepod_api::persistent_volumes;
+use copepod_api::persistent_volumes::{self, LIMITED_ANNOTATION};
 use copepod_archive::{AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST, is_vacant};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use tokio::sync::Notify;
-
-/// On the node: whether its disk enforces project quotas.
-pub const QUOTAS_ANNOTATION: &str = "local.copepod.io/quotas";
-
-/// On a volume: its size is to be enforced.
-const LIMITED_ANNOTATION: &str = "local.copepod.io/limited";
 
 /// Directories by their names.
 #[derive(Default)]

@@ -67,7 +67,7 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
         return if is_placed && may_attach(view) { not_attached_for(view, object) } else { Vec::new() };
     }
     if *resource == PERSISTENT_VOLUME_CLAIMS {
-        let volume = claim_users::bound_volume(view, object.key.namespace(), object.key.name());
+        let volume = view.bound_volume(object.key.namespace(), object.key.name());
         return volume.filter(|it| attachable(view, it).is_some()).map(|it| it.key().clone()).into_iter().collect();
     }
     if *resource == VOLUME_ATTACHMENTS {
@@ -90,7 +90,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     let (Some(id), Some(claim)) = (attachable(view, &volume), persistent_volumes::claim_of_volume(&volume)) else {
         return plan;
     };
-    if claim_users::bound_volume(view, claim.namespace(), claim.name()).is_none_or(|bound| bound.key() != key) {
+    if view.bound_volume(claim.namespace(), claim.name()).is_none_or(|bound| bound.key() != key) {
         return plan;
     }
     let user = User::system(USER);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use copepod_api::{
     Object, TypedObject,
-    k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod},
+    k8s_openapi::api::core::v1::{PersistentVolume, Pod},
     persistent_volumes,
     resource::PODS,
 };
@@ -29,11 +29,5 @@ pub fn pods_of<'v>(view: &'v View, namespace: &'v str, claim: &'v str) -> impl I
 /// The volumes that a pod's claims are bound to; none once it has ended.
 pub fn volumes_of(view: &View, pod: &Object) -> Vec<TypedObject<PersistentVolume>> {
     let claims = if pods::has_ended(pod) { Vec::new() } else { claims_if_named(pod, "\"claimName\"") };
-    claims.iter().filter_map(|claim| bound_volume(view, pod.key.namespace(), claim)).collect()
-}
-
-pub fn bound_volume(view: &View, namespace: &str, claim: &str) -> Option<TypedObject<PersistentVolume>> {
-    let claim = view.get::<PersistentVolumeClaim>(namespace, claim)?;
-    let volume = view.get::<PersistentVolume>("", claim.spec.as_ref()?.volume_name.as_deref()?)?;
-    persistent_volumes::is_bound_to(&claim, &volume).then_some(volume)
+    claims.iter().filter_map(|claim| view.bound_volume(pod.key.namespace(), claim)).collect()
 }

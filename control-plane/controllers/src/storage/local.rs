@@ -11,18 +11,14 @@ use copepod_api::{
         core::v1::{PersistentVolume, PersistentVolumeClaim},
         storage::v1::StorageClass,
     },
-    persistent_volumes::{self, FILES_FINALIZER, LOCAL_PROVISIONER, PROVISIONED_BY_ANNOTATION},
+    persistent_volumes::{
+        self, FILES_FINALIZER, LIMITED_ANNOTATION, LOCAL_PROVISIONER, PROVISIONED_BY_ANNOTATION, QUOTAS_ANNOTATION,
+    },
     pod::node_affinity::node_name_requirement,
     resource::NODES,
 };
 use copepod_store::View;
 use serde_json::{Value, json};
-
-/// On a node, by its agent: `true` if its disk enforces project quotas.
-const QUOTAS_ANNOTATION: &str = "local.copepod.io/quotas";
-
-/// On a volume: `true` has its node enforce its size.
-const LIMITED_ANNOTATION: &str = "local.copepod.io/limited";
 
 fn user() -> User {
     User::system("system:controller:persistent-volume-binder")
@@ -39,13 +35,6 @@ fn has_quotas(view: &View, node: &str) -> bool {
 
 fn volume_name(claim: &TypedObject<PersistentVolumeClaim>) -> String {
     format!("pvc-{}", claim.uid())
-}
-
-/// The volume of the local class that a claim is bound to.
-fn bound_volume(view: &View, claim: &PersistentVolumeClaim) -> Option<TypedObject<PersistentVolume>> {
-    let volume = view.get::<PersistentVolume>("", claim.spec.as_ref()?.volume_name.as_deref()?)?;
-    let is_local = persistent_volumes::local(volume.spec.as_ref()?).is_some();
-    (is_local && persistent_volumes::is_bound_to(claim, &volume)).then_some(volume)
 }
 
 /// Creates the volume of a claim on a node. `source` is the directory there that it is to be a copy of.

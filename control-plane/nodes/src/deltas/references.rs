@@ -4,11 +4,11 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use copepod_api::{
-    Key, Object, TypedObject,
+    Key, Object,
     config_copies::{COPY_OF, ConfigPins, in_environment, in_volume},
     csi::{self, CSI_DRIVERS, CsiVolumeId},
     k8s_openapi::api::{
-        core::v1::{Container, PersistentVolume, PersistentVolumeClaim, Pod},
+        core::v1::{Container, PersistentVolumeClaim, Pod},
         storage::v1::CSIDriver,
     },
     node::restriction::{MIRROR_POD_ANNOTATION, is_mirror_pod},
@@ -55,7 +55,7 @@ fn storage(namespace: &str, pod: &Pod, view: &View) -> Vec<Key> {
     let Some(spec) = &pod.spec else { return Vec::new() };
     let mut keys = Vec::new();
     for (_, claim, _) in persistent_volumes::claims(pod) {
-        let volume = bound_volume(namespace, &claim, view);
+        let volume = view.bound_volume(namespace, &claim);
         keys.push(Key::new(PERSISTENT_VOLUME_CLAIMS, namespace, claim));
         keys.extend(volume.as_ref().map(|volume| volume.key().clone()));
         let Some(source) = volume.as_ref().and_then(|volume| csi::source(volume.spec.as_ref()?)) else { continue };
@@ -68,13 +68,6 @@ fn storage(namespace: &str, pod: &Pod, view: &View) -> Vec<Key> {
         keys.extend(csi::node_secrets(&source));
     }
     keys
-}
-
-/// The volume that a claim is bound to.
-fn bound_volume(namespace: &str, claim: &str, view: &View) -> Option<TypedObject<PersistentVolume>> {
-    let claim = view.get::<PersistentVolumeClaim>(namespace, claim)?;
-    let volume = view.get::<PersistentVolume>("", claim.spec.as_ref()?.volume_name.as_deref()?)?;
-    persistent_volumes::is_bound_to(&claim, &volume).then_some(volume)
 }
 
 /// The volume that a claim names, whether or not it is bound to it.

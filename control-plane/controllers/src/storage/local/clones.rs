@@ -15,7 +15,7 @@ use copepod_api::{
 use copepod_store::{View, WatchEvent};
 use serde_json::Value;
 
-use super::{bound_volume, new_volume, snapshots, text, volume_name};
+use super::{new_volume, snapshots, text, volume_name};
 
 /// On a volume, until it is filled: the directory of its node to copy, and why that has failed.
 pub(super) const SOURCE_ANNOTATION: &str = "local.copepod.io/source";
@@ -90,7 +90,7 @@ pub fn progress(view: &View, claim: &TypedObject<PersistentVolumeClaim>) -> Opti
 
 fn claim_as_source(view: &View, namespace: &str, name: &str) -> Option<CloneSource> {
     let claim = view.get::<PersistentVolumeClaim>(namespace, name).filter(|claim| !claim.meta().is_terminating())?;
-    CloneSource::of(&*bound_volume(view, &claim)?)
+    CloneSource::of(&*view.bound_volume(claim.key().namespace(), claim.key().name())?)
 }
 
 impl CloneSource {

@@ -3,14 +3,14 @@
 use copepod_api::{
     Key, Plan, Timestamp,
     k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim},
-    persistent_volumes,
+    persistent_volumes::{self, LIMITED_ANNOTATION, QUOTAS_ANNOTATION},
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES},
     time,
 };
 use copepod_store::{View, WatchEvent};
 use serde_json::json;
 
-use super::{LIMITED_ANNOTATION, QUOTAS_ANNOTATION, bound_volume, has_quotas, user};
+use super::{has_quotas, user};
 use crate::{Controller, requests};
 
 pub const CONTROLLER: Controller =
@@ -41,7 +41,7 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
 fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
     let Some(claim) = view.get::<PersistentVolumeClaim>(key.namespace(), key.name()) else { return plan };
-    let Some(volume) = bound_volume(view, &claim) else { return plan };
+    let Some(volume) = view.bound_volume(key.namespace(), key.name()) else { return plan };
     let Some((node, _)) = volume.spec.as_ref().and_then(persistent_volumes::local) else { return plan };
     let (status, reason, message) = match (has_quotas(view, node), volume.meta().annotations.get(LIMITED_ANNOTATION)) {
         (true, Some("true")) => ("True", "ProjectQuota", "writes beyond its size fail".to_owned()),

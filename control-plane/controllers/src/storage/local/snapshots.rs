@@ -16,7 +16,7 @@ use copepod_api::{
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::{Value, json};
 
-use super::{bound_volume, clones::CloneSource, text, user};
+use super::{clones::CloneSource, text, user};
 use crate::{Controller, requests};
 
 pub const CONTROLLER: Controller =
@@ -131,7 +131,9 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
 
 fn create_content(plan: &mut Plan, view: &View, snapshot: &Arc<Object>) {
     let claim = view.get::<PersistentVolumeClaim>(snapshot.key.namespace(), source_claim(snapshot));
-    let Some(source) = claim.and_then(|claim| CloneSource::of(&*bound_volume(view, &claim)?)) else {
+    let Some(source) =
+        claim.and_then(|claim| CloneSource::of(&*view.bound_volume(claim.key().namespace(), claim.key().name())?))
+    else {
         return plan.because("it is not of a claim with a local volume; other drivers need their snapshot controller");
     };
     let mut fail = |message: String| {
