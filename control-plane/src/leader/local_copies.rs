@@ -5,7 +5,10 @@ use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
 
 use copepod_api::{Key, Timestamp, resource::PERSISTENT_VOLUMES};
 use copepod_archive::{NodeGreeting, VolumeLink, VolumeOperation, VolumePlace, VolumeTransfer};
-use copepod_controllers::storage::local::{snapshots::SNAPSHOT_CONTENTS, tasks::LocalTask};
+use copepod_controllers::storage::local::{
+    snapshots::{SNAPSHOT_CONTENTS, SNAPSHOTS},
+    tasks::LocalTask,
+};
 use copepod_store::ClusterStore;
 use futures::{StreamExt, stream::FuturesUnordered};
 use tokio::{runtime::Handle, sync::Semaphore};
@@ -25,7 +28,7 @@ pub async fn run(backups: Arc<ClusterBackups>) {
     let turns = Arc::new(Semaphore::new(COPIES_AT_ONCE));
     loop {
         let view = backups.store.view();
-        let [mut volumes, mut contents] = [PERSISTENT_VOLUMES, SNAPSHOT_CONTENTS]
+        let [mut volumes, mut contents, mut snapshots] = [PERSISTENT_VOLUMES, SNAPSHOT_CONTENTS, SNAPSHOTS]
             .map(|resource| backups.store.watch(Some(resource), view.revision()));
         for task in LocalTask::all(&view).into_iter().filter(|task| busy.insert(task.object.key.clone())) {
             under_way.push(carry_out(backups.clone(), turns.clone(), task));
@@ -35,8 +38,7 @@ pub async fn run(backups: Arc<ClusterBackups>) {
             Some(key) = under_way.next(), if !under_way.is_empty() => drop(busy.take(&key)),
             _ = volumes.next() => (),
             _ = contents.next() => (),
-            // A content whose snapshot goes has no event of its own.
-            () = tokio::time::sleep(RETRY), if backups.store.view().count(&SNAPSHOT_CONTENTS) > 0 => (),
+            _ = snapshots.next() => (),
         }
     }
 }

@@ -23,7 +23,7 @@ pub const CONTROLLER: Controller =
     Controller { name: "local-snapshot-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
 
 pub(super) const GROUP: &str = "snapshot.storage.k8s.io";
-pub(super) const SNAPSHOTS: Resource = Resource::known(GROUP, "volumesnapshots");
+pub const SNAPSHOTS: Resource = Resource::known(GROUP, "volumesnapshots");
 pub const SNAPSHOT_CONTENTS: Resource = Resource::known(GROUP, "volumesnapshotcontents");
 const CLASSES: Resource = Resource::known(GROUP, "volumesnapshotclasses");
 
