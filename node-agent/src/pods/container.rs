@@ -1,33 +1,36 @@
 //! Builds the spec of a container for the runtime, from the pod's spec and the image.
 
+mod resources;
+mod user;
+
 use std::{
     collections::BTreeMap,
-    io::Read,
     path::{Path, PathBuf},
 };
 
 use copepod_api::quantity::Quantity;
 use copepod_devices::DeviceRunOptions;
 use copepod_pods::{
-    ContainerTermination, QosClass, RunSetup,
+    ContainerTermination, RunSetup,
     env::{ContainerEnv, expand, expand_all, resolve},
     qos::amount,
     spec,
 };
 use copepod_volumes::PreparedVolumes;
 use k8s_openapi::api::core::v1::{
-    Container, ContainerUser, LinuxContainerUser, Pod, PodSecurityContext, ResourceRequirements, SecurityContext,
-    VolumeMount, VolumeMountStatus,
-};
-use nix::{
-    fcntl::{OFlag, OpenHow, ResolveFlag, open, openat2},
-    sys::stat::Mode,
+    Container, ContainerUser, LinuxContainerUser, Pod, PodSecurityContext, SecurityContext, VolumeMount,
+    VolumeMountStatus,
 };
 
+pub use self::resources::{cgroup_parent, pod_resources, resources};
+use self::{
+    resources::huge_pages,
+    user::{requested_user, user},
+};
 use crate::{
     backends::interfaces::{
-        Capabilities, ContainerImageConfig, ContainerSpec, DeviceFile, Exit, Mount, PodRef, Propagation, Resources,
-        Seccomp, UserAsked, UserIds,
+        Capabilities, ContainerImageConfig, ContainerSpec, DeviceFile, Exit, Mount, PodRef, Propagation, Seccomp,
+        UserIds,
     },
     container_logs::directories,
     host::node_info,
@@ -40,9 +43,6 @@ use crate::{
 pub const START_ERROR_EXIT: i32 = 128;
 
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-
-/// Files with users are small. A huge one would be an attack.
-const USERS_MAX_BYTES: u64 = 1 << 20;
 
 /// What a container's spec in the runtime depends on besides its spec in the pod.
 pub struct ContainerContext<'a> {
@@ -302,234 +302,8 @@ fn add(mounts: &mut Vec<Mount>, source: PathBuf, target: &str, read_only: bool) 
     }
 }
 
-/// The user of the container, and its home directory.
-fn user(
-    rootfs: &Path,
-    image: &ContainerImageConfig,
-    security: &SecurityContext,
-    pod_security: &PodSecurityContext,
-) -> Result<(UserIds, String), String> {
-    let said = security.run_as_user.or(pod_security.run_as_user);
-    let (name, group) =
-        image.user.split_once(':').map_or((image.user.as_str(), None), |(user, group)| (user, Some(group)));
-    let name = match said {
-        Some(user) => number("runAsUser", user)?.to_string(),
-        None if name.is_empty() => "0".to_owned(),
-        None => name.to_owned(),
-    };
-    let passwd = read_inside(rootfs, "etc/passwd");
-    let groups_file = read_inside(rootfs, "etc/group");
-    let known = entries(&passwd).find(|entry| entry[0] == name || entry.get(2) == Some(&name.as_str()));
-    let field = |index: usize| known.as_ref().and_then(|entry| entry.get(index)).and_then(|id| id.parse::<u32>().ok());
-    let uid = match name.parse::<u32>() {
-        Ok(uid) => uid,
-        Err(_) => {
-            field(2).ok_or_else(|| format!("the image's user {name:?} is not in its /etc/passwd: use runAsUser"))?
-        }
-    };
-    let gid = match (security.run_as_group.or(pod_security.run_as_group), group) {
-        (Some(group), _) => number("runAsGroup", group)?,
-        (None, Some(group)) if said.is_none() && !group.is_empty() => match group.parse::<u32>() {
-            Ok(gid) => gid,
-            Err(_) => entries(&groups_file)
-                .find(|entry| entry[0] == group)
-                .and_then(|entry| entry.get(2).and_then(|id| id.parse().ok()))
-                .ok_or_else(|| format!("the image's group {group:?} is not in its /etc/group: use runAsGroup"))?,
-        },
-        _ => field(3).unwrap_or(0),
-    };
-    if security.run_as_non_root.or(pod_security.run_as_non_root) == Some(true) && uid == 0 {
-        return Err(RUNS_AS_ROOT.into());
-    }
-    let mut groups = Vec::new();
-    if pod_security.supplemental_groups_policy.as_deref() != Some("Strict")
-        && let Some(known) = &known
-    {
-        let member = |entry: &Vec<&str>| entry.get(3).is_some_and(|members| members.split(',').any(|m| m == known[0]));
-        groups.extend(entries(&groups_file).filter(member).filter_map(|entry| entry.get(2)?.parse::<u32>().ok()));
-    }
-    groups.extend(groups_said(pod_security)?);
-    // Otherwise a setgid program would rid the user of this group, and of what is denied to it (CVE-2023-25173).
-    groups.push(gid);
-    groups.sort_unstable();
-    groups.dedup();
-    let home = known.as_ref().and_then(|entry| entry.get(5)).filter(|home| !home.is_empty()).unwrap_or(&"/");
-    Ok((UserIds { uid, gid, groups }, (*home).to_owned()))
-}
-
-/// The requested user, for a runtime that has the image's files and resolves it itself.
-fn requested_user(
-    image: &ContainerImageConfig,
-    security: &SecurityContext,
-    pod_security: &PodSecurityContext,
-) -> Result<UserAsked, String> {
-    let said = security.run_as_user.or(pod_security.run_as_user);
-    let of_image = image.user.split(':').next().unwrap_or_default();
-    if security.run_as_non_root.or(pod_security.run_as_non_root) == Some(true) {
-        let is_root = match said {
-            Some(user) => user == 0,
-            None => ["", "root"].contains(&of_image) || of_image.parse() == Ok(0),
-        };
-        if is_root {
-            return Err(RUNS_AS_ROOT.into());
-        }
-        if said.is_none() && of_image.parse::<u32>().is_err() {
-            return Err(format!(
-                "container has runAsNonRoot and image has non-numeric user ({of_image}), cannot verify user is non-root: set runAsUser"
-            ));
-        }
-    }
-    let group = match security.run_as_group.or(pod_security.run_as_group) {
-        Some(group) => Some(number("runAsGroup", group)?),
-        None => None,
-    };
-    let user = match said {
-        Some(user) => Some(number("runAsUser", user)?.to_string()),
-        // CRI has no group without a user.
-        None if group.is_some() => Some(if of_image.is_empty() { "0" } else { of_image }.to_owned()),
-        None => None,
-    };
-    Ok(UserAsked {
-        user,
-        group,
-        groups: groups_said(pod_security)?,
-        is_strict: pod_security.supplemental_groups_policy.as_deref() == Some("Strict"),
-    })
-}
-
-const RUNS_AS_ROOT: &str = "container has runAsNonRoot and image will run as root: set runAsUser, or use another image";
-
-fn number(name: &str, value: i64) -> Result<u32, String> {
-    u32::try_from(value).map_err(|_| format!("{name} {value} is not a user or group: it must be 0 to {}", u32::MAX))
-}
-
-fn groups_said(pod_security: &PodSecurityContext) -> Result<Vec<u32>, String> {
-    let said = pod_security.supplemental_groups.iter().flatten().chain(&pod_security.fs_group);
-    said.map(|group| number("supplementalGroups", *group)).collect()
-}
-
 pub fn is_privileged(wanted: &Container) -> bool {
     wanted.security_context.as_ref().and_then(|security| security.privileged) == Some(true)
-}
-
-fn entries(text: &str) -> impl Iterator<Item = Vec<&str>> {
-    text.lines().map(|line| line.split(':').collect::<Vec<_>>()).filter(|entry| entry.len() > 2)
-}
-
-/// Reads a small file of an image. Its links are resolved as if the image were the root of the machine.
-fn read_inside(rootfs: &Path, path: &str) -> String {
-    let read = || -> Option<String> {
-        let root = open(rootfs, OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty()).ok()?;
-        // Non-blocking, because an image may have a pipe at this path.
-        let flags = OFlag::O_RDONLY | OFlag::O_CLOEXEC | OFlag::O_NONBLOCK;
-        let how = OpenHow::new().flags(flags).resolve(ResolveFlag::RESOLVE_IN_ROOT);
-        let file = std::fs::File::from(openat2(&root, path, how).ok()?);
-        let mut text = String::new();
-        file.take(USERS_MAX_BYTES).read_to_string(&mut text).ok()?;
-        Some(text)
-    };
-    read().unwrap_or_default()
-}
-
-/// The cgroup of a pod: `/copepod/<node>/<qos>/pod<uid>`.
-pub fn cgroup_parent(node: &str, pod: &Pod) -> String {
-    let class = QosClass::of(pod).name().to_lowercase();
-    format!("/copepod/{node}/{class}/pod{}", pod.metadata.uid.as_deref().unwrap_or_default())
-}
-
-/// The resources of a container. Without a limit of its own it gets that of its pod, because programs look for theirs.
-pub fn resources(machine: &MachineContext, pod: &Pod, wanted: &Container) -> Resources {
-    let own = wanted.resources.as_ref();
-    let limit = |name: &str| amount(own, true, name).or_else(|| amount(whole(pod), true, name));
-    let memory_bytes = machine.allocatable.get("memory").map_or(0, Quantity::value);
-    Resources {
-        cpu_shares: Some(shares(requested(own, "cpu"))),
-        cpu_quota: limit("cpu").map(quota),
-        memory_limit_bytes: limit("memory").map(|quantity| quantity.value()),
-        oom_score_adj: Some(oom_score(pod, wanted, memory_bytes)),
-    }
-}
-
-/// The limits of huge pages, for all sizes that the machine has reserved. They are zero for a container that requests
-/// none.
-fn huge_pages(allocatable: &BTreeMap<String, Quantity>, wanted: &Container) -> BTreeMap<u64, u64> {
-    let bytes = |quantity: Quantity| quantity.value().max(0).unsigned_abs();
-    let there = allocatable.iter().filter(|(_, there)| !there.is_zero()).filter_map(|(name, _)| {
-        let size = Quantity::parse(name.strip_prefix(node_info::HUGE_PAGES)?).ok()?;
-        Some((bytes(size), amount(wanted.resources.as_ref(), true, name).map_or(0, bytes)))
-    });
-    there.collect()
-}
-
-/// The resources of the pod as a whole: its own, or the sum over its containers if each of them has a limit. The
-/// overhead of its RuntimeClass comes on top.
-pub fn pod_resources(pod: &Pod) -> Resources {
-    let add = |amounts: Vec<Quantity>| amounts.into_iter().sum::<Quantity>();
-    let with_overhead = |name: &str, own: Quantity| {
-        let overhead = pod.spec.as_ref().and_then(|spec| spec.overhead.as_ref()?.get(name));
-        add(vec![own, overhead.and_then(|overhead| Quantity::parse(&overhead.0).ok()).unwrap_or_default()])
-    };
-    let limit = |name: &str| {
-        // With init containers there is no sum, because they may use more than the regular containers. Each has its own
-        // limit.
-        let containers = spec::containers(pod).iter().filter(|_| spec::init_containers(pod).is_empty());
-        let limits: Vec<_> = containers.map(|one| amount(one.resources.as_ref(), true, name)).collect();
-        let all: Option<Vec<Quantity>> = limits.into_iter().collect();
-        let limit = amount(whole(pod), true, name).or_else(|| all.filter(|all| !all.is_empty()).map(add));
-        limit.map(|limit| with_overhead(name, limit))
-    };
-    let sidecars = spec::init_containers(pod).iter().filter(|container| spec::is_sidecar(container));
-    let running = spec::containers(pod).iter().chain(sidecars);
-    let requests = running.filter_map(|one| requested(one.resources.as_ref(), "cpu")).collect();
-    let request = requested(whole(pod), "cpu").unwrap_or_else(|| add(requests));
-    Resources {
-        cpu_shares: Some(shares(Some(with_overhead("cpu", request)))),
-        cpu_quota: limit("cpu").map(quota),
-        memory_limit_bytes: limit("memory").map(|quantity| quantity.value()),
-        oom_score_adj: None,
-    }
-}
-
-/// The pod's own `resources`.
-fn whole(pod: &Pod) -> Option<&ResourceRequirements> {
-    pod.spec.as_ref()?.resources.as_ref()
-}
-
-/// The request, which is equal to the limit if only that is set.
-fn requested(resources: Option<&ResourceRequirements>, name: &str) -> Option<Quantity> {
-    amount(resources, false, name).or_else(|| amount(resources, true, name))
-}
-
-/// A whole CPU is 1024 shares, and the kernel's minimum is 2.
-fn shares(cpu: Option<Quantity>) -> u64 {
-    let milli = cpu.map_or(0, |cpu| cpu.milli()).max(0).unsigned_abs();
-    (milli.saturating_mul(1024) / 1000).clamp(2, 262_144)
-}
-
-/// Per period of 100 ms. The kernel's minimum is one millisecond.
-fn quota(cpu: Quantity) -> i64 {
-    cpu.milli().saturating_mul(100).max(1000)
-}
-
-/// The OOM score adjustment, calculated as in Kubernetes: the kernel kills processes with a high score first.
-fn oom_score(pod: &Pod, wanted: &Container, machine_bytes: i64) -> i32 {
-    const PROTECTED: i32 = -997;
-    if pod.spec.as_ref().and_then(|spec| spec.priority_class_name.as_deref()) == Some("system-node-critical") {
-        return PROTECTED;
-    }
-    let request = |one: &Container| requested(one.resources.as_ref(), "memory").map_or(0, |bytes| bytes.value());
-    // A sidecar is not killed before all of the containers that it serves.
-    let is_sidecar = spec::init_containers(pod).iter().any(|init| init.name == wanted.name && spec::is_sidecar(init));
-    let served = spec::containers(pod).iter().filter(|_| is_sidecar).map(request).min();
-    let request_bytes = request(wanted).max(served.unwrap_or(0));
-    match QosClass::of(pod) {
-        QosClass::Guaranteed => PROTECTED,
-        QosClass::BestEffort => 1000,
-        QosClass::Burstable => {
-            let used = if machine_bytes > 0 { 1000 * request_bytes.min(machine_bytes) / machine_bytes } else { 0 };
-            i32::try_from(1000 - used).unwrap_or(1000).clamp(3, 999)
-        }
-    }
 }
 
 pub fn ended(id: &str, exit: &Exit, message: String) -> ContainerTermination {
@@ -559,71 +333,6 @@ pub fn out_of_memory(wanted: Option<&Container>, name: &str) -> String {
 mod tests {
     use super::*;
     use serde_json::json;
-
-    fn who(image_user: &str, security: serde_json::Value, pod: serde_json::Value) -> Result<String, String> {
-        let root = tempfile::tempdir().unwrap();
-        std::fs::create_dir(root.path().join("etc")).unwrap();
-        std::fs::write(root.path().join("etc/passwd"), "root:x:0:0:root:/root:/bin/sh\nweb:x:33:34::/var/web:\n")
-            .unwrap();
-        std::fs::write(root.path().join("etc/group"), "root:x:0:\nwww:x:34:\nlogs:x:99:web,x\n").unwrap();
-        let image = ContainerImageConfig { user: image_user.into(), ..ContainerImageConfig::default() };
-        let security = serde_json::from_value(security).unwrap();
-        let (user, home) = user(root.path(), &image, &security, &serde_json::from_value(pod).unwrap())?;
-        Ok(format!("{}:{} {:?} {home}", user.uid, user.gid, user.groups))
-    }
-
-    #[test]
-    fn users_come_from_the_spec_or_the_image() {
-        let cases = [
-            ("", json!({}), json!({}), Ok("0:0 [0] /root")),
-            ("web", json!({}), json!({}), Ok("33:34 [34, 99] /var/web")),
-            ("web", json!({}), json!({"supplementalGroupsPolicy": "Strict"}), Ok("33:34 [34] /var/web")),
-            ("web:www", json!({}), json!({}), Ok("33:34 [34, 99] /var/web")),
-            ("33:7", json!({}), json!({}), Ok("33:7 [7, 99] /var/web")),
-            (
-                "web",
-                json!({"runAsUser": 1000}),
-                json!({"fsGroup": 5, "supplementalGroups": [6, 5]}),
-                Ok("1000:0 [0, 5, 6] /"),
-            ),
-            ("", json!({"runAsGroup": 8}), json!({"runAsUser": 33}), Ok("33:8 [8, 99] /var/web")),
-            ("", json!({"runAsNonRoot": true}), json!({}), Err("runAsNonRoot")),
-            ("ghost", json!({}), json!({}), Err("\"ghost\" is not in its /etc/passwd")),
-            ("", json!({"runAsUser": -1}), json!({}), Err("runAsUser -1")),
-        ];
-        for (image, security, pod, expected) in cases {
-            match (who(image, security.clone(), pod), expected) {
-                (Ok(told), Ok(expected)) => assert_eq!(told, expected, "{image} {security}"),
-                (Err(told), Err(expected)) => assert!(told.contains(expected), "{told}"),
-                (told, _) => panic!("{image} {security}: {told:?}"),
-            }
-        }
-    }
-
-    #[test]
-    fn users_of_images_out_of_sight_are_passed_on_as_they_were_said() {
-        let asked = |image_user: &str, security: serde_json::Value| {
-            let image = ContainerImageConfig { user: image_user.into(), ..ContainerImageConfig::default() };
-            let security = serde_json::from_value(security).unwrap();
-            requested_user(&image, &security, &PodSecurityContext::default())
-                .map(|asked| (asked.user.unwrap_or_default(), asked.group.unwrap_or_default()))
-        };
-        assert_eq!(asked("web:www", json!({})), Ok(("".into(), 0)));
-        assert_eq!(asked("web:www", json!({"runAsGroup": 8})), Ok(("web".into(), 8)));
-        assert_eq!(asked("", json!({"runAsGroup": 8})), Ok(("0".into(), 8)));
-        assert_eq!(asked("web", json!({"runAsUser": 7, "runAsNonRoot": true})), Ok(("7".into(), 0)));
-        assert_eq!(asked("33", json!({"runAsNonRoot": true})), Ok(("".into(), 0)));
-        for (image, told) in [("", "run as root"), ("0:5", "run as root"), ("web", "non-numeric user (web)")] {
-            assert!(asked(image, json!({"runAsNonRoot": true})).unwrap_err().contains(told));
-        }
-    }
-
-    #[test]
-    fn files_of_an_image_are_read_as_if_it_were_the_machine() {
-        let root = tempfile::tempdir().unwrap();
-        std::os::unix::fs::symlink("/etc/hostname", root.path().join("link")).unwrap();
-        assert_eq!(read_inside(root.path(), "link"), "");
-    }
 
     #[test]
     fn commands_and_arguments_replace_what_the_image_says() {
@@ -661,60 +370,5 @@ mod tests {
         };
         assert_eq!((of("a"), of("b")), (Ok(vec![file("/dev/sdb", "rw")]), Ok(vec![file("/dev/sdc", "r")])));
         assert!(of("none").unwrap_err().contains("volumeDevices"));
-    }
-
-    #[test]
-    fn amounts_become_what_the_kernel_counts_in() {
-        let cpu = |text: &str| Quantity::parse(text).unwrap();
-        assert_eq!((shares(None), shares(Some(cpu("1"))), shares(Some(cpu("250m")))), (2, 1024, 256));
-        assert_eq!((quota(cpu("1500m")), quota(cpu("1m"))), (150_000, 1000));
-    }
-
-    #[test]
-    fn the_kernel_kills_sidecars_no_sooner_than_what_they_serve_and_what_a_node_needs_last() {
-        let scores = |class: &str| {
-            let one = |name: &str, memory: &str| json!({"name": name, "resources": {"requests": {"memory": memory}}});
-            let mut sidecar = one("s", "1Mi");
-            sidecar["restartPolicy"] = json!("Always");
-            let (init, regular) = ([one("i", "1Mi"), sidecar], [one("a", "1Gi"), one("b", "2Gi")]);
-            let spec = json!({"priorityClassName": class, "initContainers": init, "containers": regular});
-            let pod: Pod = serde_json::from_value(json!({"metadata": {}, "spec": spec})).unwrap();
-            spec::all_containers(&pod).map(|container| oom_score(&pod, container, 4 << 30)).collect::<Vec<_>>()
-        };
-        assert_eq!(scores("system-cluster-critical"), [999, 750, 750, 500]);
-        assert_eq!(scores("system-node-critical"), [-997; 4]);
-    }
-
-    #[test]
-    fn huge_pages_are_for_those_who_ask_for_them() {
-        let there = [("hugepages-2Mi", "8Mi"), ("hugepages-1Gi", "0"), ("memory", "1Gi")];
-        let there = there.map(|(name, amount)| (name.to_owned(), Quantity::parse(amount).unwrap())).into();
-        let of = |limits: serde_json::Value| {
-            let wanted = json!({"name": "c", "resources": {"limits": limits}});
-            huge_pages(&there, &serde_json::from_value(wanted).unwrap())
-        };
-        assert_eq!(of(json!({"hugepages-2Mi": "4Mi"})), BTreeMap::from([(2 << 20, 4 << 20)]));
-        assert_eq!(of(json!({"memory": "4Mi"})), BTreeMap::from([(2 << 20, 0)]));
-    }
-
-    #[test]
-    fn a_pod_is_bounded_as_it_says_or_as_its_containers_do_together() {
-        let bounds = |spec: serde_json::Value| {
-            let pod: Pod = serde_json::from_value(json!({"metadata": {}, "spec": spec})).unwrap();
-            let Resources { cpu_shares, cpu_quota, memory_limit_bytes, .. } = pod_resources(&pod);
-            (cpu_shares.unwrap(), cpu_quota, memory_limit_bytes)
-        };
-        let one = |name: &str, resources| json!({"name": name, "resources": resources});
-        let small = || one("a", json!({"requests": {"cpu": "250m"}, "limits": {"cpu": "1", "memory": "1Ki"}}));
-        let large = || one("b", json!({"limits": {"cpu": "1", "memory": "2Ki"}}));
-        let free = || one("c", json!({}));
-        assert_eq!(bounds(json!({"containers": [small(), large()]})), (1280, Some(200_000), Some(3072)));
-        assert_eq!(bounds(json!({"containers": [small(), free()]})), (256, None, None));
-        assert_eq!(bounds(json!({"containers": [small()], "initContainers": [large()]})), (256, None, None));
-        let whole = json!({"requests": {"cpu": "2"}, "limits": {"memory": "8Ki"}});
-        assert_eq!(bounds(json!({"containers": [small(), free()], "resources": whole})), (2048, None, Some(8192)));
-        let overhead = json!({"cpu": "250m", "memory": "1Ki"});
-        assert_eq!(bounds(json!({"containers": [small()], "overhead": overhead})), (512, Some(125_000), Some(2048)));
-        assert_eq!(bounds(json!({"containers": [free()], "overhead": overhead})), (256, None, None));
     }
 }
