@@ -15,7 +15,7 @@ use crate::cluster::harness::{LabCluster, PATIENCE};
 const STEPS: [&str; 6] = ["attach", "stage", "publish", "unpublish", "unstage", "detach"];
 const VICTIMS: [&str; 3] = ["agent", "driver", "server"];
 
-/// Each step and each victim twice.
+/// A death before and one after each step.
 const USUAL_ROUNDS: usize = 12;
 
 #[test]
