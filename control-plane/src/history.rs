@@ -1,9 +1,9 @@
-//! Connects the journal of the history to this server's replica.
+//! Connects the history to this server's replica.
 
 use std::{fs, io, path::Path, sync::Arc, time::Duration};
 
 use copepod_api::{Timestamp, request::txn::TxnOrigin};
-use copepod_history::{HistoryJournal, HistoryLimits};
+use copepod_history::{ChangeHistory, HistoryLimits};
 use copepod_replica::TxnObserver;
 use copepod_store::{View, WatchEvent};
 
@@ -12,30 +12,30 @@ use crate::ServerError;
 /// How often what is queued is written. A question writes it at once.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Opens the journal of a server whose log is in `raft`; `None` if it is to keep none.
-pub fn open(directory: &Path, raft: &Path, limits: HistoryLimits) -> Result<Option<Arc<HistoryJournal>>, ServerError> {
+/// Opens the history of a server whose log is in `raft`; `None` if it is to keep none.
+pub fn open(directory: &Path, raft: &Path, limits: HistoryLimits) -> Result<Option<Arc<ChangeHistory>>, ServerError> {
     let failed = |error: io::Error| ServerError::Disk { path: directory.to_owned(), cause: error.to_string() };
-    // Without its log, a journal may be of another cluster.
+    // Without its log, a history may be of another cluster.
     if directory.exists() && (limits.keep.is_zero() || !raft.exists()) {
         fs::remove_dir_all(directory).map_err(failed)?;
     }
     if limits.keep.is_zero() {
         return Ok(None);
     }
-    let journal = Arc::new(HistoryJournal::open(directory, limits).map_err(failed)?);
-    let weak = Arc::downgrade(&journal);
+    let history = Arc::new(ChangeHistory::open(directory, limits).map_err(failed)?);
+    let weak = Arc::downgrade(&history);
     let write = move || {
-        while let Some(journal) = weak.upgrade() {
-            journal.flush(Timestamp::now());
-            drop(journal);
+        while let Some(history) = weak.upgrade() {
+            history.flush(Timestamp::now());
+            drop(history);
             std::thread::sleep(FLUSH_INTERVAL);
         }
     };
     std::thread::Builder::new().name("history".to_owned()).spawn(write).map_err(failed)?;
-    Ok(Some(journal))
+    Ok(Some(history))
 }
 
-pub struct HistoryRecorder(pub Arc<HistoryJournal>);
+pub struct HistoryRecorder(pub Arc<ChangeHistory>);
 
 impl TxnObserver for HistoryRecorder {
     fn applied(&self, before: &View, after: &View, origin: Option<TxnOrigin>, events: &[WatchEvent]) {

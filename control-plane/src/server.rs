@@ -173,13 +173,13 @@ fn open_replica(
     transport: PeerTransport,
 ) -> Result<(Replica, Option<HistorySource>), ServerError> {
     let settings = replica_config(config, identity);
-    let journal = history::open(&config.data_dir.join("history"), &settings.data_dir, config.history)?;
-    let observer = journal.clone().map(|journal| Arc::new(HistoryRecorder(journal)) as Arc<dyn TxnObserver>);
+    let history = history::open(&config.data_dir.join("history"), &settings.data_dir, config.history)?;
+    let observer = history.clone().map(|history| Arc::new(HistoryRecorder(history)) as Arc<dyn TxnObserver>);
     let replica = Replica::open_observed(settings, Arc::new(transport), observer)?;
     let (members, id) = (replica.membership(), identity.id);
     let peers =
         Arc::new(move || members.borrow().iter().filter(|it| it.id != id).map(|it| it.address.clone()).collect());
-    Ok((replica, journal.map(|journal| HistorySource { journal, peers })))
+    Ok((replica, history.map(|changes| HistorySource { changes, peers })))
 }
 
 fn replica_config(config: &ServerConfig, identity: &ServerIdentity) -> ReplicaConfig {

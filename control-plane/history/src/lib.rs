@@ -1,19 +1,19 @@
 //! The history of a cluster: who changed what and when, how objects were before, and how to take a change back.
 //!
-//! Each server writes a journal of the transactions that it applies. For every change it holds the object as it was
+//! Each server writes a history of the transactions that it applies. For every change it holds the object as it was
 //! *before*. The object after a change is the one before its next change, or the live one; so a creation costs a name,
 //! and the past is read backwards from a view.
 
+mod change_history;
 mod fields;
-mod journal;
 mod past;
 mod ring;
 #[cfg(test)]
 mod tests;
 mod undo;
 
+pub use change_history::{ChangeHistory, HistoryLimits, is_churn};
 pub use fields::{APPLY_SET, FieldChange, changed_fields};
-pub use journal::{HistoryJournal, HistoryLimits, is_churn};
 pub use past::{ObjectState, PastChange, PastPoint, PastReader, PastTxn};
 pub use ring::{HistoryHorizon, PastChangeKind};
 pub use undo::{UndoAction, UndoStep, undo};

@@ -1,4 +1,4 @@
-//! Reads a journal backwards from a view.
+//! Reads a history backwards from a view.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use crate::{
     HistoryHorizon, PastChangeKind, is_churn,
-    ring::{IndexEntry, JournalSegment, KeptText},
+    ring::{HistorySegment, IndexEntry, KeptText},
 };
 
 /// A moment that somebody asks about.
@@ -101,14 +101,14 @@ pub struct PastChange {
     pub is_of_former_namespace: bool,
 }
 
-/// A view, and the journal that leads to it.
+/// A view, and the history that leads to it.
 pub struct PastReader {
     pub view: View,
-    rings: [Vec<JournalSegment>; 2],
+    rings: [Vec<HistorySegment>; 2],
 }
 
 impl PastReader {
-    pub(crate) fn new(view: View, rings: [Vec<JournalSegment>; 2]) -> PastReader {
+    pub(crate) fn new(view: View, rings: [Vec<HistorySegment>; 2]) -> PastReader {
         PastReader { view, rings }
     }
 
@@ -197,7 +197,7 @@ impl PastReader {
 /// The entries of a ring, newest first, with one segment in memory.
 struct Backwards<'a> {
     /// Those not read yet.
-    segments: &'a [JournalSegment],
+    segments: &'a [HistorySegment],
     entries: Vec<(IndexEntry, Arc<File>)>,
 }
 

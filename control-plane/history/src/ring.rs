@@ -1,4 +1,4 @@
-//! A journal's files: segments that are appended to, of which the oldest is removed.
+//! A history's files: segments that are appended to, of which the oldest is removed.
 //!
 //! A segment is two files. `N.index` has a line of JSON for each transaction, and `N.objects` the objects that these
 //! lines point to. Nothing of them is kept in memory.
@@ -92,7 +92,7 @@ impl KeptText {
 
 /// A clone reads what was written until then, even if the files are removed.
 #[derive(Clone)]
-pub struct JournalSegment {
+pub struct HistorySegment {
     number: u64,
     pub after: HistoryHorizon,
     index: Arc<File>,
@@ -102,13 +102,13 @@ pub struct JournalSegment {
     has_entries: bool,
 }
 
-impl JournalSegment {
-    fn open(directory: &Path, number: u64) -> io::Result<JournalSegment> {
+impl HistorySegment {
+    fn open(directory: &Path, number: u64) -> io::Result<HistorySegment> {
         let open = |end| {
             File::options().read(true).write(true).create(true).truncate(false).open(path(directory, number, end))
         };
         let (index, objects) = (open("index")?, open("objects")?);
-        Ok(JournalSegment {
+        Ok(HistorySegment {
             number,
             after: HistoryHorizon::default(),
             index_bytes: index.metadata()?.len(),
@@ -180,11 +180,11 @@ fn path(directory: &Path, number: u64, end: &str) -> PathBuf {
     directory.join(format!("{number:016}.{end}"))
 }
 
-pub struct JournalRing {
+pub struct HistoryRing {
     directory: PathBuf,
     bytes_max: u64,
     /// Empty only after an error.
-    pub segments: VecDeque<JournalSegment>,
+    pub segments: VecDeque<HistorySegment>,
     /// All transactions up to here are recorded.
     pub reached: HistoryHorizon,
     /// What is to be appended to the files of the last segment.
@@ -195,15 +195,15 @@ pub struct JournalRing {
 /// Many small transactions share a write, and a large one is not in memory twice.
 const BUFFER_BYTES_MAX: usize = 256 * 1024;
 
-impl JournalRing {
-    pub fn open(directory: PathBuf, bytes_max: u64) -> io::Result<JournalRing> {
+impl HistoryRing {
+    pub fn open(directory: PathBuf, bytes_max: u64) -> io::Result<HistoryRing> {
         // There are Secrets in it.
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
         let names = fs::read_dir(&directory)?.flatten().map(|entry| entry.file_name());
         let mut numbers: Vec<u64> =
             names.filter_map(|name| name.to_str()?.strip_suffix(".index")?.parse().ok()).collect();
         numbers.sort_unstable();
-        let mut ring = JournalRing {
+        let mut ring = HistoryRing {
             directory,
             bytes_max,
             segments: VecDeque::new(),
@@ -212,7 +212,7 @@ impl JournalRing {
             objects: Vec::new(),
         };
         for number in &numbers {
-            let segment = JournalSegment::open(&ring.directory, *number)?;
+            let segment = HistorySegment::open(&ring.directory, *number)?;
             let Some(after) = segment.header() else {
                 // The last one was just being begun. Behind any other, what is older is of no use.
                 while Some(number) != numbers.last() && !ring.segments.is_empty() {
@@ -221,7 +221,7 @@ impl JournalRing {
                 ring.remove(*number)?;
                 continue;
             };
-            ring.segments.push_back(JournalSegment { after, ..segment });
+            ring.segments.push_back(HistorySegment { after, ..segment });
         }
         match ring.segments.back_mut() {
             Some(last) => ring.reached = last.recover()?,
@@ -264,7 +264,7 @@ impl JournalRing {
         Ok(())
     }
 
-    fn last(&mut self) -> io::Result<&mut JournalSegment> {
+    fn last(&mut self) -> io::Result<&mut HistorySegment> {
         self.segments.back_mut().ok_or_else(|| io::Error::other("no segment could be begun"))
     }
 
@@ -295,7 +295,7 @@ impl JournalRing {
         }
         while let Some(second) = self.segments.get(1)
             && (now.duration_since(second.after.at) > keep
-                || self.segments.iter().map(JournalSegment::weight).sum::<u64>() > self.bytes_max)
+                || self.segments.iter().map(HistorySegment::weight).sum::<u64>() > self.bytes_max)
         {
             self.remove_oldest()?;
         }
@@ -313,8 +313,8 @@ impl JournalRing {
     fn begin_segment(&mut self) -> io::Result<()> {
         let number = self.segments.back().map_or(0, |last| last.number + 1);
         self.remove(number)?;
-        let segment = JournalSegment::open(&self.directory, number)?;
-        self.segments.push_back(JournalSegment { after: self.reached, has_entries: false, ..segment });
+        let segment = HistorySegment::open(&self.directory, number)?;
+        self.segments.push_back(HistorySegment { after: self.reached, has_entries: false, ..segment });
         self.add_line(&Line::Begins { version: VERSION, after: self.reached })?;
         self.write()
     }

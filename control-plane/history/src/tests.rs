@@ -14,10 +14,10 @@ use super::*;
 
 const LIMITS: HistoryLimits = HistoryLimits { keep: Duration::from_hours(24), bytes: 1 << 20 };
 
-/// A journal, and the log that a replica would apply again. Each transaction takes a second.
+/// A history, and the log that a replica would apply again. Each transaction takes a second.
 struct Recorded {
     directory: tempfile::TempDir,
-    journal: HistoryJournal,
+    history: ChangeHistory,
     view: View,
     log: Vec<(View, Txn)>,
 }
@@ -29,8 +29,8 @@ fn second(n: u64) -> Timestamp {
 impl Recorded {
     fn new() -> Recorded {
         let directory = tempfile::tempdir().unwrap();
-        let journal = HistoryJournal::open(directory.path(), LIMITS).unwrap();
-        Recorded { directory, journal, view: View::default(), log: Vec::new() }
+        let history = ChangeHistory::open(directory.path(), LIMITS).unwrap();
+        Recorded { directory, history, view: View::default(), log: Vec::new() }
     }
 
     fn put(&mut self, author: TxnAuthor, resource: Resource, name: &str, data: &str) {
@@ -40,18 +40,18 @@ impl Recorded {
         txn.add_origin(TxnOrigin { author, user: "ada".into(), by: "test".into() });
         self.log.push((self.view.clone(), txn.clone()));
         self.apply(&txn);
-        self.journal.flush(self.view.at());
+        self.history.flush(self.view.at());
     }
 
     fn apply(&mut self, txn: &Txn) {
         let (view, events) = self.view.apply(txn, second(self.view.revision().0 + 1)).unwrap();
-        self.journal.record(&self.view, &view, txn.origin(), &events);
+        self.history.record(&self.view, &view, txn.origin(), &events);
         self.view = view;
     }
 
     /// Starts again from a snapshot of so many transactions.
     fn restart(&mut self, snapshot: usize) {
-        self.journal = HistoryJournal::open(self.directory.path(), LIMITS).unwrap();
+        self.history = ChangeHistory::open(self.directory.path(), LIMITS).unwrap();
         for (view, txn) in self.log.clone().into_iter().skip(snapshot) {
             self.view = view;
             self.apply(&txn);
@@ -59,7 +59,7 @@ impl Recorded {
     }
 
     fn past(&self) -> PastReader {
-        self.journal.past(self.view.clone(), self.view.at())
+        self.history.past(self.view.clone(), self.view.at())
     }
 
     /// The changes of ConfigMaps, newest first.
@@ -109,7 +109,7 @@ fn what_a_crash_has_cut_off_comes_again_from_the_log() {
 fn a_history_outlives_the_log_and_never_has_a_hole() {
     let mut recorded = three_changes();
     recorded.put(TxnAuthor::Reporter, CONFIG_MAPS, "a", "3");
-    recorded.journal.sync(recorded.view.at());
+    recorded.history.sync(recorded.view.at());
     recorded.restart(4);
     assert_eq!(recorded.told(), THREE);
 
@@ -149,9 +149,9 @@ fn the_oldest_goes_by_bytes_and_by_time() {
     let n_bytes: u64 = recorded.files().iter().map(|file| file.metadata().unwrap().len()).sum();
     let told = recorded.told();
     assert!(n_bytes <= LIMITS.bytes && (50..100).contains(&told.len()), "{n_bytes} bytes, {} changes", told.len());
-    recorded.journal.flush(second(23 * 3600));
+    recorded.history.flush(second(23 * 3600));
     assert!(recorded.told().len() >= 50);
-    recorded.journal.flush(second(25 * 3600));
+    recorded.history.flush(second(25 * 3600));
     assert!(recorded.told().is_empty());
 }
 

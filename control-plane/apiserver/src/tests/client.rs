@@ -70,7 +70,7 @@ impl TestApiServer {
         let config = ApiServerConfig {
             forwarder: Some(forwarder),
             history: Some(crate::HistorySource {
-                journal: memory.journal.clone(),
+                changes: memory.history.clone(),
                 peers: Arc::new({
                     let memory = memory.clone();
                     move || memory.peers.lock().unwrap().clone()

@@ -171,7 +171,7 @@ async fn a_server_that_came_late_asks_one_that_knows_more() {
     let (early, http) = cluster().await;
     send(&http, vec![config("a", "1")], json!({})).await;
     let late = early.beside(MemoryCluster::new()).await;
-    // A change that its journal misses.
+    // A change that its history misses.
     let key = copepod_api::Key::new(copepod_api::resource::CONFIG_MAPS, "default", "a");
     late.memory.store(key, copepod_api::EncodedObject::encode(&super::map("a")));
     let (http, question) = (late.client(As::Admin), json!({"limit": 1}));

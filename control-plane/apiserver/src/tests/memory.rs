@@ -14,7 +14,7 @@ use copepod_api::{
     Timestamp, Txn, UsageSource, User, WriteOptions, WriteResponse,
     node::resource_usage::{CpuAndMemory, UsageByContainer, UsageSample},
 };
-use copepod_history::HistoryJournal;
+use copepod_history::ChangeHistory;
 use copepod_registry::{TransactError, TxnEnv, WebhookAnswers, transact_with_answers};
 use copepod_store::{
     ClusterStore, CompactedError, Cursor, EventLog, LeaderLocation, View, WatchEvent, cluster_store::BoxFuture,
@@ -33,8 +33,8 @@ pub struct MemoryCluster {
     pub n_submits: AtomicUsize,
     /// Requests are accepted and never answered.
     pub is_silent: AtomicBool,
-    pub journal: Arc<HistoryJournal>,
-    _journal_files: tempfile::TempDir,
+    pub history: Arc<ChangeHistory>,
+    _history_files: tempfile::TempDir,
     pub peers: Mutex<Vec<String>>,
 }
 
@@ -49,8 +49,8 @@ impl MemoryCluster {
     pub fn new() -> Arc<MemoryCluster> {
         let files = tempfile::tempdir().unwrap();
         let memory = MemoryCluster {
-            journal: Arc::new(HistoryJournal::open(files.path(), Default::default()).unwrap()),
-            _journal_files: files,
+            history: Arc::new(ChangeHistory::open(files.path(), Default::default()).unwrap()),
+            _history_files: files,
             peers: Mutex::default(),
             state: Mutex::new(State {
                 view: with_default_roles(),
@@ -97,7 +97,7 @@ impl MemoryCluster {
             &mut TxnEnv { now: Timestamp::now(), dice: &mut throw },
             answers,
         )?;
-        self.journal.record(view, &done.view, done.txn.origin(), &done.events);
+        self.history.record(view, &done.view, done.txn.origin(), &done.events);
         done.events.into_iter().for_each(|event| history.push(event));
         *view = done.view;
         self.revision.send_replace(view.revision());

@@ -12,7 +12,7 @@ use copepod_api::{
     resource::{NAMESPACES, SECRETS},
 };
 use copepod_history::{
-    FieldChange, HistoryHorizon, HistoryJournal, ObjectState, PastChange, PastChangeKind, PastPoint, PastReader,
+    ChangeHistory, FieldChange, HistoryHorizon, ObjectState, PastChange, PastChangeKind, PastPoint, PastReader,
     PastTxn, changed_fields,
 };
 use http::{HeaderMap, Method, Uri, request::Parts};
@@ -46,7 +46,7 @@ const FIELDS_MAX: usize = 20;
 /// What the API server needs to tell of the past.
 #[derive(Clone)]
 pub struct HistorySource {
-    pub journal: Arc<HistoryJournal>,
+    pub changes: Arc<ChangeHistory>,
     /// `host:port` of the other servers.
     pub peers: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
 }
@@ -86,7 +86,7 @@ pub enum PastOutcome {
 
 impl PastAccess {
     async fn own(front: &ApiFrontend, user: &User) -> StatusResult<PastAccess> {
-        let Some(HistorySource { journal, .. }) = front.config.history.clone() else {
+        let Some(HistorySource { changes, .. }) = front.config.history.clone() else {
             return Err(Status::new(501, "NoHistory", "this server keeps no history: its historyRetention is 0"));
         };
         // A node may read what its pods need, and they need nothing that was.
@@ -96,7 +96,7 @@ impl PastAccess {
         let turn = front.history_readers.take(user).await?;
         let view = read::view(&*front.store, None).await?;
         let authorizer = front.access.at(&view);
-        let past = blocking(move || Ok(journal.past(view, Timestamp::now()))).await?;
+        let past = blocking(move || Ok(changes.past(view, Timestamp::now()))).await?;
         Ok(PastAccess { past, user: user.clone(), authorizer, _turn: turn })
     }
 
@@ -105,7 +105,7 @@ impl PastAccess {
         let own = PastAccess::own(front, request.user).await?.past.horizon(None);
         if let (Some(source), Some(forwarder), false) =
             (&front.config.history, &front.config.forwarder, request.is_forwarded)
-            && source.journal.is_cut_short(own, Timestamp::now())
+            && source.changes.is_cut_short(own, Timestamp::now())
         {
             let (uri, headers, body) = (&Uri::from_static("/copepod/v1/history"), &HeaderMap::new(), &Bytes::new());
             let question = LeaderRequest { method: &Method::GET, uri, headers, body, ..*request };

@@ -1,6 +1,6 @@
 //! Records applied transactions. The thread that applies them only queues them; `flush` writes them.
 //!
-//! Nothing waits for the disk: what a crash loses here, the replica's log has still, and applies again. So the journal
+//! Nothing waits for the disk: what a crash loses here, the replica's log has still, and applies again. So the history
 //! has to be durable only before the log is cut (`sync`).
 
 use std::{
@@ -22,7 +22,7 @@ use serde_json::Value;
 
 use crate::{
     APPLY_SET, HistoryHorizon, PastChangeKind, PastReader, changed_fields,
-    ring::{IndexChange, IndexEntry, JournalRing},
+    ring::{HistoryRing, IndexChange, IndexEntry},
 };
 
 /// These only tell how things are, and change all the time.
@@ -56,11 +56,11 @@ impl Default for HistoryLimits {
     }
 }
 
-pub struct HistoryJournal {
+pub struct ChangeHistory {
     keep: SignedDuration,
     queue: Mutex<Queue>,
     /// The main ring, and that of churn.
-    rings: Mutex<[JournalRing; 2]>,
+    rings: Mutex<[HistoryRing; 2]>,
 }
 
 #[derive(Default)]
@@ -94,12 +94,12 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl HistoryJournal {
-    pub fn open(directory: &Path, limits: HistoryLimits) -> io::Result<HistoryJournal> {
+impl ChangeHistory {
+    pub fn open(directory: &Path, limits: HistoryLimits) -> io::Result<ChangeHistory> {
         let churn_bytes = limits.bytes / CHURN_SHARE;
-        let main = JournalRing::open(directory.join("main"), limits.bytes - churn_bytes)?;
-        let churn = JournalRing::open(directory.join("churn"), churn_bytes)?;
-        Ok(HistoryJournal {
+        let main = HistoryRing::open(directory.join("main"), limits.bytes - churn_bytes)?;
+        let churn = HistoryRing::open(directory.join("churn"), churn_bytes)?;
+        Ok(ChangeHistory {
             keep: limits.keep.try_into().unwrap_or(SignedDuration::MAX),
             queue: Mutex::new(Queue { applied: main.reached.min(churn.reached), ..Queue::default() }),
             rings: Mutex::new([main, churn]),
@@ -142,7 +142,7 @@ impl HistoryJournal {
 
     /// The same, durably.
     pub fn sync(&self, now: Timestamp) {
-        drop(self.flushed(now, JournalRing::sync));
+        drop(self.flushed(now, HistoryRing::sync));
     }
 
     /// The past of a view that this server has published. Blocks.
@@ -163,8 +163,8 @@ impl HistoryJournal {
     fn flushed(
         &self,
         now: Timestamp,
-        then: fn(&mut JournalRing) -> io::Result<()>,
-    ) -> MutexGuard<'_, [JournalRing; 2]> {
+        then: fn(&mut HistoryRing) -> io::Result<()>,
+    ) -> MutexGuard<'_, [HistoryRing; 2]> {
         let mut rings = locked(&self.rings);
         let queue = {
             let mut queue = locked(&self.queue);
@@ -183,7 +183,7 @@ impl HistoryJournal {
     }
 }
 
-fn write(rings: &mut [JournalRing; 2], queue: Queue, now: Timestamp, keep: SignedDuration) -> io::Result<()> {
+fn write(rings: &mut [HistoryRing; 2], queue: Queue, now: Timestamp, keep: SignedDuration) -> io::Result<()> {
     if let Some(horizon) = queue.gap {
         rings.iter_mut().try_for_each(|ring| ring.restart(horizon))?;
     }
