@@ -32,16 +32,18 @@ impl Schema {
     /// Replaces nulls in lists and maps by empty elements, as typed decoders do. A null in a field counts as absent. An
     /// empty list in place of base64, as some clients write it, becomes an empty string.
     pub fn fill_nulls(&self, object: &mut Value) {
-        self.fill_null_elements(&self.root, object);
+        if may_need_filling(object) {
+            self.fill_null_elements(&self.root, object);
+        }
     }
 
     fn normalize_value(&self, slot: &Slot, value: &mut Value) {
         match (self.node(slot), value) {
             (Node::Object(object), Value::Object(map)) => {
-                map.retain(|name, value| {
-                    let slot = object.fields.get(&**name).or(object.values.as_ref());
-                    !value.is_null() || slot.is_none_or(|slot| slot.is_nullable)
-                });
+                if map.values().any(Value::is_null) {
+                    let slot = |name: &str| object.fields.get(name).or(object.values.as_ref());
+                    map.retain(|name, value| !value.is_null() || slot(name).is_none_or(|slot| slot.is_nullable));
+                }
                 for (name, value) in map {
                     if let Some(slot) = object.fields.get(&**name).or(object.values.as_ref()) {
                         self.normalize_value(slot, value);
@@ -92,6 +94,9 @@ impl Schema {
     fn omit_empty_values(&self, slot: &Slot, value: &mut Value) {
         match (self.node(slot), value) {
             (Node::Object(object), Value::Object(map)) => map.retain(|name, value| {
+                if !(value.is_object() || value.is_array() || omitted::is_empty(value)) {
+                    return true;
+                }
                 let Some(slot) = object.fields.get(&**name).or(object.values.as_ref()) else { return true };
                 self.omit_empty_values(slot, value);
                 !(slot.is_omitted_if_empty && omitted::is_empty(value))
@@ -163,6 +168,16 @@ impl Schema {
             }
             _ => (),
         }
+    }
+}
+
+/// Few objects have a null or an empty list, and to see that takes no schema.
+fn may_need_filling(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::Array(list) => list.is_empty() || list.iter().any(may_need_filling),
+        Value::Object(map) => map.values().any(may_need_filling),
+        _ => false,
     }
 }
 

@@ -10,10 +10,23 @@ use serde_json::{Map, Value};
 
 const NO_VALUE: &Value = &Value::Null;
 
+/// What one node of the standard library's tree holds.
+const SCANNED_FIELDS_MAX: usize = 11;
+
 /// Allocates nothing, unlike `Value::pointer`, which copies each part of the path twice in case it has escapes. Creating
 /// a pod reads some fifty paths.
 pub fn find<'a>(value: &'a Value, path: &str) -> Option<&'a Value> {
-    path.split('.').try_fold(value, |value, field| value.get(field))
+    path.as_bytes().split(|letter| *letter == b'.').try_fold(value, field)
+}
+
+/// Validation asks small objects for many fields that they do not have. Lengths tell most names apart, where a search in the
+/// tree calls `memcmp` for each.
+fn field<'a>(value: &'a Value, name: &[u8]) -> Option<&'a Value> {
+    let fields = value.as_object()?;
+    if fields.len() > SCANNED_FIELDS_MAX {
+        return fields.get(str::from_utf8(name).ok()?);
+    }
+    fields.iter().find(|(own, _)| own.as_bytes() == name).map(|(_, value)| value)
 }
 
 pub fn find_mut<'a>(value: &'a mut Value, path: &str) -> Option<&'a mut Value> {

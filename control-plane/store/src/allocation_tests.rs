@@ -115,3 +115,19 @@ fn a_view_is_taken_and_read_without_a_copy() {
     let key = TAKEN.get() - before;
     assert!(key < 200, "{key} bytes: those of the key");
 }
+
+#[test]
+fn operations_in_a_row_copy_their_path_once_and_leave_other_views_alone() {
+    let before = state(20_000);
+    let mut view = before.clone();
+    let mut taken = |op: Op| {
+        let began = TAKEN.get();
+        view.apply_op(&op, Timestamp::UNIX_EPOCH).unwrap();
+        TAKEN.get() - began
+    };
+    let (first, second) = (taken(put("pod-000007", 100)), taken(put("pod-000007", 100)));
+    assert!(second < first / 2, "{first} bytes for the first, {second} for the second");
+    assert_eq!(view.revision(), before.revision().next().next());
+    let key = Key::new(resource::PODS, "default", "pod-000007");
+    assert!(before.object(&key).unwrap().revision <= before.revision());
+}

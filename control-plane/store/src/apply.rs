@@ -42,12 +42,24 @@ impl View {
     /// The view after `txn`, and the events. The result depends on the arguments alone, so all servers compute the same
     /// state.
     pub fn apply(&self, txn: &Txn, at: Timestamp) -> Result<(View, Vec<WatchEvent>), TxnError> {
-        for op in &txn.ops {
+        let mut next = self.clone();
+        let events = next.advance(&txn.ops, at)?;
+        Ok((next, events))
+    }
+
+    /// Makes this the view after one operation, and leaves it as it is if that is refused. What nobody else holds is changed in
+    /// place, so of many operations in a row only the first ones copy their paths.
+    pub fn apply_op(&mut self, op: &Op, at: Timestamp) -> Result<Vec<WatchEvent>, TxnError> {
+        self.advance(std::slice::from_ref(op), at)
+    }
+
+    fn advance(&mut self, ops: &[Op], at: Timestamp) -> Result<Vec<WatchEvent>, TxnError> {
+        for op in ops {
             self.check(op)?;
         }
-        let mut inner = ViewData::clone(&self.inner);
-        let mut events = Vec::with_capacity(txn.ops.len());
-        for op in &txn.ops {
+        let inner = Arc::make_mut(&mut self.inner);
+        let mut events = Vec::with_capacity(ops.len());
+        for op in ops {
             match op {
                 Op::Put { key, body, .. } => {
                     let revision = inner.revision.next();
@@ -60,7 +72,7 @@ impl View {
             }
         }
         inner.at = at;
-        Ok((View { inner: Arc::new(inner) }, events))
+        Ok(events)
     }
 
     fn check(&self, op: &Op) -> Result<(), TxnError> {
@@ -112,7 +124,7 @@ impl ViewData {
 
     fn put(&mut self, object: Arc<Object>) -> WatchEvent {
         let collection = self.collections.entry(object.key.resource.clone()).or_default();
-        let previous = collection.insert(object.clone());
+        let previous = Arc::make_mut(collection).insert(object.clone());
         self.index(previous.as_deref(), Some(&object));
         self.revision = object.revision;
         let kind = if previous.is_some() { WatchEventKind::Modified } else { WatchEventKind::Added };
@@ -120,7 +132,7 @@ impl ViewData {
     }
 
     fn delete(&mut self, key: &Key) -> Option<WatchEvent> {
-        let previous = self.collections.get_mut(&key.resource)?.remove(&key.name)?;
+        let previous = Arc::make_mut(self.collections.get_mut(&key.resource)?).remove(&key.name)?;
         self.index(Some(&previous), None);
         self.revision = self.revision.next();
         let object = Arc::new(previous.at(self.revision));

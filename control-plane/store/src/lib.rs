@@ -24,5 +24,5 @@ pub use cluster_store::{ClusterStore, Cursor, LeaderLocation};
 pub use event_log::{CompactedError, EventLog};
 pub use object_packer::ObjectPacker;
 pub use pod_counts::ManagedPodState;
-pub use service_index::ServiceAllocation;
+pub use service_index::{SERVICE_NAME, ServiceAllocation};
 pub use view::{CollectionSnapshot, View};

@@ -1,10 +1,17 @@
-//! What Services have and what they select, so that neither a new Service nor a changed pod costs a look at all of them.
+//! What Services have, what they select and which EndpointSlices name them, so that neither a new Service nor a changed pod costs a
+//! look at all of them.
 
 use std::{collections::BTreeMap, net::Ipv4Addr, sync::Arc};
 
-use copepod_api::{NamespacedName, Object, StringMap, resource::SERVICES};
+use copepod_api::{
+    NamespacedName, Object, StringMap,
+    resource::{ENDPOINT_SLICES, SERVICES},
+};
 use imbl::OrdSet;
 use serde::Deserialize;
+
+/// The label by which an EndpointSlice names its Service.
+pub const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
 /// Something that only one Service can have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,6 +28,8 @@ pub(crate) struct ServiceIndex {
     allocations: OrdSet<(ServiceAllocation, NamespacedName)>,
     /// Services under each label of their selectors.
     selectors: OrdSet<(Label, Arc<str>)>,
+    /// The name of a Service, and a slice that names it.
+    slices: OrdSet<(Arc<str>, NamespacedName)>,
 }
 
 #[derive(Default, Deserialize)]
@@ -63,6 +72,13 @@ impl Spec {
 
 impl ServiceIndex {
     pub fn change(&mut self, before: Option<&Object>, now: Option<&Object>) {
+        let [named_before, named_now] = [before, now].map(|slice| slice.and_then(named_service));
+        if named_before != named_now {
+            for (named, is_there) in [(named_before, false), (named_now, true)] {
+                let Some((service, slice)) = named else { continue };
+                set(&mut self.slices, (service.into(), slice.clone()), is_there);
+            }
+        }
         for (service, is_there) in [(before, false), (now, true)] {
             let Some(service) = service.filter(|service| service.key.resource == SERVICES) else { continue };
             let (spec, name) = (Spec::of(service), &service.key.name);
@@ -78,6 +94,17 @@ impl ServiceIndex {
     pub fn is_allocated(&self, wanted: ServiceAllocation) -> bool {
         let mut from = self.allocations.range((wanted, NamespacedName::new("", ""))..);
         from.next().is_some_and(|(allocation, _)| *allocation == wanted)
+    }
+
+    pub fn slices_of<'a>(
+        &'a self,
+        namespace: &str,
+        service: &str,
+    ) -> impl Iterator<Item = &'a NamespacedName> + use<'a> {
+        let first = (Arc::<str>::from(service), NamespacedName::new(namespace, ""));
+        let from = self.slices.range(first.clone()..);
+        from.take_while(move |(service, slice)| *service == first.0 && slice.namespace == first.1.namespace)
+            .map(|(_, slice)| slice)
     }
 
     /// The names of the Services whose selectors share a label with `labels`, some of them several times.
@@ -96,9 +123,52 @@ impl ServiceIndex {
     }
 }
 
+/// The Service that a slice names, and the slice's own name.
+fn named_service(slice: &Object) -> Option<(&str, &NamespacedName)> {
+    let labels = (slice.key.resource == ENDPOINT_SLICES).then_some(&slice.meta.labels)?;
+    Some((labels.get(SERVICE_NAME)?, &slice.key.name))
+}
+
 fn set<T: Ord + Clone>(set: &mut OrdSet<T>, element: T, is_there: bool) {
     match is_there {
         true => drop(set.insert(element)),
         false => drop(set.remove(&element)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use copepod_api::{EncodedObject, Key, Op, Precondition, Timestamp, Txn};
+    use serde_json::json;
+
+    use super::*;
+    use crate::View;
+
+    #[test]
+    fn slices_are_found_by_the_service_that_they_name_now() {
+        let put = |namespace, name, service: &str| Op::Put {
+            key: Key::new(ENDPOINT_SLICES, namespace, name),
+            body: EncodedObject::encode(&json!({"metadata": {"labels": {SERVICE_NAME: service}}})),
+            expect: Precondition::Any,
+        };
+        let apply = |view: &View, ops| view.apply(&Txn { ops }, Timestamp::UNIX_EPOCH).unwrap().0;
+        let of = |view: &View, service| {
+            view.slices_of("d", service).map(|slice| slice.key.name().to_owned()).collect::<Vec<_>>()
+        };
+
+        let ops = vec![
+            put("d", "a", "web"),
+            put("d", "b", "web"),
+            put("d", "c", "web2"),
+            put("e", "e", "web"),
+            put("c", "f", "web"),
+        ];
+        let first = apply(&View::default(), ops);
+        assert_eq!(of(&first, "web"), ["a", "b"]);
+
+        let gone = Op::Delete { key: Key::new(ENDPOINT_SLICES, "d", "c"), expect: Precondition::Any };
+        let second = apply(&first, vec![put("d", "a", "web2"), put("d", "b", "web"), gone]);
+        assert_eq!([of(&second, "web"), of(&second, "web2")], [["b"], ["a"]]);
+        assert_eq!(of(&first, "web"), ["a", "b"], "a view never changes");
     }
 }

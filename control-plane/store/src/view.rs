@@ -4,7 +4,9 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use copepod_api::{
     ClusterNetwork, Key, NamespacedName, Object, Resource, Revision, StringMap, Timestamp, TypedObject, TypedResource,
-    persistent_volumes, resource::PODS, selector::LabelSelector,
+    persistent_volumes,
+    resource::{ENDPOINT_SLICES, PODS},
+    selector::LabelSelector,
 };
 use imbl::{OrdMap, OrdSet};
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim};
@@ -28,7 +30,8 @@ pub(crate) struct ViewData {
     pub revision: Revision,
     /// When the last transaction was proposed, by the clock of the leader at that time.
     pub at: Timestamp,
-    pub collections: OrdMap<Resource, Collection>,
+    /// Each write copies a node of this map, and with it the collections beside its own: a pointer each.
+    pub collections: OrdMap<Resource, Arc<Collection>>,
     /// Dependents, by the uid of their owner and by their resource.
     pub by_owner: OrdMap<(Arc<str>, Resource), OrdSet<NamespacedName>>,
     pub pods_by_node: OrdMap<Arc<str>, OrdSet<NamespacedName>>,
@@ -226,6 +229,12 @@ impl View {
         labels: impl Iterator<Item = &'a StringMap>,
     ) -> BTreeSet<&'a str> {
         labels.flat_map(|labels| self.inner.services.candidates(namespace, labels)).map(|name| &**name).collect()
+    }
+
+    /// The EndpointSlices that name a Service, whoever keeps them.
+    pub fn slices_of<'a>(&'a self, namespace: &str, service: &str) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
+        let slices = self.inner.collections.get(&ENDPOINT_SLICES);
+        self.inner.services.slices_of(namespace, service).filter_map(move |name| slices?.objects.get(name))
     }
 
     /// The pods bound to a node.

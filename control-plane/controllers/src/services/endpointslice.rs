@@ -18,7 +18,7 @@ use copepod_api::{
     object::string_map::Labels,
     resource,
 };
-use copepod_store::{View, WatchEvent, WatchEventKind};
+use copepod_store::{SERVICE_NAME, View, WatchEvent, WatchEventKind};
 use serde_json::{Value, json};
 
 use crate::{Controller, controller_refs, hash, pods, requests};
@@ -30,7 +30,6 @@ pub const CONTROLLER: Controller =
 /// node.
 const ENDPOINTS_PER_SLICE: usize = 100;
 
-const SERVICE_NAME: &str = "kubernetes.io/service-name";
 const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const MANAGER: &str = "endpointslice-controller.k8s.io";
 pub const HEADLESS: &str = "service.kubernetes.io/headless";

@@ -11,7 +11,7 @@ use copepod_api::{
     },
     resource,
 };
-use copepod_store::{View, WatchEvent};
+use copepod_store::{SERVICE_NAME, View, WatchEvent};
 use serde_json::{Value, json};
 
 use crate::{Controller, controller_refs, hash, requests};
@@ -19,7 +19,6 @@ use crate::{Controller, controller_refs, hash, requests};
 pub const CONTROLLER: Controller =
     Controller { name: "endpointslicemirroring-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
 
-const SERVICE_NAME: &str = "kubernetes.io/service-name";
 const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
@@ -57,11 +56,9 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
     }
     let user = User::system("system:controller:endpointslicemirroring-controller");
     let wanted = wanted(view, key);
-    let known = view.list::<EndpointSlice>(Some(key.namespace())).filter(|slice| {
-        let labels = &slice.meta().labels;
-        labels.get(MANAGED_BY).is_some_and(|manager| manager == MANAGER)
-            && labels.get(SERVICE_NAME).is_some_and(|service| service == key.name())
-    });
+    let known =
+        view.slices_of(key.namespace(), key.name()).filter(|slice| slice.meta.labels.get(MANAGED_BY) == Some(MANAGER));
+    let known = known.filter_map(|slice| TypedObject::<EndpointSlice>::new(slice.clone()).ok());
     let known: BTreeMap<String, TypedObject<EndpointSlice>> =
         known.map(|slice| (slice.key().name().to_owned(), slice)).collect();
     for (name, slice) in &known {

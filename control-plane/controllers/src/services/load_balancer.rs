@@ -280,9 +280,8 @@ fn machine_ports(view: &View) -> Ports {
 
 /// The nodes that have ready endpoints of a service, in slices of whoever keeps them.
 fn nodes_with_pods(view: &View, service: &TypedObject<Service>) -> BTreeSet<String> {
-    let slices = view.objects(&resource::ENDPOINT_SLICES, Some(service.key().namespace()));
     let slices =
-        slices.filter(|slice| service_of(slice).as_ref() == Some(service.key()) && !slice.meta.is_terminating());
+        view.slices_of(service.key().namespace(), service.key().name()).filter(|slice| !slice.meta.is_terminating());
     let slices = slices.filter_map(|slice| slice.typed::<EndpointSlice>().ok());
     let endpoints = slices.flat_map(|slice| slice.endpoints.clone().unwrap_or_default());
     let ready = endpoints

@@ -8,9 +8,7 @@ use std::collections::BTreeMap;
 
 use copepod_api::{Key, Object, k8s_openapi::api::discovery::v1};
 use copepod_proto::nodes::{Endpoint, Slice, SlicePort};
-
-/// Which service a slice belongs to.
-const SERVICE_NAME: &str = "kubernetes.io/service-name";
+use copepod_store::SERVICE_NAME;
 
 /// A whole slice.
 pub fn whole(object: &Object) -> Slice {
@@ -87,7 +85,7 @@ pub(crate) mod tests {
         EncodedObject, Op, Precondition, Timestamp, Txn,
         resource::{ENDPOINT_SLICES, SERVICES},
     };
-    use copepod_store::View;
+    use copepod_store::{SERVICE_NAME, View};
     use serde_json::json;
 
     use super::*;

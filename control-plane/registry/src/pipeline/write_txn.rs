@@ -190,16 +190,12 @@ impl<'e> WriteTxn<'e> {
         if op.key().resource == resource::SERVICES {
             self.allocated.clear();
         }
-        let one = Txn { ops: vec![op] };
-        let (view, events) = self.view.apply(&one, self.at).map_err(|refusal| refusal_status(&refusal))?;
-        self.view = view;
+        let events = self.view.apply_op(&op, self.at).map_err(|refusal| refusal_status(&refusal))?;
         self.events.extend(events);
         // The preconditions of a transaction are checked against the state before its first change. So only the first
         // operation on an object can have one.
-        for op in one.ops {
-            let first = self.touched.insert(op.key().clone());
-            self.ops.push(if first { op } else { unconditional(op) });
-        }
+        let first = self.touched.insert(op.key().clone());
+        self.ops.push(if first { op } else { unconditional(op) });
         Ok(())
     }
 

@@ -1,10 +1,7 @@
 //! Checks whether an extension API server is available, for the condition `Available` of its APIService.
 
 use bytes::Bytes;
-use copepod_api::{
-    Key, Status, User,
-    resource::{ENDPOINT_SLICES, SERVICES},
-};
+use copepod_api::{Key, Status, User, resource::SERVICES};
 use copepod_store::View;
 use http::header::{ACCEPT, HOST};
 use http_body_util::Empty;
@@ -12,8 +9,6 @@ use serde_json::Value;
 
 use super::{ApiServiceRegistrations, RemoteApiServer, connect};
 use crate::{Tunnels, auth::authentication, extensions::own_requests};
-
-const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
 /// The user of requests that no client caused.
 const AGGREGATOR: &str = "system:kube-aggregator";
@@ -80,8 +75,7 @@ pub async fn check_availability(
 
 /// Whether an endpoint behind the port is ready; `None` if there are no endpoints at all.
 fn has_endpoints(view: &View, remote: &RemoteApiServer, port: &str) -> Option<bool> {
-    let slices = view.objects(&ENDPOINT_SLICES, Some(&remote.namespace));
-    let own = slices.filter(|slice| slice.meta.labels.get(SERVICE_NAME).is_some_and(|name| *name == remote.service));
+    let own = view.slices_of(&remote.namespace, &remote.service);
     let values: Vec<Value> = own.filter_map(|slice| serde_json::from_slice(&slice.bytes()).ok()).collect();
     if values.is_empty() {
         return None;

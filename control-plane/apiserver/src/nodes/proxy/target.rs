@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use copepod_api::{
     Key, Status, StatusResult,
-    resource::{ENDPOINT_SLICES, NODES, PODS, SERVICES},
+    resource::{NODES, PODS, SERVICES},
 };
 use copepod_store::View;
 use serde_json::Value;
@@ -19,8 +19,6 @@ const HTTP: u16 = 80;
 
 /// The port of the kubelet API in requests, whatever port the agent serves it on.
 const NODE_API: u16 = 10250;
-
-const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
 pub struct ProxyTarget {
     pub query: PortForwardQuery,
@@ -129,10 +127,8 @@ fn endpoint(
     };
     let port_name = ports.iter().find(is_meant).map(|port| port["name"].as_str().unwrap_or_default());
     let port_name = port_name.ok_or_else(none)?;
-    let slices = view.objects(&ENDPOINT_SLICES, Some(namespace));
-    let slices = slices.filter(|slice| slice.meta.labels.get(SERVICE_NAME).is_some_and(|service| service == name));
     let mut found = Vec::new();
-    for slice in slices {
+    for slice in view.slices_of(namespace, name) {
         let slice: Value = serde_json::from_slice(&slice.bytes()).map_err(Status::internal)?;
         let named = |port: &&Value| port["name"].as_str().unwrap_or_default() == port_name;
         let port = slice["ports"].as_array().into_iter().flatten().find(named).and_then(|port| port["port"].as_u64());
