@@ -8,7 +8,7 @@
 //! the pod can run, and reserves one for the claim.
 
 use copepod_api::{
-    Key, Patch, Plan, Quantity, Request, RequestAction, Timestamp, TypedObject, User,
+    Key, Object, Patch, Plan, Quantity, Request, RequestAction, Timestamp, TypedObject, User,
     k8s_openapi::api::{
         core::v1::{PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimStatus, Pod},
         storage::v1::StorageClass,
@@ -48,7 +48,7 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
     }
     if object.key.resource == PODS {
         // The pod may have been the last one that used its claims. It is decoded only if the namespace has claims.
-        let has_left = event.kind == WatchEventKind::Deleted || pods::has_ended(object);
+        let has_left = event.kind == WatchEventKind::Deleted || pods::has_ended(object) || is_shut_down(object);
         let namespace = object.key.namespace();
         let may_have_claims = || view.objects(&PERSISTENT_VOLUME_CLAIMS, Some(namespace)).next().is_some();
         let pod = (has_left && may_have_claims()).then(|| object.decoded::<Pod>().ok()).flatten();
@@ -340,9 +340,18 @@ fn update_bound_claim(
     }
 }
 
+/// A pod without a node has mounted nothing, and gets no node while its claim is being deleted. One that is deleted in the foreground
+/// waits for the claims that it owns, so these cannot wait for it.
 fn pod_that_uses(view: &View, claim: &TypedObject<PersistentVolumeClaim>) -> Option<String> {
+    let owns = |pod: &Object| claim.meta().controller().is_some_and(|owner| *owner.uid == *pod.meta.uid);
     let mut users = claim_users::pods_of(view, claim.key().namespace(), claim.key().name());
-    users.next().map(|pod| pod.key.name().to_owned())
+    let user = users.find(|pod| pod.node.is_some() && !(is_shut_down(pod) && owns(pod)));
+    user.map(|pod| pod.key.name().to_owned())
+}
+
+/// Only finalizers keep such a pod.
+fn is_shut_down(pod: &Object) -> bool {
+    pod.meta.is_terminating() && pod.meta.deletion_grace_period_seconds() == Some(0)
 }
 
 #[cfg(test)]

@@ -212,3 +212,38 @@ fn a_claim_stays_while_a_pod_uses_it() {
     assert_eq!(woken, [world.key("persistentvolumeclaims default/c")]);
     assert_eq!(plan(&world), "patch persistentvolumeclaim c {metadata:{finalizers:[]}}");
 }
+
+#[test]
+fn a_pod_that_waits_for_its_own_claim_to_go_does_not_hold_it() {
+    const RELEASED: &str = "patch persistentvolumeclaim c {metadata:{finalizers:[]}}";
+    let with_pod = |line: &str, is_owner: bool| {
+        let mut world = world();
+        world.add(line);
+        world.edit("pods default/a", |pod| {
+            pod["spec"]["volumes"] = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]);
+        });
+        let uid = world.value(&world.key("pods default/a"))["metadata"]["uid"].clone();
+        let owner = json!({"apiVersion": "v1", "kind": "Pod", "name": "a", "uid": uid, "controller": is_owner});
+        claim(&mut world, "local", |claim| {
+            claim["metadata"] = json!({
+                "finalizers": ["kubernetes.io/pvc-protection"], "deletionTimestamp": "2001-09-09T01:46:40Z", "ownerReferences": [owner],
+            });
+        });
+        world
+    };
+    let terminate = |seconds: u32| {
+        move |pod: &mut Value| {
+            pod["metadata"]["deletionTimestamp"] = json!("2001-09-09T01:46:40Z");
+            pod["metadata"]["deletionGracePeriodSeconds"] = json!(seconds);
+        }
+    };
+    assert_eq!(plan(&with_pod("pod a -", false)), RELEASED, "it has no node");
+    for (is_owner, at_last) in [(true, RELEASED), (false, "because pod a uses the claim")] {
+        let mut world = with_pod("pod a - on=n1", is_owner);
+        world.edit("pods default/a", terminate(30));
+        assert_eq!(plan(&world), "because pod a uses the claim");
+        let woken = world.woken(&super::CONTROLLER, "pods default/a", terminate(0));
+        assert_eq!(woken, [world.key("persistentvolumeclaims default/c")]);
+        assert_eq!(plan(&world), at_last);
+    }
+}
