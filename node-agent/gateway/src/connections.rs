@@ -119,8 +119,9 @@ pub async fn serve(
         _held: held,
     };
     let done = match (served.has_tls, served.is_stream) {
-        (true, _) => serve_tls(stream, &served, table, facts, drain).await,
-        (false, true) => serve_stream(stream, &served, table, &facts).await,
+        // Boxed, so that a plain connection is not spread over the room of the others.
+        (true, _) => Box::pin(serve_tls(stream, &served, table, facts, drain)).await,
+        (false, true) => Box::pin(serve_stream(stream, &served, table, &facts)).await,
         (false, false) => {
             drop(table);
             serve_http(stream, facts, drain).await

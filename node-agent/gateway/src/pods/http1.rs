@@ -9,6 +9,7 @@ mod sending;
 
 use std::{
     io,
+    mem::MaybeUninit,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, Waker, ready},
@@ -33,10 +34,10 @@ const IDLE_CONNECTIONS_MAX: usize = 1024;
 /// Enough for most answers.
 const READ_BYTES: usize = 8 * 1024;
 
-/// A connection that waits for its next request.
+/// A connection that waits for its next request. It keeps no buffers: those that were freed last are still in the processor's cache.
 #[derive(Debug)]
 pub struct IdleConnection {
-    connection: Http1Connection,
+    stream: PodStream,
     since: Instant,
 }
 
@@ -64,12 +65,12 @@ impl IdleConnection {
         let mut byte = [0];
         let mut buffer = ReadBuf::new(&mut byte);
         let mut cx = Context::from_waker(Waker::noop());
-        Pin::new(&mut self.connection.stream).poll_read(&mut cx, &mut buffer).is_ready()
+        Pin::new(&mut self.stream).poll_read(&mut cx, &mut buffer).is_ready()
     }
 }
 
 impl Endpoint {
-    fn take_idle(&self) -> Option<Http1Connection> {
+    fn take_idle(&self) -> Option<PodStream> {
         let mut idle = self.connections().idle();
         // The last one first: the others may end if there are too many.
         while let Some(mut last) = idle.pop() {
@@ -79,7 +80,7 @@ impl Endpoint {
                 return None;
             }
             if !last.is_over() {
-                return Some(last.connection);
+                return Some(last.stream);
             }
         }
         None
@@ -88,7 +89,7 @@ impl Endpoint {
     fn keep(&self, connection: Http1Connection) {
         let mut idle = self.connections().idle();
         if idle.len() < IDLE_CONNECTIONS_MAX {
-            idle.push(IdleConnection { connection, since: Instant::now() });
+            idle.push(IdleConnection { stream: connection.stream, since: Instant::now() });
         }
     }
 }
@@ -100,13 +101,12 @@ pub async fn ask(
     request: &PodRequest,
     body: RequestBody,
 ) -> Result<Http1Answer, PodError> {
-    let mut connection = match endpoint.take_idle() {
-        Some(connection) => connection,
-        None => {
-            let stream = PodStream::connect(backend, endpoint).await?;
-            Http1Connection { stream, read: BytesMut::new(), write: BytesMut::new() }
-        }
+    let stream = match endpoint.take_idle() {
+        Some(stream) => stream,
+        // Boxed, as most requests should not carry the room of a handshake about.
+        None => Box::pin(PodStream::connect(backend, endpoint)).await?,
     };
+    let mut connection = Http1Connection { stream, read: BytesMut::new(), write: BytesMut::new() };
     let length = RequestLength::of(request, &body);
     sending::write_head(&mut connection.write, request, length);
     let mut sending = Sending::new(body, length);
@@ -144,6 +144,14 @@ pub async fn ask(
 impl Http1Connection {
     /// Reads more. Ready with zero at the end of the connection.
     fn poll_more(&mut self, n_bytes: usize, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        if self.read.is_empty() && n_bytes <= READ_BYTES {
+            // A request that waits for its pod holds no buffer, and a short answer takes a short one.
+            let mut room = [MaybeUninit::uninit(); READ_BYTES];
+            let mut buffer = ReadBuf::uninit(&mut room);
+            ready!(Pin::new(&mut self.stream).poll_read(cx, &mut buffer))?;
+            self.read = BytesMut::from(buffer.filled());
+            return Poll::Ready(Ok(self.read.len()));
+        }
         if self.read.capacity() - self.read.len() < n_bytes / 2 {
             self.read.reserve(n_bytes);
         }

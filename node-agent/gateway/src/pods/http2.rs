@@ -8,7 +8,10 @@ use std::{
     time::Duration,
 };
 
-use http::{Request, Response, Uri, Version, header, uri::Authority};
+use http::{
+    Request, Response, Uri, Version, header,
+    uri::{Authority, Scheme},
+};
 use hyper::{
     body::Incoming,
     client::conn::http2::{Builder, SendRequest},
@@ -77,7 +80,8 @@ impl Http2Connections {
         if let Some(connection) = self.find(false) {
             return Ok(connection);
         }
-        match open(backend, endpoint).await {
+        // Boxed, as most requests should not carry the room of a handshake about.
+        match Box::pin(open(backend, endpoint)).await {
             Ok(connection) => {
                 self.open.lock().unwrap_or_else(PoisonError::into_inner).push(connection.clone());
                 Ok(connection)
@@ -116,9 +120,12 @@ pub async fn ask(
     let guard = StreamGuard(connection.n_streams.clone());
     connection.sender.ready().await.map_err(PodError::unreached)?;
     let authority = request.headers.get(header::HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
-    let scheme = if backend.tls()?.is_some() { "https" } else { "http" };
+    let scheme = if backend.tls()?.is_some() { Scheme::HTTPS } else { Scheme::HTTP };
     let uri = Uri::builder().scheme(scheme).path_and_query(request.target.clone());
-    let uri = uri.authority(authority.map_or_else(|| endpoint.address.to_string(), |authority| authority.to_string()));
+    let uri = match authority {
+        Some(authority) => uri.authority(authority),
+        None => uri.authority(endpoint.address.to_string()),
+    };
     let mut sent = Request::new(body);
     *sent.method_mut() = request.method.clone();
     *sent.uri_mut() = uri.build().map_err(PodError::unreached)?;

@@ -5,7 +5,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Version, header};
 use crate::{connections::ConnectionFacts, pods::has_word};
 
 /// Headers about one connection, which are not for the next.
-const HOP_BY_HOP: [HeaderName; 6] = [
+static HOP_BY_HOP: [HeaderName; 6] = [
     HeaderName::from_static("keep-alive"),
     HeaderName::from_static("proxy-connection"),
     header::PROXY_AUTHORIZATION,
@@ -26,6 +26,9 @@ const X_REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 /// RFC 9440.
 const CLIENT_CERT: HeaderName = HeaderName::from_static("client-cert");
 const CLIENT_CERT_CHAIN: HeaderName = HeaderName::from_static("client-cert-chain");
+
+/// The gateway itself asks for the body when a pod wants it, and says who the client is.
+static NOT_FOR_PODS: [HeaderName; 4] = [header::EXPECT, header::FORWARDED, CLIENT_CERT, CLIENT_CERT_CHAIN];
 
 /// What the client wants to speak instead of HTTP, such as `websocket`.
 pub fn upgrade_protocol(headers: &HeaderMap, version: Version) -> Option<HeaderValue> {
@@ -48,8 +51,13 @@ pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
             headers.remove(name);
         }
     }
-    for name in HOP_BY_HOP {
-        headers.remove(name);
+    remove_any(headers, &HOP_BY_HOP);
+}
+
+/// Few messages have one of these, and to look through a message's names is cheaper than to hash each of them.
+fn remove_any(headers: &mut HeaderMap, names: &[HeaderName]) {
+    if headers.keys().any(|name| names.contains(name)) {
+        names.iter().for_each(|name| drop(headers.remove(name)));
     }
 }
 
@@ -75,9 +83,7 @@ pub fn prepare_for_pod(
         headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
         headers.insert(header::UPGRADE, protocol.clone());
     }
-    // The gateway itself asks for the body when a pod wants it.
-    headers.remove(header::EXPECT);
-    headers.remove(header::FORWARDED);
+    remove_any(headers, &NOT_FOR_PODS);
     if version == Version::HTTP_2 {
         join_cookies(headers);
     }
@@ -90,10 +96,8 @@ pub fn prepare_for_pod(
     headers.insert(X_FORWARDED_PORT, connection.port_text.clone());
     let scheme = if connection.is_tls() { "https" } else { "http" };
     headers.insert(X_FORWARDED_PROTO, HeaderValue::from_static(scheme));
-    headers.remove(CLIENT_CERT_CHAIN);
-    match connection.client_certificate() {
-        Some(certificate) => drop(headers.insert(CLIENT_CERT, certificate.clone())),
-        None => drop(headers.remove(CLIENT_CERT)),
+    if let Some(certificate) = connection.client_certificate() {
+        headers.insert(CLIENT_CERT, certificate.clone());
     }
 }
 

@@ -51,7 +51,10 @@ pub async fn send(
         let guard = endpoint.begin();
         let own = super::after(Instant::now(), action.backend_timeout_milliseconds);
         let try_deadline = [own, deadline].into_iter().flatten().min();
-        let asked = within(try_deadline, ask(backend, &endpoint, request, body.reader(), is_upgrade)).await;
+        let asked = {
+            let asking = std::pin::pin!(ask(backend, &endpoint, request, body.reader(), is_upgrade));
+            within(try_deadline, asking).await
+        };
         let has_retries = retry.is_some_and(|retry| n_retries < retry.attempts) && body.can_repeat();
         let (refusal, repeats) = match asked {
             Some(Ok(answer)) => {
@@ -93,7 +96,7 @@ pub async fn send(
             Repeat::Always | Repeat::AsTheRouteSays if has_retries => {
                 n_retries += 1;
                 let pause = Duration::from_millis(retry.map_or(0, |retry| retry.backoff_milliseconds));
-                let waited = within(deadline, tokio::time::sleep(pause)).await;
+                let waited = Box::pin(within(deadline, tokio::time::sleep(pause))).await;
                 if waited.is_none() {
                     return Err(refuse(StatusCode::GATEWAY_TIMEOUT, refusal.reason));
                 }
@@ -116,7 +119,8 @@ enum Repeat {
 async fn within<T>(deadline: Option<Instant>, future: impl Future<Output = T>) -> Option<T> {
     match deadline {
         None => Some(future.await),
-        Some(deadline) => tokio::time::timeout_at(deadline.into(), future).await.ok(),
+        // Boxed, as requests without a deadline should not carry a timer about.
+        Some(deadline) => Box::pin(tokio::time::timeout_at(deadline.into(), future)).await.ok(),
     }
 }
 

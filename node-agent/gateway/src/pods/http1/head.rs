@@ -2,7 +2,7 @@
 
 use std::task::{Context, Poll, ready};
 
-use bytes::BytesMut;
+use bytes::{Buf, Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Version, header, response};
 
 use super::{Http1Connection, READ_BYTES};
@@ -76,26 +76,16 @@ fn parse_head(read: &mut BytesMut, method: &Method) -> Result<Option<AnswerHead>
     let status = parsed.code.and_then(|code| StatusCode::from_u16(code).ok());
     let status = status.ok_or_else(|| PodError::broken("the answer has no status"))?;
     let is_http11 = parsed.version == Some(1);
-    let start = read.as_ptr() as usize;
-    // Values are parts of what was read, and are not copied.
-    let mut places = [[0_u32; 4]; HEADERS_MAX];
-    let n_headers = parsed.headers.len();
-    for (place, header) in places.iter_mut().zip(parsed.headers.iter()) {
-        let [name, value] = [header.name.as_bytes(), header.value].map(|part| {
-            let from = part.as_ptr() as usize - start;
-            [from as u32, (from + part.len()) as u32]
-        });
-        *place = [name[0], name[1], value[0], value[1]];
+    // Values are parts of one copy of the head.
+    let head = Bytes::copy_from_slice(&read[..length]);
+    let mut fields = HeaderMap::with_capacity(parsed.headers.len());
+    for header in parsed.headers.iter() {
+        let from = header.value.as_ptr() as usize - read.as_ptr() as usize;
+        let name = HeaderName::from_bytes(header.name.as_bytes()).map_err(PodError::broken)?;
+        let value = HeaderValue::from_maybe_shared(head.slice(from..from + header.value.len()));
+        fields.append(name, value.map_err(PodError::broken)?);
     }
-    let head = read.split_to(length).freeze();
-    let mut fields = HeaderMap::with_capacity(n_headers);
-    for [name, name_end, value, value_end] in
-        places.into_iter().take(n_headers).map(|place| place.map(|at| at as usize))
-    {
-        let name = HeaderName::from_bytes(&head[name..name_end]).map_err(PodError::broken)?;
-        let value = HeaderValue::from_maybe_shared(head.slice(value..value_end)).map_err(PodError::broken)?;
-        fields.append(name, value);
-    }
+    read.advance(length);
     let (mut parts, ()) = http::Response::new(()).into_parts();
     (parts.status, parts.version, parts.headers) = (status, Version::HTTP_11, fields);
     let (length, is_delimited) = body_length(&mut parts, method, is_http11)?;

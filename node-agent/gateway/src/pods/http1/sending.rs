@@ -33,7 +33,6 @@ impl RequestLength {
 }
 
 pub fn write_head(write: &mut BytesMut, request: &PodRequest, length: RequestLength) {
-    write.clear();
     write.reserve(1024);
     write.put_slice(request.method.as_str().as_bytes());
     write.put_u8(b' ');
@@ -108,6 +107,7 @@ impl Sending {
                 self.data.advance(wrote - of_head);
             }
             let Some(body) = &mut self.body else {
+                connection.write = BytesMut::new();
                 return Pin::new(&mut connection.stream).poll_flush(cx).map_err(PodError::broken);
             };
             let Poll::Ready(frame) = Pin::new(body).poll_frame(cx) else {
