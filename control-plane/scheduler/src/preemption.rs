@@ -145,7 +145,8 @@ type Cost = (usize, i64, i64, usize, Reverse<Option<Timestamp>>);
 fn best_candidate(table: &mut NodeTable, view: &View, shape: &PodShape) -> Option<PreemptionCandidate> {
     let counts = PreFilterState::of(table, view, shape);
     let context = counts.context(table, shape);
-    if context.claims.obstacle.is_some() || context.devices.obstacle.is_some() {
+    // A claim that is for one pod at a time is free once that pod has gone.
+    if context.claims.obstacle.is_some() && !context.claims.are_exclusive || context.devices.obstacle.is_some() {
         return None;
     }
     let candidates = selection::candidates(table, shape, &counts);

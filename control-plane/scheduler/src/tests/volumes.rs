@@ -204,6 +204,21 @@ fn one_pod_at_a_time_has_a_claim_that_says_so() {
 }
 
 #[test]
+fn the_more_important_pod_takes_a_claim_that_is_for_one() {
+    let mut world = World::read("node n1 zone=a | pods db 1 claim=c priority=1 on=n1 | pods other 1 priority=1 on=n1");
+    world.volume("v", "a", "c");
+    world.claim("c", "", "v");
+    let mut claim = world.object(resource::PERSISTENT_VOLUME_CLAIMS, "default", "c");
+    claim["spec"]["accessModes"] = json!(["ReadWriteOncePod"]);
+    world.put(Key::new(resource::PERSISTENT_VOLUME_CLAIMS, "default", "c"), &claim);
+    world.add("pods high 1 claim=c priority=9");
+    assert_eq!(world.schedule(), "high-0 is to get room on n1\ndb-0 leaves");
+    assert_eq!(world.schedule(), "", "it waits for that");
+    world.delete("db-0");
+    assert_eq!(world.schedule(), "n1: high-0");
+}
+
+#[test]
 fn a_node_takes_as_many_volumes_as_its_driver_says() {
     let mut world = World::read("node n1 | pods a 2 claim=a");
     let limit = |world: &mut World, count: i32| {
