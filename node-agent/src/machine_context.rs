@@ -261,11 +261,12 @@ impl copepod_volumes::VolumeSources for PodSources<'_> {
         {
             return Err(format!("persistentvolumeclaim {claim:?} was not made for this pod"));
         }
+        spec::check_volume_mode(self.pod, &found)?;
         if persistent_volumes::is_single_pod(&found)
             && let Some(other) = self.holder_beside(claim)
         {
-            let why = "is for one pod at a time (ReadWriteOncePod)";
-            return Err(format!("persistentvolumeclaim {claim:?} {why}, and pod {other} has it"));
+            let why = "volume uses the ReadWriteOncePod access mode and is already in use by another pod";
+            return Err(format!("{why}: {other} has persistentvolumeclaim {claim:?}"));
         }
         let volume = self.machine.bound_volume(self.namespace(), claim);
         let volume = volume.ok_or_else(|| format!("persistentvolumeclaim {claim:?} has no volume yet"))?;

@@ -3,8 +3,10 @@
 
 use std::borrow::Cow;
 
-use copepod_api::pod::ephemeral_containers::as_container;
-use k8s_openapi::api::core::v1::{Container, ContainerRestartRule, EphemeralContainer, LifecycleHandler, Pod, PodSpec};
+use copepod_api::{persistent_volumes, pod::ephemeral_containers::as_container};
+use k8s_openapi::api::core::v1::{
+    Container, ContainerRestartRule, EphemeralContainer, LifecycleHandler, PersistentVolumeClaim, Pod, PodSpec,
+};
 
 /// The default grace period.
 const GRACE_SECONDS: i64 = 30;
@@ -187,4 +189,46 @@ pub fn is_host_network(pod: &Pod) -> bool {
 pub fn final_phase(pod: &Pod) -> Option<&str> {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref())?;
     matches!(phase, "Succeeded" | "Failed").then_some(phase)
+}
+
+/// Whether containers use a claim as what it is: a block volume as a device, and any other as a directory.
+pub fn check_volume_mode(pod: &Pod, claim: &PersistentVolumeClaim) -> Result<(), String> {
+    let is_block = claim.spec.as_ref().and_then(|spec| spec.volume_mode.as_deref()) == Some("Block");
+    let (mode, wrong, right) = match is_block {
+        true => ("Block", "volumeMounts", "volumeDevices"),
+        false => ("Filesystem", "volumeDevices", "volumeMounts"),
+    };
+    let misuses = |container: &Container, volume: &str| match is_block {
+        true => container.volume_mounts.iter().flatten().any(|mount| mount.name == volume),
+        false => container.volume_devices.iter().flatten().any(|device| device.name == volume),
+    };
+    let mut volumes = persistent_volumes::claims(pod).filter(|(_, name, _)| claim.metadata.name.as_ref() == Some(name));
+    match volumes.find(|(volume, ..)| all_containers(pod).any(|container| misuses(container, volume))) {
+        Some((volume, ..)) => {
+            Err(format!("volume {volume} has volumeMode {mode}, but is specified in {wrong}: use {right}"))
+        }
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_claim_is_used_as_what_it_is() {
+        let check = |mode: &str, field: &str| {
+            let pod = serde_json::json!({"spec": {
+                "containers": [{"name": "a"}],
+                "initContainers": [{"name": "b", field: [{"name": "v", "mountPath": "/v", "devicePath": "/v"}]}],
+                "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}],
+            }});
+            let claim = serde_json::json!({"metadata": {"name": "c"}, "spec": {"volumeMode": mode}});
+            check_volume_mode(&serde_json::from_value(pod).unwrap(), &serde_json::from_value(claim).unwrap())
+        };
+        assert_eq!([check("Block", "volumeDevices"), check("Filesystem", "volumeMounts")], [Ok(()), Ok(())]);
+        let refused = check("Block", "volumeMounts").unwrap_err();
+        assert_eq!(refused, "volume v has volumeMode Block, but is specified in volumeMounts: use volumeDevices");
+        assert!(check("Filesystem", "volumeDevices").unwrap_err().ends_with("in volumeDevices: use volumeMounts"));
+    }
 }
