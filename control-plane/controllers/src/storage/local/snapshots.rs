@@ -106,11 +106,20 @@ pub(super) fn as_source(view: &View, namespace: &str, name: &str) -> Option<Clon
     Some(CloneSource { node: node.to_owned(), handle: handle.to_owned(), size })
 }
 
+/// Whether a finalizer waits for a content's files to go. Either one counts: the usual controller writes its own over ours when it
+/// has seen the content without any.
+pub(super) fn is_held(content: &Object) -> bool {
+    content.meta.finalizers().iter().any(|name| waits_for_files(name))
+}
+
+fn waits_for_files(finalizer: &str) -> bool {
+    finalizer == FILES_FINALIZER || finalizer == BOUND_FINALIZER
+}
+
 /// Lets a content go.
 pub(super) fn release(content: &Object) -> Option<copepod_api::Request> {
-    let held = content.meta.finalizers();
-    let left: Vec<&String> = held.iter().filter(|name| *name != FILES_FINALIZER && *name != BOUND_FINALIZER).collect();
-    (left.len() < held.len()).then(|| requests::patch(&user(), content, json!({"metadata": {"finalizers": left}})))
+    let left: Vec<&String> = content.meta.finalizers().iter().filter(|name| !waits_for_files(name)).collect();
+    is_held(content).then(|| requests::patch(&user(), content, json!({"metadata": {"finalizers": left}})))
 }
 
 fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {

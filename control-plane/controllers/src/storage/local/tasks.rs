@@ -4,11 +4,8 @@
 use std::sync::Arc;
 
 use copepod_api::{
-    Key, Object, Request, Timestamp,
-    k8s_openapi::api::core::v1::PersistentVolume,
-    persistent_volumes::{self, FILES_FINALIZER},
-    resource::PERSISTENT_VOLUMES,
-    time,
+    Key, Object, Request, Timestamp, k8s_openapi::api::core::v1::PersistentVolume, persistent_volumes,
+    resource::PERSISTENT_VOLUMES, time,
 };
 use copepod_store::View;
 use serde_json::json;
@@ -59,9 +56,9 @@ impl LocalTask {
         let (node, handle) = (node.to_owned(), handle.to_owned());
         let removal = LocalTask { object: content.clone(), node, handle, source: None, claim: None, size: 0 };
         if content.meta.is_terminating() {
-            let has_files = content.meta.finalizers().iter().any(|name| name == FILES_FINALIZER);
-            let is_due =
-                has_files && value["spec"]["deletionPolicy"] == "Delete" && !snapshots::has_snapshot(view, content);
+            let is_due = snapshots::is_held(content)
+                && value["spec"]["deletionPolicy"] == "Delete"
+                && !snapshots::has_snapshot(view, content);
             return is_due.then_some(removal);
         }
         let source =
@@ -101,4 +98,30 @@ impl LocalTask {
 fn claim_of(view: &View, handle: &str) -> Option<Key> {
     let is_it = |volume: &PersistentVolume| CloneSource::of(volume).is_some_and(|it| it.handle == handle);
     persistent_volumes::claim_of_volume(&*view.list::<PersistentVolume>(None).find(|volume| is_it(volume))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use copepod_api::RequestAction;
+
+    use super::*;
+    use crate::fixture::ControllerFixture;
+
+    #[test]
+    fn files_are_removed_although_the_usual_controller_has_replaced_our_finalizer() {
+        let mut world = ControllerFixture::read("node n1");
+        let content = json!({
+            "metadata": {
+                "annotations": {"local.copepod.io/place": "n1/snapshot-1"}, "deletionTimestamp": "2001-09-09T01:46:40Z",
+                "finalizers": ["snapshot.storage.kubernetes.io/volumesnapshotcontent-bound-protection", "example.org/other"],
+            },
+            "spec": {"driver": persistent_volumes::LOCAL_PROVISIONER, "deletionPolicy": "Delete"},
+        });
+        world.create(snapshots::GROUP, "volumesnapshotcontents", "VolumeSnapshotContent", "", "c", content);
+        let [task] = &LocalTask::all(&world.view)[..] else { panic!("not one task") };
+        assert_eq!((&*task.node, &*task.handle, &task.source), ("n1", "snapshot-1", &None));
+        let released = task.finish(&world.view, None, Timestamp::UNIX_EPOCH).unwrap();
+        let RequestAction::Patch { patch: copepod_api::Patch::Merge(patch) } = released.action else { panic!() };
+        assert_eq!(patch["metadata"]["finalizers"], json!(["example.org/other"]));
+    }
 }
