@@ -123,7 +123,7 @@ pub struct WriteOptions {
     pub field_validation: FieldValidation,
     /// Server-side apply: take over fields from other managers.
     pub force: bool,
-    /// Server-side apply: why the user may not create the object if it does not exist.
+    /// Server-side apply and update: why the user may not create the object if it does not exist.
     #[serde(default)]
     pub creation_refused: Option<String>,
     /// Set on each request of a transaction that a client has put together.

@@ -88,6 +88,8 @@ pub fn required_caller(path: &str) -> Option<RpcCaller> {
 pub enum ExtraPermission {
     /// A server-side apply creates an object that does not exist.
     CreateByApply,
+    /// So does an update, for some kinds.
+    CreateByUpdate,
     /// An admission policy reads its parameters, and may reveal them.
     ReadParameters,
     /// Approves a request, so that the requester gets the certificate.
@@ -107,6 +109,7 @@ pub enum ExtraPermission {
 impl ExtraPermission {
     pub const ALL: &[ExtraPermission] = &[
         ExtraPermission::CreateByApply,
+        ExtraPermission::CreateByUpdate,
         ExtraPermission::ReadParameters,
         ExtraPermission::ApproveCertificate,
         ExtraPermission::SignCertificate,
@@ -119,7 +122,7 @@ impl ExtraPermission {
     /// The permission that this needs, for the object that `on` names.
     pub fn needs(self, on: RequestAttributes<'_>) -> RequestAttributes<'_> {
         let verb = match self {
-            ExtraPermission::CreateByApply => "create",
+            ExtraPermission::CreateByApply | ExtraPermission::CreateByUpdate => "create",
             ExtraPermission::ReadParameters if on.name.is_empty() => "list",
             ExtraPermission::ReadParameters => "get",
             ExtraPermission::ApproveCertificate => "approve",

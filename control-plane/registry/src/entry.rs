@@ -145,12 +145,16 @@ pub(crate) struct Strategy {
     pub generation: bool,
     /// Whether a changed annotation with this key counts as well.
     pub generation_counts_annotation: Option<fn(&str) -> bool>,
+    /// Whether a changed label does.
+    pub generation_counts_labels: bool,
     /// Whether a deletion returns the object instead of a Status.
     pub returns_deleted: bool,
     /// Whether the status that a client sends with a new object is kept. A node registers with its status.
     pub keeps_status: bool,
     /// Whether an update must state the `resourceVersion` that it is based on.
     pub revision_required: bool,
+    /// Whether an update of an object that is not there creates it.
+    pub creates_on_update: bool,
     /// Checks names of this kind.
     pub name_rule: fn(&str) -> Result<(), String>,
     /// Whether it has `spec.replicas`, `spec.selector` and `status.replicas`, and so the subresource `scale`.
@@ -192,9 +196,11 @@ impl Strategy {
         cells: |object, now| vec![name(object), age(object, now)],
         generation: false,
         generation_counts_annotation: None,
+        generation_counts_labels: false,
         returns_deleted: false,
         keeps_status: false,
         revision_required: false,
+        creates_on_update: false,
         name_rule: copepod_api::validation::names::dns_subdomain,
         scale: false,
     };

@@ -96,8 +96,13 @@ pub async fn answer(
         }
     };
     drop(body);
-    if let (RequestAction::Patch { patch: Patch::Apply(_) }, "") = (&action, &*info.subresource) {
-        let creation = ExtraPermission::CreateByApply.needs(authorization::attributes(info, verb, query));
+    let if_absent = match &action {
+        RequestAction::Patch { patch: Patch::Apply(_) } => Some(ExtraPermission::CreateByApply),
+        RequestAction::Update { .. } => Some(ExtraPermission::CreateByUpdate),
+        _ => None,
+    };
+    if let Some(permission) = if_absent.filter(|_| info.subresource.is_empty()) {
+        let creation = permission.needs(authorization::attributes(info, verb, query));
         options.creation_refused =
             front.access.at(&front.store.view()).refusal(&user, &AccessRequest::Object(creation));
     }

@@ -163,6 +163,11 @@ async fn every_deed_needs_its_right() {
                     (Method::PATCH, format!("{MAPS}/new?fieldManager=ada"), "application/apply-patch+yaml", json!({}));
                 (rule("", "configmaps", "patch"), rule("", "configmaps", "create"), apply)
             }
+            ExtraPermission::CreateByUpdate => {
+                let path = "/api/v1/namespaces/default/limitranges/new".to_owned();
+                let update = (Method::PUT, path, "application/json", json!({"metadata": {"name": "new"}}));
+                (rule("", "limitranges", "update"), rule("", "limitranges", "create"), update)
+            }
             ExtraPermission::ReadParameters => {
                 let policy = json!({"metadata": {"name": "p"}, "spec": {
                     "paramKind": {"apiVersion": "v1", "kind": "Secret"},

@@ -35,6 +35,7 @@ fn lease() -> KindEntry {
             },
             // Of two clients that renew the same lease, only one may succeed.
             revision_required: true,
+            creates_on_update: true,
             ..Strategy::DEFAULT
         },
     )

@@ -89,6 +89,8 @@ fn endpoint_slice() -> KindEntry {
                 ]
             },
             generation: true,
+            // A label names the service.
+            generation_counts_labels: true,
             ..Strategy::DEFAULT
         },
     )

@@ -61,6 +61,7 @@ pub(crate) fn entries() -> Vec<KindEntry> {
         ],
         columns: event::COLUMNS,
         cells,
+        creates_on_update: true,
         ..Strategy::DEFAULT
     };
     vec![KindEntry::new(kind, strategy).stored_as(stored)]

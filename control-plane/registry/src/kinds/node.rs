@@ -57,6 +57,7 @@ pub(crate) fn entries() -> Vec<KindEntry> {
             cells: |object, now| {
                 vec![entry::name(object), json!(text_at(object.value(), "handler")), entry::age(object, now)]
             },
+            creates_on_update: true,
             ..Strategy::DEFAULT
         },
     )]

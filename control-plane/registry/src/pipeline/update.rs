@@ -5,7 +5,10 @@ use std::sync::Arc;
 use copepod_api::{Object, Request, Status, StatusResult, WriteResponse, request::TxnPurpose};
 use serde_json::Value;
 
-use super::{LiveObject, WriteTxn, managed_fields, new_defaults, node_restriction, request_object, status_writes};
+use super::{
+    LiveObject, WriteTxn, create::create_decoded, managed_fields, new_defaults, node_restriction, request_object,
+    status_writes,
+};
 use crate::{
     KindEntry,
     admission::{self, ObjectWrite},
@@ -34,9 +37,40 @@ pub fn update(
         return Ok(txn.reply(stored, false));
     }
     let new = request_object::decode_object(txn, entry, request, sent)?;
-    let live = LiveObject::whole(txn.find(entry, &request.target)?);
+    let live = match txn.find(entry, &request.target) {
+        Ok(live) => LiveObject::whole(live),
+        Err(absent) if absent.code() == 404 && may_create(entry, request) => {
+            return create_missing(txn, entry, request, new);
+        }
+        Err(refusal) => return Err(refusal),
+    };
     let stored = replace(txn, entry, request, &live, new, FieldTracking::Update)?;
     Ok(txn.reply(stored, false))
+}
+
+/// In a client's transaction an update means the object that is there.
+fn may_create(entry: &KindEntry, request: &Request) -> bool {
+    entry.strategy.creates_on_update && request.target.subresource.is_empty() && request.options.purpose.is_none()
+}
+
+fn create_missing(
+    txn: &mut WriteTxn<'_>,
+    entry: &KindEntry,
+    request: &Request,
+    mut new: Value,
+) -> StatusResult<WriteResponse> {
+    let (resource, name) = (entry.kind.resource(), &*request.target.name);
+    // So a client that has read the object does not bring back what was deleted meanwhile.
+    if let Some(uid) = find_text(&new, "metadata.uid") {
+        let why = format!("Precondition failed: UID in precondition: {uid}, UID in object meta: ");
+        return Err(Status::conflict(&resource, name, why));
+    }
+    if let Some(why) = &request.options.creation_refused {
+        return Err(Status::forbidden(&resource, name, why));
+    }
+    json::remove(&mut new["metadata"], "resourceVersion");
+    let stored = create_decoded(txn, entry, request, new, FieldTracking::Update)?;
+    Ok(txn.reply(stored, true))
 }
 
 /// How `metadata.managedFields` is updated.
@@ -251,7 +285,9 @@ fn bump_generation(entry: &KindEntry, new: &mut Value, old: &Value) {
         !counted(new).eq(counted(old))
     };
     let is_wanted_otherwise = fields.iter().any(|field| new.get(field) != old.get(field))
-        || entry.strategy.generation_counts_annotation.is_some_and(annotations_differ);
+        || entry.strategy.generation_counts_annotation.is_some_and(annotations_differ)
+        || entry.strategy.generation_counts_labels
+            && !map_at(new, "metadata.labels").eq(map_at(old, "metadata.labels"));
     if is_wanted_otherwise {
         let generation = find_number(old, "metadata.generation").unwrap_or(0) + 1;
         if let Some(metadata) = json::object(new, "metadata") {

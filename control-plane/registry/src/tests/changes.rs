@@ -107,3 +107,50 @@ fn an_apply_of_an_unknown_field_is_refused_without_being_asked() {
     let said = Fixture::new().one(request("pods/a", RequestAction::Patch { patch: Patch::Apply(sent) })).unwrap_err();
     assert!(said.message().contains(".spec.afinity: field not declared in schema"), "{said}");
 }
+
+/// The kinds are those of a kube-apiserver 1.34, which was sent an update of each.
+#[test]
+fn an_update_creates_missing_objects_of_some_kinds() {
+    let mut world = Fixture::new();
+    let named = |more: Value| {
+        let mut object = json!({"metadata": more});
+        object["metadata"]["name"] = json!("absent");
+        object
+    };
+    for plural in ["endpoints", "limitranges", "leases", "roles"] {
+        let target = format!("{plural}/absent");
+        let read_before = world.update(&target, named(json!({"uid": "gone"})));
+        assert_eq!(read_before.unwrap_err().code(), 409, "{plural}");
+        let object = named(json!({"resourceVersion": "5"}));
+        assert!(world.one(request(&target, RequestAction::Update { object })).unwrap().created, "{plural}");
+        assert!(world.get(&target).is_some());
+    }
+    for target in ["configmaps/absent", "secrets/absent", "services/absent/status"] {
+        assert_eq!(world.update(target, named(json!({}))).unwrap_err().code(), 404, "{target}");
+    }
+}
+
+#[test]
+fn a_pods_address_and_its_list_of_addresses_fill_each_other_in() {
+    let list = |addresses: &[&str]| addresses.iter().map(|address| json!({"ip": address})).collect::<Value>();
+    for (sent, address, addresses) in [
+        (json!({"podIP": "10.0.0.1"}), "10.0.0.1", list(&["10.0.0.1"])),
+        (json!({"podIPs": list(&["10.0.0.2", "fd00::1"])}), "10.0.0.2", list(&["10.0.0.2", "fd00::1"])),
+        (json!({"podIP": "10.0.0.1", "podIPs": list(&["10.0.0.2", "fd00::1"])}), "10.0.0.1", list(&["10.0.0.1"])),
+    ] {
+        let mut world = Fixture::new();
+        world.create("pods", pod("a")).unwrap();
+        let status = &world.merge("pods/a/status", json!({"status": sent})).unwrap()["status"];
+        assert_eq!((&status["podIP"], &status["podIPs"]), (&json!(address), &addresses), "{sent}");
+    }
+}
+
+#[test]
+fn the_generation_of_a_slice_counts_its_labels() {
+    let mut world = Fixture::new();
+    world.create("endpointslices", json!({"metadata": {"name": "a"}, "addressType": "IPv4", "endpoints": []})).unwrap();
+    for (field, generation) in [("annotations", 1), ("labels", 2)] {
+        let slice = world.merge("endpointslices/a", json!({"metadata": {field: {"a": "b"}}})).unwrap();
+        assert_eq!(slice["metadata"]["generation"], generation, "{field}");
+    }
+}

@@ -54,6 +54,7 @@ pub fn entry() -> KindEntry {
             deprecated: Some("v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice"),
             columns: COLUMNS,
             cells: |object, now| vec![entry::name(object), json!(addresses(object.value())), entry::age(object, now)],
+            creates_on_update: true,
             ..Strategy::DEFAULT
         },
     )

@@ -54,6 +54,7 @@ pub fn entry() -> KindEntry {
             ],
             columns: COLUMNS,
             cells,
+            creates_on_update: true,
             ..Strategy::DEFAULT
         },
     )

@@ -39,6 +39,7 @@ pub fn entry() -> KindEntry {
             },
             columns: &[NAME, CREATED_AT],
             cells: |object, _| vec![entry::name(object), entry::created_at(object)],
+            creates_on_update: true,
             ..Strategy::DEFAULT
         },
     )

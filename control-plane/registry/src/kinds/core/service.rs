@@ -85,6 +85,7 @@ pub fn entry() -> KindEntry {
             cells,
             returns_deleted: true,
             name_rule: names::dns_label,
+            creates_on_update: true,
             ..Strategy::DEFAULT
         },
     )

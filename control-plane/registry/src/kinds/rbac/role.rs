@@ -27,6 +27,7 @@ const SHARED: Strategy = Strategy {
     columns: COLUMNS,
     cells,
     name_rule: copepod_api::validation::names::path_segment,
+    creates_on_update: true,
     ..Strategy::DEFAULT
 };
 

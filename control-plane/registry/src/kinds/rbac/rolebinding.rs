@@ -39,6 +39,7 @@ const SHARED: Strategy = Strategy {
     columns: COLUMNS,
     cells,
     name_rule: names::path_segment,
+    creates_on_update: true,
     ..Strategy::DEFAULT
 };
 

@@ -19,11 +19,18 @@ use crate::{
 
 const STATUSES: [&str; 3] = ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"];
 
-/// The class of service is set at creation, and writers of the status need not know it.
+/// The class of service is set at creation, and writers of the status need not know it. Of `podIP` and `podIPs` they may know one;
+/// where the two disagree, the older field counts.
 pub fn complete(new: &mut Value, old: &Value, _: Timestamp) {
     let Some(status) = json::object(new, "status") else { return };
     if find_text(status, "qosClass").is_none() {
         json::copy_field(status, "qosClass", &old["status"]);
+    }
+    let first = list_at(status, "podIPs").first().and_then(|first| find_text(first, "ip"));
+    match (find_text(status, "podIP"), first) {
+        (Some(only), first) if first != Some(only) => json::set(status, "podIPs", serde_json::json!([{"ip": only}])),
+        (None, Some(first)) => json::set(status, "podIP", first.to_owned()),
+        _ => (),
     }
 }
 
@@ -38,7 +45,6 @@ pub fn validate(new: &Value, old: &Value, errors: &mut FieldErrors) {
         condition.always_named("type", names::qualified_name, errors);
         condition.at_least("observedGeneration", 0, errors);
     });
-    status.named("podIP", addresses::ip, errors);
     for list in ["podIPs", "hostIPs"] {
         let mut seen = BTreeSet::new();
         status.each(list, |entry| {
