@@ -28,6 +28,8 @@ use crate::{
     os::code_pages,
 };
 
+const LAB: &str = "bench";
+
 const IMAGE: &str = "copepod.local/hello:1";
 
 /// Pause between polls where no watch is used; far below what is measured.
@@ -77,7 +79,7 @@ pub async fn run(bench: Bench) -> CliResult {
         api::figures(&client, &report).await?;
         return api::sets(&client, &report).await;
     }
-    if std::env::var_os("COPEPOD_LAB").is_none_or(|name| name != "bench") {
+    if std::env::var_os("COPEPOD_LAB").is_none_or(|name| name != LAB) {
         return rerun_in_own_lab().await;
     }
     run_copepod(&["down"])?;
@@ -140,9 +142,13 @@ async fn measure(bench: &Bench, report: &BenchReport) -> CliResult {
 
 /// Builds the image again, as `copepod down` deletes the images too.
 fn build(bench: &Bench) -> CliResult {
+    build_in(LAB, bench)
+}
+
+fn build_in(lab: &str, bench: &Bench) -> CliResult {
     let hello = bench.hello.as_deref().ok_or_else(|| CliError::new("--hello is missing"))?;
     let file = format!("/hello={}", hello.display());
-    run_copepod(&["image", "build", IMAGE, "--file", &file, "--entrypoint", "/hello"])
+    run_in(lab, &["image", "build", IMAGE, "--file", &file, "--entrypoint", "/hello"])
 }
 
 /// How long users notice a failed node and a failed leader.
@@ -193,14 +199,18 @@ fn answer(answer: crate::client::ObjectResult) -> CliResult<Value> {
 }
 
 fn connect() -> CliResult<Client> {
-    let path = Lab::current().directory().join("s1/admin.kubeconfig");
+    connect_to(LAB)
+}
+
+fn connect_to(lab: &str) -> CliResult<Client> {
+    let path = Lab::named(lab).directory().join("s1/admin.kubeconfig");
     Client::new(kubeconfig::read(&path, None)?)
 }
 
 /// The environment chooses the lab, so the benchmark runs in a process with an environment of its own.
 async fn rerun_in_own_lab() -> CliResult {
     let own = std::env::current_exe().context("the path of this program")?;
-    let status = Command::new(own).args(std::env::args_os().skip(1)).env("COPEPOD_LAB", "bench").status();
+    let status = Command::new(own).args(std::env::args_os().skip(1)).env("COPEPOD_LAB", LAB).status();
     match status.context("copepod bench")?.success() {
         true => Ok(()),
         false => Err(CliError::new("the benchmark did not come to its end")),
@@ -208,8 +218,13 @@ async fn rerun_in_own_lab() -> CliResult {
 }
 
 fn run_copepod(arguments: &[&str]) -> CliResult {
+    run_in(LAB, arguments)
+}
+
+fn run_in(lab: &str, arguments: &[&str]) -> CliResult {
     let own = std::env::current_exe().context("the path of this program")?;
-    let output = Command::new(own).args(arguments).stdin(Stdio::null()).output().context("copepod")?;
+    let output =
+        Command::new(own).args(arguments).env("COPEPOD_LAB", lab).stdin(Stdio::null()).output().context("copepod")?;
     if output.status.success() {
         return Ok(());
     }

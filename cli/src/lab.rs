@@ -95,6 +95,10 @@ impl Lab {
         Lab { name: name.unwrap_or_else(|| "lab".to_owned()) }
     }
 
+    pub fn named(name: &str) -> Lab {
+        Lab { name: name.to_owned() }
+    }
+
     pub fn checked() -> CliResult<Lab> {
         let lab = Lab::current();
         let fits =

@@ -14,9 +14,9 @@ use tokio::net::TcpStream;
 use super::{
     Bench, answer,
     api::{self, BenchRequest, IN_FLIGHT, PODS},
-    build, connect, pods,
+    build, build_in, connect, connect_to, pods,
     report::{BenchReport, processor_time, rss},
-    run_copepod, until,
+    run_copepod, run_in, until,
 };
 use crate::{
     client::Client,
@@ -28,7 +28,9 @@ const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslice
 const POLICIES: &str = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies";
 
 const STARTED_PODS: usize = 30;
-const STARTS: usize = 5;
+/// Starts are timed in turn with those of an empty cluster beside, since the machine's speed changes within seconds.
+const EMPTY_LAB: &str = "benchb";
+const STARTS: usize = 9;
 const N_POLICIES: usize = 50;
 const PODS_A_NODE: usize = 100;
 
@@ -45,7 +47,11 @@ pub async fn measure(bench: &Bench, report: &BenchReport) -> CliResult {
     for scale in [1, 10] {
         build(bench)?;
         run_copepod(&["up", "--servers", "1", "--nodes", "1"])?;
-        starts_among_policies(&connect()?, report, 500 * scale).await?;
+        run_in(EMPTY_LAB, &["down"])?;
+        build_in(EMPTY_LAB, bench)?;
+        run_in(EMPTY_LAB, &["up", "--servers", "1", "--nodes", "1"])?;
+        let measured = starts_among_policies(&connect()?, report, 500 * scale).await;
+        measured.and(run_in(EMPTY_LAB, &["down"]))?;
         run_copepod(&["down"])?;
 
         build(bench)?;
@@ -57,7 +63,6 @@ pub async fn measure(bench: &Bench, report: &BenchReport) -> CliResult {
 }
 
 async fn starts_among_policies(client: &Client, report: &BenchReport, n_pods: usize) -> CliResult {
-    report.seconds(&format!("growth: {STARTED_PODS} pods Ready, alone"), median_start(client, "alone").await?);
     let n_nodes = n_pods / PODS_A_NODE;
     api::create_fake_nodes(client, n_nodes).await?;
     let cordon =
@@ -83,7 +88,8 @@ async fn starts_among_policies(client: &Client, report: &BenchReport, n_pods: us
         (Method::POST, POLICIES.to_owned(), object)
     };
     api::run_load(client, N_POLICIES, 1, policy).await?;
-    let took = median_start(client, "among").await?;
+    let [alone, took] = median_starts([&connect_to(EMPTY_LAB)?, client]).await?;
+    report.seconds(&format!("growth: {STARTED_PODS} pods Ready, alone"), alone);
     report.seconds(&format!("growth: {STARTED_PODS} pods Ready, {N_POLICIES} policies, {n_pods} pods elsewhere"), took);
     let left = answer(client.get(&format!("{PODS}/far-0")).await?)?;
     match left["status"]["phase"] == "Running" && left["metadata"]["deletionTimestamp"].is_null() {
@@ -92,13 +98,17 @@ async fn starts_among_policies(client: &Client, report: &BenchReport, n_pods: us
     }
 }
 
-async fn median_start(client: &Client, name: &str) -> CliResult<Duration> {
-    let mut took = Vec::new();
+async fn median_starts(clusters: [&Client; 2]) -> CliResult<[Duration; 2]> {
+    let mut took = [Vec::new(), Vec::new()];
     for round in 0..STARTS {
-        took.push(pods::time_deployment(client, &format!("{name}{round}"), STARTED_PODS, async || ()).await?);
+        for (client, took) in clusters.iter().zip(&mut took) {
+            took.push(pods::time_deployment(client, &format!("round{round}"), STARTED_PODS, async || ()).await?);
+        }
     }
-    took.sort();
-    Ok(took[STARTS / 2])
+    Ok(took.map(|mut took| {
+        took.sort();
+        took[STARTS / 2]
+    }))
 }
 
 /// An address in the range of pods that no node of the benchmark has.
