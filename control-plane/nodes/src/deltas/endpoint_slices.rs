@@ -85,7 +85,7 @@ pub(crate) mod tests {
         EncodedObject, Op, Precondition, Timestamp, Txn,
         resource::{ENDPOINT_SLICES, SERVICES},
     };
-    use copepod_store::{SERVICE_NAME, View};
+    use copepod_store::View;
     use serde_json::json;
 
     use super::*;
