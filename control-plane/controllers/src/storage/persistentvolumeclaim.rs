@@ -343,7 +343,7 @@ fn update_bound_claim(
 /// A pod without a node has mounted nothing, and gets no node while its claim is being deleted. One that is deleted in the foreground
 /// waits for the claims that it owns, so these cannot wait for it.
 fn pod_that_uses(view: &View, claim: &TypedObject<PersistentVolumeClaim>) -> Option<String> {
-    let owns = |pod: &Object| claim.meta().controller().is_some_and(|owner| *owner.uid == *pod.meta.uid);
+    let owns = |pod: &Object| persistent_volumes::is_owned_by_pod(claim, &pod.meta.uid);
     let mut users = claim_users::pods_of(view, claim.key().namespace(), claim.key().name());
     let user = users.find(|pod| pod.node.is_some() && !(is_shut_down(pod) && owns(pod)));
     user.map(|pod| pod.key.name().to_owned())
