@@ -62,7 +62,9 @@ fn create_missing(
     let (resource, name) = (entry.kind.resource(), &*request.target.name);
     // So a client that has read the object does not bring back what was deleted meanwhile.
     if let Some(uid) = find_text(&new, "metadata.uid") {
-        let why = format!("Precondition failed: UID in precondition: {uid}, UID in object meta: ");
+        let why = format!(
+            "Precondition failed: the object with the UID {uid} is gone; leave out metadata.uid to create a new one"
+        );
         return Err(Status::conflict(&resource, name, why));
     }
     if let Some(why) = &request.options.creation_refused {

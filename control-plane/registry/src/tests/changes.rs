@@ -142,6 +142,8 @@ fn a_pods_address_and_its_list_of_addresses_fill_each_other_in() {
         world.create("pods", pod("a")).unwrap();
         let status = &world.merge("pods/a/status", json!({"status": sent})).unwrap()["status"];
         assert_eq!((&status["podIP"], &status["podIPs"]), (&json!(address), &addresses), "{sent}");
+        let said = refusal(world.merge("pods/a/status", json!({"status": {"podIP": "none"}})));
+        assert!(said.contains("status.podIPs[0]"), "{said}");
     }
 }
 
