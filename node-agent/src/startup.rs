@@ -12,6 +12,7 @@ use std::{
 
 use copepod_api::{Timestamp, quantity::Quantity};
 use copepod_devices::DeviceManager;
+use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -151,26 +152,30 @@ pub(crate) async fn run_agent(
     static_pods.run(&agent);
     connection_state.send_replace(AgentConnectionState::Disconnected("none was asked yet".to_owned()));
     let session = ControlPlaneSession { agent: agent.clone(), dial, node, connection_state };
-    tokio::select! {
-        () = session::run_sessions(session) => (),
-        () = agent.keep_data_path() => (),
-        () = agent.keep_network() => (),
-        () = agent.keep_tokens() => (),
-        () = agent.keep_written() => (),
-        () = eviction_manager::run_eviction_manager(&agent, config) => (),
-        () = static_pods.keep(&agent) => (),
-        () = node_images::report_images(&agent.machine) => (),
-        () = pushed::keep(&agent.machine) => (),
-        () = csi::serve(&agent) => (),
-        () = kubelet_api::serve(listener, agent.clone()) => (),
-        () = device_plugins::serve(&agent.machine, config.device_plugins.as_deref()) => (),
+    // Unlike `select!`, this polls only the loop that was woken. The first that ends, ends all.
+    let mut loops = FuturesUnordered::from_iter([
+        session::run_sessions(session).boxed(),
+        agent.keep_data_path().boxed(),
+        agent.keep_network().boxed(),
+        agent.keep_tokens().boxed(),
+        agent.keep_written().boxed(),
+        eviction_manager::run_eviction_manager(&agent, config).boxed(),
+        static_pods.keep(&agent).boxed(),
+        node_images::report_images(&agent.machine).boxed(),
+        pushed::keep(&agent.machine).boxed(),
+        csi::serve(&agent).boxed(),
+        kubelet_api::serve(listener, agent.clone()).boxed(),
+        device_plugins::serve(&agent.machine, config.device_plugins.as_deref()).boxed(),
         // The final statuses of pods that end with their machine must still reach the control plane.
-        () = async {
+        async {
             stop.cancelled().await;
             handover::leave_addresses(&agent).await;
             node_shutdown::terminate_pods(&agent, config.shutdown).await;
-        } => (),
-    }
+        }
+        .boxed(),
+    ]);
+    loops.next().await;
+    drop(loops);
     agent.write();
     // Workers are aborted here, and continue when the agent runs again.
     agent.stop();

@@ -234,10 +234,14 @@ pub fn has_legacy_tables() -> bool {
 
 /// The generation of nftables, which changes with every transaction.
 pub fn generation() -> Option<u32> {
+    generation_on(&mut NetfilterSocket::open().ok()?)
+}
+
+pub fn generation_on(socket: &mut NetfilterSocket) -> Option<u32> {
     let mut found = None;
     let read =
         |message: &[u8]| found = find(message, NFTA_GEN_ID).and_then(|id| id.try_into().ok()).map(u32::from_be_bytes);
-    NetfilterSocket::open().and_then(|mut socket| socket.ask(NFTABLES | NFT_MSG_GETGEN, &[], read)).ok()?;
+    socket.ask(NFTABLES | NFT_MSG_GETGEN, &[], read).ok()?;
     found
 }
 

@@ -12,8 +12,7 @@ use std::{
 
 use crate::{
     netfilter::{
-        elements::{DynamicRuleset, ElementKey, ElementValue, KeyPart},
-        expressions::NftRule,
+        elements::{ChainRules, DynamicRuleset, ElementKey, ElementValue, KeyPart},
         maps::{MAPS, MapData},
     },
     services::Protocol,
@@ -34,7 +33,7 @@ type Claims = Vec<(RuleOwner, ElementValue)>;
 pub struct ComposedRuleset {
     elements: BTreeMap<(&'static str, ElementKey), Claims>,
     /// With the number of their owners.
-    chains: BTreeMap<String, (usize, Vec<NftRule>)>,
+    chains: BTreeMap<String, (usize, ChainRules)>,
     sets: BTreeMap<String, usize>,
     /// The members of sets. The kernel has only those sets that a chain uses.
     members: BTreeSet<(String, Ipv4Addr)>,
@@ -131,7 +130,7 @@ impl ComposedRuleset {
         for (name, was_there) in chains {
             match (was_there, self.chains.get(&name)) {
                 (false, Some((_, rules))) => drop(wanted.chains.insert(name, rules.clone())),
-                (true, None) => drop(held.chains.insert(name, Vec::new())),
+                (true, None) => drop(held.chains.insert(name, ChainRules::NONE)),
                 _ => (),
             }
         }

@@ -1,6 +1,7 @@
 //! Translates services and host ports into elements of the table's maps.
 
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     fmt,
     net::{Ipv4Addr, SocketAddrV4},
@@ -90,16 +91,35 @@ pub type MapElements = BTreeMap<&'static str, BTreeMap<ElementKey, ElementValue>
 pub struct DynamicRuleset {
     pub elements: MapElements,
     /// Chains that elements refer to. The content of a chain follows from its name.
-    pub chains: BTreeMap<String, Vec<NftRule>>,
+    pub chains: BTreeMap<String, ChainRules>,
     /// Sets of addresses that these chains use.
     pub sets: BTreeMap<String, BTreeSet<Ipv4Addr>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ChainRules {
+    /// Encoded only for a kernel that lacks the chain, which few changes of a service meet.
+    Shared(ServiceChain),
+    Encoded(Vec<NftRule>),
+}
+
+impl ChainRules {
+    /// For a chain of which only the name matters.
+    pub const NONE: ChainRules = ChainRules::Encoded(Vec::new());
+
+    pub fn rules(&self) -> Cow<'_, [NftRule]> {
+        match self {
+            ChainRules::Shared(chain) => Cow::Owned(chain.rules()),
+            ChainRules::Encoded(rules) => Cow::Borrowed(rules),
+        }
+    }
 }
 
 impl DynamicRuleset {
     /// Adds a chain with these rules, unless there is one, and returns its name.
     pub fn add_chain(&mut self, prefix: &str, rules: Vec<NftRule>) -> String {
         let name = name_by_content(prefix, rules.iter().map(|rule| rule.expressions.as_slice()));
-        self.chains.entry(name.clone()).or_insert(rules);
+        self.chains.entry(name.clone()).or_insert(ChainRules::Encoded(rules));
         name
     }
 }
@@ -152,9 +172,7 @@ impl RulesetBuilder<'_> {
 
     fn goes(&mut self, chain: ServiceChain) -> ElementValue {
         let name = chain.name();
-        if !self.ruleset.chains.contains_key(&name) {
-            self.ruleset.chains.insert(name.clone(), chain.rules());
-        }
+        self.ruleset.chains.insert(name.clone(), ChainRules::Shared(chain));
         ElementValue::Goto(name)
     }
 

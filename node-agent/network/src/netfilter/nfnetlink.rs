@@ -61,6 +61,7 @@ pub fn find(bytes: &[u8], kind: u16) -> Option<&[u8]> {
 pub struct NetfilterSocket {
     socket: OwnedFd,
     number: u32,
+    buffer: Vec<u8>,
 }
 
 impl NetfilterSocket {
@@ -68,7 +69,7 @@ impl NetfilterSocket {
         let socket =
             socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::NetlinkNetFilter)?;
         connect(socket.as_raw_fd(), &NetlinkAddr::new(0, 0))?;
-        Ok(NetfilterSocket { socket, number: 0 })
+        Ok(NetfilterSocket { socket, number: 0, buffer: vec![0; RECEIVE_BUFFER] })
     }
 
     /// Sends a command, and returns when the kernel has executed it.
@@ -113,15 +114,14 @@ impl NetfilterSocket {
         }
         send(self.socket.as_raw_fd(), messages, MsgFlags::empty())?;
         let mut failed = None;
-        let mut buffer = vec![0; RECEIVE_BUFFER];
         loop {
-            let length = match recv(self.socket.as_raw_fd(), &mut buffer, MsgFlags::MSG_DONTWAIT) {
+            let length = match recv(self.socket.as_raw_fd(), &mut self.buffer, MsgFlags::MSG_DONTWAIT) {
                 Ok(length) => length,
                 // If a transaction is rejected as a whole, its last message is not answered.
                 Err(Errno::EAGAIN) => return Err(failed.unwrap_or(io::ErrorKind::UnexpectedEof.into())),
                 Err(error) => return Err(error.into()),
             };
-            let mut rest = &buffer[..length];
+            let mut rest = &self.buffer[..length];
             while rest.len() >= HEADER {
                 let word = |at: usize| u32::from_ne_bytes([rest[at], rest[at + 1], rest[at + 2], rest[at + 3]]);
                 let (length, number) = (word(0) as usize, word(8));
@@ -215,7 +215,12 @@ impl NftBatch {
     }
 
     /// Commits the transaction. An empty one is not sent.
-    pub fn commit(mut self) -> io::Result<()> {
+    pub fn commit(self) -> io::Result<()> {
+        self.commit_on(&mut NetfilterSocket::open()?)
+    }
+
+    /// After an error the socket may hold further answers, and must not be used again.
+    pub fn commit_on(mut self, socket: &mut NetfilterSocket) -> io::Result<()> {
         if self.is_empty() {
             return Ok(());
         }
@@ -225,7 +230,7 @@ impl NftBatch {
         let asked = u16::from_ne_bytes([flags[0], flags[1]]) | NLM_F_ACK;
         flags.copy_from_slice(&asked.to_ne_bytes());
         self.boundary(NFNL_MSG_BATCH_END);
-        NetfilterSocket::open()?.exchange(&self.messages, last, |_| ())
+        socket.exchange(&self.messages, last, |_| ())
     }
 }
 

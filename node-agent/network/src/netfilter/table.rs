@@ -21,7 +21,7 @@ use crate::{
         base_chains::{BaseChainParams, ChainHook, TABLE, chains},
         composed_ruleset::{ComposedRuleset, RulesetChange},
         conntrack,
-        elements::{DynamicRuleset, ElementKey, ElementValue, KeyPart, MapElements},
+        elements::{ChainRules, DynamicRuleset, ElementKey, ElementValue, KeyPart, MapElements},
         expressions::{NftRule, PacketField, text, value},
         maps::{AFFINITY, MAPS, MapData, NftMap},
         nfnetlink::{NFTABLES, NetfilterSocket, NftBatch, attribute, attributes, find, nested},
@@ -46,11 +46,13 @@ pub struct NftTable {
     is_known: bool,
     /// The generation of nftables after our last change.
     generation: Option<u32>,
+    /// Kept from one change to the next while nothing fails: to open it costs more than a change of an endpoint.
+    socket: Option<NetfilterSocket>,
 }
 
 impl NftTable {
     pub fn new(params: BaseChainParams) -> NftTable {
-        NftTable { params, is_known: false, generation: None }
+        NftTable { params, is_known: false, generation: None, socket: None }
     }
 
     /// Changes the parameters of the base chains. They take effect with the next `apply`.
@@ -72,9 +74,11 @@ impl NftTable {
     /// Makes the kernel's table equal to `wanted`. When it returns, the change is in effect, and no tracked datagram
     /// and no client with session affinity is still led to a removed endpoint.
     pub fn apply(&mut self, wanted: &mut ComposedRuleset) -> Result<(), NetworkError> {
-        let generation = firewall::generation();
+        let failed = |error| NetworkError::io("nftables", error);
+        let mut socket = self.socket.take().map_or_else(NetfilterSocket::open, Ok).map_err(failed)?;
+        let generation = firewall::generation_on(&mut socket);
         let (changed, was_known) = (wanted.take_changes(), self.is_known);
-        let mut n_commits = self.hold(&changed, wanted).map_err(|error| NetworkError::io("nftables", error))?;
+        let mut n_commits = self.hold(socket, &changed, wanted).map_err(failed)?;
         let affinity = match !was_known || concerns_affinity(&changed, wanted) {
             true => forget_clients(wanted, &mut n_commits),
             false => Ok(()),
@@ -103,18 +107,23 @@ impl NftTable {
     }
 
     /// Returns the number of transactions.
-    fn hold(&mut self, changed: &RulesetChange, wanted: &ComposedRuleset) -> io::Result<u32> {
+    fn hold(
+        &mut self,
+        mut socket: NetfilterSocket,
+        changed: &RulesetChange,
+        wanted: &ComposedRuleset,
+    ) -> io::Result<u32> {
         if std::mem::take(&mut self.is_known) {
             let mut batch = NftBatch::default();
             change(&mut batch, &changed.held, &changed.wanted);
             // Without a change there is no transaction that would fail if another program had removed the table.
             let outcome = match batch.is_empty() {
                 true => check_chains(&self.params, wanted).map(|()| 0),
-                false => batch.commit().map(|()| 1),
+                false => batch.commit_on(&mut socket).map(|()| 1),
             };
             match outcome {
                 Ok(n_commits) => {
-                    self.is_known = true;
+                    (self.is_known, self.socket) = (true, Some(socket));
                     return Ok(n_commits);
                 }
                 Err(error) => tracing::warn!(%error, "the rules are made as a whole"),
@@ -204,7 +213,7 @@ fn replace_in_place(params: &BaseChainParams, wanted: &DynamicRuleset) -> io::Re
     let mut before = DynamicRuleset::default();
     let own: BTreeSet<String> = chains(params).into_iter().map(|chain| chain.name).collect();
     for name in names(NFT_MSG_GETCHAIN, NFTA_CHAIN_NAME)?.into_iter().filter(|name| !own.contains(name)) {
-        before.chains.insert(name, Vec::new());
+        before.chains.insert(name, ChainRules::NONE);
     }
     for name in names(NFT_MSG_GETSET, NFTA_SET_NAME)?.into_iter().filter(|name| MAPS.iter().all(|map| map.name != name))
     {
@@ -309,7 +318,7 @@ fn change(batch: &mut NftBatch, held: &DynamicRuleset, wanted: &DynamicRuleset) 
     }
     for (name, rules) in wanted.chains.iter().filter(|(name, _)| !held.chains.contains_key(*name)) {
         make(batch, name, None);
-        fill(batch, name, rules);
+        fill(batch, name, &rules.rules());
     }
     // Removals first: an element whose value changes is removed and added again, in the same transaction.
     for (from, to, is_added) in [(held, wanted, false), (wanted, held, true)] {
