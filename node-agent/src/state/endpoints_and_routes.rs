@@ -21,10 +21,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     backends::network_state::{EndpointSliceData, EndpointSlices, PodCidrRoutes, SliceEndpoint},
-    state::assignments::{is_safe, remove, write},
+    state::{
+        assignments::{is_safe, remove, write},
+        journal::Journal,
+    },
 };
 
 const PEERS: &str = "peers";
+
+/// A journal of their own: the agent's is rewritten whenever a secret has to be erased from it.
+const SLICES: &str = "slices.journal";
+
+/// Where former versions kept a file for each slice.
+const SLICE_FILES: &str = "slices";
 
 /// The numbers of slices and routes, written last. They show whether files were lost in a power failure.
 const COUNTS: &str = "paths";
@@ -45,6 +54,7 @@ struct Counts {
 /// Tracks the changes that are not on disk.
 pub struct EndpointsAndRoutes {
     dir: PathBuf,
+    slices: Journal,
     /// The node's own name.
     node: String,
     /// Changed slices, by namespace and name.
@@ -86,18 +96,16 @@ impl EndpointsAndRoutes {
     pub fn open(dir: &Path, node: &str) -> io::Result<(EndpointsAndRoutes, EndpointSlices, PodCidrRoutes, bool)> {
         let mut paths = EndpointsAndRoutes {
             dir: dir.to_owned(),
+            slices: open_slices(dir)?,
             node: node.into(),
             changed: BTreeSet::new(),
             peers: ChangedPeers::none(),
             n_lines: None,
         };
-        fs::create_dir_all(paths.slices())?;
         let (mut slices, mut peers) = (EndpointSlices::default(), PodCidrRoutes::default());
-        for entry in fs::read_dir(paths.slices())? {
-            let path = entry?.path();
-            match nodes::Slice::decode(fs::read(&path)?.as_slice()) {
-                Ok(slice) if path.extension().is_none() => drop(paths.slice(slice, &mut slices)),
-                _ => remove(&path)?,
+        for key in paths.slices.keys("") {
+            if let Ok(slice) = nodes::Slice::decode(paths.slices.get(&key)?.unwrap_or_default().as_slice()) {
+                drop(paths.slice(slice, &mut slices));
             }
         }
         let read = |name| match fs::read(dir.join(name)) {
@@ -119,10 +127,6 @@ impl EndpointsAndRoutes {
 
     fn counts(&self, slices: &EndpointSlices) -> Counts {
         Counts { slices: slices.len(), peers: self.n_lines.unwrap_or(0), has_hints: true }
-    }
-
-    fn slices(&self) -> PathBuf {
-        self.dir.join("slices")
     }
 
     /// Applies a delta. Returns whether anything has changed.
@@ -245,19 +249,12 @@ impl EndpointsAndRoutes {
         if self.is_written() {
             return Ok(0);
         }
-        let mut n_bytes = 0;
-        while let Some(key) = self.changed.first() {
-            let file = key.replace('/', "_");
-            match slices.get(key) {
-                Some(slice) => {
-                    let bytes = self.told_of(key, slice).encode_to_vec();
-                    write(&self.slices(), &file, &bytes)?;
-                    n_bytes += bytes.len();
-                }
-                None => remove(&self.slices().join(file))?,
-            }
-            self.changed.pop_first();
-        }
+        let encode = |key: &String| slices.get(key).map(|slice| self.told_of(key, slice).encode_to_vec());
+        let encoded: Vec<Option<Vec<u8>>> = self.changed.iter().map(encode).collect();
+        let changes = self.changed.iter().map(String::as_str).zip(encoded.iter().map(Option::as_deref));
+        self.slices.write(&changes.collect::<Vec<_>>())?;
+        self.changed.clear();
+        let mut n_bytes = encoded.iter().flatten().map(Vec::len).sum();
         n_bytes += self.write_peers(peers)?;
         write(&self.dir, COUNTS, &serde_json::to_vec(&self.counts(slices)).map_err(io::Error::other)?)?;
         Ok(n_bytes)
@@ -310,6 +307,28 @@ impl EndpointsAndRoutes {
             ..nodes::Slice::default()
         }
     }
+}
+
+/// Opens the journal of slices, and moves the files of a former version into it. If that is interrupted, the counts
+/// show what is missing.
+fn open_slices(dir: &Path) -> io::Result<Journal> {
+    let files = match fs::read_dir(dir.join(SLICE_FILES)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Journal::open(&dir.join(SLICES)),
+        files => files?,
+    };
+    // The files are newer than any journal beside them.
+    remove(&dir.join(SLICES))?;
+    let journal = Journal::open(&dir.join(SLICES))?;
+    for file in files {
+        let path = file?.path();
+        let bytes = fs::read(&path)?;
+        let is_finished = path.extension().is_none_or(|extension| extension != "tmp");
+        if let (true, Ok(slice)) = (is_finished, nodes::Slice::decode(bytes.as_slice())) {
+            journal.write(&[(&key(&slice), Some(&bytes))])?;
+        }
+    }
+    fs::remove_dir_all(dir.join(SLICE_FILES))?;
+    Ok(journal)
 }
 
 /// A pod CIDR and the address of its node, which is zero if the CIDR was released.
@@ -479,10 +498,25 @@ mod tests {
         let told = [("127.0.0.1", true), ("169.254.169.254", true), ("0.0.0.0", true), ("10.1.2.2", true)];
         world.apply(vec![slice(5, 0, &told, &[])], vec![], true).unwrap();
         assert_eq!(world.told(), "d/web-1@5 10.1.2.2=true");
-        // As a former version wrote it.
-        let path = world.paths.slices().join("d_web-1");
-        fs::write(path, slice(5, 0, &told, &[]).encode_to_vec()).unwrap();
-        assert_eq!(world.written(), "d/web-1@5 10.1.2.2=true");
+        world.paths.slices.write(&[("d/web-1", Some(&slice(5, 0, &told, &[]).encode_to_vec()))]).unwrap();
+        assert_eq!(world.written(), "d/web-1@5 10.1.2.2=true", "as a former version wrote it");
+    }
+
+    #[test]
+    fn the_files_of_a_former_version_are_taken_over_once() {
+        let mut world = World::new();
+        let stale = nodes::Slice { name: "stale".into(), ..slice(3, 0, &[], &[]) };
+        world.apply(vec![stale], vec![], true).unwrap();
+        world.paths.write(&world.slices, &world.peers).unwrap();
+        let files = world.dir.path().join(SLICE_FILES);
+        fs::create_dir(&files).unwrap();
+        fs::write(files.join("d_web-1"), slice(5, 0, &[("10.1.2.2", true)], &[]).encode_to_vec()).unwrap();
+        fs::write(files.join("d_web-1.tmp"), slice(6, 0, &[], &[]).encode_to_vec()).unwrap();
+        for _ in 0..2 {
+            let (_, slices, peers, is_whole) = EndpointsAndRoutes::open(world.dir.path(), "n1").unwrap();
+            assert_eq!((told(&slices, &peers).as_str(), is_whole), ("d/web-1@5 10.1.2.2=true", true));
+            assert!(!files.exists());
+        }
     }
 
     #[test]
