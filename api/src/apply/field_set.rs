@@ -32,7 +32,7 @@ pub struct FieldSet {
 const DEPTH_MAX: usize = 2 * crate::decode::DEPTH_MAX;
 
 pub fn field(name: &str) -> PathElement {
-    format!("f:{name}").into()
+    ["f:", name].concat().into()
 }
 
 impl FieldSet {

@@ -57,7 +57,7 @@ impl DiscoveryFormat {
         }
         let can_aggregate = matches!(place, ApiRoute::CoreVersions | ApiRoute::Groups);
         let known = ranges.find_map(|range| {
-            let encoding = match range.media.as_str() {
+            let encoding = match &*range.media {
                 "application/json" | "application/*" | "*/*" => Encoding::Json,
                 "application/yaml" => Encoding::Yaml,
                 copepod_protobuf::MEDIA_TYPE => Encoding::Protobuf,

@@ -150,7 +150,7 @@ fn wants_protobuf(headers: &HeaderMap, names: [&str; 2]) -> StatusResult<bool> {
     if ranges.peek().is_none() {
         return Ok(false);
     }
-    let known = ranges.find_map(|range| match range.media.as_str() {
+    let known = ranges.find_map(|range| match &*range.media {
         "application/json" | "*/*" | "application/*" => Some(false),
         other => names.contains(&other).then_some(true),
     });

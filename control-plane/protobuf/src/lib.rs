@@ -16,7 +16,7 @@ pub mod wire_format;
 
 pub use decoder::decode;
 pub use envelope::{encode_list_frame, encode_list_item, encode_object, encode_watch_event};
-pub use message_types::{ProtobufKind, protobuf_kind};
+pub use message_types::{ProtobufKind, has_message, protobuf_kind};
 
 pub const MEDIA_TYPE: &str = "application/vnd.kubernetes.protobuf";
 

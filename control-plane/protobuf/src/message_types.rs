@@ -143,18 +143,26 @@ pub struct ProtobufKind {
 
 /// `None` for kinds without a message, which are the custom ones.
 pub fn protobuf_kind(api_version: &str, kind: &str) -> Option<ProtobufKind> {
-    let package = match (kind, api_version) {
-        ("DeleteOptions" | "Status", _) | (_, "meta.k8s.io/v1") => "meta".to_owned(),
-        ("APIGroup" | "APIGroupList" | "APIResourceList" | "APIVersions", "v1" | "") => "meta".to_owned(),
-        (_, "v1") => "core".to_owned(),
+    let message = message_name(api_version, kind)?;
+    Some(ProtobufKind { api_version: api_version.into(), kind: kind.into(), message })
+}
+
+pub fn has_message(api_version: &str, kind: &str) -> bool {
+    message_name(api_version, kind).is_some()
+}
+
+fn message_name(api_version: &str, kind: &str) -> Option<&'static str> {
+    let name = match (kind, api_version) {
+        ("DeleteOptions" | "Status", _) | (_, "meta.k8s.io/v1") => ["meta.", kind].concat(),
+        ("APIGroup" | "APIGroupList" | "APIResourceList" | "APIVersions", "v1" | "") => ["meta.", kind].concat(),
+        (_, "v1") => ["core.", kind].concat(),
         (_, other) => {
             let (group, version) = other.split_once('/')?;
             // Custom groups never have messages, even if their first label matches.
             let is_ours = !group.contains('.') || group.ends_with(".k8s.io");
             let label = group.split('.').next().filter(|_| is_ours)?;
-            if version == "v1" { label.to_owned() } else { format!("{label}/{version}") }
+            if version == "v1" { [label, ".", kind].concat() } else { [label, "/", version, ".", kind].concat() }
         }
     };
-    let (message, _) = messages().get_key_value(format!("{package}.{kind}").as_str())?;
-    Some(ProtobufKind { api_version: api_version.into(), kind: kind.into(), message })
+    messages().get_key_value(name.as_str()).map(|(message, _)| *message)
 }

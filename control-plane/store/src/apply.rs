@@ -123,8 +123,7 @@ impl ViewData {
     }
 
     fn put(&mut self, object: Arc<Object>) -> WatchEvent {
-        let collection = self.collections.entry(object.key.resource.clone()).or_default();
-        let previous = Arc::make_mut(collection).insert(object.clone());
+        let previous = self.collections.get_or_create(&object.key.resource).insert(object.clone());
         self.index(previous.as_deref(), Some(&object));
         self.revision = object.revision;
         let kind = if previous.is_some() { WatchEventKind::Modified } else { WatchEventKind::Added };
@@ -132,7 +131,7 @@ impl ViewData {
     }
 
     fn delete(&mut self, key: &Key) -> Option<WatchEvent> {
-        let previous = Arc::make_mut(self.collections.get_mut(&key.resource)?).remove(&key.name)?;
+        let previous = self.collections.get_mut(&key.resource)?.remove(&key.name)?;
         self.index(Some(&previous), None);
         self.revision = self.revision.next();
         let object = Arc::new(previous.at(self.revision));

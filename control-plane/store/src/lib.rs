@@ -10,6 +10,7 @@ mod allocation_tests;
 mod apply;
 pub mod cluster_store;
 mod collection;
+mod collections;
 mod dependents;
 pub mod event_log;
 pub mod object_packer;

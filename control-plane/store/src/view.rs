@@ -12,7 +12,7 @@ use imbl::{OrdMap, OrdSet};
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim};
 
 use crate::{
-    collection::Collection,
+    collections::Collections,
     dependents,
     orphans::{ADOPTABLE, OrphanIndex},
     pod_counts::{ManagedPodState, PodCountIndex},
@@ -30,8 +30,7 @@ pub(crate) struct ViewData {
     pub revision: Revision,
     /// When the last transaction was proposed, by the clock of the leader at that time.
     pub at: Timestamp,
-    /// Each write copies a node of this map, and with it the collections beside its own: a pointer each.
-    pub collections: OrdMap<Resource, Arc<Collection>>,
+    pub collections: Collections,
     /// Dependents, by the uid of their owner and by their resource.
     pub by_owner: OrdMap<(Arc<str>, Resource), OrdSet<NamespacedName>>,
     pub pods_by_node: OrdMap<Arc<str>, OrdSet<NamespacedName>>,
@@ -129,7 +128,12 @@ impl View {
 
     /// All resources that have objects.
     pub fn resources(&self) -> impl Iterator<Item = &Resource> {
-        self.inner.collections.iter().filter(|(_, c)| !c.objects.is_empty()).map(|(resource, _)| resource)
+        self.inner.collections.resources_from("")
+    }
+
+    /// The resources of one API group that have objects.
+    pub fn resources_of<'a>(&'a self, group: &str) -> impl Iterator<Item = &'a Resource> {
+        self.inner.collections.resources_from(group).take_while(move |resource| resource.group == group)
     }
 
     /// One object, decoded. An object that cannot be decoded counts as absent: the registry accepts none.

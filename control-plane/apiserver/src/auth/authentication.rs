@@ -69,7 +69,7 @@ async fn resolve_user(
     } else if &*caller.name == ANONYMOUS
         && let Some(token) = bearer(headers)
     {
-        let identity = tokens::authenticate(&*front.store, &front.keys, token, &[]).await;
+        let identity = Box::pin(tokens::authenticate(&*front.store, &front.keys, token, &[])).await;
         caller = identity.map_err(|_| Status::unauthorized())?.user;
         if let Some(unauthenticated_request) = unauthenticated_request {
             unauthenticated_request.mark_authenticated();

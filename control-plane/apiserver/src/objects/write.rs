@@ -90,7 +90,7 @@ pub async fn answer(
             let (delete, dry_run) = delete_options(&parts.headers, &body.bytes, query)?;
             options.dry_run |= dry_run;
             if verb == "deletecollection" {
-                return delete_collection(front, user, info, query, wanted, delete, options).await;
+                return Box::pin(delete_collection(front, user, info, query, wanted, delete, options)).await;
             }
             RequestAction::Delete { options: delete }
         }

@@ -152,11 +152,12 @@ struct RequestAccounting {
     class: Option<FlowClassification>,
 }
 
+/// Each request copies this future, which is as large as its largest branch. So the rare branches are boxed.
 async fn answer(front: &Arc<ApiFrontend>, request: Request, counted: &mut RequestAccounting) -> StatusResult<Response> {
     let view = front.store.view();
     let catalog = Catalog::of(&view);
     if let Some((path, remote)) = aggregation::find_server(&view, request.uri().path()) {
-        return answer_from_extension(front, request, (path, remote), &view, counted).await;
+        return Box::pin(answer_from_extension(front, request, (path, remote), &view, counted)).await;
     }
     let route = ApiRoute::of(request.uri().path(), &catalog)?;
     if let ApiRoute::Health(endpoint, check) = &route {
@@ -194,12 +195,12 @@ async fn answer(front: &Arc<ApiFrontend>, request: Request, counted: &mut Reques
             let access = AccessRequest::Object(review.attributes(&namespace));
             let seat = front.fairness.seat(&view, &user, &access).await?;
             counted.class = Some(seat.class());
-            reviews::answer(front, request, &user, &authorizer, (review, &namespace)).await
+            Box::pin(reviews::answer(front, request, &user, &authorizer, (review, &namespace))).await
         }
         ApiRoute::ResourceMetrics(info) => {
             let access = resource_metrics::access_request(&info);
             let _seat = admit(front, &view, &authorizer, &user, &access, counted).await?;
-            resource_metrics::answer(front, request, &user, &info, &query).await
+            Box::pin(resource_metrics::answer(front, request, &user, &info, &query)).await
         }
         ApiRoute::ComponentStatus(name) => {
             let access = component_status::access_request(&name);
@@ -211,7 +212,7 @@ async fn answer(front: &Arc<ApiFrontend>, request: Request, counted: &mut Reques
             let access = AccessRequest::Path { verb: &verb, path: request.uri().path() };
             let seat = front.fairness.seat(&view, &user, &access).await?;
             counted.class = Some(seat.class());
-            transactions::answer(front, request, user, endpoint).await
+            Box::pin(transactions::answer(front, request, user, endpoint)).await
         }
         ApiRoute::Past(moment, info) => {
             let verb = verb(request.method(), &info, &query)?;
@@ -220,7 +221,8 @@ async fn answer(front: &Arc<ApiFrontend>, request: Request, counted: &mut Reques
             }
             let access = authorization::access_request(&info, verb, &query);
             let seat = admit(front, &view, &authorizer, &user, &access, counted).await?;
-            Ok(seat.release_after(past_objects::answer(front, request, &user, (&moment, &info), &query).await?))
+            Ok(seat
+                .release_after(Box::pin(past_objects::answer(front, request, &user, (&moment, &info), &query)).await?))
         }
         route => {
             let verb = request.method().as_str().to_lowercase();
@@ -229,7 +231,7 @@ async fn answer(front: &Arc<ApiFrontend>, request: Request, counted: &mut Reques
             if request.method() != Method::GET {
                 return Err(Status::method_not_allowed("only GET is supported here"));
             }
-            answer_non_resource(front, request, &user, &view, route).await
+            Box::pin(answer_non_resource(front, request, &user, &view, route)).await
         }
     }
 }
@@ -341,16 +343,16 @@ async fn answer_resource(
     query: Query,
 ) -> StatusResult<Response> {
     if verb == "get" && &*info.subresource == "log" {
-        return logs::answer(front, request, &user, &info, &query).await;
+        return Box::pin(logs::answer(front, request, &user, &info, &query)).await;
     }
     if proxy::is_proxy(&info) {
-        return proxy::answer(front, request, &user, &info).await;
+        return Box::pin(proxy::answer(front, request, &user, &info)).await;
     }
     if streams::is_stream(&info) {
-        return streams::answer(front, request, &user, &info, &query).await;
+        return Box::pin(streams::answer(front, request, &user, &info, &query)).await;
     }
     if info.entry.kind.resource() == SERVICE_ACCOUNTS && &*info.subresource == "token" {
-        return tokens::issue(front, request, &user, &info).await;
+        return Box::pin(tokens::issue(front, request, &user, &info)).await;
     }
     let reads = ["get", "list", "watch"].contains(&verb);
     let asks_a_pod = info.entry.converter().is_some_and(ConversionWebhook::is_in_cluster);
@@ -358,21 +360,21 @@ async fn answer_resource(
         false => request,
         // Only the leader has sessions with agents.
         true => {
-            match leader_forwarding::forward_streaming(&*front.store, front.config.forwarder.as_ref(), &user, request)
-                .await?
-            {
+            let forwarder = front.config.forwarder.as_ref();
+            match Box::pin(leader_forwarding::forward_streaming(&*front.store, forwarder, &user, request)).await? {
                 leader_forwarding::StreamForwardOutcome::Here(request) => request,
                 leader_forwarding::StreamForwardOutcome::Done(response) => return Ok(response),
             }
         }
     };
-    let has_protobuf = copepod_protobuf::protobuf_kind(&info.entry.kind.api_version(), &info.entry.kind.name).is_some();
+    let kind = &info.entry.kind;
+    let has_protobuf = copepod_protobuf::has_message(&kind.api_version(), &kind.name);
     let wanted =
         ResponseFormat::of(request.headers(), request.uri(), SupportedFormats { has_protobuf, has_shapes: true })?;
     match verb {
         "get" => read::answer(front, &info, &query, &wanted).await,
-        "list" => list::answer(front, &info, &query, &wanted).await,
-        "watch" => watch::answer(front, info, &query, wanted).await,
+        "list" => Box::pin(list::answer(front, &info, &query, &wanted)).await,
+        "watch" => Box::pin(watch::answer(front, info, &query, wanted)).await,
         _ => write::answer(front, request, user, &info, verb, &query, &wanted).await,
     }
 }

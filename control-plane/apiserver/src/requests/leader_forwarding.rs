@@ -201,7 +201,7 @@ pub async fn forward_buffered(
                 return Ok(ForwardOutcome::Done(response));
             }
             (LeaderLocation::At(leader), Some(forwarder)) => {
-                if let Some(response) = forwarder.try_forward_buffered(store, &leader, request).await? {
+                if let Some(response) = Box::pin(forwarder.try_forward_buffered(store, &leader, request)).await? {
                     return Ok(ForwardOutcome::Done(response));
                 }
             }

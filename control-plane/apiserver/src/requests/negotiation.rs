@@ -1,5 +1,7 @@
 //! Content negotiation: the encoding and the shape of a response.
 
+use std::borrow::Cow;
+
 use copepod_api::{Status, StatusResult};
 use http::{
     HeaderMap, Uri,
@@ -82,7 +84,7 @@ impl ResponseFormat {
             return Ok(ResponseFormat { shape: ObjectShape::Whole, encoding: json });
         }
         for range in ranges {
-            let encoding = match range.media.as_str() {
+            let encoding = match &*range.media {
                 "application/json" | "application/*" | "*/*" => json,
                 "application/yaml" => Encoding::Yaml,
                 copepod_protobuf::MEDIA_TYPE => Encoding::Protobuf,
@@ -133,7 +135,7 @@ fn include(uri: &Uri) -> StatusResult<IncludeObject> {
 /// The encoding of an error: that of the response, or JSON if the client accepts no supported one.
 pub fn error_encoding(headers: &HeaderMap, uri: &Uri) -> Encoding {
     let json = json(headers, uri);
-    let known = ranges(headers).find_map(|range| match range.media.as_str() {
+    let known = ranges(headers).find_map(|range| match &*range.media {
         "application/json" | "application/*" | "*/*" => Some(json),
         "application/yaml" => Some(Encoding::Yaml),
         copepod_protobuf::MEDIA_TYPE => Some(Encoding::Protobuf),
@@ -160,14 +162,25 @@ fn is_pretty(headers: &HeaderMap, uri: &Uri) -> bool {
 const RANGES_MAX: usize = 64;
 
 /// One media range of an `Accept` header.
-pub struct MediaRange {
-    pub media: String,
-    parameters: Vec<(String, String)>,
+pub struct MediaRange<'a> {
+    /// In lower case.
+    pub media: Cow<'a, str>,
+    parameters: &'a str,
 }
 
-impl MediaRange {
-    pub fn parameter(&self, name: &str) -> Option<&str> {
-        self.parameters.iter().find(|(own, _)| own == name).map(|(_, value)| value.as_str())
+impl<'a> MediaRange<'a> {
+    fn parse(range: &'a str) -> MediaRange<'a> {
+        let (media, parameters) = range.split_once(';').unwrap_or((range, ""));
+        let media = match media.trim() {
+            media if media.bytes().any(|byte| byte.is_ascii_uppercase()) => Cow::Owned(media.to_ascii_lowercase()),
+            media => Cow::Borrowed(media),
+        };
+        MediaRange { media, parameters }
+    }
+
+    pub fn parameter(&self, name: &str) -> Option<&'a str> {
+        let mut parameters = self.parameters.split_terminator(';').filter_map(|parameter| parameter.split_once('='));
+        parameters.find(|(own, _)| own.trim() == name).map(|(_, value)| value.trim().trim_matches('"'))
     }
 
     fn quality(&self) -> f32 {
@@ -176,24 +189,14 @@ impl MediaRange {
 }
 
 /// The media ranges of a request in order of preference, without refused ones (`q=0`).
-pub fn ranges(headers: &HeaderMap) -> impl Iterator<Item = MediaRange> {
-    let mut ranges: Vec<MediaRange> = headers
-        .get_all(ACCEPT)
-        .iter()
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(','))
-        .map(|range| {
-            let mut parts = range.split(';').map(str::trim);
-            let media = parts.next().unwrap_or_default().to_ascii_lowercase();
-            let parameters = parts
-                .filter_map(|part| part.split_once('='))
-                .map(|(name, value)| (name.trim().to_owned(), value.trim().trim_matches('"').to_owned()))
-                .collect();
-            MediaRange { media, parameters }
-        })
-        .filter(|range| !range.media.is_empty() && range.quality() > 0.0)
+pub fn ranges(headers: &HeaderMap) -> impl Iterator<Item = MediaRange<'_>> {
+    let values = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
+    let mut ranges: Vec<(f32, MediaRange)> = values
+        .flat_map(|value| value.split(',').map(MediaRange::parse))
+        .map(|range| (range.quality(), range))
+        .filter(|(quality, range)| !range.media.is_empty() && *quality > 0.0)
         .take(RANGES_MAX)
         .collect();
-    ranges.sort_by(|one, other| other.quality().total_cmp(&one.quality()));
-    ranges.into_iter()
+    ranges.sort_by(|(one, _), (other, _)| other.total_cmp(one));
+    ranges.into_iter().map(|(_, range)| range)
 }

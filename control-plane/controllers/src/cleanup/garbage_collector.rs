@@ -182,7 +182,7 @@ fn collect_if_ownerless(plan: &mut Plan, view: &View, user: &User, object: &Obje
 fn find_owner<'a>(view: &'a View, dependent: &Object, owner: &OwnerReference) -> Option<&'a std::sync::Arc<Object>> {
     let group = owner.api_version.rsplit_once('/').map_or("", |(group, _)| group);
     let namespace = dependent.key.namespace();
-    let resources: Vec<&Resource> = view.resources().filter(|resource| resource.group == group).collect();
+    let resources: Vec<&Resource> = view.resources_of(group).collect();
     let at = |namespace: &str| {
         let objects =
             resources.iter().filter_map(|r| view.object(&Key::new((*r).clone(), namespace, owner.name.as_str())));

@@ -185,7 +185,7 @@ fn expected(view: &View, pods: &[&TypedObject<Pod>]) -> Result<i32, String> {
 
 fn find(view: &View, namespace: &str, owner: &OwnerReference) -> Option<std::sync::Arc<copepod_api::Object>> {
     let group = owner.api_version.rsplit_once('/').map_or("", |(group, _)| group);
-    let resources: Vec<&Resource> = view.resources().filter(|resource| resource.group == group).collect();
+    let resources: Vec<&Resource> = view.resources_of(group).collect();
     let objects =
         resources.into_iter().filter_map(|r| view.object(&Key::new(r.clone(), namespace, owner.name.as_str())));
     objects.into_iter().find(|object| object.meta.uid == owner.uid).cloned()
