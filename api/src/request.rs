@@ -37,6 +37,13 @@ impl User {
         User { name: name.into(), groups, ..User::default() }
     }
 
+    /// Whether this is a controller, the scheduler or a node, and not one of the cluster's clients.
+    pub fn is_part_of_cluster(&self) -> bool {
+        self.name.strip_prefix("system:").is_some_and(|part| {
+            ["controller:", "node:", "node-front", "kube-scheduler"].iter().any(|own| part.starts_with(own))
+        })
+    }
+
     pub fn is_in(&self, group: &str) -> bool {
         self.groups.iter().any(|own| &**own == group)
     }

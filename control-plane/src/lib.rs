@@ -3,6 +3,7 @@
 mod admin_api;
 mod backups;
 mod caller_authorization;
+mod client_pace;
 mod error;
 mod grpc;
 mod history;

@@ -27,13 +27,21 @@ use copepod_registry::{DeferredWork, LineOutcome, PreparedTxn, TransactError, Tx
 use copepod_replica::{RaftRole, Replica};
 use copepod_store::{ClusterStore, Cursor, LeaderLocation, View, cluster_store::BoxFuture};
 use rand::{Rng, SeedableRng, rngs::StdRng};
-use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
+use tokio::{
+    sync::{Notify, Semaphore, mpsc, oneshot, watch},
+    time::Instant,
+};
+
+use crate::client_pace::ClientPace;
 
 /// Submissions that may wait to be decided. Each holds a few kilobytes; beyond this, callers wait.
 const SUBMISSIONS_MAX: usize = 4096;
 
 /// Transactions proposed and not yet committed. Bounds what is lost with a lost leadership, and the memory it takes.
 const PROPOSALS_MAX: usize = 2048;
+
+/// Proposals of the cluster's own parts that may wait for the next write of a client (`client_pace`).
+const HELD_MAX: usize = 16;
 
 /// How long a consistent read may take before the caller is told that no majority answers.
 const READ_MAX: Duration = Duration::from_secs(5);
@@ -179,7 +187,19 @@ struct Decider {
     /// Whether the last proposal that `speculative` contains was committed; `None` as long as that is not known.
     last: Option<watch::Receiver<Option<bool>>>,
     in_flight: Arc<InFlight>,
+    pace: ClientPace,
     dice: StdRng,
+}
+
+/// A transaction that was decided on `base`.
+struct Proposal {
+    term: u64,
+    at: Timestamp,
+    base: View,
+    transaction: PreparedTxn,
+    answer: Answer,
+    /// Tells the decisions that rest on it whether it was committed.
+    last: watch::Sender<Option<bool>>,
 }
 
 /// Proposals that are not committed yet, and whether one was lost since the last fresh start.
@@ -193,7 +213,7 @@ struct InFlight {
 impl Decider {
     fn new(replica: Replica) -> Decider {
         let dice = StdRng::from_rng(&mut rand::rng());
-        Decider { replica, speculative: None, last: None, in_flight: Arc::default(), dice }
+        Decider { replica, speculative: None, last: None, in_flight: Arc::default(), pace: ClientPace::default(), dice }
     }
 
     async fn run(mut self, mut queue: mpsc::Receiver<Submission>) {
@@ -202,7 +222,19 @@ impl Decider {
                 let _ = submission.answer.send(Err(refused(status)));
                 continue;
             }
-            self.decide(submission);
+            let mut held = Vec::new();
+            let mut next = Some(submission);
+            while let Some(submission) = next.take() {
+                let now = Instant::now();
+                let is_own = submission.requests.first().is_some_and(|request| request.user.is_part_of_cluster());
+                held.extend(self.decide(submission));
+                if !is_own {
+                    self.pace.record_write(now);
+                } else if let Some(end) = self.pace.expects_until(now).filter(|_| (1..HELD_MAX).contains(&held.len())) {
+                    next = tokio::time::timeout_at(end, queue.recv()).await.ok().flatten();
+                }
+            }
+            held.into_iter().for_each(|proposal| self.propose(proposal));
             if self.in_flight.count.load(Ordering::Acquire) >= PROPOSALS_MAX {
                 self.in_flight.wait_below(PROPOSALS_MAX / 2).await;
             }
@@ -233,30 +265,32 @@ impl Decider {
         Ok(())
     }
 
-    fn decide(&mut self, Submission { mut requests, answers, answer }: Submission) {
-        let Some((term, view)) = self.speculative.clone() else { return };
+    /// Answers a submission, or returns what has to be proposed for it. Later decisions rest on that.
+    fn decide(&mut self, Submission { mut requests, answers, answer }: Submission) -> Option<Proposal> {
+        let (term, base) = self.speculative.clone()?;
         // The clock of a new leader may be behind that of the last one; time in the store only moves forward.
-        let now = Timestamp::now().max(view.at());
+        let at = Timestamp::now().max(base.at());
         let dice = &mut self.dice;
-        let mut env = TxnEnv { now, dice: &mut || dice.next_u64() };
-        let decided = match copepod_registry::transact_in_line(&view, &mut requests, &mut env, answers) {
-            LineOutcome::Done(decided) => decided,
-            LineOutcome::Deferred(work) => return drop(answer.send(Err((requests, Undecided::Deferred(work))))),
-        };
-        let transaction = match decided {
-            Ok(transaction) if !transaction.txn.ops.is_empty() => transaction,
-            Ok(PreparedTxn { replies, .. }) => return self.confirm(term, Ok(replies), answer),
-            Err(TransactError::Refused(status)) => return self.confirm(term, Err(status), answer),
-            Err(open) => return drop(answer.send(Err((requests, Undecided::Error(open))))),
-        };
-        let next = (transaction.view.clone(), transaction.events);
-        let (committed, expected) =
-            (self.replica.propose(term, transaction.txn, now, &view, next), transaction.view.revision());
-        self.speculative = Some((term, transaction.view));
+        let mut env = TxnEnv { now: at, dice: &mut || dice.next_u64() };
+        match copepod_registry::transact_in_line(&base, &mut requests, &mut env, answers) {
+            LineOutcome::Done(Ok(transaction)) if !transaction.txn.ops.is_empty() => {
+                let (last, known) = watch::channel(None);
+                (self.speculative, self.last) = (Some((term, transaction.view.clone())), Some(known));
+                return Some(Proposal { term, at, base, transaction, answer, last });
+            }
+            LineOutcome::Done(Ok(PreparedTxn { replies, .. })) => self.confirm(term, Ok(replies), answer),
+            LineOutcome::Done(Err(TransactError::Refused(status))) => self.confirm(term, Err(status), answer),
+            LineOutcome::Done(Err(open)) => drop(answer.send(Err((requests, Undecided::Error(open))))),
+            LineOutcome::Deferred(work) => drop(answer.send(Err((requests, Undecided::Deferred(work))))),
+        }
+        None
+    }
+
+    fn propose(&self, Proposal { term, at, base, transaction, answer, last }: Proposal) {
+        let expected = transaction.view.revision();
+        let committed = self.replica.propose(term, transaction.txn, at, &base, (transaction.view, transaction.events));
         self.in_flight.count.fetch_add(1, Ordering::AcqRel);
         let in_flight = self.in_flight.clone();
-        let (last, known) = watch::channel(None);
-        self.last = Some(known);
         tokio::spawn(async move {
             let outcome = match committed.await {
                 Ok(Ok(revision)) if revision == expected => Ok(transaction.replies),
@@ -379,6 +413,29 @@ mod tests {
             Err((_, Undecided::Error(TransactError::Refused(status)))) => status.code(),
             Err(_) => panic!("nothing is to be waited for"),
         }
+    }
+
+    #[tokio::test]
+    async fn what_waits_for_a_client_is_committed_whether_or_not_it_comes() {
+        let dir = tempfile::tempdir().unwrap();
+        let one = start(&Arc::default(), 1, dir.path(), Vec::new());
+        one.role().wait_for(|role| role.leading).await.unwrap();
+        let (store, queue) = mpsc::channel(8);
+        let users = ["a", "a", "system:controller:b", "system:controller:b", "a", "a", "system:controller:b"];
+        let mut decided = Vec::new();
+        for (user, name) in users.into_iter().zip(["a", "b", "c", "c", "c", "d", "e"]) {
+            let object = json!({"metadata": {"name": name}});
+            let request = Request::of::<Namespace>(&User::system(user), "", name, "", RequestAction::Create { object });
+            let (answer, waiting) = oneshot::channel();
+            store
+                .send(Submission { requests: vec![request], answers: WebhookAnswers::default(), answer })
+                .await
+                .unwrap();
+            decided.push(code(waiting));
+        }
+        tokio::spawn(Decider::new(one.clone()).run(queue));
+        assert_eq!(futures::future::join_all(decided).await, [200, 200, 200, 409, 409, 200, 200]);
+        one.shutdown().await;
     }
 
     #[tokio::test]
