@@ -46,13 +46,15 @@ pub struct NftTable {
     is_known: bool,
     /// The generation of nftables after our last change.
     generation: Option<u32>,
+    /// A generation at which the kernel had all chains. While it lasts, nobody can have removed one.
+    verified: Option<u32>,
     /// Kept from one change to the next while nothing fails: to open it costs more than a change of an endpoint.
     socket: Option<NetfilterSocket>,
 }
 
 impl NftTable {
     pub fn new(params: BaseChainParams) -> NftTable {
-        NftTable { params, is_known: false, generation: None, socket: None }
+        NftTable { params, is_known: false, generation: None, verified: None, socket: None }
     }
 
     /// Changes the parameters of the base chains. They take effect with the next `apply`.
@@ -78,7 +80,8 @@ impl NftTable {
         let mut socket = self.socket.take().map_or_else(NetfilterSocket::open, Ok).map_err(failed)?;
         let generation = firewall::generation_on(&mut socket);
         let (changed, was_known) = (wanted.take_changes(), self.is_known);
-        let mut n_commits = self.hold(socket, &changed, wanted).map_err(failed)?;
+        let is_untouched = generation.is_some() && generation == self.verified;
+        let mut n_commits = self.hold(socket, &changed, wanted, is_untouched).map_err(failed)?;
         let affinity = match !was_known || concerns_affinity(&changed, wanted) {
             true => forget_clients(wanted, &mut n_commits),
             false => Ok(()),
@@ -90,6 +93,9 @@ impl NftTable {
         if let Err(error) = affinity.and(datagrams) {
             tracing::warn!(%error, "some clients may be led to endpoints that are gone");
         }
+        // A transaction that went through does not show that the rest of the table is still there.
+        let is_verified = is_untouched || n_commits == 0 || !was_known;
+        self.verified = generation.filter(|_| is_verified).map(|generation| generation_after(generation, n_commits));
         // If another program has changed nftables before or meanwhile, the monitor still has to check that change.
         if self.generation.is_none() || self.generation == generation {
             self.generation = generation.map(|generation| generation_after(generation, n_commits));
@@ -112,12 +118,14 @@ impl NftTable {
         mut socket: NetfilterSocket,
         changed: &RulesetChange,
         wanted: &ComposedRuleset,
+        is_untouched: bool,
     ) -> io::Result<u32> {
         if std::mem::take(&mut self.is_known) {
             let mut batch = NftBatch::default();
             change(&mut batch, &changed.held, &changed.wanted);
             // Without a change there is no transaction that would fail if another program had removed the table.
             let outcome = match batch.is_empty() {
+                true if is_untouched => Ok(0),
                 true => check_chains(&self.params, wanted).map(|()| 0),
                 false => batch.commit_on(&mut socket).map(|()| 1),
             };
