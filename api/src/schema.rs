@@ -26,6 +26,7 @@ use crate::Kind;
 
 use constraints::ValueConstraints;
 pub use constraints::pattern_error;
+pub(crate) use validate::whole;
 pub use validate::{SchemaFindings, closest_name};
 
 /// The compiled schema of one kind. Compiling takes milliseconds, so callers keep it.

@@ -18,8 +18,12 @@ pub fn json(document: &Value, patch: &Value) -> Result<Value, PatchError> {
         let message = format!("the allowed maximum operations in a JSON patch is {OPERATIONS_MAX}, got {n_operations}");
         return Err(PatchError { fault: PatchErrorKind::TooLarge, message });
     }
-    let patch: Patch = serde_json::from_value(patch.clone())
-        .map_err(|error| PatchError::malformed(format!("this is not a JSON patch, a list of operations: {error}")))?;
+    let patch: Patch = serde_json::from_value(patch.clone()).map_err(|error| {
+        match patch.as_array().is_some_and(|operations| operations.iter().all(Value::is_object)) {
+            true => PatchError::unfit(format!("an operation of this JSON patch cannot be carried out: {error}")),
+            false => PatchError::malformed(format!("this is not a JSON patch, a list of operations: {error}")),
+        }
+    })?;
 
     let mut patched = document.clone();
     let mut n_copied = 0;
@@ -122,7 +126,7 @@ mod tests {
         );
         assert_eq!(fault(value!([{"op": "remove", "path": "/x"}])).fault, PatchErrorKind::Unfit);
         assert_eq!(fault(value!({"a": 1})).fault, PatchErrorKind::Malformed);
-        assert_eq!(fault(value!([{"op": "fly", "path": "/a"}])).fault, PatchErrorKind::Malformed);
+        assert_eq!(fault(value!([{"op": "fly", "path": "/a"}])).fault, PatchErrorKind::Unfit);
         assert_eq!(fault(vec![value!({"op": "remove", "path": "/a"}); 10_001].into()).fault, PatchErrorKind::TooLarge);
         let doubling: Vec<Value> =
             (0..40).map(|n| value!({"op": "copy", "from": "", "path": format!("/x{n}")})).collect();

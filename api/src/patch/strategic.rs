@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Map, Value};
 
 use super::PatchError;
-use crate::schema::{Schema, SchemaCursor};
+use crate::schema::{Schema, SchemaCursor, whole};
 
 const PATCH: &str = "$patch";
 const RETAIN_KEYS: &str = "$retainKeys";
@@ -19,10 +19,22 @@ const DELETE: &str = "$deleteFromPrimitiveList/";
 type Object = Map<String, Value>;
 
 pub fn strategic(schema: &Schema, document: &Value, patch: &Value) -> Result<Value, PatchError> {
-    let (Value::Object(document), Value::Object(patch)) = (document, patch) else {
+    let mut patch = patch.clone();
+    make_whole(&mut patch);
+    let (Value::Object(document), Value::Object(patch)) = (document, &patch) else {
         return Err(PatchError::malformed("a strategic merge patch is an object, and changes one"));
     };
     merge_map(schema.root(), document.clone(), patch).map(Value::Object)
+}
+
+/// In this kind of patch alone, Kubernetes takes `3.0` for a whole number.
+fn make_whole(value: &mut Value) {
+    match value {
+        Value::Number(number) => *number = whole(number).map_or_else(|| number.clone(), Into::into),
+        Value::Array(list) => list.iter_mut().for_each(make_whole),
+        Value::Object(map) => map.values_mut().for_each(make_whole),
+        _ => (),
+    }
 }
 
 fn merge_map(place: SchemaCursor<'_>, mut target: Object, patch: &Object) -> Result<Object, PatchError> {

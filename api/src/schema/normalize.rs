@@ -8,6 +8,9 @@ use serde_json::Value;
 use super::{Node, Schema, Slot, Text, omitted, validate::whole};
 use crate::{Quantity, time};
 
+/// What Go writes for a time that was never set. In a `metav1.Time` it means null.
+const ZERO_TIME: &str = "0001-01-01T00:00:00Z";
+
 impl Schema {
     /// Drops nulls, and writes quantities in their canonical form (`0.5` becomes `"500m"`), `metav1.Time` in UTC with a
     /// precision of seconds, whole numbers without a fraction, and base64 on one line. Values that the schema does not
@@ -40,9 +43,16 @@ impl Schema {
     fn normalize_value(&self, slot: &Slot, value: &mut Value) {
         match (self.node(slot), value) {
             (Node::Object(object), Value::Object(map)) => {
-                if map.values().any(Value::is_null) {
+                if map.values().any(|value| value.is_null() || value == ZERO_TIME) {
                     let slot = |name: &str| object.fields.get(name).or(object.values.as_ref());
-                    map.retain(|name, value| !value.is_null() || slot(name).is_none_or(|slot| slot.is_nullable));
+                    map.retain(|name, value| match slot(name) {
+                        Some(slot) if value.is_null() => slot.is_nullable,
+                        // To have a `deletionTimestamp` at all means something.
+                        Some(slot) if value == ZERO_TIME && name != "deletionTimestamp" => {
+                            !matches!(self.node(slot), Node::Text(Text::Time))
+                        }
+                        _ => true,
+                    });
                 }
                 for (name, value) in map {
                     if let Some(slot) = object.fields.get(&**name).or(object.values.as_ref()) {
@@ -82,7 +92,7 @@ impl Schema {
                     *number = whole.into();
                 }
             }
-            (Node::Number, Value::Number(number)) if self.is_built_in => {
+            (Node::Number, Value::Number(number)) => {
                 if let Some(whole) = whole(number) {
                     *number = whole.into();
                 }

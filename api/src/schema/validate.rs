@@ -278,7 +278,7 @@ fn is_base64(text: &str) -> bool {
 }
 
 /// A whole number, which may be written as `3.0`.
-pub(super) fn whole(number: &serde_json::Number) -> Option<i64> {
+pub(crate) fn whole(number: &serde_json::Number) -> Option<i64> {
     const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
     number.as_i64().or_else(|| {
         let float =

@@ -141,12 +141,11 @@ pub(crate) struct Strategy {
     pub fields: &'static [(&'static str, FieldGetter)],
     pub columns: &'static [TableColumn],
     pub cells: fn(&Object, Timestamp) -> Vec<Value>,
-    /// Whether `metadata.generation` counts changes of the desired state.
+    /// Whether a new object has a `metadata.generation`.
     pub generation: bool,
-    /// Whether a changed annotation with this key counts as well.
-    pub generation_counts_annotation: Option<fn(&str) -> bool>,
-    /// Whether a changed label does.
-    pub generation_counts_labels: bool,
+    /// Whether a change from the second object to the first raises it. By default, that of the desired state does
+    /// where there is a generation.
+    pub raises_generation: Option<fn(&Value, &Value) -> bool>,
     /// Whether a deletion returns the object instead of a Status.
     pub returns_deleted: bool,
     /// Whether the status that a client sends with a new object is kept. A node registers with its status.
@@ -195,8 +194,7 @@ impl Strategy {
         columns: &[NAME, AGE],
         cells: |object, now| vec![name(object), age(object, now)],
         generation: false,
-        generation_counts_annotation: None,
-        generation_counts_labels: false,
+        raises_generation: None,
         returns_deleted: false,
         keeps_status: false,
         revision_required: false,

@@ -59,7 +59,7 @@ use serde_json::{Value, json};
 pub(crate) use create::{create_object, random_suffix};
 pub(crate) use delete::delete_object;
 pub(crate) use live_object::LiveObject;
-pub(crate) use request_object::normalize;
+pub(crate) use request_object::{desired_state_differs, normalize};
 pub(crate) use scale::to_scale;
 pub(crate) use update::store_update;
 pub(crate) use write_txn::WriteTxn;

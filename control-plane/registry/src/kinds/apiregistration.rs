@@ -74,9 +74,11 @@ fn validate(service: &Value, errors: &mut FieldErrors) {
     let spec = LocatedValue { value: at(service, "spec"), path: "spec" };
     let (group, version) = (text_at(spec.value, "group"), text_at(spec.value, "version"));
     let wanted = format!("{version}.{group}");
-    let name = text_at(service, "metadata.name");
-    if name != wanted && !name.is_empty() {
-        errors.invalid("metadata.name", name, &format!("must be `spec.version+\".\"+spec.group`: {wanted:?}"));
+    for path in ["metadata.generateName", "metadata.name"] {
+        let name = text_at(service, path);
+        if name != wanted && !name.is_empty() {
+            errors.invalid(path, name, &format!("must be `spec.version+\".\"+spec.group`: {wanted:?}"));
+        }
     }
     if group.is_empty() {
         if version != "v1" {

@@ -123,6 +123,8 @@ const KEPT: &[(&str, &str, &str)] = &[
     ("autoscaling.alpha.kubernetes.io/current-metrics", "status", "currentMetrics"),
 ];
 
+const CURRENT_UTILIZATION: &str = "currentCPUUtilizationPercentage";
+
 fn to_v2(scaler: &mut Value) {
     for (annotation, part, field) in KEPT {
         let kept = json::find_mut(scaler, "metadata.annotations").and_then(Value::as_object_mut);
@@ -144,7 +146,13 @@ fn to_v2(scaler: &mut Value) {
         json::set(spec, "metrics", metrics);
     }
     if let Some(status) = scaler.get_mut("status") {
-        json::remove(status, "currentCPUUtilizationPercentage");
+        if let Some(utilization) = at(status, CURRENT_UTILIZATION).as_i64()
+            && list_at(status, "currentMetrics").is_empty()
+        {
+            let resource = json!({"name": "cpu", "current": {"averageUtilization": utilization}});
+            json::set(status, "currentMetrics", json!([{"type": "Resource", "resource": resource}]));
+        }
+        json::remove(status, CURRENT_UTILIZATION);
         default(status, "desiredReplicas", 0);
     }
 }
@@ -161,6 +169,12 @@ fn to_v1(scaler: &mut Value) {
         if let Some(utilization) = utilization {
             json::set(spec, "targetCPUUtilizationPercentage", utilization);
         }
+    }
+    let current = list_at(scaler, "status.currentMetrics").iter().filter(|metric| is_cpu(metric));
+    if let Some(utilization) =
+        current.filter_map(|metric| at(metric, "resource.current.averageUtilization").as_i64()).next_back()
+    {
+        json::set(&mut scaler["status"], CURRENT_UTILIZATION, utilization);
     }
     for (annotation, part, field) in KEPT {
         let kept = scaler.get_mut(*part).and_then(Value::as_object_mut).and_then(|part| part.remove(*field));

@@ -19,7 +19,8 @@ use serde_json::{Value, json};
 use crate::{
     KindEntry,
     entry::{self, AGE, NAME, Strategy, TableColumn, column, kind},
-    json::{self, each, find_number, find_text, list_at, text_at},
+    json::{self, each, find_number, find_text, list_at, map_at, text_at},
+    pipeline::desired_state_differs,
     validation::field_checks::LocatedValue,
 };
 
@@ -90,7 +91,9 @@ fn endpoint_slice() -> KindEntry {
             },
             generation: true,
             // A label names the service.
-            generation_counts_labels: true,
+            raises_generation: Some(|new, old| {
+                desired_state_differs(new, old) || !map_at(new, "metadata.labels").eq(map_at(old, "metadata.labels"))
+            }),
             ..Strategy::DEFAULT
         },
     )

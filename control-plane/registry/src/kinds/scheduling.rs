@@ -54,6 +54,7 @@ pub(crate) fn entries() -> Vec<KindEntry> {
                 ]
             },
             generation: true,
+            raises_generation: Some(|_, _| false),
             ..Strategy::DEFAULT
         },
     )]

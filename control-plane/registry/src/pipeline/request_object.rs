@@ -207,10 +207,8 @@ fn apply_field_validation(
         cause.reason.as_deref() == Some("FieldValueTypeInvalid")
             && cause.field.as_ref().is_some_and(|field| field.starts_with("metadata."))
     };
-    if entry.is_custom() && !findings.errors.is_empty() && !findings.errors.causes().iter().any(is_of_metadata) {
-        return Err(against_schema(entry, object, findings.errors));
-    }
-    if !findings.errors.is_empty() {
+    let is_malformed = !entry.is_custom() || findings.errors.causes().iter().any(is_of_metadata);
+    if is_malformed && !findings.errors.is_empty() {
         return Err(malformed(&entry.kind, request, &join_errors(findings.errors)));
     }
     if !findings.unknown.is_empty() {
@@ -236,6 +234,10 @@ fn apply_field_validation(
             }
         }
         entry.schema().prune(object);
+    }
+    // After the unknown fields: a misspelt one is often why another is missing.
+    if !findings.errors.is_empty() {
+        return Err(against_schema(entry, object, findings.errors));
     }
     entry.schema().normalize(object);
     Ok(())
@@ -361,13 +363,6 @@ fn add_new_errors(
     errors.merge(found);
 }
 
-/// Whether a controller, a node or another part of the cluster itself makes the request.
-fn is_own(request: &Request) -> bool {
-    request.user.name.strip_prefix("system:").is_some_and(|part| {
-        ["controller:", "node:", "node-front", "kube-scheduler"].iter().any(|own| part.starts_with(own))
-    })
-}
-
 fn check_rules(
     entry: &KindEntry,
     request: &Request,
@@ -392,7 +387,7 @@ fn check_rules(
             found.remove_known(&before);
         }
         errors.merge(found);
-        if !is_own(request) {
+        if !request.user.is_part_of_cluster() {
             add_new_errors((object, old), &mut errors, entry.strategy.validate_foreign);
         }
         if old.is_none() {
@@ -411,7 +406,7 @@ fn check_rules(
         && object.get("status") != old.get("status")
     {
         (entry.strategy.validate_status)(object, old, &mut errors);
-        if !is_own(request) {
+        if !request.user.is_part_of_cluster() {
             add_new_errors((object, Some(old)), &mut errors, |object, errors| {
                 (entry.strategy.validate_foreign_status)(object, old, errors);
             });

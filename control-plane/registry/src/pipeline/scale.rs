@@ -1,6 +1,9 @@
 //! The subresource `scale`: the number of replicas as an `autoscaling/v1 Scale`, the same for every kind that has one.
 
-use std::sync::{Arc, OnceLock};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, OnceLock},
+};
 
 use copepod_api::{
     Kind, Object, Patch, Request, RequestAction, Revision, Scope, StatusResult, WriteResponse,
@@ -34,9 +37,11 @@ pub(crate) fn to_scale(paths: &ScalePaths, object: &Value, revision: &str) -> Va
     let count = |path: &JsonPath| path.find(object).and_then(Value::as_i64).unwrap_or(0);
     let mut status = json!({"replicas": count(&paths.status)});
     let stated = paths.selector.as_ref().and_then(|path| path.find(object)).and_then(Value::as_str);
-    let selector = find(object, "spec.selector")
-        .and_then(|selector| meta::LabelSelector::deserialize(selector).ok())
-        .and_then(|selector| LabelSelector::from_typed(&selector).ok());
+    let selector = find(object, "spec.selector").and_then(|selector| match BTreeMap::deserialize(selector) {
+        // That of a ReplicationController is a map of labels.
+        Ok(labels) => Some(LabelSelector::from_map(&labels)),
+        Err(_) => LabelSelector::from_typed(&meta::LabelSelector::deserialize(selector).ok()?).ok(),
+    });
     if let Some(stated) = stated {
         json::set(&mut status, "selector", stated);
     } else if let Some(selector) = selector.filter(|_| paths.selector.is_none()) {

@@ -13,7 +13,7 @@ use crate::{
     KindEntry,
     admission::{self, ObjectWrite},
     dynamic_admission::{self, AdmissionAttributes},
-    json::{self, find_number, find_text, list_at, map_at},
+    json::{self, find_number, find_text, list_at},
 };
 
 pub fn update(
@@ -271,26 +271,12 @@ fn restrict_to_subresource(entry: &KindEntry, subresource: &str, new: &mut Value
     }
 }
 
-/// Increments the generation when the desired state changed: anything but metadata and status.
 fn bump_generation(entry: &KindEntry, new: &mut Value, old: &Value) {
-    if !entry.strategy.generation {
-        return;
-    }
-    let fields: Vec<&str> = [&*new, old]
-        .into_iter()
-        .filter_map(Value::as_object)
-        .flat_map(|map| map.keys().map(String::as_str))
-        .filter(|field| *field != "metadata" && *field != "status")
-        .collect();
-    let annotations_differ = |counts: fn(&str) -> bool| {
-        let counted = |object| map_at(object, "metadata.annotations").filter(move |(key, _)| counts(key));
-        !counted(new).eq(counted(old))
+    let is_raised = match entry.strategy.raises_generation {
+        Some(raises) => raises(new, old),
+        None => entry.strategy.generation && request_object::desired_state_differs(new, old),
     };
-    let is_wanted_otherwise = fields.iter().any(|field| new.get(field) != old.get(field))
-        || entry.strategy.generation_counts_annotation.is_some_and(annotations_differ)
-        || entry.strategy.generation_counts_labels
-            && !map_at(new, "metadata.labels").eq(map_at(old, "metadata.labels"));
-    if is_wanted_otherwise {
+    if is_raised {
         let generation = find_number(old, "metadata.generation").unwrap_or(0) + 1;
         if let Some(metadata) = json::object(new, "metadata") {
             json::set(metadata, "generation", generation);

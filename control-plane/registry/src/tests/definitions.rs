@@ -2,7 +2,7 @@
 
 use copepod_api::{
     DeleteOptions, Key, Patch, Request, RequestAction, RequestTarget, Resource, Status, User, WriteOptions,
-    WriteResponse,
+    WriteResponse, request::FieldValidation,
 };
 use serde_json::{Value, json};
 
@@ -65,6 +65,23 @@ fn defined(version: Value) -> Fixture {
     let mut world = Fixture::new();
     world.create("customresourcedefinitions", definition(version)).unwrap();
     world
+}
+
+#[test]
+fn a_misspelt_field_is_named_before_the_one_that_it_leaves_missing() {
+    let object = json!({"metadata": {"name": "a"}, "spec": {"sice": 1}});
+    let mut strict = request("v1", "", RequestAction::Create { object });
+    strict.options.field_validation = FieldValidation::Strict;
+    let refused = defined(json!({})).one(strict).unwrap_err();
+    assert_eq!(refused.code(), 400);
+    assert!(refused.to_string().contains(r#"unknown field "spec.sice""#), "{refused}");
+}
+
+#[test]
+fn a_whole_number_is_stored_without_a_fraction() {
+    let schema = json!({"type": "object", "properties": {"spec": {"type": "array", "items": {"type": "number"}}}});
+    let mut world = defined(json!({"schema": {"openAPIV3Schema": schema}}));
+    assert_eq!(create(&mut world, json!([100.0, 0.5])).unwrap()["spec"].to_string(), "[100,0.5]");
 }
 
 #[test]

@@ -35,6 +35,34 @@ fn what_is_empty_and_means_nothing_is_left_out() {
 }
 
 #[test]
+fn a_strategic_patch_may_give_a_whole_number_a_fraction() {
+    let mut world = Fixture::new();
+    world.create("deployments", deployment("web")).unwrap();
+    let patch = Patch::Strategic(json!({"spec": {"replicas": 3.0}}));
+    world.one(request("deployments/web", RequestAction::Patch { patch })).unwrap();
+    assert_eq!(world.get("deployments/web").unwrap()["spec"]["replicas"].to_string(), "3");
+}
+
+#[test]
+fn the_scale_of_a_replication_controller_has_its_selector() {
+    let mut world = Fixture::new();
+    let spec = json!({"selector": {"app": "web"}, "template": deployment("web")["spec"]["template"]});
+    world.create("replicationcontrollers", json!({"metadata": {"name": "web"}, "spec": spec})).unwrap();
+    let scale = world.merge("replicationcontrollers/web/scale", json!({"spec": {"replicas": 2}})).unwrap();
+    assert_eq!(scale["status"]["selector"], "app=web");
+}
+
+#[test]
+fn an_unknown_operation_is_invalid_and_what_is_no_list_is_a_bad_request() {
+    let mut world = Fixture::new();
+    world.create("pods", pod("a")).unwrap();
+    for (patch, code) in [(json!([{"op": "foo", "path": "/spec"}]), 422), (json!({"op": "add"}), 400)] {
+        let refused = world.one(request("pods/a", RequestAction::Patch { patch: Patch::Json(patch) })).unwrap_err();
+        assert_eq!(refused.code(), code, "{refused}");
+    }
+}
+
+#[test]
 fn an_older_object_keeps_its_empty_values() {
     let mut world = Fixture::new();
     world.create("pods", pod("a")).unwrap();

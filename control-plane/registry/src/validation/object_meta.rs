@@ -49,9 +49,7 @@ fn fields(
         report_invalid(name_rule(name), name, path.at("name"), errors);
     }
     if let Some(base) = find_text(metadata, "generateName") {
-        // A generated suffix follows the dash, so a trailing dash is valid.
-        let name = base.strip_suffix('-').map_or_else(|| base.to_owned(), |start| format!("{start}a"));
-        report_invalid(name_rule(&name), base, path.at("generateName"), errors);
+        report_invalid(name_rule(&as_prefix(base)), base, path.at("generateName"), errors);
     }
     if let Some(generation) = find_number(metadata, "generation").filter(|generation| *generation < 0) {
         errors.invalid(path.at("generation"), generation, "must be greater than or equal to 0");
@@ -64,6 +62,11 @@ fn fields(
     }
     finalizers(list_at(metadata, "finalizers"), is_free, path.at("finalizers"), errors);
     owners(list_at(metadata, "ownerReferences"), path.at("ownerReferences"), errors);
+}
+
+/// A name that is valid if `prefix` is. A generated suffix follows, so a trailing dash is valid.
+pub fn as_prefix(prefix: &str) -> String {
+    prefix.strip_suffix('-').map_or_else(|| prefix.to_owned(), |start| format!("{start}a"))
 }
 
 /// Validates the labels of an object or a template.

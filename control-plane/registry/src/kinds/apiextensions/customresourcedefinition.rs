@@ -51,8 +51,10 @@ pub fn entry() -> KindEntry {
             validate_new: |definition, errors| {
                 let wanted =
                     format!("{}.{}", text_at(definition, "spec.names.plural"), text_at(definition, "spec.group"));
-                if let Some(name) = find_text(definition, "metadata.name").filter(|name| *name != wanted) {
-                    errors.invalid("metadata.name", name, "must be spec.names.plural+\".\"+spec.group");
+                for path in ["metadata.generateName", "metadata.name"] {
+                    if let Some(name) = find_text(definition, path).filter(|name| *name != wanted) {
+                        errors.invalid(path, name, "must be spec.names.plural+\".\"+spec.group");
+                    }
                 }
             },
             validate_update: |new, old, errors| {

@@ -161,6 +161,11 @@ fn part(schema: &LocatedValue<'_>, depth: usize, errors: &mut FieldErrors) {
             errors.forbidden(schema.path_of(field), "is not supported");
         }
     }
+    if flag("x-kubernetes-embedded-resource") && !has_properties && !flag("x-kubernetes-preserve-unknown-fields") {
+        let why =
+            "must not be empty if x-kubernetes-embedded-resource is true without x-kubernetes-preserve-unknown-fields";
+        errors.required(schema.path_of("properties"), why);
+    }
     if schema.is_set("$schema") {
         errors.invalid(schema.path, "", "OpenAPIV3Schema 'schema' is not supported");
     }

@@ -11,8 +11,9 @@ use super::{immutable_selector, int_or_percent, pod_template_cells, validate_sel
 use crate::{
     KindEntry,
     entry::{self, AGE, NAME, SCALE, STATUS, Strategy, TableColumn, column, in_category_all, kind, wide_column},
-    json::{at, default, default_if_absent, find_number, find_text, object, remove, text_at},
+    json::{at, default, default_if_absent, find_number, find_text, map_at, object, remove, text_at},
     kinds::core::pod::{template_defaults, warn_about_workload},
+    pipeline::desired_state_differs,
     validation::{field_checks::LocatedValue, replica_status},
 };
 
@@ -52,8 +53,14 @@ pub fn entry() -> KindEntry {
             columns: COLUMNS,
             cells,
             generation: true,
-            // The controller copies annotations to the sets, but for the one that it writes itself.
-            generation_counts_annotation: Some(|key| key != "deployment.kubernetes.io/revision"),
+            raises_generation: Some(|new, old| {
+                // The controller copies annotations to the sets, but for the one that it writes itself.
+                let copied = |deployment| {
+                    map_at(deployment, "metadata.annotations")
+                        .filter(|(key, _)| *key != "deployment.kubernetes.io/revision")
+                };
+                desired_state_differs(new, old) || !copied(new).eq(copied(old))
+            }),
             scale: true,
             ..Strategy::DEFAULT
         },

@@ -63,16 +63,9 @@ pub fn entry() -> KindEntry {
                 LocatedValue::whole(set).each("spec.volumeClaimTemplates", |claim| {
                     claim_spec(&claim.value["spec"], &FieldPath::root(claim.path).at("spec"), errors);
                 });
-                for path in ["metadata.name", "spec.serviceName"] {
-                    let name = text_at(set, path);
-                    if let Err(why) = names::dns_label(name)
-                        && !name.is_empty()
-                        && (path != "metadata.name" || names::dns_subdomain(name).is_ok())
-                    {
-                        errors.invalid(path, name, &why);
-                    }
-                }
+                LocatedValue::whole(set).named("spec.serviceName", names::dns_label, errors);
             },
+            name_rule: names::dns_label,
             validate_update: |new, old, errors| {
                 let fixed = |set: &Value| {
                     let mut spec = at(set, "spec").clone();

@@ -3,10 +3,7 @@
 use copepod_api::{
     Scope, Timestamp,
     time::cron::Schedule,
-    validation::{
-        field::{FieldErrors, FieldPath},
-        names,
-    },
+    validation::field::{FieldErrors, FieldPath},
 };
 use k8s_openapi::api::batch::v1::CronJob;
 use serde_json::{Value, json};
@@ -84,9 +81,11 @@ pub fn entry() -> KindEntry {
                 cells
             },
             generation: true,
-            name_rule: |name| match name.len() {
-                0..=NAME_MAX => names::dns_subdomain(name),
-                _ => Err(format!("must be no more than {NAME_MAX} characters")),
+            validate_new: |cron, errors| {
+                let name = text_at(cron, "metadata.name");
+                if name.len() > NAME_MAX {
+                    errors.invalid("metadata.name", name, &format!("must be no more than {NAME_MAX} characters"));
+                }
             },
             ..Strategy::DEFAULT
         },
@@ -107,7 +106,7 @@ fn validate(cron: &Value, errors: &mut FieldErrors) {
     let zone = text_at(spec.value, "timeZone");
     if spec.value.get("timeZone").is_some_and(|zone| zone == "") {
         errors.invalid("spec.timeZone", zone, "timeZone must be nil or non-empty string");
-    } else if !zone.is_empty() && (zone.eq_ignore_ascii_case("local") || copepod_api::time::zone(zone).is_err()) {
+    } else if !zone.is_empty() && copepod_api::time::zone(zone).map_or(true, |found| found.iana_name() != Some(zone)) {
         errors.invalid("spec.timeZone", zone, &format!("unknown time zone {zone}"));
     }
     spec.one_of("concurrencyPolicy", &["Allow", "Forbid", "Replace"], errors);

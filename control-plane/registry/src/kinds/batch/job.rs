@@ -322,6 +322,16 @@ fn validate_status(job: &Value, errors: &mut FieldErrors) {
     if count("ready") > count("active") {
         errors.invalid("status.ready", count("ready"), "cannot set more ready pods than active");
     }
+    let is_complete = |condition: &Value| condition["type"] == "Complete" && condition["status"] == "True";
+    if let Some(time) = find_text(status.value, "completionTime")
+        && !list_at(status.value, "conditions").iter().any(is_complete)
+    {
+        errors.invalid(
+            "status.completionTime",
+            time,
+            "cannot set completionTime when there is no Complete=True condition",
+        );
+    }
     for (field, is_possible, needs) in [
         ("completedIndexes", text_at(job, "spec.completionMode") == "Indexed", "completionMode Indexed"),
         ("failedIndexes", has(job, "spec.backoffLimitPerIndex"), "backoffLimitPerIndex"),

@@ -135,9 +135,11 @@ fn default(object: &mut Value) {
     } else {
         json::remove(spec, "sessionAffinityConfig");
     }
-    if kind != "ExternalName"
-        && let Some(fields) = spec.as_object_mut()
-    {
+    if kind == "ExternalName" {
+        if find_text(spec, "internalTrafficPolicy").is_some_and(|policy| TRAFFIC_POLICIES.contains(&policy)) {
+            json::remove(spec, "internalTrafficPolicy");
+        }
+    } else if let Some(fields) = spec.as_object_mut() {
         // An empty text is not defaulted: validation rejects it.
         fields.entry("internalTrafficPolicy").or_insert("Cluster".into());
         fields.entry("ipFamilyPolicy").or_insert("SingleStack".into());
@@ -307,6 +309,9 @@ fn same_addresses(spec: &Value, old: Option<&Value>, errors: &mut FieldErrors) {
     let all = list_at(spec, "clusterIPs");
     if all.is_empty() || old.is_some_and(|old| list_at(old, "spec.clusterIPs") == all) {
         return;
+    }
+    if spec["type"] == "ExternalName" {
+        return errors.forbidden("spec.clusterIPs", "may not be set for ExternalName services");
     }
     match find_text(spec, "clusterIP") {
         None => errors.invalid("spec.clusterIPs", all, "must be empty when `clusterIP` is not specified"),
@@ -523,8 +528,7 @@ fn validate_ports(ports: &[ServicePort], kind: &str, path: &FieldPath<'_>, error
         }
         if let Some(number) = port.node_port.filter(|number| *number != 0) {
             if !["NodePort", "LoadBalancer"].contains(&kind) {
-                let why = "may not be used when `type` is 'ClusterIP'";
-                errors.forbidden(path.at("nodePort"), why);
+                errors.forbidden(path.at("nodePort"), &format!("may not be used when `type` is '{kind}'"));
             } else if !node_ports_seen.insert((number, protocol)) {
                 errors.duplicate(path.at("nodePort"), number);
             }

@@ -13,6 +13,7 @@ use crate::{
     KindEntry,
     entry::{self, AGE, NAME, STATUS, Strategy, TableColumn, column, kind},
     json::{self, at, list_at, text_at},
+    pipeline::desired_state_differs,
     validation::field_checks::{LocatedValue, each_with_path, immutable},
 };
 
@@ -84,7 +85,7 @@ pub fn driver() -> KindEntry {
                     entry::age(object, now),
                 ]
             },
-            name_rule: driver_name,
+            raises_generation: Some(desired_state_differs),
             returns_deleted: true,
             ..Strategy::DEFAULT
         },
@@ -92,7 +93,6 @@ pub fn driver() -> KindEntry {
 }
 
 fn validate_driver(driver: &LocatedValue<'_>, errors: &mut FieldErrors) {
-    driver.named("metadata.name", names::dns_subdomain, errors);
     driver.one_of_if_set("spec.fsGroupPolicy", &["File", "None", "ReadWriteOnceWithFSType"], errors);
     driver.at_least("spec.nodeAllocatableUpdatePeriodSeconds", 10, errors);
     driver.each("spec.volumeLifecycleModes", |mode| {

@@ -110,7 +110,8 @@ fn topologies(class: &LocatedValue<'_>, errors: &mut FieldErrors) {
                 }
             });
         });
-        if !terms.insert(term.value.to_string()) {
+        // Kubernetes compares each term with an empty one, too.
+        if !terms.insert(term.value.to_string()) || keys.is_empty() {
             errors.duplicate(term.path_of("matchLabelExpressions"), "");
         }
     });

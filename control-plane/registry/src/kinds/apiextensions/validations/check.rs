@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::tree::{CelShape, ValidationRule, ValidationTree};
 use crate::{
-    json::{at, text_at},
+    json::{at, has, text_at},
     jsonpath::JsonPath,
     validation::field_checks::{LocatedValue, each_with_path, one_of_at},
 };
@@ -48,6 +48,10 @@ fn place(
         if let (Some(loose), true, false) = (loose, rule.is_transition, rule.is_optional) {
             let why = format!("oldSelf cannot be used on the uncorrelatable portion of the schema within {loose}");
             errors.invalid(part.path_of("rule"), &rule.text, &why);
+        }
+        if has(stated, "optionalOldSelf") && rule.program.is_ok() && !rule.is_transition {
+            let why = "may not be set if oldSelf is not used in rule";
+            errors.invalid(part.path_of("optionalOldSelf"), rule.is_optional, why);
         }
         // `messageExpression` runs only when a rule fails, and its cost is counted once.
         for (field, what, program, times) in [
@@ -121,8 +125,7 @@ fn texts(part: &LocatedValue<'_>, schema: &Value, rule: &ValidationRule, errors:
     if errors.len() == before {
         if let Err(why) = &rule.program {
             errors.invalid(part.path_of("rule"), &rule.text, why);
-        }
-        if let Some(Err(why)) = &rule.message_program {
+        } else if let Some(Err(why)) = &rule.message_program {
             errors.invalid(part.path_of("messageExpression"), expression, why);
         }
     }

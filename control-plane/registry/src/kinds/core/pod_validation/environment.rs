@@ -12,7 +12,10 @@ use serde_json::Value;
 use super::{containers::PodReferences, required, volumes::inner_path};
 use crate::{
     json::{at, has, list_at, text_at},
-    validation::field_checks::{parse_quantity, report_invalid},
+    validation::{
+        field_checks::{parse_quantity, report_invalid},
+        object_meta::as_prefix,
+    },
 };
 
 const IN_VARIABLES: &[&str] = &[
@@ -140,7 +143,8 @@ fn all_of(source: &Value, path: &FieldPath<'_>, index: usize, errors: &mut Field
         let path = own.at(field);
         match text_at(at(source, field), "name") {
             "" => errors.required(path.at("name"), ""),
-            name => report_invalid(names::dns_subdomain(name), name, path.at("name"), errors),
+            // Kubernetes checks it as a prefix of a name.
+            name => report_invalid(names::dns_subdomain(&as_prefix(name)), name, path.at("name"), errors),
         }
     }
     match sources {
