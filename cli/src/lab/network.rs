@@ -25,7 +25,7 @@ pub fn open(lab: &Lab, ledger: &mut Ledger) -> CliResult {
     let (table, network) = (table(lab), lab.network());
     let rules = format!(
         "table ip {table} {{}}\ndelete table ip {table}\ntable ip {table} {{\n\
-         chain out {{ type nat hook postrouting priority srcnat; ip saddr {network} oifname != \"{bridge}\" masquerade; }}\n}}\n"
+         chain to_outside {{ type nat hook postrouting priority srcnat; ip saddr {network} oifname != \"{bridge}\" masquerade; }}\n}}\n"
     );
     system("nft", &["-f", "-"], &rules)?;
     let passage = firewall::accept_rules(&bridge);

@@ -18,7 +18,7 @@ fn answering(cluster: &LabCluster, node: &str) -> Vec<String> {
 fn pods_reach_each_other_past_firewalls_and_through_clouds() {
     let cluster = LabCluster::up(1, 2);
     // As in clouds: the network drops packets whose source is not the machine's own address.
-    let cloud = "table ip cloud { chain out { type filter hook postrouting priority 300; \
+    let cloud = "table ip cloud { chain sent { type filter hook postrouting priority 300; \
                  oifname \"eth0\" ip saddr 10.244.0.0/16 drop; }; }";
     for node in ["n1", "n2"] {
         cluster.in_namespace(node, &["nft", cloud]);

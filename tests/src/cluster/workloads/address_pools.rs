@@ -134,8 +134,8 @@ spec: {{addresses: [{range}]}}
     // The next one is cut off from the server alone. It hears the other, and gives way.
     let server = client.address("11");
     let cut = format!(
-        "table ip cut {{ chain in {{ type filter hook input priority 0; ip saddr {server} drop; }}; \
-         chain out {{ type filter hook output priority 0; ip daddr {server} drop; }}; }}"
+        "table ip cut {{ chain received {{ type filter hook input priority 0; ip saddr {server} drop; }}; \
+         chain sent {{ type filter hook output priority 0; ip daddr {server} drop; }}; }}"
     );
     cluster.in_namespace(&second, &["nft", &cut]);
     cluster.until("a third node announces it", || announcer(&cluster, "web") != second);
