@@ -104,6 +104,10 @@ enum Command {
 }
 
 fn main() -> ExitCode {
+    #[cfg(target_env = "gnu")]
+    if cfg!(target_feature = "crt-static") {
+        os::name_service::use_built_in_sources();
+    }
     let arguments: Vec<_> = std::env::args_os().collect();
     if arguments.get(1).is_some_and(|first| first == "shim") {
         // This has to happen before any thread starts, as the shim forks containers.
