@@ -37,6 +37,7 @@ const CRATES: &[CrateRule] = &[
     pure("routes", &[]),
     impure("proto", &[]),
     impure("archive", &[]),
+    impure("identity", &["api"]),
     // Control plane.
     impure("backup", &["api", "archive"]),
     pure("store", &["api"]),
@@ -49,7 +50,6 @@ const CRATES: &[CrateRule] = &[
     pure("controllers", &["api", "store", "gateways"]),
     pure("forecast", &["api", "store", "registry", "scheduler", "controllers"]),
     impure("history", &["api", "store"]),
-    impure("identity", &["api"]),
     impure("replica", &["api", "store", "proto"]),
     impure("console", &[]),
     impure("apiserver", &["api", "store", "access", "registry", "protobuf", "history", "identity"]),
@@ -237,6 +237,22 @@ fn crates_use_only_the_crates_below_them() {
         "move what is shared down (mostly into api), pass it as a trait or a value, or, where the map itself is wrong, \
          change the table and ARCHITECTURE.md together",
         faults,
+    );
+}
+
+#[test]
+fn control_plane_and_node_agent_do_not_use_each_other() {
+    let packages = packages();
+    let side = |name: &str| {
+        let manifest = Path::new(packages[name]["manifest_path"].as_str().expect("a path"));
+        ["control-plane", "node-agent"].into_iter().find(|side| manifest.starts_with(root().join(side)))
+    };
+    let uses = CRATES.iter().flat_map(|rule| rule.uses.iter().map(|used| (rule.name, *used)));
+    let across = uses.filter(|(name, used)| side(name).zip(side(used)).is_some_and(|(one, other)| one != other));
+    hold(
+        "no crate in control-plane/ uses one in node-agent/, nor the other way round",
+        "what both need belongs in api/ or proto/",
+        across.map(|(name, used)| format!("{name} uses {used}")).collect(),
     );
 }
 
