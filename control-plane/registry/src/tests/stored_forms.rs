@@ -63,6 +63,18 @@ fn an_unknown_operation_is_invalid_and_what_is_no_list_is_a_bad_request() {
 }
 
 #[test]
+fn a_time_zone_in_the_wrong_case_is_told_how_it_is_written_and_stays_where_it_was() {
+    let template = json!({"spec": {"restartPolicy": "Never", "containers": pod("a")["spec"]["containers"]}});
+    let spec = json!({"schedule": "@daily", "jobTemplate": {"spec": {"template": template}}});
+    let mut world = Fixture::new();
+    world.create("cronjobs", json!({"metadata": {"name": "a"}, "spec": spec})).unwrap();
+    let refused = world.merge("cronjobs/a", json!({"spec": {"timeZone": "europe/berlin"}})).unwrap_err();
+    assert!(refused.to_string().contains("(write Europe/Berlin)"), "{refused}");
+    world.rewrite("cronjobs/a", |cron| cron["spec"]["timeZone"] = json!("europe/berlin"));
+    world.merge("cronjobs/a", json!({"spec": {"suspend": true}})).unwrap();
+}
+
+#[test]
 fn an_older_object_keeps_its_empty_values() {
     let mut world = Fixture::new();
     world.create("pods", pod("a")).unwrap();

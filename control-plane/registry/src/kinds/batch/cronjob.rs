@@ -106,8 +106,12 @@ fn validate(cron: &Value, errors: &mut FieldErrors) {
     let zone = text_at(spec.value, "timeZone");
     if spec.value.get("timeZone").is_some_and(|zone| zone == "") {
         errors.invalid("spec.timeZone", zone, "timeZone must be nil or non-empty string");
-    } else if !zone.is_empty() && copepod_api::time::zone(zone).map_or(true, |found| found.iana_name() != Some(zone)) {
-        errors.invalid("spec.timeZone", zone, &format!("unknown time zone {zone}"));
+    } else if !zone.is_empty() {
+        match copepod_api::time::zone(zone).ok().as_ref().and_then(|found| found.iana_name()) {
+            Some(name) if name == zone => (),
+            Some(name) => errors.invalid("spec.timeZone", zone, &format!("unknown time zone {zone} (write {name})")),
+            None => errors.invalid("spec.timeZone", zone, &format!("unknown time zone {zone}")),
+        }
     }
     spec.one_of("concurrencyPolicy", &["Allow", "Forbid", "Replace"], errors);
     for field in ["startingDeadlineSeconds", "successfulJobsHistoryLimit", "failedJobsHistoryLimit"] {
