@@ -1,7 +1,11 @@
 //! A client's connection: which gateway and listener it is for, and what is spoken there.
 
+mod bodiless;
+mod client_headers;
+mod drain;
 mod original_destination;
 mod recorded_stream;
+mod rewound_stream;
 
 use std::{
     io,
@@ -13,9 +17,11 @@ use std::{
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
+pub use client_headers::ClientHeaders;
 use copepod_routes::ListenerProtocol;
-use http::HeaderValue;
-use hyper::service::service_fn;
+use drain::Drain;
+use http::Request;
+use hyper::{body::Incoming, service::service_fn};
 use hyper_util::{
     rt::{TokioExecutor, TokioIo, TokioTimer},
     server::conn::auto::Builder,
@@ -31,6 +37,7 @@ use tokio::{
 use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
 
 use crate::{
+    batched_stream::BatchedStream,
     client_limit::ClientSeat,
     proxy::Proxy,
     streams,
@@ -50,9 +57,9 @@ const CONNECTION_WINDOW: u32 = 1 << 20;
 #[derive(Debug)]
 pub struct ConnectionFacts {
     pub client: IpAddr,
-    pub client_text: HeaderValue,
     pub port: u16,
-    pub port_text: HeaderValue,
+    /// `None` until it is known that HTTP is spoken.
+    pub headers: Option<Arc<ClientHeaders>>,
     /// In the table of ports.
     pub port_key: String,
     pub tls: Option<TlsFacts>,
@@ -65,17 +72,11 @@ pub struct ConnectionFacts {
 pub struct TlsFacts {
     pub group: Arc<ListenerGroup>,
     pub listener: Arc<ServedListener>,
-    /// As a header has it.
-    client_certificate: Option<HeaderValue>,
 }
 
 impl ConnectionFacts {
     pub fn is_tls(&self) -> bool {
         self.tls.is_some()
-    }
-
-    pub fn client_certificate(&self) -> Option<&HeaderValue> {
-        self.tls.as_ref()?.client_certificate.as_ref()
     }
 }
 
@@ -107,24 +108,15 @@ pub async fn serve(
     let Some(served) = table.port(&port_key).cloned() else { return };
     proxy.metrics().n_connections.fetch_add(1, Ordering::Relaxed);
     let client = client.ip().to_canonical();
-    let text = |text: String| HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static(""));
-    let facts = ConnectionFacts {
-        client,
-        client_text: text(client.to_string()),
-        port,
-        port_text: HeaderValue::from(port),
-        port_key,
-        tls: None,
-        proxy,
-        _held: held,
-    };
+    let facts = ConnectionFacts { client, port, headers: None, port_key, tls: None, proxy, _held: held };
+    let stream = BatchedStream::new(stream);
     let done = match (served.has_tls, served.is_stream) {
         // Boxed, so that a plain connection is not spread over the room of the others.
         (true, _) => Box::pin(serve_tls(stream, &served, table, facts, drain)).await,
         (false, true) => Box::pin(serve_stream(stream, &served, table, &facts)).await,
         (false, false) => {
             drop(table);
-            serve_http(stream, facts, drain).await
+            serve_http(stream, facts, None, drain).await
         }
     };
     if let Err(error) = done {
@@ -133,7 +125,7 @@ pub async fn serve(
 }
 
 async fn serve_stream(
-    stream: TcpStream,
+    stream: BatchedStream,
     port: &ServedPort,
     table: Arc<RoutingTable>,
     facts: &ConnectionFacts,
@@ -147,7 +139,7 @@ async fn serve_stream(
 }
 
 async fn serve_tls(
-    stream: TcpStream,
+    stream: BatchedStream,
     port: &ServedPort,
     table: Arc<RoutingTable>,
     mut facts: ConnectionFacts,
@@ -180,30 +172,41 @@ async fn serve_tls(
         return streams::lead(stream, Bytes::new(), (&listener.name, &name), table, &facts).await;
     }
     drop(table);
-    facts.tls = Some(TlsFacts { client_certificate: shown_certificate(&stream, &listener), group, listener });
-    serve_http(stream, facts, drain).await
-}
-
-async fn is_over(drain: &mut watch::Receiver<bool>) {
-    let _ = drain.wait_for(|drain| *drain).await;
+    let certificate = shown_certificate(&stream, &listener);
+    facts.tls = Some(TlsFacts { group, listener });
+    serve_http(stream, facts, certificate, drain).await
 }
 
 /// As RFC 9440 has it, for pods that want to know who asks.
-fn shown_certificate(stream: &TlsStream<RecordedStream>, listener: &ServedListener) -> Option<HeaderValue> {
+fn shown_certificate(stream: &TlsStream<RecordedStream>, listener: &ServedListener) -> Option<String> {
     listener.client_validation.as_ref()?;
     let certificate = stream.get_ref().1.peer_certificates()?.first()?;
-    HeaderValue::try_from(format!(":{}:", BASE64_STANDARD.encode(certificate))).ok()
+    Some(format!(":{}:", BASE64_STANDARD.encode(certificate)))
 }
 
 async fn serve_http<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     stream: S,
-    facts: ConnectionFacts,
-    mut drain: watch::Receiver<bool>,
+    mut facts: ConnectionFacts,
+    certificate: Option<String>,
+    drain: watch::Receiver<bool>,
 ) -> io::Result<()> {
-    let facts = Arc::new(facts);
-    let answer = service_fn(move |request| {
-        let facts = facts.clone();
-        async move { Ok::<_, std::convert::Infallible>(facts.proxy.answer(request, &facts).await) }
+    facts.headers = Some(Arc::new(ClientHeaders::new(facts.client, facts.port, facts.is_tls(), certificate)));
+    let (facts, mut drain) = (Arc::new(facts), Drain::new(drain));
+    match bodiless::serve(stream, &facts, &mut drain).await? {
+        Some(stream) => Box::pin(serve_with_hyper(stream, facts, drain)).await,
+        None => Ok(()),
+    }
+}
+
+async fn serve_with_hyper<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+    stream: S,
+    facts: Arc<ConnectionFacts>,
+    mut drain: Drain,
+) -> io::Result<()> {
+    let answer = service_fn(move |request: Request<Incoming>| {
+        let (facts, request) = (facts.clone(), Box::new(request.map(Some)));
+        // Boxed, or it would be copied on each step into the task of a stream.
+        Box::pin(async move { Ok::<_, std::convert::Infallible>(facts.proxy.answer(request, &facts).await) })
     });
     let mut builder = Builder::new(TokioExecutor::new());
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_MAX);
@@ -214,20 +217,10 @@ async fn serve_http<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .enable_connect_protocol();
-    let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), answer);
-    let is_draining = drain.clone();
-    let over = is_over(&mut drain);
-    tokio::pin!(connection, over);
-    let mut is_heard = false;
-    let done = std::future::poll_fn(|cx| {
-        if let Poll::Ready(done) = connection.as_mut().poll(cx) {
-            return Poll::Ready(Some(done));
-        }
-        // It wakes this task for as long as that lives, so it need not be asked again with each piece of each request.
-        if !std::mem::replace(&mut is_heard, true) || is_draining.has_changed().unwrap_or(true) {
-            return over.as_mut().poll(cx).map(|()| None);
-        }
-        Poll::Pending
+    let mut connection = std::pin::pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), answer));
+    let done = std::future::poll_fn(|cx| match connection.as_mut().poll(cx) {
+        Poll::Ready(done) => Poll::Ready(Some(done)),
+        Poll::Pending => drain.poll(cx).map(|()| None),
     });
     let done = match done.await {
         Some(done) => done,

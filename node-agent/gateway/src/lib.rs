@@ -9,6 +9,7 @@
 //! Not here: HTTP/3.
 
 mod access_log;
+mod batched_stream;
 mod client_limit;
 mod connections;
 mod control;

@@ -13,7 +13,7 @@ use rustls::sign::CertifiedKey;
 
 pub use balancing::{Endpoint, RequestGuard};
 pub use http1::{Http1Answer, Http1Body};
-pub use http2::StreamGuard;
+pub use http2::Http2Body;
 pub use message::{BodyFailure, ClientBody, PodRequest, RequestBody, has_word};
 pub use stream::PodStream;
 

@@ -17,6 +17,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use copepod_routes::RouteAction;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header, uri::PathAndQuery};
 use hyper::body::Incoming;
 
@@ -25,6 +26,7 @@ use answer::RequestRecord;
 use refusal::{Refusal, refuse};
 use retries::PodAnswer;
 use routing::{Destination, RoutedRequest};
+use upgrades::Upgrade;
 
 use crate::{
     access_log::LogEntry,
@@ -37,6 +39,9 @@ use crate::{
 /// Copies of requests take no longer, as nobody waits for them.
 const MIRROR_MAX: Duration = Duration::from_secs(30);
 
+/// The body is `None` where the connection has seen that there is none.
+pub type ClientRequest = Request<Option<Incoming>>;
+
 /// A backend, and the pod of the client's session.
 struct ChosenBackend<'a> {
     route: &'a CompiledBackend,
@@ -44,66 +49,77 @@ struct ChosenBackend<'a> {
     pinned: Option<Arc<Endpoint>>,
 }
 
+/// A request that is ready for a pod.
+struct Forwarding<'a> {
+    request: PodRequest,
+    body: ClientBody,
+    upgrade: Option<Upgrade>,
+    backend: ChosenBackend<'a>,
+}
+
+/// What a route does with a request.
+#[allow(clippy::large_enum_variant, reason = "it is taken apart at once")]
+enum Treatment<'a> {
+    Answer(Response<AnswerBody>),
+    Forward(Forwarding<'a>),
+}
+
 impl Proxy {
+    /// The request is boxed, and the steps that do not wait are functions of their own: this future is copied for each request.
     pub async fn answer(
         &self,
-        mut request: Request<Incoming>,
+        mut request: Box<ClientRequest>,
         connection: &Arc<ConnectionFacts>,
     ) -> Response<AnswerBody> {
         let started = Instant::now();
         let is_grpc = refusal::is_grpc(request.headers());
         let table = self.table();
-        let refused = |refusal: Refusal, mut record: RequestRecord| {
-            let mut response = refusal.answer(is_grpc);
-            record.status = response.status().as_u16();
-            response.body_mut().record(record);
-            response
-        };
-        match routing::find(&table, &mut request, connection) {
-            Err(refusal) => refused(refusal, RequestRecord::new(started, self.unrouted())),
+        let routed = match routing::find(&table, &mut request, connection) {
+            Ok(Destination::Route(routed)) => routed,
             Ok(Destination::Challenge(answer)) => {
-                Response::new(AnswerBody::text(bytes::Bytes::copy_from_slice(answer.as_bytes())))
+                return Response::new(AnswerBody::text(bytes::Bytes::copy_from_slice(answer.as_bytes())));
             }
-            Ok(Destination::Route(routed)) => {
-                let action = routed.action.clone();
-                let cors = cors_headers(&action, &request);
-                let mut record = RequestRecord::new(started, &action.metrics);
-                if action.source.has_access_log {
-                    record.log = self.log_entry(&request, &routed, connection);
-                }
-                let mut response = match self.serve(&table, request, routed, connection, &mut record, started).await {
-                    Ok(response) => response,
-                    Err(refusal) => refusal.answer(is_grpc),
-                };
-                if let Some(cors) = cors {
-                    cors::remove(response.headers_mut());
-                    for (name, value) in &cors {
-                        response.headers_mut().append(name, value.clone());
-                    }
-                }
-                action.response_headers.apply(response.headers_mut());
-                record.status = response.status().as_u16();
-                response.body_mut().record(record);
-                response
+            Err(refusal) => return recorded(refusal.answer(is_grpc), RequestRecord::new(started, self.unrouted())),
+        };
+        let action = routed.action;
+        let cors = cors_headers(action, &request).map(Box::new);
+        let mut record = RequestRecord::new(started, &action.metrics);
+        if action.source.has_access_log {
+            record.log = self.log_entry(&request, &routed, connection);
+        }
+        let answered = 'answered: {
+            let mut forwarding = match self.treat(&table, *request, routed, connection, &mut record) {
+                Ok(Treatment::Forward(forwarding)) => forwarding,
+                Ok(Treatment::Answer(answer)) => break 'answered Ok(answer),
+                Err(refusal) => break 'answered Err(refusal),
+            };
+            self.forward(&action.source, &mut forwarding, connection, &mut record, started).await
+        };
+        let mut response = answered.unwrap_or_else(|refusal| refusal.answer(is_grpc));
+        if let Some(cors) = cors {
+            cors::remove(response.headers_mut());
+            for (name, value) in &*cors {
+                response.headers_mut().append(name, value.clone());
             }
         }
+        action.response_headers.apply(response.headers_mut());
+        recorded(response, record)
     }
 
-    async fn serve(
+    fn treat<'a>(
         &self,
         table: &RoutingTable,
-        mut request: Request<Incoming>,
-        routed: RoutedRequest,
-        connection: &Arc<ConnectionFacts>,
+        mut request: ClientRequest,
+        routed: RoutedRequest<'a>,
+        connection: &ConnectionFacts,
         record: &mut RequestRecord,
-        started: Instant,
-    ) -> Result<Response<AnswerBody>, Refusal> {
-        let action = &*routed.action;
+    ) -> Result<Treatment<'a>, Refusal> {
+        let action = routed.action;
         let source = &action.source;
         if let Some(answer) = own_answer(action, &request, &routed, connection)? {
-            return Ok(answer);
+            return Ok(Treatment::Answer(answer));
         }
-        let mut backend = choose_backend(table, action, request.headers())?;
+        let backend = choose_backend(table, action, request.headers())?;
         record.count_for(&backend.route.metrics);
         if let Some(log) = &mut record.log {
             log.backend.clone_from(&backend.route.name);
@@ -112,40 +128,53 @@ impl Proxy {
         let upgrade = upgrades::take(&mut request);
         let (mut head, body) = request.into_parts();
         let protocol = upgrade.as_ref().map(|upgrade| &upgrade.protocol);
-        headers::prepare_for_pod(&mut head.headers, head.version, routed.host, connection, protocol);
-        let trace = trace::continue_trace(&mut head.headers);
-        if let (Some(log), Some(trace)) = (&mut record.log, trace) {
-            trace.clone_into(&mut log.trace);
+        headers::prepare_for_pod(&mut head.headers, head.version, routed.host, protocol);
+        trace::continue_trace(&mut head.headers);
+        if let Some(log) = &mut record.log {
+            trace::told(&head.headers).clone_into(&mut log.trace);
         }
         if let Some(host) =
             source.rewrite.as_ref().and_then(|rewrite| HeaderValue::try_from(rewrite.host.as_ref()?).ok())
         {
             head.headers.insert(header::HOST, host);
         }
-        action.request_headers.apply(&mut head.headers);
         let target = match (routed.new_path, head.uri.into_parts().path_and_query) {
             (Some(path), asked) => routing::with_path(&path, asked.as_ref().and_then(PathAndQuery::query))?,
             (None, Some(asked)) => asked,
             (None, None) => PathAndQuery::from_static("/"),
         };
-        let may_repeat = source.retry.is_some() || head.method.is_idempotent();
+        // With HTTP/2 a pod may decline a request that was sent.
+        let may_repeat = source.retry.is_some() || head.method.is_idempotent() || backend.pods.speaks_http2();
         let body = ClientBody::new(body, source.body_bytes_max, may_repeat);
-        let mut pod_request = PodRequest { method: head.method, target, headers: head.headers };
+        let client_headers = connection.headers.clone();
+        let mut pod_request = PodRequest { method: head.method, target, headers: head.headers, client_headers };
+        pod_request.change_headers(&action.request_headers);
         if !source.mirrors.is_empty() {
             self.mirror(table, action, &pod_request, &body);
         }
-        backend.route.request_headers.apply(&mut pod_request.headers);
+        pod_request.change_headers(&backend.route.request_headers);
         if !body.is_empty() {
             record.body = Some(body.clone());
         }
+        Ok(Treatment::Forward(Forwarding { request: pod_request, body, upgrade, backend }))
+    }
 
-        let deadline = after(started, source.timeout_milliseconds);
-        if backend.pods.is_scaled_to_zero() {
-            let pods = Box::pin(self.hold(&backend.route.name, &backend.route.metrics, deadline)).await;
-            backend.pods = pods.unwrap_or(backend.pods);
+    async fn forward(
+        &self,
+        source: &RouteAction,
+        Forwarding { request, body, upgrade, backend }: &mut Forwarding<'_>,
+        connection: &Arc<ConnectionFacts>,
+        record: &mut RequestRecord,
+        started: Instant,
+    ) -> Result<Response<AnswerBody>, Refusal> {
+        let deadline = after(|| started, source.timeout_milliseconds);
+        if backend.pods.is_scaled_to_zero()
+            && let Some(pods) = Box::pin(self.hold(&backend.route.name, &backend.route.metrics, deadline)).await
+        {
+            backend.pods = pods;
         }
         let sent =
-            retries::send(source, &backend.pods, backend.pinned, &pod_request, &body, upgrade.is_some(), deadline);
+            retries::send(source, &backend.pods, backend.pinned.take(), request, body, upgrade.is_some(), deadline);
         let (answer, guard, deadline) = sent.await?;
         if let Some(log) = &mut record.log {
             log.pod = guard.0.address.to_string();
@@ -153,9 +182,9 @@ impl Proxy {
         let session = source
             .session
             .as_ref()
-            .filter(|session| session.is_header || session::told(session, &pod_request.headers) != Some(guard.0.token));
+            .filter(|session| session.is_header || session::told(session, &request.headers) != Some(guard.0.token));
         let session = session.and_then(|session| session::header(session, guard.0.token, connection.is_tls()));
-        let mut response = match (answer, upgrade) {
+        let mut response = match (answer, upgrade.take()) {
             (PodAnswer::Switched(head, stream, first), Some(upgrade)) => {
                 let counted = (guard, backend.route.metrics.clone());
                 upgrades::connect(head, (stream, first), upgrade, counted, connection.clone())
@@ -198,8 +227,8 @@ impl Proxy {
 
     fn log_entry(
         &self,
-        request: &Request<Incoming>,
-        routed: &RoutedRequest,
+        request: &ClientRequest,
+        routed: &RoutedRequest<'_>,
         connection: &ConnectionFacts,
     ) -> Option<Box<LogEntry>> {
         let text = |value: Option<&HeaderValue>| {
@@ -224,11 +253,17 @@ impl Proxy {
     }
 }
 
-fn after(started: Instant, milliseconds: u64) -> Option<Instant> {
-    (milliseconds > 0).then(|| started + Duration::from_millis(milliseconds))
+fn recorded(mut response: Response<AnswerBody>, mut record: RequestRecord) -> Response<AnswerBody> {
+    record.status = response.status().as_u16();
+    response.body_mut().record(record);
+    response
 }
 
-fn cors_headers(action: &CompiledAction, request: &Request<Incoming>) -> Option<HeaderMap> {
+fn after(start: impl FnOnce() -> Instant, milliseconds: u64) -> Option<Instant> {
+    (milliseconds > 0).then(|| start() + Duration::from_millis(milliseconds))
+}
+
+fn cors_headers(action: &CompiledAction, request: &ClientRequest) -> Option<HeaderMap> {
     let policy = action.source.cors.as_ref()?;
     let mut headers = cors::answer_headers(policy, request.headers(), cors::is_preflight(request));
     if headers.get(header::ACCESS_CONTROL_ALLOW_ORIGIN).is_none_or(|origin| origin != "*") {
@@ -241,8 +276,8 @@ fn cors_headers(action: &CompiledAction, request: &Request<Incoming>) -> Option<
 /// What the gateway answers before a pod is asked; `None` if one has to be.
 fn own_answer(
     action: &CompiledAction,
-    request: &Request<Incoming>,
-    routed: &RoutedRequest,
+    request: &ClientRequest,
+    routed: &RoutedRequest<'_>,
     connection: &ConnectionFacts,
 ) -> Result<Option<Response<AnswerBody>>, Refusal> {
     let source = &action.source;
@@ -261,8 +296,8 @@ fn own_answer(
     {
         return redirects::redirected(redirect, request, routed, connection).map(Some);
     }
-    let length = request.headers().get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
-    if source.body_bytes_max > 0 && length.is_some_and(|length: u64| length > source.body_bytes_max) {
+    let length = || request.headers().get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
+    if source.body_bytes_max > 0 && length().is_some_and(|length: u64| length > source.body_bytes_max) {
         return Err(refuse(StatusCode::PAYLOAD_TOO_LARGE, "the body is larger than the route allows"));
     }
     Ok(None)

@@ -1,7 +1,9 @@
 //! Gateways on ports of the loopback, with pods that say what they were asked.
 
+mod bodiless;
 mod clients;
 mod features;
+mod http2_pods;
 mod listeners;
 mod operation;
 mod pods;

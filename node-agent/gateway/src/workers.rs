@@ -23,6 +23,12 @@ use tokio::{
 /// More have no use for a node's gateway, and each costs pods some connections.
 const WORKERS_MAX: usize = 64;
 
+/// So many connections are served before their writes are sent. The data of more do not stay in the processor's cache.
+const EVENTS_AT_ONCE: usize = 64;
+
+/// A busy thread asks the kernel what is ready after so many tasks. With tokio's 61, new work keeps cutting into a batch of writes.
+const TASKS_BETWEEN_POLLS: u32 = 1024;
+
 /// One for each processor that the gateway may use.
 static COUNT: LazyLock<usize> =
     LazyLock::new(|| thread::available_parallelism().map_or(1, NonZero::get).min(WORKERS_MAX));
@@ -68,7 +74,11 @@ impl Workers {
 
 impl Worker {
     fn start(place: usize) -> io::Result<Worker> {
-        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let runtime = Builder::new_current_thread()
+            .max_io_events_per_tick(EVENTS_AT_ONCE)
+            .event_interval(TASKS_BETWEEN_POLLS)
+            .enable_all()
+            .build()?;
         let (stop, stopped) = oneshot::channel();
         let worker = Worker { runtime: runtime.handle().clone(), n_connections: Arc::default(), _stop: stop };
         thread::Builder::new().name(format!("gateway-{place}")).spawn(move || {

@@ -7,19 +7,18 @@ use std::{
 };
 
 use bytes::Bytes;
-use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::TcpStream,
-};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::batched_stream::BatchedStream;
 
 #[derive(Debug)]
 pub struct RecordedStream {
-    stream: TcpStream,
+    stream: BatchedStream,
     record: Option<Vec<u8>>,
 }
 
 impl RecordedStream {
-    pub fn new(stream: TcpStream) -> RecordedStream {
+    pub fn new(stream: BatchedStream) -> RecordedStream {
         RecordedStream { stream, record: Some(Vec::new()) }
     }
 
@@ -28,7 +27,7 @@ impl RecordedStream {
     }
 
     /// The stream, and what was read of it.
-    pub fn into_parts(self) -> (TcpStream, Bytes) {
+    pub fn into_parts(self) -> (BatchedStream, Bytes) {
         (self.stream, self.record.unwrap_or_default().into())
     }
 }

@@ -19,10 +19,12 @@ use std::{
 pub use body::Http1Body;
 use bytes::{Bytes, BytesMut};
 use http::{StatusCode, response};
-use sending::{RequestLength, Sending};
+use sending::Sending;
 use tokio::io::{AsyncRead, ReadBuf};
 
-use super::{PodBackend, PodError, PodErrorKind, PodRequest, PodStream, RequestBody, balancing::Endpoint};
+use super::{
+    PodBackend, PodError, PodErrorKind, PodRequest, PodStream, RequestBody, balancing::Endpoint, message::RequestLength,
+};
 
 /// Shorter than the time after which usual servers close connections that are idle (Node.js: 5 s), so that no request meets
 /// a connection that is about to be closed.
@@ -106,6 +108,7 @@ pub async fn ask(
         // Boxed, as most requests should not carry the room of a handshake about.
         None => Box::pin(PodStream::connect(backend, endpoint)).await?,
     };
+    let n_taken = stream.n_taken();
     let mut connection = Http1Connection { stream, read: BytesMut::new(), write: BytesMut::new() };
     let length = RequestLength::of(request, &body);
     sending::write_head(&mut connection.write, request, length);
@@ -128,7 +131,7 @@ pub async fn ask(
     let head = match head.await {
         Ok(head) => head,
         // A connection that had been kept was closed before.
-        Err(error) if error.kind == PodErrorKind::Broken && !sending.has_written => {
+        Err(error) if error.kind == PodErrorKind::Broken && connection.stream.n_taken() == n_taken => {
             return Err(PodError::unreached(error.reason));
         }
         Err(error) => return Err(error),

@@ -1,24 +1,31 @@
 //! HTTP/2 with pods: a few connections to each, on which the requests of a thread share the room.
+//!
+//! It is spoken with h2 itself: hyper's client would add a channel and a task to each request. Pods are not pinged, which gRPC servers
+//! punish by closing a quiet stream's connection; TCP finds out when their machine is gone.
+
+mod body;
 
 use std::{
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicUsize, Ordering},
     },
-    time::Duration,
+    task::{Context, Poll, Waker},
 };
 
+pub use body::Http2Body;
+use bytes::Bytes;
+use h2::{
+    Reason,
+    client::{Builder, SendRequest},
+};
 use http::{
-    Request, Response, Uri, Version, header,
+    HeaderMap, HeaderName, Request, Uri, Version, header, response,
     uri::{Authority, Scheme},
 };
-use hyper::{
-    body::Incoming,
-    client::conn::http2::{Builder, SendRequest},
-};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use http_body::Body;
 
-use super::{PodBackend, PodError, PodErrorKind, PodRequest, PodStream, RequestBody, balancing::Endpoint};
+use super::{PodBackend, PodError, PodRequest, PodStream, RequestBody, balancing::Endpoint, message::RequestLength};
 
 /// For each thread: servers read a connection with one processor, and wait for the slowest of its streams.
 const CONNECTIONS_MAX: usize = 4;
@@ -30,8 +37,10 @@ const STREAMS_WANTED_MAX: usize = 32;
 const STREAM_WINDOW: u32 = 1 << 20;
 const CONNECTION_WINDOW: u32 = 4 << 20;
 
-/// Pods that do not answer this are gone.
-const PING_AFTER: Duration = Duration::from_secs(15);
+/// Until the pod has said how many streams it takes (RFC 9113, section 6.5.2).
+const FIRST_STREAMS_MAX: usize = 100;
+
+const HEAD_BYTES_MAX: u32 = 16 * 1024;
 
 #[derive(Debug, Default)]
 pub struct Http2Connections {
@@ -42,13 +51,13 @@ pub struct Http2Connections {
 
 #[derive(Clone, Debug)]
 struct Http2Connection {
-    sender: SendRequest<RequestBody>,
+    sender: SendRequest<Bytes>,
     n_streams: Arc<AtomicUsize>,
 }
 
 /// Counts a stream until its answer has been read.
 #[derive(Debug)]
-pub struct StreamGuard(Arc<AtomicUsize>);
+struct StreamGuard(Arc<AtomicUsize>);
 
 impl Drop for StreamGuard {
     fn drop(&mut self) {
@@ -60,28 +69,29 @@ impl Http2Connection {
     fn n_streams(&self) -> usize {
         self.n_streams.load(Ordering::Relaxed)
     }
+
+    /// It has ended, or the pod has said that it takes no more streams.
+    fn is_over(&mut self) -> bool {
+        matches!(self.sender.poll_ready(&mut Context::from_waker(Waker::noop())), Poll::Ready(Err(_)))
+    }
 }
 
 impl Http2Connections {
     /// The least loaded. `None` if another one is wanted.
     fn find(&self, is_enough: bool) -> Option<Http2Connection> {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        open.retain(|connection| !connection.sender.is_closed());
+        open.retain_mut(|connection| !connection.is_over());
         let least = open.iter().min_by_key(|connection| connection.n_streams())?;
         let has_room = least.n_streams() < STREAMS_WANTED_MAX || open.len() >= CONNECTIONS_MAX;
         (has_room || is_enough).then(|| least.clone())
     }
 
-    async fn get(&self, backend: &PodBackend, endpoint: &Endpoint) -> Result<Http2Connection, PodError> {
-        if let Some(connection) = self.find(false) {
-            return Ok(connection);
-        }
+    async fn open_another(&self, backend: &PodBackend, endpoint: &Endpoint) -> Result<Http2Connection, PodError> {
         let _opening = self.opening.lock().await;
         if let Some(connection) = self.find(false) {
             return Ok(connection);
         }
-        // Boxed, as most requests should not carry the room of a handshake about.
-        match Box::pin(open(backend, endpoint)).await {
+        match open(backend, endpoint).await {
             Ok(connection) => {
                 self.open.lock().unwrap_or_else(PoisonError::into_inner).push(connection.clone());
                 Ok(connection)
@@ -94,13 +104,14 @@ impl Http2Connections {
 
 async fn open(backend: &PodBackend, endpoint: &Endpoint) -> Result<Http2Connection, PodError> {
     let stream = PodStream::connect(backend, endpoint).await?;
-    let mut builder = Builder::new(TokioExecutor::new());
-    builder
-        .timer(TokioTimer::new())
-        .keep_alive_interval(PING_AFTER)
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW);
-    let (sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(PodError::unreached)?;
+    let handshake = Builder::new()
+        .enable_push(false)
+        .initial_max_send_streams(FIRST_STREAMS_MAX)
+        .max_header_list_size(HEAD_BYTES_MAX)
+        .initial_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .handshake(stream);
+    let (sender, connection) = handshake.await.map_err(PodError::unreached)?;
     tokio::spawn(async move {
         if let Err(error) = connection.await {
             tracing::debug!(%error, "an HTTP/2 connection to a pod");
@@ -109,37 +120,72 @@ async fn open(backend: &PodBackend, endpoint: &Endpoint) -> Result<Http2Connecti
     Ok(Http2Connection { sender, n_streams: Arc::default() })
 }
 
+/// Sends a request, and returns with the head of the answer.
 pub async fn ask(
     backend: &PodBackend,
     endpoint: &Endpoint,
     request: &PodRequest,
     body: RequestBody,
-) -> Result<(Response<Incoming>, StreamGuard), PodError> {
-    let mut connection = endpoint.connections().http2.get(backend, endpoint).await?;
+) -> Result<(response::Parts, Http2Body), PodError> {
+    let connections = &endpoint.connections().http2;
+    let mut connection = match connections.find(false) {
+        Some(connection) => connection,
+        // Boxed, as most requests should not carry the room of a handshake about.
+        None => Box::pin(connections.open_another(backend, endpoint)).await?,
+    };
+    let begun = connection.sender.send_request(head(backend, endpoint, request, &body)?, body.is_end_stream());
+    let (answer, stream) = begun.map_err(PodError::unreached)?;
     connection.n_streams.fetch_add(1, Ordering::Relaxed);
-    let guard = StreamGuard(connection.n_streams.clone());
-    connection.sender.ready().await.map_err(PodError::unreached)?;
-    let authority = request.headers.get(header::HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
+    let guard = StreamGuard(connection.n_streams);
+    let upload = body::upload(body, stream);
+    let answer = answer.await.map_err(|error| {
+        // A pod that ends tells which streams it has not begun with, and h2 gives this error to those alone.
+        let is_declined = error.is_go_away() || error.reason() == Some(Reason::REFUSED_STREAM);
+        if is_declined && error.is_remote() { PodError::unreached(error) } else { PodError::broken(error) }
+    });
+    let (head, stream) = answer?.into_parts();
+    endpoint.has_answered();
+    let body = Http2Body::new(&head.headers, stream, upload, guard);
+    Ok((head, body))
+}
+
+fn head(
+    backend: &PodBackend,
+    endpoint: &Endpoint,
+    request: &PodRequest,
+    body: &RequestBody,
+) -> Result<Request<()>, PodError> {
+    let mut headers = request.headers.clone();
+    let authority = headers.remove(header::HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
     let scheme = if backend.tls()?.is_some() { Scheme::HTTPS } else { Scheme::HTTP };
     let uri = Uri::builder().scheme(scheme).path_and_query(request.target.clone());
     let uri = match authority {
         Some(authority) => uri.authority(authority),
         None => uri.authority(endpoint.address.to_string()),
     };
-    let mut sent = Request::new(body);
-    *sent.method_mut() = request.method.clone();
-    *sent.uri_mut() = uri.build().map_err(PodError::unreached)?;
-    *sent.version_mut() = Version::HTTP_2;
-    *sent.headers_mut() = request.headers.clone();
-    sent.headers_mut().remove(header::HOST);
-    match connection.sender.try_send_request(sent).await {
-        Ok(response) => {
-            endpoint.has_answered();
-            Ok((response, guard))
-        }
-        Err(mut error) => {
-            let kind = if error.take_message().is_some() { PodErrorKind::Unreached } else { PodErrorKind::Broken };
-            Err(PodError { kind, reason: error.into_error().to_string() })
-        }
+    remove_connection_headers(&mut headers);
+    if let Some(client) = &request.client_headers {
+        headers.extend(client.fields.iter().cloned());
+    }
+    if let RequestLength::Bytes(length) = RequestLength::of(request, body) {
+        headers.entry(header::CONTENT_LENGTH).or_insert_with(|| length.into());
+    }
+    let mut head = Request::new(());
+    *head.method_mut() = request.method.clone();
+    *head.uri_mut() = uri.build().map_err(PodError::unreached)?;
+    *head.version_mut() = Version::HTTP_2;
+    *head.headers_mut() = headers;
+    Ok(head)
+}
+
+/// A route's filter may have set them, and HTTP/2 has none (RFC 9113, section 8.2.2).
+fn remove_connection_headers(headers: &mut HeaderMap) {
+    let is_forbidden = |name: &&HeaderName| match name.as_str() {
+        "connection" | "keep-alive" | "proxy-connection" | "transfer-encoding" | "upgrade" => true,
+        "te" => headers[*name] != "trailers",
+        _ => false,
+    };
+    for name in headers.keys().filter(is_forbidden).cloned().collect::<Vec<_>>() {
+        headers.remove(name);
     }
 }

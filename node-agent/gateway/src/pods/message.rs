@@ -14,6 +14,8 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use tokio::sync::mpsc;
 
+use crate::{connections::ClientHeaders, table::CompiledChanges};
+
 /// So much of a body is kept to be sent again. Forms and calls are smaller; files are not.
 const KEPT_BYTES_MAX: usize = 64 * 1024;
 
@@ -33,6 +35,35 @@ pub struct PodRequest {
     pub target: PathAndQuery,
     /// `host` is one of them.
     pub headers: HeaderMap,
+    /// Further ones, which are kept apart until a filter may change them: most requests need not hash them.
+    pub client_headers: Option<Arc<ClientHeaders>>,
+}
+
+impl PodRequest {
+    pub fn change_headers(&mut self, changes: &CompiledChanges) {
+        if !changes.is_empty() {
+            self.headers.extend(self.client_headers.take().iter().flat_map(|client| client.fields.iter().cloned()));
+            changes.apply(&mut self.headers);
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RequestLength {
+    None,
+    Bytes(u64),
+    Chunked,
+}
+
+impl RequestLength {
+    pub fn of(request: &PodRequest, body: &RequestBody) -> RequestLength {
+        match body.size_hint().exact() {
+            // Servers wait for the body of others if nobody says that there is none.
+            Some(0) if ![Method::POST, Method::PUT, Method::PATCH].contains(&request.method) => RequestLength::None,
+            Some(length) => RequestLength::Bytes(length),
+            None => RequestLength::Chunked,
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,10 +128,8 @@ fn lock(source: &Mutex<BodySource>) -> MutexGuard<'_, BodySource> {
 
 impl ClientBody {
     /// `n_bytes_max` is zero for no limit.
-    pub fn new(incoming: Incoming, n_bytes_max: u64, may_repeat: bool) -> ClientBody {
-        if incoming.is_end_stream() {
-            return ClientBody(None);
-        }
+    pub fn new(incoming: Option<Incoming>, n_bytes_max: u64, may_repeat: bool) -> ClientBody {
+        let Some(incoming) = incoming.filter(|incoming| !incoming.is_end_stream()) else { return ClientBody(None) };
         ClientBody(Some(Arc::new(Mutex::new(BodySource {
             incoming,
             is_ended: false,

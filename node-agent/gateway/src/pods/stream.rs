@@ -16,6 +16,7 @@ use tokio::{
 use tokio_rustls::client::TlsStream;
 
 use super::{PodBackend, PodError, balancing::Endpoint};
+use crate::batched_stream::BatchedStream;
 
 /// A pod on a living node takes a connection within milliseconds.
 const CONNECT_MAX: Duration = Duration::from_secs(2);
@@ -28,8 +29,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(15);
 
 #[derive(Debug)]
 pub enum PodStream {
-    Plain(TcpStream),
-    Tls(Box<TlsStream<TcpStream>>),
+    Plain(BatchedStream),
+    Tls(Box<TlsStream<BatchedStream>>),
 }
 
 impl PodStream {
@@ -47,6 +48,7 @@ impl PodStream {
         let socket = SockRef::from(&stream);
         let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(SILENCE_MAX));
         let _ = socket.set_tcp_user_timeout(Some(SILENCE_MAX));
+        let stream = BatchedStream::new(stream);
         let Some(tls) = tls else { return Ok(PodStream::Plain(stream)) };
         let secured = match timeout(HANDSHAKE_MAX, tls.connect(stream)).await {
             Ok(secured) => secured,
@@ -55,6 +57,14 @@ impl PodStream {
         let secured =
             secured.map_err(|error| PodError::unreached(format!("TLS with {}: {error}", endpoint.address)))?;
         Ok(PodStream::Tls(Box::new(secured)))
+    }
+
+    /// It grows when the pod may have heard something.
+    pub fn n_taken(&self) -> u64 {
+        match self {
+            PodStream::Plain(stream) => stream.n_taken(),
+            PodStream::Tls(stream) => stream.get_ref().0.n_taken(),
+        }
     }
 }
 

@@ -10,13 +10,12 @@ use std::{
 
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
-use hyper::body::Incoming;
 use tokio::time::Sleep;
 
 use crate::{
     access_log::LogEntry,
     metrics::RouteMetrics,
-    pods::{ClientBody, Http1Body, RequestGuard, StreamGuard},
+    pods::{ClientBody, Http1Body, Http2Body, RequestGuard},
 };
 
 pub struct AnswerBody {
@@ -29,7 +28,7 @@ pub struct AnswerBody {
 pub enum AnswerSource {
     Text(Bytes),
     Http1(Box<Http1Body>),
-    Http2(Incoming, StreamGuard),
+    Http2(Http2Body),
 }
 
 impl AnswerSource {
@@ -40,8 +39,8 @@ impl AnswerSource {
             AnswerSource::Http1(body) => {
                 Pin::new(&mut **body).poll_frame(cx).map(|frame| frame.map(|frame| frame.map_err(io::Error::from)))
             }
-            AnswerSource::Http2(body, _) => {
-                Pin::new(body).poll_frame(cx).map(|frame| frame.map(|frame| frame.map_err(io::Error::other)))
+            AnswerSource::Http2(body) => {
+                Pin::new(body).poll_frame(cx).map(|frame| frame.map(|frame| frame.map_err(io::Error::from)))
             }
         }
     }
@@ -95,7 +94,7 @@ impl Body for AnswerBody {
         match &self.source {
             AnswerSource::Text(text) => text.is_empty(),
             AnswerSource::Http1(body) => body.is_end_stream(),
-            AnswerSource::Http2(body, _) => body.is_end_stream(),
+            AnswerSource::Http2(body) => body.is_end_stream(),
         }
     }
 
@@ -103,7 +102,7 @@ impl Body for AnswerBody {
         match &self.source {
             AnswerSource::Text(text) => SizeHint::with_exact(text.len() as u64),
             AnswerSource::Http1(body) => body.size_hint(),
-            AnswerSource::Http2(body, _) => body.size_hint(),
+            AnswerSource::Http2(body) => body.size_hint(),
         }
     }
 }

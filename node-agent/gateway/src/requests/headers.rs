@@ -2,33 +2,30 @@
 
 use http::{HeaderMap, HeaderName, HeaderValue, Version, header};
 
-use crate::{connections::ConnectionFacts, pods::has_word};
+use crate::pods::has_word;
+
+const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 
 /// Headers about one connection, which are not for the next.
-static HOP_BY_HOP: [HeaderName; 6] = [
-    HeaderName::from_static("keep-alive"),
-    HeaderName::from_static("proxy-connection"),
-    header::PROXY_AUTHORIZATION,
-    header::TE,
-    header::TRANSFER_ENCODING,
-    header::UPGRADE,
-];
-
-/// With the trace and a certificate.
-const ADDED_HEADERS: usize = 9;
-
-const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
-const X_FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
-const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
-const X_REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
-
-/// RFC 9440.
-const CLIENT_CERT: HeaderName = HeaderName::from_static("client-cert");
-const CLIENT_CERT_CHAIN: HeaderName = HeaderName::from_static("client-cert-chain");
+fn is_hop_by_hop(name: &str) -> bool {
+    matches!(
+        name,
+        "connection"
+            | "keep-alive"
+            | "proxy-connection"
+            | "proxy-authorization"
+            | "te"
+            | "transfer-encoding"
+            | "upgrade"
+    )
+}
 
 /// The gateway itself asks for the body when a pod wants it, and says who the client is.
-static NOT_FOR_PODS: [HeaderName; 4] = [header::EXPECT, header::FORWARDED, CLIENT_CERT, CLIENT_CERT_CHAIN];
+fn is_said_by_gateway(name: &str) -> bool {
+    let is_of_certificate = matches!(name, "client-cert" | "client-cert-chain");
+    let is_of_address = matches!(name, "x-forwarded-for" | "x-forwarded-port" | "x-forwarded-proto" | "x-real-ip");
+    is_of_certificate || is_of_address || matches!(name, "expect" | "forwarded")
+}
 
 /// What the client wants to speak instead of HTTP, such as `websocket`.
 pub fn upgrade_protocol(headers: &HeaderMap, version: Version) -> Option<HeaderValue> {
@@ -39,66 +36,56 @@ pub fn upgrade_protocol(headers: &HeaderMap, version: Version) -> Option<HeaderV
     (is_asked && !is_http2 && version == Version::HTTP_11).then(|| protocol.clone())
 }
 
+/// Few messages have a header that has to go, and to look through a message's names is cheaper than to hash each of those.
+fn has_any(headers: &HeaderMap, is_meant: impl Fn(&str) -> bool) -> bool {
+    headers.keys().any(|name| is_meant(name.as_str()))
+}
+
+fn remove_all(headers: &mut HeaderMap, is_meant: impl Fn(&str) -> bool) {
+    while let Some(name) = headers.keys().find(|name| is_meant(name.as_str())).cloned() {
+        headers.remove(name);
+    }
+}
+
 pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
-    if headers.contains_key(header::CONNECTION) {
-        let values = headers.get_all(header::CONNECTION).iter().filter_map(|value| value.to_str().ok());
-        let names = values.flat_map(|value| value.split(',')).map(str::trim);
-        // The two usual words name no header that is not removed anyway.
-        let is_name = |name: &&str| !name.eq_ignore_ascii_case("keep-alive") && !name.eq_ignore_ascii_case("close");
-        let named: Vec<HeaderName> = names.filter(is_name).filter_map(|name| name.parse().ok()).collect();
-        headers.remove(header::CONNECTION);
-        for name in named {
-            headers.remove(name);
+    if !has_any(headers, is_hop_by_hop) {
+        return;
+    }
+    let values = headers.get_all(header::CONNECTION).iter().filter_map(|value| value.to_str().ok());
+    let names = values.flat_map(|value| value.split(',')).map(str::trim);
+    // The two usual words name no header that is not removed anyway.
+    let is_name = |name: &&str| !name.eq_ignore_ascii_case("keep-alive") && !name.eq_ignore_ascii_case("close");
+    let named: Vec<HeaderName> = names.filter(is_name).filter_map(|name| name.parse().ok()).collect();
+    for name in named {
+        headers.remove(name);
+    }
+    remove_all(headers, is_hop_by_hop);
+}
+
+/// Leaves what is for the pod. What the client says of who asks, and how, is not believed.
+pub fn prepare_for_pod(headers: &mut HeaderMap, version: Version, host: HeaderValue, upgrade: Option<&HeaderValue>) {
+    if has_any(headers, is_hop_by_hop) {
+        if headers.contains_key(header::TRANSFER_ENCODING) {
+            // A length beside it may be another, and the next to read it must not find a second request behind.
+            headers.remove(header::CONTENT_LENGTH);
         }
-    }
-    remove_any(headers, &HOP_BY_HOP);
-}
-
-/// Few messages have one of these, and to look through a message's names is cheaper than to hash each of them.
-fn remove_any(headers: &mut HeaderMap, names: &[HeaderName]) {
-    if headers.keys().any(|name| names.contains(name)) {
-        names.iter().for_each(|name| drop(headers.remove(name)));
-    }
-}
-
-/// Tells the pod who asks, and how. What the client says of that itself is not believed.
-pub fn prepare_for_pod(
-    headers: &mut HeaderMap,
-    version: Version,
-    host: HeaderValue,
-    connection: &ConnectionFacts,
-    upgrade: Option<&HeaderValue>,
-) {
-    if headers.contains_key(header::TRANSFER_ENCODING) {
-        // A length beside it may be another, and the next to read it must not find a second request behind.
-        headers.remove(header::CONTENT_LENGTH);
-    }
-    let takes_trailers = headers.get(header::TE).is_some() && has_word(headers, &header::TE, "trailers");
-    remove_hop_by_hop(headers);
-    if takes_trailers {
-        // gRPC insists on it.
-        headers.insert(header::TE, HeaderValue::from_static("trailers"));
+        let takes_trailers = has_word(headers, &header::TE, "trailers");
+        remove_hop_by_hop(headers);
+        if takes_trailers {
+            // gRPC insists on it.
+            headers.insert(header::TE, HeaderValue::from_static("trailers"));
+        }
     }
     if let Some(protocol) = upgrade {
         headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
         headers.insert(header::UPGRADE, protocol.clone());
     }
-    remove_any(headers, &NOT_FOR_PODS);
+    remove_all(headers, is_said_by_gateway);
     if version == Version::HTTP_2 {
         join_cookies(headers);
     }
-    // Room for all that follows at once.
-    headers.reserve(ADDED_HEADERS);
     headers.insert(header::HOST, host.clone());
     headers.insert(X_FORWARDED_HOST, host);
-    headers.insert(X_FORWARDED_FOR, connection.client_text.clone());
-    headers.insert(X_REAL_IP, connection.client_text.clone());
-    headers.insert(X_FORWARDED_PORT, connection.port_text.clone());
-    let scheme = if connection.is_tls() { "https" } else { "http" };
-    headers.insert(X_FORWARDED_PROTO, HeaderValue::from_static(scheme));
-    if let Some(certificate) = connection.client_certificate() {
-        headers.insert(CLIENT_CERT, certificate.clone());
-    }
 }
 
 /// HTTP/2 has them apart, and HTTP/1.1 in one line (RFC 9113, section 8.2.3).

@@ -14,7 +14,7 @@ use crate::connections::ConnectionFacts;
 pub fn redirected<T>(
     redirect: &Redirect,
     request: &Request<T>,
-    routed: &RoutedRequest,
+    routed: &RoutedRequest<'_>,
     connection: &ConnectionFacts,
 ) -> Result<Response<AnswerBody>, Refusal> {
     let own_scheme = if connection.is_tls() { "https" } else { "http" };

@@ -49,7 +49,7 @@ pub async fn send(
             refuse(StatusCode::SERVICE_UNAVAILABLE, format!("no pod of the service {} is ready", backend.name))
         })?;
         let guard = endpoint.begin();
-        let own = super::after(Instant::now(), action.backend_timeout_milliseconds);
+        let own = super::after(Instant::now, action.backend_timeout_milliseconds);
         let try_deadline = [own, deadline].into_iter().flatten().min();
         let asked = {
             let asking = std::pin::pin!(ask(backend, &endpoint, request, body.reader(), is_upgrade));
@@ -132,10 +132,8 @@ async fn ask(
     is_upgrade: bool,
 ) -> Result<PodAnswer, PodError> {
     if backend.speaks_http2() && !is_upgrade {
-        // Boxed, as others should not carry its room about.
-        let (response, guard) = Box::pin(pods::http2::ask(backend, endpoint, request, body)).await?;
-        let (head, body) = response.into_parts();
-        return Ok(PodAnswer::Response(head, AnswerSource::Http2(body, guard)));
+        let (head, body) = pods::http2::ask(backend, endpoint, request, body).await?;
+        return Ok(PodAnswer::Response(head, AnswerSource::Http2(body)));
     }
     Ok(match pods::http1::ask(backend, endpoint, request, body).await? {
         Http1Answer::Response(head, body) => PodAnswer::Response(head, AnswerSource::Http1(body)),
@@ -161,9 +159,9 @@ pub async fn send_copy(backend: &PodBackend, request: &PodRequest, body: Request
                 frame?;
             }
         }
-        PodAnswer::Response(_, AnswerSource::Http2(mut body, _guard)) => {
+        PodAnswer::Response(_, AnswerSource::Http2(mut body)) => {
             while let Some(frame) = body.frame().await {
-                frame.map_err(PodError::broken)?;
+                frame?;
             }
         }
         PodAnswer::Response(_, AnswerSource::Text(_)) | PodAnswer::Switched(..) => (),

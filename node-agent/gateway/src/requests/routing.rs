@@ -6,10 +6,10 @@ use http::{
     HeaderValue, Method, Request, StatusCode, Uri, header,
     uri::{Authority, PathAndQuery},
 };
-use hyper::{body::Incoming, ext::Protocol};
+use hyper::ext::Protocol;
 
 use super::{
-    path,
+    ClientRequest, path,
     refusal::{Refusal, refuse},
 };
 use crate::{
@@ -20,26 +20,26 @@ use crate::{
 const CHALLENGES: &str = "/.well-known/acme-challenge/";
 
 /// What is for a request.
-pub struct RoutedRequest {
-    pub action: Arc<CompiledAction>,
+pub struct RoutedRequest<'a> {
+    pub action: &'a CompiledAction,
     /// The host as the client writes it, perhaps with a port.
     pub host: HeaderValue,
     /// What the route makes of the path.
     pub new_path: Option<String>,
 }
 
-pub enum Destination {
-    Route(RoutedRequest),
+pub enum Destination<'a> {
+    Route(RoutedRequest<'a>),
     /// What a certificate authority wants to read.
     Challenge(Arc<str>),
 }
 
 /// Reads whom and what a request is for, and puts its path in order.
-pub fn find(
-    table: &RoutingTable,
-    request: &mut Request<Incoming>,
+pub fn find<'a>(
+    table: &'a RoutingTable,
+    request: &mut ClientRequest,
     connection: &ConnectionFacts,
-) -> Result<Destination, Refusal> {
+) -> Result<Destination<'a>, Refusal> {
     if *request.method() == Method::CONNECT && request.extensions().get::<Protocol>().is_none() {
         return Err(refuse(StatusCode::METHOD_NOT_ALLOWED, "this is no proxy for other places"));
     }
@@ -81,7 +81,6 @@ pub fn find(
         None => source.rewrite.as_ref().and_then(|rewrite| rewrite.path.as_ref()),
     };
     let new_path = rewrite.map(|rewrite| path::rewritten(look.path, rewrite, &matched.path));
-    let action = action.clone();
     drop(name);
     Ok(Destination::Route(RoutedRequest { action, host, new_path }))
 }

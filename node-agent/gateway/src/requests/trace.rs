@@ -5,28 +5,36 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 const TRACESTATE: HeaderName = HeaderName::from_static("tracestate");
 
-/// Leaves a valid trace as it is, and begins one where there is none. Returns what the pod is told.
-pub fn continue_trace(headers: &mut HeaderMap) -> Option<&str> {
-    let is_valid = headers.get(&TRACEPARENT).is_some_and(|value| is_valid(value.as_bytes()));
-    if !is_valid || headers.get_all(&TRACEPARENT).iter().nth(1).is_some() {
+/// Leaves a valid trace as it is, and begins one where there is none.
+pub fn continue_trace(headers: &mut HeaderMap) {
+    let mut told = headers.get_all(&TRACEPARENT).iter();
+    if !(told.next().is_some_and(|value| is_valid(value.as_bytes())) && told.next().is_none()) {
         headers.remove(&TRACESTATE);
-        headers.insert(TRACEPARENT, new(rand::random(), rand::random()));
+        let (trace, span) = rand::random();
+        headers.insert(TRACEPARENT, new(trace, span));
     }
-    headers.get(&TRACEPARENT)?.to_str().ok()
+}
+
+pub fn told(headers: &HeaderMap) -> &str {
+    headers.get(&TRACEPARENT).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
 /// Sampled, as pods do that begin a trace by themselves: otherwise those that ask their callers would see none.
 fn new(trace: u128, span: u64) -> HeaderValue {
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
     let mut text = *b"00-00000000000000000000000000000000-0000000000000000-01";
-    let (trace, span) = (trace.max(1), span.max(1));
-    for (place, letter) in text[3..35].iter_mut().enumerate() {
-        *letter = DIGITS[(trace >> (4 * (31 - place)) & 15) as usize];
+    write_hex(&trace.max(1).to_be_bytes(), &mut text[3..35]);
+    write_hex(&span.max(1).to_be_bytes(), &mut text[36..52]);
+    let mut value = HeaderValue::from_bytes(&text).unwrap_or(HeaderValue::from_static(""));
+    // It never comes again, and would push those that do out of HTTP/2's table of headers.
+    value.set_sensitive(true);
+    value
+}
+
+fn write_hex(bytes: &[u8], text: &mut [u8]) {
+    const DIGITS: &[u8; 16] = b"0123456789abcdef";
+    for (byte, letters) in bytes.iter().zip(text.chunks_exact_mut(2)) {
+        letters.copy_from_slice(&[DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 15)]]);
     }
-    for (place, letter) in text[36..52].iter_mut().enumerate() {
-        *letter = DIGITS[(span >> (4 * (15 - place)) & 15) as usize];
-    }
-    HeaderValue::from_bytes(&text).unwrap_or(HeaderValue::from_static(""))
 }
 
 fn is_valid(value: &[u8]) -> bool {

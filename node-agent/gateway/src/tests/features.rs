@@ -37,7 +37,7 @@ fn grpc_call(path: &str) -> Request<Full<Bytes>> {
 #[tokio::test]
 async fn headers_and_addresses_are_changed_on_both_ways() {
     let gateway = Gateway::with_action(pod("web").await, |action| {
-        action.request_headers = changes(&[("x-set", "route")], &["x-gone"]);
+        action.request_headers = changes(&[("x-set", "route"), ("x-forwarded-proto", "own")], &["x-gone", "x-real-ip"]);
         action.response_headers = changes(&[("x-answer", "route")], &["x-pod"]);
         action.backends[0].request_headers = changes(&[("x-backend", "1")], &[]);
         action.backends[0].response_headers = changes(&[("x-answer-backend", "1")], &[]);
@@ -50,6 +50,9 @@ async fn headers_and_addresses_are_changed_on_both_ways() {
     for (name, value) in [
         ("host", Some("inner.test")),
         ("x-forwarded-host", Some("a.test")),
+        ("x-forwarded-for", Some("127.0.0.1")),
+        ("x-forwarded-proto", Some("own")),
+        ("x-real-ip", None),
         ("x-set", Some("route")),
         ("x-backend", Some("1")),
         ("x-gone", None),

@@ -18,8 +18,9 @@ use rustls::{
     server::ParsedCertificate,
     sign::{CertifiedKey, SingleCertAndKey},
 };
-use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
+
+use crate::batched_stream::BatchedStream;
 use x509_parser::{extensions::GeneralName, prelude::FromDer};
 
 /// How the pods of a service are spoken to with TLS.
@@ -79,7 +80,7 @@ impl PodTls {
         Ok(PodTls { settings: Arc::new(settings), name })
     }
 
-    pub async fn connect(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+    pub async fn connect(&self, stream: BatchedStream) -> io::Result<TlsStream<BatchedStream>> {
         TlsConnector::from(self.settings.clone()).connect(self.name.clone(), stream).await
     }
 }

@@ -6,7 +6,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Version, header, response};
 
 use super::{Http1Connection, READ_BYTES};
-use crate::pods::{PodError, has_word};
+use crate::pods::PodError;
 
 /// What usual servers allow is 8 to 16 KiB.
 const HEAD_BYTES_MAX: usize = 256 * 1024;
@@ -79,47 +79,85 @@ fn parse_head(read: &mut BytesMut, method: &Method) -> Result<Option<AnswerHead>
     // Values are parts of one copy of the head.
     let head = Bytes::copy_from_slice(&read[..length]);
     let mut fields = HeaderMap::with_capacity(parsed.headers.len());
+    let mut framing = Framing::default();
     for header in parsed.headers.iter() {
         let from = header.value.as_ptr() as usize - read.as_ptr() as usize;
         let name = HeaderName::from_bytes(header.name.as_bytes()).map_err(PodError::broken)?;
-        let value = HeaderValue::from_maybe_shared(head.slice(from..from + header.value.len()));
-        fields.append(name, value.map_err(PodError::broken)?);
+        if framing.read(&name, header.value) {
+            let value = HeaderValue::from_maybe_shared(head.slice(from..from + header.value.len()));
+            fields.append(name, value.map_err(PodError::broken)?);
+        }
     }
     read.advance(length);
     let (mut parts, ()) = http::Response::new(()).into_parts();
     (parts.status, parts.version, parts.headers) = (status, Version::HTTP_11, fields);
-    let (length, is_delimited) = body_length(&mut parts, method, is_http11)?;
-    let says = |word: &str| has_word(&parts.headers, &header::CONNECTION, word);
-    let is_kept = is_delimited && if is_http11 { !says("close") } else { says("keep-alive") };
-    Ok(Some(AnswerHead { parts, length, is_kept }))
+    let length = framing.body_length(&mut parts, method, is_http11)?;
+    let is_wanted = if is_http11 { !framing.says_close } else { framing.says_keep_alive };
+    Ok(Some(AnswerHead { parts, length, is_kept: is_wanted && length != BodyLength::UntilClosed }))
 }
 
-/// RFC 9112, section 6.3. Also whether the connection can be used after the body.
-fn body_length(parts: &mut response::Parts, method: &Method, is_http11: bool) -> Result<(BodyLength, bool), PodError> {
-    let headers = &mut parts.headers;
-    let is_empty = *method == Method::HEAD
-        || parts.status.is_informational()
-        || matches!(parts.status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
-    if is_empty {
-        return Ok((BodyLength::Bytes(0), true));
+/// What headers say of the body's end and of the connection. Noted as they are read: to look each up later costs more.
+#[derive(Default)]
+struct Framing {
+    /// `Some(None)` if it is no number, or if there are different ones.
+    length: Option<Option<u64>>,
+    /// Whether all transfer codings are `chunked`, if there is one.
+    is_chunked: Option<bool>,
+    says_close: bool,
+    says_keep_alive: bool,
+}
+
+impl Framing {
+    /// Returns whether anybody else has a use for the header.
+    fn read(&mut self, name: &HeaderName, value: &[u8]) -> bool {
+        match *name {
+            header::CONTENT_LENGTH => {
+                let digits = str::from_utf8(value).ok().filter(|_| value.iter().all(u8::is_ascii_digit));
+                let length = digits.and_then(|digits| digits.parse().ok());
+                self.length = Some(length.filter(|_| self.length.is_none_or(|earlier| earlier == length)));
+            }
+            header::TRANSFER_ENCODING => {
+                self.is_chunked = Some(self.is_chunked != Some(false) && value.eq_ignore_ascii_case(b"chunked"));
+                return false;
+            }
+            header::CONNECTION => {
+                let mut names_header = false;
+                for word in value.split(|letter| *letter == b',').map(<[u8]>::trim_ascii) {
+                    match word {
+                        _ if word.eq_ignore_ascii_case(b"keep-alive") => self.says_keep_alive = true,
+                        _ if word.eq_ignore_ascii_case(b"close") => self.says_close = true,
+                        _ => names_header = true,
+                    }
+                }
+                return names_header;
+            }
+            _ => (),
+        }
+        true
     }
-    if headers.contains_key(header::TRANSFER_ENCODING) {
-        // A length beside it would be another one.
-        headers.remove(header::CONTENT_LENGTH);
-        let mut codings = headers.get_all(header::TRANSFER_ENCODING).iter();
-        let is_chunked = codings.all(|coding| coding.as_bytes().eq_ignore_ascii_case(b"chunked"));
-        return match is_chunked && is_http11 {
-            true => Ok((BodyLength::Chunk(ChunkPart::Size), true)),
-            false => Err(PodError::broken("the answer has a transfer coding that nobody asked for")),
-        };
-    }
-    let mut lengths = headers.get_all(header::CONTENT_LENGTH).iter();
-    let Some(first) = lengths.next() else { return Ok((BodyLength::UntilClosed, false)) };
-    let number = first.to_str().ok().filter(|text| text.bytes().all(|digit| digit.is_ascii_digit()));
-    let number = number.and_then(|text| text.parse().ok());
-    match number {
-        Some(length) if lengths.all(|other| other == first) => Ok((BodyLength::Bytes(length), true)),
-        _ => Err(PodError::broken("the answer has no clear length")),
+
+    /// RFC 9112, section 6.3.
+    fn body_length(
+        &self,
+        parts: &mut response::Parts,
+        method: &Method,
+        is_http11: bool,
+    ) -> Result<BodyLength, PodError> {
+        let is_empty = *method == Method::HEAD
+            || parts.status.is_informational()
+            || matches!(parts.status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
+        match (self.is_chunked, self.length) {
+            _ if is_empty => Ok(BodyLength::Bytes(0)),
+            (Some(true), _) if is_http11 => {
+                // A length beside it would be another one.
+                parts.headers.remove(header::CONTENT_LENGTH);
+                Ok(BodyLength::Chunk(ChunkPart::Size))
+            }
+            (Some(_), _) => Err(PodError::broken("the answer has a transfer coding that nobody asked for")),
+            (None, Some(Some(length))) => Ok(BodyLength::Bytes(length)),
+            (None, Some(None)) => Err(PodError::broken("the answer has no clear length")),
+            (None, None) => Ok(BodyLength::UntilClosed),
+        }
     }
 }
 
@@ -149,6 +187,8 @@ mod tests {
             ("0 200 OK\r\nContent-Length: 3\r\nConnection: keep-alive", "Bytes(3)"),
             ("1 200 OK\r\nContent-Length: 3\r\nContent-Length: 3", "Bytes(3)"),
             ("1 200 OK\r\nContent-Length: 3\r\nContent-Length: 4", "the answer has no clear length"),
+            ("1 200 OK\r\nContent-Length: x\r\nContent-Length: 3", "the answer has no clear length"),
+            ("1 200 OK\r\nContent-Length: 3\r\nConnection: x-own, close", "Bytes(3) close"),
             ("1 200 OK\r\nContent-Length: +3", "the answer has no clear length"),
             ("1 200 OK\r\nContent-Length: 3\r\nTransfer-Encoding: chunked", "Chunk(Size)"),
             ("1 200 OK\r\nTransfer-Encoding: gzip", "the answer has a transfer coding that nobody asked for"),

@@ -7,33 +7,15 @@ use std::{
 };
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use http::{Method, header};
+use http::header;
 use http_body::{Body, Frame};
 use tokio::io::AsyncWrite;
 
 use super::Http1Connection;
-use crate::pods::{PodError, PodErrorKind, PodRequest, RequestBody};
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RequestLength {
-    None,
-    Bytes(u64),
-    Chunked,
-}
-
-impl RequestLength {
-    pub fn of(request: &PodRequest, body: &RequestBody) -> RequestLength {
-        match body.size_hint().exact() {
-            // Servers wait for the body of others if nobody says that there is none.
-            Some(0) if ![Method::POST, Method::PUT, Method::PATCH].contains(&request.method) => RequestLength::None,
-            Some(length) => RequestLength::Bytes(length),
-            None => RequestLength::Chunked,
-        }
-    }
-}
+use crate::pods::{PodError, PodErrorKind, PodRequest, RequestBody, message::RequestLength};
 
 pub fn write_head(write: &mut BytesMut, request: &PodRequest, length: RequestLength) {
-    write.reserve(1024);
+    write.reserve(512);
     write.put_slice(request.method.as_str().as_bytes());
     write.put_u8(b' ');
     write.put_slice(request.target.as_str().as_bytes());
@@ -46,6 +28,9 @@ pub fn write_head(write: &mut BytesMut, request: &PodRequest, length: RequestLen
         write.put_slice(b": ");
         write.put_slice(value.as_bytes());
         write.put_slice(b"\r\n");
+    }
+    if let Some(client) = &request.client_headers {
+        write.put_slice(&client.lines);
     }
     match length {
         RequestLength::None => (),
@@ -66,15 +51,13 @@ pub struct Sending {
     length: RequestLength,
     /// Of the last chunk.
     needs_line_end: bool,
-    /// The pod may have heard something.
-    pub has_written: bool,
 }
 
 impl Sending {
     /// The head has been written to the connection's room for it.
     pub fn new(body: RequestBody, length: RequestLength) -> Sending {
         let body = (!body.is_end_stream()).then_some(body);
-        Sending { body, data: Bytes::new(), length, needs_line_end: false, has_written: false }
+        Sending { body, data: Bytes::new(), length, needs_line_end: false }
     }
 
     /// Leaves out what is not sent.
@@ -101,7 +84,6 @@ impl Sending {
                     Ok(wrote) => wrote,
                     Err(error) => return Poll::Ready(Err(PodError::broken(error))),
                 };
-                self.has_written = true;
                 let of_head = wrote.min(connection.write.len());
                 connection.write.advance(of_head);
                 self.data.advance(wrote - of_head);
