@@ -1,5 +1,9 @@
 //! HorizontalPodAutoscalers: `autoscaling/v2`, and `autoscaling/v1`, which has fewer fields for the same objects.
 
+mod annotations;
+mod conversion;
+
+use conversion::{to_v1, to_v2};
 use copepod_api::{
     Scope,
     validation::{field::FieldErrors, names},
@@ -109,82 +113,6 @@ fn defaults(scaler: &mut Value) {
 fn cpu(utilization: i64) -> Value {
     let target = json!({"type": "Utilization", "averageUtilization": utilization});
     json!({"type": "Resource", "resource": {"name": "cpu", "target": target}})
-}
-
-fn is_cpu(metric: &Value) -> bool {
-    text_at(metric, "type") == "Resource" && text_at(metric, "resource.name") == "cpu"
-}
-
-/// `autoscaling/v1` has CPU utilization as its only metric. Annotations carry the other fields for it.
-const KEPT: &[(&str, &str, &str)] = &[
-    ("autoscaling.alpha.kubernetes.io/metrics", "spec", "metrics"),
-    ("autoscaling.alpha.kubernetes.io/behavior", "spec", "behavior"),
-    ("autoscaling.alpha.kubernetes.io/conditions", "status", "conditions"),
-    ("autoscaling.alpha.kubernetes.io/current-metrics", "status", "currentMetrics"),
-];
-
-const CURRENT_UTILIZATION: &str = "currentCPUUtilizationPercentage";
-
-fn to_v2(scaler: &mut Value) {
-    for (annotation, part, field) in KEPT {
-        let kept = json::find_mut(scaler, "metadata.annotations").and_then(Value::as_object_mut);
-        let kept = kept.and_then(|annotations| annotations.remove(*annotation));
-        let kept = kept.and_then(|text| serde_json::from_str::<Value>(text.as_str()?).ok());
-        if let (Some(kept), Some(part)) = (kept, object(scaler, part)) {
-            json::set(part, field, kept);
-        }
-    }
-    if let Some(spec) = scaler.get_mut("spec") {
-        let utilization = at(spec, "targetCPUUtilizationPercentage").as_i64();
-        json::remove(spec, "targetCPUUtilizationPercentage");
-        let mut metrics: Vec<Value> = list_at(spec, "metrics").to_vec();
-        if let Some(utilization) = utilization {
-            metrics.insert(0, cpu(utilization));
-        } else if metrics.is_empty() {
-            metrics.push(cpu(UTILIZATION));
-        }
-        json::set(spec, "metrics", metrics);
-    }
-    if let Some(status) = scaler.get_mut("status") {
-        if let Some(utilization) = at(status, CURRENT_UTILIZATION).as_i64()
-            && list_at(status, "currentMetrics").is_empty()
-        {
-            let resource = json!({"name": "cpu", "current": {"averageUtilization": utilization}});
-            json::set(status, "currentMetrics", json!([{"type": "Resource", "resource": resource}]));
-        }
-        json::remove(status, CURRENT_UTILIZATION);
-        default(status, "desiredReplicas", 0);
-    }
-}
-
-fn to_v1(scaler: &mut Value) {
-    let metrics = list_at(scaler, "spec.metrics").to_vec();
-    let chosen =
-        metrics.iter().position(|metric| is_cpu(metric) && !at(metric, "resource.target.averageUtilization").is_null());
-    let utilization = chosen.and_then(|index| at(&metrics[index], "resource.target.averageUtilization").as_i64());
-    let others: Vec<Value> =
-        metrics.into_iter().enumerate().filter(|(index, _)| Some(*index) != chosen).map(|(_, metric)| metric).collect();
-    if let Some(spec) = scaler.get_mut("spec") {
-        json::set(spec, "metrics", others);
-        if let Some(utilization) = utilization {
-            json::set(spec, "targetCPUUtilizationPercentage", utilization);
-        }
-    }
-    let current = list_at(scaler, "status.currentMetrics").iter().filter(|metric| is_cpu(metric));
-    if let Some(utilization) =
-        current.filter_map(|metric| at(metric, "resource.current.averageUtilization").as_i64()).next_back()
-    {
-        json::set(&mut scaler["status"], CURRENT_UTILIZATION, utilization);
-    }
-    for (annotation, part, field) in KEPT {
-        let kept = scaler.get_mut(*part).and_then(Value::as_object_mut).and_then(|part| part.remove(*field));
-        let kept = kept.filter(|kept| !kept.is_null() && kept.as_array().is_none_or(|items| !items.is_empty()));
-        if let Some(kept) = kept
-            && let Some(annotations) = object(scaler, "metadata").and_then(|metadata| object(metadata, "annotations"))
-        {
-            json::set(annotations, annotation, kept.to_string());
-        }
-    }
 }
 
 /// The types of metrics, each with the field that describes it.

@@ -48,6 +48,14 @@ pub fn delete(
         reply.revision = left.revision;
         return Ok(reply);
     }
+    if gone && entry.strategy.grace.is_some() && !left.meta.is_terminating() {
+        // Kubernetes marks such an object before it removes it, and clients tell from the mark that it was deleted.
+        let mut marked = left.value().clone();
+        set_deletion_timestamp(&mut marked, txn.now, 0, false);
+        if let Ok(marked) = left.with_value(&marked) {
+            return Ok(txn.reply(Arc::new(marked), false));
+        }
+    }
     Ok(txn.reply(left, false))
 }
 

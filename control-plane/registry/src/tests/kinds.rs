@@ -362,7 +362,7 @@ fn an_autoscaler_is_the_same_in_both_of_its_versions() {
     let stored = world.get("horizontalpodautoscalers/a").unwrap();
     let names: Vec<&Value> =
         stored["spec"]["metrics"].as_array().unwrap().iter().map(|m| &m["resource"]["name"]).collect();
-    assert_eq!(names, ["cpu", "memory"]);
+    assert_eq!(names, ["memory", "cpu"]);
     assert_eq!(stored["metadata"]["annotations"], json!({}));
 }
 

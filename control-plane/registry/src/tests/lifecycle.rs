@@ -83,7 +83,9 @@ fn a_pod_that_others_end_says_so_with_its_last_word() {
 fn a_pod_leaves_with_its_grace() {
     let mut world = Fixture::new();
     world.create("pods", pod("unbound")).unwrap();
-    world.delete("pods/unbound", options(None)).unwrap();
+    let last = world.delete("pods/unbound", options(None)).unwrap();
+    assert_eq!(last["metadata"]["deletionTimestamp"], "2026-11-23T10:00:00Z");
+    assert_eq!(last["metadata"]["deletionGracePeriodSeconds"], 0);
     assert!(world.get("pods/unbound").is_none());
 
     world.create("pods", pod("a")).unwrap();

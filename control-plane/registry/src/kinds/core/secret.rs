@@ -1,8 +1,9 @@
 //! Secrets.
 
+mod key_pair;
+
 use copepod_api::{
     Scope,
-    certificates::pem,
     validation::field::{FieldErrors, FieldPath},
 };
 use k8s_openapi::{ByteString, api::core::v1::Secret};
@@ -71,27 +72,12 @@ fn default(object: &mut Value) {
     }
 }
 
-/// Finds a certificate and key that no server could start with. The messages are those of Go's TLS library.
-fn useless_pair(secret: &Value) -> Option<&'static str> {
+fn useless_pair(secret: &Value) -> Option<String> {
     if find_text(secret, "type") != Some("kubernetes.io/tls") {
         return None;
     }
-    let labels = |field: &str| {
-        let bytes = ByteString::deserialize(secret.get("data")?.get(field)?).ok()?;
-        let blocks = pem::blocks(&String::from_utf8_lossy(&bytes.0)).ok()?;
-        Some(blocks.into_iter().map(|block| block.label).collect::<Vec<String>>())
-    };
-    let (certificates, keys) = (labels("tls.crt").unwrap_or_default(), labels("tls.key").unwrap_or_default());
-    if certificates.is_empty() {
-        Some("tls: failed to find any PEM data in certificate input")
-    } else if certificates.iter().all(|label| label.ends_with("PRIVATE KEY")) {
-        Some(
-            "tls: failed to find certificate PEM data in certificate input, but did find a private key; PEM inputs may \
-             have been switched",
-        )
-    } else {
-        keys.is_empty().then_some("tls: failed to find any PEM data in key input")
-    }
+    let bytes = |field: &str| ByteString::deserialize(&secret["data"][field]).unwrap_or_default().0;
+    key_pair::check(&bytes("tls.crt"), &bytes("tls.key")).err()
 }
 
 fn validate(secret: &Secret, errors: &mut FieldErrors) {
