@@ -71,6 +71,18 @@ pub(crate) fn entries() -> Vec<KindEntry> {
             validate(&scaler, errors);
             Ok(())
         },
+        warn: |scaler, _, warnings| {
+            for carried in annotations::CARRIED {
+                let text = at(scaler, "metadata.annotations").get(carried.annotation);
+                if text.is_some_and(|text| carried.value_of(text).is_none()) {
+                    let why = format!(
+                        "cannot be read and is dropped; write {}.{} in autoscaling/v2",
+                        carried.part, carried.field
+                    );
+                    warnings.at(format!("metadata.annotations[{}]", carried.annotation), why);
+                }
+            }
+        },
         cells: |object, now| {
             let mut scaler = object.value().clone();
             to_v2(&mut scaler);

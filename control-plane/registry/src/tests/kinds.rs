@@ -364,6 +364,12 @@ fn an_autoscaler_is_the_same_in_both_of_its_versions() {
         stored["spec"]["metrics"].as_array().unwrap().iter().map(|m| &m["resource"]["name"]).collect();
     assert_eq!(names, ["memory", "cpu"]);
     assert_eq!(stored["metadata"]["annotations"], json!({}));
+
+    let odd = json!({"metadata": {"annotations": {"autoscaling.alpha.kubernetes.io/behavior": "7"}}, "spec": {"maxReplicas": 77}});
+    let mut change = request("horizontalpodautoscalers/a", RequestAction::Patch { patch: Patch::Merge(odd) });
+    change.target.version = "v1".into();
+    assert!(world.one(change).unwrap().warnings[0].ends_with("write spec.behavior in autoscaling/v2"));
+    assert_eq!(world.get("horizontalpodautoscalers/a").unwrap()["spec"].get("behavior"), None);
 }
 
 #[test]

@@ -2,6 +2,8 @@
 //!
 //! They hold JSON with Kubernetes' own names, in its order: clients compare the text. The names of `autoscaling/v2` are read, too.
 
+use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::METRICS;
@@ -12,7 +14,15 @@ pub struct CarriedField {
     pub part: &'static str,
     pub field: &'static str,
     pub write: fn(&Value) -> String,
-    pub read: fn(Value) -> Value,
+    read: fn(Value) -> Value,
+}
+
+impl CarriedField {
+    /// `None` if the field could not hold it: typed clients could not read any list with such an autoscaler.
+    pub fn value_of(&self, annotation: &Value) -> Option<Value> {
+        let value = (self.read)(serde_json::from_str(annotation.as_str()?).ok()?);
+        HorizontalPodAutoscaler::deserialize(&json!({self.part: {self.field: value}})).is_ok().then_some(value)
+    }
 }
 
 pub const CARRIED: &[CarriedField] = &[
@@ -236,16 +246,18 @@ mod tests {
         );
         for (carried, value, text) in [(&CARRIED[0], metrics, of_metrics), (&CARRIED[1], behavior, of_behavior)] {
             assert_eq!((carried.write)(&value), text);
-            assert_eq!((carried.read)(serde_json::from_str(text).unwrap()), value);
+            assert_eq!(carried.value_of(&json!(text)).as_ref(), Some(&value));
             assert_eq!((carried.read)(value.clone()), value, "with the names of autoscaling/v2");
         }
     }
 
     #[test]
-    fn what_is_no_list_of_metrics_is_left_to_validation() {
-        for odd in [json!(1), json!([1]), json!([{"pods": 1}]), json!([{"object": {"target": 1, "targetValue": []}}])] {
-            let read = read_metrics(odd.clone(), TARGETS);
-            assert_eq!(read.as_array().map(Vec::len), odd.as_array().map(Vec::len));
+    fn what_a_field_cannot_hold_is_not_read() {
+        for carried in CARRIED {
+            for odd in ["", "7", "[7]", r#"[{"type": 7}]"#, r#"{"ScaleUp": 7}"#] {
+                assert_eq!(carried.value_of(&json!(odd)), None, "{}: {odd}", carried.field);
+            }
         }
+        assert_eq!(CARRIED[0].value_of(&json!(r#"[{"pods": {"metricName": 7}}]"#)), None);
     }
 }

@@ -15,9 +15,9 @@ pub fn to_v2(scaler: &mut Value) {
     for carried in CARRIED {
         let kept = json::find_mut(scaler, "metadata.annotations").and_then(Value::as_object_mut);
         let kept = kept.and_then(|annotations| annotations.remove(carried.annotation));
-        let kept = kept.and_then(|text| serde_json::from_str::<Value>(text.as_str()?).ok());
+        let kept = kept.and_then(|text| carried.value_of(&text));
         if let (Some(kept), Some(part)) = (kept, object(scaler, carried.part)) {
-            json::set(part, carried.field, (carried.read)(kept));
+            json::set(part, carried.field, kept);
         }
     }
     if let Some(spec) = scaler.get_mut("spec") {
