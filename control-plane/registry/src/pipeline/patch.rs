@@ -41,12 +41,29 @@ pub fn patch(
         }
         _ => {
             let live = LiveObject::whole(txn.find(entry, &request.target)?);
+            let pruned = without_nulls_in_lists(entry, patch);
+            let patch = pruned.as_ref().unwrap_or(patch);
             let changed = apply_patch(txn, request, entry.schema(), live.value(), patch)?;
             (live, request_object::decode_object(txn, entry, request, changed)?)
         }
     };
     let stored = replace(txn, entry, request, &live, new, FieldTracking::of(request))?;
     Ok(txn.reply(stored, false))
+}
+
+/// In a list that a merge patch sets, `null` means "none" as elsewhere in it, and must not become an amount of 0. Custom
+/// resources may have fields that hold it.
+fn without_nulls_in_lists(entry: &KindEntry, patch: &Patch) -> Option<Patch> {
+    fn prune(value: &mut Value) {
+        match value {
+            Value::Object(fields) => fields.values_mut().for_each(prune),
+            list => json::drop_nulls(list),
+        }
+    }
+    let Patch::Merge(patch) = patch else { return None };
+    let mut patch = (!entry.is_custom()).then(|| patch.clone())?;
+    prune(&mut patch);
+    Some(Patch::Merge(patch))
 }
 
 fn is_of_status_alone(entry: &KindEntry, request: &Request, patch: &Value) -> bool {

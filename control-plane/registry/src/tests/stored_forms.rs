@@ -163,3 +163,15 @@ fn whoever_is_refused_is_also_told_of_unknown_fields() {
     let patch = RequestAction::Patch { patch: Patch::Merge(json!({"specs": 1})) };
     assert_eq!(Fixture::new().one(request("deployments/a", patch)).unwrap_err().warnings(), [""; 0]);
 }
+
+#[test]
+fn null_in_a_list_of_a_merge_patch_is_no_amount() {
+    let mut world = Fixture::new();
+    let limits =
+        |min: Value| json!({"limits": [{"type": "Pod", "max": {"cpu": "2"}, "min": {"cpu": "1", "memory": min}}]});
+    let range =
+        json!({"apiVersion": "v1", "kind": "LimitRange", "metadata": {"name": "a"}, "spec": limits(json!("1Mi"))});
+    world.create("limitranges", range).unwrap();
+    let patched = world.merge("limitranges/a", json!({"spec": limits(Value::Null)})).unwrap();
+    assert_eq!(patched["spec"]["limits"][0]["min"], json!({"cpu": "1"}));
+}

@@ -109,7 +109,10 @@ pub fn validate_root_beside_status(schema: &LocatedValue<'_>, errors: &mut Field
         "x-kubernetes-map-type",
     ];
 
-    if let Some(field) = RELATING.iter().find(|field| has(schema.value, field) && schema.value[field] != false) {
+    let is_used = |field: &&&str| {
+        has(schema.value, field) && schema.value[field] != false && (**field != "id" || schema.is_set("id"))
+    };
+    if let Some(field) = RELATING.iter().find(is_used) {
         errors.invalid(
             schema.path,
             field,

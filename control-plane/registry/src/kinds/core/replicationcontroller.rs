@@ -49,7 +49,7 @@ pub fn entry() -> KindEntry {
                     }
                 }
                 if let Some(metadata) = object(controller, "metadata")
-                    && at(metadata, "labels").is_null()
+                    && metadata["labels"].as_object().map_or(metadata["labels"].is_null(), |own| own.is_empty())
                     && !labels.is_null()
                 {
                     set(metadata, "labels", labels);
