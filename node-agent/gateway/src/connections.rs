@@ -19,7 +19,7 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 pub use client_headers::ClientHeaders;
 use copepod_routes::ListenerProtocol;
-use drain::Drain;
+use drain::DrainSignal;
 use http::Request;
 use hyper::{body::Incoming, service::service_fn};
 use hyper_util::{
@@ -191,7 +191,7 @@ async fn serve_http<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     drain: watch::Receiver<bool>,
 ) -> io::Result<()> {
     facts.headers = Some(Arc::new(ClientHeaders::new(facts.client, facts.port, facts.is_tls(), certificate)));
-    let (facts, mut drain) = (Arc::new(facts), Drain::new(drain));
+    let (facts, mut drain) = (Arc::new(facts), DrainSignal::new(drain));
     match bodiless::serve(stream, &facts, &mut drain).await? {
         Some(stream) => Box::pin(serve_with_hyper(stream, facts, drain)).await,
         None => Ok(()),
@@ -201,7 +201,7 @@ async fn serve_http<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
 async fn serve_with_hyper<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     stream: S,
     facts: Arc<ConnectionFacts>,
-    mut drain: Drain,
+    mut drain: DrainSignal,
 ) -> io::Result<()> {
     let answer = service_fn(move |request: Request<Incoming>| {
         let (facts, request) = (facts.clone(), Box::new(request.map(Some)));

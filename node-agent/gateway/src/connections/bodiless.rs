@@ -23,7 +23,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{ConnectionFacts, HEAD_MAX, drain::Drain, rewound_stream::RewoundStream};
+use super::{ConnectionFacts, HEAD_MAX, drain::DrainSignal, rewound_stream::RewoundStream};
 
 /// Enough for a head with cookies.
 const READ_BYTES: usize = 8 * 1024;
@@ -37,7 +37,7 @@ struct Client<S> {
 pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
     facts: &Arc<ConnectionFacts>,
-    drain: &mut Drain,
+    drain: &mut DrainSignal,
 ) -> io::Result<Option<RewoundStream<S>>> {
     let mut client = Client { stream, unread: Bytes::new() };
     let mut idle = pin!(sleep(HEAD_MAX));

@@ -8,17 +8,17 @@ use std::{
 use tokio::sync::watch;
 
 /// For one task.
-pub struct Drain {
+pub struct DrainSignal {
     flag: watch::Receiver<bool>,
     /// It wakes the task for as long as that lives, so it is not polled again with each piece of each request.
     alarm: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     is_raised: bool,
 }
 
-impl Drain {
-    pub fn new(mut flag: watch::Receiver<bool>) -> Drain {
+impl DrainSignal {
+    pub fn new(mut flag: watch::Receiver<bool>) -> DrainSignal {
         let is_raised = *flag.borrow_and_update();
-        Drain { flag, alarm: None, is_raised }
+        DrainSignal { flag, alarm: None, is_raised }
     }
 
     /// The flag changes only once.
