@@ -10,7 +10,7 @@ use copepod_pods::status::public_container_id;
 use serde_json::json;
 use world::AgentTestWorld;
 
-use crate::control_plane::connection_state::AgentConnectionState;
+use crate::{control_plane::connection_state::AgentConnectionState, state::journal::Journal};
 
 #[tokio::test]
 async fn a_pod_is_assigned_runs_is_released_and_leaves() {
@@ -141,6 +141,23 @@ async fn a_sandbox_that_ends_by_itself_is_replaced() {
     assert_eq!(status["containerStatuses"][0]["lastState"]["terminated"]["exitCode"], 137);
     let sandboxes: Vec<String> = world.runtime.log().into_iter().filter(|line| line.contains("sandbox")).collect();
     assert_eq!(sandboxes, ["create sandbox u1-0", "remove sandbox u1-0", "create sandbox u1-0"]);
+}
+
+#[tokio::test]
+async fn a_sandbox_without_its_files_is_not_left_to_the_next_agent_as_whole() {
+    let mut world = AgentTestWorld::new().await;
+    let mut cluster = world.session().await;
+    // A file in the directory's place stops the work where a death could.
+    std::fs::create_dir_all(world.path("pods/u1")).unwrap();
+    std::fs::write(world.path("pods/u1/etc"), "").unwrap();
+    cluster.tell(7, true, &[world.pod("web", "u1", json!({"containers": [{"name": "a", "image": "x:1"}]}))]).await;
+    cluster.until("u1", |status| status.to_string().contains("the pod's files")).await;
+    world.stop_agent().await;
+    assert_eq!(Journal::open(&world.path("journal")).unwrap().keys("sandbox/"), [""; 0]);
+
+    std::fs::remove_file(world.path("pods/u1/etc")).unwrap();
+    world.start_agent().await;
+    world.runtime.until_running("u1-a-0").await;
 }
 
 #[tokio::test]

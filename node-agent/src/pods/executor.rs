@@ -113,11 +113,11 @@ async fn make_sandbox(
         SandboxNetwork::Given(addresses) => addresses.iter().map(ToString::to_string).collect(),
         SandboxNetwork::Machine => machine.host_ips.clone(),
     };
+    etc_files::write(machine, pod, &ips, &wanted.resolv_conf).map_err(|error| format!("the pod's files: {error}"))?;
+    // Last, because the next agent takes a sandbox with a checkpoint for a whole one.
     let saved = SandboxCheckpoint { attempt, ips, accepted_at };
     pod_checkpoint::save_sandbox(machine, reference, &saved).map_err(|error| error.to_string())?;
-    let ips = saved.ips;
-    etc_files::write(machine, pod, &ips, &wanted.resolv_conf).map_err(|error| format!("the pod's files: {error}"))?;
-    Ok(ips)
+    Ok(saved.ips)
 }
 
 /// The pod in the form that the network backend needs.

@@ -208,7 +208,10 @@ impl LabCluster {
     pub fn until(&self, what: &str, condition: impl FnMut() -> bool) {
         if !within(PATIENCE, condition) {
             let pods = String::from_utf8_lossy(&self.try_run(&["get", "pods", "-A", "-o", "wide"]).stdout).into_owned();
-            panic!("gave up waiting until {what}\n{pods}\n{}", self.logs());
+            let events = String::from_utf8_lossy(&self.try_run(&["get", "events", "-A"]).stdout).into_owned();
+            let warnings: Vec<&str> = events.lines().filter(|event| event.contains(" Warning ")).take(30).collect();
+            let warnings = warnings.join("\n");
+            panic!("gave up waiting until {what}\n{pods}\n{warnings}\n{}", self.logs());
         }
     }
 
