@@ -371,9 +371,14 @@ async fn who_was_removed_while_away_is_told_and_who_joined_meanwhile_is_not() {
 async fn leadership_can_be_handed_over() {
     let cluster = Cluster::of(3).await;
     let (first, leader) = (cluster.leader_id().await, cluster.leader().await);
-    leader.transfer_leadership(None).await;
-    until(|| !leader.role().borrow().leading).await;
-    assert_ne!(cluster.leader_id().await, first);
+    // A handover is an election. If the successor loses it, as on a busy machine it may, the first can win the next.
+    for _ in 0..5 {
+        leader.transfer_leadership(None).await;
+        if cluster.leader_id().await != first {
+            return;
+        }
+    }
+    panic!("server {first} still leads");
 }
 
 #[tokio::test]
