@@ -1,4 +1,4 @@
-//! HTTP/1.1 with a client for as long as its requests are a head and nothing else, which most are. That costs a fifth fewer
+//! HTTP/1.1 with a client for as long as its requests are a head and nothing else, which most are. That costs a tenth fewer
 //! instructions than hyper does, and an idle connection holds no buffer.
 //!
 //! Nothing is refused here, and no request's length is decided. At the first request that is in any way more (a body, an upgrade,
