@@ -527,6 +527,7 @@ fn rest(
     PostCreateSetup {
         devices: devices.filter(|_| matches!(cgroups, CgroupLayout::V2(_))),
         huge_pages: spec.huge_pages.clone(),
+        shares_mounts: spec.mounts.iter().any(|mount| mount.propagation == crate::Propagation::Bidirectional),
         dev: over
             .map(|mount| DevMount { mount: mount.clone(), kept: usual.into_iter().chain(below.cloned()).collect() }),
         user: spec.user.uid + users.map_or(0, |users| users.first),

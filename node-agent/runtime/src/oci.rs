@@ -264,7 +264,7 @@ fn mounts(sandbox: &SandboxSpec, spec: &ContainerSpec, shared: &SandboxContext<'
 
 /// The propagation of the container's root. Mounts that the machine gets later appear in the container only if it asks
 /// for that. libcontainer applies this value and ignores that of single mounts, so the container gets the widest one of
-/// its mounts.
+/// its mounts, and the shim keeps the others from the machine (`shim/staged_mounts.rs`).
 fn propagation(spec: &ContainerSpec) -> &'static str {
     let has = |wish: Propagation| spec.mounts.iter().any(|mount| mount.propagation == wish);
     match () {

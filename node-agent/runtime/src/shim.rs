@@ -16,8 +16,8 @@ pub(crate) mod protocol;
 mod sandbox;
 mod server;
 mod signals;
+mod staged_mounts;
 mod stdio;
-mod userns_mounts;
 
 use std::{ffi::OsString, path::PathBuf};
 

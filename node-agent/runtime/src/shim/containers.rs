@@ -22,7 +22,7 @@ use super::{
     attach, dev_mount,
     exec::{ConsoleSocket, ExecTarget, OciProcess},
     logs::{ContainerLog, LogLineBuffer},
-    stdio, userns_mounts,
+    staged_mounts, stdio,
 };
 use crate::{
     ContainerState, Exit, StartError, State, cgroup, devices,
@@ -113,8 +113,8 @@ impl ShimContainer {
             .with_root_path(libcontainer_root(directory))
             .map_err(|error| create(&error))?;
         let (builder, io) = io.pass_to(builder);
-        let staged =
-            rest.users.as_ref().map(|own| userns_mounts::stage(bundle, &own.namespace, &own.places)).transpose();
+        let is_staged = rest.users.is_some() || rest.shares_mounts;
+        let staged = is_staged.then(|| staged_mounts::stage(bundle, rest.users.as_ref())).transpose();
         let staged = staged.map_err(|error| create(&error))?;
         let made = keep_oom_score(|| builder.as_init(bundle).with_systemd(false).with_detach(true).build());
         drop(staged);

@@ -113,6 +113,9 @@ pub struct PostCreateSetup {
     /// For a pod with a user namespace: the namespace, and the paths in the container that need idmapped mounts.
     #[serde(default)]
     pub users: Option<IdmappedMounts>,
+    /// Whether the container may mount something for the machine.
+    #[serde(default)]
+    pub shares_mounts: bool,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -387,3 +387,39 @@ async fn later_mounts_travel_as_far_as_each_container_asks() {
     assert_eq!(seen, ["both machine ", "both in machine ", "none ", "both machine "]);
     world.end().await;
 }
+
+/// As the node plugins of most CSI drivers are.
+#[tokio::test]
+async fn a_container_that_shares_one_mount_covers_nothing_of_the_machine_with_its_others() {
+    let world = RuntimeFixture::<EmbeddedSubject>::new().await;
+    world.runtime.create_sandbox(&SandboxSpec { host_network: true, ..world.sandbox() }).await.unwrap();
+    let shared = world.directory.path().join("shared");
+    let on_machine = |script: &str| {
+        let output = Command::new("sh").args(["-ec", script]).env("D", &shared).output().unwrap();
+        assert!(output.status.success(), "{script}: {output:?}");
+        String::from_utf8(output.stdout).unwrap().replace('\n', " ")
+    };
+    on_machine(
+        "mkdir $D; mount -t tmpfs shared $D; mount --make-shared $D; mkdir -p $D/pods/new $D/run/token $D/token",
+    );
+    on_machine("echo machine > $D/run/token/file; echo pod > $D/token/file");
+    let bind = |source: &str, target: &str, propagation| Mount {
+        source: shared.join(source),
+        target: target.into(),
+        propagation,
+        ..Mount::default()
+    };
+    let mounts = vec![
+        bind("pods", "/pods", Propagation::Bidirectional),
+        bind("run", "/host", Propagation::Private),
+        bind("token", "/host/token", Propagation::Private),
+    ];
+    let spec = ContainerSpec { mounts, privileged: true, ..world.container("plugin", "sleep 600") };
+    world.runtime.start(&spec).await.unwrap();
+    let script = words("mount -t tmpfs new /pods/new && cp /host/token/file /pods/new/ && ls /sys/fs/cgroup");
+    let said = world.runtime.exec("plugin", &script, Duration::ZERO).await.unwrap();
+    let seen = on_machine("cat $D/run/token/file $D/pods/new/file; umount -R $D");
+    assert!(said.exit_code == 0 && said.output.contains("cpu"), "{said:?}");
+    assert_eq!(seen, "machine pod ");
+    world.end().await;
+}

@@ -1,9 +1,10 @@
-//! Prepares the files of a container with a user namespace, so that its root can access them.
+//! Hands libcontainer copies of a container's mounts where it cannot take the originals. The shim enters a mount namespace
+//! of its own for a moment, and attaches them in an empty directory that every user can enter.
 //!
-//! While libcontainer sets up a container, its process opens files by their paths. With a user namespace it is already
-//! an unprivileged user then, and cannot enter the agent's directories. So the shim enters a mount namespace of its own
-//! for a moment, and attaches the files in an empty directory that every user can enter. Volumes become idmapped mounts
-//! there, which show the files as the pod's.
+//! - With a user namespace, the process that sets up the container is already an unprivileged user, and cannot enter the
+//!   agent's directories. Volumes become idmapped mounts, which show the files as the pod's.
+//! - If one mount is `Bidirectional`, libcontainer shares them all with the machine. What it mounts below one of them
+//!   would cover the machine's files: its cgroups below `/sys`, or `resolv.conf` below a `hostPath` of `/etc`.
 
 use std::{
     fs, io,
@@ -16,7 +17,7 @@ use nix::{
 };
 use serde_json::Value;
 
-use super::detached_mount::DetachedMount;
+use super::{detached_mount::DetachedMount, protocol::IdmappedMounts};
 
 /// An empty directory that every user can enter, on every machine. Only this mount namespace covers its content.
 const STAGE: &str = "/dev/shm";
@@ -31,36 +32,43 @@ pub struct StagedMounts {
     before: Vec<u8>,
 }
 
-/// Attaches the files that the config in `bundle` names. `own` are the paths in the container that need idmapped
-/// mounts.
-pub fn stage(bundle: &Path, users: &Path, own: &[PathBuf]) -> io::Result<StagedMounts> {
+/// Attaches the files that the config in `bundle` names.
+pub fn stage(bundle: &Path, users: Option<&IdmappedMounts>) -> io::Result<StagedMounts> {
     let config = bundle.join("config.json");
     let before = fs::read(&config)?;
     let mut told: Value = serde_json::from_slice(&before)?;
-    let users = fs::File::open(users)?;
+    let namespace = users.map(|users| fs::File::open(&users.namespace)).transpose()?;
     let staged = StagedMounts { machine: fs::File::open("/proc/self/ns/mnt")?, config, before };
     unshare(CloneFlags::CLONE_NEWNS)?;
-    mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)?;
-    // Opened before the directory is covered: files of the container may come from there.
+    // All copies are made while this namespace shares the machine's mounts, and before the directory is covered: files
+    // of the container may come from there.
     let root = DetachedMount::of(Path::new(text(&told["root"]["path"])?))?;
+    root.set_propagation(MsFlags::MS_PRIVATE, false)?;
     let mut trees = vec![(format!("{STAGE}/root"), true, root)];
     told["root"]["path"] = trees[0].0.clone().into();
     for (place, mount) in told["mounts"].as_array_mut().into_iter().flatten().enumerate() {
-        let source = text(&mount["source"])?.to_owned();
-        if mount["type"] != "bind" || OF_KERNEL.iter().any(|kernel| Path::new(&source).starts_with(kernel)) {
+        let source = PathBuf::from(text(&mount["source"])?);
+        let is_of_kernel = OF_KERNEL.iter().any(|kernel| source.starts_with(kernel));
+        // The container's own cgroups are not there yet.
+        if mount["type"] != "bind" || (is_of_kernel && (users.is_some() || !source.exists())) {
             continue;
         }
-        let opened = DetachedMount::of(Path::new(&source))?;
-        if own.iter().any(|own| mount["destination"].as_str().is_some_and(|target| own == Path::new(target))) {
-            opened.idmap(&users).map_err(|error| {
+        let opened = DetachedMount::of(&source)?;
+        opened.set_propagation(propagation(mount), false)?;
+        let destination = Path::new(text(&mount["destination"])?);
+        if let Some((users, namespace)) = users.zip(namespace.as_ref())
+            && users.places.iter().any(|own| own == destination)
+        {
+            opened.idmap(namespace).map_err(|error| {
                 let why = "its file system cannot show files to users of a pod (idmapped mounts)";
                 io::Error::other(format!("volumeMounts: {}: {why}: {error}", mount["destination"]))
             })?;
         }
         let target = format!("{STAGE}/{place}");
         mount["source"] = target.clone().into();
-        trees.push((target, Path::new(&source).is_dir(), opened));
+        trees.push((target, source.is_dir(), opened));
     }
+    mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)?;
     mount(Some("stage"), STAGE, Some("tmpfs"), MsFlags::empty(), Some("mode=711"))?;
     for (target, is_directory, tree) in trees {
         if is_directory {
@@ -84,6 +92,15 @@ impl Drop for StagedMounts {
             eprintln!("the shim cannot go back to the machine's mounts: {error}");
             std::process::exit(1);
         }
+    }
+}
+
+fn propagation(mount: &Value) -> MsFlags {
+    let has = |option: &str| mount["options"].as_array().into_iter().flatten().any(|own| own == option);
+    match () {
+        () if has("rshared") => MsFlags::MS_SHARED,
+        () if has("rslave") => MsFlags::MS_SLAVE,
+        () => MsFlags::MS_PRIVATE,
     }
 }
 
