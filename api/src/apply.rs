@@ -122,7 +122,8 @@ pub fn apply(
     let last = managed.take(&me).map(|entry| (entry.time, entry.fields.into_set()));
     let kept = managed.all_fields().with(stated.clone());
     if let Some((_, last)) = &last {
-        let dropped = last.with_parents(root).without(&kept.with_parents(root));
+        // `metadata` stays when its last field with an owner goes: it has those without one, too.
+        let dropped = last.with_parents(root).without(&kept.with_parents(root)).without(FieldSet::unowned());
         merged = merge::remove(root, merged, &dropped, &kept);
     }
 

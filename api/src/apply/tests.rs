@@ -130,6 +130,23 @@ fn what_is_no_longer_applied_goes_unless_somebody_else_owns_it() {
 }
 
 #[test]
+fn an_object_keeps_its_name_when_its_last_label_annotation_or_finalizer_goes() {
+    for kind in [testing::deployment(), testing::custom()] {
+        let bare = json!({"metadata": {"name": "w", "namespace": "d"}, "spec": {"replicas": 1}});
+        let fields = [("labels", json!({"a": "b"})), ("annotations", json!({"a": "b"})), ("finalizers", json!(["a"]))];
+        for (field, value) in fields {
+            let (mut world, mut first) = (World::of(&kind), bare.clone());
+            first["metadata"][field] = value;
+            world.apply("kubectl", first).unwrap();
+            world.apply("kubectl", bare.clone()).unwrap();
+            let mut metadata = world.live.unwrap()["metadata"].take();
+            metadata.as_object_mut().unwrap().remove("managedFields");
+            assert_eq!(metadata, bare["metadata"], "{field}");
+        }
+    }
+}
+
+#[test]
 fn others_fields_are_not_overwritten_unless_forced() {
     let mut world = World::of(&testing::deployment());
     world.apply("kubectl", deployment(json!({"replicas": 1}))).unwrap();
