@@ -31,6 +31,10 @@ pub const ATTACHED_MAX: usize = 16;
 /// How long a client that does not read may block a container.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long a client whose input has ended stays attached to a container whose input stays open, for the answer to its
+/// last words.
+const LINGER: Duration = Duration::from_millis(500);
+
 /// An attached client.
 pub struct AttachedClient {
     pub id: String,
@@ -40,6 +44,10 @@ pub struct AttachedClient {
     pub has_stdin: bool,
     /// The client's input has ended.
     pub is_input_closed: bool,
+    /// The container does not learn of that end, so the client has nothing to wait for.
+    leaves_with_input: bool,
+    /// When such a client is told that it is done.
+    pub detach_at: Option<Instant>,
     pub outputs: Vec<ClientOutput>,
     /// The container's exit code. It is sent after all output.
     pub code: Option<i32>,
@@ -62,8 +70,17 @@ impl AttachedClient {
     ) -> Result<(AttachedClient, StdioDescriptors), (String, UnixStream)> {
         match ends(child, stdin) {
             Ok((outputs, ends)) => {
-                let id = child.state.id.clone();
-                Ok((AttachedClient { id, client, has_stdin: stdin, is_input_closed: false, outputs, code: None }, ends))
+                let attached = AttachedClient {
+                    id: child.state.id.clone(),
+                    client,
+                    has_stdin: stdin,
+                    is_input_closed: false,
+                    leaves_with_input: stdin && !child.stdin_once,
+                    detach_at: None,
+                    outputs,
+                    code: None,
+                };
+                Ok((attached, ends))
             }
             Err(error) => Err((format!("attaching: {error}"), client)),
         }
@@ -104,6 +121,14 @@ impl AttachedClient {
             Ok(_) => false,
             Err(error) => error.kind() != io::ErrorKind::WouldBlock,
         };
+        self.detach_at = (self.is_input_closed && self.leaves_with_input).then(|| Instant::now() + LINGER);
+    }
+
+    /// Ends the attachment as a success, if the time for that has come.
+    pub fn detach_if_due(&mut self, now: Instant) {
+        if self.detach_at.take_if(|at| *at <= now).is_some() {
+            self.code.get_or_insert(0);
+        }
     }
 }
 

@@ -156,6 +156,7 @@ impl Shim<'_> {
         }
         let deadlines = self.execs.iter().map(|exec| exec.deadline);
         let deadlines = deadlines.chain(self.attached.iter().filter_map(AttachedClient::deadline));
+        let deadlines = deadlines.chain(self.attached.iter().filter_map(|one| one.detach_at));
         let next = deadlines.map(|deadline| deadline.saturating_duration_since(Instant::now())).min();
         let timeout = next.map_or(PollTimeout::NONE, |wait| {
             PollTimeout::try_from(wait.as_millis().min(60_000) as i32 + 1).unwrap_or(PollTimeout::MAX)
@@ -207,7 +208,8 @@ impl Shim<'_> {
                 gone.push(*place);
             }
         }
-        for one in self.attached.iter().filter(|one| one.has_stdin) {
+        for one in self.attached.iter_mut().filter(|one| one.has_stdin) {
+            one.detach_if_due(now);
             let child = self.children.get_mut(&one.id).filter(|child| child.stdin_once);
             if let Some(child) = child.filter(|_| one.is_input_closed) {
                 child.stdin = None;

@@ -62,6 +62,12 @@ fn commands_ports_and_proxies_work_over_every_protocol() {
         let output = k(&["exec", "-i", "box", "--", "cat"], &long);
         assert!(output.stdout == long, "{} bytes came back, websockets {sockets}", output.stdout.len());
 
+        // The container's input stays open, so the end of the client's is the end of the attachment.
+        let output = k(&["attach", "-i", "box"], format!("sockets {sockets}\n").as_bytes());
+        assert!(output.status.success(), "{}", text(&output));
+        let heard = format!("heard sockets {sockets}");
+        cluster.until("the container has read it", || cluster.ok(&["logs", "box"]).contains(&heard));
+
         let output = k(&["exec", "box", "--", "/no-such-program"], b"");
         assert!(text(&output).contains("/no-such-program"), "{}", text(&output));
         let output = k(&["exec", "box", "-c", "other", "--", "true"], b"");
