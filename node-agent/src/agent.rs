@@ -232,6 +232,10 @@ impl NodeAgent {
                     }
                 }
                 Some(handle) => drop(handle.messages.send(WorkerMessage::Vanished)),
+                // A new worker would not know how the pod ended, and report that it never ran.
+                None if wanted && self.machine.reports.is_gone(&uid) => {
+                    self.machine.reports.resend(&uid, Instant::now())
+                }
                 None => {
                     let found = self.claim(&uid);
                     let handle = worker::spawn(self.machine.clone(), pod, wanted, found);

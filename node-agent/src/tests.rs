@@ -42,6 +42,28 @@ async fn a_pod_is_assigned_runs_is_released_and_leaves() {
 }
 
 #[tokio::test]
+async fn a_pod_that_is_gone_keeps_its_last_status_when_its_object_changes() {
+    let mut world = AgentTestWorld::new().await;
+    let mut cluster = world.session().await;
+    let spec = json!({"containers": [{"name": "a", "image": "x:1"}]});
+    let mut pod = world.pod("web", "u1", spec.clone());
+    cluster.tell(7, true, std::slice::from_ref(&pod)).await;
+    cluster.until("u1", world::is_ready).await;
+    pod["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+    pod["metadata"]["deletionGracePeriodSeconds"] = json!(0);
+    pod["metadata"]["resourceVersion"] = json!("8");
+    cluster.tell(8, false, std::slice::from_ref(&pod)).await;
+    cluster.until_gone("u1").await;
+    let last = cluster.until("u1", |_| true).await;
+    assert!(last["containerStatuses"][0]["state"]["terminated"].is_object(), "{last}");
+
+    pod["metadata"]["resourceVersion"] = json!("9");
+    cluster.tell(9, false, &[pod, world.pod("later", "u2", spec)]).await;
+    cluster.until("u2", world::is_ready).await;
+    assert_eq!(cluster.until("u1", |_| true).await, last);
+}
+
+#[tokio::test]
 async fn where_there_are_many_nodes_what_can_wait_goes_with_what_cannot() {
     let mut world = AgentTestWorld::new().await;
     let mut cluster = world.session().await;

@@ -93,6 +93,11 @@ impl StatusManager {
         self.lock().latest.get(uid).map(|report| report.status.clone())
     }
 
+    /// Whether the newest report says that nothing is left of the pod.
+    pub fn is_gone(&self, uid: &str) -> bool {
+        self.lock().latest.get(uid).is_some_and(|report| report.gone)
+    }
+
     /// Removes a pod that the control plane no longer needs to hear of.
     pub fn forget(&self, uid: &str) {
         let mut inner = self.lock();

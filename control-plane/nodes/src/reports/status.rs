@@ -46,9 +46,8 @@ pub fn of_pod(view: &View, user: &User, node: &str, report: &PodStatus) -> Vec<R
     let Some(pod) = pod.filter(|pod| pod.meta.uid == report.uid && pod.node.as_deref() == Some(node)) else {
         return Vec::new();
     };
-    // Once a pod is gone nobody can read how it ended, unless a finalizer keeps the object.
-    let status =
-        if report.gone && pod.meta.finalizers().is_empty() { None } else { pod_status_request(pod, user, report) };
+    // Also of a pod that is gone: those who watch it learn how it ended.
+    let status = pod_status_request(pod, user, report);
     let end = report.gone.then(|| {
         let options =
             DeleteOptions { grace_period_seconds: Some(0), uid: Some(report.uid.clone()), ..DeleteOptions::default() };
@@ -333,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn how_a_pod_ended_is_written_where_somebody_holds_it() {
+    fn how_a_pod_ended_is_written_before_it_is_deleted() {
         let report = |status: Value| PodStatus {
             namespace: "d".into(),
             name: "p".into(),
@@ -341,16 +340,13 @@ mod tests {
             status: status.to_string().into(),
             gone: true,
         };
-        let written = |finalizers: Value, status: Value| -> Vec<bool> {
-            let mut pod = pod(json!({"phase": "Running"}));
-            pod["metadata"]["finalizers"] = finalizers;
-            let requests = of_pod(&view(pod), &User::system("node"), "n1", &report(status));
+        let deletes = |status: Value| -> Vec<bool> {
+            let requests =
+                of_pod(&view(pod(json!({"phase": "Running"}))), &User::system("node"), "n1", &report(status));
             requests.iter().map(|request| matches!(request.action, RequestAction::Delete { .. })).collect()
         };
-        let ended = json!({"phase": "Succeeded"});
-        assert_eq!(written(json!(["example.com/held"]), ended.clone()), [false, true]);
-        assert_eq!(written(json!(["example.com/held"]), json!({})), [true]);
-        assert_eq!(written(json!(null), ended), [true]);
+        assert_eq!(deletes(json!({"phase": "Succeeded"})), [false, true]);
+        assert_eq!(deletes(json!({})), [true]);
     }
 
     #[test]
