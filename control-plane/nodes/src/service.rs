@@ -25,7 +25,7 @@ use crate::{
         dispatcher::{self, dispatch},
         references,
     },
-    health::monitor,
+    health::{leases, monitor},
     reports::status,
     sessions::{
         hub::{HubSession, SESSION_QUEUE},
@@ -48,13 +48,14 @@ impl NodeService {
         NodeService { store, hub, issuer }
     }
 
-    /// Does the leader's work for nodes: sends deltas to all sessions, watches the nodes' health, and writes the events
-    /// that agents report. Runs until dropped; then call `stop_leading`.
+    /// Does the leader's work for nodes: sends deltas to all sessions, watches the nodes' health, renews their leases,
+    /// and writes the events that agents report. Runs until dropped; then call `stop_leading`.
     pub async fn lead(&self) {
         monitor::assume_alive(&self.hub, &self.store.view());
         tokio::select! {
             () = dispatch(self.store.clone(), self.hub.clone(), self.issuer.clone()) => (),
             () = monitor::watch(self.store.clone(), self.hub.clone()) => (),
+            () = leases::renew(&*self.store, &self.hub) => (),
             () = self.hub.count() => (),
             () = self.hub.news.write(&*self.store) => (),
         }

@@ -48,13 +48,14 @@ impl PublishedState {
 
     /// Updates the view first, so that a reader that gets an event finds it in the view.
     pub fn publish(&self, view: View, events: Vec<WatchEvent>) {
-        let revision = view.revision();
+        let (revision, now) = (view.revision(), view.at());
         self.view.store(Arc::new(view));
         {
             let mut history = self.history.write().unwrap_or_else(PoisonError::into_inner);
             for event in events {
                 history.0.push(event);
             }
+            history.0.expire(revision, now);
             history.1 = revision;
         }
         self.changed.send_replace(revision);

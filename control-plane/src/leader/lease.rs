@@ -1,8 +1,7 @@
 //! A Lease that names the leader, for people: `kubectl get lease -n kube-system`.
 //!
-//! Nothing depends on it; Raft elects the leader. It is renewed so seldom that an idle cluster stays idle, and often
-//! enough that revisions go on where nothing else happens: clients take a list whose revision stands still for a stale
-//! one.
+//! Nothing depends on it; Raft elects the leader. It is renewed often enough that revisions go on where nothing else
+//! happens, as without nodes: clients take a list whose revision stands still for a stale one.
 
 use std::{sync::Arc, time::Duration};
 

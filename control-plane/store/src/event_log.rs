@@ -12,7 +12,7 @@ use std::{
     sync::Arc,
 };
 
-use copepod_api::{Object, Resource, Revision};
+use copepod_api::{Object, Resource, Revision, Timestamp, time::SignedDuration};
 
 use crate::{WatchEvent, WatchEventKind};
 
@@ -26,6 +26,13 @@ const OBJECT_COST_BYTES: usize = 384;
 /// How many events the log may hold, which limits it if objects are small.
 pub const EVENT_LOG_LENGTH_MAX: usize = 200_000;
 
+/// Events are dropped when they are between once and twice as old as this. Otherwise the renewals of leases would fill
+/// the log of a cluster in which nothing happens.
+const AGE: SignedDuration = SignedDuration::from_hours(1);
+
+/// How many old events are dropped at a time. Writes wait meanwhile.
+const EXPIRED_A_ROUND: usize = 256;
+
 #[derive(Default)]
 pub struct EventLog {
     events: VecDeque<WatchEvent>,
@@ -38,6 +45,10 @@ pub struct EventLog {
     bytes: usize,
     /// All events up to this revision were dropped.
     compacted: Revision,
+    /// Events up to this revision are old enough to be dropped.
+    expired: Revision,
+    /// The revision that expires next, and when it was the newest.
+    aging: Option<(Revision, Timestamp)>,
 }
 
 /// The requested events were dropped; the client has to list again.
@@ -69,6 +80,15 @@ impl EventLog {
         while self.bytes > EVENT_LOG_BYTES_MAX || self.events.len() > EVENT_LOG_LENGTH_MAX {
             self.drop_oldest();
         }
+    }
+
+    /// Drops some of the old events. `newest` is the revision at the time `now`.
+    pub fn expire(&mut self, newest: Revision, now: Timestamp) {
+        let (aging, since) = *self.aging.get_or_insert((newest, now));
+        if now.duration_since(since) >= AGE {
+            (self.expired, self.aging) = (aging, Some((newest, now)));
+        }
+        (0..self.start(self.expired).min(EXPIRED_A_ROUND)).for_each(|_| self.drop_oldest());
     }
 
     fn drop_oldest(&mut self) {
@@ -163,6 +183,18 @@ mod tests {
         assert_eq!(revisions(history.after(&CONFIG_MAPS, Revision(0), 1)), [2]);
         assert_eq!(revisions(history.after_any(Revision(1), 3)), [2, 3, 4]);
         assert!(revisions(history.after_any(Revision(5), 3)).is_empty());
+    }
+
+    #[test]
+    fn events_are_kept_for_an_hour_and_not_for_two() {
+        let mut history = written(&[PODS, PODS, PODS, PODS], "");
+        let mut oldest_at = |minutes: i64, newest: u64| {
+            history.expire(Revision(newest), Timestamp::from_second(minutes * 60).unwrap());
+            history.oldest().0
+        };
+        let steps = [(0, 1), (59, 2), (60, 3), (119, 4), (120, 4), (180, 4)];
+        assert_eq!(steps.map(|(minutes, newest)| oldest_at(minutes, newest)), [0, 0, 1, 1, 3, 4]);
+        assert!(revisions(history.after(&PODS, Revision(4), 9)).is_empty(), "a watch that is up to date goes on");
     }
 
     #[test]

@@ -17,12 +17,11 @@ use copepod_store::{ClusterStore, View, WatchEventKind};
 
 use crate::{
     NodeHub,
-    health::heartbeats::SILENCE_MAX,
+    health::{heartbeats::SILENCE_MAX, leases},
     reports::status::{self, Readiness},
 };
 
-/// Where kubelets renew their leases, and how long a lease is valid that does not say so.
-const LEASES_NAMESPACE: &str = "kube-node-lease";
+/// How long a lease is valid that does not say so.
 const LEASE_SECONDS: u64 = 40;
 
 /// The minimum time between two checks of all nodes, so that a node close to its limit does not cause a busy loop.
@@ -140,7 +139,7 @@ fn readiness(view: &View, hub: &NodeHub, node: &Object, now: Timestamp) -> Optio
         let alive = remaining_grace.is_some_and(|remaining_grace| !remaining_grace.is_zero());
         return Some(if alive { Readiness::Alive } else { Readiness::Silent });
     }
-    let lease = view.get::<Lease>(LEASES_NAMESPACE, name)?;
+    let lease = view.get::<Lease>(leases::NAMESPACE, name)?;
     let spec = lease.spec.as_ref()?;
     let renewed = spec.renew_time.as_ref()?.0;
     let good_for =

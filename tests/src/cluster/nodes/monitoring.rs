@@ -110,6 +110,7 @@ fn a_node_is_read_like_any_node_of_kubernetes() {
 
     through_the_api_server(&cluster, link.file_name().and_then(|name| name.to_str()).expect("a name"));
     at_its_port(&cluster);
+    by_its_lease(&cluster);
 
     // The APIService of metrics-server has no program behind it. `top` still works, and its manifests can be applied
     // server-side.
@@ -121,6 +122,16 @@ fn a_node_is_read_like_any_node_of_kubernetes() {
 
     cluster.ok(&["delete", "pod", "box"]);
     cluster.until("its logs are not shown any more", || !link.is_symlink() && !target.exists());
+}
+
+fn by_its_lease(cluster: &LabCluster) {
+    let leases = || cluster.items(&["leases", "-n", "kube-node-lease"]);
+    cluster.until("the node has a lease", || !leases().is_empty());
+    let first = leases().remove(0);
+    assert_eq!((&first["metadata"]["name"], &first["spec"]["holderIdentity"]), (&"n1".into(), &"n1".into()));
+    assert_eq!(first["spec"]["leaseDurationSeconds"], 40);
+    assert_eq!(first["metadata"]["ownerReferences"][0]["uid"], cluster.get(&["node", "n1"])["metadata"]["uid"]);
+    cluster.until("it is renewed", || leases()[0]["spec"]["renewTime"] != first["spec"]["renewTime"]);
 }
 
 fn through_the_api_server(cluster: &LabCluster, link: &str) {
