@@ -4,6 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use axum::{body::Body, response::Response};
+use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use copepod_api::{Kind, Scope, Status, StatusResult, User, schema::openapi};
 use copepod_registry::{Catalog, KindEntry};
@@ -13,6 +14,7 @@ use http::{
     request::Parts,
 };
 use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
 
 use crate::{
     auth::reviews,
@@ -282,6 +284,13 @@ fn unstored_resources_of<'a>(group: &'a str, version: &'a str) -> impl Iterator<
     unstored_resources().filter(move |other| other.group == group && other.version == version)
 }
 
+/// Changes when objects of the kind are stored as another version, which tells migrators to write them again.
+fn storage_version_hash(entry: &KindEntry) -> String {
+    let version = entry.stored_version();
+    let no_group = if version.contains('/') { "" } else { "/" };
+    STANDARD.encode(&Sha256::digest(format!("{no_group}{version}/{}", entry.kind.name))[..8])
+}
+
 /// `APIResourceList` of a group and version.
 fn resources(offer: &ServedApis<'_>, group: &str, version: &str) -> StatusResult<Value> {
     let mut resources = Vec::new();
@@ -291,7 +300,7 @@ fn resources(offer: &ServedApis<'_>, group: &str, version: &str) -> StatusResult
         let kind = &entry.kind;
         let mut resource = json!({
             "name": kind.plural, "singularName": kind.singular, "namespaced": kind.is_namespaced(),
-            "kind": kind.name, "verbs": entry.verbs,
+            "kind": kind.name, "verbs": entry.verbs, "storageVersionHash": storage_version_hash(entry),
         });
         add_names(&mut resource, kind);
         resources.push(resource);

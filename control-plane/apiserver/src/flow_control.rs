@@ -31,7 +31,7 @@ use tokio::sync::oneshot;
 use crate::requests::compression::LongResponse;
 pub use flow_schemas::FlowClassification;
 use flow_schemas::FlowControlConfig;
-use priority_levels::{ArrivalOutcome, FlowRequest, PriorityLevels, QueueTicket};
+use priority_levels::{ArrivalOutcome, FlowRequest, PriorityLevelLimits, PriorityLevels, QueueTicket};
 
 /// The number of requests that are handled at once, as in Kubernetes (400 reads and 200 writes). A write mostly waits
 /// for disks, so this is more than the processors could do.
@@ -124,6 +124,15 @@ impl FlowControl {
     /// For each level, the seats in use and the number of waiting requests.
     pub fn usage(&self) -> Vec<(String, u32, usize)> {
         self.lock().levels.usage().map(|(name, in_use, waiting)| (name.to_string(), in_use, waiting)).collect()
+    }
+
+    /// For each level, its share of the seats; 0 if it has no limit.
+    pub fn nominal_seats(&self) -> Vec<(Arc<str>, u32)> {
+        let seats = |limits| match limits {
+            PriorityLevelLimits::Limited { seats, .. } => seats,
+            PriorityLevelLimits::Exempt => 0,
+        };
+        self.lock().plan.limits().into_iter().map(|(name, limits)| (name, seats(limits))).collect()
     }
 
     /// The number of refused requests, by flow schema and priority level.

@@ -473,3 +473,19 @@ async fn a_server_that_stops_ends_its_watches() {
     server.stop().await;
     assert_eq!(watch.next().await, "end");
 }
+
+#[tokio::test]
+async fn discovery_has_the_hashes_of_stored_versions_that_kubernetes_has() {
+    let (_server, http) = cluster().await;
+    let known = [
+        ("/api/v1", "pods", "xPOwRZ+Yhw8="),
+        ("/apis/apps/v1", "deployments", "8aSe+NMegvE="),
+        ("/apis/autoscaling/v1", "horizontalpodautoscalers", "qwQve8ut294="),
+        ("/apis/events.k8s.io/v1", "events", "r2yiGXH7wu8="),
+    ];
+    for (path, name, hash) in known {
+        let list = http.get(path).await.json();
+        let resource = list["resources"].as_array().unwrap().iter().find(|resource| resource["name"] == name);
+        assert_eq!(resource.unwrap()["storageVersionHash"], hash, "{name}");
+    }
+}

@@ -150,6 +150,8 @@ pub(crate) struct Strategy {
     pub returns_deleted: bool,
     /// Whether the status that a client sends with a new object is kept. A node registers with its status.
     pub keeps_status: bool,
+    /// Of `labels` and `annotations`, those that a request for the status cannot change.
+    pub protects_from_status: &'static [&'static str],
     /// Whether an update must state the `resourceVersion` that it is based on.
     pub revision_required: bool,
     /// Whether an update of an object that is not there creates it.
@@ -197,6 +199,7 @@ impl Strategy {
         raises_generation: None,
         returns_deleted: false,
         keeps_status: false,
+        protects_from_status: &[],
         revision_required: false,
         creates_on_update: false,
         name_rule: copepod_api::validation::names::dns_subdomain,
@@ -428,7 +431,7 @@ impl KindEntry {
     }
 
     /// The `apiVersion` in which objects are stored.
-    pub(crate) fn stored_version(&self) -> Cow<'_, str> {
+    pub fn stored_version(&self) -> Cow<'_, str> {
         match &self.stored {
             Some(stored) => Cow::Borrowed(&stored.api_version),
             None => Cow::Owned(self.kind.api_version()),

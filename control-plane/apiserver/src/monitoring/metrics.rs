@@ -228,6 +228,11 @@ fn write_seats(out: &mut String, fairness: &FlowControl) {
     for (level_name, in_use, _) in &usage {
         write_sample(out, name, &level(level_name), in_use);
     }
+    let name = "apiserver_flowcontrol_nominal_limit_seats";
+    write_header(out, name, "gauge", "Seats of a priority level before it lends or borrows any.");
+    for (level_name, seats) in fairness.nominal_seats() {
+        write_sample(out, name, &level(&level_name), seats);
+    }
     let name = "apiserver_flowcontrol_current_inqueue_requests";
     write_header(out, name, "gauge", "Requests that wait for a seat, by priority level.");
     for (level_name, _, waiting) in &usage {

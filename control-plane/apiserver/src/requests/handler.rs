@@ -163,12 +163,18 @@ async fn answer(front: &Arc<ApiFrontend>, request: Request, counted: &mut Reques
     if let ApiRoute::Health(endpoint, check) = &route {
         return front.health.answer(&*front.store, *endpoint, check.as_deref(), request.uri());
     }
-    if let ApiRoute::Version = route {
-        return Ok(health::version());
-    }
 
     let authorizer = front.access.at(&view);
-    let user = authentication::authenticate(front, &authorizer, &request).await?;
+    let user = authentication::authenticate(front, &authorizer, &request).await;
+    if let ApiRoute::Version = route {
+        // Everybody is told. Those who are known wait for their turn, as with other requests.
+        if let Some(user) = user.ok().filter(|user| &*user.name != authentication::ANONYMOUS) {
+            let access = AccessRequest::Path { verb: "get", path: request.uri().path() };
+            counted.class = Some(front.fairness.seat(&view, &user, &access).await?.class());
+        }
+        return Ok(health::version());
+    }
+    let user = user?;
     let query = Query::of(request.uri())?;
     match route {
         ApiRoute::Object(info) => {

@@ -71,6 +71,7 @@ async fn metrics_count_what_was_asked() {
         "apiserver_resource_objects{group=\"\",resource=\"namespaces\"}".to_owned(),
         "apiserver_current_inflight_requests{request_kind=\"readOnly\"}".to_owned(),
         "apiserver_flowcontrol_current_executing_seats{priority_level=\"exempt\"} 1".to_owned(),
+        "apiserver_flowcontrol_nominal_limit_seats{priority_level=\"catch-all\"} 13".to_owned(),
     ] {
         assert!(metrics.text.contains(&line), "{line}\n{}", metrics.text);
     }
@@ -93,4 +94,6 @@ async fn answers_name_the_schema_and_the_level_that_they_counted_as() {
     let node = server.client(As::Node).get(MAPS).await;
     assert_eq!(node.headers["x-kubernetes-pf-flowschema-uid"], uid("flowschemas/system-nodes").await);
     assert_eq!(node.headers["x-kubernetes-pf-prioritylevel-uid"], uid("prioritylevelconfigurations/system").await);
+    let version = http.get("/version").await;
+    assert_eq!(version.headers["x-kubernetes-pf-flowschema-uid"], uid("flowschemas/exempt").await);
 }

@@ -144,7 +144,7 @@ fn retain_settable_fields(entry: &KindEntry, subresource: &str, stated: &mut Val
             map.retain(|field, _| status_writes::is_allowed_field(field));
         }
         if let Some(metadata) = stated.get_mut("metadata") {
-            status_writes::protected_metadata(entry).iter().for_each(|field| json::remove(metadata, field));
+            status_writes::protected_metadata(entry).for_each(|field| json::remove(metadata, field));
         }
     } else if entry.has_status() {
         json::remove(stated, "status");

@@ -18,13 +18,11 @@ pub fn is_status_write(entry: &KindEntry, request: &Request) -> bool {
     entry.has_status() && !entry.is_custom() && &*request.target.subresource == "status"
 }
 
-/// The metadata that a request for the status cannot change: owners and finalizers. For built-in kinds labels and
-/// annotations may be changed with the status, as in Kubernetes.
-pub fn protected_metadata(entry: &KindEntry) -> &'static [&'static str] {
-    match entry.is_custom() {
-        true => &["annotations", "finalizers", "labels", "ownerReferences"],
-        false => &["finalizers", "ownerReferences"],
-    }
+/// The metadata that a request for the status cannot change. Most built-in kinds let labels and annotations be changed
+/// with the status, as in Kubernetes.
+pub fn protected_metadata(entry: &KindEntry) -> impl Iterator<Item = &'static str> {
+    let of_kind = if entry.is_custom() { &["annotations", "labels"] } else { entry.strategy.protects_from_status };
+    ["finalizers", "ownerReferences"].iter().chain(of_kind).copied()
 }
 
 /// The fields of a document that a request for the status may contain.

@@ -36,7 +36,11 @@ pub fn update(
         let stored = replace(txn, entry, request, &live, new, FieldTracking::Update)?;
         return Ok(txn.reply(stored, false));
     }
-    let new = request_object::decode_object(txn, entry, request, sent)?;
+    let new = request_object::decode_object(txn, entry, request, sent).map_err(|refusal| {
+        // A body that cannot be read is refused first, but only an object that exists is held against its schema.
+        let absent = (refusal.code() == 422 && entry.is_custom()).then(|| txn.find(entry, &request.target).err());
+        absent.flatten().unwrap_or(refusal)
+    })?;
     let live = match txn.find(entry, &request.target) {
         Ok(live) => LiveObject::whole(live),
         Err(absent) if absent.code() == 404 && may_create(entry, request) => {
@@ -202,7 +206,8 @@ fn check_preconditions(entry: &KindEntry, live: &Object, new: &Value) -> StatusR
         let why = format!("Precondition failed: UID in precondition: {uid}, UID in object meta: {}", live.meta.uid);
         return Err(Status::conflict(resource, live.key.name(), why));
     }
-    match find_text(new, "metadata.resourceVersion") {
+    // No object has the revision 0. Clients send it to say that they have none.
+    match find_text(new, "metadata.resourceVersion").filter(|revision| *revision != "0") {
         Some(revision) if revision == live.revision.to_string() => Ok(()),
         Some(revision) if revision.bytes().all(|byte| byte.is_ascii_digit()) => {
             Err(Status::changed_meanwhile(resource, live.key.name()))
@@ -244,9 +249,7 @@ fn restrict_to_subresource(entry: &KindEntry, subresource: &str, new: &mut Value
         }
         json::remove(metadata, "resourceVersion");
         if subresource == "status" || entry.status_field(subresource).is_some() {
-            status_writes::protected_metadata(entry)
-                .iter()
-                .for_each(|field| json::copy_field(metadata, field, old_metadata));
+            status_writes::protected_metadata(entry).for_each(|field| json::copy_field(metadata, field, old_metadata));
         }
     }
     if let Some(status_field) = entry.status_field(subresource) {

@@ -131,6 +131,25 @@ fn an_update_creates_missing_objects_of_some_kinds() {
 }
 
 #[test]
+fn a_write_of_a_deployments_status_changes_its_annotations_but_not_its_labels() {
+    let mut world = Fixture::new();
+    let labels = world.create("deployments", deployment("a")).unwrap()["metadata"]["labels"].clone();
+    let patch = json!({"metadata": {"labels": {"a": "b"}, "annotations": {"a": "b"}}, "status": {"replicas": 1}});
+    let after = world.merge("deployments/a/status", patch).unwrap();
+    assert_eq!((&after["metadata"]["labels"], &after["metadata"]["annotations"]["a"]), (&labels, &json!("b")));
+}
+
+#[test]
+fn an_update_with_the_revision_zero_is_one_without_a_revision() {
+    let mut world = Fixture::new();
+    for (plural, outcome) in [("configmaps", Ok(())), ("leases", Err(422))] {
+        world.create(plural, json!({"metadata": {"name": "a"}})).unwrap();
+        let object = json!({"metadata": {"name": "a", "resourceVersion": "0", "labels": {"a": "b"}}});
+        assert_eq!(world.update(&format!("{plural}/a"), object).map(drop).map_err(|it| it.code()), outcome);
+    }
+}
+
+#[test]
 fn a_pods_address_and_its_list_of_addresses_fill_each_other_in() {
     let list = |addresses: &[&str]| addresses.iter().map(|address| json!({"ip": address})).collect::<Value>();
     for (sent, address, addresses) in [

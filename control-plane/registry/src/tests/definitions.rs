@@ -120,6 +120,16 @@ fn a_kind_can_be_used_as_soon_as_it_is_defined() {
 }
 
 #[test]
+fn an_invalid_update_of_a_missing_object_says_that_it_is_missing() {
+    let mut world = defined(json!({}));
+    let object = json!({"metadata": {"name": "a"}, "spec": {"size": 12}});
+    let update = request("v1", "a", RequestAction::Update { object });
+    assert_eq!(world.one(update.clone()).unwrap_err().code(), 404);
+    create(&mut world, json!({"size": 2})).unwrap();
+    assert_eq!(world.one(update).unwrap_err().code(), 422);
+}
+
+#[test]
 fn objects_are_held_against_the_schema() {
     let mut world = defined(json!({}));
     let cases = [

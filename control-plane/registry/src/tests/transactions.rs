@@ -337,6 +337,7 @@ fn what_is_of_a_status_alone_does_what_does_that_names_the_rest() {
         assert_eq!(whole, updated(json!({"spec": {"unknown": true}})), "{plural}");
         assert_eq!((&whole["spec"], &whole["metadata"]["labels"]), (&alone["spec"], &alone["metadata"]["labels"]));
         assert_eq!(whole["status"]["unknown"], Value::Null);
-        assert_eq!((&alone["metadata"]["labels"]["a"], &alone["spec"]["unknown"]), (&json!("b"), &Value::Null));
+        let label = if plural == "deployments" { Value::Null } else { json!("b") };
+        assert_eq!((&alone["metadata"]["labels"]["a"], &alone["spec"]["unknown"]), (&label, &Value::Null));
     }
 }

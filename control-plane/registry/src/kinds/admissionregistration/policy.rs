@@ -46,6 +46,7 @@ pub fn validating() -> KindEntry {
             &[STATUS],
         )),
         Strategy {
+            protects_from_status: &["annotations", "labels"],
             default,
             authorize: parameter_access::authorize_policy,
             validate: |policy, errors| {

@@ -53,6 +53,7 @@ pub fn entry() -> KindEntry {
             columns: COLUMNS,
             cells,
             generation: true,
+            protects_from_status: &["labels"],
             raises_generation: Some(|new, old| {
                 // The controller copies annotations to the sets, but for the one that it writes itself.
                 let copied = |deployment| {

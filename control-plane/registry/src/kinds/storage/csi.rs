@@ -189,6 +189,7 @@ pub fn attachment() -> KindEntry {
     KindEntry::new(
         kind::<VolumeAttachment>("volumeattachments", "volumeattachment", &[], Scope::Cluster, &[STATUS]),
         Strategy {
+            protects_from_status: &["annotations", "labels"],
             validate: |attachment, errors| {
                 let whole = LocatedValue::whole(attachment);
                 whole.required("spec.attacher", errors);
