@@ -94,7 +94,9 @@ impl Node for IscsiDriver {
             let device = session::log_in(&directory, lun, &volume_context, &secrets)?;
             let is_read_only = volume_context.get("readOnly").is_some_and(|it| it == "true");
             match volume_capability.and_then(|capability| capability.mount) {
-                Some(wanted) => file_system::mount(&device, &staging, &wanted, is_read_only),
+                Some(wanted) => {
+                    copepod_volumes::mount_disk(&device, &staging, &wanted.fs_type, &wanted.mount_flags, is_read_only)
+                }
                 None => file_system::bind(&device, &staging.join(file_system::DEVICE)),
             }
         })
@@ -153,19 +155,4 @@ impl Node for IscsiDriver {
         let usage = tokio::task::spawn_blocking(move || file_system::usage(&path)).await.unwrap_or_default();
         Ok(Response::new(NodeGetVolumeStatsResponse { usage, volume_condition: None }))
     }
-}
-
-/// Runs a program of the distribution. Returns its exit code and what it has printed.
-fn run(program: &str, arguments: &[&str]) -> Result<(i32, String), String> {
-    let output = std::process::Command::new(program).args(arguments).stdin(std::process::Stdio::null()).output();
-    let package = match program {
-        "iscsiadm" => "open-iscsi",
-        "mkfs.xfs" => "xfsprogs",
-        "mkfs.btrfs" => "btrfs-progs",
-        "blkid" => "util-linux",
-        _ => "e2fsprogs",
-    };
-    let output = output.map_err(|error| format!("{program} cannot be run ({error}): install {package} on the node"))?;
-    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).trim().to_owned();
-    Ok((output.status.code().unwrap_or(-1), printed))
 }

@@ -123,6 +123,8 @@ async fn measure(machine: &MachineContext, namespace: &str, claim: &str) -> Opti
         Some((_, name)) => own_volume(machine.storage.dir(), name)?,
         None => spec.host_path.map(|source| source.path).or(spec.local.map(|source| source.path))?.into(),
     };
+    // The figures of a disk's path would be those of `/dev`.
+    let path = Some(path).filter(|path| !path.starts_with("/dev"))?;
     Some((FileSystemUsage::of(&statfs_in_time(&machine.kubelet.silent, path).await?), false))
 }
 

@@ -17,6 +17,7 @@
 mod atomic_writer;
 mod container_files;
 mod directories;
+mod disk;
 mod empty_dir;
 mod host_path;
 mod mount_options;
@@ -43,7 +44,7 @@ use k8s_openapi::api::core::v1::{
 
 pub use container_files::read as read_file;
 pub use directories::{is_mount, make_shared, mounts_below};
-pub use mount_options::split as split_mount_options;
+pub use disk::{mount as mount_disk, run as run_disk_tool};
 pub use ownership::{FsGroup, change_group};
 pub use persistent_volume::own as own_volume;
 pub use populate::populate;
@@ -132,7 +133,7 @@ pub fn prepare(
 pub fn tear_down(homes: PodDirectories<'_>) -> io::Result<()> {
     directories::remove(homes.memory)?;
     directories::unmount_below(homes.disk)?;
-    [nfs::PLUGIN, persistent_volume::PLUGIN]
+    [nfs::PLUGIN, persistent_volume::PLUGIN, persistent_volume::DISK_PLUGIN]
         .iter()
         .try_for_each(|plugin| directories::remove_places(homes.disk, plugin))?;
     directories::remove(homes.disk)

@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    os::unix::fs::FileTypeExt,
     path::{Path, PathBuf},
 };
 
@@ -10,13 +11,16 @@ use k8s_openapi::api::core::v1::{HostPathVolumeSource, PersistentVolumeSpec};
 use nix::mount::MsFlags;
 
 use crate::{
-    PreparedVolume, VolumeError, directories, host_path, mount_options, nfs,
+    PreparedVolume, VolumeError, directories, disk, host_path, mount_options, nfs,
     ownership::{self, FsGroup},
 };
 
 /// The pod's own directory for a local volume. A volume with mount options of its own is mounted there. It also marks
 /// that the volume was given to the pod's group, which happens once per pod.
 pub(crate) const PLUGIN: &str = "kubernetes.io~local-volume";
+
+/// Where a pod has the file system of a `local` volume that is a whole disk.
+pub(crate) const DISK_PLUGIN: &str = "copepod.io~local-disk";
 
 /// `dir` is the node's directory of local volumes, `home` the pod's directory on disk.
 pub(crate) fn make(
@@ -35,7 +39,7 @@ pub(crate) fn make(
         let device = HostPathVolumeSource { path: path.clone(), type_: Some("BlockDevice".into()) };
         return Ok(PreparedVolume { path: host_path::make(volume, &device)?, read_only });
     }
-    let mount_options = spec.mount_options.as_deref().unwrap_or_default();
+    let mut mount_options = spec.mount_options.as_deref().unwrap_or_default();
     if let Some(source) = &spec.nfs {
         let made = nfs::make(volume, home, source, mount_options)?;
         return Ok(PreparedVolume { read_only: made.read_only || read_only, ..made });
@@ -52,6 +56,12 @@ pub(crate) fn make(
         (path, true)
     } else if let Some(source) = &spec.host_path {
         (host_path::make(volume, source)?, false)
+    } else if let Some(source) = spec.local.as_ref().filter(|source| is_disk(&source.path)) {
+        let path = directories::dir(home, DISK_PLUGIN, volume)?;
+        let fs_type = source.fs_type.as_deref().unwrap_or_default();
+        disk::mount(Path::new(&source.path), &path, fs_type, std::mem::take(&mut mount_options), false)
+            .map_err(|what| VolumeError::Missing { volume: volume.into(), what })?;
+        (path, !spec.mount_options.iter().flatten().any(|option| option == "ro"))
     } else if let Some(source) = &spec.local {
         let is_there = HostPathVolumeSource { path: source.path.clone(), type_: Some("Directory".into()) };
         (host_path::make(volume, &is_there)?, true)
@@ -80,6 +90,10 @@ pub(crate) fn make(
     }
     directories::bind(&path, &own, flags).map_err(|error| directories::io(volume, &own, error))?;
     Ok(PreparedVolume { path: own, read_only: read_only || flags.contains(MsFlags::MS_RDONLY) })
+}
+
+fn is_disk(path: &str) -> bool {
+    fs::metadata(path).is_ok_and(|found| found.file_type().is_block_device())
 }
 
 /// The directory of a local volume; `None` if the name would lead out of `dir`.

@@ -48,7 +48,9 @@ pub fn mount_source(
     if !relative.components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir)) {
         return Err(invalid(format!("subPath {sub_path:?} must be relative and without `..`")));
     }
-    let failed = |error: io::Error| directories::io(volume, &made.path.join(relative), error);
+    let failed = |error: io::Error| {
+        directories::io(volume, &made.path, io::Error::new(error.kind(), format!("subPath {sub_path:?}: {error}")))
+    };
     let opened = match open_inside(&made.path, relative) {
         Err(Errno::EXDEV | Errno::ELOOP) => {
             return Err(invalid(format!("subPath {sub_path:?} leaves the volume through a symbolic link")));

@@ -455,24 +455,64 @@ fn what_is_in_a_persistent_volume_outlives_its_pod() {
     assert_eq!(world.make(&claim("c"), &cluster).unwrap()["v"].path, there);
 }
 
+/// A blank disk of the test's own.
+struct LoopDevice(String);
+
+impl LoopDevice {
+    fn on(file: &Path) -> LoopDevice {
+        fs::File::create(file).unwrap().set_len(16 << 20).unwrap();
+        let (code, name) = crate::run_disk_tool("losetup", &["--find", "--show", &file.to_string_lossy()]).unwrap();
+        assert_eq!(code, 0, "{name}");
+        LoopDevice(name)
+    }
+}
+
+impl Drop for LoopDevice {
+    fn drop(&mut self) {
+        let _ = crate::run_disk_tool("losetup", &["--detach", &self.0]);
+    }
+}
+
 #[test]
 fn a_persistent_volume_is_a_directory_or_a_device_as_it_says() {
     if !nix::unistd::geteuid().is_root() {
         return; // Making devices needs root.
     }
     let mut world = World::new();
-    let there = world.dir.path().join("there");
-    fs::create_dir(&there).unwrap();
-    let disk = world.dir.path().join("disk");
-    let (kind, mode) = (nix::sys::stat::SFlag::S_IFBLK, nix::sys::stat::Mode::S_IRUSR);
-    nix::sys::stat::mknod(&disk, kind, mode, nix::sys::stat::makedev(7, 0)).unwrap();
+    let disk = LoopDevice::on(&world.dir.path().join("disk"));
+    let (device, directory) = (PathBuf::from(&disk.0), world.dir.path().join("there"));
+    fs::create_dir(&directory).unwrap();
     let pod = pod(json!({"name": "v", "persistentVolumeClaim": {"claimName": "c"}}));
-    for (path, mode, fits) in
-        [(&disk, "Block", true), (&there, "Block", false), (&disk, "Filesystem", false), (&there, "Filesystem", true)]
+    for (path, mode, fits) in [(&device, "Block", true), (&directory, "Block", false), (&directory, "Filesystem", true)]
     {
         let cluster = bound(json!({"local": {"path": path}, "volumeMode": mode}), &[]);
-        assert_eq!(world.make(&pod, &cluster).is_ok(), fits, "{} as {mode}", path.display());
+        let made = world.make(&pod, &cluster).ok().map(|made| made["v"].path.clone());
+        assert_eq!(made.as_ref(), fits.then_some(path), "{} as {mode}", path.display());
     }
+}
+
+#[test]
+fn a_local_disk_gets_a_file_system_once_which_pods_share() {
+    if !nix::unistd::geteuid().is_root() {
+        return; // Mounting needs root.
+    }
+    let (mut first, mut second) = (World::new(), World::new());
+    let disk = LoopDevice::on(&first.dir.path().join("disk"));
+    let mut pod = pod(json!({"name": "v", "persistentVolumeClaim": {"claimName": "c"}}));
+    pod.spec.as_mut().unwrap().security_context = serde_json::from_value(json!({"fsGroup": 4711})).unwrap();
+    let cluster = bound(json!({"local": {"path": disk.0}}), &["noatime", "data=ordered"]);
+    let read = |world: &mut World| fs::read_to_string(world.make(&pod, &cluster).unwrap()["v"].path.join("data")).ok();
+
+    let path = first.make(&pod, &cluster).unwrap()["v"].path.clone();
+    assert_eq!(shown_owner(&path), Some(4711));
+    fs::write(path.join("data"), "kept").unwrap();
+    assert_eq!(read(&mut second).as_deref(), Some("kept"));
+    first.tear_down();
+    second.tear_down();
+    let refusal = first.make(&pod, &bound(json!({"local": {"path": disk.0, "fsType": "xfs"}}), &[])).unwrap_err();
+    assert!(refusal.to_string().contains("the disk has ext4"), "{refusal}");
+    assert_eq!(read(&mut first).as_deref(), Some("kept"));
+    first.tear_down();
 }
 
 fn bound(source: Value, options: &[&str]) -> Cluster {

@@ -8,8 +8,8 @@ use std::{
 };
 
 use copepod_api::csi::{ISCSI_DRIVER, IscsiLun};
+use copepod_volumes::run_disk_tool;
 
-use super::run;
 use crate::{KubeletDirectory, directory::create_private};
 
 /// Exit codes of iscsiadm.
@@ -34,7 +34,7 @@ fn owner_mark(directory: &KubeletDirectory, lun: &IscsiLun) -> PathBuf {
 }
 
 fn iscsiadm(lun: &IscsiLun, arguments: &[&str], also_fine: i32) -> Result<(), String> {
-    match run("iscsiadm", &[&["-m", "node", "-T", &lun.iqn, "-p", &lun.portal], arguments].concat())? {
+    match run_disk_tool("iscsiadm", &[&["-m", "node", "-T", &lun.iqn, "-p", &lun.portal], arguments].concat())? {
         (code, _) if code == 0 || code == also_fine => Ok(()),
         (_, printed) => Err(format!("{} at {}: {printed}", lun.iqn, lun.portal)),
     }
