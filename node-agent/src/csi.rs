@@ -5,6 +5,7 @@ mod health;
 mod node_objects;
 mod pod_volumes;
 mod publish_options;
+mod volume_limits;
 
 use std::{
     collections::BTreeSet,
@@ -15,7 +16,7 @@ use std::{
 };
 
 use copepod_csi::{CsiDrivers, CsiPublications, KubeletDirectory};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 pub use self::pod_volumes::{mount, unmount};
 use crate::{AgentConfig, agent::NodeAgent, pods::worker::WorkerMessage};
@@ -32,6 +33,8 @@ pub struct NodeCsi {
     /// Signalled when an attachment of this node has changed.
     pub attachments: watch::Sender<()>,
     in_use: node_objects::VolumesInUse,
+    /// Signalled when a pod has left a volume that is still staged.
+    lingers: Notify,
     sizes: expansion::ExpandedSizes,
     pub stats: health::LastVolumeStats,
 }
@@ -47,6 +50,7 @@ impl NodeCsi {
             directory,
             attachments: watch::Sender::default(),
             in_use: Default::default(),
+            lingers: Notify::new(),
             sizes: Default::default(),
             stats: Default::default(),
         }
@@ -83,5 +87,11 @@ pub async fn serve(agent: &NodeAgent) {
             }
         }
     };
-    tokio::join!(csi.drivers.watch(), node_objects::keep(&agent.machine), wake_pods, health::keep_measured(agent));
+    tokio::join!(
+        csi.drivers.watch(),
+        node_objects::keep(&agent.machine),
+        wake_pods,
+        health::keep_measured(agent),
+        pod_volumes::keep_unstaging(&agent.machine)
+    );
 }

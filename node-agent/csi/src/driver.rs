@@ -6,6 +6,7 @@ use std::{
     io,
     os::fd::AsRawFd,
     path::{Path, PathBuf},
+    sync::atomic::{AtomicI64, Ordering},
     time::Duration,
 };
 
@@ -24,8 +25,10 @@ const ANSWER_MAX: Duration = Duration::from_secs(120);
 /// A driver that has registered.
 pub struct CsiDriverClient {
     pub name: String,
-    /// How the driver knows this node.
+    /// How the driver knew this node when it registered.
     pub node: NodeGetInfoResponse,
+    /// Of `node`, this alone may change later.
+    volumes_max: AtomicI64,
     capabilities: Vec<i32>,
     client: NodeClient<Channel>,
 }
@@ -44,7 +47,8 @@ impl CsiDriverClient {
         let node = call("NodeGetInfo", client.clone().node_get_info(NoFields {})).await?;
         let told = call("NodeGetCapabilities", client.clone().node_get_capabilities(NoFields {})).await?;
         let capabilities = told.capabilities.iter().filter_map(|capability| Some(capability.rpc?.r#type)).collect();
-        Ok(CsiDriverClient { name: name.to_owned(), node, capabilities, client })
+        let volumes_max = node.max_volumes_per_node.into();
+        Ok(CsiDriverClient { name: name.to_owned(), node, volumes_max, capabilities, client })
     }
 
     pub(crate) fn built_in(name: &str, channel: Channel, capabilities: &[NodeRpcType]) -> CsiDriverClient {
@@ -52,6 +56,7 @@ impl CsiDriverClient {
         CsiDriverClient {
             name: name.to_owned(),
             node: Default::default(),
+            volumes_max: Default::default(),
             capabilities,
             client: NodeClient::new(channel),
         }
@@ -61,12 +66,30 @@ impl CsiDriverClient {
         self.capabilities.contains(&capability.into())
     }
 
+    /// How many volumes of the driver this node can have, if there is a limit.
+    pub fn volume_limit(&self) -> Option<i32> {
+        let told = self.volumes_max.load(Ordering::Relaxed);
+        (told > 0).then(|| i32::try_from(told).unwrap_or(i32::MAX))
+    }
+
+    /// Asks for that limit again; true if it has changed.
+    pub async fn refresh_volume_limit(&self) -> Result<bool, CsiCallError> {
+        let told = call("NodeGetInfo", self.client().node_get_info(NoFields {})).await?.max_volumes_per_node;
+        Ok(self.volumes_max.swap(told, Ordering::Relaxed) != told)
+    }
+
     pub(crate) fn client(&self) -> NodeClient<Channel> {
         self.client.clone()
     }
 }
 
 impl CsiCallError {
+    /// Whether the driver is done with the call. Otherwise it may be at work still, and succeed.
+    pub fn is_final(&self) -> bool {
+        use Code::{Aborted, Cancelled, DeadlineExceeded, ResourceExhausted, Unavailable, Unknown};
+        !matches!(self.code, Aborted | Cancelled | DeadlineExceeded | ResourceExhausted | Unavailable | Unknown)
+    }
+
     /// Whether the same call will never succeed.
     pub fn is_infeasible(&self) -> bool {
         matches!(self.code, Code::InvalidArgument | Code::OutOfRange | Code::NotFound)

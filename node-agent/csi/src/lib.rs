@@ -19,5 +19,5 @@ pub mod registration;
 pub use directory::{KUBELET_DIRECTORY, KubeletDirectory};
 pub use driver::{CsiCallError, CsiDriverClient};
 pub use plugin_watcher::CsiDrivers;
-pub use publications::{CsiPublications, PublishOptions};
+pub use publications::{CsiPublications, PublishOptions, UnpublishError};
 pub use record::CsiPublication;

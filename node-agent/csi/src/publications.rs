@@ -1,13 +1,14 @@
 //! The volumes that drivers have published on this node, and the calls that publish and unpublish them.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     fs, io,
+    os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use copepod_api::csi::CsiVolumeId;
+use copepod_api::csi::{CsiVolumeId, ISCSI_DRIVER};
 use copepod_volumes::FsGroup;
 use tonic::Code;
 
@@ -53,8 +54,29 @@ pub struct CsiPublications {
 #[derive(Default)]
 struct VolumeOnNode {
     records: Vec<CsiPublication>,
-    /// Held during calls, for a driver takes one at a time for a volume. It has the paths that are known to be staged.
-    calls: Arc<tokio::sync::Mutex<BTreeSet<PathBuf>>>,
+    /// Of these, the ones that their pods have left, and that wait for `NodeUnstageVolume` to succeed.
+    lingering: Vec<CsiPublication>,
+    /// Held during calls, for a driver takes one at a time for a volume.
+    calls: Arc<tokio::sync::Mutex<StagingPaths>>,
+}
+
+/// What is certain of the staging paths of a volume. Any other path may be staged, wholly or in part.
+type StagingPaths = BTreeMap<PathBuf, Staging>;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Staging {
+    Done,
+    /// The driver has refused every attempt, so it has nothing to undo.
+    Refused,
+}
+
+/// Why a volume is still in use on the node.
+#[derive(Debug)]
+pub enum UnpublishError {
+    /// The pod has to stay.
+    Published(String),
+    /// The pod may go; `unstage_lingering` does the rest.
+    Staged(String),
 }
 
 impl CsiPublications {
@@ -97,8 +119,12 @@ impl CsiPublications {
 
     /// Records that a volume is about to be published. From now on it is in use, until `unpublish` succeeds.
     pub async fn record(&self, record: &CsiPublication) -> Result<(), String> {
+        // A pod may take up again what it has left. That must not be unstaged at this moment.
+        let calls = self.calls(&record.id);
+        let _alone = calls.lock().await;
         {
             let mut volumes = self.volumes();
+            volumes.get_mut(&record.id).into_iter().for_each(|volume| volume.lingering.retain(|left| left != record));
             let mut all = volumes.values().flat_map(|volume| &volume.records);
             match all.find(|known| (&known.pod_uid, &known.name) == (&record.pod_uid, &record.name)) {
                 Some(known) if known.id == record.id => (),
@@ -110,7 +136,7 @@ impl CsiPublications {
         blocking(move || record.write(&directory, &node)).await
     }
 
-    fn calls(&self, id: &CsiVolumeId) -> Arc<tokio::sync::Mutex<BTreeSet<PathBuf>>> {
+    fn calls(&self, id: &CsiVolumeId) -> Arc<tokio::sync::Mutex<StagingPaths>> {
         self.volumes().get(id).map(|volume| volume.calls.clone()).unwrap_or_default()
     }
 
@@ -125,8 +151,9 @@ impl CsiPublications {
         let calls = self.calls(&record.id);
         let mut staged = calls.lock().await;
         let (is_again, staging) = (self.is_published(record), staging(driver, record));
-        if let Some(staging) = staging.as_ref().filter(|path| !is_again && !staged.contains(*path)) {
-            create_mount_point(&self.directory.join(staging))?;
+        if let Some(staging) = staging.as_ref().filter(|path| !is_again && staged.get(*path) != Some(&Staging::Done)) {
+            let is_new = create_mount_point(&self.directory.join(staging))?;
+            let is_untouched = staged.remove(staging) == Some(Staging::Refused) || is_new;
             let request = NodeStageVolumeRequest {
                 volume_id: record.id.handle.clone(),
                 publish_context: options.attachment_metadata.clone(),
@@ -135,11 +162,17 @@ impl CsiPublications {
                 secrets: options.stage_secrets,
                 volume_context: options.attributes.clone(),
             };
-            call("NodeStageVolume", driver.client().node_stage_volume(request)).await.map_err(text)?;
-            staged.insert(staging.clone());
+            if let Err(error) = call("NodeStageVolume", driver.client().node_stage_volume(request)).await {
+                // The built-in driver may have logged in before it fails.
+                if is_untouched && error.is_final() && driver.name != ISCSI_DRIVER {
+                    staged.insert(staging.clone(), Staging::Refused);
+                }
+                return Err(error.to_string());
+            }
+            staged.insert(staging.clone(), Staging::Done);
         }
         let path = self.path(record);
-        path.parent().map_or(Ok(()), create_mount_point)?;
+        path.parent().map(create_mount_point).transpose()?;
         let request = NodePublishVolumeRequest {
             volume_id: record.id.handle.clone(),
             publish_context: options.attachment_metadata,
@@ -171,27 +204,67 @@ impl CsiPublications {
     }
 
     /// Undoes `record` and as much of `publish` as has happened.
-    pub async fn unpublish(&self, drivers: &CsiDrivers, record: &CsiPublication) -> Result<(), String> {
-        let driver = drivers.get(&record.id.driver)?;
+    pub async fn unpublish(&self, drivers: &CsiDrivers, record: &CsiPublication) -> Result<(), UnpublishError> {
+        use UnpublishError::{Published, Staged};
+        let driver = drivers.get(&record.id.driver).map_err(Published)?;
         let calls = self.calls(&record.id);
         let mut staged = calls.lock().await;
-        remove_entry(&self.marker(record)).map_err(text)?;
-        let volume_id = record.id.handle.clone();
-        let request =
-            NodeUnpublishVolumeRequest { volume_id: volume_id.clone(), target_path: for_driver(&record.target()) };
-        undone(call("NodeUnpublishVolume", driver.client().node_unpublish_volume(request)).await)?;
-        self.remove_mount_point(&record.target(), record.is_block)?;
+        remove_entry(&self.marker(record)).map_err(|error| Published(error.to_string()))?;
+        let request = NodeUnpublishVolumeRequest {
+            volume_id: record.id.handle.clone(),
+            target_path: for_driver(&record.target()),
+        };
+        undone(call("NodeUnpublishVolume", driver.client().node_unpublish_volume(request)).await).map_err(Published)?;
+        self.remove_mount_point(&record.target(), record.is_block).map_err(Published)?;
+        self.unstage(&driver, record, &mut staged).await.map_err(|why| {
+            // Only its pod keeps an iSCSI disk without an attachment from the next node.
+            if driver.name == ISCSI_DRIVER && !record.is_attached {
+                return Published(why);
+            }
+            let mut volumes = self.volumes();
+            if let Some(volume) = volumes.get_mut(&record.id).filter(|volume| !volume.lingering.contains(record)) {
+                volume.lingering.push(record.clone());
+            }
+            Staged(why)
+        })
+    }
+
+    /// Tries again to unstage what pods have left. Returns why some of it is still there.
+    pub async fn unstage_lingering(&self, drivers: &CsiDrivers) -> Result<(), String> {
+        let lingering: Vec<_> = self.volumes().values().flat_map(|volume| volume.lingering.clone()).collect();
+        let mut outcome = Ok(());
+        for record in &lingering {
+            let calls = self.calls(&record.id);
+            let mut staged = calls.lock().await;
+            if self.volumes().get(&record.id).is_some_and(|volume| volume.lingering.contains(record)) {
+                let unstaged = async { self.unstage(&*drivers.get(&record.id.driver)?, record, &mut staged).await };
+                outcome = unstaged.await.and(outcome);
+            }
+        }
+        outcome
+    }
+
+    /// Forgets a volume that is not published, and unstages it unless another pod has it.
+    async fn unstage(
+        &self,
+        driver: &CsiDriverClient,
+        record: &CsiPublication,
+        staged: &mut StagingPaths,
+    ) -> Result<(), String> {
         let shares_staging = |other: &CsiPublication| other != record && other.staging() == record.staging();
         let is_last = || self.volumes().get(&record.id).is_none_or(|volume| !volume.records.iter().any(shares_staging));
-        if let Some(staging) = staging(&driver, record).filter(|_| is_last()) {
-            staged.remove(&staging);
-            let request = NodeUnstageVolumeRequest { volume_id, staging_target_path: for_driver(&staging) };
-            undone(call("NodeUnstageVolume", driver.client().node_unstage_volume(request)).await)?;
+        if let Some(staging) = staging(driver, record).filter(|_| is_last()) {
+            if staged.remove(&staging) != Some(Staging::Refused) {
+                let (volume_id, staging_target_path) = (record.id.handle.clone(), for_driver(&staging));
+                let request = NodeUnstageVolumeRequest { volume_id, staging_target_path };
+                undone(call("NodeUnstageVolume", driver.client().node_unstage_volume(request)).await)?;
+            }
             self.remove_mount_point(&staging, !record.is_block)?;
         }
         record.remove(&self.directory).map_err(text)?;
         self.volumes().retain(|_, volume| {
             volume.records.retain(|other| other != record);
+            volume.lingering.retain(|other| other != record);
             !volume.records.is_empty()
         });
         Ok(())
@@ -245,11 +318,14 @@ fn staging(driver: &CsiDriverClient, record: &CsiPublication) -> Option<PathBuf>
     record.staging().filter(|_| driver.can(NodeRpcType::StageUnstageVolume))
 }
 
-/// One that is there is not looked at: it may be a mount whose server does not answer, which the driver has to mend.
-fn create_mount_point(path: &Path) -> Result<(), String> {
-    match create_private(path) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(format!("{}: {error}", path.display())),
-        _ => Ok(()),
+/// Returns whether it is new. One that is there is not looked at: it may be a mount whose server does not answer, which
+/// the driver has to mend.
+fn create_mount_point(path: &Path) -> Result<bool, String> {
+    let parent = path.parent().map_or(Ok(()), create_private);
+    match parent.and_then(|()| fs::DirBuilder::new().mode(0o750).create(path)) {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
+        Err(error) => Err(format!("{}: {error}", path.display())),
     }
 }
 

@@ -11,6 +11,7 @@ use copepod_csi::CsiDriverClient;
 use serde_json::{Map, Value, json};
 use tokio::sync::{Mutex, Notify};
 
+use super::volume_limits;
 use crate::{
     control_plane::api_client::{self, ApiError},
     machine_context::MachineContext,
@@ -62,7 +63,7 @@ pub(super) async fn keep(machine: &MachineContext) {
             if csi.directory.has_known_drivers() {
                 until_told(machine, "the CSI drivers of the node", || tell_drivers(machine)).await;
             }
-            tokio::select! { () = changed => (), () = reconnected => () }
+            tokio::select! { () = changed => (), () = reconnected => (), () = volume_limits::changed(machine) => () }
         }
     };
     let volumes = async {
@@ -142,8 +143,8 @@ fn topology(driver: &CsiDriverClient) -> impl Iterator<Item = (&String, &String)
 fn csi_node_driver(driver: &CsiDriverClient) -> Value {
     let keys: Vec<&String> = topology(driver).map(|(key, _)| key).collect();
     let mut entry = json!({"name": driver.name, "nodeID": driver.node.node_id, "topologyKeys": keys});
-    if driver.node.max_volumes_per_node > 0 {
-        entry["allocatable"] = json!({"count": driver.node.max_volumes_per_node.min(i32::MAX.into())});
+    if let Some(count) = driver.volume_limit() {
+        entry["allocatable"] = json!({ "count": count });
     }
     entry
 }

@@ -6,7 +6,7 @@ use copepod_api::{
     csi::{self, CsiVolumeId},
     persistent_volumes,
 };
-use copepod_csi::{CsiDriverClient, CsiPublication};
+use copepod_csi::{CsiDriverClient, CsiPublication, UnpublishError};
 use copepod_volumes::{PreparedVolume, PreparedVolumes, VolumeError, VolumeSources};
 use futures::future::join_all;
 use k8s_openapi::api::{
@@ -25,6 +25,9 @@ use crate::{
 
 /// How long a pod waits for an attachment before it says so. Meanwhile it cannot be stopped.
 const ATTACH_PATIENCE: Duration = Duration::from_secs(5);
+
+/// The first pause before a driver is asked again to unstage a volume.
+const UNSTAGE_AGAIN: Duration = Duration::from_millis(500);
 
 /// A volume of a driver, as one pod wants it. An inline volume is put into the form of a persistent one.
 pub(super) struct WantedVolume {
@@ -67,14 +70,36 @@ pub async fn unmount(machine: &MachineContext, pod: &PodRef) -> Result<(), Strin
         csi.in_use.report_soon();
     }
     for (record, outcome) in records.iter().zip(outcomes) {
-        if let Err(why) = outcome {
-            let message = format!("UnmountVolume.TearDown failed for volume {:?}: {why}", record.name);
-            machine.events.warning(pod, None, "FailedUnmount", message.clone());
-            return Err(message);
+        match outcome {
+            Ok(()) => (),
+            Err(UnpublishError::Published(why)) => {
+                let message = format!("UnmountVolume.TearDown failed for volume {:?}: {why}", record.name);
+                machine.events.warning(pod, None, "FailedUnmount", message.clone());
+                return Err(message);
+            }
+            Err(UnpublishError::Staged(_)) => csi.lingers.notify_one(),
         }
         csi.sizes.forget(record);
     }
     Ok(())
+}
+
+/// Unstages what pods have left behind. Until then the node names such a volume as in use, so it stays attached. Runs for
+/// as long as the agent does.
+pub(super) async fn keep_unstaging(machine: &MachineContext) {
+    let csi = &machine.csi;
+    loop {
+        csi.lingers.notified().await;
+        let mut pause = UNSTAGE_AGAIN;
+        loop {
+            tokio::time::sleep(pause).await;
+            let outcome = csi.publications.unstage_lingering(&csi.drivers).await;
+            csi.in_use.report_soon();
+            let Err(why) = outcome else { break };
+            machine.events.of_node("Warning", "FailedUnmountDevice", format!("a volume stays on the node: {why}"));
+            pause = super::REFRESH_EVERY.min(pause * 2);
+        }
+    }
 }
 
 fn wanted(machine: &MachineContext, pod: &Pod) -> Result<Vec<WantedVolume>, VolumeError> {

@@ -49,6 +49,8 @@ pub struct Disks {
     pub publishings: Vec<NodePublishVolumeRequest>,
     pub expansions: Vec<NodeExpandVolumeRequest>,
     pub trap: Option<Trap>,
+    /// Of a node's 200 slots, those that volumes cannot have.
+    pub slots_taken: i64,
 }
 
 #[derive(Clone, Default)]
@@ -196,7 +198,8 @@ impl Node for Plugin {
     async fn node_get_info(&self, _: Request<NoFields>) -> Result<Response<NodeGetInfoResponse>, Status> {
         let segments = [("disks.example.org/rack".to_owned(), "a".to_owned())].into();
         let (node_id, accessible_topology) = (format!("id-{}", self.node), Some(AccessibleTopology { segments }));
-        Ok(Response::new(NodeGetInfoResponse { node_id, max_volumes_per_node: 200, accessible_topology }))
+        let max_volumes_per_node = 200 - self.disks.lock().slots_taken;
+        Ok(Response::new(NodeGetInfoResponse { node_id, max_volumes_per_node, accessible_topology }))
     }
 
     async fn node_get_capabilities(

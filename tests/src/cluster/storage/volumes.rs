@@ -153,3 +153,47 @@ fn a_lost_node_gives_up_its_volume_when_it_is_out_of_service_and_does_not_touch_
     driver.until_idle(&cluster);
     assert_eq!((log().lines().count(), driver.disks.lock().publishings.len()), (3, 3));
 }
+
+#[test]
+fn a_driver_that_asks_for_it_may_change_how_many_volumes_a_node_can_have() {
+    let cluster = LabCluster::up(1, 1);
+    cluster.apply(&csi_driver(DRIVER, json!({"nodeAllocatableUpdatePeriodSeconds": 10})));
+    let driver = TestDriver::start(&cluster, &["n1"]);
+    let limit = || cluster.get(&["csinodes", "n1"])["spec"]["drivers"][0]["allocatable"]["count"].clone();
+    assert_eq!(limit(), 200);
+    driver.disks.lock().slots_taken = 3;
+    cluster.until("the scheduler can know it", || limit() == 197);
+}
+
+#[test]
+fn a_pod_goes_although_its_volume_cannot_be_unstaged_which_stays_attached_until_it_is() {
+    let cluster = LabCluster::up(1, 1);
+    let driver = TestDriver::start(&cluster, &["n1"]);
+    cluster.apply(&format!("{}{}", claim("data", |_| ()), pod("first", "n1", "data")));
+    cluster.until_pod_runs("first");
+    driver.disks.lock().trap = Some(Box::new(|step, _| step != "unstage"));
+    cluster.kubectl("delete pod first --timeout=60s");
+    cluster.until_event("n1", "a volume stays on the node: NodeUnstageVolume failed");
+    assert_eq!(cluster.items(&["volumeattachments"]).len(), 1);
+
+    // The driver may have undone a part, so it is asked to stage the volume again.
+    cluster.apply(&pod("second", "n1", "data").to_string());
+    cluster.until_pod_runs("second");
+    assert_eq!(driver.disks.lock().stagings.len(), 2);
+    cluster.kubectl("delete pod second --timeout=60s");
+    driver.disks.lock().trap = None;
+    driver.until_idle(&cluster);
+}
+
+#[test]
+fn a_volume_that_its_driver_has_refused_to_stage_is_not_unstaged() {
+    let cluster = LabCluster::up(1, 1);
+    let driver = TestDriver::start(&cluster, &["n1"]);
+    // Without an attachment this driver stages nothing.
+    let unattached = csi_driver(DRIVER, json!({"attachRequired": false}));
+    driver.disks.lock().trap = Some(Box::new(|step, _| step != "unstage"));
+    cluster.apply(&format!("{unattached}{}{}", claim("data", |_| ()), pod("app", "n1", "data")));
+    cluster.until_event("app", "NodeStageVolume failed: FailedPrecondition");
+    cluster.kubectl("delete pod app --timeout=60s");
+    assert_eq!(cluster.left_of_volumes(), [""; 0]);
+}
