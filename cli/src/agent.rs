@@ -128,14 +128,9 @@ pub async fn run(agent: AgentRunArgs, stop: CancellationToken) -> CliResult {
     let node = agent.node;
     // Only a local cluster names the cgroup.
     let usual = if agent.cgroup.is_some() { ResourceSettings::local() } else { ResourceSettings::default() };
-    // On a machine's own node, device plugins expect the kubelet's directory.
-    let device_plugins = match agent.cgroup {
-        Some(_) => agent.place.data_dir.join("device-plugins"),
-        None => DEVICE_PLUGINS.into(),
-    };
-    let kubelet_dir = match agent.cgroup {
-        Some(_) => agent.place.data_dir.join("kubelet"),
-        None => copepod_node_agent::KUBELET_DIRECTORY.into(),
+    let (kubelet_dir, device_plugins) = match agent.cgroup {
+        Some(_) => (agent.place.data_dir.join("kubelet"), agent.place.data_dir.join("kubelet/device-plugins")),
+        None => (copepod_node_agent::KUBELET_DIRECTORY.into(), DEVICE_PLUGINS.into()),
     };
     let config = AgentConfig {
         kubelet_dir: Some(kubelet_dir),

@@ -98,8 +98,9 @@ pub fn has_namespace(member: &LabMember) -> bool {
     Path::new("/run/netns").join(&member.namespace).exists()
 }
 
+/// `/sys/class/net` would not do: it shows the network namespace of whoever mounted it.
 fn exists(link: &str) -> bool {
-    Path::new("/sys/class/net").join(link).exists()
+    nix::net::if_::if_nametoindex(link).is_ok()
 }
 
 fn table(lab: &Lab) -> String {
