@@ -5,6 +5,7 @@
 //! use them. The protocol is that of kubelets (`plugins.proto`).
 
 mod allocations;
+mod authority;
 mod plugin;
 mod pod_resources;
 #[allow(clippy::all, reason = "generated")]
@@ -23,7 +24,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use tokio::{net::UnixListener, sync::Notify};
-use tokio_stream::wrappers::UnixListenerStream;
+use tokio_stream::{StreamExt, wrappers::UnixListenerStream};
 use tonic::{
     Request, Response, Status, Streaming,
     transport::{Server, server::Router},
@@ -314,7 +315,8 @@ async fn serve_socket(directory: &Path, server: impl Fn() -> Router, consequence
         let error = match open(directory, &socket) {
             Ok(listener) => {
                 let _socket = SocketFile(socket);
-                match server().serve_with_incoming(UnixListenerStream::new(listener)).await {
+                let clients = UnixListenerStream::new(listener).map(|client| client.map(authority::replaced));
+                match server().serve_with_incoming(clients).await {
                     Ok(()) => return,
                     Err(error) => error.to_string(),
                 }

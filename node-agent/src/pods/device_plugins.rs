@@ -1,6 +1,6 @@
 //! Connects the device manager with the agent: its journal, the node's status, and containers.
 
-use std::{collections::BTreeMap, io, path::Path, sync::Arc};
+use std::{collections::BTreeMap, fs, io, path::Path, sync::Arc};
 
 use copepod_devices::{ContainerDeviceRequest, DeviceCheckpointStore, DeviceRunOptions};
 use copepod_pods::{qos::amount, spec};
@@ -63,5 +63,10 @@ pub async fn allocate(machine: &MachineContext, pod: &Pod, wanted: &Container) -
         is_first: spec::init_containers(pod).iter().any(is_first),
         amounts: &amounts,
     };
-    machine.devices.allocate(asked).await
+    let given = machine.devices.allocate(asked).await?;
+    // containerd makes what is missing, and plugins count on that.
+    for source in given.mounts.iter().map(|mount| &mount.source).filter(|source| !source.exists()) {
+        fs::create_dir_all(source).map_err(|error| format!("a device plugin's mount {}: {error}", source.display()))?;
+    }
+    Ok(given)
 }

@@ -28,13 +28,15 @@ async fn a_container_waits_for_its_devices_and_has_them_over_a_restart_of_the_ag
     assert_eq!(why, "the device plugin of example.com/gpu is not there");
 
     world.stop_agent().await;
-    let given = json!({"env": {"GPU": "0"}, "mounts": [], "devices": [], "annotations": {}, "described": []});
+    let mounts = json!([{"source": world.path("missing"), "target": "/gpu", "read_only": false}]);
+    let given = json!({"env": {"GPU": "0"}, "mounts": mounts, "devices": [], "annotations": {}, "described": []});
     let share = json!({"is_first": false, "devices": {"example.com/gpu": ["0"]}, "given": given});
     remember(&world, "devices/u1", &json!({ "a": share }));
     remember(&world, "devices/gone", &json!({ "a": share }));
     world.start_agent().await;
     world.runtime.until_running("u1-a-0").await;
     assert!(world.runtime.env("u1-a-0").contains(&("GPU".into(), "0".into())));
+    assert!(world.path("missing").is_dir());
     world.stop_agent().await;
     let journal = Journal::open(&world.path("journal")).unwrap();
     assert_eq!(journal.keys("devices/"), ["resources", "u1"], "no pod that is not there has any");
