@@ -6,7 +6,7 @@ use axum::extract::ws::{Message, WebSocket};
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt, stream::SplitSink};
 use tokio::{
-    io::AsyncWriteExt,
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt},
     sync::{Mutex, mpsc},
     task::JoinSet,
 };
@@ -84,8 +84,7 @@ pub async fn over_spdy(mut session: SpdySession, target: PortForwardTarget) {
 async fn connect(target: PortForwardTarget, port: u16, mut errors: SpdyStream, mut data: SpdyStream) {
     match target.tunnels.forward(target.at(port)).await {
         Ok(link) => {
-            let mut connection = link.into_connection();
-            match tokio::io::copy_bidirectional(&mut data, &mut connection).await {
+            match relay(link.into_connection(), &mut data, &mut errors).await {
                 Ok(_) => {}
                 // The client has disconnected and needs no error.
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
@@ -100,6 +99,27 @@ async fn connect(target: PortForwardTarget, port: u16, mut errors: SpdyStream, m
     }
     let _ = data.shutdown().await;
     let _ = errors.shutdown().await;
+}
+
+/// Copies until both sides have ended. The stream of errors ends with the pod's side: older clients close their
+/// connection only then.
+async fn relay(
+    pod: impl AsyncRead + AsyncWrite,
+    client: impl AsyncRead + AsyncWrite,
+    mut errors: impl AsyncWrite + Unpin,
+) -> io::Result<()> {
+    let ((mut from_pod, mut to_pod), (mut from_client, mut to_client)) =
+        (tokio::io::split(pod), tokio::io::split(client));
+    let up = async {
+        tokio::io::copy(&mut from_client, &mut to_pod).await?;
+        to_pod.shutdown().await
+    };
+    let down = async {
+        tokio::io::copy(&mut from_pod, &mut to_client).await?;
+        to_client.shutdown().await?;
+        errors.shutdown().await
+    };
+    tokio::try_join!(up, down).map(drop)
 }
 
 type Outbound = Arc<Mutex<SplitSink<WebSocket, Message>>>;
@@ -195,5 +215,26 @@ async fn serve(target: PortForwardTarget, port: u16, side: PortChannel, mut inbo
     };
     if !why.is_empty() {
         side.send_frame(side.channel + 1, target.failed(port, &why).into()).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, duplex};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn both_streams_end_with_the_pods_side_while_the_clients_is_open() {
+        let [(mut pod, to_pod), (mut data, to_client), (mut errors, to_errors)] = [64; 3].map(duplex);
+        let relayed = tokio::spawn(relay(to_pod, to_client, to_errors));
+        pod.write_all(b"answer").await.unwrap();
+        pod.shutdown().await.unwrap();
+        let mut heard = String::new();
+        data.read_to_string(&mut heard).await.unwrap();
+        errors.read_to_string(&mut heard).await.unwrap();
+        assert_eq!(heard, "answer");
+        data.shutdown().await.unwrap();
+        relayed.await.unwrap().unwrap();
     }
 }
