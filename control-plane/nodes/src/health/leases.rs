@@ -40,7 +40,7 @@ pub async fn renew(store: &dyn ClusterStore, hub: &NodeHub) {
             let nodes = living.filter_map(|key| view.object(key));
             let requests: Vec<Request> = nodes.map(|node| renewal(&view, &user, node, interval, now)).collect();
             drop(view);
-            // A lease outlasts three renewals that fail.
+            // A lease outlasts two renewals that fail.
             if !requests.is_empty()
                 && let Err(status) = store.submit(requests).await
             {
