@@ -9,13 +9,13 @@ use std::{
 
 use copepod_api::{csi, persistent_volumes};
 use copepod_csi::proto::{NodeGetVolumeStatsResponse, VolumeUsageUnit};
-use copepod_volumes::own_volume;
+use copepod_volumes::volume_files;
 use nix::sys::statvfs::{Statvfs, statvfs};
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
 use super::stats::NodeStatsSnapshot;
-use crate::{agent::NodeAgent, machine_context::MachineContext};
+use crate::{agent::NodeAgent, backends::interfaces::PodRef, machine_context::MachineContext};
 
 /// How long statfs may take. On a network file system it may never return.
 const FILES_MAX: Duration = Duration::from_secs(5);
@@ -103,7 +103,7 @@ pub async fn claims(agent: &NodeAgent, scene: &NodeStatsSnapshot) -> Vec<Mounted
     for seen in &scene.pods {
         let claims: Vec<_> = persistent_volumes::claims(&seen.spec).collect();
         for (volume, name, _) in claims {
-            let Some((usage, is_abnormal)) = measure(&agent.machine, &seen.pod.namespace, &name).await else {
+            let Some((usage, is_abnormal)) = measure(&agent.machine, &seen.pod, volume, &name).await else {
                 continue;
             };
             let (uid, namespace) = (seen.pod.uid.clone(), seen.pod.namespace.clone());
@@ -113,18 +113,13 @@ pub async fn claims(agent: &NodeAgent, scene: &NodeStatsSnapshot) -> Vec<Mounted
     found
 }
 
-async fn measure(machine: &MachineContext, namespace: &str, claim: &str) -> Option<(FileSystemUsage, bool)> {
-    let spec = machine.bound_volume(namespace, claim)?.spec?;
+async fn measure(machine: &MachineContext, pod: &PodRef, volume: &str, claim: &str) -> Option<(FileSystemUsage, bool)> {
+    let spec = machine.bound_volume(&pod.namespace, claim)?.spec?;
     if let Some(source) = csi::source(&spec) {
         let stats = machine.csi.stats.get(&csi::CsiVolumeId::of(&source))?;
         return Some((FileSystemUsage::of_driver(&stats), stats.volume_condition.is_some_and(|it| it.abnormal)));
     }
-    let path = match persistent_volumes::local(&spec) {
-        Some((_, name)) => own_volume(machine.storage.dir(), name)?,
-        None => spec.host_path.map(|source| source.path).or(spec.local.map(|source| source.path))?.into(),
-    };
-    // The figures of a disk's path would be those of `/dev`.
-    let path = Some(path).filter(|path| !path.starts_with("/dev"))?;
+    let path = volume_files(volume, &spec, (&machine.pod_dir(&pod.uid), machine.storage.dir()))?;
     Some((FileSystemUsage::of(&statfs_in_time(&machine.kubelet.silent, path).await?), false))
 }
 

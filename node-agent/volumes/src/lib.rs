@@ -46,7 +46,7 @@ pub use container_files::read as read_file;
 pub use directories::{is_mount, make_shared, mounts_below};
 pub use disk::{mount as mount_disk, run as run_disk_tool};
 pub use ownership::{FsGroup, change_group};
-pub use persistent_volume::own as own_volume;
+pub use persistent_volume::{files as volume_files, own as own_volume};
 pub use populate::populate;
 pub use subpath::{ContainerMountSlot, mount_source, release_sub_paths};
 

@@ -92,6 +92,25 @@ pub(crate) fn make(
     Ok(PreparedVolume { path: own, read_only: read_only || flags.contains(MsFlags::MS_RDONLY) })
 }
 
+/// Where the files of a pod's volume are on this machine. `None` for a device, a disk that is not mounted yet, and
+/// volumes of other machines.
+pub fn files(volume: &str, spec: &PersistentVolumeSpec, (home, dir): (&Path, &Path)) -> Option<PathBuf> {
+    if spec.volume_mode.as_deref() == Some("Block") {
+        return None;
+    }
+    if let Some((_, name)) = persistent_volumes::local(spec) {
+        return own(dir, name);
+    }
+    match &spec.local {
+        Some(source) if is_disk(&source.path) => {
+            let mount = directories::path(home, DISK_PLUGIN, volume).ok()?;
+            directories::is_mount(&mount).ok()?.then_some(mount)
+        }
+        Some(source) => Some(source.path.clone().into()),
+        None => Some(spec.host_path.as_ref()?.path.clone().into()),
+    }
+}
+
 fn is_disk(path: &str) -> bool {
     fs::metadata(path).is_ok_and(|found| found.file_type().is_block_device())
 }

@@ -515,6 +515,27 @@ fn a_local_disk_gets_a_file_system_once_which_pods_share() {
     first.tear_down();
 }
 
+#[test]
+fn the_files_of_a_volume_are_where_its_pod_has_them() {
+    if !nix::unistd::geteuid().is_root() {
+        return; // Mounting needs root.
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let (disk, places) = (LoopDevice::on(&dir.path().join("disk")), (dir.path(), dir.path()));
+    let files = |spec: Value| crate::volume_files("v", &serde_json::from_value(spec).unwrap(), places);
+    assert_eq!(files(json!({"hostPath": {"path": "/dev/shm/data"}})), Some("/dev/shm/data".into()));
+    assert_eq!(files(json!({"local": {"path": dir.path()}})).as_deref(), Some(dir.path()));
+    assert_eq!(files(json!({"local": {"path": disk.0}, "volumeMode": "Block"})), None);
+
+    let whole = json!({"local": {"path": disk.0}});
+    assert_eq!(files(whole.clone()), None);
+    let spec = serde_json::from_value(whole.clone()).unwrap();
+    let mount = crate::persistent_volume::make("v", &spec, places, None, false).unwrap().path;
+    let found = files(whole);
+    nix::mount::umount(&mount).unwrap();
+    assert_eq!(found, Some(mount));
+}
+
 fn bound(source: Value, options: &[&str]) -> Cluster {
     let mut spec = json!({"mountOptions": options});
     spec.as_object_mut().unwrap().extend(source.as_object().unwrap().clone());
