@@ -2,3 +2,6 @@
 
 pub mod resource_usage;
 pub mod restriction;
+
+/// Where each node has a Lease of its own name.
+pub const LEASES_NAMESPACE: &str = "kube-node-lease";

@@ -12,7 +12,7 @@ use copepod_api::{
     Key, Object, User,
     csi::VOLUME_ATTACHMENTS,
     k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim},
-    node::restriction::is_mirror_pod,
+    node::{LEASES_NAMESPACE, restriction::is_mirror_pod},
     persistent_volumes,
     pushed_images::{self, PUSHED_IMAGES, PushedImage},
     resource::PODS,
@@ -24,7 +24,6 @@ use crate::{AccessRequest, PolicyRule, RequestAttributes, default_roles};
 
 const GROUP: &str = "system:nodes";
 const USER: &str = "system:node:";
-const LEASES_NAMESPACE: &str = "kube-node-lease";
 
 const READ_VERBS: &[&str] = &["get", "list", "watch"];
 const OWNER_VERBS: &[&str] = &["create", "delete", "get", "patch", "update"];

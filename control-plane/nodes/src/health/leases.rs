@@ -4,15 +4,13 @@
 use std::time::Duration;
 
 use copepod_api::{
-    Object, Request, RequestAction, Timestamp, User, k8s_openapi::api::coordination::v1::Lease, resource::NODES,
-    time::rfc3339_micro,
+    Object, Request, RequestAction, StatusResult, Timestamp, User, k8s_openapi::api::coordination::v1::Lease,
+    node::LEASES_NAMESPACE, resource::NODES, time::rfc3339_micro,
 };
 use copepod_store::{ClusterStore, View};
 use serde_json::json;
 
 use crate::NodeHub;
-
-pub const NAMESPACE: &str = "kube-node-lease";
 
 /// How often kubelets renew their leases.
 const RENEWAL_MIN: Duration = Duration::from_secs(10);
@@ -40,13 +38,28 @@ pub async fn renew(store: &dyn ClusterStore, hub: &NodeHub) {
             let nodes = living.filter_map(|key| view.object(key));
             let requests: Vec<Request> = nodes.map(|node| renewal(&view, &user, node, interval, now)).collect();
             drop(view);
-            // A lease outlasts two renewals that fail.
-            if !requests.is_empty()
-                && let Err(status) = store.submit(requests).await
-            {
-                tracing::debug!(%status, "leases of nodes could not be renewed");
-            }
+            submit_each(requests, |requests| store.submit(requests)).await;
         }
+    }
+}
+
+/// Submits requests in one transaction, or singly if that is refused: one lease that is refused must not let the
+/// others run out.
+async fn submit_each<T, F>(requests: Vec<Request>, submit: impl Fn(Vec<Request>) -> F)
+where
+    F: Future<Output = StatusResult<T>>,
+{
+    if requests.is_empty() || submit(requests.clone()).await.is_ok() {
+        return;
+    }
+    let (mut n_refused, mut last) = (0, None);
+    for request in requests {
+        if let Some(status) = submit(vec![request]).await.err() {
+            (n_refused, last) = (n_refused + 1, Some(status));
+        }
+    }
+    if let Some(status) = last {
+        tracing::warn!(%status, "{n_refused} leases of nodes could not be renewed");
     }
 }
 
@@ -60,18 +73,39 @@ fn renewal(view: &View, user: &User, node: &Object, interval: Duration, now: Tim
     let owner = json!({"apiVersion": "v1", "kind": "Node", "name": name, "uid": node.meta.uid});
     let lease = json!({
         "apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
-        "metadata": {"name": name, "namespace": NAMESPACE, "ownerReferences": [owner]},
+        "metadata": {"name": name, "namespace": LEASES_NAMESPACE, "ownerReferences": [owner]},
         "spec": {"holderIdentity": name, "leaseDurationSeconds": 4 * interval.as_secs(), "renewTime": rfc3339_micro(now)},
     });
-    match view.get::<Lease>(NAMESPACE, name) {
-        Some(_) => Request::merge::<Lease>(user, NAMESPACE, name, lease),
-        None => Request::of::<Lease>(user, NAMESPACE, name, "", RequestAction::Create { object: lease }),
+    match view.get::<Lease>(LEASES_NAMESPACE, name) {
+        Some(_) => Request::merge::<Lease>(user, LEASES_NAMESPACE, name, lease),
+        None => Request::of::<Lease>(user, LEASES_NAMESPACE, name, "", RequestAction::Create { object: lease }),
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::cell::RefCell;
+
+    use copepod_api::Status;
+
     use super::*;
+
+    #[tokio::test]
+    async fn a_refused_lease_holds_back_no_other() {
+        let request = |name| Request::merge::<Lease>(&User::default(), LEASES_NAMESPACE, name, json!({}));
+        let written = RefCell::new(Vec::new());
+        let submit = |requests: Vec<Request>| {
+            let names: Vec<_> = requests.iter().map(|request| &*request.target.name).collect();
+            if names.contains(&"refused") {
+                return std::future::ready(Err(Status::new(403, "Forbidden", "by a policy")));
+            }
+            written.borrow_mut().push(names.join("+"));
+            std::future::ready(Ok(()))
+        };
+        submit_each(["a", "b"].map(request).into(), submit).await;
+        submit_each(["c", "refused", "d"].map(request).into(), submit).await;
+        assert_eq!(written.into_inner(), ["a+b", "c", "d"]);
+    }
 
     #[test]
     fn leases_of_many_nodes_are_renewed_less_often() {

@@ -10,6 +10,7 @@ use std::{
 use copepod_api::{
     Key, Object, Request, Revision, Timestamp, User,
     k8s_openapi::api::{coordination::v1::Lease, core::v1::Node},
+    node::LEASES_NAMESPACE,
     resource::NODES,
     time::rfc3339,
 };
@@ -17,7 +18,7 @@ use copepod_store::{ClusterStore, View, WatchEventKind};
 
 use crate::{
     NodeHub,
-    health::{heartbeats::SILENCE_MAX, leases},
+    health::heartbeats::SILENCE_MAX,
     reports::status::{self, Readiness},
 };
 
@@ -139,7 +140,7 @@ fn readiness(view: &View, hub: &NodeHub, node: &Object, now: Timestamp) -> Optio
         let alive = remaining_grace.is_some_and(|remaining_grace| !remaining_grace.is_zero());
         return Some(if alive { Readiness::Alive } else { Readiness::Silent });
     }
-    let lease = view.get::<Lease>(leases::NAMESPACE, name)?;
+    let lease = view.get::<Lease>(LEASES_NAMESPACE, name)?;
     let spec = lease.spec.as_ref()?;
     let renewed = spec.renew_time.as_ref()?.0;
     let good_for =

@@ -5,7 +5,10 @@
 use copepod_access::node_authorizer;
 use copepod_api::{
     Request, Status, StatusResult,
-    node::restriction::{MIRROR_POD_ANNOTATION, REPORTING_NODE_ANNOTATION, may_node_set_label},
+    node::{
+        LEASES_NAMESPACE,
+        restriction::{MIRROR_POD_ANNOTATION, REPORTING_NODE_ANNOTATION, may_node_set_label},
+    },
     resource::NODES,
 };
 use serde_json::Value;
@@ -15,8 +18,6 @@ use crate::{
     KindEntry,
     json::{self, find, find_text, list_at},
 };
-
-const LEASES_NAMESPACE: &str = "kube-node-lease";
 
 /// The fields of a pod's status that name the ResourceClaims made for it. A node may read the claims that are named
 /// there, so it must not set them.
