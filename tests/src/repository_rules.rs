@@ -139,7 +139,7 @@ const PURE_MAY_USE: &[&str] = &[
 ];
 
 /// Maximum number of third-party crates: everybody who builds Copepod has to compile them.
-const CRATES_MAX: usize = 312;
+const CRATES_MAX: usize = 292;
 
 /// Crates that exist in several versions, because other crates need each of them. For three, one version is a stand-in.
 const IN_SEVERAL_VERSIONS: &[&str] = &[
@@ -155,7 +155,6 @@ const IN_SEVERAL_VERSIONS: &[&str] = &[
     "rand_chacha",
     "rand_core",
     "syn",
-    "synstructure",
     "thiserror",
     "thiserror-impl",
 ];
