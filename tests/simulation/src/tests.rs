@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::{Mutation, SimPlan, run};
+use crate::{Mutation, SimFault, SimPlan, run};
 
 // Forty seeds, split into tests that run in parallel.
 
@@ -84,8 +84,19 @@ mistakes! {
 }
 
 fn is_found(mutation: Mutation) {
-    let found = (0..mutation.budget()).any(|seed| run(&SimPlan::of(seed, 0, Some(mutation))).failure.is_some());
+    let plans = (0..mutation.budget()).map(|seed| SimPlan::of(seed, 0, Some(mutation)));
+    let found = plans.filter(may_show_its_mutation).any(|plan| run(&plan).failure.is_some());
     assert!(found, "{mutation:?} is not found by {} seeds", mutation.budget());
+}
+
+/// Some mistakes need a rare fault, and most of their tests' time would go into runs without it.
+fn may_show_its_mutation(plan: &SimPlan) -> bool {
+    let mut faults = plan.faults.iter().map(|(_, fault)| fault);
+    match plan.mutation {
+        Some(Mutation::BelieveClock) => faults.any(|fault| matches!(fault, SimFault::NodeClock { by: ..0, .. })),
+        Some(Mutation::KeepVersion) => faults.any(|fault| matches!(fault, SimFault::Upgrade { .. })),
+        _ => true,
+    }
 }
 
 #[test]
