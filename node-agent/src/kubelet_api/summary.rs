@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use super::{
     metrics_page::{MetricsPage, seconds},
     stats::{ContainerStatsSnapshot, NodeStatsSnapshot, PodStatsSnapshot},
-    volume_stats::{FileSystemUsage, claims, statfs_in_time},
+    volume_stats::{FileSystemUsage, claims},
 };
 use crate::{agent::NodeAgent, host::eviction_manager};
 
@@ -85,10 +85,9 @@ pub async fn document(agent: &NodeAgent, scene: &NodeStatsSnapshot, is_short: bo
     if !is_short {
         let mut claims = claims(agent, scene).await;
         let written = agent.machine.kubelet.walks.of(&agent.machine, scene).await;
-        let disk = statfs_in_time(&agent.machine.kubelet.silent, agent.machine.data_dir.clone())
-            .await
-            .map(|disk| FileSystemUsage::of(&disk).told(&at))
-            .unwrap_or_default();
+        let data_dir = agent.machine.data_dir.clone();
+        let disk = agent.machine.kubelet.silent.in_time("node".to_owned(), || Some(data_dir)).await;
+        let disk = disk.map(|disk| FileSystemUsage::of(&disk).told(&at)).unwrap_or_default();
         node["fs"] = disk.clone();
         node["runtime"] = json!({"imageFs": disk});
         node["network"] = network(&scene.traffic, &at);

@@ -119,29 +119,57 @@ async fn measure(machine: &MachineContext, pod: &PodRef, volume: &str, claim: &s
         let stats = machine.csi.stats.get(&csi::CsiVolumeId::of(&source))?;
         return Some((FileSystemUsage::of_driver(&stats), stats.volume_condition.is_some_and(|it| it.abnormal)));
     }
-    let path = volume_files(volume, &spec, (&machine.pod_dir(&pod.uid), machine.storage.dir()))?;
-    Some((FileSystemUsage::of(&statfs_in_time(&machine.kubelet.silent, path).await?), false))
+    let (volume, home, dir) = (volume.to_owned(), machine.pod_dir(&pod.uid), machine.storage.dir().to_owned());
+    let find = move || volume_files(&volume, &spec, (&home, &dir));
+    let files = machine.kubelet.silent.in_time(format!("{}/{claim}", pod.namespace), find).await?;
+    Some((FileSystemUsage::of(&files), false))
 }
 
-/// The state of the file system at a path.
-pub async fn statfs_in_time(silent: &PendingStatfs, path: PathBuf) -> Option<Statvfs> {
-    let silent = || silent.0.lock().unwrap_or_else(PoisonError::into_inner);
-    if silent().get(&path).is_some_and(|statfs_call| !statfs_call.is_finished()) {
-        return None;
-    }
-    let mut statfs_call = tokio::task::spawn_blocking({
-        let path = path.clone();
-        move || statvfs(&path)
-    });
-    match tokio::time::timeout(FILES_MAX, &mut statfs_call).await {
-        Ok(answered) => answered.ok()?.ok(),
-        Err(_) => {
-            silent().insert(path, statfs_call);
-            None
+/// Calls of statfs that have not returned yet. Each of them blocks a thread, so there is at most one per name.
+#[derive(Default)]
+pub struct PendingStatfs(Mutex<BTreeMap<String, JoinHandle<Option<Statvfs>>>>);
+
+impl PendingStatfs {
+    /// The state of the file system at the path that `find` gives. `find` may hang like statfs itself.
+    pub async fn in_time(
+        &self,
+        name: String,
+        find: impl FnOnce() -> Option<PathBuf> + Send + 'static,
+    ) -> Option<Statvfs> {
+        let silent = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        silent().retain(|_, statfs_call| !statfs_call.is_finished());
+        if silent().contains_key(&name) {
+            return None;
+        }
+        let mut statfs_call = tokio::task::spawn_blocking(move || statvfs(&find()?).ok());
+        match tokio::time::timeout(FILES_MAX, &mut statfs_call).await {
+            Ok(answered) => answered.ok()?,
+            Err(_) => {
+                silent().insert(name, statfs_call);
+                None
+            }
         }
     }
 }
 
-/// Calls of statfs that have not returned yet. Each of them blocks a thread, so there is at most one per path.
-#[derive(Default)]
-pub struct PendingStatfs(Mutex<BTreeMap<PathBuf, JoinHandle<nix::Result<Statvfs>>>>);
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_path_that_hangs_takes_one_thread_and_holds_back_no_other() {
+        let (pending, (answer, hang)) = (PendingStatfs::default(), mpsc::channel());
+        let asked = pending.in_time("hung".into(), move || hang.recv().ok());
+        let (answered, ()) = tokio::join!(asked, tokio::time::advance(FILES_MAX));
+        assert!(answered.is_none());
+        let root = || Some(PathBuf::from("/"));
+        assert!(pending.in_time("hung".into(), root).await.is_none());
+        assert!(pending.in_time("other".into(), root).await.is_some());
+        answer.send(PathBuf::from("/")).unwrap();
+        while pending.in_time("hung".into(), root).await.is_none() {
+            tokio::task::yield_now().await;
+        }
+    }
+}
