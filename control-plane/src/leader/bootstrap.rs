@@ -20,6 +20,7 @@ use copepod_api::{
         scheduling::v1::PriorityClass,
         storage::v1::StorageClass,
     },
+    node::LEASES_NAMESPACE,
     persistent_volumes,
     resource::{NAMESPACES, SECRETS, SERVICES},
     validation::endpoint_ip,
@@ -31,7 +32,7 @@ use copepod_replica::Replica;
 use copepod_store::{ClusterStore, View};
 use serde_json::{Value, json};
 
-const INITIAL_NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", "kube-node-lease"];
+const INITIAL_NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", LEASES_NAMESPACE];
 
 /// The pause after a refusal: something else is under way, such as a change of leader.
 const RETRY: Duration = Duration::from_secs(1);

@@ -49,8 +49,13 @@ async fn submit_each<T, F>(requests: Vec<Request>, submit: impl Fn(Vec<Request>)
 where
     F: Future<Output = StatusResult<T>>,
 {
-    if requests.is_empty() || submit(requests.clone()).await.is_ok() {
+    if requests.is_empty() {
         return;
+    }
+    let Some(status) = submit(requests.clone()).await.err() else { return };
+    // A store that is busy or has no majority would fail each of them as well.
+    if matches!(status.code(), 429 | 503 | 504) {
+        return tracing::warn!(%status, "{} leases of nodes could not be renewed", requests.len());
     }
     let (mut n_refused, mut last) = (0, None);
     for request in requests {
@@ -84,7 +89,7 @@ fn renewal(view: &View, user: &User, node: &Object, interval: Duration, now: Tim
 
 #[cfg(test)]
 mod tests {
-    use std::cell::RefCell;
+    use std::cell::{Cell, RefCell};
 
     use copepod_api::Status;
 
@@ -105,6 +110,18 @@ mod tests {
         submit_each(["a", "b"].map(request).into(), submit).await;
         submit_each(["c", "refused", "d"].map(request).into(), submit).await;
         assert_eq!(written.into_inner(), ["a+b", "c", "d"]);
+    }
+
+    #[tokio::test]
+    async fn a_store_that_is_unavailable_is_asked_once() {
+        let request = |name| Request::merge::<Lease>(&User::default(), LEASES_NAMESPACE, name, json!({}));
+        let n_asked = Cell::new(0);
+        let submit = |_| {
+            n_asked.set(n_asked.get() + 1);
+            std::future::ready(Err::<(), _>(Status::new(503, "ServiceUnavailable", "no leader")))
+        };
+        submit_each(["a", "b"].map(request).into(), submit).await;
+        assert_eq!(n_asked.get(), 1);
     }
 
     #[test]
