@@ -14,7 +14,7 @@ use std::{env, path::Path, process::Command};
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
     // "debug" or "release": `copepod bench` says of which build its figures are.
-    println!("cargo:rustc-env=COPEPOD_PROFILE={}", env::var("PROFILE").unwrap_or_default());
+    println!("cargo:rustc-env=BUILD_PROFILE={}", env::var("PROFILE").unwrap_or_default());
     println!("cargo:rustc-link-arg-bins=-no-pie");
     let target = env::var("TARGET").unwrap_or_default();
     if target == "x86_64-unknown-linux-gnu" {

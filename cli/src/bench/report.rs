@@ -64,7 +64,7 @@ impl BenchReport {
         let cores = std::thread::available_parallelism().map_or(0, usize::from);
         let memory = field("/proc/meminfo".to_owned(), "MemTotal").unwrap_or(0) >> 30;
         let kernel = read("/proc/sys/kernel/osrelease");
-        let profile = env!("COPEPOD_PROFILE");
+        let profile = env!("BUILD_PROFILE");
         eprintln!("{cores} cores, {memory} GiB, Linux {}, {profile} build", kernel.trim());
         BenchReport { is_json }
     }
