@@ -13,6 +13,17 @@ use k8s_openapi::api::{
 /// A type that can be decoded from the JSON of an object.
 pub trait FromJson: Sized {
     fn from_json(text: &[u8]) -> serde_json::Result<Self>;
+
+    /// By way of its text: `serde_json::from_value` would be a second decoder of the type.
+    fn from_value(value: &serde_json::Value) -> Result<Self, String> {
+        Self::from_json(value.to_string().as_bytes()).map_err(|error| without_position(&error))
+    }
+}
+
+/// Line and column would be those of a text that nobody has seen.
+fn without_position(error: &serde_json::Error) -> String {
+    let (text, position) = (error.to_string(), format!(" at line {} column {}", error.line(), error.column()));
+    text.strip_suffix(&position).unwrap_or(&text).to_owned()
 }
 
 macro_rules! from_json {

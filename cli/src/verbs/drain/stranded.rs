@@ -1,6 +1,7 @@
 //! Finds the volumes that no pod can reach any more when nodes are drained.
 
 use copepod_api::{
+    FromJson,
     k8s_openapi::api::core::v1::{PersistentVolume, Pod},
     persistent_volumes,
 };
@@ -20,9 +21,9 @@ fn find(nodes: &[Value], volumes: Vec<Value>, drained: &[String], pods: &[Value]
     let (leaving, others): (Vec<&Value>, Vec<&Value>) = nodes.iter().partition(|node| drained.contains(&name(node)));
     let evicted = pods.iter();
     let evicted: Vec<(String, Pod)> =
-        evicted.filter_map(|pod| Some((named(pod), serde_json::from_value(pod.clone()).ok()?))).collect();
+        evicted.filter_map(|pod| Some((named(pod), Pod::from_value(pod).ok()?))).collect();
     let stranded = volumes.into_iter().filter_map(|volume| {
-        let volume: PersistentVolume = serde_json::from_value(volume).ok()?;
+        let volume = PersistentVolume::from_value(&volume).ok()?;
         let spec = volume.spec.as_ref().filter(|spec| spec.node_affinity.is_some())?;
         let claim = persistent_volumes::claim_of_volume(&volume)
             .filter(|_| volume.status.as_ref().is_some_and(|it| it.phase.as_deref() == Some("Bound")))?;

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use copepod_api::{
+    FromJson,
     decode::{self, DecodeLimits},
     validation::names,
 };
@@ -34,7 +35,7 @@ pub fn pod(text: &[u8], node: &str, uid: &str) -> Result<Pod, String> {
     if value["kind"] != "Pod" || value["apiVersion"] != "v1" {
         return Err(format!("a v1 Pod is expected, not {} {}", value["apiVersion"], value["kind"]));
     }
-    let manifest: Pod = serde_json::from_value(value).map_err(|error| error.to_string())?;
+    let manifest = Pod::from_value(&value)?;
     let (meta, mut spec) = (manifest.metadata, manifest.spec.ok_or("spec is missing")?);
     let name = meta.name.ok_or("metadata.name is missing")?;
     let name = format!("{name}-{node}");
@@ -108,6 +109,12 @@ mod tests {
             let why = pod(MANIFEST.replace(from, to).as_bytes(), "n1", "u1").unwrap_err();
             assert!(why.contains(told), "{to}: {why}");
         }
+    }
+
+    #[test]
+    fn a_wrong_type_is_told_without_a_line_that_the_file_does_not_have() {
+        let why = pod(MANIFEST.replace("image: x", "image: 7").as_bytes(), "n1", "u1").unwrap_err();
+        assert_eq!(why, "invalid type: integer `7`, expected a string");
     }
 
     #[test]
