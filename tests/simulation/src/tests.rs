@@ -46,10 +46,10 @@ fn a_seed_is_a_whole_run() {
 
 /// One test for each mutation, so that they run in parallel.
 macro_rules! mistakes {
-    ($($name:ident: $mutation:ident,)*) => {
+    ($($name:ident: $mutation:ident by $seed:literal,)*) => {
         $(#[test]
         fn $name() {
-            is_found(Mutation::$mutation);
+            is_found(Mutation::$mutation, $seed);
         })*
 
         #[test]
@@ -60,33 +60,38 @@ macro_rules! mistakes {
 }
 
 mistakes! {
-    skip_sync_is_found: SkipSync,
-    amnesia_is_found: Amnesia,
-    ignore_term_is_found: IgnoreTerm,
-    local_reads_is_found: LocalReads,
-    early_answers_is_found: EarlyAnswers,
-    drop_precondition_is_found: DropPrecondition,
-    split_transaction_is_found: SplitTransaction,
-    lose_event_is_found: LoseEvent,
-    forget_synced_is_found: ForgetSynced,
-    forget_pod_is_found: ForgetPod,
-    boast_is_found: Boast,
-    ignore_deletion_is_found: IgnoreDeletion,
-    say_once_is_found: SayOnce,
-    ignore_budget_is_found: IgnoreBudget,
-    skip_collection_is_found: SkipCollection,
-    early_release_is_found: EarlyRelease,
-    give_up_early_is_found: GiveUpEarly,
-    count_untold_is_found: CountUntold,
-    believe_clock_is_found: BelieveClock,
-    forget_running_is_found: ForgetRunning,
-    keep_version_is_found: KeepVersion,
+    skip_sync_is_found: SkipSync by 0,
+    amnesia_is_found: Amnesia by 0,
+    ignore_term_is_found: IgnoreTerm by 6,
+    local_reads_is_found: LocalReads by 3,
+    early_answers_is_found: EarlyAnswers by 5,
+    drop_precondition_is_found: DropPrecondition by 0,
+    split_transaction_is_found: SplitTransaction by 3,
+    lose_event_is_found: LoseEvent by 0,
+    forget_synced_is_found: ForgetSynced by 4,
+    forget_pod_is_found: ForgetPod by 0,
+    boast_is_found: Boast by 0,
+    ignore_deletion_is_found: IgnoreDeletion by 0,
+    say_once_is_found: SayOnce by 4,
+    ignore_budget_is_found: IgnoreBudget by 0,
+    skip_collection_is_found: SkipCollection by 1,
+    early_release_is_found: EarlyRelease by 0,
+    give_up_early_is_found: GiveUpEarly by 1,
+    count_untold_is_found: CountUntold by 1,
+    believe_clock_is_found: BelieveClock by 6,
+    forget_running_is_found: ForgetRunning by 1,
+    keep_version_is_found: KeepVersion by 5,
 }
 
-fn is_found(mutation: Mutation) {
-    let plans = (0..mutation.budget()).map(|seed| SimPlan::of(seed, 0, Some(mutation)));
-    let found = plans.filter(may_show_its_mutation).any(|plan| run(&plan).failure.is_some());
-    assert!(found, "{mutation:?} is not found by {} seeds", mutation.budget());
+/// `likely` found the mistake last time, and is tried first. Changes of the code make other runs of the same seeds,
+/// which then only costs time.
+fn is_found(mutation: Mutation, likely: u64) {
+    let mut seeds: Vec<u64> = (0..mutation.budget()).collect();
+    seeds.sort_by_key(|seed| *seed != likely);
+    let plans = seeds.into_iter().map(|seed| SimPlan::of(seed, 0, Some(mutation)));
+    let found = plans.filter(may_show_its_mutation).find(|plan| run(plan).failure.is_some());
+    let found = found.unwrap_or_else(|| panic!("{mutation:?} is not found by {} seeds", mutation.budget()));
+    println!("{mutation:?} by {}", found.seed);
 }
 
 /// Some mistakes need a rare fault, and most of their tests' time would go into runs without it.
