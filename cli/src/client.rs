@@ -10,9 +10,9 @@ use std::{
 
 use bytes::Bytes;
 use copepod_api::Status;
+use copepod_transport::http1::{self, RequestSender};
 use http::{Method, Request, header};
 use http_body_util::{BodyExt, Full};
-use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream, rustls::pki_types::ServerName};
@@ -42,8 +42,6 @@ pub struct Client {
     /// Connections that no request uses at the moment, if they are kept.
     idle: Option<Arc<Mutex<Vec<RequestSender>>>>,
 }
-
-type RequestSender = hyper::client::conn::http1::SendRequest<Full<Bytes>>;
 
 /// A response of the API: an object, or the `Status` of a refusal.
 pub type ObjectResult = Result<Value, Status>;
@@ -182,11 +180,8 @@ impl Client {
     /// Opens a keep-alive connection for consecutive requests.
     pub async fn connect(&self) -> CliResult<KeepAliveConnection> {
         let tls = self.dial().await?;
-        let (sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(tls)).await.map_err(|error| self.broken(&error))?;
-        tokio::spawn(async move {
-            let _ = connection.await;
-        });
+        let (sender, connection) = http1::handshake(tls).await.map_err(|error| self.broken(&error))?;
+        tokio::spawn(connection);
         Ok(KeepAliveConnection { client: self.clone(), sender })
     }
 

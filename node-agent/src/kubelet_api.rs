@@ -26,18 +26,18 @@ mod stats;
 mod summary;
 mod volume_stats;
 
-use std::{collections::BTreeMap, convert::Infallible, io, path::PathBuf, sync::Arc};
+use std::{collections::BTreeMap, io, path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
 use copepod_api::{Quantity, Status};
 use copepod_proto::nodes::TunnelData;
+use copepod_transport::http1;
 use http::{
     HeaderValue, Method, Request, Response, StatusCode,
     header::{CONTENT_TYPE, UPGRADE},
 };
 use http_body_util::{BodyExt, Full, combinators::UnsyncBoxBody};
-use hyper::{body::Incoming, server::conn::http1, service::service_fn};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper::body::Incoming;
 use serde_json::Value;
 use tonic::Streaming;
 
@@ -110,14 +110,12 @@ pub async fn serve_tunnel(
     down: &mut Streaming<TunnelData>,
 ) -> Result<(), Status> {
     let (near, far) = tokio::io::duplex(WAITING_BYTES);
-    let service = service_fn(move |request: Request<Incoming>| {
+    let connection = http1::serve(http1::Builder::new(), far, move |request| {
         let agent = agent.clone();
-        async move { Ok::<_, Infallible>(answer(&agent, request).await) }
+        async move { answer(&agent, request).await }
     });
     tokio::spawn(async move {
-        let mut builder = http1::Builder::new();
-        builder.timer(TokioTimer::new());
-        if let Err(error) = builder.serve_connection(TokioIo::new(far), service).with_upgrades().await {
+        if let Err(error) = connection.await {
             tracing::debug!(%error, "a connection to the node's API broke");
         }
     });

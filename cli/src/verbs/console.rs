@@ -17,14 +17,14 @@
 mod forwarding;
 mod session;
 
-use std::{convert::Infallible, net::Ipv4Addr, path::PathBuf, process::Stdio, sync::Arc};
+use std::{net::Ipv4Addr, path::PathBuf, process::Stdio, sync::Arc};
 
 use bytes::Bytes;
 use clap::Args;
+use copepod_transport::http1;
 use http::{Method, Request, Response, StatusCode, header::CONTENT_TYPE};
 use http_body_util::{BodyExt, Either, Full, Limited};
-use hyper::{body::Incoming, service::service_fn};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper::body::Incoming;
 use tokio::{net::TcpListener, process::Command};
 
 use crate::{
@@ -80,13 +80,10 @@ pub async fn run(console: ConsoleArgs, client: &Client) -> CliResult {
                 let (stream, _) = accepted.context("listening")?;
                 stream.set_nodelay(true).ok();
                 let served = served.clone();
-                let service = service_fn(move |request| {
+                tokio::spawn(http1::serve(http1::Builder::new(), stream, move |request| {
                     let served = served.clone();
-                    async move { Ok::<_, Infallible>(served.answer(request).await) }
-                });
-                let mut http = hyper::server::conn::http1::Builder::new();
-                let connection = http.timer(TokioTimer::new()).serve_connection(TokioIo::new(stream), service);
-                tokio::spawn(connection.with_upgrades());
+                    async move { served.answer(request).await }
+                }));
             }
         }
     }

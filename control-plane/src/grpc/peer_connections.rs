@@ -2,10 +2,10 @@
 
 use std::{io, sync::Arc, time::Duration};
 
+use copepod_transport::grpc;
 use dashmap::DashMap;
-use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
-use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity, Uri};
+use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 
 /// Raft gives up on a peer long before this. It only ends a connection to a machine that is gone, so that a new one is
 /// made.
@@ -43,22 +43,21 @@ impl PeerConnections {
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
             .keep_alive_while_idle(true);
-        match endpoint.clone().tls_config(self.tls.clone()) {
-            Ok(endpoint) => endpoint.connect_with_connector_lazy(tower::service_fn(connect_tcp)),
-            // Without TLS the peer refuses the connection, which is right for an unusable certificate. The cause is in
-            // the log.
-            Err(error) => {
-                tracing::error!(%error, "this server's certificate cannot be used");
-                endpoint.connect_with_connector_lazy(tower::service_fn(connect_tcp))
-            }
-        }
+        // Without TLS the peer refuses the connection, which is right for an unusable certificate. The cause is in the
+        // log.
+        let endpoint = endpoint.clone().tls_config(self.tls.clone()).unwrap_or_else(|error| {
+            tracing::error!(%error, "this server's certificate cannot be used");
+            endpoint
+        });
+        let address = address.to_owned();
+        grpc::connect_lazy(&endpoint, move || connect_tcp(address.clone()))
     }
 }
 
 /// Connects in place of tonic's own connector, whose time limit ends before TLS begins. With that one, a server that
 /// hangs, or that has only just bound its port, holds the connection for as long as it likes.
-async fn connect_tcp(uri: Uri) -> io::Result<TokioIo<TcpStream>> {
-    let stream = TcpStream::connect(uri.authority().map_or("", |authority| authority.as_str())).await?;
+async fn connect_tcp(address: String) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
-    Ok(TokioIo::new(stream))
+    Ok(stream)
 }

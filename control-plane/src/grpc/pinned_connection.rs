@@ -3,10 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use copepod_api::error_chain;
-use hyper_util::rt::TokioIo;
+use copepod_transport::grpc;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, rustls::pki_types::ServerName};
-use tonic::transport::{Channel, Endpoint, Uri};
+use tonic::transport::{Channel, Endpoint};
 
 /// How long a server may take to accept a connection, with TLS.
 const CONNECT_MAX: Duration = Duration::from_secs(5);
@@ -17,15 +17,15 @@ pub async fn connect_pinned(address: &str, fingerprint: &str) -> Result<Channel,
     tls.alpn_protocols = vec![b"h2".to_vec()];
     let connector = TlsConnector::from(Arc::new(tls));
     let address = address.to_owned();
-    let connect = tower::service_fn(move |_: Uri| {
+    let dial = move || {
         let (connector, address) = (connector.clone(), address.clone());
         async move {
             let stream = TcpStream::connect(&address).await?;
             let name = ServerName::try_from(copepod_identity::SERVER_NAME).map_err(std::io::Error::other)?;
-            Ok::<_, std::io::Error>(TokioIo::new(connector.connect(name, stream).await?))
+            connector.connect(name, stream).await
         }
-    });
+    };
     // The connector does TLS, because tonic takes `https` only with a configuration of its own.
     let endpoint = Endpoint::from_static("http://copepod").connect_timeout(CONNECT_MAX);
-    endpoint.connect_with_connector(connect).await.map_err(|error| error_chain(&error))
+    grpc::connect(endpoint, dial).await.map_err(|error| error_chain(&error))
 }

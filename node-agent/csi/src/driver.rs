@@ -10,12 +10,9 @@ use std::{
     time::Duration,
 };
 
-use hyper_util::rt::TokioIo;
+use copepod_transport::grpc;
 use tokio::net::UnixStream;
-use tonic::{
-    Code, Response, Status,
-    transport::{Channel, Endpoint},
-};
+use tonic::{Code, Response, Status, transport::Channel};
 
 use crate::proto::{NoFields, NodeGetInfoResponse, NodeRpcType, node_client::NodeClient};
 
@@ -105,17 +102,15 @@ impl fmt::Display for CsiCallError {
 /// Connects with the first call, and again after the other side has restarted.
 pub(crate) fn channel(socket: &Path) -> Channel {
     let socket = socket.to_owned();
-    let connect = tower::service_fn(move |_| connect(socket.clone()));
-    // The address is never used, but HTTP needs one.
-    Endpoint::from_static("http://localhost").connect_with_connector_lazy(connect)
+    grpc::connect_lazy(&grpc::local(), move || connect(socket.clone()))
 }
 
 /// Goes through the opened directory, since the address of a socket has room for 107 bytes only.
-async fn connect(socket: PathBuf) -> io::Result<TokioIo<UnixStream>> {
+async fn connect(socket: PathBuf) -> io::Result<UnixStream> {
     let (directory, name) = socket.parent().zip(socket.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
     let directory = File::open(directory)?;
     let short = Path::new(&format!("/proc/self/fd/{}", directory.as_raw_fd())).join(name);
-    UnixStream::connect(short).await.map(TokioIo::new)
+    UnixStream::connect(short).await
 }
 
 pub(crate) async fn call<T>(

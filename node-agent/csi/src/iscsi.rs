@@ -4,15 +4,12 @@
 mod file_system;
 mod session;
 
-use std::{collections::BTreeMap, fs, io, path::PathBuf, sync::Arc};
+use std::{collections::BTreeMap, fs, path::PathBuf, sync::Arc};
 
 use copepod_api::csi::{ISCSI_DRIVER, IscsiLun};
-use hyper_util::rt::TokioIo;
+use copepod_transport::grpc;
 use tokio::sync::Mutex;
-use tonic::{
-    Request, Response, Status,
-    transport::{Endpoint, Server},
-};
+use tonic::{Request, Response, Status, transport::Server};
 
 use crate::{
     CsiDriverClient, KubeletDirectory,
@@ -37,14 +34,12 @@ struct IscsiDriver {
 
 pub(crate) fn driver(directory: KubeletDirectory) -> CsiDriverClient {
     let driver = IscsiDriver { directory, targets: Arc::default() };
-    let connect = tower::service_fn(move |_| {
+    let channel = grpc::connect_lazy(&grpc::local(), move || {
         let (near, far) = tokio::io::duplex(BUFFER_BYTES);
-        let connections =
-            tokio_stream::StreamExt::chain(tokio_stream::once(io::Result::Ok(far)), tokio_stream::pending());
-        tokio::spawn(Server::builder().serve_with_incoming(NodeServer::new(driver.clone()), connections));
-        async { io::Result::Ok(TokioIo::new(near)) }
+        let clients = tokio_stream::StreamExt::chain(tokio_stream::once(Ok(far)), tokio_stream::pending());
+        tokio::spawn(grpc::serve(Server::builder().add_service(NodeServer::new(driver.clone())), Box::pin(clients)));
+        async { Ok(near) }
     });
-    let channel = Endpoint::from_static("http://localhost").connect_with_connector_lazy(connect);
     CsiDriverClient::built_in(ISCSI_DRIVER, channel, &[NodeRpcType::StageUnstageVolume, NodeRpcType::GetVolumeStats])
 }
 

@@ -22,6 +22,7 @@ use std::{
     time::Duration,
 };
 
+use copepod_transport::grpc;
 use serde::{Deserialize, Serialize};
 use tokio::{net::UnixListener, sync::Notify};
 use tokio_stream::{StreamExt, wrappers::UnixListenerStream};
@@ -316,7 +317,7 @@ async fn serve_socket(directory: &Path, server: impl Fn() -> Router, consequence
             Ok(listener) => {
                 let _socket = SocketFile(socket);
                 let clients = UnixListenerStream::new(listener).map(|client| client.map(authority::replaced));
-                match server().serve_with_incoming(clients).await {
+                match grpc::serve(server(), Box::pin(clients)).await {
                     Ok(()) => return,
                     Err(error) => error.to_string(),
                 }

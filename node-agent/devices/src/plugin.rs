@@ -2,12 +2,9 @@
 
 use std::{collections::BTreeSet, path::Path, time::Duration};
 
-use hyper_util::rt::TokioIo;
+use copepod_transport::grpc;
 use tokio::net::UnixStream;
-use tonic::{
-    Response, Status, Streaming,
-    transport::{Channel, Endpoint},
-};
+use tonic::{Response, Status, Streaming, transport::Channel};
 
 use crate::{
     DeviceRunOptions, PluginDeviceNode, PluginMount,
@@ -30,13 +27,8 @@ pub struct PluginConnection {
 impl PluginConnection {
     pub async fn connect(socket: &Path) -> Result<PluginConnection, String> {
         let path = socket.to_owned();
-        let connect = tower::service_fn(move |_| {
-            let path = path.clone();
-            async move { UnixStream::connect(path).await.map(TokioIo::new) }
-        });
         let failed = |error: String| format!("{}: {error}", socket.display());
-        // The address is never used, but HTTP needs one.
-        let channel = Endpoint::from_static("http://localhost").connect_with_connector(connect).await;
+        let channel = grpc::connect(grpc::local(), move || UnixStream::connect(path.clone())).await;
         let mut client = DevicePluginClient::new(channel.map_err(|error| failed(error.to_string()))?);
         let options = answered(client.get_device_plugin_options(Empty {})).await.map_err(failed)?;
         Ok(PluginConnection { client, options })

@@ -1,12 +1,8 @@
 //! Tests with a plugin of their own, and an agent that restarts around it.
 
-use hyper_util::rt::TokioIo;
 use tokio::{net::UnixStream, sync::watch, task::JoinHandle};
 use tokio_stream::{StreamExt, wrappers::WatchStream};
-use tonic::{
-    codegen::BoxStream,
-    transport::{Channel, Endpoint},
-};
+use tonic::{codegen::BoxStream, transport::Channel};
 
 use super::*;
 use crate::pod_resources::proto::{
@@ -127,11 +123,7 @@ async fn connect(directory: &Path) -> Channel {
     while UnixStream::connect(&socket).await.is_err() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    let connect = tower::service_fn(move |_| {
-        let socket = socket.clone();
-        async move { UnixStream::connect(socket).await.map(TokioIo::new) }
-    });
-    Endpoint::from_static("http://localhost").connect_with_connector(connect).await.unwrap()
+    grpc::connect(grpc::local(), move || UnixStream::connect(socket.clone())).await.unwrap()
 }
 
 struct Files(PathBuf);

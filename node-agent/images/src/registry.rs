@@ -20,11 +20,11 @@ use std::{
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use copepod_api::{error_chain, percent_encoding::encode};
+use copepod_transport::pool::{PooledClient, TcpConnector};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Empty};
 use hyper::body::Incoming;
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::{client::legacy::Client, rt::TokioExecutor};
+use hyper_rustls::HttpsConnectorBuilder;
 use serde::Deserialize;
 use tokio::time::timeout;
 
@@ -88,7 +88,7 @@ pub(crate) struct RegistryClient<'a> {
     endpoint: &'a RegistryEndpoint,
     reference: &'a Reference,
     login: Option<&'a RegistryAuthConfig>,
-    client: Client<HttpsConnector<ProxyConnector>, Empty<Bytes>>,
+    client: PooledClient,
     /// Learned from the first `401`, and then sent with every request.
     authorization: Mutex<Option<HeaderValue>>,
 }
@@ -103,8 +103,8 @@ impl<'a> RegistryClient<'a> {
             .with_tls_config(tls::client_config(&endpoint.trust)?)
             .https_or_http()
             .enable_http1()
-            .wrap_connector(ProxyConnector::new(endpoint.connect_timeout));
-        let client = Client::builder(TokioExecutor::new()).build(connector);
+            .wrap_connector(TcpConnector::new(ProxyConnector::new(endpoint.connect_timeout)));
+        let client = PooledClient::new(connector);
         Ok(RegistryClient { endpoint, reference, login, client, authorization: Mutex::new(None) })
     }
 

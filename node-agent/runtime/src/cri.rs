@@ -32,14 +32,11 @@ use std::{
 };
 
 use copepod_api::{Timestamp, with_causes};
+use copepod_transport::grpc;
 use futures::future::{try_join, try_join_all};
-use hyper_util::rt::TokioIo;
 use proto::{image_service_client::ImageServiceClient, runtime_service_client::RuntimeServiceClient};
 use tokio::net::UnixStream;
-use tonic::{
-    Code, Request, Response, Status,
-    transport::{Channel, Endpoint},
-};
+use tonic::{Code, Request, Response, Status, transport::Channel};
 
 pub use self::images::{CriAuthConfig, CriImage, ImageConfig};
 use self::{
@@ -602,12 +599,7 @@ pub async fn run_log_rotation(cri: std::sync::Weak<CriClient>) {
 /// Connects on first use, and again whenever the connection was lost.
 fn channel(socket: &Path) -> Channel {
     let socket = socket.to_owned();
-    let connect = tower::service_fn(move |_| {
-        let socket = socket.clone();
-        async move { UnixStream::connect(socket).await.map(TokioIo::new) }
-    });
-    // The address is never used, but HTTP needs one.
-    Endpoint::from_static("http://localhost").connect_with_connector_lazy(connect)
+    grpc::connect_lazy(&grpc::local(), move || UnixStream::connect(socket.clone()))
 }
 
 async fn driver(runtime: &mut RuntimeServiceClient<Channel>) -> Result<CgroupDriver, RuntimeError> {

@@ -19,7 +19,7 @@ use copepod_proto::{
     LEADER,
     nodes::{JoinReply, JoinRequest, RenewRequest, nodes_client::NodesClient},
 };
-use hyper_util::rt::TokioIo;
+use copepod_transport::grpc;
 use rustls::{ClientConfig, pki_types::ServerName};
 use serde::{Deserialize, Serialize};
 use tokio::net::{TcpSocket, TcpStream};
@@ -224,11 +224,11 @@ impl ServerDialer for NodeIdentity {
 
 async fn connect(server: &str, from: Option<IpAddr>, tls: Arc<ClientConfig>) -> Result<Channel, String> {
     let address = server.to_owned();
-    let connect = tower::service_fn(move |_: tonic::codegen::http::Uri| {
+    let dial = move || {
         let (tls, address) = (tls.clone(), address.clone());
-        async move { connect_tls(&address, from, tls, b"h2").await.map(TokioIo::new) }
-    });
-    endpoint(server)?.connect_with_connector(connect).await.map_err(|error| error_chain(&error))
+        async move { connect_tls(&address, from, tls, b"h2").await }
+    };
+    grpc::connect(endpoint(server)?, dial).await.map_err(|error| error_chain(&error))
 }
 
 /// A TLS connection with this ALPN protocol. The server has proved its identity.

@@ -9,12 +9,13 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use copepod_api::{Status, percent_encoding::encode};
 use copepod_identity::SERVER_NAME;
+use copepod_transport::http1;
 use http::{
     HeaderName, Method, Request, Response, StatusCode,
     header::{CONNECTION, HOST, UPGRADE},
 };
 use http_body_util::{BodyExt, Empty};
-use hyper::{body::Incoming, client::conn::http1, upgrade::OnUpgrade};
+use hyper::{body::Incoming, upgrade::OnUpgrade};
 use hyper_util::rt::TokioIo;
 
 use super::{KubeletResponseBody, request::KubeletRequest, typed};
@@ -126,9 +127,9 @@ async fn send(agent: &NodeAgent, request: Request<Empty<Bytes>>) -> Result<Respo
                 continue;
             }
         };
-        let shaken = http1::handshake(TokioIo::new(line)).await;
+        let shaken = http1::handshake(line).await;
         let (mut sender, connection) = shaken.map_err(|error| failed(error.to_string()))?;
-        tokio::spawn(connection.with_upgrades());
+        tokio::spawn(connection);
         return sender.send_request(request).await.map_err(|error| failed(error.to_string()));
     }
     Err(failed(last))

@@ -5,7 +5,6 @@
 
 use std::{
     collections::BTreeMap,
-    convert::Infallible,
     io::ErrorKind,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     sync::{
@@ -16,9 +15,8 @@ use std::{
 };
 
 use copepod_api::{Status, Timestamp, User};
-use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header::CONNECTION};
-use hyper::{body::Incoming, server::conn::http1, service::service_fn};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use copepod_transport::http1;
+use http::{HeaderMap, HeaderValue, Response, StatusCode, header::CONNECTION};
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -196,23 +194,19 @@ async fn serve_client(stream: TcpStream, agent: &Arc<NodeAgent>, serving: &Servi
     });
     let (shown, is_known) = (Arc::new(shown), Arc::new(AtomicBool::new(false)));
     let (host, knows) = (agent.clone(), is_known.clone());
-    let service = service_fn(move |request: Request<Incoming>| {
+    let mut connection = http1::serve(settings(), stream, move |request| {
         let (agent, shown, is_known) = (host.clone(), shown.clone(), knows.clone());
         async move {
             let (kubelet_request, headers) = (KubeletRequest::of(&request), request.headers().clone());
-            let response = match authorize(&agent, kubelet_request, &headers, (*shown).as_ref()).await {
+            match authorize(&agent, kubelet_request, &headers, (*shown).as_ref()).await {
                 Ok(()) => {
                     is_known.store(true, Ordering::Relaxed);
                     answer(&agent, request).await
                 }
                 Err(refusal) => rejected(&refusal),
-            };
-            Ok::<_, Infallible>(response)
+            }
         }
     });
-    let mut builder = http1::Builder::new();
-    builder.timer(TokioTimer::new()).header_read_timeout(HEAD_MAX).max_buf_size(HEAD_BYTES_MAX);
-    let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service).with_upgrades());
     tokio::select! {
         ended = connection.as_mut() => return ended.map_err(|error| error.to_string()),
         () = tokio::time::sleep_until(stranger_until) => (),
@@ -221,6 +215,12 @@ async fn serve_client(stream: TcpStream, agent: &Arc<NodeAgent>, serving: &Servi
         return Err("it has not shown that it may ask".to_owned());
     }
     connection.await.map_err(|error| error.to_string())
+}
+
+fn settings() -> http1::Builder {
+    let mut settings = http1::Builder::new();
+    settings.header_read_timeout(HEAD_MAX).max_buf_size(HEAD_BYTES_MAX);
+    settings
 }
 
 /// Authorizes a request, by a client certificate of the cluster or by a token.
@@ -259,21 +259,16 @@ async fn serve_healthz(listener: &TcpListener) {
     loop {
         let (stream, guest) = guests.next(listener).await;
         tokio::spawn(async move {
-            let service = service_fn(|request: Request<Incoming>| async move {
+            let mut settings = settings();
+            settings.keep_alive(false);
+            let served = http1::serve(settings, stream, |request| async move {
                 let mut response = text("ok");
                 if request.uri().path() != "/healthz" {
                     response = text("404 page not found\n");
                     *response.status_mut() = StatusCode::NOT_FOUND;
                 }
-                Ok::<_, Infallible>(response)
+                response
             });
-            let mut builder = http1::Builder::new();
-            builder
-                .timer(TokioTimer::new())
-                .header_read_timeout(HEAD_MAX)
-                .max_buf_size(HEAD_BYTES_MAX)
-                .keep_alive(false);
-            let served = builder.serve_connection(TokioIo::new(stream), service);
             let _ = tokio::time::timeout(STRANGER_MAX, served).await;
             drop(guest);
         });

@@ -1,6 +1,6 @@
 //! Passes the console's requests on to the API server, with the credentials of the kubeconfig.
 
-use bytes::Bytes;
+use copepod_transport::pool::{self, PooledClient};
 use futures::{SinkExt, StreamExt};
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri,
@@ -11,11 +11,8 @@ use http::{
 };
 use http_body_util::{BodyExt, Either, Empty, Full};
 use hyper::{body::Incoming, upgrade::OnUpgrade};
-use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::{
-    client::legacy::{Client as HttpClient, connect::HttpConnector},
-    rt::{TokioExecutor, TokioIo},
-};
+use hyper_rustls::{FixedServerNameResolver, HttpsConnectorBuilder};
+use hyper_util::rt::TokioIo;
 use tokio_tungstenite::{
     WebSocketStream,
     tungstenite::{Message, handshake::derive_accept_key, protocol::Role},
@@ -38,15 +35,13 @@ const FORWARDED_HEADERS: [HeaderName; 4] = [ACCEPT, ACCEPT_ENCODING, CONTENT_TYP
 const UPGRADE_HEADERS: [HeaderName; 5] =
     [CONNECTION, UPGRADE, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION, SEC_WEBSOCKET_PROTOCOL];
 
-type HttpsClient<B> = HttpClient<HttpsConnector<HttpConnector>, B>;
-
 pub struct ApiForwarder {
     address: String,
     authorization: Option<HeaderValue>,
     /// All requests share one connection, if the server speaks HTTP/2.
-    requests: HttpsClient<Either<Incoming, Empty<Bytes>>>,
+    requests: PooledClient,
     /// HTTP/2 has no upgrades.
-    upgrades: HttpsClient<Empty<Bytes>>,
+    upgrades: PooledClient,
 }
 
 impl ApiForwarder {
@@ -60,16 +55,11 @@ impl ApiForwarder {
             let builder = HttpsConnectorBuilder::new().with_tls_config(tls).https_only();
             Ok(builder.with_server_name_resolver(FixedServerNameResolver::new(name)))
         };
-        let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false);
-        // Else a request behind another one waits 40 ms for the server's acknowledgement.
-        tcp.set_nodelay(true);
         Ok(ApiForwarder {
             address: client.address().to_owned(),
             authorization: authorization.transpose()?,
-            requests: HttpClient::builder(TokioExecutor::new())
-                .build(connector()?.enable_http1().enable_http2().wrap_connector(tcp.clone())),
-            upgrades: HttpClient::builder(TokioExecutor::new()).build(connector()?.enable_http1().wrap_connector(tcp)),
+            requests: PooledClient::new(connector()?.enable_http1().enable_http2().wrap_connector(pool::direct(None))),
+            upgrades: PooledClient::new(connector()?.enable_http1().wrap_connector(pool::direct(None))),
         })
     }
 
@@ -82,7 +72,7 @@ impl ApiForwarder {
         }
         let path = request.uri().path_and_query().map_or("/", |path| path.as_str()).to_owned();
         let (parts, body) = request.into_parts();
-        let passed_on = self.request(parts.method, &path, (&parts.headers, &FORWARDED_HEADERS), Either::Left(body));
+        let passed_on = self.request(parts.method, &path, (&parts.headers, &FORWARDED_HEADERS), body);
         match self.requests.request(passed_on).await {
             Ok(mut response) => {
                 // These are about the connection to the server.
@@ -113,7 +103,7 @@ impl ApiForwarder {
         request
     }
 
-    fn unreachable(&self, error: &hyper_util::client::legacy::Error) -> ConsoleResponse {
+    fn unreachable(&self, error: &pool::Error) -> ConsoleResponse {
         let cause = std::error::Error::source(error).map(|cause| format!(": {cause}")).unwrap_or_default();
         refusal(StatusCode::BAD_GATEWAY, &format!("the server {} cannot be reached{cause}", self.address))
     }
@@ -142,8 +132,7 @@ impl ApiForwarder {
         let (Some(path), Some(Ok(key))) = (path, key.map(HeaderValue::try_from)) else {
             return refusal(StatusCode::BAD_REQUEST, "a WebSocket for a path is needed here");
         };
-        let mut passed_on =
-            self.request(Method::GET, &path, (request.headers(), &[USER_AGENT]), Either::Right(Empty::new()));
+        let mut passed_on = self.request(Method::GET, &path, (request.headers(), &[USER_AGENT]), Empty::new());
         let accept = accept.and_then(|accept| HeaderValue::try_from(accept).ok());
         passed_on.headers_mut().extend(accept.map(|accept| (ACCEPT, accept)));
         let response = self.requests.request(passed_on).await;

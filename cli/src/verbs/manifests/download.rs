@@ -1,25 +1,17 @@
 //! Downloads manifests, for `copepod apply -f https://…`.
 
-use std::{error::Error, time::Duration};
+use std::time::Duration;
 
-use bytes::Bytes;
 use copepod_api::error_chain;
-use http::{HeaderName, Response, Uri, header};
+use copepod_transport::pool::{self, PooledClient, TcpConnector};
+use http::{HeaderName, Request, Response, Uri, header};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::body::Incoming;
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::{
-    client::{
-        legacy::{
-            Client,
-            connect::{Connect, HttpConnector, proxy::Tunnel},
-        },
-        proxy::matcher::Matcher,
-    },
-    rt::TokioExecutor,
-};
+use hyper_rustls::HttpsConnectorBuilder;
+use hyper_util::client::{legacy::connect::proxy::Tunnel, proxy::matcher::Matcher};
 use rustls::{ClientConfig, RootCertStore, crypto::ring};
 use tokio::time::timeout;
+use tower::{BoxError, ServiceExt};
 
 use crate::error::{CliError, CliResult, ErrorContext};
 
@@ -81,34 +73,29 @@ fn is_laid_open(from: &Uri, to: &Uri) -> bool {
     from.scheme_str() == Some("https") && to.scheme_str() != Some("https")
 }
 
-/// Sends the request. HTTPS goes through the proxy that the environment names, if there is one.
-async fn get(place: &Uri) -> Result<Response<Incoming>, BoxError> {
-    let mut direct = HttpConnector::new();
-    direct.enforce_http(false);
+/// HTTPS goes through the proxy that the environment names, if there is one.
+fn connector(place: &Uri) -> TcpConnector {
     let proxy = Matcher::from_env().intercept(place).filter(|_| place.scheme_str() == Some("https"));
-    let Some(proxy) = proxy else { return get_by(direct, place).await };
-    let tunnel = Tunnel::new(proxy.uri().clone(), direct);
-    match proxy.basic_auth() {
-        Some(login) => get_by(tunnel.with_auth(login.clone()), place).await,
-        None => get_by(tunnel, place).await,
+    let Some(proxy) = proxy else { return pool::direct(None) };
+    let mut tunnel = Tunnel::new(proxy.uri().clone(), pool::direct(None));
+    if let Some(login) = proxy.basic_auth() {
+        tunnel = tunnel.with_auth(login.clone());
     }
+    TcpConnector::new(tunnel.map_err(BoxError::from))
 }
 
-async fn get_by<C>(connector: C, place: &Uri) -> Result<Response<Incoming>, BoxError>
-where
-    HttpsConnector<C>: Connect + Clone + Send + Sync + 'static,
-{
+async fn get(place: &Uri) -> Result<Response<Incoming>, BoxError> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     let tls = ClientConfig::builder_with_provider(ring::default_provider().into());
     let tls = tls.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth();
-    let connector =
-        HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1().wrap_connector(connector);
-    let client: Client<_, Empty<Bytes>> = Client::builder(TokioExecutor::new()).build(connector);
-    Ok(client.get(place.clone()).await?)
+    let connector = HttpsConnectorBuilder::new()
+        .with_tls_config(tls)
+        .https_or_http()
+        .enable_http1()
+        .wrap_connector(connector(place));
+    Ok(PooledClient::new(connector).request(Request::get(place).body(Empty::new())?).await?)
 }
-
-type BoxError = Box<dyn Error + Send + Sync>;
 
 #[cfg(test)]
 mod tests {

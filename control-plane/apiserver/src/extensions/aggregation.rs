@@ -16,8 +16,8 @@ use axum::{body::Body, extract::Request, response::Response};
 use copepod_api::{Key, Status, StatusResult, Timestamp, User, resource::SECRETS};
 use copepod_identity::FrontProxyAuthority;
 use copepod_store::View;
+use copepod_transport::http1;
 use http::StatusCode;
-use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use serde_json::Value;
 use tokio_rustls::client::TlsStream;
@@ -67,11 +67,10 @@ pub async fn answer(
     let view = read::view(&*front.store, None).await?;
     let failed = |why: String| Status::unavailable(format!("error trying to reach service: {why}"));
     let connection = connect(&view, &*front.tunnels, remote);
-    let connection = TokioIo::new(connection.await.map_err(failed)?);
-    let handshake = hyper::client::conn::http1::handshake(connection).await;
+    let handshake = http1::handshake(connection.await.map_err(failed)?).await;
     let (mut sender, connection) = handshake.map_err(|error| failed(error.to_string()))?;
     tokio::spawn(async move {
-        let _ = connection.with_upgrades().await;
+        let _ = connection.await;
         drop(place);
     });
     let path = request.uri().path().to_owned();

@@ -13,12 +13,12 @@ use bytes::Bytes;
 use copepod_api::{Status, resource::SERVICES};
 use copepod_identity::{InsecureVerifier, IssuedCertificate, TrustedCertificates};
 use copepod_store::View;
+use copepod_transport::http1;
 use http::{
     StatusCode, Uri,
     header::{ACCEPT, CONTENT_TYPE, HOST},
 };
 use http_body_util::{BodyExt, Full, Limited};
-use hyper_util::rt::TokioIo;
 use rustls::{
     ClientConfig, RootCertStore,
     client::danger::ServerCertVerifier,
@@ -165,7 +165,7 @@ impl HttpsAddress {
         body: &Value,
     ) -> Result<Value, String> {
         let stream = self.connect(view, tunnels, trust).await?;
-        let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
+        let handshake = http1::handshake(stream).await;
         let (mut sender, connection) = handshake.map_err(|error| error.to_string())?;
         // The connection ends with this exchange, also when the caller stops waiting for the answer.
         let connection = AbortOnDrop(tokio::spawn(async move { drop(connection.await) }));

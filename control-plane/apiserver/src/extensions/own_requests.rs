@@ -5,9 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use copepod_api::{Key, Object, Status};
 use copepod_store::View;
+use copepod_transport::http1;
 use http::{Request, StatusCode, header::HOST};
 use http_body_util::{BodyExt, Empty, Limited};
-use hyper_util::rt::TokioIo;
 use serde_json::Value;
 
 use super::{
@@ -84,7 +84,7 @@ pub(crate) async fn exchange(
     request: Request<Empty<Bytes>>,
 ) -> Result<Bytes, String> {
     let exchange = async {
-        let handshake = hyper::client::conn::http1::handshake(TokioIo::new(connection.await?)).await;
+        let handshake = http1::handshake(connection.await?).await;
         let (mut sender, connection) = handshake.map_err(|error| error.to_string())?;
         let _connection = AbortOnDrop(tokio::spawn(async move { drop(connection.await) }));
         let response = sender.send_request(request).await.map_err(|error| error.to_string())?;

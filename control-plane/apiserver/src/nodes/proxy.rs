@@ -12,6 +12,7 @@ use std::{io::Read, sync::Arc};
 use axum::{body::Body, extract::Request, response::Response};
 use bytes::Bytes;
 use copepod_api::{Status, StatusResult, User};
+use copepod_transport::http1;
 use flate2::read::GzDecoder;
 use futures::StreamExt;
 use http::{
@@ -22,7 +23,6 @@ use http::{
     },
 };
 use http_body_util::BodyExt;
-use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
 use target::ProxyTarget;
 use tokio_rustls::TlsConnector;
@@ -92,11 +92,9 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: &User, info: &R
     let failed = |why: &str| Status::unavailable(format!("error trying to reach {:?}: {why}", info.name));
     let link = front.tunnels.forward(target.query.clone()).await.map_err(|status| failed(status.message()))?;
     let connection = connection(link, &target).await.map_err(|why| failed(&why))?;
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(connection))
-        .await
-        .map_err(|error| failed(&error.to_string()))?;
+    let (mut sender, connection) = http1::handshake(connection).await.map_err(|error| failed(&error.to_string()))?;
     tokio::spawn(async move {
-        let _ = connection.with_upgrades().await;
+        let _ = connection.await;
         drop(place);
     });
     let (passed_on, client) = forwarded_request(request, &prefix, &rest, &target.host)?;

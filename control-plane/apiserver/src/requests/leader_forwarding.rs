@@ -18,6 +18,7 @@ use bytes::Bytes;
 use copepod_api::{Status, StatusResult, User};
 use copepod_identity::SERVER_NAME;
 use copepod_store::{ClusterStore, LeaderLocation};
+use copepod_transport::http1;
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri, Version,
     header::{ACCEPT, CONTENT_TYPE, UPGRADE, USER_AGENT},
@@ -293,9 +294,8 @@ impl Forwarder {
         let lost = |error: &dyn std::fmt::Display| Status::unavailable(format!("the leader was lost: {error}"));
         let address: Uri = format!("https://{leader}").parse().map_err(Status::internal)?;
         let Ok(stream) = tower::Service::call(&mut self.dial.clone(), address).await else { return Ok(None) };
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(stream).await.map_err(|error| lost(&error))?;
-        tokio::spawn(connection.with_upgrades());
+        let (mut sender, connection) = http1::handshake(stream.into_inner()).await.map_err(|error| lost(&error))?;
+        tokio::spawn(connection);
         let body = std::mem::take(request.body_mut());
         let had_body = !body.is_end_stream();
         let mut passed_on =

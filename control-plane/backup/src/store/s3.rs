@@ -5,13 +5,10 @@ use std::{io, ops::Range, time::Duration};
 use bytes::Bytes;
 use copepod_api::{Timestamp, percent_encoding::encode};
 use copepod_archive::{about, malformed};
+use copepod_transport::pool::{self, PooledClient};
 use http::{Request, StatusCode, Uri};
 use http_body_util::{BodyExt, Full, Limited};
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::{
-    client::legacy::{Client, connect::HttpConnector},
-    rt::TokioExecutor,
-};
+use hyper_rustls::HttpsConnectorBuilder;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
@@ -44,7 +41,7 @@ pub struct S3Store {
     bucket: String,
     /// Empty, or ends with a slash.
     prefix: String,
-    client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
+    client: PooledClient,
     runtime: Handle,
 }
 
@@ -82,13 +79,10 @@ impl S3Store {
         let mut parts = location.split('/').filter(|part| !part.is_empty());
         let bucket = parts.next().ok_or_else(|| malformed("no bucket is named: write s3://BUCKET/PREFIX"))?.to_owned();
         let prefix = parts.map(|part| format!("{part}/")).collect();
-        let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false);
-        tcp.set_nodelay(true);
-        tcp.set_connect_timeout(Some(CONNECT_MAX));
+        let tcp = pool::direct(Some(CONNECT_MAX));
         let connector =
             HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1().wrap_connector(tcp);
-        let client = Client::builder(TokioExecutor::new()).build(connector);
+        let client = PooledClient::new(connector);
         Ok(S3Store { settings, host, bucket, prefix, client, runtime })
     }
 

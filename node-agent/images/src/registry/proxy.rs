@@ -11,12 +11,10 @@ use std::{
     time::Duration,
 };
 
+use copepod_transport::pool::{self, TcpConnector};
 use http::Uri;
 use hyper_util::{
-    client::{
-        legacy::connect::{HttpConnector, proxy::Tunnel},
-        proxy::matcher::Matcher,
-    },
+    client::{legacy::connect::proxy::Tunnel, proxy::matcher::Matcher},
     rt::TokioIo,
 };
 use tokio::net::TcpStream;
@@ -33,16 +31,13 @@ type Connecting = Pin<Box<dyn Future<Output = Result<TokioIo<TcpStream>, Failure
 
 #[derive(Clone)]
 pub(crate) struct ProxyConnector {
-    direct: HttpConnector,
+    direct: TcpConnector,
     matcher: std::sync::Arc<Matcher>,
 }
 
 impl ProxyConnector {
     pub fn new(connect_timeout: Option<Duration>) -> ProxyConnector {
-        let mut direct = HttpConnector::new();
-        direct.enforce_http(false);
-        direct.set_connect_timeout(Some(connect_timeout.unwrap_or(CONNECT_MAX)));
-        direct.set_nodelay(true);
+        let direct = pool::direct(Some(connect_timeout.unwrap_or(CONNECT_MAX)));
         ProxyConnector { direct, matcher: Matcher::from_env().into() }
     }
 }
@@ -53,16 +48,13 @@ impl Service<Uri> for ProxyConnector {
     type Future = Connecting;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Failure>> {
-        self.direct.poll_ready(context).map_err(Into::into)
+        self.direct.poll_ready(context)
     }
 
     fn call(&mut self, target: Uri) -> Connecting {
         let direct = target.scheme_str() != Some("https") || target.host().is_none_or(is_loopback);
         let proxy = if direct { None } else { self.matcher.intercept(&target) };
-        let Some(proxy) = proxy else {
-            let connecting = self.direct.call(target);
-            return Box::pin(async move { Ok(connecting.await?) });
-        };
+        let Some(proxy) = proxy else { return self.direct.call(target) };
         let through = proxy.uri().clone();
         if through.scheme_str() != Some("http") {
             let failure = format!("the proxy {through} is of a kind that is not known here; only http://… is");

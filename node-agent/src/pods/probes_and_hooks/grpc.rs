@@ -2,14 +2,17 @@
 //! `service` in the request, and `status` in the response.
 
 use k8s_openapi::api::core::v1::GRPCAction;
+use tokio::net::TcpStream;
 
 /// Checks the health of a service at the pod's address.
 pub async fn health(grpc: &GRPCAction, host: &str) -> Result<(), String> {
     let port = u16::try_from(grpc.port).map_err(|_| format!("port {} is not a port", grpc.port))?;
     let shown = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
+    let address = format!("{shown}:{port}");
     let endpoint =
-        tonic::transport::Endpoint::from_shared(format!("http://{shown}:{port}")).map_err(|error| error.to_string())?;
-    let channel = endpoint.connect().await.map_err(|error| format!("dial tcp {host}:{port}: {error}"))?;
+        tonic::transport::Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
+    let channel = copepod_transport::grpc::connect(endpoint, move || dial(address.clone())).await;
+    let channel = channel.map_err(|error| format!("dial tcp {host}:{port}: {error}"))?;
     let mut client = tonic::client::Grpc::new(channel);
     client.ready().await.map_err(|error| error.to_string())?;
     let path = tonic::codegen::http::uri::PathAndQuery::from_static("/grpc.health.v1.Health/Check");
@@ -20,6 +23,12 @@ pub async fn health(grpc: &GRPCAction, host: &str) -> Result<(), String> {
         Ok(answer) => Err(format!("service unhealthy (responded with status {})", answer.get_ref())),
         Err(status) => Err(format!("{}: {}", status.code(), status.message())),
     }
+}
+
+async fn dial(address: String) -> std::io::Result<TcpStream> {
+    let stream = TcpStream::connect(address).await?;
+    stream.set_nodelay(true)?;
+    Ok(stream)
 }
 
 mod health_codec {

@@ -9,13 +9,10 @@ use std::{
 
 use bytes::Bytes;
 use copepod_identity::TrustedCertificates;
+use copepod_transport::pool::{self, PooledClient};
 use http::{Request, StatusCode, header::RETRY_AFTER};
 use http_body_util::Limited;
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::{
-    client::legacy::{Client, connect::HttpConnector},
-    rt::TokioExecutor,
-};
+use hyper_rustls::HttpsConnectorBuilder;
 use instant_acme::{BodyWrapper, BytesResponse, HttpClient};
 use tokio_rustls::rustls::{
     ClientConfig, RootCertStore,
@@ -31,15 +28,19 @@ const ANSWER_WAIT_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Clone)]
 pub struct AcmeHttpClient {
-    client: Client<HttpsConnector<HttpConnector>, BodyWrapper<Bytes>>,
+    client: PooledClient,
     rest: Arc<Mutex<Option<SystemTime>>>,
 }
 
 impl AcmeHttpClient {
     pub fn new(authorities: Option<&str>) -> Result<AcmeHttpClient, String> {
         let tls = tls_config(authorities)?;
-        let connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_only().enable_http1().build();
-        Ok(AcmeHttpClient { client: Client::builder(TokioExecutor::new()).build(connector), rest: Arc::default() })
+        let connector = HttpsConnectorBuilder::new()
+            .with_tls_config(tls)
+            .https_only()
+            .enable_http1()
+            .wrap_connector(pool::direct(None));
+        Ok(AcmeHttpClient { client: PooledClient::new(connector), rest: Arc::default() })
     }
 
     /// How many seconds the authority wants to be left alone.

@@ -3,17 +3,13 @@
 //! That is the protocol of lego's provider `httpreq`, for which there are bridges to many providers of DNS.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use bytes::Bytes;
+use copepod_transport::pool::{self, PooledClient};
 use http::{
     Request, Uri,
     header::{AUTHORIZATION, CONTENT_TYPE},
 };
 use http_body_util::Full;
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::{
-    client::legacy::{Client, connect::HttpConnector},
-    rt::TokioExecutor,
-};
+use hyper_rustls::HttpsConnectorBuilder;
 use serde_json::json;
 
 use super::{RecordChange, TxtRecord};
@@ -22,7 +18,7 @@ use crate::leader::certificates::acme::http_client::{tls_config, whole};
 pub struct DnsWebhook {
     url: String,
     authorization: Option<String>,
-    client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
+    client: PooledClient,
 }
 
 impl DnsWebhook {
@@ -37,7 +33,7 @@ impl DnsWebhook {
         Ok(DnsWebhook {
             url: url.trim_end_matches('/').to_owned(),
             authorization: login.map(|login| format!("Basic {}", BASE64_STANDARD.encode(login))),
-            client: Client::builder(TokioExecutor::new()).build(connector.build()),
+            client: PooledClient::new(connector.wrap_connector(pool::direct(None))),
         })
     }
 
