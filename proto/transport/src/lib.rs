@@ -4,7 +4,7 @@
 //! whole protocol in the program. So each generic function here only boxes its arguments, for one that is not generic.
 //! Those return boxed futures: the body of an `async fn` would be compiled by every crate that awaits it.
 //!
-//! The API server and the gateway, whose speed is that of their connections, have copies of their own.
+//! The API server's port, its forwarding to the leader, and the gateway have copies of their own, for speed.
 
 pub mod grpc;
 pub mod http1;
