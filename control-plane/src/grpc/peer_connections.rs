@@ -1,10 +1,9 @@
 //! Connections to the other servers: mutual TLS with this server's certificate, one per peer, made when first used.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use copepod_transport::grpc;
 use dashmap::DashMap;
-use tokio::net::TcpStream;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 
 /// Raft gives up on a peer long before this. It only ends a connection to a machine that is gone, so that a new one is
@@ -50,14 +49,6 @@ impl PeerConnections {
             endpoint
         });
         let address = address.to_owned();
-        grpc::connect_lazy(&endpoint, move || connect_tcp(address.clone()))
+        grpc::connect_lazy(&endpoint, move || grpc::dial_tcp(address.clone()))
     }
-}
-
-/// Connects in place of tonic's own connector, whose time limit ends before TLS begins. With that one, a server that
-/// hangs, or that has only just bound its port, holds the connection for as long as it likes.
-async fn connect_tcp(address: String) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect(address).await?;
-    stream.set_nodelay(true)?;
-    Ok(stream)
 }

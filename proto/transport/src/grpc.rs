@@ -5,7 +5,7 @@ use std::io;
 use futures::{FutureExt, TryFutureExt, future::BoxFuture, stream::BoxStream};
 use http::Uri;
 use hyper_util::rt::TokioIo;
-use tokio::io::DuplexStream;
+use tokio::{io::DuplexStream, net::TcpStream};
 use tonic::transport::{Channel, Endpoint, Error, server::Router};
 
 use crate::Stream;
@@ -13,6 +13,14 @@ use crate::Stream;
 /// The endpoint of a socket on this machine. The address is never used, but HTTP needs one.
 pub fn local() -> Endpoint {
     Endpoint::from_static("http://localhost")
+}
+
+/// Dials `HOST:PORT` in place of tonic's own connector, whose time limit ends before TLS begins. With that one, a server
+/// that hangs, or that has only just bound its port, holds the connection for as long as it likes.
+pub async fn dial_tcp(address: String) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect(address).await?;
+    stream.set_nodelay(true)?;
+    Ok(stream)
 }
 
 /// Connects with the first call. `dial` opens the stream, and another one whenever that has broken.

@@ -1,8 +1,8 @@
 //! The client of gRPC's health checking protocol. Its two messages have one field each, so they are encoded by hand:
 //! `service` in the request, and `status` in the response.
 
+use copepod_transport::grpc::{connect, dial_tcp};
 use k8s_openapi::api::core::v1::GRPCAction;
-use tokio::net::TcpStream;
 
 /// Checks the health of a service at the pod's address.
 pub async fn health(grpc: &GRPCAction, host: &str) -> Result<(), String> {
@@ -11,7 +11,7 @@ pub async fn health(grpc: &GRPCAction, host: &str) -> Result<(), String> {
     let address = format!("{shown}:{port}");
     let endpoint =
         tonic::transport::Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
-    let channel = copepod_transport::grpc::connect(endpoint, move || dial(address.clone())).await;
+    let channel = connect(endpoint, move || dial_tcp(address.clone())).await;
     let channel = channel.map_err(|error| format!("dial tcp {host}:{port}: {error}"))?;
     let mut client = tonic::client::Grpc::new(channel);
     client.ready().await.map_err(|error| error.to_string())?;
@@ -23,12 +23,6 @@ pub async fn health(grpc: &GRPCAction, host: &str) -> Result<(), String> {
         Ok(answer) => Err(format!("service unhealthy (responded with status {})", answer.get_ref())),
         Err(status) => Err(format!("{}: {}", status.code(), status.message())),
     }
-}
-
-async fn dial(address: String) -> std::io::Result<TcpStream> {
-    let stream = TcpStream::connect(address).await?;
-    stream.set_nodelay(true)?;
-    Ok(stream)
 }
 
 mod health_codec {
