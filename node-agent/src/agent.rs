@@ -514,7 +514,11 @@ impl NodeAgent {
             if version != applied {
                 let cluster = self.machine.cluster().clone();
                 match self.machine.backends.network.apply(&cluster).await {
-                    Ok(()) => applied = version,
+                    Ok(()) => {
+                        applied = version;
+                        let warnings = self.machine.backends.network.warnings().await;
+                        warnings.into_iter().for_each(|warning| self.machine.events.warn(warning));
+                    }
                     Err(error) => {
                         tracing::warn!(%error, revision, "the data path could not be brought up to date");
                         tokio::time::sleep(APPLY_AGAIN).await;

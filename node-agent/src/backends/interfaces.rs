@@ -12,7 +12,7 @@ use std::{
 use copepod_api::Timestamp;
 pub use copepod_images::{ImageFsSpace, ImageGcPolicy, ImageGcResult, ImageSummary, PullProgress};
 pub use copepod_network::{NetworkCondition, Subnet};
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::{Metadata, api::core::v1::Pod, apimachinery::pkg::apis::meta::v1::ObjectMeta};
 
 pub use copepod_runtime::{
     AppArmor, AttachedProcess, BoxedReader, BoxedWriter, Capabilities, Cgroup, ContainerSpec, ContainerState,
@@ -39,6 +39,34 @@ impl<T: Into<String>> From<T> for BackendError {
     fn from(text: T) -> BackendError {
         BackendError(text.into())
     }
+}
+
+/// The object that an event is about.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct InvolvedObjectRef {
+    pub api_version: String,
+    pub kind: String,
+    /// Empty for a cluster-scoped object.
+    pub namespace: String,
+    pub name: String,
+    /// `kubectl describe` finds events by it.
+    pub uid: String,
+}
+
+impl InvolvedObjectRef {
+    pub fn of<T: Metadata<Ty = ObjectMeta>>(object: &T) -> InvolvedObjectRef {
+        let ObjectMeta { namespace, name, uid, .. } = object.metadata();
+        let [namespace, name, uid] = [namespace, name, uid].map(|text| text.clone().unwrap_or_default());
+        InvolvedObjectRef { api_version: T::API_VERSION.into(), kind: T::KIND.into(), namespace, name, uid }
+    }
+}
+
+/// A Warning event. Repetitions are counted in one Event object, and sent with exponential backoff.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ObjectWarning {
+    pub object: InvolvedObjectRef,
+    pub reason: &'static str,
+    pub message: String,
 }
 
 /// How the pod of a sandbox is connected to the network.
@@ -139,6 +167,10 @@ pub trait NetworkBackend: Send + Sync + 'static {
     /// Configures the data path. When this returns, every new connection on this node follows `cluster`: the agent then
     /// acknowledges the revision, and pods elsewhere stop because of that. After an error, the agent calls it again.
     async fn apply(&self, cluster: &ClusterNetworkState) -> Result<(), BackendError>;
+    /// What is left out of the data path at present, and why. The agent records these after every `apply`.
+    async fn warnings(&self) -> Vec<ObjectWarning> {
+        Vec::new()
+    }
     fn resolv_conf(&self, pod: &Pod) -> String;
     /// Watches and repairs the network. The agent runs this for as long as it lives, and cancels it by dropping the
     /// future.

@@ -1,4 +1,4 @@
-//! Events about pods and the node, for people.
+//! Events about pods, the node and other objects, for people.
 //!
 //! A repeated event is one object with a count. It is sent at once the first time, and then less and less often. If an
 //! event is repeated with messages that always differ, such as failed probes that contain the time, one event stands
@@ -17,7 +17,7 @@ use copepod_api::{
 use serde_json::json;
 use tokio::sync::Notify;
 
-use crate::backends::interfaces::PodRef;
+use crate::backends::interfaces::{InvolvedObjectRef, ObjectWarning, PodRef};
 
 /// The most events to remember. Beyond this the newest are dropped: events help people, and nothing depends on them.
 const KEPT_MAX: usize = 512;
@@ -32,6 +32,12 @@ const AGAIN_MAX: SignedDuration = SignedDuration::from_mins(5);
 /// How many events with the same object and reason may differ in their message, before one stands for all others.
 const WORDINGS_MAX: usize = 10;
 
+/// Longer messages are truncated. They may quote a user's object, and an event must fit into a message to the server.
+const MESSAGE_BYTES_MAX: usize = 16 << 10;
+
+/// The length limit of an event's name, without the dot and the 16 hexadecimal digits at its end.
+const NAME_BYTES_MAX: usize = 253 - 17;
+
 pub struct EventRecorder {
     node: String,
     kept: Mutex<Vec<Event>>,
@@ -44,7 +50,11 @@ enum InvolvedObject {
     /// The node itself.
     Node,
     /// A pod, or a part of its spec such as `spec.containers{web}`.
-    Pod { pod: PodRef, part: Option<String> },
+    Pod {
+        pod: PodRef,
+        part: Option<String>,
+    },
+    Other(InvolvedObjectRef),
 }
 
 /// Identifies an event, to recognize repetitions.
@@ -98,7 +108,15 @@ impl EventRecorder {
         self.put(EventKey { about: InvolvedObject::Node, kind, reason: reason.to_owned() }, message);
     }
 
-    fn put(&self, happening: EventKey, message: String) {
+    /// Records a Warning event on any object.
+    pub fn warn(&self, ObjectWarning { object, reason, message }: ObjectWarning) {
+        tracing::debug!(?object, reason, message, "event");
+        let about = InvolvedObject::Other(object);
+        self.put(EventKey { about, kind: "Warning", reason: reason.to_owned() }, message);
+    }
+
+    fn put(&self, happening: EventKey, mut message: String) {
+        message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
         add(&mut self.kept(), happening, message, Timestamp::now());
         self.came.notify_one();
     }
@@ -144,7 +162,14 @@ impl EventRecorder {
                 });
                 (name.as_str(), namespace.as_str(), about)
             }
+            InvolvedObject::Other(InvolvedObjectRef { api_version, kind, namespace, name, uid }) => {
+                let about = json!({
+                    "apiVersion": api_version, "kind": kind, "name": name, "namespace": namespace, "uid": uid,
+                });
+                (name.as_str(), if namespace.is_empty() { "default" } else { namespace }, about)
+            }
         };
+        let name = name[..name.floor_char_boundary(NAME_BYTES_MAX)].trim_end_matches(['.', '-']);
         let event = json!({
             "apiVersion": "v1", "kind": "Event", "type": kind, "reason": reason, "message": message, "count": count,
             // The name stays the same for all repetitions, so the object is updated.

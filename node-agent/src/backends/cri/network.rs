@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::Pod;
 
 use crate::backends::{
     embedded::network::EmbeddedNetworkBackend,
-    interfaces::{BackendError, ClusterNetworkState, NetworkBackend, PodNetworkRequest, PodRef},
+    interfaces::{BackendError, ClusterNetworkState, NetworkBackend, ObjectWarning, PodNetworkRequest, PodRef},
 };
 
 pub struct CriNetworkBackend(pub EmbeddedNetworkBackend);
@@ -27,6 +27,10 @@ impl NetworkBackend for CriNetworkBackend {
 
     async fn apply(&self, cluster: &ClusterNetworkState) -> Result<(), BackendError> {
         self.0.apply(cluster).await
+    }
+
+    async fn warnings(&self) -> Vec<ObjectWarning> {
+        self.0.warnings().await
     }
 
     fn resolv_conf(&self, pod: &Pod) -> String {
