@@ -86,10 +86,10 @@ impl SavedVolume {
         format!("{}/{}", self.namespace, self.name)
     }
 
-    /// What the backup lacks of it.
+    /// Why this is no good copy of the claim: it was not saved, lacks files, or is not consistent.
     pub fn problem(&self) -> Option<String> {
-        let lacks = self.totals.losses.first().map(|first| format!("{} lacks files: {first}", self.label()));
-        self.failure.as_ref().map(|why| format!("{} was not saved: {why}", self.label())).or(lacks)
+        let failure = self.failure.as_ref().map(|why| format!("{} was not saved: {why}", self.label()));
+        failure.or_else(|| self.totals.problem(&self.label()))
     }
 
     /// How much is in a tree.

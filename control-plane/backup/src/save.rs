@@ -84,19 +84,32 @@ enum Fault {
     Writing(io::Error),
 }
 
-/// Fills in how it went. Without `known`, every chunk comes with its bytes.
-pub(crate) fn save_volume(
-    source: &dyn BackupSource,
-    volume: &mut SavedVolume,
-    known: Option<KnownContent>,
-    sink: &mut dyn VolumeSink,
-) -> io::Result<()> {
-    match transfer(source, volume, known, sink) {
-        Ok(()) => Ok(()),
-        Err(Fault::Writing(error)) => Err(error),
-        Err(Fault::Reading(error)) => {
-            volume.failure = Some(error.to_string());
-            Ok(())
+/// Gives what a repository has of a volume.
+pub(crate) type KnownLookup<'a> = &'a dyn Fn(&SavedVolume) -> KnownContent;
+
+/// Saves the volumes of one backup.
+pub(crate) struct VolumeSaver<'a> {
+    source: &'a dyn BackupSource,
+    known: Option<KnownLookup<'a>>,
+}
+
+impl<'a> VolumeSaver<'a> {
+    /// Without `known`, every chunk comes with its bytes.
+    pub fn new(source: &'a dyn BackupSource, known: Option<KnownLookup<'a>>) -> VolumeSaver<'a> {
+        VolumeSaver { source, known }
+    }
+
+    /// Saves the first of the volumes that are left, and fills in how it went. It may reorder the others.
+    pub fn save_first(&mut self, left: &mut [SavedVolume], sink: &mut dyn VolumeSink) -> io::Result<()> {
+        let volume = &mut left[0];
+        let known = self.known.map(|known| known(volume));
+        match transfer(self.source, volume, known, sink) {
+            Ok(()) => Ok(()),
+            Err(Fault::Writing(error)) => Err(error),
+            Err(Fault::Reading(error)) => {
+                volume.failure = Some(error.to_string());
+                Ok(())
+            }
         }
     }
 }

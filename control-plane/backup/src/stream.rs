@@ -13,7 +13,7 @@ use copepod_archive::{ArchiveRecord, PackRange, RecordReader, RecordWriter, malf
 use crate::{
     BackupReader, BackupReport, BackupSource, ClaimSelector, SavedVolume,
     restore::Concatenation,
-    save::{VolumeSink, save_volume},
+    save::{VolumeSaver, VolumeSink},
 };
 
 /// Version 1 is the state alone. So programs that know only that say that this is newer.
@@ -35,9 +35,11 @@ pub fn save_to_stream(
     sink.records.write(&ArchiveRecord::End)?;
     source.write_state(&mut sink)?;
     sink.records.write(&ArchiveRecord::End)?;
-    for volume in &mut report.volumes {
+    let mut saver = VolumeSaver::new(source, None);
+    for index in 0..report.volumes.len() {
         sink.has_begun = false;
-        save_volume(source, volume, None, &mut sink)?;
+        saver.save_first(&mut report.volumes[index..], &mut sink)?;
+        let volume = &report.volumes[index];
         if let Some(why) = &volume.failure {
             if !sink.has_begun {
                 sink.begin(volume)?;

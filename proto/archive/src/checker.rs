@@ -5,7 +5,10 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ArchiveRecord, FileChunk, TreeEntry, TreeEntryKind, chunks::CHUNK_BYTES_MAX, malformed};
+use crate::{
+    ArchiveRecord, ConsistencyLevel, FileChunk, TreeEntry, TreeEntryKind, VolumeConsistency, chunks::CHUNK_BYTES_MAX,
+    malformed,
+};
 
 /// An incremental backup keeps some hundred bytes in memory for each entry and each chunk of one volume.
 pub const ENTRIES_MAX: u64 = 5_000_000;
@@ -36,10 +39,35 @@ pub struct TreeTotals {
     /// The first ones.
     pub losses: Vec<String>,
     pub notes: Vec<String>,
+    /// Older backups have none: ask `consistency()`.
+    #[serde(default, rename = "consistency", skip_serializing_if = "Option::is_none")]
+    pub verdict: Option<VolumeConsistency>,
 }
 
 impl TreeTotals {
+    /// Whether the files are of one moment. A tree without a verdict is judged by its notes.
+    pub fn consistency(&self) -> VolumeConsistency {
+        let noted = || self.notes.iter().find_map(|note| VolumeConsistency::from_change(note));
+        self.verdict.clone().or_else(noted).unwrap_or_else(|| {
+            VolumeConsistency::new(ConsistencyLevel::Unknown, "an older version saved it without pausing its pods")
+        })
+    }
+
+    /// Why the tree is no good copy of the claim `label`: it lacks files, or they are not of one moment.
+    pub fn problem(&self, label: &str) -> Option<String> {
+        let consistency = self.consistency();
+        let lacks = self.losses.first().map(|first| format!("{label} lacks files: {first}"));
+        lacks.or_else(|| consistency.is_inconsistent().then(|| format!("{label} is {consistency}")))
+    }
+
     pub(crate) fn note(&mut self, is_loss: bool, text: &str) {
+        if let Some(verdict) = VolumeConsistency::from_note(text) {
+            self.verdict = Some(verdict);
+            return;
+        }
+        if self.verdict.is_none() {
+            self.verdict = VolumeConsistency::from_change(text);
+        }
         let (count, texts) =
             if is_loss { (&mut self.n_losses, &mut self.losses) } else { (&mut self.n_notes, &mut self.notes) };
         *count += 1;

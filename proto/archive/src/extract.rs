@@ -191,7 +191,8 @@ impl TreeExtractor {
         self.set_attributes(&root, &attributes);
         File::from(root).sync_all()?;
         let TreeTotals { n_entries, n_bytes, .. } = self.checker.totals;
-        Ok(TreeTotals { n_entries, n_bytes, ..std::mem::take(&mut self.refused) })
+        let verdict = self.checker.totals.verdict.take();
+        Ok(TreeTotals { n_entries, n_bytes, verdict, ..std::mem::take(&mut self.refused) })
     }
 }
 

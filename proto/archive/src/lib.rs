@@ -5,6 +5,7 @@
 
 mod checker;
 mod chunks;
+mod consistency;
 mod copy;
 mod descriptors;
 mod extract;
@@ -20,6 +21,7 @@ mod walk;
 use std::io;
 
 pub use checker::{CHUNKS_MAX, ENTRIES_MAX, TreeChecker, TreeTotals};
+pub use consistency::{ConsistencyLevel, VolumeConsistency};
 pub use copy::copy_tree;
 pub use extract::{TreeExtractor, is_vacant};
 pub use framing::{RecordReader, RecordWriter};

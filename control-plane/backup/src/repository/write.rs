@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     BackupReport, BackupSource, ClaimSelector, SavedVolume, hex,
-    save::{KnownContent, VolumeSink, save_volume},
+    save::{KnownContent, VolumeSaver, VolumeSink},
 };
 
 /// How many backups are searched for the last one of a claim. A new claim is in none, and there may be thousands.
@@ -48,15 +48,19 @@ impl BackupRepository {
             )));
         }
         let state = state.finish()?;
-        let mut parents = if is_full { HashMap::new() } else { parents(earlier, &report.volumes) };
+        let parents = if is_full { HashMap::new() } else { parents(earlier, &report.volumes) };
         let sizes: BTreeMap<String, u64> = self.store.list(PACKS)?.into_iter().collect();
         let mut volumes = Vec::new();
-        for volume in &mut report.volumes {
-            let known = parents.remove(&volume.uid).and_then(|tree| self.known_content(&tree, &sizes).ok());
+        let known = |volume: &SavedVolume| {
+            parents.get(&volume.uid).and_then(|tree| self.known_content(tree, &sizes).ok()).unwrap_or_default()
+        };
+        let mut saver = VolumeSaver::new(source, Some(&known));
+        for index in 0..report.volumes.len() {
             let tree = RecordWriter::new(StreamPacker::new(self));
             let mut sink =
                 RepositorySink { tree, chunks: PackWriter::new(self), packs: BTreeSet::new(), mark: &mut mark };
-            save_volume(source, volume, Some(known.unwrap_or_default()), &mut sink)?;
+            saver.save_first(&mut report.volumes[index..], &mut sink)?;
+            let volume = &report.volumes[index];
             volumes.push(sink.finish(volume)?);
             source.has_finished(volume)?;
         }
