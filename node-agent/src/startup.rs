@@ -97,7 +97,7 @@ pub(crate) async fn run_joined(
 /// Creates the data directory, and makes it inaccessible to other users. It contains files of pods that everybody may
 /// read and write, because a container can run as any user. Containers access them through their mounts.
 fn restrict_data_dir(data_dir: &Path) -> Result<(), AgentError> {
-    fs::create_dir_all(data_dir)
+    copepod_base::create_directories(data_dir, 0o755)
         .and_then(|()| fs::set_permissions(data_dir, fs::Permissions::from_mode(0o700)))
         .map_err(AgentError::io(format!("the data directory {}", data_dir.display())))
 }

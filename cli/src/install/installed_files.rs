@@ -39,7 +39,7 @@ impl InstalledFiles {
     }
 
     fn write(&self) -> CliResult {
-        fs::create_dir_all(ETC).context(ETC)?;
+        copepod_base::create_directories(Path::new(ETC), 0o755).context(ETC)?;
         let text: String = self.0.iter().flat_map(|path| [path.as_str(), "\n"]).collect();
         write_private(Path::new(LIST), text.as_bytes())
     }

@@ -1,6 +1,8 @@
 //! The systemd units, and calls to systemctl.
 
-use std::{fs, path::Path, process::Command};
+use std::{fs, io, os::unix::fs::PermissionsExt, path::Path, process::Command};
+
+use copepod_base::{AtomicFile, Durability, create_directories};
 
 use super::installed_files::InstalledFiles;
 use crate::{
@@ -53,8 +55,7 @@ impl Unit {
         if !self.is_packaged() {
             let program = program(made)?;
             made.claim(&self.path())?;
-            fs::create_dir_all(UNITS).context(UNITS)?;
-            fs::write(self.path(), self.text.replace(PROGRAM, &program)).context(self.path())?;
+            install_file(&self.path(), 0o644, self.text.replace(PROGRAM, &program).as_bytes())?;
         }
         systemctl(&["daemon-reload"]).map(drop)
     }
@@ -100,8 +101,20 @@ fn program(made: &mut InstalledFiles) -> CliResult<String> {
         return Ok(own.display().to_string());
     }
     made.claim(OWN_PROGRAM)?;
-    // A rename, so that running processes keep the old program.
-    let beside = format!("{OWN_PROGRAM}.new");
-    fs::copy(&own, &beside).and_then(|_| fs::rename(&beside, OWN_PROGRAM)).context(OWN_PROGRAM)?;
+    install_file(OWN_PROGRAM, 0o755, fs::File::open(&own).context(own.display())?)?;
     Ok(OWN_PROGRAM.to_owned())
+}
+
+/// Replaces the file by a rename, so running processes keep the old one, and a power cut leaves one of the two.
+fn install_file(path: &str, mode: u32, mut content: impl io::Read) -> CliResult {
+    let file = Path::new(path);
+    let mut write = || {
+        file.parent().map_or(Ok(()), |directory| create_directories(directory, 0o755))?;
+        let mut new = AtomicFile::create(file, mode)?;
+        io::copy(&mut content, &mut new)?;
+        new.commit(Durability::PowerCuts)?;
+        // The umask of a root shell must not keep other users from running the binary.
+        fs::set_permissions(file, fs::Permissions::from_mode(mode))
+    };
+    write().context(path)
 }

@@ -3,12 +3,13 @@
 use std::{
     fs,
     io::Write,
-    os::unix::{fs::OpenOptionsExt, process::CommandExt},
+    os::unix::process::CommandExt,
     path::Path,
     process::{Command, Stdio},
     time::{Duration, Instant},
 };
 
+use copepod_base::{Durability, replace_file};
 use copepod_runtime::host::cgroup_mount;
 use nix::{
     sched::{CloneFlags, unshare},
@@ -151,15 +152,7 @@ pub fn log_tail(member: &LabMember) -> String {
 }
 
 pub fn write_private(path: &Path, content: &[u8]) -> CliResult {
-    let beside = path.with_extension("new");
-    let mut file = fs::OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&beside)
-        .context(beside.display())?;
-    file.write_all(content).and_then(|()| fs::rename(&beside, path)).context(path.display())
+    replace_file(path, content, Durability::PowerCuts).context(path.display())
 }
 
 /// Runs a program and returns its output.

@@ -137,7 +137,7 @@ impl Drop for ReplicaDirectory {
 
 impl ReplicaDirectory {
     pub fn open(path: &Path) -> io::Result<ReplicaDirectory> {
-        fs::create_dir_all(path)?;
+        copepod_base::create_directories(path, 0o755)?;
         // The log contains Secrets.
         fs::set_permissions(path, fs::Permissions::from_mode(0o700))?;
         let snapshot_store = Arc::new(FileSnapshotStore { path: path.to_owned(), n_drafts: AtomicU64::new(0) });

@@ -107,8 +107,7 @@ pub fn recover(directory: &Path, founder: Founder) -> Result<RecoveredCluster, R
     let recovered = create_cluster(&beside, state, founder)?;
     fs::rename(directory, &before).map_err(failed(directory))?;
     fs::rename(&beside, directory).map_err(failed(directory))?;
-    let parent = directory.parent().unwrap_or(Path::new("/"));
-    fs::File::open(parent).and_then(|parent| parent.sync_all()).map_err(failed(parent))?;
+    copepod_base::sync_parent(directory).map_err(failed(directory))?;
     drop(lock);
     Ok(recovered)
 }

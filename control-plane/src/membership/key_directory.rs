@@ -9,13 +9,13 @@
 use std::{
     collections::HashMap,
     fs,
-    io::Write,
-    os::unix::fs::{OpenOptionsExt, PermissionsExt},
+    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
 };
 
 use bytes::Bytes;
 use copepod_api::{ClusterNetwork, cluster_network::NetworkSettings};
+use copepod_base::{Durability, create_directories, replace_file};
 
 use crate::ServerError;
 
@@ -104,22 +104,12 @@ impl KeyDirectory {
 
 /// Creates a directory that only its owner can read, or makes an existing one so.
 pub fn create_private_directory(directory: &Path) -> Result<(), ServerError> {
-    fs::create_dir_all(directory)
+    create_directories(directory, 0o755)
         .and_then(|()| fs::set_permissions(directory, fs::Permissions::from_mode(0o700)))
         .map_err(|error| ServerError::disk(directory, error))
 }
 
 /// Replaces a file as a whole, durable and readable by its owner only.
 pub fn write_private_file(path: &Path, content: &[u8]) -> Result<(), ServerError> {
-    let beside = path.with_extension("new");
-    let written = fs::OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&beside)
-        .and_then(|mut file| file.write_all(content).and_then(|()| file.sync_all()))
-        .and_then(|()| fs::rename(&beside, path))
-        .and_then(|()| fs::File::open(path.parent().unwrap_or(Path::new("/")))?.sync_all());
-    written.map_err(|error| ServerError::disk(path, error))
+    replace_file(path, content, Durability::PowerCuts).map_err(|error| ServerError::disk(path, error))
 }

@@ -3,12 +3,13 @@
 //! It is the file `vol_data.json` beside the mount, where a kubelet has its own, and other programs read it.
 
 use std::{
-    fs::{self, File},
+    fs,
     io::{self, Write},
     path::{Path, PathBuf},
 };
 
 use copepod_api::csi::CsiVolumeId;
+use copepod_base::{AtomicFile, Durability};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -90,10 +91,9 @@ impl CsiPublication {
         let home = directory.join(self.home());
         create_private(&directory.join(CSI_PLUGIN))?;
         create_private(&home)?;
-        let mut unfinished = File::create(home.join(UNFINISHED_RECORD))?;
+        let mut unfinished = AtomicFile::create(&home.join(RECORD), 0o644)?;
         unfinished.write_all(&serde_json::to_vec(&file)?)?;
-        unfinished.sync_all()?;
-        fs::rename(home.join(UNFINISHED_RECORD), home.join(RECORD))
+        unfinished.commit(Durability::PowerCuts)
     }
 
     /// Removes the record, and the directories that were there for it alone.

@@ -31,6 +31,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use copepod_base::{AtomicFile, Durability, sync_parent};
+
 use crate::{
     Digest, ImageAccess, ImageAccessPolicy, ImageError, Platform, Reference, RegistryAuthConfig,
     digest::Hasher,
@@ -149,13 +151,6 @@ pub(crate) struct SharedStoreLock {
 #[derive(Debug)]
 pub(crate) struct PullLock {
     _file: File,
-}
-
-/// What a file must survive. `PowerCuts` needs an fsync, which takes milliseconds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Durability {
-    Processes,
-    PowerCuts,
 }
 
 const DIRECTORIES: &[&str] = &["blobs", "blobs/sha256", "references", "layers", "leases", "ingest", "locks"];
@@ -509,16 +504,9 @@ impl Store {
     pub(crate) fn write_file(&self, path: &Path, bytes: &[u8], survives: Durability) -> Result<(), ImageError> {
         let temporary_path = self.temporary_path("file");
         let write = || {
-            let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary_path)?;
+            let mut file = AtomicFile::create_via(path, &temporary_path, 0o600)?;
             file.write_all(bytes)?;
-            match survives {
-                Durability::Processes => fs::rename(&temporary_path, path),
-                Durability::PowerCuts => {
-                    file.sync_all()?;
-                    fs::rename(&temporary_path, path)?;
-                    sync_parent(path)
-                }
-            }
+            file.commit(survives)
         };
         write().map_err(ImageError::io(path.display().to_string()))
     }
@@ -681,12 +669,5 @@ fn read_record(path: &Path) -> Result<Option<ReferenceRecord>, ImageError> {
             .ok()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(ImageError::io(path.display().to_string())(error)),
-    }
-}
-
-fn sync_parent(path: &Path) -> io::Result<()> {
-    match path.parent() {
-        Some(parent) => File::open(parent)?.sync_all(),
-        None => Ok(()),
     }
 }

@@ -13,6 +13,7 @@ use std::{
 };
 
 use copepod_api::{Timestamp, error_chain};
+use copepod_base::{Durability, create_directories, replace_file};
 use copepod_identity::{JoinTokens, SERVER_NAME};
 use copepod_network::{NetworkLayout, Subnet};
 use copepod_proto::{
@@ -31,7 +32,6 @@ use x509_parser::{parse_x509_certificate, pem::parse_x509_pem};
 use crate::{
     config::{AgentConfig, AgentError},
     control_plane::connection::{ServerDialer, ServerTlsStream, enable_keepalive, endpoint},
-    state::assignments::write,
 };
 
 /// The pause before a join or a renewal is tried again.
@@ -108,7 +108,7 @@ impl NodeIdentity {
     pub async fn establish(config: &AgentConfig) -> Result<NodeIdentity, AgentError> {
         let dir = config.data_dir.join("identity");
         let io = |error| AgentError::io(format!("the node's identity in {}", dir.display()))(error);
-        fs::create_dir_all(&dir).map_err(io)?;
+        create_directories(&dir, 0o700).map_err(io)?;
         let key_pem = key(&dir).map_err(io)?;
         let saved =
             fs::read(dir.join(MEMBERSHIP)).ok().and_then(|bytes| serde_json::from_slice::<SavedIdentity>(&bytes).ok());
@@ -308,15 +308,19 @@ fn saved(reply: JoinReply) -> SavedIdentity {
 }
 
 fn save(dir: &std::path::Path, saved: &SavedIdentity) -> io::Result<()> {
-    write(dir, MEMBERSHIP, &serde_json::to_vec(saved).map_err(io::Error::other)?)
+    replace_file(&dir.join(MEMBERSHIP), &serde_json::to_vec(saved).map_err(io::Error::other)?, Durability::PowerCuts)
 }
 
 fn key(dir: &std::path::Path) -> io::Result<String> {
     match fs::read_to_string(dir.join(KEY)) {
-        Ok(pem) => Ok(pem),
+        Ok(pem) if rcgen::KeyPair::from_pem(&pem).is_ok() => Ok(pem),
+        Ok(_) => Err(io::Error::other(format!(
+            "{} is not a PEM private key. Remove the directory, delete the Node object, and join again with a new token",
+            dir.join(KEY).display()
+        ))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let pem = rcgen::KeyPair::generate().map_err(io::Error::other)?.serialize_pem();
-            write(dir, KEY, pem.as_bytes())?;
+            replace_file(&dir.join(KEY), pem.as_bytes(), Durability::PowerCuts)?;
             Ok(pem)
         }
         Err(error) => Err(error),

@@ -10,12 +10,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
-    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
+    os::unix::fs::DirBuilderExt,
     path::Path,
     sync::Arc,
 };
 
 use bytes::Bytes;
+use copepod_base::{Durability, replace_file};
 use copepod_proto::nodes::{Change, Delta};
 use copepod_routes::{ALL_ENTRIES, ROUTE_ENTRIES};
 use serde::Deserialize;
@@ -323,14 +324,9 @@ fn uid(object: &Bytes) -> Option<String> {
     serde_json::from_slice::<Named>(object).ok().map(|named| named.metadata.uid)
 }
 
-/// Replaces a file atomically. Only its owner can read it.
+/// Replaces a file whose content the agent can get again after a power cut.
 pub(crate) fn write(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    use io::Write;
-    let fresh = dir.join(format!("{name}.tmp"));
-    let mut options = fs::OpenOptions::new();
-    options.write(true).create(true).truncate(true).mode(0o600);
-    options.open(&fresh)?.write_all(bytes)?;
-    fs::rename(&fresh, dir.join(name))
+    replace_file(&dir.join(name), bytes, Durability::Processes)
 }
 
 pub(crate) fn remove(path: &Path) -> io::Result<()> {

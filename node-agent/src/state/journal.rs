@@ -20,6 +20,8 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
+use copepod_base::{Durability, replace_file};
+
 const HEAD_BYTES: usize = 8;
 
 /// In place of a value's length: the key was deleted.
@@ -136,16 +138,13 @@ impl Inner {
     }
 
     fn write_anew(&mut self) -> io::Result<()> {
-        let (file, fresh_path) = (options().open(&self.path)?, self.path.with_extension("tmp"));
-        let fresh = options().create(true).truncate(true).open(&fresh_path)?;
+        let file = options().open(&self.path)?;
         let mut content = Vec::with_capacity(self.needed as usize);
         for (key, value) in &self.values {
             content.extend(record(&[(key, Some(&read(&file, *value)?))])?);
         }
-        fresh.write_all_at(&content, 0)?;
         // The file contains everything, so a power failure must leave either the old or the new one.
-        fresh.sync_data()?;
-        fs::rename(&fresh_path, &self.path)?;
+        replace_file(&self.path, &content, Durability::PowerCuts)?;
         (self.end, self.needed) = (0, 0);
         self.values.clear();
         while let Some(body) = body_at(&content, self.end as usize) {

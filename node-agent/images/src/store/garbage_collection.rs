@@ -17,11 +17,13 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
+use copepod_base::Durability;
+
 use crate::{
     Digest, ImageAccess, ImageError, ImageFsSpace, ImageGcPolicy, Store,
     layer::remove_tree,
     manifest::ManifestOrIndex,
-    store::{CLAIM, Durability, PARTIAL, ReferenceRecord},
+    store::{CLAIM, PARTIAL, ReferenceRecord},
 };
 
 /// How long collection waits for imports and mounts to end. There are many short ones or a few long ones; after this

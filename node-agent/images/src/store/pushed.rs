@@ -18,6 +18,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use copepod_base::Durability;
 use nix::sys::statvfs::statvfs;
 
 use crate::{
@@ -26,7 +27,7 @@ use crate::{
     layer::{decompress, unpack_once},
     manifest::{Configuration, ImageManifest, ManifestOrIndex},
     store::{
-        Durability, assemble,
+        assemble,
         garbage_collection::{name, remove_file},
         publish, read_bounded,
     },

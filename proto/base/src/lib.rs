@@ -1,0 +1,5 @@
+//! Small mechanisms that servers, agents and the command line share.
+
+mod atomic_file;
+
+pub use atomic_file::{AtomicFile, Durability, create_directories, replace_file, sync_parent};
