@@ -172,7 +172,7 @@ pub fn write_txn(txn: &Txn, at: Timestamp) -> Vec<u8> {
 pub fn read_txn(bytes: Bytes) -> Result<(Txn, Timestamp), Malformed> {
     let mut from = BinaryReader::new(bytes);
     if from.u8()? != ENTRY_VERSION {
-        return Err(Malformed("entry: written by a newer version"));
+        return Err(Malformed("entry: unknown format version"));
     }
     let at = from.time()?;
     let n_ops = from.number()?;

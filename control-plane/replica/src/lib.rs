@@ -5,6 +5,7 @@
 //! network, ticks and random numbers are arguments, so that a thread (`raft_thread`) or a simulator can run it.
 
 mod codec;
+mod committed_entry;
 mod cursor;
 mod disk;
 mod local_replicas;

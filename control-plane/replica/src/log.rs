@@ -46,14 +46,24 @@ pub enum LogError {
     #[error("{path}: {error}", path = path.display())]
     Io { path: PathBuf, error: io::Error },
     #[error(
-        "{path}, offset {offset}: {what}. The disk has lost what this server had promised to keep, so it must not go on \
-         with it: remove this server's directory, and let it join again while most of the others are whole",
+        "{path}, offset {offset}: {what}. The Raft log is damaged, and this server cannot start with it. While the other \
+         servers have quorum, remove this server's data directory and join it again",
         path = path.display()
     )]
     Damaged { path: PathBuf, offset: usize, what: &'static str },
+    /// Skipping the entry would leave this server with another state than the server that wrote it.
+    #[error(
+        "cannot read entry {index} of the Raft log: {cause}. Its checksum is valid, so a newer version of Copepod probably \
+         wrote it. Install the version that the other servers run; the log is unchanged"
+    )]
+    Unreadable { index: u64, cause: String },
 }
 
 impl LogError {
+    pub(crate) fn unreadable(index: u64, cause: impl std::fmt::Display) -> LogError {
+        LogError::Unreadable { index, cause: cause.to_string() }
+    }
+
     pub fn is_full(&self) -> bool {
         matches!(self, LogError::Io { error, .. } if error.kind() == io::ErrorKind::StorageFull)
     }

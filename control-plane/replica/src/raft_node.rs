@@ -24,12 +24,13 @@ use copepod_store::{View, WatchEvent};
 use prost::Message as _;
 use raft::{
     RawNode, StateRole,
-    prelude::{ConfChangeV2, Entry, EntryType, HardState, Message, MessageType},
+    prelude::{Entry, EntryType, HardState, Message, MessageType},
 };
 use tokio::sync::{oneshot, watch};
 
 use crate::{
-    OpenError, ProposeError, RaftMember, RaftRole, codec,
+    OpenError, ProposeError, RaftMember, RaftRole,
+    committed_entry::{apply_txn, read_change},
     cursor::PublishedState,
     disk::{ReplicaDisk, SnapshotDraft, SnapshotStore},
     log::{DiskLog, LogError},
@@ -505,7 +506,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
                 self.blocked_write = Some((step, error));
                 return Ok(ReadyOutcome::DiskFull);
             }
-            self.complete_write(step.ready);
+            self.complete_write(step.ready)?;
         }
         self.persist_membership()?;
         self.answer_reads();
@@ -521,13 +522,13 @@ impl<D: ReplicaDisk> RaftNode<D> {
         if !ready.snapshot().is_empty() {
             self.install_snapshot(ready.snapshot().clone(), ready.hs().cloned())?;
         }
-        self.apply(ready.take_committed_entries());
+        self.apply(ready.take_committed_entries())?;
         let (entries, hard_state, sync) = (ready.take_entries(), ready.hs().cloned(), ready.must_sync());
         Ok(LogWrite { ready, entries, hard_state, sync })
     }
 
     /// The steps that need a durable write, such as votes, acknowledgements and the answers to reads.
-    fn complete_write(&mut self, mut ready: raft::Ready) {
+    fn complete_write(&mut self, mut ready: raft::Ready) -> Result<(), LogError> {
         self.send(ready.take_persisted_messages());
         for read in ready.take_read_states() {
             self.confirm_reads(&read.request_ctx, read.index);
@@ -537,9 +538,10 @@ impl<D: ReplicaDisk> RaftNode<D> {
             self.shared.borrow_mut().log.commit(commit);
         }
         self.send(light.take_messages());
-        self.apply(light.take_committed_entries());
+        self.apply(light.take_committed_entries())?;
         self.raw.advance_apply();
         self.answer_reads();
+        Ok(())
     }
 
     fn send(&mut self, messages: Vec<Message>) {
@@ -566,16 +568,13 @@ impl<D: ReplicaDisk> RaftNode<D> {
     }
 
     /// Applies committed entries, publishes all of them at once, and then answers the proposers.
-    fn apply(&mut self, entries: Vec<Entry>) {
+    fn apply(&mut self, entries: Vec<Entry>) -> Result<(), LogError> {
         for entry in entries {
             self.applied = (entry.index, entry.term);
             match entry.get_entry_type() {
-                EntryType::EntryNormal => self.apply_normal(entry),
+                EntryType::EntryNormal => self.apply_normal(entry)?,
                 EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
-                    match ConfChangeV2::decode(&entry.data[..]) {
-                        Ok(change) => self.apply_change(&entry, &change),
-                        Err(error) => tracing::error!(%error, index = entry.index, "a malformed change of members"),
-                    }
+                    self.apply_change(&entry, &read_change(&entry)?);
                 }
             }
         }
@@ -586,42 +585,28 @@ impl<D: ReplicaDisk> RaftNode<D> {
             let _ = answer.send(outcome);
         }
         self.shared.borrow_mut().log.applied(self.applied.0);
+        Ok(())
     }
 
-    fn apply_normal(&mut self, entry: Entry) {
+    fn apply_normal(&mut self, entry: Entry) -> Result<(), LogError> {
         let proposal = self.proposal_at(entry.index, entry.term);
         if entry.data.is_empty() {
-            return;
+            return Ok(());
         }
-        if let Some(Proposal { origin, base, next: (view, events), answer, .. }) = proposal {
+        let (outcome, answer) = match proposal {
             // The proposer's view may be adopted only if it was computed from this very view. Equal revisions are not
             // enough: where one transaction was lost and another refused, the revisions agree and the states do not.
-            if base.ptr_eq(&self.view) {
-                self.adopt(view, origin, events);
-                return self.answers.push((answer, Ok(self.view.revision())));
+            Some(Proposal { origin, base, next: (view, events), answer, .. }) if base.ptr_eq(&self.view) => {
+                (Ok((view, origin, events)), Some(answer))
             }
-            let outcome = self.apply_txn(entry.data);
-            return self.answers.push((answer, outcome));
-        }
-        let _ = self.apply_txn(entry.data);
-    }
-
-    fn apply_txn(&mut self, data: Vec<u8>) -> Result<Revision, ProposeError> {
-        let (txn, at) = match codec::read_txn(data.into()) {
-            Ok(read) => read,
-            Err(error) => {
-                // Every server reads the same bytes and comes to the same answer: the entry changes nothing.
-                tracing::error!(%error, "an entry of the log cannot be read and is skipped");
-                return Err(ProposeError::Lost);
-            }
+            proposal => (apply_txn(&self.view, entry)?, proposal.map(|proposal| proposal.answer)),
         };
-        match self.view.apply(&txn, at) {
-            Ok((view, events)) => {
-                self.adopt(view, txn.origin(), events);
-                Ok(self.view.revision())
-            }
-            Err(refusal) => Err(ProposeError::Refused(refusal)),
-        }
+        let outcome = outcome.map_err(ProposeError::Refused).map(|(view, origin, events)| {
+            self.adopt(view, origin, events);
+            self.view.revision()
+        });
+        self.answers.extend(answer.map(|answer| (answer, outcome)));
+        Ok(())
     }
 
     fn adopt(&mut self, view: View, origin: Option<TxnOrigin>, events: Vec<WatchEvent>) {

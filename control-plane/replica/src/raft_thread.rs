@@ -85,7 +85,7 @@ fn run<D: ReplicaDisk>(mut machine: RaftNode<D>, queue: &mpsc::Receiver<RaftInpu
         match machine.process_ready() {
             Ok(ReadyOutcome::Done) => (),
             Ok(ReadyOutcome::DiskFull) => {
-                tracing::error!("the disk is full; nothing is lost, and this server goes on once there is space");
+                tracing::error!("the disk is full; no data is lost, and this server resumes when there is free space");
                 std::thread::sleep(DISK_RETRY);
             }
             Err(error) => exit_on_log_error(&error),
@@ -112,7 +112,7 @@ fn run<D: ReplicaDisk>(mut machine: RaftNode<D>, queue: &mpsc::Receiver<RaftInpu
 
 /// After a failed fdatasync the content of the disk is unknown, except to a new process that reads it again.
 fn exit_on_log_error(error: &LogError) -> ! {
-    tracing::error!(%error, "the log cannot be written; this server stops");
+    tracing::error!(%error, "failed to write or apply the Raft log; this server exits");
     std::process::exit(1)
 }
 

@@ -14,11 +14,11 @@ use std::{
 };
 
 use copepod_api::Revision;
-use prost::Message as _;
-use raft::prelude::{ConfChangeV2, Entry, EntryType};
+use raft::prelude::{Entry, EntryType};
 
 use crate::{
-    OpenError, RaftMember, SnapshotError, codec,
+    OpenError, RaftMember, SnapshotError,
+    committed_entry::{apply_txn, read_change},
     disk::{ReplicaDirectory, ReplicaDisk},
     log::{DiskLog, LogError},
     membership::RaftMembership,
@@ -62,11 +62,11 @@ pub enum RecoveryError {
     Snapshot(#[from] SnapshotError),
     #[error("{0}")]
     Open(#[from] OpenError),
-    #[error("{path} holds no state of a cluster", path = path.display())]
+    #[error("{path} contains no cluster state", path = path.display())]
     Nothing { path: PathBuf },
     #[error("{path}: {error}", path = path.display())]
     Io { path: PathBuf, error: std::io::Error },
-    #[error("{path} is there already, from an earlier recovery; when all is well, remove it", path = path.display())]
+    #[error("{path} is left from an earlier recovery; remove it once you no longer need it", path = path.display())]
     Before { path: PathBuf },
 }
 
@@ -146,29 +146,28 @@ fn last_state(directory: &Path) -> Result<SnapshotState, RecoveryError> {
         let entries = log.entries(next, log.last_index() + 1, ENTRIES_BYTES_MAX)?;
         for entry in entries {
             next = entry.index + 1;
-            apply(&mut state, entry);
+            apply(&mut state, entry)?;
         }
     }
     Ok(state)
 }
 
-fn apply(state: &mut SnapshotState, entry: Entry) {
+fn apply(state: &mut SnapshotState, entry: Entry) -> Result<(), LogError> {
     match entry.get_entry_type() {
+        // A new leader's first entry.
+        EntryType::EntryNormal if entry.data.is_empty() => {}
         EntryType::EntryNormal => {
-            // A transaction that is refused or cannot be read has changed nothing on any server.
-            if let Ok((txn, at)) = codec::read_txn(entry.data.into())
-                && let Ok((view, _)) = state.view.apply(&txn, at)
-            {
+            // A transaction that is refused has changed nothing on any server.
+            if let Ok((view, ..)) = apply_txn(&state.view, entry)? {
                 state.view = view;
             }
         }
         EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
-            if let Ok(change) = ConfChangeV2::decode(&entry.data[..]) {
-                let ids = change.changes.iter().map(|single| single.node_id);
-                state.membership.last_id = ids.fold(state.membership.last_id, u64::max);
-            }
+            let ids = read_change(&entry)?.changes.into_iter().map(|single| single.node_id);
+            state.membership.last_id = ids.fold(state.membership.last_id, u64::max);
         }
     }
+    Ok(())
 }
 
 impl From<LogError> for RecoveryError {
@@ -186,7 +185,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::{Replica, ReplicaConfig, SnapshotDelivery, Transport};
+    use crate::{RaftEffects, Replica, ReplicaConfig, SnapshotDelivery, SnapshotWork, Transport};
 
     struct Nobody;
 
@@ -208,16 +207,19 @@ mod tests {
         Founder { name: "s1".to_owned(), address: "s1:1".to_owned() }
     }
 
-    async fn open(directory: &Path, id: u64) -> Replica {
-        let config = ReplicaConfig {
+    fn config(directory: &Path, id: u64) -> ReplicaConfig {
+        ReplicaConfig {
             id,
             data_dir: directory.to_owned(),
             name: "s1".to_owned(),
             address: "s1:1".to_owned(),
             bootstrap: true,
             contacts: Vec::new(),
-        };
-        let replica = Replica::open(config, Arc::new(Nobody)).unwrap();
+        }
+    }
+
+    async fn open(directory: &Path, id: u64) -> Replica {
+        let replica = Replica::open(config(directory, id), Arc::new(Nobody)).unwrap();
         replica.role().wait_for(|role| role.leading).await.unwrap();
         replica
     }
@@ -255,6 +257,47 @@ mod tests {
         assert_eq!(replica.view().revision(), Revision(recovered.revision.0 + 1));
         assert_eq!(replica.members().iter().map(|member| member.id).collect::<Vec<_>>(), [1001]);
         replica.shutdown().await;
+    }
+
+    struct NoEffects;
+
+    impl RaftEffects for NoEffects {
+        fn send(&mut self, _: &RaftMember, _: Vec<Bytes>) {}
+        fn send_snapshot(&mut self, _: &RaftMember, _: Bytes, _: Box<dyn Read + Send>) {}
+        fn write_snapshot(&mut self, _: SnapshotWork) {}
+        fn drop_in_background(&mut self, _: Box<dyn std::any::Any + Send>) {}
+    }
+
+    #[tokio::test]
+    async fn an_unreadable_entry_stops_the_server_and_recovery() {
+        let put = |body| Txn { ops: vec![Op::Put { key: key("b"), body, expect: Precondition::Any }] };
+        let no_object = put(EncodedObject::new(Bytes::from_static(b"[]"), 0));
+        for (kind, data) in [
+            (EntryType::EntryNormal, vec![200, 1, 2]),
+            (EntryType::EntryNormal, crate::codec::write_txn(&no_object, Timestamp::UNIX_EPOCH)),
+            (EntryType::EntryConfChangeV2, vec![0xff; 3]),
+        ] {
+            let root = tempfile::tempdir().unwrap();
+            let path = root.path().join("raft");
+            let replica = open(&path, 1).await;
+            write(&replica, "a").await;
+            replica.shutdown().await;
+            let disk = || ReplicaDirectory::open(&path).unwrap();
+            let (state, _) = newest_snapshot(&disk()).unwrap().unwrap();
+            let mut log = DiskLog::open(disk(), (state.index, state.term)).unwrap();
+            let (index, term) = (log.last_index() + 1, log.hard_state.term);
+            let entry = Entry { entry_type: kind as i32, index, term, data, ..Entry::default() };
+            log.append(&mut vec![entry], None, true).unwrap();
+            drop(log);
+
+            let refused = recover(&path, founder()).unwrap_err().to_string();
+            assert!(refused.contains(&format!("cannot read entry {index} of the Raft log")), "{refused}");
+            let (mut node, _queue, replica) =
+                Replica::without_thread(config(&path, 1), disk(), Box::new(NoEffects), Box::new(|| 1)).unwrap();
+            let stopped = node.process_ready();
+            assert!(matches!(stopped, Err(LogError::Unreadable { index: at, .. }) if at == index), "{stopped:?}");
+            assert!(!replica.role().borrow().leading);
+        }
     }
 
     #[tokio::test]
