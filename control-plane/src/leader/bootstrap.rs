@@ -4,6 +4,7 @@
 pub(crate) mod address_pools;
 pub(crate) mod backup_schedules;
 pub(crate) mod cluster_roles;
+pub(crate) mod crds;
 pub(crate) mod flow_schemas;
 pub(crate) mod gateway_api;
 pub(crate) mod pushed_images;
@@ -11,7 +12,7 @@ pub(crate) mod pushed_images;
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
 use copepod_api::{
-    ClusterNetwork, Key, Patch, Request, RequestAction, Timestamp, TypedResource, User,
+    ClusterNetwork, Key, Object, Patch, Request, RequestAction, Timestamp, TypedResource, User,
     ingress::{GATEWAY_CLASS, GATEWAY_CONTROLLER},
     k8s_openapi::api::{
         core::v1::{ConfigMap, Endpoints, Namespace, Secret, Service},
@@ -28,24 +29,45 @@ use copepod_api::{
 use copepod_controllers::services::certificates::{AUTHORITY_NAMESPACE, AUTHORITY_SECRET};
 use copepod_identity::{AccountKeys, ApplicationAuthority, FrontProxyAuthority};
 use copepod_registry::SYSTEM_PRIORITIES;
-use copepod_replica::Replica;
+use copepod_replica::{RaftMember, Replica};
 use copepod_store::{ClusterStore, View};
 use serde_json::{Value, json};
+use tokio::sync::watch;
 
 const INITIAL_NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", LEASES_NAMESPACE];
 
 /// The pause after a refusal: something else is under way, such as a change of leader.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// How often the definitions of Gateway API are tried. A policy of the cluster may refuse them for good.
-const GATEWAY_API_TRIES_MAX: usize = 5;
+/// The longest pause between attempts at an upgrade that an admission webhook or policy rejects.
+const UPGRADE_RETRY_MAX: Duration = Duration::from_secs(300);
 
-/// Creates what is missing, and keeps the endpoints of `kubernetes` at the servers' addresses, while this server leads.
-/// `network` has the settings for a new cluster.
+/// Creates what is missing, upgrades what is outdated, and keeps the endpoints of `kubernetes` at the servers'
+/// addresses, while this server leads. `network` has the settings for a new cluster.
 pub async fn run(store: Arc<dyn ClusterStore>, replica: Replica, network: ClusterNetwork) {
     let user = User::system("system:bootstrap");
     let mut membership = replica.membership();
-    let mut has_gateway_api = false;
+    create_essentials(&*store, &user, &mut membership, &network).await;
+    let follow_servers = async {
+        while membership.changed().await.is_ok() {
+            create_essentials(&*store, &user, &mut membership, &network).await;
+        }
+    };
+    // Each in a transaction of its own: a policy that rejects one of them must stop nothing else.
+    tokio::join!(
+        follow_servers,
+        upgrade(&*store, &user, "Copepod's CRDs", crds::outdated),
+        upgrade(&*store, &user, "the Gateway API CRDs", gateway_api::missing),
+        upgrade(&*store, &user, "the default FlowSchemas", flow_schemas::outdated),
+    );
+}
+
+async fn create_essentials(
+    store: &dyn ClusterStore,
+    user: &User,
+    membership: &mut watch::Receiver<Arc<Vec<RaftMember>>>,
+    network: &ClusterNetwork,
+) {
     loop {
         let servers: BTreeMap<(IpAddr, u16), bool> = membership
             .borrow_and_update()
@@ -53,40 +75,36 @@ pub async fn run(store: Arc<dyn ClusterStore>, replica: Replica, network: Cluste
             .filter_map(|member| Some((split(&member.address)?, !member.learner)))
             .collect();
         // In one transaction, so that nobody sees a cluster with only a part of it.
-        let requests = missing(&store.view(), &user, &servers, &network, Timestamp::now());
-        let settled = requests.is_empty()
-            || match store.submit(requests).await {
-                Ok(_) => true,
-                Err(status) => {
-                    tracing::debug!(%status, "what a cluster is born with could not be made yet");
-                    false
-                }
-            };
-        if settled && !has_gateway_api {
-            has_gateway_api = true;
-            add_gateway_api(&*store, &user).await;
-        }
-        if !settled {
-            tokio::time::sleep(RETRY).await;
-        } else if membership.changed().await.is_err() {
-            return;
-        }
-    }
-}
-
-/// Gateways are no part of what a cluster cannot do without, so a policy that refuses them stops nothing else.
-async fn add_gateway_api(store: &dyn ClusterStore, user: &User) {
-    for _ in 0..GATEWAY_API_TRIES_MAX {
-        let requests = gateway_api::missing(&store.view(), user);
+        let requests = missing(&store.view(), user, &servers, network, Timestamp::now());
         if requests.is_empty() {
             return;
         }
-        match store.submit(requests).await {
-            Ok(_) => return,
-            Err(status) => tracing::warn!(%status, "the definitions of Gateway API could not be made"),
-        }
+        let Err(status) = store.submit(requests).await else { return };
+        tracing::debug!(%status, "failed to create the cluster's built-in objects; retrying");
         tokio::time::sleep(RETRY).await;
     }
+}
+
+async fn upgrade(store: &dyn ClusterStore, user: &User, what: &str, requests: fn(&View, &User) -> Vec<Request>) {
+    let mut pause = RETRY;
+    loop {
+        let requests = requests(&store.view(), user);
+        if requests.is_empty() {
+            return;
+        }
+        let Err(status) = store.submit(requests).await else { return };
+        tracing::warn!(%status, "failed to create or upgrade {what}; retrying in {pause:?}");
+        tokio::time::sleep(pause).await;
+        pause = UPGRADE_RETRY_MAX.min(pause * 2);
+    }
+}
+
+/// Whether nobody but `manager` has written to an object, apart from its status.
+fn is_managed_only_by(object: &Object, manager: &str) -> bool {
+    let object: Value = serde_json::from_slice(&object.bytes()).unwrap_or_default();
+    let managers = object["metadata"]["managedFields"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let is_ours = |entry: &Value| entry["manager"] == manager || entry["subresource"] == "status";
+    !managers.is_empty() && managers.iter().all(is_ours)
 }
 
 fn split(address: &str) -> Option<(IpAddr, u16)> {
@@ -133,9 +151,7 @@ fn missing(
     requests.extend(priority_classes(view, user));
     requests.extend(storage_class(view, user));
     requests.extend(ingress_class(view, user));
-    requests.extend(address_pools::missing(view, user));
-    requests.extend(pushed_images::missing(view, user));
-    requests.extend(backup_schedules::missing(view, user));
+    requests.extend(crds::missing(view, user));
     requests.extend(account_keys(view, user));
     requests.extend(front_proxy(view, user, now));
     requests.extend(application_authority(view, user, now));
@@ -170,7 +186,7 @@ fn service_range(view: &View, user: &User, network: &ClusterNetwork, now: Timest
     });
     let ready = json!({"status": {"conditions": [{
         "type": "Ready", "status": "True", "reason": "", "lastTransitionTime": now,
-        "message": "Services get their addresses from it.",
+        "message": "Services get their cluster IPs from this CIDR.",
     }]}});
     let patch = RequestAction::Patch { patch: Patch::Merge(ready) };
     vec![
@@ -185,7 +201,7 @@ fn priority_classes(view: &View, user: &User) -> impl Iterator<Item = Request> {
     missing.map(|(name, value)| {
         let class = json!({
             "apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": {"name": name}, "value": value,
-            "description": "Pods that the cluster cannot do without.",
+            "description": "For pods that are critical to the cluster.",
         });
         Request::of::<PriorityClass>(user, "", name, "", RequestAction::Create { object: class })
     })
@@ -224,8 +240,9 @@ fn account_keys(view: &View, user: &User) -> Option<Request> {
     if view.object(&Key::new(SECRETS, AccountKeys::NAMESPACE, AccountKeys::SECRET)).is_some() {
         return None;
     }
-    let secret =
-        AccountKeys::create().inspect_err(|error| tracing::error!(%error, "no key for tokens can be made")).ok()?;
+    let secret = AccountKeys::create()
+        .inspect_err(|error| tracing::error!(%error, "failed to generate the signing key for ServiceAccount tokens"))
+        .ok()?;
     let action = RequestAction::Create { object: secret };
     Some(Request::of::<Secret>(user, AccountKeys::NAMESPACE, AccountKeys::SECRET, "", action))
 }
@@ -236,7 +253,7 @@ fn front_proxy(view: &View, user: &User, now: Timestamp) -> Option<Request> {
         return None;
     }
     let secret = FrontProxyAuthority::create(now)
-        .inspect_err(|error| tracing::error!(%error, "no authority for the front proxy can be made"))
+        .inspect_err(|error| tracing::error!(%error, "failed to create the front-proxy CA"))
         .ok()?;
     let action = RequestAction::Create { object: secret };
     Some(Request::of::<Secret>(user, FrontProxyAuthority::NAMESPACE, FrontProxyAuthority::SECRET, "", action))
@@ -248,7 +265,7 @@ fn application_authority(view: &View, user: &User, now: Timestamp) -> Option<Req
         return None;
     }
     let secret = ApplicationAuthority::create(AUTHORITY_NAMESPACE, AUTHORITY_SECRET, now)
-        .inspect_err(|error| tracing::error!(%error, "no authority for applications can be made"))
+        .inspect_err(|error| tracing::error!(%error, "failed to create the application CA"))
         .ok()?;
     let action = RequestAction::Create { object: secret };
     Some(Request::of::<Secret>(user, AUTHORITY_NAMESPACE, AUTHORITY_SECRET, "", action))

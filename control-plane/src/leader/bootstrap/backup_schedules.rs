@@ -1,18 +1,11 @@
 //! The definition of BackupSchedules. Every cluster has it.
 
-use copepod_api::{Request, User};
-use copepod_store::View;
 use serde_json::{Value, json};
 
-use super::address_pools::{column, conditions, missing_definition};
+use super::crds::{column, conditions};
 use crate::backups::schedule::BACKUP_SCHEDULES;
 
-/// The request that creates the definition, unless there is one.
-pub fn missing(view: &View, user: &User) -> Option<Request> {
-    missing_definition(view, user, &BACKUP_SCHEDULES, definition)
-}
-
-fn definition(name: &str) -> Value {
+pub(super) fn definition(name: &str) -> Value {
     let condition = |field: &str| format!(".status.conditions[?(@.type==\"BackedUp\")].{field}");
     json!({
         "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": name},

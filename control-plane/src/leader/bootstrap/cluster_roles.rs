@@ -21,17 +21,11 @@ pub fn missing(view: &View, user: &User) -> Vec<Request> {
         let mend = default_roles::plan_repair(view, &wanted)?;
         Some(request(user, wanted, mend))
     });
-    let former = is_only_ours(view, user, FORMER)
-        .then(|| Request::delete::<ClusterRole>(user, "", FORMER, DeleteOptions::default()));
+    let former = view
+        .object(&Key::new(CLUSTER_ROLES, "", FORMER))
+        .filter(|role| super::is_managed_only_by(role, &user.name))
+        .map(|_| Request::delete::<ClusterRole>(user, "", FORMER, DeleteOptions::default()));
     wanted.chain(former).collect()
-}
-
-/// Whether a role exists that nobody else has changed.
-fn is_only_ours(view: &View, user: &User, role: &str) -> bool {
-    let Some(role) = view.object(&Key::new(CLUSTER_ROLES, "", role)) else { return false };
-    let role: Value = serde_json::from_slice(&role.bytes()).unwrap_or_default();
-    let managers = role["metadata"]["managedFields"].as_array().map(Vec::as_slice).unwrap_or_default();
-    !managers.is_empty() && managers.iter().all(|own| own["manager"] == *user.name)
 }
 
 fn request(user: &User, wanted: DefaultRbacObject, mend: RbacRepair) -> Request {

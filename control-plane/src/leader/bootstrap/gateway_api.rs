@@ -7,7 +7,7 @@
 mod types;
 
 use copepod_api::{
-    Key, Object, Patch, Request, RequestAction, RequestTarget, Resource, User, WriteOptions,
+    Key, Patch, Request, RequestAction, RequestTarget, Resource, User, WriteOptions,
     apply::YIELDING_MANAGER,
     ingress::{GATEWAY_CLASS, GATEWAY_CONTROLLER},
     k8s_openapi::{
@@ -108,7 +108,7 @@ pub fn missing(view: &View, user: &User) -> Vec<Request> {
     }
     let present = KINDS.map(|kind| view.object(&definition_key(&kind)));
     // Definitions of several releases do not belong together, so ours are added to none of others.
-    let are_ours = present.iter().flatten().all(|definition| is_only_ours(definition));
+    let are_ours = present.iter().flatten().all(|definition| super::is_managed_only_by(definition, YIELDING_MANAGER));
     let types = Types::read();
     let mut requests = Vec::new();
     for (kind, present) in KINDS.iter().zip(&present).filter(|_| are_ours) {
@@ -139,14 +139,6 @@ pub fn missing(view: &View, user: &User) -> Vec<Request> {
     };
     requests.push(Request::of::<ConfigMap>(user, namespace, name, "", action));
     requests
-}
-
-/// Whether nobody else has written to a definition, apart from its status.
-fn is_only_ours(definition: &Object) -> bool {
-    let definition: Value = serde_json::from_slice(&definition.bytes()).unwrap_or_default();
-    let managers = definition["metadata"]["managedFields"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let is_ours = |entry: &Value| entry["manager"] == YIELDING_MANAGER || entry["subresource"] == "status";
-    !managers.is_empty() && managers.iter().all(is_ours)
 }
 
 fn definition_name(kind: &GatewayKind) -> String {

@@ -1,20 +1,11 @@
 //! The definition of PushedImages. Every cluster has it, so that an image can be pushed without installing anything.
 
-use copepod_api::{
-    Request, User,
-    pushed_images::{KEEPERS_MAX, PUSHED_IMAGES},
-};
-use copepod_store::View;
+use copepod_api::pushed_images::{KEEPERS_MAX, PUSHED_IMAGES};
 use serde_json::{Value, json};
 
-use super::address_pools::{column, missing_definition};
+use super::crds::column;
 
-/// The request that creates the definition, unless there is one.
-pub fn missing(view: &View, user: &User) -> Option<Request> {
-    missing_definition(view, user, &PUSHED_IMAGES, definition)
-}
-
-fn definition(name: &str) -> Value {
+pub(super) fn definition(name: &str) -> Value {
     json!({
         "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": name},
         "spec": {
@@ -24,10 +15,10 @@ fn definition(name: &str) -> Value {
                 "name": "v1", "served": true, "storage": true, "subresources": {"status": {}},
                 "schema": {"openAPIV3Schema": schema()},
                 "additionalPrinterColumns": [
-                    column("Image", "string", ".spec.image", "What pods call it"),
+                    column("Image", "string", ".spec.image", "The image reference that pods use"),
                     column("Bytes", "integer", ".spec.size", "The size of its layers"),
-                    column("Copies", "integer", ".status.copies", "Nodes that keep it and are ready"),
-                    column("Age", "date", ".metadata.creationTimestamp", "Since when there is an image of this name"),
+                    column("Copies", "integer", ".status.copies", "Ready nodes that store the image"),
+                    column("Age", "date", ".metadata.creationTimestamp", "Time since the first push"),
                 ],
             }],
         },
@@ -45,7 +36,7 @@ fn schema() -> Value {
             "spec": {
                 "type": "object", "required": ["image", "manifest"],
                 "properties": {
-                    "image": text("The name, with registry and tag."),
+                    "image": text("The image reference, with registry and tag."),
                     "manifest": {"type": "string", "pattern": "^sha256:[0-9a-f]{64}$", "description": "The digest of its manifest."},
                     "size": number("The size of its layers as they were sent, in bytes."),
                 },
@@ -53,7 +44,7 @@ fn schema() -> Value {
             "status": {
                 "type": "object",
                 "properties": {
-                    "copies": number("How many of the nodes are ready and have the image."),
+                    "copies": number("The number of Ready nodes that store the image."),
                     "nodes": {
                         "type": "array", "maxItems": KEEPERS_MAX, "x-kubernetes-list-type": "atomic",
                         "description": "The nodes that keep the image whether or not a pod needs it.",
@@ -61,7 +52,7 @@ fn schema() -> Value {
                             "type": "object", "required": ["name"],
                             "properties": {
                                 "name": text("The node."),
-                                "manifest": text("The manifest of which it has everything; empty before its first copy is whole."),
+                                "manifest": text("The digest of the manifest that this node stores completely. Empty until its first copy finishes."),
                             },
                         },
                     },
