@@ -9,7 +9,6 @@ use copepod_api::{
     k8s_openapi::api::rbac::v1::ClusterRole, request::FieldValidation,
 };
 use copepod_store::View;
-use serde_json::Value;
 
 /// Earlier versions created this role. Kubernetes' metrics server brings one of the same name, and could not be
 /// installed by a server-side apply.
