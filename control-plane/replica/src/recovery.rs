@@ -271,7 +271,7 @@ mod tests {
     #[tokio::test]
     async fn an_unreadable_entry_stops_the_server_and_recovery() {
         let put = |body| Txn { ops: vec![Op::Put { key: key("b"), body, expect: Precondition::Any }] };
-        let no_object = put(EncodedObject::new(Bytes::from_static(b"[]"), 0));
+        let no_object = put(EncodedObject::new(Bytes::from_static(b"not JSON"), 0));
         for (kind, data) in [
             (EntryType::EntryNormal, vec![200, 1, 2]),
             (EntryType::EntryNormal, crate::codec::write_txn(&no_object, Timestamp::UNIX_EPOCH)),

@@ -50,7 +50,7 @@ fn request(user: &User, wanted: DefaultRbacObject, mend: RbacRepair) -> Request 
 #[cfg(test)]
 mod tests {
     use copepod_api::{EncodedObject, Op, Precondition, Timestamp, Txn};
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 
