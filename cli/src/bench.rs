@@ -44,19 +44,19 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Args)]
 pub struct Bench {
-    /// The static program of manifests/hello: see manifests/demo for how it is built
+    /// Path to the static binary built from manifests/hello (see manifests/demo)
     #[arg(long, required_unless_present = "against")]
     hello: Option<PathBuf>,
-    /// Measure the API of the cluster that this kubeconfig names, whoever made it, instead. Leaves its objects there
+    /// Benchmark the API of the existing cluster in this kubeconfig instead; the test objects are not deleted
     #[arg(long, value_name = "KUBECONFIG", conflicts_with_all = ["hello", "growth"])]
     against: Option<PathBuf>,
-    /// Pods started one at a time
+    /// Number of pods to start one at a time
     #[arg(long, default_value_t = 20)]
     pods: usize,
-    /// Measure how figures grow with what is asked for, instead
+    /// Measure how costs grow with load instead
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "all")]
     growth: Option<GrowthPart>,
-    /// Print a line of JSON a figure
+    /// Print one line of JSON per result
     #[arg(long)]
     json: bool,
 }
@@ -66,9 +66,9 @@ enum GrowthPart {
     All,
     /// Objects, watchers and pods
     Objects,
-    /// What one change costs a node, among many services, pods and policies
+    /// Cost of one change on a node with many Services, pods and NetworkPolicies
     Node,
-    /// What one request costs a server: definitions, large lists, long patches, directories
+    /// Cost of one request on a server: CRDs, large lists, long patches, directories of manifests
     Server,
 }
 
@@ -146,7 +146,7 @@ fn build(bench: &Bench) -> CliResult {
 }
 
 fn build_in(lab: &str, bench: &Bench) -> CliResult {
-    let hello = bench.hello.as_deref().ok_or_else(|| CliError::new("--hello is missing"))?;
+    let hello = bench.hello.as_deref().ok_or_else(|| CliError::new("--hello is required"))?;
     let file = format!("/hello={}", hello.display());
     run_in(lab, &["image", "build", IMAGE, "--file", &file, "--entrypoint", "/hello"])
 }
@@ -168,7 +168,7 @@ async fn failures(client: &Client, report: &BenchReport) -> CliResult {
         let log = fs::read_to_string(lab.directory().join(format!("log/s{number}.log"))).unwrap_or_default();
         log.rfind("this server leads term") > log.rfind("this server leads no more")
     });
-    let leader = leader.ok_or_else(|| CliError::new("no server's log says that it leads"))?;
+    let leader = leader.ok_or_else(|| CliError::new("no leader found in the server logs"))?;
     let other = (1..=3).find(|number| *number != leader).unwrap_or(1);
     let path = lab.directory().join(format!("s{other}/admin.kubeconfig"));
     let other = Client::new(kubeconfig::read(&path, None)?)?;
@@ -187,7 +187,7 @@ async fn until<F: Future<Output = CliResult<bool>>>(condition: impl Fn() -> F) -
     let deadline = Instant::now() + TIMEOUT;
     while !condition().await? {
         if Instant::now() > deadline {
-            return Err(CliError::new(format!("gave up after {} s", TIMEOUT.as_secs())));
+            return Err(CliError::new(format!("timed out after {} s", TIMEOUT.as_secs())));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -209,11 +209,11 @@ fn connect_to(lab: &str) -> CliResult<Client> {
 
 /// The environment chooses the lab, so the benchmark runs in a process with an environment of its own.
 async fn rerun_in_own_lab() -> CliResult {
-    let own = std::env::current_exe().context("the path of this program")?;
+    let own = std::env::current_exe().context("failed to find the copepod binary")?;
     let status = Command::new(own).args(std::env::args_os().skip(1)).env("COPEPOD_LAB", LAB).status();
     match status.context("copepod bench")?.success() {
         true => Ok(()),
-        false => Err(CliError::new("the benchmark did not come to its end")),
+        false => Err(CliError::new("the benchmark did not finish")),
     }
 }
 
@@ -222,7 +222,7 @@ fn run_copepod(arguments: &[&str]) -> CliResult {
 }
 
 fn run_in(lab: &str, arguments: &[&str]) -> CliResult {
-    let own = std::env::current_exe().context("the path of this program")?;
+    let own = std::env::current_exe().context("failed to find the copepod binary")?;
     let output =
         Command::new(own).args(arguments).env("COPEPOD_LAB", lab).stdin(Stdio::null()).output().context("copepod")?;
     if output.status.success() {

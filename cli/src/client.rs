@@ -49,8 +49,8 @@ pub type ObjectResult = Result<Value, Status>;
 impl Client {
     pub fn new(access: RestConfig) -> CliResult<Client> {
         let client = access.client.as_ref().map(|(certificate, key)| (certificate.as_str(), key.as_str()));
-        let tls =
-            copepod_identity::client_config(&access.authority_pem, client).context("certificates of the kubeconfig")?;
+        let tls = copepod_identity::client_config(&access.authority_pem, client)
+            .context("invalid certificates in the kubeconfig")?;
         Ok(Client { access: Arc::new(access), tls: TlsConnector::from(Arc::new(tls)), idle: None })
     }
 
@@ -149,7 +149,11 @@ impl Client {
             print_warnings(&response);
             return Ok(Ok(ResponseReader { body: response.into_body(), held: Vec::new() }));
         }
-        Ok(Err(self.answer(response).await?.err().unwrap_or_else(|| Status::internal("an answer without a reason"))))
+        Ok(Err(self
+            .answer(response)
+            .await?
+            .err()
+            .unwrap_or_else(|| Status::internal("the server returned an error without a message"))))
     }
 
     async fn answer(&self, response: http::Response<hyper::body::Incoming>) -> CliResult<ObjectResult> {
@@ -158,7 +162,7 @@ impl Client {
         let body = http_body_util::Limited::new(response.into_body(), ANSWER_BYTES_MAX);
         let bytes = body.collect().await.map_err(|error| self.broken(&error))?.to_bytes();
         if code.is_success() {
-            return serde_json::from_slice(&bytes).context("the server's answer is no JSON").map(Ok);
+            return serde_json::from_slice(&bytes).context("the server's response is not valid JSON").map(Ok);
         }
         let status = serde_json::from_slice(&bytes).ok().and_then(Status::from_value);
         Ok(Err(status.unwrap_or_else(|| {
@@ -195,7 +199,7 @@ impl Client {
         let tcp = match tokio::time::timeout(CONNECT_MAX, connect).await {
             Ok(Ok(tcp)) => tcp,
             Ok(Err(error)) => return Err(self.away(&error)),
-            Err(_) => return Err(self.away(&format_args!("no answer within {} s", CONNECT_MAX.as_secs()))),
+            Err(_) => return Err(self.away(&format_args!("no response within {} s", CONNECT_MAX.as_secs()))),
         };
         tcp.set_nodelay(true).ok();
         let name = ServerName::try_from(self.access.tls_server_name.clone()).context("tls-server-name")?;
@@ -203,7 +207,7 @@ impl Client {
         match tokio::time::timeout(CONNECT_MAX, self.tls.connect(name, tcp)).await {
             Ok(Ok(stream)) => Ok(stream),
             Ok(Err(error)) => Err(self.away(&error)),
-            Err(_) => Err(self.away(&format_args!("no handshake within {} s", CONNECT_MAX.as_secs()))),
+            Err(_) => Err(self.away(&format_args!("the TLS handshake timed out after {} s", CONNECT_MAX.as_secs()))),
         }
     }
 
@@ -221,7 +225,7 @@ impl Client {
         if let Some(token) = &self.access.token {
             request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
         }
-        let request = request.body(()).context("the request cannot be made")?;
+        let request = request.body(()).context("failed to build the request")?;
         match tokio_tungstenite::client_async(request, self.dial().await?).await {
             Ok((socket, _)) => Ok(Ok(socket)),
             Err(tungstenite::Error::Http(response)) => {
@@ -237,12 +241,14 @@ impl Client {
     }
 
     fn away(&self, error: &dyn std::fmt::Display) -> CliError {
-        CliError::new(format!("the server {} cannot be reached: {error}", self.access.address))
-            .hint("is it up? `copepod kubeconfig` finds a server of the local cluster that answers")
+        CliError::new(format!("cannot connect to the server {}: {error}", self.access.address)).hint(
+            "check that the server is running; for a local cluster, `copepod kubeconfig` selects a reachable \
+                 server",
+        )
     }
 
     fn broken(&self, error: &dyn std::fmt::Display) -> CliError {
-        CliError::new(format!("the connection to {} broke: {error}", self.access.address))
+        CliError::new(format!("lost the connection to {}: {error}", self.access.address))
     }
 }
 
@@ -288,7 +294,7 @@ impl KeepAliveConnection {
         if let Some(token) = &access.token {
             request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
         }
-        let request = request.body(Full::new(body)).context("the request cannot be made")?;
+        let request = request.body(Full::new(body)).context("failed to build the request")?;
         self.sender.send_request(request).await.map_err(|error| self.client.broken(&error))
     }
 }

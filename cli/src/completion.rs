@@ -17,6 +17,7 @@ const NAMES_MAX: usize = 500;
 
 #[derive(Args)]
 pub struct Completion {
+    /// Shell to print the script for
     shell: Shell,
 }
 
@@ -29,7 +30,7 @@ enum Shell {
 
 #[derive(Args)]
 pub struct Complete {
-    /// What is typed behind `copepod`; the last word may be empty
+    /// The words typed after `copepod`; the last one may be empty
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     words: Vec<String>,
 }

@@ -58,7 +58,7 @@ impl DaemonRole {
 
 #[derive(Args)]
 pub struct ConfigFile {
-    /// File of settings for servers and agents; those of the directory FILE.d are read as well
+    /// Configuration file for the server and agent; files in the directory FILE.d are also read
     #[arg(long, env = "COPEPOD_CONFIG", value_name = "FILE", default_value = FILE)]
     config: PathBuf,
 }
@@ -71,18 +71,20 @@ impl ConfigFile {
 
 #[derive(Subcommand)]
 pub enum ConfigCommand {
-    /// Says whether the settings can be used, and what is wrong where
+    /// Validate the configuration files
+    #[command(after_help = "Examples:\n  copepod config check\n  copepod config check --config new.yaml")]
     Check(ConfigFile),
-    /// Shows all settings of this machine, and where each comes from
+    /// Show the effective settings and the source of each
+    #[command(after_help = "Examples:\n  copepod config show\n  copepod config show agent")]
     Show(Show),
-    /// Prints the table of all settings, for docs/settings.md
+    /// Print the reference of all settings as Markdown
     #[command(hide = true)]
     Reference,
 }
 
 #[derive(Args)]
 pub struct Show {
-    /// Of one of them only
+    /// Show only the server's or the agent's settings
     role: Option<DaemonRole>,
     #[command(flatten)]
     config: ConfigFile,

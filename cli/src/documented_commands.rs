@@ -1,6 +1,9 @@
 //! The manual shows only commands that the program knows: their verbs and flags are looked up here.
 
-use std::{fs, path::Path};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
 use clap::{Command, CommandFactory};
 
@@ -58,11 +61,18 @@ fn fault(command: &str) -> Option<String> {
     None
 }
 
+/// The Markdown files in a directory and its subdirectories.
+fn pages_below(directory: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+    let files = paths.flat_map(|path| if path.is_dir() { pages_below(&path) } else { vec![path] });
+    files.filter(|file| file.extension().is_some_and(|extension| extension == "md")).collect()
+}
+
 #[test]
 fn the_manual_shows_commands_that_there_are() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let pages = fs::read_dir(root.join("docs")).unwrap().map(|page| page.unwrap().path());
-    let pages = pages.filter(|page| page.extension().is_some_and(|end| end == "md"));
+    // The command reference is generated from the program.
+    let pages = pages_below(&root.join("docs")).into_iter().filter(|page| !page.ends_with("reference/commands.md"));
     let pages = pages.chain(["README.md", "CONTRIBUTING.md", "ARCHITECTURE.md"].map(|page| root.join(page)));
     let mut n_commands = 0;
     let mut faults = Vec::new();

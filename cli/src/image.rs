@@ -19,7 +19,7 @@ pub const IMAGES_DIR: &str = "/var/lib/copepod/images";
 
 #[derive(Args)]
 pub struct ImageArgs {
-    /// Where the images are [default: those of the local cluster, or of this machine's node]
+    /// Directory of the image store [default: the store of the local cluster, or of this machine's node]
     #[arg(long, env = "COPEPOD_IMAGES_DIR", global = true)]
     images_dir: Option<PathBuf>,
     #[command(subcommand)]
@@ -28,51 +28,64 @@ pub struct ImageArgs {
 
 #[derive(Subcommand)]
 enum ImageCommand {
-    /// Makes an image of files of this machine
+    /// Build an image from local files (Dockerfiles are not supported)
+    #[command(after_help = "Examples:\n  copepod image build web:1 --file /web=./web --entrypoint /web")]
     Build(Build),
-    /// Takes the images of an OCI or docker archive (docker save), or of an OCI directory
+    /// Import images from an OCI or Docker archive (docker save), or an OCI directory
+    #[command(after_help = "Examples:\n  copepod image import web.tar")]
     Import(Import),
-    /// Sends an image to the cluster, for the pods of one namespace; needs no registry
+    /// Push an image to one namespace of the cluster, without a registry
+    #[command(after_help = "Examples:
+  docker build -t web:1 .
+  copepod image push web:1
+  copepod image push web.tar --name web:1 -n shop")]
     Push(push::ImagePushArgs),
-    /// Lists the images
+    /// List the images in this machine's store
+    #[command(after_help = "Examples:\n  copepod image list")]
     List,
-    /// Forgets an image
-    Remove { reference: String },
-    /// Removes what names led to once and do no longer, unless a container has it
+    /// Remove an image name from this machine's store
+    #[command(after_help = "Examples:\n  copepod image remove web:1")]
+    Remove {
+        /// Name of the image
+        reference: String,
+    },
+    /// Delete untagged image data that no container uses
+    #[command(after_help = "Examples:\n  copepod image prune")]
     Prune,
 }
 
 #[derive(Args)]
 struct Build {
-    /// How the image is to be called: example.org/web:1
+    /// Name of the image, such as example.org/web:1
     reference: String,
-    /// A file: PATH-IN-IMAGE=FILE; may be given several times
+    /// Add a file, as PATH-IN-IMAGE=LOCAL-FILE; can be repeated
     #[arg(long = "file", value_name = "TARGET=SOURCE", value_parser = content)]
     files: Vec<BuildContent>,
-    /// A directory that becomes the root
+    /// Directory to use as the root file system
     #[arg(long)]
     directory: Option<PathBuf>,
-    /// The program that is run, and its first arguments; may be given several times
+    /// Entrypoint executable, then its arguments; can be repeated
     #[arg(long)]
     entrypoint: Vec<String>,
-    /// Arguments where the pod names none; may be given several times
+    /// Default argument, used when the pod sets none; can be repeated
     #[arg(long)]
     cmd: Vec<String>,
-    /// NAME=VALUE; may be given several times
+    /// Environment variable, as NAME=VALUE; can be repeated
     #[arg(long)]
     env: Vec<String>,
-    /// The user that the program runs as
+    /// User that the container runs as
     #[arg(long, default_value = "")]
     user: String,
-    /// The directory that the program runs in
+    /// Working directory of the container
     #[arg(long, default_value = "")]
     working_dir: String,
 }
 
 #[derive(Args)]
 struct Import {
+    /// Archive or OCI directory
     path: PathBuf,
-    /// How to call an image that brings no name
+    /// Name for an image that has none in the archive
     #[arg(long)]
     name: Option<String>,
 }
@@ -105,15 +118,15 @@ pub async fn run(images: ImageArgs, global: &Global) -> CliResult {
             let store = open()?;
             let parsed = reference.parse().context(format_args!("{reference:?}"))?;
             if !store.remove(&parsed).context(&reference)? {
-                return Err(CliError::new(format!("there is no image {reference}")));
+                return Err(CliError::new(format!("image {reference} not found")));
             }
-            store.collect_garbage().context("removing what nobody needs")?;
+            store.collect_garbage().context("failed to prune images")?;
             println!("{reference} removed");
             Ok(())
         }
         ImageCommand::Prune => {
-            let collected = open()?.collect_garbage().context("removing what nobody needs")?;
-            println!("{} MB are free again", collected.bytes / 1_000_000);
+            let collected = open()?.collect_garbage().context("failed to prune images")?;
+            println!("{} MB freed", collected.bytes / 1_000_000);
             Ok(())
         }
     }
@@ -130,7 +143,10 @@ fn make(store: &Store, build: Build) -> CliResult {
     let mut contents = build.files;
     contents.extend(build.directory.map(|source| BuildContent { source, target: "/".into() }));
     if contents.is_empty() {
-        return Err(CliError::new("an image of nothing").hint("name its files with --file or --directory"));
+        return Err(CliError::new("the image would be empty").hint(
+            "add files with --file or --directory; to build a Dockerfile, use `docker build` and then `copepod image \
+             push`",
+        ));
     }
     let image = store
         .build(&BuildSpec {
@@ -152,6 +168,7 @@ fn make(store: &Store, build: Build) -> CliResult {
 }
 
 fn content(text: &str) -> Result<BuildContent, String> {
-    let (target, source) = text.split_once('=').ok_or_else(|| format!("{text:?} is not of the form TARGET=SOURCE"))?;
+    let (target, source) =
+        text.split_once('=').ok_or_else(|| format!("invalid value {text:?}: expected TARGET=SOURCE"))?;
     Ok(BuildContent { source: source.into(), target: target.into() })
 }

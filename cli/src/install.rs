@@ -41,11 +41,16 @@ const TICKET_SECONDS: u64 = 600;
 
 #[derive(Subcommand)]
 pub enum Install {
-    /// A server of the control plane; takes what `copepod server` takes
+    /// Install a control plane server; accepts the flags of `copepod server`
+    #[command(after_help = "Examples:
+  copepod install server
+  copepod install server --join s1.example.org:6443 --token TOKEN")]
     Server(Box<server::ServerRunArgs>),
-    /// A node; takes what `copepod agent` takes
+    /// Install a node agent; accepts the flags of `copepod agent`
+    #[command(after_help = "Examples:\n  copepod install agent --server s1.example.org:6443 --token TOKEN")]
     Agent(Box<agent::AgentRunArgs>),
-    /// A server that runs pods, too: alone, a cluster of one machine
+    /// Install a server and an agent, such as for a single-node cluster
+    #[command(after_help = "Examples:\n  copepod install both\n  copepod install both --tls-san api.example.org")]
     Both(Box<Both>),
 }
 
@@ -60,13 +65,11 @@ pub struct Both {
 /// `matches` is the whole command line, which shows what was set explicitly.
 pub async fn install(wanted: Install, matches: &ArgMatches) -> CliResult {
     if !nix::unistd::geteuid().is_root() {
-        return Err(CliError::new("services of the machine are made by root").hint("run it again with sudo"));
+        return Err(CliError::new("installing systemd services requires root").hint("run it again with sudo"));
     }
     if !units::has_systemd() {
-        return Err(CliError::new(
-            "this machine does not run systemd, so there is nothing to install into; nothing was changed",
-        )
-        .hint(format!("have your own supervisor run, or start by hand:{}", by_hand(&wanted))));
+        return Err(CliError::new("this machine does not run systemd; nothing was installed")
+            .hint(format!("start Copepod manually or with your own process supervisor:{}", by_hand(&wanted))));
     }
     let fits = match &wanted {
         Install::Server(server) => server.check(),
@@ -124,8 +127,8 @@ async fn start_server(given: &[(String, String)], mut made: InstalledFiles) -> C
     let data_dir = Path::new(settings.get("COPEPOD_DATA_DIR").unwrap_or(server::DATA_DIR));
     let is_new = !data_dir.join("server.json").exists();
     if is_new && settings.get("COPEPOD_JOIN").is_some() && settings.get("COPEPOD_TOKEN").is_none() {
-        return Err(CliError::new("to join a cluster takes a token as well")
-            .hint("`copepod token create --role server` on one of its servers makes it"));
+        return Err(CliError::new("--join requires --token")
+            .hint("create one on an existing server with `copepod token create --role server`"));
     }
     settings.write(&mut made)?;
     let unit = Unit::SERVER;
@@ -134,10 +137,10 @@ async fn start_server(given: &[(String, String)], mut made: InstalledFiles) -> C
     unit.start()?;
     until_ready(unit, async || lab::is_ready(&kubeconfig).await).await?;
     let client = kubeconfig::read(&kubeconfig, None).and_then(Client::new)?;
-    println!("the server runs, and will whenever this machine starts; the API is at https://{}", client.address());
+    println!("the server is running and starts at boot; the API is at https://{}", client.address());
     println!("  copepod get nodes                         # as root, on this machine");
-    println!("  copepod token create --role server        # for a machine with another server");
-    println!("  copepod token create                      # for a machine that is to be a node");
+    println!("  copepod token create --role server        # to add a server");
+    println!("  copepod token create                      # to add a node");
     Ok(client)
 }
 
@@ -149,8 +152,8 @@ async fn start_agent(given: &[(String, String)], mut made: InstalledFiles) -> Cl
     let run_dir = place("COPEPOD_RUN_DIR", agent::RUN_DIR);
     let is_new = !copepod_node_agent::has_joined(Path::new(&data_dir));
     if is_new && (settings.get("COPEPOD_SERVER").is_none() || settings.get("COPEPOD_TOKEN").is_none()) {
-        return Err(CliError::new("this machine is no node yet: --server and --token are missing")
-            .hint("`copepod token create` on a server makes the token and says the rest"));
+        return Err(CliError::new("this machine has not joined a cluster yet: --server and --token are required")
+            .hint("run `copepod token create` on a server; it prints the token and the join command"));
     }
     Unit::PODS.install(&mut made)?;
     Unit::AGENT.install(&mut made)?;
@@ -163,8 +166,8 @@ async fn start_agent(given: &[(String, String)], mut made: InstalledFiles) -> Cl
     until_ready(Unit::AGENT, is_led).await?;
     // The agent has exchanged the token for its certificate and does not need it again.
     settings.without("COPEPOD_TOKEN").write(&mut made)?;
-    println!("this machine is a node, and will be whenever it starts");
-    println!("  copepod agent status                      # how it stands to its cluster");
+    println!("the agent is running and starts at boot");
+    println!("  copepod agent status                      # show its connection to the cluster");
     Ok(())
 }
 
@@ -177,11 +180,11 @@ async fn until_ready(unit: Unit, mut is_ready: impl AsyncFnMut() -> bool) -> Cli
             continue;
         }
         let what = match has_ended {
-            true => "has ended".to_owned(),
+            true => "exited".to_owned(),
             false => format!("is not ready after {} s", READY_MAX.as_secs()),
         };
-        return Err(CliError::new(format!("{} {what}, and goes on trying:\n{}", unit.name, unit.last_words())).hint(
-            format!("all of it: journalctl -u {0}; what it is told: {ETC}; to end it: copepod uninstall", unit.name),
+        return Err(CliError::new(format!("{} {what} and keeps retrying:\n{}", unit.name, unit.last_words())).hint(
+            format!("full log: journalctl -u {0}; configuration: {ETC}; to remove it: copepod uninstall", unit.name),
         ));
     }
     Ok(())

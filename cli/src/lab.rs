@@ -41,32 +41,45 @@ pub const PORT: u16 = 6443;
 
 #[derive(Args)]
 pub struct UpArgs {
-    /// Servers of the control plane; an odd number
+    /// Number of control plane servers; use an odd number
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=SERVERS_MAX as i64))]
     servers: u8,
-    /// Nodes that run containers
+    /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(0..=NODES_MAX as i64))]
     nodes: u8,
-    /// Mirror of a registry for all nodes: docker.io=http://198.18.0.1:5000; may be given several times
+    /// Registry mirror for all nodes, such as docker.io=http://198.18.0.1:5000; can be repeated
     #[arg(long = "mirror", value_name = "REGISTRY=URL")]
     mirrors: Vec<String>,
-    /// File of settings for all servers and nodes, as /etc/copepod/config.yaml, which is not read for them
+    /// Configuration file for all servers and nodes; a local cluster ignores /etc/copepod/config.yaml
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Gives each node an image store of its own, as on separate machines; images reach them by `image push`
+    /// Give each node its own image store, as on separate machines; distribute images with `copepod image push`
     #[arg(long)]
     separate_images: bool,
 }
 
 #[derive(Subcommand)]
 pub enum LabCommand {
-    /// Powers servers or nodes off: their processes are killed, their links cut
-    Stop { names: Vec<String> },
-    /// Cuts servers or nodes off from all others; everything on them keeps running
-    Partition { names: Vec<String> },
-    /// Brings servers or nodes back; without names, all of them
-    Heal { names: Vec<String> },
-    /// Shows what runs where
+    /// Power off servers or nodes: kill their processes and disconnect them
+    #[command(after_help = "Examples:\n  copepod lab stop s1 n2")]
+    Stop {
+        /// Names of servers and nodes, as shown by `copepod lab status`
+        names: Vec<String>,
+    },
+    /// Isolate servers or nodes from the network while they keep running
+    #[command(after_help = "Examples:\n  copepod lab partition n2")]
+    Partition {
+        /// Names of servers and nodes, as shown by `copepod lab status`
+        names: Vec<String>,
+    },
+    /// Restart and reconnect servers or nodes [default: all of them]
+    #[command(after_help = "Examples:\n  copepod lab heal\n  copepod lab heal n2")]
+    Heal {
+        /// Names of servers and nodes, as shown by `copepod lab status`
+        names: Vec<String>,
+    },
+    /// Show the state of each server and node
+    #[command(after_help = "Examples:\n  copepod lab status")]
     Status,
 }
 
@@ -106,7 +119,7 @@ impl Lab {
         if fits {
             return Ok(lab);
         }
-        Err(CliError::new(format!("COPEPOD_LAB={:?}: a name has at most 6 lower-case letters and digits", lab.name)))
+        Err(CliError::new(format!("invalid COPEPOD_LAB {:?}: use at most 6 lowercase letters and digits", lab.name)))
     }
 
     pub fn directory(&self) -> PathBuf {
@@ -221,8 +234,8 @@ pub async fn choose_server() -> CliResult {
             return Ok(());
         }
     }
-    Err(CliError::new(format!("none of the {} servers answers", servers.len()))
-        .hint("`copepod lab status` shows what runs; `copepod up` starts what does not"))
+    Err(CliError::new(format!("none of the {} servers is reachable", servers.len()))
+        .hint("check them with `copepod lab status`; `copepod up` restarts stopped servers"))
 }
 
 pub(crate) async fn answers(server: &LabMember) -> bool {

@@ -9,11 +9,13 @@ mod config;
 #[cfg(test)]
 mod documented_commands;
 mod error;
+mod help;
 mod image;
 mod install;
 mod lab;
 mod os;
 mod pages;
+mod reference;
 mod server;
 mod verbs;
 
@@ -31,7 +33,17 @@ use crate::{client::Client, error::CliResult};
 static HEAP: MiMalloc = MiMalloc;
 
 #[derive(Parser)]
-#[command(name = "copepod", version, about = "A container orchestrator in one binary; speaks the Kubernetes API")]
+#[command(
+    name = "copepod",
+    version,
+    about = "A container orchestrator in a single binary, compatible with the Kubernetes API"
+)]
+#[command(after_help = "Examples:
+  copepod up
+  copepod apply -f compose.yaml --wait
+  copepod get pods
+
+Run `copepod help COMMAND` for the flags and examples of a command.")]
 struct Cli {
     #[command(flatten)]
     global: Global,
@@ -41,13 +53,13 @@ struct Cli {
 
 #[derive(clap::Args)]
 struct Global {
-    /// Kubeconfig of the cluster to speak to [default: KUBECONFIG, the local cluster, this machine's server, ~/.kube/config]
+    /// Path to the kubeconfig [default: KUBECONFIG, then the local cluster, this machine's server, ~/.kube/config]
     #[arg(long, global = true, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
-    /// Context of the kubeconfig
+    /// Kubeconfig context to use
     #[arg(long, global = true)]
     context: Option<String>,
-    /// Namespace [default: that of the context, or "default"]
+    /// Namespace to use [default: the context's namespace, or "default"]
     #[arg(long, short, global = true)]
     namespace: Option<String>,
 }
@@ -55,49 +67,77 @@ struct Global {
 #[derive(Subcommand)]
 #[allow(clippy::large_enum_variant, reason = "a process has one")]
 enum Command {
-    /// Brings up a cluster on this machine: every server and node in a network namespace of its own
+    /// Start a local multi-node cluster on this machine
+    ///
+    /// Each server and node runs in its own network namespace. Requires root.
+    #[command(after_help = "Examples:\n  copepod up\n  copepod up --servers 1 --nodes 2")]
     Up(lab::UpArgs),
-    /// Takes the local cluster away; leaves nothing behind
+    /// Delete the local cluster and all its data
+    #[command(after_help = "Examples:\n  copepod down")]
     Down,
-    /// Prints the path of the local cluster's kubeconfig
+    /// Print the path of the local cluster's kubeconfig
+    #[command(after_help = "Examples:\n  export KUBECONFIG=$(copepod kubeconfig)")]
     Kubeconfig,
-    /// Stops, cuts off and brings back servers and nodes of the local cluster
-    #[command(subcommand)]
+    /// Simulate failures in the local cluster
+    #[command(subcommand, after_help = "Examples:\n  copepod lab stop n2\n  copepod lab heal")]
     Lab(lab::LabCommand),
-    /// Runs a server of the control plane on this machine; its verbs list, remove and recover servers
+    /// Run a control plane server, or manage the cluster's servers
+    #[command(after_help = "Examples:
+  copepod server
+  copepod server --join s1.example.org:6443 --token TOKEN
+  copepod server list")]
     Server(server::ServerArgs),
-    /// Saves the whole cluster, and the data of its volumes, while it runs
+    /// Back up the cluster state and volume data
     Backup(admin::backup::Backup),
-    /// Makes an empty directory that of the first server of a cluster that was backed up; brings volumes back
+    /// Restore cluster state or volumes from a backup
     Restore(admin::restore::Restore),
-    /// Makes this machine a node; its verbs say how it stands, and end its pods
+    /// Run the node agent, show its status, or stop its pods
     Agent(agent::AgentArgs),
-    /// Has systemd run a server, a node or both on this machine, from now on and whenever it starts
-    #[command(subcommand)]
+    /// Install a server, an agent or both as systemd services
+    #[command(
+        subcommand,
+        after_help = "Examples:
+  copepod install both
+  copepod install agent --server s1.example.org:6443 --token TOKEN"
+    )]
     Install(install::Install),
-    /// Takes everything away that servers and nodes have made on this machine
+    /// Remove Copepod's services and data from this machine
+    #[command(after_help = "Examples:\n  copepod uninstall\n  copepod uninstall --keep-data")]
     Uninstall(install::Uninstall),
-    /// Checks and shows the settings of this machine's server and agent
-    #[command(subcommand)]
+    /// Validate or show this machine's configuration
+    #[command(subcommand, after_help = "Examples:\n  copepod config check\n  copepod config show agent")]
     Config(config::ConfigCommand),
-    /// Builds, imports and lists images of this machine, and pushes images to the cluster
+    /// Build, import, list and push container images
+    #[command(after_help = "Examples:\n  copepod image push web:1\n  copepod image list")]
     Image(image::ImageArgs),
-    /// Measures this machine and this build: clusters of its own are brought up and taken down
+    /// Benchmark Copepod on temporary local clusters
+    #[command(after_help = "Examples:
+  copepod bench --hello ./hello
+  copepod bench --against test-cluster.yaml --json")]
     Bench(bench::Bench),
-    /// Keys that service account tokens are signed with
-    #[command(subcommand)]
+    /// Manage ServiceAccount token signing keys
+    #[command(subcommand, after_help = "Examples:\n  copepod keys list\n  copepod keys rotate")]
     Keys(admin::keys::KeysCommand),
-    /// Tokens that machines join with
-    #[command(subcommand)]
+    /// Create join tokens for nodes and servers
+    #[command(subcommand, after_help = "Examples:\n  copepod token create")]
     Token(admin::token::TokenCommand),
-    /// Prints what has a shell complete verbs, flags and names: source <(copepod completion bash)
+    /// Print a shell completion script
+    #[command(after_help = "Examples:
+  source <(copepod completion bash)
+  copepod completion fish > ~/.config/fish/completions/copepod.fish")]
     Completion(completion::Completion),
     #[command(hide = true)]
     Complete(completion::Complete),
-    /// Writes the manual as pages for man(1)
+    /// Write the man pages
     #[command(hide = true)]
     Pages(pages::Pages),
-    /// Prints the manifests that Compose files stand for, or Ingresses as Gateway API
+    /// Print the reference of all commands as Markdown
+    #[command(hide = true)]
+    Reference,
+    /// Convert Compose files to manifests, or Ingresses to Gateway API
+    #[command(after_help = "Examples:
+  copepod convert -f compose.yaml
+  copepod convert --gateway-api -f ingress.yaml")]
     Convert(verbs::convert::ConvertArgs),
     #[command(flatten)]
     Verb(verbs::OperatorCommand),
@@ -190,6 +230,10 @@ async fn run(cli: Cli, matches: &ArgMatches) -> CliResult {
             Ok(())
         }
         Command::Pages(asked) => pages::run(&asked),
+        Command::Reference => {
+            print!("{}", reference::commands());
+            Ok(())
+        }
         Command::Convert(asked) => verbs::convert::run(asked).await,
         Command::Verb(verb) => verbs::run(verb, &connect(&global).await?, global.namespace.as_deref()).await,
     }

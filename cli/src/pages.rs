@@ -7,11 +7,12 @@ use clap::{Arg, Args, Command, CommandFactory};
 use crate::{
     Cli,
     error::{CliResult, ErrorContext},
+    help,
 };
 
 #[derive(Args)]
 pub struct Pages {
-    /// Where they are written
+    /// Output directory
     directory: PathBuf,
 }
 
@@ -30,16 +31,12 @@ pub fn run(asked: &Pages) -> CliResult {
 fn pages(command: &Command, above: &[&str]) -> Vec<(String, String)> {
     let path = [above, &[command.get_name()]].concat();
     let mut pages = vec![(path.join("-"), page(command, &path))];
-    pages.extend(verbs(command).flat_map(|verb| self::pages(verb, &path)));
+    pages.extend(help::subcommands(command).flat_map(|verb| self::pages(verb, &path)));
     pages
 }
 
-fn verbs(command: &Command) -> impl Iterator<Item = &Command> {
-    command.get_subcommands().filter(|verb| !verb.is_hide_set() && verb.get_name() != "help")
-}
-
 fn page(command: &Command, path: &[&str]) -> String {
-    let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+    let about = help::about(command);
     let usage = command.clone().render_usage().to_string();
     let usage = usage.trim_start_matches("Usage:").lines().map(|line| plain(line.trim())).collect::<Vec<_>>();
     let mut page = format!(
@@ -58,9 +55,9 @@ fn page(command: &Command, path: &[&str]) -> String {
     if !entries.is_empty() {
         page.push_str(&format!(".SH OPTIONS\n{entries}"));
     }
-    let verbs: String = verbs(command)
+    let verbs: String = help::subcommands(command)
         .map(|verb| {
-            let about = verb.get_about().map(ToString::to_string).unwrap_or_default();
+            let about = help::about(verb);
             format!(
                 ".TP\n\\fB{}\\fR(1)\n{}\n",
                 plain(&format!("{}-{}", path.join("-"), verb.get_name())),
@@ -70,6 +67,10 @@ fn page(command: &Command, path: &[&str]) -> String {
         .collect();
     if !verbs.is_empty() {
         page.push_str(&format!(".SH COMMANDS\n{verbs}"));
+    }
+    let examples = help::examples(command);
+    if !examples.is_empty() {
+        page.push_str(&format!(".SH EXAMPLES\n.nf\n{}\n.fi\n", plain(&examples.join("\n"))));
     }
     page
 }
@@ -116,9 +117,10 @@ mod tests {
         let page = |name: &str| &pages.iter().find(|(page, _)| page == name).unwrap().1;
         assert!(page("copepod").contains("\\fBcopepod\\-agent\\fR(1)"));
         let agent = page("copepod-agent");
-        assert!(agent.contains("\\fB\\-\\-data\\-dir\\fR \\fIDATA_DIR\\fR\nWhere assignments"), "{agent}");
+        assert!(agent.contains("\\fB\\-\\-data\\-dir\\fR \\fIDATA_DIR\\fR\n"), "{agent}");
         assert!(agent.contains("[default: /var/lib/copepod/agent] [env: COPEPOD_DATA_DIR]"), "{agent}");
         assert!(page("copepod-agent-stop-pods").contains("SYNOPSIS\ncopepod agent stop\\-pods"));
+        assert!(page("copepod-cordon").contains("EXAMPLES\n.nf\ncopepod cordon n1\n.fi"));
         assert!(pages.iter().all(|(name, _)| !name.contains("complete")), "only the shell asks for it");
     }
 }

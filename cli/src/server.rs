@@ -34,19 +34,23 @@ pub struct ServerArgs {
 
 #[derive(Subcommand)]
 pub enum ServerCommand {
-    /// Lists the servers: who leads, who votes, how far behind each is, and how many may fail
+    /// List the servers with their role and replication lag, and show quorum status
+    #[command(after_help = "Examples:\n  copepod server list")]
     List,
-    /// Takes a server out of the cluster
+    /// Remove a server from the cluster
+    #[command(after_help = "Examples:\n  copepod server remove s3")]
     Remove {
-        /// As `copepod server list` names it
+        /// Name of the server, as shown by `copepod server list`
         name: String,
     },
-    /// Makes a server the leader
+    /// Transfer leadership to a server
+    #[command(after_help = "Examples:\n  copepod server transfer s2")]
     Transfer {
-        /// As `copepod server list` names it
+        /// Name of the server, as shown by `copepod server list`
         name: String,
     },
-    /// When most servers are lost for good: makes the one whose directory this is a cluster of its own
+    /// Recover from permanent quorum loss by making this server the only member
+    #[command(after_help = "Examples:\n  systemctl stop copepod-server\n  copepod server recover")]
     Recover(ServerIdentityArgs),
 }
 
@@ -75,13 +79,14 @@ pub async fn verb(verb: ServerCommand, global: &crate::Global) -> CliResult {
 pub struct ServerIdentityArgs {
     #[command(flatten)]
     config: ConfigFile,
-    /// Where the replicated log, snapshots and keys are kept
+    /// Directory for the Raft log, snapshots and keys
     #[arg(long, env = "COPEPOD_DATA_DIR", default_value = DATA_DIR)]
     pub data_dir: PathBuf,
-    /// Name of this server, unique among the servers [default: the host's name]
+    /// Unique name of this server [default: the hostname]
     #[arg(long, env = "COPEPOD_NAME")]
     name: Option<String>,
-    /// host:port under which others reach this server [default: the address of the way out, and the port that it listens on]
+    /// HOST:PORT that nodes and other servers use to reach this server [default: the source IP address of the default
+    /// route, and the listen port]
     #[arg(long, env = "COPEPOD_ADVERTISE")]
     advertise: Option<String>,
 }

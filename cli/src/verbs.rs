@@ -33,48 +33,74 @@ use crate::{client::Client, error::CliResult};
 
 #[derive(Subcommand)]
 pub enum OperatorCommand {
-    /// Makes the cluster be as manifests say: files, directories or standard input
+    /// Create or update objects from manifests or a Compose file
     Apply(apply::Apply),
-    /// Shows what applying manifests would lead to, down to the nodes of pods, and changes nothing
+    /// Preview the effects of an apply or a drain
     Plan(plan::PlanArgs),
-    /// Shows who changed what, and when
+    /// Show who changed which objects, and when
+    #[command(after_help = "Examples:\n  copepod history\n  copepod history deployment/web --all")]
     History(history::HistoryArgs),
-    /// Shows how objects differ from what they were
+    /// Compare objects with their state at an earlier time
+    #[command(after_help = "Examples:\n  copepod diff --at 10m\n  copepod diff deployment/web --at 1h")]
     Diff(history::DiffArgs),
-    /// Takes a transaction of the history back, after showing its plan
+    /// Revert a transaction from the history
     Undo(undo::UndoArgs),
-    /// Says what an object waits for
+    /// Explain why an object is not ready, and suggest a fix
+    #[command(after_help = "Examples:\n  copepod why pod/web-0\n  copepod why deployment/web")]
     Why(why::Why),
-    /// Shows objects
+    /// List objects
+    #[command(after_help = "Examples:
+  copepod get pods -A
+  copepod get deployment/web -o yaml
+  copepod get configmaps --at 10m")]
     Get(get::Get),
-    /// Shows one object in words, with its events
+    /// Show an object with its conditions and events
+    #[command(after_help = "Examples:\n  copepod describe pod/web-0")]
     Describe(describe::Describe),
-    /// Deletes objects, and waits until they are gone
+    /// Delete objects and wait until they are gone
     Delete(delete::Delete),
-    /// Opens the cluster's console in a browser, logged in
+    /// Open the web console in a browser
+    #[command(after_help = "Examples:\n  copepod console\n  copepod console --no-browser --port 8001")]
     Console(console::ConsoleArgs),
-    /// Sets the number of replicas
+    /// Set the number of replicas of a workload
+    #[command(after_help = "Examples:\n  copepod scale deployment/web --replicas 5")]
     Scale(scale::Scale),
-    /// Shows how busy nodes and pods are
+    /// Show CPU and memory usage of nodes or pods
+    #[command(after_help = "Examples:\n  copepod top nodes\n  copepod top pods -A")]
     Top(top::Top),
-    /// Follows, restarts, pauses and undoes rollouts of deployments
-    #[command(subcommand)]
+    /// Watch, restart, pause or roll back a Deployment
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  copepod rollout status deployment/web\n  copepod rollout undo deployment/web"
+    )]
     Rollout(rollout::RolloutCommand),
-    /// Prints the logs of a pod's container
+    /// Print a container's logs
+    #[command(after_help = "Examples:
+  copepod logs deployment/web --follow
+  copepod logs web-0 --previous --tail 50")]
     Logs(logs::Logs),
-    /// Runs a command in a container
+    /// Run a command in a container
+    #[command(after_help = "Examples:\n  copepod exec web-0 -- ls /data\n  copepod exec -it deployment/web -- sh")]
     Exec(exec::ExecArgs),
-    /// Shows what a container's own process says, and speaks to it
+    /// Attach to a container's main process
+    #[command(after_help = "Examples:\n  copepod attach -it web-0")]
     Attach(exec::AttachArgs),
-    /// Opens ports here that lead to a pod
+    /// Forward local ports to a pod
+    #[command(after_help = "Examples:\n  copepod port-forward service/web 8080:80")]
     PortForward(port_forward::PortForward),
-    /// Copies files to and from a container
+    /// Copy files to or from a container
+    #[command(after_help = "Examples:
+  copepod cp web-0:/data/report.csv report.csv
+  copepod cp ./site web-0:/srv/site")]
     Cp(cp::Cp),
-    /// Keeps new pods away from a node
+    /// Mark nodes as unschedulable
+    #[command(after_help = "Examples:\n  copepod cordon n1")]
     Cordon(cordon::CordonArgs),
-    /// Lets new pods onto a node again
+    /// Mark nodes as schedulable
+    #[command(after_help = "Examples:\n  copepod uncordon n1")]
     Uncordon(cordon::CordonArgs),
-    /// Empties a node, respecting disruption budgets
+    /// Evict pods from nodes, respecting PodDisruptionBudgets
+    #[command(after_help = "Examples:\n  copepod drain n1\n  copepod drain n1 --surge --timeout 300")]
     Drain(drain::Drain),
 }
 

@@ -12,24 +12,27 @@ use crate::{
 
 #[derive(Subcommand)]
 pub enum KeysCommand {
-    /// Lists the keys, and which of them signs
+    /// List the signing keys and show which one is active
+    #[command(after_help = "Examples:\n  copepod keys list")]
     List,
-    /// Lets another key sign; tokens signed before stay good
+    /// Switch to a new signing key; existing tokens stay valid
+    #[command(after_help = "Examples:\n  copepod keys rotate\n  copepod keys rotate --publish")]
     Rotate(Rotate),
-    /// Takes a key out; the tokens that it signed are worth nothing from then on
+    /// Delete a key, which invalidates all tokens that it signed
+    #[command(after_help = "Examples:\n  copepod keys drop KEY")]
     Drop(Drop),
 }
 
 #[derive(Args)]
 pub struct Rotate {
-    /// Only publish a new key now, for those who check tokens outside of the cluster; the next rotation lets it sign
+    /// Only publish a new key, so that external token verifiers can fetch it; the next rotation activates it
     #[arg(long)]
     publish: bool,
 }
 
 #[derive(Args)]
 pub struct Drop {
-    /// As `copepod keys list` names it
+    /// Name of the key, as shown by `copepod keys list`
     #[arg(allow_hyphen_values = true)]
     key: String,
 }
@@ -43,16 +46,16 @@ pub async fn run(client: &Client, keys: KeysCommand) -> CliResult {
             return Ok(());
         }
         KeysCommand::Rotate(Rotate { publish: true }) => {
-            let name = rotation.publish().context("the key")?;
-            format!("{name} is published; `copepod keys rotate` lets it sign")
+            let name = rotation.publish().context("failed to read the key")?;
+            format!("{name} published; run `copepod keys rotate` to activate it")
         }
         KeysCommand::Rotate(Rotate { publish: false }) => {
-            let name = rotation.rotate(Timestamp::now()).context("the key")?;
-            format!("{name} signs tokens from now on")
+            let name = rotation.rotate(Timestamp::now()).context("failed to read the key")?;
+            format!("{name} is now the active signing key")
         }
         KeysCommand::Drop(Drop { key }) => {
             rotation.remove(&key).map_err(CliError::new)?;
-            format!("{key} is gone, and with it the tokens that it signed")
+            format!("{key} deleted; the tokens that it signed are no longer valid")
         }
     };
     // The request names the revision that was read, so two concurrent rotations cannot undo each other.
@@ -66,7 +69,7 @@ fn list(rotation: &KeyRotation) {
     println!("{:<45}STANDING", "KEY");
     for (name, standing) in rotation.keys() {
         let words = match standing {
-            SigningKeyState::Published => "published, signs nothing yet".to_owned(),
+            SigningKeyState::Published => "published, not yet active".to_owned(),
             SigningKeyState::Signs => "signs".to_owned(),
             SigningKeyState::Retired(since) => format!("retired {since}"),
         };

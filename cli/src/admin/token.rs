@@ -13,22 +13,26 @@ use crate::{
 
 #[derive(Subcommand)]
 pub enum TokenCommand {
-    /// Makes a token that a machine can join with, and prints it
+    /// Create and print a join token for a node or server
+    #[command(after_help = "Examples:
+  copepod token create
+  copepod token create --role server
+  copepod token create --node n4 --once --hours 1")]
     Create(Create),
 }
 
 #[derive(Args)]
 pub struct Create {
-    /// What the machine becomes
+    /// Role of the machine that joins
     #[arg(long, value_enum, default_value_t = JoinRoleArg::Node)]
     role: JoinRoleArg,
-    /// How long the token is good for, in hours
+    /// Hours until the token expires
     #[arg(long, default_value_t = 24, value_parser = clap::value_parser!(u64).range(1..=8760))]
     hours: u64,
-    /// The one node that may join with it
+    /// Allow only the node with this name to join
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
-    /// Only the first machine that joins with it may
+    /// Allow only one machine to join with the token
     #[arg(long)]
     once: bool,
 }
@@ -42,8 +46,8 @@ pub enum JoinRoleArg {
 pub async fn run(client: &Client, token: TokenCommand) -> CliResult {
     let TokenCommand::Create(Create { role, hours, node, once }) = token;
     if role == JoinRoleArg::Server && (node.is_some() || once) {
-        return Err(CliError::new("--node and --once are for tokens that nodes join with")
-            .hint("leave out --role server, or these options"));
+        return Err(CliError::new("--node and --once apply only to node tokens")
+            .hint("remove these flags, or remove --role server"));
     }
     if let Some(node) = &node {
         copepod_api::validation::names::dns_subdomain(node).context(format!("--node {node:?}"))?;
@@ -77,7 +81,7 @@ async fn create_on(
     };
     let mut minted =
         JoinTokens::mint_with_terms(role, terms, client.authority_pem(), good_for, copepod_api::Timestamp::now())
-            .context("the token")?;
+            .context("failed to read the token")?;
     if role == copepod_identity::JoiningRole::Server {
         let seal = seal(client, &minted).await?;
         minted.data.extend(seal.map(|seal| (JoinTokens::SEAL.to_owned(), seal)));

@@ -163,7 +163,7 @@ pub async fn fan_out(client: &Client, n_watchers: usize) -> CliResult<Vec<Durati
         watchers.spawn(async move {
             let mut took = Vec::new();
             while took.len() < UPDATES {
-                let line = stream.line().await.ok_or_else(|| CliError::new("a watch ended"))?;
+                let line = stream.line().await.ok_or_else(|| CliError::new("a watch closed unexpectedly"))?;
                 let now = began.elapsed();
                 let event: Value = serde_json::from_slice(&line).context("a watch")?;
                 let sent = event["object"]["data"]["at"].as_str().and_then(|at| at.parse().ok());
@@ -289,7 +289,7 @@ pub async fn all(client: &Client, app: &str, n_pods: usize, is_so: impl Fn(&Valu
     while found.len() < n_pods {
         let line = tokio::time::timeout_at(deadline, stream.line()).await;
         let line = line.map_err(|_| {
-            CliError::new(format!("{} of {n_pods} pods are as they shall be, and it takes too long", found.len()))
+            CliError::new(format!("timed out with {} of {n_pods} pods in the expected state", found.len()))
         })?;
         // Some servers close the watches of slow clients.
         let Some(line) = line else {

@@ -94,7 +94,7 @@ async fn starts_among_policies(client: &Client, report: &BenchReport, n_pods: us
     let left = answer(client.get(&format!("{PODS}/far-0")).await?)?;
     match left["status"]["phase"] == "Running" && left["metadata"]["deletionTimestamp"].is_null() {
         true => Ok(()),
-        false => Err(CliError::new("the pods elsewhere did not last until the end of the measurement")),
+        false => Err(CliError::new("the pods on other nodes disappeared before the measurement finished")),
     }
 }
 

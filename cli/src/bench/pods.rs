@@ -71,7 +71,7 @@ async fn start(client: &Client, name: &str) -> CliResult<Duration> {
             return Ok(began.elapsed());
         }
     }
-    Err(CliError::new(format!("pod {name} did not start, or its watch ended early")))
+    Err(CliError::new(format!("pod {name} did not start, or its watch closed early")))
 }
 
 /// Deployments on one node, timed until all their pods are Ready.

@@ -90,9 +90,9 @@ pub fn find(named: Option<&Path>) -> CliResult<PathBuf> {
         return Ok(path.to_owned());
     }
     if let Some(path) = std::env::var_os("KUBECONFIG").filter(|path| !path.is_empty()) {
-        return std::env::split_paths(&path)
-            .find(|path| path.exists())
-            .ok_or_else(|| CliError::new(format!("KUBECONFIG names no file that exists: {}", path.to_string_lossy())));
+        return std::env::split_paths(&path).find(|path| path.exists()).ok_or_else(|| {
+            CliError::new(format!("none of the files in KUBECONFIG exists: {}", path.to_string_lossy()))
+        });
     }
     // Evaluated lazily: finding the server's directory means reading its settings.
     let places: [fn() -> Option<PathBuf>; 3] = [
@@ -101,8 +101,8 @@ pub fn find(named: Option<&Path>) -> CliResult<PathBuf> {
         || std::env::var_os("HOME").map(|home| Path::new(&home).join(".kube/config")),
     ];
     places.into_iter().filter_map(|place| place()).find(|path| path.exists()).ok_or_else(|| {
-        CliError::new("no cluster is known here")
-            .hint("start one with `copepod up`, or name a kubeconfig with --kubeconfig or KUBECONFIG")
+        CliError::new("no kubeconfig found")
+            .hint("start a local cluster with `copepod up`, or set --kubeconfig or KUBECONFIG")
     })
 }
 
@@ -119,12 +119,12 @@ fn parse(text: &str, beside: &Path, context: Option<&str>) -> CliResult<RestConf
         .contexts
         .iter()
         .find(|context| context.name == wanted)
-        .ok_or_else(|| CliError::new(format!("there is no context {wanted:?}")))?;
+        .ok_or_else(|| CliError::new(format!("context {wanted:?} not found")))?;
     let cluster = config
         .clusters
         .iter()
         .find(|cluster| cluster.name == context.context.cluster)
-        .ok_or_else(|| CliError::new(format!("there is no cluster {:?}", context.context.cluster)))?;
+        .ok_or_else(|| CliError::new(format!("cluster {:?} not found", context.context.cluster)))?;
     let user = config.users.iter().find(|user| user.name == context.context.user);
 
     let (address, host) = address(&cluster.cluster.server)?;
@@ -149,8 +149,12 @@ fn parse(text: &str, beside: &Path, context: Option<&str>) -> CliResult<RestConf
     Ok(RestConfig {
         address,
         tls_server_name: cluster.cluster.tls_server_name.clone().unwrap_or(host),
-        authority_pem: authority
-            .ok_or_else(|| CliError::new(format!("cluster {:?} names no certificate authority", cluster.name)))?,
+        authority_pem: authority.ok_or_else(|| {
+            CliError::new(format!(
+                "cluster {:?} has no CA certificate (certificate-authority or certificate-authority-data)",
+                cluster.name
+            ))
+        })?,
         client,
         token: user.and_then(|user| user.user.token.clone()),
         namespace: context.context.namespace.clone(),
@@ -159,9 +163,9 @@ fn parse(text: &str, beside: &Path, context: Option<&str>) -> CliResult<RestConf
 
 /// Splits `https://host[:port]` into `host:port` and the host.
 fn address(server: &str) -> CliResult<(String, String)> {
-    let uri: http::Uri = server.parse().context(format_args!("server {server:?} is not an address"))?;
+    let uri: http::Uri = server.parse().context(format_args!("invalid server URL {server:?}"))?;
     if uri.scheme_str() != Some("https") {
-        return Err(CliError::new(format!("server {server:?} is not https://…")));
+        return Err(CliError::new(format!("server URL {server:?} must start with https://")));
     }
     let host = uri.host().unwrap_or_default().to_owned();
     Ok((format!("{host}:{}", uri.port_u16().unwrap_or(443)), host.trim_matches(['[', ']']).to_owned()))
@@ -192,6 +196,6 @@ contexts: [{name: c, context: {cluster: k, user: u, namespace: apps}}]
     #[test]
     fn a_context_that_is_not_there_is_named() {
         let failure = parse(TEXT, Path::new("/"), Some("other")).unwrap_err();
-        assert_eq!(failure.message, "there is no context \"other\"");
+        assert_eq!(failure.message, "context \"other\" not found");
     }
 }

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use clap::{ArgMatches, Args, Command, CommandFactory, FromArgMatches, parser::ValueSource};
 
 use super::{ConfigFile, DaemonRole, Setting, files};
-use crate::{Cli, error::CliResult};
+use crate::{Cli, error::CliResult, help};
 
 pub struct CommandLine {
     pub cli: Cli,
@@ -15,7 +15,7 @@ pub struct CommandLine {
 /// Parses the command line. For commands about a server or an agent of this machine, the files provide the defaults.
 /// Exits for `--help` and for invalid arguments.
 pub fn read(arguments: &[OsString]) -> CliResult<CommandLine> {
-    let plain = parse(Cli::command(), arguments);
+    let plain = parse(help::grouped(Cli::command()), arguments);
     let Some((role, config)) = configured(&plain.cli) else { return Ok(plain) };
     let mut settings = files::read(config.path())?;
     settings.retain(|setting| setting.role == role);

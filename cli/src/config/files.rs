@@ -116,7 +116,7 @@ impl MergedSettings {
         };
         for (number, document) in documents.into_iter().enumerate() {
             for twice in &document.duplicates {
-                let fault = format!("{file}:{}: {} is written twice", twice.line, twice.path);
+                let fault = format!("{file}:{}: duplicate key {}", twice.line, twice.path);
                 self.faults.push(((twice.line, 0), fault));
             }
             let place = DocumentPosition { file, bytes, number, line: document.line };
@@ -124,7 +124,7 @@ impl MergedSettings {
                 Value::Object(sections) => {
                     sections.into_iter().for_each(|(name, own)| self.section(&place, &name, own))
                 }
-                _ => self.fault(&place, "", "settings stand below `server:` and `agent:`"),
+                _ => self.fault(&place, "", "put settings under `server:` or `agent:`"),
             }
         }
     }
@@ -142,17 +142,17 @@ impl MergedSettings {
                 None => {
                     match DaemonRole::ALL.into_iter().find(|role| setting_names::named(&role.command(), name).is_some())
                     {
-                        Some(role) => format!("it stands below `{}:`", role.name()),
-                        None => "settings stand below `server:` and `agent:`".to_owned(),
+                        Some(role) => format!("it belongs under `{}:`", role.name()),
+                        None => "put settings under `server:` or `agent:`".to_owned(),
                     }
                 }
             };
-            return self.fault(document, name, &format!("{name:?} is no part of this file; {hint}"));
+            return self.fault(document, name, &format!("unknown section {name:?}; {hint}"));
         };
         let settings = match own {
             Value::Null => Map::new(),
             Value::Object(settings) => settings,
-            _ => return self.fault(document, name, &format!("{name} takes settings, each with its name")),
+            _ => return self.fault(document, name, &format!("{name} must be a mapping of setting names to values")),
         };
         let command = role.command();
         for (key, value) in settings {
@@ -160,9 +160,9 @@ impl MergedSettings {
             let Some(flag) = setting_names::named(&command, &key) else {
                 let hint = match setting_names::meant(&command, &key) {
                     Some(meant) => format!("did you mean {meant}?"),
-                    None => format!("`copepod config show {name}` lists all that there are"),
+                    None => format!("run `copepod config show {name}` to list all settings"),
                 };
-                self.fault(document, &path, &format!("{name} has no setting {key:?}; {hint}"));
+                self.fault(document, &path, &format!("unknown {name} setting {key:?}; {hint}"));
                 continue;
             };
             // Each value is checked at its own position; merged values are checked at the end.
@@ -209,8 +209,8 @@ impl MergedSettings {
         let faults: Vec<String> = self.faults.into_iter().map(|(_, fault)| fault).collect();
         match faults.is_empty() {
             true => Ok(settings),
-            false => Err(CliError::new(format!("the settings cannot be used\n  {}", faults.join("\n  ")))
-                .hint("all settings: `copepod config show`; after a change: `copepod config check`")),
+            false => Err(CliError::new(format!("invalid configuration\n  {}", faults.join("\n  ")))
+                .hint("list all settings with `copepod config show`; validate changes with `copepod config check`")),
         }
     }
 }
@@ -273,11 +273,11 @@ mod tests {
         let told = refused(text);
         let mut lines = told.lines().skip(1);
         for expected in [
-            "c:2:3: agent has no setting \"maxPod\"; did you mean maxPods?",
+            "c:2:3: unknown agent setting \"maxPod\"; did you mean maxPods?",
             "c:3:3: evictionHard: eviction signal \"memory.free\" is not known",
             "c:4:3: maxPods: \"many\": invalid digit found in string",
-            "c:5:1: \"agnet\" is no part of this file; did you mean agent?",
-            "c:6:1: \"maxPods\" is no part of this file; it stands below `agent:`",
+            "c:5:1: unknown section \"agnet\"; did you mean agent?",
+            "c:6:1: unknown section \"maxPods\"; it belongs under `agent:`",
         ] {
             assert!(lines.next().is_some_and(|line| line.contains(expected)), "{expected}\n{told}");
         }
@@ -285,11 +285,11 @@ mod tests {
 
     #[test]
     fn what_is_no_file_of_settings_is_refused() {
-        assert!(refused("- a\n").contains("c:1:1: settings stand below"));
-        assert!(refused("agent: 5\n").contains("c:1:1: agent takes settings"));
-        assert!(refused("agent:\n  maxPods: 5\n  maxPods: 6\n").contains("c:3: agent.maxPods is written twice"));
+        assert!(refused("- a\n").contains("c:1:1: put settings under"));
+        assert!(refused("agent: 5\n").contains("c:1:1: agent must be a mapping"));
+        assert!(refused("agent:\n  maxPods: 5\n  maxPods: 6\n").contains("c:3: duplicate key agent.maxPods"));
         assert!(refused("agent: [\n").contains("c:"));
-        assert!(told(&[("c", b"agent: \xff")]).unwrap_err().contains("c:1:8: this is not UTF-8"));
+        assert!(told(&[("c", b"agent: \xff")]).unwrap_err().contains("c:1:8: invalid UTF-8"));
     }
 
     #[test]

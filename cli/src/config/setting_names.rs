@@ -42,35 +42,25 @@ pub fn meant(command: &Command, name: &str) -> Option<String> {
     as_flag.or_else(|| copepod_api::schema::closest_name(name, keys.iter().map(String::as_str)).map(str::to_owned))
 }
 
-/// The reference of all settings, as in `docs/settings.md`.
+/// The reference of all settings, as in `docs/reference/settings.md`.
 pub fn reference() -> String {
     let mut text = String::new();
     for role in DaemonRole::ALL {
         let command = role.command();
-        text.push_str(&format!("## `{0}`: settings of `copepod {0}`\n\n", role.name()));
-        text.push_str("| in the file | flag | environment | meaning |\n|---|---|---|---|\n");
+        text.push_str(&format!("## Settings of `copepod {0}`\n\nPut these under `{0}:` in the file.\n\n", role.name()));
+        text.push_str("| Setting | Flag | Environment variable | Description |\n|---|---|---|---|\n");
         for arg in command.get_arguments() {
             let (Some(key), Some(flag)) = (key(arg), arg.get_long()) else { continue };
             let variable = arg.get_env().map(|name| format!("`{}`", name.to_string_lossy())).unwrap_or_default();
-            let form = if matches!(arg.get_action(), ArgAction::Append) { ", a list" } else { "" };
-            text.push_str(&format!("| `{key}`{form} | `--{flag}` | {variable} | {} |\n", meaning(arg)));
+            let form = if matches!(arg.get_action(), ArgAction::Append) { " (list)" } else { "" };
+            let description = crate::reference::description(arg).replace("; can be repeated", "");
+            text.push_str(&format!("| `{key}`{form} | `--{flag}` | {variable} | {description} |\n"));
         }
         text.push('\n');
     }
     text.truncate(text.trim_end().len());
     text.push('\n');
     text
-}
-
-/// The help text of a flag, and its default.
-fn meaning(arg: &Arg) -> String {
-    let mut text = arg.get_help().map(ToString::to_string).unwrap_or_default().replace('\n', " ");
-    let usual: Vec<_> = arg.get_default_values().iter().map(|value| value.to_string_lossy()).collect();
-    let usual = usual.join(" ");
-    if !usual.is_empty() {
-        text.push_str(&format!(" [default: {usual}]"));
-    }
-    text.replace("; may be given several times", "").replace('|', "\\|").replace('<', "&lt;")
 }
 
 #[cfg(test)]
@@ -117,17 +107,6 @@ mod tests {
                 assert!(arg.get_help().is_some(), "{arg}");
             }
         }
-    }
-
-    #[test]
-    fn the_page_of_settings_is_what_the_program_says() {
-        let page = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/settings.md");
-        let text = std::fs::read_to_string(&page).unwrap();
-        assert!(
-            text.ends_with(&reference()),
-            "write the output of `copepod config reference` to the end of {}",
-            page.display()
-        );
     }
 
     #[test]

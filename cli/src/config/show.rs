@@ -22,14 +22,14 @@ pub fn check(path: &Path) -> CliResult {
             DaemonRole::Agent => agent::AgentRunArgs::from_arg_matches(&told.matches).map(|run| run.check()),
         };
         let wrong = wrong.map_err(|error| CliError::new(error.to_string()))?;
-        wrong.map_err(|why| CliError::new(format!("a {} cannot be started with this: {why}", role.name())))?;
+        wrong.map_err(|why| CliError::new(format!("invalid {} configuration: {why}", role.name())))?;
     }
     let files = files::files(path)?;
     match files.is_empty() {
-        true => println!("{} is not there: everything is as usual", path.display()),
+        true => println!("{} does not exist; the defaults apply", path.display()),
         false => {
             let names: Vec<String> = files.iter().map(|file| file.display().to_string()).collect();
-            println!("{} settings are good: {}", settings.len(), names.join(", "));
+            println!("{} settings are valid: {}", settings.len(), names.join(", "));
         }
     }
     Ok(())

@@ -17,7 +17,7 @@ fn words(flag: &Arg, value: &Value) -> Result<Vec<String>, String> {
         // `{zone: a}` means the same as `zone=a`.
         Value::Object(map) => {
             let Some(sign) = form.chars().find(|sign| ['=', '<'].contains(sign)) else {
-                return Err("it takes a text or a list, and no names with values".to_owned());
+                return Err("expected a string or a list, not a mapping".to_owned());
             };
             map.iter().map(|(name, value)| Ok(format!("{name}{sign}{}", word(value, form == "KEY=VALUE")?))).collect()
         }
@@ -44,15 +44,15 @@ fn word(value: &Value, is_text: bool) -> Result<String, String> {
     match value {
         Value::String(text) => Ok(text.clone()),
         Value::Number(number) if !number.is_f64() && !is_text => Ok(number.to_string()),
-        Value::Number(_) | Value::Bool(_) => Err(format!("a text is needed, and this is {value}: put it in quotes")),
-        _ => Err("a text or a number is needed".to_owned()),
+        Value::Number(_) | Value::Bool(_) => Err(format!("expected a string, found {value}; put it in quotes")),
+        _ => Err("expected a string or a number".to_owned()),
     }
 }
 
 /// A taint as in a KubeletConfiguration.
 fn taint(taint: &Map<String, Value>) -> Result<String, String> {
     if let Some(other) = taint.keys().find(|name| !["key", "value", "effect"].contains(&name.as_str())) {
-        return Err(format!("a taint has key, value and effect, and no {other:?}"));
+        return Err(format!("unknown taint field {other:?}; expected key, value or effect"));
     }
     let part = |name: &str| taint.get(name).map(|value| word(value, true)).transpose();
     let (key, effect) = (part("key")?.unwrap_or_default(), part("effect")?.unwrap_or_default());
@@ -122,11 +122,11 @@ mod tests {
     fn what_cannot_be_meant_is_refused() {
         for (name, value, told) in [
             ("maxPods", json!("many"), "invalid digit"),
-            ("maxPods", json!({"a": 1}), "no names with values"),
+            ("maxPods", json!({"a": 1}), "not a mapping"),
             ("name", json!(true), "put it in quotes"),
             ("name", json!(1.1), "put it in quotes"),
             ("nodeLabels", json!({"rack": 7}), "put it in quotes"),
-            ("nodeLabels", json!({"rack": {"a": "b"}}), "a text or a number"),
+            ("nodeLabels", json!({"rack": {"a": "b"}}), "a string or a number"),
             ("registerWithTaints", json!([{"key": "gpu", "efect": "NoSchedule"}]), "no \"efect\""),
             ("registerWithTaints", json!([{"key": "gpu"}]), "none of NoSchedule"),
             ("tunnel", json!("sometimes"), "auto"),

@@ -41,15 +41,16 @@ const COPY_POLL: Duration = Duration::from_millis(100);
 
 #[derive(Args)]
 pub struct ImagePushArgs {
-    /// An image of Docker, Podman or this machine's store; an archive (docker save, OCI); an OCI directory; - for standard input
+    /// Image name in Docker, Podman or this machine's store; a Docker or OCI archive; an OCI directory; or - for
+    /// standard input
     image: String,
-    /// What pods call it [default: the name that it has]
+    /// Name that pods use for the image [default: its current name]
     #[arg(long)]
     name: Option<String>,
-    /// Where an image of this name is [default: the first of these that has it]
+    /// Where to look up the image name [default: the first source that has it]
     #[arg(long, value_enum)]
     from: Option<ImageSource>,
-    /// The architecture of the nodes that run it: amd64, arm64 [default: that of the node that takes it]
+    /// CPU architecture to push: amd64 or arm64 [default: that of the receiving node]
     #[arg(long)]
     arch: Option<String>,
 }
@@ -71,7 +72,7 @@ pub async fn run(client: &Client, namespace: &str, wanted: ImagePushArgs, local_
         // On a thread that nobody waits for, so that an interruption ends the command even while it reads a pipe.
         let (found, wait) = tokio::sync::oneshot::channel();
         std::thread::spawn(move || found.send(lookup.find()).ok());
-        let (store, images) = wait.await.context("reading the image")??;
+        let (store, images) = wait.await.context("failed to read the image")??;
         let store = store.for_architecture(&architecture);
         for (name, image) in &images {
             push(client, namespace, &store, name, image).await?;
@@ -80,7 +81,7 @@ pub async fn run(client: &Client, namespace: &str, wanted: ImagePushArgs, local_
     };
     tokio::select! {
         pushed = pushed => pushed,
-        () = crate::stop_on_signal().cancelled_owned() => Err(broke_off("it was interrupted")),
+        () = crate::stop_on_signal().cancelled_owned() => Err(broke_off("the operation was interrupted")),
     }
 }
 
@@ -106,7 +107,7 @@ async fn push(client: &Client, namespace: &str, store: &Store, name: &Reference,
     let n_sent = image.layers.iter().filter(|layer| is_missing(layer.blob.to_string())).count();
     let nodes = upload.keepers(image, committed["copies"].as_u64().unwrap_or(1)).await;
     println!(
-        "{name}@{} pushed to {namespace}: {n_sent} of {} layers sent ({:.1} MB), kept on {}",
+        "{name}@{} pushed to {namespace}: {n_sent} of {} layers sent ({:.1} MB), stored on {}",
         image.manifest,
         image.layers.len(),
         sent.iter().sum::<u64>() as f64 / 1e6,
@@ -125,7 +126,8 @@ struct Upload<'a> {
 impl<'a> Upload<'a> {
     fn of(client: &'a Client, namespace: &str, name: &str) -> CliResult<Upload<'a>> {
         let key = pushed_images::key_of(namespace, name).ok_or_else(|| {
-            CliError::new(format!("{name} has a digest and no tag")).hint("say with --name what pods call it: web:1")
+            CliError::new(format!("{name} has a digest but no tag"))
+                .hint("set a name and tag with --name, such as web:1")
         })?;
         Ok(Upload { client, path: format!("/apis/copepod.io/v1/namespaces/{namespace}/pushedimages/{}", key.name()) })
     }
@@ -159,7 +161,7 @@ impl<'a> Upload<'a> {
                 Ok(Ok(Err(status))) if [429, 503, 504].contains(&status.code()) => status.message().to_owned(),
                 Ok(Ok(Err(status))) => return Err(explained(&status)),
                 Ok(Err(error)) => error.message,
-                Err(_) => return Err(broke_off("the server does not answer")),
+                Err(_) => return Err(broke_off("the server is not responding")),
             };
             if attempt == ATTEMPTS_MAX {
                 return Err(broke_off(&why));
@@ -182,7 +184,10 @@ impl<'a> Upload<'a> {
                 return nodes;
             }
             if Instant::now() > give_up {
-                eprintln!("warning: no second node has the image yet; `copepod get pushedimages` counts the copies");
+                eprintln!(
+                    "warning: only one node has the image so far; `copepod get pushedimages` shows the number of \
+                     copies"
+                );
                 return nodes;
             }
             tokio::time::sleep(COPY_POLL).await;
@@ -191,20 +196,22 @@ impl<'a> Upload<'a> {
 }
 
 fn broke_off(why: &str) -> CliError {
-    CliError::new(format!("the push broke off: {why}"))
-        .hint("push again: what has arrived is kept for an hour, and pods get the new image only when all of it has")
+    CliError::new(format!("the push was interrupted: {why}")).hint(
+        "push again to resume: uploaded layers are kept for an hour, and pods use the new image only once it is \
+             complete",
+    )
 }
 
 fn explained(status: &Status) -> CliError {
     match status.code() {
-        403 if status.message().contains(" cannot ") => refused(status)
-            .hint("the ClusterRole image-pusher has the rights; an administrator binds it in the namespace"),
+        403 if status.message().contains(" cannot ") => {
+            refused(status).hint("ask an administrator to bind the ClusterRole image-pusher to you in this namespace")
+        }
         404 if status.message().starts_with("node ") => broke_off(status.message()),
         404 if status.message() == Status::no_such_path().message() => {
-            CliError::new("this cluster takes no pushed images")
-                .hint("its servers are of an earlier version; upgrade them")
+            CliError::new("this cluster does not support image push").hint("upgrade its servers")
         }
-        413 => refused(status).hint("`copepod delete pushedimage NAME` frees the room of an image within 70 minutes"),
+        413 => refused(status).hint("`copepod delete pushedimage NAME` frees an image's disk space within 70 minutes"),
         _ => refused(status),
     }
 }

@@ -17,7 +17,7 @@ use crate::error::{CliError, CliResult, ErrorContext};
 pub enum ImageSource {
     Docker,
     Podman,
-    /// What `copepod image build` and `import` have made
+    /// Images from `copepod image build` and `copepod image import`
     Store,
 }
 
@@ -86,7 +86,7 @@ impl ImageLookup {
                 Err(reason) => reasons.push(reason),
             }
         }
-        Err(CliError::new(format!("there is no file and no image {image}:\n  {}", reasons.join("\n  "))))
+        Err(CliError::new(format!("no file or image named {image} found:\n  {}", reasons.join("\n  "))))
     }
 
     fn staged(&self, names: Vec<Reference>) -> CliResult<FoundImages> {
@@ -114,7 +114,9 @@ impl ImageLookup {
             }
             Err(error) => return Ok(Err(format!("{program}: {error}"))),
         };
-        let Some(output) = child.stdout.take() else { return Ok(Err(format!("{program} has no output"))) };
+        let Some(output) = child.stdout.take() else {
+            return Ok(Err(format!("failed to read the output of {program}")));
+        };
         let mut output = BufReader::with_capacity(128 << 10, output);
         let imported = self.staging.import_from(&mut output, &format!("{program}'s {image}"), Some(&name.to_string()));
         // The program fails if nobody reads its last bytes.
@@ -128,7 +130,7 @@ impl ImageLookup {
     }
 
     fn in_store(&self, wanted: &Reference, name: &Reference) -> Result<FoundImages, String> {
-        let absent = || format!("the store {} does not have it", self.local_store.display());
+        let absent = || format!("not found in the image store {}", self.local_store.display());
         if !self.local_store.exists() {
             return Err(absent());
         }

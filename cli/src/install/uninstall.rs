@@ -32,20 +32,20 @@ use crate::{
 
 #[derive(Args)]
 pub struct Uninstall {
-    /// Keeps what servers and nodes know, images, volumes and settings: when it is installed again, all goes on
+    /// Keep cluster state, images, volumes and configuration, so that a reinstall resumes from them
     #[arg(long)]
     keep_data: bool,
-    /// Does not ask before data goes
+    /// Delete data without asking for confirmation
     #[arg(long, short)]
     yes: bool,
-    /// Seconds that containers have to end by themselves
+    /// Seconds to wait for containers to exit before killing them
     #[arg(long, default_value_t = 30, value_name = "SECONDS")]
     grace: u64,
 }
 
 pub async fn uninstall(asked: Uninstall) -> CliResult {
     if !nix::unistd::geteuid().is_root() {
-        return Err(CliError::new("only root can take this away").hint("run it again with sudo"));
+        return Err(CliError::new("uninstalling requires root").hint("run it again with sudo"));
     }
     let here = Installation::find()?;
     let data: Vec<&PathBuf> = here.data().into_iter().filter(|directory| directory.exists()).collect();
@@ -65,13 +65,12 @@ pub async fn uninstall(asked: Uninstall) -> CliResult {
 
     let mut stay = Vec::new();
     if !asked.keep_data {
-        copepod_node_agent::remove_logs(&here.agent, agent::LOG_DIR.as_ref())
-            .context("the logs of containers in /var/log")?;
+        copepod_node_agent::remove_logs(&here.agent, agent::LOG_DIR.as_ref()).context("container logs in /var/log")?;
         for directory in data {
             let mounted = copepod_node_agent::mounts_below(directory).context("/proc/self/mountinfo")?;
             match mounted.last() {
                 Some(mount) => {
-                    stay.push(format!("{}: something is mounted at {}", directory.display(), mount.display()))
+                    stay.push(format!("{}: a file system is still mounted at {}", directory.display(), mount.display()))
                 }
                 None => fs::remove_dir_all(directory).context(directory.display())?,
             }
@@ -84,7 +83,7 @@ pub async fn uninstall(asked: Uninstall) -> CliResult {
         systemctl(&["daemon-reload"])?;
     }
     if !stay.is_empty() {
-        return Err(CliError::new(format!("not all could be removed\n  {}", stay.join("\n  ")))
+        return Err(CliError::new(format!("failed to remove everything\n  {}", stay.join("\n  ")))
             .hint("unmount it, and run this again"));
     }
     here.tell();
@@ -159,7 +158,7 @@ impl Installation {
         }
         // Containers of a CRI runtime that is gone cannot be stopped; everything else still has to be removed.
         if let Err(failure) = stop_all(&self.run, grace).await {
-            eprintln!("warning: not all containers could be asked to end: {}", failure.message);
+            eprintln!("warning: failed to stop some containers gracefully: {}", failure.message);
         }
         let cgroups = self.cgroups();
         for cgroup in &cgroups {
@@ -174,7 +173,7 @@ impl Installation {
         if let Some(record) = &self.record {
             record.close_links()?;
         }
-        copepod_node_agent::tear_down_network().await.context("the network of the node")?;
+        copepod_node_agent::tear_down_network().await.context("the node's network configuration")?;
         if let Some(record) = &self.record {
             // Another program with a bridge here may rely on IP forwarding by now.
             let bridges = system("ip", &["-o", "link", "show", "type", "bridge"], "");
@@ -183,7 +182,7 @@ impl Installation {
                 fs::write(IP_FORWARD, before).context(IP_FORWARD)?;
             }
             if let Some(before) = record.quick_moves_before {
-                cgroup_mount::set_favordynmods(before).context("the cgroups' mount option favordynmods")?;
+                cgroup_mount::set_favordynmods(before).context("the cgroup mount option favordynmods")?;
             }
             if let Some(before) = &record.overcommit_before {
                 overcommit::restore(before).context("vm.overcommit_memory")?;
@@ -213,15 +212,17 @@ impl Installation {
     }
 
     fn tell(&self) {
-        println!("Copepod runs on this machine no more, and will not when it starts");
+        println!("Copepod is uninstalled from this machine");
         let kept: Vec<&PathBuf> = self.data().into_iter().filter(|directory| directory.exists()).collect();
         if !kept.is_empty() {
             println!("  kept:        {}", shown(&kept));
         }
         if Unit::ALL.iter().any(|unit| unit.is_packaged()) {
-            println!("  the program: belongs to the package copepod");
+            println!("  the binary:  belongs to the copepod package; remove it with your package manager");
         }
-        println!("  the cluster: still lists this machine, if others are left in it; there, as far as they apply:");
+        println!(
+            "  the cluster: still lists this machine if it has other members; on one of them, run whichever applies:"
+        );
         println!("               copepod delete node {0}; copepod server remove {0}", self.node);
     }
 }
@@ -231,19 +232,18 @@ fn shown(directories: &[&PathBuf]) -> String {
 }
 
 fn confirm(data: &[&PathBuf]) -> CliResult {
-    let what =
-        format!("what servers and nodes keep on this machine, volumes of pods too, would be deleted: {}", shown(data));
+    let what = format!("this deletes all server and node data on this machine, including pod volumes: {}", shown(data));
     if !std::io::stdin().is_terminal() {
-        return Err(CliError::new(what).hint("say --yes if that is meant, or --keep-data"));
+        return Err(CliError::new(what).hint("pass --yes to confirm, or --keep-data to keep the data"));
     }
     eprint!("{what}\nDelete it? [y/N] ");
     let _ = std::io::stderr().flush();
     let mut answer = String::new();
-    std::io::stdin().lock().read_line(&mut answer).context("the answer")?;
+    std::io::stdin().lock().read_line(&mut answer).context("failed to read the confirmation")?;
     if ["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
         return Ok(());
     }
-    Err(CliError::new("nothing was changed").hint("--keep-data takes away all but that"))
+    Err(CliError::new("nothing was changed").hint("pass --keep-data to uninstall but keep the data"))
 }
 
 /// The data directory of a daemon that only the default configuration file configures.

@@ -67,7 +67,7 @@ pub fn status() -> CliResult {
 
 fn require_names(names: &[String]) -> CliResult {
     if names.is_empty() {
-        return Err(CliError::new("name at least one server or node").hint("`copepod lab status` lists them"));
+        return Err(CliError::new("specify at least one server or node").hint("`copepod lab status` lists them"));
     }
     Ok(())
 }

@@ -18,6 +18,9 @@ pub fn accept_rules(bridge: &str) -> AcceptRules {
 pub fn hint(bridge: &str) -> Option<String> {
     let closed: Vec<String> = accept_rules(bridge).closed().iter().map(FirewallChain::to_string).collect();
     (!closed.is_empty()).then(|| {
-        format!("{} may drop what passes {bridge}: accept it there, or run `copepod up` again", closed.join(", "))
+        format!(
+            "{} may drop traffic on {bridge}: allow it in the firewall, or run `copepod up` again",
+            closed.join(", ")
+        )
     })
 }

@@ -100,7 +100,7 @@ impl Ledger {
 
     pub fn write(&self, lab: &Lab) -> CliResult {
         fs::create_dir_all(lab.directory()).context(lab.directory().display())?;
-        let text = serde_json::to_vec_pretty(self).context("the ledger")?;
+        let text = serde_json::to_vec_pretty(self).context("failed to encode the local cluster's state")?;
         process::write_private(&lab.directory().join("ledger.json"), &text)
     }
 
@@ -133,8 +133,8 @@ impl Ledger {
             .iter()
             .map(|name| {
                 members.iter().find(|member| member.name == *name).cloned().ok_or_else(|| {
-                    CliError::new(format!("there is no server or node {name:?}"))
-                        .hint(format!("there are {}", known.join(", ")))
+                    CliError::new(format!("server or node {name:?} not found"))
+                        .hint(format!("choose from {}", known.join(", ")))
                 })
             })
             .collect()

@@ -36,7 +36,7 @@ pub fn open(lab: &Lab, ledger: &mut Ledger) -> CliResult {
         }
         // The chain's owner may forbid changes by others, and may accept the lab's traffic already.
         if let Err(why) = passage.open(&gate) {
-            eprintln!("warning: {gate} may drop what passes {bridge}, and takes no rule for it: {why}");
+            eprintln!("warning: {gate} may drop traffic on {bridge}, and adding a rule to allow it failed: {why}");
         }
     }
     Ok(())

@@ -34,7 +34,7 @@ pub fn end_containers(run_directory: &Path, cgroup: &str) -> CliResult {
             return Ok(());
         }
         if Instant::now() > deadline {
-            return Err(CliError::new(format!("processes of {cgroup} do not end: {remaining:?}")));
+            return Err(CliError::new(format!("processes in {cgroup} did not exit: {remaining:?}")));
         }
         for pid in remaining {
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);

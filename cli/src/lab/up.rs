@@ -35,10 +35,10 @@ pub async fn up(wanted: UpArgs) -> CliResult {
     let mut ledger = Ledger::read(&lab)?.map_or_else(|| Ledger::begin(&lab), Ok)?;
     if wanted.servers < ledger.servers || wanted.nodes < ledger.nodes {
         return Err(CliError::new(format!(
-            "the local cluster has {} servers and {} nodes already",
+            "the local cluster already has {} servers and {} nodes",
             ledger.servers, ledger.nodes
         ))
-        .hint("`copepod down` takes it away; then start a smaller one"));
+        .hint("delete it with `copepod down`, then start a smaller one"));
     }
     ledger.servers = wanted.servers;
     ledger.nodes = wanted.nodes;
@@ -92,7 +92,7 @@ pub async fn up(wanted: UpArgs) -> CliResult {
 
 fn preflight(lab: &Lab) -> CliResult {
     if !nix::unistd::geteuid().is_root() {
-        return Err(CliError::new("a local cluster needs root: it makes network namespaces, mounts and cgroups")
+        return Err(CliError::new("a local cluster requires root to create network namespaces, mounts and cgroups")
             .hint("run it again with sudo"));
     }
     if !std::path::Path::new("/sys/fs/cgroup").join("cgroup.controllers").exists()
@@ -104,8 +104,11 @@ fn preflight(lab: &Lab) -> CliResult {
         process::system(program, &[if program == "ip" { "-V" } else { "--version" }], "")?;
     }
     if Ledger::read(lab)?.is_none() && std::path::Path::new("/sys/class/net").join(lab.bridge()).exists() {
-        return Err(CliError::new(format!("a network link {} exists that `copepod up` did not make", lab.bridge()))
-            .hint(format!("remove it with `ip link del {}`, or choose another name with COPEPOD_LAB", lab.bridge())));
+        return Err(CliError::new(format!(
+            "the network interface {} already exists and was not created by `copepod up`",
+            lab.bridge()
+        ))
+        .hint(format!("remove it with `ip link del {}`, or choose another name with COPEPOD_LAB", lab.bridge())));
     }
     Ok(())
 }
@@ -230,13 +233,13 @@ fn still_runs(ledger: &Ledger, member: &LabMember) -> CliResult {
     if ledger.is_running(member) || !ledger.processes.contains_key(&member.name) {
         return Ok(());
     }
-    Err(CliError::new(format!("{} has ended:\n{}", member.name, process::log_tail(member)))
-        .hint(format!("its whole log: {}", member.log.display())))
+    Err(CliError::new(format!("{} exited:\n{}", member.name, process::log_tail(member)))
+        .hint(format!("full log: {}", member.log.display())))
 }
 
 fn not_ready(member: &LabMember) -> CliError {
     let words = process::log_tail(member);
-    let log = format!("its whole log: {}", member.log.display());
+    let log = format!("full log: {}", member.log.display());
     let hint = firewall::hint(&Lab::current().bridge()).map_or_else(|| log.clone(), |gates| format!("{gates}\n{log}"));
     CliError::new(format!("{} is not ready after {} s:\n{words}", member.name, READY_MAX.as_secs())).hint(hint)
 }
@@ -276,6 +279,6 @@ impl Progress {
         );
         println!("  export KUBECONFIG=$(copepod kubeconfig)   # for kubectl, Helm and other clients");
         println!("  copepod get nodes");
-        println!("  copepod down                              # leaves nothing behind");
+        println!("  copepod down                              # delete the cluster");
     }
 }

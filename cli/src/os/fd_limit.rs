@@ -11,7 +11,7 @@ pub fn raise_limit() {
     if soft < hard
         && let Err(error) = setrlimit(RLIMIT_NOFILE, hard, hard)
     {
-        tracing::warn!(soft, hard, %error, "the limit of open files cannot be raised");
+        tracing::warn!(soft, hard, %error, "failed to raise the open file limit; the current limit remains");
     }
 }
 

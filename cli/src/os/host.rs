@@ -14,7 +14,7 @@ const LOOK_AGAIN: Duration = Duration::from_millis(500);
 const SAID_EVERY: u32 = 120;
 
 pub fn host_name() -> CliResult<String> {
-    let name = nix::unistd::gethostname().context("the host's name cannot be read")?;
+    let name = nix::unistd::gethostname().context("failed to read the hostname")?;
     Ok(name.to_string_lossy().to_lowercase())
 }
 
@@ -28,7 +28,7 @@ pub fn outbound_address() -> Option<IpAddr> {
 /// The address at which others reach this machine, as far as it can be determined.
 pub fn own_address(port: u16) -> CliResult<String> {
     let address = outbound_address().ok_or_else(|| {
-        CliError::new("this machine's address is not clear").hint("say it with --advertise HOST:PORT")
+        CliError::new("failed to detect this machine's IP address").hint("set it with --advertise HOST:PORT")
     })?;
     Ok(SocketAddr::new(address, port).to_string())
 }
@@ -42,7 +42,8 @@ pub async fn await_own_address(port: u16) -> String {
         }
         if n_tries.is_multiple_of(SAID_EVERY) {
             tracing::warn!(
-                "waiting for an address of this machine: it has no route to others; --advertise HOST:PORT names one"
+                "failed to detect this machine's IP address because it has no route to other hosts; retrying (set \
+                 --advertise HOST:PORT to skip detection)"
             );
         }
         n_tries += 1;

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 pub fn notify(lines: &str) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
     if let Err(error) = send(&socket, lines) {
-        tracing::warn!(%error, "systemd cannot be told how this service is doing");
+        tracing::warn!(%error, "failed to send the service status to systemd");
     }
 }
 

@@ -20,35 +20,36 @@ const DNS_WAIT_MAX: Duration = Duration::from_secs(300);
 /// Where certificates for applications are ordered: the same on all servers, since the leader does it.
 #[derive(Args)]
 pub struct AcmeArgs {
-    /// ACME directory of an authority that certificates for Ingresses are ordered from, such as
-    /// https://acme-v02.api.letsencrypt.org/directory; without it the cluster's own authority signs them
+    /// ACME directory URL of the CA that issues Ingress certificates, such as
+    /// https://acme-v02.api.letsencrypt.org/directory for Let's Encrypt [default: the cluster's own CA signs them]
     #[arg(long, env = "COPEPOD_ACME_DIRECTORY", value_name = "URL")]
     acme_directory: Option<String>,
-    /// Where that authority writes to about certificates
+    /// Contact email address for the ACME account
     #[arg(long, env = "COPEPOD_ACME_EMAIL", value_name = "ADDRESS")]
     acme_email: Option<String>,
-    /// Whether you agree to that authority's terms of service: true or false. It issues nothing to those who do not
+    /// Agree to the ACME CA's terms of service (true or false); required with --acme-directory
     #[arg(
         long, env = "COPEPOD_ACME_AGREE_TOS", value_name = "BOOL", num_args = 0..=1, require_equals = true,
         default_missing_value = "true"
     )]
     acme_agree_tos: Option<bool>,
-    /// File with the authority (PEM) that certifies the directory's server, if the machine does not know it
+    /// CA certificate (PEM) for verifying the ACME server, if the system does not trust it
     #[arg(long, env = "COPEPOD_ACME_CA_FILE", value_name = "FILE")]
     acme_ca_file: Option<PathBuf>,
-    /// Domains whose hosts are proved in the DNS, as names with * have to be; every namespace may get certificates in them
+    /// Domains to validate with the DNS-01 challenge, which wildcard certificates require; any namespace can get
+    /// certificates in them
     #[arg(long, env = "COPEPOD_ACME_DNS_DOMAINS", value_delimiter = ',', value_name = "DOMAINS")]
     acme_dns_domains: Vec<String>,
-    /// The name server that takes these proofs as dynamic updates (RFC 2136)
+    /// DNS server that accepts DNS-01 records as dynamic updates (RFC 2136)
     #[arg(long, env = "COPEPOD_ACME_DNS_SERVER", value_name = "HOST:PORT")]
     acme_dns_server: Option<String>,
-    /// A program that writes these proofs, in the place of a name server
+    /// URL of a webhook that creates DNS-01 records, instead of --acme-dns-server
     #[arg(long, env = "COPEPOD_ACME_DNS_WEBHOOK", value_name = "URL")]
     acme_dns_webhook: Option<String>,
-    /// File with the name server's TSIG key, or with USER:PASSWORD for the webhook
+    /// File with the DNS server's TSIG key, or USER:PASSWORD for the webhook
     #[arg(long, env = "COPEPOD_ACME_DNS_KEY_FILE", value_name = "FILE")]
     acme_dns_key_file: Option<PathBuf>,
-    /// How long a new record takes to reach all name servers of its zone; 5m at most [default: 1m]
+    /// Time to wait for a DNS-01 record to propagate, at most 5m [default: 1m]
     #[arg(long, env = "COPEPOD_ACME_DNS_WAIT", value_name = "TIME", value_parser = duration)]
     acme_dns_wait: Option<Duration>,
 }
@@ -59,12 +60,12 @@ impl AcmeArgs {
             return Ok(None);
         };
         if !directory.starts_with("https://") {
-            return Err(format!("--acme-directory: {directory:?} does not begin with https://"));
+            return Err(format!("--acme-directory: {directory:?} must start with https://"));
         }
         if self.acme_agree_tos != Some(true) {
             return Err(format!(
-                "--acme-directory: {directory} issues certificates only to those who agree to its terms of service; if you \
-                 do, say --acme-agree-tos"
+                "--acme-directory: {directory} requires you to agree to its terms of service; pass --acme-agree-tos \
+                 to agree"
             ));
         }
         let plain = |domain: &String| domain.trim().trim_start_matches("*.").trim_matches('.').to_ascii_lowercase();
@@ -83,14 +84,18 @@ impl AcmeArgs {
             (Some(address), None) => ("--acme-dns-server", DnsProvider::Server(address)),
             (None, Some(url)) => ("--acme-dns-webhook", DnsProvider::Webhook(url)),
             (None, None) if self.acme_dns_domains.is_empty() => return Ok(None),
-            _ => return Err("proofs in the DNS take either --acme-dns-server or --acme-dns-webhook".to_owned()),
+            _ => {
+                return Err(
+                    "the DNS-01 challenge requires exactly one of --acme-dns-server and --acme-dns-webhook".to_owned()
+                );
+            }
         };
         if self.acme_dns_domains.is_empty() {
-            return Err(format!("{flag}: say with --acme-dns-domains which domains it is for"));
+            return Err(format!("{flag} requires --acme-dns-domains"));
         }
         let wait = self.acme_dns_wait.unwrap_or(DNS_WAIT);
         if wait > DNS_WAIT_MAX {
-            return Err("--acme-dns-wait: 5m at most".to_owned());
+            return Err("--acme-dns-wait: must be at most 5m".to_owned());
         }
         let key = read("--acme-dns-key-file", self.acme_dns_key_file.as_deref())?;
         DnsSolver::new(&provider, key.as_deref(), wait).map(Some).map_err(|why| format!("{flag}: {why}"))

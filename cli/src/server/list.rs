@@ -31,7 +31,8 @@ fn table(members: &[Value], answers: &[Option<Value>]) -> String {
     let revision = |answer: &Value| answer["revision"].as_u64().unwrap_or_default();
     let leads = |answer: &Value| answer["leading"] == true;
     let newest = answers.iter().flatten().find(|answer| leads(answer)).map(revision);
-    let mut text = format!("{:<16}{:<8}{:<10}{:<12}{:<10}ADDRESS\n", "NAME", "ID", "ROLE", "BEHIND", "VERSION");
+    let width = members.iter().filter_map(|member| Some(member["name"].as_str()?.len() + 2)).fold(16, usize::max);
+    let mut text = format!("{:<width$}{:<8}{:<10}{:<13}{:<10}ADDRESS\n", "NAME", "ID", "ROLE", "BEHIND", "VERSION");
     for (member, answer) in members.iter().zip(answers) {
         let role = match answer {
             _ if member["learner"] == true => "learner",
@@ -39,23 +40,26 @@ fn table(members: &[Value], answers: &[Option<Value>]) -> String {
             _ => "voter",
         };
         let behind = match (answer, newest) {
-            (None, _) => "no answer".to_owned(),
+            (None, _) => "unreachable".to_owned(),
             (Some(answer), Some(newest)) => newest.saturating_sub(revision(answer)).to_string(),
             (Some(_), None) => "?".to_owned(),
         };
         let version = answer.as_ref().and_then(|answer| answer["version"].as_str()).unwrap_or("-");
         let word = |field: &str| member[field].as_str().unwrap_or_default().to_owned();
         let (name, id, address) = (word("name"), member["id"].to_string(), word("address"));
-        text.push_str(&format!("{name:<16}{id:<8}{role:<10}{behind:<12}{version:<10}{address}\n"));
+        text.push_str(&format!("{name:<width$}{id:<8}{role:<10}{behind:<13}{version:<10}{address}\n"));
     }
     let votes = |member: &Value| member["learner"] != true;
     let n_voters = members.iter().filter(|member| votes(member)).count();
     let n_up = members.iter().zip(answers).filter(|(member, answer)| votes(member) && answer.is_some()).count();
     let majority = n_voters / 2 + 1;
     text.push_str(&match n_up.checked_sub(majority) {
-        Some(0) => format!("{n_up} of {n_voters} voting servers answer; none may fail, or writes stop\n"),
-        Some(n) => format!("{n_up} of {n_voters} voting servers answer; {n} may fail before writes stop\n"),
-        None => format!("{n_up} of {n_voters} voting servers answer; writes have stopped until {majority} do\n"),
+        Some(0) => format!("{n_up} of {n_voters} voting servers are reachable; one more failure loses quorum\n"),
+        Some(n) => format!("{n_up} of {n_voters} voting servers are reachable; {n} can fail without losing quorum\n"),
+        None => format!(
+            "{n_up} of {n_voters} voting servers are reachable; quorum is lost, and writes fail until {majority} are \
+             reachable\n"
+        ),
     });
     text
 }
@@ -75,13 +79,19 @@ mod tests {
     }
 
     #[test]
+    fn a_long_name_does_not_run_into_the_id() {
+        let text = table(&[json!({"name": "control-plane-01.example.org", "id": 1})], &[None]);
+        assert!(text.contains("control-plane-01.example.org  1 "), "{text}");
+    }
+
+    #[test]
     fn the_last_line_says_how_many_may_fail() {
         let cases: [(&[bool], &[bool], &str); 5] = [
-            (&[false], &[true], "none may fail"),
-            (&[false, false, false], &[true, true, true], "1 may fail"),
-            (&[false, false, false], &[true, true, false], "none may fail"),
-            (&[false, false, false], &[true, false, false], "writes have stopped until 2"),
-            (&[false, false, true], &[true, true, true], "2 of 2 voting servers answer; none may fail"),
+            (&[false], &[true], "one more failure loses quorum"),
+            (&[false, false, false], &[true, true, true], "1 can fail"),
+            (&[false, false, false], &[true, true, false], "one more failure loses quorum"),
+            (&[false, false, false], &[true, false, false], "writes fail until 2"),
+            (&[false, false, true], &[true, true, true], "2 of 2 voting servers are reachable; one more failure"),
         ];
         for (learners, up, expected) in cases {
             let line = last_line(learners, up);

@@ -16,13 +16,13 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 pub async fn remove(client: &Client, name: &str) -> CliResult {
     change(client, name, "remove").await?;
-    println!("server/{name} removed; it stops, and its directory can go");
+    println!("server/{name} removed; it shuts down, and you can delete its data directory");
     Ok(())
 }
 
 pub async fn transfer(client: &Client, name: &str) -> CliResult {
     change(client, name, "transfer").await?;
-    println!("server/{name} leads");
+    println!("server/{name} is now the leader");
     Ok(())
 }
 
@@ -41,8 +41,8 @@ async fn change(client: &Client, name: &str, verb: &str) -> CliResult {
             Err(_) => None,
         };
         if Instant::now() > deadline {
-            return Err(CliError::new("no server leads, so nothing can be changed")
-                .hint("`copepod server list` shows who answers"));
+            return Err(CliError::new("the cluster has no leader, so its membership cannot change")
+                .hint("run `copepod server list` to see which servers are reachable"));
         }
         match elsewhere {
             Some(address) => asked = client.at(&address)?,

@@ -20,22 +20,22 @@ const LISTEN: &str = "0.0.0.0:6443";
 pub struct ServerRunArgs {
     #[command(flatten)]
     pub itself: ServerIdentityArgs,
-    /// Address and port to listen on, for clients, nodes and other servers
+    /// Address and port to listen on for clients, nodes and other servers
     #[arg(long, env = "COPEPOD_LISTEN", default_value = LISTEN)]
     listen: SocketAddr,
-    /// Another name or address under which clients know this server, for its certificate; may be given several times
+    /// Additional hostname or IP address (SAN) for the server's TLS certificate; can be repeated
     #[arg(long = "tls-san", env = "COPEPOD_TLS_SAN", value_delimiter = ',', value_name = "NAME")]
     names: Vec<String>,
-    /// host:port of a server of the cluster to join; without it a new cluster begins
+    /// HOST:PORT of an existing server to join; omit it to create a new cluster
     #[arg(long, env = "COPEPOD_JOIN")]
     join: Option<String>,
-    /// Token for servers, from `copepod token create --role server`
+    /// Server join token, from `copepod token create --role server`
     #[arg(long, env = "COPEPOD_TOKEN", hide_env_values = true)]
     token: Option<String>,
-    /// How long changes are kept for `history`, `--at` and `undo`; 0 keeps none [default: 24h]
+    /// How long to keep changes for `history`, `--at` and `undo`; 0 disables history [default: 24h]
     #[arg(long, env = "COPEPOD_HISTORY_RETENTION", value_name = "TIME", value_parser = duration)]
     history_retention: Option<Duration>,
-    /// How much of the disk they may take; beyond that the oldest go earlier [default: 256Mi]
+    /// Maximum disk space for history; the oldest changes are deleted first [default: 256Mi]
     #[arg(long, env = "COPEPOD_HISTORY_SIZE", value_name = "BYTES", value_parser = history_size)]
     history_size: Option<u64>,
     #[command(flatten)]
@@ -46,25 +46,25 @@ pub struct ServerRunArgs {
 
 fn history_size(text: &str) -> Result<u64, String> {
     let bytes = u64::try_from(Quantity::parse(text)?.value()).ok().filter(|bytes| *bytes >= 1 << 20);
-    bytes.ok_or_else(|| format!("{text} is less than 1Mi; a retention of 0 keeps no history"))
+    bytes.ok_or_else(|| format!("{text} is less than the minimum of 1Mi; to disable history, set its retention to 0"))
 }
 
 /// What the network of a new cluster is to be like. It never changes.
 #[derive(Args)]
 struct ClusterNetworkArgs {
-    /// A new cluster's ranges of pods, divided by commas; they never change [default: 10.244.0.0/16,240.0.0.0/8]
+    /// Pod CIDRs, comma-separated; fixed when the cluster is created [default: 10.244.0.0/16,240.0.0.0/8]
     #[arg(long, env = "COPEPOD_CLUSTER_CIDR", value_name = "RANGES")]
     cluster_cidr: Option<String>,
-    /// How long the prefix is of a node's part of them, in a new cluster: 24 has room for 253 pods [default: 24]
+    /// Prefix length of each node's pod subnet (24 allows 253 pods); fixed when the cluster is created [default: 24]
     #[arg(long, env = "COPEPOD_NODE_CIDR_MASK_SIZE", value_name = "BITS")]
     node_cidr_mask_size: Option<String>,
-    /// A new cluster's range of services; it never changes [default: 10.96.0.0/16]
+    /// Service CIDR; fixed when the cluster is created [default: 10.96.0.0/16]
     #[arg(long, env = "COPEPOD_SERVICE_CIDR", value_name = "RANGE")]
     service_cidr: Option<String>,
-    /// Ports of nodes that a new cluster gives to services; they never change [default: 30000-32767]
+    /// Port range for NodePort Services; fixed when the cluster is created [default: 30000-32767]
     #[arg(long, env = "COPEPOD_SERVICE_NODE_PORT_RANGE", value_name = "FIRST-LAST")]
     service_node_port_range: Option<String>,
-    /// What names of services and pods end in, in a new cluster; it never changes [default: cluster.local]
+    /// Cluster DNS domain; fixed when the cluster is created [default: cluster.local]
     #[arg(long, env = "COPEPOD_CLUSTER_DOMAIN", value_name = "DOMAIN")]
     cluster_domain: Option<String>,
 }
@@ -93,9 +93,9 @@ impl ServerRunArgs {
     pub fn can_join(&self) -> Result<(), String> {
         let is_member = self.itself.data_dir.join("server.json").exists();
         match self.join.is_some() && self.token.is_none() && !is_member {
-            true => {
-                Err("to join a cluster takes a token as well; there: `copepod token create --role server`".to_owned())
-            }
+            true => Err("--join requires --token; create one on an existing server with `copepod token create --role \
+                     server`"
+                .to_owned()),
             false => Ok(()),
         }
     }

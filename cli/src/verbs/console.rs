@@ -42,13 +42,13 @@ const CODE_BYTES_MAX: usize = 256;
 
 #[derive(Args)]
 pub struct ConsoleArgs {
-    /// The port on 127.0.0.1 [default: any that is free]
+    /// Port to listen on at 127.0.0.1 [default: a free port]
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     port: u16,
-    /// Only prints the link
+    /// Print the link without opening a browser
     #[arg(long)]
     no_browser: bool,
-    /// Serves the console's files from this directory, for whoever works on them
+    /// Serve the console's files from this directory, for development
     #[arg(long, value_name = "DIRECTORY", hide = true)]
     files: Option<PathBuf>,
 }
@@ -65,14 +65,14 @@ struct Console {
 pub async fn run(console: ConsoleArgs, client: &Client) -> CliResult {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, console.port)).await;
     let listener = listener.context(format_args!("127.0.0.1:{}", console.port))?;
-    let port = listener.local_addr().context("the port")?.port();
+    let port = listener.local_addr().context("failed to read the listen port")?.port();
     let forwarder = ApiForwarder::new(client)?;
     let served = Arc::new(Console { session: Session::new(), forwarder, files: console.files, port });
-    println!("The console of {} is at\n  {}", client.address(), served.link());
+    println!("The console for {} is at\n  {}", client.address(), served.link());
     if !console.no_browser && has_desktop() {
         open_browser(&served.link());
     }
-    println!("Ctrl-C ends it.");
+    println!("Press Ctrl-C to stop.");
     loop {
         tokio::select! {
             _ = tokio::signal::ctrl_c() => return Ok(()),
@@ -97,7 +97,7 @@ impl Console {
 
     async fn answer(&self, mut request: Request<Incoming>) -> ConsoleResponse {
         if !session::is_own_page(request.headers()) {
-            return refusal(StatusCode::FORBIDDEN, "this address is for the console's own pages");
+            return refusal(StatusCode::FORBIDDEN, "only the console's own pages may use this address");
         }
         let path = request.uri().path().to_owned();
         if path == LOGIN {
@@ -119,7 +119,7 @@ impl Console {
 
     async fn login(&self, request: Request<Incoming>) -> ConsoleResponse {
         if request.method() != Method::POST {
-            return refusal(StatusCode::METHOD_NOT_ALLOWED, "a code is posted here");
+            return refusal(StatusCode::METHOD_NOT_ALLOWED, "expected a POST request with a login code");
         }
         let code = Limited::new(request.into_body(), CODE_BYTES_MAX).collect().await;
         let code = code.map(|code| code.to_bytes()).unwrap_or_default();
@@ -129,7 +129,7 @@ impl Console {
                 Response::new(Either::Left(Full::new(token.to_owned().into())))
             }
             None => {
-                refusal(StatusCode::FORBIDDEN, "this link was used before; `copepod console` has printed a new one")
+                refusal(StatusCode::FORBIDDEN, "this link was already used; `copepod console` has printed a new one")
             }
         }
     }

@@ -12,7 +12,7 @@ use crate::error::{CliError, CliResult};
 pub struct ConvertArgs {
     #[command(flatten)]
     sources: ManifestSources,
-    /// Prints Gateways and HTTPRoutes in the place of Ingresses
+    /// Convert Ingresses to Gateways and HTTPRoutes
     #[arg(long)]
     gateway_api: bool,
 }
@@ -28,9 +28,9 @@ pub async fn run(convert: ConvertArgs) -> CliResult {
 
 fn replace_ingresses(objects: &mut Vec<Value>) -> CliResult {
     if !objects.iter().any(ingress_conversion::is_ingress) {
-        let of_cluster =
-            "for those of a cluster: kubectl get ingresses,services -A -o yaml | copepod convert --gateway-api -f -";
-        return Err(CliError::new("there is no Ingress in what was named").hint(of_cluster));
+        let of_cluster = "to convert a cluster's Ingresses: kubectl get ingresses,services -A -o yaml | copepod convert \
+             --gateway-api -f -";
+        return Err(CliError::new("the input contains no Ingress").hint(of_cluster));
     }
     let converted = ingress_conversion::convert(objects).map_err(CliError::new)?;
     converted.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));

@@ -10,6 +10,7 @@ use crate::{
 
 #[derive(Args)]
 pub struct CordonArgs {
+    /// Node names
     #[arg(required = true)]
     nodes: Vec<String>,
 }
@@ -27,7 +28,7 @@ pub async fn set(client: &Client, node: &str, cordoned: bool) -> CliResult {
     let was = before["spec"]["unschedulable"].as_bool().unwrap_or(false);
     let word = if cordoned { "cordoned" } else { "uncordoned" };
     if was == cordoned {
-        println!("node/{node} is {word} already");
+        println!("node/{node} already {word}");
         return Ok(());
     }
     let patch = json!({"spec": {"unschedulable": if cordoned { json!(true) } else { json!(null) }}});

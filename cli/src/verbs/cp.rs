@@ -26,11 +26,12 @@ const PIECES_MAX: usize = 16;
 
 #[derive(Args)]
 pub struct Cp {
-    /// A path here, or POD:PATH, or NAMESPACE/POD:PATH
+    /// Source: a local path, POD:PATH or NAMESPACE/POD:PATH
     from: String,
-    /// A path here, or POD:PATH, or NAMESPACE/POD:PATH
+    /// Source: a local path, POD:PATH or NAMESPACE/POD:PATH
+    /// Destination, in the same form
     to: String,
-    /// The container, where the pod has several
+    /// Container name, if the pod has several
     #[arg(long, short)]
     container: Option<String>,
 }
@@ -81,7 +82,7 @@ pub async fn run(cp: Cp, client: &Client, namespace: &str) -> CliResult {
             let command = ["tar", "-cf", "-", "-C", &directory, &name];
             download(client, &there(&from, &command, false), &name, PathBuf::from(&cp.to)).await
         }
-        _ => Err(CliError::new("one of the two must be a path here, and the other POD:PATH")),
+        _ => Err(CliError::new("one argument must be a local path and the other POD:PATH")),
     }
 }
 
@@ -118,7 +119,7 @@ async fn upload(client: &Client, path: &str, from: PathBuf, name: String) -> Cli
     let mut errors = Vec::new();
     let code = remote.forward(to_say, io::sink(), &mut errors).await?;
     ended(code, &errors)?;
-    packing.join().map_err(|_| CliError::new("packing failed"))?.context(about)
+    packing.join().map_err(|_| CliError::new("failed to create the archive"))?.context(about)
 }
 
 async fn download(client: &Client, path: &str, name: &str, to: PathBuf) -> CliResult {
@@ -130,7 +131,7 @@ async fn download(client: &Client, path: &str, name: &str, to: PathBuf) -> CliRe
     let unpacking = std::thread::spawn(move || unpack(Receiver { pieces: received, held: Bytes::new() }, &name, &to));
     let mut errors = Vec::new();
     let code = remote.forward(to_say, Pieces(pieces), &mut errors).await;
-    let unpacked = unpacking.join().map_err(|_| CliError::new("unpacking failed"))?;
+    let unpacked = unpacking.join().map_err(|_| CliError::new("failed to extract the archive"))?;
     ended(code?, &errors)?;
     unpacked.context(about)
 }
@@ -139,7 +140,7 @@ fn ended(code: i32, errors: &[u8]) -> CliResult {
     match code {
         0 => Ok(()),
         code => Err(CliError::new(format!(
-            "tar in the container: {} (exit code {code})",
+            "tar failed in the container: {} (exit code {code})",
             String::from_utf8_lossy(errors).trim()
         ))),
     }
@@ -155,7 +156,10 @@ fn unpack(archive: impl Read, name: &str, to: &Path) -> io::Result<()> {
         let path = entry.path()?.into_owned();
         let Ok(rest) = path.strip_prefix(name) else { continue };
         if !rest.components().all(|part| matches!(part, Component::Normal(_))) {
-            return Err(io::Error::other(format!("the archive names a path outside of it: {}", path.display())));
+            return Err(io::Error::other(format!(
+                "the archive contains a path outside the destination: {}",
+                path.display()
+            )));
         }
         let target = if rest.as_os_str().is_empty() { root.clone() } else { root.join(rest) };
         let kind = entry.header().entry_type();
@@ -167,7 +171,7 @@ fn unpack(archive: impl Read, name: &str, to: &Path) -> io::Result<()> {
             }
             entry.unpack(&target)?;
         } else {
-            eprintln!("left out, because it is neither a file nor a directory: {}", path.display());
+            eprintln!("skipped {}: not a regular file or directory", path.display());
         }
     }
     Ok(())

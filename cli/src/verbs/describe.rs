@@ -12,7 +12,7 @@ use crate::{
 
 #[derive(Args)]
 pub struct Describe {
-    /// TYPE/NAME, or a type and names
+    /// TYPE/NAME, or TYPE followed by names
     #[arg(required = true)]
     what: Vec<String>,
 }
@@ -22,7 +22,7 @@ pub async fn run(describe: Describe, client: &Client, namespace: Option<&str>) -
     for (place, (kind, name)) in paths::parse(client, &describe.what).await?.into_iter().enumerate() {
         paths::check_scope(kind, namespace)?;
         let name = name.ok_or_else(|| {
-            CliError::new(format!("which of the {}?", kind.plural))
+            CliError::new(format!("specify which {} to describe", kind.plural))
                 .hint(format!("`copepod get {}` lists them", kind.plural))
         })?;
         if place > 0 {

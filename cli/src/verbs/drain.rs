@@ -25,18 +25,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Args)]
 pub struct Drain {
+    /// Node names
     #[arg(required = true)]
     nodes: Vec<String>,
-    /// Also deletes pods that nothing would create anew
+    /// Also delete pods that have no controller to recreate them
     #[arg(long)]
     force: bool,
-    /// Deletes pods although their emptyDir volumes are lost
+    /// Also delete pods with emptyDir volumes, whose data is lost
     #[arg(long)]
     delete_emptydir_data: bool,
-    /// Starts a replacement of each pod elsewhere first, and ends the pod when that serves (pods of ReplicaSets)
+    /// Start a replacement on another node and wait until it is ready before deleting each pod (ReplicaSet pods only)
     #[arg(long)]
     surge: bool,
-    /// Gives up after this many seconds; 0 waits for ever
+    /// Seconds to wait before giving up; 0 waits forever
     #[arg(long, default_value_t = 0)]
     timeout: u64,
 }
@@ -46,11 +47,16 @@ pub async fn run(drain: Drain, client: &Client) -> CliResult {
     for node in &drain.nodes {
         let is_last = is_last_open(client, node).await?;
         if is_last && drain.surge {
-            return Err(CliError::new(format!("no node besides {node} takes pods: no replacement could start"))
-                .hint("add a node or uncordon one; without --surge the pods end and wait for a node"));
+            return Err(CliError::new(format!(
+                "{node} is the only schedulable node, so no replacement pod could start"
+            ))
+            .hint("add or uncordon a node, or omit --surge to evict the pods and leave their replacements Pending"));
         }
         if is_last {
-            eprintln!("no node besides {node} takes pods: what is evicted waits until one does");
+            eprintln!(
+                "{node} is the only schedulable node; replacements for evicted pods stay Pending until another node \
+                 is available"
+            );
         }
         cordon::set(client, node, true).await?;
         empty(&drain, client, node, is_last).await?;
@@ -85,7 +91,9 @@ pub async fn look_ahead(client: &Client, nodes: &[String]) -> CliResult<Vec<Valu
     }
     // Whoever may drain need not be allowed to read volumes.
     let warnings = stranded::warnings(client, nodes, &pods).await;
-    for warning in warnings.unwrap_or_else(|error| vec![format!("volumes were not looked at: {}", error.message)]) {
+    for warning in
+        warnings.unwrap_or_else(|error| vec![format!("failed to check for local volumes: {}", error.message)])
+    {
         eprintln!("warning: {warning}");
     }
     Ok(pods)
@@ -112,15 +120,18 @@ async fn empty(drain: &Drain, client: &Client, node: &str, is_last: bool) -> Cli
                     replace(client, pod).await?
                 }
                 Value::Null => match evict(client, pod).await? {
-                    Ok(()) => "is evicted".to_owned(),
+                    Ok(()) => "evicted".to_owned(),
                     Err(budget) if is_last => {
-                        return Err(CliError::new(format!("pod {name} cannot go: {budget}")).hint(
-                            "no other node takes pods, so waiting would not help: add one or change the budget",
+                        return Err(CliError::new(format!("cannot evict pod {name}: {budget}")).hint(
+                            "no other node is schedulable, so waiting would not help; add a node or change the \
+                             PodDisruptionBudget",
                         ));
                     }
-                    Err(budget) => format!("waits: {budget} (drain --surge starts another pod first)"),
+                    Err(budget) => {
+                        format!("cannot be evicted yet: {budget} (drain --surge starts a replacement first)")
+                    }
                 },
-                _ => "is ending".to_owned(),
+                _ => "is terminating".to_owned(),
             };
             if told.get(&name) != Some(&why) {
                 eprintln!("pod {name} {why}");
@@ -130,11 +141,11 @@ async fn empty(drain: &Drain, client: &Client, node: &str, is_last: bool) -> Cli
         }
         if drain.timeout > 0 && began.elapsed() > Duration::from_secs(drain.timeout) {
             return Err(CliError::new(format!(
-                "node/{node} is not empty after {} s:\n{}",
+                "node/{node} is not drained after {} s:\n{}",
                 drain.timeout,
                 waits.join("\n")
             ))
-            .hint("start more replicas elsewhere, or change the disruption budget that is named"));
+            .hint("add replicas on other nodes, or change the PodDisruptionBudget"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -160,16 +171,15 @@ fn check(drain: &Drain, pods: &[Value]) -> CliResult {
     let names = |chosen: &dyn Fn(&&Value) -> bool| pods.iter().filter(chosen).map(named).collect::<Vec<_>>().join(", ");
     let alone = names(&|pod| owner(pod).is_none());
     if !alone.is_empty() && !drain.force {
-        return Err(
-            CliError::new(format!("nothing would create these pods anew: {alone}")).hint("delete them with --force")
-        );
+        return Err(CliError::new(format!("these pods have no controller to recreate them: {alone}"))
+            .hint("pass --force to delete them anyway"));
     }
     let with_data = names(&|pod| {
         pod["spec"]["volumes"].as_array().into_iter().flatten().any(|volume| !volume["emptyDir"].is_null())
     });
     if !with_data.is_empty() && !drain.delete_emptydir_data {
-        return Err(CliError::new(format!("these pods would lose the data of their emptyDir volumes: {with_data}"))
-            .hint("accept that with --delete-emptydir-data"));
+        return Err(CliError::new(format!("these pods would lose the data in their emptyDir volumes: {with_data}"))
+            .hint("pass --delete-emptydir-data to evict them anyway"));
     }
     Ok(())
 }
@@ -182,7 +192,7 @@ async fn replace(client: &Client, pod: &Value) -> CliResult<String> {
         let mark = json!({"metadata": {"uid": metadata["uid"], "annotations": {REPLACE_ANNOTATION: "true"}}});
         return match client.merge(&format!("{namespace}/{}", text(&metadata["name"])), &mark).await? {
             Ok(_) => Ok("is being replaced".to_owned()),
-            Err(status) if status.code() == 404 || status.code() == 409 => Ok("is gone".to_owned()),
+            Err(status) if status.code() == 404 || status.code() == 409 => Ok("deleted".to_owned()),
             Err(status) => Err(refused(&status)),
         };
     }
@@ -201,7 +211,7 @@ async fn replace(client: &Client, pod: &Value) -> CliResult<String> {
         None => waiting["message"].as_str().unwrap_or_else(|| text(&waiting["reason"])),
     };
     let why = if why.is_empty() { String::new() } else { format!(": {why}") };
-    Ok(format!("waits until {} is ready{why}", text(&late["metadata"]["name"])))
+    Ok(format!("is waiting for {} to become ready{why}", text(&late["metadata"]["name"])))
 }
 
 /// Evicts a pod. The inner error names the disruption budget that forbids it for now.

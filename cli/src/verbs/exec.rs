@@ -16,18 +16,18 @@ use crate::{client::Client, error::CliResult};
 
 #[derive(Args)]
 pub struct ExecArgs {
-    /// A pod, or deployment/web or service/web for a pod of it
+    /// Pod name, or deployment/NAME or service/NAME to select one of its pods
     what: String,
     #[command(flatten)]
     streams: StreamArgs,
-    /// The command, after `--`
+    /// Command to run, after `--`
     #[arg(last = true, required = true)]
     command: Vec<String>,
 }
 
 #[derive(Args)]
 pub struct AttachArgs {
-    /// A pod, or deployment/web or service/web for a pod of it
+    /// Pod name, or deployment/NAME or service/NAME to select one of its pods
     what: String,
     #[command(flatten)]
     streams: StreamArgs,
@@ -35,16 +35,16 @@ pub struct AttachArgs {
 
 #[derive(Args)]
 struct StreamArgs {
-    /// The container, where the pod has several
+    /// Container name, if the pod has several
     #[arg(long, short)]
     container: Option<String>,
-    /// Passes standard input on
+    /// Pass standard input to the container
     #[arg(long, short = 'i')]
     stdin: bool,
-    /// Standard input is a terminal
+    /// Allocate a terminal (TTY)
     #[arg(long, short = 't')]
     tty: bool,
-    /// Says nothing of its own
+    /// Print only the container's output
     #[arg(long, short)]
     quiet: bool,
 }
@@ -74,7 +74,7 @@ pub async fn attach(attach: AttachArgs, client: &Client, namespace: &str) -> Cli
 async fn connect(client: &Client, path: &str, streams: &StreamArgs, command: &str) -> CliResult<i32> {
     let tty = streams.tty && std::io::stdin().is_terminal();
     if streams.tty && !tty && !streams.quiet {
-        eprintln!("standard input is no terminal, so the command gets none");
+        eprintln!("standard input is not a terminal; no TTY is allocated");
     }
     let mut path = format!("{path}?stdin={}&stdout=true&stderr={}&tty={tty}{command}", streams.stdin, !tty);
     if let Some(container) = &streams.container {

@@ -15,28 +15,28 @@ use crate::{
 
 #[derive(Args)]
 pub struct Get {
-    /// pods, pod/web-1, deploy,svc, nodes n1 n2 …
+    /// Types and names, such as `pods`, `pod/web-1`, `deploy,svc` or `nodes n1 n2`
     #[arg(required = true)]
     what: Vec<String>,
-    /// json, yaml, wide or name
+    /// Output format: json, yaml, wide or name
     #[arg(long, short)]
     output: Option<String>,
-    /// Labels to select by: app=web,tier!=cache
+    /// Label selector, such as app=web,tier!=cache
     #[arg(long = "selector", short = 'l')]
     labels: Option<String>,
-    /// Fields to select by: spec.nodeName=n1
+    /// Field selector, such as spec.nodeName=n1
     #[arg(long)]
     field_selector: Option<String>,
-    /// In all namespaces
+    /// List objects in all namespaces
     #[arg(long, short = 'A')]
     all_namespaces: bool,
-    /// Goes on showing what changes
+    /// Keep watching for changes
     #[arg(long, short)]
     watch: bool,
-    /// Leaves the first line of tables out
+    /// Omit the table header
     #[arg(long)]
     no_headers: bool,
-    /// As they were: 10m ago, at a time such as 2030-01-31T14:00:00Z, or after the transaction with this number
+    /// Show past state: a duration ago (10m), a time (2030-01-31T14:00:00Z) or a transaction number
     #[arg(long, value_name = "MOMENT", conflicts_with = "watch")]
     at: Option<String>,
 }
@@ -86,8 +86,8 @@ pub async fn run(get: Get, client: &Client, namespace: Option<&str>) -> CliResul
     }
     if nothing {
         match scope {
-            Some(namespace) => eprintln!("nothing found in namespace {namespace}"),
-            None => eprintln!("nothing found"),
+            Some(namespace) => eprintln!("no resources found in namespace {namespace}"),
+            None => eprintln!("no resources found"),
         }
     }
     Ok(())
@@ -242,7 +242,7 @@ async fn watch(
             }
             Some("ERROR") => {
                 let message = event["object"]["message"].as_str().unwrap_or("unknown reason");
-                return Err(CliError::new(format!("the watch ended: {message}")));
+                return Err(CliError::new(format!("the watch failed: {message}")));
             }
             _ => (),
         }

@@ -22,17 +22,17 @@ const CHANGES_SHOWN_MAX: usize = 10;
 /// The objects that a question is about.
 #[derive(Args)]
 struct Subject {
-    /// deployment/web, configmaps, namespace/shop … [default: everything in the namespace]
+    /// Objects, such as deployment/web, configmaps or namespace/shop [default: everything in the namespace]
     what: Vec<String>,
     #[command(flatten)]
     sources: ManifestSources,
-    /// The objects of this set, as `apply` was given it
+    /// Select the objects of this apply set (see `copepod apply --set`)
     #[arg(long, value_name = "NAME")]
     set: Option<String>,
-    /// In all namespaces, and what is in none
+    /// Include all namespaces and cluster-scoped objects
     #[arg(long, short = 'A')]
     all_namespaces: bool,
-    /// `json` for what the server says
+    /// Output format
     #[arg(long, short, value_parser = ["json"])]
     output: Option<String>,
 }
@@ -41,10 +41,10 @@ struct Subject {
 pub struct HistoryArgs {
     #[command(flatten)]
     subject: Subject,
-    /// Also what controllers and nodes did
+    /// Include changes made by controllers and nodes
     #[arg(long)]
     all: bool,
-    /// How many of the last transactions
+    /// Maximum number of recent transactions to show
     #[arg(long, default_value_t = 30)]
     limit: usize,
 }
@@ -53,7 +53,7 @@ pub struct HistoryArgs {
 pub struct DiffArgs {
     #[command(flatten)]
     subject: Subject,
-    /// What to compare the present with: 10m ago, a time such as 2030-01-31T14:00:00Z, or the number of a transaction
+    /// Past state to compare with: a duration ago (10m), a time (2030-01-31T14:00:00Z) or a transaction number
     #[arg(long, value_name = "MOMENT")]
     at: String,
 }
@@ -98,8 +98,8 @@ pub fn unanswered(status: &Status) -> CliError {
     let is_unknown =
         status.message() == Status::no_such_path().message() || status.message().contains("path \"/copepod/");
     match is_unknown || status.reason() == "Unknown" && status.code() == 404 {
-        true => CliError::new("this server keeps no history of that")
-            .hint("Kubernetes and older versions of Copepod keep none"),
+        true => CliError::new("this server does not support history for this request")
+            .hint("Kubernetes and older versions of Copepod do not record history"),
         false => refused(status),
     }
 }
@@ -158,12 +158,15 @@ pub async fn history(history: HistoryArgs, client: &Client, namespace: Option<&s
         }
     }
     if answer["more"] == true {
-        eprintln!("there are earlier ones; --limit shows more");
+        eprintln!("older transactions omitted; raise --limit to see them");
     } else if answer["since"]["revision"] != 0 {
         eprintln!("the history goes back to {}", time(&answer["since"]["at"]));
     }
     if rows.len() == 1 {
-        eprintln!("no changes found{}", if history.all { "" } else { "; --all shows those of controllers too" });
+        eprintln!(
+            "no changes found{}",
+            if history.all { "" } else { "; pass --all to include changes made by controllers" }
+        );
         return Ok(());
     }
     let widths = [0, 1, 2, 3].map(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0));

@@ -12,24 +12,24 @@ use crate::{
 
 #[derive(Args)]
 pub struct Logs {
-    /// A pod, or deployment/web for a pod of it
+    /// Pod name, or deployment/NAME to select one of its pods
     what: String,
-    /// The container, where the pod has several
+    /// Container name, if the pod has several
     #[arg(long, short)]
     container: Option<String>,
-    /// Goes on printing what is written
+    /// Stream new log lines
     #[arg(long, short)]
     follow: bool,
-    /// Those of the container's last instance, which ended
+    /// Print the logs of the previous, terminated container
     #[arg(long, short)]
     previous: bool,
-    /// The last lines only
+    /// Print only this many of the most recent lines
     #[arg(long)]
     tail: Option<u64>,
-    /// Those of the last so many seconds
+    /// Print only lines from the last this many seconds
     #[arg(long)]
     since_seconds: Option<u64>,
-    /// With the time of each line
+    /// Prefix each line with its timestamp
     #[arg(long)]
     timestamps: bool,
 }

@@ -101,7 +101,7 @@ pub async fn read_objects(sources: &ManifestSources) -> CliResult<Vec<Value>> {
     parsed.failures.extend(strays.map(|(_, source)| CliError::new(format!("{}: {what}", source.place("")))));
     combine_errors(parsed.failures, 0)?;
     if objects.is_empty() {
-        return Err(CliError::new("there are no objects in what was named"));
+        return Err(CliError::new("the input contains no objects"));
     }
     Ok(objects.into_iter().map(|(object, _)| object).collect())
 }
@@ -126,7 +126,7 @@ impl Parsed {
 
 async fn parse(sources: &ManifestSources) -> CliResult<Parsed> {
     if sources.is_empty() {
-        return Err(CliError::new("say which manifests: -f FILE, or -k DIRECTORY"));
+        return Err(CliError::new("specify manifests with -f FILE or -k DIRECTORY"));
     }
     let mut parsed = Parsed::default();
     let (projects, texts): (Vec<_>, Vec<_>) = sources.read().await?.into_iter().partition(|it| is_compose(&it.text));
@@ -170,9 +170,8 @@ async fn resolve(parsed: Parsed, client: &Client, namespace: Option<&str>) -> Cl
     }
     combine_errors(failures, 0)?;
     if manifests.is_empty() {
-        return Err(
-            CliError::new("there are no objects in what was named").hint("are there .yaml files in the directory?")
-        );
+        return Err(CliError::new("the input contains no objects")
+            .hint("check that the directory contains .yaml, .yml or .json files"));
     }
     manifests.sort_by_key(|it| {
         let rank = FIRST.iter().position(|first| *first == it.kind.name).unwrap_or(FIRST.len());
@@ -185,7 +184,7 @@ async fn resolve(parsed: Parsed, client: &Client, namespace: Option<&str>) -> Cl
 pub fn combine_errors(mut failures: Vec<CliError>, n_applied: usize) -> CliResult {
     let state = match n_applied {
         0 => "nothing was changed".to_owned(),
-        n => format!("{n} objects were applied before, as listed; the rest was not"),
+        n => format!("the {n} objects listed above were applied; the rest were not"),
     };
     match failures.len() {
         0 => Ok(()),
@@ -194,8 +193,8 @@ pub fn combine_errors(mut failures: Vec<CliError>, n_applied: usize) -> CliResul
             let texts: Vec<String> = failures.iter().take(MISTAKES_MAX).map(|failure| failure.to_string()).collect();
             let mistakes = match n {
                 1 => "1 mistake".to_owned(),
-                MISTAKES_MAX.. => format!("{MISTAKES_MAX} mistakes or more"),
-                n => format!("{n} mistakes"),
+                MISTAKES_MAX.. => format!("{MISTAKES_MAX} or more errors"),
+                n => format!("{n} errors"),
             };
             Err(CliError::new(format!("{mistakes}, {state}:\n{}", texts.join("\n"))))
         }
@@ -205,8 +204,8 @@ pub fn combine_errors(mut failures: Vec<CliError>, n_applied: usize) -> CliResul
 /// The objects of a text. Those in lists are returned one by one.
 fn documents(text: ManifestText) -> Result<Vec<(String, ManifestPosition)>, Vec<CliError>> {
     if Path::new(&text.name).file_stem().is_some_and(|name| name == "kustomization") {
-        let failure = CliError::new(format!("{} is for kustomize and holds no objects", text.name));
-        return Err(vec![failure.hint("name its directory with -k instead of -f")]);
+        let failure = CliError::new(format!("{} is a kustomization, not a manifest", text.name));
+        return Err(vec![failure.hint("pass its directory with -k instead of -f")]);
     }
     let (mut objects, mut failures) = (Vec::new(), Vec::new());
     for (n_lines_before, part) in parts(&text.text) {
@@ -221,7 +220,7 @@ fn documents(text: ManifestText) -> Result<Vec<(String, ManifestPosition)>, Vec<
                 ManifestPosition { text: text.clone(), n_lines_before, document: place, line, within: String::new() };
             match document.duplicates.first().map(|twice| &twice.path) {
                 Some(_) if failures.len() >= MISTAKES_MAX => return Err(failures),
-                Some(path) => failures.push(CliError::new(format!("{}: {path} is written twice", source.place(path)))),
+                Some(path) => failures.push(CliError::new(format!("{}: duplicate key {path}", source.place(path)))),
                 None => objects
                     .extend(items(document.value, source).into_iter().map(|(it, source)| (it.to_string(), source))),
             }
@@ -256,7 +255,8 @@ fn unreadable(text: &ManifestText, n_lines_before: usize, error: &DecodeError) -
     // A non-breaking space looks like any other.
     match text.text.lines().take(line).position(|line| line.contains('\u{a0}')) {
         Some(before) => failure.hint(format!(
-            "line {} has a non-breaking space (U+00A0), as it comes from web pages: type a plain one instead",
+            "line {} contains a non-breaking space (U+00A0), often copied from a web page; replace it with a normal \
+             space",
             n_lines_before + before + 1
         )),
         None => failure,
@@ -294,14 +294,12 @@ async fn manifest(
         hint: failure.hint,
     };
     if !object.is_object() {
-        return Err(at(CliError::new("a manifest is a mapping with apiVersion, kind and metadata")));
+        return Err(at(CliError::new("a manifest must be a mapping with apiVersion, kind and metadata")));
     }
     let kind = kinds.of(&object).await.map_err(at)?;
     if n_bytes > decode::BODY_BYTES_MAX {
         let limit = decode::BODY_BYTES_MAX;
-        return Err(at(CliError::new(format!(
-            "its {n_bytes} bytes are more than the {limit} that an object may have"
-        ))));
+        return Err(at(CliError::new(format!("the object is {n_bytes} bytes, which exceeds the limit of {limit}"))));
     }
     let name = object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
     if name.is_empty() {
@@ -314,7 +312,7 @@ async fn manifest(
             && told != namespace
         {
             return Err(CliError::new(format!(
-                "{}: the manifest says namespace {told}, the command -n {namespace}",
+                "{}: the manifest's namespace {told} does not match -n {namespace}",
                 source.place("metadata.namespace")
             )));
         }
@@ -363,13 +361,16 @@ impl ObjectManifest {
         let failure = CliError::new(format!("{place}: {} cannot be applied: {}", self.label(), status.message()));
         match status.code() {
             404 if status.message().contains("namespaces") => {
-                failure.hint(format!("make the namespace first: add a Namespace {} to the manifests", self.namespace))
+                failure.hint(format!("create the namespace first: add a Namespace {} to the manifests", self.namespace))
             }
             422 if self.source.is_compose() && named == "spec.selector" => {
                 CliError::new(format!("{place}: {} belongs to another project or manifest", self.label()))
-                    .hint("give each project a namespace of its own, with -n")
+                    .hint("use -n to give each project its own namespace")
             }
-            409 => failure.hint("another manager set these fields; leave them out, or take them over with --force"),
+            409 => failure.hint(
+                "another field manager owns these fields; remove them from the manifest, or take ownership with \
+                 --force",
+            ),
             _ => failure,
         }
     }
@@ -466,7 +467,7 @@ spec:
     #[test]
     fn a_space_that_cannot_be_seen_is_told() {
         let failures = documents(text("apiVersion: v1\nkind:\u{a0}Pod\nmetadata: {}\n")).err().unwrap();
-        assert!(failures[0].to_string().contains("line 2 has a non-breaking space"), "{}", failures[0]);
+        assert!(failures[0].to_string().contains("line 2 contains a non-breaking space"), "{}", failures[0]);
     }
 
     #[test]

@@ -32,12 +32,12 @@ const PART_BYTES: usize = 16 << 10;
 
 #[derive(Args)]
 pub struct PortForward {
-    /// A pod, or deployment/web or service/web for a pod of it
+    /// Pod name, or deployment/NAME or service/NAME to select one of its pods
     what: String,
-    /// `8080`, `8080:80`, `:80` for any free port here, or the name of a port
+    /// Ports, as PORT, LOCAL:REMOTE or :REMOTE for a free local port; REMOTE can be a port name
     #[arg(required = true)]
     ports: Vec<String>,
-    /// Where to listen
+    /// Local addresses to listen on, comma-separated
     #[arg(long, value_delimiter = ',', default_value = "localhost")]
     address: Vec<String>,
 }
@@ -61,7 +61,7 @@ pub async fn run(forward: PortForward, client: &Client, namespace: &str) -> CliR
         };
         for address in &forward.address {
             let listener = TcpListener::bind((address.as_str(), here)).await.context(format!("{address}:{here}"))?;
-            let own = listener.local_addr().context("the port")?;
+            let own = listener.local_addr().context("failed to read the listen port")?;
             println!("Forwarding from {own} -> {there}");
             listening.spawn(listen(listener, there, target.clone()));
         }
@@ -105,7 +105,7 @@ impl Target {
         }
         let next = pods::one(&self.what, &self.client, &self.namespace).await?;
         if let Some(gone) = gone.filter(|gone| *gone != next) {
-            eprintln!("pod {gone} does not answer any more; going on with {next}");
+            eprintln!("pod {gone} is no longer reachable; switching to {next}");
         }
         *pod = Some(next.clone());
         Ok(next)
@@ -138,7 +138,7 @@ impl Target {
         let mut ports = containers.flat_map(|container| container["ports"].as_array().into_iter().flatten());
         let port = ports.find(|port| port["name"] == wanted).and_then(|port| port["containerPort"].as_u64());
         let port = port.and_then(|port| u16::try_from(port).ok());
-        port.ok_or_else(|| CliError::new(format!("{} has no port called {wanted}", self.what)))
+        port.ok_or_else(|| CliError::new(format!("{} has no port named {wanted}", self.what)))
     }
 
     async fn object(&self, plural: &str, name: &str) -> CliResult<Value> {

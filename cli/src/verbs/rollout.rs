@@ -34,23 +34,31 @@ const HOPELESS: [&str; 4] =
 
 #[derive(Subcommand)]
 pub enum RolloutCommand {
-    /// Waits for a rollout and tells what it waits for
+    /// Wait for a rollout to finish and show its progress
+    #[command(after_help = "Examples:\n  copepod rollout status deployment/web")]
     Status(RolloutStatusArgs),
-    /// Starts all pods anew, a few at a time
+    /// Restart all pods with a rolling update
+    #[command(after_help = "Examples:\n  copepod rollout restart deployment/web")]
     Restart(RolloutTarget),
-    /// Goes back to an earlier revision
+    /// Roll back to an earlier revision
+    #[command(after_help = "Examples:
+  copepod rollout undo deployment/web
+  copepod rollout undo deployment/web --to-revision 2")]
     Undo(Undo),
-    /// Lists the revisions that can be gone back to
+    /// List the revisions available for rollback
+    #[command(after_help = "Examples:\n  copepod rollout history deployment/web")]
     History(RolloutTarget),
-    /// Holds a rollout where it is
+    /// Pause a rollout
+    #[command(after_help = "Examples:\n  copepod rollout pause deployment/web")]
     Pause(RolloutTarget),
-    /// Lets a paused rollout go on
+    /// Resume a paused rollout
+    #[command(after_help = "Examples:\n  copepod rollout resume deployment/web")]
     Resume(RolloutTarget),
 }
 
 #[derive(Args)]
 pub struct RolloutTarget {
-    /// deployment/web, or a type and a name
+    /// deployment/NAME, or TYPE followed by a name
     #[arg(required = true)]
     what: Vec<String>,
 }
@@ -59,7 +67,7 @@ pub struct RolloutTarget {
 pub struct RolloutStatusArgs {
     #[command(flatten)]
     of: RolloutTarget,
-    /// Gives up after this many seconds; 0 waits as long as the rollout may take
+    /// Seconds to wait before giving up; 0 waits until the progress deadline
     #[arg(long, default_value_t = 0)]
     timeout: u64,
 }
@@ -68,7 +76,7 @@ pub struct RolloutStatusArgs {
 pub struct Undo {
     #[command(flatten)]
     of: RolloutTarget,
-    /// The revision to go back to [default: the one before]
+    /// Revision to roll back to [default: the previous one]
     #[arg(long)]
     to_revision: Option<u64>,
 }
@@ -97,7 +105,8 @@ impl<'a> Deployment<'a> {
     async fn named(of: &RolloutTarget, client: &'a Client, namespace: &'a str) -> CliResult<Deployment<'a>> {
         let (kind, name) = paths::one(client, &of.what).await?;
         if kind.plural != "deployments" {
-            return Err(CliError::new(format!("{} have no rollouts", kind.plural)).hint("deployments have"));
+            return Err(CliError::new(format!("`copepod rollout` does not support {}", kind.plural))
+                .hint("it supports only Deployments"));
         }
         let (path, label) = (paths::path(kind, namespace, &name), label(kind, &name));
         Ok(Deployment { client, namespace, path, name, label })
@@ -134,7 +143,7 @@ impl<'a> Deployment<'a> {
             let deployment = self.read().await?;
             if deployment["spec"]["paused"] == true {
                 return Err(CliError::new(format!("{} is paused", self.label))
-                    .hint(format!("let it go on with `copepod rollout resume deployment/{}`", self.name)));
+                    .hint(format!("resume it with `copepod rollout resume deployment/{}`", self.name)));
             }
             let waits = match waits_for(&deployment) {
                 None => {
@@ -151,10 +160,10 @@ impl<'a> Deployment<'a> {
             }
             if let Some(hopeless) = hopeless {
                 return Err(CliError::new(format!("{} cannot be rolled out: {hopeless}", self.label))
-                    .hint(format!("go back with `copepod rollout undo deployment/{}`", self.name)));
+                    .hint(format!("roll back with `copepod rollout undo deployment/{}`", self.name)));
             }
             if let Some(message) = past_deadline(&deployment) {
-                return Err(CliError::new(format!("{} made no progress in time: {message}", self.label)));
+                return Err(CliError::new(format!("{} exceeded its progress deadline: {message}", self.label)));
             }
             if timeout > 0 && began.elapsed() > Duration::from_secs(timeout) {
                 return Err(CliError::new(format!("{} is not rolled out after {timeout} s: {text}", self.label)));
@@ -229,7 +238,7 @@ impl<'a> Deployment<'a> {
         let body = patch.to_string().into();
         let answer = self.client.send(http::Method::PATCH, &self.path, "application/json-patch+json", body).await?;
         answer.map_err(|status| refused(&status))?;
-        println!("{} goes back to revision {revision}", self.label);
+        println!("{} is rolling back to revision {revision}", self.label);
         Ok(())
     }
 
@@ -274,14 +283,14 @@ pub async fn last_words(client: &Client, namespace: &str, pod: &Value) -> String
 pub fn waits_for(deployment: &Value) -> Option<String> {
     let status = |field: &str| deployment["status"][field].as_u64().unwrap_or(0);
     if deployment["status"]["observedGeneration"].as_u64() < deployment["metadata"]["generation"].as_u64() {
-        return Some("waiting for the change to be seen".to_owned());
+        return Some("waiting for the controller to observe the change".to_owned());
     }
     let wanted = deployment["spec"]["replicas"].as_u64().unwrap_or(1);
     if status("updatedReplicas") < wanted {
         return Some(format!("{} of {wanted} new replicas created", status("updatedReplicas")));
     }
     if status("replicas") > status("updatedReplicas") {
-        return Some(format!("{} old replicas still to end", status("replicas") - status("updatedReplicas")));
+        return Some(format!("{} old replicas pending termination", status("replicas") - status("updatedReplicas")));
     }
     if status("availableReplicas") < status("updatedReplicas") {
         return Some(format!(
@@ -333,7 +342,7 @@ pub fn pod_waits(pod: &Value) -> Option<(String, bool)> {
                 true => ("ErrImagePull", message.split_once("ErrImagePull: ").map_or(message, |(_, cause)| cause)),
                 false => (reason, message),
             };
-            return Some((format!("waits: {reason} {message}").trim_end().to_owned(), hopeless));
+            return Some((format!("is waiting: {reason} {message}").trim_end().to_owned(), hopeless));
         }
     }
     Some(("is not ready yet".to_owned(), false))
@@ -349,11 +358,11 @@ mod tests {
             "metadata": {"generation": 2}, "spec": {"replicas": 3},
             "status": {"observedGeneration": 2, "updatedReplicas": 3, "replicas": 4, "availableReplicas": 3},
         });
-        assert_eq!(waits_for(&deployment).as_deref(), Some("1 old replicas still to end"));
+        assert_eq!(waits_for(&deployment).as_deref(), Some("1 old replicas pending termination"));
         deployment["status"]["replicas"] = json!(3);
         assert_eq!(waits_for(&deployment), None);
         deployment["status"]["observedGeneration"] = json!(1);
-        assert_eq!(waits_for(&deployment).as_deref(), Some("waiting for the change to be seen"));
+        assert_eq!(waits_for(&deployment).as_deref(), Some("waiting for the controller to observe the change"));
     }
 
     #[test]

@@ -11,9 +11,10 @@ use crate::{
 
 #[derive(Args)]
 pub struct Scale {
-    /// deployment/web, or a type and a name
+    /// TYPE/NAME, or TYPE followed by a name
     #[arg(required = true)]
     what: Vec<String>,
+    /// New number of replicas
     #[arg(long)]
     replicas: u32,
 }

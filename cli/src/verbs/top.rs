@@ -13,12 +13,13 @@ const METRICS: &str = "/apis/metrics.k8s.io/v1beta1";
 
 #[derive(Args)]
 pub struct Top {
+    /// What to show
     #[arg(default_value = "nodes")]
     what: What,
-    /// Labels to select by: app=web,tier!=cache
+    /// Label selector, such as app=web,tier!=cache
     #[arg(long = "selector", short = 'l')]
     labels: Option<String>,
-    /// In all namespaces
+    /// Show pods in all namespaces
     #[arg(long, short = 'A')]
     all_namespaces: bool,
 }
@@ -65,7 +66,7 @@ pub async fn run(top: Top, client: &Client, namespace: &str) -> CliResult {
         }
     };
     if lines.len() == 1 {
-        eprintln!("nothing is known yet: what runs is measured for a few seconds first");
+        eprintln!("no metrics available yet; try again in a few seconds");
         return Ok(());
     }
     print(&lines);

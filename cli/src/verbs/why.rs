@@ -24,7 +24,7 @@ const EVENTS_MAX: usize = 3;
 
 #[derive(Args)]
 pub struct Why {
-    /// pod/web-0, or a type and a name
+    /// TYPE/NAME, or TYPE followed by a name
     #[arg(required = true)]
     what: Vec<String>,
 }
@@ -38,12 +38,12 @@ pub async fn run(why: Why, client: &Client, namespace: &str) -> CliResult {
         && let Some(job) = teller.newest_job(&object).await?
     {
         is_silent = false;
-        println!("its newest Job is {}", text(&job["metadata"]["name"]));
+        println!("its latest Job is {}", text(&job["metadata"]["name"]));
         let jobs = RestMapper::new(client).kind_for("jobs").await?;
         teller.tell_of(jobs, text(&job["metadata"]["name"]), &job).await?;
     }
     if is_silent {
-        println!("{} waits for nothing that the control plane knows of", label(kind, &name));
+        println!("{} is not waiting for anything known to the control plane", label(kind, &name));
     }
     Ok(())
 }
@@ -75,7 +75,7 @@ impl Teller<'_> {
         let waiting = pods.iter().find(|pod| waits_for_node(pod));
         if let Some(pod) = waiting.filter(|_| !is_pod) {
             let name = text(&pod["metadata"]["name"]);
-            println!("pod {name} has no node yet");
+            println!("pod {name} is not scheduled yet");
             let pods = RestMapper::new(self.client).kind_for("pods").await?;
             self.tell_reasons(pods, name).await?;
             has_told = true;
@@ -128,7 +128,7 @@ impl Teller<'_> {
             let claim = self.client.get(&paths::path(claims, self.namespace, &name)).await?;
             // The scheduler says so if there is no such claim.
             if claim.is_ok_and(|claim| claim["status"]["phase"] != "Bound") {
-                println!("claim {name} has no volume yet");
+                println!("PVC {name} is not bound yet");
                 self.tell_reasons(claims, &name).await?;
                 has_told = true;
             }

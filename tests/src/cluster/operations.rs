@@ -39,7 +39,7 @@ fn a_cluster_is_destroyed_and_comes_back_from_its_backup() {
         crash(&cluster, member);
     }
     let refusal = cluster.fails(&["restore", &path, "--data-dir", &directory(&cluster, "s1")]);
-    assert!(refusal.contains("not empty") && refusal.contains("hint"), "{refusal}");
+    assert!(refusal.contains("not drained") && refusal.contains("hint"), "{refusal}");
     for server in ["s1", "s2", "s3"] {
         fs::remove_dir_all(directory(&cluster, server)).expect("removed");
     }
@@ -82,11 +82,11 @@ fn refuses_what_is_damaged(cluster: &LabCluster, file: &Path) {
 fn servers_come_and_go_under_load() {
     let cluster = LabCluster::up(1, 0);
     let writers = Writers::on(&cluster, 2);
-    until_listed(&cluster, "1 of 1 voting servers answer; none may fail");
+    until_listed(&cluster, "1 of 1 voting servers are reachable; one more failure");
     cluster.ok(&["up", "--servers", "3", "--nodes", "0"]);
-    until_listed(&cluster, "3 of 3 voting servers answer; 1 may fail");
+    until_listed(&cluster, "3 of 3 voting servers are reachable; 1 can fail");
     cluster.ok(&["up", "--servers", "5", "--nodes", "0"]);
-    until_listed(&cluster, "5 of 5 voting servers answer; 2 may fail");
+    until_listed(&cluster, "5 of 5 voting servers are reachable; 2 can fail");
     // A server that is down while it is removed learns of it when it comes back.
     cluster.ok(&["lab", "stop", "s5"]);
     cluster.until("another leads", || leader(&cluster) != "s5");
@@ -96,7 +96,7 @@ fn servers_come_and_go_under_load() {
     // A leader that is removed hands over first.
     let leader = leader(&cluster);
     cluster.ok(&["server", "remove", &leader]);
-    until_listed(&cluster, "3 of 3 voting servers answer; 1 may fail");
+    until_listed(&cluster, "3 of 3 voting servers are reachable; 1 can fail");
     let next = names(&cluster).into_iter().find(|name| *name != self::leader(&cluster)).expect("three are left");
     cluster.ok(&["server", "transfer", &next]);
     cluster.until("the chosen one leads", || self::leader(&cluster) == next);
@@ -123,7 +123,7 @@ fn a_lost_disk_is_replaced_and_a_lost_majority_recovered() {
     crash(&cluster, &lost);
     fs::remove_dir_all(directory(&cluster, &lost)).expect("removed");
     cluster.ok(&["up", "--servers", "3", "--nodes", "1"]);
-    until_listed(&cluster, "3 of 3 voting servers answer; 1 may fail");
+    until_listed(&cluster, "3 of 3 voting servers are reachable; 1 can fail");
     let list = cluster.ok(&["server", "list"]);
     let id = list.lines().find(|line| line.starts_with(&lost)).and_then(|line| line.split_whitespace().nth(1));
     assert_eq!(id, Some("4"), "another member under the same name:\n{list}");
@@ -139,9 +139,9 @@ fn a_lost_disk_is_replaced_and_a_lost_majority_recovered() {
     let first = endpoint(&cluster, "s1");
     let own = directory(&cluster, "s1");
     let told = cluster.ok(&["server", "recover", "--data-dir", &own, "--name", "s1", "--advertise", &first]);
-    assert!(told.contains("its only server: s1"), "{told}");
+    assert!(told.contains("only server:     s1"), "{told}");
     cluster.ok(&["up", "--servers", "3", "--nodes", "1"]);
-    until_listed(&cluster, "3 of 3 voting servers answer; 1 may fail");
+    until_listed(&cluster, "3 of 3 voting servers are reachable; 1 can fail");
     assert_eq!(cluster.items(&["configmaps"]).len(), kept);
     cluster.until_ready("hello", 1);
     assert_eq!((pod_uids(&cluster), running(&cluster)), before, "no pod noticed");
@@ -154,7 +154,7 @@ fn a_node_that_lost_its_disk_joins_again_and_gives_itself_no_role() {
     let cluster = LabCluster::up(1, 1);
     let uid = cluster.get(&["node", "n1"])["metadata"]["uid"].clone();
     let said = cluster.fails(&["token", "create", "--role", "server", "--once"]);
-    assert!(said.contains("--node and --once are for tokens that nodes join with"), "{said}");
+    assert!(said.contains("--node and --once apply only to node tokens"), "{said}");
     let token = cluster.ok(&["token", "create", "--node", "n1", "--once"]);
     let arguments = fs::read_to_string(format!("/proc/{}/cmdline", cluster.process("n1"))).expect("it runs");
     crash(&cluster, "n1");

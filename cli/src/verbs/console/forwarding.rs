@@ -48,7 +48,7 @@ impl ApiForwarder {
     pub fn new(client: &Client) -> CliResult<ApiForwarder> {
         let authorization = client.token().map(|token| {
             let value = HeaderValue::from_str(&format!("Bearer {token}"));
-            value.map_err(|_| CliError::new("the kubeconfig's token has characters that no token has"))
+            value.map_err(|_| CliError::new("the token in the kubeconfig contains invalid characters"))
         });
         let connector = || -> CliResult<_> {
             let (tls, name) = client.tls()?;
@@ -105,7 +105,7 @@ impl ApiForwarder {
 
     fn unreachable(&self, error: &pool::Error) -> ConsoleResponse {
         let cause = std::error::Error::source(error).map(|cause| format!(": {cause}")).unwrap_or_default();
-        refusal(StatusCode::BAD_GATEWAY, &format!("the server {} cannot be reached{cause}", self.address))
+        refusal(StatusCode::BAD_GATEWAY, &format!("cannot connect to the server {}{cause}", self.address))
     }
 
     /// Connects the browser's WebSocket with one to the server.
@@ -130,7 +130,7 @@ impl ApiForwarder {
         let path = path.filter(|path| path.starts_with('/') && path.parse::<Uri>().is_ok());
         let key = request.headers().get(SEC_WEBSOCKET_KEY).map(|key| derive_accept_key(key.as_bytes()));
         let (Some(path), Some(Ok(key))) = (path, key.map(HeaderValue::try_from)) else {
-            return refusal(StatusCode::BAD_REQUEST, "a WebSocket for a path is needed here");
+            return refusal(StatusCode::BAD_REQUEST, "expected a WebSocket request with an API path");
         };
         let mut passed_on = self.request(Method::GET, &path, (request.headers(), &[USER_AGENT]), Empty::new());
         let accept = accept.and_then(|accept| HeaderValue::try_from(accept).ok());

@@ -42,11 +42,11 @@ fn find(nodes: &[Value], volumes: Vec<Value>, drained: &[String], pods: &[Value]
         let who = if users.is_empty() {
             "pods that use it".to_owned()
         } else {
-            format!("what replaces pod {}", users.join(", "))
+            format!("the replacement for pod {}", users.join(", "))
         };
         let (claim, node) = (format!("{}/{}", claim.namespace(), claim.name()), name(node));
         Some(format!(
-            "the volume of claim {claim} stays on {node}: {who} cannot start until that node takes pods again"
+            "the volume of PVC {claim} stays on {node}: {who} cannot start until that node is schedulable again"
         ))
     });
     stranded.collect()

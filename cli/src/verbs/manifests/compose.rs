@@ -21,13 +21,13 @@ const MAIN_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.ym
 
 #[derive(Args, Default)]
 pub struct ComposeOptions {
-    /// Also the services of a Compose file that have this profile; may be given several times
+    /// Enable the Compose services with this profile; can be repeated
     #[arg(long = "profile", value_name = "PROFILE", help_heading = "Compose files")]
     profiles: Vec<String>,
-    /// Variables for a Compose file, instead of the .env beside it; may be given several times
+    /// Read Compose variables from this file instead of .env; can be repeated
     #[arg(long = "env-file", value_name = "FILE", help_heading = "Compose files")]
     env_files: Vec<PathBuf>,
-    /// The name of the project [default: its `name`, or that of its directory]
+    /// Compose project name [default: the file's `name`, or its directory name]
     #[arg(long, value_name = "NAME", help_heading = "Compose files")]
     project_name: Option<String>,
 }
@@ -105,7 +105,7 @@ impl ComposeHost for Machine<'_> {
             };
             let failed = |error: std::io::Error| format!("{}: {error}", path.display());
             if !path.canonicalize().map_err(failed)?.starts_with(&top) {
-                return Err(format!("the link {} leads out of the directory", path.display()));
+                return Err(format!("the symlink {} points outside the directory", path.display()));
             }
             let metadata = path.metadata().map_err(failed)?;
             if metadata.is_dir() {
@@ -114,7 +114,7 @@ impl ComposeHost for Machine<'_> {
                 continue;
             }
             let below = path.strip_prefix(&top).ok().and_then(Path::to_str).filter(|_| metadata.is_file());
-            let below = below.ok_or_else(|| format!("{} is no regular file with a name in UTF-8", path.display()))?;
+            let below = below.ok_or_else(|| format!("{} is not a regular file with a UTF-8 name", path.display()))?;
             let content = read(&path, room)?;
             room -= content.len();
             files.push(ProjectFile { path: below.to_owned(), content, mode: metadata.mode() });
@@ -127,7 +127,7 @@ fn read(path: &Path, room: usize) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     match fs::File::open(path).and_then(|file| file.take(room as u64 + 1).read_to_end(&mut bytes)) {
         Ok(n) if n <= room => Ok(bytes),
-        Ok(_) => Err(format!("with {} it has more than {} MiB", path.display(), MOUNT_BYTES_MAX >> 20)),
+        Ok(_) => Err(format!("{} brings the total size above {} MiB", path.display(), MOUNT_BYTES_MAX >> 20)),
         Err(error) => Err(format!("{}: {error}", path.display())),
     }
 }
@@ -152,6 +152,6 @@ mod tests {
         assert_eq!(names(None).unwrap(), ["css/a", "index"]);
         assert!(names(Some(&[])).unwrap().is_empty(), "a file from the web");
         std::os::unix::fs::symlink("../key", at("site/link")).unwrap();
-        assert!(names(None).unwrap_err().contains("leads out"));
+        assert!(names(None).unwrap_err().contains("points outside"));
     }
 }

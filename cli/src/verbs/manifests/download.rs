@@ -26,7 +26,7 @@ pub fn is_address(text: &str) -> bool {
 }
 
 pub async fn read(address: &str, n_bytes_max: usize) -> CliResult<Vec<u8>> {
-    let late = |_| CliError::new(format!("{address}: no answer within {} s", TIMEOUT.as_secs()));
+    let late = |_| CliError::new(format!("{address}: no response within {} s", TIMEOUT.as_secs()));
     timeout(TIMEOUT, follow(address, n_bytes_max)).await.map_err(late)?
 }
 
@@ -38,26 +38,27 @@ async fn follow(address: &str, n_bytes_max: usize) -> CliResult<Vec<u8>> {
             |name: HeaderName| response.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
         let status = response.status();
         if status.is_redirection() {
-            let there = next(&place, header(header::LOCATION)).context(format_args!("{address} leads nowhere"))?;
+            let there = next(&place, header(header::LOCATION))
+                .context(format_args!("{address} returned an invalid redirect"))?;
             if is_laid_open(&place, &there) {
-                return Err(CliError::new(format!("{address} leads to {there}, which is not encrypted"))
-                    .hint("name that address yourself if you trust the way there"));
+                return Err(CliError::new(format!("{address} redirects to the unencrypted URL {there}"))
+                    .hint("pass that URL directly if you trust the network"));
             }
             place = there;
             continue;
         }
         if !status.is_success() {
-            return Err(CliError::new(format!("{address}: the server answers {status}")));
+            return Err(CliError::new(format!("{address}: the server returned {status}")));
         }
         if header(header::CONTENT_TYPE).starts_with("text/html") {
-            return Err(CliError::new(format!("{address} is a web page and no manifest"))
-                .hint("take the address of the file itself: on GitHub it is behind `Raw`"));
+            return Err(CliError::new(format!("{address} is a web page, not a manifest"))
+                .hint("use the URL of the raw file; on GitHub, click `Raw`"));
         }
         let body = Limited::new(response.into_body(), n_bytes_max).collect().await;
-        let body = body.context(format_args!("{address} (at most {} MiB are read)", n_bytes_max >> 20))?;
+        let body = body.context(format_args!("{address} (the download limit is {} MiB)", n_bytes_max >> 20))?;
         return Ok(body.to_bytes().into());
     }
-    Err(CliError::new(format!("{address} leads from one address to the next without end")))
+    Err(CliError::new(format!("{address}: too many redirects")))
 }
 
 /// Resolves a redirect, whose location may be a full URL or a path on the same server.
@@ -148,7 +149,7 @@ mod tests {
         let refusals = [
             (answer("content-type: text/html; charset=utf-8", "<html>"), "is a web page"),
             (answer("x: y", &"x".repeat(101)), "length limit exceeded"),
-            ("404 Not Found\r\nconnection: close\r\n\r\n".to_owned(), "the server answers 404 Not Found"),
+            ("404 Not Found\r\nconnection: close\r\n\r\n".to_owned(), "the server returned 404 Not Found"),
         ];
         for (answer, told) in refusals {
             let failure = read(&serve(vec![answer]).await, 100).await.unwrap_err();
@@ -156,6 +157,6 @@ mod tests {
         }
         let moved = "302 Found\r\nlocation: /\r\nconnection: close\r\n\r\n".to_owned();
         let failure = read(&serve(vec![moved; 6]).await, 100).await.unwrap_err();
-        assert!(failure.message.contains("without end"), "{failure}");
+        assert!(failure.message.contains("too many redirects"), "{failure}");
     }
 }

@@ -26,14 +26,14 @@ const BUILDERS: [&[&str]; 2] = [&["kustomize", "build"], &["kubectl", "kustomize
 
 #[derive(Args, Default)]
 pub struct ManifestSources {
-    /// Manifests or a Compose file: a file, a directory (its .yaml, .yml and .json files), an http(s) address or - for
-    /// standard input; several with commas, or given several times
+    /// Manifest or Compose file, directory (its .yaml, .yml and .json files), HTTP(S) URL, or - for standard input;
+    /// comma-separated or repeated
     #[arg(long = "filename", short = 'f', value_name = "FILE")]
     files: Vec<String>,
-    /// Takes directories with all that is below them
+    /// Read directories recursively
     #[arg(long, short = 'R')]
     recursive: bool,
-    /// A directory with a kustomization.yaml, which this machine's kustomize or kubectl builds
+    /// Directory with a kustomization.yaml; requires kustomize or kubectl on this machine
     #[arg(long, short = 'k', value_name = "DIRECTORY")]
     kustomize: Vec<PathBuf>,
     #[command(flatten)]
@@ -150,8 +150,8 @@ fn build(directory: &Path) -> CliResult<ManifestText> {
         }
         return text(&format!("{} (built)", directory.display()), output.stdout);
     }
-    Err(CliError::new("kustomizations are built by kustomize or kubectl, and neither is installed here").hint(format!(
-        "install one of them, or apply what another machine builds: kustomize build {} | copepod apply -f -",
+    Err(CliError::new("-k requires kustomize or kubectl, and neither is installed").hint(format!(
+        "install one of them, or build on another machine: kustomize build {} | copepod apply -f -",
         directory.display()
     )))
 }
@@ -181,7 +181,7 @@ fn other_encoding(name: &str, bytes: &[u8], bad: usize) -> CliError {
     let line = bytes[..bad].iter().filter(|byte| **byte == b'\n').count();
     let shown = bytes.split(|byte| *byte == b'\n').nth(line).unwrap_or_default();
     let shown = String::from_utf8_lossy(shown);
-    CliError::new(format!("{name}:{}: this is not UTF-8: {:?}", line + 1, crate::verbs::manifests::short(shown.trim())))
+    CliError::new(format!("{name}:{}: invalid UTF-8: {:?}", line + 1, crate::verbs::manifests::short(shown.trim())))
         .hint(format!("save the file as UTF-8, or convert it: iconv -f WINDOWS-1252 -t UTF-8 {name}"))
 }
 
@@ -246,6 +246,6 @@ mod tests {
         }
         assert_eq!(read(little("\u{feff}a: ü")).unwrap(), "a: ü");
         let failure = read(b"a: b\nname: M\xfcller\n".to_vec()).unwrap_err();
-        assert_eq!(failure.message, "x.yaml:2: this is not UTF-8: \"name: M\u{fffd}ller\"");
+        assert_eq!(failure.message, "x.yaml:2: invalid UTF-8: \"name: M\u{fffd}ller\"");
     }
 }

@@ -35,15 +35,15 @@ pub async fn parse(client: &Client, words: &[String]) -> CliResult<Vec<(&'static
     let mut targets = Vec::new();
     if words.iter().any(|word| word.contains('/')) {
         for word in words {
-            let (of, name) = word
-                .split_once('/')
-                .ok_or_else(|| CliError::new(format!("{word:?} is not TYPE/NAME, as the other words are")))?;
+            let (of, name) = word.split_once('/').ok_or_else(|| {
+                CliError::new(format!("{word:?} must have the form TYPE/NAME, like the other arguments"))
+            })?;
             targets.push((all.kind_for(of).await?, Some(name.to_owned())));
         }
         return Ok(targets);
     }
     let [kinds, names @ ..] = words else {
-        return Err(CliError::new("say what: a type, TYPE/NAME, or a type and names"));
+        return Err(CliError::new("specify TYPE, TYPE/NAME, or TYPE followed by names"));
     };
     for word in kinds.split(',') {
         match names {
@@ -61,7 +61,7 @@ pub async fn parse(client: &Client, words: &[String]) -> CliResult<Vec<(&'static
 pub async fn one(client: &Client, words: &[String]) -> CliResult<(&'static Kind, String)> {
     match parse(client, words).await?.as_slice() {
         [(kind, Some(name))] => Ok((kind, name.clone())),
-        _ => Err(CliError::new("exactly one TYPE/NAME is needed")),
+        _ => Err(CliError::new("specify exactly one TYPE/NAME")),
     }
 }
 
@@ -69,11 +69,10 @@ pub async fn one(client: &Client, words: &[String]) -> CliResult<(&'static Kind,
 /// their objects.
 pub fn check_scope(kind: &Kind, namespace: Option<&str>) -> CliResult {
     match namespace {
-        Some(namespace) if !kind.is_namespaced() => Err(CliError::new(format!(
-            "{} are not in namespaces, so -n {namespace} says nothing about them",
-            kind.plural
-        ))
-        .hint("leave -n out if you mean it")),
+        Some(namespace) if !kind.is_namespaced() => {
+            Err(CliError::new(format!("{} are cluster-scoped, so -n {namespace} does not apply to them", kind.plural))
+                .hint("remove -n to confirm"))
+        }
         _ => Ok(()),
     }
 }

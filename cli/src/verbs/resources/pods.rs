@@ -24,7 +24,7 @@ pub async fn one(what: &str, client: &Client, namespace: &str) -> CliResult<Stri
     let name = chosen.and_then(|pod| pod["metadata"]["name"].as_str());
     let name = name.ok_or_else(|| CliError::new(format!("{what} has no pods")))?;
     if pods.len() > 1 {
-        eprintln!("{what} has {} pods; this is about {name}", pods.len());
+        eprintln!("{what} has {} pods; using {name}", pods.len());
     }
     Ok(name.to_owned())
 }

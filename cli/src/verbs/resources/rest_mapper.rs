@@ -66,7 +66,7 @@ impl<'a> RestMapper<'a> {
         let version = object["apiVersion"].as_str().unwrap_or_default();
         let name = object["kind"].as_str().unwrap_or_default();
         if version.is_empty() || name.is_empty() {
-            return Err(CliError::new("apiVersion and kind are both needed"));
+            return Err(CliError::new("apiVersion and kind are required"));
         }
         let is_meant = |kind: &&'static Kind| kind.name == name && kind.api_version() == version;
         if let Some(kind) = built_in().chain(self.defined.iter().copied()).find(is_meant) {
@@ -82,10 +82,8 @@ impl<'a> RestMapper<'a> {
             Some(kind) => {
                 failure.hint(format!("did you mean apiVersion: {}, kind: {}?", kind.api_version(), kind.name))
             }
-            None if is_custom(version) => failure.hint(
-                "it is a custom resource, and the cluster has no definition of it: \
-                 apply its CustomResourceDefinition first, or in the same command",
-            ),
+            None if is_custom(version) => failure
+                .hint("no CRD defines this kind: apply its CustomResourceDefinition first, or in the same command"),
             None => failure,
         })
     }
@@ -123,12 +121,12 @@ fn is_named(kind: &Kind, name: &str) -> bool {
 
 fn unknown(word: &str, served: &[&'static Kind]) -> CliError {
     let plurals = || built_in().chain(served.iter().copied()).map(|kind| kind.plural.as_ref());
-    let failure = CliError::new(format!("there is no kind of object called {word:?}"));
+    let failure = CliError::new(format!("unknown resource type {word:?}"));
     let lower = word.to_lowercase();
     let name = lower.split('.').next().unwrap_or_default();
     match plurals().min_by_key(|plural| distance(plural, name)).filter(|plural| distance(plural, name) <= 3) {
         Some(near) => failure.hint(format!("did you mean {near}?")),
-        None => failure.hint(format!("there are {}", plurals().collect::<Vec<_>>().join(", "))),
+        None => failure.hint(format!("known types: {}", plurals().collect::<Vec<_>>().join(", "))),
     }
 }
 

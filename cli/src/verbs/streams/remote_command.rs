@@ -84,7 +84,7 @@ impl RemoteCommand {
                     return Ok(0);
                 }
             }
-            Err(CliError::new("the connection broke before the command ended"))
+            Err(CliError::new("lost the connection before the command finished"))
         };
         tokio::select! {
             () = up => Ok(0),

@@ -33,8 +33,8 @@ pub async fn tell(pods: &[Value], client: &Client, namespace: &str) -> CliResult
     }
     match ailing.count() {
         0 => (),
-        1 => println!("1 more pod is in trouble"),
-        n => println!("{n} more pods are in trouble"),
+        1 => println!("1 more pod has problems"),
+        n => println!("{n} more pods have problems"),
     }
     Ok(true)
 }
@@ -44,12 +44,12 @@ async fn tell_last_words(log: Option<ResponseReader>) {
     let mut is_silent = true;
     while let Some(line) = log.line().await {
         if std::mem::take(&mut is_silent) {
-            println!("  its last words:");
+            println!("  last log lines:");
         }
         println!("    {}", String::from_utf8_lossy(&line));
     }
     if is_silent {
-        println!("  it left no word");
+        println!("  the log is empty");
     }
 }
 
@@ -88,19 +88,22 @@ fn trouble<'a>(pod: &Value, status: &'a Value, events: &[Value]) -> Option<Conta
             // The message starts with the back-off; its cause follows.
             let cause = message.split_once("ErrImagePull: ").map_or(message, |(_, cause)| cause);
             let hint = match reason {
-                "InvalidImageName" => "an image is named registry/name:tag".to_owned(),
+                "InvalidImageName" => "use an image name of the form registry/name:tag".to_owned(),
                 "ErrImageNeverPull" => {
-                    format!("`copepod image import` brings it to {node}; or let imagePullPolicy be IfNotPresent")
+                    format!("run `copepod image import` on {node}, or set imagePullPolicy to IfNotPresent")
                 }
                 _ => format!(
-                    "is the name right, and does {node} reach the registry? A private one wants imagePullSecrets"
+                    "check the image name and that {node} can reach the registry; a private registry requires \
+                     imagePullSecrets"
                 ),
             };
-            (format!("the image {} cannot be had: {cause}", text(&status["image"])), None, hint)
+            (format!("failed to pull the image {}: {cause}", text(&status["image"])), None, hint)
         }
-        "CreateContainerConfigError" => {
-            (message.to_owned(), None, "make what is missing, or mark the reference as `optional: true`".to_owned())
-        }
+        "CreateContainerConfigError" => (
+            message.to_owned(),
+            None,
+            "create the missing object or key, or mark the reference as `optional: true`".to_owned(),
+        ),
         "CrashLoopBackOff" => ended(pod, status, before, Log::Current, events),
         "" if state["terminated"]["exitCode"].as_i64().is_some_and(|code| code != 0) => {
             ended(pod, status, &state["terminated"], Log::Current, events)
@@ -109,20 +112,20 @@ fn trouble<'a>(pod: &Value, status: &'a Value, events: &[Value]) -> Option<Conta
             // The container was restarted a moment ago, and will probably fail again.
             Some(1..) => ended(pod, status, before, Log::Previous, events),
             _ if is_init_step(pod, container) => (
-                "this init container has not ended yet, and the others wait for it".to_owned(),
+                "this init container is still running, and the other containers are waiting for it".to_owned(),
                 Some(Log::Current),
-                "one that is meant to run on beside them needs `restartPolicy: Always`".to_owned(),
+                "if it is a sidecar, set `restartPolicy: Always` on it".to_owned(),
             ),
             _ => {
                 let probe = probe(container, events, &["Readiness", "Startup"]);
-                let what = probe.unwrap_or("nothing has said yet that it is ready").to_owned();
-                let hint = "it gets no traffic until then; the probe is in the pod's spec".to_owned();
-                (format!("it runs, but is not ready: {what}"), Some(Log::Current), hint)
+                let what = probe.unwrap_or("no probe has succeeded yet").to_owned();
+                let hint = "the pod receives no traffic until it is ready; check the probe in the pod spec".to_owned();
+                (format!("running but not ready: {what}"), Some(Log::Current), hint)
             }
         },
         // Init containers run first, or the container is just being created.
         _ if message.is_empty() => return None,
-        _ => (message.to_owned(), None, "the pod goes on by itself once this is mended".to_owned()),
+        _ => (message.to_owned(), None, "the pod continues automatically once this is fixed".to_owned()),
     };
     Some(ContainerProblem { container, what, log, hint })
 }
@@ -139,32 +142,32 @@ fn ended(pod: &Value, status: &Value, end: &Value, log: Log, events: &[Value]) -
         ("OOMKilled", _) => {
             let mut containers = pod["spec"]["containers"].as_array().into_iter().flatten();
             let container = containers.find(|container| container["name"] == *name).unwrap_or(&Value::Null);
-            let limit = container["resources"]["limits"]["memory"].as_str().unwrap_or("the node");
+            let limit = container["resources"]["limits"]["memory"].as_str().unwrap_or("the node's memory");
             (
-                format!("it was killed, as it needed more memory than its limit ({limit})"),
-                "raise resources.limits.memory, or have the program take less",
+                format!("killed for exceeding its memory limit ({limit})"),
+                "raise resources.limits.memory, or reduce the application's memory use",
             )
         }
         ("StartError" | "ContainerCannotRun", _) => {
-            let message = format!("it cannot be started: {}", text(&end["message"]));
-            return (message, None, "do command and args name a program that is in the image?".to_owned());
+            let message = format!("failed to start: {}", text(&end["message"]));
+            return (message, None, "check that command and args name an executable in the image".to_owned());
         }
         (_, code) => match (probe(text(name), events, &["Liveness", "Startup"]), code) {
             (Some(probe), 0 | 137 | 143) => (
-                format!("it was stopped: {probe}"),
-                "give it more time (failureThreshold, a startupProbe), or mend what the probe asks",
+                format!("killed after a failed probe: {probe}"),
+                "allow more time (failureThreshold or a startupProbe), or fix the endpoint that the probe checks",
             ),
             (_, 0) => (
-                "it ended by itself, without an error".to_owned(),
-                "what serves must stay in the foreground; what may end is for a Job",
+                "exited with code 0".to_owned(),
+                "a server process must stay in the foreground; use a Job for a task that finishes",
             ),
-            (_, code) => (format!("it ended with exit code {code}"), "`copepod logs` has all that it said"),
+            (_, code) => (format!("exited with code {code}"), "run `copepod logs` for the full log"),
         },
     };
     let times = match status["restartCount"].as_u64().unwrap_or(0) {
         0 => String::new(),
-        1 => "; it was started again once".to_owned(),
-        n => format!("; it was started again {n} times"),
+        1 => "; restarted once".to_owned(),
+        n => format!("; restarted {n} times"),
     };
     (what + &times, Some(log), hint.to_owned())
 }
@@ -207,27 +210,27 @@ mod tests {
     #[test]
     fn the_cause_is_named_and_not_what_follows_from_it() {
         let crashed = |ended| told(waiting("CrashLoopBackOff", "back-off 60s", ended));
-        let (latest, again) = (Some(Log::Current), "; it was started again 3 times");
+        let (latest, again) = (Some(Log::Current), "; restarted 3 times");
         let table = [
-            (crashed(json!({"exitCode": 3})), format!("it ended with exit code 3{again}"), latest),
+            (crashed(json!({"exitCode": 3})), format!("exited with code 3{again}"), latest),
             (
                 crashed(json!({"exitCode": 137})),
-                format!("it was stopped: Liveness probe failed: no answer{again}"),
+                format!("killed after a failed probe: Liveness probe failed: no answer{again}"),
                 latest,
             ),
             (
                 crashed(json!({"exitCode": 137, "reason": "OOMKilled"})),
-                format!("it was killed, as it needed more memory than its limit (20Mi){again}"),
+                format!("killed for exceeding its memory limit (20Mi){again}"),
                 latest,
             ),
             (
                 crashed(json!({"exitCode": 128, "reason": "StartError", "message": "no /x"})),
-                "it cannot be started: no /x".into(),
+                "failed to start: no /x".into(),
                 None,
             ),
             (
                 told(waiting("ImagePullBackOff", "Back-off pulling image: ErrImagePull: not found", Value::Null)),
-                "the image web:1 cannot be had: not found".into(),
+                "failed to pull the image web:1: not found".into(),
                 None,
             ),
             (
@@ -237,7 +240,7 @@ mod tests {
             ),
             (
                 told(json!({"name": "main", "state": {"running": {}}, "lastState": {}})),
-                "it runs, but is not ready: Readiness probe failed: no database".into(),
+                "running but not ready: Readiness probe failed: no database".into(),
                 latest,
             ),
         ];
@@ -245,7 +248,7 @@ mod tests {
             assert_eq!(told, (what, log));
         }
         let again = json!({"name": "main", "state": {"running": {}}, "lastState": {"terminated": {"exitCode": 1}}});
-        assert_eq!(told(again), ("it ended with exit code 1".into(), Some(Log::Previous)));
+        assert_eq!(told(again), ("exited with code 1".into(), Some(Log::Previous)));
     }
 
     #[test]

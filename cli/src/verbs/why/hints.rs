@@ -6,61 +6,70 @@ use copepod_api::Quantity;
 const HINTS: &[(&str, &str)] = &[
     (
         "exceeded quota",
-        "`copepod describe resourcequota` shows what is used; once there is room, or a higher limit, the pods come by \
-         themselves",
+        "check usage with `copepod describe resourcequota`; the pods are created automatically once the quota allows \
+         them",
     ),
-    ("failed quota", "set the requests and limits that it names in the pod's template, or have a LimitRange set them"),
+    ("failed quota", "set the listed requests and limits in the pod template, or set defaults with a LimitRange"),
     (
         "violates PodSecurity",
-        "set what it names in the pod's securityContext, or another level in the labels of the namespace",
+        "set the listed fields in the pod's securityContext, or change the Pod Security level in the namespace's \
+         labels",
     ),
-    ("error looking up service account", "make the service account, or name another one in spec.serviceAccountName"),
-    ("no PriorityClass", "make the class, or name another one in spec.priorityClassName"),
-    ("denied the request", "the message is that of a webhook or policy, which somebody installed in this cluster"),
-    ("BackoffLimitExceeded", "mend what its containers say, then delete the Job and apply it again: none starts anew"),
-    ("DeadlineExceeded", "it needs a longer activeDeadlineSeconds; then delete it and apply it again"),
-    ("Suspended", "it goes on when spec.suspend is false"),
-    ("ProgressDeadlineExceeded", "`copepod rollout undo` brings back the template before"),
-    ("Evicted", "its node ran full: let it request what it uses, and pods that use more than they request go first"),
-    ("Insufficient", "have it request less, or add a node"),
-    ("untolerated taint", "a toleration lets it onto such nodes; `copepod uncordon` opens one that was closed"),
+    ("error looking up service account", "create the ServiceAccount, or change spec.serviceAccountName"),
+    ("no PriorityClass", "create the PriorityClass, or change spec.priorityClassName"),
+    ("denied the request", "this message comes from an admission webhook or policy installed in the cluster"),
+    (
+        "BackoffLimitExceeded",
+        "fix the error in the container logs, then delete and reapply the Job; it does not retry on its own",
+    ),
+    ("DeadlineExceeded", "raise activeDeadlineSeconds, then delete and reapply the object"),
+    ("Suspended", "set spec.suspend to false to resume"),
+    ("ProgressDeadlineExceeded", "roll back to the previous template with `copepod rollout undo`"),
+    (
+        "Evicted",
+        "the node ran out of resources; set requests to match usage, because pods that exceed their requests are \
+         evicted first",
+    ),
+    ("Insufficient", "lower the pod's resource requests, or add a node"),
+    ("untolerated taint", "add a toleration for the taint, or run `copepod uncordon` if the node is cordoned"),
     ("didn't match Pod's node affinity/selector", "label a node, or change nodeSelector or affinity"),
-    ("didn't match pod anti-affinity rules", "add a node, or only prefer that such pods are apart"),
-    ("didn't have free ports", "a hostPort can be had once on each node: a Service needs none"),
+    ("didn't match pod anti-affinity rules", "add a node, or use preferred instead of required anti-affinity"),
+    ("didn't have free ports", "only one pod per node can use a given hostPort; consider a Service instead"),
     (
         "topology spread constraints",
-        "add a node with the label of its topologyKey, raise maxSkew, or let whenUnsatisfiable be ScheduleAnyway",
+        "add a node with the topologyKey label, raise maxSkew, or set whenUnsatisfiable to ScheduleAnyway",
     ),
-    ("it is cordoned", "`copepod uncordon` opens the node"),
-    ("it has the taint", "a toleration with this key lets it onto the node"),
+    ("it is cordoned", "make the node schedulable with `copepod uncordon`"),
+    ("it has the taint", "add a toleration with this key to the pod"),
     (
         "resourceclaim \"",
-        "nothing here allocates ResourceClaims; ask for the device of a device plugin in resources.limits",
+        "Copepod does not allocate ResourceClaims; request a device plugin's resource in resources.limits instead",
     ),
     (
         "nobody serves it",
-        "`copepod get ingressclasses` lists the classes; with `ingressClassName: copepod` the nodes serve it",
+        "list the classes with `copepod get ingressclasses`; set `ingressClassName: copepod` to use the built-in \
+         gateway",
     ),
-    ("missing request for", "a utilization is a share of the request: set one in the pod's template"),
+    ("missing request for", "utilization is a percentage of the request, so set a request in the pod template"),
     (
-        "no node is meant to run it",
-        "label a node as its nodeSelector and affinity ask, or let it tolerate the nodes' taints",
+        "no node is eligible to run its pods",
+        "label a node to match the nodeSelector and affinity, or add tolerations for the nodes' taints",
     ),
-    ("no pod may be evicted", "drains go on with one more healthy pod, or with a budget that wants one fewer"),
-    ("its rollout is paused", "it goes on when spec.paused is false"),
-    ("readiness gate", "the program that owns this condition sets it in the pod's status; see that it runs"),
+    ("no pod may be evicted", "to unblock drains, add a healthy pod or relax the PodDisruptionBudget"),
+    ("its rollout is paused", "set spec.paused to false to resume"),
+    ("readiness gate", "an external controller must set this condition in the pod's status; see that it runs"),
+    ("held by the finalizers", "the controller that added a finalizer removes it after cleaning up; see that it runs"),
     (
-        "held by the finalizers",
-        "the controller that set a finalizer removes it when it has cleaned up; see that it runs",
+        "its containers have exited",
+        "this takes up to terminationGracePeriodSeconds and requires the node to be reachable",
     ),
-    ("its containers have ended", "that takes up to terminationGracePeriodSeconds, and a node that answers"),
-    ("persistentvolumeclaim \"", "make the claim, or correct its name in the pod's volumes"),
+    ("persistentvolumeclaim \"", "create the PVC, or correct its name in the pod's volumes"),
     (
         "storageclass \"",
-        "`copepod get storageclasses` lists those that there are; a claim without one gets the default",
+        "list the classes with `copepod get storageclasses`; a PVC without storageClassName uses the default class",
     ),
-    ("waiting for first consumer", "its volume is made when a pod uses it"),
-    ("no pod that the selector matches is ready", "`copepod why` tells of the pods as well"),
+    ("waiting for first consumer", "the volume is provisioned when a pod uses the PVC"),
+    ("no pod that the selector matches is ready", "run `copepod why` on one of the pods"),
 ];
 
 /// What helps against these reasons, each once.
@@ -81,7 +90,7 @@ pub fn smaller_request(reasons: &[String]) -> Option<String> {
     };
     let rooms: Vec<_> = reasons.iter().filter_map(room).collect();
     let (free, node, resource) = rooms.iter().filter(|room| room.2 == rooms[0].2).max()?;
-    Some(format!("with a request of at most {free} {resource} it would fit {node}; or add a node"))
+    Some(format!("lower the {resource} request to {free} or less to fit on {node}, or add a node"))
 }
 
 #[cfg(test)]
@@ -93,7 +102,7 @@ mod tests {
         let reasons = ["n1: Insufficient cpu", "n2: Insufficient memory", "n3: node(s) had untolerated taint {a: b}"];
         let told = of(&reasons.map(str::to_owned));
         assert_eq!(told.len(), 2, "{told:?}");
-        assert!(told[0].contains("request less") && told[1].contains("toleration"));
+        assert!(told[0].contains("resource requests") && told[1].contains("toleration"));
         assert!(of(&["it is bound to node n1".to_owned()]).is_empty());
     }
 
@@ -109,7 +118,7 @@ mod tests {
         .map(str::to_owned);
         assert_eq!(
             smaller_request(&reasons).unwrap(),
-            "with a request of at most 1500m cpu it would fit n2; or add a node"
+            "lower the cpu request to 1500m or less to fit on n2, or add a node"
         );
         assert_eq!(smaller_request(&["n1: needs 4 cpu, 0 free of 2".to_owned()]), None);
     }

@@ -12,16 +12,16 @@ pub fn waits(plural: &str, object: &Value) -> Vec<String> {
     }
     let one = match plural {
         "pods" => return readiness_gates(object),
-        "cronjobs" if spec["suspend"] == true => "Suspended: it makes no Jobs".to_owned(),
+        "cronjobs" if spec["suspend"] == true => "Suspended: no Jobs are created".to_owned(),
         "deployments" if spec["paused"] == true => "its rollout is paused".to_owned(),
         "daemonsets" if count("observedGeneration") > 0 && count("desiredNumberScheduled") == 0 => {
-            "no node is meant to run it".to_owned()
+            "no node is eligible to run its pods".to_owned()
         }
         "poddisruptionbudgets" if count("observedGeneration") > 0 && count("disruptionsAllowed") == 0 => {
             match count("expectedPods") {
                 0 => "its selector matches no pod".to_owned(),
                 all => format!(
-                    "no pod may be evicted: {} of {all} are healthy, and it wants {}",
+                    "no pod may be evicted: {} of {all} are healthy, and the budget requires {}",
                     count("currentHealthy"),
                     count("desiredHealthy")
                 ),
@@ -36,10 +36,10 @@ fn deletion(object: &Value) -> Option<String> {
     let finalizers: Vec<&str> = items(&object["metadata"]["finalizers"]).map(text).collect();
     match text(&object["spec"]["nodeName"]) {
         _ if !finalizers.is_empty() => {
-            Some(format!("it is being deleted, and held by the finalizers {}", finalizers.join(", ")))
+            Some(format!("it is terminating, but held by the finalizers {}", finalizers.join(", ")))
         }
         node if object["kind"] == "Pod" && !node.is_empty() => {
-            Some(format!("it is being deleted, and goes when {node} says that its containers have ended"))
+            Some(format!("it is terminating, and is removed when {node} reports that its containers have exited"))
         }
         _ => None,
     }
@@ -52,7 +52,7 @@ fn readiness_gates(pod: &Value) -> Vec<String> {
     let gates = items(&pod["spec"]["readinessGates"]).map(|gate| text(&gate["conditionType"]));
     gates
         .filter(|gate| !holds(gate))
-        .map(|gate| format!("it is not ready before its readiness gate {gate} is true"))
+        .map(|gate| format!("it is not ready until its readiness gate {gate} is true"))
         .collect()
 }
 
@@ -84,11 +84,11 @@ mod tests {
                 json!({"metadata": {"deletionTimestamp": "t", "finalizers": ["a/b", "c/d"]}}),
                 "finalizers a/b, c/d",
             ),
-            ("poddisruptionbudgets", budget(0), "2 of 3 are healthy, and it wants 2"),
+            ("poddisruptionbudgets", budget(0), "2 of 3 are healthy, and the budget requires 2"),
             ("poddisruptionbudgets", budget(1), ""),
             ("daemonsets", json!({"status": {"observedGeneration": 1, "desiredNumberScheduled": 0}}), "no node"),
             ("daemonsets", json!({"status": {"desiredNumberScheduled": 0}}), ""),
-            ("cronjobs", json!({"spec": {"suspend": true}}), "makes no Jobs"),
+            ("cronjobs", json!({"spec": {"suspend": true}}), "no Jobs are created"),
             ("deployments", json!({"spec": {"paused": true}}), "paused"),
         ];
         for (plural, object, words) in table {

@@ -40,7 +40,7 @@ fn mistakes_are_named_and_nothing_is_half_applied() {
 
     let large = "x".repeat(4 << 20);
     let said = refused(&format!("{{apiVersion: v1, kind: ConfigMap, metadata: {{name: x}}, data: {{a: {large}}}}}"));
-    assert!(said.len() < 10_000 && said.contains("bytes are more than"), "{}", &said[..said.len().min(300)]);
+    assert!(said.len() < 10_000 && said.contains("exceeds the limit of"), "{}", &said[..said.len().min(300)]);
 
     assert!(cluster.get(&["configmap", "good"]).is_null(), "the good one beside a bad one was not applied");
 
@@ -51,7 +51,7 @@ fn mistakes_are_named_and_nothing_is_half_applied() {
     let said = cluster.fails(&["get", "deploymnets"]);
     assert!(said.contains("did you mean deployments"), "{said}");
     let said = cluster.fails(&["delete", "namespace", "default", "-n", "default"]);
-    assert!(said.contains("not in namespaces"), "{said}");
+    assert!(said.contains("cluster-scoped"), "{said}");
 }
 
 /// The reader closes the pipe early, as in `copepod get crd -o json | head -1`.

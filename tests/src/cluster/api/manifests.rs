@@ -45,7 +45,7 @@ fn custom_resources_come_with_their_definitions() {
     let all = ["-R", "-f", &path];
 
     let said = cluster.fails(&["get", "crontabs"]);
-    assert!(said.contains("there is no kind of object called \"crontabs\""), "{said}");
+    assert!(said.contains("unknown resource type \"crontabs\""), "{said}");
     let said = cluster.fails(&["apply", "-f", &format!("{path}/a.yaml")]);
     assert!(said.contains("a.yaml:2:1 (kind: CronTab)") && said.contains("CustomResourceDefinition"), "{said}");
 
@@ -103,5 +103,5 @@ fn kustomizations_are_built_by_whoever_can() {
     fs::write(directory.join("kustomization.yaml"), "{namePrefix: test-, resources: [map.yaml]}").unwrap();
     assert_eq!(cluster.ok(&["apply", "-k", &path]), "configmap/test-map created\n");
     let output = cluster.command(&["apply", "-k", &path]).env("PATH", "/nowhere").output().unwrap();
-    assert!(text(&output).contains("neither is installed here"), "{}", text(&output));
+    assert!(text(&output).contains("neither is installed"), "{}", text(&output));
 }

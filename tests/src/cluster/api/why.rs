@@ -24,10 +24,10 @@ fn the_cause_is_told_with_the_last_words() {
     let texts: Vec<String> = pods.iter().map(Value::to_string).collect();
     cluster.apply(&texts.join("\n---\n"));
     let table: [(&str, &[&str]); 4] = [
-        ("crash", &["pod crash, container main:", "exit code 3", "    cannot open /etc/app.conf", "hint: "]),
-        ("unready", &["is not ready: Readiness probe failed: no database", "    serving", "hint: "]),
+        ("crash", &["pod crash, container main:", "exited with code 3", "    cannot open /etc/app.conf", "hint: "]),
+        ("unready", &["but not ready: Readiness probe failed: no database", "    serving", "hint: "]),
         ("bare", &["configmap \"bare\" not found", "hint: "]),
-        ("far", &["the image 127.0.0.1:1/far:1 cannot be had: ", "Connection refused", "hint: "]),
+        ("far", &["failed to pull the image 127.0.0.1:1/far:1: ", "Connection refused", "hint: "]),
     ];
     for (pod, words) in table {
         cluster.until(&format!("it is said why {pod} does not get on"), || {

@@ -407,7 +407,7 @@ fn all_vote(cluster: &LabCluster) {
 
 fn has_all_votes(cluster: &LabCluster) -> bool {
     let list = String::from_utf8_lossy(&cluster.try_run(&["server", "list"]).stdout).into_owned();
-    list.contains("3 of 3 voting servers answer") && list.contains(" leader ")
+    list.contains("3 of 3 voting servers are reachable") && list.contains(" leader ")
 }
 
 fn signal(cluster: &LabCluster, member: &str, signal: Signal) {

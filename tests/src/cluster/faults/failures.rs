@@ -159,7 +159,7 @@ fn a_drain_respects_the_disruption_budget() {
     let last = string(&cluster.pods("hello")[0]["spec"]["nodeName"]);
     for surge in [&["drain", &last][..], &["drain", &last, "--surge"]] {
         let failure = cluster.fails(surge);
-        assert!(failure.contains(&format!("no node besides {last} takes pods")), "{failure}");
+        assert!(failure.contains(&format!("{last} is the only schedulable node")), "{failure}");
     }
     assert_eq!(cluster.ready_pods("hello").len(), 3);
 }

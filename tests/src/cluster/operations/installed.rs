@@ -205,7 +205,7 @@ impl Drop for Machine {
 fn a_machine_is_server_and_node_by_one_command_and_neither_by_another() {
     let machine = Machine::new();
     let before = machine.state();
-    assert!(text(&machine.try_copepod("uninstall --yes")).contains("runs on this machine no more"));
+    assert!(text(&machine.try_copepod("uninstall --yes")).contains("uninstalled from this machine"));
     assert_eq!(machine.state(), before, "there was nothing to take away");
 
     let config = machine.file("/etc/copepod/config.yaml");

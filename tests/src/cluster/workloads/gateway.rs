@@ -69,7 +69,7 @@ fn an_ingress_that_is_written_as_gateway_api_serves_the_same_host() {
     let file = cluster.directory().join("front.yaml").display().to_string();
     fs::write(&file, hello_manifest(1, "hello")).unwrap();
     let said = cluster.fails(&["convert", "--gateway-api", "-f", &file]);
-    assert!(said.contains("there is no Ingress"), "{said}");
+    assert!(said.contains("contains no Ingress"), "{said}");
 
     fs::write(&file, format!("{}\n---{FRONT}", hello_manifest(1, "hello"))).unwrap();
     cluster.apply(&cluster.ok(&["convert", "--gateway-api", "-f", &file]));

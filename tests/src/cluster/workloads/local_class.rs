@@ -74,7 +74,8 @@ fn clones_and_snapshots_are_a_volume_at_one_moment() {
         cluster.until(why, || cluster.items(&["events"]).iter().any(|event| string(&event["message"]).contains(why)));
     }
 
-    let warning = format!("the volume of claim default/data stays on {node}: what replaces pod default/data cannot");
+    let warning =
+        format!("the volume of PVC default/data stays on {node}: the replacement for pod default/data cannot");
     let planned = text(&cluster.try_run(&["plan", "--drain", &node]));
     assert!(planned.contains(&warning) && planned.contains("3 pods would end"), "{planned}");
     let other = cluster.try_run(&["plan", "--drain", if node == "n1" { "n2" } else { "n1" }]);

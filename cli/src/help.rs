@@ -1,0 +1,110 @@
+//! The top-level help, which groups the commands by task.
+
+use std::fmt::Write;
+
+use clap::Command;
+
+/// The headings of the help and of the command reference, each with its commands.
+pub const GROUPS: [(&str, &[&str]); 8] = [
+    ("Deploy applications", &["apply", "plan", "delete", "scale", "rollout", "image", "convert"]),
+    ("Inspect and troubleshoot", &["get", "describe", "why", "logs", "top", "console"]),
+    ("Access containers", &["exec", "attach", "port-forward", "cp"]),
+    ("History and backup", &["history", "diff", "undo", "backup", "restore"]),
+    ("Set up a cluster", &["install", "uninstall", "server", "agent", "token", "config"]),
+    ("Maintain a cluster", &["cordon", "uncordon", "drain", "keys"]),
+    ("Run a local cluster", &["up", "down", "kubeconfig", "lab", "bench"]),
+    ("Shell", &["completion"]),
+];
+
+/// Replaces the root command's flat list of commands with the groups.
+pub fn grouped(root: Command) -> Command {
+    let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
+    let mut template = "{about}\n\n{usage-heading} {usage}\n\n".to_owned();
+    for (heading, names) in GROUPS {
+        let _ = writeln!(template, "{header}{heading}:{header:#}");
+        for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
+            let _ = writeln!(template, "  {literal}{:<14}{literal:#}{}", command.get_name(), about(command));
+        }
+        template.push('\n');
+    }
+    let _ = write!(template, "{header}Options:{header:#}\n{{options}}{{after-help}}");
+    root.help_template(template)
+}
+
+/// The one-line description of a command.
+pub fn about(command: &Command) -> String {
+    command.get_about().map(ToString::to_string).unwrap_or_default()
+}
+
+/// The subcommands that users see.
+pub fn subcommands(command: &Command) -> impl Iterator<Item = &Command> {
+    command.get_subcommands().filter(|command| !command.is_hide_set() && command.get_name() != "help")
+}
+
+/// The lines under `Examples:` in a command's help, without their indentation.
+pub fn examples(command: &Command) -> Vec<String> {
+    let text = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+    let lines = text.lines().skip_while(|line| *line != "Examples:").skip(1);
+    lines.map_while(|line| line.strip_prefix("  ")).map(str::to_owned).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+    use crate::Cli;
+
+    #[test]
+    fn every_command_is_in_one_group_with_a_short_line() {
+        let root = Cli::command();
+        let mut listed: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        let mut all: Vec<&str> = subcommands(&root).map(Command::get_name).collect();
+        listed.sort_unstable();
+        all.sort_unstable();
+        assert_eq!(listed, all);
+        let help = grouped(root.clone()).term_width(80).render_help().to_string();
+        for command in subcommands(&root) {
+            let line = format!("  {:<14}{}", command.get_name(), about(command));
+            assert!(line.len() <= 80 && help.lines().any(|shown| shown == line), "{line}\n{help}");
+        }
+    }
+
+    /// The arguments of the last `copepod` call in a line of shell.
+    fn arguments(line: &str) -> Option<Vec<String>> {
+        let line = line.split('#').next()?;
+        let call = line[line.rfind("copepod ")?..].split(['|', '>', ')']).next()?;
+        let mut is_quoted = false;
+        let words = call.split(|letter| {
+            is_quoted ^= letter == '\'' || letter == '"';
+            letter == ' ' && !is_quoted
+        });
+        Some(words.filter(|word| !word.is_empty()).map(|word| word.replace(['\'', '"'], "")).collect())
+    }
+
+    fn check_examples(command: &Command, path: &[&str], faults: &mut Vec<String>) {
+        let mut is_shown = false;
+        for arguments in examples(command).iter().filter_map(|line| arguments(line)) {
+            match Cli::command().try_get_matches_from(&arguments) {
+                Ok(matches) => {
+                    let called = std::iter::successors(matches.subcommand(), |(_, below)| below.subcommand());
+                    is_shown |= called.map(|(name, _)| name).collect::<Vec<_>>().starts_with(path);
+                }
+                Err(error) => faults.push(format!("`{}`: {error}", arguments.join(" "))),
+            }
+        }
+        if !is_shown {
+            faults.push(format!("`copepod {}` has no example", path.join(" ")));
+        }
+        for below in subcommands(command) {
+            check_examples(below, &[path, &[below.get_name()]].concat(), faults);
+        }
+    }
+
+    #[test]
+    fn every_command_has_an_example_that_parses() {
+        let mut faults = Vec::new();
+        check_examples(&Cli::command(), &[], &mut faults);
+        assert!(faults.is_empty(), "{}", faults.join("\n"));
+    }
+}
