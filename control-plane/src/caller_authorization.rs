@@ -38,16 +38,16 @@ fn refusal(caller: Option<RpcCaller>, user: Option<&User>) -> Option<String> {
     let (may, why) = match caller {
         Some(RpcCaller::Joining) => return None,
         Some(RpcCaller::Node) => {
-            (is_in(NODES_GROUP), "a node's certificate is needed; join with a token to get one".to_owned())
+            (is_in(NODES_GROUP), "a node certificate is required; join with a token to get one".to_owned())
         }
         Some(RpcCaller::Server) => (is_in(SERVERS_GROUP), "only servers of this cluster may call this".to_owned()),
         Some(RpcCaller::Administrator) => (
             is_in(MASTERS_GROUP),
             format!(
-                "only a certificate of the group {MASTERS_GROUP} may do this: use the admin.kubeconfig of a server"
+                "this requires a client certificate in the group {MASTERS_GROUP}; use a server's admin.kubeconfig"
             ),
         ),
-        None => (false, "nobody may call this".to_owned()),
+        None => (false, "this call is not permitted".to_owned()),
     };
     (!may).then_some(why)
 }

@@ -8,8 +8,8 @@ pub enum ServerError {
     Disk { path: PathBuf, cause: String },
 
     #[error(
-        "{path} {what}; remove the directory and let this server join again, or, if it was the only one, restore its cluster \
-         from a backup (`copepod restore`)",
+        "{path} {what}; delete the data directory and join this server again, or, if it was the only server, restore \
+         the cluster from a backup (`copepod restore`)",
         path = path.display()
     )]
     Keys { path: PathBuf, what: String },
@@ -24,7 +24,7 @@ pub enum ServerError {
     Replica(#[from] copepod_replica::OpenError),
 
     #[error(
-        "this server was removed from the cluster; to let it join again, remove {path} and start it with --join",
+        "this server was removed from the cluster; to rejoin, delete {path} and start it with --join",
         path = path.display()
     )]
     Removed { path: PathBuf },
@@ -33,8 +33,8 @@ pub enum ServerError {
     Network(String),
 
     #[error(
-        "{name} is {current} in this cluster, and cannot become {requested}: addresses and names of a running cluster \
-         are everywhere. Leave the setting out; or begin another cluster with it, in another --data-dir, and apply your \
+        "{name} is {current} in this cluster and cannot be changed to {requested}, because it is fixed when a \
+         cluster is created. Remove the setting, or create a new cluster in another --data-dir and apply your \
          manifests there"
     )]
     Settled { name: String, current: String, requested: String },
@@ -46,8 +46,8 @@ pub enum ServerError {
 impl ServerError {
     pub(crate) fn disk(path: &Path, error: std::io::Error) -> ServerError {
         let hint = match error.kind() {
-            std::io::ErrorKind::StorageFull => " (free some space and start again; nothing acknowledged is lost)",
-            std::io::ErrorKind::PermissionDenied => " (servers run as root)",
+            std::io::ErrorKind::StorageFull => " (free some disk space and restart; no acknowledged write is lost)",
+            std::io::ErrorKind::PermissionDenied => " (the server must run as root)",
             _ => "",
         };
         ServerError::Disk { path: path.to_owned(), cause: format!("{error}{hint}") }

@@ -65,13 +65,13 @@ async fn limit_request(mut request: Request, next: Next) -> Response {
 async fn read_message(request: Request, max: Duration) -> Result<Request, Status> {
     let (parts, body) = request.into_parts();
     if parts.headers.len() > HEADERS_MAX {
-        return Err(Status::resource_exhausted(format!("this call takes at most {HEADERS_MAX} headers")));
+        return Err(Status::resource_exhausted(format!("this call accepts at most {HEADERS_MAX} headers")));
     }
     let message = tokio::time::timeout(max, to_bytes(body, MESSAGE_BYTES_MAX)).await;
     let message = message
         .map_err(|_| Status::deadline_exceeded(format!("the message did not arrive within {} s", max.as_secs())))?
         .map_err(|error| {
-            let why = format!("the message cannot be read: {error}; this call takes at most {MESSAGE_BYTES_MAX} bytes");
+            let why = format!("failed to read the message: {error}; this call accepts at most {MESSAGE_BYTES_MAX} bytes");
             Status::resource_exhausted(why)
         })?;
     Ok(Request::from_parts(parts, Body::from(message)))

@@ -56,7 +56,7 @@ pub async fn while_leading(context: LeaderContext) {
             lost = role.wait_for(|role| !role.leading || role.term != leading.term) => Some(lost.is_err()),
             // No task ends by itself. If one fails, all start again.
             ended = loops.join_next() => {
-                tracing::error!(?ended, "what a leader does has failed, and begins anew");
+                tracing::error!(?ended, "a leader task failed; restarting the leader tasks");
                 None
             }
         };

@@ -107,12 +107,12 @@ impl RaftClusterStore {
             });
             (requests, answers) = worked.await.map_err(|error| failed(Status::internal(error.to_string())))?;
         }
-        let why = "the object changed each time while this expensive write was checked; try again, or split the write";
+        let why = "the object was modified during every attempt to validate this large write; try again, or split the write";
         Err(failed(Status::new(409, "Conflict", why)))
     }
 
     async fn decide(&self, requests: Vec<Request>, answers: WebhookAnswers) -> SubmissionResult {
-        let stopping = || refused(Status::unavailable("this server is stopping"));
+        let stopping = || refused(Status::unavailable("this server is shutting down"));
         let (answer, decided) = oneshot::channel();
         let submission = Submission { requests, answers, answer };
         self.submissions.send(submission).await.map_err(|_| stopping())?;
@@ -248,7 +248,7 @@ impl Decider {
             self.speculative = None;
             return Err(match role.leader {
                 Some(leader) => Status::unavailable(format!("the leader is {}", leader.name)),
-                None => Status::unavailable("no server leads at the moment; try again"),
+                None => Status::unavailable("the cluster has no leader; try again"),
             });
         }
         let lost = self.in_flight.lost.load(Ordering::Acquire);
@@ -296,10 +296,10 @@ impl Decider {
                 Ok(Ok(revision)) if revision == expected => Ok(transaction.replies),
                 // It was applied to another state than it was decided on, so the revisions in the replies are wrong.
                 Ok(Ok(revision)) => Err(Status::unavailable(format!(
-                    "the write took place, at revision {revision}, and what it answers to is lost; read again"
+                    "the write was committed at revision {revision}, but its response was lost; read the object again"
                 ))),
                 Ok(Err(error)) => Err(Status::unavailable(error.to_string())),
-                Err(_) => Err(Status::unavailable("this server is stopping; whether the write took place is unknown")),
+                Err(_) => Err(Status::unavailable("this server is shutting down; the write may or may not have been applied")),
             };
             if outcome.is_err() {
                 in_flight.lost.store(true, Ordering::Release);
@@ -338,7 +338,7 @@ async fn check_still_current(
     last: Option<watch::Receiver<Option<bool>>>,
 ) -> Result<(), Status> {
     replica.linearizable_view().await.map_err(|error| Status::unavailable(error.to_string()))?;
-    let moved = || Status::unavailable("leadership moved meanwhile; try again");
+    let moved = || Status::unavailable("the leader changed; try again");
     {
         let role = replica.role();
         let role = role.borrow();
@@ -349,7 +349,7 @@ async fn check_still_current(
     let Some(mut last) = last else { return Ok(()) };
     match last.wait_for(Option::is_some).await.is_ok_and(|committed| *committed == Some(true)) {
         true => Ok(()),
-        false => Err(Status::unavailable("a write that this rests on was lost; try again")),
+        false => Err(Status::unavailable("an earlier write that this one depends on was lost; try again")),
     }
 }
 
@@ -362,7 +362,7 @@ impl InFlight {
 }
 
 fn no_majority() -> Status {
-    Status::timeout("no majority of the servers answers; nothing can be read consistently or written until one does")
+    Status::timeout("quorum is lost: writes and consistent reads fail until a majority of the servers is reachable")
 }
 
 #[cfg(test)]

@@ -88,7 +88,7 @@ pub async fn run_and_notify(
     let network = keys.network()?;
     check_network(&network, &config.network)?;
     let (certificate, key) = keys.authority()?.ok_or_else(|| {
-        ServerError::keys(config.data_dir.join("keys/authority.crt"), "is missing although this server has state")
+        ServerError::keys(config.data_dir.join("keys/authority.crt"), "is missing, although this server has stored state")
     })?;
     let authority = Arc::new(CertificateAuthority::from_pem(&certificate, &key).map_err(identity_error)?);
     // Issued at each start and in memory only: a server holds the authority's key anyway, so its own certificate needs
@@ -145,7 +145,7 @@ pub async fn run_and_notify(
         network,
     };
     let loops = tokio::spawn(leader::while_leading(context));
-    tracing::info!(name = config.name, address = config.advertise, "the server is up");
+    tracing::info!(name = config.name, address = config.advertise, "server started");
     is_up();
     let removed = tokio::spawn(stop_when_removed(replica.clone(), identity.id, stop.clone()));
     copepod_apiserver::serve(listener, Arc::new(ArcSwap::from_pointee(tls)), router, stop).await;

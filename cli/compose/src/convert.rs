@@ -105,9 +105,9 @@ fn enabled_services(model: &ComposeModel) -> Checked<Vec<&YamlNode>> {
         }
     }
     match enabled.len() {
-        0 => Err(model.root.message("there are no services, or all need a --profile")),
+        0 => Err(model.root.message("the file has no services, or all of them require a --profile")),
         1..=SERVICES_MAX => Ok(enabled),
-        _ => Err(model.root.message(format!("a project may have {SERVICES_MAX} services"))),
+        _ => Err(model.root.message(format!("a project may have at most {SERVICES_MAX} services"))),
     }
 }
 
@@ -148,8 +148,8 @@ impl<'a> Project<'a> {
     fn service(&self, name: &str, at: &YamlNode) -> Checked<&'a YamlNode> {
         self.services.iter().copied().find(|service| *service.key == *name).ok_or_else(|| {
             match self.model.root.peek("services").and_then(|all| all.peek(name)) {
-                Some(_) => at.message(format!("the service {name} is not enabled: name its profile with --profile")),
-                None => at.message(format!("there is no service {name}")),
+                Some(_) => at.message(format!("service {name} is not enabled; enable its profile with --profile")),
+                None => at.message(format!("service {name} is not defined")),
             }
         })
     }
@@ -160,7 +160,7 @@ impl<'a> Project<'a> {
         let Some(name) = mode.text()?.strip_prefix("service:") else { return Ok(service) };
         let other = self.service(name, mode)?;
         match other.text_at("network_mode")?.is_some_and(|mode| mode.starts_with("service:")) {
-            true => Err(mode.message(format!("{name} has no network of its own: name the service that has"))),
+            true => Err(mode.message(format!("{name} also shares another service's network; refer to that service directly"))),
             false => Ok(other),
         }
     }
@@ -214,7 +214,7 @@ impl<'a> Project<'a> {
         let known = self.objects.entry((place, name.to_owned())).or_insert_with(new);
         match known.object == object {
             true => Ok(()),
-            false => Err(at.message(format!("{}:{} makes a {kind} {name} too: rename one", known.file, known.line))),
+            false => Err(at.message(format!("{}:{} also creates a {kind} named {name}; rename one of them", known.file, known.line))),
         }
     }
 }

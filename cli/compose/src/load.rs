@@ -81,7 +81,7 @@ pub fn load(project: &ComposeProject, host: &dyn ComposeHost) -> Checked<Compose
     let name = name.trim_start_matches(['-', '_']).to_owned();
     if name.is_empty() {
         return Err(root.message(
-            "the project has no name of the letters a to z or digits: add `name: NAME`, or use --project-name",
+            "the project name must contain a letter from a to z or a digit; add `name: NAME`, or use --project-name",
         ));
     }
     variables.insert(PROJECT_NAME.to_owned(), name.clone());
@@ -95,7 +95,7 @@ pub fn load(project: &ComposeProject, host: &dyn ComposeHost) -> Checked<Compose
 /// The text of a file that a setting names.
 pub fn read_named(at: &YamlNode, path: &Path, is_required: bool, host: &dyn ComposeHost) -> Checked<String> {
     match host.text(path).map_err(|why| at.message(why))? {
-        None if is_required => Err(at.message(format!("there is no file {}", path.display()))),
+        None if is_required => Err(at.message(format!("file {} not found", path.display()))),
         text => Ok(text.unwrap_or_default()),
     }
 }
@@ -162,7 +162,7 @@ impl Loader<'_> {
             let mut included = self.included(include, depth)?;
             let mut names = services(&mut included).map(|service| service.key.clone());
             if let Some(twice) = names.find(|name| all.peek("services").is_some_and(|it| it.peek(name).is_some())) {
-                return Err(include.message(format!("the service {twice} is included twice")));
+                return Err(include.message(format!("service {twice} is included twice")));
             }
             drop(names);
             merge::merge(&mut all, included);
@@ -174,7 +174,7 @@ impl Loader<'_> {
     fn read(&mut self, at: &YamlNode, path: &Path) -> Checked<String> {
         self.n_reads += 1;
         if self.n_reads > READS_MAX {
-            return Err(at.message(format!("a project may include and extend files {READS_MAX} times")));
+            return Err(at.message(format!("a project may use include and extends at most {READS_MAX} times")));
         }
         read_named(at, path, true, self.host)
     }
@@ -182,7 +182,7 @@ impl Loader<'_> {
     fn extend(&mut self, service: &mut YamlNode, root: &YamlNode, depth: usize) -> Checked {
         let Some(extends) = service.take("extends") else { return Ok(()) };
         if depth == CHAIN_MAX {
-            return Err(extends.message("services extend each other in a circle"));
+            return Err(extends.message("services extend each other in a cycle"));
         }
         let mut other = None;
         if let Some(path) = extends.text_at("file")? {
@@ -204,7 +204,7 @@ impl Loader<'_> {
 
     fn included(&mut self, include: &YamlNode, depth: usize) -> Checked<YamlNode> {
         if depth == CHAIN_MAX {
-            return Err(include.message("files include each other in a circle"));
+            return Err(include.message("files include each other in a cycle"));
         }
         let host = self.host;
         let resolve =

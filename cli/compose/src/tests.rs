@@ -151,7 +151,7 @@ services:
     assert_eq!(web["securityContext"]["capabilities"]["add"], json!(["B"]));
     assert_eq!(all["Deployment/db"]["spec"]["template"]["spec"]["containers"][0]["image"], "db:7");
     assert_eq!(named(&all, "Service/").len(), 2);
-    assert_eq!(all["warnings"], json!(["override.yaml:2: volumes: /b is that of whichever node runs the pod"]));
+    assert_eq!(all["warnings"], json!(["override.yaml:2: volumes: /b is mounted from whichever node runs the pod (hostPath)"]));
 }
 
 #[test]
@@ -205,29 +205,29 @@ fn keys_without_a_counterpart_are_named_with_their_lines() {
         "x-own: 1,\n    ulimits: {nproc: 1},\n    deploy: {replicas: 2, rollback_config: {delay: 1s}}",
         "version: 3",
     );
-    let left_out = |place: &str| format!("compose.yaml:{place}: has no counterpart and is left out");
+    let left_out = |place: &str| format!("compose.yaml:{place}: not supported and ignored");
     assert_eq!(all["warnings"], json!([left_out("3: ulimits"), left_out("4: rollback_config")]));
 }
 
 #[test]
 fn mistakes_are_named_with_their_lines() {
     for (keys, rest, error) in [
-        ("enviroment: []", "", ":2: enviroment: Compose has no such key here; is it environment?"),
-        ("image: again", "", ":2: image is written twice"),
-        ("ports: ['70000:80']", "", ":2: ports: \"70000\" is no port"),
+        ("enviroment: []", "", ":2: enviroment: unknown Compose key; did you mean environment?"),
+        ("image: again", "", ":2: duplicate key image"),
+        ("ports: ['70000:80']", "", ":2: ports: invalid port \"70000\""),
         ("ports: ['80:80']", "  b: {image: b, ports: ['80:81']}", ":3: ports: web publishes 80 too"),
         ("volumes: ['data:/data']", "", ":2: volumes: data is not defined"),
-        ("volumes: ['a_b:/a']", "volumes: {a_b: , a-b: }", ":3: a_b: it would share the claim"),
+        ("volumes: ['a_b:/a']", "volumes: {a_b: , a-b: }", ":3: a_b: this volume would share the PVC"),
         ("healthcheck: {test: a, interval: 5}", "", ":2: interval: expected a duration"),
         ("deploy: 3", "", ":2: deploy: expected a mapping"),
         ("mem_limit: '1,5g'", "", ":2: mem_limit: expected a size"),
-        ("user: '${UNSET:?who}'", "", ":2: user: the variable UNSET needs a value: who"),
-        ("env_file: a", "== a\nA=1\nB='open", "a:2: B: the quote ' is never closed"),
-        ("secrets: [a]", "secrets: {a: {file: none}}", ":3: file: there is no file /shop/none"),
+        ("user: '${UNSET:?who}'", "", ":2: user: variable UNSET is required: who"),
+        ("env_file: a", "== a\nA=1\nB='open", "a:2: B: unterminated quote '"),
+        ("secrets: [a]", "secrets: {a: {file: none}}", ":3: file: file /shop/none not found"),
         ("depends_on: [b]", "  b: {image: b, profiles: [x]}", ":2: b: the service b is not enabled"),
         ("depends_on: [b]", "  b: {image: b, links: [web]}", "b, web would wait for each other"),
-        ("extends: web", "", ":2: extends: services extend each other in a circle"),
-        ("", "include: [compose.yaml]", ":3: include: files include each other in a circle"),
+        ("extends: web", "", ":2: extends: services extend each other in a cycle"),
+        ("", "include: [compose.yaml]", ":3: include: files include each other in a cycle"),
         ("", "  WEB: {image: other}", ":3: WEB: compose.yaml:2 makes a Deployment web too"),
     ] {
         let all = web(keys, rest);
@@ -243,7 +243,7 @@ fn webassembly_asks_for_a_runtime_class_and_for_no_architecture() {
     assert_eq!((&pod(&all)["nodeSelector"], &pod(&all)["runtimeClassName"]), (&Value::Null, &json!("spin")));
     assert_eq!(
         all["warnings"],
-        json!(["compose.yaml:2: runtime: no pod is made unless the cluster has the RuntimeClass spin"])
+        json!(["compose.yaml:2: runtime: pods are created only if the cluster has the RuntimeClass spin"])
     );
     let all = web("platform: linux/arm64, runtime: runc", "");
     assert_eq!((&pod(&all)["nodeSelector"]["kubernetes.io/arch"], &all["warnings"]), (&json!("arm64"), &json!([])));

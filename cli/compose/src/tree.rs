@@ -199,7 +199,7 @@ impl YamlNode {
 
     pub fn number(&self) -> Checked<u32> {
         let number = self.text()?.parse::<i32>().ok().and_then(|number| u32::try_from(number).ok());
-        number.ok_or_else(|| self.expected("a whole number that is not negative"))
+        number.ok_or_else(|| self.expected("a non-negative integer"))
     }
 
     pub fn number_at(&self, path: &str) -> Checked<Option<u32>> {

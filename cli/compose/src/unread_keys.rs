@@ -38,11 +38,11 @@ const KEYS: &[(&str, &str)] = &[
 
 /// What to do about some keys that are left out.
 const ADVICE: &[(&str, &str)] = &[
-    ("devices", "nodes hand out devices through device plugins"),
-    ("init", "put an init program into the image if its processes need one"),
-    ("ipam", "pods have addresses of the cluster's range"),
-    ("ipv4_address", "addresses change, so reach the service by its name"),
-    ("logging", "nodes keep and rotate logs; see `copepod logs`"),
+    ("devices", "request devices through a device plugin"),
+    ("init", "add an init process to the image if it needs one"),
+    ("ipam", "pods get IP addresses from the cluster's pod CIDR"),
+    ("ipv4_address", "pod IP addresses change, so use the service name"),
+    ("logging", "nodes store and rotate logs; see `copepod logs`"),
 ];
 
 pub fn refuse_unknown(root: &YamlNode) -> Result<(), Vec<ComposeMessage>> {
@@ -76,8 +76,8 @@ fn unknown(setting: &YamlNode, keys: &str) -> ComposeMessage {
         key.len().max(written.len()).saturating_sub(front + back)
     };
     match keys.split(' ').min_by_key(|key| difference(key)).filter(|key| difference(key) <= 2) {
-        Some(key) => setting.message(format!("Compose has no such key here; is it {key}?")),
-        None => setting.message("Compose has no such key here; check its spelling and indentation"),
+        Some(key) => setting.message(format!("unknown Compose key; did you mean {key}?")),
+        None => setting.message("unknown Compose key; check its spelling and indentation"),
     }
 }
 
@@ -92,7 +92,7 @@ pub fn warnings(setting: &YamlNode) -> Vec<ComposeMessage> {
         }
         let advice = ADVICE.iter().find(|(key, _)| **key == *child.key);
         let advice = advice.map_or(String::new(), |(_, advice)| format!(": {advice}"));
-        vec![child.message(format!("has no counterpart and is left out{advice}"))]
+        vec![child.message(format!("not supported and ignored{advice}"))]
     };
     setting.children().iter().filter(|child| !is_extension(child) && !child.is_null()).flat_map(of_child).collect()
 }

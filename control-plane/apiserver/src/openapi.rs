@@ -154,7 +154,7 @@ fn wants_protobuf(headers: &HeaderMap, names: [&str; 2]) -> StatusResult<bool> {
         "application/json" | "*/*" | "application/*" => Some(false),
         other => names.contains(&other).then_some(true),
     });
-    known.ok_or_else(|| Status::not_acceptable(format!("only application/json and {} are served here", names[0])))
+    known.ok_or_else(|| Status::not_acceptable(format!("only application/json and {} are supported", names[0])))
 }
 
 /// The last document of v2, and what it was made of.

@@ -357,7 +357,7 @@ async fn a_follower_waits_no_longer_for_a_leader_that_was_replaced() {
     let object = map("a");
     let (cut_off, ()) = tokio::join!(http.post(MAPS, &object), elect);
     assert_eq!(cut_off.code, 504);
-    assert!(cut_off.refusal().ends_with("may or may not have been carried out"), "{}", cut_off.text);
+    assert!(cut_off.refusal().ends_with("may or may not have been applied"), "{}", cut_off.text);
     assert_eq!(leader.memory.n_submits.load(Ordering::Relaxed), 1, "it is the client's to ask again");
 }
 

@@ -69,7 +69,7 @@ impl TxnTurns {
     async fn take(&self, user: &User) -> StatusResult<OwnedSemaphorePermit> {
         let turns = if user.is_in(copepod_identity::MASTERS_GROUP) { &self.administrators } else { &self.others };
         let turn = timeout(LARGE_WAIT_MAX, turns.clone().acquire_owned()).await.ok().and_then(Result::ok);
-        turn.ok_or_else(|| Status::too_many_requests("too many such requests are under way; ask again later", 1))
+        turn.ok_or_else(|| Status::too_many_requests("too many requests of this type in progress; try again later", 1))
     }
 }
 
@@ -144,19 +144,19 @@ fn stated_length(headers: &HeaderMap) -> Option<usize> {
 
 async fn read_large(body: Body, length: usize) -> StatusResult<Bytes> {
     if length > TXN_BYTES_MAX {
-        let why = format!("{length} bytes are more than the {TXN_BYTES_MAX} of a transaction: send fewer objects");
+        let why = format!("the transaction is {length} bytes, which exceeds the limit of {TXN_BYTES_MAX}; send fewer objects");
         return Err(Status::new(413, TXN_TOO_LARGE, why));
     }
     match timeout(LARGE_WAIT_MAX, axum::body::to_bytes(body, length)).await {
-        Ok(read) => read.map_err(|error| Status::bad_request(format!("the body cannot be read: {error}"))),
+        Ok(read) => read.map_err(|error| Status::bad_request(format!("failed to read the request body: {error}"))),
         Err(_) => {
-            Err(Status::new(408, "Timeout", format!("the body did not arrive within {} s", LARGE_WAIT_MAX.as_secs())))
+            Err(Status::new(408, "Timeout", format!("the request body did not arrive within {} s", LARGE_WAIT_MAX.as_secs())))
         }
     }
 }
 
 fn parse<T: DeserializeOwned>(bytes: &[u8]) -> StatusResult<T> {
-    let refused = |why: &dyn std::fmt::Display| Status::bad_request(format!("the body cannot be read: {why}"));
+    let refused = |why: &dyn std::fmt::Display| Status::bad_request(format!("failed to read the request body: {why}"));
     let limits = DecodeLimits { bytes: TXN_BYTES_MAX, ..DecodeLimits::default() };
     let (value, duplicates) = decode::json(bytes, &limits).map_err(|error| refused(&error))?;
     match duplicates.first() {

@@ -152,7 +152,7 @@ fn refusal(method: &Method, path: &str) -> Response<Bytes> {
 }
 
 fn not_found() -> Response<Bytes> {
-    let mut response = typed("", Bytes::from_static(b"the console has no such file\n"));
+    let mut response = typed("", Bytes::from_static(b"file not found\n"));
     *response.status_mut() = StatusCode::NOT_FOUND;
     response
 }

@@ -22,7 +22,7 @@ const VALUES_MAX: usize = 500_000;
 
 /// Decodes the object in a body, `apiVersion` and `kind` included.
 pub fn decode(bytes: &[u8]) -> StatusResult<Value> {
-    let envelope = bytes.strip_prefix(MAGIC).ok_or_else(|| malformed("it does not begin with \"k8s\\0\""))?;
+    let envelope = bytes.strip_prefix(MAGIC).ok_or_else(|| malformed("the prefix \"k8s\\0\" is missing"))?;
     let (mut api_version, mut kind, mut raw) = (String::new(), String::new(), &[][..]);
     for field in WireReader(envelope) {
         match field? {
@@ -36,13 +36,13 @@ pub fn decode(bytes: &[u8]) -> StatusResult<Value> {
                 }
             }
             (2, WireValue::Bytes(bytes)) => raw = bytes,
-            (3, WireValue::Bytes(encoding)) if !encoding.is_empty() => return Err(malformed("its content is encoded")),
+            (3, WireValue::Bytes(encoding)) if !encoding.is_empty() => return Err(malformed("content encoding is not supported")),
             _ => {}
         }
     }
     let known = message_types::protobuf_kind(&api_version, &kind).ok_or_else(|| {
         Status::unsupported_media_type(format!(
-            "{kind} of {api_version} is not known in {MEDIA_TYPE}: send application/json"
+            "{kind} of {api_version} is not supported in {MEDIA_TYPE}; send application/json"
         ))
     })?;
     let mut object = Decoder { n_values: 0, depth: 0 }.message(known.message, raw)?;
@@ -58,10 +58,10 @@ struct Decoder {
 
 impl Decoder {
     fn message(&mut self, message: &str, bytes: &[u8]) -> StatusResult<Map<String, Value>> {
-        let message = messages().get(message).ok_or_else(|| malformed(&format!("there is no message {message}")))?;
+        let message = messages().get(message).ok_or_else(|| malformed(&format!("unknown message type {message}")))?;
         if self.depth == DEPTH_MAX {
             // Only schemas nest deeper than about twelve levels, and JSON has the same limit.
-            return Err(malformed(&format!("it is nested deeper than {DEPTH_MAX} levels")));
+            return Err(malformed(&format!("nesting exceeds {DEPTH_MAX} levels")));
         }
         self.depth += 1;
         let mut object = Map::new();
@@ -72,7 +72,7 @@ impl Decoder {
             self.n_values += 1;
             if self.n_values > VALUES_MAX {
                 return Err(Status::too_large(format!(
-                    "the body holds more than {VALUES_MAX} values: split the request"
+                    "the body has more than {VALUES_MAX} values; split the request"
                 )));
             }
             match (field.name, &field.kind) {
@@ -244,7 +244,7 @@ fn texts(bytes: &[u8], field: u64) -> StatusResult<Vec<String>> {
 
 /// Fails for numbers that JSON does not have, such as infinity.
 fn number(bytes: &[u8]) -> StatusResult<Value> {
-    let bytes = bytes.try_into().map_err(|_| malformed("a number has not eight bytes"))?;
+    let bytes = bytes.try_into().map_err(|_| malformed("a double is not 8 bytes long"))?;
     let number = f64::from_le_bytes(bytes);
     // Whole numbers are written without a fraction, as in Go's JSON.
     if number.fract() == 0.0 && number.abs() < 2_f64.powi(53) {

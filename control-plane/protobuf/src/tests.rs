@@ -204,7 +204,7 @@ fn what_is_nested_too_deeply_is_refused() {
     let mut whole = MAGIC.to_vec();
     put_bytes(&mut whole, 1, &[bytes(1, b"apiextensions.k8s.io/v1"), bytes(2, b"CustomResourceDefinition")].concat());
     put_bytes(&mut whole, 2, &definition);
-    assert!(decode(&whole).unwrap_err().message().contains("nested deeper"));
+    assert!(decode(&whole).unwrap_err().message().contains("nesting exceeds"));
 }
 
 #[test]

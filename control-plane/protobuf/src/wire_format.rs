@@ -15,14 +15,14 @@ impl<'a> WireValue<'a> {
     pub fn bytes(self) -> StatusResult<&'a [u8]> {
         match self {
             WireValue::Bytes(bytes) => Ok(bytes),
-            WireValue::Number(_) => Err(malformed("a number stands where a text or a message should")),
+            WireValue::Number(_) => Err(malformed("expected a string or a message, found a number")),
         }
     }
 
     pub fn number(self) -> StatusResult<u64> {
         match self {
             WireValue::Number(number) => Ok(number),
-            WireValue::Bytes(_) => Err(malformed("bytes stand where a number should")),
+            WireValue::Bytes(_) => Err(malformed("expected a number, found bytes")),
         }
     }
 }
@@ -56,13 +56,13 @@ impl<'a> WireReader<'a> {
                 WireValue::Bytes(self.take(usize::try_from(length).unwrap_or(usize::MAX))?)
             }
             5 => WireValue::Bytes(self.take(4)?),
-            other => return Err(malformed(&format!("there is no wire type {other}"))),
+            other => return Err(malformed(&format!("unknown wire type {other}"))),
         };
         Ok((tag >> 3, wire))
     }
 
     fn take(&mut self, length: usize) -> StatusResult<&'a [u8]> {
-        let (taken, rest) = self.0.split_at_checked(length).ok_or_else(|| malformed("it ends too early"))?;
+        let (taken, rest) = self.0.split_at_checked(length).ok_or_else(|| malformed("unexpected end of data"))?;
         self.0 = rest;
         Ok(taken)
     }
@@ -71,18 +71,18 @@ impl<'a> WireReader<'a> {
 pub fn varint(bytes: &mut &[u8]) -> StatusResult<u64> {
     let mut number = 0;
     for shift in (0..64).step_by(7) {
-        let (byte, rest) = bytes.split_first().ok_or_else(|| malformed("it ends too early"))?;
+        let (byte, rest) = bytes.split_first().ok_or_else(|| malformed("unexpected end of data"))?;
         *bytes = rest;
         number |= u64::from(byte & 0x7f) << shift;
         if byte & 0x80 == 0 {
             return Ok(number);
         }
     }
-    Err(malformed("a number has more than 64 bits"))
+    Err(malformed("a varint exceeds 64 bits"))
 }
 
 pub fn text(bytes: &[u8]) -> StatusResult<String> {
-    String::from_utf8(bytes.to_vec()).map_err(|_| malformed("a text is not UTF-8"))
+    String::from_utf8(bytes.to_vec()).map_err(|_| malformed("a string is not valid UTF-8"))
 }
 
 pub fn malformed(why: &str) -> Status {

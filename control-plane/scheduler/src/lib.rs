@@ -343,7 +343,7 @@ pub fn explain(view: &View, pod: &Pod, _now: Timestamp) -> Vec<String> {
         .map(|gate| gate.name.as_str())
         .collect();
     if !gates.is_empty() {
-        return vec![format!("it waits for its scheduling gates to be removed: {}", gates.join(", "))];
+        return vec![format!("waiting for its scheduling gates to be removed: {}", gates.join(", "))];
     }
     let mut scheduler = Scheduler::new();
     scheduler.rebuild(view);

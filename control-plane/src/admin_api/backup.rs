@@ -65,13 +65,13 @@ pub struct BackupSummary {
 
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    #[error("damaged or cut off at offset {offset}: {what}")]
+    #[error("corrupt or truncated at offset {offset}: {what}")]
     Damaged { offset: u64, what: String },
     #[error("written by a newer version of copepod")]
     Newer,
     #[error("{0}")]
     Io(#[from] io::Error),
-    #[error("{path} is not empty; a restored cluster begins in a directory of its own", path = path.display())]
+    #[error("{path} is not empty; restore into an empty data directory", path = path.display())]
     NotEmpty { path: PathBuf },
     #[error("{0}")]
     Recovery(RecoveryError),
@@ -96,8 +96,8 @@ pub async fn stream(State(context): AdminApiState) -> Response {
         let sent = send(beginning.into())
             .and_then(|()| context.replica.save(&view, &mut |piece| send(Bytes::copy_from_slice(piece))));
         match sent {
-            Ok(n_bytes) => tracing::info!(revision = view.revision().0, n_bytes, "a backup was sent"),
-            Err(error) => tracing::warn!(%error, "a backup could not be sent to its end"),
+            Ok(n_bytes) => tracing::info!(revision = view.revision().0, n_bytes, "sent a backup to the client"),
+            Err(error) => tracing::warn!(%error, "failed to send a backup; the client's copy is incomplete"),
         }
     });
     Response::new(Body::from_stream(ReceiverStream::new(pieces)))
@@ -126,7 +126,7 @@ pub fn check_backup(source: &mut dyn Read) -> Result<BackupSummary, BackupError>
     let mut counted = CountingReader { source, n_bytes: start };
     let contents = copepod_replica::verify_snapshot(&mut counted).map_err(|error| placed(error, start))?;
     if contents.cluster_id != head.cluster {
-        return Err(BackupError::Damaged { offset: start, what: "the state is of another cluster".to_owned() });
+        return Err(BackupError::Damaged { offset: start, what: "the state belongs to another cluster".to_owned() });
     }
     Ok(BackupSummary {
         cluster: head.cluster,
@@ -202,27 +202,27 @@ fn read_head(source: &mut dyn Read) -> Result<(BackupHeader, u64), BackupError> 
     let damaged = |offset: usize, what: &str| BackupError::Damaged { offset: offset as u64, what: what.to_owned() };
     let ended = |offset: usize| {
         move |error: io::Error| match error.kind() {
-            io::ErrorKind::UnexpectedEof => damaged(offset, "it ends too early"),
+            io::ErrorKind::UnexpectedEof => damaged(offset, "unexpected end of file"),
             _ => error.into(),
         }
     };
     let mut beginning = [0; BEGINNING_BYTES];
     source.read_exact(&mut beginning).map_err(ended(0))?;
     let Some(&[version, l0, l1, l2, l3, c0, c1, c2, c3]) = beginning.strip_prefix(MAGIC) else {
-        return Err(damaged(0, "this is no backup of copepod"));
+        return Err(damaged(0, "not a Copepod backup"));
     };
     if version != VERSION {
         return Err(BackupError::Newer);
     }
     let (length, checksum) = (u32::from_le_bytes([l0, l1, l2, l3]) as usize, u32::from_le_bytes([c0, c1, c2, c3]));
     if length > HEAD_BYTES_MAX {
-        return Err(damaged(MAGIC.len() + 1, "its head is too long"));
+        return Err(damaged(MAGIC.len() + 1, "the header is too long"));
     }
     let mut head = vec![0; length];
     source.read_exact(&mut head).map_err(ended(BEGINNING_BYTES))?;
     let is_whole = crc32c(&head) == checksum;
     let head = serde_json::from_slice(&head).ok().filter(|_| is_whole);
-    let head = head.ok_or_else(|| damaged(BEGINNING_BYTES, "the checksum of its head does not match"))?;
+    let head = head.ok_or_else(|| damaged(BEGINNING_BYTES, "header checksum mismatch"))?;
     Ok((head, (BEGINNING_BYTES + length) as u64))
 }
 

@@ -52,12 +52,12 @@ pub async fn transfer(State(context): AdminApiState, Path(name): Path<String>) -
         return answer(200, &json!({"leader": name}));
     }
     if member.learner {
-        let why = format!("{name} does not vote yet, and so cannot lead");
+        let why = format!("{name} is not a voter yet, so it cannot become the leader");
         return refusal(&Status::new(409, "Conflict", why));
     }
     context.replica.transfer_leadership(Some(member.id)).await;
     if context.replica.role().borrow().leading {
-        let why = format!("{name} did not take over; is it up? `copepod server list` shows it");
+        let why = format!("{name} did not become the leader; check that it is reachable with `copepod server list`");
         return refusal(&Status::new(409, "Conflict", why));
     }
     answer(200, &json!({"leader": name}))
@@ -72,7 +72,7 @@ impl AdminApi {
         let members = self.replica.members();
         members.iter().find(|member| member.name == name).cloned().ok_or_else(|| {
             let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
-            let why = format!("there is no server {name:?}; there are {}", names.join(", "));
+            let why = format!("server {name:?} not found; the servers are {}", names.join(", "));
             Box::new(refusal(&Status::new(404, "NotFound", why)))
         })
     }

@@ -143,7 +143,7 @@ impl NodeTunnels {
         let request = serde_json::to_string(transfer).map_err(Status::internal)?;
         self.link(node, open_tunnel::Request::VolumeContent(request)).await.map_err(|status| match status.code() {
             // It does not know the request.
-            400 => Status::bad_request(format!("the agent of node {node} is too old for this; upgrade it")),
+            400 => Status::bad_request(format!("the agent on node {node} is too old for this request; upgrade it")),
             _ => status,
         })
     }
@@ -153,17 +153,17 @@ impl NodeTunnels {
         let id = format!("{:032x}", rand::random::<u128>());
         let mut tunnel = self.hub.open_tunnel(node, id, request).await?;
         let first = tokio::time::timeout(LINK_MAX, tunnel.from_node.message()).await;
-        let first = first.map_err(|_| Status::timeout(format!("node {node} does not answer")))?.map_err(lost)?;
+        let first = first.map_err(|_| Status::timeout(format!("node {node} is not responding")))?.map_err(lost)?;
         match first {
             Some(first) if first.channel == ERROR_CHANNEL => return Err(refused(&first.data)),
             Some(_) => {}
-            None => return Err(Status::unavailable(format!("node {node} ended the connection"))),
+            None => return Err(Status::unavailable(format!("node {node} closed the connection"))),
         }
         let from_node = tunnel.from_node.map(|message| {
             let message = message.map_err(lost)?;
             Ok(ChannelFrame { channel: u8::try_from(message.channel).unwrap_or(u8::MAX), data: message.data })
         });
-        let to_node = PollSender::new(tunnel.to_node).sink_map_err(|_| Status::unavailable("the node has gone"));
+        let to_node = PollSender::new(tunnel.to_node).sink_map_err(|_| Status::unavailable("the node disconnected"));
         let to_node = to_node.with(|frame: ChannelFrame| {
             let message = TunnelData { id: String::new(), channel: frame.channel.into(), data: frame.data };
             std::future::ready(Ok::<_, Status>(Ok(message)))
@@ -180,5 +180,5 @@ fn refused(data: &[u8]) -> Status {
 }
 
 fn lost(status: tonic::Status) -> Status {
-    Status::unavailable(format!("the connection to the node broke: {}", status.message()))
+    Status::unavailable(format!("lost the connection to the node: {}", status.message()))
 }

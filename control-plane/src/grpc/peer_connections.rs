@@ -45,7 +45,7 @@ impl PeerConnections {
         // Without TLS the peer refuses the connection, which is right for an unusable certificate. The cause is in the
         // log.
         let endpoint = endpoint.clone().tls_config(self.tls.clone()).unwrap_or_else(|error| {
-            tracing::error!(%error, "this server's certificate cannot be used");
+            tracing::error!(%error, "failed to load this server's certificate for connections to other servers");
             endpoint
         });
         let address = address.to_owned();

@@ -91,7 +91,7 @@ impl Transport for PeerTransport {
         self.runtime.spawn(async move {
             let outcome = snapshot_to(&links, &to, message, data).await;
             if let Err(error) = &outcome {
-                tracing::warn!(peer = to.name, %error, "a snapshot did not arrive");
+                tracing::warn!(peer = to.name, %error, "failed to send a Raft snapshot to a peer");
             }
             done(match outcome {
                 Ok(()) => SnapshotDelivery::Arrived,
@@ -207,7 +207,7 @@ impl Peers for PeerService {
 
     async fn snapshot(&self, request: Request<Streaming<SnapshotChunk>>) -> Result<Response<SnapshotReply>, Status> {
         let mut chunks = request.into_inner();
-        let first = chunks.message().await?.ok_or_else(|| Status::data_loss("a snapshot without chunks"))?;
+        let first = chunks.message().await?.ok_or_else(|| Status::data_loss("the snapshot has no chunks"))?;
         let message = first.message.clone();
         let (inbox, arriving) = mpsc::channel(CHUNKS_AHEAD);
         let replica = self.replica.clone();
@@ -243,7 +243,7 @@ async fn forward_chunks(
     while let Some(chunk) = next {
         n_bytes += chunk.data.len() as u64;
         if n_bytes > SNAPSHOT_BYTES_MAX {
-            return Err(Status::resource_exhausted("the snapshot is larger than this server accepts"));
+            return Err(Status::resource_exhausted("the snapshot exceeds this server's size limit"));
         }
         checksum = copepod_replica::crc32c_append(checksum, &chunk.data);
         if chunk.last && checksum != chunk.checksum {

@@ -65,7 +65,7 @@ impl Reconciler for &'static Controller {
 pub async fn run(store: Arc<dyn ClusterStore>, reconcilers: Vec<Box<dyn Reconciler>>) {
     loop {
         let Some(compacted) = session(&store, &reconcilers).await else { return };
-        tracing::warn!(%compacted, "the controllers fell behind the log of events and look at everything again");
+        tracing::warn!(%compacted, "the controllers fell behind the event log; resyncing all objects");
     }
 }
 
@@ -112,7 +112,7 @@ async fn session(store: &Arc<dyn ClusterStore>, reconcilers: &[Box<dyn Reconcile
                 if let Err(status) = outcome
                     && refusals > REFUSALS_NORMAL
                 {
-                    tracing::warn!(controller = name, %key, %status, refusals, "a plan was refused again");
+                    tracing::warn!(controller = name, %key, %status, refusals, "a controller's writes were rejected again; retrying with backoff");
                 }
             }
             events = cursor.next() => match events {

@@ -17,7 +17,7 @@ const DOUBLINGS_MAX: u32 = 6;
 pub async fn run(store: Arc<dyn ClusterStore>) {
     loop {
         let compacted = session(&store).await;
-        tracing::warn!(%compacted, "the scheduler fell behind the log of events and starts over");
+        tracing::warn!(%compacted, "the scheduler fell behind the event log; rebuilding its state");
     }
 }
 

@@ -48,13 +48,13 @@ impl JoinService {
         match self.store.leader() {
             LeaderLocation::Here => (),
             LeaderLocation::At(leader) => {
-                let mut status = Status::unavailable("another server leads");
+                let mut status = Status::unavailable("another server is the leader");
                 if let Ok(value) = leader.parse() {
                     status.metadata_mut().insert(LEADER_METADATA_KEY, value);
                 }
                 return Err(status);
             }
-            LeaderLocation::Unknown => return Err(Status::unavailable("no server leads at the moment")),
+            LeaderLocation::Unknown => return Err(Status::unavailable("the cluster has no leader")),
         }
         let view =
             self.store.linearizable_view().await.map_err(|status| Status::unavailable(status.message().to_owned()))?;
@@ -66,7 +66,7 @@ impl JoinService {
             .add_member(&request.name, &request.address)
             .await
             .map_err(|error| Status::unavailable(error.to_string()))?;
-        tracing::info!(server = request.name, address = request.address, "a server joins");
+        tracing::info!(server = request.name, address = request.address, "a server is joining the cluster");
         let members = self.replica.members().into_iter().map(|member| Member {
             id: member.id,
             name: member.name,
@@ -85,7 +85,7 @@ impl JoinService {
     fn verify(&self, view: &View, text: &str, role: JoiningRole) -> Result<(), Status> {
         let refused = || {
             Status::unauthenticated(
-                "the token is unknown, expired or of another cluster; make a new one with `copepod token create`",
+                "the token is unknown, expired or from another cluster; create a new one with `copepod token create`",
             )
         };
         let token = JoinTokens::parse(text).map_err(|error| Status::unauthenticated(error.to_string()))?;
@@ -98,8 +98,8 @@ impl JoinService {
         // for that.
         if role == JoiningRole::Server && !JoinTokens::is_sealed(secret.value(), &self.authority) {
             return Err(Status::unauthenticated(
-                "no server has sealed this token: make a new one with `copepod token create --role server`, with the \
-                 command line of this version and as an administrator by certificate",
+                "this token was not sealed by a server; create a new one with `copepod token create --role server`, \
+                 using this version of the CLI and an administrator's client certificate",
             ));
         }
         Ok(())

@@ -102,7 +102,7 @@ pub fn recover(data_dir: &Path, founder: Founder) -> Result<RecoveredCluster, Se
 
 #[derive(Debug, thiserror::Error)]
 pub enum ServerRecoveryError {
-    #[error("{path} is not the directory of a server", path = path.display())]
+    #[error("{path} is not a server data directory", path = path.display())]
     NoServer { path: PathBuf },
     #[error("{0}")]
     Recovery(#[from] RecoveryError),

@@ -101,7 +101,7 @@ fn servers_come_and_go_under_load() {
     cluster.ok(&["server", "transfer", &next]);
     cluster.until("the chosen one leads", || self::leader(&cluster) == next);
     let refusal = cluster.fails(&["server", "remove", &leader]);
-    assert!(refusal.contains("there is no server"), "{refusal}");
+    assert!(refusal.contains("not found"), "{refusal}");
     for gone in ["s5", &leader] {
         cluster.until("the removed have stopped", || {
             let status = cluster.ok(&["lab", "status"]);

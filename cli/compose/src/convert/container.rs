@@ -39,7 +39,7 @@ pub(super) fn begin(project: &mut Project, pod: &mut Pod, service: &YamlNode) ->
         match service.items(key)? {
             [] => (),
             [hook] => container["lifecycle"][field] = json!({"exec": {"command": words(project, hook, "command")?}}),
-            [_, second, ..] => return Err(second.message("a container has one such hook: join them with `sh -c`")),
+            [_, second, ..] => return Err(second.message("a container supports only one hook of this type; combine the commands with `sh -c`")),
         }
     }
     if let Some(signal) = service.text_at("stop_signal")? {
@@ -67,11 +67,11 @@ fn image(project: &mut Project, service: &YamlNode) -> Checked<Value> {
         (None, None) => return Err(service.message("image is missing")),
     };
     if !image.bytes().all(|byte| byte.is_ascii_graphic()) || image.ends_with(':') || image.starts_with('/') {
-        return Err(service.require("image")?.expected("the name of an image"));
+        return Err(service.require("image")?.expected("an image name"));
     }
     if let Some(build) = service.get("build") {
         build.dismiss();
-        project.warn(build, format!("nothing is built here: build {image}, and run `copepod image push {image}`"));
+        project.warn(build, format!("Copepod does not build images; build {image}, then run `copepod image push {image}`"));
     }
     Ok(json!({"image": image, "imagePullPolicy": policy}))
 }
@@ -89,7 +89,7 @@ pub(super) fn probe(service: &YamlNode) -> Checked<Option<Value>> {
         [line] if written.children().is_empty() => json!(["/bin/sh", "-c", line]),
         ["CMD-SHELL", _, ..] => json!([&["/bin/sh", "-c"], &test[1..]].concat()),
         ["CMD", _, ..] => json!(test[1..]),
-        _ => return Err(written.message("a list begins with CMD or CMD-SHELL and the command, or is NONE")),
+        _ => return Err(written.message("the list must be NONE, or CMD or CMD-SHELL followed by the command")),
     };
     // A container that has never passed is asked often, and its failures have no effect: as in a start period.
     check.seconds_at("start_period")?;
@@ -107,9 +107,10 @@ fn words(project: &mut Project, parent: &YamlNode, key: &str) -> Checked<Vec<Str
             if let Some(space) = line.chars().find(|letter| letter.is_whitespace() && !letter.is_ascii()) {
                 let code = u32::from(space);
                 project
-                    .warn(it, format!("U+{code:04X} looks like a space and separates no arguments: type a plain one"));
+                    .warn(it, format!("U+{code:04X} looks like a space but does not separate arguments; replace it with a normal \
+                         space"));
             }
-            split(line).ok_or_else(|| it.message("a quote is not closed, or a backslash is at the end"))
+            split(line).ok_or_else(|| it.message("unterminated quote or trailing backslash"))
         }
         _ => Ok(parent.texts(key)?.into_iter().map(str::to_owned).collect()),
     }

@@ -38,16 +38,17 @@ pub(super) fn add<'a>(project: &mut Project<'a>, pod: &mut Pod<'a>) -> Checked {
     for Dependency { at, on, condition } in of(project, pod.service)? {
         let other = project.pod_of(on)?;
         if condition == COMPLETED && project.members(other).len() > 1 {
-            return Err(at.message("a service that shares its network cannot be awaited to complete"));
+            return Err(at.message("cannot wait for the completion of a service that shares its network"));
         }
         if other.key == pod.service.key {
             if condition != STARTED {
-                project.warn(at, "services that share a network are one pod, and start together");
+                project.warn(at, "services that share a network run in one pod and start together");
             }
             continue;
         }
         if condition == HEALTHY && container::probe(on)?.is_none() {
-            project.warn(at, "counts as healthy once it runs: give it a healthcheck, as that of an image is not run");
+            project.warn(at, "this service is treated as healthy once it runs; add a healthcheck, because the image's HEALTHCHECK \
+                 is ignored");
         }
         if workload::replicas(other)? != Some(0) {
             awaited.insert(format!("{}={condition}", dns_label(&other.key)));
@@ -86,5 +87,5 @@ pub(super) fn refuse_circles(project: &Project) -> Checked {
     }
     let names = waiting.keys().copied().collect::<Vec<_>>().join(", ");
     let stuck = waiting.values().flatten().find(|(on, _)| waiting.contains_key(on));
-    stuck.map_or(Ok(()), |(_, at)| Err(at.message(format!("{names} would wait for each other for ever"))))
+    stuck.map_or(Ok(()), |(_, at)| Err(at.message(format!("dependency cycle: {names} would wait for each other forever"))))
 }

@@ -54,7 +54,7 @@ pub(super) fn annotate(project: &mut Project, metadata: &mut Value, labels: &[Ya
     for label in labels {
         match names::qualified_name(&label.key) {
             Ok(()) => metadata["annotations"][&*label.key] = json!(label.text()?),
-            Err(_) => project.warn(label, "is no name of an annotation, and is left out"),
+            Err(_) => project.warn(label, "ignored: not a valid annotation key"),
         }
     }
     Ok(())

@@ -58,13 +58,13 @@ fn content(project: &Project, definition: &YamlNode) -> Checked<Vec<ProjectFile>
     let text = if let Some(file) = definition.get("file") {
         let path = file.resolve(file.text()?, project.host)?;
         let found = project.host.files(&path).map_err(|why| file.message(why))?;
-        return found.ok_or_else(|| file.message(format!("there is no file {}", path.display())));
+        return found.ok_or_else(|| file.message(format!("file {} not found", path.display())));
     } else if let Some(variable) = definition.get("environment") {
         let name = variable.text()?;
         variable.file.variable(name, project.host).ok_or_else(|| variable.message(format!("{name} is not set")))?
     } else {
         let content = definition.get("content");
-        content.ok_or_else(|| definition.message("needs file, environment, content or external"))?.text()?.to_owned()
+        content.ok_or_else(|| definition.message("requires one of file, environment, content or external"))?.text()?.to_owned()
     };
     Ok(vec![ProjectFile { path: String::new(), content: text.into_bytes(), mode: READABLE }])
 }
@@ -145,7 +145,7 @@ impl Carrier<'_> {
                 let (path, limit) = (&first.path, OBJECT_BYTES_MAX >> 10);
                 return Err(self
                     .at
-                    .message(format!("{path} has more than {limit} KiB: move it out, and mount it by itself")));
+                    .message(format!("{path} is larger than {limit} KiB; move it out of the directory and mount it separately")));
             }
             let mut object = json!({});
             let items: Value = now.iter().map(|file| self.insert(&mut object, file)).collect();

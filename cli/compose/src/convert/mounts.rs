@@ -91,7 +91,7 @@ impl Mount<'_> {
             "slave" | "rslave" => self.fields["mountPropagation"] = json!("HostToContainer"),
             "shared" | "rshared" => self.fields["mountPropagation"] = json!("Bidirectional"),
             _ if NEUTRAL_OPTIONS.contains(&option) => (),
-            _ => return Err(self.at.message(format!("{option:?} is no option of a mount, such as ro or rw"))),
+            _ => return Err(self.at.message(format!("invalid mount option {option:?}; expected an option such as ro or rw"))),
         }
         Ok(())
     }
@@ -129,7 +129,7 @@ fn add_volume(project: &mut Project, pod: &mut Pod, owner: &YamlNode, mount: Mou
 /// Compose hands a volume without a name from a container to its successor, and gives each replica its own.
 fn anonymous(project: &mut Project, owner: &YamlNode, mount: &Mount) -> Checked<Value> {
     if super::workload::replicas(owner)?.is_some_and(|n| n > 1) || owner.text_at("deploy.mode")? == Some("global") {
-        project.warn(mount.at, "with several replicas, a volume without a name lasts as long as its pod");
+        project.warn(mount.at, "with several replicas, an anonymous volume is deleted with its pod");
         return Ok(json!({"emptyDir": {}}));
     }
     let path = mount.fields["mountPath"].as_str().unwrap_or_default();
@@ -141,14 +141,14 @@ fn named(project: &mut Project, volume: &YamlNode) -> Checked<Value> {
     if is_external(volume)? {
         return Ok(json!({"persistentVolumeClaim": {"claimName": name}}));
     }
-    let elsewhere = |at: &YamlNode| at.message("has no counterpart: make a claim, and name it with `external: true`");
+    let elsewhere = |at: &YamlNode| at.message("not supported; create a PVC and refer to it with `external: true`");
     if volume.text_at("driver")?.is_some_and(|driver| driver != "local") {
         return Err(elsewhere(volume.require("driver")?));
     }
     let Some(driver) = volume.get("driver_opts") else {
         let mut others = project.model.root.require("volumes")?.children().iter().filter(|it| it.key != volume.key);
         if let Some(other) = others.find(|it| volume.peek("name").is_none() && project.prefixed(&it.key) == name) {
-            return Err(volume.message(format!("it would share the claim {name} with {}: rename one", other.key)));
+            return Err(volume.message(format!("this volume would share the PVC {name} with {}; rename one of them", other.key)));
         }
         return claim(project, volume, &name);
     };
@@ -176,20 +176,20 @@ fn add_bind(project: &mut Project, pod: &mut Pod, mount: Mount) -> Checked {
     } else {
         let below = path.strip_prefix(&project.model.directory).ok().and_then(Path::to_str);
         let name = name_for_path(project, below.unwrap_or(written));
-        let advice = "put it into the image, or use a named volume or an absolute path of the nodes";
+        let advice = "add it to the image, or use a named volume or an absolute path on the nodes";
         let found = project.host.files(&path).map_err(|why| at.message(format!("{why}: {advice}")))?;
         if found.is_none() && !(mount.is_writable() && at.flag("bind.create_host_path", true)?) {
-            project.warn(at, format!("there is no {written}"));
+            project.warn(at, format!("{written} does not exist"));
         }
         let found = found.unwrap_or_default();
         if found.iter().any(|file| !PLACEHOLDERS.contains(&file.path.as_str())) {
             if mount.is_writable() {
                 project
-                    .warn(at, format!("the container gets a read-only copy of {written}; add :ro if that is enough"));
+                    .warn(at, format!("the container gets a read-only copy of {written}; add :ro to silence this warning"));
             }
             return files::add_copy(project, pod, at, &name, found, mount.fields);
         }
-        project.warn(at, format!("what is written to {written} stays in the cluster, in the claim {name}"));
+        project.warn(at, format!("data written to {written} is stored in the cluster, in the PVC {name}"));
         claim(project, at, &name)?
     };
     pod.is_exclusive |= mount.is_writable();
@@ -205,8 +205,8 @@ fn name_for_path(project: &Project, path: &str) -> String {
 fn of_node(project: &mut Project, at: &YamlNode, path: &Path) -> Value {
     let shown = path.display();
     match path.ends_with("docker.sock") {
-        true => project.warn(at, format!("no Docker daemon runs the pods: {shown} tells nothing of them")),
-        false => project.warn(at, format!("{shown} is that of whichever node runs the pod")),
+        true => project.warn(at, format!("pods do not run under Docker, so {shown} does not show them")),
+        false => project.warn(at, format!("{shown} is mounted from whichever node runs the pod (hostPath)")),
     }
     json!({"hostPath": {"path": shown.to_string()}})
 }

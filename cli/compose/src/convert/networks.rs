@@ -39,7 +39,7 @@ pub(super) fn add_names(project: &mut Project, pod: &mut Pod, service: &YamlNode
     for (at, written) in names.into_iter().filter(|(_, name)| !name.is_empty()) {
         let name = dns_label(written);
         if !name.eq_ignore_ascii_case(written) {
-            project.warn(at, format!("others reach it as {name}, since {written} cannot be the name of a Service"));
+            project.warn(at, format!("{written} is not a valid Service name; other services reach it as {name}"));
         }
         let mut selector = project.selector(&pod.name);
         if name != pod.name {
@@ -119,7 +119,7 @@ fn add_resolver(project: &mut Project, pod: &mut Pod) -> Checked {
         pod.spec["hostname"] = json!(dns_label(name));
     }
     for server in service.items("dns")? {
-        project.warn(server, "is asked only if the cluster's name server does not answer");
+        project.warn(server, "this DNS server is used only if cluster DNS does not respond");
         push(&mut pod.spec["dnsConfig"]["nameservers"], json!(server.text()?));
     }
     for domain in service.texts("dns_search")? {
@@ -134,7 +134,7 @@ fn add_resolver(project: &mut Project, pod: &mut Pod) -> Checked {
         let (name, address) = host.text()?.split_once(['=', ':']).unwrap_or_default();
         match address.trim_matches(['[', ']']).parse() {
             Ok(address) => hosts.entry(address).or_default().push(name),
-            Err(_) if address == "host-gateway" => project.warn(host, "host-gateway is left out: name an address"),
+            Err(_) if address == "host-gateway" => project.warn(host, "host-gateway is ignored; specify an IP address"),
             Err(_) => return Err(host.expected("NAME=ADDRESS")),
         }
     }

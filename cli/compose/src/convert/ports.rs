@@ -34,7 +34,7 @@ pub(super) fn add<'a>(project: &mut Project<'a>, pod: &mut Pod<'a>) -> Checked<V
     for item in service.items("ports")? {
         let Mapping { address, mut published, targets, protocol, is_local } = parse(item)?;
         if address.is_some_and(|address| address.is_ipv6() || published.is_none()) {
-            project.warn(item, "is left out: at one address, only a fixed port and IPv4 can be published");
+            project.warn(item, "ignored: publishing on a specific address requires IPv4 and a fixed port");
             continue;
         }
         for target in targets {
@@ -53,7 +53,7 @@ pub(super) fn add<'a>(project: &mut Project<'a>, pod: &mut Pod<'a>) -> Checked<V
                 }
                 Some(port) => match project.published.insert((port, protocol.clone()), &service.key) {
                     Some(other) if *other != *service.key => {
-                        return Err(item.message(format!("{other} publishes {port} too")));
+                        return Err(item.message(format!("{other} also publishes {port}")));
                     }
                     _ => push(&mut balanced, entry(port)),
                 },
@@ -105,9 +105,9 @@ fn range(at: &YamlNode, text: &str) -> Checked<RangeInclusive<u16>> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     match (first.parse::<u16>(), last.parse::<u16>()) {
         (Ok(first), Ok(last)) if (first..=last).len() > RANGE_MAX => {
-            Err(at.message(format!("a range may have {RANGE_MAX} ports; for more use `network_mode: host`")))
+            Err(at.message(format!("a port range may have at most {RANGE_MAX} ports; for more, use `network_mode: host`")))
         }
         (Ok(first @ 1..), Ok(last)) if first <= last => Ok(first..=last),
-        _ => Err(at.message(format!("{text:?} is no port from 1 to 65535, nor a range of them"))),
+        _ => Err(at.message(format!("invalid port {text:?}: expected a number from 1 to 65535, or a range"))),
     }
 }

@@ -48,7 +48,7 @@ pub(super) fn add(pod: &mut Pod, service: &YamlNode) -> Checked {
 
 fn millicores(setting: &YamlNode) -> Checked<u64> {
     let cores = setting.text()?.parse::<f64>().ok().filter(|cores| cores.is_finite() && *cores >= 0.0);
-    Ok((cores.ok_or_else(|| setting.expected("a number of processors such as 0.5"))? * 1000.0).round() as u64)
+    Ok((cores.ok_or_else(|| setting.expected("a number of CPUs such as 0.5"))? * 1000.0).round() as u64)
 }
 
 /// Docker's units are powers of 1024, however they are spelt.

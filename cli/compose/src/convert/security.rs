@@ -35,7 +35,7 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> C
     }
     for sysctl in service.entries("sysctls")? {
         if !SAFE_SYSCTLS.contains(&&*sysctl.key) {
-            project.warn(sysctl, "only nodes with this name in allowedUnsafeSysctls run the pod");
+            project.warn(sysctl, "the pod runs only on nodes that list this sysctl in allowedUnsafeSysctls");
         }
         push(&mut pod.spec["securityContext"]["sysctls"], json!({"name": *sysctl.key, "value": sysctl.text()?}));
     }
@@ -50,7 +50,7 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> C
         pod.spec["runtimeClassName"] = json!(runtime);
         project.warn(
             service.require("runtime")?,
-            format!("no pod is made unless the cluster has the RuntimeClass {runtime}"),
+            format!("pods are created only if the cluster has the RuntimeClass {runtime}"),
         );
     }
     Ok(())
@@ -58,7 +58,7 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> C
 
 fn user(pod: &mut Pod, service: &YamlNode) -> Checked {
     for group in service.items("group_add")? {
-        let group = group.number().map_err(|_| group.expected("the number of a group"))?;
+        let group = group.number().map_err(|_| group.expected("a numeric group ID"))?;
         push(&mut pod.spec["securityContext"]["supplementalGroups"], json!(group));
     }
     // `${UID}:${GID}` without these variables names nobody.

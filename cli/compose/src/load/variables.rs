@@ -30,11 +30,12 @@ impl Interpolated {
     fn append(&mut self, mut rest: &str, lookup: Lookup, depth: usize) -> Result<(), String> {
         while let Some((before, after)) = rest.split_once('$') {
             if depth > DEPTH_MAX || self.text.len() > TEXT_BYTES_MAX {
-                return Err(format!("variables may nest {DEPTH_MAX} deep, and give {TEXT_BYTES_MAX} bytes"));
+                return Err(format!("variables may be nested at most {DEPTH_MAX} levels deep and expand to at most {TEXT_BYTES_MAX} \
+                     bytes"));
             }
             self.text += before;
             rest = if let Some(inner) = after.strip_prefix('{') {
-                let end = closing_brace(inner).ok_or("${ has no }; write $$ for a dollar sign")?;
+                let end = closing_brace(inner).ok_or("unclosed ${; write $$ for a literal dollar sign")?;
                 self.substitute(&inner[..end], lookup, depth)?;
                 &inner[end + 1..]
             } else if name_length(after) > 0 {
@@ -51,7 +52,7 @@ impl Interpolated {
     }
 
     fn substitute(&mut self, expression: &str, lookup: Lookup, depth: usize) -> Result<(), String> {
-        let invalid = || format!("${{{expression}}} is no variable; write $$ for a dollar sign");
+        let invalid = || format!("invalid variable ${{{expression}}}; write $$ for a literal dollar sign");
         let (name, rest) = expression.split_at(name_length(expression));
         if name.is_empty() || rest == ":" {
             return Err(invalid());
@@ -66,7 +67,7 @@ impl Interpolated {
             (None, None) => self.unset.push(name.to_owned()),
             (Some('-'), None) | (Some('+'), Some(_)) => self.append(operand.as_str(), lookup, depth + 1)?,
             (Some('+'), None) => (),
-            (Some('?'), None) => return Err(format!("the variable {name} needs a value: {}", operand.as_str())),
+            (Some('?'), None) => return Err(format!("variable {name} is required: {}", operand.as_str())),
             _ => return Err(invalid()),
         }
         Ok(())
@@ -89,7 +90,7 @@ fn closing_brace(text: &str) -> Option<usize> {
 }
 
 pub fn unset_warning(name: &str) -> String {
-    format!("the variable {name} is not set, and counts as empty; write $$ for a dollar sign")
+    format!("variable {name} is not set and defaults to an empty string; write $$ for a literal dollar sign")
 }
 
 /// A file of lines `NAME=value`.
@@ -146,7 +147,7 @@ fn unquote<'a>(value: &'a str, lines: &mut dyn Iterator<Item = &'a str>) -> Resu
     loop {
         match letters.next() {
             None => {
-                letters = lines.next().ok_or(format!("the quote {quote} is never closed"))?.chars();
+                letters = lines.next().ok_or(format!("unterminated quote {quote}"))?.chars();
                 text.push('\n');
             }
             Some(letter) if letter == quote => break,
@@ -169,6 +170,6 @@ fn unquote<'a>(value: &'a str, lines: &mut dyn Iterator<Item = &'a str>) -> Resu
     }
     match letters.as_str().trim_start().chars().next() {
         None | Some('#') => Ok(text),
-        Some(_) => Err(format!("there is text after the closing {quote}")),
+        Some(_) => Err(format!("unexpected text after the closing {quote}")),
     }
 }

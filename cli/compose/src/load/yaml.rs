@@ -65,7 +65,7 @@ impl<'a> Reader<'a> {
         let (event, at) = self.next()?;
         self.n_values += 1;
         if depth > DEPTH_MAX || self.n_values > VALUES_MAX {
-            return Err(error(format!("a file may have {VALUES_MAX} values in {DEPTH_MAX} levels"), at));
+            return Err(error(format!("a file may have at most {VALUES_MAX} values and {DEPTH_MAX} levels of nesting"), at));
         }
         let (value, anchor, tag) = match event {
             Event::Scalar(text, style, anchor, tag) => {
@@ -78,7 +78,7 @@ impl<'a> Reader<'a> {
             }
             Event::MappingStart(anchor, tag) => (YamlValue::Map(self.entries(depth + 1)?), anchor, tag),
             Event::Alias(anchor) => {
-                let known = self.anchors.get(&anchor).ok_or_else(|| error("this alias is within its own value", at))?;
+                let known = self.anchors.get(&anchor).ok_or_else(|| error("this alias refers to itself", at))?;
                 self.n_values += known.size();
                 return Ok(Some(known.with(key, known.value.clone())));
             }
@@ -101,15 +101,15 @@ impl<'a> Reader<'a> {
         let (mut entries, mut merged, mut keys) = (Vec::new(), Vec::new(), BTreeSet::new());
         while let Some(YamlNode { value: key, line, .. }) = self.value(&"".into(), depth)? {
             let wrong = |message: &str| DecodeError::syntax(message, (line, 1));
-            let YamlValue::Text(key) = key else { return Err(wrong("a key must be a text")) };
+            let YamlValue::Text(key) = key else { return Err(wrong("a key must be a string")) };
             let entry = self.value(&key, depth)?.ok_or_else(|| wrong("a value is missing"))?;
             match entry.value {
                 YamlValue::Map(more) if &*key == "<<" => merged.extend(more),
                 YamlValue::List(maps) if &*key == "<<" && maps.iter().all(YamlNode::is_map) => {
                     merged.extend(maps.iter().flat_map(YamlNode::children).cloned());
                 }
-                _ if &*key == "<<" => return Err(wrong("<< takes a mapping, or a list of them")),
-                _ if !keys.insert(key.clone()) => return Err(wrong(&format!("{key} is written twice"))),
+                _ if &*key == "<<" => return Err(wrong("<< requires a mapping or a list of mappings")),
+                _ if !keys.insert(key.clone()) => return Err(wrong(&format!("duplicate key {key}"))),
                 _ => entries.push(YamlNode { line, ..entry }),
             }
         }

@@ -104,7 +104,7 @@ pub fn is_identity_header(name: &HeaderName) -> bool {
 pub fn write_user_headers(user: &User, headers: &mut HeaderMap) -> StatusResult<()> {
     let value = |text: &str| {
         HeaderValue::from_bytes(text.as_bytes())
-            .map_err(|_| Status::bad_request("the user's name cannot stand in a header"))
+            .map_err(|_| Status::bad_request("the user name is not a valid HTTP header value"))
     };
     headers.insert(REMOTE_USER, value(&user.name)?);
     for group in &user.groups {
@@ -115,7 +115,7 @@ pub fn write_user_headers(user: &User, headers: &mut HeaderMap) -> StatusResult<
     }
     for (key, values) in &user.extra {
         let name = HeaderName::from_bytes(format!("{REMOTE_EXTRA}{}", escaped(key)).as_bytes())
-            .map_err(|_| Status::bad_request("what is known of the user cannot stand in a header"))?;
+            .map_err(|_| Status::bad_request("the user's attributes are not valid HTTP header values"))?;
         for own in values {
             headers.append(name.clone(), value(own)?);
         }
@@ -136,7 +136,7 @@ fn read_user_headers(headers: &HeaderMap) -> StatusResult<Option<User>> {
 pub fn text(value: &HeaderValue) -> StatusResult<Arc<str>> {
     std::str::from_utf8(value.as_bytes())
         .map(Arc::from)
-        .map_err(|_| Status::bad_request("a header that describes a user is not UTF-8"))
+        .map_err(|_| Status::bad_request("a user header is not valid UTF-8"))
 }
 
 /// The values of headers with this prefix; the rest of the header's name is the key.

@@ -45,7 +45,7 @@ fn other_site() -> Status {
     Status::new(
         403,
         "Forbidden",
-        "a page of another site may not use the browser's certificate here; a token is needed",
+        "cross-site requests cannot use the browser's client certificate; use a bearer token",
     )
 }
 

@@ -25,7 +25,7 @@ pub fn impersonated_user(authorizer: &Authorizer, caller: User, headers: &Header
     let Some(name) = headers.get(USER).filter(|value| !value.is_empty()) else {
         let has_more = headers.keys().any(|name| name == GROUP || name == UID || name.as_str().starts_with(EXTRA));
         return match has_more {
-            true => Err(Status::bad_request("groups, a uid or extras to act with were given without a user to act as")),
+            true => Err(Status::bad_request("impersonating groups, a UID or extras requires impersonating a user")),
             false => Ok(caller),
         };
     };

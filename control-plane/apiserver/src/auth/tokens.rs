@@ -33,7 +33,7 @@ impl AccountKeysCache {
     pub fn at(&self, view: &View) -> StatusResult<Arc<AccountKeys>> {
         let key = Key::new(SECRETS, AccountKeys::NAMESPACE, AccountKeys::SECRET);
         let secret = view.object(&key).ok_or_else(|| {
-            Status::unavailable("the cluster has no keys for tokens yet; they are made when a server begins to lead")
+            Status::unavailable("the cluster has no token signing keys yet; they are created once a leader is elected")
         })?;
         if let Some(known) = &*self.known.load()
             && Arc::ptr_eq(&known.secret, secret)

@@ -69,7 +69,7 @@ impl Drop for AddressSlot {
 
 /// Answers everything with 429.
 pub fn too_many_connections() -> Router {
-    error_router(Status::too_many_requests("your address has too many connections; close some of them", 5))
+    error_router(Status::too_many_requests("too many connections from your IP address; close some of them", 5))
 }
 
 /// Answers every request with the same error, and asks the client to close the connection.

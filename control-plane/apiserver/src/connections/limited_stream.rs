@@ -57,7 +57,7 @@ impl<S> LimitedStream<S> {
 /// Not one of the errors that tell the server a machine is dead (`nodes/src/health/connection_loss.rs`): the agent
 /// reconnects with its new certificate.
 fn expiry_error() -> io::Error {
-    io::Error::new(io::ErrorKind::ConnectionAborted, "the client's certificate has run out")
+    io::Error::new(io::ErrorKind::ConnectionAborted, "the client certificate has expired")
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for LimitedStream<S> {

@@ -146,7 +146,7 @@ async fn accept(
         match listener.accept().await {
             Ok((stream, peer)) => return (stream, peer, permit),
             Err(error) => {
-                tracing::warn!(%error, "a connection cannot be accepted");
+                tracing::warn!(%error, "failed to accept a connection");
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
@@ -254,7 +254,7 @@ fn end(certificate: &CertificateDer<'_>) -> Option<Instant> {
 }
 
 fn certificate_expired() -> Status {
-    Status::new(401, "Unauthorized", "the client's certificate has run out: connect again with one that is good")
+    Status::new(401, "Unauthorized", "the client certificate has expired; reconnect with a valid one")
 }
 
 /// Has the kernel probe a silent peer, and close the connection when nothing comes back for `max`.

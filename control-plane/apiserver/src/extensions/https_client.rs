@@ -74,8 +74,8 @@ impl HttpsAddress {
             });
         }
         let url = client["url"].as_str().unwrap_or_default();
-        let uri: Uri = url.parse().map_err(|error| format!("{url:?} is not a URL: {error}"))?;
-        let host = uri.host().ok_or_else(|| format!("{url:?} names no host"))?;
+        let uri: Uri = url.parse().map_err(|error| format!("invalid URL {url:?}: {error}"))?;
+        let host = uri.host().ok_or_else(|| format!("URL {url:?} has no host"))?;
         Ok(HttpsAddress {
             place: HostOrService::Host { name: host.to_owned(), port: uri.port_u16().unwrap_or(HTTPS) },
             path: uri.path().to_owned(),
@@ -137,7 +137,7 @@ impl HttpsAddress {
         };
         let host = self.host();
         let server = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
-        let server = server.map_err(|_| format!("{host:?} cannot be the name of a server"))?;
+        let server = server.map_err(|_| format!("invalid TLS server name {host:?}"))?;
         let connector = TlsConnector::from(tls);
         connector.connect(server, connection).await.map_err(|error| format!("tls: {error}"))
     }
@@ -183,9 +183,9 @@ impl HttpsAddress {
         if code != StatusCode::OK {
             const SHOWN_MAX: usize = 200;
             let text: String = String::from_utf8_lossy(&body).trim().chars().take(SHOWN_MAX).collect();
-            return Err(format!("the answer has the status code {code}: {text}"));
+            return Err(format!("the response has status code {code}: {text}"));
         }
-        serde_json::from_slice(&body).map_err(|error| format!("the answer is not JSON: {error}"))
+        serde_json::from_slice(&body).map_err(|error| format!("the response is not valid JSON: {error}"))
     }
 }
 
@@ -215,7 +215,7 @@ pub fn tls_config(
     let certificate = CertificateDer::from_pem_slice(client_certificate.certificate_pem.as_bytes());
     let key = PrivateKeyDer::from_pem_slice(client_certificate.key_pem.as_bytes());
     let (Ok(certificate), Ok(key)) = (certificate, key) else {
-        return Err("the certificate of the front proxy is damaged".to_owned());
+        return Err("the front proxy certificate is invalid".to_owned());
     };
     builder.with_client_auth_cert(vec![certificate], key).map_err(|error| error.to_string())
 }
@@ -232,7 +232,7 @@ fn machine_roots() -> Result<Arc<TrustedCertificates>, String> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     let roots =
-        TrustedCertificates::from_roots(roots).map_err(|error| format!("this machine trusts nobody: {error}"))?;
+        TrustedCertificates::from_roots(roots).map_err(|error| format!("failed to load the system's CA certificates: {error}"))?;
     Ok(kept.insert((Instant::now(), roots)).1.clone())
 }
 
@@ -244,10 +244,10 @@ pub fn trust_roots(bundle: Option<&str>) -> Result<Arc<TrustedCertificates>, Str
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
     let certificates = certificates.map_err(|error| format!("caBundle is not PEM: {error}"))?;
     if certificates.is_empty() {
-        return Err("caBundle holds no certificate".to_owned());
+        return Err("caBundle contains no certificate".to_owned());
     }
     TrustedCertificates::of(certificates)
-        .map_err(|error| format!("caBundle holds no certificate of an authority: {error}"))
+        .map_err(|error| format!("caBundle contains no valid CA certificate: {error}"))
 }
 
 #[cfg(test)]

@@ -76,13 +76,13 @@ impl Webhooks {
                 known.convert(conversion, answer);
             }
         }
-        Err(Status::timeout("the object changed each time when the webhooks had been asked about it; try again"))
+        Err(Status::timeout("the object was modified during every attempt to call the admission webhooks; try again"))
     }
 
     /// Converts objects into another version of their kind.
     pub async fn convert(&self, view: &View, conversion: &ConversionCall) -> Result<Vec<Value>, String> {
         let place = tokio::time::timeout(CONVERSION_TIMEOUT, self.call_permits.acquire()).await;
-        let _place = place.map_err(|_| "too many webhooks are being asked".to_owned())?;
+        let _place = place.map_err(|_| "too many webhook calls in progress".to_owned())?;
         let address = HttpsAddress::of(&conversion.client)?;
         let trust = https_client::trust_roots(conversion.client["caBundle"].as_str())?;
         let uid = copepod_identity::random_uuid();
@@ -95,7 +95,7 @@ impl Webhooks {
         let mut response = check_response(&mut answer, &review, &uid)?;
         if response["result"]["status"] != "Success" {
             let why = response["result"]["message"].as_str().filter(|why| !why.is_empty());
-            return Err(why.unwrap_or("the webhook says no reason").to_owned());
+            return Err(why.unwrap_or("the webhook gave no reason").to_owned());
         }
         match response["convertedObjects"].take() {
             Value::Array(objects) => Ok(objects),
@@ -107,7 +107,7 @@ impl Webhooks {
         let timeout = Duration::from_secs(question.timeout_seconds.into());
         let failed = |why: String| format!("failed to call webhook: {why}");
         let place = tokio::time::timeout(timeout, self.call_permits.acquire()).await;
-        let _place = place.map_err(|_| failed("too many webhooks are being asked".to_owned()))?;
+        let _place = place.map_err(|_| failed("too many webhook calls in progress".to_owned()))?;
         let mut address = HttpsAddress::of(&question.client).map_err(failed)?;
         address.path = format!("{}?timeout={}s", address.path, question.timeout_seconds);
         let trust = https_client::trust_roots(question.client["caBundle"].as_str()).map_err(failed)?;

@@ -32,7 +32,7 @@ pub fn access_request(name: &str) -> AccessRequest<'_> {
 
 pub fn answer(store: &dyn ClusterStore, request: &Request, name: &str, query: &Query) -> StatusResult<Response> {
     if request.method() != Method::GET || query.flag("watch") {
-        return Err(Status::method_not_allowed(format!("{PLURAL} can be read and listed, and nothing else")));
+        return Err(Status::method_not_allowed(format!("{PLURAL} support only get and list")));
     }
     let wanted = ResponseFormat::of(
         request.headers(),
@@ -67,7 +67,7 @@ fn chosen(query: &Query) -> StatusResult<Vec<&'static str>> {
 fn component(name: &str, is_healthy: bool) -> Value {
     let condition = match is_healthy {
         true => json!({"type": "Healthy", "status": "True", "message": "ok"}),
-        false => json!({"type": "Healthy", "status": "False", "error": "the servers have no leader"}),
+        false => json!({"type": "Healthy", "status": "False", "error": "the cluster has no leader"}),
     };
     json!({"kind": KIND, "apiVersion": VERSION, "metadata": {"name": name}, "conditions": [condition]})
 }
@@ -112,10 +112,10 @@ fn table(components: &[Value], include: IncludeObject, meta: MetaVersion) -> Val
     json!({
         "kind": "Table", "apiVersion": meta.api_version(), "metadata": {}, "rows": rows.collect::<Vec<_>>(),
         "columnDefinitions": [
-            column("Name", "name", "The name of the part."),
-            column("Status", "", "Whether it works."),
-            column("Message", "", "What it says."),
-            column("Error", "", "What is wrong with it."),
+            column("Name", "name", "The name of the component."),
+            column("Status", "", "Whether the component is healthy."),
+            column("Message", "", "The component's status message."),
+            column("Error", "", "The component's error, if any."),
         ],
     })
 }

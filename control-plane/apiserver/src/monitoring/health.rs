@@ -33,7 +33,7 @@ const PING: Check = Check { name: "ping", fault: |_| None };
 /// Passes when the server knows the leader.
 const LEADER: Check = Check {
     name: "etcd",
-    fault: |store| (store.leader() == LeaderLocation::Unknown).then_some("the servers have no leader"),
+    fault: |store| (store.leader() == LeaderLocation::Unknown).then_some("the cluster has no leader"),
 };
 
 impl HealthEndpoint {

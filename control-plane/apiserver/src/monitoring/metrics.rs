@@ -165,7 +165,7 @@ impl Metrics {
         let mut out = String::new();
         self.write_requests(&mut out);
         write_seats(&mut out, fairness);
-        write_header(&mut out, "apiserver_resource_objects", "gauge", "Objects that are stored, by resource.");
+        write_header(&mut out, "apiserver_resource_objects", "gauge", "Number of stored objects, by resource.");
         for resource in view.resources() {
             let (group, plural, count) = (&resource.group, &resource.plural, view.count(resource));
             write_sample(
@@ -185,7 +185,7 @@ impl Metrics {
             out,
             "apiserver_request_total",
             "counter",
-            "Requests that were answered, by what they asked and the code.",
+            "Number of completed requests, by verb, resource and HTTP status code.",
         );
         for (labels, series) in &*all {
             let labels = labels.text();
@@ -194,7 +194,7 @@ impl Metrics {
             }
         }
         let name = "apiserver_request_duration_seconds";
-        write_header(out, name, "histogram", "Seconds until the answer began, by what was asked.");
+        write_header(out, name, "histogram", "Time until the response started, in seconds, by verb and resource.");
         for (labels, series) in all.iter().filter(|(_, series)| series.count > 0) {
             let labels = labels.text();
             for (end, count) in BUCKETS.iter().zip(&series.buckets) {
@@ -208,13 +208,13 @@ impl Metrics {
             out,
             "apiserver_longrunning_requests",
             "gauge",
-            "Watches and streams that are open, by what they show.",
+            "Number of open watches and streams, by resource.",
         );
         for (labels, series) in all.iter().filter(|(labels, _)| ["WATCH", "CONNECT"].contains(&labels.verb)) {
             write_sample(out, "apiserver_longrunning_requests", &labels.text(), series.running);
         }
         let name = "apiserver_current_inflight_requests";
-        write_header(out, name, "gauge", "Requests that are being worked on.");
+        write_header(out, name, "gauge", "Number of requests in flight.");
         write_sample(out, name, r#"request_kind="mutating""#, self.writing.load(Ordering::Relaxed));
         write_sample(out, name, r#"request_kind="readOnly""#, self.reading.load(Ordering::Relaxed));
     }
@@ -224,22 +224,22 @@ fn write_seats(out: &mut String, fairness: &FlowControl) {
     let usage = fairness.usage();
     let level = |name: &str| format!(r#"priority_level="{name}""#);
     let name = "apiserver_flowcontrol_current_executing_seats";
-    write_header(out, name, "gauge", "Seats that are taken, by priority level.");
+    write_header(out, name, "gauge", "Number of occupied seats, by priority level.");
     for (level_name, in_use, _) in &usage {
         write_sample(out, name, &level(level_name), in_use);
     }
     let name = "apiserver_flowcontrol_nominal_limit_seats";
-    write_header(out, name, "gauge", "Seats of a priority level before it lends or borrows any.");
+    write_header(out, name, "gauge", "Nominal number of seats of a priority level, before lending or borrowing.");
     for (level_name, seats) in fairness.nominal_seats() {
         write_sample(out, name, &level(&level_name), seats);
     }
     let name = "apiserver_flowcontrol_current_inqueue_requests";
-    write_header(out, name, "gauge", "Requests that wait for a seat, by priority level.");
+    write_header(out, name, "gauge", "Number of queued requests, by priority level.");
     for (level_name, _, waiting) in &usage {
         write_sample(out, name, &level(level_name), waiting);
     }
     let name = "apiserver_flowcontrol_rejected_requests_total";
-    write_header(out, name, "counter", "Requests that found neither a seat nor room to wait, by schema and level.");
+    write_header(out, name, "counter", "Number of requests rejected by flow control, by FlowSchema and priority level.");
     for ((schema, level), count) in fairness.refusals() {
         write_sample(
             out,
@@ -274,15 +274,15 @@ pub fn write_start(out: &mut String) {
 fn write_process(out: &mut String) {
     const PAGE_BYTES: u64 = 4096;
     if let Some(pages) = field("/proc/self/statm", 1) {
-        write_header(out, "process_resident_memory_bytes", "gauge", "Memory that the process holds.");
+        write_header(out, "process_resident_memory_bytes", "gauge", "Resident memory size in bytes.");
         write_sample(out, "process_resident_memory_bytes", "", pages * PAGE_BYTES);
     }
     if let (Some(user), Some(system)) = (field("/proc/self/stat", 11), field("/proc/self/stat", 12)) {
-        write_header(out, "process_cpu_seconds_total", "counter", "Processor time that the process used.");
+        write_header(out, "process_cpu_seconds_total", "counter", "Total CPU time in seconds.");
         write_sample(out, "process_cpu_seconds_total", "", (user + system) as f64 / TICKS_A_SECOND);
     }
     write_start(out);
-    write_header(out, "kubernetes_build_info", "gauge", "The version of this program.");
+    write_header(out, "kubernetes_build_info", "gauge", "Version of the Copepod binary.");
     let labels =
         format!(r#"git_version="{}",major="1",minor="36",platform="linux""#, crate::monitoring::health::git_version());
     write_sample(out, "kubernetes_build_info", &labels, 1);

@@ -82,7 +82,7 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: &User, info: &R
     let (head, body) = request.into_parts();
     let query = Query::of(&head.uri)?;
     if query.text("dryRun").is_some() {
-        return Err(Status::bad_request("dryRun: the content of an image has no dry run"));
+        return Err(Status::bad_request("dryRun: not supported for image content"));
     }
     let body = front.bodies.read(user, &head.headers, body).await?;
     let view = read::view(&*front.store, None).await?;
@@ -119,12 +119,13 @@ impl Call<'_> {
             return Err(Status::not_found(&NAMESPACES, namespace));
         }
         if !exists && view.count_in(&PUSHED_IMAGES, Some(namespace)) >= IMAGES_MAX {
-            let why = format!("a namespace may have {IMAGES_MAX} pushed images; delete those that nothing runs");
+            let why = format!("a namespace may have at most {IMAGES_MAX} pushed images; delete unused ones");
             return Err(Status::forbidden(&PUSHED_IMAGES, self.key.name(), why));
         }
         let images = view.objects(&PUSHED_IMAGES, Some(namespace));
         pushed_images::best_keeper(namespace, images, view.objects(&NODES, None)).ok_or_else(|| {
-            Status::unavailable("no node takes images: none is ready, not cordoned, and has an agent of this version")
+            Status::unavailable("no node can store the image: it requires a node that is Ready, is not cordoned and runs an agent \
+                 that supports image push")
         })
     }
 
@@ -185,7 +186,7 @@ impl Call<'_> {
             let stored = stored.ok_or_else(|| Status::not_found(&PUSHED_IMAGES, self.key.name()))?;
             let mut nodes = PushedImage::of(stored).status.nodes;
             let Some(keeper) = nodes.iter_mut().find(|keeper| Some(keeper.name.as_str()) == node) else {
-                return Err(Status::forbidden(&PUSHED_IMAGES, self.key.name(), "only its keepers say what they have"));
+                return Err(Status::forbidden(&PUSHED_IMAGES, self.key.name(), "only nodes that store the image may report their copy"));
             };
             keeper.manifest = manifest.clone();
             let metadata = json!({"resourceVersion": stored.revision.to_string()});
@@ -199,7 +200,7 @@ impl Call<'_> {
         let stored = self.view.object(&self.key).ok_or_else(|| Status::not_found(&PUSHED_IMAGES, self.key.name()))?;
         let (image, manifest) = (PushedImage::of(stored), self.text("manifest")?);
         if manifest != image.spec.manifest {
-            return Err(Status::conflict(&PUSHED_IMAGES, self.key.name(), "it was pushed again meanwhile"));
+            return Err(Status::conflict(&PUSHED_IMAGES, self.key.name(), "the image was replaced by a newer push"));
         }
         let read =
             ImageContentOperation::Read { manifest, digest: self.text("digest")?, offset: self.number("offset")? };
@@ -221,7 +222,7 @@ impl Call<'_> {
         }
         self.read_from(&users, &read, &mut reasons).await.ok_or_else(|| {
             let message =
-                format!("no node that answers has it ({}); bring one back, or push it again", reasons.join("; "));
+                format!("no reachable node has the image ({}); restore one of these nodes, or push the image again", reasons.join("; "));
             Status::new(404, "NotFound", message)
         })
     }
@@ -278,10 +279,10 @@ impl Call<'_> {
                     frame => answer.extend_from_slice(&frame.data),
                 }
             }
-            Err(Status::unavailable(format!("the answer of node {node} broke off")))
+            Err(Status::unavailable(format!("the response from node {node} was interrupted")))
         };
         let answer = tokio::time::timeout(patience, exchange).await;
-        answer.unwrap_or_else(|_| Err(Status::timeout(format!("node {node} does not answer"))))
+        answer.unwrap_or_else(|_| Err(Status::timeout(format!("node {node} is not responding"))))
     }
 
     fn request(&self, user: &User, subresource: &str, action: RequestAction) -> copepod_api::Request {

@@ -99,7 +99,7 @@ pub async fn answer(
         Some(pod) => (log_query(pod, query)?, None),
         None => {
             let place = last_location(&view, &key).ok_or_else(|| Status::not_found(&key.resource, &info.name))?;
-            let words = format!("pod {} is gone; this is what node {} has kept of its logs", info.name, place.node);
+            let words = format!("pod {} no longer exists; showing the logs retained on node {}", info.name, place.node);
             (log_query_at(&key, place, query.text("container").unwrap_or_default().to_owned(), query)?, Some(words))
         }
     };

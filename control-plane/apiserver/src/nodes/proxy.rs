@@ -130,7 +130,7 @@ async fn connection(link: TunnelChannels, target: &ProxyTarget) -> Result<Box<dy
         return Ok(Box::new(plain));
     }
     let host = target.host.rsplit_once(':').map_or(target.host.as_str(), |(host, _)| host);
-    let name = ServerName::try_from(host.to_owned()).map_err(|_| format!("{host:?} cannot be the name of a server"))?;
+    let name = ServerName::try_from(host.to_owned()).map_err(|_| format!("invalid TLS server name {host:?}"))?;
     let tls = TlsConnector::from(Arc::new(https_client::tls_config(None, None)?));
     let secured = tls.connect(name, plain).await.map_err(|error| format!("tls: {error}"))?;
     Ok(Box::new(secured))
@@ -184,14 +184,14 @@ pub fn forwarded_request(
         .method(parts.method)
         .uri(format!("{path}{query}"))
         .body(body)
-        .map_err(|error| Status::bad_request(format!("the path cannot be passed on: {error}")))?;
+        .map_err(|error| Status::bad_request(format!("failed to proxy the path: {error}")))?;
     let headers = passed_on.headers_mut();
     let forwarded_headers = parts.headers.iter().filter(|(name, _)| !authentication::is_identity_header(name));
     headers.extend(forwarded_headers.map(|(name, value)| (name.clone(), value.clone())));
     let is_upgrade = parts.headers.contains_key(UPGRADE);
     remove_hop_by_hop_headers(headers, is_upgrade);
     let value =
-        |text: &str| HeaderValue::try_from(text).map_err(|_| Status::bad_request("a path that no header can name"));
+        |text: &str| HeaderValue::try_from(text).map_err(|_| Status::bad_request("the path is not a valid HTTP header value"));
     if let Some(original) = parts.headers.get(HOST) {
         headers.insert("x-forwarded-host", original.clone());
     }
@@ -233,7 +233,7 @@ async fn rewrite_links(response: Response, prefix: &str, host: &str) -> StatusRe
     let mut page = Vec::new();
     while page.len() <= PAGE_BYTES_MAX {
         let Some(frame) = body.frame().await else { break };
-        let frame = frame.map_err(|error| Status::unavailable(format!("the answer broke off: {error}")))?;
+        let frame = frame.map_err(|error| Status::unavailable(format!("the response was interrupted: {error}")))?;
         page.extend_from_slice(&frame.into_data().unwrap_or_default());
     }
     if page.len() > PAGE_BYTES_MAX {

@@ -70,7 +70,7 @@ pub async fn answer(
     query: &Query,
 ) -> StatusResult<Response> {
     if request.method() != Method::GET || query.flag("watch") {
-        return Err(Status::method_not_allowed("what pods and nodes take can be read and listed, and nothing else"));
+        return Err(Status::method_not_allowed("resource metrics support only get and list"));
     }
     let wanted = ResponseFormat::of(
         request.headers(),

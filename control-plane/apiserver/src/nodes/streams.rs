@@ -212,7 +212,7 @@ impl UpgradeRequest {
         if wanted.eq_ignore_ascii_case(SPDY) {
             let upgrade = parts.extensions.remove::<OnUpgrade>();
             let upgrade =
-                upgrade.ok_or_else(|| Status::bad_request("this connection cannot be switched to SPDY/3.1"))?;
+                upgrade.ok_or_else(|| Status::bad_request("this connection cannot be upgraded to SPDY/3.1"))?;
             return Ok(UpgradeRequest::Spdy(upgrade, parts.headers));
         }
         if !wanted.eq_ignore_ascii_case("websocket") {
@@ -220,7 +220,7 @@ impl UpgradeRequest {
         }
         let upgrade = WebSocketUpgrade::from_request_parts(&mut parts, &())
             .await
-            .map_err(|error| Status::bad_request(format!("the connection cannot be switched: {error}")))?;
+            .map_err(|error| Status::bad_request(format!("failed to upgrade the connection: {error}")))?;
         Ok(UpgradeRequest::WebSocket(Box::new(upgrade), parts.headers))
     }
 }
@@ -258,7 +258,7 @@ where
         match upgrade.await {
             Ok(connection) => match SpdySession::new(TokioIo::new(connection)) {
                 Ok(session) => serve(session).await,
-                Err(error) => tracing::warn!(%error, "SPDY cannot be spoken"),
+                Err(error) => tracing::warn!(%error, "failed to start a SPDY session; closing the connection"),
             },
             Err(error) => tracing::debug!(%error, "a connection was not switched"),
         }

@@ -51,10 +51,10 @@ impl PageStart {
         let token = BASE64_URL_SAFE_NO_PAD.decode(text).map_err(|error| malformed(&error.to_string()))?;
         let token: Token = serde_json::from_slice(&token).map_err(|error| malformed(&error.to_string()))?;
         if token.v != TOKEN_VERSION {
-            return Err(malformed("it was made by another version of this server"));
+            return Err(malformed("it was issued by a different server version"));
         }
         if token.rv == 0 || token.name.is_empty() {
-            return Err(malformed("it does not say where to go on"));
+            return Err(malformed("it has no start key"));
         }
         let since = Timestamp::from_second(token.since).map_err(|error| malformed(&error.to_string()))?;
         let at = u64::try_from(token.rv).ok().map(Revision);
@@ -68,9 +68,9 @@ impl PageStart {
     /// state.
     pub fn expired(&self) -> Status {
         Status::expired(
-            "The provided continue parameter is too old to display a consistent list result. Start a new list without \
-             it, or go on with the token in metadata.continue of this answer: the rest of the list is then shown as it is \
-             now, and not as it was when the first page was shown.",
+            "The provided continue parameter is too old to display a consistent list result. Start a new list \
+             without it, or continue with the token in metadata.continue of this response. The rest of the list then \
+             reflects the current state and may be inconsistent with earlier pages.",
         )
         .with_continue(encode_token(None, &self.after, self.since, None))
     }

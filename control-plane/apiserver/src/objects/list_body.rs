@@ -130,7 +130,7 @@ fn frame(head: Vec<u8>, format: &ItemFormat) -> StatusResult<[Vec<u8>; 2]> {
         _ => (format!("{list:#}\n"), format!("{PRETTY_LINE}null")),
     };
     let (before, after) =
-        text.rsplit_once(&item).ok_or_else(|| Status::internal("a list has no place for its items"))?;
+        text.rsplit_once(&item).ok_or_else(|| Status::internal("failed to encode the list: the placeholder for its items is missing"))?;
     Ok([before.into(), after.into()])
 }
 
@@ -157,7 +157,7 @@ impl ItemFormat {
             _ => copepod_protobuf::protobuf_kind(&entry.kind.api_version(), &entry.kind.name),
         };
         let kind =
-            kind.ok_or_else(|| Status::not_acceptable(format!("{} have no protobuf messages", entry.kind.plural)))?;
+            kind.ok_or_else(|| Status::not_acceptable(format!("{} cannot be encoded as protobuf", entry.kind.plural)))?;
         Ok(ItemFormat::Protobuf(Arc::new(kind)))
     }
 }

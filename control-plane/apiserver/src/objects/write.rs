@@ -112,7 +112,7 @@ pub async fn answer(
         Ok(replies) => replies,
         Err(refusal) => return Err(refusal.with_warnings(warnings)),
     };
-    let reply = replies.into_iter().next().ok_or_else(|| Status::internal("a request without a reply"))?;
+    let reply = replies.into_iter().next().ok_or_else(|| Status::internal("the store returned no reply to the request"))?;
     let mut response = respond(info, &reply, wanted);
     response::warn(&mut response, warnings.iter().chain(&reply.warnings).map(String::as_str));
     Ok(response)
@@ -121,7 +121,7 @@ pub async fn answer(
 pub async fn submit(store: &dyn ClusterStore, requests: Vec<Request>) -> StatusResult<Vec<WriteResponse>> {
     tokio::time::timeout(SUBMIT_MAX, store.submit(requests)).await.unwrap_or_else(|_| {
         Err(Status::timeout(format!(
-            "most servers did not confirm the change within {} s: it may or may not have been carried out",
+            "a quorum of servers did not confirm the write within {} s; it may or may not have been applied",
             SUBMIT_MAX.as_secs()
         )))
     })
@@ -155,7 +155,7 @@ fn options(verb: &str, headers: &HeaderMap, query: &Query) -> StatusResult<Write
         errors.too_long("fieldManager", MANAGER_BYTES_MAX);
     }
     if let Some(manager) = manager.filter(|manager| manager.contains(char::is_control)) {
-        errors.invalid("fieldManager", manager, "must be made of characters that can be printed");
+        errors.invalid("fieldManager", manager, "must contain only printable characters");
     }
     let field_validation = match query.text("fieldValidation") {
         None | Some("Warn") => FieldValidation::Warn,
@@ -243,7 +243,7 @@ fn delete_options(headers: &HeaderMap, bytes: &[u8], query: &Query) -> StatusRes
     } else {
         let value = body::object(headers, bytes)?.value;
         if let Some(other) = value["kind"].as_str().filter(|kind| !["", DELETE_OPTIONS].contains(kind)) {
-            return Err(Status::bad_request(format!("the body of a deletion is {DELETE_OPTIONS} and not a {other}")));
+            return Err(Status::bad_request(format!("the body of a DELETE request must be {DELETE_OPTIONS}, not {other}")));
         }
         meta::DeleteOptions::deserialize(value)
             .map_err(|error| Status::bad_request(format!("the body cannot be read as DeleteOptions: {error}")))?

@@ -141,7 +141,7 @@ impl BodyReader {
                 }
                 Err(_) => return Err(body_timeout()),
             };
-            let frame = frame.map_err(|error| Status::bad_request(format!("the body cannot be read: {error}")))?;
+            let frame = frame.map_err(|error| Status::bad_request(format!("failed to read the request body: {error}")))?;
             let Ok(piece) = frame.into_data() else { continue };
             let n_bytes = arrived.len() + piece.len();
             if n_bytes > BODY_BYTES_MAX {
@@ -177,14 +177,14 @@ impl BodyReader {
             let all = self.common.clone().acquire_many_owned(n_blocks).await.ok()?;
             Some(MemoryPermit { _own: Some(SharePermit { _permit: permit, _share: share }), _all: all })
         };
-        let busy = || Status::too_many_requests("too many large request bodies are on their way; ask again later", 1);
+        let busy = || Status::too_many_requests("too many large request bodies in flight; try again later", 1);
         timeout(READ_MAX, memory).await.ok().flatten().ok_or_else(busy)
     }
 
     fn slow(&self, user: &User) -> StatusResult<SharePermit> {
         let share = self.share(user);
         let permit = share.slow.clone().try_acquire_owned().map_err(|_| {
-            let why = format!("{SLOW_MAX} of your requests wait for their bodies already: send what is begun first");
+            let why = format!("{SLOW_MAX} of your requests are still sending their bodies; finish those first");
             Status::too_many_requests(why, 1)
         })?;
         Ok(SharePermit { _permit: permit, _share: share })
@@ -241,7 +241,7 @@ async fn too_large(mut rest: Body) -> Status {
 
 /// 408 and not 504, because it was the client that took too long.
 fn body_timeout() -> Status {
-    Status::new(408, "Timeout", format!("the body did not arrive within {} s", READ_MAX.as_secs()))
+    Status::new(408, "Timeout", format!("the request body did not arrive within {} s", READ_MAX.as_secs()))
 }
 
 /// The media type of a body without its parameters; JSON if there is none.

@@ -132,7 +132,7 @@ async fn handle(State(front): State<Arc<ApiFrontend>>, mut request: Request) -> 
         Ok(Ok(response)) => response,
         Ok(Err(status)) => response::from_status(&status, encoding),
         Err(_) => {
-            response::from_status(&Status::internal("this request met a fault in the server; see its log"), encoding)
+            response::from_status(&Status::internal("internal error while handling the request; see the server log"), encoding)
         }
     };
     // Responses depend on the user and on the current state, so caches may neither share them nor reuse them unchecked.
@@ -223,7 +223,7 @@ async fn answer(front: &Arc<ApiFrontend>, request: Request, counted: &mut Reques
         ApiRoute::Past(moment, info) => {
             let verb = verb(request.method(), &info, &query)?;
             if !["get", "list"].contains(&verb) {
-                return Err(Status::method_not_allowed("the past can only be read"));
+                return Err(Status::method_not_allowed("past revisions are read-only"));
             }
             let access = authorization::access_request(&info, verb, &query);
             let seat = admit(front, &view, &authorizer, &user, &access, counted).await?;

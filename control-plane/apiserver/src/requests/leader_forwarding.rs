@@ -164,7 +164,7 @@ pub async fn forward_streaming(
             (LeaderLocation::Here, _) => return Ok(StreamForwardOutcome::Here(request)),
             _ if is_forwarded => {
                 let mut response =
-                    response::from_status(&Status::unavailable("this server does not lead"), Encoding::Json);
+                    response::from_status(&Status::unavailable("this server is not the leader"), Encoding::Json);
                 response.headers_mut().insert(NOT_LEADER, HeaderValue::from_static("true"));
                 return Ok(StreamForwardOutcome::Done(response));
             }
@@ -174,12 +174,12 @@ pub async fn forward_streaming(
                 }
             }
             (LeaderLocation::At(leader), None) => {
-                return Err(Status::unavailable(format!("this server has no nodes; the leader is {leader}")));
+                return Err(Status::unavailable(format!("nodes are connected to the leader {leader}, not to this server")));
             }
             (LeaderLocation::Unknown, _) => {}
         }
         if Instant::now() >= give_up {
-            return Err(Status::unavailable("no server leads, so no node can be reached"));
+            return Err(Status::unavailable("the cluster has no leader, so nodes cannot be reached"));
         }
         tokio::time::sleep(LEADER_LOOK_INTERVAL).await;
     }
@@ -197,7 +197,7 @@ pub async fn forward_buffered(
             (LeaderLocation::Here, _) => return Ok(ForwardOutcome::Here),
             _ if request.is_forwarded => {
                 let mut response =
-                    response::from_status(&Status::unavailable("this server does not lead"), Encoding::Json);
+                    response::from_status(&Status::unavailable("this server is not the leader"), Encoding::Json);
                 response.headers_mut().insert(NOT_LEADER, HeaderValue::from_static("true"));
                 return Ok(ForwardOutcome::Done(response));
             }
@@ -207,13 +207,14 @@ pub async fn forward_buffered(
                 }
             }
             (LeaderLocation::At(leader), None) => {
-                return Err(Status::unavailable(format!("this server takes no writes; the leader is {leader}")));
+                return Err(Status::unavailable(format!("this server does not accept writes; the leader is {leader}")));
             }
             (LeaderLocation::Unknown, _) => {}
         }
         if Instant::now() >= give_up {
             return Err(Status::unavailable(
-                "no server leads: nothing can be written until more than half of the servers reach each other",
+                "the cluster has no leader: writes fail until a quorum (more than half) of the servers can reach \
+                 each other",
             ));
         }
         tokio::time::sleep(LEADER_LOOK_INTERVAL).await;
@@ -239,8 +240,7 @@ impl Forwarder {
             answered = tokio::time::timeout(ANSWER_MAX, self.client.request(passed_on)) => answered,
             () = wait_until_replaced(store, leader) => {
                 return Err(Status::timeout(
-                    "another server leads now, and the one before it did not answer: the request may or may not have \
-                     been carried out",
+                    "the leader changed before it responded; the request may or may not have been applied",
                 ));
             }
         };
@@ -257,11 +257,12 @@ impl Forwarder {
             Ok(Err(error)) => {
                 tracing::debug!(leader, %error, "a forwarded request was cut off");
                 Err(Status::timeout(
-                    "the leader was lost before it answered: the request may or may not have been carried out",
+                    "lost the connection to the leader before it responded; the request may or may not have been \
+                     applied",
                 ))
             }
             Err(_) => Err(Status::timeout(format!(
-                "the leader did not answer within {} s: the request may or may not have been carried out",
+                "the leader did not respond within {} s; the request may or may not have been applied",
                 ANSWER_MAX.as_secs()
             ))),
         }
@@ -291,7 +292,7 @@ impl Forwarder {
         request: &mut Request<Body>,
     ) -> StatusResult<Option<Response>> {
         let path = request.uri().path_and_query().map_or("/", |path| path.as_str()).to_owned();
-        let lost = |error: &dyn std::fmt::Display| Status::unavailable(format!("the leader was lost: {error}"));
+        let lost = |error: &dyn std::fmt::Display| Status::unavailable(format!("lost the connection to the leader: {error}"));
         let address: Uri = format!("https://{leader}").parse().map_err(Status::internal)?;
         let Ok(stream) = tower::Service::call(&mut self.dial.clone(), address).await else { return Ok(None) };
         let (mut sender, connection) = http1::handshake(stream.into_inner()).await.map_err(|error| lost(&error))?;

@@ -14,7 +14,7 @@ impl Query {
     pub fn of(uri: &Uri) -> StatusResult<Query> {
         axum::extract::Query::<Vec<(String, String)>>::try_from_uri(uri)
             .map(|axum::extract::Query(pairs)| Query { pairs })
-            .map_err(|error| Status::bad_request(format!("the query cannot be read: {error}")))
+            .map_err(|error| Status::bad_request(format!("invalid query string: {error}")))
     }
 
     pub fn text(&self, name: &str) -> Option<&str> {

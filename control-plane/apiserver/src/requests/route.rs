@@ -97,7 +97,7 @@ impl ApiRoute {
             return Err(Status::new(
                 414,
                 "RequestURITooLong",
-                format!("the path has more than {PATH_BYTES_MAX} bytes"),
+                format!("the path is longer than {PATH_BYTES_MAX} bytes"),
             ));
         }
         let segments: Vec<String> = path

@@ -33,7 +33,7 @@ async fn requests_watches_and_streams_end_with_the_certificate() {
     tokio::time::advance(VALIDITY / 2).await;
     tokio::time::advance(std::time::Duration::from_secs(1)).await;
     let refusal = http.get(MAPS).await.refusal();
-    assert!(refusal.starts_with("401 Unauthorized: the client's certificate has run out"), "{refusal}");
+    assert!(refusal.starts_with("401 Unauthorized: the client certificate has expired"), "{refusal}");
     for mut watch in watches {
         assert_eq!(watch.next().await, "end");
     }

@@ -21,7 +21,7 @@ async fn the_parts_of_the_control_plane_are_well_where_there_is_a_leader() {
     *server.memory.leader.lock().unwrap() = LeaderLocation::Unknown;
     let table = http.get_as(COMPONENTS, TABLE).await.json();
     assert_eq!(table["columnDefinitions"][1]["name"], "Status");
-    assert_eq!(table["rows"][2]["cells"], json!(["scheduler", "Unhealthy", "", "the servers have no leader"]));
+    assert_eq!(table["rows"][2]["cells"], json!(["scheduler", "Unhealthy", "", "the cluster has no leader"]));
     assert_eq!(table["rows"][2]["object"]["kind"], "PartialObjectMetadata");
 }
 

@@ -105,7 +105,7 @@ async fn who_sends_slowly_or_falls_silent_is_not_waited_for() {
         r#"{"metadata":"#
     );
     let words = last_words(&server, b"http/1.1", &half_a_body).await;
-    assert!(words.starts_with("HTTP/1.1 408") && words.contains("the body did not arrive"), "{words}");
+    assert!(words.starts_with("HTTP/1.1 408") && words.contains("the request body did not arrive"), "{words}");
 
     // HTTP/2: a client that sends the preface, and then does not even answer pings.
     let words = last_words(&server, b"h2", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await;
@@ -167,7 +167,7 @@ async fn an_address_with_too_many_connections_is_told_so_and_others_are_served()
         open.push(server.connect(b"h2").await);
     }
     let refused = server.client(As::Admin).get(MAPS).await;
-    assert!(refused.refusal().starts_with("429 TooManyRequests: your address has too many connections"));
+    assert!(refused.refusal().starts_with("429 TooManyRequests: too many connections from your IP address"));
     assert_eq!(refused.headers["retry-after"], "5");
     assert_eq!(before.get(MAPS).await.code, 200, "who is connected stays so");
     open.clear();

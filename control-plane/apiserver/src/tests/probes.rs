@@ -24,7 +24,7 @@ async fn health_is_told_by_check_and_as_a_whole() {
     *server.memory.leader.lock().unwrap() = LeaderLocation::Unknown;
     assert_eq!(told("/livez").await, "200 ok");
     assert_eq!(told("/readyz").await, "500 [+]ping ok\n[-]etcd failed: reason withheld\nreadyz check failed\n");
-    assert_eq!(told("/readyz/etcd").await, "500 internal server error: the servers have no leader\n");
+    assert_eq!(told("/readyz/etcd").await, "500 internal server error: the cluster has no leader\n");
     assert_eq!(told("/readyz?exclude=etcd").await, "200 ok");
     let some = told("/readyz?exclude=etcd&exclude=y&exclude=x&verbose").await;
     assert!(some.contains("\n[+]etcd excluded: ok\n") && some.contains("no matches for \"x\",\"y\"\n"), "{some}");

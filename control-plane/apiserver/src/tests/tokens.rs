@@ -106,7 +106,7 @@ async fn a_token_ends_with_what_it_is_bound_to() {
     let mut for_vault = bound(&made["metadata"]["uid"]);
     for_vault["audiences"] = json!(["vault"]);
     let strange = request(&node, for_vault).await.refusal();
-    assert!(strange.ends_with("no volume of the pod shows a token for the audience \"vault\""), "{strange}");
+    assert!(strange.ends_with("the pod has no projected token volume for the audience \"vault\""), "{strange}");
     let unbound = request(&node, json!({})).await.refusal();
     assert!(unbound.ends_with("node requested token not bound to a pod"), "{unbound}");
     let other = request(&admin, bound(&json!("another"))).await;

@@ -87,7 +87,7 @@ pub enum PastOutcome {
 impl PastAccess {
     async fn own(front: &ApiFrontend, user: &User) -> StatusResult<PastAccess> {
         let Some(HistorySource { changes, .. }) = front.config.history.clone() else {
-            return Err(Status::new(501, "NoHistory", "this server keeps no history: its historyRetention is 0"));
+            return Err(Status::new(501, "NoHistory", "history is disabled on this server (historyRetention is 0)"));
         };
         // A node may read what its pods need, and they need nothing that was.
         if user.is_in(copepod_identity::NODES_GROUP) {
@@ -158,7 +158,7 @@ pub async fn answer(
     let answer = blocking(move || {
         let mut question: Question = parse(&bytes)?;
         let selected = Selected::of(&mut question, &access)?;
-        let needed = |field: &str| Status::bad_request(format!("{field}: is needed"));
+        let needed = |field: &str| Status::bad_request(format!("{field}: Required value"));
         let answer = match endpoint {
             TxnEndpoint::Undo => undo(&access, question.transaction.ok_or_else(|| needed("transaction"))?),
             TxnEndpoint::Diff => diff(&access, &selected, &question.at.ok_or_else(|| needed("at"))?),
@@ -274,7 +274,7 @@ fn diff(access: &PastAccess, selected: &Selected, at: &str) -> StatusResult<Valu
 pub fn check_size(n_bytes: usize) -> StatusResult<()> {
     match n_bytes > ANSWER_BYTES_MAX {
         true => Err(Status::too_large(format!(
-            "more than {} MiB have changed since: ask for fewer objects",
+            "more than {} MiB have changed since then; select fewer objects",
             ANSWER_BYTES_MAX >> 20
         ))),
         false => Ok(()),

@@ -115,7 +115,7 @@ impl ClientTxn {
         for (index, request) in all.requests.iter_mut().enumerate() {
             let RequestTarget { resource, version, .. } = &request.target;
             if extensions.remote(&resource.group, version).is_some() {
-                let why = format!("{resource} are kept by an extension server, which takes no part in transactions");
+                let why = format!("{resource} are served by an extension API server, which does not support transactions");
                 return Err(Status::new(422, "NotTransactional", why));
             }
             refusals.extend(authorize(request, authorizer, &catalog).err().map(|refusal| (index, refusal)));
@@ -182,11 +182,11 @@ impl ClientTxn {
         let source = if let Some(TxnPurpose::Apply(source)) = &self.purpose { Some(&**source) } else { None };
         for (field, name) in [("set", self.set.as_deref()), ("purpose.apply", source)] {
             if name.is_some_and(|name| name.len() > NAME_BYTES_MAX || name.contains(char::is_control)) {
-                return refused(field, &format!("may have {NAME_BYTES_MAX} bytes that can be printed"));
+                return refused(field, &format!("must be at most {NAME_BYTES_MAX} bytes of printable characters"));
             }
         }
         match self.prune.is_some() && self.set.as_ref().is_none_or(String::is_empty) {
-            true => refused("set", "is needed to prune"),
+            true => refused("set", "is required for pruning"),
             false => Ok(()),
         }
     }
@@ -222,7 +222,7 @@ fn authorize(request: &mut Request, authorizer: &Authorizer, catalog: &Catalog) 
     authorizer.check(&request.user, &AccessRequest::Object(access))?;
     // A kind that is not there yet is being defined, and has all verbs.
     if catalog.entry(&key.resource, &request.target.version).is_some_and(|entry| !entry.verbs.contains(&access.verb)) {
-        return Err(Status::method_not_allowed(format!("{} do not allow {}", key.resource, access.verb)));
+        return Err(Status::method_not_allowed(format!("{} do not support {}", key.resource, access.verb)));
     }
     if let RequestAction::Patch { patch: Patch::Apply(_) } = request.action {
         let creation = AccessRequest::Object(ExtraPermission::CreateByApply.needs(access));

@@ -61,7 +61,7 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
             let action = RequestAction::Delete { options: DeleteOptions::default() };
             plan.push(Request { user: user.clone(), target, action, options: WriteOptions::default() });
         }
-        plan.because(format!("{left} objects of this kind are left"));
+        plan.because(format!("{left} custom resources of this CRD remain"));
         return plan;
     }
     let kept: Vec<&String> = held.iter().filter(|name| *name != CLEANUP).collect();

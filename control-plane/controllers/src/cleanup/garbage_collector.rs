@@ -118,7 +118,7 @@ fn await_dependents(plan: &mut Plan, view: &View, user: &User, object: &Object) 
     if blocking == 0 {
         plan.push(requests::remove_finalizer(user, object, FOREGROUND));
     } else {
-        plan.because(format!("{blocking} dependents of {} are not gone yet", object.key));
+        plan.because(format!("waiting for {blocking} dependents of {} to be deleted", object.key));
     }
 }
 
@@ -232,7 +232,7 @@ mod tests {
         let mut world = ControllerFixture::read(
             "configmap a leaving finalizer=foregroundDeletion | configmap b owner=configmaps/a | configmap c owner=configmaps/b",
         );
-        assert_snapshot!(world.print(&world.plan(&super::CONTROLLER, "configmaps default/a")), @"because 1 dependents of configmaps default/a are not gone yet");
+        assert_snapshot!(world.print(&world.plan(&super::CONTROLLER, "configmaps default/a")), @"because waiting for 1 dependents of configmaps default/a to be deleted");
         assert_snapshot!(world.print(&world.plan(&super::CONTROLLER, "configmaps default/b")), @"delete configmap b Foreground");
         world.run_until_stable();
         assert_snapshot!(world.summary_of("configmaps"), @"");

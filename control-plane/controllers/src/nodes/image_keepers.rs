@@ -51,10 +51,10 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
     let serves = |keeper: &ImageKeeper| node(keeper).is_some_and(|node| pushed_images::serves(node));
     status.copies = status.nodes.iter().filter(|keeper| has_it(keeper) && serves(keeper)).count();
     if status.copies == 0 {
-        plan.because("no node that keeps it is ready: bring one back, or push it again");
+        plan.because("no node that stores the image is Ready; restore one, or push the image again");
     }
     let awaited = status.nodes.iter().filter(|keeper| !has_it(keeper));
-    plan.reasons.extend(awaited.map(|keeper| format!("waits for the node {} to fetch its copy", keeper.name)));
+    plan.reasons.extend(awaited.map(|keeper| format!("waiting for node {} to fetch its copy", keeper.name)));
     let user = User::system("system:controller:image-keeper-controller");
     plan.requests.extend(requests::set_status_fields(&user, object, &status));
     plan

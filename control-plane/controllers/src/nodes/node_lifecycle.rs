@@ -200,7 +200,7 @@ fn lost(node: &str) -> PodCondition {
         type_: "Ready".into(),
         status: "False".into(),
         reason: Some(NODE_LOST.into()),
-        message: Some(format!("node {node} is silent")),
+        message: Some(format!("node {node} is unreachable")),
         ..PodCondition::default()
     }
 }
@@ -297,7 +297,7 @@ mod tests {
         let mut world = ControllerFixture::read("node n1 silent | node n2 silent | pod a - on=n1");
         let plan = world.plan(&super::CONTROLLER, "nodes n1");
         world.apply(&plan);
-        assert_snapshot!(world.print(&world.plan(&super::CONTROLLER, "nodes n1")), @"because 2 of 2 nodes are silent, so pods of n1 are left alone");
+        assert_snapshot!(world.print(&world.plan(&super::CONTROLLER, "nodes n1")), @"because 2 of 2 nodes are unreachable, so the pods on n1 are not evicted");
     }
 
     #[test]
@@ -347,10 +347,10 @@ mod tests {
             (1..=of).map(node).collect::<Vec<_>>().join(" | ")
         };
         assert_eq!(fate(&format!("{} | {others}", nodes(2, 4))), goes, "some have died");
-        let cut_off = "because 3 of 4 nodes of zone a are silent, so pods of n1 are left alone";
+        let cut_off = "because 3 of 4 nodes in zone a are unreachable, so the pods on n1 are not evicted";
         assert_eq!(fate(&format!("{} | {others}", nodes(3, 4))), cut_off, "we hear one of them, and not the others");
         assert_eq!(fate(&format!("{} | {others}", nodes(4, 4))), goes, "the whole zone is gone, and others are there");
-        let nobody = "because 6 of 6 nodes are silent, so pods of n1 are left alone";
+        let nobody = "because 6 of 6 nodes are unreachable, so the pods on n1 are not evicted";
         assert_eq!(fate(&format!("{} | node n5 zone=b silent | node n6 zone=b silent", nodes(4, 4))), nobody);
     }
 

@@ -109,10 +109,10 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
             let (value, reason) = if allowed > 0 { ("True", "SufficientPods") } else { ("False", "InsufficientPods") };
             set_condition(&mut status, &budget, value, reason, "", now);
             if allowed == 0 {
-                plan.because(format!("{healthy} of {expected} pods are healthy, and {desired} have to be"));
+                plan.because(format!("{healthy} of {expected} pods are healthy, and {desired} are required"));
                 if counted.len() < pods.len() {
                     let n_left_out = pods.len() - counted.len();
-                    plan.because(format!("{n_left_out} pods belong to no set and do not count"));
+                    plan.because(format!("{n_left_out} pods have no controller and are not counted"));
                 }
             }
         }
@@ -176,7 +176,7 @@ fn expected(view: &View, pods: &[&TypedObject<Pod>]) -> Result<i32, String> {
         }
         let size = set.as_ref().and_then(|set| set.value()["spec"]["replicas"].as_i64());
         let (Some(set), Some(size)) = (set, size) else {
-            return Err(format!("{} {} of pod {} has no scale", owner.kind, owner.name, pod.key().name()));
+            return Err(format!("{} {} of pod {} has no scale subresource", owner.kind, owner.name, pod.key().name()));
         };
         sizes.insert(set.meta.uid.clone(), size);
     }
@@ -232,7 +232,7 @@ mod tests {
     fn shares_are_of_what_there_should_be() {
         assert_snapshot!(plan("budget web maxUnavailable=50% | replicaset web 4 | pod a web ready | pod b web ready"), @r"
             status poddisruptionbudget web {conditions:[DisruptionAllowed=False:InsufficientPods],currentHealthy:2,desiredHealthy:2,disruptionsAllowed:0,expectedPods:4,observedGeneration:1}
-            because 2 of 4 pods are healthy, and 2 have to be
+            because 2 of 4 pods are healthy, and 2 are required
         ");
     }
 
@@ -245,7 +245,7 @@ mod tests {
         }
         let told = plan("budget web maxUnavailable=1 | pod lone - app=web ready");
         assert!(told.contains("DisruptionAllowed=False:InsufficientPods"), "{told}");
-        assert!(told.contains("because 1 pods belong to no set and do not count"), "{told}");
+        assert!(told.contains("because 1 pods have no controller and are not counted"), "{told}");
         // A number refers to the pods that exist.
         let told = plan("budget web minAvailable=1 | pod lone - app=web ready | pod other - app=web ready");
         assert!(told.contains("currentHealthy:2,desiredHealthy:1,disruptionsAllowed:1,expectedPods:2"), "{told}");
@@ -256,7 +256,7 @@ mod tests {
         assert_snapshot!(
             plan("budget web maxUnavailable=1 | replicaset web 3 | pod a web ready | pod b web ready leaving | pod c web"), @r"
             status poddisruptionbudget web {conditions:[DisruptionAllowed=False:InsufficientPods],currentHealthy:1,desiredHealthy:2,disruptionsAllowed:0,expectedPods:3,observedGeneration:1}
-            because 1 of 3 pods are healthy, and 2 have to be
+            because 1 of 3 pods are healthy, and 2 are required
         ");
     }
 
@@ -270,7 +270,7 @@ mod tests {
         assert_snapshot!(world.print(&world.plan(&super::CONTROLLER, key)), @r"
             status poddisruptionbudget web {conditions:[DisruptionAllowed=False:InsufficientPods],currentHealthy:1,desiredHealthy:1,disruptedPods:{a:2001-09-09T01:46:40Z},disruptionsAllowed:0,expectedPods:2,observedGeneration:1}
             look again in 120s
-            because 1 of 2 pods are healthy, and 1 have to be
+            because 1 of 2 pods are healthy, and 1 are required
         ");
         world.wait(120);
         assert_snapshot!(world.print(&world.plan(&super::CONTROLLER, key)), @"status poddisruptionbudget web {conditions:[DisruptionAllowed=True:SufficientPods],currentHealthy:2,desiredHealthy:1,disruptionsAllowed:1,expectedPods:2,observedGeneration:1}");

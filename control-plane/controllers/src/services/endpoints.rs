@@ -77,7 +77,7 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
     }
     let slices: Vec<TypedObject<EndpointSlice>> = endpointslice::own_slices(view, &service).collect();
     if slices.is_empty() {
-        plan.because("the slices of the service are not written yet");
+        plan.because("the Service's EndpointSlices have not been created yet");
         return plan;
     }
     let (subsets, is_cut) = subsets(spec, &slices);

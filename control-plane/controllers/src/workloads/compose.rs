@@ -63,7 +63,7 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
     }
     let dependencies = object.meta.annotations.get(DEPENDS_ON).unwrap_or_default().split_terminator(',');
     plan.reasons.extend(dependencies.filter_map(|dependency| unmet(view, object, dependency)));
-    plan.reasons.extend(predecessor(view, object, service).map(|pod| format!("waits for the pod {pod} to end")));
+    plan.reasons.extend(predecessor(view, object, service).map(|pod| format!("waiting for pod {pod} to terminate")));
     if plan.reasons.is_empty() {
         plan.push(requests::patch(&user, object, json!({"spec": {"schedulingGates": others}})));
     }
@@ -95,11 +95,11 @@ fn unmet(view: &View, pod: &Object, dependency: &str) -> Option<String> {
         _ if job_is("Complete") => return None,
         STARTED => (job_is("Failed") || pods.any(|pod| pod.facts().phase == PodPhase::Running), "to start"),
         HEALTHY => (pods.any(|pod| pods::is_ready(pod)), "to be healthy"),
-        COMPLETED if job_is("Failed") => (false, "to complete, but its Job has failed: delete that and apply again"),
+        COMPLETED if job_is("Failed") => (false, "to complete, but its Job has failed; delete the Job and apply again"),
         COMPLETED => (false, "to complete"),
         _ => (false, "with an unknown condition"),
     };
-    (!is_met).then(|| format!("waits for the service {service} {awaited}"))
+    (!is_met).then(|| format!("waiting for service {service} {awaited}"))
 }
 
 /// For the pod of a Job, a pod of the Job before that still runs: both might write the same data.
@@ -140,7 +140,7 @@ mod tests {
         world.edit("pods default/foreign", |pod| pod["status"] = ready.clone());
         assert_eq!(reasons(&world).len(), 2);
         world.edit("pods default/db", |pod| pod["status"]["phase"] = json!("Running"));
-        assert_eq!(reasons(&world), ["waits for the service db to be healthy"]);
+        assert_eq!(reasons(&world), ["waiting for service db to be healthy"]);
         let web = world.key("pods default/web");
         assert!(world.woken(&CONTROLLER, "pods default/db", |pod| pod["status"] = ready).contains(&web));
         world.apply(&world.plan(&CONTROLLER, "pods default/web"));
@@ -156,7 +156,7 @@ mod tests {
         world.create("batch", "jobs", "Job", "default", "old", done);
         assert!(reasons(&world).is_empty());
         world.create("batch", "jobs", "Job", "default", "new", of("shop", "migrate"));
-        assert_eq!(reasons(&world), ["waits for the service migrate to complete"]);
+        assert_eq!(reasons(&world), ["waiting for service migrate to complete"]);
         let n_deleted = |name| reconcile(&world.view, &Key::new(JOBS, "default", name), world.now).requests.len();
         assert_eq!((n_deleted("old"), n_deleted("new")), (1, 0));
     }

@@ -113,7 +113,8 @@ impl Followed<'_> {
         match labels.iter().find(|label| !label.starts_with("configmap/") && !label.starts_with("secret/")) {
             None => Ok(Followed::Listed(labels)),
             Some(wrong) => Err(format!(
-                "the annotation {ROLL_ON_CHANGE} has {wrong:?}; write \"true\", \"false\", or a list like configmap/web,secret/db"
+                "invalid value {wrong:?} in the annotation {ROLL_ON_CHANGE}; use \"true\", \"false\", or a list such \
+                 as configmap/web,secret/db"
             )),
         }
     }
@@ -151,7 +152,7 @@ pub fn wait_for_pins(workload: &Object) -> Option<Plan> {
     };
     is_pending.then(|| {
         let mut plan = Plan::nothing();
-        plan.because("waits for copies of its ConfigMaps and Secrets; its events say if they are refused");
+        plan.because("waiting for copies of its ConfigMaps and Secrets; check its events for errors");
         plan
     })
 }
@@ -313,7 +314,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     });
     // Clients may write the times of managed fields, so one that lies ahead does not count.
     if let Some(at) = settled_at.filter(|at| fits && now < *at && *at <= time::after(now, SETTLE_SECONDS)) {
-        plan.because(format!("{} changed; waits a moment for further changes", changed.join(", ")));
+        plan.because(format!("{} changed; waiting briefly for further changes", changed.join(", ")));
         plan.requeue_at(at);
         return plan;
     }
@@ -331,7 +332,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
             json!({"spec": {"template": {"metadata": {"annotations": annotations}}}}),
         ));
         if !changed.is_empty() {
-            let message = format!("Rolling out, as {} changed", changed.join(", "));
+            let message = format!("Rolling out because {} changed", changed.join(", "));
             let news = ControllerEvent { kind: "Normal", reason: "ConfigurationChanged", message };
             requests::record_event(&mut plan, view, &user(), workload, news, now);
         }
@@ -363,7 +364,7 @@ fn tidy(copy: &Object, last_seen: &BTreeSet<Key>, pinned: &BTreeSet<(String, Str
 fn refused(view: &View, key: &Key, refusal: &Status, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
     if let Some(workload) = view.object(key) {
-        let message = format!("Its configuration cannot be pinned: {}", refusal.message());
+        let message = format!("Failed to pin the configuration: {}", refusal.message());
         let news = ControllerEvent { kind: "Warning", reason: "FailedCreate", message };
         requests::record_repeated_event(&mut plan, view, &user(), workload, news, now);
     }

@@ -66,7 +66,7 @@ fn affects_eligibility(event: &WatchEvent) -> bool {
 }
 
 fn selector(set: &DaemonSet) -> Result<LabelSelector, String> {
-    LabelSelector::from_typed(&set.spec.as_ref().ok_or("it has no spec")?.selector)
+    LabelSelector::from_typed(&set.spec.as_ref().ok_or("spec is missing")?.selector)
 }
 
 type DaemonSetContext<'a> = SetContext<'a, DaemonSet, DaemonSetSpec>;
@@ -98,7 +98,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     let selector = match selector(&set) {
         Ok(selector) => selector,
         Err(error) => {
-            plan.because(format!("spec.selector cannot be read: {error}"));
+            plan.because(format!("invalid spec.selector: {error}"));
             return plan;
         }
     };

@@ -79,7 +79,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
             return plan;
         }
         Err(error) => {
-            plan.because(format!("spec.selector cannot be read: {error}"));
+            plan.because(format!("invalid spec.selector: {error}"));
             return plan;
         }
     };
@@ -118,7 +118,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
 }
 
 fn selector(deployment: &Deployment) -> Result<LabelSelector, String> {
-    let spec = deployment.spec.as_ref().ok_or("it has no spec")?;
+    let spec = deployment.spec.as_ref().ok_or("spec is missing")?;
     LabelSelector::from_typed(&spec.selector)
 }
 

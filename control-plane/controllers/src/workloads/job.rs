@@ -245,7 +245,7 @@ fn work(plan: &mut Plan, work: &JobContext<'_>, claims: &ClaimedObjects, mut sta
                 false => work.record_event(plan, "Warning", &verdict.reason, verdict.message.clone()),
             }
         } else {
-            plan.because(format!("{} pods are on their way out", active + gone + tally.terminating));
+            plan.because(format!("{} pods are terminating", active + gone + tally.terminating));
         }
     }
     report(&mut status, work.spec, &tally, active, gone);
@@ -355,7 +355,7 @@ fn create(plan: &mut Plan, work: &JobContext<'_>, tally: &JobPodCounts<'_>, want
         let due = backoff_end(tally.consecutive_failures, last);
         if due > work.now {
             plan.requeue_at(due);
-            plan.because(format!("{} pods have failed; the next ones wait", tally.consecutive_failures));
+            plan.because(format!("{} pods have failed; backing off before creating more", tally.consecutive_failures));
             return 0;
         }
     }
@@ -406,7 +406,7 @@ fn due(
     };
     let due = free.filter(is_due).take(n).collect();
     if n_waiting > 0 {
-        plan.because(format!("{n_waiting} indexes have failed; their next pods wait"));
+        plan.because(format!("{n_waiting} indexes have failed; backing off before retrying them"));
     }
     due
 }

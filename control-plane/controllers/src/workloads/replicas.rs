@@ -94,7 +94,7 @@ pub fn reconcile<S: ReplicaKind>(view: &View, key: &Key, now: Timestamp) -> Plan
     let selector = match set.selector() {
         Ok(selector) => selector,
         Err(error) => {
-            plan.because(format!("spec.selector cannot be read: {error}"));
+            plan.because(format!("invalid spec.selector: {error}"));
             return plan;
         }
     };

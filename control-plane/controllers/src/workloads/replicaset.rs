@@ -28,7 +28,7 @@ impl ReplicaKind for ReplicaSet {
     const USER: &'static str = "system:controller:replicaset-controller";
 
     fn selector(&self) -> Result<LabelSelector, String> {
-        let spec = self.spec.as_ref().ok_or("it has no spec")?;
+        let spec = self.spec.as_ref().ok_or("spec is missing")?;
         LabelSelector::from_typed(&spec.selector)
     }
 

@@ -65,7 +65,7 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
 }
 
 fn selector(set: &StatefulSet) -> Result<LabelSelector, String> {
-    let spec = set.spec.as_ref().ok_or("it has no spec")?;
+    let spec = set.spec.as_ref().ok_or("spec is missing")?;
     LabelSelector::from_typed(&spec.selector)
 }
 
@@ -92,7 +92,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     let selector = match selector(&set) {
         Ok(selector) => selector,
         Err(error) => {
-            plan.because(format!("spec.selector cannot be read: {error}"));
+            plan.because(format!("invalid spec.selector: {error}"));
             return plan;
         }
     };

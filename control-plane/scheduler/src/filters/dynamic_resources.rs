@@ -45,7 +45,7 @@ fn place(
     DeviceClaim { name, claim }: &DeviceClaim,
 ) -> Result<Option<NodeSelector>, String> {
     let Some(claim) = claim else {
-        return Err(format!("waiting for a ResourceClaim to be made for the pod's resource claim \"{name}\""));
+        return Err(format!("waiting for a ResourceClaim to be created for the pod's resource claim \"{name}\""));
     };
     let object = view.object(&Key::new(RESOURCE_CLAIMS, namespace, claim.as_str()));
     let object = object.ok_or_else(|| format!("resourceclaim \"{claim}\" not found"))?;

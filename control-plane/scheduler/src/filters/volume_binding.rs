@@ -92,14 +92,14 @@ impl VolumeBindingState {
             return Err(format!("persistentvolumeclaim \"{name}\" is being deleted"));
         }
         if shape.own_claims.iter().any(|own| own == name) && !persistent_volumes::is_owned_by_pod(&claim, &shape.uid) {
-            return Err(format!("persistentvolumeclaim \"{name}\" was not made for this pod"));
+            return Err(format!("persistentvolumeclaim \"{name}\" was not created for this pod"));
         }
         if persistent_volumes::is_single_pod(&claim) {
             self.are_exclusive = true;
             if let Some(user) = table.user_of(&shape.namespace, name) {
                 let why =
                     "node has pod using PersistentVolumeClaim with the same name and ReadWriteOncePod access mode";
-                return Err(format!("{why}: {user} has \"{name}\""));
+                return Err(format!("{why}: {user} uses \"{name}\""));
             }
         }
         let spec = claim.spec.clone().unwrap_or_default();
@@ -111,7 +111,7 @@ impl VolumeBindingState {
                     Ok(())
                 }
                 None if !is_pending => Err(format!("persistentvolumeclaim \"{name}\" has lost its volume")),
-                _ => Err(format!("{UNBOUND}: \"{name}\" is not bound to volume \"{named}\", which it names")),
+                _ => Err(format!("{UNBOUND}: \"{name}\" is not bound to its requested volume \"{named}\"")),
             };
         }
         let class = spec.storage_class_name.filter(|class| !class.is_empty());
@@ -126,7 +126,7 @@ impl VolumeBindingState {
         if maker == VolumeProvisioner::Agent
             && matches!(source.as_deref(), Some("PersistentVolumeClaim" | "VolumeSnapshot"))
         {
-            return Err(format!("{UNBOUND}: \"{name}\" waits for a copy of its source"));
+            return Err(format!("{UNBOUND}: \"{name}\" is waiting for its data source to be cloned"));
         }
         if maker != VolumeProvisioner::Agent && !persistent_volumes::waits_for_pod(&class) {
             return Err(UNBOUND.to_owned());
@@ -139,12 +139,12 @@ impl VolumeBindingState {
             (Some(node), VolumeProvisioner::Provisioner) => {
                 self.awaited = Some(node.to_owned());
                 let who = &class.provisioner;
-                return Err(format!("waiting for {who} to make the volume of \"{name}\" on node {node}"));
+                return Err(format!("waiting for {who} to provision the volume of \"{name}\" on node {node}"));
             }
             _ => {
                 // A volume was reserved for the claim when an earlier pod with it was scheduled.
                 if view.list::<PersistentVolume>(None).any(|volume| is_kept(&volume, &claim)) {
-                    return Err(format!("{UNBOUND}: \"{name}\" is about to take the volume that is kept for it"));
+                    return Err(format!("{UNBOUND}: \"{name}\" is about to bind to the volume reserved for it"));
                 }
                 let free = persistent_volumes::available_volumes(view.list::<PersistentVolume>(None), &claim);
                 let topologies = class.allowed_topologies.clone().unwrap_or_default();

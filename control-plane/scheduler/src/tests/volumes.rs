@@ -78,7 +78,7 @@ fn a_pod_waits_for_a_volume_that_its_claim_only_names() {
     let mut world = World::read("node n1 zone=a | pods thief 1 claim=c");
     world.volume("v", "a", "owner");
     world.claim("c", "", "v");
-    let refusal = r#"thief-0: 0/1 nodes are available: 1 pod has unbound immediate PersistentVolumeClaims: "c" is not bound to volume "v", which it names."#;
+    let refusal = r#"thief-0: 0/1 nodes are available: 1 pod has unbound immediate PersistentVolumeClaims: "c" is not bound to its requested volume "v"."#;
     assert_eq!(world.schedule().trim(), refusal);
     world.volume("v", "a", "c");
     assert_snapshot!(world.schedule(), @"n1: thief-0");
@@ -89,7 +89,7 @@ fn a_volume_of_a_pods_own_is_not_what_somebody_left_under_its_name() {
     let mut world = World::read("node n1 zone=a | pods web 1 ephemeral=v");
     world.volume("v", "a", "web-0-v");
     world.claim("web-0-v", "", "v");
-    assert_snapshot!(world.schedule(), @r#"web-0: 0/1 nodes are available: 1 persistentvolumeclaim "web-0-v" was not made for this pod."#);
+    assert_snapshot!(world.schedule(), @r#"web-0: 0/1 nodes are available: 1 persistentvolumeclaim "web-0-v" was not created for this pod."#);
     let key = Key::new(resource::PERSISTENT_VOLUME_CLAIMS, "default", "web-0-v");
     let mut claim = world.view.object(&key).unwrap().value().clone();
     let owner = json!({"apiVersion": "v1", "kind": "Pod", "name": "web-0", "uid": "web-0", "controller": true});
@@ -131,7 +131,7 @@ fn a_pod_waits_on_its_node_for_what_others_make_there() {
     assert_eq!(claim["metadata"]["annotations"]["volume.kubernetes.io/selected-node"], "n2");
     assert_snapshot!(world.schedule(), @"db-0 is to get room on n2");
     let pod = world.object(resource::PODS, "default", "db-0");
-    let why = r#"waiting for example.org/disks to make the volume of "c" on node n2"#;
+    let why = r#"waiting for example.org/disks to provision the volume of "c" on node n2"#;
     assert_eq!(pod["status"]["conditions"][0]["message"], why);
     assert_eq!(pod["status"]["conditions"][0]["reason"], "WaitingForVolumes");
 

@@ -128,12 +128,12 @@ fn sign_request(authority: &CertificateAuthority, request: &Value, now: Timestam
     let requested_usages: Vec<&str> =
         spec["usages"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
     let pem = BASE64_STANDARD.decode(spec["request"].as_str().unwrap_or_default()).unwrap_or_default();
-    let pem = String::from_utf8(pem).map_err(|_| "the request is not PEM".to_owned())?;
+    let pem = String::from_utf8(pem).map_err(|_| "the request is not valid PEM".to_owned())?;
     let wanted = VerifiedSigningRequest::read(&pem).map_err(|error| error.to_string())?;
     let usages = match signer {
         "kube-apiserver-client" => {
             if let Some(group) = wanted.organizations().into_iter().find(|group| FORBIDDEN_GROUPS.contains(group)) {
-                return Err(format!("the group {group:?} is not given away on request"));
+                return Err(format!("the group {group:?} cannot be requested in a CSR"));
             }
             check_usages(&requested_usages, CLIENT_AUTH)?
         }
@@ -147,7 +147,7 @@ fn sign_request(authority: &CertificateAuthority, request: &Value, now: Timestam
         "kubelet-serving" => {
             check_node_subject(&wanted)?;
             if wanted.names().is_empty() {
-                return Err("at least one DNS name or IP address is needed".to_owned());
+                return Err("at least one DNS name or IP address is required".to_owned());
             }
             let is_of_host =
                 |name: &AlternativeName| matches!(name, AlternativeName::Dns(_) | AlternativeName::Address(_));
@@ -170,7 +170,7 @@ fn check_usages(requested: &[&str], needed: &str) -> Result<CertificateUsages, S
     }
     let belongs = |usage: &str| [needed, "digital signature", KEY_ENCIPHERMENT].contains(&usage);
     match requested.iter().find(|usage| !belongs(usage)) {
-        Some(other) => Err(format!("the usage {other:?} is not one that this signer signs")),
+        Some(other) => Err(format!("this signer does not allow the usage {other:?}")),
         None => Ok(CertificateUsages {
             server: needed == SERVER_AUTH,
             client: needed == CLIENT_AUTH,
@@ -181,7 +181,7 @@ fn check_usages(requested: &[&str], needed: &str) -> Result<CertificateUsages, S
 
 fn check_node_subject(wanted: &VerifiedSigningRequest) -> Result<(), String> {
     if wanted.organizations() != [NODES_GROUP] {
-        return Err(format!("the organization must be {NODES_GROUP:?} and no other"));
+        return Err(format!("the organization must be exactly {NODES_GROUP:?}"));
     }
     match wanted.common_name().starts_with(NODE_USER) {
         true => Ok(()),
@@ -219,9 +219,9 @@ mod tests {
         let cases = [
             ("kubernetes.io/kube-apiserver-client", "team", &[][..], client, "signed"),
             ("kubernetes.io/kube-apiserver-client", "dev+ops", &[], client, "signed"),
-            ("kubernetes.io/kube-apiserver-client", "dev+system:masters", &[], client, "not given away"),
-            ("kubernetes.io/kube-apiserver-client", "system:masters", &[], client, "not given away"),
-            ("kubernetes.io/kube-apiserver-client", "system:servers", &[], client, "not given away"),
+            ("kubernetes.io/kube-apiserver-client", "dev+system:masters", &[], client, "cannot be requested"),
+            ("kubernetes.io/kube-apiserver-client", "system:masters", &[], client, "cannot be requested"),
+            ("kubernetes.io/kube-apiserver-client", "system:servers", &[], client, "cannot be requested"),
             ("kubernetes.io/kube-apiserver-client", "team", &[], server, "\"client auth\" is missing"),
             ("kubernetes.io/kube-apiserver-client-kubelet", "system:nodes", &[], client, "signed"),
             ("kubernetes.io/kube-apiserver-client-kubelet", "team", &[], client, "organization must be"),

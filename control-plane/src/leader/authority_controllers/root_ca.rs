@@ -42,8 +42,7 @@ fn reconcile(authority: &CertificateAuthority, view: &View, key: &Key, _: Timest
                 "apiVersion": "v1", "kind": "ConfigMap",
                 "metadata": {
                     "name": NAME, "namespace": key.name(),
-                    "annotations": {"kubernetes.io/description": "The certificate of the authority that vouches for \
-                        this cluster's API server."},
+                    "annotations": {"kubernetes.io/description": "The CA certificate for verifying this cluster's API server."},
                 },
                 "data": data,
             }),

@@ -75,7 +75,7 @@ fn reconcile(authority: &CertificateAuthority, view: &View, key: &Key, _: Timest
     };
     let mut data = json!({});
     let Some(keys) = keys(view) else {
-        plan.because("the cluster has no keys for tokens yet");
+        plan.because("the cluster has no token signing keys yet");
         return plan;
     };
     // A token whose key is gone counts as missing.
@@ -88,7 +88,7 @@ fn reconcile(authority: &CertificateAuthority, view: &View, key: &Key, _: Timest
         match keys.sign(&claims) {
             Ok(token) => data["token"] = json!(BASE64_STANDARD.encode(token)),
             Err(error) => {
-                tracing::warn!(%error, %account, "no token can be made");
+                tracing::warn!(%error, %account, "failed to issue a ServiceAccount token");
                 return plan;
             }
         }

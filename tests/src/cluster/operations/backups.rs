@@ -125,8 +125,8 @@ fn is_for_administrators(cluster: &LabCluster, repository: &str) {
         &["restore", repository, "--volumes", "all", "--overwrite", "--in-use"],
     ] {
         let refusal = cluster.fails(&[words, &account].concat());
-        assert!(refusal.contains("only a certificate of the group"), "{refusal}");
+        assert!(refusal.contains("requires a client certificate in the group"), "{refusal}");
     }
     let direct = cluster.try_kubectl(&[&["get", "--raw", "/copepod/v1/volume"][..], &account].concat());
-    assert!(text(&direct).contains("only a certificate of the group"), "{}", text(&direct));
+    assert!(text(&direct).contains("requires a client certificate in the group"), "{}", text(&direct));
 }

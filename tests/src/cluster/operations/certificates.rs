@@ -71,7 +71,7 @@ fn the_right_to_write_secrets_makes_no_server() {
         "--token",
         token.trim(),
     ]);
-    assert!(refusal.contains("no server has sealed this token"), "{refusal}");
+    assert!(refusal.contains("not sealed by a server"), "{refusal}");
     assert!(!Path::new(&directory).join("keys/authority.key").exists());
 
     // Older command lines create the Secret without a seal, and get an error at once.

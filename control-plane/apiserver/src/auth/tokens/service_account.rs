@@ -84,15 +84,15 @@ pub fn validate(
     let (namespace, name, uid) = match issuer {
         known if known == ours => (claim("/namespace"), claim("/serviceaccount/name"), claim("/serviceaccount/uid")),
         LEGACY_ISSUER => (legacy("namespace"), legacy("service-account.name"), legacy("service-account.uid")),
-        _ => return Err(bad("the token is of another issuer")),
+        _ => return Err(bad("the token has a different issuer")),
     };
     let user_name = service_account_user(namespace, name);
     if claims["sub"].as_str() != Some(&user_name) || !user_name.starts_with(SERVICE_ACCOUNT_PREFIX) {
-        return Err(bad("the token's subject is not its service account"));
+        return Err(bad("the token's subject does not match its ServiceAccount"));
     }
     let meant_for = meant_for(claims, &ours, audiences);
     if meant_for.is_empty() {
-        return Err(bad("the token is not meant for any of the audiences"));
+        return Err(bad("the token is not valid for any of the audiences"));
     }
     let seconds = now.as_second();
     if issuer == ours && claims["exp"].as_i64().is_none_or(|end| end <= seconds) {
@@ -127,7 +127,7 @@ fn exists(view: &View, key: Key, uid: &str) -> bool {
 }
 
 fn bound_object_gone(what: &str) -> BearerTokenError {
-    BearerTokenError::Unknown(format!("the {what} that the token is bound to is gone"))
+    BearerTokenError::Unknown(format!("the {what} that the token is bound to no longer exists"))
 }
 
 /// Checks that the pod, secret or node exists that a token is bound to. Returns what they add to the user's `extra`.

@@ -35,7 +35,7 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: &User, info: &R
         let pod = bound_pod(&view, node, info, sent).map_err(|why| refused(why.to_owned()))?;
         let may = |access: &AccessRequest<'_>| front.access.at(&view).decide(user, access).is_allowed;
         if let Some(audience) = unexpected_audience(&view, pod, info, sent, may)? {
-            return Err(refused(format!("no volume of the pod shows a token for the audience {audience:?}")));
+            return Err(refused(format!("the pod has no projected token volume for the audience {audience:?}")));
         }
     }
     let token = token(front, &view, info, sent)?;
@@ -60,7 +60,7 @@ fn bound_pod<'v>(view: &'v View, node: &str, info: &RequestInfo, sent: &Value) -
         Some(pod) if is_mirror_pod(&pod.meta) => Err("node requested token bound to a mirror pod"),
         Some(pod) if pod.node.as_deref() == Some(node) => Ok(pod),
         Some(_) => Err("node requested token bound to a pod scheduled on a different node"),
-        None => Err("node requested token bound to a pod that is not there"),
+        None => Err("node requested token bound to a pod that does not exist"),
     }
 }
 

@@ -48,7 +48,7 @@ impl DiscoveryCache {
         }
         let answered = match remote.is_available {
             true => availability::get(view, &*front.tunnels, remote, path, "application/json").await,
-            false => Err("it is not available".to_owned()),
+            false => Err("the APIService is not available".to_owned()),
         };
         let read = |bytes: Bytes| serde_json::from_slice::<Value>(&bytes).map_err(|error| error.to_string());
         match answered.and_then(read) {

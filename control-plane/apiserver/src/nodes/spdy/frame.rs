@@ -52,10 +52,10 @@ impl SpdyFrameHeader {
             });
         }
         if u16::from_be_bytes([a & 0x7f, b]) != VERSION {
-            return Err(SpdyError("a frame of another version of SPDY"));
+            return Err(SpdyError("unsupported SPDY version"));
         }
         if length > CONTROL_BYTES_MAX {
-            return Err(SpdyError("a control frame that is too long"));
+            return Err(SpdyError("control frame too long"));
         }
         Ok(SpdyFrameHeader::Control { kind: u16::from_be_bytes([c, d]), flags, length })
     }
@@ -89,7 +89,7 @@ pub enum SpdyControlFrame<'a> {
 
 impl<'a> SpdyControlFrame<'a> {
     pub fn parse(kind: u16, flags: u8, payload: &'a [u8]) -> Result<SpdyControlFrame<'a>, SpdyError> {
-        const SHORT: SpdyError = SpdyError("a control frame that ends too early");
+        const SHORT: SpdyError = SpdyError("truncated control frame");
         let number = |place: usize| -> Result<u32, SpdyError> {
             let bytes = payload.get(place..place + 4).and_then(|bytes| bytes.first_chunk::<4>()).ok_or(SHORT)?;
             Ok(u32::from_be_bytes(*bytes))
@@ -97,7 +97,7 @@ impl<'a> SpdyControlFrame<'a> {
         let stream = || number(0).map(|stream| stream & 0x7fff_ffff);
         let is_last = flags & FIN != 0;
         Ok(match kind {
-            SYN_STREAM if flags & UNIDIRECTIONAL != 0 => return Err(SpdyError("a stream of one direction")),
+            SYN_STREAM if flags & UNIDIRECTIONAL != 0 => return Err(SpdyError("unidirectional streams are not supported")),
             SYN_STREAM => {
                 SpdyControlFrame::SynStream { stream: stream()?, is_last, headers: payload.get(10..).ok_or(SHORT)? }
             }

@@ -108,7 +108,7 @@ pub struct SpdyHeaderCompressor(Compress);
 impl SpdyHeaderCompressor {
     pub fn new() -> Result<SpdyHeaderCompressor, SpdyError> {
         let mut packer = Compress::new(Compression::fast(), true);
-        packer.set_dictionary(&dictionary()).map_err(|_| SpdyError("the dictionary is not taken"))?;
+        packer.set_dictionary(&dictionary()).map_err(|_| SpdyError("failed to set the compression dictionary"))?;
         Ok(SpdyHeaderCompressor(packer))
     }
 
@@ -124,7 +124,7 @@ impl SpdyHeaderCompressor {
             packed.reserve(STEP_BYTES);
             let before = self.0.total_in();
             let done = self.0.compress_vec(rest, &mut packed, FlushCompress::Sync);
-            done.map_err(|_| SpdyError("headers cannot be packed"))?;
+            done.map_err(|_| SpdyError("failed to compress headers"))?;
             rest = &rest[(self.0.total_in() - before) as usize..];
             if rest.is_empty() && packed.len() < packed.capacity() {
                 return Ok(packed);
@@ -142,7 +142,7 @@ impl SpdyHeaderDecompressor {
     }
 
     pub fn unpack(&mut self, packed: &[u8]) -> Result<SpdyHeaders, SpdyError> {
-        let broken = |_| SpdyError("a header block that cannot be unpacked");
+        let broken = |_| SpdyError("failed to decompress a header block");
         let (mut plain, mut rest) = (Vec::with_capacity(STEP_BYTES), packed);
         loop {
             plain.reserve(STEP_BYTES);
@@ -157,7 +157,7 @@ impl SpdyHeaderDecompressor {
             let n_read = (self.0.total_in() - read) as usize;
             rest = &rest[n_read..];
             if plain.len() > BLOCK_BYTES_MAX {
-                return Err(SpdyError("a header block that is too long"));
+                return Err(SpdyError("header block too long"));
             }
             let is_stuck = n_read == 0 && plain.len() == written && status != Status::Ok;
             if is_stuck || (rest.is_empty() && plain.len() < plain.capacity()) {
@@ -168,7 +168,7 @@ impl SpdyHeaderDecompressor {
 }
 
 fn parse(mut plain: &[u8]) -> Result<SpdyHeaders, SpdyError> {
-    const SHORT: SpdyError = SpdyError("a header block that ends too early");
+    const SHORT: SpdyError = SpdyError("truncated header block");
     let number = |bytes: &mut &[u8]| -> Result<usize, SpdyError> {
         let (first, rest) = bytes.split_first_chunk::<4>().ok_or(SHORT)?;
         *bytes = rest;
@@ -181,7 +181,7 @@ fn parse(mut plain: &[u8]) -> Result<SpdyHeaders, SpdyError> {
             let length = number(&mut plain)?;
             let (first, rest) = plain.split_at_checked(length).ok_or(SHORT)?;
             plain = rest;
-            String::from_utf8(first.to_vec()).map_err(|_| SpdyError("a header that is no text"))
+            String::from_utf8(first.to_vec()).map_err(|_| SpdyError("header is not valid UTF-8"))
         };
         let (name, value) = (text()?, text()?);
         headers.insert(name.to_ascii_lowercase(), value);
@@ -239,7 +239,7 @@ mod tests {
             ("unpacks to megabytes", bomb),
             ("more pairs than there are", pack(&[0xff, 0xff, 0xff, 0xff])),
             ("a name longer than the block", pack(&[0, 0, 0, 1, 0x7f, 0xff, 0xff, 0xff, b'a'])),
-            ("no text", pack(&[0, 0, 0, 1, 0, 0, 0, 1, 0xff, 0, 0, 0, 0])),
+            ("not valid UTF-8", pack(&[0, 0, 0, 1, 0, 0, 0, 1, 0xff, 0, 0, 0, 0])),
         ] {
             assert!(SpdyHeaderDecompressor::new().unpack(&block).is_err(), "{what}");
         }

@@ -258,7 +258,7 @@ impl Reader {
     async fn open(&mut self, id: u32, is_last: bool, headers: SpdyHeaders) -> io::Result<()> {
         // The ids of a client's streams are odd and increase.
         if id.is_multiple_of(2) || id <= self.last.load(Ordering::Relaxed) {
-            return Err(io::Error::other(SpdyError("a stream with a number that it cannot have")));
+            return Err(io::Error::other(SpdyError("invalid stream ID")));
         }
         self.last.store(id, Ordering::Relaxed);
         self.streams.retain(|_, inbox| !inbox.is_closed());

@@ -78,7 +78,7 @@ pub fn of_websocket(socket: WebSocket) -> impl AnyConnection + 'static {
     let bytes = from_client.filter_map(|message| {
         now(match message {
             Ok(Message::Binary(bytes)) => Some(Ok(bytes)),
-            Ok(Message::Text(_)) => Some(Err(io::Error::other("a text among binary messages"))),
+            Ok(Message::Text(_)) => Some(Err(io::Error::other("unexpected text message in a binary stream"))),
             Ok(_) => None,
             Err(error) => Some(Err(io::Error::other(error))),
         })

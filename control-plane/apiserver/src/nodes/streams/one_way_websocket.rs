@@ -26,7 +26,7 @@ pub async fn send_over_websocket(
     place: StreamPermit,
 ) -> StatusResult<Response> {
     let UpgradeRequest::WebSocket(upgrade, headers) = UpgradeRequest::of(request).await? else {
-        return Err(Status::bad_request("this can be read over plain HTTP or WebSocket, not over SPDY/3.1"));
+        return Err(Status::bad_request("this endpoint supports plain HTTP and WebSocket, but not SPDY/3.1"));
     };
     let upgrade = websocket::negotiate_protocol(*upgrade, &headers, PROTOCOLS)?;
     let is_text = upgrade.selected_protocol().is_some_and(|protocol| protocol == PROTOCOLS[1]);

@@ -88,7 +88,7 @@ pub fn ports(query: &Query) -> StatusResult<Vec<u16>> {
     let ports: Vec<u16> = ports.collect::<StatusResult<_>>()?;
     match ports.len() {
         0..=PORTS_MAX => Ok(ports),
-        _ => Err(Status::bad_request(format!("ports: at most {PORTS_MAX} ports may be named"))),
+        _ => Err(Status::bad_request(format!("ports: at most {PORTS_MAX} ports may be specified"))),
     }
 }
 

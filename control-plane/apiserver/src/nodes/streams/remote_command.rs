@@ -69,7 +69,7 @@ pub async fn over_websocket(socket: WebSocket, link: TunnelChannels, streams: Co
                 return None;
             }
         }
-        Some(status_frame(&Status::internal("the node ended the stream without saying why")).data)
+        Some(status_frame(&Status::internal("the node closed the stream without a status")).data)
     };
     let down = down(&mut from_client, &mut to_node, dialect, streams);
     let last = tokio::select! {
@@ -155,7 +155,7 @@ pub async fn over_spdy(mut session: SpdySession, link: TunnelChannels, streams: 
                 let _ = stream.write_all(&frame.data).await;
             }
         }
-        status_frame(&Status::internal("the node ended the stream without saying why")).data
+        status_frame(&Status::internal("the node closed the stream without a status")).data
     };
     let to_node = tokio::sync::Mutex::new(to_node);
     let down = async {

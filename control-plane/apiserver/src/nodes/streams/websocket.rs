@@ -89,16 +89,16 @@ impl ChannelProtocol {
             Message::Ping(_) | Message::Pong(_) => return Ok(None),
             Message::Close(_) => return Ok(Some(ChannelMessage::Everything)),
         };
-        let Some(first) = bytes.first().copied() else { return Err("a message without a channel") };
+        let Some(first) = bytes.first().copied() else { return Err("message has no channel") };
         let data = bytes.slice(1..);
         if self.is_base64 {
             let channel =
-                first.checked_sub(b'0').filter(|channel| *channel < 10).ok_or("a channel that is no digit")?;
-            let data = BASE64.decode(&data).map_err(|_| "a message that is not base64")?;
+                first.checked_sub(b'0').filter(|channel| *channel < 10).ok_or("channel is not a digit")?;
+            let data = BASE64.decode(&data).map_err(|_| "message is not valid base64")?;
             return Ok(Some(ChannelMessage::Piece(ChannelFrame { channel, data: data.into() })));
         }
         if self.version >= 5 && first == CLOSE {
-            let [channel] = data[..] else { return Err("an end of no channel") };
+            let [channel] = data[..] else { return Err("close message must name one channel") };
             return Ok(Some(ChannelMessage::End(channel)));
         }
         Ok(Some(ChannelMessage::Piece(ChannelFrame { channel: first, data })))

@@ -85,7 +85,7 @@ impl Outage {
         let spared = |silent: usize, nodes: usize, place: String| {
             let name = node.key.name();
             OutageDecision::Spare(format!(
-                "{silent} of {nodes} nodes{place} are silent, so pods of {name} are left alone"
+                "{silent} of {nodes} nodes{place} are unreachable, so the pods on {name} are not evicted"
             ))
         };
         if self.is_total() {
@@ -97,7 +97,7 @@ impl Outage {
             return OutageDecision::Evict;
         }
         if zone.nodes <= LARGE_ZONE_THRESHOLD {
-            let place = if key.1.is_empty() { String::new() } else { format!(" of zone {}", key.1) };
+            let place = if key.1.is_empty() { String::new() } else { format!(" in zone {}", key.1) };
             return spared(zone.silent.len(), zone.nodes, place);
         }
         let before = zone.silent.partition_point(|name| &**name < node.key.name());

@@ -48,7 +48,7 @@ pub fn write(plan: &mut Plan, user: &User, rollout: &DeploymentRollout<'_>, now:
 
     if status.updated_replicas.unwrap_or(0) < rollout.sizes.replicas || !enough {
         plan.because(format!(
-            "{} of {} pods are of the newest template, {} available",
+            "{} of {} pods are updated, {} available",
             status.updated_replicas.unwrap_or(0),
             rollout.sizes.replicas,
             status.available_replicas.unwrap_or(0)

@@ -20,7 +20,7 @@ fn the_first_set_gets_all_replicas() {
         patch deployment web {metadata:{annotations:{deployment.kubernetes.io/revision:1}}}
         look again in 600s
         because Scaled up replica set web-qlmbsgw527 from 0 to 3
-        because 0 of 3 pods are of the newest template, 0 available
+        because 0 of 3 pods are updated, 0 available
     "#);
 }
 

@@ -61,11 +61,11 @@ fn refused_pods_are_told_and_as_many_as_fit_run() {
     assert_snapshot!(refuse(&mut world), @r#"
         event FailedCreate: Error creating: pods "j-" is forbidden: exceeded quota: q
         status job j {conditions:[ReplicaFailure=True:FailedCreate],ready:0,startTime:2001-09-09T01:46:40Z,terminating:0,uncountedTerminatedPods:{}}
-        because pods are refused: pods "j-" is forbidden: exceeded quota: q
+        because failed to create pods: pods "j-" is forbidden: exceeded quota: q
     "#);
     // One at a time, as many as fit: this pod does, and the next does not.
     assert_eq!(look(&mut world).matches("create pod").count(), 1);
-    assert_snapshot!(refuse(&mut world), @r#"because pods are refused: pods "j-" is forbidden: exceeded quota: q"#);
+    assert_snapshot!(refuse(&mut world), @r#"because failed to create pods: pods "j-" is forbidden: exceeded quota: q"#);
     for _ in 0..2 {
         look(&mut world);
     }
@@ -110,7 +110,7 @@ fn failures_are_tried_again_after_a_pause_until_there_are_too_many() {
         patch pod j-bmwlc {metadata:{finalizers:[]}}
         status job j {conditions:null,failed:1,ready:0,startTime:2001-09-09T01:46:40Z,terminating:0,uncountedTerminatedPods:{}}
         look again in 10s
-        because 1 pods have failed; the next ones wait
+        because 1 pods have failed; backing off before creating more
     ");
     world.wait(10);
     assert_snapshot!(look(&mut world), @"
@@ -220,7 +220,7 @@ fn enough_indexes_by_a_success_policy_end_the_job() {
         delete pod j-2-bmwlc
         event SuccessfulDelete: Deleted pods: j-1-bmwlc, j-2-bmwlc
         status job j {completedIndexes:0,conditions:[SuccessCriteriaMet=True:SuccessPolicy],ready:0,startTime:2001-09-09T01:46:40Z,succeeded:1,terminating:2,uncountedTerminatedPods:{}}
-        because 2 pods are on their way out
+        because 2 pods are terminating
     ");
     world.run_until_stable();
     assert_snapshot!(status(&world), @r#"

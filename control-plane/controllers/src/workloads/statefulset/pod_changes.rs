@@ -82,10 +82,10 @@ fn fill<'a>(
             // Never restarted, and never two at a time: the next pod is created when this one is gone.
             ReplicaState::Ended if !pod.meta.is_terminating() => {
                 draft.delete.push(pod);
-                "has ended"
+                "has terminated"
             }
-            ReplicaState::Ended | ReplicaState::Terminating => "is still leaving",
-            ReplicaState::Ready => "is not ready for long enough",
+            ReplicaState::Ended | ReplicaState::Terminating => "is still terminating",
+            ReplicaState::Ready => "has not been ready for minReadySeconds yet",
             ReplicaState::Starting => "is not ready",
         };
         if is_ordered {
@@ -102,7 +102,7 @@ fn obstacle(work: &StatefulSetContext<'_>, ordinal: i64) -> Option<String> {
     let key = Key::new(PODS, work.set.key().name.namespace.clone(), name.as_str());
     let is_taken = work.view.object(&key).is_some();
     is_taken
-        .then(|| format!("there is a pod {name} that is not of the set"))
+        .then(|| format!("pod {name} already exists and does not belong to this StatefulSet"))
         .or_else(|| volume_claims::obstacle(work, ordinal))
 }
 
@@ -119,7 +119,7 @@ fn shrink<'a>(draft: &mut StatefulPodChanges<'a>, work: &StatefulSetContext<'_>,
             draft.delete.push(pod);
         } else if is_ordered {
             let what =
-                if pod.meta.is_terminating() { "is still leaving" } else { "is not ready, and neither is another" };
+                if pod.meta.is_terminating() { "is still terminating" } else { "is not ready, and another pod is also unavailable" };
             draft.wait(format!("pod {} {what}", pod.key.name()));
         }
         if is_ordered {

@@ -196,7 +196,7 @@ fn a_pod_has_to_stay_ready_before_the_next_one_comes() {
     ");
     assert_snapshot!(world.print(&world.plan(&super::CONTROLLER, KEY)), @r"
         look again in 10s
-        because pod web-0 is not ready for long enough
+        because pod web-0 has not been ready for minReadySeconds yet
     ");
     world.wait(10);
     assert_snapshot!(story(&mut world), @r"
@@ -285,7 +285,7 @@ fn orphans_are_adopted_and_strangers_let_go() {
 fn a_taken_name_is_waited_for() {
     let mut world = ControllerFixture::read("node n1 | statefulset web 2 parallel | pod web-0 - ready on=n1 app=other");
     story(&mut world);
-    assert_snapshot!(world.print(&world.plan(&super::CONTROLLER, KEY)), @"because there is a pod web-0 that is not of the set");
+    assert_snapshot!(world.print(&world.plan(&super::CONTROLLER, KEY)), @"because pod web-0 already exists and does not belong to this StatefulSet");
     let gone = world.view.object(&world.key("pods default/web-0")).cloned().unwrap();
     let event = copepod_store::WatchEvent {
         revision: gone.revision,
@@ -310,7 +310,7 @@ fn refused_pods_are_told_and_tried_one_by_one() {
     assert_snapshot!(world.print(&world.plan(&super::CONTROLLER, KEY)), @r#"
         create pod web-0
         event SuccessfulCreate: create Pod web-0 in StatefulSet web successful
-        because pods are refused: pods "web-0" is forbidden: exceeded quota: all
+        because failed to create pods: pods "web-0" is forbidden: exceeded quota: all
     "#);
 }
 

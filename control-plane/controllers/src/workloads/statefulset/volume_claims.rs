@@ -55,7 +55,7 @@ pub fn obstacle(work: &StatefulSetContext<'_>, ordinal: i64) -> Option<String> {
         let claim = work.view.object(&key(work.set, template, ordinal))?;
         let was_pods = claim.meta.owner_references().iter().any(|owner| owner.kind == "Pod" && owner.name == pod);
         let is_going = claim.meta.is_terminating() || was_pods;
-        is_going.then(|| format!("claim {} of the former {pod} has to go first", claim.key.name()))
+        is_going.then(|| format!("waiting for PVC {} of the previous {pod} to be deleted", claim.key.name()))
     })
 }
 

@@ -103,7 +103,7 @@ fn claims_go_with_surplus_pods_where_the_set_says_so() {
     resize(&mut world, 2);
     assert_snapshot!(world.print(&world.plan(&CONTROLLER, KEY)), @r"
         status statefulset web {availableReplicas:1,collisionCount:0,conditions:null,currentReplicas:1,currentRevision:web-czwgzz2kdr,observedGeneration:4,readyReplicas:1,replicas:1,updateRevision:web-czwgzz2kdr,updatedReplicas:1}
-        because claim data-web-1 of the former web-1 has to go first
+        because waiting for PVC data-web-1 of the previous web-1 to be deleted
     ");
     world.run_until_stable();
     assert_snapshot!(claims(&world), @r"
