@@ -43,9 +43,7 @@ fn refusal(caller: Option<RpcCaller>, user: Option<&User>) -> Option<String> {
         Some(RpcCaller::Server) => (is_in(SERVERS_GROUP), "only servers of this cluster may call this".to_owned()),
         Some(RpcCaller::Administrator) => (
             is_in(MASTERS_GROUP),
-            format!(
-                "this requires a client certificate in the group {MASTERS_GROUP}; use a server's admin.kubeconfig"
-            ),
+            format!("this requires a client certificate in the group {MASTERS_GROUP}; use a server's admin.kubeconfig"),
         ),
         None => (false, "this call is not permitted".to_owned()),
     };

@@ -71,7 +71,8 @@ async fn read_message(request: Request, max: Duration) -> Result<Request, Status
     let message = message
         .map_err(|_| Status::deadline_exceeded(format!("the message did not arrive within {} s", max.as_secs())))?
         .map_err(|error| {
-            let why = format!("failed to read the message: {error}; this call accepts at most {MESSAGE_BYTES_MAX} bytes");
+            let why =
+                format!("failed to read the message: {error}; this call accepts at most {MESSAGE_BYTES_MAX} bytes");
             Status::resource_exhausted(why)
         })?;
     Ok(Request::from_parts(parts, Body::from(message)))

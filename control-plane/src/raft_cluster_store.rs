@@ -107,7 +107,8 @@ impl RaftClusterStore {
             });
             (requests, answers) = worked.await.map_err(|error| failed(Status::internal(error.to_string())))?;
         }
-        let why = "the object was modified during every attempt to validate this large write; try again, or split the write";
+        let why =
+            "the object was modified during every attempt to validate this large write; try again, or split the write";
         Err(failed(Status::new(409, "Conflict", why)))
     }
 
@@ -299,7 +300,9 @@ impl Decider {
                     "the write was committed at revision {revision}, but its response was lost; read the object again"
                 ))),
                 Ok(Err(error)) => Err(Status::unavailable(error.to_string())),
-                Err(_) => Err(Status::unavailable("this server is shutting down; the write may or may not have been applied")),
+                Err(_) => {
+                    Err(Status::unavailable("this server is shutting down; the write may or may not have been applied"))
+                }
             };
             if outcome.is_err() {
                 in_flight.lost.store(true, Ordering::Release);

@@ -88,7 +88,10 @@ pub async fn run_and_notify(
     let network = keys.network()?;
     check_network(&network, &config.network)?;
     let (certificate, key) = keys.authority()?.ok_or_else(|| {
-        ServerError::keys(config.data_dir.join("keys/authority.crt"), "is missing, although this server has stored state")
+        ServerError::keys(
+            config.data_dir.join("keys/authority.crt"),
+            "is missing, although this server has stored state",
+        )
     })?;
     let authority = Arc::new(CertificateAuthority::from_pem(&certificate, &key).map_err(identity_error)?);
     // Issued at each start and in memory only: a server holds the authority's key anyway, so its own certificate needs

@@ -120,9 +120,9 @@ pub enum AgentError {
     Io { what: String, source: std::io::Error },
     #[error("{0}")]
     Join(String),
-    #[error("the settings of this node cannot be kept: {0}")]
+    #[error("invalid node configuration: {0}")]
     Settings(String),
-    #[error("the {room} cannot be used: {reason}")]
+    #[error("cannot use the {room}: {reason}")]
     Room { room: &'static str, reason: String },
 }
 

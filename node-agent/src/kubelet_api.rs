@@ -136,7 +136,7 @@ async fn answer(agent: &Arc<NodeAgent>, mut request: Request<Incoming>) -> Respo
             .unwrap_or_else(|refusal| refused(&refusal));
     }
     if ![Method::GET, Method::HEAD].contains(&kubelet_request.method) || request.headers().contains_key(UPGRADE) {
-        return refused(&Status::new(405, "MethodNotAllowed", "this path can be read with GET, and nothing else"));
+        return refused(&Status::new(405, "MethodNotAllowed", "this path supports only GET"));
     }
     let answered = match path[..] {
         ["healthz"] | ["healthz", "ping" | "log" | "syncloop"] => Ok(text("ok")),

@@ -117,7 +117,8 @@ async fn address(membership: &NodeIdentity) -> IpAddr {
         }
         if n_tries.is_multiple_of(SAID_EVERY) {
             tracing::warn!(
-                "waiting for an address of this machine: there is no route to any server; --address names one"
+                "failed to detect this machine's IP address because there is no route to a server; retrying (set \
+                 --address to skip detection)"
             );
         }
         n_tries += 1;
@@ -150,7 +151,7 @@ pub(crate) async fn run_agent(
     // Before the first session, which stops all pods that are not assigned.
     let mut static_pods = StaticPods::new(config.static_pods.clone());
     static_pods.run(&agent);
-    connection_state.send_replace(AgentConnectionState::Disconnected("none was asked yet".to_owned()));
+    connection_state.send_replace(AgentConnectionState::Disconnected("no connection attempted yet".to_owned()));
     let session = ControlPlaneSession { agent: agent.clone(), dial, node, connection_state };
     // Unlike `select!`, this polls only the loop that was woken. The first that ends, ends all.
     let mut loops = FuturesUnordered::from_iter([
@@ -197,7 +198,7 @@ fn open_machine(
     let journal = opened.map_err(AgentError::io("the journal"))?;
     let secrets = SecretStore::new(config.memory_dir().join("secrets"));
     let opened = Assignments::open(&config.data_dir.join("assignments"), &config.name, journal.clone(), secrets);
-    let (assignments, slices, peers) = opened.map_err(AgentError::io("what this node was told"))?;
+    let (assignments, slices, peers) = opened.map_err(AgentError::io("the node's stored assignments"))?;
     let capacity = node_info::capacity(&config.data_dir, config.resources.max_pods);
     let allocatable = config.resources.check().and_then(|()| config.resources.allocatable(&capacity));
     let allocatable = allocatable.map_err(AgentError::Settings)?;

@@ -197,7 +197,7 @@ async fn what_a_pod_wrote_outlives_it() {
             _ => asked.namespace = "theirs".to_owned(),
         };
         let refused = cluster.logs("u1", other).await;
-        assert!(refused.contains("keeps no logs"), "{name}: {refused}");
+        assert!(refused.contains("no retained logs"), "{name}: {refused}");
     }
     let mut leaving = pod;
     leaving["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
@@ -209,7 +209,7 @@ async fn what_a_pod_wrote_outlives_it() {
     assert_eq!(cluster.logs("u1", |_| ()).await, "last will\n");
     assert_eq!(cluster.logs("u1", |asked| asked.container.clear()).await, "last will\n");
     let refused = cluster.logs("u2", |_| ()).await;
-    assert!(refused.contains("keeps no logs"), "{refused}");
+    assert!(refused.contains("no retained logs"), "{refused}");
 }
 
 #[tokio::test]

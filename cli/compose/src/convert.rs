@@ -160,7 +160,10 @@ impl<'a> Project<'a> {
         let Some(name) = mode.text()?.strip_prefix("service:") else { return Ok(service) };
         let other = self.service(name, mode)?;
         match other.text_at("network_mode")?.is_some_and(|mode| mode.starts_with("service:")) {
-            true => Err(mode.message(format!("{name} also shares another service's network; refer to that service directly"))),
+            true => {
+                Err(mode
+                    .message(format!("{name} also shares another service's network; refer to that service directly")))
+            }
             false => Ok(other),
         }
     }
@@ -214,7 +217,10 @@ impl<'a> Project<'a> {
         let known = self.objects.entry((place, name.to_owned())).or_insert_with(new);
         match known.object == object {
             true => Ok(()),
-            false => Err(at.message(format!("{}:{} also creates a {kind} named {name}; rename one of them", known.file, known.line))),
+            false => Err(at.message(format!(
+                "{}:{} also creates a {kind} named {name}; rename one of them",
+                known.file, known.line
+            ))),
         }
     }
 }

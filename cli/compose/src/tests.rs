@@ -151,7 +151,10 @@ services:
     assert_eq!(web["securityContext"]["capabilities"]["add"], json!(["B"]));
     assert_eq!(all["Deployment/db"]["spec"]["template"]["spec"]["containers"][0]["image"], "db:7");
     assert_eq!(named(&all, "Service/").len(), 2);
-    assert_eq!(all["warnings"], json!(["override.yaml:2: volumes: /b is mounted from whichever node runs the pod (hostPath)"]));
+    assert_eq!(
+        all["warnings"],
+        json!(["override.yaml:2: volumes: /b is mounted from whichever node runs the pod (hostPath)"])
+    );
 }
 
 #[test]

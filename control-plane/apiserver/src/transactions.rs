@@ -144,14 +144,18 @@ fn stated_length(headers: &HeaderMap) -> Option<usize> {
 
 async fn read_large(body: Body, length: usize) -> StatusResult<Bytes> {
     if length > TXN_BYTES_MAX {
-        let why = format!("the transaction is {length} bytes, which exceeds the limit of {TXN_BYTES_MAX}; send fewer objects");
+        let why = format!(
+            "the transaction is {length} bytes, which exceeds the limit of {TXN_BYTES_MAX}; send fewer objects"
+        );
         return Err(Status::new(413, TXN_TOO_LARGE, why));
     }
     match timeout(LARGE_WAIT_MAX, axum::body::to_bytes(body, length)).await {
         Ok(read) => read.map_err(|error| Status::bad_request(format!("failed to read the request body: {error}"))),
-        Err(_) => {
-            Err(Status::new(408, "Timeout", format!("the request body did not arrive within {} s", LARGE_WAIT_MAX.as_secs())))
-        }
+        Err(_) => Err(Status::new(
+            408,
+            "Timeout",
+            format!("the request body did not arrive within {} s", LARGE_WAIT_MAX.as_secs()),
+        )),
     }
 }
 

@@ -36,7 +36,9 @@ pub fn decode(bytes: &[u8]) -> StatusResult<Value> {
                 }
             }
             (2, WireValue::Bytes(bytes)) => raw = bytes,
-            (3, WireValue::Bytes(encoding)) if !encoding.is_empty() => return Err(malformed("content encoding is not supported")),
+            (3, WireValue::Bytes(encoding)) if !encoding.is_empty() => {
+                return Err(malformed("content encoding is not supported"));
+            }
             _ => {}
         }
     }

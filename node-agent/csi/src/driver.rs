@@ -123,7 +123,7 @@ pub(crate) async fn call<T>(
         Err(_) => Err(CsiCallError {
             call,
             code: Code::DeadlineExceeded,
-            message: format!("no answer within {ANSWER_MAX:?}"),
+            message: format!("no response within {ANSWER_MAX:?}"),
         }),
     }
 }

@@ -66,18 +66,18 @@ impl IscsiDriver {
 #[tonic::async_trait]
 impl Node for IscsiDriver {
     async fn node_get_info(&self, _: Request<NoFields>) -> Result<Response<NodeGetInfoResponse>, Status> {
-        Err(Status::unimplemented("a built-in driver does not register"))
+        Err(Status::unimplemented("built-in drivers do not register"))
     }
 
     async fn node_get_capabilities(
         &self,
         _: Request<NoFields>,
     ) -> Result<Response<NodeGetCapabilitiesResponse>, Status> {
-        Err(Status::unimplemented("a built-in driver does not register"))
+        Err(Status::unimplemented("built-in drivers do not register"))
     }
 
     async fn node_expand_volume(&self, _: Request<NodeExpandVolumeRequest>) -> Result<Response<NoFields>, Status> {
-        Err(Status::unimplemented("iscsi volumes do not grow"))
+        Err(Status::unimplemented("iSCSI volumes cannot be expanded"))
     }
 
     async fn node_stage_volume(&self, request: Request<NodeStageVolumeRequest>) -> Result<Response<NoFields>, Status> {

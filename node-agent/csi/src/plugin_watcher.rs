@@ -64,7 +64,8 @@ impl CsiDrivers {
         }
         self.all().remove(name).ok_or_else(|| {
             format!(
-                "driver name {name} not found in the list of registered CSI drivers: see that its pod runs on this node"
+                "driver name {name} not found in the list of registered CSI drivers: check that its pod is running \
+                 on this node"
             )
         })
     }
@@ -86,7 +87,7 @@ impl CsiDrivers {
         let mut known: BTreeMap<PluginSocket, AbortHandle> = BTreeMap::new();
         loop {
             if let Err(error) = self.directory.create() {
-                tracing::warn!(directory = %registry.display(), %error, "CSI drivers cannot register");
+                tracing::warn!(directory = %registry.display(), %error, "failed to create the plugin directory; CSI drivers cannot register");
             }
             let found = sockets(&registry, inotify.as_ref());
             known.extract_if(.., |socket, _| !found.contains(socket)).for_each(|(_, task)| task.abort());
@@ -110,7 +111,7 @@ impl CsiDrivers {
         let mut pause = RETRY_FIRST;
         while let Err(why) = self.try_to_register(&socket).await {
             if pause < RETRY_MAX && pause * 2 >= RETRY_MAX {
-                tracing::warn!(socket = %socket.0.display(), why, "a plugin does not register; it is asked again");
+                tracing::warn!(socket = %socket.0.display(), why, "failed to register a plugin; retrying");
             }
             tokio::time::sleep(pause).await;
             pause = RETRY_MAX.min(pause * 2);
@@ -129,10 +130,10 @@ impl CsiDrivers {
             };
             let driver = CsiDriverClient::connect(&info.name, &endpoint).await.map_err(|error| error.to_string())?;
             create_private(&self.directory.join(CSI_PLUGIN)).map_err(|error| error.to_string())?;
-            tracing::info!(driver = info.name, "a CSI driver has registered");
+            tracing::info!(driver = info.name, "CSI driver registered");
             self.registered.send_modify(|all| drop(all.insert(socket.clone(), Arc::new(driver))));
         } else {
-            tracing::warn!(plugin = info.name, error, "a plugin is refused");
+            tracing::warn!(plugin = info.name, error, "rejected a plugin");
         }
         let status = RegistrationStatus { plugin_registered: error.is_empty(), error };
         // A registrar that is refused ends at once, without an answer.
@@ -145,13 +146,13 @@ impl CsiDrivers {
 fn refusal(info: &PluginInfo) -> Option<String> {
     let speaks_one = |version: &String| version.trim_start_matches('v').split('.').next() == Some("1");
     if info.r#type != "CSIPlugin" {
-        Some(format!("this node takes plugins of the type CSIPlugin here, not {:?}", info.r#type))
+        Some(format!("unsupported plugin type {:?}: expected CSIPlugin", info.r#type))
     } else if let Err(why) = names::dns_subdomain(&info.name.to_lowercase()) {
-        Some(format!("the driver's name {:?} is not valid: {why}", info.name))
+        Some(format!("invalid driver name {:?}: {why}", info.name))
     } else if [LOCAL_PROVISIONER, ISCSI_DRIVER].contains(&info.name.as_str()) {
-        Some(format!("the name {} is that of a built-in driver", info.name))
+        Some(format!("the name {} is reserved for a built-in driver", info.name))
     } else if !info.supported_versions.iter().any(speaks_one) {
-        Some(format!("this node speaks CSI 1, and the driver {:?}", info.supported_versions))
+        Some(format!("this node requires CSI 1.x, but the driver supports {:?}", info.supported_versions))
     } else {
         None
     }
@@ -185,8 +186,8 @@ mod tests {
         };
         assert_eq!(refused("CSIPlugin", "Disks.example.org", "v1.11.0"), None);
         assert!(refused("DRAPlugin", "gpu.example.org", "1.0.0").unwrap().contains("DRAPlugin"));
-        assert!(refused("CSIPlugin", "../../etc", "1.0.0").unwrap().contains("is not valid"));
+        assert!(refused("CSIPlugin", "../../etc", "1.0.0").unwrap().contains("invalid driver name"));
         assert!(refused("CSIPlugin", "local.copepod.io", "1.0.0").unwrap().contains("built-in"));
-        assert!(refused("CSIPlugin", "old.example.org", "0.3.0").unwrap().contains("speaks CSI 1"));
+        assert!(refused("CSIPlugin", "old.example.org", "0.3.0").unwrap().contains("requires CSI 1"));
     }
 }

@@ -128,7 +128,9 @@ impl CsiPublications {
             let mut all = volumes.values().flat_map(|volume| &volume.records);
             match all.find(|known| (&known.pod_uid, &known.name) == (&record.pod_uid, &record.name)) {
                 Some(known) if known.id == record.id => (),
-                Some(_) => return Err(format!("another CSI volume of the pod is called {}: rename it", record.name)),
+                Some(_) => {
+                    return Err(format!("the pod has another CSI volume named {}; rename one of them", record.name));
+                }
                 None => volumes.entry(record.id.clone()).or_default().records.push(record.clone()),
             }
         }
@@ -194,8 +196,11 @@ impl CsiPublications {
         let (markers, marker) = (self.markers.clone(), self.marker(record));
         blocking(move || {
             fs::symlink_metadata(&path).map_err(|error| {
-                let hint = "its pod needs /var/lib/kubelet/pods with mountPropagation: Bidirectional";
-                io::Error::other(format!("the driver has put nothing at {} ({error}): {hint}", path.display()))
+                let hint = "the driver's pod must mount /var/lib/kubelet/pods with mountPropagation: Bidirectional";
+                io::Error::other(format!(
+                    "the driver did not publish the volume at {} ({error}): {hint}",
+                    path.display()
+                ))
             })?;
             options.fs_group.map_or(Ok(()), |group| copepod_volumes::change_group(&path, group))?;
             create_private(&markers).and_then(|()| fs::write(marker, ""))
@@ -273,7 +278,7 @@ impl CsiPublications {
     /// Fails while something is mounted there. `with_parent`: that is there for this volume alone.
     fn remove_mount_point(&self, below: &Path, with_parent: bool) -> Result<(), String> {
         let path = self.directory.join(below);
-        remove_entry(&path).map_err(|error| format!("the driver has left something behind: {error}"))?;
+        remove_entry(&path).map_err(|error| format!("the driver did not clean up the target path: {error}"))?;
         let _ = path.parent().filter(|_| with_parent).map(fs::remove_dir);
         Ok(())
     }

@@ -198,7 +198,10 @@ impl DeviceManager {
         };
         for (resource, devices) in &share.devices {
             if let Some(plugin) = self.plugin(resource) {
-                plugin.prepare(devices).await.map_err(|error| format!("{resource}: preparing devices: {error}"))?;
+                plugin
+                    .prepare(devices)
+                    .await
+                    .map_err(|error| format!("{resource}: failed to prepare devices: {error}"))?;
             }
         }
         Ok(share.given)
@@ -216,13 +219,13 @@ impl DeviceManager {
         let mut share = DeviceAllocation { is_first: wanted.is_first, ..DeviceAllocation::default() };
         for (resource, amount) in amounts {
             let plugin =
-                self.plugin(&resource).ok_or_else(|| format!("the device plugin of {resource} is not there"))?;
+                self.plugin(&resource).ok_or_else(|| format!("the device plugin for {resource} is not registered"))?;
             let healthy: BTreeSet<String> =
                 self.resources().get(&resource).into_iter().flat_map(DeviceResource::healthy).cloned().collect();
             let choice = self.shares().choice(wanted.pod, wanted.container, &resource, &healthy);
             let there = choice.held.len() + choice.free.len();
             if there < amount {
-                return Err(format!("{resource}: {amount} wanted, and {there} there that no other pod has"));
+                return Err(format!("{resource}: requested {amount}, but only {there} available"));
             }
             let must = choice.take(amount.min(choice.held.len()), &[]);
             let preferred = match must.len() < amount {
@@ -231,7 +234,9 @@ impl DeviceManager {
             };
             let devices = choice.take(amount, &preferred);
             let given = plugin.allocate(&devices).await;
-            share.given.add(given.map_err(|error| format!("{resource}: the device plugin refuses: {error}"))?);
+            share
+                .given
+                .add(given.map_err(|error| format!("{resource}: the device plugin rejected the allocation: {error}"))?);
             share.devices.insert(resource, devices);
         }
         let mut shares = self.shares();
@@ -239,7 +244,7 @@ impl DeviceManager {
         pod.insert(wanted.container.to_owned(), share.clone());
         let kept = serde_json::to_vec(&pod).map_err(io::Error::from);
         let kept = kept.and_then(|kept| self.memory.put(wanted.pod, Some(&kept)));
-        kept.map_err(|error| format!("what devices the pod has cannot be written down: {error}"))?;
+        kept.map_err(|error| format!("failed to checkpoint the pod's devices: {error}"))?;
         shares.0.insert(wanted.pod.to_owned(), pod);
         Ok(share)
     }
@@ -249,7 +254,7 @@ impl DeviceManager {
         if self.shares().0.remove(pod).is_some()
             && let Err(error) = self.memory.put(pod, None)
         {
-            tracing::warn!(pod, %error, "that a pod has no devices any more cannot be written down");
+            tracing::warn!(pod, %error, "failed to checkpoint the release of a pod's devices");
         }
     }
 
@@ -303,7 +308,7 @@ impl DeviceManager {
             }
             self.changed.notify_one();
             if is_gone {
-                return tracing::info!(resource = name, "a device plugin is gone");
+                return tracing::info!(resource = name, "device plugin disconnected");
             }
         }
     }
@@ -341,7 +346,7 @@ impl Drop for SocketFile {
 fn open(directory: &Path, socket: &Path) -> io::Result<UnixListener> {
     fs::create_dir_all(directory)?;
     if std::os::unix::net::UnixStream::connect(socket).is_ok() {
-        return Err(io::Error::other("another program serves them, most likely a kubelet"));
+        return Err(io::Error::other("another process is serving this socket, probably a kubelet"));
     }
     // A plugin registers again when its own socket is gone or the node's socket is new.
     for entry in fs::read_dir(directory)?.flatten() {
@@ -366,20 +371,22 @@ impl Registration for RegistrationService {
     async fn register(&self, request: Request<RegisterRequest>) -> Result<Response<Empty>, Status> {
         let RegisterRequest { version, endpoint, resource_name: name } = request.into_inner();
         if version != VERSION {
-            return Err(Status::invalid_argument(format!("version {version:?}: this node knows {VERSION:?}")));
+            return Err(Status::invalid_argument(format!("unsupported version {version:?}: expected {VERSION:?}")));
         }
         if !is_extended(&name) {
-            let why = "must have a domain of its own, as example.com/gpu has";
+            let why = "must have a vendor domain, such as example.com/gpu";
             return Err(Status::invalid_argument(format!("the resource {name:?} {why}")));
         }
         if endpoint.is_empty() || endpoint.contains('/') {
-            return Err(Status::invalid_argument(format!("endpoint {endpoint:?}: must be a name in this directory")));
+            return Err(Status::invalid_argument(format!(
+                "endpoint {endpoint:?}: must be a file name in the device plugin directory"
+            )));
         }
         let plugin = PluginConnection::connect(&self.directory.join(endpoint)).await.map_err(Status::unavailable)?;
         let told = plugin.devices().await.map_err(Status::unavailable)?;
         let registered = self.devices.register(&name, plugin);
         let registration = registered.map_err(|error| Status::internal(error.to_string()))?;
-        tracing::info!(resource = name, "a device plugin has registered");
+        tracing::info!(resource = name, "device plugin registered");
         let devices = self.devices.clone();
         tokio::spawn(async move { devices.follow(&name, registration, told).await });
         Ok(Response::new(Empty {}))

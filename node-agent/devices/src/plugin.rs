@@ -54,7 +54,7 @@ impl PluginConnection {
         match answered(self.client.clone().get_preferred_allocation(asked)).await {
             Ok(answer) => answer.container_responses.into_iter().flat_map(|answer| answer.device_ids).collect(),
             Err(error) => {
-                tracing::warn!(error, "a device plugin does not say which devices it prefers");
+                tracing::warn!(error, "failed to get the device plugin's preferred allocation; using any free devices");
                 Vec::new()
             }
         }
@@ -84,7 +84,7 @@ async fn answered<T>(answer: impl Future<Output = Result<Response<T>, Status>>) 
     match tokio::time::timeout(ANSWER_MAX, answer).await {
         Ok(Ok(answer)) => Ok(answer.into_inner()),
         Ok(Err(refusal)) => Err(refusal.message().to_owned()),
-        Err(_) => Err(format!("no answer within {ANSWER_MAX:?}")),
+        Err(_) => Err(format!("no response within {ANSWER_MAX:?}")),
     }
 }
 

@@ -176,7 +176,7 @@ async fn a_pod_has_its_devices_until_it_is_over_whoever_starts_again_meanwhile()
     let (devices, _server) = world.devices().await;
     assert_eq!(devices.amounts()[GPU], DeviceCounts::default(), "nobody has offered any yet");
     assert_eq!(allocate(&devices, "p1", 1).await.as_deref(), Ok("b"));
-    assert!(allocate(&devices, "p3", 1).await.unwrap_err().contains("is not there"));
+    assert!(allocate(&devices, "p3", 1).await.unwrap_err().contains("is not registered"));
     world.register(GPU).await.unwrap();
     world.tell.send_replace("a b c");
     until(&devices, 3, 3).await;
@@ -193,10 +193,10 @@ async fn plugins_are_told_what_is_wrong_with_their_registration() {
     let world = World::new();
     let (_devices, _server) = world.devices().await;
     for resource in ["gpu", "kubernetes.io/gpu"] {
-        assert!(world.register(resource).await.unwrap_err().contains("domain of its own"));
+        assert!(world.register(resource).await.unwrap_err().contains("vendor domain"));
     }
     let directory = world.directory.path();
-    assert!(open(directory, &directory.join(SOCKET)).unwrap_err().to_string().contains("another program"));
+    assert!(open(directory, &directory.join(SOCKET)).unwrap_err().to_string().contains("another process"));
 }
 
 #[tokio::test]

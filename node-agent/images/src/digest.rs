@@ -27,9 +27,8 @@ impl FromStr for Digest {
     type Err = ImageError;
 
     fn from_str(text: &str) -> Result<Digest, ImageError> {
-        let malformed = || {
-            ImageError::Malformed(format!("{text:?} is not a digest: expected sha256: and 64 lower-case hex digits"))
-        };
+        let malformed =
+            || ImageError::Malformed(format!("invalid digest {text:?}: expected sha256: and 64 lowercase hex digits"));
         let hex = text.strip_prefix("sha256:").ok_or_else(malformed)?;
         let valid = hex.len() == 64 && hex.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
         if !valid {

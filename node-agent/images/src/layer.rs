@@ -126,7 +126,7 @@ fn read_verified<T>(
     let found = archive.hasher.digest();
     if found != layer.diff_id {
         return Err(ImageError::Malformed(format!(
-            "layer {} should unpack to {} and unpacks to {found}",
+            "layer {} has the wrong uncompressed digest: expected {}, got {found}",
             layer.blob, layer.diff_id
         )));
     }
@@ -141,7 +141,7 @@ fn discard_if_damaged(store: &Store, layer: &Layer) -> Result<(), ImageError> {
     let mut blob = HashingReader::new(File::open(&path).map_err(ImageError::io(what()))?);
     io::copy(&mut blob, &mut io::sink()).map_err(ImageError::io(what()))?;
     if blob.hasher.digest() != layer.blob {
-        tracing::warn!(path = %path.display(), "a damaged layer is removed");
+        tracing::warn!(path = %path.display(), "removing a corrupt layer");
         fs::remove_file(&path).map_err(ImageError::io(what()))?;
     }
     Ok(())

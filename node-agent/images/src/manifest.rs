@@ -67,8 +67,7 @@ impl ManifestOrIndex {
         let raw: Raw = parse(bytes, what)?;
         match raw {
             Raw { schema_version: 1, .. } => Err(ImageError::Malformed(format!(
-                "{what} is of schema version 1, which registries gave up in 2019; push the image again with a current \
-                 tool"
+                "{what} uses the obsolete schema version 1; push the image again with a current tool"
             ))),
             Raw { config: Some(config), layers, .. } => {
                 let layers = layers.unwrap_or_default();
@@ -81,7 +80,7 @@ impl ManifestOrIndex {
                 Ok(ManifestOrIndex::Manifest(ImageManifest { config, layers }))
             }
             Raw { manifests: Some(manifests), .. } => Ok(ManifestOrIndex::Index(manifests)),
-            _ => Err(ImageError::Malformed(format!("{what} is neither a manifest nor an index of manifests"))),
+            _ => Err(ImageError::Malformed(format!("{what} is neither an image manifest nor an image index"))),
         }
     }
 }
@@ -157,7 +156,10 @@ impl Platform {
                 })
                 .collect();
             let offered = if offered.is_empty() { "nothing".to_owned() } else { offered.join(", ") };
-            ImageError::Missing(format!("{what} has nothing for linux/{}; it has {offered}", self.architecture))
+            ImageError::Missing(format!(
+                "{what} has no image for linux/{}; available platforms: {offered}",
+                self.architecture
+            ))
         })
     }
 }
@@ -184,7 +186,7 @@ pub(crate) fn architecture(name: &str) -> String {
 const BASE_VARIANTS: &[&str] = &["", "v1", "v8"];
 
 pub(crate) fn parse<'a, T: Deserialize<'a>>(bytes: &'a [u8], what: &str) -> Result<T, ImageError> {
-    serde_json::from_slice(bytes).map_err(|error| ImageError::Malformed(format!("{what} cannot be read: {error}")))
+    serde_json::from_slice(bytes).map_err(|error| ImageError::Malformed(format!("failed to parse {what}: {error}")))
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use crate::{ImageError, Reference, Registries, RegistryAuthConfig, Store, StoredImage, pull::fetch::Fetcher};
 
 /// Part of the message for an image that is in the store and that the pod's logins may not use.
-const NOT_YOURS: &str = "was fetched to this node with a login that this pod does not have";
+const NOT_YOURS: &str = "was pulled to this node with credentials that this pod does not have";
 
 /// How long a registry may take to confirm that a tag has not changed, before a pull is reported.
 const PROGRESS_DELAY: Duration = Duration::from_secs(2);
@@ -119,7 +119,7 @@ impl Puller {
                 }
                 Ok(Some((_, false))) if policy == RegistryPullPolicy::Never => {
                     return Err(EnsureError::NeverPull(format!(
-                        "{reference} {NOT_YOURS}, and imagePullPolicy: Never forbids to ask the registry"
+                        "{reference} {NOT_YOURS}, and imagePullPolicy is Never"
                     )));
                 }
                 // Not permitted, missing or damaged: ask the registry.
@@ -129,7 +129,7 @@ impl Puller {
         }
         if policy == RegistryPullPolicy::Never {
             return Err(EnsureError::NeverPull(format!(
-                "{reference} is not on this node, and imagePullPolicy: Never forbids to fetch it"
+                "{reference} is not present on this node, and imagePullPolicy is Never"
             )));
         }
         let reason = match self.fetch(&reference, credentials, report).await {
@@ -137,11 +137,9 @@ impl Puller {
             fetched => return fetched,
         };
         Err(EnsureError::Failed(match self.shared.local(&reference, credentials).await {
-            Ok(Some((_, false))) => format!("{reason}; it {NOT_YOURS}: give the pod imagePullSecrets"),
+            Ok(Some((_, false))) => format!("{reason}; the image {NOT_YOURS}: add imagePullSecrets to the pod"),
             Ok(Some((_, true))) if policy == RegistryPullPolicy::Always => {
-                format!(
-                    "{reason}; it is on this node already, which imagePullPolicy: IfNotPresent would be content with"
-                )
+                format!("{reason}; the image is already on this node, and imagePullPolicy: IfNotPresent would use it")
             }
             _ => reason,
         }))

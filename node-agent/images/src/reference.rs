@@ -58,7 +58,7 @@ impl FromStr for Reference {
     type Err = ImageError;
 
     fn from_str(text: &str) -> Result<Reference, ImageError> {
-        let invalid = |reason: &str| ImageError::InvalidName(format!("{text:?} is not the name of an image: {reason}"));
+        let invalid = |reason: &str| ImageError::InvalidName(format!("invalid image name {text:?}: {reason}"));
         let (rest, digest) = match text.split_once('@') {
             Some((rest, digest)) => {
                 let digest = digest.parse::<Digest>().map_err(|error| invalid(&error.to_string()))?;
@@ -128,7 +128,7 @@ fn registry_is_valid(registry: &str) -> Result<(), String> {
         }),
     };
     if !host_is_valid || port.is_some_and(|port| port.parse::<u16>().is_err()) {
-        return Err(format!("{registry:?} is no address of a registry"));
+        return Err(format!("invalid registry address {registry:?}"));
     }
     Ok(())
 }
@@ -139,7 +139,7 @@ fn repository_is_valid(repository: &str) -> Result<(), String> {
         return Err("the name is missing".to_owned());
     }
     if repository.bytes().any(|byte| byte.is_ascii_uppercase()) {
-        return Err("names are in lower case".to_owned());
+        return Err("the name must be lowercase".to_owned());
     }
     for part in repository.split('/') {
         let is_word = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
@@ -149,7 +149,8 @@ fn repository_is_valid(repository: &str) -> Result<(), String> {
         let ends = part.bytes().next().is_some_and(is_word) && part.bytes().last().is_some_and(is_word);
         if !ends || !separators.into_iter().all(fits) {
             return Err(format!(
-                "{part:?} should be lower-case letters and digits, separated by single dots, underscores or dashes"
+                "{part:?} must consist of lowercase letters and digits, separated by single dots, underscores or \
+                 dashes"
             ));
         }
     }
@@ -163,7 +164,7 @@ fn tag_is_valid(tag: &str) -> Result<(), String> {
         && tag.bytes().all(|byte| word(byte) || matches!(byte, b'.' | b'-'));
     if !valid {
         return Err(format!(
-            "the tag {tag:?} should be at most {TAG_BYTES_MAX} letters, digits, dots, dashes and underscores"
+            "the tag {tag:?} must be at most {TAG_BYTES_MAX} letters, digits, dots, dashes and underscores"
         ));
     }
     Ok(())

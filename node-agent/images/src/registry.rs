@@ -136,7 +136,7 @@ impl<'a> RegistryClient<'a> {
         let body = bounded(response.into_body(), &self.endpoint.base).await?;
         match digest {
             Some(digest) if Digest::of(&body) != *digest => Err(RegistryError::Content(format!(
-                "{} sent {} when asked for {digest}",
+                "{} returned {} instead of {digest}",
                 self.endpoint.base,
                 Digest::of(&body)
             ))),
@@ -216,12 +216,15 @@ impl<'a> RegistryClient<'a> {
             token: Option<String>,
             access_token: Option<String>,
         }
-        let uri: Uri = realm.parse().map_err(|_| {
-            RegistryError::Content(format!("{} wants a token from {realm:?}, which is no address", self.base()))
-        })?;
+        let uri: Uri = realm
+            .parse()
+            .map_err(|_| RegistryError::Content(format!("{} specifies an invalid token URL {realm:?}", self.base())))?;
         // A password is never sent unencrypted because an encrypted registry asks for it.
         if self.login.is_some() && self.base().starts_with("https:") && uri.scheme_str() != Some("https") {
-            return Err(RegistryError::Login(format!("{} wants a password sent unencrypted to {realm}", self.base())));
+            return Err(RegistryError::Login(format!(
+                "{} requires sending the password unencrypted to {realm}",
+                self.base()
+            )));
         }
         let mut url = format!("{realm}{}", if realm.contains('?') { '&' } else { '?' });
         if let Some(service) = service {
@@ -243,15 +246,15 @@ impl<'a> RegistryClient<'a> {
                 return self
                     .check_status(response)
                     .await
-                    .and(Err(RegistryError::Unreachable(format!("{realm} gives no token"))));
+                    .and(Err(RegistryError::Unreachable(format!("{realm} returned no token"))));
             }
         };
         let body = bounded(response.into_body(), realm).await?;
         let token: Token = serde_json::from_slice(&body)
-            .map_err(|error| RegistryError::Content(format!("{realm} sent no token: {error}")))?;
+            .map_err(|error| RegistryError::Content(format!("{realm} returned no token: {error}")))?;
         let token = token.token.or(token.access_token).unwrap_or_default();
         let mut value = HeaderValue::from_str(&format!("Bearer {token}"))
-            .map_err(|_| RegistryError::Content(format!("{realm} sent a token that cannot be sent on")))?;
+            .map_err(|_| RegistryError::Content(format!("{realm} returned a token with invalid characters")))?;
         value.set_sensitive(true);
         Ok(value)
     }
@@ -265,7 +268,7 @@ impl<'a> RegistryClient<'a> {
         authorization: Option<&HeaderValue>,
     ) -> Result<Response<Incoming>, RegistryError> {
         let mut uri: Uri =
-            url.parse().map_err(|error| RegistryError::Content(format!("{url:?} is no address: {error}")))?;
+            url.parse().map_err(|error| RegistryError::Content(format!("invalid URL {url:?}: {error}")))?;
         let first = uri.clone();
         // The headers that an administrator configured for the registry are not sent to the target of a redirect.
         let scheme = self.endpoint.base.split_once("://").map(|(scheme, _)| scheme);
@@ -295,17 +298,17 @@ impl<'a> RegistryClient<'a> {
             }
             let response = timeout(IDLE_TIMEOUT, self.client.request(request))
                 .await
-                .map_err(|_| RegistryError::Unreachable(format!("{} does not answer", host(&uri))))?
+                .map_err(|_| RegistryError::Unreachable(format!("{} is not responding", host(&uri))))?
                 .map_err(|error| RegistryError::Unreachable(format!("{}: {}", host(&uri), error_chain(&error))))?;
             if !response.status().is_redirection() {
                 return Ok(response);
             }
             let location = response.headers().get(header::LOCATION).and_then(|location| location.to_str().ok());
             uri = location.and_then(|location| relative(&uri, location)).ok_or_else(|| {
-                RegistryError::Content(format!("{} points somewhere else without saying where", host(&uri)))
+                RegistryError::Content(format!("{} returned a redirect without a location", host(&uri)))
             })?;
         }
-        Err(RegistryError::Content(format!("{} sends from one address to the next without end", host(&first))))
+        Err(RegistryError::Content(format!("{}: too many redirects", host(&first))))
     }
 
     /// Turns an error status into an error, with the reason that the registry gives.
@@ -322,23 +325,28 @@ impl<'a> RegistryClient<'a> {
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
                 RegistryError::Login(format!("{base} {}: {said}", self.refuses_login()))
             }
-            StatusCode::NOT_FOUND => RegistryError::Missing(format!("{base} does not have it: {said}")),
+            StatusCode::NOT_FOUND => RegistryError::Missing(format!("not found in {base}: {said}")),
             StatusCode::TOO_MANY_REQUESTS => match until {
                 Some(until) => {
                     let when = httpdate::fmt_http_date(until);
-                    RegistryError::Busy { reason: format!("{base} wants to be left alone until {when}: {said}"), until }
+                    RegistryError::Busy {
+                        reason: format!("{base} is rate limiting requests until {when}: {said}"),
+                        until,
+                    }
                 }
-                None => RegistryError::Unreachable(format!("{base} was asked too often: {said}")),
+                None => RegistryError::Unreachable(format!("{base} is rate limiting requests: {said}")),
             },
-            status if status.is_client_error() => RegistryError::Content(format!("{base} refuses: {said}")),
-            _ => RegistryError::Unreachable(format!("{base} fails: {said}")),
+            status if status.is_client_error() => {
+                RegistryError::Content(format!("{base} rejected the request: {said}"))
+            }
+            _ => RegistryError::Unreachable(format!("{base} returned an error: {said}")),
         })
     }
 
     fn refuses_login(&self) -> String {
         match self.login {
-            Some(login) => format!("refuses {}", login.username),
-            None => "wants a login, or the image does not exist".to_owned(),
+            Some(login) => format!("rejected the credentials of {}", login.username),
+            None => "requires credentials, or the image does not exist".to_owned(),
         }
     }
 
@@ -358,12 +366,12 @@ impl RegistryBody {
         loop {
             let frame = timeout(IDLE_TIMEOUT, self.body.frame())
                 .await
-                .map_err(|_| RegistryError::Unreachable(format!("{} fell silent", self.base)))?;
+                .map_err(|_| RegistryError::Unreachable(format!("{} stopped sending data", self.base)))?;
             match frame {
                 None => return Ok(None),
                 Some(Err(error)) => {
                     return Err(RegistryError::Unreachable(format!(
-                        "{} broke off: {}",
+                        "the download from {} was interrupted: {}",
                         self.base,
                         error_chain(&error)
                     )));
@@ -395,7 +403,9 @@ async fn bounded(body: Incoming, whose: &str) -> Result<Bytes, RegistryError> {
     while let Some(more) = content.next().await? {
         bytes.extend_from_slice(&more);
         if bytes.len() as u64 > DOCUMENT_BYTES_MAX {
-            return Err(RegistryError::Content(format!("{whose} sends more than a document may have")));
+            return Err(RegistryError::Content(format!(
+                "the response from {whose} exceeds the size limit for a manifest"
+            )));
         }
     }
     Ok(bytes.into())

@@ -88,7 +88,7 @@ impl Snapshotter {
         }
         let _shared = self.store.lock_shared()?;
         let image = self.store.complete_image(manifest)?.ok_or_else(|| {
-            ImageError::Missing(format!("the image {manifest} of container {container_id} is no longer here"))
+            ImageError::Missing(format!("the image {manifest} of container {container_id} is no longer on this node"))
         })?;
         image.layers.iter().try_for_each(|layer| unpack_once(&self.store, layer))?;
 
@@ -119,7 +119,7 @@ impl Snapshotter {
             None => mount_overlay(&lower, &dir),
             Some(users) => idmapped::mount_overlay(&lower, &dir, users),
         };
-        mounted.map_err(ImageError::io(format!("mounting the root of container {container_id}")))?;
+        mounted.map_err(ImageError::io(format!("mounting the root file system of container {container_id}")))?;
         if let Err(error) = implied_directories::restore_attributes(&layers, &rootfs, |id| mapped_id(id, users)) {
             // A mounted root counts as complete.
             self.release(container_id)?;
@@ -186,7 +186,7 @@ impl Snapshotter {
             && !container_id.starts_with('.')
             && container_id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
         if !valid {
-            return Err(ImageError::InvalidName(format!("{container_id:?} cannot be the id of a container")));
+            return Err(ImageError::InvalidName(format!("invalid container ID {container_id:?}")));
         }
         Ok(self.dir.join(container_id))
     }

@@ -249,7 +249,7 @@ impl Store {
             Ok(image) if image.layers.iter().all(|layer| self.has_blob(&layer.blob)) => Ok(Some(image)),
             Ok(_) | Err(ImageError::Missing(_)) => Ok(None),
             Err(ImageError::Malformed(reason)) => {
-                tracing::warn!(%manifest, reason, "a damaged image counts as missing");
+                tracing::warn!(%manifest, reason, "an image is corrupt; treating it as missing");
                 Ok(None)
             }
             Err(error) => Err(error),
@@ -277,7 +277,7 @@ impl Store {
         if (os.as_str(), architecture.as_str()) != ("linux", here.as_str()) {
             let machine = if self.platform == Platform::here() { "this machine" } else { "the cluster" };
             return Err(ImageError::Missing(format!(
-                "{what} is for {os}/{architecture}, and {machine} is linux/{here}"
+                "{what} is built for {os}/{architecture}, but {machine} is linux/{here}"
             )));
         }
         Ok(image)
@@ -314,7 +314,7 @@ impl Store {
             // A damaged document would be refused every time. Without it, the next pull or import brings a good one.
             let _ = fs::remove_file(&path);
             return Err(ImageError::Malformed(format!(
-                "{} was damaged and is removed; fetch or import the image again",
+                "{} was corrupt and has been removed; pull or import the image again",
                 path.display()
             )));
         }
@@ -526,7 +526,7 @@ impl Store {
             self.write_file(&self.blob_path(&digest), document, Durability::Processes)?;
         }
         let file = self.lock_file(&format!("{CLAIM}{}", digest.hex()))?;
-        file.lock_shared().map_err(ImageError::io(format!("the claim on {digest}")))?;
+        file.lock_shared().map_err(ImageError::io(format!("the lease on {digest}")))?;
         Ok((digest, PullLock { _file: file }))
     }
 
@@ -565,7 +565,7 @@ impl Ingest {
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), ImageError> {
         self.hasher.update(bytes);
         let Some(file) = &mut self.file else {
-            return Err(ImageError::Busy(format!("{} is written no more", self.path.display())));
+            return Err(ImageError::Busy(format!("{} is already closed", self.path.display())));
         };
         file.write_all(bytes).map_err(ImageError::io(self.path.display().to_string()))
     }
@@ -597,7 +597,7 @@ impl Ingest {
             && *expected != digest
         {
             return Err(ImageError::Malformed(format!(
-                "content of {} bytes should be {expected} and is {digest}",
+                "digest mismatch for {} bytes of content: expected {expected}, got {digest}",
                 self.bytes()
             )));
         }
@@ -629,7 +629,7 @@ pub(crate) fn assemble(
     let diff_ids = configuration.rootfs.diff_ids.unwrap_or_default();
     if diff_ids.len() != manifest.layers.len() {
         return Err(ImageError::Malformed(format!(
-            "the manifest {digest} has {} layers and its configuration {} has {}",
+            "the manifest {digest} has {} layers, but its configuration {} has {}",
             manifest.layers.len(),
             manifest.config.digest,
             diff_ids.len()
@@ -654,7 +654,7 @@ pub(crate) fn read_bounded(reader: &mut dyn Read, what: &str) -> Result<Vec<u8>,
     reader.take(DOCUMENT_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(ImageError::io(what.to_owned()))?;
     if bytes.len() as u64 > DOCUMENT_BYTES_MAX {
         return Err(ImageError::Malformed(format!(
-            "{what} is larger than {} MiB, too large for a document",
+            "{what} exceeds the size limit of {} MiB",
             DOCUMENT_BYTES_MAX >> 20
         )));
     }
@@ -665,7 +665,9 @@ fn read_record(path: &Path) -> Result<Option<ReferenceRecord>, ImageError> {
     match fs::read(path) {
         // A name whose file is damaged counts as missing: the next pull or import writes it again.
         Ok(bytes) => Ok(serde_json::from_slice(&bytes)
-            .inspect_err(|error| tracing::warn!(path = %path.display(), %error, "the name of an image is unreadable"))
+            .inspect_err(
+                |error| tracing::warn!(path = %path.display(), %error, "failed to read an image name; skipping it"),
+            )
             .ok()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(ImageError::io(path.display().to_string())(error)),

@@ -187,7 +187,7 @@ fn value_from(
         };
     }
     let sources = "fieldRef, resourceFieldRef, configMapKeyRef, secretKeyRef or fileKeyRef";
-    Err(format!("valueFrom names no source: use {sources}"))
+    Err(format!("valueFrom has no source; use {sources}"))
 }
 
 fn absent(optional: bool, message: impl FnOnce() -> String) -> Result<Option<String>, String> {

@@ -18,18 +18,20 @@ pub fn find(text: &str, key: &str) -> Result<Option<String>, String> {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let Some((name, value)) = line.split_once('=') else { return wrong("a variable is written NAME='value'") };
+        let Some((name, value)) = line.split_once('=') else { return wrong("expected NAME='value'") };
         if name.is_empty() || name.ends_with(BLANKS) {
-            return wrong("the name of a variable stands right before its `=`");
+            return wrong("the variable name must come directly before `=`");
         }
         let value = match value.strip_prefix('\'') {
             Some(begun) => match quoted(begun, lines.by_ref().map(|(_, line)| line)) {
                 Some(Ok(value)) => value,
-                Some(Err(rest)) => return wrong(&format!("{rest:?} follows the value, where only a comment may")),
+                Some(Err(rest)) => {
+                    return wrong(&format!("unexpected {rest:?} after the value; only a comment may follow"));
+                }
                 None => return wrong("the value has no closing quote"),
             },
             None if is_nothing(value) => String::new(),
-            None => return wrong("the value must stand in single quotes, right after the `=`"),
+            None => return wrong("the value must be in single quotes, directly after `=`"),
         };
         if name == key {
             return Ok(Some(value));
@@ -78,14 +80,14 @@ mod tests {
     #[test]
     fn what_a_shell_may_read_otherwise_is_refused_by_its_line() {
         let cases = [
-            ("A='1'\nexport", "line 2: a variable is written"),
+            ("A='1'\nexport", "line 2: expected NAME="),
             ("='1'", "line 1: the name"),
             ("B ='1'", "line 1: the name"),
-            ("B=1", "line 1: the value must stand in single quotes"),
-            ("B= '1'", "line 1: the value must stand in single quotes"),
-            ("B=\"1\"", "line 1: the value must stand in single quotes"),
-            ("B='1'#", "line 1: \"#\" follows the value"),
-            ("B='1''2'", "follows the value"),
+            ("B=1", "line 1: the value must be in single quotes"),
+            ("B= '1'", "line 1: the value must be in single quotes"),
+            ("B=\"1\"", "line 1: the value must be in single quotes"),
+            ("B='1'#", "line 1: unexpected \"#\" after the value"),
+            ("B='1''2'", "after the value"),
             ("\nB='1\n2", "line 2: the value has no closing quote"),
         ];
         for (text, expected) in cases {

@@ -293,7 +293,7 @@ fn state(
                 return state;
             }
             if seen.restarts_with_all {
-                return waiting(RESTARTING_ALL, Some("all containers of the pod run anew, in their order".to_owned()));
+                return waiting(RESTARTING_ALL, Some("all containers of the pod are restarting in order".to_owned()));
             }
             // After a single exit the status shows that exit. From the second on it shows a crash loop.
             if seen.ends > 1 {
@@ -423,7 +423,7 @@ fn conditions(
         .collect();
     let ready = match &containers_ready {
         ConditionValue { yes: true, .. } if observed.shutdown_since.is_some() => {
-            no("NodeShutdown", "the machine of the pod shuts down")
+            no("NodeShutdown", "the node is shutting down")
         }
         ConditionValue { yes: true, .. } if !gates.is_empty() => no(
             "ReadinessGatesNotReady",

@@ -128,10 +128,10 @@ impl CriClient {
             Ok(version) => version,
             Err(refusal) if refusal.code == Code::Unimplemented => {
                 let socket = socket.display();
-                return Err(format!("the runtime at {socket} does not speak CRI v1: {}", refusal.text).into());
+                return Err(format!("the runtime at {socket} does not support CRI v1: {}", refusal.text).into());
             }
             Err(refusal) => {
-                return Err(format!("the runtime at {} does not answer: {}", socket.display(), refusal.text).into());
+                return Err(format!("the runtime at {} is not responding: {}", socket.display(), refusal.text).into());
             }
         };
         let driver = driver(&mut runtime).await?;
@@ -210,8 +210,11 @@ impl CriClient {
         let network = answer.status.and_then(|status| status.network).unwrap_or_default();
         let all = std::iter::once(network.ip).chain(network.additional_ips.into_iter().map(|ip| ip.ip));
         let all = all.filter(|ip| !ip.is_empty());
-        all.map(|ip| ip.parse().map_err(|_| RuntimeError(format!("the runtime gave the pod the address {ip:?}"))))
-            .collect()
+        all.map(|ip| {
+            ip.parse()
+                .map_err(|_| RuntimeError(format!("the runtime assigned the invalid IP address {ip:?} to the pod")))
+        })
+        .collect()
     }
 
     /// Whether containers can run in a sandbox.
@@ -223,7 +226,7 @@ impl CriClient {
     /// Changes the limits of a pod as a whole.
     pub async fn resize_pod(&self, sandbox: &str, resources: &Resources) -> Result<(), RuntimeError> {
         let found = self.find_sandbox(sandbox).await?;
-        self.bound(&sandbox_spec(&found.ok_or_else(|| format!("there is no sandbox {sandbox}"))?), resources)
+        self.bound(&sandbox_spec(&found.ok_or_else(|| format!("sandbox {sandbox} does not exist"))?), resources)
     }
 
     fn bound(&self, spec: &SandboxSpec, resources: &Resources) -> Result<(), RuntimeError> {
@@ -241,7 +244,7 @@ impl CriClient {
         if let Some(path) = parent.map(|parent| self.driver.path(&parent)) {
             let removed = tokio::task::spawn_blocking(move || cgroup::pods::remove(&path)).await;
             if let Ok(Err(error)) = removed {
-                tracing::warn!(sandbox = id, %error, "the cgroup of the pod could not be removed");
+                tracing::warn!(sandbox = id, %error, "failed to remove the pod's cgroup");
             }
         }
         let mut known = self.known();
@@ -264,12 +267,12 @@ impl CriClient {
             .sandbox(&spec.sandbox_id)
             .await
             .map_err(create)?
-            .ok_or_else(|| StartError::Create(format!("there is no sandbox {}", spec.sandbox_id)))?;
+            .ok_or_else(|| StartError::Create(format!("sandbox {} does not exist", spec.sandbox_id)))?;
         if let Some(mount) = spec.mounts.iter().find(|mount| mount.recursive_read_only)
             && !self.recursive_read_only.contains(&sandbox.handler)
         {
             let target = mount.target.display();
-            let why = "cannot make mounts read-only with all that is below them";
+            let why = "does not support recursive read-only mounts";
             return Err(StartError::Create(format!(
                 "volumeMounts: recursiveReadOnly of {target}: {} {why}",
                 self.version
@@ -277,9 +280,12 @@ impl CriClient {
         }
         let target = match &spec.target {
             None => None,
-            Some(id) => Some(self.container(id).await.map_err(create)?.ok_or_else(|| {
-                StartError::Create(format!("the container {id}, whose processes it shall see, is not there"))
-            })?),
+            Some(id) => Some(
+                self.container(id)
+                    .await
+                    .map_err(create)?
+                    .ok_or_else(|| StartError::Create(format!("the target container {id} does not exist")))?,
+            ),
         };
         let asked = proto::CreateContainerRequest {
             pod_sandbox_id: sandbox_id,
@@ -331,7 +337,7 @@ impl CriClient {
     /// Returns the exit of a container, at once if it has ended. While the runtime is down, its containers run on, so
     /// this keeps waiting.
     pub async fn wait(&self, id: &str) -> Result<Exit, RuntimeError> {
-        let own = self.container(id).await?.ok_or_else(|| format!("there is no container {id}"))?;
+        let own = self.container(id).await?.ok_or_else(|| format!("container {id} does not exist"))?;
         loop {
             // Subscribes before asking for the state, so that an exit between the two is not missed.
             let mut news = self.watch.subscribe();
@@ -367,7 +373,7 @@ impl CriClient {
 
     /// Changes the resources of a running container.
     pub async fn resize(&self, id: &str, resources: &Resources) -> Result<(), RuntimeError> {
-        let own = self.container(id).await?.ok_or_else(|| RuntimeError(format!("there is no container {id}")))?;
+        let own = self.container(id).await?.ok_or_else(|| RuntimeError(format!("container {id} does not exist")))?;
         let mut runtime = self.runtime.clone();
         let linux = Some(config::resources(resources));
         let asked = proto::UpdateContainerResourcesRequest { container_id: own, linux };
@@ -393,7 +399,7 @@ impl CriClient {
 
     /// Runs a command in a container and waits for it. There is no time limit if `timeout` is zero.
     pub async fn exec(&self, id: &str, command: &[String], timeout: Duration) -> Result<ExecOutput, RuntimeError> {
-        let own = self.container(id).await?.ok_or_else(|| format!("there is no container {id}"))?;
+        let own = self.container(id).await?.ok_or_else(|| format!("container {id} does not exist"))?;
         let mut runtime = self.runtime.clone();
         let timeout = if timeout.is_zero() { COMMAND_MAX } else { timeout.min(COMMAND_MAX) };
         let asked = proto::ExecSyncRequest { container_id: own, cmd: command.to_vec(), timeout: seconds(timeout) };
@@ -492,7 +498,11 @@ impl CriClient {
             all.into_iter().filter(|(_, met)| log_rotation::needs_rotation(&met.log))
         {
             if let Err(error) = self.rotate(&own, &log).await {
-                tracing::warn!(container = id, error = error.0, "the log cannot be moved away; it stays one file");
+                tracing::warn!(
+                    container = id,
+                    error = error.0,
+                    "failed to rotate the container log; the file keeps growing"
+                );
                 if let Some(met) = self.known().containers.get_mut(&id) {
                     met.log = PathBuf::new();
                 }
@@ -503,7 +513,7 @@ impl CriClient {
     async fn rotate(&self, own: &str, log: &Path) -> Result<(), RuntimeError> {
         let failed = |error: std::io::Error| RuntimeError(format!("{}: {error}", log.display()));
         if exit(&self.status(own).await?).is_some() {
-            return Err("the container has ended".into());
+            return Err("the container has exited".into());
         }
         let aside = log_rotation::rotate_log(log, Timestamp::now()).map_err(failed)?;
         let mut runtime = self.runtime.clone();
@@ -571,9 +581,7 @@ impl CriClient {
         let mut runtime = self.runtime.clone();
         let asked = proto::ContainerStatusRequest { container_id: own.to_owned(), verbose: false };
         let answer = call_within(ANSWER_MAX, asked, |request| runtime.container_status(request)).await?;
-        answer
-            .status
-            .ok_or_else(|| CriError { code: Code::Internal, text: "the runtime answered without a status".into() })
+        answer.status.ok_or_else(|| CriError { code: Code::Internal, text: "the runtime returned no status".into() })
     }
 
     fn known(&self) -> std::sync::MutexGuard<'_, IdCache> {
@@ -628,9 +636,10 @@ where
             let lost = std::error::Error::source(&status).is_some();
             Err(CriError { code: if lost { Code::Unavailable } else { status.code() }, text: said(&status) })
         }
-        Err(_) => {
-            Err(CriError { code: Code::DeadlineExceeded, text: format!("the runtime did not answer in {bound:?}") })
-        }
+        Err(_) => Err(CriError {
+            code: Code::DeadlineExceeded,
+            text: format!("the runtime did not respond within {bound:?}"),
+        }),
     }
 }
 

@@ -79,7 +79,7 @@ pub fn allowed(spec: &ContainerSpec) -> Result<Option<Vec<DeviceRule>>, String> 
         let access = [MAKE, READ, WRITE].iter().map(letter).sum();
         let found = of_file(source, access, &mut allowed).map_err(|error| format!("{}: {error}", source.display()))?;
         if !found {
-            return Err(format!("{} is no device", source.display()));
+            return Err(format!("{} is not a device", source.display()));
         }
     }
     Ok(Some(allowed))
@@ -309,7 +309,7 @@ mod tests {
         let rules = rules(Some(&zero));
         let last = json!({"allow": true, "type": "c", "major": 1, "minor": 5, "access": "rw"});
         assert_eq!((&rules[0]["allow"], rules.as_array().unwrap().last()), (&json!(false), Some(&last)));
-        assert!(of(vec![file("/etc/passwd", "r")]).unwrap_err().contains("is no device"));
+        assert!(of(vec![file("/etc/passwd", "r")]).unwrap_err().contains("is not a device"));
         let directory = tempfile::tempdir().unwrap();
         mknod(&directory.path().join("0"), SFlag::S_IFCHR, Mode::S_IRUSR, makedev(1, 5)).unwrap();
         std::os::unix::fs::symlink(directory.path(), directory.path().join("again")).unwrap();

@@ -140,7 +140,8 @@ impl EmbeddedRuntime {
             let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
             let taken = entries.filter_map(|entry| read_spec(&entry.path())?.first_user).collect();
             let free = user_namespace::free_range(&taken, &self.directory);
-            spec.first_user = Some(free.ok_or("hostUsers: false: pods of this node have all users that there are")?);
+            spec.first_user =
+                Some(free.ok_or("hostUsers: false: this node has no free UID range for another user namespace")?);
         }
         let path = self.directory.join(&spec.id).join("sandbox.json");
         let text = serde_json::to_vec(&spec).map_err(|error| error.to_string())?;
@@ -162,7 +163,7 @@ impl EmbeddedRuntime {
         }
         let asked = self.call_shim(id, &ShimRequest::Shutdown).await;
         if let Ok(ShimResponse::Failed(error)) = &asked {
-            tracing::warn!(sandbox = id, error, "the shim could not remove everything");
+            tracing::warn!(sandbox = id, error, "the shim failed to clean up the sandbox");
         }
         let spec = read_spec(&directory);
         let left = directory.clone();
@@ -178,7 +179,7 @@ impl EmbeddedRuntime {
         let directory = self.directory.join(&spec.sandbox_id);
         let create = |error: String| StartError::Create(error);
         let sandbox =
-            read_spec(&directory).ok_or_else(|| create(format!("there is no sandbox {}", spec.sandbox_id)))?;
+            read_spec(&directory).ok_or_else(|| create(format!("sandbox {} does not exist", spec.sandbox_id)))?;
         let described = cdi::inject_devices(&cdi::SPEC_DIRECTORIES.map(Path::new), spec).map_err(create)?;
         let spec = described.as_ref().unwrap_or(spec);
         let users = self.users(&spec.sandbox_id);
@@ -190,7 +191,9 @@ impl EmbeddedRuntime {
         let too_high = users.as_ref().and_then(|_| [uid, gid].into_iter().chain(groups).find(|id| **id >= N_USERS));
         if let Some(id) = too_high {
             let most = N_USERS - 1;
-            return Err(create(format!("pods with hostUsers: false have users and groups up to {most}, and not {id}")));
+            return Err(create(format!(
+                "ID {id} is out of range: pods with hostUsers: false can use UIDs and GIDs up to {most}"
+            )));
         }
         let shm = directory.join("shm");
         let pid_namespace = self.existing_pid_namespace(spec, &sandbox).map_err(create)?;
@@ -214,7 +217,7 @@ impl EmbeddedRuntime {
             rootfs::create_mount_targets(spec).map_err(|error| create(format!("preparing mounts: {error}")))?;
         }
         rootfs::create_working_dir(spec, users.map(|users| users.first))
-            .map_err(|error| create(format!("workingDir: cannot make {}: {error}", spec.working_dir)))?;
+            .map_err(|error| create(format!("workingDir: failed to create {}: {error}", spec.working_dir)))?;
         let state = ContainerState {
             id: spec.id.clone(),
             name: spec.name.clone(),
@@ -236,7 +239,7 @@ impl EmbeddedRuntime {
             },
             Ok(ShimResponse::Started(Err(error))) => Err(error),
             Ok(ShimResponse::Failed(error)) => Err(create(error)),
-            Ok(other) => Err(create(format!("the shim answered {other:?}"))),
+            Ok(other) => Err(create(format!("unexpected response from the shim: {other:?}"))),
             Err(error) => Err(create(error.0)),
         }
     }
@@ -252,7 +255,7 @@ impl EmbeddedRuntime {
             Some(id) => {
                 let pid = self
                     .pid_of(&spec.sandbox_id, id)
-                    .ok_or_else(|| format!("the container {id}, whose processes it shall see, does not run"))?;
+                    .ok_or_else(|| format!("the target container {id} is not running"))?;
                 Ok(Some(PathBuf::from(format!("/proc/{pid}/ns/pid"))))
             }
         }
@@ -274,10 +277,10 @@ impl EmbeddedRuntime {
                 Some(ContainerState { state: State::Exited(exit), .. }) => return Ok(exit),
                 Some(state) if !self.has_sandbox(&sandbox).await => return Ok(kill_orphan(&state)),
                 Some(_) => tokio::time::sleep(ENDING_PAUSE).await,
-                None => return Err(format!("there is no container {id}").into()),
+                None => return Err(format!("container {id} does not exist").into()),
             }
         }
-        Err(format!("the shim of {sandbox} does not say when container {id} ends").into())
+        Err(format!("the shim of {sandbox} did not report the exit of container {id}").into())
     }
 
     /// Sends the stop signal, and kills the container after `grace`. Returns when it has ended.
@@ -310,7 +313,7 @@ impl EmbeddedRuntime {
         let _ = self.call_shim(&sandbox, &tell(Signal::SIGKILL)).await;
         tokio::time::timeout(SHIM_RESPONSE_TIMEOUT, self.wait(id))
             .await
-            .map_err(|_| format!("container {id} does not end after SIGKILL"))?
+            .map_err(|_| format!("container {id} did not exit after SIGKILL"))?
             .map(drop)
     }
 
@@ -330,14 +333,14 @@ impl EmbeddedRuntime {
     /// Changes the resources of a running container.
     pub fn resize(&self, id: &str, resources: &Resources) -> Result<(), RuntimeError> {
         let state = self.read(&self.sandbox(id)?, id);
-        let state = state.ok_or_else(|| RuntimeError(format!("there is no container {id}")))?;
+        let state = state.ok_or_else(|| RuntimeError(format!("container {id} does not exist")))?;
         cgroup::resize(&state.cgroup, resources).map_err(|error| RuntimeError(error.to_string()))
     }
 
     /// Changes the limits of a pod as a whole.
     pub fn resize_pod(&self, sandbox: &str, resources: &Resources) -> Result<(), RuntimeError> {
         let spec = read_spec(&self.directory.join(sandbox));
-        let spec = spec.ok_or_else(|| RuntimeError(format!("there is no sandbox {sandbox}")))?;
+        let spec = spec.ok_or_else(|| RuntimeError(format!("sandbox {sandbox} does not exist")))?;
         cgroup::pods::resize(&spec.cgroup_parent, resources).map_err(|error| RuntimeError(error.to_string()))
     }
 
@@ -361,7 +364,7 @@ impl EmbeddedRuntime {
         match self.call_shim_within(timeout + SHIM_RESPONSE_TIMEOUT, &sandbox, &request).await? {
             ShimResponse::Said(output) => Ok(output),
             ShimResponse::Failed(error) => Err(error.into()),
-            other => Err(format!("the shim answered {other:?}").into()),
+            other => Err(format!("unexpected response from the shim: {other:?}").into()),
         }
     }
 
@@ -396,7 +399,7 @@ impl EmbeddedRuntime {
     /// three mounts per pod, and starting a container reads the table of all mounts several times.
     fn namespaces(&self, sandbox: &str) -> Result<PathBuf, RuntimeError> {
         let shim = shim_of(&self.directory.join(sandbox));
-        let shim = shim.ok_or_else(|| RuntimeError(format!("the shim of sandbox {sandbox} has ended")))?;
+        let shim = shim.ok_or_else(|| RuntimeError(format!("the shim of sandbox {sandbox} has exited")))?;
         Ok(PathBuf::from(format!("/proc/{shim}/ns")))
     }
 
@@ -436,7 +439,7 @@ impl EmbeddedRuntime {
         let found = entries
             .filter(|entry| crate::shim::state_path(&entry.path(), container).exists())
             .find_map(|entry| entry.file_name().into_string().ok());
-        let found = found.ok_or_else(|| RuntimeError(format!("there is no container {container}")))?;
+        let found = found.ok_or_else(|| RuntimeError(format!("container {container} does not exist")))?;
         self.lock_sandbox_by_container().insert(container.to_owned(), found.clone());
         Ok(found)
     }
@@ -454,7 +457,7 @@ impl EmbeddedRuntime {
 
     async fn send_request(&self, sandbox: &str, request: &ShimRequest) -> Result<BufReader<UnixStream>, RuntimeError> {
         let socket = self.directory.join(sandbox).join("shim.sock");
-        let failed = |error: io::Error| RuntimeError(format!("the shim of {sandbox} does not answer: {error}"));
+        let failed = |error: io::Error| RuntimeError(format!("the shim of {sandbox} is not responding: {error}"));
         let mut stream = UnixStream::connect(socket).await.map_err(failed)?;
         let mut text = serde_json::to_vec(request).map_err(|error| error.to_string())?;
         text.push(b'\n');
@@ -478,7 +481,7 @@ impl EmbeddedRuntime {
         };
         match tokio::time::timeout(bound, asked).await {
             Ok(answer) => answer,
-            Err(_) => Err(format!("the shim of {sandbox} does not answer").into()),
+            Err(_) => Err(format!("the shim of {sandbox} is not responding").into()),
         }
     }
 }
@@ -486,7 +489,7 @@ impl EmbeddedRuntime {
 async fn read_response(stream: &mut BufReader<UnixStream>) -> Result<ShimResponse, RuntimeError> {
     let mut line = String::new();
     stream.take(RESPONSE_BYTES_MAX).read_line(&mut line).await.map_err(|error| error.to_string())?;
-    serde_json::from_str(&line).map_err(|error| RuntimeError(format!("the shim's answer is not understood: {error}")))
+    serde_json::from_str(&line).map_err(|error| RuntimeError(format!("invalid response from the shim: {error}")))
 }
 
 /// The shim of this container is gone, and with it the exit code. Processes that still run would never be reported, so
@@ -567,7 +570,7 @@ fn remove_leftovers(directory: &Path, spec: Option<&SandboxSpec>) -> io::Result<
     let begin = Instant::now();
     while let Some(pid) = shim.filter(|pid| is_shim_of(*pid, directory)) {
         if begin.elapsed() > KILL_TIMEOUT {
-            return Err(io::Error::other(format!("its shim, process {pid}, was killed and has not ended")));
+            return Err(io::Error::other(format!("its shim (process {pid}) was killed but has not exited")));
         }
         std::thread::sleep(Duration::from_millis(1));
     }

@@ -58,7 +58,7 @@ pub fn config(sandbox: &SandboxSpec, spec: &ContainerSpec, shared: &SandboxConte
         env.push(DEFAULT_TERM.to_owned());
     }
     if spec.selinux.is_some() && !spec.privileged && lsm::has_selinux() {
-        let why = "the embedded runtime gives no labels: leave the field out, or have the agent use a CRI runtime";
+        let why = "the embedded runtime does not support SELinux labels; remove the field, or use a CRI runtime";
         return Err(StartError::Create(format!("securityContext.seLinuxOptions: {why}")));
     }
     let linux = linux(sandbox, spec, shared, &capabilities)?;

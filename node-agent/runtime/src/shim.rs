@@ -29,7 +29,7 @@ use crate::cgroup;
 /// Runs `copepod shim <sandbox directory>`. It must be called first in the program, while there is a single thread.
 pub fn main(arguments: &[OsString]) -> i32 {
     let [directory] = arguments else {
-        eprintln!("usage: copepod shim DIRECTORY (started by the agent, not by people)");
+        eprintln!("usage: copepod shim DIRECTORY (internal; started by the agent)");
         return 2;
     };
     let directory = PathBuf::from(directory);
@@ -43,7 +43,9 @@ pub fn main(arguments: &[OsString]) -> i32 {
         for pid in std::iter::once(std::process::id()).chain(first.map(|first| first.as_raw() as u32)) {
             // A pod in the wrong cgroup is better than no pod.
             if let Err(error) = cgroup::leave_service(pid, &sandbox.cgroup_parent) {
-                eprintln!("this pod may end with its agent's service: the shim cannot leave its cgroup: {error}");
+                eprintln!(
+                    "failed to move the shim out of the agent's cgroup; stopping the agent may kill this pod: {error}"
+                );
             }
         }
         cgroup::pods::make(&sandbox.cgroup_parent, &sandbox.resources)

@@ -36,7 +36,7 @@ pub struct PodUserNamespace {
 pub fn unsupported_reason() -> Option<String> {
     let release = uname().ok()?.release().to_string_lossy().into_owned();
     let (major, minor) = KERNEL_MIN;
-    (version(&release)? < KERNEL_MIN).then(|| format!("it takes Linux {major}.{minor}, and the node has {release}"))
+    (version(&release)? < KERNEL_MIN).then(|| format!("it requires Linux {major}.{minor}, and the node runs {release}"))
 }
 
 fn version(release: &str) -> Option<(u32, u32)> {

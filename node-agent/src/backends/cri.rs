@@ -26,7 +26,7 @@ pub async fn backends(
     let failed = |error: copepod_runtime::RuntimeError| AgentError::Room { room: "runtime", reason: error.0 };
     let cri = Arc::new(CriClient::connect(socket, &config.name).await.map_err(failed)?);
     for complaint in cri.unmet_conditions().await.map_err(failed)? {
-        tracing::warn!(runtime = cri.version(), complaint, "the runtime is not ready for pods");
+        tracing::warn!(runtime = cri.version(), complaint, "the container runtime is not ready to run pods");
     }
     tokio::spawn(copepod_runtime::cri::run_log_rotation(Arc::downgrade(&cri)));
     Ok(AgentBackends {

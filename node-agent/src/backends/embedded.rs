@@ -37,7 +37,7 @@ pub async fn run(
     if config.cgroup == config.name
         && let Err(error) = overcommit::allow()
     {
-        tracing::info!(%error, "programs cannot ask for more memory than this machine has left");
+        tracing::info!(%error, "failed to enable memory overcommit; large allocations may fail in containers");
     }
     let backends = match &config.runtime {
         RuntimeChoice::Embedded => AgentBackends {
@@ -50,7 +50,7 @@ pub async fn run(
     // After the runtime, which may first mount a tmpfs at a parent directory.
     if let Err(error) = tmpfs::mount_secrets_dir(&config.memory_dir()) {
         let directory = config.memory_dir();
-        tracing::warn!(directory = %directory.display(), %error, "secrets have no memory of their own here: they are where this directory is");
+        tracing::warn!(directory = %directory.display(), %error, "failed to mount a tmpfs for Secrets; they are stored on this directory's file system instead");
     }
     startup::run_joined(config, backends, membership, connection_state, stop).await
 }

@@ -46,7 +46,8 @@ pub fn directory(machine: &MachineContext, pod: &PodRef) -> io::Result<PathBuf> 
             symlink(&place, &log_dir)?;
         }
         Err(error) => {
-            tracing::warn!(place = %place.display(), %error, "logs are kept in the data directory, where no collector finds them");
+            tracing::warn!(place = %place.display(), %error, "failed to create the pod log directory; logs stay in the data directory, where log collectors do \
+                 not find them");
             fs::create_dir_all(&log_dir)?;
         }
     }
@@ -68,7 +69,7 @@ pub fn link(machine: &MachineContext, pod: &PodRef, container: &str, attempt: u3
         made => made,
     });
     if let Err(error) = made {
-        tracing::warn!(link = %link.display(), %error, "some collectors will not find the log of a container");
+        tracing::warn!(link = %link.display(), %error, "failed to create a container log symlink; some log collectors will miss this log");
     }
 }
 
@@ -123,7 +124,7 @@ pub fn adopt_logs(machine: &MachineContext, pod: &PodRef) {
     if log_dir.is_dir() && !log_dir.is_symlink() {
         let place = place(machine, &log_dir);
         if let Err(error) = fs::create_dir_all(machine.log_root.join(PODS)).and_then(|()| move_out(&log_dir, &place)) {
-            tracing::warn!(place = %place.display(), %error, "the logs of a pod stay in the data directory");
+            tracing::warn!(place = %place.display(), %error, "failed to move a pod's logs; they stay in the data directory");
         }
     }
     for (container, attempt) in runs(&log_dir) {

@@ -160,7 +160,7 @@ pub fn find(data_dir: &Path, request: &LogRequest) -> io::Result<Result<PathBuf,
     for ring in entries(&dir(data_dir))? {
         found = found.or(entries(&ring)?.into_iter().find(|pod| pod.to_string_lossy().ends_with(&end)));
     }
-    let gone = format!("pod {:?} is gone, and its node keeps no logs of it (any more)", request.pod);
+    let gone = format!("pod {:?} no longer exists, and its node has no retained logs for it", request.pod);
     let Some(found) = found else { return Ok(Err(gone)) };
     let containers: Vec<PathBuf> = entries(&found)?;
     let names: Vec<String> =
@@ -177,7 +177,7 @@ pub fn find(data_dir: &Path, request: &LogRequest) -> io::Result<Result<PathBuf,
         }
         (name, _) => {
             let names = names.join(" ");
-            return Ok(Err(format!("container {name} wrote nothing in pod {}: choose one of: [{names}]", request.pod)));
+            return Ok(Err(format!("container {name} in pod {} has no logs; choose one of: [{names}]", request.pod)));
         }
     };
     let mut attempts: Vec<(u32, PathBuf)> = entries(container)?
@@ -316,8 +316,8 @@ mod tests {
         assert_eq!(find("two", "a", false), "10.log");
         assert_eq!(find("two", "a", true), "9.log");
         assert_eq!(find("two", "", false), "a container name must be specified for pod two, choose one of: [a b]");
-        assert_eq!(find("two", "c", false), "container c wrote nothing in pod two: choose one of: [a b]");
-        assert!(find("three", "", false).contains("keeps no logs"));
-        assert!(find("two", "b", true).contains("keeps no logs"));
+        assert_eq!(find("two", "c", false), "container c in pod two has no logs; choose one of: [a b]");
+        assert!(find("three", "", false).contains("no retained logs"));
+        assert!(find("two", "b", true).contains("no retained logs"));
     }
 }

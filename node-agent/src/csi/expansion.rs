@@ -73,7 +73,7 @@ pub(super) async fn expand_if_due(machine: &MachineContext, pod: &Pod, volume: &
     let claim = claim.metadata.name.unwrap_or_default();
     let path = format!("/api/v1/namespaces/{}/persistentvolumeclaims/{claim}/status", own.namespace);
     if let Err(error) = api_client::merge(machine.tokens.server(), &path, &patch).await {
-        tracing::info!(claim, %error, "the outcome of growing a volume is not written; it is tried again");
+        tracing::info!(claim, %error, "failed to report the result of a volume expansion; retrying");
     }
 }
 

@@ -61,7 +61,7 @@ pub(super) async fn keep(machine: &MachineContext) {
         loop {
             let (changed, reconnected) = (csi.drivers.changed(), machine.tokens.connection_changed());
             if csi.directory.has_known_drivers() {
-                until_told(machine, "the CSI drivers of the node", || tell_drivers(machine)).await;
+                until_told(machine, "the node's CSI drivers", || tell_drivers(machine)).await;
             }
             tokio::select! { () = changed => (), () = reconnected => (), () = volume_limits::changed(machine) => () }
         }
@@ -91,7 +91,7 @@ async fn until_told<F: Future<Output = Result<(), ApiError>>>(
     while machine.tokens.server().is_some()
         && let Err(error) = tell().await
     {
-        tracing::warn!(%error, "{what} are not told to the cluster; it is tried again");
+        tracing::warn!(%error, "failed to report {what} to the control plane; retrying");
         let _ = tokio::time::timeout(pause, machine.tokens.connection_changed()).await;
         pause = super::REFRESH_EVERY.min(pause * 2);
     }
@@ -127,7 +127,7 @@ fn node_metadata(machine: &MachineContext, drivers: &BTreeMap<String, Arc<CsiDri
             } else {
                 let how = copepod_api::node::restriction::label_command(&machine.name, key, value);
                 let message =
-                    format!("the driver {} needs a label that a node may not give itself: {how}", driver.name);
+                    format!("CSI driver {} requires a label that a node may not set on itself: {how}", driver.name);
                 machine.events.of_node("Warning", "LabelsRefused", message);
             }
         }

@@ -96,7 +96,11 @@ pub(super) async fn keep_unstaging(machine: &MachineContext) {
             let outcome = csi.publications.unstage_lingering(&csi.drivers).await;
             csi.in_use.report_soon();
             let Err(why) = outcome else { break };
-            machine.events.of_node("Warning", "FailedUnmountDevice", format!("a volume stays on the node: {why}"));
+            machine.events.of_node(
+                "Warning",
+                "FailedUnmountDevice",
+                format!("failed to remove a volume from the node: {why}"),
+            );
             pause = super::REFRESH_EVERY.min(pause * 2);
         }
     }
@@ -138,7 +142,7 @@ fn wanted(machine: &MachineContext, pod: &Pod) -> Result<Vec<WantedVolume>, Volu
     }
     for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
         if volume.csi.as_ref().is_some_and(|source| source.driver == csi::ISCSI_DRIVER) {
-            let what = format!("{} serves no csi volumes: use the field iscsi", csi::ISCSI_DRIVER);
+            let what = format!("{} does not support csi volumes; use the iscsi volume source", csi::ISCSI_DRIVER);
             return Err(VolumeError::Invalid { volume: volume.name.clone(), what });
         }
         let spec = PersistentVolumeSpec { csi: csi::inline_source(volume, &namespace, &uid), ..Default::default() };
@@ -208,7 +212,7 @@ async fn hold_attachment(
     machine: &MachineContext,
     record: &CsiPublication,
 ) -> Result<BTreeMap<String, String>, String> {
-    let unconfirmed = |error| format!("it cannot be confirmed that the volume is attached to this node: {error}");
+    let unconfirmed = |error| format!("failed to verify that the volume is attached to this node: {error}");
     machine.csi.in_use.report(machine).await.map_err(unconfirmed)?;
     let key = record.id.attachment(&machine.name);
     let path = format!("/apis/storage.k8s.io/v1/volumeattachments/{}", key.name());
@@ -218,13 +222,13 @@ async fn hold_attachment(
 /// What the driver has answered when it attached a volume, or why it is not attached.
 fn attached(attachment: Option<VolumeAttachment>, name: &str) -> Result<BTreeMap<String, String>, String> {
     let Some(VolumeAttachment { metadata, spec, status }) = attachment else {
-        return Err("the volume is not attached to this node: another node may have it".to_owned());
+        return Err("the volume is not attached to this node; it may be attached to another node".to_owned());
     };
     let status = status.unwrap_or_default();
     match status.attach_error.and_then(|error| error.message) {
         _ if metadata.deletion_timestamp.is_some() => Err(format!("VolumeAttachment {name} is being deleted")),
         _ if status.attached => Ok(status.attachment_metadata.unwrap_or_default()),
         Some(why) => Err(format!("{} cannot attach the volume: {why}", spec.attacher)),
-        None => Err(format!("{} has not attached the volume yet: see that its attacher runs", spec.attacher)),
+        None => Err(format!("{} has not attached the volume yet; check that its attacher is running", spec.attacher)),
     }
 }

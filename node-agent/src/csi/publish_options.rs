@@ -96,7 +96,9 @@ pub(super) fn secrets(
     entries
         .map(|(key, value)| match String::from_utf8(value.0) {
             Ok(text) => Ok((key, text)),
-            Err(_) => Err(format!("{key:?} of the secret {namespace}/{name} is not UTF-8, and drivers take only text")),
+            Err(_) => {
+                Err(format!("key {key:?} of secret {namespace}/{name} is not valid UTF-8, which CSI drivers require"))
+            }
         })
         .collect()
 }
@@ -120,7 +122,8 @@ async fn tokens(machine: &MachineContext, pod: &Pod, asked: &CSIDriverSpec) -> R
     for request in asked.token_requests.iter().flatten() {
         let (audience, seconds) = (&request.audience, request.expiration_seconds.unwrap_or(TOKEN_SECONDS));
         let found = machine.tokens.obtain_one(pod, audience, seconds).await;
-        let (token, expires_at) = found.ok_or_else(|| format!("no server has issued a token for {audience:?} yet"))?;
+        let (token, expires_at) =
+            found.ok_or_else(|| format!("no ServiceAccount token for {audience:?} has been issued yet"))?;
         tokens.insert(audience.clone(), json!({"token": token, "expirationTimestamp": rfc3339(expires_at)}));
     }
     Ok((!tokens.is_empty()).then(|| Value::Object(tokens).to_string()))

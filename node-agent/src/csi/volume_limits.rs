@@ -31,7 +31,9 @@ async fn until_changed(machine: &MachineContext, driver: &CsiDriverClient) {
         match driver.refresh_volume_limit().await {
             Ok(true) => return,
             Ok(false) => (),
-            Err(error) => tracing::warn!(driver = driver.name, %error, "the node keeps its limit of volumes"),
+            Err(error) => {
+                tracing::warn!(driver = driver.name, %error, "failed to refresh the CSI driver's volume limit; the old limit remains")
+            }
         }
     }
 }

@@ -40,7 +40,7 @@ pub async fn mount(machine: &MachineContext, pod: &Pod) -> Result<ImageVolumePat
         })?;
         let path = store.volume(&image, &id(pod, volume)).await.map_err(|error| missing(error.0))?;
         if path.as_os_str().is_empty() {
-            return Err(missing("the container runtime of this node shows no images in volumes".to_owned()));
+            return Err(missing("this node's container runtime does not support image volumes".to_owned()));
         }
         images.insert(volume.to_owned(), path);
     }

@@ -19,7 +19,7 @@ pub async fn report_images(machine: &MachineContext) {
         match machine.backends.images.list().await {
             Ok(Some(listed)) => machine.conditions.put_images(shown_images(listed)),
             Ok(None) => (),
-            Err(error) => tracing::warn!(%error, "the images of this node cannot be listed"),
+            Err(error) => tracing::warn!(%error, "failed to list this node's images"),
         }
         tokio::time::sleep(LOOK).await;
     }

@@ -84,7 +84,7 @@ impl NodePushedImages {
             }
         };
         let done = tokio::task::spawn_blocking(move || work(&blobs)).await;
-        done.unwrap_or_else(|error| Err(ImageError::Busy(format!("work on pushed images ended early: {error}"))))
+        done.unwrap_or_else(|error| Err(ImageError::Busy(format!("a pushed image task failed: {error}"))))
     }
 
     fn lock_of(&self, namespace: &str, manifest: &Digest) -> Arc<FetchLock> {
@@ -119,10 +119,14 @@ pub async fn ensure(
     tell: PullProgressCallback<'_>,
 ) -> Result<ContainerImageConfig, PullError> {
     let failed = |why: &dyn std::fmt::Display| {
-        PullError::Failed(format!("{} was pushed to the namespace {}: {why}", image.spec.image, key.namespace()))
+        PullError::Failed(format!(
+            "failed to get {}, which was pushed to namespace {}: {why}",
+            image.spec.image,
+            key.namespace()
+        ))
     };
     if !machine.pushed.can_run {
-        return Err(failed(&"the CRI runtime of this node takes images from registries only"));
+        return Err(failed(&"this node's CRI runtime supports only images from registries"));
     }
     let (begun, bytes) = (Instant::now(), Some(image.spec.size));
     let unpacked = async {
@@ -154,7 +158,7 @@ pub async fn keep(machine: &MachineContext) {
             let Ok(manifest) = image.spec.manifest.parse::<Digest>() else { continue };
             needed.push((key.namespace().to_owned(), manifest.clone()));
             if let Err(error) = Box::pin(Transfer { machine, key, manifest }.keep(image)).await {
-                tracing::warn!(image = image.spec.image, namespace = key.namespace(), %error, "a pushed image is not here yet");
+                tracing::warn!(image = image.spec.image, namespace = key.namespace(), %error, "failed to fetch a pushed image; retrying");
                 has_failed = true;
             }
         }
@@ -162,7 +166,7 @@ pub async fn keep(machine: &MachineContext) {
             && let Err(error) =
                 machine.pushed.with_blobs(move |blobs| blobs.sweep(&needed, Instant::now(), GRACE)).await
         {
-            tracing::warn!(%error, "pushed blobs that nothing needs cannot be removed");
+            tracing::warn!(%error, "failed to remove unused blobs of pushed images");
         }
         let pause = if has_failed { retry } else { SWEEP_INTERVAL };
         retry = if has_failed { (retry * 2).min(RETRY_MAX) } else { RETRY };
@@ -237,7 +241,10 @@ impl Transfer<'_> {
         while let Some(offset) = next {
             let (chunk, own) = (self.chunk(&blob.0, offset).await?, blob.clone());
             if chunk.is_empty() && offset < blob.1 {
-                return Err(ImageError::Malformed(format!("{} ends after {offset} of {} bytes", blob.0, blob.1)));
+                return Err(ImageError::Malformed(format!(
+                    "{} is truncated after {offset} of {} bytes",
+                    blob.0, blob.1
+                )));
             }
             next = self.on_disk(move |blobs, namespace, _| blobs.write(namespace, &own, offset, &chunk)).await?;
         }

@@ -18,13 +18,13 @@ pub async fn page(agent: &NodeAgent) -> String {
     let scene = NodeStatsSnapshot::of(agent).await;
     let claims = volume_stats::claims(agent, &scene).await;
     let mut page = MetricsPage::default();
-    page.family("kubernetes_build_info", "gauge", "The version of Kubernetes that this node speaks.");
+    page.family("kubernetes_build_info", "gauge", "Kubernetes version that this node implements.");
     page.sample("kubernetes_build_info", &[("git_version", KUBELET_VERSION)], 1, None);
     page.family("kubelet_node_name", "gauge", "The name of the node.");
     page.sample("kubelet_node_name", &[("node", &agent.machine.name)], 1, None);
     let running = scene.pods.iter().map(|pod| pod.containers.len()).sum::<usize>();
-    page.single("kubelet_running_pods", "gauge", "Pods with containers that run.", scene.pods.len());
-    page.family("kubelet_running_containers", "gauge", "Containers, by their state.");
+    page.single("kubelet_running_pods", "gauge", "Number of pods with running containers.", scene.pods.len());
+    page.family("kubelet_running_containers", "gauge", "Number of containers, by state.");
     page.sample("kubelet_running_containers", &[("container_state", "running")], running, None);
     agent.machine.kubelet.runs.write(&mut page);
     volumes(&mut page, &claims);
@@ -55,14 +55,14 @@ fn process(page: &mut MetricsPage) {
     let field = |number: usize| fields.get(number - 3).and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
     let used = (field(14) + field(15)) as f64 / TICKS;
     page.single("process_cpu_seconds_total", "counter", "CPU time used by the agent.", used);
-    page.single("process_virtual_memory_bytes", "gauge", "Addresses that the agent has.", field(23));
+    page.single("process_virtual_memory_bytes", "gauge", "Virtual memory size of the agent in bytes.", field(23));
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let resident =
         status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next()?.parse::<u64>().ok());
     let resident = resident.unwrap_or(0) * 1024;
-    page.single("process_resident_memory_bytes", "gauge", "Memory of the agent.", resident);
+    page.single("process_resident_memory_bytes", "gauge", "Resident memory size of the agent in bytes.", resident);
     let files = fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
-    page.single("process_open_fds", "gauge", "Files and connections that the agent has open.", files);
+    page.single("process_open_fds", "gauge", "Number of open file descriptors of the agent.", files);
 }
 
 /// In the form of a KubeletConfiguration. It contains nothing about how the node joined.

@@ -119,8 +119,10 @@ impl DelegatedAuth {
         };
         match tokio::time::timeout(ANSWER_MAX, asked).await {
             Ok(Ok(mut answer)) => Ok(answer.get_mut("status").map(Value::take).unwrap_or_default()),
-            Ok(Err(why)) => Err(Status::unavailable(format!("no server says who you are and what you may: {why}"))),
-            Err(_) => Err(Status::unavailable("no server says in time who you are and what you may")),
+            Ok(Err(why)) => Err(Status::unavailable(format!(
+                "failed to authenticate and authorize the request with a server: {why}"
+            ))),
+            Err(_) => Err(Status::unavailable("timed out authenticating and authorizing the request with a server")),
         }
     }
 }
@@ -185,7 +187,7 @@ pub struct LeaderReviewClient(pub Option<Channel>);
 #[tonic::async_trait]
 impl ReviewClient for LeaderReviewClient {
     async fn ask(&self, path: &'static str, question: Value) -> Result<Value, String> {
-        let mut channel = self.0.clone().ok_or("the node has no server at the moment")?;
+        let mut channel = self.0.clone().ok_or("the node is not connected to a server")?;
         let request = Request::post(path)
             .header(CONTENT_TYPE, "application/json")
             .header(ACCEPT, "application/json")

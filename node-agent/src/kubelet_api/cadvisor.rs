@@ -31,76 +31,76 @@ const FAMILIES: &[Family] = &[
     (
         "container_cpu_usage_seconds_total",
         COUNTER,
-        "CPU time used.",
+        "Total CPU time in seconds.",
         &[(&[("cpu", "total")], |it| time(it.cpu_nanoseconds))],
     ),
     (
         "container_cpu_user_seconds_total",
         COUNTER,
-        "CPU time used by programs.",
+        "User CPU time in seconds.",
         &[(&[], |it| time(it.cpu_user_nanoseconds))],
     ),
     (
         "container_cpu_system_seconds_total",
         COUNTER,
-        "CPU time used by the kernel.",
+        "System CPU time in seconds.",
         &[(&[], |it| time(it.cpu_system_nanoseconds))],
     ),
     (
         "container_cpu_cfs_periods_total",
         COUNTER,
-        "Periods with a limit of CPU time.",
+        "Number of elapsed CPU limit enforcement periods.",
         &[(&[], |it| count(it.cpu_periods))],
     ),
     (
         "container_cpu_cfs_throttled_periods_total",
         COUNTER,
-        "Periods in which the limit was reached.",
+        "Number of periods in which the CPU was throttled.",
         &[(&[], |it| count(it.cpu_throttled_periods))],
     ),
     (
         "container_cpu_cfs_throttled_seconds_total",
         COUNTER,
-        "Time spent waiting at the limit.",
+        "Total time throttled in seconds.",
         &[(&[], |it| time(it.cpu_throttled_nanoseconds))],
     ),
-    ("container_memory_usage_bytes", GAUGE, "Memory in use, caches included.", &[(&[], |it| count(it.memory_bytes))]),
+    (
+        "container_memory_usage_bytes",
+        GAUGE,
+        "Memory usage in bytes, including caches.",
+        &[(&[], |it| count(it.memory_bytes))],
+    ),
     (
         "container_memory_working_set_bytes",
         GAUGE,
-        "Memory in use that cannot be dropped at once.",
+        "Working set in bytes.",
         &[(&[], |it| count(it.memory_working_set_bytes))],
     ),
-    (
-        "container_memory_rss",
-        GAUGE,
-        "Memory of processes that no file is behind.",
-        &[(&[], |it| count(it.memory_rss_bytes))],
-    ),
-    ("container_memory_cache", GAUGE, "Memory that holds parts of files.", &[(&[], |it| count(it.memory_cache_bytes))]),
+    ("container_memory_rss", GAUGE, "Anonymous memory (RSS) in bytes.", &[(&[], |it| count(it.memory_rss_bytes))]),
+    ("container_memory_cache", GAUGE, "Page cache in bytes.", &[(&[], |it| count(it.memory_cache_bytes))]),
     (
         "container_memory_mapped_file",
         GAUGE,
-        "Memory that shows files to processes.",
+        "Memory-mapped files in bytes.",
         &[(&[], |it| count(it.memory_mapped_bytes))],
     ),
-    ("container_memory_swap", GAUGE, "Memory that was swapped out.", &[(&[], |it| count(it.memory_swap_bytes))]),
+    ("container_memory_swap", GAUGE, "Swap usage in bytes.", &[(&[], |it| count(it.memory_swap_bytes))]),
     (
         "container_memory_max_usage_bytes",
         GAUGE,
-        "The most memory that was in use.",
+        "Peak memory usage in bytes.",
         &[(&[], |it| count(it.memory_peak_bytes))],
     ),
     (
         "container_memory_failcnt",
         COUNTER,
-        "How often the limit of memory was met.",
+        "Number of times the memory limit was hit.",
         &[(&[], |it| count(it.memory_failures))],
     ),
     (
         "container_memory_failures_total",
         COUNTER,
-        "Pages that were not in memory when they were asked for.",
+        "Number of page faults.",
         &[
             (&[("failure_type", "pgfault"), ("scope", "container")], |it| count(it.page_faults)),
             (&[("failure_type", "pgmajfault"), ("scope", "container")], |it| count(it.major_page_faults)),
@@ -108,26 +108,26 @@ const FAMILIES: &[Family] = &[
             (&[("failure_type", "pgmajfault"), ("scope", "hierarchy")], |it| count(it.major_page_faults)),
         ],
     ),
-    ("container_oom_events_total", COUNTER, "Processes killed for want of memory.", &[(&[], |it| count(it.oom_kills))]),
+    ("container_oom_events_total", COUNTER, "Number of OOM kills.", &[(&[], |it| count(it.oom_kills))]),
     ("container_processes", GAUGE, "Processes.", &[(&[], |it| count(it.processes))]),
     ("container_threads", GAUGE, "Threads.", &[(&[], |it| count(it.threads))]),
-    ("container_spec_cpu_shares", GAUGE, "Share of CPU time where it is short.", &[(&[], |it| count(it.cpu_shares))]),
+    ("container_spec_cpu_shares", GAUGE, "CPU shares.", &[(&[], |it| count(it.cpu_shares))]),
     (
         "container_spec_cpu_period",
         GAUGE,
-        "Length of a period, in microseconds.",
+        "CPU period in microseconds.",
         &[(&[], |it| count(it.cpu_period_microseconds))],
     ),
     (
         "container_spec_cpu_quota",
         GAUGE,
-        "CPU time allowed in a period, in microseconds.",
+        "CPU quota per period in microseconds.",
         &[(&[], |it| count(it.cpu_quota_microseconds))],
     ),
     (
         "container_spec_memory_limit_bytes",
         GAUGE,
-        "Memory allowed; 0 where there is no limit.",
+        "Memory limit in bytes, or 0 if unlimited.",
         &[(&[], |it| it.memory_bytes.map(|_| it.memory_limit_bytes.unwrap_or(0) as f64))],
     ),
 ];
@@ -174,12 +174,12 @@ pub fn page(agent: &NodeAgent, scene: &NodeStatsSnapshot) -> String {
             }
         }
     }
-    page.family("container_start_time_seconds", "gauge", "When it began.");
+    page.family("container_start_time_seconds", "gauge", "Start time in seconds since the Unix epoch.");
     for row in &rows {
         let Some(since) = row.since else { continue };
         page.sample("container_start_time_seconds", &row.labels, since.as_second(), Some(scene.at));
     }
-    page.family("container_last_seen", "gauge", "When it was measured last.");
+    page.family("container_last_seen", "gauge", "Time of the last measurement.");
     for row in &rows {
         page.sample("container_last_seen", &row.labels, scene.at.as_second(), Some(scene.at));
     }
@@ -187,7 +187,7 @@ pub fn page(agent: &NodeAgent, scene: &NodeStatsSnapshot) -> String {
     for (direction, read) in DIRECTIONS {
         for (what, words, count) in LINKS {
             let name = format!("container_network_{direction}_{what}_total");
-            page.family(&name, "counter", &format!("{words}, by the link that they came through."));
+            page.family(&name, "counter", &format!("{words}, by network interface."));
             for row in &rows {
                 for traffic in row.traffic {
                     let labels = [&[("interface", traffic.link.as_str())][..], &row.labels].concat();
@@ -255,9 +255,10 @@ fn machine(page: &mut MetricsPage, agent: &NodeAgent) {
     let [boot, machine, system] =
         [node_info::BOOT_ID, node_info::MACHINE_ID, node_info::SYSTEM_ID].map(node_info::first_line);
     let labels: [(&str, &str); 3] = [("boot_id", &boot), ("machine_id", &machine), ("system_uuid", &system)];
-    for (name, help, resource) in
-        [("machine_cpu_cores", "Logical CPUs.", "cpu"), ("machine_memory_bytes", "Memory of the machine.", "memory")]
-    {
+    for (name, help, resource) in [
+        ("machine_cpu_cores", "Logical CPUs.", "cpu"),
+        ("machine_memory_bytes", "Total memory of the machine in bytes.", "memory"),
+    ] {
         page.family(name, "gauge", help);
         if let Some(amount) = agent.machine.kubelet.capacity.get(resource) {
             page.sample(name, &labels, amount.value(), None);

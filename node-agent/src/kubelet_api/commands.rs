@@ -112,9 +112,9 @@ pub async fn answer(
 
 /// The response of the first server that can be reached.
 async fn send(agent: &NodeAgent, request: Request<Empty<Bytes>>) -> Result<Response<Incoming>, Status> {
-    let failed = |why: String| Status::unavailable(format!("no server carries the streams: {why}"));
+    let failed = |why: String| Status::unavailable(format!("no server is available to relay the streams: {why}"));
     let dial = &agent.machine.kubelet.dial;
-    let mut last = "none is known".to_owned();
+    let mut last = "no server is known".to_owned();
     for server in dial.servers() {
         let line: ServerTlsStream = match tokio::time::timeout(DIAL_MAX, dial.open(&server)).await {
             Ok(Ok(line)) => line,
@@ -123,7 +123,7 @@ async fn send(agent: &NodeAgent, request: Request<Empty<Bytes>>) -> Result<Respo
                 continue;
             }
             Err(_) => {
-                last = format!("{server}: no answer");
+                last = format!("{server}: no response");
                 continue;
             }
         };
@@ -151,7 +151,7 @@ async fn run(
     kubelet_request: &KubeletRequest,
 ) -> Result<Response<KubeletResponseBody>, Status> {
     if kubelet_request.method != Method::POST {
-        return Err(Status::new(405, "MethodNotAllowed", "a command is run with POST"));
+        return Err(Status::new(405, "MethodNotAllowed", "running a command requires POST"));
     }
     let command: Vec<String> =
         kubelet_request.get("cmd").unwrap_or_default().split_whitespace().map(str::to_owned).collect();

@@ -37,11 +37,11 @@ impl ContainerRunMetrics {
 
     pub fn write(&self, page: &mut MetricsPage) {
         let counts = self.lock();
-        page.family("kubelet_started_containers_total", "counter", "Containers that have begun.");
+        page.family("kubelet_started_containers_total", "counter", "Number of containers started.");
         for (sort, count) in &counts.begun {
             page.sample("kubelet_started_containers_total", &[("container_type", sort)], count, None);
         }
-        page.family("kubelet_terminated_containers_total", "counter", "Containers that have ended.");
+        page.family("kubelet_terminated_containers_total", "counter", "Number of containers that have exited.");
         for ((sort, code, reason), count) in &counts.ended {
             let code = code.to_string();
             let labels: [(&str, &str); 3] = [("container_type", sort), ("exit_code", &code), ("reason", reason)];

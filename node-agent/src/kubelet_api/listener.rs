@@ -72,7 +72,7 @@ impl KubeletListener {
             Ok(api) => Some(KubeletListener { address, api, health: TcpListener::bind(HEALTH).await.ok() }),
             Err(error) => {
                 let way = "kubectl get --raw /api/v1/nodes/NAME/proxy/metrics";
-                tracing::warn!(%address, %error, way, "monitoring cannot read this node at its own port, only by its servers");
+                tracing::warn!(%address, %error, way, "failed to serve the kubelet API; this node's metrics are available only through the API server");
                 None
             }
         }
@@ -142,7 +142,7 @@ impl ConnectionLimiter {
                     }
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "a connection to the node's API cannot be accepted");
+                    tracing::warn!(%error, "failed to accept a connection to the kubelet API");
                     tokio::time::sleep(ACCEPT_REST).await;
                 }
             }
@@ -186,7 +186,7 @@ async fn serve_client(stream: TcpStream, agent: &Arc<NodeAgent>, serving: &Servi
         let tls = serving.tls(&agent.machine).await?;
         TlsAcceptor::from(tls).accept(stream).await.map_err(|error| error.to_string())
     };
-    let stream = tokio::time::timeout_at(stranger_until, shaken).await.map_err(|_| "the handshake took too long")??;
+    let stream = tokio::time::timeout_at(stranger_until, shaken).await.map_err(|_| "the TLS handshake timed out")??;
     let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
     let shown = certificate.and_then(|certificate| {
         let user = Arc::new(copepod_identity::user_of_certificate(certificate)?);
@@ -212,7 +212,7 @@ async fn serve_client(stream: TcpStream, agent: &Arc<NodeAgent>, serving: &Servi
         () = tokio::time::sleep_until(stranger_until) => (),
     }
     if !is_known.load(Ordering::Relaxed) {
-        return Err("it has not shown that it may ask".to_owned());
+        return Err("the client did not authenticate".to_owned());
     }
     connection.await.map_err(|error| error.to_string())
 }
@@ -234,7 +234,7 @@ async fn authorize(
     let leader = LeaderReviewClient(agent.machine.tokens.server());
     let user = match shown {
         Some(shown) if shown.ends_at.is_some_and(|end| end < Timestamp::now()) => {
-            return Err(Status::new(401, "Unauthorized", "the client's certificate has run out"));
+            return Err(Status::new(401, "Unauthorized", "the client certificate has expired"));
         }
         Some(shown) => shown.user.clone(),
         None => callers.by_token(&leader, headers).await?,

@@ -25,7 +25,7 @@ pub async fn answer(root: &Path, kubelet_request: &KubeletRequest) -> Result<Res
     let root = root.to_owned();
     let found = tokio::task::spawn_blocking(move || find(&root, &wanted)).await.map_err(Status::internal)?;
     let found = found.map_err(|error| match error.kind() {
-        io::ErrorKind::PermissionDenied => Status::new(403, "Forbidden", "that leads out of the directory with logs"),
+        io::ErrorKind::PermissionDenied => Status::new(403, "Forbidden", "the path is outside the log directory"),
         _ => Status::new(404, "NotFound", "404 page not found"),
     })?;
     match found {

@@ -54,7 +54,7 @@ pub fn running(agent: &NodeAgent) -> Value {
 
 fn decode_status(refusal: &[u8]) -> Status {
     let status = serde_json::from_slice(refusal).ok().and_then(Status::from_value);
-    status.unwrap_or_else(|| Status::internal("the log cannot be read"))
+    status.unwrap_or_else(|| Status::internal("failed to read the log"))
 }
 
 /// The log of a container. Uses the same code as tunnels to servers.

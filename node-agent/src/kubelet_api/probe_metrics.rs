@@ -37,7 +37,7 @@ impl ProbeMetrics {
 
     pub fn page(&self) -> String {
         let mut page = MetricsPage::default();
-        page.family("prober_probe_total", "counter", "How often a container was asked by a probe, by what came of it.");
+        page.family("prober_probe_total", "counter", "Number of probes, by container and result.");
         for (pod, counts) in &*self.lock() {
             for ((container, kind), numbers) in counts {
                 for (result, number) in

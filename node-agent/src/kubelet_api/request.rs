@@ -27,7 +27,7 @@ impl KubeletRequest {
         let path: Vec<String> = parts.map(decode).collect::<Option<_>>().ok_or_else(malformed)?;
         // A path with `..` could mean one thing for authorization and another for the response.
         if path.iter().any(|part| part == "." || part == ".." || part.contains(['/', '\0'])) {
-            return Err(Status::bad_request("a path has names in it, and none of them leads elsewhere"));
+            return Err(Status::bad_request("path segments must not be `.` or `..`, or contain `/` or NUL"));
         }
         let pairs = uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
         let query = pairs.map(|pair| {

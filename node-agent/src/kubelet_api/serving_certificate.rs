@@ -51,7 +51,10 @@ impl ServingCertificate {
         let (issued, is_given) = match self.ask(machine, &key).await {
             Ok(certificate_pem) => (IssuedCertificate { certificate_pem, key_pem: key.serialize_pem() }, true),
             Err(why) => {
-                tracing::info!(why, "the node's own API shows a certificate that no authority has signed");
+                tracing::info!(
+                    why,
+                    "failed to get a serving certificate from the CA; the kubelet API uses a self-signed one"
+                );
                 if let Some(held) = held.as_mut().filter(|held| !has_ended(&held.certificate_pem)) {
                     held.ask_at = Instant::now() + AGAIN;
                     return Ok(held.tls.clone());
@@ -76,13 +79,13 @@ impl ServingCertificate {
     async fn ask(&self, machine: &MachineContext, key: &rcgen::KeyPair) -> Result<String, String> {
         let request = rcgen::CertificateParams::default().serialize_request(key).and_then(|request| request.pem());
         let certificate_request = request.map_err(|error| error.to_string())?;
-        let leader = machine.tokens.server().ok_or("the node has no server at the moment")?;
+        let leader = machine.tokens.server().ok_or("the node is not connected to a server")?;
         let asked = RenewRequest { certificate_request, serving_address: self.address.to_string() };
         let mut client = NodesClient::new(leader);
-        let reply = tokio::time::timeout(ANSWER_MAX, client.renew(asked)).await.map_err(|_| "no answer")?;
+        let reply = tokio::time::timeout(ANSWER_MAX, client.renew(asked)).await.map_err(|_| "no response")?;
         let certificate = reply.map_err(|status| status.message().to_owned())?.into_inner().certificate;
         // Servers of former versions issue one for clients.
-        if is_for_servers(&certificate) { Ok(certificate) } else { Err("the server is of a former version".to_owned()) }
+        if is_for_servers(&certificate) { Ok(certificate) } else { Err("the server runs an older version".to_owned()) }
     }
 
     fn self_signed_certificate(&self, key: &rcgen::KeyPair) -> Result<IssuedCertificate, String> {

@@ -181,23 +181,19 @@ type Number = (&'static str, &'static str, &'static str, fn(&CgroupStats) -> Opt
 
 /// The metrics of containers and of pods.
 const NUMBERS: [Number; 3] = [
-    ("cpu_usage_seconds_total", "counter", "CPU time used.", |it| it.cpu_nanoseconds.map(seconds)),
-    ("memory_working_set_bytes", "gauge", "Memory in use that cannot be dropped at once.", |it| {
+    ("cpu_usage_seconds_total", "counter", "Total CPU time in seconds.", |it| it.cpu_nanoseconds.map(seconds)),
+    ("memory_working_set_bytes", "gauge", "Working set in bytes.", |it| {
         it.memory_working_set_bytes.map(|bytes| bytes as f64)
     }),
-    ("swap_usage_bytes", "gauge", "Memory that was swapped out.", |it| it.memory_swap_bytes.map(|bytes| bytes as f64)),
+    ("swap_usage_bytes", "gauge", "Swap usage in bytes.", |it| it.memory_swap_bytes.map(|bytes| bytes as f64)),
 ];
 
 pub fn page(scene: &NodeStatsSnapshot) -> String {
     let mut page = MetricsPage::default();
     let at = Some(scene.at);
-    page.family("node_cpu_usage_seconds_total", "counter", "CPU time used by the machine.");
+    page.family("node_cpu_usage_seconds_total", "counter", "Total CPU time of the node in seconds.");
     page.sample("node_cpu_usage_seconds_total", &[], seconds(scene.machine.cpu_nanoseconds), at);
-    page.family(
-        "node_memory_working_set_bytes",
-        "gauge",
-        "Memory in use on the machine that cannot be dropped at once.",
-    );
+    page.family("node_memory_working_set_bytes", "gauge", "Working set of the node in bytes.");
     page.sample("node_memory_working_set_bytes", &[], scene.machine.memory_bytes, at);
     for (what, kind, help, read) in NUMBERS {
         let name = format!("container_{what}");
@@ -215,13 +211,17 @@ pub fn page(scene: &NodeStatsSnapshot) -> String {
             }
         }
     }
-    page.family("container_start_time_seconds", "gauge", "When a container began.");
+    page.family(
+        "container_start_time_seconds",
+        "gauge",
+        "Start time of the container in seconds since the Unix epoch.",
+    );
     for (pod, own) in scene.pods.iter().flat_map(|pod| pod.containers.iter().map(move |own| (pod, own))) {
         if let Some(since) = own.since {
             page.sample("container_start_time_seconds", &labels(pod, own), since.as_second(), None);
         }
     }
-    page.single("resource_scrape_error", "gauge", "1 where what containers take could not be measured.", 0);
+    page.single("resource_scrape_error", "gauge", "1 if collecting container metrics failed, else 0.", 0);
     page.finish()
 }
 

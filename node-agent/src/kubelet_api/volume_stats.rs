@@ -86,13 +86,17 @@ impl MountedClaim {
     pub fn numbers(&self) -> [(&'static str, &'static str, u64); 7] {
         let FileSystemUsage { bytes, inodes } = self.usage;
         [
-            ("kubelet_volume_stats_capacity_bytes", "Size of a volume.", bytes.whole),
-            ("kubelet_volume_stats_available_bytes", "Bytes that can be written.", bytes.left),
-            ("kubelet_volume_stats_used_bytes", "Bytes in use.", bytes.used),
-            ("kubelet_volume_stats_inodes", "Files that can be there at most.", inodes.whole),
-            ("kubelet_volume_stats_inodes_free", "Files that can still be made.", inodes.left),
-            ("kubelet_volume_stats_inodes_used", "Files that are there.", inodes.used),
-            ("kubelet_volume_stats_health_status_abnormal", "1 if its driver finds a fault.", self.is_abnormal.into()),
+            ("kubelet_volume_stats_capacity_bytes", "Capacity of the volume in bytes.", bytes.whole),
+            ("kubelet_volume_stats_available_bytes", "Available bytes in the volume.", bytes.left),
+            ("kubelet_volume_stats_used_bytes", "Used bytes in the volume.", bytes.used),
+            ("kubelet_volume_stats_inodes", "Maximum number of inodes in the volume.", inodes.whole),
+            ("kubelet_volume_stats_inodes_free", "Free inodes in the volume.", inodes.left),
+            ("kubelet_volume_stats_inodes_used", "Used inodes in the volume.", inodes.used),
+            (
+                "kubelet_volume_stats_health_status_abnormal",
+                "1 if the CSI driver reports the volume as abnormal, else 0.",
+                self.is_abnormal.into(),
+            ),
         ]
     }
 }

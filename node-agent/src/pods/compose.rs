@@ -21,7 +21,7 @@ pub async fn prepare(
     match annotations.get(&format!("{USER_ANNOTATION_PREFIX}{}", container.name)) {
         Some(user) if has_files => image.user = user.clone(),
         Some(user) => {
-            return Err(format!("the runtime of this node cannot look up the user {user:?}: give its number"));
+            return Err(format!("this node's runtime cannot resolve the user name {user:?}; use a numeric UID"));
         }
         None => (),
     }
@@ -38,7 +38,7 @@ pub async fn prepare(
         let (volume, rootfs, path) = (volume.path.clone(), rootfs.to_owned(), mount.mount_path.clone());
         let filled = tokio::task::spawn_blocking(move || copepod_volumes::populate(&volume, &rootfs, &path, has_group));
         let filled = filled.await.unwrap_or_else(|error| Err(error.into()));
-        filled.map_err(|error| format!("the volume {} cannot be filled from the image: {error}", mount.name))?;
+        filled.map_err(|error| format!("failed to populate volume {} from the image: {error}", mount.name))?;
     }
     Ok(())
 }

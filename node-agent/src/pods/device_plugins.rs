@@ -18,7 +18,7 @@ impl DeviceCheckpointStore for DeviceCheckpoint {
     fn all(&self) -> Vec<(String, Vec<u8>)> {
         let value = |key: String| {
             let value = self.0.get(&format!("{KEYS}{key}")).inspect_err(|error| {
-                tracing::warn!(key, %error, "what was written down of devices cannot be read");
+                tracing::warn!(key, %error, "failed to read the device allocation checkpoint");
             });
             Some((key, value.ok()??))
         };

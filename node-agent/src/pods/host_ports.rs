@@ -24,7 +24,10 @@ impl HostPortClaims {
         };
         if let Some((owner, port)) = claimed.iter().find(clashes) {
             let (namespace, name) = (&owner.namespace, &owner.name);
-            return Err(format!("pod {namespace}/{name} has port {}/{} of this node", port.host_port, port.protocol));
+            return Err(format!(
+                "pod {namespace}/{name} already uses host port {}/{} on this node",
+                port.host_port, port.protocol
+            ));
         }
         claimed.retain(|(owner, _)| owner.uid != pod.uid);
         claimed.extend(ports.iter().map(|port| (pod.clone(), port.clone())));
@@ -54,7 +57,7 @@ mod tests {
         let ports = HostPortClaims::default();
         ports.claim(&pod("a"), &port(80, "")).unwrap();
         ports.claim(&pod("a"), &port(80, "")).unwrap();
-        let refusal = "pod d/a has port 80/TCP of this node";
+        let refusal = "pod d/a already uses host port 80/TCP on this node";
         assert_eq!(ports.claim(&pod("b"), &port(80, "10.0.0.1")).unwrap_err(), refusal);
         ports.claim(&pod("b"), &port(81, "10.0.0.1")).unwrap();
         ports.claim(&pod("c"), &port(81, "10.0.0.2")).unwrap();

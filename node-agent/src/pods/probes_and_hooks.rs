@@ -83,7 +83,7 @@ pub async fn probe(of: &RunningContainer<'_>, probe: &Probe) -> ContainerProbeRe
             None => Ok(()),
         }
     };
-    let late = || Err(format!("no answer within {} s", limit.as_secs()));
+    let late = || Err(format!("no response within {} s", limit.as_secs()));
     ContainerProbeResult::of(timeout(limit, attempt).await.unwrap_or_else(|_| late()))
 }
 
@@ -104,16 +104,16 @@ pub async fn run_hook(
             tokio::time::sleep(Duration::from_secs(sleep.seconds.max(0).unsigned_abs())).await;
             return Ok(());
         }
-        Err("it says nothing to do: use exec, httpGet or sleep".to_owned())
+        Err("the hook has no action; use exec, httpGet or sleep".to_owned())
     };
     match limit {
         Some(limit) => {
-            timeout(limit, work).await.unwrap_or_else(|_| Err(format!("did not end within {} s", limit.as_secs())))
+            timeout(limit, work).await.unwrap_or_else(|_| Err(format!("timed out after {} s", limit.as_secs())))
         }
         None => tokio::select! {
             biased;
             done = work => done,
-            () = end(of) => Err("the container ended before".to_owned()),
+            () = end(of) => Err("the container exited first".to_owned()),
         },
     }
 }
@@ -170,7 +170,7 @@ fn request(of: &RunningContainer<'_>, http: &HTTPGetAction) -> Result<(ProbeUrl,
 fn port(wanted: &Container, port: &IntOrString) -> Result<u16, String> {
     match port {
         IntOrString::Int(number) => {
-            u16::try_from(*number).ok().filter(|n| *n > 0).ok_or_else(|| format!("port {number} is not a port"))
+            u16::try_from(*number).ok().filter(|n| *n > 0).ok_or_else(|| format!("invalid port {number}"))
         }
         IntOrString::String(name) => {
             let named = wanted.ports.iter().flatten().find(|port| port.name.as_deref() == Some(name));
@@ -186,7 +186,7 @@ fn host<'a>(of: &RunningContainer<'a>, requested: Option<&'a str>) -> Result<&'a
     requested
         .filter(|host| !host.is_empty())
         .or(of.ips.first().map(String::as_str))
-        .ok_or_else(|| "the pod has no address yet".to_owned())
+        .ok_or_else(|| "the pod has no IP address yet".to_owned())
 }
 
 #[cfg(test)]

@@ -79,8 +79,8 @@ pub fn app_armor(pod: &Pod, container: &Container) -> Result<AppArmor, String> {
             "Unconfined" => Ok(AppArmor::Unconfined),
             "RuntimeDefault" => Ok(AppArmor::RuntimeDefault),
             "Localhost" if !name.is_empty() => Ok(AppArmor::Localhost(name)),
-            "Localhost" => Err("localhostProfile names no profile".into()),
-            other => Err(format!("type {other:?} is none of Localhost, RuntimeDefault, Unconfined")),
+            "Localhost" => Err("localhostProfile is empty".into()),
+            other => Err(format!("invalid type {other:?}: expected Localhost, RuntimeDefault or Unconfined")),
         };
     }
     let annotations = pod.metadata.annotations.as_ref();
@@ -114,7 +114,9 @@ pub fn seccomp(pod: &Pod, container: &Container) -> Result<Seccomp, String> {
             }
             Ok(Seccomp::Localhost(Path::new(SECCOMP_PROFILES).join(name)))
         }
-        other => Err(format!("seccompProfile.type {other:?} is none of RuntimeDefault, Localhost, Unconfined")),
+        other => {
+            Err(format!("invalid seccompProfile.type {other:?}: expected RuntimeDefault, Localhost or Unconfined"))
+        }
     }
 }
 
@@ -230,7 +232,7 @@ mod tests {
             (asked(json!(null), local("mine"), None), Err("not enabled"), Ok(())),
             (asked(json!(null), local("other"), None), Err("not enabled"), Err("profile \"other\" is not loaded")),
             (asked(json!(null), json!(null), Some("localhost/other")), Err("not enabled"), Err("is not loaded")),
-            (asked(json!(null), json!({"type": "unconfined"}), None), Err("is none of"), Err("is none of")),
+            (asked(json!(null), json!({"type": "unconfined"}), None), Err("invalid type"), Err("invalid type")),
         ] {
             for (said, expected) in [(has_profiles(&pod, none), without), (has_profiles(&pod, some), with)] {
                 match (said, expected) {

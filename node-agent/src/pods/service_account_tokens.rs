@@ -148,10 +148,10 @@ impl ServiceAccountTokens {
     }
 
     async fn ask(&self, request: TokenRequest) -> Result<(String, i64), String> {
-        let channel = self.channel.borrow().clone().ok_or("no server is connected")?;
+        let channel = self.channel.borrow().clone().ok_or("the node is not connected to a server")?;
         let mut client = NodesClient::new(channel);
         let answer = tokio::time::timeout(ANSWER_MAX, client.token(request)).await;
-        let reply = answer.map_err(|_| "no answer")?.map_err(|status| status.message().to_owned())?.into_inner();
+        let reply = answer.map_err(|_| "no response")?.map_err(|status| status.message().to_owned())?.into_inner();
         Ok((reply.token, reply.expires_at))
     }
 

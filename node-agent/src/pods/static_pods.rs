@@ -112,12 +112,12 @@ impl StaticPods {
         let Some(dir) = self.dir.clone() else { return };
         match self.read(&dir, &agent.machine.name) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return tracing::warn!(dir = %dir.display(), %error, "the node's own pods cannot be read; they go on");
+                return tracing::warn!(dir = %dir.display(), %error, "failed to read the static pod directory; running static pods are unchanged");
             }
             Err(_) => self.files.clear(),
             Ok(refused) => {
                 for why in refused {
-                    tracing::warn!(why, "a file is no pod");
+                    tracing::warn!(why, "skipping an invalid static pod manifest");
                     agent.machine.events.of_node("Warning", "InvalidStaticPod", why);
                 }
             }
@@ -208,7 +208,10 @@ impl StaticPods {
             self.due.insert(uid, now + MIRROR_AGAIN);
             match make_mirror(agent, &place, &pod).await {
                 Err(ApiError::Refused { code, message }) if code != CONFLICT => {
-                    let why = format!("pod {}/{} runs and cannot be shown: {message}", place.namespace, place.name);
+                    let why = format!(
+                        "static pod {}/{} is running, but its mirror pod could not be created: {message}",
+                        place.namespace, place.name
+                    );
                     tracing::warn!(why);
                     machine.events.of_node("Warning", "FailedMirrorPod", why);
                 }

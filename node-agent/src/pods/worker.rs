@@ -220,12 +220,12 @@ impl PodWorker {
         let uid = &self.pod_ref.uid;
         let forgotten = pod_checkpoint::forget(&self.machine, &self.pod_ref);
         if let Err(error) = forgotten.and_then(|()| self.machine.assignments().is_gone(uid)) {
-            tracing::warn!(uid, %error, "could not forget a pod that is gone");
+            tracing::warn!(uid, %error, "failed to delete the local state of a removed pod");
         }
         if !self.wanted {
             self.machine.reports.forget(uid);
         }
-        tracing::info!(pod = self.pod_ref.name, namespace = self.pod_ref.namespace, uid, "nothing is left of the pod");
+        tracing::info!(pod = self.pod_ref.name, namespace = self.pod_ref.namespace, uid, "pod removed");
     }
 
     fn note(&self, note: WorkerMessage) {
@@ -323,7 +323,7 @@ impl PodWorker {
                 return;
             }
             if let Err(error) = executor::prepare_volumes(machine, pod, ips).await {
-                tracing::warn!(%error, "configuration changed and cannot be shown");
+                tracing::warn!(%error, "failed to update a pod's volumes after a configuration change; the old content remains");
             }
         });
     }
@@ -343,7 +343,7 @@ impl PodWorker {
             && !begins
             && let Err(error) = pod_checkpoint::save_status(&self.machine, &self.pod_ref, &status)
         {
-            tracing::warn!(pod = self.pod_ref.name, %error, "the pod's status could not be written down");
+            tracing::warn!(pod = self.pod_ref.name, %error, "failed to checkpoint the pod's status");
         }
         if is_final(&status) {
             // Releases the resources first: when others learn of the end, they may send the next pod.

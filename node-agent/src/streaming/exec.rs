@@ -105,7 +105,7 @@ async fn carry(process: AttachedProcess, up: &TunnelSender, down: &mut Streaming
     };
     let process = async { tokio::join!(code, outputs).0 };
     tokio::select! {
-        code = process => code.map_err(|error| Status::internal(format!("the command was lost: {error}"))),
+        code = process => code.map_err(|error| Status::internal(format!("lost track of the command: {error}"))),
         // The client is gone. The process finds its streams closed, and may run on.
         () = input => Ok(0),
     }

@@ -66,7 +66,7 @@ fn carry_out(blobs: &PushedBlobs, request: ImageContentRequest, body: &[u8]) -> 
     let answer = match request.operation {
         ImageContentOperation::Offsets => {
             let listed: Vec<PushedBlob> = serde_json::from_slice(body)
-                .map_err(|error| ImageError::Malformed(format!("the list of blobs cannot be read: {error}")))?;
+                .map_err(|error| ImageError::Malformed(format!("invalid blob list: {error}")))?;
             json!(listed.iter().map(|blob| blobs.offset(namespace, &sized(blob)?)).collect::<Result<Vec<_>, _>>()?)
         }
         ImageContentOperation::Write { blob, offset } => json!(blobs.write(namespace, &sized(&blob)?, offset, body)?),

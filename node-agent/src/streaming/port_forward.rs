@@ -42,7 +42,7 @@ pub async fn forward(
     up: &TunnelSender,
     down: &mut Streaming<TunnelData>,
 ) -> Result<(), Status> {
-    let port = u16::try_from(request.port).map_err(|_| Status::bad_request("the port is not one"))?;
+    let port = u16::try_from(request.port).map_err(|_| Status::bad_request("invalid port"))?;
     let place = place(agent, request)?;
     let shown = match &place {
         ForwardTarget::Inside(_) => format!("localhost:{port} inside the pod"),
@@ -51,7 +51,7 @@ pub async fn forward(
     let stream = match tokio::time::timeout(CONNECT_MAX, dial(place, port)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => return Err(failed(format!("failed to connect to {shown}: {error}"))),
-        Err(_) => return Err(failed(format!("{shown} does not answer"))),
+        Err(_) => return Err(failed(format!("{shown} is not responding"))),
     };
     let (from, to) = stream.into_split();
     carry(from, to, up, down, &format!("port {port} inside the pod")).await
@@ -95,14 +95,14 @@ enum ForwardTarget {
 fn place(agent: &NodeAgent, request: &PortForwardRequest) -> Result<ForwardTarget, Status> {
     let at = |ips: &[String]| {
         let ip = ips.first().and_then(|ip| ip.parse().ok());
-        ip.map(ForwardTarget::At).ok_or_else(|| failed(format!("pod {:?} has no address yet", request.pod)))
+        ip.map(ForwardTarget::At).ok_or_else(|| failed(format!("pod {:?} has no IP address yet", request.pod)))
     };
     if request.pod.is_empty() {
         return at(&agent.machine.host_ips);
     }
     let handle = tunnels::find(agent, &request.namespace, &request.pod, &request.uid)?;
     let view = handle.view.borrow();
-    let sandbox = view.sandbox.as_ref().ok_or_else(|| failed(format!("pod {:?} does not run yet", request.pod)))?;
+    let sandbox = view.sandbox.as_ref().ok_or_else(|| failed(format!("pod {:?} is not running yet", request.pod)))?;
     match agent.machine.backends.runtime.network_namespace(sandbox) {
         Some(namespace) if !request.at_address => Ok(ForwardTarget::Inside(namespace)),
         _ => at(&view.ips),

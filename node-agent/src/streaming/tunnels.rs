@@ -46,7 +46,7 @@ pub fn open(
         if matches!(request.request, Some(open_tunnel::Request::VolumeContent(_))) {
             match dialer.dial(&server).await {
                 Ok(own) => channel = own,
-                Err(error) => return tracing::warn!(error, "no connection for a volume could be opened"),
+                Err(error) => return tracing::warn!(error, "failed to open a connection for a volume transfer"),
             }
         }
         let (up, outbound) = mpsc::channel(QUEUE);
@@ -80,7 +80,7 @@ pub fn open(
             Some(open_tunnel::Request::VolumeContent(query)) => {
                 volume_content::answer(agent, &query, &up, &mut down).await
             }
-            None => Err(Status::bad_request("the tunnel asks for nothing")),
+            None => Err(Status::bad_request("the tunnel request is empty")),
         };
         if let Err(status) = done {
             let data = serde_json::to_vec(&status.to_value()).unwrap_or_default();
@@ -135,7 +135,7 @@ pub async fn logs(
         }
     };
     let path = agent.machine.log_path(&view.pod, container, attempt);
-    let failed = |error: std::io::Error| Status::internal(format!("the log cannot be read: {error}"));
+    let failed = |error: std::io::Error| Status::internal(format!("failed to read the log: {error}"));
     let mut reader = LogReader::open(&path, request, Timestamp::now()).map_err(failed)?;
     let mut has_shown = false;
     loop {
@@ -166,7 +166,7 @@ pub async fn logs(
 
 /// Sends the log of a deleted pod.
 async fn kept_logs(agent: &NodeAgent, request: &LogRequest, up: &TunnelSender) -> Result<(), Status> {
-    let failed = |error: std::io::Error| Status::internal(format!("the log cannot be read: {error}"));
+    let failed = |error: std::io::Error| Status::internal(format!("failed to read the log: {error}"));
     let found = retained::find(&agent.machine.data_dir, request).map_err(failed)?;
     let path = found.map_err(|why| Status::new(404, "NotFound", why))?;
     let mut reader = LogReader::open(&path, request, Timestamp::now()).map_err(failed)?;

@@ -25,7 +25,7 @@ async fn a_container_waits_for_its_devices_and_has_them_over_a_restart_of_the_ag
         |status: &Value| status["containerStatuses"][0]["state"]["waiting"]["reason"] == "CreateContainerConfigError";
     let status = cluster.until("u1", is_waiting).await;
     let why = &status["containerStatuses"][0]["state"]["waiting"]["message"];
-    assert_eq!(why, "the device plugin of example.com/gpu is not there");
+    assert_eq!(why, "the device plugin for example.com/gpu is not registered");
 
     world.stop_agent().await;
     let mounts = json!([{"source": world.path("missing"), "target": "/gpu", "read_only": false}]);

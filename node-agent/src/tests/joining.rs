@@ -132,7 +132,7 @@ async fn a_node_that_cannot_join_says_why() {
     let cases = [
         (Some(server.clone()), None, "copepod token create"),
         (None, Some(token(&authority, JoiningRole::Node)), "--server"),
-        (Some(server.clone()), Some("nonsense".to_owned()), "copy it whole"),
+        (Some(server.clone()), Some("nonsense".to_owned()), "copy the whole token"),
         (Some(server.clone()), Some(token(&authority, JoiningRole::Server)), "the token is for servers"),
     ];
     for (server, token, expected) in cases {

@@ -17,7 +17,7 @@ const MAX_BYTES: u64 = 1 << 20;
 /// path by links, so the kernel resolves it inside the volume.
 pub fn read(volumes: &PreparedVolumes, volume: &str, path: &str) -> Result<Option<String>, VolumeError> {
     let invalid = |what: String| VolumeError::Invalid { volume: volume.to_owned(), what };
-    let made = volumes.get(volume).ok_or_else(|| invalid("the pod does not have it".into()))?;
+    let made = volumes.get(volume).ok_or_else(|| invalid("the pod has no such volume".into()))?;
     let failed = |error| directories::io(volume, &made.path.join(path), error);
     let dir = open(&made.path, OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty());
     // Non-blocking, because the file may be a pipe.
@@ -26,16 +26,16 @@ pub fn read(volumes: &PreparedVolumes, volume: &str, path: &str) -> Result<Optio
     let file = match openat2(&dir.map_err(|error| failed(error.into()))?, Path::new(path), how) {
         Ok(file) => File::from(file),
         Err(Errno::ENOENT | Errno::ENOTDIR) => return Ok(None),
-        Err(Errno::EXDEV | Errno::ELOOP) => return Err(invalid(format!("the path {path:?} leaves the volume"))),
+        Err(Errno::EXDEV | Errno::ELOOP) => return Err(invalid(format!("the path {path:?} is outside the volume"))),
         Err(error) => return Err(failed(error.into())),
     };
     let found = file.metadata().map_err(failed)?;
     if !found.is_file() || found.len() > MAX_BYTES {
-        return Err(invalid(format!("{path:?} is no file of at most {MAX_BYTES} bytes")));
+        return Err(invalid(format!("{path:?} must be a regular file of at most {MAX_BYTES} bytes")));
     }
     let mut bytes = Vec::new();
     file.take(MAX_BYTES).read_to_end(&mut bytes).map_err(failed)?;
-    String::from_utf8(bytes).map(Some).map_err(|_| invalid(format!("{path:?} is no text in UTF-8")))
+    String::from_utf8(bytes).map(Some).map_err(|_| invalid(format!("{path:?} is not valid UTF-8")))
 }
 
 #[cfg(test)]
@@ -62,6 +62,6 @@ mod tests {
         for outside in ["out", "../secret", "/etc/hostname", "a"] {
             assert!(read(&volumes, "v", outside).is_err(), "{outside}");
         }
-        assert!(read(&volumes, "w", "a/env").unwrap_err().to_string().contains("does not have it"));
+        assert!(read(&volumes, "w", "a/env").unwrap_err().to_string().contains("no such volume"));
     }
 }

@@ -144,7 +144,7 @@ pub(crate) fn unmount_below(root: &Path) -> io::Result<()> {
         // from being removed.
         umount2(&mount, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW).map_err(io::Error::from)?;
     }
-    if mounts_below(&root)?.is_empty() { Ok(()) } else { Err(io::Error::other("something is still mounted there")) }
+    if mounts_below(&root)?.is_empty() { Ok(()) } else { Err(io::Error::other("a file system is still mounted there")) }
 }
 
 /// In mountinfo, white space and backslashes of paths are octal numbers.

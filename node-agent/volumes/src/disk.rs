@@ -47,7 +47,7 @@ pub fn mount(
         prepare(device, kind)?;
     }
     mount::mount(Some(device), target, Some(kind), flags, Some(words.join(",").as_str()))
-        .map_err(|error| format!("{} cannot be mounted as {kind}: {error}", device.display()))
+        .map_err(|error| format!("failed to mount {} as {kind}: {error}", device.display()))
 }
 
 /// Formats a disk only if nothing at all is found on it.
@@ -63,7 +63,9 @@ fn prepare(device: &Path, kind: &str) -> Result<(), String> {
         }
         (0, printed) if !printed.lines().any(|line| line == format!("TYPE={kind}")) => {
             let found = printed.lines().find_map(|line| line.strip_prefix("TYPE=")).unwrap_or("partitions");
-            return Err(format!("the disk has {found}, and fsType is {kind}: nothing is formatted that has data"));
+            return Err(format!(
+                "the disk contains {found}, but fsType is {kind}; a disk with data is never formatted"
+            ));
         }
         // The others repair themselves when they are mounted.
         (0, _) if kind.starts_with("ext") => {
@@ -72,7 +74,7 @@ fn prepare(device: &Path, kind: &str) -> Result<(), String> {
         (0, _) => None,
         other => Some(other),
     };
-    failed.map_or(Ok(()), |(_, printed)| Err(format!("{name} cannot be prepared: {printed}")))
+    failed.map_or(Ok(()), |(_, printed)| Err(format!("failed to prepare {name}: {printed}")))
 }
 
 /// Runs a program of the distribution. Returns its exit code and what it has printed.
@@ -85,7 +87,7 @@ pub fn run(program: &str, arguments: &[&str]) -> Result<(i32, String), String> {
         "blkid" => "util-linux",
         _ => "e2fsprogs",
     };
-    let output = output.map_err(|error| format!("{program} cannot be run ({error}): install {package} on the node"))?;
+    let output = output.map_err(|error| format!("failed to run {program} ({error}); install {package} on the node"))?;
     let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).trim().to_owned();
     Ok((output.status.code().unwrap_or(-1), printed))
 }
@@ -105,7 +107,7 @@ mod tests {
         assert_eq!(made.0, 0);
         prepare(&disk, "ext4").unwrap();
         let refusal = prepare(&disk, "ext2").unwrap_err();
-        assert_eq!(refusal, "the disk has ext4, and fsType is ext2: nothing is formatted that has data");
+        assert_eq!(refusal, "the disk contains ext4, but fsType is ext2; a disk with data is never formatted");
         assert_eq!(identity(), made);
     }
 }

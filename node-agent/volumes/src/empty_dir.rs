@@ -44,7 +44,7 @@ pub(crate) fn make(
 /// The page size of a huge page volume in bytes: that of `HugePages-2Mi`, or the one that the pod's containers request.
 fn page_size(medium: &str, pod: &Pod) -> Result<i64, String> {
     let unknown = || {
-        let known = "leave it out for disk, or use \"Memory\" or \"HugePages\"";
+        let known = "omit it to use the disk, or use \"Memory\" or \"HugePages\"";
         format!("emptyDir.medium {medium:?} is not supported: {known}")
     };
     let size = match medium.strip_prefix("HugePages").ok_or_else(unknown)? {
@@ -56,7 +56,7 @@ fn page_size(medium: &str, pod: &Pod) -> Result<i64, String> {
                 asked.flat_map(|limits| limits.keys()).filter_map(|name| name.strip_prefix("hugepages-")).collect();
             match asked.iter().collect::<Vec<_>>()[..] {
                 [size] => (*size).to_owned(),
-                _ => return Err("emptyDir.medium: say the size of its pages, as in \"HugePages-2Mi\"".into()),
+                _ => return Err("emptyDir.medium: specify the page size, such as \"HugePages-2Mi\"".into()),
             }
         }
         size => size.strip_prefix('-').ok_or_else(unknown)?.to_owned(),
@@ -87,7 +87,7 @@ mod tests {
         let one = pod(serde_json::json!({"hugepages-1Gi": "2Gi", "memory": "1Gi"}));
         assert_eq!(page_size("HugePages-2Mi", &one), Ok(2 << 20));
         assert_eq!(page_size("HugePages", &one), Ok(1 << 30));
-        assert!(page_size("HugePages", &pod(serde_json::json!({}))).unwrap_err().contains("say the size"));
+        assert!(page_size("HugePages", &pod(serde_json::json!({}))).unwrap_err().contains("specify the page size"));
         assert!(page_size("Disk", &one).unwrap_err().contains("is not supported"));
     }
 }

@@ -14,7 +14,7 @@ pub(crate) fn make(volume: &str, source: &HostPathVolumeSource) -> Result<PathBu
     let path = Path::new(&source.path);
     let invalid = |what: String| VolumeError::Invalid { volume: volume.into(), what };
     if !path.is_absolute() || path.components().any(|part| part.as_os_str() == "..") {
-        return Err(invalid(format!("hostPath.path {:?} must be absolute and without `..`", source.path)));
+        return Err(invalid(format!("hostPath.path {:?} must be absolute and must not contain `..`", source.path)));
     }
     let io = |error| directories::io(volume, path, error);
     let wanted = source.type_.as_deref().unwrap_or_default();
@@ -42,7 +42,7 @@ pub(crate) fn make(volume: &str, source: &HostPathVolumeSource) -> Result<PathBu
                 "Socket" => (kind.is_socket(), "a socket file"),
                 "CharDevice" => (kind.is_char_device(), "a character device"),
                 "BlockDevice" => (kind.is_block_device(), "a block device"),
-                _ => return Err(invalid(format!("hostPath.type {wanted:?} is not known"))),
+                _ => return Err(invalid(format!("unknown hostPath.type {wanted:?}"))),
             };
             if !fits {
                 return Err(invalid(format!("hostPath type check failed: {} is not {name}", source.path)));

@@ -250,7 +250,7 @@ fn prepare_volume(
         if let Some(missing) =
             atomic_writer::keep_shown_files(&path, &mut payload, sources.is_token_issuer_unreachable())
         {
-            let what = format!("no token for {missing:?}: no server has issued one yet");
+            let what = format!("no ServiceAccount token for {missing:?} has been issued yet");
             return Err(VolumeError::Missing { volume: volume.name.clone(), what });
         }
         atomic_writer::write(&path, &payload, fs_group, version)

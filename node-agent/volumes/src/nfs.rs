@@ -75,7 +75,7 @@ pub(crate) fn make(
 fn reach(server: &str, words: &[&str]) -> Result<(SocketAddr, SocketAddr), String> {
     let port = words.iter().find_map(|word| word.strip_prefix("port=")?.parse().ok()).unwrap_or(PORT);
     let addresses = (server.trim_matches(['[', ']']), port).to_socket_addrs().map_err(|error| {
-        format!("nfs.server {server:?} has no address that this node knows ({error}); names of services are known to pods only")
+        format!("this node cannot resolve nfs.server {server:?} ({error}); Service names resolve only inside pods")
     })?;
     let mut why = io::Error::from(io::ErrorKind::AddrNotAvailable);
     for address in addresses {
@@ -84,7 +84,7 @@ fn reach(server: &str, words: &[&str]) -> Result<(SocketAddr, SocketAddr), Strin
             Err(error) => why = error,
         }
     }
-    Err(format!("the NFS server {server} does not answer at port {port}: {why}"))
+    Err(format!("the NFS server {server} is not reachable on port {port}: {why}"))
 }
 
 /// The mount data for the kernel, as `mount.nfs` would write them.
@@ -103,19 +103,19 @@ fn bracketed(server: &str) -> String {
 fn explained(error: Errno, device: &str) -> String {
     let what = match error {
         Errno::ENODEV => {
-            "the kernel of this node has no NFS client: install its module `nfs` and load it with `modprobe nfs`"
+            "this node's kernel has no NFS client; install the `nfs` module and load it with `modprobe nfs`"
         }
-        Errno::EACCES => "the server does not export it to this node: see /etc/exports there",
-        Errno::ENOENT => "the server exports no such directory",
-        Errno::EPERM => "the server does not allow it, or this agent may not mount",
+        Errno::EACCES => "the server does not export it to this node; check /etc/exports on the server",
+        Errno::ENOENT => "the server does not export this directory",
+        Errno::EPERM => "the server denied the mount, or the agent lacks permission to mount",
         Errno::EPROTONOSUPPORT => {
-            "the server speaks none of the versions 4.2, 4.1, 4.0 and 3, or not the one of mountOptions"
+            "the server supports none of NFS 4.2, 4.1, 4.0 and 3, or not the version in mountOptions"
         }
-        Errno::EINVAL => "the kernel does not know one of the mountOptions",
-        Errno::ETIMEDOUT | Errno::ECONNREFUSED => "the server does not answer",
-        _ => return format!("{device} cannot be mounted: {error}"),
+        Errno::EINVAL => "the kernel rejected one of the mountOptions",
+        Errno::ETIMEDOUT | Errno::ECONNREFUSED => "the server is not responding",
+        _ => return format!("failed to mount {device}: {error}"),
     };
-    format!("{device} cannot be mounted: {what}")
+    format!("failed to mount {device}: {what}")
 }
 
 #[cfg(test)]
@@ -141,15 +141,14 @@ mod tests {
         bind(silent.as_raw_fd(), &SockaddrIn::new(127, 0, 0, 1, 0)).unwrap();
         let port = getsockname::<SockaddrIn>(silent.as_raw_fd()).unwrap().port();
         let why = reach("127.0.0.1", &[&format!("port={port}")]).unwrap_err();
-        assert!(why.starts_with(&format!("the NFS server 127.0.0.1 does not answer at port {port}: ")), "{why}");
+        assert!(why.starts_with(&format!("the NFS server 127.0.0.1 is not reachable on port {port}: ")), "{why}");
     }
 
     #[test]
     fn what_is_missing_is_said_with_what_to_do() {
         assert!(explained(Errno::ENODEV, "nas:/data").contains("modprobe nfs"));
         assert!(
-            explained(Errno::EACCES, "nas:/data")
-                .starts_with("nas:/data cannot be mounted: the server does not export")
+            explained(Errno::EACCES, "nas:/data").starts_with("failed to mount nas:/data: the server does not export")
         );
         assert!(explained(Errno::EIO, "nas:/data").contains("EIO"));
         assert_eq!((bracketed("fd00::1"), bracketed("nas")), ("[fd00::1]".into(), "nas".into()));

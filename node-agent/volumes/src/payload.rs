@@ -194,7 +194,7 @@ impl PayloadBuilder<'_> {
             let text = match (&item.field_ref, &item.resource_field_ref) {
                 (Some(field), _) => sources.field(field),
                 (None, Some(resource)) => sources.resource(resource),
-                (None, None) => Err("needs fieldRef or resourceFieldRef".into()),
+                (None, None) => Err("requires fieldRef or resourceFieldRef".into()),
             };
             let text = text.map_err(|what| self.invalid(format!("downwardAPI item {:?}: {what}", item.path)))?;
             self.add(&item.path, text.into_bytes(), item.mode)?;

@@ -35,7 +35,8 @@ pub(crate) fn make(
         // A block volume: the container gets it as a device.
         let of_machine = spec.host_path.as_ref().map(|source| &source.path);
         let path = of_machine.or_else(|| spec.local.as_ref().map(|source| &source.path));
-        let path = path.ok_or_else(|| invalid("this node gives devices of its own only: hostPath and local"))?;
+        let path = path
+            .ok_or_else(|| invalid("this node supports block volumes only for hostPath and local PersistentVolumes"))?;
         let device = HostPathVolumeSource { path: path.clone(), type_: Some("BlockDevice".into()) };
         return Ok(PreparedVolume { path: host_path::make(volume, &device)?, read_only });
     }
@@ -46,8 +47,8 @@ pub(crate) fn make(
     }
     // As with kubelets, `fsGroup` does not apply to hostPath volumes: their files belong to others.
     let (path, is_given) = if let Some((_, name)) = persistent_volumes::local(spec) {
-        let path =
-            own(dir, name).ok_or_else(|| invalid("spec.csi.volumeHandle of its volume is no name of a directory"))?;
+        let path = own(dir, name)
+            .ok_or_else(|| invalid("spec.csi.volumeHandle of the PersistentVolume is not a valid directory name"))?;
         if !path.exists() {
             let made =
                 fs::create_dir_all(&path).and_then(|()| directories::make_writable(&path, group.map(|group| group.id)));
@@ -66,7 +67,8 @@ pub(crate) fn make(
         let is_there = HostPathVolumeSource { path: source.path.clone(), type_: Some("Directory".into()) };
         (host_path::make(volume, &is_there)?, true)
     } else {
-        let what = "this node cannot reach its volume: it mounts those of the class \"local\", hostPath, local and nfs";
+        let what = "unsupported PersistentVolume source; this node supports the StorageClass \"local\", hostPath, local and \
+             nfs";
         return Err(invalid(what));
     };
     let group = group.filter(|_| is_given && !read_only);
@@ -86,7 +88,7 @@ pub(crate) fn make(
     let (flags, words) = mount_options::split(mount_options);
     if let Some(word) = words.first() {
         let known = "ro, noexec, nosuid, nodev, noatime, nodiratime, relatime";
-        return Err(invalid(&format!("mountOptions {word:?} means nothing for a directory of the node: use {known}")));
+        return Err(invalid(&format!("mount option {word:?} is not supported for a node directory; use {known}")));
     }
     directories::bind(&path, &own, flags).map_err(|error| directories::io(volume, &own, error))?;
     Ok(PreparedVolume { path: own, read_only: read_only || flags.contains(MsFlags::MS_RDONLY) })

@@ -37,7 +37,7 @@ pub fn populate(volume: &Path, rootfs: &Path, mount_path: &str, keeps_root: bool
     if fs::read_dir(path_of(&root))?.flatten().any(|entry| entry.file_name() != ASIDE) {
         return Ok(());
     }
-    lock.map_err(|_| io::Error::other("another container is filling it"))?;
+    lock.map_err(|_| io::Error::other("another container is populating it"))?;
     let aside = path_of(&root).join(ASIDE);
     if aside.symlink_metadata().is_ok() {
         fs::remove_dir_all(&aside)?;
@@ -56,7 +56,7 @@ pub fn populate(volume: &Path, rootfs: &Path, mount_path: &str, keeps_root: bool
 
 fn copy_entries(from: &File, to: &File, depth: usize) -> io::Result<()> {
     if depth > DEPTH_MAX {
-        return Err(io::Error::other(format!("directories nest deeper than {DEPTH_MAX} levels")));
+        return Err(io::Error::other(format!("directories are nested more than {DEPTH_MAX} levels deep")));
     }
     for entry in fs::read_dir(path_of(from))? {
         let entry = entry?;

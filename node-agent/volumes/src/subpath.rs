@@ -42,18 +42,18 @@ pub fn mount_source(
     let volume = &wanted.name;
     let invalid = |what: String| VolumeError::Invalid { volume: volume.clone(), what };
     let made =
-        volumes.get(volume).ok_or_else(|| invalid("a container mounts it, and the pod does not have it".into()))?;
+        volumes.get(volume).ok_or_else(|| invalid("a container mounts it, but the pod does not define it".into()))?;
     let Some(sub_path) = sub_path.filter(|path| !path.is_empty()) else { return Ok(made.path.clone()) };
     let relative = Path::new(sub_path);
     if !relative.components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir)) {
-        return Err(invalid(format!("subPath {sub_path:?} must be relative and without `..`")));
+        return Err(invalid(format!("subPath {sub_path:?} must be relative and must not contain `..`")));
     }
     let failed = |error: io::Error| {
         directories::io(volume, &made.path, io::Error::new(error.kind(), format!("subPath {sub_path:?}: {error}")))
     };
     let opened = match open_inside(&made.path, relative) {
         Err(Errno::EXDEV | Errno::ELOOP) => {
-            return Err(invalid(format!("subPath {sub_path:?} leaves the volume through a symbolic link")));
+            return Err(invalid(format!("subPath {sub_path:?} escapes the volume through a symlink")));
         }
         opened => opened.map_err(|error| failed(error.into()))?,
     };

@@ -222,7 +222,7 @@ fn a_projected_volume_gathers_its_sources() {
     ]}}));
     let mut cluster = Cluster::default().secret("k", &[("s", "S")]);
     // The first token is waited for. After that, the file stays as it is if no new token is available.
-    assert!(world.make(&pod, &cluster).unwrap_err().to_string().contains("no token for \"token\""));
+    assert!(world.make(&pod, &cluster).unwrap_err().to_string().contains("no ServiceAccount token for \"token\""));
     cluster.token = Some("T".into());
     let made = world.make(&pod, &cluster).unwrap();
     let all = "ca.crt 644 PEM\nns 644 <metadata.namespace>\ns 644 S\ntoken 644 T for \"\"";
@@ -510,7 +510,7 @@ fn a_local_disk_gets_a_file_system_once_which_pods_share() {
     first.tear_down();
     second.tear_down();
     let refusal = first.make(&pod, &bound(json!({"local": {"path": disk.0, "fsType": "xfs"}}), &[])).unwrap_err();
-    assert!(refusal.to_string().contains("the disk has ext4"), "{refusal}");
+    assert!(refusal.to_string().contains("the disk contains ext4"), "{refusal}");
     assert_eq!(read(&mut first).as_deref(), Some("kept"));
     first.tear_down();
 }

@@ -45,10 +45,10 @@ impl ApplicationAuthority {
     /// An authority from the content of its Secret.
     pub fn from_pem(certificate: &str, key: &str) -> Result<ApplicationAuthority, IdentityError> {
         let own = der(certificate)?;
-        let unreadable = |error| IdentityError::Pem(format!("the authority's certificate cannot be read: {error}"));
+        let unreadable = |error| IdentityError::Pem(format!("invalid CA certificate: {error}"));
         let (_, parsed) = X509Certificate::from_der(&own).map_err(unreadable)?;
         if !parsed.is_ca() {
-            return Err(IdentityError::Pem("the certificate is not that of an authority".to_owned()));
+            return Err(IdentityError::Pem("the certificate is not a CA certificate".to_owned()));
         }
         let is_root = parsed.subject() == parsed.issuer();
         let intermediates = if is_root { String::new() } else { certificate.to_owned() };
@@ -113,6 +113,6 @@ mod tests {
 
         let (server, _) = authority.issue(&["b.test".to_owned()], now).unwrap();
         let refusal = ApplicationAuthority::from_pem(&server.certificate_pem, &server.key_pem).err().unwrap();
-        assert!(refusal.to_string().contains("not that of an authority"), "{refusal}");
+        assert!(refusal.to_string().contains("not a CA certificate"), "{refusal}");
     }
 }

@@ -35,7 +35,7 @@ const SERVER_NAMES: [&str; 6] =
 
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    #[error("a certificate cannot be made: {0}")]
+    #[error("failed to issue a certificate: {0}")]
     Certificate(#[from] rcgen::Error),
     #[error("TLS: {0}")]
     Tls(#[from] rustls::Error),
@@ -87,8 +87,8 @@ impl CertificateAuthority {
     pub fn from_pem(certificate: &str, key: &str) -> Result<CertificateAuthority, IdentityError> {
         let issuer = Issuer::from_ca_cert_pem(certificate, KeyPair::from_pem(key)?)?;
         let der = der(certificate)?;
-        let issuer_fields = IssuerFields::read(&der)
-            .map_err(|why| IdentityError::Pem(format!("the authority's certificate cannot be read: {why}")))?;
+        let issuer_fields =
+            IssuerFields::read(&der).map_err(|why| IdentityError::Pem(format!("invalid CA certificate: {why}")))?;
         Ok(CertificateAuthority { certificate_pem: certificate.to_owned(), certificate: der, issuer, issuer_fields })
     }
 
@@ -178,7 +178,7 @@ impl CertificateAuthority {
         now: Timestamp,
         validity: Duration,
     ) -> Result<String, IdentityError> {
-        let refused = |why: String| IdentityError::Pem(format!("not a certificate request: {why}"));
+        let refused = |why: String| IdentityError::Pem(format!("invalid CSR: {why}"));
         let request = SigningRequest::read(request).map_err(refused)?;
         proof_of_possession::verify(&request).map_err(refused)?;
         let part = |type_: &[u8], text: &str| SubjectAttribute { type_: type_.to_owned(), text: text.to_owned() };
@@ -219,7 +219,7 @@ impl CertificateAuthority {
 
 pub(crate) fn der(pem: &str) -> Result<CertificateDer<'static>, IdentityError> {
     CertificateDer::from_pem_slice(pem.as_bytes())
-        .map_err(|error| IdentityError::Pem(format!("not a PEM certificate: {error}")))
+        .map_err(|error| IdentityError::Pem(format!("invalid PEM certificate: {error}")))
 }
 
 pub(crate) fn fingerprint(certificate: &CertificateDer<'_>) -> String {

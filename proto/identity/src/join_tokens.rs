@@ -83,7 +83,7 @@ pub struct MintedJoinToken {
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JoinTokenError {
-    #[error("the token is not of the form copepod.<role>.<id>.<secret>.<fingerprint>; copy it whole")]
+    #[error("invalid token: expected copepod.<role>.<id>.<secret>.<fingerprint>; copy the whole token")]
     Form,
 }
 
@@ -217,7 +217,6 @@ fn hash(token: &JoinToken, terms: &JoinTokenTerms) -> String {
 /// The SHA-256 of the public key in a signing request (PEM), in hexadecimal. It identifies a machine across repeated
 /// requests.
 pub fn requested_key(request: &str) -> Result<String, IdentityError> {
-    let request =
-        SigningRequest::read(request).map_err(|why| IdentityError::Pem(format!("not a certificate request: {why}")))?;
+    let request = SigningRequest::read(request).map_err(|why| IdentityError::Pem(format!("invalid CSR: {why}")))?;
     Ok(certificate_authority::hex(&Sha256::digest(&request.public_key)))
 }

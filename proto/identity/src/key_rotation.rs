@@ -74,9 +74,9 @@ impl KeyRotation {
     /// Removes a key. Tokens that it signed are rejected from then on.
     pub fn remove(&mut self, name: &str) -> Result<(), String> {
         match self.keys().get(name) {
-            None => return Err(format!("there is no key {name:?}")),
+            None => return Err(format!("key {name:?} not found")),
             Some(SigningKeyState::Signs) => {
-                return Err(format!("the key {name:?} signs tokens; let another do it first"));
+                return Err(format!("{name:?} is the active signing key; rotate the keys first"));
             }
             Some(_) => {}
         }
@@ -127,7 +127,7 @@ mod tests {
         assert!(keys.verify(&token).is_some());
         assert_ne!(keys.sign(&json!({"sub": "a"})).unwrap().split('.').next(), token.split('.').next());
 
-        assert!(rotation.remove(&second).unwrap_err().contains("signs tokens"));
+        assert!(rotation.remove(&second).unwrap_err().contains("active signing key"));
         assert!(rotation.remove("other").unwrap_err().contains("no key \"other\""));
         rotation.remove(&first).unwrap();
         let keys = AccountKeys::read(&rotation.into_secret()).unwrap();

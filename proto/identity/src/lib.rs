@@ -232,7 +232,7 @@ mod tests {
         assert!(handshake(client, &theirs, &server).is_err());
         let pinned = pinned_client_config(&ours.fingerprint()).unwrap();
         let refusal = handshake(pinned, &theirs, &server).unwrap_err();
-        assert!(refusal.contains("not of the cluster"), "{refusal}");
+        assert!(refusal.contains("does not belong to the cluster"), "{refusal}");
     }
 
     #[test]

@@ -45,16 +45,16 @@ pub fn verify(request: &SigningRequest) -> Result<(), String> {
 
     let way = SIGNATURE_ALGORITHMS.iter().find(|(of, on, by, _)| (*of, *on, *by) == (kind, curve, signed_by));
     let (.., way) = way.ok_or(
-        "keys can be RSA, ECDSA on P-256 or P-384, and Ed25519; requests are signed with SHA-256 or SHA-384, for RSA also with \
-         SHA-512; this one is of another kind",
+        "unsupported key or signature algorithm: use RSA, ECDSA (P-256 or P-384) or Ed25519, with SHA-256 or SHA-384 \
+         (or SHA-512 for RSA)",
     )?;
     let holds = UnparsedPublicKey::new(*way, &point).verify(&proof.message, &proof.signature).is_ok();
     match holds {
         true => Ok(()),
         false if kind == RSA => {
-            Err("its signature is not that of its key, or the key has less than 2048 bits".to_owned())
+            Err("the signature does not match the key, or the key has fewer than 2048 bits".to_owned())
         }
-        false => Err("its signature is not that of its key".to_owned()),
+        false => Err("the signature does not match the key".to_owned()),
     }
 }
 

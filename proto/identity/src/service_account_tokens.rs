@@ -84,7 +84,7 @@ impl AccountKeys {
 
     /// Signs a token with these claims.
     pub fn sign(&self, claims: &Value) -> Result<String, IdentityError> {
-        let unsigned = || IdentityError::Pem("a token could not be signed".to_owned());
+        let unsigned = || IdentityError::Pem("failed to sign a token".to_owned());
         let pair = self.keys.get(&self.active).ok_or_else(unsigned)?;
         let head = json!({"alg": "ES256", "kid": self.active});
         let part = |value: &Value| BASE64_URL_SAFE_NO_PAD.encode(value.to_string());
@@ -168,9 +168,9 @@ pub fn random_uuid() -> String {
 
 fn key_pair(pem: &[u8]) -> Result<EcdsaKeyPair, IdentityError> {
     let key = PrivatePkcs8KeyDer::from_pem_slice(pem)
-        .map_err(|error| IdentityError::Pem(format!("not a PEM key: {error}")))?;
+        .map_err(|error| IdentityError::Pem(format!("invalid PEM key: {error}")))?;
     EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, key.secret_pkcs8_der(), &SystemRandom::new())
-        .map_err(|error| IdentityError::Pem(format!("not an ECDSA key on P-256: {error}")))
+        .map_err(|error| IdentityError::Pem(format!("not an ECDSA P-256 key: {error}")))
 }
 
 /// The name of a key: a hash of its public part.

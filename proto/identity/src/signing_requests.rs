@@ -32,10 +32,10 @@ pub struct VerifiedSigningRequest {
 impl VerifiedSigningRequest {
     /// Parses a request (PEM) and verifies that its sender holds the key.
     pub fn read(pem: &str) -> Result<VerifiedSigningRequest, IdentityError> {
-        let refused = |why: String| IdentityError::Pem(format!("not a certificate request that can be signed: {why}"));
+        let refused = |why: String| IdentityError::Pem(format!("invalid CSR: {why}"));
         let request = SigningRequest::read(pem).map_err(refused)?;
         if request.parts(COMMON_NAME).count() > 1 {
-            return Err(refused("its subject has more than one common name (CN), and nobody has two names".to_owned()));
+            return Err(refused("the subject has more than one common name (CN)".to_owned()));
         }
         proof_of_possession::verify(&request).map_err(refused)?;
         Ok(VerifiedSigningRequest { request })
@@ -215,9 +215,7 @@ mod tests {
 
     #[test]
     fn a_key_must_be_the_senders_own() {
-        assert!(
-            VerifiedSigningRequest::read("nonsense").unwrap_err().to_string().contains("not a certificate request")
-        );
+        assert!(VerifiedSigningRequest::read("nonsense").unwrap_err().to_string().contains("invalid CSR"));
         let place = tempfile::tempdir().unwrap();
         for key in ["ed25519", "ec -pkeyopt ec_paramgen_curve:P-256", "ec -pkeyopt ec_paramgen_curve:P-384"] {
             let ours = SigningRequest::read(&request(place.path(), &format!("-newkey {key} -subj /CN=jane"))).unwrap();
@@ -233,12 +231,17 @@ mod tests {
             ] {
                 let mut mixed = ours.clone();
                 (mixed.proof.message, mixed.proof.signature) = (message.clone(), signature.clone());
-                assert!(proof_of_possession::verify(&mixed).unwrap_err().contains("not that of its key"), "{key}");
+                assert!(proof_of_possession::verify(&mixed).unwrap_err().contains("does not match the key"), "{key}");
             }
         }
         let weak = request(place.path(), "-newkey rsa:1024 -subj /CN=jane");
-        assert!(VerifiedSigningRequest::read(&weak).unwrap_err().to_string().contains("less than 2048 bits"));
+        assert!(VerifiedSigningRequest::read(&weak).unwrap_err().to_string().contains("fewer than 2048 bits"));
         let odd = request(place.path(), "-newkey ec -pkeyopt ec_paramgen_curve:secp256k1 -subj /CN=jane");
-        assert!(VerifiedSigningRequest::read(&odd).unwrap_err().to_string().contains("of another kind"));
+        assert!(
+            VerifiedSigningRequest::read(&odd)
+                .unwrap_err()
+                .to_string()
+                .contains("unsupported key or signature algorithm")
+        );
     }
 }

@@ -126,7 +126,8 @@ fn roots(authority_pem: &str) -> Result<RootCertStore, IdentityError> {
 }
 
 fn key(pem: &str) -> Result<PrivateKeyDer<'static>, IdentityError> {
-    PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|error| IdentityError::Pem(format!("not a PEM key: {error}")))
+    PrivateKeyDer::from_pem_slice(pem.as_bytes())
+        .map_err(|error| IdentityError::Pem(format!("invalid PEM key: {error}")))
 }
 
 #[derive(Debug)]
@@ -144,10 +145,10 @@ impl ServerCertVerifier for PinnedAuthority {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let authority = intermediates
-            .iter()
-            .find(|certificate| fingerprint(certificate) == self.fingerprint)
-            .ok_or_else(|| Error::General("the server is not of the cluster that the token is for".to_owned()))?;
+        let authority =
+            intermediates.iter().find(|certificate| fingerprint(certificate) == self.fingerprint).ok_or_else(|| {
+                Error::General("the server does not belong to the cluster that issued the token".to_owned())
+            })?;
         let mut roots = RootCertStore::empty();
         roots.add(authority.clone().into_owned())?;
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone())

@@ -39,7 +39,10 @@ pub(super) fn begin(project: &mut Project, pod: &mut Pod, service: &YamlNode) ->
         match service.items(key)? {
             [] => (),
             [hook] => container["lifecycle"][field] = json!({"exec": {"command": words(project, hook, "command")?}}),
-            [_, second, ..] => return Err(second.message("a container supports only one hook of this type; combine the commands with `sh -c`")),
+            [_, second, ..] => {
+                return Err(second
+                    .message("a container supports only one hook of this type; combine the commands with `sh -c`"));
+            }
         }
     }
     if let Some(signal) = service.text_at("stop_signal")? {
@@ -71,7 +74,10 @@ fn image(project: &mut Project, service: &YamlNode) -> Checked<Value> {
     }
     if let Some(build) = service.get("build") {
         build.dismiss();
-        project.warn(build, format!("Copepod does not build images; build {image}, then run `copepod image push {image}`"));
+        project.warn(
+            build,
+            format!("Copepod does not build images; build {image}, then run `copepod image push {image}`"),
+        );
     }
     Ok(json!({"image": image, "imagePullPolicy": policy}))
 }
@@ -106,9 +112,13 @@ fn words(project: &mut Project, parent: &YamlNode, key: &str) -> Checked<Vec<Str
         Some(it @ YamlNode { value: YamlValue::Text(line), .. }) => {
             if let Some(space) = line.chars().find(|letter| letter.is_whitespace() && !letter.is_ascii()) {
                 let code = u32::from(space);
-                project
-                    .warn(it, format!("U+{code:04X} looks like a space but does not separate arguments; replace it with a normal \
-                         space"));
+                project.warn(
+                    it,
+                    format!(
+                        "U+{code:04X} looks like a space but does not separate arguments; replace it with a normal \
+                         space"
+                    ),
+                );
             }
             split(line).ok_or_else(|| it.message("unterminated quote or trailing backslash"))
         }

@@ -47,8 +47,11 @@ pub(super) fn add<'a>(project: &mut Project<'a>, pod: &mut Pod<'a>) -> Checked {
             continue;
         }
         if condition == HEALTHY && container::probe(on)?.is_none() {
-            project.warn(at, "this service is treated as healthy once it runs; add a healthcheck, because the image's HEALTHCHECK \
-                 is ignored");
+            project.warn(
+                at,
+                "this service is treated as healthy once it runs; add a healthcheck, because the image's HEALTHCHECK \
+                 is ignored",
+            );
         }
         if workload::replicas(other)? != Some(0) {
             awaited.insert(format!("{}={condition}", dns_label(&other.key)));
@@ -87,5 +90,7 @@ pub(super) fn refuse_circles(project: &Project) -> Checked {
     }
     let names = waiting.keys().copied().collect::<Vec<_>>().join(", ");
     let stuck = waiting.values().flatten().find(|(on, _)| waiting.contains_key(on));
-    stuck.map_or(Ok(()), |(_, at)| Err(at.message(format!("dependency cycle: {names} would wait for each other forever"))))
+    stuck.map_or(Ok(()), |(_, at)| {
+        Err(at.message(format!("dependency cycle: {names} would wait for each other forever")))
+    })
 }

@@ -64,7 +64,10 @@ fn content(project: &Project, definition: &YamlNode) -> Checked<Vec<ProjectFile>
         variable.file.variable(name, project.host).ok_or_else(|| variable.message(format!("{name} is not set")))?
     } else {
         let content = definition.get("content");
-        content.ok_or_else(|| definition.message("requires one of file, environment, content or external"))?.text()?.to_owned()
+        content
+            .ok_or_else(|| definition.message("requires one of file, environment, content or external"))?
+            .text()?
+            .to_owned()
     };
     Ok(vec![ProjectFile { path: String::new(), content: text.into_bytes(), mode: READABLE }])
 }
@@ -143,9 +146,9 @@ impl Carrier<'_> {
             let (now, later) = files.split_at(files.iter().take_while(fits).count());
             if now.is_empty() {
                 let (path, limit) = (&first.path, OBJECT_BYTES_MAX >> 10);
-                return Err(self
-                    .at
-                    .message(format!("{path} is larger than {limit} KiB; move it out of the directory and mount it separately")));
+                return Err(self.at.message(format!(
+                    "{path} is larger than {limit} KiB; move it out of the directory and mount it separately"
+                )));
             }
             let mut object = json!({});
             let items: Value = now.iter().map(|file| self.insert(&mut object, file)).collect();

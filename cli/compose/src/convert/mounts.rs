@@ -91,7 +91,11 @@ impl Mount<'_> {
             "slave" | "rslave" => self.fields["mountPropagation"] = json!("HostToContainer"),
             "shared" | "rshared" => self.fields["mountPropagation"] = json!("Bidirectional"),
             _ if NEUTRAL_OPTIONS.contains(&option) => (),
-            _ => return Err(self.at.message(format!("invalid mount option {option:?}; expected an option such as ro or rw"))),
+            _ => {
+                return Err(self
+                    .at
+                    .message(format!("invalid mount option {option:?}; expected an option such as ro or rw")));
+            }
         }
         Ok(())
     }
@@ -148,7 +152,8 @@ fn named(project: &mut Project, volume: &YamlNode) -> Checked<Value> {
     let Some(driver) = volume.get("driver_opts") else {
         let mut others = project.model.root.require("volumes")?.children().iter().filter(|it| it.key != volume.key);
         if let Some(other) = others.find(|it| volume.peek("name").is_none() && project.prefixed(&it.key) == name) {
-            return Err(volume.message(format!("this volume would share the PVC {name} with {}; rename one of them", other.key)));
+            return Err(volume
+                .message(format!("this volume would share the PVC {name} with {}; rename one of them", other.key)));
         }
         return claim(project, volume, &name);
     };
@@ -184,8 +189,10 @@ fn add_bind(project: &mut Project, pod: &mut Pod, mount: Mount) -> Checked {
         let found = found.unwrap_or_default();
         if found.iter().any(|file| !PLACEHOLDERS.contains(&file.path.as_str())) {
             if mount.is_writable() {
-                project
-                    .warn(at, format!("the container gets a read-only copy of {written}; add :ro to silence this warning"));
+                project.warn(
+                    at,
+                    format!("the container gets a read-only copy of {written}; add :ro to silence this warning"),
+                );
             }
             return files::add_copy(project, pod, at, &name, found, mount.fields);
         }

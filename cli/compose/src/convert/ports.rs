@@ -104,9 +104,9 @@ fn parse(item: &YamlNode) -> Checked<Mapping> {
 fn range(at: &YamlNode, text: &str) -> Checked<RangeInclusive<u16>> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     match (first.parse::<u16>(), last.parse::<u16>()) {
-        (Ok(first), Ok(last)) if (first..=last).len() > RANGE_MAX => {
-            Err(at.message(format!("a port range may have at most {RANGE_MAX} ports; for more, use `network_mode: host`")))
-        }
+        (Ok(first), Ok(last)) if (first..=last).len() > RANGE_MAX => Err(
+            at.message(format!("a port range may have at most {RANGE_MAX} ports; for more, use `network_mode: host`"))
+        ),
         (Ok(first @ 1..), Ok(last)) if first <= last => Ok(first..=last),
         _ => Err(at.message(format!("invalid port {text:?}: expected a number from 1 to 65535, or a range"))),
     }

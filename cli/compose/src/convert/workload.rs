@@ -34,7 +34,10 @@ pub(super) fn add(project: &mut Project, mut pod: Pod) -> Checked {
         return project.add(service, "Job", &name, json!({"metadata": metadata, "spec": spec}));
     }
     if let Some((_, at)) = may_end {
-        project.warn(at, "this service is restarted when it exits; set `deploy.mode: replicated-job` to run it to completion");
+        project.warn(
+            at,
+            "this service is restarted when it exits; set `deploy.mode: replicated-job` to run it to completion",
+        );
     }
     let mut spec = json!({"selector": {"matchLabels": project.selector(&pod.name)}});
     if let Some(seconds) = service.seconds_at("deploy.update_config.delay")? {

@@ -30,8 +30,10 @@ impl Interpolated {
     fn append(&mut self, mut rest: &str, lookup: Lookup, depth: usize) -> Result<(), String> {
         while let Some((before, after)) = rest.split_once('$') {
             if depth > DEPTH_MAX || self.text.len() > TEXT_BYTES_MAX {
-                return Err(format!("variables may be nested at most {DEPTH_MAX} levels deep and expand to at most {TEXT_BYTES_MAX} \
-                     bytes"));
+                return Err(format!(
+                    "variables may be nested at most {DEPTH_MAX} levels deep and expand to at most {TEXT_BYTES_MAX} \
+                     bytes"
+                ));
             }
             self.text += before;
             rest = if let Some(inner) = after.strip_prefix('{') {

@@ -65,7 +65,10 @@ impl<'a> Reader<'a> {
         let (event, at) = self.next()?;
         self.n_values += 1;
         if depth > DEPTH_MAX || self.n_values > VALUES_MAX {
-            return Err(error(format!("a file may have at most {VALUES_MAX} values and {DEPTH_MAX} levels of nesting"), at));
+            return Err(error(
+                format!("a file may have at most {VALUES_MAX} values and {DEPTH_MAX} levels of nesting"),
+                at,
+            ));
         }
         let (value, anchor, tag) = match event {
             Event::Scalar(text, style, anchor, tag) => {

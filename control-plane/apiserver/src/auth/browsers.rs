@@ -42,11 +42,7 @@ pub fn check_origin(request: &Request) -> StatusResult<()> {
 }
 
 fn other_site() -> Status {
-    Status::new(
-        403,
-        "Forbidden",
-        "cross-site requests cannot use the browser's client certificate; use a bearer token",
-    )
+    Status::new(403, "Forbidden", "cross-site requests cannot use the browser's client certificate; use a bearer token")
 }
 
 #[cfg(test)]

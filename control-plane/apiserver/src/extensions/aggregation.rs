@@ -101,9 +101,7 @@ async fn connect(
 pub fn front_proxy(view: &View) -> Result<FrontProxyAuthority, String> {
     let secret = view
         .object(&Key::new(SECRETS, FrontProxyAuthority::NAMESPACE, FrontProxyAuthority::SECRET))
-        .ok_or_else(|| {
-            "the cluster has no front proxy CA yet; it is created once a leader is elected".to_owned()
-        })?;
+        .ok_or_else(|| "the cluster has no front proxy CA yet; it is created once a leader is elected".to_owned())?;
     let secret: Value = serde_json::from_slice(&secret.bytes()).map_err(|error| error.to_string())?;
     FrontProxyAuthority::read(&secret).map_err(|error| error.to_string())
 }

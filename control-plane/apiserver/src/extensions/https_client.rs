@@ -231,8 +231,8 @@ fn machine_roots() -> Result<Arc<TrustedCertificates>, String> {
     }
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    let roots =
-        TrustedCertificates::from_roots(roots).map_err(|error| format!("failed to load the system's CA certificates: {error}"))?;
+    let roots = TrustedCertificates::from_roots(roots)
+        .map_err(|error| format!("failed to load the system's CA certificates: {error}"))?;
     Ok(kept.insert((Instant::now(), roots)).1.clone())
 }
 
@@ -246,8 +246,7 @@ pub fn trust_roots(bundle: Option<&str>) -> Result<Arc<TrustedCertificates>, Str
     if certificates.is_empty() {
         return Err("caBundle contains no certificate".to_owned());
     }
-    TrustedCertificates::of(certificates)
-        .map_err(|error| format!("caBundle contains no valid CA certificate: {error}"))
+    TrustedCertificates::of(certificates).map_err(|error| format!("caBundle contains no valid CA certificate: {error}"))
 }
 
 #[cfg(test)]

@@ -239,7 +239,12 @@ fn write_seats(out: &mut String, fairness: &FlowControl) {
         write_sample(out, name, &level(level_name), waiting);
     }
     let name = "apiserver_flowcontrol_rejected_requests_total";
-    write_header(out, name, "counter", "Number of requests rejected by flow control, by FlowSchema and priority level.");
+    write_header(
+        out,
+        name,
+        "counter",
+        "Number of requests rejected by flow control, by FlowSchema and priority level.",
+    );
     for ((schema, level), count) in fairness.refusals() {
         write_sample(
             out,

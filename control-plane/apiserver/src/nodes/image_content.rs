@@ -124,8 +124,10 @@ impl Call<'_> {
         }
         let images = view.objects(&PUSHED_IMAGES, Some(namespace));
         pushed_images::best_keeper(namespace, images, view.objects(&NODES, None)).ok_or_else(|| {
-            Status::unavailable("no node can store the image: it requires a node that is Ready, is not cordoned and runs an agent \
-                 that supports image push")
+            Status::unavailable(
+                "no node can store the image: it requires a node that is Ready, is not cordoned and runs an agent \
+                 that supports image push",
+            )
         })
     }
 
@@ -186,7 +188,11 @@ impl Call<'_> {
             let stored = stored.ok_or_else(|| Status::not_found(&PUSHED_IMAGES, self.key.name()))?;
             let mut nodes = PushedImage::of(stored).status.nodes;
             let Some(keeper) = nodes.iter_mut().find(|keeper| Some(keeper.name.as_str()) == node) else {
-                return Err(Status::forbidden(&PUSHED_IMAGES, self.key.name(), "only nodes that store the image may report their copy"));
+                return Err(Status::forbidden(
+                    &PUSHED_IMAGES,
+                    self.key.name(),
+                    "only nodes that store the image may report their copy",
+                ));
             };
             keeper.manifest = manifest.clone();
             let metadata = json!({"resourceVersion": stored.revision.to_string()});
@@ -221,8 +227,10 @@ impl Call<'_> {
             }
         }
         self.read_from(&users, &read, &mut reasons).await.ok_or_else(|| {
-            let message =
-                format!("no reachable node has the image ({}); restore one of these nodes, or push the image again", reasons.join("; "));
+            let message = format!(
+                "no reachable node has the image ({}); restore one of these nodes, or push the image again",
+                reasons.join("; ")
+            );
             Status::new(404, "NotFound", message)
         })
     }

@@ -190,8 +190,9 @@ pub fn forwarded_request(
     headers.extend(forwarded_headers.map(|(name, value)| (name.clone(), value.clone())));
     let is_upgrade = parts.headers.contains_key(UPGRADE);
     remove_hop_by_hop_headers(headers, is_upgrade);
-    let value =
-        |text: &str| HeaderValue::try_from(text).map_err(|_| Status::bad_request("the path is not a valid HTTP header value"));
+    let value = |text: &str| {
+        HeaderValue::try_from(text).map_err(|_| Status::bad_request("the path is not a valid HTTP header value"))
+    };
     if let Some(original) = parts.headers.get(HOST) {
         headers.insert("x-forwarded-host", original.clone());
     }

@@ -129,8 +129,9 @@ fn frame(head: Vec<u8>, format: &ItemFormat) -> StatusResult<[Vec<u8>; 2]> {
         ItemFormat::Yaml => (decode::to_yaml(&list), "\n- null".to_owned()),
         _ => (format!("{list:#}\n"), format!("{PRETTY_LINE}null")),
     };
-    let (before, after) =
-        text.rsplit_once(&item).ok_or_else(|| Status::internal("failed to encode the list: the placeholder for its items is missing"))?;
+    let (before, after) = text
+        .rsplit_once(&item)
+        .ok_or_else(|| Status::internal("failed to encode the list: the placeholder for its items is missing"))?;
     Ok([before.into(), after.into()])
 }
 

@@ -43,7 +43,9 @@ pub async fn view(store: &dyn ClusterStore, revision: Option<Revision>) -> Statu
     match revision {
         None => match tokio::time::timeout(FRESH_WAIT_MAX, store.linearizable_view()).await {
             Ok(view) => view,
-            Err(_) => Err(Status::timeout("the cluster has no leader, so a consistent read is not possible; try again later")),
+            Err(_) => {
+                Err(Status::timeout("the cluster has no leader, so a consistent read is not possible; try again later"))
+            }
         },
         Some(Revision::ZERO) => Ok(store.view()),
         Some(revision) => {

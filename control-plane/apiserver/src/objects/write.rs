@@ -112,7 +112,8 @@ pub async fn answer(
         Ok(replies) => replies,
         Err(refusal) => return Err(refusal.with_warnings(warnings)),
     };
-    let reply = replies.into_iter().next().ok_or_else(|| Status::internal("the store returned no reply to the request"))?;
+    let reply =
+        replies.into_iter().next().ok_or_else(|| Status::internal("the store returned no reply to the request"))?;
     let mut response = respond(info, &reply, wanted);
     response::warn(&mut response, warnings.iter().chain(&reply.warnings).map(String::as_str));
     Ok(response)
@@ -243,7 +244,9 @@ fn delete_options(headers: &HeaderMap, bytes: &[u8], query: &Query) -> StatusRes
     } else {
         let value = body::object(headers, bytes)?.value;
         if let Some(other) = value["kind"].as_str().filter(|kind| !["", DELETE_OPTIONS].contains(kind)) {
-            return Err(Status::bad_request(format!("the body of a DELETE request must be {DELETE_OPTIONS}, not {other}")));
+            return Err(Status::bad_request(format!(
+                "the body of a DELETE request must be {DELETE_OPTIONS}, not {other}"
+            )));
         }
         meta::DeleteOptions::deserialize(value)
             .map_err(|error| Status::bad_request(format!("the body cannot be read as DeleteOptions: {error}")))?

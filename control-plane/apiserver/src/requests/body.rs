@@ -141,7 +141,8 @@ impl BodyReader {
                 }
                 Err(_) => return Err(body_timeout()),
             };
-            let frame = frame.map_err(|error| Status::bad_request(format!("failed to read the request body: {error}")))?;
+            let frame =
+                frame.map_err(|error| Status::bad_request(format!("failed to read the request body: {error}")))?;
             let Ok(piece) = frame.into_data() else { continue };
             let n_bytes = arrived.len() + piece.len();
             if n_bytes > BODY_BYTES_MAX {

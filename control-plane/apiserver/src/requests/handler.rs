@@ -131,9 +131,10 @@ async fn handle(State(front): State<Arc<ApiFrontend>>, mut request: Request) -> 
     let mut response = match AssertUnwindSafe(answered).catch_unwind().await {
         Ok(Ok(response)) => response,
         Ok(Err(status)) => response::from_status(&status, encoding),
-        Err(_) => {
-            response::from_status(&Status::internal("internal error while handling the request; see the server log"), encoding)
-        }
+        Err(_) => response::from_status(
+            &Status::internal("internal error while handling the request; see the server log"),
+            encoding,
+        ),
     };
     // Responses depend on the user and on the current state, so caches may neither share them nor reuse them unchecked.
     if !response.headers().contains_key(CACHE_CONTROL) {

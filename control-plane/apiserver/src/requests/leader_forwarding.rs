@@ -174,7 +174,9 @@ pub async fn forward_streaming(
                 }
             }
             (LeaderLocation::At(leader), None) => {
-                return Err(Status::unavailable(format!("nodes are connected to the leader {leader}, not to this server")));
+                return Err(Status::unavailable(format!(
+                    "nodes are connected to the leader {leader}, not to this server"
+                )));
             }
             (LeaderLocation::Unknown, _) => {}
         }
@@ -292,7 +294,8 @@ impl Forwarder {
         request: &mut Request<Body>,
     ) -> StatusResult<Option<Response>> {
         let path = request.uri().path_and_query().map_or("/", |path| path.as_str()).to_owned();
-        let lost = |error: &dyn std::fmt::Display| Status::unavailable(format!("lost the connection to the leader: {error}"));
+        let lost =
+            |error: &dyn std::fmt::Display| Status::unavailable(format!("lost the connection to the leader: {error}"));
         let address: Uri = format!("https://{leader}").parse().map_err(Status::internal)?;
         let Ok(stream) = tower::Service::call(&mut self.dial.clone(), address).await else { return Ok(None) };
         let (mut sender, connection) = http1::handshake(stream.into_inner()).await.map_err(|error| lost(&error))?;

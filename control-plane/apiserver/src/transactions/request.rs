@@ -115,7 +115,8 @@ impl ClientTxn {
         for (index, request) in all.requests.iter_mut().enumerate() {
             let RequestTarget { resource, version, .. } = &request.target;
             if extensions.remote(&resource.group, version).is_some() {
-                let why = format!("{resource} are served by an extension API server, which does not support transactions");
+                let why =
+                    format!("{resource} are served by an extension API server, which does not support transactions");
                 return Err(Status::new(422, "NotTransactional", why));
             }
             refusals.extend(authorize(request, authorizer, &catalog).err().map(|refusal| (index, refusal)));

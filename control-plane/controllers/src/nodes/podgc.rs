@@ -131,7 +131,10 @@ fn of_node<'v>(plan: &mut Plan, view: &'v View, name: &str, now: Timestamp) -> V
     }
     if !leaving.is_empty() {
         plan.requeue_at(given_up);
-        plan.because(format!("node {name} is unreachable: {} terminating pods are waiting for it to confirm that they stopped", leaving.len()));
+        plan.because(format!(
+            "node {name} is unreachable: {} terminating pods are waiting for it to confirm that they stopped",
+            leaving.len()
+        ));
     }
     Vec::new()
 }

@@ -34,8 +34,7 @@ fn a_claim_from_a_template_is_waited_for_until_it_is_made_or_not_needed() {
     let mut object = world.view.object(&pod).unwrap().value().clone();
     object["spec"]["resourceClaims"] = json!([{"name": "d", "resourceClaimTemplateName": "t"}]);
     world.put(pod.clone(), &object);
-    let waits =
-        "web-0: 0/1 nodes are available: 1 waiting for a ResourceClaim to be created for the pod's resource claim \"d\".";
+    let waits = "web-0: 0/1 nodes are available: 1 waiting for a ResourceClaim to be created for the pod's resource claim \"d\".";
     assert_eq!(world.schedule(), waits);
     object["status"]["resourceClaimStatuses"] = json!([{"name": "d", "resourceClaimName": "web-0-d"}]);
     world.put(pod.clone(), &object);

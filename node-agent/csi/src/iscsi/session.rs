@@ -48,9 +48,7 @@ pub(super) fn log_in(
     secrets: &BTreeMap<String, String>,
 ) -> Result<PathBuf, String> {
     if let Some(field) = attributes.get("unsupported") {
-        return Err(format!(
-            "iscsi.{field} is not supported: leave it out, or use the CSI driver of the storage system"
-        ));
+        return Err(format!("iscsi.{field} is not supported; remove it, or use the storage system's CSI driver"));
     }
     if sessions(Path::new("/sys/class"), lun).is_empty() {
         let mark = owner_mark(directory, lun);

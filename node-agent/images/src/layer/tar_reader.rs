@@ -88,11 +88,11 @@ impl<'a> TarReader<'a> {
             if !self.block(header.as_mut_bytes())? || header.as_bytes().iter().all(|byte| *byte == 0) {
                 return match description {
                     None => Ok(None),
-                    Some(_) => Err(damaged("it ends where an entry should follow that it describes")),
+                    Some(_) => Err(damaged("an extended header is not followed by an entry")),
                 };
             }
             if sum(&header) != header.cksum()? {
-                return Err(damaged("the checksum of a header is wrong"));
+                return Err(damaged("header checksum mismatch"));
             }
             fill_blanks(&mut header);
             let size = header.entry_size()?;
@@ -174,7 +174,7 @@ impl<'a> TarReader<'a> {
             match (records.number("GNU.sparse.major")?, records.value("GNU.sparse.map"), size) {
                 (Some(1), _, Some(size)) => (size, self.leading_parts()?),
                 (Some(major), _, _) if major > 1 => {
-                    return Err(damaged(&format!("it has files with holes by version {major} of GNU tar's format")));
+                    return Err(damaged(&format!("unsupported GNU sparse format version {major}")));
                 }
                 (_, Some(map), Some(size)) => (size, pairs(map.split(|byte| *byte == b',').map(decimal))?),
                 (_, None, Some(size)) => {
@@ -192,13 +192,13 @@ impl<'a> TarReader<'a> {
     /// Reads the segments of a sparse file in GNU's own format: four are in the header, the others in the blocks after
     /// it.
     fn old_parts(&mut self, header: &Header) -> io::Result<(u64, Vec<TarSegment>)> {
-        let gnu = header.as_gnu().ok_or_else(|| damaged("it has a file with holes that is not GNU tar's"))?;
+        let gnu = header.as_gnu().ok_or_else(|| damaged("a sparse file is not in GNU format"))?;
         let mut parts = Vec::new();
         let mut add = |places: &[tar::GnuSparseHeader]| {
             for place in places.iter().filter(|place| !place.is_empty()) {
                 parts.push(TarSegment { offset: place.offset()?, length: place.length()? });
             }
-            if parts.len() > PARTS_MAX { Err(damaged("it has a file with too many holes")) } else { Ok(()) }
+            if parts.len() > PARTS_MAX { Err(damaged("a sparse file has too many holes")) } else { Ok(()) }
         };
         add(&gnu.sparse)?;
         let mut goes_on = gnu.is_extended();
@@ -221,7 +221,7 @@ impl<'a> TarReader<'a> {
         for _ in 0..self.number(&mut text)? {
             parts.push(TarSegment { offset: self.number(&mut text)?, length: self.number(&mut text)? });
             if parts.len() > PARTS_MAX {
-                return Err(damaged("it has a file with too many holes"));
+                return Err(damaged("a sparse file has too many holes"));
             }
         }
         Ok(parts)
@@ -236,7 +236,7 @@ impl<'a> TarReader<'a> {
                 return Ok(number);
             }
             if text.len() as u64 > BLOCK_BYTES {
-                return Err(damaged("a number is longer than any"));
+                return Err(damaged("a number in a sparse map is too long"));
             }
             let mut block = [0; BLOCK_BYTES as usize];
             self.read_exact(&mut block)?;
@@ -254,7 +254,7 @@ impl<'a> TarReader<'a> {
 
     fn text(&mut self, size: u64) -> io::Result<Vec<u8>> {
         if size > DESCRIPTION_BYTES_MAX {
-            return Err(damaged("what it says of an entry is longer than any file system takes"));
+            return Err(damaged("an extended header is too long"));
         }
         self.begin(size);
         let mut text = Vec::new();
@@ -320,11 +320,11 @@ fn check(parts: &[TarSegment], size: u64, stored: u64) -> io::Result<()> {
     let (mut end, mut total) = (0, 0_u64);
     for part in parts {
         let ends = part.offset.checked_add(part.length).filter(|ends| part.offset >= end && *ends <= size);
-        end = ends.ok_or_else(|| damaged("the parts of a file with holes are not in order"))?;
+        end = ends.ok_or_else(|| damaged("the regions of a sparse file are out of order"))?;
         total = total.saturating_add(part.length);
     }
     if total != stored {
-        return Err(damaged("it has not as much of a file with holes as it says"));
+        return Err(damaged("the size of a sparse file does not match its map"));
     }
     Ok(())
 }
@@ -333,7 +333,7 @@ fn check(parts: &[TarSegment], size: u64, stored: u64) -> io::Result<()> {
 fn pairs(mut numbers: impl Iterator<Item = io::Result<u64>>) -> io::Result<Vec<TarSegment>> {
     let mut parts = Vec::new();
     while let Some(offset) = numbers.next() {
-        let length = numbers.next().ok_or_else(|| damaged("a part of a file with holes has no length"))?;
+        let length = numbers.next().ok_or_else(|| damaged("a region of a sparse file has no length"))?;
         parts.push(TarSegment { offset: offset?, length: length? });
     }
     Ok(parts)
@@ -350,7 +350,7 @@ fn records(mut text: &[u8]) -> io::Result<PaxRecords> {
             let equals = record.iter().position(|byte| *byte == b'=')?;
             Some((length, &record[..equals], &record[equals + 1..]))
         };
-        let (length, key, value) = record().ok_or_else(|| damaged("what it says of an entry cannot be read"))?;
+        let (length, key, value) = record().ok_or_else(|| damaged("invalid extended header"))?;
         records.push((String::from_utf8_lossy(key).into_owned(), value.to_vec()));
         text = &text[length..];
     }
@@ -359,7 +359,7 @@ fn records(mut text: &[u8]) -> io::Result<PaxRecords> {
 
 fn decimal(text: &[u8]) -> io::Result<u64> {
     let number = std::str::from_utf8(text).ok().and_then(|text| text.trim().parse().ok());
-    number.ok_or_else(|| damaged(&format!("{:?} should be a number", String::from_utf8_lossy(text))))
+    number.ok_or_else(|| damaged(&format!("invalid number {:?}", String::from_utf8_lossy(text))))
 }
 
 /// `1700000000.25`.

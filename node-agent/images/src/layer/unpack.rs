@@ -73,7 +73,7 @@ pub(crate) fn unpack(archive: &mut dyn Read, root: &Path) -> Result<BTreeSet<Pat
 }
 
 fn damaged(error: io::Error) -> ImageError {
-    ImageError::Malformed(format!("the archive is damaged: {error}"))
+    ImageError::Malformed(format!("the archive is corrupt: {error}"))
 }
 
 /// Why one entry cannot be unpacked.
@@ -145,7 +145,7 @@ impl LayerUnpacker {
                 self.bytes = self.bytes.saturating_add(stored);
                 if self.bytes > LAYER_BYTES_MAX {
                     return Err(EntryError::Refused(format!(
-                        "brings the layer above {} GiB, more than any image is given",
+                        "makes the layer exceed the limit of {} GiB",
                         LAYER_BYTES_MAX >> 30
                     )));
                 }
@@ -162,10 +162,7 @@ impl LayerUnpacker {
             EntryType::Link => return self.hard_link(link_name(entry)?, &parent, &name),
             EntryType::Char | EntryType::Block | EntryType::Fifo => make_node(entry, kind, &parent, &name)?,
             other => {
-                return Err(EntryError::Refused(format!(
-                    "is of a kind that images do not have ({:?})",
-                    other.as_byte()
-                )));
+                return Err(EntryError::Refused(format!("has an unsupported entry type ({:?})", other.as_byte())));
             }
         }
         apply(parent.as_fd(), &name, kind, &attributes)
@@ -206,16 +203,16 @@ impl LayerUnpacker {
                     self.make_directory(&current, name.as_os_str())?;
                     let mode = Mode::from_bits_truncate(0o755);
                     fchmodat(&current, name.as_os_str(), mode, FchmodatFlags::FollowSymlink)
-                        .map_err(system("giving a mode to the directory of"))?;
+                        .map_err(system("setting the mode of the directory of"))?;
                     self.open_directory(&prefix).map_err(system("opening the directory of"))?
                 }
                 Err(Errno::ENOENT) => {
                     mkdirat(&current, name.as_os_str(), Mode::from_bits_truncate(0o755))
-                        .map_err(system("making the directory of"))?;
+                        .map_err(system("creating the directory of"))?;
                     let made = self.open_directory(&prefix).map_err(system("opening the directory of"))?;
                     // Independent of the process's umask.
                     fchmod(&made, Mode::from_bits_truncate(0o755))
-                        .map_err(system("giving a mode to the directory of"))?;
+                        .map_err(system("setting the mode of the directory of"))?;
                     self.implied.insert(prefix.clone());
                     made
                 }
@@ -232,7 +229,7 @@ impl LayerUnpacker {
         }
         let hides_lower = kind.is_some() && is_whiteout(parent, name)?;
         self.clear(parent, name)?;
-        mkdirat(parent, name, Mode::S_IRWXU).map_err(system("making the directory"))?;
+        mkdirat(parent, name, Mode::S_IRWXU).map_err(system("creating the directory"))?;
         if hides_lower {
             make_opaque(parent, name)?;
         }
@@ -262,11 +259,11 @@ impl LayerUnpacker {
         }
         let hidden = OsStr::from_bytes(&bytes[WHITEOUT.len()..]);
         if hidden.is_empty() || hidden == "." || hidden == ".." {
-            return Err(EntryError::Refused("hides nothing that could have a name".into()));
+            return Err(EntryError::Refused("is a whiteout with an invalid name".into()));
         }
         match kind_at(parent, hidden)? {
             None => mknodat(parent, hidden, SFlag::S_IFCHR, Mode::empty(), makedev(0, 0))
-                .map_err(system("hiding what lower layers have, by")),
+                .map_err(system("creating the whiteout")),
             Some(SFlag::S_IFDIR) => make_opaque(parent, hidden),
             Some(_) => Ok(()),
         }
@@ -278,7 +275,7 @@ impl LayerUnpacker {
         };
         let refused = |error: Errno| match error {
             Errno::ENOENT => EntryError::Refused(format!(
-                "is a hard link to {:?}, which the layer does not have",
+                "is a hard link to {:?}, which is not in the layer",
                 String::from_utf8_lossy(target)
             )),
             error => EntryError::System("linking", error.into()),
@@ -321,11 +318,10 @@ fn make_node(entry: &TarEntry, kind: EntryType, parent: &OwnedFd, name: &OsStr) 
         _ => SFlag::S_IFIFO,
     };
     if flag == SFlag::S_IFCHR && (major, minor) == (0, 0) {
-        return Err(EntryError::Refused(
-            "is the device 0:0, which has a meaning of its own here and none elsewhere".into(),
-        ));
+        return Err(EntryError::Refused("is the character device 0:0, which overlayfs reserves for whiteouts".into()));
     }
-    mknodat(parent, name, flag, Mode::empty(), makedev(major.into(), minor.into())).map_err(system("making the node"))
+    mknodat(parent, name, flag, Mode::empty(), makedev(major.into(), minor.into()))
+        .map_err(system("creating the device node"))
 }
 
 /// Sets the owner first (which clears set-user-id), then the mode, then extended attributes (a change of owner clears
@@ -333,9 +329,9 @@ fn make_node(entry: &TarEntry, kind: EntryType, parent: &OwnedFd, name: &OsStr) 
 fn apply(parent: BorrowedFd<'_>, name: &OsStr, kind: EntryType, attributes: &Attributes) -> Result<(), EntryError> {
     let Attributes { mode, uid, gid, modified, extended } = attributes;
     fchownat(parent, name, Some(*uid), Some(*gid), AtFlags::AT_SYMLINK_NOFOLLOW)
-        .map_err(system("giving an owner to"))?;
+        .map_err(system("setting the owner of"))?;
     if kind != EntryType::Symlink {
-        fchmodat(parent, name, *mode, FchmodatFlags::FollowSymlink).map_err(system("giving a mode to"))?;
+        fchmodat(parent, name, *mode, FchmodatFlags::FollowSymlink).map_err(system("setting the mode of"))?;
     }
     for (attribute, value) in extended {
         match xattr::set(fd_path(&parent, name), attribute, value) {
@@ -344,7 +340,7 @@ fn apply(parent: BorrowedFd<'_>, name: &OsStr, kind: EntryType, attributes: &Att
             Err(error) if error.raw_os_error() == Some(Errno::EOPNOTSUPP as i32) && attribute != CAPABILITY => (),
             // The kernel refuses `user.*` attributes on links and devices, whatever the archive says.
             Err(error) if error.raw_os_error() == Some(Errno::EPERM as i32) && !can_have_all(kind) => (),
-            set => set.map_err(system("giving extended attributes to"))?,
+            set => set.map_err(system("setting extended attributes of"))?,
         }
     }
     utimensat(parent, name, modified, modified, UtimensatFlags::NoFollowSymlink).map_err(system("dating"))
@@ -353,7 +349,7 @@ fn apply(parent: BorrowedFd<'_>, name: &OsStr, kind: EntryType, attributes: &Att
 const CAPABILITY: &str = "security.capability";
 
 fn attributes(entry: &TarEntry) -> Result<Attributes, EntryError> {
-    let id = |id: u64| u32::try_from(id).map_err(|_| EntryError::Refused(format!("belongs to {id}, which is no id")));
+    let id = |id: u64| u32::try_from(id).map_err(|_| EntryError::Refused(format!("has the invalid owner ID {id}")));
     let extended = entry.attributes.iter().filter(|(name, _)| is_kept_xattr(name));
     Ok(Attributes {
         mode: Mode::from_bits_truncate(entry.mode & 0o7777),
@@ -377,7 +373,7 @@ fn can_have_all(kind: EntryType) -> bool {
 
 fn link_name(entry: &TarEntry) -> Result<&[u8], EntryError> {
     match entry.target.is_empty() {
-        true => Err(EntryError::Refused("is a link to nothing".into())),
+        true => Err(EntryError::Refused("is a link with an empty target".into())),
         false => Ok(&entry.target),
     }
 }
@@ -388,8 +384,8 @@ fn split(path: &[u8]) -> Result<Option<(PathBuf, OsString)>, EntryError> {
     for part in path.split(|byte| *byte == b'/') {
         match part {
             b"" | b"." => (),
-            b".." => return Err(EntryError::Refused("leads out of the image by `..`".into())),
-            part if part.contains(&0) => return Err(EntryError::Refused("has a zero byte in its name".into())),
+            b".." => return Err(EntryError::Refused("escapes the image root through `..`".into())),
+            part if part.contains(&0) => return Err(EntryError::Refused("has a NUL byte in its name".into())),
             part => parts.push(part),
         }
     }
@@ -402,17 +398,17 @@ fn kind_at(parent: &OwnedFd, name: &OsStr) -> Result<Option<SFlag>, EntryError> 
     match fstatat(parent, name, AtFlags::AT_SYMLINK_NOFOLLOW) {
         Ok(stat) => Ok(Some(SFlag::from_bits_truncate(stat.st_mode & SFlag::S_IFMT.bits()))),
         Err(Errno::ENOENT) => Ok(None),
-        Err(error) => Err(system("looking at")(error)),
+        Err(error) => Err(system("inspecting")(error)),
     }
 }
 
 fn is_whiteout(parent: &OwnedFd, name: &OsStr) -> Result<bool, EntryError> {
-    let stat = fstatat(parent, name, AtFlags::AT_SYMLINK_NOFOLLOW).map_err(system("looking at"))?;
+    let stat = fstatat(parent, name, AtFlags::AT_SYMLINK_NOFOLLOW).map_err(system("inspecting"))?;
     Ok(stat.st_mode & SFlag::S_IFMT.bits() == SFlag::S_IFCHR.bits() && stat.st_rdev == 0)
 }
 
 fn make_opaque(parent: &OwnedFd, name: &OsStr) -> Result<(), EntryError> {
-    xattr::set(fd_path(parent, name), OPAQUE, b"y").map_err(system("hiding what lower layers have, by"))
+    xattr::set(fd_path(parent, name), OPAQUE, b"y").map_err(system("creating the whiteout"))
 }
 
 /// A path to an entry of an open directory, for system calls that take no directory descriptor.

@@ -115,7 +115,11 @@ impl PartialBlob {
         }
         self.restart().await?;
         // A blob of size zero with another digest than that of no bytes would be requested forever.
-        if size == 0 { Err(RegistryError::Content(format!("{digest} cannot have no bytes")).into()) } else { Ok(false) }
+        if size == 0 {
+            Err(RegistryError::Content(format!("{digest} has an invalid size of 0 bytes")).into())
+        } else {
+            Ok(false)
+        }
     }
 
     async fn receive(&mut self, registry: &RegistryClient<'_>, digest: &Digest, size: u64) -> Result<(), FetchError> {
@@ -135,9 +139,10 @@ impl PartialBlob {
             };
             if self.hasher.bytes + bytes.len() as u64 > size {
                 self.restart().await?;
-                return Err(
-                    RegistryError::Content(format!("{digest} should have {size} bytes, and more were sent")).into()
-                );
+                return Err(RegistryError::Content(format!(
+                    "{digest} is larger than its declared size of {size} bytes"
+                ))
+                .into());
             }
             self.hasher.update(&bytes);
             self.file.write_all(&bytes).await.map_err(partial_error(&self.path))?;
@@ -145,14 +150,16 @@ impl PartialBlob {
         self.flush().await?;
         if self.hasher.bytes < size {
             let received = self.hasher.bytes;
-            return Err(RegistryError::Unreachable(format!("{digest} ended after {received} of {size} bytes")).into());
+            return Err(
+                RegistryError::Unreachable(format!("{digest} is truncated after {received} of {size} bytes")).into()
+            );
         }
         let found = self.hasher.clone().digest();
         // After a resumed download, the part that was received earlier may be the damaged one. After a complete
         // response, the registry is at fault.
         if found != *digest && !resumed {
             self.restart().await?;
-            return Err(RegistryError::Content(format!("what was sent as {digest} is {found}")).into());
+            return Err(RegistryError::Content(format!("digest mismatch: expected {digest}, got {found}")).into());
         }
         Ok(())
     }

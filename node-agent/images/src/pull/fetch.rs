@@ -132,7 +132,7 @@ impl Fetcher {
         credentials: &[RegistryAuthConfig],
         size: &watch::Sender<Option<u64>>,
     ) -> Result<StoredImage, EnsureError> {
-        let failed = |reason: String| EnsureError::Failed(format!("cannot fetch {reference}: {reason}"));
+        let failed = |reason: String| EnsureError::Failed(format!("failed to pull {reference}: {reason}"));
         let (hosts, name) = (self.hosts.clone(), reference.clone());
         let endpoints = blocking(move || hosts.endpoints(&name)).await.map_err(|error| failed(error.to_string()))?;
         let logins = Logins { of_pod: credentials, of_node: (self.node_logins)(reference.clone()).await };
@@ -238,7 +238,7 @@ impl Fetcher {
                 None => registry.manifest(wanted.as_ref()).await?,
             };
             is_given = true;
-            let what = format!("what {} has as {reference}", endpoint.base);
+            let what = format!("the manifest at {} for {reference}", endpoint.base);
             let document = ManifestOrIndex::parse(&bytes, &what)?;
             let store = self.store.clone();
             let (found, pull_lock) = blocking(move || store.pull_lock(&bytes)).await?;
@@ -260,8 +260,11 @@ impl Fetcher {
                 }
             }
         }
-        Err(RegistryError::Content(format!("{} nests an index more than {INDEX_DEPTH_MAX} times", endpoint.base))
-            .into())
+        Err(RegistryError::Content(format!(
+            "{} nests image indexes more than {INDEX_DEPTH_MAX} levels deep",
+            endpoint.base
+        ))
+        .into())
     }
 
     async fn reusable(
@@ -348,6 +351,6 @@ pub(crate) async fn blocking<T: Send + 'static>(
 ) -> Result<T, ImageError> {
     match tokio::task::spawn_blocking(work).await {
         Ok(done) => done,
-        Err(error) => Err(ImageError::Busy(format!("work on the image store ended early: {error}"))),
+        Err(error) => Err(ImageError::Busy(format!("an image store task failed: {error}"))),
     }
 }

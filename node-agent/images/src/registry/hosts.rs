@@ -62,7 +62,7 @@ impl RegistryEndpoint {
         let base = base.trim_end_matches('/').trim_end_matches("/v2").to_owned();
         if !is_address(&base) {
             return Err(ImageError::InvalidName(format!(
-                "{url:?} is no address of a mirror; write it like http://10.0.0.1:5000"
+                "invalid mirror URL {url:?}: expected a URL such as http://10.0.0.1:5000"
             )));
         }
         // A path after `/v2/` is a prefix for repositories, as for the proxy projects of Harbor.
@@ -185,7 +185,7 @@ fn certificates(directory: &Path) -> Result<RegistryTls, String> {
             Some("cert") => {
                 let key = path.with_extension("key");
                 if !key.exists() {
-                    return Err(format!("{} has no key beside it: {} is missing", path.display(), key.display()));
+                    return Err(format!("{} has no matching key: {} is missing", path.display(), key.display()));
                 }
                 trust.client.get_or_insert((path, key));
             }
@@ -203,7 +203,7 @@ fn hosts(text: &str, directory: &Path, registry: &str) -> Result<Vec<RegistryEnd
             ("server", TomlValue::Text(url)) => server = Some(url),
             ("host", TomlValue::Table(hosts)) => {
                 for (url, fields) in hosts {
-                    let TomlValue::Table(fields) = fields else { return Err(format!("host {url:?} is no table")) };
+                    let TomlValue::Table(fields) = fields else { return Err(format!("host {url:?} must be a table")) };
                     endpoints.extend(host(&url, fields, directory, registry)?);
                 }
             }
@@ -225,7 +225,7 @@ fn host(url: &str, fields: TomlTable, directory: &Path, registry: &str) -> Resul
     let base = if url.contains("://") { url.to_owned() } else { format!("https://{url}") };
     let base = base.trim_end_matches('/').to_owned();
     if !is_address(&base) {
-        return Err(format!("{url:?} is no address of a registry; write it like https://mirror.example.com"));
+        return Err(format!("invalid registry URL {url:?}: expected a URL such as https://mirror.example.com"));
     }
     let (mut overrides_path, mut pulls) = (false, true);
     let plain = base.strip_suffix("/v2").unwrap_or(&base).to_owned();
@@ -233,12 +233,14 @@ fn host(url: &str, fields: TomlTable, directory: &Path, registry: &str) -> Resul
     // Mirrors that serve several registries need to know whose image is meant.
     endpoint.is_mirror = endpoint.authority() != RegistryEndpoint::origin(registry).authority();
     for (key, value) in fields {
-        let wrong = || format!("{key} of {url} has a value of another kind");
+        let wrong = || format!("{key} of {url} has the wrong type");
         match (key.as_str(), value) {
             ("capabilities", value) => {
                 let capabilities = texts(value).ok_or_else(wrong)?;
-                if let Some(unknown) = capabilities.iter().find(|one| !["pull", "resolve", "push"].contains(&one.as_str())) {
-                    return Err(format!("{unknown:?} is no capability; there are pull, resolve and push"));
+                if let Some(unknown) =
+                    capabilities.iter().find(|one| !["pull", "resolve", "push"].contains(&one.as_str()))
+                {
+                    return Err(format!("unknown capability {unknown:?}: expected pull, resolve or push"));
                 }
                 let has = |name: &str| capabilities.is_empty() || capabilities.iter().any(|one| one == name);
                 (pulls, endpoint.can_resolve) = (has("pull"), has("resolve"));
@@ -247,24 +249,30 @@ fn host(url: &str, fields: TomlTable, directory: &Path, registry: &str) -> Resul
                 let paths = texts(value).ok_or_else(wrong)?;
                 endpoint.trust.authorities = paths.into_iter().map(|path| directory.join(path)).collect();
             }
-            ("client", value) => endpoint.trust.client = client(value, directory).ok_or_else(|| {
-                format!("client of {url} has to be one certificate with its key: a file with both, or [[\"certificate\", \"key\"]]")
-            })?,
+            ("client", value) => {
+                endpoint.trust.client = client(value, directory).ok_or_else(|| {
+                    format!(
+                        "client of {url} must be one certificate and its key: a file with both, or [[\"certificate\", \
+                     \"key\"]]"
+                    )
+                })?
+            }
             ("skip_verify", TomlValue::Bool(skips)) => endpoint.trust.skips_verification = skips,
             ("override_path", TomlValue::Bool(overrides)) => overrides_path = overrides,
             ("dial_timeout", TomlValue::Text(text)) => {
-                endpoint.connect_timeout = Some(parse_duration(&text).ok_or_else(|| format!("{text:?} is no length of time"))?);
+                endpoint.connect_timeout =
+                    Some(parse_duration(&text).ok_or_else(|| format!("invalid duration {text:?}"))?);
             }
             ("header", TomlValue::Table(headers)) => {
                 for (name, value) in headers {
                     for value in texts(value).ok_or_else(wrong)? {
                         let header = name.parse::<HeaderName>().ok().zip(HeaderValue::from_str(&value).ok());
-                        endpoint.headers.push(header.ok_or_else(|| format!("{name:?} = {value:?} is no header"))?);
+                        endpoint.headers.push(header.ok_or_else(|| format!("invalid header {name:?} = {value:?}"))?);
                     }
                 }
             }
             ("skip_verify" | "override_path" | "dial_timeout" | "header", _) => return Err(wrong()),
-            _ => return Err(format!("{key} is not known here")),
+            _ => return Err(format!("unknown key {key}")),
         }
     }
     if overrides_path {
@@ -412,11 +420,11 @@ mod tests {
     #[test]
     fn what_is_not_understood_is_named() {
         for (text, word) in [
-            ("servers = 'x'", "hosts.toml: servers is not known"),
-            ("[host.'https://a']\ncapabilities = ['fetch']", "\"fetch\" is no capability"),
+            ("servers = 'x'", "hosts.toml: unknown key servers"),
+            ("[host.'https://a']\ncapabilities = ['fetch']", "unknown capability \"fetch\""),
             ("[host.'https://a']\nskip_verify = 'yes'", "skip_verify of https://a"),
             ("[host.'ftp://a']", "ftp://a"),
-            ("dial_timeout = 'soon'", "length of time"),
+            ("dial_timeout = 'soon'", "invalid duration"),
             ("client = [['a', 'b'], ['c', 'd']]", "one certificate"),
             ("server = ", "line 1"),
         ] {

@@ -57,7 +57,7 @@ impl Service<Uri> for ProxyConnector {
         let Some(proxy) = proxy else { return self.direct.call(target) };
         let through = proxy.uri().clone();
         if through.scheme_str() != Some("http") {
-            let failure = format!("the proxy {through} is of a kind that is not known here; only http://… is");
+            let failure = format!("unsupported proxy {through}: only http:// proxies are supported");
             return Box::pin(async move { Err(failure.into()) });
         }
         let mut tunnel = Tunnel::new(through.clone(), self.direct.clone());

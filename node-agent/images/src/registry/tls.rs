@@ -74,7 +74,7 @@ fn machine_roots() -> &'static RootCertStore {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         if roots.is_empty() {
-            tracing::warn!("this machine has no CA certificates: only registries without encryption can be reached");
+            tracing::warn!("found no system CA certificates; only plain HTTP registries are reachable");
         }
         roots
     })
@@ -89,7 +89,7 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ImageError>
     let certificates: Vec<CertificateDer<'static>> =
         CertificateDer::pem_slice_iter(&bytes).collect::<Result<_, _>>().map_err(malformed(path))?;
     match certificates.is_empty() {
-        true => Err(ImageError::Malformed(format!("{} has no certificate", path.display()))),
+        true => Err(ImageError::Malformed(format!("{} contains no certificate", path.display()))),
         false => Ok(certificates),
     }
 }

@@ -37,7 +37,7 @@ impl TomlParser<'_> {
                 Some('[') => {
                     self.next();
                     if self.peek() == Some('[') {
-                        return Err("a list of tables is not known here".to_owned());
+                        return Err("arrays of tables are not supported".to_owned());
                     }
                     place = self.keys()?;
                     self.expect(']')?;
@@ -47,7 +47,7 @@ impl TomlParser<'_> {
             }
             self.skip_spaces();
             if !matches!(self.peek(), None | Some('\n' | '\r' | '#')) {
-                return Err("more stands here than belongs to one line".to_owned());
+                return Err("unexpected text at the end of the line".to_owned());
             }
         }
     }
@@ -60,7 +60,7 @@ impl TomlParser<'_> {
         let Some(key) = keys.pop() else { return Err("a key is missing".to_owned()) };
         let table = table_at(table, &keys)?;
         if table.iter().any(|(known, _)| *known == key) {
-            return Err(format!("{key:?} has a value already"));
+            return Err(format!("duplicate key {key:?}"));
         }
         table.push((key, value));
         Ok(())
@@ -78,7 +78,9 @@ impl TomlParser<'_> {
                     let is_bare = |character: char| character.is_ascii_alphanumeric() || "-_".contains(character);
                     let key = self.take_while(is_bare);
                     if key.is_empty() {
-                        return Err("a key is missing; one with other than letters and digits stands in quotes".into());
+                        return Err(
+                            "expected a key; quote keys that contain characters other than letters and digits".into()
+                        );
                     }
                     key
                 }
@@ -132,9 +134,7 @@ impl TomlParser<'_> {
                 word if word == "true" => Ok(TomlValue::Bool(true)),
                 word if word == "false" => Ok(TomlValue::Bool(false)),
                 word => word.replace('_', "").parse().map(TomlValue::Number).map_err(|_| {
-                    format!(
-                        "{word:?} is no value; a text stands in quotes, and of numbers only whole ones are known here"
-                    )
+                    format!("invalid value {word:?}; strings must be quoted, and numbers must be integers")
                 }),
             },
         }
@@ -146,11 +146,11 @@ impl TomlParser<'_> {
         let mut text = String::new();
         loop {
             if matches!(self.peek(), None | Some('\n')) {
-                return Err("a text ends without its quotes".to_owned());
+                return Err("unterminated string".to_owned());
             }
             match self.next() {
                 Some('"') if text.is_empty() && self.peek() == Some('"') => {
-                    return Err("a text of several lines is not known here".to_owned());
+                    return Err("multi-line strings are not supported".to_owned());
                 }
                 Some('"') => return Ok(text),
                 Some('\\') => text.push(match self.next() {
@@ -161,9 +161,9 @@ impl TomlParser<'_> {
                     Some(kind @ ('u' | 'U')) => {
                         let digits: String = (0..if kind == 'u' { 4 } else { 8 }).filter_map(|_| self.next()).collect();
                         let character = u32::from_str_radix(&digits, 16).ok().and_then(char::from_u32);
-                        character.ok_or_else(|| format!("\\{kind}{digits} is no character"))?
+                        character.ok_or_else(|| format!("invalid Unicode escape \\{kind}{digits}"))?
                     }
-                    _ => return Err("a backslash stands before nothing that it could mean".to_owned()),
+                    _ => return Err("invalid escape sequence".to_owned()),
                 }),
                 Some(character) => text.push(character),
                 None => (),
@@ -196,8 +196,8 @@ impl TomlParser<'_> {
                 self.next();
                 Ok(())
             }
-            Some(found) => Err(format!("{wanted:?} is expected, and {found:?} stands there")),
-            None => Err(format!("{wanted:?} is missing at the end")),
+            Some(found) => Err(format!("expected {wanted:?}, found {found:?}")),
+            None => Err(format!("expected {wanted:?}, found the end of the file")),
         }
     }
 
@@ -234,7 +234,7 @@ fn table_at<'a>(mut table: &'a mut TomlTable, place: &[String]) -> Result<&'a mu
         });
         table = match &mut table[at].1 {
             TomlValue::Table(inner) => inner,
-            _ => return Err(format!("{key:?} has a value already, and is no table")),
+            _ => return Err(format!("{key:?} is already defined and is not a table")),
         };
     }
     Ok(table)
@@ -267,15 +267,15 @@ mod tests {
             ("a = 1\nb = yes", 2, "quotes"),
             ("a = \"x", 1, "quotes"),
             ("a = 1\n\na = 2", 3, "already"),
-            ("a = 1\n[a]", 2, "no table"),
-            ("[[hosts]]", 1, "list of tables"),
-            ("a = 1 b = 2", 1, "one line"),
+            ("a = 1\n[a]", 2, "not a table"),
+            ("[[hosts]]", 1, "arrays of tables"),
+            ("a = 1 b = 2", 1, "end of the line"),
             ("a = [1 2]", 1, "','"),
             ("\n= 1", 2, "key"),
-            ("a = \"\"\"x\"\"\"", 1, "several lines"),
+            ("a = \"\"\"x\"\"\"", 1, "multi-line"),
             ("a = 1.5", 1, "whole"),
             ("a = \"\\q\"", 1, "backslash"),
-            ("[a", 1, "missing at the end"),
+            ("[a", 1, "end of the file"),
         ] {
             let error = parse(text).unwrap_err();
             assert!(error.starts_with(&format!("line {line}: ")) && error.contains(word), "{text:?}: {error}");

@@ -45,7 +45,7 @@ pub fn mount_overlay(lower: &[PathBuf], dir: &Path, users: &RootfsIdMapping) -> 
         DetachedMountFd::of(&dir.join("rootfs"))
     };
     let root = std::thread::scope(|scope| scope.spawn(work).join());
-    root.unwrap_or_else(|_| Err(io::Error::other("the thread that mounts it has panicked")))?.mount(&dir.join("rootfs"))
+    root.unwrap_or_else(|_| Err(io::Error::other("the mount thread panicked")))?.mount(&dir.join("rootfs"))
 }
 
 /// A mount that is not attached to any directory.
@@ -76,7 +76,7 @@ impl DetachedMountFd {
             libc::syscall(libc::SYS_mount_setattr, tree.0.as_raw_fd(), itself, flags, &raw const shown, size)
         };
         done(set).map_err(|error| {
-            io::Error::new(error.kind(), format!("{}: showing its files to users of a pod: {error}", path.display()))
+            io::Error::new(error.kind(), format!("{}: failed to create an idmapped mount: {error}", path.display()))
         })?;
         Ok(tree)
     }

@@ -45,7 +45,7 @@ impl Store {
         let reference: Reference = spec.reference.parse()?;
         if reference.digest().is_some() {
             return Err(ImageError::InvalidName(format!(
-                "{reference} names a digest, which only the result decides; name a tag"
+                "{reference} contains a digest, which is known only after the build; use a tag"
             )));
         }
         let _shared = self.lock_shared()?;
@@ -108,7 +108,7 @@ fn collect(content: &BuildContent, entries: &mut BTreeMap<PathBuf, Source>) -> R
     }
     if target.as_os_str().is_empty() {
         return Err(ImageError::Malformed(format!(
-            "{} is a file and cannot be the root of an image; name a place for it",
+            "{} is a file and cannot be the image root; specify a target path for it",
             content.source.display()
         )));
     }
@@ -136,7 +136,7 @@ fn collect_directory(
             entries.insert(target, Source::Given(source, metadata));
         } else {
             return Err(ImageError::Malformed(format!(
-                "{} is a device, a pipe or a socket; an image is built of files, directories and links",
+                "{} is a device, pipe or socket; images can contain only files, directories and links",
                 source.display()
             )));
         }
@@ -196,7 +196,7 @@ fn inside(target: &Path) -> Result<PathBuf, ImageError> {
             Component::RootDir | Component::CurDir => (),
             Component::Normal(name) => inside.push(name),
             Component::ParentDir | Component::Prefix(_) => {
-                return Err(ImageError::Malformed(format!("{} leads out of the image", target.display())));
+                return Err(ImageError::Malformed(format!("{} is outside the image root", target.display())));
             }
         }
     }

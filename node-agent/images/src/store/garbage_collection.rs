@@ -213,7 +213,7 @@ impl Store {
                 }
                 TryLockError::WouldBlock => {
                     return Err(ImageError::Busy(
-                        "images are being imported, built or mounted; collect garbage when that has ended".into(),
+                        "images are being imported, built or mounted; try again when that has finished".into(),
                     ));
                 }
                 TryLockError::Error(error) => return Err(ImageError::io("the lock of the image store")(error)),

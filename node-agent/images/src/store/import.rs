@@ -63,7 +63,7 @@ impl Store {
             (true, false) => import.layout(),
             (false, true) => import.saved(),
             (false, false) => Err(ImageError::Malformed(format!(
-                "{what} is no image: it has neither index.json (OCI) nor manifest.json (docker save)"
+                "{what} is not an image: it has neither index.json (OCI) nor manifest.json (docker save)"
             ))),
         }
     }
@@ -124,7 +124,7 @@ impl Import<'_> {
                 Err(ImageError::Malformed(format!("{what} lists no image")))
             }
             ManifestOrIndex::Index(entries) => Ok(entries),
-            ManifestOrIndex::Manifest(_) => Err(ImageError::Malformed(format!("{what} is no index"))),
+            ManifestOrIndex::Manifest(_) => Err(ImageError::Malformed(format!("{what} is not an image index"))),
         }
     }
 
@@ -133,7 +133,7 @@ impl Import<'_> {
             return match n_entries {
                 1 => Ok(name.clone()),
                 n => Err(ImageError::InvalidName(format!(
-                    "{} holds {n} images, which cannot all be called {name}",
+                    "{} contains {n} images, which cannot all be named {name}",
                     self.what
                 ))),
             };
@@ -144,13 +144,10 @@ impl Import<'_> {
             // `latest` alone is a tag, and would be parsed as an image of Docker Hub.
             Some(name) if name.contains(['/', ':']) => name.parse(),
             Some(tag) => Err(ImageError::InvalidName(format!(
-                "{} calls its image only {tag:?}, which is a tag and no name; say how it is to be called",
+                "{} gives its image only the tag {tag:?}; specify a full image name",
                 self.what
             ))),
-            None => Err(ImageError::InvalidName(format!(
-                "{} has no name for its image; say how it is to be called",
-                self.what
-            ))),
+            None => Err(ImageError::InvalidName(format!("{} has no name for its image; specify one", self.what))),
         }
     }
 
@@ -173,7 +170,7 @@ impl Import<'_> {
                 }
             }
         }
-        Err(ImageError::Malformed(format!("{} nests an index more than {INDEX_DEPTH_MAX} times", self.what)))
+        Err(ImageError::Malformed(format!("{} nests image indexes more than {INDEX_DEPTH_MAX} levels deep", self.what)))
     }
 
     fn saved_as_layout(&mut self) -> Result<Vec<Reference>, ImageError> {
@@ -195,13 +192,13 @@ impl Import<'_> {
                 (Some(name), _) if n_images == 1 => vec![name.clone()],
                 (Some(name), _) => {
                     return Err(ImageError::InvalidName(format!(
-                        "{} holds {n_images} images, which cannot all be called {name}",
+                        "{} contains {n_images} images, which cannot all be named {name}",
                         self.what
                     )));
                 }
                 (None, []) => {
                     return Err(ImageError::InvalidName(format!(
-                        "{} has no name for its image; say how it is to be called",
+                        "{} has no name for its image; specify one",
                         self.what
                     )));
                 }
@@ -283,12 +280,12 @@ impl Import<'_> {
     }
 
     fn lacks(&self, path: &str) -> ImageError {
-        ImageError::Malformed(format!("{} lacks {path}, which it says belongs to an image", self.what))
+        ImageError::Malformed(format!("{} refers to {path}, which it does not contain", self.what))
     }
 }
 
 fn read_archive(store: &Store, reader: &mut dyn Read, what: &str) -> Result<ArchiveFiles, ImageError> {
-    let damaged = |error: std::io::Error| ImageError::Malformed(format!("{what} is no archive of an image: {error}"));
+    let damaged = |error: std::io::Error| ImageError::Malformed(format!("{what} is not an image archive: {error}"));
     let mut files = ArchiveFiles::default();
     let mut links: Vec<(String, String)> = Vec::new();
     let mut archive = Archive::new(decompress(reader).map_err(damaged)?);
@@ -299,7 +296,8 @@ fn read_archive(store: &Store, reader: &mut dyn Read, what: &str) -> Result<Arch
             EntryType::Regular | EntryType::Continuous => {
                 if files.by_path.len() == FILES_MAX {
                     return Err(ImageError::Malformed(format!(
-                        "{what} has more than {FILES_MAX} files: save fewer images at a time; a root file system needs `image build`"
+                        "{what} has more than {FILES_MAX} files; save fewer images at a time, or use `image build` \
+                         for a root file system"
                     )));
                 }
                 let mut ingest = store.ingest_all(&mut entry)?;

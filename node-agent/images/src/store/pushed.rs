@@ -87,7 +87,7 @@ impl PushedBlobs {
     fn path(&self, namespace: &str, digest: &Digest) -> Result<PathBuf, ImageError> {
         let is_label = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
         if namespace.is_empty() || !namespace.bytes().all(is_label) {
-            return Err(ImageError::InvalidName(format!("{namespace:?} is not the name of a namespace")));
+            return Err(ImageError::InvalidName(format!("invalid namespace name {namespace:?}")));
         }
         Ok(self.dir.join(namespace).join(digest.hex()))
     }
@@ -117,7 +117,7 @@ impl PushedBlobs {
     ) -> Result<Option<u64>, ImageError> {
         let (digest, size) = blob;
         if offset.saturating_add(chunk.len() as u64) > *size {
-            return Err(ImageError::Malformed(format!("{digest} should have {size} bytes, and more were sent")));
+            return Err(ImageError::Malformed(format!("{digest} is larger than its declared size of {size} bytes")));
         }
         let expected = self.offset(namespace, blob)?;
         if expected != Some(offset) {
@@ -141,7 +141,7 @@ impl PushedBlobs {
         let found = hash(&partial)?;
         if found != *digest {
             remove_file(&partial)?;
-            return Err(ImageError::Malformed(format!("what was sent as {digest} is {found}")));
+            return Err(ImageError::Malformed(format!("digest mismatch: expected {digest}, got {found}")));
         }
         file.sync_all().map_err(failed())?;
         publish(&partial, &path).map(|()| None)
@@ -157,7 +157,7 @@ impl PushedBlobs {
         let disk = statvfs(self.store.dir()).map_err(ImageError::io(self.store.dir().display().to_string()))?;
         let (all, free) = (disk.blocks() * disk.fragment_size(), disk.blocks_available() * disk.fragment_size());
         if free.saturating_sub(if is_new { size } else { chunk }) < (all / 10).min(RESERVE_BYTES_MAX) {
-            return Err(ImageError::NoRoom(format!("the disk has {} MiB left, too little for this image", free >> 20)));
+            return Err(ImageError::NoRoom(format!("not enough disk space for this image: {} MiB free", free >> 20)));
         }
         File::options().append(true).create(true).open(partial).map_err(ImageError::io(partial.display().to_string()))
     }
@@ -171,7 +171,8 @@ impl PushedBlobs {
             return Ok(());
         }
         Err(ImageError::NoRoom(format!(
-            "a namespace may have {} MiB in {} blobs on a node; this one has {} MiB in {}, and the next has {} MiB",
+            "a namespace may store at most {} MiB in {} blobs on a node; this one uses {} MiB in {}, and the next \
+             blob is {} MiB",
             self.limits.bytes >> 20,
             self.limits.files,
             taken >> 20,
@@ -205,7 +206,7 @@ impl PushedBlobs {
     fn open(&self, namespace: &str, digest: &Digest) -> Result<File, ImageError> {
         let path = self.path(namespace, digest)?;
         File::open(&path).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => ImageError::Missing(format!("{digest} has not arrived")),
+            io::ErrorKind::NotFound => ImageError::Missing(format!("{digest} has not been uploaded")),
             _ => ImageError::io(path.display().to_string())(error),
         })
     }
@@ -218,7 +219,7 @@ impl PushedBlobs {
         match ManifestOrIndex::parse(&self.document(namespace, digest)?, &format!("the manifest {digest}"))? {
             ManifestOrIndex::Manifest(manifest) => Ok(manifest),
             ManifestOrIndex::Index(_) => {
-                Err(ImageError::Malformed(format!("{digest} is an index; push the image of one platform")))
+                Err(ImageError::Malformed(format!("{digest} is an image index; push the image for a single platform")))
             }
         }
     }
@@ -234,7 +235,9 @@ impl PushedBlobs {
         for (blob, size) in self.blobs_of(namespace, digest)? {
             let found = self.open(namespace, &blob)?.metadata().map_err(ImageError::io(blob.to_string()))?.len();
             if found != size {
-                return Err(ImageError::Malformed(format!("{blob} should have {size} bytes and has {found}")));
+                return Err(ImageError::Malformed(format!(
+                    "{blob} has the wrong size: expected {size} bytes, got {found}"
+                )));
             }
         }
         let manifest = self.manifest(namespace, digest)?;
@@ -259,7 +262,7 @@ impl PushedBlobs {
             if found != layer.diff_id {
                 let (blob, stated) = (&layer.blob, &layer.diff_id);
                 return Err(ImageError::Malformed(format!(
-                    "layer {blob} should unpack to {stated} and unpacks to {found}"
+                    "layer {blob} has the wrong uncompressed digest: expected {stated}, got {found}"
                 )));
             }
         }
@@ -293,7 +296,7 @@ impl PushedBlobs {
     ) -> Result<Vec<u8>, ImageError> {
         let is_part = || self.blobs_of(namespace, manifest).is_ok_and(|all| all.iter().any(|blob| blob.0 == *digest));
         if !self.has_seal(namespace, manifest) || digest != manifest && !is_part() {
-            return Err(ImageError::Missing(format!("{digest} of the image {manifest} is not here")));
+            return Err(ImageError::Missing(format!("{digest} of the image {manifest} is not on this node")));
         }
         let (mut file, mut chunk) = (self.open(namespace, digest)?, Vec::new());
         let read = file.seek(SeekFrom::Start(offset)).and_then(|_| file.take(limit as u64).read_to_end(&mut chunk));
@@ -303,7 +306,7 @@ impl PushedBlobs {
     /// Makes a sealed image ready to be mounted. `what` names it in errors.
     pub fn unpack(&self, namespace: &str, manifest: &Digest, what: &str) -> Result<StoredImage, ImageError> {
         if !self.has_seal(namespace, manifest) {
-            return Err(ImageError::Missing(format!("{what} has not arrived")));
+            return Err(ImageError::Missing(format!("{what} has not been uploaded")));
         }
         let _shared = self.store.lock_shared()?;
         let mut digests = vec![manifest.clone()];

@@ -104,12 +104,12 @@ async fn a_private_registry_wants_the_right_login() {
     let puller = world.puller(&[]);
 
     let reason = failure(puller.ensure(&name, IfNotPresent, &[]).await);
-    assert!(reason.contains("wants a login"), "{reason}");
+    assert!(reason.contains("requires credentials"), "{reason}");
     let elsewhere = login("example.com", "secret");
     failure(puller.ensure(&name, IfNotPresent, std::slice::from_ref(&elsewhere)).await);
     let wrong = login(&registry.address, "wrong");
     let reason = failure(puller.ensure(&name, IfNotPresent, std::slice::from_ref(&wrong)).await);
-    assert!(reason.contains("refuses user") && !reason.contains("wrong"), "{reason}");
+    assert!(reason.contains("rejected the credentials of user") && !reason.contains("wrong"), "{reason}");
 
     let logins = [elsewhere, wrong, login(&registry.address, "secret")];
     let image = puller.ensure(&name, IfNotPresent, &logins).await.unwrap();
@@ -127,17 +127,17 @@ async fn what_one_login_has_fetched_is_not_for_those_without() {
     let image = puller.ensure(&name, IfNotPresent, &own).await.unwrap();
 
     let reason = failure(puller.ensure(&name, IfNotPresent, &[]).await);
-    assert!(reason.contains("wants a login") && reason.contains("imagePullSecrets"), "{reason}");
+    assert!(reason.contains("requires credentials") && reason.contains("imagePullSecrets"), "{reason}");
     let wrong = [login(&registry.address, "wrong")];
     for name in [&name, &format!("{}/app@{}", registry.address, image.manifest)] {
         let refused = puller.ensure(name, Never, &wrong).await;
         assert!(
-            matches!(&refused, Err(EnsureError::NeverPull(why)) if why.contains("a login that this pod")),
+            matches!(&refused, Err(EnsureError::NeverPull(why)) if why.contains("credentials that this pod")),
             "{refused:?}"
         );
     }
     let reason = failure(puller.ensure(&name, Always, &wrong).await);
-    assert!(!reason.contains("would be content"), "{reason}");
+    assert!(!reason.contains("would use it"), "{reason}");
     drop(registry);
     assert_eq!(puller.ensure(&name, IfNotPresent, &own).await.unwrap(), image, "nobody is asked again");
 
@@ -251,8 +251,8 @@ async fn content_that_is_not_what_was_asked_for_is_refused() {
     let layer = format!("blobs/{}", Digest::of(&archive("file a 1")));
     for (wrong, word) in [
         (archive("file a 2"), "is sha256:"),
-        ([archive("file a 1"), vec![0]].concat(), "more were sent"),
-        (archive("file a 1")[..700].to_vec(), "ended after 700"),
+        ([archive("file a 1"), vec![0]].concat(), "larger than its declared size"),
+        (archive("file a 1")[..700].to_vec(), "truncated after 700"),
     ] {
         let mut content = good.clone();
         content.by_name.insert(layer.clone(), wrong.into());
@@ -348,7 +348,7 @@ async fn a_document_without_end_is_not_read_to_the_end() {
     let endless = bytes::Bytes::from(vec![b' '; 9 << 20]);
     let registry = ScriptedRegistry::start(move |_| Response::new(Full::new(endless.clone()))).await;
     let reason = failure(world.puller(&[]).ensure(&format!("{}/app:1", registry.address), Always, &[]).await);
-    assert!(reason.contains("more than a document"), "{reason}");
+    assert!(reason.contains("exceeds the size limit"), "{reason}");
 }
 
 #[tokio::test]
@@ -435,6 +435,6 @@ async fn to_know_the_digests_of_a_private_image_is_not_to_have_it() {
     let reason = failure(pull(without(&|name| name.ends_with(Digest::of(&layer).hex()))).await);
     assert!(reason.contains("no such thing"), "{reason}");
     let reason = failure(pull(ScriptedImage::said_to_unpack_to(&archive("file other 1"), &Digest::of(&layer))).await);
-    assert!(reason.contains("should unpack to"), "{reason}");
+    assert!(reason.contains("wrong uncompressed digest"), "{reason}");
     pull(image).await.expect("who has the bytes may have the image");
 }

@@ -38,8 +38,8 @@ fn a_blob_goes_on_where_it_broke_off_and_is_verified() {
     assert_eq!(blobs.write("a", &blob, 0, b"abc").unwrap(), Some(3));
     let blobs = PushedBlobs::new(node.store.clone(), "n1", PushLimits::default());
     assert_eq!(blobs.write("a", &blob, 0, b"abc").unwrap(), Some(3), "a chunk that is sent twice");
-    assert!(blobs.write("a", &blob, 3, b"defg").unwrap_err().to_string().contains("more were sent"));
-    assert!(blobs.write("a", &blob, 3, b"xyz").unwrap_err().to_string().contains("what was sent as"));
+    assert!(blobs.write("a", &blob, 3, b"defg").unwrap_err().to_string().contains("larger than its declared size"));
+    assert!(blobs.write("a", &blob, 3, b"xyz").unwrap_err().to_string().contains("digest mismatch"));
     assert_eq!(blobs.offset("a", &blob).unwrap(), Some(0));
     assert_eq!(blobs.write("a", &blob, 0, b"abcdef").unwrap(), None);
     assert!(blobs.write("../a", &blob, 0, b"abcdef").is_err());
@@ -64,13 +64,13 @@ fn a_namespace_has_only_the_layers_that_it_has_sent() {
     for (blob, path) in laptop.store.files_of(&first).unwrap().into_iter().filter(|(blob, _)| blob.0 != secret.blob) {
         blobs.write("b", &blob, 0, &fs::read(path).unwrap()).unwrap();
     }
-    assert!(blobs.seal("b", &first.manifest).unwrap_err().to_string().contains("has not arrived"));
+    assert!(blobs.seal("b", &first.manifest).unwrap_err().to_string().contains("has not been uploaded"));
 
     // It says that its own layer unpacks to the other's, which is unpacked here already.
     write_layout_of(&laptop.path("forged"), "forged:1", &[archive("file x 1")], std::slice::from_ref(&secret.diff_id));
     let name = laptop.store.import(&laptop.path("forged"), None).unwrap().remove(0);
     let refusal = push(&laptop, &laptop.store.find(&name).unwrap().unwrap(), &blobs, "b").unwrap_err();
-    assert!(refusal.to_string().contains("should unpack to"), "{refusal}");
+    assert!(refusal.to_string().contains("wrong uncompressed digest"), "{refusal}");
 }
 
 #[test]

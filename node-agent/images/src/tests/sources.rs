@@ -67,7 +67,7 @@ async fn whoever_was_asked_too_often_is_left_alone() {
     let puller = world.told("other.test", "");
 
     let reason = puller.ensure(&name, Always, &[]).await.unwrap_err().to_string();
-    assert!(reason.contains("left alone until") && reason.contains("reached your limit"), "{reason}");
+    assert!(reason.contains("rate limiting requests until") && reason.contains("reached your limit"), "{reason}");
     assert_eq!(puller.ensure(&name, Always, &[]).await.unwrap_err().to_string(), reason);
     assert_eq!(registry.asked().len(), 1);
 
@@ -101,7 +101,7 @@ async fn a_configuration_with_a_mistake_is_named() {
     let world = ImageFixture::new();
     let puller = world.told("r.test", "server = 'https://r.test'\nmirror = 'x'");
     let reason = puller.ensure("r.test/app:1", Always, &[]).await.unwrap_err().to_string();
-    assert!(reason.contains("r.test/hosts.toml: mirror is not known here"), "{reason}");
+    assert!(reason.contains("r.test/hosts.toml: unknown key mirror"), "{reason}");
 }
 
 #[tokio::test]

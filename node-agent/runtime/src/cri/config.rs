@@ -70,7 +70,7 @@ pub fn container(
     labels.insert("io.kubernetes.container.name".into(), spec.name.clone());
     let log_path = spec.log_path.strip_prefix(&sandbox.log_dir).map_err(|_| {
         let (log, directory) = (spec.log_path.display(), sandbox.log_dir.display());
-        StartError::Create(format!("the log {log} is not below the log directory {directory} of its pod"))
+        StartError::Create(format!("the log {log} is outside the pod's log directory {directory}"))
     })?;
     let image = if spec.image_id.is_empty() { &spec.image } else { &spec.image_id };
     let huge_page = |(size, limit): (&u64, &u64)| proto::HugepageLimit { page_size: page_size(*size), limit: *limit };

@@ -126,7 +126,7 @@ impl ContainerPoller {
                     });
                 }
                 Err(error) => {
-                    tracing::warn!(error, "the runtime does not say what runs");
+                    tracing::warn!(error, "failed to list containers from the runtime; retrying");
                     pause = POLL_INTERVAL_MAX;
                 }
             }

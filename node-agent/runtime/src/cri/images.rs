@@ -63,7 +63,7 @@ impl CriClient {
         let Some(image) = answer.image else { return Ok(None) };
         let said = match answer.info.get("info") {
             Some(text) => serde_json::from_str(text)
-                .map_err(|error| format!("what the runtime says of image {reference} is not understood: {error}"))?,
+                .map_err(|error| format!("the runtime returned invalid data for image {reference}: {error}"))?,
             None => Info::default(),
         };
         Ok(Some(config(image, said)))

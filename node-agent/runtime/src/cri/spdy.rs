@@ -78,7 +78,9 @@ impl StreamType {
 
 /// Opens the streams of a process at the URL that the runtime named.
 pub async fn open(url: &str, wanted: StdioOptions) -> Result<AttachedProcess, RuntimeError> {
-    let failed = |error: std::io::Error| RuntimeError(format!("the runtime's streams at {url}: {error}"));
+    let failed = |error: std::io::Error| {
+        RuntimeError(format!("failed to connect to the runtime's streaming server at {url}: {error}"))
+    };
     let (host, path) = place(url)?;
     let mut stream = BufReader::new(TcpStream::connect(host).await.map_err(failed)?);
     let request = format!(
@@ -89,7 +91,7 @@ pub async fn open(url: &str, wanted: StdioOptions) -> Result<AttachedProcess, Ru
     let status = line(&mut stream).await.map_err(failed)?;
     while !line(&mut stream).await.map_err(failed)?.is_empty() {}
     if status.split(' ').nth(1) != Some("101") {
-        return Err(format!("the runtime gives no streams at {url}: {status}").into());
+        return Err(format!("the runtime's streaming server at {url} returned {status}").into());
     }
     let mut opening = Vec::new();
     let streams = StreamType::ALL.into_iter().filter(|kind| kind.is_wanted(wanted));
@@ -102,7 +104,7 @@ pub async fn open(url: &str, wanted: StdioOptions) -> Result<AttachedProcess, Ru
 fn place(url: &str) -> Result<(&str, &str), RuntimeError> {
     let rest = url.strip_prefix("http://").ok_or_else(|| {
         RuntimeError(format!(
-            "the runtime offers streams at {url}, which is not plain HTTP: switch off its TLS for them"
+            "the runtime's streaming URL {url} is not plain HTTP; disable TLS streaming in the runtime"
         ))
     })?;
     let at = rest.find('/').unwrap_or(rest.len());
@@ -175,7 +177,7 @@ fn ended(
 ) -> BoxFuture<'static, Result<i32, RuntimeError>> {
     Box::pin(async move {
         let _tasks = tasks;
-        told.await.unwrap_or_else(|_| Err("the runtime was lost".into()))
+        told.await.unwrap_or_else(|_| Err("lost the connection to the runtime".into()))
     })
 }
 
@@ -198,7 +200,7 @@ async fn receive(
     mut stdout: Option<DuplexStream>,
     mut stderr: Option<DuplexStream>,
 ) -> Result<i32, RuntimeError> {
-    let lost = |error: std::io::Error| RuntimeError(format!("the runtime was lost: {error}"));
+    let lost = |error: std::io::Error| RuntimeError(format!("lost the connection to the runtime: {error}"));
     let mut said = Vec::new();
     loop {
         let mut head = [0; 8];

@@ -11,7 +11,7 @@ impl CriClient {
         command: &[String],
         wanted: StdioOptions,
     ) -> Result<AttachedProcess, RuntimeError> {
-        let own = self.container(id).await?.ok_or_else(|| format!("there is no container {id}"))?;
+        let own = self.container(id).await?.ok_or_else(|| format!("container {id} does not exist"))?;
         let mut runtime = self.runtime.clone();
         let asked = proto::ExecRequest {
             container_id: own,
@@ -27,7 +27,7 @@ impl CriClient {
 
     /// Attaches to the process of a container. Whether that has a terminal is a property of the container.
     pub async fn attach(&self, id: &str, wanted: StdioOptions) -> Result<AttachedProcess, RuntimeError> {
-        let there = self.find_container(id).await?.ok_or_else(|| format!("there is no container {id}"))?;
+        let there = self.find_container(id).await?.ok_or_else(|| format!("container {id} does not exist"))?;
         let tty = there.annotations.get(TTY_ANNOTATION).map_or(wanted.tty, |said| said == "true");
         let wanted = StdioOptions { tty, ..wanted };
         let mut runtime = self.runtime.clone();

@@ -50,13 +50,13 @@ impl EmbeddedRuntime {
     async fn opened(&self, sandbox: &str, request: &ShimRequest) -> Result<AttachedProcess, RuntimeError> {
         let stream = self.send_request(sandbox, request).await?.into_inner();
         let opened = tokio::time::timeout(SHIM_RESPONSE_TIMEOUT, open(stream)).await;
-        opened.map_err(|_| RuntimeError(format!("the shim of {sandbox} does not answer")))?
+        opened.map_err(|_| RuntimeError(format!("the shim of {sandbox} is not responding")))?
     }
 }
 
 /// Receives the descriptors from the shim. The exit code comes later, on the same connection.
 async fn open(stream: UnixStream) -> Result<AttachedProcess, RuntimeError> {
-    let broken = |error: io::Error| RuntimeError(format!("the shim does not answer: {error}"));
+    let broken = |error: io::Error| RuntimeError(format!("the shim is not responding: {error}"));
     let mut heard = Vec::new();
     let mut descriptors = Vec::new();
     while !heard.contains(&b'\n') && (heard.len() as u64) < RESPONSE_BYTES_MAX {
@@ -65,7 +65,7 @@ async fn open(stream: UnixStream) -> Result<AttachedProcess, RuntimeError> {
             .await
             .map_err(broken)?;
         if n_bytes == 0 {
-            return Err("the shim has ended".into());
+            return Err("the shim has exited".into());
         }
     }
     let end = heard.iter().position(|byte| *byte == b'\n').map_or(heard.len(), |place| place + 1);
@@ -73,7 +73,7 @@ async fn open(stream: UnixStream) -> Result<AttachedProcess, RuntimeError> {
     let ends = match parse_response(&heard)? {
         ShimResponse::Opened(ends) if ends.len() == descriptors.len() => ends,
         ShimResponse::Failed(error) => return Err(error.into()),
-        other => return Err(format!("the shim answered {other:?}").into()),
+        other => return Err(format!("unexpected response from the shim: {other:?}").into()),
     };
     let stream = Arc::new(stream);
     let ended = ended(stream.clone(), rest);
@@ -113,25 +113,25 @@ impl AttachedProcess {
 
 fn ended(stream: Arc<UnixStream>, mut heard: Vec<u8>) -> BoxFuture<'static, Result<i32, RuntimeError>> {
     Box::pin(async move {
-        let lost = |error: io::Error| RuntimeError(format!("the shim was lost: {error}"));
+        let lost = |error: io::Error| RuntimeError(format!("lost the connection to the shim: {error}"));
         // One more response follows, with the same size limit as any other.
         while !heard.contains(&b'\n') && (heard.len() as u64) < RESPONSE_BYTES_MAX {
             let mut none = Vec::new();
             let read = stream.async_io(Interest::READABLE, || receive(&stream, &mut heard, &mut none)).await;
             if read.map_err(lost)? == 0 {
-                return Err("the shim has ended".into());
+                return Err("the shim has exited".into());
             }
         }
         match parse_response(&heard)? {
             ShimResponse::Ended { code } => Ok(code),
             ShimResponse::Failed(error) => Err(error.into()),
-            other => Err(format!("the shim answered {other:?}").into()),
+            other => Err(format!("unexpected response from the shim: {other:?}").into()),
         }
     })
 }
 
 fn parse_response(line: &[u8]) -> Result<ShimResponse, RuntimeError> {
-    serde_json::from_slice(line).map_err(|error| RuntimeError(format!("the shim's answer is not understood: {error}")))
+    serde_json::from_slice(line).map_err(|error| RuntimeError(format!("invalid response from the shim: {error}")))
 }
 
 /// Reads the available data and the descriptors that come with it.

@@ -107,7 +107,7 @@ pub fn inject_devices(directories: &[&Path], spec: &ContainerSpec) -> Result<Opt
         };
         let Some((place, device)) = descriptions.iter().enumerate().find_map(has) else {
             let places: Vec<String> = directories.iter().map(|path| path.display().to_string()).collect();
-            return Err(format!("the device {name} is not described in {}", places.join(" or ")));
+            return Err(format!("no CDI spec for the device {name} in {}", places.join(" or ")));
         };
         // The edits for all devices of a file are applied once.
         if !used.contains(&place) {
@@ -141,7 +141,7 @@ fn read(directory: &Path) -> io::Result<Vec<CdiSpec>> {
         match read {
             Ok(description) => descriptions.push(description),
             // The file may be for a device that no container uses.
-            Err(error) => tracing::warn!(file = %file.display(), error, "no description of devices"),
+            Err(error) => tracing::warn!(file = %file.display(), error, "skipping an invalid CDI spec"),
         }
     }
     Ok(descriptions)
@@ -220,7 +220,11 @@ containerEdits:
         assert_eq!(spec.devices, [device]);
         assert!(spec.mounts.len() == 1 && spec.mounts[0].read_only);
         assert_eq!(spec.hooks["createContainer"][0]["args"], json!(["ls", "x"]));
-        assert!(of(&["example.com/gpu=7"], "example.com/gpu=0").unwrap_err().contains("gpu=7 is not described"));
+        assert!(
+            of(&["example.com/gpu=7"], "example.com/gpu=0")
+                .unwrap_err()
+                .contains("no CDI spec for the device example.com/gpu=7")
+        );
         assert!(inject_devices(&[&fixed], &ContainerSpec::default()).unwrap().is_none());
     }
 }

@@ -78,10 +78,11 @@ pub fn keep_oom_score<T>(make: impl FnOnce() -> T) -> T {
 fn run_post_create_setup(cgroup: &str, pid: i32, rest: &PostCreateSetup) -> Result<(), String> {
     if let Some(allowed) = &rest.devices {
         let restricted = cgroup::directories(cgroup).iter().try_for_each(|place| devices::restrict(place, allowed));
-        restricted.map_err(|error| format!("keeping the machine's devices from the container: {error}"))?;
+        restricted.map_err(|error| format!("restricting the container's device access: {error}"))?;
     }
-    cgroup::limit_huge_pages(cgroup, &rest.huge_pages).map_err(|error| format!("limits of huge pages: {error}"))?;
-    stdio::chown_stdio(pid, rest.user).map_err(|error| format!("giving the output to its user: {error}"))?;
+    cgroup::limit_huge_pages(cgroup, &rest.huge_pages).map_err(|error| format!("setting huge page limits: {error}"))?;
+    stdio::chown_stdio(pid, rest.user)
+        .map_err(|error| format!("setting the owner of the container's output: {error}"))?;
     let Some(over) = &rest.dev else { return Ok(()) };
     dev_mount::mount(pid, over)
         .map_err(|error| format!("volumeMounts: {} over /dev: {error}", over.mount.source.display()))

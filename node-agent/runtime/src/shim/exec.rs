@@ -151,7 +151,7 @@ impl ConsoleSocket {
     }
 
     pub fn master(&self) -> Result<OwnedFd, String> {
-        let failed = |error: &dyn std::fmt::Display| format!("the process sent no terminal: {error}");
+        let failed = |error: &dyn std::fmt::Display| format!("the process did not send its terminal: {error}");
         self.listener.set_nonblocking(true).map_err(|error| failed(&error))?;
         let (stream, _) = self.listener.accept().map_err(|error| failed(&error))?;
         stream.set_read_timeout(Some(CONSOLE_TIMEOUT)).map_err(|error| failed(&error))?;

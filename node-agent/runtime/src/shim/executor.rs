@@ -90,11 +90,11 @@ impl Executor for ConfinedExecutor {
     fn exec(&self, spec: &Spec) -> Result<(), ExecutorError> {
         let first = self.users.as_ref().map_or(0, |(_, first)| *first);
         stdio::chown_own_stdio(first + self.user.uid)
-            .map_err(|error| failed("giving the output to its user", &error))?;
+            .map_err(|error| failed("setting the owner of the container's output", &error))?;
         if let Some((namespace, _)) = &self.users {
-            self.be_own(namespace).map_err(|error| failed("becoming a user of the pod", &error))?;
+            self.be_own(namespace).map_err(|error| failed("switching to the pod's user", &error))?;
             let all = capabilities::reset_effective(create_syscall().as_ref());
-            all.map_err(|error| failed("becoming a user of the pod", &error))?;
+            all.map_err(|error| failed("switching to the pod's user", &error))?;
         }
         // Unless `no_new_privs` is set, loading a filter needs a capability.
         if !self.no_new_privileges {

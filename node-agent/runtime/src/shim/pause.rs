@@ -46,7 +46,7 @@ pub struct PauseOptions {
 pub fn start(directory: &Path, held: PauseOptions) -> io::Result<Pid> {
     let program = memfd_create(c"pause", MFdFlags::MFD_CLOEXEC)?;
     let mut file = fs::File::from(program);
-    file.write_all(&pause_elf().ok_or_else(|| io::Error::other("not supported on this kind of processor"))?)?;
+    file.write_all(&pause_elf().ok_or_else(|| io::Error::other("not supported on this CPU architecture"))?)?;
     let (mut mapped, mut map) = io::pipe()?;
     let mut flags = libc::CLONE_NEWNS | libc::SIGCHLD;
     if held.processes {
@@ -90,7 +90,7 @@ pub fn start(directory: &Path, held: PauseOptions) -> io::Result<Pid> {
 /// The directory of its namespaces.
 pub fn namespaces(directory: &Path) -> Result<PathBuf, String> {
     let pid = fs::read_to_string(directory.join("first.pid"));
-    let pid = pid.map_err(|error| format!("the first process of the pod: {error}"))?;
+    let pid = pid.map_err(|error| format!("the pod's pause process: {error}"))?;
     Ok(PathBuf::from(format!("/proc/{pid}/ns")))
 }
 

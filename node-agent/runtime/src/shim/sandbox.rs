@@ -45,8 +45,8 @@ fn namespaces(directory: &Path, spec: &SandboxSpec) -> Result<Option<Pid>, StepE
     let first = match spec.first_user {
         Some(_) => {
             let first = pause::start(directory, PauseOptions { processes, users: spec.first_user })
-                .map_err(|error| ("hostUsers: false: making a user namespace", error))?;
-            enter_namespaces(first).map_err(|error| ("entering the namespaces of the pod's users", error))?;
+                .map_err(|error| ("hostUsers: false: creating a user namespace", error))?;
+            enter_namespaces(first).map_err(|error| ("entering the pod's user namespace", error))?;
             Some(first)
         }
         None => {
@@ -57,27 +57,27 @@ fn namespaces(directory: &Path, spec: &SandboxSpec) -> Result<Option<Pid>, StepE
             if !spec.host_ipc {
                 flags |= CloneFlags::CLONE_NEWIPC;
             }
-            unshare(flags).map_err(failed("making namespaces"))?;
+            unshare(flags).map_err(failed("creating namespaces"))?;
             let first = processes.then(|| pause::start(directory, PauseOptions { processes, users: None })).transpose();
-            first.map_err(|error| ("shareProcessNamespace: the first process", error))?
+            first.map_err(|error| ("shareProcessNamespace: starting the pause process", error))?
         }
     };
     if !spec.host_network {
         set_hostname(&spec.hostname).map_err(|error| ("setting the hostname", error))?;
-        loopback_up().map_err(|error| ("bringing the loopback up", error))?;
+        loopback_up().map_err(|error| ("bringing up the loopback interface", error))?;
         let root = Path::new("/proc/sys/net/ipv4");
         UNPRIVILEGED_SYSCTLS
             .iter()
             .try_for_each(|(name, value)| fs::write(root.join(name), value))
-            .map_err(|error| ("opening low ports and ping to all users", error))?;
+            .map_err(|error| ("allowing unprivileged ports and ping", error))?;
     }
     write_sysctls(Path::new("/proc/sys"), spec).map_err(|error| ("setting a sysctl", error))?;
     let shm = directory.join("shm");
     if !spec.host_ipc {
-        fs::create_dir_all(&shm).map_err(|error| ("making the shared memory", error))?;
+        fs::create_dir_all(&shm).map_err(|error| ("creating /dev/shm", error))?;
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
         mount(Some("shm"), &shm, Some("tmpfs"), flags, Some("mode=1777,size=64m"))
-            .map_err(failed("mounting the shared memory"))?;
+            .map_err(failed("mounting /dev/shm"))?;
     }
     Ok(first)
 }
@@ -87,7 +87,7 @@ const HOSTNAME_MAX: usize = 64;
 
 fn set_hostname(name: &str) -> io::Result<()> {
     if name.len() > HOSTNAME_MAX {
-        let remedy = "shorten spec.hostname or spec.subdomain, or leave out spec.setHostnameAsFQDN";
+        let remedy = "shorten spec.hostname or spec.subdomain, or remove spec.setHostnameAsFQDN";
         return Err(io::Error::other(format!("{name} is longer than {HOSTNAME_MAX} characters: {remedy}")));
     }
     Ok(sethostname(name)?)

@@ -61,7 +61,7 @@ pub fn run(directory: &Path, sandbox: SandboxSpec, first: Option<Pid>) -> Result
     let socket = directory.join("shim.sock");
     let _ = fs::remove_file(&socket);
     let listener = UnixListener::bind(&socket).map_err(|error| format!("{}: {error}", socket.display()))?;
-    notify_ready().map_err(|error| format!("saying that it is ready: {error}"))?;
+    notify_ready().map_err(|error| format!("reporting readiness: {error}"))?;
 
     let mut shim = Shim {
         directory,
@@ -99,7 +99,7 @@ pub fn run(directory: &Path, sandbox: SandboxSpec, first: Option<Pid>) -> Result
         }
     }
     // An agent that finds no shim creates the sandbox again.
-    Err("the first process of the pod has ended".to_owned())
+    Err("the pod's pause process has exited".to_owned())
 }
 
 /// Tells the process that started this shim, which may be gone, and closes the pipe to it.
@@ -305,7 +305,7 @@ impl Shim<'_> {
         let request = match serde_json::from_str(&line) {
             Ok(request) => request,
             Err(error) => {
-                respond(stream, &ShimResponse::Failed(format!("a question that is not understood: {error}")));
+                respond(stream, &ShimResponse::Failed(format!("invalid request: {error}")));
                 return false;
             }
         };
@@ -399,7 +399,7 @@ impl Shim<'_> {
         match self.children.get(id).filter(|child| child.pid().is_some()) {
             None => respond(stream, &not_running(id)),
             Some(_) if self.attached.len() >= ATTACHED_MAX => {
-                respond(stream, &ShimResponse::Failed(format!("{ATTACHED_MAX} clients are attached already")));
+                respond(stream, &ShimResponse::Failed(format!("{ATTACHED_MAX} clients are already attached")));
             }
             Some(child) => match AttachedClient::new(child, stream, stdin) {
                 Ok((attached, ends)) => {

@@ -60,7 +60,7 @@ pub fn stage(bundle: &Path, users: Option<&IdmappedMounts>) -> io::Result<Staged
             && users.places.iter().any(|own| own == destination)
         {
             opened.idmap(namespace).map_err(|error| {
-                let why = "its file system cannot show files to users of a pod (idmapped mounts)";
+                let why = "its file system does not support idmapped mounts, which hostUsers: false requires";
                 io::Error::other(format!("volumeMounts: {}: {why}: {error}", mount["destination"]))
             })?;
         }
@@ -89,7 +89,7 @@ impl Drop for StagedMounts {
         if let Err(error) = setns(&self.machine, CloneFlags::CLONE_NEWNS) {
             // Nothing that the shim does from now on would be visible to others. An agent that finds no shim creates
             // the sandbox again.
-            eprintln!("the shim cannot go back to the machine's mounts: {error}");
+            eprintln!("the shim failed to return to the host's mount namespace: {error}");
             std::process::exit(1);
         }
     }
@@ -105,5 +105,5 @@ fn propagation(mount: &Value) -> MsFlags {
 }
 
 fn text(value: &Value) -> io::Result<&str> {
-    value.as_str().ok_or_else(|| io::Error::other("the container's description names no path"))
+    value.as_str().ok_or_else(|| io::Error::other("a path is missing in the container's OCI spec"))
 }

@@ -69,13 +69,13 @@ impl ImageBackend for CriImageBackend {
             }
             Some(_) if policy == ContainerPullPolicy::Never => {
                 return Err(PullError::NeverPull(format!(
-                    "{reference} was fetched to this node with a login that this pod does not have, and imagePullPolicy: \
-                     Never forbids to ask the registry"
+                    "{reference} was pulled to this node with credentials that this pod does not have, and \
+                     imagePullPolicy is Never"
                 )));
             }
             None if policy == ContainerPullPolicy::Never => {
                 return Err(PullError::NeverPull(format!(
-                    "{reference} is not on this node, and imagePullPolicy: Never forbids to fetch it"
+                    "{reference} is not present on this node, and imagePullPolicy is Never"
                 )));
             }
             _ => (),
@@ -90,7 +90,7 @@ impl ImageBackend for CriImageBackend {
         tell(PullProgress::Pulled { bytes: None, took: begun.elapsed() });
         let image = self.cri.image(&pulled).await.map_err(failed)?;
         let image =
-            image.ok_or_else(|| PullError::Failed(format!("the runtime fetched {reference} and does not have it")))?;
+            image.ok_or_else(|| PullError::Failed(format!("the runtime pulled {reference} but does not list it")))?;
         let was_brought = fetched.is_none() && here.is_some_and(|here| here.id == image.id);
         let access = match fetched.filter(|fetched| fetched.id == image.id) {
             None if was_brought => self.rights.after(None, login),
@@ -99,7 +99,7 @@ impl ImageBackend for CriImageBackend {
         if let Some(access) = access {
             let kept = self.keep(&name, &FetchedImage { id: image.id.clone(), access });
             kept.map_err(|error| {
-                PullError::Failed(format!("who may use {reference} cannot be written down: {error}"))
+                PullError::Failed(format!("failed to record which credentials may use {reference}: {error}"))
             })?;
         }
         Ok(described(image, &name))
@@ -127,7 +127,7 @@ impl ImageBackend for CriImageBackend {
         for image in going {
             match self.cri.remove_image(&image.id).await {
                 Ok(()) => collected.bytes += image.bytes,
-                Err(error) => tracing::warn!(image = image.id, %error, "an unused image cannot be removed"),
+                Err(error) => tracing::warn!(image = image.id, %error, "failed to remove an unused image"),
             }
         }
         Ok(collected)
@@ -208,7 +208,7 @@ impl CriImageBackend {
                 Err(error) => drop(refusal.get_or_insert(error)),
             }
         }
-        Err(refusal.unwrap_or_else(|| "nothing was tried".into()))
+        Err(refusal.unwrap_or_else(|| "no pull was attempted".into()))
     }
 }
 

@@ -14,7 +14,10 @@ pub struct CriNetworkBackend(pub EmbeddedNetworkBackend);
 #[tonic::async_trait]
 impl NetworkBackend for CriNetworkBackend {
     async fn attach(&self, pod: &PodNetworkRequest, _: &Path) -> Result<Vec<IpAddr>, BackendError> {
-        Err(BackendError(format!("pod {} is attached by the runtime's network, not by the agent's", pod.pod.name)))
+        Err(BackendError(format!(
+            "the network of pod {} is managed by the runtime's CNI, not by the agent",
+            pod.pod.name
+        )))
     }
 
     async fn detach(&self, _: &PodRef) -> Result<(), BackendError> {

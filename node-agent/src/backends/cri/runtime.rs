@@ -23,7 +23,7 @@ impl RuntimeBackend for CriRuntimeBackend {
         match (spec.host_network, addresses.is_empty()) {
             (true, _) => Ok(SandboxNetwork::Machine),
             (false, false) => Ok(SandboxNetwork::Given(addresses)),
-            (false, true) => Err("the runtime gave the pod no address: look at its CNI configuration".into()),
+            (false, true) => Err("the runtime assigned no IP address to the pod; check its CNI configuration".into()),
         }
     }
 
@@ -77,7 +77,7 @@ impl RuntimeBackend for CriRuntimeBackend {
 
     async fn usage(&self) -> Vec<Usage> {
         self.0.usage().await.unwrap_or_else(|error| {
-            tracing::warn!(%error, "the runtime does not say what containers use");
+            tracing::warn!(%error, "failed to get container stats from the runtime");
             Vec::new()
         })
     }

@@ -36,7 +36,7 @@ impl NodeRegistryLogins {
     /// The credentials that may be valid for an image. A provider that fails is logged, and the others are still used.
     pub async fn of(&self, image: &Reference) -> Vec<RegistryAuthConfig> {
         let config = self.docker().unwrap_or_else(|error| {
-            tracing::warn!(error, "the node's logins cannot be read");
+            tracing::warn!(error, "failed to read the node's registry credentials; pulling without them");
             Value::Null
         });
         let mut logins = for_images(&credentials(config.get("auths"), ""));
@@ -85,7 +85,9 @@ async fn helper_logins(config: &Value, image: &Reference) -> Vec<RegistryAuthCon
                     secret: String::new(),
                 });
             }
-            Err(error) => tracing::warn!(helper, registry, error, "no login was given"),
+            Err(error) => {
+                tracing::warn!(helper, registry, error, "the credential helper failed; pulling without its credentials")
+            }
         }
     }
     logins
@@ -97,7 +99,7 @@ async fn ask_helper(helper: &str, registry: &str) -> Result<(String, String), St
     let text = |name: &str| answer.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
     match text("Username") {
         // An identity token must be exchanged for another token first, which is not supported.
-        username if username == "<token>" => Err("it gives an identity token, which is no password".to_owned()),
+        username if username == "<token>" => Err("it returned an identity token, which is not supported".to_owned()),
         username => Ok((username, text("Secret"))),
     }
 }
@@ -115,13 +117,13 @@ pub(super) async fn ask(command: &mut Command, question: &[u8]) -> Result<Value,
     };
     let output = timeout(ANSWER_MAX, exchange)
         .await
-        .map_err(|_| format!("it gave no answer within {} s", ANSWER_MAX.as_secs()))?
-        .map_err(|error: io::Error| format!("it cannot be run: {error}"))?;
+        .map_err(|_| format!("no response within {} s", ANSWER_MAX.as_secs()))?
+        .map_err(|error: io::Error| format!("failed to run it: {error}"))?;
     if !output.status.success() {
         let message = [output.stderr, output.stdout].concat();
         return Err(format!("{}: {}", output.status, String::from_utf8_lossy(&message).trim()));
     }
-    serde_json::from_slice(&output.stdout).map_err(|error| format!("its answer cannot be read: {error}"))
+    serde_json::from_slice(&output.stdout).map_err(|error| format!("invalid response: {error}"))
 }
 
 #[cfg(test)]
@@ -166,6 +168,6 @@ mod tests {
         let fails = program("fails", "echo 'no such role' >&2; exit 3");
         let error = ask(&mut Command::new(&fails), b"").await.unwrap_err();
         assert!(error.contains('3') && error.contains("no such role"), "{error}");
-        assert!(ask(&mut Command::new(dir.path().join("none")), b"").await.unwrap_err().contains("cannot be run"));
+        assert!(ask(&mut Command::new(dir.path().join("none")), b"").await.unwrap_err().contains("failed to run"));
     }
 }

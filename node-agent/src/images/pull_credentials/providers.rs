@@ -112,7 +112,7 @@ impl CredentialProviders {
             if config.kind != "CredentialProviderConfig" || !config.api_version.starts_with("kubelet.config.k8s.io/") {
                 let Config { api_version, kind, .. } = config;
                 return Err(format!(
-                    "it is {kind} of {api_version}, and should be CredentialProviderConfig of kubelet.config.k8s.io/v1"
+                    "expected CredentialProviderConfig of kubelet.config.k8s.io/v1, found {kind} of {api_version}"
                 ));
             }
             config.providers.iter().try_for_each(CredentialProvider::check)?;
@@ -124,7 +124,7 @@ impl CredentialProviders {
     /// The credentials for an image, from all providers that match it.
     pub async fn of(&self, image: &Reference) -> Vec<RegistryAuthConfig> {
         let providers = self.configured().unwrap_or_else(|error| {
-            tracing::warn!(error, "credential providers cannot be asked");
+            tracing::warn!(error, "failed to load the credential providers; pulling without them");
             Vec::new()
         });
         let mut logins = Vec::new();
@@ -133,7 +133,9 @@ impl CredentialProviders {
         {
             match self.answer(provider, image).await {
                 Ok(answered) => logins.extend(answered),
-                Err(error) => tracing::warn!(provider = provider.name, %image, error, "no login was given"),
+                Err(error) => {
+                    tracing::warn!(provider = provider.name, %image, error, "the credential provider failed; pulling without its credentials")
+                }
             }
         }
         logins
@@ -163,17 +165,16 @@ impl CredentialProviders {
         let mut command = Command::new(self.programs.join(&provider.name));
         command.args(&provider.args).envs(provider.env.iter().map(|variable| (&variable.name, &variable.value)));
         let said = ask(&mut command, question.to_string().as_bytes()).await?;
-        let said: Response =
-            serde_json::from_value(said).map_err(|error| format!("its answer cannot be read: {error}"))?;
+        let said: Response = serde_json::from_value(said).map_err(|error| format!("invalid response: {error}"))?;
         let [of_image, of_registry, global] = scopes;
         let scope = match said.cache_key_type.as_str() {
             "Image" => of_image,
             "Registry" => of_registry,
             "Global" => global,
-            other => return Err(format!("it says cacheKeyType {other:?}, which should be Image, Registry or Global")),
+            other => return Err(format!("invalid cacheKeyType {other:?}: expected Image, Registry or Global")),
         };
         let duration = said.cache_duration.as_ref().unwrap_or(&provider.default_cache_duration);
-        let duration = parse_duration(duration).ok_or_else(|| format!("{duration:?} is no length of time"))?;
+        let duration = parse_duration(duration).ok_or_else(|| format!("invalid duration {duration:?}"))?;
         let logins: Vec<RegistryAuthConfig> = said
             .auth
             .into_iter()
@@ -186,7 +187,7 @@ impl CredentialProviders {
             })
             .collect();
         if duration > Duration::ZERO {
-            let until = now.checked_add(duration).ok_or("it wants its answer to be kept for ever")?;
+            let until = now.checked_add(duration).ok_or("the cache duration is too long")?;
             answers.insert(scope, Answer { logins: logins.clone(), until });
         }
         Ok(logins)
@@ -197,24 +198,27 @@ impl CredentialProvider {
     fn check(&self) -> Result<(), String> {
         let CredentialProvider { name, api_version, default_cache_duration, .. } = self;
         if name.is_empty() || name.contains('/') || name == "." || name == ".." {
-            return Err(format!("providers: name {name:?} should be that of a program in the directory of providers"));
+            return Err(format!(
+                "providers: name {name:?} must be the name of an executable in the provider directory"
+            ));
         }
         if !api_version.starts_with("credentialprovider.kubelet.k8s.io/") {
             return Err(format!(
-                "provider {name}: apiVersion is {api_version:?}, and should be credentialprovider.kubelet.k8s.io/v1"
+                "provider {name}: invalid apiVersion {api_version:?}: expected credentialprovider.kubelet.k8s.io/v1"
             ));
         }
         if parse_duration(default_cache_duration).is_none() {
             return Err(format!(
-                "provider {name}: defaultCacheDuration {default_cache_duration:?} is no length of time, such as 12h"
+                "provider {name}: invalid defaultCacheDuration {default_cache_duration:?}: expected a duration such \
+                 as 12h"
             ));
         }
         if self.match_images.is_empty() {
-            return Err(format!("provider {name}: matchImages names no image"));
+            return Err(format!("provider {name}: matchImages is empty"));
         }
         if self.token_attributes.is_some() {
             return Err(format!(
-                "provider {name}: tokenAttributes are not supported: it would get no token of the pod"
+                "provider {name}: tokenAttributes is not supported; providers do not receive ServiceAccount tokens"
             ));
         }
         Ok(())

@@ -111,7 +111,7 @@ pub(super) fn requested_user(
 const RUNS_AS_ROOT: &str = "container has runAsNonRoot and image will run as root: set runAsUser, or use another image";
 
 fn number(name: &str, value: i64) -> Result<u32, String> {
-    u32::try_from(value).map_err(|_| format!("{name} {value} is not a user or group: it must be 0 to {}", u32::MAX))
+    u32::try_from(value).map_err(|_| format!("invalid {name} {value}: must be between 0 and {}", u32::MAX))
 }
 
 fn groups_said(pod_security: &PodSecurityContext) -> Result<Vec<u32>, String> {

@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::GRPCAction;
 
 /// Checks the health of a service at the pod's address.
 pub async fn health(grpc: &GRPCAction, host: &str) -> Result<(), String> {
-    let port = u16::try_from(grpc.port).map_err(|_| format!("port {} is not a port", grpc.port))?;
+    let port = u16::try_from(grpc.port).map_err(|_| format!("invalid port {}", grpc.port))?;
     let shown = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
     let address = format!("{shown}:{port}");
     let endpoint =
@@ -61,7 +61,7 @@ mod health_codec {
         fn encode(&mut self, service: String, out: &mut EncodeBuf<'_>) -> Result<(), Status> {
             // Names of services are short, so their length fits into one byte.
             let length = u8::try_from(service.len()).ok().filter(|length| *length < 128);
-            let length = length.ok_or_else(|| Status::invalid_argument("the service's name is too long"))?;
+            let length = length.ok_or_else(|| Status::invalid_argument("the gRPC service name is too long"))?;
             if length > 0 {
                 out.put_slice(&[0x0a, length]);
                 out.put_slice(service.as_bytes());

@@ -186,7 +186,7 @@ async fn begin_tls(
         let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
         match cause {
             Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => ProbeHttpError::Plain,
-            _ => ProbeHttpError::Other(format!("TLS with {}: {error}", target.authority())),
+            _ => ProbeHttpError::Other(format!("TLS handshake with {} failed: {error}", target.authority())),
         }
     })
 }

@@ -30,10 +30,10 @@ pub fn uid(node: &str, path: &Path, text: &[u8]) -> String {
 pub fn pod(text: &[u8], node: &str, uid: &str) -> Result<Pod, String> {
     let (value, duplicates) = decode::yaml(text, &DecodeLimits::default()).map_err(|error| error.to_string())?;
     if let Some(twice) = duplicates.first() {
-        return Err(format!("{:?} stands twice, again in line {}", twice.key, twice.line));
+        return Err(format!("duplicate key {:?} in line {}", twice.key, twice.line));
     }
     if value["kind"] != "Pod" || value["apiVersion"] != "v1" {
-        return Err(format!("a v1 Pod is expected, not {} {}", value["apiVersion"], value["kind"]));
+        return Err(format!("expected a v1 Pod, found {} {}", value["apiVersion"], value["kind"]));
     }
     let manifest = Pod::from_value(&value)?;
     let (meta, mut spec) = (manifest.metadata, manifest.spec.ok_or("spec is missing")?);
@@ -48,7 +48,7 @@ pub fn pod(text: &[u8], node: &str, uid: &str) -> Result<Pod, String> {
     // Their names become names of directories.
     let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten()).map(|it| &it.name);
     for name in containers.chain(spec.volumes.iter().flatten().map(|volume| &volume.name)) {
-        names::dns_label(name).map_err(|why| format!("the name {name:?} in spec: {why}"))?;
+        names::dns_label(name).map_err(|why| format!("invalid name {name:?} in spec: {why}"))?;
     }
 
     spec.node_name = Some(node.to_owned());
@@ -98,7 +98,7 @@ mod tests {
     #[test]
     fn what_is_no_pod_is_told_by_what_is_wrong_with_it() {
         for (from, to, told) in [
-            ("kind: Pod", "kind: Job", "a v1 Pod is expected"),
+            ("kind: Pod", "kind: Job", "expected a v1 Pod"),
             ("{name: web}", "{name: Web}", "metadata.name"),
             ("{name: web}", "{}", "metadata.name is missing"),
             ("name: a,", "name: ../a,", "\"../a\""),

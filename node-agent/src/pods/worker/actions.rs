@@ -55,7 +55,7 @@ impl PodWorker {
 
     fn restart_all_containers(&mut self, key: ActionKey) {
         self.observed.restart_all_containers(&self.pod);
-        let text = "All containers of the pod are started again, in their order";
+        let text = "Restarting all containers of the pod in order";
         self.machine.events.normal(&self.pod_ref, None, "RestartingAllContainers", text);
         self.note(WorkerMessage::Done(key, Box::new(PodActionOutcome::Nothing)));
     }

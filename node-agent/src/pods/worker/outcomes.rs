@@ -37,7 +37,7 @@ impl PodWorker {
         match failed {
             None => drop(self.observed.busy.remove(&key)),
             Some(what) => {
-                tracing::warn!(pod = self.pod_ref.name, ?key, what, "will be tried again");
+                tracing::warn!(pod = self.pod_ref.name, ?key, what, "a pod operation failed; retrying");
                 let messages = self.messages.clone();
                 tokio::spawn(async move {
                     tokio::time::sleep(CLEAR_AGAIN).await;

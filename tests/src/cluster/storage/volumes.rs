@@ -146,7 +146,7 @@ fn a_lost_node_gives_up_its_volume_when_it_is_out_of_service_and_does_not_touch_
     // It starts with what it knew, which is that it runs `b`, and reaches no server at first.
     cluster.ok(&["lab", "stop", "s1"]);
     cluster.ok(&["lab", "heal", "n1"]);
-    cluster.until("the node has its driver", || cluster.log("n1").matches("a CSI driver has registered").count() == 2);
+    cluster.until("the node has its driver", || cluster.log("n1").matches("CSI driver registered").count() == 2);
     cluster.ok(&["lab", "heal", "s1"]);
     cluster.until("it has unmounted the volume", || driver.disks.lock().staged.len() == 1);
     cluster.kubectl("delete pod c");
@@ -173,7 +173,7 @@ fn a_pod_goes_although_its_volume_cannot_be_unstaged_which_stays_attached_until_
     cluster.until_pod_runs("first");
     driver.disks.lock().trap = Some(Box::new(|step, _| step != "unstage"));
     cluster.kubectl("delete pod first --timeout=60s");
-    cluster.until_event("n1", "a volume stays on the node: NodeUnstageVolume failed");
+    cluster.until_event("n1", "failed to remove a volume from the node: NodeUnstageVolume failed");
     assert_eq!(cluster.items(&["volumeattachments"]).len(), 1);
 
     // The driver may have undone a part, so it is asked to stage the volume again.

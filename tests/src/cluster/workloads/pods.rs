@@ -142,7 +142,11 @@ fn a_pod_that_is_done_is_done() {
     cluster.until("its node is known", || cluster.try_run(&["logs", "once"]).status.success());
     let output = cluster.try_run(&["logs", "once"]);
     assert_eq!(String::from_utf8_lossy(&output.stdout), "done\n");
-    assert!(text(&output).contains("pod once no longer exists; showing the logs retained on node n1"), "{}", text(&output));
+    assert!(
+        text(&output).contains("pod once no longer exists; showing the logs retained on node n1"),
+        "{}",
+        text(&output)
+    );
     let failure = cluster.fails(&["logs", "never"]);
     assert!(failure.contains("pods \"never\" not found"), "{failure}");
 }

@@ -102,7 +102,9 @@ fn what_is_in_a_volume_outlives_its_pod_and_goes_with_its_claim() {
     cluster.until("the claim says why it waits", || told("FailedBinding", "stolen", "bound to a different claim"));
     cluster.until("a pod says why it does not run", || told("FailedMount", "bold", "is not bound yet"));
     cluster.until("a pod says why it has no node", || {
-        cluster.get(&["pod", "thief"])["status"]["conditions"].to_string().contains("is not bound to its requested volume")
+        cluster.get(&["pod", "thief"])["status"]["conditions"]
+            .to_string()
+            .contains("is not bound to its requested volume")
     });
     assert_eq!(phase("stolen"), "Pending");
     kubectl("delete pod thief bold");

@@ -97,7 +97,9 @@ impl<'a> SpdyControlFrame<'a> {
         let stream = || number(0).map(|stream| stream & 0x7fff_ffff);
         let is_last = flags & FIN != 0;
         Ok(match kind {
-            SYN_STREAM if flags & UNIDIRECTIONAL != 0 => return Err(SpdyError("unidirectional streams are not supported")),
+            SYN_STREAM if flags & UNIDIRECTIONAL != 0 => {
+                return Err(SpdyError("unidirectional streams are not supported"));
+            }
             SYN_STREAM => {
                 SpdyControlFrame::SynStream { stream: stream()?, is_last, headers: payload.get(10..).ok_or(SHORT)? }
             }

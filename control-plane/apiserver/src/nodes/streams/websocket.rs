@@ -92,8 +92,7 @@ impl ChannelProtocol {
         let Some(first) = bytes.first().copied() else { return Err("message has no channel") };
         let data = bytes.slice(1..);
         if self.is_base64 {
-            let channel =
-                first.checked_sub(b'0').filter(|channel| *channel < 10).ok_or("channel is not a digit")?;
+            let channel = first.checked_sub(b'0').filter(|channel| *channel < 10).ok_or("channel is not a digit")?;
             let data = BASE64.decode(&data).map_err(|_| "message is not valid base64")?;
             return Ok(Some(ChannelMessage::Piece(ChannelFrame { channel, data: data.into() })));
         }

@@ -118,8 +118,11 @@ fn shrink<'a>(draft: &mut StatefulPodChanges<'a>, work: &StatefulSetContext<'_>,
         if goes && draft.delete.len() < BURST {
             draft.delete.push(pod);
         } else if is_ordered {
-            let what =
-                if pod.meta.is_terminating() { "is still terminating" } else { "is not ready, and another pod is also unavailable" };
+            let what = if pod.meta.is_terminating() {
+                "is still terminating"
+            } else {
+                "is not ready, and another pod is also unavailable"
+            };
             draft.wait(format!("pod {} {what}", pod.key.name()));
         }
         if is_ordered {
