@@ -27,10 +27,10 @@ export function planLines(forecast) {
     else count(starts, node);
   }
   for (const [node, n] of [...starts].sort()) lines.push(`${plural(n, "pod")} would start on ${node}`);
-  if (ends) lines.push(`${plural(ends, "pod")} would end`);
-  for (const [why, n] of waits) lines.push(`${plural(n, "pod")} would wait: ${why}`);
+  if (ends) lines.push(`${plural(ends, "pod")} would be terminated`);
+  for (const [why, n] of waits) lines.push(`${plural(n, "pod")} would stay Pending: ${why}`);
   if (!lines.length) lines.push("nothing would change");
-  if (!forecast.settled) lines.push("and more: it did not come to rest while it was played through");
+  if (!forecast.settled) lines.push("more changes may follow: the simulation did not finish");
   return lines;
 }
 
@@ -47,7 +47,7 @@ async function plan(requests) {
     if (patch) await jsonPatch(`${path}?dryRun=All`, patch);
     if (requests.length === 1 && !merge && !patch) await remove(`${path}?dryRun=All`);
   }
-  return ["The server would accept this.", "What follows from it, it tells administrators with a client certificate only."];
+  return ["The server would accept this change.", "Previewing its effects requires an administrator's client certificate."];
 }
 
 // Opens a dialog. `plans()` are the requests to forecast, and `run(say)` carries them out.
@@ -118,7 +118,7 @@ export function restart(path, object) {
   const patch = { spec: { template: { metadata: { annotations: { "kubectl.kubernetes.io/restartedAt": restartedAt } } } } };
   dialog({
     title: `Restart ${object.metadata.name}`,
-    text: "All pods are replaced by new ones, a few at a time.",
+    text: "All pods are replaced with a rolling update.",
     plans: () => [{ path, mergePatch: patch }],
     run: () => mergePatch(path, patch),
     verb: () => "Restart",
@@ -150,11 +150,11 @@ export function undo(path, object, { revision, set }) {
     { op: "replace", path: "/spec/template", value: template },
   ];
   dialog({
-    title: `Take ${object.metadata.name} back to revision ${revision}`,
+    title: `Roll back ${object.metadata.name} to revision ${revision}`,
     text: template.spec.containers.map((container) => container.image).join(", "),
     plans: () => [{ path, jsonPatch: patch }],
     run: () => jsonPatch(path, patch),
-    verb: () => `Go back to ${revision}`,
+    verb: () => `Roll back to ${revision}`,
   });
 }
 
@@ -188,7 +188,7 @@ export function drain(path, node) {
   const unschedulable = { path, mergePatch: { spec: { unschedulable: true } } };
   dialog({
     title: `Drain ${node}`,
-    text: "No new pods come, and those that are here are evicted, as disruption budgets allow. Pods of DaemonSets stay.",
+    text: "The node is cordoned and its pods are evicted, respecting PodDisruptionBudgets. DaemonSet pods stay.",
     fields: [losses],
     plans: async () => {
       const pods = await podsToEvict(node);
@@ -196,18 +196,18 @@ export function drain(path, node) {
       const alone = pods.filter((pod) => !pod.metadata.ownerReferences?.some((owner) => owner.controller));
       const withData = pods.filter((pod) => pod.spec.volumes?.some((volume) => volume.emptyDir));
       const lost = [
-        alone.length && `nothing creates these pods anew: ${named(alone)}`,
-        withData.length && `these lose the data of their emptyDir volumes: ${named(withData)}`,
+        alone.length && `these pods have no controller to recreate them: ${named(alone)}`,
+        withData.length && `these pods lose the data in their emptyDir volumes: ${named(withData)}`,
       ].filter(Boolean);
       losses.hidden = !lost.length;
-      losses.replaceChildren(agreed, ` Accept that ${lost.join("; ")}`);
-      if (lost.length && !agreed.checked) throw new ApiError(0, { message: "accept the losses first" });
+      losses.replaceChildren(agreed, ` I accept that ${lost.join("; ")}`);
+      if (lost.length && !agreed.checked) throw new ApiError(0, { message: "select the checkbox to confirm" });
       return [unschedulable, ...pods.map((pod) => ({ path: pathOf({ plural: "pods", ...pick(pod) }), delete: {} }))];
     },
     run: async (say, isOpen) => {
       await mergePatch(path, unschedulable.mergePatch);
       for (let pods = await podsToEvict(node); pods.length && isOpen(); pods = await podsToEvict(node)) {
-        say([`${plural(pods.length, "pod")} left; closing this window stops the eviction of the others`, ...(await Promise.all(pods.map(evict)))]);
+        say([`${plural(pods.length, "pod")} left; closing this window stops the drain`, ...(await Promise.all(pods.map(evict)))]);
         await pause(EVICTION_RETRY_MS);
       }
     },
@@ -220,13 +220,13 @@ const pick = ({ metadata: { namespace, name } }) => ({ namespace, name });
 
 async function evict(pod) {
   const { namespace, name, uid, deletionTimestamp } = pod.metadata;
-  if (deletionTimestamp) return `${namespace}/${name} is ending`;
+  if (deletionTimestamp) return `${namespace}/${name} is terminating`;
   const eviction = { apiVersion: "policy/v1", kind: "Eviction", metadata: { namespace, name }, deleteOptions: { preconditions: { uid } } };
   try {
     await post(`${pathOf({ plural: "pods", namespace, name })}/eviction`, eviction);
   } catch (error) {
-    if (error.code === 429) return `${namespace}/${name} waits: ${error.status.details?.causes?.[0]?.message ?? error.message}`;
+    if (error.code === 429) return `${namespace}/${name} cannot be evicted yet: ${error.status.details?.causes?.[0]?.message ?? error.message}`;
     if (![404, 409].includes(error.code)) throw error;
   }
-  return `${namespace}/${name} is evicted`;
+  return `${namespace}/${name} evicted`;
 }

@@ -12,7 +12,7 @@ let token = sessionStorage.getItem(TOKEN);
 
 export class ApiError extends Error {
   constructor(code, status) {
-    super(status?.message || `the server answers ${code}`);
+    super(status?.message || `the server returned ${code}`);
     this.code = code;
     this.status = status;
   }

@@ -23,7 +23,7 @@ export class Curve {
     const last = samples.at(-1);
     if (!last) {
       this.value.textContent = "–";
-      this.of.textContent = "no measurements yet";
+      this.of.textContent = "no metrics yet";
       return;
     }
     const now = last.at;

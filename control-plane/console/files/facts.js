@@ -96,7 +96,7 @@ function describePod({ spec, status, metadata }) {
   });
   const node = spec.nodeName && h("a", { href: hrefOf({ plural: "nodes" }, { name: spec.nodeName }) }, spec.nodeName);
   const account = spec.serviceAccountName && h("a", { href: hrefOf({ plural: "serviceaccounts" }, { name: spec.serviceAccountName, namespace: metadata.namespace }) }, spec.serviceAccountName);
-  const pairs = [["Node", node], ["Address", status.podIP], ["Service account", account], ["Quality of service", status.qosClass], ["Volumes", volumes]];
+  const pairs = [["Node", node], ["Address", status.podIP], ["ServiceAccount", account], ["QoS class", status.qosClass], ["Volumes", volumes]];
   return [pairs, [table("Containers", ["Name", "State", "Restarts", "Image", "Ports", "Requests / limits"], rows)]];
 }
 
@@ -104,7 +104,7 @@ function describeWorkload(object, kind) {
   const { spec } = object;
   const { wanted, updated, ready, text } = rollout(object, kind);
   const progress = bar();
-  progress.set(ready, wanted, `${ready} of ${wanted} ready${updated < wanted ? `, ${updated} new` : ""}`);
+  progress.set(ready, wanted, `${ready} of ${wanted} ready${updated < wanted ? `, ${updated} updated` : ""}`);
   progress.element.classList.add("wide");
   const pod = spec.template?.spec ?? spec.jobTemplate?.spec.template.spec;
   const pairs = [
@@ -122,15 +122,15 @@ function describeNode({ status, spec }, name) {
   const bars = ["cpu", "memory"].map((field) => {
     const format = field === "cpu" ? cores : bytes;
     const own = bar({ isRoom: true });
-    own.set(last?.[field] ?? 0, all[field], last ? `${field === "cpu" ? "CPU" : "memory"} ${format(last[field])} of ${format(all[field])}` : "no measurements yet");
+    own.set(last?.[field] ?? 0, all[field], last ? `${field === "cpu" ? "CPU" : "memory"} ${format(last[field])} of ${format(all[field])}` : "no metrics yet");
     return own.element;
   });
   const { nodeInfo = {} } = status;
   const pairs = [
     ["Addresses", (status.addresses ?? []).map((own) => h("code.label", `${own.type} ${own.address}`))],
-    ["System", `${nodeInfo.osImage}, Linux ${nodeInfo.kernelVersion}, ${nodeInfo.architecture}`],
+    ["OS", `${nodeInfo.osImage}, Linux ${nodeInfo.kernelVersion}, ${nodeInfo.architecture}`],
     ["Runtime", `${nodeInfo.containerRuntimeVersion}, ${nodeInfo.kubeletVersion}`],
-    ["Room for pods", status.allocatable?.pods],
+    ["Pod capacity", status.allocatable?.pods],
     ["Taints", (spec.taints ?? []).map((own) => h("code.label", `${own.key}${own.value ? `=${own.value}` : ""}:${own.effect}`))],
   ];
   return [pairs, [h("div.bars", ...bars)]];
@@ -139,8 +139,8 @@ function describeNode({ status, spec }, name) {
 function describeService({ spec, status }) {
   const rows = (spec.ports ?? []).map((own) => [own.name ?? "", `${own.port}/${own.protocol}`, String(own.targetPort ?? own.port), String(own.nodePort ?? "")]);
   const outside = [...(status.loadBalancer?.ingress ?? []).map((own) => own.ip ?? own.hostname), ...(spec.externalIPs ?? [])];
-  const pairs = [["Type", spec.type], ["Address", spec.clusterIP ?? spec.externalName], ["From outside", outside.join(", ")], ["Selector", labels(spec.selector)]];
-  return [pairs, [table("Ports", ["Name", "Port", "Target", "On nodes"], rows)]];
+  const pairs = [["Type", spec.type], ["Address", spec.clusterIP ?? spec.externalName], ["External IP", outside.join(", ")], ["Selector", labels(spec.selector)]];
+  return [pairs, [table("Ports", ["Name", "Port", "Target", "Node port"], rows)]];
 }
 
 const link = (plural, name, namespace) => h("a", { href: hrefOf({ plural }, { name, namespace }) }, name);
@@ -148,10 +148,10 @@ const link = (plural, name, namespace) => h("a", { href: hrefOf({ plural }, { na
 function describeIngress({ spec, status, metadata: { namespace } }) {
   const target = ({ service, resource }) => (service ? [link("services", service.name, namespace), `:${service.port?.name ?? service.port?.number}`] : `${resource.kind} ${resource.name}`);
   const rows = (spec.rules ?? []).flatMap((rule) => (rule.http?.paths ?? []).map((own) => [rule.host ?? "any host", `${own.path ?? "/"} (${own.pathType})`, target(own.backend)]));
-  if (spec.defaultBackend) rows.push(["any other", "", target(spec.defaultBackend)]);
+  if (spec.defaultBackend) rows.push(["default backend", "", target(spec.defaultBackend)]);
   const encrypted = (spec.tls ?? []).map((own) => [(own.hosts ?? []).join(", "), own.secretName ? link("secrets", own.secretName, namespace) : ""]);
   const pairs = [["Class", spec.ingressClassName], ["Addresses", (status.loadBalancer?.ingress ?? []).map((own) => own.ip ?? own.hostname).join(", ")]];
-  return [pairs, [table("Rules", ["Host", "Path", "Service"], rows), table("Encrypted", ["Hosts", "Certificate"], encrypted)]];
+  return [pairs, [table("Rules", ["Host", "Path", "Service"], rows), table("TLS", ["Hosts", "Certificate"], encrypted)]];
 }
 
 function describeGateway({ spec, status = {} }) {

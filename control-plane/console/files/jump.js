@@ -17,7 +17,7 @@ const SEARCHED = [
 const RESULTS_MAX = 12;
 
 export function openJump() {
-  const input = h("input", { type: "search", placeholder: "Name of a workload, pod, node or service", "aria-label": "Name", autofocus: true });
+  const input = h("input", { type: "search", placeholder: "Name of a workload, pod, node or Service", "aria-label": "Name", autofocus: true });
   const results = h("ul.results");
   const sources = SEARCHED.map(([kind, resource, options]) => {
     const namespace = kind === "node" ? "" : place.namespace;
@@ -38,7 +38,7 @@ export function openJump() {
     const item = ([kind, resource, row], i) =>
       h("li", { class: i === active ? "active" : "" }, h("a", { href: hrefOf(resource, row), onclick: () => element.close() }, h("span.dim", kind), h("b", row.name), h("span.dim", row.namespace)));
     results.replaceChildren(...found.map(item));
-    if (words.length && !found.length) results.append(h("li.note", "nothing has this name"));
+    if (words.length && !found.length) results.append(h("li.note", "no matching objects"));
   };
   const onkeydown = (event) => {
     const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];

@@ -41,7 +41,7 @@ export function kinds({ onEnd }) {
   const draw = () => {
     const words = search.value.toLowerCase().split(/\s+/);
     const rows = (known ?? []).filter((row) => words.every((word) => `${row.name} ${row.group} ${row.plural} ${row.short}`.toLowerCase().includes(word)));
-    list.setRows(rows, known ? "No kind matches the filter." : "Reading…");
+    list.setRows(rows, known ? "No kind matches the filter." : "Loading…");
   };
   search.addEventListener("input", draw);
   draw();

@@ -15,7 +15,7 @@ const SHARE_MIN = 9;
 
 export class List {
   // Without `sort`, the number of a column, the order is that of the API: what arrives later does not push others away.
-  constructor({ columns, empty = "There is nothing here.", sort = -1, hrefOf, label }) {
+  constructor({ columns, empty = "No items.", sort = -1, hrefOf, label }) {
     this.columns = columns;
     this.empty = empty;
     this.hrefOf = hrefOf;

@@ -96,10 +96,10 @@ function matcher(text) {
 }
 
 export function explain(error, what) {
-  if (!error) return "Reading…";
-  if (error.code === 403) return `You may not list ${what} here. Choose a namespace in which you may.`;
+  if (!error) return "Loading…";
+  if (error.code === 403) return `You do not have permission to list ${what} here. Choose a namespace that you have access to.`;
   if (error.code === 404) return `This cluster has no ${what}.`;
-  return `${error.message}. The console goes on trying.`;
+  return `${error.message}. Retrying…`;
 }
 
 // A list with a filter. `more` has the columns, and options of the informer.
@@ -120,8 +120,8 @@ export function listPanel(resource, { namespace, query, onEnd, columns, options,
     const rows = search.value ? all.filter(matcher(search.value)) : all;
     const size = plural(all.length, singular(resource.plural), resource.plural);
     const found = rows.length === all.length ? size : `${rows.length} of ${size}`;
-    setText(count, informer.error ? explain(informer.error, resource.plural) : informer.isComplete ? found : `${found}, and more on their way`);
-    list.setRows(rows, informer.error ? "" : all.length ? "Nothing matches the filter." : informer.isComplete ? (empty ?? `There are no ${resource.plural} here.`) : "Reading…");
+    setText(count, informer.error ? explain(informer.error, resource.plural) : informer.isComplete ? found : `${found}, loading more`);
+    list.setRows(rows, informer.error ? "" : all.length ? "Nothing matches the filter." : informer.isComplete ? (empty ?? `There are no ${resource.plural} here.`) : "Loading…");
   });
   search.addEventListener("input", () => {
     const [path] = location.hash.split("?");

@@ -86,7 +86,7 @@ export function logs(pod, onEnd) {
           say("followed");
         }
         if (signal.aborted) return;
-        say(previous.checked ? "of the container before" : "the container says no more");
+        say(previous.checked ? "previous container" : "end of log");
       } catch (error) {
         if (signal.aborted) return;
         say(error.message);
@@ -118,5 +118,5 @@ export function logs(pod, onEnd) {
     observer.disconnect();
   });
   const choice = containers.length > 1 ? container : "";
-  return h("section", h("div.filter", choice, search, h("label", times, " times"), h("label", previous, " before the restart"), h("button", { onclick: save }, "Save"), state), frame);
+  return h("section", h("div.filter", choice, search, h("label", times, " timestamps"), h("label", previous, " previous container"), h("button", { onclick: save }, "Save"), state), frame);
 }

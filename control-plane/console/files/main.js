@@ -50,7 +50,7 @@ async function show() {
   const isOther = view && view.path !== path;
   view?.ends.forEach((end) => end());
   view = next;
-  const shown = open ? await open() : () => ({ title: "Nothing", element: h("p.note", "There is no such page. ", h("a", { href: "#/" }, "Overview")) });
+  const shown = open ? await open() : () => ({ title: "Not found", element: h("p.note", "Page not found. ", h("a", { href: "#/" }, "Overview")) });
   if (view !== next) return;
   const { title, element, update } = shown({ path, query, namespace: place.namespace, onEnd: (end) => next.ends.push(end) });
   next.update = update;
@@ -86,7 +86,7 @@ const HELP = [
   ["/", "filter the list"],
   ["Ctrl K", "go to an object by its name"],
   ["↑ ↓, j k", "choose a row"],
-  ["Enter", "open it"],
+  ["Enter", "open the selected row"],
   ["Esc", "go back"],
   ...SECTIONS.map(({ name, key }) => [`g ${key}`, name.toLowerCase()]),
 ];
@@ -137,8 +137,8 @@ function askForToken(reason) {
     api.setToken(token.value.trim());
     start();
   };
-  const how = [h("code", "copepod console"), " opens this page logged in, with any kubeconfig."];
-  const form = h("form.login", { onsubmit: submit }, h("img", { src: "icon.svg", alt: "", width: 48, height: 48 }), h("h1", "Copepod"), reason && h("p.bad", { role: "alert" }, reason), h("label", { for: "token" }, "Token"), token, h("p.dim", "Of a service account, for example: ", h("code", "kubectl create token NAME"), ". It is kept in this window only."), h("button.primary", "Log in"), h("p.dim", ...how));
+  const how = [h("code", "copepod console"), " opens this page and logs you in with your kubeconfig."];
+  const form = h("form.login", { onsubmit: submit }, h("img", { src: "icon.svg", alt: "", width: 48, height: 48 }), h("h1", "Copepod"), reason && h("p.bad", { role: "alert" }, reason), h("label", { for: "token" }, "Token"), token, h("p.dim", "For example, a ServiceAccount token from ", h("code", "kubectl create token NAME"), ". The token is stored only in this window."), h("button.primary", "Log in"), h("p.dim", ...how));
   document.body.replaceChildren(form);
 }
 
@@ -164,7 +164,7 @@ async function start() {
     if (error.code === 403 && !api.hasToken()) return askForToken();
     if (error.code === 401) {
       api.setToken(null);
-      return askForToken(location.protocol === "http:" ? "Open the link that `copepod console` prints." : "The server does not know this token, or it has run out.");
+      return askForToken(location.protocol === "http:" ? "Open the link that `copepod console` prints." : "The token is invalid or has expired.");
     }
     if (isStarted) return;
     document.body.replaceChildren(h("div.login", h("h1", "Copepod"), h("p.bad", { role: "alert" }, error.message), h("button.primary", { onclick: () => location.reload() }, "Try again")));

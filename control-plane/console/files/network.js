@@ -40,7 +40,7 @@ function certificates({ namespace, onEnd }) {
       }
     }
     setText(count, informer.error ? explain(informer.error, "secrets") : plural(informer.rows.size, "certificate"));
-    list.setRows([...informer.rows.values()], informer.error ? "" : informer.isComplete ? "No Secret of the type kubernetes.io/tls is here." : "Reading…");
+    list.setRows([...informer.rows.values()], informer.error ? "" : informer.isComplete ? "No Secrets of type kubernetes.io/tls." : "Loading…");
   });
   onEnd(informer.subscribe(draw));
   onEnd(() => list.close());

@@ -43,7 +43,7 @@ export function object({ path, query, onEnd }) {
         setText(state, "deleted");
         state.className = "state tone bad";
         buttons.replaceChildren();
-      } else panel.replaceChildren(h("p.note", isGone ? `There is no ${name} here.` : explain(informer.error, plural)));
+      } else panel.replaceChildren(h("p.note", isGone ? `${name} was not found.` : explain(informer.error, plural)));
       return;
     }
     context.object = row.object;
@@ -147,7 +147,7 @@ function revisions({ path, informer, onEnd }) {
     const found = await actions.revisions(object);
     const rows = found.map((own) => {
       const images = own.set.spec.template.spec.containers.map((container) => container.image).join(", ");
-      const back = h("button", { onclick: async () => actions.undo(path, await get(path), own) }, "Go back to it");
+      const back = h("button", { onclick: async () => actions.undo(path, await get(path), own) }, "Roll back");
       const cause = own.set.metadata.annotations?.["kubernetes.io/change-cause"] ?? "";
       return [String(own.revision), images, cause, age(own.set.metadata.creationTimestamp), own.revision === current ? "current" : back];
     });
@@ -161,16 +161,16 @@ function revisions({ path, informer, onEnd }) {
 const time = (event) => event.series?.lastObservedTime ?? event.lastTimestamp ?? event.eventTime ?? event.metadata.creationTimestamp;
 
 const EVENT_COLUMNS = [
-  { title: "Last", width: "5rem", isDown: true, text: (row) => age(time(row.object)), sort: (row) => time(row.object) },
+  { title: "Age", width: "5rem", isDown: true, text: (row) => age(time(row.object)), sort: (row) => time(row.object) },
   { title: "Reason", width: "9rem", text: (row) => row.object.reason, tone: (row) => (row.object.type === "Warning" ? "bad" : "good") },
   { title: "Message", width: "4fr", text: (row) => row.object.message ?? row.object.note },
-  { title: "Times", width: "4rem", rank: 3, class: "number", text: (row) => row.object.series?.count ?? row.object.count ?? 1 },
-  { title: "From", width: "1fr", rank: 5, text: (row) => row.object.source?.component || row.object.reportingComponent },
+  { title: "Count", width: "4rem", rank: 3, class: "number", text: (row) => row.object.series?.count ?? row.object.count ?? 1 },
+  { title: "Source", width: "1fr", rank: 5, text: (row) => row.object.source?.component || row.object.reportingComponent },
 ];
 
 function events({ object, namespace, onEnd }) {
   const selector = `fieldSelector=involvedObject.uid%3D${object.metadata.uid}`;
-  return listPanel({ plural: "events" }, { namespace, onEnd, columns: EVENT_COLUMNS, options: { whole: true, selector }, empty: "Nothing has been said about it lately." });
+  return listPanel({ plural: "events" }, { namespace, onEnd, columns: EVENT_COLUMNS, options: { whole: true, selector }, empty: "No recent events." });
 }
 
 function yamlOf({ object }) {

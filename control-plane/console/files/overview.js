@@ -23,7 +23,7 @@ const WORKLOADS = ["deployments", "statefulsets", "daemonsets"];
 export function overview({ namespace, onEnd }) {
   const pods = collection({ plural: "pods", namespace });
   const nodes = collection({ plural: "nodes" }, { whole: true });
-  const summary = h("p.summary", { role: "status" }, "Reading…");
+  const summary = h("p.summary", { role: "status" }, "Loading…");
   const troubles = h("section.troubles", { hidden: true });
   const moving = h("section.rollouts", { hidden: true });
   const cpu = new Curve("CPU", cores);
@@ -47,7 +47,7 @@ export function overview({ namespace, onEnd }) {
     if (error && !rows.length) setText(summary, error.message);
     else if (pods.isComplete || rows.length) {
       const size = nodes.rows.size && `${nReady === nodes.rows.size ? plural(nReady, "node") : `${nReady} of ${plural(nodes.rows.size, "node")}`} ready`;
-      const all = [size, `${plural(nRunning, "pod")} running`, nBad && `${digits(nBad)} not well`, error && `${error.message}; this is how it was`];
+      const all = [size, `${plural(nRunning, "pod")} running`, nBad && `${digits(nBad)} unhealthy`, error && `${error.message}; showing the last known state`];
       setText(summary, all.filter(Boolean).join(" · "));
       if (nodes.rows.size) shownOnce();
     }
@@ -76,7 +76,7 @@ export function overview({ namespace, onEnd }) {
     }
     const rest = groups.length - PROBLEMS_MAX;
     if (rest > 0) items.push(h("li", h("a", { href: "#/api/v1/pods?q=!running+!completed" }, `${plural(rest, "workload")} more`)));
-    troubles.replaceChildren(h("h2", "Not well"), h("ul", ...items));
+    troubles.replaceChildren(h("h2", "Problems"), h("ul", ...items));
   };
 
   const drawUsage = () => {
@@ -236,7 +236,7 @@ function nodeCard({ name }) {
     picture.height = height * devicePixelRatio;
     picture.style.width = `${width}px`;
     picture.style.height = `${height}px`;
-    picture.setAttribute("aria-label", `${plural(pods.length, "pod")}, ${tones.filter((own) => own === "bad").length} not well`);
+    picture.setAttribute("aria-label", `${plural(pods.length, "pod")}, ${tones.filter((own) => own === "bad").length} unhealthy`);
     const pen = picture.getContext("2d");
     pen.scale(devicePixelRatio, devicePixelRatio);
     tones.forEach((own, i) => {

@@ -9,10 +9,10 @@ export function problemsOf(pod, events = []) {
   const { status = {}, metadata } = pod;
   if (status.phase === "Succeeded" || metadata.deletionTimestamp) return [];
   const scheduled = condition(pod, "PodScheduled");
-  if (scheduled?.status === "False") return [{ what: scheduled.message ?? scheduled.reason ?? "no node was chosen yet", hint: "" }];
+  if (scheduled?.status === "False") return [{ what: scheduled.message ?? scheduled.reason ?? "not scheduled yet", hint: "" }];
   const statuses = [...(status.initContainerStatuses ?? []), ...(status.containerStatuses ?? [])];
   const found = statuses.filter((own) => !own.ready).map((own) => problem(pod, own, events)).filter(Boolean);
-  if (!found.length && status.phase === "Failed") return [{ what: status.message ?? status.reason ?? "it has failed", hint: "" }];
+  if (!found.length && status.phase === "Failed") return [{ what: status.message ?? status.reason ?? "the pod has failed", hint: "" }];
   return found;
 }
 
@@ -26,41 +26,41 @@ function problem(pod, status, events) {
     // The message starts with the back-off; its cause follows.
     const cause = message.split("ErrImagePull: ").slice(1).join("ErrImagePull: ") || message;
     const hints = {
-      InvalidImageName: "an image is named registry/name:tag",
-      ErrImageNeverPull: `bring it to ${node}, or let imagePullPolicy be IfNotPresent`,
+      InvalidImageName: "use an image name of the form registry/name:tag",
+      ErrImageNeverPull: `import the image on ${node}, or set imagePullPolicy to IfNotPresent`,
     };
-    const hint = hints[reason] ?? `is the name right, and does ${node} reach the registry? A private one wants imagePullSecrets`;
-    return { container, what: `the image ${status.image} cannot be had: ${cause}`, hint };
+    const hint = hints[reason] ?? `check the image name and that ${node} can reach the registry; a private registry requires imagePullSecrets`;
+    return { container, what: `failed to pull the image ${status.image}: ${cause}`, hint };
   }
-  if (reason === "CreateContainerConfigError") return { container, what: message, hint: "make what is missing, or mark the reference as optional" };
+  if (reason === "CreateContainerConfigError") return { container, what: message, hint: "create the missing object or key, or mark the reference as optional" };
   if (reason === "CrashLoopBackOff") return ended(pod, status, before, "current", events);
   if (terminated?.exitCode) return ended(pod, status, terminated, "current", events);
   if (running) {
     // It was restarted a moment ago, and will probably fail again.
     if (before?.exitCode) return ended(pod, status, before, "previous", events);
-    const what = probe(container, events, ["Readiness", "Startup"]) ?? "nothing has said yet that it is ready";
-    return { container, what: `it runs, but is not ready: ${what}`, log: "current", hint: "it gets no traffic until then; the probe is in the pod's spec" };
+    const what = probe(container, events, ["Readiness", "Startup"]) ?? "no probe has succeeded yet";
+    return { container, what: `running but not ready: ${what}`, log: "current", hint: "the pod receives no traffic until it is ready; check the probe in the pod spec" };
   }
-  return message ? { container, what: message, hint: "the pod goes on by itself once this is mended" } : null;
+  return message ? { container, what: message, hint: "the pod continues automatically once this is fixed" } : null;
 }
 
 function ended(pod, status, end, log, events) {
   const container = status.name;
   const { reason, exitCode: code = 0, message } = end ?? {};
   if (reason === "StartError" || reason === "ContainerCannotRun") {
-    return { container, what: `it cannot be started: ${message}`, hint: "do command and args name a program that is in the image?" };
+    return { container, what: `failed to start: ${message}`, hint: "check that command and args name an executable in the image" };
   }
   const n = status.restartCount ?? 0;
-  const times = n === 0 ? "" : n === 1 ? "; it was started again once" : `; it was started again ${n} times`;
+  const times = n === 0 ? "" : n === 1 ? "; restarted once" : `; restarted ${n} times`;
   const told = (what, hint) => ({ container, what: what + times, hint, log });
   if (reason === "OOMKilled") {
-    const limit = pod.spec.containers.find((own) => own.name === container)?.resources?.limits?.memory ?? "the node";
-    return told(`it was killed, as it needed more memory than its limit (${limit})`, "raise resources.limits.memory, or have the program take less");
+    const limit = pod.spec.containers.find((own) => own.name === container)?.resources?.limits?.memory ?? "the node's memory";
+    return told(`killed for exceeding its memory limit (${limit})`, "raise resources.limits.memory, or reduce the application's memory use");
   }
   const failed = [0, 137, 143].includes(code) && probe(container, events, ["Liveness", "Startup"]);
-  if (failed) return told(`it was stopped: ${failed}`, "give it more time (failureThreshold, a startupProbe), or mend what the probe asks");
-  if (!code) return told("it ended by itself, without an error", "what serves must stay in the foreground; what may end is for a Job");
-  return told(`it ended with exit code ${code}`, "its log has all that it said");
+  if (failed) return told(`killed after a failed probe: ${failed}`, "allow more time (failureThreshold or a startupProbe), or fix the endpoint that the probe checks");
+  if (!code) return told("exited with code 0", "a server process must stay in the foreground; use a Job for a task that finishes");
+  return told(`exited with code ${code}`, "see the container's log for details");
 }
 
 // The latest message of a failed probe of these kinds.
@@ -78,11 +78,11 @@ export function workloadProblem(object) {
   return null;
 }
 
-const PRESSURES = { MemoryPressure: "is short of memory", DiskPressure: "is short of disk", PIDPressure: "is short of process ids", NetworkUnavailable: "has no network" };
+const PRESSURES = { MemoryPressure: "is low on memory", DiskPressure: "is low on disk space", PIDPressure: "is low on process IDs", NetworkUnavailable: "has no network" };
 
 export function nodeProblem(node) {
   const ready = condition(node, "Ready");
-  if (ready?.status !== "True") return ready?.message || "says nothing";
+  if (ready?.status !== "True") return ready?.message || "is not reporting its status";
   const pressed = Object.keys(PRESSURES).find((type) => condition(node, type)?.status === "True");
   return pressed ? PRESSURES[pressed] : null;
 }

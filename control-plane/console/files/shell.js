@@ -18,7 +18,7 @@ const TOUCH_KEYS = [["Esc", "Escape"], ["Tab", "Tab"], ["Ctrl", null], ["↑", "
 export function shell(pod, onEnd) {
   const { namespace, name } = pod.metadata;
   const container = h("select", { "aria-label": "Container" }, ...pod.spec.containers.map((own) => h("option", own.name)));
-  const again = h("button", { onclick: () => connect(), hidden: true }, "Start again");
+  const again = h("button", { onclick: () => connect(), hidden: true }, "Reconnect");
   const state = h("span.dim", { role: "status" });
   const history = h("div");
   const screen = h("div");
@@ -96,7 +96,7 @@ export function shell(pod, onEnd) {
     };
     own.onclose = () => {
       if (own !== socket) return;
-      setText(state, outcome || "no connection came about: does the container run, and may you use pods/exec?");
+      setText(state, outcome || "failed to connect; check that the container is running and that you have permission for pods/exec");
       again.hidden = false;
     };
     draw();
@@ -165,10 +165,10 @@ export function shell(pod, onEnd) {
 
 // How a command has ended, from a `Status`.
 function ending({ status, message = "", details }) {
-  if (status === "Success") return "the shell has ended";
+  if (status === "Success") return "the shell exited";
   const code = details?.causes?.find((cause) => cause.reason === "ExitCode")?.message;
   if (/no such file|not found/i.test(message)) return "this image has no shell; `kubectl debug` adds a container that has one";
-  return code ? `the shell has ended with exit code ${code}` : message;
+  return code ? `the shell exited with code ${code}` : message;
 }
 
 // Writes a row as pieces of one style each.

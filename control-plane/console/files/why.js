@@ -42,7 +42,7 @@ async function reasonsOf(object, { isPod, resource }) {
   const ailing = list.items.filter((pod) => problemsOf(pod).length);
   if (!ailing.length) return [];
   const [{ metadata }] = ailing;
-  const others = ailing.length > 1 ? `, and ${ailing.length - 1} more in trouble` : "";
+  const others = ailing.length > 1 ? `, and ${ailing.length - 1} more with problems` : "";
   return [h("p", "Pod ", h("a", { href: hrefOf({ plural: "pods" }, metadata) }, metadata.name), others), ...(await podReasons(ailing[0]))];
 }
 

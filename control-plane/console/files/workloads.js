@@ -21,7 +21,7 @@ export function rollout({ spec = {}, status = {}, metadata }, kind) {
   const isDaemon = kind === "DaemonSet";
   if (kind === "CronJob") {
     const n = status.active?.length ?? 0;
-    const text = spec.suspend ? "suspended" : n ? `${plural(n, "job")} running` : `next by ${spec.schedule}`;
+    const text = spec.suspend ? "suspended" : n ? `${plural(n, "job")} running` : `schedule ${spec.schedule}`;
     return { wanted: n, updated: n, ready: n, text, tone: spec.suspend ? "moving" : "good" };
   }
   if (kind === "Job") {
@@ -39,9 +39,9 @@ export function rollout({ spec = {}, status = {}, metadata }, kind) {
   const problem = workloadProblem({ status });
   if (problem) return told(problem, "bad");
   if (spec.paused) return told("paused", "moving");
-  if ((status.observedGeneration ?? 0) < metadata.generation) return told("the change is not seen yet", "moving");
+  if ((status.observedGeneration ?? 0) < metadata.generation) return told("waiting for the controller", "moving");
   if (updated < wanted) return told(`${updated} of ${wanted} new replicas created`, "moving");
-  if (all > wanted) return told(`${plural(all - wanted, "old replica")} still to end`, "moving");
+  if (all > wanted) return told(`${plural(all - wanted, "old replica")} pending termination`, "moving");
   if (ready < wanted) return told(`${ready} of ${wanted} ready`, "moving");
   return told(wanted ? "rolled out" : "scaled to 0", wanted ? "good" : "moving");
 }
@@ -81,7 +81,7 @@ export function workloads({ namespace, query, onEnd }) {
     const error = sources.find((source) => source.informer.error)?.informer.error;
     setText(count, error ? explain(error, "workloads") : plural(rows.length, "workload"));
     const isComplete = sources.every(({ informer }) => informer.isComplete);
-    list.setRows(rows, error ? "" : search.value ? "Nothing matches the filter." : isComplete ? "There are no workloads here. `copepod apply -f FILE` makes some." : "Reading…");
+    list.setRows(rows, error ? "" : search.value ? "Nothing matches the filter." : isComplete ? "No workloads. Create one with `copepod apply -f FILE`." : "Loading…");
   });
   search.addEventListener("input", draw);
   sources.forEach(({ informer }) => onEnd(informer.subscribe(draw)));

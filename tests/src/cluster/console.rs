@@ -116,16 +116,16 @@ fn people_take_a_rollout_back_and_drain_a_node() {
     browser.until_shown("2 nodes ready");
 
     browser.open(&console.page("/apis/apps/v1/namespaces/default/deployments/hello"));
-    browser.click("button", "Go back");
-    browser.until_shown("2 pods would end");
-    browser.click("dialog button", "Go back to 1");
+    browser.click("button", "Roll back");
+    browser.until_shown("2 pods would be terminated");
+    browser.click("dialog button", "Roll back to 1");
     cluster.until("it is as at first", || template() == first);
     cluster.ok(&["rollout", "status", "deployment/hello"]);
 
     cluster.apply(&BOX.replace("IMAGE", BUSYBOX).replace("MARKUP", "").replace("spec:", "spec:\n  nodeName: n1"));
     browser.open(&console.page("/api/v1/nodes/n1"));
     browser.click("button", "Drain");
-    browser.until_shown("nothing creates these pods anew: box");
+    browser.until_shown("no controller to recreate them: box");
     browser.click("dialog input", "");
     browser.until_shown("node/n1 would be changed");
     browser.click("dialog button", "Drain");
@@ -146,7 +146,7 @@ fn a_server_lets_people_in_with_a_token() {
     browser.open(&format!("{server}/console/"));
     browser.write("textarea", "nonsense");
     browser.click("button", "Log in");
-    browser.until_shown("The server does not know this token");
+    browser.until_shown("The token is invalid");
     browser.write("textarea", token.trim());
     browser.click("button", "Log in");
     browser.until_shown("system:serviceaccount:default:viewer");
@@ -154,7 +154,7 @@ fn a_server_lets_people_in_with_a_token() {
     browser.until_shown("kubernetes");
     // What this user may not see is refused by the API, as for every other client.
     browser.click(".tabs a", "Certificates");
-    browser.until_shown("You may not list secrets here.");
+    browser.until_shown("You do not have permission to list secrets here.");
 }
 
 #[test]

@@ -52,7 +52,7 @@ is("yaml", format.yaml(object), '\nkind: Pod\n"on": "yes"\nport: "80"\nlist:\n- 
 
 const pod = (status) => ({ metadata: {}, spec: { containers: [{ name: "a" }] }, status: { containerStatuses: [{ name: "a", ...status }] } });
 const crashed = pod({ state: { waiting: { reason: "CrashLoopBackOff" } }, lastState: { terminated: { exitCode: 3 } }, restartCount: 2 });
-is("why a container crashes", problemsOf(crashed)[0].what, "it ended with exit code 3; it was started again 2 times");
+is("why a container crashes", problemsOf(crashed)[0].what, "exited with code 3; restarted 2 times");
 is("what is well", problemsOf(pod({ ready: true })), []);
 const changes = [
   { plural: "deployments", name: "web", change: "changed" },
@@ -61,8 +61,8 @@ const changes = [
   { plural: "pods", change: "created", waits: "no room" },
   { plural: "pods", change: "deleted", node: "n2" },
 ];
-is("plans", planLines({ changes, settled: true }), ["deployment/web would be changed", "2 pods would start on n1", "1 pod would end", "1 pod would wait: no room"]);
+is("plans", planLines({ changes, settled: true }), ["deployment/web would be changed", "2 pods would start on n1", "1 pod would be terminated", "1 pod would stay Pending: no room"]);
 const deployment = { metadata: { generation: 2 }, spec: { replicas: 3 }, status: { observedGeneration: 2, replicas: 4, updatedReplicas: 3, readyReplicas: 3 } };
-is("rollouts", rollout(deployment, "Deployment").text, "1 old replica still to end");
+is("rollouts", rollout(deployment, "Deployment").text, "1 old replica pending termination");
 is("no certificate", [certificateOf(btoa("text")), expiry(null).text], [null, "no certificate"]);
 return faults;
