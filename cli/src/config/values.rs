@@ -127,7 +127,7 @@ mod tests {
             ("name", json!(1.1), "put it in quotes"),
             ("nodeLabels", json!({"rack": 7}), "put it in quotes"),
             ("nodeLabels", json!({"rack": {"a": "b"}}), "a string or a number"),
-            ("registerWithTaints", json!([{"key": "gpu", "efect": "NoSchedule"}]), "no \"efect\""),
+            ("registerWithTaints", json!([{"key": "gpu", "efect": "NoSchedule"}]), "unknown taint field \"efect\""),
             ("registerWithTaints", json!([{"key": "gpu"}]), "none of NoSchedule"),
             ("tunnel", json!("sometimes"), "auto"),
         ] {

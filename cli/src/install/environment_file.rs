@@ -34,9 +34,8 @@ impl EnvironmentFile {
         match fs::read_to_string(&path) {
             Ok(text) => Ok(EnvironmentFile { path, lines: text.lines().map(str::to_owned).collect(), behind }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let head = format!(
-                    "# Read by copepod-{service}.service. `copepod {service} --help` names what can stand here."
-                );
+                let head =
+                    format!("# Read by copepod-{service}.service. `copepod {service} --help` lists the variables.");
                 Ok(EnvironmentFile { path, lines: vec![head], behind })
             }
             Err(error) => Err(error).context(path),

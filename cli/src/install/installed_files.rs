@@ -31,7 +31,7 @@ impl InstalledFiles {
             return Ok(());
         }
         if Path::new(path).exists() {
-            return Err(CliError::new(format!("{path} is there already, and `copepod install` did not make it"))
+            return Err(CliError::new(format!("{path} already exists and was not created by `copepod install`"))
                 .hint("move it away, and run this again"));
         }
         self.0.push(path.to_owned());

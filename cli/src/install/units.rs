@@ -96,7 +96,7 @@ pub fn systemctl(arguments: &[&str]) -> CliResult<String> {
 
 /// The program for the units: this one, or a copy if it lies in a build directory or a user's home.
 fn program(made: &mut InstalledFiles) -> CliResult<String> {
-    let own = std::env::current_exe().context("the path of this program")?;
+    let own = std::env::current_exe().context("failed to find the copepod binary")?;
     if LASTING.iter().any(|place| own.starts_with(place)) {
         return Ok(own.display().to_string());
     }

@@ -36,7 +36,7 @@ pub fn start(lab: &Lab, ledger: &mut Ledger, member: &LabMember, ticket: Option<
         fs::create_dir_all(directory).context(directory.display())?;
     }
     let log = fs::OpenOptions::new().create(true).append(true).open(&member.log).context(member.log.display())?;
-    let program = std::env::current_exe().context("the path of this program")?;
+    let program = std::env::current_exe().context("failed to find the copepod binary")?;
     let mut command = Command::new("setsid");
     command.arg("nsenter").arg(format!("--net=/run/netns/{}", member.namespace)).arg("--").arg(program);
     match member.role {

@@ -369,7 +369,7 @@ mod tests {
     fn a_bad_image_name_is_hopeless() {
         let waiting = json!({"reason": "InvalidImageName", "message": "no such form"});
         let pod = json!({"status": {"containerStatuses": [{"state": {"waiting": waiting}}]}});
-        assert_eq!(pod_waits(&pod), Some(("waits: InvalidImageName no such form".to_owned(), true)));
+        assert_eq!(pod_waits(&pod), Some(("is waiting: InvalidImageName no such form".to_owned(), true)));
         assert_eq!(crashes(&pod), None);
         let statuses = json!([{"name": "a", "restartCount": 0}, {"name": "b", "restartCount": CRASHES_MAX}]);
         assert_eq!(crashes(&json!({"status": {"containerStatuses": statuses}})), Some("b"));

@@ -68,7 +68,7 @@ impl KeyDirectory {
     pub fn keep_shared(&self, files: &HashMap<String, Bytes>) -> Result<(), ServerError> {
         for name in SHARED.iter().rev() {
             let content = files.get(*name).ok_or_else(|| {
-                ServerError::keys(self.directory.join(name), "was not sent by the server that was joined")
+                ServerError::keys(self.directory.join(name), "was not received when joining the cluster")
             })?;
             self.write(name, content)?;
         }

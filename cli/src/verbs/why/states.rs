@@ -77,7 +77,7 @@ mod tests {
             (
                 "pods",
                 json!({"kind": "Pod", "metadata": {"deletionTimestamp": "t"}, "spec": {"nodeName": "n1"}}),
-                "when n1 says",
+                "when n1 reports",
             ),
             (
                 "secrets",

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-/// It comes from the agent's settings (`docs/settings.md`). The files that it names are read whenever they are needed,
+/// It comes from the agent's settings (`docs/reference/settings.md`). The files that it names are read whenever they are needed,
 /// so a change to them needs no restart.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
