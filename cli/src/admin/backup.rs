@@ -1,5 +1,6 @@
 //! `copepod backup`: a cluster, and the data of its volumes, in one file or in a repository.
 
+mod catalog;
 pub(crate) mod cluster;
 pub(crate) mod location;
 mod schedule;
@@ -7,13 +8,14 @@ mod schedule;
 use std::{
     fs,
     io::{self, BufWriter, Write},
-    os::unix::fs::OpenOptionsExt,
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 
 use clap::{Args, Subcommand};
 use copepod_api::Timestamp;
-use copepod_backup::{BackupReport, ClaimSelector, size_for_people};
+use copepod_backup::{BackupReport, ClaimSelector, ClusterLineage, LINEAGE_NAMESPACE};
+use copepod_base::{AtomicFile, Durability};
 use copepod_control_plane::BackupSummary;
 use tokio::runtime::Handle;
 
@@ -23,25 +25,32 @@ use self::{
 };
 use super::restore;
 use crate::{
-    Global, connect,
+    Global,
+    client::refused,
+    connect,
     error::{CliError, CliResult, ErrorContext},
 };
 
+const EXAMPLES: &str = "Examples:
+  copepod backup cluster.backup
+  copepod backup /backups/ --volumes all --keep 14
+  copepod backup s3://backups/prod --password-file password --volumes app=db";
+
 #[derive(Args)]
-#[command(args_conflicts_with_subcommands = true)]
+#[command(args_conflicts_with_subcommands = true, after_help = EXAMPLES)]
 pub struct Backup {
     #[command(subcommand)]
     pub verb: Option<BackupCommand>,
-    /// A file, - for standard output, or a repository: DIRECTORY/ or s3://BUCKET/PREFIX. It holds the cluster's keys: whoever can read it is administrator
+    /// A file, - for standard output, or a repository: DIRECTORY/ or s3://BUCKET/PREFIX. A backup holds the CA key: whoever can read it is an administrator
     #[arg(required = true, value_name = "DESTINATION")]
     file: Option<PathBuf>,
-    /// Also saves the data of these claims: all, or a selector such as app=db or metadata.name=data
+    /// Also save the data of these PVCs: all, or a label selector such as app=db or metadata.name=data
     #[arg(long, value_name = "SELECTOR")]
     volumes: Option<String>,
-    /// Then removes from the repository all but so many of the backups that were taken with this selector
+    /// After a complete backup, keep the newest N complete ones with this selector, and the last good copy of every PVC
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
-    /// Reads and stores everything again, whatever the repository has
+    /// Read and store all data again, instead of only the changes
     #[arg(long)]
     full: bool,
     #[command(flatten)]
@@ -50,25 +59,25 @@ pub struct Backup {
 
 #[derive(Subcommand)]
 pub enum BackupCommand {
-    /// Reads a backup to its end, and says what it holds
+    /// Check every object and file of one backup
+    #[command(after_help = "Examples:\n  copepod backup verify cluster.backup\n  copepod backup verify /backups/")]
     Verify(restore::BackupChoice),
-    /// Lists the backups of a repository
-    List {
-        /// DIRECTORY or s3://BUCKET/PREFIX
-        place: PathBuf,
-        #[command(flatten)]
-        repository: RepositoryArgs,
-    },
-    /// Has the cluster take backups by itself; the first one at once
+    /// List the backups of a repository and their PVCs
+    #[command(after_help = "Examples:\n  copepod backup list /backups/\n  copepod backup list /backups/ --claims")]
+    List(catalog::BackupListArgs),
+    /// Delete backups from a repository
+    #[command(after_help = "Examples:\n  copepod backup delete /backups/ 20261127T001437.120Z-9f3c")]
+    Delete(catalog::BackupDeleteArgs),
+    /// Create or update a backup schedule
+    #[command(after_help = "Examples:\n  copepod backup schedule nightly /backups/ --cron '0 3 * * *' --volumes all")]
     Schedule(schedule::ScheduleArgs),
 }
 
 pub async fn run(mut backup: Backup, global: &Global) -> CliResult {
     match backup.verb.take() {
         Some(BackupCommand::Verify(choice)) => blocking(move |runtime| restore::verify(&choice, runtime)).await,
-        Some(BackupCommand::List { place, repository }) => {
-            blocking(move |runtime| list(&place, &repository, runtime)).await
-        }
+        Some(BackupCommand::List(wanted)) => blocking(move |runtime| catalog::list(&wanted, runtime)).await,
+        Some(BackupCommand::Delete(wanted)) => blocking(move |runtime| catalog::delete(wanted, runtime)).await,
         Some(BackupCommand::Schedule(wanted)) => schedule::run(wanted, global).await,
         None => {
             let selector = selector(backup.volumes.as_deref(), global)?;
@@ -81,119 +90,94 @@ pub async fn run(mut backup: Backup, global: &Global) -> CliResult {
 /// Runs work that blocks beside the runtime, which carries its requests meanwhile.
 pub async fn blocking(work: impl FnOnce(Handle) -> CliResult + Send + 'static) -> CliResult {
     let runtime = Handle::current();
-    tokio::task::spawn_blocking(move || work(runtime)).await.context("it has failed unexpectedly")?
+    tokio::task::spawn_blocking(move || work(runtime)).await.context("internal error")?
 }
 
 pub fn selector(text: Option<&str>, global: &Global) -> CliResult<Option<ClaimSelector>> {
     text.map(|text| ClaimSelector::parse(text, global.namespace.as_deref()).context("--volumes")).transpose()
 }
 
+pub fn lineage(cluster: &RemoteCluster) -> CliResult<ClusterLineage> {
+    let path = format!("/api/v1/namespaces/{LINEAGE_NAMESPACE}");
+    let namespace = cluster.runtime.block_on(cluster.client.get(&path))?.map_err(|status| refused(&status))?;
+    Ok(ClusterLineage::of(&namespace))
+}
+
 fn back_up(cluster: &RemoteCluster, backup: &Backup, selector: Option<&ClaimSelector>) -> CliResult {
-    let Some(path) = &backup.file else { return Err(CliError::new("no file is named")) };
+    let Some(path) = &backup.file else { return Err(CliError::new("the destination is missing")) };
     if is_repository(path) {
         return to_repository(cluster, backup, path, selector);
     }
     if backup.keep.is_some() || backup.repository.has_password() {
         return Err(CliError::new(format!(
-            "{} is no repository, which --keep and --password-file are for",
+            "--keep and --password-file need a repository, and {} is a file",
             path.display()
         ))
-        .hint("a slash at the end makes it a directory; to encrypt one stream, write to - and pipe it on"));
+        .hint("add a trailing slash for a directory; to encrypt a single backup, write to - and use a pipe"));
     }
     let Some(selector) = selector else {
         let summary = to_file(path, |out| cluster.copy_state(out))?;
-        eprintln!("{}: {}", path.display(), describe(&summary));
+        eprintln!("{}: {}, all well", path.display(), describe(&summary));
         return Ok(());
     };
     let report = to_file(path, |out| copepod_backup::save_to_stream(cluster, selector, out))?;
     conclude(&path.display().to_string(), &report)
 }
 
-/// The file gets its name only once it is complete.
+/// The file gets its name only once it is complete and durable.
 fn to_file<T>(path: &Path, write: impl FnOnce(&mut dyn Write) -> io::Result<T>) -> CliResult<T> {
-    let beside = path.with_added_extension("new");
-    let written = match path.as_os_str() == "-" {
-        true => {
-            let mut out = BufWriter::new(io::stdout());
-            write(&mut out).and_then(|done| out.flush().map(|()| done))
-        }
-        false => {
-            let mut out = BufWriter::new(private(&beside).context(beside.display())?);
-            let keep = |mut out: BufWriter<fs::File>| {
-                out.flush()?;
-                out.get_ref().sync_all()?;
-                fs::rename(&beside, path)
-            };
-            write(&mut out).and_then(|done| keep(out).map(|()| done)).inspect_err(|_| drop(fs::remove_file(&beside)))
-        }
+    let write = |out: &mut dyn Write| -> io::Result<T> {
+        let mut out = BufWriter::new(out);
+        write(&mut out).and_then(|done| out.flush().map(|()| done))
     };
+    if path.as_os_str() == "-" {
+        return write(&mut io::stdout()).map_err(|error| not_written(path, &error));
+    }
+    let written = AtomicFile::create(path, 0o600).and_then(|mut file| {
+        // A second backup to this file replaces the temporary one, and its content may be unfinished.
+        let inode = || fs::metadata(path.with_added_extension("new")).map(|file| file.ino());
+        let (own, done) = (inode()?, write(&mut file)?);
+        if inode().ok() != Some(own) {
+            // Dropping it would delete the other backup's file.
+            std::mem::forget(file);
+            return Err(io::Error::other("another backup to this file began meanwhile"));
+        }
+        file.commit(Durability::PowerCuts).map(|()| done)
+    });
     written.map_err(|error| not_written(path, &error))
 }
 
 fn to_repository(cluster: &RemoteCluster, backup: &Backup, path: &Path, selector: Option<&ClaimSelector>) -> CliResult {
-    let repository = backup.repository.open_or_create(path, cluster.runtime.clone())?;
+    let repository = backup.repository.open_or_create(path, cluster.runtime.clone())?.with_lineage(lineage(cluster)?);
     let (id, report) =
         repository.save(cluster, selector, "", backup.full).map_err(|error| not_written(path, &error))?;
     let concluded = conclude(&format!("{} backup {id}", path.display()), &report);
-    if let Some(n_kept) = backup.keep {
-        let pruned =
-            repository.prune(&id, n_kept as usize, Timestamp::now()).context("old backups cannot be removed")?;
-        let freed = match pruned.is_put_off {
-            true => "their data stays until no other backup is being written".to_owned(),
-            false => format!("{} are free", size_for_people(pruned.n_bytes)),
-        };
-        eprintln!("{} old backups are removed; {freed}", pruned.n_backups);
-    }
-    concluded
+    let Some(n_kept) = backup.keep else { return concluded };
+    let pruned = repository.prune(&id, n_kept as usize, Timestamp::now());
+    pruned.iter().flat_map(|pruned| pruned.lines()).for_each(|line| eprintln!("{line}"));
+    concluded.and(pruned.map(drop).context("the backup was written, but old backups could not be deleted"))
 }
 
 fn not_written(path: &Path, error: &io::Error) -> CliError {
     CliError::new(format!("no backup was written to {}: {error}", path.display()))
-        .hint("try again; the cluster is not changed")
+        .hint("the cluster and earlier backups are unchanged")
 }
 
 /// A backup that lacks something is kept, and the command fails all the same, so that scripts notice.
 fn conclude(name: &str, report: &BackupReport) -> CliResult {
     report.pending.iter().for_each(|claim| eprintln!("{claim}: has no volume yet"));
-    let n_saved = report.volumes.iter().filter(|volume| volume.failure.is_none()).count();
-    eprintln!("{name}: the state and {n_saved} of {} volumes", report.volumes.len());
+    let n_good = report.volumes.iter().filter(|volume| volume.problem().is_none()).count();
+    eprintln!("{name}: the state and {n_good} of {} volumes", report.volumes.len());
     match report.problems() {
         problems if problems.is_empty() => Ok(()),
-        problems => Err(CliError::new(format!("the backup is written, but:\n  {}", problems.join("\n  ")))
-            .hint("the rest can be restored; --volumes leaves a claim out with metadata.name!=NAME")),
+        problems => Err(CliError::new(format!("the backup was written, but:\n  {}", problems.join("\n  ")))
+            .hint("the rest can be restored; to leave a PVC out, use --volumes metadata.name!=NAME")),
     }
 }
 
-fn list(place: &Path, repository: &RepositoryArgs, runtime: Handle) -> CliResult {
-    let repository = repository.open(place, runtime)?;
-    let row =
-        |[id, by, volumes, data, selector]: [&str; 5]| println!("{id:<28}{by:<15} {volumes:<10}{data:<12}{selector}");
-    row(["ID", "SCHEDULE", "VOLUMES", "DATA", "SELECTOR"]);
-    for id in repository.ids().context(place.display())? {
-        let manifest = match repository.manifest(&id) {
-            Ok(manifest) => manifest,
-            Err(error) => {
-                eprintln!("warning: {error}");
-                continue;
-            }
-        };
-        let n_whole = manifest.volumes().filter(|volume| volume.problem().is_none()).count();
-        let data = size_for_people(manifest.volumes().map(|volume| volume.totals.n_bytes).sum());
-        let [by, selector] =
-            [&manifest.schedule, &manifest.selector].map(|text| if text.is_empty() { "-" } else { text });
-        row([&id, by, &format!("{n_whole}/{}", manifest.volumes().count()), &data, selector]);
-    }
-    Ok(())
-}
-
+/// The state alone. It says nothing of volumes.
 pub fn describe(summary: &BackupSummary) -> String {
     let BackupSummary { cluster, taken, revision, n_objects, n_bytes } = summary;
     let taken = taken.strftime("%Y-%m-%d %H:%M:%S UTC");
-    format!("{n_objects} objects of cluster {cluster} at revision {revision}, taken {taken}, {n_bytes} bytes, all well")
-}
-
-fn private(path: &Path) -> io::Result<fs::File> {
-    // A leftover file would keep its own permissions.
-    let _ = fs::remove_file(path);
-    fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)
+    format!("{n_objects} objects of cluster {cluster} at revision {revision}, taken {taken}, {n_bytes} bytes")
 }

@@ -16,10 +16,12 @@ mod tests;
 
 pub use cipher::BackupCipher;
 pub use claims::{ClaimSelector, SavedVolume};
-pub use repository::{BackupManifest, BackupRepository, PruneSummary};
+pub use repository::{
+    BackupCatalog, BackupManifest, BackupRepository, ClaimCopy, ClusterLineage, LINEAGE_NAMESPACE, PruneSummary,
+};
 pub use restore::{BackupReader, check_volume, extract_volume, send_volume};
 pub use save::{BackupReport, BackupSource};
-pub use store::{BackupStore, DirectoryStore, S3Settings, S3Store};
+pub use store::{BackupStore, DirectoryStore, S3AddressingStyle, S3Settings, S3Store, amazon_endpoint};
 pub use stream::{BackupStreamReader, STREAM_BEGINNING, save_to_stream};
 
 fn hex(bytes: &[u8]) -> String {

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! repository.json   the version, and how the key follows from the password
+//! cluster           the id of the cluster that wrote the first backup
 //! backups/<id>      a manifest: where the state is, and the tree of each volume
 //! packs/<random>    sealed pieces, one after the other: chunks of one volume, or a tree, or the state
 //! running/<id>      says that a backup is being written, and when it last showed life
@@ -11,6 +12,8 @@
 //! none before it. A tree says where each of its chunks is, so there is no index that could be lost, and each backup is
 //! whole without the others' manifests.
 
+mod catalog;
+mod lineage;
 mod packs;
 mod prune;
 mod read;
@@ -18,16 +21,19 @@ mod write;
 
 use std::{collections::BTreeSet, io, num::NonZeroU32, sync::Arc};
 
-use copepod_api::Timestamp;
+use copepod_api::{Timestamp, time::SignedDuration};
 use copepod_archive::{PackId, PackRange, about, malformed};
 use serde::{Deserialize, Serialize};
 
 use crate::{BackupCipher, BackupStore, SavedVolume};
 
+pub use catalog::{BackupCatalog, ClaimCopy};
+pub use lineage::{ClusterLineage, LINEAGE_NAMESPACE};
 pub use prune::PruneSummary;
 
 const VERSION: u32 = 1;
 const SETTINGS: &str = "repository.json";
+const OWNER: &str = "cluster";
 const BACKUPS: &str = "backups";
 const PACKS: &str = "packs";
 const RUNNING: &str = "running";
@@ -54,15 +60,21 @@ struct Encryption {
 pub struct BackupRepository {
     store: Arc<dyn BackupStore>,
     cipher: Arc<BackupCipher>,
+    /// The bytes of `repository.json` that the cipher follows from.
+    settings: Arc<[u8]>,
+    /// Of the cluster whose backups are saved.
+    lineage: ClusterLineage,
 }
 
 /// One backup of a repository.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BackupManifest {
-    /// Ids sort by time.
+    /// Ids sort in the order in which the backups began.
     pub id: String,
     pub cluster: String,
+    #[serde(default)]
+    pub lineage: ClusterLineage,
     pub taken: Timestamp,
     /// The schedule that took it; empty for a person.
     pub schedule: String,
@@ -70,6 +82,9 @@ pub struct BackupManifest {
     pub selector: String,
     state: StoredStream,
     volumes: Vec<StoredVolume>,
+    /// Selected claims that had no volume.
+    #[serde(default)]
+    pub pending: Vec<String>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -94,25 +109,32 @@ impl BackupManifest {
     pub fn volumes(&self) -> impl Iterator<Item = &SavedVolume> {
         self.volumes.iter().map(|volume| &volume.claim)
     }
+
+    /// All that it needs, some more than once.
+    fn packs(&self) -> impl Iterator<Item = &PackId> {
+        let streams = self.volumes.iter().map(|volume| &volume.tree).chain([&self.state]);
+        let of_streams = streams.flat_map(|stream| &stream.0).map(|(pack, ..)| pack);
+        of_streams.chain(self.volumes.iter().flat_map(|volume| &volume.packs))
+    }
 }
 
 impl BackupRepository {
     pub fn open(store: Arc<dyn BackupStore>, password: Option<&str>) -> io::Result<BackupRepository> {
-        let settings = store.get(SETTINGS, None).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => about("there is no repository of backups")(error),
+        let json = store.get(SETTINGS, None).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => about("no backup repository found")(error),
             _ => error,
         })?;
         let settings: RepositorySettings =
-            serde_json::from_slice(&settings).map_err(|error| about(SETTINGS)(error.into()))?;
+            serde_json::from_slice(&json).map_err(|error| about(SETTINGS)(error.into()))?;
         if settings.version != VERSION {
             return Err(malformed("the repository was written by a newer version of copepod"));
         }
         let cipher = match (settings.encryption, password) {
             (None, None) => BackupCipher::PLAIN,
             // Whoever can write to the store must not be able to switch the encryption off.
-            (None, Some(_)) => return Err(malformed("the repository is not encrypted, and a password is given")),
+            (None, Some(_)) => return Err(malformed("the repository is not encrypted, but --password-file was given")),
             (Some(_), None) => {
-                return Err(malformed("the repository is encrypted: give its password with --password-file"));
+                return Err(malformed("the repository is encrypted: pass its password with --password-file"));
             }
             (Some(Encryption { iterations, .. }), _) if iterations.get() > ITERATIONS_MAX => {
                 return Err(malformed(format!("{SETTINGS} is damaged")));
@@ -121,23 +143,32 @@ impl BackupRepository {
                 let cipher = BackupCipher::from_password(password, &salt, iterations);
                 cipher
                     .open(SETTINGS.as_bytes(), &proof)
-                    .map_err(|_| malformed("the password is not the repository's"))?;
+                    .map_err(|_| malformed("wrong password for this repository"))?;
                 cipher
             }
         };
-        Ok(BackupRepository { store, cipher: Arc::new(cipher) })
+        Ok(BackupRepository::new(store, cipher, json))
     }
 
-    /// A new repository is encrypted if there is a password.
+    fn new(store: Arc<dyn BackupStore>, cipher: BackupCipher, settings: Vec<u8>) -> BackupRepository {
+        let (cipher, settings) = (Arc::new(cipher), settings.into());
+        BackupRepository { store, cipher, settings, lineage: ClusterLineage::default() }
+    }
+
+    /// A new repository is encrypted if there is a password. Of two that create it at once, one opens the other's.
     pub fn open_or_create(store: Arc<dyn BackupStore>, password: Option<&str>) -> io::Result<BackupRepository> {
         match BackupRepository::open(store.clone(), password) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => (),
             opened => return opened,
         }
         if store.list(BACKUPS)?.iter().any(|(name, _)| is_id(name)) {
-            return Err(malformed(format!(
-                "there are backups, but {SETTINGS} is missing: put it back, or name another place"
-            )));
+            // Another writer may have created it, and finished a backup, since the first look.
+            return BackupRepository::open(store, password).map_err(|error| match error.kind() {
+                io::ErrorKind::NotFound => malformed(format!(
+                    "there are backups, but {SETTINGS} is missing: put it back, or use another destination"
+                )),
+                _ => error,
+            });
         }
         let (mut cipher, mut encryption) = (BackupCipher::PLAIN, None);
         if let Some(password) = password {
@@ -146,8 +177,23 @@ impl BackupRepository {
             let proof = cipher.seal(SETTINGS.as_bytes(), Vec::new())?;
             encryption = Some(Encryption { salt, iterations: ITERATIONS, proof });
         }
-        store.put(SETTINGS, serde_json::to_vec(&RepositorySettings { version: VERSION, encryption })?)?;
-        Ok(BackupRepository { store, cipher: Arc::new(cipher) })
+        let json = serde_json::to_vec(&RepositorySettings { version: VERSION, encryption })?;
+        store.put_if_absent(SETTINGS, json.clone())?;
+        match store.get(SETTINGS, None)? == json {
+            true => Ok(BackupRepository::new(store, cipher, json)),
+            false => BackupRepository::open(store, password),
+        }
+    }
+
+    /// Sets which copy of its cluster the next backups are of.
+    pub fn with_lineage(self, lineage: ClusterLineage) -> BackupRepository {
+        BackupRepository { lineage, ..self }
+    }
+
+    /// Later than every id in the repository, whatever the clocks of their writers said.
+    fn next_id(&self, now: Timestamp) -> io::Result<String> {
+        let after = |id: &String| id[..20].parse::<Timestamp>().ok()?.checked_add(SignedDuration::from_millis(1)).ok();
+        Ok(new_id(self.ids()?.iter().filter_map(after).fold(now, Timestamp::max)))
     }
 
     /// The oldest first.

@@ -16,10 +16,11 @@ use std::{
 use axum::{body::Body, extract::State, response::Response};
 use bytes::Bytes;
 use copepod_api::{
-    EncodedObject, Key, Object, Op, Precondition, Status, Timestamp, Txn, resource::PERSISTENT_VOLUME_CLAIMS,
+    EncodedObject, Key, Object, Op, Precondition, Status, Timestamp, Txn,
+    resource::{NAMESPACES, PERSISTENT_VOLUME_CLAIMS},
 };
 use copepod_archive::{AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST};
-use copepod_backup::SavedVolume;
+use copepod_backup::{ClusterLineage, LINEAGE_NAMESPACE, SavedVolume};
 use copepod_replica::{Founder, RecoveredCluster, RecoveryError, SnapshotError, crc32c};
 use copepod_store::{ClusterStore, View};
 use serde::{Deserialize, Serialize};
@@ -147,7 +148,7 @@ pub fn check_vacant(data_dir: &Path) -> Result<(), BackupError> {
 }
 
 /// Turns an empty directory into that of the first server of the same cluster, as it was when the backup was taken.
-/// `claims` are those whose data the backup has. Returns also the names of the schedules that it has suspended.
+/// `claims` are those whose data a backup has. Returns also the names of the schedules that it has suspended.
 pub fn restore(
     source: &mut dyn Read,
     data_dir: &Path,
@@ -170,14 +171,15 @@ pub fn restore(
 }
 
 /// Keeps a restored cluster from acting before its volumes are back. Pods would start on empty directories; schedules
-/// would save those, and remove good backups for them, even if the cluster is only a rehearsal.
+/// would save those. Also marks it as restored, so that it never prunes the backups of its original.
 fn hold_back(view: View, claims: &[SavedVolume], suspended: &mut Vec<String>) -> View {
     let put = |object: &Object, change: &dyn Fn(&mut Value)| {
         let mut value = object.value().clone();
         change(&mut value);
         Op::Put { key: object.key.clone(), body: EncodedObject::encode(&value), expect: Precondition::Present }
     };
-    let mut ops = Vec::new();
+    let namespace = view.object(&Key::new(NAMESPACES, "", LINEAGE_NAMESPACE));
+    let mut ops = Vec::from_iter(namespace.map(|it| put(it, &|it| ClusterLineage::branch(it, Timestamp::now()))));
     for claim in claims {
         let stored = view.object(&Key::new(PERSISTENT_VOLUME_CLAIMS, claim.namespace.as_str(), claim.name.as_str()));
         let hold = |claim: &mut Value| {

@@ -29,7 +29,7 @@ impl RepositoryAccess {
 
     pub(crate) fn store_to_write(&self, destination: &str, runtime: Handle) -> io::Result<Arc<dyn BackupStore>> {
         if destination.starts_with(S3_SCHEME) && self.password.is_none() {
-            let why = "a backup holds the cluster's keys, so it goes to a bucket only encrypted: give --password-file";
+            let why = "a backup holds the CA key, so S3 requires encryption: pass --password-file";
             return Err(io::Error::other(why));
         }
         self.store(destination, runtime)
@@ -39,7 +39,7 @@ impl RepositoryAccess {
         let Some(location) = destination.strip_prefix(S3_SCHEME) else {
             return Ok(Arc::new(DirectoryStore(destination.into())));
         };
-        let settings = self.s3.clone().ok_or_else(|| io::Error::other("no endpoint of S3 is given"))?;
+        let settings = self.s3.clone().ok_or_else(|| io::Error::other("the S3 endpoint is missing"))?;
         let tls = tls_config(settings.authority_pem.as_deref()).map_err(io::Error::other)?;
         Ok(Arc::new(S3Store::new(location, settings, tls, runtime)?))
     }

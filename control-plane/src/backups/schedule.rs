@@ -38,7 +38,7 @@ impl BackupScheduleSpec {
     pub fn next(&self, after: Timestamp) -> Result<Timestamp, String> {
         let zone = time::zone(&self.time_zone).map_err(|error| format!("timeZone: {error}"))?;
         let schedule = Schedule::parse(&self.schedule).map_err(|error| format!("schedule: {error}"))?;
-        schedule.next(after, &zone).ok_or_else(|| format!("schedule: {:?} never comes", self.schedule))
+        schedule.next(after, &zone).ok_or_else(|| format!("schedule: {:?} never matches", self.schedule))
     }
 
     pub fn selector(&self) -> Result<Option<ClaimSelector>, String> {
@@ -48,9 +48,7 @@ impl BackupScheduleSpec {
 
     pub(crate) fn check(&self, now: Timestamp) -> Result<(), String> {
         if !self.destination.starts_with('/') && !self.destination.starts_with(S3_SCHEME) {
-            return Err(
-                "destination: write s3://BUCKET/PREFIX, or the absolute path of a directory of the servers".into()
-            );
+            return Err("destination: expected s3://BUCKET/PREFIX, or an absolute path on the servers".into());
         }
         self.next(now).and_then(|_| self.selector()).map(drop)
     }
@@ -62,8 +60,8 @@ impl BackupScheduleSpec {
 
     pub(crate) fn unseal(&self, name: &str, keys: &KeyDirectory) -> io::Result<RepositoryAccess> {
         let opened = cipher(keys)?.open(&self.sealed_fields(name), &BASE64.decode(&self.sealed).unwrap_or_default());
-        let why = "spec.sealed does not belong to this spec: make and change schedules with `copepod backup schedule`";
-        Ok(serde_json::from_slice(&opened.map_err(|_| io::Error::other(why))?)?)
+        let why = "spec.sealed does not match this spec: create and update schedules with `copepod backup schedule`";
+        Ok(serde_json::from_slice(&opened.map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, why))?)?)
     }
 
     fn sealed_fields(&self, name: &str) -> Vec<u8> {
@@ -74,7 +72,7 @@ impl BackupScheduleSpec {
 
 fn cipher(keys: &KeyDirectory) -> io::Result<BackupCipher> {
     let (_, key) =
-        keys.authority().map_err(io::Error::other)?.ok_or_else(|| io::Error::other("there is no authority"))?;
+        keys.authority().map_err(io::Error::other)?.ok_or_else(|| io::Error::other("the CA key is missing"))?;
     Ok(BackupCipher::from_secret(format!("backup schedule\n{key}").as_bytes()))
 }
 

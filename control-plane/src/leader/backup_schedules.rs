@@ -2,17 +2,23 @@
 //! status, so the next leader goes on from there.
 
 use std::{
-    io::{self, Write},
-    sync::Arc,
+    collections::BTreeMap,
+    io::{self, ErrorKind, Write},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, Instant},
 };
 
 use copepod_api::{
-    Object, Patch, Request, RequestAction, RequestTarget, Status, Timestamp, User, WriteOptions,
-    k8s_openapi::api::core::v1::Event, resource::PERSISTENT_VOLUME_CLAIMS, time,
+    Key, Object, Patch, Request, RequestAction, RequestTarget, Status, Timestamp, User, WriteOptions,
+    k8s_openapi::api::core::v1::Event,
+    resource::{NAMESPACES, PERSISTENT_VOLUME_CLAIMS},
+    time,
 };
 use copepod_archive::{VolumeLink, VolumeOperation};
-use copepod_backup::{BackupSource, SavedVolume, size_for_people};
+use copepod_backup::{BackupReport, BackupSource, ClusterLineage, LINEAGE_NAMESPACE, SavedVolume, size_for_people};
 use copepod_store::ClusterStore;
 use futures::StreamExt;
 use serde_json::{Value, json};
@@ -34,6 +40,10 @@ const USER: &str = "system:controller:backup-schedules";
 const PAUSE_MAX: Duration = Duration::from_secs(600);
 
 const RETRY: Duration = Duration::from_secs(1);
+
+/// The backoff after a transient failure. Each attempt may pause pods, so there are few.
+const BACKOFF: [Duration; 4] =
+    [Duration::from_secs(10), Duration::from_secs(60), Duration::from_secs(300), Duration::from_secs(1800)];
 
 /// For so long after an election, a node that is not connected is waited for: it is looking for the new leader.
 const NODES_RETURN: Duration = Duration::from_secs(20);
@@ -75,15 +85,33 @@ fn next_step(schedule: &Value, now: Timestamp) -> Step {
         // Only once: the backup itself may be what ends servers.
         return Step::Report { reason: INTERRUPTED, is_repeated: reason != INTERRUPTED };
     }
-    let last = status["lastScheduleTime"].as_str().and_then(|last| last.parse().ok());
-    match last
-        .filter(|_| status["observedGeneration"] == schedule["metadata"]["generation"])
-        .map(|last| spec.next(last))
-    {
+    let retry = status["retryTime"].as_str().and_then(|retry| retry.parse::<Timestamp>().ok());
+    match next_regular_time(schedule).map(|next| next.map(|next| next.min(retry.unwrap_or(next)))) {
         Some(Ok(next)) if next > now => Step::Wait(Some(next)),
         Some(Err(_)) => Step::Wait(None),
         _ => Step::BackUp,
     }
+}
+
+/// Nothing if the present spec has had no backup.
+fn next_regular_time(schedule: &Value) -> Option<Result<Timestamp, String>> {
+    let status = &schedule["status"];
+    let last = status["lastScheduleTime"].as_str()?.parse().ok()?;
+    (status["observedGeneration"] == schedule["metadata"]["generation"]).then(|| spec_of(schedule).next(last))
+}
+
+/// How many retries in a row there have been, counting a backup that begins now.
+fn retries(schedule: &Value, now: Timestamp) -> usize {
+    match next_regular_time(schedule) {
+        Some(Ok(next)) if next > now => schedule["status"]["retries"].as_u64().unwrap_or_default() as usize + 1,
+        _ => 0,
+    }
+}
+
+/// Whether an error can pass without anybody changing the schedule, its credentials or the repository.
+fn is_transient(error: &io::Error) -> bool {
+    use ErrorKind::{InvalidData, InvalidInput, PermissionDenied, StorageFull, Unsupported};
+    !matches!(error.kind(), InvalidData | InvalidInput | PermissionDenied | StorageFull | Unsupported)
 }
 
 /// Runs until dropped.
@@ -103,7 +131,7 @@ pub async fn run(backups: Arc<ClusterBackups>) {
                 Step::Report { reason, is_repeated } => {
                     let message = match reason {
                         SUSPENDED => "no backup is taken while spec.suspend is true",
-                        _ => "the server that was taking a backup has stopped leading",
+                        _ => "the leader changed during the backup",
                     };
                     let status = if is_repeated { json!({"observedGeneration": null}) } else { json!({}) };
                     report(&backups, &schedule, status, reason, message).await
@@ -114,7 +142,7 @@ pub async fn run(backups: Arc<ClusterBackups>) {
                 }
             };
             if let Err(status) = written {
-                tracing::warn!(schedule = key.name(), %status, "the status of a schedule of backups cannot be written");
+                tracing::warn!(schedule = key.name(), %status, "failed to update the BackupSchedule status; retrying");
                 pause = RETRY;
             }
         }
@@ -123,29 +151,50 @@ pub async fn run(backups: Arc<ClusterBackups>) {
 }
 
 async fn back_up(backups: &Arc<ClusterBackups>, schedule: &Object, elected: Instant) -> Result<(), Status> {
-    let (name, began) = (schedule.key.name().to_owned(), time::rfc3339(Timestamp::now()));
-    let generation = &schedule.value()["metadata"]["generation"];
-    let status = json!({"active": true, "lastScheduleTime": began, "observedGeneration": generation});
+    let (name, now) = (schedule.key.name().to_owned(), Timestamp::now());
+    let (began, n_retries) = (time::rfc3339(now), retries(schedule.value(), now));
+    let status = json!({
+        "active": true, "lastScheduleTime": began, "observedGeneration": schedule.value()["metadata"]["generation"],
+        "retryTime": null, "retries": (n_retries > 0).then_some(n_retries),
+    });
     backups.store.submit(vec![status_patch(schedule, status)]).await?;
-    let source =
-        LeaderSource { backups: backups.clone(), runtime: Handle::current(), stop: CancellationToken::new(), elected };
+    let (runtime, stop) = (Handle::current(), CancellationToken::new());
+    let source = LeaderSource { backups: backups.clone(), runtime, stop, elected, has_met_outage: false.into() };
     let (_leads, spec) = (source.stop.clone().drop_guard(), spec_of(schedule.value()));
     let taken = tokio::task::spawn_blocking(move || source.take_backup(&name, &spec)).await;
-    match taken.unwrap_or_else(|error| Err(io::Error::other(error))) {
-        Ok(TakenBackup { id, summary, problems }) if problems.is_empty() => {
+    let (mut status, reason, mut message, may_pass) = match taken.unwrap_or_else(|error| Err(io::Error::other(error))) {
+        Ok(TakenBackup { id, summary, problems, .. }) if problems.is_empty() => {
             let status = json!({"lastBackup": id, "lastSuccessfulTime": began});
-            report(backups, schedule, status, COMPLETED, &format!("backup {id} has {summary}")).await
+            (status, COMPLETED, format!("backup {id} has {summary}"), false)
         }
-        Ok(TakenBackup { id, problems, .. }) => {
-            let (first, rest) = problems.split_at(problems.len().min(PROBLEMS_MAX));
-            let more = if rest.is_empty() { String::new() } else { format!("; and {} more", rest.len()) };
-            let message = format!("backup {id} was written, but {}{more}", first.join("; "));
-            report(backups, schedule, json!({"lastBackup": id}), "BackupIncomplete", &message).await
+        Ok(TakenBackup { id, problems, has_met_outage, .. }) => {
+            let message = format!("backup {id} was written, but {}", abridged(&problems));
+            (json!({"lastBackup": id}), "BackupIncomplete", message, has_met_outage)
         }
-        Err(error) => {
-            report(backups, schedule, json!({}), "BackupFailed", &format!("no backup was written: {error}")).await
-        }
+        Err(error) => (json!({}), "BackupFailed", format!("no backup was written: {error}"), is_transient(&error)),
+    };
+    if let Some(backoff) = BACKOFF.get(n_retries).filter(|_| may_pass) {
+        let at = time::rfc3339(Timestamp::now() + *backoff);
+        message = format!("{message}; retrying by {at}");
+        status["retryTime"] = json!(at);
     }
+    report(backups, schedule, status, reason, &message).await
+}
+
+fn abridged(items: &[String]) -> String {
+    let (first, rest) = items.split_at(items.len().min(PROBLEMS_MAX));
+    let more = if rest.is_empty() { String::new() } else { format!("; and {} more", rest.len()) };
+    first.join("; ") + &more
+}
+
+/// `the state and 3 volumes (1 application-consistent, 2 crash-consistent), with 1.2 MiB of new data`.
+fn summary_of(report: &BackupReport) -> String {
+    let mut marks = BTreeMap::<&str, usize>::new();
+    report.volumes.iter().for_each(|it| *marks.entry(it.totals.consistency().level.as_str()).or_default() += 1);
+    let marks: Vec<String> = marks.iter().map(|(mark, count)| format!("{count} {mark}")).collect();
+    let marks = if marks.is_empty() { String::new() } else { format!(" ({})", marks.join(", ")) };
+    let new = size_for_people(report.volumes.iter().map(|volume| volume.n_new_bytes).sum());
+    format!("the state and {} volumes{marks}, with {new} of new data", report.volumes.len())
 }
 
 /// Sets the condition and the other fields in `status`, and records an event.
@@ -198,6 +247,8 @@ struct TakenBackup {
     id: String,
     summary: String,
     problems: Vec<String>,
+    /// A volume was not saved because its node was unreachable.
+    has_met_outage: bool,
 }
 
 /// The cluster as its leader reads it.
@@ -207,36 +258,38 @@ struct LeaderSource {
     /// Cancelled when this server stops leading.
     stop: CancellationToken,
     elected: Instant,
+    has_met_outage: AtomicBool,
 }
 
 impl LeaderSource {
     fn take_backup(&self, name: &str, spec: &BackupScheduleSpec) -> io::Result<TakenBackup> {
         let access = spec.unseal(name, &self.backups.keys)?;
         let selector = spec.selector().map_err(io::Error::other)?;
-        let repository = access.open_or_create(&spec.destination, self.runtime.clone())?;
+        let namespace = self.backups.store.view().object(&Key::new(NAMESPACES, "", LINEAGE_NAMESPACE)).cloned();
+        let lineage = namespace.map(|namespace| ClusterLineage::of(namespace.value())).unwrap_or_default();
+        let repository = access.open_or_create(&spec.destination, self.runtime.clone())?.with_lineage(lineage);
         let (id, report) = repository.save(self, selector.as_ref(), name, false)?;
-        let mut problems = report.problems();
-        if spec.keep > 0
-            && let Err(error) = repository.prune(&id, spec.keep as usize, Timestamp::now())
-        {
-            problems.push(format!("old backups cannot be removed: {error}"));
+        let (mut problems, mut summary) = (report.problems(), vec![summary_of(&report)]);
+        match (spec.keep > 0).then(|| repository.prune(&id, spec.keep as usize, Timestamp::now())) {
+            Some(Ok(pruned)) if pruned.is_skipped => problems.extend(pruned.lines()),
+            Some(Ok(pruned)) => summary.extend(pruned.lines()),
+            Some(Err(error)) => problems.push(format!("old backups could not be deleted: {error}")),
+            None => (),
         }
-        let new = size_for_people(report.volumes.iter().map(|volume| volume.n_new_bytes).sum());
-        Ok(TakenBackup {
-            id,
-            summary: format!("the state and {} volumes, with {new} of new data", report.volumes.len()),
-            problems,
-        })
+        summary.extend(report.pending.iter().map(|claim| format!("{claim} has no volume yet")));
+        let has_met_outage = self.has_met_outage.load(Ordering::Relaxed);
+        Ok(TakenBackup { id, summary: abridged(&summary), problems, has_met_outage })
     }
 
     fn wait<T>(&self, work: impl Future<Output = Result<T, Status>>) -> io::Result<T> {
         let done = self.runtime.block_on(self.stop.run_until_cancelled(work)).ok_or_else(has_stopped)?;
+        self.has_met_outage.fetch_or(done.as_ref().is_err_and(|status| status.code() >= 503), Ordering::Relaxed);
         done.map_err(|status| io::Error::other(status.message().to_owned()))
     }
 }
 
 fn has_stopped() -> io::Error {
-    io::Error::other("this server has stopped leading")
+    io::Error::other("this server is no longer the leader")
 }
 
 impl BackupSource for LeaderSource {
@@ -295,6 +348,14 @@ mod tests {
         assert_eq!(step("01:30", &|it| it["metadata"]["generation"] = json!(3)), Step::BackUp);
         assert_eq!(step("01:30", &|it| it["status"] = Value::Null), Step::BackUp);
         assert_eq!(step("23:00", &|it| it["spec"]["schedule"] = json!("nonsense")), Step::Wait(None));
+        let failed = |it: &mut Value| it["status"]["retryTime"] = json!(at("01:10"));
+        assert_eq!([step("01:05", &failed), step("01:10", &failed)], [Step::Wait(Some(at("01:10"))), Step::BackUp]);
+        let late = |it: &mut Value| it["status"]["retryTime"] = json!(at("02:10"));
+        assert_eq!(step("01:50", &late), Step::Wait(Some(at("02:00"))));
+        let retried = json!({
+            "spec": {"schedule": "0 2 * * *", "timeZone": "UTC"}, "status": {"lastScheduleTime": at("01:00"), "retries": 2},
+        });
+        assert_eq!([retries(&retried, at("01:10")), retries(&retried, at("02:00"))], [3, 0]);
         let suspended = Step::Report { reason: SUSPENDED, is_repeated: true };
         assert_eq!(step("23:00", &|it| it["spec"]["suspend"] = json!(true)), suspended);
         for (before, is_repeated) in [(COMPLETED, true), (INTERRUPTED, false)] {

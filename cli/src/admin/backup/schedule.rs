@@ -15,19 +15,20 @@ use crate::{
 
 #[derive(Args)]
 pub struct ScheduleArgs {
+    /// The name of the BackupSchedule
     name: String,
     /// s3://BUCKET/PREFIX, or a directory that every server has mounted
     destination: String,
-    /// When, as for a CronJob
+    /// When to take backups, in CronJob syntax; the first is taken at once
     #[arg(long, default_value = "@daily")]
     cron: String,
-    /// The zone of those times
+    /// The time zone of --cron
     #[arg(long, value_name = "ZONE", default_value = "UTC")]
     time_zone: String,
-    /// Also saves the data of these claims: all, or a selector such as app=db or metadata.name=data
+    /// Also save the data of these PVCs: all, or a label selector such as app=db or metadata.name=data
     #[arg(long, value_name = "SELECTOR")]
     volumes: Option<String>,
-    /// How many of its backups stay; 0 for all
+    /// How many complete backups to keep, besides the last good copy of every PVC; 0 keeps all
     #[arg(long, value_name = "N", default_value_t = 14)]
     keep: u32,
     #[command(flatten)]
@@ -43,7 +44,7 @@ pub async fn run(wanted: ScheduleArgs, global: &Global) -> CliResult {
     let unsealed = json!({"name": name, "spec": spec, "access": access});
     let seal =
         client.post("/copepod/v1/backup-schedules/seal", &unsealed).await?.map_err(|status| match status.code() {
-            404 => CliError::new("the server is older than schedules of backups; upgrade it"),
+            404 => CliError::new("the server does not support backup schedules; upgrade it"),
             _ => refused(&status),
         })?;
     spec.sealed = seal["sealed"].as_str().unwrap_or_default().to_owned();
@@ -51,6 +52,12 @@ pub async fn run(wanted: ScheduleArgs, global: &Global) -> CliResult {
         json!({"apiVersion": "copepod.io/v1", "kind": "BackupSchedule", "metadata": {"name": name}, "spec": spec});
     let path = format!("/apis/copepod.io/v1/backupschedules/{}?fieldManager=copepod-backup&force=true", encode(&name));
     client.apply(&path, &schedule.to_string()).await?.map_err(|status| refused(&status))?;
-    println!("backupschedule/{name} takes a backup now; `copepod get backupschedules` says how it went");
+    if access.s3.is_some_and(|s3| s3.session_token.is_some()) {
+        eprintln!(
+            "warning: AWS_SESSION_TOKEN expires, usually within hours, and the schedule cannot renew it; its backups \
+             will then fail. Run this command again with long-term credentials."
+        );
+    }
+    println!("backupschedule/{name} is taking its first backup; see `copepod get backupschedules` for the result");
     Ok(())
 }

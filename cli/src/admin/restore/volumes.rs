@@ -1,6 +1,7 @@
 //! Brings the data of a claim back into the claim that has its name now, and makes that claim if there is none.
 
 use std::{
+    collections::BTreeMap,
     io,
     time::{Duration, Instant},
 };
@@ -20,7 +21,7 @@ use serde_json::{Value, json};
 use crate::{
     admin::backup::cluster::RemoteCluster,
     client::{ObjectResult, refused},
-    error::CliResult,
+    error::{CliError, CliResult},
 };
 
 /// How long a claim may take to get its volume. One of the local class takes a transaction.
@@ -33,13 +34,43 @@ pub struct VolumeRestore {
     pub node: Option<String>,
     /// In place of the claims' own.
     pub namespace: Option<String>,
+    pub name: Option<String>,
 }
 
 impl VolumeRestore {
-    pub fn restore(&self, backup: &mut dyn BackupReader, saved: &SavedVolume) -> io::Result<(TreeTotals, String)> {
+    /// Rejects a restore in which one claim would overwrite another.
+    pub fn check_targets<'a>(&self, selected: impl Iterator<Item = &'a SavedVolume>) -> CliResult {
+        let mut targets = BTreeMap::new();
+        for saved in selected {
+            // One name is for one claim, whatever the namespaces are.
+            let target = self.name.clone().unwrap_or_else(|| self.target(saved).label());
+            if let Some(other) = targets.insert(target.clone(), saved.label()) {
+                return Err(CliError::new(format!("{other} and {} would both be restored as {target}", saved.label()))
+                    .hint("select one with -n NAMESPACE --volumes metadata.name=NAME"));
+            }
+        }
+        Ok(())
+    }
+
+    fn target(&self, saved: &SavedVolume) -> SavedVolume {
         let mut volume = saved.clone();
         volume.namespace = self.namespace.clone().unwrap_or(volume.namespace);
         volume.node = self.node.clone().unwrap_or(volume.node);
+        if let Some(name) = self.name.as_ref().filter(|name| **name != saved.name) {
+            volume.name.clone_from(name);
+            // With the original's labels, its owners would take the copy for their own, and prune it.
+            volume.labels.clear();
+        }
+        volume
+    }
+
+    pub fn restore(&self, backup: &mut dyn BackupReader, saved: &SavedVolume) -> io::Result<(TreeTotals, String)> {
+        let target = self.target(saved);
+        let renamed = if target.label() == saved.label() { String::new() } else { format!(" as {}", target.label()) };
+        self.restore_as(backup, target).map(|(totals, outcome)| (totals, outcome + &renamed))
+    }
+
+    fn restore_as(&self, backup: &mut dyn BackupReader, mut volume: SavedVolume) -> io::Result<(TreeTotals, String)> {
         let mut claim = self.find(&path_of(&volume))?;
         if claim.as_ref().is_none_or(|claim| claim["status"]["phase"] == "Pending") {
             let outcome = self.ask_for_volume(&volume, claim.as_ref())?;
@@ -75,7 +106,7 @@ impl VolumeRestore {
         hold(Some(AWAITS_RESTORE_UNTIL_DONE))?;
         let sent =
             copepod_backup::send_volume(backup, link).map_err(|error| match !was_held && hold(None).is_ok() {
-                true => io::Error::other(format!("{error}; its files are as they were")),
+                true => io::Error::other(format!("{error}; its files are unchanged")),
                 false => still_held(error),
             })?;
         let written = link.send(&ArchiveRecord::End).and_then(|()| link.reader.read_document::<TreeTotals>());
@@ -92,10 +123,13 @@ impl VolumeRestore {
             .filter(|name| !name.is_empty());
         let class = class.map(|name| self.find(&format!("/apis/storage.k8s.io/v1/storageclasses/{}", encode(name))));
         let mut annotations = json!({AWAITS_RESTORE_ANNOTATION: AWAITS_RESTORE_IF_LOST});
-        let mut outcome = "would be restored once its claim has a volume".to_owned();
+        let mut outcome = "would be restored once its PVC is bound".to_owned();
         if class.transpose()?.flatten().is_some_and(|class| class["provisioner"] == LOCAL_PROVISIONER) {
             if self.find(&format!("/api/v1/nodes/{}", encode(&volume.node)))?.is_none() {
-                return Err(io::Error::other(format!("there is no node {}: name another with --node", volume.node)));
+                return Err(io::Error::other(format!(
+                    "node {} does not exist: choose another with --node",
+                    volume.node
+                )));
             }
             annotations[SELECTED_NODE_ANNOTATION] = json!(volume.node);
             outcome = format!("would be restored into a new volume on node {}", volume.node);
@@ -107,8 +141,19 @@ impl VolumeRestore {
             "apiVersion": "v1", "kind": "PersistentVolumeClaim", "spec": volume.spec,
             "metadata": {"name": volume.name, "labels": volume.labels, "annotations": annotations},
         });
-        let path = format!("{}{}", claims_of(volume), if self.options.check { "?dryRun=All" } else { "" });
-        self.expect(self.cluster.client.post(&path, &new)).map(|_| outcome)
+        let create = |path: &str, object: &Value| {
+            let path = format!("{path}{}", if self.options.check { "?dryRun=All" } else { "" });
+            self.expect(self.cluster.client.post(&path, object))
+        };
+        if self.find(&format!("/api/v1/namespaces/{}", encode(&volume.namespace)))?.is_none() {
+            let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": volume.namespace}});
+            create("/api/v1/namespaces", &namespace)?;
+            if self.options.check {
+                return Ok(format!("{outcome}, in a new namespace"));
+            }
+            eprintln!("namespace/{} created", volume.namespace);
+        }
+        create(&claims_of(volume), &new).map(|_| outcome)
     }
 
     fn wait_until_bound(&self, volume: &SavedVolume) -> io::Result<Value> {
@@ -119,7 +164,7 @@ impl VolumeRestore {
                 _ => std::thread::sleep(POLL_INTERVAL),
             }
         }
-        Err(io::Error::other("its claim has no volume yet; restore again when it has one, which may need a pod"))
+        Err(io::Error::other("its PVC is still Pending; restore again once it is bound, which may require a pod"))
     }
 
     fn annotate(&self, volume: &SavedVolume, annotations: Value) -> io::Result<()> {

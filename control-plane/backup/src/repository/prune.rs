@@ -1,19 +1,21 @@
 //! Removes old backups, and the packs that no backup needs any more.
 //!
 //! There is no lock. A backup sets its mark before it reads any manifest, and takes it away after it has written its
-//! own. Pruning removes manifests, lists the packs, looks for marks, and only then reads the manifests that are left. So
-//! a backup that it does not see either has its manifest read, or began too late to refer to anything that goes.
+//! own. Pruning removes manifests, lists the packs, and reads the manifests that are left. It removes packs only if it
+//! finds no mark before or after that reading, and no manifest that it has not read. So a backup that it does not see
+//! either has its manifest read, or began too late to refer to anything that goes.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     io,
     time::{Duration, Instant},
 };
 
 use copepod_api::{Timestamp, time::SignedDuration};
+use copepod_archive::{about, malformed};
 
-use super::{BACKUPS, BackupManifest, BackupRepository, PACKS, RUNNING, is_id};
-use crate::hex;
+use super::{BACKUPS, BackupCatalog, BackupManifest, BackupRepository, PACKS, RUNNING, is_id};
+use crate::{hex, size_for_people};
 
 /// A mark is renewed this often, and counts for this long. The difference allows for clocks that disagree.
 const RENEWAL: Duration = Duration::from_secs(10 * 60);
@@ -40,7 +42,7 @@ impl RunningMark {
     /// Fails if the backup was taken for abandoned, as its packs may be gone then.
     pub fn confirm(&mut self) -> io::Result<()> {
         let found = self.repository.store.get(&self.name, None);
-        found.map_err(copepod_archive::about("the backup may have been taken for abandoned"))?;
+        found.map_err(about("a prune may have treated this backup as abandoned"))?;
         self.renew()
     }
 
@@ -61,50 +63,109 @@ impl Drop for RunningMark {
 pub struct PruneSummary {
     pub n_backups: usize,
     pub n_bytes: u64,
+    /// The run was not complete, so nothing was deleted.
+    pub is_skipped: bool,
     /// Another backup is being written, so packs stay until the next time.
     pub is_put_off: bool,
+    is_versioned: bool,
+    /// Backups that stay beyond their time, each with the claims whose last copy it has.
+    last_copies: BTreeMap<String, BTreeSet<String>>,
+    n_foreign: usize,
+}
+
+impl PruneSummary {
+    /// What was deleted, and then what stays and why.
+    pub fn lines(&self) -> Vec<String> {
+        let size = size_for_people(self.n_bytes);
+        let freed = match self {
+            PruneSummary { is_skipped: true, .. } => {
+                return vec!["no old backup was deleted, because this one is incomplete".to_owned()];
+            }
+            PruneSummary { is_put_off: true, .. } => "their data stays until no other backup is running".to_owned(),
+            PruneSummary { is_versioned: true, .. } => format!("the bucket keeps {size} as noncurrent versions"),
+            _ => format!("{size} freed"),
+        };
+        let mut lines = vec![format!("deleted {} old backups; {freed}", self.n_backups)];
+        lines.extend(self.last_copies.iter().map(|(id, claims)| {
+            let claims = claims.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
+            format!("kept backup {id}: it has the last copy of {claims} (PVC deleted, replaced or no longer selected)")
+        }));
+        if self.n_foreign > 0 {
+            lines.push(format!("kept {} backups from before a restore, or of a restored copy", self.n_foreign));
+        }
+        lines
+    }
 }
 
 impl BackupRepository {
-    /// Keeps `n_kept` backups of the series that the backup `id` belongs to: those with its schedule and selector.
+    /// Keeps `n_kept` complete backups of the series that the backup `id` belongs to: those of this copy of the cluster
+    /// with its schedule and selector. Does nothing unless that backup is complete.
     pub fn prune(&self, id: &str, n_kept: usize, now: Timestamp) -> io::Result<PruneSummary> {
-        let (own, mut series) = (self.manifest(id)?, self.manifests()?);
-        series.retain(|other| other.schedule == own.schedule && other.selector == own.selector);
-        let mut summary = PruneSummary::default();
-        for old in expired(&series, n_kept.max(1)) {
-            self.store.delete(&format!("{BACKUPS}/{old}"))?;
-            summary.n_backups += 1;
+        let catalog = self.undamaged_catalog()?;
+        // The prune of a later backup may have deleted it already.
+        let Some(own) = catalog.find(id) else { return Ok(PruneSummary::default()) };
+        if !own.is_complete() {
+            return Ok(PruneSummary { is_skipped: true, ..PruneSummary::default() });
         }
+        let plan = catalog.retention(own, n_kept);
+        Ok(PruneSummary {
+            last_copies: plan.last_copies,
+            n_foreign: plan.n_foreign,
+            ..self.delete(&plan.expired, now)?
+        })
+    }
+
+    /// Deletes backups, and then the packs that no backup needs. If the store protects one, the later ones stay too.
+    pub fn delete(&self, ids: &[String], now: Timestamp) -> io::Result<PruneSummary> {
+        let deleted = ids.iter().try_for_each(|id| self.store.delete(&format!("{BACKUPS}/{id}")));
+        let swept = self.sweep(now);
+        let n_bytes = deleted.and(swept)?;
+        let (is_put_off, is_versioned) = (n_bytes.is_none(), self.store.is_versioned());
+        let n_bytes = n_bytes.unwrap_or_default();
+        Ok(PruneSummary { n_backups: ids.len(), n_bytes, is_put_off, is_versioned, ..PruneSummary::default() })
+    }
+
+    /// Returns the size of the deleted packs, or nothing if another backup is running.
+    fn sweep(&self, now: Timestamp) -> io::Result<Option<u64>> {
         let packs = self.store.list(PACKS)?;
-        if self.is_being_written(now)? {
-            return Ok(PruneSummary { is_put_off: true, ..summary });
+        if self.is_being_written(&self.ids()?, now)? {
+            return Ok(None);
         }
-        let mut needed = BTreeSet::new();
-        for manifest in self.manifests()? {
-            let streams = manifest.volumes.iter().map(|volume| &volume.tree).chain([&manifest.state]);
-            needed.extend(streams.flat_map(|stream| &stream.0).map(|(pack, ..)| hex(pack)));
-            needed.extend(manifest.volumes.iter().flat_map(|volume| &volume.packs).map(|pack| hex(pack)));
+        let manifests = self.undamaged_catalog()?.manifests;
+        let read: Vec<String> = manifests.iter().rev().map(|manifest| manifest.id.clone()).collect();
+        if self.is_being_written(&read, now)? || self.ids()?.iter().any(|id| read.binary_search(id).is_err()) {
+            return Ok(None);
         }
+        let needed: BTreeSet<String> = manifests.iter().flat_map(BackupManifest::packs).map(|pack| hex(pack)).collect();
         // Also what a crash has left of a pack, but nothing that somebody else has put there.
         let is_pack = |name: &str| {
             let name = name.strip_suffix(".new").unwrap_or(name);
             name.len() == 32 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
         };
+        let (mut n_bytes, mut denied) = (0, None);
         for (name, size) in packs.iter().filter(|(name, _)| is_pack(name) && !needed.contains(name)) {
-            self.store.delete(&format!("{PACKS}/{name}"))?;
-            summary.n_bytes += size;
+            match self.store.delete(&format!("{PACKS}/{name}")) {
+                // The locks of others may have expired.
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => denied = Some(error),
+                deleted => n_bytes += deleted.map(|()| size)?,
+            }
         }
-        Ok(summary)
+        denied.map_or(Ok(Some(n_bytes)), Err)
     }
 
-    /// The newest first. If one cannot be read, nobody knows what it needs.
-    fn manifests(&self) -> io::Result<Vec<BackupManifest>> {
-        self.ids()?.iter().rev().map(|id| self.manifest(id)).collect()
+    /// If a manifest cannot be read, nobody knows which packs it needs.
+    fn undamaged_catalog(&self) -> io::Result<BackupCatalog> {
+        let catalog = self.catalog()?;
+        match catalog.damaged.first() {
+            Some(id) => Err(malformed(format!("backup {id} is damaged: delete it with `copepod backup delete`"))),
+            None => Ok(catalog),
+        }
     }
 
-    /// Removes the marks of abandoned backups on the way.
-    fn is_being_written(&self, now: Timestamp) -> io::Result<bool> {
-        for (id, _) in self.store.list(RUNNING)?.into_iter().filter(|(name, _)| is_id(name)) {
+    /// Whether a backup is running that is not among the sorted ids `finished`. Removes abandoned marks on the way.
+    fn is_being_written(&self, finished: &[String], now: Timestamp) -> io::Result<bool> {
+        let marks = self.store.list(RUNNING)?.into_iter().map(|(id, _)| id);
+        for id in marks.filter(|id| is_id(id) && finished.binary_search(id).is_err()) {
             let name = format!("{RUNNING}/{id}");
             let text = match self.store.get(&name, None) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
@@ -118,20 +179,4 @@ impl BackupRepository {
         }
         Ok(false)
     }
-}
-
-/// The backups of a series, newest first, that may go. For a claim that the newest ones could not save whole, the last
-/// one that could stays: a node that is away for a week must not cost the only copy of its volumes.
-fn expired(series: &[BackupManifest], n_kept: usize) -> Vec<&str> {
-    let (kept, older) = series.split_at(n_kept.min(series.len()));
-    let whole = |manifest: &BackupManifest| -> Vec<String> {
-        manifest.volumes().filter(|volume| volume.problem().is_none()).map(|volume| volume.label()).collect()
-    };
-    let mut lacking: BTreeSet<String> = kept.iter().flat_map(BackupManifest::volumes).map(|it| it.label()).collect();
-    for claim in kept.iter().flat_map(whole) {
-        lacking.remove(&claim);
-    }
-    let is_spare =
-        |manifest: &&BackupManifest| whole(manifest).iter().filter(|claim| lacking.remove(*claim)).count() == 0;
-    older.iter().filter(is_spare).map(|manifest| manifest.id.as_str()).collect()
 }

@@ -11,7 +11,7 @@ use copepod_archive::{
 };
 
 use super::{
-    BACKUPS, BackupManifest, BackupRepository, PACKS, StoredStream, StoredVolume, new_id,
+    BACKUPS, BackupManifest, BackupRepository, OWNER, PACKS, SETTINGS, StoredStream, StoredVolume,
     packs::{PackWriter, StreamPacker},
     prune::RunningMark,
 };
@@ -33,7 +33,7 @@ impl BackupRepository {
         is_full: bool,
     ) -> io::Result<(String, BackupReport)> {
         let taken = Timestamp::now();
-        let id = new_id(taken);
+        let id = self.next_id(taken)?;
         let mut mark = RunningMark::set(self, &id)?;
         let mut report = BackupReport::select(source, selector)?;
         // A backup that cannot be read is no reason to take no new one.
@@ -41,12 +41,7 @@ impl BackupRepository {
         let mut earlier = earlier.peekable();
         let mut state = StreamPacker::new(self);
         let cluster = source.write_state(&mut state)?;
-        if let Some(other) = earlier.peek().filter(|last| last.cluster != cluster) {
-            let whose = &other.cluster;
-            return Err(io::Error::other(format!(
-                "the repository is of cluster {whose}, and this is {cluster}: name another place"
-            )));
-        }
+        earlier.peek().map_or(Ok(()), |last| check_owner(&last.cluster, &cluster))?;
         let state = state.finish()?;
         let parents = if is_full { HashMap::new() } else { parents(earlier, &report.volumes) };
         let sizes: BTreeMap<String, u64> = self.store.list(PACKS)?.into_iter().collect();
@@ -65,11 +60,30 @@ impl BackupRepository {
             source.has_finished(volume)?;
         }
         let selector = selector.map(ClaimSelector::as_str).unwrap_or_default().to_owned();
-        let manifest = BackupManifest { id, cluster, taken, schedule: schedule.to_owned(), selector, state, volumes };
+        let (schedule, lineage, pending) = (schedule.to_owned(), self.lineage.clone(), report.pending.clone());
+        let manifest = BackupManifest { id, cluster, lineage, taken, schedule, selector, state, volumes, pending };
         mark.confirm()?;
-        let name = format!("{BACKUPS}/{}", manifest.id);
-        self.store.put(&name, self.cipher.seal(name.as_bytes(), serde_json::to_vec(&manifest)?)?)?;
+        self.commit(&manifest)?;
         Ok((manifest.id, report))
+    }
+
+    /// Writes the manifest, unless another writer has done something meanwhile that would leave it unreadable. Older
+    /// versions can, and so can any in a store without conditional writes.
+    fn commit(&self, manifest: &BackupManifest) -> io::Result<()> {
+        if *self.store.get(SETTINGS, None)? != *self.settings {
+            return Err(io::Error::other(format!("another writer replaced {SETTINGS} during this backup")));
+        }
+        let stored: BTreeSet<String> = self.store.list(PACKS)?.into_iter().map(|(name, _)| name).collect();
+        if let Some(pack) = manifest.packs().map(|pack| hex(pack)).find(|pack| !stored.contains(pack)) {
+            return Err(io::Error::other(format!("{PACKS}/{pack} was deleted during this backup")));
+        }
+        // Two clusters can begin their first backups at once, and so find no backup of the other.
+        self.store.put_if_absent(OWNER, self.cipher.seal(OWNER.as_bytes(), manifest.cluster.clone().into_bytes())?)?;
+        if let Ok(owner) = self.cipher.open(OWNER.as_bytes(), &self.store.get(OWNER, None)?) {
+            check_owner(&String::from_utf8_lossy(&owner), &manifest.cluster)?;
+        }
+        let name = format!("{BACKUPS}/{}", manifest.id);
+        self.store.put(&name, self.cipher.seal(name.as_bytes(), serde_json::to_vec(manifest)?)?)
     }
 
     /// What a tree has, but for packs that are gone or of which it needs less than half. Their chunks are stored again,
@@ -100,6 +114,11 @@ impl BackupRepository {
         known.files.retain(|_, chunks| chunks.iter().all(|(_, id)| known.chunks.contains_key(id)));
         Ok(known)
     }
+}
+
+fn check_owner(owner: &str, cluster: &str) -> io::Result<()> {
+    let why = format!("the repository belongs to cluster {owner}, and this is {cluster}: use another destination");
+    if owner == cluster { Ok(()) } else { Err(io::Error::new(io::ErrorKind::InvalidInput, why)) }
 }
 
 /// The last tree of each claim by its uid, from backups that come newest first.

@@ -1,33 +1,50 @@
 //! The files of a repository in a directory, readable by their owner only.
 
 use std::{
-    fs::{self, DirBuilder, File, OpenOptions},
+    fs::{self, File},
     io::{self, Read, Seek, SeekFrom, Write},
     ops::Range,
-    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
 
 use copepod_archive::about;
+use copepod_base::{AtomicFile, Durability, create_directories, sync_parent};
 
 use super::{BackupStore, FILE_BYTES_MAX};
 
 pub struct DirectoryStore(pub PathBuf);
 
+impl DirectoryStore {
+    fn write(path: &Path, bytes: &[u8], begin: impl FnOnce() -> io::Result<AtomicFile>) -> io::Result<AtomicFile> {
+        create_directories(path.parent().unwrap_or(path), 0o700)?;
+        let mut file = begin()?;
+        file.write_all(bytes).map(|()| file)
+    }
+}
+
 impl BackupStore for DirectoryStore {
     fn put(&self, name: &str, bytes: Vec<u8>) -> io::Result<()> {
         let path = self.0.join(name);
-        let (folder, beside) = (path.parent().unwrap_or(&self.0), path.with_added_extension("new"));
-        let write = || {
-            make_folder(folder)?;
-            let _ = fs::remove_file(&beside);
-            let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&beside)?;
-            file.write_all(&bytes)?;
-            file.sync_all()?;
-            fs::rename(&beside, &path)?;
-            File::open(folder)?.sync_all()
-        };
-        write().inspect_err(|_| drop(fs::remove_file(&beside))).map_err(about(path.display()))
+        let file = DirectoryStore::write(&path, &bytes, || AtomicFile::create(&path, 0o600));
+        file.and_then(|file| file.commit(Durability::PowerCuts)).map_err(about(path.display()))
+    }
+
+    fn put_if_absent(&self, name: &str, bytes: Vec<u8>) -> io::Result<()> {
+        let path = self.0.join(name);
+        let temporary = path.with_added_extension(format!("{:016x}.new", rand::random::<u64>()));
+        let file = DirectoryStore::write(&path, &bytes, || AtomicFile::create_via(&path, &temporary, 0o600));
+        match file.map_err(about(path.display()))?.commit_new(Durability::PowerCuts) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+            // Some FUSE file systems have neither hard links nor an exclusive rename. Looking first is all they allow.
+            Err(error) if matches!(error.kind(), io::ErrorKind::Unsupported | io::ErrorKind::PermissionDenied) => {
+                if fs::exists(&path)? {
+                    Ok(())
+                } else {
+                    self.put(name, bytes)
+                }
+            }
+            created => created.map_err(about(path.display())),
+        }
     }
 
     fn get(&self, name: &str, range: Option<Range<u64>>) -> io::Result<Vec<u8>> {
@@ -61,17 +78,9 @@ impl BackupStore for DirectoryStore {
     fn delete(&self, name: &str) -> io::Result<()> {
         let path = self.0.join(name);
         // Durably, or after a crash a backup could be back without its packs.
-        match fs::remove_file(&path).and_then(|()| File::open(path.parent().unwrap_or(&self.0))?.sync_all()) {
+        match fs::remove_file(&path).and_then(|()| sync_parent(&path)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed.map_err(about(path.display())),
         }
     }
-}
-
-fn make_folder(folder: &Path) -> io::Result<()> {
-    if folder.is_dir() {
-        return Ok(());
-    }
-    DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-    File::open(folder.join(".."))?.sync_all()
 }

@@ -1,48 +1,83 @@
-//! The files of a repository as objects of an S3-compatible store, addressed by path (`ENDPOINT/BUCKET/KEY`).
+//! The files of a repository as objects of an S3-compatible store.
 
-use std::{io, ops::Range, time::Duration};
+mod address;
+mod errors;
+mod exchange;
 
+use std::{
+    io,
+    ops::Range,
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
-use copepod_api::{Timestamp, percent_encoding::encode};
+use copepod_api::{Timestamp, percent_encoding::encode, time::SignedDuration};
 use copepod_archive::{about, malformed};
 use copepod_transport::pool::{self, PooledClient};
-use http::{Request, StatusCode, Uri};
-use http_body_util::{BodyExt, Full, Limited};
+use http::{Request, Response, StatusCode};
 use hyper_rustls::HttpsConnectorBuilder;
+use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
-use super::{BackupStore, FILE_BYTES_MAX, signature};
+pub use self::address::{S3AddressingStyle, amazon_endpoint};
+use self::{
+    address::{BucketAddress, S3Url},
+    errors::{S3Rejection, S3Remedy, element},
+    exchange::exchange,
+};
+use super::{BackupStore, signature};
+use crate::hex;
 
-/// The pauses before a request is made again that the store could not serve. Together they bridge a restart of it.
-const RETRY_PAUSES_MS: [u64; 6] = [50, 250, 1000, 2000, 4000, 8000];
+/// The backoff doubles up to its limit, and jitter takes off up to half. So the default attempts span 13 to 26 seconds,
+/// which bridges a restart of the store.
+const ATTEMPTS_DEFAULT: u32 = 9;
+const BACKOFF_FIRST: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(20);
+
+/// Redirects, and changes of clock, region or checksum, for one request.
+const CORRECTIONS_MAX: u32 = 8;
 
 const CONNECT_MAX: Duration = Duration::from_secs(10);
-
-/// A pack takes this long at half a megabit a second.
-const REQUEST_MAX: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct S3Settings {
-    /// `https://HOST[:PORT]`.
+    /// `https://HOST[:PORT][/PATH]`.
     pub endpoint: String,
     pub region: String,
     pub access_key_id: String,
     pub secret_access_key: String,
     pub session_token: Option<String>,
-    /// Who certifies the endpoint, as PEM. Without it, those that the machine trusts.
+    /// The CA certificates of the endpoint, as PEM. Without them, those that the machine trusts.
     pub authority_pem: Option<String>,
+    #[serde(default)]
+    pub addressing_style: S3AddressingStyle,
+    /// For each request, including the first attempt.
+    pub max_attempts: Option<u32>,
 }
 
 pub struct S3Store {
     settings: S3Settings,
-    host: String,
-    bucket: String,
-    /// Empty, or ends with a slash.
-    prefix: String,
+    address: BucketAddress,
     client: PooledClient,
     runtime: Handle,
+    corrections: Mutex<S3Corrections>,
+    is_versioned: AtomicBool,
+}
+
+/// What the store's responses have changed about all further requests.
+#[derive(Clone)]
+struct S3Corrections {
+    /// The store's clock minus this machine's.
+    skew: SignedDuration,
+    region: String,
+    sends_checksum: bool,
 }
 
 struct S3Call<'a> {
@@ -51,12 +86,13 @@ struct S3Call<'a> {
     name: Option<&'a str>,
     query: &'a str,
     range: Option<Range<u64>>,
+    if_absent: bool,
     body: Bytes,
 }
 
 impl<'a> S3Call<'a> {
     fn about(method: &'a str, name: &'a str) -> S3Call<'a> {
-        S3Call { method, name: Some(name), query: "", range: None, body: Bytes::new() }
+        S3Call { method, name: Some(name), query: "", range: None, if_absent: false, body: Bytes::new() }
     }
 }
 
@@ -64,107 +100,124 @@ impl S3Store {
     /// `location` is `BUCKET` or `BUCKET/PREFIX`. `runtime` carries the requests.
     pub fn new(
         location: &str,
-        mut settings: S3Settings,
+        settings: S3Settings,
         tls: rustls::ClientConfig,
         runtime: Handle,
     ) -> io::Result<S3Store> {
-        settings.endpoint.truncate(settings.endpoint.trim_end_matches('/').len());
-        let uri = settings.endpoint.parse::<Uri>().ok();
-        let uri = uri.filter(|uri| {
-            matches!(uri.scheme_str(), Some("http" | "https")) && uri.path_and_query().is_none_or(|it| it == "/")
-        });
-        let host = uri.and_then(|uri| Some(uri.authority()?.to_string())).filter(|host| !host.contains('@'));
-        let host = host
-            .ok_or_else(|| malformed(format!("the endpoint {:?} is not like https://HOST:PORT", settings.endpoint)))?;
-        let mut parts = location.split('/').filter(|part| !part.is_empty());
-        let bucket = parts.next().ok_or_else(|| malformed("no bucket is named: write s3://BUCKET/PREFIX"))?.to_owned();
-        let prefix = parts.map(|part| format!("{part}/")).collect();
+        let address = BucketAddress::new(&settings.endpoint, location, settings.addressing_style)?;
         let tcp = pool::direct(Some(CONNECT_MAX));
         let connector =
             HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1().wrap_connector(tcp);
-        let client = PooledClient::new(connector);
-        Ok(S3Store { settings, host, bucket, prefix, client, runtime })
+        let corrections =
+            S3Corrections { skew: SignedDuration::ZERO, region: settings.region.clone(), sends_checksum: true };
+        let (client, corrections) = (PooledClient::new(connector), Mutex::new(corrections));
+        Ok(S3Store { settings, address, client, runtime, corrections, is_versioned: AtomicBool::new(false) })
     }
 
-    fn call(&self, call: S3Call<'_>) -> io::Result<Bytes> {
-        let (hash, mut pauses) = (signature::sha256(&call.body), RETRY_PAUSES_MS.iter());
-        let answer = loop {
-            let answer = self.runtime.block_on(self.exchange(self.request(&call, &hash)?));
-            let is_passing = |status: StatusCode| status.is_server_error() || [408, 429].contains(&status.as_u16());
-            match pauses.next() {
-                Some(pause) if answer.as_ref().map_or(true, |(status, _)| is_passing(*status)) => {
-                    std::thread::sleep(Duration::from_millis(*pause));
+    fn call(&self, call: &S3Call<'_>) -> io::Result<Response<Bytes>> {
+        let BucketAddress { bucket, prefix, .. } = &self.address;
+        let (name, endpoint) = (call.name.unwrap_or_default(), &self.settings.endpoint);
+        self.call_until_done(call).map_err(about(format!("{} s3://{bucket}/{prefix}{name} at {endpoint}", call.method)))
+    }
+
+    fn call_until_done(&self, call: &S3Call<'_>) -> io::Result<Response<Bytes>> {
+        let (hash, mut url) = (digest(&SHA256, &call.body), self.address.url(call.name, call.query));
+        let (mut n_attempts, mut n_corrections) = (1, 0);
+        loop {
+            let used = self.corrections().clone();
+            let request = self.request(call, &url, hash.as_ref(), &used)?;
+            let (remedy, error) = match self.runtime.block_on(exchange(&self.client, request)) {
+                Err(error) => (S3Remedy::Retry, error),
+                Ok(response) => match S3Rejection::of(&response, call.method == "GET" && call.name.is_some()) {
+                    Some(rejection) => (rejection.remedy(&used.region, call.if_absent), rejection.error()),
+                    None => return Ok(response),
+                },
+            };
+            n_corrections += u32::from(remedy != S3Remedy::Retry);
+            match remedy {
+                _ if n_corrections > CORRECTIONS_MAX => return Err(error),
+                S3Remedy::Retry if n_attempts < self.settings.max_attempts.unwrap_or(ATTEMPTS_DEFAULT) => {
+                    let backoff = BACKOFF_MAX.min(BACKOFF_FIRST * 2_u32.saturating_pow(n_attempts - 1));
+                    std::thread::sleep(backoff.mul_f64(rand::random_range(0.5..=1.0)));
+                    n_attempts += 1;
                 }
-                _ => break answer,
+                S3Remedy::UseTime(time) => self.corrections().skew = time.duration_since(Timestamp::now()),
+                S3Remedy::UseRegion(region) => self.corrections().region = region,
+                S3Remedy::Follow(location) => url = url.redirected(&location).ok_or(error)?,
+                S3Remedy::OmitChecksum if used.sends_checksum && call.method == "PUT" => {
+                    self.corrections().sends_checksum = false;
+                }
+                S3Remedy::Retry | S3Remedy::OmitChecksum | S3Remedy::GiveUp => return Err(error),
             }
-        };
-        let place = format!("s3://{}/{}{}", self.bucket, self.prefix, call.name.unwrap_or_default());
-        let body = answer.and_then(|(status, body)| match status {
-            // Some stores answer a range with 200, and some then send the whole object.
-            StatusCode::OK if let Some(range) = call.range.clone().filter(|range| body.len() as u64 >= range.end) => {
-                Ok(body.slice(range.start as usize..range.end as usize))
-            }
-            _ if status.is_success() => Ok(body),
-            _ => Err(refusal(status, &String::from_utf8_lossy(&body))),
-        });
-        body.map_err(about(format!("{place} at {}", self.settings.endpoint)))
+        }
     }
 
-    fn request(&self, call: &S3Call<'_>, hash: &str) -> io::Result<Request<Full<Bytes>>> {
-        let key = call.name.map(|name| format!("/{}{name}", self.prefix)).unwrap_or_default();
-        let path = format!("/{}{key}", self.bucket).split('/').map(encode).collect::<Vec<_>>().join("/");
-        let mut headers = vec![("host", self.host.clone())];
+    fn corrections(&self) -> MutexGuard<'_, S3Corrections> {
+        self.corrections.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn request(&self, call: &S3Call<'_>, url: &S3Url, hash: &[u8], used: &S3Corrections) -> io::Result<Request<Bytes>> {
+        let now = Timestamp::now().checked_add(used.skew).map_err(io::Error::other)?;
+        let mut headers = vec![
+            ("host", url.host.clone()),
+            ("x-amz-content-sha256", hex(hash)),
+            ("x-amz-date", now.strftime("%Y%m%dT%H%M%SZ").to_string()),
+        ];
         headers.extend(call.range.as_ref().map(|range| ("range", format!("bytes={}-{}", range.start, range.end - 1))));
-        headers.push(("x-amz-content-sha256", hash.to_owned()));
-        headers.push(("x-amz-date", Timestamp::now().strftime("%Y%m%dT%H%M%SZ").to_string()));
+        headers.extend(call.if_absent.then(|| ("if-none-match", "*".to_owned())));
         headers.extend(self.settings.session_token.clone().map(|token| ("x-amz-security-token", token)));
-        headers.push((
-            "authorization",
-            signature::authorization(&self.settings, (call.method, &path, call.query), &headers),
-        ));
-        let mark = if call.query.is_empty() { "" } else { "?" };
-        let request =
-            Request::builder().method(call.method).uri(format!("{}{path}{mark}{}", self.settings.endpoint, call.query));
+        // A bucket with Object Lock accepts no upload without a checksum.
+        if call.method == "PUT" && used.sends_checksum {
+            headers.push(("x-amz-checksum-sha256", BASE64.encode(hash)));
+            headers.push(("x-amz-sdk-checksum-algorithm", "SHA256".to_owned()));
+        }
+        headers.sort_unstable();
+        let target = (call.method, url.path.as_str(), url.query.as_str());
+        headers.push(("authorization", signature::authorization(&self.settings, &used.region, target, &headers)));
+        let request = Request::builder().method(call.method).uri(url.text());
         let request = headers.into_iter().fold(request, |request, (name, value)| request.header(name, value));
-        request
-            .body(Full::new(call.body.clone()))
-            .map_err(|error| malformed(format!("no request to S3 can be made: {error}")))
-    }
-
-    async fn exchange(&self, request: Request<Full<Bytes>>) -> io::Result<(StatusCode, Bytes)> {
-        let exchange = async {
-            let answer = self.client.request(request).await.map_err(|error| {
-                let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |&error| error.source());
-                io::Error::other(causes.last().map(ToString::to_string).unwrap_or_default())
-            })?;
-            let status = answer.status();
-            let body = Limited::new(answer.into_body(), FILE_BYTES_MAX as usize).collect().await;
-            Ok((status, body.map_err(io::Error::other)?.to_bytes()))
-        };
-        tokio::time::timeout(REQUEST_MAX, exchange).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+        request.body(call.body.clone()).map_err(|error| malformed(format!("invalid S3 credentials or region: {error}")))
     }
 }
 
 impl BackupStore for S3Store {
     fn put(&self, name: &str, bytes: Vec<u8>) -> io::Result<()> {
-        self.call(S3Call { body: bytes.into(), ..S3Call::about("PUT", name) }).map(drop)
+        self.call(&S3Call { body: bytes.into(), ..S3Call::about("PUT", name) }).map(drop)
+    }
+
+    fn put_if_absent(&self, name: &str, bytes: Vec<u8>) -> io::Result<()> {
+        // Some stores ignore the condition, and some reject it. For those, looking first is all that can be done.
+        match self.get(name, None) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => (),
+            found => return found.map(drop),
+        }
+        match self.call(&S3Call { body: bytes.clone().into(), if_absent: true, ..S3Call::about("PUT", name) }) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => self.put(name, bytes),
+            created => created.map(drop),
+        }
     }
 
     fn get(&self, name: &str, range: Option<Range<u64>>) -> io::Result<Vec<u8>> {
         if range.as_ref().is_some_and(Range::is_empty) {
             return Ok(Vec::new());
         }
-        self.call(S3Call { range, ..S3Call::about("GET", name) }).map(Vec::from)
+        let (head, body) = self.call(&S3Call { range: range.clone(), ..S3Call::about("GET", name) })?.into_parts();
+        // Some stores answer a range with 200, and some then send the whole object.
+        Ok(match range.filter(|range| head.status == StatusCode::OK && body.len() as u64 >= range.end) {
+            Some(range) => body[range.start as usize..range.end as usize].to_vec(),
+            None => body.into(),
+        })
     }
 
     fn list(&self, folder: &str) -> io::Result<Vec<(String, u64)>> {
-        let (prefix, mut found, mut token) = (format!("{}{folder}/", self.prefix), Vec::new(), String::new());
+        let (prefix, mut found, mut token) = (format!("{}{folder}/", self.address.prefix), Vec::new(), String::new());
         loop {
             let from = if token.is_empty() { String::new() } else { format!("continuation-token={}&", encode(&token)) };
             let query = format!("{from}list-type=2&prefix={}", encode(&prefix));
-            let page = self.call(S3Call { name: None, query: &query, ..S3Call::about("GET", "") })?;
+            let page = self.call(&S3Call { name: None, query: &query, ..S3Call::about("GET", "") })?.into_body();
             // Packs that no listed backup needs are removed, so a list that may be incomplete must not pass.
-            let (page, unreadable) = (String::from_utf8_lossy(&page), || malformed("the store's list cannot be read"));
+            let (page, unreadable) = (String::from_utf8_lossy(&page), || malformed("invalid object listing from S3"));
             for object in page.split("<Contents>").skip(1) {
                 let name = element(object, "Key").and_then(|key| Some(key.strip_prefix(&prefix)?.to_owned()));
                 found
@@ -178,33 +231,19 @@ impl BackupStore for S3Store {
         }
     }
 
+    /// Without a version id, which Object Lock permits: the store adds a delete marker and keeps the locked version.
     fn delete(&self, name: &str) -> io::Result<()> {
-        match self.call(S3Call::about("DELETE", name)) {
+        match self.call(&S3Call::about("DELETE", name)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            deleted => deleted.map(drop),
+            deleted => {
+                let is_marker = deleted?.headers().get("x-amz-delete-marker").is_some_and(|value| value == "true");
+                self.is_versioned.fetch_or(is_marker, Ordering::Relaxed);
+                Ok(())
+            }
         }
     }
-}
 
-fn refusal(status: StatusCode, body: &str) -> io::Error {
-    let [code, message] = ["Code", "Message"].map(|name| element(body, name).unwrap_or_default());
-    let is_missing = status == StatusCode::NOT_FOUND && code != "NoSuchBucket";
-    let said: String = format!("{code} {message}").chars().filter(|letter| !letter.is_control()).take(300).collect();
-    let kind = if is_missing { io::ErrorKind::NotFound } else { io::ErrorKind::Other };
-    io::Error::new(kind, format!("the store answers {status}: {}", said.trim()))
-}
-
-/// The text of the first element of that name. S3's answers nest no element in one of its own name.
-fn element(xml: &str, name: &str) -> Option<String> {
-    let text = xml.split_once(&format!("<{name}>"))?.1.split_once(&format!("</{name}>"))?.0;
-    let entities = [
-        ("&lt;", "<"),
-        ("&gt;", ">"),
-        ("&quot;", "\""),
-        ("&#34;", "\""),
-        ("&apos;", "'"),
-        ("&#39;", "'"),
-        ("&amp;", "&"),
-    ];
-    Some(entities.iter().fold(text.to_owned(), |text, (entity, letter)| text.replace(entity, letter)))
+    fn is_versioned(&self) -> bool {
+        self.is_versioned.load(Ordering::Relaxed)
+    }
 }

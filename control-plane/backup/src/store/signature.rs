@@ -8,7 +8,7 @@ use ring::{
 use super::S3Settings;
 use crate::hex;
 
-pub(super) fn sha256(bytes: &[u8]) -> String {
+fn sha256(bytes: &[u8]) -> String {
     hex(digest(&SHA256, bytes).as_ref())
 }
 
@@ -16,6 +16,7 @@ pub(super) fn sha256(bytes: &[u8]) -> String {
 /// names. The headers include `x-amz-date` and `x-amz-content-sha256`.
 pub(super) fn authorization(
     settings: &S3Settings,
+    region: &str,
     (method, path, query): (&str, &str, &str),
     headers: &[(&str, String)],
 ) -> String {
@@ -24,7 +25,7 @@ pub(super) fn authorization(
     let lines: String = headers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
     let names = headers.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(";");
     let request = sha256([method, path, query, &lines, &names, body].join("\n").as_bytes());
-    let scope = [time.get(..8).unwrap_or_default(), &settings.region, "s3", "aws4_request"];
+    let scope = [time.get(..8).unwrap_or_default(), region, "s3", "aws4_request"];
     let text = ["AWS4-HMAC-SHA256", time, &scope.join("/"), &request].join("\n");
     let secret = format!("AWS4{}", settings.secret_access_key).into_bytes();
     let signature = scope.into_iter().chain([text.as_str()]).fold(secret, |key, text| {
@@ -42,7 +43,6 @@ mod tests {
     #[test]
     fn the_published_example_gets_the_published_signature() {
         let settings = S3Settings {
-            region: "us-east-1".to_owned(),
             access_key_id: "AKIAIOSFODNN7EXAMPLE".to_owned(),
             secret_access_key: "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY".to_owned(),
             ..S3Settings::default()
@@ -53,7 +53,7 @@ mod tests {
             ("x-amz-content-sha256", sha256(b"")),
             ("x-amz-date", "20130524T000000Z".to_owned()),
         ];
-        let signed = authorization(&settings, ("GET", "/test.txt", ""), &headers);
+        let signed = authorization(&settings, "us-east-1", ("GET", "/test.txt", ""), &headers);
         assert!(signed.ends_with("=f0e8bdb87c964420e857bd35b5d6ed310bd44f0170aba48dd91039c6036bdb41"), "{signed}");
     }
 }

@@ -1,0 +1,131 @@
+//! `copepod backup list` and `copepod backup delete`: what a repository has of each claim, and letting go of it.
+
+use std::{
+    collections::BTreeMap,
+    io::{self, IsTerminal},
+    path::PathBuf,
+};
+
+use clap::Args;
+use copepod_api::{Timestamp, time::rfc3339};
+use copepod_backup::{BackupCatalog, BackupManifest, size_for_people};
+use tokio::runtime::Handle;
+
+use super::location::RepositoryArgs;
+use crate::error::{CliError, CliResult, ErrorContext};
+
+/// So many names of one mark fit a row at a terminal. Pipes get all.
+const NAMES_MAX: usize = 4;
+
+#[derive(Args)]
+pub struct BackupListArgs {
+    /// DIRECTORY or s3://BUCKET/PREFIX
+    #[arg(value_name = "REPOSITORY")]
+    place: PathBuf,
+    /// Print one row per PVC, with the backup that restore would use
+    #[arg(long)]
+    claims: bool,
+    #[command(flatten)]
+    repository: RepositoryArgs,
+}
+
+#[derive(Args)]
+pub struct BackupDeleteArgs {
+    /// DIRECTORY or s3://BUCKET/PREFIX
+    #[arg(value_name = "REPOSITORY")]
+    place: PathBuf,
+    /// The backups to delete, as `backup list` prints them
+    #[arg(value_name = "ID", required = true)]
+    ids: Vec<String>,
+    /// Delete them even if they have the last copy of a PVC
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    repository: RepositoryArgs,
+}
+
+/// Fails if a claim has copies and none of them is consistent, as only a restore would show that otherwise.
+pub fn list(wanted: &BackupListArgs, runtime: Handle) -> CliResult {
+    let catalog = wanted.repository.open(&wanted.place, runtime)?.catalog().context(wanted.place.display())?;
+    if wanted.claims {
+        print_claims(&catalog)
+    } else {
+        print_backups(&catalog)
+    }
+    catalog.damaged.iter().for_each(|id| eprintln!("warning: backup {id} is damaged"));
+    let mut claims = catalog.claims(None);
+    claims.retain(|_, copies| copies[0].has_data() && copies[0].volume().totals.consistency().is_inconsistent());
+    match claims.into_keys().collect::<Vec<_>>().join(", ") {
+        names if names.is_empty() => Ok(()),
+        names => Err(CliError::new(format!("the repository has no good copy of {names}: not consistent"))),
+    }
+}
+
+fn print_backups(catalog: &BackupCatalog) {
+    let width = catalog.manifests.iter().map(|manifest| manifest.selector.len()).fold(8, usize::max);
+    let row = |[id, by, volumes, data, selector, claims]: [&str; 6]| {
+        println!("{id:<28}{by:<15} {volumes:<10}{data:<12}{selector:<width$}  {claims}");
+    };
+    row(["ID", "SCHEDULE", "VOLUMES", "DATA", "SELECTOR", "CLAIMS"]);
+    let n_names = if io::stdout().is_terminal() { NAMES_MAX } else { usize::MAX };
+    for manifest in catalog.manifests.iter().rev() {
+        let volumes = format!("{}/{}", manifest.copies().filter(|it| it.is_good()).count(), manifest.copies().count());
+        let data = size_for_people(manifest.volumes().map(|volume| volume.totals.n_bytes).sum());
+        let claims = claims_by_mark(manifest, n_names);
+        let [by, selector, claims] =
+            [&manifest.schedule, &manifest.selector, &claims].map(|text| if text.is_empty() { "-" } else { text });
+        row([&manifest.id, by, &volumes, &data, selector, claims]);
+    }
+}
+
+/// `default/a, default/b (crash-consistent); default/c (not saved)`.
+fn claims_by_mark(manifest: &BackupManifest, n_names: usize) -> String {
+    let mut groups = BTreeMap::from([("Pending", manifest.pending.clone())]);
+    for copy in manifest.copies() {
+        groups.entry(copy.mark()).or_default().push(copy.volume().label());
+    }
+    let groups = groups.into_iter().filter(|(_, names)| !names.is_empty()).map(|(mark, names)| {
+        let (shown, rest) = names.split_at(n_names.min(names.len()));
+        let more = if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
+        format!("{}{more} ({mark})", shown.join(", "))
+    });
+    groups.collect::<Vec<_>>().join("; ")
+}
+
+fn print_claims(catalog: &BackupCatalog) {
+    let claims = catalog.claims(None);
+    let width = claims.keys().map(String::len).fold(5, usize::max);
+    let row = |[claim, id, taken, data, n_good, mark]: [&str; 6]| {
+        println!("{claim:<width$}   {id:<28}{taken:<23}{data:<12}{n_good:<14}{mark}");
+    };
+    row(["CLAIM", "BACKUP", "TAKEN", "DATA", "GOOD-COPIES", "CONSISTENCY"]);
+    for (claim, copies) in &claims {
+        let (best, n_good) = (copies[0], copies.iter().filter(|copy| copy.is_good()).count().to_string());
+        let data = size_for_people(best.volume().totals.n_bytes);
+        row([claim, &best.backup.id, &rfc3339(best.backup.taken), &data, &n_good, best.mark()]);
+    }
+}
+
+pub fn delete(wanted: BackupDeleteArgs, runtime: Handle) -> CliResult {
+    let BackupDeleteArgs { place, mut ids, force, repository } = wanted;
+    let repository = repository.open(&place, runtime)?;
+    let catalog = repository.catalog().context(place.display())?;
+    ids.sort();
+    ids.dedup();
+    if let Some(id) = ids.iter().find(|id| catalog.find(id).is_none() && !catalog.damaged.contains(id)) {
+        return Err(
+            CliError::new(format!("{}: no such backup: {id}", place.display())).hint("see `copepod backup list`")
+        );
+    }
+    let lost = Vec::from_iter(catalog.lost_without(&ids)).join(", ");
+    if !lost.is_empty() {
+        if !force {
+            return Err(CliError::new(format!("this would delete the last copy of {lost}; nothing was deleted"))
+                .hint("add --force if that data is no longer needed"));
+        }
+        eprintln!("deleting the last copy of {lost}");
+    }
+    let summary = repository.delete(&ids, Timestamp::now()).context("failed to delete backups or their data")?;
+    summary.lines().iter().for_each(|line| println!("{line}"));
+    Ok(())
+}

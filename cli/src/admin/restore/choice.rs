@@ -1,0 +1,171 @@
+//! Which backup a restore reads. Of a repository it takes the newest state, and each claim's newest good copy.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    io::{self, BufReader, Read},
+    path::PathBuf,
+};
+
+use clap::Args;
+use copepod_api::time::rfc3339;
+use copepod_backup::{
+    BackupCatalog, BackupManifest, BackupReader, BackupStreamReader, ClaimCopy, ClaimSelector, ClusterLineage,
+    STREAM_BEGINNING, SavedVolume,
+};
+use tokio::runtime::Handle;
+
+use crate::{
+    admin::backup::location::{RepositoryArgs, is_repository},
+    error::{CliError, CliResult, ErrorContext},
+};
+
+#[derive(Args)]
+pub struct BackupChoice {
+    /// A file, - for standard input, or a repository: DIRECTORY or s3://BUCKET/PREFIX
+    #[arg(value_name = "BACKUP")]
+    pub(super) file: PathBuf,
+    /// Read only this backup of the repository [default: the newest; restore takes each PVC from the newest that has a good copy]
+    #[arg(long)]
+    pub(super) id: Option<String>,
+    #[command(flatten)]
+    repository: RepositoryArgs,
+}
+
+/// What a command reads of a repository.
+#[derive(Clone, Copy)]
+pub(super) enum RestoreScope<'a> {
+    /// One backup as it was written.
+    OneBackup,
+    /// The state and all claims.
+    Cluster,
+    /// Some claims, and the cluster that they are for, if any.
+    Claims(&'a ClaimSelector, Option<&'a ClusterLineage>),
+}
+
+pub(super) struct OpenedBackup {
+    pub reader: Box<dyn BackupReader>,
+    /// For each claim of a repository, by label: the backup that it is read from.
+    pub sources: BTreeMap<String, ClaimSource>,
+    /// Claims that are not read although other backups have their data, each with the id of the best.
+    pub elsewhere: Vec<(SavedVolume, String)>,
+}
+
+pub(super) struct ClaimSource {
+    /// Its id and time.
+    pub backup: String,
+    pub mark: &'static str,
+    /// What other backups have of the claim, if that may change the user's choice.
+    pub notes: Vec<String>,
+}
+
+impl BackupChoice {
+    pub(super) fn open(&self, scope: RestoreScope<'_>, runtime: Handle) -> CliResult<OpenedBackup> {
+        if !is_repository(&self.file) {
+            return Ok(OpenedBackup { reader: self.open_file()?, sources: BTreeMap::new(), elsewhere: Vec::new() });
+        }
+        let repository = self.repository.open(&self.file, runtime)?;
+        let catalog = repository.catalog().context(self.file.display())?;
+        let backup = self.backup_in(&catalog)?;
+        let (selector, cluster) = match scope {
+            RestoreScope::Claims(selector, cluster) => (Some(selector), cluster),
+            _ => (None, None),
+        };
+        let is_one = self.id.is_some() || matches!(scope, RestoreScope::OneBackup);
+        if is_one || selector.is_none() {
+            eprintln!("reading backup {}", backup.id);
+        }
+        if let Some(restore) = backup.lineage.restores.last().filter(|_| !is_one && cluster.is_none()) {
+            eprintln!("note: the newest backup is of a restored cluster ({restore}); if that is a rehearsal, use --id");
+        }
+        let is_selected = |copy: &ClaimCopy<'_>| selector.is_none_or(|selector| selector.matches(copy.volume()));
+        let (mut chosen, mut sources, mut elsewhere) = (Vec::new(), BTreeMap::new(), Vec::new());
+        for (label, copies) in catalog.claims(cluster) {
+            match copies.iter().find(|copy| !is_one || copy.backup.id == backup.id).filter(|copy| is_selected(copy)) {
+                Some(copy) => {
+                    sources.insert(label, ClaimSource::of(copy, &copies, is_one));
+                    chosen.push(*copy);
+                }
+                None => {
+                    let best = copies.iter().find(|copy| copy.has_data() && is_selected(copy));
+                    elsewhere.extend(best.map(|copy| (copy.volume().clone(), copy.backup.id.clone())));
+                }
+            }
+        }
+        Ok(OpenedBackup { reader: repository.reader(backup.with_volumes(&chosen)), sources, elsewhere })
+    }
+
+    /// The one that `--id` names, or else the newest. An older one never stands in for it unasked.
+    fn backup_in<'a>(&self, catalog: &'a BackupCatalog) -> CliResult<&'a BackupManifest> {
+        let place = self.file.display();
+        let newest = catalog.manifests.first().map(|manifest| &manifest.id).max(catalog.damaged.first());
+        let id = self.id.as_ref().or(newest).ok_or_else(|| CliError::new(format!("{place} has no backups")))?;
+        let backup = catalog.find(id).ok_or_else(|| {
+            let why = if catalog.damaged.contains(id) { "is damaged" } else { "does not exist" };
+            CliError::new(format!("{place}: backup {id} {why}")).hint("pick one with --id; see `copepod backup list`")
+        })?;
+        catalog.damaged.iter().for_each(|id| eprintln!("warning: backup {id} is damaged"));
+        Ok(backup)
+    }
+
+    fn open_file(&self) -> CliResult<Box<dyn BackupReader>> {
+        let place = self.file.display();
+        if self.id.is_some() {
+            return Err(CliError::new(format!("--id needs a repository, and {place} is a single backup")));
+        }
+        let mut source: Box<dyn Read + Send> = match self.file.as_os_str() == "-" {
+            true => Box::new(io::stdin()),
+            false => Box::new(BufReader::new(fs::File::open(&self.file).context(&place)?)),
+        };
+        let mut beginning = Vec::new();
+        source.by_ref().take(STREAM_BEGINNING.len() as u64).read_to_end(&mut beginning).context(&place)?;
+        match beginning == STREAM_BEGINNING {
+            true => Ok(Box::new(BackupStreamReader::new(source).context(&place)?)),
+            false => Ok(Box::new(StateAlone(io::Cursor::new(beginning).chain(source)))),
+        }
+    }
+}
+
+impl ClaimSource {
+    /// `copies` are all of the claim's, the best first.
+    fn of(chosen: &ClaimCopy<'_>, copies: &[ClaimCopy<'_>], is_users_choice: bool) -> ClaimSource {
+        let (best, mut notes) = (&copies[0], Vec::new());
+        if !chosen.is_good() && best.has_data() && (best.is_good() || !chosen.has_data()) {
+            notes.push(format!("backup {0} has it ({1}): use --id {0}", best.backup.id, best.mark()));
+        }
+        let newest = copies.iter().max_by_key(|copy| &copy.backup.id).unwrap_or(chosen);
+        if !is_users_choice && newest.backup.id != chosen.backup.id {
+            let why = newest.volume().problem().unwrap_or_else(|| "another copy of this cluster took it".to_owned());
+            notes.push(format!("skipped the newer backup {}: {why}", newest.backup.id));
+        }
+        let is_predecessor = |copy: &&ClaimCopy<'_>| {
+            copy.is_good() && copy.backup.id < chosen.backup.id && copy.volume().uid != chosen.volume().uid
+        };
+        if let Some(earlier) = copies.iter().find(is_predecessor) {
+            notes.push(format!("an earlier PVC had this name; for its data use --id {}", earlier.backup.id));
+        }
+        let backup = format!("backup {}, taken {}", chosen.backup.id, rfc3339(chosen.backup.taken));
+        ClaimSource { backup, mark: chosen.mark(), notes }
+    }
+}
+
+/// A backup without volumes.
+struct StateAlone<R>(R);
+
+impl<R: Read + Send> BackupReader for StateAlone<R> {
+    fn claims(&self) -> Vec<SavedVolume> {
+        Vec::new()
+    }
+
+    fn state(&mut self) -> Box<dyn Read + '_> {
+        Box::new(&mut self.0)
+    }
+
+    fn next_volume(&mut self) -> io::Result<Option<SavedVolume>> {
+        Ok(None)
+    }
+
+    fn next_record(&mut self) -> io::Result<copepod_archive::ArchiveRecord> {
+        Err(copepod_archive::malformed("the backup has no volumes"))
+    }
+}

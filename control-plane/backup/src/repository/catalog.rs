@@ -1,0 +1,165 @@
+//! What a repository has of each claim, and which backups retention may delete.
+//!
+//! A good copy of a claim has all its files and is not inconsistent. Restore looks claims up by name. Retention goes by
+//! uid: a claim that was deleted and created again has other data, and its backups replace none of the earlier one's.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    io,
+};
+
+use super::{BackupManifest, BackupRepository, ClusterLineage, StoredVolume};
+use crate::SavedVolume;
+
+/// All backups of a repository.
+#[derive(Default)]
+pub struct BackupCatalog {
+    /// The newest first.
+    pub manifests: Vec<BackupManifest>,
+    /// The ids of those whose manifest is damaged, the newest first.
+    pub damaged: Vec<String>,
+}
+
+/// A claim in one backup.
+#[derive(Clone, Copy)]
+pub struct ClaimCopy<'a> {
+    pub backup: &'a BackupManifest,
+    stored: &'a StoredVolume,
+}
+
+impl<'a> ClaimCopy<'a> {
+    pub fn volume(&self) -> &'a SavedVolume {
+        &self.stored.claim
+    }
+
+    pub fn is_good(&self) -> bool {
+        self.volume().problem().is_none()
+    }
+
+    pub fn has_data(&self) -> bool {
+        self.volume().failure.is_none()
+    }
+
+    /// Its consistency, or what it lacks.
+    pub fn mark(&self) -> &'static str {
+        match &self.volume().totals {
+            _ if !self.has_data() => "not saved",
+            totals if !totals.losses.is_empty() => "incomplete",
+            totals => totals.consistency().level.as_str(),
+        }
+    }
+}
+
+impl BackupManifest {
+    pub fn copies(&self) -> impl Iterator<Item = ClaimCopy<'_>> {
+        self.volumes.iter().map(|stored| ClaimCopy { backup: self, stored })
+    }
+
+    /// Whether its selector matched a claim, and it has a good copy of each that had a volume.
+    pub fn is_complete(&self) -> bool {
+        let expects_claims = !["", "all"].contains(&self.selector.as_str());
+        let matched_none = expects_claims && self.volumes.is_empty() && self.pending.is_empty();
+        !matched_none && self.copies().all(|copy| copy.is_good())
+    }
+
+    /// This backup's state with volumes from any backups, to be read as one.
+    pub fn with_volumes(&self, copies: &[ClaimCopy<'_>]) -> BackupManifest {
+        BackupManifest { volumes: copies.iter().map(|copy| copy.stored.clone()).collect(), ..self.clone() }
+    }
+}
+
+impl BackupRepository {
+    /// Fails if the store does: a backup that may be fine must not be passed over.
+    pub fn catalog(&self) -> io::Result<BackupCatalog> {
+        let mut catalog = BackupCatalog::default();
+        for id in self.ids()?.into_iter().rev() {
+            match self.manifest(&id).map_err(|error| (error.kind(), error)) {
+                Ok(manifest) => catalog.manifests.push(manifest),
+                // It was pruned meanwhile.
+                Err((io::ErrorKind::NotFound, _)) => (),
+                Err((io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof, _)) => catalog.damaged.push(id),
+                Err((_, error)) => return Err(error),
+            }
+        }
+        Ok(catalog)
+    }
+}
+
+/// What retention decides about the backups that are older than those to keep.
+#[derive(Default)]
+pub(super) struct RetentionPlan {
+    /// The oldest first.
+    pub expired: Vec<String>,
+    /// The ids of those that stay, each with the claims whose last copy it has.
+    pub last_copies: BTreeMap<String, BTreeSet<String>>,
+    /// Backups of the same series that another copy of the cluster took.
+    pub n_foreign: usize,
+}
+
+impl BackupCatalog {
+    pub fn find(&self, id: &str) -> Option<&BackupManifest> {
+        self.manifests.iter().find(|manifest| manifest.id == id)
+    }
+
+    /// The copies of each claim by `NAMESPACE/NAME`, the one to restore first: the newest good one, or else the newest
+    /// with any data. For a restore into `cluster`, what its side branches saved comes after its own.
+    pub fn claims(&self, cluster: Option<&ClusterLineage>) -> BTreeMap<String, Vec<ClaimCopy<'_>>> {
+        let mut claims = BTreeMap::<_, Vec<_>>::new();
+        for copy in self.manifests.iter().flat_map(BackupManifest::copies) {
+            claims.entry(copy.volume().label()).or_default().push(copy);
+        }
+        let is_own = |copy: &ClaimCopy<'_>| cluster.is_none_or(|it| !copy.backup.lineage.is_side_branch_of(it));
+        for copies in claims.values_mut() {
+            copies.sort_by_cached_key(|copy| Reverse((copy.is_good(), copy.has_data(), is_own(copy))));
+        }
+        claims
+    }
+
+    /// The claims that would be left without a copy, or without a good one, if these backups were deleted.
+    pub fn lost_without(&self, ids: &[String]) -> BTreeSet<String> {
+        let left = best_copies(self.manifests.iter().filter(|manifest| !ids.contains(&manifest.id)));
+        let is_lost = |uid: &str, best: &ClaimCopy<'_>| left.get(uid).is_none_or(|it| best.is_good() && !it.is_good());
+        let best = best_copies(self.manifests.iter());
+        best.iter().filter(|(uid, best)| is_lost(uid, best)).map(|(_, best)| best.volume().label()).collect()
+    }
+
+    /// `own` is the first of the `n_kept` complete backups of its series to keep, and nothing newer goes. Every pruner
+    /// spares the same copy of a claim, so two at once cannot delete one each.
+    pub(super) fn retention(&self, own: &BackupManifest, n_kept: usize) -> RetentionPlan {
+        let is_own = |other: &&BackupManifest| other.lineage.restores == own.lineage.restores;
+        let is_of_series = |other: &&BackupManifest| other.schedule == own.schedule && other.selector == own.selector;
+        let mut last_copies = BTreeMap::<&str, BTreeSet<String>>::new();
+        for copy in best_copies(self.manifests.iter().filter(is_own)).into_values() {
+            last_copies.entry(&copy.backup.id).or_default().insert(copy.volume().label());
+        }
+        let (series, foreign): (Vec<_>, Vec<_>) = self.manifests.iter().filter(is_of_series).partition(is_own);
+        let (mut plan, mut n_complete) = (RetentionPlan { n_foreign: foreign.len(), ..RetentionPlan::default() }, 1);
+        for older in series.into_iter().filter(|other| other.id < own.id) {
+            if n_complete < n_kept {
+                n_complete += usize::from(older.is_complete());
+            } else if let Some(claims) = last_copies.remove(older.id.as_str()) {
+                plan.last_copies.insert(older.id.clone(), claims);
+            } else {
+                plan.expired.push(older.id.clone());
+            }
+        }
+        plan.expired.reverse();
+        plan
+    }
+}
+
+/// By the claim's uid, from backups that come newest first: the newest good copy, or else the newest with any data.
+fn best_copies<'a>(manifests: impl Iterator<Item = &'a BackupManifest>) -> BTreeMap<&'a str, ClaimCopy<'a>> {
+    let mut best = BTreeMap::new();
+    for copy in manifests.flat_map(BackupManifest::copies).filter(ClaimCopy::has_data) {
+        let found = best.entry(copy.volume().uid.as_str()).or_insert(copy);
+        if !found.is_good() && copy.is_good() {
+            *found = copy;
+        }
+    }
+    best
+}
+
+#[cfg(test)]
+mod tests;

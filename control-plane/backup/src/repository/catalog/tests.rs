@@ -1,0 +1,99 @@
+//! A repository is written as its backups, the oldest first and numbered from 0, such as `a b | a! b~ c?`.
+//!
+//! A letter is a good copy of that claim, and a digit after it makes it a later claim of that name. `!` was not saved,
+//! `~` is not consistent, `?` is Pending. `=TEXT` is a selector other than `all`, `@ID` a restore of the cluster.
+
+use copepod_api::Timestamp;
+use copepod_archive::{ConsistencyLevel, VolumeConsistency};
+
+use super::{super::StoredStream, *};
+
+fn catalog(text: &str) -> BackupCatalog {
+    let backups: Vec<_> = text.split('|').enumerate().map(|(id, words)| manifest(id, words)).collect();
+    BackupCatalog { manifests: backups.into_iter().rev().collect(), damaged: Vec::new() }
+}
+
+fn manifest(id: usize, words: &str) -> BackupManifest {
+    let mut manifest = BackupManifest {
+        id: id.to_string(),
+        cluster: String::new(),
+        lineage: ClusterLineage::default(),
+        taken: Timestamp::UNIX_EPOCH,
+        schedule: String::new(),
+        selector: "all".to_owned(),
+        state: StoredStream::default(),
+        volumes: Vec::new(),
+        pending: Vec::new(),
+    };
+    for word in words.split_whitespace() {
+        match word.split_at(1) {
+            ("=", selector) => manifest.selector = selector.to_owned(),
+            ("@", restore) => manifest.lineage.restores.push(restore.to_owned()),
+            (name, "?") => manifest.pending.push(format!("/{name}")),
+            (name, rest) => {
+                let uid = word.trim_end_matches(['!', '~']).to_owned();
+                let failure = rest.ends_with('!').then(|| "its node is unreachable".to_owned());
+                let mut claim = SavedVolume { name: name.to_owned(), uid, failure, ..SavedVolume::default() };
+                let level = if rest.ends_with('~') { ConsistencyLevel::Inconsistent } else { ConsistencyLevel::Crash };
+                claim.totals.verdict = Some(VolumeConsistency::new(level, ""));
+                manifest.volumes.push(StoredVolume { claim, tree: StoredStream::default(), packs: BTreeSet::new() });
+            }
+        }
+    }
+    manifest
+}
+
+#[test]
+fn retention_keeps_the_last_good_copy_of_every_claim_and_names_it() {
+    for (backups, n_kept, expired, named) in [
+        ("a | a | a | a", 2, "0 1", ""),
+        // Deleted or no longer selected, Pending again, and replaced by another claim of its name.
+        ("a b | a b | b | b", 2, "0", "1:/a"),
+        ("a | a | a? | a?", 2, "0", "1:/a"),
+        ("a | a | a2 | a2 | a2", 2, "0 2", "1:/a"),
+        // Failed runs do not count, and go when enough complete ones are newer.
+        ("a | a | a! | a~ | a", 2, "0", ""),
+        ("=x a | =x a | =x | =x a", 2, "0", ""),
+        ("a! | a~ | a | a", 2, "0 1", ""),
+        // A copy that is not consistent replaces no good one, and is better than none.
+        ("a | a~ | b", 1, "1", "0:/a"),
+        ("a~ | a~ | a! | b", 1, "0 2", "1:/a"),
+        // Another series is left alone, and may have taken a claim over.
+        ("a b | = | =x a | b", 1, "0", ""),
+        // A rehearsal and its original neither delete nor replace each other's backups.
+        ("a | a | @r a | @r a", 1, "2", ""),
+        ("a b | @r a b | b", 1, "", "0:/a"),
+    ] {
+        let catalog = catalog(backups);
+        let plan = catalog.retention(&catalog.manifests[0], n_kept);
+        let kept = plan.last_copies.iter().flat_map(|(id, claims)| claims.iter().map(move |it| format!("{id}:{it}")));
+        assert_eq!([plan.expired.join(" "), kept.collect::<Vec<_>>().join(" ")], [expired, named], "{backups}");
+    }
+    let overtaken = catalog("a | a | a | a");
+    assert_eq!(overtaken.retention(overtaken.find("1").unwrap(), 1).expired, ["0"]);
+}
+
+#[test]
+fn each_claim_is_restored_from_the_newest_backup_that_has_it_whole() {
+    let original = ClusterLineage::default();
+    for (backups, cluster, expected) in [
+        ("a b | a b | a! b | =", None, "1 2"),
+        ("a b~ | a~ b~ | a! b!", None, "0 1"),
+        ("a | a? c!", None, "0 1"),
+        ("a | @r a b", None, "1 1"),
+        ("a | @r a b", Some(&original), "0 1"),
+    ] {
+        let catalog = catalog(backups);
+        let chosen: Vec<&str> = catalog.claims(cluster).values().map(|copies| &*copies[0].backup.id).collect();
+        assert_eq!(chosen.join(" "), expected, "{backups}");
+    }
+}
+
+#[test]
+fn a_deletion_names_the_claims_that_it_would_cost() {
+    let catalog = catalog("a b c | a b~ d~ | a c2");
+    let lost = |ids: &[&str]| Vec::from_iter(catalog.lost_without(&Vec::from_iter(ids.iter().map(|&id| id.into()))));
+    assert_eq!(lost(&["0"]), ["/b", "/c"]);
+    assert_eq!(lost(&["1"]), ["/d"]);
+    assert_eq!(lost(&["0", "1", "2"]), ["/a", "/b", "/c", "/d"]);
+}
