@@ -71,13 +71,18 @@ impl FromStr for AddressRange {
         }
         let (first, last) = text.split_once('-').unwrap_or((text, text));
         let address = |text: &str| {
-            let wrong = || format!("{text:?} is no IPv4 address; write 192.0.2.10-192.0.2.20, or 192.0.2.16/28");
+            let wrong = || {
+                format!(
+                    "invalid IPv4 address {text:?}; use a range such as 192.0.2.10-192.0.2.20, or a CIDR such as \
+                 192.0.2.16/28"
+                )
+            };
             text.trim().parse::<Ipv4Addr>().map_err(|_| wrong())
         };
         let range = AddressRange { first: address(first)?, last: address(last)? };
         match range.first <= range.last {
             true => Ok(range),
-            false => Err(format!("{text:?} ends before it begins; write {}-{}", range.last, range.first)),
+            false => Err(format!("the range {text:?} is reversed; use {}-{}", range.last, range.first)),
         }
     }
 }
@@ -110,11 +115,11 @@ mod tests {
             assert_eq!(range(text).to_string(), read);
         }
         for (text, why) in [
-            ("192.0.2.20-192.0.2.10", "write 192.0.2.10-192.0.2.20"),
-            ("192.0.2.17/28", "the range is 192.0.2.16/28"),
-            ("192.0.2.10-20", "\"20\" is no IPv4 address"),
-            ("2001:db8::1", "is no IPv4 address"),
-            ("", "is no IPv4 address"),
+            ("192.0.2.20-192.0.2.10", "use 192.0.2.10-192.0.2.20"),
+            ("192.0.2.17/28", "use 192.0.2.16/28"),
+            ("192.0.2.10-20", "invalid IPv4 address \"20\""),
+            ("2001:db8::1", "invalid IPv4 address"),
+            ("", "invalid IPv4 address"),
         ] {
             let error = text.parse::<AddressRange>().unwrap_err();
             assert!(error.contains(why), "{text}: {error}");

@@ -66,9 +66,9 @@ impl SigningRequest {
     /// The error says what is wrong with the request.
     pub fn read(text: &str) -> Result<SigningRequest, String> {
         let blocks = pem::blocks(text)?;
-        let block = blocks.first().ok_or_else(|| format!("it has no PEM block of the type {REQUEST_PEM_LABEL}"))?;
+        let block = blocks.first().ok_or_else(|| format!("no PEM block of type {REQUEST_PEM_LABEL} found"))?;
         if block.label != REQUEST_PEM_LABEL {
-            return Err(format!("its PEM block must be of the type {REQUEST_PEM_LABEL} and is of {}", block.label));
+            return Err(format!("the PEM block must be of type {REQUEST_PEM_LABEL}, not {}", block.label));
         }
         SigningRequest::from_der(&block.content)
     }
@@ -105,7 +105,7 @@ impl SigningRequest {
 pub fn bit_string_bytes(content: &[u8]) -> Result<Vec<u8>, String> {
     match content {
         [0, bytes @ ..] => Ok(bytes.to_vec()),
-        _ => Err("a key or signature is not made of whole bytes".to_owned()),
+        _ => Err("a key or signature is not a whole number of bytes".to_owned()),
     }
 }
 
@@ -144,7 +144,7 @@ fn requested_names(mut attributes: DerReader<'_>) -> Result<Vec<AlternativeName>
                 value = extension.item()?;
             }
             if found.is_some() {
-                return Err("it asks for alternative names twice".to_owned());
+                return Err("duplicate subjectAltName extension".to_owned());
             }
             found = Some(alternative_names(DerReader::new(value.content).inside(der::SEQUENCE)?)?);
         }
@@ -158,7 +158,7 @@ fn alternative_names(mut names: DerReader<'_>) -> Result<Vec<AlternativeName>, S
         let name = names.item()?;
         let text = || match name.content.is_ascii() {
             true => Ok(String::from_utf8_lossy(name.content).into_owned()),
-            false => Err("an alternative name has letters beyond ASCII".to_owned()),
+            false => Err("a subject alternative name contains non-ASCII characters".to_owned()),
         };
         known.push(match name.tag {
             der::EMAIL => AlternativeName::Email(text()?),
@@ -177,9 +177,7 @@ fn address(bytes: &[u8]) -> Result<IpAddr, String> {
         return Ok(four.into());
     }
     let sixteen = <[u8; 16]>::try_from(bytes);
-    sixteen
-        .map(IpAddr::from)
-        .map_err(|_| "an IP address among the alternative names is not 4 or 16 bytes long".to_owned())
+    sixteen.map(IpAddr::from).map_err(|_| "an IP address in subjectAltName is not 4 or 16 bytes long".to_owned())
 }
 
 #[cfg(test)]
@@ -227,7 +225,7 @@ E8k1/UbFZH9TNLEi0vrHmBSHbTZv3gs=
         let refused = |text: &str| SigningRequest::read(text).unwrap_err();
         assert!(refused("nonsense").contains("no PEM block"));
         assert!(refused(&JANE.replace(" REQUEST", "")).contains("is of CERTIFICATE"));
-        assert!(refused(&JANE.replace("-----END", "")).contains("has no end"));
+        assert!(refused(&JANE.replace("-----END", "")).contains("has no END line"));
         assert!(refused(&JANE.replace("MI", "M!")).contains("not base64"));
         // A request that is cut off anywhere gives an error and no panic, and so does one with bytes after its end.
         let whole = &pem::blocks(JANE).unwrap()[0].content;

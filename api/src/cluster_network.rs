@@ -12,7 +12,7 @@ use crate::validation::names;
 
 /// Ranges with a special meaning on every machine, or on the network between machines.
 const RESERVED_RANGES: [(&str, Ipv4Cidr); 4] = [
-    ("the range of the unspecified address", Ipv4Cidr { base: Ipv4Addr::new(0, 0, 0, 0), bits: 8 }),
+    ("the unspecified address range", Ipv4Cidr { base: Ipv4Addr::new(0, 0, 0, 0), bits: 8 }),
     ("the loopback range", Ipv4Cidr { base: Ipv4Addr::new(127, 0, 0, 0), bits: 8 }),
     ("the link-local range", Ipv4Cidr { base: Ipv4Addr::new(169, 254, 0, 0), bits: 16 }),
     ("the multicast range", Ipv4Cidr { base: Ipv4Addr::new(224, 0, 0, 0), bits: 4 }),
@@ -58,14 +58,14 @@ impl FromStr for Ipv4Cidr {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Ipv4Cidr, String> {
-        let wrong = || format!("{text:?} is no range of IPv4 addresses such as 10.244.0.0/16");
+        let wrong = || format!("invalid IPv4 CIDR {text:?}; expected a value such as 10.244.0.0/16");
         let (base, bits) = text.trim().split_once('/').ok_or_else(wrong)?;
         let bits = bits.parse::<u8>().ok().filter(|bits| (1..=32).contains(bits)).ok_or_else(wrong)?;
         let range = Ipv4Cidr { base: base.parse().map_err(|_| wrong())?, bits };
         let base = Ipv4Addr::from(range.first() & range.mask());
         match base == range.base {
             true => Ok(range),
-            false => Err(format!("{text:?} is an address within a range; the range is {base}/{bits}")),
+            false => Err(format!("{text:?} has host bits set; use {base}/{bits}")),
         }
     }
 }
@@ -144,7 +144,8 @@ impl ClusterNetwork {
         if let Some((name, text)) = part(Self::NODE_BITS) {
             let (least, most) = NODE_BITS;
             let bits: Option<u8> = text.parse().ok().filter(|bits| (least..=most).contains(bits));
-            network.node_bits = bits.ok_or_else(|| format!("{name}: {text:?} is no number from {least} to {most}"))?;
+            network.node_bits = bits
+                .ok_or_else(|| format!("{name}: invalid value {text:?}; expected a number from {least} to {most}"))?;
         }
         if let Some((name, text)) = part(Self::SERVICES) {
             network.services = text.parse::<Ipv4Cidr>().map_err(|why| format!("{name}: {why}"))?;
@@ -154,7 +155,8 @@ impl ClusterNetwork {
                 let (first, last): (u16, u16) = (first.trim().parse().ok()?, last.trim().parse().ok()?);
                 (0 < first && first <= last).then_some((first.into(), last.into()))
             });
-            network.node_ports = ports.ok_or_else(|| format!("{name}: {text:?} is no range such as 30000-32767"))?;
+            network.node_ports = ports
+                .ok_or_else(|| format!("{name}: invalid port range {text:?}; expected a value such as 30000-32767"))?;
         }
         if let Some((name, text)) = part(Self::DOMAIN) {
             names::dns_subdomain(text).map_err(|why| format!("{name}: {text:?}: {why}"))?;
@@ -172,17 +174,17 @@ impl ClusterNetwork {
             return Err(format!("{services}: {} must be between /{large} and /{small}", self.services));
         }
         if let Some(small) = self.pods.iter().find(|range| range.bits > self.node_bits) {
-            let why = format!("{small} is smaller than the part of a node, /{}", self.node_bits);
-            return Err(format!("{pods}: {why}; name a larger range, or another {}", Self::NODE_BITS));
+            let why = format!("{small} is smaller than a node's subnet, /{}", self.node_bits);
+            return Err(format!("{pods}: {why}; use a larger CIDR, or change {}", Self::NODE_BITS));
         }
         let named = self.pods.iter().map(|range| (pods, *range)).chain([(services, self.services)]);
         let named: Vec<(&str, Ipv4Cidr)> = named.collect();
         for (place, (name, range)) in named.iter().enumerate() {
             if let Some((what, _)) = RESERVED_RANGES.iter().find(|(_, nobodys)| nobodys.meets(*range)) {
-                return Err(format!("{name}: {range} lies in {what}"));
+                return Err(format!("{name}: {range} is in {what}"));
             }
             if let Some((_, other)) = named[..place].iter().find(|(_, other)| other.meets(*range)) {
-                return Err(format!("{name}: {range} has addresses of {other}; ranges must not overlap"));
+                return Err(format!("{name}: {range} overlaps {other}; CIDRs must not overlap"));
             }
         }
         Ok(())
@@ -234,17 +236,17 @@ mod tests {
     #[test]
     fn what_cannot_be_names_the_part_and_says_why() {
         for (part, expected) in [
-            (("clusterCIDR", "10.42.0.0"), "clusterCIDR: \"10.42.0.0\" is no range"),
-            (("clusterCIDR", "10.42.3.0/16"), "the range is 10.42.0.0/16"),
-            (("clusterCIDR", "fd00::/64"), "is no range of IPv4 addresses"),
-            (("clusterCIDR", "10.42.0.0/25"), "smaller than the part of a node, /24"),
-            (("clusterCIDR", "10.96.0.0/12"), "serviceCIDR: 10.96.0.0/16 has addresses of 10.96.0.0/12"),
-            (("clusterCIDR", "10.1.0.0/16,10.1.0.0/20"), "clusterCIDR: 10.1.0.0/20 has addresses of 10.1.0.0/16"),
-            (("clusterCIDR", "127.0.0.0/16"), "lies in the loopback range"),
+            (("clusterCIDR", "10.42.0.0"), "clusterCIDR: invalid IPv4 CIDR \"10.42.0.0\""),
+            (("clusterCIDR", "10.42.3.0/16"), "use 10.42.0.0/16"),
+            (("clusterCIDR", "fd00::/64"), "invalid IPv4 CIDR"),
+            (("clusterCIDR", "10.42.0.0/25"), "smaller than a node's subnet, /24"),
+            (("clusterCIDR", "10.96.0.0/12"), "serviceCIDR: 10.96.0.0/16 overlaps 10.96.0.0/12"),
+            (("clusterCIDR", "10.1.0.0/16,10.1.0.0/20"), "clusterCIDR: 10.1.0.0/20 overlaps 10.1.0.0/16"),
+            (("clusterCIDR", "127.0.0.0/16"), "is in the loopback range"),
             (("serviceCIDR", "10.0.0.0/8"), "must be between /12 and /28"),
-            (("nodeCIDRMaskSize", "8"), "no number from 16 to 28"),
-            (("serviceNodePortRange", "32000-30000"), "no range such as 30000-32767"),
-            (("serviceNodePortRange", "1-70000"), "no range such as 30000-32767"),
+            (("nodeCIDRMaskSize", "8"), "a number from 16 to 28"),
+            (("serviceNodePortRange", "32000-30000"), "invalid port range"),
+            (("serviceNodePortRange", "1-70000"), "invalid port range"),
             (("clusterDomain", "a_b"), "clusterDomain: \"a_b\""),
         ] {
             let why = ClusterNetwork::of(&settings(&[part])).unwrap_err();

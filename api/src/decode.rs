@@ -81,8 +81,7 @@ impl fmt::Display for DecodeError {
 
 impl DecodeError {
     fn too_large(limits: &DecodeLimits, n_bytes: usize) -> Self {
-        let message =
-            format!("{n_bytes} bytes are more than the {} that are accepted: split the request", limits.bytes);
+        let message = format!("{n_bytes} bytes exceed the limit of {}; split the request", limits.bytes);
         DecodeError { fault: DecodeErrorKind::TooLarge, message, at: None }
     }
 
@@ -91,7 +90,7 @@ impl DecodeError {
     }
 
     fn too_deep(limits: &DecodeLimits, at: (usize, usize)) -> Self {
-        let message = format!("values nest deeper than the {} levels that are accepted", limits.depth);
+        let message = format!("values are nested more than {} levels deep", limits.depth);
         DecodeError { fault: DecodeErrorKind::TooDeep, message, at: Some(at) }
     }
 }

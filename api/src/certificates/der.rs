@@ -56,12 +56,12 @@ impl<'a> DerReader<'a> {
     pub fn end(&self) -> Result<(), String> {
         match self.is_at_end() {
             true => Ok(()),
-            false => Err("its DER has more than belongs there".to_owned()),
+            false => Err("invalid DER: trailing data".to_owned()),
         }
     }
 
     pub fn item(&mut self) -> Result<DerValue<'a>, String> {
-        let cut = || "its DER is cut off".to_owned();
+        let cut = || "invalid DER: truncated data".to_owned();
         let [tag, first, rest @ ..] = self.rest else { return Err(cut()) };
         let (length, rest) = match first {
             0..=0x7f => (usize::from(*first), rest),
@@ -71,11 +71,11 @@ impl<'a> DerReader<'a> {
                 let (length, rest) = rest.split_at_checked(usize::from(first - 0x80)).ok_or_else(cut)?;
                 let number = length.iter().fold(0, |number, byte| number << 8 | usize::from(*byte));
                 if length[0] == 0 || number < 0x80 {
-                    return Err("its DER has a length that is longer than it must be".to_owned());
+                    return Err("invalid DER: non-minimal length encoding".to_owned());
                 }
                 (number, rest)
             }
-            _ => return Err("its DER has a length that is not allowed".to_owned()),
+            _ => return Err("invalid DER: unsupported length".to_owned()),
         };
         let (content, after) = rest.split_at_checked(length).ok_or_else(cut)?;
         let whole = &self.rest[..self.rest.len() - after.len()];
@@ -87,7 +87,7 @@ impl<'a> DerReader<'a> {
         let item = self.item()?;
         match item.tag == tag {
             true => Ok(item),
-            false => Err(format!("its DER has a value of type {:#04x} where {tag:#04x} belongs", item.tag)),
+            false => Err(format!("invalid DER: found tag {:#04x}, expected {tag:#04x}", item.tag)),
         }
     }
 
@@ -111,7 +111,7 @@ impl<'a> DerReader<'a> {
             }
             _ => None,
         };
-        text.ok_or_else(|| "a part of its subject is no text that can be read; write it as UTF-8".to_owned())
+        text.ok_or_else(|| "the subject contains an unsupported string; encode it as UTF-8".to_owned())
     }
 }
 

@@ -22,7 +22,7 @@ pub fn blocks(text: &str) -> Result<Vec<PemBlock>, String> {
             match lines.next() {
                 Some(line) if line == end => break,
                 Some(line) => content.push_str(line),
-                None => return Err(format!("the PEM block {label} has no end")),
+                None => return Err(format!("the PEM block {label} has no END line")),
             }
         }
         let content =

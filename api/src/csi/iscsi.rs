@@ -32,7 +32,7 @@ impl IscsiLun {
             _ => None,
         };
         lun.ok_or_else(|| {
-            format!("iscsi needs a targetPortal like 10.0.0.5:3260, an iqn and a lun, and has {handle:?}")
+            format!("iscsi requires a targetPortal such as 10.0.0.5:3260, an iqn and a lun; found {handle:?}")
         })
     }
 }

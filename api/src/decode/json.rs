@@ -28,7 +28,7 @@ pub(super) fn json_documents(text: &str, limits: &DecodeLimits) -> Result<Vec<Do
     while let Err(start) = reader.end() {
         let (value, duplicates) = next(&mut reader, limits)?;
         if let Some(path) = duplicates.first() {
-            return Err(DecodeError::syntax(format!("{path} is written twice"), (start.line(), start.column())));
+            return Err(DecodeError::syntax(format!("duplicate key {path}"), (start.line(), start.column())));
         }
         documents.push(Document { value, duplicates: Vec::new(), line: start.line() });
     }

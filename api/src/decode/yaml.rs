@@ -24,7 +24,7 @@ const BYTES_PER_WEIGHT: usize = 32;
 pub fn yaml(bytes: &[u8], limits: &DecodeLimits) -> Result<(Value, Vec<DuplicateField>), DecodeError> {
     let mut documents = yaml_documents(bytes, limits)?;
     if let Some(second) = documents.get(1) {
-        return Err(DecodeError::syntax("only one document is expected here", (second.line, 1)));
+        return Err(DecodeError::syntax("expected a single document", (second.line, 1)));
     }
     Ok(documents.pop().map_or((Value::Null, Vec::new()), |document| (document.value, document.duplicates)))
 }
@@ -52,7 +52,7 @@ pub fn yaml_documents(bytes: &[u8], limits: &DecodeLimits) -> Result<Vec<Documen
         let before = &bytes[..error.valid_up_to()];
         let line = before.iter().filter(|byte| **byte == b'\n').count() + 1;
         let column = before.iter().rev().take_while(|byte| **byte != b'\n').count() + 1;
-        DecodeError::syntax("this is not UTF-8 text", (line, column))
+        DecodeError::syntax("invalid UTF-8", (line, column))
     })?;
     libyaml_compat::read(text, |text| Composer::new(text, limits).documents(None)).map(|(documents, _)| documents)
 }
@@ -111,7 +111,7 @@ impl<'a> Composer<'a> {
                     }
                 }
                 Event::StreamStart | Event::DocumentEnd | Event::Nothing => (),
-                _ => return Err(DecodeError::syntax("this stands outside of a document", place(span.start))),
+                _ => return Err(DecodeError::syntax("content outside a document", place(span.start))),
             }
         }
     }
@@ -140,7 +140,7 @@ impl<'a> Composer<'a> {
         if self.weight <= WEIGHT_MAX {
             return Ok(());
         }
-        let message = "aliases expand to more than is accepted: write the values out, or use fewer of them".to_owned();
+        let message = "aliases expand beyond the size limit; use fewer aliases".to_owned();
         Err(DecodeError { fault: DecodeErrorKind::TooLarge, message, at: Some(place(span.start)) })
     }
 
@@ -214,9 +214,9 @@ impl<'a> Composer<'a> {
                 Event::Scalar(text, ..) => text.into_owned(),
                 Event::Alias(id) => match self.anchors.get(&id) {
                     Some((Value::String(text), _)) => text.clone(),
-                    _ => return Err(DecodeError::syntax("a key must be a text", place(span.start))),
+                    _ => return Err(DecodeError::syntax("a key must be a string", place(span.start))),
                 },
-                _ => return Err(DecodeError::syntax("a key must be a text", place(span.start))),
+                _ => return Err(DecodeError::syntax("a key must be a string", place(span.start))),
             };
             let (event, value_span) = self.next()?;
             let inner = path.map_or(FieldPath::root(&key), |path| path.at(&key));
@@ -226,7 +226,12 @@ impl<'a> Composer<'a> {
                 match value {
                     Value::Array(list) if list.iter().all(Value::is_object) => merged.extend(list),
                     value @ Value::Object(_) => merged.push(value),
-                    _ => return Err(DecodeError::syntax("<< takes a mapping, or a list of them", place(span.start))),
+                    _ => {
+                        return Err(DecodeError::syntax(
+                            "<< requires a mapping or a list of mappings",
+                            place(span.start),
+                        ));
+                    }
                 }
                 continue;
             }
@@ -261,7 +266,7 @@ fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>, span: Span) -> Resu
         }
         ".inf" | ".Inf" | ".INF" | "+.inf" | "+.Inf" | "+.INF" | "-.inf" | "-.Inf" | "-.INF" | ".nan" | ".NaN"
         | ".NAN" => {
-            let message = format!("{text} has no meaning in JSON: put it in quotes if a text is meant");
+            let message = format!("{text} cannot be represented in JSON; put it in quotes if it is a string");
             return Err(DecodeError::syntax(message, place(span.start)));
         }
         _ => (),
@@ -380,7 +385,7 @@ mod tests {
                 (10, json!({"base": {"x": 1, "y": 2}, "z": {"x": 1, "y": 3}}), String::new()),
             ]
         );
-        assert!(read(text).unwrap_err().contains("only one document"));
+        assert!(read(text).unwrap_err().contains("a single document"));
         assert_eq!(read("").unwrap(), Value::Null);
     }
 
@@ -390,7 +395,7 @@ mod tests {
         assert!(read("a: 1\n b: 2\n").unwrap_err().starts_with("line 2, column"));
         assert!(read("a: *nothing").unwrap_err().starts_with("line 1"));
         assert!(read("a: &a [*a]").is_err());
-        assert!(read("? [a]\n: b").unwrap_err().contains("key must be a text"));
+        assert!(read("? [a]\n: b").unwrap_err().contains("key must be a string"));
         let error = yaml(b"a: 1\nb: \xff", &DecodeLimits::default()).unwrap_err();
         assert_eq!(error.at, Some((2, 4)));
     }

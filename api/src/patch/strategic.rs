@@ -22,7 +22,7 @@ pub fn strategic(schema: &Schema, document: &Value, patch: &Value) -> Result<Val
     let mut patch = patch.clone();
     make_whole(&mut patch);
     let (Value::Object(document), Value::Object(patch)) = (document, &patch) else {
-        return Err(PatchError::malformed("a strategic merge patch is an object, and changes one"));
+        return Err(PatchError::malformed("a strategic merge patch and its target must be objects"));
     };
     merge_map(schema.root(), document.clone(), patch).map(Value::Object)
 }
@@ -222,7 +222,7 @@ fn key_of<'a>(entry: &'a Object, key: &str, name: &str) -> Result<&'a Value, Pat
 }
 
 fn list_of<'a>(value: &'a Value, directive: &str) -> Result<&'a Vec<Value>, PatchError> {
-    value.as_array().ok_or_else(|| PatchError::malformed(format!("{directive} takes a list")))
+    value.as_array().ok_or_else(|| PatchError::malformed(format!("{directive} must be a list")))
 }
 
 fn is_directive(name: &str) -> bool {

@@ -96,14 +96,12 @@ impl SysctlAllowlist {
         let start = pattern.strip_suffix('*').unwrap_or(pattern);
         let is_pattern = is_name(start.strip_suffix(['.', '/']).filter(|_| start != pattern).unwrap_or(start));
         if !is_pattern {
-            return Err(format!(
-                "{pattern:?} is neither the name of a sysctl nor the beginning of one with * after it"
-            ));
+            return Err(format!("{pattern:?} is neither a sysctl name nor a prefix followed by *"));
         }
         if SysctlNamespace::of(start).is_none() {
             return Err(format!(
-                "{pattern:?} is not known to be namespaced: pods may only be allowed kernel.sem and what begins with \
-                 kernel.shm, kernel.msg, fs.mqueue. or net."
+                "{pattern:?} is not known to be namespaced; only kernel.sem and sysctls that start with kernel.shm, \
+                 kernel.msg, fs.mqueue. or net. can be allowed"
             ));
         }
         self.0.push(dotted(pattern));
@@ -119,7 +117,7 @@ impl SysctlAllowlist {
         };
         let is_listed = SAFE_SYSCTLS.contains(&&*dotted) || self.0.iter().any(is_allowed);
         match SysctlNamespace::of(&dotted).filter(|_| is_name(name)) {
-            None => Err(format!("{name:?} not allowlisted: it is not known to belong to a pod alone")),
+            None => Err(format!("{name:?} not allowlisted: it is not known to be namespaced")),
             Some(_) if !is_listed => {
                 Err(format!("{name:?} not allowlisted: the node's agent can allow it with --allowed-unsafe-sysctls"))
             }

@@ -104,7 +104,7 @@ fn list_definition(kind: &Kind, item: &str) -> Value {
         "properties": {
             "apiVersion": {"type": "string", "description": "The group and version of the schema of this list."},
             "kind": {"type": "string", "description": "The kind of this list, in CamelCase."},
-            "metadata": {"$ref": format!("{}{LIST_META}", definition::REF), "description": "The revision of the list, and how to continue it."},
+            "metadata": {"$ref": format!("{}{LIST_META}", definition::REF), "description": "Standard list metadata: the resource version and the continue token."},
             "items": {"type": "array", "items": {"$ref": format!("{}{item}", definition::REF)}, "description": "The objects."},
         },
         GROUP_VERSION_KIND: [{"group": kind.group, "version": kind.version, "kind": name}],
@@ -197,7 +197,7 @@ fn path_parameters(path: &str) -> Value {
                 "schema": {"type": "string", "uniqueItems": true}}));
         }
     }
-    parameters.push(query("pretty", "string", "If 'true', the output is printed with white space."));
+    parameters.push(query("pretty", "string", "If 'true', the output is pretty-printed."));
     parameters.into()
 }
 
@@ -298,40 +298,49 @@ fn camel(text: &str, starts_upper: bool) -> String {
 }
 
 fn parameters(verb: &str) -> Value {
-    let dry_run = ("dryRun", "string", "'All' carries the request out without storing anything.");
-    let field_manager = ("fieldManager", "string", "The name of the program that makes these changes.");
+    let dry_run = ("dryRun", "string", "'All' processes the request without persisting any change.");
+    let field_manager = ("fieldManager", "string", "The name of the field manager that makes these changes.");
     let field_validation = (
         "fieldValidation",
         "string",
-        "What unknown and duplicate fields lead to: 'Ignore', 'Warn' (a warning in the answer) or 'Strict' (an error).",
+        "How to handle unknown and duplicate fields: 'Ignore', 'Warn' (return a warning) or 'Strict' (return an \
+         error).",
     );
     let selection = [
-        ("continue", "string", "Continues a list where the one before ended, as its metadata says."),
+        ("continue", "string", "The continue token from the previous page of the list."),
         ("fieldSelector", "string", "Restricts the objects by their fields."),
         ("labelSelector", "string", "Restricts the objects by their labels."),
-        ("limit", "integer", "The most objects in one answer; the answer says how to get the others."),
-        ("resourceVersion", "string", "The revision to read at."),
-        ("resourceVersionMatch", "string", "How resourceVersion is meant: 'Exact' or 'NotOlderThan'."),
-        ("sendInitialEvents", "boolean", "Starts a watch with the objects that are there."),
-        ("timeoutSeconds", "integer", "Ends the answer after this time."),
+        (
+            "limit",
+            "integer",
+            "The maximum number of objects per page. The response has a continue token if there are more.",
+        ),
+        ("resourceVersion", "string", "The resource version to read at."),
+        ("resourceVersionMatch", "string", "How resourceVersion is interpreted: 'Exact' or 'NotOlderThan'."),
+        ("sendInitialEvents", "boolean", "Starts a watch with events for the existing objects."),
+        ("timeoutSeconds", "integer", "Timeout of the call in seconds."),
     ];
     let deletion = [
-        ("gracePeriodSeconds", "integer", "The time the object has to end; zero is at once."),
+        (
+            "gracePeriodSeconds",
+            "integer",
+            "Seconds that the object has to terminate gracefully. Zero deletes it immediately.",
+        ),
         ("orphanDependents", "boolean", "Deprecated: use propagationPolicy."),
-        ("propagationPolicy", "string", "What becomes of dependents: 'Orphan', 'Background' or 'Foreground'."),
+        ("propagationPolicy", "string", "How dependents are deleted: 'Orphan', 'Background' or 'Foreground'."),
     ];
     let mut all: Vec<(&str, &str, &str)> = match verb {
         "create" | "update" => vec![dry_run, field_manager, field_validation],
         "patch" => {
-            let force = ("force", "boolean", "Apply: takes fields over from other managers.");
+            let force = ("force", "boolean", "Takes ownership of conflicting fields in a server-side apply.");
             vec![dry_run, field_manager, field_validation, force]
         }
         "delete" => [&[dry_run][..], &deletion].concat(),
         "deletecollection" => [&[dry_run][..], &deletion, &selection].concat(),
         "list" => {
             let watch = [
-                ("allowWatchBookmarks", "boolean", "Allows events that only tell a revision."),
-                ("watch", "boolean", "Follows the changes."),
+                ("allowWatchBookmarks", "boolean", "Requests BOOKMARK events, which carry only a resource version."),
+                ("watch", "boolean", "Watches for changes instead of returning a list."),
             ];
             [&selection[..], &watch].concat()
         }

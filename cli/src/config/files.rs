@@ -289,7 +289,7 @@ mod tests {
         assert!(refused("agent: 5\n").contains("c:1:1: agent must be a mapping"));
         assert!(refused("agent:\n  maxPods: 5\n  maxPods: 6\n").contains("c:3: duplicate key agent.maxPods"));
         assert!(refused("agent: [\n").contains("c:"));
-        assert!(told(&[("c", b"agent: \xff")]).unwrap_err().contains("c:1:8: this is not UTF-8"));
+        assert!(told(&[("c", b"agent: \xff")]).unwrap_err().contains("c:1:8: invalid UTF-8"));
     }
 
     #[test]

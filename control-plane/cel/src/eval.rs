@@ -168,7 +168,7 @@ impl<'a> Evaluation<'a> {
             if let Some(value) = self.present(&entry.value, entry.is_optional)?
                 && fields.insert(key, value).is_some()
             {
-                return Err(EvalError::new("a key stands in the map twice"));
+                return Err(EvalError::new("duplicate key in map"));
             }
         }
         Ok(CelValue::Map(Arc::new(fields)))

@@ -120,14 +120,14 @@ impl<'a> Lexer<'a> {
             let name = self.take_while(|letter| letter.is_ascii_alphanumeric() || "_.-/ ".contains(letter));
             return match self.next() {
                 Some('`') if !name.is_empty() => Ok(CelTokenKind::Quoted(name.to_owned())),
-                _ => Err("a name between backticks has letters, digits and any of \"_.-/ \"".to_owned()),
+                _ => Err("a name in backticks may contain only letters, digits and \"_.-/ \"".to_owned()),
             };
         }
         let sign = SYMBOLS.iter().find(|sign| rest.starts_with(**sign));
         let sign = sign.ok_or_else(|| match first {
-            '=' => "'=' is no operator; '==' compares".to_owned(),
-            '&' | '|' => format!("'{first}' is no operator; '{first}{first}' is"),
-            _ => format!("nothing begins with '{first}'"),
+            '=' => "'=' is not an operator; use '==' to compare".to_owned(),
+            '&' | '|' => format!("'{first}' is not an operator; use '{first}{first}'"),
+            _ => format!("unexpected character '{first}'"),
         })?;
         self.pass(sign.len());
         Ok(CelTokenKind::Symbol(sign))
@@ -192,8 +192,8 @@ impl<'a> Lexer<'a> {
                 break;
             }
             match self.next() {
-                None => return Err(format!("a text that begins with {quote} must end with it")),
-                Some('\n' | '\r') if !is_long => return Err("a text of several lines stands between '''".to_owned()),
+                None => return Err(format!("unterminated string: missing closing {quote}")),
+                Some('\n' | '\r') if !is_long => return Err("a multi-line string must be enclosed in '''".to_owned()),
                 Some('\\') if !is_raw => self.escaped(is_bytes, &mut bytes)?,
                 // Every line end in a string becomes `\n`.
                 Some('\r') => {
@@ -207,7 +207,7 @@ impl<'a> Lexer<'a> {
         if is_bytes {
             return Ok(Some(CelTokenKind::Literal(CelValue::Bytes(bytes.into()))));
         }
-        let text = String::from_utf8(bytes).map_err(|_| "a text must be UTF-8".to_owned())?;
+        let text = String::from_utf8(bytes).map_err(|_| "a string must be valid UTF-8".to_owned())?;
         Ok(Some(CelTokenKind::Literal(CelValue::from(text))))
     }
 
@@ -234,11 +234,11 @@ impl<'a> Lexer<'a> {
             'u' if !is_bytes => (16, 4),
             'U' if !is_bytes => (16, 8),
             '0'..='3' => (8, 2),
-            _ => return Err(format!("\\{letter} means nothing in a text; \\\\ is a backslash")),
+            _ => return Err(format!("invalid escape sequence \\{letter}; write \\\\ for a backslash")),
         };
         let rest = self.rest();
         let digits = rest.get(..length).filter(|digits| digits.chars().all(|digit| digit.is_digit(radix)));
-        let digits = digits.ok_or_else(|| format!("\\{letter} is followed by {length} more digits"))?;
+        let digits = digits.ok_or_else(|| format!("\\{letter} must be followed by {length} more digits"))?;
         self.pass(length);
         let digits = if radix == 8 { format!("{letter}{digits}") } else { digits.to_owned() };
         let code = u32::from_str_radix(&digits, radix).unwrap_or(u32::MAX);
@@ -247,7 +247,7 @@ impl<'a> Lexer<'a> {
             bytes.push(code as u8);
             return Ok(());
         }
-        let letter = char::from_u32(code).ok_or_else(|| format!("there is no letter {digits}"))?;
+        let letter = char::from_u32(code).ok_or_else(|| format!("invalid Unicode code point {digits}"))?;
         bytes.extend(letter.encode_utf8(&mut [0; 4]).bytes());
         Ok(())
     }

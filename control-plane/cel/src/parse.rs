@@ -28,7 +28,7 @@ type Position = (usize, usize);
 pub fn parse(text: &str) -> ParseResult {
     if text.len() > EXPRESSION_BYTES_MAX {
         return Err(CompileError::new(format!(
-            "the expression has {} bytes, and may have {EXPRESSION_BYTES_MAX}",
+            "the expression is {} bytes, which exceeds the limit of {EXPRESSION_BYTES_MAX}",
             text.len()
         )));
     }
@@ -419,7 +419,9 @@ impl Parser<'_> {
     fn go_down(&mut self, steps: usize) -> ParseResult<()> {
         self.depth += steps;
         if self.depth > DEPTH_MAX {
-            return Err(self.syntax_error(self.at(), &format!("the expression nests deeper than {DEPTH_MAX}")));
+            return Err(
+                self.syntax_error(self.at(), &format!("the expression is nested more than {DEPTH_MAX} levels deep"))
+            );
         }
         Ok(())
     }
@@ -443,7 +445,7 @@ impl Parser<'_> {
             Token::Integer(_) | Token::Literal(_) => "a literal".to_owned(),
             Token::End => "the end of the expression".to_owned(),
         };
-        self.syntax_error(self.at(), &format!("{wanted} is expected here, not {found}"))
+        self.syntax_error(self.at(), &format!("expected {wanted}, found {found}"))
     }
 }
 

@@ -211,7 +211,7 @@ pub const NAME: TableColumn = TableColumn {
     name: Cow::Borrowed("Name"),
     kind: Cow::Borrowed("string"),
     format: Cow::Borrowed("name"),
-    description: Cow::Borrowed("Name is unique within a namespace and cannot be changed."),
+    description: Cow::Borrowed("The name of the object. It is unique within a namespace and cannot be changed."),
     priority: 0,
 };
 pub const AGE: TableColumn = column("Age", "string", "The time since the object was created.");

@@ -34,12 +34,12 @@ impl JsonPath {
         let mut rest = text;
         while !rest.is_empty() {
             if let Some(after) = rest.strip_prefix('[') {
-                let end = closing(after).ok_or("a bracket is not closed")?;
+                let end = closing(after).ok_or("unclosed bracket")?;
                 steps.push(bracket(&after[..end])?);
                 rest = &after[end + 1..];
                 continue;
             }
-            let after = rest.strip_prefix('.').ok_or_else(|| format!("`.` or `[` is expected at {rest:?}"))?;
+            let after = rest.strip_prefix('.').ok_or_else(|| format!("expected `.` or `[` at {rest:?}"))?;
             let end = after.find(['.', '[']).unwrap_or(after.len());
             let name = &after[..end];
             match name {
@@ -144,13 +144,13 @@ fn bracket(inside: &str) -> Result<Step, String> {
         return Ok(Step::Field(name.to_owned()));
     }
     if let Some(condition) = inside.strip_prefix("?(").and_then(|rest| rest.strip_suffix(')')) {
-        let (left, right) = condition.split_once("==").ok_or("only `==` is understood in a condition")?;
-        let left = left.trim().strip_prefix("@.").ok_or("a condition must begin with `@.`")?;
+        let (left, right) = condition.split_once("==").ok_or("only `==` is supported in a filter")?;
+        let left = left.trim().strip_prefix("@.").ok_or("a filter must begin with `@.`")?;
         let right = right.trim();
         let wanted = unquoted(right).unwrap_or(right);
         return Ok(Step::Where(left.split('.').map(str::to_owned).collect(), wanted.to_owned()));
     }
-    let wrong = || format!("{inside:?} is no index, name or condition");
+    let wrong = || format!("{inside:?} is not an index, name or filter");
     let number = |text: &str| if text.is_empty() { Ok(None) } else { text.parse().map(Some).map_err(|_| wrong()) };
     match inside.split_once(':') {
         Some((from, to)) => Ok(Step::Range(number(from)?, number(to)?)),
@@ -195,7 +195,8 @@ mod tests {
 
     #[test]
     fn what_is_no_path_is_told() {
-        for (path, why) in [("spec", "begin with"), (".a[", "not closed"), (".a..b", "missing"), (".a[b]", "no index")]
+        for (path, why) in
+            [("spec", "begin with"), (".a[", "unclosed"), (".a..b", "missing"), (".a[b]", "not an index")]
         {
             let said = JsonPath::parse(path).unwrap_err();
             assert!(said.contains(why), "{path}: {said}");

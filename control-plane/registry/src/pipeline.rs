@@ -102,7 +102,7 @@ pub fn transact(view: &View, requests: &[Request], env: &mut TxnEnv<'_>) -> Resu
             Err(TransactError::Refused(status)) => return Err(status),
             Err(TransactError::PendingCalls { answers, pending }) => {
                 known = answers;
-                let nobody = "nobody can be asked here";
+                let nobody = "webhooks cannot be called in this context";
                 pending.questions.into_iter().for_each(|question| known.answer(question, Err(nobody.to_owned())));
                 pending.conversions.iter().for_each(|conversion| known.convert(conversion, Err(nobody.to_owned())));
             }
@@ -157,12 +157,12 @@ fn dry_run_reply(view: &View, reply: WriteResponse) -> WriteResponse {
 fn execute_all(txn: &mut WriteTxn<'_>, requests: &mut [Request]) -> StatusResult<(bool, Vec<WriteResponse>)> {
     if requests.len() > REQUESTS_MAX {
         let count = requests.len();
-        let why = format!("{count} requests in one transaction; at most {REQUESTS_MAX} may be");
+        let why = format!("the transaction has {count} requests, which exceeds the limit of {REQUESTS_MAX}");
         return Err(Status::new(413, refusals::TXN_TOO_LARGE, why));
     }
     let dry_runs = requests.iter().filter(|request| is_dry_run(request)).count();
     if dry_runs != 0 && dry_runs != requests.len() {
-        return Err(Status::bad_request("the requests of one transaction must all be dry runs, or none of them"));
+        return Err(Status::bad_request("either all or none of the requests in a transaction must be dry runs"));
     }
 
     let n_requests = requests.len();
@@ -189,7 +189,10 @@ fn execute_all(txn: &mut WriteTxn<'_>, requests: &mut [Request]) -> StatusResult
             }
         }
         if is_of_client && n_bytes > CLIENT_TXN_BYTES_MAX {
-            let why = format!("the objects of a transaction may have {} MiB: send fewer", CLIENT_TXN_BYTES_MAX >> 20);
+            let why = format!(
+                "the objects of a transaction may total at most {} MiB; send fewer",
+                CLIENT_TXN_BYTES_MAX >> 20
+            );
             return Err(Status::new(413, refusals::TXN_TOO_LARGE, why));
         }
         if refused.len() == refusals::REFUSALS_MAX {
@@ -246,8 +249,8 @@ fn execute(txn: &mut WriteTxn<'_>, request: &mut Request) -> StatusResult<WriteR
     }
     if entry.kind.is_namespaced() == target.namespace.is_empty() {
         return Err(Status::bad_request(match entry.kind.is_namespaced() {
-            true => format!("{} live in a namespace, and the request names none", target.resource),
-            false => format!("{} live in no namespace, and the request names one", target.resource),
+            true => format!("{} are namespaced, but the request has no namespace", target.resource),
+            false => format!("{} are cluster-scoped, but the request has a namespace", target.resource),
         }));
     }
     if !matches!(request.action, RequestAction::Create { .. }) && target.name.is_empty() {
@@ -326,7 +329,7 @@ fn is_field_subresource(entry: &KindEntry, subresource: &str) -> bool {
 
 fn not_allowed(entry: &KindEntry, request: &Request) -> Status {
     Status::method_not_allowed(format!(
-        "{}/{} cannot be written that way; it allows {}",
+        "{}/{} does not support this verb; it supports {}",
         entry.kind.plural,
         request.target.subresource,
         entry.subresource_verbs(&request.target.subresource).join(", ")

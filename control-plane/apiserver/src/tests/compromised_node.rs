@@ -214,7 +214,7 @@ async fn a_mirror_pod_names_nothing_and_is_its_nodes() {
         (&|owners| *owners = json!([]), "with a single owner reference, set to itself"),
         (&|owners| owners[0]["name"] = json!("n2"), "with an owner reference set to itself"),
         (&|owners| owners[0]["controller"] = json!(false), "set to itself with controller=true"),
-        (&|owners| owners[0]["uid"] = json!("older"), "and the owner reference \"older\""),
+        (&|owners| owners[0]["uid"] = json!("older"), "but the owner reference has \"older\""),
     ];
     for (change, why) in owners {
         let refusal = refused(&|pod| change(&mut pod["metadata"]["ownerReferences"])).await;
@@ -238,7 +238,7 @@ async fn a_mirror_pod_names_nothing_and_is_its_nodes() {
         (
             "/spec/volumes/0",
             json!({"name": "v", "csi": {"driver": "d", "nodePublishSecretRef": {"name": "s"}}}),
-            "objects of the API: spec.volumes[0].csi",
+            "API objects: spec.volumes[0].csi",
         ),
         (
             "/spec/volumes/0",

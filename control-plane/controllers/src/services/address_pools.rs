@@ -152,7 +152,7 @@ mod tests {
         );
         assert_eq!(look(&mut world, "first"), "");
         assert_snapshot!(look(&mut world, "second"), @r#"
-            spec.addresses[5]: "x" is no IPv4 address; write 192.0.2.10-192.0.2.20, or 192.0.2.16/28
+            spec.addresses[5]: invalid IPv4 address "x"; use a range such as 192.0.2.10-192.0.2.20, or a CIDR such as 192.0.2.16/28
             spec.addresses: 192.0.2.0-192.0.2.255: 192.0.2.1 is the address of node n1; leave that out
             spec.addresses: 203.0.113.9-203.0.113.12: 203.0.113.0-203.0.113.255 belongs to the AddressPool first; leave that out
             spec.addresses: 10.96.1.0-10.96.1.255: 10.96.0.0/16 is the range of services within the cluster; leave that out

@@ -95,6 +95,6 @@ fn noun(field: &str) -> &'static str {
         "configMap" | "configMapRef" | "configMapKeyRef" => "config maps",
         "persistentVolumeClaim" | "ephemeral" => "persistent volume claims",
         "serviceAccountToken" => "service accounts",
-        _ => "objects of the API",
+        _ => "API objects",
     }
 }

@@ -38,7 +38,10 @@ fn mutate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, pod: &mut Value) -> S
     for (key, value) in selector.clone() {
         let own = find(pod, "spec.nodeSelector").and_then(|own| own.get(key)).filter(|own| *own != value);
         if let Some(own) = own {
-            return refuse(pod, format!("its node selector wants {key}={own}, and that of its RuntimeClass {value}"));
+            return refuse(
+                pod,
+                format!("the pod's nodeSelector requires {key}={own}, but its RuntimeClass requires {value}"),
+            );
         }
     }
     let Some(spec) = object(pod, "spec") else { return Ok(()) };

@@ -107,7 +107,7 @@ impl PendingCalls {
 
 /// Ends a request that has pending calls. No client sees this error, because the request is carried out again.
 pub(crate) fn awaiting_webhooks() -> Status {
-    Status::internal("somebody has not been asked yet")
+    Status::internal("a webhook has not been called yet")
 }
 
 impl WebhookAnswers {

@@ -23,11 +23,11 @@ use crate::{
 
 const COLUMNS: &[TableColumn] = &[
     NAME,
-    column("Reference", "string", "What it scales."),
-    column("Targets", "string", "The load that is measured, and the load that is wanted."),
-    column("MinPods", "string", "The fewest pods."),
-    column("MaxPods", "string", "The most pods."),
-    column("Replicas", "string", "How many there are."),
+    column("Reference", "string", "The scale target."),
+    column("Targets", "string", "The current and target value of each metric."),
+    column("MinPods", "string", "The minimum number of replicas."),
+    column("MaxPods", "string", "The maximum number of replicas."),
+    column("Replicas", "string", "The current number of replicas."),
     AGE,
 ];
 

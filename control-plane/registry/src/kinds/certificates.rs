@@ -28,10 +28,10 @@ const GROUP: &str = "certificates.k8s.io";
 const COLUMNS: &[TableColumn] = &[
     NAME,
     AGE,
-    column("SignerName", "string", "Who is to sign it."),
-    column("Requestor", "string", "Who asks."),
-    column("RequestedDuration", "string", "For how long."),
-    column("Condition", "string", "What became of it."),
+    column("SignerName", "string", "The requested signer."),
+    column("Requestor", "string", "The user who made the request."),
+    column("RequestedDuration", "string", "The requested validity period."),
+    column("Condition", "string", "The status of the request."),
 ];
 
 const APPROVAL: Subresource = Subresource::fields("approval", &["get", "patch", "update"]);

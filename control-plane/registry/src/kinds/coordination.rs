@@ -14,7 +14,7 @@ use crate::{
     json::text_at,
 };
 
-const COLUMNS: &[TableColumn] = &[NAME, column("Holder", "string", "Who holds it."), AGE];
+const COLUMNS: &[TableColumn] = &[NAME, column("Holder", "string", "The holder of the Lease."), AGE];
 
 pub(crate) fn entries() -> Vec<KindEntry> {
     vec![lease()]

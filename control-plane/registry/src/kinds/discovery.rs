@@ -38,7 +38,7 @@ const COLUMNS: &[TableColumn] = &[
     NAME,
     column("AddressType", "string", "IPv4, IPv6 or FQDN."),
     column("Ports", "string", "The ports of the endpoints."),
-    column("Endpoints", "string", "Their addresses."),
+    column("Endpoints", "string", "The addresses of the endpoints."),
     AGE,
 ];
 

@@ -20,11 +20,11 @@ pub(crate) fn entries() -> Vec<KindEntry> {
 fn schema() -> KindEntry {
     const COLUMNS: &[TableColumn] = &[
         NAME,
-        column("PriorityLevel", "string", "The level of its requests."),
-        column("MatchingPrecedence", "string", "Which schema is asked first: the lowest."),
-        column("DistinguisherMethod", "string", "What makes a flow of its own."),
+        column("PriorityLevel", "string", "The priority level of matching requests."),
+        column("MatchingPrecedence", "string", "The matching precedence; lower values match first."),
+        column("DistinguisherMethod", "string", "How requests are divided into flows."),
         AGE,
-        column("MissingPL", "string", "Whether the level is missing."),
+        column("MissingPL", "string", "Whether the priority level is missing."),
     ];
     KindEntry::new(
         kind::<FlowSchema>("flowschemas", "flowschema", &[], Scope::Cluster, &[STATUS]),
@@ -117,11 +117,11 @@ fn validate_schema(schema: &Value, errors: &mut FieldErrors) {
 fn level() -> KindEntry {
     const COLUMNS: &[TableColumn] = &[
         NAME,
-        column("Type", "string", "Whether it is limited."),
-        column("NominalConcurrencyShares", "string", "Its share of the seats."),
-        column("Queues", "string", "How many queues it has."),
-        column("HandSize", "string", "How many queues a flow may use."),
-        column("QueueLengthLimit", "string", "How many requests wait in a queue."),
+        column("Type", "string", "The type: Limited or Exempt."),
+        column("NominalConcurrencyShares", "string", "The nominal concurrency shares."),
+        column("Queues", "string", "The number of queues."),
+        column("HandSize", "string", "The number of queues that a flow may use."),
+        column("QueueLengthLimit", "string", "The maximum number of requests in a queue."),
         AGE,
     ];
     KindEntry::new(

@@ -20,7 +20,7 @@ use crate::{
     },
 };
 
-const COLUMNS: &[TableColumn] = &[NAME, column("Handler", "string", "The runtime's own name for it."), AGE];
+const COLUMNS: &[TableColumn] = &[NAME, column("Handler", "string", "The name of the runtime handler."), AGE];
 
 pub(crate) fn entries() -> Vec<KindEntry> {
     vec![KindEntry::new(

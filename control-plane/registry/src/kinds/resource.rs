@@ -157,8 +157,8 @@ fn slice() -> KindEntry {
     const COLUMNS: &[TableColumn] = &[
         NAME,
         column("Node", "string", "The node that has the devices."),
-        column("Driver", "string", "Who knows them."),
-        column("Pool", "string", "The pool they belong to."),
+        column("Driver", "string", "The driver of the devices."),
+        column("Pool", "string", "The pool of the devices."),
         AGE,
     ];
     KindEntry::new(

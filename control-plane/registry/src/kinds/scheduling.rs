@@ -20,10 +20,10 @@ const USER_MAX: i64 = 1_000_000_000;
 
 const COLUMNS: &[TableColumn] = &[
     NAME,
-    column("Value", "integer", "The priority of pods of this class; higher goes first."),
-    column("Global-Default", "boolean", "Whether pods that name no class have this one."),
+    column("Value", "integer", "The priority of pods of this class; higher values are scheduled first."),
+    column("Global-Default", "boolean", "Whether this is the default for pods without a priorityClassName."),
     AGE,
-    column("PreemptionPolicy", "string", "Whether pods of this class push others out."),
+    column("PreemptionPolicy", "string", "Whether pods of this class preempt other pods."),
 ];
 
 pub(crate) fn entries() -> Vec<KindEntry> {

@@ -162,9 +162,9 @@ fn new_pod(txn: &WriteTxn<'_>, node: &str, pod: &Value) -> Result<(), String> {
         return Err(format!("node {node:?} must not set blockOwnerDeletion on an owner reference"));
     }
     match txn.get(&NODES, "", node) {
-        None => Err(format!("node {node:?} can create pods only when there is a Node of its name")),
+        None => Err(format!("node {node:?} can create pods only after its Node object exists")),
         Some(own) if owner["uid"] != *own.meta.uid => {
-            Err(format!("node {node:?} has the UID {:?}, and the owner reference {}", own.meta.uid, owner["uid"]))
+            Err(format!("node {node:?} has the UID {:?}, but the owner reference has {}", own.meta.uid, owner["uid"]))
         }
         Some(_) => Ok(()),
     }

@@ -91,7 +91,7 @@ pub fn apply_patch(
         }
         Patch::Merge(patch) => Ok(patches::merge(document.clone(), patch)),
         Patch::Strategic(patch) => Ok(patches::strategic(schema, document, patch)?),
-        Patch::Apply(_) => Err(Status::unsupported_media_type("an apply patch needs an object to be merged into")),
+        Patch::Apply(_) => Err(Status::unsupported_media_type("an apply patch is not supported for this request")),
     }
 }
 

@@ -67,7 +67,8 @@ fn create_missing(
     // So a client that has read the object does not bring back what was deleted meanwhile.
     if let Some(uid) = find_text(&new, "metadata.uid") {
         let why = format!(
-            "Precondition failed: the object with the UID {uid} is gone; leave out metadata.uid to create a new one"
+            "Precondition failed: the object with the UID {uid} no longer exists; remove metadata.uid to create a \
+             new one"
         );
         return Err(Status::conflict(&resource, name, why));
     }
@@ -214,7 +215,7 @@ fn check_preconditions(entry: &KindEntry, live: &Object, new: &Value) -> StatusR
         }
         Some(revision) => {
             let mut errors = copepod_api::validation::field::FieldErrors::default();
-            errors.invalid("metadata.resourceVersion", revision, "must be the number of a revision, or absent");
+            errors.invalid("metadata.resourceVersion", revision, "must be a revision number or unset");
             Err(Status::invalid(&entry.kind, live.key.name(), errors))
         }
         None if entry.strategy.revision_required => {

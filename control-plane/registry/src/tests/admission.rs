@@ -150,7 +150,7 @@ fn a_runtime_says_what_it_takes_and_where_it_is() {
         (
             "vm",
             json!({"nodeSelector": {"vm": "no"}}),
-            "its node selector wants vm=\"no\", and that of its RuntimeClass \"yes\"",
+            "the pod's nodeSelector requires vm=\"no\", but its RuntimeClass requires \"yes\"",
         ),
     ] {
         let mut pod = of("c", class);

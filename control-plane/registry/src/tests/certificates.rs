@@ -161,5 +161,5 @@ fn nobody_asks_for_groups_that_may_do_everything() {
 fn what_is_no_request_is_refused_at_once() {
     let spec = json!({"signerName": "example.com/own", "request": bytes("me"), "usages": ["client auth"]});
     let said = refusal(Fixture::new().create(REQUESTS, json!({"metadata": {"name": "c"}, "spec": spec})));
-    assert!(said.contains("spec.request: Invalid value") && said.contains("has no PEM block"), "{said}");
+    assert!(said.contains("spec.request: Invalid value") && said.contains("no PEM block"), "{said}");
 }

@@ -316,7 +316,7 @@ fn fields_of_old_objects_are_sealed() {
         (world.update("leases/l", json!({"metadata": {"name": "l"}})), "must be specified for an update"),
         (world.merge("services/s", json!({"spec": {"clusterIP": "10.96.9.9"}})), "may not change once set"),
         (world.update("pods/none", pod("none")), "pods \"none\" not found"),
-        (world.create("pods/a/log", json!({})), "pods/log cannot be written that way; it allows get"),
+        (world.create("pods/a/log", json!({})), "pods/log does not support this verb; it supports get"),
     ];
     for (result, expected) in cases {
         let said = refusal(result);

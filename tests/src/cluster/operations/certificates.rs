@@ -79,5 +79,5 @@ fn the_right_to_write_secrets_makes_no_server() {
         "{apiVersion: v1, kind: Secret, metadata: {name: join-token-older, namespace: kube-system}, \
          type: copepod.io/join-token, stringData: {role: server}}",
     );
-    assert!(!older.status.success() && text(&older).contains("update the command line"), "{}", text(&older));
+    assert!(!older.status.success() && text(&older).contains("upgrade the CLI"), "{}", text(&older));
 }

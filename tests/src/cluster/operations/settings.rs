@@ -84,5 +84,5 @@ fn a_cluster_with_ranges_a_domain_and_nodes_of_its_own() {
     let kept: Value = cluster.get(&["configmap", "copepod-network", "-n", "kube-system"]);
     assert_eq!((&kept["immutable"], &kept["data"]["clusterDomain"]), (&json!(true), &json!("corp.test")));
     let refused = cluster.fails(&["delete", "configmap", "copepod-network", "-n", "kube-system"]);
-    assert!(refused.contains("for as long as the cluster is there"), "{refused}");
+    assert!(refused.contains("cannot be deleted"), "{refused}");
 }

@@ -64,7 +64,7 @@ fn check(txn: &WriteTxn<'_>, request: &Request, read: RequestAttributes<'_>) -> 
     if request.user.is_in(MASTERS) || RbacIndex::of(&txn.view).allows(&request.user, &read) {
         return Ok(());
     }
-    let why = format!("who writes it must be able to read its parameters: {}", read.refusal(&request.user.name));
+    let why = format!("writing it requires permission to read its parameters: {}", read.refusal(&request.user.name));
     Err(Status::forbidden(&request.target.resource, &request.target.name, why))
 }
 

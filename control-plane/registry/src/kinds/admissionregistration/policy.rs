@@ -33,8 +33,8 @@ use crate::{
 pub fn validating() -> KindEntry {
     const COLUMNS: &[TableColumn] = &[
         NAME,
-        column("Validations", "integer", "How many rules it has."),
-        column("ParamKind", "string", "The kind of its parameters."),
+        column("Validations", "integer", "The number of validations."),
+        column("ParamKind", "string", "The kind of the parameter resource."),
         AGE,
     ];
     KindEntry::new(
@@ -124,8 +124,8 @@ fn typed(txn: &WriteTxn<'_>, policy: &mut Value, generation: i64) {
 pub fn mutating() -> KindEntry {
     const COLUMNS: &[TableColumn] = &[
         NAME,
-        column("Mutations", "integer", "How many changes it makes."),
-        column("ParamKind", "string", "The kind of its parameters."),
+        column("Mutations", "integer", "The number of mutations."),
+        column("ParamKind", "string", "The kind of the parameter resource."),
         AGE,
     ];
     KindEntry::new(
@@ -163,7 +163,7 @@ pub fn mutating() -> KindEntry {
                     let wanted = mutating_policies::result_type(needed == "jsonPatch");
                     expressions::check(&mutation, &format!("{needed}.expression"), &declared, &wanted, errors);
                     if mutation.is_set(other) {
-                        errors.invalid(mutation.path_of(other), "{}", "does not fit the patchType");
+                        errors.invalid(mutation.path_of(other), "{}", "does not match the patchType");
                     }
                 }
                 Ok(())
@@ -261,8 +261,8 @@ fn matched(constraints: &LocatedValue<'_>, errors: &mut FieldErrors) {
 
 const BINDING_COLUMNS: &[TableColumn] = &[
     NAME,
-    column("PolicyName", "string", "The policy that it puts in force."),
-    column("ParamRef", "string", "Its parameters."),
+    column("PolicyName", "string", "The name of the bound policy."),
+    column("ParamRef", "string", "The parameter reference."),
     AGE,
 ];
 

@@ -19,7 +19,7 @@ use crate::{
     },
 };
 
-const COLUMNS: &[TableColumn] = &[NAME, column("Webhooks", "integer", "How many are asked."), AGE];
+const COLUMNS: &[TableColumn] = &[NAME, column("Webhooks", "integer", "The number of webhooks."), AGE];
 
 const SHARED: Strategy = Strategy {
     columns: COLUMNS,

@@ -116,7 +116,7 @@ impl ConversionCall {
                 Value::Object(own) if own.values().all(Value::is_string) => {
                     json::set(&mut metadata, field, own.clone())
                 }
-                _ => return Err(format!("metadata.{field}: a map of texts to texts is expected")),
+                _ => return Err(format!("metadata.{field}: expected a map of strings to strings")),
             }
         }
         json::set(&mut after, "metadata", metadata);
@@ -167,7 +167,7 @@ mod tests {
             (object("e.com/v2", json!({"name": "a"})), r#"must have the same metadata.uid: "u" != """#),
             (
                 object("e.com/v2", json!({"name": "a", "uid": "u", "labels": {"a": 1}})),
-                "metadata.labels: a map of texts",
+                "metadata.labels: expected a map of strings",
             ),
             (json!(7), "invalid apiVersion"),
         ] {

@@ -206,7 +206,7 @@ fn one_version(version: &LocatedValue<'_>, has_valid_schema: bool, errors: &mut 
         let checked = if version.value["deprecated"] != true {
             Err("can only be set for deprecated versions".to_owned())
         } else if !(1..=DEPRECATION_BYTES_MAX).contains(&warning.len()) || warning.contains(char::is_control) {
-            Err(format!("must be 1 to {DEPRECATION_BYTES_MAX} characters that can be printed"))
+            Err(format!("must be 1 to {DEPRECATION_BYTES_MAX} printable characters"))
         } else {
             Ok(())
         };
@@ -287,7 +287,7 @@ fn one_version(version: &LocatedValue<'_>, has_valid_schema: bool, errors: &mut 
 /// A selectable field is a single field of a simple type, because selectors compare texts.
 fn selectable(path: &str, schema: &Value) -> Result<(), String> {
     let path = JsonPath::parse(path)?;
-    let names = path.names().ok_or("must be a path of names alone")?;
+    let names = path.names().ok_or("must be a simple path of field names")?;
     if names.first() == Some(&"metadata") {
         return Err("must not point to fields in metadata".to_owned());
     }

@@ -13,8 +13,8 @@ use crate::{
 
 const COLUMNS: &[TableColumn] = &[
     NAME,
-    column("Controller", "string", "The workload."),
-    column("Revision", "string", "The number of the revision."),
+    column("Controller", "string", "The controller that owns the revision."),
+    column("Revision", "string", "The revision number."),
     AGE,
 ];
 

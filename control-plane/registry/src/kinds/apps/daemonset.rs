@@ -19,16 +19,16 @@ use crate::{
 
 const COLUMNS: &[TableColumn] = &[
     NAME,
-    column("Desired", "integer", "How many nodes should run a pod of it."),
-    column("Current", "integer", "How many do."),
-    column("Ready", "integer", "On how many the pod is ready."),
-    column("Up-to-date", "integer", "On how many the pod has the newest template."),
-    column("Available", "integer", "On how many the pod can be relied on."),
-    column("Node Selector", "string", "The labels of those nodes."),
+    column("Desired", "integer", "The number of nodes that should run the pod."),
+    column("Current", "integer", "The number of nodes that run the pod."),
+    column("Ready", "integer", "The number of nodes where the pod is ready."),
+    column("Up-to-date", "integer", "The number of nodes where the pod is up to date."),
+    column("Available", "integer", "The number of nodes where the pod is available."),
+    column("Node Selector", "string", "The node selector of the pod template."),
     AGE,
-    wide_column("Containers", "The names of the containers of a pod."),
-    wide_column("Images", "Their images."),
-    wide_column("Selector", "The labels of its pods."),
+    wide_column("Containers", "The container names in the pod template."),
+    wide_column("Images", "The container images in the pod template."),
+    wide_column("Selector", "The pod selector."),
 ];
 
 pub fn entry() -> KindEntry {

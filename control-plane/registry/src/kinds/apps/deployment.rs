@@ -19,13 +19,13 @@ use crate::{
 
 const COLUMNS: &[TableColumn] = &[
     NAME,
-    column("Ready", "string", "How many of its pods are ready."),
-    column("Up-to-date", "string", "How many of its pods have the newest template."),
-    column("Available", "string", "How many of its pods can be relied on."),
+    column("Ready", "string", "The number of ready pods."),
+    column("Up-to-date", "string", "The number of up-to-date pods."),
+    column("Available", "string", "The number of available pods."),
     AGE,
-    wide_column("Containers", "The names of the containers of a pod."),
-    wide_column("Images", "Their images."),
-    wide_column("Selector", "The labels of its pods."),
+    wide_column("Containers", "The container names in the pod template."),
+    wide_column("Images", "The container images in the pod template."),
+    wide_column("Selector", "The pod selector."),
 ];
 
 const HISTORY: i32 = 10;

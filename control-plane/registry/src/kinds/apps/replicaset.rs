@@ -18,13 +18,13 @@ use crate::{
 
 const COLUMNS: &[TableColumn] = &[
     NAME,
-    column("Desired", "integer", "How many pods are wanted."),
-    column("Current", "integer", "How many pods there are."),
-    column("Ready", "integer", "How many of them are ready."),
+    column("Desired", "integer", "The desired number of pods."),
+    column("Current", "integer", "The current number of pods."),
+    column("Ready", "integer", "The number of ready pods."),
     AGE,
-    wide_column("Containers", "The names of the containers of a pod."),
-    wide_column("Images", "Their images."),
-    wide_column("Selector", "The labels of its pods."),
+    wide_column("Containers", "The container names in the pod template."),
+    wide_column("Images", "The container images in the pod template."),
+    wide_column("Selector", "The pod selector."),
 ];
 
 pub fn entry() -> KindEntry {

@@ -20,15 +20,15 @@ use crate::{
 
 const COLUMNS: &[TableColumn] = &[
     NAME,
-    column("Schedule", "string", "When it runs."),
-    column("Timezone", "string", "By which clock."),
-    column("Suspend", "boolean", "Whether it rests."),
-    column("Active", "integer", "How many of its jobs run."),
-    column("Last Schedule", "string", "When the last one was due."),
+    column("Schedule", "string", "The schedule in cron format."),
+    column("Timezone", "string", "The time zone of the schedule."),
+    column("Suspend", "boolean", "Whether the CronJob is suspended."),
+    column("Active", "integer", "The number of running Jobs."),
+    column("Last Schedule", "string", "The time since a Job was last scheduled."),
     AGE,
-    wide_column("Containers", "The names of the containers of a pod."),
-    wide_column("Images", "Their images."),
-    wide_column("Selector", "The labels of its pods."),
+    wide_column("Containers", "The container names in the pod template."),
+    wide_column("Images", "The container images in the pod template."),
+    wide_column("Selector", "The pod selector."),
 ];
 
 /// A job's name is that of its CronJob with a suffix of eleven characters for the time.

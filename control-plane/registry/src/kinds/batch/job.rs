@@ -34,13 +34,13 @@ use crate::{
 
 const COLUMNS: &[TableColumn] = &[
     NAME,
-    column("Status", "string", "What became of it."),
-    column("Completions", "string", "How many of its pods have succeeded."),
-    column("Duration", "string", "How long it took, or has taken so far."),
+    column("Status", "string", "The status of the Job."),
+    column("Completions", "string", "The number of succeeded pods."),
+    column("Duration", "string", "The duration of the Job so far."),
     AGE,
-    wide_column("Containers", "The names of the containers of a pod."),
-    wide_column("Images", "Their images."),
-    wide_column("Selector", "The labels of its pods."),
+    wide_column("Containers", "The container names in the pod template."),
+    wide_column("Images", "The container images in the pod template."),
+    wide_column("Selector", "The pod selector."),
 ];
 
 /// The labels that a job selects its pods by, in their new and their old form.

@@ -68,7 +68,7 @@ pub fn service_address(txn: &mut WriteTxn<'_>) -> Result<Ipv4Addr, String> {
     let range = (network.services.first() + 1, network.services.last() - 1);
     let mut addresses = from_random(range, dice).map(Ipv4Addr::from);
     let address = addresses.find(|address| !kept.contains(address) && take(txn, ClusterIp(*address)));
-    address.ok_or_else(|| format!("every address of the service range {} is taken", network.services))
+    address.ok_or_else(|| format!("no free IP address in the Service CIDR {}", network.services))
 }
 
 /// Claims the address that a Service asks for.
@@ -98,7 +98,7 @@ pub fn node_port(txn: &mut WriteTxn<'_>) -> Result<u32, String> {
     let dice = txn.random();
     let range = txn.view.network().node_ports;
     let port = from_random(range, dice).find(|port| take(txn, NodePort(*port)));
-    port.ok_or_else(|| format!("every node port of {}-{} is taken", range.0, range.1))
+    port.ok_or_else(|| format!("no free node port in the range {}-{}", range.0, range.1))
 }
 
 /// Claims the node port that a Service asks for.
@@ -188,14 +188,14 @@ mod tests {
             assert!((31_000..=31_001).contains(&port) && text(&made, "/spec/clusterIP").starts_with("10.43.0."));
         }
         let refused = fixture::refusal(service("c", json!({"type": "NodePort"})));
-        assert!(refused.contains("every node port of 31000-31001 is taken"), "{refused}");
+        assert!(refused.contains("no free node port in the range 31000-31001"), "{refused}");
         let refused = fixture::refusal(service("d", json!({"clusterIP": "10.96.0.7"})));
         assert!(refused.contains("The range of valid IPs is 10.43.0.0/28"), "{refused}");
 
         let ends = RequestAction::Delete { options: DeleteOptions::default() };
         let ended = txn.one(Request::of::<core::ConfigMap>(&User::system("tester"), namespace, name, "", ends));
         let refused = fixture::refusal(ended.map(|reply| fixture::body(&reply)));
-        assert!(refused.contains("for as long as the cluster is there"), "{refused}");
+        assert!(refused.contains("cannot be deleted"), "{refused}");
     }
 
     #[test]

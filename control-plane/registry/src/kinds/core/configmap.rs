@@ -34,7 +34,7 @@ pub fn entry() -> KindEntry {
             validate_update: |new, old, errors| immutable_data(new, old, &["data", "binaryData"], errors),
             admit_delete: |_, live| match is_network(live) {
                 true => {
-                    let why = "it says what the network of the cluster is like, for as long as the cluster is there";
+                    let why = "it stores the network settings of the cluster and cannot be deleted";
                     Err(Status::forbidden(&live.key.resource, live.key.name(), why))
                 }
                 false => Ok(()),

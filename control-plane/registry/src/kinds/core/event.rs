@@ -16,15 +16,15 @@ use crate::{
 };
 
 pub const COLUMNS: &[TableColumn] = &[
-    column("Last Seen", "string", "When it happened last."),
+    column("Last Seen", "string", "The time since the event last occurred."),
     column("Type", "string", "Normal or Warning."),
-    column("Reason", "string", "One word."),
-    column("Object", "string", "What it happened to."),
-    wide_column("Subobject", "The part of the object it is about."),
-    wide_column("Source", "Who says so."),
-    column("Message", "string", "What happened."),
-    wide_column("First Seen", "When it happened first."),
-    wide_column("Count", "How often."),
+    column("Reason", "string", "The reason for the event."),
+    column("Object", "string", "The object that the event is about."),
+    wide_column("Subobject", "The part of the object that the event is about."),
+    wide_column("Source", "The component that reported the event."),
+    column("Message", "string", "The message of the event."),
+    wide_column("First Seen", "The time since the event first occurred."),
+    wide_column("Count", "The number of occurrences."),
     wide_column("Name", "The name of the event."),
 ];
 

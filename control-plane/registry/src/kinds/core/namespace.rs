@@ -70,7 +70,7 @@ pub fn entry() -> KindEntry {
                 errors.invalid(
                     "status.phase",
                     at(new, "status.phase"),
-                    &format!("must be {wanted}, as `deletionTimestamp` says"),
+                    &format!("must be {wanted} to be consistent with `deletionTimestamp`"),
                 );
             }
         },
@@ -122,7 +122,7 @@ fn after_create(txn: &mut WriteTxn<'_>, namespace: &Value) -> StatusResult<()> {
 /// Replaces `spec.finalizers` and nothing else.
 fn finalize(txn: &mut WriteTxn<'_>, entry: &KindEntry, request: &Request) -> StatusResult<WriteResponse> {
     let RequestAction::Update { object } = &request.action else {
-        return Err(Status::method_not_allowed("namespaces/finalize allows update"));
+        return Err(Status::method_not_allowed("namespaces/finalize supports only update"));
     };
     let live = LiveObject::whole(txn.find(entry, &request.target)?);
     if let Some(uid) = find_text(object, "metadata.uid").filter(|uid| *uid != live.meta.uid) {

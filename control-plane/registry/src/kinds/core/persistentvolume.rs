@@ -26,16 +26,16 @@ use crate::{
 
 const COLUMNS: &[TableColumn] = &[
     NAME,
-    column("Capacity", "string", "How large it is."),
-    column("Access Modes", "string", "Who may mount it at once."),
-    column("Reclaim Policy", "string", "What becomes of it when its claim left."),
-    column("Status", "string", "Whether it is bound."),
-    column("Claim", "string", "The claim that has it."),
-    column("StorageClass", "string", "Its class."),
-    column("VolumeAttributesClass", "string", "The class of its attributes."),
-    column("Reason", "string", "Why it is in its state."),
+    column("Capacity", "string", "The capacity of the volume."),
+    column("Access Modes", "string", "The access modes of the volume."),
+    column("Reclaim Policy", "string", "What happens to the volume when its PVC is deleted."),
+    column("Status", "string", "The phase of the volume."),
+    column("Claim", "string", "The PVC that the volume is bound to."),
+    column("StorageClass", "string", "The StorageClass."),
+    column("VolumeAttributesClass", "string", "The VolumeAttributesClass."),
+    column("Reason", "string", "The reason for the phase."),
     AGE,
-    wide_column("VolumeMode", "Whether it is a file system or a device."),
+    wide_column("VolumeMode", "The volume mode: Filesystem or Block."),
 ];
 
 const RECLAIM: &[&str] = &["Delete", "Recycle", "Retain"];

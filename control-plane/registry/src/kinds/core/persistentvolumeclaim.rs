@@ -22,14 +22,14 @@ use crate::{
 
 const COLUMNS: &[TableColumn] = &[
     NAME,
-    column("Status", "string", "Whether it is bound."),
-    column("Volume", "string", "The volume that it has."),
-    column("Capacity", "string", "How large that is."),
-    column("Access Modes", "string", "Who may mount it at once."),
-    column("StorageClass", "string", "The class it asks for."),
-    column("VolumeAttributesClass", "string", "The class of attributes it asks for."),
+    column("Status", "string", "The phase of the PVC."),
+    column("Volume", "string", "The bound PersistentVolume."),
+    column("Capacity", "string", "The capacity of the bound volume."),
+    column("Access Modes", "string", "The access modes of the bound volume."),
+    column("StorageClass", "string", "The requested StorageClass."),
+    column("VolumeAttributesClass", "string", "The requested VolumeAttributesClass."),
     AGE,
-    wide_column("VolumeMode", "Whether it is a file system or a device."),
+    wide_column("VolumeMode", "The volume mode: Filesystem or Block."),
 ];
 
 /// The annotation that named the class before there was a field for it.

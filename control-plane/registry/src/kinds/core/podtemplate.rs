@@ -14,9 +14,9 @@ use crate::{
 
 const COLUMNS: &[TableColumn] = &[
     NAME,
-    column("Containers", "string", "The names of the containers of a pod."),
-    column("Images", "string", "Their images."),
-    column("Pod Labels", "string", "The labels of its pods."),
+    column("Containers", "string", "The container names in the pod template."),
+    column("Images", "string", "The container images in the pod template."),
+    column("Pod Labels", "string", "The labels in the pod template."),
 ];
 
 pub fn entry() -> KindEntry {

@@ -16,8 +16,8 @@ use crate::{
 
 const COLUMNS: &[TableColumn] = &[
     NAME,
-    column("Request", "string", "What is used and may be used, but for limits."),
-    column("Limit", "string", "The same of limits."),
+    column("Request", "string", "The usage and quota of resources other than limits."),
+    column("Limit", "string", "The usage and quota of limits."),
     AGE,
 ];
 

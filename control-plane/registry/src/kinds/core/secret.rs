@@ -17,8 +17,12 @@ use crate::{
     json::{self, find_text, text_at},
 };
 
-const COLUMNS: &[TableColumn] =
-    &[NAME, column("Type", "string", "What the data is for."), column("Data", "string", "The number of entries."), AGE];
+const COLUMNS: &[TableColumn] = &[
+    NAME,
+    column("Type", "string", "The type of the Secret."),
+    column("Data", "string", "The number of entries."),
+    AGE,
+];
 
 pub fn entry() -> KindEntry {
     KindEntry::new(
@@ -108,8 +112,8 @@ fn validate(secret: &Secret, errors: &mut FieldErrors) {
         }
         // No server could join with such a token. The warning tells users of an outdated command line at once.
         "copepod.io/join-token" if value("role").is_some_and(|role| role.0 == b"server") && value("seal").is_none() => {
-            let why = "tokens of servers count only when a server has sealed them: `copepod token create --role server` \
-                       does that; update the command line if it says this";
+            let why = "a server join token must be sealed by a server; create it with `copepod token create --role \
+                 server`, and upgrade the CLI if that command prints this error";
             errors.required(path.key("seal"), why);
         }
         "kubernetes.io/dockercfg" => {

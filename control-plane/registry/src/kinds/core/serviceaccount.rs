@@ -11,7 +11,7 @@ use crate::{
     json::{self, list_at},
 };
 
-const COLUMNS: &[TableColumn] = &[NAME, column("Secrets", "string", "The number of secrets it names."), AGE];
+const COLUMNS: &[TableColumn] = &[NAME, column("Secrets", "string", "The number of referenced Secrets."), AGE];
 
 /// The API server handles it, as nothing is stored.
 const TOKEN: Subresource = Subresource::command("token", ("authentication.k8s.io", "v1", "TokenRequest"));

@@ -28,10 +28,10 @@ const SHOWN_MAX: usize = 3;
 pub fn entry() -> KindEntry {
     const COLUMNS: &[TableColumn] = &[
         NAME,
-        column("Class", "string", "Who serves it."),
-        column("Hosts", "string", "The hosts it is for."),
-        column("Address", "string", "Where it is served."),
-        column("Ports", "string", "On which ports."),
+        column("Class", "string", "The IngressClass."),
+        column("Hosts", "string", "The hosts of the rules."),
+        column("Address", "string", "The load balancer addresses."),
+        column("Ports", "string", "The ports that are served."),
         AGE,
     ];
     KindEntry::new(
@@ -202,8 +202,8 @@ fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
 pub fn class() -> KindEntry {
     const COLUMNS: &[TableColumn] = &[
         NAME,
-        column("Controller", "string", "Who serves ingresses of this class."),
-        column("Parameters", "string", "More that it is told."),
+        column("Controller", "string", "The controller that serves Ingresses of this class."),
+        column("Parameters", "string", "The reference to the controller's parameters."),
         AGE,
     ];
     KindEntry::new(

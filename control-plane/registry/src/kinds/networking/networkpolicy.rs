@@ -25,7 +25,8 @@ use crate::{
 };
 
 pub fn entry() -> KindEntry {
-    const COLUMNS: &[TableColumn] = &[NAME, column("Pod-Selector", "string", "The pods it is about."), AGE];
+    const COLUMNS: &[TableColumn] =
+        &[NAME, column("Pod-Selector", "string", "The selector of the pods that the policy applies to."), AGE];
     KindEntry::new(
         kind::<NetworkPolicy>("networkpolicies", "networkpolicy", &["netpol"], Scope::Namespaced, &[]),
         Strategy {

@@ -12,7 +12,7 @@ use crate::{
 };
 
 pub fn address() -> KindEntry {
-    const COLUMNS: &[TableColumn] = &[NAME, column("ParentRef", "string", "Who has the address.")];
+    const COLUMNS: &[TableColumn] = &[NAME, column("ParentRef", "string", "The object that owns the IP address.")];
     KindEntry::new(
         kind::<IPAddress>("ipaddresses", "ipaddress", &["ip"], Scope::Cluster, &[]),
         Strategy {
@@ -42,7 +42,8 @@ pub fn address() -> KindEntry {
 }
 
 pub fn range() -> KindEntry {
-    const COLUMNS: &[TableColumn] = &[NAME, column("CIDRs", "string", "The addresses that services may get."), AGE];
+    const COLUMNS: &[TableColumn] =
+        &[NAME, column("CIDRs", "string", "The CIDRs that Service IP addresses are allocated from."), AGE];
     KindEntry::new(
         kind::<ServiceCIDR>("servicecidrs", "servicecidr", &[], Scope::Cluster, &[STATUS]),
         Strategy {

@@ -21,11 +21,11 @@ use crate::{
 
 const COLUMNS: &[TableColumn] = &[
     NAME,
-    column("Role", "string", "The role that is given."),
+    column("Role", "string", "The role that is granted."),
     AGE,
-    wide_column("Users", "The users that hold it."),
-    wide_column("Groups", "The groups that hold it."),
-    wide_column("ServiceAccounts", "The service accounts that hold it."),
+    wide_column("Users", "The users that are granted the role."),
+    wide_column("Groups", "The groups that are granted the role."),
+    wide_column("ServiceAccounts", "The ServiceAccounts that are granted the role."),
 ];
 
 const SHARED: Strategy = Strategy {

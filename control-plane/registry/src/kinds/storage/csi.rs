@@ -28,11 +28,11 @@ pub fn driver() -> KindEntry {
     const COLUMNS: &[TableColumn] = &[
         NAME,
         column("AttachRequired", "boolean", "Whether volumes are attached to a node before they are mounted."),
-        column("PodInfoOnMount", "boolean", "Whether the driver is told about the pod."),
-        column("StorageCapacity", "boolean", "Whether the scheduler asks how much is left."),
-        column("TokenRequests", "string", "The audiences of tokens that the driver gets."),
-        column("RequiresRepublish", "boolean", "Whether volumes are published again from time to time."),
-        column("Modes", "string", "The lives of volumes that it supports."),
+        column("PodInfoOnMount", "boolean", "Whether the driver receives pod information on mount."),
+        column("StorageCapacity", "boolean", "Whether the scheduler considers storage capacity."),
+        column("TokenRequests", "string", "The audiences of the tokens that the driver receives."),
+        column("RequiresRepublish", "boolean", "Whether volumes are republished periodically."),
+        column("Modes", "string", "The supported volume lifecycle modes."),
         AGE,
     ];
     KindEntry::new(
@@ -117,7 +117,8 @@ fn joined<'a>(items: &'a [Value], text: impl Fn(&'a Value) -> &'a str) -> String
 }
 
 pub fn node() -> KindEntry {
-    const COLUMNS: &[TableColumn] = &[NAME, column("Drivers", "integer", "How many drivers run on the node."), AGE];
+    const COLUMNS: &[TableColumn] =
+        &[NAME, column("Drivers", "integer", "The number of CSI drivers on the node."), AGE];
     KindEntry::new(
         kind::<CSINode>("csinodes", "csinode", &[], Scope::Cluster, &[]),
         Strategy {
@@ -150,8 +151,8 @@ pub fn node() -> KindEntry {
 pub fn capacity() -> KindEntry {
     const COLUMNS: &[TableColumn] = &[
         NAME,
-        column("StorageClassName", "string", "The class that this is about."),
-        column("Capacity", "string", "How much is left."),
+        column("StorageClassName", "string", "The StorageClass that the capacity applies to."),
+        column("Capacity", "string", "The available capacity."),
     ];
     KindEntry::new(
         kind::<CSIStorageCapacity>("csistoragecapacities", "csistoragecapacity", &[], Scope::Namespaced, &[]),
@@ -180,10 +181,10 @@ pub fn capacity() -> KindEntry {
 pub fn attachment() -> KindEntry {
     const COLUMNS: &[TableColumn] = &[
         NAME,
-        column("Attacher", "string", "The driver that attaches it."),
+        column("Attacher", "string", "The driver that attaches the volume."),
         column("PV", "string", "The volume."),
         column("Node", "string", "The node."),
-        column("Attached", "boolean", "Whether it is attached."),
+        column("Attached", "boolean", "Whether the volume is attached."),
         AGE,
     ];
     KindEntry::new(

@@ -29,10 +29,10 @@ const WAS_DEFAULT: &str = "storageclass.beta.kubernetes.io/is-default-class";
 pub fn storage() -> KindEntry {
     const COLUMNS: &[TableColumn] = &[
         NAME,
-        column("Provisioner", "string", "Who makes volumes of this class."),
-        column("ReclaimPolicy", "string", "What becomes of a volume that its claim left."),
-        column("VolumeBindingMode", "string", "When claims are bound and volumes made."),
-        column("AllowVolumeExpansion", "string", "Whether claims may grow."),
+        column("Provisioner", "string", "The provisioner of volumes of this class."),
+        column("ReclaimPolicy", "string", "What happens to a volume when its PVC is deleted."),
+        column("VolumeBindingMode", "string", "When volumes are provisioned and bound."),
+        column("AllowVolumeExpansion", "string", "Whether PVCs can be expanded."),
         AGE,
     ];
     KindEntry::new(
@@ -131,7 +131,8 @@ fn parameters(class: &Value, errors: &mut FieldErrors) {
 }
 
 pub fn attributes() -> KindEntry {
-    const COLUMNS: &[TableColumn] = &[NAME, column("DriverName", "string", "Who changes volumes to this class."), AGE];
+    const COLUMNS: &[TableColumn] =
+        &[NAME, column("DriverName", "string", "The CSI driver that applies this class."), AGE];
     KindEntry::new(
         kind::<VolumeAttributesClass>(
             "volumeattributesclasses",

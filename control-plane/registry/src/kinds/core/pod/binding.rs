@@ -15,7 +15,7 @@ const PLACES: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes
 
 pub fn bind(txn: &mut WriteTxn<'_>, entry: &KindEntry, request: &Request) -> StatusResult<WriteResponse> {
     let RequestAction::Create { object: binding } = &request.action else {
-        return Err(Status::method_not_allowed("pods/binding allows create"));
+        return Err(Status::method_not_allowed("pods/binding supports only create"));
     };
     let live = LiveObject::find_partial(txn, entry, &request.target)?;
     let (resource, name) = (&live.key.resource, live.key.name());

@@ -33,7 +33,7 @@ const BLOCKING_SHOWN_MAX: usize = 3;
 
 pub fn evict(txn: &mut WriteTxn<'_>, entry: &KindEntry, request: &Request) -> StatusResult<WriteResponse> {
     let RequestAction::Create { object } = &request.action else {
-        return Err(Status::method_not_allowed("pods/eviction allows create"));
+        return Err(Status::method_not_allowed("pods/eviction supports only create"));
     };
     let eviction = Eviction::deserialize(object).map_err(|error| {
         Status::bad_request(format!("Eviction in version \"v1\" cannot be handled as a Eviction: {error}"))

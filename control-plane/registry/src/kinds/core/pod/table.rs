@@ -11,14 +11,14 @@ use crate::{
 
 pub const COLUMNS: &[TableColumn] = &[
     NAME,
-    column("Ready", "string", "How many of its containers are ready."),
-    column("Status", "string", "What it is doing, or what keeps it from running."),
-    column("Restarts", "string", "How often its containers were restarted, and when last."),
+    column("Ready", "string", "The number of ready containers."),
+    column("Status", "string", "The status of the pod, or the reason that it is not running."),
+    column("Restarts", "string", "The number of container restarts, and the time since the last one."),
     AGE,
-    wide_column("IP", "Its address."),
-    wide_column("Node", "Where it runs."),
-    wide_column("Nominated Node", "Where others make room for it."),
-    wide_column("Readiness Gates", "How many of its readiness gates are open."),
+    wide_column("IP", "The IP address of the pod."),
+    wide_column("Node", "The node that runs the pod."),
+    wide_column("Nominated Node", "The node where other pods are being preempted for this pod."),
+    wide_column("Readiness Gates", "The number of readiness gates that are true."),
 ];
 
 pub fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
