@@ -20,7 +20,7 @@ spec:
     - expression: >-
         !has(object.spec.externalIPs) || object.spec.externalIPs.all(ip, request.operation == 'UPDATE' &&
         has(oldObject.spec.externalIPs) && ip in oldObject.spec.externalIPs)
-      message: administrators give out addresses outside of the cluster
+      message: only administrators may assign external IP addresses
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

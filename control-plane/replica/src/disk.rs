@@ -99,7 +99,7 @@ impl FileRemover {
                 if let Err(error) = fs::remove_file(&path)
                     && error.kind() != io::ErrorKind::NotFound
                 {
-                    tracing::warn!(file = %path.display(), %error, "a file of the log that is not needed cannot be removed");
+                    tracing::warn!(file = %path.display(), %error, "failed to remove an obsolete Raft log file");
                 }
                 drop(open);
                 if let Some(large) = large {

@@ -182,7 +182,7 @@ impl<D: ReplicaDisk> DiskLog<D> {
             let from = (place.offset - first.offset) as usize;
             let record = bytes.get(from..from + place.length as usize).filter(|it| crc32c(it) == place.checksum);
             let Some(entry) = record.and_then(|record| Entry::decode(record).ok()) else {
-                let what = "an entry is not what was written";
+                let what = "an entry differs from what was written";
                 return Err(LogError::Damaged { path: self.disk.place(&name), offset: place.offset as usize, what });
             };
             entries.push(entry);

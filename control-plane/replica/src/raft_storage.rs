@@ -50,7 +50,7 @@ impl<D: ReplicaDisk> raft::Storage for RaftStorage<D> {
         }
         log.entries(low, high, max_bytes).map_err(|error| {
             // Entries that are not applied yet are in memory, so these are for a follower. It gets a snapshot instead.
-            tracing::error!(%error, "entries cannot be read back from the log");
+            tracing::error!(%error, "failed to read entries from the Raft log");
             Error::Store(StorageError::Compacted)
         })
     }

@@ -63,8 +63,7 @@ pub fn spawn<D: ReplicaDisk>(
             Err(error) => drop(started.send(Err(error))),
         })
         .map_err(failed)?;
-    let shown =
-        opened.recv().map_err(|_| failed(std::io::Error::other("the thread of the log ended while it opened")))??;
+    let shown = opened.recv().map_err(|_| failed(std::io::Error::other("the Raft thread exited during startup")))??;
     Ok((inputs, shown))
 }
 

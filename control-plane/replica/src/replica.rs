@@ -101,11 +101,11 @@ pub struct RaftRole {
 pub enum OpenError {
     #[error("{path}: {error}", path = path.display())]
     Io { path: PathBuf, error: std::io::Error },
-    #[error("{path} is in use by another process; each server needs a directory of its own", path = path.display())]
+    #[error("{path} is in use by another process; each server needs its own data directory", path = path.display())]
     Locked { path: PathBuf },
     #[error("{0}")]
     Log(#[from] LogError),
-    #[error("{path}: {error}. Remove this server's directory, and let it join again while most of the others are whole", path = path.display())]
+    #[error("{path}: {error}. While the other servers have quorum, delete this server's data directory and join it again", path = path.display())]
     Snapshot { path: PathBuf, error: SnapshotError },
     #[error("raft: {0}")]
     Raft(#[from] raft::Error),
@@ -113,43 +113,43 @@ pub enum OpenError {
 
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum ProposeError {
-    #[error("this server does not lead")]
+    #[error("this server is not the leader")]
     NotLeader,
-    #[error("leadership moved meanwhile; whether the write took place is unknown")]
+    #[error("the leader changed; the write may or may not have been applied")]
     Lost,
-    #[error("too many writes are under way; try again")]
+    #[error("too many writes in progress; try again")]
     Full,
-    #[error("the log cannot be written ({0}); whether the write took place is unknown")]
+    #[error("failed to write the Raft log ({0}); the write may or may not have been applied")]
     Disk(String),
-    #[error("the write is refused: {0}")]
+    #[error("the write was rejected: {0}")]
     Refused(copepod_store::TxnError),
-    #[error("this server is stopping")]
+    #[error("this server is shutting down")]
     Stopping,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    #[error("this server is stopping")]
+    #[error("this server is shutting down")]
     Stopping,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipChangeError {
-    #[error("this server does not lead")]
+    #[error("this server is not the leader")]
     NotLeader,
-    #[error("another change of the members is under way; try again")]
+    #[error("another membership change is in progress; try again")]
     Busy,
-    #[error("there is no member {0}")]
+    #[error("member {0} not found")]
     Unknown(u64),
     #[error("the last voting server cannot be removed")]
     LastVoter,
-    #[error("a server named {0} is up; stop that one first, or give this one another name")]
+    #[error("a server named {0} is already running; stop it first, or give this server another name")]
     Alive(String),
-    #[error("member {0} has the name and has fallen silent")]
+    #[error("member {0} has this name and is unreachable")]
     Silent(u64),
-    #[error("without {name} no majority would answer, for {silent} is away; bring that back first")]
+    #[error("removing {name} would lose quorum because {silent} is unreachable; restore that server first")]
     NoMajority { name: String, silent: String },
-    #[error("this server is stopping")]
+    #[error("this server is shutting down")]
     Stopping,
 }
 

@@ -59,7 +59,7 @@ pub enum SnapshotError {
     #[error("{0}")]
     Malformed(#[from] Malformed),
     /// The piece that begins at `offset` is damaged.
-    #[error("damaged at offset {offset}: {what}")]
+    #[error("corrupt at offset {offset}: {what}")]
     Damaged { offset: u64, what: Malformed },
     #[error("{0}")]
     Io(#[from] io::Error),
@@ -310,7 +310,7 @@ impl<'a> RecordReader<'a> {
         let mut beginning = vec![0; MAGIC.len() + 1];
         self.take(&mut beginning, "snapshot: too short")?;
         if !beginning.starts_with(MAGIC) {
-            return Err(Malformed("snapshot: not a snapshot of copepod").into());
+            return Err(Malformed("snapshot: not a Copepod snapshot").into());
         }
         self.version = beginning[MAGIC.len()];
         match self.version {
@@ -340,7 +340,7 @@ impl<'a> RecordReader<'a> {
         let bytes = Bytes::from(bytes);
         let end = bytes.len().checked_sub(4).filter(|end| *end >= start).ok_or(Malformed("snapshot: too short"))?;
         if crc32c(&bytes[..end]).to_le_bytes() != bytes[end..] {
-            return Err(Malformed("snapshot: its checksum does not match").into());
+            return Err(Malformed("snapshot: checksum mismatch").into());
         }
         self.piece = BinaryReader::new(bytes.slice(start..end));
         self.has_ended = true;
@@ -359,23 +359,23 @@ impl<'a> RecordReader<'a> {
         while self.piece.is_empty() && !self.has_ended {
             self.offset = self.n_read;
             let mut header = [0; 8];
-            self.take(&mut header, "snapshot: it ends too early")?;
+            self.take(&mut header, "snapshot: unexpected end of file")?;
             let [a, b, c, d, checksum @ ..] = header;
             let (length, checksum) = (u32::from_le_bytes([a, b, c, d]) as usize, u32::from_le_bytes(checksum));
             if length == 0 {
                 if checksum != self.checksum {
-                    return Err(Malformed("snapshot: its checksum does not match").into());
+                    return Err(Malformed("snapshot: checksum mismatch").into());
                 }
                 self.has_ended = true;
                 return Ok(());
             }
             if length > PIECE_BYTES_MAX {
-                return Err(Malformed("snapshot: a piece is too long").into());
+                return Err(Malformed("snapshot: a chunk is too long").into());
             }
             let mut content = vec![0; length];
-            self.take(&mut content, "snapshot: it ends too early")?;
+            self.take(&mut content, "snapshot: unexpected end of file")?;
             if crc32c(&content) != checksum {
-                return Err(Malformed("snapshot: the checksum of a piece does not match").into());
+                return Err(Malformed("snapshot: chunk checksum mismatch").into());
             }
             self.checksum = crc32c_append(self.checksum, &content);
             self.piece = BinaryReader::new(content.into());
@@ -399,7 +399,7 @@ impl<'a> RecordReader<'a> {
     fn end(&mut self) -> Result<(), SnapshotError> {
         self.fill()?;
         if !self.piece.is_empty() || self.source.read(&mut [0])? != 0 {
-            return Err(Malformed("snapshot: more than its objects").into());
+            return Err(Malformed("snapshot: trailing data").into());
         }
         Ok(())
     }

@@ -89,7 +89,7 @@ impl SyncedPositionWriter {
             && !std::mem::replace(&mut self.has_failed, true)
         {
             let file = disk.place(FILE);
-            tracing::warn!(file = %file.display(), %error, "how far the log is synchronised cannot be remembered");
+            tracing::warn!(file = %file.display(), %error, "failed to record the synced position of the Raft log");
         }
     }
 }

@@ -465,7 +465,7 @@ async fn a_full_disk_refuses_writes_and_loses_nothing() {
     let disk = cluster.disks[&1].clone();
     disk.with(|disk| disk.full = true);
     let refusal = write_data(&leader, "b", "").await.unwrap_err();
-    assert!(refusal.to_string().contains("cannot be written"), "{refusal}");
+    assert!(refusal.to_string().contains("failed to write"), "{refusal}");
     disk.with(|disk| disk.full = false);
     let leader = cluster.leader().await;
     until(|| leader.role().borrow().leading).await;

@@ -45,7 +45,8 @@ impl<D: ReplicaDisk> DiskLog<D> {
             if good.bytes < content.len() as u64 {
                 tracing::warn!(
                     file = %log.disk.place(name).display(), offset = good.bytes,
-                    "cut off the torn end of the log: it was written when the machine stopped, and never acknowledged"
+                    "truncated an incomplete write at the end of the Raft log, left by a crash; it was never \
+                     acknowledged"
                 );
                 let cut = log.disk.truncate(name, good.bytes);
                 cut.map_err(|error| failed(&log.disk, name, error))?;
@@ -57,7 +58,7 @@ impl<D: ReplicaDisk> DiskLog<D> {
             log.segments.push_back(good);
         }
         if log.next <= synced.segment {
-            let what = "the file is missing, and was synchronised";
+            let what = "the file is missing, although it was synced to disk";
             let path = log.disk.place(&segment_name(synced.segment));
             return Err(LogError::Damaged { path, offset: 0, what });
         }
@@ -86,10 +87,10 @@ impl<D: ReplicaDisk> DiskLog<D> {
         let path = self.disk.place(name);
         let damaged = |offset: usize, what: &'static str| LogError::Damaged { path: path.clone(), offset, what };
         if !content.starts_with(HEADER) {
-            return Err(damaged(0, "the header is not that of a log this version can read"));
+            return Err(damaged(0, "unsupported log header"));
         }
         let number = name.trim_end_matches(".log").parse().ok();
-        let number = number.ok_or_else(|| damaged(0, "the name of the file is not a number"))?;
+        let number = number.ok_or_else(|| damaged(0, "the file name is not a number"))?;
         let mut segment = Segment { name: name.to_owned(), number, bytes: HEADER.len() as u64, last: 0 };
         while segment.bytes < content.len() as u64 {
             let offset = segment.bytes as usize;
@@ -97,7 +98,7 @@ impl<D: ReplicaDisk> DiskLog<D> {
                 let was_synced = SyncedPosition { segment: number, bytes: segment.bytes } < synced;
                 let good_follows = || (offset + 1..content.len()).any(|later| frame_at(content, later).is_some());
                 if was_synced || !is_last || good_follows() {
-                    return Err(damaged(offset, "a frame whose checksum does not match"));
+                    return Err(damaged(offset, "frame checksum mismatch"));
                 }
                 break;
             };
@@ -105,13 +106,13 @@ impl<D: ReplicaDisk> DiskLog<D> {
             segment.bytes += (FRAME_HEADER_BYTES + records.len()) as u64;
         }
         if number == synced.segment && segment.bytes < synced.bytes {
-            return Err(damaged(segment.bytes as usize, "the file ends here, and was longer when it was synchronised"));
+            return Err(damaged(segment.bytes as usize, "the file is shorter than when it was synced to disk"));
         }
         Ok(segment)
     }
 
     fn read_records(&mut self, records: &[u8], segment: &mut Segment) -> Result<(), &'static str> {
-        const BAD: &str = "a record that cannot be read";
+        const BAD: &str = "unreadable record";
         let mut rest = records;
         while let [kind, a, b, c, d, after @ ..] = rest {
             let length = u32::from_le_bytes([*a, *b, *c, *d]) as usize;
@@ -124,7 +125,7 @@ impl<D: ReplicaDisk> DiskLog<D> {
                     self.read_entry(entry, place(segment.number, segment.bytes, from, bytes))?;
                 }
                 HARD_STATE => self.hard_state = HardState::decode(bytes).map_err(|_| BAD)?,
-                _ => return Err("a record of an unknown kind, perhaps of a newer version"),
+                _ => return Err("unknown record type, possibly from a newer version"),
             }
             rest = after;
         }

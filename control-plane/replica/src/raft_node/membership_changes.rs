@@ -108,7 +108,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
         self.published.set_sole(false);
         let state = match self.raw.apply_conf_change(change) {
             Ok(state) => state,
-            Err(error) => return tracing::error!(%error, "a change of members cannot be applied"),
+            Err(error) => return tracing::error!(%error, "failed to apply a membership change"),
         };
         self.membership.apply(change, &state);
         self.has_new_members = true;
@@ -218,7 +218,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
         });
         if let Some(member) = caught_up {
             let voter = RaftMember { learner: false, ..member.clone() };
-            tracing::info!(server = voter.name, "has caught up and votes from now on");
+            tracing::info!(server = voter.name, "the learner has caught up; promoting it to voter");
             let _ = self.raw.propose_conf_change(Vec::new(), conf_change(ConfChangeType::AddNode, &voter));
         }
     }

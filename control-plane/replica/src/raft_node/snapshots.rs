@@ -54,7 +54,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
         match self.snapshot_store.open(&ready.name) {
             Ok(data) => self.effects.send_snapshot(&member, message.encode_to_vec().into(), data),
             Err(error) => {
-                tracing::warn!(file = ready.name, %error, "a snapshot cannot be read");
+                tracing::warn!(file = ready.name, %error, "failed to read a snapshot");
                 self.snapshot_sent(to, SnapshotDelivery::Damaged);
             }
         }
@@ -65,7 +65,11 @@ impl<D: ReplicaDisk> RaftNode<D> {
         let index = incoming.state.index;
         let told = message.get_snapshot().get_metadata().index;
         if told != index {
-            return tracing::warn!(told, index, "a snapshot is not the one that its message speaks of");
+            return tracing::warn!(
+                told,
+                index,
+                "a snapshot does not match the metadata of its Raft message; ignoring it"
+            );
         }
         self.step(message);
         if self.accepted_snapshot() == Some(index) {
@@ -88,7 +92,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
         let metadata = snapshot.get_metadata();
         let incoming = self.incoming.take().filter(|incoming| incoming.state.index == metadata.index);
         let Some(IncomingSnapshot { state, draft, n_bytes }) = incoming else {
-            let error = std::io::Error::other("the snapshot that was accepted is not here");
+            let error = std::io::Error::other("the accepted snapshot is missing");
             return Err(LogError::Io { path: self.shared.borrow_mut().log.disk().place(""), error });
         };
         self.snapshot_bytes = n_bytes;
@@ -102,7 +106,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
         shared.conf_state = state.conf_state();
         shared.ready = Some(state.ready());
         drop(shared);
-        tracing::info!(index = state.index, revision = state.view.revision().0, "took over a snapshot from the leader");
+        tracing::info!(index = state.index, revision = state.view.revision().0, "installed a snapshot from the leader");
         let replaced = std::mem::replace(&mut self.view, state.view.clone());
         self.effects.drop_in_background(Box::new(replaced));
         self.applied = (state.index, state.term);
@@ -165,7 +169,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
             // This does no harm but that the log stays longer.
             Err(error) => {
                 self.snapshot_pause = SNAPSHOT_RETRY_TICKS;
-                return tracing::warn!(%error, "a snapshot cannot be written");
+                return tracing::warn!(%error, "failed to write a snapshot");
             }
         };
         let mut shared = self.shared.borrow_mut();
@@ -181,7 +185,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
         self.snapshot_bytes = n_bytes;
         let kept = shared.log.index_of_last(self.snapshot_after() / LOG_KEPT);
         if let Err(error) = shared.log.compact(index.min(kept - 1)) {
-            tracing::warn!(%error, "the log cannot be compacted");
+            tracing::warn!(%error, "failed to compact the Raft log");
         }
     }
 }
@@ -264,7 +268,7 @@ pub fn create_first_snapshot(
 fn remove_older(disk: &mut impl ReplicaDisk, newest: &str) {
     for name in disk.list().unwrap_or_default().iter().filter(|name| is_snapshot_file(name) && name.as_str() < newest) {
         if let Err(error) = disk.remove(name) {
-            tracing::warn!(%error, "an old snapshot cannot be removed");
+            tracing::warn!(%error, "failed to remove an old snapshot");
         }
     }
 }

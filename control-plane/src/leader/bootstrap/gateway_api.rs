@@ -26,7 +26,7 @@ const BUNDLE: &str = "v1.6.1";
 const CHANNEL: &str = "experimental";
 
 /// Raised whenever the definitions change, so that clusters get the new ones.
-const REVISION: u32 = 1;
+const REVISION: u32 = 2;
 
 /// The ConfigMap that remembers the revision.
 const MEMORY: (&str, &str) = ("kube-system", "gateway-api");

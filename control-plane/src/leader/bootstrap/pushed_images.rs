@@ -31,7 +31,8 @@ fn schema() -> Value {
         |description: &str| json!({"type": "integer", "format": "int64", "minimum": 0, "description": description});
     json!({
         "type": "object", "required": ["spec"],
-        "description": "PushedImage is an image that `copepod image push` has sent to the nodes. Pods of its namespace get it instead of what a registry has under that name.",
+        "description": "PushedImage is an image that `copepod image push` has sent to the nodes. Pods in its namespace use it \
+             instead of a registry's image of the same name.",
         "properties": {
             "spec": {
                 "type": "object", "required": ["image", "manifest"],

@@ -102,7 +102,7 @@ const SPECS: &[(&str, &str, &str)] = &[
     ("HTTPRoute", "{rules: [{backendRefs: [{name: a}]}]}", "a Service needs a port"),
     ("HTTPRoute", "{rules: [{matches: [{path: {value: a}}]}]}", "value must begin with /"),
     ("HTTPRoute", "{rules: [{matches: [{path: {value: /a/../b}}]}]}", "value cannot contain"),
-    ("HTTPRoute", "{rules: [{matches: [{path: {value: /ä}}]}]}", "letters that paths have"),
+    ("HTTPRoute", "{rules: [{matches: [{path: {value: /ä}}]}]}", "valid path characters"),
     ("HTTPRoute", "{rules: [{filters: [{type: CORS}]}]}", "cors is set if type is CORS"),
     (
         "HTTPRoute",
@@ -133,7 +133,7 @@ const SPECS: &[(&str, &str, &str)] = &[
     (
         "TLSRoute",
         "{hostnames: [1.2.3.4], rules: [{backendRefs: [{name: a, port: 443}]}]}",
-        "IP addresses are no host names",
+        "IP addresses are not valid hostnames",
     ),
     ("TLSRoute", "{rules: [{backendRefs: [{name: a, port: 443}]}]}", "spec.hostnames: Required"),
     ("TCPRoute", "{rules: [{backendRefs: [{name: a, port: 80}]}]}", ""),
