@@ -224,7 +224,7 @@ E8k1/UbFZH9TNLEi0vrHmBSHbTZv3gs=
     fn what_is_no_request_is_refused() {
         let refused = |text: &str| SigningRequest::read(text).unwrap_err();
         assert!(refused("nonsense").contains("no PEM block"));
-        assert!(refused(&JANE.replace(" REQUEST", "")).contains("is of CERTIFICATE"));
+        assert!(refused(&JANE.replace(" REQUEST", "")).contains("not CERTIFICATE"));
         assert!(refused(&JANE.replace("-----END", "")).contains("has no END line"));
         assert!(refused(&JANE.replace("MI", "M!")).contains("not base64"));
         // A request that is cut off anywhere gives an error and no panic, and so does one with bytes after its end.

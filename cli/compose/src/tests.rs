@@ -231,7 +231,7 @@ fn mistakes_are_named_with_their_lines() {
         ("depends_on: [b]", "  b: {image: b, links: [web]}", "b, web would wait for each other"),
         ("extends: web", "", ":2: extends: services extend each other in a cycle"),
         ("", "include: [compose.yaml]", ":3: include: files include each other in a cycle"),
-        ("", "  WEB: {image: other}", ":3: WEB: compose.yaml:2 makes a Deployment web too"),
+        ("", "  WEB: {image: other}", ":3: WEB: compose.yaml:2 also creates a Deployment named web"),
     ] {
         let all = web(keys, rest);
         assert!(all["errors"][0].as_str().is_some_and(|told| told.contains(error)), "{keys}: {}", all["errors"]);

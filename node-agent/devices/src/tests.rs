@@ -168,7 +168,7 @@ async fn a_pod_has_its_devices_until_it_is_over_whoever_starts_again_meanwhile()
     assert_eq!(allocate(&devices, "p1", 1).await.as_deref(), Ok("b"));
     assert_eq!(allocate(&devices, "p1", 1).await.as_deref(), Ok("b"), "it is the same container again");
     assert_eq!(*world.prepared.lock().unwrap(), ["b", "b"]);
-    assert!(allocate(&devices, "p2", 2).await.unwrap_err().contains("2 wanted, and 1 there"));
+    assert!(allocate(&devices, "p2", 2).await.unwrap_err().contains("requested 2, but only 1 available"));
     assert_eq!(allocate(&devices, "p2", 1).await.as_deref(), Ok("a"));
 
     server.abort();

@@ -81,8 +81,8 @@ mod tests {
     fn what_a_shell_may_read_otherwise_is_refused_by_its_line() {
         let cases = [
             ("A='1'\nexport", "line 2: expected NAME="),
-            ("='1'", "line 1: the name"),
-            ("B ='1'", "line 1: the name"),
+            ("='1'", "line 1: the variable name"),
+            ("B ='1'", "line 1: the variable name"),
             ("B=1", "line 1: the value must be in single quotes"),
             ("B= '1'", "line 1: the value must be in single quotes"),
             ("B=\"1\"", "line 1: the value must be in single quotes"),

@@ -591,5 +591,5 @@ fn mount_options_hold_for_directories_or_are_refused() {
     assert_eq!(fs::read_to_string(there.join("kept")).unwrap(), "x", "what was mounted is not the pod's");
 
     let refused = world.make(&pod, &bound(json!({"hostPath": {"path": there}}), &["uid=5"])).unwrap_err();
-    assert!(refused.to_string().contains("mountOptions \"uid=5\" means nothing"), "{refused}");
+    assert!(refused.to_string().contains("mount option \"uid=5\" is not supported"), "{refused}");
 }

@@ -128,7 +128,7 @@ mod tests {
         assert_ne!(keys.sign(&json!({"sub": "a"})).unwrap().split('.').next(), token.split('.').next());
 
         assert!(rotation.remove(&second).unwrap_err().contains("active signing key"));
-        assert!(rotation.remove("other").unwrap_err().contains("no key \"other\""));
+        assert!(rotation.remove("other").unwrap_err().contains("key \"other\" not found"));
         rotation.remove(&first).unwrap();
         let keys = AccountKeys::read(&rotation.into_secret()).unwrap();
         assert!(keys.verify(&token).is_none() && !keys.has_signed(&token));

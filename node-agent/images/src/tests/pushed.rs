@@ -78,7 +78,7 @@ fn an_image_for_another_architecture_is_not_sent() {
     let laptop = ImageFixture::new();
     let image = laptop.image("app:1", &["file a 1"]);
     let refusal = laptop.store.clone().for_architecture("s390x").files_of(&image).unwrap_err();
-    assert!(refusal.to_string().ends_with("and the cluster is linux/s390x"), "{refusal}");
+    assert!(refusal.to_string().ends_with("but the cluster is linux/s390x"), "{refusal}");
 }
 
 #[test]

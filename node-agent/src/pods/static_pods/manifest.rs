@@ -103,7 +103,7 @@ mod tests {
             ("{name: web}", "{}", "metadata.name is missing"),
             ("name: a,", "name: ../a,", "\"../a\""),
             ("[{name: a, image: x}]", "[]", "spec.containers is empty"),
-            ("spec:", "kind: Pod\nspec:", "\"kind\" stands twice"),
+            ("spec:", "kind: Pod\nspec:", "duplicate key \"kind\""),
             ("spec:", "spec", ""),
         ] {
             let why = pod(MANIFEST.replace(from, to).as_bytes(), "n1", "u1").unwrap_err();
