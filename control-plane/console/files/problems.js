@@ -78,7 +78,7 @@ export function workloadProblem(object) {
   return null;
 }
 
-const PRESSURES = { MemoryPressure: "is low on memory", DiskPressure: "is low on disk space", PIDPressure: "is low on process IDs", NetworkUnavailable: "has no network" };
+const PRESSURES = { MemoryPressure: "is low on memory", DiskPressure: "is low on disk space", PIDPressure: "is low on process IDs", AssignmentsNotApplied: "does not apply updates", NetworkUnavailable: "has no network" };
 
 export function nodeProblem(node) {
   const ready = condition(node, "Ready");

@@ -2,5 +2,6 @@
 
 pub(crate) mod connection_loss;
 pub(crate) mod heartbeats;
+pub(crate) mod lag;
 pub(crate) mod leases;
 pub(crate) mod monitor;

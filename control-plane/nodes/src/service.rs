@@ -149,7 +149,8 @@ impl Nodes for NodeService {
         let session = self.hub.open(&node, outbox);
         tracing::info!(node, "session begins");
         tokio::spawn(self.clone().run_session(session, Revision(hello.revision), inbound));
-        let outbound = ReceiverStream::new(outbound).map(|message| Ok(ToNode { message: Some(*message) }));
+        let outbound = ReceiverStream::new(outbound).flat_map(|messages| futures::stream::iter(messages.into_vec()));
+        let outbound = outbound.map(|message| Ok(ToNode { message: Some(message) }));
         Ok(Response::new(Box::pin(outbound)))
     }
 

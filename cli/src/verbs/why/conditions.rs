@@ -20,6 +20,7 @@ const WANTED: &[&str] = &[
 
 /// Conditions that should not hold.
 const UNWANTED: &[&str] = &[
+    "AssignmentsNotApplied",
     "Degraded",
     "Denied",
     "DiskPressure",

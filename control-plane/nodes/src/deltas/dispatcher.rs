@@ -32,7 +32,7 @@ use crate::{
         planner::{DeltaPlanner, NodeDelta, SharedNodeName},
         termination::TerminatingPods,
     },
-    sessions::hub::{HubSession, SyncRequest},
+    sessions::hub::{HubSession, QueuedMessages, SyncRequest},
 };
 
 /// The processor time that a message to one node costs a server, with the acknowledgement (perf, 10,000 nodes). The
@@ -191,7 +191,7 @@ impl Dispatcher {
         for (session, delta) in sessions.iter().zip(deltas) {
             self.sessions.insert(session.node.clone(), session.clone());
             self.leaving.begin(&session.node, view);
-            session.expect_acknowledgement(view.revision());
+            self.hub.expect_acknowledgement(session, view.revision());
             self.send_all(session, &delta);
         }
     }
@@ -259,24 +259,20 @@ impl Dispatcher {
     fn send_delta(&mut self, told: NodeDelta) {
         let Some(session) = self.sessions.get(&told.node).cloned() else { return };
         if told.data_path {
-            session.expect_acknowledgement(self.board.told());
+            self.hub.expect_acknowledgement(&session, self.board.told());
         }
         self.send_all(&session, &told.delta);
     }
 
     fn send_all(&mut self, session: &Arc<HubSession>, delta: &[Bytes]) {
-        for part in delta {
-            if !self.send(session, to_node::Message::Delta(part.clone())) {
-                return;
-            }
-        }
+        self.send(session, delta.iter().cloned().map(to_node::Message::Delta).collect());
     }
 
-    /// Puts a message into a session's queue. If the queue is full, the session is synced again once it has room; if
+    /// Puts messages into a session's queue. If the queue is full, the session is synced again once it has room; if
     /// the session has ended, it gets nothing more.
-    fn send(&mut self, session: &Arc<HubSession>, message: to_node::Message) -> bool {
-        if session.try_send(message).is_ok() {
-            return true;
+    fn send(&mut self, session: &Arc<HubSession>, messages: QueuedMessages) {
+        if session.try_send(messages).is_ok() {
+            return;
         }
         self.part(&session.node);
         // The node has what it has acknowledged, and more may be on the way.
@@ -287,7 +283,6 @@ impl Dispatcher {
                 hub.queue_sync(session, from);
             }
         });
-        false
     }
 
     /// Sends a node nothing more until its session is synced again.
@@ -309,7 +304,7 @@ impl Dispatcher {
             .map_or(Revision::ZERO, |programmed_revision| *programmed_revision.borrow_and_update());
         for release in self.leaving.released(&self.store.view(), all) {
             if let Some(session) = self.sessions.get(&release.node).cloned() {
-                self.send(&session, to_node::Message::Released(Released { uid: release.uid }));
+                self.send(&session, Box::new([to_node::Message::Released(Released { uid: release.uid })]));
             }
         }
     }
@@ -318,7 +313,7 @@ impl Dispatcher {
     fn welcome_all(&mut self) {
         let welcome = welcome(&self.hub, &*self.issuer);
         for session in self.sessions.values().cloned().collect::<Vec<_>>() {
-            self.send(&session, to_node::Message::Welcome(welcome.clone()));
+            self.send(&session, Box::new([to_node::Message::Welcome(welcome.clone())]));
         }
     }
 }

@@ -2,11 +2,27 @@
 //!
 //! There is one list per node, with the pods' objects and everything else left out. It has a resource name of its own,
 //! so that no agent takes these for pods to run. Such a list changes much less often than the pods do.
+//!
+//! A list is sent to all nodes whenever one of its pods changes, so its size is bounded. Of a pod with many labels it
+//! has only those that some policy selects on. If it is still too long, its largest pods are only named in `leftOut`:
+//! their own node isolates them from their full objects, and no node admits them as peers.
+
+use std::{cell::OnceCell, collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
-use copepod_api::{Object, k8s_openapi::api::core::v1::Pod};
+use copepod_api::{
+    Object,
+    k8s_openapi::api::{core::v1::Pod, networking::v1::NetworkPolicy},
+    resource::{NETWORK_POLICIES, PODS},
+};
 use copepod_store::View;
 use serde_json::{Value, json};
+
+/// Pods with at most this many labels keep all of them, so a changed policy does not change their lists.
+const LABELS_MAX: usize = 32;
+
+/// The size of the pods in one list: 2,000 bytes for each of a thousand.
+const LIST_BYTES_MAX: usize = 2 << 20;
 
 /// The resource name of these lists. Each list is named after the node that runs the pods.
 pub const NEIGHBOURS: &str = "neighbours";
@@ -35,9 +51,71 @@ pub fn of(pod: &Object) -> Option<Value> {
     }))
 }
 
-/// The list of a node's pods; `None` if there are none.
-pub fn on(node: &str, view: &View) -> Option<Bytes> {
-    let pods: Vec<Value> = view.pods_on(node).filter_map(|pod| of(pod)).collect();
-    let list = json!({"apiVersion": "v1", "kind": "PodList", "metadata": {}, "items": pods});
-    (!pods.is_empty()).then(|| list.to_string().into())
+fn has_many_labels(pod: &Object) -> bool {
+    pod.meta.labels.keys().nth(LABELS_MAX).is_some()
+}
+
+/// The nodes whose lists depend on the policies.
+pub fn nodes_with_filtered_labels(view: &View) -> impl Iterator<Item = Arc<str>> {
+    view.objects(&PODS, None).filter(|pod| has_many_labels(pod)).filter_map(|pod| pod.node.clone())
+}
+
+/// Builds the lists of one view.
+pub struct NeighbourLists<'a> {
+    view: &'a View,
+    selected_keys: OnceCell<BTreeSet<String>>,
+}
+
+impl<'a> NeighbourLists<'a> {
+    pub fn new(view: &'a View) -> NeighbourLists<'a> {
+        NeighbourLists { view, selected_keys: OnceCell::new() }
+    }
+
+    /// The list of a node's pods; `None` if there are none.
+    pub fn on(&self, node: &str) -> Option<Bytes> {
+        let mut items: Vec<(&Object, String)> =
+            self.view.pods_on(node).filter_map(|pod| Some((&**pod, self.item(pod)?.to_string()))).collect();
+        if items.is_empty() {
+            return None;
+        }
+        let mut n_bytes: usize = items.iter().map(|(_, item)| item.len()).sum();
+        if n_bytes > LIST_BYTES_MAX {
+            items.sort_by_key(|(_, item)| item.len());
+        }
+        let mut left_out = Vec::new();
+        while let Some((pod, item)) = items.pop_if(|_| n_bytes > LIST_BYTES_MAX) {
+            n_bytes -= item.len();
+            let status = of(pod).map(|mut pod| pod["status"].take());
+            left_out.push(
+                json!({"metadata": {"name": pod.key.name(), "namespace": pod.key.namespace()}, "status": status}),
+            );
+        }
+        let items = items.into_iter().map(|(_, item)| item).collect::<Vec<_>>().join(",");
+        let left_out = if left_out.is_empty() { String::new() } else { format!(r#","leftOut":{}"#, json!(left_out)) };
+        Some(format!(r#"{{"apiVersion":"v1","items":[{items}],"kind":"PodList"{left_out},"metadata":{{}}}}"#).into())
+    }
+
+    fn item(&self, pod: &Object) -> Option<Value> {
+        let mut item = of(pod)?;
+        if has_many_labels(pod) {
+            let selected = self.selected_keys.get_or_init(|| selected_keys(self.view));
+            item["metadata"]["labels"].as_object_mut()?.retain(|key, _| selected.contains(key));
+        }
+        Some(item)
+    }
+}
+
+/// The label keys in the pod selectors of all policies.
+fn selected_keys(view: &View) -> BTreeSet<String> {
+    let mut keys = BTreeSet::new();
+    for spec in view.objects(&NETWORK_POLICIES, None).filter_map(|policy| policy.decoded::<NetworkPolicy>().ok()?.spec)
+    {
+        let from = spec.ingress.into_iter().flatten().flat_map(|rule| rule.from);
+        let to = spec.egress.into_iter().flatten().flat_map(|rule| rule.to);
+        for selector in from.chain(to).flatten().filter_map(|peer| peer.pod_selector).chain(spec.pod_selector) {
+            keys.extend(selector.match_labels.unwrap_or_default().into_keys());
+            keys.extend(selector.match_expressions.into_iter().flatten().map(|expression| expression.key));
+        }
+    }
+    keys
 }

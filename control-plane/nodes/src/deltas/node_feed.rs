@@ -17,7 +17,7 @@ use copepod_api::{
 use copepod_proto::nodes::Change;
 use copepod_store::{View, WatchEvent, WatchEventKind};
 
-use crate::deltas::{references, shared_changes};
+use crate::deltas::{gateway_secrets, references, shared_changes};
 
 /// The objects that one node holds in addition to those that all nodes have.
 pub struct NodeFeed {
@@ -56,7 +56,25 @@ impl NodeFeed {
     }
 
     pub fn refers_to(&self, key: &Key) -> bool {
-        self.of_gateway.contains(key) || self.references.values().any(|references| references.contains(key))
+        self.of_gateway.contains(key) || self.is_needed_whole(key)
+    }
+
+    fn is_needed_whole(&self, key: &Key) -> bool {
+        self.references.values().any(|references| references.contains(key))
+    }
+
+    fn is_gateway_only(&self, key: &Key) -> bool {
+        self.of_gateway.contains(key) && !self.is_needed_whole(key)
+    }
+
+    /// The changes as they are sent to this node.
+    pub fn changes<'a>(&'a self, own: &'a NodeChanges) -> impl Iterator<Item = Change> + 'a {
+        own.0.iter().map(|(key, object)| match object {
+            Some(secret) if self.is_gateway_only(key) => {
+                Change { object: gateway_secrets::certificate_only(secret), ..shared_changes::change(key, None) }
+            }
+            _ => shared_changes::change(key, object.as_deref()),
+        })
     }
 
     /// Handles an event of one of the node's pods. `view` must contain it.
@@ -66,7 +84,8 @@ impl NodeFeed {
             return self.hold(pod, view, own);
         }
         own.0.insert(pod.key.clone(), None);
-        self.release(&pod.key, own);
+        let released = self.references.remove(&pod.key).unwrap_or_default();
+        self.forget_of_pod(released, view, own);
     }
 
     /// Deletions for a node that has missed these events: what it may still hold, and must not.
@@ -142,7 +161,7 @@ impl NodeFeed {
         self.forget(former.difference(secrets).cloned().collect(), own);
     }
 
-    /// Removes all references of a pod or a volume.
+    /// Removes all references of a volume or an image.
     pub fn release(&mut self, who: &Key, own: &mut NodeChanges) {
         let released = self.references.remove(who).unwrap_or_default();
         self.forget(released, own);
@@ -154,6 +173,13 @@ impl NodeFeed {
         }
     }
 
+    /// Also replaces Secrets that only the gateway still needs by their certificates.
+    fn forget_of_pod(&self, released: BTreeSet<Key>, view: &View, own: &mut NodeChanges) {
+        let certificates = released.iter().filter(|key| self.is_gateway_only(key));
+        certificates.filter_map(|key| view.object(key)).for_each(|secret| own.put(secret));
+        self.forget(released, own);
+    }
+
     fn hold(&mut self, pod: &Arc<Object>, view: &View, own: &mut NodeChanges) {
         own.put(pod);
         self.refer(pod, view, own);
@@ -162,14 +188,14 @@ impl NodeFeed {
     fn refer(&mut self, pod: &Arc<Object>, view: &View, own: &mut NodeChanges) {
         let Ok(decoded) = pod.decoded::<Pod>() else { return };
         let references = references::of(pod.key.namespace(), &decoded, view);
-        for reference in references.iter().filter(|reference| !self.refers_to(reference)) {
+        for reference in references.iter().filter(|reference| !self.is_needed_whole(reference)) {
             if let Some(object) = view.object(reference) {
                 own.put(object);
             }
         }
         // A pod's references stay the same, except for the volumes of its claims.
         let former = self.references.insert(pod.key.clone(), references);
-        self.forget(former.unwrap_or_default(), own);
+        self.forget_of_pod(former.unwrap_or_default(), view, own);
     }
 }
 
@@ -226,9 +252,5 @@ impl NodeChanges {
 
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
-    }
-
-    pub fn changes(&self) -> impl Iterator<Item = Change> + '_ {
-        self.0.iter().map(|(key, object)| shared_changes::change(key, object.as_deref()))
     }
 }

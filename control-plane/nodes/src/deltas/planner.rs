@@ -92,21 +92,23 @@ impl DeltaPlanner {
     pub fn welcome(&mut self, nodes: &[SharedNodeName], view: &View, since: Option<&[WatchEvent]>) -> Vec<Vec<Bytes>> {
         let mut common = Delta { revision: view.revision().0, ..Delta::default() };
         let mut peers = Vec::new();
+        // Also after the last policy is deleted, because the next one does not send all lists again.
+        let with_neighbours = self.with_neighbours || has_policies(view);
         match since {
             None => {
                 peers = self.peers.all(view);
-                let mut everything = SharedChanges::everything(view, has_policies(view));
+                let mut everything = SharedChanges::everything(view, with_neighbours);
                 everything.replace_routes(&self.routes);
                 everything.flush(view, &mut common);
             }
             Some(events) => {
                 // It is not known whether the node has the pods of the others.
                 let mut missed = SharedChanges::default();
-                if has_policies(view) {
+                if with_neighbours {
                     missed.meet_all(view);
                 }
                 // And its version of a slice may be one that no other node has, so slices are sent whole.
-                events.iter().for_each(|event| missed.add(event, false));
+                events.iter().for_each(|event| missed.add(event, with_neighbours));
                 missed.forget_before();
                 if events.iter().any(RouteTable::may_change) {
                     missed.replace_routes(&self.routes);
@@ -120,7 +122,7 @@ impl DeltaPlanner {
             let (feed, own) = NodeFeed::of(node, view, self.routes.secrets());
             self.note(node, &feed);
             let gone = since.map_or_else(Vec::new, |events| feed.gone(node, events, view));
-            let changes = own.changes().chain(gone).chain(topology::at_start(node, view, since)).collect();
+            let changes = feed.changes(&own).chain(gone).chain(topology::at_start(node, view, since)).collect();
             self.feeds.insert(node.clone(), feed);
             let newcomer = Newcomer { view: view.revision(), routes_version: self.routes_version };
             self.newcomers.insert(node.clone(), newcomer);
@@ -172,7 +174,8 @@ impl DeltaPlanner {
         let told = own.into_iter().filter(|(node, own)| !own.is_empty() || zones.contains_key(node));
         let told = told.map(|(node, own)| {
             let revision = self.newcomers.get(&node).map_or(revision, |newcomer| newcomer.view.0);
-            let changes = own.changes().chain(zones.get(&node).cloned()).collect();
+            let changes = self.feeds.get(&node).into_iter().flat_map(|feed| feed.changes(&own));
+            let changes = changes.chain(zones.get(&node).cloned()).collect();
             let delta = Delta { revision, changes, ..Delta::default() };
             NodeDelta { delta: encode(delta), node, data_path: false }
         });

@@ -154,14 +154,18 @@ impl SharedChanges {
     }
 
     /// Adds the changes to a delta. `view` must contain them.
-    pub fn flush(self, view: &View, delta: &mut Delta) {
+    pub fn flush(mut self, view: &View, delta: &mut Delta) {
+        if self.objects.keys().any(|key| key.resource == NETWORK_POLICIES) {
+            self.neighbours.extend(neighbours::nodes_with_filtered_labels(view));
+        }
+        let lists = neighbours::NeighbourLists::new(view);
         delta.changes.extend(self.objects.into_iter().map(|(key, object)| change(&key, object.as_deref())));
         delta.changes.extend(self.neighbours.into_iter().map(|node| Change {
             group: String::new(),
             plural: neighbours::NEIGHBOURS.to_owned(),
             namespace: String::new(),
             name: node.to_string(),
-            object: neighbours::on(&node, view),
+            object: lists.on(&node),
         }));
         delta.slices.extend(self.slices.into_iter().map(|(key, slice)| match (slice.before, slice.now) {
             (Some(before), Some(now)) => endpoint_slices::difference(&before, &now),
@@ -202,10 +206,14 @@ pub fn change(key: &Key, object: Option<&Object>) -> Change {
 /// An encoded delta, message by message, shared by all sessions that get it.
 pub type EncodedDelta = Arc<[Bytes]>;
 
-/// The usual size of a message, and how many messages a delta may have. Connections keep a buffer of the longest
-/// message that they have carried, and queues have an end.
+/// The usual size of a message. Connections keep a buffer of the longest message that they have carried.
 const PART_BYTES: usize = 2 * 1024;
+
+/// Each message costs time for each node, so those of a long delta grow to keep their number near this.
 const PARTS_MAX: usize = 160;
+
+/// No message is longer, because older agents end their session at gRPC's default limit of 4 MiB.
+const PART_BYTES_MAX: usize = 4_000_000;
 
 pub fn encode(delta: Delta) -> EncodedDelta {
     parts(delta, &[], false).into()
@@ -214,7 +222,7 @@ pub fn encode(delta: Delta) -> EncodedDelta {
 /// The messages of a delta with encoded peers. With `more`, further messages follow that belong to it.
 pub fn parts(delta: Delta, peers: &[Bytes], more: bool) -> Vec<Bytes> {
     let all_bytes = delta.encoded_len() + peers.iter().map(Bytes::len).sum::<usize>();
-    let part_bytes = PART_BYTES.max(all_bytes / PARTS_MAX);
+    let part_bytes = (all_bytes / PARTS_MAX).clamp(PART_BYTES, PART_BYTES_MAX);
     let mut parts = vec![(Delta { revision: delta.revision, reset: delta.reset, ..Delta::default() }, Vec::new())];
     let mut n_bytes = 0;
     let mut room = |length: usize, put: &mut dyn FnMut(&mut Delta, &mut Vec<u8>)| {
@@ -232,7 +240,13 @@ pub fn parts(delta: Delta, peers: &[Bytes], more: bool) -> Vec<Bytes> {
     let mut put = |length: usize, put: &mut dyn FnMut(&mut Delta)| {
         room(1 + prost::length_delimiter_len(length) + length, &mut |part, _| put(part));
     };
-    for change in delta.changes {
+    for mut change in delta.changes {
+        // Stored objects are smaller, and composed ones are bounded where they are built. An outdated version might
+        // admit more than the new one, so nodes keep none.
+        if let Some(object) = change.object.take_if(|object| object.len() > PART_BYTES_MAX) {
+            let (kind, name, bytes) = (&change.plural, &change.name, object.len());
+            tracing::error!(kind, name, bytes, "an object is too large to send; nodes treat it as deleted");
+        }
         let mut change = Some(change);
         put(change.as_ref().map_or(0, Message::encoded_len), &mut |part| part.changes.extend(change.take()));
     }
@@ -271,6 +285,16 @@ mod tests {
         let told = change(&key, Some(&pod.unwrap())).object.unwrap();
         let told: Value = serde_json::from_slice(&told).unwrap();
         assert_eq!(told, json!({"metadata": {"name": "a", "namespace": "d", "resourceVersion": "7"}, "spec": {}}));
+    }
+
+    #[test]
+    fn an_object_that_fits_into_no_message_is_left_out_alone() {
+        let entry = |name: &str, n_bytes: usize| route_change(name.into(), Some(vec![b'x'; n_bytes].into()));
+        let changes = vec![entry("a", 10), entry("b", PART_BYTES_MAX + 1), entry("c", PART_BYTES_MAX), entry("d", 10)];
+        let encoded = encode(Delta { changes, ..Delta::default() });
+        assert!(encoded.iter().all(|part| part.len() < (4 << 20) - 16));
+        let changes = encoded.iter().flat_map(|part| Delta::decode(part.clone()).unwrap().changes);
+        assert_eq!(changes.map(|change| change.object.is_some()).collect::<Vec<_>>(), [true, false, true, true]);
     }
 
     #[test]

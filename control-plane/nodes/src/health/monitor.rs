@@ -1,5 +1,5 @@
 //! Decides which nodes are alive. The leader gets the heartbeats, and writes a node's `Ready` condition only when it
-//! changes.
+//! changes. So it does with the condition of a node that is behind (`lag.rs`).
 
 use std::{
     collections::BTreeMap,
@@ -18,7 +18,10 @@ use copepod_store::{ClusterStore, View, WatchEventKind};
 
 use crate::{
     NodeHub,
-    health::heartbeats::SILENCE_MAX,
+    health::{
+        heartbeats::SILENCE_MAX,
+        lag::{Lag, lag_max},
+    },
     reports::status::{self, Readiness},
 };
 
@@ -33,21 +36,21 @@ pub async fn watch(store: Arc<dyn ClusterStore>, hub: Arc<NodeHub>) {
     let user = User::system("system:node-front");
     let mut nodes = store.watch(Some(NODES), store.view().revision());
     let mut noted = KnownReadiness::default();
-    let mut closing = hub.closing.lock().await;
+    let mut unchecked = hub.unchecked.lock().await;
     let mut next = Instant::now();
     loop {
         let mut objects: Vec<Arc<Object>> = Vec::new();
-        let mut closed = Vec::new();
+        let mut names = Vec::new();
         tokio::select! {
             () = tokio::time::sleep_until(next.into()) => {
                 objects.extend(store.view().objects(&NODES, None).cloned());
                 next = Instant::now() + next_look(&hub, &objects);
             }
-            // From now on these nodes may be silent for less time. Only they are checked: a thousand may be lost, one
-            // after the other.
-            _ = closing.recv_many(&mut closed, BATCH_SIZE_MAX) => {
+            // These nodes have caught up, or may be silent for less time from now on. Only they are checked: a thousand
+            // may be lost, one after the other.
+            _ = unchecked.recv_many(&mut names, BATCH_SIZE_MAX) => {
                 let view = store.view();
-                let nodes = closed.into_iter().map(|node| Key::new(NODES, "", node));
+                let nodes = names.into_iter().map(|node| Key::new(NODES, "", node));
                 objects.extend(nodes.filter_map(|node| view.object(&node).cloned()));
                 next = next.min(Instant::now() + next_look(&hub, &objects));
             }
@@ -74,19 +77,26 @@ pub async fn watch(store: Arc<dyn ClusterStore>, hub: Arc<NodeHub>) {
 /// Nodes whose stored readiness is up to date, so that they need not be read again. This is a cache only: each decision
 /// is made from the view.
 #[derive(Default)]
-struct KnownReadiness(BTreeMap<Arc<str>, (Revision, Readiness)>);
+struct KnownReadiness(BTreeMap<Arc<str>, (Revision, Readiness, Option<Lag>)>);
 
 impl KnownReadiness {
-    /// The request that corrects the node's `Ready` condition, if this server knows better than the object.
+    /// The request that corrects one of the node's conditions, if this server knows better than the object.
     fn look(&mut self, view: &View, hub: &NodeHub, user: &User, node: &Object, now: Timestamp) -> Option<Request> {
         let name = node.key.name();
         let readiness = readiness(view, hub, node, now)?;
-        if self.0.get(name) == Some(&(node.revision, readiness)) {
+        if readiness == Readiness::Silent {
+            hub.forget_lag(name);
+        }
+        let lag = hub.lag(name);
+        let known = (node.revision, readiness, lag);
+        if self.0.get(name) == Some(&known) {
             return None;
         }
-        let request = status::ready(view, user, name, readiness, &rfc3339(now));
+        let now = rfc3339(now);
+        let request = status::ready(view, user, name, readiness, &now)
+            .or_else(|| status::lag(view, user, name, lag?, lag_max(hub.heartbeat()), &now));
         if request.is_none() {
-            self.0.insert(name.into(), (node.revision, readiness));
+            self.0.insert(name.into(), known);
         }
         request
     }
@@ -102,13 +112,13 @@ async fn write_readiness(store: &dyn ClusterStore, changed: Vec<Request>) {
     for together in changed.chunks(BATCH_SIZE_MAX) {
         if store.submit(together.to_vec()).await.is_ok() {
             let nodes: Vec<&str> = together.iter().map(|request| &*request.target.name).collect();
-            tracing::info!(?nodes, "whether nodes live has changed");
+            tracing::info!(?nodes, "updated the conditions of nodes");
             continue;
         }
         for request in together {
             if let Err(status) = store.submit(vec![request.clone()]).await {
                 let node = &*request.target.name;
-                tracing::warn!(node, %status, "could not note whether the node lives");
+                tracing::warn!(node, %status, "failed to update the conditions of the node; will retry");
             }
         }
     }

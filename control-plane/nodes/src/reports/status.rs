@@ -3,7 +3,10 @@
 //! The agent owns the status of its pods: a report replaces the stored status, except for conditions that others wrote.
 //! A report about a pod that has been replaced meanwhile (another uid under the same name) is dropped.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use copepod_api::{
     DeleteOptions, Key, Object, Patch, Request, RequestAction, User,
@@ -15,7 +18,7 @@ use copepod_proto::nodes::PodStatus;
 use copepod_store::View;
 use serde_json::{Map, Value, json};
 
-use crate::deltas::node_feed::volume_cleanup_node;
+use crate::{deltas::node_feed::volume_cleanup_node, health::lag::Lag};
 
 /// Conditions whose only writer is the agent. All others in a pod's status are left as they are.
 pub const CONDITIONS_OF_AGENT: [&str; 7] = [
@@ -40,6 +43,12 @@ const CONDITION_NETWORK: &str = "NetworkUnavailable";
 /// The condition of a node whose only writer is the leader, which gets the heartbeats.
 const CONDITION_READY: &str = "Ready";
 
+/// The reasons with which an agent sets `CONDITION_NETWORK` even if the network is not its own.
+const REASONS_OF_AGENT: [&str; 2] = ["AssignmentsNotApplied", "NetworkRulesNotApplied"];
+
+/// The leader's condition for a node that does not acknowledge updates. Nodes that never were behind do not have it.
+const CONDITION_BEHIND: &str = "AssignmentsNotApplied";
+
 /// The requests for a pod's report; none if it says nothing new.
 pub fn of_pod(view: &View, user: &User, node: &str, report: &PodStatus) -> Vec<Request> {
     let pod = view.object(&Key::new(PODS, report.namespace.as_str(), report.name.as_str()));
@@ -59,7 +68,7 @@ pub fn of_pod(view: &View, user: &User, node: &str, report: &PodStatus) -> Vec<R
 /// The request that sets a pod's status to what its agent reports.
 fn pod_status_request(pod: &Object, user: &User, report: &PodStatus) -> Option<Request> {
     let Ok(Value::Object(mut status)) = serde_json::from_slice::<Value>(&report.status) else {
-        tracing::warn!(pod = %pod.key, "dropped a status that is no JSON object");
+        tracing::warn!(pod = %pod.key, "ignored a pod status that is not a JSON object");
         return None;
     };
     if !status.contains_key("phase") {
@@ -175,6 +184,11 @@ fn requests(view: &View, user: &User, name: &str, reported_node: &Value, ready: 
         let mut status = reported_status.unwrap_or(before).clone();
         let mut conditions = status.get("conditions").and_then(Value::as_array).into_iter().flatten();
         let judges_network = conditions.any(|condition| condition["type"] == CONDITION_NETWORK);
+        // An agent that has restarted since it set the condition does not know of it any more.
+        let mut stored = before.get("conditions").and_then(Value::as_array).into_iter().flatten();
+        let judges_network = judges_network
+            || stored
+                .any(|it| it["type"] == CONDITION_NETWORK && REASONS_OF_AGENT.iter().any(|own| it["reason"] == *own));
         let is_agents =
             |kind: &str| CONDITIONS_OF_NODE.contains(&kind) || (judges_network && kind == CONDITION_NETWORK);
         keep_conditions(before, &mut status, |kind| !is_agents(kind));
@@ -200,6 +214,34 @@ pub fn ready(view: &View, user: &User, name: &str, ready: Readiness, now: &str) 
     let mut status = Map::from_iter([("conditions".to_owned(), Value::Array(conditions))]);
     put_ready(&mut status, ready);
     Some(status_patch(user, name, Value::Object(status)))
+}
+
+/// The request that says whether a node is behind; `None` if it says so already.
+pub fn lag(view: &View, user: &User, name: &str, lag: Lag, max: Duration, now: &str) -> Option<Request> {
+    let node = view.object(&Key::new(NODES, "", name))?;
+    let mut conditions = conditions(node);
+    let was_behind = conditions.iter().any(|it| it["type"] == CONDITION_BEHIND && it["status"] == "True");
+    let (status, reason, message) = match (lag, was_behind) {
+        (Lag::Behind, false) => {
+            let seconds = max.as_secs();
+            let message = format!(
+                "the agent is connected but has not applied the pods and network rules it was sent for {seconds}s, so \
+                 the node gets no new pods; the agent's log has the cause"
+            );
+            ("True", "UpdatesNotAcknowledged", message)
+        }
+        (Lag::UpToDate, true) => ("False", "UpdatesAcknowledged", "the agent applies updates".to_owned()),
+        _ => return None,
+    };
+    conditions.retain(|condition| condition["type"] != CONDITION_BEHIND);
+    conditions.push(json!({
+        "type": CONDITION_BEHIND, "status": status, "reason": reason, "message": message,
+        "lastHeartbeatTime": now, "lastTransitionTime": now,
+    }));
+    // The agent reports the cause at about the same time, and that must not be overwritten.
+    let patch =
+        json!({"metadata": {"resourceVersion": node.revision.0.to_string()}, "status": {"conditions": conditions}});
+    Some(Request::of::<Node>(user, "", name, "status", RequestAction::Patch { patch: Patch::Merge(patch) }))
 }
 
 fn condition(ready: Readiness, now: &str) -> Value {
@@ -380,6 +422,40 @@ mod tests {
         assert_eq!(n_written(&json!({"conditions": []})), 0, "what another program says stays");
         status["conditions"][0] = condition("True");
         assert_eq!(n_written(&status), 1);
+    }
+
+    fn node_with(conditions: Value) -> View {
+        let node = json!({"metadata": {"name": "n1", "uid": "u"}, "status": {"conditions": conditions}});
+        let op =
+            Op::Put { key: Key::new(NODES, "", "n1"), body: EncodedObject::encode(&node), expect: Precondition::Any };
+        View::default().apply(&Txn { ops: vec![op] }, Timestamp::UNIX_EPOCH).unwrap().0
+    }
+
+    fn written_conditions(request: Option<Request>) -> Value {
+        match request.map(|request| request.action) {
+            Some(RequestAction::Patch { patch: Patch::Merge(patch) }) => patch["status"]["conditions"].clone(),
+            _ => Value::Null,
+        }
+    }
+
+    #[test]
+    fn a_node_is_marked_while_it_is_behind() {
+        let user = User::system("leader");
+        let written = |view: &View, now| written_conditions(lag(view, &user, "n1", now, Duration::from_secs(30), "t"));
+        let sound = node_with(json!([{"type": "Ready", "status": "True"}]));
+        assert_eq!(written(&sound, Lag::UpToDate), Value::Null);
+        let marked = written(&sound, Lag::Behind);
+        assert_eq!([&marked[0]["type"], &marked[1]["type"], &marked[1]["status"]], ["Ready", CONDITION_BEHIND, "True"]);
+        let behind = node_with(marked);
+        assert_eq!(written(&behind, Lag::Behind), Value::Null);
+        assert_eq!(written(&behind, Lag::UpToDate)[1]["status"], "False");
+    }
+
+    #[test]
+    fn a_restarted_agent_without_a_network_of_its_own_clears_what_it_had_set() {
+        let view = node_with(json!([{"type": CONDITION_NETWORK, "status": "True", "reason": REASONS_OF_AGENT[1]}]));
+        let mut requests = of_node(&view, &User::system("node"), "n1", &json!({"status": {"conditions": []}}));
+        assert_eq!(written_conditions(requests.pop()), json!([]));
     }
 
     #[test]

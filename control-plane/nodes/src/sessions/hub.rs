@@ -14,14 +14,21 @@ use dashmap::{DashMap, Entry};
 use tokio::sync::{Mutex, Notify, mpsc, watch};
 
 use crate::{
-    health::heartbeats::{self, HEARTBEAT_MIN, SILENCE_MAX},
+    health::{
+        heartbeats::{self, HEARTBEAT_MIN, SILENCE_MAX},
+        lag::{Acknowledgements, Lag, lag_max},
+    },
     reports::{events::NodeEventQueue, usage::HeartbeatWindow},
     sessions::tunnel::PendingTunnels,
 };
 
-/// How many messages may wait for a slow agent: three times as many as a full sync has (`shared_changes.rs`). An agent
-/// that is further behind gets the difference once it has caught up.
+/// How many messages may wait for a slow agent. An agent that is further behind gets the difference once it has caught
+/// up.
 pub const SESSION_QUEUE: usize = 512;
+
+/// An entry of a session's queue: one message, or all parts of a delta, which so fits whatever its size. Boxed, because
+/// a queue has room for dozens of entries as long as it exists, and is empty most of the time.
+pub type QueuedMessages = Box<[to_node::Message]>;
 
 /// Acknowledgements that arrive within this time are evaluated together. Each change of a service causes one from every
 /// node, perhaps ten thousand, and each evaluation looks at every node. The delay is short beside the time that a
@@ -35,6 +42,8 @@ pub struct NodeHub {
     sessions: DashMap<Arc<str>, Arc<HubSession>>,
     /// When each node without a session was last heard.
     seen: DashMap<Arc<str>, Instant>,
+    /// Outlasts the sessions of a node.
+    acknowledgements: DashMap<Arc<str>, Acknowledgements>,
     pub(crate) tunnels: PendingTunnels,
     pub(crate) news: NodeEventQueue,
     pub(crate) demand: Arc<crate::GatewayDemand>,
@@ -45,9 +54,9 @@ pub struct NodeHub {
     /// The revision that the data paths of all living nodes contained at the last evaluation.
     programmed_revision: watch::Sender<Revision>,
     numbers: AtomicU64,
-    /// Nodes whose sessions have ended, for `health::monitor`.
-    closed: mpsc::UnboundedSender<Arc<str>>,
-    pub(crate) closing: Mutex<mpsc::UnboundedReceiver<Arc<str>>>,
+    /// Nodes whose sessions have ended or that have caught up, for `health::monitor`.
+    to_check: mpsc::UnboundedSender<Arc<str>>,
+    pub(crate) unchecked: Mutex<mpsc::UnboundedReceiver<Arc<str>>>,
     /// The heartbeat interval, in milliseconds.
     heartbeat: AtomicU64,
     /// Sessions to be synced, for the dispatcher.
@@ -89,8 +98,7 @@ pub struct HubSession {
     number: u64,
     /// Notified when another session of the node has begun, or this server has stopped leading.
     pub(crate) ended: Notify,
-    /// Boxed, because a queue has room for dozens of messages as long as it exists, and is empty most of the time.
-    outbox: mpsc::Sender<Box<to_node::Message>>,
+    outbox: mpsc::Sender<QueuedMessages>,
     /// The newest delta that changes the node's data path.
     sent: AtomicU64,
     /// The newest delta that the node's data path contains.
@@ -106,10 +114,11 @@ pub struct HubSession {
 impl NodeHub {
     pub fn new() -> Arc<NodeHub> {
         let (arrivals, arriving) = mpsc::unbounded_channel();
-        let (closed, closing) = mpsc::unbounded_channel();
+        let (to_check, unchecked) = mpsc::unbounded_channel();
         Arc::new(NodeHub {
             sessions: DashMap::new(),
             seen: DashMap::new(),
+            acknowledgements: DashMap::new(),
             tunnels: PendingTunnels::default(),
             news: NodeEventQueue::default(),
             demand: Arc::default(),
@@ -117,8 +126,8 @@ impl NodeHub {
             acknowledged: watch::Sender::default(),
             programmed_revision: watch::Sender::default(),
             numbers: AtomicU64::new(0),
-            closed,
-            closing: Mutex::new(closing),
+            to_check,
+            unchecked: Mutex::new(unchecked),
             heartbeat: AtomicU64::new(HEARTBEAT_MIN.as_millis() as u64),
             arrivals,
             arriving: Mutex::new(arriving),
@@ -127,7 +136,7 @@ impl NodeHub {
     }
 
     /// Begins a session. An older one of the same node is woken, finds that it is not current, and ends.
-    pub(crate) fn open(&self, node: &str, outbox: mpsc::Sender<Box<to_node::Message>>) -> Arc<HubSession> {
+    pub(crate) fn open(&self, node: &str, outbox: mpsc::Sender<QueuedMessages>) -> Arc<HubSession> {
         let name: Arc<str> = node.into();
         let mut older = None;
         let place = self.sessions.entry(name.clone());
@@ -170,7 +179,7 @@ impl NodeHub {
             let at = if lost { long_ago } else { now };
             self.seen.insert(session.node.clone(), at);
             // Cannot fail: the hub holds the receiver.
-            let _ = self.closed.send(session.node.clone());
+            let _ = self.to_check.send(session.node.clone());
         }
         self.tick();
     }
@@ -183,6 +192,7 @@ impl NodeHub {
         closed.iter().for_each(|session| session.ended.notify_one());
         // Each leader finds out anew which nodes are alive, and so does this server if it leads again.
         self.seen.clear();
+        self.acknowledgements.clear();
         self.news.forget();
         self.programmed_revision.send_replace(Revision::ZERO);
         self.heartbeat.store(HEARTBEAT_MIN.as_millis() as u64, Ordering::Relaxed);
@@ -243,6 +253,16 @@ impl NodeHub {
 
     pub(crate) fn forget(&self, node: &str) {
         self.seen.remove(node);
+        self.forget_lag(node);
+    }
+
+    pub(crate) fn lag(&self, node: &str) -> Option<Lag> {
+        self.acknowledgements.get(node)?.lag(lag_max(self.heartbeat()), Instant::now())
+    }
+
+    /// A node that was unreachable gets the full time again.
+    pub(crate) fn forget_lag(&self, node: &str) {
+        self.acknowledgements.remove(node);
     }
 
     /// The revision that the data path of every living node contains, for callers that wait until it grows.
@@ -299,8 +319,24 @@ impl NodeHub {
         connected.chain(away.then_some(Revision::ZERO)).min()
     }
 
+    /// Notes that the node must acknowledge `revision`. Call this before the delta is sent, so that the node does not
+    /// count as up to date meanwhile.
+    pub(crate) fn expect_acknowledgement(&self, session: &HubSession, revision: Revision) {
+        session.sent.store(revision.0, Ordering::Release);
+        self.acknowledgements.entry(session.node.clone()).or_default().sent(revision, Instant::now());
+    }
+
     pub(crate) fn acknowledge(&self, session: &HubSession, revision: u64) {
         session.acknowledged.fetch_max(revision, Ordering::AcqRel);
+        if let Some(mut node) = self.acknowledgements.get_mut(&session.node) {
+            let (max, now) = (lag_max(self.heartbeat()), Instant::now());
+            let before = node.lag(max, now);
+            node.acknowledged(Revision(revision), now);
+            if node.lag(max, now) != before {
+                // Cannot fail: the hub holds the receiver.
+                let _ = self.to_check.send(session.node.clone());
+            }
+        }
         self.tick();
     }
 
@@ -317,12 +353,6 @@ impl HubSession {
     pub(crate) fn usage(&self) -> MutexGuard<'_, HeartbeatWindow> {
         // Nothing that holds the lock can fail half-way.
         self.usage.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Notes that the node must acknowledge `revision`. Call this before the delta is sent, so that the node does not
-    /// count as up to date meanwhile.
-    pub(crate) fn expect_acknowledgement(&self, revision: Revision) {
-        self.sent.store(revision.0, Ordering::Release);
     }
 
     /// Notes that the node misses changes and must be synced again.
@@ -343,12 +373,12 @@ impl HubSession {
 
     /// Waits for room in the queue and sends. Fails if the agent's stream has ended.
     pub(crate) async fn send(&self, message: to_node::Message) -> Result<(), SessionClosed> {
-        self.outbox.send(Box::new(message)).await.map_err(|_| SessionClosed)
+        self.outbox.send(Box::new([message])).await.map_err(|_| SessionClosed)
     }
 
     /// Sends if there is room.
-    pub(crate) fn try_send(&self, message: to_node::Message) -> Result<(), SessionQueueFull> {
-        self.outbox.try_send(Box::new(message)).map_err(|_| SessionQueueFull)
+    pub(crate) fn try_send(&self, messages: impl Into<QueuedMessages>) -> Result<(), SessionQueueFull> {
+        self.outbox.try_send(messages.into()).map_err(|_| SessionQueueFull)
     }
 
     /// Waits until half of the queue is free.
@@ -381,12 +411,12 @@ mod tests {
         hub.set_shared_revision(Revision(5));
         assert_eq!(hub.lowest_programmed_revision(), Some(Revision::ZERO), "neither has been told anything");
         for session in [&a, &b] {
-            session.expect_acknowledgement(Revision(5));
+            hub.expect_acknowledgement(session, Revision(5));
             hub.acknowledge(session, 5);
         }
         hub.set_shared_revision(Revision(7));
         assert_eq!(hub.lowest_programmed_revision(), Some(Revision(7)));
-        a.expect_acknowledgement(Revision(9));
+        hub.expect_acknowledgement(&a, Revision(9));
         hub.set_shared_revision(Revision(9));
         assert_eq!(hub.lowest_programmed_revision(), Some(Revision(5)), "it owes an acknowledgement");
         hub.acknowledge(&a, 9);
@@ -439,7 +469,7 @@ mod tests {
         });
         let mut programmed_revision = hub.programmed_revision();
         programmed_revision.changed().await.unwrap();
-        sessions.iter().for_each(|session| session.expect_acknowledgement(Revision(8)));
+        sessions.iter().for_each(|session| hub.expect_acknowledgement(session, Revision(8)));
         sessions.iter().for_each(|session| hub.acknowledge(session, 8));
         programmed_revision.changed().await.unwrap();
         assert_eq!(*programmed_revision.borrow_and_update(), Revision(8));

@@ -59,7 +59,7 @@ pub async fn read_session(
                 session.usage().add(beat, Timestamp::now());
                 if heartbeats::is_answered(n_beats, hub.heartbeat()) {
                     // An agent whose queue is full hears enough from this server.
-                    let _ = session.try_send(to_node::Message::Heard(Heard {}));
+                    let _ = session.try_send([to_node::Message::Heard(Heard {})]);
                 }
                 n_beats += 1;
             }
@@ -167,10 +167,13 @@ pub mod tests {
         let talk = async {
             say(status(0));
             say(from_node::Message::Heartbeat(Heartbeat::default()));
-            assert!(matches!(told.recv().await.as_deref(), Some(to_node::Message::Heard(_))), "the first is under way");
+            assert!(
+                matches!(told.recv().await.as_deref(), Some([to_node::Message::Heard(_)])),
+                "the first is under way"
+            );
             (1..4).for_each(|number| say(status(number)));
             say(from_node::Message::Heartbeat(Heartbeat::default()));
-            assert!(matches!(told.recv().await.as_deref(), Some(to_node::Message::Heard(_))));
+            assert!(matches!(told.recv().await.as_deref(), Some([to_node::Message::Heard(_)])));
             store.permits.add_permits(1);
             assert_eq!(transactions.recv().await, Some(1));
             // It goes before the rest is written, and the rest is written all the same.

@@ -13,11 +13,12 @@ pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 
 /// Conditions that keep new pods away while they hold.
-const PRESSURES: [(&str, &str); 4] = [
+const PRESSURES: [(&str, &str); 5] = [
     ("MemoryPressure", "node.kubernetes.io/memory-pressure"),
     ("DiskPressure", "node.kubernetes.io/disk-pressure"),
     ("PIDPressure", "node.kubernetes.io/pid-pressure"),
     ("NetworkUnavailable", "node.kubernetes.io/network-unavailable"),
+    ("AssignmentsNotApplied", NOT_READY),
 ];
 
 /// The taints that evict.

@@ -1,5 +1,7 @@
 //! Tests of what nodes get from a planner, compared with what a node gets that has just come.
 
+mod bounds;
+
 use copepod_api::{
     EncodedObject, Op, Precondition, Resource, Timestamp, Txn,
     persistent_volumes::{FILES_FINALIZER, LOCAL_PROVISIONER},

@@ -145,6 +145,15 @@ fn state(node: &Value) -> String {
         None => "Unknown",
     }
     .to_owned();
+    // Such a node is Ready and gets no new pods, which kubectl's own column would not show.
+    for condition in list_at(node, "status.conditions").iter().filter(|condition| condition["status"] == "True") {
+        let kind = find_text(condition, "type").unwrap_or_default();
+        if ["AssignmentsNotApplied", "NetworkUnavailable"].contains(&kind)
+            || condition["reason"] == "AssignmentsNotStored"
+        {
+            state = format!("{state},{kind}");
+        }
+    }
     if at(node, "spec.unschedulable").as_bool() == Some(true) {
         state.push_str(",SchedulingDisabled");
     }
