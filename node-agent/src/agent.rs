@@ -1,8 +1,11 @@
 //! The agent independent of its sessions: distributes what the control plane sends to the pods' workers and the data
 //! path.
 
+mod data_path;
+mod left_out;
+pub(crate) mod references;
+
 use std::{
-    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     io,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -11,38 +14,34 @@ use std::{
 
 use copepod_api::{FromJson, Timestamp, persistent_volumes};
 use copepod_proto::nodes::Delta;
-use copepod_routes::{ALL_ENTRIES, ROUTE_ENTRIES, RouteEntry, TlsCertificate, entry_key};
-use k8s_openapi::{
-    List,
-    api::{
-        core::v1::{Namespace, PersistentVolume, Pod, Secret, Service},
-        networking::v1::NetworkPolicy,
-        storage::v1::VolumeAttachment,
-    },
+use copepod_routes::ROUTE_ENTRIES;
+use k8s_openapi::api::{
+    core::v1::{PersistentVolume, Pod},
+    storage::v1::VolumeAttachment,
 };
 use tokio::sync::{Notify, watch};
 
+use self::data_path::DataPathTarget;
 use crate::{
     backends::{
         interfaces::{PodRef, SandboxState},
-        network_state::{ClusterNetworkState, PolicyPod, SharedObjects},
+        network_state::ClusterNetworkState,
     },
     config::AgentError,
-    images::pushed,
+    host::stalls::AgentWork,
     machine_context::MachineContext,
     pods::{
         static_pods::MirrorPod,
         worker::{self, PodView, WorkerHandle, WorkerMessage},
     },
-    state::{assignments::AssignedObjectKey, pod_checkpoint},
+    state::{
+        assignments::{AssignedObjectKey, AssignmentChanges},
+        pod_checkpoint,
+    },
 };
 
-/// The data path is applied again after this time even without a change. Restarted firewalls remove rules of others,
-/// and links that go down remove routes, without telling anybody.
-const LOOK_AGAIN: Duration = Duration::from_secs(30);
-
-/// The pause after the data path could not be applied. Nothing is acknowledged meanwhile.
-const APPLY_AGAIN: Duration = Duration::from_secs(1);
+/// The backoff after assignments could not be written to disk.
+const WRITE_AGAIN: Duration = Duration::from_secs(2);
 
 /// How fast endpoints and routes may be written to disk. A few changes are written as they come. Many wait until the
 /// time that the last write stands for has passed, and are written together.
@@ -64,6 +63,8 @@ pub struct NodeAgent {
     unwritten: Notify,
     /// When it may be written.
     writes_at: Mutex<NextWrites>,
+    /// Signalled when an object is left out.
+    has_left_out: Notify,
     workers: Mutex<BTreeMap<String, WorkerHandle>>,
     /// Sandboxes that the agent found at its start and whose pods it does not know. They stay until the control plane
     /// has sent its assignments, because the journal may have been lost.
@@ -84,13 +85,6 @@ struct NextWrites {
     rest: Instant,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct DataPathTarget {
-    revision: u64,
-    /// Incremented with every change of the data path.
-    version: u64,
-}
-
 impl NodeAgent {
     /// Takes over the running containers.
     pub async fn start(machine: Arc<MachineContext>) -> Result<Arc<NodeAgent>, AgentError> {
@@ -105,6 +99,7 @@ impl NodeAgent {
         let agent = Arc::new(NodeAgent {
             machine,
             unwritten: Notify::new(),
+            has_left_out: Notify::new(),
             writes_at: Mutex::new(NextWrites { endpoints: Instant::now(), rest: Instant::now() }),
             workers: Mutex::default(),
             orphaned_sandboxes: Mutex::new(found),
@@ -163,7 +158,8 @@ impl NodeAgent {
         self.applied_revision.subscribe()
     }
 
-    /// Applies a delta from the control plane.
+    /// Applies a delta from the control plane, without the objects that are left out. After an error, the next session
+    /// requests everything.
     pub fn take(&self, delta: Delta) -> io::Result<()> {
         let revision = delta.revision;
         let (changed, is_written, acts_first) = {
@@ -176,16 +172,23 @@ impl NodeAgent {
         } else if !is_written {
             self.unwritten.notify_one();
         }
+        self.act_on(&changed, revision);
+        self.stop_orphaned_pods(|_| true);
+        if !self.machine.assignments().left_out().is_empty() {
+            self.has_left_out.notify_one();
+        }
+        Ok(())
+    }
+
+    fn act_on(&self, changed: &AssignmentChanges, revision: u64) {
         let data_path = self.data_path(&changed.places) | changed.paths;
         self.sync_pods(Some(&changed.places));
-        self.stop_orphaned_pods(|_| true);
         self.notify_config_changes(&changed.places);
         self.remove_volumes(Some(&changed.places));
         self.wanted.send_modify(|wanted| {
             wanted.revision = revision;
             wanted.version += u64::from(data_path);
         });
-        Ok(())
     }
 
     pub fn released(&self, uid: &str) {
@@ -252,7 +255,7 @@ impl NodeAgent {
     fn take_mirrors(&self, changed: Option<&BTreeSet<AssignedObjectKey>>, told: &[Pod], former: &[Pod]) {
         for uid in former.iter().filter_map(|pod| pod.metadata.uid.as_deref()) {
             if let Err(error) = self.machine.assignments().is_gone(uid) {
-                tracing::warn!(uid, %error, "could not forget a mirror that is gone");
+                tracing::warn!(uid, %error, "failed to remove a deleted mirror pod from the journal");
             }
         }
         self.mirrors.send_if_modified(|mirrors| {
@@ -294,14 +297,18 @@ impl NodeAgent {
     /// Stops pods that run here without being assigned. Called once the control plane has sent its assignments.
     fn stop_orphaned_pods(&self, which: impl Fn(&PodRef) -> bool) {
         loop {
-            let orphan =
-                self.orphaned_sandboxes().iter().map(|sandbox| &sandbox.spec.pod).find(|pod| which(pod)).cloned();
+            let is_left_out = |pod: &PodRef| {
+                let place = AssignedObjectKey::new("pods", &pod.namespace, &pod.name);
+                self.machine.assignments().left_out().contains_key(&place)
+            };
+            let orphans: Vec<PodRef> = self.orphaned_sandboxes().iter().map(|found| found.spec.pod.clone()).collect();
+            let orphan = orphans.into_iter().find(|pod| which(pod) && !is_left_out(pod));
             let Some(pod) = orphan else { return };
             tracing::warn!(
                 pod = pod.name,
                 namespace = pod.namespace,
                 uid = pod.uid,
-                "stopping a pod that nobody asked for"
+                "stopping a pod that is not assigned to this node"
             );
             self.remove_pod(pod);
         }
@@ -354,12 +361,8 @@ impl NodeAgent {
             return;
         }
         for handle in self.workers().values() {
-            let (pod, spec) = {
-                let view = handle.view.borrow();
-                (view.pod.clone(), view.spec.clone())
-            };
-            let is_near = |place: &AssignedObjectKey| place.namespace.is_empty() || place.namespace == pod.namespace;
-            if named.iter().any(|place| is_near(place) && refers_to(&spec, place)) {
+            let pod = handle.view.borrow().spec.clone();
+            if references::refers_to_any(&pod, &named) {
                 let _ = handle.messages.send(WorkerMessage::Configuration);
             }
         }
@@ -377,67 +380,6 @@ impl NodeAgent {
         };
         let claim = persistent_volumes::claim_of_volume(&self.machine.object("persistentvolumes", "", &volume)?)?;
         Some(AssignedObjectKey::new("persistentvolumeclaims", claim.namespace(), claim.name()))
-    }
-
-    /// Decodes changed objects of the data path; true if there are any.
-    fn data_path(&self, places: &BTreeSet<AssignedObjectKey>) -> bool {
-        let mut changed = false;
-        for place in places {
-            let key = format!("{}/{}", place.namespace, place.name);
-            let bytes = self.machine.assignments().get(place).cloned();
-            let mut cluster = self.machine.cluster();
-            match place.plural.as_str() {
-                "services" => update::<Service>(&mut cluster.services, key, place, bytes.as_ref()),
-                "networkpolicies" => update::<NetworkPolicy>(&mut cluster.policies, key, place, bytes.as_ref()),
-                ROUTE_ENTRIES => update_route(&mut cluster.routes, place, bytes.as_ref()),
-                "namespaces" => update::<Namespace>(&mut cluster.namespaces, place.name.clone(), place, bytes.as_ref()),
-                "topology" => {
-                    let told = bytes.and_then(|bytes| serde_json::from_slice::<serde_json::Value>(&bytes).ok());
-                    cluster.zone = told.and_then(|told| told["zone"].as_str().map(Arc::from));
-                }
-                "neighbours" => {
-                    let pods = bytes.and_then(|bytes| decode::<List<Pod>>(place, &bytes));
-                    let pods = pods.map(|pods| pods.items.iter().map(|pod| Arc::new(PolicyPod::of(pod))).collect());
-                    put(&mut cluster.pods_by_node, place.name.clone(), pods);
-                }
-                _ => continue,
-            }
-            changed = true;
-        }
-        if places.iter().any(|place| [ROUTE_ENTRIES, "secrets"].contains(&place.plural.as_str())) {
-            changed |= self.update_certificates(places);
-        }
-        changed
-    }
-
-    /// Reads those certificates of the gateway that are new or among `changed`; true if one differs.
-    fn update_certificates(&self, changed: &BTreeSet<AssignedObjectKey>) -> bool {
-        let assignments = self.machine.assignments();
-        let mut cluster = self.machine.cluster();
-        let named: BTreeSet<&str> =
-            cluster.routes.iter().flat_map(|routes| routes.values()).flat_map(|entry| entry.secrets()).collect();
-        let mut certificates = cluster.certificates.clone();
-        for unused in cluster.certificates.keys().filter(|secret| !named.contains(secret.as_str())) {
-            certificates.remove(unused);
-        }
-        for (secret, (namespace, name)) in
-            named.into_iter().filter_map(|secret| Some((secret, secret.split_once('/')?)))
-        {
-            let place = AssignedObjectKey::new("secrets", namespace, name);
-            if certificates.contains_key(secret) && !changed.contains(&place) {
-                continue;
-            }
-            let object = assignments.get(&place).and_then(|bytes| decode::<Secret>(&place, bytes));
-            let data = object.and_then(|object| object.data).unwrap_or_default();
-            let text = |key: &str| data.get(key).and_then(|bytes| String::from_utf8(bytes.0.clone()).ok());
-            match (text("tls.crt"), text("tls.key")) {
-                (Some(chain), Some(key)) => {
-                    certificates.insert(secret.to_owned(), Arc::new(TlsCertificate { chain, key }))
-                }
-                _ => certificates.remove(secret),
-            };
-        }
-        std::mem::replace(&mut cluster.certificates, certificates.clone()) != certificates
     }
 
     /// Writes what was not written as it came. Runs for as long as the agent does.
@@ -472,8 +414,16 @@ impl NodeAgent {
                 let now = Instant::now();
                 let at = NextWrites { endpoints: now + took, rest: now + took.max(PEERS_PAUSE) };
                 *self.writes_at.lock().unwrap_or_else(PoisonError::into_inner) = at;
+                self.machine.conditions.succeeded(AgentWork::StoreAssignments, Timestamp::now());
             }
-            Err(error) => tracing::warn!(%error, "what the node was told cannot be written down"),
+            Err(error) => {
+                tracing::warn!(%error, "failed to write the node's assignments to disk; they apply, will retry");
+                self.machine.conditions.failed(AgentWork::StoreAssignments, &error.to_string(), Timestamp::now());
+                let again = Instant::now() + WRITE_AGAIN;
+                *self.writes_at.lock().unwrap_or_else(PoisonError::into_inner) =
+                    NextWrites { endpoints: again, rest: again };
+                self.unwritten.notify_one();
+            }
         }
     }
 
@@ -504,101 +454,8 @@ impl NodeAgent {
         };
         tokio::join!(network.keep(), told);
     }
-
-    /// Applies changes to the data path, and then advances `applied_revision`. Runs for as long as the agent does.
-    pub async fn keep_data_path(&self) {
-        let mut wanted = self.wanted.subscribe();
-        let mut applied = 0;
-        loop {
-            let DataPathTarget { revision, version } = *wanted.borrow_and_update();
-            if version != applied {
-                let cluster = self.machine.cluster().clone();
-                match self.machine.backends.network.apply(&cluster).await {
-                    Ok(()) => {
-                        applied = version;
-                        let warnings = self.machine.backends.network.warnings().await;
-                        warnings.into_iter().for_each(|warning| self.machine.events.warn(warning));
-                    }
-                    Err(error) => {
-                        tracing::warn!(%error, revision, "the data path could not be brought up to date");
-                        tokio::time::sleep(APPLY_AGAIN).await;
-                        continue;
-                    }
-                }
-            }
-            self.applied_revision.send_replace(revision);
-            match tokio::time::timeout(LOOK_AGAIN, wanted.changed()).await {
-                Ok(Ok(())) => {}
-                Ok(Err(_)) => return,
-                Err(_) => applied = 0,
-            }
-        }
-    }
-}
-
-/// Whether a pod uses the object in a volume, in its environment or as a pull secret.
-fn refers_to(pod: &Pod, place: &AssignedObjectKey) -> bool {
-    match place.plural.as_str() {
-        "persistentvolumeclaims" => return persistent_volumes::claims(pod).any(|(_, claim, _)| claim == place.name),
-        "pushedimages" => return pushed::is_named_by(pod, &place.name),
-        "csidrivers" => return copepod_volumes::may_need_driver(pod),
-        _ => {}
-    }
-    let (config_maps, secrets) = copepod_volumes::references(pod);
-    let is_map = place.plural == "configmaps";
-    if (if is_map { &config_maps } else { &secrets }).contains(&place.name) {
-        return true;
-    }
-    let pulls = pod.spec.iter().flat_map(|spec| spec.image_pull_secrets.iter().flatten());
-    if !is_map && pulls.into_iter().any(|pull| pull.name == place.name) {
-        return true;
-    }
-    let ephemeral = copepod_pods::spec::ephemeral_containers(pod).map(Cow::Owned);
-    copepod_pods::spec::all_containers(pod).map(Cow::Borrowed).chain(ephemeral).any(|container| {
-        let from = container.env_from.iter().flatten().any(|from| match is_map {
-            true => from.config_map_ref.as_ref().is_some_and(|reference| reference.name == place.name),
-            false => from.secret_ref.as_ref().is_some_and(|reference| reference.name == place.name),
-        });
-        let keys = container.env.iter().flatten().filter_map(|variable| variable.value_from.as_ref());
-        from || keys.into_iter().any(|source| match is_map {
-            true => source.config_map_key_ref.as_ref().is_some_and(|reference| reference.name == place.name),
-            false => source.secret_key_ref.as_ref().is_some_and(|reference| reference.name == place.name),
-        })
-    })
-}
-
-fn update<T: FromJson>(
-    map: &mut SharedObjects<T>,
-    key: String,
-    place: &AssignedObjectKey,
-    bytes: Option<&bytes::Bytes>,
-) {
-    put(map, key, bytes.and_then(|bytes| decode(place, bytes)));
-}
-
-fn put<T>(map: &mut SharedObjects<T>, key: String, object: Option<T>) {
-    match object {
-        Some(object) => drop(map.insert(key, object.into())),
-        None => drop(map.remove(&key)),
-    }
-}
-
-fn update_route(
-    routes: &mut Option<SharedObjects<RouteEntry>>,
-    place: &AssignedObjectKey,
-    bytes: Option<&bytes::Bytes>,
-) {
-    let routes = routes.get_or_insert_default();
-    let key = entry_key(&place.name);
-    if place.name == ALL_ENTRIES {
-        return;
-    }
-    // Of a later version, perhaps.
-    let unknown = |error: &serde_json::Error| tracing::warn!(key, %error, "the gateway is not told a route");
-    let entry = bytes.and_then(|bytes| serde_json::from_slice(bytes).inspect_err(unknown).ok());
-    put(routes, key, entry);
 }
 
 fn decode<T: FromJson>(place: &AssignedObjectKey, bytes: &bytes::Bytes) -> Option<T> {
-    T::from_json(bytes).map_err(|error| tracing::warn!(?place, %error, "an object cannot be decoded")).ok()
+    T::from_json(bytes).map_err(|error| tracing::warn!(?place, %error, "failed to decode an object; ignoring it")).ok()
 }

@@ -7,4 +7,5 @@ pub(crate) mod node_allocatable;
 pub(crate) mod node_conditions;
 pub(crate) mod node_info;
 pub(crate) mod node_shutdown;
+pub(crate) mod stalls;
 pub(crate) mod taint;

@@ -32,7 +32,9 @@ use k8s_openapi::{
 };
 
 use crate::{
+    agent::references,
     backends::interfaces::{AgentBackends, ClusterNetworkState, PodRef},
+    container_logs::directories,
     control_plane::{event_recorder::EventRecorder, status_manager::StatusManager},
     csi::NodeCsi,
     host::node_conditions::NodeConditions,
@@ -45,6 +47,7 @@ use crate::{
     state::{
         assignments::{AssignedObjectKey, Assignments},
         journal::Journal,
+        left_out::LeftOutFallback,
         pod_checkpoint,
     },
 };
@@ -80,6 +83,8 @@ pub struct MachineContext {
     pub host_ports: HostPortClaims,
     /// The unsafe sysctls that pods may set.
     pub sysctls: sysctl::SysctlAllowlist,
+    /// The limit of processes and threads for each new pod.
+    pub pod_pids_limit: Option<u64>,
     pub gate: Arc<StartLimiter>,
     pub kubelet: KubeletApi,
     pub devices: Arc<DeviceManager>,
@@ -106,7 +111,7 @@ impl MachineContext {
 
     /// The directory of a pod's logs, or a link to the one in `/var/log/pods`. Both have this name (`container_logs`).
     pub fn log_dir(&self, pod: &PodRef) -> PathBuf {
-        self.data_dir.join("logs").join(format!("{}_{}_{}", pod.namespace, pod.name, pod.uid))
+        self.data_dir.join("logs").join(directories::pod_directory_name("", pod))
     }
 
     pub fn log_path(&self, pod: &PodRef, container: &str, attempt: u32) -> PathBuf {
@@ -132,7 +137,7 @@ impl MachineContext {
     pub fn object<T: FromJson>(&self, plural: &str, namespace: &str, name: &str) -> Option<T> {
         let bytes: Bytes = self.assignments().get(&AssignedObjectKey::new(plural, namespace, name))?.clone();
         T::from_json(&bytes)
-            .map_err(|error| tracing::warn!(plural, namespace, name, %error, "an object cannot be decoded"))
+            .map_err(|error| tracing::warn!(plural, namespace, name, %error, "failed to decode an object; ignoring it"))
             .ok()
     }
 
@@ -141,6 +146,19 @@ impl MachineContext {
         let claim: PersistentVolumeClaim = self.object("persistentvolumeclaims", namespace, claim)?;
         let volume = self.object("persistentvolumes", "", claim.spec.as_ref()?.volume_name.as_deref()?)?;
         persistent_volumes::is_bound_to(&claim, &volume).then_some(volume)
+    }
+
+    /// Fails if a ConfigMap or Secret of the pod exists and this node has no version of it. A container must not start
+    /// without it then, even if the reference is optional.
+    pub fn check_configuration(&self, pod: &Pod) -> Result<(), String> {
+        let assignments = self.assignments();
+        if assignments.left_out().is_empty() {
+            return Ok(());
+        }
+        references::configuration(pod).iter().try_for_each(|place| match assignments.left_out().get(place) {
+            Some(left) if left.fallback == LeftOutFallback::Nothing => Err(left.message(&self.name, place)),
+            _ => Ok(()),
+        })
     }
 
     pub fn runtime_class(&self, name: &str) -> Option<RuntimeClass> {
@@ -161,7 +179,11 @@ impl MachineContext {
         pins: &ConfigPins,
     ) -> Option<T> {
         let copy = pins.copy(resource, name);
-        let found: T = self.object(&resource.plural, namespace, copy.as_deref().unwrap_or(name))?;
+        let stored = copy.as_deref().unwrap_or(name);
+        if self.assignments().is_gateway_only(&AssignedObjectKey::new(&resource.plural, namespace, stored)) {
+            return None;
+        }
+        let found: T = self.object(&resource.plural, namespace, stored)?;
         let original = found.metadata().annotations.as_ref().and_then(|annotations| annotations.get(COPY_OF));
         (original.map(String::as_str) == copy.map(|_| name)).then_some(found)
     }

@@ -160,6 +160,7 @@ pub(crate) async fn run_agent(
         agent.keep_network().boxed(),
         agent.keep_tokens().boxed(),
         agent.keep_written().boxed(),
+        agent.keep_left_out().boxed(),
         eviction_manager::run_eviction_manager(&agent, config).boxed(),
         static_pods.keep(&agent).boxed(),
         node_images::report_images(&agent.machine).boxed(),
@@ -181,6 +182,20 @@ pub(crate) async fn run_agent(
     // Workers are aborted here, and continue when the agent runs again.
     agent.stop();
     Ok(())
+}
+
+/// A limit that the operator has set is enforced or refused. The default applies where it can.
+fn pod_pids_limit(config: &AgentConfig) -> Result<Option<u64>, AgentError> {
+    let limit = config.resources.effective_pod_pids_limit();
+    if limit.is_none() || copepod_runtime::cgroup::pods::can_limit_pids() {
+        return Ok(limit);
+    }
+    let missing = "this machine has no pids cgroup controller";
+    if config.resources.pod_pids_limit.is_some() {
+        return Err(AgentError::Settings(format!("podPidsLimit is set, but {missing}; enable it, or set -1")));
+    }
+    tracing::warn!("{missing}; pods run without a process limit");
+    Ok(None)
 }
 
 /// Reads the agent's files, and assembles what its parts share. Returns the machine's capacity as well.
@@ -227,6 +242,7 @@ fn open_machine(
         pushed: pushed::NodePushedImages::new(config),
         host_ports: HostPortClaims::default(),
         sysctls: config.allowed_sysctls.clone(),
+        pod_pids_limit: pod_pids_limit(config)?,
         gate: match config.runtime {
             RuntimeChoice::Embedded => StartLimiter::of_this_machine(),
             RuntimeChoice::Cri(_) => StartLimiter::wide(),

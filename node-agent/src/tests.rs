@@ -2,6 +2,7 @@
 
 mod devices;
 mod joining;
+mod left_out;
 mod own_pods;
 mod pressure;
 mod world;

@@ -12,6 +12,11 @@ pub struct ResourceArgs {
     /// Pods that the node takes; its part of the cluster's addresses must have room for them
     #[arg(long, env = "COPEPOD_MAX_PODS", value_name = "NUMBER", default_value_t = 110)]
     max_pods: u32,
+    /// Maximum number of processes and threads in each new pod; -1 for no limit [default: 16384, at most a quarter of the
+    /// machine's PIDs]
+    #[arg(long, env = "COPEPOD_POD_MAX_PIDS", value_name = "NUMBER", allow_negative_numbers = true,
+        value_parser = clap::value_parser!(i64).range(-1..))]
+    pod_max_pids: Option<i64>,
     /// What is kept for programs of the machine that are no pods: cpu=500m,memory=1Gi,ephemeral-storage=10Gi
     #[arg(
         long,
@@ -93,6 +98,7 @@ impl ResourceArgs {
     pub fn settings(&self, usual: ResourceSettings) -> ResourceSettings {
         ResourceSettings {
             max_pods: self.max_pods,
+            pod_pids_limit: self.pod_max_pids,
             system_reserved: self.system_reserved.clone(),
             kube_reserved: self.kube_reserved.clone(),
             eviction_hard: self.eviction_hard.or(usual.eviction_hard),

@@ -5,9 +5,10 @@ use clap::{Arg, ArgAction, Command};
 use super::DaemonRole;
 
 /// Flags whose setting names cannot be derived.
-const OWN_NAMES: [(&str, &str); 4] = [
+const OWN_NAMES: [(&str, &str); 5] = [
     ("label", "nodeLabels"),
     ("mirror", "mirrors"),
+    ("pod-max-pids", "podPidsLimit"),
     ("runtime-socket", "containerRuntimeEndpoint"),
     ("tls-san", "certSANs"),
 ];
@@ -84,6 +85,7 @@ mod tests {
             "imageGCHighThresholdPercent",
             "imageMinimumGCAge",
             "maxPods",
+            "podPidsLimit",
             "registerWithTaints",
             "staticPodPath",
             "systemReserved",

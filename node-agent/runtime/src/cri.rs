@@ -231,7 +231,9 @@ impl CriClient {
 
     fn bound(&self, spec: &SandboxSpec, resources: &Resources) -> Result<(), RuntimeError> {
         let path = self.driver.path(&spec.cgroup_parent);
-        cgroup::pods::resize(&path, resources).map_err(|error| RuntimeError(format!("the cgroup {path}: {error}")))
+        let bounded =
+            cgroup::pods::resize(&path, resources).and_then(|()| cgroup::pods::limit_pids(&path, spec.pids_limit));
+        bounded.map_err(|error| RuntimeError(format!("the cgroup {path}: {error}")))
     }
 
     /// Kills all processes of a sandbox and removes it with its containers.

@@ -49,6 +49,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
             }
         }
         cgroup::pods::make(&sandbox.cgroup_parent, &sandbox.resources)
+            .and_then(|()| cgroup::pods::limit_pids(&sandbox.cgroup_parent, sandbox.pids_limit))
             .map_err(|error| format!("the cgroup {}: {error}", sandbox.cgroup_parent))?;
         server::run(&directory, sandbox, first)
     };

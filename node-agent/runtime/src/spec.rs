@@ -44,6 +44,9 @@ pub struct SandboxSpec {
     /// Requests and limits of the pod as a whole.
     #[serde(default)]
     pub resources: Resources,
+    /// The most processes and threads in all containers together.
+    #[serde(default)]
+    pub pids_limit: Option<u64>,
     /// Some container of the pod is privileged. CRI runtimes need to know that when they create the sandbox.
     #[serde(default)]
     pub privileged: bool,

@@ -26,6 +26,12 @@ const CONTAINERS: &str = "containers";
 /// The longest file name.
 const NAME_BYTES_MAX: usize = 255;
 
+/// `<prefix><namespace>_<pod>_<uid>`. If that is too long for a file name, the end of the pod's name is cut off.
+pub fn pod_directory_name(prefix: &str, PodRef { namespace, name, uid }: &PodRef) -> String {
+    let room = NAME_BYTES_MAX.saturating_sub(prefix.len() + namespace.len() + uid.len() + 2);
+    format!("{prefix}{namespace}_{}_{uid}", &name[..name.floor_char_boundary(room)])
+}
+
 /// The directory of a pod's logs, created if need be.
 pub fn directory(machine: &MachineContext, pod: &PodRef) -> io::Result<PathBuf> {
     let log_dir = machine.log_dir(pod);

@@ -17,6 +17,8 @@ use copepod_api::Timestamp;
 use copepod_proto::nodes::LogRequest;
 use k8s_openapi::api::core::v1::Pod;
 
+use crate::{backends::interfaces::PodRef, container_logs::directories::pod_directory_name, pods::worker::pod_ref};
+
 /// The most pods in the ring of one owner: enough for the last rollout of a small set, or the last few crashes of a
 /// large one.
 const PODS_MAX: usize = 10;
@@ -57,9 +59,8 @@ fn ring(pod: &Pod) -> String {
     let name = owner.map_or(metadata.name.as_deref().unwrap_or_default(), |owner| &owner.name);
     let hash = metadata.labels.as_ref().and_then(|labels| labels.get(TEMPLATE_HASH));
     let name = hash.and_then(|hash| name.strip_suffix(hash.as_str())?.strip_suffix('-')).unwrap_or(name);
-    let end = name.char_indices().map(|(at, _)| at).take_while(|at| *at <= OWNER_NAME_MAX).last().unwrap_or(0);
-    let name = if name.len() > OWNER_NAME_MAX { &name[..end] } else { name };
-    format!("{namespace}_{name}")
+    // The name in an owner reference can be any text.
+    format!("{namespace}_{}", name[..name.floor_char_boundary(OWNER_NAME_MAX)].replace(['/', '\0'], "-"))
 }
 
 /// Keeps the logs of a pod that has ended, and removes older ones beyond the limits. Moves `log_dir`, which may be a
@@ -69,10 +70,10 @@ pub fn retain_logs(data_dir: &Path, pod: &Pod, log_dir: &Path, now: Timestamp) -
     match size(&place) {
         Ok(0) => fs::remove_dir_all(&place)?,
         Ok(_) => {
-            let Some(name) = log_dir.file_name().and_then(|name| name.to_str()) else { return Ok(()) };
+            let name = pod_directory_name(&format!("{}_", now.as_second()), &pod_ref(pod));
             let ring = dir(data_dir).join(ring(pod));
             fs::create_dir_all(&ring)?;
-            move_directory(&place, &ring.join(format!("{}_{name}", now.as_second())))?;
+            move_directory(&place, &ring.join(name))?;
             enforce_limits(&dir(data_dir), now)?;
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => (),
@@ -155,10 +156,14 @@ fn remove(pod: &RetainedPodLogs) -> io::Result<()> {
 
 /// Finds the log of a deleted pod. A request without a container is valid only if the pod had a single one.
 pub fn find(data_dir: &Path, request: &LogRequest) -> io::Result<Result<PathBuf, String>> {
-    let end = format!("_{}_{}_{}", request.namespace, request.pod, request.uid);
+    let pod = PodRef { namespace: request.namespace.clone(), name: request.pod.clone(), uid: request.uid.clone() };
+    let is_of_pod = |path: &PathBuf| {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        name.split_inclusive('_').next().is_some_and(|seconds| name == pod_directory_name(seconds, &pod))
+    };
     let mut found = None;
     for ring in entries(&dir(data_dir))? {
-        found = found.or(entries(&ring)?.into_iter().find(|pod| pod.to_string_lossy().ends_with(&end)));
+        found = found.or(entries(&ring)?.into_iter().find(is_of_pod));
     }
     let gone = format!("pod {:?} no longer exists, and its node has no retained logs for it", request.pod);
     let Some(found) = found else { return Ok(Err(gone)) };
@@ -233,12 +238,14 @@ mod tests {
     impl World {
         /// Ends a pod that has written `n_bytes`.
         fn ends(&self, name: &str, metadata: Value, second: i64, n_bytes: usize) {
-            let log_dir = self.0.path().join(format!("logs/d_{name}_u"));
+            let reference = PodRef { namespace: "d".into(), name: name.into(), uid: "u".into() };
+            let log_dir = self.0.path().join("logs").join(pod_directory_name("", &reference));
             fs::create_dir_all(log_dir.join("c")).unwrap();
             fs::write(log_dir.join("c/0.log"), vec![b'x'; n_bytes]).unwrap();
             let mut pod = json!({"metadata": metadata});
             pod["metadata"]["name"] = json!(name);
             pod["metadata"]["namespace"] = json!("d");
+            pod["metadata"]["uid"] = json!("u");
             let pod: Pod = serde_json::from_value(pod).unwrap();
             retain_logs(self.0.path(), &pod, &log_dir, Timestamp::from_second(second).unwrap()).unwrap();
             assert!(!log_dir.exists());
@@ -255,6 +262,19 @@ mod tests {
     fn of(kind: &str, name: &str, hash: &str) -> Value {
         let owner = json!({"apiVersion": "v1", "kind": kind, "name": name, "uid": "o", "controller": true});
         json!({"ownerReferences": [owner], "labels": {TEMPLATE_HASH: hash}})
+    }
+
+    #[test]
+    fn logs_are_kept_and_found_whatever_the_pod_and_its_owner_are_called() {
+        let world = World(tempfile::tempdir().unwrap());
+        let owner = json!({"apiVersion": "v1", "kind": "K", "name": "/../../out", "uid": "o", "controller": true});
+        for length in [245, 253] {
+            let name = "p".repeat(length);
+            world.ends(&name, json!({"ownerReferences": [owner]}), 1_800_000_000 + length as i64, 1);
+            let request = LogRequest { namespace: "d".into(), pod: name, uid: "u".into(), ..LogRequest::default() };
+            let found = find(world.0.path(), &request).unwrap().unwrap();
+            assert!(found.starts_with(dir(world.0.path()).join("d_-..-..-out")), "{found:?}");
+        }
     }
 
     #[test]
@@ -302,7 +322,8 @@ mod tests {
             fs::create_dir_all(log_dir.join(container)).unwrap();
             fs::write(log_dir.join(container).join(format!("{attempt}.log")), "x").unwrap();
         }
-        let pod: Pod = serde_json::from_value(json!({"metadata": {"namespace": "d", "name": "two"}})).unwrap();
+        let pod: Pod =
+            serde_json::from_value(json!({"metadata": {"namespace": "d", "name": "two", "uid": "u"}})).unwrap();
         retain_logs(world.0.path(), &pod, &log_dir, Timestamp::UNIX_EPOCH).unwrap();
         let find = |pod: &str, container: &str, previous: bool| {
             let (namespace, uid) = ("d".into(), "u".into());

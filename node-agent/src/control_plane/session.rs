@@ -28,6 +28,7 @@ use crate::{
         connection::ServerDialer,
         connection_state::AgentConnectionState,
     },
+    host::stalls::AgentWork,
     machine_context::MachineContext,
     pods::device_plugins,
     streaming::tunnels,
@@ -43,6 +44,15 @@ const GATHER: Duration = Duration::from_millis(2);
 /// The size limit of a message with statuses; more are sent in the next one. The server keeps a buffer as large as the
 /// longest message of each session.
 const BATCH_BYTES: usize = 2 * 1024;
+
+/// Servers end the session at a message of more than 4 MiB, and the next session would send it again.
+const SENT_BYTES_MAX: usize = 4_000_000;
+
+/// Older servers do not bound the objects that they compose, and may exceed gRPC's default limit of 4 MiB.
+const RECEIVED_BYTES_MAX: usize = 1 << 30;
+
+/// The number of removed volumes in one message.
+const VOLUMES_MAX: usize = 1_000;
 
 /// The heartbeat interval until the server sends another one.
 const HEARTBEAT: Duration = Duration::from_secs(1);
@@ -134,7 +144,7 @@ async fn run_session(session: &ControlPlaneSession, server: &str, answer_max: Du
         Ok(Err(error)) => return SessionEnd::Refused(error),
         Err(_) => return SessionEnd::Unanswered,
     };
-    let mut client = NodesClient::new(channel.clone());
+    let mut client = NodesClient::new(channel.clone()).max_decoding_message_size(RECEIVED_BYTES_MAX);
     let (outbox, outbound) = mpsc::channel(OUTBOX);
     let revision = {
         let assignments = session.agent.machine.assignments();
@@ -153,8 +163,13 @@ async fn run_session(session: &ControlPlaneSession, server: &str, answer_max: Du
         Err(_) => return SessionEnd::Unanswered,
     };
     session.agent.machine.tokens.connect(Some(channel.clone()));
-    let end = exchange_messages(session, server, &channel, outbox, inbound, answer_max).await;
+    let mut open = OpenSession::new(session, server, &channel, answer_max);
+    let end = exchange_messages(&mut open, outbox, inbound).await;
     session.agent.machine.tokens.connect(None);
+    if let (SessionEnd::Broken(why), true, false) = (&end, open.is_welcome, open.has_assignments) {
+        tracing::warn!(server, why, "the session ended before its first update was applied");
+        session.agent.machine.conditions.failed(AgentWork::ApplyAssignments, why, Timestamp::now());
+    }
     end
 }
 
@@ -262,13 +277,13 @@ impl<'a> OpenSession<'a> {
             Ok(Some(delta)) => delta,
             Ok(None) => return Ok(()),
             Err(error) => {
-                return Err(SessionEnd::Broken(format!("what the server said is no delta: {error}")));
+                return Err(SessionEnd::Broken(format!("invalid update from the server: {error}")));
             }
         };
         let (session, agent) = (self.session, &self.session.agent);
         let was_registered = session.is_registered();
         if let Err(error) = agent.take(delta) {
-            return Err(SessionEnd::Broken(format!("what the server said cannot be written down: {error}")));
+            return Err(SessionEnd::Broken(format!("failed to apply an update: {error}")));
         }
         match (was_registered, session.is_registered()) {
             (true, false) => {
@@ -285,6 +300,7 @@ impl<'a> OpenSession<'a> {
             agent.machine.reports.resend_all(Instant::now().into_std());
             agent.remove_volumes(None);
             agent.unmount_orphaned_volumes();
+            agent.machine.conditions.succeeded(AgentWork::ApplyAssignments, Timestamp::now());
             self.has_assignments = true;
         }
         Ok(())
@@ -296,19 +312,16 @@ impl<'a> OpenSession<'a> {
 }
 
 async fn exchange_messages(
-    session: &ControlPlaneSession,
-    server: &str,
-    channel: &Channel,
+    open: &mut OpenSession<'_>,
     outbox: mpsc::Sender<FromNode>,
     mut inbound: tonic::Streaming<ToNode>,
-    answer_max: Duration,
 ) -> SessionEnd {
+    let session = open.session;
     let agent = &session.agent;
     let machine = &agent.machine;
     let mut applied_revision = agent.applied_revision();
     applied_revision.mark_unchanged();
     let began = Instant::now();
-    let mut open = OpenSession::new(session, server, channel, answer_max);
     loop {
         let next = tokio::select! {
             received = tokio::time::timeout_at(open.silence_deadline, inbound.message()) => {
@@ -327,8 +340,13 @@ async fn exchange_messages(
                 (!pods.is_empty()).then(|| from_node::Message::Statuses(StatusBatch { pods, ..StatusBatch::default() }))
             }
             () = machine.storage.come(), if open.has_assignments => {
-                let removed_volumes = machine.storage.take();
-                Some(from_node::Message::Statuses(StatusBatch { removed_volumes, ..StatusBatch::default() }))
+                for names in machine.storage.take().chunks(VOLUMES_MAX) {
+                    let batch = StatusBatch { removed_volumes: names.to_vec(), ..StatusBatch::default() };
+                    if let Err(end) = send(&outbox, from_node::Message::Statuses(batch)).await {
+                        return end;
+                    }
+                }
+                None
             }
             Some(report) = machine.backends.network.gateway_demand(), if open.is_welcome => {
                 Some(from_node::Message::Demand(report.into()))
@@ -357,11 +375,21 @@ async fn exchange_messages(
         let events = if open.is_welcome { machine.events.take() } else { Vec::new() };
         let acknowledged = applied_revision.has_changed().unwrap_or(false).then(|| acknowledged(&mut applied_revision));
         for next in events.into_iter().map(from_node::Message::Event).chain(acknowledged).chain(next) {
-            if outbox.send(message(next)).await.is_err() {
-                return SessionEnd::Broken("the connection closed".into());
+            if let Err(end) = send(&outbox, next).await {
+                return end;
             }
         }
     }
+}
+
+/// Each kind of message is bounded where it is built. One that is too long all the same must not end the session.
+async fn send(outbox: &mpsc::Sender<FromNode>, next: from_node::Message) -> Result<(), SessionEnd> {
+    let bytes = next.encoded_len();
+    if bytes > SENT_BYTES_MAX {
+        tracing::error!(bytes, "a report is too large to send to the server; dropping it");
+        return Ok(());
+    }
+    outbox.send(message(next)).await.map_err(|_| SessionEnd::Broken("the connection closed".into()))
 }
 
 /// Always contains everything, because the server only keeps the newest of several that wait.

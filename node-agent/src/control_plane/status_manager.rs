@@ -14,6 +14,7 @@ use std::{
 
 use copepod_proto::nodes;
 use k8s_openapi::api::core::v1::PodStatus;
+use serde_json::Value;
 use tokio::sync::Notify;
 
 use crate::backends::interfaces::PodRef;
@@ -28,10 +29,48 @@ pub struct PodStatusReport {
 
 impl PodStatusReport {
     fn encode(self) -> nodes::PodStatus {
-        let status = serde_json::to_vec(&*self.status).unwrap_or_default().into();
+        let status = bounded(&self.status).into();
         let PodRef { namespace, name, uid } = self.pod;
         nodes::PodStatus { namespace, name, uid, status, gone: self.gone }
     }
+}
+
+/// Messages may quote the pod's spec, once for each container. The status must fit into the stored pod.
+const STATUS_BYTES_MAX: usize = 512 << 10;
+
+/// The length of each message in a status that is too long.
+const SHORT_MESSAGE_BYTES: usize = 256;
+
+/// The JSON of a status. One that is too long loses the ends of its messages, and then the statuses of its containers.
+fn bounded(status: &PodStatus) -> Vec<u8> {
+    fn shorten(value: &mut Value) {
+        match value {
+            Value::Array(items) => items.iter_mut().for_each(shorten),
+            Value::Object(fields) => fields.iter_mut().for_each(|(name, value)| match value {
+                Value::String(text) if name == "message" => {
+                    text.truncate(text.floor_char_boundary(SHORT_MESSAGE_BYTES))
+                }
+                value => shorten(value),
+            }),
+            _ => (),
+        }
+    }
+    let whole = serde_json::to_vec(status).unwrap_or_default();
+    if whole.len() <= STATUS_BYTES_MAX {
+        return whole;
+    }
+    let mut status: Value = serde_json::from_slice(&whole).unwrap_or_default();
+    shorten(&mut status);
+    if status.to_string().len() > STATUS_BYTES_MAX
+        && let Some(fields) = status.as_object_mut()
+    {
+        fields.retain(|name, _| {
+            !["initContainerStatuses", "containerStatuses", "ephemeralContainerStatuses"].contains(&name.as_str())
+        });
+        let message = format!("container statuses are omitted because they exceed {} KiB", STATUS_BYTES_MAX >> 10);
+        fields.entry("message").or_insert(message.into());
+    }
+    status.to_string().into_bytes()
 }
 
 #[derive(Default)]
@@ -236,6 +275,20 @@ mod tests {
         }
         let parts: Vec<Vec<String>> = (0..4).map(|_| uids(&reports, now)).collect();
         assert_eq!(parts, [vec!["a"], vec!["b", "c"], vec!["d"], vec![]]);
+    }
+
+    #[test]
+    fn a_status_fits_however_much_its_containers_have_to_say() {
+        let sent = |n_containers: usize| {
+            let container = serde_json::json!({"name": "c", "state": {"waiting": {"message": "é".repeat(2_000)}}});
+            let status = serde_json::json!({"phase": "Pending", "containerStatuses": vec![container; n_containers]});
+            let sent = bounded(&serde_json::from_value(status).unwrap());
+            assert!(sent.len() <= STATUS_BYTES_MAX);
+            let sent: Value = serde_json::from_slice(&sent).unwrap();
+            assert_eq!(sent["phase"], "Pending");
+            sent["containerStatuses"][n_containers - 1]["state"]["waiting"]["message"].as_str().map(str::len)
+        };
+        assert_eq!([10, 500, 2_000].map(sent), [Some(4_000), Some(SHORT_MESSAGE_BYTES), None]);
     }
 
     #[test]

@@ -7,6 +7,7 @@ use copepod_images::ImageGcPolicy;
 
 use crate::host::{
     eviction::{EvictionGracePeriods, EvictionSignal, EvictionThresholds, PressureCondition, ThresholdValue, pairs},
+    eviction_manager::process_ids,
     node_info::HUGE_PAGES,
 };
 
@@ -14,6 +15,8 @@ use crate::host::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ResourceSettings {
     pub max_pods: u32,
+    /// The processes and threads of one pod. Zero or less for no limit, `None` for the default.
+    pub pod_pids_limit: Option<i64>,
     /// For programs of the machine outside of pods.
     pub system_reserved: ReservedResources,
     /// For the agent and the shims.
@@ -40,6 +43,7 @@ impl Default for ResourceSettings {
     fn default() -> ResourceSettings {
         ResourceSettings {
             max_pods: 110,
+            pod_pids_limit: None,
             system_reserved: ReservedResources::default(),
             kube_reserved: ReservedResources::default(),
             eviction_hard: EvictionThresholds::default(),
@@ -52,6 +56,9 @@ impl Default for ResourceSettings {
         }
     }
 }
+
+/// Four times the threads that large JVM services ask for. Kubelets have no default, so one pod can stop their node.
+const POD_PIDS_DEFAULT: u64 = 16_384;
 
 type Amounts = BTreeMap<String, Quantity>;
 
@@ -82,6 +89,14 @@ impl ResourceSettings {
             return Err(format!("imageGCLowThresholdPercent {low} {rule} ({high}), and that at most 100"));
         }
         Ok(())
+    }
+
+    /// The default is at most a quarter of the machine's process ids.
+    pub fn effective_pod_pids_limit(&self) -> Option<u64> {
+        match self.pod_pids_limit {
+            Some(limit) => u64::try_from(limit).ok().filter(|limit| *limit > 0),
+            None => Some(process_ids().map_or(POD_PIDS_DEFAULT, |ids| POD_PIDS_DEFAULT.min(ids.capacity / 4))),
+        }
     }
 
     /// All hard thresholds, including defaults.

@@ -9,7 +9,15 @@ use copepod_api::{Timestamp, time::rfc3339};
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 
-use crate::{backends::interfaces::NetworkCondition, host::eviction::PressureCondition};
+use crate::{
+    backends::interfaces::NetworkCondition,
+    host::{
+        eviction::PressureCondition,
+        stalls::{AgentWork, Stalls},
+    },
+};
+
+const NETWORK: &str = "NetworkUnavailable";
 
 impl PressureCondition {
     /// The suffix of the reason, and the message, worded as by kubelets.
@@ -35,6 +43,7 @@ struct Inner {
     all: BTreeMap<PressureCondition, (bool, Timestamp)>,
     /// `None` if the backend does not check its network.
     network: Option<(NetworkCondition, Timestamp)>,
+    stalls: Stalls,
     /// The images on this node. The scheduler prefers nodes that have a pod's images.
     images: Value,
     is_unsaid: bool,
@@ -45,7 +54,13 @@ impl NodeConditions {
     pub fn new(now: Timestamp) -> NodeConditions {
         let all = PressureCondition::ALL.map(|condition| (condition, (false, now))).into();
         NodeConditions {
-            inner: Mutex::new(Inner { all, network: None, images: Value::Null, is_unsaid: false }),
+            inner: Mutex::new(Inner {
+                all,
+                network: None,
+                stalls: Stalls::default(),
+                images: Value::Null,
+                is_unsaid: false,
+            }),
             changed: Notify::new(),
         }
     }
@@ -84,6 +99,29 @@ impl NodeConditions {
         inner.network = Some((condition, since));
     }
 
+    /// Records a failed attempt. Call it for each one: that is when the time is checked.
+    pub fn failed(&self, work: AgentWork, cause: &str, now: Timestamp) {
+        let mut inner = self.lock();
+        if inner.stalls.failed(work, cause, now) {
+            inner.is_unsaid = true;
+            self.changed.notify_one();
+        }
+    }
+
+    pub fn succeeded(&self, work: AgentWork, now: Timestamp) {
+        let inner = &mut *self.lock();
+        let Some(condition) = inner.stalls.succeeded(work) else { return };
+        // Servers keep a network condition that is not reported, so one that was set must be cleared.
+        let network = (condition == NETWORK).then(|| inner.network.get_or_insert_with(|| (Default::default(), now)));
+        let pressures = inner.all.iter_mut().filter(|(pressure, (holds, _))| pressure.name() == condition && !holds);
+        pressures.for_each(|(_, (_, since))| *since = now);
+        if let Some((_, since)) = network.filter(|(network, _)| network.is_available) {
+            *since = now;
+        }
+        inner.is_unsaid = true;
+        self.changed.notify_one();
+    }
+
     /// Records the images on this node.
     pub fn put_images(&self, images: Value) {
         let mut inner = self.lock();
@@ -113,12 +151,17 @@ impl NodeConditions {
                 "lastHeartbeatTime": rfc3339(now), "lastTransitionTime": rfc3339(since),
             })
         };
+        let stalled = |name: &str| {
+            inner.stalls.shown_in(name).map(|(reason, message, since)| said(name, true, reason, message, since))
+        };
         let one = |(condition, (holds, since)): (&PressureCondition, &(bool, Timestamp))| {
             let (reason, message) = condition.reason_and_message(*holds);
-            said(condition.name(), *holds, &format!("Kubelet{reason}"), message, *since)
+            stalled(condition.name())
+                .unwrap_or_else(|| said(condition.name(), *holds, &format!("Kubelet{reason}"), message, *since))
         };
-        let network = inner.network.as_ref().map(|(network, since)| {
-            said("NetworkUnavailable", !network.is_available, network.reason, &network.message, *since)
+        let network = stalled(NETWORK).or_else(|| {
+            let (network, since) = inner.network.as_ref()?;
+            Some(said(NETWORK, !network.is_available, network.reason, &network.message, *since))
         });
         inner.all.iter().map(one).chain(network).collect()
     }
@@ -158,6 +201,33 @@ mod tests {
             ["1970-01-01T00:00:09Z", "1970-01-01T00:00:05Z"]
         );
     }
+
+    #[test]
+    fn work_that_fails_for_thirty_seconds_is_a_condition_until_it_succeeds() {
+        let at = |second: i64| Timestamp::from_second(second).unwrap();
+        for (work, place, kind, reason) in [
+            (AgentWork::ApplyAssignments, 3, NETWORK, "AssignmentsNotApplied"),
+            (AgentWork::ApplyNetworkRules, 3, NETWORK, "NetworkRulesNotApplied"),
+            (AgentWork::StoreAssignments, 1, "DiskPressure", "AssignmentsNotStored"),
+        ] {
+            let conditions = NodeConditions::new(at(0));
+            conditions.failed(work, "once", at(1));
+            conditions.succeeded(work, at(2));
+            [10, 39].into_iter().for_each(|second| conditions.failed(work, "early", at(second)));
+            assert!(!conditions.lock().is_unsaid && conditions.take(at(39))[place]["status"] != "True");
+            conditions.failed(work, "the cause", at(40));
+            assert!(conditions.lock().is_unsaid);
+            let said = &conditions.take(at(40))[place];
+            assert_eq!([&said["type"], &said["status"], &said["reason"]], [kind, "True", reason]);
+            assert!(said["message"].as_str().unwrap().ends_with(": the cause"), "{said}");
+            conditions.failed(work, "another", at(41));
+            assert!(!conditions.lock().is_unsaid);
+            conditions.succeeded(work, at(50));
+            let said = &conditions.take(at(51))[place];
+            assert_eq!([&said["status"], &said["lastTransitionTime"]], ["False", "1970-01-01T00:00:50Z"]);
+        }
+    }
+
     #[test]
     fn a_network_that_pods_cannot_use_is_a_condition_of_the_node() {
         let at = |second: i64| Timestamp::from_second(second).unwrap();

@@ -77,6 +77,7 @@ pub fn settings(config: &AgentConfig) -> Value {
         "authorization": {"mode": "Webhook", "webhook": {"cacheAuthorizedTTL": "5m0s", "cacheUnauthorizedTTL": "30s"}},
         "clusterDNS": [config.layout.dns.to_string()], "clusterDomain": config.layout.domain,
         "staticPodPath": config.static_pods, "maxPods": config.resources.max_pods, "evictionHard": hard, "enableDebuggingHandlers": true,
+        "podPidsLimit": config.resources.effective_pod_pids_limit().map_or(json!(-1), |limit| json!(limit)),
         "podLogsDir": config.log_root.join("pods"), "containerLogMaxSize": "10Mi", "containerLogMaxFiles": 5,
     }})
 }

@@ -100,6 +100,7 @@ async fn make_sandbox(
         first_user: None,
         log_dir,
         resources: container::pod_resources(pod),
+        pids_limit: machine.pod_pids_limit,
         handler: security_context::runtime_handler(machine, pod)?,
         privileged: spec::all_containers(pod).any(container::is_privileged),
         host_ports: wanted.host_ports.clone(),
@@ -261,6 +262,7 @@ pub async fn start(
     ips: &[String],
 ) -> Result<(Timestamp, RunSetup), ContainerLaunchError> {
     security_context::check_user_namespaces(machine, pod).map_err(ContainerLaunchError::Config)?;
+    machine.check_configuration(pod).map_err(ContainerLaunchError::Config)?;
     let devices = device_plugins::allocate(machine, pod, wanted).await.map_err(ContainerLaunchError::Config)?;
     let env =
         container::env(machine, pod, wanted, &image, &devices, volumes, ips).map_err(ContainerLaunchError::Config)?;

@@ -6,6 +6,9 @@
 //! machine, because its object says how to stop it.
 //!
 //! Endpoints and routes (`endpoints_and_routes.rs`) are written later. Until then, the revision on disk stays behind.
+//! So are all objects while the disk refuses them: a full disk must not keep a policy or a deletion from applying.
+//!
+//! An object that cannot be decoded, and a Secret without room, are left out (`left_out.rs`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,13 +22,13 @@ use bytes::Bytes;
 use copepod_base::{Durability, replace_file};
 use copepod_proto::nodes::{Change, Delta};
 use copepod_routes::{ALL_ENTRIES, ROUTE_ENTRIES};
-use serde::Deserialize;
 
 use crate::{
     backends::network_state::{EndpointSlices, PodCidrRoutes},
     state::{
         endpoints_and_routes::EndpointsAndRoutes,
         journal::Journal,
+        left_out::{self, AssignedObjectHeader, LeftOutFallback, LeftOutObject},
         secret_store::{self, SecretStore},
     },
 };
@@ -82,10 +85,18 @@ pub struct Assignments {
     objects: BTreeMap<AssignedObjectKey, Bytes>,
     /// Pods that are no longer assigned but still exist here, by uid.
     leaving: BTreeMap<String, Bytes>,
+    /// Keys of `objects` and `leaving` whose changes are not in the journal yet.
+    unwritten: BTreeSet<AssignedObjectKey>,
+    unwritten_leaving: BTreeSet<String>,
+    /// Newer versions of objects, which the node does not use.
+    left_out: BTreeMap<AssignedObjectKey, LeftOutObject>,
     /// Endpoints or routes may have changed without a notification, because another part of their delta could not be
     /// applied.
     has_new_paths: bool,
 }
+
+/// Objects by key; `None` for deleted ones.
+type ChangedObjects = BTreeMap<AssignedObjectKey, Option<Bytes>>;
 
 /// The changes in a delta.
 #[derive(Debug, PartialEq, Eq)]
@@ -101,7 +112,7 @@ impl Assignments {
         dir: &Path,
         node: &str,
         journal: Arc<Journal>,
-        secrets: SecretStore,
+        mut secrets: SecretStore,
     ) -> io::Result<(Assignments, EndpointSlices, PodCidrRoutes)> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         // Former versions had a file for each object. The node requests all of them again.
@@ -123,7 +134,7 @@ impl Assignments {
         let objects =
             read(OBJECTS)?.into_iter().filter_map(|(key, object)| Some((AssignedObjectKey::of_key(&key)?, object)));
         let mut objects: BTreeMap<AssignedObjectKey, Bytes> = objects.collect();
-        let has_secrets = open_secrets(&mut objects, &journal, &secrets)?;
+        let has_secrets = open_secrets(&mut objects, &journal, &mut secrets)?;
         let revision = journal.get(REVISION)?.and_then(|bytes| Some(u64::from_le_bytes(bytes.try_into().ok()?)));
         let revision = revision.filter(|_| is_whole && has_secrets).unwrap_or(0);
         let opened = Assignments {
@@ -132,6 +143,9 @@ impl Assignments {
             paths,
             objects,
             leaving: read(LEAVING)?.into_iter().collect(),
+            unwritten: BTreeSet::new(),
+            unwritten_leaving: BTreeSet::new(),
+            left_out: BTreeMap::new(),
             has_new_paths: false,
             journal,
             secrets,
@@ -162,6 +176,15 @@ impl Assignments {
         &self.leaving
     }
 
+    pub fn left_out(&self) -> &BTreeMap<AssignedObjectKey, LeftOutObject> {
+        &self.left_out
+    }
+
+    /// Whether this is a Secret of which the node has only the certificate.
+    pub fn is_gateway_only(&self, place: &AssignedObjectKey) -> bool {
+        self.secrets.is_gateway_only(place)
+    }
+
     /// Applies a delta. Everything but endpoints and routes is written to disk first.
     pub fn apply(
         &mut self,
@@ -179,52 +202,111 @@ impl Assignments {
             }
         }
         let fresh = self.fresh(changes, reset);
-        if !fresh.is_empty() {
-            // If the revision on disk is too old, the node only gets some changes again. So it must never be newer than
-            // what is on disk.
-            let written = if self.paths.is_written() { revision } else { self.written };
-            self.keep(&fresh, written)?;
-        }
-        let places = fresh.keys().cloned().collect();
-        for (place, object) in fresh {
-            match object {
-                Some(object) => drop(self.objects.insert(place, object)),
-                None => drop(self.objects.remove(&place)),
-            }
-        }
+        let places = self.replace(fresh);
         self.revision = revision;
+        if !places.is_empty() {
+            // If the revision on disk is too old, the node only gets some changes again. So it must never be newer than
+            // what is on disk. After an error, `is_written` is false, and `write` reports it.
+            let _ = self.mark(if self.paths.is_written() { revision } else { self.written });
+        }
         Ok(AssignmentChanges { places, paths: std::mem::take(&mut self.has_new_paths) })
     }
 
-    /// Writes changed objects, and keeps the pods that they replace.
-    fn keep(&mut self, fresh: &BTreeMap<AssignedObjectKey, Option<Bytes>>, revision: u64) -> io::Result<()> {
-        // If the agent ends between this and the write of the journal, it gets these objects again.
-        for (place, object) in fresh.iter().filter(|(place, _)| place.is_secret()) {
-            self.secrets.put(place, object.as_deref())?;
+    /// Tries again to store the Secrets that had no room. Call `write` if something has changed.
+    pub fn retry_left_out(&mut self) -> AssignmentChanges {
+        let mut pending: Vec<_> = self.left_out.extract_if(.., |_, left| left.pending.is_some()).collect();
+        pending.sort_by_key(|(_, left)| left.header.gateway_only);
+        let mut places = BTreeSet::new();
+        for (place, left) in pending {
+            let Some(object) = &left.pending else { continue };
+            match self.secrets.put(&place, object, left.header.gateway_only) {
+                Ok(()) => {
+                    self.set(&place, left.pending);
+                    places.insert(place);
+                }
+                Err(_) => drop(self.left_out.insert(place, left)),
+            }
         }
-        let leaving = self.replaced_pods(fresh);
-        let left = leaving.iter().map(|(uid, object)| (format!("{LEAVING}{uid}"), Some(object)));
-        let named = Bytes::new();
-        let objects = fresh.iter().map(|(place, object)| {
-            (place.key(), object.as_ref().map(|object| if place.is_secret() { &named } else { object }))
-        });
-        let keyed: Vec<(String, Option<&Bytes>)> = left.chain(objects).collect();
-        let changes = keyed.iter().map(|(key, object)| (key.as_str(), object.map(|object| object.as_ref())));
-        let revision_bytes = revision.to_le_bytes();
-        self.journal.write(&changes.chain([(REVISION, Some(revision_bytes.as_slice()))]).collect::<Vec<_>>())?;
-        self.written = revision;
-        self.leaving.extend(leaving);
-        Ok(())
+        AssignmentChanges { places, paths: false }
     }
 
-    /// The objects that differ from the current ones; `None` for deleted ones.
-    fn fresh(&self, changes: Vec<Change>, reset: bool) -> BTreeMap<AssignedObjectKey, Option<Bytes>> {
+    /// Takes over those changes that can be decoded and stored. Returns the keys whose objects have changed.
+    fn replace(&mut self, fresh: ChangedObjects) -> BTreeSet<AssignedObjectKey> {
+        let mut fresh: Vec<_> = fresh.into_iter().collect();
+        // Deletions make room, and pods get it before the gateway.
+        fresh.sort_by_cached_key(|(place, object)| {
+            object.as_ref().map(|object| place.is_secret() && AssignedObjectHeader::of(object).gateway_only)
+        });
+        let mut places = BTreeSet::new();
+        for (place, object) in fresh {
+            let object = object.and_then(|object| self.admit(&place, object));
+            if self.objects.get(&place) != object.as_ref() {
+                self.set(&place, object);
+                places.insert(place);
+            }
+        }
+        places
+    }
+
+    /// Returns the version of an object that the node is to use: this one, or a fallback if this one is left out.
+    fn admit(&mut self, place: &AssignedObjectKey, object: Bytes) -> Option<Bytes> {
+        let (cause, pending) = match left_out::check_decodes(place, &object) {
+            Err(cause) => (cause, None),
+            Ok(()) if !place.is_secret() => return Some(object),
+            // If the agent ends between this and the write of the journal, it gets the Secret again.
+            Ok(()) => match self.secrets.put(place, &object, AssignedObjectHeader::of(&object).gateway_only) {
+                Ok(()) => return Some(object),
+                Err(error) => (error.to_string(), Some(object.clone())),
+            },
+        };
+        let header = AssignedObjectHeader::of(&object);
+        // An object that was deleted and created again has no previous version.
+        let previous = self.objects.get(place).filter(|previous| uid(previous) == header.metadata.uid);
+        let previous = previous.filter(|previous| left_out::check_decodes(place, previous).is_ok()).cloned();
+        let (fallback, used) = match previous {
+            // It serves the gateway, and no pod.
+            Some(previous) if self.is_gateway_only(place) && !header.gateway_only => {
+                (LeftOutFallback::Nothing, Some(previous))
+            }
+            Some(previous) => (LeftOutFallback::PreviousVersion, Some(previous)),
+            None if place.plural == "networkpolicies" => {
+                (LeftOutFallback::DenyAll, Some(left_out::deny_all(place, &object)))
+            }
+            None => (LeftOutFallback::Nothing, None),
+        };
+        self.left_out.insert(place.clone(), LeftOutObject { header, cause, pending, fallback });
+        used
+    }
+
+    /// Changes an object in memory. A pod that is deleted or replaced is kept until nothing of it is left.
+    fn set(&mut self, place: &AssignedObjectKey, object: Option<Bytes>) {
+        if place.is_secret()
+            && object.is_none()
+            && let Err(error) = self.secrets.remove(place)
+        {
+            tracing::warn!(place.namespace, place.name, %error, "failed to remove a Secret; it stays until the agent restarts");
+        }
+        let old = match &object {
+            Some(object) => self.objects.insert(place.clone(), object.clone()),
+            None => self.objects.remove(place),
+        };
+        self.unwritten.insert(place.clone());
+        let Some(old) = old.filter(|_| place.plural == "pods") else { return };
+        let old_uid = uid(&old);
+        if !old_uid.is_empty() && is_safe(&old_uid) && object.is_none_or(|object| uid(&object) != old_uid) {
+            self.unwritten_leaving.insert(old_uid.clone());
+            self.leaving.insert(old_uid, old);
+        }
+    }
+
+    /// The objects that differ from the current ones. Forgets those that were left out and are replaced now.
+    fn fresh(&mut self, changes: Vec<Change>, reset: bool) -> ChangedObjects {
         let mut changed = BTreeMap::new();
         for change in changes {
             let place = AssignedObjectKey { plural: change.plural, namespace: change.namespace, name: change.name };
             match place.is_safe() {
                 true => drop(changed.insert(place, change.object)),
-                false => tracing::warn!(?place, "an object with an impossible name was ignored"),
+                false => tracing::warn!(?place, "ignored an object with an invalid name"),
             }
         }
         let all_routes = AssignedObjectKey::new(ROUTE_ENTRIES, "", ALL_ENTRIES);
@@ -234,24 +316,14 @@ impl Assignments {
         for place in all.chain(routes) {
             changed.entry(place.clone()).or_default();
         }
+        self.left_out.retain(|place, _| !reset && !changed.contains_key(place));
         changed.retain(|place, object| self.objects.get(place) != object.as_ref());
         changed
     }
 
-    /// Pods that were deleted or replaced by another pod of the same name. They are kept until nothing of them is left.
-    fn replaced_pods(&self, fresh: &BTreeMap<AssignedObjectKey, Option<Bytes>>) -> Vec<(String, Bytes)> {
-        let pods = fresh.iter().filter(|(place, _)| place.plural == "pods");
-        pods.filter_map(|(place, by)| {
-            let old = self.objects.get(place)?;
-            let uid = uid(old).filter(|uid| !uid.is_empty() && is_safe(uid))?;
-            (by.as_ref().and_then(self::uid).as_ref() != Some(&uid)).then(|| (uid, old.clone()))
-        })
-        .collect()
-    }
-
     /// Whether everything is on disk.
     pub fn is_written(&self) -> bool {
-        self.written == self.revision
+        self.written == self.revision && self.unwritten.is_empty()
     }
 
     /// Whether there are endpoints that are not on disk yet.
@@ -259,16 +331,33 @@ impl Assignments {
         self.paths.has_unwritten_slices()
     }
 
-    /// Writes endpoints and routes that are not on disk yet. Returns the number of bytes.
+    /// Writes what is not on disk yet. Returns the number of bytes of endpoints and routes.
     pub fn write(&mut self, slices: &EndpointSlices, peers: &PodCidrRoutes) -> io::Result<usize> {
         let n_bytes = self.paths.write(slices, peers)?;
         self.mark(self.revision)?;
         Ok(n_bytes)
     }
 
+    /// Writes the changed objects together with a revision.
     fn mark(&mut self, revision: u64) -> io::Result<()> {
-        self.journal.write(&[(REVISION, Some(&revision.to_le_bytes()))])?;
+        let leaving = self
+            .unwritten_leaving
+            .iter()
+            .map(|uid| (format!("{LEAVING}{uid}"), self.leaving.get(uid).map(Bytes::as_ref)));
+        let objects = self.unwritten.iter().map(|place| {
+            (
+                place.key(),
+                self.objects.get(place).map(|object| if place.is_secret() { &[][..] } else { object.as_ref() }),
+            )
+        });
+        let keyed: Vec<(String, Option<&[u8]>)> = leaving.chain(objects).collect();
+        // What is left out is only in memory, so the next agent requests everything.
+        let stored = if self.left_out.is_empty() { revision } else { 0 }.to_le_bytes();
+        let changes = keyed.iter().map(|(key, object)| (key.as_str(), *object));
+        self.journal.write(&changes.chain([(REVISION, Some(stored.as_slice()))]).collect::<Vec<_>>())?;
         self.written = revision;
+        self.unwritten.clear();
+        self.unwritten_leaving.clear();
         Ok(())
     }
 
@@ -286,14 +375,14 @@ impl Assignments {
 fn open_secrets(
     objects: &mut BTreeMap<AssignedObjectKey, Bytes>,
     journal: &Journal,
-    secrets: &SecretStore,
+    secrets: &mut SecretStore,
 ) -> io::Result<bool> {
     let (mut former, mut lost) = (Vec::new(), Vec::new());
     for (place, object) in objects.iter_mut().filter(|(place, _)| place.is_secret()) {
         if !object.is_empty() {
-            secrets.put(place, Some(object))?;
+            lost.extend(secrets.put(place, object, false).is_err().then(|| place.clone()));
             former.push(place.key());
-        } else if let Some(kept) = secrets.get(place)? {
+        } else if let Some(kept) = secrets.load(place)? {
             *object = kept.into();
         } else {
             lost.push(place.clone());
@@ -302,26 +391,16 @@ fn open_secrets(
     if !former.is_empty() {
         journal.write(&former.iter().map(|key| (key.as_str(), Some(b"".as_slice()))).collect::<Vec<_>>())?;
         if let Err(error) = journal.forget_former() {
-            tracing::warn!(%error, "Secrets that a former version wrote to the disk stay there for now");
+            tracing::warn!(%error, "failed to erase Secrets that an older version wrote to disk");
         }
     }
     lost.iter().for_each(|place| drop(objects.remove(place)));
-    secrets.keep_only(objects.keys().filter(|place| place.is_secret()))?;
+    secrets.remove_others()?;
     Ok(lost.is_empty())
 }
 
-#[derive(Deserialize)]
-struct Named {
-    metadata: NamedMeta,
-}
-
-#[derive(Deserialize)]
-struct NamedMeta {
-    uid: String,
-}
-
-fn uid(object: &Bytes) -> Option<String> {
-    serde_json::from_slice::<Named>(object).ok().map(|named| named.metadata.uid)
+fn uid(object: &Bytes) -> String {
+    AssignedObjectHeader::of(object).metadata.uid
 }
 
 /// Replaces a file whose content the agent can get again after a power cut.
@@ -369,7 +448,7 @@ mod tests {
     }
 
     fn told(assignments: &Assignments) -> String {
-        let objects = assignments.objects.iter().map(|(p, o)| format!("{}/{}={}", p.plural, p.name, uid(o).unwrap()));
+        let objects = assignments.objects.iter().map(|(p, o)| format!("{}/{}={}", p.plural, p.name, uid(o)));
         let leaving = assignments.leaving.keys().map(|uid| format!("-{uid}"));
         format!("{}: {}", assignments.revision, objects.chain(leaving).collect::<Vec<_>>().join(" "))
     }
@@ -426,6 +505,63 @@ mod tests {
         assert_eq!(fs::read_dir(dir.path().join("secrets")).unwrap().count(), 1);
         fs::remove_dir_all(dir.path().join("secrets")).unwrap();
         assert_eq!(told(&opened(dir.path())), "0: ", "after a start of the machine it is asked for again");
+    }
+
+    /// An object `d/a` with this uid and spec.
+    fn with_spec(revision: u64, plural: &str, uid: &str, spec: serde_json::Value) -> Delta {
+        let mut delta = delta(revision, false, &[(&format!("{plural}/d/a"), Some(uid)), ("pods/d/other", Some("9"))]);
+        delta.changes[0].object = Some(serde_json::json!({"metadata": {"uid": uid}, "spec": spec}).to_string().into());
+        delta
+    }
+
+    #[test]
+    fn an_object_that_cannot_be_decoded_fails_alone_and_keeps_its_last_version() {
+        use serde_json::json;
+        let (dir, place) = (tempfile::tempdir().unwrap(), AssignedObjectKey::new("services", "d", "a"));
+        let mut assignments = opened(dir.path());
+        apply(&mut assignments, delta(5, true, &[("services/d/a", Some("1"))])).unwrap();
+        let good = assignments.get(&place).cloned();
+        apply(&mut assignments, with_spec(6, "services", "1", json!({"ports": 7}))).unwrap();
+        assert_eq!(told(&assignments), "6: pods/other=9 services/a=1");
+        assert_eq!(assignments.left_out()[&place].fallback, LeftOutFallback::PreviousVersion);
+        let restarted = opened(dir.path());
+        assert_eq!((restarted.get(&place), restarted.revision()), (good.as_ref(), 0));
+
+        apply(&mut assignments, with_spec(7, "services", "2", json!({"ports": 7}))).unwrap();
+        assert_eq!(told(&assignments), "7: pods/other=9", "another object of that name");
+        apply(&mut assignments, delta(8, false, &[("services/d/a", None)])).unwrap();
+        assert!(assignments.left_out().is_empty());
+    }
+
+    #[test]
+    fn a_policy_that_cannot_be_decoded_closes_its_pods() {
+        use serde_json::{Value, json};
+        let used = |spec: Value| {
+            let dir = tempfile::tempdir().unwrap();
+            let mut assignments = opened(dir.path());
+            apply(&mut assignments, with_spec(5, "networkpolicies", "1", spec)).unwrap();
+            let used = assignments.get(&AssignedObjectKey::new("networkpolicies", "d", "a")).unwrap();
+            serde_json::from_slice::<Value>(used).unwrap()["spec"].take()
+        };
+        let web = json!({"matchLabels": {"app": "web"}});
+        let narrow = used(json!({"podSelector": web, "policyTypes": ["Ingress"], "ingress": 7}));
+        assert_eq!(narrow, json!({"podSelector": web, "policyTypes": ["Ingress"]}));
+        assert_eq!(used(json!({"podSelector": 7})), json!({"podSelector": {}, "policyTypes": ["Ingress", "Egress"]}));
+    }
+
+    #[test]
+    fn changes_apply_while_the_journal_cannot_be_written_and_are_written_later() {
+        let dir = tempfile::tempdir().unwrap();
+        let (journal, away) = (dir.path().join("journal"), dir.path().join("away"));
+        let (mut assignments, slices, peers) = open(dir.path());
+        apply(&mut assignments, delta(5, true, &[("pods/d/a", Some("1"))])).unwrap();
+        fs::rename(&journal, &away).unwrap();
+        apply(&mut assignments, delta(6, false, &[("pods/d/a", None), ("services/d/b", Some("2"))])).unwrap();
+        assert_eq!(told(&assignments), "6: services/b=2 -1");
+        assert!(assignments.write(&slices, &peers).is_err() && !assignments.is_written());
+        fs::rename(&away, &journal).unwrap();
+        assignments.write(&slices, &peers).unwrap();
+        assert_eq!((told(&opened(dir.path())), assignments.is_written()), (told(&assignments), true));
     }
 
     #[test]

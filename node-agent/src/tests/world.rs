@@ -321,6 +321,8 @@ pub struct TestServerSession {
     contained: u64,
     /// The reasons of the events that were sent.
     pub events: Vec<String>,
+    /// The object of each, as `KIND/NAME`.
+    involved: Vec<String>,
     tunnels: Arc<Tunnels>,
 }
 
@@ -373,6 +375,7 @@ impl Nodes for Front {
             node_status: Value::Null,
             contained: 0,
             events: Vec::new(),
+            involved: Vec::new(),
             tunnels: self.tunnels.clone(),
         };
         self.sessions.send(cluster).ok().unwrap();
@@ -453,6 +456,8 @@ impl TestServerSession {
             from_node::Message::Event(event) => {
                 let event: Value = serde_json::from_slice(&event).unwrap();
                 self.events.push(event["reason"].as_str().unwrap().into());
+                self.involved
+                    .push(["kind", "name"].map(|field| event["involvedObject"][field].as_str().unwrap()).join("/"));
             }
             _ => (),
         }
@@ -470,6 +475,12 @@ impl TestServerSession {
     /// Waits until the node reports a condition with this status.
     pub async fn until_node_has(&mut self, condition: &str, status: &str) {
         while !has_condition(&self.node_status, condition, status) {
+            self.hear().await;
+        }
+    }
+
+    pub async fn until_event(&mut self, reason: &str, object: &str) {
+        while !self.events.iter().zip(&self.involved).any(|(sent, involved)| sent == reason && involved == object) {
             self.hear().await;
         }
     }

@@ -16,6 +16,9 @@ use crate::payload::Payload;
 const DATA: &str = "..data";
 const DATA_NEXT: &str = "..data_tmp";
 
+/// More than a token with its CA, or a certificate with its key.
+const SMALL_BYTES: u64 = 64 << 10;
+
 /// Writes `payload` to `dir`. `version` names the directory of this version, and must differ between two calls that
 /// write.
 pub(crate) fn write(dir: &Path, payload: &Payload, group: Option<u32>, version: &str) -> io::Result<()> {
@@ -28,8 +31,20 @@ pub(crate) fn write(dir: &Path, payload: &Payload, group: Option<u32>, version: 
     }
     let name = free_name(dir, version);
     let fresh = dir.join(&name);
-    fs::create_dir(&fresh)?;
-    fs::set_permissions(&fresh, fs::Permissions::from_mode(0o755))?;
+    check_room(dir, payload)?;
+    // What a failed attempt leaves would add up with each retry.
+    write_version(&fresh, payload, group).inspect_err(|_| drop(fs::remove_dir_all(&fresh)))?;
+    let next = dir.join(DATA_NEXT);
+    let _ = fs::remove_file(&next);
+    symlink(&name, &next)?;
+    fs::rename(&next, dir.join(DATA))?;
+    link_entries(dir, payload)?;
+    remove_old_versions(dir, &name)
+}
+
+fn write_version(fresh: &Path, payload: &Payload, group: Option<u32>) -> io::Result<()> {
+    fs::create_dir(fresh)?;
+    fs::set_permissions(fresh, fs::Permissions::from_mode(0o755))?;
     for (path, file) in &payload.files {
         let path = fresh.join(path);
         if let Some(parent) = path.parent() {
@@ -46,12 +61,23 @@ pub(crate) fn write(dir: &Path, payload: &Payload, group: Option<u32>, version: 
         }
         fs::set_permissions(&path, fs::Permissions::from_mode(mode))?;
     }
-    let next = dir.join(DATA_NEXT);
-    let _ = fs::remove_file(&next);
-    symlink(&name, &next)?;
-    fs::rename(&next, dir.join(DATA))?;
-    link_entries(dir, payload)?;
-    remove_old_versions(dir, &name)
+    Ok(())
+}
+
+/// A large volume must leave as much free as it takes, so that the tokens of other pods still find room.
+fn check_room(dir: &Path, payload: &Payload) -> io::Result<()> {
+    let needed: u64 = payload.files.values().map(|file| (file.bytes.len() as u64).next_multiple_of(4096)).sum();
+    if needed <= SMALL_BYTES {
+        return Ok(());
+    }
+    let stat = nix::sys::statvfs::statvfs(dir)?;
+    let free = stat.blocks_available().saturating_mul(stat.fragment_size());
+    if stat.blocks() == 0 || needed <= free / 2 {
+        return Ok(());
+    }
+    let message =
+        format!("the volume needs {} KiB, more than half of the {} KiB that are free", needed >> 10, free >> 10);
+    Err(io::Error::new(io::ErrorKind::StorageFull, message))
 }
 
 /// Copies the files that the payload is to keep from the current version. Returns the first one that does not exist,

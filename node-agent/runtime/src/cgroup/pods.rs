@@ -14,7 +14,7 @@ use super::{ROOT, check_memory_limit, children, directories_in, put, remove_dire
 use crate::Resources;
 
 /// The controllers that limit pods.
-const CONTROLLERS: [&str; 2] = ["cpu", "memory"];
+const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
 
 /// Creates the cgroup of a pod, `copepod/<node>/<class>/pod<uid>`. It may exist already.
 pub fn make(path: &str, bounds: &Resources) -> io::Result<()> {
@@ -40,6 +40,29 @@ fn make_in(root: &Path, path: &str, bounds: &Resources) -> io::Result<()> {
         fs::create_dir_all(&directory)?;
     }
     resize_in(root, path, bounds)
+}
+
+/// The most that `pids.max` takes (the kernel's `PID_MAX_LIMIT`).
+const PIDS_MAX: u64 = 4 << 20;
+
+/// Whether this machine has the controller that limits processes.
+pub fn can_limit_pids() -> bool {
+    match fs::read_to_string(Path::new(ROOT).join("cgroup.controllers")) {
+        Ok(controllers) => controllers.split_whitespace().any(|controller| controller == "pids"),
+        Err(_) => Path::new(ROOT).join("pids").is_dir(),
+    }
+}
+
+/// Limits the processes and threads of a pod whose cgroup exists.
+pub fn limit_pids(path: &str, limit: Option<u64>) -> io::Result<()> {
+    limit_pids_in(Path::new(ROOT), path, limit)
+}
+
+fn limit_pids_in(root: &Path, path: &str, limit: Option<u64>) -> io::Result<()> {
+    let Some(limit) = limit else { return Ok(()) };
+    directories_in(root, path)
+        .iter()
+        .try_for_each(|directory| put(directory, "pids.max", limit.min(PIDS_MAX).to_string()))
 }
 
 /// Changes the limits of a pod; `None` leaves a value as it is.
@@ -113,6 +136,23 @@ mod tests {
             fs::read_to_string(pod.join(file)).unwrap()
         };
         assert_eq!([resize(80_000), resize(20_000)], ["80000", "50000"]);
+    }
+
+    #[test]
+    fn processes_are_limited_with_both_versions() {
+        for hierarchy in ["pids", ""] {
+            let root = tempfile::tempdir().unwrap();
+            if hierarchy.is_empty() {
+                fs::write(root.path().join("cgroup.controllers"), "pids").unwrap();
+            }
+            let pod = root.path().join(hierarchy).join("c/pod");
+            with_files(&pod, &["pids.max"]);
+            let written = |limit| {
+                limit_pids_in(root.path(), "/c/pod", limit).unwrap();
+                fs::read_to_string(pod.join("pids.max")).unwrap()
+            };
+            assert_eq!([None, Some(100), Some(u64::MAX)].map(written), ["", "100", "4194304"]);
+        }
     }
 
     #[test]

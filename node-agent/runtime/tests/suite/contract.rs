@@ -2,7 +2,7 @@
 
 use std::{fs, path::PathBuf, time::Duration};
 
-use copepod_runtime::{Capabilities, Mount, Resources, StartError, State, UserIds};
+use copepod_runtime::{Capabilities, Mount, Resources, SandboxSpec, StartError, State, UserIds};
 
 use crate::world::{RuntimeFixture, TestedRuntime, words};
 
@@ -15,6 +15,7 @@ macro_rules! suite {
             a_command_that_is_not_there_is_told,
             users_capabilities_and_roots_are_kept_small,
             memory_beyond_the_limit_is_an_oom_kill,
+            the_processes_of_a_pod_are_limited,
             commands_run_inside_and_are_bounded,
             an_agent_that_comes_back_finds_everything,
             files_and_directories_are_mounted_where_the_image_has_none,
@@ -40,6 +41,15 @@ pub async fn a_container_runs_in_namespaces_of_its_own<R: TestedRuntime>() {
     lines.sort();
     assert!(lines[0].starts_with("1 web-1 "), "the first process, alone: {said}");
     assert_eq!(lines[1], "bad");
+    world.end().await;
+}
+
+pub async fn the_processes_of_a_pod_are_limited<R: TestedRuntime>() {
+    let world = RuntimeFixture::<R>::new().await;
+    world.runtime.create_sandbox(&SandboxSpec { pids_limit: Some(40), ..world.sandbox() }).await.unwrap();
+    let script = "i=0; while [ $i -lt 60 ]; do sleep 600 & i=$((i+1)); echo started $i; done";
+    let (_, said) = world.run(|spec| spec.args = words(script)).await;
+    assert!(said.contains("started 20") && !said.contains("started 40"), "{said}");
     world.end().await;
 }
 

@@ -1,0 +1,70 @@
+//! Work of the agent that keeps failing. After a while it shows as a condition of the node, which keeps new pods away.
+//!
+//! Only Kubernetes' own conditions are used. Servers of every version take these from an agent and taint the node.
+
+use std::collections::BTreeMap;
+
+use copepod_api::{Timestamp, time::SignedDuration};
+
+/// Long enough for a change of leader or a restart of the firewall, short enough to strand few pods.
+const STALL_MAX: SignedDuration = SignedDuration::from_secs(30);
+
+/// If several are shown in the same condition, the first wins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum AgentWork {
+    /// Network rules come with the assignments, so they are outdated too.
+    ApplyAssignments,
+    ApplyNetworkRules,
+    StoreAssignments,
+}
+
+impl AgentWork {
+    /// The type of the condition, its reason, and the start of its message.
+    fn condition(self) -> (&'static str, &'static str, &'static str) {
+        match self {
+            AgentWork::ApplyAssignments => {
+                ("NetworkUnavailable", "AssignmentsNotApplied", "the agent cannot apply updates from the server")
+            }
+            AgentWork::ApplyNetworkRules => {
+                ("NetworkUnavailable", "NetworkRulesNotApplied", "the agent cannot apply Services and NetworkPolicies")
+            }
+            AgentWork::StoreAssignments => {
+                ("DiskPressure", "AssignmentsNotStored", "the agent cannot write to its data directory")
+            }
+        }
+    }
+}
+
+struct Stall {
+    since: Timestamp,
+    /// When the cause is next put into the condition. One that always differs must not rewrite the Node each time.
+    shown_next: Timestamp,
+    shown: Option<String>,
+}
+
+#[derive(Default)]
+pub struct Stalls(BTreeMap<AgentWork, Stall>);
+
+impl Stalls {
+    /// Records a failed attempt. Returns whether a condition has changed.
+    pub fn failed(&mut self, work: AgentWork, cause: &str, now: Timestamp) -> bool {
+        let stall = self.0.entry(work).or_insert(Stall { since: now, shown_next: now + STALL_MAX, shown: None });
+        if now < stall.shown_next {
+            return false;
+        }
+        stall.shown_next = now + STALL_MAX;
+        let message = format!("{}: {}", work.condition().2, &cause[..cause.floor_char_boundary(1024)]);
+        stall.shown.replace(message.clone()) != Some(message)
+    }
+
+    /// Returns the type of the condition that has changed.
+    pub fn succeeded(&mut self, work: AgentWork) -> Option<&'static str> {
+        self.0.remove(&work)?.shown.map(|_| work.condition().0)
+    }
+
+    /// The reason, message and transition time of a condition that holds because of a stall.
+    pub fn shown_in(&self, condition: &str) -> Option<(&'static str, &str, Timestamp)> {
+        let mut stalls = self.0.iter().filter(|(work, _)| work.condition().0 == condition);
+        stalls.find_map(|(work, stall)| Some((work.condition().1, stall.shown.as_deref()?, stall.since + STALL_MAX)))
+    }
+}
