@@ -46,9 +46,13 @@ pub struct AgentArgs {
 
 #[derive(Subcommand)]
 pub enum AgentCommand {
-    /// Says how the node that this machine is stands to its cluster, and what to do about it
+    /// Show whether this node is connected to its cluster
+    #[command(after_help = "Examples:\n  copepod agent status")]
     Status(AgentDirs),
-    /// Ends all containers of this node, whose agent has been stopped; `copepod agent` starts them again
+    /// Stop all containers of this node
+    ///
+    /// Stop the agent first. It starts the containers again when it next runs.
+    #[command(after_help = "Examples:\n  copepod agent stop-pods")]
     StopPods(StopPods),
 }
 
@@ -76,40 +80,40 @@ pub async fn verb(verb: AgentCommand) -> CliResult {
 pub struct AgentDirs {
     #[command(flatten)]
     config: ConfigFile,
-    /// Where assignments, volumes, logs and container state are kept
+    /// Directory for assignments, volumes, logs and container state
     #[arg(long, env = "COPEPOD_DATA_DIR", default_value = DATA_DIR)]
     pub data_dir: PathBuf,
-    /// Where sandboxes are described and their sockets live
+    /// Directory for sandbox state and sockets
     #[arg(long, env = "COPEPOD_RUN_DIR", default_value = RUN_DIR)]
     pub run_dir: PathBuf,
 }
 
 #[derive(Args)]
 pub struct AgentRunArgs {
-    /// Name of the node [default: the host's name]
+    /// Name of the node [default: the hostname]
     #[arg(long, env = "COPEPOD_NAME")]
     name: Option<String>,
-    /// host:port of any server; needed for the first start
+    /// HOST:PORT of any server; required on the first start
     #[arg(long, env = "COPEPOD_SERVER")]
     server: Option<String>,
-    /// Token for nodes, from `copepod token create`; needed for the first start
+    /// Join token from `copepod token create`; required on the first start
     #[arg(long, env = "COPEPOD_TOKEN", hide_env_values = true)]
     token: Option<String>,
     #[command(flatten)]
     place: AgentDirs,
-    /// Where images are kept; may be shared by several agents of one machine
+    /// Directory of the image store; agents on one machine may share it
     #[arg(long, env = "COPEPOD_IMAGES_DIR", default_value = IMAGES_DIR)]
     images_dir: PathBuf,
     /// Name of the cgroup of its containers [default: the node's name]
     #[arg(long, hide = true)]
     cgroup: Option<String>,
-    /// Where collectors of logs look for those of containers
+    /// Directory in which log collectors look for container logs
     #[arg(long, hide = true, default_value = LOG_DIR)]
     log_dir: PathBuf,
-    /// Address of this node on the network between nodes [default: the address of the way out]
+    /// IP address at which other nodes reach this one [default: the source address of the default route]
     #[arg(long, env = "COPEPOD_ADDRESS")]
     address: Option<IpAddr>,
-    /// Port of the node's own API, which is a kubelet's
+    /// Port of the kubelet API
     #[arg(long, env = "COPEPOD_PORT", default_value_t = 10250)]
     port: u16,
     #[command(flatten)]

@@ -16,18 +16,18 @@ pub struct NodeArgs {
     /// Label of the node; may be given several times
     #[arg(long = "label", env = "COPEPOD_LABELS", value_delimiter = ' ', value_name = "KEY=VALUE", value_parser = pair)]
     pub labels: Vec<(String, String)>,
-    /// Taint that the node has when it joins; may be given several times. Later ones are set with kubectl
+    /// Taint to register the node with; may be given several times. Use kubectl to change taints later
     #[arg(long, env = "COPEPOD_REGISTER_WITH_TAINTS", value_delimiter = ',', value_name = "KEY=VALUE:EFFECT")]
     pub register_with_taints: Vec<Taint>,
-    /// Directory with manifests of pods that the node runs by itself, whether there is a server or not
+    /// Directory with manifests of static pods, which run even without a server
     #[arg(long, env = "COPEPOD_STATIC_POD_PATH", value_name = "PATH")]
     pub static_pod_path: Option<PathBuf>,
     #[command(flatten)]
     pub resources: ResourceArgs,
-    /// How long pods have to end when the machine shuts down
+    /// Time for pods to terminate when the machine shuts down
     #[arg(long, env = "COPEPOD_SHUTDOWN_GRACE_PERIOD", value_name = "TIME", default_value = "30s", value_parser = duration)]
     shutdown_grace_period: Duration,
-    /// The last part of that, for pods of the priority system-cluster-critical and above
+    /// Part of the shutdown grace period reserved for pods with priority system-cluster-critical or higher
     #[arg(long, env = "COPEPOD_SHUTDOWN_GRACE_PERIOD_CRITICAL_PODS", value_name = "TIME", default_value = "10s",
         value_parser = duration)]
     shutdown_grace_period_critical_pods: Duration,
@@ -41,12 +41,12 @@ pub struct NodeArgs {
     pub mirrors: Vec<(String, String)>,
     #[command(flatten)]
     pub registries: RegistryArgs,
-    /// Sysctls that pods may set beside the safe ones, such as net.core.somaxconn,kernel.msg*; only namespaced ones
+    /// Unsafe namespaced sysctls that pods may set, such as net.core.somaxconn,kernel.msg*
     #[arg(long, env = "COPEPOD_ALLOWED_UNSAFE_SYSCTLS", value_name = "PATTERNS", default_value = "", hide_default_value = true,
         value_parser = sysctls)]
     pub allowed_unsafe_sysctls: SysctlAllowlist,
-    /// When packets of pods go to other nodes inside packets of nodes: auto (where the network between them needs it), always,
-    /// or between-links (only behind routers)
+    /// When to encapsulate pod traffic between nodes in VXLAN: auto (where the network needs it), always, or between-links
+    /// (only across routers)
     #[arg(long, env = "COPEPOD_TUNNEL", value_name = "WHEN", default_value = "auto")]
     pub tunnel: TunnelMode,
 }
@@ -55,9 +55,7 @@ impl NodeArgs {
     /// Whether the settings are consistent.
     pub fn check(&self) -> Result<(), String> {
         if self.shutdown_grace_period < self.shutdown_grace_period_critical_pods {
-            return Err(
-                "shutdownGracePeriodCriticalPods is a part of shutdownGracePeriod, and cannot be longer".to_owned()
-            );
+            return Err("shutdownGracePeriodCriticalPods must not be longer than shutdownGracePeriod".to_owned());
         }
         self.resources.settings(ResourceSettings::default()).check()
     }
@@ -92,5 +90,9 @@ fn pair(text: &str) -> Result<(String, String), String> {
 /// Accepts a path, or the form that kubelets take: `unix:///run/containerd/containerd.sock`.
 fn socket(text: &str) -> Result<PathBuf, String> {
     let path = PathBuf::from(text.strip_prefix("unix://").unwrap_or(text));
-    if path.is_absolute() { Ok(path) } else { Err(format!("{text:?} is no path of a socket on this machine")) }
+    if path.is_absolute() {
+        Ok(path)
+    } else {
+        Err(format!("invalid socket path {text:?}: use an absolute path or unix:///PATH"))
+    }
 }

@@ -72,20 +72,20 @@ impl AgentRecord {
         let record: AgentRecord = serde_json::from_slice(&bytes).context(path.display())?;
         if record.version != VERSION {
             return Err(CliError::new(format!("{} was written by another version of copepod", path.display()))
-                .hint("use the program that the agent runs"));
+                .hint("use the same copepod binary as the agent"));
         }
         Ok(Some(record))
     }
 
     fn write(&self, run_dir: &Path) -> CliResult {
-        write_private(&run_dir.join(FILE), &serde_json::to_vec_pretty(self).context("what the agent says of itself")?)
+        write_private(&run_dir.join(FILE), &serde_json::to_vec_pretty(self).context("the agent's status file")?)
     }
 
     /// Writes the record before the agent changes anything on the machine.
     pub fn begin(config: &AgentConfig) -> CliResult<AgentRecord> {
         // The run directory has to be on a tmpfs before a file is written to it.
         if let Err(error) = tmpfs::mount_run_dir(&config.run_dir) {
-            tracing::info!(%error, "what ends with the machine stays on its disk");
+            tracing::info!(%error, "failed to mount a tmpfs at the run directory; runtime state stays on disk");
         }
         let former = AgentRecord::read(&config.run_dir).ok().flatten();
         let overcommit_before =

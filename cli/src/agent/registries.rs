@@ -8,8 +8,8 @@ use serde_json::Value;
 
 #[derive(Args)]
 pub struct RegistryArgs {
-    /// Directory with a folder a registry, as containerd's config_path and Docker's certs.d: authorities, client certificates,
-    /// mirrors. Several are divided by colons, and the first that knows a registry counts
+    /// Directory with CAs, client certificates and mirrors for each registry, like containerd's config_path and Docker's
+    /// certs.d. Separate several with colons; the first that has the registry takes precedence
     #[arg(
         long,
         env = "COPEPOD_REGISTRY_CONFIG_PATH",
@@ -18,7 +18,7 @@ pub struct RegistryArgs {
         default_value = "/etc/copepod/registries"
     )]
     registry_config_path: Vec<PathBuf>,
-    /// Logins of the node for all its pods, as `docker login` writes them
+    /// Registry credentials for all pods of the node, in the format of `docker login`
     #[arg(
         long,
         env = "COPEPOD_DOCKER_CONFIG",
@@ -26,7 +26,7 @@ pub struct RegistryArgs {
         default_value = "/etc/copepod/registries/config.json"
     )]
     docker_config: PathBuf,
-    /// Which programs give logins, as kubelets are told
+    /// Configuration file of the kubelet's image credential providers
     #[arg(
         long,
         env = "COPEPOD_IMAGE_CREDENTIAL_PROVIDER_CONFIG",
@@ -34,7 +34,7 @@ pub struct RegistryArgs {
         default_value = "/etc/copepod/credential-providers.yaml"
     )]
     image_credential_provider_config: PathBuf,
-    /// Where those programs are
+    /// Directory with the binaries of the image credential providers
     #[arg(
         long,
         env = "COPEPOD_IMAGE_CREDENTIAL_PROVIDER_BIN_DIR",
@@ -42,7 +42,7 @@ pub struct RegistryArgs {
         default_value = "/usr/local/bin"
     )]
     image_credential_provider_bin_dir: PathBuf,
-    /// Which images that are here pods may use without having the registry asked: NeverVerify, NeverVerifyPreloadedImages,
+    /// Which cached images pods may use without verifying their credentials: NeverVerify, NeverVerifyPreloadedImages,
     /// NeverVerifyAllowlistedImages or AlwaysVerify
     #[arg(long, env = "COPEPOD_IMAGE_PULL_CREDENTIALS_VERIFICATION_POLICY", value_name = "POLICY",
         default_value = "NeverVerifyPreloadedImages", value_parser = verification)]

@@ -9,7 +9,7 @@ use copepod_node_agent::{EvictionGracePeriods, EvictionThresholds, ReservedResou
 
 #[derive(Args)]
 pub struct ResourceArgs {
-    /// Pods that the node takes; its part of the cluster's addresses must have room for them
+    /// Maximum number of pods; the node's pod CIDR must have enough addresses
     #[arg(long, env = "COPEPOD_MAX_PODS", value_name = "NUMBER", default_value_t = 110)]
     max_pods: u32,
     /// Maximum number of processes and threads in each new pod; -1 for no limit [default: 16384, at most a quarter of the
@@ -17,7 +17,7 @@ pub struct ResourceArgs {
     #[arg(long, env = "COPEPOD_POD_MAX_PIDS", value_name = "NUMBER", allow_negative_numbers = true,
         value_parser = clap::value_parser!(i64).range(-1..))]
     pod_max_pids: Option<i64>,
-    /// What is kept for programs of the machine that are no pods: cpu=500m,memory=1Gi,ephemeral-storage=10Gi
+    /// Resources reserved for system processes: cpu=500m,memory=1Gi,ephemeral-storage=10Gi
     #[arg(
         long,
         env = "COPEPOD_SYSTEM_RESERVED",
@@ -26,7 +26,7 @@ pub struct ResourceArgs {
         hide_default_value = true
     )]
     system_reserved: ReservedResources,
-    /// What is kept for the agent and what stands by its pods
+    /// Resources reserved for the agent and its shims
     #[arg(
         long,
         env = "COPEPOD_KUBE_RESERVED",
@@ -35,8 +35,8 @@ pub struct ResourceArgs {
         hide_default_value = true
     )]
     kube_reserved: ReservedResources,
-    /// Pods have to leave at once where less is left: memory.available<100Mi,nodefs.available<10%. Signals that are not named
-    /// have their usual thresholds; 0% stands for none
+    /// Thresholds for immediate eviction: memory.available<100Mi,nodefs.available<10%. Other signals keep their defaults;
+    /// 0% disables a threshold
     #[arg(
         long,
         env = "COPEPOD_EVICTION_HARD",
@@ -45,7 +45,7 @@ pub struct ResourceArgs {
         hide_default_value = true
     )]
     eviction_hard: EvictionThresholds,
-    /// Pods have to leave where less is left for the time that --eviction-soft-grace-period says
+    /// Thresholds for eviction after --eviction-soft-grace-period
     #[arg(
         long,
         env = "COPEPOD_EVICTION_SOFT",
@@ -54,7 +54,7 @@ pub struct ResourceArgs {
         hide_default_value = true
     )]
     eviction_soft: EvictionThresholds,
-    /// How long soft thresholds may be passed: memory.available=1m30s
+    /// How long a soft threshold may be exceeded: memory.available=1m30s
     #[arg(
         long,
         env = "COPEPOD_EVICTION_SOFT_GRACE_PERIOD",
@@ -63,7 +63,7 @@ pub struct ResourceArgs {
         hide_default_value = true
     )]
     eviction_soft_grace_period: EvictionGracePeriods,
-    /// How much more than a threshold is to be left after pods had to leave: nodefs.available=500Mi
+    /// Amount to reclaim beyond a threshold when evicting: nodefs.available=500Mi
     #[arg(
         long,
         env = "COPEPOD_EVICTION_MINIMUM_RECLAIM",
@@ -72,23 +72,23 @@ pub struct ResourceArgs {
         hide_default_value = true
     )]
     eviction_minimum_reclaim: EvictionThresholds,
-    /// How long the node goes on to say that it is short of something
+    /// How long a pressure condition stays after the pressure has ended
     #[arg(long, env = "COPEPOD_EVICTION_PRESSURE_TRANSITION_PERIOD", value_name = "TIME", default_value = "5m",
         value_parser = duration)]
     eviction_pressure_transition_period: Duration,
-    /// How long pods have to end at a soft threshold, where that is less than they ask for
+    /// Maximum termination grace period for soft evictions
     #[arg(long, env = "COPEPOD_EVICTION_MAX_POD_GRACE_PERIOD", value_name = "SECONDS")]
     eviction_max_pod_grace_period: Option<u64>,
-    /// How full the disk with images may be before those go that nobody uses; 100 for never [default: 85]
+    /// Disk usage at which unused images are removed; 100 disables this [default: 85]
     #[arg(long, env = "COPEPOD_IMAGE_GC_HIGH_THRESHOLD_PERCENT", value_name = "PERCENT")]
     image_gc_high_threshold_percent: Option<u8>,
-    /// How full it is afterwards [default: 80]
+    /// Disk usage down to which unused images are removed [default: 80]
     #[arg(long, env = "COPEPOD_IMAGE_GC_LOW_THRESHOLD_PERCENT", value_name = "PERCENT")]
     image_gc_low_threshold_percent: Option<u8>,
-    /// What was used within this time stays
+    /// Images used within this time are not removed
     #[arg(long, env = "COPEPOD_IMAGE_MINIMUM_GC_AGE", value_name = "TIME", default_value = "2m", value_parser = duration)]
     image_minimum_gc_age: Duration,
-    /// What nobody has used for so long goes, however much room there is; 0s for never
+    /// Images unused for this long are removed regardless of disk usage; 0s disables this
     #[arg(long, env = "COPEPOD_IMAGE_MAXIMUM_GC_AGE", value_name = "TIME", default_value = "0s", value_parser = duration)]
     image_maximum_gc_age: Duration,
 }
@@ -122,7 +122,7 @@ impl ResourceArgs {
 }
 
 pub fn duration(text: &str) -> Result<Duration, String> {
-    parse_duration(text).ok_or_else(|| format!("{text:?} is no length of time, such as 1m30s"))
+    parse_duration(text).ok_or_else(|| format!("invalid duration {text:?}: use a value such as 1m30s"))
 }
 
 #[cfg(test)]

@@ -13,10 +13,10 @@ use crate::error::{CliError, CliResult, ErrorContext};
 
 #[derive(Args)]
 pub struct StopPods {
-    /// Seconds that containers have to end by themselves
+    /// Grace period in seconds before containers are killed
     #[arg(long, default_value_t = 30, value_name = "SECONDS")]
     grace: u64,
-    /// Does nothing unless systemd is shutting this machine down
+    /// Do nothing unless systemd is shutting this machine down
     #[arg(long)]
     at_shutdown: bool,
     #[command(flatten)]
@@ -29,7 +29,7 @@ pub async fn run(asked: StopPods) -> CliResult {
     }
     let run_dir = &asked.place.run_dir;
     if let Some(record) = AgentRecord::read(run_dir)?.filter(|record| record.process.is_alive()) {
-        return Err(CliError::new(format!("the agent of node {} runs, and would start its pods again", record.name))
+        return Err(CliError::new(format!("the agent of node {} is running and would restart its pods", record.name))
             .hint("stop it first: systemctl stop copepod-agent"));
     }
     println!("containers that were stopped: {}", stop_all(run_dir, Duration::from_secs(asked.grace)).await?);
@@ -46,7 +46,7 @@ pub async fn stop_all(run_dir: &Path, grace: Duration) -> CliResult<usize> {
     let failed = |error: RuntimeError| CliError::new(error.0);
     let mut n_stopped = 0;
     if run_dir.join("sandboxes").is_dir() {
-        let program = std::env::current_exe().context("the path of this program")?;
+        let program = std::env::current_exe().context("the path of the copepod binary")?;
         let runtime = &EmbeddedRuntime::open(run_dir, program).map_err(failed)?;
         let sandboxes = runtime.list().await.map_err(failed)?;
         n_stopped += stop(sandboxes, grace, async |id, grace| runtime.stop(&id, grace).await).await;

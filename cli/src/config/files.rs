@@ -274,7 +274,7 @@ mod tests {
         let mut lines = told.lines().skip(1);
         for expected in [
             "c:2:3: unknown agent setting \"maxPod\"; did you mean maxPods?",
-            "c:3:3: evictionHard: eviction signal \"memory.free\" is not known",
+            "c:3:3: evictionHard: unknown eviction signal \"memory.free\"",
             "c:4:3: maxPods: \"many\": invalid digit found in string",
             "c:5:1: unknown section \"agnet\"; did you mean agent?",
             "c:6:1: unknown section \"maxPods\"; it belongs under `agent:`",

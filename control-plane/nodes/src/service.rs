@@ -90,7 +90,7 @@ impl Nodes for NodeService {
         let node = request.node_name;
         let signed = self.issuer.sign_node(&request.certificate_request, &user_of(&node));
         let certificate = signed.map_err(Status::invalid_argument)?;
-        tracing::info!(node, "a node joins");
+        tracing::info!(node, "a node has joined");
         Ok(Response::new(self.join_reply(certificate, &view.network())))
     }
 
@@ -119,7 +119,7 @@ impl Nodes for NodeService {
         let pod =
             view.object(&key).filter(runs_here).ok_or_else(|| Status::not_found("no such pod runs on this node"))?;
         if !references::needs_token(&view, pod, &token_request.audience) {
-            return Err(Status::permission_denied("the pod has no volume that shows such a token"));
+            return Err(Status::permission_denied("the pod has no volume that projects a token for this audience"));
         }
         let issued = self.issuer.pod_token(&view, pod, &token_request.audience, token_request.expiration_seconds);
         let (token, expires_at) = issued.map_err(Status::failed_precondition)?;
@@ -134,15 +134,17 @@ impl Nodes for NodeService {
                 let redirect = ToNode { message: Some(to_node::Message::Redirect(Redirect { leader })) };
                 return Ok(Response::new(Box::pin(tokio_stream::once(Ok(redirect)))));
             }
-            LeaderLocation::Unknown => return Err(Status::unavailable("no server leads at the moment; try again")),
+            LeaderLocation::Unknown => {
+                return Err(Status::unavailable("the cluster has no leader at the moment; try again"));
+            }
         }
         let mut inbound = request.into_inner();
         let hello = match inbound.message().await?.and_then(|message| message.message) {
             Some(from_node::Message::Hello(hello)) => hello,
-            _ => return Err(Status::invalid_argument("the first message of a session is Hello")),
+            _ => return Err(Status::invalid_argument("the first message of a session must be Hello")),
         };
         let reported_node: Value = serde_json::from_slice(&hello.node)
-            .map_err(|error| Status::invalid_argument(format!("hello.node is no JSON: {error}")))?;
+            .map_err(|error| Status::invalid_argument(format!("hello.node is not valid JSON: {error}")))?;
         self.register_node(&node, &reported_node).await?;
 
         let (outbox, outbound) = mpsc::channel(SESSION_QUEUE);
@@ -182,7 +184,7 @@ impl NodeService {
         }
         let refused = status::refused_labels(&view, node, reported_node);
         if !refused.is_empty() {
-            tracing::warn!(node, ?refused, "labels were left out that a node may not give itself");
+            tracing::warn!(node, ?refused, "ignored labels that a node may not set on itself");
             let event = status::refused_labels_event(&self.store.view(), node, &refused, &now);
             self.hub.news.add(user_of(node), event.to_string().into());
         }
@@ -214,7 +216,7 @@ fn node_of<T>(request: &Request<T>) -> Result<String, Status> {
         .filter(|user| user.is_in(NODES_GROUP))
         .and_then(|user| user.name.strip_prefix(NODE_USER_PREFIX))
         .map(str::to_owned)
-        .ok_or_else(|| Status::unauthenticated("a node's certificate is needed; join with a token to get one"))
+        .ok_or_else(|| Status::unauthenticated("a node certificate is required; join with a token to get one"))
 }
 
 fn unavailable(status: copepod_api::Status) -> Status {

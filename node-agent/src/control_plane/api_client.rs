@@ -16,7 +16,7 @@ const ANSWER_MAX: Duration = Duration::from_secs(2);
 /// Why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ApiError {
-    #[error("no server answers: {0}")]
+    #[error("no server is reachable: {0}")]
     Unanswered(String),
     #[error("{message} ({code})")]
     Refused { code: u16, message: String },
@@ -59,7 +59,7 @@ async fn exchange(
     patience: Duration,
 ) -> Result<Bytes, ApiError> {
     let unanswered = |why: &dyn Display| ApiError::Unanswered(why.to_string());
-    let server = server.ok_or_else(|| unanswered(&"none is connected"))?;
+    let server = server.ok_or_else(|| unanswered(&"the agent is not connected"))?;
     let content_type = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
     let request = Request::builder().method(method).uri(path);
     let request = request.header("content-type", content_type).header("accept", "application/json");

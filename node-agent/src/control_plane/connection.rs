@@ -33,7 +33,7 @@ pub type ServerTlsStream = TlsStream<TcpStream>;
 /// The settings of a connection, independent of its transport.
 pub fn endpoint(server: &str) -> Result<Endpoint, String> {
     Ok(Endpoint::from_shared(format!("http://{server}"))
-        .map_err(|error| format!("{server:?} is no server's address, like 10.0.0.1:6443: {error}"))?
+        .map_err(|error| format!("invalid server address {server:?}, expected HOST:PORT: {error}"))?
         .connect_timeout(CONNECT_MAX)
         .tcp_nodelay(true))
 }

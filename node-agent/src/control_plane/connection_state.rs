@@ -19,14 +19,14 @@ impl AgentConnectionState {
     /// One line that also says what to do.
     pub fn told(&self, node: &str) -> String {
         match self {
-            AgentConnectionState::Starting => format!("node {node} is starting, or waits for a server to let it join"),
+            AgentConnectionState::Starting => format!("node {node} is starting, or waiting to join the cluster"),
             AgentConnectionState::Disconnected(why) => {
-                format!("node {node} has no server at the moment ({why}); its pods go on")
+                format!("node {node} is not connected to a server ({why}); its pods keep running")
             }
-            AgentConnectionState::Connected { server } => format!("node {node} is led by server {server}"),
+            AgentConnectionState::Connected { server } => format!("node {node} is connected to server {server}"),
             AgentConnectionState::Deleted => format!(
-                "node {node} was deleted from the cluster: its pods are stopped and no others come; to bring it back start this \
-                 agent again, to end it for good run `copepod uninstall`"
+                "node {node} was deleted from the cluster: its pods are stopped and it gets no new ones; restart this \
+                 agent to register it again, or remove it with `copepod uninstall`"
             ),
         }
     }

@@ -151,8 +151,8 @@ impl NodeIdentity {
                 let certificate = self.current().saved.certificate.clone();
                 if is_renewal_due(&certificate, Timestamp::now()) {
                     match self.renew().await {
-                        Ok(()) => tracing::info!("the node's certificate is renewed"),
-                        Err(error) => tracing::warn!(error, "the node's certificate could not be renewed"),
+                        Ok(()) => tracing::info!("renewed the node certificate"),
+                        Err(error) => tracing::warn!(error, "failed to renew the node certificate; will retry"),
                     }
                 }
                 tokio::time::sleep(LOOK).await;
@@ -185,7 +185,7 @@ impl NodeIdentity {
                     return Ok(());
                 }
                 Ok(Err(error)) => last = format!("{server}: {error}"),
-                Err(_) => last = format!("{server}: no answer"),
+                Err(_) => last = format!("{server}: no response"),
             }
         }
         Err(last)
@@ -207,7 +207,7 @@ impl ServerDialer for NodeIdentity {
         }
         current.saved.servers = servers.to_vec();
         if let Err(error) = save(&self.dir, &current.saved) {
-            tracing::warn!(%error, "the cluster's servers could not be written down");
+            tracing::warn!(%error, "failed to save the list of servers");
         }
     }
 
@@ -254,15 +254,18 @@ fn source(config: &AgentConfig) -> Option<IpAddr> {
 async fn open(server: &str, from: Option<IpAddr>) -> io::Result<TcpStream> {
     let Some(from) = from else { return TcpStream::connect(server).await };
     let address = tokio::net::lookup_host(server).await?.find(|address| address.is_ipv4() == from.is_ipv4());
-    let address = address.ok_or_else(|| io::Error::other("the server has no address of this node's family"))?;
+    let address = address.ok_or_else(|| io::Error::other("the server has no address in this node's IP family"))?;
     let socket = if from.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     socket.bind(SocketAddr::new(from, 0))?;
     socket.connect(address).await
 }
 
 async fn join(config: &AgentConfig, key_pem: &str) -> Result<SavedIdentity, AgentError> {
-    let hint = "give --server and --token (make one with `copepod token create`)";
-    let configured = config.server.as_deref().ok_or_else(|| AgentError::Join(format!("this node is new: {hint}")))?;
+    let hint = "set --server and --token (create a token with `copepod token create`)";
+    let configured = config
+        .server
+        .as_deref()
+        .ok_or_else(|| AgentError::Join(format!("this node has not joined a cluster: {hint}")))?;
     let text = config.token.as_deref().ok_or_else(|| AgentError::Join(format!("this node has no token: {hint}")))?;
     let token = JoinTokens::parse(text).map_err(|error| AgentError::Join(error.to_string()))?;
     let tls = copepod_identity::pinned_client_config(&token.fingerprint)
@@ -285,7 +288,7 @@ async fn join(config: &AgentConfig, key_pem: &str) -> Result<SavedIdentity, Agen
         let status = match asked {
             Ok(Ok(reply)) => return Ok(saved(reply.into_inner())),
             Ok(Err(status)) => status,
-            Err(_) => tonic::Status::unavailable("no answer"),
+            Err(_) => tonic::Status::unavailable("no response"),
         };
         if matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied | Code::InvalidArgument) {
             return Err(AgentError::Join(format!("server {server} refused the node: {}", status.message())));
@@ -296,7 +299,7 @@ async fn join(config: &AgentConfig, key_pem: &str) -> Result<SavedIdentity, Agen
             server = leader.to_owned();
             continue;
         }
-        tracing::warn!(server, reason = status.message(), "cannot join yet; trying again");
+        tracing::warn!(server, reason = status.message(), "failed to join the cluster; will retry");
         server = configured.to_owned();
         tokio::time::sleep(AGAIN).await;
     }

@@ -112,18 +112,18 @@ pub async fn run_sessions(session: ControlPlaneSession) {
         let end = run_session(&session, &server, tries.answer_max()).await;
         match &end {
             SessionEnd::Redirect(leader) => {
-                tracing::debug!(server, leader, "another server leads");
+                tracing::debug!(server, leader, "redirected to the leader");
                 if *leader != server {
                     next.push_front(leader.clone());
                 }
             }
             SessionEnd::Broken(why) => {
-                tracing::info!(server, why, "the session ended; pods go on");
+                tracing::info!(server, why, "the session ended; reconnecting, pods keep running");
                 session.set_connection_state(AgentConnectionState::Disconnected(format!("{server}: {why}")));
             }
             SessionEnd::Unanswered => {
-                tracing::debug!(server, answer_max = ?tries.answer_max(), "no answer");
-                session.set_connection_state(AgentConnectionState::Disconnected(format!("{server}: no answer")));
+                tracing::debug!(server, answer_max = ?tries.answer_max(), "no response");
+                session.set_connection_state(AgentConnectionState::Disconnected(format!("{server}: no response")));
             }
             SessionEnd::Refused(why) => {
                 tracing::debug!(server, why, "no session");
@@ -225,7 +225,7 @@ impl<'a> OpenSession<'a> {
     fn handle_silence(&mut self) -> Result<(), SessionEnd> {
         let now = Instant::now();
         if now < self.silence_deadline + LATE_MAX {
-            return Err(SessionEnd::Broken("the server does not answer any more".into()));
+            return Err(SessionEnd::Broken("the server stopped responding".into()));
         }
         // This machine was late itself, and may not have read what has arrived.
         self.silence_deadline = now + silence_max(self.heartbeat_interval);
@@ -236,8 +236,8 @@ impl<'a> OpenSession<'a> {
         self.silence_deadline = Instant::now() + silence_max(self.heartbeat_interval);
         let message = match received {
             Ok(Some(ToNode { message })) => message,
-            Ok(None) if self.is_welcome => return Err(SessionEnd::Broken("the server closed it".into())),
-            Ok(None) => return Err(SessionEnd::Refused("the server closed it at once".into())),
+            Ok(None) if self.is_welcome => return Err(SessionEnd::Broken("the server closed the session".into())),
+            Ok(None) => return Err(SessionEnd::Refused("the server closed the session immediately".into())),
             Err(status) if self.is_welcome => return Err(SessionEnd::Broken(status.message().to_owned())),
             Err(status) => return Err(SessionEnd::Refused(status.message().to_owned())),
         };
@@ -355,7 +355,7 @@ async fn exchange_messages(
             () = machine.devices.changed(), if open.is_welcome => Some(node_status(machine)),
             changed = applied_revision.changed(), if open.flush_at.is_none() => {
                 if changed.is_err() {
-                    return SessionEnd::Broken("the agent ends".into());
+                    return SessionEnd::Broken("the agent is shutting down".into());
                 }
                 applied_revision.mark_changed();
                 open.flush_later();

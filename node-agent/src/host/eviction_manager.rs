@@ -115,10 +115,10 @@ impl EvictionManager<'_> {
     async fn collect(&self, retention: ImageGcPolicy, disk: ImageFsSpace) {
         match self.agent.machine.backends.images.collect(retention, disk).await {
             Ok(collected) if collected.bytes > 0 => {
-                tracing::info!(bytes = collected.bytes, "images are gone that nobody used");
+                tracing::info!(bytes = collected.bytes, "removed unused images");
             }
             Ok(_) => {}
-            Err(error) => tracing::warn!(%error, "unused images cannot be collected"),
+            Err(error) => tracing::warn!(%error, "failed to remove unused images"),
         }
     }
 
@@ -155,7 +155,7 @@ impl EvictionManager<'_> {
         self.collect(self.config.resources.images.nothing_unused(), self.images_disk()).await;
         left()?;
         if let Err(error) = forget_logs(self.config).await {
-            tracing::warn!(%error, "logs of former pods cannot be removed");
+            tracing::warn!(%error, "failed to remove the logs of deleted pods");
         }
         left()
     }
@@ -172,7 +172,7 @@ impl EvictionManager<'_> {
         let running: Vec<EvictablePod> =
             self.running().into_iter().filter(|running| !is_critical(&running.pod)).collect();
         if running.is_empty() {
-            tracing::warn!(resource, "the node is short of it, and no pod could leave");
+            tracing::warn!(resource, "the node is low on a resource, and no pod can be evicted");
             return false;
         }
         let message = format!("Attempting to reclaim {resource}");
@@ -266,12 +266,12 @@ async fn forget_logs(config: &AgentConfig) -> io::Result<()> {
 /// Evicts a pod, and waits until its resources are free.
 async fn evict(running: &EvictablePod, eviction: PodEviction) {
     let (pod, namespace) = (&running.reference.name, &running.reference.namespace);
-    tracing::warn!(pod, namespace, why = eviction.verdict.message, "a pod has to leave");
+    tracing::warn!(pod, namespace, why = eviction.verdict.message, "evicting a pod");
     let _ = running.handle.messages.send(WorkerMessage::Evict(Box::new(eviction)));
     let mut view = running.handle.view.clone();
     let is_gone = view.wait_for(|view| view.sandbox.is_none());
     if tokio::time::timeout(GONE_MAX, is_gone).await.is_err() {
-        tracing::warn!(pod, namespace, "the pod has not left yet");
+        tracing::warn!(pod, namespace, "the evicted pod has not terminated yet");
     }
 }
 

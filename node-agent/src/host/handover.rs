@@ -29,7 +29,7 @@ pub async fn leave_addresses(agent: &NodeAgent) {
     if !announces() || is_alone || is_restarting().await {
         return;
     }
-    let message = "the agent of this node stops".to_owned();
+    let message = "the agent of this node is stopping".to_owned();
     let condition = NetworkCondition { is_available: false, reason: "AgentStops", message };
     agent.machine.conditions.put_network(condition, Timestamp::now());
     let gone = async {
@@ -38,7 +38,7 @@ pub async fn leave_addresses(agent: &NodeAgent) {
         }
     };
     if tokio::time::timeout(HANDOVER_MAX, gone).await.is_err() {
-        tracing::info!("addresses of services stay with this node, which stops: no other has taken them");
+        tracing::info!("no other node took over this node's load balancer addresses before it stopped");
     }
 }
 

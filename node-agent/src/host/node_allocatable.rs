@@ -57,7 +57,7 @@ impl Default for ResourceSettings {
     }
 }
 
-/// Four times the threads that large JVM services ask for. Kubelets have no default, so one pod can stop their node.
+/// Well above the threads of a large service. Kubelets have no default, so one pod can stop their node.
 const POD_PIDS_DEFAULT: u64 = 16_384;
 
 type Amounts = BTreeMap<String, Quantity>;
@@ -80,13 +80,13 @@ impl ResourceSettings {
         if let Some(signal) = self.eviction_soft.0.keys().find(|signal| !has_period(signal)) {
             let name = signal.name();
             return Err(format!(
-                "evictionSoft has {name}, and evictionSoftGracePeriod has not: add {name}=1m30s there"
+                "evictionSoft has {name}, but evictionSoftGracePeriod does not: add {name}=1m30s there"
             ));
         }
         let (low, high) = (self.images.low_threshold_percent, self.images.high_threshold_percent);
         if high > 100 || low >= high {
             let rule = "must be less than imageGCHighThresholdPercent";
-            return Err(format!("imageGCLowThresholdPercent {low} {rule} ({high}), and that at most 100"));
+            return Err(format!("imageGCLowThresholdPercent {low} {rule} ({high}), which must be at most 100"));
         }
         Ok(())
     }
@@ -128,7 +128,7 @@ impl ResourceSettings {
             let reserved = self.system_reserved.of(name) + self.kube_reserved.of(name);
             if reserved > *all {
                 return Err(format!(
-                    "systemReserved and kubeReserved have {reserved} of {name}, and the machine has {all}"
+                    "systemReserved and kubeReserved reserve {reserved} of {name}, but the machine has only {all}"
                 ));
             }
             // Subtracted from the total, so that the result has its format.
@@ -157,7 +157,7 @@ impl ReservedResources {
             }
             match Quantity::parse(amount) {
                 Ok(read) if !read.is_negative() => Ok((name.to_owned(), read)),
-                _ => Err(format!("{name}: {amount:?} is no amount, like 500m or 1Gi")),
+                _ => Err(format!("{name}: invalid quantity {amount:?}: use a value such as 500m or 1Gi")),
             }
         };
         pairs.map(one).collect::<Result<_, _>>().map(ReservedResources)
@@ -220,7 +220,7 @@ mod tests {
         let rest = ResourceSettings::default().allocatable(&capacity).unwrap();
         assert_eq!((rest["memory"].to_string(), rest["hugepages-2Mi"].to_string()), ("312Mi".into(), "100Mi".into()));
         let why = allocatable(&settings, "memory=64Mi").unwrap_err();
-        assert_eq!(why, "systemReserved and kubeReserved have 112Mi of memory, and the machine has 64Mi");
+        assert_eq!(why, "systemReserved and kubeReserved reserve 112Mi of memory, but the machine has only 64Mi");
     }
 
     #[test]
@@ -228,7 +228,7 @@ mod tests {
         for (text, told) in [
             ("pid=100", "\"pid\" cannot be reserved, only cpu, memory, ephemeral-storage"),
             ("cpu", "\"cpu\" is not of the form NAME=AMOUNT"),
-            ("cpu=-1", "cpu: \"-1\" is no amount, like 500m or 1Gi"),
+            ("cpu=-1", "cpu: invalid quantity \"-1\": use a value such as 500m or 1Gi"),
         ] {
             assert_eq!(text.parse::<ReservedResources>().unwrap_err(), told);
         }

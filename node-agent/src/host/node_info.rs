@@ -120,7 +120,7 @@ pub fn node_object(
         tracing::warn!(
             label,
             how,
-            "a node may not give itself this label: it joins without, and an administrator sets it"
+            "a node may not set this label on itself; it joins without it, and an administrator can set it"
         );
     }
     let has_quotas = quota::is_enforced(&config.data_dir.join("storage"));

@@ -76,7 +76,7 @@ pub async fn terminate_pods(agent: &NodeAgent, grace: ShutdownGracePeriod) {
     if !agent.machine.backends.runtime.is_machine_ending().await {
         return;
     }
-    tracing::info!("the machine shuts down: its pods end");
+    tracing::info!("the machine is shutting down; terminating its pods");
     end(agent, grace.all.saturating_sub(grace.critical), |handle| !is_critical(&handle.view.borrow().spec)).await;
     end(agent, grace.critical, |_| true).await;
 }

@@ -26,7 +26,7 @@ impl FromStr for Taint {
         names::label_key(key).map_err(|why| format!("the taint's key {key:?}: {why}"))?;
         names::label_value(value).map_err(|why| format!("the taint's value {value:?}: {why}"))?;
         if !EFFECTS.contains(&effect) {
-            return Err(format!("the taint's effect {effect:?} is none of {}", EFFECTS.join(", ")));
+            return Err(format!("invalid taint effect {effect:?}: use one of {}", EFFECTS.join(", ")));
         }
         Ok(Taint { key: key.to_owned(), value: value.to_owned(), effect: effect.to_owned() })
     }
@@ -44,7 +44,7 @@ mod tests {
         assert_eq!(read("dedicated:NoExecute").unwrap().value, "");
         for (text, told) in [
             ("gpu", "is not of the form"),
-            ("gpu=a:Never", "none of NoSchedule"),
+            ("gpu=a:Never", "use one of NoSchedule"),
             ("g p:NoSchedule", "the taint's key"),
             ("gpu=a b:NoSchedule", "the taint's value"),
         ] {

@@ -88,7 +88,7 @@ impl ChangedPeers {
 
 /// A slice came as a difference to a version that this node does not have.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the difference of slice {0} is to another than is here")]
+#[error("the update of EndpointSlice {0} is based on a version that this node does not have")]
 pub struct MissingSliceBase(String);
 
 impl EndpointsAndRoutes {
@@ -163,7 +163,7 @@ impl EndpointsAndRoutes {
     fn slice(&mut self, change: nodes::Slice, slices: &mut EndpointSlices) -> Result<bool, MissingSliceBase> {
         let key = key(&change);
         if !is_safe(&change.namespace) || !is_safe(&change.name) {
-            tracing::warn!(key, "a slice with an impossible name was ignored");
+            tracing::warn!(key, "ignored an EndpointSlice with an invalid name");
             return Ok(false);
         }
         let held = slices.get(&key);
@@ -212,7 +212,11 @@ impl EndpointsAndRoutes {
 
     fn peer(&mut self, peer: &Peer, peers: &mut PodCidrRoutes) -> bool {
         let Some(range) = Subnet::parse(&peer.range) else {
-            tracing::warn!(node = peer.node, range = peer.range, "a range of pods that this node cannot reach");
+            tracing::warn!(
+                node = peer.node,
+                range = peer.range,
+                "ignored a pod CIDR that is not IPv4; its pods are unreachable from this node"
+            );
             return false;
         };
         let address: Option<Ipv4Addr> = peer.address.parse().ok();

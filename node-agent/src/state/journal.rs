@@ -65,7 +65,7 @@ impl Journal {
         }
         if inner.end < content.len() as u64 {
             let lost = content.len() as u64 - inner.end;
-            tracing::warn!(path = %path.display(), lost, "the end of the journal was not written whole, and does not count");
+            tracing::warn!(path = %path.display(), lost, "discarding an incomplete record at the end of the journal");
             // Cuts off what follows the last valid record. Otherwise the next write could make a part of it valid
             // again.
             file.set_len(inner.end)?;
@@ -103,7 +103,7 @@ impl Journal {
         if inner.end > 2 * inner.needed + SLACK_BYTES
             && let Err(error) = inner.write_anew()
         {
-            tracing::warn!(path = %inner.path.display(), %error, "the journal could not be written anew, and grows");
+            tracing::warn!(path = %inner.path.display(), %error, "failed to compact the journal; it keeps growing");
         }
         Ok(())
     }
@@ -173,7 +173,7 @@ fn needed(key: &str, length: u32) -> u64 {
 
 fn record(changes: &[JournalChange]) -> io::Result<Vec<u8>> {
     let length_of = |bytes: &[u8]| u32::try_from(bytes.len()).ok().filter(|length| *length < GONE);
-    let too_long = || io::Error::new(io::ErrorKind::InvalidInput, "more than a record of the journal can hold");
+    let too_long = || io::Error::new(io::ErrorKind::InvalidInput, "the journal record is too large");
     let mut record = vec![0; HEAD_BYTES];
     for (key, value) in changes {
         record.extend(length_of(key.as_bytes()).ok_or_else(too_long)?.to_le_bytes());

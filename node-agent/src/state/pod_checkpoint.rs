@@ -63,7 +63,7 @@ fn key(what: &str, uid: &str) -> String {
 
 fn load<T: serde::de::DeserializeOwned>(machine: &MachineContext, pod: &PodRef, what: &str) -> Option<T> {
     let kept = machine.journal.get(&key(what, &pod.uid)).inspect_err(|error| {
-        tracing::warn!(pod = pod.name, what, %error, "what was written down of a pod cannot be read");
+        tracing::warn!(pod = pod.name, what, %error, "failed to read the checkpoint of a pod");
     });
     serde_json::from_slice(&kept.ok()??).ok()
 }
@@ -93,7 +93,7 @@ pub fn remove_legacy_volumes(pods_dir: &Path, found: &[SandboxState]) {
         if !pod.file_name().to_str().is_some_and(runs)
             && let Err(error) = copepod_volumes::remove_legacy_volumes(&pod.path())
         {
-            tracing::warn!(path = %pod.path().display(), %error, "former volumes cannot be removed");
+            tracing::warn!(path = %pod.path().display(), %error, "failed to remove volumes that an older version left");
         }
     }
 }
@@ -130,7 +130,7 @@ pub async fn observed(
                 && let Err(error) =
                     machine.backends.network.adopt(&executor::pod_network(machine, pod), &addresses).await
             {
-                tracing::warn!(pod = reference.name, %error, "the pod's addresses could not be taken over");
+                tracing::warn!(pod = reference.name, %error, "failed to restore the IP addresses of a running pod");
             }
             ObservedSandbox::Ready { attempt: newest.spec.attempt, ips: saved.ips }
         }
@@ -235,7 +235,7 @@ fn container_before_reboot(pod: &Pod, known: &ContainerStatus, now: Timestamp) -
                 exit_code: 137,
                 signal: None,
                 reason: "ContainerStatusUnknown".into(),
-                message: "the machine was started anew while the container ran".into(),
+                message: "the machine rebooted while the container was running".into(),
                 started_at: running.started_at.as_ref().map(|time| time.0),
                 finished_at: now,
             };

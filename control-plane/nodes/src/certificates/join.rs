@@ -62,31 +62,31 @@ pub async fn admit(
         && let Some((part, is)) = network.first_difference(&usual.settings())
     {
         return Err(Status::invalid_argument(format!(
-            "{part} is {is} in this cluster, which the agent of this version would not know; install the version of the \
-             servers, {}, on this machine",
+            "{part} is {is} in this cluster, which this agent version does not support; install the servers' \
+             version, {}, on this machine",
             env!("CARGO_PKG_VERSION"),
         )));
     }
     let token = JoinTokens::parse(&join_request.token).map_err(|error| Status::unauthenticated(error.to_string()))?;
     let secret = view.object(&Key::new(SECRETS, JoinTokens::NAMESPACE, token.secret_name().as_str()));
-    let secret = secret.ok_or_else(|| Status::unauthenticated("the token is gone"))?;
+    let secret = secret
+        .ok_or_else(|| Status::unauthenticated("the join token does not exist; it has expired or was deleted"))?;
     let kept = serde_json::from_slice(&secret.bytes()).map_err(|error| Status::internal(error.to_string()))?;
     let terms = JoinTokenTerms::of(&kept);
     if let Some(other) = terms.node.as_ref().filter(|other| *other != name) {
         return Err(Status::permission_denied(format!(
-            "the token is for the node {other:?} and not for {name:?}; make another one with \
+            "the token is for the node {other:?} and not for {name:?}; create another one with \
              `copepod token create --node {name}`"
         )));
     }
     if let Some(node) = view.object(&Key::new(NODES, "", name.as_str())) {
         if status::is_alive(node) {
             return Err(Status::failed_precondition(format!(
-                "there is a node {name:?}, and it lives. If this machine is to take its place, stop the agent there or \
-                 delete the Node, and this one joins when the other has been silent for some seconds; if it is another \
-                 machine, give it a name of its own with --name"
+                "node {name:?} already exists and is Ready. To replace it with this machine, stop its agent or delete \
+                 the Node; this machine then joins within seconds. If this is another machine, set --name"
             )));
         }
-        tracing::info!(node = name, "a node of a known name joins anew");
+        tracing::info!(node = name, "a node is rejoining under an existing name");
     }
     if terms.is_single_use {
         redeem_token(store, secret, JoinTokens::used_by(&kept), join_request).await
@@ -111,7 +111,7 @@ async fn redeem_token(
         Some(used) => {
             let node = used.split('/').next().unwrap_or_default();
             return Err(Status::permission_denied(format!(
-                "the token was for one machine, and the node {node:?} has joined with it; make another one with \
+                "the token was for one machine, and the node {node:?} has joined with it; create another one with \
                  `copepod token create`"
             )));
         }
@@ -120,13 +120,13 @@ async fn redeem_token(
     match store.leader() {
         LeaderLocation::Here => {}
         LeaderLocation::At(leader) => {
-            let mut status = Status::unavailable(format!("a token for one machine is taken by the leader, {leader}"));
+            let mut status = Status::unavailable(format!("only the leader, {leader}, accepts single-use tokens"));
             if let Ok(value) = leader.parse() {
                 status.metadata_mut().insert(LEADER, value);
             }
             return Err(status);
         }
-        LeaderLocation::Unknown => return Err(Status::unavailable("no server leads at the moment")),
+        LeaderLocation::Unknown => return Err(Status::unavailable("the cluster has no leader at the moment")),
     }
     // If two machines come at once, the second finds another revision, and asks again.
     let metadata = json!({"uid": secret.meta.uid, "resourceVersion": secret.revision.to_string()});
@@ -285,7 +285,7 @@ mod tests {
         cluster.node("n1", "True");
         let (code, why) = cluster.join(&token, "n1", &request(&key)).await.unwrap_err();
         assert_eq!(code, Code::FailedPrecondition, "agents ask again: {why}");
-        assert!(why.contains("it lives") && why.contains("--name"), "{why}");
+        assert!(why.contains("already exists") && why.contains("--name"), "{why}");
         // Its machine came back without its disk.
         cluster.node("n1", "Unknown");
         cluster.join(&token, "n1", &request(&key)).await.unwrap();

@@ -17,14 +17,14 @@ pub struct CallerAddress(pub IpAddr);
 pub fn address(requested: &str, origin: Option<IpAddr>, servers: &[String]) -> Result<IpAddr, Status> {
     let address: IpAddr = requested
         .parse()
-        .map_err(|_| Status::invalid_argument(format!("serving_address {requested:?} is no address")))?;
+        .map_err(|_| Status::invalid_argument(format!("invalid serving_address {requested:?}: not an IP address")))?;
     if address.is_loopback() || address.is_unspecified() {
-        return Err(Status::permission_denied(format!("{address} is an address of every machine")));
+        return Err(Status::permission_denied(format!("{address} is not specific to one machine")));
     }
     if origin != Some(address) {
-        let origin = origin.map_or_else(|| "nobody knows where".to_owned(), |origin| origin.to_string());
+        let origin = origin.map_or_else(|| "an unknown address".to_owned(), |origin| origin.to_string());
         return Err(Status::permission_denied(format!(
-            "the node wants to serve at {address} and speaks from {origin}"
+            "the node requests a serving certificate for {address} but connects from {origin}"
         )));
     }
     let is_meant = |server: &String| match server.parse::<SocketAddr>() {
@@ -32,7 +32,9 @@ pub fn address(requested: &str, origin: Option<IpAddr>, servers: &[String]) -> R
         Err(_) => server.parse() == Ok(address),
     };
     if servers.iter().any(is_meant) {
-        return Err(Status::permission_denied(format!("{address} is a server's, and no node can pass for that")));
+        return Err(Status::permission_denied(format!(
+            "{address} belongs to a server; a node cannot get a certificate for it"
+        )));
     }
     Ok(address)
 }
@@ -50,13 +52,13 @@ mod tests {
         };
         assert_eq!(may("10.0.0.9", "10.0.0.9").unwrap(), "10.0.0.9");
         for (asked, origin, why) in [
-            ("10.0.0.8", "10.0.0.9", "speaks from 10.0.0.9"),
-            ("10.0.0.8", "", "nobody knows where"),
-            ("10.0.0.1", "10.0.0.1", "is a server's"),
-            ("10.0.0.5", "10.0.0.5", "is a server's"),
-            ("127.0.0.1", "127.0.0.1", "every machine"),
-            ("0.0.0.0", "0.0.0.0", "every machine"),
-            ("kubernetes", "10.0.0.9", "no address"),
+            ("10.0.0.8", "10.0.0.9", "connects from 10.0.0.9"),
+            ("10.0.0.8", "", "an unknown address"),
+            ("10.0.0.1", "10.0.0.1", "belongs to a server"),
+            ("10.0.0.5", "10.0.0.5", "belongs to a server"),
+            ("127.0.0.1", "127.0.0.1", "not specific"),
+            ("0.0.0.0", "0.0.0.0", "not specific"),
+            ("kubernetes", "10.0.0.9", "not an IP address"),
         ] {
             let refused = may(asked, origin).unwrap_err();
             assert!(refused.contains(why), "{asked} from {origin}: {refused}");

@@ -96,7 +96,7 @@ pub async fn dispatch(store: Arc<dyn ClusterStore>, hub: Arc<NodeHub>, issuer: A
                 // This task is too far behind, or a snapshot has replaced the state.
                 Err(_) => {
                     let view = store.view();
-                    tracing::debug!(revision = view.revision().0, "nodes are told what views differ in");
+                    tracing::debug!(revision = view.revision().0, "the event log was truncated; sending nodes the difference between two views");
                     cursor = store.watch(None, view.revision());
                     dispatcher.catch_up(view);
                 }

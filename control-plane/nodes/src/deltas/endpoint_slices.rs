@@ -48,7 +48,7 @@ fn named(key: &Key) -> Slice {
 
 fn read(object: &Object) -> Option<&v1::EndpointSlice> {
     let read = object.typed::<v1::EndpointSlice>();
-    read.inspect_err(|error| tracing::warn!(key = %object.key, %error, "a slice that nobody can be told of")).ok()
+    read.inspect_err(|error| tracing::warn!(key = %object.key, %error, "failed to decode an EndpointSlice; nodes get it without endpoints")).ok()
 }
 
 /// Endpoints are known by their first address, which no two of a slice have in common.

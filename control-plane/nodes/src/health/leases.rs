@@ -55,7 +55,7 @@ where
     let Some(status) = submit(requests.clone()).await.err() else { return };
     // A store that is busy or has no majority would fail each of them as well.
     if matches!(status.code(), 429 | 503 | 504) {
-        return tracing::warn!(%status, "{} leases of nodes could not be renewed", requests.len());
+        return tracing::warn!(%status, "failed to renew {} node Leases", requests.len());
     }
     let (mut n_refused, mut last) = (0, None);
     for request in requests {
@@ -64,7 +64,7 @@ where
         }
     }
     if let Some(status) = last {
-        tracing::warn!(%status, "{n_refused} leases of nodes could not be renewed");
+        tracing::warn!(%status, "failed to renew {n_refused} node Leases");
     }
 }
 

@@ -115,8 +115,8 @@ pub fn refused_labels_event(view: &View, name: &str, refused: &BTreeMap<String, 
     json!({
         "apiVersion": "v1", "kind": "Event", "type": "Warning", "reason": "LabelsRefused", "count": 1,
         "message": format!(
-            "the agent was given labels that a node may not give itself, and they were left out; an administrator sets \
-             them: {}", how.join("; "),
+            "the agent is configured with labels that a node may not set on itself, so they were ignored; an \
+             administrator can set them: {}", how.join("; "),
         ),
         // One event per node, however often its agent comes back.
         "metadata": {"name": format!("{name}.labels-refused"), "namespace": "default"},
@@ -246,8 +246,8 @@ pub fn lag(view: &View, user: &User, name: &str, lag: Lag, max: Duration, now: &
 
 fn condition(ready: Readiness, now: &str) -> Value {
     let (status, reason, message) = match ready {
-        Readiness::Alive => ("True", "AgentReady", "the node agent reports"),
-        Readiness::Silent => ("Unknown", "NodeStatusUnknown", "the node agent has stopped reporting"),
+        Readiness::Alive => ("True", "AgentReady", "the node agent is sending heartbeats"),
+        Readiness::Silent => ("Unknown", "NodeStatusUnknown", "the node agent has stopped sending heartbeats"),
     };
     json!({
         "type": CONDITION_READY, "status": status, "reason": reason, "message": message,

@@ -14,7 +14,7 @@ pub async fn submit(store: &dyn ClusterStore, requests: Vec<Request>) {
         if let Err(status) = store.submit(vec![request]).await
             && status.code() != 404
         {
-            tracing::warn!(%target, %status, "a report was refused");
+            tracing::warn!(%target, %status, "the API rejected a node's report");
         }
     }
 }

@@ -40,7 +40,7 @@ impl NodeHub {
         session.send(message).await.map_err(|_| not_connected(node))?;
         match tokio::time::timeout(OPEN_MAX, opened).await {
             Ok(Ok(tunnel)) => Ok(tunnel),
-            _ => Err(Status::timeout(format!("node {node} did not answer within {} s", OPEN_MAX.as_secs()))),
+            _ => Err(Status::timeout(format!("node {node} did not respond within {} s", OPEN_MAX.as_secs()))),
         }
     }
 
@@ -49,16 +49,19 @@ impl NodeHub {
         self: &Arc<Self>,
         mut from_node: Streaming<TunnelData>,
     ) -> Result<mpsc::Receiver<Result<TunnelData, tonic::Status>>, tonic::Status> {
-        let first = from_node.message().await?.ok_or_else(|| tonic::Status::invalid_argument("an empty tunnel"))?;
+        let first = from_node
+            .message()
+            .await?
+            .ok_or_else(|| tonic::Status::invalid_argument("the tunnel closed before its first message"))?;
         let (_, sender) = self
             .tunnels
             .0
             .remove(&first.id)
-            .ok_or_else(|| tonic::Status::not_found("nobody waits for this tunnel (any more)"))?;
+            .ok_or_else(|| tonic::Status::not_found("no request is waiting for this tunnel"))?;
         let (to_node, outbox) = mpsc::channel(TUNNEL_QUEUE);
         sender
             .send(Tunnel { from_node, to_node })
-            .map_err(|_| tonic::Status::not_found("nobody waits for this tunnel any more"))?;
+            .map_err(|_| tonic::Status::not_found("the request for this tunnel was cancelled"))?;
         Ok(outbox)
     }
 }

@@ -45,7 +45,7 @@ impl FromStr for EvictionSignal {
     fn from_str(text: &str) -> Result<EvictionSignal, String> {
         EvictionSignal::ALL.into_iter().find(|signal| signal.name() == text).ok_or_else(|| {
             let all = EvictionSignal::ALL.map(EvictionSignal::name).join(", ");
-            format!("eviction signal {text:?} is not known: use one of {all}")
+            format!("unknown eviction signal {text:?}: use one of {all}")
         })
     }
 }
@@ -78,7 +78,7 @@ impl FromStr for ThresholdValue {
     type Err = String;
 
     fn from_str(text: &str) -> Result<ThresholdValue, String> {
-        let wrong = || format!("{text:?} is neither a share, like 10%, nor an amount, like 100Mi");
+        let wrong = || format!("invalid threshold {text:?}: use a percentage such as 10% or a quantity such as 100Mi");
         if let Some(percent) = text.strip_suffix('%') {
             let percent: f64 = percent.parse().map_err(|_| wrong())?;
             if !(0.0..=100.0).contains(&percent) {
@@ -160,7 +160,7 @@ impl fmt::Display for EvictionThresholds {
 pub struct EvictionGracePeriods(pub BTreeMap<EvictionSignal, Duration>);
 
 fn duration(text: &str) -> Result<Duration, String> {
-    parse_duration(text).ok_or_else(|| format!("{text:?} is no length of time, like 1m30s"))
+    parse_duration(text).ok_or_else(|| format!("invalid duration {text:?}: use a value such as 1m30s"))
 }
 
 impl FromStr for EvictionGracePeriods {
@@ -221,11 +221,11 @@ mod tests {
             assert_eq!(read(text).as_deref(), Ok(expected), "{text}");
         }
         for (text, told) in [
-            ("disk.available<10%", "eviction signal \"disk.available\" is not known: use one of memory.available"),
+            ("disk.available<10%", "unknown eviction signal \"disk.available\": use one of memory.available"),
             ("memory.available", "\"memory.available\" is not of the form NAME<AMOUNT"),
-            ("memory.available<lots", "memory.available: \"lots\" is neither a share, like 10%, nor an amount"),
-            ("nodefs.available<110%", "nodefs.available: \"110%\" is neither"),
-            ("nodefs.available<-1Gi", "nodefs.available: \"-1Gi\" is neither"),
+            ("memory.available<lots", "memory.available: invalid threshold \"lots\": use a percentage"),
+            ("nodefs.available<110%", "nodefs.available: invalid threshold \"110%\""),
+            ("nodefs.available<-1Gi", "nodefs.available: invalid threshold \"-1Gi\""),
         ] {
             let why = read(text).unwrap_err();
             assert!(why.starts_with(told), "{text}: {why}");

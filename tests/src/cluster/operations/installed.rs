@@ -222,7 +222,7 @@ fn a_machine_is_server_and_node_by_one_command_and_neither_by_another() {
     for expected in ["/etc/copepod/config.yaml:5", "/etc/copepod/agent.env"] {
         assert!(shown.contains(expected), "{expected}\n{shown}");
     }
-    assert!(machine.copepod("agent status").contains(&format!("is led by server {ADDRESS}:6443")));
+    assert!(machine.copepod("agent status").contains(&format!("is connected to server {ADDRESS}:6443")));
     let settings = fs::read_to_string(machine.file("/etc/copepod/agent.env")).expect("its settings");
     assert!(!settings.contains("TOKEN"), "the token is used: {settings}");
     machine.run("test", "-x /usr/local/bin/copepod");
@@ -237,7 +237,7 @@ fn a_machine_is_server_and_node_by_one_command_and_neither_by_another() {
     // The same command installs a newer binary, and containers go on.
     machine.copepod(&install);
     assert_eq!(program(), begun);
-    assert!(text(&machine.try_copepod("agent stop-pods")).contains("would start its pods again"));
+    assert!(text(&machine.try_copepod("agent stop-pods")).contains("would restart its pods"));
 
     // Without a decision about the data, nothing is removed. If the data is kept, a new installation continues with it.
     assert!(text(&machine.try_copepod("uninstall")).contains("--keep-data"));
@@ -285,15 +285,15 @@ fn containers_are_told_when_the_machine_shuts_down() {
 fn a_node_that_was_deleted_says_so_and_how_to_come_back() {
     let cluster = LabCluster::up(1, 1);
     let status = || text(&cluster.try_run(&["agent", "status", "--run-dir", &format!("/run/copepod/{LAB}/n1")]));
-    cluster.until("the node is led", || status().contains("node n1 is led by server"));
+    cluster.until("the node is led", || status().contains("node n1 is connected to server"));
     cluster.ok(&["delete", "node", "n1"]);
     cluster.until("the agent knows it", || status().contains("node n1 was deleted from the cluster"));
-    assert!(cluster.log("n1").contains("start this agent again"), "{}", cluster.log("n1"));
+    assert!(cluster.log("n1").contains("restart this agent"), "{}", cluster.log("n1"));
     cluster.ok(&["lab", "stop", "n1"]);
-    cluster.until("it does not run", || status().contains("does not run"));
+    cluster.until("it does not run", || status().contains("is not running"));
     cluster.ok(&["lab", "heal", "n1"]);
     cluster.until("it is a node again", || !cluster.get(&["node", "n1"]).is_null());
-    cluster.until("the node is led again", || status().contains("node n1 is led by server"));
+    cluster.until("the node is led again", || status().contains("node n1 is connected to server"));
 }
 
 #[test]
