@@ -1,6 +1,7 @@
 //! The life of a pod on this node: its admission, its worker, and everything that its containers get.
 
 pub(crate) mod admission;
+pub(crate) mod backup_hooks;
 pub(crate) mod compose;
 pub(crate) mod container;
 pub(crate) mod device_plugins;

@@ -148,6 +148,7 @@ pub(crate) async fn run_agent(
         node["status"]["daemonEndpoints"] = json!({"kubeletEndpoint": {"Port": port}});
     }
     let agent = NodeAgent::start(Arc::new(machine)).await?;
+    crate::streaming::volume_backup::recover(&agent);
     // Before the first session, which stops all pods that are not assigned.
     let mut static_pods = StaticPods::new(config.static_pods.clone());
     static_pods.run(&agent);

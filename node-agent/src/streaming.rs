@@ -4,4 +4,5 @@ pub(crate) mod exec;
 pub(crate) mod image_content;
 pub(crate) mod port_forward;
 pub(crate) mod tunnels;
+pub(crate) mod volume_backup;
 pub(crate) mod volume_content;

@@ -1,17 +1,21 @@
 //! Takes a backup: the state, and then one volume after the other. A volume that cannot be read is reported and the
-//! others are still saved; a failure to write ends it all.
+//! others are still saved; a failure to write ends it all. Volumes that share a pod come over one link, since their node
+//! captures them at one moment.
+
+mod second_read;
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, VecDeque},
     io::{self, Write},
 };
 
 use copepod_archive::{
-    ArchiveRecord, ChunkContent, ContentId, FileChunk, NodeGreeting, PackRange, TreeChecker, TreeEntry, TreeEntryKind,
+    ArchiveRecord, ChunkContent, ContentId, FileChunk, PackRange, SaveGreeting, TreeChecker, TreeEntry, TreeEntryKind,
     VolumeLink, malformed,
 };
 use serde_json::Value;
 
+use self::second_read::FirstRead;
 use crate::{ClaimSelector, SavedVolume};
 
 /// Ids in one record: 512 KiB.
@@ -23,7 +27,7 @@ pub trait BackupSource {
     fn claims(&self) -> io::Result<Vec<Value>>;
     /// Writes a backup of the state alone. Returns the id of the cluster.
     fn write_state(&self, out: &mut dyn Write) -> io::Result<String>;
-    /// Has the node of a claim's volume begin `VolumeOperation::Save`.
+    /// Has the node of a claim's volume begin `VolumeOperation::Save`, `together` with its companions.
     fn open(&self, volume: &SavedVolume, deduplicates: bool) -> io::Result<VolumeLink>;
     /// Called when a volume is done, saved or not. An error ends the backup.
     fn has_finished(&self, volume: &SavedVolume) -> io::Result<()>;
@@ -81,80 +85,136 @@ pub(crate) trait VolumeSink {
 
 enum Fault {
     Reading(io::Error),
+    /// The node could not read this volume, and goes on with the next one.
+    Refused(String),
     Writing(io::Error),
 }
 
 /// Gives what a repository has of a volume.
 pub(crate) type KnownLookup<'a> = &'a dyn Fn(&SavedVolume) -> KnownContent;
 
+/// The volumes that one link has yet to bring.
+struct VolumeGroup {
+    link: VolumeLink,
+    node: String,
+    known: VecDeque<KnownContent>,
+    /// The node may be too old to give a verdict on consistency.
+    may_be_old: bool,
+}
+
 /// Saves the volumes of one backup.
 pub(crate) struct VolumeSaver<'a> {
     source: &'a dyn BackupSource,
     known: Option<KnownLookup<'a>>,
+    group: Option<VolumeGroup>,
 }
 
 impl<'a> VolumeSaver<'a> {
     /// Without `known`, every chunk comes with its bytes.
     pub fn new(source: &'a dyn BackupSource, known: Option<KnownLookup<'a>>) -> VolumeSaver<'a> {
-        VolumeSaver { source, known }
+        VolumeSaver { source, known, group: None }
     }
 
     /// Saves the first of the volumes that are left, and fills in how it went. It may reorder the others.
     pub fn save_first(&mut self, left: &mut [SavedVolume], sink: &mut dyn VolumeSink) -> io::Result<()> {
-        let volume = &mut left[0];
-        let known = self.known.map(|known| known(volume));
-        match transfer(self.source, volume, known, sink) {
-            Ok(()) => Ok(()),
-            Err(Fault::Writing(error)) => Err(error),
-            Err(Fault::Reading(error)) => {
-                volume.failure = Some(error.to_string());
-                Ok(())
-            }
-        }
-    }
-}
-
-fn transfer(
-    source: &dyn BackupSource,
-    volume: &mut SavedVolume,
-    known: Option<KnownContent>,
-    sink: &mut dyn VolumeSink,
-) -> Result<(), Fault> {
-    let mut link = source.open(volume, known.is_some()).map_err(Fault::Reading)?;
-    volume.node = link.reader.read_document::<NodeGreeting>().map_err(Fault::Reading)?.node;
-    let mut known = known.unwrap_or_default();
-    tell(&mut link, &known).map_err(Fault::Reading)?;
-    sink.begin(volume).map_err(Fault::Writing)?;
-    let (mut checker, mut fingerprint) = (TreeChecker::default(), None);
-    loop {
-        let record = link.reader.read().map_err(Fault::Reading)?;
-        let of_file = match &record {
-            ArchiveRecord::Entry(TreeEntry { kind: TreeEntryKind::File { fingerprint, .. }, .. }) => *fingerprint,
-            _ => None,
-        };
-        let records = resolve(record, std::mem::replace(&mut fingerprint, of_file), &known).map_err(Fault::Reading)?;
-        for record in records {
-            let goes_on = checker.check(&record).map_err(Fault::Reading)?;
-            let mut new = None;
-            if let ArchiveRecord::Chunk(FileChunk { id, length, content: ChunkContent::Compressed(bytes), .. }) =
-                &record
-            {
-                volume.n_new_bytes += bytes.len() as u64;
-                new = Some((*id, *length));
-            }
-            if let Some(((id, length), range)) = new.zip(sink.write(record).map_err(Fault::Writing)?) {
-                known.chunks.insert(id, (length, range));
-            }
-            if !goes_on {
-                volume.totals = checker.totals;
+        let mut group = match self.group.take().map_or_else(|| self.open(left), Ok) {
+            Ok(group) => group,
+            Err(error) => {
+                left[0].failure = Some(error.to_string());
                 return Ok(());
             }
+        };
+        let volume = &mut left[0];
+        volume.node.clone_from(&group.node);
+        match self.transfer(&mut group, volume, sink) {
+            Ok(()) => (),
+            Err(Fault::Refused(why)) => volume.failure = Some(why),
+            Err(Fault::Reading(error)) => {
+                volume.failure = Some(error.to_string());
+                group.known.clear();
+            }
+            Err(Fault::Writing(error)) => return Err(error),
+        }
+        self.group = Some(group).filter(|group| !group.known.is_empty());
+        Ok(())
+    }
+
+    /// Asks for the first volume, and for those of its companions that are left. It moves them behind the first.
+    fn open(&self, left: &mut [SavedVolume]) -> io::Result<VolumeGroup> {
+        let mut link = self.source.open(&left[0], self.known.is_some())?;
+        let SaveGreeting { node, companions } = link.reader.read_document()?;
+        let mut n_volumes = 1;
+        if let Some(offered) = &companions {
+            for index in 1..left.len() {
+                if left[index].namespace == left[0].namespace && offered.contains(&left[index].uid) {
+                    left[n_volumes..=index].rotate_right(1);
+                    n_volumes += 1;
+                }
+            }
+            link.send_document(&left[1..n_volumes].iter().map(|volume| &volume.uid).collect::<Vec<_>>())?;
+        }
+        let known_of = |volume| self.known.map(|known| known(volume)).unwrap_or_default();
+        let known: VecDeque<KnownContent> = left[..n_volumes].iter().map(known_of).collect();
+        for known in &known {
+            tell(&mut link, known.chunks.keys().chain(known.files.keys()))?;
+        }
+        Ok(VolumeGroup { link, node, known, may_be_old: companions.is_none() })
+    }
+
+    fn transfer(
+        &self,
+        group: &mut VolumeGroup,
+        volume: &mut SavedVolume,
+        sink: &mut dyn VolumeSink,
+    ) -> Result<(), Fault> {
+        let mut known = group.known.pop_front().unwrap_or_default();
+        let (mut checker, mut fingerprint, mut has_begun) = (TreeChecker::default(), None, false);
+        let mut first_read = group.may_be_old.then(FirstRead::default);
+        loop {
+            let record = match group.link.reader.read().map_err(Fault::Reading)? {
+                ArchiveRecord::Checkpoint => continue,
+                ArchiveRecord::Failed(why) => return Err(Fault::Refused(why)),
+                record => record,
+            };
+            if !std::mem::replace(&mut has_begun, true) {
+                sink.begin(volume).map_err(Fault::Writing)?;
+            }
+            let of_file = match &record {
+                ArchiveRecord::Entry(TreeEntry { kind: TreeEntryKind::File { fingerprint, .. }, .. }) => *fingerprint,
+                _ => None,
+            };
+            let before = std::mem::replace(&mut fingerprint, of_file);
+            for record in resolve(record, before, &known).map_err(Fault::Reading)? {
+                if !checker.check(&record).map_err(Fault::Reading)? {
+                    if let Some(first_read) = first_read.filter(|_| checker.totals.verdict.is_none()) {
+                        let verdict = first_read.judge(self.source, volume);
+                        sink.write(verdict.to_record()).map_err(Fault::Writing)?;
+                        checker.totals.verdict = Some(verdict);
+                    }
+                    volume.totals = checker.totals;
+                    return sink.write(record).map(drop).map_err(Fault::Writing);
+                }
+                if let Some(first_read) = &mut first_read {
+                    first_read.add(&record);
+                }
+                let mut new = None;
+                if let ArchiveRecord::Chunk(FileChunk {
+                    id, length, content: ChunkContent::Compressed(bytes), ..
+                }) = &record
+                {
+                    volume.n_new_bytes += bytes.len() as u64;
+                    new = Some((*id, *length));
+                }
+                if let Some(((id, length), range)) = new.zip(sink.write(record).map_err(Fault::Writing)?) {
+                    known.chunks.insert(id, (length, range));
+                }
+            }
         }
     }
 }
 
-fn tell(link: &mut VolumeLink, known: &KnownContent) -> io::Result<()> {
-    let mut ids = known.chunks.keys().chain(known.files.keys()).copied().peekable();
+fn tell<'a>(link: &mut VolumeLink, ids: impl Iterator<Item = &'a ContentId>) -> io::Result<()> {
+    let mut ids = ids.copied().peekable();
     while ids.peek().is_some() {
         link.queue(&ArchiveRecord::Known(ids.by_ref().take(IDS_AT_ONCE).collect()))?;
     }

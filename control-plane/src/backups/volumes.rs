@@ -1,22 +1,26 @@
 //! Finds the node that has the files of a claim, and opens a tunnel to them.
 
-use std::io;
+use std::{collections::BTreeSet, io};
 
 use bytes::Bytes;
 use copepod_api::{
-    Status, StatusResult, TypedObject,
+    Status, StatusResult,
     k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod},
     persistent_volumes,
     resource::{NODES, PODS},
 };
 use copepod_apiserver::{ChannelFrame, TunnelChannels};
-use copepod_archive::{VolumeOperation, VolumePlace, VolumeTransfer};
+use copepod_archive::{
+    ArchiveRecord, CompanionVolume, NodeGreeting, RecordReader, RecordWriter, VolumeOperation, VolumePlace,
+    VolumeTransfer,
+};
 use copepod_backup::SavedVolume;
 use copepod_store::{ClusterStore, View};
-use futures::{Sink, SinkExt, Stream, StreamExt};
+use futures::{Sink, SinkExt, Stream, StreamExt, stream};
 use serde::{Deserialize, Serialize};
 
 use super::ClusterBackups;
+use crate::grpc::node_tunnels::NodeTunnels;
 
 /// What a client of the admin API wants of a claim.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -46,8 +50,26 @@ impl ClusterBackups {
     {
         let view = self.store.linearizable_view().await?;
         let (node, place) = locate(&view, &request).map_err(|why| Status::new(409, "Conflict", why))?;
+        let (companions, hook_nodes) = match request.operation {
+            VolumeOperation::Save { .. } => group(&view, &request, &node),
+            _ => Default::default(),
+        };
         let VolumeRequest { namespace, claim, operation, .. } = request;
-        self.open_tunnel(&node, VolumeTransfer { namespace, claim, place, operation }).await
+        let transfer = VolumeTransfer { namespace, claim, place, operation, companions };
+        let (from_node, to_node) = self.open_tunnel(&node, transfer.clone()).await?;
+        // The node begins only when the client has answered its greeting, which is held back until these hooks have run.
+        let tunnels = self.tunnels.clone();
+        let from_node = stream::once(async move {
+            match run_hooks(&tunnels, hook_nodes, transfer).await {
+                Ok(held) => from_node.inspect(move |_| _ = &held).left_stream(),
+                Err(why) => {
+                    let mut record = Vec::new();
+                    let written = RecordWriter::new(&mut record).write(&ArchiveRecord::Failed(why));
+                    stream::iter([written.map(|_| Bytes::from(record))]).right_stream()
+                }
+            }
+        });
+        Ok((from_node.flatten().boxed(), to_node))
     }
 
     pub async fn open_tunnel(
@@ -64,6 +86,52 @@ impl ClusterBackups {
     }
 }
 
+/// Has other nodes run the pre hooks of their pods. They run the post hooks when their tunnels are dropped.
+async fn run_hooks(
+    tunnels: &NodeTunnels,
+    nodes: BTreeSet<String>,
+    transfer: VolumeTransfer,
+) -> Result<Vec<TunnelChannels>, String> {
+    let (transfer, mut held) = (VolumeTransfer { operation: VolumeOperation::RunHooks, ..transfer }, Vec::new());
+    for node in nodes {
+        let failed =
+            |status: Status| format!("cannot run the backup hooks of pods on node {node}: {}", status.message());
+        let mut tunnel = tunnels.volume_content(&node, &transfer).await.map_err(failed)?;
+        let answer = tunnel.from_node.next().await.unwrap_or_else(|| Err(Status::unavailable("the connection broke")));
+        let answer = answer.map_err(failed)?.data;
+        RecordReader::new(&answer[..], 0).read_document::<NodeGreeting>().map_err(|error| error.to_string())?;
+        held.push(tunnel);
+    }
+    Ok(held)
+}
+
+/// The claims that `node` can save at the same moment as that of the request, and the other nodes whose pods use that
+/// claim and have backup hooks. A claim that pods on several nodes use is saved on its own.
+fn group(view: &View, request: &VolumeRequest, node: &str) -> (Vec<CompanionVolume>, BTreeSet<String>) {
+    let running = |claim: &str| users(view, &request.namespace, claim).into_iter().filter(|user| user.is_running);
+    let (here, elsewhere): (Vec<_>, Vec<_>) = running(&request.claim).partition(|user| user.node == node);
+    if !elsewhere.is_empty() {
+        return (Vec::new(), elsewhere.into_iter().filter(|user| user.has_hooks).map(|user| user.node).collect());
+    }
+    let mut unvisited: Vec<String> = here.into_iter().flat_map(|user| user.claims).collect();
+    let (mut seen, mut companions) = (BTreeSet::from([request.claim.clone()]), Vec::new());
+    while let Some(claim) = unvisited.pop() {
+        let Some(found) = view.get::<PersistentVolumeClaim>(&request.namespace, &claim) else { continue };
+        if !seen.insert(claim.clone()) {
+            continue;
+        }
+        let users: Vec<ClaimUser> = running(&claim).collect();
+        let other = VolumeRequest { claim, uid: found.uid().to_owned(), ..request.clone() };
+        if users.iter().all(|user| user.node == node)
+            && let Some((_, place)) = locate(view, &other).ok().filter(|(at, _)| at == node)
+        {
+            unvisited.extend(users.into_iter().flat_map(|user| user.claims));
+            companions.push(CompanionVolume { claim: other.claim, uid: other.uid, place });
+        }
+    }
+    (companions, BTreeSet::new())
+}
+
 fn locate(view: &View, request: &VolumeRequest) -> Result<(String, VolumePlace), String> {
     let claim = view.get::<PersistentVolumeClaim>(&request.namespace, &request.claim);
     let claim = claim.filter(|claim| claim.uid() == request.uid).ok_or("the claim was deleted")?;
@@ -72,12 +140,12 @@ fn locate(view: &View, request: &VolumeRequest) -> Result<(String, VolumePlace),
         view.get::<PersistentVolume>("", name).filter(|volume| persistent_volumes::is_bound_to(&claim, volume));
     let spec = volume.as_ref().and_then(|volume| volume.spec.as_ref()).ok_or("the claim has no volume")?;
     if spec.volume_mode.as_deref() == Some("Block") {
-        return Err("it is a block device, and backups hold files".to_owned());
+        return Err("it is a block device (volumeMode: Block); only file systems can be backed up".to_owned());
     }
     if let Some((node, handle)) = persistent_volumes::local(spec) {
         return Ok((node.to_owned(), VolumePlace::Local { handle: handle.to_owned() }));
     }
-    let users = users(view, &claim);
+    let users = users(view, &request.namespace, &request.claim);
     if let Some(path) = spec.host_path.as_ref().map(|it| &it.path).or(spec.local.as_ref().map(|it| &it.path)) {
         let nodes = view.objects(&NODES, None);
         let nodes = nodes
@@ -89,13 +157,13 @@ fn locate(view: &View, request: &VolumeRequest) -> Result<(String, VolumePlace),
             .find(|node| nodes.contains(node))
             .or(nodes.first().copied().filter(|_| nodes.len() == 1));
         let why = format!(
-            "{} nodes may have {path}, and no pod shows which: give its volume a nodeAffinity for one",
+            "{} nodes may have {path}, and no pod uses the claim: set a nodeAffinity for one node on its PersistentVolume",
             nodes.len()
         );
         return Ok((node.ok_or(why)?.to_owned(), VolumePlace::Path { path: path.clone() }));
     }
     if spec.csi.is_none() && spec.iscsi.is_none() && spec.nfs.is_none() {
-        return Err("nodes cannot mount a volume of its kind".to_owned());
+        return Err("its PersistentVolume is of a type that nodes cannot mount".to_owned());
     }
     let why = "a volume of NFS or of a CSI driver is reached through a running pod that mounts it, and there is none";
     let user = users.into_iter().find(|user| user.is_running).ok_or(why)?;
@@ -113,16 +181,27 @@ struct ClaimUser {
     /// What the pod calls the volume.
     volume: String,
     is_running: bool,
+    /// All that the pod names.
+    claims: Vec<String>,
+    has_hooks: bool,
 }
 
 /// Those that run come first.
-fn users(view: &View, claim: &TypedObject<PersistentVolumeClaim>) -> Vec<ClaimUser> {
-    let users = view.objects(&PODS, Some(claim.key().namespace())).filter_map(|object| {
+fn users(view: &View, namespace: &str, claim: &str) -> Vec<ClaimUser> {
+    let users = view.objects(&PODS, Some(namespace)).filter_map(|object| {
         let (node, pod) = (object.node.as_deref()?, object.decoded::<Pod>().ok()?);
-        let (volume, ..) = persistent_volumes::claims(&pod).find(|(_, name, _)| name == claim.key().name())?;
+        let (volume, ..) = persistent_volumes::claims(&pod).find(|(_, name, _)| name == claim)?;
         let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
         let is_running = phase == Some("Running") && !object.meta.is_terminating();
-        Some(ClaimUser { node: node.to_owned(), uid: object.meta.uid.clone(), volume: volume.to_owned(), is_running })
+        let mut annotations = pod.metadata.annotations.iter().flatten();
+        Some(ClaimUser {
+            node: node.to_owned(),
+            uid: object.meta.uid.clone(),
+            volume: volume.to_owned(),
+            is_running,
+            claims: persistent_volumes::claims(&pod).map(|(_, name, _)| name).collect(),
+            has_hooks: annotations.any(|(key, _)| key.ends_with("hook.backup.velero.io/command")),
+        })
     });
     let mut users: Vec<ClaimUser> = users.collect();
     users.sort_by_key(|user| !user.is_running);
@@ -132,12 +211,29 @@ fn users(view: &View, claim: &TypedObject<PersistentVolumeClaim>) -> Vec<ClaimUs
 #[cfg(test)]
 mod tests {
     use copepod_api::{
-        EncodedObject, Key, Op, Precondition, Timestamp, Txn,
+        EncodedObject, Key, Op, Precondition, Resource, Timestamp, Txn,
         resource::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES},
     };
     use serde_json::{Value, json};
 
     use super::*;
+
+    /// Each object has its name as its uid.
+    fn view_of(objects: impl IntoIterator<Item = (Resource, &'static str, String, Value)>) -> View {
+        let ops = objects.into_iter().map(|(resource, namespace, name, mut object)| {
+            for (field, value) in [("namespace", namespace), ("name", &name), ("uid", &name)] {
+                object["metadata"][field] = json!(value);
+            }
+            let key = Key::new(resource, namespace, name.as_str());
+            Op::Put { key, body: EncodedObject::encode(&object), expect: Precondition::Any }
+        });
+        View::default().apply(&Txn { ops: ops.collect() }, Timestamp::UNIX_EPOCH).unwrap().0
+    }
+
+    fn request_for(claim: &str) -> VolumeRequest {
+        let operation = VolumeOperation::Save { deduplicates: false, together: true };
+        VolumeRequest { namespace: "d".into(), claim: claim.into(), uid: claim.into(), node: None, operation }
+    }
 
     /// Where a claim's files are, in a cluster of two nodes with perhaps a pod in that phase on the second.
     fn located(mut spec: Value, phase: Option<&str>, holder: &str) -> String {
@@ -151,20 +247,37 @@ mod tests {
             (PERSISTENT_VOLUMES, "", "v", json!({"spec": spec})),
             (PERSISTENT_VOLUME_CLAIMS, "d", "c", claim),
         ];
-        let ops = objects.into_iter().chain(phase.map(|_| (PODS, "d", "p", pod)));
-        let ops = ops.map(|(resource, namespace, name, mut object)| {
-            object["metadata"] = json!({"namespace": namespace, "name": name, "uid": name});
-            Op::Put {
-                key: Key::new(resource, namespace, name),
-                body: EncodedObject::encode(&object),
-                expect: Precondition::Any,
-            }
-        });
-        let (view, _) = View::default().apply(&Txn { ops: ops.collect() }, Timestamp::UNIX_EPOCH).unwrap();
-        let operation = VolumeOperation::Save { deduplicates: false };
-        let request =
-            VolumeRequest { namespace: "d".into(), claim: "c".into(), uid: "c".into(), node: None, operation };
-        locate(&view, &request).map_or_else(|why| why, |(node, place)| format!("{node} {place:?}"))
+        let objects = objects.into_iter().chain(phase.map(|_| (PODS, "d", "p", pod)));
+        let view =
+            view_of(objects.map(|(resource, namespace, name, object)| (resource, namespace, name.into(), object)));
+        locate(&view, &request_for("c")).map_or_else(|why| why, |(node, place)| format!("{node} {place:?}"))
+    }
+
+    #[test]
+    fn claims_that_share_pods_on_one_node_are_saved_together() {
+        let pods = [("n1", "a b"), ("n1", "b c shared"), ("n1", "alone"), ("n2", "shared")];
+        let mut objects = vec![(NODES, "", "n1".to_owned(), json!({}))];
+        for name in ["a", "b", "c", "alone", "shared"] {
+            let reference = json!({"namespace": "d", "name": name, "uid": name});
+            let volume = json!({"spec": {"hostPath": {"path": "/x"}, "claimRef": reference}});
+            let claim = json!({"spec": {"volumeName": name}, "status": {"phase": "Bound"}});
+            objects.push((PERSISTENT_VOLUMES, "", name.to_owned(), volume));
+            objects.push((PERSISTENT_VOLUME_CLAIMS, "d", name.to_owned(), claim));
+        }
+        for (index, (node, claims)) in pods.into_iter().enumerate() {
+            let volumes = claims.split(' ').map(|it| json!({"name": it, "persistentVolumeClaim": {"claimName": it}}));
+            let pod = json!({
+                "metadata": {"annotations": {"pre.hook.backup.velero.io/command": "sync"}}, "status": {"phase": "Running"},
+                "spec": {"nodeName": node, "containers": [], "volumes": volumes.collect::<Vec<_>>()},
+            });
+            objects.push((PODS, "d", format!("p{index}"), pod));
+        }
+        let view = view_of(objects);
+        let group_of = |claim: &str| {
+            let (companions, nodes) = group(&view, &request_for(claim), "n1");
+            companions.into_iter().map(|it| it.claim).chain(nodes).collect::<Vec<_>>().join(" ")
+        };
+        assert_eq!(["a", "c", "alone", "shared"].map(group_of), ["b c", "b a", "", "n2"]);
     }
 
     #[test]

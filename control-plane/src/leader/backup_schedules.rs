@@ -306,7 +306,7 @@ impl BackupSource for LeaderSource {
     }
 
     fn open(&self, volume: &SavedVolume, deduplicates: bool) -> io::Result<VolumeLink> {
-        let request = VolumeRequest::of(volume, None, VolumeOperation::Save { deduplicates });
+        let request = VolumeRequest::of(volume, None, VolumeOperation::Save { deduplicates, together: true });
         let (from_node, to_node) = self.wait(async {
             loop {
                 match self.backups.open_volume(request.clone()).await {

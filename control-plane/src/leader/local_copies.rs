@@ -1,7 +1,12 @@
 //! Has nodes make and remove clones and snapshots of local volumes, while this server leads. What is to be done follows
 //! from the view (`copepod_controllers`' `LocalTask`); here is only the way to the nodes.
 
-use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use copepod_api::{Key, Timestamp, resource::PERSISTENT_VOLUMES};
 use copepod_archive::{NodeGreeting, VolumeLink, VolumeOperation, VolumePlace, VolumeTransfer};
@@ -11,7 +16,7 @@ use copepod_controllers::storage::local::{
 };
 use copepod_store::ClusterStore;
 use futures::{StreamExt, stream::FuturesUnordered};
-use tokio::{runtime::Handle, sync::Semaphore};
+use tokio::{runtime::Handle, sync::Semaphore, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use crate::backups::ClusterBackups;
@@ -19,19 +24,52 @@ use crate::backups::ClusterBackups;
 /// Each takes a thread, which only waits.
 const COPIES_AT_ONCE: usize = 32;
 
-/// The pause after a task has failed.
-const RETRY: Duration = Duration::from_secs(5);
+/// So many of them may be of one namespace, whose other tasks wait outside the common queue.
+const COPIES_PER_NAMESPACE: usize = 4;
+
+/// The backoff after a task has failed. It doubles with each failure in a row.
+const BACKOFF_MIN: Duration = Duration::from_secs(5);
+const BACKOFF_MAX: Duration = Duration::from_secs(120);
+
+/// Gives tasks their turns.
+struct CopyQueue {
+    all: Arc<Semaphore>,
+    namespaces: BTreeMap<String, Weak<Semaphore>>,
+}
+
+impl CopyQueue {
+    fn new() -> CopyQueue {
+        CopyQueue { all: Arc::new(Semaphore::new(COPIES_AT_ONCE)), namespaces: BTreeMap::new() }
+    }
+
+    /// The turn lasts until what the future returns is dropped.
+    fn turn(&mut self, namespace: &str) -> impl Future<Output = impl Send + use<>> + use<> {
+        let share = self.namespaces.get(namespace).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let share = Arc::new(Semaphore::new(COPIES_PER_NAMESPACE));
+            self.namespaces.retain(|_, share| share.strong_count() > 0);
+            self.namespaces.insert(namespace.to_owned(), Arc::downgrade(&share));
+            share
+        });
+        let all = self.all.clone();
+        async move { (share.acquire_owned().await, all.acquire_owned().await) }
+    }
+}
 
 /// Runs until dropped.
 pub async fn run(backups: Arc<ClusterBackups>) {
     let (mut under_way, mut busy) = (FuturesUnordered::new(), BTreeSet::<Key>::new());
-    let turns = Arc::new(Semaphore::new(COPIES_AT_ONCE));
+    let (mut queue, mut backoffs) = (CopyQueue::new(), BTreeMap::<String, Duration>::new());
     loop {
         let view = backups.store.view();
         let [mut volumes, mut contents, mut snapshots] = [PERSISTENT_VOLUMES, SNAPSHOT_CONTENTS, SNAPSHOTS]
             .map(|resource| backups.store.watch(Some(resource), view.revision()));
-        for task in LocalTask::all(&view).into_iter().filter(|task| busy.insert(task.object.key.clone())) {
-            under_way.push(carry_out(backups.clone(), turns.clone(), task));
+        let tasks = LocalTask::all(&view);
+        let ids: BTreeSet<String> = tasks.iter().map(id_of).collect();
+        backoffs.retain(|id, _| ids.contains(id));
+        for task in tasks.into_iter().filter(|task| busy.insert(task.object.key.clone())) {
+            let backoff = backoffs.entry(id_of(&task)).and_modify(|it| *it = BACKOFF_MAX.min(*it * 2));
+            let (backoff, turn) = (*backoff.or_insert(BACKOFF_MIN), queue.turn(&namespace_of(&task)));
+            under_way.push(carry_out(backups.clone(), turn, task, backoff));
         }
         drop(view);
         tokio::select! {
@@ -43,8 +81,19 @@ pub async fn run(backups: Arc<ClusterBackups>) {
     }
 }
 
-async fn carry_out(backups: Arc<ClusterBackups>, turns: Arc<Semaphore>, task: LocalTask) -> Key {
-    let turn = turns.acquire().await;
+/// Tells the removal of a snapshot from its copy.
+fn id_of(task: &LocalTask) -> String {
+    format!("{} {}", task.object.meta.uid, task.source.is_some())
+}
+
+/// That of the claim or the VolumeSnapshot that the task is for.
+fn namespace_of(task: &LocalTask) -> String {
+    let owner = if task.makes_volume() { "claimRef" } else { "volumeSnapshotRef" };
+    task.object.value()["spec"][owner]["namespace"].as_str().unwrap_or_default().to_owned()
+}
+
+async fn carry_out(backups: Arc<ClusterBackups>, turn: impl Future, task: LocalTask, backoff: Duration) -> Key {
+    let turn = turn.await;
     let failure = ask_node(&backups, &task).await.err().map(|error| error.to_string());
     drop(turn);
     let is_recorded = match task.finish(&backups.store.view(), failure.as_deref(), Timestamp::now()) {
@@ -52,7 +101,14 @@ async fn carry_out(backups: Arc<ClusterBackups>, turns: Arc<Semaphore>, task: Lo
         None => true,
     };
     if failure.is_some() || !is_recorded {
-        tokio::time::sleep(RETRY).await;
+        // The object's deletion ends the wait, since its files are to be removed.
+        let (until, key) = (Instant::now() + backoff, &task.object.key);
+        let is_live = || backups.store.view().object(key).is_some_and(|object| !object.meta.is_terminating());
+        let was_live = !task.object.meta.is_terminating();
+        tokio::time::sleep(BACKOFF_MIN).await;
+        while Instant::now() < until && is_live() == was_live {
+            tokio::time::sleep(BACKOFF_MIN).await;
+        }
     }
     task.object.key.clone()
 }
@@ -64,8 +120,8 @@ async fn ask_node(backups: &ClusterBackups, task: &LocalTask) -> io::Result<()> 
         Some(from) => VolumeOperation::Copy { from, is_volume: task.makes_volume() },
         None => VolumeOperation::Remove,
     };
-    let transfer =
-        VolumeTransfer { namespace, claim, place: VolumePlace::Local { handle: task.handle.clone() }, operation };
+    let place = VolumePlace::Local { handle: task.handle.clone() };
+    let transfer = VolumeTransfer { namespace, claim, place, operation, companions: Vec::new() };
     let (from_node, to_node) = backups
         .open_tunnel(&task.node, transfer)
         .await
@@ -75,4 +131,22 @@ async fn ask_node(backups: &ClusterBackups, task: &LocalTask) -> io::Result<()> 
     let _leads = stop.clone().drop_guard();
     let mut link = VolumeLink::over_messages(Handle::current(), from_node.take_until(stop.cancelled_owned()), to_node);
     tokio::task::spawn_blocking(move || link.reader.read_document::<NodeGreeting>().map(drop)).await?
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn a_namespace_with_many_copies_keeps_no_other_waiting() {
+        let mut queue = CopyQueue::new();
+        let mut waiting: Vec<_> = (0..100).map(|_| Box::pin(queue.turn("busy"))).collect();
+        let mut turns: Vec<_> = waiting.iter_mut().filter_map(|turn| turn.now_or_never()).collect();
+        assert_eq!(turns.len(), COPIES_PER_NAMESPACE);
+        assert!(queue.turn("other").now_or_never().is_some());
+        turns.pop();
+        assert!(waiting[COPIES_PER_NAMESPACE].as_mut().now_or_never().is_some());
+    }
 }

@@ -1,5 +1,6 @@
 //! Persistent volumes that are directories of this node. Each is kept until the control plane says that it is released.
 
+pub(crate) mod capture;
 mod copies;
 mod freezer;
 pub(crate) mod quota;
@@ -23,8 +24,8 @@ use tokio::sync::Notify;
 struct DirectoryStates {
     /// They are being made, copied or removed.
     busy: BTreeSet<String>,
-    /// Copies that took longer than pods may be paused.
-    too_slow: BTreeSet<String>,
+    /// Copies that failed after they had begun.
+    refusals: std::collections::BTreeMap<String, copies::CopyRefusal>,
 }
 
 struct Occupation<'a>(&'a LocalVolumes, Vec<String>);
@@ -39,6 +40,7 @@ impl Drop for Occupation<'_> {
 pub struct LocalVolumes {
     state: Mutex<DirectoryStates>,
     freed: Condvar,
+    pub pauses: freezer::PodPauses,
     dir: PathBuf,
     /// Volumes whose files were removed, which is not reported yet.
     removed: Mutex<Vec<String>>,
@@ -65,6 +67,7 @@ impl LocalVolumes {
         LocalVolumes {
             state: Mutex::default(),
             freed: Condvar::new(),
+            pauses: freezer::PodPauses::default(),
             dir: data_dir.join("storage"),
             removed: Mutex::default(),
             came: Notify::new(),
@@ -136,7 +139,7 @@ impl LocalVolumes {
     /// Removes a directory, once no copy needs it.
     pub fn delete(&self, name: &str) -> io::Result<()> {
         let _busy = self.occupy(&[name]);
-        self.state().too_slow.remove(name);
+        self.state().refusals.remove(name);
         self.remove_files(name)
     }
 

@@ -7,27 +7,26 @@ use std::{
 };
 
 use bytes::Bytes;
-use copepod_api::{Status, Timestamp, persistent_volumes};
+use copepod_api::{Status, persistent_volumes};
 use copepod_archive::{
-    ArchiveRecord, NodeGreeting, RestoreOptions, TreeExtractor, VolumeLink, VolumeOperation, VolumePlace,
-    VolumeTransfer, about,
+    ArchiveRecord, NodeGreeting, ProgressCheck, RestoreOptions, TreeExtractor, VolumeLink, VolumeOperation,
+    VolumePlace, VolumeTransfer,
 };
 use copepod_proto::nodes::TunnelData;
 use futures::{SinkExt, StreamExt};
-use k8s_openapi::api::core::v1::Pod;
 use tokio::{runtime::Handle, sync::mpsc};
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::sync::PollSender;
+use tokio_util::sync::{CancellationToken, PollSender};
 use tonic::Streaming;
 
-use crate::{agent::NodeAgent, pods::container::cgroup_parent, streaming::tunnels::TunnelSender};
+use crate::{
+    agent::NodeAgent,
+    pods::{container::cgroup_parent, worker::PodView},
+    streaming::{tunnels::TunnelSender, volume_backup::VolumeBackup},
+};
 
 /// Messages that have arrived and wait for the disk.
 const QUEUE: usize = 8;
-
-/// For so long after a change, another one may leave a file's times as they are: writes to mapped memory set them only
-/// once for each time that the page is written back, which is every half minute.
-const SETTLING_SECONDS: i64 = 120;
 
 pub async fn answer(
     agent: Arc<NodeAgent>,
@@ -42,10 +41,16 @@ pub async fn answer(
     let to = PollSender::new(up.clone()).sink_map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe));
     let to = to.with(|data: Bytes| std::future::ready(Ok(TunnelData { data, ..TunnelData::default() })));
     let mut link = VolumeLink::over_messages(Handle::current(), ReceiverStream::new(from).map(Ok), to);
+    let gone = CancellationToken::new();
+    let connection = gone.clone().drop_guard();
     let work = tokio::task::spawn_blocking(move || {
-        if let Err(error) = carry_out(&agent, &request, &mut link) {
+        let check = || match gone.is_cancelled() {
+            true => Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the connection to the server broke")),
+            false => Ok(()),
+        };
+        if let Err(error) = carry_out(&agent, &request, &mut link, &check) {
             let (namespace, claim) = (&request.namespace, &request.claim);
-            tracing::info!(namespace, claim, operation = ?request.operation, %error, "a volume was not transferred");
+            tracing::info!(namespace, claim, operation = ?request.operation, %error, "a volume operation failed");
             let _ = link.send(&ArchiveRecord::Failed(format!("node {}: {error}", agent.machine.name)));
         }
     });
@@ -53,7 +58,7 @@ pub async fn answer(
         while let Ok(Some(message)) = down.message().await
             && arrived.send(message.data).await.is_ok()
         {}
-        drop(arrived);
+        drop((arrived, connection));
         std::future::pending().await
     };
     tokio::select! {
@@ -62,8 +67,13 @@ pub async fn answer(
     }
 }
 
-fn carry_out(agent: &NodeAgent, request: &VolumeTransfer, link: &mut VolumeLink) -> io::Result<()> {
-    let root = root_of(agent, &request.place)?;
+fn carry_out(
+    agent: &Arc<NodeAgent>,
+    request: &VolumeTransfer,
+    link: &mut VolumeLink,
+    check: ProgressCheck<'_>,
+) -> io::Result<()> {
+    let backup = VolumeBackup { agent, runtime: &Handle::current(), request, check };
     let greeting = NodeGreeting { node: agent.machine.name.clone() };
     let storage = &agent.machine.storage;
     let handle = if let VolumePlace::Local { handle } = &request.place { Some(handle.as_str()) } else { None };
@@ -74,20 +84,16 @@ fn carry_out(agent: &NodeAgent, request: &VolumeTransfer, link: &mut VolumeLink)
         }
         VolumeOperation::Copy { from, is_volume } => {
             if storage.is_restoring(&request.namespace, &request.claim) {
-                return Err(io::Error::other("it is being restored"));
+                return Err(io::Error::other("a restore is writing to the source volume"));
             }
-            let cgroups =
-                || users_of(agent, request).iter().map(|pod| cgroup_parent(&agent.machine.cgroup, pod)).collect();
-            storage.copy((from, handle.unwrap_or_default()), *is_volume, &cgroups)?;
+            let cgroups = || cgroups_of(agent, &users_of(agent, &request.namespace, &[&request.claim]));
+            storage.copy((from, handle.unwrap_or_default()), *is_volume, &cgroups, check)?;
             return link.send_document(&greeting);
         }
-        VolumeOperation::Save { deduplicates } => {
-            root.metadata().map_err(about(root.display()))?;
-            link.send_document(&greeting)?;
-            let settled = Timestamp::now().as_second() - SETTLING_SECONDS;
-            return copepod_archive::send_tree(&root, link, *deduplicates, settled);
-        }
+        VolumeOperation::Save { deduplicates, together } => return backup.save(link, *deduplicates, *together),
+        VolumeOperation::RunHooks => return backup.run_hooks(link),
     };
+    let root = root_of(agent, &request.place)?;
     let lock = (!options.check).then(|| agent.machine.storage.lock(&request.namespace, &request.claim)).transpose()?;
     check_restore(agent, request, options, &root)?;
     link.send_document(&greeting)?;
@@ -104,14 +110,14 @@ fn carry_out(agent: &NodeAgent, request: &VolumeTransfer, link: &mut VolumeLink)
     check_restore(agent, request, &RestoreOptions { n_bytes: 0, ..options.clone() }, &root)?;
     let totals = extractor.commit()?;
     drop(lock);
-    tracing::info!(namespace = request.namespace, claim = request.claim, totals.n_bytes, "a volume was restored");
+    tracing::info!(namespace = request.namespace, claim = request.claim, totals.n_bytes, "restored a volume");
     link.send_document(&totals)
 }
 
-fn root_of(agent: &NodeAgent, place: &VolumePlace) -> io::Result<PathBuf> {
+pub(super) fn root_of(agent: &NodeAgent, place: &VolumePlace) -> io::Result<PathBuf> {
     match place {
         VolumePlace::Local { handle } => copepod_volumes::own_volume(agent.machine.storage.dir(), handle)
-            .ok_or_else(|| io::Error::other("spec.csi.volumeHandle of its volume is no name of a directory")),
+            .ok_or_else(|| io::Error::other("spec.csi.volumeHandle of its volume is not a valid directory name")),
         VolumePlace::Path { path } => Ok(path.into()),
         VolumePlace::Mounted { pod, path } => {
             let publications = &agent.machine.csi.publications;
@@ -130,14 +136,14 @@ fn root_of(agent: &NodeAgent, place: &VolumePlace) -> io::Result<PathBuf> {
 }
 
 fn check_restore(agent: &NodeAgent, request: &VolumeTransfer, options: &RestoreOptions, root: &Path) -> io::Result<()> {
-    if let Some(pod) = users_of(agent, request).first().filter(|_| !options.in_use) {
-        let pod = pod.metadata.name.as_deref().unwrap_or_default();
-        let way_out = "stop it first, or say --in-use if it leaves the files alone";
+    if let Some(user) = users_of(agent, &request.namespace, &[&request.claim]).first().filter(|_| !options.in_use) {
+        let pod = &user.pod.name;
+        let way_out = "stop the pod first, or pass --in-use if it does not touch the files";
         return Err(io::Error::other(format!("pod {pod} is using it: {way_out}")));
     }
     if let Ok(root) = root.canonicalize() {
         if agent.machine.data_dir.canonicalize()?.starts_with(&root) {
-            return Err(io::Error::other(format!("{} holds the agent's own files", root.display())));
+            return Err(io::Error::other(format!("{} contains the agent's data directory", root.display())));
         }
         if let Some(mount) = copepod_volumes::mounts_below(&root)?.iter().find(|mount| **mount != root) {
             return Err(io::Error::other(format!("something is mounted at {}; unmount it first", mount.display())));
@@ -149,17 +155,17 @@ fn check_restore(agent: &NodeAgent, request: &VolumeTransfer, options: &RestoreO
 }
 
 /// The pods of which a container runs, or has run and may run again. One that waits for its volumes is none.
-fn users_of(agent: &NodeAgent, request: &VolumeTransfer) -> Vec<Arc<Pod>> {
-    agent
-        .workers()
-        .values()
-        .filter_map(|handle| {
-            let view = handle.view.borrow();
-            let is_user = view.pod.namespace == request.namespace
-                && !view.gone
-                && view.runs.values().any(|run| run.running || view.sandbox.is_some())
-                && persistent_volumes::claims(&view.spec).any(|(_, claim, _)| claim == request.claim);
-            is_user.then(|| view.spec.clone())
-        })
-        .collect()
+pub(super) fn users_of(agent: &NodeAgent, namespace: &str, claims: &[&str]) -> Vec<PodView> {
+    let is_user = |view: &PodView| {
+        view.pod.namespace == namespace
+            && !view.gone
+            && view.runs.values().any(|run| run.running || view.sandbox.is_some())
+            && persistent_volumes::claims(&view.spec).any(|(_, claim, _)| claims.contains(&claim.as_str()))
+    };
+    let workers = agent.workers();
+    workers.values().map(|handle| handle.view.borrow()).filter(|view| is_user(view)).map(|view| view.clone()).collect()
+}
+
+pub(super) fn cgroups_of(agent: &NodeAgent, pods: &[PodView]) -> Vec<String> {
+    pods.iter().map(|view| cgroup_parent(&agent.machine.cgroup, &view.spec)).collect()
 }

@@ -56,7 +56,11 @@ impl TreeTotals {
     /// Why the tree is no good copy of the claim `label`: it lacks files, or they are not of one moment.
     pub fn problem(&self, label: &str) -> Option<String> {
         let consistency = self.consistency();
-        let lacks = self.losses.first().map(|first| format!("{label} lacks files: {first}"));
+        // A loss that names no file is about the backup itself, such as a hook that failed.
+        let lacks = self.losses.first().map(|first| match first.starts_with('"') {
+            true => format!("{label} lacks files: {first}"),
+            false => format!("{label}: {first}"),
+        });
         lacks.or_else(|| consistency.is_inconsistent().then(|| format!("{label} is {consistency}")))
     }
 

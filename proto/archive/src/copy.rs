@@ -1,59 +1,127 @@
-//! Copies a tree on one machine: by reflinks where the file system has them, which cost neither time nor room for data.
+//! Copies the data of one file: by a reflink, which costs neither time nor space, or by writing the pages that differ.
 
-use std::{fs::File, io, os::fd::AsRawFd, path::Path, time::Instant};
+use std::{
+    fs::File,
+    io,
+    ops::Range,
+    os::{fd::AsRawFd, unix::fs::FileExt},
+};
 
-use nix::{errno::Errno, libc};
+use nix::{
+    errno::Errno,
+    fcntl::{FallocateFlags, fallocate},
+    libc,
+};
 
-use crate::{ArchiveRecord, TreeEntry, TreeEntryKind, TreeExtractor, chunks::next_extent, walk::walk};
+use crate::chunks::next_extent;
 
-/// So much is copied between two looks at the clock.
-const STEP_BYTES: u64 = 16 << 20;
+/// Two such blocks fit into a processor's cache, where they are compared.
+const BLOCK_BYTES: u64 = 128 << 10;
+const PAGE_BYTES: usize = 4096;
 
-/// Builds a copy of `from` in `to`, to be committed. Fails with `TimedOut` after the deadline. `has_read` is called as
-/// soon as the source is not needed any more, before a failed copy is removed.
-pub fn copy_tree(
-    from: &Path,
-    to: &Path,
-    deadline: Option<Instant>,
-    has_read: impl FnOnce(),
-) -> io::Result<TreeExtractor> {
-    let in_time = || match deadline.is_some_and(|deadline| Instant::now() > deadline) {
-        true => Err(io::ErrorKind::TimedOut.into()),
-        false => Ok(()),
-    };
-    let mut tree = TreeExtractor::begin(to)?;
-    let walked = walk(from, i64::MIN, &mut |record, source| {
-        in_time()?;
-        tree.write(&record)?;
-        match (record, source.zip(tree.open_file())) {
-            (ArchiveRecord::Note { is_loss: true, text }, _) => Err(io::Error::other(text)),
-            (
-                ArchiveRecord::Entry(TreeEntry { kind: TreeEntryKind::File { size, .. }, .. }),
-                Some((source, target)),
-            ) => copy_file(source, target, size, &in_time),
-            _ => Ok(()),
-        }
-    });
-    has_read();
-    walked.map(|()| tree)
+/// Larger files are compared by several threads, since pods may be waiting.
+const PARALLEL_BYTES: u64 = 8 << 20;
+const THREADS_MAX: usize = 8;
+
+/// Is asked before each step of long work, which its error ends.
+pub type ProgressCheck<'a> = &'a (dyn Fn() -> io::Result<()> + Sync);
+
+/// Returns whether the empty file `target` shares the data of `source` now.
+pub(crate) fn reflink(source: &File, target: &File) -> bool {
+    // SAFETY: both descriptors are open, and the call takes no pointer.
+    unsafe { libc::ioctl(target.as_raw_fd(), libc::FICLONE, source.as_raw_fd()) == 0 }
 }
 
-fn copy_file(source: &File, target: &File, size: u64, in_time: &dyn Fn() -> io::Result<()>) -> io::Result<()> {
-    // SAFETY: both descriptors are open, and the call takes no pointer.
-    if unsafe { libc::ioctl(target.as_raw_fd(), libc::FICLONE, source.as_raw_fd()) } == 0 {
-        return Ok(());
+/// Writes the file's dirty pages to the disk. That also write-protects them in every mapping, so the next write through
+/// a mapping faults and sets the file's times.
+pub(crate) fn write_back(file: &File) -> io::Result<()> {
+    let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    // SAFETY: the descriptor is open, and the call takes no pointer.
+    Ok(Errno::result(unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) }).map(drop)?)
+}
+
+/// Makes `target` equal to the first `size` bytes of `source`, holes included.
+pub(crate) fn update_copy(source: &File, target: &File, size: u64, check: ProgressCheck<'_>) -> io::Result<()> {
+    let is_new = target.metadata()?.len() == 0;
+    target.set_len(size)?;
+    if is_new {
+        return read_blocks(source, 0..size, check, &mut |offset, block| target.write_all_at(block, offset));
     }
-    let mut position = 0;
-    while let Some(extent) = next_extent(source, position..size)? {
-        in_time()?;
-        let (mut from, mut to) = (extent.start as i64, extent.start as i64);
-        let length = (extent.end - extent.start).min(STEP_BYTES) as usize;
-        // SAFETY: both descriptors are open, and the offsets outlive the call.
-        let copied =
-            unsafe { libc::copy_file_range(source.as_raw_fd(), &mut from, target.as_raw_fd(), &mut to, length, 0) };
-        match Errno::result(copied)? {
-            0 => break,
-            n_copied => position = extent.start + n_copied as u64,
+    if size < PARALLEL_BYTES {
+        return update_range(source, target, 0..size, check);
+    }
+    let n_threads = std::thread::available_parallelism().map_or(1, |n| n.get().min(THREADS_MAX)) as u64;
+    let stripe = size.div_ceil(n_threads).next_multiple_of(BLOCK_BYTES);
+    std::thread::scope(|scope| {
+        let ranges = (0..n_threads).map(|n| (n * stripe).min(size)..((n + 1) * stripe).min(size));
+        let threads: Vec<_> =
+            ranges.map(|range| scope.spawn(move || update_range(source, target, range, check))).collect();
+        threads.into_iter().try_for_each(|thread| thread.join().unwrap_or_else(|it| std::panic::resume_unwind(it)))
+    })
+}
+
+fn update_range(source: &File, target: &File, range: Range<u64>, check: ProgressCheck<'_>) -> io::Result<()> {
+    let (mut old, mut position) = (buffer_for(&range), range.start);
+    read_blocks(source, range.clone(), check, &mut |offset, new| {
+        punch_hole(target, position..offset)?;
+        position = offset + new.len() as u64;
+        let old = &mut old[..new.len()];
+        target.read_exact_at(old, offset)?;
+        if old == new {
+            return Ok(());
+        }
+        let pages = new.chunks(PAGE_BYTES).zip(old.chunks(PAGE_BYTES)).zip((offset..).step_by(PAGE_BYTES));
+        pages.filter(|((new, old), _)| new != old).try_for_each(|((new, _), offset)| target.write_all_at(new, offset))
+    })?;
+    punch_hole(target, position..range.end)
+}
+
+fn punch_hole(file: &File, range: Range<u64>) -> io::Result<()> {
+    if !range.is_empty() && next_extent(file, range.clone())?.is_some() {
+        let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
+        fallocate(file, flags, range.start as i64, (range.end - range.start) as i64)?;
+    }
+    Ok(())
+}
+
+/// Tells whether a file has changed where its times cannot. Pages of zeros count as holes.
+pub(crate) fn checksum(file: &File, check: ProgressCheck<'_>) -> io::Result<u32> {
+    let mut sum = 0;
+    read_blocks(file, 0..file.metadata()?.len(), check, &mut |offset, block| {
+        for (page, offset) in block.chunks(PAGE_BYTES).zip((offset..).step_by(PAGE_BYTES)) {
+            if *page != [0; PAGE_BYTES][..page.len()] {
+                sum = crc32c::crc32c_append(crc32c::crc32c_append(sum, &offset.to_le_bytes()), page);
+            }
+        }
+        Ok(())
+    })?;
+    Ok(sum)
+}
+
+fn buffer_for(range: &Range<u64>) -> Vec<u8> {
+    vec![0; (range.end - range.start).min(BLOCK_BYTES) as usize]
+}
+
+/// Passes on the data in a range, without its holes.
+fn read_blocks(
+    file: &File,
+    mut range: Range<u64>,
+    check: ProgressCheck<'_>,
+    take: &mut dyn FnMut(u64, &[u8]) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut buffer = buffer_for(&range);
+    while let Some(extent) = next_extent(file, range.clone())? {
+        range.start = extent.start;
+        while range.start < extent.end {
+            check()?;
+            let length = (extent.end - range.start).min(BLOCK_BYTES) as usize;
+            let n_read = file.read_at(&mut buffer[..length], range.start)?;
+            if n_read == 0 {
+                // It has shrunk.
+                return Ok(());
+            }
+            take(range.start, &buffer[..n_read])?;
+            range.start += n_read as u64;
         }
     }
     Ok(())

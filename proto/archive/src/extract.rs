@@ -14,7 +14,7 @@ use std::{
             fs::{FileExt, PermissionsExt, chown},
         },
     },
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use nix::{
@@ -55,6 +55,8 @@ pub struct TreeExtractor {
     directories: Vec<(OwnedFd, InodeAttributes)>,
     root_attributes: InodeAttributes,
     file: Option<(File, InodeAttributes)>,
+    /// The file that becomes the next entry.
+    adopted: Option<PathBuf>,
     checker: TreeChecker,
     /// Counts the attributes that could not be set.
     refused: TreeTotals,
@@ -75,6 +77,7 @@ impl TreeExtractor {
             directories: Vec::new(),
             root_attributes: InodeAttributes::default(),
             file: None,
+            adopted: None,
             checker: TreeChecker::default(),
             refused: TreeTotals::default(),
             holds_old_files: false,
@@ -107,9 +110,10 @@ impl TreeExtractor {
         written.map(|()| goes_on).map_err(|error| about(self.checker.path())(error))
     }
 
-    /// The file whose entry was written last.
-    pub(crate) fn open_file(&self) -> Option<&File> {
-        self.file.as_ref().map(|(file, _)| file)
+    /// Writes the entry of a file by moving `file`, which has its data, into the tree.
+    pub(crate) fn adopt(&mut self, record: &ArchiveRecord, file: PathBuf) -> io::Result<()> {
+        self.adopted = Some(file);
+        self.write(record).map(drop)
     }
 
     fn create(&mut self, entry: &TreeEntry) -> io::Result<()> {
@@ -126,7 +130,11 @@ impl TreeExtractor {
             }
             TreeEntryKind::HardLink => return Ok(linkat(&self.links, &*number, parent, name, AtFlags::empty())?),
             TreeEntryKind::File { size, .. } => {
-                let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_CLOEXEC;
+                let mut flags = OFlag::O_WRONLY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+                match self.adopted.take() {
+                    Some(file) => renameat(AT_FDCWD, &file, parent, name)?,
+                    None => flags |= OFlag::O_CREAT | OFlag::O_EXCL,
+                }
                 let file = File::from(openat(parent, name, flags, private)?);
                 file.set_len(*size)?;
                 self.file = Some((file, attributes));

@@ -13,6 +13,8 @@ mod framing;
 mod link;
 mod record;
 mod removal;
+mod snapshot;
+mod staging;
 #[cfg(test)]
 mod tests;
 mod transfer;
@@ -22,7 +24,7 @@ use std::io;
 
 pub use checker::{CHUNKS_MAX, ENTRIES_MAX, TreeChecker, TreeTotals};
 pub use consistency::{ConsistencyLevel, VolumeConsistency};
-pub use copy::copy_tree;
+pub use copy::ProgressCheck;
 pub use extract::{TreeExtractor, is_vacant};
 pub use framing::{RecordReader, RecordWriter};
 pub use link::VolumeLink;
@@ -31,9 +33,12 @@ pub use record::{
     TreeEntryKind,
 };
 pub use removal::remove_tree;
+pub use snapshot::TreeSnapshot;
+pub use staging::StagingDirectory;
 pub use transfer::{
-    AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST, AWAITS_RESTORE_UNTIL_DONE, NodeGreeting, RestoreOptions,
-    VolumeOperation, VolumePlace, VolumeTransfer, check_restore, receive_tree, send_tree,
+    AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST, AWAITS_RESTORE_UNTIL_DONE, CompanionVolume, NodeGreeting,
+    RestoreOptions, SaveGreeting, VolumeOperation, VolumePlace, VolumeTransfer, check_restore, read_known,
+    receive_tree, send_tree,
 };
 
 /// The error for data that breaks the format.
@@ -44,4 +49,13 @@ pub fn malformed(what: impl Into<String>) -> io::Error {
 /// Adds to an error what it is about.
 pub fn about(what: impl std::fmt::Display) -> impl FnOnce(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{what}: {error}"))
+}
+
+/// A size for people: `12.3 MiB`.
+pub fn size_for_people(n_bytes: u64) -> String {
+    let units = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
+    match units.into_iter().find(|(_, bits)| n_bytes >> bits > 0) {
+        Some((unit, bits)) => format!("{:.1} {unit}", n_bytes as f64 / (1_u64 << bits) as f64),
+        None => format!("{n_bytes} bytes"),
+    }
 }

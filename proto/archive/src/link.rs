@@ -3,6 +3,7 @@
 use std::{
     io::{self, BufReader, BufWriter, Read, Write},
     pin::Pin,
+    sync::mpsc::{self, RecvTimeoutError},
     time::{Duration, Instant},
 };
 
@@ -20,6 +21,9 @@ const SILENCE_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// How long records wait for more. A file that has not changed makes only a few bytes.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How often a side that works without sending anything says that it is still there.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
 pub struct VolumeLink {
     pub reader: RecordReader<BufReader<Box<dyn Read + Send>>>,
@@ -64,6 +68,21 @@ impl VolumeLink {
     pub fn send_document(&mut self, document: &impl serde::Serialize) -> io::Result<()> {
         self.writer.write_document(document)?;
         self.flush()
+    }
+
+    /// Sends a `Checkpoint` now and then while `work` runs on another thread.
+    pub fn keep_alive_during<T: Send>(&mut self, work: impl FnOnce() -> T + Send) -> T {
+        let (running, ended) = mpsc::channel::<()>();
+        std::thread::scope(|scope| {
+            let worker = scope.spawn(move || {
+                let _running = running;
+                work()
+            });
+            while ended.recv_timeout(KEEPALIVE_INTERVAL) == Err(RecvTimeoutError::Timeout)
+                && self.send(&ArchiveRecord::Checkpoint).is_ok()
+            {}
+            worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -50,7 +50,7 @@ fn notes(records: &[ArchiveRecord]) -> TreeTotals {
 }
 
 /// All that is to come back of each entry, read without the code under test.
-fn listing(root: &Path) -> BTreeMap<PathBuf, String> {
+pub(crate) fn listing(root: &Path) -> BTreeMap<PathBuf, String> {
     let (mut all, mut unread) = (BTreeMap::new(), vec![root.to_owned()]);
     while let Some(path) = unread.pop() {
         let found = fs::symlink_metadata(&path).unwrap();
@@ -114,9 +114,10 @@ fn everything_about_files_comes_back() {
     assert_eq!((totals.n_entries, totals.notes), (10, Vec::new()));
     assert_eq!(listing(&to), listing(&from));
     assert_eq!(listing(&secret), outside);
-    let late = std::time::Instant::now() - Duration::from_secs(1);
-    assert_eq!(copy_tree(&from, &to, Some(late), || ()).err().map(|error| error.kind()), Some(io::ErrorKind::TimedOut));
-    copy_tree(&from, &to, None, || ()).unwrap().commit().unwrap();
+    let copies = StagingDirectory::create(directory.path().join("copies"), u64::MAX).unwrap();
+    let mut snapshot = TreeSnapshot::new(&from, vec![copies], Default::default()).unwrap();
+    assert_eq!(snapshot.capture(false, &|| Ok(())).unwrap(), None);
+    snapshot.into_tree(&to).unwrap().commit().unwrap();
     assert_eq!(listing(&to), listing(&from));
     let (sparse, mut middle) = (File::open(to.join("sparse")).unwrap(), [0; 6]);
     sparse.read_exact_at(&mut middle, 1 << 39).unwrap();

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | both begin | | a `Document` with its name |
 //! | save | `Known` records, `End` | the tree, `End` |
+//! | save together | a `Document` with the companions it wants; `Known` records and `End` for each volume | for each volume the tree and `End`; a `Checkpoint` while it is busy |
 //! | restore | the tree with a `Checkpoint` now and then, `End` | each `Checkpoint`, then a `Document` with the totals |
 //!
 //! `Failed` may stand for whatever the node would say next.
@@ -39,6 +40,26 @@ pub struct VolumeTransfer {
     pub claim: String,
     pub place: VolumePlace,
     pub operation: VolumeOperation,
+    /// The volumes on that node that share a pod with this one, directly or through another of them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub companions: Vec<CompanionVolume>,
+}
+
+/// A claim of the same namespace that can be saved at the same moment.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CompanionVolume {
+    pub claim: String,
+    pub uid: String,
+    pub place: VolumePlace,
+}
+
+/// A `NodeGreeting` at the start of a save.
+#[derive(Serialize, Deserialize)]
+pub struct SaveGreeting {
+    pub node: String,
+    /// The uids of the claims that it offers to save too. `None` if it, or the server, does not know `together`.
+    #[serde(default)]
+    pub companions: Option<Vec<String>>,
 }
 
 /// What a node says first.
@@ -65,7 +86,12 @@ pub enum VolumeOperation {
     /// With `deduplicates`, a chunk that has been sent is only named from then on.
     Save {
         deduplicates: bool,
+        /// The client can take the companions of the volume over the same link.
+        #[serde(default)]
+        together: bool,
     },
+    /// Runs the pre hooks of the claim's pods and greets. Their post hooks run when the link ends.
+    RunHooks,
     Restore(RestoreOptions),
     /// Makes a local directory as a copy of another, which is that of the claim. The node greets when it is done.
     Copy {
@@ -89,35 +115,52 @@ pub struct RestoreOptions {
     pub n_bytes: u64,
 }
 
-/// Sends the tree at `root`, without the chunks that the other side has. Files that were last changed before the second
-/// `settled`, and that it has too, are not even read.
-pub fn send_tree(root: &Path, link: &mut VolumeLink, deduplicates: bool, settled: i64) -> io::Result<()> {
-    let mut known = read_known(link)?;
-    let mut compressor = zstd::bulk::Compressor::new(COMPRESSION_LEVEL)?;
-    let mut visit = |record: ArchiveRecord, file: Option<&File>| {
-        link.queue(&record)?;
-        let (ArchiveRecord::Entry(TreeEntry { kind: TreeEntryKind::File { size, fingerprint }, .. }), Some(file)) =
-            (record, file)
-        else {
+/// Sends the records of a tree with the chunks that the other side lacks.
+pub(crate) struct TreeSender<'a> {
+    link: &'a mut VolumeLink,
+    known: HashSet<ContentId>,
+    deduplicates: bool,
+    compressor: zstd::bulk::Compressor<'static>,
+}
+
+impl<'a> TreeSender<'a> {
+    pub fn new(link: &'a mut VolumeLink, known: HashSet<ContentId>, deduplicates: bool) -> io::Result<TreeSender<'a>> {
+        Ok(TreeSender { link, known, deduplicates, compressor: zstd::bulk::Compressor::new(COMPRESSION_LEVEL)? })
+    }
+
+    /// A file whose fingerprint the other side knows is not read.
+    pub fn send(&mut self, record: &ArchiveRecord, file: Option<&File>) -> io::Result<()> {
+        self.link.queue(record)?;
+        let ArchiveRecord::Entry(TreeEntry { kind: TreeEntryKind::File { size, fingerprint }, .. }) = record else {
             return Ok(());
         };
-        if fingerprint.is_some_and(|fingerprint| known.contains(&fingerprint)) {
-            return link.queue(&ArchiveRecord::Unchanged).map(drop);
+        if fingerprint.is_some_and(|fingerprint| self.known.contains(&fingerprint)) {
+            return self.link.queue(&ArchiveRecord::Unchanged).map(drop);
         }
-        read_chunks(file, size, &mut |offset, bytes| {
+        let Some(file) = file else { return Ok(()) };
+        read_chunks(file, *size, &mut |offset, bytes| {
             let id = content_id(bytes);
-            let content = match deduplicates && !known.insert(id) {
+            let content = match self.deduplicates && !self.known.insert(id) {
                 true => ChunkContent::Known,
-                false => ChunkContent::Compressed(compressor.compress(bytes)?),
+                false => ChunkContent::Compressed(self.compressor.compress(bytes)?),
             };
-            link.queue(&ArchiveRecord::Chunk(FileChunk { offset, length: bytes.len() as u32, id, content })).map(drop)
+            let chunk = FileChunk { offset, length: bytes.len() as u32, id, content };
+            self.link.queue(&ArchiveRecord::Chunk(chunk)).map(drop)
         })
-    };
-    walk(root, settled, &mut visit)?;
+    }
+}
+
+/// Sends the tree at `root` as it finds it, with no snapshot and no verdict, as older agents do. Files that were last
+/// changed before the second `settled` get a fingerprint.
+pub fn send_tree(root: &Path, link: &mut VolumeLink, deduplicates: bool, settled: i64) -> io::Result<()> {
+    let known = read_known(link)?;
+    let mut sender = TreeSender::new(link, known, deduplicates)?;
+    walk(root, settled, &mut |record, file| sender.send(&record, file))?;
     link.send(&ArchiveRecord::End)
 }
 
-fn read_known(link: &mut VolumeLink) -> io::Result<HashSet<ContentId>> {
+/// The chunks and fingerprints that the other side has of one volume.
+pub fn read_known(link: &mut VolumeLink) -> io::Result<HashSet<ContentId>> {
     let mut known = HashSet::new();
     loop {
         match link.reader.read()? {

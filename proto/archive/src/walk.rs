@@ -17,6 +17,7 @@ use crate::{
     ArchiveRecord, ContentId, FileTime, InodeAttributes, TreeEntry, TreeEntryKind, about,
     checker::{DEPTH_MAX, ENTRIES_MAX, STAGING, shown, too_many_entries},
     chunks::content_id,
+    consistency::CHANGED_WHILE_READ,
     descriptors::{names, open_root, path_of, pin},
 };
 
@@ -38,9 +39,8 @@ struct Walk<'a> {
     visit: TreeVisitor<'a>,
     settled: i64,
     path: Vec<Vec<u8>>,
-    /// The numbers of the inodes with several names. One that is deleted meanwhile passes its own number on, so the
-    /// time of birth is part of the key.
-    inodes: HashMap<(u64, u64, Option<std::time::SystemTime>), u32>,
+    /// The numbers of the inodes with several names.
+    inodes: HashMap<InodeIdentity, u32>,
     n_entries: u64,
 }
 
@@ -111,9 +111,7 @@ impl Walk<'_> {
     }
 
     fn file(&mut self, inode: &File, found: &Metadata) -> io::Result<()> {
-        // Without O_NONBLOCK, whoever holds a lease on the file decides when it opens.
-        let open = |flags| OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK | flags).open(path_of(inode));
-        let file = match open(libc::O_NOATIME).or_else(|_| open(0)) {
+        let file = match open_pinned(inode) {
             Ok(file) => file,
             Err(error) => return self.unreadable(error),
         };
@@ -122,7 +120,7 @@ impl Walk<'_> {
         self.entry(inode, found, TreeEntryKind::File { size: found.len(), fingerprint }, Some(&file))?;
         match file.metadata() {
             Ok(after) if self::fingerprint(&after) == before => Ok(()),
-            _ => self.note(false, "changed while it was read"),
+            _ => self.note(false, CHANGED_WHILE_READ),
         }
     }
 
@@ -167,13 +165,23 @@ impl Walk<'_> {
     }
 }
 
-fn identity(found: &Metadata) -> (u64, u64, Option<std::time::SystemTime>) {
+/// Opens a regular file for reading.
+pub(crate) fn open_pinned(inode: &File) -> io::Result<File> {
+    // Without O_NONBLOCK, whoever holds a lease on the file decides when it opens.
+    let open = |flags| OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK | flags).open(path_of(inode));
+    open(libc::O_NOATIME).or_else(|_| open(0))
+}
+
+/// An inode that is deleted passes its number on, so the time of birth is part of it.
+pub(crate) type InodeIdentity = (u64, u64, Option<std::time::SystemTime>);
+
+pub(crate) fn identity(found: &Metadata) -> InodeIdentity {
     (found.dev(), found.ino(), found.created().ok())
 }
 
 /// What tells this version of a file from all others. Nobody can set the time of a change. The device's number is left
 /// out, as it may be another after a reboot.
-fn fingerprint(found: &Metadata) -> ContentId {
+pub(crate) fn fingerprint(found: &Metadata) -> ContentId {
     let times = [found.ctime(), found.ctime_nsec(), found.mtime(), found.mtime_nsec()].map(i64::to_le_bytes);
     let numbers = [found.ino(), found.len()].map(u64::to_le_bytes);
     content_id(&[b"fingerprint", times.as_flattened(), numbers.as_flattened()].concat())

@@ -81,7 +81,7 @@ impl BackupSource for RemoteCluster {
     }
 
     fn open(&self, volume: &SavedVolume, deduplicates: bool) -> io::Result<VolumeLink> {
-        self.open_volume(&VolumeRequest::of(volume, None, VolumeOperation::Save { deduplicates }))
+        self.open_volume(&VolumeRequest::of(volume, None, VolumeOperation::Save { deduplicates, together: true }))
     }
 
     fn has_finished(&self, volume: &SavedVolume) -> io::Result<()> {
@@ -89,6 +89,9 @@ impl BackupSource for RemoteCluster {
         match &volume.failure {
             Some(why) => eprintln!("{}: not saved: {why}", volume.label()),
             None => eprintln!("{}: {amount} from node {}, {new} stored", volume.label(), volume.node),
+        }
+        if volume.failure.is_none() {
+            eprintln!("  {}", volume.totals.consistency());
         }
         print_notes(&volume.totals);
         Ok(())

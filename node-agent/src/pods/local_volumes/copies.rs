@@ -1,60 +1,92 @@
 //! Makes snapshots and clones of local volumes: directories beside them, which appear whole or not at all.
 
 use std::{
-    fs::File,
+    collections::HashSet,
     io,
-    sync::{Mutex, PoisonError},
+    path::Path,
     time::{Duration, Instant},
 };
 
-use copepod_archive::about;
+use copepod_archive::{ProgressCheck, StagingDirectory, TreeSnapshot};
 
-use super::{LocalVolumes, freezer::FrozenPods};
+use super::{LocalVolumes, capture::approach};
 
-/// How long pods may be paused. With their default settings, liveness probes fail only after twice as long.
-const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// How long a copy that failed after it had begun is not tried again, unless the pods that use its source change.
+const REFUSAL_LIFETIME: Duration = Duration::from_secs(15 * 60);
 
-/// One pause at a time: a pod may have two volumes, and the end of one copy would let it go on during the other.
-static PAUSE: Mutex<()> = Mutex::new(());
+/// Each try takes disk space and may pause pods, so its failure is remembered.
+pub(super) struct CopyRefusal {
+    why: String,
+    users: Vec<String>,
+    at: Instant,
+}
 
 impl LocalVolumes {
     /// Copies the directory `from` to `to`, unless that is there. `users` gives the cgroups of the pods that use the
     /// source. With `is_volume`, the copy is one whose size may be limited.
-    pub fn copy(&self, (from, to): (&str, &str), is_volume: bool, users: &dyn Fn() -> Vec<String>) -> io::Result<()> {
+    pub fn copy(
+        &self,
+        (from, to): (&str, &str),
+        is_volume: bool,
+        users: &dyn Fn() -> Vec<String>,
+        check: ProgressCheck<'_>,
+    ) -> io::Result<()> {
         let _busy = self.occupy(&[from, to]);
         let (source, target) = (self.path(from)?, self.path(to)?);
         if target.exists() {
             return Ok(());
         }
-        // What is written back now need not be while pods are paused.
-        nix::unistd::syncfs(File::open(&source).map_err(about(source.display()))?)?;
         let cgroups = users();
-        let too_slow = || {
-            let seconds = PAUSE_MAX.as_secs();
-            io::Error::other(format!(
-                "it cannot be copied within the {seconds} s that its pods may be paused: stop them"
-            ))
-        };
-        // Its pods must not be paused in vain with each new try.
-        if !cgroups.is_empty() && self.state().too_slow.contains(to) {
-            return Err(too_slow());
+        let stands = |refusal: &&CopyRefusal| refusal.users == cgroups && refusal.at.elapsed() < REFUSAL_LIFETIME;
+        if let Some(refusal) = self.state().refusals.get(to).filter(stands) {
+            return Err(io::Error::other(refusal.why.clone()));
         }
-        let copied = self.create_with(to, is_volume, |staging| {
-            let turn = (!cgroups.is_empty()).then(|| PAUSE.lock().unwrap_or_else(PoisonError::into_inner));
-            let deadline = turn.is_some().then(|| Instant::now() + PAUSE_MAX);
-            let frozen = deadline.map(|deadline| FrozenPods::freeze(&self.dir, to, &cgroups, deadline)).transpose()?;
-            let tree = copepod_archive::copy_tree(&source, staging, deadline, || drop((frozen, turn)))?;
-            if users().iter().any(|user| !cgroups.contains(user)) {
-                return Err(io::Error::other("a pod began to use it while it was copied"));
-            }
-            tree.commit().map(drop)
+        let mut has_begun = false;
+        let copied = self.create_with(to, is_volume, |new| {
+            let copies = StagingDirectory::create(new.join("copies"), u64::MAX)?;
+            let mut snapshot = TreeSnapshot::new(&source, vec![copies], HashSet::new())?;
+            snapshot.plan(check)?;
+            check_room(&snapshot)?;
+            has_begun = true;
+            self.fill(new, snapshot, users, check)
         });
+        self.state().refusals.remove(to);
         match copied {
-            Err(error) if error.kind() == io::ErrorKind::TimedOut => {
-                self.state().too_slow.insert(to.to_owned());
-                Err(too_slow())
+            Err(error) if has_begun && check().is_ok() => {
+                let minutes = REFUSAL_LIFETIME.as_secs() / 60;
+                let why = format!("{error}; the next try is in {minutes} minutes, or when the source's pods stop");
+                let refusal = CopyRefusal { why: why.clone(), users: cgroups, at: Instant::now() };
+                self.state().refusals.insert(to.to_owned(), refusal);
+                Err(io::Error::other(why))
             }
             copied => copied,
         }
     }
+
+    fn fill(
+        &self,
+        new: &Path,
+        snapshot: TreeSnapshot,
+        users: &dyn Fn() -> Vec<String>,
+        check: ProgressCheck<'_>,
+    ) -> io::Result<()> {
+        let mut snapshots = [snapshot];
+        let estimate = approach(&mut snapshots, check)?;
+        check_room(&snapshots[0])?;
+        let reservation = self.reserve_pods(&users());
+        let capture = self.capture(&mut snapshots, users, estimate, check)?;
+        drop(reservation);
+        if let Some(change) = capture.changes.into_iter().flatten().next() {
+            return Err(io::Error::other(capture.obstacle.unwrap_or(change)));
+        }
+        if let Some(pause) = capture.pause {
+            tracing::info!(copy = %new.display(), ?pause, "paused the pods of a volume to copy it");
+        }
+        let [snapshot] = snapshots;
+        snapshot.into_tree(new)?.commit().map(drop)
+    }
+}
+
+fn check_room(snapshot: &TreeSnapshot) -> io::Result<()> {
+    snapshot.shortage().map_or(Ok(()), |why| Err(io::Error::other(format!("not enough disk space: {why}"))))
 }

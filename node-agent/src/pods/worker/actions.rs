@@ -203,10 +203,15 @@ impl PodWorker {
     fn probe_container(&mut self, key: ActionKey, container: String, kind: ProbeKind) {
         let Some((id, wanted)) = self.running(&container) else { return };
         let (machine, pod, ips) = (self.machine.clone(), self.pod_ref.clone(), self.ips());
+        let cgroup = crate::pods::container::cgroup_parent(&machine.cgroup, &self.pod);
         self.spawn(key, async move {
             let running = RunningContainer { machine: &machine, pod: &pod, wanted: &wanted, id: &id, ips: &ips };
             let answer = match kind.of(&wanted) {
-                Some(probe) => probes_and_hooks::probe(&running, probe).await,
+                Some(probe) => {
+                    let probe = || probes_and_hooks::probe(&running, probe);
+                    let has_failed = |answer: &ContainerProbeResult| matches!(answer, ContainerProbeResult::Failed(_));
+                    machine.storage.pauses.probe_outside(&cgroup, probe, has_failed).await
+                }
                 None => ContainerProbeResult::Passed,
             };
             PodActionOutcome::Probed { container, kind, id, answer }

@@ -1,0 +1,122 @@
+//! Captures volumes at one moment, for backups, clones and snapshots: copies them while their pods run, pauses the pods,
+//! and copies what has changed.
+
+use std::{
+    io,
+    time::{Duration, Instant},
+};
+
+use copepod_archive::{ProgressCheck, TreeSnapshot};
+
+use super::{
+    LocalVolumes, Occupation,
+    freezer::{FrozenPods, PAUSE_MAX},
+};
+
+/// After a pass this short, another one would not shorten the pause by much.
+const QUICK_PASS: Duration = Duration::from_millis(100);
+const PASSES_MAX: usize = 4;
+
+/// Keeps other copies from pausing these pods and from running their hooks.
+pub struct PodReservation<'a> {
+    _busy: Occupation<'a>,
+}
+
+pub struct VolumeCapture {
+    /// How long the pods were paused, if that helped.
+    pub pause: Option<Duration>,
+    /// Why they were not, although there are some.
+    pub obstacle: Option<String>,
+    /// For each volume, what has changed during the capture.
+    pub changes: Vec<Option<String>>,
+}
+
+/// Copies while the pods run, until a pass no longer gains on them. Returns how long the last pass took.
+pub fn approach(snapshots: &mut [TreeSnapshot], check: ProgressCheck<'_>) -> io::Result<Duration> {
+    let mut last = Duration::MAX;
+    for _ in 0..PASSES_MAX {
+        let began = Instant::now();
+        snapshots.iter_mut().try_for_each(|snapshot| snapshot.approach(check))?;
+        let before = std::mem::replace(&mut last, began.elapsed());
+        if last < QUICK_PASS || last > before / 2 {
+            break;
+        }
+    }
+    Ok(last)
+}
+
+impl LocalVolumes {
+    pub fn reserve_pods(&self, cgroups: &[String]) -> PodReservation<'_> {
+        PodReservation { _busy: self.occupy(&cgroups.iter().map(String::as_str).collect::<Vec<_>>()) }
+    }
+
+    /// Takes the last pass of all snapshots in one pause. `users` gives the cgroups of the pods that use the volumes, and
+    /// `estimate` is what `approach` returned. Pods that cannot be paused run on, and `changes` says if that did harm.
+    pub fn capture(
+        &self,
+        snapshots: &mut [TreeSnapshot],
+        users: &dyn Fn() -> Vec<String>,
+        estimate: Duration,
+        check: ProgressCheck<'_>,
+    ) -> io::Result<VolumeCapture> {
+        let cgroups = users();
+        let capture = self.capture_with(snapshots, &cgroups, estimate, check)?;
+        match users() {
+            // A pod that has started or ended meanwhile explains the change.
+            now if now != cgroups && capture.changes.iter().any(Option::is_some) => {
+                self.capture_with(snapshots, &now, estimate, check)
+            }
+            _ => Ok(capture),
+        }
+    }
+
+    fn capture_with(
+        &self,
+        snapshots: &mut [TreeSnapshot],
+        cgroups: &[String],
+        estimate: Duration,
+        check: ProgressCheck<'_>,
+    ) -> io::Result<VolumeCapture> {
+        let too_slow = |seconds: String| {
+            format!(
+                "copying what changes takes {seconds} s, and pods may be paused for {} s (XFS and btrfs need no such \
+                 copy of large files)",
+                PAUSE_MAX.as_secs()
+            )
+        };
+        let obstacle = if cgroups.is_empty() {
+            None
+        } else if estimate > 2 * PAUSE_MAX {
+            // Paused pods leave the disk and the processors to the copy, but that gains no more than this.
+            Some(too_slow(format!("{:.0}", estimate.as_secs_f64())))
+        } else {
+            match self.capture_paused(snapshots, cgroups, check) {
+                Ok(capture) => return Ok(capture),
+                Err(error) if error.kind() == io::ErrorKind::TimedOut => {
+                    Some(too_slow(format!("over {}", estimate.max(PAUSE_MAX).as_secs())))
+                }
+                Err(error) => Some(format!("its pods could not be paused: {error}")),
+            }
+        };
+        let changes = snapshots.iter_mut().map(|snapshot| snapshot.capture(false, check));
+        Ok(VolumeCapture { pause: None, obstacle, changes: changes.collect::<io::Result<_>>()? })
+    }
+
+    fn capture_paused(
+        &self,
+        snapshots: &mut [TreeSnapshot],
+        cgroups: &[String],
+        check: ProgressCheck<'_>,
+    ) -> io::Result<VolumeCapture> {
+        let began = Instant::now();
+        let deadline = began + PAUSE_MAX;
+        let in_time = || if Instant::now() > deadline { Err(io::ErrorKind::TimedOut.into()) } else { check() };
+        let frozen = FrozenPods::freeze(&self.dir, &self.pauses, cgroups, deadline)?;
+        let changes = snapshots.iter_mut().map(|snapshot| snapshot.capture(true, &in_time));
+        let changes = changes.collect::<io::Result<_>>()?;
+        // Later, the watchdog may have resumed them.
+        in_time()?;
+        drop(frozen);
+        Ok(VolumeCapture { pause: Some(began.elapsed()), obstacle: None, changes })
+    }
+}

@@ -1,0 +1,96 @@
+//! Turns a captured snapshot into the records of a backup, or into a clone.
+
+use std::{fs::File, io, path::Path};
+
+use super::{KeptContent, KeptFile, TreeSnapshot};
+use crate::{
+    ArchiveRecord, TreeEntry, TreeEntryKind, TreeExtractor, VolumeLink,
+    checker::shown,
+    copy::checksum,
+    descriptors::{open_directory, open_root, pin},
+    transfer::TreeSender,
+    walk::{fingerprint, open_pinned},
+};
+
+impl TreeSnapshot {
+    /// Sends the tree, all but its end. Returns the first file that had no copy and has changed since the capture.
+    pub fn send(mut self, link: &mut VolumeLink, deduplicates: bool) -> io::Result<Option<String>> {
+        let mut sender = TreeSender::new(link, std::mem::take(&mut self.known), deduplicates)?;
+        let (mut path, mut first_change) = (Vec::new(), None);
+        for (mut record, kept) in std::mem::take(&mut self.records) {
+            match (&mut record, kept) {
+                (ArchiveRecord::Entry(entry), Some(kept)) => {
+                    path.push(entry.name.clone());
+                    if let Some(what) = self.send_file(&mut sender, entry.clone(), kept, &path[1..])? {
+                        let text = format!("{} {what}", shown(&path[1..]));
+                        first_change.get_or_insert_with(|| text.clone());
+                        sender.send(&ArchiveRecord::Note { is_loss: false, text }, None)?;
+                    }
+                    path.pop();
+                    continue;
+                }
+                (ArchiveRecord::Entry(TreeEntry { kind: TreeEntryKind::Directory, name, .. }), _) => {
+                    path.push(name.clone());
+                }
+                (ArchiveRecord::Up, _) => _ = path.pop(),
+                _ => (),
+            }
+            sender.send(&record, None)?;
+        }
+        Ok(first_change)
+    }
+
+    /// Returns what has happened to the file, if it is not as it was.
+    fn send_file(
+        &self,
+        sender: &mut TreeSender<'_>,
+        mut entry: TreeEntry,
+        kept: KeptFile,
+        path: &[Vec<u8>],
+    ) -> io::Result<Option<&'static str>> {
+        let is_same = |file: &File| file.metadata().is_ok_and(|found| fingerprint(&found) == kept.version);
+        let (file, is_as_kept) = match kept.content {
+            KeptContent::Known => (None, true),
+            KeptContent::Copy(copy) => (Some(File::open(self.path_of(copy))?), true),
+            KeptContent::Live(_) => {
+                let file = open_below(&self.root, path).ok();
+                let is_as_kept = file.as_ref().is_some_and(is_same);
+                (file, is_as_kept)
+            }
+        };
+        if let TreeEntryKind::File { fingerprint, .. } = &mut entry.kind {
+            *fingerprint = (kept.is_settled && is_as_kept).then_some(kept.version);
+        }
+        // Other names of a file that is gone still refer to its entry.
+        if file.is_some() || is_as_kept || entry.inode != 0 {
+            sender.send(&ArchiveRecord::Entry(entry), file.as_ref())?;
+        }
+        let KeptContent::Live(sum) = kept.content else { return Ok(None) };
+        let Some(file) = file else { return Ok(Some("was removed before it was read")) };
+        let is_same = is_same(&file) && (sum.is_none() || sum == Some(checksum(&file, &|| Ok(()))?));
+        Ok((!is_same).then_some("changed before it was read to its end"))
+    }
+
+    /// Builds the tree in `to`, to be committed. The copies are moved there, so they must be on its file system.
+    pub fn into_tree(self, to: &Path) -> io::Result<TreeExtractor> {
+        let mut tree = TreeExtractor::begin(to)?;
+        for (record, kept) in &self.records {
+            match (record, kept.map(|kept| kept.copy())) {
+                (ArchiveRecord::Note { is_loss: true, text }, _) => return Err(io::Error::other(text.clone())),
+                (_, Some(Some(copy))) => tree.adopt(record, self.path_of(copy))?,
+                (_, Some(None)) => {
+                    return Err(io::Error::other(self.shortage().unwrap_or_else(|| "a file has no copy".to_owned())));
+                }
+                (_, None) => _ = tree.write(record)?,
+            }
+        }
+        Ok(tree)
+    }
+}
+
+fn open_below(root: &Path, path: &[Vec<u8>]) -> io::Result<File> {
+    let Some((name, parents)) = path.split_last() else { return Err(io::ErrorKind::NotFound.into()) };
+    let parent = parents.iter().try_fold(open_root(root)?, |parent, name| open_directory(parent, name))?;
+    let inode = File::from(pin(parent, name)?);
+    if inode.metadata()?.is_file() { open_pinned(&inode) } else { Err(io::ErrorKind::NotFound.into()) }
+}
