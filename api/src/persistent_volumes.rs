@@ -1,5 +1,7 @@
 //! Persistent volumes: which volume a claim may bind, and which nodes can reach it.
 
+mod written;
+
 use k8s_openapi::api::{
     core::v1::{PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, Pod},
     storage::v1::StorageClass,
@@ -9,6 +11,8 @@ use crate::{
     Key, TypedObject, pod::node_affinity, quantity::Quantity, resource::PERSISTENT_VOLUME_CLAIMS,
     selector::LabelSelector,
 };
+
+pub use written::WrittenVolume;
 
 /// The provisioner that makes volumes of directories on the nodes. It is also the CSI driver that such volumes name. No
 /// driver of this name is installed anywhere; the agents do its work.
@@ -32,6 +36,14 @@ pub const QUOTAS_ANNOTATION: &str = "local.copepod.io/quotas";
 
 /// On a local volume: `true` has its node enforce its size.
 pub const LIMITED_ANNOTATION: &str = "local.copepod.io/limited";
+
+/// On a local volume: `true` once its directory has existed. Its node then never creates an empty one in its place.
+pub const CREATED_ANNOTATION: &str = "local.copepod.io/created";
+
+/// On a claim: its pods wait for its data. A database that finds an empty directory initialises itself.
+pub const AWAITS_RESTORE_ANNOTATION: &str = "copepod.io/awaits-restore";
+/// Pods wait if the node does not have the volume's directory.
+pub const AWAITS_RESTORE_IF_LOST: &str = "if-lost";
 
 /// Keeps a claim while a pod uses it.
 pub const PVC_PROTECTION_FINALIZER: &str = "kubernetes.io/pvc-protection";

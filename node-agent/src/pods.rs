@@ -7,6 +7,7 @@ pub(crate) mod container;
 pub(crate) mod device_plugins;
 pub(crate) mod etc_files;
 pub(crate) mod executor;
+mod former_writers;
 pub(crate) mod host_ports;
 pub(crate) mod local_volumes;
 pub(crate) mod probes_and_hooks;

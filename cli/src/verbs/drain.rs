@@ -8,7 +8,7 @@ use std::{
 };
 
 use clap::Args;
-use copepod_api::object::metadata::REPLACE_ANNOTATION;
+use copepod_api::{compose, object::metadata::REPLACE_ANNOTATION};
 use serde_json::{Value, json};
 
 use super::{
@@ -116,9 +116,7 @@ async fn empty(drain: &Drain, client: &Client, node: &str, is_last: bool) -> Cli
         for pod in &pods {
             let name = named(pod);
             let why = match &pod["metadata"]["deletionTimestamp"] {
-                Value::Null if drain.surge && owner(pod).is_some_and(|owner| owner["kind"] == "ReplicaSet") => {
-                    replace(client, pod).await?
-                }
+                Value::Null if drain.surge && can_surge(pod) => replace(client, pod).await?,
                 Value::Null => match evict(client, pod).await? {
                     Ok(()) => "evicted".to_owned(),
                     Err(budget) if is_last => {
@@ -155,6 +153,11 @@ async fn empty(drain: &Drain, client: &Client, node: &str, is_last: bool) -> Cli
 fn stays(pod: &Value) -> bool {
     let ended = matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"));
     ended || owner(pod).is_some_and(|owner| owner["kind"] == "DaemonSet" || owner["kind"] == "Node")
+}
+
+/// Whether a replacement may run beside the pod. Other pods are evicted, also with `--surge`.
+fn can_surge(pod: &Value) -> bool {
+    owner(pod).is_some_and(|owner| owner["kind"] == "ReplicaSet") && !compose::stops_before_replacement(pod)
 }
 
 fn owner(pod: &Value) -> Option<&Value> {

@@ -17,7 +17,7 @@ use crate::{
     images::{self, image_volumes},
     machine_context::{MachineContext, PodSources},
     pods::{
-        compose, container, device_plugins, etc_files, security_context,
+        compose, container, device_plugins, etc_files, former_writers, security_context,
         worker::{ContainerLaunchError, pod_ref},
     },
     state::pod_checkpoint::{self, SandboxCheckpoint},
@@ -38,6 +38,7 @@ pub async fn prepare_volumes(
     pod: Arc<Pod>,
     ips: Vec<String>,
 ) -> Result<PreparedVolumes, VolumeError> {
+    former_writers::check(&machine, &pod)?;
     machine.tokens.obtain(&pod).await;
     let images = image_volumes::mount(&machine, &pod).await?;
     let published = csi::mount(&machine, &pod).await?;

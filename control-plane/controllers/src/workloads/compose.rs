@@ -1,22 +1,38 @@
-//! Starts the services of a Compose project in order, and keeps one Job for each service that runs to its end.
+//! Starts the services of a Compose project in order, starts a pod only when the one that it replaces has left their
+//! volumes, and keeps one Job for each service that runs to its end.
+
+mod former_writer;
 
 use std::sync::Arc;
 
 use copepod_api::{
     DeleteOptions, Key, Object, Plan, PodPhase, Resource, Timestamp, User,
-    compose::{COMPLETED, DEPENDS_ON, HEALTHY, PROJECT_LABEL, SERVICE_LABEL, STARTED},
+    compose::{self, COMPLETED, DEPENDS_ON, HEALTHY, PROJECT_LABEL, SERVICE_LABEL, STARTED},
     request::DeletionPropagation,
     resource::PODS,
 };
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::{Value, json};
 
-use crate::{Controller, pods, requests};
+use crate::{Controller, pods, requests, time};
 
 pub const CONTROLLER: Controller =
     Controller { name: "compose-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
 
 const JOBS: Resource = Resource::known("batch", "jobs");
+
+/// How often a pod looks at the one that it waits for. That one's exit wakes it at once; changes of owners and nodes do not.
+const RECHECK_SECONDS: i64 = 15;
+
+/// Gates a new pod that writes to a volume. The gate is not in the template, where adding it would restart the service.
+pub(super) fn gate_writer(pod: &mut Value) {
+    let mut gates = pod["spec"]["schedulingGates"].as_array().cloned().unwrap_or_default();
+    let can_be_gated = pod["spec"]["nodeName"].as_str().is_none_or(str::is_empty);
+    if can_be_gated && compose::stops_before_replacement(pod) && !gates.iter().any(|gate| gate["name"] == DEPENDS_ON) {
+        gates.push(json!({"name": DEPENDS_ON}));
+        pod["spec"]["schedulingGates"] = gates.into();
+    }
+}
 
 fn all(view: &View) -> Vec<Key> {
     keys(view, None)
@@ -41,7 +57,7 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
     }
 }
 
-fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
+fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
     let Some(object) = view.object(key).filter(|it| it.node.is_none() && !it.meta.is_terminating()) else {
         return plan;
@@ -63,7 +79,14 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
     }
     let dependencies = object.meta.annotations.get(DEPENDS_ON).unwrap_or_default().split_terminator(',');
     plan.reasons.extend(dependencies.filter_map(|dependency| unmet(view, object, dependency)));
-    plan.reasons.extend(predecessor(view, object, service).map(|pod| format!("waiting for pod {pod} to terminate")));
+    if let Some(message) = former_writer::awaited_by(view, object) {
+        plan.because(message.clone());
+        plan.requeue_at(Some(time::after(now, RECHECK_SECONDS)));
+        let event = requests::ControllerEvent { kind: "Normal", reason: "WaitingForVolume", message };
+        requests::record_event(&mut plan, view, &user, object, event, now);
+    } else {
+        plan.reasons.extend(predecessor(view, object, service).map(|pod| format!("waiting for pod {pod} to terminate")));
+    }
     if plan.reasons.is_empty() {
         plan.push(requests::patch(&user, object, json!({"spec": {"schedulingGates": others}})));
     }

@@ -6,7 +6,7 @@ use copepod_api::{Key, TypedObject, TypedResource, resource};
 use copepod_store::View;
 use serde_json::{Value, json};
 
-use crate::{controller_refs, hash};
+use crate::{controller_refs, hash, workloads::compose};
 
 /// How many pods one event names.
 pub const NAMES_IN_EVENT: usize = 5;
@@ -23,7 +23,9 @@ pub fn pod_from_template<O: TypedResource>(owner: &TypedObject<O>, template: &Va
             metadata[field] = template["metadata"][field].clone();
         }
     }
-    json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": template["spec"]})
+    let mut pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": template["spec"]});
+    compose::gate_writer(&mut pod);
+    pod
 }
 
 /// Names for new pods, derived from the owner as it was read: the same plan made twice names the same pods. Names of
