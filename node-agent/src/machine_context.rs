@@ -292,7 +292,9 @@ impl copepod_volumes::VolumeSources for PodSources<'_> {
         }
         let volume = self.machine.bound_volume(self.namespace(), claim);
         let volume = volume.ok_or_else(|| format!("persistentvolumeclaim {claim:?} has no volume yet"))?;
-        self.machine.storage.admit(&found, &volume).map(|()| volume)
+        let saved = pod_checkpoint::saved_status(self.machine, &pod_ref(self.pod));
+        let has_run = saved.is_some_and(|status| status.phase.as_deref() == Some("Running"));
+        self.machine.storage.admit(&found, &volume, has_run).map(|()| volume)
     }
 
     fn image(&self, volume: &str) -> Option<PathBuf> {

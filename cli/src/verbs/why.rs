@@ -7,7 +7,7 @@ mod states;
 
 use clap::Args;
 use copepod_api::{Kind, persistent_volumes::ephemeral_claim_name};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::resources::{
     paths::{self, encode, items, label},
@@ -23,6 +23,7 @@ use crate::{
 const EVENTS_MAX: usize = 3;
 
 #[derive(Args)]
+#[command(after_help = "Examples:\n  copepod why deployment/web\n  copepod why pvc/data-db-0")]
 pub struct Why {
     /// TYPE/NAME, or TYPE followed by a name
     #[arg(required = true)]
@@ -59,6 +60,7 @@ impl Teller<'_> {
         let is_pod = &*kind.plural == "pods";
         let pods = match &*kind.plural {
             "pods" => vec![object.clone()],
+            "persistentvolumeclaims" => self.pods_waiting_for(name).await,
             "services" => pods::selected(object, self.client, self.namespace).await?,
             _ if object["spec"]["template"].is_object() => pods::selected(object, self.client, self.namespace).await?,
             _ => Vec::new(),
@@ -108,7 +110,11 @@ impl Teller<'_> {
         let query = [("group", &*kind.group), ("plural", &*kind.plural), ("namespace", namespace), ("name", name)];
         let query: Vec<String> = query.iter().map(|(key, value)| format!("{key}={}", encode(value))).collect();
         let answer = self.client.get(&format!("/copepod/v1/why?{}", query.join("&"))).await?;
-        let answer = answer.map_err(|status| refused(&status))?;
+        let answer = match answer {
+            // Only administrators may ask. Controllers and scheduler also record their reasons in events.
+            Err(status) if status.code() == 403 => self.last_event_as_reason(kind, name).await?,
+            answer => answer.map_err(|status| refused(&status))?,
+        };
         let mut all = Vec::new();
         for (who, reasons) in answer["reasons"].as_object().into_iter().flatten() {
             println!("{who}:");
@@ -120,29 +126,53 @@ impl Teller<'_> {
         Ok(all)
     }
 
-    /// Why the claims of a pod have no volume. Without one the pod gets no node.
+    /// The newest event of an object that is pending, in the form of the server's reasons.
+    async fn last_event_as_reason(&self, kind: &Kind, name: &str) -> CliResult<Value> {
+        let object = self.client.get(&paths::path(kind, self.namespace, name)).await?.unwrap_or_default();
+        if object["status"]["phase"] != "Pending" {
+            return Ok(Value::Null);
+        }
+        let last = self.events(&object, "").await?.pop();
+        Ok(last.map_or(Value::Null, |event| json!({"reasons": {"last event": [event["message"]]}})))
+    }
+
+    /// The pods to which their node refuses the volume of this claim.
+    async fn pods_waiting_for(&self, claim: &str) -> Vec<Value> {
+        // Whoever may read a claim need not be allowed to list pods.
+        let pods = items(self.client, &format!("/api/v1/namespaces/{}/pods", self.namespace)).await.unwrap_or_default();
+        pods.into_iter().filter(|pod| containers::waits_for_claim(pod, claim)).collect()
+    }
+
+    /// Why the claims of a pod have no volume that it can use. Without one the pod gets no node.
     async fn tell_of_claims(&self, pod: &Value) -> CliResult<bool> {
         let claims = RestMapper::new(self.client).kind_for("persistentvolumeclaims").await?;
         let mut has_told = false;
         for name in claim_names(pod) {
             let claim = self.client.get(&paths::path(claims, self.namespace, &name)).await?;
             // The scheduler says so if there is no such claim.
-            if claim.is_ok_and(|claim| claim["status"]["phase"] != "Bound") {
+            let Ok(claim) = claim else { continue };
+            if claim["status"]["phase"] != "Bound" {
                 println!("PVC {name} is not bound yet");
-                self.tell_reasons(claims, &name).await?;
                 has_told = true;
             }
+            has_told |= !self.tell_reasons(claims, &name).await?.is_empty();
         }
         Ok(has_told)
     }
 
-    /// The last warnings about an object.
-    async fn tell_events(&self, object: &Value) -> CliResult<bool> {
-        let selector = encode(&format!("involvedObject.uid={},type=Warning", text(&object["metadata"]["uid"])));
+    /// The events of an object, oldest first. `filter` continues a field selector.
+    async fn events(&self, object: &Value, filter: &str) -> CliResult<Vec<Value>> {
+        let selector = encode(&format!("involvedObject.uid={}{filter}", text(&object["metadata"]["uid"])));
         let namespace = object["metadata"]["namespace"].as_str().unwrap_or("default");
         let path = format!("/api/v1/namespaces/{namespace}/events?fieldSelector={selector}");
         let mut events = items(self.client, &path).await?;
         events.sort_by_key(|event| text(&event["lastTimestamp"]).to_owned());
+        Ok(events)
+    }
+
+    /// The last warnings about an object.
+    async fn tell_events(&self, object: &Value) -> CliResult<bool> {
+        let events = self.events(object, ",type=Warning").await?;
         let last = &events[events.len().saturating_sub(EVENTS_MAX)..];
         let messages = last.iter().map(|event| format!("{}: {}", text(&event["reason"]), text(&event["message"])));
         let messages: Vec<String> = messages.collect();

@@ -106,6 +106,7 @@ pub const ALL: &[Controller] = &[
     policy::flowschema::CONTROLLER,
     policy::serviceaccount::CONTROLLER,
     policy::resourcequota::CONTROLLER,
+    storage::local::created::CONTROLLER,
     storage::local::size_limit::CONTROLLER,
     storage::local::snapshots::CONTROLLER,
     storage::persistentvolumeclaim::CONTROLLER,

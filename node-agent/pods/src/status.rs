@@ -292,6 +292,10 @@ fn state(
             if let Some(state) = trouble_state(container, seen, now) {
                 return state;
             }
+            // After a reboot the volumes are prepared again, and one may be lost.
+            if let VolumeSetup::Failed(failure) = &observed.volumes {
+                return waiting("ContainerCreating", Some(failure.message.clone()));
+            }
             if seen.restarts_with_all {
                 return waiting(RESTARTING_ALL, Some("all containers of the pod are restarting in order".to_owned()));
             }

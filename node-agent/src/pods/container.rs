@@ -233,6 +233,10 @@ fn mounts(
         let slot = copepod_volumes::ContainerMountSlot { home: &home, container: &wanted.name, index };
         let source = copepod_volumes::mount_source(context.volumes, mount, sub_path.as_deref(), slot)
             .map_err(|error| error.to_string())?;
+        // Some runtimes create a missing source, and a restarted container would start on an empty volume.
+        if source.starts_with(context.machine.storage.dir()) && !source.exists() {
+            return Err(format!("volume {:?} is lost: directory {} is missing", mount.name, source.display()));
+        }
         let read_only_volume = context.volumes.get(&mount.name).is_some_and(|made| made.read_only);
         let target = PathBuf::from(&mount.mount_path);
         let target = if target.is_absolute() { target } else { Path::new("/").join(target) };

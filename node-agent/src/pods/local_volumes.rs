@@ -14,8 +14,10 @@ use std::{
     sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
 };
 
-use copepod_api::persistent_volumes::{self, LIMITED_ANNOTATION};
-use copepod_archive::{AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST, is_vacant};
+use copepod_api::persistent_volumes::{
+    self, AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST, CREATED_ANNOTATION, LIMITED_ANNOTATION,
+};
+use copepod_archive::is_vacant;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use tokio::sync::Notify;
 
@@ -101,7 +103,7 @@ impl LocalVolumes {
 
     fn path(&self, name: &str) -> io::Result<PathBuf> {
         copepod_volumes::own_volume(&self.dir, name)
-            .ok_or_else(|| io::Error::other(format!("{name:?} is no name of a directory")))
+            .ok_or_else(|| io::Error::other(format!("{name:?} is not a valid directory name")))
     }
 
     fn staging(&self, name: &str) -> PathBuf {
@@ -136,6 +138,35 @@ impl LocalVolumes {
         quota::set_limit(&self.dir, name, limit)
     }
 
+    /// The directory of a volume or snapshot whose files are to be read.
+    pub fn existing(&self, name: &str) -> io::Result<PathBuf> {
+        let path = self.path(name)?;
+        if path.try_exists()? {
+            return Ok(path);
+        }
+        let why =
+            format!("directory {} is missing: its data is lost, or no pod has used the volume yet", path.display());
+        Err(io::Error::new(io::ErrorKind::NotFound, why))
+    }
+
+    /// Has `restore` write to the directory of a volume. A missing directory appears only if that succeeds, so a failed
+    /// restore never turns a lost volume into an empty one.
+    pub fn restore_into<T>(&self, name: &str, restore: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
+        let (path, busy) = (self.path(name)?, self.occupy(&[name]));
+        if path.try_exists()? {
+            drop(busy);
+            // Old and new files together may exceed the limit. It is set again when a pod is given the volume.
+            quota::set_limit(&self.dir, name, 0)?;
+            return restore(&path);
+        }
+        let mut restored = None;
+        self.create_with(name, true, |new| {
+            fs::set_permissions(new, Permissions::from_mode(0o777))?;
+            restore(new).map(|outcome| restored = Some(outcome))
+        })?;
+        restored.ok_or_else(|| io::Error::other("the restore did not run"))
+    }
+
     /// Removes a directory, once no copy needs it.
     pub fn delete(&self, name: &str) -> io::Result<()> {
         let _busy = self.occupy(&[name]);
@@ -156,12 +187,13 @@ impl LocalVolumes {
         let claim = (namespace.to_owned(), claim.to_owned());
         match self.restoring().insert(claim.clone()) {
             true => Ok(RestoreLock { volumes: self, claim }),
-            false => Err(io::Error::other("another restore of it is under way")),
+            false => Err(io::Error::other("another restore of this PVC is in progress")),
         }
     }
 
-    /// Refuses a pod the volume of a claim that waits for its data. Otherwise brings its limit up to date.
-    pub fn admit(&self, claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Result<(), String> {
+    /// Refuses a pod a volume that is lost or waits for its data. Otherwise brings its limit up to date. `has_run` says
+    /// that the pod has had its volumes before.
+    pub fn admit(&self, claim: &PersistentVolumeClaim, volume: &PersistentVolume, has_run: bool) -> Result<(), String> {
         let [namespace, name] =
             [&claim.metadata.namespace, &claim.metadata.name].map(|it| it.clone().unwrap_or_default());
         let hold =
@@ -175,17 +207,25 @@ impl LocalVolumes {
         if self.is_restoring(&namespace, &name) {
             return Err(format!("persistentvolumeclaim {name:?} is being restored"));
         }
-        let Some((spec, (_, handle))) =
+        let Some((spec, (node, handle))) =
             volume.spec.as_ref().and_then(|spec| Some((spec, persistent_volumes::local(spec)?)))
         else {
             return Ok(());
         };
-        let limited = volume.metadata.annotations.as_ref().and_then(|annotations| annotations.get(LIMITED_ANNOTATION));
-        let limited = match limited.is_some_and(|value| value == "true") {
+        let flag = |name: &str| Some(volume.metadata.annotations.as_ref()?.get(name)? == "true");
+        // Older servers keep no record, and neither does the journal of an older agent.
+        if flag(CREATED_ANNOTATION).unwrap_or(has_run) && self.is_lost(volume) {
+            return Err(format!(
+                "the volume of PVC {name:?} is lost: directory {} is missing on node {node}; bring the directory back, \
+                 restore the PVC from a backup, or delete the PVC and this pod to start empty",
+                self.dir.join(handle).display()
+            ));
+        }
+        let limited = match flag(LIMITED_ANNOTATION) == Some(true) {
             true => self.provide(handle, persistent_volumes::size(spec).value().unsigned_abs()),
             false => self.path(handle).and_then(|_| quota::set_limit(&self.dir, handle, 0)),
         };
-        limited.map_err(|error| format!("the limit of persistentvolumeclaim {name:?} cannot be set: {error}"))
+        limited.map_err(|error| format!("failed to set the size limit of PVC {name:?}: {error}"))
     }
 
     /// A directory of the machine that is empty counts as lost: people make it anew with the machine.
@@ -212,7 +252,7 @@ impl LocalVolumes {
             let Some(path) = copepod_volumes::own_volume(&storage.dir, &source) else { return };
             match storage.delete(&source) {
                 Err(error) => {
-                    tracing::warn!(volume = name, path = %path.display(), %error, "files of a volume cannot be removed");
+                    tracing::warn!(volume = name, path = %path.display(), %error, "failed to delete the files of a volume; the PV stays Terminating");
                 }
                 Ok(()) => {
                     storage.removed().push(name);
@@ -238,3 +278,6 @@ impl LocalVolumes {
         }
     }
 }
+
+#[cfg(test)]
+mod lost_tests;

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::text;
+use super::{claim_names, text};
 use crate::{
     client::{Client, ResponseReader},
     error::CliResult,
@@ -125,9 +125,37 @@ fn trouble<'a>(pod: &Value, status: &'a Value, events: &[Value]) -> Option<Conta
         },
         // Init containers run first, or the container is just being created.
         _ if message.is_empty() => return None,
-        _ => (message.to_owned(), None, "the pod continues automatically once this is fixed".to_owned()),
+        _ => {
+            let hint =
+                lost_volume_hint(pod, message).unwrap_or("the pod continues automatically once this is fixed".into());
+            (message.to_owned(), None, hint)
+        }
     };
     Some(ContainerProblem { container, what, log, hint })
+}
+
+/// Whether a container of the pod waits with a message that names this claim.
+pub fn waits_for_claim(pod: &Value, claim: &str) -> bool {
+    let quoted = format!("{claim:?}");
+    claim_names(pod).iter().any(|name| name == claim)
+        && troubles(pod, &[]).iter().any(|it| it.what.starts_with("volume ") && it.what.contains(&quoted))
+}
+
+/// The ways out, if the message says that a volume of the pod is lost or waits for a restore.
+fn lost_volume_hint(pod: &Value, message: &str) -> Option<String> {
+    let is_meant = |claim: &String| {
+        ["is lost", "waits for its data"].iter().any(|it| message.contains(&format!("{claim:?} {it}")))
+    };
+    let claim = claim_names(pod).into_iter().find(is_meant)?;
+    let [namespace, name] = ["namespace", "name"].map(|field| text(&pod["metadata"][field]));
+    Some(format!(
+        "the pod does not start on an empty volume. Do one of these:\n    \
+         - bring the directory back on node {node}, for example by mounting its disk\n    \
+         - restore it from a backup: copepod restore BACKUP -n {namespace} --volumes metadata.name={claim}\n    \
+         - give up the data: copepod delete -n {namespace} pvc/{claim} pod/{name}\n      \
+         A StatefulSet then creates a new PVC; for other workloads, apply the manifests again",
+        node = text(&pod["spec"]["nodeName"])
+    ))
 }
 
 /// Whether the container is one that has to end before the next one starts.

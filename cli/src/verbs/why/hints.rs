@@ -68,6 +68,18 @@ const HINTS: &[(&str, &str)] = &[
         "storageclass \"",
         "list the classes with `copepod get storageclasses`; a PVC without storageClassName uses the default class",
     ),
+    (
+        "which is no longer in the cluster",
+        "join that node again with its storage directory; or give up the volume with `copepod delete pvc NAME`, then \
+         apply the PVC again or restore it with `copepod restore BACKUP --volumes all --node NODE`",
+    ),
+    ("uses the claim", "the PVC is deleted when no pod uses it: delete that pod, or scale its workload to zero"),
+    (
+        "and is terminating on node",
+        "the pod starts when that one has exited. If that node is down for good, `copepod delete node NAME` releases it",
+    ),
+    ("of the same service", "delete the workload that it names, or apply the project with --prune"),
+    ("is marked for replacement", "evict or delete that pod: two pods of this service must not run at once"),
     ("waiting for first consumer", "the volume is provisioned when a pod uses the PVC"),
     ("no pod that the selector matches is ready", "run `copepod why` on one of the pods"),
 ];

@@ -13,7 +13,7 @@ use copepod_store::View;
 use crate::pods;
 
 /// The names of a pod's claims, if its text has this word or an ephemeral volume.
-fn claims_if_named(pod: &Object, word: &str) -> Vec<String> {
+pub fn claims_if_named(pod: &Object, word: &str) -> Vec<String> {
     let text = pod.bytes();
     let could_name = std::str::from_utf8(&text).is_ok_and(|text| text.contains(word) || text.contains("\"ephemeral\""));
     let pod = could_name.then(|| pod.decoded::<Pod>().ok()).flatten();
@@ -22,8 +22,11 @@ fn claims_if_named(pod: &Object, word: &str) -> Vec<String> {
 
 /// The pods that use a claim and have not ended.
 pub fn pods_of<'v>(view: &'v View, namespace: &'v str, claim: &'v str) -> impl Iterator<Item = &'v Arc<Object>> {
-    let uses = move |pod: &Object| claims_if_named(pod, claim).iter().any(|name| name == claim);
-    view.objects(&PODS, Some(namespace)).filter(move |pod| !pods::has_ended(pod) && uses(pod))
+    view.objects(&PODS, Some(namespace)).filter(move |pod| !pods::has_ended(pod) && uses(pod, claim))
+}
+
+pub fn uses(pod: &Object, claim: &str) -> bool {
+    claims_if_named(pod, claim).iter().any(|name| name == claim)
 }
 
 /// The volumes that a pod's claims are bound to; none once it has ended.

@@ -1,6 +1,7 @@
 //! The local class: its volumes, whether their size is enforced, their clones and their snapshots.
 
 pub mod clones;
+pub mod created;
 pub mod size_limit;
 pub mod snapshots;
 pub mod tasks;
@@ -12,7 +13,8 @@ use copepod_api::{
         storage::v1::StorageClass,
     },
     persistent_volumes::{
-        self, FILES_FINALIZER, LIMITED_ANNOTATION, LOCAL_PROVISIONER, PROVISIONED_BY_ANNOTATION, QUOTAS_ANNOTATION,
+        self, CREATED_ANNOTATION, FILES_FINALIZER, LIMITED_ANNOTATION, LOCAL_PROVISIONER, PROVISIONED_BY_ANNOTATION,
+        QUOTAS_ANNOTATION,
     },
     pod::node_affinity::node_name_requirement,
     resource::NODES,
@@ -46,7 +48,9 @@ pub(super) fn new_volume(
     source: Option<&str>,
 ) -> Request {
     let (name, key) = (volume_name(claim), claim.key());
-    let mut annotations = json!({PROVISIONED_BY_ANNOTATION: LOCAL_PROVISIONER});
+    // No pod gets a clone before its directory is there.
+    let is_created = source.is_some().to_string();
+    let mut annotations = json!({PROVISIONED_BY_ANNOTATION: LOCAL_PROVISIONER, CREATED_ANNOTATION: is_created});
     if has_quotas(view, node) && class.object().value()["parameters"]["enforceSize"] != "false" {
         annotations[LIMITED_ANNOTATION] = json!("true");
     }

@@ -14,7 +14,7 @@ use copepod_api::{
         storage::v1::StorageClass,
     },
     persistent_volumes,
-    resource::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES},
+    resource::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES},
 };
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::{Value, json};
@@ -115,7 +115,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
             }
             plan.push(*volume);
         }
-        Ok(BindingStep::Bound(volume)) => update_bound_claim(&mut plan, &user, &claim, &volume),
+        Ok(BindingStep::Bound(volume)) => update_bound_claim(&mut plan, view, &user, &claim, &volume),
         Ok(BindingStep::AskProvisioner(provisioner)) => {
             let asked =
                 persistent_volumes::STORAGE_PROVISIONER_ANNOTATIONS.map(|name| (name.to_owned(), json!(provisioner)));
@@ -314,11 +314,20 @@ fn asked(claim: &TypedObject<PersistentVolumeClaim>, provisioner: &str) -> Resul
 /// nothing but a number.
 fn update_bound_claim(
     plan: &mut Plan,
+    view: &View,
     user: &User,
     claim: &TypedObject<PersistentVolumeClaim>,
     volume: &TypedObject<PersistentVolume>,
 ) {
     let spec = volume.spec.clone().unwrap_or_default();
+    if let Some((node, _)) = persistent_volumes::local(&spec)
+        && view.object(&Key::new(NODES, "", node)).is_none()
+    {
+        plan.because(format!(
+            "the volume of PVC {} is on node {node}, which is no longer in the cluster",
+            claim.key().name()
+        ));
+    }
     let asked: Quantity = persistent_volumes::requested_size(claim);
     if persistent_volumes::local(&spec).is_some() && persistent_volumes::size(&spec) < asked {
         let patch = json!({"spec": {"capacity": {"storage": asked.to_string()}}});
