@@ -25,7 +25,7 @@ use crate::{
     error::{CliError, CliResult, ErrorContext},
 };
 
-pub use down::down;
+pub use down::{DownArgs, down};
 use ledger::Ledger;
 pub use ledger::TrackedProcess;
 pub use network::IP_FORWARD;

@@ -73,8 +73,7 @@ enum Command {
     #[command(after_help = "Examples:\n  copepod up\n  copepod up --servers 1 --nodes 2")]
     Up(lab::UpArgs),
     /// Delete the local cluster and all its data
-    #[command(after_help = "Examples:\n  copepod down")]
-    Down,
+    Down(lab::DownArgs),
     /// Print the path of the local cluster's kubeconfig
     #[command(after_help = "Examples:\n  export KUBECONFIG=$(copepod kubeconfig)")]
     Kubeconfig,
@@ -193,7 +192,7 @@ async fn run(cli: Cli, matches: &ArgMatches) -> CliResult {
     let Cli { global, command } = cli;
     match command {
         Command::Up(wanted) => lab::up(wanted).await,
-        Command::Down => lab::down(),
+        Command::Down(args) => lab::down(args).await,
         Command::Kubeconfig => lab::kubeconfig().await,
         Command::Lab(fault) => lab::fault(fault).await,
         Command::Server(server::ServerArgs { verb: Some(verb), .. }) => server::verb(verb, &global).await,

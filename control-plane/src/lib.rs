@@ -12,6 +12,7 @@ mod membership;
 mod packing;
 mod raft_cluster_store;
 mod server;
+mod volume_forecast;
 
 pub use admin_api::{BackupError, BackupSummary, VOLUME_PROTOCOL, check_backup, check_vacant, restore};
 pub use backups::{

@@ -118,7 +118,12 @@ pub async fn run_and_notify(
     let certificate_and_key = Some((issued.certificate_pem.as_str(), issued.key_pem.as_str()));
     let forwarder =
         Forwarder::new(copepod_identity::client_config(&certificate, certificate_and_key).map_err(identity_error)?);
-    let front = copepod_apiserver::ApiServerConfig { forwarder: Some(forwarder), console: config.console, history };
+    let front = copepod_apiserver::ApiServerConfig {
+        forwarder: Some(forwarder),
+        console: config.console,
+        history,
+        deleted_volumes: Some(crate::volume_forecast::answer),
+    };
     let rest = copepod_apiserver::router(store.clone(), tunnels.clone(), front);
     let backups = Arc::new(ClusterBackups {
         replica: replica.clone(),

@@ -1,18 +1,49 @@
 //! `copepod down`: removes everything that `up` and its cluster have created.
 
-use std::fs;
+use std::{
+    fs,
+    io::{self, IsTerminal},
+    time::Duration,
+};
 
+use clap::Args;
 use copepod_runtime::host::cgroup_mount;
+use serde_json::Value;
 
 use super::{Lab, LabRole, Ledger, ledger, network, node_cleanup};
-use crate::error::{CliResult, ErrorContext};
+use crate::{
+    client::{Client, kubeconfig},
+    error::{CliError, CliResult, ErrorContext},
+    verbs::{items, streams::terminal},
+};
 
-pub fn down() -> CliResult {
+/// How long each server has to name the claims. `down` must also work for a cluster that is broken.
+const ANSWER_MAX: Duration = Duration::from_secs(1);
+
+#[derive(Args)]
+#[command(after_help = "Examples:\n  copepod down\n  COPEPOD_LAB=test copepod down --yes")]
+pub struct DownArgs {
+    /// Do not ask before deleting volumes
+    #[arg(long, short)]
+    yes: bool,
+}
+
+pub async fn down(args: DownArgs) -> CliResult {
     let lab = Lab::checked()?;
     let Some(ledger) = Ledger::read(&lab)? else {
         println!("there is no local cluster; nothing to do");
         return Ok(());
     };
+    let volumes = volumes(&lab, &ledger).await;
+    volumes.iter().for_each(|volume| eprintln!("warning: the files of {volume} will be deleted"));
+    // A script that was started at a terminal still has its input, but usually not its output.
+    let is_interactive = io::stdin().is_terminal() && io::stdout().is_terminal() && io::stderr().is_terminal();
+    if is_interactive && !args.yes && !volumes.is_empty() && !terminal::confirm("delete the cluster and its volumes?")?
+    {
+        return Err(
+            CliError::new("nothing was deleted").hint("`copepod backup DIRECTORY/ --volumes all` saves the volumes")
+        );
+    }
     // Agents first: they would start containers again.
     let members = ledger.members(&lab);
     for member in members.iter().rev() {
@@ -50,6 +81,41 @@ pub fn down() -> CliResult {
     }
     println!("the local cluster is gone");
     Ok(())
+}
+
+/// The volumes and snapshots on the disks of the nodes, by their claims if a server answers.
+async fn volumes(lab: &Lab, ledger: &Ledger) -> Vec<String> {
+    let mut found = Vec::new();
+    for node in ledger.nodes(lab) {
+        let entries = fs::read_dir(node.directory.join("storage")).into_iter().flatten().flatten();
+        let names = entries.filter_map(|entry| entry.file_name().into_string().ok()).filter(|it| !it.starts_with('.'));
+        found.extend(names.map(|name| (name, node.name.clone())));
+    }
+    let known = if found.is_empty() { Vec::new() } else { persistent_volumes(lab, ledger).await };
+    let describe = |(name, node): &(String, String)| {
+        let claim = known.iter().find(|it| it["spec"]["csi"]["volumeHandle"] == **name).and_then(|volume| {
+            let text = |field: &str| volume["spec"]["claimRef"][field].as_str();
+            Some(format!("PVC {}/{}", text("namespace")?, text("name")?))
+        });
+        match claim {
+            Some(claim) => format!("{claim} (volume {name}, node {node})"),
+            None => format!("volume {name} (node {node})"),
+        }
+    };
+    let mut volumes: Vec<String> = found.iter().map(describe).collect();
+    volumes.sort();
+    volumes
+}
+
+async fn persistent_volumes(lab: &Lab, ledger: &Ledger) -> Vec<Value> {
+    for server in ledger.servers(lab) {
+        if let Ok(client) = kubeconfig::read(&server.kubeconfig(), None).and_then(Client::new)
+            && let Ok(Ok(volumes)) = tokio::time::timeout(ANSWER_MAX, items(&client, "/api/v1/persistentvolumes")).await
+        {
+            return volumes;
+        }
+    }
+    Vec::new()
 }
 
 /// Takes back what all labs of a machine share.

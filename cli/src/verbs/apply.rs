@@ -15,18 +15,19 @@ use transaction::{ApplyOptions, Transactions};
 pub const MANAGER: &str = "copepod";
 
 #[derive(Args)]
+#[command(after_help = "Examples:\n  copepod apply -f app/ --prune --wait\n  copepod apply -f compose.yaml")]
 pub struct Apply {
     #[command(flatten)]
     sources: ManifestSources,
     #[command(flatten)]
     options: ApplyOptions,
-    /// Checks only: the cluster says what it would do, and does nothing
+    /// Validate on the server and print the result, without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Waits until workloads are ready and Jobs complete, and fails as soon as that is hopeless
+    /// Wait until workloads are ready and Jobs are complete; fail early if they cannot be
     #[arg(long, conflicts_with = "dry_run")]
     wait: bool,
-    /// How long to wait at most
+    /// Maximum time to wait
     #[arg(long, value_name = "TIME", value_parser = duration, default_value = "10m", requires = "wait")]
     timeout: Duration,
 }

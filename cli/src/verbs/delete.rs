@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use clap::Args;
 use copepod_api::Kind;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{
     manifests::{self, sources::ManifestSources},
+    plan::volumes::DeletedVolumes,
     resources::paths::{self, encode, items, label},
 };
 use crate::{
@@ -17,24 +18,33 @@ use crate::{
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Objects of one forecast, which has the limits of a transaction.
+const FORECAST_OBJECTS_MAX: usize = 5_000;
+
 #[derive(Args)]
+#[command(
+    after_help = "Examples:\n  copepod delete pod/web-1\n  copepod delete -f compose.yaml\n  copepod delete namespace shop --dry-run"
+)]
 pub struct Delete {
-    /// pod/web-1, deploy web api, …
+    /// The objects, as TYPE/NAME... or TYPE NAME...
     what: Vec<String>,
     #[command(flatten)]
     sources: ManifestSources,
-    /// Those with these labels
+    /// Delete the objects that match this label selector
     #[arg(long = "selector", short = 'l')]
     labels: Option<String>,
-    /// All of the type in the namespace
+    /// Delete all objects of the type in the namespace
     #[arg(long)]
     all: bool,
-    /// Returns at once instead of waiting until the objects are gone
+    /// Do not wait until the objects are gone
     #[arg(long)]
     no_wait: bool,
-    /// Seconds that containers get to end, instead of what their pods say
+    /// Seconds that containers get to exit [default: terminationGracePeriodSeconds]
     #[arg(long)]
     grace_period: Option<u32>,
+    /// Print the objects and volumes that would be deleted, without deleting them
+    #[arg(long)]
+    dry_run: bool,
 }
 
 struct Target {
@@ -55,13 +65,21 @@ pub async fn run(delete: Delete, client: &Client, namespace: Option<&str>) -> Cl
     if let Some(seconds) = delete.grace_period {
         options["gracePeriodSeconds"] = json!(seconds);
     }
+    if delete.dry_run {
+        options["dryRun"] = json!(["All"]);
+    }
+    for targets in targets.chunks(FORECAST_OBJECTS_MAX) {
+        let volumes = DeletedVolumes::of_objects(client, &targets.iter().map(deletion).collect::<Vec<_>>()).await;
+        if delete.dry_run { volumes.print() } else { volumes.warn() }
+    }
+    let outcome = if delete.dry_run { "would be deleted" } else { "deleted" };
     for target in &mut targets {
         let path = paths::path(target.kind, &target.namespace, &target.name);
         match client.delete(&path, &options).await? {
             Ok(answer) => {
                 let uid = answer["metadata"]["uid"].as_str().or(answer["details"]["uid"].as_str());
                 target.uid = uid.map(str::to_owned);
-                println!("{} deleted", label(target.kind, &target.name));
+                println!("{} {outcome}", label(target.kind, &target.name));
             }
             Err(status) if status.code() == 404 && !delete.sources.is_empty() => {
                 println!("{} was not there", label(target.kind, &target.name));
@@ -69,12 +87,20 @@ pub async fn run(delete: Delete, client: &Client, namespace: Option<&str>) -> Cl
             Err(status) => return Err(refused(&status)),
         }
     }
-    if !delete.no_wait {
+    if !delete.no_wait && !delete.dry_run {
         for target in &targets {
             wait_until_gone(client, target).await?;
         }
     }
     Ok(())
+}
+
+/// As an object of a transaction.
+fn deletion(target: &Target) -> Value {
+    let namespace = if target.kind.is_namespaced() { &*target.namespace } else { "" };
+    let mut object = paths::place(target.kind, namespace, &target.name);
+    (object["version"], object["delete"]) = (json!(target.kind.version), json!({}));
+    object
 }
 
 async fn targets(delete: &Delete, client: &Client, namespace: Option<&str>) -> CliResult<Vec<Target>> {
@@ -87,7 +113,7 @@ async fn targets(delete: &Delete, client: &Client, namespace: Option<&str>) -> C
     }
     if delete.what.is_empty() {
         if targets.is_empty() {
-            return Err(CliError::new("say what to delete: TYPE/NAME, a type and names, or -f FILE"));
+            return Err(CliError::new("specify what to delete: TYPE/NAME, TYPE NAME..., or -f FILE"));
         }
         return Ok(targets);
     }
@@ -107,7 +133,7 @@ async fn targets(delete: &Delete, client: &Client, namespace: Option<&str>) -> C
             }
             None => {
                 return Err(CliError::new(format!("which {}?", kind.plural))
-                    .hint("name them, select them with -l, or take --all of them"));
+                    .hint("name them, select them with -l, or pass --all"));
             }
         }
     }

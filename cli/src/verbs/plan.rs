@@ -1,5 +1,7 @@
 //! `copepod plan`: forecasts the result of applying manifests or of a drain, including the nodes of new pods. Nothing is changed.
 
+pub(super) mod volumes;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
@@ -7,6 +9,7 @@ use copepod_api::Kind;
 use http::Method;
 use serde_json::{Value, json};
 
+use self::volumes::DeletedVolumes;
 use super::{
     apply::{
         one_by_one,
@@ -23,22 +26,27 @@ use crate::{
 };
 
 #[derive(Args)]
+#[command(after_help = "Examples:\n  copepod plan -f app/ --prune\n  copepod plan --drain n1")]
 pub struct PlanArgs {
     #[command(flatten)]
     sources: ManifestSources,
     #[command(flatten)]
     options: ApplyOptions,
-    /// Shows instead what draining these nodes would lead to, and which volumes would stay behind
+    /// Forecast a drain of these nodes, and list the volumes that would stay behind
     #[arg(long, value_name = "NODE", value_delimiter = ',', conflicts_with_all = ["files", "kustomize"])]
     drain: Vec<String>,
-    /// `json` for what the server says
+    /// Output format
     #[arg(long, short, value_parser = ["json"])]
     output: Option<String>,
 }
 
 pub async fn run(plan: PlanArgs, client: &Client, namespace: Option<&str>) -> CliResult {
     if !plan.drain.is_empty() {
-        return forecast_drain(client, &plan.drain).await.map(|forecast| print(&plan, &forecast, &[]));
+        let objects = drain_objects(client, &plan.drain).await?;
+        let txn = json!({"manager": "copepod", "objects": objects});
+        let forecast = forecast(client, txn.to_string()).await?.map_err(|status| refused(&status))?;
+        print(&plan, forecast, &DeletedVolumes::of_objects(client, &objects).await, &[]);
+        return Ok(());
     }
     let manifests = manifests::read(&plan.sources, client, namespace).await?;
     let transactions = Transactions::of(client, &manifests, &plan.sources, &plan.options, namespace).await?;
@@ -46,13 +54,17 @@ pub async fn run(plan: PlanArgs, client: &Client, namespace: Option<&str>) -> Cl
         Some(transactions) => transactions.check().await?,
         None => None,
     };
+    let volumes = match &transactions {
+        Some(transactions) => transactions.deleted_volumes().await,
+        None => DeletedVolumes::none(),
+    };
     let (forecast, kinds) = match transactions.zip(checked) {
         Some((transactions, checked)) => {
             let kinds = transactions.kinds().await;
             print_warnings(&checked.results, &kinds);
             let forecast = transactions.forecast(&checked).await?.map(|forecast| with_pruned(forecast, &checked));
             let forecast = forecast.unwrap_or_else(|status| {
-                eprintln!("warning: what would follow, such as pods, is not shown: {}", status.message());
+                eprintln!("warning: indirect changes, such as pods, are not shown: {}", status.message());
                 direct_changes(checked)
             });
             (forecast, kinds)
@@ -67,34 +79,35 @@ pub async fn run(plan: PlanArgs, client: &Client, namespace: Option<&str>) -> Cl
             (forecast, kinds_of(&manifests))
         }
     };
-    print(&plan, &forecast, &kinds);
+    print(&plan, forecast, &volumes, &kinds);
     Ok(())
 }
 
-fn print(plan: &PlanArgs, forecast: &Value, kinds: &[&'static Kind]) {
-    match plan.output {
-        Some(_) => println!("{forecast:#}"),
-        None => lines(forecast, kinds).iter().for_each(|line| println!("{line}")),
+fn print(plan: &PlanArgs, mut forecast: Value, volumes: &DeletedVolumes, kinds: &[&'static Kind]) {
+    if plan.output.is_some() {
+        forecast["deletedVolumes"] = volumes.to_json();
+        println!("{forecast:#}");
+    } else {
+        lines(&forecast, kinds).iter().for_each(|line| println!("{line}"));
+        volumes.print();
     }
 }
 
-/// Plays a drain through as if no disruption budget held it up.
-async fn forecast_drain(client: &Client, nodes: &[String]) -> CliResult<Value> {
+/// A drain as a transaction, as if no disruption budget held it up.
+async fn drain_objects(client: &Client, nodes: &[String]) -> CliResult<Vec<Value>> {
     let cordon = |name| json!({"plural": "nodes", "version": "v1", "name": name, "mergePatch": {"spec": {"unschedulable": true}}});
     let evict = |pod: Value| {
         let [namespace, name] = ["namespace", "name"].map(|field| &pod["metadata"][field]);
         json!({"plural": "pods", "version": "v1", "namespace": namespace, "name": name, "delete": {}})
     };
     let pods = super::drain::look_ahead(client, nodes).await?;
-    let objects: Vec<Value> = nodes.iter().map(cordon).chain(pods.into_iter().map(evict)).collect();
-    let txn = json!({"manager": "copepod", "objects": objects});
-    forecast(client, txn.to_string()).await?.map_err(|status| refused(&status))
+    Ok(nodes.iter().map(cordon).chain(pods.into_iter().map(evict)).collect())
 }
 
 /// Asks the server what a transaction would lead to.
 pub async fn forecast(client: &Client, txn: String) -> CliResult<ObjectResult> {
     let asked = client.send(Method::POST, "/copepod/v1/plan", "application/json", txn.into());
-    with_progress(|| "the server plays it through".to_owned(), asked).await
+    with_progress(|| "the server is simulating the change".to_owned(), asked).await
 }
 
 /// Marks what is pruned, as opposed to what follows from that.
@@ -148,7 +161,7 @@ pub fn pod_lines(forecast: &Value) -> Vec<String> {
     lines.extend((ends > 0).then(|| format!("{} would end", pods(ends))));
     lines.extend(waits.iter().map(|(why, n)| format!("{} would wait: {why}", pods(*n))));
     if forecast["settled"] == false {
-        lines.push("and more: it did not come to rest while it was played through".to_owned());
+        lines.push("and more: the simulation reached its limit before the cluster was stable".to_owned());
     }
     lines
 }

@@ -1,6 +1,6 @@
 //! `copepod undo`: takes a transaction back by another one, after showing what that leads to.
 
-use std::io::{IsTerminal, Write};
+use std::io::IsTerminal;
 
 use clap::Args;
 use copepod_api::Status;
@@ -14,21 +14,23 @@ use super::{
     },
     history::{field_lines, label_in, list, other_kinds, text, time, unanswered},
     manifests::combine_errors,
-    plan,
+    plan::{self, volumes::DeletedVolumes},
+    streams::terminal,
 };
 use crate::{
     client::{Client, refused},
-    error::{CliError, CliResult, ErrorContext},
+    error::{CliError, CliResult},
 };
 
 #[derive(Args)]
+#[command(after_help = "Examples:\n  copepod history deployment/web\n  copepod undo 1234 --dry-run")]
 pub struct UndoArgs {
-    /// Its number, from `copepod history`
+    /// Transaction number, from `copepod history`
     transaction: u64,
-    /// Does not ask after the plan
+    /// Do not ask for confirmation
     #[arg(long, short)]
     yes: bool,
-    /// Shows the plan, and changes nothing
+    /// Print the plan without changing anything
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,
 }
@@ -59,6 +61,7 @@ pub async fn run(undo: UndoArgs, client: &Client, namespace: &str) -> CliResult 
     if let Ok(forecast) = plan::forecast(client, txn.to_string()).await? {
         plan::pod_lines(&forecast).iter().for_each(|line| println!("{line}"));
     }
+    DeletedVolumes::of_objects(client, objects).await.print();
     if undo.dry_run {
         return Ok(());
     }
@@ -77,6 +80,7 @@ pub async fn run(undo: UndoArgs, client: &Client, namespace: &str) -> CliResult 
 fn outcome(object: &Value) -> &'static str {
     let holders = ["namespaces", "customresourcedefinitions", "persistentvolumeclaims", "persistentvolumes"];
     match (object.get("create"), object.get("delete"), holders.iter().any(|plural| object["plural"] == *plural)) {
+        (Some(claim), _, true) if claim["spec"]["volumeName"].is_string() => "created, and bound to its former PV",
         (Some(_), _, true) => "created, without what was in it",
         (Some(_), _, false) => "created",
         (_, Some(_), true) => "deleted, with all that is in it",
@@ -89,7 +93,7 @@ fn not_undone(status: &Status, labels: &[String]) -> CliResult {
     let refusals = split_refusals(status);
     let failure = |(index, refusal): &(usize, Status)| {
         CliError::new(format!(
-            "{} cannot be taken back: {}",
+            "{} cannot be reverted: {}",
             labels.get(*index).map_or("an object", String::as_str),
             refusal.message()
         ))
@@ -101,11 +105,7 @@ fn not_undone(status: &Status, labels: &[String]) -> CliResult {
 fn confirm() -> CliResult {
     let declined = CliError::new("nothing was changed");
     if !std::io::stdin().is_terminal() {
-        return Err(declined.hint("nobody can be asked here; --yes carries the plan out"));
+        return Err(declined.hint("standard input is not a terminal; pass --yes to confirm"));
     }
-    eprint!("undo it? [y/N] ");
-    std::io::stderr().flush().context("standard error")?;
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer).context("standard input")?;
-    if ["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) { Ok(()) } else { Err(declined) }
+    if terminal::confirm("undo it?")? { Ok(()) } else { Err(declined) }
 }

@@ -21,7 +21,8 @@ mod transactions;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use copepod_store::ClusterStore;
+use copepod_api::{Key, Request};
+use copepod_store::{ClusterStore, View};
 use http::{HeaderMap, Method};
 
 pub use auth::browsers::{accept_websocket_token, check_origin};
@@ -45,7 +46,13 @@ pub struct ApiServerConfig {
     pub console: Option<StaticFiles>,
     /// Without it, questions about the past are refused.
     pub history: Option<HistorySource>,
+    /// Without it, `/copepod/v1/deleted-volumes` is not served.
+    pub deleted_volumes: Option<VolumeForecaster>,
 }
+
+/// Says which volumes requests would delete, given which objects the user may read. It may block. A function, because
+/// it takes the controllers.
+pub type VolumeForecaster = fn(&View, &[Request], &dyn Fn(&Key) -> bool) -> serde_json::Value;
 
 /// Answers requests for files that are the same for everybody. A function, so that whoever changes a file compiles the
 /// binary and not the server.

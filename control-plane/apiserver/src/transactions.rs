@@ -2,6 +2,7 @@
 //! ordinary request for it, and takes the same way through admission.
 
 mod apply_sets;
+mod deleted_volumes;
 pub(crate) mod history;
 pub(crate) mod past_objects;
 mod request;
@@ -48,6 +49,7 @@ const LARGE_WAIT_MAX: Duration = Duration::from_secs(30);
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum TxnEndpoint {
     Apply,
+    DeletedVolumes,
     History,
     Diff,
     Undo,
@@ -84,6 +86,7 @@ pub async fn answer(
     }
     match (endpoint, request.method()) {
         (TxnEndpoint::Apply, &Method::GET | &Method::POST) => apply(front, request, user).await,
+        (TxnEndpoint::DeletedVolumes, &Method::POST) => deleted_volumes::answer(front, request, user).await,
         (TxnEndpoint::History, &Method::GET) => history::horizon(front, &user).await,
         (_, &Method::POST) => history::answer(front, request, user, endpoint).await,
         _ => Err(Status::method_not_allowed("only POST is supported here")),

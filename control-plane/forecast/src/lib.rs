@@ -4,6 +4,8 @@
 //! Simulated nodes do everything at once: a bound pod is ready, and a terminating pod is gone. So the result is the
 //! final state if nothing fails.
 
+mod volumes;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -20,6 +22,8 @@ use copepod_registry::{TxnEnv, transact};
 use copepod_scheduler::Scheduler;
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::json;
+
+pub use volumes::{DeletedVolume, VolumeFate, VolumeForecast, deleted_volumes};
 
 /// The number of rounds. What is not stable by then never will be, or is too large to be simulated.
 const ROUNDS_MAX: usize = 2_000;
@@ -46,7 +50,7 @@ pub fn forecast(
     dice: &mut dyn FnMut() -> u64,
     goes_on: &dyn Fn() -> bool,
 ) -> StatusResult<Forecast> {
-    let mut fork = Fork { view: view.clone(), now, dice, events: Vec::new(), before: BTreeMap::new() };
+    let mut fork = Fork::of(view, now, dice);
     fork.commit(requests)?;
     let is_settled = fork.run_until_stable(goes_on);
     let after = |key: &Key| fork.view.object(key).cloned();
@@ -67,7 +71,11 @@ struct Fork<'a> {
     before: BTreeMap<Key, Option<Arc<Object>>>,
 }
 
-impl Fork<'_> {
+impl<'a> Fork<'a> {
+    fn of(view: &View, now: Timestamp, dice: &'a mut dyn FnMut() -> u64) -> Fork<'a> {
+        Fork { view: view.clone(), now, dice, events: Vec::new(), before: BTreeMap::new() }
+    }
+
     fn commit(&mut self, requests: &[Request]) -> Result<(), Status> {
         let done = transact(&self.view, requests, &mut TxnEnv { now: self.now, dice: self.dice })?;
         for event in &done.events {
@@ -107,7 +115,8 @@ impl Fork<'_> {
                     let _ = self.commit(&plan.requests);
                 }
             }
-            self.play_nodes(&events, goes_on);
+            let touched = events.iter().map(|event| &event.object.key).filter(|key| key.resource == PODS);
+            self.play_nodes(touched.collect(), goes_on);
             if !goes_on() {
                 return false;
             }
@@ -124,10 +133,8 @@ impl Fork<'_> {
         false
     }
 
-    fn play_nodes(&mut self, events: &[WatchEvent], goes_on: &dyn Fn() -> bool) {
+    fn play_nodes(&mut self, pods: BTreeSet<&Key>, goes_on: &dyn Fn() -> bool) {
         let user = User::system("system:forecast");
-        let pods: BTreeSet<&Key> =
-            events.iter().map(|event| &event.object.key).filter(|key| key.resource == PODS).collect();
         for key in pods.into_iter().take_while(|_| goes_on()) {
             let Some(pod) = self.view.object(key).filter(|pod| pod.node.is_some()) else { continue };
             let (namespace, name) = (key.namespace(), key.name());
@@ -164,7 +171,7 @@ mod tests {
 
     use super::*;
 
-    fn roll(seed: &mut u64) -> u64 {
+    pub fn roll(seed: &mut u64) -> u64 {
         *seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         *seed >> 7
     }
@@ -188,7 +195,7 @@ mod tests {
     }
 
     /// A cluster with two nodes of two CPUs.
-    fn cluster() -> View {
+    pub fn cluster() -> View {
         let user = User::system("admin");
         let create = |object| RequestAction::Create { object };
         let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "default"}});

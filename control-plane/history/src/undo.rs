@@ -80,7 +80,11 @@ pub fn undo(
     // Deletions follow the creations that they needed, so what is made anew comes in the right order as well.
     for change in txn.changes.iter().rev() {
         match step(change, ObjectState::live(&past.view, &change.key).read()?, &since)? {
-            Ok(step) => steps.extend(step),
+            Ok(Some(mut step)) => {
+                steps.extend(rebind(past, change, &mut step)?);
+                steps.push(step);
+            }
+            Ok(None) => (),
             Err(why) => conflicts.push(format!("{} {}: {why}", change.key.resource, change.key.name)),
         }
     }
@@ -143,6 +147,41 @@ fn step(change: &PastChange, current: Option<Value>, since: &Since) -> StatusRes
     }
 }
 
+/// For a step that creates a deleted claim again: the step that reserves its retained volume for it. A claim whose
+/// provisioned volume is gone asks for a new one instead.
+fn rebind(past: &PastReader, change: &PastChange, step: &mut UndoStep) -> StatusResult<Option<UndoStep>> {
+    let UndoAction::Create(claim) = &mut step.action else { return Ok(None) };
+    let name = claim["spec"]["volumeName"].as_str().filter(|_| step.key.resource == resource::PERSISTENT_VOLUME_CLAIMS);
+    let Some(key) = name.map(|name| Key::new(resource::PERSISTENT_VOLUMES, "", name)) else { return Ok(None) };
+    let before = change.before.read()?.unwrap_or_default();
+    let uid = before["metadata"]["uid"].as_str().unwrap_or_default();
+    let is_retained = |volume: &Value| {
+        volume["spec"]["persistentVolumeReclaimPolicy"] != "Delete" && volume["metadata"]["deletionTimestamp"].is_null()
+    };
+    let volume = ObjectState::live(&past.view, &key).read()?.filter(is_retained);
+    if let Some(current) = volume.as_ref().filter(|volume| volume["spec"]["claimRef"]["uid"] == uid) {
+        let mut reserved = current.clone();
+        remove_fields(&mut reserved, "/spec/claimRef", &|name| ["uid", "resourceVersion"].contains(&name));
+        let action = UndoAction::JsonPatch(patch(current, &reserved, managed_fields([current; 3])));
+        let fields = changed_fields(Some(current.clone()), Some(reserved));
+        return Ok(Some(UndoStep { key, version: "v1".to_owned(), action, fields }));
+    }
+    let is_bound_by_controller = !claim["metadata"]["annotations"]["pv.kubernetes.io/bound-by-controller"].is_null();
+    if volume.is_none() && (is_bound_by_controller || key.name() == format!("pvc-{uid}")) {
+        remove_fields(claim, "/spec", &|name| name == "volumeName");
+        remove_fields(claim, "/metadata/annotations", &|name| {
+            name.starts_with("pv.kubernetes.io/") || name.ends_with("/selected-node")
+        });
+    }
+    Ok(None)
+}
+
+fn remove_fields(object: &mut Value, pointer: &str, is_removed: &dyn Fn(&str) -> bool) {
+    if let Some(Value::Object(fields)) = object.pointer_mut(pointer) {
+        fields.retain(|name, _| !is_removed(name));
+    }
+}
+
 /// Its controller makes it again, if it is wanted.
 fn is_controlled(object: &Value) -> bool {
     object["metadata"]["ownerReferences"].as_array().into_iter().flatten().any(|owner| owner["controller"] == true)
@@ -188,22 +227,11 @@ fn managed_fields(states: [&Value; 3]) -> Vec<Value> {
 fn as_new(key: &Key, mut object: Value) -> Value {
     const OF_LIFE: [&str; 5] =
         ["uid", "resourceVersion", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds"];
-    let is_bound_by_controller = !object["metadata"]["annotations"]["pv.kubernetes.io/bound-by-controller"].is_null();
     let has_generated_selector =
         key.resource == Resource::known("batch", "jobs") && object["spec"]["manualSelector"] != true;
-    let mut remove = |pointer: &str, is_removed: &dyn Fn(&str) -> bool| {
-        if let Some(Value::Object(fields)) = object.pointer_mut(pointer) {
-            fields.retain(|name, _| !is_removed(name));
-        }
-    };
+    let mut remove = |pointer: &str, is_removed: &dyn Fn(&str) -> bool| remove_fields(&mut object, pointer, is_removed);
     remove("", &|name| name == "status");
     remove("/metadata", &|name| OF_LIFE.contains(&name));
-    if key.resource == resource::PERSISTENT_VOLUME_CLAIMS && is_bound_by_controller {
-        remove("/spec", &|name| name == "volumeName");
-        remove("/metadata/annotations", &|name| {
-            name.starts_with("pv.kubernetes.io/") || name.ends_with("/selected-node")
-        });
-    }
     if has_generated_selector {
         remove("/spec", &|name| name == "selector");
         for labels in ["/metadata/labels", "/spec/template/metadata/labels"] {

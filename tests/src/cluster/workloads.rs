@@ -12,4 +12,5 @@ pub(crate) mod pods;
 pub(crate) mod stateful;
 pub(crate) mod streams;
 pub(crate) mod traffic;
-pub(crate) mod volumes;
+pub(crate) mod volume_safety;
+mod volumes;

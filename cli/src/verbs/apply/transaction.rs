@@ -15,6 +15,7 @@ use crate::{
     error::{CliError, CliResult, ErrorContext},
     verbs::{
         manifests::{ObjectManifest, combine_errors, sources::ManifestSources},
+        plan::volumes::DeletedVolumes,
         progress::with_progress,
         resources::{paths::label_of, rest_mapper::RestMapper},
     },
@@ -24,13 +25,13 @@ pub const APPLY_PATH: &str = "/copepod/v1/apply";
 
 #[derive(Args)]
 pub struct ApplyOptions {
-    /// Takes over fields that others manage
+    /// Take ownership of fields that other managers own
     #[arg(long)]
     pub force: bool,
-    /// Deletes the objects of the set that the manifests no longer have
+    /// Delete objects of the apply set that are no longer in the manifests
     #[arg(long)]
     prune: bool,
-    /// The name of the set that the objects belong to [default: the path of their directory]
+    /// Name of the apply set [default: the path of the directory]
     #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     set: Option<String>,
 }
@@ -97,6 +98,7 @@ impl<'a> Transactions<'a> {
 
     /// Returns false, with nothing changed, if some kind takes no part in transactions.
     pub async fn apply(&self) -> CliResult<bool> {
+        self.deleted_volumes().await.warn();
         let whole = 0..self.manifests.len();
         let all: Vec<&ObjectManifest> = self.manifests.iter().collect();
         match self.send(&all, &whole, false).await? {
@@ -122,7 +124,22 @@ impl<'a> Transactions<'a> {
         let Some(checked) = self.check().await? else { return Ok(false) };
         self.print(checked.results, |change| if change == "deleted" { "would be deleted" } else { "can be applied" })
             .await;
+        self.deleted_volumes().await.print();
         Ok(true)
+    }
+
+    /// Sends only the manifests that can lead to the deletion of files, so that it takes one request at any size.
+    pub async fn deleted_volumes(&self) -> DeletedVolumes {
+        let can_delete = |it: &&ObjectManifest| {
+            ["StatefulSet", "PersistentVolume"].contains(&&*it.kind.name) || it.json.contains("\"ephemeral\"")
+        };
+        let sent: Vec<&ObjectManifest> = self.manifests.iter().filter(can_delete).collect();
+        if sent.is_empty() && !self.options.prune {
+            return DeletedVolumes::none();
+        }
+        let n_all = self.manifests.len();
+        let is_likely = self.options.prune || sent.iter().any(|it| it.json.contains("\"Delete\""));
+        DeletedVolumes::of(self.client, self.body(&sent, &(n_all..n_all), false), is_likely).await
     }
 
     /// Has the server try everything, in as few transactions as it takes. `None` as `apply` returns false.

@@ -11,7 +11,10 @@ use tokio::{
     sync::mpsc,
 };
 
-use crate::verbs::streams::remote_command::StreamInput;
+use crate::{
+    error::{CliResult, ErrorContext},
+    verbs::streams::remote_command::StreamInput,
+};
 
 /// Maximum number of bytes in one read.
 const PART_BYTES: usize = 16 << 10;
@@ -79,4 +82,12 @@ fn size() -> Option<(u16, u16)> {
         (size, done)
     };
     (done == 0 && size.ws_col > 0).then_some((size.ws_col, size.ws_row))
+}
+
+/// Asks a question on standard error. Only `y` and `yes` agree.
+pub fn confirm(question: &str) -> CliResult<bool> {
+    eprint!("{question} [y/N] ");
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer).context("standard input")?;
+    Ok(["y", "yes"].contains(&answer.trim().to_lowercase().as_str()))
 }

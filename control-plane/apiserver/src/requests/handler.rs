@@ -75,6 +75,7 @@ pub struct ApiFrontend {
     pub health: ServerHealth,
     pub large_transactions: TxnTurns,
     pub history_readers: TxnTurns,
+    pub forecasts: TxnTurns,
 }
 
 impl ApiFrontend {
@@ -97,6 +98,7 @@ impl ApiFrontend {
             health: ServerHealth::default(),
             large_transactions: TxnTurns::default(),
             history_readers: TxnTurns::default(),
+            forecasts: TxnTurns::default(),
         }
     }
 }

@@ -139,6 +139,7 @@ impl ApiRoute {
 fn own_route(catalog: &Catalog, path: &[&str]) -> StatusResult<ApiRoute> {
     let (moment, route) = match path {
         ["apply"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Apply)),
+        ["deleted-volumes"] => return Ok(ApiRoute::Transactions(TxnEndpoint::DeletedVolumes)),
         ["history"] => return Ok(ApiRoute::Transactions(TxnEndpoint::History)),
         ["diff"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Diff)),
         ["undo"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Undo)),

@@ -69,6 +69,7 @@ impl TestApiServer {
         let forwarder = Forwarder::new(client_config(authority.certificate_pem(), own).unwrap());
         let config = ApiServerConfig {
             forwarder: Some(forwarder),
+            deleted_volumes: None,
             history: Some(crate::HistorySource {
                 changes: memory.history.clone(),
                 peers: Arc::new({
