@@ -85,7 +85,8 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         let event = requests::ControllerEvent { kind: "Normal", reason: "WaitingForVolume", message };
         requests::record_event(&mut plan, view, &user, object, event, now);
     } else {
-        plan.reasons.extend(predecessor(view, object, service).map(|pod| format!("waiting for pod {pod} to terminate")));
+        plan.reasons
+            .extend(predecessor(view, object, service).map(|pod| format!("waiting for pod {pod} to terminate")));
     }
     if plan.reasons.is_empty() {
         plan.push(requests::patch(&user, object, json!({"spec": {"schedulingGates": others}})));

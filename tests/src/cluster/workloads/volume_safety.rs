@@ -84,7 +84,7 @@ fn a_replacement_waits_for_the_old_writer(cluster: &LabCluster, tenant: &str) {
             }
         }
         if !commands.contains("--grace-period") {
-            let reason = format!("waits for pod {writer} to exit, which writes to PVC shop-data");
+            let reason = format!("waiting for pod {writer} to exit, which writes to PVC shop-data");
             cluster.until(&reason, || cluster.ok(&["why", "deployment/db"]).contains(&reason));
             cluster
                 .until("tenants learn it too", || output_for(cluster, tenant, "why deployment/db").contains(&reason));

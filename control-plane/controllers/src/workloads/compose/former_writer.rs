@@ -43,7 +43,7 @@ pub fn awaited_by(view: &View, pod: &Object) -> Option<String> {
             _ => written.contains(volume),
         };
         let shared = WrittenVolume::of(other.value()).into_iter().find(is_shared)?;
-        Some(format!("waits for pod {} to exit, which writes to {shared} and {state}", other.key.name()))
+        Some(format!("waiting for pod {} to exit, which writes to {shared} and {state}", other.key.name()))
     })
 }
 
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn a_replacement_waits_however_the_old_pod_goes() {
-        let expected = "waits for pod old to exit, which writes to PVC data and is terminating on node n1";
+        let expected = "waiting for pod old to exit, which writes to PVC data and is terminating on node n1";
         assert_eq!(wait(("db", "db"), claim(), terminate), expected);
         let delete_owner = |world: &mut ControllerFixture| world.delete("replicasets.apps default/db");
         assert!(wait(("db", "db"), claim(), delete_owner).ends_with("about to be deleted"));
