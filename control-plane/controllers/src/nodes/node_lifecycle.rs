@@ -254,14 +254,14 @@ mod tests {
         let plan = world.plan(&super::CONTROLLER, "nodes n1");
         world.apply(&plan);
         assert_snapshot!(world.print(&world.plan(&super::CONTROLLER, "nodes n1")), @r"
-            delete pod a DeletionByTaintManager {message:node n1 is silent,reason:NodeLost,status:False,type:Ready}
+            delete pod a DeletionByTaintManager {message:node n1 is unreachable,reason:NodeLost,status:False,type:Ready}
             event TaintManagerEviction: Taint node.kubernetes.io/unreachable evicts pod default/a
             look again in 60s
             because Taint node.kubernetes.io/unreachable evicts pod default/a from node n1
         ");
         world.wait(61);
         assert_snapshot!(world.print(&world.plan(&super::CONTROLLER, "nodes n1")), @r"
-            delete pod a DeletionByTaintManager {message:node n1 is silent,reason:NodeLost,status:False,type:Ready}
+            delete pod a DeletionByTaintManager {message:node n1 is unreachable,reason:NodeLost,status:False,type:Ready}
             delete pod b DeletionByTaintManager
             event TaintManagerEviction: Taint node.kubernetes.io/unreachable evicts pods default/a, default/b
             because Taint node.kubernetes.io/unreachable evicts pods default/a, default/b from node n1
@@ -278,14 +278,14 @@ mod tests {
         world.apply(&taints);
         let lost = world.plan(&super::CONTROLLER, "nodes n1");
         assert_snapshot!(world.print(&lost), @r"
-            patch pod b {status:{conditions:[{lastTransitionTime:2001-09-09T01:46:40Z,message:node n1 is silent,reason:NodeLost,status:False,type:Ready}]}}
-            patch pod c {status:{conditions:[{lastTransitionTime:2001-09-09T01:46:40Z,message:node n1 is silent,reason:NodeLost,status:False,type:Ready}]}}
+            patch pod b {status:{conditions:[{lastTransitionTime:2001-09-09T01:46:40Z,message:node n1 is unreachable,reason:NodeLost,status:False,type:Ready}]}}
+            patch pod c {status:{conditions:[{lastTransitionTime:2001-09-09T01:46:40Z,message:node n1 is unreachable,reason:NodeLost,status:False,type:Ready}]}}
             look again in 2s
         ");
         world.apply(&lost);
         world.wait(2);
         assert_snapshot!(world.print(&world.plan(&super::CONTROLLER, "nodes n1")), @r"
-            delete pod a DeletionByTaintManager {message:node n1 is silent,reason:NodeLost,status:False,type:Ready}
+            delete pod a DeletionByTaintManager {message:node n1 is unreachable,reason:NodeLost,status:False,type:Ready}
             event TaintManagerEviction: Taint node.kubernetes.io/unreachable evicts pod default/a
             look again in 58s
             because Taint node.kubernetes.io/unreachable evicts pod default/a from node n1

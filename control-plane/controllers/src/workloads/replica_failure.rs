@@ -36,7 +36,7 @@ pub fn is_refused(set: &Object) -> bool {
 /// Adds to a plan why the set waits for pods, in the words of the condition.
 pub fn explain(plan: &mut Plan, conditions: &[Value]) {
     if let Some(failure) = conditions.iter().find(|condition| is_failure(condition)) {
-        plan.because(format!("failed to create pods: {}", failure["message"].as_str().unwrap_or_default()));
+        plan.because(format!("pod creation was rejected: {}", failure["message"].as_str().unwrap_or_default()));
     }
 }
 

@@ -110,7 +110,7 @@ mod tests {
             event SuccessfulCreate: Created pod: web-9dsdv
             status replicationcontroller web {conditions:[ReplicaFailure=True:FailedCreate],fullyLabeledReplicas:1,observedGeneration:1,replicas:1}
             because 0 of 3 pods are available
-            because failed to create pods: pods "web-" is forbidden: exceeded quota: pods
+            because pod creation was rejected: pods "web-" is forbidden: exceeded quota: pods
         "#);
         world.run_until_stable();
         assert_snapshot!(world.value(&key)["status"].to_string(), @r#"{"availableReplicas":3,"fullyLabeledReplicas":3,"observedGeneration":1,"readyReplicas":3,"replicas":3}"#);

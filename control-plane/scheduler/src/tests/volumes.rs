@@ -194,7 +194,7 @@ fn one_pod_at_a_time_has_a_claim_that_says_so() {
     let first = world.schedule();
     assert_eq!(first.lines().next(), Some("n1: db-0"));
     let others = world.schedule();
-    let why = "node has pod using PersistentVolumeClaim with the same name and ReadWriteOncePod access mode: db-0 has";
+    let why = "node has pod using PersistentVolumeClaim with the same name and ReadWriteOncePod access mode: db-0 uses";
     assert!(first.contains(why) && others.starts_with("db-1: ") && others.contains(why), "{first}\n{others}");
     // The same holds where the node that it leaves takes no pods, as when nodes are drained.
     world.add("node n2 zone=a | node n1 zone=a cordoned");

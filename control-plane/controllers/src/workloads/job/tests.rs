@@ -61,11 +61,11 @@ fn refused_pods_are_told_and_as_many_as_fit_run() {
     assert_snapshot!(refuse(&mut world), @r#"
         event FailedCreate: Error creating: pods "j-" is forbidden: exceeded quota: q
         status job j {conditions:[ReplicaFailure=True:FailedCreate],ready:0,startTime:2001-09-09T01:46:40Z,terminating:0,uncountedTerminatedPods:{}}
-        because failed to create pods: pods "j-" is forbidden: exceeded quota: q
+        because pod creation was rejected: pods "j-" is forbidden: exceeded quota: q
     "#);
     // One at a time, as many as fit: this pod does, and the next does not.
     assert_eq!(look(&mut world).matches("create pod").count(), 1);
-    assert_snapshot!(refuse(&mut world), @r#"because failed to create pods: pods "j-" is forbidden: exceeded quota: q"#);
+    assert_snapshot!(refuse(&mut world), @r#"because pod creation was rejected: pods "j-" is forbidden: exceeded quota: q"#);
     for _ in 0..2 {
         look(&mut world);
     }

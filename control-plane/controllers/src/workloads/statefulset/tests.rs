@@ -310,7 +310,7 @@ fn refused_pods_are_told_and_tried_one_by_one() {
     assert_snapshot!(world.print(&world.plan(&super::CONTROLLER, KEY)), @r#"
         create pod web-0
         event SuccessfulCreate: create Pod web-0 in StatefulSet web successful
-        because failed to create pods: pods "web-0" is forbidden: exceeded quota: all
+        because pod creation was rejected: pods "web-0" is forbidden: exceeded quota: all
     "#);
 }
 
