@@ -102,7 +102,7 @@ impl AddressAnnouncer {
                     Ok(Some(request)) => hear(&links[link], &request, &mut claims, began.elapsed()),
                     Ok(None) => (),
                     Err(error) => {
-                        tracing::debug!(link = links[link].place.name, %error, "a link on which addresses are announced");
+                        tracing::debug!(link = links[link].place.name, %error, "cannot read ARP packets from this interface");
                         links.remove(link);
                         looks_at = Some(Instant::now() + LINKS_RETRY);
                     }
@@ -117,7 +117,7 @@ async fn open_links(links: &mut Vec<ArpLink>, addresses: &BTreeSet<Ipv4Addr>) ->
     let wanted = match reachable_links(addresses).await {
         Ok(wanted) => wanted,
         Err(error) => {
-            tracing::warn!(%error, "it is not known on which links addresses of services are reached");
+            tracing::warn!(%error, "cannot list network interfaces to announce load balancer addresses");
             return false;
         }
     };
@@ -131,7 +131,7 @@ async fn open_links(links: &mut Vec<ArpLink>, addresses: &BTreeSet<Ipv4Addr>) ->
         match ArpLink::open(place) {
             Ok(link) => links.push(link),
             Err(error) => {
-                tracing::warn!(link = name, %error, "addresses of services cannot be announced there");
+                tracing::warn!(link = name, %error, "cannot announce load balancer addresses on this interface");
                 is_whole = false;
             }
         }

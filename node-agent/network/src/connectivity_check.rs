@@ -40,7 +40,7 @@ async fn check(network: &NodeNetwork) -> Result<Vec<&'static str>, NetworkError>
         missing.push("each other");
     }
     if !arrives(&one, &question, names, &one).await {
-        missing.push("names and services of this machine");
+        missing.push("DNS and Services on this node");
     }
     Ok(missing)
 }
@@ -86,5 +86,5 @@ async fn in_thread<T: Send + 'static>(
 }
 
 fn failed(error: io::Error) -> NetworkError {
-    NetworkError::io("a trial of the network", error)
+    NetworkError::io("running the pod connectivity check", error)
 }

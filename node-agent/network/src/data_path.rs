@@ -1,16 +1,23 @@
 //! The services, host ports and isolated pods of a node, and the rules that follow from them, kept up to date change by
 //! change.
 
-use std::{collections::BTreeMap, net::Ipv4Addr, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::Ipv4Addr,
+    sync::Arc,
+};
 
 use crate::{
-    HostPortForward, NetworkLayout, PeerSetName, PodIsolation, Service,
+    DataPathPart, HostPortForward, NetworkLayout, PeerSetName, PodIsolation, PolicyRules, Service, Subnet,
     dns::ClusterZone,
     netfilter::{
         composed_ruleset::{ComposedRuleset, RuleOwner},
-        elements::{host_port_rules, service_rules},
+        elements::{DynamicRuleset, host_port_rules, service_rules},
+        overlay_guard::node_rules,
         policies::isolation_rules,
     },
+    refusals,
 };
 
 /// What has changed of services and network policies. `None` takes something away.
@@ -37,41 +44,128 @@ pub(crate) struct DataPath {
     isolated: BTreeMap<Ipv4Addr, PodIsolation>,
     /// By the uid of the pod, with its address.
     host_ports: BTreeMap<Arc<str>, (Ipv4Addr, Vec<HostPortForward>)>,
+    /// The policies of the isolated pods, with the number of their uses.
+    policies: BTreeMap<Arc<PolicyRules>, usize>,
+    /// The other nodes.
+    nodes: BTreeMap<Subnet, Ipv4Addr>,
+    /// What is not in `rules`, with the kernel's error. A part is tried again when it changes.
+    pub rejected: BTreeMap<DataPathPart, String>,
+    /// What has changed since the kernel last accepted the rules.
+    pub untried: BTreeSet<DataPathPart>,
     pub rules: ComposedRuleset,
 }
 
 impl DataPath {
     pub fn new(layout: NetworkLayout) -> DataPath {
-        let (services, isolated, host_ports) = Default::default();
-        DataPath { layout, services, isolated, host_ports, rules: ComposedRuleset::default() }
+        let (services, isolated, host_ports, policies, nodes, rejected, untried, rules) = Default::default();
+        DataPath { layout, services, isolated, host_ports, policies, nodes, rejected, untried, rules }
     }
 
-    /// A data path with the same host ports, and nothing else.
-    pub fn with_host_ports_only(&self) -> DataPath {
-        let mut fresh = DataPath::new(self.layout.clone());
+    /// A data path with the same host ports and nodes, and nothing else.
+    pub fn without_objects(&self) -> DataPath {
+        self.without_objects_on(ComposedRuleset::default())
+    }
+
+    fn without_objects_on(&self, rules: ComposedRuleset) -> DataPath {
+        let mut fresh = DataPath { rules, ..DataPath::new(self.layout.clone()) };
         for (pod, ports) in &self.host_ports {
             fresh.set_host_ports(pod, Some(ports.clone()));
         }
+        fresh.set_nodes(&self.nodes);
         fresh
     }
 
     /// Changes the rules, and the names in `zone`.
     pub fn change(&mut self, changes: DataPathChanges, zone: &mut ClusterZone) {
         for (key, new) in changes.services {
-            let old = put(&mut self.services, key.clone(), new.clone());
-            zone.replace(old.as_deref(), new.as_deref());
-            let [old, new] = [old, new].map(|it| it.map(|it| service_rules(&self.layout, &it)).unwrap_or_default());
-            self.rules.replace(&RuleOwner::Service(key), old, new);
+            zone.replace(self.services.get(&key).map(|old| &**old), new.as_deref());
+            let part = DataPathPart::Service(key.clone());
+            if self.rejected.remove(&part).is_some() {
+                self.services.remove(&key);
+            }
+            self.set_service(key, new);
+            self.untried.insert(part);
         }
         for (pod, new) in changes.isolated {
-            let old = put(&mut self.isolated, pod, new.clone());
-            let [old, new] = [old, new].map(|it| it.map(|it| isolation_rules(pod, &it)).unwrap_or_default());
-            self.rules.replace(&RuleOwner::Isolation(pod), old, new);
+            self.isolate(pod, new);
         }
         for (set, members) in changes.peers {
             let set = set.in_kernel();
             members.into_iter().for_each(|(address, is_member)| self.rules.set_member(set.clone(), address, is_member));
         }
+    }
+
+    fn set_service(&mut self, key: Arc<str>, new: Option<Arc<Service>>) {
+        let old = put(&mut self.services, key.clone(), new.clone());
+        if !self.rejected.contains_key(&DataPathPart::Service(key.clone())) {
+            let [old, new] = [old, new].map(|it| it.map(|it| service_rules(&self.layout, &it)).unwrap_or_default());
+            self.rules.replace(&RuleOwner::Service(key), old, new);
+        }
+    }
+
+    fn isolate(&mut self, pod: Ipv4Addr, new: Option<PodIsolation>) {
+        let old = put(&mut self.isolated, pod, new.clone());
+        let usable = |policy: &Arc<PolicyRules>| !self.rejected.contains_key(&DataPathPart::Policy(policy.clone()));
+        let [before, now] = [&old, &new].map(|it| it.as_ref().map(|it| isolation_rules(pod, it, usable)));
+        self.rules.replace(&RuleOwner::Isolation(pod), before.unwrap_or_default(), now.unwrap_or_default());
+        for policy in new.iter().flat_map(PodIsolation::policies) {
+            let n_uses = *self.policies.entry(policy.clone()).and_modify(|n_uses| *n_uses += 1).or_insert(1);
+            let part = DataPathPart::Policy(policy.clone());
+            if n_uses == 1 && !self.rejected.contains_key(&part) {
+                self.rules.replace(&RuleOwner::Policy, DynamicRuleset::default(), policy.ruleset());
+                self.untried.insert(part);
+            }
+        }
+        for policy in old.iter().flat_map(PodIsolation::policies) {
+            let n_left = self.policies.get(policy).map(|n_uses| n_uses - 1).filter(|n_left| *n_left > 0);
+            put(&mut self.policies, policy.clone(), n_left);
+            if n_left.is_none() && self.rejected.remove(&DataPathPart::Policy(policy.clone())).is_none() {
+                self.rules.replace(&RuleOwner::Policy, policy.ruleset(), DynamicRuleset::default());
+            }
+        }
+    }
+
+    /// Returns whether that is a change.
+    pub fn set_nodes(&mut self, nodes: &BTreeMap<Subnet, Ipv4Addr>) -> bool {
+        if self.nodes == *nodes {
+            return false;
+        }
+        let before = std::mem::replace(&mut self.nodes, nodes.clone());
+        for pods in before.keys().chain(nodes.keys().filter(|pods| !before.contains_key(pods))) {
+            let addresses = [before.get(pods), nodes.get(pods)];
+            if addresses[0] != addresses[1] {
+                let [old, new] = addresses.map(|it| it.map(|it| node_rules(*pods, *it)).unwrap_or_default());
+                self.rules.replace(&RuleOwner::Node(*pods), old, new);
+            }
+        }
+        true
+    }
+
+    /// Leaves out the parts whose rules `check` rejects. Fails, and changes nothing, if the rules are rejected even
+    /// without any part.
+    pub fn leave_out_rejected(&mut self, check: impl Fn(&ComposedRuleset) -> io::Result<()>) -> io::Result<()> {
+        let services = self.services.keys().cloned().map(DataPathPart::Service);
+        let parts: Vec<DataPathPart> =
+            services.chain(self.policies.keys().cloned().map(DataPathPart::Policy)).collect();
+        let check_only = |accepted: &[DataPathPart]| {
+            let accepted: BTreeSet<&DataPathPart> = accepted.iter().collect();
+            let others = parts.iter().filter(|part| !accepted.contains(part));
+            check(&self.rebuilt(others.map(|part| (part.clone(), String::new())).collect()).rules)
+        };
+        check_only(&[])?;
+        let candidates = parts.iter().filter(|part| !self.rejected.contains_key(part)).cloned();
+        let (new, old): (Vec<_>, Vec<_>) = candidates.partition(|part| self.untried.contains(part));
+        let mut rejected = refusals::sift([&old, &new], check_only);
+        rejected.append(&mut self.rejected);
+        *self = self.rebuilt(rejected);
+        Ok(())
+    }
+
+    fn rebuilt(&self, rejected: BTreeMap<DataPathPart, String>) -> DataPath {
+        let mut fresh = DataPath { rejected, ..self.without_objects_on(self.rules.with_members_only()) };
+        self.services.iter().for_each(|(key, service)| fresh.set_service(key.clone(), Some(service.clone())));
+        self.isolated.iter().for_each(|(pod, isolation)| fresh.isolate(*pod, Some(isolation.clone())));
+        fresh
     }
 
     /// Returns whether that is a change.

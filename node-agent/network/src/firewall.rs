@@ -265,7 +265,7 @@ fn foreign_base_chains(hook: FirewallHook) -> BTreeSet<String> {
         let listed = NetfilterSocket::open()
             .and_then(|mut socket| socket.dump_of(family, NFTABLES | NFT_MSG_GETCHAIN, &[], each));
         if let Err(error) = listed {
-            tracing::debug!(%error, "the chains of others cannot be listed");
+            tracing::debug!(%error, "cannot list firewall chains");
         }
     }
     chains

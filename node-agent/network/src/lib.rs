@@ -14,6 +14,7 @@ mod monitor;
 mod netfilter;
 mod node_network;
 mod pod_state;
+mod refusals;
 mod routing;
 mod services;
 
@@ -23,12 +24,15 @@ pub use dns::DnsSearchPath;
 pub use dns::resolv_conf::{DnsConfig, DnsPolicy, RESOLV_CONF, host_resolv_conf, resolv_conf};
 pub use layout::NetworkLayout;
 pub use monitor::NetworkCondition;
-pub use netfilter::policies::{AllowedTraffic, PeerSetName, PodIsolation, PolicyPeers, PolicyPorts};
+pub use netfilter::policies::{AllowedTraffic, PeerSetName, PodIsolation, PolicyPeers, PolicyPorts, PolicyRules};
 pub use node_network::{NetworkError, NodeNetwork, NodeNetworkConfig, PodLink};
 pub use pod_state::ipam::Subnet;
 pub use pod_state::settings::PodNetworkSettings;
-pub use routing::vxlan::TunnelMode;
-pub use services::{ExternalIp, HostPortForward, Protocol, Service, ServiceEndpoint, ServiceHost, ServicePort};
+pub use refusals::DataPathPart;
+pub use routing::vxlan::{PORT as TUNNEL_PORT, TunnelMode};
+pub use services::{
+    ExternalIp, HostPortForward, Protocol, Service, ServiceEndpoint, ServiceHost, ServicePort, Withheld,
+};
 
 /// The default range of service addresses.
 pub const SERVICE_RANGE: &str = "10.96.0.0/16";

@@ -39,7 +39,7 @@ pub struct NetworkCondition {
 
 impl Default for NetworkCondition {
     fn default() -> NetworkCondition {
-        let message = "pods reach each other".to_owned();
+        let message = "the pod network is ready".to_owned();
         NetworkCondition { is_available: true, reason: "PodsAreConnected", message }
     }
 }
@@ -90,7 +90,7 @@ impl NodeNetwork {
         }
         desired.has_seen(generation);
         if let Err(error) = desired.apply_to_kernel() {
-            tracing::warn!(%error, "the rules of services cannot be made again");
+            tracing::warn!(%error, "cannot restore the nftables rules after another process changed them");
         }
         true
     }
@@ -108,7 +108,9 @@ impl NodeNetwork {
                 Ok(RouteProbeOutcome::Found) => (seen.route_found, seen.n_silent_probes) = (Some(Instant::now()), 0),
                 Ok(RouteProbeOutcome::Given) => seen.n_silent_probes = 0,
                 Ok(RouteProbeOutcome::Unknown) => seen.n_silent_probes = seen.n_silent_probes.saturating_add(1),
-                Err(error) => tracing::warn!(%error, "it cannot be found out how neighbours are reached"),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot probe the routes to other nodes; keeping the current ones")
+                }
             }
         }
         let condition = self.current_condition(seen).await;
@@ -138,7 +140,7 @@ impl NodeNetwork {
             let mut closed_chains = Vec::new();
             for (rule_set, chain) in closed {
                 match rule_set.open(&chain) {
-                    Ok(()) => tracing::info!("{chain} may drop what pods send: it has rules now that let that pass"),
+                    Ok(()) => tracing::info!("added accept rules for pod traffic to {chain}"),
                     Err(why) => closed_chains.push((chain, why)),
                 }
             }
@@ -153,7 +155,7 @@ impl NodeNetwork {
         let is_tunnelled = self.desired.lock().await.reach.all_by_tunnel();
         let open = match is_tunnelled {
             true => NetworkCondition {
-                message: "pods reach each other; between nodes they do so through a tunnel".to_owned(),
+                message: "the pod network is ready; traffic between nodes goes through a tunnel (VXLAN)".to_owned(),
                 ..NetworkCondition::default()
             },
             false => NetworkCondition::default(),
@@ -166,7 +168,7 @@ impl NodeNetwork {
             Ok(missing) if missing.is_empty() => return open,
             Ok(missing) => missing.join(" and "),
             Err(error) => {
-                tracing::debug!(%error, "it cannot be tried whether pods reach each other");
+                tracing::debug!(%error, "cannot run the pod connectivity check");
                 return self.condition.borrow().clone();
             }
         };
@@ -174,8 +176,8 @@ impl NodeNetwork {
             seen.closed_chains.iter().map(|(chain, why)| format!("{chain}: {why}")).collect();
         let pods: Vec<String> = self.layout.pods.iter().map(ToString::to_string).collect();
         let message = format!(
-            "pods of this node do not reach {missing}: a firewall drops what they send, and takes no rules of others; let {} pass \
-             there ({})",
+            "pods of this node cannot reach {missing}: a firewall drops their traffic and rejects added rules; allow {} \
+             in it ({})",
             pods.join(" and "),
             closed_chains.join("; "),
         );
@@ -217,6 +219,6 @@ pub async fn remove_accept_rules() {
         }
     });
     if let Err(error) = left.await {
-        tracing::warn!(%error, "rules in chains of others");
+        tracing::warn!(%error, "cannot remove the accept rules from firewall chains");
     }
 }

@@ -10,7 +10,7 @@ use rtnetlink::Handle;
 use tokio::sync::{Notify, watch};
 
 use crate::{
-    NetworkLayout, TunnelMode,
+    DataPathPart, NetworkLayout, TunnelMode,
     data_path::{DataPath, DataPathChanges},
     dns::{ClusterZone, DnsServer},
     monitor::{self, NetworkCondition},
@@ -46,9 +46,9 @@ pub enum NetworkError {
     Io { what: String, error: std::io::Error },
     #[error("{what}: {error}")]
     Netlink { what: &'static str, error: rtnetlink::Error },
-    #[error("the range of this node's pods is not known yet")]
+    #[error("the node has no pod CIDR yet")]
     NoRange,
-    #[error("all addresses of {0} are taken")]
+    #[error("no free IP address in pod CIDR {0}")]
     Full(String),
     #[error("{0}")]
     Other(String),
@@ -81,7 +81,7 @@ pub struct NodeNetwork {
 }
 
 pub(crate) struct DesiredNetwork {
-    path: DataPath,
+    pub(crate) path: DataPath,
     /// Until the first `change`, the kernel keeps the rules that it has.
     has_services: bool,
     pods: PodSettingsStore,
@@ -132,7 +132,7 @@ impl NodeNetwork {
         let range = self.range().ok_or(NetworkError::NoRange)?;
         let taken = self.addresses.lock().unwrap_or_else(PoisonError::into_inner).take(&pod.uid, range);
         let address = taken
-            .map_err(|error| NetworkError::io("writing an address down", error))?
+            .map_err(|error| NetworkError::io("storing the pod's IP address", error))?
             .ok_or_else(|| NetworkError::Full(range.to_string()))?;
         let around = if self.desired.lock().await.reach.uses_tunnel() { vxlan::VXLAN_OVERHEAD } else { 0 };
         let mtu = self.mtu().await.map(|mtu| mtu.saturating_sub(around));
@@ -145,7 +145,7 @@ impl NodeNetwork {
         self.dns.set_search(address, Some(pod.settings.search.clone()));
         let mut desired = self.desired.lock().await;
         let kept = desired.pods.keep(&pod.uid, &pod.settings);
-        kept.map_err(|error| NetworkError::io("writing down what a pod asks for", error))?;
+        kept.map_err(|error| NetworkError::io("storing the pod's network settings", error))?;
         match desired.path.set_host_ports(&pod.uid, Some((address, pod.settings.host_ports.clone()))) {
             true => desired.apply_to_kernel(),
             false => Ok(()),
@@ -159,10 +159,10 @@ impl NodeNetwork {
             if desired.path.set_host_ports(uid, None) {
                 desired.apply_to_kernel()?;
             }
-            desired.pods.forget(uid).map_err(|error| NetworkError::io("forgetting what a pod asked for", error))?;
+            desired.pods.forget(uid).map_err(|error| NetworkError::io("removing the pod's network settings", error))?;
         }
         let released = self.addresses.lock().unwrap_or_else(PoisonError::into_inner).release(uid);
-        if let Some(address) = released.map_err(|error| NetworkError::io("forgetting an address", error))? {
+        if let Some(address) = released.map_err(|error| NetworkError::io("releasing the pod's IP address", error))? {
             self.dns.set_search(address, None);
         }
         Ok(())
@@ -174,7 +174,7 @@ impl NodeNetwork {
             let mut addresses = self.addresses.lock().unwrap_or_else(PoisonError::into_inner);
             if addresses.of(&pod.uid) != Some(address) {
                 let kept = addresses.keep(&pod.uid, address);
-                kept.map_err(|error| NetworkError::io("writing an address down", error))?;
+                kept.map_err(|error| NetworkError::io("storing the pod's IP address", error))?;
             }
         }
         self.remember_pod(pod, address).await
@@ -216,14 +216,22 @@ impl NodeNetwork {
     /// differ; `whole` counts from then on.
     pub async fn verify(&self, whole: DataPathChanges) -> Result<bool, NetworkError> {
         let mut desired = self.desired.lock().await;
-        let (mut path, mut zone) = (desired.path.with_host_ports_only(), ClusterZone::new(&self.layout));
+        let (mut path, mut zone) = (desired.path.without_objects(), ClusterZone::new(&self.layout));
         path.change(whole, &mut zone);
+        path.untried.clear();
+        // What the kernel has rejected is tried again: it may have been short of memory.
+        let is_retry = !desired.path.rejected.is_empty();
         if path == desired.path && zone == *self.dns.zone() {
             return Ok(true);
         }
         (desired.path, *self.dns.zone()) = (path, zone);
         desired.table.forget();
-        desired.apply_to_kernel().map(|()| false)
+        desired.apply_to_kernel().map(|()| is_retry)
+    }
+
+    /// What is left out because the kernel rejects its rules, with the error.
+    pub async fn rejected(&self) -> Vec<(DataPathPart, String)> {
+        self.desired.lock().await.path.rejected.clone().into_iter().collect()
     }
 
     /// The condition of the network, and its changes.
@@ -258,7 +266,17 @@ impl DesiredNetwork {
     pub(crate) fn apply_to_kernel(&mut self) -> Result<(), NetworkError> {
         let has_tunnel = self.reach.has_tunnel();
         self.table.change_params(|params| params.has_tunnel = has_tunnel);
-        if self.has_services { self.table.apply(&mut self.path.rules) } else { Ok(()) }
+        if !self.has_services {
+            return Ok(());
+        }
+        if let Err(error) = self.table.apply(&mut self.path.rules) {
+            tracing::warn!(%error, "the kernel rejected the ruleset; looking for Services and NetworkPolicies to leave out");
+            self.path.leave_out_rejected(|rules| self.table.check(rules)).map_err(|_| error)?;
+            self.table.forget();
+            self.table.apply(&mut self.path.rules)?;
+        }
+        self.path.untried.clear();
+        Ok(())
     }
 
     /// Lets node ports at 127.0.0.1 lead to other nodes, once the rules exist that keep others out of the loopback.

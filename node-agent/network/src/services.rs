@@ -1,6 +1,10 @@
 //! Services and endpoints, as this crate needs them.
 
-use std::{collections::BTreeSet, net::Ipv4Addr, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::Ipv4Addr,
+    time::Duration,
+};
 
 use serde::{Deserialize, Serialize};
 
@@ -30,8 +34,18 @@ pub struct Service {
     pub affinity: Option<Duration>,
     /// External addresses of the service.
     pub outer: Vec<ExternalIp>,
+    /// Ports at those addresses that belong to somebody else.
+    pub withheld: BTreeMap<(Ipv4Addr, Protocol, u16), Withheld>,
     /// Another program forwards its traffic; only its DNS names are served here.
     pub has_other_proxy: bool,
+}
+
+/// When a port at an external address does not route to the service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Withheld {
+    Always,
+    /// While the address is one of this machine, which may have more than the cluster knows of.
+    IfLocal,
 }
 
 /// An external IP or load balancer address of a service, whose packets arrive at nodes.

@@ -2,9 +2,11 @@
 
 pub mod announcements;
 mod data_path;
+mod frontends;
 mod gateway;
 mod gateway_state;
 pub mod images;
+mod namespace_costs;
 pub mod network;
 mod network_policies;
 mod proxy_health;

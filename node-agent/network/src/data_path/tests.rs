@@ -1,13 +1,13 @@
 //! What changes build is what would be made from scratch, in memory and in a model of the kernel.
 
-use std::{collections::BTreeSet, net::SocketAddrV4, time::Duration};
+use std::{net::SocketAddrV4, time::Duration};
 
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::*;
 use crate::{
-    AllowedTraffic, ExternalIp, PolicyPeers, Protocol, ServiceEndpoint, ServiceHost, ServicePort, Subnet,
-    netfilter::{composed_ruleset::RulesetChange, elements::DynamicRuleset},
+    AllowedTraffic, ExternalIp, PolicyPeers, PolicyPorts, Protocol, ServiceEndpoint, ServiceHost, ServicePort,
+    netfilter::composed_ruleset::RulesetChange,
 };
 
 fn pod(last: u8) -> Ipv4Addr {
@@ -58,13 +58,18 @@ fn service(name: &str, dice: &mut StdRng) -> Service {
     }
 }
 
+fn policy(name: &str, peers: Vec<PolicyPeers>, n_ports: u16) -> Arc<PolicyRules> {
+    let ports = (0..n_ports).map(|half| PolicyPorts { protocol: Protocol::Tcp, first: 2 * half, last: 2 * half });
+    Arc::new(PolicyRules::new(name.into(), true, vec![AllowedTraffic { peers, ports: Some(ports.collect()) }]))
+}
+
 fn changes(dice: &mut StdRng) -> DataPathChanges {
     let mut changes = DataPathChanges::default();
     for _ in 0..dice.random_range(1..4) {
         let name = format!("s{}", dice.random_range(0..6));
         let service = dice.random_bool(0.7).then(|| Arc::new(service(&name, dice)));
         changes.services.insert(name.into(), service);
-        let allowance = AllowedTraffic { peers: PolicyPeers::Pods(peer_set(dice)), ports: None };
+        let allowance = policy("d/p", vec![PolicyPeers::Pods(peer_set(dice))], dice.random_range(1..4));
         let isolation =
             PodIsolation { ingress: Some([allowance].into()), egress: dice.random::<bool>().then(BTreeSet::new) };
         changes.isolated.insert(pod(dice.random_range(1..4)), Some(isolation).filter(|_| dice.random()));
@@ -88,6 +93,8 @@ fn commit(kernel: &mut DynamicRuleset, RulesetChange { held, wanted }: RulesetCh
     kernel.elements.retain(|_, elements| !elements.is_empty());
     held.chains.keys().for_each(|name| assert!(kernel.chains.remove(name).is_some()));
     wanted.chains.into_iter().for_each(|(name, rules)| assert!(kernel.chains.insert(name, rules).is_none()));
+    held.intervals.keys().for_each(|name| assert!(kernel.intervals.remove(name).is_some()));
+    wanted.intervals.into_iter().for_each(|(name, set)| assert!(kernel.intervals.insert(name, set).is_none()));
     for (name, added) in &wanted.sets {
         assert_eq!(kernel.sets.contains_key(name), held.sets.contains_key(name));
         let members = kernel.sets.entry(name.clone()).or_default();
@@ -121,11 +128,36 @@ fn any_history_of_changes_leads_to_the_state_that_is_made_from_scratch() {
                 commit(&mut kernel, path.rules.take_changes());
                 let (mut fresh, mut fresh_zone) = empty();
                 fresh.change(all.clone(), &mut fresh_zone);
+                fresh.untried = path.untried.clone();
                 assert!(path == fresh && zone == fresh_zone, "seed {seed}, step {step}");
                 assert_eq!(kernel, fresh.rules.whole(), "seed {seed}, step {step}");
             }
         }
     }
+}
+
+#[test]
+fn a_rejected_policy_allows_nothing_and_its_pods_stay_isolated() {
+    let [good, bad] = [("d/good", 1), ("d/bad", 2)].map(|(name, n)| policy(name, vec![PolicyPeers::Everybody], n));
+    let isolated = |first: &[Arc<PolicyRules>]| {
+        let pods = [(1, first), (2, std::slice::from_ref(&good))].map(|(last, policies)| {
+            (pod(last), Some(PodIsolation { ingress: Some(policies.iter().cloned().collect()), egress: None }))
+        });
+        DataPathChanges { isolated: pods.into(), ..Default::default() }
+    };
+    let ((mut path, mut zone), (mut closed, _)) = (empty(), empty());
+    path.change(isolated(std::slice::from_ref(&bad)), &mut zone);
+    closed.change(isolated(&[]), &mut zone);
+    assert!(path.leave_out_rejected(|_| Err(io::Error::other("no nftables"))).is_err() && path.rejected.is_empty());
+    let no_sets = |rules: &ComposedRuleset| match rules.whole().intervals.is_empty() {
+        true => Ok(()),
+        false => Err(io::Error::other("no sets")),
+    };
+    path.leave_out_rejected(no_sets).unwrap();
+    assert_eq!(path.rejected, [(DataPathPart::Policy(bad), "no sets".to_owned())].into());
+    assert_eq!(path.rules, closed.rules);
+    path.change(isolated(&[]), &mut zone);
+    assert!(path.rejected.is_empty() && path.rules == closed.rules);
 }
 
 #[test]

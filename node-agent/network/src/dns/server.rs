@@ -69,7 +69,7 @@ pub struct DnsServer {
 impl DnsServer {
     /// Starts the server, and returns it with its port. `resolv_conf` names the machine's own name servers.
     pub async fn start(layout: &NetworkLayout, resolv_conf: PathBuf) -> Result<(Arc<DnsServer>, u16), NetworkError> {
-        let failed = |error| NetworkError::io(format!("the name service at {}", layout.dns), error);
+        let failed = |error| NetworkError::io(format!("starting the DNS server at {}", layout.dns), error);
         let (datagrams, listener) = listen(layout.dns).await.map_err(failed)?;
         let port = listener.local_addr().map_err(failed)?.port();
         let server = Arc::new(DnsServer::new(layout, HostNameservers::new(resolv_conf, layout.dns)));

@@ -14,6 +14,7 @@ use crate::{
             PacketField::{self, Destination, OriginalDestination, OriginalPort, Random, Source},
         },
         maps::{NODE_KEY, SERVICE_KEY},
+        overlay_guard,
         uapi::*,
     },
     pod_state::ipam::Subnet,
@@ -56,6 +57,7 @@ pub struct ChainHook {
 #[derive(Clone, Copy)]
 pub enum NetfilterHook {
     Prerouting = NF_INET_PRE_ROUTING,
+    Input = NF_INET_LOCAL_IN,
     Forward = NF_INET_FORWARD,
     Output = NF_INET_LOCAL_OUT,
     Postrouting = NF_INET_POST_ROUTING,
@@ -189,7 +191,24 @@ pub fn chains(params: &BaseChainParams) -> Vec<NftChain> {
         let rules = ways.into_iter().map(|way| way.tcp_syn().clamp_mss()).collect();
         chains.push(hooked("segments", "filter", NetfilterHook::Forward, MANGLE, rules));
     }
+    chains.extend(overlay_chains(layout));
     chains
+}
+
+/// Other packets pay for one comparison at each hook.
+fn overlay_chains(layout: &NetworkLayout) -> Vec<NftChain> {
+    let guards = [
+        ("overlay_input", NetfilterHook::Input, overlay_guard::input(layout)),
+        ("overlay_forward", NetfilterHook::Forward, overlay_guard::forward(layout)),
+    ];
+    let chains = guards.into_iter().flat_map(|(name, place, rules)| {
+        let guard = NftChain { name: format!("{name}_guard"), hook: None, rules };
+        let ports = NftRule::new().protocol(Protocol::Udp).ports(probe::PORT, vxlan::PORT);
+        let rules = vec![ports.verdict(&NftVerdict::Goto(guard.name.clone()))];
+        let hook = Some(ChainHook { kind: "filter", place, priority: FILTER - 3 });
+        [guard, NftChain { name: name.to_owned(), hook, rules }]
+    });
+    chains.collect()
 }
 
 /// Traffic between nodes is accepted first, in case a service has a node port with the same number.
@@ -204,7 +223,7 @@ fn names(rule: impl Fn(Protocol) -> NftRule) -> Vec<NftRule> {
 }
 
 /// Matches if the field is no pod address.
-fn not_a_pod(rule: NftRule, field: PacketField, layout: &NetworkLayout) -> NftRule {
+pub fn not_a_pod(rule: NftRule, field: PacketField, layout: &NetworkLayout) -> NftRule {
     layout.pods.iter().fold(rule, |rule, pods| rule.within(field, NotEqual, *pods))
 }
 

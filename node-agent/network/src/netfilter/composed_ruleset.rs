@@ -13,8 +13,10 @@ use std::{
 use crate::{
     netfilter::{
         elements::{ChainRules, DynamicRuleset, ElementKey, ElementValue, KeyPart},
+        intervals::IntervalSet,
         maps::{MAPS, MapData},
     },
+    pod_state::ipam::Subnet,
     services::Protocol,
 };
 
@@ -24,6 +26,10 @@ pub enum RuleOwner {
     /// By the uid of the pod.
     HostPorts(Arc<str>),
     Isolation(Ipv4Addr),
+    /// Has chains and sets, and no elements.
+    Policy,
+    /// Another node, by its pod range.
+    Node(Subnet),
 }
 
 /// Ordered by owner, and never empty.
@@ -32,8 +38,8 @@ type Claims = Vec<(RuleOwner, ElementValue)>;
 #[derive(Debug, Default)]
 pub struct ComposedRuleset {
     elements: BTreeMap<(&'static str, ElementKey), Claims>,
-    /// With the number of their owners.
-    chains: BTreeMap<String, (usize, ChainRules)>,
+    chains: Shared<ChainRules>,
+    intervals: Shared<IntervalSet>,
     sets: BTreeMap<String, usize>,
     /// The members of sets. The kernel has only those sets that a chain uses.
     members: BTreeSet<(String, Ipv4Addr)>,
@@ -44,9 +50,50 @@ pub struct ComposedRuleset {
 #[derive(Debug, Default)]
 struct Before {
     elements: BTreeMap<(&'static str, ElementKey), Option<ElementValue>>,
-    chains: BTreeMap<String, bool>,
     sets: BTreeMap<String, bool>,
     members: BTreeMap<(String, Ipv4Addr), bool>,
+}
+
+/// Chains or sets whose content follows from their name.
+#[derive(Debug)]
+struct Shared<T> {
+    /// With the number of their owners.
+    all: BTreeMap<String, (usize, T)>,
+    /// Since the last `take_changes`.
+    added: BTreeMap<String, T>,
+    removed: BTreeMap<String, T>,
+}
+
+impl<T> Default for Shared<T> {
+    fn default() -> Shared<T> {
+        Shared { all: BTreeMap::new(), added: BTreeMap::new(), removed: BTreeMap::new() }
+    }
+}
+
+impl<T: Clone> Shared<T> {
+    fn replace(&mut self, old: BTreeMap<String, T>, new: BTreeMap<String, T>) {
+        for (name, content) in new {
+            if !self.all.contains_key(&name) && self.removed.remove(&name).is_none() {
+                self.added.insert(name.clone(), content.clone());
+            }
+            self.all.entry(name).or_insert((0, content)).0 += 1;
+        }
+        for (name, content) in old {
+            release(self.all.entry(name.clone()), |own| &mut own.0);
+            if !self.all.contains_key(&name) && self.added.remove(&name).is_none() {
+                self.removed.insert(name, content);
+            }
+        }
+    }
+
+    /// Those that were removed, and those that were added.
+    fn take_changes(&mut self) -> (BTreeMap<String, T>, BTreeMap<String, T>) {
+        (std::mem::take(&mut self.removed), std::mem::take(&mut self.added))
+    }
+
+    fn whole(&self) -> BTreeMap<String, T> {
+        self.all.iter().map(|(name, (_, content))| (name.clone(), content.clone())).collect()
+    }
 }
 
 /// The parts of a ruleset that were touched. Chains and sets that both have stay.
@@ -70,14 +117,8 @@ impl ComposedRuleset {
                 self.claim((map, key.clone()), owner, Some(value.clone()));
             }
         }
-        for (name, rules) in new.chains {
-            self.before.chains.entry(name.clone()).or_insert(self.chains.contains_key(&name));
-            self.chains.entry(name).or_insert((0, rules)).0 += 1;
-        }
-        for name in old.chains.into_keys() {
-            self.before.chains.entry(name.clone()).or_insert(true);
-            release(self.chains.entry(name), |chain| &mut chain.0);
-        }
+        self.chains.replace(old.chains, new.chains);
+        self.intervals.replace(old.intervals, new.intervals);
         for name in new.sets.into_keys() {
             self.before.sets.entry(name.clone()).or_insert(self.sets.contains_key(&name));
             *self.sets.entry(name).or_default() += 1;
@@ -114,9 +155,14 @@ impl ComposedRuleset {
         self.members.range(all).map(|(_, address)| *address).collect()
     }
 
+    /// Empty rules with the same members of sets.
+    pub fn with_members_only(&self) -> ComposedRuleset {
+        ComposedRuleset { members: self.members.clone(), ..ComposedRuleset::default() }
+    }
+
     /// What has changed since the last call.
     pub fn take_changes(&mut self) -> RulesetChange {
-        let Before { elements, chains, sets, members } = std::mem::take(&mut self.before);
+        let Before { elements, sets, members } = std::mem::take(&mut self.before);
         let RulesetChange { mut held, mut wanted } = RulesetChange::default();
         for (element, before) in elements {
             let now = self.elements.get(&element).and_then(winner);
@@ -127,13 +173,8 @@ impl ComposedRuleset {
                 }
             }
         }
-        for (name, was_there) in chains {
-            match (was_there, self.chains.get(&name)) {
-                (false, Some((_, rules))) => drop(wanted.chains.insert(name, rules.clone())),
-                (true, None) => drop(held.chains.insert(name, ChainRules::NONE)),
-                _ => (),
-            }
-        }
+        (held.chains, wanted.chains) = self.chains.take_changes();
+        (held.intervals, wanted.intervals) = self.intervals.take_changes();
         for (member, was_member) in members {
             let stays = self.sets.contains_key(&member.0) && sets.get(&member.0) != Some(&false);
             if stays && was_member != self.members.contains(&member) {
@@ -155,7 +196,8 @@ impl ComposedRuleset {
     /// Everything, for a kernel whose content is not known.
     pub fn whole(&self) -> DynamicRuleset {
         let mut whole = DynamicRuleset {
-            chains: self.chains.iter().map(|(name, (_, rules))| (name.clone(), rules.clone())).collect(),
+            chains: self.chains.whole(),
+            intervals: self.intervals.whole(),
             sets: self.sets.keys().map(|name| (name.clone(), self.members_of(name))).collect(),
             ..DynamicRuleset::default()
         };
@@ -166,7 +208,7 @@ impl ComposedRuleset {
     }
 
     pub fn chain_names(&self) -> impl Iterator<Item = &String> {
-        self.chains.keys()
+        self.chains.all.keys()
     }
 
     pub fn has_element(&self, map: &'static str, key: &[KeyPart]) -> bool {
@@ -197,8 +239,8 @@ impl ComposedRuleset {
 
 impl PartialEq for ComposedRuleset {
     fn eq(&self, other: &ComposedRuleset) -> bool {
-        (&self.elements, &self.chains, &self.sets, &self.members)
-            == (&other.elements, &other.chains, &other.sets, &other.members)
+        (&self.elements, &self.chains.all, &self.intervals.all, &self.sets, &self.members)
+            == (&other.elements, &other.chains.all, &other.intervals.all, &other.sets, &other.members)
     }
 }
 

@@ -33,7 +33,8 @@ struct Flow {
 
 /// Deletes the entries that would send datagrams to removed endpoints.
 pub fn forget_datagrams(rules: &ComposedRuleset, layout: &NetworkLayout) -> Result<(), NetworkError> {
-    forget(|flow| is_stale(flow, rules, layout)).map_err(|error| NetworkError::io("forgetting datagrams", error))
+    forget(|flow| is_stale(flow, rules, layout))
+        .map_err(|error| NetworkError::io("deleting UDP conntrack entries", error))
 }
 
 fn forget(is_stale: impl Fn(&Flow) -> bool) -> io::Result<()> {

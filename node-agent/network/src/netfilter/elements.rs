@@ -13,10 +13,11 @@ use crate::{
     layout::NetworkLayout,
     netfilter::{
         expressions::{NftCompare, NftRule, NftVerdict, PacketField},
+        intervals::{IntervalSet, interval},
         service_chains::{FrontendKind, ServiceChain, slots_for},
     },
     pod_state::ipam::Subnet,
-    services::{ExternalIp, HostPortForward, Protocol, Service, ServiceEndpoint, ServicePort},
+    services::{ExternalIp, HostPortForward, Protocol, Service, ServiceEndpoint, ServicePort, Withheld},
 };
 
 /// A part of a concatenated key: four bytes in the kernel.
@@ -94,6 +95,8 @@ pub struct DynamicRuleset {
     pub chains: BTreeMap<String, ChainRules>,
     /// Sets of addresses that these chains use.
     pub sets: BTreeMap<String, BTreeSet<Ipv4Addr>>,
+    /// Constant sets that these chains use.
+    pub intervals: BTreeMap<String, IntervalSet>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -139,8 +142,15 @@ pub fn name_by_content<'a>(prefix: &str, parts: impl Iterator<Item = &'a [u8]>) 
 
 pub fn service_rules(layout: &NetworkLayout, service: &Service) -> DynamicRuleset {
     let mut writer = RulesetBuilder { ruleset: DynamicRuleset::default(), layout };
-    for port in service.ports.iter().filter(|_| !service.has_other_proxy) {
-        writer.port(service, port);
+    if service.has_other_proxy {
+        return writer.ruleset;
+    }
+    // Users choose a service's external addresses, so those that belong to the cluster are ignored.
+    let outer = service.outer.iter().filter(|outer| !layout.has(outer.address));
+    let mut guarded = |ExternalIp { address, sources }: &ExternalIp| (*address, writer.only_from(sources));
+    let outer: Vec<(Ipv4Addr, Option<ElementValue>)> = outer.map(&mut guarded).collect();
+    for port in &service.ports {
+        writer.port(service, port, &outer);
     }
     writer.ruleset
 }
@@ -176,11 +186,19 @@ impl RulesetBuilder<'_> {
         ElementValue::Goto(name)
     }
 
-    /// Jumps to a chain that drops packets from other sources than these.
-    fn asks(&mut self, sources: &[Subnet]) -> ElementValue {
-        let allowed = sources.iter().map(|range| NftRule::new().within(PacketField::Source, NftCompare::Equal, *range));
-        let rules = allowed.map(|rule| rule.verdict(&NftVerdict::Return)).chain([NftRule::new().drop()]).collect();
-        ElementValue::Jump(self.ruleset.add_chain("from", rules))
+    /// Jumps to a chain that drops packets from other sources than these; `None` if all are allowed.
+    fn only_from(&mut self, sources: &[Subnet]) -> Option<ElementValue> {
+        let allowed =
+            self.ruleset.match_intervals(PacketField::Source, sources.iter().copied().map(interval).collect())?;
+        let rules = vec![allowed.verdict(&NftVerdict::Return), NftRule::new().drop()];
+        Some(ElementValue::Jump(self.ruleset.add_chain("from", rules)))
+    }
+
+    /// Jumps to a chain that treats packets for an address of this machine as if the service did not name it.
+    fn unless_local(&mut self) -> ElementValue {
+        let local = || NftRule::new().fib_local(PacketField::Destination, NftCompare::Equal);
+        let verdicts = [NftVerdict::Jump("local_ports".to_owned()), NftVerdict::Accept];
+        ElementValue::Jump(self.ruleset.add_chain("unless-local", verdicts.map(|it| local().verdict(&it)).to_vec()))
     }
 
     /// Registers a pod that may be an endpoint for its own requests. Their source must be translated, or the pod would
@@ -189,22 +207,19 @@ impl RulesetBuilder<'_> {
         self.put("hairpins", vec![KeyPart::Address(pod); 2], ElementValue::Member);
     }
 
-    fn port(&mut self, service: &Service, port: &ServicePort) {
+    /// `outer`: the external addresses, with the check of their sources.
+    fn port(&mut self, service: &Service, port: &ServicePort, outer: &[(Ipv4Addr, Option<ElementValue>)]) {
         let local = reached(port, |endpoint| endpoint.is_local);
         let all = nearest(service, port);
         for endpoint in &local {
             self.hairpin(*endpoint.ip());
         }
         let protocol = KeyPart::Protocol(port.protocol);
-        // Users choose a service's external addresses, so those that belong to the cluster are ignored.
-        let outer: Vec<&ExternalIp> = service.outer.iter().filter(|outer| !self.layout.has(outer.address)).collect();
+        let withheld = |address: &Ipv4Addr| service.withheld.get(&(*address, port.protocol, port.port)).copied();
         if all.is_empty() {
-            for outer in outer {
-                self.put(
-                    "unserved",
-                    vec![KeyPart::Address(outer.address), protocol, KeyPart::Port(port.port)],
-                    ElementValue::Member,
-                );
+            for (address, _) in outer.iter().filter(|(address, _)| withheld(address).is_none()) {
+                let key = vec![KeyPart::Address(*address), protocol, KeyPart::Port(port.port)];
+                self.put("unserved", key, ElementValue::Member);
             }
             return;
         }
@@ -219,12 +234,16 @@ impl RulesetBuilder<'_> {
                 self.put("sticky_services", key, record);
             }
         }
-        for ExternalIp { address, sources } in outer {
+        for (address, only_from) in outer {
+            let guard = match withheld(address) {
+                Some(Withheld::Always) => continue,
+                Some(Withheld::IfLocal) => Some(self.unless_local()),
+                None => only_from.clone(),
+            };
             let key = vec![KeyPart::Address(*address), protocol, KeyPart::Port(port.port)];
             self.put("outer", key[..1].to_vec(), ElementValue::Jump("outer".to_owned()));
-            if !sources.is_empty() {
-                let asks = self.asks(sources);
-                self.put("outer_sources", key.clone(), asks);
+            if let Some(guard) = guard {
+                self.put("outer_sources", key.clone(), guard);
             }
             self.front(FrontendKind::Outer, &key, sticky, &all);
             if service.external_traffic_local {

@@ -212,11 +212,25 @@ impl NftRule {
 
     /// Matches a range of destination ports.
     pub fn ports(self, first: u16, last: u16) -> NftRule {
-        let bounds = [(NFT_CMP_GTE, first), (NFT_CMP_LTE, last)];
-        bounds.into_iter().fold(self.load(PacketField::Port, FIRST), |rule, (how, port)| {
-            let port = value(&port.to_be_bytes());
-            rule.add("cmp", &[(NFTA_CMP_SREG, FIRST), (NFTA_CMP_OP, how)], &[(NFTA_CMP_DATA, &port)])
+        self.between(PacketField::Port, &first.to_be_bytes(), &last.to_be_bytes())
+    }
+
+    /// Matches a range of values, both ends included.
+    pub fn between(self, field: PacketField, first: &[u8], last: &[u8]) -> NftRule {
+        [(NFT_CMP_GTE, first), (NFT_CMP_LTE, last)].into_iter().fold(self.load(field, FIRST), |rule, (how, bound)| {
+            rule.add("cmp", &[(NFTA_CMP_SREG, FIRST), (NFTA_CMP_OP, how)], &[(NFTA_CMP_DATA, &value(bound))])
         })
+    }
+
+    /// Appends the expressions of another rule.
+    pub fn and(mut self, other: &NftRule) -> NftRule {
+        self.expressions.extend(&other.expressions);
+        self
+    }
+
+    /// Matches the network identifier of a VXLAN header that follows a UDP header.
+    pub fn vxlan_id(self, id: u32) -> NftRule {
+        self.load_transport(12, 3).compare(NftCompare::Equal, &id.to_be_bytes()[1..])
     }
 
     /// Matches the source port: the first two bytes of every transport header.

@@ -31,7 +31,7 @@ const NODE_ENDPOINT_KEY: &[PacketField] = &[PacketField::Protocol, Port, Random(
 pub const SERVICE_KEY: &[PacketField] = &[Destination, PacketField::Protocol, Port];
 const SERVICE_ENDPOINT_KEY: &[PacketField] = &[Destination, PacketField::Protocol, Port, Random(0)];
 
-pub const MAPS: [NftMap<'static>; 20] = [
+pub const MAPS: [NftMap<'static>; 22] = [
     map("services", SERVICE_KEY, MapData::Verdict),
     map("endpoints", SERVICE_ENDPOINT_KEY, MapData::AddressAndPort),
     map("node_ports", NODE_KEY, MapData::Verdict),
@@ -53,6 +53,9 @@ pub const MAPS: [NftMap<'static>; 20] = [
     map("isolated_in", &[Destination], MapData::Verdict),
     map("isolated_out", &[Source], MapData::Verdict),
     map("hairpins", &[Source, Destination], MapData::Membership),
+    // The addresses from which other nodes send through the tunnel, and send probes.
+    map("nodes", &[Source], MapData::Membership),
+    map("node_probes", &[Source], MapData::Membership),
     NftMap {
         dynamic_size: Some(CLIENTS_MAX),
         ..map(AFFINITY, &[Source, Destination, PacketField::Protocol, Port], MapData::AddressAndPort)

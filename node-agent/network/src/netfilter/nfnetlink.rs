@@ -220,7 +220,16 @@ impl NftBatch {
     }
 
     /// After an error the socket may hold further answers, and must not be used again.
-    pub fn commit_on(mut self, socket: &mut NetfilterSocket) -> io::Result<()> {
+    pub fn commit_on(self, socket: &mut NetfilterSocket) -> io::Result<()> {
+        self.send(socket, true)
+    }
+
+    /// Says whether the kernel would accept the transaction, and changes nothing: it rolls back one that has no end.
+    pub fn check(self) -> io::Result<()> {
+        self.send(&mut NetfilterSocket::open()?, false)
+    }
+
+    fn send(mut self, socket: &mut NetfilterSocket, commits: bool) -> io::Result<()> {
         if self.is_empty() {
             return Ok(());
         }
@@ -229,7 +238,9 @@ impl NftBatch {
         let flags = &mut self.messages[self.last_flags..][..2];
         let asked = u16::from_ne_bytes([flags[0], flags[1]]) | NLM_F_ACK;
         flags.copy_from_slice(&asked.to_ne_bytes());
-        self.boundary(NFNL_MSG_BATCH_END);
+        if commits {
+            self.boundary(NFNL_MSG_BATCH_END);
+        }
         socket.exchange(&self.messages, last, |_| ())
     }
 }

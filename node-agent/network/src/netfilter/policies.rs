@@ -1,37 +1,87 @@
 //! Network policies: which traffic the pods of this node may receive and send.
 //!
-//! A pod that no policy selects is not isolated. A selected pod has a chain that accepts the allowed traffic and drops
-//! the rest; a map refers from the pod's address to that chain. Chains are named by a hash of their content. So pods with
-//! the same rules share a chain, and when the rules of a pod change, a new chain is created beside the old one and
-//! replaces it, in one transaction. Peers are sets that are named by what selects them, so a pod that comes or goes
-//! elsewhere is one element.
+//! A pod that no policy selects is not isolated. A selected pod has a chain that jumps to the chain of each of its
+//! policies and drops the rest; a map refers from the pod's address to that chain. Chains are named by a hash of their
+//! content. So pods share the chain of a policy, and when a policy changes, a new chain is created beside the old one and
+//! replaces it, in one transaction. CIDRs and ports are sets of intervals, so their numbers add up and do not multiply.
+//! Peers are sets that are named by what selects them, so a pod that comes or goes elsewhere is one element.
 
-use std::{collections::BTreeSet, net::Ipv4Addr, sync::Arc};
+use std::{cmp::Ordering, collections::BTreeSet, net::Ipv4Addr, sync::Arc};
 
 use crate::{
     netfilter::{
         elements::{DynamicRuleset, ElementValue, KeyPart, name_by_content},
         expressions::{
-            NftCompare::{Equal, NotEqual},
             NftRule, NftVerdict,
-            PacketField::{self, Destination, Source},
+            PacketField::{self, Destination, Port, Source},
         },
+        intervals::without,
     },
     pod_state::ipam::Subnet,
     services::Protocol,
 };
 
-/// The allowed traffic of a pod; `None` for a direction in which it is not isolated.
+/// The policies of a pod; `None` for a direction in which it is not isolated.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PodIsolation {
-    pub ingress: Option<BTreeSet<AllowedTraffic>>,
-    pub egress: Option<BTreeSet<AllowedTraffic>>,
+    pub ingress: Option<BTreeSet<Arc<PolicyRules>>>,
+    pub egress: Option<BTreeSet<Arc<PolicyRules>>>,
 }
+
+impl PodIsolation {
+    pub fn policies(&self) -> impl Iterator<Item = &Arc<PolicyRules>> {
+        self.ingress.iter().chain(&self.egress).flatten()
+    }
+}
+
+/// What one policy allows in one direction. Comparing two costs the same whatever their size.
+#[derive(Debug)]
+pub struct PolicyRules {
+    /// `NAMESPACE/NAME`.
+    pub policy: Arc<str>,
+    pub allowed: Vec<AllowedTraffic>,
+    /// The field that has the address of the peer.
+    peer: PacketField,
+    chain: String,
+}
+
+impl PolicyRules {
+    pub fn new(policy: Arc<str>, is_ingress: bool, allowed: Vec<AllowedTraffic>) -> PolicyRules {
+        let peer = if is_ingress { Source } else { Destination };
+        let chain = compile(peer, &allowed).0;
+        PolicyRules { policy, allowed, peer, chain }
+    }
+
+    /// Its chain and sets. Sets of pods are named, without their members.
+    pub(crate) fn ruleset(&self) -> DynamicRuleset {
+        compile(self.peer, &self.allowed).1
+    }
+}
+
+impl Ord for PolicyRules {
+    fn cmp(&self, other: &PolicyRules) -> Ordering {
+        (&self.chain, &self.policy).cmp(&(&other.chain, &other.policy))
+    }
+}
+
+impl PartialOrd for PolicyRules {
+    fn partial_cmp(&self, other: &PolicyRules) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for PolicyRules {
+    fn eq(&self, other: &PolicyRules) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for PolicyRules {}
 
 /// Allowed traffic with some peers, at some ports.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AllowedTraffic {
-    pub peers: PolicyPeers,
+    pub peers: Vec<PolicyPeers>,
     /// `None` for all ports, and for protocols without ports.
     pub ports: Option<BTreeSet<PolicyPorts>>,
 }
@@ -61,45 +111,58 @@ pub struct PolicyPorts {
     pub last: u16,
 }
 
-/// The chains and elements for one pod. Its sets are named, without their members.
-pub fn isolation_rules(pod: Ipv4Addr, isolation: &PodIsolation) -> DynamicRuleset {
+/// The chains and elements for one pod, with those of its policies that are `usable`.
+pub fn isolation_rules(
+    pod: Ipv4Addr,
+    isolation: &PodIsolation,
+    usable: impl Fn(&Arc<PolicyRules>) -> bool,
+) -> DynamicRuleset {
     let mut ruleset = DynamicRuleset::default();
-    let directions =
-        [("isolated_in", "in", Source, &isolation.ingress), ("isolated_out", "out", Destination, &isolation.egress)];
-    for (map, prefix, other, allowances) in directions {
-        let Some(allowances) = allowances else { continue };
-        let rules = rules(&mut ruleset, other, allowances);
-        let name = ruleset.add_chain(prefix, rules);
+    for (map, prefix, policies) in
+        [("isolated_in", "in", &isolation.ingress), ("isolated_out", "out", &isolation.egress)]
+    {
+        let Some(policies) = policies else { continue };
+        let policies = policies.iter().filter(|rules| !rules.allowed.is_empty() && usable(rules));
+        let jumps = policies.map(|rules| NftRule::new().verdict(&NftVerdict::Jump(rules.chain.clone())));
+        let name = ruleset.add_chain(prefix, jumps.chain([NftRule::new().drop()]).collect());
         ruleset.elements.entry(map).or_default().insert(vec![KeyPart::Address(pod)], ElementValue::Goto(name));
     }
     ruleset
 }
 
-/// `other`: the field that has the address of the peer.
-fn rules(ruleset: &mut DynamicRuleset, other: PacketField, allowances: &BTreeSet<AllowedTraffic>) -> Vec<NftRule> {
-    let mut rules = Vec::new();
-    for allowance in allowances {
-        let with_peers = match &allowance.peers {
-            PolicyPeers::Everybody => NftRule::new(),
-            PolicyPeers::Pods(pods) => {
-                let name = pods.in_kernel();
-                ruleset.sets.insert(name.clone(), BTreeSet::new());
-                NftRule::new().in_set(&[other], &name)
+/// A chain that accepts this traffic, and its name. Each set of peers takes one rule for each protocol.
+fn compile(peer: PacketField, allowed: &[AllowedTraffic]) -> (String, DynamicRuleset) {
+    let (mut ruleset, mut rules) = (DynamicRuleset::default(), Vec::new());
+    for AllowedTraffic { peers, ports } in allowed {
+        let (mut with_peers, mut blocks) = (Vec::new(), Vec::new());
+        for peers in peers {
+            match peers {
+                PolicyPeers::Everybody => with_peers.push(NftRule::new()),
+                PolicyPeers::Pods(pods) => {
+                    let name = pods.in_kernel();
+                    with_peers.push(NftRule::new().in_set(&[peer], &name));
+                    ruleset.sets.insert(name, BTreeSet::new());
+                }
+                PolicyPeers::Block { range, except } => blocks.extend(without(*range, except)),
             }
-            PolicyPeers::Block { range, except } => except
-                .iter()
-                .fold(NftRule::new().within(other, Equal, *range), |rule, range| rule.within(other, NotEqual, *range)),
-        };
-        match &allowance.ports {
-            None => rules.push(with_peers.verdict(&NftVerdict::Accept)),
-            Some(ports) => rules.extend(ports.iter().map(|ports| {
-                let rule = with_peers.clone().protocol(ports.protocol).ports(ports.first, ports.last);
-                rule.verdict(&NftVerdict::Accept)
-            })),
+        }
+        with_peers.extend(ruleset.match_intervals(peer, blocks));
+        let at_ports = ports.as_ref().map_or_else(|| vec![NftRule::new()], |ports| match_ports(&mut ruleset, ports));
+        for peers in with_peers {
+            rules.extend(at_ports.iter().map(|ports| peers.clone().and(ports).verdict(&NftVerdict::Accept)));
         }
     }
-    rules.push(NftRule::new().drop());
-    rules
+    (ruleset.add_chain("policy", rules), ruleset)
+}
+
+fn match_ports(ruleset: &mut DynamicRuleset, ports: &BTreeSet<PolicyPorts>) -> Vec<NftRule> {
+    let of = |protocol| {
+        let own = ports.iter().filter(|ports| ports.protocol == protocol);
+        let numbers =
+            ruleset.match_intervals(Port, own.map(|ports| (ports.first.into(), ports.last.into())).collect())?;
+        Some(NftRule::new().protocol(protocol).and(&numbers))
+    };
+    Protocol::ALL.into_iter().filter_map(of).collect()
 }
 
 #[cfg(test)]
@@ -107,15 +170,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pods_of_whom_the_same_is_said_share_a_chain() {
-        let chains = |last, peers: &str| {
-            let allowance = AllowedTraffic { peers: PolicyPeers::Pods(PeerSetName(peers.into())), ports: None };
-            let isolation = PodIsolation { ingress: Some([allowance].into()), egress: None };
-            let ruleset = isolation_rules(Ipv4Addr::new(10, 244, 1, last), &isolation);
-            assert_eq!((ruleset.elements["isolated_in"].len(), ruleset.elements.len(), ruleset.sets.len()), (1, 1, 1));
-            ruleset.chains
-        };
-        assert_eq!(chains(2, "web"), chains(3, "web"));
-        assert_ne!(chains(2, "web"), chains(2, "db"));
+    fn many_peers_at_many_ports_are_one_rule_and_two_sets() {
+        let block = |number: u32| Subnet { base: (number << 9).into(), bits: 24 };
+        let peers = (0..2000).map(|number| PolicyPeers::Block { range: block(number), except: Vec::new() }).collect();
+        let ports = (0..2000).map(|half| PolicyPorts { protocol: Protocol::Tcp, first: 2 * half, last: 2 * half });
+        let ruleset = compile(Source, &[AllowedTraffic { peers, ports: Some(ports.collect()) }]).1;
+        assert_eq!(ruleset.chains.values().map(|chain| chain.rules().len()).collect::<Vec<_>>(), [1]);
+        assert_eq!(ruleset.intervals.values().map(|set| set.intervals.len()).collect::<Vec<_>>(), [2000, 2000]);
     }
 }

@@ -23,6 +23,7 @@ use crate::{
         conntrack,
         elements::{ChainRules, DynamicRuleset, ElementKey, ElementValue, KeyPart, MapElements},
         expressions::{NftRule, PacketField, text, value},
+        intervals::IntervalSet,
         maps::{AFFINITY, MAPS, MapData, NftMap},
         nfnetlink::{NFTABLES, NetfilterSocket, NftBatch, attribute, attributes, find, nested},
         uapi::*,
@@ -91,7 +92,7 @@ impl NftTable {
             false => Ok(()),
         };
         if let Err(error) = affinity.and(datagrams) {
-            tracing::warn!(%error, "some clients may be led to endpoints that are gone");
+            tracing::warn!(%error, "cannot clear session affinity or conntrack entries; some clients may still be routed to removed endpoints");
         }
         // A transaction that went through does not show that the rest of the table is still there.
         let is_verified = is_untouched || n_commits == 0 || !was_known;
@@ -134,20 +135,21 @@ impl NftTable {
                     (self.is_known, self.socket) = (true, Some(socket));
                     return Ok(n_commits);
                 }
-                Err(error) => tracing::warn!(%error, "the rules are made as a whole"),
+                Err(error) => tracing::warn!(%error, "an nftables update failed; rewriting the whole table"),
             }
         }
         let wanted = wanted.whole();
         if let Err(error) = replace_in_place(&self.params, &wanted).and_then(NftBatch::commit) {
-            tracing::debug!(%error, "the table of before cannot be used");
-            let mut batch = NftBatch::default();
-            drop_table(&mut batch);
-            create_base_table(&mut batch, &self.params);
-            change(&mut batch, &DynamicRuleset::default(), &wanted);
-            batch.commit()?;
+            tracing::debug!(%error, "cannot reuse the existing nftables table; recreating it");
+            recreate(&self.params, &wanted).commit()?;
         }
         self.is_known = true;
         Ok(1)
+    }
+
+    /// Says whether the kernel would accept these rules.
+    pub fn check(&self, rules: &ComposedRuleset) -> io::Result<()> {
+        recreate(&self.params, &rules.whole()).check()
     }
 
     /// Removes the table, if it exists.
@@ -214,6 +216,14 @@ fn create_base_table(batch: &mut NftBatch, params: &BaseChainParams) {
     }
 }
 
+fn recreate(params: &BaseChainParams, wanted: &DynamicRuleset) -> NftBatch {
+    let mut batch = NftBatch::default();
+    drop_table(&mut batch);
+    create_base_table(&mut batch, params);
+    change(&mut batch, &DynamicRuleset::default(), wanted);
+    batch
+}
+
 /// Builds a transaction that replaces the whole content of the table that an earlier agent has left.
 fn replace_in_place(params: &BaseChainParams, wanted: &DynamicRuleset) -> io::Result<NftBatch> {
     let mut batch = NftBatch::default();
@@ -231,6 +241,7 @@ fn replace_in_place(params: &BaseChainParams, wanted: &DynamicRuleset) -> io::Re
     // Chains of the same name should have the same content, but another version of this program may have written them.
     // So they are emptied and filled like new ones.
     before.chains.retain(|name, _| !wanted.chains.contains_key(name));
+    before.sets.retain(|name, _| !wanted.intervals.contains_key(name));
     change(&mut batch, &before, wanted);
     Ok(batch)
 }
@@ -239,7 +250,7 @@ fn check_chains(params: &BaseChainParams, wanted: &ComposedRuleset) -> io::Resul
     let held: BTreeSet<String> = names(NFT_MSG_GETCHAIN, NFTA_CHAIN_NAME)?.into_iter().collect();
     let all = chains(params).into_iter().map(|chain| chain.name).chain(wanted.chain_names().cloned());
     match all.into_iter().find(|name| !held.contains(name)) {
-        Some(gone) => Err(io::Error::other(format!("the chain {gone} is gone"))),
+        Some(gone) => Err(io::Error::other(format!("nftables chain {gone} is missing"))),
         None => Ok(()),
     }
 }
@@ -286,6 +297,33 @@ fn create_set(batch: &mut NftBatch, map: &NftMap) {
     batch.create(NFT_MSG_NEWSET, &set);
 }
 
+/// The kernel keeps an interval as its first value and the one after its last. The last interval may be open.
+fn create_interval_set(batch: &mut NftBatch, name: &str, set: &IntervalSet) {
+    let mut message = named(name);
+    let numbers = [
+        (NFTA_SET_FLAGS, NFT_SET_INTERVAL),
+        (NFTA_SET_KEY_TYPE, set.field.shown_as()),
+        (NFTA_SET_KEY_LEN, set.key_len() as u32),
+        (NFTA_SET_ID, batch.next()),
+    ];
+    numbers.into_iter().for_each(|(kind, number)| attribute(&mut message, kind, &number.to_be_bytes()));
+    batch.create(NFT_MSG_NEWSET, &message);
+    for some in set.intervals.chunks(ELEMENTS_AT_ONCE) {
+        let (mut list, mut message) = (Vec::new(), named(name));
+        let bounds = some.iter().flat_map(|&(first, last)| [(first.into(), false), (u64::from(last) + 1, true)]);
+        for (key, is_end) in bounds.filter_map(|(bound, is_end)| Some((set.key(bound)?, is_end))) {
+            let mut element = Vec::new();
+            nested(&mut element, NFTA_SET_ELEM_KEY, &value(&key));
+            if is_end {
+                attribute(&mut element, NFTA_SET_ELEM_FLAGS, &NFT_SET_ELEM_INTERVAL_END.to_be_bytes());
+            }
+            nested(&mut list, NFTA_LIST_ELEM, &element);
+        }
+        nested(&mut message, NFTA_SET_ELEM_LIST_ELEMENTS, &list);
+        batch.create(NFT_MSG_NEWSETELEM, &message);
+    }
+}
+
 fn make(batch: &mut NftBatch, name: &str, hook: Option<&ChainHook>) {
     let mut made = Vec::new();
     attribute(&mut made, NFTA_CHAIN_TABLE, &text(TABLE));
@@ -324,23 +362,26 @@ fn change(batch: &mut NftBatch, held: &DynamicRuleset, wanted: &DynamicRuleset) 
             list(batch, name, &keys.iter().map(|key| (key, &ElementValue::Member)).collect::<Vec<_>>(), is_added);
         }
     }
-    for (name, rules) in wanted.chains.iter().filter(|(name, _)| !held.chains.contains_key(*name)) {
-        make(batch, name, None);
-        fill(batch, name, &rules.rules());
-    }
+    wanted.intervals.iter().for_each(|(name, set)| create_interval_set(batch, name, set));
+    // Chains jump to each other, so all exist before the first is filled, and are empty before the first is removed.
+    let added = || wanted.chains.iter().filter(|(name, _)| !held.chains.contains_key(*name));
+    let removed = || held.chains.keys().filter(|name| !wanted.chains.contains_key(*name));
+    added().for_each(|(name, _)| make(batch, name, None));
+    added().for_each(|(name, rules)| fill(batch, name, &rules.rules()));
     // Removals first: an element whose value changes is removed and added again, in the same transaction.
     for (from, to, is_added) in [(held, wanted, false), (wanted, held, true)] {
         for (map, elements) in differing(&from.elements, &to.elements) {
             list(batch, map, &elements, is_added);
         }
     }
-    for name in held.chains.keys().filter(|name| !wanted.chains.contains_key(*name)) {
+    removed().for_each(|name| batch.delete(NFT_MSG_DELRULE, &named(name)));
+    for name in removed() {
         let mut chain = Vec::new();
         attribute(&mut chain, NFTA_CHAIN_TABLE, &text(TABLE));
         attribute(&mut chain, NFTA_CHAIN_NAME, &text(name));
         batch.delete(NFT_MSG_DELCHAIN, &chain);
     }
-    for name in held.sets.keys().filter(|name| !wanted.sets.contains_key(*name)) {
+    for name in held.sets.keys().filter(|name| !wanted.sets.contains_key(*name)).chain(held.intervals.keys()) {
         batch.delete(NFT_MSG_DELSET, &named(name));
     }
 }
@@ -411,7 +452,7 @@ fn forget_clients(rules: &ComposedRuleset, n_commits: &mut u32) -> Result<(), Ne
             Ok(())
         })
     });
-    removed.map_err(|error| NetworkError::io("forgetting where clients were led", error))
+    removed.map_err(|error| NetworkError::io("clearing session affinity", error))
 }
 
 fn forget_client(key: &[u8]) -> io::Result<u32> {

@@ -40,7 +40,7 @@ impl PodSettingsStore {
             match serde_json::from_slice::<PodSettingsFile>(&bytes) {
                 Ok(written) if written.version == VERSION => drop(settings.insert(pod, written.wishes)),
                 // The settings are written again when the agent adopts the pod.
-                _ => tracing::warn!(pod, "what a pod asked of the network cannot be read"),
+                _ => tracing::warn!(pod, "cannot read the pod's stored network settings; ignoring them"),
             }
         }
         Ok(PodSettingsStore { directory: directory.to_owned(), settings })

@@ -65,9 +65,9 @@ pub async fn attach(
     }
     if !is_whole {
         let made = handle.link().add(pair(&name, namespace.as_raw_fd(), mtu)).execute().await;
-        made.map_err(failed("making a link"))?;
+        made.map_err(failed("creating the pod's veth pair"))?;
         if !inside(&namespace, address).await? {
-            return Err(NetworkError::Other(format!("{name} has lost its other end")));
+            return Err(NetworkError::Other(format!("the peer of veth {name} is missing")));
         }
     }
     let index = expect(handle, &name).await?;
@@ -84,7 +84,7 @@ pub async fn attach(
         .output_interface(index)
         .scope(RouteScope::Link)
         .build();
-    handle.route().add(route).replace().execute().await.map_err(failed("making the route to a pod"))
+    handle.route().add(route).replace().execute().await.map_err(failed("adding the route to the pod"))
 }
 
 /// Creates both ends in one step, the pod's end in its namespace, so there is never half a link.
@@ -101,7 +101,8 @@ fn pair(name: &str, namespace: RawFd, mtu: Option<u32>) -> LinkMessage {
 /// Configures the end inside the namespace, in a thread of its own, since a namespace belongs to a thread. Returns
 /// false if there is no eth0.
 async fn inside(namespace: &File, address: Ipv4Addr) -> Result<bool, NetworkError> {
-    let namespace = namespace.try_clone().map_err(|error| NetworkError::io("a pod's namespace", error))?;
+    let namespace =
+        namespace.try_clone().map_err(|error| NetworkError::io("opening the pod's network namespace", error))?;
     let (done, outcome) = tokio::sync::oneshot::channel();
     let work = move || -> Result<bool, NetworkError> {
         setns(&namespace, CloneFlags::CLONE_NEWNET)
@@ -109,7 +110,7 @@ async fn inside(namespace: &File, address: Ipv4Addr) -> Result<bool, NetworkErro
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
-            .map_err(|error| NetworkError::io("a runtime for a pod's namespace", error))?;
+            .map_err(|error| NetworkError::io("starting the setup of the pod's network namespace", error))?;
         runtime.block_on(async {
             let handle = connect()?;
             let failed = |what: &'static str| move |error: rtnetlink::Error| NetworkError::netlink(what, error);
@@ -120,7 +121,7 @@ async fn inside(namespace: &File, address: Ipv4Addr) -> Result<bool, NetworkErro
                 handle.link().set(up).execute().await.map_err(failed("bringing eth0 up"))?;
             }
             let added = handle.address().add(index, IpAddr::V4(address), 32).replace().execute().await;
-            added.map_err(failed("giving eth0 its address"))?;
+            added.map_err(failed("adding the address of eth0"))?;
             let neighbour = handle
                 .neighbours()
                 .add(index, IpAddr::V4(NEXT_HOP))
@@ -128,22 +129,24 @@ async fn inside(namespace: &File, address: Ipv4Addr) -> Result<bool, NetworkErro
                 .state(NeighbourState::Permanent)
                 .flags(NeighbourFlags::empty())
                 .replace();
-            neighbour.execute().await.map_err(failed("the neighbour of eth0"))?;
+            neighbour.execute().await.map_err(failed("adding the ARP entry of eth0"))?;
             let hop = RouteMessageBuilder::<Ipv4Addr>::new()
                 .destination_prefix(NEXT_HOP, 32)
                 .output_interface(index)
                 .scope(RouteScope::Link)
                 .build();
-            handle.route().add(hop).replace().execute().await.map_err(failed("the route to the next hop"))?;
+            handle.route().add(hop).replace().execute().await.map_err(failed("adding the route to the next hop"))?;
             let out = RouteMessageBuilder::<Ipv4Addr>::new().gateway(NEXT_HOP).output_interface(index).build();
-            handle.route().add(out).replace().execute().await.map_err(failed("the way out of a pod"))?;
+            handle.route().add(out).replace().execute().await.map_err(failed("adding the pod's default route"))?;
             Ok(true)
         })
     };
     std::thread::spawn(move || {
         let _ = done.send(work());
     });
-    outcome.await.unwrap_or_else(|_| Err(NetworkError::Other("the thread of a pod's namespace ended early".into())))
+    outcome.await.unwrap_or_else(|_| {
+        Err(NetworkError::Other("the thread that sets up the pod's network namespace exited early".into()))
+    })
 }
 
 pub async fn detach(handle: &Handle, pod: &str) -> Result<(), NetworkError> {
@@ -169,12 +172,12 @@ pub async fn add_loopback_address(handle: &Handle, address: Ipv4Addr) -> Result<
         return Ok(());
     }
     for other in held {
-        handle.address().del(other).execute().await.map_err(failed("an address of the loopback"))?;
+        handle.address().del(other).execute().await.map_err(failed("changing the loopback addresses"))?;
     }
     let mut adding = handle.address().add(index, IpAddr::V4(address), 32);
     adding.message_mut().header.scope = AddressScope::Host;
     adding.message_mut().attributes.push(AddressAttribute::Label(ADDRESS_LABEL.to_owned()));
-    adding.execute().await.map_err(failed("an address of the loopback"))
+    adding.execute().await.map_err(failed("changing the loopback addresses"))
 }
 
 /// As [`add_loopback_address`], unless an interface has the address already: a bridge of another program may.
@@ -251,7 +254,7 @@ pub async fn mtu(handle: &Handle, uplink: u32) -> Option<u32> {
 }
 
 pub async fn expect(handle: &Handle, name: &str) -> Result<u32, NetworkError> {
-    index_of(handle, name).await?.ok_or_else(|| NetworkError::Other(format!("there is no link {name}")))
+    index_of(handle, name).await?.ok_or_else(|| NetworkError::Other(format!("network interface {name} not found")))
 }
 
 pub async fn index_of(handle: &Handle, name: &str) -> Result<Option<u32>, NetworkError> {

@@ -161,7 +161,7 @@ impl NodeNetwork {
                 failed.get_or_insert(NetworkError::Other(format!("{range} at {address}: {error}")));
             }
         }
-        if !had_tunnel && desired.reach.has_tunnel() {
+        if desired.path.set_nodes(wanted) || !had_tunnel && desired.reach.has_tunnel() {
             desired.apply_to_kernel()?;
         }
         desired.enable_route_localnet(&self.handle).await?;
@@ -258,8 +258,10 @@ impl NodeNetwork {
         let mut desired = self.desired.lock().await;
         if std::mem::replace(&mut desired.reach.all_by_tunnel, by_tunnel) != by_tunnel {
             match by_tunnel {
-                true => tracing::warn!("the network between nodes drops what pods send: it goes through a tunnel"),
-                false => tracing::info!("the network between nodes carries what pods send: it goes without a tunnel"),
+                true => tracing::warn!(
+                    "the network between nodes drops packets with pod IP addresses; using the VXLAN tunnel"
+                ),
+                false => tracing::info!("the network between nodes carries pod traffic; routing directly"),
             }
         }
         // Also if the result is the same as before: some nodes may still have the other route.
@@ -282,7 +284,7 @@ impl NodeNetwork {
 /// Answers the probes of neighbours at this address.
 async fn answer_at(address: Ipv4Addr) {
     if let Err(error) = probe::answer(address).await {
-        tracing::warn!(%address, %error, "neighbours cannot find out how pods of this node are reached");
+        tracing::warn!(%address, %error, "cannot listen for route probes; other nodes cannot test the route to this node");
     }
 }
 

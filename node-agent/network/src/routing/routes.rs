@@ -48,7 +48,7 @@ pub async fn add(handle: &Handle, route: PodRoute, tunnel: Option<u32>) -> Resul
         None => message(route),
     };
     let added = handle.route().add(message.build()).replace().execute().await;
-    added.map_err(|error| NetworkError::netlink("a route to another node", error))
+    added.map_err(|error| NetworkError::netlink("adding a route to another node", error))
 }
 
 /// How another node itself is reached.
@@ -62,7 +62,7 @@ pub struct NodeRoute {
 pub async fn route_to_node(handle: &Handle, node: Ipv4Addr) -> Result<NodeRoute, NetworkError> {
     let asked = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(node, 32).build();
     let found = handle.route().get(asked).execute().try_next().await;
-    let found = found.map_err(|error| NetworkError::netlink("looking for the way to another node", error))?;
+    let found = found.map_err(|error| NetworkError::netlink("looking up the route to another node", error))?;
     let Some(route) = found else { return Ok(NodeRoute { is_on_link: false, link: None }) };
     let passes_others =
         |attribute: &RouteAttribute| matches!(attribute, RouteAttribute::Gateway(_) | RouteAttribute::Via(_));
@@ -79,7 +79,7 @@ fn output(route: &RouteMessage) -> Option<u32> {
 /// Removes a route. It is no error if it does not exist.
 pub async fn remove(handle: &Handle, route: PodRoute) {
     if let Err(error) = handle.route().del(message(route).build()).execute().await {
-        tracing::debug!(range = %route.range, %error, "a route to another node");
+        tracing::debug!(range = %route.range, %error, "cannot remove a route to another node");
     }
 }
 

@@ -44,7 +44,7 @@ impl FromStr for TunnelMode {
             "auto" => Ok(TunnelMode::Auto),
             "always" => Ok(TunnelMode::Always),
             "between-links" => Ok(TunnelMode::BetweenLinks),
-            _ => Err(format!("{text:?} is none of auto, always and between-links")),
+            _ => Err(format!("invalid tunnel mode {text:?}: use auto, always or between-links")),
         }
     }
 }
@@ -53,7 +53,7 @@ impl FromStr for TunnelMode {
 pub const NAME: &str = "cptunnel";
 
 /// The VXLAN network identifier, which distinguishes our tunnel from others at the same port, and Linux's default port.
-const VNI: u32 = 1964;
+pub const VNI: u32 = 1964;
 pub const PORT: u16 = 8472;
 
 /// The size of the outer headers, by which the MTU is smaller.
@@ -80,11 +80,11 @@ pub async fn open(handle: &Handle, own: (Subnet, Ipv4Addr), mtu: Option<u32>) ->
             Some(mtu) => tunnel.mtu(mtu.saturating_sub(VXLAN_OVERHEAD)),
             None => tunnel,
         };
-        handle.link().add(tunnel.build()).execute().await.map_err(failed("making the tunnel to other nodes"))?;
+        handle.link().add(tunnel.build()).execute().await.map_err(failed("creating the VXLAN interface"))?;
     }
     let index = links::expect(handle, NAME).await?;
     let added = handle.address().add(index, IpAddr::V4(range.base), 32).replace().execute().await;
-    added.map_err(failed("the address of the tunnel"))?;
+    added.map_err(failed("adding the address of the VXLAN interface"))?;
     let up = LinkUnspec::new_with_index(index).up().build();
     handle.link().set(up).execute().await.map_err(failed("bringing the tunnel up"))?;
     sysctl(&format!("conf/{NAME}/rp_filter"), "2")?;
@@ -97,14 +97,14 @@ pub async fn add_peer(handle: &Handle, tunnel: u32, range: Subnet, node: Ipv4Add
     let failed = |what: &'static str| move |error: rtnetlink::Error| NetworkError::netlink(what, error);
     let hop = handle.neighbours().add(tunnel, IpAddr::V4(range.base)).link_layer_address(&vtep_mac(node));
     let hop = hop.state(NeighbourState::Permanent).flags(NeighbourFlags::empty()).kind(RouteType::Unspec).replace();
-    hop.execute().await.map_err(failed("the next hop of a tunnel"))?;
+    hop.execute().await.map_err(failed("adding the ARP entry of a tunnel peer"))?;
     let place = handle
         .neighbours()
         .add_bridge(tunnel, &vtep_mac(node))
         .destination(IpAddr::V4(node))
         .flags(NeighbourFlags::Own)
         .replace();
-    place.execute().await.map_err(failed("the other end of a tunnel"))
+    place.execute().await.map_err(failed("adding the FDB entry of a tunnel peer"))
 }
 
 pub async fn remove(handle: &Handle) -> Result<(), NetworkError> {

@@ -103,7 +103,7 @@ fn a_firewall_that_takes_no_rules_is_named_until_it_lets_pods_pass() {
     let before = n_links();
     let stands = scene.node.check_now();
     assert!(!stands.is_available && stands.message.contains("inet fw through"), "{stands:?}");
-    assert!(stands.message.contains("each other") && !stands.message.contains("names"), "{stands:?}");
+    assert!(stands.message.contains("each other") && !stands.message.contains("DNS"), "{stands:?}");
     writeln!(owner.stdin.as_mut().unwrap(), "add rule inet fw through ip saddr 10.244.0.0/16 accept").unwrap();
     while !scene.reaches()[0] {
         std::thread::yield_now();

@@ -1,6 +1,7 @@
 //! Tests of the network with real packets through network namespaces; nothing is mocked.
 
 mod firewalls;
+mod guards;
 mod names;
 mod outside;
 mod policies;

@@ -1,9 +1,9 @@
 //! Policies, held by the nodes of the pods that they are about.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use copepod_network::{
-    AllowedTraffic, DataPathChanges, PeerSetName, PodIsolation, PolicyPeers, PolicyPorts, Protocol, Subnet,
+    AllowedTraffic, DataPathChanges, PeerSetName, PodIsolation, PolicyPeers, PolicyPorts, PolicyRules, Protocol, Subnet,
 };
 
 use crate::{
@@ -13,7 +13,7 @@ use crate::{
 
 fn allowed(peers: PolicyPeers, ports: Option<(u16, u16)>) -> AllowedTraffic {
     let ports = ports.map(|(first, last)| BTreeSet::from([PolicyPorts { protocol: Protocol::Tcp, first, last }]));
-    AllowedTraffic { peers, ports }
+    AllowedTraffic { peers: vec![peers], ports }
 }
 
 /// A set whose name lists its members.
@@ -28,11 +28,13 @@ fn isolated(pods: &[(&NetnsPod, Allowed<'_>, Allowed<'_>)]) -> DataPathChanges {
     let mut changes = DataPathChanges::default();
     for (pod, ingress, egress) in pods {
         for allowance in [ingress, egress].into_iter().flatten().copied().flatten() {
-            let PolicyPeers::Pods(name) = &allowance.peers else { continue };
+            let PolicyPeers::Pods(name) = &allowance.peers[0] else { continue };
             let members = name.0.split_whitespace().map(|address| (address.parse().unwrap(), true));
             changes.peers.insert(name.clone(), members.collect());
         }
-        let [ingress, egress] = [ingress, egress].map(|all| all.map(|all| all.iter().cloned().collect()));
+        let [ingress, egress] = [(ingress, true), (egress, false)].map(|(all, is_ingress)| {
+            all.map(|all| [Arc::new(PolicyRules::new("d/p".into(), is_ingress, all.to_vec()))].into())
+        });
         changes.isolated.insert(pod.address, Some(PodIsolation { ingress, egress }));
     }
     changes
@@ -102,6 +104,29 @@ fn an_isolated_pod_speaks_to_whom_a_policy_names_also_through_services() {
     one.services_and_policies(&services, both);
     assert!(!reaches(&client, &web));
     assert!(web.space.tcp_soon(&format!("{}:8080", web.address)).contains("web"), "nobody is kept from himself");
+}
+
+#[test]
+fn thousands_of_exceptions_and_ports_are_enforced_also_after_a_restart() {
+    let (mut one, _two, _outside) = two_nodes();
+    let (web, a, b) = (one.pod("web"), one.pod("a"), one.pod("b"));
+    [8080, 8081, 65535].into_iter().for_each(|port| web.space.serve("web", port));
+    let others = (0..3000_u32).map(|number| Subnet { base: (0xac10_0000 + (number << 9)).into(), bits: 24 });
+    let except = others.chain([Subnet { base: b.address, bits: 32 }]).collect();
+    let peers = vec![PolicyPeers::Block { range: Subnet::parse("0.0.0.0/0").unwrap(), except }];
+    let ports = (3000..6000).map(|half| 2 * half).chain([65535]);
+    let ports = Some(ports.map(|port| PolicyPorts { protocol: Protocol::Tcp, first: port, last: port }).collect());
+    let allowed = [AllowedTraffic { peers, ports }];
+    for _ in 0..2 {
+        ingress(&one, &web, &allowed);
+        let at = |port: u16| format!("{}:{port}", web.address);
+        assert!(a.space.tcp(&at(8080)).contains("web to") && a.space.tcp(&at(65535)).contains("web to"));
+        assert_eq!([a.space.tcp_soon(&at(8081)), b.space.tcp_soon(&at(8080))], ["TimedOut"; 2]);
+        one = one.restart();
+    }
+    one.services(&[]);
+    let rules = one.space.sh("nft list ruleset");
+    assert!(["cidrs-", "ports-", "policy-"].iter().all(|name| !rules.contains(name)), "{rules}");
 }
 
 #[test]

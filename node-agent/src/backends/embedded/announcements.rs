@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::Ipv4Addr};
 use copepod_api::address_pools::ANNOUNCED_BY;
 use k8s_openapi::api::core::v1::Service;
 
-/// Addresses of the cluster's own ranges are nobody's outside of it, whatever a service says.
+/// Users can write the annotation, so the addresses of pods, Services and machines (`is_inside`) are never announced.
 pub fn announced(service: &Service, node: &str, is_inside: impl Fn(Ipv4Addr) -> bool) -> BTreeSet<Ipv4Addr> {
     let announcer = service.metadata.annotations.as_ref().and_then(|annotations| annotations.get(ANNOUNCED_BY));
     let status = service.status.as_ref().filter(|_| announcer.is_some_and(|announcer| announcer == node));

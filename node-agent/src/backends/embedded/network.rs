@@ -16,12 +16,15 @@ use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::watch;
 
 use super::{
-    data_path::DataPathCompiler, gateway::GatewayManager, proxy_health::ProxyHealthServer, services::protocol,
+    data_path::DataPathCompiler, frontends::RESERVED, gateway::GatewayManager, proxy_health::ProxyHealthServer,
+    services::protocol,
 };
 use crate::{
     AgentConfig, AgentConnectionState, AgentError, RuntimeChoice,
     backends::{
-        interfaces::{BackendError, NetworkBackend, PodNetworkRequest, PodRef},
+        interfaces::{
+            BackendError, HostPort, InvolvedObjectRef, NetworkBackend, ObjectWarning, PodNetworkRequest, PodRef,
+        },
         network_state::{ClusterNetworkState, PodCidrRoutes, PolicyPod},
     },
 };
@@ -51,6 +54,8 @@ struct Known {
     has_cluster: bool,
     /// The addresses of attached pods, by uid.
     pods: BTreeMap<String, Ipv4Addr>,
+    /// About adopted pods that have a reserved hostPort, by uid.
+    pod_warnings: BTreeMap<String, ObjectWarning>,
     /// The routes that the kernel has; `None` after a failure.
     routes: Option<PodCidrRoutes>,
     repair_at: Instant,
@@ -80,14 +85,28 @@ impl EmbeddedNetworkBackend {
             announcer: AddressAnnouncer::default(),
             connection_state,
             known: tokio::sync::Mutex::new(Known {
-                compiler: DataPathCompiler::new(config.name.clone(), config.layout.clone()),
+                compiler: DataPathCompiler::new(config.name.clone(), config.layout.clone(), config.api_port),
                 has_cluster: false,
                 pods: BTreeMap::new(),
+                pod_warnings: BTreeMap::new(),
                 routes: None,
                 repair_at: Instant::now(),
                 verify_at: Instant::now() + VERIFY_INTERVAL,
             }),
         })
+    }
+
+    /// The link of a pod without its reserved host ports, and a message if it has any.
+    async fn permitted_link(&self, pod: &PodNetworkRequest) -> (PodLink, Option<String>) {
+        if pod.host_ports.is_empty() {
+            return (link(pod, &[]), None);
+        }
+        let known = self.known.lock().await;
+        let (reserved, permitted): (Vec<_>, Vec<_>) =
+            pod.host_ports.iter().partition(|port| known.compiler.reserves(&port.protocol, port.host_port));
+        let message =
+            |port: &&HostPort| format!("hostPort {}/{} is {RESERVED}; use another port", port.host_port, port.protocol);
+        (link(pod, &permitted), reserved.first().map(message))
     }
 
     /// Applies the policies that select a pod before anything runs in it.
@@ -128,7 +147,11 @@ impl EmbeddedNetworkBackend {
 #[tonic::async_trait]
 impl NetworkBackend for EmbeddedNetworkBackend {
     async fn attach(&self, pod: &PodNetworkRequest, netns: &Path) -> Result<Vec<IpAddr>, BackendError> {
-        let address = self.node.attach(&link(pod), netns).await.map_err(failure)?;
+        let link = match self.permitted_link(pod).await {
+            (link, None) => link,
+            (_, Some(message)) => return Err(BackendError(message)),
+        };
+        let address = self.node.attach(&link, netns).await.map_err(failure)?;
         self.isolate_pod(pod, address).await?;
         Ok(vec![IpAddr::V4(address)])
     }
@@ -136,6 +159,7 @@ impl NetworkBackend for EmbeddedNetworkBackend {
     async fn detach(&self, pod: &PodRef) -> Result<(), BackendError> {
         self.node.detach(&pod.uid).await.map_err(failure)?;
         let mut known = self.known.lock().await;
+        known.pod_warnings.remove(&pod.uid);
         // Another pod may have got the address meanwhile.
         let address = known.pods.remove(&pod.uid).filter(|address| known.pods.values().all(|other| other != address));
         let Some(address) = address else { return Ok(()) };
@@ -146,7 +170,13 @@ impl NetworkBackend for EmbeddedNetworkBackend {
     async fn adopt(&self, pod: &PodNetworkRequest, addresses: &[IpAddr]) -> Result<(), BackendError> {
         match addresses.first() {
             Some(IpAddr::V4(address)) => {
-                self.node.adopt(&link(pod), *address).await.map_err(failure)?;
+                let (link, message) = self.permitted_link(pod).await;
+                if let Some(message) = message {
+                    let warning =
+                        ObjectWarning { object: InvolvedObjectRef::of(&*pod.object), reason: "PortConflict", message };
+                    self.known.lock().await.pod_warnings.insert(pod.pod.uid.clone(), warning);
+                }
+                self.node.adopt(&link, *address).await.map_err(failure)?;
                 self.isolate_pod(pod, *address).await
             }
             _ => Ok(()),
@@ -178,9 +208,14 @@ impl NetworkBackend for EmbeddedNetworkBackend {
         // Services have been applied, so the change counts as such. A missing route is tried again with the next
         // change, and must not delay the termination of pods.
         if let Err(error) = routed {
-            tracing::warn!(%error, "pods of another node cannot be reached");
+            tracing::warn!(%error, "cannot add the route to the pods of another node; retrying with the next change");
         }
         Ok(())
+    }
+
+    async fn warnings(&self) -> Vec<ObjectWarning> {
+        let (rejected, known) = (self.node.rejected().await, self.known.lock().await);
+        known.compiler.warnings(&rejected).into_iter().chain(known.pod_warnings.values().cloned()).collect()
     }
 
     fn resolv_conf(&self, pod: &Pod) -> String {
@@ -242,8 +277,8 @@ impl NetworkBackend for EmbeddedNetworkBackend {
     }
 }
 
-fn link(pod: &PodNetworkRequest) -> PodLink {
-    let host_ports = pod.host_ports.iter().filter_map(|port| {
+fn link(pod: &PodNetworkRequest, host_ports: &[&HostPort]) -> PodLink {
+    let host_ports = host_ports.iter().filter_map(|port| {
         let host_ip = match port.host_ip {
             Some(IpAddr::V4(address)) => Some(address),
             // This network has no IPv6, so such a host port is ignored. Listening at all addresses would open more than

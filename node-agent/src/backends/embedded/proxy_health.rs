@@ -101,7 +101,7 @@ impl ProxyHealthServer {
         let health = ProxyHealthServer { state: Arc::default(), ports: Mutex::default() };
         for address in [HEALTH, STATUS] {
             if let Err(error) = health.listen(address).await {
-                tracing::info!(%address, %error, "nobody will hear there how this node leads to services");
+                tracing::info!(%address, %error, "cannot listen for service proxy health checks");
             }
         }
         health
@@ -133,7 +133,7 @@ impl ProxyHealthServer {
         for port in new {
             match self.listen((Ipv4Addr::UNSPECIFIED, port).into()).await {
                 Ok(task) => drop(self.ports.lock().unwrap_or_else(PoisonError::into_inner).insert(port, task)),
-                Err(error) => tracing::warn!(port, %error, "load balancers cannot ask there for pods of a service"),
+                Err(error) => tracing::warn!(port, %error, "cannot listen on the healthCheckNodePort of a Service"),
             }
         }
     }

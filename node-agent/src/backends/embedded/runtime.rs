@@ -24,12 +24,13 @@ impl EmbeddedRuntimeBackend {
         let room = |reason: String| AgentError::Room { room: "runtime", reason };
         // Without this option, pods start more slowly. An old kernel or missing privileges are no reason to fail.
         if let Err(error) = cgroup_mount::set_favordynmods(true) {
-            tracing::info!(%error, "moves between cgroups stay slow on this machine");
+            tracing::info!(%error, "cannot speed up cgroup migration; containers start more slowly");
         }
         if let Err(error) = tmpfs::mount_run_dir(&config.run_dir) {
-            tracing::info!(%error, "what ends with the machine stays on its disk");
+            tracing::info!(%error, "cannot mount a tmpfs for runtime state; it is kept on disk");
         }
-        let program = std::env::current_exe().map_err(|error| room(format!("the path of this program: {error}")))?;
+        let program =
+            std::env::current_exe().map_err(|error| room(format!("cannot find the path of this binary: {error}")))?;
         EmbeddedRuntime::open(&config.run_dir, program).map(EmbeddedRuntimeBackend).map_err(|error| room(error.0))
     }
 }

@@ -1,11 +1,17 @@
 //! Translates Services to rules of the data path: frontends and endpoints.
 
-use std::{collections::BTreeSet, net::Ipv4Addr, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::Ipv4Addr,
+    time::Duration,
+};
 
-use copepod_network::{ExternalIp, Protocol, Service, ServiceEndpoint, ServiceHost, ServicePort, Subnet};
+use copepod_network::{
+    ExternalIp, NetworkLayout, Protocol, Service, ServiceEndpoint, ServiceHost, ServicePort, Subnet, TUNNEL_PORT,
+};
 use k8s_openapi::api::core::v1;
 
-use super::proxy_health::ServiceHealthCheck;
+use super::{frontends::Restrictions, proxy_health::ServiceHealthCheck};
 use crate::backends::network_state::EndpointSliceData;
 
 /// The API's default timeout of ClientIP affinity.
@@ -26,15 +32,22 @@ pub fn protocol(name: &str) -> Protocol {
 pub fn convert_service(service: &v1::Service, slices: &[&EndpointSliceData], zone: Option<&str>) -> Option<Service> {
     let (namespace, name) = (service.metadata.namespace.as_deref()?, service.metadata.name.as_deref()?);
     let spec = service.spec.as_ref()?;
+    // The ports of a slice have the names of the service's ports.
+    let mut targets: BTreeMap<(&str, &str), Vec<(&EndpointSliceData, u16)>> = BTreeMap::new();
+    for (slice, port) in slices.iter().flat_map(|slice| slice.ports.iter().map(move |port| (*slice, port))) {
+        let target = u16::try_from(port.port).ok().map(|number| (slice, number));
+        targets.entry((&port.name, &port.protocol)).or_default().extend(target);
+    }
     let ports = spec.ports.iter().flatten().map(|port| {
         let named = port.name.as_deref().unwrap_or_default();
         let wire = port.protocol.as_deref().unwrap_or("TCP");
+        let targets = targets.get(&(named, wire)).into_iter().flatten();
         ServicePort {
             name: named.to_owned(),
             protocol: protocol(wire),
             port: u16::try_from(port.port).unwrap_or_default(),
             node_port: port.node_port.and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0),
-            endpoints: slices.iter().flat_map(|slice| endpoints(slice, named, wire)).collect(),
+            endpoints: targets.flat_map(|(slice, port)| endpoints(slice, *port)).collect(),
         }
     });
     let address = spec.cluster_ip.as_deref().and_then(|address| address.parse().ok());
@@ -52,8 +65,22 @@ pub fn convert_service(service: &v1::Service, slices: &[&EndpointSliceData], zon
         prefers_same_node: spec.traffic_distribution.as_deref() == Some("PreferSameNode"),
         same_zone: zone.map(|zone| meant_for(zone, slices)).unwrap_or_default(),
         outer: outer(service, spec),
+        withheld: BTreeMap::new(),
         has_other_proxy: has_other_proxy(service),
     })
+}
+
+/// Takes away what belongs to others. An endpoint must not be the tunnel of a node either: the gateway would send to it
+/// from the address of this one.
+pub fn restrict(service: &mut Service, restrictions: Option<&Restrictions>, layout: &NetworkLayout) {
+    for port in service.ports.iter_mut().filter(|port| port.protocol == Protocol::Udp) {
+        port.endpoints.retain(|endpoint| endpoint.port != TUNNEL_PORT || layout.has(endpoint.address));
+    }
+    let Some(restrictions) = restrictions else { return };
+    service.withheld = restrictions.withheld.clone();
+    for port in &mut service.ports {
+        port.node_port = port.node_port.filter(|number| !restrictions.node_ports.contains(&(port.protocol, *number)));
+    }
 }
 
 /// The ready endpoints with a hint for a zone. Hints only count once all have them: while they are being written, the
@@ -72,9 +99,13 @@ fn has_other_proxy(service: &v1::Service) -> bool {
     labels.is_some_and(|labels| OF_OTHERS.iter().any(|own| labels.contains_key(*own)))
 }
 
+pub fn external_ips(spec: &v1::ServiceSpec) -> impl Iterator<Item = Ipv4Addr> {
+    spec.external_ips.iter().flatten().filter_map(|address| address.parse().ok())
+}
+
 /// External IPs and load balancer addresses whose packets arrive at nodes unchanged.
 fn outer(service: &v1::Service, spec: &v1::ServiceSpec) -> Vec<ExternalIp> {
-    let external = spec.external_ips.iter().flatten().filter_map(|address| address.parse().ok());
+    let external = external_ips(spec);
     let mut outer: Vec<ExternalIp> = external.map(|address| ExternalIp { address, sources: Vec::new() }).collect();
     if spec.type_.as_deref() == Some("LoadBalancer") {
         let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
@@ -119,18 +150,14 @@ fn affinity(spec: &v1::ServiceSpec) -> Option<Duration> {
     Some(Duration::from_secs(seconds.unwrap_or(AFFINITY_SECONDS)))
 }
 
-/// The ports of a slice have the names of the service's ports.
-fn endpoints(slice: &EndpointSliceData, port_name: &str, wire: &str) -> Vec<ServiceEndpoint> {
-    let port = slice.ports.iter().find(|port| port.name == port_name && port.protocol == wire);
-    let Some(port) = port.and_then(|port| u16::try_from(port.port).ok()) else { return Vec::new() };
-    let listed = slice.endpoints.iter().map(|(address, endpoint)| ServiceEndpoint {
+fn endpoints(slice: &EndpointSliceData, port: u16) -> impl Iterator<Item = ServiceEndpoint> {
+    slice.endpoints.iter().map(move |(address, endpoint)| ServiceEndpoint {
         address: *address,
         port,
         is_local: endpoint.is_local,
         is_ready: endpoint.is_ready,
         is_terminating: endpoint.is_terminating,
-    });
-    listed.collect()
+    })
 }
 
 /// The addresses of ready endpoints. For a service that publishes addresses of pods that are not ready, its slices mark

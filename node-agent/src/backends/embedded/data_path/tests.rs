@@ -52,6 +52,7 @@ impl History {
             "spec": {
                 "type": "LoadBalancer", "clusterIP": self.one(&["10.96.0.5", "None"]), "ports": [{"port": 80}],
                 "externalTrafficPolicy": self.one(&["Local", "Cluster"]), "healthCheckNodePort": 30100,
+                "externalIPs": [self.one(&["192.0.2.1", "192.0.2.3", "::1"])],
             },
             "status": {"loadBalancer": {"ingress": [{"ip": self.one(&["192.0.2.1", "192.0.2.2"])}]}},
         })
@@ -128,7 +129,7 @@ fn the_changes_of_any_history_add_up_to_the_state_that_is_made_from_scratch() {
     let mut n_with_everything = 0;
     for seed in 0..60 {
         let mut history = History { dice: StdRng::seed_from_u64(seed), cluster: ClusterNetworkState::default() };
-        let mut compiler = DataPathCompiler::new("here".into(), NetworkLayout::default());
+        let mut compiler = DataPathCompiler::new("here".into(), NetworkLayout::default(), None);
         let mut sum = DataPathChanges::default();
         for step in 0..80 {
             (0..history.dice.random_range(1..4)).for_each(|_| history.step());
@@ -157,7 +158,8 @@ fn among_thousands_a_change_concerns_what_it_names() {
         BTreeSet::from([Arc::new(pod)]).into()
     };
     let service = |history: &mut History, name: &str| {
-        let service: k8s_openapi::api::core::v1::Service = serde_json::from_value(history.service("a", name)).unwrap();
+        let mut service: v1::Service = serde_json::from_value(history.service("a", name)).unwrap();
+        service.spec.as_mut().unwrap().external_ips = None;
         history.cluster.services.insert(format!("a/{name}"), service.into());
     };
     for number in 0..2000 {
@@ -168,7 +170,7 @@ fn among_thousands_a_change_concerns_what_it_names() {
     let policy: k8s_openapi::api::networking::v1::NetworkPolicy =
         serde_json::from_value(json!({"spec": spec})).unwrap();
     history.cluster.policies.insert("a/p".into(), policy.into());
-    let mut compiler = DataPathCompiler::new("0".into(), NetworkLayout::default());
+    let mut compiler = DataPathCompiler::new("0".into(), NetworkLayout::default(), None);
     let sizes = |changes: DataPathChanges| {
         [changes.services.len(), changes.isolated.len(), changes.peers.values().map(BTreeMap::len).sum()]
     };

@@ -1,60 +1,73 @@
-//! What the NetworkPolicies of its namespace allow one pod.
+//! Which pods a NetworkPolicy selects, and what it allows them.
 
 use std::collections::BTreeSet;
 
 use copepod_api::selector::LabelSelector;
-use copepod_network::{AllowedTraffic, PeerSetName, PodIsolation, PolicyPeers, PolicyPorts, Subnet};
+use copepod_network::{AllowedTraffic, PeerSetName, PolicyPeers, PolicyPorts, Subnet};
 use k8s_openapi::{
-    api::networking::v1::{NetworkPolicyPeer, NetworkPolicyPort},
+    api::networking::v1::{NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec},
     apimachinery::pkg::{apis::meta::v1, util::intstr::IntOrString},
 };
 
 use super::peer_sets::{PeerNamespaces, PeerQuery};
-use crate::backends::{
-    embedded::services::protocol,
-    network_state::{ClusterNetworkState, PolicyPod},
-};
+use crate::backends::{embedded::services::protocol, network_state::PolicyPod};
 
 const ALL_PORTS: (u16, u16) = (0, u16::MAX);
 
 /// Finds the sets of a query, each with the number of its named port.
 type FindSets<'a> = dyn FnMut(&PeerQuery) -> Vec<(PeerSetName, u16)> + 'a;
 
-pub fn add_policies(
-    isolation: &mut PodIsolation,
-    pod: &PolicyPod,
-    cluster: &ClusterNetworkState,
-    sets: &mut FindSets<'_>,
-) {
-    let prefix = format!("{}/", pod.namespace);
-    let policies = cluster.policies.range(prefix.clone()..).take_while(|(key, _)| key.starts_with(&prefix));
-    for spec in policies.filter_map(|(_, policy)| policy.spec.as_ref()) {
-        if !selector(spec.pod_selector.as_ref()).is_some_and(|selector| selector.matches(&pod.labels)) {
-            continue;
-        }
+pub struct PolicyScope {
+    pub pods: LabelSelector,
+    /// `true` for ingress, `false` for egress.
+    pub directions: Vec<bool>,
+    pub ingress_port_names: BTreeSet<String>,
+    pub names_egress_ports: bool,
+}
+
+impl PolicyScope {
+    pub fn of(policy: &NetworkPolicy) -> Option<PolicyScope> {
+        let spec = policy.spec.as_ref()?;
         let types = spec.policy_types.as_deref().unwrap_or_default();
         let has = |name: &str| types.iter().any(|own| own == name);
-        if has("Ingress") || types.is_empty() {
-            let allowed = isolation.ingress.get_or_insert_default();
-            for rule in spec.ingress.iter().flatten() {
-                let ports = ports(rule.ports.as_deref(), Some(pod));
-                let peers = peers(rule.from.as_deref(), &pod.namespace, sets);
-                allowed.extend(peers.into_iter().map(|peers| AllowedTraffic { peers, ports: ports.clone() }));
-            }
-        }
-        if has("Egress") || (types.is_empty() && spec.egress.is_some()) {
-            let allowed = isolation.egress.get_or_insert_default();
-            for rule in spec.egress.iter().flatten() {
-                let (to, listed) = (rule.to.as_deref(), rule.ports.as_deref());
-                let ports = ports(listed, None);
-                let peers = peers(to, &pod.namespace, sets);
-                allowed.extend(peers.into_iter().map(|peers| AllowedTraffic { peers, ports: ports.clone() }));
-                for port in listed.unwrap_or_default() {
-                    allowed.extend(to_named_port(to, port, &pod.namespace, sets));
-                }
-            }
+        let ingress = (has("Ingress") || types.is_empty()).then_some(true);
+        let egress = (has("Egress") || (types.is_empty() && spec.egress.is_some())).then_some(false);
+        Some(PolicyScope {
+            pods: selector(spec.pod_selector.as_ref())?,
+            directions: ingress.into_iter().chain(egress).collect(),
+            ingress_port_names: spec.ingress.iter().flatten().flat_map(|rule| names(&rule.ports)).cloned().collect(),
+            names_egress_ports: spec.egress.iter().flatten().any(|rule| names(&rule.ports).next().is_some()),
+        })
+    }
+}
+
+fn names(ports: &Option<Vec<NetworkPolicyPort>>) -> impl Iterator<Item = &String> {
+    ports.iter().flatten().filter_map(|port| match &port.port {
+        Some(IntOrString::String(name)) => Some(name),
+        _ => None,
+    })
+}
+
+/// What a policy allows one of its pods in one direction.
+pub fn allowed(
+    spec: &NetworkPolicySpec,
+    is_ingress: bool,
+    pod: &PolicyPod,
+    sets: &mut FindSets<'_>,
+) -> Vec<AllowedTraffic> {
+    let mut allowed = Vec::new();
+    for rule in spec.ingress.iter().flatten().filter(|_| is_ingress) {
+        let peers = peers(rule.from.as_deref(), &pod.namespace, sets);
+        allowed.push(AllowedTraffic { peers, ports: ports(rule.ports.as_deref(), Some(pod)) });
+    }
+    for rule in spec.egress.iter().flatten().filter(|_| !is_ingress) {
+        let (to, listed) = (rule.to.as_deref(), rule.ports.as_deref());
+        allowed.push(AllowedTraffic { peers: peers(to, &pod.namespace, sets), ports: ports(listed, None) });
+        for port in listed.unwrap_or_default() {
+            allowed.extend(to_named_port(to, port, &pod.namespace, sets));
         }
     }
+    allowed
 }
 
 /// A missing or empty selector matches everything. One that cannot be parsed is `None` and matches nothing, because an unknown
@@ -99,7 +112,7 @@ fn to_named_port(
     let queries = peers.iter().filter_map(|peer| query(peer, namespace));
     let sets = queries.flat_map(|query| sets(&PeerQuery { named_port: named_port.clone(), ..query }));
     let allowance = |(name, number)| AllowedTraffic {
-        peers: PolicyPeers::Pods(name),
+        peers: vec![PolicyPeers::Pods(name)],
         ports: Some([range(port, (number, number))].into()),
     };
     sets.map(allowance).collect()

@@ -51,9 +51,11 @@ fn allowed(spec: Value) -> String {
     }
     cluster.policies.insert("a/p".into(), parsed(json!({"metadata": {"namespace": "a", "name": "p"}, "spec": spec})));
     let made = policies(&cluster, &[]);
-    let text = |direction: fn(&PodIsolation) -> Option<&BTreeSet<AllowedTraffic>>| {
+    let text = |direction: fn(&PodIsolation) -> Option<&BTreeSet<Arc<PolicyRules>>>| {
         let allowances = made.isolated.iter().filter_map(|(pod, isolation)| {
-            let mut all: Vec<String> = direction(isolation.as_ref()?)?.iter().map(|it| said(it, &made)).collect();
+            let allowed = direction(isolation.as_ref()?)?.iter().flat_map(|rules| &rules.allowed);
+            let mut all: Vec<String> =
+                allowed.flat_map(|it| it.peers.iter().map(|peers| said(peers, it, &made))).collect();
             all.sort();
             Some(format!("{}: {}", pod.octets()[3], all.join(", ")))
         });
@@ -62,8 +64,8 @@ fn allowed(spec: Value) -> String {
     format!("in[{}] out[{}]", text(|pod| pod.ingress.as_ref()), text(|pod| pod.egress.as_ref()))
 }
 
-fn said(allowance: &AllowedTraffic, made: &DataPathChanges) -> String {
-    let peers = match &allowance.peers {
+fn said(peers: &PolicyPeers, allowance: &AllowedTraffic, made: &DataPathChanges) -> String {
+    let peers = match peers {
         PolicyPeers::Everybody => "all".to_owned(),
         PolicyPeers::Pods(name) => {
             let pods = made.peers.get(name).into_iter().flat_map(BTreeMap::keys);
@@ -201,10 +203,11 @@ fn connections_are_allowed_as_the_policies_say_one_by_one() {
             let [own_address, other_address] = [own, other].map(|pod| PolicyPod::of(pod).addresses[0]);
             let has_other = |name| made.peers.get(name).is_some_and(|pods| pods.contains_key(&other_address));
             let is_allowed = made.isolated.get(&own_address).is_none_or(|isolation| {
-                isolation.iter().flat_map(|isolation| &isolation.ingress).flatten().any(|allowance| {
+                let policies = isolation.iter().flat_map(|isolation| &isolation.ingress).flatten();
+                policies.flat_map(|rules| &rules.allowed).any(|allowance| {
                     let has_port =
                         allowance.ports.as_ref().is_none_or(|ports| ports.iter().any(|port| port.first == 80));
-                    has_port && matches!(&allowance.peers, PolicyPeers::Pods(name) if has_other(name))
+                    has_port && matches!(&allowance.peers[..], [PolicyPeers::Pods(name)] if has_other(name))
                 })
             });
             assert_eq!(is_allowed, may_reach(&cluster, own, other, 80), "{own:?} {other:?} {:?}", cluster.policies);

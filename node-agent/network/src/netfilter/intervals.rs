@@ -1,0 +1,108 @@
+//! Sets of address or port intervals. A rule looks one up in logarithmic time, however many CIDRs or ports it stands for.
+
+use crate::{
+    netfilter::{
+        elements::{DynamicRuleset, name_by_content},
+        expressions::{NftRule, PacketField},
+    },
+    pod_state::ipam::Subnet,
+};
+
+/// The first and the last value.
+pub type Interval = (u32, u32);
+
+/// Never changed in the kernel: its name follows from its content.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct IntervalSet {
+    /// `Port`, or `Source` for any address.
+    pub field: PacketField,
+    /// In order, with gaps between them.
+    pub intervals: Vec<Interval>,
+}
+
+impl IntervalSet {
+    pub fn key_len(&self) -> usize {
+        if self.field == PacketField::Port { 2 } else { 4 }
+    }
+
+    /// A value as the packet has it; `None` if it is beyond the last one.
+    pub fn key(&self, value: u64) -> Option<Vec<u8>> {
+        (value >> (8 * self.key_len()) == 0).then(|| value.to_be_bytes()[8 - self.key_len()..].to_vec())
+    }
+}
+
+pub fn interval(range: Subnet) -> Interval {
+    let first = u32::from(range.base);
+    (first, first | u32::MAX.checked_shr(range.bits.into()).unwrap_or(0))
+}
+
+/// Sorts intervals, and joins those that overlap or touch.
+fn merged(mut intervals: Vec<Interval>) -> Vec<Interval> {
+    intervals.sort_unstable();
+    intervals.dedup_by(|next, kept| {
+        let touches = next.0 <= kept.1.saturating_add(1);
+        if touches {
+            kept.1 = kept.1.max(next.1);
+        }
+        touches
+    });
+    intervals
+}
+
+/// The addresses of `range` that are in none of `except`.
+pub fn without(range: Subnet, except: &[Subnet]) -> Vec<Interval> {
+    let (first, last) = interval(range);
+    let (mut rest, mut from) = (Vec::new(), Some(first));
+    for (start, end) in merged(except.iter().copied().map(interval).collect()) {
+        rest.extend(from.filter(|from| *from < start && *from <= last).map(|from| (from, last.min(start - 1))));
+        from = end.checked_add(1).map(|next| next.max(first));
+    }
+    rest.extend(from.filter(|from| *from <= last).map(|from| (from, last)));
+    rest
+}
+
+impl DynamicRuleset {
+    /// A rule that matches if the field is in one of the intervals; `None` if there are none.
+    pub fn match_intervals(&mut self, field: PacketField, intervals: Vec<Interval>) -> Option<NftRule> {
+        let is_port = field == PacketField::Port;
+        let set =
+            IntervalSet { field: if is_port { field } else { PacketField::Source }, intervals: merged(intervals) };
+        match set.intervals[..] {
+            [] => None,
+            [(first, last)] => Some(NftRule::new().between(field, &set.key(first.into())?, &set.key(last.into())?)),
+            _ => {
+                let bounds = set.intervals.iter().flat_map(|(first, last)| [first, last]);
+                let content: Vec<u8> = bounds.flat_map(|bound| bound.to_be_bytes()).collect();
+                let name = name_by_content(if is_port { "ports" } else { "cidrs" }, [&*content].into_iter());
+                let rule = NftRule::new().in_set(&[field], &name);
+                self.intervals.insert(name, set);
+                Some(rule)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::{RngExt, SeedableRng, rngs::StdRng};
+
+    use super::*;
+
+    #[test]
+    fn an_address_is_left_if_the_block_has_it_and_no_exception_does() {
+        let mut dice = StdRng::seed_from_u64(1);
+        for prefix in ["0.0.0", "10.0.0", "255.255.255"].into_iter().cycle().take(600) {
+            let mut block = |bits_min: u8| {
+                Subnet::parse(&format!("{prefix}.{}/{}", dice.random::<u8>(), dice.random_range(bits_min..=32)))
+                    .unwrap()
+            };
+            let (range, except) = (block(24), [(); 6].map(|()| block(26)));
+            let left = merged(without(range, &except));
+            for address in (0..=255).map(|last| format!("{prefix}.{last}").parse().unwrap()) {
+                let is_left = left.iter().any(|(first, last)| (*first..=*last).contains(&u32::from(address)));
+                let is_excepted = except.iter().any(|except| except.contains(address));
+                assert_eq!(is_left, range.contains(address) && !is_excepted, "{address} of {range} but {except:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! Keeps everybody but nodes out of the tunnel and its probe.
+//!
+//! A packet in the tunnel may carry any source address, so whoever can send one gets past NetworkPolicies. The receiver
+//! checks that the sender is a node. That alone is not enough: a node masquerades what it forwards for pods and
+//! Services. So it forwards no such packets either. Other VXLAN networks at the same port are left alone.
+
+use std::net::Ipv4Addr;
+
+use crate::{
+    layout::NetworkLayout,
+    netfilter::{
+        base_chains::{POD_LINK_PREFIX, not_a_pod},
+        elements::{DynamicRuleset, ElementValue, KeyPart},
+        expressions::{
+            NftCompare::Equal,
+            NftRule, NftVerdict,
+            PacketField::{Destination, Source},
+        },
+    },
+    pod_state::ipam::Subnet,
+    routing::{probe, vxlan},
+    services::Protocol,
+};
+
+/// The addresses from which another node sends: its own for the tunnel, and two of its pod range for probes.
+pub fn node_rules(pods: Subnet, address: Ipv4Addr) -> DynamicRuleset {
+    let member = |address| (vec![KeyPart::Address(address)], ElementValue::Member);
+    let probes = [member(pods.base), member(probe::address(pods))];
+    let elements = [("nodes", [member(address)].into()), ("node_probes", probes.into())].into();
+    DynamicRuleset { elements, ..DynamicRuleset::default() }
+}
+
+fn tunnelled() -> NftRule {
+    NftRule::new().protocol(Protocol::Udp).port(vxlan::PORT).vxlan_id(vxlan::VNI)
+}
+
+fn probing() -> NftRule {
+    NftRule::new().protocol(Protocol::Udp).port(probe::PORT)
+}
+
+/// The rules for UDP packets at both ports that this node receives.
+pub fn input(layout: &NetworkLayout) -> Vec<NftRule> {
+    let mut rules = vec![
+        tunnelled().iifname(Equal, POD_LINK_PREFIX).drop(),
+        not_a_pod(tunnelled(), Destination, layout).in_set(&[Source], "nodes").verdict(&NftVerdict::Accept),
+        tunnelled().drop(),
+        probing().iifname(Equal, POD_LINK_PREFIX).drop(),
+        probing().in_set(&[Source], "node_probes").verdict(&NftVerdict::Accept),
+    ];
+    rules.extend(layout.pods.iter().map(|pods| probing().within(Destination, Equal, *pods).drop()));
+    rules
+}
+
+/// The rules for those that it forwards. It may be the router between other nodes.
+pub fn forward(layout: &NetworkLayout) -> Vec<NftRule> {
+    let leaving = || not_a_pod(tunnelled(), Destination, layout);
+    let mut rules = vec![
+        probing().in_set(&[Destination], "node_probes").drop(),
+        leaving().iifname(Equal, POD_LINK_PREFIX).drop(),
+        leaving().iifname(Equal, vxlan::NAME).drop(),
+        leaving().ct_dnat().drop(),
+    ];
+    rules.extend(layout.pods.iter().map(|pods| leaving().within(Source, Equal, *pods).drop()));
+    rules
+}
