@@ -89,8 +89,7 @@ fn faults(view: &View, pools: &AddressPools, pool: &AddressPool) -> Vec<String> 
     let reserved =
         RESERVED.iter().filter_map(|(range, what)| Some((range.parse().ok()?, format!("{range} is {what}"))));
     taken.extend(reserved);
-    // Of two pools, the older one keeps what both have.
-    for other in pools.iter().filter(|other| other.age() < pool.age()) {
+    for other in pools.iter().filter(|other| other.rank() < pool.rank()) {
         taken.extend(
             other.ranges.iter().map(|range| (*range, format!("{range} belongs to the AddressPool {}", other.name))),
         );

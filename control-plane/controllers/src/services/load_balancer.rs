@@ -6,74 +6,82 @@
 
 mod address_request;
 mod announcing_nodes;
+#[cfg(test)]
+mod claim_tests;
+mod claims;
 pub mod pooled;
+mod status;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeSet, net::Ipv4Addr};
+use std::collections::BTreeSet;
 
 use copepod_api::{
     Key, Object, Plan, Timestamp, TypedObject, User,
-    address_pools::ADDRESS_POOLS,
+    address_pools::{ADDRESS_POOLS, ANNOUNCED_BY},
     k8s_openapi::api::{
-        core::v1::{LoadBalancerIngress, LoadBalancerStatus, Node, Service, ServiceSpec, ServiceStatus},
+        core::v1::{LoadBalancerIngress, Service},
         discovery::v1::EndpointSlice,
-        networking::v1::Ingress,
     },
+    port_claims::{ClaimScope, PORTS_HELD, PORTS_REQUESTED, PortClaim, PortSet},
     resource,
 };
-use copepod_gateways::entry_points::GATEWAY_NAME_LABEL;
-use copepod_store::{View, WatchEvent, WatchEventKind};
+use copepod_store::{View, WatchEvent};
 use serde_json::Value;
 
-use super::{address_pools::pool, endpointslice::service_of, node_addresses};
+use self::{claims::PortRequest, status::BalancerStatus};
+use super::{address_pools::pool, endpointslice::service_of, node_addresses, states};
 use crate::{Controller, requests, requests::ControllerEvent};
 
 pub const CONTROLLER: Controller =
     Controller { name: "service-lb-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
 
-/// Protocols and numbers.
-type Ports = BTreeSet<(String, i32)>;
-
 /// As which it writes. Who has written addresses before stands in an object's managed fields.
 const USER: &str = "system:controller:service-lb-controller";
 
-/// Ports by which machines themselves are reached. A service there would lock their administrators out.
-const MACHINE_PORTS: [(&str, i32); 2] = [("TCP", 22), ("UDP", 8472)];
-
-/// Where nodes serve Ingresses.
-const GATEWAY_PORTS: [i32; 2] = [80, 443];
-
-/// Where nodes say whether they keep up with services.
-const HEALTH_PORT: i32 = 10256;
+/// The order of two claims of the same second can change without an event that wakes the other.
+const QUEUE_SECONDS: i64 = 30;
 
 fn all(view: &View) -> Vec<Key> {
-    let balanced = view
-        .list::<Service>(None)
-        .filter(|service| is_balancer(service) || has_addresses(service) || pooled::is_marked(service.object()));
+    let balanced = view.list::<Service>(None).filter(|service| is_balanced(service) || pooled::is_marked(service));
     balanced.map(|service| service.key().clone()).chain(pooled::key(view)).collect()
+}
+
+/// Whether a service asks for a load balancer, or has something of one.
+fn is_balanced(service: &Service) -> bool {
+    let has_claim = || [PORTS_HELD, PORTS_REQUESTED].iter().any(|type_| PortClaim::of(service, type_).is_some());
+    is_balancer(service) || has_addresses(service) || has_claim()
+}
+
+fn wakes_by_service(view: &View, event: &WatchEvent) -> Vec<Key> {
+    let services = states(event).map(|service| service?.typed::<Service>().ok());
+    let is_own = services.iter().flatten().any(|service| is_balanced(service));
+    let mut keys: Vec<Key> = Vec::new();
+    if is_own {
+        keys.extend([event.object.key.clone()].into_iter().chain(pooled::key(view)));
+    }
+    // A user may have removed the annotation of the last one.
+    if event.previous.as_deref().is_some_and(|before| before.meta.annotations.contains_key(ANNOUNCED_BY)) {
+        keys.push(pooled::all_services());
+    }
+    // Others may have waited for its ports.
+    let [before, now] = services.map(|service| {
+        service.map(|own| (claims::ports_on_nodes(own), is_balancer(own), claims::external_ips(own), &own.status))
+    });
+    if before != now && (is_own || before.is_some()) {
+        let ports: PortSet = [before, now].into_iter().flatten().flat_map(|(ports, ..)| ports).collect();
+        let shares =
+            |other: &TypedObject<Service>| is_balancer(other) && !claims::ports_on_nodes(other).is_disjoint(&ports);
+        let others = (!ports.is_empty()).then(|| view.list::<Service>(None).filter(shares));
+        keys.extend(others.into_iter().flatten().map(|other| other.key().clone()));
+    }
+    keys
 }
 
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
     let key = &event.object.key;
     if key.resource == resource::SERVICES {
-        let [before, now] = [event.previous.as_deref(), Some(&*event.object)].map(|service| service.and_then(balanced));
-        if before.is_none() && now.is_none() {
-            return Vec::new();
-        }
-        let is_same = event.kind != WatchEventKind::Deleted && before == now;
-        let ports: Ports = [before, now].into_iter().flatten().flat_map(|(ports, _)| ports).collect();
-        // Others may have waited for its ports.
-        let shares = |service: &TypedObject<Service>| {
-            let own = service.spec.as_ref().map(self::ports).unwrap_or_default();
-            is_balancer(service) && !own.is_disjoint(&ports)
-        };
-        let others = view.list::<Service>(None).filter(shares);
-        let own = [key.clone()].into_iter().chain(pooled::key(view));
-        if is_same {
-            return own.collect();
-        }
-        return others.map(|service| service.key().clone()).chain(own).collect();
+        return wakes_by_service(view, event);
     }
     if key.resource == resource::NODES {
         let is_announcing = || announcing_nodes::affects(event);
@@ -92,7 +100,7 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
     }
     if key.resource == resource::INGRESSES {
         // The first takes ports of nodes, and the last gives them back.
-        let is_change = event.previous.is_none() || event.kind == WatchEventKind::Deleted;
+        let is_change = states(event).iter().any(Option::is_none);
         return if is_change { all(view) } else { Vec::new() };
     }
     if key.resource == resource::ENDPOINT_SLICES {
@@ -110,12 +118,6 @@ fn stays_local(service: &Object) -> bool {
     })
 }
 
-/// The ports and addresses of a service that is balanced, or was.
-fn balanced(service: &Object) -> Option<(Ports, Vec<LoadBalancerIngress>)> {
-    let service = service.typed::<Service>().ok().filter(|service| is_balancer(service) || has_addresses(service))?;
-    Some((service.spec.as_ref().map(ports).unwrap_or_default(), ingress(service).to_vec()))
-}
-
 /// Whether the service asks for a balancer and names none.
 fn is_balancer(service: &Service) -> bool {
     let spec = service.spec.as_ref();
@@ -131,7 +133,8 @@ fn has_addresses(service: &Service) -> bool {
     !ingress(service).is_empty()
 }
 
-/// Whether another program has written the addresses.
+/// Whether another program has written the addresses. Users can write managed fields, so this frees no service from the
+/// record of its ports.
 fn is_anothers(service: &Object) -> bool {
     // Decoded separately, so that the object does not keep it.
     let service: Value = serde_json::from_slice(&service.bytes()).unwrap_or_default();
@@ -148,134 +151,61 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     }
     let mut plan = Plan::nothing();
     let Some(service) = view.get::<Service>(key.namespace(), key.name()) else { return plan };
-    if service.meta().is_terminating() || (has_addresses(&service) && is_anothers(service.object())) {
-        return plan;
-    }
-    if pooled::is_pooled(view, &service) {
+    let is_foreign =
+        has_addresses(&service) && is_anothers(service.object()) && !pooled::holds_addresses(view, &service);
+    if !is_foreign && pooled::is_pooled(view, &service) {
         return pooled::explain(view, &service, now);
     }
-    let user = User::system(USER);
-    let spec = service.spec.as_ref().filter(|_| is_balancer(&service));
-    let taken = spec.and_then(|spec| conflict(view, &service, spec));
-    let addresses = match (spec, &taken) {
-        (Some(spec), None) => {
-            let is_local = spec.external_traffic_policy.as_deref() == Some("Local");
-            let with_pods = is_local.then(|| nodes_with_pods(view, &service));
-            node_addresses::choose(view, with_pods.as_ref())
-        }
-        _ => Vec::new(),
+    let scope = match is_foreign {
+        true => recorded_on_nodes(view, &service),
+        false => is_balancer(&service).then(|| claims::scope_on_nodes(&service)),
     };
-    if let Some(taken) = taken {
-        plan.because(taken.clone());
-        let news = ControllerEvent { kind: "Warning", reason: "PortConflict", message: taken };
-        requests::record_repeated_event(&mut plan, view, &user, service.object(), news, now);
-    } else if spec.is_some() && addresses.is_empty() {
-        plan.because("no ready node can be listed with its address".to_owned());
+    let mut status = BalancerStatus { addresses: (!is_foreign).then(Vec::new), ..BalancerStatus::default() };
+    if let Some(scope) = scope {
+        let request = PortRequest::of(view, &service, scope);
+        let conflict = request.conflict();
+        let ahead = conflict.is_none().then(|| request.ahead_in_queue(now)).flatten();
+        plan.requeue_at(ahead.is_some().then(|| crate::time::after(now, QUEUE_SECONDS)));
+        if let Some(taken) = conflict.or(ahead) {
+            plan.because(taken.clone());
+            let news = ControllerEvent { kind: "Warning", reason: "PortConflict", message: taken };
+            requests::record_repeated_event(&mut plan, view, &User::system(USER), service.object(), news, now);
+            // Nodes forward all ports of a service that has addresses and no record.
+            status.held = request.kept.or_else(|| {
+                let recorded = PortClaim::of(&service, PORTS_HELD).filter(|_| is_foreign)?;
+                Some(PortClaim { ports: PortSet::new(), ..recorded })
+            });
+            status.requested = Some(claims::requested(&service, scope, now));
+        } else {
+            let new = claims::new_claim(&service, scope, now);
+            status.held = Some(PortClaim { since: request.kept.map_or(new.since, |kept| kept.since), ..new });
+            if let Some(addresses) = &mut status.addresses {
+                let with_pods = stays_local(service.object()).then(|| nodes_with_pods(view, &service));
+                *addresses = node_addresses::choose(view, with_pods.as_ref());
+                if addresses.is_empty() {
+                    plan.because("no ready node can be listed with its address".to_owned());
+                }
+            }
+        }
     }
-    let stands: Vec<&str> = ingress(&service).iter().filter_map(|ingress| ingress.ip.as_deref()).collect();
-    if pooled::is_marked(service.object()) {
-        let addresses: Vec<Ipv4Addr> = addresses.iter().filter_map(|address| address.parse().ok()).collect();
-        plan.push(pooled::write(service.object(), &addresses, None));
-    } else if stands != addresses {
-        let ingress = |ip: &String| LoadBalancerIngress {
-            ip: Some(ip.clone()),
-            // Nodes' gateways listen at their own addresses, so nothing has to lead there.
-            ip_mode: Some(if is_of_gateway(service.object()) { "Proxy" } else { "VIP" }.to_owned()),
-            ..LoadBalancerIngress::default()
-        };
-        let ingress: Vec<LoadBalancerIngress> = addresses.iter().map(ingress).collect();
-        let balancer = LoadBalancerStatus { ingress: (!ingress.is_empty()).then_some(ingress) };
-        let status = ServiceStatus { load_balancer: Some(balancer), ..service.status.clone().unwrap_or_default() };
-        plan.push(requests::update_status(&user, &service, &status));
-    }
+    plan.requests.extend(status.write(&service));
     plan
 }
 
-/// Why the service cannot have its ports at the addresses of nodes.
-fn conflict(view: &View, service: &TypedObject<Service>, spec: &ServiceSpec) -> Option<String> {
-    let wanted = ports(spec);
-    let own = machine_ports(view);
-    if let Some((protocol, port)) = wanted.iter().find(|port| own.contains(*port)) {
-        return Some(format!(
-            "port {port}/{protocol} of nodes is needed to reach the machines themselves; choose another for the service"
-        ));
-    }
-    // The older one stays where it is.
-    let is_gateway = is_of_gateway(service.object());
-    let gateway = wanted.iter().find(|(protocol, port)| protocol == "TCP" && GATEWAY_PORTS.contains(port));
-    let gateway = gateway.filter(|_| !is_gateway);
-    if let Some((protocol, port)) = gateway
-        && gateway_since(view).is_some_and(|since| since < service.meta().creation_timestamp)
-    {
-        return Some(format!(
-            "port {port}/{protocol} of nodes is that of Ingresses; put one before the service, or choose another port"
-        ));
-    }
-    let before = view.list::<Service>(None).filter(|other| {
-        is_balancer(other)
-            && other.uid() != service.uid()
-            && !(is_gateway && is_of_gateway(other.object()))
-            && !other.meta().is_terminating()
-            && !pooled::is_marked(other.object())
-            && !(has_addresses(other) && is_anothers(other.object()))
-            && age(other) < age(service)
-    });
-    let mut before = before.filter_map(|other| {
-        let shared = ports(other.spec.as_ref()?).into_iter().find(|port| wanted.contains(port))?;
-        Some((shared, other.key().name.to_string()))
-    });
-    let ((protocol, port), other) = before.next()?;
-    Some(format!(
-        "port {port}/{protocol} of nodes leads to the service {other}; choose another, or put an Ingress before both"
-    ))
+/// The scope in which a service with another program's addresses got ports here, while it lists a machine's address.
+fn recorded_on_nodes(view: &View, service: &Service) -> Option<ClaimScope> {
+    let scope = PortClaim::of(service, PORTS_HELD).map(|held| held.scope).filter(|scope| *scope != ClaimScope::Pool)?;
+    let listed = pooled::listed(service);
+    node_addresses::machines(view).iter().any(|(address, _)| listed.contains(address)).then_some(scope)
 }
 
-/// Whether the service is that of a Gateway. Gateways share ports with each other and with Ingresses.
-fn is_of_gateway(service: &Object) -> bool {
-    service.meta.labels.contains_key(GATEWAY_NAME_LABEL)
-        && service.meta.controller().is_some_and(|owner| owner.kind == "Gateway")
-}
-
-fn age(service: &TypedObject<Service>) -> (Option<Timestamp>, Key) {
-    (service.meta().creation_timestamp, service.key().clone())
-}
-
-/// Since when there are Ingresses that nodes serve.
-fn gateway_since(view: &View) -> Option<Option<Timestamp>> {
-    let served = view.list::<Ingress>(None).filter(|ingress| copepod_gateways::ingress_rules::is_served(view, ingress));
-    served.map(|ingress| ingress.meta().creation_timestamp).min()
-}
-
-/// A balanced service that was there before all Ingresses and has a port of theirs.
+/// A balanced service that holds a port of Ingresses.
 pub fn before_gateway(view: &View) -> Option<(i32, String)> {
-    let since = gateway_since(view)?;
-    view.list::<Service>(None).filter(|service| is_balancer(service) && has_addresses(service)).find_map(|service| {
-        if pooled::is_marked(service.object()) {
-            return None;
-        }
-        let is_first = service.meta().creation_timestamp <= since && !is_anothers(service.object());
-        let (_, port) = ports(service.spec.as_ref()?).into_iter().find(|(_, port)| GATEWAY_PORTS.contains(port))?;
-        is_first.then(|| (port, service.key().name.to_string()))
+    view.list::<Service>(None).filter(|service| has_addresses(service)).find_map(|service| {
+        let held = claims::held(&service).filter(|held| held.scope == ClaimScope::Nodes)?;
+        let (_, port) = claims::INGRESS_PORTS.into_iter().find(|port| held.ports.contains(port))?;
+        Some((port.into(), service.key().name.to_string()))
     })
-}
-
-fn ports(spec: &ServiceSpec) -> Ports {
-    let protocol = |port: &Option<String>| port.clone().unwrap_or_else(|| "TCP".to_owned());
-    spec.ports.iter().flatten().map(|port| (protocol(&port.protocol), port.port)).collect()
-}
-
-/// Those by which administrators, servers and agents reach machines.
-fn machine_ports(view: &View) -> Ports {
-    let servers = view.get::<EndpointSlice>("default", "kubernetes");
-    let servers = servers.iter().flat_map(|slice| slice.ports.iter().flatten()).filter_map(|port| port.port);
-    let nodes = view.list::<Node>(None).take(node_addresses::ADDRESSES_MAX);
-    let nodes = nodes.filter_map(|node| {
-        let endpoints = node.status.as_ref()?.daemon_endpoints.as_ref()?;
-        endpoints.kubelet_endpoint.as_ref().map(|kubelet| kubelet.port)
-    });
-    let known = MACHINE_PORTS.into_iter().map(|(protocol, port)| (protocol.to_owned(), port));
-    let tcp = servers.chain(nodes).chain([HEALTH_PORT]).map(|port| ("TCP".to_owned(), port));
-    known.chain(tcp).collect()
 }
 
 /// The nodes that have ready endpoints of a service, in slices of whoever keeps them.

@@ -96,7 +96,7 @@ impl AddressPools {
 
     /// The pool that an address belongs to.
     pub fn with(&self, address: Ipv4Addr) -> Option<&AddressPool> {
-        self.0.iter().filter(|pool| pool.offers(address)).min_by_key(|pool| pool.age())
+        self.0.iter().filter(|pool| pool.offers(address)).min_by_key(|pool| pool.rank())
     }
 }
 
@@ -134,8 +134,11 @@ impl AddressPool {
         }
     }
 
-    pub fn age(&self) -> (Option<copepod_api::Timestamp>, &str) {
-        (self.created, &self.name)
+    /// Of two pools with the same address, the one with the lower rank has it. A pool that was ready comes first, and one
+    /// that was edited since comes after the others, so an edit takes nothing away from another pool.
+    pub fn rank(&self) -> (bool, bool, Option<copepod_api::Timestamp>, &str) {
+        let was_ready = self.ready.as_ref().is_some_and(|ready| ready.status == "True");
+        (!was_ready, !self.is_ready(), self.created, &self.name)
     }
 
     pub fn offers(&self, address: Ipv4Addr) -> bool {

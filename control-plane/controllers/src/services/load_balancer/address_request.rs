@@ -43,7 +43,7 @@ impl AddressRequest {
         for text in asked.iter().flat_map(|asked| asked.split(',')).map(str::trim) {
             match text.parse() {
                 Ok(address) => request.addresses.push(address),
-                Err(_) => request.fault = Some(format!("it asks for {text:?}, and clusters have IPv4 addresses only")),
+                Err(_) => request.fault = Some(format!("invalid requested address {text:?}: only IPv4 is supported")),
             }
         }
         request

@@ -13,26 +13,27 @@ use std::{
 };
 
 use copepod_api::{
-    Key, Object, Patch, Plan, RequestAction, Timestamp, TypedObject, User,
+    Key, Object, Plan, Revision, Timestamp, TypedObject, User,
     address_pools::ANNOUNCED_BY,
     k8s_openapi::api::core::v1::{Service, ServiceSpec},
+    port_claims::{ClaimScope, PORTS_HELD, PORTS_REQUESTED, PortClaim, PortSet, service_ports},
     resource,
 };
 use copepod_store::{View, WatchEvent};
-use serde_json::json;
 
 use super::{
-    Ports, USER,
+    USER,
     address_request::{self, AddressRequest},
-    age,
     announcing_nodes::{self, AnnouncingNodes},
-    conflict, has_addresses, ingress, is_anothers, is_balancer, nodes_with_pods, ports,
+    claims::{self, PortRequest},
+    has_addresses, ingress, is_anothers, is_balancer, nodes_with_pods,
+    status::BalancerStatus,
 };
 use crate::{
     requests::{self, ControllerEvent},
     services::{
         address_pools::pool::{AddressPool, AddressPools},
-        states,
+        node_addresses, states,
     },
 };
 
@@ -40,7 +41,7 @@ use crate::{
 const BURST: usize = 256;
 
 /// Stands for all services with addresses from pools.
-fn all_services() -> Key {
+pub fn all_services() -> Key {
     Key::new(resource::SERVICES, "", "")
 }
 
@@ -51,13 +52,20 @@ pub fn is_for_all(key: &Key) -> bool {
 /// The key of these services, if there are any or may be.
 pub fn key(view: &View) -> Option<Key> {
     let mut services = view.objects(&resource::SERVICES, None);
-    let is_used = !AddressPools::of(view).is_empty() || services.any(|service| is_marked(service));
+    let is_used = !AddressPools::of(view).is_empty() || services.any(|service| announcer(service).is_some());
     is_used.then(all_services)
 }
 
-/// Whether the service has had an address from a pool.
-pub fn is_marked(service: &Object) -> bool {
-    announcer(service).is_some()
+/// Whether the service has had an address from a pool. Users can write the annotation, so it counts only without a record.
+pub fn is_marked(service: &TypedObject<Service>) -> bool {
+    let recorded = PortClaim::of(service, PORTS_HELD).map(|held| held.scope == ClaimScope::Pool);
+    recorded.unwrap_or_else(|| announcer(service.object()).is_some())
+}
+
+/// Whether the addresses of the service are from pools, and this controller gave them to it.
+pub fn holds_addresses(view: &View, service: &TypedObject<Service>) -> bool {
+    let pools = AddressPools::of(view);
+    is_marked(service) && listed(service).into_iter().all(|address| pools.with(address).is_some())
 }
 
 fn announcer(service: &Object) -> Option<&str> {
@@ -82,10 +90,10 @@ pub fn is_pooled(view: &View, service: &TypedObject<Service>) -> bool {
 }
 
 fn is_pooled_by(view: &View, pools: &AddressPools, service: &TypedObject<Service>, request: &AddressRequest) -> bool {
-    let Some(spec) = service.spec.as_ref().filter(|_| is_balancer(service) && !request.is_for_nodes()) else {
+    if !is_balancer(service) || request.is_for_nodes() {
         return false;
-    };
-    if is_marked(service.object()) || request.names_pool {
+    }
+    if is_marked(service) || request.names_pool {
         return true;
     }
     if pools.is_empty() {
@@ -100,53 +108,51 @@ fn is_pooled_by(view: &View, pools: &AddressPools, service: &TypedObject<Service
     // Clients may know an older service by the addresses of nodes. It leaves them only if it has none for its ports.
     automatic.peek().is_some()
         && (automatic.any(|pool| !pool.is_younger_than(service))
-            || !has_addresses(service) && conflict(view, service, spec).is_some())
+            || !has_addresses(service)
+                && PortRequest::of(view, service, claims::scope_on_nodes(service)).conflict().is_some())
 }
 
 /// A service that has addresses of pools or should get some.
 struct Tenant {
     service: TypedObject<Service>,
     request: AddressRequest,
-    ports: Ports,
+    ports: PortSet,
     held: Vec<Ipv4Addr>,
-    standing: Standing,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Standing {
-    Served,
-    /// It was deleted, and has its addresses until it is gone.
-    Terminating,
+    /// What it holds at those addresses.
+    claim: Option<PortClaim>,
     /// Its addresses are another program's, or it is to have those of nodes. They are not free yet.
-    Foreign,
+    is_foreign: bool,
 }
 
 impl Tenant {
     fn read(view: &View, pools: &AddressPools, service: TypedObject<Service>) -> Option<Tenant> {
         let request = AddressRequest::of(&service);
-        let (is_pooled, is_marked) = (is_pooled_by(view, pools, &service, &request), is_marked(service.object()));
+        let (is_pooled, is_marked) = (is_pooled_by(view, pools, &service, &request), is_marked(&service));
         let is_from_pool = |address: &Ipv4Addr| pools.with(*address).is_some();
         let listed = listed(&service);
         // Looked up only where it is not plain: that takes decoding the whole object.
         if !is_pooled && !is_marked && !listed.iter().any(is_from_pool) {
             return None;
         }
-        let is_ours =
-            listed.is_empty() || is_marked && listed.iter().all(is_from_pool) || !is_anothers(service.object());
-        let standing = match is_pooled && is_ours {
-            true if service.meta().is_terminating() => Standing::Terminating,
-            true => Standing::Served,
-            false => Standing::Foreign,
+        let is_ours = listed.is_empty() || holds_addresses(view, &service) || !is_anothers(service.object());
+        let is_foreign = !(is_pooled && is_ours);
+        let is_machine = |address: &Ipv4Addr| node_addresses::machines(view).iter().any(|(own, _)| own == address);
+        let is_held = |address: &Ipv4Addr| is_from_pool(address) || is_marked && !is_machine(address);
+        let held: Vec<Ipv4Addr> = listed.into_iter().filter(is_held).collect();
+        let (ports, claim) = (service_ports(&service), claims::held(&service).filter(|_| !held.is_empty()));
+        (!is_foreign || !held.is_empty()).then_some(Tenant { service, request, ports, held, claim, is_foreign })
+    }
+
+    /// Of two services that want the same, the one with the lower rank has it: who holds all that it asks for, then who
+    /// has held or waited for longer.
+    fn rank(&self) -> (bool, Timestamp, Revision) {
+        let waiting = || PortClaim::of(&self.service, PORTS_REQUESTED).map_or(Timestamp::MAX, |own| own.since);
+        let (wants_more, since) = match &self.claim {
+            Some(claim) => (claim.ports != self.ports, claim.since),
+            None if self.held.is_empty() => (true, waiting()),
+            None => (false, Timestamp::MIN),
         };
-        let held: Vec<Ipv4Addr> = listed.into_iter().filter(|address| is_marked || is_from_pool(address)).collect();
-        let ports = service.spec.as_ref().map(ports).unwrap_or_default();
-        (standing != Standing::Foreign || !held.is_empty()).then_some(Tenant {
-            service,
-            request,
-            ports,
-            held,
-            standing,
-        })
+        (wants_more, since, self.service.object().revision)
     }
 
     /// Whether its addresses are still what it asks for.
@@ -171,16 +177,16 @@ impl Tenant {
         if self.request.shared_by.is_none() || self.request.shared_by != other.request.shared_by {
             let shared = address_request::SHARED;
             return Some(format!(
-                "belongs to the service {name}; to share it, annotate both with {shared} and one value"
+                "belongs to Service {name}; to share it, give both the same value of the annotation {shared}"
             ));
         }
         if let Some((protocol, port)) = self.ports.intersection(&other.ports).next() {
-            return Some(format!("leads to the service {name} at port {port}/{protocol}; choose another port"));
+            return Some(format!("routes port {port}/{protocol} to Service {name}; use another port"));
         }
         // One node announces it for both, and has to have pods of both.
         let selector = |tenant: &Tenant| tenant.spec().and_then(|spec| spec.selector.clone());
         let is_apart = self.is_local() != other.is_local() || self.is_local() && selector(self) != selector(other);
-        let why = "belongs to the service";
+        let why = "belongs to Service";
         is_apart.then(|| {
             format!("{why} {name}, whose pods may be on other nodes; both need externalTrafficPolicy: Cluster")
         })
@@ -226,12 +232,11 @@ impl Assignment {
     fn of(view: &View, pools: &AddressPools) -> Assignment {
         let services = view.list::<Service>(None);
         let mut tenants: Vec<Tenant> = services.filter_map(|service| Tenant::read(view, pools, service)).collect();
-        // Of two services that want the same, the older one has it.
-        tenants.sort_by_cached_key(|tenant| age(&tenant.service));
+        tenants.sort_by_cached_key(Tenant::rank);
         let mut book = AddressBook::default();
         let stays = |(number, tenant): (usize, &Tenant)| {
             let has_place = || tenant.held.iter().all(|held| book.refusal(*held, &tenants, number).is_none());
-            let stays = tenant.standing != Standing::Served || tenant.is_content(pools) && has_place();
+            let stays = tenant.is_foreign || tenant.is_content(pools) && has_place();
             if stays {
                 book.enter(&tenant.held, number);
             }
@@ -272,12 +277,12 @@ fn find(
             let pool =
                 named.filter(|pool| pool.offers(*address)).or_else(|| pools.with(*address).filter(|_| named.is_none()));
             let nowhere = || match named {
-                Some(pool) => format!("{address}, which it asks for, is not in the AddressPool {}", pool.name),
-                None => format!("{address}, which it asks for, is in no AddressPool"),
+                Some(pool) => format!("requested address {address} is not in AddressPool {}", pool.name),
+                None => format!("requested address {address} is not in any AddressPool"),
             };
             check(view, pool.ok_or_else(nowhere)?, service)?;
             if let Some(why) = book.refusal(*address, tenants, own) {
-                return Err(format!("{address}, which it asks for, {why}").into());
+                return Err(format!("requested address {address} {why}").into());
             }
         }
         return Ok(request.addresses.clone());
@@ -303,13 +308,12 @@ fn find(
     let names: Vec<&str> = open.iter().map(|pool| &*pool.name).collect();
     Err(match (names.is_empty(), missing) {
         (true, Some(missing)) => missing,
-        (true, None) => {
-            "no AddressPool is for it; name one by the annotation copepod.io/address-pool".to_owned().into()
-        }
+        (true, None) => "no AddressPool selects this Service; name one with the annotation copepod.io/address-pool"
+            .to_owned()
+            .into(),
         _ => {
             let names = names.join(", ");
-            format!("no address of the AddressPool {names} is free; add some to it, or delete services that need none")
-                .into()
+            format!("AddressPool {names} has no free address; add addresses, or delete unused Services").into()
         }
     })
 }
@@ -318,11 +322,10 @@ fn find(
 fn check(view: &View, pool: &AddressPool, service: &TypedObject<Service>) -> Result<(), MissingAddress> {
     let name = &pool.name;
     if !pool.serves(view, service) {
-        return Err(format!("the AddressPool {name} is not for it: the pool's selectors leave it out").into());
+        return Err(format!("the selectors of AddressPool {name} do not match this Service").into());
     }
     if !pool.is_ready() {
-        let why =
-            format!("the AddressPool {name} gives no addresses; `copepod why addresspool/{name}` tells the reason");
+        let why = format!("AddressPool {name} is not ready; `copepod why addresspool/{name}` shows why");
         return Err(MissingAddress { why, is_passing: !pool.is_faulty() });
     }
     Ok(())
@@ -339,16 +342,24 @@ pub fn reconcile_all(view: &View, now: Timestamp) -> Plan {
         let object = tenant.service.object();
         // A service that waits is no pool's: when the pool goes, nodes may have a place for it.
         let node = Some(node).filter(|_| !addresses.is_empty());
-        let is_same = *addresses == listed(&tenant.service) && announcer(object) == node.as_deref();
-        if is_same || tenant.standing == Standing::Foreign {
-            continue;
-        }
+        let has_moved = *addresses != listed(&tenant.service);
+        let new = claims::new_claim(&tenant.service, ClaimScope::Pool, now);
+        let since = tenant.claim.as_ref().filter(|_| !has_moved).map_or(new.since, |claim| claim.since);
+        let status = BalancerStatus {
+            addresses: Some(addresses.iter().map(Ipv4Addr::to_string).collect()),
+            announcer: node.as_deref(),
+            held: node.is_some().then_some(PortClaim { since, ..new }),
+            requested: node.is_none().then(|| claims::requested(&tenant.service, ClaimScope::Pool, now)),
+        };
+        let Some(write) = status.write(&tenant.service).filter(|_| !tenant.is_foreign) else { continue };
         if plan.requests.len() >= BURST {
             plan.requeue_at(now);
             break;
         }
-        plan.push(write(object, addresses, node.as_deref()));
-        if let Some(node) = node.filter(|node| !node.is_empty()) {
+        plan.push(write);
+        if let Some(node) =
+            node.filter(|node| !node.is_empty() && (has_moved || announcer(object) != Some(node.as_str())))
+        {
             let message = format!("node {node} announces {}", listing(addresses));
             let news = ControllerEvent { kind: "Normal", reason: "Announced", message };
             requests::record_event(&mut plan, view, &User::system(USER), object, news, now);
@@ -366,7 +377,7 @@ fn choose_nodes(view: &View, pools: &AddressPools, tenants: &[Tenant], addresses
     // Those that stay are counted before others are spread.
     for is_first in [true, false] {
         for (number, addresses) in addresses.iter().enumerate() {
-            let Some(first) = addresses.first().filter(|_| tenants[number].standing != Standing::Foreign) else {
+            let Some(first) = addresses.first().filter(|_| !tenants[number].is_foreign) else {
                 continue;
             };
             if addresses.iter().any(|address| by_address.contains_key(address)) {
@@ -394,22 +405,6 @@ fn choose_nodes(view: &View, pools: &AddressPools, tenants: &[Tenant], addresses
     addresses.iter().map(|addresses| node(addresses).unwrap_or_default()).collect()
 }
 
-/// Sets the addresses of a service and the node that announces them; without a node they are no pool's.
-pub fn write(service: &Object, addresses: &[Ipv4Addr], node: Option<&str>) -> copepod_api::Request {
-    let ingress: Vec<_> = addresses.iter().map(|address| json!({"ip": address, "ipMode": "VIP"})).collect();
-    let balancer = if ingress.is_empty() { json!({"ingress": null}) } else { json!({ "ingress": ingress }) };
-    let patch = json!({
-        "metadata": {
-            "annotations": {ANNOUNCED_BY: node}, "uid": service.meta.uid, "resourceVersion": service.revision.to_string(),
-        },
-        "status": {"loadBalancer": balancer},
-    });
-    let action = RequestAction::Patch { patch: Patch::Merge(patch) };
-    let mut request = requests::request_for(&User::system(USER), service, action);
-    request.target.subresource = "status".into();
-    request
-}
-
 /// Says who announces the addresses of a service, or why it has none.
 pub fn explain(view: &View, service: &TypedObject<Service>, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
@@ -419,7 +414,9 @@ pub fn explain(view: &View, service: &TypedObject<Service>, now: Timestamp) -> P
             service.spec.as_ref().is_some_and(|spec| spec.external_traffic_policy.as_deref() == Some("Local"));
         let held = listing(&held);
         plan.because(if is_local && !nodes_with_pods(view, service).contains(node) {
-            format!("{held} leads nowhere: no ready node has a ready pod of the service (externalTrafficPolicy: Local)")
+            format!(
+                "{held} has no endpoints: no ready node has a ready pod of the Service (externalTrafficPolicy: Local)"
+            )
         } else if node.is_empty() {
             format!("no node may announce {held}; the labels of nodes exclude them")
         } else if !announcing_nodes::is_able(view, node) {

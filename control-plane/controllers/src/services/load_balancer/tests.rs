@@ -8,7 +8,7 @@ use super::CONTROLLER;
 use crate::{fixture::ControllerFixture, services::address_pools};
 
 /// Nodes n1 and so on at 192.0.2.1 and so on, and services of type LoadBalancer with these ports.
-fn world(n_nodes: u8, services: &[(&str, i32)]) -> ControllerFixture {
+pub fn world(n_nodes: u8, services: &[(&str, i32)]) -> ControllerFixture {
     let mut world = ControllerFixture::read("configmap c");
     for number in 1..=n_nodes {
         world.add(&format!("node n{number}"));
@@ -31,41 +31,40 @@ fn world(n_nodes: u8, services: &[(&str, i32)]) -> ControllerFixture {
 fn look(world: &mut ControllerFixture, service: &str) -> String {
     let plan = world.plan(&CONTROLLER, &format!("services default/{service}"));
     world.apply(&plan);
-    world.print(&plan)
+    let status = world.value(&world.key(&format!("services default/{service}")))["status"].clone();
+    let addresses = status["loadBalancer"]["ingress"].as_array().cloned().unwrap_or_default();
+    let addresses: Vec<&str> = addresses.iter().filter_map(|ingress| ingress["ip"].as_str()).collect();
+    let written = (!plan.requests.is_empty()).then(|| format!("[{}]", addresses.join(" ")));
+    written.into_iter().chain(plan.reasons).collect::<Vec<_>>().join(" ")
 }
 
 #[test]
 fn a_balanced_service_is_at_the_addresses_of_nodes() {
     let mut world = world(2, &[("web", 80)]);
-    assert_snapshot!(look(&mut world, "web"), @"status service web {conditions:null,loadBalancer:{ingress:[{ip:192.0.2.1,ipMode:VIP},{ip:192.0.2.2,ipMode:VIP}]}}");
+    assert_snapshot!(look(&mut world, "web"), @"[192.0.2.1 192.0.2.2]");
     assert_eq!(look(&mut world, "web"), "", "it is listed");
     let woken = world.woken(&CONTROLLER, "nodes n1", |node| {
         node["status"]["conditions"][0]["status"] = json!("Unknown");
     });
     assert_eq!(woken.len(), 1);
-    assert_snapshot!(look(&mut world, "web"), @"status service web {conditions:null,loadBalancer:{ingress:[{ip:192.0.2.2,ipMode:VIP}]}}");
+    assert_snapshot!(look(&mut world, "web"), @"[192.0.2.2]");
     world.edit("services default/web", |service| service["spec"]["type"] = json!("ClusterIP"));
-    assert_snapshot!(look(&mut world, "web"), @"status service web {conditions:null,loadBalancer:{}}");
+    assert_snapshot!(look(&mut world, "web"), @"[]");
 }
 
 #[test]
 fn the_older_service_keeps_a_port_and_machines_keep_theirs() {
     let mut world = world(1, &[("web", 80), ("late", 80), ("ssh", 22), ("kubelet", 10250)]);
     let said: Vec<String> = ["web", "late", "ssh", "kubelet"].map(|name| look(&mut world, name)).to_vec();
-    assert_snapshot!(said.join("\n\n"), @r"
-        status service web {conditions:null,loadBalancer:{ingress:[{ip:192.0.2.1,ipMode:VIP}]}}
-
-        event PortConflict: port 80/TCP of nodes leads to the service default/web; choose another, or put an Ingress before both
-        because port 80/TCP of nodes leads to the service default/web; choose another, or put an Ingress before both
-
-        event PortConflict: port 22/TCP of nodes is needed to reach the machines themselves; choose another for the service
-        because port 22/TCP of nodes is needed to reach the machines themselves; choose another for the service
-
-        event PortConflict: port 10250/TCP of nodes is needed to reach the machines themselves; choose another for the service
-        because port 10250/TCP of nodes is needed to reach the machines themselves; choose another for the service
+    assert_snapshot!(said.join("\n"), @r"
+        [192.0.2.1]
+        [] port 80/TCP of the nodes is in use by Service default/web; use another port, an Ingress or an AddressPool
+        [] port 22/TCP is reserved for the nodes and servers themselves; use another port, an Ingress or an AddressPool
+        [] port 10250/TCP is reserved for the nodes and servers themselves; use another port, an Ingress or an AddressPool
     ");
+    assert!(world.view.objects(&resource::EVENTS, None).any(|event| event.value()["reason"] == "PortConflict"));
     world.delete("services default/web");
-    assert_snapshot!(look(&mut world, "late"), @"status service late {conditions:null,loadBalancer:{ingress:[{ip:192.0.2.1,ipMode:VIP}]}}");
+    assert_snapshot!(look(&mut world, "late"), @"[192.0.2.1]");
 }
 
 #[test]
@@ -92,25 +91,25 @@ fn where_traffic_stays_local_only_nodes_with_pods_are_listed() {
         service["spec"]["externalTrafficPolicy"] = json!("Local");
         service["spec"]["selector"] = json!({"app": "web"});
     });
-    assert_eq!(look(&mut world, "web"), "because no ready node can be listed with its address");
+    assert_eq!(look(&mut world, "web"), "[] no ready node can be listed with its address");
     world.add("pod a - app=web ready on=n2 ip=10.0.0.1");
     let plan = world.plan(&crate::services::endpointslice::CONTROLLER, "services default/web");
     world.apply(&plan);
-    assert_snapshot!(look(&mut world, "web"), @"status service web {conditions:null,loadBalancer:{ingress:[{ip:192.0.2.2,ipMode:VIP}]}}");
+    assert_snapshot!(look(&mut world, "web"), @"[192.0.2.2]");
 }
 
-fn add_pool(world: &mut ControllerFixture, name: &str, spec: Value) {
+pub fn add_pool(world: &mut ControllerFixture, name: &str, spec: Value) {
     world.create("copepod.io", "addresspools", "AddressPool", "", name, json!({ "spec": spec }));
 }
 
-fn add_service(world: &mut ControllerFixture, name: &str, port: i32, annotations: Value) {
+pub fn add_service(world: &mut ControllerFixture, name: &str, port: i32, annotations: Value) {
     let spec = json!({"type": "LoadBalancer", "ports": [{"port": port, "protocol": "TCP"}], "selector": {"app": name}});
     let service = json!({"metadata": {"annotations": annotations}, "spec": spec});
     world.create("", "services", "Service", "default", name, service);
 }
 
 /// Lets the controllers of pools and balanced services do all that they want to, and lists what services have.
-fn settled(world: &mut ControllerFixture) -> String {
+pub fn settled(world: &mut ControllerFixture) -> String {
     for _ in 0..20 {
         let before = world.view.revision();
         for controller in [&address_pools::CONTROLLER, &CONTROLLER] {
@@ -137,7 +136,7 @@ fn listing(world: &ControllerFixture) -> String {
     services.collect::<Vec<_>>().join("\n")
 }
 
-fn why(world: &ControllerFixture, service: &str) -> String {
+pub fn why(world: &ControllerFixture, service: &str) -> String {
     world.plan(&CONTROLLER, &format!("services default/{service}")).reasons.join("\n")
 }
 
@@ -219,10 +218,10 @@ fn an_address_that_is_asked_for_is_given_or_refused_with_the_reason() {
     ");
     let reasons = ["b", "d", "e", "g", "h"].map(|name| why(&world, name));
     assert_snapshot!(reasons.join("\n"), @r#"
-        192.0.2.245, which it asks for, belongs to the service default/a; to share it, annotate both with copepod.io/shared-address and one value
-        203.0.113.1, which it asks for, is in no AddressPool
-        it asks for "2001:db8::1", and clusters have IPv4 addresses only
-        no address of the AddressPool spare is free; add some to it, or delete services that need none
+        requested address 192.0.2.245 belongs to Service default/a; to share it, give both the same value of the annotation copepod.io/shared-address
+        requested address 203.0.113.1 is not in any AddressPool
+        invalid requested address "2001:db8::1": only IPv4 is supported
+        AddressPool spare has no free address; add addresses, or delete unused Services
         there is no AddressPool none
     "#);
     assert!(world.view.objects(&resource::EVENTS, None).any(|event| event.value()["reason"] == "NoAddress"));
@@ -285,7 +284,7 @@ fn where_traffic_stays_local_a_node_with_pods_announces() {
     add_service(&mut world, "a", 80, json!({}));
     world.edit("services default/a", |service| service["spec"]["externalTrafficPolicy"] = json!("Local"));
     assert_snapshot!(settled(&mut world), @"a 192.0.2.240");
-    assert_snapshot!(why(&world, "a"), @"192.0.2.240 leads nowhere: no ready node has a ready pod of the service (externalTrafficPolicy: Local)");
+    assert_snapshot!(why(&world, "a"), @"192.0.2.240 has no endpoints: no ready node has a ready pod of the Service (externalTrafficPolicy: Local)");
     // As somebody else writes it.
     for node in ["n2", "n3"] {
         let endpoint = json!({"addresses": ["192.0.2.9"], "nodeName": node, "conditions": {"ready": true}});
