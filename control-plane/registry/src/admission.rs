@@ -10,6 +10,7 @@ mod default_toleration_seconds;
 mod disabled_fields;
 mod limit_ranger;
 mod mirror_pods;
+mod network_limits;
 mod pod_security;
 mod priority;
 mod resource_quota;
@@ -61,6 +62,7 @@ const PLUGINS: &[AdmissionPlugin] = &[
     default_class::PLUGIN,
     storage_object_in_use_protection::PLUGIN,
     claim_resize::PLUGIN,
+    network_limits::PLUGIN,
     pod_security::PLUGIN,
     resource_quota::PLUGIN,
 ];

@@ -10,6 +10,8 @@ use std::net::Ipv4Addr;
 use copepod_api::{
     ClusterNetwork,
     cluster_network::Ipv4Cidr,
+    k8s_openapi::api::core::v1::Service,
+    port_claims::{ClaimScope, PORTS_HELD, PortClaim},
     resource,
     validation::field::{FieldErrors, FieldPath},
 };
@@ -91,6 +93,14 @@ pub fn claim_service_address(
         let why = format!("failed to allocate IP {address}: provided IP is already allocated");
         errors.invalid(path, text, &why);
     }
+}
+
+/// Keeps the ports that other Services hold as load balancers at the addresses of nodes from being given as node ports.
+pub fn exclude_balanced_ports(txn: &mut WriteTxn<'_>, uid: &str) {
+    let others = txn.view.list::<Service>(None).filter(|other| other.uid() != uid);
+    let held =
+        others.filter_map(|other| PortClaim::of(&other, PORTS_HELD)).filter(|held| held.scope != ClaimScope::Pool);
+    txn.allocated.extend(held.flat_map(|held| held.ports).map(|(_, port)| NodePort(port.into())));
 }
 
 /// A free node port, or the reason why there is none.

@@ -227,6 +227,9 @@ fn allocate(txn: &mut WriteTxn<'_>, object: &mut Value, old: Option<&Value>) -> 
     let needs_ports = has_node_ports(object);
     let needs_health_port = needs_health_port(object);
     let path = FieldPath::root("spec");
+    if (needs_ports || needs_health_port) && old.is_none_or(|old| old.get("spec") != object.get("spec")) {
+        allocate::exclude_balanced_ports(txn, text_at(object, "metadata.uid"));
+    }
     let Some(spec) = json::object(object, "spec") else { return Ok(()) };
 
     same_addresses(spec, old, &mut errors);
