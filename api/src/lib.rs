@@ -5,6 +5,7 @@
 
 pub mod address_pools;
 pub mod apply;
+pub mod autoscaling;
 pub mod certificates;
 pub mod cluster_network;
 pub mod compose;
@@ -34,12 +35,12 @@ pub mod time;
 pub mod validation;
 
 pub use cluster_network::ClusterNetwork;
-pub use copepod_kinds::FromJson;
 pub use error_chain::{error_chain, with_causes};
 pub use k8s_openapi;
 pub use kind::{Kind, Scope, Subresource, SubresourceMode};
 pub use node::resource_usage::UsageSource;
 pub use object::facts::{NODE_LOST, NodeFacts, NodeReadiness, PodFacts, PodPhase};
+pub use object::from_json::{FromJson, deserialize_object};
 pub use object::key::{Key, NamespacedName, Revision};
 pub use object::metadata::Meta;
 pub use object::packed_text::{CompressionDictionary, DictionaryPacker, ObjectText, PackOutcome};

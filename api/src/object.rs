@@ -6,6 +6,7 @@
 //! (`EncodedObject`), and storing an object means filling the gap.
 
 pub(crate) mod facts;
+pub(crate) mod from_json;
 pub mod key;
 pub mod metadata;
 pub(crate) mod packed_text;
@@ -283,6 +284,12 @@ impl Object {
     /// The length of the canonical JSON in bytes, whether packed or not.
     pub fn size(&self) -> usize {
         self.size as usize
+    }
+
+    /// Whether the object is far larger than usual. Its decoded forms may take a hundred times its size, so code that
+    /// reads many objects should not cache them.
+    pub fn is_large(&self) -> bool {
+        self.size > 32 << 10
     }
 
     /// How many bytes the text takes in memory: fewer if it is packed.

@@ -15,6 +15,7 @@ mod fuzz_tests;
 mod normalize;
 mod omitted;
 pub mod openapi;
+pub(crate) mod repair;
 mod unique_items;
 mod validate;
 
@@ -88,6 +89,8 @@ struct Slot {
     is_nullable: bool,
     /// Whether an empty value means the same as none.
     is_omitted_if_empty: bool,
+    /// Whether a built-in type requires the field. Go reads it as zero if it is absent.
+    is_required: bool,
     /// A map or structure that has one owner as a whole.
     is_atomic: bool,
     merging: Option<Box<Merging>>,

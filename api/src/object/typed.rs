@@ -2,10 +2,9 @@
 
 use std::{any::Any, fmt, marker::PhantomData, ops::Deref, sync::Arc};
 
-use copepod_kinds::FromJson;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::{Key, Object, Resource};
+use crate::{FromJson, Key, Object, Resource};
 
 /// A Rust type of a kind that can be decoded: `k8s_openapi::api::apps::v1::Deployment` and the others in
 /// `copepod-kinds`.
@@ -99,7 +98,7 @@ impl ObjectDecodeError {
     pub(crate) fn other_type(key: &Key, wanted: &str) -> Self {
         ObjectDecodeError {
             key: key.to_string(),
-            reason: format!("it was decoded as another type than {wanted} before"),
+            reason: format!("it was already decoded as a type other than {wanted}"),
         }
     }
 }

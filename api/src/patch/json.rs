@@ -4,13 +4,17 @@ use json_patch::{AddOperation, Patch, PatchOperation, jsonptr::Pointer};
 use serde_json::Value;
 
 use super::{PatchError, PatchErrorKind};
+use crate::decode::DEPTH_MAX;
 
 /// As in Kubernetes.
 const OPERATIONS_MAX: usize = 10_000;
 
-/// How many values all copies of one patch may create. Without a limit, forty copies of a value into itself fill the
-/// memory. An object of the largest size has about this many values.
+/// The size of all copies that one patch makes, in values (`size`). Without a limit, forty copies of a value into itself
+/// fill the memory. An object of the largest size has about this many values.
 const COPIED_VALUES_MAX: usize = 1_000_000;
+
+/// So many bytes of strings count as one more value.
+const BYTES_PER_VALUE: usize = 16;
 
 pub fn json(document: &Value, patch: &Value) -> Result<Value, PatchError> {
     let n_operations = patch.as_array().map_or(0, Vec::len);
@@ -20,7 +24,7 @@ pub fn json(document: &Value, patch: &Value) -> Result<Value, PatchError> {
     }
     let patch: Patch = serde_json::from_value(patch.clone()).map_err(|error| {
         match patch.as_array().is_some_and(|operations| operations.iter().all(Value::is_object)) {
-            true => PatchError::unfit(format!("an operation of this JSON patch cannot be carried out: {error}")),
+            true => PatchError::unfit(format!("invalid operation in the JSON patch: {error}")),
             false => PatchError::malformed(format!("this is not a JSON patch, a list of operations: {error}")),
         }
     })?;
@@ -28,13 +32,7 @@ pub fn json(document: &Value, patch: &Value) -> Result<Value, PatchError> {
     let mut patched = document.clone();
     let mut n_copied = 0;
     for (at, operation) in patch.0.iter().enumerate() {
-        if let PatchOperation::Copy(copy) = operation {
-            n_copied += copy.from.resolve(&patched).map_or(0, n_values);
-            if n_copied > COPIED_VALUES_MAX {
-                let message = format!("the copies of this JSON patch add up to more than {COPIED_VALUES_MAX} values");
-                return Err(PatchError { fault: PatchErrorKind::TooLarge, message });
-            }
-        }
+        check_growth(&patched, operation, &mut n_copied)?;
         // A test for null succeeds if the field is absent. kube-rs adds its first finalizer this way.
         if let PatchOperation::Test(test) = operation
             && test.value.is_null()
@@ -59,6 +57,29 @@ pub fn json(document: &Value, patch: &Value) -> Result<Value, PatchError> {
     Ok(patched)
 }
 
+/// Rejects an operation that copies too much, or nests the document deeper than readers can decode.
+fn check_growth(document: &Value, operation: &PatchOperation, n_copied: &mut usize) -> Result<(), PatchError> {
+    let path = operation.path();
+    let mut copied = |from: &Pointer| from.resolve(document).ok().inspect(|value| *n_copied += size(value));
+    let placed = match operation {
+        PatchOperation::Add(add) => Some(&add.value),
+        PatchOperation::Replace(replace) => Some(&replace.value),
+        PatchOperation::Copy(copy) => copied(&copy.from),
+        // Measuring its depth costs as much as a copy.
+        PatchOperation::Move(moved) if moved.from.count() < path.count() => copied(&moved.from),
+        _ => None,
+    };
+    let message = if *n_copied > COPIED_VALUES_MAX {
+        let mebibytes = (COPIED_VALUES_MAX * BYTES_PER_VALUE) >> 20;
+        format!("this JSON patch copies more than {COPIED_VALUES_MAX} values or {mebibytes} MiB of strings")
+    } else if placed.is_some_and(|value| path.count() + depth(value) > DEPTH_MAX) {
+        format!("this JSON patch nests the object more than {DEPTH_MAX} levels deep")
+    } else {
+        return Ok(());
+    };
+    Err(PatchError { fault: PatchErrorKind::TooLarge, message })
+}
+
 /// Whether nothing exists at the path, but the object that would contain it does.
 fn is_new_field(document: &Value, path: &Pointer) -> bool {
     path.resolve(document).is_err()
@@ -76,11 +97,20 @@ fn operation_name(operation: &PatchOperation) -> &'static str {
     }
 }
 
-fn n_values(value: &Value) -> usize {
+fn size(value: &Value) -> usize {
+    1 + match value {
+        Value::Array(list) => list.iter().map(size).sum(),
+        Value::Object(map) => map.iter().map(|(name, value)| name.len() / BYTES_PER_VALUE + size(value)).sum(),
+        Value::String(text) => text.len() / BYTES_PER_VALUE,
+        _ => 0,
+    }
+}
+
+fn depth(value: &Value) -> usize {
     match value {
-        Value::Array(list) => 1 + list.iter().map(n_values).sum::<usize>(),
-        Value::Object(map) => 1 + map.values().map(n_values).sum::<usize>(),
-        _ => 1,
+        Value::Array(list) => 1 + list.iter().map(depth).max().unwrap_or(0),
+        Value::Object(map) => 1 + map.values().map(depth).max().unwrap_or(0),
+        _ => 0,
     }
 }
 
@@ -131,5 +161,22 @@ mod tests {
         let doubling: Vec<Value> =
             (0..40).map(|n| value!({"op": "copy", "from": "", "path": format!("/x{n}")})).collect();
         assert_eq!(fault(doubling.into()).fault, PatchErrorKind::TooLarge);
+    }
+
+    #[test]
+    fn a_patch_neither_multiplies_strings_nor_nests_without_limit() {
+        let document = value!({"text": "x".repeat(1 << 20), "list": [], "a": {}, "b": {}});
+        let refusal = |patch: Vec<Value>| json(&document, &patch.into()).map(drop).unwrap_err().message;
+        let copy = value!({"op": "copy", "from": "/text", "path": "/list/-"});
+        assert!(refusal(vec![copy; 100]).contains("15 MiB of strings"));
+        let add = |n: usize| value!({"op": "add", "path": "/a".repeat(n), "value": {}});
+        assert!(json(&document, &(1..DEPTH_MAX).map(add).collect()).is_ok());
+        assert!(refusal((1..=DEPTH_MAX).map(add).collect()).contains("120 levels"));
+        let wrap = [
+            value!({"op": "move", "from": "/a", "path": "/b/a"}),
+            value!({"op": "move", "from": "/b", "path": "/a"}),
+            value!({"op": "add", "path": "/b", "value": {}}),
+        ];
+        assert!(refusal(wrap.iter().cycle().take(900).cloned().collect()).contains("120 levels"));
     }
 }

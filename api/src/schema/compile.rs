@@ -102,6 +102,7 @@ impl<'a> Builder<'a> {
             node,
             is_nullable: schema["nullable"] == true,
             is_omitted_if_empty: false,
+            is_required: false,
             is_atomic: extension("x-kubernetes-map-type").is_some_and(|map_type| map_type == "atomic"),
             merging: (merging != Merging::PLAIN).then(|| Box::new(merging)),
             default: schema.get("default").map(|value| Arc::new(value.clone())),

@@ -9,7 +9,7 @@ use super::{Node, Schema, Slot, Text, omitted, validate::whole};
 use crate::{Quantity, time};
 
 /// What Go writes for a time that was never set. In a `metav1.Time` it means null.
-const ZERO_TIME: &str = "0001-01-01T00:00:00Z";
+pub(super) const ZERO_TIME: &str = "0001-01-01T00:00:00Z";
 
 impl Schema {
     /// Drops nulls, and writes quantities in their canonical form (`0.5` becomes `"500m"`), `metav1.Time` in UTC with a
@@ -86,7 +86,12 @@ impl Schema {
                     *text = time::rfc3339_micro(at);
                 }
             }
-            (Node::Text(Text::Bytes), Value::String(text)) => text.retain(|c| c != '\n' && c != '\r'),
+            (Node::Text(Text::Bytes), Value::String(text)) => {
+                text.retain(|c| c != '\n' && c != '\r');
+                if self.is_built_in {
+                    clear_unused_bits(text);
+                }
+            }
             (Node::Integer(..) | Node::IntOrString, Value::Number(number)) if number.is_f64() => {
                 if let Some(whole) = whole(number) {
                     *number = whole.into();
@@ -188,6 +193,17 @@ fn may_need_filling(value: &Value) -> bool {
         Value::Array(list) => list.is_empty() || list.iter().any(may_need_filling),
         Value::Object(map) => map.values().any(may_need_filling),
         _ => false,
+    }
+}
+
+/// Go ignores the bits of base64 that follow the last byte, and Rust's decoder requires zeros there.
+fn clear_unused_bits(text: &mut String) {
+    const LETTERS: &str = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+    let data = text.trim_end_matches('=');
+    let (end, n_unused) = (data.len(), 2 * (text.len() - data.len()).min(2));
+    if let Some(last) = data.chars().next_back().and_then(|last| LETTERS.find(last)) {
+        let cleared = last >> n_unused << n_unused;
+        text.replace_range(end - 1..end, &LETTERS[cleared..=cleared]);
     }
 }
 

@@ -71,8 +71,9 @@ pub fn mark(name: &str, definition: &Value, object: &mut ObjectNode, nodes: &[No
             _ => false,
         };
         let is_shown = || SHOWN.iter().any(|(known, list)| **list == **field && of_type(known));
+        slot.is_required = required.iter().any(|name| name == &**field);
         slot.is_omitted_if_empty = match is_collection {
-            true => !required.iter().any(|name| name == &**field) && !is_shown(),
+            true => !slot.is_required && !is_shown(),
             false => plain.contains(&&**field),
         };
     }

@@ -8,7 +8,7 @@ use super::{
     Node, ObjectNode, Schema, Slot, Text,
     constraints::{self, ValueConstraints},
 };
-use crate::{Quantity, validation::field};
+use crate::{Quantity, time, validation::field};
 
 /// The problems of an object. Unknown fields are separate, because the client decides how to treat them.
 #[derive(Debug, Default)]
@@ -101,10 +101,12 @@ impl Schema {
                 }
             }
             (node, value) => {
-                // Numbers in patches of a part are decoded less strictly, in Kubernetes as well.
-                let is_typed = self.is_built_in && !(findings.is_part && value.is_number());
-                let checked = check_leaf(node, value, path)
-                    .and_then(|()| if is_typed { check_typed_leaf(node, value, path) } else { Ok(()) });
+                // Server-side apply reads `3.0` as an integer, in Kubernetes as well.
+                let integer = value.as_number().filter(|_| findings.is_part).and_then(whole).map(Value::from);
+                let checked = check_leaf(node, value, path).and_then(|()| match self.is_built_in {
+                    true => check_typed_leaf(node, integer.as_ref().unwrap_or(value), path),
+                    false => Ok(()),
+                });
                 if let (Err(why), Some(path)) = (checked, path) {
                     findings.errors.type_invalid(path, json_type(value), &why);
                     if let Some(rules) = slot.rules.as_ref().filter(|_| !findings.is_part) {
@@ -217,10 +219,16 @@ fn check_typed_leaf(node: &Node, value: &Value, path: Path<'_>) -> Result<(), St
             Err(format!("{} in body must be of type date-time, such as 2026-11-23T10:00:00Z: {text:?}", place()))
         }
         (Node::Text(Text::DateTime), Value::String(text)) if !is_rfc3339(text, Some(MICRO_DIGITS)) => Err(format!(
-            "{} in body must be of type date-time with six digits behind the second, such as \
+            "{} in body must be of type date-time with six fractional digits, such as \
              2026-11-23T10:00:00.000000Z: {text:?}",
             place()
         )),
+        // In UTC it would have a year that RFC 3339 cannot express.
+        (Node::Text(Text::Time | Text::DateTime), Value::String(text))
+            if text.starts_with("0000") && text.parse().is_ok_and(|at| time::rfc3339(at).starts_with('-')) =>
+        {
+            Err(format!("{} in body must be between the years 0 and 9999 in UTC: {text:?}", place()))
+        }
         _ => Ok(()),
     }
 }

@@ -8,7 +8,6 @@ use copepod_api::{
     },
 };
 use k8s_openapi::{api::policy::v1::PodDisruptionBudget, apimachinery::pkg::util::intstr::IntOrString};
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::{
@@ -41,7 +40,7 @@ fn pod_disruption_budget() -> KindEntry {
         ),
         Strategy {
             validate: |object, errors| {
-                validate(&PodDisruptionBudget::deserialize(object).map_err(|error| error.to_string())?, errors);
+                validate(&copepod_api::deserialize_object(object)?, errors);
                 label_selector::validate(at(object, "spec.selector"), &FieldPath::root("spec.selector"), errors);
                 Ok(())
             },

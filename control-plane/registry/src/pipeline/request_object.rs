@@ -246,7 +246,7 @@ fn apply_field_validation(
 /// Cleans up an object that a webhook or policy changed: applies defaults, checks the schema, drops unknown fields.
 pub fn normalize(entry: &KindEntry, object: &mut Value, old: Option<&Value>) -> StatusResult<()> {
     entry.apply_defaults(object);
-    let findings = ratchet(entry, entry.schema().check(object), old.filter(|_| entry.is_custom()));
+    let findings = ratchet(entry, check_fields(entry, object, Schema::check), old.filter(|_| entry.is_custom()));
     if !findings.errors.is_empty() && !entry.is_custom() {
         return Err(Status::internal(join_errors(findings.errors)));
     }
@@ -283,7 +283,7 @@ fn undeclared_fields(entry: &KindEntry, request: &Request, findings: &SchemaFind
     Status::bad_request(format!("failed to create typed patch object ({name}; {api_version}, Kind={kind}): {faults}"))
 }
 
-fn join_errors(errors: FieldErrors) -> String {
+pub fn join_errors(errors: FieldErrors) -> String {
     let sentences: Vec<String> = errors
         .into_causes()
         .into_iter()

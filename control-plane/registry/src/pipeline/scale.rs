@@ -60,6 +60,10 @@ pub fn scale(txn: &mut WriteTxn<'_>, entry: &KindEntry, request: &Request) -> St
     let current = to_scale(paths, live.value(), &live.revision.to_string());
     let kind = scale_kind();
     if let RequestAction::Patch { patch: Patch::Apply(applied) } = &request.action {
+        let errors = scale_schema(&kind).check_part(applied).errors;
+        if !errors.is_empty() {
+            return Err(request_object::decode_error(&kind, &request_object::join_errors(errors)));
+        }
         let mut stated = json!({});
         set_at_path(&mut stated, &names, find_number(applied, "spec.replicas").unwrap_or(0).into());
         let stored = patch::server_side_apply(txn, entry, request, Some(&live), stated)?;

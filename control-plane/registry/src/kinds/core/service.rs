@@ -14,7 +14,6 @@ use k8s_openapi::{
     api::core::v1::{Service, ServicePort, ServiceSpec},
     apimachinery::pkg::util::intstr::IntOrString,
 };
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::allocate;
@@ -65,7 +64,7 @@ pub fn entry() -> KindEntry {
                 allocate(txn, object, Some(old.value()))
             },
             validate: |object, errors| {
-                validate(&Service::deserialize(object).map_err(|error| error.to_string())?, errors);
+                validate(&copepod_api::deserialize_object(object)?, errors);
                 Ok(())
             },
             validate_update,
