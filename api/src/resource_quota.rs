@@ -51,24 +51,41 @@ fn has_ended(pod: &Value) -> bool {
 
 fn of_pod(pod: &Value) -> ResourceList {
     let mut used = ResourceList::new();
-    for (name, amount) in pod_amounts(pod, "requests") {
+    for (name, amount) in held_amounts(pod, "requests") {
         if !name.contains('/') {
             // Compute resources without a prefix mean requests.
             used.insert(name.clone(), amount);
         }
         used.insert(format!("requests.{name}"), amount);
     }
-    for (name, amount) in pod_amounts(pod, "limits") {
+    for (name, amount) in held_amounts(pod, "limits") {
         used.insert(format!("limits.{name}"), amount);
     }
     used
 }
 
+/// Like `pod_amounts`, but a container that is being resized counts with the larger of its old and new amounts. It may
+/// never give the old ones back (KEP-1287).
+fn held_amounts(pod: &Value, which: &str) -> ResourceList {
+    let statuses = list(&pod["status"]["containerStatuses"]).chain(list(&pod["status"]["initContainerStatuses"]));
+    let statuses: BTreeMap<_, _> = statuses.map(|status| (status["name"].as_str(), status)).collect();
+    let held = |container: &Value| {
+        let mut amounts = resource_list_from_json(&container["resources"][which]);
+        if let Some(status) = statuses.get(&container["name"].as_str()) {
+            at_least(&mut amounts, &resource_list_from_json(&status["resources"][which]));
+        }
+        amounts
+    };
+    with_pod_level(&pod["spec"], which, sum_containers(&pod["spec"], held))
+}
+
 /// The `requests` or `limits` of a pod: the sum over its containers and sidecars, or more if an init container needs
 /// more; and the overhead of its runtime class (KEP-753, KEP-688).
 pub fn pod_amounts(pod: &Value, which: &str) -> ResourceList {
-    let spec = &pod["spec"];
-    let mut together = container_amounts(spec, which);
+    with_pod_level(&pod["spec"], which, container_amounts(&pod["spec"], which))
+}
+
+fn with_pod_level(spec: &Value, which: &str, mut together: ResourceList) -> ResourceList {
     // Resources on pod level (KEP-2837).
     together.extend(resource_list_from_json(&spec["resources"][which]));
     for (name, more) in resource_list_from_json(&spec["overhead"]) {
@@ -81,13 +98,17 @@ pub fn pod_amounts(pod: &Value, which: &str) -> ResourceList {
 
 /// Like `pod_amounts`, for the containers alone.
 pub fn container_amounts(spec: &Value, which: &str) -> ResourceList {
+    sum_containers(spec, |container| resource_list_from_json(&container["resources"][which]))
+}
+
+fn sum_containers(spec: &Value, amounts: impl Fn(&Value) -> ResourceList) -> ResourceList {
     let mut together = ResourceList::new();
     for container in list(&spec["containers"]) {
-        add(&mut together, &resource_list_from_json(&container["resources"][which]));
+        add(&mut together, &amounts(container));
     }
     let (mut sidecars, mut before) = (ResourceList::new(), ResourceList::new());
     for container in list(&spec["initContainers"]) {
-        let own = resource_list_from_json(&container["resources"][which]);
+        let own = amounts(container);
         let mut beside = sidecars.clone();
         add(&mut beside, &own);
         if container["restartPolicy"] == "Always" {
@@ -119,7 +140,9 @@ fn of_service(service: &Value) -> ResourceList {
 }
 
 fn of_claim(claim: &Value) -> ResourceList {
-    let storage = resource_list_from_json(&claim["spec"]["resources"]["requests"]).remove("storage");
+    // A request may be lowered again while the volume is being expanded (KEP-1790).
+    let storage = [&claim["spec"]["resources"]["requests"], &claim["status"]["allocatedResources"]];
+    let storage = storage.into_iter().filter_map(|amounts| resource_list_from_json(amounts).remove("storage")).max();
     let mut used = ResourceList::new();
     used.extend(storage.map(|amount| ("requests.storage".to_owned(), amount)));
     if let Some(class) = claim["spec"]["storageClassName"].as_str().filter(|class| !class.is_empty()) {
@@ -128,6 +151,11 @@ fn of_claim(claim: &Value) -> ResourceList {
         used.extend(storage.map(|amount| (of_class("requests.storage"), amount)));
     }
     used
+}
+
+/// What an object uses of the quota with this spec: nothing if it is outside of the quota's scopes.
+pub fn usage_in(spec: &Value, resource: &Resource, object: &Value) -> ResourceList {
+    if matches_quota_scopes(spec, resource, object) { usage(resource, object) } else { ResourceList::new() }
 }
 
 /// Whether a quota applies to an object: the object must match all of its scopes.
@@ -145,17 +173,18 @@ pub fn matches_quota_scopes(spec: &Value, resource: &Resource, object: &Value) -
 fn in_scope(scope: Option<&str>, operator: &str, values: &Value, resource: &Resource, object: &Value) -> bool {
     let spec = &object["spec"];
     if scope == Some("VolumeAttributesClass") {
-        return *resource == resource::PERSISTENT_VOLUME_CLAIMS
-            && named(spec["volumeAttributesClassName"].as_str(), operator, values);
+        return *resource == resource::PERSISTENT_VOLUME_CLAIMS && has_attributes_class(object, operator, values);
     }
     if *resource != resource::PODS {
         return false;
     }
+    // As for the QoS class, only CPU and memory matter.
     let is_best_effort = || {
-        let mut all = list(&spec["containers"]).chain(list(&spec["initContainers"]));
-        all.all(|container| {
-            let of = |which: &str| resource_list_from_json(&container["resources"][which]);
-            of("requests").values().chain(of("limits").values()).all(Quantity::is_zero)
+        let mut all = list(&spec["containers"]).chain(list(&spec["initContainers"])).chain([spec]);
+        all.all(|part| {
+            let of = |which: &str| resource_list_from_json(&part["resources"][which]);
+            let mut amounts = of("requests").into_iter().chain(of("limits"));
+            amounts.all(|(name, amount)| amount.is_zero() || name != "cpu" && name != "memory")
         })
     };
     match scope {
@@ -167,6 +196,17 @@ fn in_scope(scope: Option<&str>, operator: &str, values: &Value, resource: &Reso
         Some("CrossNamespacePodAffinity") => crosses_namespaces(&spec["affinity"]),
         _ => false,
     }
+}
+
+/// While its volume is being modified, a PVC is in the scopes of both classes.
+fn has_attributes_class(claim: &Value, operator: &str, values: &Value) -> bool {
+    let classes = [
+        &claim["spec"]["volumeAttributesClassName"],
+        &claim["status"]["currentVolumeAttributesClassName"],
+        &claim["status"]["modifyVolumeStatus"]["targetVolumeAttributesClassName"],
+    ];
+    let mut classes = classes.into_iter().filter_map(Value::as_str).filter(|name| !name.is_empty());
+    named(classes.next(), operator, values) || classes.any(|name| named(Some(name), operator, values))
 }
 
 fn named(name: Option<&str>, operator: &str, values: &Value) -> bool {
@@ -204,11 +244,10 @@ pub fn count<'a>(spec: &Value, objects: impl Iterator<Item = &'a Object>) -> Res
         if is_for_pods && !is_measured {
             continue;
         }
-        let value = if is_measured { object.value() } else { &Value::Null };
-        if matches_quota_scopes(spec, resource, value) {
-            for (name, amount) in usage(resource, value) {
-                used.entry(name).and_modify(|sum| *sum += amount);
-            }
+        let copy = (is_measured && object.is_large()).then(|| object.uncached());
+        let value = if is_measured { copy.as_ref().unwrap_or(object).value() } else { &Value::Null };
+        for (name, amount) in usage_in(spec, resource, value) {
+            used.entry(name).and_modify(|sum| *sum += amount);
         }
     }
     used

@@ -1,10 +1,11 @@
 //! Counts what ResourceQuotas report as used.
 //!
 //! New objects are charged in the transaction that stores them (the registry's admission), so a quota is never
-//! exceeded. Deleted objects and ended pods are only noticed here, by counting all objects again.
+//! exceeded. Deleted objects, ended pods and objects that leave a scope are only noticed here, by counting all objects again.
 
 use copepod_api::{
-    Key, Plan, Timestamp, TypedResource, User, k8s_openapi::api::core::v1::ResourceQuota, resource, resource_quota,
+    Key, Object, Plan, Timestamp, TypedResource, User, k8s_openapi::api::core::v1::ResourceQuota, resource,
+    resource_quota,
 };
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::json;
@@ -29,20 +30,28 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
         // Most namespaces have no quota, and then nothing that happens there has to be decoded.
         () if quotas.is_empty() => Vec::new(),
         () if key.resource == ResourceQuota::resource() && event.kind != WatchEventKind::Deleted => vec![key.clone()],
-        () if frees(event) => quotas,
+        () if event.kind == WatchEventKind::Deleted || changes_usage(view, event) => quotas,
         () => Vec::new(),
     }
 }
 
-/// Whether less is used than before: an object is gone, or a pod has ended.
-fn frees(event: &WatchEvent) -> bool {
-    let ended = || {
-        let has_ended = |object: &std::sync::Arc<copepod_api::Object>| pods::has_ended(object);
-        event.object.key.resource == resource::PODS
-            && has_ended(&event.object)
-            && !event.previous.as_ref().is_some_and(has_ended)
-    };
-    event.kind == WatchEventKind::Deleted || ended()
+/// Whether an update changes what an object uses, or the quotas that it counts for.
+fn changes_usage(view: &View, event: &WatchEvent) -> bool {
+    let (object, Some(previous)) = (&event.object, &event.previous) else { return false };
+    let resource = &object.key.resource;
+    if *resource == resource::PODS && pods::has_ended(object) != pods::has_ended(previous) {
+        return true;
+    }
+    // Most updates are status reports of pods whose spec never changed. Those are not decoded.
+    let is_edited = object.meta.generation > 1 || object.meta.generation != previous.meta.generation;
+    if *resource != resource::PERSISTENT_VOLUME_CLAIMS && !(*resource == resource::PODS && is_edited) {
+        return false;
+    }
+    let (now, before) = (object.uncached(), previous.uncached());
+    view.objects(&ResourceQuota::resource(), Some(object.key.namespace())).any(|quota| {
+        let usage = |object: &Object| resource_quota::usage_in(&quota.value()["spec"], resource, object.value());
+        usage(&now) != usage(&before)
+    })
 }
 
 fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
@@ -87,5 +96,33 @@ mod tests {
         assert_eq!(world.print(&world.plan(&super::CONTROLLER, KEY)), "");
         world.delete("pods default/web-a");
         assert_snapshot!(world.print(&world.plan(&super::CONTROLLER, KEY)), @"status resourcequota q {conditions:null,hard:{count/replicasets.apps:5,pods:3,secrets:1},used:{count/replicasets.apps:1,pods:0,secrets:0}}");
+    }
+
+    #[test]
+    fn a_pod_that_changes_its_scope_or_finishes_a_resize_is_recounted() {
+        const POD: &str = "pods default/a";
+        let mut world = ControllerFixture::read("node n1 | pod a - ready on=n1");
+        for (name, scope) in [("q", "NotTerminating"), ("timed", "Terminating")] {
+            let spec = json!({"hard": {"cpu": "3"}, "scopes": [scope]});
+            world.create("", "resourcequotas", "ResourceQuota", "default", name, json!({"spec": spec}));
+        }
+        let cpu = |amount: &str| json!({"requests": {"cpu": amount}});
+        let woken = world.woken(&super::CONTROLLER, POD, |pod| {
+            pod["metadata"]["generation"] = json!(2);
+            pod["spec"]["containers"] = json!([{"name": "c", "resources": cpu("1")}]);
+            pod["status"]["containerStatuses"] = json!([{"name": "c", "resources": cpu("2")}]);
+        });
+        assert_eq!(woken.len(), 2);
+        let used = |world: &ControllerFixture, key: &str| world.print(&world.plan(&super::CONTROLLER, key));
+        assert!(used(&world, KEY).contains("used:{cpu:2}"));
+        assert_eq!(world.woken(&super::CONTROLLER, POD, |pod| pod["status"]["message"] = json!("x")), []);
+        let finish = |pod: &mut serde_json::Value| pod["status"]["containerStatuses"][0]["resources"] = cpu("1");
+        assert_eq!(world.woken(&super::CONTROLLER, POD, finish).len(), 2);
+        assert_eq!(
+            world.woken(&super::CONTROLLER, POD, |pod| pod["spec"]["activeDeadlineSeconds"] = json!(9)).len(),
+            2
+        );
+        assert!(used(&world, KEY).contains("used:{cpu:0}"));
+        assert!(used(&world, "resourcequotas default/timed").contains("used:{cpu:1}"));
     }
 }

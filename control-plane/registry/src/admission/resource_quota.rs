@@ -1,14 +1,14 @@
 //! ResourceQuota: limits what all objects of a namespace use together.
 //!
 //! `status.used` of a quota is the ledger. It is charged in the transaction that stores the object, so writers that
-//! race for the last bit of a quota are serialized, and one of them is rejected. What a deletion frees is credited by a
-//! controller that recounts the objects; until then it counts as used.
+//! race for the last bit of a quota are serialized, and one of them is rejected. What a deletion or a change of
+//! scope frees is credited by a controller that recounts the objects; until then it counts as used.
 
 use std::sync::Arc;
 
 use copepod_api::{
     Object, Resource, StatusResult,
-    resource::PODS,
+    resource::{PERSISTENT_VOLUME_CLAIMS, PODS},
     resource_quota::{self, ResourceList},
 };
 use serde_json::{Value, json};
@@ -29,8 +29,13 @@ const QUOTAS: Resource = Resource::known("", "resourcequotas");
 const STATED: &[&str] = &["cpu", "memory", "requests.cpu", "requests.memory", "limits.cpu", "limits.memory"];
 
 fn charge(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &Value) -> StatusResult<()> {
-    let is_whole = ["", "resize"].contains(&&*write.request.target.subresource);
-    if !write.entry.kind.is_namespaced() || !is_whole {
+    let is_charged = match &*write.request.target.subresource {
+        "" | "resize" => true,
+        // It names attributes classes and a size. The cluster's own reports are never rejected, only recounted.
+        "status" => write.is_of(&PERSISTENT_VOLUME_CLAIMS) && !write.request.user.is_part_of_cluster(),
+        _ => false,
+    };
+    if !write.entry.kind.is_namespaced() || !is_charged {
         return Ok(());
     }
     let quotas: Vec<_> = txn.view.objects(&QUOTAS, Some(write.namespace())).cloned().collect();
@@ -39,7 +44,6 @@ fn charge(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &Value) -> St
     }
     let resource = write.entry.kind.resource();
     let new = resource_quota::usage(&resource, object);
-    let before = write.old.map(|old| resource_quota::usage(&resource, old)).unwrap_or_default();
     let mut charged = Vec::new();
     for own in &quotas {
         let stored = own.value();
@@ -50,6 +54,8 @@ fn charge(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &Value) -> St
         if write.is_new(&PODS) {
             check_all_stated(write, own, &hard, object)?;
         }
+        // An object that an update moves into the scopes is charged in full.
+        let before = write.old.map(|old| resource_quota::usage_in(&stored["spec"], &resource, old)).unwrap_or_default();
         let more: ResourceList = new
             .iter()
             .filter(|(name, _)| hard.contains_key(*name))
