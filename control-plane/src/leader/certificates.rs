@@ -39,11 +39,12 @@ impl Reconciler for ApplicationCertificates {
 }
 
 fn sign(view: &View, hosts: &[String], now: Timestamp) -> Result<CertificateFiles, String> {
-    let secret = view.object(&Key::new(SECRETS, AUTHORITY_NAMESPACE, AUTHORITY_SECRET)).ok_or("it is not there")?;
+    let secret =
+        view.object(&Key::new(SECRETS, AUTHORITY_NAMESPACE, AUTHORITY_SECRET)).ok_or("the Secret does not exist")?;
     let data = secret.decoded::<Secret>().map_err(|error| error.to_string())?.data.unwrap_or_default();
     let text = |name: &str| {
         let bytes = data.get(name).map(|bytes| bytes.0.clone()).unwrap_or_default();
-        String::from_utf8(bytes).map_err(|_| format!("its {name} is no text"))
+        String::from_utf8(bytes).map_err(|_| format!("its key {name} is not valid UTF-8"))
     };
     let authority = text("tls.crt")?;
     let issued = ApplicationAuthority::from_pem(&authority, &text("tls.key")?);

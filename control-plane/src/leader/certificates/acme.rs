@@ -4,6 +4,7 @@
 //! Here is only what talks to the authority.
 
 mod account;
+mod budget;
 mod challenges;
 mod dns;
 pub(crate) mod http_client;
@@ -12,26 +13,22 @@ mod proofs;
 mod renewal_information;
 
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::BTreeSet,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use copepod_api::{Key, Timestamp, resource::SECRETS};
-use copepod_controllers::services::certificates::{AcmeDirectory, CertificateOrder};
+use copepod_api::{Timestamp, resource::SECRETS};
+use copepod_controllers::services::certificates::{self, AcmeDirectory, CertificateOrder};
 use copepod_nodes::NodeService;
 use copepod_store::ClusterStore;
 use futures::{StreamExt, stream::FuturesUnordered};
 
-use self::account::AcmeAccount;
 pub use self::dns::{DnsProvider, DnsSolver};
-
-/// How many orders are under way at once. Each waits for the authority most of the time.
-const ORDERS_AT_ONCE: usize = 16;
-
-/// How many orders are placed in a while. Let's Encrypt takes three hundred in three hours, and some are for people.
-const ORDERS_MAX: usize = 250;
-const ORDERS_PERIOD: Duration = Duration::from_secs(3 * 3600);
+use self::{
+    account::AcmeAccount,
+    budget::{DueOrder, OrderBudget},
+};
 
 /// The longest pause: clocks may be corrected.
 const PAUSE_MAX: Duration = Duration::from_secs(600);
@@ -72,38 +69,40 @@ pub async fn run(store: Arc<dyn ClusterStore>, nodes: NodeService, settings: Acm
 async fn place_orders(client: &AcmeClient) {
     let mut cursor = client.store.watch(Some(SECRETS), client.store.view().revision());
     let mut under_way = FuturesUnordered::new();
-    let mut busy: BTreeSet<Key> = BTreeSet::new();
-    let mut placed: VecDeque<Instant> = VecDeque::new();
+    let mut budget = OrderBudget::default();
+    let mut reported = BTreeSet::new();
     loop {
-        let mut pause = PAUSE_MAX;
-        let now = Timestamp::now();
-        while placed.front().is_some_and(|at| at.elapsed() > ORDERS_PERIOD) {
-            placed.pop_front();
+        let (view, now, mut pause) = (client.store.view(), Timestamp::now(), PAUSE_MAX);
+        let mut due = Vec::new();
+        for (_, order) in CertificateOrder::all(&view) {
+            match order.next_try().map(|at| at.duration_since(now)).filter(|rest| rest.is_positive()) {
+                Some(rest) => pause = pause.min(rest.unsigned_abs()),
+                None => due.push(DueOrder { is_renewal: certificates::replaced_chain(&view, &order).is_some(), order }),
+            }
         }
-        for (key, order) in CertificateOrder::all(&client.store.view()) {
-            let rest = order.next_try().map(|at| at.duration_since(now)).filter(|rest| rest.is_positive());
-            if busy.contains(&key) || busy.len() >= ORDERS_AT_ONCE || placed.len() >= ORDERS_MAX {
-                continue;
-            }
-            if let Some(rest) = rest {
-                pause = pause.min(rest.unsigned_abs());
-                continue;
-            }
-            placed.push_back(Instant::now());
-            busy.insert(key.clone());
+        for order in budget.start(&mut due, Instant::now()) {
             under_way.push(async move {
                 order::process(client, &order).await;
-                key
+                order.target()
             });
         }
-        if busy.is_empty()
+        let exhausted = due.iter().filter(|due| !budget.has_room_for(due));
+        let exhausted: BTreeSet<String> = exhausted.map(|due| due.order.namespace.clone()).collect();
+        for namespace in exhausted.difference(&reported) {
+            tracing::warn!(
+                namespace,
+                "the namespace has used its share of ACME orders; more are placed within 3 hours"
+            );
+        }
+        reported = exhausted;
+        if under_way.is_empty()
             && let Some(clearance) = challenges::clearance(&client.store.view())
             && let Err(status) = client.store.submit(vec![clearance]).await
         {
-            tracing::debug!(%status, "old proofs could not be taken back");
+            tracing::debug!(%status, "failed to remove stale ACME challenges");
         }
         tokio::select! {
-            Some(key) = under_way.next(), if !under_way.is_empty() => drop(busy.remove(&key)),
+            Some(key) = under_way.next(), if !under_way.is_empty() => budget.finish(&key),
             () = until_order_changes(client, &mut cursor) => (),
             () = tokio::time::sleep(pause) => (),
         }

@@ -44,7 +44,8 @@ impl AcmeAccount {
                 let wanted =
                     NewAccount { contact: &contact, terms_of_service_agreed: true, only_return_existing: false };
                 let made = builder.create(&wanted, self.settings.directory.url.clone(), None).await;
-                let (account, credentials) = made.map_err(|error| format!("no account can be made: {error}"))?;
+                let (account, credentials) =
+                    made.map_err(|error| format!("failed to create the ACME account: {error}"))?;
                 self.keep(&credentials).await?;
                 account
             }
@@ -58,7 +59,7 @@ impl AcmeAccount {
         let user = User::system("system:leader");
         let forgotten = Request::delete::<Secret>(&user, NAMESPACE, NAME, copepod_api::DeleteOptions::default());
         if let Err(status) = self.store.submit(vec![forgotten]).await {
-            tracing::debug!(%status, "an account could not be forgotten");
+            tracing::debug!(%status, "failed to delete the Secret of an unknown ACME account");
         }
     }
 
@@ -88,6 +89,6 @@ impl AcmeAccount {
             Request::of::<Secret>(&user, NAMESPACE, NAME, "", RequestAction::Create { object })
         };
         let kept = self.store.submit(vec![request]).await;
-        kept.map(drop).map_err(|status| format!("the account cannot be kept: {status}"))
+        kept.map(drop).map_err(|status| format!("failed to store the ACME account: {status}"))
     }
 }

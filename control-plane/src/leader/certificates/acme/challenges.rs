@@ -25,11 +25,11 @@ pub async fn publish(client: &AcmeClient, answers: &BTreeMap<String, String>) ->
         Err(status) if !exists && status.code() == 409 => client.store.submit(vec![merge(json!(answers))]).await,
         written => written,
     };
-    let written = written.map_err(|status| format!("the ConfigMap {NAME} cannot be written: {status}"))?;
+    let written = written.map_err(|status| format!("failed to write the ConfigMap {NAME}: {status}"))?;
     if let Some(response) = written.first() {
         let told = tokio::time::timeout(NODES_WAIT_MAX, client.nodes.until_programmed(response.revision)).await;
         if told.is_err() {
-            tracing::debug!("not all nodes have said that they answer an authority");
+            tracing::debug!("not all nodes acknowledged the ACME challenges; continuing");
         }
     }
     Ok(())

@@ -71,7 +71,7 @@ impl DnsSolver {
     pub(super) async fn publish(&self, records: &[TxtRecord]) -> Result<(), String> {
         for record in records {
             let added = self.change(RecordChange::Add, record).await;
-            added.map_err(|why| format!("the record {} cannot be written: {why}", record.name))?;
+            added.map_err(|why| format!("failed to write the TXT record {}: {why}", record.name))?;
         }
         tokio::time::sleep(self.propagation).await;
         Ok(())
@@ -80,7 +80,7 @@ impl DnsSolver {
     pub(super) async fn withdraw(&self, records: &[TxtRecord]) {
         for record in records {
             if let Err(why) = self.change(RecordChange::Remove, record).await {
-                tracing::warn!(record = record.name, why, "a proof cannot be taken out of the DNS");
+                tracing::warn!(record = record.name, why, "failed to remove the TXT record of a DNS-01 challenge");
             }
         }
     }
@@ -92,6 +92,6 @@ impl DnsSolver {
                 RecordWriter::Webhook(webhook) => webhook.change(change, record).await,
             }
         };
-        tokio::time::timeout(CHANGE_MAX, changed).await.unwrap_or_else(|_| Err("no answer".to_owned()))
+        tokio::time::timeout(CHANGE_MAX, changed).await.unwrap_or_else(|_| Err("timed out".to_owned()))
     }
 }

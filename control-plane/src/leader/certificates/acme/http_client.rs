@@ -59,7 +59,7 @@ impl HttpClient for AcmeHttpClient {
         let (answer, rest) = (self.client.request(request), self.rest.clone());
         Box::pin(async move {
             let other = |error: Box<dyn std::error::Error + Send + Sync>| instant_acme::Error::Other(error);
-            let answer = tokio::time::timeout(ANSWER_WAIT_MAX, answer).await.map_err(|_| other("no answer".into()))?;
+            let answer = tokio::time::timeout(ANSWER_WAIT_MAX, answer).await.map_err(|_| other("timed out".into()))?;
             let answer = answer.map_err(|error| other(whole(&error).into()))?;
             if [StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE].contains(&answer.status()) {
                 let said = answer.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
@@ -75,9 +75,9 @@ pub fn tls_config(authorities: Option<&str>) -> Result<ClientConfig, String> {
     let trusted = match authorities {
         Some(pem) => {
             let certificates = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>();
-            let certificates = certificates.map_err(|error| format!("not PEM certificates: {error}"))?;
+            let certificates = certificates.map_err(|error| format!("invalid PEM certificate: {error}"))?;
             if certificates.is_empty() {
-                return Err("there is no PEM certificate".to_owned());
+                return Err("no PEM certificate found".to_owned());
             }
             TrustedCertificates::of(certificates)
         }

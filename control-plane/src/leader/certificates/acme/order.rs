@@ -28,9 +28,9 @@ const NO_ACCOUNT: &str = "urn:ietf:params:acme:error:accountDoesNotExist";
 pub async fn process(client: &AcmeClient, order: &CertificateOrder) {
     let mut proofs = Proofs::default();
     let outcome = tokio::time::timeout(ORDER_TIME_MAX, complete(client, order, &mut proofs)).await;
-    let outcome = outcome.unwrap_or_else(|_| Err(interrupted("the authority has not decided in ten minutes")));
+    let outcome = outcome.unwrap_or_else(|_| Err(interrupted("the CA did not complete the order within 10 minutes")));
     if let Err(OrderRefusal { message, .. }) = &outcome {
-        tracing::warn!(secret = %order.target(), message, "a certificate could not be had");
+        tracing::warn!(secret = %order.target(), message, "failed to obtain a certificate; retrying with backoff");
     }
     for _ in 0..WRITES_MAX {
         let (view, now) = (client.store.view(), Timestamp::now());
@@ -44,7 +44,7 @@ pub async fn process(client: &AcmeClient, order: &CertificateOrder) {
         }
         match client.store.submit(plan.requests).await {
             Ok(_) => break,
-            Err(status) => tracing::debug!(%status, "what came of an order could not be written"),
+            Err(status) => tracing::debug!(%status, "failed to store the result of an ACME order"),
         }
     }
     proofs.remove_records(client).await;
@@ -92,8 +92,7 @@ async fn complete(
         placed.poll_ready(&DECISION).await.map_err(refused)?;
     }
     if placed.state().status == OrderStatus::Invalid {
-        let message =
-            refusal(&mut placed).await.unwrap_or_else(|| "the authority refuses, and does not say why".into());
+        let message = refusal(&mut placed).await.unwrap_or_else(|| "the CA rejected the order without a reason".into());
         return Err(OrderRefusal { message, is_final: true, pause: http.rest() });
     }
     if placed.state().status == OrderStatus::Ready {
@@ -106,7 +105,7 @@ async fn complete(
         None => placed.poll_certificate(&DECISION).await.map_err(refused)?,
     };
     let end = copepod_identity::chain_expiry(&chain);
-    let end = end.ok_or_else(|| interrupted("the authority has sent something else than a certificate"))?;
+    let end = end.ok_or_else(|| interrupted("the CA returned an invalid certificate chain"))?;
     let renewal = renewal_information::suggested(&account, &chain, None).await;
     Ok((CertificateFiles { chain, key: key.to_pem(), authority: None, end }, renewal))
 }
@@ -119,7 +118,7 @@ async fn place(client: &AcmeClient, account: &Account, order: &CertificateOrder)
         match account.new_order(&NewOrder::new(&hosts).replaces(replaced)).await {
             Ok(placed) => return Ok(placed),
             // It does not know the field, another account has ordered the certificate, or another order replaces it.
-            Err(error) => tracing::debug!(%error, "an order is not taken as a renewal"),
+            Err(error) => tracing::debug!(%error, "the CA did not accept the order as a renewal; placing a new order"),
         }
     }
     let placed = account.new_order(&NewOrder::new(&hosts)).await;
@@ -144,7 +143,7 @@ async fn refusal(placed: &mut Order) -> Option<String> {
 }
 
 fn words(problem: &Problem) -> String {
-    let own = problem.detail.as_deref().or(problem.r#type.as_deref()).unwrap_or("no reason is given");
+    let own = problem.detail.as_deref().or(problem.r#type.as_deref()).unwrap_or("no reason given");
     let more = problem.subproblems.iter().map(|problem| format!("; {problem}"));
     std::iter::once(own.to_owned()).chain(more).collect()
 }
@@ -170,5 +169,5 @@ async fn keep(
     let placed = CertificateOrder { url: Some(url.to_owned()), ..order.clone() };
     let request = placed.write(Some(stands), Some(json!(BASE64_STANDARD.encode(key.to_pem()))));
     let written = client.store.submit(vec![request]).await;
-    written.map(drop).map_err(|status| interrupted(format!("the order cannot be kept: {status}")))
+    written.map(drop).map_err(|status| interrupted(format!("failed to store the order: {status}")))
 }

@@ -53,7 +53,7 @@ impl Proofs {
             let kind = begun.map(|challenge| &challenge.r#type).or_else(first).cloned();
             let Some(challenge) = kind.and_then(|kind| authorization.challenge(kind)) else {
                 return Err(Error::Other(
-                    format!("the authority offers none of the challenges {candidates:?} for {host}").into(),
+                    format!("the CA offers none of the challenges {candidates:?} for {host}").into(),
                 ));
             };
             let proof = challenge.key_authorization();

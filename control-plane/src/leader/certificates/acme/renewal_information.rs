@@ -44,7 +44,7 @@ pub async fn keep(client: &AcmeClient) {
             if let Some(request) = request
                 && let Err(status) = client.store.submit(vec![request]).await
             {
-                tracing::debug!(%key, %status, "a time of renewal could not be written");
+                tracing::debug!(%key, %status, "failed to store the renewal time that the CA suggests");
             }
         }
     }

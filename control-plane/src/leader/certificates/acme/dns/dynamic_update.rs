@@ -37,13 +37,13 @@ impl UpdateServer {
         let address = match address.rsplit_once(':') {
             None => format!("{address}:53"),
             Some((_, port)) if port.parse::<u16>().is_ok() => address.to_owned(),
-            Some(_) => return Err(format!("{address:?} is neither HOST nor HOST:PORT")),
+            Some(_) => return Err(format!("invalid DNS server {address:?}: expected HOST or HOST:PORT")),
         };
         Ok(UpdateServer { address, signer: key.map(signer).transpose()? })
     }
 
     pub(super) async fn change(&self, change: RecordChange, record: &TxtRecord) -> Result<(), String> {
-        self.update(change, record).await.map_err(|error| format!("the name server {}: {error}", self.address))
+        self.update(change, record).await.map_err(|error| format!("DNS server {}: {error}", self.address))
     }
 
     async fn update(&self, change: RecordChange, record: &TxtRecord) -> Result<(), Failure> {
@@ -60,9 +60,10 @@ impl UpdateServer {
         }
         match self.ask(&update).await?.metadata.response_code {
             ResponseCode::NoError => Ok(()),
-            code => {
-                Err(format!("{code}; it has to let the key of --acme-dns-key-file change TXT records in {zone}").into())
-            }
+            code => Err(format!(
+                "{code}; the server must allow the key in --acme-dns-key-file to update TXT records in {zone}"
+            )
+            .into()),
         }
     }
 
@@ -76,7 +77,7 @@ impl UpdateServer {
         let answer = self.query(&name, RecordType::SOA).await?;
         let mut records = answer.answers.iter().chain(&answer.authorities);
         let start = records.find(|record| record.record_type() == RecordType::SOA && record.name.zone_of(&name));
-        let zone = start.ok_or_else(|| format!("it has no zone with {name}"))?.name.clone();
+        let zone = start.ok_or_else(|| format!("no zone contains {name}"))?.name.clone();
         Ok((name, zone))
     }
 
@@ -102,16 +103,16 @@ fn signer(key: &str) -> Result<TSigner, String> {
     let words: Vec<&str> = key.split(is_between).filter(|word| !word.is_empty()).collect();
     let (["key", name, "algorithm", algorithm, "secret", secret, ..] | [algorithm, name, secret, ..]) = words[..]
     else {
-        return Err("the key is not ALGORITHM:NAME:SECRET, nor what tsig-keygen prints".to_owned());
+        return Err("invalid TSIG key: expected ALGORITHM:NAME:SECRET or the output of tsig-keygen".to_owned());
     };
     let algorithm = match algorithm.trim_end_matches('.').to_ascii_lowercase().as_str() {
         "hmac-sha256" => TsigAlgorithm::HmacSha256,
         "hmac-sha384" => TsigAlgorithm::HmacSha384,
         "hmac-sha512" => TsigAlgorithm::HmacSha512,
-        _ => return Err("the key's algorithm has to be hmac-sha256, hmac-sha384 or hmac-sha512".to_owned()),
+        _ => return Err("the key's algorithm must be hmac-sha256, hmac-sha384 or hmac-sha512".to_owned()),
     };
     let secret = BASE64_STANDARD.decode(secret).map_err(|_| "the key's secret is not base64")?;
-    let name = Name::from_ascii(name).map_err(|_| "the key's name is no domain name")?;
+    let name = Name::from_ascii(name).map_err(|_| "the key's name is not a valid domain name")?;
     TSigner::new(secret, algorithm, name, FUDGE_SECONDS).map_err(|error| error.to_string())
 }
 

@@ -24,10 +24,10 @@ pub struct DnsWebhook {
 impl DnsWebhook {
     pub fn new(url: &str, login: Option<&str>) -> Result<DnsWebhook, String> {
         if !url.parse::<Uri>().is_ok_and(|url| matches!(url.scheme_str(), Some("http" | "https"))) {
-            return Err(format!("{url:?} is no URL that begins with https:// or http://"));
+            return Err(format!("invalid URL {url:?}: it must start with https:// or http://"));
         }
         if login.is_some_and(|login| !login.contains(':')) {
-            return Err("the key of a webhook is USER:PASSWORD".to_owned());
+            return Err("the credentials for a webhook must be USER:PASSWORD".to_owned());
         }
         let connector = HttpsConnectorBuilder::new().with_tls_config(tls_config(None)?).https_or_http().enable_http1();
         Ok(DnsWebhook {
@@ -51,8 +51,8 @@ impl DnsWebhook {
         let request = request.body(Full::from(body)).map_err(|error| error.to_string())?;
         match self.client.request(request).await {
             Ok(answer) if answer.status().is_success() => Ok(()),
-            Ok(answer) => Err(format!("the webhook answers {}", answer.status())),
-            Err(error) => Err(format!("the webhook: {}", whole(&error))),
+            Ok(answer) => Err(format!("the webhook responded with {}", answer.status())),
+            Err(error) => Err(format!("the request to the webhook failed: {}", whole(&error))),
         }
     }
 }
@@ -83,6 +83,6 @@ mod tests {
             );
         }
         let refused = DnsWebhook::new(&url, Some("me:wrong")).unwrap().change(RecordChange::Add, &record).await;
-        assert_eq!(refused.unwrap_err(), "the webhook answers 403 Forbidden");
+        assert_eq!(refused.unwrap_err(), "the webhook responded with 403 Forbidden");
     }
 }
