@@ -1,6 +1,9 @@
 //! The environment of a container, and `$(NAME)` in its command.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use k8s_openapi::api::core::v1::{ConfigMap, Container, EnvVarSource, FileKeySelector, Pod, Secret, Service};
 
@@ -18,22 +21,50 @@ pub trait EnvSources {
     fn file(&self, volume: &str, path: &str) -> Result<Option<String>, String>;
 }
 
+/// Linux starts no program whose arguments and environment are larger than this together. Without a limit, forty
+/// variables like `$(A)$(A)` fill the agent's memory.
+const EXEC_BYTES_MAX: usize = 6 << 20;
+
+/// What the kernel needs for a variable beside its name and value: a pointer, `=` and a terminator.
+const VARIABLE_BYTES: usize = 10;
+
 /// Variables in the order in which they were first set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ContainerEnv(pub Vec<(String, String)>);
+pub struct ContainerEnv {
+    variables: Vec<(String, String)>,
+    indexes: BTreeMap<String, usize>,
+    /// Of all that were set, also those that were replaced since: this bounds the work as well.
+    n_bytes: usize,
+}
 
 impl ContainerEnv {
     pub fn get(&self, name: &str) -> Option<&str> {
-        self.0.iter().find(|(other, _)| other == name).map(|(_, value)| value.as_str())
+        self.indexes.get(name).map(|index| self.variables[*index].1.as_str())
     }
 
     pub fn set(&mut self, name: impl Into<String>, value: impl Into<String>) {
-        let name = name.into();
-        match self.0.iter_mut().find(|(other, _)| *other == name) {
-            Some((_, old)) => *old = value.into(),
-            None => self.0.push((name, value.into())),
+        let (name, value) = (name.into(), value.into());
+        self.n_bytes += name.len() + value.len() + VARIABLE_BYTES;
+        match self.indexes.get(&name) {
+            Some(index) => self.variables[*index].1 = value,
+            None => {
+                self.indexes.insert(name.clone(), self.variables.len());
+                self.variables.push((name, value));
+            }
         }
     }
+
+    pub fn into_variables(self) -> Vec<(String, String)> {
+        self.variables
+    }
+
+    fn check_size(&self) -> Result<(), String> {
+        if self.n_bytes > EXEC_BYTES_MAX { Err(too_large("the environment")) } else { Ok(()) }
+    }
+}
+
+fn too_large(what: &str) -> String {
+    format!("{what} exceeds the limit of {} MiB; mount large values as files", EXEC_BYTES_MAX >> 20)
 }
 
 /// The environment that the spec asks for. The error is the message of the waiting container, worded as in Kubernetes.
@@ -45,7 +76,7 @@ pub fn resolve(
     facts: &DownwardApiValues,
 ) -> Result<ContainerEnv, String> {
     let mut env = ContainerEnv::default();
-    service_links(pod, services, &mut env);
+    service_links(pod, services, &mut env)?;
     env_from(container, sources, &mut env)?;
     for variable in container.env.iter().flatten() {
         let value = match &variable.value_from {
@@ -53,16 +84,24 @@ pub fn resolve(
                 Some(value) => value,
                 None => continue,
             },
-            None => expand(variable.value.as_deref().unwrap_or_default(), &env),
+            None => expand_or(variable.value.as_deref().unwrap_or_default(), &env, |_| ())
+                .ok_or_else(|| too_large(&format!("the value of the variable {}", variable.name)))?,
         };
         env.set(&variable.name, value);
+        env.check_size()?;
     }
     Ok(env)
 }
 
-/// Replaces `$(NAME)` by the variable's value, if there is such a variable; `$$` is a dollar.
-pub fn expand(text: &str, env: &ContainerEnv) -> String {
-    expand_or(text, env, |_| ())
+/// Replaces `$(NAME)` in each word of a command by the variable's value, if there is such a variable; `$$` is a dollar.
+pub fn expand(words: &[String], env: &ContainerEnv) -> Result<Vec<String>, String> {
+    let mut room = EXEC_BYTES_MAX;
+    let expand = |word: &String| {
+        let word = expand_or(word, env, |_| ())?;
+        room = room.checked_sub(word.len())?;
+        Some(word)
+    };
+    words.iter().map(expand).collect::<Option<_>>().ok_or_else(|| too_large("the command"))
 }
 
 /// Like `expand`, but every variable must exist and have a value. The error names those that do not, worded as in
@@ -72,28 +111,35 @@ pub fn expand_all(text: &str, env: &ContainerEnv) -> Result<String, String> {
     let expanded = expand_or(text, env, |name| {
         missing.insert(name.to_owned());
     });
+    let expanded = expanded.ok_or_else(|| too_large("subPathExpr"))?;
     match missing.is_empty() {
         true => Ok(expanded),
         false => Err(format!("missing value for {}", missing.into_iter().collect::<Vec<_>>().join(", "))),
     }
 }
 
-/// Calls `missing` for each variable that does not exist or is empty.
-fn expand_or(text: &str, env: &ContainerEnv, mut missing: impl FnMut(&str)) -> String {
+/// Calls `missing` for each variable that does not exist or is empty. `None` if the result is too large.
+fn expand_or(text: &str, env: &ContainerEnv, mut missing: impl FnMut(&str)) -> Option<String> {
     let mut out = String::with_capacity(text.len());
-    let mut rest = text;
+    // No reference starts after the last `)`, and searching for the end of each would take quadratic time.
+    let (mut rest, n_after_last) = (text, text.len() - text.rfind(')').unwrap_or(0));
     while let Some(at) = rest.find('$') {
         out.push_str(&rest[..at]);
         rest = &rest[at..];
         if let Some(after) = rest.strip_prefix("$$") {
             out.push('$');
             rest = after;
-        } else if let Some((name, after)) = rest.strip_prefix("$(").and_then(|inner| inner.split_once(')')) {
+        } else if let Some((name, after)) =
+            rest.strip_prefix("$(").filter(|_| rest.len() > n_after_last).and_then(|inner| inner.split_once(')'))
+        {
             let value = env.get(name);
             if value.is_none_or(str::is_empty) {
                 missing(name);
             }
             out.push_str(value.unwrap_or(&rest[..name.len() + 3]));
+            if out.len() > EXEC_BYTES_MAX {
+                return None;
+            }
             rest = after;
         } else {
             out.push('$');
@@ -101,7 +147,7 @@ fn expand_or(text: &str, env: &ContainerEnv, mut missing: impl FnMut(&str)) -> S
         }
     }
     out.push_str(rest);
-    out
+    Some(out)
 }
 
 fn env_from(container: &Container, sources: &dyn EnvSources, env: &mut ContainerEnv) -> Result<(), String> {
@@ -110,7 +156,7 @@ fn env_from(container: &Container, sources: &dyn EnvSources, env: &mut Container
         if let Some(reference) = &from.config_map_ref {
             match sources.config_map(&reference.name) {
                 Some(map) => {
-                    map.data.into_iter().flatten().for_each(|(key, value)| set_named(env, prefix, &key, value))
+                    map.data.into_iter().flatten().try_for_each(|(key, value)| set_named(env, prefix, &key, value))?
                 }
                 None if reference.optional == Some(true) => (),
                 None => return Err(format!("configmap {:?} not found", reference.name)),
@@ -118,9 +164,9 @@ fn env_from(container: &Container, sources: &dyn EnvSources, env: &mut Container
         }
         if let Some(reference) = &from.secret_ref {
             match sources.secret(&reference.name) {
-                Some(secret) => secret.data.into_iter().flatten().for_each(|(key, value)| {
+                Some(secret) => secret.data.into_iter().flatten().try_for_each(|(key, value)| {
                     set_named(env, prefix, &key, String::from_utf8_lossy(&value.0).into_owned())
-                }),
+                })?,
                 None if reference.optional == Some(true) => (),
                 None => return Err(format!("secret {:?} not found", reference.name)),
             }
@@ -130,11 +176,12 @@ fn env_from(container: &Container, sources: &dyn EnvSources, env: &mut Container
 }
 
 /// Keys that cannot be names of variables are left out, as Kubernetes does.
-fn set_named(env: &mut ContainerEnv, prefix: &str, key: &str, value: String) {
+fn set_named(env: &mut ContainerEnv, prefix: &str, key: &str, value: String) -> Result<(), String> {
     let name = format!("{prefix}{key}");
     if !name.is_empty() && name.chars().all(|c| (' '..='~').contains(&c) && c != '=') {
         env.set(name, value);
     }
+    env.check_size()
 }
 
 fn value_from(
@@ -195,7 +242,7 @@ fn absent(optional: bool, message: impl FnOnce() -> String) -> Result<Option<Str
 }
 
 /// `WEB_SERVICE_HOST` and the like for the services of the namespace; those of the API server's service always.
-fn service_links(pod: &Pod, services: &[Arc<Service>], env: &mut ContainerEnv) {
+fn service_links(pod: &Pod, services: &[Arc<Service>], env: &mut ContainerEnv) -> Result<(), String> {
     let links = pod.spec.as_ref().and_then(|spec| spec.enable_service_links).unwrap_or(true);
     let namespace = pod.metadata.namespace.as_deref();
     let mut chosen: Vec<&Service> = services
@@ -211,7 +258,10 @@ fn service_links(pod: &Pod, services: &[Arc<Service>], env: &mut ContainerEnv) {
     chosen.sort_by_key(|service| (service.metadata.namespace.as_deref() == namespace, service.metadata.name.clone()));
     for service in chosen {
         set_service_variables(service, env);
+        env.check_size()
+            .map_err(|_| "the variables for this namespace's Services are too large; set enableServiceLinks: false")?;
     }
+    Ok(())
 }
 
 fn set_service_variables(service: &Service, env: &mut ContainerEnv) {

@@ -91,7 +91,7 @@ pub fn env(
     if wanted.tty == Some(true) && env.get("TERM").is_none() {
         env.set("TERM", "xterm");
     }
-    for (name, value) in said.0 {
+    for (name, value) in said.into_variables() {
         env.set(name, value);
     }
     Ok(env)
@@ -114,7 +114,7 @@ pub fn spec(context: &ContainerContext, wanted: &Container, mut env: ContainerEn
         }
         (user, None)
     };
-    let args = command(wanted, image, &env);
+    let args = command(wanted, image, &env)?;
     if args.is_empty() {
         return Err("no command specified: neither the container nor its image names one".into());
     }
@@ -163,7 +163,7 @@ pub fn spec(context: &ContainerContext, wanted: &Container, mut env: ContainerEn
         stdin_once: wanted.stdin_once == Some(true),
         tty: wanted.tty == Some(true),
         target: context.target.clone(),
-        env: env.0,
+        env: env.into_variables(),
     })
 }
 
@@ -206,15 +206,14 @@ fn log_path(machine: &MachineContext, pod: &PodRef, wanted: &Container, attempt:
 }
 
 /// `command` replaces the entrypoint and the command of the image; `args` only replaces the command.
-fn command(wanted: &Container, image: &ContainerImageConfig, env: &ContainerEnv) -> Vec<String> {
-    let said =
-        |list: &Option<Vec<String>>| -> Vec<String> { list.iter().flatten().map(|text| expand(text, env)).collect() };
-    let (command, args) = (said(&wanted.command), said(&wanted.args));
-    match (command.is_empty(), args.is_empty()) {
+fn command(wanted: &Container, image: &ContainerImageConfig, env: &ContainerEnv) -> Result<Vec<String>, String> {
+    let said = |list: &Option<Vec<String>>| expand(list.as_deref().unwrap_or_default(), env);
+    let (command, args) = (said(&wanted.command)?, said(&wanted.args)?);
+    Ok(match (command.is_empty(), args.is_empty()) {
         (false, _) => [command, args].concat(),
         (true, false) => [image.entrypoint.clone(), args].concat(),
         (true, true) => [image.entrypoint.clone(), image.command.clone()].concat(),
-    }
+    })
 }
 
 fn mounts(
@@ -354,7 +353,7 @@ mod tests {
             (json!({"name": "x", "command": ["s"], "args": ["t"]}), "s t"),
         ];
         for (wanted, expected) in cases {
-            assert_eq!(command(&serde_json::from_value(wanted).unwrap(), &image, &env).join(" "), expected);
+            assert_eq!(command(&serde_json::from_value(wanted).unwrap(), &image, &env).unwrap().join(" "), expected);
         }
     }
 

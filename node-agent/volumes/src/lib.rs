@@ -119,9 +119,9 @@ pub fn prepare(
     sources: &dyn VolumeSources,
     version: &str,
 ) -> Result<PreparedVolumes, VolumeError> {
-    let mut made = PreparedVolumes::new();
+    let (mut made, mut room) = (PreparedVolumes::new(), payload::POD_BYTES_MAX);
     for volume in volumes(pod) {
-        made.insert(volume.name.clone(), prepare_volume(homes, pod, volume, sources, version)?);
+        made.insert(volume.name.clone(), prepare_volume(homes, pod, volume, sources, version, &mut room)?);
     }
     Ok(made)
 }
@@ -225,6 +225,7 @@ fn prepare_volume(
     volume: &Volume,
     sources: &dyn VolumeSources,
     version: &str,
+    room: &mut usize,
 ) -> Result<PreparedVolume, VolumeError> {
     let group = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref()).and_then(FsGroup::of);
     let fs_group = group.map(|group| group.id);
@@ -237,7 +238,7 @@ fn prepare_volume(
         let source = HostPathVolumeSource { path: path.to_string_lossy().into_owned(), type_: source.type_.clone() };
         return host_path::make(&volume.name, &source).map(|path| PreparedVolume { path, read_only: false });
     }
-    if let Some(mut payload) = payload::of(volume, sources)? {
+    if let Some(mut payload) = payload::of(volume, sources, room)? {
         let user = only_user(pod);
         // Otherwise it is not known which user has to read them.
         if user.is_some() || fs_group.is_some() {

@@ -29,6 +29,13 @@ const TOKEN_MODE: u32 = 0o600;
 /// The lifetime to request for a token if the spec names none.
 const TOKEN_SECONDS: i64 = 3600;
 
+/// The size of the files in all configuration volumes of a pod. A pod can list one large key under thousands of paths, and
+/// most of these files are in memory.
+pub(crate) const POD_BYTES_MAX: usize = 64 << 20;
+
+/// A file takes whole pages.
+const PAGE_BYTES: usize = 4096;
+
 pub(crate) struct Payload {
     /// The name of the volume's directory in the layout of `/var/lib/kubelet`.
     pub plugin: &'static str,
@@ -59,14 +66,19 @@ impl Payload {
     }
 }
 
-/// The files of a volume that shows configuration; `None` for other volumes.
-pub(crate) fn of(volume: &Volume, sources: &dyn VolumeSources) -> Result<Option<Payload>, VolumeError> {
+/// The files of a volume that shows configuration; `None` for other volumes. Their size is taken from `room`.
+pub(crate) fn of(
+    volume: &Volume,
+    sources: &dyn VolumeSources,
+    room: &mut usize,
+) -> Result<Option<Payload>, VolumeError> {
     let mut files = PayloadBuilder {
         volume: &volume.name,
         files: BTreeMap::new(),
         kept: BTreeSet::new(),
         tokens: BTreeSet::new(),
         mode: DEFAULT_MODE,
+        room,
     };
     let plugin = if let Some(source) = &volume.config_map {
         files.mode = mode(source.default_mode);
@@ -108,6 +120,7 @@ struct PayloadBuilder<'a> {
     kept: BTreeSet<String>,
     tokens: BTreeSet<String>,
     mode: u32,
+    room: &'a mut usize,
 }
 
 impl PayloadBuilder<'_> {
@@ -211,6 +224,13 @@ impl PayloadBuilder<'_> {
             let what = format!("path {path:?} must be relative, and neither contain nor begin with `..`");
             return Err(self.invalid(what));
         }
+        let Some(room) = self.room.checked_sub(bytes.len().max(1).next_multiple_of(PAGE_BYTES)) else {
+            return Err(self.invalid(format!(
+                "the configMap, secret, downwardAPI and projected volumes of this pod exceed the limit of {} MiB",
+                POD_BYTES_MAX >> 20
+            )));
+        };
+        *self.room = room;
         let mode = own_mode.map_or(self.mode, |own| mode(Some(own)));
         self.files.insert(path.to_owned(), FileProjection { bytes, mode, owner: None });
         Ok(())

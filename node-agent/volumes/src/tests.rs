@@ -593,3 +593,13 @@ fn mount_options_hold_for_directories_or_are_refused() {
     let refused = world.make(&pod, &bound(json!({"hostPath": {"path": there}}), &["uid=5"])).unwrap_err();
     assert!(refused.to_string().contains("mount option \"uid=5\" is not supported"), "{refused}");
 }
+
+#[test]
+fn a_pod_cannot_multiply_a_key_without_limit() {
+    let cluster = Cluster::default().config_map("c", &[("k", &"x".repeat(1 << 20))]);
+    let items: Vec<Value> = (0..10_000).map(|n| json!({"key": "k", "path": format!("f{n}")})).collect();
+    let pod = pod(json!({"name": "v", "projected": {"sources": [{"configMap": {"name": "c", "items": items}}]}}));
+    let dir = TempDir::new().unwrap();
+    let error = prepare(PodDirectories { disk: dir.path(), memory: dir.path() }, &pod, &cluster, "1").unwrap_err();
+    assert!(error.to_string().contains("exceed the limit of 64 MiB"), "{error}");
+}

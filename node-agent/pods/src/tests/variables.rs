@@ -119,3 +119,14 @@ fn a_container_without_a_limit_is_told_that_of_its_pod() {
     let limit = |container| downward_api::resource(&pod, container, &selector, &DownwardApiValues::default()).unwrap();
     assert_eq!([limit("a"), limit("b")], ["1", "3"]);
 }
+
+#[test]
+fn variables_that_multiply_fail_their_container() {
+    let doubled = |n: usize| json!({"name": format!("V{}", n + 1), "value": format!("$(V{n})$(V{n})")});
+    let container = |n: usize| json!({"name": "c", "env": (0..n).map(doubled).collect::<Vec<_>>()});
+    assert!(env_of(container(60)).unwrap_err().contains("exceeds the limit of 6 MiB"));
+    let env = env_of(container(15)).unwrap();
+    assert_eq!(env::expand(&["$(V1) $( $(".to_owned()], &env), Ok(vec!["$(V0)$(V0) $( $(".to_owned()]));
+    assert!(env::expand(&vec!["$(V15)".to_owned(); 100_000], &env).is_err());
+    assert!(env::expand_all(&"$(V15)".repeat(100_000), &env).is_err());
+}
