@@ -484,8 +484,10 @@ mod tests {
         spec.replicas: Invalid value: "number": spec.replicas in body must be of type integer: 3.0 (write 3)
         spec.strategy.rollingUpdate.maxSurge: Invalid value: "integer": spec.strategy.rollingUpdate.maxSurge in body must be between -2147483648 and 2147483647
         "#);
-        // What is applied is not decoded into a structure before it is merged.
-        assert!(Schema::of(&testing::deployment()).check_part(&object).errors.is_empty());
+        // Server-side apply reads `3.0`, but no number beyond its type.
+        let errors = Schema::of(&testing::deployment()).check_part(&object).errors.into_causes();
+        let fields: Vec<String> = errors.into_iter().filter_map(|cause| cause.field).collect();
+        assert_eq!(fields, ["spec.strategy.rollingUpdate.maxSurge"]);
     }
 
     #[test]

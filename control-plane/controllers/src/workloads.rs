@@ -8,6 +8,8 @@ pub mod daemonset;
 pub mod deployment;
 pub mod horizontalpodautoscaler;
 pub mod job;
+#[cfg(test)]
+mod large_workloads_tests;
 pub(crate) mod pod_creation;
 pub(crate) mod pod_template;
 pub(crate) mod replica_failure;

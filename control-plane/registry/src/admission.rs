@@ -4,10 +4,12 @@
 //! To add a plugin, write it in a file here and add a line to `PLUGINS`. The pipeline runs the plugins for writes of
 //! all kinds (`pipeline.rs` draws the order).
 
+mod autoscaler_limits;
 mod claim_resize;
 mod default_class;
 mod default_toleration_seconds;
 mod disabled_fields;
+mod generated_objects;
 mod limit_ranger;
 mod mirror_pods;
 mod network_limits;
@@ -64,6 +66,8 @@ const PLUGINS: &[AdmissionPlugin] = &[
     claim_resize::PLUGIN,
     network_limits::PLUGIN,
     pod_security::PLUGIN,
+    autoscaler_limits::PLUGIN,
+    generated_objects::PLUGIN,
     resource_quota::PLUGIN,
 ];
 

@@ -62,7 +62,7 @@ impl Autoscaling {
                 if !requests.is_empty()
                     && let Err(status) = store.submit(requests).await
                 {
-                    tracing::debug!(%key, %status, "a first pod has to wait for the autoscaler's turn");
+                    tracing::debug!(%key, %status, "failed to scale from zero; retrying at the next evaluation");
                 }
             }
         }

@@ -3,6 +3,7 @@
 //! `copepod_controllers::work_queue` decides which key is reconciled when. Nothing here outlives the leadership.
 
 use std::{
+    collections::BTreeMap,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -10,13 +11,25 @@ use std::{
 use copepod_api::{Key, Plan, Status, Timestamp};
 use copepod_controllers::{
     Controller,
-    work_queue::{ReconcileQueue, is_final},
+    work_queue::{ReconcileItem, ReconcileQueue, is_final},
 };
 use copepod_store::{ClusterStore, View, WatchEvent};
 use futures::{StreamExt, stream::FuturesUnordered};
 
 /// How often in a row a plan may be refused before that is logged. The first refusals only mean that the view was old.
 const REFUSALS_NORMAL: u32 = 3;
+
+/// How many requests of one namespace's plans may wait to be committed. Each holds a decoded object, and a thousand
+/// workloads that are created at once would plan half a million pods before the first of them is rejected.
+const NAMESPACE_REQUESTS_MAX: usize = 4096;
+
+/// The plans of a namespace that are being committed.
+#[derive(Default)]
+struct PlansInFlight {
+    n_requests: usize,
+    /// Keys that are reconciled when there is room again.
+    parked: Vec<ReconcileItem>,
+}
 
 /// A controller, as the manager runs it.
 ///
@@ -77,9 +90,15 @@ async fn session(store: &Arc<dyn ClusterStore>, reconcilers: &[Box<dyn Reconcile
         agenda.enqueue(place, reconciler.all(&view));
     }
     let mut plans = FuturesUnordered::new();
+    let mut in_flight: BTreeMap<Arc<str>, PlansInFlight> = BTreeMap::new();
     let began = Instant::now();
     loop {
         for work in agenda.take(began.elapsed()) {
+            let namespace = &work.1.name.namespace;
+            if let Some(full) = in_flight.get_mut(namespace).filter(|own| own.n_requests >= NAMESPACE_REQUESTS_MAX) {
+                full.parked.push(work);
+                continue;
+            }
             let (clock, before) = (Timestamp::now(), began.elapsed());
             let plan = reconcilers[work.0].reconcile(&store.view(), &work.1, clock);
             let now = began.elapsed();
@@ -87,7 +106,8 @@ async fn session(store: &Arc<dyn ClusterStore>, reconcilers: &[Box<dyn Reconcile
             if !agenda.record_plan(&work, &plan, clock, now) {
                 continue;
             }
-            let store = store.clone();
+            let (store, n_requests) = (store.clone(), plan.requests.len());
+            in_flight.entry(namespace.clone()).or_default().n_requests += n_requests;
             plans.push(async move {
                 let outcome = store.submit(plan.requests).await.map(drop);
                 if let Err(status) = &outcome
@@ -97,17 +117,18 @@ async fn session(store: &Arc<dyn ClusterStore>, reconcilers: &[Box<dyn Reconcile
                     if !plan.requests.is_empty()
                         && let Err(status) = store.submit(plan.requests).await
                     {
-                        tracing::debug!(key = %work.1, %status, "a refusal could not be told");
+                        tracing::debug!(key = %work.1, %status, "failed to report a rejected plan");
                     }
                 }
-                (work, outcome)
+                (work, n_requests, outcome)
             });
         }
         let pause = agenda.pause(began.elapsed()).unwrap_or(Duration::from_secs(3600));
         tokio::select! {
             biased;
-            Some((work, outcome)) = plans.next(), if !plans.is_empty() => {
+            Some((work, n_requests, outcome)) = plans.next(), if !plans.is_empty() => {
                 let (name, key) = (reconcilers[work.0].name(), work.1.clone());
+                release(&mut in_flight, &mut agenda, &key.name.namespace, n_requests);
                 let refusals = agenda.done(work, outcome.as_ref().copied(), began.elapsed());
                 if let Err(status) = outcome
                     && refusals > REFUSALS_NORMAL
@@ -121,6 +142,23 @@ async fn session(store: &Arc<dyn ClusterStore>, reconcilers: &[Box<dyn Reconcile
             },
             () = tokio::time::sleep(pause) => (),
         }
+    }
+}
+
+/// Counts a plan as finished. Parked keys return once half of the room is free, so that they are not parked again and again.
+fn release(
+    in_flight: &mut BTreeMap<Arc<str>, PlansInFlight>,
+    agenda: &mut ReconcileQueue,
+    namespace: &str,
+    n_requests: usize,
+) {
+    let Some(own) = in_flight.get_mut(namespace) else { return };
+    own.n_requests -= n_requests;
+    if own.n_requests < NAMESPACE_REQUESTS_MAX / 2 {
+        own.parked.drain(..).for_each(|(place, key)| agenda.enqueue(place, vec![key]));
+    }
+    if own.n_requests == 0 {
+        in_flight.remove(namespace);
     }
 }
 

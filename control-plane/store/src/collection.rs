@@ -6,7 +6,10 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use copepod_api::{NamespacedName, Object};
+use copepod_api::{
+    NamespacedName, Object, PodPhase,
+    resource::{PERSISTENT_VOLUME_CLAIMS, PODS},
+};
 use imbl::OrdMap;
 
 /// Ordered by namespace and then by name, so that a namespace is a range.
@@ -15,6 +18,8 @@ pub(crate) struct Collection {
     pub objects: OrdMap<NamespacedName, Arc<Object>>,
     /// The number of objects in each namespace. A page of a list says how many objects follow it.
     counts: OrdMap<Arc<str>, usize>,
+    /// The sum of `generated_bytes` in each namespace.
+    generated: OrdMap<Arc<str>, usize>,
     /// A value computed from these objects, shared by all views with the same state of the collection.
     pub derived: Arc<OnceLock<Arc<dyn Any + Send + Sync>>>,
 }
@@ -24,7 +29,9 @@ impl Collection {
     pub fn insert(&mut self, object: Arc<Object>) -> Option<Arc<Object>> {
         let name = object.key.name.clone();
         let namespace = name.namespace.clone();
+        let added = generated_bytes(&object);
         let previous = self.change().insert(name, object);
+        self.weigh(&namespace, added, previous.as_deref().map_or(0, generated_bytes));
         if previous.is_none() {
             *self.counts.entry(namespace).or_default() += 1;
         }
@@ -33,6 +40,7 @@ impl Collection {
 
     pub fn remove(&mut self, name: &NamespacedName) -> Option<Arc<Object>> {
         let previous = self.change().remove(name)?;
+        self.weigh(&name.namespace, 0, generated_bytes(&previous));
         if let Some(count) = self.counts.get_mut(&name.namespace) {
             *count -= 1;
             if *count == 0 {
@@ -40,6 +48,19 @@ impl Collection {
             }
         }
         Some(previous)
+    }
+
+    fn weigh(&mut self, namespace: &Arc<str>, added: usize, removed: usize) {
+        if added != removed {
+            match self.generated(namespace) + added - removed {
+                0 => self.generated.remove(namespace),
+                sum => self.generated.insert(namespace.clone(), sum),
+            };
+        }
+    }
+
+    pub fn generated(&self, namespace: &str) -> usize {
+        self.generated.get(namespace).copied().unwrap_or(0)
     }
 
     /// The objects, for a change. It invalidates the derived value.
@@ -62,4 +83,19 @@ impl Collection {
             .take_while(move |(name, _)| &*name.namespace == namespace)
             .map(|(_, object)| object)
     }
+}
+
+/// Objects are weighed in steps, because each costs keys and index entries beside its text. Most updates stay within a
+/// step, and then leave the sums alone.
+const WEIGHT_STEP: usize = 4096;
+
+/// What an object adds to `View::generated_bytes`.
+fn generated_bytes(object: &Object) -> usize {
+    let is_generated = match &object.key.resource {
+        own if *own == PODS => object.facts().phase == PodPhase::Pending && object.meta.controller().is_some(),
+        // Those of a StatefulSet have no owner.
+        own if *own == PERSISTENT_VOLUME_CLAIMS => true,
+        _ => object.meta.controller().is_some(),
+    };
+    if is_generated { object.size().next_multiple_of(WEIGHT_STEP) } else { 0 }
 }

@@ -126,6 +126,12 @@ impl View {
         self.inner.collections.get(resource).map_or(0, |collection| collection.count(namespace))
     }
 
+    /// The size of the objects of a resource in a namespace that controllers may have generated: those with a controller,
+    /// and all PVCs. Pods count only while they are Pending, because the nodes bound the others.
+    pub fn generated_bytes(&self, resource: &Resource, namespace: &str) -> usize {
+        self.inner.collections.get(resource).map_or(0, |collection| collection.generated(namespace))
+    }
+
     /// All resources that have objects.
     pub fn resources(&self) -> impl Iterator<Item = &Resource> {
         self.inner.collections.resources_from("")

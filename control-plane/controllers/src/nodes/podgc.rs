@@ -23,6 +23,9 @@ const ENDED_PODS_MAX: usize = 12_500;
 /// How many ended pods above the limit are tolerated, so that not every ended pod starts a search for the oldest.
 const ENDED_PODS_SLACK: usize = 500;
 
+/// The size of the large ended pods that a namespace keeps. Their number alone would allow gigabytes.
+const LARGE_ENDED_BYTES_MAX: usize = 64 << 20;
+
 /// How many pods one plan deletes.
 const BURST: usize = 256;
 
@@ -35,6 +38,11 @@ fn ended() -> Key {
     Key::new(resource::PODS, "", "")
 }
 
+/// The key under which the large ended pods of a namespace are counted, if this is one.
+fn large_ended(pod: &Object) -> Option<Key> {
+    (pod.is_large() && pods::has_ended(pod)).then(|| Key::new(resource::PODS, pod.key.namespace(), ""))
+}
+
 fn all(view: &View) -> Vec<Key> {
     let mut keys: Vec<Key> = view
         .objects(&resource::PODS, None)
@@ -44,6 +52,7 @@ fn all(view: &View) -> Vec<Key> {
         })
         .collect();
     keys.push(ended());
+    keys.extend(view.objects(&resource::PODS, None).filter_map(|pod| large_ended(pod)));
     keys.sort();
     keys.dedup();
     keys
@@ -57,7 +66,7 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
     if object.key.resource != resource::PODS {
         return Vec::new();
     }
-    let mut keys = Vec::new();
+    let mut keys = Vec::from_iter(large_ended(object));
     match &object.node {
         None => keys.extend(object.meta.is_terminating().then(|| object.key.clone())),
         Some(node) => {
@@ -81,6 +90,8 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         of_node(&mut plan, view, key.name(), now)
     } else if *key == ended() {
         oldest_ended(view)
+    } else if key.name().is_empty() {
+        oldest_large_ended(view, key.namespace())
     } else {
         let never_started = |pod: &&Arc<Object>| pod.meta.is_terminating() && pod.node.is_none();
         view.object(key).filter(never_started).into_iter().collect()
@@ -159,6 +170,18 @@ fn oldest_ended(view: &View) -> Vec<&Arc<Object>> {
     }
     ended.sort_by_key(|pod| pod.meta.creation_timestamp);
     ended.truncate(ended.len() - ENDED_PODS_MAX);
+    ended
+}
+
+fn oldest_large_ended<'v>(view: &'v View, namespace: &'v str) -> Vec<&'v Arc<Object>> {
+    let is_counted = |pod: &&Arc<Object>| large_ended(pod).is_some() && !pod.meta.is_terminating();
+    let mut ended: Vec<&Arc<Object>> = view.objects(&resource::PODS, Some(namespace)).filter(is_counted).collect();
+    ended.sort_by_key(|pod| std::cmp::Reverse(pod.meta.creation_timestamp));
+    let mut sum = 0;
+    ended.retain(|pod| {
+        sum += pod.size();
+        sum > LARGE_ENDED_BYTES_MAX
+    });
     ended
 }
 

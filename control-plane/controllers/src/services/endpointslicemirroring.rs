@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use copepod_api::{
-    DeleteOptions, Key, Plan, Request, RequestAction, Timestamp, TypedObject, TypedResource, User,
+    DeleteOptions, Key, Object, Plan, Request, RequestAction, Timestamp, TypedObject, TypedResource, User,
     k8s_openapi::api::{
         core::v1::{EndpointAddress, EndpointSubset, Endpoints, Service},
         discovery::v1::EndpointSlice,
@@ -16,8 +16,21 @@ use serde_json::{Value, json};
 
 use crate::{Controller, controller_refs, hash, requests};
 
-pub const CONTROLLER: Controller =
-    Controller { name: "endpointslicemirroring-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
+pub const CONTROLLER: Controller = Controller {
+    name: "endpointslicemirroring-controller",
+    wakes,
+    all,
+    reconcile,
+    refused: |view, key, why, now| {
+        crate::workloads::replica_failure::report_refusal(
+            view,
+            "system:controller:endpointslicemirroring-controller",
+            key,
+            why,
+            now,
+        )
+    },
+};
 
 const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
@@ -26,6 +39,18 @@ const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
 
 /// How many addresses of a subset are mirrored. Kubernetes has the same limit.
 const ADDRESSES_MAX: usize = 1000;
+
+/// Each subset becomes slices of its own, with a copy of the labels. So many bytes are mirrored of one Endpoints object.
+const MIRRORED_BYTES_MAX: usize = 16 << 20;
+
+/// What a subset's slices take beside labels and addresses.
+const SLICE_BYTES: usize = 4096;
+
+/// How many subsets of these Endpoints are mirrored.
+fn subsets_max(endpoints: &Object) -> usize {
+    let labels: usize = endpoints.meta.labels.iter().map(|(name, value)| name.len() + value.len()).sum();
+    MIRRORED_BYTES_MAX / (SLICE_BYTES + 2 * labels)
+}
 
 fn all(view: &View) -> Vec<Key> {
     view.objects(&Endpoints::resource(), None).map(|endpoints| endpoints.key.clone()).collect()
@@ -49,13 +74,21 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
     is_own.then_some(endpoints).into_iter().collect()
 }
 
-fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
+fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
     if !requests::is_namespace_active(view, key.namespace()) {
         return plan;
     }
     let user = User::system("system:controller:endpointslicemirroring-controller");
     let wanted = wanted(view, key);
+    if let Some(endpoints) = view.get::<Endpoints>(key.namespace(), key.name()).filter(|_| !wanted.is_empty()) {
+        let (n, most) = (endpoints.subsets.as_ref().map_or(0, Vec::len), subsets_max(endpoints.object()));
+        if n > most {
+            let message = format!("only the first {most} of {n} subsets are mirrored; use fewer subsets or labels");
+            let event = requests::ControllerEvent { kind: "Warning", reason: "LimitExceeded", message };
+            requests::record_event(&mut plan, view, &user, endpoints.object(), event, now);
+        }
+    }
     let known =
         view.slices_of(key.namespace(), key.name()).filter(|slice| slice.meta.labels.get(MANAGED_BY) == Some(MANAGER));
     let known = known.filter_map(|slice| TypedObject::<EndpointSlice>::new(slice.clone()).ok());
@@ -105,7 +138,7 @@ fn wanted(view: &View, key: &Key) -> BTreeMap<String, Value> {
     if is_skipped || meta.is_terminating() || !is_by_hand {
         return slices;
     }
-    for (place, subset) in endpoints.subsets.iter().flatten().enumerate() {
+    for (place, subset) in endpoints.subsets.iter().flatten().take(subsets_max(endpoints.object())).enumerate() {
         for (family, is_own) in [("IPv4", false), ("IPv6", true)] {
             let told = mirrored(subset, is_own);
             if told.is_empty() {

@@ -19,8 +19,15 @@ use serde_json::{Value, json};
 
 use crate::{Controller, controller_refs, requests, time};
 
-pub const CONTROLLER: Controller =
-    Controller { name: "cronjob-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
+pub const CONTROLLER: Controller = Controller {
+    name: "cronjob-controller",
+    wakes,
+    all,
+    reconcile,
+    refused: |view, key, why, now| {
+        crate::workloads::replica_failure::report_refusal(view, "system:controller:cronjob-controller", key, why, now)
+    },
+};
 
 /// The annotation that says when a job was due (KEP-3850).
 const SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";

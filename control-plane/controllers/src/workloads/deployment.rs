@@ -23,8 +23,21 @@ use copepod_store::{View, WatchEvent, WatchEventKind};
 use self::rollout::DeploymentRollout;
 use crate::{Controller, controller_refs::ClaimedObjects, pods, requests, time};
 
-pub const CONTROLLER: Controller =
-    Controller { name: "deployment-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
+pub const CONTROLLER: Controller = Controller {
+    name: "deployment-controller",
+    wakes,
+    all,
+    reconcile,
+    refused: |view, key, why, now| {
+        crate::workloads::replica_failure::report_refusal(
+            view,
+            "system:controller:deployment-controller",
+            key,
+            why,
+            now,
+        )
+    },
+};
 
 fn all(view: &View) -> Vec<Key> {
     view.objects(&resource::DEPLOYMENTS, None).map(|deployment| deployment.key.clone()).collect()

@@ -18,7 +18,7 @@ mod tests;
 use std::sync::Arc;
 
 use copepod_api::{
-    LabelSelector, Object, Plan, Timestamp, TypedObject, UsageSource, User,
+    LabelSelector, Object, Plan, Timestamp, TypedObject, UsageSource, User, autoscaling,
     k8s_openapi::api::autoscaling::v2::{
         HorizontalPodAutoscaler, HorizontalPodAutoscalerSpec, MetricSpec, MetricStatus,
     },
@@ -83,12 +83,18 @@ pub fn reconcile(
     plan.requeue_at(time::after(now, INTERVAL));
     let is_early = time::after(*memory.began.get_or_insert(now), METRICS_WAIT_MAX) > now;
     let mut report = AutoscalerStatusBuilder::new(scaler, now);
-    match target {
-        Err(why) => {
+    let n_metrics = scaler.spec.metrics.as_ref().map_or(0, Vec::len);
+    let exceeded = autoscaling::limit_errors(n_metrics, scaler.meta().annotations.iter()).into_causes().pop();
+    match (target, exceeded) {
+        (_, Some(cause)) => {
+            let (field, why) = (cause.field.unwrap_or_default(), cause.message.unwrap_or_default());
+            report.fails(SCALING_ACTIVE, "LimitExceeded", format!("the HPA is skipped: {field}: {why}"));
+        }
+        (Err(why), None) => {
             let message = format!("the HPA controller was unable to get the target's current scale: {why}");
             report.fails(ABLE_TO_SCALE, "FailedGetScale", message);
         }
-        Ok(target) => {
+        (Ok(target), None) => {
             report.set_condition(
                 ABLE_TO_SCALE,
                 true,

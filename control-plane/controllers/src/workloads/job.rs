@@ -7,10 +7,11 @@ mod policy;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use copepod_api::{
-    DeleteOptions, Key, Object, Plan, Request, RequestAction, Status, Timestamp, TypedObject, TypedResource, User,
+    DeleteOptions, Key, Object, PartialObject, Plan, Request, RequestAction, Status, Timestamp, TypedObject,
+    TypedResource, User,
     k8s_openapi::{
         self,
         api::{
@@ -45,7 +46,7 @@ const FAILURE_COUNT: &str = "batch.kubernetes.io/job-index-failure-count";
 /// The name of this controller in `spec.managedBy`: another one may run a job (KEP-4368).
 const OWN_NAME: &str = "kubernetes.io/job-controller";
 
-/// How many pods one plan creates, deletes or releases.
+/// How many pods one plan deletes or releases.
 const BURST: usize = 500;
 
 /// The pause after a failure, in seconds, doubled with each that follows.
@@ -205,8 +206,15 @@ impl JobContext<'_> {
     }
 }
 
+/// The typed form stays in memory with the pod, so a large one is decoded without its spec, which nothing here reads.
+fn decode_pod(pod: &Arc<Object>) -> Option<TypedObject<Pod>> {
+    let partial = pod.is_large().then(|| PartialObject::of(pod, &[])).flatten();
+    let partial = partial.and_then(|partial| pod.with_value(partial.value()).ok());
+    TypedObject::new(partial.map_or_else(|| pod.clone(), Arc::new)).ok()
+}
+
 fn work(plan: &mut Plan, work: &JobContext<'_>, claims: &ClaimedObjects, mut status: JobStatus) {
-    let own = claims.own_as::<Pod>();
+    let own: Vec<TypedObject<Pod>> = claims.own.iter().filter_map(decode_pod).collect();
     let tally = JobPodCounts::of(work.job, work.spec, &own);
     plan.requests.extend(tally.newly_finished.iter().map(|pod| remove_tracking_finalizer(work.user, pod.object())));
     let is_suspended = work.spec.suspend == Some(true);
@@ -343,7 +351,8 @@ fn create(plan: &mut Plan, work: &JobContext<'_>, tally: &JobPodCounts<'_>, want
     let in_place = tally.active.len() + if waits { tally.terminating } else { 0 };
     // A plan is committed whole or not at all. If pods were refused before, they are created one by one, as many as
     // still fit.
-    let burst = if replica_failure::is_refused(work.job.object()) { 1 } else { BURST };
+    let job = work.job.object();
+    let burst = if replica_failure::is_refused(job) { 1 } else { pod_creation::burst(job.size()) };
     let missing = wanted.saturating_sub(in_place).min(burst);
     if missing == 0 {
         return 0;

@@ -11,6 +11,16 @@ use crate::{controller_refs, hash, workloads::compose};
 /// How many pods one event names.
 pub const NAMES_IN_EVENT: usize = 5;
 
+/// How many pods one plan creates or deletes, and how large they may be together. A larger set grows in several
+/// transactions, so that none of them delays other writes for long or fills the memory.
+const BURST_MAX: usize = 500;
+const BURST_BYTES_MAX: usize = 2 << 20;
+
+/// How many pods of about this size one plan creates or deletes.
+pub fn burst(pod_bytes: usize) -> usize {
+    (BURST_BYTES_MAX / pod_bytes.max(1)).clamp(1, BURST_MAX)
+}
+
 /// A pod made from a template, without its name.
 pub fn pod_from_template<O: TypedResource>(owner: &TypedObject<O>, template: &Value) -> Value {
     let mut metadata = json!({

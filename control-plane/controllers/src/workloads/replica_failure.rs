@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use copepod_api::{
-    Object, Plan, Status, Timestamp, User,
+    Key, Object, Plan, Status, Timestamp, User,
     resource::{NAMESPACES, SERVICE_ACCOUNTS},
     resource_quota, time as api_time,
 };
@@ -71,6 +71,15 @@ pub fn with_failure(mut conditions: Vec<Value>, message: &str, now: Timestamp) -
 pub fn record_failure(plan: &mut Plan, view: &View, user: &User, set: &Object, message: String, now: Timestamp) {
     let news = requests::ControllerEvent { kind: "Warning", reason: "FailedCreate", message };
     requests::record_repeated_event(plan, view, user, set, news, now);
+}
+
+/// Reports a rejected plan as an event, for controllers whose objects have no condition for it.
+pub fn report_refusal(view: &View, user: &str, key: &Key, why: &Status, now: Timestamp) -> Plan {
+    let mut plan = Plan::nothing();
+    if let Some(owner) = view.object(key) {
+        record_failure(&mut plan, view, &User::system(user), owner, refusal_message(why), time::whole_seconds(now));
+    }
+    plan
 }
 
 /// Where plans that were refused may be allowed now.

@@ -24,10 +24,6 @@ use crate::{
     workloads::{pod_creation, replica_failure},
 };
 
-/// How many pods one plan creates or deletes. A larger set grows in several transactions, so that none of them delays
-/// other writes for long.
-const BURST: usize = 500;
-
 /// A kind whose objects want a number of equal pods.
 pub trait ReplicaKind: TypedResource {
     type Status: Serialize + PartialEq;
@@ -240,7 +236,7 @@ fn create_missing<S: ReplicaKind>(
 ) -> usize {
     // A plan is committed whole or not at all. If pods were refused before, they are created one by one, as many as
     // still fit.
-    let burst = if replica_failure::is_refused(set.object()) { 1 } else { BURST };
+    let burst = if replica_failure::is_refused(set.object()) { 1 } else { pod_creation::burst(set.object().size()) };
     let object = pod_creation::pod_from_template(set, &set.object().value()["spec"]["template"]);
     let names: Vec<String> = pod_creation::names(view, set, set.key().name()).take(missing.min(burst)).collect();
     for name in &names {
@@ -267,7 +263,7 @@ fn delete_surplus<S: ReplicaKind>(
     now: Timestamp,
 ) {
     let mut terminating = deletion_order::sort_for_deletion(view, set, &pods.kept, now);
-    terminating.truncate((pods.kept.len() - wanted).min(BURST));
+    terminating.truncate((pods.kept.len() - wanted).min(pod_creation::burst(set.object().size())));
     let names: Vec<String> = terminating.iter().map(|pod| pod.key.name().to_owned()).collect();
     plan.requests.extend(terminating.iter().map(|pod| requests::delete(user, pod, DeleteOptions::default())));
     let news = requests::ControllerEvent {

@@ -20,6 +20,7 @@ use copepod_api::{
         apps::v1::{ControllerRevision, StatefulSet, StatefulSetSpec, StatefulSetStatus},
         core::v1::{PersistentVolumeClaim, Pod},
     },
+    pod::CLAIM_TEMPLATES_MAX,
     resource,
     selector::LabelSelector,
 };
@@ -98,6 +99,13 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     };
     let Some(spec) = set.spec.as_ref() else { return plan };
     let work = StatefulSetContext { view, user: &user, set: &set, spec, now };
+    if let Some(templates) = spec.volume_claim_templates.as_ref().filter(|all| all.len() > CLAIM_TEMPLATES_MAX) {
+        let n = templates.len();
+        let why = format!("skipped: spec.volumeClaimTemplates has {n} items; the limit is {CLAIM_TEMPLATES_MAX}");
+        plan.because(&why);
+        work.record_event(&mut plan, "Warning", "LimitExceeded", why);
+        return plan;
+    }
     let (pods, revisions) = claim(&work, &selector);
     let members = OrdinalPods::of(&work, &pods.own);
 

@@ -30,6 +30,8 @@ pub(crate) struct WriteTxn<'e> {
     /// What was given to the Service that is being admitted, and that the view does not show yet.
     pub allocated: BTreeSet<ServiceAllocation>,
     pub allowance: Allowance,
+    /// The size of the objects that were created so far.
+    pub created_bytes: usize,
     /// Nothing can be pending, so this is the only attempt, and the objects of the requests may be taken instead of
     /// cloned.
     pub is_final: bool,
@@ -72,6 +74,7 @@ impl<'e> WriteTxn<'e> {
             warnings: Vec::new(),
             allocated: BTreeSet::new(),
             allowance: Allowance::of(answers.steps.lane),
+            created_bytes: 0,
             is_final: false,
             answers,
             pending: RefCell::default(),
@@ -131,6 +134,7 @@ impl<'e> WriteTxn<'e> {
         let (resource, value) = (entry.resource(), self.stored(entry, value)?);
         let body = count_encoding(EncodedObject::encode_with_managed_fields(&value, managed_fields))
             .read_from(&resource, &value);
+        self.created_bytes += body.bytes.len();
         self.put(entry, Key::new(resource, namespace, name), body, Precondition::Absent)
     }
 

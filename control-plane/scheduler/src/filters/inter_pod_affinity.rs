@@ -1,5 +1,7 @@
 //! Required pod affinity and anti-affinity: that of the pod, and the anti-affinity of pods that are placed already.
 
+use std::collections::BTreeMap;
+
 use copepod_store::View;
 
 use super::Filter;
@@ -51,10 +53,10 @@ impl InterPodAffinityState {
                 }
             }
         }
+        let mut by_key = BTreeMap::new();
         for crowd in table.crowds.keeping_apart() {
             for term in crowd.shape.pod_anti_affinity.iter().filter(|term| matches(term)) {
-                let known = counts.existing_anti_affinity.iter().position(|domains| domains.topology.key == term.key);
-                let known = known.unwrap_or_else(|| {
+                let known = *by_key.entry(&term.key).or_insert_with(|| {
                     counts.existing_anti_affinity.push(DomainCounts::of(table, &term.key));
                     counts.existing_anti_affinity.len() - 1
                 });

@@ -9,7 +9,6 @@ const NO_DOMAIN: u32 = u32::MAX;
 
 /// The domains of one label, by the current labels of the nodes. Shared by everything that counts in them.
 pub struct Topology {
-    pub key: String,
     of_row: Vec<u32>,
     n_domains: usize,
     /// Every domain has one node, so what happens in it concerns that node alone.
@@ -29,7 +28,7 @@ impl Topology {
             }
         }
         let n_domains = numbers.len();
-        Topology { key: key.to_owned(), of_row, n_domains, is_per_node: n_rows == n_domains }
+        Topology { of_row, n_domains, is_per_node: n_rows == n_domains }
     }
 
     /// Whether the node has the label at all.

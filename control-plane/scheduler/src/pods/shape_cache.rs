@@ -9,9 +9,13 @@ use crate::pods::{raw_pod::RawPod, shape::PodShape};
 /// How many shapes are cached. Clusters have some hundred workloads. Where every pod is different, shapes come and go.
 const SHAPES_MAX: usize = 4096;
 
+/// The size of their keys together, which grow with the labels and affinity terms of a pod.
+const KEY_BYTES_MAX: usize = 16 << 20;
+
 #[derive(Default)]
 pub struct PodShapeCache {
     known: BTreeMap<String, PodShape>,
+    key_bytes: usize,
 }
 
 impl PodShapeCache {
@@ -22,9 +26,10 @@ impl PodShapeCache {
             return Some(shape.clone());
         }
         let shape = PodShape::of(&pod.decoded::<Pod>().ok()?);
-        if self.known.len() >= SHAPES_MAX {
-            self.known.clear();
+        if self.known.len() >= SHAPES_MAX || self.key_bytes >= KEY_BYTES_MAX {
+            *self = PodShapeCache::default();
         }
+        self.key_bytes += key.len();
         self.known.insert(key, shape.clone());
         Some(shape)
     }

@@ -19,12 +19,8 @@ use crate::{
     int_or_percent::{self, Round},
     pods::{self, ReplicaState},
     time,
-    workloads::controller_revisions::TemplateRevision,
+    workloads::{controller_revisions::TemplateRevision, pod_creation},
 };
-
-/// How many pods one plan creates or deletes. A larger set grows in several transactions, so that none of them delays
-/// other writes for long.
-const BURST: usize = 500;
 
 /// A pod that fails as soon as it starts is replaced no more often than that, in seconds.
 const FAILURE_PAUSE: i64 = 10;
@@ -65,8 +61,9 @@ pub fn draft<'a>(
             replace(&mut draft, work, posts, newest, limits.unavailable);
         }
     }
-    draft.create.truncate(if is_refused { 1 } else { BURST });
-    draft.delete.truncate(BURST);
+    let burst = pod_creation::burst(work.set.object().size());
+    draft.create.truncate(if is_refused { 1 } else { burst });
+    draft.delete.truncate(burst);
     draft
 }
 

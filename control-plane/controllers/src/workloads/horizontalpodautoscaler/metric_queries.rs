@@ -4,19 +4,13 @@ use std::sync::Arc;
 
 use copepod_api::{
     Key, LabelSelector, Object,
+    autoscaling::{PROMETHEUS, QUERY_BYTES_MAX, QUERY_PREFIX, SCRAPE},
     k8s_openapi::api::autoscaling::v2::{MetricIdentifier, MetricSpec},
     resource::SERVICES,
 };
 use copepod_gateways::autoscaled::GatewayMetric;
 
 use super::MetricsContext;
-
-/// Annotations of an autoscaler: `SERVICE[.NAMESPACE]:PORT[/PREFIX]`, and after the prefix of the second the name of a metric.
-const PROMETHEUS: &str = "copepod.io/prometheus";
-const QUERY_PREFIX: &str = "query.copepod.io/";
-
-/// An annotation of an autoscaler: `PORT[/PATH]` of its pods.
-const SCRAPE: &str = "copepod.io/scrape";
 
 /// The label by which a Service lets autoscalers of other namespaces query it. The leader's requests pass all network policies.
 const SHARED: &str = "copepod.io/shared-metrics";
@@ -76,7 +70,8 @@ impl MetricQuery {
     ) -> Result<MetricQuery, String> {
         let annotations = &measured.scaler.meta.annotations;
         let series = metric.selector.as_ref().map(LabelSelector::from_typed).transpose()?;
-        let (metric, series) = (metric.name.clone(), series.map(|series| series.to_string()).unwrap_or_default());
+        let (metric, series) =
+            (metric.name.clone(), series.as_ref().map(selector_text).transpose()?.unwrap_or_default());
         if let Some(source) = &spec.object
             && let Some(metric) = GatewayMetric::of(source)
         {
@@ -87,14 +82,14 @@ impl MetricQuery {
         }
         if let Some(address) = annotations.get(SCRAPE).filter(|_| spec.pods.is_some()) {
             let (port, path) =
-                port_and_path(address).ok_or(format!("the annotation {SCRAPE} has to be PORT or PORT/PATH"))?;
+                port_and_path(address).ok_or(format!("the annotation {SCRAPE} must be PORT or PORT/PATH"))?;
             let path = if path.is_empty() { "/metrics" } else { path }.to_owned();
             return Ok(MetricQuery::Scrape { port, path, metric, series });
         }
         let (api_version, kind, name, objects) =
             match (&spec.pods, spec.object.as_ref().map(|own| own.described_object.clone())) {
                 (Some(_), _) => {
-                    ("v1".to_owned(), "Pod".to_owned(), "*".to_owned(), measured.target.selector.to_string())
+                    ("v1".to_owned(), "Pod".to_owned(), "*".to_owned(), selector_text(&measured.target.selector)?)
                 }
                 (_, Some(object)) => (object.api_version.unwrap_or_default(), object.kind, object.name, String::new()),
                 _ => return Ok(MetricQuery::External { metric, series }),
@@ -103,11 +98,18 @@ impl MetricQuery {
     }
 }
 
+fn selector_text(selector: &LabelSelector) -> Result<String, String> {
+    let text = selector.to_string();
+    match text.len() {
+        ..=QUERY_BYTES_MAX => Ok(text),
+        n => Err(format!("a selector has {n} bytes; the limit for a metric query is {QUERY_BYTES_MAX}")),
+    }
+}
+
 fn prometheus(query: &str, measured: &MetricsContext<'_>) -> Result<MetricQuery, String> {
     let address = measured.scaler.meta.annotations.get(PROMETHEUS).unwrap_or_default().trim_start_matches("http://");
     let parts = address.split_once(':').and_then(|(host, rest)| Some((host, port_and_path(rest)?)));
-    let (host, (port, prefix)) =
-        parts.ok_or(format!("the annotation {PROMETHEUS} has to be SERVICE.NAMESPACE:PORT"))?;
+    let (host, (port, prefix)) = parts.ok_or(format!("the annotation {PROMETHEUS} must be SERVICE.NAMESPACE:PORT"))?;
     let (own, mut labels) = (measured.scaler.key.namespace(), host.split('.'));
     let (name, namespace) = (labels.next().unwrap_or_default(), labels.next().unwrap_or(own));
     let service = Key::new(SERVICES, namespace, name);

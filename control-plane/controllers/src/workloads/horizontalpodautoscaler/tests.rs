@@ -274,3 +274,13 @@ fn the_prometheus_of_another_namespace_is_asked_only_if_it_agrees() {
     });
     assert_eq!(scaled.size_at(&[40]), 4);
 }
+
+#[test]
+fn one_that_was_stored_beyond_the_limits_is_skipped_with_an_event() {
+    let metric = json!({"type": "Pods", "pods": {"metric": {"name": "m"}, "target": {"averageValue": "1"}}});
+    let mut scaled = Scaled::new(2, json!({"metrics": vec![metric; 101]}));
+    scaled.answer = Some(Ok(vec![MetricSample { pod: "web-0".to_owned(), thousandths: 9000 }]));
+    let told = scaled.tell(Some(200));
+    assert!(told.starts_with("event LimitExceeded: the HPA is skipped: spec.metrics: Too many: 101"), "{told}");
+    assert!(!told.contains("patch") && !scaled.tell(Some(200)).contains("event"), "{told}");
+}

@@ -1,16 +1,19 @@
 //! Sets of completion indexes, as statuses and policies write them: `1,3-5,7`.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, ops::Range};
 
-/// The indexes in a text. What cannot be parsed is ignored, and so are indexes that are not `below` the limit.
-pub fn parse(text: &str, below: u32) -> BTreeSet<u32> {
-    let mut indexes = BTreeSet::new();
-    for part in text.split(',').filter(|part| !part.is_empty()) {
+/// The ranges in a text. What cannot be parsed is ignored, and so are indexes that are not `below` the limit.
+pub fn ranges(text: &str, below: u32) -> impl Iterator<Item = Range<u32>> {
+    let range = move |part: &str| {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let (Ok(first), Ok(last)) = (first.parse::<u32>(), last.parse::<u32>()) else { continue };
-        indexes.extend(first..last.saturating_add(1).min(below));
-    }
-    indexes
+        Some(first.parse().ok()?..last.parse::<u32>().ok()?.saturating_add(1).min(below))
+    };
+    text.split(',').filter_map(range).filter(|range| !range.is_empty())
+}
+
+/// The indexes of a status, which has only those that ran. A policy may name billions: use `ranges` for it.
+pub fn parse(text: &str, below: u32) -> BTreeSet<u32> {
+    ranges(text, below).flatten().collect()
 }
 
 /// Three or more consecutive indexes are written as a range, two are not.

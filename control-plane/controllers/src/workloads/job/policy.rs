@@ -72,14 +72,14 @@ pub fn success_message(spec: &JobSpec, succeeded: &BTreeSet<u32>) -> Option<Stri
     let below = u32::try_from(spec.completions.unwrap_or(0)).unwrap_or(0);
     let rules = spec.success_policy.iter().flat_map(|policy| &policy.rules);
     rules.enumerate().find_map(|(place, rule)| {
-        let named = rule.succeeded_indexes.as_ref().map(|text| indexes::parse(text, below));
+        let named = rule.succeeded_indexes.as_ref().map(|text| indexes::ranges(text, below).collect::<Vec<_>>());
         let counted = match &named {
-            Some(named) => named.intersection(succeeded).count(),
+            Some(named) => named.iter().map(|range| succeeded.range(range.clone()).count()).sum(),
             None => succeeded.len(),
         };
         let wanted = match (rule.succeeded_count, &named) {
             (Some(count), _) => usize::try_from(count).unwrap_or(usize::MAX),
-            (None, Some(named)) => named.len(),
+            (None, Some(named)) => named.iter().map(ExactSizeIterator::len).sum(),
             (None, None) => return None,
         };
         (counted >= wanted).then(|| format!("Matched rules at index {place}"))

@@ -19,10 +19,10 @@ use super::{StatefulSetContext, identity, ordinal_pods::OrdinalPods, volume_clai
 use crate::{
     int_or_percent::{self, Round},
     pods::ReplicaState,
+    workloads::pod_creation,
 };
 
-/// How many pods one plan creates or deletes. A larger set grows in several transactions, so that none of them delays
-/// other writes for long.
+/// How many pods one plan deletes, so that it does not delay other writes for long.
 const BURST: usize = 500;
 
 /// What has to change about the pods now.
@@ -48,7 +48,9 @@ pub fn draft<'a>(
     is_refused: bool,
 ) -> StatefulPodChanges<'a> {
     let mut draft = StatefulPodChanges::default();
-    let burst = if is_refused { 1 } else { BURST };
+    // Each pod comes with its PVCs.
+    let n_objects = 1 + work.spec.volume_claim_templates.as_ref().map_or(0, Vec::len);
+    let burst = if is_refused { 1 } else { pod_creation::burst(n_objects * work.set.object().size()) };
     if fill(&mut draft, work, members, burst) && shrink(&mut draft, work, members) {
         roll(&mut draft, work, members, newest);
     }

@@ -2,6 +2,7 @@
 
 use copepod_api::{
     Scope,
+    pod::CLAIM_TEMPLATES_MAX,
     validation::{
         field::{FieldErrors, FieldPath},
         names,
@@ -60,6 +61,10 @@ pub fn entry() -> KindEntry {
             },
             // These cannot change. Names of pods and of the service become host names.
             validate_new: |set, errors| {
+                let n_templates = list_at(set, "spec.volumeClaimTemplates").len();
+                if n_templates > CLAIM_TEMPLATES_MAX {
+                    errors.too_many("spec.volumeClaimTemplates", n_templates, CLAIM_TEMPLATES_MAX);
+                }
                 LocatedValue::whole(set).each("spec.volumeClaimTemplates", |claim| {
                     claim_spec(&claim.value["spec"], &FieldPath::root(claim.path).at("spec"), errors);
                 });

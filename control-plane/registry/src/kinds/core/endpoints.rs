@@ -106,21 +106,20 @@ fn validate_foreign(endpoints: &Value, errors: &mut FieldErrors) {
 }
 
 fn addresses(object: &Value) -> String {
-    let mut all = Vec::new();
+    let (mut shown, mut count) = (Vec::new(), 0);
     for subset in list_at(object, "subsets") {
+        let ports = list_at(subset, "ports");
         for address in list_at(subset, "addresses").iter().filter_map(|address| find_text(address, "ip")) {
-            let ports = list_at(subset, "ports");
-            if ports.is_empty() {
-                all.push(address.to_owned());
-            }
-            all.extend(
-                ports.iter().filter_map(|port| find_number(port, "port")).map(|port| format!("{address}:{port}")),
-            );
+            let numbers = ports.iter().filter_map(|port| find_number(port, "port"));
+            let all =
+                numbers.map(|port| format!("{address}:{port}")).chain(ports.is_empty().then(|| address.to_owned()));
+            shown.extend(all.take(SHOWN_MAX - shown.len()));
+            count += ports.len().max(1);
         }
     }
-    match all.len() {
-        0 => "<none>".to_owned(),
-        count if count > SHOWN_MAX => format!("{} + {} more...", all[..SHOWN_MAX].join(","), count - SHOWN_MAX),
-        _ => all.join(","),
+    match count - shown.len() {
+        _ if shown.is_empty() => "<none>".to_owned(),
+        0 => shown.join(","),
+        n_more => format!("{} + {n_more} more...", shown.join(",")),
     }
 }

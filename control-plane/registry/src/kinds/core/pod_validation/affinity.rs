@@ -16,6 +16,10 @@ use crate::{
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 
+/// For each list of pod affinity terms, and for topology spread constraints. Pods have a few. The scheduler counts pods
+/// on all nodes for each term, and checks the anti-affinity of placed pods for the pods of every namespace.
+const TERMS_MAX: usize = 100;
+
 pub fn validate(affinity: &Value, path: &FieldPath<'_>, errors: &mut FieldErrors) {
     let nodes = path.at("nodeAffinity");
     let node_affinity = at(affinity, "nodeAffinity");
@@ -31,6 +35,9 @@ pub fn validate(affinity: &Value, path: &FieldPath<'_>, errors: &mut FieldErrors
     }
     for field in ["podAffinity", "podAntiAffinity"] {
         let (pod_affinity, path) = (at(affinity, field), path.at(field));
+        for list in [REQUIRED, PREFERRED] {
+            check_term_count(list_at(pod_affinity, list), &path.at(list), errors);
+        }
         for (index, term) in list_at(pod_affinity, REQUIRED).iter().enumerate() {
             pod_term(term, &path.at(REQUIRED).index(index), errors);
         }
@@ -40,6 +47,12 @@ pub fn validate(affinity: &Value, path: &FieldPath<'_>, errors: &mut FieldErrors
             weight(preferred, &path, errors);
             pod_term(at(preferred, "podAffinityTerm"), &path.at("podAffinityTerm"), errors);
         }
+    }
+}
+
+pub fn check_term_count(terms: &[Value], path: &FieldPath<'_>, errors: &mut FieldErrors) {
+    if terms.len() > TERMS_MAX {
+        errors.too_many(path, terms.len(), TERMS_MAX);
     }
 }
 

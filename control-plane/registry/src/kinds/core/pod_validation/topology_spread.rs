@@ -20,6 +20,7 @@ const POLICIES: &[&str] = &["Honor", "Ignore"];
 const UNSATISFIABLE: &[&str] = &["DoNotSchedule", "ScheduleAnyway"];
 
 pub fn validate(constraints: &[Value], path: &FieldPath<'_>, errors: &mut FieldErrors) {
+    super::affinity::check_term_count(constraints, path, errors);
     let mut left: BTreeMap<[&str; 2], usize> = BTreeMap::new();
     constraints.iter().for_each(|constraint| *left.entry(kind(constraint)).or_default() += 1);
     for (index, constraint) in constraints.iter().enumerate() {
