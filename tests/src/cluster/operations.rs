@@ -2,6 +2,7 @@
 
 pub(crate) mod backups;
 pub(crate) mod certificates;
+mod consistent_backups;
 pub(crate) mod installed;
 pub(crate) mod settings;
 
