@@ -99,14 +99,17 @@ pub fn verify(choice: &BackupChoice, runtime: Handle) -> CliResult {
     check(&choice.file, choice.open(RestoreScope::OneBackup, runtime)?)
 }
 
-/// Prints "all well" only once all volumes are known to be good.
+/// The first line says "all well" only if no volume follows, as it would be taken to cover them.
 fn check(file: &Path, mut backup: OpenedBackup) -> CliResult {
     let summary =
         copepod_control_plane::check_backup(&mut backup.reader.state()).map_err(|error| unusable(file, &error))?;
-    let checked =
-        each_volume(backup, None, &mut |backup, _| Ok((copepod_backup::check_volume(backup)?, "read".to_owned())));
-    println!("{}: {}{}", file.display(), describe(&summary), if checked.is_ok() { ", all well" } else { "" });
-    checked
+    let verdict = if backup.reader.claims().is_empty() { ", all well" } else { "" };
+    println!("{}: {}{verdict}", file.display(), describe(&summary));
+    each_volume(backup, None, &mut |backup, volume| {
+        let totals = copepod_backup::check_volume(backup)?;
+        let verdict = if totals.problem(&volume.name).is_none() { "all well" } else { "readable, but not a good copy" };
+        Ok((totals, verdict.to_owned()))
+    })
 }
 
 fn restore_state(Restore { check: is_check, itself, backup: choice, .. }: &Restore, runtime: Handle) -> CliResult {
@@ -188,7 +191,12 @@ fn each_volume(backup: OpenedBackup, selector: Option<&ClaimSelector>, act: Volu
                 print_notes(&totals);
                 totals.problem(&label)
             }
-            Err(error) => Some(format!("{label}: {error}{from}")),
+            Err(error) => {
+                let earlier = source.and_then(|source| source.earlier.as_ref()).filter(|_| volume.failure.is_none());
+                let is_damage = matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::NotFound);
+                let advice = earlier.filter(|_| is_damage).map(|id| format!("; for the copy before it, use --id {id}"));
+                Some(format!("{label}: {error}{from}{}", advice.unwrap_or_default()))
+            }
         };
         n_failed += usize::from(problem.inspect(|problem| eprintln!("{problem}")).is_some());
         source.iter().flat_map(|source| &source.notes).for_each(|note| eprintln!("  {note}"));

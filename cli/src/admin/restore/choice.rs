@@ -57,6 +57,8 @@ pub(super) struct ClaimSource {
     pub mark: &'static str,
     /// What other backups have of the claim, if that may change the user's choice.
     pub notes: Vec<String>,
+    /// The id of the good copy before this one, in case this one is damaged.
+    pub earlier: Option<String>,
 }
 
 impl BackupChoice {
@@ -75,7 +77,8 @@ impl BackupChoice {
         if is_one || selector.is_none() {
             eprintln!("reading backup {}", backup.id);
         }
-        if let Some(restore) = backup.lineage.restores.last().filter(|_| !is_one && cluster.is_none()) {
+        let is_forked = catalog.manifests.iter().any(|other| other.lineage.restores != backup.lineage.restores);
+        if let Some(restore) = backup.lineage.restores.last().filter(|_| is_forked && !is_one && cluster.is_none()) {
             eprintln!("note: the newest backup is of a restored cluster ({restore}); if that is a rehearsal, use --id");
         }
         let is_selected = |copy: &ClaimCopy<'_>| selector.is_none_or(|selector| selector.matches(copy.volume()));
@@ -138,14 +141,13 @@ impl ClaimSource {
             let why = newest.volume().problem().unwrap_or_else(|| "another copy of this cluster took it".to_owned());
             notes.push(format!("skipped the newer backup {}: {why}", newest.backup.id));
         }
-        let is_predecessor = |copy: &&ClaimCopy<'_>| {
-            copy.is_good() && copy.backup.id < chosen.backup.id && copy.volume().uid != chosen.volume().uid
-        };
-        if let Some(earlier) = copies.iter().find(is_predecessor) {
-            notes.push(format!("an earlier PVC had this name; for its data use --id {}", earlier.backup.id));
+        let mut older = copies.iter().filter(|copy| copy.is_good() && copy.backup.id < chosen.backup.id).peekable();
+        let earlier = older.peek().map(|copy| copy.backup.id.clone());
+        if let Some(predecessor) = older.find(|copy| copy.volume().uid != chosen.volume().uid) {
+            notes.push(format!("an earlier PVC had this name; for its data use --id {}", predecessor.backup.id));
         }
         let backup = format!("backup {}, taken {}", chosen.backup.id, rfc3339(chosen.backup.taken));
-        ClaimSource { backup, mark: chosen.mark(), notes }
+        ClaimSource { backup, mark: chosen.mark(), notes, earlier }
     }
 }
 
