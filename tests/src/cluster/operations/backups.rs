@@ -87,14 +87,16 @@ fn servers_and_volumes_are_lost_and_come_back_from_a_repository() {
     resume(json!({"suspend": false}));
     cluster.until("the schedule shouts", || has_event(&cluster, "BackupIncomplete", "default/data-db-0 was not saved"));
     assert_eq!(condition()["status"], "False");
-    assert!(cluster.fails(&["restore", &repository, "--volumes", "all"]).contains("it was not saved"));
-    let listed = cluster.ok(&["backup", "list", &repository]);
-    let whole = listed.lines().find(|line| line.contains(" 1/1 ")).and_then(|line| line.split(' ').next());
-    let restore = ["restore", &repository, "--id", whole.expect("a whole backup"), "--volumes", "all"];
+    let incomplete = string(&cluster.get(&["backupschedule", "often"])["status"]["lastBackup"]);
+    let refusal = cluster.fails(&["restore", &repository, "--volumes", "all", "--id", &incomplete]);
+    assert!(refusal.contains("it was not saved") && refusal.contains("use --id"), "{refusal}");
+    assert!(cluster.ok(&["backup", "list", &repository]).contains("default/data-db-0 (not saved)"));
+    let restore = ["restore", &repository, "--volumes", "all"];
     assert!(cluster.ok(&[&restore[..], &["--check"]].concat()).contains("would be restored") && !lost.exists());
     cluster.ok(&restore);
     until_started(&cluster, &node, 2);
     assert!(fs::read(lost.join("table")).expect("the table") == table);
+    is_copied_and_pruned(&cluster, &repository);
 
     // A claim that is gone is made again, on any node.
     cluster.kubectl("scale statefulset db --replicas 0");
@@ -109,6 +111,33 @@ fn servers_and_volumes_are_lost_and_come_back_from_a_repository() {
     resume(json!({"destination": elsewhere}));
     cluster.until("an edited schedule is refused", || has_event(&cluster, "BackupFailed", "spec.sealed"));
     assert!(!elsewhere.exists());
+
+    // A file is in the way of the first attempt, and the next scheduled time is a year away.
+    fs::write(&elsewhere, "").expect("written");
+    cluster.ok(&["backup", "schedule", "often", &format!("{}/backups/", elsewhere.display()), "--cron", "@yearly"]);
+    cluster.until("a retry is announced", || has_event(&cluster, "BackupFailed", "retrying by"));
+    fs::remove_file(&elsewhere).expect("removed");
+    cluster.until("the retry succeeds", || condition()["reason"] == "Completed");
+}
+
+/// `cluster` was restored from the repository, which has one backup of its original that no schedule took.
+fn is_copied_and_pruned(cluster: &LabCluster, repository: &str) {
+    let copy = ["restore", repository, "--volumes", "app=db", "--to-namespace", "new", "--to-claim", "copy"];
+    assert!(cluster.ok(&[&copy[..], &["--check"]].concat()).contains("in a new namespace"));
+    assert!(cluster.ok(&copy).contains("as new/copy (from backup "));
+    let backup = ["backup", repository, "--volumes", "all", "--keep", "1"];
+    let first = text(&cluster.try_run(&backup));
+    assert!(first.contains("new/copy: 2 files") && first.contains("kept 1 backups from before a restore"), "{first}");
+
+    cluster.kubectl("delete pvc copy -n new");
+    let second = text(&cluster.try_run(&backup));
+    assert!(second.contains("deleted 0 old backups") && second.contains("the last copy of new/copy"), "{second}");
+    let claims = cluster.ok(&["backup", "list", repository, "--claims"]);
+    let id = claims.lines().find_map(|line| line.strip_prefix("new/copy")?.split_whitespace().next());
+    let delete = ["backup", "delete", repository, id.expect("a backup of the copy")];
+    assert!(cluster.fails(&delete).contains("the last copy of new/copy"));
+    cluster.ok(&[&delete[..], &["--force"]].concat());
+    assert!(!cluster.ok(&["backup", "list", repository]).contains("new/copy"));
 }
 
 /// Not even every right that roles can give is enough.
