@@ -36,13 +36,13 @@ impl BackupCipher {
         };
         let salt: [u8; SALT_BYTES] = rand::random();
         let sealed = key(secret, &salt)?.seal_in_place_append_tag(only_nonce(), Aad::from(place), &mut bytes);
-        sealed.map_err(|_| io::Error::other("it cannot be encrypted"))?;
+        sealed.map_err(|_| io::Error::other("encryption failed"))?;
         bytes.extend(salt);
         Ok(bytes)
     }
 
     pub fn open(&self, place: &[u8], sealed: &[u8]) -> io::Result<Vec<u8>> {
-        let damaged = || malformed("it is damaged");
+        let damaged = || malformed("damaged: integrity check failed");
         let Some(secret) = &self.0 else {
             let (bytes, found) = sealed.split_last_chunk().ok_or_else(damaged)?;
             return if *found == checksum(place, bytes) { Ok(bytes.to_vec()) } else { Err(damaged()) };
@@ -58,7 +58,7 @@ impl BackupCipher {
 
 fn key(secret: &hmac::Key, salt: &[u8; SALT_BYTES]) -> io::Result<LessSafeKey> {
     let key = UnboundKey::new(&AES_256_GCM, hmac::sign(secret, salt).as_ref());
-    key.map(LessSafeKey::new).map_err(|_| io::Error::other("no key can be made"))
+    key.map(LessSafeKey::new).map_err(|_| io::Error::other("key derivation failed"))
 }
 
 fn only_nonce() -> Nonce {

@@ -61,7 +61,7 @@ pub fn send_volume(backup: &mut dyn BackupReader, link: &mut VolumeLink) -> io::
                 ArchiveRecord::Checkpoint if goes_on => (),
                 ArchiveRecord::Checkpoint => return Ok(checker.totals),
                 ArchiveRecord::Failed(why) => return Err(io::Error::other(why)),
-                _ => return Err(malformed("the node's answer is out of place")),
+                _ => return Err(malformed("unexpected response from the node")),
             }
         }
     }

@@ -39,7 +39,7 @@ impl RemoteCluster {
         let mut arriving = CopyingReader { runtime: &self.runtime, body, rest: Bytes::new(), out };
         copepod_control_plane::check_backup(&mut arriving).map_err(|error| match error {
             BackupError::Io(error) => error,
-            error => io::Error::other(format!("the state did not arrive whole: {error}")),
+            error => io::Error::other(format!("the state was received incomplete or damaged: {error}")),
         })
     }
 
@@ -51,7 +51,7 @@ impl RemoteCluster {
             let leader = server["leader"]["address"].as_str().filter(|_| server["leading"] != true);
             let client = leader.map_or_else(|| Ok(self.client.clone()), |address| self.client.at(address))?;
             client.websocket(&path, VOLUME_PROTOCOL).await?.map_err(|status| match status.code() {
-                404 => CliError::new("the server that leads is older than backups of volumes; upgrade it"),
+                404 => CliError::new("the leader does not support volume backups; upgrade it"),
                 _ => CliError::new(status.message()),
             })
         })?;
@@ -60,10 +60,10 @@ impl RemoteCluster {
             match message {
                 Ok(Message::Binary(data)) => Some(Ok(data)),
                 Ok(_) => None,
-                Err(error) => Some(Err(io::Error::other(format!("the connection broke: {error}")))),
+                Err(error) => Some(Err(io::Error::other(format!("connection lost: {error}")))),
             }
         });
-        let to_server = to_server.sink_map_err(|error| io::Error::other(format!("the connection broke: {error}")));
+        let to_server = to_server.sink_map_err(|error| io::Error::other(format!("connection lost: {error}")));
         let to_server = to_server.with(|data| std::future::ready(Ok(Message::Binary(data))));
         Ok(VolumeLink::over_messages(self.runtime.clone(), from_server, to_server))
     }

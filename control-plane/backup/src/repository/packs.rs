@@ -82,7 +82,7 @@ impl Drop for PackWriter {
 }
 
 fn has_panicked() -> io::Error {
-    io::Error::other("a request to the store has failed unexpectedly")
+    io::Error::other("internal error in a request to the repository")
 }
 
 /// Compresses a stream into packs of its own.
@@ -163,7 +163,8 @@ impl BackupRepository {
             self.store.get(&name, Some(first.offset.into()..u64::from(last.offset) + u64::from(last.length)))?;
         let open = |range: &PackRange| {
             let start = (range.offset - first.offset) as usize;
-            let sealed = bytes.get(start..start + range.length as usize).ok_or_else(|| malformed("it is cut off"));
+            let sealed =
+                bytes.get(start..start + range.length as usize).ok_or_else(|| malformed("the pack is cut off"));
             let piece = sealed.and_then(|sealed| self.cipher.open(&place(&range.pack, range.offset), sealed));
             piece.map_err(about(format!("{name} at offset {}", range.offset)))
         };

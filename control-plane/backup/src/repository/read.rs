@@ -87,6 +87,6 @@ impl BackupReader for RepositoryReader {
         if self.ahead.is_empty() {
             self.read_ahead()?;
         }
-        self.ahead.pop_front().ok_or_else(|| malformed("the tree has ended"))
+        self.ahead.pop_front().ok_or_else(|| malformed("unexpected end of the volume's file list"))
     }
 }
