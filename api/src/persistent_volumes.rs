@@ -44,6 +44,8 @@ pub const CREATED_ANNOTATION: &str = "local.copepod.io/created";
 pub const AWAITS_RESTORE_ANNOTATION: &str = "copepod.io/awaits-restore";
 /// Pods wait if the node does not have the volume's directory.
 pub const AWAITS_RESTORE_IF_LOST: &str = "if-lost";
+/// Pods wait in any case: a restore has begun, and may have been cut off.
+pub const AWAITS_RESTORE_UNTIL_DONE: &str = "until-done";
 
 /// Keeps a claim while a pod uses it.
 pub const PVC_PROTECTION_FINALIZER: &str = "kubernetes.io/pvc-protection";

@@ -13,7 +13,6 @@ use crate::{
 };
 
 #[derive(Args)]
-#[command(after_help = "Examples:\n  copepod scale deployment/web --replicas 3")]
 pub struct Scale {
     /// TYPE/NAME, or TYPE followed by a name
     #[arg(required = true)]

@@ -81,9 +81,9 @@ fn outcome(object: &Value) -> &'static str {
     let holders = ["namespaces", "customresourcedefinitions", "persistentvolumeclaims", "persistentvolumes"];
     match (object.get("create"), object.get("delete"), holders.iter().any(|plural| object["plural"] == *plural)) {
         (Some(claim), _, true) if claim["spec"]["volumeName"].is_string() => "created, and bound to its former PV",
-        (Some(_), _, true) => "created, without what was in it",
+        (Some(_), _, true) => "created, without its former contents",
         (Some(_), _, false) => "created",
-        (_, Some(_), true) => "deleted, with all that is in it",
+        (_, Some(_), true) => "deleted, with all its contents",
         (_, Some(_), false) => "deleted",
         (None, None, _) => "changed",
     }

@@ -23,7 +23,6 @@ use crate::{
 const EVENTS_MAX: usize = 3;
 
 #[derive(Args)]
-#[command(after_help = "Examples:\n  copepod why deployment/web\n  copepod why pvc/data-db-0")]
 pub struct Why {
     /// TYPE/NAME, or TYPE followed by a name
     #[arg(required = true)]

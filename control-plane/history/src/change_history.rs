@@ -175,7 +175,7 @@ impl ChangeHistory {
         let written = write(&mut rings, queue, now, self.keep).and_then(|()| rings.iter_mut().try_for_each(then));
         if let Err(error) = written {
             if !had_gap {
-                tracing::warn!(%error, "the history cannot be written; this server begins it anew");
+                tracing::warn!(%error, "failed to write the history; this server discards it and starts a new one");
             }
             locked(&self.queue).gap.get_or_insert(applied);
         }

@@ -73,7 +73,9 @@ pub fn undo(
         }
     };
     if !txn.changes.iter().all(may_read) {
-        let why = format!("transaction {revision} also changed objects that you may not read, so you cannot undo it");
+        let why = format!(
+            "transaction {revision} also changed objects that you have no permission to read, so you cannot undo it"
+        );
         return Err(Status::new(403, "Forbidden", why));
     }
     let (mut steps, mut conflicts) = (Vec::new(), Vec::new());
@@ -116,7 +118,7 @@ fn step(change: &PastChange, current: Option<Value>, since: &Since) -> StatusRes
             let changed = changed_fields(after, Some(current.clone()));
             match changed.first().filter(|_| by.is_some()) {
                 Some(field) => conflict(&format!("{} was changed", field.path)),
-                None if since.filled.contains(&change.key) => Ok(Err("objects were made in it since".to_owned())),
+                None if since.filled.contains(&change.key) => Ok(Err("objects were created in it since".to_owned())),
                 None => step(&current, UndoAction::Delete { uid: current["metadata"]["uid"].clone() }, Vec::new()),
             }
         }
@@ -128,7 +130,7 @@ fn step(change: &PastChange, current: Option<Value>, since: &Since) -> StatusRes
                 Ok(Err("it is still being deleted; try again when it is gone".to_owned()))
             }
             Some(current) if changed_fields(Some(before), Some(current.clone())).is_empty() => Ok(Ok(None)),
-            Some(_) => conflict("it was made anew"),
+            Some(_) => conflict("it was created again"),
         },
         (Some(before), Some(current)) if !is_ending(&current) => {
             let after = after.unwrap_or_default();

@@ -17,9 +17,9 @@ use axum::{body::Body, extract::State, response::Response};
 use bytes::Bytes;
 use copepod_api::{
     EncodedObject, Key, Object, Op, Precondition, Status, Timestamp, Txn,
+    persistent_volumes::{AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST},
     resource::{NAMESPACES, PERSISTENT_VOLUME_CLAIMS},
 };
-use copepod_archive::{AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST};
 use copepod_backup::{ClusterLineage, LINEAGE_NAMESPACE, SavedVolume};
 use copepod_replica::{Founder, RecoveredCluster, RecoveryError, SnapshotError, crc32c};
 use copepod_store::{ClusterStore, View};

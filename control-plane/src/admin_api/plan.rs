@@ -14,7 +14,7 @@ use axum::{
 use copepod_api::{
     Key, Object, Resource, Status, Timestamp, User,
     k8s_openapi::api::core::v1::Pod,
-    resource::{ENDPOINT_SLICES, EVENTS, PODS},
+    resource::{ENDPOINT_SLICES, EVENTS, PERSISTENT_VOLUMES, PODS},
 };
 use copepod_apiserver::ClientTxn;
 use copepod_controllers::ALL;
@@ -75,6 +75,8 @@ fn change(key: &Key, before: &Option<Arc<Object>>, after: &Option<Arc<Object>>) 
         (None, None) => return None,
         (None, Some(_)) => "created",
         (Some(_), None) => "deleted",
+        // Simulated nodes do not remove files, which is all that such a volume waits for.
+        (_, Some(after)) if key.resource == PERSISTENT_VOLUMES && after.meta.is_terminating() => "deleted",
         (Some(before), Some(after)) if changed_fields(value(before), value(after)).is_empty() => return None,
         (Some(_), Some(_)) => "changed",
     };

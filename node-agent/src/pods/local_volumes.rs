@@ -127,7 +127,7 @@ impl LocalVolumes {
     }
 
     /// Makes the directory of a volume if it is missing, and sets its limit; 0 for none.
-    pub fn provide(&self, name: &str, limit: u64) -> io::Result<()> {
+    fn provide(&self, name: &str, limit: u64) -> io::Result<()> {
         let path = self.path(name)?;
         if !path.exists() {
             let _busy = self.occupy(&[name]);

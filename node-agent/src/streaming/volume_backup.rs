@@ -185,6 +185,9 @@ impl<'a> VolumeBackup<'a> {
         if self.agent.machine.storage.is_restoring(&self.request.namespace, claim) {
             return Err(io::Error::other("a restore is writing to the volume"));
         }
+        if let VolumePlace::Local { handle } = place {
+            return self.agent.machine.storage.existing(handle);
+        }
         let root = root_of(self.agent, place)?;
         root.metadata().map_err(about(root.display()))?;
         Ok(root)

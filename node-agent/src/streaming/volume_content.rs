@@ -100,15 +100,17 @@ fn carry_out(
     if options.check {
         return Ok(());
     }
-    let begin = || {
-        // Old and new files together may exceed the limit. It is set again when a pod is given the volume.
-        handle.map_or_else(|| std::fs::create_dir_all(&root), |handle| storage.provide(handle, 0))?;
-        TreeExtractor::begin(&root)
+    let mut write = |directory: &Path| {
+        let begin = || std::fs::create_dir_all(directory).and_then(|()| TreeExtractor::begin(directory));
+        let extractor = copepod_archive::receive_tree(link, begin)?;
+        // A pod that had the volume before the lock was taken may have started meanwhile.
+        check_restore(agent, request, &RestoreOptions { n_bytes: 0, ..options.clone() }, &root)?;
+        extractor.commit()
     };
-    let extractor = copepod_archive::receive_tree(link, begin)?;
-    // A pod that had the volume before the lock was taken may have started meanwhile.
-    check_restore(agent, request, &RestoreOptions { n_bytes: 0, ..options.clone() }, &root)?;
-    let totals = extractor.commit()?;
+    let totals = match handle {
+        Some(handle) => storage.restore_into(handle, write)?,
+        None => write(&root)?,
+    };
     drop(lock);
     tracing::info!(namespace = request.namespace, claim = request.claim, totals.n_bytes, "restored a volume");
     link.send_document(&totals)
@@ -136,7 +138,10 @@ pub(super) fn root_of(agent: &NodeAgent, place: &VolumePlace) -> io::Result<Path
 }
 
 fn check_restore(agent: &NodeAgent, request: &VolumeTransfer, options: &RestoreOptions, root: &Path) -> io::Result<()> {
-    if let Some(user) = users_of(agent, &request.namespace, &[&request.claim]).first().filter(|_| !options.in_use) {
+    // A pod that has run before a reboot, and now waits for its lost volume, must not block the restore.
+    let is_using = |user: &&PodView| root.exists() || user.runs.values().any(|run| run.running);
+    let users = users_of(agent, &request.namespace, &[&request.claim]);
+    if let Some(user) = users.iter().find(is_using).filter(|_| !options.in_use) {
         let pod = &user.pod.name;
         let way_out = "stop the pod first, or pass --in-use if it does not touch the files";
         return Err(io::Error::other(format!("pod {pod} is using it: {way_out}")));

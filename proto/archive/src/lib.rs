@@ -36,9 +36,8 @@ pub use removal::remove_tree;
 pub use snapshot::TreeSnapshot;
 pub use staging::StagingDirectory;
 pub use transfer::{
-    AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST, AWAITS_RESTORE_UNTIL_DONE, CompanionVolume, NodeGreeting,
-    RestoreOptions, SaveGreeting, VolumeOperation, VolumePlace, VolumeTransfer, check_restore, read_known,
-    receive_tree, send_tree,
+    CompanionVolume, NodeGreeting, RestoreOptions, SaveGreeting, VolumeOperation, VolumePlace, VolumeTransfer,
+    check_restore, read_known, receive_tree, send_tree,
 };
 
 /// The error for data that breaks the format.

@@ -22,13 +22,6 @@ use crate::{
     walk::walk,
 };
 
-/// On a claim: its pods wait for its data. A database that finds an empty directory begins anew.
-pub const AWAITS_RESTORE_ANNOTATION: &str = "copepod.io/awaits-restore";
-/// They wait if the node does not have the volume's directory.
-pub const AWAITS_RESTORE_IF_LOST: &str = "if-lost";
-/// They wait in any case: a restore has begun, and may have been cut off.
-pub const AWAITS_RESTORE_UNTIL_DONE: &str = "until-done";
-
 /// zstd's default, which is faster than most disks.
 const COMPRESSION_LEVEL: i32 = 3;
 

@@ -8,12 +8,12 @@ use std::{
 
 use copepod_api::{
     percent_encoding::encode,
-    persistent_volumes::{LOCAL_PROVISIONER, SELECTED_NODE_ANNOTATION},
+    persistent_volumes::{
+        AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST, AWAITS_RESTORE_UNTIL_DONE, LOCAL_PROVISIONER,
+        SELECTED_NODE_ANNOTATION,
+    },
 };
-use copepod_archive::{
-    AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST, AWAITS_RESTORE_UNTIL_DONE, ArchiveRecord, NodeGreeting,
-    RestoreOptions, TreeTotals, VolumeLink, VolumeOperation,
-};
+use copepod_archive::{ArchiveRecord, NodeGreeting, RestoreOptions, TreeTotals, VolumeLink, VolumeOperation};
 use copepod_backup::{BackupReader, SavedVolume};
 use copepod_control_plane::VolumeRequest;
 use serde_json::{Value, json};

@@ -41,7 +41,8 @@ pub async fn run(client: &Client, manifests: &[ObjectManifest], force: bool, dry
         let is_foreseen = n_applied > 0 || waiting.is_empty() || forecast_all(client, &ready, &waiting, force).await?;
         if dry_run {
             ready.iter().for_each(|(manifest, _)| println!("{} can be applied", manifest.label()));
-            let told = if is_foreseen { "can be applied" } else { "can only be checked once the others are there" };
+            let told =
+                if is_foreseen { "can be applied" } else { "can only be validated once the other objects exist" };
             waiting.iter().for_each(|manifest| println!("{} {told}", manifest.label()));
             return Ok(());
         }

@@ -40,9 +40,11 @@ impl ApplyOptions {
     pub fn check_without_transactions(&self) -> CliResult {
         match self.prune || self.set.is_some() {
             true => Err(CliError::new(
-                "--prune and --set need a transaction, which this server cannot make of these objects",
+                "--prune and --set require a transaction, which this server does not support for these objects",
             )
-            .hint("Kubernetes, older versions of Copepod and extension servers have none; nothing was changed")),
+            .hint(
+                "Kubernetes, older versions of Copepod and aggregated APIs have no transactions; nothing was changed",
+            )),
             false => Ok(()),
         }
     }
@@ -83,9 +85,9 @@ impl<'a> Transactions<'a> {
         let set = sources.apply_set(options.set.as_deref(), options.prune, namespace.unwrap_or(client.namespace()));
         if options.prune && set.is_none() {
             return Err(CliError::new(
-                "--prune needs a name for these manifests, as they are not one directory or file",
+                "--prune requires an apply set name, because the manifests are not one directory or file",
             )
-            .hint("give them one with --set NAME, the same each time"));
+            .hint("pass --set NAME, with the same name each time"));
         }
         let limits = match client.get(APPLY_PATH).await? {
             Ok(limits) => serde_json::from_value(limits).context("the server's limits")?,
@@ -110,7 +112,10 @@ impl<'a> Transactions<'a> {
             Err(status) => return combine_errors(mistakes(&status, &all), 0).map(|()| true),
         }
         let Some(CheckedParts { parts, .. }) = self.check().await? else { return Ok(false) };
-        eprintln!("warning: this is too much for one transaction; it was checked, and is applied in {}", parts.len());
+        eprintln!(
+            "warning: the manifests exceed one transaction; they were validated, and are applied in {} parts",
+            parts.len()
+        );
         for part in parts {
             match self.send(&all[part.clone()], &part, false).await? {
                 Ok(answer) => self.print(results(answer), |change| change).await,
@@ -185,7 +190,8 @@ impl<'a> Transactions<'a> {
     }
 
     async fn send(&self, sent: &[&ObjectManifest], part: &Range<usize>, dry_run: bool) -> CliResult<ObjectResult> {
-        let too_large = || Ok(Err(Status::new(413, TXN_TOO_LARGE, "this is too much for a transaction")));
+        let too_large =
+            || Ok(Err(Status::new(413, TXN_TOO_LARGE, "the manifests exceed the size limit of a transaction")));
         if sent.len() > self.limits.objects_max
             || sent.iter().map(|it| it.json.len()).sum::<usize>() > self.limits.bytes_max
         {
@@ -283,7 +289,7 @@ fn mistakes(status: &Status, sent: &[&ObjectManifest]) -> Vec<CliError> {
     if refusals.is_empty() {
         let is_all = status.reason() == "NoMemberLeft";
         let hint = is_all
-            .then(|| "nothing was changed; if they are yours, give the name behind the colon with --set".to_owned());
+            .then(|| "nothing was changed; to prune them anyway, pass the name after the colon as --set".to_owned());
         return vec![CliError { hint, ..refused(status) }];
     }
     let mistake = |(place, (index, refusal)): (usize, &(usize, Status))| {

@@ -73,7 +73,7 @@ const HINTS: &[(&str, &str)] = &[
         "join that node again with its storage directory; or give up the volume with `copepod delete pvc NAME`, then \
          apply the PVC again or restore it with `copepod restore BACKUP --volumes all --node NODE`",
     ),
-    ("uses the claim", "the PVC is deleted when no pod uses it: delete that pod, or scale its workload to zero"),
+    ("still uses the PVC", "the PVC is deleted when no pod uses it: delete that pod, or scale its workload to zero"),
     (
         "and is terminating on node",
         "the pod starts when that one has exited. If that node is down for good, `copepod delete node NAME` releases it",

@@ -118,7 +118,7 @@ async fn an_undo_destroys_nothing_that_came_later() {
     send(&http, vec![namespace("shop")], json!({})).await;
     let made = last(&http).await;
     send(&http, vec![object("configmaps", "shop", "a", json!({}))], json!({})).await;
-    assert!(undo(&http, &made).await[0].ends_with("shop: objects were made in it since"));
+    assert!(undo(&http, &made).await[0].ends_with("shop: objects were created in it since"));
 
     for value in ["1", "2"] {
         send(&http, vec![config("a", value)], json!({})).await;

@@ -46,7 +46,7 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
     };
     let volume = view.list::<PersistentVolume>(None).find(|it| by_volume(it)).map(|it| it.key().clone());
     match volume.or_else(|| view.list(None).find(|it| by_claim(it)).map(|it| it.key().clone())) {
-        Some(user) => plan.because(format!("{user} names the class")),
+        Some(user) => plan.because(format!("{user} still uses the class")),
         None => {
             let user = User::system("system:controller:volumeattributesclass-protection-controller");
             plan.push(requests::remove_finalizer(&user, class, VAC_PROTECTION_FINALIZER));

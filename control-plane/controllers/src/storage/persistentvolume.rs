@@ -67,7 +67,7 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
         let has_node = node.is_some_and(|node| view.object(&node).is_some());
         if holds(persistent_volumes::PV_PROTECTION_FINALIZER) {
             match holder {
-                Holder::Claim => plan.because("a claim has it"),
+                Holder::Claim => plan.because("the PV is bound to a PVC"),
                 _ => plan.push(requests::remove_finalizer(
                     &user,
                     volume.object(),
@@ -77,7 +77,7 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
         } else if holds(persistent_volumes::FILES_FINALIZER) && (persistent_volumes::is_retained(&spec) || !has_node) {
             plan.push(requests::remove_finalizer(&user, volume.object(), persistent_volumes::FILES_FINALIZER));
         } else if holds(persistent_volumes::FILES_FINALIZER) {
-            plan.because("its node has not removed its files yet");
+            plan.because("waiting for the node to delete the files");
         }
         // A provisioner keeps its volume by a finalizer, and deletes it when it is released.
         if !plan.requests.is_empty() || persistent_volumes::local(&spec).is_some() {
@@ -113,12 +113,12 @@ fn reclaim_obstacle(volume: &TypedObject<PersistentVolume>) -> Option<&'static s
     let is_made =
         volume.meta().annotations.get(persistent_volumes::PROVISIONED_BY_ANNOTATION).is_some() || spec.csi.is_some();
     match spec.persistent_volume_reclaim_policy.as_deref() {
-        Some("Recycle") => {
-            Some("volumes are not recycled: clear it by hand and remove spec.claimRef, or use Retain or Delete")
-        }
-        Some("Delete") if !is_made => {
-            Some("no program has made this volume, so none takes it away: delete it by hand, or use Retain")
-        }
+        Some("Recycle") => Some(
+            "the reclaim policy Recycle is not supported: empty the volume and remove spec.claimRef, or use Retain or Delete",
+        ),
+        Some("Delete") if !is_made => Some(
+            "this PV has no provisioner that could delete it: delete it manually, or use the reclaim policy Retain",
+        ),
         _ => None,
     }
 }
@@ -195,7 +195,7 @@ mod tests {
     #[test]
     fn files_are_removed_by_their_node_unless_they_are_to_be_kept() {
         for (policy, last) in [
-            ("Delete", "because its node has not removed its files yet"),
+            ("Delete", "because waiting for the node to delete the files"),
             ("Retain", "patch persistentvolume v {metadata:{finalizers:[]}}"),
         ] {
             let mut world = world(policy);

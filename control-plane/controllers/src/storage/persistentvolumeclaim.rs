@@ -81,7 +81,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
             .any(|name| name == persistent_volumes::PVC_PROTECTION_FINALIZER)
             .then(|| pod_that_uses(view, &claim))
         {
-            Some(Some(pod)) => plan.because(format!("pod {pod} uses the claim")),
+            Some(Some(pod)) => plan.because(format!("pod {pod} still uses the PVC")),
             Some(None) => plan.push(requests::remove_finalizer(
                 &user,
                 claim.object(),
@@ -227,16 +227,16 @@ fn named(view: &View, claim: &TypedObject<PersistentVolumeClaim>, name: &str) ->
             true => PendingReason {
                 phase: "Lost",
                 reason: "ClaimLost",
-                message: format!("its volume {name} is gone, with all that was in it"),
+                message: format!("PV {name} no longer exists, and its data is lost"),
             },
-            false => pending("FailedBinding", format!("there is no volume {name} yet")),
+            false => pending("FailedBinding", format!("PV {name} does not exist yet")),
         });
     };
     match holder(&volume, claim) {
         Holder::This => Ok(BindingStep::Bound(volume)),
         Holder::Another => Err(pending(
             "FailedBinding",
-            format!("volume {name} is already bound to a different claim, or kept for it"),
+            format!("volume {name} is already bound to a different claim, or reserved for it"),
         )),
         _ if volume.meta().is_terminating() => Err(pending("FailedBinding", format!("volume {name} is being deleted"))),
         _ => Ok(BindingStep::Bind(volume)),
@@ -284,7 +284,8 @@ fn provision(view: &View, claim: &TypedObject<PersistentVolumeClaim>) -> Result<
     }
     let modes = spec.access_modes.unwrap_or_default();
     if spec.volume_mode.as_deref() == Some("Block") || !modes.iter().all(|mode| ACCESS_MODES.contains(&mode.as_str())) {
-        let why = "volumes of this class are directories of one node: ask for ReadWriteOnce and volumeMode Filesystem";
+        let why =
+            "volumes of this StorageClass are directories on one node: use ReadWriteOnce and volumeMode Filesystem";
         return Err(pending("ProvisioningFailed", why));
     }
     let Some(node) = node else { return Err(pending(WAIT_FOR_FIRST_CONSUMER, FIRST_CONSUMER_MESSAGE)) };
@@ -298,7 +299,7 @@ fn asked(claim: &TypedObject<PersistentVolumeClaim>, provisioner: &str) -> Resul
     if provisioner == persistent_volumes::NO_PROVISIONER {
         return Err(pending(
             "FailedBinding",
-            "no persistent volumes available for this claim, and nobody makes any of its class",
+            "no persistent volumes available for this claim, and its StorageClass has no provisioner",
         ));
     }
     let annotations = &claim.meta().annotations;
@@ -306,8 +307,8 @@ fn asked(claim: &TypedObject<PersistentVolumeClaim>, provisioner: &str) -> Resul
     {
         return Ok(BindingStep::AskProvisioner(provisioner.to_owned()));
     }
-    let hint = "if none comes, see that it runs and is responsible for this class";
-    Err(pending(EXTERNAL_PROVISIONING, format!("waiting for {provisioner} to make a volume: {hint}")))
+    let hint = "check that the provisioner is running and serves this StorageClass";
+    Err(pending(EXTERNAL_PROVISIONING, format!("waiting for {provisioner} to provision a volume: {hint}")))
 }
 
 /// Updates the status of a claim that has its volume. If the claim has grown, the volume grows too, where its size is

@@ -147,7 +147,7 @@ fn a_class_of_attributes_stays_while_a_volume_names_it() {
         volume["spec"]["volumeAttributesClassName"] = json!("fast");
     });
     assert_eq!(woken, std::slice::from_ref(&key));
-    assert_eq!(plan(&world).reasons, [format!("{} names the class", Key::new(PERSISTENT_VOLUMES, "", "v"))]);
+    assert_eq!(plan(&world).reasons, [format!("{} still uses the class", Key::new(PERSISTENT_VOLUMES, "", "v"))]);
     world.delete("persistentvolumes v");
     assert_eq!(plan(&world).requests.len(), 1);
 }

@@ -32,11 +32,10 @@ impl LocalVolumes {
         check: ProgressCheck<'_>,
     ) -> io::Result<()> {
         let _busy = self.occupy(&[from, to]);
-        let (source, target) = (self.path(from)?, self.path(to)?);
-        if target.exists() {
+        if self.path(to)?.exists() {
             return Ok(());
         }
-        let cgroups = users();
+        let (source, cgroups) = (self.existing(from)?, users());
         let stands = |refusal: &&CopyRefusal| refusal.users == cgroups && refusal.at.elapsed() < REFUSAL_LIFETIME;
         if let Some(refusal) = self.state().refusals.get(to).filter(stands) {
             return Err(io::Error::other(refusal.why.clone()));

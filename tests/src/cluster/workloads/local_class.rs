@@ -68,7 +68,7 @@ fn clones_and_snapshots_are_a_volume_at_one_moment() {
     // Naming the content of another snapshot gives nothing of it.
     cluster.apply(&snapshot("stolen", json!({"volumeSnapshotContentName": status["boundVolumeSnapshotContentName"]})));
     for (name, size, source, why) in
-        [("thief", "1Gi", of_snapshot("stolen"), "is no ready snapshot"), ("small", "1Mi", of_claim, "at least 1Gi")]
+        [("thief", "1Gi", of_snapshot("stolen"), "is not a ready snapshot"), ("small", "1Mi", of_claim, "at least 1Gi")]
     {
         cluster.apply(&claim(name, size, source).to_string());
         cluster.until(why, || cluster.items(&["events"]).iter().any(|event| string(&event["message"]).contains(why)));

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::harness::{BUSYBOX, LabCluster, string, text};
 
-/// The service holds a lock on its volume, and after SIGTERM runs on until the file `exit` appears there.
+/// The service keeps appending its pod's name to a file. After SIGTERM it goes on until the file `exit` appears.
 const PROJECT: &str = r#"
 name: shop
 services:
@@ -15,9 +15,9 @@ services:
     entrypoint: [sh, -c]
     command:
       - |
-        exec 9>/data/lock; busybox flock -n 9 || touch /data/overlap
-        trap 'until rm /data/exit; do sleep 0.1; done; exit' TERM
-        hostname > /data/writer; while :; do sleep 0.1; done
+        write() { hostname >> /data/writers; sleep 0.05; }
+        trap 'until rm /data/exit 2>/dev/null; do write; done; exit' TERM
+        while :; do write; done
     stop_grace_period: 10m
     volumes: ["data:/data"]
 volumes: {data: }
@@ -62,11 +62,15 @@ fn a_replacement_waits_for_the_old_writer(cluster: &LabCluster, tenant: &str) {
     fs::write(&file, PROJECT.replace("$IMAGE", BUSYBOX)).expect("written");
     cluster.ok(&["apply", "-f", &file]);
     let data = directory(cluster, "shop-data");
+    let writers = || {
+        let log = fs::read_to_string(data.join("writers")).unwrap_or_default();
+        let mut writers: Vec<String> = log.lines().map(str::to_owned).collect();
+        writers.dedup();
+        writers
+    };
     let next_writer = |former: &str| {
-        let writer = || fs::read_to_string(data.join("writer")).unwrap_or_default().trim().to_owned();
-        cluster.until("a new pod writes", || !["", former].contains(&writer().as_str()));
-        assert!(!data.join("overlap").exists(), "{former} had not exited");
-        writer()
+        cluster.until("a new pod writes", || writers().last().is_some_and(|last| last != former));
+        writers().pop().expect("one has written")
     };
     let mut writer = next_writer("");
     for commands in [
@@ -94,6 +98,8 @@ fn a_replacement_waits_for_the_old_writer(cluster: &LabCluster, tenant: &str) {
     }
     fs::write(data.join("exit"), "").expect("written");
     cluster.ok(&["delete", "-f", &file]);
+    cluster.until("the project is gone", || cluster.items(&["pods"]).is_empty());
+    assert_eq!(writers().len(), 5, "each pod writes once, after the one before: {:?}", writers());
 }
 
 fn stateful_set(replicas: u32) -> String {
@@ -177,5 +183,5 @@ fn deletions_name_their_volumes(cluster: &LabCluster, tenant: &str) {
     assert_eq!(named(cluster.ok(&["undo", &retained, "--dry-run"])), ["shop-data"]);
     cluster.ok(&["undo", &last_transaction("pvc/shop-data"), "--yes"]);
     cluster.until("it is bound again", || cluster.get(&["pvc", "shop-data"])["status"]["phase"] == "Bound");
-    assert!(directory(cluster, "shop-data") == data && data.join("writer").exists());
+    assert!(directory(cluster, "shop-data") == data && data.join("writers").exists());
 }

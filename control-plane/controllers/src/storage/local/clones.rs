@@ -65,24 +65,28 @@ pub fn progress(view: &View, claim: &TypedObject<PersistentVolumeClaim>) -> Opti
     if let Some(volume) = view.object(&Key::new(PERSISTENT_VOLUMES, "", volume_name(claim))) {
         volume.meta.annotations.get(SOURCE_ANNOTATION)?;
         return Some(match volume.meta.annotations.get(ERROR_ANNOTATION) {
-            Some(why) => CloneProgress::Failed(format!("its source cannot be copied: {why}")),
-            None => CloneProgress::Copying("its source is being copied".to_owned()),
+            Some(why) => CloneProgress::Failed(format!("failed to copy the data source: {why}")),
+            None => CloneProgress::Copying("copying the data source".to_owned()),
         });
     }
     let class = class.filter(|class| class.provisioner == LOCAL_PROVISIONER)?;
     let (namespace, name) = (claim.key().namespace(), text(&source["name"]));
     let found = match text(&source["kind"]) {
-        _ if !["", namespace].contains(&text(&source["namespace"])) => Err("must be in the claim's namespace"),
-        "VolumeSnapshot" => snapshots::as_source(view, namespace, name).ok_or("is no ready snapshot of a local volume"),
-        _ => claim_as_source(view, namespace, name).ok_or("is no claim that is bound to a local volume"),
+        _ if !["", namespace].contains(&text(&source["namespace"])) => Err("must be in the PVC's namespace"),
+        "VolumeSnapshot" => {
+            snapshots::as_source(view, namespace, name).ok_or("is not a ready snapshot of a local volume")
+        }
+        _ => claim_as_source(view, namespace, name).ok_or("is not a PVC that is bound to a local volume"),
     };
     let is_directory = spec.volume_mode.as_deref() != Some("Block")
         && spec.access_modes.iter().flatten().all(|mode| mode.starts_with("ReadWriteOnce"));
     Some(match found {
-        _ if !is_directory => CloneProgress::Failed("ask for ReadWriteOnce and volumeMode Filesystem".to_owned()),
+        _ if !is_directory => {
+            CloneProgress::Failed("a clone requires ReadWriteOnce and volumeMode Filesystem".to_owned())
+        }
         Err(why) => CloneProgress::Failed(format!("spec.dataSource: {name} {why}")),
         Ok(CloneSource { size, .. }) if persistent_volumes::requested_size(claim) < size => CloneProgress::Failed(
-            format!("spec.resources.requests.storage: ask for at least {size}, the size of {name}"),
+            format!("spec.resources.requests.storage: must be at least {size}, the size of {name}"),
         ),
         Ok(it) => CloneProgress::Create(Box::new(new_volume(view, claim, &class, &it.node, Some(&it.handle)))),
     })

@@ -44,13 +44,15 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     let Some(volume) = view.bound_volume(key.namespace(), key.name()) else { return plan };
     let Some((node, _)) = volume.spec.as_ref().and_then(persistent_volumes::local) else { return plan };
     let (status, reason, message) = match (has_quotas(view, node), volume.meta().annotations.get(LIMITED_ANNOTATION)) {
-        (true, Some("true")) => ("True", "ProjectQuota", "writes beyond its size fail".to_owned()),
+        (true, Some("true")) => ("True", "ProjectQuota", "writes beyond the requested size fail".to_owned()),
         (true, _) => {
-            ("False", "NotLimited", "its volume was made without a limit, and can fill the node's disk".to_owned())
+            ("False", "NotLimited", "the volume was created without a limit, and can fill the node's disk".to_owned())
         }
-        (false, _) => {
-            ("False", "NoProjectQuotas", format!("it can fill the disk of node {node}, which has no project quotas"))
-        }
+        (false, _) => (
+            "False",
+            "NoProjectQuotas",
+            format!("the volume can fill the disk of node {node}, which has no project quotas"),
+        ),
     };
     let mut conditions = claim.object().value()["status"]["conditions"].as_array().cloned().unwrap_or_default();
     if conditions.iter().any(|it| it["type"] == CONDITION && it["message"] == message) {

@@ -143,7 +143,8 @@ fn create_content(plan: &mut Plan, view: &View, snapshot: &Arc<Object>) {
     let Some(source) =
         claim.and_then(|claim| CloneSource::of(&*view.bound_volume(claim.key().namespace(), claim.key().name())?))
     else {
-        return plan.because("it is not of a claim with a local volume; other drivers need their snapshot controller");
+        return plan
+            .because("the source is not a PVC with a local volume; other drivers need their own snapshot controller");
     };
     let mut fail = |message: String| {
         let status = json!({"readyToUse": false, "error": {"message": message}});
@@ -163,7 +164,7 @@ fn create_content(plan: &mut Plan, view: &View, snapshot: &Arc<Object>) {
             })
         });
     if let (Some(name), None) = (named, class) {
-        return fail(format!("spec.volumeSnapshotClassName: {name} is no class of the driver {LOCAL_PROVISIONER}"));
+        return fail(format!("spec.volumeSnapshotClassName: {name} is not a class of the driver {LOCAL_PROVISIONER}"));
     }
     let key = content_key(snapshot);
     let mut spec = json!({
@@ -225,8 +226,8 @@ fn of_content(plan: &mut Plan, view: &View, content: &Object) {
     if content.meta.is_terminating() {
         let has_files = place(content).is_some_and(|(node, _)| view.object(&Key::new(NODES, "", node)).is_some());
         match (has_snapshot(view, content), is_deleted && has_files) {
-            (true, _) => plan.because("its VolumeSnapshot is still there"),
-            (false, true) => plan.because("its node has not removed its files yet"),
+            (true, _) => plan.because("its VolumeSnapshot still exists"),
+            (false, true) => plan.because("waiting for the node to delete the files"),
             (false, false) => plan.requests.extend(release(content)),
         }
     } else if is_deleted && !text(&spec["volumeSnapshotRef"]["uid"]).is_empty() && !has_snapshot(view, content) {
@@ -235,7 +236,7 @@ fn of_content(plan: &mut Plan, view: &View, content: &Object) {
         let new =
             || source_volume(view, content).map(|source| format!("{}/snapshot-{}", source.node, content.meta.uid));
         let Some(place) = spec["source"]["snapshotHandle"].as_str().map(str::to_owned).or_else(new) else {
-            return plan.because("its volume is gone");
+            return plan.because("the source volume no longer exists");
         };
         let mut finalizers = content.meta.finalizers().to_vec();
         finalizers.retain(|name| name != FILES_FINALIZER);

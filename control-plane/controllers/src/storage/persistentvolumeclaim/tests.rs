@@ -83,7 +83,7 @@ fn to_name_a_volume_is_not_to_have_it() {
         world.edit("persistentvolumes v", |it| it["spec"]["claimRef"] = kept);
         world.run_until_stable();
         assert_eq!(world.value(&world.key("persistentvolumeclaims default/c"))["status"]["phase"], "Pending");
-        assert_eq!(plan(&world), "because volume v is already bound to a different claim, or kept for it");
+        assert_eq!(plan(&world), "because volume v is already bound to a different claim, or reserved for it");
     }
     world.edit("persistentvolumes v", |it| it["spec"]["claimRef"] = json!(null));
     world.run_until_stable();
@@ -155,7 +155,7 @@ fn whoever_makes_volumes_is_told_on_the_claim() {
         for name in ["volume.kubernetes.io/storage-provisioner", "volume.beta.kubernetes.io/storage-provisioner"] {
             assert_eq!(told(&world, name), "example.org/disks");
         }
-        let why = "because waiting for example.org/disks to make a volume: if none comes, see that it runs";
+        let why = "because waiting for example.org/disks to provision a volume: if none comes, see that it runs";
         assert!(plan(&world).starts_with(why), "{}", plan(&world));
 
         // The provisioner makes a volume, with a name of its own.
@@ -207,7 +207,7 @@ fn a_claim_stays_while_a_pod_uses_it() {
     world.edit("pods default/a", |pod| {
         pod["spec"]["volumes"] = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]);
     });
-    assert_eq!(plan(&world), "because pod a uses the claim");
+    assert_eq!(plan(&world), "because pod a still uses the PVC");
     let woken = world.woken(&super::CONTROLLER, "pods default/a", |pod| pod["status"]["phase"] = json!("Succeeded"));
     assert_eq!(woken, [world.key("persistentvolumeclaims default/c")]);
     assert_eq!(plan(&world), "patch persistentvolumeclaim c {metadata:{finalizers:[]}}");
@@ -238,10 +238,10 @@ fn a_pod_that_waits_for_its_own_claim_to_go_does_not_hold_it() {
         }
     };
     assert_eq!(plan(&with_pod("pod a -", false)), RELEASED, "it has no node");
-    for (is_owner, at_last) in [(true, RELEASED), (false, "because pod a uses the claim")] {
+    for (is_owner, at_last) in [(true, RELEASED), (false, "because pod a still uses the PVC")] {
         let mut world = with_pod("pod a - on=n1", is_owner);
         world.edit("pods default/a", terminate(30));
-        assert_eq!(plan(&world), "because pod a uses the claim");
+        assert_eq!(plan(&world), "because pod a still uses the PVC");
         let woken = world.woken(&super::CONTROLLER, "pods default/a", terminate(0));
         assert_eq!(woken, [world.key("persistentvolumeclaims default/c")]);
         assert_eq!(plan(&world), at_last);
