@@ -255,10 +255,10 @@ impl Object {
     /// Restores an object from the parts that `form`, `revision` and `gap` gave, in the same form.
     pub fn restore(key: Key, revision: Revision, gap: u32, form: ObjectText) -> Result<Object, ObjectDecodeError> {
         let refuse = |why: &str| ObjectDecodeError::new(&key, serde::de::Error::custom(why));
-        let text = form.text().ok_or_else(|| refuse("its text cannot be unpacked"))?;
+        let text = form.text().ok_or_else(|| refuse("failed to decompress the stored object"))?;
         let number = format!("{}\"", revision.0);
         if !text.get(gap as usize..).is_some_and(|rest| rest.starts_with(number.as_bytes())) {
-            return Err(refuse("its text is of another revision"));
+            return Err(refuse("the stored object has a different revision"));
         }
         let ObjectHeader { meta, node, facts } = ObjectHeader::of(&key, &text)?;
         let size = text.len() as u32;

@@ -91,6 +91,9 @@ enum Command {
     /// Restore cluster state or volumes from a backup
     Restore(admin::restore::Restore),
     /// Run the node agent, show its status, or stop its pods
+    #[command(
+        after_help = "Examples:\n  copepod agent --server s1.example.org:6443 --token TOKEN\n  copepod agent status"
+    )]
     Agent(agent::AgentArgs),
     /// Install a server, an agent or both as systemd services
     #[command(

@@ -281,17 +281,17 @@ impl copepod_volumes::VolumeSources for PodSources<'_> {
         if persistent_volumes::ephemeral_claim_names(self.pod).any(|own| own == claim)
             && !persistent_volumes::is_owned_by_pod(&found, uid)
         {
-            return Err(format!("persistentvolumeclaim {claim:?} was not made for this pod"));
+            return Err(format!("persistentvolumeclaim {claim:?} was not created for this pod"));
         }
         spec::check_volume_mode(self.pod, &found)?;
         if persistent_volumes::is_single_pod(&found)
             && let Some(other) = self.holder_beside(claim)
         {
             let why = "volume uses the ReadWriteOncePod access mode and is already in use by another pod";
-            return Err(format!("{why}: {other} has persistentvolumeclaim {claim:?}"));
+            return Err(format!("{why}: {other} uses persistentvolumeclaim {claim:?}"));
         }
         let volume = self.machine.bound_volume(self.namespace(), claim);
-        let volume = volume.ok_or_else(|| format!("persistentvolumeclaim {claim:?} has no volume yet"))?;
+        let volume = volume.ok_or_else(|| format!("persistentvolumeclaim {claim:?} is not bound yet"))?;
         let saved = pod_checkpoint::saved_status(self.machine, &pod_ref(self.pod));
         let has_run = saved.is_some_and(|status| status.phase.as_deref() == Some("Running"));
         self.machine.storage.admit(&found, &volume, has_run).map(|()| volume)

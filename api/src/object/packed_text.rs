@@ -239,12 +239,12 @@ mod tests {
         assert_eq!((packed.bytes(), packed.body(), &packed.meta), (pod.bytes(), pod.body(), &pod.meta));
 
         let refused = |form, revision| restored(form, revision).unwrap_err().to_string();
-        assert!(refused(pod.form(), Revision(8)).contains("another revision"));
+        assert!(refused(pod.form(), Revision(8)).contains("different revision"));
         let other = Arc::new(CompressionDictionary::new(b"something else"));
         for form in
             [ObjectText::Packed { frame, dictionary: other }, ObjectText::Packed { frame: Box::default(), dictionary }]
         {
-            assert!(refused(form, pod.revision).contains("cannot be unpacked"));
+            assert!(refused(form, pod.revision).contains("failed to decompress"));
         }
     }
 

@@ -25,7 +25,7 @@ pub fn json(document: &Value, patch: &Value) -> Result<Value, PatchError> {
     let patch: Patch = serde_json::from_value(patch.clone()).map_err(|error| {
         match patch.as_array().is_some_and(|operations| operations.iter().all(Value::is_object)) {
             true => PatchError::unfit(format!("invalid operation in the JSON patch: {error}")),
-            false => PatchError::malformed(format!("this is not a JSON patch, a list of operations: {error}")),
+            false => PatchError::malformed(format!("invalid JSON patch, expected a list of operations: {error}")),
         }
     })?;
 

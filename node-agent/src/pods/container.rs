@@ -116,7 +116,7 @@ pub fn spec(context: &ContainerContext, wanted: &Container, mut env: ContainerEn
     };
     let args = command(wanted, image, &env)?;
     if args.is_empty() {
-        return Err("no command specified: neither the container nor its image names one".into());
+        return Err("no command specified in the container or its image".into());
     }
     let working_dir = [wanted.working_dir.as_deref().unwrap_or_default(), image.working_dir.as_str(), "/"]
         .into_iter()
@@ -290,7 +290,7 @@ fn devices(context: &ContainerContext, wanted: &Container) -> Result<Vec<DeviceF
 fn block_volumes(volumes: &PreparedVolumes, wanted: &Container) -> Result<Vec<DeviceFile>, String> {
     let wanted = wanted.volume_devices.iter().flatten().map(|device| {
         let volume = volumes.get(&device.name);
-        let volume = volume.ok_or_else(|| format!("volumeDevices: there is no volume {:?}", device.name))?;
+        let volume = volume.ok_or_else(|| format!("volumeDevices: the pod has no volume {:?}", device.name))?;
         let access = if volume.read_only { "r" } else { "rw" };
         Ok(DeviceFile { source: volume.path.clone(), target: device.device_path.clone().into(), access: access.into() })
     });
@@ -326,7 +326,7 @@ pub fn out_of_memory(wanted: Option<&Container>, name: &str) -> String {
     match wanted.and_then(|wanted| amount(wanted.resources.as_ref(), true, "memory")) {
         Some(limit) => {
             let more = Quantity::from_bytes(limit.value().saturating_mul(3) / 2);
-            format!("Container {name} was killed: it needed more than its memory limit of {limit}; try {more}")
+            format!("Container {name} was killed for exceeding its memory limit of {limit}; try {more}")
         }
         None => format!("Container {name} was killed: the node ran out of memory ({})", node_info::memory_text()),
     }

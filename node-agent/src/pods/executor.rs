@@ -50,7 +50,7 @@ pub async fn prepare_volumes(
         copepod_volumes::prepare(homes, &pod, &sources, &version)
     };
     tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| {
-        Err(VolumeError::Invalid { volume: "(all)".into(), what: format!("preparing volumes failed: {error}") })
+        Err(VolumeError::Invalid { volume: "(all)".into(), what: format!("failed to prepare volumes: {error}") })
     })
 }
 
@@ -80,8 +80,8 @@ async fn make_sandbox(
     (attempt, accepted_at): (u32, Option<Timestamp>),
 ) -> Result<Vec<String>, String> {
     let spec = pod.spec.as_ref().ok_or("the pod has no spec")?;
-    let log_dir =
-        directories::directory(machine, reference).map_err(|error| format!("the directory for logs: {error}"))?;
+    let log_dir = directories::directory(machine, reference)
+        .map_err(|error| format!("failed to create the log directory: {error}"))?;
     let wanted = pod_network(machine, pod);
     let sysctls = security_context::sysctls(pod, &machine.sysctls)?;
     security_context::check_user_namespaces(machine, pod)?;
@@ -115,7 +115,8 @@ async fn make_sandbox(
         SandboxNetwork::Given(addresses) => addresses.iter().map(ToString::to_string).collect(),
         SandboxNetwork::Machine => machine.host_ips.clone(),
     };
-    etc_files::write(machine, pod, &ips, &wanted.resolv_conf).map_err(|error| format!("the pod's files: {error}"))?;
+    etc_files::write(machine, pod, &ips, &wanted.resolv_conf)
+        .map_err(|error| format!("failed to write the pod's files: {error}"))?;
     // Last, because the next agent takes a sandbox with a checkpoint for a whole one.
     let saved = SandboxCheckpoint { attempt, ips, accepted_at };
     pod_checkpoint::save_sandbox(machine, reference, &saved).map_err(|error| error.to_string())?;
@@ -159,7 +160,7 @@ pub async fn remove_sandboxes(
         machine.backends.runtime.remove_sandbox(id).await.map_err(|error| format!("sandbox {id}: {error}"))?;
     }
     for id in containers {
-        machine.backends.images.release(id).await.map_err(|error| format!("root of {id}: {error}"))?;
+        machine.backends.images.release(id).await.map_err(|error| format!("root file system of {id}: {error}"))?;
     }
     machine.backends.network.detach(pod).await.map_err(|error| format!("network: {error}"))
 }
@@ -186,7 +187,7 @@ pub async fn clean_up(
     is_gone: bool,
 ) -> Result<(), String> {
     remove_sandboxes(machine, pod, ids, containers).await?;
-    image_volumes::release(machine, &object).await.map_err(|error| format!("images in volumes: {error}"))?;
+    image_volumes::release(machine, &object).await.map_err(|error| format!("image volumes: {error}"))?;
     copepod_volumes::release_sub_paths(&machine.pod_dir(&pod.uid)).map_err(|error| format!("subPath: {error}"))?;
     csi::unmount(machine, pod).await?;
     if is_gone {
@@ -219,7 +220,7 @@ pub async fn ensure_image(
     };
     let reference = spec::image(container);
     if reference.trim().is_empty() {
-        return Err(PullError::InvalidName("the container names no image".into()));
+        return Err(PullError::InvalidName("the container has no image".into()));
     }
     let (pod_ref, place) = (pod_ref(pod), spec::field_path(pod, &container.name));
     let tell = |progress: PullProgress| {
@@ -301,7 +302,7 @@ pub async fn start(
     if attempt > 0
         && let Err(error) = machine.backends.runtime.resize_pod(sandbox_id, &container::pod_resources(pod)).await
     {
-        tracing::warn!(id, %error, "the pod keeps its former amounts");
+        tracing::warn!(id, %error, "failed to resize the pod; its old limits remain");
     }
     match machine.backends.runtime.start(&spec).await {
         Ok(started) => Ok((started, container::setup(wanted, &spec))),
@@ -360,7 +361,7 @@ pub async fn wait(machine: &MachineContext, id: &str) -> Exit {
             // Retried several times, because the runtime may be restarting.
             Err(error) if failures < 10 => {
                 failures += 1;
-                tracing::warn!(id, %error, "cannot wait for the container");
+                tracing::warn!(id, %error, "failed to wait for the container to exit");
                 tokio::time::sleep(WAIT_AGAIN).await;
             }
             Err(_) => {

@@ -19,8 +19,8 @@ use crate::{
 
 const COLUMNS: &[TableColumn] = &[
     NAME,
-    column("Min Available", "string", "How many pods must stay."),
-    column("Max Unavailable", "string", "How many pods may be away."),
+    column("Min Available", "string", "The minimum number of available pods."),
+    column("Max Unavailable", "string", "The maximum number of unavailable pods."),
     column("Allowed Disruptions", "integer", "How many pods may be evicted now."),
     AGE,
 ];

@@ -169,7 +169,7 @@ impl<'e> WriteTxn<'e> {
         self.apply(Op::Put { key: key.clone(), body, expect })?;
         match self.view.object(&key) {
             Some(stored) => self.show(entry, stored),
-            None => Err(Status::internal(format!("{key} is gone as soon as it is stored"))),
+            None => Err(Status::internal(format!("{key} was not found after it was stored"))),
         }
     }
 
@@ -238,9 +238,9 @@ fn check_size(entry: &KindEntry, key: &Key, json: &[u8]) -> StatusResult<()> {
     }
     let size = if entry.is_custom() { json.len() } else { unescaped_len(json) };
     let why = match size {
-        _ if size > OBJECT_BYTES_MAX => format!("{size} bytes, and an object may have {OBJECT_BYTES_MAX}"),
+        _ if size > OBJECT_BYTES_MAX => format!("{size} bytes exceed the object size limit of {OBJECT_BYTES_MAX}"),
         _ if json.len() > BODY_BYTES_MAX => {
-            format!("{} bytes as JSON, and a request may have {BODY_BYTES_MAX}", json.len())
+            format!("{} bytes of JSON exceed the request size limit of {BODY_BYTES_MAX}", json.len())
         }
         _ => return Ok(()),
     };

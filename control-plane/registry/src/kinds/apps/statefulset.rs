@@ -25,10 +25,10 @@ use crate::{
 
 const COLUMNS: &[TableColumn] = &[
     NAME,
-    column("Ready", "string", "How many of its pods are ready."),
+    column("Ready", "string", "The number of ready pods."),
     AGE,
-    wide_column("Containers", "The names of the containers of a pod."),
-    wide_column("Images", "Their images."),
+    wide_column("Containers", "The container names in the pod template."),
+    wide_column("Images", "The container images in the pod template."),
 ];
 
 /// The mutable fields of the spec. All others determine the names of existing pods and volumes.

@@ -23,15 +23,15 @@ const PROXY: Subresource = Subresource::proxy(("", "v1", "NodeProxyOptions"));
 
 const COLUMNS: &[TableColumn] = &[
     NAME,
-    column("Status", "string", "Whether it is ready, and whether it takes new pods."),
-    column("Roles", "string", "What it is for."),
+    column("Status", "string", "Whether the node is ready and schedulable."),
+    column("Roles", "string", "The roles of the node."),
     AGE,
-    column("Version", "string", "The version of its agent."),
-    wide_column("Internal-IP", "Its address in the cluster."),
-    wide_column("External-IP", "Its address outside."),
-    wide_column("OS-Image", "Its operating system."),
-    wide_column("Kernel-Version", "Its kernel."),
-    wide_column("Container-Runtime", "What runs its containers."),
+    column("Version", "string", "The Kubernetes version of the node's agent."),
+    wide_column("Internal-IP", "The internal IP address."),
+    wide_column("External-IP", "The external IP address."),
+    wide_column("OS-Image", "The operating system."),
+    wide_column("Kernel-Version", "The kernel version."),
+    wide_column("Container-Runtime", "The container runtime and its version."),
 ];
 
 const ROLE: &str = "node-role.kubernetes.io/";
@@ -72,7 +72,7 @@ fn admit(txn: &mut WriteTxn<'_>, object: &mut Value) -> StatusResult<()> {
     match find_text(object, "spec.podCIDR").map(str::to_owned) {
         Some(cidr) => {
             if !allocate::is_free_node_range(txn, &cidr) {
-                return Err(refused(format!("the pod range {cidr} belongs to another node")));
+                return Err(refused(format!("the pod CIDR {cidr} belongs to another node")));
             }
         }
         None => {

@@ -34,12 +34,12 @@ const PROXY: Subresource = Subresource::proxy(("", "v1", "ServiceProxyOptions"))
 
 const COLUMNS: &[TableColumn] = &[
     NAME,
-    column("Type", "string", "How it is reached."),
-    column("Cluster-IP", "string", "Its address in the cluster."),
-    column("External-IP", "string", "Its addresses outside."),
-    column("Port(s)", "string", "Its ports, and after a colon their node ports."),
+    column("Type", "string", "The type of the Service."),
+    column("Cluster-IP", "string", "The cluster IP address."),
+    column("External-IP", "string", "The external IP addresses."),
+    column("Port(s)", "string", "The ports, each with its node port after a colon."),
     AGE,
-    wide_column("Selector", "The labels of its pods."),
+    wide_column("Selector", "The pod selector."),
 ];
 
 const TYPES: &[&str] = &["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"];
