@@ -13,6 +13,9 @@ pub struct VirtualHost {
     pub actions: Vec<RouteAction>,
     /// The Secret with the certificate that clients of this host are shown, before those of the listener.
     pub certificate: Option<String>,
+    /// Somebody else holds the host at the nodes' addresses, so it is served at its Gateway's own addresses only.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_taken: bool,
 }
 
 /// Which requests an action is for. All that is named must hold.
@@ -28,7 +31,7 @@ pub struct RouteMatch {
     pub action: usize,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum PathMatch {
     Exact(String),
     /// Whole elements: `/shop` leads to `/shop`, `/shop/` and `/shop/a`, not to `/shops`. Has no slash at its end; empty for all
@@ -76,6 +79,20 @@ pub struct RouteAction {
     pub allowed_clients: Vec<String>,
     pub is_invalid: bool,
     pub has_access_log: bool,
+    /// Why all requests are rejected. Such an action is also invalid and has no backends, for gateways that do not know this field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub closed: Option<String>,
+}
+
+impl RouteAction {
+    pub fn closed(route: &str, reason: impl Into<String>) -> RouteAction {
+        RouteAction { route: route.to_owned(), is_invalid: true, closed: Some(reason.into()), ..RouteAction::default() }
+    }
+
+    /// Whether it keeps some clients out.
+    pub fn is_guarded(&self) -> bool {
+        self.closed.is_some() || !self.allowed_clients.is_empty()
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -145,6 +162,9 @@ pub struct CorsPolicy {
     pub expose_headers: Vec<String>,
     pub allow_credentials: bool,
     pub max_age_seconds: u32,
+    /// `*.` in an origin stands for one label, as in ingress-nginx.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_one_label_wildcards: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,6 +6,7 @@
 
 mod demand;
 mod http;
+mod pattern;
 mod state;
 mod stream;
 
@@ -14,8 +15,9 @@ pub use http::{
     CorsPolicy, HeaderChanges, Mirror, PathMatch, PathRewrite, Redirect, RetryPolicy, Rewrite, RouteAction, RouteMatch,
     SessionPersistence, TextMatch, VirtualHost, WeightedBackend,
 };
+pub use pattern::{PATTERN_BYTES_MAX, compile_pattern, needs_unicode};
 pub use state::{
     ALL_ENTRIES, AddressKey, Backend, BackendProtocol, BackendTarget, BackendTls, GatewayState, GatewayUpdate, HostKey,
     PortKey, ROUTE_ENTRIES, RouteEntry, RouteEntryKey, TlsCertificate, entry_key, entry_name,
 };
-pub use stream::{ClientValidation, Listener, ListenerProtocol, PortListeners, StreamRoute};
+pub use stream::{ClientValidation, Listener, ListenerProtocol, ListenerScope, PortListeners, StreamRoute};

@@ -24,6 +24,17 @@ pub struct Listener {
     /// Secrets, for clients that ask for a host without one of its own.
     pub certificates: Vec<String>,
     pub client_validation: Option<ClientValidation>,
+    /// For a listener of a Gateway at the nodes' addresses, where all listeners stand under the same pattern.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scope: Option<ListenerScope>,
+}
+
+/// Of a Gateway's listeners at a port, only the one with the most specific host name serves a host.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ListenerScope {
+    pub gateway: String,
+    pub hostname: String,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,4 +68,7 @@ pub struct StreamRoute {
     pub route: String,
     /// Headers are not looked at.
     pub backends: Vec<WeightedBackend>,
+    /// Somebody else holds the host at the nodes' addresses, so it is served at its Gateway's own addresses only.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_taken: bool,
 }

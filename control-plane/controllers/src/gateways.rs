@@ -7,7 +7,7 @@ pub mod gateway_class;
 mod gateway_service;
 pub mod route;
 
-use copepod_api::{Key, Object, ingress::GATEWAY_CONTROLLER, resource::NAMESPACES};
+use copepod_api::{Key, Object, Plan, Timestamp, User, ingress::GATEWAY_CONTROLLER, resource::NAMESPACES};
 use copepod_gateways::{
     is_same,
     listeners::references,
@@ -15,10 +15,53 @@ use copepod_gateways::{
 };
 use copepod_store::{View, WatchEvent, WatchEventKind};
 
+use crate::{
+    requests::{self, ControllerEvent},
+    time::after,
+};
+
 /// As which these controllers appear in statuses.
 const CONTROLLER_NAME: &str = GATEWAY_CONTROLLER;
 
 const USER: &str = "system:controller:gateway-controller";
+
+/// Nothing wakes an object when another one gives up a host or makes room, so it is looked at again after so many seconds.
+const RECHECK: i64 = 60;
+
+/// So many warnings of an object are recorded at a time.
+const WARNINGS_MAX: usize = 16;
+
+/// Records warnings, each a reason and a message, as events and for `copepod why`. Returns whether there is one.
+pub(crate) fn report(
+    plan: &mut Plan,
+    view: &View,
+    user: &str,
+    object: &Object,
+    warnings: impl Iterator<Item = (&'static str, String)>,
+    now: Timestamp,
+) -> bool {
+    let before = plan.reasons.len();
+    for (reason, message) in warnings.take(WARNINGS_MAX) {
+        plan.because(message.clone());
+        let news = ControllerEvent { kind: "Warning", reason, message };
+        requests::record_repeated_event(plan, view, &User::system(user), object, news, now);
+    }
+    plan.reasons.len() > before
+}
+
+/// The same for warnings that depend on other objects.
+pub(crate) fn report_while_it_lasts(
+    plan: &mut Plan,
+    view: &View,
+    user: &str,
+    object: &Object,
+    warnings: impl Iterator<Item = (&'static str, String)>,
+    now: Timestamp,
+) {
+    if report(plan, view, user, object, warnings, now) {
+        plan.requeue_at(after(now, RECHECK));
+    }
+}
 
 /// Whether an event changes what an object asks for, and not only what is said of it.
 fn is_change(event: &WatchEvent) -> bool {

@@ -5,8 +5,8 @@ use copepod_store::View;
 
 use crate::{
     hostnames,
-    listeners::{self, GatewayListener, GatewayListeners, gateway_of_set, is_chosen},
-    objects::{GATEWAYS, GROUP, LISTENER_SETS, ObjectReference, RouteSpec, route_kind},
+    listeners::{GatewayListener, GatewayListeners, KnownListeners, is_chosen},
+    objects::{self, GATEWAYS, GROUP, LISTENER_SETS, ObjectReference, Route, RouteSpec, route_kind},
     references::GatewayFault,
 };
 
@@ -28,11 +28,18 @@ pub fn parent_key(reference: &ObjectReference, namespace: &str) -> Option<Key> {
     Some(Key::new(resource, reference.namespace.as_deref().unwrap_or(namespace), reference.name.as_str()))
 }
 
-/// The listeners among which a parent's are.
-pub fn listeners_of_parent(view: &View, parent: &Key) -> Option<GatewayListeners> {
-    match parent.resource == LISTENER_SETS {
-        true => listeners::of_gateway(view, &gateway_of_set(view.object(parent)?)),
-        false => listeners::of_gateway(view, parent),
+/// Visits all listeners that serve a route.
+pub(crate) fn attachments_of(
+    known: &mut KnownListeners<'_>,
+    object: &Object,
+    mut visit: impl FnMut(&GatewayListeners, &Attachment<'_>),
+) {
+    let route = objects::read::<Route>(object);
+    for reference in route.spec.parent_refs.iter().filter(|_| !object.meta.is_terminating()) {
+        let Some(parent) = parent_key(reference, object.key.namespace()) else { continue };
+        let Some(gateway) = known.of(&parent) else { continue };
+        let attached = attach(known.view, object, &route.spec, reference, &parent, &gateway);
+        attached.iter().flatten().for_each(|attachment| visit(&gateway, attachment));
     }
 }
 
@@ -49,14 +56,13 @@ pub fn attach<'a>(
         listener.owner == *parent
             && reference.section_name.as_deref().is_none_or(|name| name == listener.spec.name)
             && reference.port.is_none_or(|port| port == listener.spec.port)
-            && listener.conflict.is_none()
-            && listener.accepted.is_ok()
+            && listener.works()
     };
     let meant: Vec<&GatewayListener> = listeners.listeners.iter().filter(is_meant).collect();
     if meant.is_empty() {
         let section = reference.section_name.as_deref().map(|name| format!(" named {name}")).unwrap_or_default();
         let port = reference.port.map(|port| format!(" at port {port}")).unwrap_or_default();
-        let message = format!("{} has no listener{section}{port} that works", parent.name());
+        let message = format!("{} has no valid listener{section}{port}", parent.name());
         return Err(GatewayFault::new("NoMatchingParent", message));
     }
     let kind = route_kind(&route.key.resource).unwrap_or_default();
@@ -79,7 +85,7 @@ pub fn attach<'a>(
     match attached.is_empty() {
         true => Err(GatewayFault::new(
             "NoMatchingListenerHostname",
-            format!("no listener of {} is for {}", parent.name(), spec.hostnames.join(", ")),
+            format!("no listener of {} matches {}", parent.name(), spec.hostnames.join(", ")),
         )),
         false => Ok(attached),
     }

@@ -42,21 +42,20 @@ impl BackendContext<'_> {
         let group = reference.group.as_deref().unwrap_or_default();
         let kind = reference.kind.as_deref().unwrap_or("Service");
         if !group.is_empty() || kind != "Service" {
-            return Err(GatewayFault::new("InvalidKind", format!("requests are led to Services, not to a {kind}")));
+            return Err(GatewayFault::new("InvalidKind", format!("unsupported backend kind {kind}; use a Service")));
         }
         let namespace = reference.namespace.as_deref().unwrap_or(self.from.namespace);
         let name = &reference.name;
         if !references::is_permitted(self.view, self.from, group, kind, namespace, name) {
-            let message = format!(
-                "no ReferenceGrant in the namespace {namespace} permits to lead requests to its Service {name}"
-            );
+            let message =
+                format!("no ReferenceGrant in the namespace {namespace} permits a reference to its Service {name}");
             return Err(GatewayFault::new("RefNotPermitted", message));
         }
         let missing = |message: String| GatewayFault::new("BackendNotFound", message);
         let service = self.view.get::<Service>(namespace, name);
         let service = service.ok_or_else(|| missing(format!("there is no Service {namespace}/{name}")))?;
         let Some(number) = reference.port else {
-            return Err(missing(format!("no port of the Service {name} is named")));
+            return Err(missing(format!("the backendRef to the Service {name} has no port")));
         };
         let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
         let mut ports = ports.filter(|port| port.port == i32::from(number)).peekable();
@@ -66,7 +65,7 @@ impl BackendContext<'_> {
         let port = ports.find(|port| port.protocol.as_deref().unwrap_or("TCP") == self.protocol).ok_or_else(|| {
             GatewayFault::new(
                 "UnsupportedProtocol",
-                format!("port {number} of the Service {namespace}/{name} does not speak {}", self.protocol),
+                format!("port {number} of the Service {namespace}/{name} does not use the protocol {}", self.protocol),
             )
         })?;
         self.target(service.object(), number, port)
@@ -121,7 +120,7 @@ pub fn backend_tls(view: &View, namespace: &str, policy: &BackendTlsPolicySpec) 
     let (authorities, faults) = references::authorities(view, from, &validation.authorities, &POLICY_AUTHORITIES);
     let is_system = validation.well_known_authorities.as_deref() == Some("System");
     if authorities.is_empty() && !is_system {
-        let nothing = || GatewayFault::new("InvalidCACertificateRef", "the policy names no authority");
+        let nothing = || GatewayFault::new("InvalidCACertificateRef", "the policy specifies no CA certificate");
         return Err(faults.into_iter().next().unwrap_or_else(nothing));
     }
     let names = validation.subject_alt_names.iter().filter_map(|name| name.hostname.clone().or(name.uri.clone()));

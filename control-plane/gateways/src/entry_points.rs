@@ -3,18 +3,29 @@
 //! Each Gateway has a Service of its own, so it gets addresses as other balanced services do, from whoever gives them in this
 //! cluster. At these addresses it is alone. Where nodes' own addresses are given, Gateways and Ingresses share them.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+};
 
 use copepod_api::{Key, k8s_openapi::api::core::v1::Service, resource::INGRESSES};
-use copepod_routes::{Listener, ListenerProtocol, PortListeners};
+use copepod_routes::{Listener, ListenerProtocol, ListenerScope, PortListeners};
 use copepod_store::View;
 
-use crate::{ingress_rules::INGRESS_LISTENER, listeners::GatewayListeners, route_rules::certificate_names};
+use crate::{
+    claims::ClaimOrder,
+    ingress_rules::INGRESS_LISTENER,
+    limits::{Excess, GATEWAY_BYTES_MAX},
+    listeners::{GatewayListener, GatewayListeners, KnownListeners, listener_bytes},
+    route_rules::certificate_names,
+};
 
 /// The label by which Gateway API has the objects found that are made for a Gateway.
 pub const GATEWAY_NAME_LABEL: &str = "gateway.networking.k8s.io/gateway-name";
 
-const INGRESS_PORTS: [(u16, ListenerProtocol); 2] = [(80, ListenerProtocol::Http), (443, ListenerProtocol::Https)];
+pub(crate) const INGRESS_PORTS: [(u16, ListenerProtocol, &str); 2] =
+    [(80, ListenerProtocol::Http, "HTTP"), (443, ListenerProtocol::Https, "TLS")];
 
 /// The longest name of a Service.
 const SERVICE_NAME_MAX: usize = 63;
@@ -43,73 +54,142 @@ pub struct EntryPoints {
     pub datagrams: BTreeMap<u16, String>,
 }
 
-/// `gateways` are those that nodes serve, the oldest first.
-pub fn entry_points(view: &View, gateways: &[std::sync::Arc<GatewayListeners>]) -> EntryPoints {
-    let mut points = EntryPoints::default();
-    if view.count(&INGRESSES) > 0 {
-        for (port, protocol) in INGRESS_PORTS {
-            let listener = Listener { name: INGRESS_LISTENER.to_owned(), protocol, ..Listener::default() };
-            points.add("", port, "", listener);
-        }
+/// How the claim on a port is recorded.
+pub(crate) fn port_claim(port: u16, wire: &str) -> String {
+    format!("{port}/{wire}")
+}
+
+/// Somebody who wants a port at the nodes' addresses.
+pub(crate) struct PortUser<'a> {
+    pub position: u32,
+    port: u16,
+    wire: &'static str,
+    /// `None` for all Ingresses.
+    listener: Option<(&'a GatewayListeners, &'a GatewayListener)>,
+}
+
+impl PortUser<'_> {
+    /// Whether it cannot share its port with a listener: only those can who speak the same and tell their clients apart by host.
+    pub fn excludes(&self, port: u16, wire: &str) -> bool {
+        (self.port, self.wire == "UDP") == (port, wire == "UDP")
+            && (self.wire != wire || ["TCP", "UDP"].contains(&wire))
     }
+}
+
+/// In the order of their claims. `gateways` are those that nodes serve, the oldest first.
+pub(crate) fn port_users<'a>(view: &View, gateways: &'a [Arc<GatewayListeners>]) -> Vec<PortUser<'a>> {
+    // All Ingresses have the same positions.
+    let order = view.objects(&INGRESSES, None).next().map(|ingress| ClaimOrder::of(ingress));
+    let of_ingresses = order.into_iter().flat_map(|order| {
+        INGRESS_PORTS.map(|(port, _, wire)| PortUser {
+            position: order.position(&port_claim(port, wire)),
+            port,
+            wire,
+            listener: None,
+        })
+    });
+    let of_gateways = gateways.iter().flat_map(|gateway| {
+        gateway.listeners.iter().filter(|listener| listener.works()).map(move |it| PortUser {
+            position: it.port_position,
+            port: it.spec.port,
+            wire: it.wire(),
+            listener: Some((&**gateway, it)),
+        })
+    });
+    let mut users: Vec<PortUser<'a>> = of_ingresses.chain(of_gateways).collect();
+    users.sort_by_key(|user| user.position);
+    users
+}
+
+/// Those who get their port at the nodes' addresses, and the others with the reason.
+fn share_ports<'a>(view: &View, gateways: &'a [Arc<GatewayListeners>]) -> Vec<(PortUser<'a>, Option<String>)> {
+    let shared: BTreeSet<&Key> =
+        gateways.iter().map(|it| &it.gateway).filter(|it| own_addresses(view, it).shares_nodes).collect();
+    let mut users = port_users(view, gateways);
+    users.retain(|user| user.listener.is_none_or(|(gateway, it)| it.is_served() && shared.contains(&gateway.gateway)));
+    let mut ports: BTreeMap<(u16, bool), (usize, usize)> = BTreeMap::new();
+    let refusals = users.iter().enumerate().map(|(place, user)| {
+        let (first, bytes) = ports.entry((user.port, user.wire == "UDP")).or_insert((place, 0));
+        let (holder, port) = (&users[*first], user.port);
+        if *first != place && holder.excludes(port, user.wire) {
+            let who =
+                holder.listener.map_or("Ingresses".to_owned(), |(it, _)| format!("the Gateway {}", it.gateway.name));
+            return Some(format!(
+                "port {port} at the nodes' addresses belongs to {who} ({}), which claimed it first",
+                holder.wire
+            ));
+        }
+        let with_it = *bytes + user.listener.map_or(0, |(_, listener)| listener_bytes(listener));
+        let what = format_args!("all listeners for port {port} at the nodes' addresses need");
+        let fits = Excess::size("spec.listeners", what, with_it, GATEWAY_BYTES_MAX);
+        fits.map(|()| *bytes = with_it).err().map(|excess| excess.to_string())
+    });
+    let refusals: Vec<Option<String>> = refusals.collect();
+    users.into_iter().zip(refusals).collect()
+}
+
+/// Who does not get a port at the nodes' addresses, and why: a Gateway, a ListenerSet, or else Ingresses.
+pub fn refused_ports(view: &View) -> BTreeSet<(Option<Key>, String)> {
+    let gateways = KnownListeners::new(view).gateways();
+    let shared = share_ports(view, &gateways).into_iter();
+    shared.filter_map(|(user, refusal)| Some((user.listener.map(|(_, it)| it.owner.clone()), refusal?))).collect()
+}
+
+/// `gateways` are those that nodes serve, the oldest first.
+pub fn entry_points(view: &View, gateways: &[Arc<GatewayListeners>]) -> EntryPoints {
+    let mut points = EntryPoints::default();
     for gateway in gateways {
-        let name = format!("{}/{}", gateway.gateway.namespace(), gateway.gateway.name());
+        let name = gateway.gateway.name.to_string();
         let addresses = own_addresses(view, &gateway.gateway);
         for address in addresses.cluster.into_iter().chain(addresses.external.iter().copied()) {
             points.addresses.insert(address, name.clone());
         }
         for listener in gateway.listeners.iter().filter(|listener| listener.is_served()) {
-            if listener.spec.protocol == "UDP" {
-                let own = addresses.datagram_ports.get(&listener.spec.port);
-                let shared = addresses.shares_nodes.then_some(&listener.spec.port);
-                for port in own.into_iter().chain(shared) {
-                    points.datagrams.entry(*port).or_insert_with(|| listener.node_name());
+            let port = listener.spec.port;
+            match served(listener) {
+                Some(served) => points.add(&name, port, &listener.hostname, served),
+                None => {
+                    points.datagrams.extend(addresses.datagram_ports.get(&port).map(|own| (*own, listener.node_name())))
                 }
             }
-            let Some(protocol) = listener.protocol() else { continue };
-            let served = Listener {
-                name: listener.node_name(),
-                protocol,
-                certificates: certificate_names(&listener.certificates),
-                client_validation: listener.client_validation.clone(),
-            };
-            if addresses.shares_nodes {
-                points.share(listener.spec.port, served.clone());
-            }
-            points.add(&name, listener.spec.port, &listener.hostname, served);
+        }
+    }
+    // At the nodes' addresses all listeners have the same pattern and their hosts decide, or a later one could take connections from
+    // the others by a more specific pattern. Among equal hosts gateways take the first.
+    let mut users: Vec<PortUser<'_>> =
+        share_ports(view, gateways).into_iter().filter(|(_, it)| it.is_none()).map(|(it, _)| it).collect();
+    users.sort_by_key(|user| user.listener.map(|(gateway, _)| (gateway.since, &gateway.gateway)));
+    for PortUser { port, listener, .. } in users {
+        let Some((gateway, listener)) = listener else {
+            let protocol = INGRESS_PORTS.iter().find(|own| own.0 == port).map(|own| own.1).unwrap_or_default();
+            points.add("", port, "", Listener { name: INGRESS_LISTENER.to_owned(), protocol, ..Listener::default() });
+            continue;
+        };
+        let scope =
+            Some(ListenerScope { gateway: gateway.gateway.name.to_string(), hostname: listener.hostname.clone() });
+        match served(listener) {
+            Some(served) => points.add("", port, "", Listener { scope, ..served }),
+            None => drop(points.datagrams.entry(port).or_insert_with(|| listener.node_name())),
         }
     }
     points
 }
 
-impl EntryPoints {
-    /// Adds a listener at the nodes' own addresses. Whoever comes later must not take connections from others there: neither by a port
-    /// that speaks something else, nor by a host pattern that is more specific than theirs. So all have the same pattern, and their
-    /// hosts decide.
-    fn share(&mut self, port: u16, listener: Listener) {
-        let held = self.ports.get(&format!(":{port}")).into_iter().flat_map(|port| port.listeners.values().flatten());
-        let mut held = held.map(|held| wire(held.protocol)).peekable();
-        let is_free = match held.peek() {
-            None => true,
-            Some(taken) => *taken == wire(listener.protocol) && listener.protocol != ListenerProtocol::Tcp,
-        };
-        if is_free {
-            self.add("", port, "", listener);
-        }
-    }
+/// `None` for UDP.
+fn served(listener: &GatewayListener) -> Option<Listener> {
+    Some(Listener {
+        name: listener.node_name(),
+        protocol: listener.protocol()?,
+        certificates: certificate_names(&listener.certificates),
+        client_validation: listener.client_validation.clone(),
+        scope: None,
+    })
+}
 
+impl EntryPoints {
     fn add(&mut self, gateway: &str, port: u16, host: &str, listener: Listener) {
         let port = self.ports.entry(format!("{gateway}:{port}")).or_default();
         port.listeners.entry(host.to_owned()).or_default().push(listener);
-    }
-}
-
-/// What a client says first at a port.
-fn wire(protocol: ListenerProtocol) -> &'static str {
-    match protocol {
-        ListenerProtocol::Http => "HTTP",
-        ListenerProtocol::Https | ListenerProtocol::Tls | ListenerProtocol::TlsPassthrough => "TLS",
-        ListenerProtocol::Tcp => "TCP",
     }
 }
 

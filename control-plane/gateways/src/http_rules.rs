@@ -14,6 +14,7 @@ use crate::{
         Cors, HeaderModifier, MethodMatch, NamedValue, PathModifier, Persistence, RequestMatch, RouteFilter, RouteRule,
     },
     parts::{DEFAULT_FORM, HostPart, RankedMatch},
+    patterns::ObjectPatterns,
     references::GatewayFault,
 };
 
@@ -35,21 +36,62 @@ pub struct ConvertedRules {
 }
 
 /// `route` is how people name it.
-pub fn convert(context: &BackendContext<'_>, route: &str, rules: &[RouteRule]) -> ConvertedRules {
+pub fn convert(
+    context: &BackendContext<'_>,
+    route: &str,
+    rules: &[RouteRule],
+    patterns: &ObjectPatterns,
+) -> ConvertedRules {
     let mut converted = ConvertedRules::default();
+    // A closed rule matters more than a missing Service.
+    let mut closure = None;
     for rule in rules {
-        let action = converted.action(context, route, rule);
+        let action = match unsupported_filter(rule) {
+            Some(reason) => {
+                closure.get_or_insert_with(|| {
+                    GatewayFault::new("InvalidKind", format!("{reason}, so the rule responds with 500"))
+                });
+                RouteAction::closed(route, reason)
+            }
+            None => converted.action(context, route, rule),
+        };
         let every = [RequestMatch::default()];
         let matches = if rule.matches.is_empty() { &every[..] } else { &rule.matches };
-        converted.part.add(action, matches.iter().map(|wanted| ranked(wanted, context.is_grpc)));
+        let matches = matches.iter().map(|wanted| ranked(wanted, context.is_grpc)).filter_map(|ranked| {
+            let Some(fault) = patterns.fault(&ranked.matches) else { return Some(ranked) };
+            converted.fault.get_or_insert(GatewayFault::new("UnsupportedValue", fault));
+            action.is_guarded().then(|| RankedMatch::covering([&ranked.matches.path].into_iter()))
+        });
+        let matches: Vec<RankedMatch> = matches.collect();
+        converted.part.add(action, matches);
     }
-    converted
+    ConvertedRules { fault: closure.or(converted.fault), ..converted }
+}
+
+/// A filter that the gateway cannot apply. It may be meant to keep clients out or to change what they get, so it is never skipped.
+fn unsupported_filter(rule: &RouteRule) -> Option<String> {
+    let of_backends = rule.backend_refs.iter().flat_map(|backend| &backend.filters);
+    let is_unknown = |filter: &&RouteFilter| !FILTERS.contains(&filter.kind.as_str());
+    if let Some(filter) = rule.filters.iter().chain(of_backends.clone()).find(is_unknown) {
+        return Some(format!("the gateway does not support the filter {}", filter.kind));
+    }
+    // The filters of a rule's only backend are the rule's, unless the rule has such a one itself.
+    let is_own =
+        |filter: &RouteFilter| filter.kind != "RequestMirror" && rule.filters.iter().any(|own| own.kind == filter.kind);
+    let mut others = of_backends.filter(|filter| !is_for_headers(filter));
+    let filter = others.find(|filter| rule.backend_refs.len() > 1 || is_own(filter))?;
+    Some(format!("the gateway supports the filter {} only once for all backendRefs of a rule", filter.kind))
+}
+
+fn is_for_headers(filter: &RouteFilter) -> bool {
+    filter.kind.ends_with("HeaderModifier")
 }
 
 impl ConvertedRules {
     fn action(&mut self, context: &BackendContext<'_>, route: &str, rule: &RouteRule) -> RouteAction {
         let mut action = RouteAction { route: route.to_owned(), ..RouteAction::default() };
-        for filter in &rule.filters {
+        let of_backends = rule.backend_refs.iter().flat_map(|backend| &backend.filters);
+        for filter in rule.filters.iter().chain(of_backends.filter(|filter| !is_for_headers(filter))) {
             self.filter(context, filter, &mut action);
         }
         for reference in &rule.backend_refs {
@@ -61,12 +103,6 @@ impl ConvertedRules {
             }
             backend.backend = self.resolve(context, reference).unwrap_or_default();
             action.backends.push(backend);
-        }
-        // What is to keep clients out, or to change what they get, must not be left out in silence.
-        if let Some(filter) = rule.filters.iter().find(|filter| !FILTERS.contains(&filter.kind.as_str())) {
-            let message = format!("nodes do not know the filter {}, so the rule answers with 500", filter.kind);
-            self.fault.get_or_insert(GatewayFault::new("InvalidKind", message));
-            (action.backends, action.redirect) = (Vec::new(), None);
         }
         // A rule without backends answers with an error of the server, unless it redirects.
         action.is_invalid = action.backends.is_empty();
@@ -138,7 +174,8 @@ impl ConvertedRules {
 
 /// The name by which people know a route: `httproute/NAMESPACE/NAME`.
 pub fn route_name(route: &Object) -> String {
-    let singular = route.key.resource.plural.trim_end_matches('s');
+    let plural = &route.key.resource.plural;
+    let singular = if *plural == "ingresses" { "ingress" } else { plural.trim_end_matches('s') };
     format!("{singular}/{}/{}", route.key.namespace(), route.key.name())
 }
 
@@ -234,5 +271,6 @@ fn cors(wanted: &Cors) -> CorsPolicy {
         expose_headers: wanted.expose_headers.clone(),
         allow_credentials: wanted.allow_credentials == Some(true),
         max_age_seconds: wanted.max_age.unwrap_or(5),
+        has_one_label_wildcards: false,
     }
 }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use copepod_api::{
-    Key, Resource, ingress,
+    Key, Resource,
     k8s_openapi::api::networking::v1::Ingress,
     resource::{INGRESSES, SERVICES},
 };
@@ -16,8 +16,9 @@ use copepod_store::View;
 
 use crate::{
     attachments::parent_key,
+    ingress_outline::IngressOutline,
     ingress_rules,
-    objects::{self, BackendReference, ROUTES, Route},
+    objects::{self, ROUTES, Route},
 };
 
 /// What the objects of one kind refer to.
@@ -25,7 +26,7 @@ use crate::{
 pub struct ReferenceIndex {
     /// By Gateways, ListenerSets and Services.
     users: BTreeMap<Key, BTreeSet<Key>>,
-    /// Ingresses by host, in lower case.
+    /// Ingresses by host, as gateways name it.
     hosts: BTreeMap<String, BTreeSet<Key>>,
 }
 
@@ -41,13 +42,13 @@ impl ReferenceIndex {
                     let Ok(ingress) = object.typed::<Ingress>() else { continue };
                     let services = ingress_rules::services(ingress);
                     references.extend(services.map(|name| Key::new(SERVICES, namespace, name)));
-                    for host in ingress::hosts(ingress) {
-                        index.hosts.entry(host).or_default().insert(object.key.clone());
+                    for host in IngressOutline::of(object).hosts.keys() {
+                        index.hosts.entry(host.clone()).or_default().insert(object.key.clone());
                     }
                 } else {
                     let route = objects::read::<Route>(object);
                     references.extend(route.spec.parent_refs.iter().filter_map(|parent| parent_key(parent, namespace)));
-                    references.extend(services(&route).map(|backend| {
+                    references.extend(route.services().map(|backend| {
                         let namespace = backend.namespace.as_deref().unwrap_or(namespace);
                         Key::new(SERVICES, namespace, backend.name.as_str())
                     }));
@@ -59,13 +60,6 @@ impl ReferenceIndex {
             index
         })
     }
-}
-
-fn services(route: &Route) -> impl Iterator<Item = &BackendReference> {
-    route.spec.rules.iter().flat_map(|rule| {
-        let mirrors = rule.filters.iter().filter_map(|filter| filter.request_mirror.as_ref());
-        rule.backend_refs.iter().chain(mirrors.map(|mirror| &mirror.backend_ref))
-    })
 }
 
 /// The routes that name a Gateway, a ListenerSet or a Service.
@@ -80,7 +74,7 @@ pub fn ingresses_naming(view: &View, service: &Key) -> Vec<Key> {
     index.and_then(|index| index.users.get(service).cloned()).into_iter().flatten().collect()
 }
 
-/// The Ingresses that have rules for a host, whoever serves them.
+/// The Ingresses that name a host, whoever serves them.
 pub fn ingresses_for_host(view: &View, host: &str) -> Vec<Key> {
     let index = ReferenceIndex::of(view, &INGRESSES);
     index.and_then(|index| index.hosts.get(host).cloned()).into_iter().flatten().collect()

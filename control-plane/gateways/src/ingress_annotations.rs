@@ -3,7 +3,9 @@
 use copepod_api::StringMap;
 use copepod_routes::{BackendProtocol, BackendTls, CorsPolicy, Redirect, Rewrite, RouteAction, SessionPersistence};
 
-const PREFIX: &str = "nginx.ingress.kubernetes.io/";
+use crate::access_rules;
+
+pub(crate) const PREFIX: &str = "nginx.ingress.kubernetes.io/";
 
 /// Those that say how requests are served.
 const FOLLOWED: [&str; 34] = [
@@ -60,9 +62,7 @@ const NEEDLESS: [&str; 13] = [
     "websocket-services",
 ];
 
-/// Those that keep clients out. An application is not served where nobody would do that.
-const GUARDS: [&str; 6] =
-    ["auth-tls-secret", "auth-type", "auth-url", "denylist-source-range", "enable-global-auth", "satisfy"];
+const ALLOW_LISTS: [&str; 2] = ["whitelist-source-range", "allowlist-source-range"];
 
 const LARGEST_BODY: &str = "0";
 
@@ -75,22 +75,52 @@ impl<'a> IngressAnnotations<'a> {
         self.0.get(&format!("{PREFIX}{name}")).filter(|value| !value.is_empty())
     }
 
+    /// As ingress-nginx reads a flag.
+    fn flag(self, name: &str) -> Option<bool> {
+        match self.get(name)? {
+            "1" | "t" | "T" | "true" | "True" | "TRUE" => Some(true),
+            "0" | "f" | "F" | "false" | "False" | "FALSE" => Some(false),
+            _ => None,
+        }
+    }
+
     pub(crate) fn is_true(self, name: &str) -> bool {
-        self.get(name) == Some("true")
+        self.flag(name) == Some(true)
+    }
+
+    fn list(self, name: &str) -> Vec<String> {
+        let items = self.get(name).into_iter().flat_map(|value| value.split(','));
+        items.map(|item| item.trim().to_owned()).filter(|item| !item.is_empty()).collect()
     }
 
     /// The annotations that would change how requests are served, and do not.
     pub fn unserved(self) -> impl Iterator<Item = &'a str> {
-        let names = self.0.iter().map(|(name, _)| name);
-        names.filter(|name| {
-            let own = name.strip_prefix(PREFIX);
-            own.is_some_and(|own| !FOLLOWED.contains(&own) && !NEEDLESS.contains(&own))
+        self.0.keys().filter(|name| match name.strip_prefix(PREFIX) {
+            Some(own) => !FOLLOWED.contains(&own) && !NEEDLESS.contains(&own),
+            None => access_rules::own_name(name).is_some(),
         })
     }
 
-    /// An annotation that is to keep clients out and that nobody would obey. Then nothing is served.
-    pub fn guard(self) -> Option<&'a str> {
-        self.unserved().find(|name| name.strip_prefix(PREFIX).is_some_and(|own| GUARDS.contains(&own)))
+    /// The access rules that the gateway cannot enforce. With one of them nothing is served.
+    pub fn unenforced(self) -> impl Iterator<Item = &'a str> {
+        let is_empty_list = move |name: &str| {
+            let own = name.strip_prefix(PREFIX).filter(|own| ALLOW_LISTS.contains(own));
+            own.is_some_and(|own| self.get(own).is_some() && self.list(own).is_empty())
+        };
+        let all =
+            self.0.iter().filter(move |(name, value)| access_rules::is_unenforced(name, value) || is_empty_list(name));
+        all.map(|(name, _)| name)
+    }
+
+    pub fn has_allow_list(self) -> bool {
+        ALLOW_LISTS.iter().any(|name| self.get(name).is_some())
+    }
+
+    /// Why the Ingress is closed.
+    pub fn closure(self) -> Option<String> {
+        self.unenforced()
+            .next()
+            .map(|name| format!("the gateway cannot enforce the access rule in the annotation {name}"))
     }
 
     /// Whether plain requests are redirected. They are where TLS is there, unless somebody says otherwise.
@@ -124,10 +154,7 @@ impl<'a> IngressAnnotations<'a> {
     /// Changes an action as the annotations say.
     pub fn apply(self, action: &mut RouteAction) {
         let text = |name: &str| self.get(name).map(str::to_owned);
-        let list = |name: &str| -> Vec<String> {
-            let items = self.get(name).into_iter().flat_map(|value| value.split(','));
-            items.map(|item| item.trim().to_owned()).filter(|item| !item.is_empty()).collect()
-        };
+        let list = |name: &str| self.list(name);
         let path = self.get("rewrite-target").map(|target| match target.contains('$') {
             true => copepod_routes::PathRewrite::Pattern(target.to_owned()),
             false => copepod_routes::PathRewrite::Full(target.to_owned()),
@@ -140,22 +167,26 @@ impl<'a> IngressAnnotations<'a> {
             action.request_headers.set.insert("x-forwarded-prefix".to_owned(), prefix);
         }
         action.body_bytes_max = bytes(self.get("proxy-body-size").unwrap_or(LARGEST_BODY)).unwrap_or_default();
-        action.allowed_clients = list("whitelist-source-range");
-        action.allowed_clients.extend(list("allowlist-source-range"));
+        action.allowed_clients = ALLOW_LISTS.into_iter().flat_map(list).collect();
         action.has_access_log = self.is_true("enable-access-log");
         if self.is_true("enable-cors") {
             let or = |list: Vec<String>, usual: &str| {
                 if list.is_empty() { usual.split(", ").map(str::to_owned).collect() } else { list }
             };
+            let mut origins = or(list("cors-allow-origin"), "*");
+            origins.retain(|origin| origin == "*" || !origin.replacen("://*.", "://", 1).contains('*'));
+            // ingress-nginx sends a literal `*`, with which browsers send no credentials.
+            let is_any = origins.iter().any(|origin| origin == "*");
             action.cors = Some(CorsPolicy {
-                allow_origins: or(list("cors-allow-origin"), "*"),
+                allow_origins: origins,
+                has_one_label_wildcards: true,
                 allow_methods: or(list("cors-allow-methods"), "GET, PUT, POST, DELETE, PATCH, OPTIONS"),
                 allow_headers: or(
                     list("cors-allow-headers"),
                     "DNT, Keep-Alive, User-Agent, X-Requested-With, If-Modified-Since, Cache-Control, Content-Type, Range, Authorization",
                 ),
                 expose_headers: list("cors-expose-headers"),
-                allow_credentials: self.get("cors-allow-credentials") != Some("false"),
+                allow_credentials: !is_any && self.flag("cors-allow-credentials") != Some(false),
                 max_age_seconds: self.get("cors-max-age").and_then(|age| age.parse().ok()).unwrap_or(1_728_000),
             });
         }
@@ -220,7 +251,7 @@ mod tests {
         let said = annotations(&[("proxy-read-timeout", "600"), ("server-snippet", "a"), ("auth-url", "http://a/")]);
         let said = IngressAnnotations(&said);
         assert_eq!(said.unserved().count(), 2);
-        assert_eq!(said.guard(), Some("nginx.ingress.kubernetes.io/auth-url"));
+        assert_eq!(said.unenforced().next(), Some("nginx.ingress.kubernetes.io/auth-url"));
     }
 
     #[test]

@@ -15,11 +15,17 @@ use copepod_api::{
     k8s_openapi::api::networking::v1::Ingress,
     resource::{INGRESS_CLASSES, INGRESSES, SERVICES},
 };
-use copepod_routes::{RouteEntry, VirtualHost};
+use copepod_routes::{PathMatch, RouteEntry, RouteMatch, VirtualHost};
 use copepod_store::View;
 use serde_json::{Value, json};
 
-use crate::{RouteTable, ingress_annotations::IngressAnnotations, ingress_rules::covers};
+use crate::{
+    RouteTable,
+    ingress_annotations::IngressAnnotations,
+    ingress_rules::{covers, pattern_fault},
+    limits,
+    listeners::KnownListeners,
+};
 
 const API_VERSION: &str = "gateway.networking.k8s.io/v1";
 const CLASS: &str = "copepod";
@@ -117,8 +123,17 @@ impl ConvertedIngresses {
             let (name, annotations) =
                 (crate::http_rules::route_name(ingress), IngressAnnotations(&ingress.meta.annotations));
             ingress.decoded::<Ingress>().map_err(|error| format!("{name}: {error}"))?;
-            if let Some(guard) = annotations.guard() {
-                return Err(format!("{name}: {guard} keeps clients out, which no HTTPRoute does; take it away first"));
+            if annotations.is_true("canary") && annotations.has_allow_list() {
+                return Err(format!("{name}: its source ranges keep clients out, which no HTTPRoute does"));
+            }
+            if let Some(guard) = annotations.unenforced().next() {
+                return Err(format!("{name}: {guard} keeps clients out, which no HTTPRoute does; remove it first"));
+            }
+            if let Some(fault) = limits::left_out(&mut KnownListeners::new(view), ingress)
+                .map(|excess| excess.to_string())
+                .or_else(|| pattern_fault(ingress))
+            {
+                return Err(format!("{name}: {fault}"));
             }
             self.warnings.extend(annotations.unserved().map(|annotation| format!("{name}: {annotation} is left out")));
             for (key, value) in
@@ -140,6 +155,13 @@ impl ConvertedIngresses {
     ) -> Result<Vec<Value>, String> {
         if name.starts_with('*') {
             self.warnings.insert(format!("{name} now stands for names with several labels before the domain, too"));
+        }
+        let is_pattern = |wanted: &RouteMatch| matches!(wanted.path, PathMatch::Pattern(_));
+        let mut from_prefix = host.matches.iter().skip_while(|wanted| !matches!(wanted.path, PathMatch::Prefix(_)));
+        if from_prefix.any(is_pattern) {
+            self.warnings.insert(format!(
+                "{name}: in HTTPRoutes a regular expression takes precedence over longer prefixes, too"
+            ));
         }
         let label = if name.is_empty() { "any-host".to_owned() } else { name.replace('*', "any") };
         let mut listeners = Vec::new();

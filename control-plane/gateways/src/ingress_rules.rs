@@ -1,150 +1,290 @@
 //! Ingresses as gateways get them.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use copepod_api::{
     Key, Object,
     ingress::{self, GATEWAY_CONTROLLER, class_name},
     k8s_openapi::api::{
         core::v1::{Service, ServicePort},
-        networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressClass, IngressRule},
+        networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressClass},
     },
     resource::SECRETS,
 };
-use copepod_routes::{BackendTarget, PathMatch, Redirect, RouteAction, RouteMatch, WeightedBackend};
+use copepod_routes::{BackendTarget, HostKey, PathMatch, Redirect, RouteAction, RouteMatch, WeightedBackend};
 use copepod_store::View;
 
 use crate::{
+    access_rules,
     backends::{BackendContext, NamedTarget, secret_name},
     canaries::Canary,
     http_rules::route_name,
     ingress_annotations::IngressAnnotations,
-    parts::{self, DEFAULT_FORM, HostPart, RankedMatch, RouteParts},
+    ingress_outline::{IngressOutline, host_pattern},
+    limits::{self, CERTIFICATE_NAMES_MAX, Excess, HOSTS_MAX, OBJECT_LIMIT, ObjectCost, PATHS_MAX, RouteCost},
+    parts::{DEFAULT_FORM, HostContent, HostPart, HostShare, PREFIX_FORM, RankedMatch, RouteParts},
+    patterns::{self, ObjectPatterns},
     references::Referrer,
 };
 
 /// The listener of all Ingresses, at ports 80 and 443 of nodes.
 pub const INGRESS_LISTENER: &str = "ingress";
 
+/// What an action takes beside its annotations: a backend and the redirect to TLS.
+const BACKEND_BYTES: usize = 400;
+
 /// Whether the nodes' gateways serve it.
 pub fn is_served(view: &View, ingress: &Ingress) -> bool {
-    let class = class_name(ingress).and_then(|name| view.get::<IngressClass>("", name));
-    class.is_some_and(|class| {
+    class_name(ingress).is_some_and(|class| is_served_class(view, class))
+}
+
+pub(crate) fn is_served_class(view: &View, class: &str) -> bool {
+    view.get::<IngressClass>("", class).is_some_and(|class| {
         let controller = class.spec.as_ref().and_then(|spec| spec.controller.as_deref());
         controller == Some(GATEWAY_CONTROLLER)
     })
 }
 
-/// What an Ingress adds to what gateways serve; nothing if another program serves it.
-pub fn parts(view: &View, object: &Object) -> RouteParts {
-    let Ok(ingress) = object.decoded::<Ingress>() else { return RouteParts::default() };
-    if object.meta.is_terminating() || !is_served(view, &ingress) {
-        return RouteParts::default();
+/// A path with its backend; the default backend has none.
+type PathRule<'a> = (Option<&'a HTTPIngressPath>, &'a IngressBackend);
+
+/// The paths of each host that has some.
+pub(crate) fn paths(ingress: &Ingress) -> BTreeMap<String, Vec<PathRule<'_>>> {
+    let mut hosts: BTreeMap<String, Vec<PathRule<'_>>> = BTreeMap::new();
+    for rule in ingress.spec.iter().flat_map(|spec| spec.rules.iter().flatten()) {
+        let Some(http) = &rule.http else { continue };
+        let host = hosts.entry(rule.host.as_deref().unwrap_or_default().to_ascii_lowercase()).or_default();
+        host.extend(http.paths.iter().map(|path| (Some(path), &path.backend)));
     }
+    if let Some(backend) = ingress.spec.as_ref().and_then(|spec| spec.default_backend.as_ref()) {
+        ingress::hosts(ingress).into_iter().for_each(|host| hosts.entry(host).or_default().push((None, backend)));
+    }
+    hosts
+}
+
+fn host_key(host: &str) -> HostKey {
+    format!("{INGRESS_LISTENER} {}", host_pattern(host))
+}
+
+/// Paths with the same backend share their action.
+fn backend_key(backend: &IngressBackend) -> Option<(&str, Option<i32>, Option<&str>)> {
+    let service = backend.service.as_ref()?;
+    let port = service.port.as_ref();
+    Some((&service.name, port.and_then(|port| port.number), port.and_then(|port| port.name.as_deref())))
+}
+
+/// The hosts of the certificate in each Secret; nothing beyond the limit.
+pub fn certificate_hosts(ingress: &Ingress) -> BTreeMap<String, BTreeSet<String>> {
+    check_certificates(ingress).map(|()| ingress::tls_hosts(ingress)).unwrap_or_default()
+}
+
+fn check_certificates(ingress: &Ingress) -> Result<(), Excess> {
+    let Some(spec) = &ingress.spec else { return Ok(()) };
+    let n_rules = spec.rules.as_ref().map_or(0, Vec::len);
+    let counts = spec.tls.iter().flatten().map(|tls| tls.hosts.as_ref().map_or(0, Vec::len));
+    let n_names = counts.map(|n_hosts| if n_hosts == 0 { n_rules.max(1) } else { n_hosts }).sum();
+    Excess::count(
+        "spec.tls",
+        "host names in certificates (an entry without hosts counts every rule)",
+        n_names,
+        CERTIFICATE_NAMES_MAX,
+    )
+}
+
+/// What an Ingress would cost, in time and memory that grow with the object alone.
+pub(crate) fn cost(object: &Object) -> Result<ObjectCost, Excess> {
+    let Ok(ingress) = object.decoded::<Ingress>() else { return Ok(ObjectCost::default()) };
     let annotations = IngressAnnotations(&object.meta.annotations);
-    let mut converter = IngressConverter {
-        view,
-        object,
-        annotations,
-        route: route_name(object),
-        parts: RouteParts { age: Some(parts::age(object)), ..RouteParts::default() },
+    let (outline, paths) = (IngressOutline::of(object), paths(&ingress));
+    Excess::count("spec.rules", "hosts", outline.hosts.len(), HOSTS_MAX)?;
+    Excess::count("spec.rules", "paths", paths.values().map(Vec::len).sum(), PATHS_MAX)?;
+    check_certificates(&ingress)?;
+
+    let matches_of =
+        |rules: &Vec<PathRule<'_>>| rules.iter().map(|(path, _)| ranked(annotations, *path).matches).collect();
+    let matches: Vec<Vec<RouteMatch>> = paths.values().map(matches_of).collect();
+    let choices = Canary::of(annotations).map(|canary| canary.choices);
+    let of_canary = choices.iter().flatten().filter_map(|(_, text, _)| patterns::of_text(text));
+    let patterns =
+        ObjectPatterns::compile("spec.rules", matches.iter().flatten().flat_map(patterns::of_match).chain(of_canary))?;
+    let action_bytes = limits::action_bytes(&template(object)) + BACKEND_BYTES;
+    let root_bytes = root_redirect(object).map_or(0, |action| limits::action_bytes(&action) + BACKEND_BYTES);
+    let (n_choices, choice_bytes) = choices.as_ref().map_or((0, 0), |it| (it.len(), limits::json_bytes(it)));
+
+    // A host has at least its name and that of a certificate.
+    let bare = |name: &str| RouteCost { bytes: 2 * name.len() + 100 + root_bytes, ..RouteCost::default() };
+    let mut hosts: BTreeMap<HostKey, RouteCost> =
+        outline.hosts.keys().map(|name| (host_key(name), bare(name))).collect();
+    for ((host, rules), matches) in paths.iter().zip(&matches) {
+        let n_actions = rules.iter().map(|(_, backend)| backend_key(backend)).collect::<BTreeSet<_>>().len();
+        let match_bytes = matches.iter().map(|it| (limits::json_bytes(it) + 5) * (1 + n_choices) + choice_bytes);
+        let own_patterns: BTreeSet<&str> = matches.iter().flat_map(patterns::of_match).collect();
+        let cost = RouteCost {
+            bytes: n_actions * action_bytes + match_bytes.sum::<usize>(),
+            pattern_bytes: own_patterns.into_iter().map(|pattern| patterns.bytes_of(pattern)).sum(),
+            n_canary_paths: if choices.is_some() { rules.len() } else { 0 },
+            action_bytes_max: action_bytes + BACKEND_BYTES,
+        };
+        hosts.entry(host_key(host)).and_modify(|bare| *bare = bare.plus(cost));
+    }
+    let total = hosts.values().fold(RouteCost::default(), |sum, cost| sum.plus(*cost));
+    let total = RouteCost { pattern_bytes: patterns.bytes, ..total };
+    total.check("this Ingress (its annotations count for each host and backend)", OBJECT_LIMIT)?;
+    Ok(ObjectCost { total, hosts, patterns: Arc::new(patterns) })
+}
+
+/// The action that the annotations ask for, without a backend.
+fn template(object: &Object) -> RouteAction {
+    let (annotations, route) = (IngressAnnotations(&object.meta.annotations), route_name(object));
+    if let Some(reason) = annotations.closure() {
+        return RouteAction::closed(&route, reason);
+    }
+    let mut action = RouteAction { route, redirect: annotations.redirect(), ..RouteAction::default() };
+    annotations.apply(&mut action);
+    action
+}
+
+fn root_redirect(object: &Object) -> Option<RouteAction> {
+    let redirect = IngressAnnotations(&object.meta.annotations).app_root()?;
+    Some(RouteAction { route: route_name(object), redirect: Some(redirect), ..RouteAction::default() })
+}
+
+/// As in ingress-nginx, patterns and prefixes are ordered by the length of what is written.
+fn ranked(annotations: IngressAnnotations<'_>, path: Option<&HTTPIngressPath>) -> RankedMatch {
+    let mut ranked = RankedMatch::of(RouteMatch::default());
+    let Some(path) = path else {
+        ranked.rank.form = DEFAULT_FORM;
+        return ranked;
     };
-    converter.add(&ingress);
-    converter.parts
+    let text = path.path.as_deref().unwrap_or("/");
+    let is_pattern = path.path_type == "ImplementationSpecific" || text.contains(['(', '[', '*', '\\']);
+    if path.path_type == "Exact" {
+        return RankedMatch::of(RouteMatch { path: PathMatch::Exact(text.to_owned()), ..RouteMatch::default() });
+    }
+    ranked.matches.path = match text.strip_suffix('$') {
+        _ if !(is_pattern && annotations.has_patterns()) => PathMatch::Prefix(text.trim_end_matches('/').to_owned()),
+        // Without regard to case, and whatever follows.
+        Some(whole) => PathMatch::Pattern(format!("(?i){whole}")),
+        None => PathMatch::Pattern(format!("(?i){text}.*")),
+    };
+    ranked.rank.form = PREFIX_FORM;
+    ranked.rank.path_bytes =
+        if let PathMatch::Prefix(prefix) = &ranked.matches.path { prefix.len() } else { text.len() };
+    ranked
+}
+
+/// Why some paths of an Ingress match no request.
+pub fn pattern_fault(object: &Object) -> Option<String> {
+    IngressOutline::of(object).cost(object).ok()?.patterns.first_fault()
+}
+
+/// What stands in for an Ingress that is left out: its paths are closed if it guards them.
+pub(crate) fn left_out(object: &Object, reason: &str) -> RouteParts {
+    let annotations = IngressAnnotations(&object.meta.annotations);
+    let (mut parts, template) = (RouteParts::default(), template(object));
+    let Ok(ingress) = object.decoded::<Ingress>() else { return parts };
+    if !template.is_guarded() || Canary::of(annotations).is_some() {
+        return parts;
+    }
+    let is_for_host = annotations.unenforced().any(access_rules::is_for_host);
+    for (host, rules) in paths(&ingress) {
+        let paths: Vec<PathMatch> = rules.iter().map(|(path, _)| ranked(annotations, *path).matches.path).collect();
+        let part = HostPart::closed(&template.route, reason, paths.iter().filter(|_| !is_for_host));
+        let content = HostContent::Requests(Arc::new(part));
+        parts.hosts.insert(host_key(&host), HostShare { content, cost: RouteCost::default(), claim: None });
+    }
+    parts
+}
+
+/// What an Ingress adds to what gateways serve; nothing if another program serves it, for then its cost has no hosts.
+pub(crate) fn parts(view: &View, object: &Object, cost: &ObjectCost) -> RouteParts {
+    let Some(ingress) = object.decoded::<Ingress>().ok().filter(|_| !cost.hosts.is_empty()) else {
+        return RouteParts::default();
+    };
+    let annotations = IngressAnnotations(&object.meta.annotations);
+    let mut converter =
+        IngressConverter { view, object, annotations, template: template(object), backends: BTreeMap::new() };
+    let mut hosts: BTreeMap<String, HostPart> = BTreeMap::new();
+    for (name, secured) in ingress::tls_hosts(&ingress) {
+        let secret = secret_name(&Key::new(SECRETS, object.key.namespace(), name));
+        for host in secured {
+            hosts.entry(host).or_default().certificate.get_or_insert_with(|| secret.clone());
+        }
+    }
+    let secured: BTreeSet<String> = hosts.keys().cloned().collect();
+    for (host, rules) in paths(&ingress) {
+        let wildcard = host.split_once('.').map(|(_, domain)| format!("*.{domain}"));
+        let has_tls = secured.contains(&host) || wildcard.is_some_and(|wildcard| secured.contains(&wildcard));
+        converter.add(hosts.entry(host).or_default(), &rules, has_tls, &cost.patterns);
+    }
+    let (root, canary) = (root_redirect(object), Canary::of(annotations).map(Arc::new));
+    let for_host = annotations.unenforced().any(access_rules::is_for_host) && canary.is_none();
+    for rule in ingress
+        .spec
+        .iter()
+        .flat_map(|spec| spec.rules.iter().flatten())
+        .map(|rule| rule.host.as_deref())
+        .collect::<BTreeSet<_>>()
+    {
+        let host = rule.unwrap_or_default().to_ascii_lowercase();
+        if for_host {
+            hosts.entry(host).or_default().add(converter.template.clone(), [RankedMatch::covering([].into_iter())]);
+        } else if let Some(root) = &root {
+            let path = RouteMatch { path: PathMatch::Exact("/".to_owned()), ..RouteMatch::default() };
+            hosts.entry(host).or_default().add(root.clone(), [RankedMatch::of(path)]);
+        }
+    }
+    let shares = hosts.into_iter().map(|(host, part)| {
+        let (key, part) = (host_key(&host), HostPart { canary: canary.clone(), ..part });
+        let cost = cost.hosts.get(&key).copied().unwrap_or_default();
+        (key, HostShare { content: HostContent::Requests(Arc::new(part)), cost, claim: None })
+    });
+    RouteParts { hosts: shares.collect(), backends: converter.backends }
 }
 
 struct IngressConverter<'a> {
     view: &'a View,
     object: &'a Object,
     annotations: IngressAnnotations<'a>,
-    route: String,
-    parts: RouteParts,
+    template: RouteAction,
+    backends: BTreeMap<String, BackendTarget>,
 }
 
 impl IngressConverter<'_> {
-    fn add(&mut self, ingress: &Ingress) {
-        let Some(spec) = &ingress.spec else { return };
-        let rules: Vec<&IngressRule> = spec.rules.iter().flatten().collect();
-        let secured = self.add_certificates(ingress);
-        for rule in &rules {
-            let host = host_of(rule);
-            let has_tls = secured.iter().any(|secured| covers(secured, &host));
-            for path in rule.http.iter().flat_map(|http| &http.paths) {
-                let action = self.action(&path.backend, has_tls);
-                let matches = self.path(path);
-                self.host(&host).add(action, [matches]);
+    fn add(&mut self, part: &mut HostPart, rules: &[PathRule<'_>], has_tls: bool, patterns: &ObjectPatterns) {
+        let (mut places, mut unusable) = (BTreeMap::new(), Vec::new());
+        for (path, backend) in rules {
+            let mut ranked = ranked(self.annotations, *path);
+            if let Some(fault) = patterns.fault(&ranked.matches) {
+                unusable.push((fault, ranked.matches.path));
+                continue;
             }
-            if let Some(redirect) = self.annotations.app_root() {
-                let action =
-                    RouteAction { route: self.route.clone(), redirect: Some(redirect), ..RouteAction::default() };
-                let root = RouteMatch { path: PathMatch::Exact("/".to_owned()), ..RouteMatch::default() };
-                self.host(&host).add(action, [RankedMatch::of(root)]);
-            }
+            ranked.matches.action = *places.entry(backend_key(backend)).or_insert_with(|| {
+                part.actions.push(self.action(backend, has_tls));
+                part.actions.len() - 1
+            });
+            part.matches.push(ranked);
         }
-        // Where requests go for which the hosts of an Ingress have no rule.
-        if let Some(backend) = &spec.default_backend {
-            for host in ingress::hosts(ingress) {
-                let has_tls = secured.iter().any(|secured| covers(secured, &host));
-                let action = self.action(backend, has_tls);
-                let mut rest = RankedMatch::of(RouteMatch::default());
-                rest.rank.form = DEFAULT_FORM;
-                self.host(&host).add(action, [rest]);
-            }
+        // Otherwise an open route would get the requests that the pattern was to guard.
+        if let Some((fault, _)) = unusable.first().filter(|_| self.template.is_guarded()) {
+            let covering = RankedMatch::covering(unusable.iter().map(|(_, path)| path));
+            part.add(RouteAction::closed(&self.template.route, fault), [covering]);
         }
-    }
-
-    /// Returns the hosts that are served with TLS.
-    fn add_certificates(&mut self, ingress: &Ingress) -> BTreeSet<String> {
-        let mut secured = BTreeSet::new();
-        for (name, hosts) in ingress::tls_hosts(ingress) {
-            let secret = Key::new(SECRETS, self.object.key.namespace(), name);
-            for host in &hosts {
-                let certificate = secret_name(&secret);
-                self.host(host).certificate.get_or_insert(certificate);
-            }
-            self.parts.secrets.insert(secret);
-            secured.extend(hosts);
-        }
-        secured
-    }
-
-    fn host(&mut self, host: &str) -> &mut HostPart {
-        // An Ingress' wildcard stands for one label.
-        let pattern = host.strip_prefix('*').map_or_else(|| host.to_owned(), |rest| format!("+{rest}"));
-        let part = self.parts.hosts.entry(format!("{INGRESS_LISTENER} {pattern}")).or_default();
-        part.is_exclusive = true;
-        part.canary = Canary::of(self.annotations);
-        part
-    }
-
-    fn path(&self, path: &HTTPIngressPath) -> RankedMatch {
-        let text = path.path.as_deref().unwrap_or("/");
-        let found = match path.path_type.as_str() {
-            "Exact" => PathMatch::Exact(text.to_owned()),
-            // As ingress-nginx: without regard to case, and whatever follows.
-            "ImplementationSpecific" if self.annotations.has_patterns() => match text.strip_suffix('$') {
-                Some(whole) => PathMatch::Pattern(format!("(?i){whole}")),
-                None => PathMatch::Pattern(format!("(?i){text}.*")),
-            },
-            _ => PathMatch::Prefix(text.trim_end_matches('/').to_owned()),
-        };
-        RankedMatch::of(RouteMatch { path: found, ..RouteMatch::default() })
     }
 
     fn action(&mut self, backend: &IngressBackend, has_tls: bool) -> RouteAction {
-        let mut action = RouteAction { route: self.route.clone(), ..RouteAction::default() };
-        if self.annotations.guard().is_some() {
-            action.is_invalid = true;
+        let mut action = self.template.clone();
+        if action.closed.is_some() {
             return action;
         }
-        self.annotations.apply(&mut action);
-        let to_tls = || Redirect {
-            scheme: Some("https".to_owned()),
-            is_for_plain_requests: true,
-            status: 308,
-            ..Redirect::default()
-        };
-        action.redirect = self.annotations.redirect().or_else(|| self.annotations.redirects(has_tls).then(to_tls));
+        if action.redirect.is_none() && self.annotations.redirects(has_tls) {
+            let scheme = Some("https".to_owned());
+            action.redirect =
+                Some(Redirect { scheme, is_for_plain_requests: true, status: 308, ..Redirect::default() });
+        }
         if let Some(backend) = self.backend(backend) {
             action.backends.push(WeightedBackend { backend, weight: 1, ..WeightedBackend::default() });
         }
@@ -184,13 +324,9 @@ impl IngressConverter<'_> {
             backend.name = format!("{}+{protocol:?}{}", backend.name, if tls.is_some() { "+tls" } else { "" });
             (backend.target.protocol, backend.target.tls) = (protocol, tls);
         }
-        self.parts.backends.insert(backend.name.clone(), backend.target);
+        self.backends.insert(backend.name.clone(), backend.target);
         Some(backend.name)
     }
-}
-
-fn host_of(rule: &IngressRule) -> String {
-    rule.host.as_deref().unwrap_or_default().to_ascii_lowercase()
 }
 
 /// Whether a name of a certificate is that of the host.

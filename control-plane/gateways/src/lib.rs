@@ -2,20 +2,26 @@
 //!
 //! `table.rs` has what all gateways serve, for the nodes. Controllers use the rest, to say in statuses what comes of an object.
 
+mod access_rules;
 pub mod attachments;
 pub mod autoscaled;
 pub mod backends;
 mod canaries;
+pub mod claims;
 pub mod entry_points;
 mod hostnames;
 mod http_rules;
 pub mod index;
 pub mod ingress_annotations;
 pub mod ingress_conversion;
+mod ingress_outline;
 pub mod ingress_rules;
+pub mod limits;
 pub mod listeners;
+mod merging;
 pub mod objects;
 mod parts;
+mod patterns;
 pub mod references;
 pub mod route_rules;
 mod table;
@@ -23,4 +29,4 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-pub use table::{EntryChanges, RouteTable, is_same, secrets_named_by};
+pub use table::{EntryChanges, RouteTable, is_same, named_secrets, secrets_named_by};

@@ -1,12 +1,18 @@
 //! What a Gateway listens for: its own listeners and those of ListenerSets, and what is wrong with each.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
-use copepod_api::{Key, LabelSelector, Object, resource::NAMESPACES};
+use copepod_api::{Key, LabelSelector, Object, Timestamp, resource::NAMESPACES};
 use copepod_routes::{ClientValidation, ListenerProtocol};
 use copepod_store::View;
 
 use crate::{
+    claims::ClaimOrder,
+    entry_points::{own_addresses, port_claim},
+    limits::{Excess, GATEWAY_BYTES_MAX},
     objects::{
         self, BACKEND_TLS_POLICIES, BackendTlsPolicy, FrontendTls, GATEWAY_CLASSES, GATEWAYS, GROUP, Gateway,
         GatewayClass, LISTENER_SETS, ListenerSet, ListenerSpec, NamespaceChoice, ObjectReference, RouteKind,
@@ -20,6 +26,9 @@ const LISTENERS_MAX: usize = 512;
 /// Ports of machines that agents and administrators need. A gateway that had one while an agent restarts would be taken for it.
 const MACHINE_PORTS: [u16; 5] = [22, 6443, 10249, 10250, 10256];
 
+/// The reason in the conditions of what is left out for a limit.
+pub const TOO_LARGE: &str = "LimitExceeded";
+
 const CLIENT_AUTHORITIES: AuthorityReasons =
     AuthorityReasons { wrong_kind: "InvalidCACertificateKind", invalid: "InvalidCACertificateRef" };
 
@@ -27,6 +36,10 @@ const CLIENT_AUTHORITIES: AuthorityReasons =
 #[derive(Debug)]
 pub struct GatewayListeners {
     pub gateway: Key,
+    pub since: Option<Timestamp>,
+    pub order: Arc<ClaimOrder>,
+    /// It is reached at the nodes' addresses, or has got no others yet.
+    pub is_at_nodes: bool,
     /// The Gateway's own first, then those of its ListenerSets by age: of two that conflict, the first is served.
     pub listeners: Vec<GatewayListener>,
     /// The ListenerSets that name this Gateway, and whether they may.
@@ -37,6 +50,10 @@ pub struct GatewayListeners {
 pub struct GatewayListener {
     /// The Gateway or ListenerSet that has it.
     pub owner: Key,
+    /// The positions of its owner's claims.
+    pub order: Arc<ClaimOrder>,
+    /// Its position among those who want its port at the nodes' addresses.
+    pub port_position: u32,
     pub spec: ListenerSpec,
     /// In lower case; empty for all hosts.
     pub hostname: String,
@@ -54,7 +71,37 @@ impl GatewayListener {
     /// Whether requests are served. One of several certificates is enough.
     pub fn is_served(&self) -> bool {
         let needs_certificate = self.protocol().is_some_and(terminates_tls);
-        self.accepted.is_ok() && self.conflict.is_none() && !(needs_certificate && self.certificates.is_empty())
+        self.works() && !(needs_certificate && self.certificates.is_empty())
+    }
+
+    /// Whether routes may attach to it.
+    pub fn works(&self) -> bool {
+        self.accepted.is_ok() && self.conflict.is_none()
+    }
+
+    /// What a client says first.
+    pub fn wire(&self) -> &'static str {
+        match self.spec.protocol.as_str() {
+            "HTTPS" | "TLS" => "TLS",
+            "HTTP" => "HTTP",
+            "UDP" => "UDP",
+            _ => "TCP",
+        }
+    }
+
+    /// Whether clients name no host.
+    pub fn is_raw(&self) -> bool {
+        ["TCP", "UDP"].contains(&self.wire())
+    }
+
+    /// What it claims among the listeners of its Gateway.
+    pub(crate) fn claim(&self) -> String {
+        format!("{}/{}", port_claim(self.spec.port, self.wire()), self.hostname)
+    }
+
+    pub(crate) fn conflicts_with(&self, other: &GatewayListener) -> bool {
+        let socket = |listener: &GatewayListener| (listener.spec.port, listener.wire() == "UDP");
+        socket(self) == socket(other) && (self.wire() != other.wire() || self.hostname == other.hostname)
     }
 
     /// How nodes name it.
@@ -107,10 +154,78 @@ pub fn of_gateway(view: &View, key: &Key) -> Option<GatewayListeners> {
     let own = gateway.spec.listeners.iter().map(|spec| (key.clone(), spec.clone()));
     let frontend = gateway.spec.tls.as_ref().and_then(|tls| tls.frontend.as_ref());
     let specs = own.chain(of_sets).take(LISTENERS_MAX);
-    let mut listeners: Vec<GatewayListener> =
-        specs.map(|(owner, spec)| resolve(view, key, owner, spec, frontend)).collect();
+    let (order, mut orders, mut bytes) = (Arc::new(ClaimOrder::of(object)), BTreeMap::new(), 0);
+    let resolved = specs.map(|(owner, spec)| {
+        let of_owner = || view.object(&owner).map(|owner| Arc::new(ClaimOrder::of(owner))).unwrap_or_default();
+        let own: Arc<ClaimOrder> = orders.entry(owner.clone()).or_insert_with(of_owner).clone();
+        let mut listener = resolve(view, key, owner, spec, frontend);
+        let port = port_claim(listener.spec.port, listener.wire());
+        (listener.port_position, listener.order) = (order.position(&port).max(own.position(&port)), own);
+        charge(&mut listener, &mut bytes);
+        listener
+    });
+    let mut listeners: Vec<GatewayListener> = resolved.collect();
     mark_conflicts(&mut listeners);
-    Some(GatewayListeners { gateway: key.clone(), listeners, sets })
+    let addresses = own_addresses(view, key);
+    let is_at_nodes = addresses.shares_nodes || addresses.external.is_empty();
+    Some(GatewayListeners {
+        gateway: key.clone(),
+        since: object.meta.creation_timestamp,
+        order,
+        is_at_nodes,
+        listeners,
+        sets,
+    })
+}
+
+/// An upper bound of a listener's size as nodes are sent it.
+pub(crate) fn listener_bytes(listener: &GatewayListener) -> usize {
+    let names = listener
+        .certificates
+        .iter()
+        .chain([&listener.owner; 2])
+        .map(|key| key.namespace().len() + key.name().len() + 4);
+    let authorities = listener.client_validation.as_ref().map_or(0, crate::limits::json_bytes);
+    names.sum::<usize>() + listener.spec.name.len() + listener.hostname.len() + authorities + 200
+}
+
+/// Each listener has a copy of the CA certificates for clients, and all listeners of a port are one entry.
+fn charge(listener: &mut GatewayListener, bytes: &mut usize) {
+    let with_it = *bytes + listener_bytes(listener);
+    match Excess::size("spec.listeners", "with their certificates the listeners need", with_it, GATEWAY_BYTES_MAX) {
+        Ok(()) => *bytes = with_it,
+        Err(excess) => {
+            (listener.accepted, listener.client_validation) =
+                (Err(GatewayFault::new(TOO_LARGE, excess.to_string())), None);
+        }
+    }
+}
+
+/// The listeners of Gateways, each looked up once.
+pub struct KnownListeners<'a> {
+    pub view: &'a View,
+    known: BTreeMap<Key, Option<Arc<GatewayListeners>>>,
+}
+
+impl<'a> KnownListeners<'a> {
+    pub fn new(view: &'a View) -> KnownListeners<'a> {
+        KnownListeners { view, known: BTreeMap::new() }
+    }
+
+    /// The listeners among which those of a Gateway or a ListenerSet are.
+    pub fn of(&mut self, parent: &Key) -> Option<Arc<GatewayListeners>> {
+        let view = self.view;
+        let key = if parent.resource == LISTENER_SETS { gateway_of_set(view.object(parent)?) } else { parent.clone() };
+        self.known.entry(key).or_insert_with_key(|key| of_gateway(view, key).map(Arc::new)).clone()
+    }
+
+    /// All Gateways that nodes serve, the oldest first.
+    pub fn gateways(&mut self) -> Vec<Arc<GatewayListeners>> {
+        let view = self.view;
+        let mut all: Vec<_> = view.objects(&GATEWAYS, None).filter_map(|gateway| self.of(&gateway.key)).collect();
+        all.sort_by_key(|gateway| gateway.since);
+        all
+    }
 }
 
 /// The Gateway that a ListenerSet belongs to.
@@ -182,9 +297,9 @@ fn resolve(
     };
     let strange = wanted.iter().find(|wanted| !possible.iter().any(|kind| is_wanted(kind, wanted)));
     let mut accepted = match possible {
-        [] => Err(GatewayFault::new("UnsupportedProtocol", format!("nodes do not listen for {}", spec.protocol))),
+        [] => Err(GatewayFault::new("UnsupportedProtocol", format!("unsupported protocol {}", spec.protocol))),
         _ if spec.protocol != "UDP" && MACHINE_PORTS.contains(&spec.port) => {
-            let message = format!("port {} of nodes is needed to reach the machines themselves", spec.port);
+            let message = format!("port {} is reserved on the nodes; choose another", spec.port);
             Err(GatewayFault::new("PortUnavailable", message))
         }
         _ => Ok(()),
@@ -212,7 +327,7 @@ fn resolve(
             let from = Referrer { kind: "Gateway", namespace: gateway.namespace() };
             let (authorities, wrong) = references::authorities(view, from, &rules.authorities, &CLIENT_AUTHORITIES);
             if authorities.is_empty() {
-                let message = "there is no authority by which certificates of clients could be judged";
+                let message = "there is no valid CA certificate to verify client certificates";
                 accepted = Err(GatewayFault::new("NoValidCACertificate", message));
             }
             faults.extend(wrong);
@@ -223,6 +338,8 @@ fn resolve(
     GatewayListener {
         hostname: spec.hostname.as_deref().unwrap_or_default().to_ascii_lowercase(),
         owner,
+        order: Arc::default(),
+        port_position: 0,
         spec,
         kinds,
         conflict: None,
@@ -240,21 +357,17 @@ fn object_kind(owner: &Key) -> &'static str {
 /// One port speaks one thing, and each host there has one listener.
 fn mark_conflicts(listeners: &mut [GatewayListener]) {
     let mut ports: BTreeMap<(bool, u16), (&'static str, Vec<String>)> = BTreeMap::new();
-    for listener in listeners.iter_mut().filter(|listener| listener.accepted.is_ok()) {
-        let wire = match listener.spec.protocol.as_str() {
-            "HTTPS" | "TLS" => "TLS",
-            "HTTP" => "HTTP",
-            "UDP" => "UDP",
-            _ => "TCP",
-        };
-        let port = listener.spec.port;
+    let mut listeners: Vec<&mut GatewayListener> = listeners.iter_mut().filter(|it| it.accepted.is_ok()).collect();
+    listeners.sort_by_cached_key(|it| (it.owner.resource == LISTENER_SETS).then(|| it.order.position(&it.claim())));
+    for listener in listeners {
+        let (port, wire) = (listener.spec.port, listener.wire());
         let (taken, hosts) = ports.entry((wire == "UDP", port)).or_insert((wire, Vec::new()));
         if *taken != wire {
-            let message = format!("another listener speaks {taken} at port {port}");
+            let message = format!("another listener uses {taken} on port {port}");
             listener.conflict = Some(GatewayFault::new("ProtocolConflict", message));
         } else if hosts.contains(&listener.hostname) {
             let host = if listener.hostname.is_empty() { "all hosts" } else { &listener.hostname };
-            let message = format!("another listener at port {port} is for {host}");
+            let message = format!("another listener on port {port} serves {host}");
             listener.conflict = Some(GatewayFault::new("HostnameConflict", message));
         } else {
             hosts.push(listener.hostname.clone());
@@ -266,7 +379,7 @@ fn mark_conflicts(listeners: &mut [GatewayListener]) {
 pub fn references(view: &View) -> BTreeSet<Key> {
     let resources = [GATEWAYS, LISTENER_SETS, BACKEND_TLS_POLICIES];
     let objects = resources.iter().flat_map(|resource| view.objects(resource, None));
-    let is_ours = |object: &&std::sync::Arc<Object>| {
+    let is_ours = |object: &&Arc<Object>| {
         object.key.resource != GATEWAYS
             || is_served_class(view, &objects::read::<Gateway>(object).spec.gateway_class_name)
     };

@@ -2,11 +2,16 @@
 //!
 //! They are custom resources, so their definitions have checked them. What cannot be decoded all the same counts as empty.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, OnceLock},
+};
 
 use copepod_api::{Key, Object, Resource, k8s_openapi::apimachinery::pkg::apis::meta::v1};
 use copepod_store::View;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+use crate::{limits::Excess, route_rules::RuleCost};
 
 pub const GROUP: &str = "gateway.networking.k8s.io";
 
@@ -337,6 +342,19 @@ pub struct PolicyAncestor {
 pub struct Route {
     pub spec: RouteSpec,
     pub status: RouteStatus,
+    #[serde(skip)]
+    pub(crate) cost: OnceLock<Result<RuleCost, Excess>>,
+}
+
+impl Route {
+    /// All that gets its requests, or copies of them.
+    pub fn services(&self) -> impl Iterator<Item = &BackendReference> {
+        self.spec.rules.iter().flat_map(|rule| {
+            let filters = rule.filters.iter().chain(rule.backend_refs.iter().flat_map(|backend| &backend.filters));
+            let mirrors = filters.filter_map(|filter| filter.request_mirror.as_ref());
+            rule.backend_refs.iter().chain(mirrors.map(|mirror| &mirror.backend_ref))
+        })
+    }
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]

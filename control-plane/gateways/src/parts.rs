@@ -1,35 +1,44 @@
 //! What one route or Ingress adds to what gateways serve.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{collections::BTreeMap, sync::Arc};
 
 use copepod_api::{Key, Object, Timestamp};
 use copepod_routes::{BackendTarget, HostKey, PathMatch, RouteAction, RouteMatch, StreamRoute};
 
-use crate::canaries::Canary;
+use crate::{canaries::Canary, claims::HostClaim, limits::RouteCost, patterns};
 
 /// Sorts routes that want the same: the older one has it.
 pub type RouteAge = (Option<Timestamp>, Key);
 
 /// All that a route adds.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Debug, Default)]
 pub struct RouteParts {
-    pub age: Option<RouteAge>,
-    pub hosts: BTreeMap<HostKey, HostPart>,
-    pub streams: BTreeMap<HostKey, StreamRoute>,
+    pub hosts: BTreeMap<HostKey, HostShare>,
     pub backends: BTreeMap<String, BackendTarget>,
-    pub secrets: BTreeSet<Key>,
 }
 
-/// A route's share of a host.
+/// A route's share of a host. The hosts of one route have the same content, so they share it.
+#[derive(Debug)]
+pub struct HostShare {
+    pub content: HostContent,
+    pub cost: RouteCost,
+    /// Of a route at a listener that knows hosts. An Ingress has its claims by name.
+    pub claim: Option<HostClaim>,
+}
+
+#[derive(Clone, Debug)]
+pub enum HostContent {
+    Requests(Arc<HostPart>),
+    Connections(Arc<StreamRoute>),
+}
+
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct HostPart {
-    /// The host is for one namespace only, the one that named it first.
-    pub is_exclusive: bool,
     pub matches: Vec<RankedMatch>,
     pub actions: Vec<RouteAction>,
     pub certificate: Option<String>,
     /// It serves no path by itself, and takes a share of others' requests.
-    pub canary: Option<Canary>,
+    pub canary: Option<Arc<Canary>>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -50,9 +59,10 @@ pub struct MatchRank {
 }
 
 pub const DEFAULT_FORM: u8 = 0;
-const PREFIX_FORM: u8 = 1;
+pub const PREFIX_FORM: u8 = 1;
 const PATTERN_FORM: u8 = 2;
 const EXACT_FORM: u8 = 3;
+const CLOSED_FORM: u8 = 4;
 
 impl RankedMatch {
     pub fn of(matches: RouteMatch) -> RankedMatch {
@@ -70,6 +80,13 @@ impl RankedMatch {
         };
         RankedMatch { rank, matches }
     }
+
+    /// One match that comes before all others, for at least these paths.
+    pub fn covering<'a>(paths: impl Iterator<Item = &'a PathMatch>) -> RankedMatch {
+        let mut ranked = RankedMatch::of(RouteMatch { path: patterns::common_prefix(paths), ..RouteMatch::default() });
+        ranked.rank.form = CLOSED_FORM;
+        ranked
+    }
 }
 
 pub fn age(object: &Object) -> RouteAge {
@@ -86,10 +103,21 @@ impl HostPart {
             ranked
         }));
     }
-}
 
-impl RouteParts {
-    pub fn is_empty(&self) -> bool {
-        self.hosts.is_empty() && self.streams.is_empty() && self.secrets.is_empty()
+    /// Rejects the requests for some paths, and as few others as one match can.
+    pub fn closed<'a>(route: &str, reason: &str, paths: impl Iterator<Item = &'a PathMatch>) -> HostPart {
+        let mut part = HostPart::default();
+        part.add(RouteAction::closed(route, reason), [RankedMatch::covering(paths)]);
+        part
+    }
+
+    /// What stands in for a part that is left out, so that no other route serves the paths that it guards.
+    pub fn left_out(&self, reason: &str) -> HostPart {
+        let action = |ranked: &RankedMatch| &self.actions[ranked.matches.action];
+        let guarded = self.matches.iter().filter(|ranked| self.canary.is_none() && action(ranked).is_guarded());
+        let first = guarded.clone().next();
+        let paths = guarded.map(|ranked| &ranked.matches.path);
+        let part = first.map(|first| HostPart::closed(&action(first).route, reason, paths)).unwrap_or_default();
+        HostPart { certificate: self.certificate.clone(), ..part }
     }
 }

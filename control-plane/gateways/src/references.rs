@@ -8,7 +8,10 @@ use copepod_api::{
 };
 use copepod_store::View;
 
-use crate::objects::{self, GROUP, ObjectReference, REFERENCE_GRANTS, ReferenceGrant};
+use crate::{
+    limits::{AUTHORITY_BYTES_MAX, Excess},
+    objects::{self, GROUP, ObjectReference, REFERENCE_GRANTS, ReferenceGrant},
+};
 
 /// Why something of a Gateway or a route does not hold: a reason of Gateway API, and a sentence.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,7 +66,7 @@ pub fn certificate(
     let namespace = reference.namespace.as_deref().unwrap_or(from.namespace);
     let name = &reference.name;
     if !group.is_empty() || kind != "Secret" {
-        return Err(GatewayFault::new(reason, format!("a certificate is in a Secret, not in a {kind}")));
+        return Err(GatewayFault::new(reason, format!("unsupported certificate kind {kind}; use a Secret")));
     }
     if !is_permitted(view, from, group, kind, namespace, name) {
         return Err(not_permitted("Secret", namespace, name));
@@ -102,7 +105,15 @@ pub fn authorities(
     let (mut text, mut faults) = (String::new(), Vec::new());
     for reference in references {
         match authority(view, from, reference, reasons) {
-            Ok(own) => text.push_str(&own),
+            Ok(own) => match Excess::size(
+                "caCertificateRefs",
+                "the CA certificates have",
+                text.len() + own.len(),
+                AUTHORITY_BYTES_MAX,
+            ) {
+                Ok(()) => text.push_str(&own),
+                Err(excess) => faults.push(GatewayFault::new(reasons.invalid, excess.to_string())),
+            },
             Err(fault) => faults.push(fault),
         }
     }
@@ -119,7 +130,7 @@ fn authority(
     let namespace = reference.namespace.as_deref().unwrap_or(from.namespace);
     let name = &reference.name;
     if !group.is_empty() || !["ConfigMap", "Secret"].contains(&kind) {
-        let message = format!("authorities are in a ConfigMap or a Secret, not in a {kind}");
+        let message = format!("unsupported CA certificate kind {kind}; use a ConfigMap or a Secret");
         return Err(GatewayFault::new(reasons.wrong_kind, message));
     }
     if !is_permitted(view, from, group, kind, namespace, name) {
@@ -143,7 +154,7 @@ fn authority(
 }
 
 fn not_permitted(kind: &str, namespace: &str, name: &str) -> GatewayFault {
-    let message = format!("no ReferenceGrant in the namespace {namespace} permits to use the {kind} {name} from here");
+    let message = format!("no ReferenceGrant in the namespace {namespace} permits this reference to the {kind} {name}");
     GatewayFault::new("RefNotPermitted", message)
 }
 

@@ -4,27 +4,31 @@
 //! classes, grants, policies) changes seldom, and has everything compiled anew and compared.
 
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
 
 use copepod_api::{
-    Key, Object, Resource, ingress,
-    k8s_openapi::api::{core::v1::ConfigMap, networking::v1::Ingress},
+    Key, Object, Resource,
+    k8s_openapi::api::core::v1::ConfigMap,
     resource::{CONFIG_MAPS, INGRESS_CLASSES, INGRESSES, NAMESPACES, SECRETS, SERVICES},
 };
-use copepod_routes::{HostKey, RouteEntry, RouteEntryKey, VirtualHost};
+use copepod_routes::{HostKey, RouteEntry, RouteEntryKey, StreamRoute};
 use copepod_store::{View, WatchEvent, WatchEventKind};
 
 use crate::{
-    attachments::listeners_of_parent,
     autoscaled::{self, AUTOSCALERS},
-    canaries,
+    claims::{HostClaims, NamedClaims, WEB, claims_of},
     entry_points::{GATEWAY_NAME_LABEL, entry_points},
-    index, ingress_rules,
-    listeners::{self, GatewayListeners},
+    index,
+    ingress_outline::IngressOutline,
+    ingress_rules::{self, INGRESS_LISTENER},
+    limits::{self, ENTRY_BYTES_MAX, Excess, HOST_LIMIT, NAMESPACE_LIMIT, RouteCost},
+    listeners::{self, KnownListeners},
+    merging::merged,
     objects::{BACKEND_TLS_POLICIES, GATEWAY_CLASSES, GATEWAYS, LISTENER_SETS, REFERENCE_GRANTS, ROUTES, route_kind},
-    parts::{HostPart, RankedMatch, RouteAge, RouteParts},
+    parts::{self, HostContent, HostPart, HostShare, RouteAge, RouteParts},
     route_rules,
 };
 
@@ -36,16 +40,34 @@ pub type EntryChanges = BTreeMap<RouteEntryKey, Option<RouteEntry>>;
 
 #[derive(Debug, Default)]
 pub struct RouteTable {
-    routes: BTreeMap<Key, RouteParts>,
+    routes: BTreeMap<Key, CompiledRoute>,
+    claims: HostClaims,
+    namespaces: BTreeMap<Arc<str>, NamespaceCosts>,
     /// The routes that have a part in a host, the oldest first.
     hosts: BTreeMap<HostKey, BTreeSet<RouteAge>>,
     /// The routes that lead to a backend.
     backends: BTreeMap<String, BTreeSet<Key>>,
     entries: BTreeMap<RouteEntryKey, RouteEntry>,
-    /// Secrets that nodes need for it.
+    /// The Secrets that entries name, and how often. Nodes get no others, so none whose use was not permitted.
+    secret_uses: BTreeMap<Key, usize>,
     secrets: Arc<BTreeSet<Key>>,
+    have_secrets_changed: bool,
+    has_ingresses: bool,
     /// Secrets and ConfigMaps that were looked into, whether or not they are there.
     of_gateways: BTreeSet<Key>,
+}
+
+#[derive(Debug)]
+struct CompiledRoute {
+    age: RouteAge,
+    parts: RouteParts,
+    claims: NamedClaims,
+}
+
+#[derive(Debug, Default)]
+struct NamespaceCosts {
+    costs: BTreeMap<Key, RouteCost>,
+    left_out: BTreeMap<Key, Excess>,
 }
 
 /// What an event means for the table.
@@ -96,15 +118,7 @@ impl RouteTable {
         if changed.is_empty() {
             return changes;
         }
-        let mut known = KnownListeners { view, known: BTreeMap::new() };
-        let mut hosts = BTreeSet::new();
-        for key in changed {
-            let parts = known.parts(&key);
-            self.replace(key, parts, &mut hosts, &mut changes);
-        }
-        for host in hosts {
-            self.merge(&host, &mut changes);
-        }
+        self.compile(&mut KnownListeners::new(view), changed, &mut changes);
         self.collect_secrets();
         changes
     }
@@ -117,8 +131,7 @@ impl RouteTable {
             let is_same =
                 event.kind != WatchEventKind::Deleted && previous.is_some_and(|former| is_same(former, object));
             // The first Ingress opens ports, and the last closes them.
-            let is_only =
-                *resource == INGRESSES && (self.entries.contains_key("port :80") != (view.count(&INGRESSES) > 0));
+            let is_only = *resource == INGRESSES && self.has_ingresses != (view.count(&INGRESSES) > 0);
             return match (is_same, is_only) {
                 (true, _) => Effect::Nothing,
                 (false, true) => Effect::Everything,
@@ -155,21 +168,21 @@ impl RouteTable {
 
     /// Compiles everything anew. Returns the entries that are otherwise than before.
     fn rebuild(&mut self, view: &View) -> EntryChanges {
-        let mut table = RouteTable::default();
-        let mut known = KnownListeners { view, known: BTreeMap::new() };
-        let (mut hosts, mut ignored) = (BTreeSet::new(), EntryChanges::new());
-        let ingresses = INGRESSES;
-        let resources = ROUTES.iter().map(|(resource, _)| resource).chain([&ingresses]);
-        for object in resources.flat_map(|resource| view.objects(resource, None)) {
-            let parts = known.parts(&object.key);
-            table.replace(object.key.clone(), parts, &mut hosts, &mut ignored);
+        let has_ingresses = view.count(&INGRESSES) > 0;
+        let mut table = RouteTable {
+            secrets: self.secrets.clone(),
+            have_secrets_changed: true,
+            has_ingresses,
+            ..RouteTable::default()
+        };
+        let (mut known, mut ignored) = (KnownListeners::new(view), EntryChanges::new());
+        for owner in view.objects(&GATEWAYS, None).chain(view.objects(&LISTENER_SETS, None)) {
+            table.claims.add(claims_of(&mut known, owner));
         }
-        hosts.iter().for_each(|host| table.merge(host, &mut ignored));
-        let mut gateways: Vec<&Object> = view.objects(&GATEWAYS, None).map(|gateway| &**gateway).collect();
-        gateways.sort_by_key(|gateway| (gateway.meta.creation_timestamp, gateway.key.clone()));
-        let gateways: Vec<Arc<GatewayListeners>> =
-            gateways.into_iter().filter_map(|gateway| known.of(&gateway.key)).collect();
-        let points = entry_points(view, &gateways);
+        let routes = ROUTES.iter().flat_map(|(resource, _)| view.objects(resource, None));
+        let keys = routes.chain(view.objects(&INGRESSES, None)).map(|object| object.key.clone());
+        table.compile(&mut known, keys.collect(), &mut ignored);
+        let points = entry_points(view, &known.gateways());
         let ports = points.ports.into_iter().map(|(key, port)| (format!("port {key}"), RouteEntry::Port(port.into())));
         let addresses = points
             .addresses
@@ -182,7 +195,9 @@ impl RouteTable {
         let challenges = challenges
             .into_iter()
             .map(|(token, answer)| (format!("challenge {token}"), RouteEntry::Challenge(answer.into())));
-        table.entries.extend(ports.chain(addresses).chain(datagrams).chain(challenges));
+        for (key, entry) in ports.chain(addresses).chain(datagrams).chain(challenges) {
+            table.put(key, Some(entry), &mut ignored);
+        }
         table.of_gateways = listeners::references(view);
         table.collect_secrets();
 
@@ -195,72 +210,182 @@ impl RouteTable {
         changes
     }
 
+    /// Compiles some routes anew, and the hosts that they name. What each costs is known before any is built.
+    fn compile(&mut self, known: &mut KnownListeners<'_>, mut keys: BTreeSet<Key>, changes: &mut EntryChanges) {
+        let view = known.view;
+        for key in &keys {
+            let costs = &mut self.namespaces.entry(key.name.namespace.clone()).or_default().costs;
+            match view.object(key).and_then(|object| limits::cost_of(known, object).ok()) {
+                Some(cost) => costs.insert(key.clone(), cost.total),
+                None => costs.remove(key),
+            };
+        }
+        for namespace in keys.iter().map(|key| key.name.namespace.clone()).collect::<BTreeSet<_>>() {
+            let Some(own) = self.namespaces.get_mut(&namespace) else { continue };
+            let costs = own.costs.iter().map(|(key, cost)| (key, *cost));
+            let left_out = limits::overflow(costs, limits::namespace_subject(&namespace), NAMESPACE_LIMIT);
+            let former = std::mem::replace(&mut own.left_out, left_out);
+            keys.extend(former.keys().filter(|key| !own.left_out.contains_key(*key)).cloned());
+            keys.extend(own.left_out.keys().filter(|key| !former.contains_key(*key)).cloned());
+            if own.costs.is_empty() {
+                self.namespaces.remove(&namespace);
+            }
+        }
+        let mut hosts = BTreeSet::new();
+        for key in keys {
+            let route = view.object(&key).map(|object| self.route(known, object));
+            self.replace(key, route, &mut hosts, changes);
+        }
+        hosts.iter().for_each(|host| self.merge(host, changes));
+    }
+
+    fn route(&self, known: &mut KnownListeners<'_>, object: &Object) -> CompiledRoute {
+        let key = &object.key;
+        let reason = self.namespaces.get(key.namespace()).filter(|own| own.left_out.contains_key(key));
+        let cost = match reason {
+            // Without the sum, which changes with every other route.
+            Some(_) => Err("its namespace exceeds the limit for routes".to_owned()),
+            None => limits::cost_of(known, object).map_err(|excess| excess.to_string()),
+        };
+        let parts = match (key.resource == INGRESSES, cost.as_deref()) {
+            (true, Ok(cost)) => ingress_rules::parts(known.view, object, cost),
+            (true, Err(reason)) => ingress_rules::left_out(object, reason),
+            (false, cost) => route_rules::parts(known, object, cost.map_err(String::as_str)),
+        };
+        CompiledRoute { age: parts::age(object), parts, claims: claims_of(known, object) }
+    }
+
     /// Takes the parts of a route for those that it had. `hosts` gets those that have to be merged again.
-    fn replace(&mut self, key: Key, parts: RouteParts, hosts: &mut BTreeSet<HostKey>, changes: &mut EntryChanges) {
-        let former = self.routes.remove(&key).unwrap_or_default();
-        let names = |parts: &RouteParts| parts.hosts.keys().chain(parts.streams.keys()).cloned().collect::<Vec<_>>();
-        for host in names(&former) {
-            if let (Some(routes), Some(age)) = (self.hosts.get_mut(&host), &former.age) {
-                routes.remove(age);
-                if routes.is_empty() {
-                    self.hosts.remove(&host);
+    fn replace(
+        &mut self,
+        key: Key,
+        route: Option<CompiledRoute>,
+        hosts: &mut BTreeSet<HostKey>,
+        changes: &mut EntryChanges,
+    ) {
+        let former = self.routes.remove(&key);
+        if let Some(former) = &former {
+            for host in former.parts.hosts.keys() {
+                if self.hosts.get_mut(host).is_some_and(|routes| routes.remove(&former.age) && routes.is_empty()) {
+                    self.hosts.remove(host);
+                }
+                hosts.insert(host.clone());
+            }
+            let is_kept = |name: &String| route.as_ref().is_some_and(|route| route.parts.backends.contains_key(name));
+            for name in former.parts.backends.keys().filter(|name| !is_kept(name)) {
+                if self.backends.get_mut(name).is_some_and(|users| users.remove(&key) && users.is_empty()) {
+                    self.backends.remove(name);
+                    self.put(format!("backend {name}"), None, changes);
                 }
             }
-            hosts.insert(host);
         }
-        for host in names(&parts) {
-            self.hosts.entry(host.clone()).or_default().extend(parts.age.clone());
-            hosts.insert(host);
-        }
-        for name in former.backends.keys().filter(|name| !parts.backends.contains_key(*name)) {
-            let users = self.backends.entry(name.clone()).or_default();
-            users.remove(&key);
-            if users.is_empty() {
-                self.backends.remove(name);
-                self.put(format!("backend {name}"), None, changes);
+        let none = NamedClaims::new();
+        let [old, new] = [&former, &route].map(|route| route.as_ref().map_or(&none, |route| &route.claims));
+        old.difference(new).for_each(|(name, claim)| self.claims.remove(name, claim));
+        self.claims.add(new.difference(old).cloned());
+        for (name, _) in old.symmetric_difference(new) {
+            hosts.insert(format!("{INGRESS_LISTENER} {name}"));
+            for (name, claim) in self.claims.depending_on(name) {
+                let of_claim = self.routes.get(&claim.object).into_iter().flat_map(|it| it.parts.hosts.keys());
+                match claim.party.is_gateway {
+                    true => hosts.extend(of_claim.filter(|host| host_name(host) == name).cloned()),
+                    false => drop(hosts.insert(format!("{INGRESS_LISTENER} {name}"))),
+                }
             }
         }
-        for (name, target) in &parts.backends {
+        let Some(route) = route else { return };
+        for host in route.parts.hosts.keys() {
+            self.hosts.entry(host.clone()).or_default().insert(route.age.clone());
+            hosts.insert(host.clone());
+        }
+        for (name, target) in &route.parts.backends {
             self.backends.entry(name.clone()).or_default().insert(key.clone());
             self.put(format!("backend {name}"), Some(RouteEntry::Backend(target.clone().into())), changes);
         }
-        if !parts.is_empty() {
-            self.routes.insert(key, parts);
-        }
+        self.routes.insert(key, route);
     }
 
     /// Compiles one host from the parts of its routes.
     fn merge(&mut self, host: &HostKey, changes: &mut EntryChanges) {
-        let ages = self.hosts.get(host).into_iter().flatten();
-        let routes: Vec<(&RouteAge, &RouteParts)> =
-            ages.filter_map(|age| Some((age, self.routes.get(&age.1)?))).collect();
-        let parts: Vec<(&RouteAge, &HostPart)> =
-            routes.iter().filter_map(|(age, parts)| Some((*age, parts.hosts.get(host)?))).collect();
-        let stream = routes.iter().find_map(|(_, parts)| parts.streams.get(host)).cloned();
-        let virtual_host = (!parts.is_empty()).then(|| RouteEntry::Host(merged(&parts).into()));
-        self.put(format!("host {host}"), virtual_host, changes);
-        self.put(format!("stream {host}"), stream.map(|stream| RouteEntry::Stream(stream.into())), changes);
+        let name = host_name(host);
+        let keys = self.hosts.get(host).into_iter().flatten().map(|(_, key)| key);
+        let mut shares: Vec<(&Key, &HostShare)> =
+            keys.filter_map(|key| Some((key, self.routes.get(key)?.parts.hosts.get(host)?))).collect();
+        if shares.first().is_some_and(|(key, _)| key.resource == INGRESSES) {
+            let holder = self.claims.holder(name, WEB).map(|holder| &holder.party).filter(|party| !party.is_gateway);
+            shares.retain(|(key, _)| holder.is_some_and(|holder| *holder.namespace == *key.namespace()));
+        }
+        let is_refused =
+            |share: &HostShare| share.claim.as_ref().is_some_and(|claim| self.claims.refusal(name, claim).is_some());
+        let is_taken = shares.iter().all(|(_, share)| is_refused(share));
+        let costs = shares.iter().map(|(key, share)| (*key, share.cost));
+        let left_out = limits::overflow(costs, limits::host_subject(host), HOST_LIMIT);
+        let (mut parts, mut stream) = (Vec::new(), None);
+        for (key, share) in &shares {
+            match (&share.content, left_out.get(*key)) {
+                (HostContent::Requests(part), None) => parts.push(Cow::Borrowed(&**part)),
+                (HostContent::Requests(part), Some(excess)) => {
+                    parts.push(Cow::Owned(part.left_out(&excess.to_string())))
+                }
+                (HostContent::Connections(route), _) => stream = stream.or(Some(route)),
+            }
+        }
+        let stream =
+            stream.map(|stream| RouteEntry::Stream(StreamRoute { is_taken, ..StreamRoute::clone(stream) }.into()));
+        let entry = (!parts.is_empty()).then(|| {
+            let mut made = merged(&parts.iter().map(AsRef::as_ref).collect::<Vec<_>>());
+            let estimate: usize = shares.iter().map(|(_, share)| share.cost.all_bytes().max(1024)).sum();
+            if estimate > ENTRY_BYTES_MAX / 8 && limits::json_bytes(&made) > ENTRY_BYTES_MAX {
+                let closed = HostPart::closed(
+                    &limits::host_subject(host),
+                    "its routes exceed the limit for a host",
+                    [].into_iter(),
+                );
+                made = merged(&[&HostPart { certificate: made.certificate, ..closed }]);
+            }
+            made.is_taken = is_taken;
+            RouteEntry::Host(made.into())
+        });
+        self.put(format!("host {host}"), entry, changes);
+        self.put(format!("stream {host}"), stream, changes);
     }
 
     fn put(&mut self, key: RouteEntryKey, entry: Option<RouteEntry>, changes: &mut EntryChanges) {
         if self.entries.get(&key) == entry.as_ref() {
             return;
         }
-        match &entry {
-            Some(entry) => drop(self.entries.insert(key.clone(), entry.clone())),
-            None => drop(self.entries.remove(&key)),
+        let former = match &entry {
+            Some(entry) => self.entries.insert(key.clone(), entry.clone()),
+            None => self.entries.remove(&key),
+        };
+        for secret in entry.iter().flat_map(secrets_of) {
+            let n_uses = self.secret_uses.entry(secret).or_default();
+            self.have_secrets_changed |= *n_uses == 0;
+            *n_uses += 1;
+        }
+        for secret in former.iter().flat_map(secrets_of) {
+            let n_uses = self.secret_uses.entry(secret).and_modify(|n_uses| *n_uses -= 1).or_default();
+            self.have_secrets_changed |= *n_uses == 0;
         }
         changes.insert(key, entry);
     }
 
     fn collect_secrets(&mut self) {
-        let of_routes = self.routes.values().flat_map(|parts| &parts.secrets);
-        let of_gateways = self.of_gateways.iter().filter(|key| key.resource == SECRETS);
-        let secrets: BTreeSet<Key> = of_routes.chain(of_gateways).cloned().collect();
-        if *self.secrets != secrets {
-            self.secrets = Arc::new(secrets);
+        if std::mem::take(&mut self.have_secrets_changed) {
+            self.secret_uses.retain(|_, n_uses| *n_uses > 0);
+            if !self.secrets.iter().eq(self.secret_uses.keys()) {
+                self.secrets = Arc::new(self.secret_uses.keys().cloned().collect());
+            }
         }
     }
+}
+
+fn host_name(host: &str) -> &str {
+    host.split_once(' ').map_or("", |(_, name)| name)
+}
+
+fn secrets_of(entry: &RouteEntry) -> impl Iterator<Item = Key> {
+    entry.secrets().filter_map(|name| name.split_once('/')).map(|(namespace, name)| Key::new(SECRETS, namespace, name))
 }
 
 /// Whether objects of a kind decide about many routes at once.
@@ -275,8 +400,16 @@ pub fn secrets_named_by(object: &Object) -> BTreeSet<Key> {
     if object.key.resource != INGRESSES {
         return listeners::references_of(object).into_iter().filter(|key| key.resource == SECRETS).collect();
     }
-    let Ok(ingress) = object.decoded::<Ingress>() else { return BTreeSet::new() };
-    ingress::tls_secrets(&ingress).map(|name| Key::new(SECRETS, namespace, name)).collect()
+    IngressOutline::of(object).secrets.iter().map(|name| Key::new(SECRETS, namespace, name.as_str())).collect()
+}
+
+/// All existing Secrets that a node may have been sent for its gateway. It has to drop those that it is not to hold any more, which
+/// may be for a change of another object: a ReferenceGrant, a class, the holder of a host.
+pub fn named_secrets(view: &View) -> impl Iterator<Item = Key> {
+    let objects = [INGRESSES, GATEWAYS, LISTENER_SETS, BACKEND_TLS_POLICIES]
+        .into_iter()
+        .flat_map(|kind| view.objects(&kind, None));
+    objects.flat_map(|object| secrets_named_by(object)).filter(|secret| view.object(secret).is_some())
 }
 
 /// Whether two versions of an object ask for the same. Reports about it do not count.
@@ -286,49 +419,4 @@ pub fn is_same(one: &Object, other: &Object) -> bool {
         && one.meta.uid == other.meta.uid
         && one.meta.annotations == other.meta.annotations
         && one.meta.is_terminating() == other.meta.is_terminating()
-}
-
-/// The most specific match first; of equal ones that of the oldest route.
-fn merged(parts: &[(&RouteAge, &HostPart)]) -> VirtualHost {
-    let owner = parts.iter().find(|(_, part)| !part.matches.is_empty()).map(|(age, _)| age.1.namespace());
-    let is_let_in =
-        |part: &HostPart, namespace: &str| !part.is_exclusive || owner.is_none_or(|owner| owner == namespace);
-    let (mut host, mut ranked) = (VirtualHost::default(), Vec::<RankedMatch>::new());
-    let parts = parts.iter().filter(|(age, part)| is_let_in(part, age.1.namespace())).map(|(_, part)| *part);
-    for part in parts.clone().filter(|part| part.canary.is_none()) {
-        let before = host.actions.len();
-        host.actions.extend(part.actions.iter().cloned());
-        host.certificate = host.certificate.take().or_else(|| part.certificate.clone());
-        ranked.extend(part.matches.iter().cloned().map(|mut ranked| {
-            ranked.matches.action += before;
-            ranked
-        }));
-    }
-    // A stable sort: what was first stays first.
-    ranked.sort_by_key(|ranked| std::cmp::Reverse(ranked.rank));
-    host.matches = ranked.into_iter().map(|ranked| ranked.matches).collect();
-    canaries::share(&mut host, parts);
-    host
-}
-
-/// The listeners of Gateways, each looked up once.
-struct KnownListeners<'a> {
-    view: &'a View,
-    known: BTreeMap<Key, Option<Arc<GatewayListeners>>>,
-}
-
-impl KnownListeners<'_> {
-    fn of(&mut self, parent: &Key) -> Option<Arc<GatewayListeners>> {
-        let view = self.view;
-        self.known.entry(parent.clone()).or_insert_with(|| listeners_of_parent(view, parent).map(Arc::new)).clone()
-    }
-
-    fn parts(&mut self, key: &Key) -> RouteParts {
-        let view = self.view;
-        let Some(object) = view.object(key) else { return RouteParts::default() };
-        match key.resource == INGRESSES {
-            true => ingress_rules::parts(view, object),
-            false => route_rules::parts(view, object, &mut |parent| self.of(parent)),
-        }
-    }
 }

@@ -1,5 +1,8 @@
 //! A cluster with Gateways and routes, and what its nodes are told.
 
+mod costs;
+mod holders;
+
 use std::collections::BTreeMap;
 
 use copepod_api::{
@@ -12,7 +15,9 @@ use serde_json::{Value, json};
 
 use crate::{
     RouteTable,
-    attachments::{attach, listeners_of_parent, parent_key},
+    attachments::{attach, parent_key},
+    claims::{CLAIM_ORDER, order_after},
+    listeners::KnownListeners,
     objects::{self, GATEWAY_CLASSES, GATEWAYS, HTTP_ROUTES, LISTENER_SETS, REFERENCE_GRANTS, Route, TCP_ROUTES},
     route_rules,
 };
@@ -36,7 +41,19 @@ impl Cluster {
         cluster
     }
 
+    /// Writes an object as the registry does, with the record of its claims.
     fn put(&mut self, resource: Resource, namespace: &str, name: &str, mut object: Value) {
+        let key = Key::new(resource.clone(), namespace, name);
+        object["metadata"]["name"] = json!(name);
+        if resource == INGRESSES || resource.group == objects::GROUP {
+            let put = Op::Put { key: key.clone(), body: EncodedObject::encode(&object), expect: Precondition::Any };
+            let (after, _) = self.view.apply(&Txn { ops: vec![put] }, self.now()).unwrap();
+            object["metadata"]["annotations"][CLAIM_ORDER] = json!(order_after(&self.view, &after, &key).to_string());
+        }
+        self.store(resource, namespace, name, object);
+    }
+
+    fn store(&mut self, resource: Resource, namespace: &str, name: &str, mut object: Value) {
         self.seconds += 1;
         let key = Key::new(resource, namespace, name);
         let former = self.view.object(&key);
@@ -94,7 +111,9 @@ impl Cluster {
         let spec = &objects::read::<Route>(route).spec;
         let reference = &spec.parent_refs[0];
         let parent = parent_key(reference, namespace).unwrap();
-        let Some(listeners) = listeners_of_parent(&self.view, &parent) else { return "another program's".to_owned() };
+        let Some(listeners) = KnownListeners::new(&self.view).of(&parent) else {
+            return "another program's".to_owned();
+        };
         let attached = attach(&self.view, route, spec, reference, &parent, &listeners);
         let accepted =
             attached.map_or_else(|fault| fault.reason.to_owned(), |found| format!("{} listeners", found.len()));
@@ -192,7 +211,7 @@ fn of_two_listeners_that_conflict_the_first_is_served() {
         "far",
         json!({"spec": {"parentRef": {"name": "front", "namespace": "default"}}}),
     );
-    let found = listeners_of_parent(&cluster.view, &Key::new(LISTENER_SETS, "default", "more")).unwrap();
+    let found = KnownListeners::new(&cluster.view).of(&Key::new(LISTENER_SETS, "default", "more")).unwrap();
     let told = found.listeners.iter().map(|listener| {
         let conflict = listener.conflict.as_ref().map_or("served", |fault| fault.reason);
         format!("{} {conflict}", listener.spec.name)
@@ -254,11 +273,15 @@ fn changes_lead_to_the_same_as_a_new_start() {
             let host = ["a.test", "b.test", "*.test", ""][draw(4) as usize];
             let target = ["web", "api"][draw(2) as usize];
             let service = json!({"name": target, "namespace": "default", "port": 80});
-            let parent = json!({"name": "front", "namespace": "default"});
+            let parent = json!({"name": "front", "namespace": (["default", "other"][draw(2) as usize])});
             match draw(12) {
-                0 => cluster.put(GATEWAYS, "default", "front", gateway(json!([http("one", host, "All")]))),
-                1 => cluster.delete(GATEWAYS, "default", "front"),
-                2..=4 => cluster.put(INGRESSES, namespace, name, ingress(host, "/p", "web")),
+                0 => cluster.shared_gateway(namespace, json!([http("one", host, "All")])),
+                1 => cluster.delete(GATEWAYS, namespace, "front"),
+                2..=4 => {
+                    let mut object = ingress(host, "/p", "web");
+                    object["spec"]["tls"] = json!([{"hosts": [(["a.test", "c.test"][draw(2) as usize])]}]);
+                    cluster.put(INGRESSES, namespace, name, object);
+                }
                 5 => cluster.delete(INGRESSES, namespace, name),
                 6..=8 => cluster.put(
                     HTTP_ROUTES,

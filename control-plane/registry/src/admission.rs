@@ -17,6 +17,7 @@ mod pod_security;
 mod priority;
 mod resource_quota;
 mod runtime_class;
+mod served_routes;
 mod service_account;
 mod storage_object_in_use_protection;
 
@@ -62,6 +63,7 @@ const PLUGINS: &[AdmissionPlugin] = &[
     runtime_class::PLUGIN,
     default_toleration_seconds::PLUGIN,
     default_class::PLUGIN,
+    served_routes::PLUGIN,
     storage_object_in_use_protection::PLUGIN,
     claim_resize::PLUGIN,
     network_limits::PLUGIN,

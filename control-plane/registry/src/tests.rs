@@ -10,6 +10,7 @@ mod definitions;
 mod encodings;
 mod field_subresources;
 pub(crate) mod fixture;
+mod gateway_routes;
 mod hostile;
 mod kinds;
 mod lifecycle;

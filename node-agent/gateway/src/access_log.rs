@@ -114,7 +114,7 @@ impl LogFiles {
                 text.extend(line);
             }
             if let Err(error) = self.write(&text, FILE_BYTES_MAX) {
-                tracing::warn!(%error, "the access log cannot be written");
+                tracing::warn!(%error, "failed to write the access log");
             }
         }
     }

@@ -120,7 +120,7 @@ pub async fn serve(
         }
     };
     if let Err(error) = done {
-        tracing::debug!(%error, %client, "a connection of the gateway");
+        tracing::debug!(%error, %client, "a client connection failed");
     }
 }
 
@@ -156,13 +156,14 @@ async fn serve_tls(
         return timeout(HANDSHAKE_MAX, async { start.into_stream(settings).await?.shutdown().await }).await?;
     }
     let Some((group, listener)) = table.find_listener(port, &name) else {
-        return Err(io::Error::other(format!("no listener is for {name}")));
+        return Err(io::Error::other(format!("no listener matches {name}")));
     };
     if listener.protocol == ListenerProtocol::TlsPassthrough {
         let (stream, first) = start.io.into_parts();
         return streams::lead(stream, first, (&listener.name, &name), table, &facts).await;
     }
-    let settings = listener.tls.as_ref().ok_or_else(|| io::Error::other("the listener cannot speak TLS"))?;
+    let settings =
+        listener.tls.as_ref().ok_or_else(|| io::Error::other("the listener has no valid TLS configuration"))?;
     let certificates = table.certificates(&listener, &name);
     let certificate = clients::choose(&certificates, &start.client_hello()).unwrap_or(&facts.proxy.self_signed);
     let settings = clients::with_certificate(settings, certificate.clone());

@@ -55,7 +55,7 @@ pub async fn obey(control: StdUnixListener, proxy: &Arc<Proxy>, ports: &mut Port
                 let (agent, _) = agent?;
                 tokio::spawn(async move {
                     if let Err(error) = hear(agent, &proxy, &orders).await {
-                        tracing::warn!(%error, "an agent could not be understood");
+                        tracing::warn!(%error, "failed to read an update from the agent; closing its connection");
                     }
                 });
             }

@@ -49,7 +49,7 @@ impl DatagramPorts {
                 let proxy = proxy.clone();
                 tokio::spawn(async move {
                     if let Err(error) = serve(port, proxy).await {
-                        tracing::warn!(%error, port, "the gateway does not take datagrams");
+                        tracing::warn!(%error, port, "failed to listen on a UDP port");
                     }
                 })
             });
@@ -82,7 +82,7 @@ async fn serve(port: u16, proxy: Arc<Proxy>) -> io::Result<()> {
                 Ok(pod) => pod,
                 // What is lost is sent again by whoever needs it, as always with UDP.
                 Err(error) => {
-                    tracing::debug!(%error, port, client = %ends.0, "a datagram leads nowhere");
+                    tracing::debug!(%error, port, client = %ends.0, "dropped a UDP datagram");
                     continue;
                 }
             },
@@ -100,9 +100,9 @@ async fn open(
     conversations: &Conversations,
 ) -> io::Result<Arc<UdpSocket>> {
     if conversations.lock().unwrap_or_else(PoisonError::into_inner).len() >= CONVERSATIONS_MAX {
-        return Err(io::Error::other("there are too many conversations"));
+        return Err(io::Error::other("too many UDP sessions"));
     }
-    let (address, guard) = choose(port, proxy).ok_or_else(|| io::Error::other("no pod takes it"))?;
+    let (address, guard) = choose(port, proxy).ok_or_else(|| io::Error::other("no pod is ready"))?;
     let pod = Arc::new(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?);
     pod.connect(address).await?;
     conversations.lock().unwrap_or_else(PoisonError::into_inner).insert(ends, pod.clone());

@@ -60,7 +60,7 @@ fn serve(socket: &Path, log: Option<&Path>) -> std::io::Result<()> {
     let log = log.and_then(|path| match LogFiles::open(path) {
         Ok(log) => Some(log),
         Err(error) => {
-            tracing::warn!(%error, path = %path.display(), "the access log cannot be opened");
+            tracing::warn!(%error, path = %path.display(), "failed to open the access log");
             None
         }
     });

@@ -119,7 +119,7 @@ impl GatewayMetrics {
         family(
             "request_duration_seconds",
             "histogram",
-            "From the head of a request to the last byte of its answer.",
+            "Time from the request headers to the last byte of the response.",
             &|text, labels, metrics| {
                 let mut sum = 0;
                 let name = "copepod_gateway_request_duration_seconds";
@@ -137,16 +137,16 @@ impl GatewayMetrics {
                 let _ = writeln!(text, "copepod_gateway_{name}{{{labels}}} {}", get(number(metrics)));
             });
         };
-        single("received_bytes_total", "counter", "Bytes of bodies from clients.", |metrics| &metrics.received_bytes);
-        single("sent_bytes_total", "counter", "Bytes of bodies to clients.", |metrics| &metrics.sent_bytes);
-        single("active", "gauge", "Requests and led on connections under way.", |metrics| &metrics.n_active);
-        single("streams_total", "counter", "Connections that were led on as they are.", |metrics| &metrics.connections);
+        single("received_bytes_total", "counter", "Request body bytes received.", |metrics| &metrics.received_bytes);
+        single("sent_bytes_total", "counter", "Response body bytes sent.", |metrics| &metrics.sent_bytes);
+        single("active", "gauge", "Requests and proxied connections in progress.", |metrics| &metrics.n_active);
+        single("streams_total", "counter", "Proxied TCP and TLS connections.", |metrics| &metrics.connections);
         let mut whole = |name: &str, kind: &str, help: &str, number: &AtomicU64| {
             let name = format!("copepod_gateway_{name}");
             let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {}", get(number));
         };
-        whole("connections", "gauge", "Open connections of clients.", &self.n_connections);
-        whole("lost_log_lines_total", "counter", "Lines that the access log had no room for.", &self.n_lost_log_lines);
+        whole("connections", "gauge", "Open client connections.", &self.n_connections);
+        whole("lost_log_lines_total", "counter", "Access log lines dropped.", &self.n_lost_log_lines);
         text
     }
 }

@@ -101,7 +101,7 @@ async fn listen(
             Ok(accepted) => accepted,
             Err(error) => {
                 // Out of file descriptors, mostly: some are free again soon.
-                tracing::warn!(%error, port, "a connection cannot be accepted");
+                tracing::warn!(%error, port, "failed to accept a connection");
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 continue;
             }
@@ -127,7 +127,7 @@ async fn bind_when_free(port: u16) -> TcpListener {
         match bind(port) {
             Ok(listener) => return listener,
             Err(error) if said.is_none_or(|said| said.elapsed() > SAID_AGAIN) => {
-                tracing::warn!(%error, port, "the gateway cannot listen; it tries again until the port is free");
+                tracing::warn!(%error, port, "failed to bind a port; retrying until it is free");
                 said = Some(Instant::now());
             }
             Err(_) => (),

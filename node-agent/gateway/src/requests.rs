@@ -9,6 +9,7 @@ mod refusal;
 mod retries;
 mod routing;
 mod session;
+mod spellings;
 mod trace;
 mod upgrades;
 
@@ -23,7 +24,8 @@ use hyper::body::Incoming;
 
 pub use answer::AnswerBody;
 use answer::RequestRecord;
-use refusal::{Refusal, refuse};
+pub use path::decoded;
+pub use refusal::{Refusal, refuse};
 use retries::PodAnswer;
 use routing::{Destination, RoutedRequest};
 use upgrades::Upgrade;
@@ -190,7 +192,7 @@ impl Proxy {
                 upgrades::connect(head, (stream, first), upgrade, counted, connection.clone())
             }
             (PodAnswer::Switched(..), None) => {
-                return Err(refuse(StatusCode::BAD_GATEWAY, "the pod changes the protocol unasked"));
+                return Err(refuse(StatusCode::BAD_GATEWAY, "the pod switched protocols without an upgrade request"));
             }
             (PodAnswer::Response(mut head, source), _) => {
                 headers::remove_hop_by_hop(&mut head.headers);
@@ -218,7 +220,7 @@ impl Proxy {
             tokio::spawn(async move {
                 let copied = tokio::time::timeout(MIRROR_MAX, retries::send_copy(&pods, &request, body)).await;
                 if !matches!(copied, Ok(Ok(()))) {
-                    tracing::debug!(service = pods.name, "a copy of a request has not arrived");
+                    tracing::debug!(service = pods.name, "failed to mirror a request");
                 }
                 drop(seat);
             });
@@ -281,11 +283,7 @@ fn own_answer(
     connection: &ConnectionFacts,
 ) -> Result<Option<Response<AnswerBody>>, Refusal> {
     let source = &action.source;
-    if !source.allowed_clients.is_empty()
-        && !action.allowed_clients.iter().any(|range| range.contains(connection.client))
-    {
-        return Err(refuse(StatusCode::FORBIDDEN, "this address may not use the route"));
-    }
+    action.admit(connection.client)?;
     if source.cors.is_some() && cors::is_preflight(request) {
         let mut response = Response::new(AnswerBody::empty());
         *response.status_mut() = StatusCode::NO_CONTENT;
@@ -319,10 +317,8 @@ fn choose_backend<'a>(
         }
     }
     let nowhere = || match source.is_invalid || !source.backends.is_empty() {
-        true => {
-            refuse(StatusCode::INTERNAL_SERVER_ERROR, format!("{} leads to a service that is not there", source.route))
-        }
-        false => refuse(StatusCode::NOT_FOUND, format!("{} leads nowhere", source.route)),
+        true => refuse(StatusCode::INTERNAL_SERVER_ERROR, format!("{} has no valid backend", source.route)),
+        false => refuse(StatusCode::NOT_FOUND, format!("{} has no backend", source.route)),
     };
     let route = action.choose_backend().ok_or_else(nowhere)?;
     let pods = table.backend(&route.name).ok_or_else(nowhere)?.clone();

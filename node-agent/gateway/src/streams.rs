@@ -26,12 +26,12 @@ pub async fn lead<S: AsyncRead + AsyncWrite + Unpin>(
     facts: &ConnectionFacts,
 ) -> io::Result<()> {
     let nowhere = |reason: &str| io::Error::other(format!("{}: {reason}", facts.port_key));
-    let route = table.stream(listener, name).ok_or_else(|| nowhere("no route is for this connection"))?.clone();
+    let route = table.stream(listener, name).ok_or_else(|| nowhere("no route matches this connection"))?.clone();
     let places: Vec<usize> = (0..route.source.backends.len()).collect();
     let chosen = choose_by_weight(&places, |place| u64::from(route.source.backends[*place].weight));
-    let place = *chosen.ok_or_else(|| nowhere("the route leads nowhere"))?;
+    let place = *chosen.ok_or_else(|| nowhere("the route has no backend"))?;
     let backend = table.backend(&route.source.backends[place].backend);
-    let mut backend = backend.ok_or_else(|| nowhere("the service is not there"))?.clone();
+    let mut backend = backend.ok_or_else(|| nowhere("the Service does not exist"))?.clone();
     // It may take days, and what is served then is another thing.
     drop(table);
     let metrics = &route.metrics[place];

@@ -9,6 +9,7 @@ mod host;
 mod patterns;
 mod port;
 mod query;
+mod regexes;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,6 +25,7 @@ pub use action::{CompiledAction, CompiledBackend, CompiledChanges, choose_by_wei
 pub use host::{CompiledPath, HostRoutes, RequestLook};
 use patterns::HostPatterns;
 pub use port::{ListenerGroup, ServedListener, ServedPort};
+use regexes::RegexCache;
 
 use crate::{
     metrics::{GatewayMetrics, RouteMetrics},
@@ -46,6 +48,7 @@ pub struct RoutingTable {
     certificates: HashMap<String, Arc<CertifiedKey>>,
     challenges: HashMap<String, Arc<str>>,
     metrics: Arc<GatewayMetrics>,
+    regexes: Arc<RegexCache>,
 }
 
 /// Where connections go, and the numbers of each of the backends.
@@ -74,7 +77,7 @@ impl RoutingTable {
         // Pods that stay keep their connections, also if an agent says everything anew.
         let before = self.backends.clone();
         if update.reset {
-            *self = RoutingTable::new(self.metrics.clone());
+            *self = RoutingTable { regexes: self.regexes.clone(), ..RoutingTable::new(self.metrics.clone()) };
         }
         for (address, gateway) in update.addresses {
             set(&mut self.addresses, address, gateway.map(Arc::from));
@@ -96,7 +99,7 @@ impl RoutingTable {
         }
         let metrics = self.metrics.clone();
         for (key, host) in update.hosts {
-            let host = host.map(|host| Arc::new(HostRoutes::compile(&key, host, &metrics)));
+            let host = host.map(|host| Arc::new(HostRoutes::compile(&key, host, &metrics, &self.regexes)));
             set_pattern(&mut self.hosts, &key, host);
         }
         for (key, stream) in update.streams {
@@ -117,7 +120,7 @@ impl RoutingTable {
         for (name, certificate) in certificates {
             let key = certificate.map(|certificate| tls::certified_key(&certificate)).transpose();
             let key = key.unwrap_or_else(|error| {
-                tracing::warn!(secret = name, error, "a certificate cannot be used");
+                tracing::warn!(secret = name, error, "failed to load a certificate; it is not served");
                 None
             });
             set(&mut self.certificates, name, key.map(Arc::new));
@@ -215,7 +218,7 @@ impl RoutingTable {
         }
         let wanted = if came_by.is_some() { ListenerProtocol::Https } else { ListenerProtocol::Http };
         let listeners = group.listeners.iter().filter(|listener| listener.protocol == wanted);
-        let found = listeners.filter_map(|listener| Some((self.host_of(&listener.name, host)?, listener)));
+        let found = listeners.filter_map(|listener| Some((self.host_of(port, listener, host)?, listener)));
         if let Some(((_, routes), listener)) = most_specific(found, |((rank, _), _)| *rank) {
             // Whoever has shown a certificate to one listener has not shown it to another.
             let is_checked = |(_, by): (&str, &ServedListener)| by.client_validation == listener.client_validation;
@@ -224,8 +227,10 @@ impl RoutingTable {
         FoundHost::Nothing
     }
 
-    fn host_of(&self, listener: &str, host: &str) -> Option<(usize, &Arc<HostRoutes>)> {
-        self.hosts.get(listener)?.ranked(host).find(|(_, host)| host.has_routes())
+    fn host_of(&self, port: &ServedPort, listener: &ServedListener, host: &str) -> Option<(usize, &Arc<HostRoutes>)> {
+        let mut hosts = self.hosts.get(&listener.name)?.ranked(host);
+        let found = hosts.find(|(_, routes)| routes.has_routes() && !(routes.is_taken && port.is_shared));
+        found.filter(|_| listener.is_for(host))
     }
 
     /// Who takes a connection with TLS to a name: of several listeners with the same pattern the one that has the most specific host
@@ -233,12 +238,18 @@ impl RoutingTable {
     pub fn find_listener(&self, port: &ServedPort, name: &str) -> Option<(Arc<ListenerGroup>, Arc<ServedListener>)> {
         let group = port.patterns.matching(name).next()?;
         let rank = |listener: &ServedListener| match listener.protocol {
-            ListenerProtocol::Https => self.host_of(&listener.name, name).map(|(rank, _)| rank),
-            _ => self.streams.get(&listener.name)?.ranked(name).next().map(|(rank, _)| rank),
+            ListenerProtocol::Https => self.host_of(port, listener, name).map(|(rank, _)| rank),
+            _ => {
+                let (rank, stream) = self.streams.get(&listener.name)?.ranked(name).next()?;
+                (listener.is_for(name) && !(stream.source.is_taken && port.is_shared)).then_some(rank)
+            }
         };
         let found = group.listeners.iter().filter_map(|listener| Some((rank(listener)?, listener)));
         let listener = most_specific(found, |(rank, _)| *rank).map(|(_, listener)| listener);
-        Some((group.clone(), listener.or(group.listeners.first())?.clone()))
+        // Without a route, a listener that terminates HTTPS can still respond with 404.
+        let mut https = group.listeners.iter().filter(|it| !port.is_shared || it.protocol == ListenerProtocol::Https);
+        let listener = listener.or_else(|| https.clone().find(|it| it.is_for(name))).or_else(|| https.next());
+        Some((group.clone(), listener?.clone()))
     }
 
     pub fn stream(&self, listener: &str, name: &str) -> Option<&Arc<ServedStream>> {
@@ -280,7 +291,7 @@ fn set_pattern<T>(map: &mut HashMap<String, HostPatterns<Arc<T>>>, key: &str, va
 
 #[cfg(test)]
 mod tests {
-    use copepod_routes::{GatewayState, Listener, PortListeners, RouteAction, RouteMatch, VirtualHost};
+    use copepod_routes::{GatewayState, Listener, ListenerScope, PortListeners, RouteAction, RouteMatch, VirtualHost};
 
     use super::*;
     use crate::difference::difference;
@@ -291,7 +302,11 @@ mod tests {
         let mut port = PortListeners::default();
         for line in listeners {
             let (pattern, name) = line.split_once(' ').unwrap();
-            let listener = Listener { name: name.to_owned(), protocol: ListenerProtocol::Https, ..Listener::default() };
+            let scope = name
+                .split_once('@')
+                .map(|(gateway, hostname)| ListenerScope { gateway: gateway.into(), hostname: hostname.into() });
+            let listener =
+                Listener { name: name.to_owned(), protocol: ListenerProtocol::Https, scope, ..Listener::default() };
             port.listeners.entry(pattern.to_owned()).or_default().push(listener);
         }
         state.ports.insert(":443".to_owned(), Arc::new(port));
@@ -299,7 +314,7 @@ mod tests {
             let (key, route) = line.rsplit_once(' ').unwrap();
             let action = RouteAction { route: route.to_owned(), ..RouteAction::default() };
             let matches = if route == "none" { Vec::new() } else { vec![RouteMatch::default()] };
-            let host = VirtualHost { matches, actions: vec![action], certificate: None };
+            let host = VirtualHost { matches, actions: vec![action], is_taken: route == "taken", certificate: None };
             state.hosts.insert(key.to_owned(), Arc::new(host));
         }
         let mut table = RoutingTable::default();
@@ -345,6 +360,20 @@ mod tests {
         ] {
             assert_eq!(found(&table, name, host), answer, "{host} by {name}");
         }
+    }
+
+    #[test]
+    fn at_shared_addresses_a_host_stays_with_its_listener_and_its_holder() {
+        let hosts = [
+            "g@ pay.team.test wide",
+            "g@  all",
+            "g@*.team.test a.team.test team",
+            "g@ b.test taken",
+            "h@ b.test holder",
+        ];
+        let table = table(&[" g@", " g@*.team.test", " h@"], &hosts);
+        let found = ["a.team.test", "pay.team.test", "b.test", "c.test"].map(|host| found(&table, host, host));
+        assert_eq!(found, ["team", "404", "holder", "all"]);
     }
 
     #[test]

@@ -107,7 +107,8 @@ impl Gateway {
     }
 
     fn stream(&mut self, key: &str, backend: &str) {
-        let route = StreamRoute { route: "tcproute/d/a".to_owned(), backends: vec![weighted(backend, 1)] };
+        let route =
+            StreamRoute { route: "tcproute/d/a".to_owned(), backends: vec![weighted(backend, 1)], is_taken: false };
         self.state.streams.insert(key.to_owned(), Arc::new(route));
     }
 

@@ -41,7 +41,7 @@ fn authorities(pem: &str) -> Result<RootCertStore, String> {
     let certificates = CertificateDer::pem_slice_iter(pem.as_bytes()).filter_map(Result::ok);
     let (n_added, n_ignored) = roots.add_parsable_certificates(certificates);
     match n_added {
-        0 => Err(format!("none of {n_ignored} certificates of authorities can be read")),
+        0 => Err(format!("none of the {n_ignored} CA certificates is valid")),
         _ => Ok(roots),
     }
 }

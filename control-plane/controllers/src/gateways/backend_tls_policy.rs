@@ -66,7 +66,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     let no_authority =
         resolved.as_ref().err().map(|fault| GatewayFault::new("NoValidCACertificate", fault.message.clone()));
     let conflict = (!is_followed(view, object, &policy))
-        .then(|| GatewayFault::new("Conflicted", "an older policy is for the same ports of these services"));
+        .then(|| GatewayFault::new("Conflicted", "an older BackendTLSPolicy targets the same Service ports"));
     let fault = conflict.as_ref().or(no_authority.as_ref());
     let (own, others): (Vec<&PolicyAncestor>, Vec<&PolicyAncestor>) =
         policy.status.ancestors.iter().partition(|ancestor| ancestor.controller_name == CONTROLLER_NAME);

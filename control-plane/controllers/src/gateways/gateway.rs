@@ -2,9 +2,9 @@
 
 use copepod_api::{Key, Object, Plan, Timestamp, User, resource};
 use copepod_gateways::{
-    attachments, entry_points,
+    attachments, claims, entry_points,
     index::routes_naming,
-    listeners::{self, GatewayListener, GatewayListeners, gateway_of_set},
+    listeners::{GatewayListener, GatewayListeners, KnownListeners, gateway_of_set},
     objects::{
         self, GATEWAYS, GROUP, Gateway, GatewayAddress, GatewayCondition, GatewayStatus, LISTENER_SETS, ListenerSet,
         ListenerSetStatus, ListenerStatus, Route, RouteKind, route_kind,
@@ -63,11 +63,20 @@ pub fn gateways_of_route(view: &View, route: &Object) -> Vec<Key> {
 
 fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
-    let Some((object, listeners)) = view.object(key).zip(listeners::of_gateway(view, key)) else { return plan };
+    let mut known = KnownListeners::new(view);
+    let Some((object, listeners)) = view.object(key).zip(known.of(key)) else { return plan };
     let gateway = objects::read::<Gateway>(object);
     gateway_service::plan(&mut plan, view, object, &gateway.spec, &listeners);
     let reports = ListenerReports { view, listeners: &listeners, now };
     let sets = reports.sets(&mut plan);
+    let owners =
+        [key].into_iter().chain(listeners.sets.iter().map(|(set, _)| set)).filter_map(|owner| view.object(owner));
+    let ports = if listeners.is_at_nodes { entry_points::refused_ports(view) } else { Default::default() };
+    for owner in owners {
+        let ports = ports.iter().filter(|(who, _)| who.as_ref() == Some(&owner.key)).map(|(_, why)| why.clone());
+        let taken = claims::refusals(&mut known, owner).into_iter().chain(ports);
+        super::report_while_it_lasts(&mut plan, view, USER, owner, taken.map(|message| ("Taken", message)), now);
+    }
 
     let writer = ConditionWriter { object, now };
     let own = listeners.listeners.iter().filter(|listener| listener.owner == *key);
@@ -103,12 +112,12 @@ fn accepted<'a>(
 ) -> Result<Option<GatewayFault>, GatewayFault> {
     let infrastructure = gateway.spec.infrastructure.as_ref();
     if let Some(parameters) = infrastructure.and_then(|infrastructure| infrastructure.parameters_ref.as_ref()) {
-        let message = format!("Gateways have no parameters; take out parametersRef to {}", parameters.name);
+        let message = format!("Gateway parameters are not supported; remove the parametersRef to {}", parameters.name);
         return Err(GatewayFault::new("InvalidParameters", message));
     }
     let kinds = gateway.spec.addresses.iter().filter_map(|address| address.kind.as_deref());
     if let Some(kind) = kinds.into_iter().find(|kind| *kind != "IPAddress") {
-        let message = format!("addresses are of the type IPAddress, not {kind}");
+        let message = format!("unsupported address type {kind}; use IPAddress");
         return Err(GatewayFault::new("UnsupportedAddress", message));
     }
     let (mut n_valid, mut first) = (0, None);
@@ -135,10 +144,10 @@ fn addresses(view: &View, key: &Key, gateway: &Gateway) -> (Vec<GatewayAddress>,
     let asked = gateway.spec.addresses.iter().map(|address| &address.value).filter(|value| !value.is_empty());
     let missing: Vec<&str> = asked.filter(|value| !given.contains(value)).map(String::as_str).collect();
     let programmed = if !missing.is_empty() {
-        let message = format!("nobody in this cluster gives the address {}", missing.join(", "));
+        let message = format!("no AddressPool or load balancer has assigned the address {}", missing.join(", "));
         Err(GatewayFault::new("AddressNotUsable", message))
     } else if given.is_empty() {
-        Err(GatewayFault::new("AddressNotAssigned", "its Service has got no address yet"))
+        Err(GatewayFault::new("AddressNotAssigned", "the Gateway's Service has no address yet"))
     } else {
         Ok(())
     };
@@ -154,7 +163,7 @@ fn insecure_validation(writer: ConditionWriter<'_>, gateway: &Gateway) -> Option
         let mode = tls.validation.as_ref().and_then(|rules| rules.mode.as_deref());
         mode == Some("AllowInsecureFallback")
     });
-    let message = "clients without a valid certificate are let in";
+    let message = "clients without a valid certificate are accepted";
     is_optional.then(|| writer.condition("InsecureFrontendValidationMode", true, "ConfigurationChanged", message))
 }
 
@@ -176,7 +185,7 @@ impl ListenerReports<'_> {
                 self.listeners.listeners.iter().filter(|listener| listener.owner == *key).collect();
             let accepted = allowed.clone().and_then(|()| match own.iter().any(|listener| listener.is_served()) {
                 true => Ok(()),
-                false => Err(GatewayFault::new("ListenersNotValid", "none of its listeners works")),
+                false => Err(GatewayFault::new("ListenersNotValid", "the ListenerSet has no valid listener")),
             });
             n_served += i32::from(accepted.is_ok());
             let fresh = ["Accepted", "Programmed"].map(|kind| writer.result(kind, accepted.as_ref().copied()));

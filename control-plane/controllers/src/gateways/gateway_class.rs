@@ -85,7 +85,8 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     let class = objects::read::<GatewayClass>(object);
     let writer = ConditionWriter { object, now };
     let parameters = class.spec.parameters_ref.as_ref().map(|parameters| {
-        let message = format!("the class has no parameters; take out parametersRef to {}", parameters.name);
+        let message =
+            format!("GatewayClass parameters are not supported; remove the parametersRef to {}", parameters.name);
         GatewayFault::new("InvalidParameters", message)
     });
     let fresh = vec![

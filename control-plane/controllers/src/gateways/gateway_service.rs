@@ -45,7 +45,9 @@ pub fn plan(plan: &mut Plan, view: &View, gateway: &Object, spec: &GatewaySpec, 
     };
     let is_own = service.meta.controller().is_some_and(|owner| owner.uid == gateway.meta.uid);
     if !is_own {
-        plan.because(format!("the Service {name} is somebody else's; rename it, so that this Gateway can have one"));
+        plan.because(format!(
+            "the Service {name} does not belong to this Gateway, which needs that name; rename the Service"
+        ));
         return;
     }
     let held = service.value();

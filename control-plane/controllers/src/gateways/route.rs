@@ -2,9 +2,12 @@
 
 use copepod_api::{Key, Plan, Timestamp, User, resource};
 use copepod_gateways::{
-    attachments,
+    attachments, claims,
     index::routes_naming,
+    limits,
+    listeners::{KnownListeners, TOO_LARGE},
     objects::{self, GATEWAYS, LISTENER_SETS, ROUTES, Route, RouteParent, RouteStatus, route_kind},
+    references::GatewayFault,
     route_rules,
 };
 use copepod_store::{View, WatchEvent};
@@ -50,11 +53,13 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     let (own, others): (Vec<&RouteParent>, Vec<&RouteParent>) =
         route.status.parents.iter().partition(|parent| parent.controller_name == CONTROLLER_NAME);
     let mut parents: Vec<RouteParent> = others.into_iter().cloned().collect();
+    let mut gateways = KnownListeners::new(view);
+    let excess = limits::left_out(&mut gateways, object).map(|excess| GatewayFault::new(TOO_LARGE, excess.to_string()));
     for reference in &route.spec.parent_refs {
         let Some(parent) = attachments::parent_key(reference, key.namespace()) else { continue };
-        let Some(listeners) = attachments::listeners_of_parent(view, &parent) else { continue };
+        let Some(listeners) = gateways.of(&parent) else { continue };
         let attached = attachments::attach(view, object, &route.spec, reference, &parent, &listeners);
-        let accepted = writer.result("Accepted", attached.as_ref().map(|_| ()));
+        let accepted = writer.result("Accepted", attached.as_ref().and_then(|_| excess.as_ref().map_or(Ok(()), Err)));
         let known = own.iter().find(|known| known.parent_ref == *reference);
         let conditions = known.map(|known| known.conditions.as_slice()).unwrap_or_default();
         let conditions = merged(conditions, vec![accepted, resolved.clone()]);
@@ -69,6 +74,9 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     if parents.is_empty() && route.status.parents.is_empty() {
         return plan;
     }
+    let taken = claims::refusals(&mut gateways, object).into_iter().map(|message| ("Taken", message));
+    let excess = excess.map(|fault| (fault.reason, format!("the route is not served: {}", fault.message)));
+    super::report_while_it_lasts(&mut plan, view, USER, object, taken.chain(excess), now);
     plan.requests.extend(requests::set_status_fields(&User::system(USER), object, &RouteStatus { parents }));
     plan
 }

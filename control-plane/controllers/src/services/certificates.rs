@@ -19,7 +19,6 @@ use std::{
 
 use copepod_api::{
     Key, Object, Plan, Request, RequestAction, Status, Timestamp, TypedObject, User,
-    ingress::tls_hosts,
     k8s_openapi::{
         ByteString,
         api::{core::v1::Secret, networking::v1::Ingress},
@@ -27,11 +26,12 @@ use copepod_api::{
     resource::{INGRESS_CLASSES, INGRESSES, SECRETS},
     time::SignedDuration,
 };
+use copepod_gateways::{claims::foreign_names, ingress_rules::certificate_hosts};
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::{Value, json};
 
 use self::{
-    consumers::{CertificateConsumer, FOREIGN_CERTIFICATES, GATEWAY_CLASSES, GATEWAYS, consumers, hosts_of_others},
+    consumers::{CertificateConsumer, FOREIGN_CERTIFICATES, GATEWAY_CLASSES, GATEWAYS, consumers},
     made_certificate::{CLUSTER_ISSUER, MADE_BY, MADE_CERTIFICATE, MadeCertificate},
 };
 pub use self::{
@@ -127,7 +127,7 @@ impl CertificateNeed {
         }
         let mut foreign = view.objects(&FOREIGN_CERTIFICATES, Some(key.namespace()));
         if let Some(foreign) = foreign.find(|foreign| secret_of_foreign(foreign).as_deref() == Some(key.name())) {
-            return Err(Some(format!("cert-manager's Certificate {} makes it", foreign.key.name())));
+            return Err(Some(format!("cert-manager's Certificate {} issues it", foreign.key.name())));
         }
         let hosts = consumers.iter().flat_map(|consumer| &consumer.certificates[key.name()]).cloned().collect();
         Ok(CertificateNeed { consumers, hosts })
@@ -135,7 +135,7 @@ impl CertificateNeed {
 
     /// Leaves out the hosts that belong to other namespaces, and returns them with those.
     fn without_hosts_of_others(&mut self, view: &View, namespace: &str) -> BTreeMap<String, String> {
-        let foreign = hosts_of_others(view, namespace, &self.hosts);
+        let foreign = foreign_names(view, namespace, &self.hosts);
         self.hosts.retain(|host| !foreign.contains_key(host));
         foreign
     }
@@ -181,12 +181,12 @@ impl CertificateNeed {
                 if self.directory(directory).is_none() {
                     let way_out = match directory {
                         Some(_) => {
-                            "names with * cannot be proved by HTTP, only in a domain that servers know by --acme-dns-domains"
+                            "wildcard certificates require the DNS-01 challenge; add the domain to --acme-dns-domains"
                         }
-                        None => "servers with --acme-directory get some that all trust",
+                        None => "set --acme-directory on the servers to get publicly trusted certificates",
                     };
                     let message = format!(
-                        "the Secret {} has a certificate of the cluster's own authority, which browsers do not know; {way_out}",
+                        "the Secret {} has a certificate from the cluster's own CA, which browsers do not trust; {way_out}",
                         key.name()
                     );
                     self.tell(plan, view, ("Normal", "CertificateIssued"), &message, now);
@@ -253,7 +253,10 @@ fn renew(
     let mut need = CertificateNeed::of(view, key).ok()?;
     if made.as_ref().is_none_or(|made| need.due(made, &issuer, directory) <= now) {
         let foreign = need.without_hosts_of_others(view, key.namespace());
-        if !foreign.is_empty() {
+        if let Some((host, owner)) = foreign.first_key_value() {
+            let message =
+                format!("no certificate is issued for the host {host}, because it belongs to the namespace {owner}");
+            need.tell(plan, view, ("Warning", "Taken"), &message, now);
             plan.requeue_at(after(now, RETRY));
         }
     }
@@ -379,20 +382,18 @@ pub fn reasons(view: &View, ingress: &TypedObject<Ingress>) -> Vec<String> {
             return Some(format!("there is no Secret {name}{why}, so no browser trusts the certificate that is shown"));
         };
         MadeCertificate::read(secret).filter(MadeCertificate::is_of_cluster)?;
-        Some(format!(
-            "the certificate in the Secret {name} is from the cluster's own authority, which browsers do not know"
-        ))
+        Some(format!("the certificate in the Secret {name} is from the cluster's own CA, which browsers do not trust"))
     };
     let of_others = |name: &str, hosts: &BTreeSet<String>| {
         let secret = view.object(&Key::new(SECRETS, namespace, name));
         let is_whole =
             secret.is_some_and(|secret| MadeCertificate::read(secret).is_none_or(|made| made.hosts == *hosts));
-        let foreign = if is_whole { BTreeMap::new() } else { hosts_of_others(view, namespace, hosts) };
+        let foreign = if is_whole { BTreeMap::new() } else { foreign_names(view, namespace, hosts) };
         foreign.into_iter().map(|(host, owner)| {
-            format!("no certificate is made for the host {host}, because it belongs to the namespace {owner}")
+            format!("no certificate is issued for the host {host}, because it belongs to the namespace {owner}")
         })
     };
-    let wanted = tls_hosts(ingress);
+    let wanted = certificate_hosts(ingress);
     let foreign: Vec<String> = wanted.iter().flat_map(|(name, hosts)| of_others(name, hosts)).collect();
     wanted.into_keys().filter_map(reason).chain(foreign).collect()
 }

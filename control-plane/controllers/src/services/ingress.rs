@@ -14,14 +14,18 @@ use copepod_api::{
     },
     resource,
 };
-use copepod_gateways::{index, ingress_annotations::IngressAnnotations, ingress_rules::is_served};
+use copepod_gateways::{
+    claims::{self, CLAIM_ORDER},
+    entry_points,
+    ingress_annotations::IngressAnnotations,
+    ingress_rules::{is_served, pattern_fault},
+    limits,
+    listeners::{KnownListeners, TOO_LARGE},
+};
 use copepod_store::{View, WatchEvent};
 
 use super::{certificates, load_balancer, node_addresses};
-use crate::{
-    Controller,
-    requests::{self, ControllerEvent},
-};
+use crate::{Controller, gateways, requests};
 
 pub const CONTROLLER: Controller =
     Controller { name: "ingress-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
@@ -96,17 +100,24 @@ fn warn(view: &View, key: &Key, now: Timestamp) -> Plan {
         unserved(view, key).into_iter().for_each(|reason| plan.because(reason));
         return plan;
     };
-    let annotations = IngressAnnotations(&ingress.meta().annotations);
-    let unserved: Vec<&str> = annotations.unserved().collect();
-    let closed = annotations.guard().map_or("", |_| "; requests are refused, since nobody would keep clients out");
-    let unserved =
-        (!unserved.is_empty()).then(|| format!("the gateway does not follow {}{closed}", unserved.join(", ")));
-    let taken = taken_hosts(view, &ingress).into_iter().chain(taken_ports(view)).map(|message| ("Taken", message));
-    for (reason, message) in unserved.map(|message| ("UnsupportedAnnotation", message)).into_iter().chain(taken) {
-        plan.because(message.clone());
-        let news = ControllerEvent { kind: "Warning", reason, message };
-        requests::record_repeated_event(&mut plan, view, &User::system(USER), ingress.object(), news, now);
-    }
+    let (object, annotations) = (ingress.object(), IngressAnnotations(&ingress.meta().annotations));
+    let closed = annotations.closure().map(|reason| format!("{reason}, so it rejects all requests for this Ingress"));
+    let unenforced: Vec<&str> = annotations.unenforced().collect();
+    let ignored: Vec<&str> = annotations.unserved().filter(|name| unenforced.first() != Some(name)).collect();
+    let ignored = (!ignored.is_empty()).then(|| format!("the gateway does not support {}", ignored.join(", ")));
+    let unsupported = closed.into_iter().chain(ignored).map(|message| ("UnsupportedAnnotation", message));
+    let pattern = pattern_fault(object).map(|message| ("InvalidPath", message));
+    gateways::report(&mut plan, view, USER, object, unsupported.chain(pattern), now);
+    // Only a Gateway that was there before the first Ingress can have one of their ports.
+    let of_gateways = ingress.meta().annotations.contains_key(CLAIM_ORDER).then(|| entry_points::refused_ports(view));
+    let ports = taken_ports(view)
+        .into_iter()
+        .chain(of_gateways.into_iter().flatten().filter(|(who, _)| who.is_none()).map(|(_, why)| why));
+    let mut known = KnownListeners::new(view);
+    let taken = claims::refusals(&mut known, object).into_iter().chain(ports).map(|message| ("Taken", message));
+    let excess =
+        limits::left_out(&mut known, object).map(|excess| (TOO_LARGE, format!("the Ingress is not served: {excess}")));
+    gateways::report_while_it_lasts(&mut plan, view, USER, object, taken.chain(excess), now);
     missing(view, &ingress).into_iter().for_each(|reason| plan.because(reason));
     plan
 }
@@ -131,25 +142,12 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
     plan
 }
 
-/// Hosts that another namespace had first, whose requests this Ingress does not get.
-fn taken_hosts(view: &View, own: &TypedObject<Ingress>) -> Vec<String> {
-    let age = ingress::age(own);
-    let taken = ingress::hosts(own).into_iter().filter_map(|host| {
-        let others = index::ingresses_for_host(view, &host).into_iter();
-        let others = others.filter(|other| other.namespace() != own.key().namespace());
-        let others = others.filter_map(|other| view.get::<Ingress>(other.namespace(), other.name()));
-        let mut first = others.filter(|other| ingress::age(other) < age && is_served(view, other));
-        let namespace = first.next()?.key().namespace().to_owned();
-        let host = if host.is_empty() { "every other host".to_owned() } else { format!("the host {host}") };
-        Some(format!("{host} belongs to the namespace {namespace}, which named it first"))
-    });
-    taken.collect()
-}
-
 /// Ports of the gateway that lead to a balanced service instead.
 fn taken_ports(view: &View) -> Option<String> {
     let (port, service) = load_balancer::before_gateway(view)?;
-    Some(format!("port {port} of nodes leads to the service {service} and not to Ingresses; give that another port"))
+    Some(format!(
+        "port {port} of the nodes routes to the Service {service} and not to Ingresses; change that Service's port"
+    ))
 }
 
 /// What a request would miss on its way: services, their ports and pods, and certificates.
@@ -272,8 +270,8 @@ mod tests {
             });
         });
         assert_snapshot!(warnings(&mut world), @r"
-            event UnsupportedAnnotation: the gateway does not follow nginx.ingress.kubernetes.io/auth-url; requests are refused, since nobody would keep clients out
-            because the gateway does not follow nginx.ingress.kubernetes.io/auth-url; requests are refused, since nobody would keep clients out
+            event UnsupportedAnnotation: the gateway cannot enforce the access rule in the annotation nginx.ingress.kubernetes.io/auth-url, so it rejects all requests for this Ingress
+            because the gateway cannot enforce the access rule in the annotation nginx.ingress.kubernetes.io/auth-url, so it rejects all requests for this Ingress
         ");
     }
 }

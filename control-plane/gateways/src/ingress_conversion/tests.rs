@@ -64,9 +64,10 @@ fn what_has_no_counterpart_is_named_and_no_guard_is_dropped() {
     for (annotations, why) in [
         ("auth-url=http://a/", "keeps clients out"),
         ("whitelist-source-range=192.0.2.0/24", "keep clients out"),
+        ("server-snippet=a", "keeps clients out"),
         ("rewrite-target=/$1/x", "replaces prefixes only"),
     ] {
         assert!(convert(&[ingress("web", "/(.*)", annotations)]).unwrap_err().contains(why), "{annotations}");
     }
-    assert_eq!(convert(&[ingress("web", "/", "server-snippet=a proxy-body-size=1m")]).unwrap().warnings.len(), 2);
+    assert_eq!(convert(&[ingress("web", "/", "server-alias=a proxy-body-size=1m")]).unwrap().warnings.len(), 2);
 }

@@ -114,7 +114,7 @@ async fn open(backend: &PodBackend, endpoint: &Endpoint) -> Result<Http2Connecti
     let (sender, connection) = handshake.await.map_err(PodError::unreached)?;
     tokio::spawn(async move {
         if let Err(error) = connection.await {
-            tracing::debug!(%error, "an HTTP/2 connection to a pod");
+            tracing::debug!(%error, "an HTTP/2 connection to a pod failed");
         }
     });
     Ok(Http2Connection { sender, n_streams: Arc::default() })

@@ -66,7 +66,10 @@ fn allows(policy: &CorsPolicy, origin: &str) -> bool {
             let end = rest.and_then(|rest| rest.len().checked_sub(after.len()));
             let parts = rest.zip(end).and_then(|(rest, end)| Some((rest.get(..end)?, rest.get(end..)?)));
             parts.is_some_and(|(star, end)| {
-                end.eq_ignore_ascii_case(after) && !star.is_empty() && (before.is_empty() || !star.contains('/'))
+                end.eq_ignore_ascii_case(after)
+                    && !star.is_empty()
+                    && (before.is_empty() || !star.contains('/'))
+                    && !(policy.has_one_label_wildcards && !before.is_empty() && star.contains('.'))
             })
         }
     })
@@ -99,6 +102,7 @@ mod tests {
             expose_headers: owned(headers),
             allow_credentials,
             max_age_seconds: 5,
+            ..CorsPolicy::default()
         }
     }
 
@@ -131,6 +135,8 @@ mod tests {
         ] {
             assert_eq!(!said(&policy, origin, false).is_empty(), is_allowed, "{origin}");
         }
+        let of_ingress = CorsPolicy { has_one_label_wildcards: true, ..policy.clone() };
+        assert!(allows(&of_ingress, "https://a.bar.com") && !allows(&of_ingress, "https://a.b.bar.com"));
         assert_eq!(
             said(&policy, "https://www.foo.com", true),
             "allow-origin=https://www.foo.com allow-credentials=true expose-headers=x-a allow-methods=GET, PUT \

@@ -1,7 +1,5 @@
 //! Paths: what they mean, and what routes make of them.
 
-use std::borrow::Cow;
-
 use copepod_routes::PathRewrite;
 
 use crate::table::CompiledPath;
@@ -12,50 +10,57 @@ pub fn normalized(path: &str) -> Option<String> {
     if !path.contains('%') && !path.contains("/.") {
         return None;
     }
-    let decoded = decode_unreserved(path);
-    let mut elements: Vec<&str> = Vec::new();
-    let mut parts = decoded.split('/').skip(1).peekable();
-    while let Some(part) = parts.next() {
-        let is_last = parts.peek().is_none();
-        match part {
-            "." | ".." => {
-                if part == ".." {
-                    elements.pop();
-                }
-                if is_last {
-                    elements.push("");
-                }
-            }
-            _ => elements.push(part),
-        }
-    }
-    let meant = format!("/{}", elements.join("/"));
+    let meant = without_dots(&decode(path, is_unreserved), false);
     (path.starts_with('/') && meant != path).then_some(meant)
 }
 
-/// RFC 3986, section 6.2.2.2: letters, digits and `-._~` mean the same with and without an escape.
-fn decode_unreserved(path: &str) -> Cow<'_, str> {
-    if !path.contains('%') {
-        return Cow::Borrowed(path);
-    }
-    let mut decoded = String::with_capacity(path.len());
-    let mut left = path;
-    while let Some(at) = left.find('%') {
-        decoded.push_str(&left[..at]);
-        let code = left.get(at + 1..at + 3).and_then(|code| u8::from_str_radix(code, 16).ok());
-        match code.map(char::from) {
-            Some(letter) if letter.is_ascii_alphanumeric() || "-._~".contains(letter) => {
-                decoded.push(letter);
-                left = &left[at + 3..];
-            }
-            _ => {
-                decoded.push('%');
-                left = &left[at + 1..];
-            }
+/// Resolves the elements `.` and `..`.
+pub fn without_dots(path: &str, merges_slashes: bool) -> String {
+    let mut elements: Vec<&str> = Vec::new();
+    let mut parts = path.split('/').skip(1).peekable();
+    while let Some(part) = parts.next() {
+        if part == ".." {
+            elements.pop();
+        }
+        if !(part == "." || part == ".." || part.is_empty() && merges_slashes) {
+            elements.push(part);
+        } else if parts.peek().is_none() {
+            elements.push("");
         }
     }
-    decoded.push_str(left);
-    Cow::Owned(decoded)
+    format!("/{}", elements.join("/"))
+}
+
+/// RFC 3986, section 6.2.2.2: letters, digits and `-._~` mean the same with and without an escape.
+fn is_unreserved(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || b"-._~".contains(&byte)
+}
+
+/// Without any escapes.
+pub fn decoded(path: &str) -> String {
+    decode(path, |_| true)
+}
+
+fn decode(path: &str, is_wanted: fn(u8) -> bool) -> String {
+    let mut parts = path.split('%');
+    let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
+    for part in parts {
+        let code =
+            part.get(..2).filter(|code| !code.starts_with('+')).and_then(|code| u8::from_str_radix(code, 16).ok());
+        let (first, rest) = code.filter(|byte| is_wanted(*byte)).map_or((b'%', part), |byte| (byte, &part[2..]));
+        bytes.push(first);
+        bytes.extend_from_slice(rest.as_bytes());
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+/// A decoded path with the escapes that it needs. A semicolon keeps one, as it might begin parameters otherwise.
+pub fn encoded(path: &str) -> String {
+    let spelled = |byte: u8| match is_unreserved(byte) || b"/!$&'()*+,=:@".contains(&byte) {
+        true => char::from(byte).to_string(),
+        false => format!("%{byte:02X}"),
+    };
+    path.bytes().map(spelled).collect()
 }
 
 /// The path that a route makes of another, which `matched` has matched.
@@ -63,11 +68,13 @@ pub fn rewritten(path: &str, rewrite: &PathRewrite, matched: &CompiledPath) -> S
     let new = match (rewrite, matched) {
         (PathRewrite::Full(new), _) => new.clone(),
         (PathRewrite::Prefix(new), CompiledPath::Prefix(prefix)) => {
-            format!("{}{}", new.trim_end_matches('/'), path.strip_prefix(prefix.as_str()).unwrap_or(path))
+            // By elements, as the request may spell them otherwise.
+            let rest = path.match_indices('/').nth(prefix.matches('/').count()).map_or("", |(at, _)| &path[at..]);
+            format!("{}{rest}", new.trim_end_matches('/'))
         }
         // All of the path was matched.
         (PathRewrite::Prefix(new), _) => new.clone(),
-        (PathRewrite::Pattern(new), CompiledPath::Pattern(pattern)) => match pattern.captures(path) {
+        (PathRewrite::Pattern(new), CompiledPath::Pattern(pattern)) => match pattern.captures(path.as_bytes()) {
             Some(groups) => expanded(new, &groups),
             None => path.to_owned(),
         },
@@ -77,7 +84,7 @@ pub fn rewritten(path: &str, rewrite: &PathRewrite, matched: &CompiledPath) -> S
 }
 
 /// `$` and a digit stand for a group, whatever follows.
-fn expanded(template: &str, groups: &regex::Captures<'_>) -> String {
+fn expanded(template: &str, groups: &regex::bytes::Captures<'_>) -> String {
     let mut text = String::new();
     let mut letters = template.chars().peekable();
     while let Some(letter) = letters.next() {
@@ -85,7 +92,7 @@ fn expanded(template: &str, groups: &regex::Captures<'_>) -> String {
         match digit {
             Some(digit) => {
                 letters.next();
-                text.push_str(groups.get(digit as usize).map_or("", |group| group.as_str()));
+                text.extend(groups.get(digit as usize).map(|group| String::from_utf8_lossy(group.as_bytes())));
             }
             None => text.push(letter),
         }
@@ -140,7 +147,7 @@ mod tests {
 
     #[test]
     fn groups_of_a_pattern_can_be_kept() {
-        let matched = CompiledPath::Pattern(regex::Regex::new("^(?:/api(/|$)(.*))$").unwrap());
+        let matched = CompiledPath::Pattern(regex::bytes::Regex::new("^(?:/api(/|$)(.*))$").unwrap().into());
         let rewrite = |path, new: &str| rewritten(path, &PathRewrite::Pattern(new.to_owned()), &matched);
         assert_eq!(rewrite("/api/a/b", "/$2"), "/a/b");
         assert_eq!(rewrite("/api", "/$2"), "/");

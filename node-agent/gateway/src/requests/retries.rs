@@ -65,7 +65,7 @@ pub async fn send(
                 (refuse(StatusCode::BAD_GATEWAY, String::new()), Repeat::AsTheRouteSays)
             }
             Some(Err(error)) => {
-                tracing::debug!(reason = error.reason, service = backend.name, pod = %endpoint.address, "a request to a pod");
+                tracing::debug!(reason = error.reason, service = backend.name, pod = %endpoint.address, "a request to a pod failed");
                 let reason = format!("a pod of the service {} did not answer", backend.name);
                 // With HTTP/2 the pod's end of the stream hears of it first.
                 match body.failure().map_or(error.kind, PodErrorKind::Body) {
@@ -84,7 +84,7 @@ pub async fn send(
                 }
             }
             None => {
-                let reason = format!("the service {} takes too long", backend.name);
+                let reason = format!("the request to the Service {} timed out", backend.name);
                 let is_over = deadline.is_some_and(|deadline| deadline <= Instant::now());
                 let repeats = if is_over { Repeat::Never } else { Repeat::AsTheRouteSays };
                 (refuse(StatusCode::GATEWAY_TIMEOUT, reason), repeats)

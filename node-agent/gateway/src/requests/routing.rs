@@ -11,6 +11,7 @@ use hyper::ext::Protocol;
 use super::{
     ClientRequest, path,
     refusal::{Refusal, refuse},
+    spellings::{self, PathChoice},
 };
 use crate::{
     connections::ConnectionFacts,
@@ -18,6 +19,9 @@ use crate::{
 };
 
 const CHALLENGES: &str = "/.well-known/acme-challenge/";
+
+/// Slashes are merged, escapes are decoded, and the slashes that were escaped are merged.
+const RESPELLINGS_MAX: usize = 3;
 
 /// What is for a request.
 pub struct RoutedRequest<'a> {
@@ -41,14 +45,10 @@ pub fn find<'a>(
     connection: &ConnectionFacts,
 ) -> Result<Destination<'a>, Refusal> {
     if *request.method() == Method::CONNECT && request.extensions().get::<Protocol>().is_none() {
-        return Err(refuse(StatusCode::METHOD_NOT_ALLOWED, "this is no proxy for other places"));
+        return Err(refuse(StatusCode::METHOD_NOT_ALLOWED, "CONNECT is not supported"));
     }
     if let Some(path) = path::normalized(request.uri().path()) {
-        let target = with_path(&path, request.uri().query())?;
-        let mut parts = std::mem::take(request.uri_mut()).into_parts();
-        parts.path_and_query = Some(target);
-        *request.uri_mut() =
-            Uri::from_parts(parts).map_err(|error| refuse(StatusCode::BAD_REQUEST, error.to_string()))?;
+        set_path(request, &path)?;
     }
     if let Some(token) = request.uri().path().strip_prefix(CHALLENGES)
         && !connection.is_tls()
@@ -58,22 +58,31 @@ pub fn find<'a>(
     }
     let host = host_header(request)?;
     let name = host_name(&host)?;
-    let nothing = || {
-        let reason = format!("no route is for {name}{}", request.uri().path());
+    let nothing = |request: &ClientRequest| {
+        let reason = format!("no route matches {name}{}", request.uri().path());
         refuse(StatusCode::NOT_FOUND, reason)
     };
-    let port = table.port(&connection.port_key).ok_or_else(nothing)?;
+    let port = table.port(&connection.port_key).ok_or_else(|| nothing(request))?;
     let came_by = connection.tls.as_ref().map(|tls| (tls.group.pattern.as_str(), &*tls.listener));
     let routes = match table.find_host(port, &name, came_by) {
         FoundHost::Routes(routes) => routes,
         FoundHost::Misdirected => {
-            let reason = format!("this connection was not made for {name}");
+            let reason = format!("this TLS connection is not valid for {name}");
             return Err(refuse(StatusCode::MISDIRECTED_REQUEST, reason));
         }
-        FoundHost::Nothing => return Err(nothing()),
+        FoundHost::Nothing => return Err(nothing(request)),
+    };
+    let mut n_respelled = 0;
+    let place = loop {
+        match spellings::choose(routes, RequestLook::of(request), connection.client)? {
+            PathChoice::Match(place) => break place,
+            PathChoice::Respelled(path) if n_respelled < RESPELLINGS_MAX => set_path(request, &path)?,
+            PathChoice::Respelled(_) => return Err(refuse(StatusCode::BAD_REQUEST, "the path is ambiguous")),
+        }
+        n_respelled += 1;
     };
     let look = RequestLook::of(request);
-    let (matched, action) = routes.find(look).ok_or_else(nothing)?;
+    let (matched, action) = place.and_then(|place| routes.at(place)).ok_or_else(|| nothing(request))?;
     let source = &action.source;
     let redirect = source.redirect.as_ref().filter(|redirect| !(redirect.is_for_plain_requests && connection.is_tls()));
     let rewrite = match redirect {
@@ -85,9 +94,17 @@ pub fn find<'a>(
     Ok(Destination::Route(RoutedRequest { action, host, new_path }))
 }
 
+fn set_path(request: &mut ClientRequest, path: &str) -> Result<(), Refusal> {
+    let target = with_path(path, request.uri().query())?;
+    let mut parts = std::mem::take(request.uri_mut()).into_parts();
+    parts.path_and_query = Some(target);
+    *request.uri_mut() = Uri::from_parts(parts).map_err(|error| refuse(StatusCode::BAD_REQUEST, error.to_string()))?;
+    Ok(())
+}
+
 /// Whom the client asks for: HTTP/2 and proxies say it in the address, all others in the header.
 fn host_header<T>(request: &Request<T>) -> Result<HeaderValue, Refusal> {
-    let unclear = || refuse(StatusCode::BAD_REQUEST, "the request names no host, or none that can be read");
+    let unclear = || refuse(StatusCode::BAD_REQUEST, "missing or invalid Host header");
     if let Some(authority) = request.uri().authority() {
         let host = authority.as_str().rsplit_once('@').map_or(authority.as_str(), |(_, host)| host);
         return HeaderValue::from_str(host).map_err(|_| unclear());
@@ -101,7 +118,7 @@ fn host_header<T>(request: &Request<T>) -> Result<HeaderValue, Refusal> {
 
 /// In lower case, without a port or a dot at its end.
 fn host_name(host: &HeaderValue) -> Result<Cow<'_, str>, Refusal> {
-    let unclear = || refuse(StatusCode::BAD_REQUEST, "the host of the request cannot be read");
+    let unclear = || refuse(StatusCode::BAD_REQUEST, "invalid Host header");
     let text = host.to_str().map_err(|_| unclear())?;
     let is_plain = |letter: u8| matches!(letter, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.' | b'_');
     let (name, port) = text.split_once(':').unwrap_or((text, ""));

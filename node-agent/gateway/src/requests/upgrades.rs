@@ -69,7 +69,7 @@ pub fn connect(
                     moved = tokio::io::copy_bidirectional(&mut client, &mut pod).await.unwrap_or_default();
                 }
             }
-            Err(error) => tracing::debug!(%error, "a connection that was to change its protocol"),
+            Err(error) => tracing::debug!(%error, "an upgraded connection failed"),
         }
         metrics.end_connection(moved.0, moved.1 + first.len() as u64);
         // The pod is busy until now, and so is the client's connection.

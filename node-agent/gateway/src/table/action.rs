@@ -1,12 +1,15 @@
 //! What becomes of a request, made ready: headers are checked, ranges are read, and numbers are counted.
 
-use std::sync::Arc;
+use std::{net::IpAddr, sync::Arc};
 
 use copepod_routes::{HeaderChanges, RouteAction, WeightedBackend};
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
 use super::clients::ClientRange;
-use crate::metrics::{GatewayMetrics, RouteMetrics};
+use crate::{
+    metrics::{GatewayMetrics, RouteMetrics},
+    requests::{Refusal, refuse},
+};
 
 #[derive(Debug)]
 pub struct CompiledAction {
@@ -14,7 +17,7 @@ pub struct CompiledAction {
     pub backends: Vec<CompiledBackend>,
     pub request_headers: CompiledChanges,
     pub response_headers: CompiledChanges,
-    pub allowed_clients: Vec<ClientRange>,
+    allowed_clients: Vec<ClientRange>,
     /// Of what the gateway answers by itself.
     pub metrics: Arc<RouteMetrics>,
 }
@@ -41,7 +44,7 @@ impl CompiledAction {
         let range = |text: &String| {
             let range = ClientRange::parse(text);
             if range.is_none() {
-                tracing::warn!(route, range = text, "this is no range of clients, and holds for none");
+                tracing::warn!(route, range = text, "invalid CIDR in an allow list; it matches no client");
             }
             range
         };
@@ -59,6 +62,21 @@ impl CompiledAction {
             allowed_clients: source.allowed_clients.iter().filter_map(range).collect(),
             metrics: metrics.of(route, ""),
             source,
+        }
+    }
+
+    /// Applies the access rules.
+    pub fn admit(&self, client: IpAddr) -> Result<(), Refusal> {
+        if let Some(reason) = &self.source.closed {
+            return Err(refuse(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                format!("{} is closed: {reason}", self.source.route),
+            ));
+        }
+        match self.source.allowed_clients.is_empty() || self.allowed_clients.iter().any(|range| range.contains(client))
+        {
+            true => Ok(()),
+            false => Err(refuse(StatusCode::FORBIDDEN, "this address may not use the route")),
         }
     }
 
@@ -95,7 +113,7 @@ impl CompiledChanges {
         let pair = |(name, value): (&String, &String)| {
             let pair = HeaderName::try_from(name).ok().zip(HeaderValue::try_from(value).ok());
             if pair.is_none() {
-                tracing::warn!(route, header = name, "this is no header, and is left out");
+                tracing::warn!(route, header = name, "invalid header; it is not set");
             }
             pair
         };

@@ -4,13 +4,10 @@ use std::{collections::HashMap, sync::Arc};
 
 use copepod_routes::{PathMatch, RouteMatch, TextMatch, VirtualHost};
 use http::{HeaderMap, HeaderName, Method, Request};
-use regex::{Regex, RegexBuilder};
+use regex::bytes::Regex;
 
-use super::{action::CompiledAction, query::parameter};
-use crate::metrics::GatewayMetrics;
-
-/// A pattern that needs more memory than this is not used: some short ones would take gigabytes.
-const PATTERN_BYTES_MAX: usize = 1 << 20;
+use super::{action::CompiledAction, query::parameter, regexes::RegexCache};
+use crate::{metrics::GatewayMetrics, requests::decoded};
 
 /// What a request looks like to routes.
 #[derive(Clone, Copy, Debug)]
@@ -36,13 +33,24 @@ impl<'a> RequestLook<'a> {
 #[derive(Debug, Default)]
 pub struct HostRoutes {
     matches: Vec<CompiledMatch>,
-    /// By path, the places in `matches`.
-    exact: HashMap<String, Vec<usize>>,
-    prefixes: HashMap<String, Vec<usize>>,
-    patterns: Vec<usize>,
+    paths: PathIndex,
+    /// The paths of guarded actions in lower case, if there are any.
+    guarded: Option<Box<PathIndex>>,
+    /// Whether one of these is written with a capital letter.
+    has_guarded_capitals: bool,
     pub actions: Vec<Arc<CompiledAction>>,
     /// The Secret with the certificate of this host.
     pub certificate: Option<String>,
+    /// It is not served at the nodes' addresses.
+    pub is_taken: bool,
+}
+
+/// By path, the places in `HostRoutes::matches`.
+#[derive(Debug, Default)]
+struct PathIndex {
+    exact: HashMap<String, Vec<usize>>,
+    prefixes: HashMap<String, Vec<usize>>,
+    patterns: Vec<usize>,
 }
 
 #[derive(Debug)]
@@ -56,24 +64,53 @@ pub struct CompiledMatch {
 
 #[derive(Debug)]
 pub enum CompiledPath {
-    Exact,
+    Exact(String),
     Prefix(String),
-    Pattern(Regex),
+    Pattern(Arc<Regex>),
 }
 
 #[derive(Debug)]
 enum CompiledText {
     Exact(String),
-    Pattern(Regex),
+    Pattern(Arc<Regex>),
+}
+
+impl PathIndex {
+    fn add(&mut self, path: &CompiledPath, place: usize, spell: impl Fn(&str) -> String) {
+        let (index, path) = match path {
+            CompiledPath::Exact(path) => (&mut self.exact, path),
+            CompiledPath::Prefix(path) => (&mut self.prefixes, path),
+            CompiledPath::Pattern(_) => return self.patterns.push(place),
+        };
+        index.entry(spell(path)).or_default().push(place);
+        // A request may spell the escapes otherwise, and is then looked up decoded.
+        if path.contains('%') && !path.to_ascii_lowercase().contains("%2f") {
+            index.entry(spell(&decoded(path))).or_default().push(place);
+        }
+    }
+}
+
+impl CompiledPath {
+    fn text(&self) -> Option<&str> {
+        match self {
+            CompiledPath::Exact(path) | CompiledPath::Prefix(path) => Some(path),
+            CompiledPath::Pattern(_) => None,
+        }
+    }
 }
 
 impl HostRoutes {
-    pub fn compile(key: &str, host: VirtualHost, metrics: &GatewayMetrics) -> HostRoutes {
-        let mut routes = HostRoutes { certificate: host.certificate, ..HostRoutes::default() };
+    pub fn compile(key: &str, host: VirtualHost, metrics: &GatewayMetrics, regexes: &RegexCache) -> HostRoutes {
+        let mut routes = HostRoutes { certificate: host.certificate, is_taken: host.is_taken, ..HostRoutes::default() };
         for wanted in host.matches {
-            let route = host.actions.get(wanted.action).map_or("", |action| &action.route);
-            if let Err(error) = routes.add(wanted) {
-                tracing::warn!(host = key, route, error, "a match of a route cannot be used, and holds for no request");
+            let Some(action) = host.actions.get(wanted.action) else { continue };
+            if let Err(error) = routes.add(wanted, action.is_guarded(), regexes) {
+                tracing::warn!(
+                    host = key,
+                    route = action.route,
+                    error,
+                    "failed to compile a match; it matches no request"
+                );
             }
         }
         routes.actions =
@@ -81,31 +118,29 @@ impl HostRoutes {
         routes
     }
 
-    fn add(&mut self, wanted: RouteMatch) -> Result<(), String> {
+    fn add(&mut self, wanted: RouteMatch, is_guarded: bool, regexes: &RegexCache) -> Result<(), String> {
         let place = self.matches.len();
         let named = |name: String| HeaderName::try_from(name).map_err(|error| error.to_string());
-        let headers = wanted.headers.into_iter().map(|(name, text)| Ok((named(name)?, CompiledText::new(text)?)));
-        let query = wanted.query.into_iter().map(|(name, text)| Ok((name, CompiledText::new(text)?)));
+        let compiled = |text| match text {
+            TextMatch::Exact(text) => Ok(CompiledText::Exact(text)),
+            TextMatch::Pattern(pattern) => regexes.get(&pattern).map(CompiledText::Pattern),
+        };
+        let headers = wanted.headers.into_iter().map(|(name, text)| Ok((named(name)?, compiled(text)?)));
+        let query = wanted.query.into_iter().map(|(name, text)| Ok((name, compiled(text)?)));
         let method =
             wanted.method.map(|method| Method::from_bytes(method.as_bytes()).map_err(|error| error.to_string()));
         let (headers, query) = (headers.collect::<Result<_, String>>()?, query.collect::<Result<_, String>>()?);
         let method = method.transpose()?;
         let path = match wanted.path {
-            PathMatch::Exact(path) => {
-                self.exact.entry(path).or_default().push(place);
-                CompiledPath::Exact
-            }
-            PathMatch::Prefix(path) => {
-                let path = path.trim_end_matches('/').to_owned();
-                self.prefixes.entry(path.clone()).or_default().push(place);
-                CompiledPath::Prefix(path)
-            }
-            PathMatch::Pattern(pattern) => {
-                let pattern = whole_pattern(&pattern)?;
-                self.patterns.push(place);
-                CompiledPath::Pattern(pattern)
-            }
+            PathMatch::Exact(path) => CompiledPath::Exact(path),
+            PathMatch::Prefix(path) => CompiledPath::Prefix(path.trim_end_matches('/').to_owned()),
+            PathMatch::Pattern(pattern) => CompiledPath::Pattern(regexes.get(&pattern)?),
         };
+        self.paths.add(&path, place, str::to_owned);
+        if is_guarded {
+            self.guarded.get_or_insert_default().add(&path, place, str::to_ascii_lowercase);
+            self.has_guarded_capitals |= path.text().is_some_and(has_capitals);
+        }
         self.matches.push(CompiledMatch { path, method, headers, query, action: wanted.action });
         Ok(())
     }
@@ -115,22 +150,42 @@ impl HostRoutes {
         !self.matches.is_empty()
     }
 
-    /// The first match, which is the one that comes first in the order of the host.
-    pub fn find(&self, request: RequestLook<'_>) -> Option<(&CompiledMatch, &Arc<CompiledAction>)> {
+    /// The place of the first match in the order of the host.
+    pub fn position(&self, request: RequestLook<'_>) -> Option<usize> {
+        self.first(&self.paths, request)
+    }
+
+    pub fn at(&self, place: usize) -> Option<(&CompiledMatch, &Arc<CompiledAction>)> {
+        let found = self.matches.get(place)?;
+        Some((found, self.actions.get(found.action)?))
+    }
+
+    /// The guarded action that would come before the match `found` if case were ignored, as some backends ignore it. A route for
+    /// that very spelling is meant to differ.
+    pub fn guard_in_other_case(&self, request: RequestLook<'_>, found: Option<usize>) -> Option<&Arc<CompiledAction>> {
+        let guarded = self.guarded.as_ref().filter(|_| self.has_guarded_capitals || has_capitals(request.path))?;
+        let (found, path) = (found?, request.path.to_ascii_lowercase());
+        let place = self.first(guarded, RequestLook { path: &path, ..request }).filter(|place| *place < found)?;
+        let (guard, action) = self.at(place)?;
+        let paths = guard.path.text().zip(self.matches[found].path.text());
+        paths.is_none_or(|(one, other)| !one.eq_ignore_ascii_case(other)).then_some(action)
+    }
+
+    fn first(&self, index: &PathIndex, request: RequestLook<'_>) -> Option<usize> {
         let mut first = usize::MAX;
         let mut consider = |places: &[usize], is_path: &dyn Fn(&CompiledMatch) -> bool| {
             let earlier = places.iter().copied().take_while(|place| *place < first);
             let holds = |place: &usize| is_path(&self.matches[*place]) && self.matches[*place].holds(request);
             first = { earlier }.find(holds).unwrap_or(first);
         };
-        if let Some(places) = self.exact.get(request.path) {
+        if let Some(places) = index.exact.get(request.path) {
             consider(places, &|_| true);
         }
-        if !self.prefixes.is_empty() {
+        if !index.prefixes.is_empty() {
             let mut left = request.path;
             loop {
                 left = left.trim_end_matches('/');
-                if let Some(places) = self.prefixes.get(left) {
+                if let Some(places) = index.prefixes.get(left) {
                     consider(places, &|_| true);
                 }
                 match left.rfind('/') {
@@ -139,11 +194,14 @@ impl HostRoutes {
                 }
             }
         }
-        let is_pattern = |wanted: &CompiledMatch| matches!(&wanted.path, CompiledPath::Pattern(pattern) if pattern.is_match(request.path));
-        consider(&self.patterns, &is_pattern);
-        let found = self.matches.get(first)?;
-        Some((found, self.actions.get(found.action)?))
+        let is_pattern = |wanted: &CompiledMatch| matches!(&wanted.path, CompiledPath::Pattern(pattern) if pattern.is_match(request.path.as_bytes()));
+        consider(&index.patterns, &is_pattern);
+        (first < self.matches.len()).then_some(first)
     }
+}
+
+fn has_capitals(path: &str) -> bool {
+    path.bytes().any(|byte| byte.is_ascii_uppercase())
 }
 
 impl CompiledMatch {
@@ -159,17 +217,10 @@ impl CompiledMatch {
 }
 
 impl CompiledText {
-    fn new(text: TextMatch) -> Result<CompiledText, String> {
-        match text {
-            TextMatch::Exact(text) => Ok(CompiledText::Exact(text)),
-            TextMatch::Pattern(pattern) => whole_pattern(&pattern).map(CompiledText::Pattern),
-        }
-    }
-
     fn holds(&self, value: &str) -> bool {
         match self {
             CompiledText::Exact(text) => text == value,
-            CompiledText::Pattern(pattern) => pattern.is_match(value),
+            CompiledText::Pattern(pattern) => pattern.is_match(value.as_bytes()),
         }
     }
 
@@ -185,12 +236,6 @@ impl CompiledText {
             }
         }
     }
-}
-
-/// The pattern has to match all of a text.
-fn whole_pattern(pattern: &str) -> Result<Regex, String> {
-    let whole = format!("^(?:{pattern})$");
-    RegexBuilder::new(&whole).size_limit(PATTERN_BYTES_MAX).build().map_err(|error| error.to_string())
 }
 
 #[cfg(test)]
@@ -233,7 +278,7 @@ mod tests {
             actions: matches.iter().map(named).collect(),
             ..VirtualHost::default()
         };
-        HostRoutes::compile("test", host, &GatewayMetrics::default())
+        HostRoutes::compile("test", host, &GatewayMetrics::default(), &RegexCache::default())
     }
 
     /// `METHOD target [name:value]...`.
@@ -243,7 +288,8 @@ mod tests {
         for (name, value) in words.filter_map(|word| word.split_once(':')) {
             made = made.header(name, value);
         }
-        host.find(RequestLook::of(&made.body(()).unwrap())).map_or("-", |(_, action)| &action.source.route)
+        let place = host.position(RequestLook::of(&made.body(()).unwrap()));
+        place.and_then(|place| host.at(place)).map_or("-", |(_, action)| &action.source.route)
     }
 
     /// The table in Kubernetes' documentation of Ingress.

@@ -1,6 +1,6 @@
 //! Who listens at a port, made ready to take connections.
 
-use std::sync::Arc;
+use std::{collections::HashMap, sync::Arc};
 
 use copepod_routes::{ClientValidation, Listener, ListenerProtocol, PortListeners};
 use rustls::ServerConfig;
@@ -15,6 +15,8 @@ pub struct ServedPort {
     pub has_tls: bool,
     /// Whether connections are led on as they are.
     pub is_stream: bool,
+    /// Whether it is at the nodes' addresses, which Gateways and Ingresses share.
+    pub is_shared: bool,
 }
 
 /// The listeners of one host pattern.
@@ -32,13 +34,21 @@ pub struct ServedListener {
     pub client_validation: Option<ClientValidation>,
     /// `None` where TLS does not end, or cannot begin.
     pub tls: Option<Arc<ServerConfig>>,
+    /// At a shared port, the listeners of its Gateway by host name.
+    siblings: Option<HostPatterns<Arc<str>>>,
 }
 
 impl ServedPort {
     pub fn new(key: &str, port: PortListeners) -> ServedPort {
-        let mut served = ServedPort { patterns: HostPatterns::default(), has_tls: false, is_stream: false };
+        let is_shared = key.starts_with(':');
+        let mut served = ServedPort { patterns: HostPatterns::default(), has_tls: false, is_stream: false, is_shared };
         for (pattern, listeners) in port.listeners {
+            let mut gateways: HashMap<String, HostPatterns<Arc<str>>> = HashMap::new();
             for listener in &listeners {
+                if let Some(scope) = &listener.scope {
+                    let siblings = gateways.entry(scope.gateway.clone()).or_default();
+                    siblings.set(&scope.hostname, Some(listener.name.as_str().into()));
+                }
                 match listener.protocol {
                     ListenerProtocol::Https | ListenerProtocol::Tls | ListenerProtocol::TlsPassthrough => {
                         served.has_tls = true;
@@ -48,7 +58,7 @@ impl ServedPort {
                 }
             }
             let listeners =
-                listeners.into_iter().map(|listener| Arc::new(ServedListener::new(key, listener))).collect();
+                listeners.into_iter().map(|listener| Arc::new(ServedListener::new(key, listener, &gateways))).collect();
             served.patterns.set(&pattern, Some(Arc::new(ListenerGroup { pattern: pattern.clone(), listeners })));
         }
         served
@@ -56,11 +66,18 @@ impl ServedPort {
 }
 
 impl ServedListener {
-    fn new(port: &str, listener: Listener) -> ServedListener {
+    fn new(port: &str, listener: Listener, gateways: &HashMap<String, HostPatterns<Arc<str>>>) -> ServedListener {
         let ends_tls = matches!(listener.protocol, ListenerProtocol::Https | ListenerProtocol::Tls);
         let tls = ends_tls.then(|| clients::settings(&listener)).and_then(|settings| {
             // Whoever cannot be checked is not let in.
-            let failed = |error| tracing::warn!(port, listener = listener.name, error, "a listener cannot speak TLS");
+            let failed = |error| {
+                tracing::warn!(
+                    port,
+                    listener = listener.name,
+                    error,
+                    "failed to set up TLS; the listener rejects connections"
+                )
+            };
             settings.map_err(failed).ok()
         });
         ServedListener {
@@ -69,6 +86,14 @@ impl ServedListener {
             certificates: listener.certificates,
             client_validation: listener.client_validation,
             tls,
+            siblings: listener.scope.and_then(|scope| gateways.get(&scope.gateway).cloned()),
         }
+    }
+
+    /// Whether no other listener of its Gateway is more specific for a host.
+    pub fn is_for(&self, host: &str) -> bool {
+        let is_first =
+            |siblings: &HostPatterns<Arc<str>>| siblings.matching(host).next().is_some_and(|name| **name == *self.name);
+        self.siblings.as_ref().is_none_or(is_first)
     }
 }

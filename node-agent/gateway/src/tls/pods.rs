@@ -46,10 +46,10 @@ impl PodTls {
         if let Some(secret) = &wanted.client_certificate
             && client_certificate.is_none()
         {
-            return Err(format!("the Secret {secret} with the gateway's certificate is not there"));
+            return Err(format!("the Secret {secret} with the gateway's client certificate does not exist"));
         }
         let name = ServerName::try_from(wanted.hostname.clone());
-        let name = name.map_err(|_| format!("{:?} is no name that a certificate could have", wanted.hostname))?;
+        let name = name.map_err(|_| format!("invalid TLS server name {:?}", wanted.hostname))?;
         let provider = Arc::new(ring::default_provider());
         let roots = match wanted.authorities.is_empty() {
             _ if wanted.is_unverified => Arc::new(RootCertStore::empty()),

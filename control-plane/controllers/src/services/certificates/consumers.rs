@@ -6,12 +6,10 @@ use std::{
 };
 
 use copepod_api::{
-    Key, Object, Resource, Timestamp, TypedObject,
-    ingress::{self, GATEWAY_CONTROLLER},
-    k8s_openapi::api::networking::v1::Ingress,
+    Key, Object, Resource, TypedObject, ingress::GATEWAY_CONTROLLER, k8s_openapi::api::networking::v1::Ingress,
     resource,
 };
-use copepod_gateways::ingress_rules::is_served;
+use copepod_gateways::ingress_rules::{certificate_hosts, is_served};
 pub use copepod_gateways::objects::{GATEWAY_CLASSES, GATEWAYS};
 use copepod_store::View;
 use serde_json::{Value, json};
@@ -34,8 +32,6 @@ pub struct CertificateConsumer {
     kind: &'static str,
     /// The hosts that the certificate in each Secret is for, in lower case.
     pub certificates: BTreeMap<String, BTreeSet<String>>,
-    /// The hosts that it has requests for.
-    hosts: BTreeSet<String>,
     /// Whether missing certificates are made for it, or why not.
     pub is_for_us: Result<(), String>,
 }
@@ -52,10 +48,9 @@ impl CertificateConsumer {
             object: ingress.object().clone(),
             api_version: "networking.k8s.io/v1",
             kind: KINDS[0],
-            certificates: ingress::tls_hosts(ingress),
-            hosts: ingress::hosts(ingress),
+            certificates: certificate_hosts(ingress),
             is_for_us: match ingress.meta().annotations.get(CHOICE) {
-                Some("none") => Err(format!("the annotation {CHOICE} says that it comes from elsewhere")),
+                Some("none") => Err(format!("the annotation {CHOICE} disables automatic certificates")),
                 _ => is_left_to_us(ingress.object()),
             },
         }
@@ -83,7 +78,6 @@ impl CertificateConsumer {
             api_version: "gateway.networking.k8s.io/v1",
             kind: KINDS[1],
             certificates,
-            hosts: listeners.iter().filter_map(hostname).collect(),
             is_for_us: match gateway.meta.annotations.get(CHOICE) {
                 Some("auto") => is_left_to_us(gateway),
                 _ => Err(format!("the Gateway has no annotation {CHOICE}: auto")),
@@ -126,29 +120,4 @@ fn is_served_gateway(view: &View, gateway: &Object) -> bool {
     let class = read(gateway)["spec"]["gatewayClassName"].as_str().map(|name| Key::new(GATEWAY_CLASSES, "", name));
     let class = class.and_then(|class| view.object(&class)).map(|class| read(class));
     class.is_some_and(|class| class["spec"]["controllerName"] == GATEWAY_CONTROLLER)
-}
-
-/// Of some hosts, those that a certificate would also speak for although their requests belong to another namespace, which is named.
-/// Who named a host first has it: a certificate for somebody else's host lets its holder pass for them.
-pub fn hosts_of_others(view: &View, namespace: &str, hosts: &BTreeSet<String>) -> BTreeMap<String, String> {
-    type Claim = (Option<Timestamp>, String);
-    let mut claims: BTreeMap<String, Claim> = BTreeMap::new();
-    for consumer in consumers(view, None) {
-        let claim = (consumer.object.meta.creation_timestamp, consumer.object.key.namespace().to_owned());
-        for host in consumer.hosts.into_iter().filter(|host| hosts.iter().any(|own| covers(own, host))) {
-            let first = claims.entry(host).or_insert_with(|| claim.clone());
-            *first = claim.clone().min(first.clone());
-        }
-    }
-    let foreign = |host: &String| {
-        let owner = claims.iter().find(|(claimed, (_, owner))| covers(host, claimed) && owner != namespace);
-        owner.map(|(_, (_, owner))| (host.clone(), owner.clone()))
-    };
-    hosts.iter().filter_map(foreign).collect()
-}
-
-/// Whether a certificate with this name is good for a host.
-fn covers(name: &str, host: &str) -> bool {
-    let is_below = || name.strip_prefix("*.").zip(host.split_once('.')).is_some_and(|(name, (_, rest))| name == rest);
-    name == host || is_below()
 }

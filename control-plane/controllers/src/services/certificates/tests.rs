@@ -86,14 +86,14 @@ fn a_missing_secret_is_made_and_belongs_to_its_ingress() {
     assert_snapshot!(look(&mut world, "default/web-tls"), @r"
         create secret web-tls
         patch secret web-tls {metadata:{managedFields:[{apiVersion:v1,fieldsType:FieldsV1,fieldsV1:{f:metadata:{f:annotations:{f:copepod.io/certificate:{}}}},manager:system:controller:certificate-controller,operation:Update}]}}
-        event CertificateIssued: the Secret web-tls has a certificate of the cluster's own authority, which browsers do not know; servers with --acme-directory get some that all trust
+        event CertificateIssued: the Secret web-tls has a certificate from the cluster's own CA, which browsers do not trust; set --acme-directory on the servers to get publicly trusted certificates
     ");
     assert_eq!(certificate(&world, "default/web-tls"), "a.test b.test since 1000000000");
     let secret = world.value(&world.key("secrets default/web-tls"));
     assert_eq!(secret["type"], "kubernetes.io/tls");
     assert_eq!(secret["metadata"]["ownerReferences"][0]["name"], "web");
     assert_snapshot!(look(&mut world, "default/web-tls"), @"look again in 5184000s");
-    assert_snapshot!(why(&world), @"the certificate in the Secret web-tls is from the cluster's own authority, which browsers do not know");
+    assert_snapshot!(why(&world), @"the certificate in the Secret web-tls is from the cluster's own CA, which browsers do not trust");
 }
 
 #[test]
@@ -171,9 +171,9 @@ fn nobody_gets_a_certificate_for_the_host_of_another_namespace() {
     assert_eq!(certificate(&world, "other/web-tls"), "*.d.test d.test since 1000000001");
     let told = reasons(&world.view, &world.view.get::<Ingress>("other", "web").unwrap()).join("\n");
     assert_snapshot!(told, @r"
-        the certificate in the Secret web-tls is from the cluster's own authority, which browsers do not know
-        no certificate is made for the host *.c.test, because it belongs to the namespace default
-        no certificate is made for the host a.test, because it belongs to the namespace default
+        the certificate in the Secret web-tls is from the cluster's own CA, which browsers do not trust
+        no certificate is issued for the host *.c.test, because it belongs to the namespace default
+        no certificate is issued for the host a.test, because it belongs to the namespace default
     ");
     // It is looked at again, since nothing tells when a host is free.
     assert_snapshot!(look(&mut world, "other/web-tls"), @"look again in 600s");
@@ -317,7 +317,7 @@ fn nothing_is_ordered_for_a_secret_that_somebody_brings() {
 fn names_with_a_star_are_signed_by_the_cluster() {
     let mut world = world();
     ingress(&mut world, "default", json!([{"hosts": ["*.a.test"]}]));
-    assert!(look_knowing(DIRECTORY, &mut world, "default/web-tls").contains("cannot be proved by HTTP"));
+    assert!(look_knowing(DIRECTORY, &mut world, "default/web-tls").contains("require the DNS-01 challenge"));
     assert_eq!(order(&world), None);
 }
 

@@ -108,7 +108,7 @@ impl Http1Body {
                     return Poll::Ready(Ok(None));
                 }
                 Ok(0) => {
-                    return Poll::Ready(Err(PodError::broken("the pod has closed the connection within the answer")));
+                    return Poll::Ready(Err(PodError::broken("the pod closed the connection during the response")));
                 }
                 Ok(_) => (),
                 Err(error) => return Poll::Ready(Err(PodError::broken(error))),
@@ -123,7 +123,7 @@ fn read_chunk_line(
     part: ChunkPart,
     trailers: &mut Option<HeaderMap>,
 ) -> Result<Option<Option<ChunkPart>>, PodError> {
-    let unclear = || PodError::broken("the pod's chunks cannot be read");
+    let unclear = || PodError::broken("the response has invalid chunked encoding");
     match part {
         ChunkPart::Size => match httparse::parse_chunk_size(read) {
             Ok(httparse::Status::Complete((length, size))) => {

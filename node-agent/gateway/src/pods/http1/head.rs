@@ -50,7 +50,7 @@ pub fn poll_head(
                 }
                 Some(head) => return Poll::Ready(Ok(head)),
                 None if connection.read.len() > HEAD_BYTES_MAX => {
-                    return Poll::Ready(Err(PodError::broken("the head of the answer is too large")));
+                    return Poll::Ready(Err(PodError::broken("the response headers are too large")));
                 }
                 None => (),
             }
@@ -71,10 +71,10 @@ fn parse_head(read: &mut BytesMut, method: &Method) -> Result<Option<AnswerHead>
     let length = match config.parse_response_with_uninit_headers(&mut parsed, read, &mut headers) {
         Ok(httparse::Status::Complete(length)) => length,
         Ok(httparse::Status::Partial) => return Ok(None),
-        Err(error) => return Err(PodError::broken(format!("the pod does not speak HTTP: {error}"))),
+        Err(error) => return Err(PodError::broken(format!("the pod sent an invalid HTTP response: {error}"))),
     };
     let status = parsed.code.and_then(|code| StatusCode::from_u16(code).ok());
-    let status = status.ok_or_else(|| PodError::broken("the answer has no status"))?;
+    let status = status.ok_or_else(|| PodError::broken("the response has no status"))?;
     let is_http11 = parsed.version == Some(1);
     // Values are parts of one copy of the head.
     let head = Bytes::copy_from_slice(&read[..length]);
@@ -153,9 +153,9 @@ impl Framing {
                 parts.headers.remove(header::CONTENT_LENGTH);
                 Ok(BodyLength::Chunk(ChunkPart::Size))
             }
-            (Some(_), _) => Err(PodError::broken("the answer has a transfer coding that nobody asked for")),
+            (Some(_), _) => Err(PodError::broken("the response has an unsupported transfer coding")),
             (None, Some(Some(length))) => Ok(BodyLength::Bytes(length)),
-            (None, Some(None)) => Err(PodError::broken("the answer has no clear length")),
+            (None, Some(None)) => Err(PodError::broken("the response has an invalid Content-Length")),
             (None, None) => Ok(BodyLength::UntilClosed),
         }
     }
@@ -186,12 +186,12 @@ mod tests {
             ("0 200 OK\r\nContent-Length: 3", "Bytes(3) close"),
             ("0 200 OK\r\nContent-Length: 3\r\nConnection: keep-alive", "Bytes(3)"),
             ("1 200 OK\r\nContent-Length: 3\r\nContent-Length: 3", "Bytes(3)"),
-            ("1 200 OK\r\nContent-Length: 3\r\nContent-Length: 4", "the answer has no clear length"),
-            ("1 200 OK\r\nContent-Length: x\r\nContent-Length: 3", "the answer has no clear length"),
+            ("1 200 OK\r\nContent-Length: 3\r\nContent-Length: 4", "the response has an invalid Content-Length"),
+            ("1 200 OK\r\nContent-Length: x\r\nContent-Length: 3", "the response has an invalid Content-Length"),
             ("1 200 OK\r\nContent-Length: 3\r\nConnection: x-own, close", "Bytes(3) close"),
-            ("1 200 OK\r\nContent-Length: +3", "the answer has no clear length"),
+            ("1 200 OK\r\nContent-Length: +3", "the response has an invalid Content-Length"),
             ("1 200 OK\r\nContent-Length: 3\r\nTransfer-Encoding: chunked", "Chunk(Size)"),
-            ("1 200 OK\r\nTransfer-Encoding: gzip", "the answer has a transfer coding that nobody asked for"),
+            ("1 200 OK\r\nTransfer-Encoding: gzip", "the response has an unsupported transfer coding"),
             ("1 200 OK", "UntilClosed close"),
             ("1 204 No Content\r\nContent-Length: 3", "Bytes(0)"),
             ("1 304 Not Modified\r\nContent-Length: 3", "Bytes(0)"),

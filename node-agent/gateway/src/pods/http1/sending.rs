@@ -80,7 +80,7 @@ impl Sending {
                     _ => stream.poll_write(cx, &self.data),
                 };
                 let wrote = match ready!(wrote) {
-                    Ok(0) => return Poll::Ready(Err(PodError::broken("the pod takes nothing"))),
+                    Ok(0) => return Poll::Ready(Err(PodError::broken("the pod accepts no more data"))),
                     Ok(wrote) => wrote,
                     Err(error) => return Poll::Ready(Err(PodError::broken(error))),
                 };

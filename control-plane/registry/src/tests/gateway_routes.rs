@@ -1,0 +1,55 @@
+//! The record of claims on hosts, and the limits of Ingresses.
+
+use copepod_api::{Patch, RequestAction};
+use copepod_gateways::claims::CLAIM_ORDER;
+use serde_json::{Value, json};
+
+use super::fixture::{Fixture, body, refusal, request};
+
+fn cluster() -> Fixture {
+    let mut cluster = Fixture::new();
+    let class = json!({"metadata": {"name": "own"}, "spec": {"controller": "copepod.io/gateway"}});
+    cluster.create("ingressclasses", class).unwrap();
+    cluster
+}
+
+fn ingress(class: &str, hosts: impl Iterator<Item = String>) -> Value {
+    let rules: Value = hosts.map(|host| json!({"host": host})).collect();
+    json!({"metadata": {"name": "web", "annotations": {CLAIM_ORDER: "a.test=7"}}, "spec": {"ingressClassName": class, "rules": rules}})
+}
+
+#[test]
+fn only_the_server_writes_the_order_of_claims() {
+    let mut cluster = cluster();
+    let record = |ingress: Value| ingress["metadata"]["annotations"][CLAIM_ORDER].clone();
+    assert_eq!(
+        record(cluster.create("ingresses", ingress("own", ["a.test".to_owned()].into_iter())).unwrap()),
+        Value::Null
+    );
+    let mut first =
+        request("ingresses", RequestAction::Create { object: ingress("own", ["b.test".to_owned()].into_iter()) });
+    first.target.namespace = "kube-public".into();
+    cluster.one(first).unwrap();
+
+    let both = json!({"spec": {"rules": [{"host": "a.test"}, {"host": "b.test"}]}});
+    assert_eq!(record(cluster.merge("ingresses/web", both).unwrap()), "b.test=1");
+    for forged in [json!({CLAIM_ORDER: null}), json!({CLAIM_ORDER: "b.test=0", "other": "change"})] {
+        let patch = json!({"metadata": {"annotations": forged}});
+        assert!(refusal(cluster.merge("ingresses/web/status", patch.clone())).contains("is set by the server"));
+        let reply = cluster.one(request("ingresses/web", RequestAction::Patch { patch: Patch::Merge(patch) })).unwrap();
+        assert_eq!(record(body(&reply)), "b.test=1");
+    }
+}
+
+#[test]
+fn limits_hold_for_what_nodes_serve_and_for_what_is_newly_asked() {
+    let mut cluster = cluster();
+    let hosts = || (0..2001).map(|number| format!("h{number}.test"));
+    assert_eq!(
+        refusal(cluster.create("ingresses", ingress("own", hosts()))),
+        "422 Invalid: Ingress.networking.k8s.io \"web\" is invalid: spec.rules: Forbidden: 2001 hosts, and the limit is 2000"
+    );
+    cluster.create("ingresses", ingress("other", hosts())).unwrap();
+    cluster.rewrite("ingresses/web", |ingress| ingress["spec"]["ingressClassName"] = json!("own"));
+    cluster.merge("ingresses/web", json!({"metadata": {"labels": {"a": "b"}}})).unwrap();
+}
