@@ -2,10 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::{
-    api::networking::v1::{Ingress, IngressTLS},
-    jiff::Timestamp,
-};
+use k8s_openapi::api::networking::v1::{Ingress, IngressTLS};
 
 /// `spec.controller` of the IngressClasses whose Ingresses are served.
 pub const GATEWAY_CONTROLLER: &str = "copepod.io/gateway";
@@ -61,13 +58,6 @@ pub fn hosts(ingress: &Ingress) -> BTreeSet<String> {
     let rules = spec.rules.as_deref().unwrap_or_default();
     let any = (rules.is_empty() && spec.default_backend.is_some()).then(String::new);
     rules.iter().map(|rule| rule.host.clone().unwrap_or_default().to_ascii_lowercase()).chain(any).collect()
-}
-
-/// Sorts Ingresses by age. A host belongs to the namespace whose Ingress named it first: who comes later would get requests, with
-/// their cookies, that are meant for another.
-pub fn age(ingress: &Ingress) -> (Option<Timestamp>, Option<&str>, Option<&str>) {
-    let meta = &ingress.metadata;
-    (meta.creation_timestamp.as_ref().map(|time| time.0), meta.namespace.as_deref(), meta.name.as_deref())
 }
 
 #[cfg(test)]

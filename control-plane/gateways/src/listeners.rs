@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use copepod_api::{Key, LabelSelector, Object, Timestamp, resource::NAMESPACES};
+use copepod_api::{Key, LabelSelector, Object, Timestamp, reserved_ports::is_reserved_port, resource::NAMESPACES};
 use copepod_routes::{ClientValidation, ListenerProtocol};
 use copepod_store::View;
 
@@ -22,9 +22,6 @@ use crate::{
 
 /// More than any cluster has; each costs every node a socket.
 const LISTENERS_MAX: usize = 512;
-
-/// Ports of machines that agents and administrators need. A gateway that had one while an agent restarts would be taken for it.
-const MACHINE_PORTS: [u16; 5] = [22, 6443, 10249, 10250, 10256];
 
 /// The reason in the conditions of what is left out for a limit.
 pub const TOO_LARGE: &str = "LimitExceeded";
@@ -298,7 +295,7 @@ fn resolve(
     let strange = wanted.iter().find(|wanted| !possible.iter().any(|kind| is_wanted(kind, wanted)));
     let mut accepted = match possible {
         [] => Err(GatewayFault::new("UnsupportedProtocol", format!("unsupported protocol {}", spec.protocol))),
-        _ if spec.protocol != "UDP" && MACHINE_PORTS.contains(&spec.port) => {
+        _ if is_reserved_port(if spec.protocol == "UDP" { "UDP" } else { "TCP" }, spec.port) => {
             let message = format!("port {} is reserved on the nodes; choose another", spec.port);
             Err(GatewayFault::new("PortUnavailable", message))
         }

@@ -113,6 +113,7 @@ impl NodeFeed {
                 );
             }
         }
+        gone.extend(copepod_gateways::named_secrets(view));
         // Another pod of the same name may be on another node by now.
         let is_here = |object: &Arc<Object>| object.node.as_deref() == Some(node);
         let is_there = |key: &Key| match key.resource == PODS {

@@ -156,7 +156,7 @@ fn cert_manager_keeps_what_is_its_own() {
     let certificate = json!({"spec": {"secretName": "web-tls"}});
     world.create("cert-manager.io", "certificates", "Certificate", "default", "c", certificate);
     assert_eq!(look(&mut world, "default/web-tls"), "");
-    assert_snapshot!(why(&world), @"there is no Secret web-tls (cert-manager's Certificate c makes it), so no browser trusts the certificate that is shown");
+    assert_snapshot!(why(&world), @"there is no Secret web-tls (cert-manager's Certificate c issues it), so no browser trusts the certificate that is shown");
     world.delete("certificates.cert-manager.io default/c");
     assert_ne!(look(&mut world, "default/web-tls"), "");
 }
