@@ -29,10 +29,10 @@ const FAULTS_MAX: usize = 4;
 
 /// Ranges that are nobody's on any network.
 const RESERVED: [(&str, &str); 4] = [
-    ("0.0.0.0-0.255.255.255", "of no network"),
-    ("127.0.0.0-127.255.255.255", "of the loopback"),
-    ("169.254.0.0-169.254.255.255", "of single links"),
-    ("224.0.0.0-255.255.255.255", "for multicast and future use"),
+    ("0.0.0.0-0.255.255.255", "reserved"),
+    ("127.0.0.0-127.255.255.255", "the loopback range"),
+    ("169.254.0.0-169.254.255.255", "the link-local range"),
+    ("224.0.0.0-255.255.255.255", "multicast or reserved"),
 ];
 
 fn all(view: &View) -> Vec<Key> {
@@ -84,14 +84,14 @@ fn faults(view: &View, pools: &AddressPools, pool: &AddressPool) -> Vec<String> 
     let mut faults = pool.faults.clone();
     let network = view.network();
     let mut taken: Vec<(AddressRange, String)> = Vec::new();
-    taken.extend(network.pods.iter().map(|range| ((*range).into(), format!("{range} is the range of pods"))));
-    taken.push((network.services.into(), format!("{} is the range of services within the cluster", network.services)));
+    taken.extend(network.pods.iter().map(|range| ((*range).into(), format!("{range} is the pod CIDR"))));
+    taken.push((network.services.into(), format!("{} is the Service CIDR", network.services)));
     let reserved =
         RESERVED.iter().filter_map(|(range, what)| Some((range.parse().ok()?, format!("{range} is {what}"))));
     taken.extend(reserved);
     for other in pools.iter().filter(|other| other.rank() < pool.rank()) {
         taken.extend(
-            other.ranges.iter().map(|range| (*range, format!("{range} belongs to the AddressPool {}", other.name))),
+            other.ranges.iter().map(|range| (*range, format!("{range} belongs to AddressPool {}", other.name))),
         );
     }
     for (address, machine) in node_addresses::machines(view) {
@@ -99,9 +99,9 @@ fn faults(view: &View, pools: &AddressPools, pool: &AddressPool) -> Vec<String> 
     }
     for (place, range) in pool.ranges.iter().enumerate() {
         let twice = pool.ranges[..place].iter().find(|other| other.meets(*range));
-        let twice = twice.map(|other| format!("{other} has some of its addresses"));
+        let twice = twice.map(|other| format!("it overlaps {other}"));
         let fault = taken.iter().find(|(taken, _)| taken.meets(*range)).map(|(_, why)| why.clone()).or(twice);
-        faults.extend(fault.map(|why| format!("spec.addresses: {range}: {why}; leave that out")));
+        faults.extend(fault.map(|why| format!("spec.addresses: {range}: {why}; remove these addresses")));
     }
     faults
 }
@@ -152,11 +152,11 @@ mod tests {
         assert_eq!(look(&mut world, "first"), "");
         assert_snapshot!(look(&mut world, "second"), @r#"
             spec.addresses[5]: invalid IPv4 address "x"; use a range such as 192.0.2.10-192.0.2.20, or a CIDR such as 192.0.2.16/28
-            spec.addresses: 192.0.2.0-192.0.2.255: 192.0.2.1 is the address of node n1; leave that out
-            spec.addresses: 203.0.113.9-203.0.113.12: 203.0.113.0-203.0.113.255 belongs to the AddressPool first; leave that out
-            spec.addresses: 10.96.1.0-10.96.1.255: 10.96.0.0/16 is the range of services within the cluster; leave that out
-            spec.addresses: 10.244.0.0-10.245.255.255: 10.244.0.0/16 is the range of pods; leave that out
-            spec.addresses: 127.0.0.1: 127.0.0.0-127.255.255.255 is of the loopback; leave that out
+            spec.addresses: 192.0.2.0-192.0.2.255: 192.0.2.1 is the address of node n1; remove these addresses
+            spec.addresses: 203.0.113.9-203.0.113.12: 203.0.113.0-203.0.113.255 belongs to AddressPool first; remove these addresses
+            spec.addresses: 10.96.1.0-10.96.1.255: 10.96.0.0/16 is the Service CIDR; remove these addresses
+            spec.addresses: 10.244.0.0-10.245.255.255: 10.244.0.0/16 is the pod CIDR; remove these addresses
+            spec.addresses: 127.0.0.1: 127.0.0.0-127.255.255.255 is the loopback range; remove these addresses
         "#);
         let status = world.value(&world.key("addresspools.copepod.io second"))["status"]["conditions"][0].clone();
         assert_eq!((&status["status"], &status["reason"]), (&json!("False"), &json!("InvalidSpec")));
