@@ -157,6 +157,23 @@ fn a_stream_has_what_could_be_read_and_says_what_could_not() {
 }
 
 #[test]
+fn the_second_backup_of_many_small_idle_files_stores_under_one_percent() {
+    let cluster = Cluster::new();
+    let repository = cluster.repository();
+    for (name, bytes) in noise(1 << 20).chunks(1000).enumerate() {
+        fs::write(cluster.path("a").join(name.to_string()), bytes).unwrap();
+    }
+    let [(first, one), (second, both)] = [(); 2].map(|()| {
+        let id = cluster.save(&repository).0;
+        (id, cluster.packs().iter().map(|pack| fs::metadata(pack).unwrap().len()).sum::<u64>())
+    });
+    assert!((both - one) * 100 < one, "{one} {both}");
+    for id in [first, second] {
+        assert_eq!(read(&repository, &id).unwrap(), present(&cluster));
+    }
+}
+
+#[test]
 fn claims_are_chosen_by_labels_name_and_namespace() {
     let cluster = Cluster::new();
     let chosen = |text: &str, namespace| {

@@ -1,15 +1,13 @@
 //! Steps from an open directory to one of its entries, which no link and no mount can lead elsewhere.
 
 use std::{
-    fs, io,
-    os::{
-        fd::{AsFd, AsRawFd, OwnedFd},
-        unix::ffi::OsStringExt,
-    },
+    io,
+    os::fd::{AsFd, AsRawFd, OwnedFd},
     path::{Path, PathBuf},
 };
 
 use nix::{
+    dir::Dir,
     fcntl::{OFlag, OpenHow, ResolveFlag, open, openat2},
     sys::stat::Mode,
 };
@@ -40,5 +38,10 @@ pub(crate) fn path_of(inode: impl AsFd) -> PathBuf {
 }
 
 pub(crate) fn names(directory: impl AsFd) -> io::Result<impl Iterator<Item = io::Result<Vec<u8>>>> {
-    Ok(fs::read_dir(path_of(directory))?.map(|entry| Ok(entry?.file_name().into_vec())))
+    let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
+    let open = |flags| Dir::open(&path_of(&directory), flags, Mode::empty());
+    // With new times of access, the tree of an idle volume would differ from backup to backup.
+    let entries = open(flags | OFlag::O_NOATIME).or_else(|_| open(flags))?.into_iter();
+    let names = entries.map(|entry| Ok(entry?.file_name().to_bytes().to_vec()));
+    Ok(names.filter(|name: &io::Result<Vec<u8>>| !matches!(name.as_deref(), Ok(b"." | b".."))))
 }

@@ -25,11 +25,11 @@ use std::{
 use nix::sys::statfs::{BTRFS_SUPER_MAGIC, EXT4_SUPER_MAGIC, TMPFS_MAGIC, XFS_SUPER_MAGIC, statfs};
 
 use crate::{
-    ArchiveRecord, ContentId, ProgressCheck, StagingDirectory, about,
+    ArchiveRecord, ContentId, ProgressCheck, StagingDirectory, TreeEntry, TreeEntryKind, about,
     copy::{checksum, write_back},
     size_for_people,
     staging::space_of,
-    walk::{InodeIdentity, fingerprint, identity, walk},
+    walk::{InodeIdentity, RememberedFiles, fingerprint, identity, walk, walk_again},
 };
 
 /// On ext4, XFS and btrfs, whose times are at worst whole seconds.
@@ -84,6 +84,8 @@ pub struct TreeSnapshot {
     /// What all copies need, and what there was room for.
     space: (u64, u64),
     files: HashMap<InodeIdentity, KeptFile>,
+    /// The settled ones among them, which later passes need not open.
+    remembered: RememberedFiles,
     /// The tree as the last pass saw it.
     records: Vec<(ArchiveRecord, Option<KeptFile>)>,
     /// Copies that wait to be removed outside of the pause.
@@ -109,6 +111,7 @@ impl TreeSnapshot {
             cold: HashSet::new(),
             space: (0, 0),
             files: HashMap::new(),
+            remembered: RememberedFiles::new(),
             records: Vec::new(),
             stale: Vec::new(),
             n_passes: 0,
@@ -166,6 +169,8 @@ impl TreeSnapshot {
         self.pass(false, check)?;
         let gone = self.files.extract_if(|_, kept| kept.pass != self.n_passes);
         self.stale.extend(gone.filter_map(|(_, kept)| kept.copy()));
+        self.remembered
+            .retain(|version, (inode, _)| self.files.get(inode).is_some_and(|kept| kept.version == *version));
         self.stale.drain(..).for_each(|copy| self.places[copy.place].remove(copy.number));
         Ok(())
     }
@@ -175,7 +180,7 @@ impl TreeSnapshot {
     pub fn capture(&mut self, is_paused: bool, check: ProgressCheck<'_>) -> io::Result<Option<String>> {
         self.pass(true, check)?;
         let (mut records, mut has_changed) = (self.records.iter(), false);
-        let walked = walk(&self.root, i64::MAX, &mut |mut record, file| {
+        let walked = walk_again(&self.root, i64::MAX, &self.remembered, &mut |mut record, file| {
             check()?;
             let before = records.next();
             if let (ArchiveRecord::Entry(entry), Some((ArchiveRecord::Entry(before), _))) = (&mut record, before) {
@@ -210,14 +215,42 @@ impl TreeSnapshot {
     fn pass(&mut self, is_last: bool, check: ProgressCheck<'_>) -> io::Result<()> {
         self.n_passes += 1;
         self.records.clear();
-        walk(&self.root.clone(), i64::MAX, &mut |record, file| {
+        let (remembered, mut learnt, mut follows_loss) = (std::mem::take(&mut self.remembered), Vec::new(), false);
+        let walked = walk_again(&self.root.clone(), i64::MAX, &remembered, &mut |record, file| {
             check()?;
-            let kept = file.map(|file| self.keep(file, is_last, check)).transpose()?;
+            let mut kept = None;
+            if let ArchiveRecord::Entry(TreeEntry {
+                kind: TreeEntryKind::File { fingerprint: Some(version), .. },
+                attributes,
+                ..
+            }) = &record
+            {
+                kept = match file {
+                    None => remembered.get(version).and_then(|(inode, _)| self.files.get_mut(inode)).map(|kept| {
+                        kept.pass = self.n_passes;
+                        *kept
+                    }),
+                    Some(file) => {
+                        let found = file.metadata()?;
+                        let kept = self.keep(file, &found, is_last, check)?;
+                        // The loss may be that of its attributes, which each pass must note again.
+                        if kept.is_settled && kept.version == *version && !follows_loss {
+                            learnt.push((*version, (identity(&found), attributes.extended.clone())));
+                        }
+                        Some(kept)
+                    }
+                };
+                kept.ok_or_else(|| io::Error::other("the snapshot has lost track of it"))?;
+            }
+            follows_loss = matches!(record, ArchiveRecord::Note { is_loss: true, .. });
             if is_last {
                 self.records.push((record, kept));
             }
             Ok(())
-        })
+        });
+        self.remembered = remembered;
+        self.remembered.extend(learnt);
+        walked
     }
 
     fn is_old(&self, found: &Metadata) -> bool {
@@ -230,9 +263,8 @@ impl TreeSnapshot {
     }
 
     /// Brings what is kept of one file up to date. The last pass waits for no write to the disk.
-    fn keep(&mut self, file: &File, is_last: bool, check: ProgressCheck<'_>) -> io::Result<KeptFile> {
-        let found = file.metadata()?;
-        let (inode, version, pass) = (identity(&found), fingerprint(&found), self.n_passes);
+    fn keep(&mut self, file: &File, found: &Metadata, is_last: bool, check: ProgressCheck<'_>) -> io::Result<KeptFile> {
+        let (inode, version, pass) = (identity(found), fingerprint(found), self.n_passes);
         let mut earlier = None;
         // An inode that a pass meets twice gets a second copy: the first belongs to the other name.
         if let Some(kept) = self.files.get_mut(&inode).filter(|kept| kept.pass != pass) {
@@ -244,10 +276,10 @@ impl TreeSnapshot {
             kept.is_settled = false;
             earlier = kept.copy();
         }
-        let is_known = self.is_known(&found);
-        let is_settled = is_known || (!is_last && self.is_old(&found) && write_back(file).is_ok());
+        let is_known = self.is_known(found);
+        let is_settled = is_known || (!is_last && self.is_old(found) && write_back(file).is_ok());
         let is_wanted = !is_known && !self.cold.contains(&version);
-        let copy = if is_wanted { self.copy((file, &found), earlier, is_last, check)? } else { None };
+        let copy = if is_wanted { self.copy((file, found), earlier, is_last, check)? } else { None };
         let content = match copy {
             Some(copy) => KeptContent::Copy(copy),
             None if is_known => KeptContent::Known,

@@ -27,10 +27,25 @@ const EXTENDED_BYTES_MAX: usize = 1 << 20;
 /// Gets the records of a tree but for its chunks. With the entry of a file comes the file, to be read at once.
 pub(crate) type TreeVisitor<'a> = &'a mut dyn FnMut(ArchiveRecord, Option<&File>) -> io::Result<()>;
 
+pub(crate) type ExtendedAttributes = Vec<(Vec<u8>, Vec<u8>)>;
+
+/// What an earlier walk has read of files, by their fingerprints.
+pub(crate) type RememberedFiles = HashMap<ContentId, (InodeIdentity, ExtendedAttributes)>;
+
 /// Files that were last changed before the second `settled` get a fingerprint.
 pub(crate) fn walk(root: &Path, settled: i64, visit: TreeVisitor<'_>) -> io::Result<()> {
+    walk_again(root, settled, &RememberedFiles::new(), visit)
+}
+
+/// The same, but remembered files are not opened: their entries come without them.
+pub(crate) fn walk_again(
+    root: &Path,
+    settled: i64,
+    remembered: &RememberedFiles,
+    visit: TreeVisitor<'_>,
+) -> io::Result<()> {
     let root = File::from(open_root(root)?);
-    let mut walk = Walk { visit, settled, path: Vec::new(), inodes: HashMap::new(), n_entries: 0 };
+    let mut walk = Walk { visit, settled, remembered, path: Vec::new(), inodes: HashMap::new(), n_entries: 0 };
     let names = walk.sorted_names(&root)?;
     walk.directory(&root, &root.metadata()?, names)
 }
@@ -38,6 +53,7 @@ pub(crate) fn walk(root: &Path, settled: i64, visit: TreeVisitor<'_>) -> io::Res
 struct Walk<'a> {
     visit: TreeVisitor<'a>,
     settled: i64,
+    remembered: &'a RememberedFiles,
     path: Vec<Vec<u8>>,
     /// The numbers of the inodes with several names.
     inodes: HashMap<InodeIdentity, u32>,
@@ -111,13 +127,17 @@ impl Walk<'_> {
     }
 
     fn file(&mut self, inode: &File, found: &Metadata) -> io::Result<()> {
+        let before = fingerprint(found);
+        let kind =
+            TreeEntryKind::File { size: found.len(), fingerprint: (found.ctime() < self.settled).then_some(before) };
+        if let Some((_, extended)) = self.remembered.get(&before).filter(|(inode, _)| *inode == identity(found)) {
+            return self.entry_with(found, kind, extended.clone(), None);
+        }
         let file = match open_pinned(inode) {
             Ok(file) => file,
             Err(error) => return self.unreadable(error),
         };
-        let before = fingerprint(found);
-        let fingerprint = (found.ctime() < self.settled).then_some(before);
-        self.entry(inode, found, TreeEntryKind::File { size: found.len(), fingerprint }, Some(&file))?;
+        self.entry(inode, found, kind, Some(&file))?;
         match file.metadata() {
             Ok(after) if self::fingerprint(&after) == before => Ok(()),
             _ => self.note(false, CHANGED_WHILE_READ),
@@ -132,6 +152,16 @@ impl Walk<'_> {
                 Vec::new()
             }
         };
+        self.entry_with(found, kind, extended, file)
+    }
+
+    fn entry_with(
+        &mut self,
+        found: &Metadata,
+        kind: TreeEntryKind,
+        extended: ExtendedAttributes,
+        file: Option<&File>,
+    ) -> io::Result<()> {
         let attributes = InodeAttributes {
             mode: found.mode() & 0o7777,
             uid: found.uid(),
@@ -187,7 +217,7 @@ pub(crate) fn fingerprint(found: &Metadata) -> ContentId {
     content_id(&[b"fingerprint", times.as_flattened(), numbers.as_flattened()].concat())
 }
 
-fn extended_attributes(inode: &File) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
+fn extended_attributes(inode: &File) -> io::Result<ExtendedAttributes> {
     let path = path_of(inode);
     let names = match xattr::list_deref(&path) {
         Err(error) if error.kind() == io::ErrorKind::Unsupported => return Ok(Vec::new()),

@@ -90,11 +90,33 @@ pub(super) struct StreamPacker {
     packs: PackWriter,
     piece: Vec<u8>,
     stored: StoredStream,
+    /// The pieces of an earlier stream, which this one shares as long as it is the same.
+    earlier: Vec<PackRange>,
 }
 
 impl StreamPacker {
     pub fn new(repository: &BackupRepository) -> StreamPacker {
-        StreamPacker { packs: PackWriter::new(repository), piece: Vec::new(), stored: StoredStream::default() }
+        StreamPacker {
+            packs: PackWriter::new(repository),
+            piece: Vec::new(),
+            stored: StoredStream::default(),
+            earlier: Vec::new(),
+        }
+    }
+
+    pub fn sharing(mut self, earlier: Option<&StoredStream>) -> StreamPacker {
+        self.earlier = earlier.map(StoredStream::ranges).unwrap_or_default();
+        self
+    }
+
+    /// Where the earlier stream has this compressed piece, if it has it in the same position and undamaged.
+    fn shared(&mut self, piece: &[u8]) -> Option<PackRange> {
+        let range = *self.earlier.get(self.stored.0.len())?;
+        if self.packs.repository.read_run(&[range]).is_ok_and(|read| read == [piece]) {
+            return Some(range);
+        }
+        self.earlier.clear();
+        None
     }
 
     pub fn finish(&mut self) -> io::Result<StoredStream> {
@@ -116,7 +138,8 @@ impl Write for StreamPacker {
 
     fn flush(&mut self) -> io::Result<()> {
         if !self.piece.is_empty() {
-            let range = self.packs.add(zstd::bulk::compress(&self.piece, zstd::DEFAULT_COMPRESSION_LEVEL)?)?;
+            let piece = zstd::bulk::compress(&self.piece, zstd::DEFAULT_COMPRESSION_LEVEL)?;
+            let range = self.shared(&piece).map_or_else(|| self.packs.add(piece), Ok)?;
             self.stored.0.push((range.pack, range.offset, range.length));
             self.piece.clear();
         }

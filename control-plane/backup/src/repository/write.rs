@@ -51,9 +51,14 @@ impl BackupRepository {
         };
         let mut saver = VolumeSaver::new(source, Some(&known));
         for index in 0..report.volumes.len() {
-            let tree = RecordWriter::new(StreamPacker::new(self));
-            let mut sink =
-                RepositorySink { tree, chunks: PackWriter::new(self), packs: BTreeSet::new(), mark: &mut mark };
+            let tree = RecordWriter::new(StreamPacker::new(self).sharing(parents.get(&report.volumes[index].uid)));
+            let mut sink = RepositorySink {
+                tree,
+                chunks: PackWriter::new(self),
+                packs: BTreeSet::new(),
+                mark: &mut mark,
+                depth: 0,
+            };
             saver.save_first(&mut report.volumes[index..], &mut sink)?;
             let volume = &report.volumes[index];
             volumes.push(sink.finish(volume)?);
@@ -145,6 +150,8 @@ struct RepositorySink<'a> {
     chunks: PackWriter,
     packs: BTreeSet<PackId>,
     mark: &'a mut RunningMark,
+    /// How many directories are open.
+    depth: usize,
 }
 
 impl RepositorySink<'_> {
@@ -176,6 +183,14 @@ impl VolumeSink for RepositorySink<'_> {
             self.packs.insert(range.pack);
             stored = Some(range);
         }
-        self.tree.write(&record).map(|_| stored)
+        self.tree.write(&record)?;
+        match record {
+            ArchiveRecord::Entry(entry) if entry.kind == TreeEntryKind::Directory => self.depth += 1,
+            ArchiveRecord::Up if self.depth > 1 => self.depth -= 1,
+            // The verdict that follows differs each time. Before it, the tree of an idle volume stays the same.
+            ArchiveRecord::Up => io::Write::flush(self.tree.get_mut())?,
+            _ => (),
+        }
+        Ok(stored)
     }
 }

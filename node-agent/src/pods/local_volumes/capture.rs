@@ -117,6 +117,8 @@ impl LocalVolumes {
         // Later, the watchdog may have resumed them.
         in_time()?;
         drop(frozen);
-        Ok(VolumeCapture { pause: Some(began.elapsed()), obstacle: None, changes })
+        let pause = began.elapsed();
+        tracing::info!(?cgroups, ?pause, "paused pods to copy their volumes");
+        Ok(VolumeCapture { pause: Some(pause), obstacle: None, changes })
     }
 }

@@ -78,9 +78,6 @@ impl LocalVolumes {
         if let Some(change) = capture.changes.into_iter().flatten().next() {
             return Err(io::Error::other(capture.obstacle.unwrap_or(change)));
         }
-        if let Some(pause) = capture.pause {
-            tracing::info!(copy = %new.display(), ?pause, "paused the pods of a volume to copy it");
-        }
         let [snapshot] = snapshots;
         snapshot.into_tree(new)?.commit().map(drop)
     }
