@@ -40,7 +40,7 @@ fn a_cluster_is_destroyed_and_comes_back_from_its_backup() {
         crash(&cluster, member);
     }
     let refusal = cluster.fails(&["restore", &path, "--data-dir", &directory(&cluster, "s1")]);
-    assert!(refusal.contains("not drained") && refusal.contains("hint"), "{refusal}");
+    assert!(refusal.contains("not empty") && refusal.contains("hint"), "{refusal}");
     for server in ["s1", "s2", "s3"] {
         fs::remove_dir_all(directory(&cluster, server)).expect("removed");
     }
