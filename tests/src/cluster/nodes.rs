@@ -1,5 +1,6 @@
 //! Decisions of nodes: static pods, and pods that they refuse.
 
+pub(crate) mod fails_alone;
 pub(crate) mod image_registry;
 pub(crate) mod images;
 pub(crate) mod monitoring;

@@ -441,7 +441,9 @@ mod tests {
     #[test]
     fn a_node_is_marked_while_it_is_behind() {
         let user = User::system("leader");
-        let written = |view: &View, now| written_conditions(lag(view, &user, "n1", now, Duration::from_secs(30), "t"));
+        let written = |view: &View, now| {
+            written_conditions(lag(view, &user, "n1", now, Duration::from_secs(30), "2026-01-01T00:00:00Z"))
+        };
         let sound = node_with(json!([{"type": "Ready", "status": "True"}]));
         assert_eq!(written(&sound, Lag::UpToDate), Value::Null);
         let marked = written(&sound, Lag::Behind);

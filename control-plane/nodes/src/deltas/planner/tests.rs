@@ -5,7 +5,7 @@ mod bounds;
 use copepod_api::{
     EncodedObject, Op, Precondition, Resource, Timestamp, Txn,
     persistent_volumes::{FILES_FINALIZER, LOCAL_PROVISIONER},
-    resource::{CONFIG_MAPS, ENDPOINT_SLICES, NODES, SERVICES},
+    resource::{CONFIG_MAPS, ENDPOINT_SLICES, INGRESS_CLASSES, NODES, SERVICES},
 };
 use copepod_proto::nodes::{Change, Slice};
 use copepod_store::resume_point::ResumePoint;
@@ -214,7 +214,7 @@ impl World {
 }
 
 fn namespace(resource: &Resource) -> &'static str {
-    if [NODES, PERSISTENT_VOLUMES].contains(resource) { "" } else { "d" }
+    if [NODES, PERSISTENT_VOLUMES, INGRESS_CLASSES].contains(resource) { "" } else { "d" }
 }
 
 fn pod(node: &str, config: &str) -> Value {

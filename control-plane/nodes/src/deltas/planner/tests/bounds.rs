@@ -90,9 +90,10 @@ fn a_secret_is_sent_whole_only_while_a_pod_needs_it() {
         "tls",
         json!({"metadata": {"annotations": {"a": "b"}}, "type": "kubernetes.io/tls", "data": all}),
     );
+    world.put(INGRESS_CLASSES, "own", json!({"metadata": {}, "spec": {"controller": "copepod.io/gateway"}}));
     let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
     let paths = json!([{"path": "/", "pathType": "Prefix", "backend": backend}]);
-    let spec = json!({"tls": [{"hosts": ["a.test"], "secretName": "tls"}], "rules": [{"host": "a.test", "http": {"paths": paths}}]});
+    let spec = json!({"ingressClassName": "own", "tls": [{"hosts": ["a.test"], "secretName": "tls"}], "rules": [{"host": "a.test", "http": {"paths": paths}}]});
     world.put(INGRESSES, "shop", json!({"metadata": {"namespace": "d"}, "spec": spec}));
     world.flush();
     let data = |world: &World| ["n1", "n2"].map(|node| held(world, node, "secrets/tls")["data"].clone());
