@@ -54,6 +54,9 @@ pub fn entry() -> KindEntry {
             ],
             columns: COLUMNS,
             cells,
+            // An event is named after its object with a suffix, which a DNS subdomain has no room for. It is written in
+            // one transaction with the change that it reports, so a refusal would also refuse that.
+            name_rule: copepod_api::validation::names::path_segment,
             creates_on_update: true,
             ..Strategy::DEFAULT
         },
