@@ -110,7 +110,8 @@ impl DeltaPlanner {
                 // And its version of a slice may be one that no other node has, so slices are sent whole.
                 events.iter().for_each(|event| missed.add(event, with_neighbours));
                 missed.forget_before();
-                if events.iter().any(RouteTable::may_change) {
+                // Its routes may be from a server of another release, which compiles the same objects differently.
+                if !self.routes.entries().is_empty() || events.iter().any(RouteTable::may_change) {
                     missed.replace_routes(&self.routes);
                 }
                 missed.flush(view, &mut common);
