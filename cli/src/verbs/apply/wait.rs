@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use copepod_api::compose::PROJECT_LABEL;
 use serde_json::Value;
 
 use crate::{
@@ -157,7 +158,8 @@ impl Lists<'_> {
             };
             owner = newest;
         }
-        let mut pods = self.owned_by(format!("/api/v1/namespaces/{namespace}/pods"), &owner).await?;
+        let path = format!("/api/v1/namespaces/{namespace}/pods");
+        let mut pods = self.owned_by(path.clone(), &owner).await?;
         let hash = |object: &Value| object["metadata"]["labels"]["controller-revision-hash"].clone();
         let newest = match &*manifest.kind.name {
             "StatefulSet" => owner["status"]["updateRevision"].clone(),
@@ -168,7 +170,7 @@ impl Lists<'_> {
             }
             _ => Value::Null,
         };
-        let is_making_room = pods.iter().any(|pod| !pod["metadata"]["deletionTimestamp"].is_null());
+        let is_making_room = is_making_room(&pods, self.indexed[&path].values().flatten());
         pods.retain(|pod| !is_making_room && (newest.is_null() || hash(pod) == newest));
         Ok(pods)
     }
@@ -189,6 +191,16 @@ impl Lists<'_> {
 
 fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
+}
+
+/// Whether a pod terminates that these may be waiting for: one of them, or one of their Compose project.
+fn is_making_room<'a>(own: &[Value], all: impl Iterator<Item = &'a Value>) -> bool {
+    let is_terminating = |pod: &Value| !pod["metadata"]["deletionTimestamp"].is_null();
+    let project = own.first().and_then(|pod| pod["metadata"]["labels"][PROJECT_LABEL].as_str());
+    let of_project = |project: &str| {
+        all.filter(|pod| is_terminating(pod)).any(|pod| pod["metadata"]["labels"][PROJECT_LABEL] == project)
+    };
+    own.iter().any(is_terminating) || project.is_some_and(of_project)
 }
 
 fn is_unseen(object: &Value) -> bool {
@@ -282,6 +294,13 @@ mod tests {
         assert_eq!(outlook("ContainerCreating", "", 0, false), Outlook::Waits);
         assert_eq!([1, 3].map(|n| outlook("CrashLoopBackOff", "", n, false)), [Outlook::Waits, Outlook::Stuck]);
         assert_eq!(outlook("CrashLoopBackOff", "", 3, true), Outlook::Waits);
+    }
+
+    #[test]
+    fn a_pod_is_not_stuck_while_one_of_its_project_terminates() {
+        let pod = |project: &str, deleted: Option<&str>| json!({"metadata": {"labels": {PROJECT_LABEL: project}, "deletionTimestamp": deleted}});
+        let others = [pod("shop", Some("t")), pod("shop", None), pod("blog", Some("t"))];
+        assert_eq!(others.map(|other| is_making_room(&[pod("shop", None)], [other].iter())), [true, false, false]);
     }
 
     #[test]
