@@ -35,8 +35,8 @@ fn has_quotas(view: &View, node: &str) -> bool {
         .is_some_and(|node| node.meta.annotations.get(QUOTAS_ANNOTATION) == Some("true"))
 }
 
-fn volume_name(claim: &TypedObject<PersistentVolumeClaim>) -> String {
-    format!("pvc-{}", claim.uid())
+pub(super) fn volume_name(claim_uid: &str) -> String {
+    format!("pvc-{claim_uid}")
 }
 
 /// Creates the volume of a claim on a node. `source` is the directory there that it is to be a copy of.
@@ -47,7 +47,7 @@ pub(super) fn new_volume(
     node: &str,
     source: Option<&str>,
 ) -> Request {
-    let (name, key) = (volume_name(claim), claim.key());
+    let (name, key) = (volume_name(claim.uid()), claim.key());
     // No pod gets a clone before its directory is there.
     let is_created = source.is_some().to_string();
     let mut annotations = json!({PROVISIONED_BY_ANNOTATION: LOCAL_PROVISIONER, CREATED_ANNOTATION: is_created});

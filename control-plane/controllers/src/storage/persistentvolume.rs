@@ -8,6 +8,7 @@ use copepod_api::{
 };
 use copepod_store::{View, WatchEvent, WatchEventKind};
 
+use super::local;
 use crate::{Controller, requests};
 
 pub const CONTROLLER: Controller =
@@ -25,7 +26,9 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
     if key.resource == PERSISTENT_VOLUME_CLAIMS {
         let claim = TypedObject::<PersistentVolumeClaim>::new(event.object.clone()).ok();
         let name = claim.and_then(|claim| claim.spec.as_ref()?.volume_name.clone()).filter(|name| !name.is_empty());
-        return name.map(|name| Key::new(PERSISTENT_VOLUMES, "", name)).into_iter().collect();
+        // A clone has its volume before it names it.
+        let name = name.unwrap_or_else(|| local::volume_name(&event.object.meta.uid));
+        return vec![Key::new(PERSISTENT_VOLUMES, "", name)];
     }
     // No agent is left to remove the volume's files.
     match key.resource == NODES && event.kind == WatchEventKind::Deleted {
@@ -164,6 +167,17 @@ mod tests {
         assert_snapshot!(plan(&world), @"status persistentvolume v {conditions:null,phase:Released}");
         world.edit("persistentvolumes v", |it| it["spec"]["persistentVolumeReclaimPolicy"] = json!("Delete"));
         assert_snapshot!(plan(&world), @"delete persistentvolume v");
+    }
+
+    #[test]
+    fn the_volume_of_an_unfinished_clone_hears_of_its_claim() {
+        let mut world = world("Delete");
+        world.create("", "persistentvolumeclaims", "PersistentVolumeClaim", "default", "c", json!({}));
+        let uid = world.view.object(&world.key("persistentvolumeclaims default/c")).unwrap().meta.uid.clone();
+        let woken = world.woken(&super::CONTROLLER, "persistentvolumeclaims default/c", |claim| {
+            claim["metadata"]["deletionTimestamp"] = json!("2001-09-09T01:46:40Z");
+        });
+        assert_eq!(woken, [world.key(&format!("persistentvolumes pvc-{uid}"))]);
     }
 
     #[test]

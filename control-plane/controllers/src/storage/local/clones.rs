@@ -62,7 +62,7 @@ pub fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
 pub fn progress(view: &View, claim: &TypedObject<PersistentVolumeClaim>) -> Option<CloneProgress> {
     let (source, spec) = (source_of(claim.object().value())?, claim.spec.as_ref()?);
     let class = view.get::<StorageClass>("", spec.storage_class_name.as_deref()?);
-    if let Some(volume) = view.object(&Key::new(PERSISTENT_VOLUMES, "", volume_name(claim))) {
+    if let Some(volume) = view.object(&Key::new(PERSISTENT_VOLUMES, "", volume_name(claim.uid()))) {
         volume.meta.annotations.get(SOURCE_ANNOTATION)?;
         return Some(match volume.meta.annotations.get(ERROR_ANNOTATION) {
             Some(why) => CloneProgress::Failed(format!("failed to copy the data source: {why}")),

@@ -128,7 +128,7 @@ fn a_volume_is_made_where_the_first_pod_runs_and_goes_with_its_claim() {
 fn what_cannot_be_made_is_said() {
     for (class, modes, told) in [
         ("none", "ReadWriteOnce", "event ProvisioningFailed: storageclass \"none\" not found"),
-        ("local", "ReadWriteMany", "event ProvisioningFailed: volumes of this class are directories of one node"),
+        ("local", "ReadWriteMany", "event ProvisioningFailed: volumes of this StorageClass are directories"),
     ] {
         let mut world = world();
         claim(&mut world, class, |claim| claim["spec"]["accessModes"] = json!([modes]));
@@ -155,7 +155,7 @@ fn whoever_makes_volumes_is_told_on_the_claim() {
         for name in ["volume.kubernetes.io/storage-provisioner", "volume.beta.kubernetes.io/storage-provisioner"] {
             assert_eq!(told(&world, name), "example.org/disks");
         }
-        let why = "because waiting for example.org/disks to provision a volume: if none comes, see that it runs";
+        let why = "because waiting for example.org/disks to provision a volume: check that the provisioner";
         assert!(plan(&world).starts_with(why), "{}", plan(&world));
 
         // The provisioner makes a volume, with a name of its own.
