@@ -9,7 +9,7 @@
 //! `update` or `status`: the valid object is stored, and then replaced by a changed one. After `ok ` follow a pointer
 //! into the object that comes back, and its value.
 //!
-//! Left out are cases in which Copepod answers differently on purpose; `docs/kubernetes.md` lists them.
+//! Left out are cases in which Copepod answers differently on purpose; `docs/reference/kubernetes.md` lists them.
 
 use copepod_api::{RequestAction, Status};
 use serde_json::Value;

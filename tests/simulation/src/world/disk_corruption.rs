@@ -1,4 +1,4 @@
-//! Corrupted disks, and what operators do about them according to `docs/operations.md`.
+//! Corrupted disks, and what operators do about them according to `docs/operations/disaster-recovery.md`.
 
 use copepod_replica::SnapshotError;
 

@@ -1,31 +1,64 @@
-//! What the README says to try, tried in its order.
+//! The commands of the README and of the get-started pages, run in their order.
 
-use std::process::Command;
+use std::{fs, os::unix::fs::symlink, path::Path, process::Command};
 
-use crate::cluster::harness::{LAB, LabCluster, string, text};
+use crate::cluster::harness::{LAB, LabCluster, hello, string, text};
 
-/// The image is one of a public registry, the console goes on until somebody ends it, and the cluster goes with the test.
-const LEFT_OUT: [&str; 4] = ["alias ", "copepod console", "copepod apply -f manifests/nginx.yaml", "copepod down"];
+const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+
+/// The test does what the demo does, the console runs until somebody stops it, and the cluster ends with the test.
+const LEFT_OUT: [&str; 4] = ["./manifests/demo", "alias ", "copepod console", "copepod down"];
+
+/// The lines of a page's `sh` blocks, without the indentation of the list that a block is in.
+fn commands(page: &str) -> Vec<&str> {
+    let mut indentation = None;
+    let mut lines = Vec::new();
+    for line in page.lines() {
+        match (line.trim_start(), indentation) {
+            ("```sh", _) => indentation = line.find('`'),
+            ("```", _) => indentation = None,
+            (_, Some(indentation)) => lines.push(line.get(indentation..).unwrap_or_default()),
+            _ => {}
+        }
+    }
+    lines.retain(|line| !LEFT_OUT.iter().any(|left| line.starts_with(left)));
+    lines
+}
+
+/// Runs a script as a reader does who has set the alias `copepod`. Returns its output.
+fn shell(cluster: &LabCluster, directory: &Path, script: &str) -> String {
+    let script = format!("copepod() {{ '{}' \"$@\"; }}\n{script}", cluster.copepod.display());
+    let mut command = Command::new("sh");
+    command.args(["-exc", &script]).current_dir(directory).env("COPEPOD_LAB", LAB).env_remove("KUBECONFIG");
+    let output = command.output().expect("a shell");
+    assert!(output.status.success(), "{}", text(&output));
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
 
 #[test]
-fn what_the_readme_says_to_try_works() {
-    let root = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-    let readme = std::fs::read_to_string(format!("{root}/README.md")).expect("the README");
-    let block = readme.split("```sh\n").find(|block| block.starts_with("alias copepod=")).expect("what to try");
-    let lines = block.split("```").next().unwrap_or_default().lines();
-    let lines: Vec<&str> = lines.filter(|line| !LEFT_OUT.iter().any(|left| line.starts_with(left))).collect();
-    assert!(lines.len() > 5, "{lines:?}");
-
+fn the_commands_of_the_get_started_pages_and_the_readme_work() {
     let cluster = LabCluster::up(3, 3);
-    cluster.ok(&["apply", "-f", &format!("{root}/manifests/hello.yaml")]);
+    cluster.ok(&["apply", "-f", &format!("{ROOT}/manifests/hello.yaml")]);
     cluster.until_ready("hello", 3);
+    // A checkout after the demo.
+    let checkout = tempfile::tempdir().unwrap();
+    fs::create_dir(checkout.path().join("target")).unwrap();
+    fs::copy(hello(), checkout.path().join("target/hello")).unwrap();
+    symlink(format!("{ROOT}/manifests"), checkout.path().join("manifests")).unwrap();
+
+    let pages = [("quick-start", "hello"), ("first-application", "hello from shop-"), ("compose", "notes-data")];
+    for (page, expected) in pages {
+        let text = fs::read_to_string(format!("{ROOT}/docs/get-started/{page}.md")).expect("the page");
+        let printed = shell(&cluster, checkout.path(), &commands(&text).join("\n"));
+        assert!(printed.contains(expected), "{page}: {printed}");
+    }
+
+    let readme = fs::read_to_string(format!("{ROOT}/README.md")).expect("the README");
+    let tour = readme.find("```sh\nalias copepod=").zip(readme.find("## Run your own")).expect("what to try");
+    let lines = commands(&readme[tour.0..tour.1]);
+    assert!(lines.len() > 5, "{lines:?}");
     for line in lines {
         let pod = cluster.pods("hello").first().map(|pod| string(&pod["metadata"]["name"])).unwrap_or_default();
-        let line = line.replace("pod/NAME", &format!("pod/{pod}"));
-        // As the alias does, which scripts do not follow.
-        let script = format!("copepod() {{ '{}' \"$@\"; }}\n{line}", cluster.copepod.display());
-        let output = Command::new("sh").args(["-ec", &script]).current_dir(root).env("COPEPOD_LAB", LAB).output();
-        let output = output.expect("a shell");
-        assert!(output.status.success(), "{line}\n{}", text(&output));
+        shell(&cluster, checkout.path(), &line.replace("pod/NAME", &format!("pod/{pod}")));
     }
 }
