@@ -12,4 +12,5 @@ mod nodes;
 mod operations;
 mod released;
 mod storage;
+mod tenants;
 pub(crate) mod workloads;
