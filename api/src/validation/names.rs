@@ -219,6 +219,12 @@ const LABEL_VALUE: &str = "a valid label must be an empty string or consist of a
 const CONFIG_KEY: &str = "a valid config key must consist of alphanumeric characters, '-', '_' or '.' (e.g. \
     'key.name',  or 'KEY_NAME',  or 'key-name', regex used for validation is '[-._a-zA-Z0-9]+')";
 
+/// Appends a suffix to an object's name, which is shortened if the result would be too long for a DNS subdomain.
+pub fn with_suffix(name: &str, suffix: &str) -> String {
+    let kept = &name[..name.floor_char_boundary(SUBDOMAIN_BYTES_MAX.saturating_sub(suffix.len()))];
+    format!("{}{suffix}", kept.trim_end_matches(['-', '.']))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

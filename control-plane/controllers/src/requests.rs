@@ -7,6 +7,7 @@ use copepod_api::{
     TypedResource, User, WriteOptions,
     k8s_openapi::api::core::v1::{Event, Namespace},
     request, resource, time,
+    validation::names,
 };
 use copepod_store::View;
 use serde::{Deserialize, Serialize};
@@ -156,7 +157,8 @@ pub fn record_repeated_event(
 fn event_key(object: &Object, revision: &str, news: &ControllerEvent<'_>) -> Key {
     let namespace = if object.key.namespace().is_empty() { "default" } else { object.key.namespace() };
     let parts = [&object.meta.uid, revision, news.reason, &news.message].map(str::as_bytes);
-    Key::new(resource::EVENTS, namespace, format!("{}.{:016x}", object.key.name(), hash::fnv1a(&parts)))
+    let name = names::with_suffix(object.key.name(), &format!(".{:016x}", hash::fnv1a(&parts)));
+    Key::new(resource::EVENTS, namespace, name)
 }
 
 fn event_request(user: &User, object: &Object, key: Key, news: ControllerEvent<'_>, now: Timestamp) -> Request {

@@ -250,7 +250,7 @@ fn is_status_of(request: &Request, key: &Key) -> bool {
 /// Whether a refusal is final: the registry refuses the same requests on every newer view until somebody changes
 /// something. A quota is used up, or a policy or a limit forbids them.
 pub fn is_final(status: &Status) -> bool {
-    matches!(status.code(), 403 | 422)
+    matches!(status.code(), 403 | 413 | 422)
 }
 
 #[cfg(test)]

@@ -115,7 +115,10 @@ impl SchedulingDecisions {
     fn event(&self, view: &View, pod: &Arc<Object>, kind: &str, reason: &str, message: &str) -> Option<Request> {
         let namespace = pod.key.namespace();
         view.get::<Namespace>("", namespace).filter(|namespace| !namespace.meta().is_terminating())?;
-        let name = format!("{}.{}.{}", pod.key.name(), reason.to_lowercase(), pod.revision);
+        let name = copepod_api::validation::names::with_suffix(
+            pod.key.name(),
+            &format!(".{}.{}", reason.to_lowercase(), pod.revision),
+        );
         if view.object(&Key::new(resource::EVENTS, namespace, name.as_str())).is_some() {
             return None;
         }
@@ -226,18 +229,18 @@ impl SchedulingDecisions {
             }
             plans.push(plan);
         }
-        plans.extend(
-            self.status_updates
-                .chunks(BINDINGS_PER_PLAN)
-                .map(|status_updates| Plan { requests: status_updates.to_vec(), ..Plan::default() }),
-        );
+        plans.extend(by_namespace(&self.status_updates));
         let failure_events = self.failure_events.iter().take(EVENTS_MAX);
         let failure_events: Vec<Request> = failure_events
             .filter_map(|(pod, message)| self.event(view, pod, "Warning", "FailedScheduling", message))
             .collect();
-        if !failure_events.is_empty() {
-            plans.push(Plan { requests: failure_events, ..Plan::default() });
-        }
+        plans.extend(by_namespace(&failure_events));
         plans
     }
+}
+
+/// These requests are not repeated, so one that is rejected must not take those of other namespaces with it.
+fn by_namespace(requests: &[Request]) -> impl Iterator<Item = Plan> {
+    let runs = requests.chunk_by(|one, next| one.target.namespace == next.target.namespace);
+    runs.flat_map(|run| run.chunks(BINDINGS_PER_PLAN)).map(|chunk| Plan { requests: chunk.to_vec(), ..Plan::default() })
 }

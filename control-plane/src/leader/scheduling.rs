@@ -3,7 +3,7 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use copepod_api::Timestamp;
+use copepod_api::{Request, Status, Timestamp, resource::EVENTS};
 use copepod_scheduler::Scheduler;
 use copepod_store::ClusterStore;
 use futures::future::join_all;
@@ -27,13 +27,15 @@ async fn session(store: &Arc<dyn ClusterStore>) -> String {
     let mut cursor = store.watch(None, view.revision());
     let mut events = Vec::new();
     let mut n_refusals = 0;
+    // Whether the last round was rejected for a reason that a newer view does not remove.
+    let mut isolates = false;
     loop {
         let now = Timestamp::now();
         let plans = scheduler.schedule(&store.view(), &events, now);
         events.clear();
         let requeue_at = plans.iter().filter_map(|plan| plan.requeue_at).min();
         let submitted = plans.into_iter().map(|plan| plan.requests).filter(|requests| !requests.is_empty());
-        let mut answers = pin!(join_all(submitted.map(|requests| store.submit(requests))));
+        let mut answers = pin!(join_all(submitted.map(move |requests| submit(&**store, requests, isolates))));
         // Read events while waiting: a busy server takes seconds to answer, and the event log reaches back only a few
         // seconds.
         let mut is_news = false;
@@ -51,6 +53,7 @@ async fn session(store: &Arc<dyn ClusterStore>) -> String {
         if let Some(status) = refused {
             tracing::debug!(%status, "bindings were refused; deciding again");
         }
+        isolates = outcomes.iter().any(|outcome| outcome.as_ref().is_err_and(|why| !matches!(why.code(), 404 | 409)));
         n_refusals = if refused.is_some() { n_refusals + 1 } else { 0 };
         let pause = match (refused.is_some(), requeue_at) {
             (true, _) => RETRY * 2_u32.pow(DOUBLINGS_MAX.min(n_refusals - 1)),
@@ -66,6 +69,24 @@ async fn session(store: &Arc<dyn ClusterStore>) -> String {
             () = tokio::time::sleep(pause) => (),
         }
     }
+}
+
+/// Submits a plan. With `isolates`, each binding of a batch is a transaction of its own, and events are left out where
+/// they are in the way. So a pod that cannot be bound, as by a policy or its size, keeps no other pod from its node.
+async fn submit(store: &dyn ClusterStore, requests: Vec<Request>, isolates: bool) -> Result<(), Status> {
+    if !isolates {
+        return store.submit(requests).await.map(drop);
+    }
+    let is_event = |request: &Request| request.target.resource == EVENTS;
+    let is_batch = requests.iter().all(|request| is_event(request) || &*request.target.subresource == "binding");
+    let parts = requests.chunk_by(|_, next| !is_batch || is_event(next)).map(|part| async move {
+        let essential: Vec<Request> = part.iter().filter(|request| !is_event(request)).cloned().collect();
+        match store.submit(part.to_vec()).await {
+            Err(_) if (1..part.len()).contains(&essential.len()) => store.submit(essential).await.map(drop),
+            outcome => outcome.map(drop),
+        }
+    });
+    join_all(parts.collect::<Vec<_>>()).await.into_iter().collect()
 }
 
 #[cfg(test)]
@@ -107,6 +128,9 @@ mod tests {
             Box::pin(async move {
                 self.asked.send(requests.iter().map(|it| it.target.key().name().to_owned()).collect()).unwrap();
                 self.permits.acquire().await.unwrap().forget();
+                if requests.iter().any(|request| &*request.target.name == "denied") {
+                    return Err(Status::forbidden(&PODS, "denied", "a policy forbids it"));
+                }
                 Ok(Vec::new())
             })
         }
@@ -145,15 +169,34 @@ mod tests {
         put(view, Key::new(PODS, "default", name), &object)
     }
 
-    #[tokio::test]
-    async fn what_happens_while_bindings_are_written_is_noted_and_decided_after_them() {
+    fn with_node() -> View {
         let node = json!({
             "apiVersion": "v1", "kind": "Node", "metadata": {"name": "n1"},
             "status": {"allocatable": {"cpu": "4", "memory": "8Gi", "pods": "110"},
                        "conditions": [{"type": "Ready", "status": "True"}]},
         });
-        let (view, _) = put(&View::default(), Key::new(NODES, "", "n1"), &node);
-        let (view, _) = pod(&view, "a");
+        put(&View::default(), Key::new(NODES, "", "n1"), &node).0
+    }
+
+    #[tokio::test]
+    async fn a_pod_that_cannot_be_bound_fails_alone() {
+        let view = Mutex::new(pod(&pod(&with_node(), "a").0, "denied").0);
+        let ((_news, events), (asked, mut asks)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
+        let store = Arc::new(Slow { view, events: Mutex::new(Some(events)), asked, permits: Semaphore::new(9) });
+        let talk = async {
+            for expected in [&["a", "denied"][..], &["a"], &["denied"]] {
+                assert_eq!(asks.recv().await.unwrap(), expected);
+            }
+        };
+        tokio::select! {
+            () = run(store) => (),
+            () = talk => (),
+        }
+    }
+
+    #[tokio::test]
+    async fn what_happens_while_bindings_are_written_is_noted_and_decided_after_them() {
+        let (view, _) = pod(&with_node(), "a");
         let (news, events) = mpsc::unbounded_channel();
         let (asked, mut asks) = mpsc::unbounded_channel();
         let events = Mutex::new(Some(events));

@@ -1,9 +1,9 @@
 //! Workloads that ask for far more than fits into memory cost a plan of bounded size.
 
-use copepod_api::{Plan, RequestAction};
+use copepod_api::{Plan, RequestAction, validation::names};
 use serde_json::json;
 
-use super::{job, replicaset};
+use super::{deployment, job, replicaset};
 use crate::{fixture::ControllerFixture, nodes::podgc};
 
 fn n_created_pods(plan: &Plan) -> usize {
@@ -40,4 +40,15 @@ fn a_namespace_keeps_a_bounded_size_of_large_ended_pods() {
     let keys = (podgc::CONTROLLER.all)(&world.view);
     let plans = keys.iter().map(|key| (podgc::CONTROLLER.reconcile)(&world.view, key, world.now));
     assert_eq!(plans.map(|plan| plan.requests.len()).sum::<usize>(), 3);
+}
+
+#[test]
+fn the_longest_name_leaves_valid_names_for_replica_sets_and_events() {
+    let (mut world, name) = (ControllerFixture::read("node n1"), format!("{}.{}", "a".repeat(235), "b".repeat(17)));
+    let template = json!({"metadata": {"labels": {"app": "a"}}, "spec": {"containers": [{"name": "c"}]}});
+    let spec = json!({"replicas": 1, "selector": {"matchLabels": {"app": "a"}}, "template": template});
+    world.create("apps", "deployments", "Deployment", "default", &name, json!({"spec": spec}));
+    let plan = world.plan(&deployment::CONTROLLER, &format!("deployments.apps default/{name}"));
+    assert!(plan.requests.iter().any(|request| request.target.resource.plural == "events"));
+    assert!(plan.requests.iter().all(|request| names::dns_subdomain(&request.target.name).is_ok()));
 }

@@ -24,7 +24,7 @@ pub fn burst(pod_bytes: usize) -> usize {
 /// A pod made from a template, without its name.
 pub fn pod_from_template<O: TypedResource>(owner: &TypedObject<O>, template: &Value) -> Value {
     let mut metadata = json!({
-        "generateName": format!("{}-", owner.key().name()),
+        "generateName": copepod_api::validation::names::with_suffix(owner.key().name(), "-"),
         "namespace": owner.key().namespace(),
         "ownerReferences": [controller_refs::controller_ref(owner)],
     });

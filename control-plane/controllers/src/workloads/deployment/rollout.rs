@@ -211,7 +211,7 @@ impl<'a> DeploymentRollout<'a> {
         // name.
         let (hash, name) = loop {
             let hash = revision::template_hash(&template, self.collisions.unwrap_or(0));
-            let name = format!("{}-{hash}", self.deployment.key().name());
+            let name = copepod_api::validation::names::with_suffix(self.deployment.key().name(), &format!("-{hash}"));
             if view.object(&Key::new(resource::REPLICA_SETS, namespace, name.as_str())).is_none() {
                 break (hash, name);
             }
