@@ -69,4 +69,42 @@ mod tests {
             assert!(line.len() <= 80 && help.lines().any(|shown| shown == line), "{line}\n{help}");
         }
     }
+
+    /// The arguments of the last `copepod` call in a line of shell.
+    fn arguments(line: &str) -> Option<Vec<String>> {
+        let line = line.split('#').next()?;
+        let call = line[line.rfind("copepod ")?..].split(['|', '>', ')']).next()?;
+        let mut is_quoted = false;
+        let words = call.split(|letter| {
+            is_quoted ^= letter == '\'' || letter == '"';
+            letter == ' ' && !is_quoted
+        });
+        Some(words.filter(|word| !word.is_empty()).map(|word| word.replace(['\'', '"'], "")).collect())
+    }
+
+    fn check_examples(command: &Command, path: &[&str], faults: &mut Vec<String>) {
+        let mut is_shown = false;
+        for arguments in examples(command).iter().filter_map(|line| arguments(line)) {
+            match Cli::command().try_get_matches_from(&arguments) {
+                Ok(matches) => {
+                    let called = std::iter::successors(matches.subcommand(), |(_, below)| below.subcommand());
+                    is_shown |= called.map(|(name, _)| name).collect::<Vec<_>>().starts_with(path);
+                }
+                Err(error) => faults.push(format!("`{}`: {error}", arguments.join(" "))),
+            }
+        }
+        if !is_shown {
+            faults.push(format!("`copepod {}` has no example", path.join(" ")));
+        }
+        for below in subcommands(command) {
+            check_examples(below, &[path, &[below.get_name()]].concat(), faults);
+        }
+    }
+
+    #[test]
+    fn every_command_has_an_example_that_parses() {
+        let mut faults = Vec::new();
+        check_examples(&Cli::command(), &[], &mut faults);
+        assert!(faults.is_empty(), "{}", faults.join("\n"));
+    }
 }
