@@ -124,10 +124,10 @@ impl ConvertedIngresses {
                 (crate::http_rules::route_name(ingress), IngressAnnotations(&ingress.meta.annotations));
             ingress.decoded::<Ingress>().map_err(|error| format!("{name}: {error}"))?;
             if annotations.is_true("canary") && annotations.has_allow_list() {
-                return Err(format!("{name}: its source ranges keep clients out, which no HTTPRoute does"));
+                return Err(format!("{name}: an HTTPRoute cannot enforce its source ranges"));
             }
             if let Some(guard) = annotations.unenforced().next() {
-                return Err(format!("{name}: {guard} keeps clients out, which no HTTPRoute does; remove it first"));
+                return Err(format!("{name}: an HTTPRoute cannot enforce {guard}; remove it first"));
             }
             if let Some(fault) = limits::left_out(&mut KnownListeners::new(view), ingress)
                 .map(|excess| excess.to_string())
@@ -135,7 +135,8 @@ impl ConvertedIngresses {
             {
                 return Err(format!("{name}: {fault}"));
             }
-            self.warnings.extend(annotations.unserved().map(|annotation| format!("{name}: {annotation} is left out")));
+            self.warnings
+                .extend(annotations.unserved().map(|annotation| format!("{name}: {annotation} is not converted")));
             for (key, value) in
                 annotations.0.iter().filter(|(key, _)| key.starts_with("cert-manager.io/") || *key == MAKER)
             {
@@ -154,7 +155,7 @@ impl ConvertedIngresses {
         secret: Option<&str>,
     ) -> Result<Vec<Value>, String> {
         if name.starts_with('*') {
-            self.warnings.insert(format!("{name} now stands for names with several labels before the domain, too"));
+            self.warnings.insert(format!("{name} now also matches names with several labels before the domain"));
         }
         let is_pattern = |wanted: &RouteMatch| matches!(wanted.path, PathMatch::Pattern(_));
         let mut from_prefix = host.matches.iter().skip_while(|wanted| !matches!(wanted.path, PathMatch::Prefix(_)));

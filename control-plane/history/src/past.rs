@@ -34,8 +34,8 @@ impl PastPoint {
         let at = || text.parse().ok().or_else(ago).map(PastPoint::At);
         text.parse().ok().map(|revision| PastPoint::After(Revision(revision))).or_else(at).ok_or_else(|| {
             Status::bad_request(format!(
-                "at: {text:?} is no moment: say how long ago (10m, 1h30m), a time (2030-01-31T14:00:00Z) or the number of \
-                 a transaction"
+                "at: invalid time {text:?}; use a duration (10m, 1h30m), a time (2030-01-31T14:00:00Z) or a \
+                 transaction number"
             ))
         })
     }

@@ -265,7 +265,7 @@ impl HistoryRing {
     }
 
     fn last(&mut self) -> io::Result<&mut HistorySegment> {
-        self.segments.back_mut().ok_or_else(|| io::Error::other("no segment could be begun"))
+        self.segments.back_mut().ok_or_else(|| io::Error::other("failed to create a history segment"))
     }
 
     fn write_if_full(&mut self) -> io::Result<()> {

@@ -98,7 +98,7 @@ impl FileChunk {
     /// The bytes of a chunk that carries them, if they are those that its id names.
     pub fn verified(&self) -> io::Result<Vec<u8>> {
         let ChunkContent::Compressed(compressed) = &self.content else {
-            return Err(malformed("a chunk comes without its bytes"));
+            return Err(malformed("a chunk has no data"));
         };
         let bytes = zstd::bulk::decompress(compressed, (self.length as usize).min(CHUNK_BYTES_MAX)).ok();
         let bytes = bytes.filter(|bytes| bytes.len() == self.length as usize && content_id(bytes) == self.id);

@@ -158,7 +158,7 @@ impl TreeExtractor {
         let path = path_of(&inode);
         let mut note = |what: &str, outcome: io::Result<()>| {
             if let Err(error) = &outcome {
-                self.refused.note(false, &format!("{} is without its {what}: {error}", self.checker.path()));
+                self.refused.note(false, &format!("failed to restore the {what} of {}: {error}", self.checker.path()));
             }
             outcome.is_ok()
         };
@@ -181,7 +181,7 @@ impl TreeExtractor {
     /// Puts the tree in place. Returns what is in it; the notes are about attributes that could not be set.
     pub fn commit(mut self) -> io::Result<TreeTotals> {
         if self.checker.check(&ArchiveRecord::End)? {
-            return Err(malformed("the tree is not whole"));
+            return Err(malformed("the directory tree is incomplete"));
         }
         syncfs(&self.staging)?;
         let (new, old) = (open_directory(&self.staging, b"new")?, make_directory(&self.staging, b"old")?);

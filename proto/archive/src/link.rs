@@ -92,7 +92,7 @@ impl VolumeLink {
 }
 
 fn in_time<T>(runtime: &Handle, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    let silent = || format!("the other side has been silent for {} minutes", SILENCE_MAX.as_secs() / 60);
+    let silent = || format!("the peer has not responded for {} minutes", SILENCE_MAX.as_secs() / 60);
     let done = runtime.block_on(async { tokio::time::timeout(SILENCE_MAX, work).await });
     done.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, silent())))
 }

@@ -46,7 +46,7 @@ const HINTS: &[(&str, &str)] = &[
         "Copepod does not allocate ResourceClaims; request a device plugin's resource in resources.limits instead",
     ),
     (
-        "nobody serves it",
+        "no controller serves this Ingress",
         "list the classes with `copepod get ingressclasses`; set `ingressClassName: copepod` to use the built-in \
          gateway",
     ),

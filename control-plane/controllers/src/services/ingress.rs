@@ -83,13 +83,16 @@ fn unserved(view: &View, key: &Key) -> Option<String> {
         return None;
     }
     let Some(name) = ingress::class_name(&own) else {
-        return Some("nobody serves it: it names no IngressClass".to_owned());
+        return Some("no controller serves this Ingress: it has no IngressClass".to_owned());
     };
     let class = view.get::<IngressClass>("", name);
     Some(match class.as_ref().and_then(|class| class.spec.as_ref()?.controller.as_ref()) {
-        None => format!("nobody serves it: there is no IngressClass {name}"),
+        None => format!("no controller serves this Ingress: there is no IngressClass {name}"),
         Some(controller) => {
-            format!("nobody serves it: {controller}, the controller of its class {name}, has given it no address")
+            format!(
+                "no controller serves this Ingress: {controller}, the controller of its class {name}, has not \
+                 assigned an address"
+            )
         }
     })
 }
@@ -258,7 +261,7 @@ mod tests {
     fn ingresses_of_other_classes_are_left_to_others() {
         let mut world = world("nginx");
         assert_eq!(look(&mut world), "");
-        assert_eq!(warnings(&mut world), "because nobody serves it: there is no IngressClass nginx");
+        assert_eq!(warnings(&mut world), "because no controller serves this Ingress: there is no IngressClass nginx");
     }
 
     #[test]

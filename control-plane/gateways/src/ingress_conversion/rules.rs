@@ -20,8 +20,8 @@ pub fn of_host(host: &VirtualHost, is_tls: bool, warnings: &mut BTreeSet<String>
 fn losses(action: &RouteAction) -> impl Iterator<Item = &'static str> {
     let speaks = |mark: &str| action.backends.iter().any(|backend| backend.backend.contains(mark));
     let all = [
-        (action.body_bytes_max > 0, "proxy-body-size is left out: bodies may have any size"),
-        (action.has_access_log, "enable-access-log is left out"),
+        (action.body_bytes_max > 0, "proxy-body-size is not converted: request bodies may have any size"),
+        (action.has_access_log, "enable-access-log is not converted"),
         (speaks("+H2c"), "backend-protocol: give the Service's port `appProtocol: kubernetes.io/h2c`"),
         (speaks("+tls"), "backend-protocol: give the Service a BackendTLSPolicy"),
     ];
@@ -30,7 +30,7 @@ fn losses(action: &RouteAction) -> impl Iterator<Item = &'static str> {
 
 fn rule(wanted: &RouteMatch, action: &RouteAction, is_tls: bool) -> Result<Value, String> {
     if !action.allowed_clients.is_empty() {
-        return Err("its source ranges keep clients out, which no HTTPRoute does; it has to stay an Ingress".to_owned());
+        return Err("an HTTPRoute cannot enforce its source ranges; keep it as an Ingress".to_owned());
     }
     let (path, rewrite) = paths(&wanted.path, action.rewrite.as_ref().and_then(|rewrite| rewrite.path.as_ref()))?;
     let headers = wanted.headers.iter().map(|(name, text)| match text {

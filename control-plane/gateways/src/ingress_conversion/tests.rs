@@ -62,9 +62,9 @@ fn a_named_port_takes_its_number_from_the_service() {
 #[test]
 fn what_has_no_counterpart_is_named_and_no_guard_is_dropped() {
     for (annotations, why) in [
-        ("auth-url=http://a/", "keeps clients out"),
-        ("whitelist-source-range=192.0.2.0/24", "keep clients out"),
-        ("server-snippet=a", "keeps clients out"),
+        ("auth-url=http://a/", "cannot enforce"),
+        ("whitelist-source-range=192.0.2.0/24", "cannot enforce"),
+        ("server-snippet=a", "cannot enforce"),
         ("rewrite-target=/$1/x", "replaces prefixes only"),
     ] {
         assert!(convert(&[ingress("web", "/(.*)", annotations)]).unwrap_err().contains(why), "{annotations}");

@@ -66,7 +66,7 @@ pub async fn send(
             }
             Some(Err(error)) => {
                 tracing::debug!(reason = error.reason, service = backend.name, pod = %endpoint.address, "a request to a pod failed");
-                let reason = format!("a pod of the service {} did not answer", backend.name);
+                let reason = format!("a pod of the service {} did not respond", backend.name);
                 // With HTTP/2 the pod's end of the stream hears of it first.
                 match body.failure().map_or(error.kind, PodErrorKind::Body) {
                     PodErrorKind::Body(failure) => {

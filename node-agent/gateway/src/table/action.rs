@@ -76,7 +76,7 @@ impl CompiledAction {
         match self.source.allowed_clients.is_empty() || self.allowed_clients.iter().any(|range| range.contains(client))
         {
             true => Ok(()),
-            false => Err(refuse(StatusCode::FORBIDDEN, "this address may not use the route")),
+            false => Err(refuse(StatusCode::FORBIDDEN, "access denied for this IP address")),
         }
     }
 

@@ -117,7 +117,7 @@ impl GatewayProcess {
             if let Some(state) = state
                 && let Err(error) = self.tell(&state).await
             {
-                tracing::warn!(%error, "the gateway does not serve what it should");
+                tracing::warn!(%error, "failed to send routes to the gateway; it serves outdated routes");
                 self.link = None;
                 tokio::time::sleep(TELL_AGAIN).await;
                 continue;
@@ -132,7 +132,7 @@ impl GatewayProcess {
             tokio::select! {
                 changed = wanted.changed() => if changed.is_err() { return },
                 () = ended => {
-                    tracing::warn!("the gateway has ended, and is started again");
+                    tracing::warn!("the gateway exited; restarting it");
                     self.link = None;
                 }
             }
@@ -174,7 +174,7 @@ impl GatewayProcess {
         if let Some(pid) = child.id()
             && let Err(error) = cgroup::leave_service(pid, &self.cgroup)
         {
-            tracing::warn!(%error, "the gateway ends with the agent's service");
+            tracing::warn!(%error, "failed to move the gateway out of the agent's cgroup; it stops with the agent's service");
         }
         let connected = async {
             loop {
@@ -186,8 +186,8 @@ impl GatewayProcess {
         };
         let link = tokio::select! {
             link = connected => link,
-            status = child.wait() => Err(io::Error::other(format!("the gateway ended at its start: {}", status?))),
-            () = tokio::time::sleep(START_MAX) => Err(io::Error::other("the gateway does not answer")),
+            status = child.wait() => Err(io::Error::other(format!("the gateway exited at startup: {}", status?))),
+            () = tokio::time::sleep(START_MAX) => Err(io::Error::other("the gateway does not respond")),
         };
         // Somebody has to hear how it ends.
         tokio::spawn(async move { child.wait().await });
