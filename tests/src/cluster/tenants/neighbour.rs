@@ -42,7 +42,7 @@ impl<'c> Neighbour<'c> {
         self.apply("networking.k8s.io/v1", "NetworkPolicy", &name, spec);
         self.cluster
             .until("team-b's NetworkPolicy is enforced", || sees("stranger", "closed") && sees("friend", "open"));
-        self.cluster.ok(&["delete", "pod", &name, "-n", NAMESPACE, "--wait=false"]);
+        self.cluster.ok(&["delete", "pod", &name, "-n", NAMESPACE, "--no-wait"]);
     }
 
     /// Serves a path of the host from a new pod, and returns the pod's address.

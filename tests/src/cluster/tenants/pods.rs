@@ -81,7 +81,7 @@ fn template(g: &mut Generator, are_many: bool) -> Value {
         "affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": g.list("anti-affinity", term)}},
         "topologySpreadConstraints": g.list("spread constraints", spread),
         "tolerations": g.list("tolerations", |g, n| json!({"key": g.word("t", n, 63), "operator": "Exists"})),
-        "hostAliases": g.list("host aliases", |g, n| json!({"ip": "127.0.0.2", "hostnames": [g.word("h", n, 253)]})),
+        "hostAliases": g.list("host aliases", |g, n| json!({"ip": format!("127.1.{}.{}", n / 256 % 256, n % 256), "hostnames": [g.word("h", n, 253)]})),
         "imagePullSecrets": g.list("pull secrets", |g, n| json!({"name": g.word("s", n, 253)})),
     });
     let fits = !g.is_inflated("containers") && !are_many;
@@ -136,7 +136,7 @@ pub fn stateful_set(g: &mut Generator) -> Value {
 }
 
 pub fn job(g: &mut Generator) -> Value {
-    let completions = replicas(g);
+    let completions = replicas(g).min(1_000_000);
     let mut template = template(g, completions > 2);
     template["spec"]["restartPolicy"] = json!("Never");
     json!({"spec": {

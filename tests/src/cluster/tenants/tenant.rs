@@ -23,6 +23,9 @@ pub const NAMESPACE: &str = "team-a";
 pub const CONFIG: &str = "config";
 pub const CONFIG_KEY: &str = "large";
 
+/// For one object.
+const WRITES_MAX: usize = 5;
+
 const USER: &str = "alice";
 const JSON: &str = "application/json";
 const MERGE: &str = "application/merge-patch+json";
@@ -90,13 +93,13 @@ impl Tenant {
         creatable
     }
 
-    /// Writes an object, and then another version of it. Returns its path if it exists.
+    /// Writes versions of an object until one is accepted, and then edits it. Returns its path if it exists.
     pub fn create_and_edit(&mut self, kind: &TenantKind, seed: u64, written: &mut Vec<Value>) -> Option<String> {
         let mut dice = Dice::new(seed);
         let name = long_name(&format!("o{}", self.n_sent), dice.pick(&[0, kind.name_max]));
         let (collection, mut exists) = (kind.collection(NAMESPACE), false);
         let path = format!("{collection}/{name}");
-        for _ in 0..2 {
+        for _ in 0..WRITES_MAX {
             let is_whole = !exists || kind.edit != TenantEdit::Metadata;
             let template = if is_whole { kind.template } else { |g: &mut _| json!({"metadata": pods::metadata(g)}) };
             let (mut object, inflated) = generate(template, &name, dice.number());
@@ -117,7 +120,10 @@ impl Tenant {
             eprintln!("{:.200}", response.as_ref().err().map_or("accepted", String::as_str));
             self.n_sent += 1;
             self.n_accepted += usize::from(response.is_ok());
-            exists |= response.is_ok();
+            if exists {
+                break;
+            }
+            exists = response.is_ok();
         }
         exists.then_some(path)
     }
