@@ -18,7 +18,7 @@ use futures::{StreamExt, TryStreamExt};
 use http::Method;
 use serde_json::{Value, json};
 
-use super::source::{ImageLookup, ImageSource, StagingDirectory};
+use super::source::{ImageLookup, ImageSource, ImageStagingDirectory};
 use crate::{
     client::{Client, refused},
     error::{CliError, CliResult, ErrorContext},
@@ -56,7 +56,7 @@ pub struct ImagePushArgs {
 }
 
 pub async fn run(client: &Client, namespace: &str, wanted: ImagePushArgs, local_store: PathBuf) -> CliResult {
-    let directory = StagingDirectory::create()?;
+    let directory = ImageStagingDirectory::create()?;
     let pushed = async {
         // The name in a file is not known yet, but rights and the architecture are better known before it is read.
         let guess = wanted.name.as_deref().unwrap_or(&wanted.image);

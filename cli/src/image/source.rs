@@ -22,18 +22,18 @@ pub enum ImageSource {
 }
 
 /// A temporary store, in which an archive is taken apart. It is removed when it is dropped.
-pub struct StagingDirectory(pub PathBuf);
+pub struct ImageStagingDirectory(pub PathBuf);
 
-impl StagingDirectory {
-    pub fn create() -> CliResult<StagingDirectory> {
+impl ImageStagingDirectory {
+    pub fn create() -> CliResult<ImageStagingDirectory> {
         let now = jiff::Timestamp::now().as_nanosecond();
         let path = std::env::temp_dir().join(format!("copepod-push-{}-{now}", std::process::id()));
         fs::DirBuilder::new().mode(0o700).create(&path).context(path.display())?;
-        Ok(StagingDirectory(path))
+        Ok(ImageStagingDirectory(path))
     }
 }
 
-impl Drop for StagingDirectory {
+impl Drop for ImageStagingDirectory {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.0);
     }
