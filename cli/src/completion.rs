@@ -262,7 +262,7 @@ mod tests {
         assert_eq!(offered("token create --role "), "node server");
         assert_eq!(offered("-n apps get deploym"), "deployments");
         assert_eq!(offered("apply -f "), "", "files are the shell's");
-        assert_eq!(offered("down --"), "--kubeconfig --context --namespace --help");
+        assert_eq!(offered("down --"), "--yes --kubeconfig --context --namespace --help");
     }
 
     #[test]

@@ -128,7 +128,7 @@ mod tests {
             ("nodeLabels", json!({"rack": 7}), "put it in quotes"),
             ("nodeLabels", json!({"rack": {"a": "b"}}), "a string or a number"),
             ("registerWithTaints", json!([{"key": "gpu", "efect": "NoSchedule"}]), "unknown taint field \"efect\""),
-            ("registerWithTaints", json!([{"key": "gpu"}]), "none of NoSchedule"),
+            ("registerWithTaints", json!([{"key": "gpu"}]), "use one of NoSchedule"),
             ("tunnel", json!("sometimes"), "auto"),
         ] {
             let why = read(name, value.clone()).unwrap_err();

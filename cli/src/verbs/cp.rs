@@ -28,7 +28,6 @@ const PIECES_MAX: usize = 16;
 pub struct Cp {
     /// Source: a local path, POD:PATH or NAMESPACE/POD:PATH
     from: String,
-    /// Source: a local path, POD:PATH or NAMESPACE/POD:PATH
     /// Destination, in the same form
     to: String,
     /// Container name, if the pod has several

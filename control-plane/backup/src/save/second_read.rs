@@ -36,7 +36,7 @@ impl FirstRead {
     }
 
     pub fn judge(self, source: &dyn BackupSource, volume: &SavedVolume) -> VolumeConsistency {
-        let (level, what) = match self.is_repeated(source, volume) {
+        let (level, what) = match self.check_repeats(source, volume) {
             Ok(true) => (ConsistencyLevel::Crash, "no file changed between two reads".to_owned()),
             Ok(false) => (ConsistencyLevel::Inconsistent, "files changed between two reads".to_owned()),
             Err(error) => (ConsistencyLevel::Inconsistent, format!("a second read to compare with failed ({error})")),
@@ -45,7 +45,7 @@ impl FirstRead {
         VolumeConsistency::new(level, format!("{what}; upgrade the agent of node {node} to pause pods and run hooks"))
     }
 
-    fn is_repeated(self, source: &dyn BackupSource, volume: &SavedVolume) -> io::Result<bool> {
+    fn check_repeats(self, source: &dyn BackupSource, volume: &SavedVolume) -> io::Result<bool> {
         let mut link = source.open(volume, true)?;
         if link.reader.read_document::<SaveGreeting>()?.companions.is_some() {
             return Err(io::Error::other("the agent was replaced meanwhile"));

@@ -39,7 +39,7 @@ fn upgrade<T: TypedResource>(view: &View, user: &User, wanted: &Value) -> Option
     let stored = view.object(&Key::new(T::resource(), "", name))?;
     let spec = serde_json::from_slice::<Value>(&stored.bytes()).ok()?["spec"].take();
     let patch = json!({"metadata": {"resourceVersion": stored.revision.0.to_string()}, "spec": wanted["spec"]});
-    (spec != wanted["spec"] && super::is_managed_only_by(&stored, &user.name))
+    (spec != wanted["spec"] && super::is_managed_only_by(stored, &user.name))
         .then(|| Request::of::<T>(user, "", name, "", RequestAction::Patch { patch: Patch::Merge(patch) }))
 }
 
