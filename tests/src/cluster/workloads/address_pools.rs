@@ -114,8 +114,8 @@ spec: {{addresses: [{range}]}}
         ["web", "git"].iter().all(|name| !address(&cluster.get(&["service", name])).is_empty())
     });
     let [web, git] = ["web", "git"].map(|name| address(&cluster.get(&["service", name])));
-    // They are made in one transaction, so their names decide.
-    assert_eq!([&*git, &*web], [client.address("200"), client.address("201")]);
+    // The Service that asked first gets the first address.
+    assert_eq!([&*web, &*git], [client.address("200"), client.address("201")]);
     cluster.until("both are reached", || {
         client.is_answered(&format!("{web}:80")) && client.is_answered(&format!("{git}:22"))
     });
