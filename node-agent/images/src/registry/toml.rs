@@ -264,17 +264,17 @@ mod tests {
     #[test]
     fn what_is_not_understood_is_named_by_its_line() {
         for (text, line, word) in [
-            ("a = 1\nb = yes", 2, "quotes"),
-            ("a = \"x", 1, "quotes"),
-            ("a = 1\n\na = 2", 3, "already"),
+            ("a = 1\nb = yes", 2, "quoted"),
+            ("a = \"x", 1, "unterminated"),
+            ("a = 1\n\na = 2", 3, "duplicate key"),
             ("a = 1\n[a]", 2, "not a table"),
             ("[[hosts]]", 1, "arrays of tables"),
             ("a = 1 b = 2", 1, "end of the line"),
             ("a = [1 2]", 1, "','"),
             ("\n= 1", 2, "key"),
             ("a = \"\"\"x\"\"\"", 1, "multi-line"),
-            ("a = 1.5", 1, "whole"),
-            ("a = \"\\q\"", 1, "backslash"),
+            ("a = 1.5", 1, "integers"),
+            ("a = \"\\q\"", 1, "escape"),
             ("[a", 1, "end of the file"),
         ] {
             let error = parse(text).unwrap_err();

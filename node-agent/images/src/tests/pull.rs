@@ -250,7 +250,7 @@ async fn content_that_is_not_what_was_asked_for_is_refused() {
     let good = ScriptedImage::image(&archive("file a 1"));
     let layer = format!("blobs/{}", Digest::of(&archive("file a 1")));
     for (wrong, word) in [
-        (archive("file a 2"), "is sha256:"),
+        (archive("file a 2"), "digest mismatch"),
         ([archive("file a 1"), vec![0]].concat(), "larger than its declared size"),
         (archive("file a 1")[..700].to_vec(), "truncated after 700"),
     ] {
