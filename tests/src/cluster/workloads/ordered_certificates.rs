@@ -175,8 +175,9 @@ fn hosts_are_proved_in_the_dns_and_by_tls_where_port_80_is_closed() {
     until_trusted(&cluster, "web.test");
 
     cluster.apply(&ingress("lost", "*.lost.example").to_string());
-    cluster
-        .until("the name server's refusal is told", || cluster.ok(&["why", "ingress/lost"]).contains("it has no zone"));
+    cluster.until("the name server's refusal is told", || {
+        cluster.ok(&["why", "ingress/lost"]).contains("no zone contains")
+    });
 }
 
 #[test]
