@@ -7,6 +7,7 @@ pub mod address_pools;
 pub mod apply;
 pub mod autoscaling;
 pub mod certificates;
+pub mod cluster_level;
 pub mod cluster_network;
 pub mod compose;
 pub mod config_copies;
@@ -34,6 +35,7 @@ pub mod selector;
 pub mod time;
 pub mod validation;
 
+pub use cluster_level::ClusterLevel;
 pub use cluster_network::ClusterNetwork;
 pub use error_chain::{error_chain, with_causes};
 pub use k8s_openapi;

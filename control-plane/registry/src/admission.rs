@@ -6,6 +6,7 @@
 
 mod autoscaler_limits;
 mod claim_resize;
+mod cluster_level;
 mod default_class;
 mod default_toleration_seconds;
 mod disabled_fields;
@@ -70,6 +71,7 @@ const PLUGINS: &[AdmissionPlugin] = &[
     pod_security::PLUGIN,
     autoscaler_limits::PLUGIN,
     generated_objects::PLUGIN,
+    cluster_level::PLUGIN,
     resource_quota::PLUGIN,
 ];
 

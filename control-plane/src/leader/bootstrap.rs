@@ -12,7 +12,7 @@ pub(crate) mod pushed_images;
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
 use copepod_api::{
-    ClusterNetwork, Key, Object, Patch, Request, RequestAction, Timestamp, TypedResource, User,
+    ClusterLevel, ClusterNetwork, Key, Object, Patch, Request, RequestAction, Timestamp, TypedResource, User,
     ingress::{GATEWAY_CLASS, GATEWAY_CONTROLLER},
     k8s_openapi::api::{
         core::v1::{ConfigMap, Endpoints, Namespace, Secret, Service},
@@ -125,6 +125,10 @@ fn missing(
             let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
             requests.push(Request::of::<Namespace>(user, "", name, "", RequestAction::Create { object: namespace }));
         }
+    }
+    // Only a new cluster lacks this namespace. Others stay at their level until an upgrade is finalized.
+    if view.object(&Key::new(NAMESPACES, "", ClusterLevel::NAMESPACE)).is_none() {
+        requests.push(ClusterLevel::NEWEST.create());
     }
     // Before the first Service, because the range of its address is read from this ConfigMap.
     requests.extend(network_config_map(view, user, network));

@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use copepod_api::{
-    ClusterNetwork, Key, NamespacedName, Object, Resource, Revision, StringMap, Timestamp, TypedObject, TypedResource,
-    persistent_volumes,
+    ClusterLevel, ClusterNetwork, Key, NamespacedName, Object, Resource, Revision, StringMap, Timestamp, TypedObject,
+    TypedResource, persistent_volumes,
     resource::{ENDPOINT_SLICES, PODS},
     selector::LabelSelector,
 };
@@ -220,6 +220,13 @@ impl View {
         let settings = self.get::<ConfigMap>(ClusterNetwork::NAMESPACE, ClusterNetwork::CONFIG_MAP);
         let settings = settings.and_then(|settings| settings.data.clone()).unwrap_or_default();
         ClusterNetwork::of(&settings).unwrap_or_default()
+    }
+
+    /// Says which formats, kinds and fields may be written. Clusters that version 0.1.0 created are at level 1.
+    pub fn level(&self) -> ClusterLevel {
+        let stored = self.get::<ConfigMap>(ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP);
+        let level = stored.and_then(|stored| stored.data.as_ref()?.get(ClusterLevel::KEY)?.parse().ok());
+        level.map_or(ClusterLevel::ONE, ClusterLevel)
     }
 
     /// Whether a node has this pod address range, `spec.podCIDR`.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use copepod_api::{
-    ClusterNetwork, Object, Scope, Status,
+    ClusterLevel, ClusterNetwork, Object, Scope, Status,
     validation::{
         field::{FieldErrors, FieldPath},
         names,
@@ -32,12 +32,12 @@ pub fn entry() -> KindEntry {
                 Ok(())
             },
             validate_update: |new, old, errors| immutable_data(new, old, &["data", "binaryData"], errors),
-            admit_delete: |_, live| match is_network(live) {
-                true => {
-                    let why = "it stores the network settings of the cluster and cannot be deleted";
+            admit_delete: |_, live| match permanent_content(live) {
+                Some(content) => {
+                    let why = format!("it stores {content} and cannot be deleted");
                     Err(Status::forbidden(&live.key.resource, live.key.name(), why))
                 }
-                false => Ok(()),
+                None => Ok(()),
             },
             columns: COLUMNS,
             cells: |object, now| vec![entry::name(object), json!(entries(object)), entry::age(object, now)],
@@ -46,8 +46,13 @@ pub fn entry() -> KindEntry {
     )
 }
 
-fn is_network(object: &Object) -> bool {
-    object.key.namespace() == ClusterNetwork::NAMESPACE && object.key.name() == ClusterNetwork::CONFIG_MAP
+/// What a ConfigMap stores, if the cluster cannot do without it.
+fn permanent_content(object: &Object) -> Option<&'static str> {
+    match (object.key.namespace(), object.key.name()) {
+        (ClusterNetwork::NAMESPACE, ClusterNetwork::CONFIG_MAP) => Some("the network settings of the cluster"),
+        (ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP) => Some("the cluster level"),
+        _ => None,
+    }
 }
 
 fn entries(object: &Object) -> usize {

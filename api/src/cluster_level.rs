@@ -1,0 +1,65 @@
+//! The cluster level: one integer that says which formats, kinds and fields a cluster may write.
+//!
+//! A release that writes something that its predecessor cannot read, or would drop or ignore, adds a level and writes
+//! it only from that level on. The level is raised when all servers and all living nodes support the next one, and it
+//! never falls. Until then, the previous release can take over again.
+
+use std::fmt;
+
+use k8s_openapi::api::core::v1::ConfigMap;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::{Request, RequestAction, User};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ClusterLevel(pub u32);
+
+impl ClusterLevel {
+    /// Version 0.1.0, which knows no levels.
+    pub const ONE: ClusterLevel = ClusterLevel(1);
+    /// Version 0.2.0.
+    pub const TWO: ClusterLevel = ClusterLevel(2);
+    /// The level of a new cluster.
+    pub const NEWEST: ClusterLevel = ClusterLevel::TWO;
+
+    /// The level is a key of an ordinary ConfigMap, so that servers of version 0.1.0 replicate it.
+    pub const NAMESPACE: &str = "kube-system";
+    pub const CONFIG_MAP: &str = "copepod-upgrade";
+    pub const KEY: &str = "level";
+    /// The only user who may write that ConfigMap.
+    pub const WRITER: &str = "system:upgrade";
+
+    /// Fails below the level `needed`, with a message for whoever asked for `what`.
+    pub fn require(self, needed: ClusterLevel, what: &str) -> Result<(), String> {
+        if self >= needed {
+            return Ok(());
+        }
+        Err(format!(
+            "{what} needs cluster level {needed}, and the cluster is at level {self}; upgrade all servers and nodes, \
+             then run `copepod upgrade finalize`"
+        ))
+    }
+
+    /// The request that creates the ConfigMap with this level.
+    pub fn create(self) -> Request {
+        let object = json!({
+            "apiVersion": "v1", "kind": "ConfigMap",
+            "metadata": {"namespace": Self::NAMESPACE, "name": Self::CONFIG_MAP}, "data": {Self::KEY: self.to_string()},
+        });
+        let (user, action) = (User::system(Self::WRITER), RequestAction::Create { object });
+        Request::of::<ConfigMap>(&user, Self::NAMESPACE, Self::CONFIG_MAP, "", action)
+    }
+}
+
+impl Default for ClusterLevel {
+    fn default() -> ClusterLevel {
+        ClusterLevel::ONE
+    }
+}
+
+impl fmt::Display for ClusterLevel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
