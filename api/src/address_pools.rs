@@ -2,7 +2,9 @@
 
 use std::{fmt, net::Ipv4Addr, str::FromStr};
 
-use crate::{cluster_network::Ipv4Cidr, resource::Resource};
+use copepod_primitives::cidr::{self, Ipv4Net};
+
+use crate::resource::Resource;
 
 /// The group and the resource that a CustomResourceDefinition defines in every cluster.
 pub const ADDRESS_POOLS: Resource = Resource::known("copepod.io", "addresspools");
@@ -55,9 +57,9 @@ fn is_network_or_broadcast(address: Ipv4Addr) -> bool {
     matches!(address.octets()[3], 0 | 255)
 }
 
-impl From<Ipv4Cidr> for AddressRange {
-    fn from(range: Ipv4Cidr) -> AddressRange {
-        AddressRange { first: range.first().into(), last: range.last().into() }
+impl From<Ipv4Net> for AddressRange {
+    fn from(net: Ipv4Net) -> AddressRange {
+        AddressRange { first: net.network(), last: net.broadcast() }
     }
 }
 
@@ -67,7 +69,7 @@ impl FromStr for AddressRange {
     /// Reads `192.0.2.10-192.0.2.20`, `192.0.2.16/28` or a single address.
     fn from_str(text: &str) -> Result<AddressRange, String> {
         if text.contains('/') {
-            return text.parse::<Ipv4Cidr>().map(AddressRange::from);
+            return cidr::parse_ipv4_setting(text).map(AddressRange::from);
         }
         let (first, last) = text.split_once('-').unwrap_or((text, text));
         let address = |text: &str| {

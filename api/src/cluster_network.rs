@@ -6,16 +6,18 @@
 //! Kubernetes' own components use. A cluster without that ConfigMap was created before the settings existed and uses
 //! the defaults.
 
-use std::{collections::BTreeMap, fmt, net::Ipv4Addr, str::FromStr};
+use std::{collections::BTreeMap, net::Ipv4Addr};
+
+use copepod_primitives::cidr::{self, Ipv4Net};
 
 use crate::validation::names;
 
 /// Ranges with a special meaning on every machine, or on the network between machines.
-const RESERVED_RANGES: [(&str, Ipv4Cidr); 4] = [
-    ("the unspecified address range", Ipv4Cidr { base: Ipv4Addr::new(0, 0, 0, 0), bits: 8 }),
-    ("the loopback range", Ipv4Cidr { base: Ipv4Addr::new(127, 0, 0, 0), bits: 8 }),
-    ("the link-local range", Ipv4Cidr { base: Ipv4Addr::new(169, 254, 0, 0), bits: 16 }),
-    ("the multicast range", Ipv4Cidr { base: Ipv4Addr::new(224, 0, 0, 0), bits: 4 }),
+const RESERVED_RANGES: [(&str, Ipv4Net); 4] = [
+    ("the unspecified address range", Ipv4Net::new_assert(Ipv4Addr::new(0, 0, 0, 0), 8)),
+    ("the loopback range", Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8)),
+    ("the link-local range", Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 0, 0), 16)),
+    ("the multicast range", Ipv4Net::new_assert(Ipv4Addr::new(224, 0, 0, 0), 4)),
 ];
 
 /// Prefix lengths of the service range. As in Kubernetes, it has at most a million addresses. It needs one for the API
@@ -25,64 +27,13 @@ const SERVICE_BITS: (u8, u8) = (12, 28);
 /// Prefix lengths of a node's pod range: from 65,534 pods to 13.
 const NODE_BITS: (u8, u8) = (16, 28);
 
-/// An address range, such as 10.244.0.0/16.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Ipv4Cidr {
-    pub base: Ipv4Addr,
-    pub bits: u8,
-}
-
-impl Ipv4Cidr {
-    fn mask(self) -> u32 {
-        u32::MAX.checked_shl(32 - u32::from(self.bits)).unwrap_or(0)
-    }
-
-    pub fn first(self) -> u32 {
-        self.base.into()
-    }
-
-    pub fn last(self) -> u32 {
-        self.first() | !self.mask()
-    }
-
-    pub fn contains(self, address: Ipv4Addr) -> bool {
-        (self.first()..=self.last()).contains(&u32::from(address))
-    }
-
-    fn meets(self, other: Ipv4Cidr) -> bool {
-        self.contains(other.base) || other.contains(self.base)
-    }
-}
-
-impl FromStr for Ipv4Cidr {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Ipv4Cidr, String> {
-        let wrong = || format!("invalid IPv4 CIDR {text:?}; expected a value such as 10.244.0.0/16");
-        let (base, bits) = text.trim().split_once('/').ok_or_else(wrong)?;
-        let bits = bits.parse::<u8>().ok().filter(|bits| (1..=32).contains(bits)).ok_or_else(wrong)?;
-        let range = Ipv4Cidr { base: base.parse().map_err(|_| wrong())?, bits };
-        let base = Ipv4Addr::from(range.first() & range.mask());
-        match base == range.base {
-            true => Ok(range),
-            false => Err(format!("{text:?} has host bits set; use {base}/{bits}")),
-        }
-    }
-}
-
-impl fmt::Display for Ipv4Cidr {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.base, self.bits)
-    }
-}
-
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterNetwork {
     /// The ranges of pod addresses. Every node gets a part of them, from the first range until it is used up.
-    pub pods: Vec<Ipv4Cidr>,
+    pub pods: Vec<Ipv4Net>,
     /// The prefix length of a node's part.
     pub node_bits: u8,
-    pub services: Ipv4Cidr,
+    pub services: Ipv4Net,
     /// The first and the last node port.
     pub node_ports: (u32, u32),
     pub domain: String,
@@ -94,11 +45,11 @@ impl Default for ClusterNetwork {
     fn default() -> ClusterNetwork {
         ClusterNetwork {
             pods: vec![
-                Ipv4Cidr { base: Ipv4Addr::new(10, 244, 0, 0), bits: 16 },
-                Ipv4Cidr { base: Ipv4Addr::new(240, 0, 0, 0), bits: 8 },
+                Ipv4Net::new_assert(Ipv4Addr::new(10, 244, 0, 0), 16),
+                Ipv4Net::new_assert(Ipv4Addr::new(240, 0, 0, 0), 8),
             ],
             node_bits: 24,
-            services: Ipv4Cidr { base: Ipv4Addr::new(10, 96, 0, 0), bits: 16 },
+            services: Ipv4Net::new_assert(Ipv4Addr::new(10, 96, 0, 0), 16),
             // Below the range from which kernels take ports for outgoing connections.
             node_ports: (30_000, 32_767),
             domain: "cluster.local".to_owned(),
@@ -121,7 +72,7 @@ impl ClusterNetwork {
     pub const DOMAIN: &str = "clusterDomain";
 
     pub fn settings(&self) -> NetworkSettings {
-        let pods: Vec<String> = self.pods.iter().map(Ipv4Cidr::to_string).collect();
+        let pods: Vec<String> = self.pods.iter().map(Ipv4Net::to_string).collect();
         let (first, last) = self.node_ports;
         let parts = [
             (Self::PODS, pods.join(",")),
@@ -138,7 +89,7 @@ impl ClusterNetwork {
         let mut network = ClusterNetwork::default();
         let part = |name: &'static str| settings.get(name).map(|text| (name, text.trim()));
         if let Some((name, text)) = part(Self::PODS) {
-            let ranges: Result<Vec<Ipv4Cidr>, String> = text.split(',').map(str::parse::<Ipv4Cidr>).collect();
+            let ranges: Result<Vec<Ipv4Net>, String> = text.split(',').map(cidr::parse_ipv4_setting).collect();
             network.pods = ranges.map_err(|why| format!("{name}: {why}"))?;
         }
         if let Some((name, text)) = part(Self::NODE_BITS) {
@@ -148,7 +99,7 @@ impl ClusterNetwork {
                 .ok_or_else(|| format!("{name}: invalid value {text:?}; expected a number from {least} to {most}"))?;
         }
         if let Some((name, text)) = part(Self::SERVICES) {
-            network.services = text.parse::<Ipv4Cidr>().map_err(|why| format!("{name}: {why}"))?;
+            network.services = cidr::parse_ipv4_setting(text).map_err(|why| format!("{name}: {why}"))?;
         }
         if let Some((name, text)) = part(Self::NODE_PORTS) {
             let ports = text.split_once('-').and_then(|(first, last)| {
@@ -170,20 +121,21 @@ impl ClusterNetwork {
     fn check(&self) -> Result<(), String> {
         let (pods, services) = (Self::PODS, Self::SERVICES);
         let (large, small) = SERVICE_BITS;
-        if !(large..=small).contains(&self.services.bits) {
+        if !(large..=small).contains(&self.services.prefix_len()) {
             return Err(format!("{services}: {} must be between /{large} and /{small}", self.services));
         }
-        if let Some(small) = self.pods.iter().find(|range| range.bits > self.node_bits) {
+        if let Some(small) = self.pods.iter().find(|range| range.prefix_len() > self.node_bits) {
             let why = format!("{small} is smaller than a node's subnet, /{}", self.node_bits);
             return Err(format!("{pods}: {why}; use a larger CIDR, or change {}", Self::NODE_BITS));
         }
         let named = self.pods.iter().map(|range| (pods, *range)).chain([(services, self.services)]);
-        let named: Vec<(&str, Ipv4Cidr)> = named.collect();
+        let named: Vec<(&str, Ipv4Net)> = named.collect();
+        let overlaps = |one: &Ipv4Net, other: &Ipv4Net| one.contains(other) || other.contains(one);
         for (place, (name, range)) in named.iter().enumerate() {
-            if let Some((what, _)) = RESERVED_RANGES.iter().find(|(_, nobodys)| nobodys.meets(*range)) {
+            if let Some((what, _)) = RESERVED_RANGES.iter().find(|(_, nobodys)| overlaps(nobodys, range)) {
                 return Err(format!("{name}: {range} is in {what}"));
             }
-            if let Some((_, other)) = named[..place].iter().find(|(_, other)| other.meets(*range)) {
+            if let Some((_, other)) = named[..place].iter().find(|(_, other)| overlaps(other, range)) {
                 return Err(format!("{name}: {range} overlaps {other}; CIDRs must not overlap"));
             }
         }
@@ -204,12 +156,12 @@ impl ClusterNetwork {
 
     /// The address of the API service.
     pub fn api_address(&self) -> Ipv4Addr {
-        (self.services.first() + 1).into()
+        (self.services.network().to_bits() + 1).into()
     }
 
     /// The address at which agents answer DNS queries.
     pub fn dns_address(&self) -> Ipv4Addr {
-        (self.services.first() + 10).into()
+        (self.services.network().to_bits() + 10).into()
     }
 }
 

@@ -13,7 +13,6 @@ pub mod compose;
 pub mod config_copies;
 pub mod csi;
 pub mod decode;
-mod error_chain;
 pub mod ingress;
 pub mod kind;
 pub mod network_limits;
@@ -37,7 +36,7 @@ pub mod validation;
 
 pub use cluster_level::ClusterLevel;
 pub use cluster_network::ClusterNetwork;
-pub use error_chain::{error_chain, with_causes};
+pub use copepod_primitives::{Backoff, MetricsPage, SampleLabels, cidr, error_chain, with_causes};
 pub use k8s_openapi;
 pub use kind::{Kind, Scope, Subresource, SubresourceMode};
 pub use node::resource_usage::UsageSource;

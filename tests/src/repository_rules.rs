@@ -33,13 +33,14 @@ const fn impure(name: &'static str, uses: &'static [&'static str]) -> CrateRule 
 /// From the bottom to the top: a crate uses only crates above it in this list.
 const CRATES: &[CrateRule] = &[
     pure("kinds", &[]),
-    pure("api", &["kinds"]),
+    pure("primitives", &[]),
+    pure("api", &["kinds", "primitives"]),
     pure("routes", &[]),
     impure("base", &[]),
     impure("proto", &[]),
     impure("archive", &[]),
     impure("identity", &["api"]),
-    impure("transport", &[]),
+    impure("transport", &["primitives"]),
     // Control plane.
     impure("backup", &["api", "base", "archive", "transport"]),
     pure("store", &["api"]),
@@ -81,13 +82,13 @@ const CRATES: &[CrateRule] = &[
     ),
     // Node agent.
     pure("pods", &["api"]),
-    impure("runtime", &["api", "transport"]),
+    impure("runtime", &["api", "base", "transport"]),
     impure("images", &["api", "base", "transport"]),
-    impure("network", &[]),
+    impure("network", &["primitives", "base"]),
     impure("volumes", &["api"]),
     impure("csi", &["api", "base", "volumes", "transport"]),
     impure("devices", &["transport"]),
-    impure("gateway", &["routes"]),
+    impure("gateway", &["primitives", "routes", "transport"]),
     impure(
         "node-agent",
         &[
@@ -143,6 +144,7 @@ const PURE_MAY_USE: &[&str] = &[
     "base64",
     "bytes",
     "imbl",
+    "ipnet",
     "jiff",
     "json-patch",
     "k8s-openapi",

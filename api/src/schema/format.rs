@@ -1,10 +1,11 @@
 //! String formats: `ipv4`, `uuid`, `date`. Unknown formats are ignored, as in Kubernetes.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{Ipv4Addr, Ipv6Addr};
 
+use copepod_primitives::cidr;
 use jiff::{Span, civil::Date};
 
-use crate::validation::names;
+use crate::{time::parse_go_duration, validation::names};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StringFormat {
@@ -20,7 +21,7 @@ impl PartialEq for StringFormat {
 
 const ALL: &[StringFormat] = &[
     StringFormat { name: "bsonobjectid", holds: |text| text.len() == 24 && is_hex(text) },
-    StringFormat { name: "cidr", holds: is_cidr },
+    StringFormat { name: "cidr", holds: |text| cidr::parse(text).is_some() },
     StringFormat { name: "date", holds: |text| text.len() == 10 && text.parse::<Date>().is_ok() },
     StringFormat { name: "duration", holds: is_duration },
     StringFormat { name: "email", holds: is_email },
@@ -50,19 +51,10 @@ fn is_hex(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-fn is_cidr(text: &str) -> bool {
-    let Some((address, bits)) = text.split_once('/') else { return false };
-    let is_short = bits.len() <= 3 && bits.bytes().all(|byte| byte.is_ascii_digit());
-    match (address.parse::<IpAddr>(), bits.parse::<u8>()) {
-        (Ok(IpAddr::V4(_)), Ok(bits)) => is_short && bits <= 32,
-        (Ok(IpAddr::V6(_)), Ok(bits)) => is_short && bits <= 128,
-        _ => false,
-    }
-}
-
 /// In Go's format (`1h30m`), or in words (`3 days`).
 fn is_duration(text: &str) -> bool {
-    text == "0" || !text.trim().is_empty() && !text.starts_with(['P', 'p']) && text.parse::<Span>().is_ok()
+    parse_go_duration(text).is_ok()
+        || !text.trim().is_empty() && !text.starts_with(['P', 'p']) && text.parse::<Span>().is_ok()
 }
 
 fn is_email(text: &str) -> bool {

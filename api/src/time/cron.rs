@@ -48,10 +48,16 @@ pub struct CronFields {
 }
 
 impl Schedule {
+    /// Also reads intervals in words (`@every 1 hour`). Version 0.1.0 accepted them, and such objects keep running.
+    pub fn parse_stored(text: &str) -> Result<Schedule, String> {
+        let in_words = || text.strip_prefix("@every ")?.parse::<jiff::SignedDuration>().ok();
+        Schedule::parse(text).or_else(|why| in_words().map(|span| Schedule::Every(span.as_secs().max(1))).ok_or(why))
+    }
+
     pub fn parse(text: &str) -> Result<Schedule, String> {
         if let Some(every) = text.strip_prefix("@every ") {
-            let span: jiff::SignedDuration =
-                every.parse().map_err(|_| format!("failed to parse duration {text}: invalid duration {every:?}"))?;
+            let span = super::parse_go_duration(every)
+                .map_err(|why| format!("failed to parse duration {text}: time: {why} {every:?}"))?;
             // Rounded down to seconds, and at least one.
             return Ok(Schedule::Every(span.as_secs().max(1)));
         }
@@ -186,6 +192,21 @@ impl CronFields {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn intervals_are_durations_of_go() {
+        for (text, seconds) in
+            [("@every 1h30m", 5400), ("@every 30m1h", 5400), ("@every 1.5h1.5m", 5490), ("@every 0", 1)]
+        {
+            assert_eq!(Schedule::parse(text), Ok(Schedule::Every(seconds)), "{text}");
+        }
+        for text in ["@every 1 hour", "@every PT1H", "@every 1H", "@every 01:00:00"] {
+            assert!(Schedule::parse(text).is_err(), "{text}");
+            assert_eq!(Schedule::parse_stored(text), Ok(Schedule::Every(3600)), "{text}");
+        }
+        let why = "failed to parse duration @every 1d: time: unknown unit \"d\" in duration \"1d\"";
+        assert_eq!(Schedule::parse_stored("@every 1d").unwrap_err(), why);
+    }
 
     fn next(schedule: &str, after: &str) -> String {
         let schedule = Schedule::parse(schedule).unwrap();

@@ -3,10 +3,10 @@
 use std::{cmp::Ordering, collections::BTreeMap, fmt, net::IpAddr, sync::Arc};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
-use copepod_api::quantity::Quantity;
+use copepod_api::{cidr::IpNet, quantity::Quantity};
 use jiff::{SignedDuration, Timestamp};
 
-use crate::functions::{net::Cidr, semver::Version, time, url::Url};
+use crate::functions::{semver::Version, time, url::Url};
 use crate::{EvalError, List};
 
 #[derive(Clone, Debug)]
@@ -29,7 +29,7 @@ pub enum CelValue {
     Quantity(Quantity),
     Url(Arc<Url>),
     Ip(IpAddr),
-    Cidr(Cidr),
+    Cidr(IpNet),
     Version(Arc<Version>),
     /// A named string format: `format.dns1123Label()`.
     Format(&'static str),

@@ -12,19 +12,18 @@ use std::{
     time::Duration,
 };
 
-use copepod_api::{Key, Plan, Request, Status, Timestamp};
+use copepod_api::{Backoff, Key, Plan, Request, Status, Timestamp};
 use copepod_store::WatchEvent;
 
 use crate::workloads::replica_failure::{RetryScope, retry_scope};
 
-/// First pause after a refused plan; doubled up to `RETRY_MAX`. A conflict is usually gone in the very next view.
-const RETRY_MIN: Duration = Duration::from_millis(5);
-const RETRY_MAX: Duration = Duration::from_secs(10);
+/// After a refused plan. A conflict is usually gone in the very next view.
+const RETRY: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_secs(10));
 
 /// The same for plans that were refused for good. Events that may allow them wake their keys (`retry_scope`). So the
 /// timer serves only reasons that no event shows, such as what a webhook goes by. A hundred thousand refused sets then
 /// cost a few hundred tries a second.
-const FINAL_RETRY_MAX: Duration = Duration::from_secs(300);
+const FINAL_RETRY: Backoff = Backoff::new(RETRY.first, Duration::from_secs(300));
 
 /// How many keys are reconciled before the next events are read, so that a burst of keys does not hide what changes
 /// meanwhile.
@@ -186,9 +185,7 @@ impl ReconcileQueue {
         };
         let refusals = self.refusals.entry(work.clone()).or_default();
         *refusals = Refusals { n: refusals.n + 1, is_final: is_final(why) };
-        let longest = if refusals.is_final { FINAL_RETRY_MAX } else { RETRY_MAX };
-        let pause = RETRY_MIN.saturating_mul(1 << (refusals.n - 1).min(16)).min(longest);
-        let again = now + pause;
+        let again = now + if refusals.is_final { FINAL_RETRY } else { RETRY }.delay(refusals.n);
         let at = self.timers.at(&work).map_or(again, |at| at.min(again));
         self.timers.set(&work, Some(at));
         refusals.n
@@ -392,7 +389,7 @@ mod tests {
             .collect();
         assert_eq!(pauses[..4], [5, 10, 20, 40]);
         assert_eq!(pauses[13], 10_000);
-        assert_eq!(agenda.take(START + RETRY_MAX), [work("a")]);
+        assert_eq!(agenda.take(START + RETRY.max), [work("a")]);
         assert!(!agenda.record_plan(&work("a"), &Plan::nothing(), CLOCK, START));
         agenda.record_plan(&work("a"), &plan(), CLOCK, START);
         assert_eq!(agenda.done(work("a"), Err(&changed()), START), 1, "what found nothing to do counts anew");
@@ -411,7 +408,7 @@ mod tests {
         for _ in 0..30 {
             refuse(&mut agenda);
         }
-        assert_eq!(agenda.pause(START), Some(FINAL_RETRY_MAX));
+        assert_eq!(agenda.pause(START), Some(FINAL_RETRY.max));
         let mut hear = |agenda: &mut ReconcileQueue, key: &str, change: fn(&mut serde_json::Value)| {
             world.edited(key, change).iter().for_each(|event| agenda.hear(event));
         };

@@ -6,8 +6,6 @@ use copepod_backup::{BackupRepository, BackupStore, DirectoryStore, S3Settings, 
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
-use crate::leader::certificates::acme::http_client::tls_config;
-
 pub const S3_SCHEME: &str = "s3://";
 
 /// The secrets that open a repository.
@@ -40,7 +38,6 @@ impl RepositoryAccess {
             return Ok(Arc::new(DirectoryStore(destination.into())));
         };
         let settings = self.s3.clone().ok_or_else(|| io::Error::other("the S3 endpoint is missing"))?;
-        let tls = tls_config(settings.authority_pem.as_deref()).map_err(io::Error::other)?;
-        Ok(Arc::new(S3Store::new(location, settings, tls, runtime)?))
+        Ok(Arc::new(S3Store::new(location, settings, runtime)?))
     }
 }

@@ -37,7 +37,7 @@ impl BackupScheduleSpec {
     /// The first time after `after`.
     pub fn next(&self, after: Timestamp) -> Result<Timestamp, String> {
         let zone = time::zone(&self.time_zone).map_err(|error| format!("timeZone: {error}"))?;
-        let schedule = Schedule::parse(&self.schedule).map_err(|error| format!("schedule: {error}"))?;
+        let schedule = Schedule::parse_stored(&self.schedule).map_err(|error| format!("schedule: {error}"))?;
         schedule.next(after, &zone).ok_or_else(|| format!("schedule: {:?} never matches", self.schedule))
     }
 

@@ -11,6 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use copepod_api::Backoff;
 use copepod_proto::peers::{
     PeerJoinReply, PeerJoinRequest, RaftClosed, RaftMessage, SnapshotChunk, SnapshotReply, peers_client::PeersClient,
     peers_server::Peers,
@@ -37,8 +38,7 @@ const SNAPSHOT_BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;
 /// Raft messages may carry a batch of entries; above the default of 4 MiB.
 const MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-const RECONNECT_MIN: Duration = Duration::from_millis(50);
-const RECONNECT_MAX: Duration = Duration::from_secs(2);
+const RECONNECT: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 
 /// The sending side, as the replica uses it.
 pub struct PeerTransport {
@@ -105,7 +105,7 @@ impl Transport for PeerTransport {
 /// Sends a peer what is in its queue, and connects again when the stream ends. It connects only when there is a
 /// message: a server that was removed may be gone for good.
 async fn stream_to(links: PeerConnections, to: RaftMember, mut messages: mpsc::Receiver<Vec<Bytes>>) {
-    let mut pause = RECONNECT_MIN;
+    let mut pause = RECONNECT.first;
     while let Some(first) = messages.recv().await {
         let mut client = client(links.channel(&to.address));
         let (outbox, outbound) = mpsc::channel::<RaftMessage>(16);
@@ -134,7 +134,7 @@ async fn stream_to(links: PeerConnections, to: RaftMember, mut messages: mpsc::R
                 }
             }
         }
-        pause = if began { RECONNECT_MIN } else { (pause * 2).min(RECONNECT_MAX) };
+        pause = if began { RECONNECT.first } else { RECONNECT.after(pause) };
         tokio::time::sleep(pause).await;
     }
 }

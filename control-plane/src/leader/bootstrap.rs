@@ -12,7 +12,7 @@ pub(crate) mod pushed_images;
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
 use copepod_api::{
-    ClusterLevel, ClusterNetwork, Key, Object, Patch, Request, RequestAction, Timestamp, TypedResource, User,
+    Backoff, ClusterLevel, ClusterNetwork, Key, Object, Patch, Request, RequestAction, Timestamp, TypedResource, User,
     ingress::{GATEWAY_CLASS, GATEWAY_CONTROLLER},
     k8s_openapi::api::{
         core::v1::{ConfigMap, Endpoints, Namespace, Secret, Service},
@@ -39,8 +39,8 @@ const INITIAL_NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", 
 /// The pause after a refusal: something else is under way, such as a change of leader.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// The longest pause between attempts at an upgrade that an admission webhook or policy rejects.
-const UPGRADE_RETRY_MAX: Duration = Duration::from_secs(300);
+/// Between attempts at an upgrade that an admission webhook or policy rejects.
+const UPGRADE_RETRY: Backoff = Backoff::new(RETRY, Duration::from_secs(300));
 
 /// Creates what is missing, upgrades what is outdated, and keeps the endpoints of `kubernetes` at the servers'
 /// addresses, while this server leads. `network` has the settings for a new cluster.
@@ -86,7 +86,7 @@ async fn create_essentials(
 }
 
 async fn upgrade(store: &dyn ClusterStore, user: &User, what: &str, requests: fn(&View, &User) -> Vec<Request>) {
-    let mut pause = RETRY;
+    let mut pause = UPGRADE_RETRY.first;
     loop {
         let requests = requests(&store.view(), user);
         if requests.is_empty() {
@@ -95,7 +95,7 @@ async fn upgrade(store: &dyn ClusterStore, user: &User, what: &str, requests: fn
         let Err(status) = store.submit(requests).await else { return };
         tracing::warn!(%status, "failed to create or upgrade {what}; retrying in {pause:?}");
         tokio::time::sleep(pause).await;
-        pause = UPGRADE_RETRY_MAX.min(pause * 2);
+        pause = UPGRADE_RETRY.after(pause);
     }
 }
 

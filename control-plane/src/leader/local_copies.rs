@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use copepod_api::{Key, Timestamp, resource::PERSISTENT_VOLUMES};
+use copepod_api::{Backoff, Key, Timestamp, resource::PERSISTENT_VOLUMES};
 use copepod_archive::{NodeGreeting, VolumeLink, VolumeOperation, VolumePlace, VolumeTransfer};
 use copepod_controllers::storage::local::{
     snapshots::{SNAPSHOT_CONTENTS, SNAPSHOTS},
@@ -27,9 +27,8 @@ const COPIES_AT_ONCE: usize = 32;
 /// So many of them may be of one namespace, whose other tasks wait outside the common queue.
 const COPIES_PER_NAMESPACE: usize = 4;
 
-/// The backoff after a task has failed. It doubles with each failure in a row.
-const BACKOFF_MIN: Duration = Duration::from_secs(5);
-const BACKOFF_MAX: Duration = Duration::from_secs(120);
+/// After a task has failed.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(120));
 
 /// Gives tasks their turns.
 struct CopyQueue {
@@ -67,8 +66,8 @@ pub async fn run(backups: Arc<ClusterBackups>) {
         let ids: BTreeSet<String> = tasks.iter().map(id_of).collect();
         backoffs.retain(|id, _| ids.contains(id));
         for task in tasks.into_iter().filter(|task| busy.insert(task.object.key.clone())) {
-            let backoff = backoffs.entry(id_of(&task)).and_modify(|it| *it = BACKOFF_MAX.min(*it * 2));
-            let (backoff, turn) = (*backoff.or_insert(BACKOFF_MIN), queue.turn(&namespace_of(&task)));
+            let backoff = backoffs.entry(id_of(&task)).and_modify(|it| *it = BACKOFF.after(*it));
+            let (backoff, turn) = (*backoff.or_insert(BACKOFF.first), queue.turn(&namespace_of(&task)));
             under_way.push(carry_out(backups.clone(), turn, task, backoff));
         }
         drop(view);
@@ -105,9 +104,9 @@ async fn carry_out(backups: Arc<ClusterBackups>, turn: impl Future, task: LocalT
         let (until, key) = (Instant::now() + backoff, &task.object.key);
         let is_live = || backups.store.view().object(key).is_some_and(|object| !object.meta.is_terminating());
         let was_live = !task.object.meta.is_terminating();
-        tokio::time::sleep(BACKOFF_MIN).await;
+        tokio::time::sleep(BACKOFF.first).await;
         while Instant::now() < until && is_live() == was_live {
-            tokio::time::sleep(BACKOFF_MIN).await;
+            tokio::time::sleep(BACKOFF.first).await;
         }
     }
     task.object.key.clone()

@@ -3,16 +3,14 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use copepod_api::{Request, Status, Timestamp, resource::EVENTS};
+use copepod_api::{Backoff, Request, Status, Timestamp, resource::EVENTS};
 use copepod_scheduler::Scheduler;
 use copepod_store::ClusterStore;
 use futures::future::join_all;
 
-/// The pause after a refused batch of bindings. The view that it was decided on is out of date by then.
-const RETRY: Duration = Duration::from_millis(20);
-
-/// How often the pause doubles while refusals go on: a policy may forbid what is decided again and again.
-const DOUBLINGS_MAX: u32 = 6;
+/// After a refused batch of bindings. The view that it was decided on is out of date after the first delay, but a policy
+/// may forbid what is decided again and again.
+const RETRY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(1280));
 
 pub async fn run(store: Arc<dyn ClusterStore>) {
     loop {
@@ -56,9 +54,9 @@ async fn session(store: &Arc<dyn ClusterStore>) -> String {
         isolates = outcomes.iter().any(|outcome| outcome.as_ref().is_err_and(|why| !matches!(why.code(), 404 | 409)));
         n_refusals = if refused.is_some() { n_refusals + 1 } else { 0 };
         let pause = match (refused.is_some(), requeue_at) {
-            (true, _) => RETRY * 2_u32.pow(DOUBLINGS_MAX.min(n_refusals - 1)),
+            (true, _) => RETRY.delay(n_refusals),
             (false, _) if is_news => Duration::ZERO,
-            (false, Some(at)) => Duration::try_from(at.duration_since(now)).unwrap_or(Duration::ZERO).max(RETRY),
+            (false, Some(at)) => Duration::try_from(at.duration_since(now)).unwrap_or(Duration::ZERO).max(RETRY.first),
             (false, None) => Duration::from_secs(3600),
         };
         tokio::select! {

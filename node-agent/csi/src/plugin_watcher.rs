@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use copepod_api::{csi::ISCSI_DRIVER, persistent_volumes::LOCAL_PROVISIONER, validation::names};
+use copepod_api::{Backoff, csi::ISCSI_DRIVER, persistent_volumes::LOCAL_PROVISIONER, validation::names};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use tokio::{
     io::{Interest, unix::AsyncFd},
@@ -28,9 +28,8 @@ use crate::{
     registration::{InfoRequest, PluginInfo, RegistrationStatus, registration_client::RegistrationClient},
 };
 
-/// A socket is there a moment before its program listens. The pause doubles from the first to the longest.
-const RETRY_FIRST: Duration = Duration::from_millis(10);
-const RETRY_MAX: Duration = Duration::from_secs(10);
+/// A socket is there a moment before its program listens.
+const RETRY: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(10));
 
 /// How often the directory is read without news of the kernel, which may be out of watches.
 const LOOK_AGAIN: Duration = Duration::from_secs(10);
@@ -108,13 +107,13 @@ impl CsiDrivers {
 
     /// Tries until the plugin at a socket is registered, or is known to be no driver that this node can use.
     async fn register(self: Arc<CsiDrivers>, socket: PluginSocket) {
-        let mut pause = RETRY_FIRST;
+        let mut pause = RETRY.first;
         while let Err(why) = self.try_to_register(&socket).await {
-            if pause < RETRY_MAX && pause * 2 >= RETRY_MAX {
+            if pause < RETRY.max && RETRY.after(pause) == RETRY.max {
                 tracing::warn!(socket = %socket.0.display(), why, "failed to register a plugin; retrying");
             }
             tokio::time::sleep(pause).await;
-            pause = RETRY_MAX.min(pause * 2);
+            pause = RETRY.after(pause);
         }
     }
 

@@ -2,13 +2,14 @@
 
 use std::{
     collections::BTreeMap,
-    fmt::Write,
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
+
+use copepod_primitives::MetricsPage;
 
 /// Seconds. Most requests within a cluster take milliseconds, and what takes minutes is a stream.
 const BUCKETS: [f64; 12] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0, 30.0];
@@ -95,64 +96,43 @@ impl GatewayMetrics {
 
     /// In Prometheus' text format. It has no empty lines.
     pub fn text(&self) -> String {
-        let routes: Vec<(String, Arc<RouteMetrics>)> = {
+        let routes = {
             let mut routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner);
-            let labels = |(route, backend): &(String, String)| {
-                format!("route=\"{}\",backend=\"{}\"", escaped(route), escaped(backend))
-            };
-            let told = routes.iter().map(|(key, metrics)| (labels(key), metrics.clone())).collect();
+            let copy = routes.clone();
             // Nobody but this map and the copy has those that no route names any more.
             routes.retain(|_, metrics| Arc::strong_count(metrics) > 2);
-            told
+            copy
         };
-        let mut text = String::new();
+        let series = || {
+            routes.iter().map(|((route, backend), metrics)| ([("route", &**route), ("backend", &**backend)], metrics))
+        };
         let get = |number: &AtomicU64| number.load(Ordering::Relaxed);
-        let mut family = |name: &str, kind: &str, help: &str, lines: &dyn Fn(&mut String, &str, &RouteMetrics)| {
-            let _ = writeln!(text, "# HELP copepod_gateway_{name} {help}\n# TYPE copepod_gateway_{name} {kind}");
-            routes.iter().for_each(|(labels, metrics)| lines(&mut text, labels, metrics));
-        };
-        family("requests_total", "counter", "Requests by the class of their status.", &|text, labels, metrics| {
+        let mut page = MetricsPage::default();
+        page.family("copepod_gateway_requests_total", "counter", "Requests by the class of their status.");
+        for ([route, backend], metrics) in series() {
             for (class, number) in (1..).zip(&metrics.by_class).filter(|(_, number)| get(number) > 0) {
-                let _ = writeln!(text, "copepod_gateway_requests_total{{{labels},code=\"{class}xx\"}} {}", get(number));
+                page.sample(&[route, backend, ("code", &format!("{class}xx"))], get(number));
             }
-        });
-        family(
-            "request_duration_seconds",
-            "histogram",
-            "Time from the request headers to the last byte of the response.",
-            &|text, labels, metrics| {
-                let mut sum = 0;
-                let name = "copepod_gateway_request_duration_seconds";
-                for (place, number) in metrics.by_duration.iter().enumerate() {
-                    sum += get(number);
-                    let bound = BUCKETS.get(place).map_or_else(|| "+Inf".to_owned(), ToString::to_string);
-                    let _ = writeln!(text, "{name}_bucket{{{labels},le=\"{bound}\"}} {sum}");
-                }
-                let seconds = get(&metrics.microseconds) as f64 / 1e6;
-                let _ = writeln!(text, "{name}_sum{{{labels}}} {seconds}\n{name}_count{{{labels}}} {sum}");
-            },
-        );
-        let mut single = |name: &str, kind: &str, help: &str, number: fn(&RouteMetrics) -> &AtomicU64| {
-            family(name, kind, help, &|text, labels, metrics| {
-                let _ = writeln!(text, "copepod_gateway_{name}{{{labels}}} {}", get(number(metrics)));
-            });
+        }
+        let help = "Time from the request headers to the last byte of the response.";
+        page.family("copepod_gateway_request_duration_seconds", "histogram", help);
+        for (labels, metrics) in series() {
+            let counts = metrics.by_duration.each_ref().map(get);
+            page.histogram(&labels, &BUCKETS, &counts, get(&metrics.microseconds) as f64 / 1e6);
+        }
+        let mut by_route = |name: &str, kind: &str, help: &str, number: fn(&RouteMetrics) -> &AtomicU64| {
+            page.family(&format!("copepod_gateway_{name}"), kind, help);
+            series().for_each(|(labels, metrics)| page.sample(&labels, get(number(metrics))));
         };
-        single("received_bytes_total", "counter", "Request body bytes received.", |metrics| &metrics.received_bytes);
-        single("sent_bytes_total", "counter", "Response body bytes sent.", |metrics| &metrics.sent_bytes);
-        single("active", "gauge", "Requests and proxied connections in progress.", |metrics| &metrics.n_active);
-        single("streams_total", "counter", "Proxied TCP and TLS connections.", |metrics| &metrics.connections);
-        let mut whole = |name: &str, kind: &str, help: &str, number: &AtomicU64| {
-            let name = format!("copepod_gateway_{name}");
-            let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {}", get(number));
-        };
-        whole("connections", "gauge", "Open client connections.", &self.n_connections);
-        whole("lost_log_lines_total", "counter", "Access log lines dropped.", &self.n_lost_log_lines);
-        text
+        by_route("received_bytes_total", "counter", "Request body bytes received.", |metrics| &metrics.received_bytes);
+        by_route("sent_bytes_total", "counter", "Response body bytes sent.", |metrics| &metrics.sent_bytes);
+        by_route("active", "gauge", "Requests and proxied connections in progress.", |metrics| &metrics.n_active);
+        by_route("streams_total", "counter", "Proxied TCP and TLS connections.", |metrics| &metrics.connections);
+        page.single("copepod_gateway_connections", "gauge", "Open client connections.", get(&self.n_connections));
+        let n_lost = get(&self.n_lost_log_lines);
+        page.single("copepod_gateway_lost_log_lines_total", "counter", "Access log lines dropped.", n_lost);
+        page.finish()
     }
-}
-
-fn escaped(label: &str) -> String {
-    label.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 
 #[cfg(test)]

@@ -4,7 +4,6 @@
 //! they began with.
 
 mod action;
-mod clients;
 mod host;
 mod patterns;
 mod port;

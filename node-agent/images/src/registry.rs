@@ -7,7 +7,6 @@
 
 pub(crate) mod credentials;
 pub(crate) mod hosts;
-pub(crate) mod proxy;
 pub(crate) mod settings;
 pub(crate) mod tls;
 pub(crate) mod toml;
@@ -20,18 +19,15 @@ use std::{
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use copepod_api::{error_chain, percent_encoding::encode};
-use copepod_transport::pool::{PooledClient, TcpConnector};
+use copepod_transport::{pool::PooledClient, redirect, retry_after};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Empty};
 use hyper::body::Incoming;
-use hyper_rustls::HttpsConnectorBuilder;
 use serde::Deserialize;
 use tokio::time::timeout;
 
 use crate::{
-    Digest, ImageError, Reference, RegistryAuthConfig,
-    manifest::DOCUMENT_BYTES_MAX,
-    registry::{hosts::RegistryEndpoint, proxy::ProxyConnector},
+    Digest, ImageError, Reference, RegistryAuthConfig, manifest::DOCUMENT_BYTES_MAX, registry::hosts::RegistryEndpoint,
 };
 
 /// How long a registry may be silent in the middle of a response. Some fetch the content from elsewhere first.
@@ -99,12 +95,7 @@ impl<'a> RegistryClient<'a> {
         reference: &'a Reference,
         login: Option<&'a RegistryAuthConfig>,
     ) -> Result<RegistryClient<'a>, ImageError> {
-        let connector = HttpsConnectorBuilder::new()
-            .with_tls_config(tls::client_config(&endpoint.trust)?)
-            .https_or_http()
-            .enable_http1()
-            .wrap_connector(TcpConnector::new(ProxyConnector::new(endpoint.connect_timeout)));
-        let client = PooledClient::new(connector);
+        let client = PooledClient::external(tls::client_config(&endpoint.trust)?, endpoint.connect_timeout);
         Ok(RegistryClient { endpoint, reference, login, client, authorization: Mutex::new(None) })
     }
 
@@ -271,17 +262,13 @@ impl<'a> RegistryClient<'a> {
             url.parse().map_err(|error| RegistryError::Content(format!("invalid URL {url:?}: {error}")))?;
         let first = uri.clone();
         // The headers that an administrator configured for the registry are not sent to the target of a redirect.
-        let scheme = self.endpoint.base.split_once("://").map(|(scheme, _)| scheme);
-        let is_endpoint = |uri: &Uri| {
-            let is_same = uri.authority().is_some_and(|authority| authority == self.endpoint.authority());
-            is_same && uri.scheme_str() == scheme
-        };
+        let endpoint = self.endpoint.base.parse::<Uri>();
         for _ in 0..=REDIRECTS_MAX {
             let mut request = Request::new(Empty::new());
             *request.method_mut() = method.clone();
             *request.uri_mut() = uri.clone();
             let headers = request.headers_mut();
-            if is_endpoint(&uri) {
+            if endpoint.as_ref().is_ok_and(|endpoint| redirect::is_same_origin(&uri, endpoint)) {
                 headers.extend(self.endpoint.headers.iter().cloned());
             }
             headers.insert(header::ACCEPT, HeaderValue::from_static(MANIFEST_MEDIA_TYPES));
@@ -292,7 +279,7 @@ impl<'a> RegistryClient<'a> {
             }
             // Only to the same host with the same scheme: a content delivery network gets a URL that needs no login.
             if let Some(authorization) = authorization
-                && (uri.scheme(), uri.authority()) == (first.scheme(), first.authority())
+                && redirect::is_same_origin(&uri, &first)
             {
                 headers.insert(header::AUTHORIZATION, authorization.clone());
             }
@@ -303,10 +290,8 @@ impl<'a> RegistryClient<'a> {
             if !response.status().is_redirection() {
                 return Ok(response);
             }
-            let location = response.headers().get(header::LOCATION).and_then(|location| location.to_str().ok());
-            uri = location.and_then(|location| relative(&uri, location)).ok_or_else(|| {
-                RegistryError::Content(format!("{} returned a redirect without a location", host(&uri)))
-            })?;
+            uri = redirect::target(&uri, response.headers())
+                .map_err(|why| RegistryError::Content(format!("{} returned an invalid redirect: {why}", host(&uri))))?;
         }
         Err(RegistryError::Content(format!("{}: too many redirects", host(&first))))
     }
@@ -318,7 +303,7 @@ impl<'a> RegistryClient<'a> {
             return Ok(response);
         }
         let base = self.base();
-        let until = retry_after(response.headers());
+        let until = retry_after(response.headers()).map(|wait| SystemTime::now() + wait.min(RETRY_AFTER_MAX));
         let body = bounded(response.into_body(), base).await.unwrap_or_default();
         let said = reason(status, &body);
         Err(match status {
@@ -384,17 +369,6 @@ impl RegistryBody {
             }
         }
     }
-}
-
-/// The end of a rate limit, from `Retry-After`: seconds, or a date.
-fn retry_after(headers: &HeaderMap) -> Option<SystemTime> {
-    let said = headers.get(header::RETRY_AFTER)?.to_str().ok()?.trim();
-    let now = SystemTime::now();
-    let until = match said.parse() {
-        Ok(seconds) => now + Duration::from_secs(seconds).min(RETRY_AFTER_MAX),
-        Err(_) => httpdate::parse_http_date(said).ok()?,
-    };
-    Some(until.min(now + RETRY_AFTER_MAX))
 }
 
 async fn bounded(body: Incoming, whose: &str) -> Result<Bytes, RegistryError> {
@@ -478,20 +452,6 @@ fn reason(status: StatusCode, body: &[u8]) -> String {
     };
     let said: String = said.chars().filter(|character| !character.is_control()).take(REASON_CHARS_MAX).collect();
     if said.is_empty() { status.to_string() } else { format!("{said} ({status})") }
-}
-
-fn relative(from: &Uri, location: &str) -> Option<Uri> {
-    let absolute = if location.contains("://") {
-        location.to_owned()
-    } else if let Some(rest) = location.strip_prefix("//") {
-        format!("{}://{rest}", from.scheme_str()?)
-    } else if location.starts_with('/') {
-        format!("{}://{}{location}", from.scheme_str()?, from.authority()?)
-    } else {
-        let directory = from.path().rsplit_once('/').map(|(directory, _)| directory).unwrap_or_default();
-        format!("{}://{}{directory}/{location}", from.scheme_str()?, from.authority()?)
-    };
-    absolute.parse().ok().filter(|uri: &Uri| matches!(uri.scheme_str(), Some("http" | "https")))
 }
 
 fn host(uri: &Uri) -> String {

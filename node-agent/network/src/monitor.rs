@@ -3,6 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use copepod_primitives::Backoff;
+
 use crate::{
     NetworkLayout, NodeNetwork, connectivity_check,
     firewall::{self, AcceptRule, AcceptRules, FirewallChain, FirewallHook},
@@ -63,9 +65,9 @@ impl NodeNetwork {
             self.look(&mut seen).await;
             let pause = match seen.n_silent_probes {
                 0 => CHECK_INTERVAL,
-                silences => PROBE_INTERVAL
-                    .saturating_mul(1 << silences.saturating_sub(SILENT_PROBES_MAX).min(5))
-                    .min(CHECK_INTERVAL),
+                silences => {
+                    Backoff::new(PROBE_INTERVAL, CHECK_INTERVAL).delay((silences + 1).saturating_sub(SILENT_PROBES_MAX))
+                }
             };
             let again = Instant::now() + pause;
             while Instant::now() < again {

@@ -4,37 +4,37 @@
 //! Successful runs are treated better: after a first success the container restarts at once, and a run that worked for
 //! a minute and exited with zero does not count. A run of ten minutes resets the back-off.
 
-use copepod_api::time::{SignedDuration, Timestamp};
+use std::time::Duration;
+
+use copepod_api::{
+    Backoff,
+    time::{SignedDuration, Timestamp},
+};
 
 use crate::observed::{AttemptFailure, ContainerTermination};
 
-/// The wait after the first exit. With a shorter one, a container that cannot work burns a CPU. With a longer one,
-/// every pod pays for a dependency that comes up a moment late.
-const RESTART_FIRST: SignedDuration = SignedDuration::from_secs(1);
-
-/// The longest wait between two runs. Operators watch a crash loop while they fix its cause, and Kubernetes' five
-/// minutes are longer than most fixes take.
-const RESTART_MAX: SignedDuration = SignedDuration::from_secs(60);
+/// With a shorter first wait, a container that cannot work burns a CPU. With a longer one, every pod pays for a
+/// dependency that comes up a moment late. Operators watch a crash loop while they fix its cause, and Kubernetes'
+/// longest wait of five minutes is longer than most fixes take.
+const RESTART: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// A run of this length did not fail to start.
 const HEALTHY_RUN: SignedDuration = SignedDuration::from_mins(10);
 
 /// A run of this length that exited with zero did useful work, and there is more to do. Restarting it at once costs no
 /// more than the longest wait does.
-const USEFUL_RUN: SignedDuration = RESTART_MAX;
+const USEFUL_RUN: SignedDuration = SignedDuration::from_secs(RESTART.max.as_secs() as i64);
 
 /// How long the answer of a registry stays valid for a container that keeps exiting. Kubelets, whose longest wait this
 /// is, ask no more often; and registries throttle a whole network if one machine in it asks too much.
 pub const ASK_AGAIN: SignedDuration = SignedDuration::from_mins(5);
 
 /// Registries count requests, so a pull is retried less eagerly than a start.
-const PULL_FIRST: SignedDuration = SignedDuration::from_secs(2);
-const PULL_MAX: SignedDuration = SignedDuration::from_secs(60);
+const PULL: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(60));
 
 /// For failures on this machine, and for objects that are missing: a retry is cheap, and objects also wake the pod when
 /// they arrive.
-const LOCAL_FIRST: SignedDuration = SignedDuration::from_millis(500);
-const LOCAL_MAX: SignedDuration = SignedDuration::from_secs(10);
+const LOCAL: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(10));
 
 /// The number of exits in a row, after one more.
 pub fn ends_after(before: u32, ended: &ContainerTermination) -> u32 {
@@ -53,23 +53,21 @@ pub fn restart_at(ends: u32, ended: &ContainerTermination) -> Timestamp {
 
 /// The whole wait between the exit and the next run.
 pub fn restart_wait(ends: u32, ended: &ContainerTermination) -> SignedDuration {
-    if ended.exit_code == 0 && ends < 2 { SignedDuration::ZERO } else { doubling(RESTART_FIRST, RESTART_MAX, ends) }
+    if ended.exit_code == 0 && ends < 2 { SignedDuration::ZERO } else { delay(RESTART, ends) }
 }
 
 /// When to retry a pull.
 pub fn pull_at(failure: &AttemptFailure) -> Timestamp {
-    later(failure.at, doubling(PULL_FIRST, PULL_MAX, failure.count))
+    later(failure.at, delay(PULL, failure.count))
 }
 
 /// When to retry what failed on this machine.
 pub fn retry_at(failure: &AttemptFailure) -> Timestamp {
-    later(failure.at, doubling(LOCAL_FIRST, LOCAL_MAX, failure.count))
+    later(failure.at, delay(LOCAL, failure.count))
 }
 
-fn doubling(first: SignedDuration, max: SignedDuration, count: u32) -> SignedDuration {
-    // Sixteen doublings exceed every maximum here and cannot overflow.
-    let factor = 1i32 << count.saturating_sub(1).min(16);
-    first.checked_mul(factor).unwrap_or(max).min(max)
+fn delay(backoff: Backoff, n_failures: u32) -> SignedDuration {
+    backoff.delay(n_failures).try_into().unwrap_or(SignedDuration::MAX)
 }
 
 pub(crate) fn later(at: Timestamp, by: SignedDuration) -> Timestamp {

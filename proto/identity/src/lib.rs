@@ -6,7 +6,6 @@
 
 mod application_authority;
 mod application_keys;
-mod ca_bundle;
 mod certificate_authority;
 mod front_proxy;
 mod insecure_tls;
@@ -21,7 +20,6 @@ mod x509;
 
 pub use application_authority::ApplicationAuthority;
 pub use application_keys::{ApplicationKey, chain_expiry};
-pub use ca_bundle::TrustedCertificates;
 pub use certificate_authority::{CertificateAuthority, IdentityError, IssuedCertificate};
 pub use front_proxy::FrontProxyAuthority;
 pub use insecure_tls::InsecureVerifier;

@@ -4,8 +4,8 @@ use std::convert::Infallible;
 
 use futures::{FutureExt, future::BoxFuture};
 use http::{Request, Response};
-pub use hyper::server::conn::http1::Builder;
 use hyper::{body::Incoming, client::conn::http1::SendRequest, service::service_fn};
+pub use hyper::{client::conn::http1::Builder as ClientBuilder, server::conn::http1::Builder};
 use hyper_util::rt::{TokioIo, TokioTimer};
 
 use crate::{Body, BoxBody, Stream, box_body};
@@ -28,12 +28,15 @@ impl RequestSender {
 }
 
 pub async fn handshake(stream: impl Stream) -> hyper::Result<(RequestSender, Connection)> {
-    handshake_boxed(Box::new(stream)).await
+    handshake_with(ClientBuilder::new(), Box::new(stream)).await
 }
 
-fn handshake_boxed(stream: Box<dyn Stream>) -> BoxFuture<'static, hyper::Result<(RequestSender, Connection)>> {
+pub fn handshake_with(
+    settings: ClientBuilder,
+    stream: Box<dyn Stream>,
+) -> BoxFuture<'static, hyper::Result<(RequestSender, Connection)>> {
     Box::pin(async move {
-        let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+        let (sender, connection) = settings.handshake(TokioIo::new(stream)).await?;
         Ok((RequestSender(sender), connection.with_upgrades().boxed()))
     })
 }

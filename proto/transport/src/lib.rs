@@ -1,4 +1,5 @@
-//! Connections of HTTP and gRPC, compiled once for all crates.
+//! Connections of HTTP and gRPC, compiled once for all crates, and what every HTTP client needs: trusted CAs, proxies,
+//! redirects and limits.
 //!
 //! hyper and tonic are generic over the stream, the body and the connector, and each combination is another copy of a
 //! whole protocol in the program. So each generic function here only boxes its arguments, for one that is not generic.
@@ -9,9 +10,16 @@
 pub mod grpc;
 pub mod http1;
 pub mod pool;
+pub mod proxy;
+pub mod redirect;
+pub mod tls;
+
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, combinators::UnsyncBoxBody};
+use futures::{TryFutureExt, future::BoxFuture};
+use http::{HeaderMap, header::RETRY_AFTER};
+use http_body_util::{BodyExt, Collected, Limited, combinators::UnsyncBoxBody};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tower::BoxError;
 
@@ -22,6 +30,23 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for S {}
 /// What is sent with a request or a response.
 pub trait Body: hyper::body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static {}
 impl<B: hyper::body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static> Body for B {}
+
+/// Reads a whole body, and fails if it is longer than the limit.
+pub fn read_body(body: impl Body, n_bytes_max: usize) -> BoxFuture<'static, Result<Bytes, BoxError>> {
+    read_boxed(box_body(body), n_bytes_max)
+}
+
+fn read_boxed(body: BoxBody, n_bytes_max: usize) -> BoxFuture<'static, Result<Bytes, BoxError>> {
+    Box::pin(Limited::new(body, n_bytes_max).collect().map_ok(Collected::to_bytes))
+}
+
+/// How long a response asks the client to wait. `Retry-After` is a number of seconds or a date.
+pub fn retry_after(headers: &HeaderMap) -> Option<Duration> {
+    let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
+    let until_date =
+        || Some(httpdate::parse_http_date(text).ok()?.duration_since(SystemTime::now()).unwrap_or_default());
+    text.parse().ok().map(Duration::from_secs).or_else(until_date)
+}
 
 type BoxBody = UnsyncBoxBody<Bytes, BoxError>;
 

@@ -2,20 +2,24 @@
 
 use std::time::Duration;
 
-use http::{Request, Uri};
-use hyper_rustls::HttpsConnector;
+use http::Request;
+use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 pub use hyper_util::client::legacy::{Error, ResponseFuture};
 use hyper_util::{
-    client::legacy::{Client, connect::HttpConnector},
-    rt::{TokioExecutor, TokioIo},
+    client::{
+        legacy::{Client, connect::HttpConnector},
+        proxy::matcher::Matcher,
+    },
+    rt::TokioExecutor,
 };
-use tokio::net::TcpStream;
-use tower::{BoxError, ServiceExt, util::BoxCloneSyncService};
+use rustls::ClientConfig;
+use tower::{BoxError, ServiceExt};
 
-use crate::{Body, BoxBody, box_body};
+pub use crate::proxy::TcpConnector;
+use crate::{Body, BoxBody, box_body, proxy};
 
-/// Leads to the host of a URL, directly or through a proxy.
-pub type TcpConnector = BoxCloneSyncService<Uri, TokioIo<TcpStream>, BoxError>;
+/// A server on another continent accepts a connection within a second or two.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Connects to the host itself. `timeout` is for that alone, without TLS.
 pub fn direct(timeout: Option<Duration>) -> TcpConnector {
@@ -31,6 +35,14 @@ pub fn direct(timeout: Option<Duration>) -> TcpConnector {
 pub struct PooledClient(Client<HttpsConnector<TcpConnector>, BoxBody>);
 
 impl PooledClient {
+    /// A client for services outside the cluster, which follows the proxy variables. `connect_timeout` overrides the
+    /// default of ten seconds.
+    pub fn external(tls: ClientConfig, connect_timeout: Option<Duration>) -> PooledClient {
+        let tcp = proxy::connector(direct(connect_timeout.or(Some(CONNECT_TIMEOUT))), Matcher::from_env());
+        let https = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1();
+        PooledClient::new(https.wrap_connector(tcp))
+    }
+
     pub fn new(connector: HttpsConnector<TcpConnector>) -> PooledClient {
         PooledClient(Client::builder(TokioExecutor::new()).build(connector))
     }

@@ -1,6 +1,6 @@
 //! What boxing could lose: the length of a body, an upgrade, and the cause of a failure.
 
-use std::{error::Error, io};
+use std::io;
 
 use bytes::Bytes;
 use http::{
@@ -56,6 +56,21 @@ async fn a_connection_is_upgraded_on_both_sides() {
 async fn a_channel_says_why_it_cannot_connect() {
     let dial = || async { Err::<DuplexStream, _>(io::Error::other("no socket")) };
     let error = grpc::connect(grpc::local(), dial).await.unwrap_err();
-    let causes = std::iter::successors(Some(&error as &dyn Error), |&error| error.source());
-    assert_eq!(causes.last().unwrap().to_string(), "no socket");
+    assert!(copepod_primitives::error_chain(&error).ends_with("no socket"));
+}
+
+#[tokio::test]
+async fn a_body_is_read_up_to_its_limit() {
+    assert_eq!(crate::read_body(Full::from("three"), 5).await.unwrap(), "three");
+    assert_eq!(crate::read_body(Full::from("three"), 4).await.unwrap_err().to_string(), "length limit exceeded");
+}
+
+#[test]
+fn retry_after_is_a_number_of_seconds_or_a_date() {
+    let seconds = |text: &'static str| {
+        let headers = [(http::header::RETRY_AFTER, http::HeaderValue::from_static(text))].into_iter().collect();
+        crate::retry_after(&headers).map(|wait| wait.as_secs())
+    };
+    assert_eq!([" 120", "Sun, 06 Nov 1994 08:49:37 GMT", "-1", "soon"].map(seconds), [Some(120), Some(0), None, None]);
+    assert!(seconds("Fri, 31 Dec 9999 23:59:59 GMT").unwrap() > 1 << 30);
 }

@@ -16,7 +16,7 @@ use axum::{body::Body, extract::Request, response::Response};
 use copepod_api::{Key, Status, StatusResult, Timestamp, User, resource::SECRETS};
 use copepod_identity::FrontProxyAuthority;
 use copepod_store::View;
-use copepod_transport::http1;
+use copepod_transport::{http1, tls::ServerTrust};
 use http::StatusCode;
 use rustls::ClientConfig;
 use serde_json::Value;
@@ -111,10 +111,10 @@ pub fn front_proxy(view: &View) -> Result<FrontProxyAuthority, String> {
 fn tls(view: &View, remote: &RemoteApiServer) -> Result<Arc<ClientConfig>, String> {
     let client_certificate = front_proxy(view)?.issue(Timestamp::now()).map_err(|error| error.to_string())?;
     let trust = match remote.insecure_skip_tls_verify {
-        true => None,
-        false => Some(https_client::trust_roots(remote.ca_bundle.as_deref())?),
+        true => ServerTrust::any(),
+        false => https_client::trust_roots(remote.ca_bundle.as_deref())?,
     };
-    https_client::tls_config(trust, Some(&client_certificate)).map(Arc::new)
+    https_client::tls_config(trust, &client_certificate).map(Arc::new)
 }
 
 impl RemoteApiServer {

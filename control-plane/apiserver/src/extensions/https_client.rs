@@ -3,26 +3,20 @@
 //! Servers are not part of the pod network. A service is therefore reached through a tunnel to the node of one of its
 //! pods, like the proxy subresources.
 
-use std::{
-    fmt,
-    sync::{Arc, Mutex, PoisonError},
-    time::{Duration, Instant},
-};
+use std::{fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use copepod_api::{Status, resource::SERVICES};
-use copepod_identity::{InsecureVerifier, IssuedCertificate, TrustedCertificates};
+use copepod_identity::IssuedCertificate;
 use copepod_store::View;
-use copepod_transport::http1;
+use copepod_transport::{http1, read_body, tls::ServerTrust};
 use http::{
     StatusCode, Uri,
     header::{ACCEPT, CONTENT_TYPE, HOST},
 };
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::Full;
 use rustls::{
-    ClientConfig, RootCertStore,
-    client::danger::ServerCertVerifier,
-    crypto::ring,
+    ClientConfig,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
 };
 use serde_json::Value;
@@ -107,9 +101,9 @@ impl HttpsAddress {
         &self,
         view: &View,
         tunnels: &dyn Tunnels,
-        trust: Arc<TrustedCertificates>,
+        trust: ServerTrust,
     ) -> Result<TlsStream<Box<dyn AnyConnection + Unpin>>, String> {
-        self.connect_with(view, tunnels, Arc::new(tls_config(Some(trust), None)?)).await
+        self.connect_with(view, tunnels, Arc::new(trust.config())).await
     }
 
     /// Connects with a TLS configuration of the caller's.
@@ -147,7 +141,7 @@ impl HttpsAddress {
         &self,
         view: &View,
         tunnels: &dyn Tunnels,
-        trust: Arc<TrustedCertificates>,
+        trust: ServerTrust,
         body: &Value,
         timeout: Duration,
     ) -> Result<Value, String> {
@@ -161,7 +155,7 @@ impl HttpsAddress {
         &self,
         view: &View,
         tunnels: &dyn Tunnels,
-        trust: Arc<TrustedCertificates>,
+        trust: ServerTrust,
         body: &Value,
     ) -> Result<Value, String> {
         let stream = self.connect(view, tunnels, trust).await?;
@@ -177,8 +171,7 @@ impl HttpsAddress {
             .map_err(|error| error.to_string())?;
         let response = sender.send_request(request).await.map_err(|error| error.to_string())?;
         let code = response.status();
-        let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
-        let body = body.map_err(|error| error.to_string())?.to_bytes();
+        let body = read_body(response.into_body(), ANSWER_BYTES_MAX).await.map_err(|error| error.to_string())?;
         drop(connection);
         if code != StatusCode::OK {
             const SHOWN_MAX: usize = 200;
@@ -198,55 +191,22 @@ impl Drop for AbortOnDrop {
     }
 }
 
-/// The TLS configuration of a client. `trust`: `None` accepts any certificate. `own`: the client's certificate.
-pub fn tls_config(
-    trust: Option<Arc<TrustedCertificates>>,
-    client_certificate: Option<&IssuedCertificate>,
-) -> Result<ClientConfig, String> {
-    let provider = Arc::new(ring::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let builder = builder.map_err(|error| error.to_string())?;
-    let verifier: Arc<dyn ServerCertVerifier> = match trust {
-        Some(trust) => trust,
-        None => InsecureVerifier::verifier(),
-    };
-    let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
-    let Some(client_certificate) = client_certificate else { return Ok(builder.with_no_client_auth()) };
-    let certificate = CertificateDer::from_pem_slice(client_certificate.certificate_pem.as_bytes());
-    let key = PrivateKeyDer::from_pem_slice(client_certificate.key_pem.as_bytes());
+/// The TLS configuration of a client with a certificate.
+pub fn tls_config(trust: ServerTrust, own: &IssuedCertificate) -> Result<ClientConfig, String> {
+    let certificate = CertificateDer::from_pem_slice(own.certificate_pem.as_bytes());
+    let key = PrivateKeyDer::from_pem_slice(own.key_pem.as_bytes());
     let (Ok(certificate), Ok(key)) = (certificate, key) else {
         return Err("the front proxy certificate is invalid".to_owned());
     };
-    builder.with_client_auth_cert(vec![certificate], key).map_err(|error| error.to_string())
-}
-
-/// To read the machine's certificates takes longer than most calls. An authority that is added counts after this time.
-const MACHINE_ROOTS_KEPT: Duration = Duration::from_secs(30);
-
-fn machine_roots() -> Result<Arc<TrustedCertificates>, String> {
-    static KEPT: Mutex<Option<(Instant, Arc<TrustedCertificates>)>> = Mutex::new(None);
-    let mut kept = KEPT.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some((_, roots)) = kept.as_ref().filter(|(read, _)| read.elapsed() < MACHINE_ROOTS_KEPT) {
-        return Ok(roots.clone());
-    }
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    let roots = TrustedCertificates::from_roots(roots)
-        .map_err(|error| format!("failed to load the system's CA certificates: {error}"))?;
-    Ok(kept.insert((Instant::now(), roots)).1.clone())
+    trust.builder().with_client_auth_cert(vec![certificate], key).map_err(|error| error.to_string())
 }
 
 /// The CA certificates of a `caBundle` (PEM, in base64), or those that this machine trusts.
-pub fn trust_roots(bundle: Option<&str>) -> Result<Arc<TrustedCertificates>, String> {
+pub fn trust_roots(bundle: Option<&str>) -> Result<ServerTrust, String> {
     use base64::{Engine, engine::general_purpose::STANDARD};
-    let Some(bundle) = bundle.filter(|bundle| !bundle.is_empty()) else { return machine_roots() };
+    let Some(bundle) = bundle.filter(|bundle| !bundle.is_empty()) else { return Ok(ServerTrust::system()) };
     let pem = STANDARD.decode(bundle).map_err(|error| format!("caBundle is not base64: {error}"))?;
-    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
-    let certificates = certificates.map_err(|error| format!("caBundle is not PEM: {error}"))?;
-    if certificates.is_empty() {
-        return Err("caBundle contains no certificate".to_owned());
-    }
-    TrustedCertificates::of(certificates).map_err(|error| format!("caBundle contains no valid CA certificate: {error}"))
+    ServerTrust::bundle(&pem).map_err(|why| format!("caBundle {why}"))
 }
 
 #[cfg(test)]

@@ -10,13 +10,14 @@ use std::{
 };
 
 use axum::response::Response;
+use copepod_api::MetricsPage;
 use copepod_api::StatusResult;
 use copepod_store::{ClusterStore, LeaderLocation};
 use http::{HeaderName, HeaderValue, Uri};
 use serde_json::json;
 
 use crate::{
-    monitoring::metrics::{write_header, write_sample, write_start},
+    monitoring::metrics::write_start,
     requests::{negotiation::Encoding, query::Query, response, route::HealthEndpoint},
 };
 
@@ -83,24 +84,23 @@ impl ServerHealth {
             probe.checks().iter().for_each(|check| self.note(probe, check.name, (check.fault)(store).is_none()));
         }
         let seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let labels = |name: &str, probe: &str| format!(r#"name="{name}",type="{probe}""#);
-        let mut out = String::new();
-        let name = "kubernetes_healthcheck";
-        write_header(&mut out, name, "gauge", "[STABLE] This metric records the result of a single healthcheck.");
+        let mut page = MetricsPage::default();
+        let help = "[STABLE] This metric records the result of a single healthcheck.";
+        page.family("kubernetes_healthcheck", "gauge", help);
         for ((check, probe), seen) in &seen {
-            write_sample(&mut out, name, &labels(check, probe), u8::from(seen.is_healthy));
+            page.sample(&[("name", check), ("type", probe)], u8::from(seen.is_healthy));
         }
-        let name = "kubernetes_healthchecks_total";
-        write_header(&mut out, name, "counter", "[STABLE] This metric records the results of all healthcheck.");
+        let help = "[STABLE] This metric records the results of all healthcheck.";
+        page.family("kubernetes_healthchecks_total", "counter", help);
         for ((check, probe), seen) in &seen {
             for (status, count) in [("error", seen.failed), ("success", seen.passed)] {
                 if count > 0 {
-                    write_sample(&mut out, name, &format!(r#"{},status="{status}""#, labels(check, probe)), count);
+                    page.sample(&[("name", check), ("type", probe), ("status", status)], count);
                 }
             }
         }
-        write_start(&mut out);
-        out
+        write_start(&mut page);
+        page.finish()
     }
 
     /// `only`: the single check that the path names.

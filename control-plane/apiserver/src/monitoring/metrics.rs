@@ -5,7 +5,6 @@
 
 use std::{
     collections::BTreeMap,
-    fmt::Write,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicI64, Ordering},
@@ -13,6 +12,7 @@ use std::{
     time::Instant,
 };
 
+use copepod_api::MetricsPage;
 use copepod_store::View;
 
 use crate::{flow_control::FlowControl, requests::route::RequestInfo};
@@ -38,9 +38,7 @@ pub struct RequestLabels {
 #[derive(Default)]
 struct Series {
     by_code: BTreeMap<u16, u64>,
-    /// Cumulative: each bucket includes the ones before.
-    buckets: [u64; BUCKETS.len()],
-    count: u64,
+    by_duration: [u64; BUCKETS.len() + 1],
     seconds: f64,
     /// Long-running requests in flight.
     running: i64,
@@ -91,12 +89,17 @@ impl RequestLabels {
         !["GET", "LIST", "WATCH", "CONNECT"].contains(&self.verb)
     }
 
-    fn text(&self) -> String {
-        let dry = if self.is_dry { "All" } else { "" };
-        format!(
-            r#"component="apiserver",dry_run="{dry}",group="{}",resource="{}",scope="{}",subresource="{}",verb="{}",version="{}""#,
-            self.group, self.resource, self.scope, self.subresource, self.verb, self.version
-        )
+    fn pairs(&self) -> [(&str, &str); 8] {
+        [
+            ("component", "apiserver"),
+            ("dry_run", if self.is_dry { "All" } else { "" }),
+            ("group", &self.group),
+            ("resource", &self.resource),
+            ("scope", self.scope),
+            ("subresource", &self.subresource),
+            ("verb", self.verb),
+            ("version", &self.version),
+        ]
     }
 }
 
@@ -134,11 +137,8 @@ impl Metrics {
         let seconds = since.elapsed().as_secs_f64();
         self.with(labels, |series| {
             *series.by_code.entry(code).or_default() += 1;
-            series.count += 1;
             series.seconds += seconds;
-            for (end, count) in BUCKETS.iter().zip(&mut series.buckets) {
-                *count += u64::from(seconds <= *end);
-            }
+            series.by_duration[BUCKETS.partition_point(|bound| *bound < seconds)] += 1;
         });
     }
 
@@ -162,96 +162,62 @@ impl Metrics {
 
     /// All metrics as text.
     pub fn text(&self, view: &View, fairness: &FlowControl) -> String {
-        let mut out = String::new();
-        self.write_requests(&mut out);
-        write_seats(&mut out, fairness);
-        write_header(&mut out, "apiserver_resource_objects", "gauge", "Number of stored objects, by resource.");
+        let mut page = MetricsPage::default();
+        self.write_requests(&mut page);
+        write_seats(&mut page, fairness);
+        page.family("apiserver_resource_objects", "gauge", "Number of stored objects, by resource.");
         for resource in view.resources() {
-            let (group, plural, count) = (&resource.group, &resource.plural, view.count(resource));
-            write_sample(
-                &mut out,
-                "apiserver_resource_objects",
-                &format!(r#"group="{group}",resource="{plural}""#),
-                count,
-            );
+            page.sample(&[("group", &resource.group), ("resource", &resource.plural)], view.count(resource));
         }
-        write_process(&mut out);
-        out
+        write_process(&mut page);
+        page.finish()
     }
 
-    fn write_requests(&self, out: &mut String) {
+    fn write_requests(&self, page: &mut MetricsPage) {
         let all = self.lock();
-        write_header(
-            out,
-            "apiserver_request_total",
-            "counter",
-            "Number of completed requests, by verb, resource and HTTP status code.",
-        );
+        let help = "Number of completed requests, by verb, resource and HTTP status code.";
+        page.family("apiserver_request_total", "counter", help);
         for (labels, series) in &*all {
-            let labels = labels.text();
             for (code, count) in &series.by_code {
-                write_sample(out, "apiserver_request_total", &format!(r#"code="{code}",{labels}"#), count);
+                page.sample(&[&[("code", code.to_string().as_str())][..], &labels.pairs()].concat(), count);
             }
         }
-        let name = "apiserver_request_duration_seconds";
-        write_header(out, name, "histogram", "Time until the response started, in seconds, by verb and resource.");
-        for (labels, series) in all.iter().filter(|(_, series)| series.count > 0) {
-            let labels = labels.text();
-            for (end, count) in BUCKETS.iter().zip(&series.buckets) {
-                write_sample(out, &format!("{name}_bucket"), &format!(r#"{labels},le="{end}""#), count);
-            }
-            write_sample(out, &format!("{name}_bucket"), &format!(r#"{labels},le="+Inf""#), series.count);
-            write_sample(out, &format!("{name}_sum"), &labels, series.seconds);
-            write_sample(out, &format!("{name}_count"), &labels, series.count);
+        let help = "Time until the response started, in seconds, by verb and resource.";
+        page.family("apiserver_request_duration_seconds", "histogram", help);
+        for (labels, series) in all.iter().filter(|(_, series)| !series.by_code.is_empty()) {
+            page.histogram(&labels.pairs(), &BUCKETS, &series.by_duration, series.seconds);
         }
-        write_header(
-            out,
-            "apiserver_longrunning_requests",
-            "gauge",
-            "Number of open watches and streams, by resource.",
-        );
+        page.family("apiserver_longrunning_requests", "gauge", "Number of open watches and streams, by resource.");
         for (labels, series) in all.iter().filter(|(labels, _)| ["WATCH", "CONNECT"].contains(&labels.verb)) {
-            write_sample(out, "apiserver_longrunning_requests", &labels.text(), series.running);
+            page.sample(&labels.pairs(), series.running);
         }
-        let name = "apiserver_current_inflight_requests";
-        write_header(out, name, "gauge", "Number of requests in flight.");
-        write_sample(out, name, r#"request_kind="mutating""#, self.writing.load(Ordering::Relaxed));
-        write_sample(out, name, r#"request_kind="readOnly""#, self.reading.load(Ordering::Relaxed));
+        page.family("apiserver_current_inflight_requests", "gauge", "Number of requests in flight.");
+        page.sample(&[("request_kind", "mutating")], self.writing.load(Ordering::Relaxed));
+        page.sample(&[("request_kind", "readOnly")], self.reading.load(Ordering::Relaxed));
     }
 }
 
-fn write_seats(out: &mut String, fairness: &FlowControl) {
+fn write_seats(page: &mut MetricsPage, fairness: &FlowControl) {
     let usage = fairness.usage();
-    let level = |name: &str| format!(r#"priority_level="{name}""#);
-    let name = "apiserver_flowcontrol_current_executing_seats";
-    write_header(out, name, "gauge", "Number of occupied seats, by priority level.");
-    for (level_name, in_use, _) in &usage {
-        write_sample(out, name, &level(level_name), in_use);
+    let help = "Number of occupied seats, by priority level.";
+    page.family("apiserver_flowcontrol_current_executing_seats", "gauge", help);
+    for (level, in_use, _) in &usage {
+        page.sample(&[("priority_level", level)], in_use);
     }
-    let name = "apiserver_flowcontrol_nominal_limit_seats";
-    write_header(out, name, "gauge", "Nominal number of seats of a priority level, before lending or borrowing.");
-    for (level_name, seats) in fairness.nominal_seats() {
-        write_sample(out, name, &level(&level_name), seats);
+    let help = "Nominal number of seats of a priority level, before lending or borrowing.";
+    page.family("apiserver_flowcontrol_nominal_limit_seats", "gauge", help);
+    for (level, seats) in fairness.nominal_seats() {
+        page.sample(&[("priority_level", &level)], seats);
     }
-    let name = "apiserver_flowcontrol_current_inqueue_requests";
-    write_header(out, name, "gauge", "Number of queued requests, by priority level.");
-    for (level_name, _, waiting) in &usage {
-        write_sample(out, name, &level(level_name), waiting);
+    let help = "Number of queued requests, by priority level.";
+    page.family("apiserver_flowcontrol_current_inqueue_requests", "gauge", help);
+    for (level, _, waiting) in &usage {
+        page.sample(&[("priority_level", level)], waiting);
     }
-    let name = "apiserver_flowcontrol_rejected_requests_total";
-    write_header(
-        out,
-        name,
-        "counter",
-        "Number of requests rejected by flow control, by FlowSchema and priority level.",
-    );
+    let help = "Number of requests rejected by flow control, by FlowSchema and priority level.";
+    page.family("apiserver_flowcontrol_rejected_requests_total", "counter", help);
     for ((schema, level), count) in fairness.refusals() {
-        write_sample(
-            out,
-            name,
-            &format!(r#"flow_schema="{schema}",priority_level="{level}",reason="queue-full""#),
-            count,
-        );
+        page.sample(&[("flow_schema", &schema), ("priority_level", &level), ("reason", "queue-full")], count);
     }
 }
 
@@ -265,41 +231,27 @@ fn field(path: &str, index: usize) -> Option<u64> {
 }
 
 /// The start time of this process, by which monitoring recognizes that counters began anew.
-pub fn write_start(out: &mut String) {
+pub fn write_start(page: &mut MetricsPage) {
     let machine = std::fs::read_to_string("/proc/stat").unwrap_or_default();
     let machine = machine.lines().find_map(|line| line.strip_prefix("btime ")?.parse::<u64>().ok());
     if let (Some(machine), Some(ticks)) = (machine, field("/proc/self/stat", 19)) {
-        let name = "process_start_time_seconds";
-        write_header(out, name, "gauge", "[STABLE] Start time of the process since unix epoch in seconds.");
-        write_sample(out, name, "", machine as f64 + ticks as f64 / TICKS_A_SECOND);
+        let help = "[STABLE] Start time of the process since unix epoch in seconds.";
+        page.single("process_start_time_seconds", "gauge", help, machine as f64 + ticks as f64 / TICKS_A_SECOND);
     }
 }
 
 /// What `/proc` tells about this process; nothing if it cannot be read.
-fn write_process(out: &mut String) {
+fn write_process(page: &mut MetricsPage) {
     const PAGE_BYTES: u64 = 4096;
     if let Some(pages) = field("/proc/self/statm", 1) {
-        write_header(out, "process_resident_memory_bytes", "gauge", "Resident memory size in bytes.");
-        write_sample(out, "process_resident_memory_bytes", "", pages * PAGE_BYTES);
+        page.single("process_resident_memory_bytes", "gauge", "Resident memory size in bytes.", pages * PAGE_BYTES);
     }
     if let (Some(user), Some(system)) = (field("/proc/self/stat", 11), field("/proc/self/stat", 12)) {
-        write_header(out, "process_cpu_seconds_total", "counter", "Total CPU time in seconds.");
-        write_sample(out, "process_cpu_seconds_total", "", (user + system) as f64 / TICKS_A_SECOND);
+        let seconds = (user + system) as f64 / TICKS_A_SECOND;
+        page.single("process_cpu_seconds_total", "counter", "Total CPU time in seconds.", seconds);
     }
-    write_start(out);
-    write_header(out, "kubernetes_build_info", "gauge", "Version of the Copepod binary.");
-    let labels =
-        format!(r#"git_version="{}",major="1",minor="36",platform="linux""#, crate::monitoring::health::git_version());
-    write_sample(out, "kubernetes_build_info", &labels, 1);
-}
-
-pub fn write_header(out: &mut String, name: &str, kind: &str, help: &str) {
-    let _ = write!(out, "# HELP {name} {help}\n# TYPE {name} {kind}\n");
-}
-
-pub fn write_sample(out: &mut String, name: &str, labels: &str, value: impl std::fmt::Display) {
-    let _ = match labels {
-        "" => writeln!(out, "{name} {value}"),
-        labels => writeln!(out, "{name}{{{labels}}} {value}"),
-    };
+    write_start(page);
+    page.family("kubernetes_build_info", "gauge", "Version of the Copepod binary.");
+    let version = crate::monitoring::health::git_version();
+    page.sample(&[("git_version", &version), ("major", "1"), ("minor", "36"), ("platform", "linux")], 1);
 }

@@ -12,7 +12,7 @@ use std::{io::Read, sync::Arc};
 use axum::{body::Body, extract::Request, response::Response};
 use bytes::Bytes;
 use copepod_api::{Status, StatusResult, User};
-use copepod_transport::http1;
+use copepod_transport::{http1, tls::ServerTrust};
 use flate2::read::GzDecoder;
 use futures::StreamExt;
 use http::{
@@ -29,7 +29,6 @@ use tokio_rustls::TlsConnector;
 
 use crate::{
     auth::{authentication, authorization},
-    extensions::https_client,
     nodes::{
         image_content,
         streams::{self, TunnelChannels, byte_stream::AnyConnection},
@@ -131,7 +130,7 @@ async fn connection(link: TunnelChannels, target: &ProxyTarget) -> Result<Box<dy
     }
     let host = target.host.rsplit_once(':').map_or(target.host.as_str(), |(host, _)| host);
     let name = ServerName::try_from(host.to_owned()).map_err(|_| format!("invalid TLS server name {host:?}"))?;
-    let tls = TlsConnector::from(Arc::new(https_client::tls_config(None, None)?));
+    let tls = TlsConnector::from(Arc::new(ServerTrust::any().config()));
     let secured = tls.connect(name, plain).await.map_err(|error| format!("tls: {error}"))?;
     Ok(Box::new(secured))
 }

@@ -16,11 +16,10 @@ use std::{
 
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
-use copepod_api::{Timestamp, percent_encoding::encode, time::SignedDuration};
+use copepod_api::{Backoff, Timestamp, percent_encoding::encode, time::SignedDuration};
 use copepod_archive::{about, malformed};
-use copepod_transport::pool::{self, PooledClient};
+use copepod_transport::{pool::PooledClient, tls::ServerTrust};
 use http::{Request, Response, StatusCode};
-use hyper_rustls::HttpsConnectorBuilder;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
@@ -37,13 +36,10 @@ use crate::hex;
 /// The backoff doubles up to its limit, and jitter takes off up to half. So the default attempts span 13 to 26 seconds,
 /// which bridges a restart of the store.
 const ATTEMPTS_DEFAULT: u32 = 9;
-const BACKOFF_FIRST: Duration = Duration::from_millis(100);
-const BACKOFF_MAX: Duration = Duration::from_secs(20);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(20));
 
 /// Redirects, and changes of clock, region or checksum, for one request.
 const CORRECTIONS_MAX: u32 = 8;
-
-const CONNECT_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -98,19 +94,12 @@ impl<'a> S3Call<'a> {
 
 impl S3Store {
     /// `location` is `BUCKET` or `BUCKET/PREFIX`. `runtime` carries the requests.
-    pub fn new(
-        location: &str,
-        settings: S3Settings,
-        tls: rustls::ClientConfig,
-        runtime: Handle,
-    ) -> io::Result<S3Store> {
+    pub fn new(location: &str, settings: S3Settings, runtime: Handle) -> io::Result<S3Store> {
         let address = BucketAddress::new(&settings.endpoint, location, settings.addressing_style)?;
-        let tcp = pool::direct(Some(CONNECT_MAX));
-        let connector =
-            HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1().wrap_connector(tcp);
+        let trust = ServerTrust::bundle_or_system(settings.authority_pem.as_deref()).map_err(io::Error::other)?;
         let corrections =
             S3Corrections { skew: SignedDuration::ZERO, region: settings.region.clone(), sends_checksum: true };
-        let (client, corrections) = (PooledClient::new(connector), Mutex::new(corrections));
+        let (client, corrections) = (PooledClient::external(trust.config(), None), Mutex::new(corrections));
         Ok(S3Store { settings, address, client, runtime, corrections, is_versioned: AtomicBool::new(false) })
     }
 
@@ -137,8 +126,7 @@ impl S3Store {
             match remedy {
                 _ if n_corrections > CORRECTIONS_MAX => return Err(error),
                 S3Remedy::Retry if n_attempts < self.settings.max_attempts.unwrap_or(ATTEMPTS_DEFAULT) => {
-                    let backoff = BACKOFF_MAX.min(BACKOFF_FIRST * 2_u32.saturating_pow(n_attempts - 1));
-                    std::thread::sleep(backoff.mul_f64(rand::random_range(0.5..=1.0)));
+                    std::thread::sleep(BACKOFF.jittered(n_attempts, rand::random()));
                     n_attempts += 1;
                 }
                 S3Remedy::UseTime(time) => self.corrections().skew = time.duration_since(Timestamp::now()),

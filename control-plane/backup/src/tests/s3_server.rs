@@ -52,10 +52,7 @@ impl S3Server {
     pub fn store(&self, location: &str, access_key_id: &str) -> Arc<dyn BackupStore> {
         let (endpoint, access_key_id) = (self.endpoint.clone(), access_key_id.to_owned());
         let settings = S3Settings { endpoint, access_key_id, max_attempts: Some(3), ..S3Settings::default() };
-        let tls = rustls::ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
-        let tls =
-            tls.with_safe_default_protocol_versions().unwrap().with_root_certificates(rustls::RootCertStore::empty());
-        Arc::new(S3Store::new(location, settings, tls.with_no_client_auth(), self.runtime.handle().clone()).unwrap())
+        Arc::new(S3Store::new(location, settings, self.runtime.handle().clone()).unwrap())
     }
 
     pub fn fail(

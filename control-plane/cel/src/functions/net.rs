@@ -1,54 +1,11 @@
 //! IP addresses and CIDR ranges.
 
-use std::{fmt, net::IpAddr};
+use std::net::IpAddr;
+
+use copepod_api::cidr::{self, IpNet};
 
 use super::CallResult;
 use crate::{Budget, CelValue, EvalError};
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Cidr {
-    ip: IpAddr,
-    length: u8,
-}
-
-impl fmt::Display for Cidr {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.ip, self.length)
-    }
-}
-
-impl Cidr {
-    fn parse(text: &str) -> Option<Cidr> {
-        let (ip, length) = text.split_once('/')?;
-        let (ip, length) = (address(ip)?, length.parse().ok().filter(|_| length.len() <= 3)?);
-        let is_plain = length <= bits(&ip) && text.split_once('/').is_some_and(|(_, text)| !text.starts_with('+'));
-        is_plain.then_some(Cidr { ip, length })
-    }
-
-    fn masked(self) -> Cidr {
-        let ip = match self.ip {
-            IpAddr::V4(ip) => {
-                IpAddr::V4((u32::from(ip) & u32::MAX.checked_shl(32 - u32::from(self.length)).unwrap_or(0)).into())
-            }
-            IpAddr::V6(ip) => {
-                IpAddr::V6((u128::from(ip) & u128::MAX.checked_shl(128 - u32::from(self.length)).unwrap_or(0)).into())
-            }
-        };
-        Cidr { ip, ..self }
-    }
-
-    fn contains(self, ip: IpAddr) -> bool {
-        bits(&ip) == bits(&self.ip) && Cidr { ip, ..self }.masked().ip == self.masked().ip
-    }
-
-    fn covers(self, other: Cidr) -> bool {
-        other.length >= self.length && self.contains(other.masked().ip)
-    }
-}
-
-fn bits(ip: &IpAddr) -> u8 {
-    if ip.is_ipv4() { 32 } else { 128 }
-}
 
 /// An address without a zone, and not an IPv4-mapped IPv6 address.
 fn address(text: &str) -> Option<IpAddr> {
@@ -62,8 +19,8 @@ fn parsed(text: &str) -> Result<IpAddr, EvalError> {
         .ok_or_else(|| EvalError::new(format!("IP Address {text:?} parse error during conversion from string")))
 }
 
-fn range(text: &str) -> Result<Cidr, EvalError> {
-    Cidr::parse(text)
+fn range(text: &str) -> Result<IpNet, EvalError> {
+    cidr::parse_unambiguous(text)
         .ok_or_else(|| EvalError::new(format!("network address parse error during conversion from string: {text:?}")))
 }
 
@@ -83,16 +40,18 @@ pub fn call(name: &str, args: &[CelValue], _: &mut Budget) -> CallResult {
             Ok((!is_special && !is_broadcast).into())
         }
         ("cidr", [CelValue::String(text)]) => range(text).map(CelValue::Cidr),
-        ("isCIDR", [CelValue::String(text)]) => Ok(Cidr::parse(text).is_some().into()),
-        ("containsIP", [CelValue::Cidr(own), CelValue::Ip(ip)]) => Ok(own.contains(*ip).into()),
-        ("containsIP", [CelValue::Cidr(own), CelValue::String(text)]) => parsed(text).map(|ip| own.contains(ip).into()),
-        ("containsCIDR", [CelValue::Cidr(own), CelValue::Cidr(other)]) => Ok(own.covers(*other).into()),
-        ("containsCIDR", [CelValue::Cidr(own), CelValue::String(text)]) => {
-            range(text).map(|other| own.covers(other).into())
+        ("isCIDR", [CelValue::String(text)]) => Ok(cidr::parse_unambiguous(text).is_some().into()),
+        ("containsIP", [CelValue::Cidr(own), CelValue::Ip(ip)]) => Ok(own.contains(ip).into()),
+        ("containsIP", [CelValue::Cidr(own), CelValue::String(text)]) => {
+            parsed(text).map(|ip| own.contains(&ip).into())
         }
-        ("ip", [CelValue::Cidr(own)]) => Ok(CelValue::Ip(own.ip)),
-        ("masked", [CelValue::Cidr(own)]) => Ok(CelValue::Cidr(own.masked())),
-        ("prefixLength", [CelValue::Cidr(own)]) => Ok(CelValue::Int(own.length.into())),
+        ("containsCIDR", [CelValue::Cidr(own), CelValue::Cidr(other)]) => Ok(own.contains(other).into()),
+        ("containsCIDR", [CelValue::Cidr(own), CelValue::String(text)]) => {
+            range(text).map(|other| own.contains(&other).into())
+        }
+        ("ip", [CelValue::Cidr(own)]) => Ok(CelValue::Ip(own.addr())),
+        ("masked", [CelValue::Cidr(own)]) => Ok(CelValue::Cidr(own.trunc())),
+        ("prefixLength", [CelValue::Cidr(own)]) => Ok(CelValue::Int(own.prefix_len().into())),
         _ => return None,
     };
     Some(outcome)

@@ -152,7 +152,7 @@ fn start_due_job(
         Some(Ok(zone)) => zone,
         None => api_time::UTC,
     };
-    let schedule = match Schedule::parse(&context.spec.schedule) {
+    let schedule = match Schedule::parse_stored(&context.spec.schedule) {
         Ok(schedule) => schedule,
         Err(error) => {
             context.record_event(plan, "Warning", "UnparseableSchedule", format!("unparseable schedule: {error}"));

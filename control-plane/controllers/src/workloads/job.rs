@@ -7,10 +7,10 @@ mod policy;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use copepod_api::{
-    DeleteOptions, Key, Object, PartialObject, Plan, Request, RequestAction, Status, Timestamp, TypedObject,
+    Backoff, DeleteOptions, Key, Object, PartialObject, Plan, Request, RequestAction, Status, Timestamp, TypedObject,
     TypedResource, User,
     k8s_openapi::{
         self,
@@ -49,9 +49,8 @@ const OWN_NAME: &str = "kubernetes.io/job-controller";
 /// How many pods one plan deletes or releases.
 const BURST: usize = 500;
 
-/// The pause after a failure, in seconds, doubled with each that follows.
-const BACKOFF: i64 = 10;
-const BACKOFF_MAX: i64 = 600;
+/// After a pod has failed, as in Kubernetes.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(600));
 
 fn all(view: &View) -> Vec<Key> {
     let jobs = view.objects(&Job::resource(), None).map(|job| job.key.clone());
@@ -392,8 +391,7 @@ fn create(plan: &mut Plan, work: &JobContext<'_>, tally: &JobPodCounts<'_>, want
 
 /// When the next pod may be created after so many failures, the last of them at `last`.
 fn backoff_end(n_failures: i32, last: Timestamp) -> Timestamp {
-    let doublings = u32::try_from(n_failures - 1).unwrap_or(0).min(16);
-    time::after(last, (BACKOFF << doublings).min(BACKOFF_MAX))
+    last.checked_add(BACKOFF.delay(u32::try_from(n_failures).unwrap_or(0))).unwrap_or(Timestamp::MAX)
 }
 
 /// The lowest of the `free` indexes, without those that wait after a failure of their own.

@@ -7,7 +7,7 @@ mod account;
 mod budget;
 mod challenges;
 mod dns;
-pub(crate) mod http_client;
+mod http_client;
 mod order;
 mod proofs;
 mod renewal_information;

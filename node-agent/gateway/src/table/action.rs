@@ -2,10 +2,10 @@
 
 use std::{net::IpAddr, sync::Arc};
 
+use copepod_primitives::cidr::ClientRange;
 use copepod_routes::{HeaderChanges, RouteAction, WeightedBackend};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
-use super::clients::ClientRange;
 use crate::{
     metrics::{GatewayMetrics, RouteMetrics},
     requests::{Refusal, refuse},

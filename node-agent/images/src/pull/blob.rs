@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use copepod_api::Backoff;
 use tokio::{
     fs::File,
     io::{AsyncSeekExt, AsyncWriteExt},
@@ -30,8 +31,7 @@ use crate::{
 /// How often a download is resumed without any progress before the next endpoint is tried.
 const STALLED_ATTEMPTS_MAX: u32 = 3;
 
-/// The pause before the first resumption; doubled for each further one.
-const ATTEMPT_PAUSE: Duration = Duration::from_millis(250);
+const RESUME_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(1));
 
 /// Makes sure that the store has a blob, and downloads it from the registry unless it can be reused.
 pub(crate) async fn fetch_blob(
@@ -64,7 +64,7 @@ pub(crate) async fn fetch_blob(
                     return Err(RegistryError::Unreachable(reason).into());
                 }
                 tracing::debug!(%digest, reason, received = partial.hasher.bytes, "a blob is taken up again");
-                tokio::time::sleep(ATTEMPT_PAUSE * 2_u32.pow(fruitless)).await;
+                tokio::time::sleep(RESUME_BACKOFF.delay(fruitless + 1)).await;
             }
             Err(trouble) => {
                 // If the disk is full, the partial download must not keep it full.

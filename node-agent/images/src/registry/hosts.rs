@@ -18,6 +18,7 @@ use std::{
 };
 
 use copepod_api::time::parse_duration;
+use copepod_transport::proxy::is_loopback;
 use http::{HeaderName, HeaderValue, Uri};
 
 use crate::{
@@ -94,15 +95,6 @@ fn is_address(url: &str) -> bool {
     url.parse::<Uri>().is_ok_and(|uri| {
         matches!(uri.scheme_str(), Some("http" | "https")) && uri.authority().is_some() && uri.query().is_none()
     })
-}
-
-pub(crate) fn is_loopback(host: &str) -> bool {
-    let name = match host.rsplit_once(':') {
-        Some((name, port)) if port.parse::<u16>().is_ok() => name,
-        _ => host,
-    };
-    let name = name.trim_start_matches('[').trim_end_matches(']');
-    name == "localhost" || name.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
 /// The mirrors and configuration directories of an agent.

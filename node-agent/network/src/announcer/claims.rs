@@ -6,6 +6,8 @@ use std::{
     time::Duration,
 };
 
+use copepod_primitives::Backoff;
+
 /// A new address is announced at once, and again after this time, twice this time and so on. An announcement may be
 /// lost, and Linux ignores one that comes within a second of another answer.
 const REPEAT_MIN: Duration = Duration::from_secs(1);
@@ -73,9 +75,8 @@ impl AddressClaims {
         let pause_max = self.pause_max();
         let due = self.held.iter_mut().filter(|(_, claim)| self.is_led && claim.announces_at <= now);
         due.map(|(address, claim)| {
-            let pause = REPEAT_MIN * (1 << claim.n_announced.min(16));
-            claim.announces_at = now + pause.min(pause_max);
             claim.n_announced += 1;
+            claim.announces_at = now + Backoff::new(REPEAT_MIN, pause_max).delay(claim.n_announced);
             *address
         })
         .collect()

@@ -3,6 +3,8 @@
 
 use std::{fs, io, path::Path};
 
+use copepod_base::{Durability, replace_file};
+
 /// The suffix of a file that is being written.
 const NEW: &str = ".new";
 
@@ -20,9 +22,7 @@ pub fn read(directory: &Path) -> io::Result<Vec<(String, Vec<u8>)>> {
 }
 
 pub fn write(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let beside = directory.join(format!("{name}{NEW}"));
-    fs::write(&beside, bytes)?;
-    fs::rename(beside, directory.join(name))
+    replace_file(&directory.join(name), bytes, Durability::Processes)
 }
 
 /// Removes a file. It is no error if it does not exist.

@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use copepod_api::Backoff;
 use tokio::{
     sync::{Notify, watch},
     task::JoinHandle,
@@ -25,11 +26,8 @@ use super::{
     proto::{self, runtime_service_client::RuntimeServiceClient},
 };
 
-/// The interval just after something happened. Short-lived containers end about that soon.
-const POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
-
-/// The longest interval, as in kubelets.
-const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// Short-lived containers end about as soon as the first interval. The longest is that of kubelets.
+const POLL_INTERVAL: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
 /// The interval if there are events. Events may be lost: one runtime sends each to only one listener.
 const POLL_INTERVAL_WITH_EVENTS: Duration = Duration::from_secs(5);
@@ -107,17 +105,17 @@ struct ContainerPoller {
 
 impl ContainerPoller {
     async fn look_forever(mut self) {
-        let mut pause = POLL_INTERVAL_MIN;
+        let mut pause = POLL_INTERVAL.first;
         loop {
             // The watcher itself holds one receiver.
             if self.sender.receiver_count() <= 1 {
                 self.wanted.notified().await;
-                pause = POLL_INTERVAL_MIN;
+                pause = POLL_INTERVAL.first;
             }
             match self.look().await {
                 Ok(running) => {
                     let same = *self.sender.borrow().running == running;
-                    pause = if same { (pause * 2).min(POLL_INTERVAL_MAX) } else { POLL_INTERVAL_MIN };
+                    pause = if same { POLL_INTERVAL.after(pause) } else { POLL_INTERVAL.first };
                     self.sender.send_modify(|seen| {
                         seen.looks += 1;
                         if !same {
@@ -127,13 +125,13 @@ impl ContainerPoller {
                 }
                 Err(error) => {
                     tracing::warn!(error, "failed to list containers from the runtime; retrying");
-                    pause = POLL_INTERVAL_MAX;
+                    pause = POLL_INTERVAL.max;
                 }
             }
-            let is_told = self.events.load(Ordering::Relaxed) && pause == POLL_INTERVAL_MAX;
+            let is_told = self.events.load(Ordering::Relaxed) && pause == POLL_INTERVAL.max;
             tokio::select! {
                 () = tokio::time::sleep(if is_told { POLL_INTERVAL_WITH_EVENTS } else { pause }) => (),
-                () = self.wanted.notified() => pause = POLL_INTERVAL_MIN,
+                () = self.wanted.notified() => pause = POLL_INTERVAL.first,
             }
         }
     }
@@ -168,6 +166,6 @@ async fn follow_events(mut runtime: RuntimeServiceClient<Channel>, wanted: Arc<N
             Err(status) if status.code() == Code::Unimplemented => return,
             Err(status) => tracing::debug!(error = status.message(), "the runtime's events cannot be had"),
         }
-        tokio::time::sleep(POLL_INTERVAL_MAX).await;
+        tokio::time::sleep(POLL_INTERVAL.max).await;
     }
 }

@@ -12,6 +12,7 @@ use std::{
 };
 
 use copepod_api::{Timestamp, error_chain};
+use copepod_base::{Durability, replace_file};
 use libcontainer::{container::builder::ContainerBuilder, syscall::syscall::SyscallType};
 use nix::{
     fcntl::{FcntlArg, OFlag, fcntl},
@@ -355,12 +356,10 @@ fn pipe() -> std::io::Result<(File, OwnedFd)> {
 
 fn save(directory: &Path, state: &ContainerState) -> std::io::Result<()> {
     let path = state_path(directory, &state.id);
-    let beside = path.with_extension("new");
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent)?;
     }
-    fs::write(&beside, serde_json::to_vec(state)?)?;
-    fs::rename(beside, path)
+    replace_file(&path, &serde_json::to_vec(state)?, Durability::Processes)
 }
 
 fn remove_files(directory: &Path, id: &str) {

@@ -4,6 +4,7 @@ use std::{io, net::IpAddr, str::FromStr};
 
 use copepod_api::percent_encoding::encode;
 use copepod_archive::malformed;
+use copepod_transport::redirect;
 use http::Uri;
 use serde::{Deserialize, Serialize};
 
@@ -56,17 +57,14 @@ impl S3Url {
 
     /// The target of a redirect. A request that began with TLS never continues without it.
     pub fn redirected(&self, location: &str) -> Option<S3Url> {
-        let absolute = if location.starts_with('/') { self.origin() + location } else { location.to_owned() };
-        let target = S3Url::parse(&absolute).filter(|target| target.is_tls || !self.is_tls)?;
+        let target = redirect::resolve(&self.text().parse().ok()?, location).ok().filter(|_| !location.is_empty())?;
+        let target = S3Url::parse(&target.to_string()).filter(|target| target.is_tls || !self.is_tls)?;
         Some(if target.query.is_empty() { S3Url { query: self.query.clone(), ..target } } else { target })
     }
 
-    fn origin(&self) -> String {
-        format!("{}://{}", if self.is_tls { "https" } else { "http" }, self.host)
-    }
-
     pub fn text(&self) -> String {
-        format!("{}{}{}{}", self.origin(), self.path, if self.query.is_empty() { "" } else { "?" }, self.query)
+        let (scheme, mark) = (if self.is_tls { "https" } else { "http" }, if self.query.is_empty() { "" } else { "?" });
+        format!("{scheme}://{}{}{mark}{}", self.host, self.path, self.query)
     }
 }
 
@@ -156,6 +154,7 @@ mod tests {
         let target = |location: &str| url.redirected(location).map(|url| url.text());
         assert_eq!(target("https://two.test/logs").unwrap(), "https://two.test/logs?list-type=2");
         assert_eq!(target("/other?rk=1&list-type=2").unwrap(), "https://one.test/other?list-type=2&rk=1");
+        assert_eq!(target("./moved").unwrap(), "https://one.test/moved?list-type=2");
         assert_eq!([target("http://two.test/logs"), target("")], [None, None]);
     }
 }

@@ -13,10 +13,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use copepod_transport::pool::PooledClient;
+use copepod_api::error_chain;
+use copepod_transport::{pool::PooledClient, read_body};
 use http::{Request, Response};
 use http_body::{Body, Frame, SizeHint};
-use http_body_util::{BodyExt, Limited};
+use http_body_util::BodyExt;
 
 use crate::store::FILE_BYTES_MAX;
 
@@ -54,17 +55,15 @@ pub(super) async fn exchange(client: &PooledClient, request: Request<Bytes>) -> 
     let has_moved = Arc::new(AtomicBool::new(false));
     let request = request.map(|rest| WatchedUpload { rest, has_moved: has_moved.clone() });
     let mut exchange = pin!(async {
-        let response = client.request(request).await.map_err(|error| {
-            let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |&error| error.source());
-            io::Error::other(causes.last().map(ToString::to_string).unwrap_or_default())
-        })?;
+        let response = client.request(request).await.map_err(|error| io::Error::other(error_chain(&error)))?;
         let (head, body) = response.into_parts();
-        let body = body.map_frame(|frame| {
+        let has_moved = has_moved.clone();
+        let body = body.map_frame(move |frame| {
             has_moved.store(true, Ordering::Relaxed);
             frame
         });
-        let body = Limited::new(body, FILE_BYTES_MAX as usize).collect().await.map_err(io::Error::other)?;
-        Ok::<_, io::Error>(Response::from_parts(head, body.to_bytes()))
+        let body = read_body(body, FILE_BYTES_MAX as usize).await.map_err(io::Error::other)?;
+        Ok::<_, io::Error>(Response::from_parts(head, body))
     });
     loop {
         match tokio::time::timeout(IDLE_MAX, &mut exchange).await {

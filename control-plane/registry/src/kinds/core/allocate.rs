@@ -9,7 +9,7 @@ use std::net::Ipv4Addr;
 
 use copepod_api::{
     ClusterNetwork,
-    cluster_network::Ipv4Cidr,
+    cidr::{self, Ipv4Net},
     k8s_openapi::api::core::v1::Service,
     port_claims::{ClaimScope, PORTS_HELD, PortClaim},
     resource,
@@ -28,8 +28,8 @@ fn take(txn: &mut WriteTxn<'_>, wanted: ServiceAllocation) -> bool {
 struct NodeRanges(ClusterNetwork);
 
 impl NodeRanges {
-    fn within(&self, range: &Ipv4Cidr) -> u32 {
-        1 << (self.0.node_bits - range.bits)
+    fn within(&self, range: &Ipv4Net) -> u32 {
+        1 << (self.0.node_bits - range.prefix_len())
     }
 
     fn count(&self) -> u32 {
@@ -37,15 +37,15 @@ impl NodeRanges {
     }
 
     fn has(&self, cidr: &str) -> bool {
-        let of_node = cidr.parse::<Ipv4Cidr>().ok().filter(|range| range.bits == self.0.node_bits);
-        of_node.is_some_and(|of_node| self.0.pods.iter().any(|range| range.contains(of_node.base)))
+        let of_node = cidr::parse_ipv4_setting(cidr).ok().filter(|range| range.prefix_len() == self.0.node_bits);
+        of_node.is_some_and(|of_node| self.0.pods.iter().any(|range| range.contains(&of_node)))
     }
 
     fn at(&self, mut number: u32) -> Option<String> {
         for range in &self.0.pods {
             if number < self.within(range) {
-                let base = range.first() + (number << (32 - self.0.node_bits));
-                return Some(Ipv4Cidr { base: base.into(), bits: self.0.node_bits }.to_string());
+                let base = range.network().to_bits() + (number << (32 - self.0.node_bits));
+                return Some(Ipv4Net::new_assert(base.into(), self.0.node_bits).to_string());
             }
             number -= self.within(range);
         }
@@ -67,7 +67,7 @@ pub fn service_address(txn: &mut WriteTxn<'_>) -> Result<Ipv4Addr, String> {
     // These are not allocated, but a Service may ask for them explicitly.
     let kept = [network.api_address(), network.dns_address()];
     // The first address is that of the network, the last one the broadcast address.
-    let range = (network.services.first() + 1, network.services.last() - 1);
+    let range = (network.services.network().to_bits() + 1, network.services.broadcast().to_bits() - 1);
     let mut addresses = from_random(range, dice).map(Ipv4Addr::from);
     let address = addresses.find(|address| !kept.contains(address) && take(txn, ClusterIp(*address)));
     address.ok_or_else(|| format!("no free IP address in the Service CIDR {}", network.services))
@@ -80,10 +80,10 @@ pub fn claim_service_address(
     path: &FieldPath<'_>,
     errors: &mut FieldErrors,
 ) {
-    let (number, range) = (u32::from(address), txn.view.network().services);
+    let range = txn.view.network().services;
     // Kubernetes reports the list, also where it has one address.
     let text = [address.to_string()];
-    if number <= range.first() || number >= range.last() {
+    if address <= range.network() || address >= range.broadcast() {
         let why = format!(
             "failed to allocate IP {address}: the provided IP ({address}) is not in the valid range. The range of valid \
              IPs is {range}"

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    Kind, Object, Scope, Status, StatusResult, Subresource, Timestamp,
+    Kind, Object, Scope, Status, StatusResult, Subresource, Timestamp, cidr,
     validation::{
         endpoint_ip::validate_endpoint_ip,
         field::{FieldErrors, FieldPath},
@@ -23,7 +23,7 @@ use crate::{
     json::{self, at, find, find_number, find_text, list_at, text_at},
     pipeline::WriteTxn,
     validation::{
-        addresses::{self, IpRange},
+        addresses,
         field_checks::report_invalid,
         load_balancer_status,
         warnings::{self, Warnings},
@@ -474,7 +474,7 @@ fn validate_outside(spec: &ServiceSpec, kind: &str, root: &FieldPath<'_>, errors
         if kind != "LoadBalancer" && index == 0 {
             errors.forbidden(path, "may only be used when `type` is 'LoadBalancer'");
         }
-        report_invalid(IpRange::parse(range.trim()).map(drop), range, path.index(index), errors);
+        report_invalid(cidr::parse_strict(range.trim()).map(drop), range, path.index(index), errors);
     }
     let is_local = spec.external_traffic_policy.as_deref() == Some("Local");
     if let Some(port) = spec.health_check_node_port.filter(|port| *port != 0 && !(kind == "LoadBalancer" && is_local)) {

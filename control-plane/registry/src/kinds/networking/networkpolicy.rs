@@ -1,7 +1,7 @@
 //! Network policies: which pods may connect to which.
 
 use copepod_api::{
-    Scope,
+    Scope, cidr,
     k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta,
     selector::LabelSelector,
     validation::{
@@ -18,7 +18,6 @@ use crate::{
     entry::{self, AGE, NAME, Strategy, TableColumn, column, kind},
     json::{self, at, list_at, text_at},
     validation::{
-        addresses::IpRange,
         field_checks::{LocatedValue, each_with_path, one_of_at},
         label_selector,
     },
@@ -148,13 +147,13 @@ fn one_peer(peer: &LocatedValue<'_>, errors: &mut FieldErrors) {
 
 fn block(peer: &LocatedValue<'_>, errors: &mut FieldErrors) {
     let cidr = text_at(peer.value, "ipBlock.cidr");
-    let whole = match IpRange::parse(cidr) {
+    let whole = match cidr::parse_strict(cidr) {
         Ok(whole) => whole,
         Err(_) if cidr.is_empty() => return errors.required(peer.path_of("ipBlock.cidr"), ""),
         Err(why) => return errors.invalid(peer.path_of("ipBlock.cidr"), cidr, &why),
     };
-    peer.each("ipBlock.except", |except| match IpRange::parse(except.text()) {
-        Ok(inner) if whole.encloses(&inner) => {}
+    peer.each("ipBlock.except", |except| match cidr::parse_strict(except.text()) {
+        Ok(inner) if whole.contains(&inner) && whole != inner => {}
         Ok(_) => errors.invalid(except.path, except.value, &format!("must be a strict subset of `cidr`: {cidr:?}")),
         Err(why) => errors.invalid(except.path, except.value, &why),
     });

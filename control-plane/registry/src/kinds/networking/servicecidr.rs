@@ -1,6 +1,6 @@
 //! ServiceCIDRs: the address ranges of Services as objects.
 
-use copepod_api::{Scope, validation::field::FieldErrors};
+use copepod_api::{Scope, cidr, validation::field::FieldErrors};
 use k8s_openapi::api::networking::v1::{IPAddress, ServiceCIDR};
 use serde_json::{Value, json};
 
@@ -73,12 +73,7 @@ fn validate(range: &Value, errors: &mut FieldErrors) {
     }
     for (path, cidr) in each_with_path(range, "spec.cidrs") {
         let text = cidr.as_str().unwrap_or_default();
-        let is_network = text.split_once('/').is_some_and(|(address, bits)| {
-            let width =
-                address.parse::<std::net::IpAddr>().ok().map(|address| if address.is_ipv4() { 32 } else { 128 });
-            width.is_some_and(|width| bits.parse::<u32>().is_ok_and(|bits| bits <= width))
-        });
-        if !is_network {
+        if cidr::parse(text).is_none() {
             errors.invalid(path, text, "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)");
         }
     }

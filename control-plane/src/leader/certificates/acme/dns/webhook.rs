@@ -3,17 +3,16 @@
 //! That is the protocol of lego's provider `httpreq`, for which there are bridges to many providers of DNS.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use copepod_transport::pool::{self, PooledClient};
+use copepod_api::error_chain;
+use copepod_transport::{pool::PooledClient, tls::ServerTrust};
 use http::{
     Request, Uri,
     header::{AUTHORIZATION, CONTENT_TYPE},
 };
 use http_body_util::Full;
-use hyper_rustls::HttpsConnectorBuilder;
 use serde_json::json;
 
 use super::{RecordChange, TxtRecord};
-use crate::leader::certificates::acme::http_client::{tls_config, whole};
 
 pub struct DnsWebhook {
     url: String,
@@ -29,11 +28,10 @@ impl DnsWebhook {
         if login.is_some_and(|login| !login.contains(':')) {
             return Err("the credentials for a webhook must be USER:PASSWORD".to_owned());
         }
-        let connector = HttpsConnectorBuilder::new().with_tls_config(tls_config(None)?).https_or_http().enable_http1();
         Ok(DnsWebhook {
             url: url.trim_end_matches('/').to_owned(),
             authorization: login.map(|login| format!("Basic {}", BASE64_STANDARD.encode(login))),
-            client: PooledClient::new(connector.wrap_connector(pool::direct(None))),
+            client: PooledClient::external(ServerTrust::system().config(), None),
         })
     }
 
@@ -52,7 +50,7 @@ impl DnsWebhook {
         match self.client.request(request).await {
             Ok(answer) if answer.status().is_success() => Ok(()),
             Ok(answer) => Err(format!("the webhook responded with {}", answer.status())),
-            Err(error) => Err(format!("the request to the webhook failed: {}", whole(&error))),
+            Err(error) => Err(format!("the request to the webhook failed: {}", error_chain(&error))),
         }
     }
 }

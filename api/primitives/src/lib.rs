@@ -1,0 +1,13 @@
+//! Small pure mechanisms that every part of Copepod needs, also those that know nothing of the API's objects.
+//!
+//! `copepod-api` re-exports them. They are a crate of their own so that the pod network, the gateway and the transport
+//! are compiled without waiting for it.
+
+mod backoff;
+pub mod cidr;
+mod error_chain;
+mod metrics_page;
+
+pub use backoff::Backoff;
+pub use error_chain::{error_chain, with_causes};
+pub use metrics_page::{MetricsPage, SampleLabels};
