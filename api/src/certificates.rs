@@ -5,11 +5,14 @@
 //! sender holds the key; the value keeps everything needed for that.
 
 pub mod der;
+pub mod key_pair;
 pub mod pem;
+mod server_certificate;
 
 use std::net::IpAddr;
 
 use der::DerReader;
+pub use server_certificate::ServerCertificate;
 
 /// The PEM label of a signing request.
 pub const REQUEST_PEM_LABEL: &str = "CERTIFICATE REQUEST";
@@ -133,23 +136,28 @@ fn requested_names(mut attributes: DerReader<'_>) -> Result<Vec<AlternativeName>
         if attribute.expect(der::OBJECT_IDENTIFIER)?.content != EXTENSIONS {
             continue;
         }
-        let mut extensions = attribute.inside(der::SET)?.inside(der::SEQUENCE)?;
-        while !extensions.is_at_end() {
-            let mut extension = extensions.inside(der::SEQUENCE)?;
-            if extension.expect(der::OBJECT_IDENTIFIER)?.content != SUBJECT_ALTERNATIVE_NAME {
-                continue;
-            }
-            let mut value = extension.item()?;
-            if value.tag == der::BOOLEAN {
-                value = extension.item()?;
-            }
-            if found.is_some() {
-                return Err("duplicate subjectAltName extension".to_owned());
-            }
-            found = Some(alternative_names(DerReader::new(value.content).inside(der::SEQUENCE)?)?);
-        }
+        find_names(attribute.inside(der::SET)?.inside(der::SEQUENCE)?, &mut found)?;
     }
     Ok(found.unwrap_or_default())
+}
+
+/// Reads the alternative names among extensions, which may occur once.
+fn find_names(mut extensions: DerReader<'_>, found: &mut Option<Vec<AlternativeName>>) -> Result<(), String> {
+    while !extensions.is_at_end() {
+        let mut extension = extensions.inside(der::SEQUENCE)?;
+        if extension.expect(der::OBJECT_IDENTIFIER)?.content != SUBJECT_ALTERNATIVE_NAME {
+            continue;
+        }
+        let mut value = extension.item()?;
+        if value.tag == der::BOOLEAN {
+            value = extension.item()?;
+        }
+        if found.is_some() {
+            return Err("duplicate subjectAltName extension".to_owned());
+        }
+        *found = Some(alternative_names(DerReader::new(value.content).inside(der::SEQUENCE)?)?);
+    }
+    Ok(())
 }
 
 fn alternative_names(mut names: DerReader<'_>) -> Result<Vec<AlternativeName>, String> {

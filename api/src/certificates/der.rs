@@ -17,6 +17,10 @@ pub const SET: u8 = 0x31;
 /// The attributes of a signing request, which follow its subject and key.
 pub const ATTRIBUTES: u8 = 0xa0;
 
+/// The optional first and last fields of a certificate.
+pub const VERSION: u8 = 0xa0;
+pub const EXTENSIONS: u8 = 0xa3;
+
 /// Types of alternative names.
 pub const EMAIL: u8 = 0x81;
 pub const DNS: u8 = 0x82;

@@ -1,6 +1,6 @@
 //! Finds a certificate and key that no server could start with. The messages are those of Go's TLS library.
 
-use copepod_api::certificates::{
+use super::{
     der::{self, DerReader},
     pem::{self, PemBlock},
 };
@@ -9,8 +9,7 @@ use copepod_api::certificates::{
 const RSA: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x01];
 const ELLIPTIC_CURVE: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01];
 
-/// Tags of a certificate's version, and of the public half in an `ECPrivateKey` (RFC 5915).
-const VERSION: u8 = 0xa0;
+/// The tag of the public half in an `ECPrivateKey` (RFC 5915).
 const PUBLIC_POINT: u8 = 0xa1;
 
 struct PublicKey<'a> {
@@ -73,7 +72,7 @@ fn key_among(blocks: &[PemBlock]) -> Result<&[u8], String> {
 /// RFC 5280, section 4.1.
 fn certified_key(certificate: &[u8]) -> Result<PublicKey<'_>, String> {
     let mut fields = DerReader::new(certificate).inside(der::SEQUENCE)?.inside(der::SEQUENCE)?;
-    if fields.item()?.tag == VERSION {
+    if fields.item()?.tag == der::VERSION {
         fields.expect(der::INTEGER)?;
     }
     for _ in ["signature", "issuer", "validity", "subject"] {
@@ -144,7 +143,7 @@ mod tests {
 
     /// With only those fields filled in that are read.
     fn certificate(algorithm: &[u8], key: &[u8]) -> String {
-        let (version, key) = (der::value(VERSION, &[&integer(2)]), sequence(&[&named(algorithm), &bits(key)]));
+        let (version, key) = (der::value(der::VERSION, &[&integer(2)]), sequence(&[&named(algorithm), &bits(key)]));
         block("CERTIFICATE", sequence(&[&sequence(&[&version, &integer(1), &sequence(&[]).repeat(4), &key])]))
     }
 

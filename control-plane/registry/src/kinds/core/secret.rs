@@ -1,9 +1,8 @@
 //! Secrets.
 
-mod key_pair;
-
 use copepod_api::{
     Scope,
+    certificates::key_pair,
     validation::field::{FieldErrors, FieldPath},
 };
 use k8s_openapi::{ByteString, api::core::v1::Secret};
