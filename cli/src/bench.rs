@@ -18,11 +18,11 @@ use std::{
 };
 
 use clap::{Args, ValueEnum};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use self::report::{BenchReport, rss};
 use crate::{
-    client::{Client, kubeconfig, refused},
+    client::Client,
     error::{CliError, CliResult, ErrorContext},
     lab::Lab,
     os::code_pages,
@@ -74,7 +74,7 @@ enum GrowthPart {
 
 pub async fn run(bench: Bench) -> CliResult {
     if let Some(path) = &bench.against {
-        let client = Client::new(kubeconfig::read(path, None)?)?;
+        let client = Client::of(path)?;
         let report = BenchReport::begin(bench.json);
         api::figures(&client, &report).await?;
         return api::sets(&client, &report).await;
@@ -157,7 +157,7 @@ async fn failures(client: &Client, report: &BenchReport) -> CliResult {
     run_copepod(&["lab", "stop", "n3"])?;
     until(|| async {
         let pods = pods::pods(client, "first").await?;
-        Ok(pods.iter().filter(|pod| pods::is_ready(pod) && pod["spec"]["nodeName"] != "n3").count() == 3)
+        Ok(pods.iter().filter(|pod| crate::workloads::is_ready(pod) && pod["spec"]["nodeName"] != "n3").count() == 3)
     })
     .await?;
     report.seconds("node off → its pods Ready elsewhere", began.elapsed());
@@ -171,7 +171,7 @@ async fn failures(client: &Client, report: &BenchReport) -> CliResult {
     let leader = leader.ok_or_else(|| CliError::new("no leader found in the server logs"))?;
     let other = (1..=3).find(|number| *number != leader).unwrap_or(1);
     let path = lab.directory().join(format!("s{other}/admin.kubeconfig"));
-    let other = Client::new(kubeconfig::read(&path, None)?)?;
+    let other = Client::of(&path)?;
     let began = Instant::now();
     run_copepod(&["lab", "stop", &format!("s{leader}")])?;
     until(|| async {
@@ -194,17 +194,13 @@ async fn until<F: Future<Output = CliResult<bool>>>(condition: impl Fn() -> F) -
     Ok(())
 }
 
-fn answer(answer: crate::client::ObjectResult) -> CliResult<Value> {
-    answer.map_err(|status| refused(&status))
-}
-
 fn connect() -> CliResult<Client> {
     connect_to(LAB)
 }
 
 fn connect_to(lab: &str) -> CliResult<Client> {
     let path = Lab::named(lab).directory().join("s1/admin.kubeconfig");
-    Client::new(kubeconfig::read(&path, None)?)
+    Client::of(&path)
 }
 
 /// The environment chooses the lab, so the benchmark runs in a process with an environment of its own.

@@ -1,23 +1,35 @@
 //! HTTP client of the API. Each request opens a connection, which is cheap enough for a command that lives for a
 //! second. Commands that make many requests keep their connections.
+//!
+//! Objects are reached through [`Api`]; the methods that take a path are for Copepod's own endpoints.
 
-pub(crate) mod kubeconfig;
+mod api;
+mod connect;
+pub mod join_token;
+mod kubeconfig;
+pub mod rest_mapper;
 
 use std::{
+    path::Path,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use copepod_api::Status;
 use copepod_transport::http1::{self, RequestSender};
-use http::{Method, Request, header};
+use http::{HeaderValue, Method, Request, header};
 use http_body_util::{BodyExt, Full};
+use kube_core::discovery::v2::{ACCEPT_AGGREGATED_DISCOVERY_V2, APIGroupDiscoveryList};
 use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream, rustls::pki_types::ServerName};
 use tokio_tungstenite::{WebSocketStream, tungstenite};
 
+pub use self::{
+    api::Api,
+    connect::{Global, choose_lab_server, connect, is_ready},
+};
 use crate::{
     client::kubeconfig::RestConfig,
     error::{CliError, CliResult, ErrorContext},
@@ -31,6 +43,8 @@ const ANSWER_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 /// The `User-Agent`.
 const AGENT_NAME: &str = concat!("copepod/", env!("CARGO_PKG_VERSION"));
+
+const JSON: &str = "application/json";
 
 /// A WebSocket to the API server.
 pub type ApiWebSocket = WebSocketStream<TlsStream<TcpStream>>;
@@ -47,7 +61,12 @@ pub struct Client {
 pub type ObjectResult = Result<Value, Status>;
 
 impl Client {
-    pub fn new(access: RestConfig) -> CliResult<Client> {
+    /// A client for the current context of a kubeconfig.
+    pub fn of(kubeconfig: &Path) -> CliResult<Client> {
+        Client::new(kubeconfig::read(kubeconfig, None)?)
+    }
+
+    fn new(access: RestConfig) -> CliResult<Client> {
         let client = access.client.as_ref().map(|(certificate, key)| (certificate.as_str(), key.as_str()));
         let tls = copepod_identity::client_config(&access.authority_pem, client)
             .context("invalid certificates in the kubeconfig")?;
@@ -88,42 +107,25 @@ impl Client {
     }
 
     pub async fn get(&self, path: &str) -> CliResult<ObjectResult> {
-        self.send(Method::GET, path, "application/json", Bytes::new()).await
+        self.send(Method::GET, path, JSON, Bytes::new()).await
     }
 
     pub async fn post(&self, path: &str, object: &Value) -> CliResult<ObjectResult> {
-        self.send(Method::POST, path, "application/json", object.to_string().into()).await
-    }
-
-    pub async fn merge(&self, path: &str, patch: &Value) -> CliResult<ObjectResult> {
-        self.send(Method::PATCH, path, "application/merge-patch+json", patch.to_string().into()).await
-    }
-
-    pub async fn apply(&self, path: &str, object: &str) -> CliResult<ObjectResult> {
-        self.send(Method::PATCH, path, "application/apply-patch+yaml", object.to_owned().into()).await
-    }
-
-    pub async fn delete(&self, path: &str, options: &Value) -> CliResult<ObjectResult> {
-        self.send(Method::DELETE, path, "application/json", options.to_string().into()).await
-    }
-
-    /// A list or object as a `Table`, which is how the server formats it for people.
-    pub async fn table(&self, path: &str) -> CliResult<ObjectResult> {
-        self.read(path, "application/json;as=Table;v=v1;g=meta.k8s.io,application/json").await
+        self.send(Method::POST, path, JSON, object.to_string().into()).await
     }
 
     /// Discovery of all API groups except the core group.
-    pub async fn discovery(&self) -> CliResult<ObjectResult> {
-        self.read("/apis", "application/json;as=APIGroupDiscoveryList;v=v2;g=apidiscovery.k8s.io,application/json")
-            .await
-    }
-
-    async fn read(&self, path: &str, accept: &str) -> CliResult<ObjectResult> {
-        let response = self.request(Method::GET, path, accept, "application/json", Bytes::new()).await?;
-        self.answer(response).await
+    pub async fn discovery(&self) -> CliResult<APIGroupDiscoveryList> {
+        let request = Request::get("/apis").header(header::ACCEPT, ACCEPT_AGGREGATED_DISCOVERY_V2);
+        serde_json::from_value(self.execute(built(request, Bytes::new())?).await??).context("the server's discovery")
     }
 
     pub async fn send(&self, method: Method, path: &str, content: &str, body: Bytes) -> CliResult<ObjectResult> {
+        self.execute(built(Request::builder().method(method).uri(path).header(header::CONTENT_TYPE, content), body)?)
+            .await
+    }
+
+    async fn execute(&self, request: Request<Bytes>) -> CliResult<ObjectResult> {
         let idle = || self.idle.as_ref().map(|idle| idle.lock().unwrap_or_else(PoisonError::into_inner));
         let mut kept = idle().and_then(|mut idle| idle.pop());
         if let Some(sender) = &mut kept
@@ -135,25 +137,26 @@ impl Client {
             Some(sender) => KeepAliveConnection { client: self.clone(), sender },
             None => self.connect().await?,
         };
-        let answer = self.answer(connection.request(method, path, "application/json", content, body).await?).await?;
+        let answer = self.answer(connection.request(request).await?).await?;
         if let Some(mut idle) = idle() {
             idle.push(connection.sender);
         }
         Ok(answer)
     }
 
-    /// Streams the response body, as logs and watches need it.
+    /// Streams the response body.
     pub async fn stream(&self, path: &str, accept: &str) -> CliResult<Result<ResponseReader, Status>> {
-        let response = self.request(Method::GET, path, accept, "application/json", Bytes::new()).await?;
+        self.open(built(Request::get(path).header(header::ACCEPT, accept), Bytes::new())?).await
+    }
+
+    async fn open(&self, request: Request<Bytes>) -> CliResult<Result<ResponseReader, Status>> {
+        let response = self.connect().await?.request(request).await?;
         if response.status().is_success() {
             print_warnings(&response);
-            return Ok(Ok(ResponseReader { body: response.into_body(), held: Vec::new() }));
+            return Ok(Ok(ResponseReader { body: response.into_body(), held: BytesMut::new() }));
         }
-        Ok(Err(self
-            .answer(response)
-            .await?
-            .err()
-            .unwrap_or_else(|| Status::internal("the server returned an error without a message"))))
+        let status = self.answer(response).await?.err();
+        Ok(Err(status.unwrap_or_else(|| Status::internal("the server returned an error without a message"))))
     }
 
     async fn answer(&self, response: http::Response<hyper::body::Incoming>) -> CliResult<ObjectResult> {
@@ -164,21 +167,7 @@ impl Client {
         if code.is_success() {
             return serde_json::from_slice(&bytes).context("the server's response is not valid JSON").map(Ok);
         }
-        let status = serde_json::from_slice(&bytes).ok().and_then(Status::from_value);
-        Ok(Err(status.unwrap_or_else(|| {
-            Status::new(code.as_u16(), "Unknown", String::from_utf8_lossy(&bytes).trim().to_owned())
-        })))
-    }
-
-    async fn request(
-        &self,
-        method: Method,
-        path: &str,
-        accept: &str,
-        content: &str,
-        body: Bytes,
-    ) -> CliResult<http::Response<hyper::body::Incoming>> {
-        self.connect().await?.request(method, path, accept, content, body).await
+        Ok(Err(status_of(code, &bytes)))
     }
 
     /// Opens a keep-alive connection for consecutive requests.
@@ -225,16 +214,11 @@ impl Client {
         if let Some(token) = &self.access.token {
             request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
         }
-        let request = request.body(()).context("failed to build the request")?;
+        let request = built(request, ())?;
         match tokio_tungstenite::client_async(request, self.dial().await?).await {
             Ok((socket, _)) => Ok(Ok(socket)),
             Err(tungstenite::Error::Http(response)) => {
-                let bytes = response.body().clone().unwrap_or_default();
-                let status = serde_json::from_slice(&bytes).ok().and_then(Status::from_value);
-                let code = response.status().as_u16();
-                Ok(Err(status.unwrap_or_else(|| {
-                    Status::new(code, "Unknown", String::from_utf8_lossy(&bytes).trim().to_owned())
-                })))
+                Ok(Err(status_of(response.status(), response.body().as_deref().unwrap_or_default())))
             }
             Err(error) => Err(self.broken(&error)),
         }
@@ -268,35 +252,33 @@ impl KeepAliveConnection {
         body: Bytes,
     ) -> CliResult<(u16, Bytes)> {
         self.sender.ready().await.map_err(|error| self.client.broken(&error))?;
-        let response = self.request(method, path, "application/json", content, body).await?;
+        let request = Request::builder().method(method).uri(path).header(header::CONTENT_TYPE, content);
+        let response = self.request(built(request, body)?).await?;
         let code = response.status().as_u16();
         let body = http_body_util::Limited::new(response.into_body(), ANSWER_BYTES_MAX);
         let bytes = body.collect().await.map_err(|error| self.client.broken(&error))?.to_bytes();
         Ok((code, bytes))
     }
 
-    async fn request(
-        &mut self,
-        method: Method,
-        path: &str,
-        accept: &str,
-        content: &str,
-        body: Bytes,
-    ) -> CliResult<http::Response<hyper::body::Incoming>> {
-        let access = &self.client.access;
-        let mut request = Request::builder()
-            .method(method)
-            .uri(path)
-            .header(header::HOST, &access.address)
-            .header(header::ACCEPT, accept)
-            .header(header::USER_AGENT, AGENT_NAME)
-            .header(header::CONTENT_TYPE, content);
+    async fn request(&mut self, mut request: Request<Bytes>) -> CliResult<http::Response<hyper::body::Incoming>> {
+        let (access, headers) = (&self.client.access, request.headers_mut());
+        headers.entry(header::ACCEPT).or_insert(HeaderValue::from_static(JSON));
+        headers.insert(header::USER_AGENT, HeaderValue::from_static(AGENT_NAME));
+        headers.insert(header::HOST, access.address.parse().context("invalid server address")?);
         if let Some(token) = &access.token {
-            request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
+            headers.insert(header::AUTHORIZATION, format!("Bearer {token}").parse().context("invalid token")?);
         }
-        let request = request.body(Full::new(body)).context("failed to build the request")?;
-        self.sender.send_request(request).await.map_err(|error| self.client.broken(&error))
+        self.sender.send_request(request.map(Full::new)).await.map_err(|error| self.client.broken(&error))
     }
+}
+
+fn built<B>(request: http::request::Builder, body: B) -> CliResult<Request<B>> {
+    request.body(body).context("failed to build the request")
+}
+
+fn status_of(code: http::StatusCode, body: &[u8]) -> Status {
+    let status = serde_json::from_slice(body).ok().and_then(Status::from_value);
+    status.unwrap_or_else(|| Status::new(code.as_u16(), "Unknown", String::from_utf8_lossy(body).trim()))
 }
 
 fn print_warnings(response: &http::Response<hyper::body::Incoming>) {
@@ -310,7 +292,7 @@ fn print_warnings(response: &http::Response<hyper::body::Incoming>) {
 /// A response body, read piece by piece.
 pub struct ResponseReader {
     body: hyper::body::Incoming,
-    held: Vec<u8>,
+    held: BytesMut,
 }
 
 impl ResponseReader {
@@ -328,27 +310,18 @@ impl ResponseReader {
     }
 
     /// The next line, without its end; `None` at the end.
-    pub async fn line(&mut self) -> Option<Vec<u8>> {
+    pub async fn line(&mut self) -> Option<Bytes> {
+        let mut searched = 0;
         loop {
-            if let Some(end) = self.held.iter().position(|byte| *byte == b'\n') {
-                let rest = self.held.split_off(end + 1);
-                let mut line = std::mem::replace(&mut self.held, rest);
-                line.pop();
-                return Some(line);
+            if let Some(end) = self.held[searched..].iter().position(|byte| *byte == b'\n') {
+                return Some(self.held.split_to(searched + end + 1).freeze().slice(..searched + end));
             }
+            searched = self.held.len();
             match self.body.frame().await {
-                Some(Ok(frame)) => self.held.extend(frame.into_data().unwrap_or_default()),
+                Some(Ok(frame)) => self.held.extend_from_slice(&frame.into_data().unwrap_or_default()),
                 _ if self.held.is_empty() => return None,
-                _ => return Some(std::mem::take(&mut self.held)),
+                _ => return Some(self.held.split().freeze()),
             }
         }
     }
-}
-
-/// The error of a command that the API refused.
-pub fn refused(status: &Status) -> CliError {
-    let reason = status.reason();
-    let message =
-        if reason.is_empty() { status.message().to_owned() } else { format!("{} ({reason})", status.message()) };
-    CliError::new(message)
 }

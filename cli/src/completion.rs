@@ -5,15 +5,19 @@
 
 use std::time::Duration;
 
-use clap::{Arg, ArgAction, Args, Command, CommandFactory, ValueEnum};
+use clap::{Arg, ArgAction, Args, Command, ValueEnum};
+use kube_core::{DynamicObject, ObjectList, params::ListParams};
 
-use crate::{Cli, Global, verbs};
+use crate::client::{
+    Global, connect,
+    rest_mapper::{RestMapper, built_in},
+};
 
 /// How long a request to the cluster may take.
 const ANSWER_MAX: Duration = Duration::from_millis(300);
 
 /// More names would not help anybody.
-const NAMES_MAX: usize = 500;
+const NAMES_MAX: u32 = 500;
 
 #[derive(Args)]
 pub struct Completion {
@@ -77,9 +81,8 @@ pub fn run(asked: &Completion) {
 
 /// Prints the completions of the last word, one a line, with a description behind a tab. With no output, the shell
 /// offers files.
-pub async fn complete(asked: Complete) {
+pub async fn complete(asked: Complete, mut root: Command) {
     let words: Vec<&str> = asked.words.iter().map(String::as_str).collect();
-    let mut root = Cli::command();
     root.build();
     let typed = PartialCommandLine::read(&root, &words);
     let mut offers = typed.offers();
@@ -112,7 +115,7 @@ struct PartialCommandLine<'a> {
 impl<'a> PartialCommandLine<'a> {
     fn read(root: &'a Command, words: &[&'a str]) -> PartialCommandLine<'a> {
         let (last, before) = words.split_last().map_or(("", &[][..]), |(last, before)| (*last, before));
-        let global = Global { kubeconfig: None, context: None, namespace: None };
+        let global = Global::default();
         let mut typed =
             PartialCommandLine { command: root, verb: "", positionals: Vec::new(), flag: None, last, global };
         for &word in before {
@@ -174,7 +177,7 @@ impl<'a> PartialCommandLine<'a> {
         let mut offers: Vec<_> = verbs.map(|verb| (verb.get_name().to_owned(), about(verb.get_about()))).collect();
         offers.extend(self.command.get_positionals().nth(self.positionals.len()).map(values).unwrap_or_default());
         if self.wants_kind() && !self.last.contains('/') {
-            offers.extend(verbs::built_in().map(|kind| (kind.plural.to_string(), kind.api_version())));
+            offers.extend(built_in().map(|kind| (kind.plural.to_string(), kind.api_version())));
         }
         offers
     }
@@ -213,8 +216,8 @@ fn takes_value(flag: &Arg) -> bool {
 
 async fn custom_kinds(global: &Global) -> Option<Vec<(String, String)>> {
     let asked = async {
-        let client = crate::connect(global).await.ok()?;
-        let kinds = verbs::RestMapper::new(&client);
+        let client = connect(global).await.ok()?;
+        let kinds = RestMapper::new(&client);
         let served = kinds.served().await.ok()?;
         Some(served.iter().map(|kind| (kind.plural.to_string(), kind.api_version())).collect())
     };
@@ -223,11 +226,12 @@ async fn custom_kinds(global: &Global) -> Option<Vec<(String, String)>> {
 
 async fn names(global: &Global, of: &ObjectCompletion) -> Option<Vec<String>> {
     let asked = async {
-        let client = crate::connect(global).await.ok()?;
+        let client = connect(global).await.ok()?;
         let namespace = global.namespace.as_deref().unwrap_or(client.namespace());
-        let path = verbs::collection_of(&client, &of.kind, namespace).await.ok()?;
-        let list = client.get(&format!("{path}?limit={NAMES_MAX}")).await.ok()?.ok()?;
-        let names = list["items"].as_array()?.iter().filter_map(|object| object["metadata"]["name"].as_str());
+        let api = client.api_of(RestMapper::new(&client).kind_for(&of.kind).await.ok()?, namespace);
+        let list = api.page(&ListParams::default().limit(NAMES_MAX)).await.ok()?.ok()?;
+        let list: ObjectList<DynamicObject> = serde_json::from_value(list).ok()?;
+        let names = list.into_iter().filter_map(|object| object.metadata.name);
         Some(names.map(|name| format!("{}{name}", of.before)).collect())
     };
     tokio::time::timeout(ANSWER_MAX, asked).await.ok()?
@@ -235,7 +239,10 @@ async fn names(global: &Global, of: &ObjectCompletion) -> Option<Vec<String>> {
 
 #[cfg(test)]
 mod tests {
+    use clap::CommandFactory;
+
     use super::*;
+    use crate::Cli;
 
     /// The completions of a command line whose last word ends where the text does.
     fn offered(line: &str) -> String {

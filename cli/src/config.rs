@@ -1,73 +1,16 @@
-//! `/etc/copepod/config.yaml`: the settings of servers and agents, in one file.
-//!
-//! ```yaml
-//! server:
-//!   clusterCIDR: 10.42.0.0/16
-//! agent:
-//!   maxPods: 200
-//!   nodeLabels: {zone: a}
-//! ```
-//! Every flag of `copepod server` and `copepod agent` can be set there, under a name derived from the flag
-//! (`setting_names`). The files of the directory `config.yaml.d` are read after it in the order of their names, and
-//! later ones win (`files`). The merged settings become the defaults of the command line (`command_line`). So flags and
-//! environment win over them, and all values are parsed by the same rules.
+//! `copepod config check` and `copepod config show`.
 
-mod command_line;
-mod files;
-mod setting_names;
-mod show;
-mod values;
+use std::path::Path;
 
-use std::path::{Path, PathBuf};
+use clap::{ArgMatches, Args, FromArgMatches, Subcommand, parser::ValueSource};
 
-use clap::{Args, Command, Subcommand, ValueEnum};
-
-use crate::{agent, error::CliResult, server};
-
-pub use command_line::{CommandLine, explicit_settings, read};
-pub use files::{Setting, as_environment};
-pub use setting_names::reference;
-
-pub const FILE: &str = "/etc/copepod/config.yaml";
-
-/// Who is told something.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum DaemonRole {
-    Server,
-    Agent,
-}
-
-impl DaemonRole {
-    pub const ALL: [DaemonRole; 2] = [DaemonRole::Server, DaemonRole::Agent];
-
-    pub fn name(self) -> &'static str {
-        match self {
-            DaemonRole::Server => "server",
-            DaemonRole::Agent => "agent",
-        }
-    }
-
-    /// The clap command of this role, with all its flags.
-    pub fn command(self) -> Command {
-        match self {
-            DaemonRole::Server => server::ServerRunArgs::augment_args(Command::new("server")),
-            DaemonRole::Agent => agent::AgentRunArgs::augment_args(Command::new("agent")),
-        }
-    }
-}
-
-#[derive(Args)]
-pub struct ConfigFile {
-    /// Configuration file for the server and agent; files in the directory FILE.d are also read
-    #[arg(long, env = "COPEPOD_CONFIG", value_name = "FILE", default_value = FILE)]
-    config: PathBuf,
-}
-
-impl ConfigFile {
-    pub fn path(&self) -> &Path {
-        &self.config
-    }
-}
+use crate::{
+    error::{CliError, CliResult},
+    settings::{
+        self, AgentRunArgs, ConfigFile, DaemonRole, EnvironmentFile, ServerRunArgs, Setting, files, setting_names,
+        with_defaults,
+    },
+};
 
 #[derive(Subcommand)]
 pub enum ConfigCommand {
@@ -92,11 +35,97 @@ pub struct Show {
 
 pub fn run(asked: ConfigCommand) -> CliResult {
     match asked {
-        ConfigCommand::Check(config) => show::check(config.path()),
-        ConfigCommand::Show(Show { role, config }) => show::show(config.path(), role),
+        ConfigCommand::Check(config) => check(config.path()),
+        ConfigCommand::Show(Show { role, config }) => show(config.path(), role),
         ConfigCommand::Reference => {
-            print!("{}", reference());
+            print!("{}", settings::reference());
             Ok(())
         }
     }
+}
+
+fn check(path: &Path) -> CliResult {
+    let settings = files::read(path)?;
+    for role in DaemonRole::ALL {
+        let told = told(role, &settings, path)?;
+        let wrong = match role {
+            DaemonRole::Server => {
+                ServerRunArgs::from_arg_matches(&told.matches).map(|run| run.check().and_then(|()| run.can_join()))
+            }
+            DaemonRole::Agent => AgentRunArgs::from_arg_matches(&told.matches).map(|run| run.check()),
+        };
+        let wrong = wrong.map_err(|error| CliError::new(error.to_string()))?;
+        wrong.map_err(|why| CliError::new(format!("invalid {} configuration: {why}", role.name())))?;
+    }
+    let files = files::files(path)?;
+    match files.is_empty() {
+        true => println!("{} does not exist; the defaults apply", path.display()),
+        false => {
+            let names: Vec<String> = files.iter().map(|file| file.display().to_string()).collect();
+            println!("{} settings are valid: {}", settings.len(), names.join(", "));
+        }
+    }
+    Ok(())
+}
+
+fn show(path: &Path, role: Option<DaemonRole>) -> CliResult {
+    let settings = files::read(path)?;
+    let mut lines = vec![["SETTING", "VALUE", "FROM"].map(str::to_owned)];
+    for role in DaemonRole::ALL.into_iter().filter(|own| role.is_none_or(|role| role == *own)) {
+        let EffectiveSettings { matches, settings } = told(role, &settings, path)?;
+        for flag in role.command().get_arguments() {
+            let Some(key) = setting_names::key(flag) else { continue };
+            let id = flag.get_id().as_str();
+            let words: Vec<_> = matches.get_raw(id).into_iter().flatten().map(|word| word.to_string_lossy()).collect();
+            let from = match matches.value_source(id) {
+                Some(ValueSource::DefaultValue) => place(&settings, id).unwrap_or("default"),
+                Some(_) => "environment",
+                None => "default",
+            };
+            let value = match words.join(" ") {
+                value if value.is_empty() => "-".to_owned(),
+                _ if flag.is_hide_env_values_set() => "(hidden)".to_owned(),
+                value => value,
+            };
+            lines.push([format!("{}.{key}", role.name()), value, from.to_owned()]);
+        }
+    }
+    let width = |column: usize| lines.iter().map(|line| line[column].chars().count()).max().unwrap_or_default();
+    let (first, second) = (width(0), width(1).min(VALUE_WIDTH_MAX));
+    for [key, value, from] in &lines {
+        println!("{key:<first$}  {value:<second$}  {from}");
+    }
+    Ok(())
+}
+
+/// Longer values do not widen the column; they shift only their own line.
+const VALUE_WIDTH_MAX: usize = 40;
+
+fn place<'a>(settings: &'a [Setting], id: &str) -> Option<&'a str> {
+    // The last value wins, as with the flag.
+    settings.iter().rev().find(|setting| setting.id == id).map(|setting| setting.place.as_str())
+}
+
+struct EffectiveSettings {
+    matches: ArgMatches,
+    settings: Vec<Setting>,
+}
+
+/// The settings in effect for a service: from the files, from its environment file, which wins over them, and from the
+/// environment of this command.
+fn told(role: DaemonRole, settings: &[Setting], path: &Path) -> CliResult<EffectiveSettings> {
+    let mut settings: Vec<Setting> = settings.iter().filter(|setting| setting.role == role).cloned().collect();
+    let service = EnvironmentFile::beside(role)?;
+    let command = role.command();
+    // The environment file applies only to the service that reads the default configuration file.
+    for flag in command.get_arguments().filter(|_| path == Path::new(settings::FILE)) {
+        let name = flag.get_env().and_then(|name| name.to_str()).unwrap_or_default();
+        if let Some(value) = service.own(name) {
+            let (id, place) = (flag.get_id().to_string(), service.path().to_owned());
+            settings.push(Setting { role, id, values: vec![value.to_owned()], place });
+        }
+    }
+    let read = with_defaults(command, &settings).try_get_matches_from([role.name()]);
+    let matches = read.map_err(|error| CliError::new(error.to_string().trim_start_matches("error: ").to_owned()))?;
+    Ok(EffectiveSettings { matches, settings })
 }

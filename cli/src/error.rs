@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use copepod_api::Status;
+
 /// The error that a command ends with.
 #[derive(Debug)]
 pub struct CliError {
@@ -40,5 +42,30 @@ pub trait ErrorContext<T> {
 impl<T, E: fmt::Display> ErrorContext<T> for Result<T, E> {
     fn context(self, what: impl fmt::Display) -> CliResult<T> {
         self.map_err(|error| CliError::new(format!("{what}: {error}")))
+    }
+}
+
+/// The error of a command that the API refused.
+pub fn refused(status: &Status) -> CliError {
+    let reason = status.reason();
+    let message =
+        if reason.is_empty() { status.message().to_owned() } else { format!("{} ({reason})", status.message()) };
+    CliError::new(message)
+}
+
+impl From<Status> for CliError {
+    fn from(status: Status) -> CliError {
+        refused(&status)
+    }
+}
+
+/// The error for a refused question about the past.
+pub fn unanswered(status: &Status) -> CliError {
+    let is_unknown =
+        status.message() == Status::no_such_path().message() || status.message().contains("path \"/copepod/");
+    match is_unknown || status.reason() == "Unknown" && status.code() == 404 {
+        true => CliError::new("this server does not support history for this request")
+            .hint("Kubernetes and older versions of Copepod do not record history"),
+        false => refused(status),
     }
 }

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use clap::Command;
+use clap::{Arg, Command};
 
 /// The headings of the help and of the command reference, each with its commands.
 pub const GROUPS: [(&str, &[&str]); 8] = [
@@ -46,6 +46,24 @@ pub fn examples(command: &Command) -> Vec<String> {
     let text = command.get_after_help().map(ToString::to_string).unwrap_or_default();
     let lines = text.lines().skip_while(|line| *line != "Examples:").skip(1);
     lines.map_while(|line| line.strip_prefix("  ")).map(str::to_owned).collect()
+}
+
+/// The help of an argument with its possible values and its default, escaped for a table cell.
+pub fn description(arg: &Arg) -> String {
+    let mut text = arg.get_long_help().or(arg.get_help()).map(ToString::to_string).unwrap_or_default();
+    if arg.get_action().takes_values() {
+        let values = arg.get_possible_values();
+        let values: Vec<_> = values.iter().filter(|value| !value.is_hide_set()).map(|value| value.get_name()).collect();
+        if !values.is_empty() {
+            text.push_str(&format!(" [possible values: {}]", values.join(", ")));
+        }
+        let default: Vec<_> = arg.get_default_values().iter().map(|value| value.to_string_lossy()).collect();
+        let default = default.join(" ");
+        if !default.is_empty() && !arg.is_hide_default_value_set() {
+            text.push_str(&format!(" [default: {default}]"));
+        }
+    }
+    text.trim().replace('\n', " ").replace('|', "\\|").replace('<', "&lt;")
 }
 
 #[cfg(test)]

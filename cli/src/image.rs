@@ -9,13 +9,10 @@ use clap::{Args, Subcommand};
 use copepod_images::{BuildContent, BuildSpec, ImageRunConfig, Store};
 
 use crate::{
-    Global,
+    client::{Global, connect},
     error::{CliError, CliResult, ErrorContext},
-    lab::Lab,
+    paths::{self, IMAGES_DIR},
 };
-
-/// Default directory of the image store.
-pub const IMAGES_DIR: &str = "/var/lib/copepod/images";
 
 #[derive(Args)]
 pub struct ImageArgs {
@@ -96,7 +93,7 @@ pub async fn run(images: ImageArgs, global: &Global) -> CliResult {
     let open = || Store::open(&directory).context(directory.display());
     match images.verb {
         ImageCommand::Push(wanted) => {
-            let client = crate::connect(global).await?;
+            let client = connect(global).await?;
             push::run(&client, global.namespace.as_deref().unwrap_or(client.namespace()), wanted, directory.clone())
                 .await
         }
@@ -134,7 +131,7 @@ pub async fn run(images: ImageArgs, global: &Global) -> CliResult {
 
 /// The store of the local cluster if there is one, or if this machine has no node of its own.
 fn default_directory() -> PathBuf {
-    let lab = Lab::current().images();
+    let lab = paths::lab_dir().join("images");
     let own = PathBuf::from(IMAGES_DIR);
     if own.exists() && !lab.exists() { own } else { lab }
 }

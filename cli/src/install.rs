@@ -1,43 +1,35 @@
 //! `copepod install` and `copepod uninstall`: runs Copepod as systemd services of this machine.
 //!
 //! Services get their flags from environment files below `/etc/copepod`, beside the configuration files that all
-//! commands read (`config`). Each file is entered in the list `installed` before it is written, so `uninstall` removes
+//! commands read (`settings`). Each file is entered in the list `installed` before it is written, so `uninstall` removes
 //! exactly those. A package brings units and program itself; then only settings are written.
 
-mod environment_file;
 mod installed_files;
 mod uninstall;
 mod units;
 
 use std::{
-    path::{Path, PathBuf},
+    path::Path,
     time::{Duration, Instant},
 };
 
 use clap::{ArgMatches, Args, Subcommand};
 
 use crate::{
-    admin::token,
-    agent::{self, AgentRecord},
-    client::{Client, kubeconfig},
-    config::{DaemonRole, explicit_settings},
+    agent::AgentRecord,
+    client::{Client, is_ready, join_token},
     error::{CliError, CliResult},
-    lab, server,
+    paths::{AGENT_DIR, ETC, RUN_DIR, SERVER_DIR},
+    settings::{AgentRunArgs, DaemonRole, EnvironmentFile, NodeArgs, ServerRunArgs, explicit_settings},
 };
 use installed_files::InstalledFiles;
 use units::Unit;
 
-pub use environment_file::EnvironmentFile;
 pub use uninstall::{Uninstall, uninstall};
-
-const ETC: &str = "/etc/copepod";
 
 /// How long to wait for a service to become ready. After that, the service itself goes on trying.
 const READY_MAX: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-/// Validity of the token with which a node joins the server on the same machine.
-const TICKET_SECONDS: u64 = 600;
 
 #[derive(Subcommand)]
 pub enum Install {
@@ -45,10 +37,10 @@ pub enum Install {
     #[command(after_help = "Examples:
   copepod install server
   copepod install server --join s1.example.org:6443 --token TOKEN")]
-    Server(Box<server::ServerRunArgs>),
+    Server(Box<ServerRunArgs>),
     /// Install a node agent; accepts the flags of `copepod agent`
     #[command(after_help = "Examples:\n  copepod install agent --server s1.example.org:6443 --token TOKEN")]
-    Agent(Box<agent::AgentRunArgs>),
+    Agent(Box<AgentRunArgs>),
     /// Install a server and an agent, such as for a single-node cluster
     #[command(after_help = "Examples:\n  copepod install both\n  copepod install both --tls-san api.example.org")]
     Both(Box<Both>),
@@ -57,9 +49,9 @@ pub enum Install {
 #[derive(Args)]
 pub struct Both {
     #[command(flatten)]
-    server: server::ServerRunArgs,
+    server: ServerRunArgs,
     #[command(flatten)]
-    node: agent::NodeArgs,
+    node: NodeArgs,
 }
 
 /// `matches` is the whole command line, which shows what was set explicitly.
@@ -81,18 +73,17 @@ pub async fn install(wanted: Install, matches: &ArgMatches) -> CliResult {
     let matches = &of_verb(&of_verb(matches));
     let made = InstalledFiles::read()?;
     match wanted {
-        Install::Server(_) => start_server(&explicit_settings::<server::ServerRunArgs>(matches), made).await.map(drop),
-        Install::Agent(_) => start_agent(&explicit_settings::<agent::AgentRunArgs>(matches), made).await,
+        Install::Server(_) => start_server(&explicit_settings::<ServerRunArgs>(matches), made).await.map(drop),
+        Install::Agent(_) => start_agent(&explicit_settings::<AgentRunArgs>(matches), made).await,
         Install::Both(_) => {
-            let of_server = explicit_settings::<server::ServerRunArgs>(matches);
+            let of_server = explicit_settings::<ServerRunArgs>(matches);
             let client = start_server(&of_server, made).await?;
-            let mut settings = explicit_settings::<agent::NodeArgs>(matches);
+            let mut settings = explicit_settings::<NodeArgs>(matches);
             let shared = ["COPEPOD_NAME", "COPEPOD_CONFIG"];
             settings.extend(of_server.into_iter().filter(|(name, _)| shared.contains(&name.as_str())));
             settings.push(("COPEPOD_SERVER".to_owned(), client.address().to_owned()));
             if !copepod_node_agent::has_joined(Path::new(&agent_data_dir()?)) {
-                let token =
-                    token::create(&client, token::JoinRoleArg::Node, Duration::from_secs(TICKET_SECONDS)).await?;
+                let token = join_token::for_now(&client, copepod_identity::JoiningRole::Node).await?;
                 settings.push(("COPEPOD_TOKEN".to_owned(), token));
             }
             start_agent(&settings, InstalledFiles::read()?).await
@@ -100,16 +91,8 @@ pub async fn install(wanted: Install, matches: &ArgMatches) -> CliResult {
     }
 }
 
-/// The data directory of this machine's server. Users who cannot read its settings get the default; they could not read
-/// the directory either.
-pub fn data_dir_of_server() -> PathBuf {
-    let settings = EnvironmentFile::of(DaemonRole::Server, &[]).ok();
-    let said = settings.as_ref().and_then(|settings| settings.get("COPEPOD_DATA_DIR"));
-    said.unwrap_or(server::DATA_DIR).into()
-}
-
 fn agent_data_dir() -> CliResult<String> {
-    Ok(EnvironmentFile::of(DaemonRole::Agent, &[])?.get("COPEPOD_DATA_DIR").unwrap_or(agent::DATA_DIR).to_owned())
+    Ok(EnvironmentFile::of(DaemonRole::Agent, &[])?.get("COPEPOD_DATA_DIR").unwrap_or(AGENT_DIR).to_owned())
 }
 
 fn by_hand(wanted: &Install) -> &'static str {
@@ -124,19 +107,19 @@ fn by_hand(wanted: &Install) -> &'static str {
 
 async fn start_server(given: &[(String, String)], mut made: InstalledFiles) -> CliResult<Client> {
     let settings = EnvironmentFile::of(DaemonRole::Server, given)?;
-    let data_dir = Path::new(settings.get("COPEPOD_DATA_DIR").unwrap_or(server::DATA_DIR));
+    let data_dir = Path::new(settings.get("COPEPOD_DATA_DIR").unwrap_or(SERVER_DIR));
     let is_new = !data_dir.join("server.json").exists();
     if is_new && settings.get("COPEPOD_JOIN").is_some() && settings.get("COPEPOD_TOKEN").is_none() {
         return Err(CliError::new("--join requires --token")
             .hint("create one on an existing server with `copepod token create --role server`"));
     }
-    settings.write(&mut made)?;
+    write_settings(&settings, &mut made)?;
     let unit = Unit::SERVER;
     unit.install(&mut made)?;
     let kubeconfig = data_dir.join("admin.kubeconfig");
     unit.start()?;
-    until_ready(unit, async || lab::is_ready(&kubeconfig).await).await?;
-    let client = kubeconfig::read(&kubeconfig, None).and_then(Client::new)?;
+    until_ready(unit, async || is_ready(&kubeconfig).await).await?;
+    let client = Client::of(&kubeconfig)?;
     println!("the server is running and starts at boot; the API is at https://{}", client.address());
     println!("  copepod get nodes                         # as root, on this machine");
     println!("  copepod token create --role server        # to add a server");
@@ -146,10 +129,10 @@ async fn start_server(given: &[(String, String)], mut made: InstalledFiles) -> C
 
 async fn start_agent(given: &[(String, String)], mut made: InstalledFiles) -> CliResult {
     let settings = EnvironmentFile::of(DaemonRole::Agent, given)?;
-    settings.write(&mut made)?;
+    write_settings(&settings, &mut made)?;
     let place = |name: &str, usual: &str| settings.get(name).unwrap_or(usual).to_owned();
-    let data_dir = place("COPEPOD_DATA_DIR", agent::DATA_DIR);
-    let run_dir = place("COPEPOD_RUN_DIR", agent::RUN_DIR);
+    let data_dir = place("COPEPOD_DATA_DIR", AGENT_DIR);
+    let run_dir = place("COPEPOD_RUN_DIR", RUN_DIR);
     let is_new = !copepod_node_agent::has_joined(Path::new(&data_dir));
     if is_new && (settings.get("COPEPOD_SERVER").is_none() || settings.get("COPEPOD_TOKEN").is_none()) {
         return Err(CliError::new("this machine has not joined a cluster yet: --server and --token are required")
@@ -165,10 +148,17 @@ async fn start_agent(given: &[(String, String)], mut made: InstalledFiles) -> Cl
     };
     until_ready(Unit::AGENT, is_led).await?;
     // The agent has exchanged the token for its certificate and does not need it again.
-    settings.without("COPEPOD_TOKEN").write(&mut made)?;
+    settings.without("COPEPOD_TOKEN").write()?;
     println!("the agent is running and starts at boot");
     println!("  copepod agent status                      # show its connection to the cluster");
     Ok(())
+}
+
+fn write_settings(settings: &EnvironmentFile, made: &mut InstalledFiles) -> CliResult {
+    if !Path::new(settings.path()).exists() {
+        made.claim(settings.path())?;
+    }
+    settings.write()
 }
 
 async fn until_ready(unit: Unit, mut is_ready: impl AsyncFnMut() -> bool) -> CliResult {

@@ -9,31 +9,23 @@ mod faults;
 mod firewall;
 mod ledger;
 mod network;
-pub mod node_cleanup;
 mod process;
 mod up;
 
-use std::{
-    net::Ipv4Addr,
-    path::{Path, PathBuf},
-};
+use std::{net::Ipv4Addr, path::PathBuf};
 
 use clap::{Args, Subcommand};
 
 use crate::{
-    client::{Client, kubeconfig},
-    error::{CliError, CliResult, ErrorContext},
+    client,
+    error::{CliError, CliResult},
+    paths,
 };
 
 pub use down::{DownArgs, down};
 use ledger::Ledger;
-pub use ledger::TrackedProcess;
-pub use network::IP_FORWARD;
-pub use process::{system, write_private};
 pub use up::up;
 
-/// Maximum number of servers. More than seven make writes slower and nothing safer.
-const SERVERS_MAX: u8 = 7;
 /// Maximum number of nodes; bounded by the addresses of the lab's network.
 const NODES_MAX: u8 = 100;
 
@@ -42,7 +34,7 @@ pub const PORT: u16 = 6443;
 #[derive(Args)]
 pub struct UpArgs {
     /// Number of control plane servers; use an odd number
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=SERVERS_MAX as i64))]
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=paths::LAB_SERVERS_MAX as i64))]
     servers: u8,
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(0..=NODES_MAX as i64))]
@@ -92,9 +84,6 @@ pub async fn fault(fault: LabCommand) -> CliResult {
     }
 }
 
-/// Each lab has a directory of its name in here.
-const DIRECTORY: &str = "/var/lib/copepod";
-
 /// A local cluster. Several can run side by side under different names, each with a network of its own.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lab {
@@ -104,8 +93,7 @@ pub struct Lab {
 impl Lab {
     /// The lab that `COPEPOD_LAB` names, or the default one.
     pub fn current() -> Lab {
-        let name = std::env::var("COPEPOD_LAB").ok().filter(|name| !name.is_empty());
-        Lab { name: name.unwrap_or_else(|| "lab".to_owned()) }
+        Lab { name: paths::lab_name() }
     }
 
     pub fn named(name: &str) -> Lab {
@@ -123,11 +111,11 @@ impl Lab {
     }
 
     pub fn directory(&self) -> PathBuf {
-        PathBuf::from(DIRECTORY).join(&self.name)
+        PathBuf::from(paths::LABS_DIR).join(&self.name)
     }
 
     pub fn run_directory(&self) -> PathBuf {
-        PathBuf::from("/run/copepod").join(&self.name)
+        PathBuf::from(paths::RUN_DIR).join(&self.name)
     }
 
     pub fn images(&self) -> PathBuf {
@@ -209,42 +197,10 @@ impl LabMember {
     }
 }
 
-pub fn kubeconfig_path() -> PathBuf {
-    Lab::current().directory().join("kubeconfig")
-}
-
 /// `copepod kubeconfig`: prints the path of the kubeconfig of a server that answers.
 pub async fn kubeconfig() -> CliResult {
-    choose_server().await?;
-    println!("{}", kubeconfig_path().display());
+    Ledger::expected(&Lab::checked()?)?;
+    client::choose_lab_server().await?;
+    println!("{}", paths::lab_kubeconfig().display());
     Ok(())
-}
-
-/// Points the local cluster's kubeconfig to a server that answers.
-pub async fn choose_server() -> CliResult {
-    let lab = Lab::checked()?;
-    let ledger = Ledger::read(&lab)?
-        .ok_or_else(|| CliError::new("there is no local cluster").hint("start one with `copepod up`"))?;
-    let servers = ledger.servers(&lab);
-    for server in &servers {
-        if answers(server).await {
-            let path = kubeconfig_path();
-            let text = std::fs::read(server.kubeconfig()).context(server.kubeconfig().display())?;
-            process::write_private(&path, &text)?;
-            return Ok(());
-        }
-    }
-    Err(CliError::new(format!("none of the {} servers is reachable", servers.len()))
-        .hint("check them with `copepod lab status`; `copepod up` restarts stopped servers"))
-}
-
-pub(crate) async fn answers(server: &LabMember) -> bool {
-    is_ready(&server.kubeconfig()).await
-}
-
-/// Whether the server of a kubeconfig is ready: it knows a leader and serves reads.
-pub async fn is_ready(kubeconfig: &Path) -> bool {
-    let Ok(client) = kubeconfig::read(kubeconfig, None).and_then(Client::new) else { return false };
-    let read = client.get("/api/v1/namespaces/default");
-    matches!(tokio::time::timeout(std::time::Duration::from_secs(1), read).await, Ok(Ok(Ok(_))))
 }

@@ -2,10 +2,9 @@
 
 use std::{fs, path::PathBuf};
 
-use clap::{Arg, Args, Command, CommandFactory};
+use clap::{Arg, Args, Command};
 
 use crate::{
-    Cli,
     error::{CliResult, ErrorContext},
     help,
 };
@@ -16,9 +15,8 @@ pub struct Pages {
     directory: PathBuf,
 }
 
-pub fn run(asked: &Pages) -> CliResult {
+pub fn run(asked: &Pages, mut root: Command) -> CliResult {
     fs::create_dir_all(&asked.directory).context(asked.directory.display())?;
-    let mut root = Cli::command();
     root.build();
     for (name, text) in pages(&root, &[]) {
         let path = asked.directory.join(format!("{name}.1"));
@@ -107,7 +105,10 @@ fn plain(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use clap::CommandFactory;
+
     use super::*;
+    use crate::Cli;
 
     #[test]
     fn each_verb_has_a_page_with_all_that_it_takes() {

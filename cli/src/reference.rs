@@ -1,12 +1,11 @@
 //! `copepod reference`: the manual's reference of all commands, generated from their help.
 
-use clap::{Arg, Command, CommandFactory};
+use clap::{Arg, Command};
 
-use crate::{Cli, help};
+use crate::help::{self, description};
 
 /// The reference as Markdown, as in `docs/reference/commands.md`.
-pub fn commands() -> String {
-    let mut root = Cli::command();
+pub fn commands(mut root: Command) -> String {
     root.build();
     let mut text = format!("## Global flags\n\n{}", table(root.get_arguments().filter(|arg| arg.is_global_set())));
     for (heading, names) in help::GROUPS {
@@ -49,27 +48,11 @@ fn table<'a>(args: impl Iterator<Item = &'a Arg>) -> String {
     format!("| Argument | Description |\n|---|---|\n{}", args.map(row).collect::<String>())
 }
 
-/// The help of an argument with its possible values and its default, escaped for a table cell.
-pub fn description(arg: &Arg) -> String {
-    let mut text = arg.get_long_help().or(arg.get_help()).map(ToString::to_string).unwrap_or_default();
-    if arg.get_action().takes_values() {
-        let values = arg.get_possible_values();
-        let values: Vec<_> = values.iter().filter(|value| !value.is_hide_set()).map(|value| value.get_name()).collect();
-        if !values.is_empty() {
-            text.push_str(&format!(" [possible values: {}]", values.join(", ")));
-        }
-        let default: Vec<_> = arg.get_default_values().iter().map(|value| value.to_string_lossy()).collect();
-        let default = default.join(" ");
-        if !default.is_empty() && !arg.is_hide_default_value_set() {
-            text.push_str(&format!(" [default: {default}]"));
-        }
-    }
-    text.trim().replace('\n', " ").replace('|', "\\|").replace('<', "&lt;")
-}
-
 #[cfg(test)]
 mod tests {
     use std::{env, fs, path::Path};
+
+    use clap::CommandFactory;
 
     /// Separates the introduction of a page from its generated part.
     const MARKER: &str =
@@ -77,7 +60,9 @@ mod tests {
 
     #[test]
     fn the_reference_pages_are_current() {
-        for (name, generated) in [("commands.md", super::commands()), ("settings.md", crate::config::reference())] {
+        for (name, generated) in
+            [("commands.md", super::commands(crate::Cli::command())), ("settings.md", crate::settings::reference())]
+        {
             let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference").join(name);
             let page = fs::read_to_string(&path).unwrap();
             let (introduction, stored) = page.split_once(MARKER).expect("the page has the marker");

@@ -3,25 +3,19 @@
 //! Without a verb it runs a server on this machine. The verbs send requests to a cluster, except `recover`, whose
 //! cluster cannot answer.
 
-mod acme;
 mod list;
 mod members;
 mod recover;
-mod run;
-
-use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use copepod_control_plane::Founder;
+use tokio_util::sync::CancellationToken;
 
-use crate::{config::ConfigFile, error::CliResult, os::host};
-
-pub use run::{ServerRunArgs, run};
-
-pub const DATA_DIR: &str = "/var/lib/copepod/server";
-
-/// Default port of servers.
-const PORT: u16 = 6443;
+use crate::{
+    client::{Global, connect},
+    error::{CliError, CliResult},
+    os::sd_notify,
+    settings::{ConfigFile, ServerIdentityArgs, ServerRunArgs},
+};
 
 #[derive(Args)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -65,54 +59,24 @@ impl ServerArgs {
     }
 }
 
-pub async fn verb(verb: ServerCommand, global: &crate::Global) -> CliResult {
+pub async fn verb(verb: ServerCommand, global: &Global) -> CliResult {
     match verb {
-        ServerCommand::List => list::run(&crate::connect(global).await?).await,
-        ServerCommand::Remove { name } => members::remove(&crate::connect(global).await?, &name).await,
-        ServerCommand::Transfer { name } => members::transfer(&crate::connect(global).await?, &name).await,
+        ServerCommand::List => list::run(&connect(global).await?).await,
+        ServerCommand::Remove { name } => members::remove(&connect(global).await?, &name).await,
+        ServerCommand::Transfer { name } => members::transfer(&connect(global).await?, &name).await,
         ServerCommand::Recover(itself) => recover::run(itself),
     }
 }
 
-/// Which server it is, and where it keeps what is its own.
-#[derive(Args)]
-pub struct ServerIdentityArgs {
-    #[command(flatten)]
-    config: ConfigFile,
-    /// Directory for the Raft log, snapshots and keys
-    #[arg(long, env = "COPEPOD_DATA_DIR", default_value = DATA_DIR)]
-    pub data_dir: PathBuf,
-    /// Unique name of this server [default: the hostname]
-    #[arg(long, env = "COPEPOD_NAME")]
-    name: Option<String>,
-    /// HOST:PORT that nodes and other servers use to reach this server [default: the source IP address of the default
-    /// route, and the listen port]
-    #[arg(long, env = "COPEPOD_ADVERTISE")]
-    advertise: Option<String>,
-}
-
-impl ServerIdentityArgs {
-    pub fn config(&self) -> &ConfigFile {
-        &self.config
-    }
-
-    pub fn name(&self) -> CliResult<String> {
-        self.name.clone().map_or_else(host::host_name, Ok)
-    }
-
-    /// The only member of a recovered or restored cluster. It has to be started with the same name and address.
-    pub fn founder(&self) -> CliResult<Founder> {
-        let address = self.advertise.clone().map_or_else(|| host::own_address(PORT), Ok)?;
-        Ok(Founder { name: self.name()?, address })
-    }
-
-    /// The command that starts this server from now on.
-    pub fn command(&self, founder: &str) -> String {
-        let data_dir = match self.data_dir.as_os_str() == DATA_DIR {
-            true => String::new(),
-            false => format!(" --data-dir {}", self.data_dir.display()),
-        };
-        let advertise = self.advertise.as_ref().map(|address| format!(" --advertise {address}")).unwrap_or_default();
-        format!("copepod server --name {founder}{advertise}{data_dir}")
-    }
+pub async fn run(server: ServerRunArgs, stop: CancellationToken) -> CliResult {
+    server.check().and_then(|()| server.can_join()).map_err(CliError::new)?;
+    let advertise = tokio::select! {
+        address = server.advertise() => address,
+        () = stop.cancelled() => return Ok(()),
+    };
+    let config = server.config(advertise)?;
+    sd_notify::notify_when_stopping(&stop, "");
+    copepod_control_plane::run_and_notify(config, || sd_notify::notify("READY=1"), stop)
+        .await
+        .map_err(|error| CliError::new(error.to_string()))
 }

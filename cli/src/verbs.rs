@@ -12,22 +12,15 @@ mod exec;
 mod get;
 mod history;
 mod logs;
-mod manifests;
 mod plan;
 mod port_forward;
-mod progress;
-pub(crate) mod resources;
 mod rollout;
 mod scale;
-pub(crate) mod streams;
 mod top;
 mod undo;
 mod why;
 
 use clap::Subcommand;
-
-pub use resources::paths::{collection_of, items};
-pub use resources::rest_mapper::{RestMapper, built_in};
 
 use crate::{client::Client, error::CliResult};
 
@@ -100,7 +93,7 @@ pub enum OperatorCommand {
     #[command(after_help = "Examples:\n  copepod uncordon n1")]
     Uncordon(cordon::CordonArgs),
     /// Evict pods from nodes, respecting PodDisruptionBudgets
-    #[command(after_help = "Examples:\n  copepod drain n1\n  copepod drain n1 --surge --timeout 300")]
+    #[command(after_help = "Examples:\n  copepod drain n1\n  copepod drain n1 --surge --timeout 5m")]
     Drain(drain::Drain),
 }
 

@@ -17,6 +17,7 @@ use copepod_api::Timestamp;
 use copepod_backup::{BackupReport, ClaimSelector, ClusterLineage, LINEAGE_NAMESPACE};
 use copepod_base::{AtomicFile, Durability};
 use copepod_control_plane::BackupSummary;
+use k8s_openapi::api::core::v1::Namespace;
 use tokio::runtime::Handle;
 
 use self::{
@@ -25,9 +26,7 @@ use self::{
 };
 use super::restore;
 use crate::{
-    Global,
-    client::refused,
-    connect,
+    client::{Global, connect},
     error::{CliError, CliResult, ErrorContext},
 };
 
@@ -98,8 +97,8 @@ pub fn selector(text: Option<&str>, global: &Global) -> CliResult<Option<ClaimSe
 }
 
 pub fn lineage(cluster: &RemoteCluster) -> CliResult<ClusterLineage> {
-    let path = format!("/api/v1/namespaces/{LINEAGE_NAMESPACE}");
-    let namespace = cluster.runtime.block_on(cluster.client.get(&path))?.map_err(|status| refused(&status))?;
+    let namespaces = cluster.client.api::<Namespace>(None);
+    let namespace = cluster.runtime.block_on(namespaces.get(LINEAGE_NAMESPACE))??;
     Ok(ClusterLineage::of(&namespace))
 }
 

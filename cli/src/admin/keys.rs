@@ -3,10 +3,10 @@
 use clap::{Args, Subcommand};
 use copepod_api::Timestamp;
 use copepod_identity::{AccountKeys, KeyRotation, SigningKeyState};
-use http::Method;
+use k8s_openapi::api::core::v1::Secret;
 
 use crate::{
-    client::{Client, refused},
+    client::Client,
     error::{CliError, CliResult, ErrorContext},
 };
 
@@ -38,8 +38,8 @@ pub struct Drop {
 }
 
 pub async fn run(client: &Client, keys: KeysCommand) -> CliResult {
-    let path = format!("/api/v1/namespaces/{}/secrets/{}", AccountKeys::NAMESPACE, AccountKeys::SECRET);
-    let mut rotation = KeyRotation::of(client.get(&path).await?.map_err(|status| refused(&status))?);
+    let secrets = client.api::<Secret>(AccountKeys::NAMESPACE);
+    let mut rotation = KeyRotation::of(secrets.get(AccountKeys::SECRET).await??);
     let said = match keys {
         KeysCommand::List => {
             list(&rotation);
@@ -59,8 +59,7 @@ pub async fn run(client: &Client, keys: KeysCommand) -> CliResult {
         }
     };
     // The request names the revision that was read, so two concurrent rotations cannot undo each other.
-    let body = rotation.into_secret().to_string().into();
-    client.send(Method::PUT, &path, "application/json", body).await?.map_err(|status| refused(&status))?;
+    secrets.replace(AccountKeys::SECRET, &rotation.into_secret()).await??;
     println!("{said}");
     Ok(())
 }

@@ -26,9 +26,9 @@ use super::backup::{
     describe, lineage, selector,
 };
 use crate::{
-    Global, connect,
+    client::{Global, connect},
     error::{CliError, CliResult, ErrorContext},
-    server::ServerIdentityArgs,
+    settings::ServerIdentityArgs,
 };
 
 const EXAMPLES: &str = "Examples:

@@ -14,8 +14,7 @@ use tokio::sync::watch;
 
 use crate::{
     error::{CliError, CliResult, ErrorContext},
-    lab::{IP_FORWARD, TrackedProcess, write_private},
-    os::sd_notify,
+    os::{IP_FORWARD, process::TrackedProcess, sd_notify, write_private},
 };
 
 const FILE: &str = "agent.json";

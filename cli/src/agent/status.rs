@@ -1,7 +1,10 @@
 //! `copepod agent status`: how this machine's node is connected to its cluster.
 
-use super::{AgentDirs, AgentRecord};
-use crate::error::{CliError, CliResult};
+use super::AgentRecord;
+use crate::{
+    error::{CliError, CliResult},
+    settings::AgentDirs,
+};
 
 pub fn run(place: &AgentDirs) -> CliResult {
     let Some(record) = AgentRecord::read(&place.run_dir)? else {

@@ -8,14 +8,18 @@ use std::{fs, path::Path, process::Command, time::Duration};
 use clap::Args;
 use copepod_runtime::{ContainerState, CriClient, EmbeddedRuntime, RuntimeError, SandboxState, State};
 
-use super::{AgentDirs, AgentRecord};
-use crate::error::{CliError, CliResult, ErrorContext};
+use super::AgentRecord;
+use crate::{
+    error::{CliError, CliResult, ErrorContext},
+    flags::duration,
+    settings::AgentDirs,
+};
 
 #[derive(Args)]
 pub struct StopPods {
-    /// Grace period in seconds before containers are killed
-    #[arg(long, default_value_t = 30, value_name = "SECONDS")]
-    grace: u64,
+    /// Grace period before containers are killed
+    #[arg(long, default_value = "30s", value_name = "TIME", value_parser = duration)]
+    grace: Duration,
     /// Do nothing unless systemd is shutting this machine down
     #[arg(long)]
     at_shutdown: bool,
@@ -32,7 +36,7 @@ pub async fn run(asked: StopPods) -> CliResult {
         return Err(CliError::new(format!("the agent of node {} is running and would restart its pods", record.name))
             .hint("stop it first: systemctl stop copepod-agent"));
     }
-    println!("containers that were stopped: {}", stop_all(run_dir, Duration::from_secs(asked.grace)).await?);
+    println!("containers that were stopped: {}", stop_all(run_dir, asked.grace).await?);
     Ok(())
 }
 

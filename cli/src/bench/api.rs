@@ -12,12 +12,14 @@ use std::{
 };
 
 use http::Method;
+use k8s_openapi::api::core::v1::Pod;
+use kube_core::params::ListParams;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use super::{answer, report::BenchReport};
+use super::report::BenchReport;
 use crate::{
-    client::{Client, KeepAliveConnection, refused},
+    client::{Client, KeepAliveConnection},
     error::{CliError, CliResult, ErrorContext},
 };
 
@@ -153,13 +155,13 @@ pub async fn done(
 /// The time from a write to its delivery to each of many watchers.
 pub async fn fan_out(client: &Client, n_watchers: usize) -> CliResult<Vec<Duration>> {
     let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "watched"}});
-    let made = answer(client.post(CONFIG_MAPS, &object).await?)?;
+    let made = client.post(CONFIG_MAPS, &object).await??;
     let revision = made["metadata"]["resourceVersion"].as_str().unwrap_or_default();
     let path = format!("{CONFIG_MAPS}?watch=true&resourceVersion={revision}&fieldSelector=metadata.name%3Dwatched");
     let began = Instant::now();
     let mut watchers: JoinSet<CliResult<Vec<Duration>>> = JoinSet::new();
     for _ in 0..n_watchers {
-        let mut stream = client.stream(&path, "application/json").await?.map_err(|status| refused(&status))?;
+        let mut stream = client.stream(&path, "application/json").await??;
         watchers.spawn(async move {
             let mut took = Vec::new();
             while took.len() < UPDATES {
@@ -245,7 +247,7 @@ pub async fn single_pods(client: &Client, n_pods: usize) -> CliResult<Duration> 
 pub async fn one_deployment(client: &Client, replicas: usize) -> CliResult<Duration> {
     let began = Instant::now();
     let bound = tokio::spawn(all_bound(client.clone(), "set", replicas));
-    answer(client.post(DEPLOYMENTS, &deployment("set", "set", replicas, &fake_pod_spec())).await?)?;
+    client.post(DEPLOYMENTS, &deployment("set", "set", replicas, &fake_pod_spec())).await??;
     bound.await.context("a watch")??;
     Ok(began.elapsed())
 }
@@ -281,24 +283,14 @@ async fn all_bound(client: Client, app: &'static str, n_pods: usize) -> CliResul
 
 /// Waits, by a watch, until this many pods of an app satisfy `is_so`.
 pub async fn all(client: &Client, app: &str, n_pods: usize, is_so: impl Fn(&Value) -> bool) -> CliResult {
-    let path = format!("{PODS}?watch=true&resourceVersion=0&labelSelector=app%3D{app}");
-    let watch = async || client.stream(&path, "application/json").await?.map_err(|status| refused(&status));
-    let mut stream = watch().await?;
+    let mut changes = client.api::<Pod>("default").watch(&ListParams::default().labels(&format!("app={app}")), "0");
     let mut found = std::collections::BTreeSet::new();
     let deadline = tokio::time::Instant::now() + BOUND_MAX;
     while found.len() < n_pods {
-        let line = tokio::time::timeout_at(deadline, stream.line()).await;
-        let line = line.map_err(|_| {
-            CliError::new(format!("timed out with {} of {n_pods} pods in the expected state", found.len()))
-        })?;
-        // Some servers close the watches of slow clients.
-        let Some(line) = line else {
-            stream = watch().await?;
-            continue;
-        };
-        let event: Value = serde_json::from_slice(&line).context("a watch")?;
-        let (pod, name) = (&event["object"], event["object"]["metadata"]["name"].to_string());
-        if event["type"] != "DELETED" && is_so(pod) {
+        let late = |_| CliError::new(format!("timed out with {} of {n_pods} pods in the expected state", found.len()));
+        let (pod, exists) = tokio::time::timeout_at(deadline, changes.next()).await.map_err(late)??;
+        let name = pod["metadata"]["name"].to_string();
+        if exists && is_so(&pod) {
             found.insert(name);
         } else {
             found.remove(&name);

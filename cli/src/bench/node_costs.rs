@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
 use super::{
-    Bench, answer,
+    Bench,
     api::{self, BenchRequest, IN_FLIGHT, PODS},
     build, build_in, connect, connect_to, pods,
     report::{BenchReport, processor_time, rss},
@@ -91,7 +91,7 @@ async fn starts_among_policies(client: &Client, report: &BenchReport, n_pods: us
     let [alone, took] = median_starts([&connect_to(EMPTY_LAB)?, client]).await?;
     report.seconds(&format!("growth: {STARTED_PODS} pods Ready, alone"), alone);
     report.seconds(&format!("growth: {STARTED_PODS} pods Ready, {N_POLICIES} policies, {n_pods} pods elsewhere"), took);
-    let left = answer(client.get(&format!("{PODS}/far-0")).await?)?;
+    let left = client.get(&format!("{PODS}/far-0")).await??;
     match left["status"]["phase"] == "Running" && left["metadata"]["deletionTimestamp"].is_null() {
         true => Ok(()),
         false => Err(CliError::new("the pods on other nodes disappeared before the measurement finished")),

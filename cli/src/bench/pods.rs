@@ -2,17 +2,20 @@
 
 use std::time::{Duration, Instant};
 
+use k8s_openapi::api::{apps::v1::Deployment, core::v1::Pod};
+use kube_core::params::{DeleteParams, ListParams};
 use serde_json::{Value, json};
 
 use super::{
-    IMAGE, RESTED, answer, api,
+    IMAGE, RESTED, api,
     report::{BenchReport, rss, shim_pss},
     until,
 };
 use crate::{
-    client::{Client, refused},
-    error::{CliError, CliResult, ErrorContext},
-    verbs::items,
+    client::Client,
+    error::{CliError, CliResult},
+    output::text,
+    workloads::is_ready,
 };
 
 /// A pod that takes longer to start is reported, not waited for.
@@ -24,8 +27,8 @@ pub async fn one_at_a_time(client: &Client, report: &BenchReport, n_pods: usize)
         let name = format!("one-{number}");
         started.push(start(client, &name).await?);
         let began = Instant::now();
-        answer(client.delete(&pod_path(&name), &json!({})).await?)?;
-        until(|| async { Ok(client.get(&pod_path(&name)).await?.is_err()) }).await?;
+        client.api::<Pod>("default").delete(&name, &DeleteParams::default()).await??;
+        until(|| async { Ok(client.api::<Pod>("default").get(&name).await?.is_err()) }).await?;
         ended.push(began.elapsed());
     }
     report.spread("pod create → Running, one at a time", &mut started);
@@ -46,7 +49,7 @@ pub async fn in_flight(client: &Client, report: &BenchReport, n_pods: usize, wid
     report.rate(&what, names.len(), began.elapsed());
     report.spread(&what, &mut starts);
     for name in &names {
-        answer(client.delete(&pod_path(name), &json!({})).await?)?;
+        client.api::<Pod>("default").delete(name, &DeleteParams::default()).await??;
     }
     gone(client, "bench-pod").await
 }
@@ -58,20 +61,16 @@ async fn start(client: &Client, name: &str) -> CliResult<Duration> {
         "spec": {"containers": [{"name": "hello", "image": IMAGE}]},
     });
     let began = Instant::now();
-    let made = answer(client.post("/api/v1/namespaces/default/pods", &object).await?)?;
-    let revision = made["metadata"]["resourceVersion"].as_str().unwrap_or_default();
-    let path = format!(
-        "/api/v1/namespaces/default/pods?watch=true&resourceVersion={revision}&fieldSelector=metadata.name%3D{name}"
-    );
-    let mut stream = client.stream(&path, "application/json").await?.map_err(|status| refused(&status))?;
-    let deadline = tokio::time::Instant::now() + START_MAX;
-    while let Ok(Some(line)) = tokio::time::timeout_at(deadline, stream.line()).await {
-        let event: Value = serde_json::from_slice(&line).context("a watch")?;
-        if event["object"]["status"]["phase"] == "Running" {
+    let pods = client.api::<Pod>("default");
+    let made = pods.create(&object, false).await??;
+    let selector = ListParams::default().fields(&format!("metadata.name={name}"));
+    let mut changes = pods.watch(&selector, text(&made["metadata"]["resourceVersion"]));
+    while let Ok(change) = tokio::time::timeout_at((began + START_MAX).into(), changes.next()).await {
+        if change?.0["status"]["phase"] == "Running" {
             return Ok(began.elapsed());
         }
     }
-    Err(CliError::new(format!("pod {name} did not start, or its watch closed early")))
+    Err(CliError::new(format!("pod {name} did not start")))
 }
 
 /// Deployments on one node, timed until all their pods are Ready.
@@ -103,8 +102,7 @@ pub async fn time_deployment(
     ready(client, name, replicas).await?;
     let took = began.elapsed();
     look().await;
-    let path = format!("/apis/apps/v1/namespaces/default/deployments/{name}");
-    answer(client.delete(&path, &json!({})).await?)?;
+    client.api::<Deployment>("default").delete(name, &DeleteParams::default()).await??;
     gone(client, name).await?;
     Ok(took)
 }
@@ -121,7 +119,7 @@ pub async fn deployment(client: &Client, name: &str, replicas: usize) -> CliResu
             }},
         },
     });
-    answer(client.post("/apis/apps/v1/namespaces/default/deployments", &object).await?).map(drop)
+    Ok(client.api::<Deployment>("default").create(&object, false).await?.map(drop)?)
 }
 
 pub async fn ready(client: &Client, app: &str, replicas: usize) -> CliResult {
@@ -133,14 +131,5 @@ pub async fn gone(client: &Client, app: &str) -> CliResult {
 }
 
 pub async fn pods(client: &Client, app: &str) -> CliResult<Vec<Value>> {
-    items(client, &format!("/api/v1/namespaces/default/pods?labelSelector=app%3D{app}")).await
-}
-
-pub fn is_ready(pod: &Value) -> bool {
-    let conditions = pod["status"]["conditions"].as_array();
-    conditions.into_iter().flatten().any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
-}
-
-fn pod_path(name: &str) -> String {
-    format!("/api/v1/namespaces/default/pods/{name}")
+    client.api::<Pod>("default").list(ListParams::default().labels(&format!("app={app}"))).await
 }

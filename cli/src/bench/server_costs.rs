@@ -11,16 +11,16 @@ use serde_json::{Map, Value, json};
 use tokio::task::JoinHandle;
 
 use super::{
-    POLL_INTERVAL, RESTED, answer,
+    POLL_INTERVAL, RESTED,
     api::{self, BenchRequest, CONFIG_MAPS, IN_FLIGHT},
     connect,
     report::{BenchReport, rss},
     run_copepod, until,
 };
 use crate::{
-    client::{Client, refused},
+    client::Client,
     error::{CliResult, ErrorContext},
-    lab::{Lab, kubeconfig_path},
+    paths,
 };
 
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
@@ -73,13 +73,13 @@ fn definition(number: usize) -> BenchRequest {
 
 async fn definitions(client: &Client, report: &BenchReport, n_definitions: usize) -> CliResult {
     api::run_load(client, n_definitions, 1, definition).await?;
-    answer(client.get("/openapi/v3").await?)?;
+    client.get("/openapi/v3").await??;
     let mut took = Vec::new();
     for number in n_definitions..n_definitions + MORE_DEFINITIONS {
         let (began, (_, path, object)) = (Instant::now(), definition(number));
-        answer(client.post(&path, &object).await?)?;
+        client.post(&path, &object).await??;
         let document = format!("apis/g{number}.example.org/v1");
-        until(|| async { Ok(answer(client.get("/openapi/v3").await?)?["paths"][&document].is_object()) }).await?;
+        until(|| async { Ok(client.get("/openapi/v3").await??["paths"][&document].is_object()) }).await?;
         took.push(began.elapsed());
     }
     report.spread(&format!("growth: one more definition at {n_definitions} → in the OpenAPI index"), &mut took);
@@ -95,9 +95,7 @@ async fn slow_readers(client: &Client, report: &BenchReport, n_objects: usize) -
     api::run_load(client, n_objects, IN_FLIGHT, large).await?;
     tokio::time::sleep(RESTED).await;
     let before = rss("server");
-    let read = async |_| {
-        client.stream(CONFIG_MAPS, "application/vnd.kubernetes.protobuf").await?.map_err(|status| refused(&status))
-    };
+    let read = async |_| CliResult::Ok(client.stream(CONFIG_MAPS, "application/vnd.kubernetes.protobuf").await??);
     let readers = futures::future::try_join_all((0..READERS).map(read)).await?;
     tokio::time::sleep(FILLING).await;
     let what = format!("growth: server, {READERS} slow readers of a protobuf list of {} MB", n_objects * 3 / 1_000);
@@ -118,7 +116,7 @@ async fn long_patch(client: &Client, report: &BenchReport, n_elements: usize) ->
             async move { patcher.send(Method::PATCH, &path, "application/json-patch+json", patch.into()).await },
         );
     let longest = longest_write(client, &patched).await?;
-    answer(patched.await.context("the patch")??)?;
+    patched.await.context("the patch")???;
     report.seconds(&format!("growth: longest write beside {OPERATIONS} operations on a list of {n_elements}"), longest);
     Ok(())
 }
@@ -136,11 +134,11 @@ async fn longest_write<T>(client: &Client, other: &JoinHandle<T>) -> CliResult<D
 }
 
 async fn apply(client: &Client, report: &BenchReport, n_objects: usize) -> CliResult {
-    let file = Lab::current().directory().join("many.yaml");
+    let file = paths::lab_dir().join("many.yaml");
     let documents: Vec<String> = (0..n_objects).map(|number| to_yaml(&api::config_map(number).2)).collect();
     fs::write(&file, documents.join("---\n")).context("a file of manifests")?;
     let applied = tokio::task::spawn_blocking(move || {
-        let (kubeconfig, began) = (kubeconfig_path(), Instant::now());
+        let (kubeconfig, began) = (paths::lab_kubeconfig(), Instant::now());
         let arguments = ["apply", "--kubeconfig", &kubeconfig.to_string_lossy(), "-f", &file.to_string_lossy()];
         run_copepod(&arguments).map(|()| began.elapsed())
     });

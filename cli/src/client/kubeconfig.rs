@@ -1,5 +1,4 @@
-//! Selects the cluster of a command: `--kubeconfig`, `KUBECONFIG`, the local cluster, this machine's server,
-//! `~/.kube/config`.
+//! Reads kubeconfig files.
 
 use std::{
     fs,
@@ -9,10 +8,7 @@ use std::{
 use base64::{Engine, prelude::BASE64_STANDARD};
 use serde::Deserialize;
 
-use crate::{
-    error::{CliError, CliResult, ErrorContext},
-    install, lab,
-};
+use crate::error::{CliError, CliResult, ErrorContext};
 
 /// Address and credentials of one cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,28 +78,6 @@ struct Context {
     cluster: String,
     user: String,
     namespace: Option<String>,
-}
-
-/// The kubeconfig to use when no flag names one.
-pub fn find(named: Option<&Path>) -> CliResult<PathBuf> {
-    if let Some(path) = named {
-        return Ok(path.to_owned());
-    }
-    if let Some(path) = std::env::var_os("KUBECONFIG").filter(|path| !path.is_empty()) {
-        return std::env::split_paths(&path).find(|path| path.exists()).ok_or_else(|| {
-            CliError::new(format!("none of the files in KUBECONFIG exists: {}", path.to_string_lossy()))
-        });
-    }
-    // Evaluated lazily: finding the server's directory means reading its settings.
-    let places: [fn() -> Option<PathBuf>; 3] = [
-        || Some(lab::kubeconfig_path()),
-        || Some(install::data_dir_of_server().join("admin.kubeconfig")),
-        || std::env::var_os("HOME").map(|home| Path::new(&home).join(".kube/config")),
-    ];
-    places.into_iter().filter_map(|place| place()).find(|path| path.exists()).ok_or_else(|| {
-        CliError::new("no kubeconfig found")
-            .hint("start a local cluster with `copepod up`, or set --kubeconfig or KUBECONFIG")
-    })
 }
 
 pub fn read(path: &Path, context: Option<&str>) -> CliResult<RestConfig> {

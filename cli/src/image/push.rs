@@ -20,8 +20,8 @@ use serde_json::{Value, json};
 
 use super::source::{ImageLookup, ImageSource, ImageStagingDirectory};
 use crate::{
-    client::{Client, refused},
-    error::{CliError, CliResult, ErrorContext},
+    client::Client,
+    error::{CliError, CliResult, ErrorContext, refused},
 };
 
 /// How many blobs are sent at once. Each waits for the answer to one chunk before it sends the next.
@@ -81,7 +81,7 @@ pub async fn run(client: &Client, namespace: &str, wanted: ImagePushArgs, local_
     };
     tokio::select! {
         pushed = pushed => pushed,
-        () = crate::stop_on_signal().cancelled_owned() => Err(broke_off("the operation was interrupted")),
+        () = crate::os::stop_on_signal().cancelled_owned() => Err(broke_off("the operation was interrupted")),
     }
 }
 
@@ -129,7 +129,12 @@ impl<'a> Upload<'a> {
             CliError::new(format!("{name} has a digest but no tag"))
                 .hint("set a name and tag with --name, such as web:1")
         })?;
-        Ok(Upload { client, path: format!("/apis/copepod.io/v1/namespaces/{namespace}/pushedimages/{}", key.name()) })
+        Ok(Upload {
+            client,
+            path: client
+                .custom_api(["copepod.io", "v1", "PushedImage", "pushedimages"], Some(namespace))
+                .path(key.name()),
+        })
     }
 
     async fn begin(&self, blobs: &[PushedBlob]) -> CliResult<Value> {

@@ -2,10 +2,10 @@
 
 use std::{fs, io, path::Path};
 
-use super::ETC;
 use crate::{
     error::{CliError, CliResult, ErrorContext},
-    lab::write_private,
+    os::write_private,
+    paths::ETC,
 };
 
 const LIST: &str = "/etc/copepod/installed";

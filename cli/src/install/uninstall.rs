@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeSet,
     fs,
-    io::{BufRead, IsTerminal, Write},
+    io::IsTerminal,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -17,17 +17,20 @@ use nix::mount::{MntFlags, umount2};
 use serde_json::Value;
 
 use super::{
-    environment_file::EnvironmentFile,
     installed_files::InstalledFiles,
     units::{Unit, has_systemd, systemctl},
 };
 use crate::{
-    agent::{self, AgentRecord, stop_all},
-    config::{self, DaemonRole},
+    agent::{AgentRecord, stop_all},
     error::{CliError, CliResult, ErrorContext},
-    lab::{IP_FORWARD, TrackedProcess, node_cleanup, system},
-    os::host,
-    server,
+    flags::duration,
+    os::{
+        IP_FORWARD, host, node_cleanup,
+        process::{TrackedProcess, system},
+    },
+    paths,
+    settings::{self, DaemonRole, EnvironmentFile},
+    streams::terminal,
 };
 
 #[derive(Args)]
@@ -38,9 +41,9 @@ pub struct Uninstall {
     /// Delete data without asking for confirmation
     #[arg(long, short)]
     yes: bool,
-    /// Seconds to wait for containers to exit before killing them
-    #[arg(long, default_value_t = 30, value_name = "SECONDS")]
-    grace: u64,
+    /// Time to wait for containers to exit before killing them
+    #[arg(long, default_value = "30s", value_name = "TIME", value_parser = duration)]
+    grace: Duration,
 }
 
 pub async fn uninstall(asked: Uninstall) -> CliResult {
@@ -61,11 +64,11 @@ pub async fn uninstall(asked: Uninstall) -> CliResult {
     for (role, directory) in [(DaemonRole::Agent, &here.agent), (DaemonRole::Server, &here.server)] {
         daemons(role, directory, &usual_data_dir(role)?).iter().for_each(TrackedProcess::terminate);
     }
-    here.end_node(Duration::from_secs(asked.grace)).await?;
+    here.end_node(asked.grace).await?;
 
     let mut stay = Vec::new();
     if !asked.keep_data {
-        copepod_node_agent::remove_logs(&here.agent, agent::LOG_DIR.as_ref()).context("container logs in /var/log")?;
+        copepod_node_agent::remove_logs(&here.agent, paths::LOG_DIR.as_ref()).context("container logs in /var/log")?;
         for directory in data {
             let mounted = copepod_node_agent::mounts_below(directory).context("/proc/self/mountinfo")?;
             match mounted.last() {
@@ -107,15 +110,15 @@ impl Installation {
         let place = |settings: &EnvironmentFile, name: &str, usual: &'static str| {
             PathBuf::from(settings.get(name).unwrap_or(usual))
         };
-        let run = place(&agent, "COPEPOD_RUN_DIR", agent::RUN_DIR);
+        let run = place(&agent, "COPEPOD_RUN_DIR", paths::RUN_DIR);
         let record = AgentRecord::read(&run)?;
         let told = |path: fn(&AgentRecord) -> &PathBuf| record.as_ref().map(|record| path(record).clone());
         Ok(Installation {
-            server: place(&server, "COPEPOD_DATA_DIR", server::DATA_DIR),
+            server: place(&server, "COPEPOD_DATA_DIR", paths::SERVER_DIR),
             agent: told(|record| &record.data_dir)
-                .unwrap_or_else(|| place(&agent, "COPEPOD_DATA_DIR", agent::DATA_DIR)),
+                .unwrap_or_else(|| place(&agent, "COPEPOD_DATA_DIR", paths::AGENT_DIR)),
             images: told(|record| &record.images_dir)
-                .unwrap_or_else(|| place(&agent, "COPEPOD_IMAGES_DIR", agent::IMAGES_DIR)),
+                .unwrap_or_else(|| place(&agent, "COPEPOD_IMAGES_DIR", paths::IMAGES_DIR)),
             node: match agent.get("COPEPOD_NAME") {
                 Some(name) => name.to_owned(),
                 None => host::host_name()?,
@@ -191,7 +194,7 @@ impl Installation {
         let kubelet = copepod_node_agent::KUBELET_DIRECTORY;
         copepod_node_agent::KubeletDirectory::at(kubelet.into()).tear_down().context(kubelet)?;
         // Device plugins may have files of their own there.
-        let plugins = Path::new(agent::DEVICE_PLUGINS);
+        let plugins = Path::new(paths::DEVICE_PLUGINS);
         let _ = fs::remove_dir(plugins.with_file_name("pod-resources"));
         for directory in plugins.ancestors().take(2) {
             let _ = fs::remove_dir(directory);
@@ -236,11 +239,7 @@ fn confirm(data: &[&PathBuf]) -> CliResult {
     if !std::io::stdin().is_terminal() {
         return Err(CliError::new(what).hint("pass --yes to confirm, or --keep-data to keep the data"));
     }
-    eprint!("{what}\nDelete it? [y/N] ");
-    let _ = std::io::stderr().flush();
-    let mut answer = String::new();
-    std::io::stdin().lock().read_line(&mut answer).context("failed to read the confirmation")?;
-    if ["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
+    if terminal::confirm(&format!("{what}\nDelete it?"))? {
         return Ok(());
     }
     Err(CliError::new("nothing was changed").hint("pass --keep-data to uninstall but keep the data"))
@@ -248,8 +247,8 @@ fn confirm(data: &[&PathBuf]) -> CliResult {
 
 /// The data directory of a daemon that only the default configuration file configures.
 fn usual_data_dir(role: DaemonRole) -> CliResult<PathBuf> {
-    let said = config::as_environment(Path::new(config::FILE), role)?.remove("COPEPOD_DATA_DIR");
-    let usual = if role == DaemonRole::Agent { agent::DATA_DIR } else { server::DATA_DIR };
+    let said = settings::as_environment(Path::new(settings::FILE), role)?.remove("COPEPOD_DATA_DIR");
+    let usual = if role == DaemonRole::Agent { paths::AGENT_DIR } else { paths::SERVER_DIR };
     Ok(said.map_or_else(|| usual.into(), PathBuf::from))
 }
 
@@ -291,10 +290,10 @@ mod tests {
     fn daemons_are_known_by_what_they_do_and_where() {
         let own = |line: &str, environment: &str| {
             let words = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
-            data_dir_of(DaemonRole::Agent, &words(line), &words(environment), Path::new(agent::DATA_DIR))
+            data_dir_of(DaemonRole::Agent, &words(line), &words(environment), Path::new(paths::AGENT_DIR))
                 .map(|path| path.display().to_string())
         };
-        let usual = Some(agent::DATA_DIR.to_owned());
+        let usual = Some(paths::AGENT_DIR.to_owned());
         assert_eq!(own("/usr/bin/copepod agent --server s1:6443", ""), usual);
         assert_eq!(own("copepod agent", "A=b COPEPOD_DATA_DIR=/d"), Some("/d".to_owned()));
         assert_eq!(own("copepod agent --name n --data-dir /e", "COPEPOD_DATA_DIR=/d"), Some("/e".to_owned()));

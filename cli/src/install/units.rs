@@ -7,7 +7,7 @@ use copepod_base::{AtomicFile, Durability, create_directories};
 use super::installed_files::InstalledFiles;
 use crate::{
     error::{CliResult, ErrorContext},
-    lab::system,
+    os::process::system,
 };
 
 /// Where the administrator's units are, and where packages put theirs.

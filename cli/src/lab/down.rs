@@ -8,13 +8,15 @@ use std::{
 
 use clap::Args;
 use copepod_runtime::host::cgroup_mount;
+use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::Value;
 
-use super::{Lab, LabRole, Ledger, ledger, network, node_cleanup};
+use super::{Lab, LabRole, Ledger, ledger, network};
 use crate::{
-    client::{Client, kubeconfig},
+    client::Client,
     error::{CliError, CliResult, ErrorContext},
-    verbs::{items, streams::terminal},
+    os::{IP_FORWARD, node_cleanup},
+    streams::terminal,
 };
 
 /// How long each server has to name the claims. `down` must also work for a cluster that is broken.
@@ -109,8 +111,8 @@ async fn volumes(lab: &Lab, ledger: &Ledger) -> Vec<String> {
 
 async fn persistent_volumes(lab: &Lab, ledger: &Ledger) -> Vec<Value> {
     for server in ledger.servers(lab) {
-        if let Ok(client) = kubeconfig::read(&server.kubeconfig(), None).and_then(Client::new)
-            && let Ok(Ok(volumes)) = tokio::time::timeout(ANSWER_MAX, items(&client, "/api/v1/persistentvolumes")).await
+        if let Ok(client) = Client::of(&server.kubeconfig())
+            && let Ok(Ok(volumes)) = tokio::time::timeout(ANSWER_MAX, client.api::<PersistentVolume>(None).all()).await
         {
             return volumes;
         }
@@ -122,7 +124,7 @@ async fn persistent_volumes(lab: &Lab, ledger: &Ledger) -> Vec<Value> {
 fn restore_machine(ledger: &Ledger) -> CliResult {
     node_cleanup::remove_unused_root_cgroup();
     if let Some(before) = &ledger.ip_forward_before {
-        fs::write(network::IP_FORWARD, before).context(network::IP_FORWARD)?;
+        fs::write(IP_FORWARD, before).context(IP_FORWARD)?;
     }
     if let Some(before) = ledger.quick_moves_before {
         cgroup_mount::set_favordynmods(before).context("the cgroups' mount option favordynmods")?;

@@ -1,7 +1,10 @@
 //! Failures on demand, to see how a cluster handles them.
 
-use super::{Lab, LabRole, Ledger, network, node_cleanup, process};
-use crate::error::{CliError, CliResult};
+use super::{Lab, LabRole, Ledger, network, process};
+use crate::{
+    error::{CliError, CliResult},
+    os::node_cleanup,
+};
 
 /// Simulates a power failure: all processes of the member are killed at once, and its link goes down.
 pub fn stop(names: &[String]) -> CliResult {
@@ -51,10 +54,7 @@ pub fn status() -> CliResult {
     let (lab, ledger) = (Lab::checked()?, Ledger::expected(&Lab::checked()?)?);
     println!("{:<6} {:<8} {:<16} {:<8} LOG", "NAME", "STATE", "ADDRESS", "PID");
     for member in ledger.members(&lab) {
-        let link = std::fs::read_to_string(format!("/sys/class/net/{}/flags", member.link)).unwrap_or_default();
-        // IFF_UP, netdevice(7).
-        let is_up = u32::from_str_radix(link.trim().trim_start_matches("0x"), 16).is_ok_and(|flags| flags & 1 == 1);
-        let state = match (ledger.is_running(&member), is_up) {
+        let state = match (ledger.is_running(&member), network::is_up(&member.link)) {
             (true, true) => "up",
             (true, false) => "cut off",
             (false, _) => "off",

@@ -6,8 +6,12 @@ use copepod_node_agent::firewall::FirewallChain;
 use copepod_runtime::host::cgroup_mount;
 use serde::{Deserialize, Serialize};
 
-use super::{Lab, LabMember, LabRole, network, process};
-use crate::error::{CliError, CliResult, ErrorContext};
+use super::{Lab, LabMember, LabRole, network};
+use crate::{
+    error::{CliError, CliResult, ErrorContext},
+    os::{process::TrackedProcess, write_private},
+    paths,
+};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ledger {
@@ -31,13 +35,6 @@ pub struct Ledger {
     /// Firewall chains with accept rules for the lab. Older ledgers do not have this field.
     #[serde(default)]
     pub gates: Vec<FirewallChain>,
-}
-
-/// A process, identified by pid and start time, as pids are reused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TrackedProcess {
-    pub pid: i32,
-    pub start_ticks: u64,
 }
 
 const VERSION: u32 = 1;
@@ -74,7 +71,7 @@ impl Ledger {
 
     /// The ledgers of this machine's other labs.
     pub fn of_others(lab: &Lab) -> Vec<Ledger> {
-        let entries = fs::read_dir(super::DIRECTORY).into_iter().flatten().flatten();
+        let entries = fs::read_dir(paths::LABS_DIR).into_iter().flatten().flatten();
         let labs = entries.filter_map(|entry| entry.file_name().into_string().ok()).map(|name| Lab { name });
         labs.filter(|other| other != lab).filter_map(|other| Ledger::read(&other).ok()?).collect()
     }
@@ -101,7 +98,7 @@ impl Ledger {
     pub fn write(&self, lab: &Lab) -> CliResult {
         fs::create_dir_all(lab.directory()).context(lab.directory().display())?;
         let text = serde_json::to_vec_pretty(self).context("failed to encode the local cluster's state")?;
-        process::write_private(&lab.directory().join("ledger.json"), &text)
+        write_private(&lab.directory().join("ledger.json"), &text)
     }
 
     pub fn servers(&self, lab: &Lab) -> Vec<LabMember> {

@@ -2,10 +2,11 @@
 
 use std::{fs, path::Path};
 
-use super::{Lab, LabMember, Ledger, firewall, process::system};
-use crate::error::{CliResult, ErrorContext};
-
-pub const IP_FORWARD: &str = "/proc/sys/net/ipv4/ip_forward";
+use super::{Lab, LabMember, Ledger, firewall};
+use crate::{
+    error::{CliResult, ErrorContext},
+    os::{IP_FORWARD, process::system},
+};
 
 /// Creates the bridge, and masquerades what members send to the outside.
 pub fn open(lab: &Lab, ledger: &mut Ledger) -> CliResult {
@@ -99,8 +100,13 @@ pub fn has_namespace(member: &LabMember) -> bool {
 }
 
 /// `/sys/class/net` would not do: it shows the network namespace of whoever mounted it.
-fn exists(link: &str) -> bool {
+pub fn exists(link: &str) -> bool {
     nix::net::if_::if_nametoindex(link).is_ok()
+}
+
+pub fn is_up(link: &str) -> bool {
+    let mut addresses = nix::ifaddrs::getifaddrs().into_iter().flatten();
+    addresses.any(|it| it.interface_name == link && it.flags.contains(nix::net::if_::InterfaceFlags::IFF_UP))
 }
 
 fn table(lab: &Lab) -> String {

@@ -2,26 +2,22 @@
 
 use std::{
     fs,
-    io::Write,
     os::unix::process::CommandExt,
     path::Path,
     process::{Command, Stdio},
-    time::{Duration, Instant},
 };
 
-use copepod_base::{Durability, replace_file};
 use copepod_runtime::host::cgroup_mount;
 use nix::{
     sched::{CloneFlags, unshare},
-    sys::signal::{Signal, kill},
-    unistd::{Pid, sethostname},
+    unistd::sethostname,
 };
 
-use super::{Lab, LabMember, LabRole, Ledger, ledger::TrackedProcess};
-use crate::error::{CliError, CliResult, ErrorContext};
-
-/// How long a process may take to end after SIGTERM.
-const STOP_MAX: Duration = Duration::from_secs(5);
+use super::{Lab, LabMember, LabRole, Ledger};
+use crate::{
+    error::{CliResult, ErrorContext},
+    os::process::TrackedProcess,
+};
 
 /// What a member needs to join the cluster.
 pub struct LabJoinToken {
@@ -74,8 +70,9 @@ pub fn start(lab: &Lab, ledger: &mut Ledger, member: &LabMember, ticket: Option<
     give_host_name(&mut command, member.name.clone());
     let child = command.spawn().context("cannot start setsid and nsenter (package util-linux)")?;
     let pid = child.id() as i32;
-    let start_ticks = start_ticks(pid).unwrap_or_default();
-    ledger.processes.insert(member.name.clone(), TrackedProcess { pid, start_ticks });
+    ledger
+        .processes
+        .insert(member.name.clone(), TrackedProcess::of(pid).unwrap_or(TrackedProcess { pid, start_ticks: 0 }));
     ledger.write(lab)
 }
 
@@ -86,100 +83,9 @@ fn give_host_name(command: &mut Command, name: String) {
     unsafe { command.pre_exec(rename) };
 }
 
-impl TrackedProcess {
-    /// The process that has this pid now.
-    pub fn of(pid: i32) -> Option<TrackedProcess> {
-        start_ticks(pid).map(|start_ticks| TrackedProcess { pid, start_ticks })
-    }
-
-    pub fn current() -> TrackedProcess {
-        let pid = std::process::id() as i32;
-        TrackedProcess { pid, start_ticks: start_ticks(pid).unwrap_or_default() }
-    }
-
-    /// Whether this very process still runs. Its pid may have been reused.
-    pub fn is_alive(&self) -> bool {
-        start_ticks(self.pid) == Some(self.start_ticks)
-    }
-
-    pub fn signal(&self, signal: Signal) {
-        if self.is_alive() {
-            let _ = kill(Pid::from_raw(self.pid), signal);
-        }
-    }
-
-    pub fn terminate(&self) {
-        self.signal(Signal::SIGTERM);
-        if !self.ends_within(STOP_MAX) {
-            self.signal(Signal::SIGKILL);
-            self.ends_within(STOP_MAX);
-        }
-    }
-
-    pub fn kill(&self) {
-        self.signal(Signal::SIGKILL);
-        self.ends_within(STOP_MAX);
-    }
-
-    fn ends_within(&self, limit: Duration) -> bool {
-        let deadline = Instant::now() + limit;
-        while self.is_alive() {
-            if Instant::now() > deadline {
-                return false;
-            }
-            std::thread::sleep(Duration::from_millis(5));
-        }
-        true
-    }
-}
-
-/// Start time of a process in ticks since boot; `None` if it does not exist or has ended (proc(5), field 22).
-fn start_ticks(pid: i32) -> Option<u64> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
-    let state = fields.next()?;
-    if matches!(state, "Z" | "X") {
-        return None;
-    }
-    fields.nth(18)?.parse().ok()
-}
-
 /// The last lines of a member's log, to show why it did not start.
 pub fn log_tail(member: &LabMember) -> String {
     let text = fs::read_to_string(&member.log).unwrap_or_default();
     let lines: Vec<&str> = text.lines().rev().take(5).collect();
     lines.into_iter().rev().collect::<Vec<_>>().join("\n")
-}
-
-pub fn write_private(path: &Path, content: &[u8]) -> CliResult {
-    replace_file(path, content, Durability::PowerCuts).context(path.display())
-}
-
-/// Runs a program and returns its output.
-pub fn system(program: &str, arguments: &[&str], input: &str) -> CliResult<String> {
-    let mut child = Command::new(program)
-        .args(arguments)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .map_err(|error| CliError::new(format!("cannot run {program}: {error}")).hint(package(program)))?;
-    if let Some(mut stdin) = child.stdin.take() {
-        stdin.write_all(input.as_bytes()).context(program)?;
-    }
-    let output = child.wait_with_output().context(program)?;
-    if output.status.success() {
-        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
-    }
-    let errors = String::from_utf8_lossy(&output.stderr);
-    Err(CliError::new(format!("{program} {}: {}", arguments.join(" "), errors.trim())))
-}
-
-fn package(program: &str) -> String {
-    let package = match program {
-        "ip" => "iproute2",
-        "nft" => "nftables",
-        _ => "util-linux",
-    };
-    format!("on Debian and Ubuntu: apt-get install {package}")
 }

@@ -5,13 +5,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-use serde_json::Value;
+use copepod_identity::JoiningRole;
+use k8s_openapi::api::{
+    core::v1::{ConfigMap, Node},
+    discovery::v1::EndpointSlice,
+};
 
-use super::{Lab, LabMember, LabRole, Ledger, UpArgs, answers, firewall, network, process};
+use super::{Lab, LabMember, LabRole, Ledger, UpArgs, firewall, network, process};
 use crate::{
-    admin::token,
-    client::{Client, kubeconfig},
+    client::{Client, is_ready, join_token},
     error::{CliError, CliResult, ErrorContext},
+    os::{process::system, write_private},
+    output::list,
+    paths, settings, workloads,
 };
 
 /// How long servers and nodes may take to become ready. They take about a second; a slow disk may need more.
@@ -22,15 +28,12 @@ const DEFINITIONS_MAX: Duration = Duration::from_secs(10);
 /// Pause between polls. Short, because the whole start should take about two seconds.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// Validity of the tokens that members join with.
-const TOKEN_SECONDS: u64 = 600;
-
 pub async fn up(wanted: UpArgs) -> CliResult {
     let began = Instant::now();
     let lab = Lab::checked()?;
     preflight(&lab)?;
     for mirror in &wanted.mirrors {
-        crate::agent::mirror(mirror).map_err(|error| CliError::new(format!("--mirror {mirror}: {error}")))?;
+        settings::mirror(mirror).map_err(|error| CliError::new(format!("--mirror {mirror}: {error}")))?;
     }
     let mut ledger = Ledger::read(&lab)?.map_or_else(|| Ledger::begin(&lab), Ok)?;
     if wanted.servers < ledger.servers || wanted.nodes < ledger.nodes {
@@ -69,19 +72,19 @@ pub async fn up(wanted: UpArgs) -> CliResult {
     }
     let client = first_to_answer(&ledger, &servers).await?;
     for server in servers.iter().filter(|server| !is_member(server)) {
-        let ticket = ticket(&client, token::JoinRoleArg::Server).await?;
+        let ticket = ticket(&client, JoiningRole::Server).await?;
         start(&lab, &mut ledger, server, Some(&ticket))?;
     }
 
     say.step("nodes");
     let nodes = ledger.nodes(&lab);
     let joining = nodes.iter().any(|node| !is_member(node));
-    let node_ticket = if joining { Some(ticket(&client, token::JoinRoleArg::Node).await?) } else { None };
+    let node_ticket = if joining { Some(ticket(&client, JoiningRole::Node).await?) } else { None };
     for node in &nodes {
         start(&lab, &mut ledger, node, node_ticket.as_ref().filter(|_| !is_member(node)))?;
     }
     for server in &servers {
-        ready(&ledger, server, || answers(server)).await?;
+        until(&ledger, &servers, async || Ok((!is_ready(&server.kubeconfig()).await).then_some(server))).await?;
     }
     all_vote(&ledger, &client, &servers).await?;
     all_nodes_ready(&ledger, &client, &nodes).await?;
@@ -101,9 +104,9 @@ fn preflight(lab: &Lab) -> CliResult {
         return Err(CliError::new("no cgroup hierarchy is mounted at /sys/fs/cgroup"));
     }
     for program in ["ip", "nft", "nsenter", "setsid"] {
-        process::system(program, &[if program == "ip" { "-V" } else { "--version" }], "")?;
+        system(program, &[if program == "ip" { "-V" } else { "--version" }], "")?;
     }
-    if Ledger::read(lab)?.is_none() && std::path::Path::new("/sys/class/net").join(lab.bridge()).exists() {
+    if Ledger::read(lab)?.is_none() && network::exists(&lab.bridge()) {
         return Err(CliError::new(format!(
             "the network interface {} already exists and was not created by `copepod up`",
             lab.bridge()
@@ -134,35 +137,37 @@ fn start(lab: &Lab, ledger: &mut Ledger, member: &LabMember, ticket: Option<&pro
     process::start(lab, ledger, member, ticket)
 }
 
-async fn ticket(client: &Client, role: token::JoinRoleArg) -> CliResult<process::LabJoinToken> {
-    let token = token::create(client, role, Duration::from_secs(TOKEN_SECONDS)).await?;
+async fn ticket(client: &Client, role: JoiningRole) -> CliResult<process::LabJoinToken> {
+    let token = join_token::for_now(client, role).await?;
     Ok(process::LabJoinToken { server: client.address().to_owned(), token })
 }
 
 async fn first_to_answer(ledger: &Ledger, servers: &[LabMember]) -> CliResult<Client> {
-    let deadline = Instant::now() + READY_MAX;
-    loop {
+    let mut found = &servers[0];
+    until(ledger, servers, async || {
         for server in servers.iter().filter(|server| is_member(server)) {
-            if answers(server).await {
-                return kubeconfig::read(&server.kubeconfig(), None).and_then(Client::new);
+            if is_ready(&server.kubeconfig()).await {
+                found = server;
+                return Ok(None);
             }
         }
-        for server in servers {
-            still_runs(ledger, server)?;
-        }
-        if Instant::now() > deadline {
-            return Err(not_ready(&servers[0]));
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+        Ok(servers.first())
+    })
+    .await?;
+    Client::of(&found.kubeconfig())
 }
 
-async fn ready<F: Future<Output = bool>>(ledger: &Ledger, member: &LabMember, check: impl Fn() -> F) -> CliResult {
+/// Waits until `missing` names no member any more. Fails at once if one of `members` exits.
+async fn until<'a>(
+    ledger: &Ledger,
+    members: &[LabMember],
+    mut missing: impl AsyncFnMut() -> CliResult<Option<&'a LabMember>>,
+) -> CliResult {
     let deadline = Instant::now() + READY_MAX;
-    while !check().await {
-        still_runs(ledger, member)?;
+    while let Some(missing) = missing().await? {
+        members.iter().try_for_each(|member| still_runs(ledger, member))?;
         if Instant::now() > deadline {
-            return Err(not_ready(member));
+            return Err(not_ready(missing));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -171,44 +176,21 @@ async fn ready<F: Future<Output = bool>>(ledger: &Ledger, member: &LabMember, ch
 
 /// Waits until every server votes: before that, the cluster may not survive a single failure.
 async fn all_vote(ledger: &Ledger, client: &Client, servers: &[LabMember]) -> CliResult {
-    let deadline = Instant::now() + READY_MAX;
-    let path = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes";
-    loop {
-        let votes = |slice: &Value| {
-            let endpoints = slice["endpoints"].as_array();
-            endpoints.into_iter().flatten().filter(|endpoint| endpoint["conditions"]["ready"] == true).count()
-        };
-        if client.get(path).await?.is_ok_and(|slice| votes(&slice) == servers.len()) {
-            return Ok(());
-        }
-        for server in servers {
-            still_runs(ledger, server)?;
-        }
-        if Instant::now() > deadline {
-            return Err(not_ready(&servers[servers.len() - 1]));
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    until(ledger, servers, async || {
+        let slice = client.api::<EndpointSlice>("default").get("kubernetes").await?.unwrap_or_default();
+        let n_votes = list(&slice["endpoints"]).iter().filter(|it| it["conditions"]["ready"] == true).count();
+        Ok(servers.last().filter(|_| n_votes != servers.len()))
+    })
+    .await
 }
 
 async fn all_nodes_ready(ledger: &Ledger, client: &Client, nodes: &[LabMember]) -> CliResult {
-    let deadline = Instant::now() + READY_MAX;
-    loop {
-        let list = client.get("/api/v1/nodes").await?.map_err(|status| crate::client::refused(&status))?;
-        let is_ready = |name: &str| {
-            list["items"]
-                .as_array()
-                .into_iter()
-                .flatten()
-                .any(|node| node["metadata"]["name"] == name && condition(node))
-        };
-        let Some(missing) = nodes.iter().find(|node| !is_ready(&node.name)) else { return Ok(()) };
-        still_runs(ledger, missing)?;
-        if Instant::now() > deadline {
-            return Err(not_ready(missing));
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    until(ledger, nodes, async || {
+        let known = client.api::<Node>(None).all().await?;
+        let is_ready = |name: &str| known.iter().any(|it| it["metadata"]["name"] == name && workloads::is_ready(it));
+        Ok(nodes.iter().find(|node| !is_ready(&node.name)))
+    })
+    .await
 }
 
 /// Waits for the definitions of Gateway API, so that a Gateway can be applied from the first moment. They are made once all else is
@@ -216,17 +198,12 @@ async fn all_nodes_ready(ledger: &Ledger, client: &Client, nodes: &[LabMember]) 
 async fn has_gateway_class(client: &Client) -> CliResult {
     let deadline = Instant::now() + DEFINITIONS_MAX;
     while Instant::now() < deadline {
-        if client.get("/api/v1/namespaces/kube-system/configmaps/gateway-api").await?.is_ok() {
+        if client.api::<ConfigMap>("kube-system").get("gateway-api").await?.is_ok() {
             break;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
-}
-
-fn condition(node: &Value) -> bool {
-    let conditions = node["status"]["conditions"].as_array();
-    conditions.into_iter().flatten().any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
 }
 
 fn still_runs(ledger: &Ledger, member: &LabMember) -> CliResult {
@@ -262,11 +239,11 @@ impl Progress {
     }
 
     fn done(&self, lab: &Lab, ledger: &Ledger, client: &Client) {
-        let path = super::kubeconfig_path();
+        let path = paths::lab_kubeconfig();
         let first = lab.member(LabRole::Server, 1);
         let written = std::fs::read(first.kubeconfig())
             .context(first.kubeconfig().display())
-            .and_then(|text| process::write_private(&path, &text));
+            .and_then(|text| write_private(&path, &text));
         if let Err(failure) = written {
             eprintln!("{failure}");
         }

@@ -6,7 +6,7 @@ use futures::future::join_all;
 use serde_json::Value;
 
 use super::members::server_status;
-use crate::{client::Client, error::CliResult};
+use crate::{client::Client, error::CliResult, output};
 
 /// How long a server may take to answer before it counts as unreachable.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
@@ -31,8 +31,7 @@ fn table(members: &[Value], answers: &[Option<Value>]) -> String {
     let revision = |answer: &Value| answer["revision"].as_u64().unwrap_or_default();
     let leads = |answer: &Value| answer["leading"] == true;
     let newest = answers.iter().flatten().find(|answer| leads(answer)).map(revision);
-    let width = members.iter().filter_map(|member| Some(member["name"].as_str()?.len() + 2)).fold(16, usize::max);
-    let mut text = format!("{:<width$}{:<8}{:<10}{:<13}{:<10}ADDRESS\n", "NAME", "ID", "ROLE", "BEHIND", "VERSION");
+    let mut rows = vec![["NAME", "ID", "ROLE", "BEHIND", "VERSION", "ADDRESS"].map(str::to_owned)];
     for (member, answer) in members.iter().zip(answers) {
         let role = match answer {
             _ if member["learner"] == true => "learner",
@@ -46,9 +45,16 @@ fn table(members: &[Value], answers: &[Option<Value>]) -> String {
         };
         let version = answer.as_ref().and_then(|answer| answer["version"].as_str()).unwrap_or("-");
         let word = |field: &str| member[field].as_str().unwrap_or_default().to_owned();
-        let (name, id, address) = (word("name"), member["id"].to_string(), word("address"));
-        text.push_str(&format!("{name:<width$}{id:<8}{role:<10}{behind:<13}{version:<10}{address}\n"));
+        rows.push([
+            word("name"),
+            member["id"].to_string(),
+            role.to_owned(),
+            behind,
+            version.to_owned(),
+            word("address"),
+        ]);
     }
+    let mut text = output::table(&rows);
     let votes = |member: &Value| member["learner"] != true;
     let n_voters = members.iter().filter(|member| votes(member)).count();
     let n_up = members.iter().zip(answers).filter(|(member, answer)| votes(member) && answer.is_some()).count();
@@ -81,7 +87,7 @@ mod tests {
     #[test]
     fn a_long_name_does_not_run_into_the_id() {
         let text = table(&[json!({"name": "control-plane-01.example.org", "id": 1})], &[None]);
-        assert!(text.contains("control-plane-01.example.org  1 "), "{text}");
+        assert!(text.contains("control-plane-01.example.org   1 "), "{text}");
     }
 
     #[test]

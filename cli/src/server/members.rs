@@ -6,7 +6,7 @@ use http::Method;
 use serde_json::Value;
 
 use crate::{
-    client::{Client, refused},
+    client::Client,
     error::{CliError, CliResult},
 };
 
@@ -36,7 +36,7 @@ async fn change(client: &Client, name: &str, verb: &str) -> CliResult {
         let elsewhere = match answer {
             Ok(Ok(answer)) if answer.get("elsewhere").is_none() => return Ok(()),
             Ok(Ok(answer)) => answer["elsewhere"].as_str().map(str::to_owned),
-            Ok(Err(status)) => return Err(refused(&status)),
+            Ok(Err(status)) => return Err(status.into()),
             Err(failure) if Instant::now() > deadline => return Err(failure),
             Err(_) => None,
         };
@@ -54,5 +54,5 @@ async fn change(client: &Client, name: &str, verb: &str) -> CliResult {
 
 /// The status that a server reports of itself.
 pub async fn server_status(client: &Client) -> CliResult<Value> {
-    client.get("/copepod/v1/server").await?.map_err(|status| refused(&status))
+    Ok(client.get("/copepod/v1/server").await??)
 }

@@ -1,7 +1,9 @@
 //! `copepod server recover`: starts a new cluster from the data of the last server of an old one.
 
-use super::ServerIdentityArgs;
-use crate::error::{CliResult, ErrorContext};
+use crate::{
+    error::{CliResult, ErrorContext},
+    settings::ServerIdentityArgs,
+};
 
 pub fn run(itself: ServerIdentityArgs) -> CliResult {
     let founder = itself.founder()?;

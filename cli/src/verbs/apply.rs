@@ -1,18 +1,18 @@
 //! `copepod apply`: server-side apply of whole directories, as one transaction where the server has them.
 
-pub(super) mod one_by_one;
-pub(super) mod transaction;
 mod wait;
 
 use std::time::Duration;
 
 use clap::Args;
 
-use super::manifests::{self, sources::ManifestSources};
-use crate::{agent::resources::duration, client::Client, error::CliResult};
-use transaction::{ApplyOptions, Transactions};
-
-pub const MANAGER: &str = "copepod";
+use crate::{
+    client::Client,
+    error::CliResult,
+    flags::duration,
+    manifests::{self, sources::ManifestSources},
+    transactions::{ApplyOptions, Transactions, one_by_one},
+};
 
 #[derive(Args)]
 #[command(after_help = "Examples:\n  copepod apply -f app/ --prune --wait\n  copepod apply -f compose.yaml")]

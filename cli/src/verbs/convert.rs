@@ -5,8 +5,8 @@ use copepod_api::decode;
 use copepod_gateways::ingress_conversion;
 use serde_json::Value;
 
-use super::manifests::{self, sources::ManifestSources};
 use crate::error::{CliError, CliResult};
+use crate::manifests::{self, sources::ManifestSources};
 
 #[derive(Args)]
 pub struct ConvertArgs {

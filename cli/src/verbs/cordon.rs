@@ -1,12 +1,10 @@
 //! `copepod cordon` and `copepod uncordon`.
 
 use clap::Args;
+use k8s_openapi::api::core::v1::Node;
 use serde_json::json;
 
-use crate::{
-    client::{Client, refused},
-    error::CliResult,
-};
+use crate::{client::Client, error::CliResult};
 
 #[derive(Args)]
 pub struct CordonArgs {
@@ -23,8 +21,8 @@ pub async fn run(nodes: CordonArgs, client: &Client, cordoned: bool) -> CliResul
 }
 
 pub async fn set(client: &Client, node: &str, cordoned: bool) -> CliResult {
-    let path = format!("/api/v1/nodes/{node}");
-    let before = client.get(&path).await?.map_err(|status| refused(&status))?;
+    let nodes = client.api::<Node>(None);
+    let before = nodes.get(node).await??;
     let was = before["spec"]["unschedulable"].as_bool().unwrap_or(false);
     let word = if cordoned { "cordoned" } else { "uncordoned" };
     if was == cordoned {
@@ -32,7 +30,7 @@ pub async fn set(client: &Client, node: &str, cordoned: bool) -> CliResult {
         return Ok(());
     }
     let patch = json!({"spec": {"unschedulable": if cordoned { json!(true) } else { json!(null) }}});
-    client.merge(&path, &patch).await?.map_err(|status| refused(&status))?;
+    nodes.merge(node, &patch).await??;
     println!("node/{node} {word}");
     Ok(())
 }

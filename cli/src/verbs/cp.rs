@@ -7,15 +7,14 @@ use std::{
 
 use bytes::Bytes;
 use clap::Args;
+use copepod_api::percent_encoding::encode;
+use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::mpsc;
 
-use super::{
-    resources::paths::encode,
-    streams::remote_command::{QUEUE, RemoteCommand, StreamInput},
-};
 use crate::{
     client::Client,
     error::{CliError, CliResult, ErrorContext},
+    streams::remote_command::{QUEUE, RemoteCommand, StreamInput},
 };
 
 /// Size of the pieces that are sent.
@@ -59,7 +58,7 @@ pub async fn run(cp: Cp, client: &Client, namespace: &str) -> CliResult {
     let there = |pod_path: &PodPath, command: &[&str], stdin: bool| {
         let namespace = pod_path.namespace.as_deref().unwrap_or(namespace);
         let mut path =
-            format!("/api/v1/namespaces/{namespace}/pods/{}/exec?stdin={stdin}&stdout=true&stderr=true", pod_path.pod);
+            client.api::<Pod>(namespace).path(&pod_path.pod) + &format!("/exec?stdin={stdin}&stdout=true&stderr=true");
         path.extend(command.iter().map(|word| format!("&command={}", encode(word))));
         path.extend(cp.container.iter().map(|container| format!("&container={}", encode(container))));
         path

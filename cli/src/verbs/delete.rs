@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use clap::Args;
 use copepod_api::Kind;
+use kube_core::params::{DeleteParams, ListParams};
 use serde_json::{Value, json};
 
-use super::{
-    manifests::{self, sources::ManifestSources},
-    plan::volumes::DeletedVolumes,
-    resources::paths::{self, encode, items, label},
-};
 use crate::{
-    client::{Client, refused},
+    client::{Api, Client},
     error::{CliError, CliResult},
+    flags::seconds,
+    manifests::{self, sources::ManifestSources},
+    targets::{self, label},
+    transactions::volumes::DeletedVolumes,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -39,8 +39,8 @@ pub struct Delete {
     /// Do not wait until the objects are gone
     #[arg(long)]
     no_wait: bool,
-    /// Seconds that containers get to exit [default: terminationGracePeriodSeconds]
-    #[arg(long)]
+    /// Time that containers get to exit [default: terminationGracePeriodSeconds]
+    #[arg(long, value_name = "TIME", value_parser = seconds)]
     grace_period: Option<u32>,
     /// Print the objects and volumes that would be deleted, without deleting them
     #[arg(long)]
@@ -54,6 +54,12 @@ struct Target {
     uid: Option<String>,
 }
 
+impl Target {
+    fn api<'a>(&self, client: &'a Client) -> Api<'a> {
+        client.api_of(self.kind, &*self.namespace)
+    }
+}
+
 pub async fn run(delete: Delete, client: &Client, namespace: Option<&str>) -> CliResult {
     let client = &client.keeping_connections();
     let mut targets = targets(&delete, client, namespace).await?;
@@ -61,21 +67,18 @@ pub async fn run(delete: Delete, client: &Client, namespace: Option<&str>) -> Cl
         eprintln!("nothing to delete");
         return Ok(());
     }
-    let mut options = json!({"apiVersion": "v1", "kind": "DeleteOptions", "propagationPolicy": "Background"});
-    if let Some(seconds) = delete.grace_period {
-        options["gracePeriodSeconds"] = json!(seconds);
-    }
-    if delete.dry_run {
-        options["dryRun"] = json!(["All"]);
-    }
+    let options = DeleteParams {
+        dry_run: delete.dry_run,
+        grace_period_seconds: delete.grace_period,
+        ..DeleteParams::background()
+    };
     for targets in targets.chunks(FORECAST_OBJECTS_MAX) {
         let volumes = DeletedVolumes::of_objects(client, &targets.iter().map(deletion).collect::<Vec<_>>()).await;
         if delete.dry_run { volumes.print() } else { volumes.warn() }
     }
     let outcome = if delete.dry_run { "would be deleted" } else { "deleted" };
     for target in &mut targets {
-        let path = paths::path(target.kind, &target.namespace, &target.name);
-        match client.delete(&path, &options).await? {
+        match target.api(client).delete(&target.name, &options).await? {
             Ok(answer) => {
                 let uid = answer["metadata"]["uid"].as_str().or(answer["details"]["uid"].as_str());
                 target.uid = uid.map(str::to_owned);
@@ -84,7 +87,7 @@ pub async fn run(delete: Delete, client: &Client, namespace: Option<&str>) -> Cl
             Err(status) if status.code() == 404 && !delete.sources.is_empty() => {
                 println!("{} was not there", label(target.kind, &target.name));
             }
-            Err(status) => return Err(refused(&status)),
+            Err(status) => return Err(status.into()),
         }
     }
     if !delete.no_wait && !delete.dry_run {
@@ -98,7 +101,7 @@ pub async fn run(delete: Delete, client: &Client, namespace: Option<&str>) -> Cl
 /// As an object of a transaction.
 fn deletion(target: &Target) -> Value {
     let namespace = if target.kind.is_namespaced() { &*target.namespace } else { "" };
-    let mut object = paths::place(target.kind, namespace, &target.name);
+    let mut object = targets::place(target.kind, namespace, &target.name);
     (object["version"], object["delete"]) = (json!(target.kind.version), json!({}));
     object
 }
@@ -117,16 +120,13 @@ async fn targets(delete: &Delete, client: &Client, namespace: Option<&str>) -> C
         }
         return Ok(targets);
     }
-    for (kind, name) in paths::parse(client, &delete.what).await? {
-        paths::check_scope(kind, namespace)?;
+    for (kind, name) in targets::parse(client, &delete.what).await? {
+        targets::check_scope(kind, namespace)?;
         match name {
             Some(name) => targets.push(Target { kind, namespace: scope.to_owned(), name, uid: None }),
             None if delete.all || delete.labels.is_some() => {
-                let mut path = paths::collection(kind, Some(scope));
-                if let Some(labels) = &delete.labels {
-                    path.push_str(&format!("?labelSelector={}", encode(labels)));
-                }
-                for item in items(client, &path).await? {
+                let selector = ListParams { label_selector: delete.labels.clone(), ..ListParams::default() };
+                for item in client.api_of(kind, scope).list(selector).await? {
                     let text = |field: &str| item["metadata"][field].as_str().unwrap_or_default().to_owned();
                     targets.push(Target { kind, namespace: text("namespace"), name: text("name"), uid: None });
                 }
@@ -142,12 +142,11 @@ async fn targets(delete: &Delete, client: &Client, namespace: Option<&str>) -> C
 
 /// Waits until the object is gone, or another one has its name.
 async fn wait_until_gone(client: &Client, target: &Target) -> CliResult {
-    let path = paths::path(target.kind, &target.namespace, &target.name);
     let mut told = false;
     loop {
-        match client.get(&path).await? {
+        match target.api(client).get(&target.name).await? {
             Err(status) if status.code() == 404 => return Ok(()),
-            Err(status) => return Err(refused(&status)),
+            Err(status) => return Err(status.into()),
             Ok(object) => {
                 let uid = object["metadata"]["uid"].as_str();
                 if target.uid.is_some() && uid != target.uid.as_deref() {

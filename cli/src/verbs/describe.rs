@@ -4,10 +4,12 @@ use clap::Args;
 use copepod_api::decode;
 use serde_json::Value;
 
-use super::resources::paths::{self, encode, items};
 use crate::{
-    client::{Client, refused},
+    client::Client,
     error::{CliError, CliResult},
+    output::text,
+    targets,
+    workloads::events_of,
 };
 
 #[derive(Args)]
@@ -19,8 +21,8 @@ pub struct Describe {
 
 pub async fn run(describe: Describe, client: &Client, namespace: Option<&str>) -> CliResult {
     let scope = namespace.unwrap_or(client.namespace());
-    for (place, (kind, name)) in paths::parse(client, &describe.what).await?.into_iter().enumerate() {
-        paths::check_scope(kind, namespace)?;
+    for (place, (kind, name)) in targets::parse(client, &describe.what).await?.into_iter().enumerate() {
+        targets::check_scope(kind, namespace)?;
         let name = name.ok_or_else(|| {
             CliError::new(format!("specify which {} to describe", kind.plural))
                 .hint(format!("`copepod get {}` lists them", kind.plural))
@@ -28,11 +30,9 @@ pub async fn run(describe: Describe, client: &Client, namespace: Option<&str>) -
         if place > 0 {
             println!();
         }
-        let path = paths::path(kind, scope, &name);
-        let object = client.get(&path).await?.map_err(|status| refused(&status))?;
+        let object = client.api_of(kind, scope).get(&name).await??;
         print(&object);
-        let uid = object["metadata"]["uid"].as_str().unwrap_or_default();
-        events(client, object["metadata"]["namespace"].as_str(), uid, &name).await?;
+        events(client, &object).await?;
     }
     Ok(())
 }
@@ -77,18 +77,12 @@ fn print(object: &Value) {
     }
 }
 
-async fn events(client: &Client, namespace: Option<&str>, uid: &str, name: &str) -> CliResult {
-    let selector = encode(&format!("involvedObject.uid={uid},involvedObject.name={name}"));
-    let path = match namespace {
-        Some(namespace) => format!("/api/v1/namespaces/{namespace}/events?fieldSelector={selector}"),
-        None => format!("/api/v1/events?fieldSelector={selector}"),
-    };
-    let mut events = items(client, &path).await?;
+async fn events(client: &Client, object: &Value) -> CliResult {
+    let events = events_of(client, object).await?;
     if events.is_empty() {
         println!("Events: none");
         return Ok(());
     }
-    events.sort_by_key(|event| text(&event["lastTimestamp"]).to_owned());
     println!("Events:");
     for event in events {
         let count =
@@ -102,8 +96,4 @@ async fn events(client: &Client, namespace: Option<&str>, uid: &str, name: &str)
         );
     }
     Ok(())
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
 }

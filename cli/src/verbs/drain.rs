@@ -9,15 +9,17 @@ use std::{
 
 use clap::Args;
 use copepod_api::{compose, object::metadata::REPLACE_ANNOTATION};
+use k8s_openapi::api::core::v1::{Node, Pod};
+use kube_core::params::ListParams;
 use serde_json::{Value, json};
 
-use super::{
-    cordon,
-    resources::paths::{encode, items},
-};
+use super::cordon;
 use crate::{
-    client::{Client, refused},
+    client::Client,
     error::{CliError, CliResult},
+    flags::duration,
+    output::text,
+    workloads::{condition, is_ready},
 };
 
 /// Pause before an eviction is tried again that a disruption budget refused.
@@ -37,9 +39,9 @@ pub struct Drain {
     /// Start a replacement on another node and wait until it is ready before deleting each pod (ReplicaSet pods only)
     #[arg(long)]
     surge: bool,
-    /// Seconds to wait before giving up; 0 waits forever
-    #[arg(long, default_value_t = 0)]
-    timeout: u64,
+    /// Time to wait before giving up; 0 waits forever
+    #[arg(long, value_name = "TIME", default_value = "0", value_parser = duration)]
+    timeout: Duration,
 }
 
 pub async fn run(drain: Drain, client: &Client) -> CliResult {
@@ -67,20 +69,20 @@ pub async fn run(drain: Drain, client: &Client) -> CliResult {
 
 /// Whether no other node is ready and accepts pods without tolerations.
 async fn is_last_open(client: &Client, node: &str) -> CliResult<bool> {
-    Ok(!items(client, "/api/v1/nodes").await?.iter().any(|other| other["metadata"]["name"] != node && is_open(other)))
+    Ok(!client.api::<Node>(None).all().await?.iter().any(|other| other["metadata"]["name"] != node && is_open(other)))
 }
 
 fn is_open(node: &Value) -> bool {
     let closes = |taint: &Value| matches!(taint["effect"].as_str(), Some("NoSchedule" | "NoExecute"));
-    condition(node, "Ready").is_some_and(|ready| ready["status"] == "True")
+    is_ready(node)
         && node["spec"]["unschedulable"] != true
         && !node["spec"]["taints"].as_array().into_iter().flatten().any(closes)
 }
 
 /// The pods that have to leave a node.
 async fn pods_to_evict(client: &Client, node: &str) -> CliResult<Vec<Value>> {
-    let path = format!("/api/v1/pods?fieldSelector={}", encode(&format!("spec.nodeName={node}")));
-    Ok(items(client, &path).await?.into_iter().filter(|pod| !stays(pod)).collect())
+    let selector = ListParams::default().fields(&format!("spec.nodeName={node}"));
+    Ok(client.api::<Pod>(None).list(selector).await?.into_iter().filter(|pod| !stays(pod)).collect())
 }
 
 /// Warns of the volumes that a drain of these nodes strands. Returns the pods that it evicts.
@@ -137,10 +139,10 @@ async fn empty(drain: &Drain, client: &Client, node: &str, is_last: bool) -> Cli
             }
             waits.push(format!("pod {name} {why}"));
         }
-        if drain.timeout > 0 && began.elapsed() > Duration::from_secs(drain.timeout) {
+        if !drain.timeout.is_zero() && began.elapsed() > drain.timeout {
             return Err(CliError::new(format!(
                 "node/{node} is not drained after {} s:\n{}",
-                drain.timeout,
+                drain.timeout.as_secs_f64(),
                 waits.join("\n")
             ))
             .hint("add replicas on other nodes, or change the PodDisruptionBudget"));
@@ -165,11 +167,6 @@ fn owner(pod: &Value) -> Option<&Value> {
     owners.iter().find(|owner| owner["controller"] == true)
 }
 
-fn condition<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
-    let conditions = object["status"]["conditions"].as_array()?;
-    conditions.iter().find(|condition| condition["type"] == name)
-}
-
 fn check(drain: &Drain, pods: &[Value]) -> CliResult {
     let names = |chosen: &dyn Fn(&&Value) -> bool| pods.iter().filter(chosen).map(named).collect::<Vec<_>>().join(", ");
     let alone = names(&|pod| owner(pod).is_none());
@@ -190,21 +187,21 @@ fn check(drain: &Drain, pods: &[Value]) -> CliResult {
 /// Has a replacement for the pod created first, and says what that waits for.
 async fn replace(client: &Client, pod: &Value) -> CliResult<String> {
     let metadata = &pod["metadata"];
-    let namespace = format!("/api/v1/namespaces/{}/pods", text(&metadata["namespace"]));
+    let pods = client.api::<Pod>(text(&metadata["namespace"]));
     if metadata["annotations"][REPLACE_ANNOTATION] != "true" {
         let mark = json!({"metadata": {"uid": metadata["uid"], "annotations": {REPLACE_ANNOTATION: "true"}}});
-        return match client.merge(&format!("{namespace}/{}", text(&metadata["name"])), &mark).await? {
+        return match pods.merge(text(&metadata["name"]), &mark).await? {
             Ok(_) => Ok("is being replaced".to_owned()),
             Err(status) if status.code() == 404 || status.code() == 409 => Ok("deleted".to_owned()),
-            Err(status) => Err(refused(&status)),
+            Err(status) => Err(status.into()),
         };
     }
     let set = owner(pod).map(|owner| &owner["uid"]);
-    let siblings = items(client, &namespace).await?;
+    let siblings = pods.all().await?;
     let late = siblings.iter().find(|sibling| {
         owner(sibling).map(|owner| &owner["uid"]) == set
             && sibling["metadata"]["deletionTimestamp"].is_null()
-            && condition(sibling, "Ready").is_none_or(|ready| ready["status"] != "True")
+            && !is_ready(sibling)
     });
     let Some(late) = late else { return Ok("is being replaced".to_owned()) };
     let unplaced = condition(late, "PodScheduled").filter(|scheduled| scheduled["status"] == "False");
@@ -225,7 +222,7 @@ async fn evict(client: &Client, pod: &Value) -> CliResult<Result<(), String>> {
         "metadata": {"namespace": namespace, "name": name},
         "deleteOptions": {"preconditions": {"uid": pod["metadata"]["uid"]}},
     });
-    let path = format!("/api/v1/namespaces/{}/pods/{}/eviction", text(namespace), text(name));
+    let path = client.api::<Pod>(text(namespace)).path(text(name)) + "/eviction";
     match client.post(&path, &eviction).await? {
         Ok(_) => Ok(Ok(())),
         Err(status) if status.code() == 404 || status.code() == 409 => Ok(Ok(())),
@@ -235,14 +232,10 @@ async fn evict(client: &Client, pod: &Value) -> CliResult<Result<(), String>> {
                 causes.into_iter().find_map(|cause| cause.message).unwrap_or_else(|| status.message().to_owned());
             Ok(Err(cause))
         }
-        Err(status) => Err(refused(&status)),
+        Err(status) => Err(status.into()),
     }
 }
 
 fn named(pod: &Value) -> String {
     format!("{}/{}", text(&pod["metadata"]["namespace"]), text(&pod["metadata"]["name"]))
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
 }

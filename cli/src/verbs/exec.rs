@@ -3,16 +3,19 @@
 use std::io::IsTerminal;
 
 use clap::Args;
+use copepod_api::percent_encoding::encode;
+use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::mpsc;
 
-use super::{
-    resources::{paths::encode, pods},
+use crate::{
+    client::Client,
+    error::CliResult,
     streams::{
         remote_command::{QUEUE, RemoteCommand},
         terminal::{self, RawMode},
     },
+    targets::pods,
 };
-use crate::{client::Client, error::CliResult};
 
 #[derive(Args)]
 pub struct ExecArgs {
@@ -52,8 +55,7 @@ struct StreamArgs {
 pub async fn exec(exec: ExecArgs, client: &Client, namespace: &str) -> CliResult {
     let pod = pods::one(&exec.what, client, namespace).await?;
     let command: String = exec.command.iter().map(|word| format!("&command={}", encode(word))).collect();
-    let code =
-        connect(client, &format!("/api/v1/namespaces/{namespace}/pods/{pod}/exec"), &exec.streams, &command).await?;
+    let code = connect(client, &(client.api::<Pod>(namespace).path(&pod) + "/exec"), &exec.streams, &command).await?;
     if code != 0 {
         if !exec.streams.quiet {
             eprintln!("command terminated with exit code {code}");
@@ -66,7 +68,7 @@ pub async fn exec(exec: ExecArgs, client: &Client, namespace: &str) -> CliResult
 
 pub async fn attach(attach: AttachArgs, client: &Client, namespace: &str) -> CliResult {
     let pod = pods::one(&attach.what, client, namespace).await?;
-    let path = format!("/api/v1/namespaces/{namespace}/pods/{pod}/attach");
+    let path = client.api::<Pod>(namespace).path(&pod) + "/attach";
     connect(client, &path, &attach.streams, "").await.map(drop)
 }
 

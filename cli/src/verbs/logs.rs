@@ -3,12 +3,10 @@
 use std::io::Write;
 
 use clap::Args;
+use k8s_openapi::api::core::v1::Pod;
+use kube_core::subresource::LogParams;
 
-use super::resources::{paths::encode, pods};
-use crate::{
-    client::{Client, refused},
-    error::CliResult,
-};
+use crate::{client::Client, error::CliResult, flags::seconds, targets::pods};
 
 #[derive(Args)]
 pub struct Logs {
@@ -26,9 +24,9 @@ pub struct Logs {
     /// Print only this many of the most recent lines
     #[arg(long)]
     tail: Option<u64>,
-    /// Print only lines from the last this many seconds
-    #[arg(long)]
-    since_seconds: Option<u64>,
+    /// Print only lines newer than this, such as 10m
+    #[arg(long, alias = "since-seconds", value_name = "TIME", value_parser = seconds)]
+    since: Option<u32>,
     /// Prefix each line with its timestamp
     #[arg(long)]
     timestamps: bool,
@@ -36,19 +34,16 @@ pub struct Logs {
 
 pub async fn run(logs: Logs, client: &Client, namespace: &str) -> CliResult {
     let pod = pods::one(&logs.what, client, namespace).await?;
-    let mut path = format!("/api/v1/namespaces/{namespace}/pods/{pod}/log?follow={}", logs.follow);
-    if let Some(container) = &logs.container {
-        path.push_str(&format!("&container={}", encode(container)));
-    }
-    if logs.previous {
-        path.push_str("&previous=true");
-    }
-    if logs.timestamps {
-        path.push_str("&timestamps=true");
-    }
-    path.push_str(&logs.tail.map_or(String::new(), |lines| format!("&tailLines={lines}")));
-    path.push_str(&logs.since_seconds.map_or(String::new(), |seconds| format!("&sinceSeconds={seconds}")));
-    let mut stream = client.stream(&path, "*/*").await?.map_err(|status| refused(&status))?;
+    let params = LogParams {
+        container: logs.container,
+        follow: logs.follow,
+        previous: logs.previous,
+        timestamps: logs.timestamps,
+        tail_lines: logs.tail.map(|lines| lines.try_into().unwrap_or(i64::MAX)),
+        since_seconds: logs.since.map(i64::from),
+        ..LogParams::default()
+    };
+    let mut stream = client.api::<Pod>(namespace).logs(&pod, &params).await??;
     let mut out = std::io::stdout();
     while let Some(chunk) = stream.chunk().await {
         // It is no failure if a reader such as `head` has seen enough.

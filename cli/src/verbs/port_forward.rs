@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use clap::Args;
 use futures::{SinkExt, StreamExt};
+use k8s_openapi::api::core::v1::{Pod, Service};
 use serde_json::Value;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -16,10 +17,10 @@ use tokio::{
 };
 use tokio_tungstenite::tungstenite::Message;
 
-use super::resources::{pods, rest_mapper};
 use crate::{
-    client::{ApiWebSocket, Client, refused},
+    client::{ApiWebSocket, Client, rest_mapper},
     error::{CliError, CliResult, ErrorContext},
+    targets::pods,
 };
 
 const PROTOCOL: &str = "v4.channel.k8s.io";
@@ -119,7 +120,7 @@ impl Target {
             .filter(|(kind, _)| rest_mapper::built_in_named(kind).is_some_and(|kind| kind.plural == "services"));
         let mut wanted = text.to_owned();
         if let Some((_, name)) = of_service {
-            let service = self.object("services", name).await?;
+            let service = self.client.api::<Service>(&*self.namespace).get(name).await??;
             let ports = service["spec"]["ports"].as_array().into_iter().flatten();
             let mut ports = ports
                 .filter(|port| port["name"] == text || text.parse::<u16>().is_ok_and(|number| port["port"] == number));
@@ -133,17 +134,12 @@ impl Target {
         if let Ok(number) = wanted.parse() {
             return Ok(number);
         }
-        let pod = self.object("pods", &self.pod(None).await?).await?;
+        let pod = self.client.api::<Pod>(&*self.namespace).get(&self.pod(None).await?).await??;
         let containers = pod["spec"]["containers"].as_array().into_iter().flatten();
         let mut ports = containers.flat_map(|container| container["ports"].as_array().into_iter().flatten());
         let port = ports.find(|port| port["name"] == wanted).and_then(|port| port["containerPort"].as_u64());
         let port = port.and_then(|port| u16::try_from(port).ok());
         port.ok_or_else(|| CliError::new(format!("{} has no port named {wanted}", self.what)))
-    }
-
-    async fn object(&self, plural: &str, name: &str) -> CliResult<Value> {
-        let path = format!("/api/v1/namespaces/{}/{plural}/{name}", self.namespace);
-        self.client.get(&path).await?.map_err(|status| refused(&status))
     }
 
     async fn serve(&self, stream: TcpStream, port: u16) -> CliResult {
@@ -161,8 +157,8 @@ impl Target {
     }
 
     async fn open(&self, pod: &str, port: u16) -> CliResult<ApiWebSocket> {
-        let path = format!("/api/v1/namespaces/{}/pods/{pod}/portforward?ports={port}", self.namespace);
-        self.client.websocket(&path, PROTOCOL).await?.map_err(|status| refused(&status))
+        let path = format!("{}/portforward?ports={port}", self.client.api::<Pod>(&*self.namespace).path(pod));
+        Ok(self.client.websocket(&path, PROTOCOL).await??)
     }
 }
 

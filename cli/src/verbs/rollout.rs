@@ -6,31 +6,22 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
+use k8s_openapi::api::{apps::v1::ReplicaSet, core::v1::Pod};
+use kube_core::params::ListParams;
 use serde_json::{Value, json};
 
-use super::resources::paths::{self, encode, items, label};
 use crate::{
-    client::{Client, refused},
+    client::{Api, Client},
     error::{CliError, CliResult},
+    flags::duration,
+    output,
+    targets::{self, label},
+    workloads::{REVISION, is_owned_by, last_words, past_deadline, pod_waits, waits_for},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Reasons that alternate in a pod's status while its image cannot be pulled.
-const PULL_FAILURES: [&str; 2] = ["ErrImagePull", "ImagePullBackOff"];
-
-/// Number of log lines to show of a crashing container.
-const LAST_LINES: usize = 10;
-
-/// Crashes of a new container after which the rollout is considered failed.
-const CRASHES_MAX: u64 = 3;
-
-pub const REVISION: &str = "deployment.kubernetes.io/revision";
 const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
-
-/// Waiting reasons that do not resolve by themselves.
-const HOPELESS: [&str; 4] =
-    ["InvalidImageName", "ErrImageNeverPull", "CreateContainerConfigError", "RunContainerError"];
 
 #[derive(Subcommand)]
 pub enum RolloutCommand {
@@ -67,9 +58,9 @@ pub struct RolloutTarget {
 pub struct RolloutStatusArgs {
     #[command(flatten)]
     of: RolloutTarget,
-    /// Seconds to wait before giving up; 0 waits until the progress deadline
-    #[arg(long, default_value_t = 0)]
-    timeout: u64,
+    /// Time to wait before giving up; 0 waits until the progress deadline
+    #[arg(long, value_name = "TIME", default_value = "0", value_parser = duration)]
+    timeout: Duration,
 }
 
 #[derive(Args)]
@@ -84,7 +75,7 @@ pub struct Undo {
 struct Deployment<'a> {
     client: &'a Client,
     namespace: &'a str,
-    path: String,
+    api: Api<'a>,
     name: String,
     label: String,
 }
@@ -103,40 +94,39 @@ pub async fn run(rollout: RolloutCommand, client: &Client, namespace: &str) -> C
 
 impl<'a> Deployment<'a> {
     async fn named(of: &RolloutTarget, client: &'a Client, namespace: &'a str) -> CliResult<Deployment<'a>> {
-        let (kind, name) = paths::one(client, &of.what).await?;
+        let (kind, name) = targets::one(client, &of.what).await?;
         if kind.plural != "deployments" {
             return Err(CliError::new(format!("`copepod rollout` does not support {}", kind.plural))
                 .hint("it supports only Deployments"));
         }
-        let (path, label) = (paths::path(kind, namespace, &name), label(kind, &name));
-        Ok(Deployment { client, namespace, path, name, label })
+        let (api, label) = (client.api_of(kind, namespace), label(kind, &name));
+        Ok(Deployment { client, namespace, api, name, label })
     }
 
     async fn read(&self) -> CliResult<Value> {
-        self.client.get(&self.path).await?.map_err(|status| refused(&status))
+        Ok(self.api.get(&self.name).await??)
     }
 
     async fn patch(&self, patch: Value) -> CliResult<Value> {
-        self.client.merge(&self.path, &patch).await?.map_err(|status| refused(&status))
+        Ok(self.api.merge(&self.name, &patch).await??)
     }
 
     /// The ReplicaSets of the deployment with their revisions, oldest first.
     async fn revisions(&self, deployment: &Value) -> CliResult<Vec<(u64, Value)>> {
-        let path = format!("/apis/apps/v1/namespaces/{}/replicasets", self.namespace);
-        let uid = &deployment["metadata"]["uid"];
-        let mut sets: Vec<(u64, Value)> = items(self.client, &path)
+        let revision = |set: &Value| set["metadata"]["annotations"][REVISION].as_str()?.parse().ok();
+        let own = self
+            .client
+            .api::<ReplicaSet>(self.namespace)
+            .all()
             .await?
             .into_iter()
-            .filter(|set| {
-                set["metadata"]["ownerReferences"].as_array().into_iter().flatten().any(|own| own["uid"] == *uid)
-            })
-            .filter_map(|set| Some((set["metadata"]["annotations"][REVISION].as_str()?.parse().ok()?, set)))
-            .collect();
+            .filter(|it| is_owned_by(it, deployment));
+        let mut sets: Vec<(u64, Value)> = own.filter_map(|set| Some((revision(&set)?, set))).collect();
         sets.sort_by_key(|(revision, _)| *revision);
         Ok(sets)
     }
 
-    async fn status(&self, timeout: u64) -> CliResult {
+    async fn status(&self, timeout: Duration) -> CliResult {
         let began = Instant::now();
         let mut told = String::new();
         loop {
@@ -165,7 +155,8 @@ impl<'a> Deployment<'a> {
             if let Some(message) = past_deadline(&deployment) {
                 return Err(CliError::new(format!("{} exceeded its progress deadline: {message}", self.label)));
             }
-            if timeout > 0 && began.elapsed() > Duration::from_secs(timeout) {
+            if !timeout.is_zero() && began.elapsed() > timeout {
+                let timeout = timeout.as_secs_f64();
                 return Err(CliError::new(format!("{} is not rolled out after {timeout} s: {text}", self.label)));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -176,12 +167,11 @@ impl<'a> Deployment<'a> {
     async fn new_pods(&self, deployment: &Value) -> CliResult<(Vec<String>, Option<String>)> {
         let Some((_, newest)) = self.revisions(deployment).await?.pop() else { return Ok((Vec::new(), None)) };
         let hash = newest["metadata"]["labels"]["pod-template-hash"].as_str().unwrap_or_default();
-        let selector = encode(&format!("pod-template-hash={hash}"));
-        let path = format!("/api/v1/namespaces/{}/pods?labelSelector={selector}", self.namespace);
+        let selector = ListParams::default().labels(&format!("pod-template-hash={hash}"));
         // Pods grouped by reason, so the output has one line for each reason.
         let mut reasons: BTreeMap<String, Vec<String>> = BTreeMap::new();
         let mut hopeless = None;
-        for pod in items(self.client, &path).await? {
+        for pod in self.client.api::<Pod>(self.namespace).list(selector).await? {
             let Some((reason, is_hopeless)) = pod_waits(&pod) else { continue };
             let name = pod["metadata"]["name"].as_str().unwrap_or_default().to_owned();
             if is_hopeless {
@@ -236,8 +226,9 @@ impl<'a> Deployment<'a> {
             {"op": "replace", "path": "/spec/template", "value": template},
         ]);
         let body = patch.to_string().into();
-        let answer = self.client.send(http::Method::PATCH, &self.path, "application/json-patch+json", body).await?;
-        answer.map_err(|status| refused(&status))?;
+        self.client
+            .send(http::Method::PATCH, &self.api.path(&self.name), "application/json-patch+json", body)
+            .await??;
         println!("{} is rolling back to revision {revision}", self.label);
         Ok(())
     }
@@ -245,15 +236,16 @@ impl<'a> Deployment<'a> {
     async fn history(&self) -> CliResult {
         let deployment = self.read().await?;
         let current = deployment["metadata"]["annotations"][REVISION].as_str().unwrap_or_default().to_owned();
-        println!("{:<10} {:<40} CHANGE-CAUSE", "REVISION", "IMAGES");
+        let mut rows = vec![["REVISION", "IMAGES", "CHANGE-CAUSE"].map(str::to_owned)];
         for (revision, set) in self.revisions(&deployment).await? {
             let containers = set["spec"]["template"]["spec"]["containers"].as_array();
             let images: Vec<&str> =
                 containers.into_iter().flatten().filter_map(|container| container["image"].as_str()).collect();
             let cause = set["metadata"]["annotations"][CHANGE_CAUSE].as_str().unwrap_or("<none>");
             let mark = if revision.to_string() == current { "*" } else { "" };
-            println!("{:<10} {:<40} {cause}", format!("{revision}{mark}"), images.join(","));
+            rows.push([format!("{revision}{mark}"), images.join(","), cause.to_owned()]);
         }
+        print!("{}", output::table(&rows));
         Ok(())
     }
 
@@ -261,117 +253,5 @@ impl<'a> Deployment<'a> {
         self.patch(json!({"spec": {"paused": if paused { json!(true) } else { Value::Null }}})).await?;
         println!("{} {}", self.label, if paused { "paused" } else { "resumed" });
         Ok(())
-    }
-}
-
-/// The end of a crashing container's log, on lines of its own.
-pub async fn last_words(client: &Client, namespace: &str, pod: &Value) -> String {
-    let Some(container) = crashes(pod) else { return String::new() };
-    let name = pod["metadata"]["name"].as_str().unwrap_or_default();
-    let path = format!("/api/v1/namespaces/{namespace}/pods/{name}/log?container={container}&tailLines={LAST_LINES}");
-    // Without permission to read logs, the rest of the message is still useful.
-    let Ok(Ok(mut log)) = client.stream(&path, "*/*").await else { return String::new() };
-    let mut words = String::new();
-    while let Some(line) = log.line().await {
-        words.push_str("\n  ");
-        words.push_str(&String::from_utf8_lossy(&line));
-    }
-    words
-}
-
-/// What the deployment as a whole waits for; `None` when the rollout is complete.
-pub fn waits_for(deployment: &Value) -> Option<String> {
-    let status = |field: &str| deployment["status"][field].as_u64().unwrap_or(0);
-    if deployment["status"]["observedGeneration"].as_u64() < deployment["metadata"]["generation"].as_u64() {
-        return Some("waiting for the controller to observe the change".to_owned());
-    }
-    let wanted = deployment["spec"]["replicas"].as_u64().unwrap_or(1);
-    if status("updatedReplicas") < wanted {
-        return Some(format!("{} of {wanted} new replicas created", status("updatedReplicas")));
-    }
-    if status("replicas") > status("updatedReplicas") {
-        return Some(format!("{} old replicas pending termination", status("replicas") - status("updatedReplicas")));
-    }
-    if status("availableReplicas") < status("updatedReplicas") {
-        return Some(format!(
-            "{} of {} new replicas available",
-            status("availableReplicas"),
-            status("updatedReplicas")
-        ));
-    }
-    None
-}
-
-pub fn past_deadline(deployment: &Value) -> Option<&str> {
-    let conditions = deployment["status"]["conditions"].as_array()?;
-    let progress = conditions.iter().find(|condition| condition["reason"] == "ProgressDeadlineExceeded")?;
-    progress["message"].as_str()
-}
-
-/// The statuses of a pod's containers, in the order in which they start. Init containers that are done are left out.
-fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
-    let of = |field: &str| pod["status"][field].as_array().into_iter().flatten();
-    of("initContainerStatuses").filter(|it| it["state"]["terminated"]["exitCode"] != 0).chain(of("containerStatuses"))
-}
-
-/// The container of a pod that has crashed too often to recover.
-pub fn crashes(pod: &Value) -> Option<&str> {
-    let crashed = containers(pod).find(|container| container["restartCount"].as_u64().unwrap_or(0) >= CRASHES_MAX);
-    crashed?["name"].as_str()
-}
-
-/// Why a pod is not ready, and whether it can never become ready.
-pub fn pod_waits(pod: &Value) -> Option<(String, bool)> {
-    let conditions = pod["status"]["conditions"].as_array().cloned().unwrap_or_default();
-    let condition = |kind: &str| conditions.iter().find(|condition| condition["type"] == kind);
-    if condition("Ready").is_some_and(|ready| ready["status"] == "True") {
-        return None;
-    }
-    let scheduled = condition("PodScheduled");
-    if let Some(unscheduled) = scheduled.filter(|scheduled| scheduled["status"] == "False") {
-        return Some((format!("is not scheduled: {}", unscheduled["message"].as_str().unwrap_or_default()), false));
-    }
-    for container in containers(pod) {
-        let restarts = container["restartCount"].as_u64().unwrap_or(0);
-        let waiting = &container["state"]["waiting"];
-        if let Some(reason) = waiting["reason"].as_str() {
-            let message = waiting["message"].as_str().unwrap_or_default();
-            let hopeless = HOPELESS.contains(&reason) || restarts >= CRASHES_MAX;
-            // Both reasons alternate for the same failure, which is reported once.
-            let (reason, message) = match PULL_FAILURES.contains(&reason) {
-                true => ("ErrImagePull", message.split_once("ErrImagePull: ").map_or(message, |(_, cause)| cause)),
-                false => (reason, message),
-            };
-            return Some((format!("is waiting: {reason} {message}").trim_end().to_owned(), hopeless));
-        }
-    }
-    Some(("is not ready yet".to_owned(), false))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_rollout_waits_for_what_is_missing() {
-        let mut deployment = json!({
-            "metadata": {"generation": 2}, "spec": {"replicas": 3},
-            "status": {"observedGeneration": 2, "updatedReplicas": 3, "replicas": 4, "availableReplicas": 3},
-        });
-        assert_eq!(waits_for(&deployment).as_deref(), Some("1 old replicas pending termination"));
-        deployment["status"]["replicas"] = json!(3);
-        assert_eq!(waits_for(&deployment), None);
-        deployment["status"]["observedGeneration"] = json!(1);
-        assert_eq!(waits_for(&deployment).as_deref(), Some("waiting for the controller to observe the change"));
-    }
-
-    #[test]
-    fn a_bad_image_name_is_hopeless() {
-        let waiting = json!({"reason": "InvalidImageName", "message": "no such form"});
-        let pod = json!({"status": {"containerStatuses": [{"state": {"waiting": waiting}}]}});
-        assert_eq!(pod_waits(&pod), Some(("is waiting: InvalidImageName no such form".to_owned(), true)));
-        assert_eq!(crashes(&pod), None);
-        let statuses = json!([{"name": "a", "restartCount": 0}, {"name": "b", "restartCount": CRASHES_MAX}]);
-        assert_eq!(crashes(&json!({"status": {"containerStatuses": statuses}})), Some("b"));
     }
 }

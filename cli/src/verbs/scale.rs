@@ -3,13 +3,11 @@
 use clap::Args;
 use serde_json::json;
 
-use super::{
-    plan::volumes::DeletedVolumes,
-    resources::paths::{self, label},
-};
 use crate::{
-    client::{Client, refused},
+    client::Client,
     error::CliResult,
+    targets::{self, label},
+    transactions::volumes::DeletedVolumes,
 };
 
 #[derive(Args)]
@@ -23,17 +21,17 @@ pub struct Scale {
 }
 
 pub async fn run(scale: Scale, client: &Client, namespace: &str) -> CliResult {
-    let (kind, name) = paths::one(client, &scale.what).await?;
-    let path = format!("{}/scale", paths::path(kind, namespace, &name));
-    let before = client.get(&path).await?.map_err(|status| refused(&status))?;
+    let (kind, name) = targets::one(client, &scale.what).await?;
+    let api = client.api_of(kind, namespace);
+    let before = api.get_scale(&name).await??;
     let patch = json!({"spec": {"replicas": scale.replicas}});
     let had = before["spec"]["replicas"].as_u64().unwrap_or(0);
     if u64::from(scale.replicas) < had {
-        let mut object = paths::place(kind, namespace, &name);
+        let mut object = targets::place(kind, namespace, &name);
         (object["version"], object["mergePatch"]) = (json!(kind.version), patch.clone());
         DeletedVolumes::of_objects(client, &[object]).await.warn();
     }
-    client.merge(&path, &patch).await?.map_err(|status| refused(&status))?;
+    api.merge_scale(&name, &patch).await??;
     println!("{} scaled from {had} to {}", label(kind, &name), scale.replicas);
     Ok(())
 }

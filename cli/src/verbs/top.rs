@@ -4,12 +4,11 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 use clap::{Args, ValueEnum};
 use copepod_api::Quantity;
+use k8s_openapi::api::core::v1::Node;
+use kube_core::params::ListParams;
 use serde_json::Value;
 
-use super::resources::paths::{encode, items};
-use crate::{client::Client, error::CliResult};
-
-const METRICS: &str = "/apis/metrics.k8s.io/v1beta1";
+use crate::{client::Client, error::CliResult, output};
 
 #[derive(Args)]
 pub struct Top {
@@ -54,22 +53,23 @@ impl Amounts {
 }
 
 pub async fn run(top: Top, client: &Client, namespace: &str) -> CliResult {
-    let selector = top.labels.as_deref().map(|labels| format!("?labelSelector={}", encode(labels))).unwrap_or_default();
+    let selector = || ListParams { label_selector: top.labels.clone(), ..ListParams::default() };
+    let metrics = |kind, plural, namespace| client.custom_api(["metrics.k8s.io", "v1beta1", kind, plural], namespace);
     let lines = match top.what {
         What::Nodes => {
-            let taken = items(client, &format!("{METRICS}/nodes{selector}")).await?;
-            nodes(&taken, &items(client, &format!("/api/v1/nodes{selector}")).await?)
+            let taken = metrics("NodeMetrics", "nodes", None).list(selector()).await?;
+            nodes(&taken, &client.api::<Node>(None).list(selector()).await?)
         }
         What::Pods => {
-            let place = if top.all_namespaces { String::new() } else { format!("/namespaces/{namespace}") };
-            pods(&items(client, &format!("{METRICS}{place}/pods{selector}")).await?, top.all_namespaces)
+            let api = metrics("PodMetrics", "pods", (!top.all_namespaces).then_some(namespace));
+            pods(&api.list(selector()).await?, top.all_namespaces)
         }
     };
     if lines.len() == 1 {
         eprintln!("no metrics available yet; try again in a few seconds");
         return Ok(());
     }
-    print(&lines);
+    print!("{}", output::table(&lines));
     Ok(())
 }
 
@@ -109,15 +109,6 @@ fn pods(taken: &[Value], with_namespace: bool) -> Vec<Vec<String>> {
     let mut lines = vec![head.iter().map(|word| (*word).to_owned()).collect()];
     lines.extend(pods.into_iter().map(|(name, amounts)| name.into_iter().chain(amounts.told()).collect::<Vec<_>>()));
     lines
-}
-
-fn print(lines: &[Vec<String>]) {
-    let width = |column: usize| lines.iter().map(|line| line[column].len()).max().unwrap_or(0);
-    let widths: Vec<usize> = (0..lines[0].len()).map(width).collect();
-    for line in lines {
-        let cells: Vec<String> = line.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}")).collect();
-        println!("{}", cells.join("   ").trim_end());
-    }
 }
 
 #[cfg(test)]

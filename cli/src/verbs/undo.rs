@@ -7,19 +7,14 @@ use copepod_api::Status;
 use copepod_registry::split_refusals;
 use serde_json::{Value, json};
 
-use super::{
-    apply::{
-        MANAGER,
-        transaction::{APPLY_PATH, print_warnings, results},
-    },
-    history::{field_lines, label_in, list, other_kinds, text, time, unanswered},
-    manifests::combine_errors,
-    plan::{self, volumes::DeletedVolumes},
-    streams::terminal,
-};
 use crate::{
-    client::{Client, refused},
-    error::{CliError, CliResult},
+    client::{Client, rest_mapper::other_kinds},
+    error::{CliError, CliResult, refused, unanswered},
+    manifests::combine_errors,
+    output::{field_lines, list, printable, time},
+    streams::terminal,
+    targets::label_in,
+    transactions::{APPLY_PATH, MANAGER, forecast, print_warnings, results, volumes::DeletedVolumes},
 };
 
 #[derive(Args)]
@@ -44,7 +39,12 @@ pub async fn run(undo: UndoArgs, client: &Client, namespace: &str) -> CliResult 
         _ => unanswered(&status),
     })?;
     let (objects, number) = (list(&steps["objects"]), &steps["transaction"]);
-    println!("transaction {number}: {} by {} at {}", text(&steps["by"]), text(&steps["user"]), time(&steps["at"]));
+    println!(
+        "transaction {number}: {} by {} at {}",
+        printable(&steps["by"]),
+        printable(&steps["user"]),
+        time(&steps["at"])
+    );
     if objects.is_empty() {
         println!("nothing would change");
         return Ok(());
@@ -58,8 +58,8 @@ pub async fn run(undo: UndoArgs, client: &Client, namespace: &str) -> CliResult 
         field_lines(fields).iter().for_each(|line| println!("{line}"));
     }
     // The server tells administrators what follows from it.
-    if let Ok(forecast) = plan::forecast(client, txn.to_string()).await? {
-        plan::pod_lines(&forecast).iter().for_each(|line| println!("{line}"));
+    if let Ok(forecast) = forecast::ask(client, txn.to_string()).await? {
+        forecast::pod_lines(&forecast).iter().for_each(|line| println!("{line}"));
     }
     DeletedVolumes::of_objects(client, objects).await.print();
     if undo.dry_run {

@@ -6,17 +6,16 @@ mod hints;
 mod states;
 
 use clap::Args;
-use copepod_api::{Kind, persistent_volumes::ephemeral_claim_name};
+use copepod_api::{Kind, percent_encoding::encode, persistent_volumes::ephemeral_claim_name};
+use k8s_openapi::api::{batch::v1::Job, core::v1::Pod};
 use serde_json::{Value, json};
 
-use super::resources::{
-    paths::{self, encode, items, label},
-    pods,
-    rest_mapper::RestMapper,
-};
 use crate::{
-    client::{Client, refused},
+    client::{Client, rest_mapper::RestMapper},
     error::CliResult,
+    output::text,
+    targets::{self, label, pods},
+    workloads::{events_of, is_owned_by},
 };
 
 /// Number of events to show of an object of which nobody else knows anything.
@@ -30,8 +29,8 @@ pub struct Why {
 }
 
 pub async fn run(why: Why, client: &Client, namespace: &str) -> CliResult {
-    let (kind, name) = paths::one(client, &why.what).await?;
-    let object = client.get(&paths::path(kind, namespace, &name)).await?.map_err(|status| refused(&status))?;
+    let (kind, name) = targets::one(client, &why.what).await?;
+    let object = client.api_of(kind, namespace).get(&name).await??;
     let teller = Teller { client, namespace };
     let mut is_silent = !teller.tell_of(kind, &name, &object).await?;
     if &*kind.plural == "cronjobs"
@@ -112,7 +111,7 @@ impl Teller<'_> {
         let answer = match answer {
             // Only administrators may ask. Controllers and scheduler also record their reasons in events.
             Err(status) if status.code() == 403 => self.last_event_as_reason(kind, name).await?,
-            answer => answer.map_err(|status| refused(&status))?,
+            answer => answer?,
         };
         let mut all = Vec::new();
         for (who, reasons) in answer["reasons"].as_object().into_iter().flatten() {
@@ -127,18 +126,18 @@ impl Teller<'_> {
 
     /// The newest event of an object that is pending, in the form of the server's reasons.
     async fn last_event_as_reason(&self, kind: &Kind, name: &str) -> CliResult<Value> {
-        let object = self.client.get(&paths::path(kind, self.namespace, name)).await?.unwrap_or_default();
+        let object = self.client.api_of(kind, self.namespace).get(name).await?.unwrap_or_default();
         if object["status"]["phase"] != "Pending" {
             return Ok(Value::Null);
         }
-        let last = self.events(&object, "").await?.pop();
+        let last = events_of(self.client, &object).await?.pop();
         Ok(last.map_or(Value::Null, |event| json!({"reasons": {"last event": [event["message"]]}})))
     }
 
     /// The pods to which their node refuses the volume of this claim.
     async fn pods_waiting_for(&self, claim: &str) -> Vec<Value> {
         // Whoever may read a claim need not be allowed to list pods.
-        let pods = items(self.client, &format!("/api/v1/namespaces/{}/pods", self.namespace)).await.unwrap_or_default();
+        let pods = self.client.api::<Pod>(self.namespace).all().await.unwrap_or_default();
         pods.into_iter().filter(|pod| containers::waits_for_claim(pod, claim)).collect()
     }
 
@@ -147,7 +146,7 @@ impl Teller<'_> {
         let claims = RestMapper::new(self.client).kind_for("persistentvolumeclaims").await?;
         let mut has_told = false;
         for name in claim_names(pod) {
-            let claim = self.client.get(&paths::path(claims, self.namespace, &name)).await?;
+            let claim = self.client.api_of(claims, self.namespace).get(&name).await?;
             // The scheduler says so if there is no such claim.
             let Ok(claim) = claim else { continue };
             if claim["status"]["phase"] != "Bound" {
@@ -159,19 +158,10 @@ impl Teller<'_> {
         Ok(has_told)
     }
 
-    /// The events of an object, oldest first. `filter` continues a field selector.
-    async fn events(&self, object: &Value, filter: &str) -> CliResult<Vec<Value>> {
-        let selector = encode(&format!("involvedObject.uid={}{filter}", text(&object["metadata"]["uid"])));
-        let namespace = object["metadata"]["namespace"].as_str().unwrap_or("default");
-        let path = format!("/api/v1/namespaces/{namespace}/events?fieldSelector={selector}");
-        let mut events = items(self.client, &path).await?;
-        events.sort_by_key(|event| text(&event["lastTimestamp"]).to_owned());
-        Ok(events)
-    }
-
     /// The last warnings about an object.
     async fn tell_events(&self, object: &Value) -> CliResult<bool> {
-        let events = self.events(object, ",type=Warning").await?;
+        let mut events = events_of(self.client, object).await?;
+        events.retain(|event| event["type"] == "Warning");
         let last = &events[events.len().saturating_sub(EVENTS_MAX)..];
         let messages = last.iter().map(|event| format!("{}: {}", text(&event["reason"]), text(&event["message"])));
         let messages: Vec<String> = messages.collect();
@@ -184,13 +174,8 @@ impl Teller<'_> {
 
     /// The Job that a CronJob has made last.
     async fn newest_job(&self, cron_job: &Value) -> CliResult<Option<Value>> {
-        let jobs = items(self.client, &format!("/apis/batch/v1/namespaces/{}/jobs", self.namespace)).await?;
-        let uid = &cron_job["metadata"]["uid"];
-        let is_own = |job: &Value| {
-            let mut owners = job["metadata"]["ownerReferences"].as_array().into_iter().flatten();
-            owners.any(|owner| owner["uid"] == *uid)
-        };
-        let own = jobs.into_iter().filter(is_own);
+        let jobs = self.client.api::<Job>(self.namespace).all().await?;
+        let own = jobs.into_iter().filter(|job| is_owned_by(job, cron_job));
         Ok(own.max_by_key(|job| text(&job["metadata"]["creationTimestamp"]).to_owned()))
     }
 }
@@ -221,8 +206,4 @@ fn claim_names(pod: &Value) -> Vec<String> {
         _ => Some(ephemeral_claim_name(text(&pod["metadata"]["name"]), text(&volume["name"]))),
     };
     volumes.filter_map(name).collect()
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
 }

@@ -8,14 +8,14 @@ use copepod_archive::{TreeTotals, VolumeLink, VolumeOperation};
 use copepod_backup::{BackupSource, SavedVolume, size_for_people};
 use copepod_control_plane::{BackupError, BackupSummary, VOLUME_PROTOCOL, VolumeRequest};
 use futures::{SinkExt, StreamExt};
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use serde_json::Value;
 use tokio::runtime::Handle;
 use tokio_tungstenite::tungstenite::Message;
 
 use crate::{
-    client::{Client, ResponseReader, refused},
-    error::{CliError, CliResult},
-    verbs::items,
+    client::{Client, ResponseReader},
+    error::{CliError, CliResult, refused},
 };
 
 pub struct RemoteCluster {
@@ -47,7 +47,7 @@ impl RemoteCluster {
     pub fn open_volume(&self, request: &VolumeRequest) -> io::Result<VolumeLink> {
         let path = format!("/copepod/v1/volume?request={}", encode(&serde_json::to_string(request)?));
         let socket = self.wait(async {
-            let server = self.client.get("/copepod/v1/server").await?.map_err(|status| refused(&status))?;
+            let server = self.client.get("/copepod/v1/server").await??;
             let leader = server["leader"]["address"].as_str().filter(|_| server["leading"] != true);
             let client = leader.map_or_else(|| Ok(self.client.clone()), |address| self.client.at(address))?;
             client.websocket(&path, VOLUME_PROTOCOL).await?.map_err(|status| match status.code() {
@@ -71,7 +71,7 @@ impl RemoteCluster {
 
 impl BackupSource for RemoteCluster {
     fn claims(&self) -> io::Result<Vec<Value>> {
-        self.wait(items(&self.client, "/api/v1/persistentvolumeclaims"))
+        self.wait(self.client.api::<PersistentVolumeClaim>(None).all())
     }
 
     fn write_state(&self, out: &mut dyn Write) -> io::Result<String> {

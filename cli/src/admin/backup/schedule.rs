@@ -1,16 +1,14 @@
 //! `copepod backup schedule`: makes or changes a BackupSchedule, with the seal that only administrators get.
 
 use clap::Args;
-use copepod_api::percent_encoding::encode;
 use copepod_control_plane::BackupScheduleSpec;
+use kube_core::params::{Patch, PatchParams};
 use serde_json::json;
 
 use super::location::RepositoryArgs;
 use crate::{
-    Global,
-    client::refused,
-    connect,
-    error::{CliError, CliResult},
+    client::{Global, connect},
+    error::{CliError, CliResult, refused},
 };
 
 #[derive(Args)]
@@ -50,8 +48,8 @@ pub async fn run(wanted: ScheduleArgs, global: &Global) -> CliResult {
     spec.sealed = seal["sealed"].as_str().unwrap_or_default().to_owned();
     let schedule =
         json!({"apiVersion": "copepod.io/v1", "kind": "BackupSchedule", "metadata": {"name": name}, "spec": spec});
-    let path = format!("/apis/copepod.io/v1/backupschedules/{}?fieldManager=copepod-backup&force=true", encode(&name));
-    client.apply(&path, &schedule.to_string()).await?.map_err(|status| refused(&status))?;
+    let schedules = client.custom_api(["copepod.io", "v1", "BackupSchedule", "backupschedules"], None);
+    schedules.patch(&name, &PatchParams::apply("copepod-backup").force(), &Patch::Apply(&schedule)).await??;
     if access.s3.is_some_and(|s3| s3.session_token.is_some()) {
         eprintln!(
             "warning: AWS_SESSION_TOKEN expires, usually within hours, and the schedule cannot renew it; its backups \

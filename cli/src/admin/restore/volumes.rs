@@ -6,22 +6,24 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_api::{
-    percent_encoding::encode,
-    persistent_volumes::{
-        AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST, AWAITS_RESTORE_UNTIL_DONE, LOCAL_PROVISIONER,
-        SELECTED_NODE_ANNOTATION,
-    },
+use copepod_api::persistent_volumes::{
+    AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST, AWAITS_RESTORE_UNTIL_DONE, LOCAL_PROVISIONER,
+    SELECTED_NODE_ANNOTATION,
 };
 use copepod_archive::{ArchiveRecord, NodeGreeting, RestoreOptions, TreeTotals, VolumeLink, VolumeOperation};
 use copepod_backup::{BackupReader, SavedVolume};
 use copepod_control_plane::VolumeRequest;
+use k8s_openapi::api::{
+    core::v1::{Namespace, Node, PersistentVolumeClaim},
+    storage::v1::StorageClass,
+};
+use kube_core::Resource;
 use serde_json::{Value, json};
 
 use crate::{
     admin::backup::cluster::RemoteCluster,
-    client::{ObjectResult, refused},
-    error::{CliError, CliResult},
+    client::{Api, ObjectResult},
+    error::{CliError, CliResult, refused},
 };
 
 /// How long a claim may take to get its volume. One of the local class takes a transaction.
@@ -71,7 +73,7 @@ impl VolumeRestore {
     }
 
     fn restore_as(&self, backup: &mut dyn BackupReader, mut volume: SavedVolume) -> io::Result<(TreeTotals, String)> {
-        let mut claim = self.find(&path_of(&volume))?;
+        let mut claim = self.find_claim(&volume)?;
         if claim.as_ref().is_none_or(|claim| claim["status"]["phase"] == "Pending") {
             let outcome = self.ask_for_volume(&volume, claim.as_ref())?;
             if self.options.check {
@@ -121,11 +123,11 @@ impl VolumeRestore {
         let class = claim.map_or(&volume.spec, |claim| &claim["spec"])["storageClassName"]
             .as_str()
             .filter(|name| !name.is_empty());
-        let class = class.map(|name| self.find(&format!("/apis/storage.k8s.io/v1/storageclasses/{}", encode(name))));
+        let class = class.map(|name| self.find::<StorageClass>(None, name));
         let mut annotations = json!({AWAITS_RESTORE_ANNOTATION: AWAITS_RESTORE_IF_LOST});
         let mut outcome = "would be restored once its PVC is bound".to_owned();
         if class.transpose()?.flatten().is_some_and(|class| class["provisioner"] == LOCAL_PROVISIONER) {
-            if self.find(&format!("/api/v1/nodes/{}", encode(&volume.node)))?.is_none() {
+            if self.find::<Node>(None, &volume.node)?.is_none() {
                 return Err(io::Error::other(format!(
                     "node {} does not exist: choose another with --node",
                     volume.node
@@ -141,25 +143,22 @@ impl VolumeRestore {
             "apiVersion": "v1", "kind": "PersistentVolumeClaim", "spec": volume.spec,
             "metadata": {"name": volume.name, "labels": volume.labels, "annotations": annotations},
         });
-        let create = |path: &str, object: &Value| {
-            let path = format!("{path}{}", if self.options.check { "?dryRun=All" } else { "" });
-            self.expect(self.cluster.client.post(&path, object))
-        };
-        if self.find(&format!("/api/v1/namespaces/{}", encode(&volume.namespace)))?.is_none() {
+        let create = |api: Api<'_>, object: &Value| self.expect(api.create(object, self.options.check));
+        if self.find::<Namespace>(None, &volume.namespace)?.is_none() {
             let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": volume.namespace}});
-            create("/api/v1/namespaces", &namespace)?;
+            create(self.cluster.client.api::<Namespace>(None), &namespace)?;
             if self.options.check {
                 return Ok(format!("{outcome}, in a new namespace"));
             }
             eprintln!("namespace/{} created", volume.namespace);
         }
-        create(&claims_of(volume), &new).map(|_| outcome)
+        create(self.claims(volume), &new).map(|_| outcome)
     }
 
     fn wait_until_bound(&self, volume: &SavedVolume) -> io::Result<Value> {
         let began = Instant::now();
         while began.elapsed() < BINDING_MAX {
-            match self.find(&path_of(volume))? {
+            match self.find_claim(volume)? {
                 Some(claim) if claim["status"]["phase"] == "Bound" => return Ok(claim),
                 _ => std::thread::sleep(POLL_INTERVAL),
             }
@@ -169,11 +168,19 @@ impl VolumeRestore {
 
     fn annotate(&self, volume: &SavedVolume, annotations: Value) -> io::Result<()> {
         let patch = json!({"metadata": {"annotations": annotations}});
-        self.expect(self.cluster.client.merge(&path_of(volume), &patch)).map(drop)
+        self.expect(self.claims(volume).merge(&volume.name, &patch)).map(drop)
     }
 
-    fn find(&self, path: &str) -> io::Result<Option<Value>> {
-        match self.cluster.wait(self.cluster.client.get(path))? {
+    fn claims(&self, volume: &SavedVolume) -> Api<'_> {
+        self.cluster.client.api::<PersistentVolumeClaim>(&*volume.namespace)
+    }
+
+    fn find_claim(&self, volume: &SavedVolume) -> io::Result<Option<Value>> {
+        self.find::<PersistentVolumeClaim>(Some(&volume.namespace), &volume.name)
+    }
+
+    fn find<K: Resource<DynamicType = ()>>(&self, namespace: Option<&str>, name: &str) -> io::Result<Option<Value>> {
+        match self.cluster.wait(self.cluster.client.api::<K>(namespace).get(name))? {
             Err(status) if status.code() == 404 => Ok(None),
             found => found.map(Some).map_err(|status| io::Error::other(refused(&status).message)),
         }
@@ -182,12 +189,4 @@ impl VolumeRestore {
     fn expect(&self, request: impl Future<Output = CliResult<ObjectResult>>) -> io::Result<Value> {
         self.cluster.wait(async { request.await?.map_err(|status| refused(&status)) })
     }
-}
-
-fn claims_of(volume: &SavedVolume) -> String {
-    format!("/api/v1/namespaces/{}/persistentvolumeclaims", encode(&volume.namespace))
-}
-
-fn path_of(volume: &SavedVolume) -> String {
-    format!("{}/{}", claims_of(volume), encode(&volume.name))
 }

@@ -6,16 +6,18 @@ use std::{
 };
 
 use copepod_api::compose::PROJECT_LABEL;
+use k8s_openapi::api::{
+    apps::v1::{ControllerRevision, ReplicaSet},
+    core::v1::Pod,
+};
 use serde_json::Value;
 
 use crate::{
-    client::Client,
+    client::{Api, Client},
     error::{CliError, CliResult},
-    verbs::{
-        manifests::{MISTAKES_MAX, ObjectManifest},
-        resources::paths::{self, items},
-        rollout::{self, REVISION},
-    },
+    manifests::{MISTAKES_MAX, ObjectManifest},
+    output::text,
+    workloads::{self, Outlook, REVISION, is_unseen, own_delay},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -31,15 +33,6 @@ const WORKLOADS: [(&str, &str); 5] =
 
 /// Words of a registry that has no such image for us.
 const NO_IMAGE: [&str; 5] = ["does not have it", "does not exist", "not found", "denied", "unauthorized"];
-
-/// From best to worst.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Outlook {
-    Waits,
-    /// Only something else can help, perhaps another of these workloads: a Job that makes a Secret.
-    Stuck,
-    Hopeless,
-}
 
 /// Why a workload is not ready.
 #[derive(Debug)]
@@ -95,7 +88,7 @@ async fn failure(client: &Client, what: &str, delays: &[(&ObjectManifest, Delay)
     let mut lines = Vec::new();
     for (manifest, delay) in delays.iter().take(MISTAKES_MAX) {
         let last_words = match &delay.pod {
-            Some(pod) => rollout::last_words(client, &manifest.namespace, pod).await,
+            Some(pod) => workloads::last_words(client, &manifest.namespace, pod).await,
             None => String::new(),
         };
         lines.push(format!("{} {what}: {}{last_words}", manifest.label(), delay.why));
@@ -114,10 +107,10 @@ struct Lists<'a> {
 
 impl Lists<'_> {
     async fn delay_of(&mut self, manifest: &ObjectManifest) -> CliResult<Option<Delay>> {
-        let path = paths::collection(manifest.kind, Some(&manifest.namespace));
+        let api = manifest.api(self.client);
+        let path = api.collection().to_owned();
         if !self.listed.contains_key(&path) {
-            let named =
-                items(self.client, &path).await?.into_iter().map(|it| (text(&it["metadata"]["name"]).to_owned(), it));
+            let named = api.all().await?.into_iter().map(|it| (text(&it["metadata"]["name"]).to_owned(), it));
             self.listed.insert(path.clone(), named.collect());
         }
         let Some(object) = self.listed[&path].get(&manifest.name).cloned() else {
@@ -148,9 +141,9 @@ impl Lists<'_> {
         if manifest.kind.name != "Job" && is_unseen(&owner) {
             return Ok(Vec::new());
         }
-        let namespace = &manifest.namespace;
+        let (client, namespace) = (self.client, &*manifest.namespace);
         if manifest.kind.name == "Deployment" {
-            let sets = self.owned_by(format!("/apis/apps/v1/namespaces/{namespace}/replicasets"), &owner).await?;
+            let sets = self.owned_by(&client.api::<ReplicaSet>(namespace), &owner).await?;
             let revision = &owner["metadata"]["annotations"][REVISION];
             let Some(newest) = sets.into_iter().find(|set| set["metadata"]["annotations"][REVISION] == *revision)
             else {
@@ -158,28 +151,28 @@ impl Lists<'_> {
             };
             owner = newest;
         }
-        let path = format!("/api/v1/namespaces/{namespace}/pods");
-        let mut pods = self.owned_by(path.clone(), &owner).await?;
+        let api = client.api::<Pod>(namespace);
+        let mut pods = self.owned_by(&api, &owner).await?;
         let hash = |object: &Value| object["metadata"]["labels"]["controller-revision-hash"].clone();
         let newest = match &*manifest.kind.name {
             "StatefulSet" => owner["status"]["updateRevision"].clone(),
             "DaemonSet" => {
-                let revisions =
-                    self.owned_by(format!("/apis/apps/v1/namespaces/{namespace}/controllerrevisions"), &owner).await?;
+                let revisions = self.owned_by(&client.api::<ControllerRevision>(namespace), &owner).await?;
                 revisions.iter().max_by_key(|it| it["revision"].as_u64()).map(hash).unwrap_or_default()
             }
             _ => Value::Null,
         };
-        let is_making_room = is_making_room(&pods, self.indexed[&path].values().flatten());
+        let is_making_room = is_making_room(&pods, self.indexed[api.collection()].values().flatten());
         pods.retain(|pod| !is_making_room && (newest.is_null() || hash(pod) == newest));
         Ok(pods)
     }
 
-    async fn owned_by(&mut self, path: String, owner: &Value) -> CliResult<Vec<Value>> {
+    async fn owned_by(&mut self, api: &Api<'_>, owner: &Value) -> CliResult<Vec<Value>> {
+        let path = api.collection().to_owned();
         if !self.indexed.contains_key(&path) {
             let mut owned: BTreeMap<String, Vec<Value>> = BTreeMap::new();
             // Whoever may not list these still learns what the workload itself says.
-            for object in items(self.client, &path).await.unwrap_or_default() {
+            for object in api.all().await.unwrap_or_default() {
                 let uid = text(&object["metadata"]["ownerReferences"][0]["uid"]).to_owned();
                 owned.entry(uid).or_default().push(object);
             }
@@ -187,10 +180,6 @@ impl Lists<'_> {
         }
         Ok(self.indexed[&path].get(text(&owner["metadata"]["uid"])).cloned().unwrap_or_default())
     }
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
 }
 
 /// Whether a pod terminates that these may be waiting for: one of them, or one of their Compose project.
@@ -203,68 +192,18 @@ fn is_making_room<'a>(own: &[Value], all: impl Iterator<Item = &'a Value>) -> bo
     own.iter().any(is_terminating) || project.is_some_and(of_project)
 }
 
-fn is_unseen(object: &Value) -> bool {
-    object["status"]["observedGeneration"].as_u64() < object["metadata"]["generation"].as_u64()
-}
-
-/// The message of a condition that holds.
-fn condition<'a>(object: &'a Value, kind: &str) -> Option<&'a str> {
-    let mut conditions = object["status"]["conditions"].as_array()?.iter();
-    conditions.find(|it| it["type"] == kind && it["status"] == "True").map(|it| text(&it["message"]))
-}
-
-/// What the status of a workload says; `None` if it is ready.
-fn own_delay(kind: &str, object: &Value) -> Option<(Outlook, String)> {
-    let (spec, count) = (&object["spec"], |field: &str| object["status"][field].as_u64().unwrap_or(0));
-    let short_of = |wanted: u64, field: &str, what: &str| {
-        (count(field) < wanted).then(|| (Outlook::Waits, format!("{} of {wanted} pods {what}", count(field))))
-    };
-    let is_rolled = spec["updateStrategy"]["type"] != "OnDelete";
-    match kind {
-        "Pod" if object["status"]["phase"] == "Failed" => Some((Outlook::Hopeless, "it has failed".to_owned())),
-        "Pod" if object["status"]["phase"] == "Succeeded" || condition(object, "Ready").is_some() => None,
-        "Pod" => Some((Outlook::Waits, "is not ready yet".to_owned())),
-        "Job" => match condition(object, "Failed").or_else(|| condition(object, "FailureTarget")) {
-            Some(why) => Some((Outlook::Hopeless, format!("it has failed: {why}"))),
-            None if spec["suspend"] == true => Some((Outlook::Stuck, "it is suspended".to_owned())),
-            None => condition(object, "Complete").is_none().then(|| (Outlook::Waits, "is not complete yet".to_owned())),
-        },
-        _ if is_unseen(object) => Some((Outlook::Waits, "waiting for the change to be seen".to_owned())),
-        "Deployment" => {
-            let waits = rollout::waits_for(object)?;
-            Some(match (rollout::past_deadline(object), condition(object, "ReplicaFailure")) {
-                _ if spec["paused"] == true => (Outlook::Hopeless, "it is paused".to_owned()),
-                (Some(why), _) => (Outlook::Hopeless, why.to_owned()),
-                (_, Some(why)) => (Outlook::Stuck, why.to_owned()),
-                _ => (Outlook::Waits, waits),
-            })
-        }
-        "StatefulSet" => {
-            let wanted = spec["replicas"].as_u64().unwrap_or(1);
-            let held = spec["updateStrategy"]["rollingUpdate"]["partition"].as_u64().unwrap_or(0);
-            let updated = short_of(wanted.saturating_sub(held), "updatedReplicas", "updated").filter(|_| is_rolled);
-            updated.or_else(|| short_of(wanted, "readyReplicas", "ready"))
-        }
-        _ => {
-            let wanted = count("desiredNumberScheduled");
-            let updated = short_of(wanted, "updatedNumberScheduled", "updated").filter(|_| is_rolled);
-            updated.or_else(|| short_of(wanted, "numberAvailable", "available"))
-        }
-    }
-}
-
 /// A Job decides by itself how often its pods may fail.
 fn pod_delay(pod: &Value, is_of_job: bool) -> Option<(Outlook, String)> {
     if ["Succeeded", "Failed"].contains(&text(&pod["status"]["phase"])) {
         return None;
     }
-    let (why, is_lasting) = rollout::pod_waits(pod)?;
+    let (why, is_lasting) = workloads::pod_waits(pod)?;
     let says = |words: &[&str]| words.iter().any(|word| why.contains(word));
     let outlook = match () {
         () if says(&["InvalidImageName", "ErrImageNeverPull"]) || says(&["ErrImagePull"]) && says(&NO_IMAGE) => {
             Outlook::Hopeless
         }
-        () if is_of_job && rollout::crashes(pod).is_some() => Outlook::Waits,
+        () if is_of_job && workloads::crashes(pod).is_some() => Outlook::Waits,
         // A provisioner may be at work.
         () if says(&["is not scheduled"]) && says(&["unbound"]) => Outlook::Waits,
         () if is_lasting || says(&["ErrImagePull", "is not scheduled", "not found"]) => Outlook::Stuck,
@@ -301,15 +240,5 @@ mod tests {
         let pod = |project: &str, deleted: Option<&str>| json!({"metadata": {"labels": {PROJECT_LABEL: project}, "deletionTimestamp": deleted}});
         let others = [pod("shop", Some("t")), pod("shop", None), pod("blog", Some("t"))];
         assert_eq!(others.map(|other| is_making_room(&[pod("shop", None)], [other].iter())), [true, false, false]);
-    }
-
-    #[test]
-    fn a_stateful_set_is_ready_when_all_beyond_its_partition_are_new() {
-        let delay = |n_updated: u64, n_ready: u64| {
-            let spec = json!({"replicas": 3, "updateStrategy": {"rollingUpdate": {"partition": 1}}});
-            let set = json!({"spec": spec, "status": {"updatedReplicas": n_updated, "readyReplicas": n_ready}});
-            own_delay("StatefulSet", &set).map(|(_, why)| why).unwrap_or_default()
-        };
-        assert_eq!([delay(1, 3), delay(2, 2), delay(2, 3)], ["1 of 2 pods updated", "2 of 3 pods ready", ""]);
     }
 }

@@ -2,17 +2,17 @@
 
 use copepod_api::{
     FromJson,
-    k8s_openapi::api::core::v1::{PersistentVolume, Pod},
+    k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod},
     persistent_volumes,
 };
 use serde_json::Value;
 
 use super::{is_open, named, text};
-use crate::{client::Client, error::CliResult, verbs::items};
+use crate::{client::Client, error::CliResult};
 
 /// A warning for each such volume. `pods` are those that are evicted.
 pub async fn warnings(client: &Client, drained: &[String], pods: &[Value]) -> CliResult<Vec<String>> {
-    let (nodes, volumes) = (items(client, "/api/v1/nodes").await?, items(client, "/api/v1/persistentvolumes").await?);
+    let (nodes, volumes) = (client.api::<Node>(None).all().await?, client.api::<PersistentVolume>(None).all().await?);
     Ok(find(&nodes, volumes, drained, pods))
 }
 

@@ -1,33 +1,30 @@
 //! What is wrong with the containers of a pod: the cause, the last words, and what to do about it.
 
+use k8s_openapi::api::core::v1::Pod;
+use kube_core::subresource::LogParams;
 use serde_json::Value;
 
 use super::{claim_names, text};
 use crate::{
     client::{Client, ResponseReader},
     error::CliResult,
-    verbs::resources::paths::{encode, items},
+    workloads::events_of,
 };
 
 /// Number of log lines to show; most errors fit.
-const LAST_WORDS_MAX: usize = 8;
+const LAST_WORDS_MAX: i64 = 8;
 
 /// Reports on the first pod with a problem; other pods of a workload usually have the same one.
 pub async fn tell(pods: &[Value], client: &Client, namespace: &str) -> CliResult<bool> {
     let mut ailing = pods.iter().filter(|pod| !troubles(pod, &[]).is_empty());
     let Some(pod) = ailing.next() else { return Ok(false) };
-    let (name, uid) = (text(&pod["metadata"]["name"]), text(&pod["metadata"]["uid"]));
-    let root = format!("/api/v1/namespaces/{namespace}");
-    let selector = encode(&format!("involvedObject.uid={uid}"));
-    let mut events = items(client, &format!("{root}/events?fieldSelector={selector}")).await?;
-    events.sort_by_key(|event| text(&event["lastTimestamp"]).to_owned());
+    let (name, events) = (text(&pod["metadata"]["name"]), events_of(client, pod).await?);
     for ContainerProblem { container, what, log, hint } in troubles(pod, &events) {
         println!("pod {name}, container {container}:\n  {what}");
         if let Some(log) = log {
-            let previous = log == Log::Previous;
-            let asked = format!("container={}&tailLines={LAST_WORDS_MAX}&previous={previous}", encode(container));
-            let log = client.stream(&format!("{root}/pods/{name}/log?{asked}"), "*/*").await?;
-            tell_last_words(log.ok()).await;
+            let (container, previous) = (Some(container.to_owned()), log == Log::Previous);
+            let params = LogParams { container, previous, tail_lines: Some(LAST_WORDS_MAX), ..LogParams::default() };
+            tell_last_words(client.api::<Pod>(namespace).logs(name, &params).await?.ok()).await;
         }
         println!("  hint: {hint}");
     }

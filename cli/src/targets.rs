@@ -1,33 +1,18 @@
-//! API paths of arguments: `deploy/web` is `/apis/apps/v1/namespaces/default/deployments/web`.
+//! The objects that arguments name, and how output names them.
+
+pub mod pods;
 
 use copepod_api::Kind;
-pub use copepod_api::percent_encoding::encode;
 use serde_json::{Value, json};
 
-use crate::verbs::resources::rest_mapper::{RestMapper, built_in};
 use crate::{
-    client::Client,
+    client::{
+        Client,
+        rest_mapper::{RestMapper, built_in},
+    },
     error::{CliError, CliResult},
+    output::printable,
 };
-
-/// The path of a kind's objects in a namespace. `word` is any name of the kind.
-pub async fn collection_of(client: &Client, word: &str, namespace: &str) -> CliResult<String> {
-    Ok(collection(RestMapper::new(client).kind_for(word).await?, Some(namespace)))
-}
-
-/// The path of a kind's objects, in all namespaces if none is given.
-pub fn collection(kind: &Kind, namespace: Option<&str>) -> String {
-    let root = if kind.group.is_empty() { "/api".to_owned() } else { format!("/apis/{}", kind.group) };
-    let version = &kind.version;
-    match namespace.filter(|_| kind.is_namespaced()) {
-        Some(namespace) => format!("{root}/{version}/namespaces/{namespace}/{}", kind.plural),
-        None => format!("{root}/{version}/{}", kind.plural),
-    }
-}
-
-pub fn path(kind: &Kind, namespace: &str, name: &str) -> String {
-    format!("{}/{name}", collection(kind, Some(namespace)))
-}
 
 /// Parses `TYPE/NAME` arguments, or a type followed by names.
 pub async fn parse(client: &Client, words: &[String]) -> CliResult<Vec<(&'static Kind, Option<String>)>> {
@@ -95,20 +80,11 @@ pub fn label_of(place: &Value, kinds: &[&'static Kind]) -> String {
     kind.map_or_else(|| format!("{plural}/{name}"), |kind| label(kind, name))
 }
 
-/// All items of a list, read page by page.
-pub async fn items(client: &Client, path: &str) -> CliResult<Vec<Value>> {
-    let separator = if path.contains('?') { '&' } else { '?' };
-    let mut items = Vec::new();
-    let mut token = String::new();
-    loop {
-        let page = client.get(&format!("{path}{separator}limit=500{token}")).await?;
-        let mut list = page.map_err(|status| crate::client::refused(&status))?;
-        if let Value::Array(page) = list["items"].take() {
-            items.extend(page);
-        }
-        match list["metadata"]["continue"].as_str().filter(|text| !text.is_empty()) {
-            Some(next) => token = format!("&continue={}", encode(next)),
-            None => return Ok(items),
-        }
+/// With the namespace, unless that goes without saying.
+pub fn label_in(place: &Value, kinds: &[&'static Kind], usual: &str) -> String {
+    let label = label_of(place, kinds).replace(char::is_control, " ");
+    match printable(&place["namespace"]) {
+        namespace if namespace.is_empty() || namespace == usual => label,
+        namespace => format!("{label} in {namespace}"),
     }
 }

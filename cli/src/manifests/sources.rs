@@ -9,11 +9,11 @@ use std::{
 
 use clap::Args;
 
-use crate::error::{CliError, CliResult, ErrorContext};
-use crate::verbs::manifests::{
+use super::{
     compose::{self, ComposeOptions},
     download,
 };
+use crate::error::{CliError, CliResult, ErrorContext};
 
 /// Upper bound of a download, which might never end. The largest bundles in use have about 10 MB.
 const DOWNLOAD_BYTES_MAX: usize = 256 << 20;
@@ -181,7 +181,7 @@ fn other_encoding(name: &str, bytes: &[u8], bad: usize) -> CliError {
     let line = bytes[..bad].iter().filter(|byte| **byte == b'\n').count();
     let shown = bytes.split(|byte| *byte == b'\n').nth(line).unwrap_or_default();
     let shown = String::from_utf8_lossy(shown);
-    CliError::new(format!("{name}:{}: invalid UTF-8: {:?}", line + 1, crate::verbs::manifests::short(shown.trim())))
+    CliError::new(format!("{name}:{}: invalid UTF-8: {:?}", line + 1, super::short(shown.trim())))
         .hint(format!("save the file as UTF-8, or convert it: iconv -f WINDOWS-1252 -t UTF-8 {name}"))
 }
 

@@ -1,13 +1,17 @@
 //! The environment file of a service. People may edit it too, so lines that are not to be changed stay as they are. It
 //! wins over the configuration files, which provide what it does not set.
 
-use std::{collections::BTreeMap, fs, io, path::Path};
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    path::{Path, PathBuf},
+};
 
-use super::{ETC, installed_files::InstalledFiles};
+use super::{DaemonRole, FILE, as_environment};
 use crate::{
-    config::{self, DaemonRole},
     error::{CliResult, ErrorContext},
-    lab::write_private,
+    os::write_private,
+    paths::{ETC, SERVER_DIR},
 };
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,8 +26,8 @@ impl EnvironmentFile {
     /// The environment file of a service, updated with `given`.
     pub fn of(role: DaemonRole, given: &[(String, String)]) -> CliResult<EnvironmentFile> {
         let mut settings = EnvironmentFile::beside(role)?.with(given);
-        let config = settings.own("COPEPOD_CONFIG").unwrap_or(config::FILE).to_owned();
-        settings.behind = config::as_environment(Path::new(&config), role)?;
+        let config = settings.own("COPEPOD_CONFIG").unwrap_or(FILE).to_owned();
+        settings.behind = as_environment(Path::new(&config), role)?;
         Ok(settings)
     }
 
@@ -40,6 +44,14 @@ impl EnvironmentFile {
             }
             Err(error) => Err(error).context(path),
         }
+    }
+
+    /// The data directory of this machine's server. Users who cannot read its settings get the default; they could not read
+    /// the directory either.
+    pub fn data_dir_of_server() -> PathBuf {
+        let settings = EnvironmentFile::of(DaemonRole::Server, &[]).ok();
+        let said = settings.as_ref().and_then(|settings| settings.get("COPEPOD_DATA_DIR"));
+        said.unwrap_or(SERVER_DIR).into()
     }
 
     pub fn path(&self) -> &str {
@@ -71,10 +83,7 @@ impl EnvironmentFile {
         self
     }
 
-    pub fn write(&self, made: &mut InstalledFiles) -> CliResult {
-        if !Path::new(&self.path).exists() {
-            made.claim(&self.path)?;
-        }
+    pub fn write(&self) -> CliResult {
         // The file may contain a token.
         let text: String = self.lines.iter().flat_map(|line| [line.as_str(), "\n"]).collect();
         write_private(Path::new(&self.path), text.as_bytes())

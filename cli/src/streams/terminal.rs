@@ -13,7 +13,7 @@ use tokio::{
 
 use crate::{
     error::{CliResult, ErrorContext},
-    verbs::streams::remote_command::StreamInput,
+    streams::remote_command::StreamInput,
 };
 
 /// Maximum number of bytes in one read.

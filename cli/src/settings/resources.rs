@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use clap::Args;
-use copepod_api::time::parse_duration;
 use copepod_images::ImageGcPolicy;
 use copepod_node_agent::{EvictionGracePeriods, EvictionThresholds, ReservedResources, ResourceSettings};
+
+use crate::flags::duration;
 
 #[derive(Args)]
 pub struct ResourceArgs {
@@ -77,8 +78,8 @@ pub struct ResourceArgs {
         value_parser = duration)]
     eviction_pressure_transition_period: Duration,
     /// Maximum termination grace period for soft evictions
-    #[arg(long, env = "COPEPOD_EVICTION_MAX_POD_GRACE_PERIOD", value_name = "SECONDS")]
-    eviction_max_pod_grace_period: Option<u64>,
+    #[arg(long, env = "COPEPOD_EVICTION_MAX_POD_GRACE_PERIOD", value_name = "TIME", value_parser = duration)]
+    eviction_max_pod_grace_period: Option<Duration>,
     /// Disk usage at which unused images are removed; 100 disables this [default: 85]
     #[arg(long, env = "COPEPOD_IMAGE_GC_HIGH_THRESHOLD_PERCENT", value_name = "PERCENT")]
     image_gc_high_threshold_percent: Option<u8>,
@@ -106,7 +107,7 @@ impl ResourceArgs {
             eviction_soft_grace_period: self.eviction_soft_grace_period.clone(),
             eviction_minimum_reclaim: self.eviction_minimum_reclaim.clone(),
             eviction_pressure_transition_period: self.eviction_pressure_transition_period,
-            eviction_max_pod_grace_period: self.eviction_max_pod_grace_period.map(Duration::from_secs),
+            eviction_max_pod_grace_period: self.eviction_max_pod_grace_period,
             images: ImageGcPolicy {
                 high_threshold_percent: self
                     .image_gc_high_threshold_percent
@@ -119,10 +120,6 @@ impl ResourceArgs {
             },
         }
     }
-}
-
-pub fn duration(text: &str) -> Result<Duration, String> {
-    parse_duration(text).ok_or_else(|| format!("invalid duration {text:?}: use a value such as 1m30s"))
 }
 
 #[cfg(test)]

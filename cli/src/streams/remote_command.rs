@@ -5,13 +5,13 @@ use std::io::Write;
 
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::sync::mpsc;
 use tokio_tungstenite::tungstenite::Message;
 
 use crate::{
-    client::{ApiWebSocket, Client, refused},
-    error::{CliError, CliResult},
+    client::{ApiWebSocket, Client},
+    error::{CliError, CliResult, ErrorContext},
 };
 
 const PROTOCOL: &str = "v5.channel.k8s.io";
@@ -37,7 +37,7 @@ pub struct RemoteCommand(ApiWebSocket);
 
 impl RemoteCommand {
     pub async fn open(client: &Client, path: &str) -> CliResult<RemoteCommand> {
-        client.websocket(path, PROTOCOL).await?.map(RemoteCommand).map_err(|status| refused(&status))
+        Ok(RemoteCommand(client.websocket(path, PROTOCOL).await??))
     }
 
     /// Forwards both directions until the command has ended. Returns its exit code.
@@ -95,16 +95,10 @@ impl RemoteCommand {
 
 /// The exit code in a `Status`.
 fn outcome(status: &[u8]) -> CliResult<i32> {
-    let status: Value = serde_json::from_slice(status).unwrap_or_default();
-    if status["status"] == "Success" {
-        return Ok(0);
-    }
-    let causes = status["details"]["causes"].as_array().into_iter().flatten();
-    let code = causes.filter(|cause| cause["reason"] == "ExitCode").find_map(|cause| cause["message"].as_str());
-    match code.and_then(|code| code.parse().ok()) {
-        Some(code) => Ok(code),
-        None => Err(CliError::new(status["message"].as_str().unwrap_or("the command failed").to_owned())),
-    }
+    let status: kube_core::Status = serde_json::from_slice(status).context("the command failed")?;
+    let mut causes = status.details.iter().flat_map(|details| &details.causes);
+    let code = causes.find(|cause| cause.reason == "ExitCode").and_then(|cause| cause.message.parse().ok());
+    code.or(status.is_success().then_some(0)).ok_or_else(|| CliError::new(status.message))
 }
 
 #[cfg(test)]
@@ -113,7 +107,8 @@ mod tests {
 
     #[test]
     fn how_a_command_ended_is_read_from_a_status() {
-        let code = |status: Value| outcome(status.to_string().as_bytes()).map_err(|failure| failure.message);
+        let code =
+            |status: serde_json::Value| outcome(status.to_string().as_bytes()).map_err(|failure| failure.message);
         assert_eq!(code(json!({"status": "Success"})), Ok(0));
         let causes = json!([{"reason": "ExitCode", "message": "7"}]);
         assert_eq!(code(json!({"status": "Failure", "details": {"causes": causes}})), Ok(7));

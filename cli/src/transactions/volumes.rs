@@ -3,9 +3,10 @@
 use http::Method;
 use serde_json::{Value, json};
 
+use super::MANAGER;
 use crate::{
     client::Client,
-    verbs::{apply::MANAGER, history::list, progress::with_progress},
+    output::{list, with_progress},
 };
 
 /// Kinds whose deletion commonly deletes files. Without a forecast, only these get a warning.

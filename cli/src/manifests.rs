@@ -13,13 +13,11 @@ use copepod_api::{
 use copepod_compose::is_compose;
 use serde_json::Value;
 
-use super::{
-    manifests::sources::{ManifestSources, ManifestText},
-    resources::{paths, rest_mapper::RestMapper},
-};
+use self::sources::{ManifestSources, ManifestText};
 use crate::{
-    client::Client,
+    client::{Api, Client, rest_mapper::RestMapper},
     error::{CliError, CliResult},
+    targets,
 };
 
 const LIMITS: DecodeLimits = DecodeLimits { bytes: usize::MAX, depth: decode::DEPTH_MAX };
@@ -326,16 +324,16 @@ async fn manifest(
 }
 
 impl ObjectManifest {
-    pub fn path(&self) -> String {
-        paths::path(self.kind, &self.namespace, &self.name)
+    pub fn api<'a>(&self, client: &'a Client) -> Api<'a> {
+        client.api_of(self.kind, &*self.namespace)
     }
 
     pub fn label(&self) -> String {
-        paths::label(self.kind, &self.name)
+        targets::label(self.kind, &self.name)
     }
 
     pub fn place(&self) -> Value {
-        paths::place(self.kind, &self.namespace, &self.name)
+        targets::place(self.kind, &self.namespace, &self.name)
     }
 
     /// Whether it is of a kind that goes first, because others may need it.

@@ -9,7 +9,7 @@ use std::{
 use clap::Args;
 use copepod_control_plane::{AcmeDirectory, AcmeSettings, DnsProvider, DnsSolver};
 
-use crate::agent::resources::duration;
+use crate::flags::duration;
 
 /// Providers of DNS promise a minute at most, as a rule.
 const DNS_WAIT: Duration = Duration::from_secs(60);

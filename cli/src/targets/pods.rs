@@ -1,13 +1,11 @@
 //! Resolves arguments to pods: `web-1`, `pod/web-1`, or `deployment/web` and `service/web` for one of their pods.
 
+use k8s_openapi::api::core::v1::Pod;
+use kube_core::params::ListParams;
 use serde_json::Value;
 
-use crate::verbs::resources::{
-    paths::{self, encode, items},
-    rest_mapper::RestMapper,
-};
 use crate::{
-    client::{Client, refused},
+    client::{Client, rest_mapper::RestMapper},
     error::{CliError, CliResult},
 };
 
@@ -18,7 +16,7 @@ pub async fn one(what: &str, client: &Client, namespace: &str) -> CliResult<Stri
     if kind.plural == "pods" {
         return Ok(name.to_owned());
     }
-    let object = client.get(&paths::path(kind, namespace, name)).await?.map_err(|status| refused(&status))?;
+    let object = client.api_of(kind, namespace).get(name).await??;
     let pods = selected(&object, client, namespace).await?;
     let chosen = pods.iter().find(|pod| pod["status"]["phase"] == "Running").or(pods.first());
     let name = chosen.and_then(|pod| pod["metadata"]["name"].as_str());
@@ -37,6 +35,5 @@ pub async fn selected(object: &Value, client: &Client, namespace: &str) -> CliRe
     if selector.is_empty() {
         return Ok(Vec::new());
     }
-    let selector = encode(&selector.join(","));
-    items(client, &format!("/api/v1/namespaces/{namespace}/pods?labelSelector={selector}")).await
+    client.api::<Pod>(namespace).list(ListParams::default().labels(&selector.join(","))).await
 }

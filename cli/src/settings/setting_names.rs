@@ -54,7 +54,7 @@ pub fn reference() -> String {
             let (Some(key), Some(flag)) = (key(arg), arg.get_long()) else { continue };
             let variable = arg.get_env().map(|name| format!("`{}`", name.to_string_lossy())).unwrap_or_default();
             let form = if matches!(arg.get_action(), ArgAction::Append) { " (list)" } else { "" };
-            let description = crate::reference::description(arg).replace("; can be repeated", "");
+            let description = crate::help::description(arg).replace("; can be repeated", "");
             text.push_str(&format!("| `{key}`{form} | `--{flag}` | {variable} | {description} |\n"));
         }
         text.push('\n');

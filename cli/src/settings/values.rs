@@ -81,7 +81,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::config::{DaemonRole, setting_names};
+    use crate::settings::{DaemonRole, setting_names};
 
     fn read(name: &str, value: Value) -> Result<String, String> {
         let command = DaemonRole::Agent.command();

@@ -1,19 +1,21 @@
-//! `copepod server` without a verb: one server of the control plane.
+//! Settings of a server, as flags.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use clap::Args;
 use copepod_api::{ClusterNetwork, Quantity, cluster_network::NetworkSettings};
-use copepod_control_plane::{HistoryLimits, JoinTarget, ServerConfig};
-use tokio_util::sync::CancellationToken;
+use copepod_control_plane::{Founder, HistoryLimits, JoinTarget, ServerConfig};
 
-use super::{ServerIdentityArgs, acme::AcmeArgs};
+use super::{ConfigFile, acme::AcmeArgs};
 use crate::{
-    agent::resources::duration,
     error::{CliError, CliResult},
-    os::{host, sd_notify},
+    flags::duration,
+    os::host,
+    paths::SERVER_DIR,
 };
 
+/// Default port of servers.
+const PORT: u16 = 6443;
 const LISTEN: &str = "0.0.0.0:6443";
 
 #[derive(Args)]
@@ -89,6 +91,34 @@ impl ServerRunArgs {
         self.acme.settings().map(drop)
     }
 
+    /// The address of this server for others. It waits for the machine's network if no setting names one.
+    pub async fn advertise(&self) -> String {
+        match &self.itself.advertise {
+            Some(advertise) => advertise.clone(),
+            None if !self.listen.ip().is_unspecified() => self.listen.to_string(),
+            None => host::await_own_address(self.listen.port()).await,
+        }
+    }
+
+    pub fn config(self, advertise: String) -> CliResult<ServerConfig> {
+        let usual = HistoryLimits::default();
+        Ok(ServerConfig {
+            history: HistoryLimits {
+                keep: self.history_retention.unwrap_or(usual.keep),
+                bytes: self.history_size.unwrap_or(usual.bytes),
+            },
+            name: self.itself.name()?,
+            data_dir: self.itself.data_dir,
+            listen: self.listen,
+            advertise,
+            join: self.join.zip(self.token).map(|(server, token)| JoinTarget { server, token }),
+            network: self.network.settings(),
+            names: self.names,
+            console: Some(copepod_console::answer),
+            acme: self.acme.settings().map_err(CliError::new)?,
+        })
+    }
+
     /// Whether a server that is to join a cluster has all it needs.
     pub fn can_join(&self) -> Result<(), String> {
         let is_member = self.itself.data_dir.join("server.json").exists();
@@ -101,34 +131,45 @@ impl ServerRunArgs {
     }
 }
 
-pub async fn run(server: ServerRunArgs, stop: CancellationToken) -> CliResult {
-    server.check().and_then(|()| server.can_join()).map_err(CliError::new)?;
-    let advertise = match &server.itself.advertise {
-        Some(advertise) => advertise.clone(),
-        None if !server.listen.ip().is_unspecified() => server.listen.to_string(),
-        None => tokio::select! {
-            address = host::await_own_address(server.listen.port()) => address,
-            () = stop.cancelled() => return Ok(()),
-        },
-    };
-    let usual = HistoryLimits::default();
-    let config = ServerConfig {
-        history: HistoryLimits {
-            keep: server.history_retention.unwrap_or(usual.keep),
-            bytes: server.history_size.unwrap_or(usual.bytes),
-        },
-        name: server.itself.name()?,
-        data_dir: server.itself.data_dir,
-        listen: server.listen,
-        advertise,
-        join: server.join.zip(server.token).map(|(server, token)| JoinTarget { server, token }),
-        network: server.network.settings(),
-        names: server.names,
-        console: Some(copepod_console::answer),
-        acme: server.acme.settings().map_err(CliError::new)?,
-    };
-    sd_notify::notify_when_stopping(&stop, "");
-    copepod_control_plane::run_and_notify(config, || sd_notify::notify("READY=1"), stop)
-        .await
-        .map_err(|error| CliError::new(error.to_string()))
+/// Which server it is, and where it keeps what is its own.
+#[derive(Args)]
+pub struct ServerIdentityArgs {
+    #[command(flatten)]
+    config: ConfigFile,
+    /// Directory for the Raft log, snapshots and keys
+    #[arg(long, env = "COPEPOD_DATA_DIR", default_value = SERVER_DIR)]
+    pub data_dir: PathBuf,
+    /// Unique name of this server [default: the hostname]
+    #[arg(long, env = "COPEPOD_NAME")]
+    name: Option<String>,
+    /// HOST:PORT that nodes and other servers use to reach this server [default: the source IP address of the default
+    /// route, and the listen port]
+    #[arg(long, env = "COPEPOD_ADVERTISE")]
+    advertise: Option<String>,
+}
+
+impl ServerIdentityArgs {
+    pub fn config(&self) -> &ConfigFile {
+        &self.config
+    }
+
+    pub fn name(&self) -> CliResult<String> {
+        self.name.clone().map_or_else(host::host_name, Ok)
+    }
+
+    /// The only member of a recovered or restored cluster. It has to be started with the same name and address.
+    pub fn founder(&self) -> CliResult<Founder> {
+        let address = self.advertise.clone().map_or_else(|| host::own_address(PORT), Ok)?;
+        Ok(Founder { name: self.name()?, address })
+    }
+
+    /// The command that starts this server from now on.
+    pub fn command(&self, founder: &str) -> String {
+        let data_dir = match self.data_dir.as_os_str() == SERVER_DIR {
+            true => String::new(),
+            false => format!(" --data-dir {}", self.data_dir.display()),
+        };
+        let advertise = self.advertise.as_ref().map(|address| format!(" --advertise {address}")).unwrap_or_default();
+        format!("copepod server --name {founder}{advertise}{data_dir}")
+    }
 }

@@ -4,12 +4,14 @@ use copepod_api::{
     Kind,
     kind::{CowStr, SchemaSource, Scope},
 };
+use kube_core::discovery::v2::APIGroupDiscoveryList;
 use serde_json::Value;
 use tokio::sync::OnceCell;
 
+use super::Client;
 use crate::{
-    client::{Client, refused},
     error::{CliError, CliResult},
+    output::list,
 };
 
 pub fn built_in() -> impl Iterator<Item = &'static Kind> {
@@ -19,6 +21,11 @@ pub fn built_in() -> impl Iterator<Item = &'static Kind> {
 /// The built-in kind with this name, in any of its forms.
 pub fn built_in_named(word: &str) -> Option<&'static Kind> {
     built_in().find(|kind| is_named(kind, &word.to_lowercase()))
+}
+
+/// The kinds that are not built in. They only make labels nicer.
+pub async fn other_kinds(client: &Client) -> Vec<&'static Kind> {
+    RestMapper::new(client).served().await.unwrap_or_default().to_vec()
 }
 
 /// The kinds known to a command.
@@ -91,9 +98,9 @@ impl<'a> RestMapper<'a> {
     /// All kinds that the server serves and that are not built in.
     pub async fn served(&self) -> CliResult<&[&'static Kind]> {
         let ask = || async {
-            let answer = self.client.discovery().await?.map_err(|status| refused(&status))?;
+            let answer = self.client.discovery().await?;
             let is_new = |kind: &Kind| built_in().all(|known| known.resource() != kind.resource());
-            Ok(discovered(&answer).filter(is_new).map(kept).collect())
+            Ok(discovered(answer).filter(is_new).map(kept).collect())
         };
         self.served.get_or_try_init(ask).await.map(Vec::as_slice)
     }
@@ -131,18 +138,21 @@ fn unknown(word: &str, served: &[&'static Kind]) -> CliError {
 }
 
 /// The kinds of an aggregated discovery document, in its order: each group's preferred version comes first.
-pub fn discovered(document: &Value) -> impl Iterator<Item = Kind> {
-    list(&document["items"]).flat_map(|group| {
-        list(&group["versions"]).flat_map(move |version| {
-            list(&version["resources"]).map(move |resource| Kind {
-                group: text(&group["metadata"]["name"]),
-                version: text(&version["version"]),
-                name: text(&resource["responseKind"]["kind"]),
-                plural: text(&resource["resource"]),
-                singular: text(&resource["singularResource"]),
-                short: list(&resource["shortNames"]).map(text).collect(),
-                categories: list(&resource["categories"]).map(text).collect(),
-                scope: scope(&resource["scope"]),
+pub fn discovered(document: APIGroupDiscoveryList) -> impl Iterator<Item = Kind> {
+    let text = |text: Option<String>| CowStr::from(text.unwrap_or_default());
+    document.items.into_iter().flat_map(move |group| {
+        let name = text(group.metadata.and_then(|metadata| metadata.name));
+        group.versions.into_iter().flat_map(move |served| {
+            let (group, version) = (name.clone(), text(served.version));
+            served.resources.into_iter().map(move |resource| Kind {
+                group: group.clone(),
+                version: version.clone(),
+                name: text(resource.response_kind.and_then(|it| it.kind)),
+                plural: text(resource.resource),
+                singular: text(resource.singular_resource),
+                short: resource.short_names.into_iter().map(CowStr::from).collect(),
+                categories: resource.categories.into_iter().map(CowStr::from).collect(),
+                scope: scope(&resource.scope.into()),
                 ..blank()
             })
         })
@@ -152,13 +162,13 @@ pub fn discovered(document: &Value) -> impl Iterator<Item = Kind> {
 /// The kinds of a CustomResourceDefinition, one for each version.
 fn defined(definition: &Value) -> impl Iterator<Item = Kind> {
     let (spec, names) = (&definition["spec"], &definition["spec"]["names"]);
-    list(&spec["versions"]).filter(|version| version["served"] == true).map(move |version| Kind {
+    list(&spec["versions"]).iter().filter(|version| version["served"] == true).map(move |version| Kind {
         group: text(&spec["group"]),
         version: text(&version["name"]),
         name: text(&names["kind"]),
         plural: text(&names["plural"]),
         singular: names["singular"].as_str().map_or_else(|| text(&names["kind"]).to_lowercase(), str::to_owned).into(),
-        short: list(&names["shortNames"]).map(text).collect(),
+        short: list(&names["shortNames"]).iter().map(text).collect(),
         scope: scope(&spec["scope"]),
         ..blank()
     })
@@ -177,10 +187,6 @@ fn blank() -> Kind {
         subresources: Vec::new(),
         schema: SchemaSource::Document(Value::Null.into()),
     }
-}
-
-fn list(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten()
 }
 
 fn text(value: &Value) -> CowStr {
@@ -250,7 +256,7 @@ mod tests {
             let is_namespaced = kind.is_namespaced();
             (kind.api_version(), kind.name, kind.plural, kind.singular, kind.short, is_namespaced)
         };
-        let discovered: Vec<_> = discovered(&document).map(told).collect();
+        let discovered: Vec<_> = discovered(serde_json::from_value(document).unwrap()).map(told).collect();
         let defined: Vec<_> = defined(&definition).map(told).collect();
         assert_eq!(discovered, defined);
         assert_eq!(defined.len(), 1, "what is not served cannot be spoken of");

@@ -1,5 +1,9 @@
 //! Sends manifests as one transaction, or as several if they are too many for one.
 
+pub mod forecast;
+pub mod one_by_one;
+pub mod volumes;
+
 use std::{collections::BTreeSet, ops::Range};
 
 use clap::Args;
@@ -9,17 +13,17 @@ use http::Method;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{MANAGER, one_by_one::needs};
+use self::{one_by_one::needs, volumes::DeletedVolumes};
 use crate::{
-    client::{Client, ObjectResult, refused},
-    error::{CliError, CliResult, ErrorContext},
-    verbs::{
-        manifests::{ObjectManifest, combine_errors, sources::ManifestSources},
-        plan::volumes::DeletedVolumes,
-        progress::with_progress,
-        resources::{paths::label_of, rest_mapper::RestMapper},
-    },
+    client::{Client, ObjectResult, rest_mapper::RestMapper},
+    error::{CliError, CliResult, ErrorContext, refused},
+    manifests::{ObjectManifest, combine_errors, sources::ManifestSources},
+    output::with_progress,
+    targets::label_of,
 };
+
+/// The field manager of everything that Copepod applies.
+pub const MANAGER: &str = "copepod";
 
 pub const APPLY_PATH: &str = "/copepod/v1/apply";
 
@@ -92,7 +96,7 @@ impl<'a> Transactions<'a> {
         let limits = match client.get(APPLY_PATH).await? {
             Ok(limits) => serde_json::from_value(limits).context("the server's limits")?,
             Err(status) if (400..=405).contains(&status.code()) => return Ok(None),
-            Err(status) => return Err(refused(&status)),
+            Err(status) => return Err(status.into()),
         };
         let source = options.set.clone().unwrap_or_else(|| sources.name());
         Ok(Some(Transactions { client, manifests, options, limits, source, set }))
@@ -224,7 +228,7 @@ impl<'a> Transactions<'a> {
             return Ok(Err(Status::too_large(format!("it takes {} transactions", checked.parts.len()))));
         };
         let body = self.body(&self.manifests.iter().collect::<Vec<_>>(), whole, false);
-        crate::verbs::plan::forecast(self.client, body).await
+        forecast::ask(self.client, body).await
     }
 
     /// The kinds that results may be of, besides the built-in ones.

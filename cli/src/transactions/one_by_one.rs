@@ -9,18 +9,16 @@ use std::{
 
 use copepod_api::{Kind, Status};
 use futures::{StreamExt, TryStreamExt, stream};
-use serde_json::json;
+use kube_core::params::{Patch, PatchParams};
+use serde_json::{json, value::RawValue};
 
-use super::{MANAGER, transaction::body_of};
+use super::{MANAGER, body_of};
 use crate::{
-    client::{Client, ObjectResult, refused},
-    error::{CliError, CliResult},
-    verbs::{
-        manifests::{MISTAKES_MAX, ObjectManifest, combine_errors},
-        plan,
-        progress::with_progress,
-        resources::rest_mapper::discovered,
-    },
+    client::{Client, ObjectResult, rest_mapper::discovered},
+    error::{CliError, CliResult, ErrorContext},
+    manifests::{MISTAKES_MAX, ObjectManifest, combine_errors},
+    output::with_progress,
+    workloads::condition,
 };
 
 /// Requests that are under way at once. Their writes share the server's waits for its disk.
@@ -75,8 +73,8 @@ type Ready<'a> = (&'a ObjectManifest, bool);
 fn batches<'r, 'a>(ready: &'r [Ready<'a>]) -> impl Iterator<Item = &'r [Ready<'a>]> {
     let mut seen = BTreeSet::new();
     let together = move |(one, _): &Ready<'a>, (next, _): &Ready<'a>| {
-        seen.insert(one.path());
-        std::ptr::eq(one.kind, next.kind) && !seen.contains(&next.path())
+        seen.insert((one.kind.resource(), &one.namespace, &one.name));
+        std::ptr::eq(one.kind, next.kind) && !seen.contains(&(next.kind.resource(), &next.namespace, &next.name))
     };
     ready.chunk_by(together).flat_map(|run| run.chunks(IN_FLIGHT_MAX))
 }
@@ -105,7 +103,7 @@ async fn forecast_all(
 
 /// Asks for a forecast in the words that every version of Copepod knows.
 pub async fn forecast(client: &Client, manifests: &[&ObjectManifest], force: bool) -> CliResult<ObjectResult> {
-    plan::forecast(client, body_of(manifests, &json!({"force": force, "manager": MANAGER}))).await
+    super::forecast::ask(client, body_of(manifests, &json!({"force": force, "manager": MANAGER}))).await
 }
 
 /// Applies one manifest, and says whether it was created, configured or unchanged.
@@ -114,8 +112,8 @@ async fn apply_one(
     (manifest, exists): Ready<'_>,
     force: bool,
 ) -> CliResult<Result<&'static str, Status>> {
-    let before = if exists { client.get(&manifest.path()).await?.ok() } else { None };
-    let after = client.apply(&path(manifest, force, false), &manifest.json).await?;
+    let before = if exists { manifest.api(client).get(&manifest.name).await?.ok() } else { None };
+    let after = apply(client, manifest, force, false).await?;
     Ok(after.map(|after| match before {
         None if !exists => "created",
         Some(before) if before["metadata"]["resourceVersion"] == after["metadata"]["resourceVersion"] => "unchanged",
@@ -123,9 +121,10 @@ async fn apply_one(
     }))
 }
 
-fn path(manifest: &ObjectManifest, force: bool, dry_run: bool) -> String {
-    let dry = if dry_run { "&dryRun=All" } else { "" };
-    format!("{}?fieldManager={MANAGER}&fieldValidation=Strict&force={force}{dry}", manifest.path())
+async fn apply(client: &Client, manifest: &ObjectManifest, force: bool, dry_run: bool) -> CliResult<ObjectResult> {
+    let params = PatchParams { force, dry_run, ..PatchParams::apply(MANAGER).validation_strict() };
+    let object: &RawValue = serde_json::from_str(&manifest.json).context(manifest.label())?;
+    manifest.api(client).patch(&manifest.name, &params, &Patch::Apply(object)).await
 }
 
 /// Reports all mistakes of all manifests at once. Returns the manifests that can be applied, and those that need others
@@ -138,7 +137,7 @@ async fn check<'a>(
 ) -> CliResult<(Vec<Ready<'a>>, Vec<&'a ObjectManifest>)> {
     let n_checked = Cell::new(0);
     let try_one = async |manifest: &&ObjectManifest| {
-        let answer = client.apply(&path(manifest, force, true), &manifest.json).await?;
+        let answer = apply(client, manifest, force, true).await?;
         n_checked.set(n_checked.get() + 1);
         // What a dry run would create has no revision.
         CliResult::Ok(answer.map(|object| object["metadata"]["resourceVersion"].is_string()))
@@ -194,15 +193,12 @@ async fn until_served(client: &Client, definition: &ObjectManifest, kinds: &[&Ki
     let name = |kind: &Kind| (kind.resource(), kind.version.clone());
     let look = async {
         loop {
-            let object = client.get(&definition.path()).await?.map_err(|status| refused(&status))?;
-            let conditions = object["status"]["conditions"].as_array().into_iter().flatten();
-            let mut refusals = conditions.filter(|it| it["type"] == "NamesAccepted" && it["status"] == "False");
-            if let Some(refusal) = refusals.next() {
+            let object = definition.api(client).get(&definition.name).await??;
+            if let Some(refusal) = condition(&object, "NamesAccepted").filter(|it| it["status"] == "False") {
                 let message = refusal["message"].as_str().unwrap_or_default();
                 return Err(CliError::new(format!("{} is not served: {message}", definition.label())));
             }
-            let served = client.discovery().await?.map_err(|status| refused(&status))?;
-            let served: Vec<_> = discovered(&served).map(|kind| name(&kind)).collect();
+            let served: Vec<_> = discovered(client.discovery().await?).map(|kind| name(&kind)).collect();
             if kinds.iter().all(|kind| served.contains(&name(kind))) {
                 return Ok(());
             }
@@ -216,7 +212,7 @@ async fn until_served(client: &Client, definition: &ObjectManifest, kinds: &[&Ki
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::verbs::resources::rest_mapper::built_in_named;
+    use crate::client::rest_mapper::built_in_named;
 
     #[test]
     fn messages_tell_what_is_missing() {

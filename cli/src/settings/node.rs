@@ -6,10 +6,8 @@ use clap::Args;
 use copepod_api::pod::sysctl::SysctlAllowlist;
 use copepod_node_agent::{ResourceSettings, RuntimeChoice, ShutdownGracePeriod, Taint, TunnelMode};
 
-use super::{
-    registries::RegistryArgs,
-    resources::{ResourceArgs, duration},
-};
+use super::{registries::RegistryArgs, resources::ResourceArgs};
+use crate::flags::duration;
 
 #[derive(Args)]
 pub struct NodeArgs {

@@ -1,0 +1,88 @@
+//! Selects the cluster of a command: `--kubeconfig`, `KUBECONFIG`, the local cluster, this machine's server,
+//! `~/.kube/config`.
+
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use k8s_openapi::api::core::v1::Namespace;
+use tokio::time::timeout;
+
+use super::{Client, kubeconfig};
+use crate::{
+    error::{CliError, CliResult, ErrorContext},
+    os::write_private,
+    paths,
+    settings::EnvironmentFile,
+};
+
+/// How long a server of the local cluster may take to complete a TLS handshake before another one is chosen.
+const LOCAL_CONNECT_MAX: Duration = Duration::from_millis(300);
+
+/// The flags of all commands.
+#[derive(clap::Args, Default)]
+pub struct Global {
+    /// Path to the kubeconfig [default: KUBECONFIG, then the local cluster, this machine's server, ~/.kube/config]
+    #[arg(long, global = true, value_name = "FILE")]
+    pub kubeconfig: Option<PathBuf>,
+    /// Kubeconfig context to use
+    #[arg(long, global = true)]
+    pub context: Option<String>,
+    /// Namespace to use [default: the context's namespace, or "default"]
+    #[arg(long, short, global = true)]
+    pub namespace: Option<String>,
+}
+
+pub async fn connect(global: &Global) -> CliResult<Client> {
+    let path = find(global.kubeconfig.as_deref())?;
+    let open = || Client::new(kubeconfig::read(&path, global.context.as_deref())?);
+    let client = open()?;
+    // A kubeconfig names one server. For the local cluster, the other servers are known too.
+    if path != paths::lab_kubeconfig() || timeout(LOCAL_CONNECT_MAX, client.is_reachable()).await == Ok(true) {
+        return Ok(client);
+    }
+    choose_lab_server().await?;
+    open()
+}
+
+/// The kubeconfig to use when no flag names one.
+fn find(named: Option<&Path>) -> CliResult<PathBuf> {
+    if let Some(path) = named {
+        return Ok(path.to_owned());
+    }
+    if let Some(path) = std::env::var_os("KUBECONFIG").filter(|path| !path.is_empty()) {
+        return std::env::split_paths(&path).find(|path| path.exists()).ok_or_else(|| {
+            CliError::new(format!("none of the files in KUBECONFIG exists: {}", path.to_string_lossy()))
+        });
+    }
+    // Evaluated lazily: finding the server's directory means reading its settings.
+    let places: [fn() -> Option<PathBuf>; 3] = [
+        || Some(paths::lab_kubeconfig()),
+        || Some(EnvironmentFile::data_dir_of_server().join("admin.kubeconfig")),
+        || std::env::var_os("HOME").map(|home| Path::new(&home).join(".kube/config")),
+    ];
+    places.into_iter().filter_map(|place| place()).find(|path| path.exists()).ok_or_else(|| {
+        CliError::new("no kubeconfig found")
+            .hint("start a local cluster with `copepod up`, or set --kubeconfig or KUBECONFIG")
+    })
+}
+
+/// Points the local cluster's kubeconfig to a server that answers.
+pub async fn choose_lab_server() -> CliResult {
+    let directories = (1..).map(|number| paths::lab_dir().join(format!("s{number}")));
+    let servers: Vec<PathBuf> = directories.take(paths::LAB_SERVERS_MAX.into()).filter(|it| it.exists()).collect();
+    for path in servers.iter().map(|server| server.join("admin.kubeconfig")) {
+        if is_ready(&path).await {
+            return write_private(&paths::lab_kubeconfig(), &std::fs::read(&path).context(path.display())?);
+        }
+    }
+    Err(CliError::new(format!("none of the {} servers is reachable", servers.len()))
+        .hint("check them with `copepod lab status`; `copepod up` restarts stopped servers"))
+}
+
+/// Whether the server of a kubeconfig is ready: it knows a leader and serves reads.
+pub async fn is_ready(kubeconfig: &Path) -> bool {
+    let Ok(client) = Client::of(kubeconfig) else { return false };
+    matches!(timeout(Duration::from_secs(1), client.api::<Namespace>(None).get("default")).await, Ok(Ok(Ok(_))))
+}

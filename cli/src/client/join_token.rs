@@ -1,0 +1,48 @@
+//! Creates the tokens with which nodes and servers join a cluster.
+
+use std::time::Duration;
+
+use copepod_identity::{JoinTokenTerms, JoinTokens, JoiningRole, MintedJoinToken};
+use k8s_openapi::api::core::v1::Secret;
+use serde_json::json;
+
+use super::Client;
+use crate::error::{CliResult, ErrorContext};
+
+/// A token for machines that this command is about to start.
+pub async fn for_now(client: &Client, role: JoiningRole) -> CliResult<String> {
+    create(client, role, &JoinTokenTerms::default(), Duration::from_secs(600)).await
+}
+
+/// Creates the token's Secret. The cluster keeps only a hash of the secret part, so the token can be shown only now.
+pub async fn create(
+    client: &Client,
+    role: JoiningRole,
+    terms: &JoinTokenTerms,
+    good_for: Duration,
+) -> CliResult<String> {
+    let mut minted =
+        JoinTokens::mint_with_terms(role, terms, client.authority_pem(), good_for, copepod_api::Timestamp::now())
+            .context("failed to read the token")?;
+    if role == JoiningRole::Server {
+        let seal = seal(client, &minted).await?;
+        minted.data.extend(seal.map(|seal| (JoinTokens::SEAL.to_owned(), seal)));
+    }
+    let secret = json!({
+        "apiVersion": "v1", "kind": "Secret", "type": JoinTokens::SECRET_TYPE,
+        "metadata": {"name": minted.secret_name, "namespace": JoinTokens::NAMESPACE},
+        "stringData": minted.data,
+    });
+    client.api::<Secret>(JoinTokens::NAMESPACE).create(&secret, false).await??;
+    Ok(minted.text)
+}
+
+/// Has a server seal the token, which it does for administrators only. `None` from servers whose version needs no seal.
+async fn seal(client: &Client, minted: &MintedJoinToken) -> CliResult<Option<String>> {
+    let unsealed = json!({"name": minted.secret_name, "data": minted.data});
+    match client.post("/copepod/v1/tokens/seal", &unsealed).await? {
+        Ok(answer) => Ok(answer["seal"].as_str().map(str::to_owned)),
+        Err(status) if status.code() == 404 => Ok(None),
+        Err(status) => Err(status.into()),
+    }
+}

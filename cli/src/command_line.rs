@@ -1,0 +1,260 @@
+//! All commands. The command line is parsed with the settings of the files as its defaults.
+
+use std::ffi::OsString;
+
+use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
+
+use crate::{
+    admin, agent, bench,
+    client::Global,
+    completion, config,
+    error::CliResult,
+    help, image, install, lab, pages, server,
+    settings::{ConfigFile, DaemonRole, Setting, files, with_defaults},
+    verbs,
+};
+
+#[derive(Parser)]
+#[command(
+    name = "copepod",
+    version,
+    about = "A container orchestrator in a single binary, compatible with the Kubernetes API"
+)]
+#[command(after_help = "Examples:
+  copepod up
+  copepod apply -f compose.yaml --wait
+  copepod get pods
+
+Run `copepod help COMMAND` for the flags and examples of a command.")]
+pub struct Cli {
+    #[command(flatten)]
+    pub global: Global,
+    #[command(subcommand)]
+    pub command: Command,
+}
+
+#[derive(Subcommand)]
+#[allow(clippy::large_enum_variant, reason = "a process has one")]
+pub enum Command {
+    /// Start a local multi-node cluster on this machine
+    ///
+    /// Each server and node runs in its own network namespace. Requires root.
+    #[command(after_help = "Examples:\n  copepod up\n  copepod up --servers 1 --nodes 2")]
+    Up(lab::UpArgs),
+    /// Delete the local cluster and all its data
+    Down(lab::DownArgs),
+    /// Print the path of the local cluster's kubeconfig
+    #[command(after_help = "Examples:\n  export KUBECONFIG=$(copepod kubeconfig)")]
+    Kubeconfig,
+    /// Simulate failures in the local cluster
+    #[command(subcommand, after_help = "Examples:\n  copepod lab stop n2\n  copepod lab heal")]
+    Lab(lab::LabCommand),
+    /// Run a control plane server, or manage the cluster's servers
+    #[command(after_help = "Examples:
+  copepod server
+  copepod server --join s1.example.org:6443 --token TOKEN
+  copepod server list")]
+    Server(server::ServerArgs),
+    /// Back up the cluster state and volume data
+    Backup(admin::backup::Backup),
+    /// Restore cluster state or volumes from a backup
+    Restore(admin::restore::Restore),
+    /// Run the node agent, show its status, or stop its pods
+    #[command(
+        after_help = "Examples:\n  copepod agent --server s1.example.org:6443 --token TOKEN\n  copepod agent status"
+    )]
+    Agent(agent::AgentArgs),
+    /// Install a server, an agent or both as systemd services
+    #[command(
+        subcommand,
+        after_help = "Examples:
+  copepod install both
+  copepod install agent --server s1.example.org:6443 --token TOKEN"
+    )]
+    Install(install::Install),
+    /// Remove Copepod's services and data from this machine
+    #[command(after_help = "Examples:\n  copepod uninstall\n  copepod uninstall --keep-data")]
+    Uninstall(install::Uninstall),
+    /// Validate or show this machine's configuration
+    #[command(subcommand, after_help = "Examples:\n  copepod config check\n  copepod config show agent")]
+    Config(config::ConfigCommand),
+    /// Build, import, list and push container images
+    #[command(after_help = "Examples:\n  copepod image push web:1\n  copepod image list")]
+    Image(image::ImageArgs),
+    /// Benchmark Copepod on temporary local clusters
+    #[command(after_help = "Examples:
+  copepod bench --hello ./hello
+  copepod bench --against test-cluster.yaml --json")]
+    Bench(bench::Bench),
+    /// Manage ServiceAccount token signing keys
+    #[command(subcommand, after_help = "Examples:\n  copepod keys list\n  copepod keys rotate")]
+    Keys(admin::keys::KeysCommand),
+    /// Create join tokens for nodes and servers
+    #[command(subcommand, after_help = "Examples:\n  copepod token create")]
+    Token(admin::token::TokenCommand),
+    /// Print a shell completion script
+    #[command(after_help = "Examples:
+  source <(copepod completion bash)
+  copepod completion fish > ~/.config/fish/completions/copepod.fish")]
+    Completion(completion::Completion),
+    #[command(hide = true)]
+    Complete(completion::Complete),
+    /// Write the man pages
+    #[command(hide = true)]
+    Pages(pages::Pages),
+    /// Print the reference of all commands as Markdown
+    #[command(hide = true)]
+    Reference,
+    /// Convert Compose files to manifests, or Ingresses to Gateway API
+    #[command(after_help = "Examples:
+  copepod convert -f compose.yaml
+  copepod convert --gateway-api -f ingress.yaml")]
+    Convert(verbs::convert::ConvertArgs),
+    #[command(flatten)]
+    Verb(verbs::OperatorCommand),
+}
+
+pub struct CommandLine {
+    pub cli: Cli,
+    pub matches: ArgMatches,
+}
+
+/// Parses the command line. For commands about a server or an agent of this machine, the files provide the defaults.
+/// Exits for `--help` and for invalid arguments.
+pub fn read(arguments: &[OsString]) -> CliResult<CommandLine> {
+    let plain = parse(help::grouped(Cli::command()), arguments);
+    let Some((role, config)) = configured(&plain.cli) else { return Ok(plain) };
+    let mut settings = files::read(config.path())?;
+    settings.retain(|setting| setting.role == role);
+    if settings.is_empty() {
+        return Ok(plain);
+    }
+    Ok(parse(complete(Cli::command(), role, &settings), arguments))
+}
+
+fn parse(command: clap::Command, arguments: &[OsString]) -> CommandLine {
+    let matches = command.get_matches_from(arguments);
+    match Cli::from_arg_matches(&matches) {
+        Ok(cli) => CommandLine { cli, matches },
+        Err(error) => error.format(&mut Cli::command()).exit(),
+    }
+}
+
+/// The daemon that a command is about, and its configuration file.
+fn configured(cli: &Cli) -> Option<(DaemonRole, &ConfigFile)> {
+    match &cli.command {
+        Command::Server(server) => server.config().map(|config| (DaemonRole::Server, config)),
+        Command::Restore(restore) => Some((DaemonRole::Server, restore.itself.config())),
+        Command::Agent(agent) => Some((DaemonRole::Agent, agent.config())),
+        _ => None,
+    }
+}
+
+/// Makes the settings the defaults of all commands of a role.
+fn complete(root: clap::Command, role: DaemonRole, settings: &[Setting]) -> clap::Command {
+    let verbs: &[&str] = match role {
+        DaemonRole::Server => &["server", "restore"],
+        DaemonRole::Agent => &["agent"],
+    };
+    verbs.iter().fold(root, |root, verb| root.mut_subcommand(verb, |verb| with_defaults(verb, settings)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        paths::SERVER_DIR,
+        settings::{NodeArgs, ServerRunArgs, explicit_settings},
+    };
+
+    #[test]
+    fn the_command_line_is_sound() {
+        Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn a_server_runs_where_no_verb_is_named() {
+        let parsed = |words: &[&str]| Cli::try_parse_from(words).map(|cli| cli.command);
+        assert!(matches!(
+            parsed(&["copepod", "server", "--name", "s1"]),
+            Ok(Command::Server(server::ServerArgs { verb: None, .. }))
+        ));
+        assert!(matches!(
+            parsed(&["copepod", "server", "list"]),
+            Ok(Command::Server(server::ServerArgs { verb: Some(server::ServerCommand::List), .. }))
+        ));
+        assert!(matches!(parsed(&["copepod", "backup", "verify", "f"]), Ok(Command::Backup(it)) if it.verb.is_some()));
+        assert!(matches!(parsed(&["copepod", "backup", "f"]), Ok(Command::Backup(it)) if it.verb.is_none()));
+        assert!(parsed(&["copepod", "backup"]).is_err());
+    }
+
+    fn arguments(line: &str) -> Vec<OsString> {
+        line.split(' ').map(OsString::from).collect()
+    }
+
+    /// The settings that a command line with this file results in, without those left at their defaults.
+    fn told(file: &str, line: &str) -> Vec<(String, String)> {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("config.yaml");
+        std::fs::write(&path, file).unwrap();
+        let line = read(&arguments(&line.replace("FILE", path.to_str().unwrap()))).unwrap();
+        let (_, matches) = line.matches.subcommand().unwrap();
+        let words =
+            |id: &str| matches.get_raw(id).into_iter().flatten().map(|word| word.to_string_lossy()).collect::<Vec<_>>();
+        ["name", "data_dir", "listen", "max_pods", "labels"]
+            .into_iter()
+            .filter(|id| matches.try_get_raw(id).is_ok_and(|raw| raw.is_some()))
+            .map(|id| (id.to_owned(), words(id).join(" ")))
+            .collect()
+    }
+
+    fn expected(said: &[(&str, &str)]) -> Vec<(String, String)> {
+        said.iter().map(|(id, words)| ((*id).to_owned(), (*words).to_owned())).collect()
+    }
+
+    #[test]
+    fn flags_win_over_files_and_files_over_what_is_usual() {
+        let file = "agent:\n  name: filed\n  maxPods: 50\n  nodeLabels: {zone: a, disk: ssd}\nserver: {name: s9}\n";
+        assert_eq!(
+            told(file, "copepod agent --config FILE --max-pods 60 --data-dir /d"),
+            expected(&[("name", "filed"), ("data_dir", "/d"), ("max_pods", "60"), ("labels", "disk=ssd zone=a")])
+        );
+        assert_eq!(
+            told(file, "copepod server --config FILE --name s1"),
+            expected(&[("name", "s1"), ("data_dir", SERVER_DIR), ("listen", "0.0.0.0:6443")])
+        );
+    }
+
+    #[test]
+    fn verbs_look_where_their_server_or_agent_does() {
+        let file = "agent: {dataDir: /a}\nserver: {dataDir: /s, name: s7}\n";
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("config.yaml");
+        std::fs::write(&path, file).unwrap();
+        let line = |words: &str| read(&arguments(&format!("copepod {words} --config {}", path.display()))).unwrap().cli;
+        let Command::Agent(agent::AgentArgs { verb: Some(agent::AgentCommand::Status(place)), .. }) =
+            line("agent status").command
+        else {
+            panic!("another verb")
+        };
+        assert_eq!(place.data_dir.to_str(), Some("/a"));
+        let Command::Restore(restore) = line("restore file").command else { panic!("another verb") };
+        assert_eq!((restore.itself.data_dir.to_str(), restore.itself.name().unwrap()), (Some("/s"), "s7".to_owned()));
+    }
+
+    #[test]
+    fn a_service_is_told_what_flags_say_and_no_more() {
+        let line = "copepod install both --name m1 --label zone=a --label disk=ssd --eviction-hard memory.available<1Gi --tls-san a,b";
+        let matches = parse(Cli::command(), &arguments(line)).matches;
+        let (_, matches) = matches.subcommand().unwrap();
+        let (_, matches) = matches.subcommand().unwrap();
+        assert_eq!(
+            explicit_settings::<ServerRunArgs>(matches),
+            expected(&[("COPEPOD_NAME", "m1"), ("COPEPOD_TLS_SAN", "a,b")])
+        );
+        assert_eq!(
+            explicit_settings::<NodeArgs>(matches),
+            expected(&[("COPEPOD_LABELS", "zone=a disk=ssd"), ("COPEPOD_EVICTION_HARD", "memory.available<1Gi")])
+        );
+    }
+}

@@ -1,0 +1,113 @@
+//! Other processes: programs that are run to their end, and daemons that are found again later.
+
+use std::{
+    fs,
+    io::Write,
+    process::{Command, Stdio},
+    time::{Duration, Instant},
+};
+
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::error::{CliError, CliResult, ErrorContext};
+
+/// How long a process may take to end after SIGTERM.
+const STOP_MAX: Duration = Duration::from_secs(5);
+
+/// A process, identified by pid and start time, as pids are reused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TrackedProcess {
+    pub pid: i32,
+    pub start_ticks: u64,
+}
+
+impl TrackedProcess {
+    /// The process that has this pid now.
+    pub fn of(pid: i32) -> Option<TrackedProcess> {
+        start_ticks(pid).map(|start_ticks| TrackedProcess { pid, start_ticks })
+    }
+
+    pub fn current() -> TrackedProcess {
+        let pid = std::process::id() as i32;
+        TrackedProcess { pid, start_ticks: start_ticks(pid).unwrap_or_default() }
+    }
+
+    /// Whether this very process still runs. Its pid may have been reused.
+    pub fn is_alive(&self) -> bool {
+        start_ticks(self.pid) == Some(self.start_ticks)
+    }
+
+    pub fn signal(&self, signal: Signal) {
+        if self.is_alive() {
+            let _ = kill(Pid::from_raw(self.pid), signal);
+        }
+    }
+
+    pub fn terminate(&self) {
+        self.signal(Signal::SIGTERM);
+        if !self.ends_within(STOP_MAX) {
+            self.signal(Signal::SIGKILL);
+            self.ends_within(STOP_MAX);
+        }
+    }
+
+    pub fn kill(&self) {
+        self.signal(Signal::SIGKILL);
+        self.ends_within(STOP_MAX);
+    }
+
+    fn ends_within(&self, limit: Duration) -> bool {
+        let deadline = Instant::now() + limit;
+        while self.is_alive() {
+            if Instant::now() > deadline {
+                return false;
+            }
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        true
+    }
+}
+
+/// Start time of a process in ticks since boot; `None` if it does not exist or has ended (proc(5), field 22).
+fn start_ticks(pid: i32) -> Option<u64> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
+    let state = fields.next()?;
+    if matches!(state, "Z" | "X") {
+        return None;
+    }
+    fields.nth(18)?.parse().ok()
+}
+
+/// Runs a program and returns its output.
+pub fn system(program: &str, arguments: &[&str], input: &str) -> CliResult<String> {
+    let mut child = Command::new(program)
+        .args(arguments)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .map_err(|error| CliError::new(format!("cannot run {program}: {error}")).hint(package(program)))?;
+    if let Some(mut stdin) = child.stdin.take() {
+        stdin.write_all(input.as_bytes()).context(program)?;
+    }
+    let output = child.wait_with_output().context(program)?;
+    if output.status.success() {
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+    }
+    let errors = String::from_utf8_lossy(&output.stderr);
+    Err(CliError::new(format!("{program} {}: {}", arguments.join(" "), errors.trim())))
+}
+
+fn package(program: &str) -> String {
+    let package = match program {
+        "ip" => "iproute2",
+        "nft" => "nftables",
+        _ => "util-linux",
+    };
+    format!("on Debian and Ubuntu: apt-get install {package}")
+}

@@ -1,0 +1,32 @@
+//! Where Copepod keeps its files on a machine, unless settings say otherwise.
+
+use std::path::{Path, PathBuf};
+
+pub const ETC: &str = "/etc/copepod";
+pub const SERVER_DIR: &str = "/var/lib/copepod/server";
+pub const AGENT_DIR: &str = "/var/lib/copepod/agent";
+pub const IMAGES_DIR: &str = "/var/lib/copepod/images";
+pub const RUN_DIR: &str = "/run/copepod";
+pub const LOG_DIR: &str = "/var/log";
+
+/// Where device plugins register with the kubelet of a machine.
+pub const DEVICE_PLUGINS: &str = "/var/lib/kubelet/device-plugins";
+
+/// Each local cluster has a directory of its name in here.
+pub const LABS_DIR: &str = "/var/lib/copepod";
+
+/// Servers of a local cluster, in `s1` and so on. More than seven make writes slower and nothing safer.
+pub const LAB_SERVERS_MAX: u8 = 7;
+
+/// The local cluster that `COPEPOD_LAB` names, or the default one.
+pub fn lab_name() -> String {
+    std::env::var("COPEPOD_LAB").ok().filter(|name| !name.is_empty()).unwrap_or_else(|| "lab".to_owned())
+}
+
+pub fn lab_dir() -> PathBuf {
+    Path::new(LABS_DIR).join(lab_name())
+}
+
+pub fn lab_kubeconfig() -> PathBuf {
+    lab_dir().join("kubeconfig")
+}

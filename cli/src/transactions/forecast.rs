@@ -1,0 +1,86 @@
+//! What the server expects a transaction to lead to, and how that is put in words.
+
+use std::collections::BTreeMap;
+
+use copepod_api::Kind;
+use http::Method;
+use serde_json::Value;
+
+use crate::{
+    client::{Client, ObjectResult},
+    error::CliResult,
+    output::{list, with_progress},
+    targets::label_of,
+};
+
+/// Asks the server what a transaction would lead to.
+pub async fn ask(client: &Client, txn: String) -> CliResult<ObjectResult> {
+    let asked = client.send(Method::POST, "/copepod/v1/plan", "application/json", txn.into());
+    with_progress(|| "the server is simulating the change".to_owned(), asked).await
+}
+
+/// Pods are counted where the forecast knows what becomes of them.
+fn is_counted(change: &Value) -> bool {
+    change["plural"] == "pods"
+        && change["change"] != "changed"
+        && change.get("node").is_some()
+        && change["pruned"] != true
+}
+
+/// Formats a forecast for people; `kinds` are those that are not built in.
+pub fn lines(forecast: &Value, kinds: &[&'static Kind]) -> Vec<String> {
+    let named = list(&forecast["changes"]).iter().filter(|change| !is_counted(change));
+    let line = |change: &Value| {
+        format!("{} would be {}", label_of(change, kinds), change["change"].as_str().unwrap_or_default())
+    };
+    let lines: Vec<String> = named.map(line).chain(pod_lines(forecast)).collect();
+    if lines.is_empty() { vec!["nothing would change".to_owned()] } else { lines }
+}
+
+pub fn pod_lines(forecast: &Value) -> Vec<String> {
+    let (mut starts, mut ends, mut waits) = (BTreeMap::new(), 0, BTreeMap::new());
+    for change in list(&forecast["changes"]).iter().filter(|change| is_counted(change)) {
+        match change["waits"].as_str() {
+            _ if change["change"] == "deleted" => ends += 1,
+            Some(why) => *waits.entry(why).or_insert(0) += 1,
+            None => *starts.entry(change["node"].as_str().unwrap_or("a node")).or_insert(0) += 1,
+        }
+    }
+    let mut lines: Vec<String> = starts.iter().map(|(node, n)| format!("{} would start on {node}", pods(*n))).collect();
+    lines.extend((ends > 0).then(|| format!("{} would end", pods(ends))));
+    lines.extend(waits.iter().map(|(why, n)| format!("{} would wait: {why}", pods(*n))));
+    if forecast["settled"] == false {
+        lines.push("and more: the simulation reached its limit before the cluster was stable".to_owned());
+    }
+    lines
+}
+
+fn pods(n: usize) -> String {
+    if n == 1 { "1 pod".to_owned() } else { format!("{n} pods") }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn pods_are_counted_and_the_rest_is_named() {
+        let pod = |what: &str, node: Option<&str>, waits: Option<&str>| json!({"group": "", "plural": "pods", "name": "x", "change": what, "node": node, "waits": waits});
+        let forecast = json!({"settled": true, "changes": [
+            {"group": "apps", "plural": "deployments", "name": "web", "change": "changed"},
+            pod("created", Some("n1"), None), pod("created", Some("n2"), None), pod("created", Some("n1"), None),
+            pod("created", None, Some("no room")), pod("deleted", Some("n1"), None),
+        ]});
+        let told = [
+            "deployment.apps/web would be changed",
+            "2 pods would start on n1",
+            "1 pod would start on n2",
+            "1 pod would end",
+            "1 pod would wait: no room",
+        ];
+        assert_eq!(lines(&forecast, &[]), told);
+        assert_eq!(lines(&json!({"settled": true, "changes": []}), &[]), ["nothing would change"]);
+    }
+}
