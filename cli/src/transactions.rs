@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The field manager of everything that Copepod applies.
-pub const MANAGER: &str = "copepod";
+pub const MANAGER: &str = copepod_registry::CLI_MANAGER;
 
 pub const APPLY_PATH: &str = "/copepod/v1/apply";
 

@@ -225,10 +225,9 @@ impl<'a> Deployment<'a> {
             {"op": "test", "path": "/spec/template", "value": deployment["spec"]["template"]},
             {"op": "replace", "path": "/spec/template", "value": template},
         ]);
+        let path = format!("{}?fieldManager={}", self.api.path(&self.name), copepod_registry::ROLLBACK_MANAGER);
         let body = patch.to_string().into();
-        self.client
-            .send(http::Method::PATCH, &self.api.path(&self.name), "application/json-patch+json", body)
-            .await??;
+        self.client.send(http::Method::PATCH, &path, "application/json-patch+json", body).await??;
         println!("{} is rolling back to revision {revision}", self.label);
         Ok(())
     }

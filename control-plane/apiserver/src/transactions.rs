@@ -15,7 +15,7 @@ use copepod_api::{
     Key, RequestTarget, Status, StatusResult, User, WriteResponse,
     decode::{self, BODY_BYTES_MAX, DecodeLimits},
 };
-use copepod_history::changed_fields;
+use copepod_history::{FieldChange, changed_fields};
 use copepod_registry::{Catalog, REQUESTS_MAX, TXN_TOO_LARGE};
 use copepod_store::View;
 use http::{HeaderMap, Method, header::CONTENT_LENGTH};
@@ -129,12 +129,18 @@ async fn apply(front: &ApiFrontend, request: HttpRequest, user: User) -> StatusR
     let ClientTxnRequests { requests, kept } = blocking(prepare).await?;
     let targets: Vec<(RequestTarget, bool)> =
         requests.iter().map(|it| (it.target.clone(), request::is_deletion(it))).collect();
+    let is_dry_run = requests.first().is_some_and(|request| request.options.dry_run);
     let replies = if requests.is_empty() { Vec::new() } else { write::submit(&*front.store, requests).await? };
 
     let mut results = Vec::with_capacity(targets.len() + kept.len());
     for ((target, is_deletion), reply) in targets.iter().zip(replies) {
-        let change = if *is_deletion { "deleted" } else { change(front, &view, target, &reply).await };
-        results.push(with_key(&target.key(), json!({"change": change, "warnings": reply.warnings})));
+        let (change, fields) =
+            if *is_deletion { ("deleted", Vec::new()) } else { change(front, &view, target, &reply).await };
+        let mut result = json!({"change": change, "warnings": reply.warnings});
+        if is_dry_run && !fields.is_empty() {
+            result["fields"] = history::shown_fields(&target.key(), fields);
+        }
+        results.push(with_key(&target.key(), result));
         tokio::task::consume_budget().await;
     }
     results.extend(kept.iter().map(|key| with_key(key, json!({"change": "kept"}))));
@@ -176,25 +182,30 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> StatusResult<T> + Se
     tokio::task::spawn_blocking(work).await.map_err(Status::internal)?
 }
 
-/// What a write did. Revisions would not tell: a dry run makes none, and a status may have changed meanwhile.
-async fn change(front: &ApiFrontend, view: &View, target: &RequestTarget, reply: &WriteResponse) -> &'static str {
+/// What a write did, and to which fields. Revisions would not tell: a dry run makes none, and a status may have changed meanwhile.
+async fn change(
+    front: &ApiFrontend,
+    view: &View,
+    target: &RequestTarget,
+    reply: &WriteResponse,
+) -> (&'static str, Vec<FieldChange>) {
     if reply.created {
-        return "created";
+        return ("created", Vec::new());
     }
     let catalog = Catalog::of(view);
-    let Some(entry) = catalog.entry(&target.resource, &target.version) else { return "configured" };
+    let Some(entry) = catalog.entry(&target.resource, &target.version) else { return ("configured", Vec::new()) };
     let key = Key::new(entry.resource(), Arc::clone(&target.namespace), Arc::clone(&target.name));
-    let Some(stored) = view.object(&key) else { return "configured" };
+    let Some(stored) = view.object(&key) else { return ("configured", Vec::new()) };
     let Ok(before) = front.versions.one(view, entry, stored).await.map(|before| before.bytes()) else {
-        return "configured";
+        return ("configured", Vec::new());
     };
-    let is_same = before == reply.body || {
-        let [before, after] =
-            [&before, &reply.body].map(|text| serde_json::from_slice::<Value>(text).unwrap_or_default());
-        let is_status_kept = entry.kind.subresource("status").is_some() || before["status"] == after["status"];
-        is_status_kept && changed_fields(Some(before), Some(after)).is_empty()
-    };
-    if is_same { "unchanged" } else { "configured" }
+    if before == reply.body {
+        return ("unchanged", Vec::new());
+    }
+    let [before, after] = [&before, &reply.body].map(|text| serde_json::from_slice::<Value>(text).unwrap_or_default());
+    let is_status_kept = entry.kind.subresource("status").is_some() || before["status"] == after["status"];
+    let fields = changed_fields(Some(before), Some(after));
+    (if is_status_kept && fields.is_empty() { "unchanged" } else { "configured" }, fields)
 }
 
 /// Adds the fields by which all answers here name an object.

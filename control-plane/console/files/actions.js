@@ -153,7 +153,7 @@ export function undo(path, object, { revision, set }) {
     title: `Roll back ${object.metadata.name} to revision ${revision}`,
     text: template.spec.containers.map((container) => container.image).join(", "),
     plans: () => [{ path, jsonPatch: patch }],
-    run: () => jsonPatch(path, patch),
+    run: () => jsonPatch(path, patch, "copepod-rollback"),
     verb: () => `Roll back to ${revision}`,
   });
 }

@@ -75,8 +75,12 @@ async function write(method, path, type, body) {
 }
 
 export const post = (path, body) => write("POST", path, "application/json", body);
-export const mergePatch = (path, patch) => write("PATCH", path, "application/merge-patch+json", patch);
-export const jsonPatch = (path, patch) => write("PATCH", path, "application/json-patch+json", patch);
+
+// `copepod apply` takes fields back from these managers without a conflict.
+const by = (manager, path) => `${path}${path.includes("?") ? "&" : "?"}fieldManager=${manager}`;
+
+export const mergePatch = (path, patch) => write("PATCH", by("copepod-console", path), "application/merge-patch+json", patch);
+export const jsonPatch = (path, patch, manager = "copepod-console") => write("PATCH", by(manager, path), "application/json-patch+json", patch);
 export const remove = (path) => write("DELETE", path, "application/json");
 
 // The pieces of a response that does not end, as bytes.

@@ -1,5 +1,7 @@
-//! Simple JSON paths, as CustomResourceDefinitions use them: `.spec.size`,
+//! Simple JSON paths, as CustomResourceDefinitions and `copepod get` use them: `.spec.size`,
 //! `.status.conditions[?(@.type=="Ready")].status`, `.metadata.labels['example.com/colour']`, `.items[0]`.
+
+use std::cmp::Ordering;
 
 use serde_json::Value;
 
@@ -17,12 +19,21 @@ enum Step {
     All,
     /// A range of a list: start and end, excluding the end. Negative numbers count from the end of the list.
     Range(Option<i64>, Option<i64>),
-    /// Entries whose field has this value.
-    Where(Vec<String>, String),
+    /// The value itself and everything below it.
+    Descendants,
+    /// Entries with a value at the path that compares so; without a comparison, with any value.
+    Where(JsonPath, Option<(&'static str, String)>),
 }
 
 impl JsonPath {
     pub fn parse(text: &str) -> Result<JsonPath, String> {
+        Some(JsonPath::parse_with_descent(text)?)
+            .filter(|path| !path.0.contains(&Step::Descendants))
+            .ok_or_else(|| "a name is missing after `.`".to_owned())
+    }
+
+    /// Also with `..name`. That is for clients only, as its cost has no bound.
+    pub fn parse_with_descent(text: &str) -> Result<JsonPath, String> {
         if text.len() > BYTES_MAX {
             return Err(format!("may not be longer than {BYTES_MAX} bytes"));
         }
@@ -40,10 +51,12 @@ impl JsonPath {
                 continue;
             }
             let after = rest.strip_prefix('.').ok_or_else(|| format!("expected `.` or `[` at {rest:?}"))?;
-            let end = after.find(['.', '[']).unwrap_or(after.len());
+            let mut ends = after.match_indices(['.', '[']).map(|(at, _)| at);
+            let end = ends.find(|at| !after[..*at].ends_with('\\')).unwrap_or(after.len());
             let name = &after[..end];
             match name {
-                "" if steps.is_empty() && after.is_empty() => {}
+                "" if steps.is_empty() && after.is_empty() || after.starts_with('[') => {}
+                "" if after.starts_with('.') => steps.push(Step::Descendants),
                 "" => return Err("a name is missing after `.`".to_owned()),
                 "*" => steps.push(Step::All),
                 name => steps.push(Step::Field(name.replace("\\", ""))),
@@ -100,17 +113,31 @@ impl Step {
                 let (from, to) = (from.map_or(0, place), to.map_or(items.len(), place));
                 items.get(from..to).into_iter().flatten().collect()
             }
-            Step::Where(names, wanted) => {
-                let holds = |item: &&Value| {
-                    let found = names.iter().try_fold(*item, |value, name| value.get(name));
-                    found.is_some_and(|found| match found {
-                        Value::String(text) => text == wanted,
-                        other => serde_json::from_str::<Value>(wanted).is_ok_and(|wanted| *other == wanted),
-                    })
-                };
-                value.as_array().into_iter().flatten().filter(holds).collect()
+            Step::Descendants => {
+                let children = Step::All.below(value).into_iter();
+                std::iter::once(value).chain(children.flat_map(|child| self.below(child))).collect()
+            }
+            Step::Where(path, comparison) => {
+                let fits = |found| comparison.as_ref().is_none_or(|(sign, wanted)| compares(found, sign, wanted));
+                value.as_array().into_iter().flatten().filter(|item| path.find(item).is_some_and(fits)).collect()
             }
         }
+    }
+}
+
+fn compares(found: &Value, sign: &str, wanted: &str) -> bool {
+    let order = match found {
+        Value::String(text) => Some(text.as_str().cmp(wanted)),
+        Value::Number(number) => {
+            number.as_f64().partial_cmp(&wanted.parse().ok()).filter(|_| wanted.parse::<f64>().is_ok())
+        }
+        other => serde_json::from_str::<Value>(wanted).is_ok_and(|it| *other == it).then_some(Ordering::Equal),
+    };
+    match order {
+        Some(Ordering::Equal) => ["==", "<=", ">="].contains(&sign),
+        Some(Ordering::Less) => ["!=", "<=", "<"].contains(&sign),
+        Some(Ordering::Greater) => ["!=", ">=", ">"].contains(&sign),
+        None => sign == "!=",
     }
 }
 
@@ -144,11 +171,15 @@ fn bracket(inside: &str) -> Result<Step, String> {
         return Ok(Step::Field(name.to_owned()));
     }
     if let Some(condition) = inside.strip_prefix("?(").and_then(|rest| rest.strip_suffix(')')) {
-        let (left, right) = condition.split_once("==").ok_or("only `==` is supported in a filter")?;
-        let left = left.trim().strip_prefix("@.").ok_or("a filter must begin with `@.`")?;
-        let right = right.trim();
-        let wanted = unquoted(right).unwrap_or(right);
-        return Ok(Step::Where(left.split('.').map(str::to_owned).collect(), wanted.to_owned()));
+        let condition = condition.trim().strip_prefix('@').ok_or("a filter must begin with `@.`")?;
+        let (left, right) = condition.split_at(condition.find(['=', '!', '<', '>']).unwrap_or(condition.len()));
+        let sign = ["==", "!=", "<=", ">=", "<", ">"].into_iter().find(|sign| right.starts_with(sign));
+        if sign.is_none() && !right.is_empty() {
+            return Err("a filter compares with ==, !=, <, <=, > or >=".to_owned());
+        }
+        let comparison = sign.map(|sign| (sign, right[sign.len()..].trim()));
+        let comparison = comparison.map(|(sign, wanted)| (sign, unquoted(wanted).unwrap_or(wanted).to_owned()));
+        return Ok(Step::Where(JsonPath::parse(left.trim())?, comparison));
     }
     let wrong = || format!("{inside:?} is not an index, name or filter");
     let number = |text: &str| if text.is_empty() { Ok(None) } else { text.parse().map(Some).map_err(|_| wrong()) };
@@ -184,6 +215,11 @@ mod tests {
             (".status.conditions[1:].type", json!("Old")),
             (".status.conditions[-2:-1].type", json!("Ready")),
             (".status.conditions[2:1].type", Value::Null),
+            (r".spec.a\.b", json!("dotted")),
+            (".status.conditions[?(@.type != 'Ready')].status", json!("False")),
+            (".status.conditions[?(@.type > 'Old')].status", json!("True")),
+            (".status.conditions[?(@.type == 'a<b')]", Value::Null),
+            (".status.conditions[?(@.reason)]", Value::Null),
             (".spec.absent", Value::Null),
             (".status.conditions[7]", Value::Null),
         ];

@@ -33,8 +33,11 @@ pub use dynamic_admission::{
     admit_connect,
 };
 pub use entry::{KindEntry, TableColumn};
+pub use human_duration::format_age;
+pub use jsonpath::JsonPath;
 pub use kinds::apiextensions::{ConversionCall, ConversionWebhook};
 pub use kinds::scheduling::SYSTEM as SYSTEM_PRIORITIES;
+pub use pipeline::own_managers::{CLI_MANAGER, ROLLBACK_MANAGER};
 pub use pipeline::refusals::{REFUSALS_MAX, TXN_TOO_LARGE, combine_refusals, split_refusals};
 pub use pipeline::{REQUESTS_MAX, failed_request, transact, transact_with_answers};
 

@@ -42,6 +42,7 @@ mod managed_fields;
 mod new_defaults;
 mod node_restriction;
 mod origin;
+pub(crate) mod own_managers;
 mod patch;
 pub(crate) mod refusals;
 mod request_object;

@@ -1,5 +1,5 @@
 //! `pods/log`: a container's output, read from the pod's node. Nodes keep the logs of deleted pods for a while; the
-//! events of such a pod tell which node ran it.
+//! events of such a pod tell which node ran it, or the client does, with the parameters `uid` and `node`.
 
 use std::pin::Pin;
 
@@ -19,7 +19,6 @@ use futures::{Stream, StreamExt};
 use serde_json::Value;
 
 use crate::{
-    auth::authentication,
     nodes::streams::{
         ExecQuery, PortForwardQuery, TunnelChannels,
         one_way_websocket::{self, send_over_websocket},
@@ -27,7 +26,7 @@ use crate::{
     objects::read,
     requests::{
         handler::ApiFrontend,
-        leader_forwarding::{self, LeaderRequest, StreamForwardOutcome},
+        leader_forwarding::{self, StreamForwardOutcome},
         query::Query,
         response,
         route::RequestInfo,
@@ -95,32 +94,31 @@ pub async fn answer(
 ) -> StatusResult<Response> {
     let key = Key::new(PODS, info.namespace.as_str(), info.name.as_str());
     let view = read::view(&*front.store, None).await?;
-    let (selected, gone) = match view.object(&key) {
-        Some(pod) => (log_query(pod, query)?, None),
-        None => {
+    let named = query.text("uid").filter(|uid| !uid.is_empty()).zip(query.text("node"));
+    let pod = view.object(&key).filter(|pod| named.is_none_or(|(uid, _)| pod.meta.uid == uid));
+    let container = || query.text("container").unwrap_or_default().to_owned();
+    let (selected, gone) = match (pod, named) {
+        (Some(pod), _) => (log_query(pod, query)?, None),
+        // The node checks that the uid is that of a pod with this namespace and name.
+        (None, Some((uid, node))) => {
+            (log_query_at(&key, LogLocation { node: node.to_owned(), uid: uid.to_owned() }, container(), query)?, None)
+        }
+        (None, None) => {
             let place = last_location(&view, &key).ok_or_else(|| Status::not_found(&key.resource, &info.name))?;
             let words = format!("pod {} no longer exists; showing the logs retained on node {}", info.name, place.node);
-            (log_query_at(&key, place, query.text("container").unwrap_or_default().to_owned(), query)?, Some(words))
+            (log_query_at(&key, place, container(), query)?, Some(words))
         }
     };
 
-    // Only the leader has sessions with agents.
-    if one_way_websocket::is_upgrade(&request) {
-        return match leader_forwarding::forward_streaming(&*front.store, front.config.forwarder.as_ref(), user, request)
-            .await?
-        {
-            StreamForwardOutcome::Here(request) => {
-                send_over_websocket(request, front.tunnels.logs(selected).await?, front.stream_limiter.take()?).await
-            }
-            StreamForwardOutcome::Done(response) => Ok(response),
-        };
-    }
-    let for_leader = LeaderRequest::without_body(user, &request, authentication::is_forwarded(&request));
+    // Only the leader has sessions with agents. A log gets a connection of its own to it: on a shared one, a client that
+    // stops reading would hold up other requests.
     let forwarder = front.config.forwarder.as_ref();
-    if let leader_forwarding::ForwardOutcome::Done(response) =
-        leader_forwarding::forward_buffered(&*front.store, forwarder, &for_leader).await?
-    {
-        return Ok(response);
+    let request = match leader_forwarding::forward_streaming(&*front.store, forwarder, user, request).await? {
+        StreamForwardOutcome::Here(request) => request,
+        StreamForwardOutcome::Done(response) => return Ok(response),
+    };
+    if one_way_websocket::is_upgrade(&request) {
+        return send_over_websocket(request, front.tunnels.logs(selected).await?, front.stream_limiter.take()?).await;
     }
 
     let container = selected.container.clone();
@@ -128,7 +126,7 @@ pub async fn answer(
         .tunnels
         .logs(selected)
         .await
-        .map_err(|refusal| with_waiting_reason(refusal, view.object(&key).map(|pod| &**pod), &container))?;
+        .map_err(|refusal| with_waiting_reason(refusal, pod.map(|pod| &**pod), &container))?;
     // The response has begun when the stream breaks, so only its end can tell the client.
     let lines = lines.map(|piece| piece.map_err(std::io::Error::other));
     let mut response = response::typed(200, "text/plain", Body::from_stream(lines));
@@ -139,13 +137,16 @@ pub async fn answer(
 /// A node says of every container that has not run yet that it is being created. The pod's status knows better.
 fn with_waiting_reason(refusal: Status, pod: Option<&Object>, container: &str) -> Status {
     let (Some(start), Some(pod)) = (refusal.message().strip_suffix("ContainerCreating"), pod) else { return refusal };
-    let pod: Value = serde_json::from_slice(&pod.bytes()).unwrap_or_default();
-    let lists = ["initContainerStatuses", "containerStatuses"].map(|list| pod["status"][list].as_array());
-    let own = lists.into_iter().flatten().flatten().find(|status| status["name"] == container);
-    match own.and_then(|status| status["state"]["waiting"]["reason"].as_str()) {
+    match container_status(pod, container)["state"]["waiting"]["reason"].as_str() {
         Some(reason) => Status::bad_request(format!("{start}{reason}")),
         None => refusal,
     }
+}
+
+fn container_status(pod: &Object, container: &str) -> Value {
+    let pod: Value = serde_json::from_slice(&pod.bytes()).unwrap_or_default();
+    let lists = ["initContainerStatuses", "containerStatuses"].map(|list| pod["status"][list].as_array());
+    lists.into_iter().flatten().flatten().find(|status| status["name"] == container).cloned().unwrap_or_default()
 }
 
 /// The node that runs or ran a pod.
@@ -174,7 +175,16 @@ fn log_query(pod: &Object, query: &Query) -> StatusResult<LogQuery> {
         Status::bad_request(format!("pod {name} does not have a host assigned: it has not been scheduled yet"))
     })?;
     let place = LogLocation { node: node.to_owned(), uid: pod.meta.uid.clone() };
-    log_query_at(&pod.key, place, container(pod, query.text("container"))?, query)
+    let mut selected = log_query_at(&pod.key, place, container(pod, query.text("container"))?, query)?;
+    // The previous run is that of `lastState`. While a container waits for a restart, that is its newest one.
+    if selected.previous {
+        let status = container_status(pod, &selected.container);
+        let id = &status["containerID"];
+        if id.is_string() && *id == status["lastState"]["terminated"]["containerID"] {
+            (selected.previous, selected.follow) = (false, false);
+        }
+    }
+    Ok(selected)
 }
 
 fn log_query_at(pod: &Key, place: LogLocation, container: String, query: &Query) -> StatusResult<LogQuery> {

@@ -143,7 +143,9 @@ fn own_route(catalog: &Catalog, path: &[&str]) -> StatusResult<ApiRoute> {
         ["history"] => return Ok(ApiRoute::Transactions(TxnEndpoint::History)),
         ["diff"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Diff)),
         ["undo"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Undo)),
-        ["at", moment, "api", version, rest @ ..] => (moment, resource_route(catalog, "", version, rest)?),
+        ["at" | "deleted-since", moment, "api", version, rest @ ..] => {
+            (moment, resource_route(catalog, "", version, rest)?)
+        }
         ["at", moment, "apis", group, version, rest @ ..] => (moment, resource_route(catalog, group, version, rest)?),
         _ => return Err(Status::no_such_path()),
     };

@@ -282,7 +282,7 @@ pub fn check_size(n_bytes: usize) -> StatusResult<()> {
 }
 
 /// Differences end up in terminals and in the logs of pipelines, so they hide the values of Secrets.
-fn shown_fields(key: &Key, fields: Vec<FieldChange>) -> Value {
+pub fn shown_fields(key: &Key, fields: Vec<FieldChange>) -> Value {
     let shown =
         |value: Option<Value>| value.map(|value| if key.resource == SECRETS { "(hidden)".into() } else { value });
     let field =

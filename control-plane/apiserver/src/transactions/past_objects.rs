@@ -1,15 +1,17 @@
 //! `/copepod/v1/at/MOMENT/api/…`: an object or a list as it was. It needs the same right as the path without the prefix.
+//!
+//! `/copepod/v1/deleted-since/MOMENT/api/…` lists the objects that were deleted since, in their last state, newest first.
 
 use std::sync::Arc;
 
 use axum::{extract::Request, response::Response};
 use bytes::Bytes;
-use copepod_api::{EncodedObject, Key, Object, Revision, Status, StatusResult, Timestamp, User};
-use copepod_history::PastPoint;
+use copepod_api::{EncodedObject, Key, Object, Revision, Status, StatusResult, Timestamp, User, time::rfc3339};
+use copepod_history::{PastChange, PastChangeKind, PastPoint};
 
 use super::{
     blocking,
-    history::{PastAccess, PastOutcome, as_forwarded, check_size},
+    history::{ANSWER_BYTES_MAX, PastAccess, PastOutcome, as_forwarded, check_size},
 };
 use crate::{
     auth::authentication,
@@ -41,11 +43,16 @@ pub async fn answer(
         PastOutcome::Done(response) => return Ok(response),
     };
     let (view, asked) = (access.past.view.clone(), info.clone());
-    let objects = blocking(move || objects_at(&access, point, &asked)).await?;
+    let (objects, warning) = match parts.uri.path().starts_with("/copepod/v1/deleted-since/") {
+        true => blocking(move || deleted_since(&access, point, &asked)).await?,
+        false => (blocking(move || objects_at(&access, point, &asked)).await?, None),
+    };
     let mut objects = front.versions.all(&view, &info.entry, objects).await?;
     if info.name.is_empty() {
         objects.retain(|object| selection.matches(object));
-        return list::from_objects(&info.entry, objects, view.revision(), &wanted).await;
+        let mut list = list::from_objects(&info.entry, objects, view.revision(), &wanted).await?;
+        response::warn(&mut list, warning.iter().map(String::as_str));
+        return Ok(list);
     }
     let object = objects.first().ok_or_else(|| Status::not_found(&info.entry.kind.resource(), &info.name))?;
     let shown = shape::render(&info.entry, &info.entry.show(object), wanted.shape, Timestamp::now());
@@ -55,24 +62,58 @@ pub async fn answer(
 /// In the order of their names.
 fn objects_at(access: &PastAccess, point: PastPoint, info: &RequestInfo) -> StatusResult<Vec<Arc<Object>>> {
     let resource = info.entry.resource();
-    let is_asked = |key: &Key| {
-        key.resource == resource
-            && info.namespace().is_none_or(|namespace| namespace == key.namespace())
-            && (info.name.is_empty() || info.name == key.name())
-    };
-    let changed = access.past.changed_since(point, Some(&resource), is_asked)?;
+    let changed = access.past.changed_since(point, Some(&resource), |key| is_asked(info, key))?;
     let live = access.past.view.objects(&resource, info.namespace());
-    let mut objects: Vec<_> = live.filter(|it| is_asked(&it.key) && !changed.contains_key(&it.key)).cloned().collect();
+    let mut objects: Vec<_> =
+        live.filter(|it| is_asked(info, &it.key) && !changed.contains_key(&it.key)).cloned().collect();
     let mut n_bytes = 0;
-    for (key, change) in changed.iter().filter(|(_, change)| access.may_read(change)) {
-        let Some(value) = change.before.read()? else { continue };
-        let revision = value["metadata"]["resourceVersion"].as_str().and_then(|text| text.parse().ok()).unwrap_or(0);
-        let object =
-            Object::store(key.clone(), &EncodedObject::encode(&value), Revision(revision)).map_err(Status::internal)?;
+    for change in changed.values().filter(|change| access.may_read(change)) {
+        let Some(object) = before(change)? else { continue };
         n_bytes += object.size();
         check_size(n_bytes)?;
-        objects.push(Arc::new(object));
+        objects.push(object);
     }
     objects.sort_by(|one, other| one.key.name.cmp(&other.key.name));
     Ok(objects)
+}
+
+/// As far as the history goes back. The text says so if that is not as far as was asked.
+fn deleted_since(
+    access: &PastAccess,
+    point: PastPoint,
+    info: &RequestInfo,
+) -> StatusResult<(Vec<Arc<Object>>, Option<String>)> {
+    let (mut objects, mut n_bytes) = (Vec::new(), 0);
+    let warning = |at| format!("{} that were deleted before {} are not known", info.entry.resource(), rfc3339(at));
+    for txn in access.past.transactions(|key| is_asked(info, key)) {
+        let txn = txn?;
+        match point {
+            PastPoint::At(at) if txn.at <= at => break,
+            PastPoint::After(revision) if txn.revision <= revision => break,
+            _ if n_bytes > ANSWER_BYTES_MAX => return Ok((objects, Some(warning(txn.at)))),
+            _ => (),
+        }
+        for change in txn.changes.iter().filter(|it| it.kind == PastChangeKind::Deleted && access.may_read(it)) {
+            let Some(object) = before(change)? else { continue };
+            n_bytes += object.size();
+            objects.push(object);
+        }
+    }
+    let horizon = access.past.horizon(Some(&info.entry.resource()));
+    let is_cut_short = matches!(point, PastPoint::At(at) if at < horizon.at && horizon.revision != Revision::ZERO);
+    Ok((objects, is_cut_short.then(|| warning(horizon.at))))
+}
+
+fn is_asked(info: &RequestInfo, key: &Key) -> bool {
+    *key.resource.plural == *info.entry.kind.plural
+        && *key.resource.group == *info.entry.kind.group
+        && info.namespace().is_none_or(|namespace| namespace == key.namespace())
+        && (info.name.is_empty() || info.name == key.name())
+}
+
+fn before(change: &PastChange) -> StatusResult<Option<Arc<Object>>> {
+    let Some(value) = change.before.read()? else { return Ok(None) };
+    let revision = value["metadata"]["resourceVersion"].as_str().and_then(|text| text.parse().ok()).unwrap_or(0);
+    let object = Object::store(change.key.clone(), &EncodedObject::encode(&value), Revision(revision));
+    Ok(Some(Arc::new(object.map_err(Status::internal)?)))
 }

@@ -3,15 +3,13 @@
 
 use std::sync::Arc;
 
-use copepod_api::{
-    Object, Patch, Request, Status, StatusResult, WriteResponse, apply, patch as patches, schema::Schema,
-};
+use copepod_api::{Object, Patch, Request, Status, StatusResult, WriteResponse, patch as patches, schema::Schema};
 use serde_json::Value;
 
 use super::{
     LiveObject, WriteTxn,
     create::create_decoded,
-    managed_fields, request_object, status_writes,
+    managed_fields, own_managers, request_object, status_writes,
     update::{FieldTracking, replace},
 };
 use crate::{
@@ -111,7 +109,11 @@ pub fn server_side_apply(
     let manager = managed_fields::manager(entry, request);
     let force = request.options.force;
     let before = live.map(|live| live.value());
-    let mut merged = apply::apply(entry.schema(), before, &stated, &manager, force, txn.now)?;
+    let (mut merged, taken) = own_managers::apply(entry.schema(), before, &stated, &manager, force, txn.now)?;
+    if !taken.is_empty() {
+        let (kind, name, fields) = (&entry.kind.singular, &request.target.name, taken.join(", "));
+        txn.warn(format!("{kind}/{name}: the manifest overwrites {fields}, set by a copepod command or the console"));
+    }
     if entry.is_custom() {
         request_object::check_merged(entry, &mut merged, before)?;
     }
