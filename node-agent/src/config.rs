@@ -7,10 +7,14 @@ use std::{
 };
 
 use copepod_api::pod::sysctl;
+use copepod_backends::embedded::NetworkBackendSettings;
+use copepod_cluster_client::NodeJoinSettings;
+use copepod_host::{node_allocatable::ResourceSettings, taint::Taint};
 use copepod_images::Registries;
 use copepod_network::{NetworkLayout, TunnelMode};
+use serde_json::{Value, json};
 
-use crate::host::{node_allocatable::ResourceSettings, node_shutdown::ShutdownGracePeriod, taint::Taint};
+use crate::shutdown::ShutdownGracePeriod;
 
 #[derive(Clone, Debug)]
 pub struct AgentConfig {
@@ -95,40 +99,41 @@ impl AgentConfig {
         }
     }
 
-    pub fn pod_dir(&self, uid: &str) -> PathBuf {
-        pod_dir(&self.data_dir, uid)
-    }
-
     /// For what must not be on a disk. It survives the agent, but not a reboot.
     pub fn memory_dir(&self) -> PathBuf {
         self.run_dir.join("memory")
     }
-}
 
-pub fn pod_dir(data_dir: &Path, uid: &str) -> PathBuf {
-    data_dir.join("pods").join(uid)
+    pub(crate) fn join_settings(&self) -> NodeJoinSettings {
+        let AgentConfig { name, data_dir, server, token, address, .. } = self.clone();
+        NodeJoinSettings { name, data_dir, server, token, address }
+    }
+
+    pub(crate) fn network_settings(&self) -> NetworkBackendSettings {
+        let AgentConfig { name, cgroup, data_dir, run_dir, log_root, layout, tunnel, api_port, .. } = self.clone();
+        let connects_pods = self.runtime == RuntimeChoice::Embedded;
+        NetworkBackendSettings { name, cgroup, data_dir, run_dir, log_root, layout, tunnel, api_port, connects_pods }
+    }
+
+    /// In the form of a KubeletConfiguration. It contains nothing about how the node joined.
+    pub(crate) fn kubelet_configuration(&self) -> Value {
+        let thresholds = self.resources.hard();
+        let hard: serde_json::Map<String, Value> =
+            thresholds.0.iter().map(|(signal, amount)| (signal.name().to_owned(), json!(amount.to_string()))).collect();
+        json!({"kubeletconfig": {
+            "kind": "KubeletConfiguration", "apiVersion": "kubelet.config.k8s.io/v1beta1",
+            "address": self.address.as_ref().map(IpAddr::to_string), "port": self.api_port, "readOnlyPort": 0,
+            "authentication": {"anonymous": {"enabled": false}, "webhook": {"enabled": true, "cacheTTL": "2m0s"}},
+            "authorization": {"mode": "Webhook", "webhook": {"cacheAuthorizedTTL": "5m0s", "cacheUnauthorizedTTL": "30s"}},
+            "clusterDNS": [self.layout.dns.to_string()], "clusterDomain": self.layout.domain,
+            "staticPodPath": self.static_pods, "maxPods": self.resources.max_pods, "evictionHard": hard, "enableDebuggingHandlers": true,
+            "podPidsLimit": self.resources.effective_pod_pids_limit().map_or(json!(-1), |limit| json!(limit)),
+            "podLogsDir": self.log_root.join("pods"), "containerLogMaxSize": "10Mi", "containerLogMaxFiles": 5,
+        }})
+    }
 }
 
 /// The directory that says which volumes CSI drivers have mounted since the machine started.
 pub fn csi_markers(run_dir: &Path) -> PathBuf {
     run_dir.join("memory/csi")
-}
-
-#[derive(Debug, thiserror::Error)]
-pub enum AgentError {
-    #[error("{what}: {source}")]
-    Io { what: String, source: std::io::Error },
-    #[error("{0}")]
-    Join(String),
-    #[error("invalid node configuration: {0}")]
-    Settings(String),
-    #[error("cannot use the {room}: {reason}")]
-    Room { room: &'static str, reason: String },
-}
-
-impl AgentError {
-    pub(crate) fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> AgentError {
-        let what = what.into();
-        move |source| AgentError::Io { what, source }
-    }
 }

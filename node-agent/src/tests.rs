@@ -3,15 +3,16 @@
 mod devices;
 mod joining;
 mod left_out;
+mod orderings;
 mod own_pods;
 mod pressure;
 mod world;
 
+use copepod_assignments::Journal;
+use copepod_interfaces::AgentConnectionState;
 use copepod_pods::status::public_container_id;
 use serde_json::json;
 use world::AgentTestWorld;
-
-use crate::{control_plane::connection_state::AgentConnectionState, state::journal::Journal};
 
 #[tokio::test]
 async fn a_pod_is_assigned_runs_is_released_and_leaves() {

@@ -1,9 +1,9 @@
 //! Containers that request devices, without a plugin that offers any.
 
+use copepod_assignments::Journal;
 use serde_json::{Value, json};
 
 use super::world::AgentTestWorld;
-use crate::state::journal::Journal;
 
 /// Writes a record as an earlier agent would have.
 fn remember(world: &AgentTestWorld, key: &str, value: &Value) {

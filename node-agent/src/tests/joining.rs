@@ -4,7 +4,9 @@
 use std::{sync::Arc, time::Duration};
 
 use copepod_api::Timestamp;
+use copepod_cluster_client::{NodeIdentity, NodeJoinSettings, ServerDialer};
 use copepod_identity::{CertificateAuthority, JoinTokens, JoiningRole, server_config, user_of_certificate};
+use copepod_interfaces::AgentError;
 use copepod_proto::nodes::{
     FromNode, JoinReply, JoinRequest, Network, RenewRequest, ToNode, TokenReply, TokenRequest, TunnelData,
     nodes_client::NodesClient,
@@ -19,10 +21,7 @@ use tonic::{
     transport::server::{TcpConnectInfo, TlsConnectInfo},
 };
 
-use crate::{
-    config::{AgentConfig, AgentError},
-    control_plane::{connection::ServerDialer, node_identity::NodeIdentity},
-};
+use crate::config::AgentConfig;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -97,8 +96,8 @@ async fn serve(authority: Arc<CertificateAuthority>) -> String {
     address
 }
 
-fn config(dir: &std::path::Path, server: Option<String>, token: Option<String>) -> AgentConfig {
-    AgentConfig { server, token, ..AgentConfig::in_directory("n1", dir.into()) }
+fn config(dir: &std::path::Path, server: Option<String>, token: Option<String>) -> NodeJoinSettings {
+    AgentConfig { server, token, ..AgentConfig::in_directory("n1", dir.into()) }.join_settings()
 }
 
 fn token(authority: &CertificateAuthority, role: JoiningRole) -> String {

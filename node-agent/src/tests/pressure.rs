@@ -2,10 +2,10 @@
 
 use std::fs;
 
+use copepod_host::thresholds::{EvictionSignal, SignalObservation, SignalObservations};
 use serde_json::{Value, json};
 
 use super::world::{AgentTestWorld, has_condition};
-use crate::host::eviction::{EvictionSignal, SignalObservation, SignalObservations};
 
 /// A disk with a capacity of a thousand, of which this much is left.
 fn disk(available: u64) -> SignalObservations {

@@ -16,6 +16,10 @@ use std::{
 };
 
 use copepod_api::Timestamp;
+use copepod_backends::hollow::{HollowImages, HollowNetwork, HollowRuntime};
+use copepod_cluster_client::{ServerDialer, ServerTlsStream, endpoint};
+use copepod_interfaces::{AgentBackends, AgentConnectionState};
+use copepod_kubelet_api::CLOSE;
 use copepod_proto::nodes::{
     Change, Delta, FromNode, JoinReply, JoinRequest, LogRequest, OpenTunnel, Peer, PortForwardRequest, Redirect,
     Released, RenewRequest, ToNode, TokenReply, TokenRequest, TunnelData, Welcome, from_node,
@@ -38,19 +42,7 @@ use tonic::{
     Request, Response, Status, Streaming, body::Body, codegen::Service, server::NamedService, transport::Channel,
 };
 
-use crate::{
-    backends::{
-        hollow::{HollowImages, HollowNetwork, HollowRuntime},
-        interfaces::AgentBackends,
-    },
-    config::AgentConfig,
-    control_plane::{
-        connection::{ServerDialer, ServerTlsStream, endpoint},
-        connection_state::AgentConnectionState,
-    },
-    startup::run_agent,
-    streaming::exec::CLOSE,
-};
+use crate::{assembly::run_agent, config::AgentConfig};
 
 /// Everything in these tests is fast. One that waits longer has found a fault.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -58,7 +50,7 @@ const PATIENCE: Duration = Duration::from_secs(20);
 pub struct AgentTestWorld {
     dir: tempfile::TempDir,
     pub runtime: Arc<HollowRuntime>,
-    network: Arc<HollowNetwork>,
+    pub network: Arc<HollowNetwork>,
     dial: Arc<PlainDial>,
     front: Front,
     sessions: mpsc::UnboundedReceiver<TestServerSession>,
@@ -130,6 +122,7 @@ impl AgentTestWorld {
             runtime: self.runtime.clone(),
             network: self.network.clone(),
             images: Arc::new(HollowImages),
+            host: self.runtime.clone(),
         };
         let stop = CancellationToken::new();
         let (dial, connection_state, stopped) = (self.dial.clone(), self.connection_state.clone(), stop.clone());
@@ -318,7 +311,8 @@ pub struct TestServerSession {
     statuses: BTreeMap<String, (Value, bool)>,
     /// The last status of the node.
     node_status: Value,
-    contained: u64,
+    /// The last revision that the agent has acknowledged.
+    pub contained: u64,
     /// The reasons of the events that were sent.
     pub events: Vec<String>,
     /// The object of each, as `KIND/NAME`.

@@ -1,0 +1,40 @@
+//! Backends for a node whose containers run in another runtime, behind a CRI socket.
+//!
+//! Such a runtime has its own images and root file systems, and its CNI plugins provide the pod network. The agent
+//! still manages assignments, volumes, files, probes, services and DNS.
+
+mod image_gc;
+mod images;
+mod network;
+mod runtime;
+
+use std::{path::Path, sync::Arc};
+
+use copepod_host::Host;
+use copepod_images::Registries;
+use copepod_interfaces::{AgentBackends, AgentConnectionState, AgentError};
+use copepod_runtime::CriClient;
+use tokio::sync::watch;
+
+use crate::embedded::{NetworkBackendSettings, network::EmbeddedNetworkBackend};
+
+pub async fn backends(
+    socket: &Path,
+    config: &NetworkBackendSettings,
+    registries: &Registries,
+    host: Arc<dyn Host>,
+    connection_state: watch::Receiver<AgentConnectionState>,
+) -> Result<AgentBackends, AgentError> {
+    let failed = |error: copepod_runtime::RuntimeError| AgentError::Room { room: "runtime", reason: error.0 };
+    let cri = Arc::new(CriClient::connect(socket, &config.name).await.map_err(failed)?);
+    for complaint in cri.unmet_conditions().await.map_err(failed)? {
+        tracing::warn!(runtime = cri.version(), complaint, "the container runtime is not ready to run pods");
+    }
+    tokio::spawn(copepod_runtime::cri::run_log_rotation(Arc::downgrade(&cri)));
+    Ok(AgentBackends {
+        runtime: Arc::new(runtime::CriRuntimeBackend(cri.clone())),
+        network: Arc::new(network::CriNetworkBackend(EmbeddedNetworkBackend::open(config, connection_state).await?)),
+        images: Arc::new(images::CriImageBackend::new(cri, config.data_dir.join("fetched"), registries)?),
+        host,
+    })
+}

@@ -1,0 +1,265 @@
+//! Images of a CRI runtime, which pulls and stores them. The agent decides about pull policy, credentials and access.
+
+use std::{
+    collections::BTreeSet,
+    fs, io,
+    path::PathBuf,
+    sync::{Arc, Mutex},
+    time::Instant,
+};
+
+use copepod_base::{Durability, lock, replace_file};
+use copepod_images::{Digest, ImageAccess, ImageAccessPolicy, Reference, Registries, matching_credentials};
+use copepod_interfaces::{
+    AgentError, BackendError, ContainerImageConfig, ContainerPullPolicy, ImageBackend, ImageFsSpace, ImageGcPolicy,
+    ImageGcResult, ImageSummary, PullError, PullProgress, PullProgressCallback, RegistryAuthConfig,
+};
+use copepod_runtime::{CriAuthConfig, CriClient, CriImage, ImageConfig, RuntimeError};
+use serde::{Deserialize, Serialize};
+
+use super::image_gc::UnusedImages;
+use crate::node_credentials::NodeRegistryLogins;
+
+pub struct CriImageBackend {
+    cri: Arc<CriClient>,
+    /// Contains a small file for each image that this agent pulled. Other images in the runtime have none, and every
+    /// pod may use them.
+    fetched: PathBuf,
+    rights: ImageAccessPolicy,
+    node_logins: Arc<NodeRegistryLogins>,
+    unused: Mutex<UnusedImages>,
+}
+
+/// An image that this agent pulled, under one of its names.
+#[derive(Serialize, Deserialize)]
+struct FetchedImage {
+    id: String,
+    access: ImageAccess,
+}
+
+#[tonic::async_trait]
+impl ImageBackend for CriImageBackend {
+    async fn ensure(
+        &self,
+        reference: &str,
+        policy: ContainerPullPolicy,
+        credentials: &[RegistryAuthConfig],
+        tell: PullProgressCallback<'_>,
+    ) -> Result<ContainerImageConfig, PullError> {
+        let name: Reference =
+            reference.parse().map_err(|error: copepod_images::ImageError| PullError::InvalidName(error.to_string()))?;
+
+        let fetched = self.fetched(&name);
+        // With `Always`, the registry is asked anyway. What is here only matters if it may have been imported by
+        // others.
+        let here = match policy == ContainerPullPolicy::Always && fetched.is_some() {
+            true => None,
+            false => self.cri.image(reference).await.map_err(failed)?,
+        };
+        let is_same = |fetched: &&FetchedImage| here.as_ref().is_some_and(|image| image.id == fetched.id);
+        let access = fetched.as_ref().filter(is_same).map(|fetched| &fetched.access);
+        let may = self.rights.allow(&name, access, credentials);
+        match &here {
+            Some(image) if policy != ContainerPullPolicy::Always && may => {
+                tell(PullProgress::Present);
+                return Ok(described(image.clone(), &name));
+            }
+            Some(_) if policy == ContainerPullPolicy::Never => {
+                return Err(PullError::NeverPull(format!(
+                    "{reference} was pulled to this node with credentials that this pod does not have, and \
+                     imagePullPolicy is Never"
+                )));
+            }
+            None if policy == ContainerPullPolicy::Never => {
+                return Err(PullError::NeverPull(format!(
+                    "{reference} is not present on this node, and imagePullPolicy is Never"
+                )));
+            }
+            _ => (),
+        }
+        let begun = Instant::now();
+        tell(PullProgress::Pulling { bytes: None });
+        // Images that were pulled with the node's own credentials are for all its pods.
+        let of_node = self.node_logins.of(&name).await;
+        let own = matching_credentials(credentials, &name).into_iter().map(|login| (login, Some(login)));
+        let of_node = matching_credentials(&of_node, &name).into_iter().map(|login| (login, None));
+        let (pulled, login) = self.pull(reference, own.chain(of_node).collect()).await.map_err(failed)?;
+        tell(PullProgress::Pulled { bytes: None, took: begun.elapsed() });
+        let image = self.cri.image(&pulled).await.map_err(failed)?;
+        let image =
+            image.ok_or_else(|| PullError::Failed(format!("the runtime pulled {reference} but does not list it")))?;
+        let was_brought = fetched.is_none() && here.is_some_and(|here| here.id == image.id);
+        let access = match fetched.filter(|fetched| fetched.id == image.id) {
+            None if was_brought => self.rights.after(None, login),
+            same => Some(same.map(|fetched| fetched.access).unwrap_or_default().and(login)),
+        };
+        if let Some(access) = access {
+            let kept = self.keep(&name, &FetchedImage { id: image.id.clone(), access });
+            kept.map_err(|error| {
+                PullError::Failed(format!("failed to record which credentials may use {reference}: {error}"))
+            })?;
+        }
+        Ok(described(image, &name))
+    }
+
+    async fn rootfs(&self, _: &ContainerImageConfig, _: &str) -> Result<PathBuf, BackendError> {
+        Ok(PathBuf::new())
+    }
+
+    async fn release(&self, _: &str) -> Result<(), BackendError> {
+        Ok(())
+    }
+
+    /// Only removes images that this agent pulled.
+    async fn collect(&self, retention: ImageGcPolicy, disk: ImageFsSpace) -> Result<ImageGcResult, BackendError> {
+        let excess = retention.excess_bytes(disk);
+        if excess == 0 && retention.maximum_age.is_zero() {
+            return Ok(ImageGcResult::default());
+        }
+        let mut images = self.images().await?;
+        let own = self.own().map_err(|error| BackendError(format!("{}: {error}", self.fetched.display())))?;
+        images.retain(|image| own.contains(&image.id));
+        let going = lock(&self.unused).choose(images, &retention, excess, Instant::now());
+        let mut collected = ImageGcResult::default();
+        for image in going {
+            match self.cri.remove_image(&image.id).await {
+                Ok(()) => collected.bytes += image.bytes,
+                Err(error) => tracing::warn!(image = image.id, %error, "failed to remove an unused image"),
+            }
+        }
+        Ok(collected)
+    }
+
+    async fn list(&self) -> Result<Option<Vec<ImageSummary>>, BackendError> {
+        Ok(Some(self.images().await?.into_iter().flat_map(listed).collect()))
+    }
+}
+
+impl CriImageBackend {
+    pub fn new(cri: Arc<CriClient>, fetched: PathBuf, registries: &Registries) -> Result<CriImageBackend, AgentError> {
+        let room = |reason: String| AgentError::Room { room: "image store", reason };
+        let node_logins = NodeRegistryLogins::new(registries).map_err(room)?;
+        Ok(CriImageBackend {
+            cri,
+            fetched,
+            rights: ImageAccessPolicy::new(registries),
+            node_logins,
+            unused: Mutex::default(),
+        })
+    }
+
+    /// All images of the runtime. Also updates the record of unused images.
+    async fn images(&self) -> Result<Vec<CriImage>, BackendError> {
+        let images = self.cri.images().await.map_err(|error| BackendError(error.0))?;
+        lock(&self.unused).note(&images, Instant::now());
+        Ok(images)
+    }
+
+    /// The ids of the images that this agent pulled.
+    fn own(&self) -> io::Result<BTreeSet<String>> {
+        let entries = match fs::read_dir(&self.fetched) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
+            entries => entries?,
+        };
+        let read = |entry: io::Result<fs::DirEntry>| {
+            Ok(serde_json::from_slice::<FetchedImage>(&fs::read(entry?.path())?).ok())
+        };
+        let read = entries.map(read).collect::<io::Result<Vec<_>>>()?;
+        Ok(read.into_iter().flatten().map(|fetched| fetched.id).collect())
+    }
+
+    fn fetched(&self, name: &Reference) -> Option<FetchedImage> {
+        serde_json::from_slice(&fs::read(self.fetched.join(file_of(name))).ok()?).ok()
+    }
+
+    fn keep(&self, name: &Reference, fetched: &FetchedImage) -> io::Result<()> {
+        fs::create_dir_all(&self.fetched)?;
+        // Keeps the record of the image that had this name before, so that it can still be collected.
+        if let Some(before) = self.fetched(name).filter(|before| before.id != fetched.id) {
+            let file = Digest::of(before.id.as_bytes()).hex().to_owned();
+            replace_file(&self.fetched.join(file), &serde_json::to_vec(&before)?, Durability::Processes)?;
+        }
+        replace_file(&self.fetched.join(file_of(name)), &serde_json::to_vec(fetched)?, Durability::Processes)
+    }
+
+    /// Tries the credentials in turn, and then without any. Returns the reference, and the value beside the credentials
+    /// that worked.
+    async fn pull<'a>(
+        &self,
+        reference: &str,
+        logins: Vec<(&'a copepod_images::RegistryAuthConfig, Option<&'a copepod_images::RegistryAuthConfig>)>,
+    ) -> Result<(String, Option<&'a copepod_images::RegistryAuthConfig>), RuntimeError> {
+        let mut refusal = None;
+        for (login, own_login) in
+            logins.into_iter().map(|(login, own_login)| (Some(login), own_login)).chain([(None, None)])
+        {
+            let asked =
+                login.map(|one| CriAuthConfig { username: one.username.clone(), password: one.password.clone() });
+            match self.cri.pull(reference, asked.as_ref()).await {
+                Ok(pulled) => return Ok((pulled, own_login)),
+                // The first error is reported, because it belongs to the best credentials.
+                Err(error) => drop(refusal.get_or_insert(error)),
+            }
+        }
+        Err(refusal.unwrap_or_else(|| "no pull was attempted".into()))
+    }
+}
+
+fn file_of(name: &Reference) -> String {
+    Digest::of(name.to_string().as_bytes()).hex().to_owned()
+}
+
+fn failed(error: RuntimeError) -> PullError {
+    PullError::Failed(error.0)
+}
+
+/// One entry for each name of an image.
+fn listed(image: CriImage) -> Vec<ImageSummary> {
+    let CriImage { id, tags, digests, bytes, .. } = image;
+    let known = digests.first().or(tags.first()).unwrap_or(&id).clone();
+    let id = id.parse().unwrap_or_else(|_| Digest::of(id.as_bytes()));
+    let names = if tags.is_empty() { vec![known.clone()] } else { tags };
+    let one = |reference| ImageSummary {
+        reference,
+        repo_digest: known.clone(),
+        id: id.clone(),
+        manifest: id.clone(),
+        size: bytes,
+    };
+    names.into_iter().map(one).collect()
+}
+
+/// The container gets the image by the name that its status shows, which runtimes accept as well as an id.
+fn described(image: ImageConfig, name: &Reference) -> ContainerImageConfig {
+    let ImageConfig { id, repo_digests, entrypoint, command, env, working_dir, user, stop_signal } = image;
+    let is_of_name = |known: &&String| known.parse::<Reference>().is_ok_and(|known| known.same_repository(name));
+    let id = repo_digests.iter().find(is_of_name).or(repo_digests.first()).cloned().unwrap_or(id);
+    ContainerImageConfig {
+        id,
+        entrypoint,
+        command,
+        env,
+        working_dir,
+        user,
+        stop_signal,
+        ..ContainerImageConfig::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_status_has_the_name_by_which_a_registry_knows_an_image() {
+        let digest = Digest::of(b"manifest");
+        let image = |repo_digests: &[&str]| {
+            let repo_digests = repo_digests.iter().map(|name| format!("{name}@{digest}")).collect();
+            let image = ImageConfig { id: "sha256:1".into(), repo_digests, ..ImageConfig::default() };
+            described(image, &"nginx:1".parse().unwrap()).id
+        };
+        assert_eq!(image(&["quay.io/nginx", "docker.io/library/nginx"]), format!("docker.io/library/nginx@{digest}"));
+        assert_eq!(image(&["quay.io/nginx"]), format!("quay.io/nginx@{digest}"));
+        assert_eq!(image(&[]), "sha256:1");
+    }
+}

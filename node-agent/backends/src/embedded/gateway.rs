@@ -1,0 +1,213 @@
+//! The gateway's process: started when there is something to serve, told of each change, and replaced when this program is another.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+    process::Stdio,
+    time::Duration,
+};
+
+use copepod_gateway::GatewayLink;
+use copepod_routes::GatewayState;
+use copepod_runtime::cgroup;
+use tokio::{
+    process::Command,
+    sync::{Mutex, mpsc, watch},
+};
+
+use super::NetworkBackendSettings;
+
+/// How long a gateway may take to open its socket.
+const START_MAX: Duration = Duration::from_secs(5);
+const LOOK_AGAIN: Duration = Duration::from_millis(5);
+
+/// Whoever collects measurements does not wait longer.
+const METRICS_MAX: Duration = Duration::from_secs(2);
+
+/// A change usually takes a millisecond, and the first one as long as a process takes to start. A gateway that does not answer must
+/// not keep services waiting, nor pods that are about to end.
+const SERVE_MAX: Duration = Duration::from_secs(1);
+
+/// The variable that says what is logged.
+const LOG_FILTER: &str = "COPEPOD_LOG";
+
+/// The pause after the gateway could not be told something.
+const TELL_AGAIN: Duration = Duration::from_secs(1);
+
+/// Keeps a node's gateway for as long as it is there.
+pub struct GatewayManager {
+    wanted: watch::Sender<WantedState>,
+    /// The version that the gateway serves.
+    served: watch::Receiver<u64>,
+    socket: PathBuf,
+    demand: Mutex<mpsc::Receiver<String>>,
+}
+
+#[derive(Default)]
+struct WantedState {
+    version: u64,
+    /// `None` until the agent knows what there is to serve. So long a gateway that runs is left alone.
+    state: Option<GatewayState>,
+}
+
+struct GatewayProcess {
+    program: PathBuf,
+    socket: PathBuf,
+    /// The access log, which the gateway opens before it gives up its rights.
+    log: PathBuf,
+    /// Outside of the agent's service, which may end without it.
+    cgroup: String,
+    link: Option<GatewayLink>,
+}
+
+impl GatewayManager {
+    pub fn start(config: &NetworkBackendSettings) -> io::Result<GatewayManager> {
+        let (wanted, receiver) = watch::channel(WantedState::default());
+        let (serving, served) = watch::channel(0);
+        let process = GatewayProcess {
+            program: std::env::current_exe()?,
+            socket: config.run_dir.join("gateway.sock"),
+            log: config.log_root.join("copepod/gateway.log"),
+            cgroup: format!("copepod/{}/gateway", config.cgroup),
+            link: None,
+        };
+        let socket = process.socket.clone();
+        tokio::spawn(process.keep(receiver, serving));
+        let (reports, demand) = mpsc::channel(2);
+        tokio::spawn(follow_demand(socket.clone(), served.clone(), reports));
+        Ok(GatewayManager { wanted, served, socket, demand: Mutex::new(demand) })
+    }
+
+    /// The gateway's next report of demand.
+    pub async fn demand(&self) -> Option<String> {
+        self.demand.lock().await.recv().await
+    }
+
+    /// What the gateway has counted; empty while there is none.
+    pub async fn metrics(&self) -> String {
+        let asked = async { GatewayLink::connect(&self.socket).await?.metrics().await };
+        match tokio::time::timeout(METRICS_MAX, asked).await {
+            Ok(Ok(metrics)) => metrics,
+            _ => String::new(),
+        }
+    }
+
+    /// Has the gateway serve this. When it returns, the next request follows it, unless the gateway takes too long.
+    pub async fn serve(&self, state: GatewayState) {
+        self.wanted.send_if_modified(|wanted| {
+            let is_new = wanted.state.as_ref() != Some(&state);
+            if is_new {
+                *wanted = WantedState { version: wanted.version + 1, state: Some(state) };
+            }
+            is_new
+        });
+        let version = self.wanted.borrow().version;
+        let mut served = self.served.clone();
+        let _ = tokio::time::timeout(SERVE_MAX, served.wait_for(|served| *served >= version)).await;
+    }
+}
+
+impl GatewayProcess {
+    async fn keep(mut self, mut wanted: watch::Receiver<WantedState>, serving: watch::Sender<u64>) {
+        loop {
+            let (version, state) = {
+                let wanted = wanted.borrow_and_update();
+                (wanted.version, wanted.state.clone())
+            };
+            if let Some(state) = state
+                && let Err(error) = self.tell(&state).await
+            {
+                tracing::warn!(%error, "failed to send routes to the gateway; it serves outdated routes");
+                self.link = None;
+                tokio::time::sleep(TELL_AGAIN).await;
+                continue;
+            }
+            serving.send_replace(version);
+            let ended = async {
+                match &mut self.link {
+                    Some(link) => link.closed().await,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                changed = wanted.changed() => if changed.is_err() { return },
+                () = ended => {
+                    tracing::warn!("the gateway exited; restarting it");
+                    self.link = None;
+                }
+            }
+        }
+    }
+
+    async fn tell(&mut self, state: &GatewayState) -> io::Result<()> {
+        let is_needed = !state.ports.is_empty() || !state.datagrams.is_empty();
+        if self.link.is_none() {
+            // Of a former agent, perhaps of another version: then the new one listens before the old one ends.
+            self.link = GatewayLink::connect(&self.socket).await.ok();
+            if is_needed && let Some(former) = self.link.take_if(|link| !link.is_same_program()) {
+                let mut link = self.start().await?;
+                link.serve(state).await?;
+                self.link = Some(link);
+                return former.drain().await;
+            }
+        }
+        if self.link.is_none() && is_needed {
+            self.link = Some(self.start().await?);
+        }
+        if let Some(link) = &mut self.link {
+            link.serve(state).await?;
+        }
+        if !is_needed {
+            // It ends by itself.
+            self.link = None;
+        }
+        Ok(())
+    }
+
+    async fn start(&self) -> io::Result<GatewayLink> {
+        remove_stale(&self.socket)?;
+        let mut command = Command::new(&self.program);
+        command.arg("gateway").arg(&self.socket).arg(&self.log).stdin(Stdio::null()).process_group(0);
+        // The agent's may have a token in it, which is not for a process that reads what anybody sends.
+        command.env_clear().envs(std::env::var_os(LOG_FILTER).map(|filter| (LOG_FILTER, filter)));
+        let mut child = command.spawn()?;
+        if let Some(pid) = child.id()
+            && let Err(error) = cgroup::leave_service(pid, &self.cgroup)
+        {
+            tracing::warn!(%error, "failed to move the gateway out of the agent's cgroup; it stops with the agent's service");
+        }
+        let connected = async {
+            loop {
+                match GatewayLink::connect(&self.socket).await {
+                    Ok(link) => return Ok(link),
+                    Err(_) => tokio::time::sleep(LOOK_AGAIN).await,
+                }
+            }
+        };
+        let link = tokio::select! {
+            link = connected => link,
+            status = child.wait() => Err(io::Error::other(format!("the gateway exited at startup: {}", status?))),
+            () = tokio::time::sleep(START_MAX) => Err(io::Error::other("the gateway does not respond")),
+        };
+        // Somebody has to hear how it ends.
+        tokio::spawn(async move { child.wait().await });
+        link
+    }
+}
+
+/// Listens to one gateway after the other: a new one has been told something when `served` changes.
+async fn follow_demand(socket: PathBuf, mut served: watch::Receiver<u64>, reports: mpsc::Sender<String>) {
+    while served.changed().await.is_ok() {
+        if let Ok(link) = GatewayLink::connect(&socket).await {
+            // While no server listens, reports are of no use.
+            let _ = link.follow_demand(|report| drop(reports.try_send(report))).await;
+        }
+    }
+}
+
+fn remove_stale(socket: &Path) -> io::Result<()> {
+    match std::fs::remove_file(socket) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}

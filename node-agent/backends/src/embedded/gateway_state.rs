@@ -1,0 +1,159 @@
+//! What the node's gateway serves: what servers have said of routes, with the pods and certificates that this node knows.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::Arc,
+};
+
+use copepod_interfaces::{ClusterNetworkState, changed};
+use copepod_network::{Protocol, Service, ServicePort};
+use copepod_routes::{Backend, BackendTarget, GatewayState, RouteEntry};
+use imbl::OrdMap;
+
+#[derive(Default)]
+pub struct GatewayCompiler {
+    /// `None` until a server has said what there is.
+    state: Option<GatewayState>,
+    /// By the key of their service, and by their own.
+    backends: BTreeMap<(String, String), Arc<BackendTarget>>,
+}
+
+impl GatewayCompiler {
+    pub fn state(&self) -> Option<&GatewayState> {
+        self.state.as_ref()
+    }
+
+    /// Follows the changes of routes, and those of the services with the keys `touched`. `services` are all, by key.
+    pub fn update<'a>(
+        &mut self,
+        (before, now): (&ClusterNetworkState, &ClusterNetworkState),
+        touched: impl Iterator<Item = &'a str>,
+        services: &BTreeMap<Arc<str>, Arc<Service>>,
+    ) {
+        let Some(routes) = &now.routes else { return };
+        let state = self.state.get_or_insert_default();
+        let mut due = BTreeSet::new();
+        for (key, old, new) in changed(&before.routes.clone().unwrap_or_default(), routes) {
+            let key = key.split_once(' ').map_or("", |(_, key)| key);
+            for (entry, is_there) in old.map(|old| (old, false)).into_iter().chain(new.map(|new| (new, true))) {
+                put_entry(state, key, entry, is_there);
+                let RouteEntry::Backend(target) = entry else { continue };
+                let backend = (format!("{}/{}", target.namespace, target.service), key.to_owned());
+                match is_there {
+                    true => self.backends.insert(backend.clone(), target.clone()),
+                    false => self.backends.remove(&backend),
+                };
+                due.insert(backend);
+            }
+        }
+        for service in touched.filter(|_| !self.backends.is_empty()) {
+            let from = self.backends.range((service.to_owned(), String::new())..).map(|(backend, _)| backend);
+            due.extend(from.take_while(|(own, _)| own == service).cloned());
+        }
+        for backend in due {
+            let made = self.backends.get(&backend).map(|target| Backend {
+                endpoints: services.get(backend.0.as_str()).map(|it| endpoints(it, target)).unwrap_or_default(),
+                is_autoscaled: target.is_autoscaled,
+                protocol: target.protocol,
+                tls: target.tls.clone(),
+            });
+            put(&mut state.backends, &backend.1, made.map(Arc::new).as_ref());
+        }
+        state.certificates = now.certificates.clone();
+    }
+}
+
+/// Adds or removes an entry that needs nothing of this node.
+fn put_entry(state: &mut GatewayState, key: &str, entry: &RouteEntry, is_there: bool) {
+    match entry {
+        RouteEntry::Address(gateway) => put(&mut state.addresses, key, is_there.then_some(gateway)),
+        RouteEntry::Port(port) => put(&mut state.ports, key, is_there.then_some(port)),
+        RouteEntry::Host(host) => put(&mut state.hosts, key, is_there.then_some(host)),
+        RouteEntry::Stream(stream) => put(&mut state.streams, key, is_there.then_some(stream)),
+        RouteEntry::Datagrams(listener) => put(&mut state.datagrams, key, is_there.then_some(listener)),
+        RouteEntry::Challenge(answer) => put(&mut state.challenges, key, is_there.then_some(answer)),
+        RouteEntry::Backend(_) => (),
+    }
+}
+
+fn put<K: Clone + Ord + std::str::FromStr, T>(map: &mut OrdMap<K, Arc<T>>, key: &str, value: Option<&Arc<T>>) {
+    let Ok(key) = key.parse() else { return };
+    match value {
+        Some(value) => drop(map.insert(key, value.clone())),
+        None => drop(map.remove(&key)),
+    }
+}
+
+/// Pods that take requests; if there are none, those that are about to end and still do.
+fn endpoints(service: &Service, target: &BackendTarget) -> Vec<SocketAddr> {
+    let protocol = if target.is_udp { Protocol::Udp } else { Protocol::Tcp };
+    let is_meant = |port: &&ServicePort| port.port == target.port && port.protocol == protocol;
+    let Some(port) = service.ports.iter().find(is_meant) else { return Vec::new() };
+    let ready = port.endpoints.iter().filter(|endpoint| endpoint.is_ready);
+    // Where a request gets a new pod, it waits for that.
+    let ending = port.endpoints.iter().filter(|endpoint| endpoint.is_terminating && !target.is_autoscaled);
+    let chosen = if ready.clone().next().is_some() { ready.collect::<Vec<_>>() } else { ending.collect() };
+    let mut addresses: Vec<SocketAddr> =
+        chosen.iter().map(|endpoint| SocketAddr::from((endpoint.address, endpoint.port))).collect();
+    addresses.sort();
+    addresses.dedup();
+    addresses
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use copepod_network::ServiceEndpoint;
+    use copepod_routes::{TlsCertificate, VirtualHost};
+
+    use super::*;
+
+    fn service(ready: &[u8], ending: &[u8]) -> Service {
+        let endpoint = |last: &u8, is_ready| ServiceEndpoint {
+            address: Ipv4Addr::new(10, 244, 0, *last),
+            port: 8080,
+            is_local: false,
+            is_ready,
+            is_terminating: !is_ready,
+        };
+        let ready = ready.iter().map(|last| endpoint(last, true));
+        let port = ServicePort {
+            port: 80,
+            endpoints: ready.chain(ending.iter().map(|last| endpoint(last, false))).collect(),
+            ..ServicePort::default()
+        };
+        Service { namespace: "d".into(), name: "web".into(), ports: vec![port], ..Service::default() }
+    }
+
+    #[test]
+    fn routes_meet_the_pods_and_certificates_of_the_node() {
+        let target =
+            BackendTarget { namespace: "d".into(), service: "web".into(), port: 80, ..BackendTarget::default() };
+        let entries = [
+            ("host ingress a.test", RouteEntry::Host(VirtualHost::default().into())),
+            ("backend d/web:80", RouteEntry::Backend(target.into())),
+            ("address 192.0.2.7", RouteEntry::Address("d/front".to_owned().into())),
+        ];
+        let certificate = TlsCertificate { chain: "chain".into(), key: "key".into() };
+        let mut cluster = ClusterNetworkState::default();
+        cluster.certificates.insert("d/cert".to_owned(), Arc::new(certificate));
+        let (mut compiler, mut before) = (GatewayCompiler::default(), cluster.clone());
+        compiler.update((&before, &cluster), [].into_iter(), &BTreeMap::new());
+        assert_eq!(compiler.state(), None, "nobody has said yet that there is nothing");
+        cluster.routes = Some(entries.into_iter().map(|(key, entry)| (key.to_owned(), entry)).collect());
+        let mut endpoints = |service: Option<Service>| {
+            let services = service.map(|service| ("d/web".into(), Arc::new(service))).into_iter().collect();
+            compiler.update((&before, &cluster), ["d/web"].into_iter(), &services);
+            before = cluster.clone();
+            let state = compiler.state().unwrap();
+            assert!(state.hosts.contains_key("ingress a.test") && state.certificates.contains_key("d/cert"));
+            assert_eq!(state.addresses.len(), 1);
+            state.backends["d/web:80"].endpoints.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
+        };
+        assert_eq!(endpoints(Some(service(&[2, 1], &[3]))), "10.244.0.1:8080 10.244.0.2:8080");
+        assert_eq!(endpoints(Some(service(&[], &[3]))), "10.244.0.3:8080");
+        assert_eq!(endpoints(None), "");
+    }
+}

@@ -1,0 +1,191 @@
+//! Images from the store of this machine, which other agents and the command line may share.
+
+use std::{
+    fs, io,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex},
+    time::SystemTime,
+};
+
+use copepod_base::lock;
+use copepod_images::{ImageError, Puller, Reference, Registries, Snapshotter, Store};
+use copepod_interfaces::{
+    AgentError, BackendError, ContainerImageConfig, ContainerPullPolicy, ImageBackend, ImageFsSpace, ImageGcPolicy,
+    ImageGcResult, ImageSummary, PodUserNamespace, PullError, PullProgressCallback, RegistryAuthConfig,
+};
+
+use crate::node_credentials::NodeRegistryLogins;
+
+pub struct EmbeddedImageBackend {
+    store: Store,
+    /// The modification time of the names at the last listing.
+    listed: Mutex<Option<SystemTime>>,
+    puller: Puller,
+    containers: Arc<Snapshotter>,
+    /// The directory with the mount points that every container needs, as the lowest layer.
+    below: PathBuf,
+}
+
+impl EmbeddedImageBackend {
+    /// The root file systems of containers are mounted below the agent's data directory.
+    pub fn open(
+        data_dir: &Path,
+        images_dir: &Path,
+        mirrors: &[(String, String)],
+        registries: &Registries,
+    ) -> Result<EmbeddedImageBackend, AgentError> {
+        let room = |reason: String| AgentError::Room { room: "image store", reason };
+        let below = data_dir.join("mountpoints");
+        make_mount_points(&below).map_err(|error| room(format!("{}: {error}", below.display())))?;
+        let logins = NodeRegistryLogins::new(registries).map_err(room)?;
+        let open = || {
+            let store = Store::open(images_dir)?;
+            let containers = Snapshotter::new(store.clone(), data_dir.join("containers"))?;
+            containers.clean()?;
+            let puller = Puller::new(store.clone(), mirrors, registries, logins.to_ask())?;
+            Ok(EmbeddedImageBackend { store, listed: Mutex::default(), puller, containers: containers.into(), below })
+        };
+        open().map_err(|error: ImageError| room(error.to_string()))
+    }
+}
+
+#[tonic::async_trait]
+impl ImageBackend for EmbeddedImageBackend {
+    async fn ensure(
+        &self,
+        reference: &str,
+        policy: ContainerPullPolicy,
+        credentials: &[RegistryAuthConfig],
+        tell: PullProgressCallback<'_>,
+    ) -> Result<ContainerImageConfig, PullError> {
+        let name: Reference =
+            reference.parse().map_err(|error: ImageError| PullError::InvalidName(error.to_string()))?;
+        let image = self.puller.ensure_with_progress(reference, policy, credentials, tell).await?;
+        Ok(ContainerImageConfig::of(image, &name))
+    }
+
+    async fn rootfs(&self, image: &ContainerImageConfig, container_id: &str) -> Result<PathBuf, BackendError> {
+        self.mount(image, container_id, Some(self.below.clone()), None).await
+    }
+
+    async fn rootfs_of(
+        &self,
+        image: &ContainerImageConfig,
+        container_id: &str,
+        users: &PodUserNamespace,
+    ) -> Result<PathBuf, BackendError> {
+        let PodUserNamespace { first, namespace } = users.clone();
+        let users = copepod_images::RootfsIdMapping { first, namespace };
+        self.mount(image, container_id, Some(self.below.clone()), Some(users)).await
+    }
+
+    async fn volume(&self, image: &ContainerImageConfig, id: &str) -> Result<PathBuf, BackendError> {
+        self.mount(image, id, None, None).await
+    }
+
+    async fn release(&self, container_id: &str) -> Result<(), BackendError> {
+        let (containers, container_id) = (self.containers.clone(), container_id.to_owned());
+        blocking(move || containers.release(&container_id)).await
+    }
+
+    async fn collect(&self, retention: ImageGcPolicy, disk: ImageFsSpace) -> Result<ImageGcResult, BackendError> {
+        let store = self.store.clone();
+        blocking(move || store.collect_unused(&retention, disk)).await
+    }
+
+    async fn list(&self) -> Result<Option<Vec<ImageSummary>>, BackendError> {
+        let changed = self.store.names_changed_at().map_err(failure)?;
+        let last = || lock(&self.listed);
+        if *last() == Some(changed) {
+            return Ok(None);
+        }
+        let store = self.store.clone();
+        let images = blocking(move || store.list()).await?;
+        *last() = Some(changed);
+        Ok(Some(images))
+    }
+}
+
+impl EmbeddedImageBackend {
+    async fn mount(
+        &self,
+        image: &ContainerImageConfig,
+        id: &str,
+        below: Option<PathBuf>,
+        users: Option<copepod_images::RootfsIdMapping>,
+    ) -> Result<PathBuf, BackendError> {
+        let manifest = image.manifest.parse().map_err(failure)?;
+        let (containers, id) = (self.containers.clone(), id.to_owned());
+        blocking(move || containers.rootfs_of(&manifest, &id, below.as_deref(), users.as_ref())).await
+    }
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, ImageError> + Send + 'static,
+) -> Result<T, BackendError> {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(done) => done.map_err(failure),
+        Err(error) => Err(BackendError(format!("work on images ended early: {error}"))),
+    }
+}
+
+fn failure(error: ImageError) -> BackendError {
+    BackendError(error.to_string())
+}
+
+/// Creates the mount points that every container needs, for images without them.
+fn make_mount_points(dir: &Path) -> io::Result<()> {
+    for name in ["", "dev", "etc", "proc", "sys"] {
+        let path = dir.join(name);
+        fs::create_dir_all(&path)?;
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
+    }
+    let make = |name| fs::File::create(dir.join("etc").join(name))?.set_permissions(fs::Permissions::from_mode(0o644));
+    ["hosts", "resolv.conf", "hostname"].into_iter().try_for_each(make)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use copepod_images::{BuildContent, BuildSpec, ImageRunConfig};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_image_of_the_machines_store_becomes_a_root() {
+        let dir = tempfile::tempdir().unwrap();
+        let images_dir = dir.path().join("images");
+        let images = EmbeddedImageBackend::open(dir.path(), &images_dir, &[], &Registries::default()).unwrap();
+        let missing = images.ensure("app:1", ContainerPullPolicy::Never, &[], &|_| ()).await;
+        assert!(matches!(missing, Err(PullError::NeverPull(_))));
+
+        // As the command line does it while the agent runs.
+        fs::write(dir.path().join("app"), "program").unwrap();
+        let built = Store::open(&images_dir).unwrap().build(&BuildSpec {
+            reference: "app:1".into(),
+            contents: vec![BuildContent { source: dir.path().join("app"), target: "/bin/app".into() }],
+            config: ImageRunConfig { cmd: vec!["/bin/app".into()], ..ImageRunConfig::default() },
+            ..BuildSpec::default()
+        });
+        let image = images.ensure("app:1", ContainerPullPolicy::IfNotPresent, &[], &|_| ()).await.unwrap();
+        let root = images.rootfs(&image, "c1").await.unwrap();
+
+        assert_eq!(
+            (image.id.clone(), image.command.clone()),
+            (format!("docker.io/library/app@{}", built.unwrap().manifest), vec!["/bin/app".to_owned()])
+        );
+        assert_eq!(fs::read_to_string(root.join("bin/app")).unwrap(), "program");
+        assert!(
+            root.join("proc").is_dir() && root.join("etc/hosts").is_file(),
+            "what is mounted everywhere has a place"
+        );
+        let volume = images.volume(&image, "v.1").await.unwrap();
+        assert_eq!(fs::read_dir(&volume).unwrap().count(), 1, "a volume shows the image and nothing else");
+        images.release("v.1").await.unwrap();
+        images.release("c1").await.unwrap();
+        images.release("c1").await.unwrap();
+        assert!(!root.exists());
+    }
+}

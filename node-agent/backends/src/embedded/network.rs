@@ -1,0 +1,293 @@
+//! The pod network of this machine, configured from objects of the cluster.
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv4Addr},
+    path::Path,
+    time::{Duration, Instant},
+};
+
+use copepod_interfaces::{
+    AgentConnectionState, AgentError, BackendError, ClusterNetworkState, HostPort, InvolvedObjectRef, NetworkBackend,
+    ObjectWarning, PodCidrRoutes, PodNetworkRequest, PodRef, PolicyPod,
+};
+use copepod_network::{
+    AddressAnnouncer, DnsConfig, DnsPolicy, DnsSearchPath, HostPortForward, NetworkCondition, NetworkError,
+    NetworkLayout, NodeNetwork as Node, NodeNetworkConfig, PodLink, PodNetworkSettings, RESOLV_CONF, host_resolv_conf,
+    resolv_conf,
+};
+use k8s_openapi::api::core::v1::Pod;
+use tokio::sync::watch;
+
+use super::{
+    NetworkBackendSettings, data_path::DataPathCompiler, frontends::RESERVED, gateway::GatewayManager,
+    proxy_health::ProxyHealthServer, services::protocol,
+};
+
+/// Links that go down take routes with them, and firewalls remove chains, without telling anybody. To look for that
+/// costs as much as there are nodes, so the next look waits this many times as long as the last one took, within limits.
+const REPAIR_PAUSE_FACTOR: u32 = 200;
+const REPAIR_PAUSE_MIN: Duration = Duration::from_secs(1);
+const REPAIR_PAUSE_MAX: Duration = Duration::from_secs(20);
+
+/// How often the state that changes have built is compared with one that is made from scratch, while nothing changes.
+const VERIFY_INTERVAL: Duration = Duration::from_secs(600);
+
+pub struct EmbeddedNetworkBackend {
+    node: Node,
+    layout: NetworkLayout,
+    health: ProxyHealthServer,
+    gateway: GatewayManager,
+    announcer: AddressAnnouncer,
+    connection_state: watch::Receiver<AgentConnectionState>,
+    known: tokio::sync::Mutex<Known>,
+}
+
+struct Known {
+    compiler: DataPathCompiler,
+    /// Until the first state of the cluster has come, the kernel keeps the rules of the agent before.
+    has_cluster: bool,
+    /// The addresses of attached pods, by uid.
+    pods: BTreeMap<String, Ipv4Addr>,
+    /// About adopted pods that have a reserved hostPort, by uid.
+    pod_warnings: BTreeMap<String, ObjectWarning>,
+    /// The routes that the kernel has; `None` after a failure.
+    routes: Option<PodCidrRoutes>,
+    repair_at: Instant,
+    verify_at: Instant,
+}
+
+impl EmbeddedNetworkBackend {
+    /// `connection_state` says whether this node has a session with the leader.
+    pub async fn open(
+        config: &NetworkBackendSettings,
+        connection_state: watch::Receiver<AgentConnectionState>,
+    ) -> Result<EmbeddedNetworkBackend, AgentError> {
+        let opened = Node::open(NodeNetworkConfig {
+            state_dir: config.data_dir.join("network"),
+            resolv_conf: RESOLV_CONF.into(),
+            layout: config.layout.clone(),
+            tunnel: config.tunnel,
+            connects_pods: config.connects_pods,
+        });
+        let node = opened.await.map_err(|error| AgentError::Room { room: "network", reason: error.to_string() })?;
+        Ok(EmbeddedNetworkBackend {
+            node,
+            layout: config.layout.clone(),
+            health: ProxyHealthServer::open().await,
+            gateway: GatewayManager::start(config)
+                .map_err(|error| AgentError::Room { room: "gateway", reason: error.to_string() })?,
+            announcer: AddressAnnouncer::default(),
+            connection_state,
+            known: tokio::sync::Mutex::new(Known {
+                compiler: DataPathCompiler::new(config.name.clone(), config.layout.clone(), config.api_port),
+                has_cluster: false,
+                pods: BTreeMap::new(),
+                pod_warnings: BTreeMap::new(),
+                routes: None,
+                repair_at: Instant::now(),
+                verify_at: Instant::now() + VERIFY_INTERVAL,
+            }),
+        })
+    }
+
+    /// The link of a pod without its reserved host ports, and a message if it has any.
+    async fn permitted_link(&self, pod: &PodNetworkRequest) -> (PodLink, Option<String>) {
+        if pod.host_ports.is_empty() {
+            return (link(pod, &[]), None);
+        }
+        let known = self.known.lock().await;
+        let (reserved, permitted): (Vec<_>, Vec<_>) =
+            pod.host_ports.iter().partition(|port| known.compiler.reserves(&port.protocol, port.host_port));
+        let message =
+            |port: &&HostPort| format!("hostPort {}/{} is {RESERVED}; use another port", port.host_port, port.protocol);
+        (link(pod, &permitted), reserved.first().map(message))
+    }
+
+    /// Applies the policies that select a pod before anything runs in it.
+    async fn isolate_pod(&self, pod: &PodNetworkRequest, address: Ipv4Addr) -> Result<(), BackendError> {
+        let mut known = self.known.lock().await;
+        known.pods.insert(pod.pod.uid.clone(), address);
+        let seen = PolicyPod { addresses: vec![address], ..PolicyPod::of(&pod.object) };
+        let changes = known.compiler.set_attached(address, Some(seen));
+        if known.has_cluster { self.node.change(changes).await.map_err(failure) } else { Ok(()) }
+    }
+
+    /// Sets the routes to other nodes if they have changed, and repairs the kernel's state if that is due.
+    async fn route(&self, known: &mut Known, peers: &PodCidrRoutes) -> Result<(), NetworkError> {
+        let began = Instant::now();
+        if known.routes.as_ref() == Some(peers) && began < known.repair_at {
+            return Ok(());
+        }
+        known.routes = None;
+        self.node.set_nodes(peers.own, &peers.others).await.and(self.node.repair().await)?;
+        known.routes = Some(peers.clone());
+        known.repair_at =
+            Instant::now() + (began.elapsed() * REPAIR_PAUSE_FACTOR).clamp(REPAIR_PAUSE_MIN, REPAIR_PAUSE_MAX);
+        Ok(())
+    }
+
+    async fn verify(&self, known: &mut Known) -> Result<(), NetworkError> {
+        known.verify_at = Instant::now() + VERIFY_INTERVAL;
+        let (fresh, whole) = known.compiler.rebuilt();
+        let agrees = known.compiler.agrees_with(&fresh);
+        known.compiler = fresh;
+        if !(self.node.verify(whole).await? && agrees) {
+            tracing::error!("the data path differed from one made from scratch, and was replaced; please report this");
+        }
+        Ok(())
+    }
+}
+
+#[tonic::async_trait]
+impl NetworkBackend for EmbeddedNetworkBackend {
+    async fn attach(&self, pod: &PodNetworkRequest, netns: &Path) -> Result<Vec<IpAddr>, BackendError> {
+        let link = match self.permitted_link(pod).await {
+            (link, None) => link,
+            (_, Some(message)) => return Err(BackendError(message)),
+        };
+        let address = self.node.attach(&link, netns).await.map_err(failure)?;
+        self.isolate_pod(pod, address).await?;
+        Ok(vec![IpAddr::V4(address)])
+    }
+
+    async fn detach(&self, pod: &PodRef) -> Result<(), BackendError> {
+        self.node.detach(&pod.uid).await.map_err(failure)?;
+        let mut known = self.known.lock().await;
+        known.pod_warnings.remove(&pod.uid);
+        // Another pod may have got the address meanwhile.
+        let address = known.pods.remove(&pod.uid).filter(|address| known.pods.values().all(|other| other != address));
+        let Some(address) = address else { return Ok(()) };
+        let changes = known.compiler.set_attached(address, None);
+        if known.has_cluster { self.node.change(changes).await.map_err(failure) } else { Ok(()) }
+    }
+
+    async fn adopt(&self, pod: &PodNetworkRequest, addresses: &[IpAddr]) -> Result<(), BackendError> {
+        match addresses.first() {
+            Some(IpAddr::V4(address)) => {
+                let (link, message) = self.permitted_link(pod).await;
+                if let Some(message) = message {
+                    let warning =
+                        ObjectWarning { object: InvolvedObjectRef::of(&*pod.object), reason: "PortConflict", message };
+                    self.known.lock().await.pod_warnings.insert(pod.pod.uid.clone(), warning);
+                }
+                self.node.adopt(&link, *address).await.map_err(failure)?;
+                self.isolate_pod(pod, *address).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    async fn apply(&self, cluster: &ClusterNetworkState) -> Result<(), BackendError> {
+        self.health.begins_to_change();
+        let mut known = self.known.lock().await;
+        // If one node cannot be reached, services must still be applied.
+        let routed = self.route(&mut known, &cluster.peers).await;
+        let changes = known.compiler.update(cluster);
+        let is_at_rest = changes.is_empty();
+        known.has_cluster = true;
+        self.node.change(changes).await.map_err(failure)?;
+        if is_at_rest && Instant::now() >= known.verify_at {
+            self.verify(&mut known).await.map_err(failure)?;
+        }
+        let compiled = &known.compiler;
+        let (gateway, announced, checks) =
+            (compiled.gateway().cloned(), compiled.announced(), compiled.health_checks());
+        drop(known);
+        if let Some(gateway) = gateway {
+            self.gateway.serve(gateway).await;
+        }
+        // Only now: who is told of an address comes at once.
+        self.announcer.announce(announced);
+        self.health.has_changed(cluster.peers.own.is_some(), checks).await;
+        // Services have been applied, so the change counts as such. A missing route is tried again with the next
+        // change, and must not delay the termination of pods.
+        if let Err(error) = routed {
+            tracing::warn!(%error, "cannot add the route to the pods of another node; retrying with the next change");
+        }
+        Ok(())
+    }
+
+    async fn warnings(&self) -> Vec<ObjectWarning> {
+        let (rejected, known) = (self.node.rejected().await, self.known.lock().await);
+        known.compiler.warnings(&rejected).into_iter().chain(known.pod_warnings.values().cloned()).collect()
+    }
+
+    fn resolv_conf(&self, pod: &Pod) -> String {
+        let spec = pod.spec.as_ref();
+        let on_host = spec.and_then(|spec| spec.host_network) == Some(true);
+        let policy = match spec.and_then(|spec| spec.dns_policy.as_deref()) {
+            Some("None") => DnsPolicy::None,
+            Some("Default") => DnsPolicy::Default,
+            Some("ClusterFirstWithHostNet") => DnsPolicy::ClusterFirst,
+            _ if on_host => DnsPolicy::Default,
+            _ => DnsPolicy::ClusterFirst,
+        };
+        let said = spec.and_then(|spec| spec.dns_config.as_ref());
+        let config = DnsConfig {
+            nameservers: said.and_then(|said| said.nameservers.clone()).unwrap_or_default(),
+            searches: said.and_then(|said| said.searches.clone()).unwrap_or_default(),
+            options: said
+                .and_then(|said| said.options.as_ref())
+                .into_iter()
+                .flatten()
+                .filter_map(|option| {
+                    let name = option.name.clone()?;
+                    Some(option.value.as_ref().map_or(name.clone(), |value| format!("{name}:{value}")))
+                })
+                .collect(),
+        };
+        let of_node = match on_host {
+            true => std::fs::read_to_string(RESOLV_CONF).unwrap_or_default(),
+            false => host_resolv_conf(&self.layout),
+        };
+        let namespace = pod.metadata.namespace.as_deref().unwrap_or("default");
+        resolv_conf(policy, namespace, &of_node, &config, &self.layout)
+    }
+
+    async fn keep(&self) {
+        let follow = async {
+            let mut connection_state = self.connection_state.clone();
+            loop {
+                let is_led = matches!(*connection_state.borrow_and_update(), AgentConnectionState::Connected { .. });
+                self.announcer.set_led(is_led);
+                if connection_state.changed().await.is_err() {
+                    return;
+                }
+            }
+        };
+        tokio::join!(self.node.keep(), self.announcer.run(), follow);
+    }
+
+    async fn gateway_demand(&self) -> Option<String> {
+        self.gateway.demand().await
+    }
+
+    async fn gateway_metrics(&self) -> String {
+        self.gateway.metrics().await
+    }
+
+    fn condition(&self) -> Option<watch::Receiver<NetworkCondition>> {
+        Some(self.node.condition())
+    }
+}
+
+fn link(pod: &PodNetworkRequest, host_ports: &[&HostPort]) -> PodLink {
+    let host_ports = host_ports.iter().filter_map(|port| {
+        let host_ip = match port.host_ip {
+            Some(IpAddr::V4(address)) => Some(address),
+            // This network has no IPv6, so such a host port is ignored. Listening at all addresses would open more than
+            // the pod asked for.
+            Some(IpAddr::V6(_)) => return None,
+            None => None,
+        };
+        let protocol = protocol(&port.protocol);
+        Some(HostPortForward { protocol, host_ip, host_port: port.host_port, container_port: port.container_port })
+    });
+    let settings = PodNetworkSettings { host_ports: host_ports.collect(), search: DnsSearchPath::of(&pod.resolv_conf) };
+    PodLink { uid: pod.pod.uid.clone(), settings }
+}
+
+fn failure(error: NetworkError) -> BackendError {
+    BackendError(error.to_string())
+}

@@ -1,0 +1,204 @@
+//! Translates NetworkPolicies to the allowed connections of each pod of this node, change by change.
+//!
+//! The rules of a pod follow from the pod and the policies of its namespace. They name sets of peers, whose members
+//! `peer_sets` keeps. So a pod that changes elsewhere touches no rule, and a pod that starts here no other pod.
+//! A policy is compiled once for all pods that give its named ports the same numbers.
+
+mod peer_sets;
+mod rules;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::Ipv4Addr,
+    sync::{Arc, Weak},
+};
+
+use copepod_api::network_limits::{POLICY_LIMITS, policy_cost};
+use copepod_interfaces::{ClusterNetworkState, PolicyPod, changed};
+use copepod_network::{DataPathChanges, PodIsolation, PolicyRules};
+
+use self::{
+    peer_sets::{PeerQuery, PeerSets},
+    rules::PolicyScope,
+};
+use super::namespace_costs::NamespaceCosts;
+
+pub struct PolicyCompiler {
+    node: String,
+    /// Pods that were attached here, by address. A pod is attached before the cluster knows its address, and its
+    /// policies must apply from then on.
+    attached: BTreeMap<Ipv4Addr, Arc<PolicyPod>>,
+    /// Addresses whose pods were attached or detached since the last update.
+    touched: BTreeSet<Ipv4Addr>,
+    isolated: BTreeMap<Ipv4Addr, (PodIsolation, Vec<Arc<Compiled>>)>,
+    /// By `NAMESPACE/NAME`.
+    policies: BTreeMap<Arc<str>, Policy>,
+    costs: [NamespaceCosts; 2],
+    peers: PeerSets,
+}
+
+struct Policy {
+    scope: PolicyScope,
+    /// By whether they are for ingress, and by the named ports of the pods that use them.
+    compiled: BTreeMap<(bool, NamedPorts), Weak<Compiled>>,
+}
+
+/// Names, protocols and numbers.
+type NamedPorts = Vec<(String, String, u16)>;
+
+/// Holds its sets of peers for as long as a pod uses it.
+struct Compiled {
+    rules: Arc<PolicyRules>,
+    queries: Vec<PeerQuery>,
+}
+
+impl PolicyCompiler {
+    pub fn new(node: String) -> PolicyCompiler {
+        let (attached, touched, isolated, policies, peers) = Default::default();
+        let costs = POLICY_LIMITS.map(NamespaceCosts::new);
+        PolicyCompiler { node, attached, touched, isolated, policies, costs, peers }
+    }
+
+    /// The policies beyond a limit that select pods of this node, and why.
+    pub fn excess(&self) -> impl Iterator<Item = (&Arc<str>, &String)> {
+        let is_used = |policy: &Policy| policy.compiled.values().any(|compiled| compiled.strong_count() > 0);
+        self.costs
+            .iter()
+            .flat_map(NamespaceCosts::excess)
+            .filter(move |(key, _)| self.policies.get(*key).is_some_and(is_used))
+    }
+
+    /// A compiler that knows the same attached pods, and nothing of the cluster.
+    pub fn fresh(&self) -> PolicyCompiler {
+        let touched = self.attached.keys().copied().collect();
+        PolicyCompiler { attached: self.attached.clone(), touched, ..PolicyCompiler::new(self.node.clone()) }
+    }
+
+    pub fn set_attached(&mut self, address: Ipv4Addr, pod: Option<PolicyPod>) {
+        match pod {
+            Some(pod) => self.attached.insert(address, Arc::new(pod)),
+            None => self.attached.remove(&address),
+        };
+        self.touched.insert(address);
+    }
+
+    pub fn update(&mut self, before: &ClusterNetworkState, now: &ClusterNetworkState, changes: &mut DataPathChanges) {
+        let has_other_ports = self.peers.update(before, now, changes);
+        let mut due = std::mem::take(&mut self.touched);
+        let none = BTreeSet::new();
+        let [old, listed] =
+            [before, now].map(|cluster| cluster.pods_by_node.get(&self.node).map_or(&none, |pods| pods));
+        if !std::ptr::eq(old, listed) {
+            due.extend(old.symmetric_difference(listed).flat_map(|pod| &pod.addresses));
+        }
+        let stale = self.update_policies(before, now, has_other_ports);
+        let namespaces: BTreeSet<&str> = stale.iter().filter_map(|key| key.split('/').next()).collect();
+        if !namespaces.is_empty() {
+            let concerned = self.attached.values().chain(listed).filter(|pod| namespaces.contains(&*pod.namespace));
+            due.extend(concerned.flat_map(|pod| &pod.addresses));
+        }
+        for address in due {
+            self.isolate(address, listed, now, changes);
+        }
+    }
+
+    /// Returns the policies that have to be compiled again.
+    fn update_policies(
+        &mut self,
+        before: &ClusterNetworkState,
+        now: &ClusterNetworkState,
+        has_other_ports: bool,
+    ) -> Vec<Arc<str>> {
+        let mut stale: Vec<Arc<str>> = Vec::new();
+        for (key, _, new) in changed(&before.policies, &now.policies) {
+            let key: Arc<str> = key.into();
+            for (costs, cost) in self.costs.iter_mut().zip(new.map(policy_cost).unwrap_or_default()) {
+                costs.set(&key, cost);
+            }
+            match new.and_then(PolicyScope::of) {
+                Some(scope) => self.policies.insert(key.clone(), Policy { scope, compiled: BTreeMap::new() }),
+                None => self.policies.remove(&key),
+            };
+            stale.push(key);
+        }
+        stale.extend(self.costs.iter_mut().flat_map(NamespaceCosts::settle));
+        if has_other_ports {
+            stale.extend(
+                self.policies.iter().filter(|(_, own)| own.scope.names_egress_ports).map(|(key, _)| key.clone()),
+            );
+        }
+        for key in &stale {
+            self.policies.get_mut(key).into_iter().for_each(|policy| policy.compiled.clear());
+        }
+        stale
+    }
+
+    /// The policies of a pod, each with whether it is for ingress.
+    fn policies_of(
+        &mut self,
+        pod: &PolicyPod,
+        cluster: &ClusterNetworkState,
+        changes: &mut DataPathChanges,
+    ) -> Vec<(bool, Arc<Compiled>)> {
+        let prefix: Arc<str> = format!("{}/", pod.namespace).into();
+        let policies = self.policies.range_mut(prefix.clone()..).take_while(|(key, _)| key.starts_with(&*prefix));
+        let mut all = Vec::new();
+        for (key, Policy { scope, compiled }) in policies.filter(|(_, own)| own.scope.pods.matches(&pod.labels)) {
+            for &is_ingress in &scope.directions {
+                let named = pod.ports.iter().filter(|(name, ..)| is_ingress && scope.ingress_port_names.contains(name));
+                let variant = (is_ingress, named.cloned().collect());
+                let own = compiled.get(&variant).and_then(Weak::upgrade).unwrap_or_else(|| {
+                    let fits = self.costs.iter().all(|costs| !costs.excess().contains_key(key));
+                    let spec = cluster.policies.get(&**key).and_then(|policy| policy.spec.as_ref()).filter(|_| fits);
+                    let mut queries = Vec::new();
+                    let mut sets = |query: &PeerQuery| {
+                        queries.push(query.clone());
+                        self.peers.acquire(query, cluster, changes)
+                    };
+                    let allowed = spec.map(|spec| rules::allowed(spec, is_ingress, pod, &mut sets)).unwrap_or_default();
+                    let rules = Arc::new(PolicyRules::new(key.clone(), is_ingress, allowed));
+                    let own = Arc::new(Compiled { rules, queries });
+                    compiled.retain(|_, other| other.strong_count() > 0);
+                    compiled.insert(variant, Arc::downgrade(&own));
+                    own
+                });
+                all.push((is_ingress, own));
+            }
+        }
+        all
+    }
+
+    fn isolate(
+        &mut self,
+        address: Ipv4Addr,
+        listed: &BTreeSet<Arc<PolicyPod>>,
+        cluster: &ClusterNetworkState,
+        changes: &mut DataPathChanges,
+    ) {
+        let mut pods: Vec<Arc<PolicyPod>> =
+            listed.iter().filter(|pod| pod.addresses.contains(&address)).cloned().collect();
+        // The cluster has the newer labels of a pod, but may still list the one that had its address before.
+        if let Some(attached) = self.attached.get(&address) {
+            pods.retain(|pod| (&pod.namespace, &pod.name) == (&attached.namespace, &attached.name));
+            pods.extend(pods.is_empty().then(|| attached.clone()));
+        }
+        let (mut isolation, mut used) = (PodIsolation::default(), Vec::new());
+        for (is_ingress, compiled) in pods.iter().flat_map(|pod| self.policies_of(pod, cluster, changes)) {
+            let direction = if is_ingress { &mut isolation.ingress } else { &mut isolation.egress };
+            direction.get_or_insert_default().insert(compiled.rules.clone());
+            used.push(compiled);
+        }
+        let isolation = Some(isolation).filter(|isolation| *isolation != PodIsolation::default());
+        let (old, old_used) = match isolation.clone() {
+            Some(isolation) => self.isolated.insert(address, (isolation, used)).unzip(),
+            None => self.isolated.remove(&address).unzip(),
+        };
+        let unused = old_used.into_iter().flatten().filter_map(Arc::into_inner);
+        unused.flat_map(|compiled| compiled.queries).for_each(|query| self.peers.release(&query, changes));
+        if old != isolation {
+            changes.isolated.insert(address, isolation);
+        }
+    }
+}

@@ -1,0 +1,263 @@
+//! Translates Services to rules of the data path: frontends and endpoints.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::Ipv4Addr,
+    time::Duration,
+};
+
+use copepod_interfaces::EndpointSliceData;
+use copepod_network::{
+    ExternalIp, NetworkLayout, Protocol, Service, ServiceEndpoint, ServiceHost, ServicePort, Subnet, TUNNEL_PORT,
+};
+use k8s_openapi::api::core::v1;
+
+use super::{frontends::Restrictions, proxy_health::ServiceHealthCheck};
+
+/// The API's default timeout of ClientIP affinity.
+const AFFINITY_SECONDS: u64 = 10800;
+
+/// A service with one of these labels, whatever its value, is not ours: another proxy implements it, or none.
+const OF_OTHERS: [&str; 2] = ["service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless"];
+
+pub fn protocol(name: &str) -> Protocol {
+    match name {
+        "UDP" => Protocol::Udp,
+        "SCTP" => Protocol::Sctp,
+        _ => Protocol::Tcp,
+    }
+}
+
+/// A service with the endpoints of its slices, for a node in `zone`.
+pub fn convert_service(service: &v1::Service, slices: &[&EndpointSliceData], zone: Option<&str>) -> Option<Service> {
+    let (namespace, name) = (service.metadata.namespace.as_deref()?, service.metadata.name.as_deref()?);
+    let spec = service.spec.as_ref()?;
+    // The ports of a slice have the names of the service's ports.
+    let mut targets: BTreeMap<(&str, &str), Vec<(&EndpointSliceData, u16)>> = BTreeMap::new();
+    for (slice, port) in slices.iter().flat_map(|slice| slice.ports.iter().map(move |port| (*slice, port))) {
+        let target = u16::try_from(port.port).ok().map(|number| (slice, number));
+        targets.entry((&port.name, &port.protocol)).or_default().extend(target);
+    }
+    let ports = spec.ports.iter().flatten().map(|port| {
+        let named = port.name.as_deref().unwrap_or_default();
+        let wire = port.protocol.as_deref().unwrap_or("TCP");
+        let targets = targets.get(&(named, wire)).into_iter().flatten();
+        ServicePort {
+            name: named.to_owned(),
+            protocol: protocol(wire),
+            port: u16::try_from(port.port).unwrap_or_default(),
+            node_port: port.node_port.and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0),
+            endpoints: targets.flat_map(|(slice, port)| endpoints(slice, *port)).collect(),
+        }
+    });
+    let address = spec.cluster_ip.as_deref().and_then(|address| address.parse().ok());
+    let is_headless = address.is_none();
+    Some(Service {
+        namespace: namespace.to_owned(),
+        name: name.to_owned(),
+        address,
+        ports: ports.collect(),
+        hosts: slices.iter().filter(|_| is_headless).flat_map(|slice| hosts(slice)).collect(),
+        external_name: spec.external_name.clone().filter(|_| spec.type_.as_deref() == Some("ExternalName")),
+        external_traffic_local: spec.external_traffic_policy.as_deref() == Some("Local"),
+        internal_traffic_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
+        affinity: affinity(spec),
+        prefers_same_node: spec.traffic_distribution.as_deref() == Some("PreferSameNode"),
+        same_zone: zone.map(|zone| meant_for(zone, slices)).unwrap_or_default(),
+        outer: outer(service, spec),
+        withheld: BTreeMap::new(),
+        has_other_proxy: has_other_proxy(service),
+    })
+}
+
+/// Takes away what belongs to others. An endpoint must not be the tunnel of a node either: the gateway would send to it
+/// from the address of this one.
+pub fn restrict(service: &mut Service, restrictions: Option<&Restrictions>, layout: &NetworkLayout) {
+    for port in service.ports.iter_mut().filter(|port| port.protocol == Protocol::Udp) {
+        port.endpoints.retain(|endpoint| endpoint.port != TUNNEL_PORT || layout.has(endpoint.address));
+    }
+    let Some(restrictions) = restrictions else { return };
+    service.withheld = restrictions.withheld.clone();
+    for port in &mut service.ports {
+        port.node_port = port.node_port.filter(|number| !restrictions.node_ports.contains(&(port.protocol, *number)));
+    }
+}
+
+/// The ready endpoints with a hint for a zone. Hints only count once all have them: while they are being written, the
+/// first endpoint with one would get all the traffic of its zone.
+fn meant_for(zone: &str, slices: &[&EndpointSliceData]) -> BTreeSet<Ipv4Addr> {
+    let ready = || slices.iter().flat_map(|slice| &slice.endpoints).filter(|(_, endpoint)| endpoint.is_ready);
+    if ready().any(|(_, endpoint)| endpoint.for_zones.is_empty()) {
+        return BTreeSet::new();
+    }
+    let meant = ready().filter(|(_, endpoint)| endpoint.for_zones.iter().any(|hint| hint == zone));
+    meant.map(|(address, _)| *address).collect()
+}
+
+fn has_other_proxy(service: &v1::Service) -> bool {
+    let labels = service.metadata.labels.as_ref();
+    labels.is_some_and(|labels| OF_OTHERS.iter().any(|own| labels.contains_key(*own)))
+}
+
+pub fn external_ips(spec: &v1::ServiceSpec) -> impl Iterator<Item = Ipv4Addr> {
+    spec.external_ips.iter().flatten().filter_map(|address| address.parse().ok())
+}
+
+/// External IPs and load balancer addresses whose packets arrive at nodes unchanged.
+fn outer(service: &v1::Service, spec: &v1::ServiceSpec) -> Vec<ExternalIp> {
+    let external = external_ips(spec);
+    let mut outer: Vec<ExternalIp> = external.map(|address| ExternalIp { address, sources: Vec::new() }).collect();
+    if spec.type_.as_deref() == Some("LoadBalancer") {
+        let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
+        let ingress = balancer.and_then(|balancer| balancer.ingress.as_ref()).into_iter().flatten();
+        // With `ipMode: Proxy`, the load balancer terminates connections and connects to a node port.
+        let leads_here = ingress.filter(|ingress| ingress.ip_mode.as_deref() != Some("Proxy"));
+        let addresses = leads_here.filter_map(|ingress| ingress.ip.as_deref()?.parse().ok());
+        outer.extend(addresses.map(|address| ExternalIp { address, sources: sources(spec) }));
+    }
+    outer
+}
+
+fn sources(spec: &v1::ServiceSpec) -> Vec<Subnet> {
+    let named = spec.load_balancer_source_ranges.as_deref().unwrap_or_default();
+    let ranges: Vec<Subnet> = named.iter().filter_map(|range| Subnet::parse(range.trim())).collect();
+    // If all listed source ranges are IPv6, no IPv4 client is allowed. No client has this address.
+    let nobody = Subnet { base: Ipv4Addr::UNSPECIFIED, bits: 32 };
+    if ranges.is_empty() && !named.is_empty() { vec![nobody] } else { ranges }
+}
+
+/// The health check port of a service, with the number of its local endpoints.
+pub fn health_check(service: &v1::Service, slices: &[&EndpointSliceData]) -> Option<(u16, ServiceHealthCheck)> {
+    let is_local = |spec: &v1::ServiceSpec| {
+        spec.type_.as_deref() == Some("LoadBalancer") && spec.external_traffic_policy.as_deref() == Some("Local")
+    };
+    let spec = service.spec.as_ref().filter(|spec| is_local(spec) && !has_other_proxy(service))?;
+    let port = spec.health_check_node_port.and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0)?;
+    let (namespace, name) = (service.metadata.namespace.clone()?, service.metadata.name.clone()?);
+    let endpoints = slices.iter().flat_map(|slice| &slice.endpoints);
+    let here = endpoints.filter(|(_, endpoint)| endpoint.is_local && endpoint.is_ready).map(|(address, _)| address);
+    let n_local = here.collect::<BTreeSet<_>>().len();
+    Some((port, ServiceHealthCheck { namespace, name, n_local }))
+}
+
+/// How long a client stays with its endpoint.
+fn affinity(spec: &v1::ServiceSpec) -> Option<Duration> {
+    if spec.session_affinity.as_deref() != Some("ClientIP") {
+        return None;
+    }
+    let config = spec.session_affinity_config.as_ref().and_then(|config| config.client_ip.as_ref());
+    let seconds = config.and_then(|config| u64::try_from(config.timeout_seconds?).ok()).filter(|seconds| *seconds > 0);
+    Some(Duration::from_secs(seconds.unwrap_or(AFFINITY_SECONDS)))
+}
+
+fn endpoints(slice: &EndpointSliceData, port: u16) -> impl Iterator<Item = ServiceEndpoint> {
+    slice.endpoints.iter().map(move |(address, endpoint)| ServiceEndpoint {
+        address: *address,
+        port,
+        is_local: endpoint.is_local,
+        is_ready: endpoint.is_ready,
+        is_terminating: endpoint.is_terminating,
+    })
+}
+
+/// The addresses of ready endpoints. For a service that publishes addresses of pods that are not ready, its slices mark
+/// all as ready.
+fn hosts(slice: &EndpointSliceData) -> Vec<ServiceHost> {
+    let ready = slice.endpoints.iter().filter(|(_, endpoint)| endpoint.is_ready);
+    ready
+        .map(|(address, endpoint)| ServiceHost {
+            address: *address,
+            hostname: endpoint.hostname.as_deref().map(str::to_owned),
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use copepod_interfaces::SliceEndpoint;
+
+    fn converted(service: Value) -> (Service, Option<(u16, ServiceHealthCheck)>) {
+        let endpoint = |is_local| SliceEndpoint { is_ready: true, is_local, ..SliceEndpoint::default() };
+        let endpoints = [(2, true), (3, true), (4, false)];
+        let endpoints = endpoints.map(|(last, is_local)| (Ipv4Addr::new(10, 244, 0, last), endpoint(is_local)));
+        let slice = EndpointSliceData {
+            namespace: "d".into(),
+            service: "web".into(),
+            endpoints: endpoints.into(),
+            ..EndpointSliceData::default()
+        };
+        let service: v1::Service = serde_json::from_value(service).unwrap();
+        (convert_service(&service, &[&slice], None).unwrap(), health_check(&service, &[&slice]))
+    }
+
+    fn balanced(more: Value) -> Value {
+        let mut service = json!({
+            "metadata": {"namespace": "d", "name": "web"},
+            "spec": {
+                "type": "LoadBalancer", "clusterIP": "10.96.0.5", "ports": [{"port": 80}], "externalIPs": ["192.0.2.7", "::1"],
+                "loadBalancerSourceRanges": ["203.0.113.0/24", "2001:db8::/32"],
+            },
+            "status": {"loadBalancer": {"ingress": [
+                {"ip": "198.51.100.7", "ipMode": "VIP"}, {"ip": "198.51.100.8", "ipMode": "Proxy"}, {"hostname": "a.example"},
+            ]}},
+        });
+        for (field, value) in more.as_object().unwrap() {
+            service["spec"][field] = value.clone();
+        }
+        service
+    }
+
+    #[test]
+    fn a_service_is_at_the_addresses_that_lead_to_nodes() {
+        let outer = |more: Value| {
+            let outer = converted(balanced(more)).0.outer;
+            let said = outer.iter().map(|outer| {
+                let sources: Vec<String> = outer.sources.iter().map(ToString::to_string).collect();
+                format!("{} {}", outer.address, sources.join(" "))
+            });
+            said.collect::<Vec<_>>().join(", ")
+        };
+        assert_eq!(outer(json!({})), "192.0.2.7 , 198.51.100.7 203.0.113.0/24");
+        assert_eq!(outer(json!({"type": "ClusterIP"})), "192.0.2.7 ");
+        let of_others = json!({"loadBalancerSourceRanges": ["2001:db8::/32"]});
+        assert_eq!(outer(of_others), "192.0.2.7 , 198.51.100.7 0.0.0.0/32", "and not everybody");
+    }
+
+    #[test]
+    fn who_balances_load_learns_how_many_pods_are_here() {
+        let checks = |more: Value| converted(balanced(more)).1;
+        let wanted = json!({"externalTrafficPolicy": "Local", "healthCheckNodePort": 30100});
+        let check = ServiceHealthCheck { namespace: "d".into(), name: "web".into(), n_local: 2 };
+        assert_eq!(checks(wanted), Some((30100, check)));
+        assert!(checks(json!({"externalTrafficPolicy": "Cluster", "healthCheckNodePort": 30100})).is_none());
+    }
+
+    #[test]
+    fn a_service_with_a_proxy_of_its_own_keeps_its_name_only() {
+        let mut service = balanced(json!({"externalTrafficPolicy": "Local", "healthCheckNodePort": 30100}));
+        assert!(!converted(service.clone()).0.has_other_proxy);
+        for label in OF_OTHERS {
+            service["metadata"]["labels"] = json!({label: ""});
+            let (service, check) = converted(service.clone());
+            assert!(service.has_other_proxy && check.is_none(), "{label}");
+        }
+    }
+
+    #[test]
+    fn hints_for_zones_count_when_all_ready_endpoints_have_some() {
+        let meant = |endpoints: &[(&str, bool)]| {
+            let endpoints = (1..).zip(endpoints).map(|(last, (zones, is_ready))| {
+                let for_zones = zones.split_whitespace().map(str::to_owned).collect();
+                let endpoint = SliceEndpoint { is_ready: *is_ready, for_zones, ..SliceEndpoint::default() };
+                (Ipv4Addr::new(10, 244, 0, last), endpoint)
+            });
+            let slice = EndpointSliceData { endpoints: endpoints.collect(), ..EndpointSliceData::default() };
+            meant_for("a", &[&slice]).iter().map(|address| address.octets()[3]).collect::<Vec<_>>()
+        };
+        assert_eq!(meant(&[("a", true), ("b", true), ("b a", true), ("", false)]), [1, 3]);
+        assert!(meant(&[("a", true), ("", true)]).is_empty());
+    }
+}

@@ -1,0 +1,39 @@
+//! A simulated image store. Images whose names begin with `missing` cannot be pulled.
+
+use std::path::PathBuf;
+
+use copepod_interfaces::{
+    BackendError, ContainerImageConfig, ContainerPullPolicy, ImageBackend, PullError, PullProgress,
+    PullProgressCallback, RegistryAuthConfig,
+};
+
+pub struct HollowImages;
+
+#[tonic::async_trait]
+impl ImageBackend for HollowImages {
+    async fn ensure(
+        &self,
+        reference: &str,
+        _: ContainerPullPolicy,
+        _: &[RegistryAuthConfig],
+        tell: PullProgressCallback<'_>,
+    ) -> Result<ContainerImageConfig, PullError> {
+        if reference.starts_with("missing") {
+            return Err(PullError::Failed("no registry has it".into()));
+        }
+        tell(PullProgress::Present);
+        Ok(ContainerImageConfig {
+            id: format!("sha256:{reference}"),
+            entrypoint: vec!["/run".into()],
+            ..ContainerImageConfig::default()
+        })
+    }
+
+    async fn rootfs(&self, _: &ContainerImageConfig, id: &str) -> Result<PathBuf, BackendError> {
+        Ok(std::env::temp_dir().join("copepod-no-such-root").join(id))
+    }
+
+    async fn release(&self, _: &str) -> Result<(), BackendError> {
+        Ok(())
+    }
+}

@@ -1,0 +1,15 @@
+//! The node as a client of its cluster: its identity, its requests to the API, and what waits to be reported.
+
+mod api_client;
+mod connection;
+mod event_recorder;
+mod node_identity;
+mod service_account_tokens;
+mod status_manager;
+
+pub use api_client::{ApiClient, ApiError, collection};
+pub use connection::{ServerDialer, ServerTlsStream, endpoint};
+pub use event_recorder::EventRecorder;
+pub use node_identity::{NodeIdentity, NodeJoinSettings, has_joined, is_renewal_due};
+pub use service_account_tokens::ServiceAccountTokens;
+pub use status_manager::{PodStatusReport, ReportDelay, StatusManager};

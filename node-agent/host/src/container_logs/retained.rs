@@ -1,0 +1,345 @@
+//! Keeps the logs of deleted pods.
+//!
+//! Logs are most useful when their pod is gone: after a rollout, an eviction or a scale-down. So they are kept for a
+//! while, in a ring per owner. A set that restarts all the time then only displaces its own logs:
+//!
+//! ```text
+//! kept-logs/<namespace>_<owner>/<seconds>_<pod's log directory>/<container>/<attempt>.log
+//! ```
+//! The seconds are the time of the pod's end. There is no other record of these logs than the directories.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use copepod_api::Timestamp;
+use copepod_proto::nodes::LogRequest;
+use copepod_runtime::PodRef;
+use k8s_openapi::api::core::v1::Pod;
+
+use crate::pod_names::{pod_directory_name, pod_ref};
+
+/// The most pods in the ring of one owner: enough for the last rollout of a small set, or the last few crashes of a
+/// large one.
+const PODS_MAX: usize = 10;
+
+/// How long logs are kept: as long as the events that lead people to them.
+const AGE_MAX_SECONDS: i64 = 7 * 24 * 3600;
+
+/// The size limit of one owner's ring on a node.
+const OWNER_BYTES_MAX: u64 = 64 << 20;
+
+/// The size limit of all rings on a node.
+const BYTES_MAX: u64 = 1 << 30;
+
+/// File names have at most 255 bytes, and the namespace comes first.
+const OWNER_NAME_MAX: usize = 150;
+
+/// The label with the revision of a Deployment that a ReplicaSet belongs to. The name of the ReplicaSet ends in its
+/// value.
+const TEMPLATE_HASH: &str = "pod-template-hash";
+
+/// The logs of one deleted pod.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct RetainedPodLogs {
+    since: i64,
+    path: PathBuf,
+    n_bytes: u64,
+}
+
+fn dir(data_dir: &Path) -> PathBuf {
+    data_dir.join("kept-logs")
+}
+
+/// The owner of a pod's logs: its controller, or the Deployment if that is a ReplicaSet of one.
+fn ring(pod: &Pod) -> String {
+    let metadata = &pod.metadata;
+    let namespace = metadata.namespace.as_deref().unwrap_or_default();
+    let owner = metadata.owner_references.iter().flatten().find(|owner| owner.controller == Some(true));
+    let name = owner.map_or(metadata.name.as_deref().unwrap_or_default(), |owner| &owner.name);
+    let hash = metadata.labels.as_ref().and_then(|labels| labels.get(TEMPLATE_HASH));
+    let name = hash.and_then(|hash| name.strip_suffix(hash.as_str())?.strip_suffix('-')).unwrap_or(name);
+    // The name in an owner reference can be any text.
+    format!("{namespace}_{}", name[..name.floor_char_boundary(OWNER_NAME_MAX)].replace(['/', '\0'], "-"))
+}
+
+/// Keeps the logs of a pod that has ended, and removes older ones beyond the limits. Moves `log_dir`, which may be a
+/// link.
+pub fn retain_logs(data_dir: &Path, pod: &Pod, log_dir: &Path, now: Timestamp) -> io::Result<()> {
+    let place = fs::read_link(log_dir).unwrap_or_else(|_| log_dir.to_owned());
+    match size(&place) {
+        Ok(0) => fs::remove_dir_all(&place)?,
+        Ok(_) => {
+            let name = pod_directory_name(&format!("{}_", now.as_second()), &pod_ref(pod));
+            let ring = dir(data_dir).join(ring(pod));
+            fs::create_dir_all(&ring)?;
+            move_directory(&place, &ring.join(name))?;
+            enforce_limits(&dir(data_dir), now)?;
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => (),
+        Err(error) => return Err(error),
+    }
+    if log_dir.is_symlink() { fs::remove_file(log_dir) } else { Ok(()) }
+}
+
+/// Moves a directory, also to another disk.
+fn move_directory(from: &Path, to: &Path) -> io::Result<()> {
+    match fs::rename(from, to) {
+        Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
+            copy(from, to)?;
+            fs::remove_dir_all(from)
+        }
+        moved => moved,
+    }
+}
+
+fn copy(from: &Path, to: &Path) -> io::Result<()> {
+    fs::create_dir_all(to)?;
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let place = to.join(entry.file_name());
+        if entry.file_type()?.is_dir() {
+            copy(&entry.path(), &place)?;
+        } else {
+            fs::copy(entry.path(), place)?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes all of them, because the disk is full.
+pub fn remove_all_logs(data_dir: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(dir(data_dir)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Removes logs beyond the limits.
+fn enforce_limits(dir: &Path, now: Timestamp) -> io::Result<()> {
+    let mut left = Vec::new();
+    for ring in entries(dir)? {
+        let mut ring = pods(&ring)?;
+        ring.sort();
+        let mut n_bytes = 0;
+        for (place, pod) in ring.into_iter().rev().enumerate() {
+            n_bytes += pod.n_bytes;
+            let is_old = now.as_second() - pod.since > AGE_MAX_SECONDS;
+            // The newest is kept even if it exceeds the limit alone; log rotation bounds its size.
+            if is_old || place >= PODS_MAX || (place > 0 && n_bytes > OWNER_BYTES_MAX) {
+                remove(&pod)?;
+            } else {
+                left.push(pod);
+            }
+        }
+    }
+    left.sort();
+    let mut n_bytes: u64 = left.iter().map(|pod| pod.n_bytes).sum();
+    for pod in &left {
+        if n_bytes <= BYTES_MAX {
+            break;
+        }
+        n_bytes -= pod.n_bytes;
+        remove(pod)?;
+    }
+    Ok(())
+}
+
+fn remove(pod: &RetainedPodLogs) -> io::Result<()> {
+    fs::remove_dir_all(&pod.path)?;
+    match pod.path.parent().map(fs::remove_dir) {
+        // The ring is not empty.
+        Some(Err(error)) if error.kind() != io::ErrorKind::DirectoryNotEmpty => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Finds the log of a deleted pod. A request without a container is valid only if the pod had a single one.
+pub fn find(data_dir: &Path, request: &LogRequest) -> io::Result<Result<PathBuf, String>> {
+    let pod = PodRef { namespace: request.namespace.clone(), name: request.pod.clone(), uid: request.uid.clone() };
+    let is_of_pod = |path: &PathBuf| {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        name.split_inclusive('_').next().is_some_and(|seconds| name == pod_directory_name(seconds, &pod))
+    };
+    let mut found = None;
+    for ring in entries(&dir(data_dir))? {
+        found = found.or(entries(&ring)?.into_iter().find(is_of_pod));
+    }
+    let gone = format!("pod {:?} no longer exists, and its node has no retained logs for it", request.pod);
+    let Some(found) = found else { return Ok(Err(gone)) };
+    let containers: Vec<PathBuf> = entries(&found)?;
+    let names: Vec<String> =
+        containers.iter().filter_map(|path| Some(path.file_name()?.to_str()?.to_owned())).collect();
+    let container = match (request.container.as_str(), names.as_slice()) {
+        ("", [_]) => &containers[0],
+        (name, _) if names.iter().any(|known| known == name) => &found.join(name),
+        ("", _) => {
+            let names = names.join(" ");
+            return Ok(Err(format!(
+                "a container name must be specified for pod {}, choose one of: [{names}]",
+                request.pod
+            )));
+        }
+        (name, _) => {
+            let names = names.join(" ");
+            return Ok(Err(format!("container {name} in pod {} has no logs; choose one of: [{names}]", request.pod)));
+        }
+    };
+    let mut attempts: Vec<(u32, PathBuf)> = entries(container)?
+        .into_iter()
+        .filter_map(|log| Some((log.file_name()?.to_str()?.strip_suffix(".log")?.parse().ok()?, log)))
+        .collect();
+    attempts.sort();
+    if request.previous {
+        attempts.pop();
+    }
+    Ok(attempts.pop().map(|(_, log)| log).ok_or(gone))
+}
+
+/// The entries of a directory; empty if it does not exist.
+fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    match fs::read_dir(dir) {
+        Ok(entries) => {
+            let mut paths = entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+            paths.sort();
+            Ok(paths)
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        Err(error) => Err(error),
+    }
+}
+
+fn pods(ring: &Path) -> io::Result<Vec<RetainedPodLogs>> {
+    let pods = entries(ring)?.into_iter().map(|path| {
+        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        // A name without a time is not one of ours, and is removed first.
+        let since = name.split('_').next().and_then(|seconds| seconds.parse().ok()).unwrap_or(0);
+        Ok(RetainedPodLogs { since, n_bytes: size(&path)?, path })
+    });
+    pods.collect()
+}
+
+fn size(dir: &Path) -> io::Result<u64> {
+    let mut n_bytes = 0;
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        n_bytes += if entry.file_type()?.is_dir() { size(&entry.path())? } else { entry.metadata()?.len() };
+    }
+    Ok(n_bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{Value, json};
+
+    struct World(tempfile::TempDir);
+
+    impl World {
+        /// Ends a pod that has written `n_bytes`.
+        fn ends(&self, name: &str, metadata: Value, second: i64, n_bytes: usize) {
+            let reference = PodRef { namespace: "d".into(), name: name.into(), uid: "u".into() };
+            let log_dir = self.0.path().join("logs").join(pod_directory_name("", &reference));
+            fs::create_dir_all(log_dir.join("c")).unwrap();
+            fs::write(log_dir.join("c/0.log"), vec![b'x'; n_bytes]).unwrap();
+            let mut pod = json!({"metadata": metadata});
+            pod["metadata"]["name"] = json!(name);
+            pod["metadata"]["namespace"] = json!("d");
+            pod["metadata"]["uid"] = json!("u");
+            let pod: Pod = serde_json::from_value(pod).unwrap();
+            retain_logs(self.0.path(), &pod, &log_dir, Timestamp::from_second(second).unwrap()).unwrap();
+            assert!(!log_dir.exists());
+        }
+
+        fn kept(&self) -> Vec<String> {
+            let dir = dir(self.0.path());
+            let rings = entries(&dir).unwrap();
+            let pods = rings.iter().flat_map(|ring| entries(ring).unwrap());
+            pods.map(|pod| pod.strip_prefix(&dir).unwrap().to_string_lossy().into_owned()).collect()
+        }
+    }
+
+    fn of(kind: &str, name: &str, hash: &str) -> Value {
+        let owner = json!({"apiVersion": "v1", "kind": kind, "name": name, "uid": "o", "controller": true});
+        json!({"ownerReferences": [owner], "labels": {TEMPLATE_HASH: hash}})
+    }
+
+    #[test]
+    fn logs_are_kept_and_found_whatever_the_pod_and_its_owner_are_called() {
+        let world = World(tempfile::tempdir().unwrap());
+        let owner = json!({"apiVersion": "v1", "kind": "K", "name": "/../../out", "uid": "o", "controller": true});
+        for length in [245, 253] {
+            let name = "p".repeat(length);
+            world.ends(&name, json!({"ownerReferences": [owner]}), 1_800_000_000 + length as i64, 1);
+            let request = LogRequest { namespace: "d".into(), pod: name, uid: "u".into(), ..LogRequest::default() };
+            let found = find(world.0.path(), &request).unwrap().unwrap();
+            assert!(found.starts_with(dir(world.0.path()).join("d_-..-..-out")), "{found:?}");
+        }
+    }
+
+    #[test]
+    fn revisions_share_a_ring_and_bare_pods_have_their_own() {
+        let world = World(tempfile::tempdir().unwrap());
+        world.ends("web-1-a", of("ReplicaSet", "web-1", "1"), 100, 5);
+        world.ends("web-2-b", of("ReplicaSet", "web-2", "2"), 101, 5);
+        world.ends("alone", json!({}), 102, 5);
+        world.ends("silent", json!({}), 103, 0);
+        assert_eq!(world.kept(), ["d_alone/102_d_alone_u", "d_web/100_d_web-1-a_u", "d_web/101_d_web-2-b_u"]);
+        remove_all_logs(world.0.path()).unwrap();
+        assert!(world.kept().is_empty() && remove_all_logs(world.0.path()).is_ok());
+    }
+
+    #[test]
+    fn a_ring_forgets_its_oldest_and_everything_after_a_week() {
+        let world = World(tempfile::tempdir().unwrap());
+        world.ends("alone", json!({}), 0, 5);
+        for n in 0..PODS_MAX as i64 + 2 {
+            world.ends(&format!("p{n}"), of("Job", "many", ""), 1000 + n, 5);
+        }
+        let kept = world.kept();
+        assert_eq!(kept.len(), PODS_MAX + 1, "{kept:?}");
+        assert!(!kept.iter().any(|pod| pod.contains("_p0_") || pod.contains("_p1_")), "{kept:?}");
+        world.ends("late", json!({}), AGE_MAX_SECONDS + 1, 5);
+        assert!(!world.kept().iter().any(|pod| pod.contains("alone")), "a week old");
+    }
+
+    #[test]
+    fn a_loud_owner_pushes_out_its_own_logs_only() {
+        let world = World(tempfile::tempdir().unwrap());
+        world.ends("quiet", json!({}), 1, 5);
+        let much = OWNER_BYTES_MAX as usize / 2;
+        for n in 0..3 {
+            world.ends(&format!("p{n}"), of("Job", "loud", ""), 10 + n, much);
+        }
+        assert_eq!(world.kept(), ["d_loud/11_d_p1_u", "d_loud/12_d_p2_u", "d_quiet/1_d_quiet_u"]);
+    }
+
+    #[test]
+    fn what_was_asked_for_is_found_or_told() {
+        let world = World(tempfile::tempdir().unwrap());
+        let log_dir = world.0.path().join("logs/d_two_u");
+        for (container, attempt) in [("a", 0), ("a", 9), ("a", 10), ("b", 0)] {
+            fs::create_dir_all(log_dir.join(container)).unwrap();
+            fs::write(log_dir.join(container).join(format!("{attempt}.log")), "x").unwrap();
+        }
+        let pod: Pod =
+            serde_json::from_value(json!({"metadata": {"namespace": "d", "name": "two", "uid": "u"}})).unwrap();
+        retain_logs(world.0.path(), &pod, &log_dir, Timestamp::UNIX_EPOCH).unwrap();
+        let find = |pod: &str, container: &str, previous: bool| {
+            let (namespace, uid) = ("d".into(), "u".into());
+            let (pod, container) = (pod.into(), container.into());
+            let asked = LogRequest { namespace, pod, uid, container, previous, ..LogRequest::default() };
+            match find(world.0.path(), &asked).unwrap() {
+                Ok(path) => path.file_name().unwrap().to_string_lossy().into_owned(),
+                Err(why) => why,
+            }
+        };
+        assert_eq!(find("two", "a", false), "10.log");
+        assert_eq!(find("two", "a", true), "9.log");
+        assert_eq!(find("two", "", false), "a container name must be specified for pod two, choose one of: [a b]");
+        assert_eq!(find("two", "c", false), "container c in pod two has no logs; choose one of: [a b]");
+        assert!(find("three", "", false).contains("no retained logs"));
+        assert!(find("two", "b", true).contains("no retained logs"));
+    }
+}

@@ -1,0 +1,20 @@
+//! The machine as a node: its facts and files, its resources and conditions, eviction decisions, and container logs.
+
+pub mod container_logs;
+pub mod disk_usage;
+pub mod eviction;
+mod host;
+pub mod machine;
+pub mod metrics_page;
+mod node;
+pub mod node_allocatable;
+pub mod node_conditions;
+mod pod_names;
+pub mod signals;
+pub mod stalls;
+pub mod taint;
+pub mod thresholds;
+
+pub use host::{Host, LinuxHost, SYSTEMD};
+pub use node::NodeInfo;
+pub use pod_names::*;

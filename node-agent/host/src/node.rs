@@ -1,0 +1,60 @@
+//! The facts about a node that do not change while its agent runs, and where its files are.
+
+use std::{collections::BTreeMap, path::PathBuf};
+
+use copepod_api::Quantity;
+use copepod_pods::downward_api::DownwardApiValues;
+use copepod_runtime::PodRef;
+
+use crate::pod_names::pod_directory_name;
+
+pub struct NodeInfo {
+    pub name: String,
+    /// The domain of the cluster's DNS names.
+    pub domain: String,
+    /// The cgroup of its pods, below `copepod/`.
+    pub cgroup: String,
+    pub host_ips: Vec<String>,
+    pub capacity: BTreeMap<String, Quantity>,
+    pub allocatable: BTreeMap<String, Quantity>,
+    /// The certificate of the cluster's CA.
+    pub authority: String,
+    pub data_dir: PathBuf,
+    /// For what must not be on a disk. It survives the agent, but not a reboot.
+    pub memory_dir: PathBuf,
+    /// The directory in which collectors look for container logs (`container_logs`).
+    pub log_root: PathBuf,
+}
+
+impl NodeInfo {
+    /// The directory of local volumes.
+    pub fn storage_dir(&self) -> PathBuf {
+        self.data_dir.join("storage")
+    }
+
+    pub fn pod_dir(&self, uid: &str) -> PathBuf {
+        self.data_dir.join("pods").join(uid)
+    }
+
+    /// The same in memory.
+    pub fn pod_memory(&self, uid: &str) -> PathBuf {
+        self.memory_dir.join("pods").join(uid)
+    }
+
+    /// The directory of a pod's logs, or a link to the one in `/var/log/pods`. Both have this name (`container_logs`).
+    pub fn log_dir(&self, pod: &PodRef) -> PathBuf {
+        self.data_dir.join("logs").join(pod_directory_name("", pod))
+    }
+
+    pub fn log_path(&self, pod: &PodRef, container: &str, attempt: u32) -> PathBuf {
+        self.log_dir(pod).join(container).join(format!("{attempt}.log"))
+    }
+
+    pub fn facts(&self, pod_ips: &[String]) -> DownwardApiValues {
+        DownwardApiValues {
+            host_ips: self.host_ips.clone(),
+            pod_ips: pod_ips.to_vec(),
+            allocatable: self.allocatable.clone(),
+        }
+    }
+}

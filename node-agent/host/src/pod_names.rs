@@ -1,0 +1,47 @@
+//! What a pod, its containers and its directories are called on a node.
+
+use copepod_api::node::restriction::MIRROR_POD_ANNOTATION;
+use copepod_pods::QosClass;
+use copepod_runtime::PodRef;
+use k8s_openapi::api::core::v1::Pod;
+
+pub fn pod_ref(pod: &Pod) -> PodRef {
+    let text = |value: &Option<String>| value.clone().unwrap_or_default();
+    PodRef { namespace: text(&pod.metadata.namespace), name: text(&pod.metadata.name), uid: text(&pod.metadata.uid) }
+}
+
+pub fn container_id(pod: &PodRef, name: &str, attempt: u32) -> String {
+    format!("{}-{name}-{attempt}", pod.uid)
+}
+
+/// The cgroup of a pod: `/copepod/<node>/<qos>/pod<uid>`.
+pub fn cgroup_parent(node: &str, pod: &Pod) -> String {
+    let class = QosClass::of(pod).name().to_lowercase();
+    format!("/copepod/{node}/{class}/pod{}", pod.metadata.uid.as_deref().unwrap_or_default())
+}
+
+/// The longest file name.
+pub(crate) const NAME_BYTES_MAX: usize = 255;
+
+/// `<prefix><namespace>_<pod>_<uid>`. If that is too long for a file name, the end of the pod's name is cut off.
+pub fn pod_directory_name(prefix: &str, PodRef { namespace, name, uid }: &PodRef) -> String {
+    let room = NAME_BYTES_MAX.saturating_sub(prefix.len() + namespace.len() + uid.len() + 2);
+    format!("{prefix}{namespace}_{}_{uid}", &name[..name.floor_char_boundary(room)])
+}
+
+/// The annotation with the source of a pod, as kubelets set it.
+pub const CONFIG_SOURCE: &str = "kubernetes.io/config.source";
+
+/// Whether a pod comes from a file of this machine.
+pub fn is_static(pod: &Pod) -> bool {
+    pod.metadata
+        .annotations
+        .as_ref()
+        .and_then(|annotations| annotations.get(CONFIG_SOURCE))
+        .is_some_and(|it| it == "file")
+}
+
+/// Whether a pod only shows a static pod in the API.
+pub fn is_mirror(pod: &Pod) -> bool {
+    pod.metadata.annotations.as_ref().is_some_and(|annotations| annotations.contains_key(MIRROR_POD_ANNOTATION))
+}

@@ -1,0 +1,121 @@
+//! The images of pods: from registries, pushed to the cluster, and as volumes.
+
+pub(crate) mod image_volumes;
+pub(crate) mod pushed;
+
+use std::sync::Arc;
+
+use copepod_api::config_copies::ConfigPins;
+use copepod_assignments::NodeViewReader;
+use copepod_cluster_client::EventRecorder;
+use copepod_host::pod_ref;
+use copepod_interfaces::{
+    ContainerImageConfig, ContainerPullPolicy, ImageBackend, PullError, PullProgress, PullProgressCallback,
+    pull_credentials,
+};
+use copepod_pods::spec;
+use k8s_openapi::api::core::v1::{Container, Pod};
+
+use self::pushed::NodePushedImages;
+
+/// Gets the images that pods name.
+pub struct ImageManager {
+    backend: Arc<dyn ImageBackend>,
+    pushed: Arc<NodePushedImages>,
+    view: NodeViewReader,
+    events: Arc<EventRecorder>,
+}
+
+impl ImageManager {
+    pub fn new(
+        backend: Arc<dyn ImageBackend>,
+        pushed: Arc<NodePushedImages>,
+        view: NodeViewReader,
+        events: Arc<EventRecorder>,
+    ) -> ImageManager {
+        ImageManager { backend, pushed, view, events }
+    }
+
+    /// Resolves an image, and pulls it if it is missing. With `ask`, the registry is asked even if there is a local image
+    /// of that name.
+    pub async fn ensure_image(
+        &self,
+        pod: &Pod,
+        container: &Container,
+        ask: bool,
+    ) -> Result<ContainerImageConfig, PullError> {
+        let policy = match spec::pull_policy(container) {
+            "Never" => ContainerPullPolicy::Never,
+            _ if ask => ContainerPullPolicy::Always,
+            _ => ContainerPullPolicy::IfNotPresent,
+        };
+        let reference = spec::image(container);
+        if reference.trim().is_empty() {
+            return Err(PullError::InvalidName("the container has no image".into()));
+        }
+        let (pod_ref, place) = (pod_ref(pod), spec::field_path(pod, &container.name));
+        let tell = |progress: PullProgress| {
+            let (reason, text) = told(reference, progress);
+            self.events.normal(&pod_ref, Some(&place), reason, text);
+        };
+        self.ensure(pod, reference, policy, &tell).await
+    }
+
+    /// The image that a name means to a pod: what was pushed to its namespace, or else what the node or a registry has.
+    async fn ensure(
+        &self,
+        pod: &Pod,
+        reference: &str,
+        policy: ContainerPullPolicy,
+        tell: PullProgressCallback<'_>,
+    ) -> Result<ContainerImageConfig, PullError> {
+        if let Some((key, image)) = self.pushed.meant_by(pod, reference) {
+            return Box::pin(self.pushed.ensure(&key, &image, tell)).await;
+        }
+        let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+        let names = pod.spec.iter().flat_map(|spec| spec.image_pull_secrets.iter().flatten());
+        let secrets = names
+            .filter_map(|reference| self.view.current().secret(namespace, &reference.name, &ConfigPins::default()));
+        let credentials: Vec<_> = secrets.flat_map(|secret| pull_credentials::parse(&secret)).collect();
+        self.backend.ensure(reference, policy, &credentials, tell).await
+    }
+}
+
+/// The event for the progress of a pull, worded as by kubelets.
+fn told(image: &str, progress: PullProgress) -> (&'static str, String) {
+    match progress {
+        PullProgress::Present => ("Pulled", format!("Container image \"{image}\" already present on machine")),
+        PullProgress::Pulling { .. } => ("Pulling", format!("Pulling image \"{image}\"")),
+        PullProgress::Pulled { bytes, took } => {
+            let millis = took.as_millis();
+            let took = match millis {
+                0..1000 => format!("{millis}ms"),
+                1000..60_000 => format!("{}s", millis as f64 / 1000.0),
+                _ => format!("{}m{}s", millis / 60_000, (millis % 60_000) as f64 / 1000.0),
+            };
+            let size = bytes.map_or_else(String::new, |bytes| format!(" Image size: {bytes} bytes."));
+            let text = format!("Successfully pulled image \"{image}\" in {took} ({took} including waiting).{size}");
+            ("Pulled", text)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn how_long_an_image_took_is_said_as_people_read_it() {
+        let told = |millis| {
+            let (reason, text) =
+                told("x:1", PullProgress::Pulled { bytes: Some(7), took: Duration::from_millis(millis) });
+            assert_eq!(reason, "Pulled");
+            text
+        };
+        let first = "Successfully pulled image \"x:1\" in 140ms (140ms including waiting). Image size: 7 bytes.";
+        assert_eq!(told(140), first);
+        assert!(told(2_500).contains(" in 2.5s (") && told(61_020).contains(" in 1m1.02s ("));
+    }
+}

@@ -1,0 +1,277 @@
+//! Images that were pushed to the cluster: fetches those that this node keeps or that its pods name, and removes the rest.
+//!
+//! Blobs come from other nodes, through the leader: no agent dials another.
+
+use std::{
+    collections::BTreeMap,
+    path::PathBuf,
+    sync::{Arc, Mutex, OnceLock, Weak},
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use copepod_api::{
+    Key,
+    pushed_images::{self, CHUNK_BYTES, CONTENT, PUSHED_IMAGES, PushedImage},
+};
+use copepod_assignments::{AssignedObjectKey, NodeView, NodeViewReader};
+use copepod_base::lock;
+use copepod_cluster_client::{ApiClient, ApiError};
+use copepod_host::is_static;
+use copepod_images::{Digest, ImageError, PullProgress, PushLimits, PushedBlobs, SizedBlob, Store};
+use copepod_interfaces::{ContainerImageConfig, PullError, PullProgressCallback};
+use http::Method;
+use k8s_openapi::api::core::v1::Pod;
+use kube_core::{ApiResource, DynamicObject, GroupVersionKind, Request, Resource};
+
+/// How long blobs stay that nothing needs: a push that broke off goes on, and a deletion can be undone.
+const GRACE: Duration = Duration::from_secs(3600);
+
+/// How often such blobs are looked for.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
+
+/// The first pause after an image could not be fetched, and the longest.
+const RETRY: Duration = Duration::from_secs(1);
+const RETRY_MAX: Duration = Duration::from_secs(60);
+
+/// How often a chunk is asked for while servers are busy or change their leader.
+const ATTEMPTS_MAX: u32 = 5;
+
+/// A chunk takes this long at less than a megabit per second.
+const CHUNK_MAX: Duration = Duration::from_secs(60);
+
+type FetchLock = tokio::sync::Mutex<()>;
+
+pub struct NodePushedImages {
+    store_dir: PathBuf,
+    node: String,
+    /// A CRI runtime has an image store of its own, and no call that adds to it.
+    can_run: bool,
+    /// Opened when it is first needed.
+    blobs: OnceLock<Arc<PushedBlobs>>,
+    /// A lock for each namespace and manifest that is being fetched.
+    fetches: Mutex<BTreeMap<(String, Digest), Weak<FetchLock>>>,
+    view: NodeViewReader,
+    api: ApiClient,
+}
+
+impl NodePushedImages {
+    pub fn new(
+        node: &str,
+        store_dir: PathBuf,
+        can_run: bool,
+        view: NodeViewReader,
+        api: ApiClient,
+    ) -> NodePushedImages {
+        NodePushedImages {
+            store_dir,
+            node: node.to_owned(),
+            can_run,
+            blobs: OnceLock::new(),
+            fetches: Mutex::default(),
+            view,
+            api,
+        }
+    }
+
+    /// Works on the files outside of the async runtime's threads.
+    pub async fn with_blobs<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&PushedBlobs) -> Result<T, ImageError> + Send + 'static,
+    ) -> Result<T, ImageError> {
+        let blobs = match self.blobs.get() {
+            Some(blobs) => blobs.clone(),
+            None => {
+                let opened = PushedBlobs::new(Store::open(&self.store_dir)?, &self.node, PushLimits::default());
+                self.blobs.get_or_init(|| opened.into()).clone()
+            }
+        };
+        let done = tokio::task::spawn_blocking(move || work(&blobs)).await;
+        done.unwrap_or_else(|error| Err(ImageError::Busy(format!("a pushed image task failed: {error}"))))
+    }
+
+    /// The pushed image that a pod means by a name. A static pod is the machine's, and nothing in the API changes what it runs.
+    pub(crate) fn meant_by(&self, pod: &Pod, reference: &str) -> Option<(Key, Arc<PushedImage>)> {
+        let key = pushed_images::key_of(pod.metadata.namespace.as_deref()?, reference)?;
+        let image = self.view.current().get::<PushedImage>(key.namespace(), key.name())?;
+        (image.is_meant_by(reference) && !is_static(pod)).then_some((key, image))
+    }
+
+    /// Makes a pushed image ready for a container.
+    pub(crate) async fn ensure(
+        &self,
+        key: &Key,
+        image: &PushedImage,
+        tell: PullProgressCallback<'_>,
+    ) -> Result<ContainerImageConfig, PullError> {
+        let failed = |why: &dyn std::fmt::Display| {
+            PullError::Failed(format!(
+                "failed to get {}, which was pushed to namespace {}: {why}",
+                image.spec.image,
+                key.namespace()
+            ))
+        };
+        if !self.can_run {
+            return Err(failed(&"this node's CRI runtime supports only images from registries"));
+        }
+        let (begun, bytes) = (Instant::now(), Some(image.spec.size));
+        let unpacked = async {
+            let transfer = Transfer { images: self, key, manifest: image.spec.manifest.parse()? };
+            let was_here = transfer.is_here().await?;
+            if !was_here {
+                tell(PullProgress::Pulling { bytes });
+                transfer.fetch().await?;
+            }
+            let unpacked =
+                transfer.on_disk(|blobs, namespace, manifest| blobs.unpack(namespace, manifest, "it")).await?;
+            tell(if was_here { PullProgress::Present } else { PullProgress::Pulled { bytes, took: begun.elapsed() } });
+            Ok::<_, ImageError>(ContainerImageConfig::of(unpacked, &image.spec.image.parse()?))
+        };
+        unpacked.await.map_err(|error| failed(&error))
+    }
+
+    /// Fetches every image that the node was told of before a pod asks for it, and says so for those that it keeps. Runs for
+    /// as long as the agent does.
+    pub async fn keep(&self) {
+        let mut retry = RETRY;
+        let images = |view: &NodeView| -> Vec<(Key, Arc<PushedImage>)> {
+            let key = |place: &AssignedObjectKey| Key::new(PUSHED_IMAGES, &*place.namespace, &*place.name);
+            view.all().map(|(place, image)| (key(place), image)).collect()
+        };
+        loop {
+            let told = images(&self.view.current());
+            let (mut needed, mut has_failed) = (Vec::new(), false);
+            for (key, image) in &told {
+                let Ok(manifest) = image.spec.manifest.parse::<Digest>() else { continue };
+                needed.push((key.namespace().to_owned(), manifest.clone()));
+                if let Err(error) = Box::pin(Transfer { images: self, key, manifest }.keep(image)).await {
+                    tracing::warn!(image = image.spec.image, namespace = key.namespace(), %error, "failed to fetch a pushed image; retrying");
+                    has_failed = true;
+                }
+            }
+            if PushedBlobs::exist_in(&self.store_dir)
+                && let Err(error) = self.with_blobs(move |blobs| blobs.sweep(&needed, Instant::now(), GRACE)).await
+            {
+                tracing::warn!(%error, "failed to remove unused blobs of pushed images");
+            }
+            let pause = if has_failed { retry } else { SWEEP_INTERVAL };
+            retry = if has_failed { (retry * 2).min(RETRY_MAX) } else { RETRY };
+            let _ = tokio::time::timeout(pause, self.view.until(|view| images(view) != told)).await;
+        }
+    }
+
+    fn lock_of(&self, namespace: &str, manifest: &Digest) -> Arc<FetchLock> {
+        let mut fetches = lock(&self.fetches);
+        fetches.retain(|_, lock| lock.strong_count() > 0);
+        let known = fetches.entry((namespace.to_owned(), manifest.clone())).or_default();
+        let lock = known.upgrade().unwrap_or_default();
+        *known = Arc::downgrade(&lock);
+        lock
+    }
+}
+
+/// An image on its way to this node.
+struct Transfer<'a> {
+    images: &'a NodePushedImages,
+    key: &'a Key,
+    manifest: Digest,
+}
+
+impl Transfer<'_> {
+    async fn on_disk<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&PushedBlobs, &str, &Digest) -> Result<T, ImageError> + Send + 'static,
+    ) -> Result<T, ImageError> {
+        let (namespace, manifest) = (self.key.namespace().to_owned(), self.manifest.clone());
+        self.images.with_blobs(move |blobs| work(blobs, &namespace, &manifest)).await
+    }
+
+    async fn is_here(&self) -> Result<bool, ImageError> {
+        self.on_disk(|blobs, namespace, manifest| Ok(blobs.is_sealed(namespace, manifest))).await
+    }
+
+    async fn keep(&self, image: &PushedImage) -> Result<(), ImageError> {
+        let keeper = image.keeper(&self.images.node);
+        if keeper.is_some() || self.images.can_run {
+            self.fetch().await?;
+        }
+        if keeper.is_some_and(|keeper| keeper.manifest != image.spec.manifest) {
+            self.request(Method::PATCH, "").await?;
+        }
+        Ok(())
+    }
+
+    async fn fetch(&self) -> Result<(), ImageError> {
+        let lock = self.images.lock_of(self.key.namespace(), &self.manifest);
+        let _alone = lock.lock().await;
+        if self.is_here().await? {
+            return Ok(());
+        }
+        // Asked for even if it is here: only a node that has sealed the image gives it out, and that proves that the
+        // namespace owns all that it names.
+        let mut document = Vec::new();
+        while document.len() % CHUNK_BYTES == 0 && document.len() <= 4 * CHUNK_BYTES {
+            let chunk = self.chunk(&self.manifest, document.len() as u64).await?;
+            if chunk.is_empty() {
+                break;
+            }
+            document.extend_from_slice(&chunk);
+        }
+        let named = self.on_disk(move |blobs, namespace, manifest| {
+            blobs.write(namespace, &(manifest.clone(), document.len() as u64), 0, &document)?;
+            blobs.blobs_of(namespace, manifest)
+        });
+        for blob in named.await? {
+            self.fetch_blob(blob).await?;
+        }
+        self.on_disk(|blobs, namespace, manifest| blobs.seal(namespace, manifest)).await.map(drop)
+    }
+
+    async fn fetch_blob(&self, blob: SizedBlob) -> Result<(), ImageError> {
+        let own = blob.clone();
+        let first = self.on_disk(move |blobs, namespace, _| {
+            blobs.adopt(namespace, &own)?;
+            blobs.offset(namespace, &own)
+        });
+        let mut next = first.await?;
+        while let Some(offset) = next {
+            let (chunk, own) = (self.chunk(&blob.0, offset).await?, blob.clone());
+            if chunk.is_empty() && offset < blob.1 {
+                return Err(ImageError::Malformed(format!(
+                    "{} is truncated after {offset} of {} bytes",
+                    blob.0, blob.1
+                )));
+            }
+            next = self.on_disk(move |blobs, namespace, _| blobs.write(namespace, &own, offset, &chunk)).await?;
+        }
+        Ok(())
+    }
+
+    async fn chunk(&self, digest: &Digest, offset: u64) -> Result<Bytes, ImageError> {
+        self.request(Method::GET, &format!("&digest={digest}&offset={offset}")).await
+    }
+
+    async fn request(&self, method: Method, query: &str) -> Result<Bytes, ImageError> {
+        let (namespace, name, manifest) = (self.key.namespace(), self.key.name(), &self.manifest);
+        let kind = GroupVersionKind::gvk(&PUSHED_IMAGES.group, "v1", "PushedImage");
+        let resource = ApiResource::from_gvk_with_plural(&kind, &PUSHED_IMAGES.plural);
+        let images = Request::new(DynamicObject::url_path(&resource, Some(namespace)));
+        let mut attempt = 1;
+        loop {
+            let request =
+                images.get_subresource(&format!("{CONTENT}?manifest={manifest}{query}"), name).map(|mut request| {
+                    *request.method_mut() = method.clone();
+                    request
+                });
+            match self.images.api.send(request, CHUNK_MAX).await {
+                Err(ApiError::Unanswered(_) | ApiError::Refused { code: 429 | 503 | 504, .. })
+                    if attempt < ATTEMPTS_MAX =>
+                {
+                    attempt += 1;
+                    tokio::time::sleep(RETRY).await;
+                }
+                answer => return answer.map_err(|error| ImageError::Registry(error.to_string())),
+            }
+        }
+    }
+}

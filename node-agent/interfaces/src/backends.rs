@@ -1,0 +1,265 @@
+//! The interfaces between the agent and its backends: container runtime, network and image store.
+//!
+//! `copepod_backends` implements them for real machines, and in memory for tests and benchmarks. The types of the
+//! runtime's interface are those of `copepod_runtime`.
+
+use std::{
+    net::IpAddr,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use copepod_api::Timestamp;
+use copepod_host::Host;
+use copepod_images::{Reference, StoredImage};
+use k8s_openapi::{Metadata, api::core::v1::Pod, apimachinery::pkg::apis::meta::v1::ObjectMeta};
+use tokio::sync::watch;
+
+use crate::network_state::ClusterNetworkState;
+
+pub use copepod_images::{
+    EnsureError as PullError, ImageFsSpace, ImageGcPolicy, ImageGcResult, ImageSummary, PullProgress,
+    RegistryAuthConfig, RegistryPullPolicy as ContainerPullPolicy,
+};
+pub use copepod_network::{NetworkCondition, Subnet};
+
+pub use copepod_runtime::{
+    AppArmor, AttachedProcess, BoxedReader, BoxedWriter, Capabilities, Cgroup, ContainerSpec, ContainerState,
+    DeviceFile, ExecOutput, Exit, HostPort, Mount, PodRef, Propagation, Resources, RuntimeError, SandboxSpec,
+    SandboxState, Seccomp, Selinux, StartError, State, StdioOptions, TerminalSize, Usage, UserAsked, UserIds,
+    user_namespace::PodUserNamespace,
+};
+
+/// A message for people. It does not say what the caller was doing: the caller adds that.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct BackendError(pub String);
+
+impl<T: Into<String>> From<T> for BackendError {
+    fn from(text: T) -> BackendError {
+        BackendError(text.into())
+    }
+}
+
+/// The object that an event is about.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct InvolvedObjectRef {
+    pub api_version: String,
+    pub kind: String,
+    /// Empty for a cluster-scoped object.
+    pub namespace: String,
+    pub name: String,
+    /// `kubectl describe` finds events by it.
+    pub uid: String,
+}
+
+impl InvolvedObjectRef {
+    pub fn of<T: Metadata<Ty = ObjectMeta>>(object: &T) -> InvolvedObjectRef {
+        let ObjectMeta { namespace, name, uid, .. } = object.metadata();
+        let [namespace, name, uid] = [namespace, name, uid].map(|text| text.clone().unwrap_or_default());
+        InvolvedObjectRef { api_version: T::API_VERSION.into(), kind: T::KIND.into(), namespace, name, uid }
+    }
+}
+
+/// A Warning event. Repetitions are counted in one Event object, and sent with exponential backoff.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ObjectWarning {
+    pub object: InvolvedObjectRef,
+    pub reason: &'static str,
+    pub message: String,
+}
+
+/// How the pod of a sandbox is connected to the network.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SandboxNetwork {
+    /// It uses the machine's network.
+    Machine,
+    /// It has this network namespace, which `NetworkBackend::attach` must configure.
+    Namespace(PathBuf),
+    /// The runtime has configured its network, and these are its addresses.
+    Given(Vec<IpAddr>),
+}
+
+/// Sandboxes and containers.
+///
+/// Workers of different pods call this concurrently, and one worker may stop a container while it waits for its end.
+/// Every call may be repeated, for example after a restart of the agent: creating a sandbox that exists succeeds, and
+/// so does stopping or removing what is gone. Containers must keep running while no agent does. Implementations decide
+/// nothing about the pod: they return an error, and the worker decides when to try again.
+#[tonic::async_trait]
+pub trait RuntimeBackend: Send + Sync + 'static {
+    async fn list(&self) -> Result<Vec<SandboxState>, RuntimeError>;
+    async fn create_sandbox(&self, spec: &SandboxSpec) -> Result<SandboxNetwork, RuntimeError>;
+    /// Whether containers can run in the sandbox. The worker replaces a sandbox for which this is false.
+    async fn has_sandbox(&self, id: &str) -> Result<bool, RuntimeError>;
+    /// Kills all processes of the sandbox, and removes it with its containers.
+    async fn remove_sandbox(&self, id: &str) -> Result<(), RuntimeError>;
+    async fn start(&self, spec: &ContainerSpec) -> Result<Timestamp, StartError>;
+    /// Returns the exit of a container, at once if it has ended.
+    async fn wait(&self, id: &str) -> Result<Exit, RuntimeError>;
+    async fn stop(&self, id: &str, grace: Duration) -> Result<(), RuntimeError>;
+    /// Changes the resources of a running container.
+    async fn resize(&self, id: &str, resources: &Resources) -> Result<(), RuntimeError>;
+    /// Changes the limits of a pod as a whole.
+    async fn resize_pod(&self, _sandbox: &str, _resources: &Resources) -> Result<(), RuntimeError> {
+        Ok(())
+    }
+    async fn remove_container(&self, id: &str) -> Result<(), RuntimeError>;
+    /// Runs a command in a container and waits for it. There is no time limit if `timeout` is zero. An error means that
+    /// the command could not run; its failure is in the exit code.
+    async fn exec(&self, id: &str, command: &[String], timeout: Duration) -> Result<ExecOutput, RuntimeError>;
+    /// Starts a command in a container, and returns its streams.
+    async fn run(&self, id: &str, command: &[String], wanted: StdioOptions) -> Result<AttachedProcess, RuntimeError>;
+    /// Attaches to the streams of a container's process.
+    async fn attach(&self, id: &str, wanted: StdioOptions) -> Result<AttachedProcess, RuntimeError>;
+    /// Why pods cannot have a user namespace, if they cannot.
+    fn lacks_own_users(&self) -> Option<String> {
+        Some("runtime does not support user namespaces".into())
+    }
+    /// The user namespace of a sandbox, if it has its own.
+    fn users(&self, _sandbox: &str) -> Option<PodUserNamespace> {
+        None
+    }
+    /// The path of a sandbox's network namespace, if the agent may enter it. `/proc/self/ns/net` is that of the
+    /// machine.
+    fn network_namespace(&self, sandbox: &str) -> Option<PathBuf>;
+    async fn usage(&self) -> Vec<Usage>;
+    /// The cgroups of the running containers. Empty if the runtime does not expose them; `usage` is then the only
+    /// source of metrics.
+    async fn cgroups(&self) -> Vec<Cgroup> {
+        Vec::new()
+    }
+    /// Name and version, for example `copepod://0.1.0`.
+    fn version(&self) -> String;
+}
+
+/// A pod to attach to the network.
+#[derive(Clone, Debug)]
+pub struct PodNetworkRequest {
+    pub pod: PodRef,
+    /// The labels and named ports of the pod, which policies refer to.
+    pub object: Arc<Pod>,
+    pub host_ports: Vec<HostPort>,
+    pub hostname: String,
+    /// The content of `/etc/resolv.conf` in its containers.
+    pub resolv_conf: String,
+}
+
+#[tonic::async_trait]
+pub trait NetworkBackend: Send + Sync + 'static {
+    /// Connects a pod to the network, and returns its addresses. A repeated call returns the same ones.
+    async fn attach(&self, pod: &PodNetworkRequest, netns: &Path) -> Result<Vec<IpAddr>, BackendError>;
+    async fn detach(&self, pod: &PodRef) -> Result<(), BackendError>;
+    /// Keeps the addresses and host ports of a pod that was attached by an earlier agent.
+    async fn adopt(&self, pod: &PodNetworkRequest, addresses: &[IpAddr]) -> Result<(), BackendError>;
+    /// Configures the data path. When this returns, every new connection on this node follows `cluster`: the agent then
+    /// acknowledges the revision, and pods elsewhere stop because of that. After an error, the agent calls it again.
+    async fn apply(&self, cluster: &ClusterNetworkState) -> Result<(), BackendError>;
+    /// What is left out of the data path at present, and why. The agent records these after every `apply`.
+    async fn warnings(&self) -> Vec<ObjectWarning> {
+        Vec::new()
+    }
+    fn resolv_conf(&self, pod: &Pod) -> String;
+    /// Watches and repairs the network. The agent runs this for as long as it lives, and cancels it by dropping the
+    /// future.
+    async fn keep(&self) {
+        std::future::pending().await
+    }
+    /// Waits for the gateway's next `DemandReport`, as JSON; `None` if there never is one. May be cancelled without loss.
+    async fn gateway_demand(&self) -> Option<String> {
+        None
+    }
+    /// What the gateway has counted, in Prometheus' text format. Empty while there is none.
+    async fn gateway_metrics(&self) -> String {
+        String::new()
+    }
+    /// The state of the network, for a condition of the node.
+    fn condition(&self) -> Option<watch::Receiver<NetworkCondition>> {
+        None
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ContainerImageConfig {
+    /// The `imageID` of the status: `docker.io/library/nginx@sha256:…`, as registries know it.
+    pub id: String,
+    /// The digest by which the image store finds the files. Empty if the runtime stores the images.
+    pub manifest: String,
+    pub entrypoint: Vec<String>,
+    pub command: Vec<String>,
+    /// `NAME=value`.
+    pub env: Vec<String>,
+    pub working_dir: String,
+    /// `user`, `uid`, `user:group`, `uid:gid`; empty for root.
+    pub user: String,
+    pub stop_signal: Option<String>,
+}
+
+impl ContainerImageConfig {
+    pub fn of(image: StoredImage, name: &Reference) -> ContainerImageConfig {
+        ContainerImageConfig {
+            id: image.repo_digest(name).to_string(),
+            manifest: image.manifest.to_string(),
+            entrypoint: image.config.entrypoint,
+            command: image.config.cmd,
+            env: image.config.env,
+            working_dir: image.config.working_dir,
+            user: image.config.user,
+            stop_signal: image.config.stop_signal,
+        }
+    }
+}
+
+#[tonic::async_trait]
+pub trait ImageBackend: Send + Sync + 'static {
+    /// Resolves the reference, and pulls the image if it is not here. `tell` is called with the progress.
+    ///
+    /// A pod without the credentials that an image was pulled with must not get it, unless the registry or the node's
+    /// settings allow that.
+    async fn ensure(
+        &self,
+        reference: &str,
+        policy: ContainerPullPolicy,
+        credentials: &[RegistryAuthConfig],
+        tell: PullProgressCallback<'_>,
+    ) -> Result<ContainerImageConfig, PullError>;
+    /// Mounts a root file system for a container, and returns its path. The path is empty if the runtime does that
+    /// itself.
+    async fn rootfs(&self, image: &ContainerImageConfig, container_id: &str) -> Result<PathBuf, BackendError>;
+    /// The same for a pod with a user namespace, whose users own the files.
+    async fn rootfs_of(
+        &self,
+        image: &ContainerImageConfig,
+        container_id: &str,
+        _users: &PodUserNamespace,
+    ) -> Result<PathBuf, BackendError> {
+        self.rootfs(image, container_id).await
+    }
+    /// Mounts an image for an image volume, without a writable layer.
+    async fn volume(&self, image: &ContainerImageConfig, id: &str) -> Result<PathBuf, BackendError> {
+        self.rootfs(image, id).await
+    }
+    async fn release(&self, container_id: &str) -> Result<(), BackendError>;
+    /// Removes images that no container uses, as far as `retention` requires it. `disk` is the state of the file system
+    /// with the images.
+    async fn collect(&self, _retention: ImageGcPolicy, _disk: ImageFsSpace) -> Result<ImageGcResult, BackendError> {
+        Ok(ImageGcResult::default())
+    }
+    /// All images with their names; `None` if they have not changed since the last call.
+    async fn list(&self) -> Result<Option<Vec<ImageSummary>>, BackendError> {
+        Ok(None)
+    }
+}
+
+/// Called with the progress of a pull, which the agent reports as events.
+pub type PullProgressCallback<'a> = &'a (dyn Fn(PullProgress) + Send + Sync);
+
+/// The backends of an agent.
+#[derive(Clone)]
+pub struct AgentBackends {
+    pub runtime: Arc<dyn RuntimeBackend>,
+    pub network: Arc<dyn NetworkBackend>,
+    pub images: Arc<dyn ImageBackend>,
+    pub host: Arc<dyn Host>,
+}

@@ -1,0 +1,17 @@
+//! What others ask of a node: the kubelet API with its metrics, and the tunnels that servers request.
+
+mod frames;
+mod image_content;
+mod metrics;
+pub mod pod_resources;
+mod pod_streams;
+mod server;
+mod tunnels;
+mod volume_transfers;
+
+pub use frames::CLOSE;
+pub use metrics::NodeMetrics;
+pub use pod_streams::PodStreams;
+pub use server::{KubeletApi, KubeletListener};
+pub use tunnels::Tunnels;
+pub use volume_transfers::VolumeTransfers;

@@ -1,0 +1,72 @@
+//! The metrics and statistics that monitoring reads of a node.
+
+mod agent_metrics;
+mod cadvisor;
+mod ephemeral_storage;
+pub(crate) mod stats;
+mod summary;
+mod volume_stats;
+
+use std::sync::Arc;
+
+use copepod_assignments::NodeViewReader;
+use copepod_host::{Host, NodeInfo};
+use copepod_interfaces::{AgentBackends, NetworkBackend, RuntimeBackend};
+use copepod_pod_workers::PodWorkers;
+use copepod_volume_manager::NodeCsi;
+use serde_json::Value;
+
+use self::stats::NodeStatsSnapshot;
+
+/// Measures the node and its pods. It keeps almost nothing between requests.
+pub struct NodeMetrics {
+    node: Arc<NodeInfo>,
+    view: NodeViewReader,
+    workers: Arc<PodWorkers>,
+    csi: Arc<NodeCsi>,
+    runtime: Arc<dyn RuntimeBackend>,
+    network: Arc<dyn NetworkBackend>,
+    host: Arc<dyn Host>,
+    rates: summary::CpuRates,
+    walks: ephemeral_storage::EphemeralStorageScanner,
+    silent: volume_stats::PendingStatfs,
+}
+
+impl NodeMetrics {
+    pub fn new(
+        node: Arc<NodeInfo>,
+        view: NodeViewReader,
+        workers: Arc<PodWorkers>,
+        csi: Arc<NodeCsi>,
+        backends: &AgentBackends,
+    ) -> NodeMetrics {
+        NodeMetrics {
+            node,
+            view,
+            workers,
+            csi,
+            runtime: backends.runtime.clone(),
+            network: backends.network.clone(),
+            host: backends.host.clone(),
+            rates: Default::default(),
+            walks: Default::default(),
+            silent: Default::default(),
+        }
+    }
+
+    /// The page below `/metrics` with this path, in Prometheus' text format.
+    pub(crate) async fn page(&self, path: &[&str]) -> Option<String> {
+        Some(match path {
+            [] => agent_metrics::page(self).await,
+            ["cadvisor"] => cadvisor::page(self, &NodeStatsSnapshot::of(self).await),
+            ["resource"] => summary::page(&NodeStatsSnapshot::of(self).await),
+            ["gateway"] => self.network.gateway_metrics().await,
+            ["probes"] => self.workers.counters().0.page(),
+            _ => return None,
+        })
+    }
+
+    pub(crate) async fn summary(&self, is_short: bool) -> Value {
+        summary::document(self, &NodeStatsSnapshot::of(self).await, is_short).await
+    }
+}

@@ -1,0 +1,65 @@
+//! `/metrics`: the metrics of the agent, under the names that monitoring expects.
+
+use std::{collections::BTreeSet, fs};
+
+use copepod_host::{machine::KUBELET_VERSION, metrics_page::MetricsPage};
+
+use super::{
+    NodeMetrics,
+    stats::NodeStatsSnapshot,
+    volume_stats::{self, MountedClaim},
+};
+
+/// The kernel counts the CPU time of processes in hundredths of a second.
+const TICKS: f64 = 100.0;
+
+pub async fn page(metrics: &NodeMetrics) -> String {
+    let scene = NodeStatsSnapshot::of(metrics).await;
+    let claims = volume_stats::claims(metrics, &scene).await;
+    let mut page = MetricsPage::default();
+    page.family("kubernetes_build_info", "gauge", "Kubernetes version that this node implements.");
+    page.sample("kubernetes_build_info", &[("git_version", KUBELET_VERSION)], 1, None);
+    page.family("kubelet_node_name", "gauge", "The name of the node.");
+    page.sample("kubelet_node_name", &[("node", &metrics.node.name)], 1, None);
+    let running = scene.pods.iter().map(|pod| pod.containers.len()).sum::<usize>();
+    page.single("kubelet_running_pods", "gauge", "Number of pods with running containers.", scene.pods.len());
+    page.family("kubelet_running_containers", "gauge", "Number of containers, by state.");
+    page.sample("kubelet_running_containers", &[("container_state", "running")], running, None);
+    metrics.workers.counters().1.write(&mut page);
+    volumes(&mut page, &claims);
+    process(&mut page);
+    page.finish()
+}
+
+fn volumes(page: &mut MetricsPage, claims: &[MountedClaim]) {
+    // Several pods may use the same claim.
+    let mut seen = BTreeSet::new();
+    let claims: Vec<&MountedClaim> =
+        claims.iter().filter(|claim| seen.insert((&claim.namespace, &claim.name))).collect();
+    let Some(first) = claims.first() else { return };
+    for (place, (name, help, _)) in first.numbers().into_iter().enumerate() {
+        page.family(name, "gauge", help);
+        for claim in &claims {
+            let labels = [("namespace", claim.namespace.as_str()), ("persistentvolumeclaim", claim.name.as_str())];
+            page.sample(name, &labels, claim.numbers()[place].2, None);
+        }
+    }
+}
+
+/// The common metrics of processes (`proc(5)`, `/proc/pid/stat`).
+fn process(page: &mut MetricsPage) {
+    let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
+    // `fields` begins with the third field of the file.
+    let field = |number: usize| fields.get(number - 3).and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
+    let used = (field(14) + field(15)) as f64 / TICKS;
+    page.single("process_cpu_seconds_total", "counter", "CPU time used by the agent.", used);
+    page.single("process_virtual_memory_bytes", "gauge", "Virtual memory size of the agent in bytes.", field(23));
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let resident =
+        status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next()?.parse::<u64>().ok());
+    let resident = resident.unwrap_or(0) * 1024;
+    page.single("process_resident_memory_bytes", "gauge", "Resident memory size of the agent in bytes.", resident);
+    let files = fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
+    page.single("process_open_fds", "gauge", "Number of open file descriptors of the agent.", files);
+}

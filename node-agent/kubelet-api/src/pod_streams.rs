@@ -1,0 +1,122 @@
+//! Logs, commands and ports of the pods on this node.
+
+mod exec;
+mod port_forward;
+
+use std::{sync::Arc, time::Duration};
+
+use copepod_api::{Status, Timestamp};
+use copepod_host::{
+    NodeInfo,
+    container_logs::{
+        reader::{FOLLOW_INTERVAL, LogReader},
+        retained,
+    },
+};
+use copepod_interfaces::{ExecOutput, RuntimeBackend};
+use copepod_pod_workers::{PodWorkers, WorkerHandle};
+use copepod_proto::nodes::LogRequest;
+
+use crate::frames::{TunnelSender, send};
+
+/// Serves the streams that clients open to pods.
+pub struct PodStreams {
+    node: Arc<NodeInfo>,
+    workers: Arc<PodWorkers>,
+    runtime: Arc<dyn RuntimeBackend>,
+}
+
+impl PodStreams {
+    pub fn new(node: Arc<NodeInfo>, workers: Arc<PodWorkers>, runtime: Arc<dyn RuntimeBackend>) -> PodStreams {
+        PodStreams { node, workers, runtime }
+    }
+
+    /// Runs a command in a container, and collects its output.
+    pub(crate) async fn run(&self, id: &str, command: &[String], limit: Duration) -> Result<ExecOutput, Status> {
+        self.runtime.exec(id, command, limit).await.map_err(|failure| Status::internal(failure.0))
+    }
+
+    /// The requested pod. The client was authorized for a pod of this name, so the name must match as well as the uid.
+    pub fn find(&self, namespace: &str, name: &str, uid: &str) -> Result<WorkerHandle, Status> {
+        let is_meant = |handle: &WorkerHandle| {
+            let pod = &handle.view.borrow().pod;
+            pod.namespace == namespace && pod.name == name
+        };
+        let found =
+            if uid.is_empty() { self.workers.named(namespace, name) } else { self.workers.get(uid).filter(is_meant) };
+        found.ok_or_else(|| Status::not_found(&copepod_api::resource::PODS, name))
+    }
+
+    /// Sends the log of a container. With `follow`, it continues while the container runs and the client reads.
+    pub async fn logs(
+        &self,
+        request: &LogRequest,
+        up: &TunnelSender,
+        nobody_reads: impl Future<Output = ()>,
+    ) -> Result<(), Status> {
+        let mut nobody_reads = std::pin::pin!(nobody_reads);
+        let handle = match self.find(&request.namespace, &request.pod, &request.uid) {
+            Ok(handle) => handle,
+            Err(_) if !request.uid.is_empty() => return self.kept_logs(request, up).await,
+            Err(refusal) => return Err(refusal),
+        };
+        let view = handle.view.borrow().clone();
+        let container = &request.container;
+        let Some(run) = view.runs.get(container) else {
+            let text =
+                format!("container {container:?} in pod {:?} is waiting to start: ContainerCreating", request.pod);
+            return Err(Status::bad_request(&text));
+        };
+        let attempt = match (request.previous, run.attempt.checked_sub(1)) {
+            (false, _) => run.attempt,
+            (true, Some(previous)) => previous,
+            (true, None) => {
+                let text = format!("previous terminated container {container:?} in pod {:?} not found", request.pod);
+                return Err(Status::bad_request(&text));
+            }
+        };
+        let path = self.node.log_path(&view.pod, container, attempt);
+        let failed = |error: std::io::Error| Status::internal(format!("failed to read the log: {error}"));
+        let mut reader = LogReader::open(&path, request, Timestamp::now()).map_err(failed)?;
+        let mut has_shown = false;
+        loop {
+            // Checked before reading, so that everything up to the container's end is read after it.
+            let running =
+                handle.view.borrow().runs.get(container).is_some_and(|run| run.running && run.attempt == attempt);
+            let data = reader.read().map_err(failed)?;
+            if !data.is_empty() {
+                if !send(up, data).await {
+                    return Ok(());
+                }
+                has_shown = true;
+                continue;
+            }
+            // The pod's directory is gone, and its worker is about to end. That can happen at any moment, so it is checked
+            // after nothing was found.
+            if !has_shown && !self.node.log_dir(&view.pod).exists() {
+                return self.kept_logs(request, up).await;
+            }
+            if reader.is_exhausted() || !request.follow || !running {
+                return Ok(());
+            }
+            tokio::select! {
+                () = tokio::time::sleep(FOLLOW_INTERVAL) => (),
+                () = &mut nobody_reads => return Ok(()),
+            }
+        }
+    }
+
+    /// Sends the log of a deleted pod.
+    async fn kept_logs(&self, request: &LogRequest, up: &TunnelSender) -> Result<(), Status> {
+        let failed = |error: std::io::Error| Status::internal(format!("failed to read the log: {error}"));
+        let found = retained::find(&self.node.data_dir, request).map_err(failed)?;
+        let path = found.map_err(|why| Status::new(404, "NotFound", why))?;
+        let mut reader = LogReader::open(&path, request, Timestamp::now()).map_err(failed)?;
+        loop {
+            let data = reader.read().map_err(failed)?;
+            if data.is_empty() || !send(up, data).await {
+                return Ok(());
+            }
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! Tunnels: byte streams that the control plane requests over the session, and that the agent opens.
+
+use std::{sync::Arc, time::Duration};
+
+use copepod_api::Status;
+use copepod_cluster_client::ServerDialer;
+use copepod_host::NodeInfo;
+use copepod_image_manager::NodePushedImages;
+use copepod_proto::nodes::{OpenTunnel, TunnelData, nodes_client::NodesClient, open_tunnel};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
+
+use crate::{
+    frames::ERROR,
+    image_content,
+    pod_streams::PodStreams,
+    server::{self, KubeletApi},
+    volume_transfers::{self, VolumeTransfers},
+};
+
+/// The size of the queue of outgoing messages, which have at most 64 KiB each.
+const QUEUE: usize = 8;
+
+/// How long the other side may take to read everything.
+const LINGER: Duration = Duration::from_secs(30);
+
+/// Opens the tunnels that servers request.
+pub struct Tunnels {
+    node: Arc<NodeInfo>,
+    dialer: Arc<dyn ServerDialer>,
+    streams: Arc<PodStreams>,
+    kubelet_api: Arc<KubeletApi>,
+    volumes: Arc<VolumeTransfers>,
+    images: Arc<NodePushedImages>,
+}
+
+impl Tunnels {
+    pub fn new(
+        node: Arc<NodeInfo>,
+        dialer: Arc<dyn ServerDialer>,
+        streams: Arc<PodStreams>,
+        kubelet_api: Arc<KubeletApi>,
+        volumes: Arc<VolumeTransfers>,
+        images: Arc<NodePushedImages>,
+    ) -> Tunnels {
+        Tunnels { node, dialer, streams, kubelet_api, volumes, images }
+    }
+
+    /// Opens a requested tunnel in a task of its own. `channel` is the session's connection to `server`.
+    pub fn open(self: Arc<Self>, mut channel: Channel, server: String, request: OpenTunnel) {
+        tokio::spawn(async move {
+            // Behind a slow store, a volume would fill the window of the session's connection, and hold up its heartbeats.
+            if matches!(request.request, Some(open_tunnel::Request::VolumeContent(_))) {
+                match self.dialer.dial(&server).await {
+                    Ok(own) => channel = own,
+                    Err(error) => return tracing::warn!(error, "failed to open a connection for a volume transfer"),
+                }
+            }
+            let (up, outbound) = mpsc::channel(QUEUE);
+            let first = TunnelData { id: request.id.clone(), ..TunnelData::default() };
+            if up.send(first).await.is_err() {
+                return;
+            }
+            let mut client = NodesClient::new(channel);
+            let mut down = match client.tunnel(ReceiverStream::new(outbound)).await {
+                Ok(response) => response.into_inner(),
+                Err(status) => {
+                    tracing::debug!(id = request.id, %status, "a tunnel could not be opened");
+                    return;
+                }
+            };
+            let done = match request.request {
+                // The other side never sends anything for logs. It ends the tunnel when the client is gone.
+                Some(open_tunnel::Request::Logs(query)) => {
+                    self.streams.logs(&query, &up, async { drop(down.message().await) }).await
+                }
+                Some(open_tunnel::Request::PortForward(query)) if query.node_api => {
+                    server::serve_tunnel(self.kubelet_api.clone(), &up, &mut down).await
+                }
+                Some(open_tunnel::Request::PortForward(query)) => self.streams.forward(&query, &up, &mut down).await,
+                Some(open_tunnel::Request::Exec(query)) => self.streams.exec(&query, &up, &mut down).await,
+                Some(open_tunnel::Request::ImageContent(query)) => {
+                    image_content::answer(&self.images, &self.node.name, &query, &up, &mut down).await
+                }
+                Some(open_tunnel::Request::VolumeContent(query)) => {
+                    volume_transfers::answer(self.volumes.clone(), &query, &up, &mut down).await
+                }
+                None => Err(Status::bad_request("the tunnel request is empty")),
+            };
+            if let Err(status) = done {
+                let data = serde_json::to_vec(&status.to_value()).unwrap_or_default();
+                let _ = up.send(TunnelData { id: String::new(), channel: ERROR, data: data.into() }).await;
+            }
+            // Dropping the response resets the stream, and discards data on its way up. So the other side ends it first.
+            drop(up);
+            let ended = async { while let Ok(Some(_)) = down.message().await {} };
+            let _ = tokio::time::timeout(LINGER, ended).await;
+        });
+    }
+}

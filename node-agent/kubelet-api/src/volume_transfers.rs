@@ -1,0 +1,210 @@
+//! Reads a volume for a backup, writes it from one, or copies it, at a server's request.
+
+mod backup;
+mod hooks;
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use copepod_api::{Status, persistent_volumes};
+use copepod_archive::{
+    ArchiveRecord, NodeGreeting, ProgressCheck, RestoreOptions, TreeExtractor, VolumeLink, VolumeOperation,
+    VolumePlace, VolumeTransfer,
+};
+use copepod_cluster_client::EventRecorder;
+use copepod_host::{NodeInfo, cgroup_parent};
+use copepod_interfaces::RuntimeBackend;
+use copepod_pod_workers::{PodView, PodWorkers};
+use copepod_proto::nodes::TunnelData;
+use copepod_volume_manager::{LocalVolumes, NodeCsi};
+use futures::{SinkExt, StreamExt};
+use tokio::{runtime::Handle, sync::mpsc};
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::{CancellationToken, PollSender};
+use tonic::Streaming;
+
+use self::backup::VolumeBackup;
+use crate::frames::TunnelSender;
+
+/// Messages that have arrived and wait for the disk.
+const QUEUE: usize = 8;
+
+/// Backs up, restores and copies the volumes of this node.
+pub struct VolumeTransfers {
+    node: Arc<NodeInfo>,
+    workers: Arc<PodWorkers>,
+    storage: Arc<LocalVolumes>,
+    csi: Arc<NodeCsi>,
+    runtime: Arc<dyn RuntimeBackend>,
+    events: Arc<EventRecorder>,
+}
+
+impl VolumeTransfers {
+    /// Also cleans up after the backups that an earlier agent did not finish.
+    pub fn start(
+        node: Arc<NodeInfo>,
+        workers: Arc<PodWorkers>,
+        storage: Arc<LocalVolumes>,
+        csi: Arc<NodeCsi>,
+        runtime: Arc<dyn RuntimeBackend>,
+        events: Arc<EventRecorder>,
+    ) -> Arc<VolumeTransfers> {
+        let transfers = Arc::new(VolumeTransfers { node, workers, storage, csi, runtime, events });
+        backup::recover(&transfers);
+        transfers
+    }
+}
+
+pub async fn answer(
+    transfers: Arc<VolumeTransfers>,
+    request: &str,
+    up: &TunnelSender,
+    down: &mut Streaming<TunnelData>,
+) -> Result<(), Status> {
+    let request: VolumeTransfer =
+        serde_json::from_str(request).map_err(|error| Status::bad_request(error.to_string()))?;
+    let _ = up.send(TunnelData::default()).await;
+    let (arrived, from) = mpsc::channel(QUEUE);
+    let to = PollSender::new(up.clone()).sink_map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe));
+    let to = to.with(|data: Bytes| std::future::ready(Ok(TunnelData { data, ..TunnelData::default() })));
+    let mut link = VolumeLink::over_messages(Handle::current(), ReceiverStream::new(from).map(Ok), to);
+    let gone = CancellationToken::new();
+    let connection = gone.clone().drop_guard();
+    let work = tokio::task::spawn_blocking(move || {
+        let check = || match gone.is_cancelled() {
+            true => Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the connection to the server broke")),
+            false => Ok(()),
+        };
+        if let Err(error) = carry_out(&transfers, &request, &mut link, &check) {
+            let (namespace, claim) = (&request.namespace, &request.claim);
+            tracing::info!(namespace, claim, operation = ?request.operation, %error, "a volume operation failed");
+            let _ = link.send(&ArchiveRecord::Failed(format!("node {}: {error}", transfers.node.name)));
+        }
+    });
+    let receive = async move {
+        while let Ok(Some(message)) = down.message().await
+            && arrived.send(message.data).await.is_ok()
+        {}
+        drop((arrived, connection));
+        std::future::pending().await
+    };
+    tokio::select! {
+        done = work => done.map_err(Status::internal),
+        never = receive => never,
+    }
+}
+
+fn carry_out(
+    transfers: &Arc<VolumeTransfers>,
+    request: &VolumeTransfer,
+    link: &mut VolumeLink,
+    check: ProgressCheck<'_>,
+) -> io::Result<()> {
+    let backup = VolumeBackup { transfers, runtime: &Handle::current(), request, check };
+    let greeting = NodeGreeting { node: transfers.node.name.clone() };
+    let storage = &transfers.storage;
+    let handle = if let VolumePlace::Local { handle } = &request.place { Some(handle.as_str()) } else { None };
+    let options = match &request.operation {
+        VolumeOperation::Restore(options) => options,
+        VolumeOperation::Remove => {
+            return storage.delete(handle.unwrap_or_default()).and_then(|()| link.send_document(&greeting));
+        }
+        VolumeOperation::Copy { from, is_volume } => {
+            if storage.is_restoring(&request.namespace, &request.claim) {
+                return Err(io::Error::other("a restore is writing to the source volume"));
+            }
+            let cgroups = || cgroups_of(transfers, &users_of(transfers, &request.namespace, &[&request.claim]));
+            storage.copy((from, handle.unwrap_or_default()), *is_volume, &cgroups, check)?;
+            return link.send_document(&greeting);
+        }
+        VolumeOperation::Save { deduplicates, together } => return backup.save(link, *deduplicates, *together),
+        VolumeOperation::RunHooks => return backup.run_hooks(link),
+    };
+    let root = root_of(transfers, &request.place)?;
+    let lock = (!options.check).then(|| transfers.storage.lock(&request.namespace, &request.claim)).transpose()?;
+    check_restore(transfers, request, options, &root)?;
+    link.send_document(&greeting)?;
+    if options.check {
+        return Ok(());
+    }
+    let mut write = |directory: &Path| {
+        let begin = || std::fs::create_dir_all(directory).and_then(|()| TreeExtractor::begin(directory));
+        let extractor = copepod_archive::receive_tree(link, begin)?;
+        // A pod that had the volume before the lock was taken may have started meanwhile.
+        check_restore(transfers, request, &RestoreOptions { n_bytes: 0, ..options.clone() }, &root)?;
+        extractor.commit()
+    };
+    let totals = match handle {
+        Some(handle) => storage.restore_into(handle, write)?,
+        None => write(&root)?,
+    };
+    drop(lock);
+    tracing::info!(namespace = request.namespace, claim = request.claim, totals.n_bytes, "restored a volume");
+    link.send_document(&totals)
+}
+
+fn root_of(transfers: &VolumeTransfers, place: &VolumePlace) -> io::Result<PathBuf> {
+    match place {
+        VolumePlace::Local { handle } => copepod_volumes::own_volume(transfers.storage.dir(), handle)
+            .ok_or_else(|| io::Error::other("spec.csi.volumeHandle of its volume is not a valid directory name")),
+        VolumePlace::Path { path } => Ok(path.into()),
+        VolumePlace::Mounted { pod, path } => {
+            let mut of_driver = transfers.csi.mounts_of(pod).into_iter();
+            let root = match of_driver.find(|mount| mount.ends_with(path)) {
+                Some(mount) => mount.canonicalize()?,
+                None => transfers.node.data_dir.canonicalize()?.join("pods").join(pod).join(path),
+            };
+            // Without the mount there is an empty directory, which would pass for an empty volume.
+            match copepod_volumes::mounts_below(&root)?.contains(&root) {
+                true => Ok(root),
+                false => Err(io::Error::other(format!("nothing is mounted at {}", root.display()))),
+            }
+        }
+    }
+}
+
+fn check_restore(
+    transfers: &VolumeTransfers,
+    request: &VolumeTransfer,
+    options: &RestoreOptions,
+    root: &Path,
+) -> io::Result<()> {
+    // A pod that has run before a reboot, and now waits for its lost volume, must not block the restore.
+    let is_using = |user: &&PodView| root.exists() || user.runs.values().any(|run| run.running);
+    let users = users_of(transfers, &request.namespace, &[&request.claim]);
+    if let Some(user) = users.iter().find(is_using).filter(|_| !options.in_use) {
+        let pod = &user.pod.name;
+        let way_out = "stop the pod first, or pass --in-use if it does not touch the files";
+        return Err(io::Error::other(format!("pod {pod} is using it: {way_out}")));
+    }
+    if let Ok(root) = root.canonicalize() {
+        if transfers.node.data_dir.canonicalize()?.starts_with(&root) {
+            return Err(io::Error::other(format!("{} contains the agent's data directory", root.display())));
+        }
+        if let Some(mount) = copepod_volumes::mounts_below(&root)?.iter().find(|mount| **mount != root) {
+            return Err(io::Error::other(format!("something is mounted at {}; unmount it first", mount.display())));
+        }
+    }
+    // A directory with a limit shows that as the size of its disk.
+    let is_local = matches!(request.place, VolumePlace::Local { .. });
+    copepod_archive::check_restore(root, if is_local { transfers.storage.dir() } else { root }, options)
+}
+
+/// The pods of which a container runs, or has run and may run again. One that waits for its volumes is none.
+fn users_of(transfers: &VolumeTransfers, namespace: &str, claims: &[&str]) -> Vec<PodView> {
+    let is_user = |view: &PodView| {
+        view.pod.namespace == namespace
+            && !view.gone
+            && view.runs.values().any(|run| run.running || view.sandbox.is_some())
+            && persistent_volumes::claims(&view.spec).any(|(_, claim, _)| claims.contains(&claim.as_str()))
+    };
+    transfers.workers.views().into_iter().filter(is_user).collect()
+}
+
+fn cgroups_of(transfers: &VolumeTransfers, pods: &[PodView]) -> Vec<String> {
+    pods.iter().map(|view| cgroup_parent(&transfers.node.cgroup, &view.spec)).collect()
+}

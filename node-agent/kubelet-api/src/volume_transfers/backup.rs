@@ -1,0 +1,261 @@
+//! Saves volumes that share pods, all at one moment: pre hooks, pause, post hooks, and then the transfer, which takes
+//! its time. Each tree ends with a verdict on its consistency.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use copepod_api::persistent_volumes;
+use copepod_archive::{
+    ArchiveRecord, ConsistencyLevel, NodeGreeting, ProgressCheck, SaveGreeting, StagingDirectory, TreeSnapshot,
+    VolumeConsistency, VolumeLink, VolumePlace, VolumeTransfer, about, malformed,
+};
+use copepod_host::machine;
+use copepod_pod_workers::PodView;
+use copepod_volume_manager::{PodReservation, VolumeCapture, approach};
+use tokio::runtime::Handle;
+
+use super::{
+    VolumeTransfers, cgroups_of,
+    hooks::{self, BackupHooks},
+    root_of, users_of,
+};
+
+/// What begins the names of the directories that hold a backup's copies.
+const STAGING: &str = ".backup-";
+
+/// Of a volume that is not local, at most so much is copied to the node's disk: the files that changed last.
+const FOREIGN_BYTES_MAX: u64 = 4 << 30;
+
+/// When the disk is full, so much may be copied to memory, or a quarter of what is available.
+const MEMORY_BYTES_MAX: u64 = 256 << 20;
+
+/// Cleans up after the backups that an earlier agent did not finish. Called once, before any backup begins.
+pub fn recover(transfers: &Arc<VolumeTransfers>) {
+    hooks::run_leftovers(transfers);
+    let entries = [transfers.storage.dir(), &transfers.node.memory_dir].map(fs::read_dir);
+    let entries = entries.into_iter().flatten().flatten().flatten();
+    for path in entries.filter(|it| it.file_name().to_string_lossy().starts_with(STAGING)).map(|it| it.path()) {
+        tokio::task::spawn_blocking(move || {
+            if let Err(error) = copepod_archive::remove_tree(&path) {
+                tracing::warn!(path = %path.display(), %error, "cannot remove the copies of an interrupted backup");
+            }
+        });
+    }
+}
+
+/// One of the volumes that are saved together.
+struct GroupMember<'a> {
+    claim: &'a str,
+    is_local: bool,
+    /// Why it has no snapshot.
+    failure: Option<String>,
+}
+
+/// The pods' part in a backup. Its fields end in this order.
+struct PreparedPods<'a> {
+    hooks: BackupHooks,
+    reservation: Option<PodReservation<'a>>,
+    pods: Vec<PodView>,
+    /// Of post hooks.
+    failures: Vec<String>,
+}
+
+impl PreparedPods<'_> {
+    fn release(&mut self) {
+        self.failures.extend(self.hooks.run_post());
+        self.reservation = None;
+    }
+
+    /// Whether a pre hook has succeeded in every pod that may write to the claim.
+    fn has_prepared(&self, claim: &str) -> bool {
+        let writes = |view: &&PodView| {
+            persistent_volumes::claims(&view.spec).any(|(_, name, is_read_only)| name == claim && !is_read_only)
+        };
+        let mut writers = self.pods.iter().filter(writes).peekable();
+        writers.peek().is_some() && writers.all(|view| self.hooks.prepared.contains(&view.pod.uid))
+    }
+}
+
+/// A request to save a volume.
+pub struct VolumeBackup<'a> {
+    pub transfers: &'a Arc<VolumeTransfers>,
+    pub runtime: &'a Handle,
+    pub request: &'a VolumeTransfer,
+    /// Fails when the other side is gone.
+    pub check: ProgressCheck<'a>,
+}
+
+impl<'a> VolumeBackup<'a> {
+    /// For a shared volume that another node reads.
+    pub fn run_hooks(&self, link: &mut VolumeLink) -> io::Result<()> {
+        let (_pods, _) = self.prepare_pods(&[&self.request.claim], false)?;
+        link.send_document(&NodeGreeting { node: self.transfers.node.name.clone() })?;
+        while (self.check)().is_ok() {
+            std::thread::sleep(std::time::Duration::from_millis(100));
+        }
+        Ok(())
+    }
+
+    pub fn save(&self, link: &mut VolumeLink, deduplicates: bool, together: bool) -> io::Result<()> {
+        let (members, mut snapshots) = self.negotiate(link, together)?;
+        // Older clients take nothing but the tree.
+        let captured = match together {
+            true => link.keep_alive_during(|| self.capture(&members, &mut snapshots)),
+            false => self.capture(&members, &mut snapshots),
+        };
+        let (capture, mut pods) = match captured {
+            Ok(both) => both,
+            Err(error) => return members.iter().try_for_each(|member| self.fail(link, member, &error.to_string())),
+        };
+        let mut snapshots = snapshots.into_iter().zip(&capture.changes).peekable();
+        for member in &members {
+            let Some((snapshot, change)) = snapshots.next_if(|_| member.failure.is_none()) else {
+                self.fail(link, member, "")?;
+                continue;
+            };
+            let shortage = snapshot.shortage();
+            let later_change = match snapshot.send(link, deduplicates) {
+                Ok(change) => change,
+                Err(error) => {
+                    self.fail(link, member, &error.to_string())?;
+                    continue;
+                }
+            };
+            match (snapshots.peek(), together) {
+                (None, true) => link.keep_alive_during(|| pods.release()),
+                (None, false) => pods.release(),
+                (Some(_), _) => (),
+            }
+            for (is_loss, texts) in [(false, &pods.hooks.notes), (true, &pods.failures)] {
+                for text in texts {
+                    link.queue(&ArchiveRecord::Note { is_loss, text: text.clone() })?;
+                }
+            }
+            let change = match (change, later_change) {
+                (Some(change), _) => Some((change.clone(), capture.obstacle.clone())),
+                (None, later) => later.map(|change| (change, shortage)),
+            };
+            let verdict = judge(&capture, change, pods.has_prepared(member.claim), pods.pods.is_empty());
+            let (namespace, claim) = (&self.request.namespace, member.claim);
+            tracing::info!(namespace, claim, "sent a volume for a backup; it is {verdict}");
+            link.queue(&verdict.to_record())?;
+            link.send(&ArchiveRecord::End)?;
+        }
+        Ok(())
+    }
+
+    fn fail(&self, link: &mut VolumeLink, member: &GroupMember<'_>, why: &str) -> io::Result<()> {
+        let (namespace, claim, why) = (&self.request.namespace, member.claim, member.failure.as_deref().unwrap_or(why));
+        tracing::warn!(namespace, claim, error = why, "cannot back up a volume");
+        link.send(&ArchiveRecord::Failed(format!("node {}: {why}", self.transfers.node.name)))
+    }
+
+    /// Learns which volumes the client wants, and what it has of them. Members without a failure have a snapshot.
+    fn negotiate(
+        &self,
+        link: &mut VolumeLink,
+        together: bool,
+    ) -> io::Result<(Vec<GroupMember<'a>>, Vec<TreeSnapshot>)> {
+        let VolumeTransfer { claim, place, companions, .. } = self.request;
+        self.existing_root(claim, place)?;
+        let offered = together.then(|| companions.iter().map(|companion| companion.uid.clone()).collect());
+        link.send_document(&SaveGreeting { node: self.transfers.node.name.clone(), companions: offered })?;
+        let mut volumes = vec![(claim, place)];
+        for uid in if together { link.reader.read_document()? } else { Vec::<String>::new() } {
+            let companion = companions.iter().find(|companion| companion.uid == uid);
+            let companion = companion.ok_or_else(|| malformed("the client asks for a volume that was not offered"))?;
+            volumes.push((&companion.claim, &companion.place));
+        }
+        let (mut members, mut snapshots) = (Vec::new(), Vec::new());
+        for (claim, place) in volumes {
+            let (known, is_local) = (copepod_archive::read_known(link)?, matches!(place, VolumePlace::Local { .. }));
+            let snapshot = self.existing_root(claim, place);
+            let snapshot = snapshot.and_then(|root| TreeSnapshot::new(&root, self.staging(&root, is_local), known));
+            let failure = snapshot.map(|snapshot| snapshots.push(snapshot)).err().map(|error| error.to_string());
+            members.push(GroupMember { claim, is_local, failure });
+        }
+        Ok((members, snapshots))
+    }
+
+    fn existing_root(&self, claim: &str, place: &VolumePlace) -> io::Result<PathBuf> {
+        if self.transfers.storage.is_restoring(&self.request.namespace, claim) {
+            return Err(io::Error::other("a restore is writing to the volume"));
+        }
+        if let VolumePlace::Local { handle } = place {
+            return self.transfers.storage.existing(handle);
+        }
+        let root = root_of(self.transfers, place)?;
+        root.metadata().map_err(about(root.display()))?;
+        Ok(root)
+    }
+
+    /// The node's disk, and memory for when that is full. A hostPath volume may contain either, which then cannot serve.
+    fn staging(&self, root: &Path, is_local: bool) -> Vec<StagingDirectory> {
+        let on_disk = if is_local { u64::MAX } else { FOREIGN_BYTES_MAX };
+        let in_memory = MEMORY_BYTES_MAX.min(machine::memory().1.unsigned_abs() / 4);
+        let (name, root) = (format!("{STAGING}{:016x}", rand::random::<u64>()), root.canonicalize());
+        let is_inside =
+            |dir: &Path| root.as_ref().is_ok_and(|root| dir.canonicalize().is_ok_and(|it| it.starts_with(root)));
+        let places = [(self.transfers.storage.dir(), on_disk), (&self.transfers.node.memory_dir, in_memory)];
+        let places = places.into_iter().filter(|(dir, _)| !is_inside(dir));
+        places.filter_map(|(dir, limit)| StagingDirectory::create(dir.join(&name), limit).ok()).collect()
+    }
+
+    /// Returns whether there are hooks, too.
+    fn prepare_pods(&self, claims: &[&str], has_local_volume: bool) -> io::Result<(PreparedPods<'a>, bool)> {
+        let users = || users_of(self.transfers, &self.request.namespace, claims);
+        let reservation = Some(self.transfers.storage.reserve_pods(&cgroups_of(self.transfers, &users())));
+        (self.check)()?;
+        let hooks = BackupHooks::new(self.transfers.clone(), self.runtime.clone());
+        let mut prepared = PreparedPods { hooks, reservation, pods: users(), failures: Vec::new() };
+        let has_hooks = prepared.hooks.run_pre(&prepared.pods, has_local_volume).map_err(io::Error::other)?;
+        Ok((prepared, has_hooks))
+    }
+
+    fn capture(
+        &self,
+        members: &[GroupMember<'_>],
+        snapshots: &mut [TreeSnapshot],
+    ) -> io::Result<(VolumeCapture, PreparedPods<'a>)> {
+        let claims: Vec<&str> = members.iter().map(|member| member.claim).collect();
+        snapshots.iter_mut().try_for_each(|snapshot| snapshot.plan(self.check))?;
+        let mut estimate = approach(snapshots, self.check)?;
+        let (mut pods, has_hooks) = self.prepare_pods(&claims, members.iter().any(|member| member.is_local))?;
+        if has_hooks {
+            // A hook may have written a dump.
+            estimate = approach(snapshots, self.check)?;
+        }
+        let users = || cgroups_of(self.transfers, &users_of(self.transfers, &self.request.namespace, &claims));
+        let capture = self.transfers.storage.capture(snapshots, &users, estimate, self.check)?;
+        // What the pre hooks have locked stays so until the files without a copy have been read.
+        if !has_hooks || snapshots.iter().all(|snapshot| snapshot.shortage().is_none()) {
+            pods.release();
+        }
+        Ok((capture, pods))
+    }
+}
+
+/// `change` is what has changed, and why the snapshot could not keep that out.
+fn judge(
+    capture: &VolumeCapture,
+    change: Option<(String, Option<String>)>,
+    is_prepared: bool,
+    is_idle: bool,
+) -> VolumeConsistency {
+    if let Some((change, why)) = change {
+        let why = why.unwrap_or_else(|| "something other than this node's pods writes to the volume".to_owned());
+        return VolumeConsistency::new(ConsistencyLevel::Inconsistent, format!("{change}; {why}"));
+    }
+    let how = match capture.pause {
+        Some(pause) => format!("pods were paused for {:.2} s", pause.as_secs_f64()),
+        None if is_idle => "no pod was using it".to_owned(),
+        None => "no file changed while it was copied".to_owned(),
+    };
+    match is_prepared {
+        true => VolumeConsistency::new(ConsistencyLevel::Application, format!("pre hooks ran, and {how}")),
+        false => VolumeConsistency::new(ConsistencyLevel::Crash, how),
+    }
+}

@@ -1,0 +1,146 @@
+//! Admission of pods: whether the node has the resources, and whether the pod's constraints match the node.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+};
+
+use copepod_api::{
+    pod::{resource_requests::ResourceAmounts, sysctl::SysctlAllowlist},
+    quantity::Quantity,
+};
+use copepod_base::lock;
+use copepod_cluster_client::ApiClient;
+use copepod_host::{eviction, node_conditions::NodeConditions};
+use copepod_pods::{
+    PodFailure,
+    admission::{self, NodeProperties},
+    resize::NodeHeadroom,
+};
+use k8s_openapi::api::core::v1::{self as core, Pod};
+
+use crate::security_context;
+
+pub struct NodeAdmission {
+    api: ApiClient,
+    conditions: Arc<NodeConditions>,
+    sysctls: SysctlAllowlist,
+    allocatable: ResourceAmounts,
+    /// The resources reserved for each pod, by its uid.
+    promised: Mutex<BTreeMap<String, ResourceAmounts>>,
+    /// This node's properties, as the cluster last reported them.
+    node: Mutex<NodeProperties>,
+}
+
+impl NodeAdmission {
+    pub fn new(
+        name: &str,
+        allocatable: &BTreeMap<String, Quantity>,
+        sysctls: SysctlAllowlist,
+        conditions: Arc<NodeConditions>,
+        api: ApiClient,
+    ) -> NodeAdmission {
+        NodeAdmission {
+            api,
+            conditions,
+            sysctls,
+            allocatable: ResourceAmounts::of_quantities(allocatable.iter().map(|(name, amount)| (name, *amount))),
+            promised: Mutex::default(),
+            node: Mutex::new(NodeProperties { name: name.to_owned(), ..NodeProperties::default() }),
+        }
+    }
+
+    /// Reserves the requests of a pod, if enough is free. Otherwise its former reservation stays.
+    pub fn try_reserve(&self, uid: &str, asked: &ResourceAmounts) -> Result<(), PodFailure> {
+        let mut promised = lock(&self.promised);
+        if promised.get(uid) == Some(asked) {
+            return Ok(());
+        }
+        match admission::insufficient_resources(asked, &beside(&promised, uid), &self.allocatable) {
+            Some(verdict) => Err(verdict),
+            None => {
+                promised.insert(uid.to_owned(), asked.clone());
+                Ok(())
+            }
+        }
+    }
+
+    /// Reserves resources without a check, for a pod that has them already.
+    pub fn reserve(&self, uid: &str, amounts: &ResourceAmounts) {
+        let mut promised = lock(&self.promised);
+        if promised.get(uid) != Some(amounts) {
+            promised.insert(uid.to_owned(), amounts.clone());
+        }
+    }
+
+    pub fn release(&self, uid: &str) {
+        lock(&self.promised).remove(uid);
+    }
+
+    /// The resources that this node has for a pod besides the others.
+    pub fn headroom_for(&self, uid: &str) -> NodeHeadroom {
+        NodeHeadroom { allocatable: self.allocatable.clone(), taken: beside(&lock(&self.promised), uid) }
+    }
+
+    /// Why this machine rejects the pod, whatever resources are free.
+    pub fn rejection(&self, pod: &Pod) -> Option<PodFailure> {
+        security_context::admission_failure(&self.sysctls, pod)
+            .or_else(|| eviction::pressure_rejection(pod, &self.conditions.holding()))
+    }
+
+    /// Why the pod should not run on this node. Only the cluster knows all labels and taints of the node. If no server
+    /// answers, the assignment is trusted.
+    pub async fn misplaced(&self, pod: &Pod) -> Option<PodFailure> {
+        if let Some(foreign) = admission::os_mismatch(pod) {
+            return Some(foreign);
+        }
+        let known = lock(&self.node).clone();
+        if admission::is_scheduled(pod) && admission::node_mismatch(pod, &known).is_none() {
+            return None;
+        }
+        let told = self.api.get::<core::Node>(&known.name).await;
+        let told = told.inspect_err(|error| tracing::debug!(%error, "the node's labels are not known")).ok()?;
+        let node = NodeProperties {
+            name: known.name,
+            labels: told.metadata.labels.unwrap_or_default(),
+            taints: told.spec.and_then(|spec| spec.taints).unwrap_or_default(),
+        };
+        let verdict = admission::node_mismatch(pod, &node);
+        *lock(&self.node) = node;
+        verdict
+    }
+}
+
+fn beside(promised: &BTreeMap<String, ResourceAmounts>, uid: &str) -> ResourceAmounts {
+    let mut taken = ResourceAmounts::default();
+    promised.iter().filter(|(own, _)| *own != uid).for_each(|(_, amounts)| taken.add(amounts));
+    taken
+}
+
+#[cfg(test)]
+mod tests {
+    use copepod_api::Timestamp;
+
+    use super::*;
+
+    #[test]
+    fn what_one_pod_has_is_no_other_pods() {
+        let cpu = |cpu: i64| ResourceAmounts { cpu, ..ResourceAmounts::default() };
+        let allocatable = [("cpu".to_owned(), Quantity::from_value(2))].into();
+        let conditions = Arc::new(NodeConditions::new(Timestamp::now()));
+        let machine =
+            NodeAdmission::new("n1", &allocatable, SysctlAllowlist::default(), conditions, ApiClient::default());
+        machine.try_reserve("a", &cpu(1500)).unwrap();
+        let refused = machine.try_reserve("b", &cpu(1000)).unwrap_err();
+        assert_eq!(refused.reason, "OutOfcpu");
+        machine.try_reserve("b", &cpu(500)).unwrap();
+        assert!(machine.try_reserve("b", &cpu(501)).is_err());
+        assert_eq!(machine.headroom_for("a").taken, cpu(500), "it has what it was promised before");
+        // Pods that run when the agent starts are not checked.
+        machine.reserve("c", &cpu(9000));
+        machine.release("a");
+        assert!(machine.try_reserve("d", &cpu(1)).is_err());
+        machine.release("c");
+        machine.try_reserve("d", &cpu(1)).unwrap();
+    }
+}

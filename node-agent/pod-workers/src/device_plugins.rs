@@ -1,0 +1,54 @@
+//! Connects the device manager with the agent:  its journal, and containers.
+
+use std::{collections::BTreeMap, fs, io, sync::Arc};
+
+use copepod_assignments::Journal;
+use copepod_devices::{ContainerDeviceRequest, DeviceCheckpointStore, DeviceManager, DeviceRunOptions};
+use copepod_pods::{qos::amount, spec};
+use k8s_openapi::api::core::v1::{Container, Pod};
+
+/// The prefix of keys in the journal.
+const KEYS: &str = "devices/";
+
+pub struct DeviceCheckpoint(pub Arc<Journal>);
+
+impl DeviceCheckpointStore for DeviceCheckpoint {
+    fn all(&self) -> Vec<(String, Vec<u8>)> {
+        let value = |key: String| {
+            let value = self.0.get(&format!("{KEYS}{key}")).inspect_err(|error| {
+                tracing::warn!(key, %error, "failed to read the device allocation checkpoint");
+            });
+            Some((key, value.ok()??))
+        };
+        self.0.keys(KEYS).into_iter().filter_map(value).collect()
+    }
+
+    fn put(&self, key: &str, value: Option<&[u8]>) -> io::Result<()> {
+        self.0.write(&[(&format!("{KEYS}{key}"), value)])
+    }
+}
+
+/// Allocates the devices of a container.
+pub async fn allocate(devices: &DeviceManager, pod: &Pod, wanted: &Container) -> Result<DeviceRunOptions, String> {
+    let limits = wanted.resources.as_ref().and_then(|resources| resources.limits.as_ref());
+    // Resources without a domain are the node's own.
+    let limits = limits.into_iter().flatten().filter(|(name, _)| name.contains('/'));
+    let number = |name: &str| usize::try_from(amount(wanted.resources.as_ref(), true, name)?.value()).ok();
+    let amounts: BTreeMap<String, usize> = limits.filter_map(|(name, _)| Some((name.clone(), number(name)?))).collect();
+    if amounts.is_empty() {
+        return Ok(DeviceRunOptions::default());
+    }
+    let is_first = |first: &Container| first.name == wanted.name && !spec::is_sidecar(first);
+    let asked = ContainerDeviceRequest {
+        pod: pod.metadata.uid.as_deref().unwrap_or_default(),
+        container: &wanted.name,
+        is_first: spec::init_containers(pod).iter().any(is_first),
+        amounts: &amounts,
+    };
+    let given = devices.allocate(asked).await?;
+    // containerd makes what is missing, and plugins count on that.
+    for source in given.mounts.iter().map(|mount| &mount.source).filter(|source| !source.exists()) {
+        fs::create_dir_all(source).map_err(|error| format!("a device plugin's mount {}: {error}", source.display()))?;
+    }
+    Ok(given)
+}

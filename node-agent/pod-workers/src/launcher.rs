@@ -1,0 +1,201 @@
+//! Carries out the actions on containers. This module decides nothing: `copepod_pods::next` does.
+
+use std::{fs, sync::Arc, time::Duration};
+
+use copepod_api::Timestamp;
+use copepod_assignments::{NodeViewReader, references};
+use copepod_devices::DeviceManager;
+use copepod_host::{
+    NodeInfo, container_id,
+    container_logs::{directories, reader},
+};
+use copepod_interfaces::{AgentBackends, ContainerImageConfig, Exit, ImageBackend, PodRef, RuntimeBackend, StartError};
+use copepod_pods::RunSetup;
+use copepod_volumes::PreparedVolumes;
+use k8s_openapi::api::core::v1::{Container, Pod};
+
+use crate::{compose, configuration::PodConfiguration, container, device_plugins, etc_files, security_context};
+
+/// The pause before the runtime is asked again how a container ended.
+const WAIT_AGAIN: Duration = Duration::from_secs(1);
+
+/// The exit code of a container whose exit is unknown.
+const UNKNOWN_EXIT: i32 = 137;
+
+/// Why a container did not start.
+#[derive(Debug)]
+pub enum ContainerLaunchError {
+    /// Something in its configuration is missing or invalid.
+    Config(String),
+    /// The sandbox has ended.
+    Sandbox,
+    Runtime(StartError),
+}
+
+/// Starts, resizes and waits for containers.
+pub struct ContainerLauncher {
+    node: Arc<NodeInfo>,
+    view: NodeViewReader,
+    devices: Arc<DeviceManager>,
+    runtime: Arc<dyn RuntimeBackend>,
+    images: Arc<dyn ImageBackend>,
+}
+
+impl ContainerLauncher {
+    pub fn new(
+        node: Arc<NodeInfo>,
+        view: NodeViewReader,
+        devices: Arc<DeviceManager>,
+        backends: &AgentBackends,
+    ) -> ContainerLauncher {
+        ContainerLauncher { node, view, devices, runtime: backends.runtime.clone(), images: backends.images.clone() }
+    }
+
+    pub fn free_devices(&self, uid: &str) {
+        self.devices.free(uid);
+    }
+
+    /// Creates and starts a container.
+    #[expect(clippy::too_many_arguments, reason = "all of what a container is made of, gathered once")]
+    pub async fn start(
+        &self,
+        pod: &Pod,
+        wanted: &Container,
+        attempt: u32,
+        id: &str,
+        sandbox_id: &str,
+        target: Option<String>,
+        mut image: ContainerImageConfig,
+        volumes: &PreparedVolumes,
+        ips: &[String],
+    ) -> Result<(Timestamp, RunSetup), ContainerLaunchError> {
+        security_context::check_user_namespaces(&*self.runtime, pod).map_err(ContainerLaunchError::Config)?;
+        references::check_configuration(&self.view.current(), &self.node.name, pod)
+            .map_err(ContainerLaunchError::Config)?;
+        let devices =
+            device_plugins::allocate(&self.devices, pod, wanted).await.map_err(ContainerLaunchError::Config)?;
+        let env = container::env(
+            &self.node,
+            &PodConfiguration { view: &self.view.current(), pod, volumes },
+            wanted,
+            &image,
+            &devices,
+            ips,
+        )
+        .map_err(ContainerLaunchError::Config)?;
+        let seccomp = security_context::seccomp(pod, wanted)
+            .map_err(|why| ContainerLaunchError::Runtime(StartError::Create(why)))?;
+        let images = &self.images;
+        let rootfs = match self.runtime.users(sandbox_id) {
+            None => images.rootfs(&image, id).await,
+            Some(users) => images.rootfs_of(&image, id, &users).await,
+        };
+        let rootfs = rootfs
+            .map_err(|error| ContainerLaunchError::Runtime(StartError::Create(format!("root file system: {error}"))))?;
+        let prepared = compose::prepare(&self.node, (pod, wanted), (&mut image, &rootfs), volumes).await;
+        let context = container::ContainerContext {
+            node: &self.node,
+            pod,
+            image: &image,
+            devices,
+            volumes,
+            seccomp,
+            rootfs,
+            sandbox_id,
+            attempt,
+            id,
+            target,
+        };
+        let spec = match prepared.and_then(|()| container::spec(&context, wanted, env)) {
+            Ok(spec) => spec,
+            Err(message) => {
+                let _ = self.images.release(id).await;
+                return Err(ContainerLaunchError::Config(message));
+            }
+        };
+        // The pod may have been resized since its sandbox was created.
+        if attempt > 0
+            && let Err(error) = self.runtime.resize_pod(sandbox_id, &container::pod_resources(pod)).await
+        {
+            tracing::warn!(id, %error, "failed to resize the pod; its old limits remain");
+        }
+        match self.runtime.start(&spec).await {
+            Ok(started) => Ok((started, container::setup(wanted, &spec))),
+            Err(error) => {
+                let _ = self.runtime.remove_container(id).await;
+                let _ = self.images.release(id).await;
+                Err(if self.is_sandbox_usable(sandbox_id).await {
+                    ContainerLaunchError::Runtime(error)
+                } else {
+                    ContainerLaunchError::Sandbox
+                })
+            }
+        }
+    }
+
+    /// Whether the sandbox can be used. If the runtime does not answer, it counts as usable.
+    pub async fn is_sandbox_usable(&self, sandbox_id: &str) -> bool {
+        self.runtime.has_sandbox(sandbox_id).await.unwrap_or(true)
+    }
+
+    /// Resizes a running container to the resources of its spec.
+    pub async fn resize(&self, pod: &Pod, wanted: &Container, id: &str, sandbox_id: &str) -> Result<(), String> {
+        let (resources, whole) = (container::resources(&self.node, pod, wanted), container::pod_resources(pod));
+        let runtime = &self.runtime;
+        // A container's limit must not exceed that of its pod. So the pod's is raised before and lowered after it.
+        runtime.resize_pod(sandbox_id, &whole).await.map_err(|error| error.0)?;
+        runtime.resize(id, &resources).await.map_err(|error| error.0)?;
+        runtime.resize_pod(sandbox_id, &whole).await.map_err(|error| error.0)
+    }
+
+    /// Removes all runs of a container except the current and the previous one.
+    pub async fn clear_older_runs(&self, pod: &PodRef, name: &str, attempt: u32) {
+        // The previous run has ended. Its log is kept.
+        let before = container_id(pod, name, attempt - 1);
+        let _ = self.runtime.remove_container(&before).await;
+        let _ = self.images.release(&before).await;
+        if let Some(older) = attempt.checked_sub(2) {
+            directories::unlink(&self.node, pod, name, older);
+            let _ = fs::remove_file(self.node.log_path(pod, name, older));
+            let _ = fs::remove_file(etc_files::termination_log(&self.node, pod, name, older));
+        }
+    }
+
+    /// Waits for the exit of a container, also while the runtime is down.
+    pub async fn wait(&self, id: &str) -> Exit {
+        let mut failures = 0;
+        loop {
+            match self.runtime.wait(id).await {
+                Ok(exit) => return exit,
+                // Retried several times, because the runtime may be restarting.
+                Err(error) if failures < 10 => {
+                    failures += 1;
+                    tracing::warn!(id, %error, "failed to wait for the container to exit");
+                    tokio::time::sleep(WAIT_AGAIN).await;
+                }
+                Err(_) => {
+                    let finished_at = Timestamp::now();
+                    return Exit { code: UNKNOWN_EXIT, signal: None, oom_killed: false, started_at: None, finished_at };
+                }
+            }
+        }
+    }
+}
+
+/// The termination message of a container. If that is empty and the container failed, it is the end of the log, but
+/// only if its spec asks for that: logs may contain what readers of the pod's status must not see.
+pub fn exit_message(
+    node: &NodeInfo,
+    pod: &PodRef,
+    wanted: Option<&Container>,
+    name: &str,
+    attempt: u32,
+    exit: &Exit,
+) -> String {
+    let message = etc_files::termination_message(node, pod, name, attempt);
+    let asks = wanted.and_then(|wanted| wanted.termination_message_policy.as_deref()) == Some("FallbackToLogsOnError");
+    if !message.is_empty() || exit.code == 0 || !asks {
+        return message;
+    }
+    reader::tail(&node.log_path(pod, name, attempt), reader::LAST_LINES)
+}

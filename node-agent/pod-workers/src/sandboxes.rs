@@ -1,0 +1,157 @@
+//! The sandboxes of pods, with their network and their checkpoint.
+
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
+
+use copepod_api::{Timestamp, pod::sysctl::SysctlAllowlist};
+use copepod_assignments::NodeViewReader;
+use copepod_host::{NodeInfo, cgroup_parent, container_logs::directories, pod_ref};
+use copepod_interfaces::{
+    AgentBackends, BackendError, ImageBackend, NetworkBackend, PodNetworkRequest, PodRef, RuntimeBackend,
+    SandboxNetwork, SandboxSpec,
+};
+use copepod_pods::spec;
+use k8s_openapi::api::core::v1::Pod;
+
+use crate::{
+    checkpoints::{PodCheckpoints, SandboxCheckpoint},
+    container, etc_files, host_ports, security_context,
+};
+
+/// What the node's operator allows pods.
+pub struct SandboxSettings {
+    /// The unsafe sysctls that pods may set.
+    pub sysctls: SysctlAllowlist,
+    /// The limit of processes and threads for each new pod.
+    pub pids_limit: Option<u64>,
+}
+
+/// Creates and removes the sandboxes of pods.
+pub struct PodSandboxes {
+    node: Arc<NodeInfo>,
+    settings: SandboxSettings,
+    view: NodeViewReader,
+    checkpoints: PodCheckpoints,
+    runtime: Arc<dyn RuntimeBackend>,
+    network: Arc<dyn NetworkBackend>,
+    images: Arc<dyn ImageBackend>,
+}
+
+impl PodSandboxes {
+    pub fn new(
+        node: Arc<NodeInfo>,
+        settings: SandboxSettings,
+        view: NodeViewReader,
+        checkpoints: PodCheckpoints,
+        backends: &AgentBackends,
+    ) -> PodSandboxes {
+        PodSandboxes {
+            node,
+            settings,
+            view,
+            checkpoints,
+            runtime: backends.runtime.clone(),
+            network: backends.network.clone(),
+            images: backends.images.clone(),
+        }
+    }
+
+    /// Keeps the addresses and host ports of a pod that an earlier agent has started.
+    pub async fn adopt(&self, pod: &Arc<Pod>, addresses: &[IpAddr]) -> Result<(), BackendError> {
+        self.network.adopt(&self.pod_network(pod), addresses).await
+    }
+
+    /// `accepted_at` is when the agent accepted the pod.
+    pub async fn create(
+        &self,
+        pod: &Arc<Pod>,
+        attempt: u32,
+        accepted_at: Option<Timestamp>,
+    ) -> Result<Vec<String>, String> {
+        let reference = pod_ref(pod);
+        let id = sandbox_id(&reference, attempt);
+        let made = self.make(pod, &reference, &id, (attempt, accepted_at)).await;
+        if made.is_err() {
+            // Removes what a failed attempt has left, because that would break the next one.
+            let _ = self.network.detach(&reference).await;
+            let _ = self.runtime.remove_sandbox(&id).await;
+        }
+        made
+    }
+
+    async fn make(
+        &self,
+        pod: &Arc<Pod>,
+        reference: &PodRef,
+        id: &str,
+        (attempt, accepted_at): (u32, Option<Timestamp>),
+    ) -> Result<Vec<String>, String> {
+        let spec = pod.spec.as_ref().ok_or("the pod has no spec")?;
+        let log_dir = directories::directory(&self.node, reference)
+            .map_err(|error| format!("failed to create the log directory: {error}"))?;
+        let wanted = self.pod_network(pod);
+        let sysctls = security_context::sysctls(pod, &self.settings.sysctls)?;
+        security_context::check_user_namespaces(&*self.runtime, pod)?;
+        let sandbox = SandboxSpec {
+            id: id.into(),
+            pod: reference.clone(),
+            attempt,
+            hostname: wanted.hostname.clone(),
+            cgroup_parent: cgroup_parent(&self.node.cgroup, pod),
+            sysctls,
+            allowed_sysctls: self.settings.sysctls.clone(),
+            host_network: spec::is_host_network(pod),
+            host_pid: spec.host_pid == Some(true),
+            host_ipc: spec.host_ipc == Some(true),
+            share_pid: spec.share_process_namespace == Some(true),
+            own_users: spec.host_users == Some(false),
+            first_user: None,
+            log_dir,
+            resources: container::pod_resources(pod),
+            pids_limit: self.settings.pids_limit,
+            handler: security_context::runtime_handler(&self.view.current(), pod)?,
+            privileged: spec::all_containers(pod).any(container::is_privileged),
+            host_ports: wanted.host_ports.clone(),
+        };
+        let network = self.runtime.create_sandbox(&sandbox).await.map_err(|error| error.0)?;
+        let ips = match network {
+            SandboxNetwork::Namespace(netns) => {
+                let addresses = self.network.attach(&wanted, &netns).await.map_err(|error| error.0)?;
+                addresses.iter().map(ToString::to_string).collect()
+            }
+            SandboxNetwork::Given(addresses) => addresses.iter().map(ToString::to_string).collect(),
+            SandboxNetwork::Machine => self.node.host_ips.clone(),
+        };
+        etc_files::write(&self.node, pod, &ips, &wanted.resolv_conf)
+            .map_err(|error| format!("failed to write the pod's files: {error}"))?;
+        // Last, because the next agent takes a sandbox with a checkpoint for a whole one.
+        let saved = SandboxCheckpoint { attempt, ips, accepted_at };
+        self.checkpoints.save_sandbox(reference, &saved).map_err(|error| error.to_string())?;
+        Ok(saved.ips)
+    }
+
+    /// The pod in the form that the network backend needs.
+    fn pod_network(&self, pod: &Arc<Pod>) -> PodNetworkRequest {
+        PodNetworkRequest {
+            pod: pod_ref(pod),
+            object: pod.clone(),
+            host_ports: host_ports::of(pod),
+            hostname: etc_files::hostname(pod, &self.node.name, &self.node.domain),
+            resolv_conf: self.network.resolv_conf(pod),
+        }
+    }
+
+    /// Removes sandboxes with everything that belongs to their containers.
+    pub async fn remove(&self, pod: &PodRef, ids: &BTreeSet<String>, containers: &[String]) -> Result<(), String> {
+        for id in ids {
+            self.runtime.remove_sandbox(id).await.map_err(|error| format!("sandbox {id}: {error}"))?;
+        }
+        for id in containers {
+            self.images.release(id).await.map_err(|error| format!("root file system of {id}: {error}"))?;
+        }
+        self.network.detach(pod).await.map_err(|error| format!("network: {error}"))
+    }
+}
+
+pub fn sandbox_id(pod: &PodRef, attempt: u32) -> String {
+    format!("{}-{attempt}", pod.uid)
+}

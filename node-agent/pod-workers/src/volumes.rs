@@ -1,0 +1,210 @@
+//! Prepares and removes all volumes of a pod, and decides which claims it may use.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use copepod_api::{Timestamp, persistent_volumes};
+use copepod_assignments::{NodeView, NodeViewReader};
+use copepod_cluster_client::ServiceAccountTokens;
+use copepod_host::{
+    NodeInfo,
+    container_logs::{directories, retained},
+    pod_ref,
+};
+use copepod_image_manager::{ImageManager, ImageVolumePaths};
+use copepod_pods::{env, spec};
+use copepod_volume_manager::{LocalVolumes, NodeCsi, PodPauses};
+use copepod_volumes::{PodDirectories, PreparedVolume, PreparedVolumes, VolumeError};
+use k8s_openapi::api::core::v1::{
+    ConfigMap, ObjectFieldSelector, PersistentVolume, PersistentVolumeClaim, Pod, ResourceFieldSelector, Secret,
+};
+
+use crate::{checkpoints::PodCheckpoints, configuration::PodConfiguration, former_writers};
+
+/// The volumes of all kinds that pods have.
+pub struct PodVolumes {
+    node: Arc<NodeInfo>,
+    view: NodeViewReader,
+    checkpoints: PodCheckpoints,
+    tokens: Arc<ServiceAccountTokens>,
+    storage: Arc<LocalVolumes>,
+    csi: Arc<NodeCsi>,
+    images: Arc<ImageManager>,
+}
+
+impl PodVolumes {
+    pub fn new(
+        node: Arc<NodeInfo>,
+        view: NodeViewReader,
+        checkpoints: PodCheckpoints,
+        tokens: Arc<ServiceAccountTokens>,
+        storage: Arc<LocalVolumes>,
+        csi: Arc<NodeCsi>,
+        images: Arc<ImageManager>,
+    ) -> PodVolumes {
+        PodVolumes { node, view, checkpoints, tokens, storage, csi, images }
+    }
+
+    pub fn pauses(&self) -> &PodPauses {
+        &self.storage.pauses
+    }
+
+    /// Whether a driver may still have a volume mounted for the pod.
+    pub fn has_driver_mounts(&self, uid: &str) -> bool {
+        !self.csi.mounts_of(uid).is_empty()
+    }
+
+    pub async fn prepare(self: Arc<Self>, pod: Arc<Pod>, ips: Vec<String>) -> Result<PreparedVolumes, VolumeError> {
+        former_writers::check(&self.node, &self.view.current(), &self.checkpoints, &pod)?;
+        self.tokens.obtain(&pod).await;
+        let images = self.images.mount_volumes(&pod).await?;
+        let published = self.csi.mount(&pod, |claim| self.claimed(&pod, claim)).await?;
+        let work = move || {
+            let config = PodConfiguration { view: &self.view.current(), pod: &pod, volumes: &published };
+            let sources = PodSources { volumes: &self, config, pod_ips: &ips, images: &images };
+            let version = Timestamp::now().as_nanosecond().to_string();
+            let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+            let homes = PodDirectories { disk: &self.node.pod_dir(uid), memory: &self.node.pod_memory(uid) };
+            copepod_volumes::prepare(homes, &pod, &sources, &version)
+        };
+        tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| {
+            Err(VolumeError::Invalid { volume: "(all)".into(), what: format!("failed to prepare volumes: {error}") })
+        })
+    }
+
+    /// The pod's containers must have ended.
+    pub async fn unmount(&self, object: &Pod) -> Result<(), String> {
+        let pod = pod_ref(object);
+        self.images.release_volumes(object).await.map_err(|error| format!("image volumes: {error}"))?;
+        copepod_volumes::release_sub_paths(&self.node.pod_dir(&pod.uid))
+            .map_err(|error| format!("subPath: {error}"))?;
+        self.csi.unmount(&pod).await
+    }
+
+    /// Removes the pod's directories. If the pod is gone, its logs move to those of deleted pods, where size limits apply.
+    pub async fn remove_files(&self, object: Arc<Pod>, is_gone: bool) -> Result<(), String> {
+        let (node, pod) = (self.node.clone(), pod_ref(&object));
+        self.tokens.forget(&pod.uid);
+        if is_gone {
+            directories::unlink_all(&node, &pod);
+        }
+        let work = move || -> io::Result<()> {
+            copepod_volumes::tear_down(PodDirectories {
+                disk: &node.pod_dir(&pod.uid),
+                memory: &node.pod_memory(&pod.uid),
+            })?;
+            if is_gone {
+                retained::retain_logs(&node.data_dir, &object, &node.log_dir(&pod), Timestamp::now())
+            } else {
+                Ok(())
+            }
+        };
+        let done = tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?;
+        done.map_err(|error| format!("directories: {error}"))
+    }
+
+    /// The volume of a claim, if the pod may use it now.
+    fn claimed(&self, pod: &Pod, claim: &str) -> Result<PersistentVolume, String> {
+        let (view, own) = (self.view.current(), pod_ref(pod));
+        let found = view.get::<PersistentVolumeClaim>(&own.namespace, claim);
+        let found = found.ok_or_else(|| format!("persistentvolumeclaim {claim:?} not found"))?;
+
+        if persistent_volumes::ephemeral_claim_names(pod).any(|name| name == claim)
+            && !persistent_volumes::is_owned_by_pod(&found, &own.uid)
+        {
+            return Err(format!("persistentvolumeclaim {claim:?} was not created for this pod"));
+        }
+        spec::check_volume_mode(pod, &found)?;
+        if persistent_volumes::is_single_pod(&found)
+            && let Some(other) = self.holder_beside(&view, pod, claim)
+        {
+            let why = "volume uses the ReadWriteOncePod access mode and is already in use by another pod";
+            return Err(format!("{why}: {other} uses persistentvolumeclaim {claim:?}"));
+        }
+        let volume = view.bound_volume(&own.namespace, claim);
+        let volume = volume.ok_or_else(|| format!("persistentvolumeclaim {claim:?} is not bound yet"))?;
+        self.storage
+            .admit(&found, &volume, self.checkpoints.is_running(&own))
+            .map(|()| PersistentVolume::clone(&volume))
+    }
+
+    /// Another pod of this node that uses the claim: one that runs, or one that is older.
+    fn holder_beside(&self, view: &NodeView, pod: &Pod, claim: &str) -> Option<String> {
+        let runs = |pod: &Pod| self.checkpoints.is_running(&pod_ref(pod));
+        if runs(pod) {
+            return None;
+        }
+        let age = |pod: &Pod| (pod.metadata.creation_timestamp.as_ref().map(|time| time.0), pod.metadata.uid.clone());
+        let mut others = view.all::<Pod>().map(|(_, other)| other).chain(view.leaving().cloned());
+        let holder = others.find(|other| {
+            other.metadata.uid != pod.metadata.uid
+                && other.metadata.namespace == pod.metadata.namespace
+                && spec::final_phase(other).is_none()
+                && persistent_volumes::claims(other).any(|(_, name, _)| name == claim)
+                && (runs(other) || age(other) < age(pod))
+        });
+        holder?.metadata.name.clone()
+    }
+}
+
+/// What the volumes of one pod are made of.
+struct PodSources<'a> {
+    volumes: &'a PodVolumes,
+    config: PodConfiguration<'a>,
+    pod_ips: &'a [String],
+    images: &'a ImageVolumePaths,
+}
+
+impl copepod_volumes::VolumeSources for PodSources<'_> {
+    fn config_map(&self, name: &str) -> Option<ConfigMap> {
+        env::EnvSources::config_map(&self.config, name)
+    }
+
+    fn secret(&self, name: &str) -> Option<Secret> {
+        env::EnvSources::secret(&self.config, name)
+    }
+
+    fn field(&self, selector: &ObjectFieldSelector) -> Result<String, String> {
+        copepod_pods::downward_api::field(self.config.pod, &selector.field_path, &self.volumes.node.facts(self.pod_ips))
+    }
+
+    fn resource(&self, selector: &ResourceFieldSelector) -> Result<String, String> {
+        copepod_pods::downward_api::resource(self.config.pod, "", selector, &self.volumes.node.facts(self.pod_ips))
+    }
+
+    fn service_account_token(&self, audience: &str, expiration_seconds: i64) -> Option<String> {
+        let uid = self.config.pod.metadata.uid.as_deref().unwrap_or_default();
+        self.volumes.tokens.get(uid, audience, expiration_seconds)
+    }
+
+    fn is_token_issuer_unreachable(&self) -> bool {
+        self.volumes.tokens.is_issuer_unreachable()
+    }
+
+    fn persistent_volume(&self, claim: &str) -> Result<PersistentVolume, String> {
+        self.volumes.claimed(self.config.pod, claim)
+    }
+
+    fn image(&self, volume: &str) -> Option<PathBuf> {
+        self.images.get(volume).cloned()
+    }
+
+    fn published(&self, volume: &str) -> Option<PreparedVolume> {
+        self.config.volumes.get(volume).cloned()
+    }
+
+    fn host_path(&self, named: &Path) -> io::Result<PathBuf> {
+        self.volumes.csi.host_path(named)
+    }
+
+    fn storage_dir(&self) -> PathBuf {
+        self.volumes.storage.dir().to_owned()
+    }
+
+    fn authority(&self) -> Option<String> {
+        (!self.volumes.node.authority.is_empty()).then(|| self.volumes.node.authority.clone())
+    }
+}

@@ -1,0 +1,281 @@
+//! Starts actions. Each runs in a task of its own and sends its outcome as a message.
+
+use std::{borrow::Cow, time::Duration};
+
+use copepod_api::Timestamp;
+use copepod_host::{cgroup_parent, container_id, eviction, pod_ref};
+use copepod_pods::{
+    ActionKey, ObservedImage as ImageSeen, PodAction, PodFailure, ProbeKind, next,
+    observed::{LifecycleHookState, StopRecord},
+    resize, spec,
+};
+use copepod_volumes::PreparedVolumes;
+use futures::FutureExt;
+
+use super::{
+    PodWorker,
+    message::{ContainerExitReport, PodActionOutcome, WorkerMessage},
+};
+use crate::{
+    launcher,
+    probes_and_hooks::{self, ContainerProbeResult, RunningContainer},
+    sandboxes::sandbox_id,
+    start_limiter::StartPriority,
+};
+
+impl PodWorker {
+    /// Starts one action.
+    pub(super) fn start(&mut self, action: PodAction, now: Timestamp) {
+        let key = action.key();
+        tracing::debug!(pod = self.pod_ref.name, ?action, "begin");
+        match action {
+            PodAction::FailPod(verdict) => self.fail_pod(key, verdict),
+            PodAction::RestartAllContainers => self.restart_all_containers(key),
+            PodAction::PrepareVolumes => self.prepare_volumes(key),
+            PodAction::CreateSandbox { attempt } => self.create_sandbox(key, attempt),
+            PodAction::RemoveSandbox => self.remove_sandbox(key),
+            PodAction::StopSandbox => {
+                let is_evicted =
+                    self.observed.verdict.as_ref().is_some_and(|verdict| verdict.reason == eviction::REASON);
+                self.clean_up(key, is_evicted, PodActionOutcome::SandboxStopped);
+            }
+            PodAction::TearDown => self.clean_up(key, true, PodActionOutcome::TornDown),
+            PodAction::EnsureImage { container, attempt, ask } => self.ensure_image(key, container, attempt, ask),
+            PodAction::Start { container, attempt } => self.start_container(key, container, attempt),
+            PodAction::Resize { container } => self.resize_container(key, container),
+            PodAction::PostStart { container } => self.run_post_start_hook(key, container),
+            PodAction::PreStop { container, seconds } => self.run_pre_stop_hook(key, container, seconds, now),
+            PodAction::Stop { container, grace_seconds } => self.stop_container(key, container, grace_seconds, now),
+            PodAction::Probe { container, kind } => self.probe_container(key, container, kind),
+        }
+    }
+
+    fn fail_pod(&mut self, key: ActionKey, verdict: PodFailure) {
+        self.parts.events.warning(&self.pod_ref, None, &verdict.reason, verdict.message.clone());
+        self.observed.verdict = Some(verdict);
+        self.note(WorkerMessage::Done(key, Box::new(PodActionOutcome::Nothing)));
+    }
+
+    fn restart_all_containers(&mut self, key: ActionKey) {
+        self.observed.restart_all_containers(&self.pod);
+        let text = "Restarting all containers of the pod in order";
+        self.parts.events.normal(&self.pod_ref, None, "RestartingAllContainers", text);
+        self.note(WorkerMessage::Done(key, Box::new(PodActionOutcome::Nothing)));
+    }
+
+    fn prepare_volumes(&mut self, key: ActionKey) {
+        let (parts, pod, ips) = (self.parts.clone(), self.pod.clone(), self.ips());
+        if !copepod_volumes::has_any(&pod) {
+            let nothing = PodActionOutcome::Volumes(Ok(PreparedVolumes::new()));
+            return self.note(WorkerMessage::Done(key, Box::new(nothing)));
+        }
+        let lock = self.volumes_lock.clone();
+        self.spawn(key, async move {
+            let mut are_there = lock.lock().await;
+            *are_there = true;
+            PodActionOutcome::Volumes(parts.volumes.clone().prepare(pod, ips).await)
+        });
+    }
+
+    fn create_sandbox(&mut self, key: ActionKey, attempt: u32) {
+        self.sandboxes.insert(sandbox_id(&self.pod_ref, attempt));
+        let (parts, pod) = (self.parts.clone(), self.pod.clone());
+        let accepted_at = self.observed.accepted_at;
+        self.spawn(key, async move {
+            let created = parts.sandboxes.create(&pod, attempt, accepted_at);
+            let ips = parts.limiter.during(StartPriority::New, created).await;
+            PodActionOutcome::Sandbox { attempt, ips }
+        });
+    }
+
+    fn remove_sandbox(&mut self, key: ActionKey) {
+        let (parts, pod_ref) = (self.parts.clone(), self.pod_ref.clone());
+        let (ids, containers) = (self.sandboxes.clone(), self.container_ids());
+        self.spawn(key, async move {
+            let removed = parts.sandboxes.remove(&pod_ref, &ids, &containers).await;
+            PodActionOutcome::SandboxRemoved(removed)
+        });
+    }
+
+    /// Removes everything of a pod that has ended for good. Its logs stay unless it `is_gone`.
+    fn clean_up(&mut self, key: ActionKey, is_gone: bool, outcome: fn(Result<(), String>) -> PodActionOutcome) {
+        let (parts, pod, pod_ref) = (self.parts.clone(), self.pod.clone(), self.pod_ref.clone());
+        let (ids, containers, lock) = (self.sandboxes.clone(), self.container_ids(), self.volumes_lock.clone());
+        let work = async move {
+            let mut are_there = lock.lock().await;
+            *are_there = false;
+            parts.sandboxes.remove(&pod_ref, &ids, &containers).await?;
+            parts.volumes.unmount(&pod).await?;
+            let removed = parts.volumes.remove_files(pod, is_gone).await;
+            parts.containers.free_devices(&pod_ref.uid);
+            removed
+        };
+        self.spawn(key, work.map(outcome));
+    }
+
+    fn ensure_image(&mut self, key: ActionKey, container: String, attempt: u32, ask: bool) {
+        let Some(wanted) = spec::container(&self.pod, &container).map(Cow::into_owned) else { return };
+        let (parts, pod) = (self.parts.clone(), self.pod.clone());
+        self.spawn(key, async move {
+            let image = parts.images.ensure_image(&pod, &wanted, ask).await;
+            PodActionOutcome::Image { container, attempt, ask, image }
+        });
+    }
+
+    fn start_container(&mut self, key: ActionKey, container: String, attempt: u32) {
+        let (parts, pod, ips) = (self.parts.clone(), self.pod.clone(), self.ips());
+        let Some(wanted) = spec::container(&pod, &container).map(Cow::into_owned) else { return };
+        let Some(image) = self.images.get(&container).map(|image| (**image).clone()) else {
+            // The image is recorded as present, but its config is not in memory: resolve it again.
+            self.observed.containers.entry(container).or_default().image = ImageSeen::Unknown;
+            return self.note(WorkerMessage::RetryDue(key));
+        };
+        let volumes = self.volumes.clone();
+        let sandbox = self.current_sandbox();
+        let target = spec::target(&pod, &container).and_then(|name| self.running(name)).map(|(id, _)| id);
+        self.spawn(key, async move {
+            let id = container_id(&pod_ref(&pod), &wanted.name, attempt);
+            let started = parts.containers.start(&pod, &wanted, attempt, &id, &sandbox, target, image, &volumes, &ips);
+            let started = parts.limiter.during(StartPriority::Begun, started).await;
+            PodActionOutcome::Started { container, attempt, id, resources: wanted.resources, started }
+        });
+    }
+
+    fn resize_container(&mut self, key: ActionKey, container: String) {
+        let Some((id, wanted)) = self.running(&container) else { return };
+        let (parts, pod, sandbox) = (self.parts.clone(), self.pod.clone(), self.current_sandbox());
+        self.spawn(key, async move {
+            let done = parts.containers.resize(&pod, &wanted, &id, &sandbox).await;
+            PodActionOutcome::Resized { container, id, resources: wanted.resources, done }
+        });
+    }
+
+    fn run_post_start_hook(&mut self, key: ActionKey, container: String) {
+        let Some((id, wanted)) = self.running(&container) else { return };
+        let (parts, pod, ips) = (self.parts.clone(), self.pod_ref.clone(), self.ips());
+        self.spawn(key, async move {
+            let (runtime, events) = (&*parts.runtime, &*parts.events);
+            let running = RunningContainer { runtime, events, pod: &pod, wanted: &wanted, id: &id, ips: &ips };
+            let handler = spec::post_start(&wanted).cloned().unwrap_or_default();
+            // Without a time limit. A pod that hangs here is noticed, and other hooks need their time.
+            let done = probes_and_hooks::run_hook(&running, &handler, None).await;
+            PodActionOutcome::PostStart { container, id, done }
+        });
+    }
+
+    fn run_pre_stop_hook(&mut self, key: ActionKey, container: String, seconds: i64, now: Timestamp) {
+        let Some((id, wanted)) = self.running(&container) else { return };
+        self.record_stop_reason(&container);
+        let stop = StopRecord { since: now, pre_stop: LifecycleHookState::Pending, deadline: None };
+        self.seen(&container).stop = Some(stop);
+        let (parts, pod, ips) = (self.parts.clone(), self.pod_ref.clone(), self.ips());
+        let limit = Duration::from_secs(seconds.unsigned_abs());
+        self.spawn(key, async move {
+            let (runtime, events) = (&*parts.runtime, &*parts.events);
+            let running = RunningContainer { runtime, events, pod: &pod, wanted: &wanted, id: &id, ips: &ips };
+            let handler = spec::pre_stop(&wanted).cloned().unwrap_or_default();
+            let done = probes_and_hooks::run_hook(&running, &handler, Some(limit)).await;
+            PodActionOutcome::PreStop { container, done }
+        });
+    }
+
+    fn stop_container(&mut self, key: ActionKey, container: String, grace_seconds: i64, now: Timestamp) {
+        let Some((id, _)) = self.running(&container) else { return };
+        self.record_stop_reason(&container);
+        let stop = self.seen(&container).stop.get_or_insert(StopRecord {
+            since: now,
+            pre_stop: LifecycleHookState::Pending,
+            deadline: None,
+        });
+        let grace = Duration::from_secs(grace_seconds.unsigned_abs());
+        stop.deadline = Some(now.checked_add(grace).unwrap_or(Timestamp::MAX));
+        let parts = self.parts.clone();
+        self.spawn(key, async move {
+            let done = parts.runtime.stop(&id, grace).await.map_err(|error| error.0);
+            PodActionOutcome::Stopped { container, done }
+        });
+    }
+
+    fn probe_container(&mut self, key: ActionKey, container: String, kind: ProbeKind) {
+        let Some((id, wanted)) = self.running(&container) else { return };
+        let (parts, pod, ips) = (self.parts.clone(), self.pod_ref.clone(), self.ips());
+        let cgroup = cgroup_parent(&parts.node.cgroup, &self.pod);
+        self.spawn(key, async move {
+            let (runtime, events) = (&*parts.runtime, &*parts.events);
+            let running = RunningContainer { runtime, events, pod: &pod, wanted: &wanted, id: &id, ips: &ips };
+            let answer = match kind.of(&wanted) {
+                Some(probe) => {
+                    let probe = || probes_and_hooks::probe(&running, probe);
+                    let has_failed = |answer: &ContainerProbeResult| matches!(answer, ContainerProbeResult::Failed(_));
+                    parts.volumes.pauses().probe_outside(&cgroup, probe, has_failed).await
+                }
+                None => ContainerProbeResult::Passed,
+            };
+            PodActionOutcome::Probed { container, kind, id, answer }
+        });
+    }
+
+    /// Records the reason once for each container, before its stop begins.
+    fn record_stop_reason(&self, name: &str) {
+        let Some(seen) = self.observed.containers.get(name).filter(|seen| seen.stop.is_none()) else { return };
+        let goes_with_pod = self.observed.terminating_since.is_some() || self.observed.verdict.is_some();
+        let held = resize::pending(&self.pod, &self.observed).is_some();
+        let wanted = spec::container(&self.pod, name).filter(|_| !goes_with_pod);
+        let why = wanted.and_then(|wanted| next::restart_reason(&wanted, seen, held));
+        self.record_event(name, "Killing", why.unwrap_or_else(|| format!("Stopping container {name}")));
+    }
+
+    /// Records a normal event of a container.
+    pub(super) fn record_event(&self, container: &str, reason: &str, message: impl Into<String>) {
+        self.parts.events.normal(&self.pod_ref, Some(&spec::field_path(&self.pod, container)), reason, message);
+    }
+
+    pub(super) fn warn(&self, container: &str, reason: &str, message: impl Into<String>) {
+        self.parts.events.warning(&self.pod_ref, Some(&spec::field_path(&self.pod, container)), reason, message);
+    }
+
+    fn spawn(&mut self, key: ActionKey, work: impl Future<Output = PodActionOutcome> + Send + 'static) {
+        self.observed.busy.insert(key.clone());
+        let messages = self.messages.clone();
+        // Boxed, because the future is large, and a task is moved several times while it is spawned.
+        let work = Box::pin(work);
+        tokio::spawn(async move {
+            let outcome = Box::new(work.await);
+            let _ = messages.send(WorkerMessage::Done(key, outcome));
+        });
+    }
+
+    pub(super) fn clear_older_runs(&self, name: &str, attempt: u32) {
+        if attempt > 0 {
+            let (parts, pod, name) = (self.parts.clone(), self.pod_ref.clone(), name.to_owned());
+            tokio::spawn(async move { parts.containers.clear_older_runs(&pod, &name, attempt).await });
+        }
+    }
+
+    /// Waits for the end of a run, and reports it to the worker.
+    pub(super) fn wait_for(&mut self, name: &str, id: &str) {
+        let parts = self.parts.clone();
+        let messages = self.messages.clone();
+        let (pod, pod_ref) = (self.pod.clone(), self.pod_ref.clone());
+        let (name, id, sandbox) = (name.to_owned(), id.to_owned(), self.current_sandbox());
+        let attempt =
+            self.observed.containers.get(&name).and_then(|seen| seen.run.as_ref()).map_or(0, |run| run.attempt);
+        let task = tokio::spawn(async move {
+            let exit = parts.containers.wait(&id).await;
+            let wanted = spec::container(&pod, &name);
+            let message = launcher::exit_message(&parts.node, &pod_ref, wanted.as_deref(), &name, attempt, &exit);
+            let is_usable = parts.containers.is_sandbox_usable(&sandbox).await;
+            let _ = messages.send(WorkerMessage::Exited(Box::new(ContainerExitReport {
+                container: name,
+                id,
+                exit,
+                message,
+            })));
+            if !is_usable {
+                let _ = messages.send(WorkerMessage::SandboxLost(sandbox));
+            }
+        });
+        self.waits.retain(|wait| !wait.is_finished());
+        self.waits.push(task.abort_handle());
+    }
+}

@@ -1,0 +1,106 @@
+//! The messages to a worker.
+
+use std::sync::Arc;
+
+use copepod_api::Timestamp;
+use copepod_interfaces::{ContainerImageConfig, Exit, PullError};
+use copepod_pods::{ActionKey, PodFailure, ProbeKind, RunSetup};
+use copepod_volumes::{PreparedVolumes, VolumeError};
+use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
+
+use crate::{launcher::ContainerLaunchError, probes_and_hooks::ContainerProbeResult};
+
+/// An event for a worker.
+pub(crate) enum WorkerMessage {
+    /// The pod's object is new or has changed.
+    Pod(Arc<Pod>),
+    /// The control plane no longer knows the pod, or has assigned it to another node.
+    Vanished,
+    /// No node sends traffic to the pod any more.
+    Released,
+    /// A config map or secret has changed that the pod may use.
+    Configuration,
+    /// A token in a volume of the pod is due for renewal, or a CSI driver may have something to do.
+    RefreshVolumes,
+    Evict(Box<PodEviction>),
+    /// The machine shuts down, and containers have this many seconds to end.
+    NodeShutdown(i64),
+    Done(ActionKey, Box<PodActionOutcome>),
+    Exited(Box<ContainerExitReport>),
+    /// The sandbox with this id has ended by itself.
+    SandboxLost(String),
+    /// An action may be tried again.
+    RetryDue(ActionKey),
+}
+
+/// The queue allocates room for 32 messages at once.
+const _: () = assert!(size_of::<WorkerMessage>() <= 64);
+
+/// An eviction: the pod ends and does not run again.
+pub struct PodEviction {
+    pub verdict: PodFailure,
+    /// The grace period, if it is shorter than the pod's own.
+    pub grace_seconds: Option<i64>,
+    /// The pod did not fail by itself, which controllers must be able to see.
+    pub is_disruption: bool,
+}
+
+/// A run that has ended.
+pub struct ContainerExitReport {
+    pub container: String,
+    pub id: String,
+    pub exit: Exit,
+    pub message: String,
+}
+
+/// The outcome of an action.
+pub enum PodActionOutcome {
+    Volumes(Result<PreparedVolumes, VolumeError>),
+    Sandbox {
+        attempt: u32,
+        ips: Result<Vec<String>, String>,
+    },
+    SandboxRemoved(Result<(), String>),
+    SandboxStopped(Result<(), String>),
+    TornDown(Result<(), String>),
+    Image {
+        container: String,
+        attempt: u32,
+        /// Whether the registry had to be asked.
+        ask: bool,
+        image: Result<ContainerImageConfig, PullError>,
+    },
+    Started {
+        container: String,
+        attempt: u32,
+        id: String,
+        resources: Option<ResourceRequirements>,
+        started: Result<(Timestamp, RunSetup), ContainerLaunchError>,
+    },
+    Resized {
+        container: String,
+        id: String,
+        resources: Option<ResourceRequirements>,
+        done: Result<(), String>,
+    },
+    PostStart {
+        container: String,
+        id: String,
+        done: Result<(), String>,
+    },
+    PreStop {
+        container: String,
+        done: Result<(), String>,
+    },
+    Stopped {
+        container: String,
+        done: Result<(), String>,
+    },
+    Probed {
+        container: String,
+        kind: ProbeKind,
+        id: String,
+        answer: ContainerProbeResult,
+    },
+    Nothing,
+}

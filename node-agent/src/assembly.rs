@@ -1,0 +1,291 @@
+//! Builds the parts of an agent from the bottom up, gives each what it needs, and runs their loops.
+
+use std::{net::IpAddr, sync::Arc};
+
+use copepod_api::Timestamp;
+use copepod_assignments::{Assignments, Journal, NodeViewReader};
+use copepod_cluster_client::{ApiClient, EventRecorder, ServerDialer, ServiceAccountTokens, StatusManager};
+use copepod_devices::DeviceManager;
+use copepod_host::{NodeInfo, machine, node_conditions::NodeConditions};
+use copepod_image_manager::{ImageManager, NodePushedImages, report_images};
+use copepod_interfaces::{AgentBackends, AgentConnectionState, AgentError};
+use copepod_kubelet_api::{
+    KubeletApi, KubeletListener, NodeMetrics, PodStreams, Tunnels, VolumeTransfers, pod_resources,
+};
+use copepod_pod_workers::{
+    ContainerLauncher, DeviceCheckpoint, NodeAdmission, PodCheckpoints, PodSandboxes, PodVolumes, PodWorkers,
+    SandboxSettings, StartLimiter, StaticPods, WorkerParts,
+};
+use copepod_volume_manager::{LocalVolumes, NodeCsi};
+use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    config::{AgentConfig, RuntimeChoice, csi_markers},
+    data_path::DataPathLoop,
+    dispatcher::Dispatcher,
+    eviction_manager::EvictionManager,
+    handover,
+    node_object::node_object,
+    session::{self, ControlPlaneSession, NodeReports},
+    shutdown,
+};
+
+/// Runs the agent, independent of how servers are reached.
+pub async fn run_agent(
+    config: &AgentConfig,
+    backends: AgentBackends,
+    dial: Arc<dyn ServerDialer>,
+    authority: String,
+    address: IpAddr,
+    connection_state: watch::Sender<AgentConnectionState>,
+    stop: CancellationToken,
+) -> Result<(), AgentError> {
+    let lower = LowerLayers::open(config, &backends, node_info(config, address, authority)?)?;
+    let LowerLayers { node, api, statuses, events, conditions, assignments, view, csi, devices, .. } = &lower;
+    let listener = match config.api_port {
+        Some(port) => KubeletListener::open(address, port).await,
+        None => None,
+    };
+    let mut object = node_object(config, address, node, &backends.runtime.version());
+    if config.api_port.is_some() {
+        let port = listener.as_ref().map_or(0, KubeletListener::port);
+        object["status"]["daemonEndpoints"] = json!({"kubeletEndpoint": {"Port": port}});
+    }
+    let workers = lower.start_workers(config, &backends).await?;
+    let (kubelet_api, tunnels) = lower.open_tunnels(config, &backends, &workers, &dial);
+    // Before the first session, which stops all pods that are not assigned.
+    let (dir, statuses) = (config.static_pods.clone(), statuses.clone());
+    let mut static_pods =
+        StaticPods::new(dir, &node.name, workers.clone(), view.clone(), api.clone(), statuses, events.clone());
+    static_pods.run();
+    let data_path =
+        Arc::new(DataPathLoop::new(view.clone(), backends.network.clone(), conditions.clone(), events.clone()));
+    let dispatcher = Arc::new(lower.dispatcher(workers.clone(), data_path.clone()));
+    connection_state.send_replace(AgentConnectionState::Disconnected("no connection attempted yet".to_owned()));
+    let reports = lower.reports(object, &backends, &data_path);
+    let session = ControlPlaneSession {
+        dial,
+        api: api.clone(),
+        connection_state,
+        view: view.clone(),
+        dispatcher: dispatcher.clone(),
+        tunnels,
+        reports,
+    };
+    let (host, runtime, images) = (&*backends.host, &*backends.runtime, &*backends.images);
+    let (settings, plugins) = (&config.resources, config.device_plugins.as_deref());
+    let pod_resources = plugins.map(|plugins| plugins.with_file_name("pod-resources"));
+    // Unlike `select!`, this polls only the loop that was woken. The first that ends, ends all.
+    let mut loops = FuturesUnordered::from_iter([
+        session::run_sessions(session).boxed(),
+        data_path.keep_applied().boxed(),
+        data_path.keep_checked().boxed(),
+        lower.tokens.keep_renewed(|uid| workers.refresh_volumes(uid)).boxed(),
+        assignments.keep_written().boxed(),
+        dispatcher.keep_left_out().boxed(),
+        EvictionManager { node, settings, workers: &workers, host, runtime, images, conditions, events }.run().boxed(),
+        static_pods.keep().boxed(),
+        report_images(images, conditions).boxed(),
+        lower.pushed.keep().boxed(),
+        csi.serve(|| workers.refresh_driver_volumes(), |uid| Some(workers.get(uid)?.view.borrow().pod.clone())).boxed(),
+        optional(listener.map(|listener| listener.serve(kubelet_api))).boxed(),
+        optional(plugins.map(|directory| devices.serve(directory))).boxed(),
+        optional(pod_resources.as_ref().map(|at| pod_resources::serve(at, devices.clone(), &workers))).boxed(),
+        // The final statuses of pods that end with their machine must still reach the control plane.
+        async {
+            stop.cancelled().await;
+            handover::leave_addresses(&node.name, view, conditions).await;
+            shutdown::terminate_pods(host, &workers, runtime, config.shutdown).await;
+        }
+        .boxed(),
+    ]);
+    loops.next().await;
+    drop(loops);
+    assignments.write();
+    // Workers are aborted here, and continue when the agent runs again.
+    workers.stop();
+    Ok(())
+}
+
+/// A loop that not every node has. The agent runs on without it.
+async fn optional(work: Option<impl Future<Output = ()>>) {
+    if let Some(work) = work {
+        work.await;
+    }
+    std::future::pending().await
+}
+
+fn node_info(config: &AgentConfig, address: IpAddr, authority: String) -> Result<NodeInfo, AgentError> {
+    let capacity = machine::capacity(&config.data_dir, config.resources.max_pods);
+    let allocatable = config.resources.check().and_then(|()| config.resources.allocatable(&capacity));
+    Ok(NodeInfo {
+        name: config.name.clone(),
+        domain: config.layout.domain.clone(),
+        cgroup: config.cgroup.clone(),
+        host_ips: vec![address.to_string()],
+        allocatable: allocatable.map_err(AgentError::Settings)?,
+        capacity,
+        authority,
+        data_dir: config.data_dir.clone(),
+        memory_dir: config.memory_dir(),
+        log_root: config.log_root.clone(),
+    })
+}
+
+/// The parts below the workers, while the rest is built. No part is given this.
+struct LowerLayers {
+    node: Arc<NodeInfo>,
+    api: ApiClient,
+    statuses: Arc<StatusManager>,
+    events: Arc<EventRecorder>,
+    tokens: Arc<ServiceAccountTokens>,
+    conditions: Arc<NodeConditions>,
+    assignments: Arc<Assignments>,
+    view: NodeViewReader,
+    checkpoints: PodCheckpoints,
+    storage: Arc<LocalVolumes>,
+    csi: Arc<NodeCsi>,
+    pushed: Arc<NodePushedImages>,
+    images: Arc<ImageManager>,
+    devices: Arc<DeviceManager>,
+}
+
+impl LowerLayers {
+    /// Reads the agent's files.
+    fn open(config: &AgentConfig, backends: &AgentBackends, node: NodeInfo) -> Result<LowerLayers, AgentError> {
+        let journal = Arc::new(Journal::open(&node.data_dir.join("journal")).map_err(AgentError::io("the journal"))?);
+        let checkpoints = PodCheckpoints::open(journal.clone(), &node).map_err(AgentError::io("the journal"))?;
+        let (api, events) = (ApiClient::default(), Arc::new(EventRecorder::new(&node.name)));
+        let tokens = Arc::new(ServiceAccountTokens::new(api.clone()));
+        let conditions = Arc::new(NodeConditions::new(Timestamp::now()));
+        let opened =
+            Assignments::open(&node.name, [&node.data_dir, &node.memory_dir], journal.clone(), conditions.clone());
+        let (assignments, loaded) = opened.map_err(AgentError::io("the node's stored assignments"))?;
+        loaded.warnings.into_iter().for_each(|warning| events.warn(warning));
+        let (view, kubelet_dir, markers) =
+            (assignments.reader(), config.kubelet_dir.as_deref(), csi_markers(&config.run_dir));
+        let csi = NodeCsi::new(&node, kubelet_dir, markers, view.clone(), api.clone(), events.clone(), tokens.clone());
+        let (store, can_run) = (config.images_dir.clone(), config.runtime == RuntimeChoice::Embedded);
+        let pushed = Arc::new(NodePushedImages::new(&node.name, store, can_run, view.clone(), api.clone()));
+        Ok(LowerLayers {
+            images: Arc::new(ImageManager::new(backends.images.clone(), pushed.clone(), view.clone(), events.clone())),
+            devices: Arc::new(DeviceManager::new(Box::new(DeviceCheckpoint(journal)))),
+            storage: Arc::new(LocalVolumes::new(&node.data_dir)),
+            csi: Arc::new(csi),
+            node: Arc::new(node),
+            statuses: Arc::default(),
+            assignments: Arc::new(assignments),
+            api,
+            events,
+            tokens,
+            conditions,
+            view,
+            checkpoints,
+            pushed,
+        })
+    }
+
+    async fn start_workers(
+        &self,
+        config: &AgentConfig,
+        backends: &AgentBackends,
+    ) -> Result<Arc<PodWorkers>, AgentError> {
+        let LowerLayers { node, view, checkpoints, tokens, storage, csi, images, conditions, api, .. } = self;
+        let (assignments, sysctls) = (self.assignments.clone(), config.allowed_sysctls.clone());
+        let settings = SandboxSettings { sysctls: sysctls.clone(), pids_limit: pod_pids_limit(config)? };
+        let volumes = PodVolumes::new(
+            node.clone(),
+            view.clone(),
+            checkpoints.clone(),
+            tokens.clone(),
+            storage.clone(),
+            csi.clone(),
+            images.clone(),
+        );
+        let parts = WorkerParts {
+            node: node.clone(),
+            admission: NodeAdmission::new(&node.name, &node.allocatable, sysctls, conditions.clone(), api.clone()),
+            host_ports: Default::default(),
+            limiter: match config.runtime {
+                RuntimeChoice::Embedded => StartLimiter::of_this_machine(),
+                RuntimeChoice::Cri(_) => StartLimiter::wide(),
+            },
+            volumes: Arc::new(volumes),
+            images: images.clone(),
+            sandboxes: PodSandboxes::new(node.clone(), settings, view.clone(), checkpoints.clone(), backends),
+            containers: ContainerLauncher::new(node.clone(), view.clone(), self.devices.clone(), backends),
+            runtime: backends.runtime.clone(),
+            checkpoints: checkpoints.clone(),
+            reports: self.statuses.clone(),
+            events: self.events.clone(),
+            probes: Default::default(),
+            runs: Default::default(),
+            on_removed: Box::new(move |uid| assignments.forget_leaving(uid)),
+        };
+        let workers = PodWorkers::start(parts, view.clone()).await;
+        let workers = workers.map_err(|error| AgentError::Room { room: "container runtime", reason: error.0 })?;
+        self.devices.keep(|uid| workers.knows(uid));
+        Ok(workers)
+    }
+
+    fn open_tunnels(
+        &self,
+        config: &AgentConfig,
+        backends: &AgentBackends,
+        workers: &Arc<PodWorkers>,
+        dial: &Arc<dyn ServerDialer>,
+    ) -> (Arc<KubeletApi>, Arc<Tunnels>) {
+        let LowerLayers { node, view, storage, csi, events, pushed, .. } = self;
+        let (runtime, settings, api) = (backends.runtime.clone(), config.kubelet_configuration(), self.api.clone());
+        let streams = Arc::new(PodStreams::new(node.clone(), workers.clone(), runtime.clone()));
+        let metrics = NodeMetrics::new(node.clone(), view.clone(), workers.clone(), csi.clone(), backends);
+        let api = KubeletApi::new(node.clone(), settings, api, dial.clone(), workers.clone(), streams.clone(), metrics);
+        let api = Arc::new(api);
+        let volumes = VolumeTransfers::start(
+            node.clone(),
+            workers.clone(),
+            storage.clone(),
+            csi.clone(),
+            runtime,
+            events.clone(),
+        );
+        (api.clone(), Arc::new(Tunnels::new(node.clone(), dial.clone(), streams, api, volumes, pushed.clone())))
+    }
+
+    fn dispatcher(&self, workers: Arc<PodWorkers>, data_path: Arc<DataPathLoop>) -> Dispatcher {
+        let (node, assignments, events) = (self.node.clone(), self.assignments.clone(), self.events.clone());
+        Dispatcher::new(node, assignments, workers, data_path, self.storage.clone(), self.csi.clone(), events)
+    }
+
+    fn reports(&self, node: Value, backends: &AgentBackends, data_path: &DataPathLoop) -> NodeReports {
+        NodeReports {
+            node,
+            statuses: self.statuses.clone(),
+            events: self.events.clone(),
+            conditions: self.conditions.clone(),
+            devices: self.devices.clone(),
+            storage: self.storage.clone(),
+            applied_revision: data_path.applied_revision(),
+            network: backends.network.clone(),
+            runtime: backends.runtime.clone(),
+            host: backends.host.clone(),
+        }
+    }
+}
+
+/// A limit that the operator has set is enforced or refused. The default applies where it can.
+fn pod_pids_limit(config: &AgentConfig) -> Result<Option<u64>, AgentError> {
+    let limit = config.resources.effective_pod_pids_limit();
+    if limit.is_none() || copepod_runtime::cgroup::pods::can_limit_pids() {
+        return Ok(limit);
+    }
+    let missing = "this machine has no pids cgroup controller";
+    if config.resources.pod_pids_limit.is_some() {
+        return Err(AgentError::Settings(format!("podPidsLimit is set, but {missing}; enable it, or set -1")));
+    }
+    tracing::warn!("{missing}; pods run without a process limit");
+    Ok(None)
+}

@@ -1,0 +1,122 @@
+//! Keeps the network backend up to date with the view, and says which revision it has reached.
+
+use std::{pin::pin, sync::Arc, time::Duration};
+
+use copepod_api::Timestamp;
+use copepod_assignments::NodeViewReader;
+use copepod_cluster_client::EventRecorder;
+use copepod_host::{node_conditions::NodeConditions, stalls::AgentWork};
+use copepod_interfaces::{BackendError, NetworkBackend};
+use tokio::sync::watch;
+
+/// The data path is applied again after this time even without a change. Restarted firewalls remove rules of others,
+/// and links that go down remove routes, without telling anybody.
+const LOOK_AGAIN: Duration = Duration::from_secs(30);
+
+/// The backoff after the data path could not be applied. Nothing is acknowledged meanwhile.
+const APPLY_AGAIN: Duration = Duration::from_secs(1);
+
+/// An attempt that takes longer counts as failing until it ends.
+const APPLY_SLOW: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct DataPathTarget {
+    revision: u64,
+    /// Incremented with every change of the data path.
+    version: u64,
+}
+
+/// Applies the network state of the view.
+pub struct DataPathLoop {
+    view: NodeViewReader,
+    network: Arc<dyn NetworkBackend>,
+    conditions: Arc<NodeConditions>,
+    events: Arc<EventRecorder>,
+    wanted: watch::Sender<DataPathTarget>,
+    applied_revision: watch::Sender<u64>,
+}
+
+impl DataPathLoop {
+    pub fn new(
+        view: NodeViewReader,
+        network: Arc<dyn NetworkBackend>,
+        conditions: Arc<NodeConditions>,
+        events: Arc<EventRecorder>,
+    ) -> DataPathLoop {
+        let wanted = watch::Sender::new(DataPathTarget { revision: view.current().revision(), version: 1 });
+        DataPathLoop { view, network, conditions, events, wanted, applied_revision: watch::Sender::new(0) }
+    }
+
+    /// Asks for the current view to be acknowledged, and to be applied first if its network state `has_changed`.
+    pub fn update(&self, has_changed: bool) {
+        let revision = self.view.current().revision();
+        self.wanted.send_modify(|wanted| {
+            // Zero only says that the next session requests everything.
+            wanted.revision = if revision == 0 { wanted.revision } else { revision };
+            wanted.version += u64::from(has_changed);
+        });
+    }
+
+    pub fn applied_revision(&self) -> watch::Receiver<u64> {
+        self.applied_revision.subscribe()
+    }
+
+    /// Runs the network's own checks, and reports its condition. Runs for as long as the agent does.
+    pub async fn keep_checked(&self) {
+        let network = &self.network;
+        let told = async {
+            let Some(mut condition) = network.condition() else { return };
+            loop {
+                let now = condition.borrow_and_update().clone();
+                self.conditions.put_network(now, Timestamp::now());
+                if condition.changed().await.is_err() {
+                    return;
+                }
+            }
+        };
+        tokio::join!(network.keep(), told);
+    }
+
+    /// Applies changes to the data path, and then advances `applied_revision`. Runs for as long as the agent does.
+    pub async fn keep_applied(&self) {
+        let mut wanted = self.wanted.subscribe();
+        let mut applied = 0;
+        loop {
+            let DataPathTarget { revision, version } = *wanted.borrow_and_update();
+            if version != applied {
+                if let Err(error) = self.apply_data_path().await {
+                    tracing::warn!(%error, revision, "failed to apply network rules; will retry");
+                    self.conditions.failed(AgentWork::ApplyNetworkRules, &error.0, Timestamp::now());
+                    tokio::time::sleep(APPLY_AGAIN).await;
+                    continue;
+                }
+                self.conditions.succeeded(AgentWork::ApplyNetworkRules, Timestamp::now());
+                applied = version;
+                self.applied_revision.send_replace(revision);
+                let warnings = self.network.warnings().await;
+                warnings.into_iter().for_each(|warning| self.events.warn(warning));
+            } else {
+                self.applied_revision.send_replace(revision);
+            }
+            match tokio::time::timeout(LOOK_AGAIN, wanted.changed()).await {
+                Ok(Ok(())) => {}
+                Ok(Err(_)) => return,
+                Err(_) => applied = 0,
+            }
+        }
+    }
+
+    async fn apply_data_path(&self) -> Result<(), BackendError> {
+        let cluster = self.view.current().network().clone();
+        let mut applying = pin!(self.network.apply(&cluster));
+        loop {
+            match tokio::time::timeout(APPLY_SLOW, &mut applying).await {
+                Ok(applied) => return applied,
+                Err(_) => {
+                    let cause = "the update has not finished";
+                    self.conditions.failed(AgentWork::ApplyNetworkRules, cause, Timestamp::now());
+                }
+            }
+        }
+    }
+}

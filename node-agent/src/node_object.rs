@@ -1,0 +1,79 @@
+//! The Node object with which the agent registers.
+
+use std::{collections::BTreeMap, fs, net::IpAddr};
+
+use copepod_api::{
+    node::restriction::{label_command, may_node_set_label},
+    persistent_volumes::QUOTAS_ANNOTATION,
+    pushed_images::KEEPS_IMAGES,
+};
+use copepod_host::{
+    NodeInfo,
+    machine::{BOOT_ID, KUBELET_VERSION, MACHINE_ID, SYSTEM_ID, first_line},
+};
+use copepod_runtime::user_namespace;
+use copepod_volume_manager::quota;
+use serde_json::{Value, json};
+
+use crate::config::{AgentConfig, RuntimeChoice};
+
+/// The Node object for the first message of a session, without its conditions (`node_conditions`).
+pub fn node_object(config: &AgentConfig, address: IpAddr, node: &NodeInfo, runtime: &str) -> Value {
+    let arch = match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    };
+    let mut labels = BTreeMap::from([
+        ("kubernetes.io/hostname".to_owned(), config.name.clone()),
+        ("kubernetes.io/os".to_owned(), "linux".to_owned()),
+        ("kubernetes.io/arch".to_owned(), arch.to_owned()),
+        ("beta.kubernetes.io/os".to_owned(), "linux".to_owned()),
+        ("beta.kubernetes.io/arch".to_owned(), arch.to_owned()),
+    ]);
+    labels.extend(config.labels.clone());
+    for (label, value) in config.labels.iter().filter(|(label, _)| !may_node_set_label(label)) {
+        let how = label_command(&config.name, label, value);
+        tracing::warn!(
+            label,
+            how,
+            "a node may not set this label on itself; it joins without it, and an administrator can set it"
+        );
+    }
+    let has_quotas = quota::is_enforced(&node.storage_dir());
+    let mut node = json!({
+        "apiVersion": "v1", "kind": "Node",
+        "metadata": {"name": config.name, "labels": labels, "annotations": {KEEPS_IMAGES: "true", QUOTAS_ANNOTATION: has_quotas.to_string()}},
+        "spec": {"taints": config.taints},
+        "status": {
+            "capacity": node.capacity, "allocatable": node.allocatable,
+            "addresses": [
+                {"type": "InternalIP", "address": address.to_string()},
+                {"type": "Hostname", "address": config.name},
+            ],
+            "nodeInfo": {
+                "architecture": arch, "operatingSystem": "linux",
+                "kernelVersion": first_line("/proc/sys/kernel/osrelease"),
+                "bootID": first_line(BOOT_ID),
+                "machineID": first_line(MACHINE_ID),
+                "systemUUID": first_line(SYSTEM_ID),
+                "osImage": os_image(),
+                "containerRuntimeVersion": runtime,
+                "kubeletVersion": KUBELET_VERSION, "kubeProxyVersion": KUBELET_VERSION,
+            },
+        },
+    });
+    if matches!(config.runtime, RuntimeChoice::Embedded) {
+        let has_users = user_namespace::unsupported_reason().is_none();
+        let features = json!({"recursiveReadOnlyMounts": true, "userNamespaces": has_users});
+        node["status"]["runtimeHandlers"] = json!([{"name": "", "features": features}]);
+        node["status"]["features"] = json!({"supplementalGroupsPolicy": true});
+    }
+    node
+}
+
+fn os_image() -> String {
+    let text = fs::read_to_string("/etc/os-release").unwrap_or_default();
+    let line = text.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
+    line.map_or_else(|| "Linux".to_owned(), |name| name.trim_matches('"').to_owned())
+}

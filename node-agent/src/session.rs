@@ -1,0 +1,430 @@
+//! The session with the control plane. The agent dials it, and dials again when it breaks.
+//!
+//! None of this affects running containers. Servers are tried in turn, the leader first once it is known. The pause
+//! between attempts grows, and has jitter so that it differs between nodes.
+
+mod connect_backoff;
+mod reports;
+
+use std::{collections::VecDeque, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use copepod_api::Timestamp;
+use copepod_assignments::NodeViewReader;
+use copepod_cluster_client::{ApiClient, ServerDialer};
+use copepod_host::stalls::AgentWork;
+use copepod_interfaces::AgentConnectionState;
+use copepod_kubelet_api::Tunnels;
+use copepod_proto::nodes::{
+    Acknowledged, Delta, FromNode, Hello, StatusBatch, ToNode, Welcome, from_node, nodes_client::NodesClient, to_node,
+};
+use prost::Message;
+use rand::RngExt;
+use tokio::{
+    sync::{mpsc, watch},
+    time::{Instant, Interval, MissedTickBehavior},
+};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
+
+use self::connect_backoff::{ConnectBackoff, SessionEnd};
+use crate::dispatcher::Dispatcher;
+
+pub use self::reports::NodeReports;
+
+/// The pause while the agent knows no server.
+const NOBODY: Duration = Duration::from_secs(2);
+
+/// Status changes within this time are sent together. It is long enough for the pods of one Deployment, and too short
+/// to be noticed.
+const GATHER: Duration = Duration::from_millis(2);
+
+/// The size limit of a message with statuses; more are sent in the next one. The server keeps a buffer as large as the
+/// longest message of each session.
+const BATCH_BYTES: usize = 2 * 1024;
+
+/// Servers end the session at a message of more than 4 MiB, and the next session would send it again.
+const SENT_BYTES_MAX: usize = 4_000_000;
+
+/// Older servers do not bound the objects that they compose, and may exceed gRPC's default limit of 4 MiB.
+const RECEIVED_BYTES_MAX: usize = 1 << 30;
+
+/// The number of removed volumes in one message.
+const VOLUMES_MAX: usize = 1_000;
+
+/// The heartbeat interval until the server sends another one.
+const HEARTBEAT: Duration = Duration::from_secs(1);
+
+/// How long the answer to a heartbeat may take, or two heartbeat intervals if that is longer, as in large clusters. A
+/// server that hangs answers nobody, and by then there is another leader. An overloaded server must not be left:
+/// reconnecting would add to its load.
+const HEARD_MAX: Duration = Duration::from_secs(4);
+
+/// If the agent itself wakes up this much too late, it cannot conclude that the server is late.
+const LATE_MAX: Duration = Duration::from_millis(500);
+
+/// Messages that can wait do so for this part of the time by which the heartbeat interval exceeds the default. An
+/// update for thousands of nodes keeps their server busy, and so do their answers: acknowledgements should arrive when
+/// all nodes have the update.
+const PAUSE_PART: u32 = 10;
+
+/// The size of the queue of outgoing messages. Pod statuses wait outside of it, by pod, so it stays short.
+const OUTBOX: usize = 64;
+
+/// The two directions of a session: what it passes on, and what it reports.
+pub struct ControlPlaneSession {
+    pub dial: Arc<dyn ServerDialer>,
+    pub api: ApiClient,
+    pub connection_state: watch::Sender<AgentConnectionState>,
+    pub view: NodeViewReader,
+    pub dispatcher: Arc<Dispatcher>,
+    pub tunnels: Arc<Tunnels>,
+    pub reports: NodeReports,
+}
+
+impl ControlPlaneSession {
+    /// Every node knows the routes of all nodes, its own included. If its own is removed, the node was deleted.
+    fn is_registered(&self) -> bool {
+        self.view.current().network().peers.own.is_some()
+    }
+
+    fn set_connection_state(&self, state: AgentConnectionState) {
+        self.connection_state.send_if_modified(|before| {
+            let is_new = *before != state;
+            *before = state;
+            is_new
+        });
+    }
+}
+
+/// Runs sessions for as long as the agent runs.
+pub async fn run_sessions(session: ControlPlaneSession) {
+    let mut tries = ConnectBackoff::default();
+    let mut next: VecDeque<String> = VecDeque::new();
+    loop {
+        if next.is_empty() {
+            next = session.dial.servers().into();
+        }
+        let Some(server) = next.pop_front() else {
+            tokio::time::sleep(NOBODY).await;
+            continue;
+        };
+        let end = run_session(&session, &server, tries.answer_max()).await;
+        match &end {
+            SessionEnd::Redirect(leader) => {
+                tracing::debug!(server, leader, "redirected to the leader");
+                if *leader != server {
+                    next.push_front(leader.clone());
+                }
+            }
+            SessionEnd::Broken(why) => {
+                tracing::info!(server, why, "the session ended; reconnecting, pods keep running");
+                session.set_connection_state(AgentConnectionState::Disconnected(format!("{server}: {why}")));
+            }
+            SessionEnd::Unanswered => {
+                tracing::debug!(server, answer_max = ?tries.answer_max(), "no response");
+                session.set_connection_state(AgentConnectionState::Disconnected(format!("{server}: no response")));
+            }
+            SessionEnd::Refused(why) => {
+                tracing::debug!(server, why, "no session");
+                session.set_connection_state(AgentConnectionState::Disconnected(format!("{server}: {why}")));
+            }
+        }
+        tokio::time::sleep(jittered(tries.after(&end))).await;
+    }
+}
+
+fn jittered(pause: Duration) -> Duration {
+    pause.mul_f64(rand::rng().random_range(0.5..1.5))
+}
+
+async fn run_session(session: &ControlPlaneSession, server: &str, answer_max: Duration) -> SessionEnd {
+    let channel = match tokio::time::timeout(answer_max, session.dial.dial(server)).await {
+        Ok(Ok(channel)) => channel,
+        Ok(Err(error)) => return SessionEnd::Refused(error),
+        Err(_) => return SessionEnd::Unanswered,
+    };
+    let mut client = NodesClient::new(channel.clone()).max_decoding_message_size(RECEIVED_BYTES_MAX);
+    let (outbox, outbound) = mpsc::channel(OUTBOX);
+    let revision = session.view.current().resume_revision();
+    let hello = Hello { node: session.reports.node_object().to_string().into(), revision };
+    if outbox.send(message(from_node::Message::Hello(hello))).await.is_err() {
+        return SessionEnd::Refused("the connection closed".into());
+    }
+    let opened = tokio::time::timeout(answer_max, client.session(ReceiverStream::new(outbound))).await;
+    let inbound = match opened {
+        Ok(Ok(response)) => response.into_inner(),
+        Ok(Err(status)) => return SessionEnd::Refused(format!("{}: {}", status.code(), status.message())),
+        Err(_) => return SessionEnd::Unanswered,
+    };
+    session.api.connect(Some(channel.clone()));
+    let mut open = OpenSession::new(session, server, &channel, answer_max);
+    let end = exchange_messages(&mut open, outbox, inbound).await;
+    session.api.connect(None);
+    if let (SessionEnd::Broken(why), true, false) = (&end, open.is_welcome, open.has_assignments) {
+        tracing::warn!(server, why, "the session ended before its first update was applied");
+        session.reports.conditions.failed(AgentWork::ApplyAssignments, why, Timestamp::now());
+    }
+    end
+}
+
+/// A session that a server has accepted: what it said so far, and when to send and to give up.
+struct OpenSession<'a> {
+    session: &'a ControlPlaneSession,
+    server: &'a str,
+    channel: &'a Channel,
+    heartbeat_interval: Duration,
+    heartbeat: Interval,
+    /// When the session ends unless the server sends something.
+    silence_deadline: Instant,
+    /// When pending events and acknowledgements are sent by themselves. Any other message before that takes them along.
+    flush_at: Option<Instant>,
+    is_welcome: bool,
+    /// Whether the first delta was applied, which says what is assigned to this node.
+    has_assignments: bool,
+    delta_parts: Delta,
+}
+
+impl<'a> OpenSession<'a> {
+    fn new(
+        session: &'a ControlPlaneSession,
+        server: &'a str,
+        channel: &'a Channel,
+        answer_max: Duration,
+    ) -> OpenSession<'a> {
+        OpenSession {
+            session,
+            server,
+            channel,
+            heartbeat_interval: HEARTBEAT,
+            heartbeat: pulse(HEARTBEAT),
+            silence_deadline: Instant::now() + answer_max,
+            flush_at: None,
+            is_welcome: false,
+            has_assignments: false,
+            delta_parts: Delta::default(),
+        }
+    }
+
+    /// The server sent nothing until the deadline.
+    fn handle_silence(&mut self) -> Result<(), SessionEnd> {
+        let now = Instant::now();
+        if now < self.silence_deadline + LATE_MAX {
+            return Err(SessionEnd::Broken("the server stopped responding".into()));
+        }
+        // This machine was late itself, and may not have read what has arrived.
+        self.silence_deadline = now + silence_max(self.heartbeat_interval);
+        Ok(())
+    }
+
+    fn handle_message(&mut self, received: Result<Option<ToNode>, tonic::Status>) -> Result<(), SessionEnd> {
+        self.silence_deadline = Instant::now() + silence_max(self.heartbeat_interval);
+        let message = match received {
+            Ok(Some(ToNode { message })) => message,
+            Ok(None) if self.is_welcome => return Err(SessionEnd::Broken("the server closed the session".into())),
+            Ok(None) => return Err(SessionEnd::Refused("the server closed the session immediately".into())),
+            Err(status) if self.is_welcome => return Err(SessionEnd::Broken(status.message().to_owned())),
+            Err(status) => return Err(SessionEnd::Refused(status.message().to_owned())),
+        };
+
+        match message {
+            Some(to_node::Message::Welcome(welcome)) => self.handle_welcome(&welcome),
+            Some(to_node::Message::Delta(part)) => return self.handle_delta_part(part),
+            Some(to_node::Message::Released(released)) => self.session.dispatcher.release(&released.uid),
+            Some(to_node::Message::OpenTunnel(open)) => {
+                self.session.tunnels.clone().open(self.channel.clone(), self.server.to_owned(), open);
+            }
+            Some(to_node::Message::Redirect(redirect)) => return Err(SessionEnd::Redirect(redirect.leader)),
+            Some(to_node::Message::Heard(_)) | None => (),
+        }
+        Ok(())
+    }
+
+    fn handle_welcome(&mut self, welcome: &Welcome) {
+        if !self.is_welcome {
+            tracing::info!(server = self.server, "session begins");
+        }
+        if welcome.heartbeat_milliseconds > 0 {
+            self.heartbeat_interval = Duration::from_millis(welcome.heartbeat_milliseconds.into());
+            self.heartbeat = pulse(self.heartbeat_interval);
+            self.silence_deadline = Instant::now() + silence_max(self.heartbeat_interval);
+            self.session.reports.statuses.set_start_delay(pause(self.heartbeat_interval));
+        }
+        self.session.dial.learn(&welcome.servers);
+        self.session.set_connection_state(AgentConnectionState::Connected { server: self.server.to_owned() });
+        self.is_welcome = true;
+    }
+
+    /// Applies the delta once it is complete.
+    fn handle_delta_part(&mut self, part: Bytes) -> Result<(), SessionEnd> {
+        let delta = match merge_delta_part(&mut self.delta_parts, part) {
+            Ok(Some(delta)) => delta,
+            Ok(None) => return Ok(()),
+            Err(error) => {
+                return Err(SessionEnd::Broken(format!("invalid update from the server: {error}")));
+            }
+        };
+        let session = self.session;
+        let was_registered = session.is_registered();
+        if let Err(error) = session.dispatcher.apply(delta) {
+            return Err(SessionEnd::Broken(format!("failed to apply an update: {error}")));
+        }
+        match (was_registered, session.is_registered()) {
+            (true, false) => {
+                tracing::warn!("{}", AgentConnectionState::Deleted.told(session.reports.name()));
+                session.set_connection_state(AgentConnectionState::Deleted);
+            }
+            (false, true) => {
+                session.set_connection_state(AgentConnectionState::Connected { server: self.server.to_owned() })
+            }
+            _ => (),
+        }
+        if !self.has_assignments {
+            // Only now the agent knows which pods are still assigned to this node, and so may be reported.
+            session.reports.statuses.resend_all(Instant::now().into_std());
+            session.dispatcher.remove_leftovers();
+            session.reports.conditions.succeeded(AgentWork::ApplyAssignments, Timestamp::now());
+            self.has_assignments = true;
+        }
+        Ok(())
+    }
+
+    fn flush_later(&mut self) {
+        self.flush_at = Some(Instant::now() + jittered(pause(self.heartbeat_interval)));
+    }
+}
+
+async fn exchange_messages(
+    open: &mut OpenSession<'_>,
+    outbox: mpsc::Sender<FromNode>,
+    mut inbound: tonic::Streaming<ToNode>,
+) -> SessionEnd {
+    let reports = &open.session.reports;
+    let mut applied_revision = reports.applied_revision.clone();
+    applied_revision.mark_unchanged();
+    let began = Instant::now();
+    loop {
+        let next = tokio::select! {
+            received = tokio::time::timeout_at(open.silence_deadline, inbound.message()) => {
+                let handled = match received {
+                    Ok(received) => open.handle_message(received),
+                    Err(_) => open.handle_silence(),
+                };
+                if let Err(end) = handled {
+                    return end;
+                }
+                None
+            }
+            () = reports.statuses.changed(), if open.has_assignments => {
+                tokio::time::sleep(GATHER).await;
+                let pods = reports.statuses.take(BATCH_BYTES, Instant::now().into_std());
+                (!pods.is_empty()).then(|| from_node::Message::Statuses(StatusBatch { pods, ..StatusBatch::default() }))
+            }
+            () = reports.storage.come(), if open.has_assignments => {
+                for names in reports.storage.take().chunks(VOLUMES_MAX) {
+                    let batch = StatusBatch { removed_volumes: names.to_vec(), ..StatusBatch::default() };
+                    if let Err(end) = send(&outbox, from_node::Message::Statuses(batch)).await {
+                        return end;
+                    }
+                }
+                None
+            }
+            Some(report) = reports.network.gateway_demand(), if open.is_welcome => {
+                Some(from_node::Message::Demand(report.into()))
+            }
+            () = reports.conditions.changed(), if open.is_welcome => Some(reports.node_status()),
+            () = reports.devices.changed(), if open.is_welcome => Some(reports.node_status()),
+            changed = applied_revision.changed(), if open.flush_at.is_none() => {
+                if changed.is_err() {
+                    return SessionEnd::Broken("the agent is shutting down".into());
+                }
+                applied_revision.mark_changed();
+                open.flush_later();
+                None
+            }
+            () = reports.events.come(), if open.is_welcome && open.flush_at.is_none() => {
+                open.flush_later();
+                None
+            }
+            () = tokio::time::sleep_until(open.flush_at.unwrap_or(open.silence_deadline)), if open.flush_at.is_some() => None,
+            _ = open.heartbeat.tick(), if open.is_welcome => Some(from_node::Message::Heartbeat(reports.heartbeat(began).await)),
+        };
+        if next.is_none() && open.flush_at.is_none_or(|flush_at| flush_at > Instant::now()) {
+            continue;
+        }
+        open.flush_at = None;
+        let events = if open.is_welcome { reports.events.take() } else { Vec::new() };
+        let acknowledged = applied_revision.has_changed().unwrap_or(false).then(|| acknowledged(&mut applied_revision));
+        for next in events.into_iter().map(from_node::Message::Event).chain(acknowledged).chain(next) {
+            if let Err(end) = send(&outbox, next).await {
+                return end;
+            }
+        }
+    }
+}
+
+/// Each kind of message is bounded where it is built. One that is too long all the same must not end the session.
+async fn send(outbox: &mpsc::Sender<FromNode>, next: from_node::Message) -> Result<(), SessionEnd> {
+    let bytes = next.encoded_len();
+    if bytes > SENT_BYTES_MAX {
+        tracing::error!(bytes, "a report is too large to send to the server; dropping it");
+        return Ok(());
+    }
+    outbox.send(message(next)).await.map_err(|_| SessionEnd::Broken("the connection closed".into()))
+}
+
+/// How long events and acknowledgements wait for another message on average. It is also the least delay of the first
+/// status of a starting pod.
+fn pause(every: Duration) -> Duration {
+    every.saturating_sub(HEARTBEAT) / PAUSE_PART
+}
+
+fn acknowledged(applied_revision: &mut watch::Receiver<u64>) -> from_node::Message {
+    from_node::Message::Acknowledged(Acknowledged { revision: *applied_revision.borrow_and_update() })
+}
+
+/// How long a server may send nothing.
+fn silence_max(every: Duration) -> Duration {
+    every + HEARD_MAX.max(every * 2)
+}
+
+/// A timer with a random phase: nodes that get an interval at the same time would otherwise send their heartbeats at
+/// the same time forever.
+fn pulse(every: Duration) -> Interval {
+    let first = Instant::now() + every.mul_f64(rand::rng().random_range(0.0..1.0));
+    let mut pulse = tokio::time::interval_at(first, every);
+    pulse.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    pulse
+}
+
+/// Adds a part of a delta. Returns the delta once it is complete.
+fn merge_delta_part(parts: &mut Delta, part: Bytes) -> Result<Option<Delta>, prost::DecodeError> {
+    // Objects are slices of the buffer that is decoded. So this copies the message, and does not keep the connection's
+    // larger buffer alive.
+    let more = Delta::decode(Bytes::copy_from_slice(&part))?;
+    if more.reset {
+        // A former delta was not completed.
+        *parts = Delta::default();
+    }
+    parts.revision = more.revision;
+    parts.reset |= more.reset;
+    parts.changes.extend(more.changes);
+    parts.slices.extend(more.slices);
+    parts.peers.extend(more.peers);
+    Ok((!more.more).then(|| std::mem::take(parts)))
+}
+
+fn message(message: from_node::Message) -> FromNode {
+    FromNode { message: Some(message) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn acknowledgements_wait_only_where_there_are_many_nodes() {
+        let milliseconds = |seconds| pause(Duration::from_secs(seconds)).as_millis();
+        assert_eq!([1, 2, 16, 100].map(milliseconds), [0, 100, 1_500, 9_900]);
+    }
+}

@@ -1,0 +1,79 @@
+//! The sources of everything that a node reports to the control plane.
+
+use std::sync::Arc;
+
+use copepod_api::Timestamp;
+use copepod_cluster_client::{EventRecorder, StatusManager};
+use copepod_devices::DeviceManager;
+use copepod_host::{Host, node_conditions::NodeConditions};
+use copepod_interfaces::{NetworkBackend, RuntimeBackend};
+use copepod_proto::nodes::{Heartbeat, PodUsage, PodUsages, StatusBatch, from_node};
+use copepod_volume_manager::LocalVolumes;
+use prost::Message;
+use serde_json::{Value, json};
+use tokio::{sync::watch, time::Instant};
+
+pub struct NodeReports {
+    /// The Node object without its conditions and images.
+    pub node: Value,
+    pub statuses: Arc<StatusManager>,
+    pub events: Arc<EventRecorder>,
+    pub conditions: Arc<NodeConditions>,
+    pub devices: Arc<DeviceManager>,
+    pub storage: Arc<LocalVolumes>,
+    /// The revision that the data path has reached.
+    pub applied_revision: watch::Receiver<u64>,
+    pub network: Arc<dyn NetworkBackend>,
+    pub runtime: Arc<dyn RuntimeBackend>,
+    pub host: Arc<dyn Host>,
+}
+
+impl NodeReports {
+    pub fn name(&self) -> &str {
+        self.node["metadata"]["name"].as_str().unwrap_or_default()
+    }
+
+    pub fn node_object(&self) -> Value {
+        let mut node = self.node.clone();
+        self.put_state(&mut node["status"]);
+        node
+    }
+
+    /// Adds the parts of the node's status that change while its agent runs.
+    fn put_state(&self, status: &mut Value) {
+        status["conditions"] = self.conditions.take(Timestamp::now());
+        match self.conditions.images() {
+            Value::Null => (),
+            images => status["images"] = images,
+        }
+        for (resource, amount) in self.devices.amounts() {
+            status["capacity"][&resource] = json!(amount.all.to_string());
+            status["allocatable"][&resource] = json!(amount.healthy.to_string());
+        }
+    }
+
+    /// Always contains everything, because the server only keeps the newest of several that wait.
+    pub fn node_status(&self) -> from_node::Message {
+        let mut status = json!({});
+        self.put_state(&mut status);
+        let node_status = status.to_string().into();
+        from_node::Message::Statuses(StatusBatch { node_status, ..StatusBatch::default() })
+    }
+
+    pub async fn heartbeat(&self, session_began: Instant) -> Heartbeat {
+        let clock = session_began.elapsed();
+        let (pods, machine) = (self.runtime.usage().await, self.host.usage());
+        let pods = pods.into_iter().map(|usage| PodUsage {
+            uid: self.statuses.reported_uid(usage.pod_uid),
+            container: usage.container,
+            memory_bytes: usage.memory_bytes,
+            cpu_nanoseconds: usage.cpu_nanoseconds,
+        });
+        Heartbeat {
+            pods: PodUsages { pods: pods.collect() }.encode_to_vec().into(),
+            node_memory_bytes: machine.memory_bytes,
+            node_cpu_nanoseconds: machine.cpu_nanoseconds,
+            clock_nanoseconds: u64::try_from(clock.as_nanos()).unwrap_or(u64::MAX),
+        }
+    }
+}

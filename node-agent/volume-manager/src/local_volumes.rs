@@ -1,0 +1,272 @@
+//! Persistent volumes that are directories of this node. Each is kept until the control plane says that it is released.
+
+pub mod capture;
+mod copies;
+pub mod freezer;
+pub mod quota;
+
+use std::{
+    collections::BTreeSet,
+    fs::{self, File, Permissions},
+    io,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+    sync::{Arc, Condvar, Mutex, PoisonError},
+};
+
+use copepod_api::persistent_volumes::{
+    self, AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST, CREATED_ANNOTATION, LIMITED_ANNOTATION,
+};
+use copepod_archive::is_vacant;
+use copepod_base::lock;
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use tokio::sync::Notify;
+
+/// Directories by their names.
+#[derive(Default)]
+struct DirectoryStates {
+    /// They are being made, copied or removed.
+    busy: BTreeSet<String>,
+    /// Copies that failed after they had begun.
+    refusals: std::collections::BTreeMap<String, copies::CopyRefusal>,
+}
+
+struct Occupation<'a>(&'a LocalVolumes, Vec<String>);
+
+impl Drop for Occupation<'_> {
+    fn drop(&mut self) {
+        lock(&self.0.state).busy.retain(|name| !self.1.contains(name));
+        self.0.freed.notify_all();
+    }
+}
+
+pub struct LocalVolumes {
+    state: Mutex<DirectoryStates>,
+    freed: Condvar,
+    pub pauses: freezer::PodPauses,
+    dir: PathBuf,
+    /// Volumes whose files were removed, which is not reported yet.
+    removed: Mutex<Vec<String>>,
+    came: Notify,
+    /// The claims that are being restored, by namespace and name.
+    restoring: Mutex<BTreeSet<(String, String)>>,
+}
+
+/// Keeps new pods and other restores from a claim until it is dropped.
+pub struct RestoreLock<'a> {
+    volumes: &'a LocalVolumes,
+    claim: (String, String),
+}
+
+impl Drop for RestoreLock<'_> {
+    fn drop(&mut self) {
+        lock(&self.volumes.restoring).remove(&self.claim);
+    }
+}
+
+impl LocalVolumes {
+    pub fn new(data_dir: &Path) -> LocalVolumes {
+        freezer::FrozenPods::thaw_all(&data_dir.join("storage"));
+        LocalVolumes {
+            state: Mutex::default(),
+            freed: Condvar::new(),
+            pauses: freezer::PodPauses::default(),
+            dir: data_dir.join("storage"),
+            removed: Mutex::default(),
+            came: Notify::new(),
+            restoring: Mutex::default(),
+        }
+    }
+
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Waits until nobody else works on these directories.
+    fn occupy(&self, names: &[&str]) -> Occupation<'_> {
+        let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
+        let free = self.freed.wait_while(lock(&self.state), |state| names.iter().any(|name| state.busy.contains(name)));
+        free.unwrap_or_else(PoisonError::into_inner).busy.extend(names.clone());
+        Occupation(self, names)
+    }
+
+    fn path(&self, name: &str) -> io::Result<PathBuf> {
+        copepod_volumes::own_volume(&self.dir, name)
+            .ok_or_else(|| io::Error::other(format!("{name:?} is not a valid directory name")))
+    }
+
+    fn staging(&self, name: &str) -> PathBuf {
+        self.dir.join(format!(".new-{name}"))
+    }
+
+    /// Makes a directory, which gets its name when `fill` is done with it.
+    fn create_with(&self, name: &str, is_volume: bool, fill: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
+        let (path, staging) = (self.path(name)?, self.staging(name));
+        self.remove_files(name)?;
+        let create = || {
+            fs::create_dir_all(&staging)?;
+            if is_volume && quota::is_enforced(&self.dir) {
+                quota::assign(&self.dir, name, &staging, rand::random)?;
+            }
+            fill(&staging)?;
+            fs::rename(&staging, path)
+        };
+        create().inspect_err(|_| drop(self.remove_files(name)))?;
+        File::open(&self.dir)?.sync_all()
+    }
+
+    /// Makes the directory of a volume if it is missing, and sets its limit; 0 for none.
+    fn provide(&self, name: &str, limit: u64) -> io::Result<()> {
+        let path = self.path(name)?;
+        if !path.exists() {
+            let _busy = self.occupy(&[name]);
+            if !path.exists() {
+                self.create_with(name, true, |new| fs::set_permissions(new, Permissions::from_mode(0o777)))?;
+            }
+        }
+        quota::set_limit(&self.dir, name, limit)
+    }
+
+    /// The directory of a volume or snapshot whose files are to be read.
+    pub fn existing(&self, name: &str) -> io::Result<PathBuf> {
+        let path = self.path(name)?;
+        if path.try_exists()? {
+            return Ok(path);
+        }
+        let why =
+            format!("directory {} is missing: its data is lost, or no pod has used the volume yet", path.display());
+        Err(io::Error::new(io::ErrorKind::NotFound, why))
+    }
+
+    /// Has `restore` write to the directory of a volume. A missing directory appears only if that succeeds, so a failed
+    /// restore never turns a lost volume into an empty one.
+    pub fn restore_into<T>(&self, name: &str, restore: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
+        let (path, busy) = (self.path(name)?, self.occupy(&[name]));
+        if path.try_exists()? {
+            drop(busy);
+            // Old and new files together may exceed the limit. It is set again when a pod is given the volume.
+            quota::set_limit(&self.dir, name, 0)?;
+            return restore(&path);
+        }
+        let mut restored = None;
+        self.create_with(name, true, |new| {
+            fs::set_permissions(new, Permissions::from_mode(0o777))?;
+            restore(new).map(|outcome| restored = Some(outcome))
+        })?;
+        restored.ok_or_else(|| io::Error::other("the restore did not run"))
+    }
+
+    /// Removes a directory, once no copy needs it.
+    pub fn delete(&self, name: &str) -> io::Result<()> {
+        let _busy = self.occupy(&[name]);
+        lock(&self.state).refusals.remove(name);
+        self.remove_files(name)
+    }
+
+    fn remove_files(&self, name: &str) -> io::Result<()> {
+        [self.path(name)?, self.staging(name)].iter().try_for_each(|path| copepod_archive::remove_tree(path))?;
+        quota::release(&self.dir, name)
+    }
+
+    pub fn is_restoring(&self, namespace: &str, claim: &str) -> bool {
+        lock(&self.restoring).contains(&(namespace.to_owned(), claim.to_owned()))
+    }
+
+    pub fn lock(&self, namespace: &str, claim: &str) -> io::Result<RestoreLock<'_>> {
+        let claim = (namespace.to_owned(), claim.to_owned());
+        match lock(&self.restoring).insert(claim.clone()) {
+            true => Ok(RestoreLock { volumes: self, claim }),
+            false => Err(io::Error::other("another restore of this PVC is in progress")),
+        }
+    }
+
+    /// Refuses a pod a volume that is lost or waits for its data. Otherwise brings its limit up to date. `has_run` says
+    /// that the pod has had its volumes before.
+    pub fn admit(&self, claim: &PersistentVolumeClaim, volume: &PersistentVolume, has_run: bool) -> Result<(), String> {
+        let [namespace, name] =
+            [&claim.metadata.namespace, &claim.metadata.name].map(|it| it.clone().unwrap_or_default());
+        let hold =
+            claim.metadata.annotations.as_ref().and_then(|annotations| annotations.get(AWAITS_RESTORE_ANNOTATION));
+        if hold.is_some_and(|hold| hold != AWAITS_RESTORE_IF_LOST || self.is_lost(volume)) {
+            return Err(format!(
+                "persistentvolumeclaim {name:?} waits for its data from `copepod restore --volumes`; to go on without, \
+                 remove its annotation {AWAITS_RESTORE_ANNOTATION}"
+            ));
+        }
+        if self.is_restoring(&namespace, &name) {
+            return Err(format!("persistentvolumeclaim {name:?} is being restored"));
+        }
+        let Some((spec, (node, handle))) =
+            volume.spec.as_ref().and_then(|spec| Some((spec, persistent_volumes::local(spec)?)))
+        else {
+            return Ok(());
+        };
+        let flag = |name: &str| Some(volume.metadata.annotations.as_ref()?.get(name)? == "true");
+        // Older servers keep no record, and neither does the journal of an older agent.
+        if flag(CREATED_ANNOTATION).unwrap_or(has_run) && self.is_lost(volume) {
+            return Err(format!(
+                "the volume of PVC {name:?} is lost: directory {} is missing on node {node}; bring the directory back, \
+                 restore the PVC from a backup, or delete the PVC and this pod to start empty",
+                self.dir.join(handle).display()
+            ));
+        }
+        let limited = match flag(LIMITED_ANNOTATION) == Some(true) {
+            true => self.provide(handle, persistent_volumes::size(spec).value().unsigned_abs()),
+            false => self.path(handle).and_then(|_| quota::set_limit(&self.dir, handle, 0)),
+        };
+        limited.map_err(|error| format!("failed to set the size limit of PVC {name:?}: {error}"))
+    }
+
+    /// A directory of the machine that is empty counts as lost: people make it anew with the machine.
+    fn is_lost(&self, volume: &PersistentVolume) -> bool {
+        let Some(spec) = volume.spec.as_ref().filter(|spec| spec.volume_mode.as_deref() != Some("Block")) else {
+            return false;
+        };
+        if let Some((_, handle)) = persistent_volumes::local(spec) {
+            return copepod_volumes::own_volume(&self.dir, handle).is_some_and(|path| !path.exists());
+        }
+        let path = spec.host_path.as_ref().map(|it| &it.path).or(spec.local.as_ref().map(|it| &it.path));
+        path.is_some_and(|path| {
+            is_vacant(Path::new(path)).unwrap_or_else(|error| error.kind() == io::ErrorKind::NotFound)
+        })
+    }
+
+    /// Removes the files of a volume in the background, and then reports that. It may be called again for the same
+    /// volume.
+    pub fn remove(self: &Arc<LocalVolumes>, volume: PersistentVolume) {
+        let storage = self.clone();
+        tokio::task::spawn_blocking(move || {
+            let name = volume.metadata.name.unwrap_or_default();
+            let source = volume.spec.and_then(|spec| spec.csi).map(|source| source.volume_handle).unwrap_or_default();
+            let Some(path) = copepod_volumes::own_volume(&storage.dir, &source) else { return };
+            match storage.delete(&source) {
+                Err(error) => {
+                    tracing::warn!(volume = name, path = %path.display(), %error, "failed to delete the files of a volume; the PV stays Terminating");
+                }
+                Ok(()) => {
+                    lock(&storage.removed).push(name);
+                    storage.came.notify_one();
+                }
+            }
+        });
+    }
+
+    /// Takes the names of the removed volumes.
+    pub fn take(&self) -> Vec<String> {
+        std::mem::take(&mut *lock(&self.removed))
+    }
+
+    /// Returns when there is a name to take.
+    pub async fn come(&self) {
+        loop {
+            let came = self.came.notified();
+            if !lock(&self.removed).is_empty() {
+                return;
+            }
+            came.await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod lost_tests;
