@@ -113,7 +113,6 @@ const CRATES: &[CrateRule] = &[
         &[
             "api",
             "base",
-            "identity",
             "transport",
             "pods",
             "runtime",

@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use copepod_api::error_chain;
-use copepod_transport::pool::{self, PooledClient, TcpConnector};
-use http::{HeaderName, Request, Response, Uri, header};
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper::body::Incoming;
-use hyper_rustls::HttpsConnectorBuilder;
-use hyper_util::client::{legacy::connect::proxy::Tunnel, proxy::matcher::Matcher};
-use rustls::{ClientConfig, RootCertStore, crypto::ring};
+use copepod_transport::{
+    pool::PooledClient,
+    read_body,
+    redirect::{self, is_tls},
+    tls::ServerTrust,
+};
+use http::{Request, Uri, header};
+use http_body_util::Empty;
 use tokio::time::timeout;
-use tower::{BoxError, ServiceExt};
 
 use crate::error::{CliError, CliResult, ErrorContext};
 
@@ -32,13 +32,13 @@ pub async fn read(address: &str, n_bytes_max: usize) -> CliResult<Vec<u8>> {
 
 async fn follow(address: &str, n_bytes_max: usize) -> CliResult<Vec<u8>> {
     let mut place: Uri = address.parse().context(address)?;
+    let client = PooledClient::external(ServerTrust::system().config(), Some(TIMEOUT));
     for _ in 0..=REDIRECTS_MAX {
-        let response = get(&place).await.map_err(|error| error_chain(&*error)).context(address)?;
-        let header =
-            |name: HeaderName| response.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+        let request = Request::get(&place).body(Empty::new()).context(address)?;
+        let response = client.request(request).await.map_err(|error| error_chain(&error)).context(address)?;
         let status = response.status();
         if status.is_redirection() {
-            let there = next(&place, header(header::LOCATION))
+            let there = redirect::target(&place, response.headers())
                 .context(format_args!("{address} returned an invalid redirect"))?;
             if is_laid_open(&place, &there) {
                 return Err(CliError::new(format!("{address} redirects to the unencrypted URL {there}"))
@@ -50,52 +50,20 @@ async fn follow(address: &str, n_bytes_max: usize) -> CliResult<Vec<u8>> {
         if !status.is_success() {
             return Err(CliError::new(format!("{address}: the server returned {status}")));
         }
-        if header(header::CONTENT_TYPE).starts_with("text/html") {
+        if response.headers().get(header::CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"text/html")) {
             return Err(CliError::new(format!("{address} is a web page, not a manifest"))
                 .hint("use the URL of the raw file; on GitHub, click `Raw`"));
         }
-        let body = Limited::new(response.into_body(), n_bytes_max).collect().await;
+        let body = read_body(response.into_body(), n_bytes_max).await;
         let body = body.context(format_args!("{address} (the download limit is {} MiB)", n_bytes_max >> 20))?;
-        return Ok(body.to_bytes().into());
+        return Ok(body.into());
     }
     Err(CliError::new(format!("{address}: too many redirects")))
 }
 
-/// Resolves a redirect, whose location may be a full URL or a path on the same server.
-fn next(place: &Uri, location: &str) -> Result<Uri, http::Error> {
-    let mut parts = location.parse::<Uri>()?.into_parts();
-    parts.scheme = parts.scheme.or_else(|| place.scheme().cloned());
-    parts.authority = parts.authority.or_else(|| place.authority().cloned());
-    Ok(Uri::from_parts(parts)?)
-}
-
 /// Whether a redirect leaves HTTPS, so that somebody on the way could change the content.
 fn is_laid_open(from: &Uri, to: &Uri) -> bool {
-    from.scheme_str() == Some("https") && to.scheme_str() != Some("https")
-}
-
-/// HTTPS goes through the proxy that the environment names, if there is one.
-fn connector(place: &Uri) -> TcpConnector {
-    let proxy = Matcher::from_env().intercept(place).filter(|_| place.scheme_str() == Some("https"));
-    let Some(proxy) = proxy else { return pool::direct(None) };
-    let mut tunnel = Tunnel::new(proxy.uri().clone(), pool::direct(None));
-    if let Some(login) = proxy.basic_auth() {
-        tunnel = tunnel.with_auth(login.clone());
-    }
-    TcpConnector::new(tunnel.map_err(BoxError::from))
-}
-
-async fn get(place: &Uri) -> Result<Response<Incoming>, BoxError> {
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    let tls = ClientConfig::builder_with_provider(ring::default_provider().into());
-    let tls = tls.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth();
-    let connector = HttpsConnectorBuilder::new()
-        .with_tls_config(tls)
-        .https_or_http()
-        .enable_http1()
-        .wrap_connector(connector(place));
-    Ok(PooledClient::new(connector).request(Request::get(place).body(Empty::new())?).await?)
+    is_tls(from) && !is_tls(to)
 }
 
 #[cfg(test)]
@@ -127,7 +95,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_file_is_read_wherever_it_has_gone() {
-        let moved = "302 Found\r\nlocation: /v2/web.yaml\r\nconnection: close\r\n\r\n";
+        let moved = "302 Found\r\nlocation: ../v2/web.yaml\r\nconnection: close\r\n\r\n";
         let address = serve(vec![moved.to_owned(), answer("x: y", "kind: Pod")]).await;
         assert_eq!(read(&address, 100).await.unwrap(), b"kind: Pod");
     }
@@ -136,7 +104,7 @@ mod tests {
     fn an_encrypted_way_stays_encrypted() {
         let is_laid_open = |from: &str, location: &str| {
             let from = from.parse().unwrap();
-            is_laid_open(&from, &next(&from, location).unwrap())
+            is_laid_open(&from, &redirect::resolve(&from, location).unwrap())
         };
         assert!(is_laid_open("https://a/x", "http://a/x"));
         assert!(!is_laid_open("https://a/x", "https://b/x"));

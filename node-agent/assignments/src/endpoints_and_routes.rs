@@ -13,9 +13,11 @@ use std::{
     sync::Arc,
 };
 
-use copepod_api::validation::endpoint_ip;
+use copepod_api::{
+    cidr::{self, Ipv4Net},
+    validation::endpoint_ip,
+};
 use copepod_interfaces::{EndpointSliceData, EndpointSlices, PodCidrRoutes, SliceEndpoint};
-use copepod_network::Subnet;
 use copepod_proto::nodes::{self, Delta, Peer};
 use prost::Message;
 use serde::{Deserialize, Serialize};
@@ -65,7 +67,7 @@ pub struct EndpointsAndRoutes {
 /// The changes of routes that are not on disk.
 enum ChangedPeers {
     All,
-    These(BTreeSet<Subnet>),
+    These(BTreeSet<Ipv4Net>),
 }
 
 impl ChangedPeers {
@@ -77,7 +79,7 @@ impl ChangedPeers {
         matches!(self, ChangedPeers::These(ranges) if ranges.is_empty())
     }
 
-    fn add(&mut self, range: Subnet) {
+    fn add(&mut self, range: Ipv4Net) {
         if let ChangedPeers::These(ranges) = self {
             ranges.insert(range);
         }
@@ -143,7 +145,8 @@ impl EndpointsAndRoutes {
                 self.changed.insert(other);
                 changed = true;
             }
-            let named: BTreeSet<Subnet> = delta.peers.iter().filter_map(|peer| Subnet::parse(&peer.range)).collect();
+            let named: BTreeSet<Ipv4Net> =
+                delta.peers.iter().filter_map(|peer| cidr::parse_ipv4(&peer.range)).collect();
             if peers.others.keys().any(|range| !named.contains(range)) {
                 Arc::make_mut(&mut peers.others).retain(|range, _| named.contains(range));
                 (self.peers, changed) = (ChangedPeers::All, true);
@@ -209,7 +212,7 @@ impl EndpointsAndRoutes {
     }
 
     fn peer(&mut self, peer: &Peer, peers: &mut PodCidrRoutes) -> bool {
-        let Some(range) = Subnet::parse(&peer.range) else {
+        let Some(range) = cidr::parse_ipv4(&peer.range) else {
             tracing::warn!(
                 node = peer.node,
                 range = peer.range,
@@ -273,7 +276,7 @@ impl EndpointsAndRoutes {
             (ChangedPeers::These(ranges), Some(n_lines))
                 if n_lines + ranges.len() <= 2 * peers.others.len() + SLACK =>
             {
-                let line = |range: &Subnet| line(*range, peers.others.get(range).copied());
+                let line = |range: &Ipv4Net| line(*range, peers.others.get(range).copied());
                 let lines: Vec<u8> = ranges.iter().flat_map(line).collect();
                 fs::OpenOptions::new().append(true).open(self.dir.join(PEERS))?.write_all(&lines)?;
                 self.n_lines = Some(n_lines + ranges.len());
@@ -336,10 +339,10 @@ fn open_slices(dir: &Path) -> io::Result<Journal> {
 /// A pod CIDR and the address of its node, which is zero if the CIDR was released.
 const LINE_BYTES: usize = 9;
 
-fn line(range: Subnet, address: Option<Ipv4Addr>) -> [u8; LINE_BYTES] {
-    let [a, b, c, d] = range.base.octets();
+fn line(range: Ipv4Net, address: Option<Ipv4Addr>) -> [u8; LINE_BYTES] {
+    let [a, b, c, d] = range.network().octets();
     let [e, f, g, h] = address.unwrap_or(Ipv4Addr::UNSPECIFIED).octets();
-    [a, b, c, d, range.bits, e, f, g, h]
+    [a, b, c, d, range.prefix_len(), e, f, g, h]
 }
 
 /// Encodes the routes. The format is short, because each of ten thousand nodes gets the routes of all others, and
@@ -359,7 +362,7 @@ fn unpack(packed: &[u8]) -> Option<(PodCidrRoutes, usize)> {
         return None;
     }
     let mut lines = lines.iter().map(|[a, b, c, d, bits, address @ ..]| {
-        let range = Subnet { base: Ipv4Addr::new(*a, *b, *c, *d), bits: *bits };
+        let range = Ipv4Net::new_assert(Ipv4Addr::new(*a, *b, *c, *d), *bits);
         (range, Ipv4Addr::from(*address))
     });
     let own = match has_own {
@@ -368,7 +371,7 @@ fn unpack(packed: &[u8]) -> Option<(PodCidrRoutes, usize)> {
         _ => return None,
     };
     let n_lines = lines.len();
-    let mut others: BTreeMap<Subnet, Ipv4Addr> = lines.collect();
+    let mut others: BTreeMap<Ipv4Net, Ipv4Addr> = lines.collect();
     others.retain(|_, address| !address.is_unspecified());
     Some((PodCidrRoutes { own, others: Arc::new(others) }, n_lines))
 }
@@ -523,7 +526,7 @@ mod tests {
 
     #[test]
     fn where_pods_are_is_read_as_it_was_packed_and_nothing_else_is() {
-        let range = |text| Subnet::parse(text).unwrap();
+        let range = |text| cidr::parse_ipv4(text).unwrap();
         let (one, two) = (Ipv4Addr::new(10, 0, 0, 1), Ipv4Addr::new(192, 0, 2, 1));
         let others = Arc::new(BTreeMap::from([(range("10.1.2.0/24"), one), (range("240.0.0.0/20"), two)]));
         for own in [None, Some((range("10.1.1.0/24"), two))] {

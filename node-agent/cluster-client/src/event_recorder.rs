@@ -8,7 +8,7 @@ use std::{sync::Mutex, time::Duration};
 
 use bytes::Bytes;
 use copepod_api::{
-    Timestamp,
+    Backoff, Timestamp,
     time::{SignedDuration, rfc3339},
 };
 use copepod_base::lock;
@@ -22,9 +22,8 @@ const KEPT_MAX: usize = 512;
 /// After this time, a repeated event is a new one.
 const KEPT_FOR: SignedDuration = SignedDuration::from_mins(10);
 
-/// The pause before a repetition is sent. It doubles each time.
-const AGAIN_MIN: SignedDuration = SignedDuration::from_secs(2);
-const AGAIN_MAX: SignedDuration = SignedDuration::from_mins(5);
+/// The pause before a repetition is sent.
+const AGAIN: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
 
 /// How many events with the same object and reason may differ in their message, before one stands for all others.
 const WORDINGS_MAX: usize = 10;
@@ -211,9 +210,8 @@ fn take(kept: &mut [Event], now: Timestamp) -> Vec<Event> {
     let due = kept.iter_mut().filter(|event| event.has_news && event.due <= now);
     let told = due.map(|event| {
         event.has_news = false;
-        // Ten doublings exceed the longest pause.
-        event.due = now + (AGAIN_MIN * (1 << event.n_told.min(10))).min(AGAIN_MAX);
         event.n_told += 1;
+        event.due = now + AGAIN.delay(event.n_told);
         event.clone()
     });
     told.collect()

@@ -12,11 +12,15 @@ use std::{
     time::Duration,
 };
 
-use copepod_api::{Timestamp, error_chain};
+use copepod_api::{
+    Timestamp,
+    cidr::{self, Ipv4Net},
+    error_chain,
+};
 use copepod_base::{Durability, create_directories, lock, replace_file};
 use copepod_identity::{JoinTokens, SERVER_NAME};
 use copepod_interfaces::AgentError;
-use copepod_network::{NetworkLayout, Subnet};
+use copepod_network::NetworkLayout;
 use copepod_proto::{
     LEADER,
     nodes::{JoinReply, JoinRequest, RenewRequest, nodes_client::NodesClient},
@@ -70,9 +74,9 @@ impl SavedIdentity {
     fn layout(&self) -> NetworkLayout {
         let layout = || {
             let SavedNetwork { pods, services, domain } = self.network.as_ref()?;
-            let pods: Option<Vec<Subnet>> = pods.iter().map(|range| Subnet::parse(range)).collect();
-            let services = Subnet::parse(services)?;
-            let dns = (u32::from(services.base) + DNS_PLACE).into();
+            let pods: Option<Vec<Ipv4Net>> = pods.iter().map(|range| cidr::parse_ipv4(range)).collect();
+            let services = cidr::parse_ipv4(services)?;
+            let dns = (u32::from(services.network()) + DNS_PLACE).into();
             Some(NetworkLayout { pods: pods?, services, dns, domain: domain.to_lowercase() })
         };
         layout().unwrap_or_default()

@@ -5,7 +5,6 @@ pub mod disk_usage;
 pub mod eviction;
 mod host;
 pub mod machine;
-pub mod metrics_page;
 mod node;
 pub mod node_allocatable;
 pub mod node_conditions;

@@ -22,7 +22,7 @@ pub use copepod_images::{
     EnsureError as PullError, ImageFsSpace, ImageGcPolicy, ImageGcResult, ImageSummary, PullProgress,
     RegistryAuthConfig, RegistryPullPolicy as ContainerPullPolicy,
 };
-pub use copepod_network::{NetworkCondition, Subnet};
+pub use copepod_network::NetworkCondition;
 
 pub use copepod_runtime::{
     AppArmor, AttachedProcess, BoxedReader, BoxedWriter, Capabilities, Cgroup, ContainerSpec, ContainerState,

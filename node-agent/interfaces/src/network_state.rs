@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use copepod_network::Subnet;
+use copepod_api::cidr::Ipv4Net;
 use copepod_proto::nodes::SlicePort;
 use copepod_routes::{RouteEntry, TlsCertificate};
 use imbl::{OrdMap, ordmap::DiffItem};
@@ -144,9 +144,9 @@ pub struct SliceEndpoint {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PodCidrRoutes {
     /// The pod CIDR of this node, and the node's address.
-    pub own: Option<(Subnet, Ipv4Addr)>,
+    pub own: Option<(Ipv4Net, Ipv4Addr)>,
     /// Those of the other nodes.
-    pub others: Arc<BTreeMap<Subnet, Ipv4Addr>>,
+    pub others: Arc<BTreeMap<Ipv4Net, Ipv4Addr>>,
 }
 
 #[cfg(test)]

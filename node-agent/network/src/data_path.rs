@@ -8,8 +8,10 @@ use std::{
     sync::Arc,
 };
 
+use copepod_primitives::cidr::Ipv4Net;
+
 use crate::{
-    DataPathPart, HostPortForward, NetworkLayout, PeerSetName, PodIsolation, PolicyRules, Service, Subnet,
+    DataPathPart, HostPortForward, NetworkLayout, PeerSetName, PodIsolation, PolicyRules, Service,
     dns::ClusterZone,
     netfilter::{
         composed_ruleset::{ComposedRuleset, RuleOwner},
@@ -47,7 +49,7 @@ pub(crate) struct DataPath {
     /// The policies of the isolated pods, with the number of their uses.
     policies: BTreeMap<Arc<PolicyRules>, usize>,
     /// The other nodes.
-    nodes: BTreeMap<Subnet, Ipv4Addr>,
+    nodes: BTreeMap<Ipv4Net, Ipv4Addr>,
     /// What is not in `rules`, with the kernel's error. A part is tried again when it changes.
     pub rejected: BTreeMap<DataPathPart, String>,
     /// What has changed since the kernel last accepted the rules.
@@ -126,7 +128,7 @@ impl DataPath {
     }
 
     /// Returns whether that is a change.
-    pub fn set_nodes(&mut self, nodes: &BTreeMap<Subnet, Ipv4Addr>) -> bool {
+    pub fn set_nodes(&mut self, nodes: &BTreeMap<Ipv4Net, Ipv4Addr>) -> bool {
         if self.nodes == *nodes {
             return false;
         }

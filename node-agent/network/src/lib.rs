@@ -26,7 +26,6 @@ pub use layout::NetworkLayout;
 pub use monitor::NetworkCondition;
 pub use netfilter::policies::{AllowedTraffic, PeerSetName, PodIsolation, PolicyPeers, PolicyPorts, PolicyRules};
 pub use node_network::{NetworkError, NodeNetwork, NodeNetworkConfig, PodLink};
-pub use pod_state::ipam::Subnet;
 pub use pod_state::settings::PodNetworkSettings;
 pub use refusals::DataPathPart;
 pub use routing::vxlan::{PORT as TUNNEL_PORT, TunnelMode};

@@ -6,6 +6,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
+use copepod_primitives::cidr::Ipv4Net;
 use rtnetlink::Handle;
 use tokio::sync::{Notify, watch};
 
@@ -16,7 +17,7 @@ use crate::{
     monitor::{self, NetworkCondition},
     netfilter::{base_chains::BaseChainParams, table::NftTable},
     pod_state::{
-        ipam::{Ipam, Subnet},
+        ipam::Ipam,
         settings::{PodNetworkSettings, PodSettingsStore},
     },
     routing::{links, reachability::PeerReachability, routes, vxlan},
@@ -72,7 +73,7 @@ pub struct NodeNetwork {
     dns: Arc<DnsServer>,
     names_port: u16,
     addresses: Mutex<Ipam>,
-    pub(crate) range: Mutex<Option<Subnet>>,
+    pub(crate) range: Mutex<Option<Ipv4Net>>,
     /// The desired state, and what the kernel has of it.
     pub(crate) desired: tokio::sync::Mutex<DesiredNetwork>,
     /// Notified when a node on one of our links was added, and it is not known yet how its pods are reached.
@@ -180,7 +181,7 @@ impl NodeNetwork {
         self.remember_pod(pod, address).await
     }
 
-    pub(crate) fn range(&self) -> Option<Subnet> {
+    pub(crate) fn range(&self) -> Option<Ipv4Net> {
         *self.range.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

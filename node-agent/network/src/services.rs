@@ -6,9 +6,8 @@ use std::{
     time::Duration,
 };
 
+use copepod_primitives::cidr::Ipv4Net;
 use serde::{Deserialize, Serialize};
-
-use crate::pod_state::ipam::Subnet;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Service {
@@ -53,7 +52,7 @@ pub enum Withheld {
 pub struct ExternalIp {
     pub address: Ipv4Addr,
     /// The allowed source ranges; if empty, all sources are allowed.
-    pub sources: Vec<Subnet>,
+    pub sources: Vec<Ipv4Net>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -2,8 +2,8 @@
 
 use std::{collections::BTreeMap, sync::Mutex};
 
+use copepod_api::MetricsPage;
 use copepod_base::lock;
-use copepod_host::metrics_page::MetricsPage;
 use copepod_pods::spec;
 use k8s_openapi::api::core::v1::Pod;
 
@@ -31,13 +31,13 @@ impl ContainerRunMetrics {
         let counts = lock(&self.0);
         page.family("kubelet_started_containers_total", "counter", "Number of containers started.");
         for (sort, count) in &counts.begun {
-            page.sample("kubelet_started_containers_total", &[("container_type", sort)], count, None);
+            page.sample(&[("container_type", sort)], count);
         }
         page.family("kubelet_terminated_containers_total", "counter", "Number of containers that have exited.");
         for ((sort, code, reason), count) in &counts.ended {
             let code = code.to_string();
             let labels: [(&str, &str); 3] = [("container_type", sort), ("exit_code", &code), ("reason", reason)];
-            page.sample("kubelet_terminated_containers_total", &labels, count, None);
+            page.sample(&labels, count);
         }
     }
 }

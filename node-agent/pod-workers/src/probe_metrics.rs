@@ -2,8 +2,8 @@
 
 use std::{collections::BTreeMap, sync::Mutex};
 
+use copepod_api::MetricsPage;
 use copepod_base::lock;
-use copepod_host::metrics_page::MetricsPage;
 use copepod_interfaces::PodRef;
 use copepod_pods::ProbeKind;
 
@@ -43,7 +43,7 @@ impl ProbeMetrics {
                         ("probe_type", *kind),
                         ("result", result),
                     ];
-                    page.sample("prober_probe_total", &labels, number, None);
+                    page.sample(&labels, number);
                 }
             }
         }

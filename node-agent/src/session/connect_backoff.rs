@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
+use copepod_api::Backoff;
+
 /// The pause before the next server is tried.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+const PAUSE: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
 /// The pause before following a redirect to the leader, which may have been elected just now.
 const PAUSE_REDIRECT: Duration = Duration::from_millis(25);
 
 /// How long a server may take to answer the first message. A leader answers at once unless it is overloaded, and then
 /// more attempts would make it worse. So the limit doubles with each attempt that was not answered.
-const ANSWER_MAX: Duration = Duration::from_secs(5);
-const ANSWER_MAX_BUSY: Duration = Duration::from_secs(40);
+const ANSWER: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(40));
 
 /// How a session ended.
 #[derive(Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub struct ConnectBackoff {
 
 impl Default for ConnectBackoff {
     fn default() -> ConnectBackoff {
-        ConnectBackoff { pause: PAUSE_MIN, answer_max: ANSWER_MAX }
+        ConnectBackoff { pause: PAUSE.first, answer_max: ANSWER.first }
     }
 }
 
@@ -47,19 +47,19 @@ impl ConnectBackoff {
     /// Records how an attempt ended. Returns the average pause before the next one.
     pub fn after(&mut self, end: &SessionEnd) -> Duration {
         let pause = self.pause;
-        let longer = (pause * 2).min(PAUSE_MAX);
+        let longer = PAUSE.after(pause);
         match end {
             // A redirect says nothing about the leader, which may be the overloaded server.
             SessionEnd::Redirect(_) => return PAUSE_REDIRECT,
             SessionEnd::Broken(_) => {
                 *self = ConnectBackoff::default();
-                return PAUSE_MIN;
+                return PAUSE.first;
             }
             // A server that refuses is not overloaded. So one that does not answer hangs, and the time limit returns to
             // its initial value.
             SessionEnd::Refused(_) => *self = ConnectBackoff { pause: longer, ..ConnectBackoff::default() },
             SessionEnd::Unanswered => {
-                *self = ConnectBackoff { pause: longer, answer_max: (self.answer_max * 2).min(ANSWER_MAX_BUSY) };
+                *self = ConnectBackoff { pause: longer, answer_max: ANSWER.after(self.answer_max) };
             }
         }
         pause
@@ -87,7 +87,7 @@ mod tests {
         let mut tries = ConnectBackoff::default();
         tries.after(&SessionEnd::Unanswered);
         assert_eq!(tries.after(&SessionEnd::Redirect("s1".to_owned())), PAUSE_REDIRECT);
-        assert_eq!(tries.answer_max(), 2 * ANSWER_MAX);
+        assert_eq!(tries.answer_max(), 2 * ANSWER.first);
     }
 
     #[test]
@@ -96,16 +96,16 @@ mod tests {
         for _ in 0..5 {
             tries.after(&SessionEnd::Unanswered);
             tries.after(&refused());
-            assert_eq!(tries.answer_max(), ANSWER_MAX);
+            assert_eq!(tries.answer_max(), ANSWER.first);
         }
-        assert_eq!(tries.after(&refused()), PAUSE_MAX);
+        assert_eq!(tries.after(&refused()), PAUSE.max);
     }
 
     #[test]
     fn after_a_session_all_is_as_at_first() {
         let mut tries = ConnectBackoff::default();
         tries.after(&SessionEnd::Unanswered);
-        assert_eq!(tries.after(&SessionEnd::Broken("closed".to_owned())), PAUSE_MIN);
+        assert_eq!(tries.after(&SessionEnd::Broken("closed".to_owned())), PAUSE.first);
         assert_eq!(tries, ConnectBackoff::default());
     }
 }

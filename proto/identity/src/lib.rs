@@ -8,7 +8,6 @@ mod application_authority;
 mod application_keys;
 mod certificate_authority;
 mod front_proxy;
-mod insecure_tls;
 mod join_tokens;
 mod key_rotation;
 mod kubeconfig;
@@ -22,7 +21,6 @@ pub use application_authority::ApplicationAuthority;
 pub use application_keys::{ApplicationKey, chain_expiry};
 pub use certificate_authority::{CertificateAuthority, IdentityError, IssuedCertificate};
 pub use front_proxy::FrontProxyAuthority;
-pub use insecure_tls::InsecureVerifier;
 pub use join_tokens::{
     JoinToken, JoinTokenError, JoinTokenTerms, JoinTokens, JoiningRole, MintedJoinToken, requested_key,
 };

@@ -6,9 +6,10 @@ use std::{
     time::Duration,
 };
 
+use copepod_api::cidr::{self, Ipv4Net};
 use copepod_interfaces::EndpointSliceData;
 use copepod_network::{
-    ExternalIp, NetworkLayout, Protocol, Service, ServiceEndpoint, ServiceHost, ServicePort, Subnet, TUNNEL_PORT,
+    ExternalIp, NetworkLayout, Protocol, Service, ServiceEndpoint, ServiceHost, ServicePort, TUNNEL_PORT,
 };
 use k8s_openapi::api::core::v1;
 
@@ -118,11 +119,11 @@ fn outer(service: &v1::Service, spec: &v1::ServiceSpec) -> Vec<ExternalIp> {
     outer
 }
 
-fn sources(spec: &v1::ServiceSpec) -> Vec<Subnet> {
+fn sources(spec: &v1::ServiceSpec) -> Vec<Ipv4Net> {
     let named = spec.load_balancer_source_ranges.as_deref().unwrap_or_default();
-    let ranges: Vec<Subnet> = named.iter().filter_map(|range| Subnet::parse(range.trim())).collect();
+    let ranges: Vec<Ipv4Net> = named.iter().filter_map(|range| cidr::parse_ipv4(range.trim())).collect();
     // If all listed source ranges are IPv6, no IPv4 client is allowed. No client has this address.
-    let nobody = Subnet { base: Ipv4Addr::UNSPECIFIED, bits: 32 };
+    let nobody = Ipv4Net::new_assert(Ipv4Addr::UNSPECIFIED, 32);
     if ranges.is_empty() && !named.is_empty() { vec![nobody] } else { ranges }
 }
 

@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use copepod_api::{
-    Key,
+    Backoff, Key,
     pushed_images::{self, CHUNK_BYTES, CONTENT, PUSHED_IMAGES, PushedImage},
 };
 use copepod_assignments::{AssignedObjectKey, NodeView, NodeViewReader};
@@ -30,9 +30,8 @@ const GRACE: Duration = Duration::from_secs(3600);
 /// How often such blobs are looked for.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The first pause after an image could not be fetched, and the longest.
-const RETRY: Duration = Duration::from_secs(1);
-const RETRY_MAX: Duration = Duration::from_secs(60);
+/// After an image could not be fetched.
+const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// How often a chunk is asked for while servers are busy or change their leader.
 const ATTEMPTS_MAX: u32 = 5;
@@ -133,7 +132,7 @@ impl NodePushedImages {
     /// Fetches every image that the node was told of before a pod asks for it, and says so for those that it keeps. Runs for
     /// as long as the agent does.
     pub async fn keep(&self) {
-        let mut retry = RETRY;
+        let mut retry = RETRY.first;
         let images = |view: &NodeView| -> Vec<(Key, Arc<PushedImage>)> {
             let key = |place: &AssignedObjectKey| Key::new(PUSHED_IMAGES, &*place.namespace, &*place.name);
             view.all().map(|(place, image)| (key(place), image)).collect()
@@ -155,7 +154,7 @@ impl NodePushedImages {
                 tracing::warn!(%error, "failed to remove unused blobs of pushed images");
             }
             let pause = if has_failed { retry } else { SWEEP_INTERVAL };
-            retry = if has_failed { (retry * 2).min(RETRY_MAX) } else { RETRY };
+            retry = if has_failed { RETRY.after(retry) } else { RETRY.first };
             let _ = tokio::time::timeout(pause, self.view.until(|view| images(view) != told)).await;
         }
     }
@@ -268,7 +267,7 @@ impl Transfer<'_> {
                     if attempt < ATTEMPTS_MAX =>
                 {
                     attempt += 1;
-                    tokio::time::sleep(RETRY).await;
+                    tokio::time::sleep(RETRY.first).await;
                 }
                 answer => return answer.map_err(|error| ImageError::Registry(error.to_string())),
             }

@@ -2,7 +2,8 @@
 
 use std::{collections::BTreeSet, fs};
 
-use copepod_host::{machine::KUBELET_VERSION, metrics_page::MetricsPage};
+use copepod_api::MetricsPage;
+use copepod_host::machine::KUBELET_VERSION;
 
 use super::{
     NodeMetrics,
@@ -18,13 +19,13 @@ pub async fn page(metrics: &NodeMetrics) -> String {
     let claims = volume_stats::claims(metrics, &scene).await;
     let mut page = MetricsPage::default();
     page.family("kubernetes_build_info", "gauge", "Kubernetes version that this node implements.");
-    page.sample("kubernetes_build_info", &[("git_version", KUBELET_VERSION)], 1, None);
+    page.sample(&[("git_version", KUBELET_VERSION)], 1);
     page.family("kubelet_node_name", "gauge", "The name of the node.");
-    page.sample("kubelet_node_name", &[("node", &metrics.node.name)], 1, None);
+    page.sample(&[("node", &metrics.node.name)], 1);
     let running = scene.pods.iter().map(|pod| pod.containers.len()).sum::<usize>();
     page.single("kubelet_running_pods", "gauge", "Number of pods with running containers.", scene.pods.len());
     page.family("kubelet_running_containers", "gauge", "Number of containers, by state.");
-    page.sample("kubelet_running_containers", &[("container_state", "running")], running, None);
+    page.sample(&[("container_state", "running")], running);
     metrics.workers.counters().1.write(&mut page);
     volumes(&mut page, &claims);
     process(&mut page);
@@ -41,7 +42,7 @@ fn volumes(page: &mut MetricsPage, claims: &[MountedClaim]) {
         page.family(name, "gauge", help);
         for claim in &claims {
             let labels = [("namespace", claim.namespace.as_str()), ("persistentvolumeclaim", claim.name.as_str())];
-            page.sample(name, &labels, claim.numbers()[place].2, None);
+            page.sample(&labels, claim.numbers()[place].2);
         }
     }
 }

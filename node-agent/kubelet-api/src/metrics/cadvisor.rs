@@ -2,13 +2,14 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use copepod_host::{
-    machine,
-    metrics_page::{MetricsPage, SampleLabels, seconds},
-};
+use copepod_api::{MetricsPage, SampleLabels};
+use copepod_host::machine;
 use copepod_runtime::stats::{CgroupStats, DiskIoStats, InterfaceCounters, InterfaceStats};
 
-use super::{NodeMetrics, stats::NodeStatsSnapshot};
+use super::{
+    NodeMetrics,
+    stats::{NodeStatsSnapshot, seconds},
+};
 
 /// The additional labels of a sample, and how to read its value.
 type Sample = (&'static SampleLabels<'static>, fn(&CgroupStats) -> Option<f64>);
@@ -170,18 +171,18 @@ pub fn page(metrics: &NodeMetrics, scene: &NodeStatsSnapshot) -> String {
         for row in &rows {
             for (own, read) in *samples {
                 let Some(value) = read(row.measured) else { continue };
-                page.sample(name, &[&own[..], &row.labels].concat(), value, Some(scene.at));
+                page.sample_at(&[&own[..], &row.labels].concat(), value, scene.at.as_millisecond());
             }
         }
     }
     page.family("container_start_time_seconds", "gauge", "Start time in seconds since the Unix epoch.");
     for row in &rows {
         let Some(since) = row.since else { continue };
-        page.sample("container_start_time_seconds", &row.labels, since.as_second(), Some(scene.at));
+        page.sample_at(&row.labels, since.as_second(), scene.at.as_millisecond());
     }
     page.family("container_last_seen", "gauge", "Time of the last measurement.");
     for row in &rows {
-        page.sample("container_last_seen", &row.labels, scene.at.as_second(), Some(scene.at));
+        page.sample_at(&row.labels, scene.at.as_second(), scene.at.as_millisecond());
     }
     disks(&mut page, &rows, scene);
     for (direction, read) in DIRECTIONS {
@@ -191,7 +192,7 @@ pub fn page(metrics: &NodeMetrics, scene: &NodeStatsSnapshot) -> String {
             for row in &rows {
                 for traffic in row.traffic {
                     let labels = [&[("interface", traffic.link.as_str())][..], &row.labels].concat();
-                    page.sample(&name, &labels, count(read(traffic)), Some(scene.at));
+                    page.sample_at(&labels, count(read(traffic)), scene.at.as_millisecond());
                 }
             }
         }
@@ -238,7 +239,7 @@ fn disks(page: &mut MetricsPage, rows: &[Row<'_>], scene: &NodeStatsSnapshot) {
         for row in rows {
             for (device, disk) in &row.measured.disks {
                 let labels = [&[("device", names[device.as_str()].as_str())][..], &row.labels].concat();
-                page.sample(name, &labels, read(disk), Some(scene.at));
+                page.sample_at(&labels, read(disk), scene.at.as_millisecond());
             }
         }
     }
@@ -260,7 +261,7 @@ fn machine(page: &mut MetricsPage, metrics: &NodeMetrics) {
     ] {
         page.family(name, "gauge", help);
         if let Some(amount) = metrics.node.capacity.get(resource) {
-            page.sample(name, &labels, amount.value(), None);
+            page.sample(&labels, amount.value());
         }
     }
 }

@@ -203,3 +203,7 @@ pub mod tests {
         assert_eq!(sum(std::iter::empty()), CgroupStats::default());
     }
 }
+
+pub(super) fn seconds(nanoseconds: u64) -> f64 {
+    nanoseconds as f64 / 1e9
+}

@@ -4,20 +4,17 @@
 use std::{collections::BTreeMap, fs, sync::Mutex, time::Duration};
 
 use copepod_api::{
-    Timestamp,
+    MetricsPage, Timestamp,
     time::{SignedDuration, rfc3339},
 };
 use copepod_base::lock;
-use copepod_host::{
-    metrics_page::{MetricsPage, seconds},
-    signals,
-};
+use copepod_host::signals;
 use copepod_runtime::stats::{CgroupStats, InterfaceStats};
 use serde_json::{Value, json};
 
 use super::{
     NodeMetrics,
-    stats::{ContainerStatsSnapshot, NodeStatsSnapshot, PodStatsSnapshot},
+    stats::{ContainerStatsSnapshot, NodeStatsSnapshot, PodStatsSnapshot, seconds},
     volume_stats::{FileSystemUsage, claims},
 };
 
@@ -189,24 +186,24 @@ const NUMBERS: [Number; 3] = [
 
 pub fn page(scene: &NodeStatsSnapshot) -> String {
     let mut page = MetricsPage::default();
-    let at = Some(scene.at);
+    let at = scene.at.as_millisecond();
     page.family("node_cpu_usage_seconds_total", "counter", "Total CPU time of the node in seconds.");
-    page.sample("node_cpu_usage_seconds_total", &[], seconds(scene.machine.cpu_nanoseconds), at);
+    page.sample_at(&[], seconds(scene.machine.cpu_nanoseconds), at);
     page.family("node_memory_working_set_bytes", "gauge", "Working set of the node in bytes.");
-    page.sample("node_memory_working_set_bytes", &[], scene.machine.memory_bytes, at);
+    page.sample_at(&[], scene.machine.memory_bytes, at);
     for (what, kind, help, read) in NUMBERS {
         let name = format!("container_{what}");
         page.family(&name, kind, help);
         for (pod, own) in scene.pods.iter().flat_map(|pod| pod.containers.iter().map(move |own| (pod, own))) {
             if let Some(value) = read(&own.measured) {
-                page.sample(&name, &labels(pod, own), value, at);
+                page.sample_at(&labels(pod, own), value, at);
             }
         }
         let name = format!("pod_{what}");
         page.family(&name, kind, help);
         for pod in &scene.pods {
             if let Some(value) = read(&pod.measured) {
-                page.sample(&name, &[("namespace", &pod.pod.namespace), ("pod", &pod.pod.name)], value, at);
+                page.sample_at(&[("namespace", &pod.pod.namespace), ("pod", &pod.pod.name)], value, at);
             }
         }
     }
@@ -217,7 +214,7 @@ pub fn page(scene: &NodeStatsSnapshot) -> String {
     );
     for (pod, own) in scene.pods.iter().flat_map(|pod| pod.containers.iter().map(move |own| (pod, own))) {
         if let Some(since) = own.since {
-            page.sample("container_start_time_seconds", &labels(pod, own), since.as_second(), None);
+            page.sample(&labels(pod, own), since.as_second());
         }
     }
     page.single("resource_scrape_error", "gauge", "1 if collecting container metrics failed, else 0.", 0);

@@ -12,6 +12,7 @@ use std::{
 };
 
 use copepod_api::{Timestamp, time::parse_duration};
+use copepod_base::{Durability, replace_file};
 use copepod_interfaces::PodRef;
 use copepod_pod_workers::PodView;
 use k8s_openapi::api::core::v1::Pod;
@@ -115,9 +116,8 @@ struct DuePostHook {
 
 impl DuePostHook {
     fn write(&self, record: &Path) -> io::Result<()> {
-        let new = record.with_extension("new");
         fs::create_dir_all(record.parent().unwrap_or(record))?;
-        fs::write(&new, serde_json::to_vec(self)?).and_then(|()| fs::rename(&new, record))
+        replace_file(record, &serde_json::to_vec(self)?, Durability::Processes)
     }
 
     async fn run(self, transfers: Arc<VolumeTransfers>, record: PathBuf) -> Result<(), String> {

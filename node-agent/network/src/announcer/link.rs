@@ -7,6 +7,7 @@ use std::{
     os::fd::AsRawFd,
 };
 
+use copepod_primitives::cidr::Ipv4Net;
 use nix::{
     ifaddrs::{InterfaceAddress, getifaddrs},
     net::if_::InterfaceFlags,
@@ -19,7 +20,6 @@ use super::arp::{self, ArpRequest, FRAME_BYTES, MacAddress};
 use crate::{
     netfilter::base_chains::POD_LINK_PREFIX,
     node_network::NetworkError,
-    pod_state::ipam::Subnet,
     routing::{links, routes},
 };
 
@@ -47,7 +47,7 @@ pub struct LinkPlace {
     pub name: String,
     pub mac: MacAddress,
     address: LinkAddr,
-    subnets: Vec<Subnet>,
+    subnets: Vec<Ipv4Net>,
     /// Addresses of services that are in no link's subnet, and that a router sends here.
     routed: BTreeSet<Ipv4Addr>,
 }
@@ -57,7 +57,7 @@ pub struct LinkPlace {
 pub async fn reachable_links(addresses: &BTreeSet<Ipv4Addr>) -> Result<Vec<LinkPlace>, NetworkError> {
     let found = getifaddrs().map_err(|error| NetworkError::io("listing links", error.into()))?;
     let mut places: BTreeMap<String, LinkPlace> = BTreeMap::new();
-    let mut subnets: BTreeMap<String, Vec<Subnet>> = BTreeMap::new();
+    let mut subnets: BTreeMap<String, Vec<Ipv4Net>> = BTreeMap::new();
     for InterfaceAddress { interface_name: name, flags, address, netmask, .. } in found {
         let Some(address) = address else { continue };
         let is_ours = name.starts_with(POD_LINK_PREFIX) || flags.contains(InterfaceFlags::IFF_LOOPBACK);
@@ -89,15 +89,14 @@ pub async fn reachable_links(addresses: &BTreeSet<Ipv4Addr>) -> Result<Vec<LinkP
     Ok(places.into_values().filter(|place| addresses.iter().any(|address| place.reaches(*address))).collect())
 }
 
-fn subnet(address: &SockaddrStorage, netmask: Option<&SockaddrStorage>) -> Option<Subnet> {
+fn subnet(address: &SockaddrStorage, netmask: Option<&SockaddrStorage>) -> Option<Ipv4Net> {
     let (address, mask) = (address.as_sockaddr_in()?.ip(), netmask?.as_sockaddr_in()?.ip());
-    let bits = u32::from(mask).leading_ones() as u8;
-    Some(Subnet { base: Ipv4Addr::from(u32::from(address) & u32::from(mask)), bits })
+    Ipv4Net::with_netmask(address, mask).ok().map(|subnet| subnet.trunc())
 }
 
 impl LinkPlace {
     fn has(&self, address: Ipv4Addr) -> bool {
-        self.subnets.iter().any(|subnet| subnet.contains(address))
+        self.subnets.iter().any(|subnet| subnet.contains(&address))
     }
 
     fn reaches(&self, address: Ipv4Addr) -> bool {

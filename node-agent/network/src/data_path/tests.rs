@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddrV4, time::Duration};
 
+use copepod_primitives::cidr;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::*;
@@ -33,7 +34,7 @@ fn service(name: &str, dice: &mut StdRng) -> Service {
     };
     let endpoints: Vec<ServiceEndpoint> = (0..dice.random_range(0..4)).map(|_| endpoint(dice)).collect();
     let host = |own: &ServiceEndpoint| ServiceHost { address: own.address, hostname: own.is_local.then(|| "h".into()) };
-    let sources = Subnet::parse("192.0.2.0/24").filter(|_| dice.random()).into_iter().collect();
+    let sources = cidr::parse_ipv4("192.0.2.0/24").filter(|_| dice.random()).into_iter().collect();
     Service {
         namespace: "d".into(),
         name: name.into(),

@@ -5,6 +5,8 @@
 
 use std::net::Ipv4Addr;
 
+use copepod_primitives::cidr::Ipv4Net;
+
 use crate::{
     layout::NetworkLayout,
     netfilter::{
@@ -17,7 +19,6 @@ use crate::{
         overlay_guard,
         uapi::*,
     },
-    pod_state::ipam::Subnet,
     routing::{probe, vxlan},
     services::Protocol,
 };
@@ -31,7 +32,7 @@ pub const NODE_PORT_MARK: u32 = 0x4000;
 /// How the names of pods' links begin.
 pub const POD_LINK_PREFIX: &str = "cpd";
 
-const LOOPBACK: Subnet = Subnet { base: Ipv4Addr::new(127, 0, 0, 0), bits: 8 };
+const LOOPBACK: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8);
 
 /// The port to which clients send DNS queries.
 const DNS_PORT: u16 = 53;

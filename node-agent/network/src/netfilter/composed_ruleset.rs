@@ -10,13 +10,14 @@ use std::{
     sync::Arc,
 };
 
+use copepod_primitives::cidr::Ipv4Net;
+
 use crate::{
     netfilter::{
         elements::{ChainRules, DynamicRuleset, ElementKey, ElementValue, KeyPart},
         intervals::IntervalSet,
         maps::{MAPS, MapData},
     },
-    pod_state::ipam::Subnet,
     services::Protocol,
 };
 
@@ -29,7 +30,7 @@ pub enum RuleOwner {
     /// Has chains and sets, and no elements.
     Policy,
     /// Another node, by its pod range.
-    Node(Subnet),
+    Node(Ipv4Net),
 }
 
 /// Ordered by owner, and never empty.

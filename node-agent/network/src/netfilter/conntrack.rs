@@ -82,13 +82,13 @@ fn tuple(attributes: &[u8]) -> Option<(SocketAddrV4, SocketAddrV4)> {
 }
 
 fn is_stale(flow: &Flow, rules: &ComposedRuleset, layout: &NetworkLayout) -> bool {
-    let is_pod = |address: &Ipv4Addr| layout.pods.iter().any(|range| range.contains(*address));
+    let is_pod = |address: &Ipv4Addr| layout.pods.iter().any(|range| range.contains(address));
     let (to, end) = (flow.to, flow.answers_from);
     let is_led = to != end;
     if let Some(leads) = rules.leads(to, Protocol::Udp, end) {
         return !leads;
     }
-    if layout.services.contains(*to.ip()) {
+    if layout.services.contains(to.ip()) {
         return is_led;
     }
     // Other destinations are addresses of this machine, or have nothing to do with the cluster.

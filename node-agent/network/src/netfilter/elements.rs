@@ -7,6 +7,7 @@ use std::{
     net::{Ipv4Addr, SocketAddrV4},
 };
 
+use copepod_primitives::cidr::Ipv4Net;
 use sha2::{Digest, Sha256};
 
 use crate::{
@@ -16,7 +17,6 @@ use crate::{
         intervals::{IntervalSet, interval},
         service_chains::{FrontendKind, ServiceChain, slots_for},
     },
-    pod_state::ipam::Subnet,
     services::{ExternalIp, HostPortForward, Protocol, Service, ServiceEndpoint, ServicePort, Withheld},
 };
 
@@ -187,7 +187,7 @@ impl RulesetBuilder<'_> {
     }
 
     /// Jumps to a chain that drops packets from other sources than these; `None` if all are allowed.
-    fn only_from(&mut self, sources: &[Subnet]) -> Option<ElementValue> {
+    fn only_from(&mut self, sources: &[Ipv4Net]) -> Option<ElementValue> {
         let allowed =
             self.ruleset.match_intervals(PacketField::Source, sources.iter().copied().map(interval).collect())?;
         let rules = vec![allowed.verdict(&NftVerdict::Return), NftRule::new().drop()];
@@ -310,6 +310,8 @@ fn reached(port: &ServicePort, counts: impl Fn(&ServiceEndpoint) -> bool) -> Vec
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
+
+    use copepod_primitives::cidr;
 
     use super::*;
     use crate::DNS_ADDRESS;
@@ -466,7 +468,7 @@ mod tests {
     }
 
     fn outer(last: u8, sources: &[&str]) -> ExternalIp {
-        let sources = sources.iter().map(|range| Subnet::parse(range).unwrap()).collect();
+        let sources = sources.iter().map(|range| cidr::parse_ipv4(range).unwrap()).collect();
         ExternalIp { address: Ipv4Addr::new(198, 51, 100, last), sources }
     }
 

@@ -7,12 +7,13 @@
 
 use std::{net::Ipv4Addr, time::Duration};
 
+use copepod_primitives::cidr::Ipv4Net;
+
 use crate::{
     netfilter::{
         nfnetlink::{attribute, nested},
         uapi::*,
     },
-    pod_state::ipam::Subnet,
     services::Protocol,
 };
 
@@ -197,9 +198,8 @@ impl NftRule {
         self.load(field, FIRST).compare(must, &address.octets())
     }
 
-    pub fn within(self, field: PacketField, must: NftCompare, range: Subnet) -> NftRule {
-        let mask = u32::MAX.checked_shl(32 - u32::from(range.bits)).unwrap_or(0);
-        self.load(field, FIRST).mask(&mask.to_be_bytes()).compare(must, &range.base.octets())
+    pub fn within(self, field: PacketField, must: NftCompare, range: Ipv4Net) -> NftRule {
+        self.load(field, FIRST).mask(&range.netmask().octets()).compare(must, &range.network().octets())
     }
 
     pub fn protocol(self, protocol: Protocol) -> NftRule {

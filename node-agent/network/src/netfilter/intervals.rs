@@ -1,11 +1,10 @@
 //! Sets of address or port intervals. A rule looks one up in logarithmic time, however many CIDRs or ports it stands for.
 
-use crate::{
-    netfilter::{
-        elements::{DynamicRuleset, name_by_content},
-        expressions::{NftRule, PacketField},
-    },
-    pod_state::ipam::Subnet,
+use copepod_primitives::cidr::Ipv4Net;
+
+use crate::netfilter::{
+    elements::{DynamicRuleset, name_by_content},
+    expressions::{NftRule, PacketField},
 };
 
 /// The first and the last value.
@@ -31,9 +30,8 @@ impl IntervalSet {
     }
 }
 
-pub fn interval(range: Subnet) -> Interval {
-    let first = u32::from(range.base);
-    (first, first | u32::MAX.checked_shr(range.bits.into()).unwrap_or(0))
+pub fn interval(range: Ipv4Net) -> Interval {
+    (range.network().into(), range.broadcast().into())
 }
 
 /// Sorts intervals, and joins those that overlap or touch.
@@ -50,7 +48,7 @@ fn merged(mut intervals: Vec<Interval>) -> Vec<Interval> {
 }
 
 /// The addresses of `range` that are in none of `except`.
-pub fn without(range: Subnet, except: &[Subnet]) -> Vec<Interval> {
+pub fn without(range: Ipv4Net, except: &[Ipv4Net]) -> Vec<Interval> {
     let (first, last) = interval(range);
     let (mut rest, mut from) = (Vec::new(), Some(first));
     for (start, end) in merged(except.iter().copied().map(interval).collect()) {
@@ -84,6 +82,7 @@ impl DynamicRuleset {
 
 #[cfg(test)]
 mod tests {
+    use copepod_primitives::cidr;
     use rand::{RngExt, SeedableRng, rngs::StdRng};
 
     use super::*;
@@ -93,15 +92,15 @@ mod tests {
         let mut dice = StdRng::seed_from_u64(1);
         for prefix in ["0.0.0", "10.0.0", "255.255.255"].into_iter().cycle().take(600) {
             let mut block = |bits_min: u8| {
-                Subnet::parse(&format!("{prefix}.{}/{}", dice.random::<u8>(), dice.random_range(bits_min..=32)))
+                cidr::parse_ipv4(&format!("{prefix}.{}/{}", dice.random::<u8>(), dice.random_range(bits_min..=32)))
                     .unwrap()
             };
             let (range, except) = (block(24), [(); 6].map(|()| block(26)));
             let left = merged(without(range, &except));
-            for address in (0..=255).map(|last| format!("{prefix}.{last}").parse().unwrap()) {
+            for address in (0..=255).map(|last| format!("{prefix}.{last}").parse::<std::net::Ipv4Addr>().unwrap()) {
                 let is_left = left.iter().any(|(first, last)| (*first..=*last).contains(&u32::from(address)));
-                let is_excepted = except.iter().any(|except| except.contains(address));
-                assert_eq!(is_left, range.contains(address) && !is_excepted, "{address} of {range} but {except:?}");
+                let is_excepted = except.iter().any(|except| except.contains(&address));
+                assert_eq!(is_left, range.contains(&address) && !is_excepted, "{address} of {range} but {except:?}");
             }
         }
     }

@@ -6,6 +6,8 @@
 
 use std::net::Ipv4Addr;
 
+use copepod_primitives::cidr::Ipv4Net;
+
 use crate::{
     layout::NetworkLayout,
     netfilter::{
@@ -17,15 +19,14 @@ use crate::{
             PacketField::{Destination, Source},
         },
     },
-    pod_state::ipam::Subnet,
     routing::{probe, vxlan},
     services::Protocol,
 };
 
 /// The addresses from which another node sends: its own for the tunnel, and two of its pod range for probes.
-pub fn node_rules(pods: Subnet, address: Ipv4Addr) -> DynamicRuleset {
+pub fn node_rules(pods: Ipv4Net, address: Ipv4Addr) -> DynamicRuleset {
     let member = |address| (vec![KeyPart::Address(address)], ElementValue::Member);
-    let probes = [member(pods.base), member(probe::address(pods))];
+    let probes = [member(pods.network()), member(probe::address(pods))];
     let elements = [("nodes", [member(address)].into()), ("node_probes", probes.into())].into();
     DynamicRuleset { elements, ..DynamicRuleset::default() }
 }

@@ -8,6 +8,8 @@
 
 use std::{cmp::Ordering, collections::BTreeSet, net::Ipv4Addr, sync::Arc};
 
+use copepod_primitives::cidr::Ipv4Net;
+
 use crate::{
     netfilter::{
         elements::{DynamicRuleset, ElementValue, KeyPart, name_by_content},
@@ -17,7 +19,6 @@ use crate::{
         },
         intervals::without,
     },
-    pod_state::ipam::Subnet,
     services::Protocol,
 };
 
@@ -90,7 +91,7 @@ pub struct AllowedTraffic {
 pub enum PolicyPeers {
     Everybody,
     Pods(PeerSetName),
-    Block { range: Subnet, except: Vec<Subnet> },
+    Block { range: Ipv4Net, except: Vec<Ipv4Net> },
 }
 
 /// Any text that stands for one set of pods' addresses.
@@ -171,7 +172,7 @@ mod tests {
 
     #[test]
     fn many_peers_at_many_ports_are_one_rule_and_two_sets() {
-        let block = |number: u32| Subnet { base: (number << 9).into(), bits: 24 };
+        let block = |number: u32| Ipv4Net::new_assert((number << 9).into(), 24);
         let peers = (0..2000).map(|number| PolicyPeers::Block { range: block(number), except: Vec::new() }).collect();
         let ports = (0..2000).map(|half| PolicyPorts { protocol: Protocol::Tcp, first: 2 * half, last: 2 * half });
         let ruleset = compile(Source, &[AllowedTraffic { peers, ports: Some(ports.collect()) }]).1;

@@ -7,38 +7,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use copepod_primitives::cidr::Ipv4Net;
+
 use crate::pod_state::files;
-
-/// A range of addresses, such as 10.244.3.0/24.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Subnet {
-    pub base: Ipv4Addr,
-    pub bits: u8,
-}
-
-impl Subnet {
-    pub fn parse(text: &str) -> Option<Subnet> {
-        let (base, bits) = text.split_once('/')?;
-        let bits: u8 = bits.parse().ok().filter(|bits| *bits <= 32)?;
-        let base: Ipv4Addr = base.parse().ok()?;
-        let mask = u32::MAX.checked_shl(32 - u32::from(bits)).unwrap_or(0);
-        Some(Subnet { base: (u32::from(base) & mask).into(), bits })
-    }
-
-    fn size(&self) -> u32 {
-        1u32.checked_shl(32 - u32::from(self.bits)).unwrap_or(u32::MAX)
-    }
-
-    pub fn contains(&self, address: Ipv4Addr) -> bool {
-        u32::from(address).wrapping_sub(u32::from(self.base)) < self.size()
-    }
-}
-
-impl std::fmt::Display for Subnet {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}/{}", self.base, self.bits)
-    }
-}
 
 /// The addresses in use. The search for a free one starts after the last one given, so that a released address is not
 /// reused soon, while clients may still send to its former owner.
@@ -65,14 +36,14 @@ impl Ipam {
     }
 
     /// The pod's address, or a new one if it has none. `None` if all are taken.
-    pub fn take(&mut self, pod: &str, range: Subnet) -> io::Result<Option<Ipv4Addr>> {
-        if let Some(address) = self.of(pod).filter(|address| range.contains(*address)) {
+    pub fn take(&mut self, pod: &str, range: Ipv4Net) -> io::Result<Option<Ipv4Addr>> {
+        if let Some(address) = self.of(pod).filter(|address| range.contains(address)) {
             return Ok(Some(address));
         }
-        let base = u32::from(range.base);
+        let base = u32::from(range.network());
         // The first address is the tunnel's, the second one answers probes, and the last one is the broadcast address.
-        let usable = 2..range.size().saturating_sub(1);
-        let start = if range.contains(self.last.into()) { self.last - base + 1 } else { usable.start };
+        let usable = 2..range.hostmask().to_bits();
+        let start = if range.contains(&Ipv4Addr::from(self.last)) { self.last - base + 1 } else { usable.start };
         let candidates = (start..usable.end).chain(usable.start..start.min(usable.end));
         let free = candidates.filter(|offset| usable.contains(offset)).map(|offset| Ipv4Addr::from(base + offset));
         let Some(address) = free.into_iter().find(|address| !self.taken.values().any(|other| other == address)) else {
@@ -99,12 +70,14 @@ impl Ipam {
 
 #[cfg(test)]
 mod tests {
+    use copepod_primitives::cidr;
+
     use super::*;
 
     #[test]
     fn addresses_are_given_once_and_not_again_at_once() {
         let directory = tempfile::tempdir().unwrap();
-        let range = Subnet::parse("10.244.1.0/29").unwrap();
+        let range = cidr::parse_ipv4("10.244.1.0/29").unwrap();
         let mut addresses = Ipam::open(directory.path()).unwrap();
         let mut take = |pod: &str| addresses.take(pod, range).unwrap().map(|address| address.octets()[3]);
         assert_eq!([take("a"), take("b"), take("a")], [Some(2), Some(3), Some(2)]);
@@ -113,11 +86,5 @@ mod tests {
         let mut take = |pod: &str| addresses.take(pod, range).unwrap().map(|address| address.octets()[3]);
         assert_eq!([take("c"), take("d"), take("e"), take("f"), take("g")], [Some(4), Some(5), Some(6), Some(2), None]);
         assert_eq!(take("b"), Some(3));
-    }
-
-    #[test]
-    fn ranges_are_read() {
-        assert_eq!(Subnet::parse("10.244.3.7/24").unwrap().to_string(), "10.244.3.0/24");
-        assert!(Subnet::parse("10.244.3.0/33").is_none() && Subnet::parse("x").is_none());
     }
 }

@@ -10,9 +10,8 @@ use std::{
     time::Duration,
 };
 
+use copepod_primitives::cidr::Ipv4Net;
 use tokio::net::UdpSocket;
-
-use crate::pod_state::ipam::Subnet;
 
 /// The port next to that of the tunnel.
 pub const PORT: u16 = 8471;
@@ -38,8 +37,8 @@ const ANSWER_MAX: Duration = Duration::from_millis(500);
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
 
 /// The address at which a node answers: the one of its pod range that is reserved for that.
-pub fn address(pods: Subnet) -> Ipv4Addr {
-    (u32::from(pods.base) + 1).into()
+pub fn address(pods: Ipv4Net) -> Ipv4Addr {
+    (u32::from(pods.network()) + 1).into()
 }
 
 pub async fn answer(address: Ipv4Addr) -> io::Result<()> {

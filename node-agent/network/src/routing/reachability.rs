@@ -8,12 +8,12 @@ use std::{
     sync::PoisonError,
 };
 
+use copepod_primitives::cidr::Ipv4Net;
 use rtnetlink::Handle;
 
 use crate::{
     NodeNetwork, TunnelMode,
     node_network::{DesiredNetwork, NetworkError},
-    pod_state::ipam::Subnet,
     routing::{
         links, probe,
         routes::{self, PodRoute},
@@ -29,8 +29,8 @@ const PROBED_PEERS: usize = 2;
 pub struct PeerReachability {
     /// The routes to pods of other nodes when they were last read from the kernel.
     routes: BTreeSet<PodRoute>,
-    peers: BTreeMap<Subnet, Peer>,
-    own: Option<(Subnet, Ipv4Addr)>,
+    peers: BTreeMap<Ipv4Net, Peer>,
+    own: Option<(Ipv4Net, Ipv4Addr)>,
     /// The interfaces through which other nodes are reached, and whether `route_localnet` is on there.
     uplinks: BTreeMap<u32, bool>,
     /// Nodes on our own links are reached through the tunnel as well.
@@ -52,8 +52,8 @@ struct Peer {
 
 /// This node and the neighbours that it probes. Those probe this node, too.
 struct ProbeTargets {
-    own: (Subnet, Ipv4Addr),
-    others: Vec<(Subnet, Ipv4Addr)>,
+    own: (Ipv4Net, Ipv4Addr),
+    others: Vec<(Ipv4Net, Ipv4Addr)>,
 }
 
 /// The result of probing neighbours.
@@ -106,12 +106,12 @@ impl PeerReachability {
     /// last few before us.
     fn probe_targets(&self) -> Option<ProbeTargets> {
         let own = self.own?;
-        let near = |(range, peer): (&Subnet, &Peer)| peer.is_on_link.then_some((*range, peer.address));
+        let near = |(range, peer): (&Ipv4Net, &Peer)| peer.is_on_link.then_some((*range, peer.address));
         let after = || self.peers.range((Excluded(own.0), Unbounded)).filter_map(near);
         let before = || self.peers.range(..own.0).filter_map(near);
         let next = after().chain(before()).take(PROBED_PEERS);
         let last = before().rev().chain(after().rev()).take(PROBED_PEERS);
-        let others: BTreeSet<(Subnet, Ipv4Addr)> = next.chain(last).collect();
+        let others: BTreeSet<(Ipv4Net, Ipv4Addr)> = next.chain(last).collect();
         (!others.is_empty()).then(|| ProbeTargets { own, others: others.into_iter().collect() })
     }
 }
@@ -120,8 +120,8 @@ impl NodeNetwork {
     /// Sets the range of this node's pods, and the addresses of the nodes that have the other ranges.
     pub async fn set_nodes(
         &self,
-        own: Option<(Subnet, Ipv4Addr)>,
-        wanted: &BTreeMap<Subnet, Ipv4Addr>,
+        own: Option<(Ipv4Net, Ipv4Addr)>,
+        wanted: &BTreeMap<Ipv4Net, Ipv4Addr>,
     ) -> Result<(), NetworkError> {
         let mut desired = self.desired.lock().await;
         if let Some((range, _)) = own {
@@ -139,8 +139,8 @@ impl NodeNetwork {
         // The kernel removes the routes of a link that goes down, and does not restore them.
         reach.routes = routes::installed(&self.handle).await?;
         // Routes to single addresses were added to probe a neighbour.
-        let is_wanted = |range: &Subnet| match range.bits {
-            32 => wanted.keys().any(|wanted| wanted.contains(range.base)),
+        let is_wanted = |range: &Ipv4Net| match range.prefix_len() {
+            32 => wanted.keys().any(|wanted| wanted.contains(&range.network())),
             _ => wanted.contains_key(range),
         };
         let gone: Vec<PodRoute> = reach.routes.iter().filter(|route| !is_wanted(&route.range)).copied().collect();
@@ -150,7 +150,7 @@ impl NodeNetwork {
         }
         let mut failed = None;
         let had_tunnel = reach.has_tunnel();
-        let routed: BTreeSet<Subnet> = reach.routes.iter().map(|route| route.range).collect();
+        let routed: BTreeSet<Ipv4Net> = reach.routes.iter().map(|route| route.range).collect();
         for (&range, &address) in wanted {
             let is_known = desired.reach.peers.get(&range).is_some_and(|peer| peer.address == address);
             if is_known && routed.contains(&range) {
@@ -169,10 +169,10 @@ impl NodeNetwork {
     }
 
     /// Adds the route to the pods of another node, and removes any other route to them.
-    async fn reach(&self, desired: &mut DesiredNetwork, range: Subnet, address: Ipv4Addr) -> Result<(), NetworkError> {
+    async fn reach(&self, desired: &mut DesiredNetwork, range: Ipv4Net, address: Ipv4Addr) -> Result<(), NetworkError> {
         let way = routes::route_to_node(&self.handle, address).await?;
         let reach = &mut desired.reach;
-        let through = PodRoute { range, hop: range.base };
+        let through = PodRoute { range, hop: range.network() };
         if way.is_on_link && self.tunnel == TunnelMode::Auto && !reach.peers.contains_key(&range) {
             // An earlier process has found that the tunnel is needed.
             reach.all_by_tunnel |= reach.routes.contains(&through);
@@ -200,14 +200,14 @@ impl NodeNetwork {
     async fn add_tunnel_peer(
         &self,
         desired: &mut DesiredNetwork,
-        range: Subnet,
+        range: Ipv4Net,
         node: Ipv4Addr,
     ) -> Result<u32, NetworkError> {
         let own = desired.reach.own.ok_or(NetworkError::NoRange)?;
         let index = vxlan::open(&self.handle, own, self.mtu().await).await?;
         desired.reach.tunnel = Some(index);
         if !std::mem::replace(&mut desired.reach.end_answers, true) {
-            answer_at(own.0.base).await;
+            answer_at(own.0.network()).await;
         }
         vxlan::add_peer(&self.handle, index, range, node).await?;
         Ok(index)
@@ -224,7 +224,7 @@ impl NodeNetwork {
         let addresses: Vec<Ipv4Addr> = others.iter().map(|(range, _)| probe::address(*range)).collect();
         let nodes = addresses.iter().zip(&others);
         let direct: Vec<PodRoute> =
-            nodes.map(|(base, (_, node))| PodRoute { range: Subnet { base: *base, bits: 32 }, hop: *node }).collect();
+            nodes.map(|(base, (_, node))| PodRoute { range: Ipv4Net::new_assert(*base, 32), hop: *node }).collect();
         for route in &direct {
             routes::add(&self.handle, *route, None).await?;
         }
@@ -242,12 +242,12 @@ impl NodeNetwork {
         for (range, node) in &others {
             let tunnel = self.add_tunnel_peer(&mut desired, *range, *node).await?;
             // The route stays: the neighbour needs our answer for its own probe.
-            let end = Subnet { base: range.base, bits: 32 };
-            routes::add(&self.handle, PodRoute { range: end, hop: range.base }, Some(tunnel)).await?;
+            let end = Ipv4Net::new_assert(range.network(), 32);
+            routes::add(&self.handle, PodRoute { range: end, hop: range.network() }, Some(tunnel)).await?;
         }
         drop(desired);
-        let ends = others.iter().map(|(range, _)| range.base).collect();
-        if !probe::any_answers(own.0.base, ends, mtu.saturating_sub(vxlan::VXLAN_OVERHEAD)).await {
+        let ends = others.iter().map(|(range, _)| range.network()).collect();
+        if !probe::any_answers(own.0.network(), ends, mtu.saturating_sub(vxlan::VXLAN_OVERHEAD)).await {
             return Ok(RouteProbeOutcome::Unknown);
         }
         self.reach_all(true).await.map(|()| RouteProbeOutcome::Found)
@@ -267,12 +267,12 @@ impl NodeNetwork {
         // Also if the result is the same as before: some nodes may still have the other route.
         desired.reach.routes = routes::installed(&self.handle).await?;
         let reach = &desired.reach;
-        let is_other = |range: Subnet, peer: &Peer| {
-            let hop = if by_tunnel { range.base } else { peer.address };
+        let is_other = |range: Ipv4Net, peer: &Peer| {
+            let hop = if by_tunnel { range.network() } else { peer.address };
             peer.is_on_link && !reach.routes.contains(&PodRoute { range, hop })
         };
         let others = reach.peers.iter().filter(|(range, peer)| is_other(**range, peer));
-        let others: Vec<(Subnet, Ipv4Addr)> = others.map(|(range, peer)| (*range, peer.address)).collect();
+        let others: Vec<(Ipv4Net, Ipv4Addr)> = others.map(|(range, peer)| (*range, peer.address)).collect();
         for (range, address) in others {
             self.reach(&mut desired, range, address).await?;
         }
@@ -292,8 +292,8 @@ async fn answer_at(address: Ipv4Addr) {
 mod tests {
     use super::*;
 
-    fn range(number: u8) -> Subnet {
-        Subnet { base: Ipv4Addr::new(10, 244, number, 0), bits: 24 }
+    fn range(number: u8) -> Ipv4Net {
+        Ipv4Net::new_assert(Ipv4Addr::new(10, 244, number, 0), 24)
     }
 
     /// Which nodes each of `n_nodes` nodes probes, if `far` is behind a router.
@@ -313,7 +313,7 @@ mod tests {
                 end_answers: false,
             };
             let probe_targets = reach.probe_targets().map(|probe_targets| probe_targets.others).unwrap_or_default();
-            (own, probe_targets.into_iter().map(|(range, _)| range.base.octets()[2]).collect())
+            (own, probe_targets.into_iter().map(|(range, _)| range.network().octets()[2]).collect())
         };
         (1..=n_nodes).filter(|number| *number != far).map(one).collect()
     }

@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeSet, net::Ipv4Addr};
 
+use copepod_primitives::cidr::Ipv4Net;
 use futures::TryStreamExt;
 use rtnetlink::{
     Handle, RouteMessageBuilder,
@@ -14,7 +15,7 @@ use rtnetlink::{
     },
 };
 
-use crate::{node_network::NetworkError, pod_state::ipam::Subnet};
+use crate::node_network::NetworkError;
 
 /// The protocol number of our routes, which no other known program uses (iproute2's rt_protos).
 const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(122);
@@ -22,21 +23,21 @@ const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(122);
 /// A range of pod addresses and its next hop: the node that has the range, or the end of its tunnel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PodRoute {
-    pub range: Subnet,
+    pub range: Ipv4Net,
     pub hop: Ipv4Addr,
 }
 
 impl PodRoute {
     /// The first address of a range belongs to the end of the node's tunnel.
     pub fn is_tunnel(self) -> bool {
-        self.hop == self.range.base
+        self.hop == self.range.network()
     }
 }
 
 fn message(route: PodRoute) -> RouteMessageBuilder<Ipv4Addr> {
     let PodRoute { range, hop } = route;
     RouteMessageBuilder::<Ipv4Addr>::new()
-        .destination_prefix(range.base, range.bits)
+        .destination_prefix(range.network(), range.prefix_len())
         .gateway(hop)
         .protocol(ROUTE_PROTOCOL)
 }
@@ -98,7 +99,7 @@ pub async fn installed(handle: &Handle) -> Result<BTreeSet<PodRoute>, NetworkErr
                     _ => {}
                 }
             }
-            Some(PodRoute { range: Subnet { base: base?, bits: route.header.destination_prefix_length }, hop: hop? })
+            Some(PodRoute { range: Ipv4Net::new_assert(base?, route.header.destination_prefix_length), hop: hop? })
         })
         .collect())
 }

@@ -10,6 +10,7 @@ use std::{
     str::FromStr,
 };
 
+use copepod_primitives::cidr::Ipv4Net;
 use rtnetlink::{
     Handle, LinkUnspec, LinkVxlan,
     packet_route::{
@@ -20,7 +21,6 @@ use rtnetlink::{
 
 use crate::{
     node_network::NetworkError,
-    pod_state::ipam::Subnet,
     routing::links::{self, sysctl},
 };
 
@@ -66,7 +66,7 @@ fn vtep_mac(node: Ipv4Addr) -> [u8; 6] {
 }
 
 /// Creates our end, with the first address of our range. Repeating it changes nothing.
-pub async fn open(handle: &Handle, own: (Subnet, Ipv4Addr), mtu: Option<u32>) -> Result<u32, NetworkError> {
+pub async fn open(handle: &Handle, own: (Ipv4Net, Ipv4Addr), mtu: Option<u32>) -> Result<u32, NetworkError> {
     let failed = |what: &'static str| move |error: rtnetlink::Error| NetworkError::netlink(what, error);
     let (range, node) = own;
     let held = links::hardware_address(handle, NAME).await?;
@@ -83,7 +83,7 @@ pub async fn open(handle: &Handle, own: (Subnet, Ipv4Addr), mtu: Option<u32>) ->
         handle.link().add(tunnel.build()).execute().await.map_err(failed("creating the VXLAN interface"))?;
     }
     let index = links::expect(handle, NAME).await?;
-    let added = handle.address().add(index, IpAddr::V4(range.base), 32).replace().execute().await;
+    let added = handle.address().add(index, IpAddr::V4(range.network()), 32).replace().execute().await;
     added.map_err(failed("adding the address of the VXLAN interface"))?;
     let up = LinkUnspec::new_with_index(index).up().build();
     handle.link().set(up).execute().await.map_err(failed("bringing the tunnel up"))?;
@@ -93,9 +93,9 @@ pub async fn open(handle: &Handle, own: (Subnet, Ipv4Addr), mtu: Option<u32>) ->
 }
 
 /// Adds the end of another node.
-pub async fn add_peer(handle: &Handle, tunnel: u32, range: Subnet, node: Ipv4Addr) -> Result<(), NetworkError> {
+pub async fn add_peer(handle: &Handle, tunnel: u32, range: Ipv4Net, node: Ipv4Addr) -> Result<(), NetworkError> {
     let failed = |what: &'static str| move |error: rtnetlink::Error| NetworkError::netlink(what, error);
-    let hop = handle.neighbours().add(tunnel, IpAddr::V4(range.base)).link_layer_address(&vtep_mac(node));
+    let hop = handle.neighbours().add(tunnel, IpAddr::V4(range.network())).link_layer_address(&vtep_mac(node));
     let hop = hop.state(NeighbourState::Permanent).flags(NeighbourFlags::empty()).kind(RouteType::Unspec).replace();
     hop.execute().await.map_err(failed("adding the ARP entry of a tunnel peer"))?;
     let place = handle

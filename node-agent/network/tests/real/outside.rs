@@ -2,7 +2,8 @@
 
 use std::net::Ipv4Addr;
 
-use copepod_network::{ExternalIp, Protocol, Service, Subnet};
+use copepod_network::{ExternalIp, Protocol, Service};
+use copepod_primitives::cidr;
 
 use crate::{
     traffic::{service, two_nodes},
@@ -16,7 +17,7 @@ const GUARDED: &str = "203.0.113.8:80";
 fn balanced(pods: &[&NetnsPod], number: u8, external_traffic_local: bool, sources: &str) -> Service {
     let outer = |last, sources: &[&str]| ExternalIp {
         address: Ipv4Addr::new(203, 0, 113, last),
-        sources: sources.iter().map(|range| Subnet::parse(range).unwrap()).collect(),
+        sources: sources.iter().map(|range| cidr::parse_ipv4(range).unwrap()).collect(),
     };
     let outer = vec![outer(7, &[]), outer(8, &[sources])];
     Service { external_traffic_local, outer, ..service(pods, number, Protocol::Tcp) }

@@ -15,8 +15,9 @@ use std::{
 
 use copepod_network::{
     DataPathChanges, DnsSearchPath, NetworkCondition, NetworkLayout, NodeNetwork, NodeNetworkConfig, PodLink,
-    PodNetworkSettings, Service, Subnet, TunnelMode,
+    PodNetworkSettings, Service, TunnelMode,
 };
+use copepod_primitives::cidr::Ipv4Net;
 use nix::sched::{CloneFlags, setns, unshare};
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
@@ -319,13 +320,13 @@ impl NetnsNode {
     }
 
     pub fn peers(&self, others: &[&NetnsNode]) {
-        let peers: BTreeMap<Subnet, Ipv4Addr> = others.iter().map(|node| node.as_peer()).collect();
+        let peers: BTreeMap<Ipv4Net, Ipv4Addr> = others.iter().map(|node| node.as_peer()).collect();
         let own = self.as_peer();
         self.with(async move |network| network.set_nodes(Some(own), &peers).await).unwrap();
     }
 
-    fn as_peer(&self) -> (Subnet, Ipv4Addr) {
-        (Subnet { base: Ipv4Addr::new(10, 244, self.number, 0), bits: 24 }, self.address)
+    fn as_peer(&self) -> (Ipv4Net, Ipv4Addr) {
+        (Ipv4Net::new_assert(Ipv4Addr::new(10, 244, self.number, 0), 24), self.address)
     }
 
     pub fn address(&self) -> Ipv4Addr {

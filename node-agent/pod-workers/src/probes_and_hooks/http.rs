@@ -3,18 +3,27 @@
 //! Redirects are only followed to the same host. A pod controls where they lead, and the node can reach hosts that pods
 //! cannot.
 
-use std::{collections::BTreeMap, fmt, io, sync::Arc};
+use std::{
+    fmt, io,
+    pin::{Pin, pin},
+    sync::Arc,
+    task::{Context, Poll},
+};
 
-use copepod_api::percent_encoding::encode_except;
-use copepod_identity::InsecureVerifier;
+use bytes::Bytes;
+use copepod_api::{error_chain, percent_encoding::encode_except};
+use copepod_transport::{Stream, http1, redirect, tls::ServerTrust};
+use http::{HeaderName, HeaderValue, Request, Uri, header};
+use http_body_util::{BodyExt, Empty};
 use rustls::pki_types::ServerName;
 use tokio::{
-    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    io::{AsyncRead, AsyncReadExt, ReadBuf},
     net::TcpStream,
 };
 
-/// The longest head of a response.
-const HEAD_MAX_BYTES: usize = 64 << 10;
+/// The limits of a response's head.
+const HEAD_MAX_BYTES: usize = 256 << 10;
+const HEADERS_MAX: usize = 1000;
 
 /// How much of the body of a redirect is read, for the message.
 const BODY_MAX_BYTES: usize = 10 << 10;
@@ -70,12 +79,8 @@ impl ProbeUrl {
     /// The path of a spec may lack its leading slash, and contain characters that must be escaped.
     pub fn new(is_tls: bool, host: &str, port: u16, path: &str) -> ProbeUrl {
         let slash = if path.starts_with('/') { "" } else { "/" };
-        ProbeUrl {
-            is_tls,
-            host: host.to_owned(),
-            port,
-            path: format!("{slash}{}", encode_except(path, |byte| byte.is_ascii_graphic())),
-        }
+        let path = encode_except(path, |byte| byte.is_ascii_graphic() && !b"\"<>`".contains(&byte));
+        ProbeUrl { is_tls, host: host.to_owned(), port, path: format!("{slash}{path}") }
     }
 
     fn authority(&self) -> String {
@@ -88,58 +93,11 @@ impl ProbeUrl {
 
     /// The target of a redirect from here.
     fn follow(&self, location: &str) -> Result<ProbeUrl, String> {
-        let location = location.split('#').next().unwrap_or_default();
-        let (is_tls, rest) = match location.split_once("://") {
-            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("http") => (false, Some(rest)),
-            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("https") => (true, Some(rest)),
-            Some((scheme, _)) if scheme.chars().all(char::is_alphanumeric) => {
-                return Err(format!("unsupported protocol scheme {scheme:?}"));
-            }
-            _ => (self.is_tls, location.strip_prefix("//")),
-        };
-        let Some(rest) = rest else {
-            let path = match location.as_bytes().first() {
-                None => self.path.clone(),
-                Some(b'/') => location.to_owned(),
-                Some(b'?') => format!("{}{location}", self.path.split('?').next().unwrap_or_default()),
-                Some(_) => {
-                    let here = self.path.split('?').next().unwrap_or_default();
-                    format!("{}/{location}", here.rsplit_once('/').map_or("", |(dir, _)| dir))
-                }
-            };
-            return Ok(ProbeUrl { path: encode_except(&flat(&path), |byte| byte.is_ascii_graphic()), ..self.clone() });
-        };
-        let end = rest.find(['/', '?']).unwrap_or(rest.len());
-        let (authority, path) = rest.split_at(end);
-        let authority = authority.rsplit_once('@').map_or(authority, |(_, authority)| authority);
-        let (host, port) = match authority.strip_prefix('[').and_then(|inner| inner.split_once(']')) {
-            Some((host, port)) => (host, port.strip_prefix(':')),
-            None => authority.split_once(':').map_or((authority, None), |(host, port)| (host, Some(port))),
-        };
-        let usual = if is_tls { 443 } else { 80 };
-        let port = match port.filter(|port| !port.is_empty()) {
-            Some(port) => port.parse().map_err(|_| format!("invalid port {port:?} in a redirect"))?,
-            None => usual,
-        };
-        Ok(ProbeUrl::new(is_tls, host, port, &flat(path)))
+        let to = redirect::resolve(&self.to_string().parse::<Uri>().map_err(|error| error.to_string())?, location)?;
+        let host = to.host().unwrap_or_default().trim_matches(['[', ']']);
+        let path = to.path_and_query().map_or("/", |path| path.as_str());
+        Ok(ProbeUrl::new(redirect::is_tls(&to), host, redirect::port(&to), path))
     }
-}
-
-/// Resolves `.` and `..` in a path.
-fn flat(path: &str) -> String {
-    let (path, query) = path.find('?').map_or((path, ""), |at| path.split_at(at));
-    let mut parts: Vec<&str> = Vec::new();
-    for part in path.split('/') {
-        match part {
-            "." => (),
-            ".." if parts.len() > 1 => drop(parts.pop()),
-            ".." => (),
-            part => parts.push(part),
-        }
-    }
-    // A path that ends in `..` or `.` refers to a directory.
-    let dir = if path.ends_with("/..") || path.ends_with("/.") { "/" } else { "" };
-    format!("{}{dir}{query}", parts.join("/"))
 }
 
 pub async fn dial(host: &str, port: u16) -> Result<TcpStream, String> {
@@ -159,8 +117,8 @@ pub async fn get(first: &ProbeUrl, headers: &[(String, String)]) -> Result<Probe
         let request = request(&target, headers, keeps_host)?;
         let stream = dial(&target.host, target.port).await?;
         let (reply, location) = match target.is_tls {
-            true => exchange(begin_tls(&target, stream).await?, &request).await?,
-            false => exchange(stream, &request).await?,
+            true => exchange(begin_tls(&target, stream).await?, request).await?,
+            false => exchange(stream, request).await?,
         };
         let Some(location) = location else { return Ok(reply) };
         let next = target.follow(&location)?;
@@ -176,12 +134,10 @@ pub async fn get(first: &ProbeUrl, headers: &[(String, String)]) -> Result<Probe
     Err(ProbeHttpError::Other(format!("stopped after {REDIRECTS_MAX} redirects")))
 }
 
-async fn begin_tls(
-    target: &ProbeUrl,
-    stream: TcpStream,
-) -> Result<impl AsyncRead + AsyncWrite + Unpin, ProbeHttpError> {
+/// Certificates are not checked: a probe tests whether a server responds, not who it is.
+async fn begin_tls(target: &ProbeUrl, stream: TcpStream) -> Result<impl Stream, ProbeHttpError> {
     let name = ServerName::try_from(target.host.clone()).map_err(|error| error.to_string())?;
-    let connector = tokio_rustls::TlsConnector::from(any_certificate()?);
+    let connector = tokio_rustls::TlsConnector::from(Arc::new(ServerTrust::any().config()));
     connector.connect(name, stream).await.map_err(|error| {
         let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
         match cause {
@@ -191,135 +147,85 @@ async fn begin_tls(
     })
 }
 
-fn request(target: &ProbeUrl, asked: &[(String, String)], keeps_host: bool) -> Result<String, String> {
-    let mut headers = vec![
-        ("Host".to_owned(), target.authority()),
-        ("User-Agent".to_owned(), "kube-probe/1.36".to_owned()),
-        ("Accept".to_owned(), "*/*".to_owned()),
-        ("Connection".to_owned(), "close".to_owned()),
-    ];
-    for (name, value) in asked {
-        if name.eq_ignore_ascii_case("host") && !keeps_host {
-            continue;
-        }
-        headers.retain(|(usual, _)| !usual.eq_ignore_ascii_case(name));
-        headers.push((name.clone(), value.clone()));
+fn request(target: &ProbeUrl, asked: &[(String, String)], keeps_host: bool) -> Result<Request<Empty<Bytes>>, String> {
+    let request = Request::get(&target.path)
+        .header(header::HOST, target.authority())
+        .header(header::USER_AGENT, "kube-probe/1.36")
+        .header(header::ACCEPT, "*/*")
+        .header(header::CONNECTION, "close");
+    let mut request = request.body(Empty::new()).map_err(|error| format!("invalid URL {target}: {error}"))?;
+    for (name, value) in asked.iter().filter(|(name, _)| keeps_host || !name.eq_ignore_ascii_case("host")) {
+        let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::try_from(value)) else {
+            return Err(format!("httpHeaders: {name:?} contains line breaks or other invalid characters"));
+        };
+        request.headers_mut().insert(name, value);
     }
-    let lines = headers.iter().map(|(name, value)| format!("{name}: {value}"));
-    let lines: Vec<String> = std::iter::once(format!("GET {} HTTP/1.1", target.path)).chain(lines).collect();
-    if lines.iter().any(|line| line.contains(['\r', '\n'])) {
-        return Err("headers must not contain line breaks (httpHeaders)".into());
-    }
-    Ok(lines.join("\r\n") + "\r\n\r\n")
+    Ok(request)
 }
 
-/// Sends a request, and reads what matters of its response: the status code, and for a redirect its target and body.
+/// Sends a request, and reads what matters of the final response: the status code, and for a redirect its target and
+/// body. Interim responses such as 103 are skipped.
+///
+/// Many health endpoints are a line of shell, so it tolerates what those do: they respond before they are asked, and
+/// close the connection without the empty line that ends the head.
 async fn exchange(
-    mut stream: impl AsyncRead + AsyncWrite + Unpin,
-    request: &str,
+    stream: impl Stream,
+    request: Request<Empty<Bytes>>,
 ) -> Result<(ProbeResponse, Option<String>), String> {
-    stream.write_all(request.as_bytes()).await.map_err(|error| error.to_string())?;
-    let mut read = Vec::new();
-    if !read_until(&mut stream, &mut read, HEAD_MAX_BYTES, |read| read.contains(&b'\n')).await? {
-        return Err("EOF".into());
-    }
-    let line = String::from_utf8_lossy(read.split(|byte| *byte == b'\n').next().unwrap_or_default()).into_owned();
-    let code = line.split_whitespace().nth(1).filter(|_| line.starts_with("HTTP/"));
-    let code: u16 =
-        code.and_then(|code| code.parse().ok()).ok_or_else(|| format!("malformed HTTP response {line:?}"))?;
-    if !(300..400).contains(&code) {
-        return Ok((ProbeResponse { code, body: String::new() }, None));
-    }
-    if !read_until(&mut stream, &mut read, HEAD_MAX_BYTES, |read| head_end(read).is_some()).await? {
-        return Err("unexpected EOF".into());
-    }
-    let body = read.split_off(head_end(&read).unwrap_or(read.len()));
-    let headers = headers(&String::from_utf8_lossy(&read));
-    let body = rest(&mut stream, body, &headers).await;
-    let location = headers.get("location").filter(|_| [301, 302, 303, 307, 308].contains(&code)).cloned();
-    Ok((ProbeResponse { code, body }, location))
-}
-
-/// Reads until `is_enough`. False if the stream ends before that, or the limit is exceeded.
-async fn read_until(
-    stream: &mut (impl AsyncRead + Unpin),
-    read: &mut Vec<u8>,
-    max_bytes: usize,
-    is_enough: impl Fn(&[u8]) -> bool,
-) -> Result<bool, String> {
-    while !is_enough(read) {
-        let mut part = [0; 1024];
-        let n_bytes = stream.read(&mut part).await.map_err(|error| error.to_string())?;
-        if n_bytes == 0 || read.len() > max_bytes {
-            return Ok(false);
+    let (reader, writer) = tokio::io::split(stream);
+    let stream = tokio::io::join(LateReader { reader, was_polled: false }.chain(&b"\r\n\r\n"[..]), writer);
+    let mut settings = http1::ClientBuilder::new();
+    settings.title_case_headers(true).max_buf_size(HEAD_MAX_BYTES).max_headers(HEADERS_MAX);
+    settings.allow_obsolete_multiline_headers_in_responses(true).ignore_invalid_headers_in_responses(true);
+    let handshake = http1::handshake_with(settings, Box::new(stream)).await;
+    let (mut sender, connection) = handshake.map_err(|error| error_chain(&error))?;
+    let mut response = pin!(async {
+        let mut response = sender.send_request(request).await.map_err(|error| match error {
+            _ if error.is_incomplete_message() => "EOF".to_owned(),
+            _ if error.is_parse() => format!("malformed HTTP response: {error}"),
+            _ => error_chain(&error),
+        })?;
+        let (code, mut body) = (response.status().as_u16(), Vec::new());
+        // What was read is used, however the body ends.
+        while response.status().is_redirection()
+            && body.len() < BODY_MAX_BYTES
+            && let Some(Ok(frame)) = response.frame().await
+        {
+            body.extend(frame.into_data().unwrap_or_default());
         }
-        read.extend_from_slice(&part[..n_bytes]);
+        body.truncate(BODY_MAX_BYTES);
+        let location = response.headers().get(header::LOCATION).filter(|_| [301, 302, 303, 307, 308].contains(&code));
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end().to_owned();
+        Ok((ProbeResponse { code, body: text(&body) }, location.map(|location| text(location.as_bytes()))))
+    });
+    tokio::select! {
+        // The request has to be queued when the connection is first polled.
+        biased;
+        outcome = &mut response => outcome,
+        _ = connection => response.await,
     }
-    Ok(true)
 }
 
-/// The position of the body.
-fn head_end(read: &[u8]) -> Option<usize> {
-    read.windows(4).position(|four| four == b"\r\n\r\n").map(|at| at + 4)
+/// Is not ready when first polled. hyper reads before it writes, and rejects a response that is there by then.
+struct LateReader<R> {
+    reader: R,
+    was_polled: bool,
 }
 
-fn headers(head: &str) -> BTreeMap<String, String> {
-    let lines = head.lines().skip(1).filter_map(|line| line.split_once(':'));
-    lines.map(|(name, value)| (name.trim().to_lowercase(), value.trim().to_owned())).collect()
-}
-
-/// Reads the body of a response. `begun` is the part that was already read.
-async fn rest(stream: &mut (impl AsyncRead + Unpin), mut begun: Vec<u8>, headers: &BTreeMap<String, String>) -> String {
-    let is_in_chunks = headers.get("transfer-encoding").is_some_and(|how| how.eq_ignore_ascii_case("chunked"));
-    let length = headers.get("content-length").and_then(|length| length.parse::<usize>().ok());
-    let is_whole = |read: &[u8]| match length {
-        _ if is_in_chunks => unchunked(read).1,
-        Some(length) => read.len() >= length,
-        None => false,
-    };
-    // What was read is used, however the stream ended.
-    let _ = read_until(stream, &mut begun, BODY_MAX_BYTES, is_whole).await;
-    if is_in_chunks {
-        begun = unchunked(&begun).0;
-    }
-    begun.truncate(length.filter(|_| !is_in_chunks).unwrap_or(BODY_MAX_BYTES));
-    String::from_utf8_lossy(&begun).into_owned()
-}
-
-/// Decodes a chunked body. Also returns whether it is complete.
-fn unchunked(mut rest: &[u8]) -> (Vec<u8>, bool) {
-    let mut content = Vec::new();
-    while let Some(end) = rest.windows(2).position(|two| two == b"\r\n") {
-        let size = std::str::from_utf8(&rest[..end]).unwrap_or_default().split(';').next().unwrap_or_default().trim();
-        // An invalid size ends the body, like the last chunk.
-        let size = usize::from_str_radix(size, 16).unwrap_or(0);
-        rest = &rest[end + 2..];
-        let here = size.min(rest.len());
-        content.extend_from_slice(&rest[..here]);
-        if size == 0 {
-            return (content, true);
+impl<R: AsyncRead + Unpin> AsyncRead for LateReader<R> {
+    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if std::mem::replace(&mut self.was_polled, true) {
+            return Pin::new(&mut self.reader).poll_read(context, to);
         }
-        rest = rest.get(size.saturating_add(2)..).unwrap_or_default();
+        context.waker().wake_by_ref();
+        Poll::Pending
     }
-    (content, false)
-}
-
-/// Certificates are not checked: a probe tests whether a server responds, not who it is.
-fn any_certificate() -> Result<Arc<rustls::ClientConfig>, String> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = rustls::ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(|error| error.to_string())?
-        .dangerous()
-        .with_custom_certificate_verifier(InsecureVerifier::verifier())
-        .with_no_client_auth();
-    Ok(Arc::new(config))
 }
 
 #[cfg(test)]
 pub mod tests {
     use super::*;
-    use tokio::{net::TcpListener, sync::mpsc};
+    use tokio::{io::AsyncWriteExt, net::TcpListener, sync::mpsc};
 
     /// A server whose responses depend on the path, and that records its requests.
     pub async fn serve(
@@ -350,16 +256,28 @@ pub mod tests {
     }
 
     #[tokio::test]
-    async fn answers_are_understood_by_their_first_line() {
+    async fn the_final_status_code_counts() {
         let said = |answer: &'static str| ask(move |_, _| answer.to_owned(), "live");
         let code = |code| Ok(ProbeResponse { code, body: String::new() });
         assert_eq!(said("HTTP/1.1 200 OK\r\n\r\nwelcome").await, code(200));
         assert_eq!(said("HTTP/1.0 503 No\r\n").await, code(503));
+        let hints =
+            "HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\nHTTP/1.1 204 None\r\n\r\n";
+        assert_eq!(said(hints).await, code(204));
+        assert_eq!(said("HTTP/1.1 103 Early Hints\r\n\r\n").await, Err(ProbeHttpError::Other("EOF".into())));
         assert_eq!(said("").await, Err(ProbeHttpError::Other("EOF".into())));
         let why = said("SSH-2.0\r\n").await.unwrap_err().to_string();
         assert!(why.contains("malformed HTTP response"), "{why}");
         // Without a `Location`, there is no redirect to follow.
         assert_eq!(said("HTTP/1.1 302 Found\r\n\r\n").await, code(302));
+    }
+
+    #[tokio::test]
+    async fn a_server_may_respond_before_it_is_asked() {
+        let (near, mut far) = tokio::io::duplex(1024);
+        far.write_all(b"HTTP/1.1 200 OK\nnot a header\n\n").await.unwrap();
+        let request = request(&ProbeUrl::new(false, "h", 80, "/<a>?q=\"b\""), &[], true).unwrap();
+        assert_eq!(exchange(near, request).await.unwrap().0.code, 200);
     }
 
     #[tokio::test]
@@ -417,7 +335,7 @@ pub mod tests {
     #[test]
     fn neither_a_path_nor_a_header_smuggles_a_request() {
         let target = ProbeUrl::new(false, "h", 80, "a\r\nEvil: 1");
-        assert!(request(&target, &[], true).unwrap().starts_with("GET /a%0D%0AEvil:%201 HTTP/1.1\r\nHost: h:80\r\n"));
+        assert_eq!(request(&target, &[], true).unwrap().uri(), "/a%0D%0AEvil:%201");
         assert!(request(&target, &[("X".into(), "a\r\nEvil: 1".into())], true).is_err());
     }
 }

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use copepod_api::node::restriction::may_node_set_label;
+use copepod_api::{Backoff, node::restriction::may_node_set_label};
 use copepod_cluster_client::{ApiError, collection};
 use copepod_csi::CsiDriverClient;
 use k8s_openapi::api::{core::v1::Node, storage::v1::CSINode};
@@ -18,7 +18,7 @@ use super::{NodeCsi, volume_limits};
 /// The ids of the node by driver, where attachers look that know no CSINode.
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
 
-const TELL_AGAIN: Duration = Duration::from_secs(1);
+const TELL_AGAIN: Backoff = Backoff::new(Duration::from_secs(1), super::REFRESH_EVERY);
 
 /// The attached volumes that this node may have mounted. They are not detached while the node's status names them.
 #[derive(Default)]
@@ -77,13 +77,13 @@ pub(super) async fn keep(csi: &NodeCsi) {
 
 /// Gives up without a session: the next one begins with this.
 async fn until_told<F: Future<Output = Result<(), ApiError>>>(csi: &NodeCsi, what: &str, tell: impl Fn() -> F) {
-    let mut pause = TELL_AGAIN;
+    let mut pause = TELL_AGAIN.first;
     while csi.api.channel().is_some()
         && let Err(error) = tell().await
     {
         tracing::warn!(%error, "failed to report {what} to the control plane; retrying");
         let _ = tokio::time::timeout(pause, csi.api.connection_changed()).await;
-        pause = super::REFRESH_EVERY.min(pause * 2);
+        pause = TELL_AGAIN.after(pause);
     }
 }
 

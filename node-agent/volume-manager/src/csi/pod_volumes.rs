@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use copepod_api::{
+    Backoff,
     csi::{self, CsiVolumeId},
     persistent_volumes,
 };
@@ -22,8 +23,8 @@ use super::{NodeCsi, expansion, publish_options};
 /// How long a pod waits for an attachment before it says so. Meanwhile it cannot be stopped.
 const ATTACH_PATIENCE: Duration = Duration::from_secs(5);
 
-/// The first pause before a driver is asked again to unstage a volume.
-const UNSTAGE_AGAIN: Duration = Duration::from_millis(500);
+/// Before a driver is asked again to unstage a volume.
+const UNSTAGE_AGAIN: Backoff = Backoff::new(Duration::from_millis(500), super::REFRESH_EVERY);
 
 /// A volume of a driver, as one pod wants it. An inline volume is put into the form of a persistent one.
 pub(super) struct WantedVolume {
@@ -91,7 +92,7 @@ impl NodeCsi {
 pub(super) async fn keep_unstaging(csi: &NodeCsi) {
     loop {
         csi.lingers.notified().await;
-        let mut pause = UNSTAGE_AGAIN;
+        let mut pause = UNSTAGE_AGAIN.first;
         loop {
             tokio::time::sleep(pause).await;
             let outcome = csi.publications.unstage_lingering(&csi.drivers).await;
@@ -102,7 +103,7 @@ pub(super) async fn keep_unstaging(csi: &NodeCsi) {
                 "FailedUnmountDevice",
                 format!("failed to remove a volume from the node: {why}"),
             );
-            pause = super::REFRESH_EVERY.min(pause * 2);
+            pause = UNSTAGE_AGAIN.after(pause);
         }
     }
 }

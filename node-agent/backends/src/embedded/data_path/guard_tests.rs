@@ -1,7 +1,10 @@
 //! What a node leaves out, whatever is stored.
 
-use copepod_api::port_claims::{ClaimScope, PORTS_HELD, PortClaim};
-use copepod_network::{Subnet, Withheld};
+use copepod_api::{
+    cidr,
+    port_claims::{ClaimScope, PORTS_HELD, PortClaim},
+};
+use copepod_network::Withheld;
 use copepod_proto::nodes::SlicePort;
 use copepod_routes::{PortListeners, RouteEntry, VirtualHost};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
@@ -16,7 +19,7 @@ const POOL: &str = "192.0.2.240";
 /// A node whose agent listens at port 11250, and a server at port 7443.
 fn cluster() -> (DataPathCompiler, ClusterNetworkState) {
     let mut cluster = ClusterNetworkState::default();
-    cluster.peers.own = Some((Subnet::parse("10.244.0.0/24").unwrap(), NODE.parse().unwrap()));
+    cluster.peers.own = Some((cidr::parse_ipv4("10.244.0.0/24").unwrap(), NODE.parse().unwrap()));
     let servers = EndpointSliceData {
         ports: vec![SlicePort { port: 7443, ..Default::default() }],
         endpoints: [(SERVER.parse().unwrap(), Default::default())].into(),

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use copepod_api::selector::LabelSelector;
+use copepod_api::{cidr, selector::LabelSelector};
 use copepod_interfaces::PolicyPod;
-use copepod_network::{AllowedTraffic, PeerSetName, PolicyPeers, PolicyPorts, Subnet};
+use copepod_network::{AllowedTraffic, PeerSetName, PolicyPeers, PolicyPorts};
 use k8s_openapi::{
     api::networking::v1::{NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec},
     apimachinery::pkg::{apis::meta::v1, util::intstr::IntOrString},
@@ -81,8 +81,8 @@ fn peers(peers: Option<&[NetworkPolicyPeer]>, namespace: &str, sets: &mut FindSe
     let Some(peers) = peers.filter(|peers| !peers.is_empty()) else { return vec![PolicyPeers::Everybody] };
     let block = |peer: &NetworkPolicyPeer| {
         let block = peer.ip_block.as_ref()?;
-        let except = block.except.iter().flatten().filter_map(|range| Subnet::parse(range));
-        Some(PolicyPeers::Block { range: Subnet::parse(&block.cidr)?, except: except.collect() })
+        let except = block.except.iter().flatten().filter_map(|range| cidr::parse_ipv4(range));
+        Some(PolicyPeers::Block { range: cidr::parse_ipv4(&block.cidr)?, except: except.collect() })
     };
     let pods = peers.iter().filter_map(|peer| query(peer, namespace)).flat_map(|query| sets(&query));
     pods.map(|(name, _)| PolicyPeers::Pods(name)).chain(peers.iter().filter_map(block)).collect()
