@@ -5,6 +5,7 @@
 
 use std::{borrow::Cow, sync::Arc};
 
+use kube_core::GroupVersion;
 use serde_json::Value;
 
 use crate::Resource;
@@ -116,4 +117,9 @@ impl Kind {
     pub fn subresource(&self, name: &str) -> Option<&Subresource> {
         self.subresources.iter().find(|subresource| subresource.name == name)
     }
+}
+
+/// The group and version of an `apiVersion`. Not for what runs for every pod: kube-core is built unoptimised.
+pub fn group_version(api_version: &str) -> GroupVersion {
+    api_version.parse().unwrap_or_else(|_| GroupVersion::gv("", api_version))
 }

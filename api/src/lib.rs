@@ -38,7 +38,7 @@ pub use cluster_level::ClusterLevel;
 pub use cluster_network::ClusterNetwork;
 pub use copepod_primitives::{Backoff, MetricsPage, SampleLabels, cidr, error_chain, with_causes};
 pub use k8s_openapi;
-pub use kind::{Kind, Scope, Subresource, SubresourceMode};
+pub use kind::{Kind, Scope, Subresource, SubresourceMode, group_version};
 pub use node::resource_usage::UsageSource;
 pub use object::facts::{NODE_LOST, NodeFacts, NodeReadiness, PodFacts, PodPhase};
 pub use object::from_json::{FromJson, deserialize_object};

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::{Key, Object, Resource, Revision, Status, object::typed::resource_of};
+use crate::{Key, Object, Resource, Revision, object::typed::resource_of};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Request {
@@ -168,8 +168,6 @@ pub struct WriteResponse {
     /// The stored object, if the response is one.
     pub object: Option<Arc<Object>>,
 }
-
-pub type WriteResult = Result<WriteResponse, Status>;
 
 impl Request {
     /// A request for a `T`, made by a component of the system.

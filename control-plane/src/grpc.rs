@@ -7,7 +7,6 @@
 pub(crate) mod node_tunnels;
 pub(crate) mod peer_connections;
 pub(crate) mod peers;
-pub(crate) mod pinned_connection;
 
 use std::time::Duration;
 
@@ -98,8 +97,8 @@ mod tests {
 
     use super::*;
     use crate::{
-        grpc::{node_tunnels::NodeTunnels, pinned_connection},
-        membership::{join_service::JoinService, key_directory::KeyDirectory},
+        grpc::node_tunnels::NodeTunnels,
+        membership::{join_service::JoinService, key_directory::KeyDirectory, pinned_connection},
         raft_cluster_store::RaftClusterStore,
     };
 

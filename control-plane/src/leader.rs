@@ -1,5 +1,7 @@
 //! The tasks that only the leader runs. They start when this server begins to lead, and are dropped together when it
 //! stops.
+//!
+//! Each loop is a separate task. Status updates of workloads wait while writes are slow.
 
 pub(crate) mod api_services;
 pub(crate) mod authority_controllers;

@@ -4,6 +4,7 @@ mod admin_api;
 mod backups;
 mod caller_authorization;
 mod client_pace;
+mod config;
 mod error;
 mod grpc;
 mod history;
@@ -20,6 +21,7 @@ pub use backups::{
     schedule::BackupScheduleSpec,
     volumes::VolumeRequest,
 };
+pub use config::{JoinTarget, ServerConfig};
 pub use copepod_apiserver::accept_websocket_token;
 pub use copepod_controllers::services::certificates::AcmeDirectory;
 pub use copepod_history::HistoryLimits;
@@ -28,4 +30,4 @@ pub use error::ServerError;
 pub use leader::certificates::acme::{AcmeSettings, DnsProvider, DnsSolver};
 pub use membership::server_identity::{ServerRecoveryError, recover};
 pub use raft_cluster_store::RaftClusterStore;
-pub use server::{JoinTarget, ServerConfig, run, run_and_notify};
+pub use server::{run, run_and_notify};

@@ -2,4 +2,5 @@
 
 pub(crate) mod join_service;
 pub(crate) mod key_directory;
+pub(crate) mod pinned_connection;
 pub(crate) mod server_identity;

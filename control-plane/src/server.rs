@@ -1,11 +1,10 @@
 //! Assembles a server and runs it.
 
-use std::{net::SocketAddr, path::PathBuf, sync::Arc};
+use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use copepod_api::{ClusterNetwork, Timestamp, cluster_network::NetworkSettings};
-use copepod_apiserver::{Forwarder, HistorySource, StaticFiles, Webhooks};
-use copepod_history::HistoryLimits;
+use copepod_apiserver::{Forwarder, HistorySource, Webhooks};
 use copepod_identity::CertificateAuthority;
 use copepod_nodes::{NodeHub, NodeService};
 use copepod_replica::{RaftMember, Replica, ReplicaConfig, TxnObserver};
@@ -16,6 +15,7 @@ use crate::{
     ServerError,
     admin_api::{self, AdminApi},
     backups::ClusterBackups,
+    config::ServerConfig,
     grpc::{
         self,
         node_tunnels::NodeTunnels,
@@ -23,7 +23,7 @@ use crate::{
         peers::{PeerService, PeerTransport},
     },
     history::{self, HistoryRecorder},
-    leader::{self, LeaderContext, certificates::acme::AcmeSettings},
+    leader::{self, LeaderContext},
     membership::{
         join_service::JoinService,
         key_directory::{KeyDirectory, create_private_directory, write_private_file},
@@ -32,34 +32,6 @@ use crate::{
     packing,
     raft_cluster_store::RaftClusterStore,
 };
-
-pub struct ServerConfig {
-    /// Unique among the servers.
-    pub name: String,
-    pub data_dir: PathBuf,
-    pub listen: SocketAddr,
-    /// `host:port` under which nodes, clients and other servers reach this one.
-    pub advertise: String,
-    /// The cluster to join. Without it, a server with an empty disk begins a new cluster.
-    pub join: Option<JoinTarget>,
-    /// Network settings for a new cluster, as far as they differ from the defaults. Those of an existing cluster must
-    /// agree with them.
-    pub network: NetworkSettings,
-    /// Names and addresses under which clients know this server besides the one that it advertises.
-    pub names: Vec<String>,
-    /// The files of the console.
-    pub console: Option<StaticFiles>,
-    /// The authority that certificates for applications are ordered from. Without it, the cluster's own signs them.
-    pub acme: Option<AcmeSettings>,
-    pub history: HistoryLimits,
-}
-
-#[derive(Clone, Debug)]
-pub struct JoinTarget {
-    /// `host:port` of any server of the cluster.
-    pub server: String,
-    pub token: String,
-}
 
 /// The host of `host:port` or `[host]:port`.
 fn host(address: &str) -> &str {

@@ -3,6 +3,8 @@
 //! These are conventions that the compiler cannot enforce: dependencies between crates, what a pure crate may use, how
 //! files begin. A rule may be changed for a reason: here, and in ARCHITECTURE.md with the reason.
 
+mod imports;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
@@ -53,7 +55,7 @@ const CRATES: &[CrateRule] = &[
     pure("controllers", &["api", "store", "gateways"]),
     pure("forecast", &["api", "store", "registry", "scheduler", "controllers"]),
     impure("history", &["api", "store"]),
-    impure("replica", &["api", "base", "store", "proto"]),
+    impure("replica", &["api", "base", "store"]),
     impure("console", &[]),
     impure("apiserver", &["api", "store", "access", "registry", "protobuf", "history", "identity", "transport"]),
     impure("nodes", &["api", "routes", "store", "gateways", "identity", "proto"]),
@@ -91,10 +93,7 @@ const CRATES: &[CrateRule] = &[
     impure("gateway", &["primitives", "routes", "transport"]),
     impure("host", &["api", "proto", "base", "pods", "runtime", "images", "network"]),
     impure("interfaces", &["api", "routes", "proto", "pods", "runtime", "images", "network", "host"]),
-    impure(
-        "assignments",
-        &["api", "routes", "proto", "base", "pods", "images", "network", "volumes", "host", "interfaces"],
-    ),
+    impure("assignments", &["api", "routes", "proto", "base", "pods", "images", "volumes", "host", "interfaces"]),
     impure(
         "cluster-client",
         &["api", "proto", "base", "identity", "transport", "network", "volumes", "host", "interfaces"],

@@ -33,9 +33,8 @@ pub(crate) fn repaired(mut object: Value) -> Option<Value> {
 
 fn schema_of(object: &Value) -> Option<Arc<Schema>> {
     static COMPILED: Mutex<BTreeMap<String, Arc<Schema>>> = Mutex::new(BTreeMap::new());
-    let api_version = object["apiVersion"].as_str()?;
-    let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
-    let root = definition::name(group, version, object["kind"].as_str()?);
+    let named = crate::group_version(object["apiVersion"].as_str()?);
+    let root = definition::name(&named.group, &named.version, object["kind"].as_str()?);
     let mut compiled = COMPILED.lock().unwrap_or_else(PoisonError::into_inner);
     if !compiled.contains_key(&root) {
         let all = Some(Definitions::of_types(&[&root])).filter(|all| !all.is_empty())?;

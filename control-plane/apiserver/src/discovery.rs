@@ -6,28 +6,31 @@ use std::{collections::BTreeMap, sync::Arc};
 use axum::{body::Body, response::Response};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use copepod_api::{Kind, Scope, Status, StatusResult, User, schema::openapi};
+use copepod_api::{Kind, Status, StatusResult, User, schema::openapi};
 use copepod_registry::{Catalog, KindEntry};
 use http::{
     HeaderMap, HeaderValue, StatusCode,
     header::{ETAG, IF_NONE_MATCH, VARY},
     request::Parts,
 };
+use kube_core::GroupVersion;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::{
-    auth::reviews,
-    extensions::aggregation::{ApiServiceRegistrations, discovery_cache::DiscoveredVersions},
+    extensions::aggregation::{
+        ApiServiceRegistrations, api_services, discovery_cache::DiscoveredVersions, discovery_v2,
+    },
+    frontend::ApiFrontend,
     monitoring::component_status,
     nodes::resource_metrics,
     requests::{
-        handler::ApiFrontend,
         leader_forwarding::{self, LeaderRequest},
         negotiation::{self, Encoding},
         response,
-        route::ApiRoute,
     },
+    reviews,
+    route::ApiRoute,
 };
 
 /// The form of discovery that a client asks for.
@@ -153,7 +156,7 @@ pub fn answer(place: &ApiRoute, offer: &ServedApis<'_>, headers: &HeaderMap) -> 
             group["apiVersion"] = json!("v1");
             group
         }
-        ApiRoute::Resources { group, version } => resources(offer, group, version)?,
+        ApiRoute::Resources { group, version } => resource_list(offer, group, version)?,
         _ => {
             let mut paths: Vec<String> = vec!["/api".to_owned(), "/apis".to_owned()];
             for (group, versions) in groups(offer) {
@@ -226,7 +229,9 @@ fn api_group(group: &str, versions: &[&str]) -> Value {
 }
 
 /// The kinds of each group and version, in the order of the catalog.
-pub fn kinds_by_version(catalog: &Catalog) -> BTreeMap<(&str, &str), Vec<&Arc<KindEntry>>> {
+pub type KindsByVersion<'a> = BTreeMap<(&'a str, &'a str), Vec<&'a Arc<KindEntry>>>;
+
+pub fn kinds_by_version(catalog: &Catalog) -> KindsByVersion<'_> {
     let mut kinds: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for entry in catalog.entries() {
         kinds.entry((&*entry.kind.group, &*entry.kind.version)).or_default().push(entry);
@@ -258,8 +263,8 @@ fn unstored_resources() -> impl Iterator<Item = UnstoredResource> {
         verbs: &["create"],
     });
     let usages = resource_metrics::ALL.iter().map(|measured| UnstoredResource {
-        group: resource_metrics::GROUP,
-        version: resource_metrics::VERSION,
+        group: api_services::METRICS_GROUP,
+        version: api_services::METRICS_VERSION,
         plural: &measured.resource.plural,
         singular: "",
         kind: measured.kind,
@@ -280,10 +285,6 @@ fn unstored_resources() -> impl Iterator<Item = UnstoredResource> {
     reviews.chain(usages).chain([components])
 }
 
-fn unstored_resources_of<'a>(group: &'a str, version: &'a str) -> impl Iterator<Item = UnstoredResource> + 'a {
-    unstored_resources().filter(move |other| other.group == group && other.version == version)
-}
-
 /// Changes when objects of the kind are stored as another version, which tells migrators to write them again.
 fn storage_version_hash(entry: &KindEntry) -> String {
     let version = entry.stored_version();
@@ -292,11 +293,19 @@ fn storage_version_hash(entry: &KindEntry) -> String {
 }
 
 /// `APIResourceList` of a group and version.
-fn resources(offer: &ServedApis<'_>, group: &str, version: &str) -> StatusResult<Value> {
+fn resource_list(offer: &ServedApis<'_>, group: &str, version: &str) -> StatusResult<Value> {
+    let resources = resources(&kinds_by_version(offer.catalog), group, version);
+    if resources.is_empty() && offer.registrations.remote(group, version).is_none() {
+        return Err(Status::no_such_path());
+    }
+    let group_version = GroupVersion::gv(group, version).api_version();
+    Ok(json!({"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": group_version, "resources": resources}))
+}
+
+/// The resources and subresources that this server serves in a group and version.
+fn resources(kinds: &KindsByVersion<'_>, group: &str, version: &str) -> Vec<Value> {
     let mut resources = Vec::new();
-    for entry in
-        offer.catalog.entries().iter().filter(|entry| entry.kind.group == group && entry.kind.version == version)
-    {
+    for entry in kinds.get(&(group, version)).into_iter().flatten() {
         let kind = &entry.kind;
         let mut resource = json!({
             "name": kind.plural, "singularName": kind.singular, "namespaced": kind.is_namespaced(),
@@ -319,7 +328,7 @@ fn resources(offer: &ServedApis<'_>, group: &str, version: &str) -> StatusResult
             resources.push(resource);
         }
     }
-    for other in unstored_resources_of(group, version) {
+    for other in unstored_resources().filter(|other| (other.group, other.version) == (group, version)) {
         let mut resource = json!({
             "name": other.plural, "singularName": other.singular, "namespaced": other.is_namespaced,
             "kind": other.kind, "verbs": other.verbs,
@@ -329,14 +338,7 @@ fn resources(offer: &ServedApis<'_>, group: &str, version: &str) -> StatusResult
         }
         resources.push(resource);
     }
-    if resources.is_empty() && offer.registrations.remote(group, version).is_none() {
-        return Err(Status::no_such_path());
-    }
-    let group_version = openapi::group_path(group, version);
-    let group_version = group_version.trim_start_matches("/apis/").trim_start_matches("/api/");
-    Ok(json!({
-        "kind": "APIResourceList", "apiVersion": "v1", "groupVersion": group_version, "resources": resources,
-    }))
+    resources
 }
 
 fn add_names(resource: &mut Value, kind: &Kind) {
@@ -351,74 +353,23 @@ fn add_names(resource: &mut Value, kind: &Kind) {
 /// The aggregated document: of the core group, or of all others.
 fn aggregated_document(offer: &ServedApis<'_>, core: bool, version: &str) -> Value {
     let kinds = kinds_by_version(offer.catalog);
-    let items: Vec<Value> = groups(offer)
-        .into_iter()
-        .filter(|(group, _)| group.is_empty() == core)
-        .map(|(group, versions)| {
-            let versions: Vec<Value> = versions
-                .iter()
-                .map(|version| {
-                    if offer.registrations.remote(group, version).is_some() {
-                        let discovered = offer.versions.get(&(group.to_owned(), (*version).to_owned()));
-                        let unknown = || json!({"version": version, "resources": [], "freshness": "Stale"});
-                        return discovered.cloned().unwrap_or_else(unknown);
-                    }
-                    let mut resources: Vec<Value> = kinds
-                        .get(&(group, *version))
-                        .into_iter()
-                        .flatten()
-                        .map(|entry| aggregated_resource(entry))
-                        .collect();
-                    resources.extend(unstored_resources_of(group, version).map(|other| {
-                        let mut resource = json!({
-                            "resource": other.plural, "singularResource": other.singular,
-                            "scope": if other.is_namespaced { "Namespaced" } else { "Cluster" },
-                            "responseKind": {"group": other.group, "version": other.version, "kind": other.kind},
-                            "verbs": other.verbs,
-                        });
-                        if !other.short.is_empty() {
-                            resource["shortNames"] = json!(other.short);
-                        }
-                        resource
-                    }));
-                    json!({"version": version, "resources": resources, "freshness": "Current"})
-                })
-                .collect();
-            let mut metadata = json!({"creationTimestamp": null});
-            if !group.is_empty() {
-                metadata["name"] = json!(group);
-            }
-            json!({"metadata": metadata, "versions": versions})
-        })
-        .collect();
-    json!({
-        "kind": "APIGroupDiscoveryList", "apiVersion": format!("apidiscovery.k8s.io/{version}"), "metadata": {}, "items": items,
-    })
-}
-
-fn aggregated_resource(entry: &KindEntry) -> Value {
-    let kind = &entry.kind;
-    let response_kind = |group: &str, version: &str, name: &str| {
-        BTreeMap::from([("group", group.to_owned()), ("version", version.to_owned()), ("kind", name.to_owned())])
+    let of_version = |group: &str, version: &str| {
+        if offer.registrations.remote(group, version).is_none() {
+            return discovery_v2::of_version(group, version, &resources(&kinds, group, version), true);
+        }
+        let discovered = offer.versions.get(&(group.to_owned(), version.to_owned()));
+        discovered.cloned().unwrap_or_else(|| discovery_v2::of_version(group, version, &[], false))
     };
-    let mut resource = json!({
-        "resource": kind.plural,
-        "responseKind": response_kind(&kind.group, &kind.version, &kind.name),
-        "scope": if kind.scope == Scope::Namespaced { "Namespaced" } else { "Cluster" },
-        "singularResource": kind.singular,
-        "verbs": entry.verbs,
+    let items = groups(offer).into_iter().filter(|(group, _)| group.is_empty() == core).map(|(group, versions)| {
+        let versions: Value = versions.iter().map(|it| discovery_v2::to_json(&of_version(group, it))).collect();
+        let mut metadata = json!({"creationTimestamp": null});
+        if !group.is_empty() {
+            metadata["name"] = json!(group);
+        }
+        json!({"metadata": metadata, "versions": versions})
     });
-    add_names(&mut resource, kind);
-    if !kind.subresources.is_empty() {
-        let subresources = kind.subresources.iter().map(|subresource| {
-            let (group, version, name) = subresource.kind.unwrap_or((&kind.group, &kind.version, &kind.name));
-            json!({
-                "subresource": subresource.name,
-                "responseKind": response_kind(group, version, name),
-                "verbs": subresource.verbs,
-            })
-        });
-        resource["subresources"] = subresources.collect();
-    }
-    resource
+    json!({
+        "kind": "APIGroupDiscoveryList", "apiVersion": format!("apidiscovery.k8s.io/{version}"), "metadata": {},
+        "items": items.collect::<Value>(),
+    })
 }

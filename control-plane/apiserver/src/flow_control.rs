@@ -10,6 +10,7 @@
 pub mod defaults;
 mod flow_schemas;
 mod held_seat;
+pub(crate) mod permits;
 mod priority_levels;
 #[cfg(test)]
 mod tests;

@@ -7,16 +7,24 @@
 mod auth;
 mod connections;
 mod discovery;
+mod extension_proxy;
 mod extensions;
 mod flow_control;
+mod frontend;
+mod handler;
 mod monitoring;
 mod nodes;
 mod objects;
 mod openapi;
 mod requests;
+mod reviews;
+mod route;
 #[cfg(test)]
 mod tests;
+mod token_request;
 mod transactions;
+mod tunnels;
+mod watch_event_cache;
 
 use std::sync::Arc;
 
@@ -26,16 +34,16 @@ use copepod_store::{ClusterStore, View};
 use http::{HeaderMap, Method};
 
 pub use auth::browsers::{accept_websocket_token, check_origin};
-pub use auth::tokens::{AccountKeysCache, pod_token};
+pub use auth::tokens::AccountKeysCache;
 pub use connections::serve::{ClientAddress, serve};
 pub use extensions::aggregation::{API_SERVICES, availability, front_proxy};
 pub use extensions::own_requests;
 pub use extensions::webhooks::Webhooks;
 pub use flow_control::defaults::all as flow_defaults;
-pub use nodes::logs::{LogQuery, LogStream, Tunnels};
-pub use nodes::streams::{ChannelFrame, ExecQuery, PortForwardQuery, TunnelChannels};
 pub use requests::leader_forwarding::Forwarder;
+pub use token_request::pod_token;
 pub use transactions::{ClientTxn, ClientTxnRequests, history::HistorySource};
+pub use tunnels::{ChannelFrame, ExecQuery, LogQuery, LogStream, PortForwardQuery, TunnelChannels, Tunnels};
 
 /// What the API server needs besides the cluster store.
 #[derive(Clone, Default)]
@@ -60,5 +68,5 @@ pub type StaticFiles = fn(&Method, &str, &HeaderMap) -> http::Response<Bytes>;
 
 /// The router of the whole API. It has no fallback, so that routers of other services can be merged into it.
 pub fn router(store: Arc<dyn ClusterStore>, tunnels: Arc<dyn Tunnels>, config: ApiServerConfig) -> axum::Router {
-    requests::handler::router(requests::handler::ApiFrontend::new(store, tunnels, config))
+    handler::router(frontend::ApiFrontend::new(store, tunnels, config))
 }

@@ -1,7 +1,6 @@
 //! Stored objects of all kinds: get, list, watch and write.
 
 pub(crate) mod continue_token;
-pub(crate) mod conversion;
 pub(crate) mod list;
 pub(crate) mod list_at_revision;
 pub(crate) mod list_body;
@@ -12,5 +11,4 @@ pub(crate) mod selection;
 pub(crate) mod shape;
 pub(crate) mod watch;
 pub(crate) mod watch_encoder;
-pub(crate) mod watch_event_cache;
 pub(crate) mod write;

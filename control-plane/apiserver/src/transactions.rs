@@ -7,7 +7,7 @@ pub(crate) mod history;
 pub(crate) mod past_objects;
 mod request;
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use axum::{body::Body, extract::Request as HttpRequest, response::Response};
 use bytes::Bytes;
@@ -21,29 +21,24 @@ use copepod_store::View;
 use http::{HeaderMap, Method, header::CONTENT_LENGTH};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore},
-    time::timeout,
-};
+use tokio::time::timeout;
 
 pub use request::{ClientTxn, ClientTxnRequests};
 
 use crate::{
-    auth::authentication::{self, ANONYMOUS},
+    flow_control::permits::LARGE_WAIT_MAX,
+    frontend::ApiFrontend,
     objects::{read, write},
     requests::{
-        handler::ApiFrontend,
         leader_forwarding::{self, ForwardOutcome, LeaderRequest},
         negotiation::Encoding,
         response,
+        users::{self, ANONYMOUS},
     },
 };
 
 /// The size of a transaction as it is sent. It becomes one entry of the log, which heartbeats wait behind.
 const TXN_BYTES_MAX: usize = 8 << 20;
-
-/// How long a large transaction waits for its turn, and how long it may take to arrive.
-const LARGE_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// What a route beside the Kubernetes API is for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -53,26 +48,6 @@ pub enum TxnEndpoint {
     History,
     Diff,
     Undo,
-}
-
-/// Turns for work that takes much memory. Administrators have their own.
-pub struct TxnTurns {
-    administrators: Arc<Semaphore>,
-    others: Arc<Semaphore>,
-}
-
-impl Default for TxnTurns {
-    fn default() -> Self {
-        TxnTurns { administrators: Arc::new(Semaphore::new(2)), others: Arc::new(Semaphore::new(2)) }
-    }
-}
-
-impl TxnTurns {
-    async fn take(&self, user: &User) -> StatusResult<OwnedSemaphorePermit> {
-        let turns = if user.is_in(copepod_identity::MASTERS_GROUP) { &self.administrators } else { &self.others };
-        let turn = timeout(LARGE_WAIT_MAX, turns.clone().acquire_owned()).await.ok().and_then(Result::ok);
-        turn.ok_or_else(|| Status::too_many_requests("too many requests of this type in progress; try again later", 1))
-    }
 }
 
 pub async fn answer(
@@ -95,7 +70,7 @@ pub async fn answer(
 
 /// A GET tells the limits, and that the leader knows transactions.
 async fn apply(front: &ApiFrontend, request: HttpRequest, user: User) -> StatusResult<Response> {
-    let is_forwarded = authentication::is_forwarded(&request);
+    let is_forwarded = users::is_forwarded(&request);
     let (parts, body) = request.into_parts();
     let (bytes, _turn, _memory) = match stated_length(&parts.headers).filter(|length| *length > BODY_BYTES_MAX) {
         Some(length) => {

@@ -67,3 +67,7 @@ impl Budget {
         self.left == 0
     }
 }
+
+pub fn no_overload() -> EvalError {
+    EvalError::new("no such overload")
+}

@@ -7,10 +7,10 @@ use crate::{
     ast::{
         AstNode, AstNodeKind, Comprehension, ComprehensionKind, Element, FunctionCall, MapEntry, Select, SelectMode,
     },
+    compile_error::CompileError,
     cost::{self, CheckedExpr},
     overloads,
     parse::marked,
-    program::CompileError,
     types::{Type, TypeSubstitutions},
 };
 

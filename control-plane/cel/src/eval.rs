@@ -7,6 +7,7 @@ use crate::{
     ast::{
         AstNode, AstNodeKind, Comprehension, ComprehensionKind, Element, MapEntry, Select, SelectMode, StructureField,
     },
+    budget::no_overload,
     functions,
     value::CelKey,
 };
@@ -323,8 +324,4 @@ fn as_bool(value: &CelValue) -> Result<bool, EvalError> {
 
 fn key(value: &CelValue) -> Result<CelKey, EvalError> {
     CelKey::of(value).ok_or_else(|| EvalError::new(format!("unsupported key type: {}", value.type_name())))
-}
-
-pub fn no_overload() -> EvalError {
-    EvalError::new("no such overload")
 }

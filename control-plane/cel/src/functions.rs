@@ -11,9 +11,7 @@ mod strings;
 pub mod time;
 pub mod url;
 
-pub use convert::text_of;
-
-use crate::{Budget, CelValue, EvalError, eval::no_overload};
+use crate::{Budget, CelValue, EvalError, budget::no_overload};
 
 /// Calls a function. The target of a member function is its first argument.
 pub fn call(name: &str, mut args: Vec<CelValue>, budget: &mut Budget) -> Result<CelValue, EvalError> {

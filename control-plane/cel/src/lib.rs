@@ -9,12 +9,11 @@
 mod ast;
 mod budget;
 mod check;
+mod compile_error;
 mod cost;
 mod eval;
 mod functions;
-mod json;
 mod lexer;
-mod list;
 mod overloads;
 mod parse;
 mod program;
@@ -26,10 +25,13 @@ mod value_size;
 
 pub use budget::{Budget, CALL_COST_MAX, EvalError};
 pub use check::Declarations;
+pub use compile_error::CompileError;
 pub use cost::AUTHORIZATION_COST;
 pub use eval::{Activation, Variables};
-pub use json::to_json;
-pub use list::{CelListType, List};
-pub use program::{CompileError, Program};
+pub use program::Program;
 pub use types::{ObjectType, Type};
-pub use value::{CelValue, HostObject, Structure};
+pub use value::{
+    CelValue, HostObject, Structure,
+    json::to_json,
+    list::{CelListType, List},
+};

@@ -1,27 +1,9 @@
 //! Compiled expressions.
 
-use std::fmt;
-
 use crate::{
-    Activation, Budget, CALL_COST_MAX, CelValue, Declarations, EvalError, Type, ast::AstNode, check, cost::CheckedExpr,
-    eval, parse::parse,
+    Activation, Budget, CALL_COST_MAX, CelValue, Declarations, EvalError, Type, ast::AstNode, check,
+    compile_error::CompileError, cost::CheckedExpr, eval, parse::parse,
 };
-
-/// The message of a syntax or type error.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CompileError(String);
-
-impl CompileError {
-    pub(crate) fn new(why: impl Into<String>) -> CompileError {
-        CompileError(why.into())
-    }
-}
-
-impl fmt::Display for CompileError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "compilation failed: {}", self.0)
-    }
-}
 
 /// A parsed and type-checked expression, ready for evaluation.
 #[derive(Clone, Debug)]

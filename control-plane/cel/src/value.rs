@@ -1,12 +1,19 @@
 //! CEL values.
 
+pub(crate) mod json;
+pub(crate) mod list;
+pub(crate) mod semver;
+pub(crate) mod time;
+pub(crate) mod url;
+
 use std::{cmp::Ordering, collections::BTreeMap, fmt, net::IpAddr, sync::Arc};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use copepod_api::{cidr::IpNet, quantity::Quantity};
 use jiff::{SignedDuration, Timestamp};
+use semver::Version;
+use url::Url;
 
-use crate::functions::{semver::Version, time, url::Url};
 use crate::{EvalError, List};
 
 #[derive(Clone, Debug)]
@@ -245,4 +252,24 @@ impl PartialEq for CelValue {
     fn eq(&self, other: &CelValue) -> bool {
         self.is_equal(other)
     }
+}
+
+/// The value as a string, if it can be converted.
+pub fn text_of(value: &CelValue) -> Option<String> {
+    Some(match value {
+        CelValue::String(text) => text.to_string(),
+        CelValue::Bool(value) => value.to_string(),
+        CelValue::Int(number) => number.to_string(),
+        CelValue::Uint(number) => number.to_string(),
+        CelValue::Double(number) => number.to_string(),
+        CelValue::Bytes(bytes) => String::from_utf8(bytes.to_vec()).ok()?,
+        CelValue::Timestamp(at) => at.to_string(),
+        CelValue::Duration(duration) => time::shown(*duration),
+        CelValue::Ip(ip) => ip.to_string(),
+        CelValue::Cidr(cidr) => cidr.to_string(),
+        CelValue::Quantity(quantity) => quantity.to_string(),
+        CelValue::Url(url) => url.to_string(),
+        CelValue::Version(version) => version.to_string(),
+        _ => return None,
+    })
 }

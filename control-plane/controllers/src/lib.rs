@@ -13,6 +13,7 @@ mod fixture;
 pub mod gateways;
 mod hash;
 mod int_or_percent;
+mod node_addresses;
 pub mod nodes;
 mod pods;
 pub mod policy;
@@ -20,6 +21,7 @@ mod requests;
 pub mod services;
 pub mod storage;
 mod time;
+mod watch_events;
 pub mod work_queue;
 pub mod workloads;
 

@@ -1,6 +1,7 @@
 //! Annotations of ingress controllers that keep clients out. The gateway cannot enforce them, so they close the Ingress.
 
-use crate::ingress_annotations::PREFIX;
+/// Of the annotations of ingress-nginx.
+pub(crate) const PREFIX: &str = "nginx.ingress.kubernetes.io/";
 
 /// Annotations in these domains, and in those below them, are addressed to an ingress controller.
 const CONTROLLERS: [&str; 24] = [

@@ -150,3 +150,8 @@ pub fn policy_of<'a>(view: &'a View, namespace: &'a str, service: &str, port: &s
     found.sort_by_key(|(is_general, policy)| (*is_general, policy.meta.creation_timestamp, policy.key.clone()));
     found.first().map(|(_, policy)| *policy)
 }
+
+/// As nodes name them.
+pub fn certificate_names(certificates: &[Key]) -> Vec<String> {
+    certificates.iter().map(secret_name).collect()
+}

@@ -15,10 +15,11 @@ use std::{
 
 use copepod_api::{Key, Object, Timestamp, resource::INGRESSES};
 use copepod_store::View;
-pub use positions::{CLAIM_ORDER, ClaimOrder, order_after};
+pub use positions::order_after;
 
 use crate::{
     attachments::attachments_of,
+    claim_order::ClaimOrder,
     index,
     ingress_outline::IngressOutline,
     listeners::{GatewayListener, GatewayListeners, KnownListeners},

@@ -16,8 +16,7 @@ use copepod_store::View;
 
 use crate::{
     attachments::parent_key,
-    ingress_outline::IngressOutline,
-    ingress_rules,
+    ingress_outline::{self, IngressOutline},
     objects::{self, ROUTES, Route},
 };
 
@@ -40,7 +39,7 @@ impl ReferenceIndex {
                 let mut references = BTreeSet::new();
                 if *resource == INGRESSES {
                     let Ok(ingress) = object.typed::<Ingress>() else { continue };
-                    let services = ingress_rules::services(ingress);
+                    let services = ingress_outline::services(ingress);
                     references.extend(services.map(|name| Key::new(SERVICES, namespace, name)));
                     for host in IngressOutline::of(object).hosts.keys() {
                         index.hosts.entry(host.clone()).or_default().insert(object.key.clone());

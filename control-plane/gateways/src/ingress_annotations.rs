@@ -3,9 +3,7 @@
 use copepod_api::StringMap;
 use copepod_routes::{BackendProtocol, BackendTls, CorsPolicy, Redirect, Rewrite, RouteAction, SessionPersistence};
 
-use crate::access_rules;
-
-pub(crate) const PREFIX: &str = "nginx.ingress.kubernetes.io/";
+use crate::access_rules::{self, PREFIX};
 
 /// Those that say how requests are served.
 const FOLLOWED: [&str; 34] = [

@@ -23,8 +23,8 @@ use crate::{
     RouteTable,
     ingress_annotations::IngressAnnotations,
     ingress_rules::{covers, pattern_fault},
-    limits,
     listeners::KnownListeners,
+    shared_limits,
 };
 
 const API_VERSION: &str = "gateway.networking.k8s.io/v1";
@@ -129,7 +129,7 @@ impl ConvertedIngresses {
             if let Some(guard) = annotations.unenforced().next() {
                 return Err(format!("{name}: an HTTPRoute cannot enforce {guard}; remove it first"));
             }
-            if let Some(fault) = limits::left_out(&mut KnownListeners::new(view), ingress)
+            if let Some(fault) = shared_limits::left_out(&mut KnownListeners::new(view), ingress)
                 .map(|excess| excess.to_string())
                 .or_else(|| pattern_fault(ingress))
             {

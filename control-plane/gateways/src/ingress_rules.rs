@@ -7,10 +7,10 @@ use std::{
 
 use copepod_api::{
     Key, Object,
-    ingress::{self, GATEWAY_CONTROLLER, class_name},
+    ingress::{self, class_name},
     k8s_openapi::api::{
         core::v1::{Service, ServicePort},
-        networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressClass},
+        networking::v1::{HTTPIngressPath, Ingress, IngressBackend},
     },
     resource::SECRETS,
 };
@@ -21,17 +21,15 @@ use crate::{
     access_rules,
     backends::{BackendContext, NamedTarget, secret_name},
     canaries::Canary,
+    costs::ObjectCost,
     http_rules::route_name,
     ingress_annotations::IngressAnnotations,
-    ingress_outline::{IngressOutline, host_pattern},
-    limits::{self, CERTIFICATE_NAMES_MAX, Excess, HOSTS_MAX, OBJECT_LIMIT, ObjectCost, PATHS_MAX, RouteCost},
+    ingress_outline::{INGRESS_LISTENER, IngressOutline, PathRule, host_pattern, is_served_class, paths},
+    limits::{self, CERTIFICATE_NAMES_MAX, Excess, HOSTS_MAX, OBJECT_LIMIT, PATHS_MAX, RouteCost},
     parts::{DEFAULT_FORM, HostContent, HostPart, HostShare, PREFIX_FORM, RankedMatch, RouteParts},
     patterns::{self, ObjectPatterns},
     references::Referrer,
 };
-
-/// The listener of all Ingresses, at ports 80 and 443 of nodes.
-pub const INGRESS_LISTENER: &str = "ingress";
 
 /// What an action takes beside its annotations: a backend and the redirect to TLS.
 const BACKEND_BYTES: usize = 400;
@@ -39,30 +37,6 @@ const BACKEND_BYTES: usize = 400;
 /// Whether the nodes' gateways serve it.
 pub fn is_served(view: &View, ingress: &Ingress) -> bool {
     class_name(ingress).is_some_and(|class| is_served_class(view, class))
-}
-
-pub(crate) fn is_served_class(view: &View, class: &str) -> bool {
-    view.get::<IngressClass>("", class).is_some_and(|class| {
-        let controller = class.spec.as_ref().and_then(|spec| spec.controller.as_deref());
-        controller == Some(GATEWAY_CONTROLLER)
-    })
-}
-
-/// A path with its backend; the default backend has none.
-type PathRule<'a> = (Option<&'a HTTPIngressPath>, &'a IngressBackend);
-
-/// The paths of each host that has some.
-pub(crate) fn paths(ingress: &Ingress) -> BTreeMap<String, Vec<PathRule<'_>>> {
-    let mut hosts: BTreeMap<String, Vec<PathRule<'_>>> = BTreeMap::new();
-    for rule in ingress.spec.iter().flat_map(|spec| spec.rules.iter().flatten()) {
-        let Some(http) = &rule.http else { continue };
-        let host = hosts.entry(rule.host.as_deref().unwrap_or_default().to_ascii_lowercase()).or_default();
-        host.extend(http.paths.iter().map(|path| (Some(path), &path.backend)));
-    }
-    if let Some(backend) = ingress.spec.as_ref().and_then(|spec| spec.default_backend.as_ref()) {
-        ingress::hosts(ingress).into_iter().for_each(|host| hosts.entry(host).or_default().push((None, backend)));
-    }
-    hosts
 }
 
 fn host_key(host: &str) -> HostKey {
@@ -335,12 +309,8 @@ pub(crate) fn covers(name: &str, host: &str) -> bool {
     name == host || wildcard()
 }
 
-/// The services that an Ingress leads to, by name.
-pub fn services(ingress: &Ingress) -> impl Iterator<Item = &str> {
-    let spec = ingress.spec.as_ref();
-    let rules = spec.into_iter().flat_map(|spec| spec.rules.iter().flatten());
-    let paths = rules.flat_map(|rule| rule.http.iter().flat_map(|http| &http.paths));
-    let default = spec.and_then(|spec| spec.default_backend.as_ref());
-    let backends = paths.map(|path| &path.backend).chain(default);
-    backends.filter_map(|backend| backend.service.as_ref()).map(|service| service.name.as_str())
+impl IngressOutline {
+    pub(crate) fn cost(&self, object: &Object) -> Result<Arc<ObjectCost>, Excess> {
+        self.cost.get_or_init(|| cost(object).map(Arc::new)).clone()
+    }
 }

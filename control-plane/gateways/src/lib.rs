@@ -3,11 +3,14 @@
 //! `table.rs` has what all gateways serve, for the nodes. Controllers use the rest, to say in statuses what comes of an object.
 
 mod access_rules;
+pub mod addresses;
 pub mod attachments;
 pub mod autoscaled;
 pub mod backends;
 mod canaries;
+pub mod claim_order;
 pub mod claims;
+pub mod costs;
 pub mod entry_points;
 mod hostnames;
 mod http_rules;
@@ -24,6 +27,7 @@ mod parts;
 mod patterns;
 pub mod references;
 pub mod route_rules;
+pub mod shared_limits;
 mod table;
 
 #[cfg(test)]

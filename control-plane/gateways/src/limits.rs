@@ -2,24 +2,11 @@
 //!
 //! The registry rejects a write beyond a limit. What is stored nevertheless is left out: of a sum, the largest objects go first.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt, io,
-    sync::Arc,
-};
+use std::{collections::BTreeMap, fmt, io};
 
-use copepod_api::{Key, Object, resource::INGRESSES};
-use copepod_routes::{HostKey, RouteAction};
-use copepod_store::View;
+use copepod_api::Key;
+use copepod_routes::RouteAction;
 use serde::Serialize;
-
-use crate::{
-    ingress_outline::IngressOutline,
-    listeners::KnownListeners,
-    objects::{self, ROUTES, Route},
-    patterns::ObjectPatterns,
-    route_rules,
-};
 
 const MIB: usize = 1 << 20;
 
@@ -100,7 +87,7 @@ impl RouteCost {
         self.bytes + 2 * self.n_canary_paths * self.action_bytes_max
     }
 
-    fn fits(self, limit: CostLimit) -> bool {
+    pub(crate) fn fits(self, limit: CostLimit) -> bool {
         self.all_bytes() <= limit.bytes && self.pattern_bytes <= limit.pattern_bytes
     }
 
@@ -114,14 +101,6 @@ impl RouteCost {
     fn share(self, limit: CostLimit) -> usize {
         (self.all_bytes() * 1_000_000 / limit.bytes).max(self.pattern_bytes * 1_000_000 / limit.pattern_bytes)
     }
-}
-
-/// What an object costs that is within its own limits.
-#[derive(Debug, Default)]
-pub struct ObjectCost {
-    pub total: RouteCost,
-    pub hosts: BTreeMap<HostKey, RouteCost>,
-    pub patterns: Arc<ObjectPatterns>,
 }
 
 pub(crate) fn json_bytes(value: &impl Serialize) -> usize {
@@ -145,14 +124,6 @@ pub(crate) fn action_bytes(action: &RouteAction) -> usize {
     let cors =
         action.cors.iter().flat_map(|it| [&it.allow_origins, &it.allow_methods, &it.allow_headers, &it.expose_headers]);
     json_bytes(action) + 16 * cors.chain([&action.allowed_clients]).map(Vec::len).sum::<usize>()
-}
-
-/// The cost of an Ingress or a route, or the limit for one object that it exceeds. What nodes do not serve costs nothing.
-pub fn cost_of(known: &mut KnownListeners<'_>, object: &Object) -> Result<Arc<ObjectCost>, Excess> {
-    match object.key.resource == INGRESSES {
-        true => IngressOutline::served(known.view, object).map_or_else(|| Ok(Arc::default()), |it| it.cost(object)),
-        false => route_rules::cost(known, object).map(Arc::new),
-    }
 }
 
 /// The objects that have to be left out for a sum to fit: the largest, and of equal ones the last by name.
@@ -182,117 +153,6 @@ pub(crate) fn host_subject(host: &str) -> String {
     }
 }
 
-fn in_namespace<'a>(view: &'a View, namespace: Option<&'a str>) -> impl Iterator<Item = &'a Arc<Object>> {
-    view.objects(&INGRESSES, namespace).chain(ROUTES.iter().flat_map(move |(kind, _)| view.objects(kind, namespace)))
-}
-
-/// The objects that may have a part in a host of this one.
-fn neighbours<'a>(view: &'a View, object: &'a Object, cost: &ObjectCost) -> Vec<&'a Arc<Object>> {
-    let names: BTreeSet<&str> = cost.hosts.keys().filter_map(|host| Some(host.split_once(' ')?.1)).collect();
-    if object.key.resource == INGRESSES {
-        let shares = |it: &&Arc<Object>| IngressOutline::of(it).hosts.keys().any(|name| names.contains(name.as_str()));
-        return view.objects(&INGRESSES, Some(object.key.namespace())).filter(shares).collect();
-    }
-    let routes = ROUTES.iter().flat_map(|(kind, _)| view.objects(kind, None)).filter(|route| {
-        let own = &objects::read::<Route>(route).spec.hostnames;
-        own.is_empty() || own.iter().any(|name| name.starts_with('*') || names.contains(name.as_str()))
-    });
-    routes.collect()
-}
-
-/// What each object adds to each host of this one; nothing if all of them together would fit into one host.
-fn by_host(
-    known: &mut KnownListeners<'_>,
-    object: &Object,
-    cost: &ObjectCost,
-) -> BTreeMap<HostKey, Vec<(Key, RouteCost)>> {
-    let mut hosts: BTreeMap<HostKey, Vec<_>> = cost.hosts.keys().map(|host| (host.clone(), Vec::new())).collect();
-    let neighbours = neighbours(known.view, object, cost);
-    let bounds = neighbours.iter().map(|other| match other.key.resource == INGRESSES {
-        true => ingress_bound(other),
-        false => route_rules::cost_at_host(other),
-    });
-    if bounds.fold(RouteCost::default(), RouteCost::plus).fits(HOST_LIMIT) {
-        return BTreeMap::new();
-    }
-    for other in neighbours {
-        for (host, cost) in cost_of(known, other).iter().flat_map(|cost| &cost.hosts) {
-            hosts.get_mut(host).into_iter().for_each(|costs| costs.push((other.key.clone(), *cost)));
-        }
-    }
-    hosts
-}
-
-/// The cost of an Ingress, whoever serves it.
-fn ingress_bound(object: &Object) -> RouteCost {
-    IngressOutline::of(object).cost(object).map(|cost| cost.total).unwrap_or_default()
-}
-
-/// Whether an object may be written. A write that does not add to a sum is never rejected for it.
-pub fn admit(before: &View, after: &View, key: &Key) -> Result<(), Excess> {
-    let Some(object) = after.object(key) else { return Ok(()) };
-    let mut known = KnownListeners::new(after);
-    let cost = cost_of(&mut known, object)?;
-    let former = before.object(key).and_then(|former| cost_of(&mut KnownListeners::new(before), former).ok());
-    let former = former.unwrap_or_default();
-    let grows =
-        |new: RouteCost, old: RouteCost| new.all_bytes() > old.all_bytes() || new.pattern_bytes > old.pattern_bytes;
-    let grows_at = |host: &HostKey| grows(cost.hosts[host], former.hosts.get(host).copied().unwrap_or_default());
-    if cost.hosts.keys().any(grows_at) {
-        for (host, costs) in by_host(&mut known, object, &cost).into_iter().filter(|(host, _)| grows_at(host)) {
-            let sum = costs.into_iter().fold(RouteCost::default(), |sum, (_, cost)| sum.plus(cost));
-            sum.check(host_subject(&host), HOST_LIMIT)?;
-        }
-    }
-    if !grows(cost.total, former.total) {
-        return Ok(());
-    }
-    // An upper bound is quick and nearly always enough.
-    let namespace = key.namespace();
-    let bounds = in_namespace(after, Some(namespace)).map(|other| match other.key.resource == INGRESSES {
-        true => ingress_bound(other),
-        false => route_rules::cost_bound(&mut known, other),
-    });
-    if bounds.fold(RouteCost::default(), RouteCost::plus).fits(NAMESPACE_LIMIT) {
-        return Ok(());
-    }
-    let costs = in_namespace(after, Some(namespace)).filter_map(|other| cost_of(&mut known, other).ok());
-    costs
-        .fold(RouteCost::default(), |sum, cost| sum.plus(cost.total))
-        .check(namespace_subject(namespace), NAMESPACE_LIMIT)
-}
-
 pub(crate) fn namespace_subject(namespace: &str) -> String {
     format!("the namespace {namespace}")
-}
-
-/// Why a stored Ingress or route is left out, as a whole or at one of its hosts.
-pub fn left_out(known: &mut KnownListeners<'_>, object: &Object) -> Option<Excess> {
-    let view = known.view;
-    let cost = match cost_of(known, object) {
-        Ok(cost) => cost,
-        Err(excess) => return Some(excess),
-    };
-    let (key, namespace) = (&object.key, object.key.namespace());
-    // The smallest are kept, so one that takes no more than an equal share needs no look at the others.
-    let is_safe = |cost: RouteCost, namespace: Option<&str>, limit: CostLimit| {
-        let n = ROUTES.iter().map(|(kind, _)| view.count_in(kind, namespace)).sum::<usize>()
-            + view.count_in(&INGRESSES, namespace);
-        cost.n_canary_paths == 0
-            && n * (cost.bytes + cost.pattern_bytes * limit.bytes / limit.pattern_bytes) <= limit.bytes
-    };
-    let mut of_namespace = BTreeMap::new();
-    let is_safe_at_hosts = cost.hosts.values().all(|cost| is_safe(*cost, None, HOST_LIMIT));
-    if !is_safe(cost.total, Some(namespace), NAMESPACE_LIMIT) {
-        let all = in_namespace(view, Some(namespace));
-        let costs: Vec<_> = all.filter_map(|it| Some((&it.key, cost_of(known, it).ok()?.total))).collect();
-        of_namespace = overflow(costs.iter().copied(), namespace_subject(namespace), NAMESPACE_LIMIT);
-    }
-    if of_namespace.contains_key(key) || is_safe_at_hosts {
-        return of_namespace.remove(key);
-    }
-    by_host(known, object, &cost).into_iter().find_map(|(host, costs)| {
-        let costs = costs.iter().filter(|(key, _)| !of_namespace.contains_key(key)).map(|(key, cost)| (key, *cost));
-        overflow(costs, host_subject(&host), HOST_LIMIT).remove(key)
-    })
 }

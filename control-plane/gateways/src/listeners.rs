@@ -10,8 +10,8 @@ use copepod_routes::{ClientValidation, ListenerProtocol};
 use copepod_store::View;
 
 use crate::{
-    claims::ClaimOrder,
-    entry_points::{own_addresses, port_claim},
+    addresses::own_addresses,
+    claim_order::{ClaimOrder, port_claim},
     limits::{Excess, GATEWAY_BYTES_MAX},
     objects::{
         self, BACKEND_TLS_POLICIES, BackendTlsPolicy, FrontendTls, GATEWAY_CLASSES, GATEWAYS, GROUP, Gateway,

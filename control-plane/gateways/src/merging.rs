@@ -2,10 +2,10 @@
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use copepod_routes::{PathMatch, VirtualHost};
+use copepod_routes::{PathMatch, RouteAction, RouteMatch, VirtualHost, WeightedBackend};
 
 use crate::{
-    canaries,
+    canaries::Canary,
     parts::{HostPart, MatchRank, RankedMatch},
     patterns::literal_start,
 };
@@ -44,6 +44,46 @@ pub fn merged(parts: &[&HostPart]) -> VirtualHost {
     // A stable sort: what was first stays first.
     ranked.sort_by_cached_key(place);
     host.matches = ranked.into_iter().map(|ranked| ranked.matches).collect();
-    canaries::share(&mut host, parts);
+    share(&mut host, parts);
     host
+}
+
+/// Gives each path's oldest canary its share. All but the service is as the main Ingress says, so its guards hold for both; a canary
+/// with another allow list gets no requests.
+pub fn share(host: &mut VirtualHost, parts: &[&HostPart]) {
+    let mut canaries: BTreeMap<&PathMatch, (usize, &RouteAction, &Canary)> = BTreeMap::new();
+    for (number, part) in parts.iter().enumerate() {
+        let Some(canary) = &part.canary else { continue };
+        for own in &part.matches {
+            canaries.entry(&own.matches.path).or_insert((number, &part.actions[own.matches.action], canary));
+        }
+    }
+    let mut copies: BTreeMap<(usize, usize, &str, u32), usize> = BTreeMap::new();
+    for mut main in std::mem::take(&mut host.matches) {
+        // A later match with the same path gets no requests, so it needs no canary.
+        if let Some((number, own, canary)) = canaries.remove(&main.path)
+            && let Some(backend) = own.backends.first()
+            && let [stable] = &host.actions[main.action].backends.clone()[..]
+            && (!own.is_guarded() || own.allowed_clients == host.actions[main.action].allowed_clients)
+        {
+            let original = main.action;
+            let mut with_weight = |weight: u32| {
+                *copies.entry((original, number, &backend.backend, weight)).or_insert_with(|| {
+                    let shares = [(stable, canary.total - weight), (backend, weight)]
+                        .into_iter()
+                        .filter(|(_, weight)| *weight > 0);
+                    let backends =
+                        shares.map(|(backend, weight)| WeightedBackend { weight, ..backend.clone() }).collect();
+                    host.actions.push(RouteAction { backends, ..host.actions[original].clone() });
+                    host.actions.len() - 1
+                })
+            };
+            for (header, value, is_for) in canary.choices.iter().cloned() {
+                let action = if is_for { with_weight(canary.total) } else { original };
+                host.matches.push(RouteMatch { headers: [(header, value)].into(), action, ..main.clone() });
+            }
+            main.action = with_weight(canary.weight);
+        }
+        host.matches.push(main);
+    }
 }

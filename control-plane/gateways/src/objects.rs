@@ -11,7 +11,7 @@ use copepod_api::{Key, Object, Resource, k8s_openapi::apimachinery::pkg::apis::m
 use copepod_store::View;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::{limits::Excess, route_rules::RuleCost};
+use crate::{costs::RuleCost, limits::Excess};
 
 pub const GROUP: &str = "gateway.networking.k8s.io";
 

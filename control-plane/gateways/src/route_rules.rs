@@ -8,10 +8,12 @@ use copepod_store::View;
 
 use crate::{
     attachments::{Attachment, attachments_of, parent_key},
-    backends::{BackendContext, secret_name},
-    claims::{ClaimOrder, HostClaim},
+    backends::BackendContext,
+    claim_order::ClaimOrder,
+    claims::HostClaim,
+    costs::{ObjectCost, RuleCost},
     http_rules::{self, route_name},
-    limits::{self, Excess, OBJECT_LIMIT, ObjectCost, RouteCost},
+    limits::{self, Excess, OBJECT_LIMIT, RouteCost},
     listeners::KnownListeners,
     objects::{self, GRPC_ROUTES, Gateway, HTTP_ROUTES, Route, UDP_ROUTES, route_kind},
     parts::{HostContent, HostShare, RouteParts},
@@ -21,13 +23,6 @@ use crate::{
 
 /// A route is served once for each listener and host name. Beyond this many, one that is left out is not closed there either.
 const HOSTS_OF_ROUTE_MAX: usize = 1024;
-
-/// What a route costs at each of its hosts.
-#[derive(Clone, Debug)]
-pub struct RuleCost {
-    cost: RouteCost,
-    patterns: Arc<ObjectPatterns>,
-}
 
 fn has_requests(object: &Object) -> bool {
     [HTTP_ROUTES, GRPC_ROUTES].contains(&object.key.resource)
@@ -181,9 +176,4 @@ fn content(
 fn keys<'a>(attachment: &'a Attachment<'_>) -> impl Iterator<Item = (HostKey, &'a str)> {
     let listener = attachment.listener.node_name();
     attachment.hostnames.iter().map(move |host| (format!("{listener} {host}"), host.as_str()))
-}
-
-/// As nodes name them.
-pub fn certificate_names(certificates: &[Key]) -> Vec<String> {
-    certificates.iter().map(secret_name).collect()
 }

@@ -2,6 +2,9 @@
 //!
 //! A changed route costs the hosts that it names, however many others there are. What decides about many routes at once (Gateways,
 //! classes, grants, policies) changes seldom, and has everything compiled anew and compared.
+//!
+//! There is one entry for each host, port and backend. Agents are sent the entries that changed and the Secrets with
+//! certificates, and add the pods. For each request the gateway draws two pods and takes the one with fewer requests.
 
 use std::{
     borrow::Cow,
@@ -18,18 +21,19 @@ use copepod_routes::{HostKey, RouteEntry, RouteEntryKey, StreamRoute};
 use copepod_store::{View, WatchEvent, WatchEventKind};
 
 use crate::{
+    addresses::GATEWAY_NAME_LABEL,
     autoscaled::{self, AUTOSCALERS},
     claims::{HostClaims, NamedClaims, WEB, claims_of},
-    entry_points::{GATEWAY_NAME_LABEL, entry_points},
+    entry_points::entry_points,
     index,
-    ingress_outline::IngressOutline,
-    ingress_rules::{self, INGRESS_LISTENER},
+    ingress_outline::{INGRESS_LISTENER, IngressOutline},
+    ingress_rules,
     limits::{self, ENTRY_BYTES_MAX, Excess, HOST_LIMIT, NAMESPACE_LIMIT, RouteCost},
     listeners::{self, KnownListeners},
     merging::merged,
     objects::{BACKEND_TLS_POLICIES, GATEWAY_CLASSES, GATEWAYS, LISTENER_SETS, REFERENCE_GRANTS, ROUTES, route_kind},
     parts::{self, HostContent, HostPart, HostShare, RouteAge, RouteParts},
-    route_rules,
+    route_rules, shared_limits,
 };
 
 /// Where the answers for certificate authorities stand, by token.
@@ -215,7 +219,7 @@ impl RouteTable {
         let view = known.view;
         for key in &keys {
             let costs = &mut self.namespaces.entry(key.name.namespace.clone()).or_default().costs;
-            match view.object(key).and_then(|object| limits::cost_of(known, object).ok()) {
+            match view.object(key).and_then(|object| shared_limits::cost_of(known, object).ok()) {
                 Some(cost) => costs.insert(key.clone(), cost.total),
                 None => costs.remove(key),
             };
@@ -245,7 +249,7 @@ impl RouteTable {
         let cost = match reason {
             // Without the sum, which changes with every other route.
             Some(_) => Err("its namespace exceeds the limit for routes".to_owned()),
-            None => limits::cost_of(known, object).map_err(|excess| excess.to_string()),
+            None => shared_limits::cost_of(known, object).map_err(|excess| excess.to_string()),
         };
         let parts = match (key.resource == INGRESSES, cost.as_deref()) {
             (true, Ok(cost)) => ingress_rules::parts(known.view, object, cost),

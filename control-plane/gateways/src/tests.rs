@@ -16,7 +16,8 @@ use serde_json::{Value, json};
 use crate::{
     RouteTable,
     attachments::{attach, parent_key},
-    claims::{CLAIM_ORDER, order_after},
+    claim_order::CLAIM_ORDER,
+    claims::order_after,
     listeners::KnownListeners,
     objects::{self, GATEWAY_CLASSES, GATEWAYS, HTTP_ROUTES, LISTENER_SETS, REFERENCE_GRANTS, Route, TCP_ROUTES},
     route_rules,

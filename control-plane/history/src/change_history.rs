@@ -14,7 +14,7 @@ use std::{
 use copepod_api::{
     Key, Object, Resource, Timestamp,
     request::txn::{TxnAuthor, TxnOrigin},
-    resource::{ENDPOINT_SLICES, EVENTS, LEASES, PODS, REPLICA_SETS},
+    resource::{ENDPOINT_SLICES, EVENTS, LEASES},
     time::SignedDuration,
 };
 use copepod_store::{View, WatchEvent, WatchEventKind};
@@ -22,26 +22,18 @@ use serde_json::Value;
 
 use crate::{
     APPLY_SET, HistoryHorizon, PastChangeKind, PastReader, changed_fields,
+    churn::is_churn,
     ring::{HistoryRing, IndexChange, IndexEntry},
 };
 
 /// These only tell how things are, and change all the time.
 const UNRECORDED: [Resource; 4] = [EVENTS, LEASES, ENDPOINT_SLICES, Resource::known("", "endpoints")];
 
-/// What controllers do to these has a ring of its own, so that it does not displace what people have done.
-const CHURN: [Resource; 4] =
-    [PODS, REPLICA_SETS, Resource::known("apps", "controllerrevisions"), Resource::known("batch", "jobs")];
-
 /// The part of the bytes that this ring has: a quarter.
 const CHURN_SHARE: u64 = 4;
 
 /// Changes that may wait for a disk that hangs. Beyond this the history is given up, and not the cluster.
 const QUEUED_MAX: usize = 200_000;
-
-/// Whether the history of a resource may be shorter than that of others.
-pub fn is_churn(resource: &Resource) -> bool {
-    CHURN.contains(resource)
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryLimits {

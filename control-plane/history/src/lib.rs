@@ -5,6 +5,7 @@
 //! and the past is read backwards from a view.
 
 mod change_history;
+mod churn;
 mod fields;
 mod past;
 mod ring;
@@ -12,7 +13,8 @@ mod ring;
 mod tests;
 mod undo;
 
-pub use change_history::{ChangeHistory, HistoryLimits, is_churn};
+pub use change_history::{ChangeHistory, HistoryLimits};
+pub use churn::is_churn;
 pub use fields::{APPLY_SET, FieldChange, changed_fields};
 pub use past::{ObjectState, PastChange, PastPoint, PastReader, PastTxn};
 pub use ring::{HistoryHorizon, PastChangeKind};

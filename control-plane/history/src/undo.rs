@@ -1,8 +1,11 @@
 //! Works out the requests that take a transaction back. They are ordinary requests, with preconditions.
+//!
+//! The client sends them as a transaction of its own. They are derived from the history, where each server records
+//! every changed object as it was before.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use copepod_api::{Key, Resource, Revision, Status, StatusResult, resource};
+use copepod_api::{Key, Resource, Revision, Status, StatusResult, group_version, resource};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -106,8 +109,7 @@ fn step(change: &PastChange, current: Option<Value>, since: &Since) -> StatusRes
     let by = since.last.get(&change.key);
     let conflict = |what: &str| Ok(Err(format!("{what}{}", by.map_or("", String::as_str))));
     let step = |object: &Value, action, fields| {
-        let version =
-            object["apiVersion"].as_str().unwrap_or_default().rsplit('/').next().unwrap_or_default().to_owned();
+        let version = group_version(object["apiVersion"].as_str().unwrap_or_default()).version;
         Ok(Ok(Some(UndoStep { key: change.key.clone(), version, action, fields })))
     };
     let is_ending = |object: &Value| !object["metadata"]["deletionTimestamp"].is_null();

@@ -3,10 +3,17 @@
 //! No server ever connects to an agent. Each agent holds one session with the leader. Down the session come the node's
 //! pods, the objects that they refer to, and what the data path needs. Up the session go status, heartbeats and
 //! acknowledgements. Heartbeats stay in memory: the store is written only when a node has fallen silent or is back.
+//!
+//! For thousands of nodes: shared changes are encoded once and copied to each agent, and the news of a new node waits
+//! for the next update or a timeout. Events and acknowledgements travel with the next status or heartbeat; only a
+//! terminating pod waits for an acknowledgement. Agents reconnect with exponential backoff, and report a starting pod
+//! only if it does not run soon.
 
 mod certificates;
 mod deltas;
 mod health;
+mod health_monitor;
+mod leases;
 mod reports;
 mod service;
 mod sessions;

@@ -25,15 +25,13 @@ use crate::{
         dispatcher::{self, dispatch},
         references,
     },
-    health::{leases, monitor},
+    health_monitor, leases,
     reports::status,
     sessions::{
         hub::{HubSession, SESSION_QUEUE},
-        reader,
+        reader::{self, NODE_USER_PREFIX, user_of},
     },
 };
-
-pub const NODE_USER_PREFIX: &str = "system:node:";
 
 /// The service for agents on one server.
 #[derive(Clone)]
@@ -51,10 +49,10 @@ impl NodeService {
     /// Does the leader's work for nodes: sends deltas to all sessions, watches the nodes' health, renews their leases,
     /// and writes the events that agents report. Runs until dropped; then call `stop_leading`.
     pub async fn lead(&self) {
-        monitor::assume_alive(&self.hub, &self.store.view());
+        health_monitor::assume_alive(&self.hub, &self.store.view());
         tokio::select! {
             () = dispatch(self.store.clone(), self.hub.clone(), self.issuer.clone()) => (),
-            () = monitor::watch(self.store.clone(), self.hub.clone()) => (),
+            () = health_monitor::watch(self.store.clone(), self.hub.clone()) => (),
             () = leases::renew(&*self.store, &self.hub) => (),
             () = self.hub.count() => (),
             () = self.hub.news.write(&*self.store) => (),
@@ -202,10 +200,6 @@ impl NodeService {
         self.hub.close(&session, is_lost);
         tracing::info!(node = &*session.node, is_lost, "session ends");
     }
-}
-
-pub(crate) fn user_of(node: &str) -> User {
-    User { name: format!("{NODE_USER_PREFIX}{node}").into(), groups: vec![NODES_GROUP.into()], ..User::default() }
 }
 
 /// The node that the caller's certificate names.

@@ -25,7 +25,7 @@ mod storage_object_in_use_protection;
 use copepod_api::{Request, Resource, Status, StatusResult};
 use serde_json::Value;
 
-use crate::{KindEntry, json::find_text, pipeline::WriteTxn};
+use crate::{KindEntry, json::find_text, write_txn::WriteTxn};
 
 #[cfg(test)]
 pub(crate) use pod_security::watched_resources;

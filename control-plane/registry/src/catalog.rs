@@ -3,16 +3,20 @@
 //! A catalog depends on the view alone, so every server has the same one, and a kind can be used in the transaction
 //! after the one that defined it. Catalogs are cached per state of all definitions, and entries per state of their
 //! definition.
+//!
+//! A kind with several versions is stored as one of them. Objects are served as stored; only those of another version,
+//! or older than a default of their CRD, are decoded first. Conversion webhooks are called like admission webhooks,
+//! once for each object and revision.
+
+mod custom_resources;
 
 use std::sync::{Arc, LazyLock};
 
 use copepod_api::{Object, Resource};
 use copepod_store::View;
+use custom_resources::entries_of;
 
-use crate::{
-    KindEntry, entries,
-    kinds::apiextensions::{DEFINITIONS, entries_of},
-};
+use crate::{KindEntry, entries};
 
 pub struct Catalog {
     entries: Vec<Arc<KindEntry>>,
@@ -61,3 +65,5 @@ pub(crate) fn find<'a>(
     }
     own.find(|entry| entry.kind.version == version)
 }
+
+pub const DEFINITIONS: Resource = Resource::known("apiextensions.k8s.io", "customresourcedefinitions");

@@ -15,7 +15,6 @@ pub(crate) mod mutating_policies;
 pub(crate) mod policies;
 pub(crate) mod type_checking;
 mod validating_policies;
-mod webhook_calls;
 mod webhooks;
 
 use copepod_api::{Request, StatusResult};
@@ -24,12 +23,8 @@ use serde_json::Value;
 
 pub(crate) use attributes::{AdmissionAttributes, AdmissionOperation};
 pub use connect::{ConnectRequest, admit_connect};
-pub(crate) use webhook_calls::awaiting_webhooks;
-pub use webhook_calls::{
-    AdmissionCall, AdmissionResponse, AdmissionResult, PendingCalls, TransactError, WebhookAnswers,
-};
 
-use crate::{deferred_work, pipeline::WriteTxn};
+use crate::{deferred_work, write_txn::WriteTxn};
 
 /// The group of the resources that configure admission. No policy or webhook applies to them, because a broken one
 /// could not be repaired otherwise.

@@ -1,30 +1,36 @@
 //! The definition of a kind: its `Kind`, and its `Strategy`, which has the behaviour that only this kind has.
 
+pub(crate) mod custom_version;
+
 use std::{
     borrow::Cow,
+    collections::BTreeMap,
     sync::{Arc, OnceLock},
 };
 
 use copepod_api::{
     DeleteOptions, Key, Kind, Object, Request, RequestTarget, Resource, Scope, Status, StatusResult, Subresource,
     Timestamp, WriteResponse,
+    k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta,
     kind::{CowStr, SchemaSource},
     resource,
     schema::Schema,
+    selector::LabelSelector,
     validation::field::FieldErrors,
 };
+use custom_version::CustomResourceVersion;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::{
-    deferred_work::Allowance,
+    allowance::Allowance,
+    conversion_webhook::ConversionWebhook,
     field_subresource::FieldSubresource,
     human_duration,
-    json::{self, find_text},
+    json::{self, find, find_text},
     jsonpath::JsonPath,
-    kinds::apiextensions::{ConversionWebhook, CustomResourceVersion},
-    pipeline::WriteTxn,
     validation::warnings::Warnings,
+    write_txn::WriteTxn,
 };
 
 pub const VERBS: &[&str] = &["create", "delete", "deletecollection", "get", "list", "patch", "update", "watch"];
@@ -521,7 +527,7 @@ impl KindEntry {
     /// The object as an `autoscaling/v1 Scale`, if it can be scaled.
     pub fn scale(&self, object: &Object) -> Option<Value> {
         let paths = self.scale_paths()?;
-        Some(crate::pipeline::to_scale(paths, object.uncached().value(), &object.revision.to_string()))
+        Some(to_scale(paths, object.uncached().value(), &object.revision.to_string()))
     }
 
     /// The verbs of a subresource.
@@ -567,4 +573,31 @@ fn version_of(object: &[u8]) -> Option<Cow<'_, str>> {
 /// Reads the text of a field, for `Strategy::fields`.
 pub(crate) fn field_text(value: &Value, path: &str) -> Option<String> {
     find_text(value, path).map(str::to_owned)
+}
+
+/// The Scale of an object.
+pub(crate) fn to_scale(paths: &ScalePaths, object: &Value, revision: &str) -> Value {
+    let empty = json!({});
+    let metadata = object.get("metadata").unwrap_or(&empty);
+    let mut own = json!({"resourceVersion": revision});
+    for field in ["name", "namespace", "uid", "creationTimestamp"] {
+        json::copy_field(&mut own, field, metadata);
+    }
+    let count = |path: &JsonPath| path.find(object).and_then(Value::as_i64).unwrap_or(0);
+    let mut status = json!({"replicas": count(&paths.status)});
+    let stated = paths.selector.as_ref().and_then(|path| path.find(object)).and_then(Value::as_str);
+    let selector = find(object, "spec.selector").and_then(|selector| match BTreeMap::deserialize(selector) {
+        // That of a ReplicationController is a map of labels.
+        Ok(labels) => Some(LabelSelector::from_map(&labels)),
+        Err(_) => LabelSelector::from_typed(&meta::LabelSelector::deserialize(selector).ok()?).ok(),
+    });
+    if let Some(stated) = stated {
+        json::set(&mut status, "selector", stated);
+    } else if let Some(selector) = selector.filter(|_| paths.selector.is_none()) {
+        json::set(&mut status, "selector", selector.to_string());
+    }
+    json!({
+        "apiVersion": "autoscaling/v1", "kind": "Scale", "metadata": own,
+        "spec": {"replicas": count(&paths.spec)}, "status": status,
+    })
 }

@@ -7,7 +7,9 @@
 //! To add a kind, write its entry in the file of its API group (`kinds/`) and add it to the list in that file.
 
 mod admission;
+mod allowance;
 mod catalog;
+mod conversion_webhook;
 mod deferred_work;
 mod dynamic_admission;
 mod entry;
@@ -17,9 +19,13 @@ mod json;
 mod jsonpath;
 mod kinds;
 mod pipeline;
+mod request_object;
+mod stored_objects;
 #[cfg(test)]
 mod tests;
 mod validation;
+mod webhook_calls;
+mod write_txn;
 
 use std::sync::{Arc, LazyLock};
 
@@ -27,19 +33,21 @@ use copepod_api::{Resource, Timestamp, Txn, WriteResponse};
 use copepod_store::{View, WatchEvent};
 
 pub use catalog::Catalog;
-pub use deferred_work::{DeferredWork, LineOutcome, transact_in_line};
-pub use dynamic_admission::{
-    AdmissionCall, AdmissionResponse, AdmissionResult, ConnectRequest, PendingCalls, TransactError, WebhookAnswers,
-    admit_connect,
-};
+pub use conversion_webhook::{ConversionCall, ConversionWebhook};
+pub use dynamic_admission::{ConnectRequest, admit_connect};
 pub use entry::{KindEntry, TableColumn};
 pub use human_duration::format_age;
 pub use jsonpath::JsonPath;
-pub use kinds::apiextensions::{ConversionCall, ConversionWebhook};
 pub use kinds::scheduling::SYSTEM as SYSTEM_PRIORITIES;
 pub use pipeline::own_managers::{CLI_MANAGER, ROLLBACK_MANAGER};
-pub use pipeline::refusals::{REFUSALS_MAX, TXN_TOO_LARGE, combine_refusals, split_refusals};
 pub use pipeline::{REQUESTS_MAX, failed_request, transact, transact_with_answers};
+pub use pipeline::{
+    in_line::{DeferredWork, LineOutcome, transact_in_line},
+    refusals::{REFUSALS_MAX, TXN_TOO_LARGE, combine_refusals, split_refusals},
+};
+pub use webhook_calls::{
+    AdmissionCall, AdmissionResponse, AdmissionResult, PendingCalls, TransactError, WebhookAnswers,
+};
 
 /// What a decision may depend on besides the view and the requests: the time and unpredictable random numbers.
 pub struct TxnEnv<'a> {

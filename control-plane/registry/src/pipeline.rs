@@ -34,10 +34,9 @@
 //! with the answers (`dynamic_admission.rs`). Steps that are too expensive for the line of writes take the same way
 //! (`deferred_work.rs`).
 
-mod conversion;
 mod create;
 mod delete;
-mod live_object;
+pub(crate) mod in_line;
 mod managed_fields;
 mod new_defaults;
 mod node_restriction;
@@ -45,11 +44,9 @@ mod origin;
 pub(crate) mod own_managers;
 mod patch;
 pub(crate) mod refusals;
-mod request_object;
 mod scale;
 mod status_writes;
 mod update;
-mod write_txn;
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -57,20 +54,16 @@ use copepod_api::{NamespacedName, Request, RequestAction, RequestTarget, Status,
 use copepod_store::View;
 use serde_json::{Value, json};
 
-pub(crate) use create::{create_object, random_suffix};
+pub(crate) use create::create_object;
 pub(crate) use delete::delete_object;
-pub(crate) use live_object::LiveObject;
-pub(crate) use request_object::{desired_state_differs, normalize};
-pub(crate) use scale::to_scale;
 pub(crate) use update::store_update;
-pub(crate) use write_txn::WriteTxn;
-#[cfg(test)]
-pub(crate) use write_txn::n_encoded;
 
 use crate::{
     Catalog, KindEntry, PreparedTxn, TxnEnv,
-    dynamic_admission::{self, AdmissionAttributes, TransactError, WebhookAnswers},
+    dynamic_admission::{self, AdmissionAttributes},
     json::{list_at, text_at},
+    webhook_calls::{TransactError, WebhookAnswers},
+    write_txn::WriteTxn,
 };
 
 /// The number of requests in one transaction. A transaction is one Raft entry and delays all writes behind it. A

@@ -1,6 +1,8 @@
 //! Checks that many kinds share: fields, metadata, label selectors, webhook addresses and warnings.
 
 pub(crate) mod addresses;
+pub(crate) mod cel_rules;
+pub(crate) mod embedded_resources;
 pub(crate) mod field_checks;
 pub(crate) mod label_selector;
 pub(crate) mod load_balancer_status;

@@ -8,6 +8,8 @@ mod codec;
 mod committed_entry;
 mod cursor;
 mod disk;
+mod errors;
+mod interface;
 mod local_replicas;
 mod log;
 mod membership;
@@ -23,14 +25,13 @@ mod tests;
 
 pub use cursor::ReplicaCursor;
 pub use disk::{ReplicaDirectory, ReplicaDisk, SnapshotDraft, SnapshotStore};
+pub use errors::{MembershipChangeError, OpenError, ProposeError, ReadError};
+pub use interface::{RaftRole, ReplicaConfig, SnapshotDelivery, Transport, TxnObserver};
 pub use local_replicas::LocalReplicas;
 pub use membership::RaftMember;
 pub use raft_node::{RaftEffects, RaftInput, RaftNode, RaftRng, ReadyOutcome, SnapshotWork, TICK};
 pub use recovery::{Founder, RecoveredCluster, RecoveryError, recover, restore};
-pub use replica::{
-    MembershipChangeError, OpenError, ProposeError, RaftRole, ReadError, Replica, ReplicaConfig, SnapshotDelivery,
-    Transport, TxnObserver,
-};
+pub use replica::Replica;
 pub use snapshot::{SnapshotError, SnapshotSummary, verify_snapshot};
 
 /// The checksum of everything this crate writes and sends (CRC-32C, RFC 3720 appendix B.4).

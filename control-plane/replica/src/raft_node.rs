@@ -33,10 +33,11 @@ use crate::{
     committed_entry::{apply_txn, read_change},
     cursor::PublishedState,
     disk::{ReplicaDisk, SnapshotDraft, SnapshotStore},
+    errors::MembershipChangeError,
+    interface::{ReplicaConfig, SnapshotDelivery},
     log::{DiskLog, LogError},
     membership::RaftMembership,
     raft_storage::{RaftStorage, RaftStorageState},
-    replica::{MembershipChangeError, ReplicaConfig, SnapshotDelivery},
     snapshot::{SnapshotFile, SnapshotState},
 };
 

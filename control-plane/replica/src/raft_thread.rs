@@ -23,9 +23,9 @@ use crate::{
     OpenError, RaftMember, Transport, TxnObserver,
     cursor::PublishedState,
     disk::ReplicaDisk,
+    interface::ReplicaConfig,
     log::LogError,
     raft_node::{RaftEffects, RaftInput, RaftNode, RaftObservers, ReadyOutcome, SnapshotWork, TICK},
-    replica::ReplicaConfig,
 };
 
 /// How many inputs are taken before `process_ready`, so that a flood of proposals becomes one write and not one each.

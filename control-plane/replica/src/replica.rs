@@ -4,13 +4,13 @@ use std::{
     collections::BTreeMap,
     fs,
     io::{self, Read},
-    path::{Path, PathBuf},
+    path::Path,
     sync::{Arc, mpsc},
     time::Duration,
 };
 
 use bytes::Bytes;
-use copepod_api::{Resource, Revision, Timestamp, Txn, request::txn::TxnOrigin};
+use copepod_api::{Resource, Revision, Timestamp, Txn};
 use copepod_store::{View, WatchEvent};
 use tokio::sync::{oneshot, watch};
 
@@ -18,7 +18,8 @@ use crate::{
     RaftMember, ReplicaCursor, codec,
     cursor::PublishedState,
     disk::{ReplicaDirectory, ReplicaDisk, SnapshotDraft, SnapshotStore},
-    log::LogError,
+    errors::{MembershipChangeError, OpenError, ProposeError, ReadError},
+    interface::{RaftRole, ReplicaConfig, Transport, TxnObserver},
     membership::RaftMembership,
     raft_node::{IncomingSnapshot, RaftEffects, RaftInput, RaftNode, RaftObservers, RaftRng},
     raft_thread,
@@ -27,131 +28,6 @@ use crate::{
 
 /// How long a transfer of leadership may take.
 const TRANSFER_MAX: Duration = Duration::from_secs(2);
-
-pub struct ReplicaConfig {
-    /// Never zero, unique, and never reused after its server was removed.
-    pub id: u64,
-    pub data_dir: PathBuf,
-    pub name: String,
-    /// `host:port`.
-    pub address: String,
-    /// Create a cluster of one if the disk is empty.
-    pub bootstrap: bool,
-    /// The members that a joining server was told of. They are used until the log says who the members are.
-    pub contacts: Vec<RaftMember>,
-}
-
-/// Sends messages to other members. The Raft thread calls both methods, so they must return at once. Messages may be
-/// lost, repeated and reordered.
-pub trait Transport: Send + Sync + 'static {
-    fn send(&self, to: &RaftMember, messages: Vec<Bytes>);
-
-    /// Sends a snapshot message with its data, which must be read on another thread. `done` must be called with the
-    /// result.
-    fn send_snapshot(
-        &self,
-        to: &RaftMember,
-        message: Bytes,
-        data: Box<dyn Read + Send>,
-        done: Box<dyn FnOnce(SnapshotDelivery) + Send>,
-    );
-}
-
-/// Follows the transactions that a replica applies. After a start, those since the last snapshot come again; those in a
-/// snapshot from the leader never come.
-pub trait TxnObserver: Send + Sync + 'static {
-    /// Called by the Raft thread before anybody can see `after`, so it must return at once.
-    fn applied(&self, before: &View, after: &View, origin: Option<TxnOrigin>, events: &[WatchEvent]);
-
-    /// What was applied so far will not come again. This may block.
-    fn before_snapshot(&self);
-}
-
-/// Whether a snapshot has arrived.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SnapshotDelivery {
-    Arrived,
-    /// The receiver is offline, or cannot take it now.
-    Lost,
-    /// The receiver got other bytes than were written.
-    Damaged,
-}
-
-impl SnapshotDelivery {
-    /// Derives the result from the receiver's answer.
-    pub fn of(taken: &Result<(), SnapshotError>) -> SnapshotDelivery {
-        match taken {
-            Ok(()) => SnapshotDelivery::Arrived,
-            Err(SnapshotError::Io(_)) => SnapshotDelivery::Lost,
-            Err(SnapshotError::Malformed(_) | SnapshotError::Damaged { .. }) => SnapshotDelivery::Damaged,
-        }
-    }
-}
-
-/// The current role of this replica, and the leader if it is known.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RaftRole {
-    pub term: u64,
-    /// This replica leads and has applied all entries of earlier terms, so writes can be decided on its view.
-    pub leading: bool,
-    pub leader: Option<RaftMember>,
-}
-
-#[derive(Debug, thiserror::Error)]
-pub enum OpenError {
-    #[error("{path}: {error}", path = path.display())]
-    Io { path: PathBuf, error: std::io::Error },
-    #[error("{path} is in use by another process; each server needs its own data directory", path = path.display())]
-    Locked { path: PathBuf },
-    #[error("{0}")]
-    Log(#[from] LogError),
-    #[error("{path}: {error}. While the other servers have quorum, delete this server's data directory and join it again", path = path.display())]
-    Snapshot { path: PathBuf, error: SnapshotError },
-    #[error("raft: {0}")]
-    Raft(#[from] raft::Error),
-}
-
-#[derive(Clone, Debug, PartialEq, thiserror::Error)]
-pub enum ProposeError {
-    #[error("this server is not the leader")]
-    NotLeader,
-    #[error("the leader changed; the write may or may not have been applied")]
-    Lost,
-    #[error("too many writes in progress; try again")]
-    Full,
-    #[error("failed to write the Raft log ({0}); the write may or may not have been applied")]
-    Disk(String),
-    #[error("the write was rejected: {0}")]
-    Refused(copepod_store::TxnError),
-    #[error("this server is shutting down")]
-    Stopping,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ReadError {
-    #[error("this server is shutting down")]
-    Stopping,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum MembershipChangeError {
-    #[error("this server is not the leader")]
-    NotLeader,
-    #[error("another membership change is in progress; try again")]
-    Busy,
-    #[error("member {0} not found")]
-    Unknown(u64),
-    #[error("the last voting server cannot be removed")]
-    LastVoter,
-    #[error("a server named {0} is already running; stop it first, or give this server another name")]
-    Alive(String),
-    #[error("member {0} has this name and is unreachable")]
-    Silent(u64),
-    #[error("removing {name} would lose quorum because {silent} is unreachable; restore that server first")]
-    NoMajority { name: String, silent: String },
-    #[error("this server is shutting down")]
-    Stopping,
-}
 
 /// One server's copy of the store. Cloning shares it.
 #[derive(Clone)]

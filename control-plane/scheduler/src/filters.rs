@@ -15,7 +15,11 @@ pub mod pod_topology_spread;
 mod taint_toleration;
 pub mod volume_binding;
 
-use crate::{fit_error::FilterReason, nodes::selection::SchedulingContext};
+use crate::{
+    fit_error::FilterReason,
+    nodes::{table::NodeTable, topology::DomainCounts},
+    pods::shape::PodShape,
+};
 
 /// A rule that every node has to meet, or it cannot take the pod.
 ///
@@ -26,14 +30,14 @@ use crate::{fit_error::FilterReason, nodes::selection::SchedulingContext};
 pub struct Filter {
     /// Whether the node can take one more pod of the class. False excludes the node. A filter cannot prefer a node to
     /// another; that is what a `Score` is for.
-    pub fits: fn(&SchedulingContext<'_>, usize) -> bool,
+    pub fits: fn(&FilterContext<'_>, usize) -> bool,
     /// Appends why the node cannot take the pod: at least one reason where `fits` is false, none where it is true.
     ///
     /// Called to explain a decision, never to make one: for the message on a pod that fits nowhere, and for
     /// `copepod why`. Filters are asked in the order of the lists, and only the first that gives a reason is reported
     /// for a node. Equal reasons are counted over all nodes, so they borrow from the context and are formatted later
     /// (`fit_error`).
-    pub why: for<'a> fn(&SchedulingContext<'a>, usize, &mut Vec<FilterReason<'a>>),
+    pub why: for<'a> fn(&FilterContext<'a>, usize, &mut Vec<FilterReason<'a>>),
 }
 
 /// Filters that depend only on the node object: its name, labels, taints, capacity, and whether it is cordoned.
@@ -63,10 +67,44 @@ pub const CHANGING: &[Filter] = &[
 ///
 /// `NodeHeaps` calls them in two parts: with the counts that a node has for itself (`CountScope::Node`) for each node,
 /// and with those that nodes share (`CountScope::Domain`) once for all nodes of a heap. So they must skip the counts
-/// for which `SchedulingContext::includes` is false, and `SchedulingContext::places` must list all `DomainCounts` that
+/// for which `FilterContext::includes` is false, and `FilterContext::places` must list all `DomainCounts` that
 /// they read. A node refused in the first part is tried again only when `TopologySpreadState::levels` change. Pods with
 /// such rules must be covered by `PodShape::depends_on_other_pods`, or nothing wakes them when other pods change.
 pub const AMONG_PODS: &[Filter] = &[inter_pod_affinity::FILTER, pod_topology_spread::FILTER];
 
 pub use node_affinity::fits as affinity;
 pub use taint_toleration::fits as taints;
+
+/// Which counts of other pods filters and scores include.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum CountScope {
+    All,
+    /// Counts that each node has for itself.
+    Node,
+    /// Counts that nodes share.
+    Domain,
+}
+
+/// Everything that filters see.
+#[derive(Clone, Copy)]
+pub struct FilterContext<'a> {
+    pub count_scope: CountScope,
+    pub table: &'a NodeTable,
+    pub shape: &'a PodShape,
+    pub pods: &'a inter_pod_affinity::InterPodAffinityState,
+    pub spread: &'a pod_topology_spread::TopologySpreadState,
+    pub claims: &'a volume_binding::VolumeBindingState,
+    pub volume_limits: &'a node_volume_limits::VolumeLimitState,
+    pub devices: &'a dynamic_resources::DeviceAllocationState,
+}
+
+impl FilterContext<'_> {
+    /// Whether a rule that counts in these domains is included.
+    pub fn includes(&self, domains: &DomainCounts) -> bool {
+        match self.count_scope {
+            CountScope::All => true,
+            CountScope::Node => domains.topology.is_per_node,
+            CountScope::Domain => !domains.topology.is_per_node,
+        }
+    }
+}

@@ -7,7 +7,10 @@ use std::collections::BTreeMap;
 
 use copepod_api::quantity::Quantity;
 
-use crate::{nodes::selection::SchedulingContext, pods::shape::HostPortRequest};
+use crate::{
+    nodes::table::NodeTable,
+    pods::shape::{HostPortRequest, PodShape},
+};
 
 /// One reason why a node refuses a pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -107,11 +110,10 @@ impl FilterReason<'_> {
     }
 
     /// What this very node lacks.
-    fn detail(&self, context: &SchedulingContext<'_>, row: usize) -> Option<String> {
+    fn detail(&self, table: &NodeTable, shape: &PodShape, row: usize) -> Option<String> {
         #[cfg(test)]
         WORDS.set(WORDS.get() + 1);
-        let (requests, used, capacity) =
-            (&context.shape.requests, &context.table.used[row], &context.table.capacity[row]);
+        let (requests, used, capacity) = (&shape.requests, &table.used[row], &table.capacity[row]);
         Some(match self {
             FilterReason::Cordoned => "it is cordoned".to_owned(),
             FilterReason::Taint { key, effect, .. } => format!("it has the taint {key}:{effect}"),
@@ -133,8 +135,8 @@ impl FilterReason<'_> {
     }
 
     /// The detail if there is one, else the general text.
-    pub fn description(&self, context: &SchedulingContext<'_>, row: usize) -> String {
-        self.detail(context, row).unwrap_or_else(|| self.text())
+    pub fn description(&self, table: &NodeTable, shape: &PodShape, row: usize) -> String {
+        self.detail(table, shape, row).unwrap_or_else(|| self.text())
     }
 }
 
@@ -150,17 +152,18 @@ pub fn without_advice(sentence: &str) -> &str {
 /// `0/3 nodes are available: 1 node(s) had untolerated taint {a: b}, 2 Insufficient cpu.`, and which node is nearest.
 /// `why` appends the reasons of a node.
 pub fn fit_error_message<'a>(
-    context: &SchedulingContext<'a>,
+    table: &NodeTable,
+    shape: &'a PodShape,
     why: impl Fn(usize, &mut Vec<FilterReason<'a>>),
 ) -> String {
-    if context.table.count() == 0 {
+    if table.count() == 0 {
         return "no nodes available to schedule pods".to_owned();
     }
     let mut counts: BTreeMap<FilterReason<'a>, usize> = BTreeMap::new();
     // The node for which the smallest change would help: it has the fewest reasons, and each can say what is missing.
     let mut nearest: Option<(usize, usize)> = None;
     let mut reasons = Vec::new();
-    for row in context.table.rows() {
+    for row in table.rows() {
         reasons.clear();
         why(row, &mut reasons);
         reasons.iter().for_each(|reason| *counts.entry(*reason).or_insert(0) += 1);
@@ -174,12 +177,12 @@ pub fn fit_error_message<'a>(
     }
     let mut groups: Vec<String> = texts.iter().map(|(text, count)| format!("{count} {text}")).collect();
     groups.sort();
-    let mut sentence = format!("0/{} nodes are available: {}.", context.table.count(), groups.join(", "));
+    let mut sentence = format!("0/{} nodes are available: {}.", table.count(), groups.join(", "));
     if let Some((_, row)) = nearest {
         reasons.clear();
         why(row, &mut reasons);
-        let details: Vec<String> = reasons.iter().filter_map(|reason| reason.detail(context, row)).collect();
-        sentence.push_str(&format!("{NEAREST}{}: {}.", context.table.name(row), details.join(" and ")));
+        let details: Vec<String> = reasons.iter().filter_map(|reason| reason.detail(table, shape, row)).collect();
+        sentence.push_str(&format!("{NEAREST}{}: {}.", table.name(row), details.join(" and ")));
     }
     sentence
 }

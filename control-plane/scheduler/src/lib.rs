@@ -15,6 +15,7 @@ mod pods;
 mod preemption;
 mod scheduling_queue;
 mod scores;
+mod selection;
 #[cfg(test)]
 mod tests;
 
@@ -24,11 +25,12 @@ use copepod_api::{
     Key, NamespacedName, Object, Plan, Resource, Revision, Timestamp, csi, k8s_openapi::api::core::v1::Pod, resource,
 };
 use copepod_store::{View, WatchEvent, WatchEventKind};
+use selection::ScheduleResult;
 
 use crate::{
     decisions::{SchedulingDecisions, UNSCHEDULABLE},
     filters::{dynamic_resources::RESOURCE_CLAIMS, volume_binding::VolumeBindingState},
-    nodes::{selection::ScheduleResult, table::NodeTable},
+    nodes::table::NodeTable,
     pods::{raw_pod::RawPod, shape::PodShape, shape_cache::PodShapeCache},
     preemption::PreemptionOutcome,
     scheduling_queue::{QueuedPod, SchedulingQueue},
@@ -108,7 +110,7 @@ impl Scheduler {
             }
             let held = self.reserve_nominated_room(&class.shape);
             let n_pods = if claims.unbound.is_empty() && !claims.are_exclusive { class.pods.len() } else { 1 };
-            let mut outcomes = nodes::selection::schedule_class(&mut self.table, view, &class.shape, n_pods);
+            let mut outcomes = selection::schedule_class(&mut self.table, view, &class.shape, n_pods);
             match &outcomes[..] {
                 [ScheduleResult::Unschedulable(message)] => {
                     outcomes = vec![ScheduleResult::Unschedulable(message.clone()); class.pods.len()]
@@ -347,5 +349,5 @@ pub fn explain(view: &View, pod: &Pod, _now: Timestamp) -> Vec<String> {
     }
     let mut scheduler = Scheduler::new();
     scheduler.rebuild(view);
-    nodes::selection::explain(&scheduler.table, view, &PodShape::of(pod))
+    selection::explain(&scheduler.table, view, &PodShape::of(pod))
 }

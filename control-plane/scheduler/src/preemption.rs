@@ -10,11 +10,9 @@ use copepod_api::{Object, Timestamp, k8s_openapi::api::policy::v1::PodDisruption
 use copepod_store::View;
 
 use crate::{
-    nodes::{
-        selection::{self, PreFilterState},
-        table::{NodeTable, PlacedPod},
-    },
+    nodes::table::{NodeTable, PlacedPod},
     pods::shape::PodShape,
+    selection::{self, PreFilterState},
 };
 
 /// How many nodes where preemption helps are compared. In a cluster of thousands the next one would hardly be better,

@@ -13,11 +13,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use copepod_api::{NamespacedName, Object, Timestamp};
 
-use crate::{
-    nodes::{selection, table::NodeTable},
-    pods::shape::PodShape,
-    preemption,
-};
+use crate::{nodes::table::NodeTable, pods::shape::PodShape, preemption, selection};
 
 /// A pod that could be placed.
 #[derive(Clone)]

@@ -13,9 +13,11 @@ mod node_resources;
 pub mod pod_topology_spread;
 mod taint_toleration;
 
+use std::ops::Deref;
+
 pub use inter_pod_affinity::PreferredAffinityState;
 
-use crate::nodes::selection::SchedulingContext;
+use crate::filters::{CountScope, FilterContext};
 
 /// How good the node in this row of `context.table` is for a pod of the class. The node with the highest sum of all
 /// scores gets the pod; of equal nodes, the one with the first row.
@@ -39,3 +41,32 @@ pub const CHANGING: &[Score] = &[node_resources::score];
 /// skip the counts for which `SchedulingContext::includes` is false, and `SchedulingContext::places` must list all
 /// `DomainCounts` that they read.
 pub const AMONG_PODS: &[Score] = &[pod_topology_spread::score, inter_pod_affinity::score];
+
+/// Everything that scores see: what filters see, and more.
+#[derive(Clone, Copy)]
+pub struct SchedulingContext<'a> {
+    pub filters: FilterContext<'a>,
+    pub replicas: &'a pod_topology_spread::ReplicaSpreadState,
+    pub preferences: &'a PreferredAffinityState,
+}
+
+impl<'a> Deref for SchedulingContext<'a> {
+    type Target = FilterContext<'a>;
+
+    fn deref(&self) -> &FilterContext<'a> {
+        &self.filters
+    }
+}
+
+impl<'a> SchedulingContext<'a> {
+    pub fn at(&self, count_scope: CountScope) -> SchedulingContext<'a> {
+        SchedulingContext { filters: FilterContext { count_scope, ..self.filters }, ..*self }
+    }
+
+    /// The domains that a node shares with others. Nodes with equal results differ only in what is their own.
+    pub fn places(&self, row: usize) -> Vec<(u32, bool)> {
+        let counted = self.pods.domains().chain(self.spread.domains()).chain(self.preferences.domains());
+        let shared = counted.chain(&self.replicas.zones).filter(|domains| !domains.topology.is_per_node);
+        shared.map(|domains| domains.place(row)).collect()
+    }
+}

@@ -1,4 +1,9 @@
 //! Finds the node that has the files of a claim, and opens a tunnel to them.
+//!
+//! The leader joins the tunnel with the WebSocket of `copepod backup`, or reads it itself for a schedule. The agent
+//! opens the tunnel on a separate connection, is sent what the last backup has, and sends the rest
+//! (`archive/src/transfer.rs`). It walks from open directories to their entries and resolves no path. No node is
+//! trusted: the receiver verifies the tree and each chunk, and so does a node that restores.
 
 use std::{collections::BTreeSet, io};
 

@@ -1,4 +1,7 @@
 //! Runs the HorizontalPodAutoscalers: gives them usage and metrics, and finds the objects that they scale.
+//!
+//! A gateway's first report of requests for a Service without pods runs its autoscaler at once. A new leader takes a
+//! workload's current size as the desired one until agents have reported their load.
 
 mod exposition;
 mod metric_cache;
@@ -11,7 +14,7 @@ use std::{
 };
 
 use copepod_api::{
-    Key, LabelSelector, Object, Plan, Status, Timestamp, TypedObject,
+    Key, LabelSelector, Object, Plan, Status, Timestamp, TypedObject, group_version,
     k8s_openapi::api::autoscaling::v2::{CrossVersionObjectReference, HorizontalPodAutoscaler},
 };
 use copepod_apiserver::Tunnels;
@@ -112,8 +115,8 @@ fn find(view: &View, key: &Key) -> Option<TypedObject<HorizontalPodAutoscaler>> 
 
 /// The object to scale. Its kind is any that has a scale, built-in or custom.
 fn target(view: &View, namespace: &str, about: &CrossVersionObjectReference) -> Result<ScaleTarget, String> {
-    let api_version = about.api_version.as_deref().unwrap_or_default();
-    let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
+    let named = group_version(about.api_version.as_deref().unwrap_or_default());
+    let (group, version) = (named.group.as_str(), named.version.as_str());
     let catalog = Catalog::of(view);
     let mut entries =
         catalog.entries().iter().filter(|entry| entry.kind.name == about.kind && entry.kind.group == group);

@@ -13,9 +13,12 @@ use copepod_replica::{Founder, RaftMember, RecoveredCluster, RecoveryError};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    JoinTarget, ServerConfig, ServerError,
-    grpc::pinned_connection,
-    membership::key_directory::{KeyDirectory, write_private_file},
+    ServerConfig, ServerError,
+    config::JoinTarget,
+    membership::{
+        key_directory::{KeyDirectory, write_private_file},
+        pinned_connection,
+    },
 };
 
 /// How long a server tries to join while the cluster has no leader.

@@ -10,10 +10,6 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-use nix::mount::{MntFlags, umount2};
-
-use crate::record;
-
 pub const KUBELET_DIRECTORY: &str = "/var/lib/kubelet";
 
 pub(crate) const PLUGINS_REGISTRY: &str = "plugins_registry";
@@ -51,28 +47,6 @@ impl KubeletDirectory {
     pub fn translate(&self, named: &Path) -> Option<PathBuf> {
         let below = named.strip_prefix(KUBELET_DIRECTORY).ok()?;
         (!below.starts_with(OF_MACHINE)).then(|| self.join(below))
-    }
-
-    /// For a node that is taken away, with its drivers: unmounts its volumes, and removes what is empty then. Files of
-    /// drivers stay, and so does all of a kubelet on the same machine.
-    pub fn tear_down(&self) -> io::Result<()> {
-        for record in record::read_all(self) {
-            for below in [record.target()].into_iter().chain(record.staging()) {
-                let path = self.join(below);
-                for mount in copepod_volumes::mounts_below(&path)? {
-                    umount2(&mount, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)?;
-                }
-                let _ = record::remove_entry(&path);
-            }
-            record.remove(self)?;
-            let _ = record.staging().and_then(|below| Some(fs::remove_dir(self.join(below.parent()?))));
-        }
-        let drivers = fs::read_dir(self.join(CSI_PLUGIN)).into_iter().flatten().flatten();
-        drivers.for_each(|driver| drop(fs::remove_dir(driver.path())));
-        for below in [PODS, PLUGINS_REGISTRY, CSI_PLUGIN, "plugins/kubernetes.io", "plugins"] {
-            let _ = fs::remove_dir(self.join(below));
-        }
-        Ok(())
     }
 
     /// Lets what drivers mount here in their containers appear on the machine. With systemd it does anyway.

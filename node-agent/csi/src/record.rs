@@ -10,11 +10,12 @@ use std::{
 
 use copepod_api::csi::CsiVolumeId;
 use copepod_base::{AtomicFile, Durability};
+use nix::mount::{MntFlags, umount2};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     KubeletDirectory,
-    directory::{CSI_PLUGIN, PODS, create_private},
+    directory::{CSI_PLUGIN, PLUGINS_REGISTRY, PODS, create_private},
 };
 
 const VOLUMES: &str = "volumes/kubernetes.io~csi";
@@ -149,5 +150,29 @@ pub(crate) fn remove_entry(path: &Path) -> io::Result<()> {
     match removed {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))),
+    }
+}
+
+impl KubeletDirectory {
+    /// For a node that is taken away, with its drivers: unmounts its volumes, and removes what is empty then. Files of
+    /// drivers stay, and so does all of a kubelet on the same machine.
+    pub fn tear_down(&self) -> io::Result<()> {
+        for record in read_all(self) {
+            for below in [record.target()].into_iter().chain(record.staging()) {
+                let path = self.join(below);
+                for mount in copepod_volumes::mounts_below(&path)? {
+                    umount2(&mount, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)?;
+                }
+                let _ = remove_entry(&path);
+            }
+            record.remove(self)?;
+            let _ = record.staging().and_then(|below| Some(fs::remove_dir(self.join(below.parent()?))));
+        }
+        let drivers = fs::read_dir(self.join(CSI_PLUGIN)).into_iter().flatten().flatten();
+        drivers.for_each(|driver| drop(fs::remove_dir(driver.path())));
+        for below in [PODS, PLUGINS_REGISTRY, CSI_PLUGIN, "plugins/kubernetes.io", "plugins"] {
+            let _ = fs::remove_dir(self.join(below));
+        }
+        Ok(())
     }
 }

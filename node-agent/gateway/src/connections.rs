@@ -1,7 +1,6 @@
 //! A client's connection: which gateway and listener it is for, and what is spoken there.
 
 mod bodiless;
-mod client_headers;
 mod drain;
 mod original_destination;
 mod recorded_stream;
@@ -9,7 +8,7 @@ mod rewound_stream;
 
 use std::{
     io,
-    net::{IpAddr, SocketAddr},
+    net::SocketAddr,
     sync::{Arc, atomic::Ordering},
     task::Poll,
     time::Duration,
@@ -17,7 +16,6 @@ use std::{
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-pub use client_headers::ClientHeaders;
 use copepod_routes::ListenerProtocol;
 use drain::DrainSignal;
 use http::Request;
@@ -38,10 +36,12 @@ use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
 
 use crate::{
     batched_stream::BatchedStream,
+    client_headers::ClientHeaders,
     client_limit::ClientSeat,
+    connection_facts::{ConnectionFacts, TlsFacts},
     proxy::Proxy,
     streams,
-    table::{ListenerGroup, RoutingTable, ServedListener, ServedPort},
+    table::{RoutingTable, ServedListener, ServedPort},
     tls::{acme, clients},
 };
 
@@ -52,39 +52,6 @@ const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 /// Room for bodies that come before they are read: for clients that are far away, and not for all to fill.
 const STREAM_WINDOW: u32 = 256 * 1024;
 const CONNECTION_WINDOW: u32 = 1 << 20;
-
-/// What requests need to know of their connection.
-#[derive(Debug)]
-pub struct ConnectionFacts {
-    pub client: IpAddr,
-    pub port: u16,
-    /// `None` until it is known that HTTP is spoken.
-    pub headers: Option<Arc<ClientHeaders>>,
-    /// In the table of ports.
-    pub port_key: String,
-    pub tls: Option<TlsFacts>,
-    pub proxy: Arc<Proxy>,
-    /// Held for as long as the connection is there, in whatever protocol.
-    _held: (ClientSeat, mpsc::Sender<()>),
-}
-
-#[derive(Debug)]
-pub struct TlsFacts {
-    pub group: Arc<ListenerGroup>,
-    pub listener: Arc<ServedListener>,
-}
-
-impl ConnectionFacts {
-    pub fn is_tls(&self) -> bool {
-        self.tls.is_some()
-    }
-}
-
-impl Drop for ConnectionFacts {
-    fn drop(&mut self) {
-        self.proxy.metrics().n_connections.fetch_sub(1, Ordering::Relaxed);
-    }
-}
 
 /// Serves a connection to its end. `drain` says that it should come soon.
 pub async fn serve(

@@ -10,17 +10,22 @@
 
 mod access_log;
 mod batched_stream;
+mod client_headers;
 mod client_limit;
+mod connection_facts;
 mod connections;
 mod control;
 mod datagrams;
 mod demand;
 mod difference;
+mod escapes;
+mod header_changes;
 mod metrics;
 mod pods;
 mod ports;
 mod privileges;
 mod proxy;
+mod refusal;
 mod requests;
 mod streams;
 mod table;

@@ -24,17 +24,16 @@ use hyper::body::Incoming;
 
 pub use answer::AnswerBody;
 use answer::RequestRecord;
-pub use path::decoded;
-pub use refusal::{Refusal, refuse};
 use retries::PodAnswer;
 use routing::{Destination, RoutedRequest};
 use upgrades::Upgrade;
 
 use crate::{
     access_log::LogEntry,
-    connections::ConnectionFacts,
+    connection_facts::ConnectionFacts,
     pods::{ClientBody, Endpoint, PodBackend, PodRequest},
     proxy::Proxy,
+    refusal::{Refusal, refuse},
     table::{CompiledAction, CompiledBackend, RoutingTable},
 };
 

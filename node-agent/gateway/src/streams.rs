@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use crate::{
-    connections::ConnectionFacts,
+    connection_facts::ConnectionFacts,
     pods::{PodBackend, PodError, PodStream, RequestGuard},
     table::{RoutingTable, choose_by_weight},
 };

@@ -20,7 +20,7 @@ use copepod_routes::{Backend, GatewayUpdate, ListenerProtocol, StreamRoute, TlsC
 use imbl::{HashMap, OrdMap, OrdSet};
 use rustls::sign::CertifiedKey;
 
-pub use action::{CompiledAction, CompiledBackend, CompiledChanges, choose_by_weight};
+pub use action::{CompiledAction, CompiledBackend, choose_by_weight};
 pub use host::{CompiledPath, HostRoutes, RequestLook};
 use patterns::HostPatterns;
 pub use port::{ListenerGroup, ServedListener, ServedPort};

@@ -16,6 +16,7 @@
 //!
 //! What is deliberately absent: nothing is executed, nothing is sent to a registry, and no image is ever changed.
 
+mod access;
 mod digest;
 mod error;
 mod layer;
@@ -28,10 +29,10 @@ mod store;
 #[cfg(test)]
 mod tests;
 
+pub use access::{ImageAccess, ImageAccessPolicy};
 pub use digest::Digest;
 pub use error::ImageError;
 pub use manifest::Platform;
-pub use pull::access::{ImageAccess, ImageAccessPolicy};
 pub use pull::{EnsureError, NodeCredentialSource, PullProgress, Puller, RegistryPullPolicy};
 pub use reference::Reference;
 pub use registry::credentials::{RegistryAuthConfig, matching_credentials, pattern_matches};

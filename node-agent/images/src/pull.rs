@@ -1,6 +1,5 @@
 //! Makes sure that an image is in the store, and pulls it if it is not.
 
-pub(crate) mod access;
 pub(crate) mod blob;
 pub(crate) mod fetch;
 pub(crate) mod reuse;

@@ -25,8 +25,11 @@ use nix::{
 
 use crate::{
     Digest, ImageError, Layer, Store,
-    layer::{implied_directories, remove_tree, unpack_once},
-    store::garbage_collection::{Lease, this_boot},
+    layer::{implied_directories, remove_tree},
+    store::{
+        garbage_collection::{Lease, this_boot},
+        layers::unpack_once,
+    },
 };
 
 mod idmapped;

@@ -16,6 +16,7 @@ pub(crate) mod build;
 pub(crate) mod garbage_collection;
 pub(crate) mod gc_policy;
 pub(crate) mod import;
+pub(crate) mod layers;
 pub(crate) mod pushed;
 
 use std::{
@@ -36,7 +37,6 @@ use copepod_base::{AtomicFile, Durability, sync_parent};
 use crate::{
     Digest, ImageAccess, ImageAccessPolicy, ImageError, Platform, Reference, RegistryAuthConfig,
     digest::Hasher,
-    layer,
     manifest::{Configuration, DOCUMENT_BYTES_MAX, ImageManifest, ManifestOrIndex, architecture},
 };
 
@@ -241,7 +241,7 @@ impl Store {
     /// Unpacks the layers of an image that are not unpacked yet.
     pub fn unpack(&self, image: &StoredImage) -> Result<(), ImageError> {
         let _shared = self.lock_shared()?;
-        image.layers.iter().try_for_each(|layer| layer::unpack_once(self, layer))
+        image.layers.iter().try_for_each(|layer| layers::unpack_once(self, layer))
     }
 
     pub(crate) fn complete_image(&self, manifest: &Digest) -> Result<Option<StoredImage>, ImageError> {

@@ -1,5 +1,8 @@
 //! The services, host ports and isolated pods of a node, and the rules that follow from them, kept up to date change by
 //! change.
+//!
+//! Each Service and pod owns its elements of the nftables table, and only those that differ are sent. At rest, every
+//! ten minutes, the result is compared with one built from scratch; a difference is logged as an error and repaired.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

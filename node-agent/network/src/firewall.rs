@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::netfilter::{
-    nfnetlink::{NFTABLES, NetfilterSocket, find},
+    nfnetlink::{NFTABLES, NetfilterSocket, find, generation_on},
     uapi::*,
 };
 
@@ -235,14 +235,6 @@ pub fn has_legacy_tables() -> bool {
 /// The generation of nftables, which changes with every transaction.
 pub fn generation() -> Option<u32> {
     generation_on(&mut NetfilterSocket::open().ok()?)
-}
-
-pub fn generation_on(socket: &mut NetfilterSocket) -> Option<u32> {
-    let mut found = None;
-    let read =
-        |message: &[u8]| found = find(message, NFTA_GEN_ID).and_then(|id| id.try_into().ok()).map(u32::from_be_bytes);
-    socket.ask(NFTABLES | NFT_MSG_GETGEN, &[], read).ok()?;
-    found
 }
 
 /// The base chains of other programs at this hook, by family, table and name. The kernel is asked, since most machines

@@ -5,12 +5,11 @@
 //! endpoints changes elements, all in one transaction. DNS queries for names of the cluster are answered from memory.
 
 mod announcer;
-mod connectivity_check;
 mod data_path;
 mod dns;
+mod error;
 pub mod firewall;
 mod layout;
-mod monitor;
 mod netfilter;
 mod node_network;
 mod pod_state;
@@ -22,10 +21,10 @@ pub use announcer::AddressAnnouncer;
 pub use data_path::DataPathChanges;
 pub use dns::DnsSearchPath;
 pub use dns::resolv_conf::{DnsConfig, DnsPolicy, RESOLV_CONF, host_resolv_conf, resolv_conf};
+pub use error::NetworkError;
 pub use layout::NetworkLayout;
-pub use monitor::NetworkCondition;
 pub use netfilter::policies::{AllowedTraffic, PeerSetName, PodIsolation, PolicyPeers, PolicyPorts, PolicyRules};
-pub use node_network::{NetworkError, NodeNetwork, NodeNetworkConfig, PodLink};
+pub use node_network::{NodeNetwork, NodeNetworkConfig, PodLink, monitor::NetworkCondition};
 pub use pod_state::settings::PodNetworkSettings;
 pub use refusals::DataPathPart;
 pub use routing::vxlan::{PORT as TUNNEL_PORT, TunnelMode};

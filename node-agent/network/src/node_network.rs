@@ -1,5 +1,9 @@
 //! The network of one node: the interface for the agent.
 
+mod connectivity_check;
+pub(crate) mod monitor;
+mod reachability;
+
 use std::{
     net::Ipv4Addr,
     path::{Path, PathBuf},
@@ -7,6 +11,8 @@ use std::{
 };
 
 use copepod_primitives::cidr::Ipv4Net;
+use monitor::NetworkCondition;
+use reachability::PeerReachability;
 use rtnetlink::Handle;
 use tokio::sync::{Notify, watch};
 
@@ -14,13 +20,13 @@ use crate::{
     DataPathPart, NetworkLayout, TunnelMode,
     data_path::{DataPath, DataPathChanges},
     dns::{ClusterZone, DnsServer},
-    monitor::{self, NetworkCondition},
+    error::NetworkError,
     netfilter::{base_chains::BaseChainParams, table::NftTable},
     pod_state::{
         ipam::Ipam,
         settings::{PodNetworkSettings, PodSettingsStore},
     },
-    routing::{links, reachability::PeerReachability, routes, vxlan},
+    routing::{links, routes, vxlan},
 };
 
 pub struct NodeNetworkConfig {
@@ -39,30 +45,6 @@ pub struct NodeNetworkConfig {
 pub struct PodLink {
     pub uid: String,
     pub settings: PodNetworkSettings,
-}
-
-#[derive(Debug, thiserror::Error)]
-pub enum NetworkError {
-    #[error("{what}: {error}")]
-    Io { what: String, error: std::io::Error },
-    #[error("{what}: {error}")]
-    Netlink { what: &'static str, error: rtnetlink::Error },
-    #[error("the node has no pod CIDR yet")]
-    NoRange,
-    #[error("no free IP address in pod CIDR {0}")]
-    Full(String),
-    #[error("{0}")]
-    Other(String),
-}
-
-impl NetworkError {
-    pub(crate) fn io(what: impl std::fmt::Display, error: std::io::Error) -> NetworkError {
-        NetworkError::Io { what: what.to_string(), error }
-    }
-
-    pub(crate) fn netlink(what: &'static str, error: rtnetlink::Error) -> NetworkError {
-        NetworkError::Netlink { what, error }
-    }
 }
 
 pub struct NodeNetwork {

@@ -2,6 +2,5 @@
 
 pub(crate) mod links;
 pub(crate) mod probe;
-pub(crate) mod reachability;
 pub(crate) mod routes;
 pub(crate) mod vxlan;

@@ -15,7 +15,7 @@ use copepod_host::{eviction, node_conditions::NodeConditions};
 use copepod_pods::{
     PodFailure,
     admission::{self, NodeProperties},
-    resize::NodeHeadroom,
+    observed::NodeHeadroom,
 };
 use k8s_openapi::api::core::v1::{self as core, Pod};
 

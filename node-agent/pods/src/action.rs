@@ -2,7 +2,7 @@
 
 use copepod_api::Timestamp;
 
-use crate::{PodFailure, probe::ProbeKind};
+use crate::probe::ProbeKind;
 
 /// One thing to do, as data: the agent carries it out and records the outcome in `ObservedPod`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -93,4 +93,20 @@ impl NextActions {
     pub(crate) fn at(&mut self, at: Timestamp) {
         self.look_again = Some(self.look_again.map_or(at, |earlier| earlier.min(at)));
     }
+}
+
+/// The pod failed as a whole and will not run again.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PodFailure {
+    /// `DeadlineExceeded`, `Evicted`, `SysctlForbidden`.
+    pub reason: String,
+    pub message: String,
+}
+
+/// True if the time `at` has come. Otherwise requests another look at that time.
+pub(crate) fn wait_until(at: Timestamp, now: Timestamp, actions: &mut NextActions) -> bool {
+    if now < at {
+        actions.at(at);
+    }
+    now >= at
 }

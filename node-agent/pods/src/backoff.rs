@@ -11,7 +11,7 @@ use copepod_api::{
     time::{SignedDuration, Timestamp},
 };
 
-use crate::observed::{AttemptFailure, ContainerTermination};
+use crate::observed::{AttemptFailure, ContainerTermination, ObservedContainer, RunState};
 
 /// With a shorter first wait, a container that cannot work burns a CPU. With a longer one, every pod pays for a
 /// dependency that comes up a moment late. Operators watch a crash loop while they fix its cause, and Kubernetes'
@@ -72,4 +72,16 @@ fn delay(backoff: Backoff, n_failures: u32) -> SignedDuration {
 
 pub(crate) fn later(at: Timestamp, by: SignedDuration) -> Timestamp {
     at.checked_add(by).unwrap_or(Timestamp::MAX)
+}
+
+impl ObservedContainer {
+    /// The newest run ended.
+    pub fn ended_with(&mut self, ended: ContainerTermination) {
+        self.ends = ends_after(self.ends, &ended);
+        self.probes.clear();
+        self.stopped_since = self.stop.take().map(|stop| stop.since);
+        if let Some(run) = &mut self.run {
+            run.state = RunState::Ended(ended);
+        }
+    }
 }

@@ -8,6 +8,7 @@
 pub mod action;
 pub mod admission;
 pub mod backoff;
+mod container_checks;
 pub mod downward_api;
 pub mod env;
 mod env_file;
@@ -22,12 +23,13 @@ pub mod termination;
 #[cfg(test)]
 mod tests;
 
-pub use action::{ActionKey, NextActions, PodAction};
-pub use next::{DesiredPod, next};
+pub use action::{ActionKey, NextActions, PodAction, PodFailure};
+pub use next::next;
 pub use observed::{
     AttemptFailure, ContainerRun, ContainerTermination, ObservedContainer, ObservedImage, ObservedPod, ObservedSandbox,
-    PodFailure, RunSetup, RunState, VolumeSetup,
+    RunSetup, RunState, VolumeSetup,
 };
 pub use probe::{ProbeKind, ProbeRecord};
 pub use qos::QosClass;
+pub use spec::DesiredPod;
 pub use status::{is_beginning, is_marked_node_lost, status};

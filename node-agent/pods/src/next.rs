@@ -4,12 +4,15 @@ use copepod_api::time::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use crate::{
-    NextActions, ObservedPod, PodAction, PodFailure, admission,
+    NextActions, ObservedPod, PodAction, PodFailure,
+    action::wait_until,
+    admission,
     backoff::{self, later},
-    observed::{LifecycleHookState, ObservedContainer, ObservedImage, ObservedSandbox, VolumeSetup},
+    container_checks::{RestartCause, ask, failed},
+    observed::{LifecycleHookState, ObservedContainer, ObservedImage, ObservedSandbox, VolumeSetup, seen},
     probe::ProbeKind,
     resize,
-    spec::{self, RestartDecision},
+    spec::{self, DesiredPod, RestartDecision},
     termination,
 };
 
@@ -19,21 +22,6 @@ const REFUSAL_WAIT: SignedDuration = SignedDuration::from_secs(2);
 
 /// How often the resources of the node are checked again meanwhile.
 const ROOM_AGAIN: SignedDuration = SignedDuration::from_millis(100);
-
-/// A pod of this machine, and whether it should be here.
-#[derive(Clone, Copy, Debug)]
-pub struct DesiredPod<'a> {
-    /// The newest version that the agent has received.
-    pub pod: &'a Pod,
-    /// False once the control plane no longer knows the pod, or has assigned it to another node.
-    pub wanted: bool,
-}
-
-impl DesiredPod<'_> {
-    pub fn is_leaving(&self) -> bool {
-        !self.wanted || self.pod.metadata.deletion_timestamp.is_some()
-    }
-}
 
 /// Decides what to do now for one pod, and when to call this again.
 ///
@@ -350,22 +338,6 @@ fn start(container: &Container, seen: &ObservedContainer, now: Timestamp, ready:
     }
 }
 
-/// Why a running container must be restarted: its hook failed, or its liveness or startup probe.
-pub(crate) enum RestartCause {
-    Hook,
-    Probe(ProbeKind),
-}
-
-pub(crate) fn failed(container: &Container, seen: &ObservedContainer) -> Option<RestartCause> {
-    if seen.running().is_some_and(|(run, _)| run.post_start == LifecycleHookState::Failed) {
-        return Some(RestartCause::Hook);
-    }
-    let has_failed = |kind: &ProbeKind| {
-        kind.of(container).is_some() && seen.probes.get(kind).and_then(|record| record.verdict) == Some(false)
-    };
-    [ProbeKind::Liveness, ProbeKind::Startup].into_iter().find(has_failed).map(RestartCause::Probe)
-}
-
 /// Runs the postStart hook and the probes of a running container.
 fn run_hooks_and_probes(container: &Container, seen: &ObservedContainer, now: Timestamp, actions: &mut NextActions) {
     let Some((run, _)) = seen.running() else { return };
@@ -380,39 +352,9 @@ fn run_hooks_and_probes(container: &Container, seen: &ObservedContainer, now: Ti
     }
 }
 
-fn ask(container: &Container, seen: &ObservedContainer, kind: ProbeKind, now: Timestamp, actions: &mut NextActions) {
-    let (Some(probe), Some((_, since))) = (kind.of(container), seen.running()) else { return };
-    let due = seen.probes.get(&kind).cloned().unwrap_or_default().due(kind, probe, since);
-    if wait_until(due, now, actions) {
-        actions.push(PodAction::Probe { container: container.name.clone(), kind });
-    }
-}
-
-/// Readiness probes continue in terminating containers until they exit: if a service has no other endpoint, it still
-/// sends them requests.
-pub(crate) fn probe_terminating(pod: &Pod, observed: &ObservedPod, now: Timestamp, actions: &mut NextActions) {
-    for container in spec::all_containers(pod) {
-        if let Some(seen) = seen(observed, container).filter(|seen| seen.started(container)) {
-            ask(container, seen, ProbeKind::Readiness, now, actions);
-        }
-    }
-}
-
-pub(crate) fn seen<'a>(observed: &'a ObservedPod, container: &Container) -> Option<&'a ObservedContainer> {
-    observed.containers.get(&container.name).map(|seen| &**seen)
-}
-
 fn ended_code(observed: &ObservedPod, container: &Container) -> Option<i32> {
     seen(observed, container)
         .filter(|seen| !seen.restarts_with_all)
         .and_then(ObservedContainer::ended)
         .map(|ended| ended.exit_code)
-}
-
-/// True if the time `at` has come. Otherwise requests another look at that time.
-fn wait_until(at: Timestamp, now: Timestamp, actions: &mut NextActions) -> bool {
-    if now < at {
-        actions.at(at);
-    }
-    now >= at
 }

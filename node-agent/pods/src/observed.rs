@@ -7,13 +7,17 @@ use std::{
     sync::Arc,
 };
 
-use copepod_api::time::{SignedDuration, Timestamp};
+use copepod_api::{
+    pod::resource_requests::ResourceAmounts,
+    time::{SignedDuration, Timestamp},
+};
 use k8s_openapi::api::core::v1::{
-    ContainerStatus, ContainerUser, Pod, PodStatus, ResourceRequirements, VolumeMountStatus,
+    Container, ContainerStatus, ContainerUser, Pod, PodStatus, ResourceRequirements, VolumeMountStatus,
 };
 
 use crate::{
-    ActionKey, backoff,
+    ActionKey,
+    action::PodFailure,
     probe::{ProbeKind, ProbeRecord},
     spec,
 };
@@ -49,7 +53,7 @@ pub struct ObservedPod {
     /// Nothing of the pod is left on this machine.
     pub gone: bool,
     /// The resources that the machine has for the pod. Only looked up for a resize.
-    pub headroom: Option<crate::resize::NodeHeadroom>,
+    pub headroom: Option<NodeHeadroom>,
     /// The status that was reported last: unchanged conditions keep their transition times.
     pub reported: Option<Arc<PodStatus>>,
 }
@@ -242,14 +246,6 @@ pub struct StopRecord {
     pub deadline: Option<Timestamp>,
 }
 
-/// The pod failed as a whole and will not run again.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PodFailure {
-    /// `DeadlineExceeded`, `Evicted`, `SysctlForbidden`.
-    pub reason: String,
-    pub message: String,
-}
-
 impl ObservedContainer {
     pub fn running(&self) -> Option<(&ContainerRun, Timestamp)> {
         match &self.run {
@@ -287,16 +283,6 @@ impl ObservedContainer {
         self.stopped_since = None;
         self.setup = RunSetup::default();
         self.probes.clear();
-    }
-
-    /// The newest run ended.
-    pub fn ended_with(&mut self, ended: ContainerTermination) {
-        self.ends = backoff::ends_after(self.ends, &ended);
-        self.probes.clear();
-        self.stopped_since = self.stop.take().map(|stop| stop.since);
-        if let Some(run) = &mut self.run {
-            run.state = RunState::Ended(ended);
-        }
     }
 
     /// Whether the startup probe has passed and the postStart hook has finished.
@@ -350,4 +336,15 @@ impl ObservedPod {
         let is_starting = self.busy.iter().any(|key| matches!(key, ActionKey::Start(_)));
         is_starting || self.containers.values().any(|seen| seen.running().is_some())
     }
+}
+
+/// The resources of the machine, and what other pods have reserved of them.
+#[derive(Clone, Debug, Default)]
+pub struct NodeHeadroom {
+    pub allocatable: ResourceAmounts,
+    pub taken: ResourceAmounts,
+}
+
+pub(crate) fn seen<'a>(observed: &'a ObservedPod, container: &Container) -> Option<&'a ObservedContainer> {
+    observed.containers.get(&container.name).map(|seen| &**seen)
 }

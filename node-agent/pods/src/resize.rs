@@ -17,8 +17,7 @@ use k8s_openapi::{
 
 use crate::{
     ObservedPod,
-    next::seen,
-    observed::{ContainerRun, ObservedContainer},
+    observed::{ContainerRun, ObservedContainer, seen},
     qos::amount,
     spec,
 };
@@ -29,13 +28,6 @@ const RESIZABLE: [&str; 2] = ["cpu", "memory"];
 /// How long a deferred resize waits before it is checked again. Room appears when another pod ends, and nothing wakes
 /// this pod then. The check only sums up the pods of one machine, which is cheap.
 pub const LOOK_AGAIN: SignedDuration = SignedDuration::from_secs(5);
-
-/// The resources of the machine, and what other pods have reserved of them.
-#[derive(Clone, Debug, Default)]
-pub struct NodeHeadroom {
-    pub allocatable: ResourceAmounts,
-    pub taken: ResourceAmounts,
-}
 
 /// Why a resize is not carried out.
 #[derive(Clone, Debug, PartialEq, Eq)]

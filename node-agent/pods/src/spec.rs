@@ -211,6 +211,21 @@ pub fn check_volume_mode(pod: &Pod, claim: &PersistentVolumeClaim) -> Result<(),
     }
 }
 
+/// A pod of this machine, and whether it should be here.
+#[derive(Clone, Copy, Debug)]
+pub struct DesiredPod<'a> {
+    /// The newest version that the agent has received.
+    pub pod: &'a Pod,
+    /// False once the control plane no longer knows the pod, or has assigned it to another node.
+    pub wanted: bool,
+}
+
+impl DesiredPod<'_> {
+    pub fn is_leaving(&self) -> bool {
+        !self.wanted || self.pod.metadata.deletion_timestamp.is_some()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -11,9 +11,10 @@ use k8s_openapi::{
 
 use crate::{
     ObservedPod, PodFailure, QosClass, admission, backoff,
-    next::{has_begun, has_ended, restarts_all, runs_again, seen},
+    next::{has_begun, has_ended, restarts_all, runs_again},
     observed::{
         AttemptFailure, ContainerTermination, ObservedContainer, ObservedImage, ObservedSandbox, RunState, VolumeSetup,
+        seen,
     },
     resize, spec,
 };

@@ -10,9 +10,9 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use crate::{
     NextActions, ObservedPod, PodAction,
     backoff::later,
-    next::{DesiredPod, RestartCause, failed, probe_terminating, seen},
-    observed::{LifecycleHookState, ObservedContainer, ObservedSandbox},
-    spec,
+    container_checks::{RestartCause, failed, probe_terminating},
+    observed::{LifecycleHookState, ObservedContainer, ObservedSandbox, seen},
+    spec::{self, DesiredPod},
 };
 
 /// How long a terminating pod waits to be released. The control plane does not wait for nodes that do not answer. This

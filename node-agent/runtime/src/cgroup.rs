@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{Resources, oci::CPU_PERIOD};
+use crate::Resources;
 
 pub const ROOT: &str = "/sys/fs/cgroup";
 
@@ -256,6 +256,9 @@ fn children(directory: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path()).collect()
 }
+
+/// The period that CPU quotas are counted over, in microseconds.
+pub const CPU_PERIOD: u64 = 100_000;
 
 #[cfg(test)]
 mod tests {

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::{
     AppArmor, ContainerSpec, Propagation, SandboxSpec, Seccomp, StartError,
-    cgroup::{self, CgroupLayout},
+    cgroup::{self, CPU_PERIOD, CgroupLayout},
     devices::{self, DeviceRule},
     host::lsm,
 };
@@ -30,9 +30,6 @@ pub const MASKED_PATHS: [&str; 11] = [
 ];
 
 pub const READONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
-
-/// The period that CPU quotas are counted over, in microseconds.
-pub const CPU_PERIOD: u64 = 100_000;
 
 /// The terminal type for programs, unless the pod sets another one.
 pub const DEFAULT_TERM: &str = "TERM=xterm";

@@ -17,7 +17,7 @@ use time::OffsetDateTime;
 
 use crate::{
     SERVER_NAME, SERVERS_GROUP, proof_of_possession,
-    x509::{CertificateContent, CertificateUsages, IssuerFields},
+    x509::{CertificateContent, CertificateUsages, IdentityError, IssuerFields},
 };
 
 /// The authority outlives every certificate that it issues. To replace it, all machines have to join again.
@@ -32,16 +32,6 @@ const CLOCK_SKEW: Duration = Duration::from_secs(3600);
 /// Names and addresses by which clients reach a server besides [`SERVER_NAME`], in every cluster.
 const SERVER_NAMES: [&str; 6] =
     [SERVER_NAME, "localhost", "127.0.0.1", "kubernetes", "kubernetes.default", "kubernetes.default.svc"];
-
-#[derive(Debug, thiserror::Error)]
-pub enum IdentityError {
-    #[error("failed to issue a certificate: {0}")]
-    Certificate(#[from] rcgen::Error),
-    #[error("TLS: {0}")]
-    Tls(#[from] rustls::Error),
-    #[error("{0}")]
-    Pem(String),
-}
 
 /// A certificate with its key, both as PEM.
 #[derive(Clone)]

@@ -19,7 +19,7 @@ mod x509;
 
 pub use application_authority::ApplicationAuthority;
 pub use application_keys::{ApplicationKey, chain_expiry};
-pub use certificate_authority::{CertificateAuthority, IdentityError, IssuedCertificate};
+pub use certificate_authority::{CertificateAuthority, IssuedCertificate};
 pub use front_proxy::FrontProxyAuthority;
 pub use join_tokens::{
     JoinToken, JoinTokenError, JoinTokenTerms, JoinTokens, JoiningRole, MintedJoinToken, requested_key,
@@ -31,7 +31,7 @@ pub use signing_requests::VerifiedSigningRequest;
 pub use tls::{
     CREDENTIAL_ID, certificate_expiry, client_config, pinned_client_config, server_config, user_of_certificate,
 };
-pub use x509::CertificateUsages;
+pub use x509::{CertificateUsages, IdentityError};
 
 /// The name in every server's certificate. Clients check it, whatever address they connect to.
 pub const SERVER_NAME: &str = "copepod";

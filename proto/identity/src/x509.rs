@@ -14,8 +14,6 @@ use rand::Rng;
 use rcgen::{KeyPair, SigningKey};
 use time::OffsetDateTime;
 
-use crate::IdentityError;
-
 const KEY_USAGE: &[u8] = &[0x55, 0x1d, 0x0f];
 const EXTENDED_KEY_USAGE: &[u8] = &[0x55, 0x1d, 0x25];
 const BASIC_CONSTRAINTS: &[u8] = &[0x55, 0x1d, 0x13];
@@ -200,4 +198,14 @@ fn der_time(at: OffsetDateTime) -> Vec<u8> {
         year @ ..=LAST_SHORT => value(der::UTC_TIME, &[format!("{:02}{rest}", year % 100).as_bytes()]),
         year => value(der::GENERALIZED_TIME, &[format!("{year:04}{rest}").as_bytes()]),
     }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum IdentityError {
+    #[error("failed to issue a certificate: {0}")]
+    Certificate(#[from] rcgen::Error),
+    #[error("TLS: {0}")]
+    Tls(#[from] rustls::Error),
+    #[error("{0}")]
+    Pem(String),
 }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt, fs, path::Path, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::goals;
+use crate::goals::{self, Goal};
 
 /// One measured figure. `what` names it and identifies it in an earlier run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -15,22 +15,6 @@ pub struct Figure {
     /// The least or the most that it should be.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub goal: Option<Goal>,
-}
-
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub enum Goal {
-    AtLeast(f64),
-    AtMost(f64),
-}
-
-impl Goal {
-    fn is_met(self, value: f64) -> bool {
-        match self {
-            Goal::AtLeast(goal) => value >= goal,
-            Goal::AtMost(goal) => value <= goal,
-        }
-    }
 }
 
 impl fmt::Display for Goal {

@@ -1,6 +1,7 @@
 //! Goals for whole clusters: a fraction of what Kubernetes 1.36 takes on such a machine (2 cores).
 
-use crate::figures::Goal::{self, AtLeast, AtMost};
+use Goal::{AtLeast, AtMost};
+use serde::{Deserialize, Serialize};
 
 /// Figures of `copepod bench`, by name. Beside each stands what kube-apiserver, etcd, controller manager, scheduler,
 /// kubelet and containerd were measured to take.
@@ -35,4 +36,20 @@ const YARDSTICKS: &[(&str, Goal)] = &[
 
 pub fn goal(what: &str) -> Option<Goal> {
     YARDSTICKS.iter().find(|(name, _)| *name == what).map(|(_, goal)| *goal)
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Goal {
+    AtLeast(f64),
+    AtMost(f64),
+}
+
+impl Goal {
+    pub(crate) fn is_met(self, value: f64) -> bool {
+        match self {
+            Goal::AtLeast(goal) => value >= goal,
+            Goal::AtMost(goal) => value <= goal,
+        }
+    }
 }

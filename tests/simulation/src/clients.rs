@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use copepod_api::{DeleteOptions, Request, RequestAction, Revision, User, k8s_openapi::api::core::v1::ConfigMap};
+use copepod_api::{
+    DeleteOptions, Key, Request, RequestAction, Revision, User, k8s_openapi::api::core::v1::ConfigMap,
+    resource::CONFIG_MAPS,
+};
 use copepod_store::View;
 use serde_json::{Value, json};
 
@@ -14,7 +17,6 @@ use crate::{
     },
     random::SimRng,
     server::SimRequestOutcome,
-    world::{create, key},
 };
 
 /// Objects that are created and deleted; few, so that clients conflict.
@@ -174,4 +176,17 @@ fn check_pair(view: &View, facts: &mut SimHistory) {
 fn value(bytes: &[u8]) -> u64 {
     let object: Value = serde_json::from_slice(bytes).unwrap_or_default();
     object["data"]["value"].as_str().and_then(|text| text.parse().ok()).unwrap_or(0)
+}
+
+/// The key of a client's object.
+pub fn key(name: &str) -> Key {
+    Key::new(CONFIG_MAPS, "default", name.to_owned())
+}
+
+/// A request that creates a client's object.
+pub fn create(user: &User, name: &str, value: u64) -> Request {
+    let object = json!({
+        "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"value": value.to_string()},
+    });
+    Request::of::<ConfigMap>(user, "default", name, "", RequestAction::Create { object })
 }

@@ -5,11 +5,7 @@
 //! which key is reconciled when, as in `control-plane/src/leader/controller_manager.rs`. The scheduler decides, takes
 //! in events until all its requests are answered, and decides again, as in `control-plane/src/leader/scheduling.rs`.
 
-use std::{
-    collections::BTreeMap,
-    task::{Context, Poll, Waker},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use copepod_api::{
     DeleteOptions, Request, Status, Timestamp, User,
@@ -22,12 +18,12 @@ use copepod_controllers::{
 };
 use copepod_replica::{Replica, ReplicaCursor};
 use copepod_scheduler::Scheduler;
-use copepod_store::{Cursor, View, WatchEvent, WatchEventKind};
+use copepod_store::{View, WatchEvent, WatchEventKind};
 
 use crate::{
     Mutation,
     fault_plan::MS,
-    node_sessions::{self, NodeFrontend},
+    node_sessions::{self, NodeFrontend, drain},
     random::SimRng,
     server::SimRequestOutcome,
 };
@@ -294,18 +290,4 @@ fn given_up(view: &View, node: &str) -> Vec<Request> {
     let delete =
         |key: &copepod_api::Key| Request::delete::<Pod>(&User::system("admin"), key.namespace(), key.name(), options());
     leaving.map(|pod| delete(&pod.key)).collect()
-}
-
-/// The events since the last call; `None` if the history does not reach back that far.
-pub fn drain(cursor: &mut ReplicaCursor) -> Option<Vec<WatchEvent>> {
-    let mut context = Context::from_waker(Waker::noop());
-    let mut events = Vec::new();
-    loop {
-        let next = cursor.next().as_mut().poll(&mut context);
-        match next {
-            Poll::Ready(Ok(more)) => events.extend(more),
-            Poll::Ready(Err(_)) => return None,
-            Poll::Pending => return Some(events),
-        }
-    }
 }

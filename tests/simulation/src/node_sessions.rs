@@ -7,6 +7,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    task::{Context, Poll, Waker},
     time::Duration,
 };
 
@@ -23,7 +24,6 @@ use serde_json::Value;
 use crate::{
     Mutation,
     fault_plan::{MS, SECOND},
-    leader_loops::drain,
     random::SimRng,
 };
 
@@ -422,4 +422,18 @@ impl NodeFrontend {
 
 fn user(node: &str) -> User {
     User { name: format!("system:node:{node}").into(), groups: vec!["system:nodes".into()], ..User::default() }
+}
+
+/// The events since the last call; `None` if the history does not reach back that far.
+pub fn drain(cursor: &mut ReplicaCursor) -> Option<Vec<WatchEvent>> {
+    let mut context = Context::from_waker(Waker::noop());
+    let mut events = Vec::new();
+    loop {
+        let next = cursor.next().as_mut().poll(&mut context);
+        match next {
+            Poll::Ready(Ok(more)) => events.extend(more),
+            Poll::Ready(Err(_)) => return None,
+            Poll::Pending => return Some(events),
+        }
+    }
 }

@@ -20,10 +20,8 @@ use std::{
 
 use bytes::Bytes;
 use copepod_api::{
-    Key, Request, RequestAction, Revision, Timestamp, User,
-    k8s_openapi::api::core::v1::{ConfigMap, Namespace},
-    resource::CONFIG_MAPS,
-    time::SignedDuration,
+    Key, Request, RequestAction, Revision, Timestamp, User, k8s_openapi::api::core::v1::Namespace,
+    resource::CONFIG_MAPS, time::SignedDuration,
 };
 use copepod_replica::{OpenError, RaftMember, ReadyOutcome, ReplicaCursor, SnapshotDelivery, TICK};
 use copepod_store::{Cursor, View};
@@ -391,17 +389,4 @@ impl SimWorld {
 fn contents(view: &View) -> Vec<(Key, Revision, Bytes)> {
     let objects = view.resources().flat_map(|resource| view.objects(resource, None));
     objects.map(|object| (object.key.clone(), object.revision, object.bytes())).collect()
-}
-
-/// The key of a client's object.
-pub fn key(name: &str) -> Key {
-    Key::new(CONFIG_MAPS, "default", name.to_owned())
-}
-
-/// A request that creates a client's object.
-pub fn create(user: &User, name: &str, value: u64) -> Request {
-    let object = json!({
-        "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"value": value.to_string()},
-    });
-    Request::of::<ConfigMap>(user, "default", name, "", RequestAction::Create { object })
 }

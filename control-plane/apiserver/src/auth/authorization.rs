@@ -11,7 +11,7 @@ use copepod_api::{Resource, Status, StatusResult, User, resource};
 use copepod_identity::SERVERS_GROUP;
 use copepod_store::View;
 
-use crate::requests::{query::Query, route::RequestInfo};
+use crate::requests::{query::Query, request_info::RequestInfo};
 
 /// The RBAC index, as of the last request.
 #[derive(Default)]

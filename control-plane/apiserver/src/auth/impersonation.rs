@@ -7,9 +7,9 @@ use copepod_access::{AccessRequest, RequestAttributes, SERVICE_ACCOUNT_PREFIX, p
 use copepod_api::{Status, StatusResult, User};
 use http::{HeaderMap, HeaderName};
 
-use crate::auth::{
-    authentication::{self, ANONYMOUS, AUTHENTICATED, UNAUTHENTICATED},
-    authorization::Authorizer,
+use crate::{
+    auth::authorization::Authorizer,
+    requests::users::{self, ANONYMOUS, AUTHENTICATED, UNAUTHENTICATED},
 };
 
 const USER: HeaderName = HeaderName::from_static("impersonate-user");
@@ -30,10 +30,10 @@ pub fn impersonated_user(authorizer: &Authorizer, caller: User, headers: &Header
         };
     };
     let mut user = User {
-        name: authentication::text(name)?,
-        uid: headers.get(UID).map(authentication::text).transpose()?,
-        groups: headers.get_all(GROUP).iter().map(authentication::text).collect::<StatusResult<_>>()?,
-        extra: authentication::extra(headers, EXTRA)?,
+        name: users::text(name)?,
+        uid: headers.get(UID).map(users::text).transpose()?,
+        groups: headers.get_all(GROUP).iter().map(users::text).collect::<StatusResult<_>>()?,
+        extra: users::extra(headers, EXTRA)?,
     };
     let account = user.name.strip_prefix(SERVICE_ACCOUNT_PREFIX).and_then(|account| account.split_once(':'));
     let may = |group: &str, resource: &str, subresource: &str, namespace: &str, name: &str| {

@@ -1,8 +1,7 @@
 //! Bearer tokens: those of service accounts, and bootstrap tokens.
 
 mod bootstrap;
-mod service_account;
-mod token_request;
+pub(crate) mod service_account;
 
 use std::sync::Arc;
 
@@ -13,10 +12,7 @@ use copepod_identity::AccountKeys;
 use copepod_store::{ClusterStore, View};
 use serde_json::{Value, json};
 
-use service_account::{BoundObject, claims};
-pub use token_request::{answer as issue, pod_token};
-
-use crate::requests::{handler::ApiFrontend, response};
+use crate::requests::response;
 
 /// The signing keys of service account tokens, read at first use and again when their Secret changes.
 #[derive(Default)]
@@ -48,8 +44,8 @@ impl AccountKeysCache {
 }
 
 /// The issuer and the address of its keys, for programs that verify tokens themselves (OpenID Connect Discovery).
-pub fn openid_configuration(front: &ApiFrontend) -> Response {
-    let issuer = service_account::issuer(&front.store.view());
+pub fn openid_configuration(view: &View) -> Response {
+    let issuer = service_account::issuer(view);
     let document = json!({
         "issuer": issuer,
         "jwks_uri": format!("{issuer}/openid/v1/jwks"),
@@ -60,8 +56,8 @@ pub fn openid_configuration(front: &ApiFrontend) -> Response {
     response::typed(200, "application/json", document.to_string())
 }
 
-pub fn jwks(front: &ApiFrontend) -> StatusResult<Response> {
-    let keys = front.keys.at(&front.store.view())?.public();
+pub fn jwks(view: &View, keys: &AccountKeysCache) -> StatusResult<Response> {
+    let keys = keys.at(view)?.public();
     Ok(response::typed(200, "application/jwk-set+json", keys.to_string()))
 }
 

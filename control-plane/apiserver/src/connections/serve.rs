@@ -29,12 +29,12 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tower::ServiceExt;
 
 use crate::{
-    auth::authentication,
     connections::{
         address_limit::{self, AddressLimiter},
         limited_stream::LimitedStream,
         unauthenticated::{UNAUTHENTICATED_MAX, UnauthenticatedClient, UnauthenticatedClients},
     },
+    requests::users,
 };
 
 /// The number of connections that a server holds. Each costs some tens of kilobytes, and one agent, kubectl or
@@ -181,7 +181,7 @@ async fn serve_connection(
     let drain_time = if is_node { Duration::ZERO } else { DRAIN_MAX };
     let unauthenticated = user.is_none().then(|| strangers.enter());
     let unauthenticated_client = unauthenticated.as_ref().map(|connection| connection.client.clone());
-    let user = user.unwrap_or_else(authentication::anonymous);
+    let user = user.unwrap_or_else(users::anonymous);
     let streams_max = if unauthenticated.is_some() { STREAMS_MAX_WITHOUT_CERTIFICATE } else { STREAMS_MAX };
     let limited_stream =
         LimitedStream::new(stream, ends_at.map(|end| end + drain_time), unauthenticated_client.clone()).await;

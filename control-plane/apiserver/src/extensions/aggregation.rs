@@ -5,19 +5,18 @@
 //! the extension API server may trust the headers that name the user.
 
 mod aggregated_path;
-mod api_services;
+pub mod api_services;
 pub mod availability;
 pub mod discovery_cache;
+pub mod discovery_v2;
 pub mod openapi_documents;
 
 use std::sync::Arc;
 
-use axum::{body::Body, extract::Request, response::Response};
-use copepod_api::{Key, Status, StatusResult, Timestamp, User, resource::SECRETS};
+use copepod_api::{Key, Timestamp, resource::SECRETS};
 use copepod_identity::FrontProxyAuthority;
 use copepod_store::View;
-use copepod_transport::{http1, tls::ServerTrust};
-use http::StatusCode;
+use copepod_transport::{Stream, tls::ServerTrust};
 use rustls::ClientConfig;
 use serde_json::Value;
 use tokio_rustls::client::TlsStream;
@@ -27,17 +26,7 @@ pub use api_services::{API_SERVICES, ApiServiceRegistrations, RemoteApiServer};
 
 use crate::{
     Tunnels,
-    auth::authentication,
     extensions::https_client::{self, HttpsAddress},
-    nodes::{
-        proxy,
-        streams::{self, byte_stream::AnyConnection},
-    },
-    objects::read,
-    requests::{
-        handler::ApiFrontend,
-        leader_forwarding::{self, StreamForwardOutcome},
-    },
 };
 
 /// The extension API server that serves a path, if there is one.
@@ -47,51 +36,12 @@ pub fn find_server(view: &View, path: &str) -> Option<(AggregatedPath, RemoteApi
     Some((parts, remote))
 }
 
-/// Proxies a request to the extension API server on behalf of the user.
-pub async fn answer(
-    front: &ApiFrontend,
-    request: Request,
-    user: &User,
-    remote: &RemoteApiServer,
-) -> StatusResult<Response> {
-    // Only the leader has sessions with agents.
-    let forwarder = front.config.forwarder.as_ref();
-    let request = match leader_forwarding::forward_streaming(&*front.store, forwarder, user, request).await? {
-        StreamForwardOutcome::Here(request) => request,
-        StreamForwardOutcome::Done(response) => return Ok(response),
-    };
-    if !remote.is_available {
-        return Err(Status::unavailable("service unavailable"));
-    }
-    let place = front.stream_limiter.take()?;
-    let view = read::view(&*front.store, None).await?;
-    let failed = |why: String| Status::unavailable(format!("error trying to reach service: {why}"));
-    let connection = connect(&view, &*front.tunnels, remote);
-    let handshake = http1::handshake(connection.await.map_err(failed)?).await;
-    let (mut sender, connection) = handshake.map_err(|error| failed(error.to_string()))?;
-    tokio::spawn(async move {
-        let _ = connection.await;
-        drop(place);
-    });
-    let path = request.uri().path().to_owned();
-    let (mut passed_on, client) = proxy::forwarded_request(request, "", &path, &remote.host())?;
-    authentication::write_user_headers(user, passed_on.headers_mut())?;
-    let mut answered = sender.send_request(passed_on).await.map_err(|error| failed(error.to_string()))?;
-    if answered.status() == StatusCode::SWITCHING_PROTOCOLS {
-        streams::splice(client, hyper::upgrade::on(&mut answered));
-        return Ok(answered.map(Body::new));
-    }
-    let mut response = answered.map(Body::new);
-    proxy::remove_hop_by_hop_headers(response.headers_mut(), false);
-    Ok(response)
-}
-
 /// Connects to the extension API server as the front proxy.
-async fn connect(
+pub(crate) async fn connect(
     view: &View,
     tunnels: &dyn Tunnels,
     remote: &RemoteApiServer,
-) -> Result<TlsStream<Box<dyn AnyConnection + Unpin>>, String> {
+) -> Result<TlsStream<Box<dyn Stream>>, String> {
     let tls = tls(view, remote)?;
     HttpsAddress::of_service(&remote.namespace, &remote.service, remote.port).connect_with(view, tunnels, tls).await
 }
@@ -119,7 +69,7 @@ fn tls(view: &View, remote: &RemoteApiServer) -> Result<Arc<ClientConfig>, Strin
 
 impl RemoteApiServer {
     /// The name that its certificate must contain, and that requests put into `Host`.
-    fn host(&self) -> String {
+    pub fn host(&self) -> String {
         format!("{}.{}.svc", self.service, self.namespace)
     }
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use copepod_api::{Status, resource::SERVICES};
 use copepod_identity::IssuedCertificate;
 use copepod_store::View;
-use copepod_transport::{http1, read_body, tls::ServerTrust};
+use copepod_transport::{Stream, http1, read_body, tls::ServerTrust};
 use http::{
     StatusCode, Uri,
     header::{ACCEPT, CONTENT_TYPE, HOST},
@@ -23,10 +23,7 @@ use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-use crate::{
-    Tunnels,
-    nodes::{proxy::target, streams::byte_stream::AnyConnection},
-};
+use crate::{Tunnels, tunnels::target};
 
 /// The size of an answer: an object of the largest size, and a patch that replaces all of it.
 const ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -102,7 +99,7 @@ impl HttpsAddress {
         view: &View,
         tunnels: &dyn Tunnels,
         trust: ServerTrust,
-    ) -> Result<TlsStream<Box<dyn AnyConnection + Unpin>>, String> {
+    ) -> Result<TlsStream<Box<dyn Stream>>, String> {
         self.connect_with(view, tunnels, Arc::new(trust.config())).await
     }
 
@@ -112,8 +109,8 @@ impl HttpsAddress {
         view: &View,
         tunnels: &dyn Tunnels,
         tls: Arc<ClientConfig>,
-    ) -> Result<TlsStream<Box<dyn AnyConnection + Unpin>>, String> {
-        let connection: Box<dyn AnyConnection + Unpin> = match &self.place {
+    ) -> Result<TlsStream<Box<dyn Stream>>, String> {
+        let connection: Box<dyn Stream> = match &self.place {
             HostOrService::Service { namespace, name, port } => {
                 let reason = |status: Status| match status.code() {
                     404 => format!("{} {name:?} not found", SERVICES.plural),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use copepod_api::{Key, Object, Status};
 use copepod_store::View;
-use copepod_transport::http1;
+use copepod_transport::{Stream, http1};
 use http::{Request, StatusCode, header::HOST};
 use http_body_util::{BodyExt, Empty, Limited};
 use serde_json::Value;
@@ -14,13 +14,7 @@ use super::{
     aggregation::{ApiServiceRegistrations, availability},
     https_client::AbortOnDrop,
 };
-use crate::{
-    PortForwardQuery, Tunnels,
-    nodes::{
-        proxy::target,
-        streams::{self, byte_stream::AnyConnection},
-    },
-};
+use crate::{PortForwardQuery, Tunnels, tunnels::target};
 
 /// How long a program may take to answer.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
@@ -59,7 +53,7 @@ pub async fn get_from_service(
 
 /// Asks a pod at its address, without TLS.
 pub async fn get_from_pod(tunnels: &dyn Tunnels, pod: &Object, port: u16, path: &str) -> Result<Bytes, String> {
-    let query = PortForwardQuery { port, at_address: true, ..streams::forward_query(pod).map_err(reason)? };
+    let query = PortForwardQuery { port, at_address: true, ..target::forward_query(pod).map_err(reason)? };
     get_through_tunnel(tunnels, query, &format!("{}:{port}", pod.key.name()), path).await
 }
 
@@ -80,7 +74,7 @@ fn reason(status: Status) -> String {
 
 /// The body of the answer, if its status is 200.
 pub(crate) async fn exchange(
-    connection: impl Future<Output = Result<Box<dyn AnyConnection + Unpin>, String>>,
+    connection: impl Future<Output = Result<Box<dyn Stream>, String>>,
     request: Request<Empty<Bytes>>,
 ) -> Result<Bytes, String> {
     let exchange = async {

@@ -12,6 +12,10 @@ use copepod_registry::{
 };
 use copepod_store::View;
 use futures::StreamExt;
+use kube_core::{
+    TypeMeta,
+    conversion::{ConversionRequest, ConversionReview},
+};
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
@@ -86,11 +90,14 @@ impl Webhooks {
         let address = HttpsAddress::of(&conversion.client)?;
         let trust = https_client::trust_roots(conversion.client["caBundle"].as_str())?;
         let uid = copepod_identity::random_uuid();
-        let review = json!({
-            "apiVersion": format!("apiextensions.k8s.io/{}", conversion.review_version),
-            "kind": "ConversionReview",
-            "request": {"uid": uid, "desiredAPIVersion": conversion.version, "objects": conversion.objects},
+        let api_version = format!("apiextensions.k8s.io/{}", conversion.review_version);
+        let (desired_api_version, objects) = (conversion.version.clone(), conversion.objects.clone());
+        let review = json!(ConversionReview {
+            types: TypeMeta { api_version, kind: "ConversionReview".to_owned() },
+            request: Some(ConversionRequest { types: None, uid: uid.clone(), desired_api_version, objects }),
+            response: None,
         });
+        // The response is read as JSON: kube-core's type requires a `uid`, which v1beta1 webhooks may omit.
         let mut answer = address.post(view, &*self.tunnels, trust, &review, CONVERSION_TIMEOUT).await?;
         let mut response = check_response(&mut answer, &review, &uid)?;
         if response["result"]["status"] != "Success" {

@@ -18,7 +18,7 @@ use serde_json::json;
 
 use crate::{
     monitoring::metrics::write_start,
-    requests::{negotiation::Encoding, query::Query, response, route::HealthEndpoint},
+    requests::{negotiation::Encoding, query::Query, response},
 };
 
 /// A health check. It runs in every probe that lists it, so it must answer from memory, without waiting.
@@ -185,4 +185,11 @@ pub fn version() -> Response {
         "platform": platform,
     });
     response::value(200, &version, Encoding::Pretty)
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum HealthEndpoint {
+    Healthz,
+    Livez,
+    Readyz,
 }

@@ -15,7 +15,7 @@ use std::{
 use copepod_api::MetricsPage;
 use copepod_store::View;
 
-use crate::{flow_control::FlowControl, requests::route::RequestInfo};
+use crate::{flow_control::FlowControl, requests::request_info::RequestInfo};
 
 /// The upper bounds of the duration buckets, in seconds.
 const BUCKETS: [f64; 12] = [0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 2.0, 5.0, 15.0];

@@ -31,16 +31,16 @@ use serde_json::{Value, json};
 
 use crate::{
     auth::authorization,
-    nodes::streams::{ChannelFrame, ENDS, ERROR, STDIN},
+    frontend::ApiFrontend,
     objects::read,
     requests::{
-        handler::ApiFrontend,
         leader_forwarding::{self, StreamForwardOutcome},
         negotiation::Encoding,
         query::Query,
+        request_info::RequestInfo,
         response,
-        route::RequestInfo,
     },
+    tunnels::{ChannelFrame, ENDS, ERROR, STDIN},
 };
 
 /// How many images a namespace may have. Each node that keeps one is told of it.

@@ -1,89 +1,31 @@
 //! `pods/log`: a container's output, read from the pod's node. Nodes keep the logs of deleted pods for a while; the
 //! events of such a pod tell which node ran it, or the client does, with the parameters `uid` and `node`.
 
-use std::pin::Pin;
-
 use axum::{body::Body, extract::Request, response::Response};
-use bytes::Bytes;
 use copepod_api::{
-    Key, Object, Status, StatusResult, UsageSource, User,
-    node::{
-        resource_usage::{CpuAndMemory, UsageSample},
-        restriction::REPORTING_NODE_ANNOTATION,
-    },
-    pushed_images::ImageContentRequest,
+    Key, Object, Status, StatusResult, User,
+    node::restriction::REPORTING_NODE_ANNOTATION,
     resource::{EVENTS, PODS},
 };
-use copepod_store::{View, cluster_store::BoxFuture};
-use futures::{Stream, StreamExt};
+use copepod_store::View;
+use futures::StreamExt;
 use serde_json::Value;
 
 use crate::{
-    nodes::streams::{
-        ExecQuery, PortForwardQuery, TunnelChannels,
-        one_way_websocket::{self, send_over_websocket},
-    },
+    frontend::ApiFrontend,
+    nodes::streams::one_way_websocket::{self, send_over_websocket},
     objects::read,
     requests::{
-        handler::ApiFrontend,
         leader_forwarding::{self, StreamForwardOutcome},
         query::Query,
+        request_info::RequestInfo,
         response,
-        route::RequestInfo,
     },
+    tunnels::LogQuery,
 };
 
 /// The container to show if the client names none.
 const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
-
-/// Streams to and from agents, and the resource use that agents report.
-///
-/// Only the leader has sessions with agents, so handlers forward a request to the leader before they call this. Each
-/// query names the node; the implementation neither checks permissions nor looks at objects. An error becomes the
-/// response to the client. Dropping the result ends the stream on the node.
-pub trait Tunnels: UsageSource + 'static {
-    /// A container's output. Fails at once if the node cannot be reached or has no such container. The stream ends when
-    /// the node has sent everything or, with `follow`, when the container ends.
-    fn logs(&self, query: LogQuery) -> BoxFuture<'_, Result<LogStream, Status>>;
-
-    /// Runs a command in a container, or attaches to its own process. Fails if the node cannot be reached or the
-    /// container does not run. The last frame is the exit status, on the error channel.
-    fn exec(&self, query: ExecQuery) -> BoxFuture<'_, Result<TunnelChannels, Status>>;
-
-    /// Connects to a port of a pod. Fails if the connection cannot be made.
-    fn forward(&self, query: PortForwardQuery) -> BoxFuture<'_, Result<TunnelChannels, Status>>;
-
-    /// Asks a node about pushed blobs. The body of the request goes down, and after its end the answer comes up.
-    fn image_content(&self, node: String, _: ImageContentRequest) -> BoxFuture<'_, Result<TunnelChannels, Status>> {
-        Box::pin(async move { Err(Status::unavailable(format!("node {node} is not connected"))) })
-    }
-
-    /// What a node has used in each minute of the last hour, as far as that is known. The oldest is first.
-    fn history_of_node(&self, _name: &str) -> Vec<UsageSample<CpuAndMemory>> {
-        Vec::new()
-    }
-}
-
-pub type LogStream = Pin<Box<dyn Stream<Item = Result<Bytes, Status>> + Send>>;
-
-/// The lines to read, and their container.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LogQuery {
-    pub namespace: String,
-    pub pod: String,
-    pub uid: String,
-    pub node: String,
-    pub container: String,
-    pub follow: bool,
-    /// Read the container's previous run.
-    pub previous: bool,
-    pub timestamps: bool,
-    pub tail_lines: Option<i64>,
-    pub since_seconds: Option<i64>,
-    /// RFC 3339.
-    pub since_time: Option<String>,
-    pub limit_bytes: Option<i64>,
-}
 
 pub async fn answer(
     front: &ApiFrontend,

@@ -5,14 +5,13 @@
 //! below the proxy's.
 
 mod html_links;
-pub mod target;
 
 use std::{io::Read, sync::Arc};
 
 use axum::{body::Body, extract::Request, response::Response};
 use bytes::Bytes;
 use copepod_api::{Status, StatusResult, User};
-use copepod_transport::{http1, tls::ServerTrust};
+use copepod_transport::{Stream, http1, tls::ServerTrust};
 use flate2::read::GzDecoder;
 use futures::StreamExt;
 use http::{
@@ -24,22 +23,22 @@ use http::{
 };
 use http_body_util::BodyExt;
 use rustls::pki_types::ServerName;
-use target::ProxyTarget;
 use tokio_rustls::TlsConnector;
 
 use crate::{
-    auth::{authentication, authorization},
-    nodes::{
-        image_content,
-        streams::{self, TunnelChannels, byte_stream::AnyConnection},
-    },
+    auth::authorization,
+    frontend::ApiFrontend,
+    nodes::{image_content, streams},
     objects::read,
     requests::{
-        handler::ApiFrontend,
         leader_forwarding::{self, StreamForwardOutcome},
         query::Query,
-        response,
-        route::{RequestInfo, percent_decode},
+        request_info::{RequestInfo, percent_decode},
+        response, users,
+    },
+    tunnels::{
+        TunnelChannels,
+        target::{self, ProxyTarget},
     },
 };
 
@@ -99,7 +98,7 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: &User, info: &R
     let (passed_on, client) = forwarded_request(request, &prefix, &rest, &target.host)?;
     let mut answered = sender.send_request(passed_on).await.map_err(|error| failed(&error.to_string()))?;
     if answered.status() == StatusCode::SWITCHING_PROTOCOLS {
-        streams::splice(client, hyper::upgrade::on(&mut answered));
+        leader_forwarding::splice(client, hyper::upgrade::on(&mut answered));
         return Ok(answered.map(Body::new));
     }
     let mut response = answered.map(|body| Body::from_stream(Body::new(body).into_data_stream()));
@@ -123,7 +122,7 @@ fn is_command(path: &str) -> StatusResult<bool> {
 }
 
 /// The tunnel, with TLS if the backend expects it.
-async fn connection(link: TunnelChannels, target: &ProxyTarget) -> Result<Box<dyn AnyConnection + Unpin>, String> {
+async fn connection(link: TunnelChannels, target: &ProxyTarget) -> Result<Box<dyn Stream>, String> {
     let plain = link.into_connection();
     if !target.is_https {
         return Ok(Box::new(plain));
@@ -185,7 +184,7 @@ pub fn forwarded_request(
         .body(body)
         .map_err(|error| Status::bad_request(format!("failed to proxy the path: {error}")))?;
     let headers = passed_on.headers_mut();
-    let forwarded_headers = parts.headers.iter().filter(|(name, _)| !authentication::is_identity_header(name));
+    let forwarded_headers = parts.headers.iter().filter(|(name, _)| !users::is_identity_header(name));
     headers.extend(forwarded_headers.map(|(name, value)| (name.clone(), value.clone())));
     let is_upgrade = parts.headers.contains_key(UPGRADE);
     remove_hop_by_hop_headers(headers, is_upgrade);

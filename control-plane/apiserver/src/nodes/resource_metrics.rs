@@ -18,20 +18,17 @@ use serde_json::{Value, json};
 
 use crate::{
     Tunnels,
-    auth::authentication,
+    extensions::aggregation::api_services::{METRICS_GROUP, METRICS_VERSION},
+    frontend::ApiFrontend,
     objects::{read, selection::Selection},
     requests::{
-        handler::ApiFrontend,
         leader_forwarding::{self, LeaderRequest},
         negotiation::{ResponseFormat, SupportedFormats},
         query::Query,
-        response,
-        route::RequestInfo,
+        request_info::RequestInfo,
+        response, users,
     },
 };
-
-pub const GROUP: &str = "metrics.k8s.io";
-pub const VERSION: &str = "v1beta1";
 
 pub struct MetricsResource {
     /// The resource that is measured. Its metrics have the same name in the group `metrics.k8s.io`.
@@ -46,7 +43,7 @@ pub static ALL: [MetricsResource; 2] = [
 ];
 
 pub fn find(group: &str, version: &str, plural: &str) -> Option<&'static MetricsResource> {
-    let is_here = group == GROUP && version == VERSION;
+    let is_here = group == METRICS_GROUP && version == METRICS_VERSION;
     ALL.iter().find(|measured| is_here && measured.resource.plural == plural)
 }
 
@@ -54,7 +51,7 @@ pub fn find(group: &str, version: &str, plural: &str) -> Option<&'static Metrics
 pub fn access_request(info: &RequestInfo) -> AccessRequest<'_> {
     AccessRequest::Object(RequestAttributes {
         verb: if info.name.is_empty() { "list" } else { "get" },
-        group: GROUP,
+        group: METRICS_GROUP,
         resource: &info.entry.kind.plural,
         namespace: &info.namespace,
         name: &info.name,
@@ -78,7 +75,7 @@ pub async fn answer(
         SupportedFormats { has_protobuf: false, has_shapes: false },
     )?;
     // Only the leader has sessions with agents.
-    let for_leader = LeaderRequest::without_body(user, &request, authentication::is_forwarded(&request));
+    let for_leader = LeaderRequest::without_body(user, &request, users::is_forwarded(&request));
     let forwarder = front.config.forwarder.as_ref();
     if let leader_forwarding::ForwardOutcome::Done(response) =
         leader_forwarding::forward_buffered(&*front.store, forwarder, &for_leader).await?
@@ -100,13 +97,13 @@ pub async fn answer(
         };
         let items: Vec<Value> = chosen.filter_map(with_history).collect();
         let kind = if info.entry.kind.is_namespaced() { "PodMetricsList" } else { "NodeMetricsList" };
-        let list = json!({"kind": kind, "apiVersion": format!("{GROUP}/{VERSION}"), "metadata": {}, "items": items});
+        let list = json!({"kind": kind, "apiVersion": format!("{METRICS_GROUP}/{METRICS_VERSION}"), "metadata": {}, "items": items});
         return Ok(response::value(200, &list, wanted.encoding));
     }
     let key = Key::new(info.entry.resource(), info.namespace.as_str(), info.name.as_str());
     let metrics = view.object(&key).and_then(|object| object_metrics(usages, object));
-    let metrics =
-        metrics.ok_or_else(|| Status::not_found(&Resource::new(GROUP, key.resource.plural.clone()), &info.name))?;
+    let metrics = metrics
+        .ok_or_else(|| Status::not_found(&Resource::new(METRICS_GROUP, key.resource.plural.clone()), &info.name))?;
     Ok(response::value(200, &metrics, wanted.encoding))
 }
 
@@ -140,7 +137,7 @@ fn metrics_document<T>(object: &Object, kind: &str, usage: &UsageSample<T>, (fie
     }
     let window = usage.window.as_millis() as f64 / 1e3;
     json!({
-        "kind": kind, "apiVersion": format!("{GROUP}/{VERSION}"), "metadata": metadata,
+        "kind": kind, "apiVersion": format!("{METRICS_GROUP}/{METRICS_VERSION}"), "metadata": metadata,
         "timestamp": rfc3339(usage.at), "window": format!("{window}s"), field: taken,
     })
 }

@@ -4,7 +4,6 @@
 //! frames of numbered channels. This module finds the pod and checks the request, opens the tunnel, and only then
 //! upgrades the connection, so that an error is an ordinary HTTP response.
 
-pub mod byte_stream;
 mod connect_admission;
 pub mod one_way_websocket;
 mod options;
@@ -12,94 +11,39 @@ mod port_forward;
 mod remote_command;
 mod websocket;
 
-use std::{future::Future, pin::Pin, sync::Arc};
+use std::future::Future;
 
 use axum::{
     body::Body,
     extract::{FromRequestParts, Request, ws::WebSocketUpgrade},
     response::Response,
 };
-use bytes::Bytes;
 use copepod_api::{Key, Status, StatusResult, User, resource::PODS};
-use futures::{Sink, Stream};
 use http::{
     HeaderMap, HeaderName, HeaderValue, StatusCode,
     header::{CONNECTION, UPGRADE},
 };
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::{
+    flow_control::permits::StreamPermit,
+    frontend::ApiFrontend,
     nodes::spdy::SpdySession,
     objects::read,
     requests::{
-        handler::ApiFrontend,
         leader_forwarding::{self, StreamForwardOutcome},
         query::Query,
+        request_info::RequestInfo,
         response,
-        route::RequestInfo,
     },
+    tunnels::{ExecQuery, PortForwardQuery, byte_stream, target},
 };
 
 pub use connect_admission::ask as ask_webhooks;
-pub use options::{ExecQuery, PortForwardQuery, forward as forward_query};
-
-/// The number of clients with open streams. Each costs a connection and some hundred kilobytes at most.
-const STREAMS_MAX: usize = 2_000;
-
-/// Data on one channel. The channels are those of Kubernetes' remote command protocol.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ChannelFrame {
-    pub channel: u8,
-    pub data: Bytes,
-}
-
-pub const STDIN: u8 = 0;
-pub const STDOUT: u8 = 1;
-pub const STDERR: u8 = 2;
-/// The exit status: JSON of a `meta/v1 Status`.
-pub const ERROR: u8 = 3;
-/// The terminal's new size: JSON of width and height.
-pub const RESIZE: u8 = 4;
-/// The end of the data in this direction. Used in tunnels only: each client protocol has its own way to say it.
-pub const ENDS: u8 = 5;
 
 const SPDY: &str = "SPDY/3.1";
 const STREAM_PROTOCOL: HeaderName = HeaderName::from_static("x-stream-protocol-version");
-
-/// Both directions of a tunnel to a node. The tunnel ends when either is dropped.
-pub struct TunnelChannels {
-    pub from_node: Pin<Box<dyn Stream<Item = Result<ChannelFrame, Status>> + Send>>,
-    pub to_node: Pin<Box<dyn Sink<ChannelFrame, Error = Status> + Send>>,
-}
-
-/// Limits the number of clients with open streams.
-pub struct StreamLimiter(Arc<Semaphore>);
-
-impl Default for StreamLimiter {
-    fn default() -> StreamLimiter {
-        StreamLimiter(Arc::new(Semaphore::new(STREAMS_MAX)))
-    }
-}
-
-impl StreamLimiter {
-    pub fn take(&self) -> StatusResult<StreamPermit> {
-        let place = self.0.clone().try_acquire_owned();
-        place.map_err(|_| Status::too_many_requests("too many streams are open on this server", 1))
-    }
-}
-
-/// Counts one client; released when dropped.
-pub type StreamPermit = OwnedSemaphorePermit;
-
-/// Copies bytes between two upgraded connections until both have ended.
-pub fn splice(near: OnUpgrade, far: OnUpgrade) {
-    tokio::spawn(async move {
-        let (Ok(near), Ok(far)) = tokio::join!(near, far) else { return };
-        let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(near), &mut TokioIo::new(far)).await;
-    });
-}
 
 /// Whether the subresource is a stream to the pod's node.
 pub fn is_stream(info: &RequestInfo) -> bool {
@@ -118,7 +62,7 @@ pub async fn answer(
     let view = read::view(&*front.store, None).await?;
     let pod = view.object(&key).ok_or_else(|| Status::not_found(&key.resource, &info.name))?;
     let stream = match &*info.subresource {
-        "portforward" => StreamRequest::Forward(options::forward(pod)?, options::ports(query)?),
+        "portforward" => StreamRequest::Forward(target::forward_query(pod)?, options::ports(query)?),
         subresource => StreamRequest::Exec(options::exec(pod, query, subresource == "attach")?),
     };
     // Only the leader has sessions with agents.

@@ -9,13 +9,14 @@ use copepod_store::View;
 use serde_json::json;
 
 use crate::{
+    frontend::ApiFrontend,
     objects::{
         continue_token::{self, PageStart},
         list_at_revision::{self, PastObjects},
         list_body, list_options, read,
         selection::Selection,
     },
-    requests::{handler::ApiFrontend, negotiation::ResponseFormat, query::Query, route::RequestInfo},
+    requests::{negotiation::ResponseFormat, query::Query, request_info::RequestInfo},
 };
 
 pub async fn answer(

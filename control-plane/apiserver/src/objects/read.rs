@@ -7,8 +7,9 @@ use copepod_api::{Key, Revision, Status, StatusResult, Timestamp, validation::na
 use copepod_store::{ClusterStore, View};
 
 use crate::{
+    frontend::ApiFrontend,
     objects::shape,
-    requests::{handler::ApiFrontend, negotiation::ResponseFormat, query::Query, response, route::RequestInfo},
+    requests::{negotiation::ResponseFormat, query::Query, request_info::RequestInfo, response},
 };
 
 /// How long a read waits for a revision that this server does not have yet. A follower rarely lags by more, and a

@@ -6,7 +6,10 @@ use copepod_api::{FieldSelector, Key, LabelSelector, NamespacedName, Object, Sta
 use copepod_registry::KindEntry;
 use copepod_store::View;
 
-use crate::requests::{handler::ApiFrontend, query::Query, route::RequestInfo};
+use crate::{
+    frontend::ApiFrontend,
+    requests::{query::Query, request_info::RequestInfo},
+};
 
 pub struct Selection {
     entry: Arc<KindEntry>,

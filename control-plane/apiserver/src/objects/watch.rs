@@ -20,22 +20,17 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::{
+    extensions::conversion::VersionConverter,
+    frontend::ApiFrontend,
     monitoring::metrics::{LongRunningRequest, RequestLabels},
-    objects::{
-        conversion::VersionConverter,
-        list_options, page_offset, read,
-        selection::Selection,
-        shape,
-        watch_encoder::WatchEncoder,
-        watch_event_cache::{WatchEventCache, WatchEventFormat},
-    },
+    objects::{list_options, page_offset, read, selection::Selection, shape, watch_encoder::WatchEncoder},
     requests::{
-        handler::ApiFrontend,
         negotiation::{IncludeObject, MetaVersion, ObjectShape, ResponseFormat},
         query::Query,
+        request_info::RequestInfo,
         response,
-        route::RequestInfo,
     },
+    watch_event_cache::{WatchEventCache, WatchEventFormat},
 };
 
 /// Events are sent in pieces of about this size when there are many.

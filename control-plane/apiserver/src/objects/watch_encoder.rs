@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::requests::{
     negotiation::{Encoding, ObjectShape, ResponseFormat},
-    route::RequestInfo,
+    request_info::RequestInfo,
 };
 use copepod_protobuf::ProtobufKind;
 

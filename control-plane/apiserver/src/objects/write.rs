@@ -18,16 +18,16 @@ use http::{HeaderMap, header::USER_AGENT};
 use serde::Deserialize;
 
 use crate::{
-    auth::{authentication, authorization},
+    auth::authorization,
+    frontend::ApiFrontend,
     objects::{list, list_options, read, selection::Selection, shape},
     requests::{
         body::{self, DecodedBody},
-        handler::ApiFrontend,
         leader_forwarding::{self, LeaderRequest},
         negotiation::ResponseFormat,
         query::Query,
-        response,
-        route::RequestInfo,
+        request_info::RequestInfo,
+        response, users,
     },
 };
 
@@ -54,7 +54,7 @@ pub async fn answer(
     query: &Query,
     wanted: &ResponseFormat,
 ) -> StatusResult<Response> {
-    let is_forwarded = authentication::is_forwarded(&request);
+    let is_forwarded = users::is_forwarded(&request);
     let (parts, body) = request.into_parts();
     let body = front.bodies.read(&user, &parts.headers, body).await?;
     let for_leader = LeaderRequest {

@@ -25,6 +25,7 @@ use http::{
 };
 use http_body::Body as _;
 use http_body_util::Full;
+use hyper::upgrade::OnUpgrade;
 use hyper_util::{
     client::legacy::{
         Client,
@@ -39,11 +40,7 @@ use tokio::{
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-use crate::{
-    auth::authentication,
-    nodes::streams,
-    requests::{negotiation::Encoding, response},
-};
+use crate::requests::{negotiation::Encoding, response, users};
 
 /// How long a request waits for a leader: an election takes less than one second.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -137,7 +134,7 @@ impl<'a> LeaderRequest<'a> {
                 passed_on.headers_mut().append(name.clone(), value.clone());
             }
         }
-        authentication::write_user_headers(self.user, passed_on.headers_mut())?;
+        users::write_user_headers(self.user, passed_on.headers_mut())?;
         Ok(passed_on)
     }
 }
@@ -158,7 +155,7 @@ pub async fn forward_streaming(
     mut request: Request<Body>,
 ) -> StatusResult<StreamForwardOutcome> {
     let give_up = Instant::now() + LEADER_WAIT_MAX;
-    let is_forwarded = authentication::is_forwarded(&request);
+    let is_forwarded = users::is_forwarded(&request);
     loop {
         match (store.leader(), forwarder) {
             (LeaderLocation::Here, _) => return Ok(StreamForwardOutcome::Here(request)),
@@ -304,9 +301,9 @@ impl Forwarder {
         let had_body = !body.is_end_stream();
         let mut passed_on =
             Request::builder().method(request.method()).uri(path).body(body).map_err(Status::internal)?;
-        let forwarded_headers = request.headers().iter().filter(|(name, _)| !authentication::is_identity_header(name));
+        let forwarded_headers = request.headers().iter().filter(|(name, _)| !users::is_identity_header(name));
         passed_on.headers_mut().extend(forwarded_headers.map(|(name, value)| (name.clone(), value.clone())));
-        authentication::write_user_headers(user, passed_on.headers_mut())?;
+        users::write_user_headers(user, passed_on.headers_mut())?;
         let patience = if request.headers().contains_key(UPGRADE) { ANSWER_MAX } else { PROXIED_MAX };
         let answered = tokio::time::timeout(patience, sender.send_request(passed_on)).await;
         let mut response = answered.map_err(|error| lost(&error))?.map_err(|error| lost(&error))?;
@@ -315,7 +312,7 @@ impl Forwarder {
             return if had_body { Err(Status::unavailable("the leader has changed")) } else { Ok(None) };
         }
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-            streams::splice(hyper::upgrade::on(request), hyper::upgrade::on(&mut response));
+            splice(hyper::upgrade::on(request), hyper::upgrade::on(&mut response));
         }
         Ok(Some(response.map(Body::new)))
     }
@@ -388,4 +385,12 @@ impl AsyncWrite for PooledTlsStream {
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.0).poll_shutdown(context)
     }
+}
+
+/// Copies bytes between two upgraded connections until both have ended.
+pub fn splice(near: OnUpgrade, far: OnUpgrade) {
+    tokio::spawn(async move {
+        let (Ok(near), Ok(far)) = tokio::join!(near, far) else { return };
+        let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(near), &mut TokioIo::new(far)).await;
+    });
 }

@@ -243,7 +243,7 @@ impl Tunnels for Echo {
             let connected = TcpStream::connect(("127.0.0.1", query.port)).await;
             let (from, to) = connected.map_err(|_| Status::unavailable("no node is connected"))?.into_split();
             let from_node = ReaderStream::new(from).map(|read| {
-                let frame = read.map(|data| ChannelFrame { channel: crate::nodes::streams::STDOUT, data });
+                let frame = read.map(|data| ChannelFrame { channel: crate::tunnels::STDOUT, data });
                 frame.map_err(Status::internal)
             });
             let to_node = futures::sink::unfold(to, |mut to, frame: ChannelFrame| async move {

@@ -16,11 +16,7 @@ use super::{
     MAPS, TABLE,
     memory::{Echo, MemoryCluster, MemoryDoor},
 };
-use crate::{
-    ApiServerConfig,
-    objects::watch_event_cache::WatchEventCache,
-    requests::handler::{ApiFrontend, router},
-};
+use crate::{ApiServerConfig, frontend::ApiFrontend, handler::router, watch_event_cache::WatchEventCache};
 
 const WATCHERS: usize = 1_000;
 const METADATA: &str = "application/json;as=PartialObjectMetadata;v=v1;g=meta.k8s.io";

@@ -9,8 +9,9 @@ use super::{
     request::{access_to, may_read},
 };
 use crate::{
+    frontend::ApiFrontend,
     objects::read,
-    requests::{handler::ApiFrontend, negotiation::Encoding, response},
+    requests::{negotiation::Encoding, response},
 };
 
 pub async fn answer(front: &ApiFrontend, request: Request, user: User) -> StatusResult<Response> {

@@ -26,9 +26,10 @@ use super::{
     with_key,
 };
 use crate::{
-    auth::{authentication, authorization::Authorizer},
+    auth::authorization::Authorizer,
+    frontend::ApiFrontend,
     objects::read,
-    requests::{handler::ApiFrontend, leader_forwarding::LeaderRequest, negotiation::Encoding, response},
+    requests::{leader_forwarding::LeaderRequest, negotiation::Encoding, response, users},
 };
 
 /// How long another server may take to say how far back its history goes.
@@ -147,7 +148,7 @@ pub async fn answer(
     user: User,
     endpoint: TxnEndpoint,
 ) -> StatusResult<Response> {
-    let is_forwarded = authentication::is_forwarded(&request);
+    let is_forwarded = users::is_forwarded(&request);
     let (parts, body) = request.into_parts();
     let body = front.bodies.read(&user, &parts.headers, body).await?;
     let access = match PastAccess::find(front, &as_forwarded(&user, &parts, &body.bytes, is_forwarded)).await? {

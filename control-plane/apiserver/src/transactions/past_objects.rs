@@ -14,14 +14,13 @@ use super::{
     history::{ANSWER_BYTES_MAX, PastAccess, PastOutcome, as_forwarded, check_size},
 };
 use crate::{
-    auth::authentication,
+    frontend::ApiFrontend,
     objects::{list, selection::Selection, shape},
     requests::{
-        handler::ApiFrontend,
         negotiation::{ResponseFormat, SupportedFormats},
         query::Query,
-        response,
-        route::RequestInfo,
+        request_info::RequestInfo,
+        response, users,
     },
 };
 
@@ -36,7 +35,7 @@ pub async fn answer(
     let formats = SupportedFormats { has_protobuf: false, has_shapes: true };
     let wanted = ResponseFormat::of(request.headers(), request.uri(), formats)?;
     let selection = Selection::of(info, query)?;
-    let is_forwarded = authentication::is_forwarded(&request);
+    let is_forwarded = users::is_forwarded(&request);
     let (parts, _) = request.into_parts();
     let access = match PastAccess::find(front, &as_forwarded(user, &parts, &Bytes::new(), is_forwarded)).await? {
         PastOutcome::Here(access) => access,

@@ -2,8 +2,11 @@
 
 use jiff::{SignedDuration, Timestamp};
 
-use super::{CallResult, time};
-use crate::{Budget, CelValue, EvalError};
+use super::CallResult;
+use crate::{
+    Budget, CelValue, EvalError,
+    value::{text_of, time},
+};
 
 pub fn call(name: &str, args: &[CelValue], budget: &mut Budget) -> CallResult {
     let [value] = args else { return None };
@@ -43,26 +46,6 @@ fn range() -> EvalError {
 fn string(value: &CelValue, budget: &mut Budget) -> CallResult {
     let text = text_of(value)?;
     Some(budget.walk(text.len()).map(|()| text.into()))
-}
-
-/// The value as a string, if it can be converted.
-pub fn text_of(value: &CelValue) -> Option<String> {
-    Some(match value {
-        CelValue::String(text) => text.to_string(),
-        CelValue::Bool(value) => value.to_string(),
-        CelValue::Int(number) => number.to_string(),
-        CelValue::Uint(number) => number.to_string(),
-        CelValue::Double(number) => number.to_string(),
-        CelValue::Bytes(bytes) => String::from_utf8(bytes.to_vec()).ok()?,
-        CelValue::Timestamp(at) => at.to_string(),
-        CelValue::Duration(duration) => time::shown(*duration),
-        CelValue::Ip(ip) => ip.to_string(),
-        CelValue::Cidr(cidr) => cidr.to_string(),
-        CelValue::Quantity(quantity) => quantity.to_string(),
-        CelValue::Url(url) => url.to_string(),
-        CelValue::Version(version) => version.to_string(),
-        _ => return None,
-    })
 }
 
 /// Formats any value for messages.

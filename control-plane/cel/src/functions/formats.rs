@@ -3,8 +3,8 @@
 use base64::{Engine, engine::general_purpose::STANDARD};
 use copepod_api::validation::names;
 
-use super::{CallResult, time, url};
-use crate::{Budget, CelValue};
+use super::{CallResult, url};
+use crate::{Budget, CelValue, value::time};
 
 const FORMATS: &[&str] = &[
     "byte",

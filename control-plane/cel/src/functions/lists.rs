@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 use super::CallResult;
-use crate::{Budget, CelValue, EvalError, eval::no_overload};
+use crate::{Budget, CelValue, EvalError, budget::no_overload};
 
 pub fn call(name: &str, args: &[CelValue], budget: &mut Budget) -> CallResult {
     match args {

@@ -186,7 +186,7 @@ fn index(of: &CelValue, at: &CelValue) -> Option<Found> {
 }
 
 fn missing(of: &CelValue, at: &CelValue) -> EvalError {
-    let shown = super::text_of(at).unwrap_or_default();
+    let shown = crate::value::text_of(at).unwrap_or_default();
     match of {
         CelValue::List(_) => EvalError::new(format!("index out of bounds: {shown}")),
         _ => EvalError::new(format!("no such key: {shown}")),

@@ -2,7 +2,7 @@
 
 use copepod_api::{Key, Object, Plan, Timestamp, User, resource};
 use copepod_gateways::{
-    attachments, claims, entry_points,
+    addresses, attachments, claims, entry_points,
     index::routes_naming,
     listeners::{GatewayListener, GatewayListeners, KnownListeners, gateway_of_set},
     objects::{
@@ -19,7 +19,7 @@ use super::{
     conditions::{ConditionWriter, merged},
     gateway_service,
 };
-use crate::{Controller, requests, services::node_addresses};
+use crate::{Controller, node_addresses, requests};
 
 pub const CONTROLLER: Controller =
     Controller { name: "gateway-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
@@ -41,7 +41,7 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
         return versions.flat_map(|route| gateways_of_route(view, route)).collect();
     }
     if key.resource == resource::SERVICES {
-        let gateway = event.object.meta.labels.get(entry_points::GATEWAY_NAME_LABEL);
+        let gateway = event.object.meta.labels.get(addresses::GATEWAY_NAME_LABEL);
         return gateway.map(|name| Key::new(GATEWAYS, key.namespace(), name)).into_iter().collect();
     }
     let is_node = key.resource == resource::NODES
@@ -138,7 +138,7 @@ fn accepted<'a>(
 
 /// Where the Gateway is reached, and what is missing.
 fn addresses(view: &View, key: &Key, gateway: &Gateway) -> (Vec<GatewayAddress>, Result<(), GatewayFault>) {
-    let own = entry_points::own_addresses(view, key);
+    let own = addresses::own_addresses(view, key);
     let shared = if own.shares_nodes { node_addresses::choose(view, None) } else { Vec::new() };
     let given: Vec<String> = own.external.iter().map(ToString::to_string).chain(shared).collect();
     let asked = gateway.spec.addresses.iter().map(|address| &address.value).filter(|value| !value.is_empty());

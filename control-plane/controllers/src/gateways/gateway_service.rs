@@ -8,14 +8,14 @@ use copepod_api::{
     resource::{ENDPOINT_SLICES, SERVICES},
 };
 use copepod_gateways::{
-    entry_points::{GATEWAY_NAME_LABEL, service_name},
+    addresses::{GATEWAY_NAME_LABEL, service_name},
     listeners::GatewayListeners,
     objects::GatewaySpec,
 };
 use copepod_store::View;
 use serde_json::{Value, json};
 
-use crate::{requests, services::node_addresses};
+use crate::{node_addresses, requests};
 
 /// Endpoints in a slice, as the API allows.
 const ENDPOINTS_MAX: usize = 1000;

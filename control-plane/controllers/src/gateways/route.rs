@@ -4,11 +4,10 @@ use copepod_api::{Key, Plan, Timestamp, User, resource};
 use copepod_gateways::{
     attachments, claims,
     index::routes_naming,
-    limits,
     listeners::{KnownListeners, TOO_LARGE},
     objects::{self, GATEWAYS, LISTENER_SETS, ROUTES, Route, RouteParent, RouteStatus, route_kind},
     references::GatewayFault,
-    route_rules,
+    route_rules, shared_limits,
 };
 use copepod_store::{View, WatchEvent};
 
@@ -54,7 +53,8 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         route.status.parents.iter().partition(|parent| parent.controller_name == CONTROLLER_NAME);
     let mut parents: Vec<RouteParent> = others.into_iter().cloned().collect();
     let mut gateways = KnownListeners::new(view);
-    let excess = limits::left_out(&mut gateways, object).map(|excess| GatewayFault::new(TOO_LARGE, excess.to_string()));
+    let excess =
+        shared_limits::left_out(&mut gateways, object).map(|excess| GatewayFault::new(TOO_LARGE, excess.to_string()));
     for reference in &route.spec.parent_refs {
         let Some(parent) = attachments::parent_key(reference, key.namespace()) else { continue };
         let Some(listeners) = gateways.of(&parent) else { continue };

@@ -16,8 +16,8 @@ use copepod_store::{View, WatchEvent};
 use serde_json::json;
 
 use self::pool::{AddressPool, AddressPools};
-use super::{load_balancer::pooled, node_addresses};
-use crate::{Controller, requests};
+use super::load_balancer::pooled;
+use crate::{Controller, node_addresses, requests};
 
 pub const CONTROLLER: Controller =
     Controller { name: "addresspool-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };

@@ -15,17 +15,17 @@ use copepod_api::{
     resource,
 };
 use copepod_gateways::{
-    claims::{self, CLAIM_ORDER},
-    entry_points,
+    claim_order::CLAIM_ORDER,
+    claims, entry_points,
     ingress_annotations::IngressAnnotations,
     ingress_rules::{is_served, pattern_fault},
-    limits,
     listeners::{KnownListeners, TOO_LARGE},
+    shared_limits,
 };
 use copepod_store::{View, WatchEvent};
 
-use super::{certificates, load_balancer, node_addresses};
-use crate::{Controller, gateways, requests};
+use super::{certificates, load_balancer};
+use crate::{Controller, gateways, node_addresses, requests};
 
 pub const CONTROLLER: Controller =
     Controller { name: "ingress-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
@@ -118,8 +118,8 @@ fn warn(view: &View, key: &Key, now: Timestamp) -> Plan {
         .chain(of_gateways.into_iter().flatten().filter(|(who, _)| who.is_none()).map(|(_, why)| why));
     let mut known = KnownListeners::new(view);
     let taken = claims::refusals(&mut known, object).into_iter().chain(ports).map(|message| ("Taken", message));
-    let excess =
-        limits::left_out(&mut known, object).map(|excess| (TOO_LARGE, format!("the Ingress is not served: {excess}")));
+    let excess = shared_limits::left_out(&mut known, object)
+        .map(|excess| (TOO_LARGE, format!("the Ingress is not served: {excess}")));
     gateways::report_while_it_lasts(&mut plan, view, USER, object, taken.chain(excess), now);
     missing(view, &ingress).into_iter().for_each(|reason| plan.because(reason));
     plan

@@ -30,8 +30,12 @@ use copepod_store::{View, WatchEvent};
 use serde_json::Value;
 
 use self::{claims::PortRequest, status::BalancerStatus};
-use super::{address_pools::pool, endpointslice::service_of, node_addresses, states};
-use crate::{Controller, requests, requests::ControllerEvent};
+use super::{address_pools::pool, endpointslice::service_of};
+use crate::{
+    Controller, node_addresses,
+    requests::{self, ControllerEvent},
+    watch_events::states,
+};
 
 pub const CONTROLLER: Controller =
     Controller { name: "service-lb-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };

@@ -2,6 +2,15 @@
 //! driver's attacher carries out.
 //!
 //! Keys are volumes, so one plan at a time decides who gets a volume that only one node may have.
+//!
+//! A volume is never on two nodes unless its access modes allow it:
+//!
+//! 1. This controller creates a VolumeAttachment for the pod's node, unless another node has one.
+//! 2. The agent writes a record, lists the volume in its `volumesInUse`, and reads the attachment from a server again.
+//!    Only then does it call the driver.
+//! 3. `detach.rs` deletes an attachment that no pod needs and the node does not list, in a transaction that fails if
+//!    the node's status has changed. A node lists a volume until its driver has unstaged it, which may be after the pod
+//!    is gone.
 
 use std::collections::BTreeSet;
 

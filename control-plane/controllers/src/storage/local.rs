@@ -1,4 +1,10 @@
 //! The local class: its volumes, whether their size is enforced, their clones and their snapshots.
+//!
+//! The scheduler binds a PVC's first pod and writes the node's name onto the PVC in one transaction. A controller then
+//! creates the PersistentVolume, and the agent the directory, which it mounts only where PVC and volume name each
+//! other. Once `local/created.rs` has recorded the directory, the agent never creates it again. A volume is deleted
+//! when its node reports that the files are gone. Clones and snapshots are directories beside it; the leader requests
+//! them through a tunnel, and the node pauses the source's pods meanwhile.
 
 pub mod clones;
 pub mod created;

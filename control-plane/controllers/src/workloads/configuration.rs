@@ -7,6 +7,9 @@
 //!
 //! After a rollback the pins differ from the originals, and must stay so. Therefore a change is told by the copies that are
 //! marked as the last seen, and not by the pins.
+//!
+//! The workload's own controller waits until a new template has the annotation. Pod specs name the originals; the node
+//! reads the copies instead.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

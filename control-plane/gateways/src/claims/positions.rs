@@ -1,49 +1,16 @@
 //! The positions of an object's claims: how they are recorded, and which ones a write gets.
 
-use std::{collections::BTreeMap, fmt};
-
-use copepod_api::{Key, Object, resource::INGRESSES};
+use copepod_api::{Key, resource::INGRESSES};
 use copepod_store::View;
 
 use super::{HostClaim, HostClaims, NamedClaims, claims_of, wildcards_above};
 use crate::{
-    entry_points::{self, INGRESS_PORTS, port_claim},
+    claim_order::{ClaimOrder, port_claim},
+    entry_points::{self, INGRESS_PORTS},
     index::routes_naming,
     listeners::{GatewayListener, KnownListeners},
     objects::{GATEWAYS, LISTENER_SETS},
 };
-
-/// Written by the registry alone: `NAME=POSITION`, separated by commas.
-pub const CLAIM_ORDER: &str = "copepod.io/claim-order";
-
-/// By host, port (`8080/TCP`) or listener (`8080/HTTP/HOST`). What is not listed has position 0.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ClaimOrder(BTreeMap<String, u32>);
-
-impl ClaimOrder {
-    pub fn of(object: &Object) -> ClaimOrder {
-        let pairs = object.meta.annotations.get(CLAIM_ORDER).into_iter().flat_map(|text| text.split(','));
-        let pairs = pairs.filter_map(|pair| pair.split_once('='));
-        ClaimOrder(pairs.filter_map(|(name, position)| Some((name.to_owned(), position.parse().ok()?))).collect())
-    }
-
-    pub fn position(&self, name: &str) -> u32 {
-        self.0.get(name).copied().unwrap_or_default()
-    }
-
-    fn raise(&mut self, name: &str, position: u32) {
-        if position > self.position(name) {
-            self.0.insert(name.to_owned(), position);
-        }
-    }
-}
-
-impl fmt::Display for ClaimOrder {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let pairs: Vec<String> = self.0.iter().map(|(name, position)| format!("{name}={position}")).collect();
-        f.write_str(&pairs.join(","))
-    }
-}
 
 /// The record for an object that a write takes from one view to the other. Claims that it had keep their positions.
 pub fn order_after(before: &View, after: &View, key: &Key) -> ClaimOrder {

@@ -3,7 +3,7 @@
 use copepod_routes::VirtualHost;
 
 use super::*;
-use crate::limits::{self, json_bytes};
+use crate::{limits::json_bytes, shared_limits};
 
 /// Each host has these paths, and they take turns among so many Services.
 fn wide(hosts: &[String], paths: &[String], n_services: usize, nginx: Value) -> Value {
@@ -37,7 +37,7 @@ impl Cluster {
     fn offer(&mut self, resource: Resource, name: &str, object: Value) -> String {
         let before = self.view.clone();
         self.store(resource.clone(), "default", name, object);
-        let admitted = limits::admit(&before, &self.view, &Key::new(resource, "default", name));
+        let admitted = shared_limits::admit(&before, &self.view, &Key::new(resource, "default", name));
         admitted.err().map(|excess| excess.to_string()).unwrap_or_default()
     }
 
@@ -49,7 +49,7 @@ impl Cluster {
     /// The Ingresses that are reported as left out.
     fn left_out(&self) -> Vec<&str> {
         let all = self.view.objects(&INGRESSES, None);
-        all.filter(|ingress| limits::left_out(&mut KnownListeners::new(&self.view), ingress).is_some())
+        all.filter(|ingress| shared_limits::left_out(&mut KnownListeners::new(&self.view), ingress).is_some())
             .map(|it| it.key.name())
             .collect()
     }
@@ -125,7 +125,7 @@ fn a_route_counts_for_each_listener_and_no_estimate_is_too_low() {
         json!({"enable-cors": "true", "backend-protocol": "GRPCS", "force-ssl-redirect": "true", "app-root": "/a"});
     assert_eq!(cluster.offer(INGRESSES, "i", wide(&names("a.test", 1), &names("/pN", 20), 20, nginx)), "");
     for object in cluster.view.objects(&HTTP_ROUTES, None).chain(cluster.view.objects(&INGRESSES, None)) {
-        let cost = limits::cost_of(&mut KnownListeners::new(&cluster.view), object).unwrap();
+        let cost = shared_limits::cost_of(&mut KnownListeners::new(&cluster.view), object).unwrap();
         let (host, cost) = cost.hosts.first_key_value().unwrap();
         assert!(json_bytes(cluster.host(host)) <= cost.bytes, "{host}");
     }

@@ -10,8 +10,6 @@ use copepod_store::{WatchEvent, WatchEventKind};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use crate::reports::status::CONDITIONS_OF_AGENT;
-
 type Fields<'a> = BTreeMap<Cow<'a, str>, &'a RawValue>;
 
 /// Fields of the metadata that change with each write.
@@ -106,6 +104,17 @@ fn without<'a>(fields: Fields<'a>, left_out: &[&str]) -> BTreeMap<Cow<'a, str>, 
     let told = fields.into_iter().filter(|(field, _)| !left_out.contains(&&**field));
     told.map(|(field, value)| (field, value.get())).collect()
 }
+
+/// Conditions whose only writer is the agent. All others in a pod's status are left as they are.
+pub const CONDITIONS_OF_AGENT: [&str; 7] = [
+    "AllContainersRestarting",
+    "ContainersReady",
+    "Initialized",
+    "PodReadyToStartContainers",
+    "PodResizeInProgress",
+    "PodResizePending",
+    "Ready",
+];
 
 #[cfg(test)]
 mod tests {

@@ -4,6 +4,10 @@
 //! That is why so many pods have `preStop: sleep`. Here the order is kept. First no EndpointSlice offers the pod any
 //! more. Then every living node acknowledges that its data path contains that. Then the pod's own node is told to stop
 //! it.
+//!
+//! The agent waits at most ten seconds for this release. It then runs preStop hooks, sends the stop signal, and SIGKILL
+//! after the grace period (`pods/src/termination.rs`). The object is deleted when the agent reports that nothing is
+//! left. A pod that no Service offers, or with a grace period of zero, is stopped at once.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

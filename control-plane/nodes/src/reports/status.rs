@@ -18,18 +18,10 @@ use copepod_proto::nodes::PodStatus;
 use copepod_store::View;
 use serde_json::{Map, Value, json};
 
-use crate::{deltas::node_feed::volume_cleanup_node, health::lag::Lag};
-
-/// Conditions whose only writer is the agent. All others in a pod's status are left as they are.
-pub const CONDITIONS_OF_AGENT: [&str; 7] = [
-    "AllContainersRestarting",
-    "ContainersReady",
-    "Initialized",
-    "PodReadyToStartContainers",
-    "PodResizeInProgress",
-    "PodResizePending",
-    "Ready",
-];
+use crate::{
+    deltas::{echo::CONDITIONS_OF_AGENT, node_feed::volume_cleanup_node},
+    health::lag::Lag,
+};
 
 /// Fields of a pod's status that the agent may not set: a node may read the claims that they name.
 const FIELDS_OF_OTHERS: [&str; 2] = ["extendedResourceClaimStatus", "resourceClaimStatuses"];

@@ -6,13 +6,11 @@
 use std::{collections::VecDeque, time::Duration};
 
 use copepod_api::{
-    Object, Timestamp, UsageSource,
+    Timestamp,
     node::resource_usage::{CpuAndMemory, UsageByContainer, UsageSample},
 };
 use copepod_proto::nodes::{Heartbeat, PodUsage, PodUsages};
 use prost::Message;
-
-use crate::NodeHub;
 
 /// Processor usage is the average over at least this time. A shorter window would take each request for a rise in load.
 /// A longer one would hide a rise from the autoscalers.
@@ -81,7 +79,7 @@ impl HeartbeatWindow {
         }
     }
 
-    fn of_pod(&self, uid: &str) -> Option<UsageSample<UsageByContainer>> {
+    pub(crate) fn of_pod(&self, uid: &str) -> Option<UsageSample<UsageByContainer>> {
         let newest = self.beats.back()?;
         let mut window = Duration::MAX;
         let mut taken = Vec::new();
@@ -100,7 +98,7 @@ impl HeartbeatWindow {
         (!taken.is_empty()).then_some(UsageSample { at: self.at, window, taken })
     }
 
-    fn of_node(&self) -> Option<UsageSample<CpuAndMemory>> {
+    pub(crate) fn of_node(&self) -> Option<UsageSample<CpuAndMemory>> {
         let newest = self.beats.back()?;
         let (cpu, window) = self.first(|beat| Some(beat.node_cpu_nanoseconds))?;
         let taken = newest.node_cpu_nanoseconds.checked_sub(cpu)?;
@@ -108,7 +106,7 @@ impl HeartbeatWindow {
         Some(UsageSample { at: self.at, window, taken })
     }
 
-    fn history_of_node(&self) -> Vec<UsageSample<CpuAndMemory>> {
+    pub(crate) fn history_of_node(&self) -> Vec<UsageSample<CpuAndMemory>> {
         let pairs = self.history.iter().zip(self.history.iter().skip(1));
         let samples = pairs.filter_map(|(before, mark)| {
             let window = Duration::from_nanos(mark.clock_nanoseconds.checked_sub(before.clock_nanoseconds)?);
@@ -134,23 +132,6 @@ fn since(beat: &HeartbeatSample, clock_nanoseconds: u64) -> Duration {
 
 fn rate(nanoseconds: u64, window: Duration) -> u64 {
     (nanoseconds as f64 / window.as_secs_f64()) as u64
-}
-
-impl NodeHub {
-    /// What a node has used in each minute of the last hour, as far as its session goes back. The oldest is first.
-    pub fn history_of_node(&self, name: &str) -> Vec<UsageSample<CpuAndMemory>> {
-        self.session(name).map(|session| session.usage().history_of_node()).unwrap_or_default()
-    }
-}
-
-impl UsageSource for NodeHub {
-    fn of_pod(&self, pod: &Object) -> Option<UsageSample<UsageByContainer>> {
-        self.session(pod.node.as_deref()?)?.usage().of_pod(&pod.meta.uid)
-    }
-
-    fn of_node(&self, name: &str) -> Option<UsageSample<CpuAndMemory>> {
-        self.session(name)?.usage().of_node()
-    }
 }
 
 #[cfg(test)]

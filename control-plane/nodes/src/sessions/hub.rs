@@ -8,7 +8,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_api::Revision;
+use copepod_api::{
+    Object, Revision, UsageSource,
+    node::resource_usage::{CpuAndMemory, UsageByContainer, UsageSample},
+};
 use copepod_proto::nodes::to_node;
 use dashmap::{DashMap, Entry};
 use tokio::sync::{Mutex, Notify, mpsc, watch};
@@ -394,6 +397,23 @@ pub(crate) struct SessionClosed;
 /// The agent's queue is full, or its stream has ended.
 #[derive(Debug)]
 pub(crate) struct SessionQueueFull;
+
+impl NodeHub {
+    /// What a node has used in each minute of the last hour, as far as its session goes back. The oldest is first.
+    pub fn history_of_node(&self, name: &str) -> Vec<UsageSample<CpuAndMemory>> {
+        self.session(name).map(|session| session.usage().history_of_node()).unwrap_or_default()
+    }
+}
+
+impl UsageSource for NodeHub {
+    fn of_pod(&self, pod: &Object) -> Option<UsageSample<UsageByContainer>> {
+        self.session(pod.node.as_deref()?)?.usage().of_pod(&pod.meta.uid)
+    }
+
+    fn of_node(&self, name: &str) -> Option<UsageSample<CpuAndMemory>> {
+        self.session(name)?.usage().of_node()
+    }
+}
 
 #[cfg(test)]
 mod tests {

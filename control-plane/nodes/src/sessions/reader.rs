@@ -1,6 +1,7 @@
 //! Reads what an agent sends in its session, answers it, and has its reports written to the store.
 
-use copepod_api::Timestamp;
+use copepod_api::{Timestamp, User};
+use copepod_identity::NODES_GROUP;
 use copepod_proto::nodes::{FromNode, Heard, from_node, to_node};
 use copepod_store::ClusterStore;
 use futures::{FutureExt, Stream, StreamExt, future::OptionFuture};
@@ -10,7 +11,6 @@ use crate::{
     NodeHub,
     health::{connection_loss, heartbeats},
     reports::{backlog::Backlog, submit::submit},
-    service::user_of,
     sessions::hub::HubSession,
 };
 
@@ -87,6 +87,12 @@ async fn wait_until_replaced(hub: &NodeHub, session: &HubSession) {
         session.ended.notified().await;
     }
 }
+
+pub(crate) fn user_of(node: &str) -> User {
+    User { name: format!("{NODE_USER_PREFIX}{node}").into(), groups: vec![NODES_GROUP.into()], ..User::default() }
+}
+
+pub const NODE_USER_PREFIX: &str = "system:node:";
 
 #[cfg(test)]
 pub mod tests {

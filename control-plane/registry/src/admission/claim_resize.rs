@@ -9,8 +9,8 @@ use serde_json::Value;
 use super::{AdmissionPlugin, NONE, ObjectWrite};
 use crate::{
     json::{at, text_at},
-    pipeline::WriteTxn,
     validation::field_checks::parse_quantity,
+    write_txn::WriteTxn,
 };
 
 pub const PLUGIN: AdmissionPlugin = AdmissionPlugin { validate, ..NONE };

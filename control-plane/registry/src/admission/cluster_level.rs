@@ -5,7 +5,7 @@ use copepod_api::{ClusterLevel, StatusResult, resource::CONFIG_MAPS};
 use serde_json::Value;
 
 use super::{AdmissionPlugin, NONE, ObjectWrite};
-use crate::{json::find_text, pipeline::WriteTxn};
+use crate::{json::find_text, write_txn::WriteTxn};
 
 pub const PLUGIN: AdmissionPlugin = AdmissionPlugin { validate, ..NONE };
 

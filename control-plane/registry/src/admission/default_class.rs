@@ -6,7 +6,7 @@ use serde_json::Value;
 use super::{AdmissionPlugin, NONE, ObjectWrite};
 use crate::{
     json::{find, find_text, object, set},
-    pipeline::WriteTxn,
+    write_txn::WriteTxn,
 };
 
 pub const PLUGIN: AdmissionPlugin = AdmissionPlugin { mutate, ..NONE };

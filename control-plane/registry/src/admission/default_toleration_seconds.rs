@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::{AdmissionPlugin, NONE, ObjectWrite};
 use crate::{
     json::{default, find_text, list_at, object},
-    pipeline::WriteTxn,
+    write_txn::WriteTxn,
 };
 
 pub const PLUGIN: AdmissionPlugin = AdmissionPlugin { mutate, ..NONE };

@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::{AdmissionPlugin, NONE, ObjectWrite, pod_security};
 use crate::{
     json::{find, find_mut, list_at, remove},
-    pipeline::WriteTxn,
+    write_txn::WriteTxn,
 };
 
 pub const PLUGIN: AdmissionPlugin = AdmissionPlugin { mutate, ..NONE };

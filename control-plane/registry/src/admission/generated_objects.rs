@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::{AdmissionPlugin, NONE, ObjectWrite};
 use crate::{
     json::{list_at, text_at},
-    pipeline::WriteTxn,
+    write_txn::WriteTxn,
 };
 
 pub const PLUGIN: AdmissionPlugin = AdmissionPlugin { validate, ..NONE };

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::{AdmissionPlugin, NONE, ObjectWrite, join_faults};
 use crate::{
     json::{default, each, find, find_text, list_at, object, set, text_at},
-    pipeline::WriteTxn,
+    write_txn::WriteTxn,
 };
 
 pub const PLUGIN: AdmissionPlugin = AdmissionPlugin { mutate, validate, ..NONE };

@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::{AdmissionPlugin, NONE, ObjectWrite};
 use crate::{
     json::{find_text, list_at},
-    pipeline::WriteTxn,
+    write_txn::WriteTxn,
 };
 
 pub const PLUGIN: AdmissionPlugin = AdmissionPlugin { validate, ..NONE };

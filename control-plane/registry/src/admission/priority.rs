@@ -7,7 +7,7 @@ use super::{AdmissionPlugin, NONE, ObjectWrite};
 use crate::{
     json::{default, find_number, find_text, object, set},
     kinds::scheduling::SYSTEM,
-    pipeline::WriteTxn,
+    write_txn::WriteTxn,
 };
 
 pub const PLUGIN: AdmissionPlugin = AdmissionPlugin { mutate, ..NONE };

@@ -17,7 +17,8 @@ use super::{AdmissionPlugin, NONE, ObjectWrite};
 use crate::{
     Catalog,
     json::{find_text, list_at, set},
-    pipeline::{LiveObject, WriteTxn},
+    stored_objects::LiveObject,
+    write_txn::WriteTxn,
 };
 
 pub const PLUGIN: AdmissionPlugin = AdmissionPlugin { charge, ..NONE };

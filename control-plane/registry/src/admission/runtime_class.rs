@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::{AdmissionPlugin, NONE, ObjectWrite};
 use crate::{
     json::{at, default, find, find_text, list_at, object, set},
-    pipeline::WriteTxn,
+    write_txn::WriteTxn,
 };
 
 pub const PLUGIN: AdmissionPlugin = AdmissionPlugin { mutate, ..NONE };

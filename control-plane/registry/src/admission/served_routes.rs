@@ -6,9 +6,10 @@ use copepod_api::{
     validation::field::FieldErrors,
 };
 use copepod_gateways::{
-    claims::{CLAIM_ORDER, order_after},
-    limits,
+    claim_order::CLAIM_ORDER,
+    claims::order_after,
     objects::{GATEWAYS, LISTENER_SETS, route_kind},
+    shared_limits,
 };
 use copepod_store::View;
 use serde_json::Value;
@@ -16,7 +17,7 @@ use serde_json::Value;
 use super::{AdmissionPlugin, NONE, ObjectWrite};
 use crate::{
     json::{self, at, find_text, map_at},
-    pipeline::WriteTxn,
+    write_txn::WriteTxn,
 };
 
 pub const PLUGIN: AdmissionPlugin = AdmissionPlugin { mutate, validate, ..NONE };
@@ -79,7 +80,7 @@ fn validate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &Value) -> 
         return Ok(());
     }
     let Some((after, key)) = with_object(txn, write, object) else { return Ok(()) };
-    limits::admit(&txn.view, &after, &key).map_err(|excess| {
+    shared_limits::admit(&txn.view, &after, &key).map_err(|excess| {
         let mut errors = FieldErrors::default();
         errors.forbidden(&excess.field, &excess.message);
         Status::invalid(&write.entry.kind, key.name(), errors)

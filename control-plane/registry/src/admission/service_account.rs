@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::{AdmissionPlugin, NONE, ObjectWrite, mirror_pods::is_mirror};
 use crate::{
     json::{default, each, find_text, list_at, object, set},
-    pipeline::{WriteTxn, random_suffix},
+    write_txn::{WriteTxn, random_suffix},
 };
 
 pub const PLUGIN: AdmissionPlugin = AdmissionPlugin { mutate, ..NONE };

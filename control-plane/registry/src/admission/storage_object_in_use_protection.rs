@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::{AdmissionPlugin, NONE, ObjectWrite};
 use crate::{
     json::{default, object},
-    pipeline::WriteTxn,
+    write_txn::WriteTxn,
 };
 
 pub const PLUGIN: AdmissionPlugin = AdmissionPlugin { mutate, ..NONE };

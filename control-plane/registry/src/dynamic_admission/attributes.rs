@@ -10,7 +10,7 @@ use crate::{
     KindEntry,
     deferred_work::CostlyStep,
     json::{self, text_at},
-    pipeline::WriteTxn,
+    write_txn::WriteTxn,
 };
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -5,8 +5,12 @@ use copepod_api::{RequestTarget, User};
 use copepod_store::View;
 use serde_json::Value;
 
-use super::{AdmissionAttributes, AdmissionOperation, TransactError, WebhookAnswers, admit};
-use crate::{KindEntry, TxnEnv, pipeline::WriteTxn};
+use super::{AdmissionAttributes, AdmissionOperation, admit};
+use crate::{
+    KindEntry, TxnEnv,
+    webhook_calls::{TransactError, WebhookAnswers},
+    write_txn::WriteTxn,
+};
 
 /// A connection that a client asks for.
 pub struct ConnectRequest<'a> {

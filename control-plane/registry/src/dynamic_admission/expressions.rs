@@ -7,10 +7,10 @@ use serde_json::Value;
 use super::{attributes::AdmissionAttributes, authorizer};
 use crate::{
     KindEntry,
-    deferred_work::Allowance,
+    allowance::Allowance,
     json::{self, list_at, text_at},
-    pipeline::WriteTxn,
     validation::field_checks::{LocatedValue, each_with_path},
+    write_txn::WriteTxn,
 };
 
 /// The cost limit of all match conditions of one webhook or policy, for one write.

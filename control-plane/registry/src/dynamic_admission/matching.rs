@@ -12,7 +12,7 @@ use super::attributes::{AdmissionAttributes, AdmissionOperation};
 use crate::{
     Catalog, KindEntry,
     json::{at, find, list_at, text_at},
-    pipeline::WriteTxn,
+    write_txn::WriteTxn,
 };
 
 /// The writes that a webhook or policy applies to, read from a webhook, or from `matchConstraints` or `matchResources`.

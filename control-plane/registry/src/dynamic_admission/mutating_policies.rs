@@ -19,7 +19,8 @@ use super::{
 };
 use crate::{
     json::{self, at, list_at, text_at},
-    pipeline::{WriteTxn, normalize},
+    request_object::normalize,
+    write_txn::WriteTxn,
 };
 
 pub const POLICIES: Resource = Resource::known(GROUP, "mutatingadmissionpolicies");

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     Catalog,
     json::{at, list_at, text_at},
-    pipeline::WriteTxn,
+    write_txn::WriteTxn,
 };
 
 /// The cost limit of all expressions of a policy, for one write.

@@ -14,8 +14,8 @@ use super::policies;
 use crate::{
     Catalog, KindEntry,
     json::{at, list_at, text_at},
-    pipeline::WriteTxn,
     validation::field_checks::each_with_path,
+    write_txn::WriteTxn,
 };
 
 /// How many kinds a policy is checked against.

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     json::{list_at, text_at},
-    pipeline::WriteTxn,
+    write_txn::WriteTxn,
 };
 
 pub const POLICIES: Resource = Resource::known(GROUP, "validatingadmissionpolicies");

@@ -12,11 +12,12 @@ use super::{
     attributes::AdmissionAttributes,
     expressions::{self, MatchConditions},
     matching::{MatchConstraints, MatchedVersion},
-    webhook_calls::{AdmissionCall, AdmissionResponse, AdmissionResult, awaiting_webhooks},
 };
 use crate::{
     json::{at, list_at, text_at},
-    pipeline::{WriteTxn, normalize},
+    request_object::normalize,
+    webhook_calls::{AdmissionCall, AdmissionResponse, AdmissionResult, awaiting_webhooks},
+    write_txn::WriteTxn,
 };
 
 const MUTATING: Resource = Resource::known(GROUP, "mutatingwebhookconfigurations");

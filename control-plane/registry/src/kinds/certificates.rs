@@ -19,8 +19,8 @@ use crate::{
     entry::{self, AGE, NAME, STATUS, Strategy, TableColumn, column, kind},
     human_duration,
     json::{self, at, list_at, text_at},
-    pipeline::WriteTxn,
     validation::field_checks::{LocatedValue, each_with_path, immutable},
+    write_txn::WriteTxn,
 };
 
 const GROUP: &str = "certificates.k8s.io";

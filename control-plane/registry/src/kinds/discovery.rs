@@ -20,7 +20,7 @@ use crate::{
     KindEntry,
     entry::{self, AGE, NAME, Strategy, TableColumn, column, kind},
     json::{self, each, find_number, find_text, list_at, map_at, text_at},
-    pipeline::desired_state_differs,
+    request_object::desired_state_differs,
     validation::field_checks::LocatedValue,
 };
 

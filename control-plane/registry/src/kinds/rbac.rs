@@ -10,7 +10,7 @@ use copepod_access::{RbacIndex, escalation::EscalationError};
 use copepod_api::{Request, Resource, Status, StatusResult, User};
 use serde_json::Value;
 
-use crate::{KindEntry, json::at, pipeline::WriteTxn};
+use crate::{KindEntry, json::at, write_txn::WriteTxn};
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 

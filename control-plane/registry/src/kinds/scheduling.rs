@@ -8,8 +8,8 @@ use crate::{
     KindEntry,
     entry::{self, AGE, NAME, Strategy, TableColumn, column, kind},
     json::{self, at, text_at},
-    pipeline::WriteTxn,
     validation::field_checks::{self, immutable},
+    write_txn::WriteTxn,
 };
 
 /// The classes that every cluster has. No other class may have a higher value.

@@ -5,21 +5,19 @@ use std::sync::Arc;
 use copepod_api::{Object, Request, Status, StatusResult, WriteResponse, resource, time};
 use serde_json::Value;
 
-use super::{WriteTxn, managed_fields, node_restriction, request_object, update::FieldTracking};
+use super::{managed_fields, node_restriction, update::FieldTracking};
 use crate::{
     KindEntry,
     admission::{self, ObjectWrite},
     dynamic_admission::{self, AdmissionAttributes, AdmissionOperation},
     json::{self, find_text, text_at},
+    request_object,
+    write_txn::{NAME_SUFFIX, WriteTxn, random_suffix},
 };
 
 /// How often a generated name is drawn again when it is taken. With five letters of 27, eight collisions in a row do
 /// not happen before a namespace holds millions of objects.
 const NAME_DRAWS_MAX: usize = 8;
-
-/// Letters that form no words and are not mistaken for each other.
-const NAME_LETTERS: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
-const NAME_SUFFIX: usize = 5;
 
 /// A generated name is at most as long as a DNS label, because pod names become host names.
 const GENERATED_NAME_MAX: usize = 63;
@@ -182,17 +180,6 @@ fn generate_name(txn: &mut WriteTxn<'_>, entry: &KindEntry, object: &Value, base
         }
     }
     Err(Status::already_exists(&entry.kind.resource(), &name))
-}
-
-pub(crate) fn random_suffix(txn: &mut WriteTxn<'_>) -> String {
-    let mut number = txn.random();
-    (0..NAME_SUFFIX)
-        .map(|_| {
-            let letter = NAME_LETTERS[(number % NAME_LETTERS.len() as u64) as usize];
-            number /= NAME_LETTERS.len() as u64;
-            char::from(letter)
-        })
-        .collect()
 }
 
 /// A random UUID (RFC 9562, version 4).

@@ -9,11 +9,13 @@ use copepod_api::{
 };
 use serde_json::{Value, json};
 
-use super::{LiveObject, WriteTxn, node_restriction, success_status, update::is_ready_for_removal};
+use super::{node_restriction, success_status, update::is_ready_for_removal};
 use crate::{
     KindEntry,
     dynamic_admission::{self, AdmissionAttributes},
     json::{self, find_number, find_text, list_at},
+    stored_objects::LiveObject,
+    write_txn::WriteTxn,
 };
 
 /// Keeps the object until its dependents are gone.

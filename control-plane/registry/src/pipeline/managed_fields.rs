@@ -6,8 +6,7 @@ use copepod_api::{
 };
 use serde_json::{Map, Value};
 
-use super::WriteTxn;
-use crate::KindEntry;
+use crate::{KindEntry, write_txn::WriteTxn};
 
 /// The manager that owns the fields of a request: the one it names, or one derived from its client.
 pub fn manager(entry: &KindEntry, request: &Request) -> FieldManager {

@@ -13,10 +13,10 @@ use copepod_api::{
 };
 use serde_json::Value;
 
-use super::WriteTxn;
 use crate::{
     KindEntry,
     json::{self, find, find_text, list_at},
+    write_txn::WriteTxn,
 };
 
 /// The fields of a pod's status that name the ResourceClaims made for it. A node may read the claims that are named

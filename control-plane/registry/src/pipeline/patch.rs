@@ -7,15 +7,17 @@ use copepod_api::{Object, Patch, Request, Status, StatusResult, WriteResponse, p
 use serde_json::Value;
 
 use super::{
-    LiveObject, WriteTxn,
     create::create_decoded,
-    managed_fields, own_managers, request_object, status_writes,
+    managed_fields, own_managers, status_writes,
     update::{FieldTracking, replace},
 };
 use crate::{
     KindEntry,
     deferred_work::{self, CostlyStep},
     json::{self, find_text},
+    request_object,
+    stored_objects::LiveObject,
+    write_txn::WriteTxn,
 };
 
 pub fn patch(

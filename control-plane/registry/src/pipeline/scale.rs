@@ -1,13 +1,9 @@
 //! The subresource `scale`: the number of replicas as an `autoscaling/v1 Scale`, the same for every kind that has one.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, OnceLock},
-};
+use std::sync::{Arc, OnceLock};
 
 use copepod_api::{
-    Kind, Object, Patch, Request, RequestAction, Revision, Scope, StatusResult, WriteResponse,
-    k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta, schema::Schema, selector::LabelSelector,
+    Kind, Object, Patch, Request, RequestAction, Revision, Scope, StatusResult, WriteResponse, schema::Schema,
     validation::field::FieldErrors,
 };
 use k8s_openapi::api::autoscaling::v1::Scale;
@@ -15,43 +11,18 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    LiveObject, WriteTxn, patch, request_object,
+    patch,
     update::{FieldTracking, replace},
 };
 use crate::{
     KindEntry,
     dynamic_admission::{self, AdmissionAttributes},
-    entry::{self, ScalePaths},
-    json::{self, find, find_number},
-    jsonpath::JsonPath,
+    entry::{self, ScalePaths, to_scale},
+    json::{self, find_number},
+    request_object,
+    stored_objects::LiveObject,
+    write_txn::WriteTxn,
 };
-
-/// The Scale of an object.
-pub(crate) fn to_scale(paths: &ScalePaths, object: &Value, revision: &str) -> Value {
-    let empty = json!({});
-    let metadata = object.get("metadata").unwrap_or(&empty);
-    let mut own = json!({"resourceVersion": revision});
-    for field in ["name", "namespace", "uid", "creationTimestamp"] {
-        json::copy_field(&mut own, field, metadata);
-    }
-    let count = |path: &JsonPath| path.find(object).and_then(Value::as_i64).unwrap_or(0);
-    let mut status = json!({"replicas": count(&paths.status)});
-    let stated = paths.selector.as_ref().and_then(|path| path.find(object)).and_then(Value::as_str);
-    let selector = find(object, "spec.selector").and_then(|selector| match BTreeMap::deserialize(selector) {
-        // That of a ReplicationController is a map of labels.
-        Ok(labels) => Some(LabelSelector::from_map(&labels)),
-        Err(_) => LabelSelector::from_typed(&meta::LabelSelector::deserialize(selector).ok()?).ok(),
-    });
-    if let Some(stated) = stated {
-        json::set(&mut status, "selector", stated);
-    } else if let Some(selector) = selector.filter(|_| paths.selector.is_none()) {
-        json::set(&mut status, "selector", selector.to_string());
-    }
-    json!({
-        "apiVersion": "autoscaling/v1", "kind": "Scale", "metadata": own,
-        "spec": {"replicas": count(&paths.spec)}, "status": status,
-    })
-}
 
 pub fn scale(txn: &mut WriteTxn<'_>, entry: &KindEntry, request: &Request) -> StatusResult<WriteResponse> {
     let live = LiveObject::whole(txn.find(entry, &request.target)?);

@@ -4,8 +4,7 @@
 use copepod_api::{Request, StatusResult};
 use serde_json::Value;
 
-use super::{WriteTxn, request_object};
-use crate::{KindEntry, json};
+use crate::{KindEntry, json, request_object, write_txn::WriteTxn};
 
 /// Whether a request for the status may contain this field.
 pub fn is_allowed_field(field: &str) -> bool {

@@ -2,18 +2,20 @@
 
 use std::sync::Arc;
 
-use copepod_api::{Object, Request, Status, StatusResult, WriteResponse, request::TxnPurpose};
+use copepod_api::{
+    Object, PartialObject, Request, RequestTarget, Status, StatusResult, WriteResponse, request::TxnPurpose,
+};
 use serde_json::Value;
 
-use super::{
-    LiveObject, WriteTxn, create::create_decoded, managed_fields, new_defaults, node_restriction, request_object,
-    status_writes,
-};
+use super::{create::create_decoded, managed_fields, new_defaults, node_restriction, status_writes};
 use crate::{
     KindEntry,
     admission::{self, ObjectWrite},
     dynamic_admission::{self, AdmissionAttributes},
     json::{self, find_number, find_text, list_at},
+    request_object,
+    stored_objects::LiveObject,
+    write_txn::WriteTxn,
 };
 
 pub fn update(
@@ -285,5 +287,15 @@ fn bump_generation(entry: &KindEntry, new: &mut Value, old: &Value) {
         if let Some(metadata) = json::object(new, "metadata") {
             json::set(metadata, "generation", generation);
         }
+    }
+}
+
+impl LiveObject {
+    /// The object for a request that changes no other fields of the spec than those in `Strategy::partial`. The rest is
+    /// left out, unless there are webhooks or policies: these see whole objects.
+    pub fn find_partial(txn: &WriteTxn<'_>, entry: &KindEntry, target: &RequestTarget) -> StatusResult<LiveObject> {
+        let object = txn.find(entry, target)?;
+        let partial = entry.strategy.partial.filter(|_| !dynamic_admission::has_webhooks_or_policies(&txn.view));
+        Ok(LiveObject { partial: partial.and_then(|kept| PartialObject::of(&object, kept)), object })
     }
 }

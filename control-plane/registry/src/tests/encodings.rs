@@ -5,7 +5,7 @@ use copepod_api::{DeleteOptions, Patch, RequestAction};
 use serde_json::json;
 
 use super::fixture::{Fixture, deployment, pod, request};
-use crate::pipeline::n_encoded;
+use crate::stored_objects::n_encoded;
 
 /// How many objects are encoded while a request is carried out.
 fn encodings(world: &mut Fixture, target: &str, action: RequestAction) -> usize {

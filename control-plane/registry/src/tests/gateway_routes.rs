@@ -1,7 +1,7 @@
 //! The record of claims on hosts, and the limits of Ingresses.
 
 use copepod_api::{Patch, RequestAction};
-use copepod_gateways::claims::CLAIM_ORDER;
+use copepod_gateways::claim_order::CLAIM_ORDER;
 use serde_json::{Value, json};
 
 use super::fixture::{Fixture, body, refusal, request};

@@ -2,14 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use copepod_api::validation::{
-    field::{FieldErrors, FieldPath},
-    names,
+use copepod_api::{
+    Kind,
+    validation::{
+        field::{FieldErrors, FieldPath},
+        names,
+    },
 };
 use serde_json::{Map, Value};
 
 use crate::{
-    KindEntry,
     json::{at, find_number, find_text, list_at, text_at},
     validation::{field_checks::report_invalid, warnings::Warnings},
 };
@@ -20,13 +22,19 @@ pub const ANNOTATIONS_BYTES_MAX: usize = 256 * 1024;
 /// Finalizers that select a way of deletion and need no prefix.
 const OWN_FINALIZERS: &[&str] = &["foregroundDeletion", "orphan", "kubernetes"];
 
-pub fn validate(entry: &KindEntry, object: &Value, errors: &mut FieldErrors) {
+pub fn validate(
+    kind: &Kind,
+    is_custom: bool,
+    name_rule: fn(&str) -> Result<(), String>,
+    object: &Value,
+    errors: &mut FieldErrors,
+) {
     let (metadata, path) = (at(object, "metadata"), FieldPath::root("metadata"));
     if find_text(metadata, "name").is_none() {
         errors.required(path.at("name"), "name or generateName is required");
     }
-    let is_free = entry.is_custom() || FREE_GROUPS.contains(&&*entry.kind.group);
-    fields(metadata, entry.strategy.name_rule, is_free, &path, errors);
+    let is_free = is_custom || FREE_GROUPS.contains(&&*kind.group);
+    fields(metadata, name_rule, is_free, &path, errors);
 }
 
 /// Validates the metadata of an object inside a custom resource, which may be of any kind and needs no name.
@@ -134,8 +142,8 @@ pub fn standard_finalizer(name: &str, list: FieldPath<'_>, own: FieldPath<'_>, e
 }
 
 /// Custom resources may have finalizers with any name, but one without a domain may clash with somebody else's.
-pub fn warn(entry: &KindEntry, object: &Value, old: Option<&Value>, warnings: &mut Warnings) {
-    if !entry.is_custom() {
+pub fn warn(is_custom: bool, object: &Value, old: Option<&Value>, warnings: &mut Warnings) {
+    if !is_custom {
         return;
     }
     let before = old.map_or(&[][..], |old| list_at(old, "metadata.finalizers"));

@@ -12,9 +12,9 @@ use super::{ELECTION_TICKS, MemberAnswer, RaftNode};
 use crate::{
     RaftMember,
     disk::ReplicaDisk,
+    errors::MembershipChangeError,
     log::LogError,
     membership::{conf_change, read_member, write_member},
-    replica::MembershipChangeError,
 };
 
 /// A learner becomes a voter when it lacks no more than this many entries.

@@ -19,9 +19,9 @@ use super::{IncomingSnapshot, RaftInput, RaftNode};
 use crate::{
     OpenError, RaftMember,
     disk::{ReplicaDisk, SnapshotStore},
+    interface::{ReplicaConfig, SnapshotDelivery},
     log::LogError,
     membership::RaftMembership,
-    replica::{ReplicaConfig, SnapshotDelivery},
     snapshot::{SnapshotFile, SnapshotState, is_snapshot_file},
 };
 

@@ -7,8 +7,8 @@ use copepod_store::View;
 
 use super::Filter;
 use crate::{
+    filters::FilterContext,
     fit_error::FilterReason,
-    nodes::selection::SchedulingContext,
     pods::shape::{DeviceClaim, PodShape},
 };
 
@@ -56,18 +56,18 @@ fn place(
     }
 }
 
-fn fits(context: &SchedulingContext<'_>, row: usize) -> bool {
+fn fits(context: &FilterContext<'_>, row: usize) -> bool {
     let (obstacle, places) = (&context.devices.obstacle, &context.devices.places);
     obstacle.is_none() && places.iter().all(|place| is_there(context, row, place))
 }
 
-fn is_there(context: &SchedulingContext<'_>, row: usize, place: &NodeSelector) -> bool {
+fn is_there(context: &FilterContext<'_>, row: usize, place: &NodeSelector) -> bool {
     let (name, labels) = (context.table.name(row), &context.table.labels[row]);
     let label = |key: &str| labels.get(key).map(String::as_str);
     place.node_selector_terms.iter().any(|term| node_affinity::matches_node_selector_term(term, &name, label))
 }
 
-fn why<'a>(context: &SchedulingContext<'a>, row: usize, reasons: &mut Vec<FilterReason<'a>>) {
+fn why<'a>(context: &FilterContext<'a>, row: usize, reasons: &mut Vec<FilterReason<'a>>) {
     match &context.devices.obstacle {
         Some(obstacle) => reasons.push(FilterReason::Claim(obstacle)),
         None if fits(context, row) => {}

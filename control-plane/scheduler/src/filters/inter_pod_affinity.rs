@@ -6,8 +6,9 @@ use copepod_store::View;
 
 use super::Filter;
 use crate::{
+    filters::FilterContext,
     fit_error::FilterReason,
-    nodes::{selection::SchedulingContext, table::NodeTable, topology::DomainCounts},
+    nodes::{table::NodeTable, topology::DomainCounts},
     pods::{affinity_term::AffinityTerm, shape::PodShape},
 };
 
@@ -91,15 +92,15 @@ impl InterPodAffinityState {
     }
 }
 
-fn fits(context: &SchedulingContext<'_>, row: usize) -> bool {
+fn fits(context: &FilterContext<'_>, row: usize) -> bool {
     refusal(context, row).is_none()
 }
 
-fn why<'a>(context: &SchedulingContext<'a>, row: usize, reasons: &mut Vec<FilterReason<'a>>) {
+fn why<'a>(context: &FilterContext<'a>, row: usize, reasons: &mut Vec<FilterReason<'a>>) {
     reasons.extend(refusal(context, row));
 }
 
-fn refusal(context: &SchedulingContext<'_>, row: usize) -> Option<FilterReason<'static>> {
+fn refusal(context: &FilterContext<'_>, row: usize) -> Option<FilterReason<'static>> {
     let counts = &context.pods;
     let refuses = |domains: &DomainCounts| context.includes(domains) && domains.count(row).unwrap_or(0) > 0;
     if counts.existing_anti_affinity.iter().any(refuses) {

@@ -3,11 +3,11 @@
 use copepod_api::pod::node_affinity;
 
 use super::Filter;
-use crate::{fit_error::FilterReason, nodes::selection::SchedulingContext};
+use crate::{filters::FilterContext, fit_error::FilterReason};
 
 pub const FILTER: Filter = Filter { fits, why };
 
-pub fn fits(context: &SchedulingContext<'_>, row: usize) -> bool {
+pub fn fits(context: &FilterContext<'_>, row: usize) -> bool {
     let labels = &context.table.labels[row];
     let selected = context.shape.node_selector.iter().all(|(key, value)| labels.get(key) == Some(value));
     let required = context
@@ -22,6 +22,6 @@ pub fn fits(context: &SchedulingContext<'_>, row: usize) -> bool {
     selected && wanted
 }
 
-fn why<'a>(context: &SchedulingContext<'a>, row: usize, reasons: &mut Vec<FilterReason<'a>>) {
+fn why<'a>(context: &FilterContext<'a>, row: usize, reasons: &mut Vec<FilterReason<'a>>) {
     reasons.extend((!fits(context, row)).then_some(FilterReason::NodeAffinity));
 }

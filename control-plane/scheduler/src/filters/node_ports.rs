@@ -1,20 +1,20 @@
 //! A host port can be used by one pod at a time.
 
 use super::Filter;
-use crate::{fit_error::FilterReason, nodes::selection::SchedulingContext, pods::shape::HostPortRequest};
+use crate::{filters::FilterContext, fit_error::FilterReason, pods::shape::HostPortRequest};
 
 pub const FILTER: Filter = Filter { fits, why };
 
-fn fits(context: &SchedulingContext<'_>, row: usize) -> bool {
+fn fits(context: &FilterContext<'_>, row: usize) -> bool {
     taken(context, row).is_none()
 }
 
-fn why<'a>(context: &SchedulingContext<'a>, row: usize, reasons: &mut Vec<FilterReason<'a>>) {
+fn why<'a>(context: &FilterContext<'a>, row: usize, reasons: &mut Vec<FilterReason<'a>>) {
     reasons.extend(taken(context, row).map(FilterReason::Port));
 }
 
 /// A host port that the pod requests and another pod on the node uses.
-fn taken<'a>(context: &SchedulingContext<'a>, row: usize) -> Option<&'a HostPortRequest> {
+fn taken<'a>(context: &FilterContext<'a>, row: usize) -> Option<&'a HostPortRequest> {
     context.shape.ports.iter().find(|wanted| {
         context.table.ports[row].keys().any(|used| {
             used.port == wanted.port

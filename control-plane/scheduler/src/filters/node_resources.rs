@@ -1,7 +1,7 @@
 //! A node must have room for the resources that a pod requests.
 
 use super::Filter;
-use crate::{fit_error::FilterReason, nodes::selection::SchedulingContext};
+use crate::{filters::FilterContext, fit_error::FilterReason};
 
 pub const FILTER: Filter = Filter { fits, why };
 
@@ -9,7 +9,7 @@ fn has_room(ask: i64, used: i64, capacity: i64) -> bool {
     ask == 0 || ask <= capacity - used
 }
 
-fn fits(context: &SchedulingContext<'_>, row: usize) -> bool {
+fn fits(context: &FilterContext<'_>, row: usize) -> bool {
     let (requests, used, capacity) = (&context.shape.requests, &context.table.used[row], &context.table.capacity[row]);
     has_room(requests.cpu, used.cpu, capacity.cpu)
         && has_room(requests.memory, used.memory, capacity.memory)
@@ -18,7 +18,7 @@ fn fits(context: &SchedulingContext<'_>, row: usize) -> bool {
         && requests.other.iter().all(|(name, ask)| has_room(*ask, used.of(name), capacity.of(name)))
 }
 
-fn why<'a>(context: &SchedulingContext<'a>, row: usize, reasons: &mut Vec<FilterReason<'a>>) {
+fn why<'a>(context: &FilterContext<'a>, row: usize, reasons: &mut Vec<FilterReason<'a>>) {
     let (requests, used, capacity) = (&context.shape.requests, &context.table.used[row], &context.table.capacity[row]);
     if !has_room(requests.pods, used.pods, capacity.pods) {
         reasons.push(FilterReason::TooManyPods);

@@ -3,11 +3,11 @@
 use copepod_api::{k8s_openapi::api::core::v1::Taint, pod::node_affinity::tolerates};
 
 use super::Filter;
-use crate::{fit_error::FilterReason, nodes::selection::SchedulingContext};
+use crate::{filters::FilterContext, fit_error::FilterReason};
 
 pub const FILTER: Filter = Filter { fits, why };
 
-fn fits(context: &SchedulingContext<'_>, row: usize) -> bool {
+fn fits(context: &FilterContext<'_>, row: usize) -> bool {
     if !context.table.cordoned[row] {
         return true;
     }
@@ -19,6 +19,6 @@ fn fits(context: &SchedulingContext<'_>, row: usize) -> bool {
     context.shape.tolerations.iter().any(|toleration| tolerates(toleration, &taint))
 }
 
-fn why<'a>(context: &SchedulingContext<'a>, row: usize, reasons: &mut Vec<FilterReason<'a>>) {
+fn why<'a>(context: &FilterContext<'a>, row: usize, reasons: &mut Vec<FilterReason<'a>>) {
     reasons.extend((!fits(context, row)).then_some(FilterReason::Cordoned));
 }

@@ -12,11 +12,7 @@ use copepod_api::{
 use copepod_store::View;
 
 use super::Filter;
-use crate::{
-    fit_error::FilterReason,
-    nodes::{selection::SchedulingContext, table::NodeTable},
-    pods::shape::PodShape,
-};
+use crate::{filters::FilterContext, fit_error::FilterReason, nodes::table::NodeTable, pods::shape::PodShape};
 
 pub const FILTER: Filter = Filter { fits, why };
 
@@ -78,7 +74,7 @@ fn driver(view: &View, namespace: &str, claim: &str) -> Option<String> {
     }
 }
 
-fn fits(context: &SchedulingContext<'_>, row: usize) -> bool {
+fn fits(context: &FilterContext<'_>, row: usize) -> bool {
     let state = context.volume_limits;
     state.limits.get(&row).into_iter().flatten().all(|(driver, limit)| {
         let there: BTreeSet<_> = context.table.pods_at(row).flat_map(|pod| state.claims(&pod.shape, driver)).collect();
@@ -87,7 +83,7 @@ fn fits(context: &SchedulingContext<'_>, row: usize) -> bool {
     })
 }
 
-fn why<'a>(context: &SchedulingContext<'a>, row: usize, reasons: &mut Vec<FilterReason<'a>>) {
+fn why<'a>(context: &FilterContext<'a>, row: usize, reasons: &mut Vec<FilterReason<'a>>) {
     if !fits(context, row) {
         reasons.push(FilterReason::VolumeLimit);
     }

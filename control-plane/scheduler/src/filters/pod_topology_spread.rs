@@ -4,8 +4,9 @@
 
 use super::Filter;
 use crate::{
+    filters::FilterContext,
     fit_error::FilterReason,
-    nodes::{selection::SchedulingContext, table::NodeTable, topology::DomainCounts},
+    nodes::{table::NodeTable, topology::DomainCounts},
     pods::shape::{PodShape, SpreadConstraint},
 };
 
@@ -92,15 +93,15 @@ impl TopologySpreadState {
     }
 }
 
-fn fits(context: &SchedulingContext<'_>, row: usize) -> bool {
+fn fits(context: &FilterContext<'_>, row: usize) -> bool {
     refusal(context, row).is_none()
 }
 
-fn why<'a>(context: &SchedulingContext<'a>, row: usize, reasons: &mut Vec<FilterReason<'a>>) {
+fn why<'a>(context: &FilterContext<'a>, row: usize, reasons: &mut Vec<FilterReason<'a>>) {
     reasons.extend(refusal(context, row));
 }
 
-fn refusal<'a>(context: &SchedulingContext<'a>, row: usize) -> Option<FilterReason<'a>> {
+fn refusal<'a>(context: &FilterContext<'a>, row: usize) -> Option<FilterReason<'a>> {
     let required = context.spread.constraints.iter().filter(|constraint| constraint.rule.required);
     for constraint in required.filter(|constraint| context.includes(&constraint.domains)) {
         if !constraint.domains.topology.has(row) {

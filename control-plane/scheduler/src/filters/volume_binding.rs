@@ -17,11 +17,7 @@ use copepod_api::{
 use copepod_store::View;
 
 use super::Filter;
-use crate::{
-    fit_error::FilterReason,
-    nodes::{selection::SchedulingContext, table::NodeTable},
-    pods::shape::PodShape,
-};
+use crate::{filters::FilterContext, fit_error::FilterReason, nodes::table::NodeTable, pods::shape::PodShape};
 
 pub const FILTER: Filter = Filter { fits, why };
 
@@ -158,7 +154,7 @@ impl VolumeBindingState {
         Ok(())
     }
 
-    fn reach(&self, context: &SchedulingContext<'_>, row: usize) -> bool {
+    fn reach(&self, context: &FilterContext<'_>, row: usize) -> bool {
         let name = context.table.name(row);
         self.nodes.iter().all(|node| **node == *name)
             && self.volumes.iter().all(|volume| is_there(context.table, row, volume))
@@ -222,11 +218,11 @@ fn is_there(table: &NodeTable, row: usize, volume: &PersistentVolume) -> bool {
     volume.spec.as_ref().is_some_and(|spec| persistent_volumes::is_reachable(spec, &name, label))
 }
 
-fn fits(context: &SchedulingContext<'_>, row: usize) -> bool {
+fn fits(context: &FilterContext<'_>, row: usize) -> bool {
     context.shape.claims.is_empty() || context.claims.obstacle.is_none() && context.claims.reach(context, row)
 }
 
-fn why<'a>(context: &SchedulingContext<'a>, row: usize, reasons: &mut Vec<FilterReason<'a>>) {
+fn why<'a>(context: &FilterContext<'a>, row: usize, reasons: &mut Vec<FilterReason<'a>>) {
     match &context.claims.obstacle {
         Some(obstacle) => reasons.push(FilterReason::Claim(obstacle)),
         None if fits(context, row) => {}

@@ -1,6 +1,6 @@
 //! Prefers nodes that have the pod's images already, where it starts sooner.
 
-use crate::nodes::selection::SchedulingContext;
+use crate::scores::SchedulingContext;
 
 /// Less than the price of one other replica of the same owner: a fast start must not pile replicas up on one node.
 const WEIGHT: i64 = 20;

@@ -3,8 +3,9 @@
 use copepod_store::View;
 
 use crate::{
-    nodes::{selection::SchedulingContext, table::NodeTable, topology::DomainCounts},
+    nodes::{table::NodeTable, topology::DomainCounts},
     pods::shape::PodShape,
+    scores::SchedulingContext,
 };
 
 const WEIGHT: i64 = 2;

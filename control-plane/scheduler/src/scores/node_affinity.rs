@@ -2,7 +2,7 @@
 
 use copepod_api::pod::node_affinity;
 
-use crate::nodes::selection::SchedulingContext;
+use crate::scores::SchedulingContext;
 
 const WEIGHT: i64 = 2;
 

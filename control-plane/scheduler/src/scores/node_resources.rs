@@ -1,6 +1,6 @@
 //! Prefers emptier nodes, and those where CPU and memory run out together.
 
-use crate::nodes::selection::SchedulingContext;
+use crate::scores::SchedulingContext;
 
 /// What a pod without requests counts for: it uses something all the same.
 const DEFAULT_CPU_REQUEST: i64 = 100;

@@ -2,12 +2,10 @@
 //! (`ScheduleAnyway`) over the domains of these.
 
 use crate::{
-    nodes::{
-        selection::{CountScope, SchedulingContext},
-        table::NodeTable,
-        topology::DomainCounts,
-    },
+    filters::CountScope,
+    nodes::{table::NodeTable, topology::DomainCounts},
     pods::shape::PodShape,
+    scores::SchedulingContext,
 };
 
 const ZONE: &str = "topology.kubernetes.io/zone";

@@ -2,7 +2,7 @@
 
 use copepod_api::pod::node_affinity::tolerates;
 
-use crate::nodes::selection::SchedulingContext;
+use crate::scores::SchedulingContext;
 
 /// One taint outweighs most other preferences, as it should: somebody put it there on purpose.
 const WEIGHT: i64 = 300;

@@ -5,12 +5,9 @@ use proptest::prelude::*;
 
 use super::World;
 use crate::{
-    nodes::{
-        heaps::NodeHeaps,
-        selection::{PreFilterState, candidates, changed_looks, select_best_node},
-        table::NodeTable,
-    },
+    nodes::table::NodeTable,
     pods::shape::PodShape,
+    selection::{PreFilterState, candidates, changed_looks, heaps::NodeHeaps, select_best_node},
 };
 
 /// The table of a cluster, and the shape of a pod in it that has no node.

@@ -4,7 +4,7 @@ use copepod_api::{Key, Timestamp, resource};
 use serde_json::{Value, json};
 
 use super::World;
-use crate::{fit_error::n_worded, nodes::selection::n_searches, pods::raw_pod::n_read};
+use crate::{fit_error::n_worded, pods::raw_pod::n_read, selection::n_searches};
 
 impl World {
     fn change(&mut self, key: Key, change: impl FnOnce(&mut Value)) {

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
-use copepod_api::{Key, LabelSelector, Object, PodPhase, Quantity, resource::PODS};
+use copepod_api::{Key, LabelSelector, Object, PodPhase, Quantity, group_version, resource::PODS};
 use copepod_apiserver::{Tunnels, own_requests};
 use copepod_controllers::workloads::horizontalpodautoscaler::{MetricQuery, MetricSample, MetricSamples};
 use copepod_registry::Catalog;
@@ -105,7 +105,7 @@ impl MetricSources {
     }
 
     fn object_path(&self, api_version: &str, kind: &str, name: &str) -> Result<String, String> {
-        let group = api_version.split_once('/').map_or("", |(group, _)| group);
+        let group = &*group_version(api_version).group;
         // Always the autoscaler's own, whichever it names.
         if (group, kind) == ("", "Namespace") {
             return Ok("metrics".to_owned());

@@ -23,7 +23,8 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{ConnectionFacts, HEAD_MAX, drain::DrainSignal, rewound_stream::RewoundStream};
+use super::{HEAD_MAX, drain::DrainSignal, rewound_stream::RewoundStream};
+use crate::connection_facts::ConnectionFacts;
 
 /// Enough for a head with cookies.
 const READ_BYTES: usize = 8 * 1024;

@@ -14,7 +14,7 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use tokio::sync::mpsc;
 
-use crate::{connections::ClientHeaders, table::CompiledChanges};
+use crate::{client_headers::ClientHeaders, header_changes::CompiledChanges};
 
 /// So much of a body is kept to be sent again. Forms and calls are smaller; files are not.
 const KEPT_BYTES_MAX: usize = 64 * 1024;

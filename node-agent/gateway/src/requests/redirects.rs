@@ -3,12 +3,11 @@
 use copepod_routes::Redirect;
 use http::{HeaderValue, Request, Response, StatusCode, header};
 
-use super::{
-    answer::AnswerBody,
+use super::{answer::AnswerBody, routing::RoutedRequest};
+use crate::{
+    connection_facts::ConnectionFacts,
     refusal::{Refusal, refuse},
-    routing::RoutedRequest,
 };
-use crate::connections::ConnectionFacts;
 
 /// What a route does not name stays as the client has it.
 pub fn redirected<T>(

@@ -4,17 +4,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 
 use super::answer::AnswerBody;
-
-/// Why the gateway answers by itself.
-#[derive(Debug)]
-pub struct Refusal {
-    pub status: StatusCode,
-    pub reason: String,
-}
-
-pub fn refuse(status: StatusCode, reason: impl Into<String>) -> Refusal {
-    Refusal { status, reason: reason.into() }
-}
+use crate::refusal::Refusal;
 
 /// Whether a client reads its status from a header of gRPC.
 pub fn is_grpc(headers: &HeaderMap) -> bool {
@@ -73,6 +63,7 @@ fn grpc_message(reason: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::refusal::refuse;
 
     #[test]
     fn grpc_clients_get_a_status_of_grpc() {

@@ -12,13 +12,13 @@ use copepod_routes::RouteAction;
 use http::{StatusCode, response};
 use http_body_util::BodyExt;
 
-use super::{
-    answer::AnswerSource,
+use super::answer::AnswerSource;
+use crate::{
+    pods::{
+        self, BodyFailure, ClientBody, Endpoint, Http1Answer, PodBackend, PodError, PodErrorKind, PodRequest,
+        PodStream, RequestBody, RequestGuard,
+    },
     refusal::{Refusal, refuse},
-};
-use crate::pods::{
-    self, BodyFailure, ClientBody, Endpoint, Http1Answer, PodBackend, PodError, PodErrorKind, PodRequest, PodStream,
-    RequestBody, RequestGuard,
 };
 
 /// So many pods are tried for one request, whatever the route says.

@@ -10,11 +10,11 @@ use hyper::ext::Protocol;
 
 use super::{
     ClientRequest, path,
-    refusal::{Refusal, refuse},
     spellings::{self, PathChoice},
 };
 use crate::{
-    connections::ConnectionFacts,
+    connection_facts::ConnectionFacts,
+    refusal::{Refusal, refuse},
     table::{CompiledAction, FoundHost, RequestLook, RoutingTable},
 };
 

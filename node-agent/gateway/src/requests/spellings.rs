@@ -7,11 +7,12 @@ use std::net::IpAddr;
 
 use http::StatusCode;
 
-use super::{
-    path::{decoded, encoded, without_dots},
+use super::path::without_dots;
+use crate::{
+    escapes::{decoded, encoded},
     refusal::{Refusal, refuse},
+    table::{HostRoutes, RequestLook},
 };
-use crate::table::{HostRoutes, RequestLook};
 
 /// The ways to read a path, as bits. Nginx does the first two.
 const MERGES_SLASHES: u8 = 1;

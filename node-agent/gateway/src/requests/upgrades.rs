@@ -13,7 +13,7 @@ use super::{
     headers::{remove_hop_by_hop, upgrade_protocol},
 };
 use crate::{
-    connections::ConnectionFacts,
+    connection_facts::ConnectionFacts,
     metrics::RouteMetrics,
     pods::{PodStream, RequestGuard},
 };

@@ -3,12 +3,13 @@
 use std::{net::IpAddr, sync::Arc};
 
 use copepod_primitives::cidr::ClientRange;
-use copepod_routes::{HeaderChanges, RouteAction, WeightedBackend};
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use copepod_routes::{RouteAction, WeightedBackend};
+use http::StatusCode;
 
 use crate::{
+    header_changes::CompiledChanges,
     metrics::{GatewayMetrics, RouteMetrics},
-    requests::{Refusal, refuse},
+    refusal::{Refusal, refuse},
 };
 
 #[derive(Debug)]
@@ -29,13 +30,6 @@ pub struct CompiledBackend {
     pub request_headers: CompiledChanges,
     pub response_headers: CompiledChanges,
     pub metrics: Arc<RouteMetrics>,
-}
-
-#[derive(Debug, Default)]
-pub struct CompiledChanges {
-    set: Vec<(HeaderName, HeaderValue)>,
-    add: Vec<(HeaderName, HeaderValue)>,
-    remove: Vec<HeaderName>,
 }
 
 impl CompiledAction {
@@ -108,41 +102,11 @@ pub fn choose_by_weight<T>(choices: &[T], weight: impl Fn(&T) -> u64) -> Option<
     })
 }
 
-impl CompiledChanges {
-    fn new(changes: &HeaderChanges, route: &str) -> CompiledChanges {
-        let pair = |(name, value): (&String, &String)| {
-            let pair = HeaderName::try_from(name).ok().zip(HeaderValue::try_from(value).ok());
-            if pair.is_none() {
-                tracing::warn!(route, header = name, "invalid header; it is not set");
-            }
-            pair
-        };
-        CompiledChanges {
-            set: changes.set.iter().filter_map(pair).collect(),
-            add: changes.add.iter().filter_map(pair).collect(),
-            remove: changes.remove.iter().filter_map(|name| HeaderName::try_from(name).ok()).collect(),
-        }
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.set.is_empty() && self.add.is_empty() && self.remove.is_empty()
-    }
-
-    pub fn apply(&self, headers: &mut HeaderMap) {
-        for name in &self.remove {
-            headers.remove(name);
-        }
-        for (name, value) in &self.set {
-            headers.insert(name, value.clone());
-        }
-        for (name, value) in &self.add {
-            headers.append(name, value.clone());
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use copepod_routes::HeaderChanges;
+    use http::{HeaderMap, HeaderValue};
+
     use super::*;
 
     #[test]

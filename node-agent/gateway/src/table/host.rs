@@ -7,7 +7,7 @@ use http::{HeaderMap, HeaderName, Method, Request};
 use regex::bytes::Regex;
 
 use super::{action::CompiledAction, query::parameter, regexes::RegexCache};
-use crate::{metrics::GatewayMetrics, requests::decoded};
+use crate::{escapes::decoded, metrics::GatewayMetrics};
 
 /// What a request looks like to routes.
 #[derive(Clone, Copy, Debug)]

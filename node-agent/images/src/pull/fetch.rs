@@ -16,7 +16,6 @@ use tokio::sync::{Semaphore, watch};
 use crate::{
     Digest, EnsureError, ImageAccessPolicy, ImageError, Layer, NodeCredentialSource, Platform, Reference, Registries,
     RegistryAuthConfig, Store, StoredImage,
-    layer::{unpack_once, unpack_or_check},
     manifest::{INDEX_DEPTH_MAX, ImageManifest, ManifestOrIndex},
     pull::{blob::fetch_blob, reuse::ReusableContent},
     registry::{
@@ -24,6 +23,7 @@ use crate::{
         credentials::matching_credentials,
         hosts::{RegistryEndpoint, RegistryHosts},
     },
+    store::layers::{unpack_once, unpack_or_check},
 };
 
 /// How many layers an agent downloads and unpacks at once; unpacking uses one processor each.

@@ -24,11 +24,12 @@ use nix::sys::statvfs::statvfs;
 use crate::{
     Digest, ImageError, Store, StoredImage,
     digest::HashingReader,
-    layer::{decompress, unpack_once},
+    layer::decompress,
     manifest::{Configuration, ImageManifest, ManifestOrIndex},
     store::{
         assemble,
         garbage_collection::{name, remove_file},
+        layers::unpack_once,
         publish, read_bounded,
     },
 };

@@ -18,8 +18,8 @@ use tokio::io::{Interest, unix::AsyncFd};
 
 use super::arp::{self, ArpRequest, FRAME_BYTES, MacAddress};
 use crate::{
+    error::NetworkError,
     netfilter::base_chains::POD_LINK_PREFIX,
-    node_network::NetworkError,
     routing::{links, routes},
 };
 

@@ -25,7 +25,7 @@ use super::{
     nameservers::HostNameservers,
     upstream::{Upstream, framed, send},
 };
-use crate::{NetworkLayout, node_network::NetworkError};
+use crate::{NetworkLayout, error::NetworkError};
 
 /// The port of the server, if it is free. DNS servers of the machine may occupy port 53 at all of its addresses, and
 /// the address of this server is one of them. So rules redirect port 53 to this one.

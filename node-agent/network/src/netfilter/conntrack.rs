@@ -10,13 +10,13 @@ use std::{
 };
 
 use crate::{
+    error::NetworkError,
     layout::NetworkLayout,
     netfilter::{
         composed_ruleset::ComposedRuleset,
         nfnetlink::{CONNECTIONS, NetfilterSocket, attribute, find, nested},
         uapi::*,
     },
-    node_network::NetworkError,
     services::Protocol,
 };
 

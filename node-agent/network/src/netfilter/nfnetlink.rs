@@ -245,6 +245,14 @@ impl NftBatch {
     }
 }
 
+pub fn generation_on(socket: &mut NetfilterSocket) -> Option<u32> {
+    let mut found = None;
+    let read =
+        |message: &[u8]| found = find(message, NFTA_GEN_ID).and_then(|id| id.try_into().ok()).map(u32::from_be_bytes);
+    socket.ask(NFTABLES | NFT_MSG_GETGEN, &[], read).ok()?;
+    found
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

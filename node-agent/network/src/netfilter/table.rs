@@ -16,7 +16,7 @@ use std::{
 };
 
 use crate::{
-    firewall,
+    error::NetworkError,
     netfilter::{
         base_chains::{BaseChainParams, ChainHook, TABLE, chains},
         composed_ruleset::{ComposedRuleset, RulesetChange},
@@ -25,10 +25,9 @@ use crate::{
         expressions::{NftRule, PacketField, text, value},
         intervals::IntervalSet,
         maps::{AFFINITY, MAPS, MapData, NftMap},
-        nfnetlink::{NFTABLES, NetfilterSocket, NftBatch, attribute, attributes, find, nested},
+        nfnetlink::{self, NFTABLES, NetfilterSocket, NftBatch, attribute, attributes, find, nested},
         uapi::*,
     },
-    node_network::NetworkError,
     services::Protocol,
 };
 
@@ -79,7 +78,7 @@ impl NftTable {
     pub fn apply(&mut self, wanted: &mut ComposedRuleset) -> Result<(), NetworkError> {
         let failed = |error| NetworkError::io("nftables", error);
         let mut socket = self.socket.take().map_or_else(NetfilterSocket::open, Ok).map_err(failed)?;
-        let generation = firewall::generation_on(&mut socket);
+        let generation = nfnetlink::generation_on(&mut socket);
         let (changed, was_known) = (wanted.take_changes(), self.is_known);
         let is_untouched = generation.is_some() && generation == self.verified;
         let mut n_commits = self.hold(socket, &changed, wanted, is_untouched).map_err(failed)?;

@@ -20,7 +20,7 @@ use rtnetlink::{
     },
 };
 
-use crate::{DNS_ADDRESS, node_network::NetworkError};
+use crate::{DNS_ADDRESS, error::NetworkError};
 
 /// The gateway of pods. No interface has this address: its neighbour entry is created with the link.
 const NEXT_HOP: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);

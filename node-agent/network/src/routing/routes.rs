@@ -15,7 +15,7 @@ use rtnetlink::{
     },
 };
 
-use crate::node_network::NetworkError;
+use crate::error::NetworkError;
 
 /// The protocol number of our routes, which no other known program uses (iproute2's rt_protos).
 const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(122);

@@ -20,7 +20,7 @@ use rtnetlink::{
 };
 
 use crate::{
-    node_network::NetworkError,
+    error::NetworkError,
     routing::links::{self, sysctl},
 };
 

@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use crate::{
     AttemptFailure, ContainerRun, ContainerTermination, DesiredPod, ObservedImage, ObservedPod, ObservedSandbox,
     PodAction, PodFailure, ProbeKind, RunState, VolumeSetup, next,
-    observed::{LifecycleHookState, StopRecord},
-    resize, spec, status,
+    observed::{self, LifecycleHookState, StopRecord},
+    spec, status,
 };
 
 /// A pod and a machine on which every action succeeds at once, unless the story says otherwise.
@@ -84,7 +84,8 @@ impl Life {
             ["room", all, taken] => {
                 let cpu = |text: &str| Quantity::parse(text).unwrap().milli();
                 let amount = |text: &str| ResourceAmounts { cpu: cpu(text), ..ResourceAmounts::default() };
-                self.observed.headroom = Some(resize::NodeHeadroom { allocatable: amount(all), taken: amount(taken) });
+                self.observed.headroom =
+                    Some(observed::NodeHeadroom { allocatable: amount(all), taken: amount(taken) });
             }
             [name, "image", "there"] => drop(self.no_image.remove(name)),
             [name, "image", image] => {

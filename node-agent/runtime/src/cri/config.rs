@@ -5,7 +5,8 @@ use std::{collections::HashMap, path::Path};
 use super::{cgroup_driver::CgroupDriver, proto};
 use crate::{
     AppArmor, ContainerSpec, HostPort, Propagation, Resources, SandboxSpec, Seccomp, StartError, UserAsked,
-    cgroup::page_size, oci,
+    cgroup::{self, page_size},
+    oci,
 };
 
 /// The agent's id; the runtime has one of its own.
@@ -171,7 +172,7 @@ fn device(device: &crate::DeviceFile) -> proto::Device {
 pub fn resources(asked: &Resources) -> proto::LinuxContainerResources {
     let memory = asked.memory_limit_bytes.unwrap_or(0);
     proto::LinuxContainerResources {
-        cpu_period: asked.cpu_quota.map_or(0, |_| oci::CPU_PERIOD as i64),
+        cpu_period: asked.cpu_quota.map_or(0, |_| cgroup::CPU_PERIOD as i64),
         cpu_quota: asked.cpu_quota.unwrap_or(0),
         cpu_shares: asked.cpu_shares.map_or(0, |shares| i64::try_from(shares).unwrap_or(i64::MAX)),
         memory_limit_in_bytes: memory,

@@ -5,7 +5,7 @@ use copepod_store::View;
 use k8s_openapi::api::core::v1::Secret;
 
 use super::{BearerTokenError, Identity};
-use crate::auth::authentication::AUTHENTICATED;
+use crate::requests::users::AUTHENTICATED;
 
 const NAMESPACE: &str = "kube-system";
 const TYPE: &str = "bootstrap.kubernetes.io/token";

@@ -13,7 +13,7 @@ use copepod_store::View;
 use serde_json::{Value, json};
 
 use super::{BearerTokenError, Identity};
-use crate::auth::{authentication::AUTHENTICATED, impersonation::account_groups};
+use crate::{auth::impersonation::account_groups, requests::users::AUTHENTICATED};
 
 /// The issuer of tokens, and their default audience: the API under its name in the cluster.
 pub fn issuer(view: &View) -> String {

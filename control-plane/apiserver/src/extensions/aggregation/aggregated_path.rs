@@ -22,7 +22,7 @@ impl AggregatedPath {
         if parts.next() != Some("apis") {
             return None;
         }
-        let decoded = |part: &str| crate::requests::route::percent_decode(part).ok();
+        let decoded = |part: &str| crate::requests::request_info::percent_decode(part).ok();
         let (group, version) = (decoded(parts.next()?)?, decoded(parts.next()?)?);
         Some(AggregatedPath { group, version, rest: parts.map(decoded).collect::<Option<_>>()? })
     }

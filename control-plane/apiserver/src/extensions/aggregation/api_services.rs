@@ -6,8 +6,6 @@ use copepod_api::{Object, Resource};
 use copepod_store::View;
 use serde_json::Value;
 
-use crate::nodes::resource_metrics;
-
 pub const API_SERVICES: Resource = Resource::known("apiregistration.k8s.io", "apiservices");
 
 const HTTPS: u16 = 443;
@@ -83,7 +81,7 @@ impl ApiServiceRegistrations {
 /// Whether the extension API server answers for this version. Resource metrics are built in, so this server answers for
 /// them until a registered extension is available.
 fn serves(group: &str, version: &str, remote: &RemoteApiServer) -> bool {
-    remote.is_available || (group, version) != (resource_metrics::GROUP, resource_metrics::VERSION)
+    remote.is_available || (group, version) != (METRICS_GROUP, METRICS_VERSION)
 }
 
 fn read(object: &Arc<Object>) -> Option<((String, String), ApiServiceRegistration)> {
@@ -108,3 +106,8 @@ fn read(object: &Arc<Object>) -> Option<((String, String), ApiServiceRegistratio
     };
     Some(((text(&spec["group"]), text(&spec["version"])), known))
 }
+
+/// The API that this server serves itself while no extension API server is available for it.
+pub const METRICS_GROUP: &str = "metrics.k8s.io";
+
+pub const METRICS_VERSION: &str = "v1beta1";

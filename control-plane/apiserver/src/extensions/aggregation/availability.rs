@@ -8,7 +8,7 @@ use http_body_util::Empty;
 use serde_json::Value;
 
 use super::{ApiServiceRegistrations, RemoteApiServer, connect};
-use crate::{Tunnels, auth::authentication, extensions::own_requests};
+use crate::{Tunnels, extensions::own_requests, requests::users};
 
 /// The user of requests that no client caused.
 const AGGREGATOR: &str = "system:kube-aggregator";
@@ -99,6 +99,6 @@ pub async fn get(
     let request = http::Request::get(path).header(HOST, remote.host()).header(ACCEPT, accept);
     let mut request = request.body(Empty::new()).map_err(|error| error.to_string())?;
     let reason = |status: Status| status.message().to_owned();
-    authentication::write_user_headers(&User::system(AGGREGATOR), request.headers_mut()).map_err(reason)?;
+    users::write_user_headers(&User::system(AGGREGATOR), request.headers_mut()).map_err(reason)?;
     own_requests::exchange(async { Ok(Box::new(connect(view, tunnels, remote).await?) as _) }, request).await
 }

@@ -4,7 +4,10 @@ use copepod_api::{StatusResult, Timestamp, User};
 use copepod_registry::{ConnectRequest, TxnEnv, admit_connect};
 use serde_json::{Value, json};
 
-use crate::requests::{handler::ApiFrontend, query::Query, route::RequestInfo};
+use crate::{
+    frontend::ApiFrontend,
+    requests::{query::Query, request_info::RequestInfo},
+};
 
 /// Calls the admission webhooks for a connection; returns their warnings.
 pub async fn ask(front: &ApiFrontend, user: &User, info: &RequestInfo, query: &Query) -> StatusResult<Vec<String>> {

@@ -9,8 +9,8 @@ use copepod_api::{Status, StatusResult};
 use futures::StreamExt;
 use http::header::UPGRADE;
 
-use super::{StreamPermit, UpgradeRequest, websocket};
-use crate::nodes::logs::LogStream;
+use super::{UpgradeRequest, websocket};
+use crate::{flow_control::permits::StreamPermit, tunnels::LogStream};
 
 /// Binary messages, or text messages in base64.
 const PROTOCOLS: &[&str] = &["binary.k8s.io", "base64.binary.k8s.io"];

@@ -3,24 +3,11 @@
 use copepod_api::{Object, Status, StatusResult};
 
 use super::port_forward::PORTS_MAX;
-use crate::{nodes::logs, requests::query::Query};
-
-/// A command, its container, and its streams.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ExecQuery {
-    pub namespace: String,
-    pub pod: String,
-    pub uid: String,
-    pub node: String,
-    pub container: String,
-    /// Empty to attach to the container's own process.
-    pub command: Vec<String>,
-    pub stdin: bool,
-    pub stdout: bool,
-    pub stderr: bool,
-    pub tty: bool,
-    pub attach: bool,
-}
+use crate::{
+    nodes::logs,
+    requests::query::Query,
+    tunnels::{ExecQuery, target::host},
+};
 
 pub fn exec(pod: &Object, query: &Query, attach: bool) -> StatusResult<ExecQuery> {
     let what = if attach { "PodAttachOptions" } else { "PodExecOptions" };
@@ -51,33 +38,6 @@ pub fn exec(pod: &Object, query: &Query, attach: bool) -> StatusResult<ExecQuery
     })
 }
 
-/// A port of a pod.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PortForwardQuery {
-    pub namespace: String,
-    pub pod: String,
-    pub uid: String,
-    pub node: String,
-    pub port: u16,
-    /// Connect to the pod's address: only users who may forward ports may reach what listens on its loopback alone.
-    pub at_address: bool,
-    /// Connect to the kubelet API instead of a port, without TLS.
-    pub node_api: bool,
-}
-
-/// The pod to forward ports of. Clients mostly name the ports on the streams.
-pub fn forward(pod: &Object) -> StatusResult<PortForwardQuery> {
-    Ok(PortForwardQuery {
-        namespace: pod.key.namespace().to_owned(),
-        pod: pod.key.name().to_owned(),
-        uid: pod.meta.uid.clone(),
-        node: host(pod)?,
-        port: 0,
-        at_address: false,
-        node_api: false,
-    })
-}
-
 /// The ports that the query names.
 pub fn ports(query: &Query) -> StatusResult<Vec<u16>> {
     let texts = query.all("ports").flat_map(|text| text.split(',')).filter(|text| !text.is_empty());
@@ -90,11 +50,4 @@ pub fn ports(query: &Query) -> StatusResult<Vec<u16>> {
         0..=PORTS_MAX => Ok(ports),
         _ => Err(Status::bad_request(format!("ports: at most {PORTS_MAX} ports may be specified"))),
     }
-}
-
-/// The pod's node.
-pub fn host(pod: &Object) -> StatusResult<String> {
-    let name = pod.key.name();
-    let node = pod.node.as_deref().filter(|node| !node.is_empty());
-    node.map(str::to_owned).ok_or_else(|| Status::bad_request(format!("pod {name} does not have a host assigned")))
 }

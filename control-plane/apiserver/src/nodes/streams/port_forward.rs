@@ -12,12 +12,13 @@ use tokio::{
 };
 
 use super::{
-    ChannelFrame, ENDS, ERROR, PortForwardQuery, remote_command,
+    remote_command,
     websocket::{ChannelMessage, ChannelProtocol},
 };
 use crate::{
     Tunnels,
     nodes::spdy::{SpdySession, SpdyStream},
+    tunnels::{ChannelFrame, ENDS, ERROR, PortForwardQuery},
 };
 
 /// The number of streams that wait for the other one of their pair; clients open both at once.
@@ -199,7 +200,9 @@ async fn serve(target: PortForwardTarget, port: u16, side: PortChannel, mut inbo
             };
             let down = async {
                 while let Some(data) = inbox.recv().await {
-                    if !remote_command::send(&mut link.to_node, ChannelFrame { channel: super::STDIN, data }).await {
+                    if !remote_command::send(&mut link.to_node, ChannelFrame { channel: crate::tunnels::STDIN, data })
+                        .await
+                    {
                         break;
                     }
                 }

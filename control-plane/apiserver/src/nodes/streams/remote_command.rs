@@ -12,11 +12,11 @@ use futures::{
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::{
-    ChannelFrame, ENDS, ERROR, ExecQuery, RESIZE, STDERR, STDIN, STDOUT, TunnelChannels,
-    websocket::{ChannelMessage, ChannelProtocol},
+use super::websocket::{ChannelMessage, ChannelProtocol};
+use crate::{
+    nodes::spdy::{SpdySession, SpdyStream},
+    tunnels::{ChannelFrame, ENDS, ERROR, ExecQuery, RESIZE, STDERR, STDIN, STDOUT, TunnelChannels},
 };
-use crate::nodes::spdy::{SpdySession, SpdyStream};
 
 /// The size of a frame in a tunnel: the queues on the way count frames.
 const PIECE_BYTES_MAX: usize = 32 << 10;

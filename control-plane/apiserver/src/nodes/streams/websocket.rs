@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use copepod_api::{Status, StatusResult};
 use http::{HeaderMap, header::SEC_WEBSOCKET_PROTOCOL};
 
-use super::ChannelFrame;
+use crate::tunnels::ChannelFrame;
 
 /// The size of a message. Clients send a few tens of kilobytes at once; nothing needs longer ones.
 pub const MESSAGE_BYTES_MAX: usize = 1 << 20;

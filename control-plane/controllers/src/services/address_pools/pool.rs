@@ -15,7 +15,7 @@ use copepod_store::{View, WatchEvent};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::services::states;
+use crate::watch_events::states;
 
 /// All pools, in the order of their names.
 #[derive(Default)]

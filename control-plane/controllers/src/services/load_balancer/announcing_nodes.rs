@@ -7,10 +7,7 @@ use std::{cell::OnceCell, collections::BTreeMap, net::Ipv4Addr, sync::Arc};
 use copepod_api::{Key, Object, resource};
 use copepod_store::{View, WatchEvent};
 
-use crate::{
-    hash,
-    services::{node_addresses, states},
-};
+use crate::{hash, node_addresses, watch_events::states};
 
 /// Nodes with these taints announce only what no other node can: they are being drained, or do not reach all pods.
 const LAST_RESORT: [&str; 2] = ["node.kubernetes.io/unschedulable", "node.kubernetes.io/network-unavailable"];

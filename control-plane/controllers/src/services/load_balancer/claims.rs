@@ -16,11 +16,11 @@ use copepod_api::{
     port_claims::{ClaimScope, PORTS_HELD, PORTS_REQUESTED, PortClaim, PortSet, node_ports, service_ports},
     reserved_ports::RESERVED_PORTS,
 };
-use copepod_gateways::{entry_points::GATEWAY_NAME_LABEL, ingress_rules::is_served};
+use copepod_gateways::{addresses::GATEWAY_NAME_LABEL, ingress_rules::is_served};
 use copepod_store::View;
 
 use super::{has_addresses, ingress, is_anothers, is_balancer, pooled};
-use crate::services::node_addresses;
+use crate::node_addresses;
 
 /// Where nodes serve Ingresses.
 pub const INGRESS_PORTS: [(&str, u16); 2] = [("TCP", 80), ("TCP", 443)];

@@ -30,11 +30,10 @@ use super::{
     status::BalancerStatus,
 };
 use crate::{
+    node_addresses,
     requests::{self, ControllerEvent},
-    services::{
-        address_pools::pool::{AddressPool, AddressPools},
-        node_addresses, states,
-    },
+    services::address_pools::pool::{AddressPool, AddressPools},
+    watch_events::states,
 };
 
 /// How many services one plan touches.

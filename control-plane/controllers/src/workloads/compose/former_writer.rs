@@ -2,6 +2,8 @@
 //!
 //! Replicas of a service, and different services, share a volume because the Compose file says so. A pod and its
 //! replacement do not: Docker stops a container before it starts the next one.
+//!
+//! So the new pod is gated until its predecessor has exited.
 
 use copepod_api::{
     Key, NodeReadiness, Object, Resource,

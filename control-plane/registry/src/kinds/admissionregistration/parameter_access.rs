@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::{
     Catalog,
     json::{at, text_at},
-    pipeline::WriteTxn,
+    write_txn::WriteTxn,
 };
 
 /// The group that may do everything, as in Kubernetes.

@@ -22,12 +22,12 @@ use crate::{
     dynamic_admission::{expressions, mutating_policies, policies, type_checking},
     entry::{self, AGE, NAME, STATUS, Strategy, TableColumn, column, kind},
     json::{self, at, find_number, has, list_at, text_at},
-    kinds::apiextensions::is_reserved,
-    pipeline::WriteTxn,
     validation::{
+        cel_rules::is_reserved,
         field_checks::{self, LocatedValue, each_with_path, report_invalid},
         label_selector,
     },
+    write_txn::WriteTxn,
 };
 
 pub fn validating() -> KindEntry {

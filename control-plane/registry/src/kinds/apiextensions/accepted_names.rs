@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::{
     Catalog,
     json::{self, at, list_at, text_at},
-    pipeline::WriteTxn,
+    write_txn::WriteTxn,
 };
 
 /// The finalizer that keeps a terminating definition until its objects are gone.

@@ -9,17 +9,18 @@ use copepod_api::{
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use serde_json::{Value, json};
 
-use super::{accepted_names, defaults, structural_schema, validations};
+use super::{accepted_names, defaults, structural_schema};
 use crate::{
     KindEntry,
     entry::{self, CREATED_AT, NAME, STATUS, Strategy, kind},
     json::{self, at, find_text, has, list_at, text_at},
     jsonpath::JsonPath,
-    pipeline::WriteTxn,
     validation::{
+        cel_rules,
         field_checks::{self, LocatedValue, each_with_path, immutable, report_invalid},
         webhook_client_config,
     },
+    write_txn::WriteTxn,
 };
 
 const COLUMN_FORMATS: &[&str] = &["byte", "date", "date-time", "double", "float", "int32", "int64", "password"];
@@ -230,7 +231,7 @@ fn one_version(version: &LocatedValue<'_>, has_valid_schema: bool, errors: &mut 
         structural_schema::validate(&schema, errors);
         if errors.len() == before {
             defaults::validate(&schema, errors);
-            validations::check(&schema, errors);
+            cel_rules::check(&schema, errors);
         }
     } else {
         errors.required(path, "schemas are required");

@@ -1,6 +1,6 @@
 //! ControllerRevisions: former states of a workload.
 
-use copepod_api::Scope;
+use copepod_api::{Scope, group_version};
 use k8s_openapi::api::apps::v1::ControllerRevision;
 use serde_json::json;
 
@@ -36,7 +36,7 @@ pub fn entry() -> KindEntry {
                 let controller = object.meta.controller().map_or_else(
                     || "<none>".to_owned(),
                     |owner| {
-                        let group = owner.api_version.split_once('/').map_or("", |(group, _)| group);
+                        let group = group_version(&owner.api_version).group;
                         let dot = if group.is_empty() { "" } else { "." };
                         format!("{}{dot}{group}/{}", owner.kind.to_lowercase(), owner.name)
                     },

@@ -13,7 +13,7 @@ use crate::{
     entry::{self, AGE, NAME, SCALE, STATUS, Strategy, TableColumn, column, in_category_all, kind, wide_column},
     json::{at, default, default_if_absent, find_number, find_text, map_at, object, remove, text_at},
     kinds::core::pod::{template_defaults, warn_about_workload},
-    pipeline::desired_state_differs,
+    request_object::desired_state_differs,
     validation::{field_checks::LocatedValue, replica_status},
 };
 

@@ -25,11 +25,11 @@ use crate::{
         apps::pod_template_cells,
         core::pod::{template_defaults, validate_any_template, warn_about_workload},
     },
-    pipeline::WriteTxn,
     validation::{
         field_checks::{self, LocatedValue, immutable, report_invalid},
         label_selector, replica_status,
     },
+    write_txn::WriteTxn,
 };
 
 const COLUMNS: &[TableColumn] = &[

@@ -17,7 +17,7 @@ use copepod_api::{
 };
 use copepod_store::ServiceAllocation::{self, ClusterIp, NodePort};
 
-use crate::pipeline::WriteTxn;
+use crate::write_txn::WriteTxn;
 
 /// Takes an address or a port, unless a Service has it.
 fn take(txn: &mut WriteTxn<'_>, wanted: ServiceAllocation) -> bool {

@@ -13,8 +13,10 @@ use crate::{
     KindEntry,
     entry::{self, AGE, NAME, STATUS, Strategy, TableColumn, column, field_text, kind},
     json::{self, at, find_text, has, list_at, text_at},
-    pipeline::{LiveObject, WriteTxn, create_object, store_update},
+    pipeline::{create_object, store_update},
+    stored_objects::LiveObject,
     validation::object_meta,
+    write_txn::WriteTxn,
 };
 
 /// Namespaces that controllers need and that cannot be deleted.

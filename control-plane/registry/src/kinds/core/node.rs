@@ -16,7 +16,7 @@ use crate::{
     KindEntry,
     entry::{self, AGE, NAME, STATUS, Strategy, TableColumn, column, kind, wide_column},
     json::{self, at, find, find_text, list_at, text_at},
-    pipeline::WriteTxn,
+    write_txn::WriteTxn,
 };
 
 const PROXY: Subresource = Subresource::proxy(("", "v1", "NodeProxyOptions"));

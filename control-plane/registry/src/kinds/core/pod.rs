@@ -26,7 +26,7 @@ use crate::{
     KindEntry,
     entry::{STATUS, Strategy, field_text, in_category_all, kind},
     json::{self, at, find_number, find_text, list_at, text_at},
-    pipeline::WriteTxn,
+    write_txn::WriteTxn,
 };
 
 const BINDING: Subresource = Subresource::command("binding", ("", "v1", "Binding"));

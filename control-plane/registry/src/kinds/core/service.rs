@@ -21,13 +21,13 @@ use crate::{
     KindEntry,
     entry::{self, AGE, NAME, STATUS, Strategy, TableColumn, column, field_text, in_category_all, kind, wide_column},
     json::{self, at, find, find_number, find_text, list_at, text_at},
-    pipeline::WriteTxn,
     validation::{
         addresses,
         field_checks::report_invalid,
         load_balancer_status,
         warnings::{self, Warnings},
     },
+    write_txn::WriteTxn,
 };
 
 const PROXY: Subresource = Subresource::proxy(("", "v1", "ServiceProxyOptions"));

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::{
     json::{at, find_text, list_at},
-    pipeline::WriteTxn,
+    write_txn::WriteTxn,
 };
 
 /// Slices of users and other controllers are not checked.

@@ -13,7 +13,7 @@ use crate::{
     KindEntry,
     entry::{self, AGE, NAME, STATUS, Strategy, TableColumn, column, kind},
     json::{self, at, list_at, text_at},
-    pipeline::desired_state_differs,
+    request_object::desired_state_differs,
     validation::field_checks::{LocatedValue, each_with_path, immutable},
 };
 

@@ -7,7 +7,9 @@ use super::set_condition;
 use crate::{
     KindEntry,
     json::{self, find_text, list_at},
-    pipeline::{LiveObject, WriteTxn, store_update, success_status},
+    pipeline::{store_update, success_status},
+    stored_objects::LiveObject,
+    write_txn::WriteTxn,
 };
 
 /// Labels of a node that are copied to its pods, so that programs in them can read their location (KEP-4742).

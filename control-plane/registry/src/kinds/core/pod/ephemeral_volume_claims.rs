@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 
 use crate::{
     json::{find, find_text, list_at, text_at},
-    pipeline::{WriteTxn, create_object},
+    pipeline::create_object,
+    write_txn::WriteTxn,
 };
 
 /// Creates the claims of a new pod. Existing claims are left alone.

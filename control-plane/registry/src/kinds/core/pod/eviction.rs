@@ -22,7 +22,9 @@ use super::set_condition;
 use crate::{
     KindEntry,
     json::{self, text_at},
-    pipeline::{LiveObject, WriteTxn, delete_object, store_update, success_status},
+    pipeline::{delete_object, store_update, success_status},
+    stored_objects::LiveObject,
+    write_txn::WriteTxn,
 };
 
 /// How many evictions may be pending that the budget's controller has not seen yet.

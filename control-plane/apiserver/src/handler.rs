@@ -1,0 +1,351 @@
+//! The entry point of every request: authenticates, classifies and authorizes it, and then calls the handler of its
+//! route.
+
+use std::{panic::AssertUnwindSafe, sync::Arc, time::Instant};
+
+use axum::{
+    Router,
+    body::Body,
+    extract::{Request, State},
+    response::Response,
+    routing::any,
+};
+use copepod_access::{
+    AccessRequest,
+    permissions::{self, EndpointKind},
+};
+use copepod_api::{Status, StatusResult, User, resource::SERVICE_ACCOUNTS};
+use copepod_registry::{Catalog, ConversionWebhook};
+use copepod_store::View;
+use futures::FutureExt;
+use http::{HeaderValue, Method, header::CACHE_CONTROL};
+
+use crate::{
+    auth::{
+        authentication,
+        authorization::{self, Authorizer},
+        browsers, tokens,
+    },
+    discovery, extension_proxy,
+    extensions::aggregation,
+    flow_control::{FlowClassification, Seat},
+    frontend::ApiFrontend,
+    monitoring::{component_status, health, metrics::RequestLabels},
+    nodes::{logs, proxy, resource_metrics, streams},
+    objects::{list, read, watch, write},
+    openapi,
+    requests::{
+        body, compression, leader_forwarding,
+        negotiation::{self, ResponseFormat, SupportedFormats},
+        query::Query,
+        request_info::RequestInfo,
+        response, timeout, users,
+    },
+    reviews,
+    route::ApiRoute,
+    token_request,
+    transactions::{self, past_objects},
+};
+
+/// Prometheus' text format.
+const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+pub fn router(front: ApiFrontend) -> Router {
+    let console = front.config.console;
+    let api = Router::new().route("/", any(handle)).route("/{*path}", any(handle)).with_state(Arc::new(front));
+    let Some(console) = console else { return api };
+    // The files are for everybody: neither authentication nor flow control has to look at these requests.
+    let answer = move |request: Request| async move {
+        console(request.method(), request.uri().path(), request.headers()).map(Body::from)
+    };
+    // A wildcard does not match the empty path.
+    ["/console", "/console/", "/console/{*path}"].iter().fold(api, |api, path| api.route(path, any(answer)))
+}
+
+async fn handle(State(front): State<Arc<ApiFrontend>>, mut request: Request) -> Response {
+    browsers::accept_websocket_token(request.headers_mut());
+    let encoding = negotiation::error_encoding(request.headers(), request.uri());
+    let takes_gzip = compression::accepts_gzip(request.headers());
+    let since = Instant::now();
+    let mut counted = RequestAccounting { labels: RequestLabels::of_path(), class: None };
+    let answered = async {
+        let wanted = timeout::from_uri(request.uri())?;
+        tokio::select! {
+            biased;
+            answered = answer(&front, request, &mut counted) => answered,
+            late = timeout::wait(wanted) => Err(late),
+        }
+    };
+    // A panic fails this request only, and not the others on its connection.
+    let mut response = match AssertUnwindSafe(answered).catch_unwind().await {
+        Ok(Ok(response)) => response,
+        Ok(Err(status)) => response::from_status(&status, encoding),
+        Err(_) => response::from_status(
+            &Status::internal("internal error while handling the request; see the server log"),
+            encoding,
+        ),
+    };
+    // Responses depend on the user and on the current state, so caches may neither share them nor reuse them unchecked.
+    if !response.headers().contains_key(CACHE_CONTROL) {
+        response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-cache, private"));
+    }
+    if let Some(class) = &counted.class {
+        class.add_headers(&mut response);
+    }
+    front.metrics.end(&counted.labels, response.status().as_u16(), since);
+    if takes_gzip { compression::compress_if_long(response) } else { response }
+}
+
+/// The metrics labels and the flow classification of a request, set as soon as they are known.
+struct RequestAccounting {
+    labels: RequestLabels,
+    class: Option<FlowClassification>,
+}
+
+/// Each request copies this future, which is as large as its largest branch. So the rare branches are boxed.
+async fn answer(front: &Arc<ApiFrontend>, request: Request, counted: &mut RequestAccounting) -> StatusResult<Response> {
+    let view = front.store.view();
+    let catalog = Catalog::of(&view);
+    if let Some((path, remote)) = aggregation::find_server(&view, request.uri().path()) {
+        return Box::pin(answer_from_extension(front, request, (path, remote), &view, counted)).await;
+    }
+    let route = ApiRoute::of(request.uri().path(), &catalog)?;
+    if let ApiRoute::Health(endpoint, check) = &route {
+        return front.health.answer(&*front.store, *endpoint, check.as_deref(), request.uri());
+    }
+
+    let authorizer = front.access.at(&view);
+    let user = authentication::authenticate(&*front.store, &front.keys, &authorizer, &request).await;
+    if let ApiRoute::Version = route {
+        // Everybody is told. Those who are known wait for their turn, as with other requests.
+        if let Some(user) = user.ok().filter(|user| &*user.name != users::ANONYMOUS) {
+            let access = AccessRequest::Path { verb: "get", path: request.uri().path() };
+            counted.class = Some(front.fairness.seat(&view, &user, &access).await?.class());
+        }
+        return Ok(health::version());
+    }
+    let user = user?;
+    let query = Query::of(request.uri())?;
+    match route {
+        ApiRoute::Object(info) => {
+            let verb = verb(request.method(), &info, &query)?;
+            let is_apply = body::media_type(request.headers()).starts_with("application/apply-patch");
+            counted.labels = RequestLabels::of(&info, verb, is_apply, query.text("dryRun").is_some());
+            let _under_way = front.metrics.begin(&counted.labels);
+            let seat = {
+                let access = authorization::access_request(&info, verb, &query);
+                admit(front, &view, &authorizer, &user, &access, counted).await?
+            };
+            // The registry adds the warning to writes.
+            let is_read = ["get", "list", "watch"].contains(&verb);
+            let warning = info.entry.deprecation().filter(|_| is_read).map(str::to_owned);
+            match answer_resource(front, request, user, info, verb, query).await {
+                Ok(mut response) => {
+                    response::warn(&mut response, warning.as_deref());
+                    Ok(seat.release_after(response))
+                }
+                Err(refusal) => Err(refusal.with_warnings(warning)),
+            }
+        }
+        ApiRoute::Review { review, namespace } => {
+            let access = AccessRequest::Object(review.attributes(&namespace));
+            let seat = front.fairness.seat(&view, &user, &access).await?;
+            counted.class = Some(seat.class());
+            Box::pin(reviews::answer(front, request, &user, &authorizer, (review, &namespace))).await
+        }
+        ApiRoute::ResourceMetrics(info) => {
+            let access = resource_metrics::access_request(&info);
+            let _seat = admit(front, &view, &authorizer, &user, &access, counted).await?;
+            Box::pin(resource_metrics::answer(front, request, &user, &info, &query)).await
+        }
+        ApiRoute::ComponentStatus(name) => {
+            let access = component_status::access_request(&name);
+            let _seat = admit(front, &view, &authorizer, &user, &access, counted).await?;
+            component_status::answer(&*front.store, &request, &name, &query)
+        }
+        ApiRoute::Transactions(endpoint) => {
+            let verb = request.method().as_str().to_lowercase();
+            let access = AccessRequest::Path { verb: &verb, path: request.uri().path() };
+            let seat = front.fairness.seat(&view, &user, &access).await?;
+            counted.class = Some(seat.class());
+            Box::pin(transactions::answer(front, request, user, endpoint)).await
+        }
+        ApiRoute::Past(moment, info) => {
+            let verb = verb(request.method(), &info, &query)?;
+            if !["get", "list"].contains(&verb) {
+                return Err(Status::method_not_allowed("past revisions are read-only"));
+            }
+            let access = authorization::access_request(&info, verb, &query);
+            let seat = admit(front, &view, &authorizer, &user, &access, counted).await?;
+            Ok(seat
+                .release_after(Box::pin(past_objects::answer(front, request, &user, (&moment, &info), &query)).await?))
+        }
+        route => {
+            let verb = request.method().as_str().to_lowercase();
+            let access = AccessRequest::Path { verb: &verb, path: request.uri().path() };
+            let _seat = admit(front, &view, &authorizer, &user, &access, counted).await?;
+            if request.method() != Method::GET {
+                return Err(Status::method_not_allowed("only GET is supported here"));
+            }
+            Box::pin(answer_non_resource(front, request, &user, &view, route)).await
+        }
+    }
+}
+
+/// Waits until the request may run, and checks that its user may do this.
+async fn admit(
+    front: &ApiFrontend,
+    view: &View,
+    authorizer: &Authorizer,
+    user: &User,
+    access: &AccessRequest<'_>,
+    counted: &mut RequestAccounting,
+) -> StatusResult<Seat> {
+    let seat = front.fairness.seat(view, user, access).await?;
+    counted.class = Some(seat.class());
+    authorizer.check(user, access)?;
+    Ok(seat)
+}
+
+/// Metrics, the keys of tokens, discovery and OpenAPI.
+async fn answer_non_resource(
+    front: &Arc<ApiFrontend>,
+    request: Request,
+    user: &User,
+    view: &View,
+    route: ApiRoute,
+) -> StatusResult<Response> {
+    let metrics = |text| Ok(response::typed(200, METRICS_CONTENT_TYPE, text));
+    match route {
+        ApiRoute::OpenIdConfiguration => Ok(tokens::openid_configuration(view)),
+        ApiRoute::Jwks => tokens::jwks(view, &front.keys),
+        ApiRoute::HealthMetrics => metrics(front.health.metrics(&*front.store)),
+        ApiRoute::Metrics => metrics(front.metrics.text(view, &front.fairness)),
+        ApiRoute::OpenApi(Some(path)) => match aggregation::openapi_documents::owner(view, &path) {
+            Some(remote) => extension_proxy::answer(front, request, user, &remote).await,
+            None => {
+                let (catalog, uri, headers) = (Catalog::of(view), request.uri(), request.headers());
+                openapi::answer(Some(&path), catalog, Default::default(), uri, headers).await
+            }
+        },
+        route => answer_discovery(front, request, user, view, route).await,
+    }
+}
+
+/// Discovery and the OpenAPI index, including what extension API servers serve; the leader asks them.
+async fn answer_discovery(
+    front: &Arc<ApiFrontend>,
+    request: Request,
+    user: &User,
+    view: &View,
+    route: ApiRoute,
+) -> StatusResult<Response> {
+    let (catalog, registrations) = (Catalog::of(view), aggregation::ApiServiceRegistrations::of(view));
+    let is_forwarded = users::is_forwarded(&request);
+    let (request, _) = request.into_parts();
+    let asks_extensions = match &route {
+        ApiRoute::OpenApiV2 | ApiRoute::OpenApi(_) => true,
+        route => discovery::is_aggregated(route, &request.headers),
+    };
+    if asks_extensions
+        && let Some(response) = discovery::answer_at_leader(front, &request, is_forwarded, user, &registrations).await?
+    {
+        return Ok(response);
+    }
+    match route {
+        ApiRoute::OpenApiV2 => {
+            let extensions = aggregation::openapi_documents::v2_documents(&front.discovery_cache, view).await;
+            openapi::answer_v2(catalog, extensions, &request.headers).await
+        }
+        ApiRoute::OpenApi(path) => {
+            let extensions = aggregation::openapi_documents::v3_index_entries(&front.discovery_cache, view).await;
+            openapi::answer(path.as_deref(), catalog, extensions, &request.uri, &request.headers).await
+        }
+        route => {
+            let versions = match asks_extensions {
+                true => aggregation::discovery_cache::discover_versions(&front.discovery_cache, view).await,
+                false => Default::default(),
+            };
+            let offer = discovery::ServedApis { catalog: &catalog, registrations: &registrations, versions };
+            discovery::answer(&route, &offer, &request.headers)
+        }
+    }
+}
+
+/// Authorizes a request for an extension API server and proxies it there.
+async fn answer_from_extension(
+    front: &Arc<ApiFrontend>,
+    request: Request,
+    (path, remote): (aggregation::AggregatedPath, aggregation::RemoteApiServer),
+    view: &View,
+    counted: &mut RequestAccounting,
+) -> StatusResult<Response> {
+    let authorizer = front.access.at(view);
+    let user = authentication::authenticate(&*front.store, &front.keys, &authorizer, &request).await?;
+    let query = Query::of(request.uri())?;
+    let full_path = request.uri().path().to_owned();
+    let access = path.access_request(&full_path, path.verb(request.method(), &query));
+    let seat = admit(front, view, &authorizer, &user, &access, counted).await?;
+    let response = extension_proxy::answer(front, request, &user, &remote).await?;
+    Ok(seat.release_after(response))
+}
+
+async fn answer_resource(
+    front: &Arc<ApiFrontend>,
+    request: Request,
+    user: User,
+    info: RequestInfo,
+    verb: &'static str,
+    query: Query,
+) -> StatusResult<Response> {
+    if verb == "get" && &*info.subresource == "log" {
+        return Box::pin(logs::answer(front, request, &user, &info, &query)).await;
+    }
+    if proxy::is_proxy(&info) {
+        return Box::pin(proxy::answer(front, request, &user, &info)).await;
+    }
+    if streams::is_stream(&info) {
+        return Box::pin(streams::answer(front, request, &user, &info, &query)).await;
+    }
+    if info.entry.kind.resource() == SERVICE_ACCOUNTS && &*info.subresource == "token" {
+        return Box::pin(token_request::answer(front, request, &user, &info)).await;
+    }
+    let reads = ["get", "list", "watch"].contains(&verb);
+    let asks_a_pod = info.entry.converter().is_some_and(ConversionWebhook::is_in_cluster);
+    let request = match reads && asks_a_pod {
+        false => request,
+        // Only the leader has sessions with agents.
+        true => {
+            let forwarder = front.config.forwarder.as_ref();
+            match Box::pin(leader_forwarding::forward_streaming(&*front.store, forwarder, &user, request)).await? {
+                leader_forwarding::StreamForwardOutcome::Here(request) => request,
+                leader_forwarding::StreamForwardOutcome::Done(response) => return Ok(response),
+            }
+        }
+    };
+    let kind = &info.entry.kind;
+    let has_protobuf = copepod_protobuf::has_message(&kind.api_version(), &kind.name);
+    let wanted =
+        ResponseFormat::of(request.headers(), request.uri(), SupportedFormats { has_protobuf, has_shapes: true })?;
+    match verb {
+        "get" => read::answer(front, &info, &query, &wanted).await,
+        "list" => Box::pin(list::answer(front, &info, &query, &wanted)).await,
+        "watch" => Box::pin(watch::answer(front, info, &query, wanted)).await,
+        _ => write::answer(front, request, user, &info, verb, &query, &wanted).await,
+    }
+}
+
+/// The verb that a request needs, if the kind supports it.
+fn verb(method: &Method, info: &RequestInfo, query: &Query) -> StatusResult<&'static str> {
+    let subresource = info.entry.kind.subresource(&info.subresource);
+    let (endpoint, offered) = match subresource {
+        Some(subresource) => (EndpointKind::Subresource(subresource.mode), subresource.verbs),
+        None if !info.name.is_empty() => (EndpointKind::Object, info.entry.verbs),
+        None if *method == Method::GET && query.flag("watch") => (EndpointKind::Watch, info.entry.verbs),
+        None => (EndpointKind::Collection, info.entry.verbs),
+    };
+    let everywhere = info.entry.kind.is_namespaced() && info.namespace.is_empty();
+    permissions::required_verb(method.as_str(), endpoint)
+        .filter(|verb| offered.contains(verb) && (!everywhere || ["list", "watch"].contains(verb)))
+        .ok_or_else(|| Status::method_not_allowed("the server does not allow this method on the requested resource"))
+}

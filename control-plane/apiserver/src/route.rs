@@ -1,0 +1,170 @@
+//! Parses request paths into routes.
+
+use copepod_api::{Resource, Status, StatusResult};
+use copepod_registry::Catalog;
+
+use crate::{
+    monitoring::{component_status, health::HealthEndpoint},
+    nodes::resource_metrics,
+    requests::request_info::{RequestInfo, percent_decode},
+    reviews::{self, Review},
+    transactions::TxnEndpoint,
+};
+
+/// Longer than any valid path.
+const PATH_BYTES_MAX: usize = 4096;
+
+pub enum ApiRoute {
+    /// One check, or all.
+    Health(HealthEndpoint, Option<String>),
+    Metrics,
+    /// `/metrics/slis`: the results of the health checks.
+    HealthMetrics,
+    Version,
+    /// `/`: the list of paths.
+    Root,
+    /// `/api`.
+    CoreVersions,
+    /// `/apis`.
+    Groups,
+    /// `/apis/GROUP`.
+    Group(String),
+    /// `/api/v1`, `/apis/GROUP/VERSION`.
+    Resources {
+        group: String,
+        version: String,
+    },
+    OpenApiV2,
+    /// `/openapi/v3` or a document below it.
+    OpenApi(Option<String>),
+    /// The issuer of tokens: `/.well-known/openid-configuration`.
+    OpenIdConfiguration,
+    /// The keys that verify tokens: `/openid/v1/jwks`.
+    Jwks,
+    Object(RequestInfo),
+    /// A review, which is answered and never stored.
+    Review {
+        review: &'static Review,
+        namespace: String,
+    },
+    /// The resource use of pods or nodes.
+    ResourceMetrics(RequestInfo),
+    /// A component of the control plane; all of them if empty.
+    ComponentStatus(String),
+    /// Transactions of clients, and their history.
+    Transactions(TxnEndpoint),
+    /// An object or a collection at a past moment.
+    Past(String, RequestInfo),
+}
+
+impl ApiRoute {
+    pub fn of(path: &str, catalog: &Catalog) -> StatusResult<ApiRoute> {
+        if path.len() > PATH_BYTES_MAX {
+            return Err(Status::new(
+                414,
+                "RequestURITooLong",
+                format!("the path is longer than {PATH_BYTES_MAX} bytes"),
+            ));
+        }
+        let segments: Vec<String> = path
+            .trim_matches('/')
+            .split('/')
+            .filter(|segment| !segment.is_empty())
+            .map(percent_decode)
+            .collect::<StatusResult<_>>()?;
+        let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
+        match segments.as_slice() {
+            [] => Ok(ApiRoute::Root),
+            ["healthz", check @ ..] => Ok(health_route(HealthEndpoint::Healthz, check)),
+            ["livez", check @ ..] => Ok(health_route(HealthEndpoint::Livez, check)),
+            ["readyz", check @ ..] => Ok(health_route(HealthEndpoint::Readyz, check)),
+            ["metrics"] => Ok(ApiRoute::Metrics),
+            ["metrics", "slis"] => Ok(ApiRoute::HealthMetrics),
+            ["version"] => Ok(ApiRoute::Version),
+            [".well-known", "openid-configuration"] => Ok(ApiRoute::OpenIdConfiguration),
+            ["openid", "v1", "jwks"] => Ok(ApiRoute::Jwks),
+            ["openapi", "v2"] => Ok(ApiRoute::OpenApiV2),
+            ["openapi", "v3"] => Ok(ApiRoute::OpenApi(None)),
+            ["openapi", "v3", rest @ ..] => Ok(ApiRoute::OpenApi(Some(rest.join("/")))),
+            ["api"] => Ok(ApiRoute::CoreVersions),
+            ["apis"] => Ok(ApiRoute::Groups),
+            ["apis", group] => Ok(ApiRoute::Group((*group).to_owned())),
+            ["api", version] => Ok(ApiRoute::Resources { group: String::new(), version: (*version).to_owned() }),
+            ["apis", group, version] => {
+                Ok(ApiRoute::Resources { group: (*group).to_owned(), version: (*version).to_owned() })
+            }
+            ["api", version, rest @ ..] => resource_route(catalog, "", version, rest),
+            ["apis", group, version, rest @ ..] if !group.is_empty() => resource_route(catalog, group, version, rest),
+            ["copepod", "v1", rest @ ..] => own_route(catalog, rest),
+            _ => Err(Status::no_such_path()),
+        }
+    }
+}
+
+/// What every user may ask beside the Kubernetes API.
+fn own_route(catalog: &Catalog, path: &[&str]) -> StatusResult<ApiRoute> {
+    let (moment, route) = match path {
+        ["apply"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Apply)),
+        ["deleted-volumes"] => return Ok(ApiRoute::Transactions(TxnEndpoint::DeletedVolumes)),
+        ["history"] => return Ok(ApiRoute::Transactions(TxnEndpoint::History)),
+        ["diff"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Diff)),
+        ["undo"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Undo)),
+        ["at" | "deleted-since", moment, "api", version, rest @ ..] => {
+            (moment, resource_route(catalog, "", version, rest)?)
+        }
+        ["at", moment, "apis", group, version, rest @ ..] => (moment, resource_route(catalog, group, version, rest)?),
+        _ => return Err(Status::no_such_path()),
+    };
+    match route {
+        ApiRoute::Object(info) if info.subresource.is_empty() => Ok(ApiRoute::Past((*moment).to_owned(), info)),
+        _ => Err(Status::no_such_path()),
+    }
+}
+
+fn health_route(probe: HealthEndpoint, check: &[&str]) -> ApiRoute {
+    ApiRoute::Health(probe, (!check.is_empty()).then(|| check.join("/")))
+}
+
+fn resource_route(catalog: &Catalog, group: &str, version: &str, rest: &[&str]) -> StatusResult<ApiRoute> {
+    let (namespace, rest) = match rest {
+        // `namespaces` is both a kind and the prefix of namespaced paths.
+        ["namespaces", _, "status" | "finalize"] => ("", rest),
+        ["namespaces", namespace, rest @ ..] if !rest.is_empty() => (*namespace, rest),
+        _ => ("", rest),
+    };
+    let (plural, name, subresource) = match rest {
+        [plural] => (*plural, "", ""),
+        [plural, name] => (*plural, *name, ""),
+        [plural, name, subresource] => (*plural, *name, *subresource),
+        // The rest is the path at the backend.
+        [plural, name, "proxy", ..] => (*plural, *name, "proxy"),
+        _ => return Err(Status::no_such_path()),
+    };
+    if let Some(review) = reviews::find(group, version, plural, namespace).filter(|_| name.is_empty()) {
+        return Ok(ApiRoute::Review { review, namespace: namespace.to_owned() });
+    }
+    if (group, version, plural, namespace, subresource)
+        == ("", component_status::VERSION, component_status::PLURAL, "", "")
+    {
+        return Ok(ApiRoute::ComponentStatus(name.to_owned()));
+    }
+    let resource = Resource::new(group.to_owned(), plural.to_owned());
+    let measured = resource_metrics::find(group, version, plural);
+    let (resource, version) = measured.map_or((resource, version), |measured| (measured.resource.clone(), "v1"));
+    let entry = catalog
+        .entry(&resource, version)
+        .filter(|entry| entry.kind.is_namespaced() || namespace.is_empty())
+        .filter(|entry| subresource.is_empty() || entry.kind.subresource(subresource).is_some())
+        .ok_or_else(Status::no_such_path)?;
+    let info = RequestInfo {
+        entry: entry.clone(),
+        namespace: namespace.to_owned(),
+        name: name.to_owned(),
+        subresource: subresource.to_owned(),
+    };
+    match measured {
+        None => Ok(ApiRoute::Object(info)),
+        Some(_) if subresource.is_empty() => Ok(ApiRoute::ResourceMetrics(info)),
+        Some(_) => Err(Status::no_such_path()),
+    }
+}

@@ -1,0 +1,110 @@
+//! Addresses of nodes, at which services and Ingresses are reached from outside of the cluster.
+
+use std::{collections::BTreeSet, net::Ipv4Addr};
+
+use copepod_api::{NodeReadiness, Object, k8s_openapi::api::discovery::v1::EndpointSlice, resource};
+use copepod_store::{View, WatchEvent};
+use serde::Deserialize;
+
+use crate::watch_events::states;
+
+/// More than a client ever tries. Every node serves what is there, listed or not.
+pub const ADDRESSES_MAX: usize = 16;
+
+/// Nodes with this label are not listed.
+const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+
+/// A node as far as its addresses.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct AddressedNode {
+    status: AddressedStatus,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct AddressedStatus {
+    addresses: Option<Vec<Address>>,
+}
+
+#[derive(Deserialize)]
+struct Address {
+    #[serde(rename = "type")]
+    kind: String,
+    address: String,
+}
+
+/// Whether an event of a node changes what can be listed.
+pub fn affects(event: &WatchEvent) -> bool {
+    let [before, now] = states(event);
+    let listed = |node: Option<&Object>| node.filter(|node| is_listed(node)).and_then(address);
+    listed(before) != listed(now)
+}
+
+/// Whether an event of a node changes which addresses belong to machines.
+pub fn has_moved(event: &WatchEvent) -> bool {
+    let [before, now] = states(event).map(|node| node.map(own_addresses).unwrap_or_default());
+    before != now
+}
+
+/// Whether a node leaves services of type LoadBalancer to others.
+pub fn is_excluded(node: &Object) -> bool {
+    node.meta.labels.get(EXCLUDED).is_some()
+}
+
+pub fn is_listed(node: &Object) -> bool {
+    is_in_use(node) && !is_excluded(node)
+}
+
+fn is_in_use(node: &Object) -> bool {
+    node.node_facts().health == NodeReadiness::Ready && !node.meta.is_terminating()
+}
+
+/// The names and addresses of all ready nodes. Those that are not listed have a gateway, too, for their own pods.
+pub fn gateways(view: &View) -> Vec<(String, String)> {
+    let nodes = view.objects(&resource::NODES, None).filter(|node| is_in_use(node));
+    nodes.filter_map(|node| Some((node.key.name().to_owned(), address(node)?))).collect()
+}
+
+/// Whether an event of a node changes what `gateways` returns.
+pub fn affects_gateways(event: &WatchEvent) -> bool {
+    let [before, now] = states(event).map(|node| node.filter(|node| is_in_use(node)).and_then(address));
+    before != now
+}
+
+/// Decoded separately: there may be thousands of nodes, and each would keep its decoded form.
+fn addresses(node: &Object) -> impl Iterator<Item = Address> {
+    let node: AddressedNode = serde_json::from_slice(&node.bytes()).unwrap_or_default();
+    node.status.addresses.into_iter().flatten()
+}
+
+fn address(node: &Object) -> Option<String> {
+    addresses(node).find(|address| address.kind == "InternalIP").map(|address| address.address)
+}
+
+fn own_addresses(node: &Object) -> Vec<Ipv4Addr> {
+    addresses(node).filter_map(|address| address.address.parse().ok()).collect()
+}
+
+/// The addresses of all machines of the cluster, with what each machine is.
+pub fn machines(view: &View) -> Vec<(Ipv4Addr, String)> {
+    let named = |node: &Object| {
+        let name = format!("node {}", node.key.name());
+        own_addresses(node).into_iter().map(move |address| (address, name.clone()))
+    };
+    let nodes = view.objects(&resource::NODES, None).flat_map(|node| named(node));
+    let servers = view.get::<EndpointSlice>("default", "kubernetes");
+    let servers =
+        servers.iter().flat_map(|slice| slice.endpoints.iter().flatten()).flat_map(|server| &server.addresses);
+    let servers = servers.filter_map(|address| Some((address.parse().ok()?, "a server of the cluster".to_owned())));
+    nodes.chain(servers).collect()
+}
+
+/// The addresses of the first ready nodes, or of the first of those among `nodes`.
+pub fn choose(view: &View, nodes: Option<&BTreeSet<String>>) -> Vec<String> {
+    let is_meant = |node: &Object| nodes.is_none_or(|nodes| nodes.contains(node.key.name()));
+    let chosen = view.objects(&resource::NODES, None).filter(|node| is_listed(node) && is_meant(node));
+    let mut addresses: Vec<String> = chosen.take(ADDRESSES_MAX).filter_map(|node| address(node)).collect();
+    addresses.sort();
+    addresses
+}

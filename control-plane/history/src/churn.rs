@@ -1,0 +1,15 @@
+//! Resources that change so often that they have a history of their own.
+
+use copepod_api::{
+    Resource,
+    resource::{PODS, REPLICA_SETS},
+};
+
+/// What controllers do to these has a ring of its own, so that it does not displace what people have done.
+const CHURN: [Resource; 4] =
+    [PODS, REPLICA_SETS, Resource::known("apps", "controllerrevisions"), Resource::known("batch", "jobs")];
+
+/// Whether the history of a resource may be shorter than that of others.
+pub fn is_churn(resource: &Resource) -> bool {
+    CHURN.contains(resource)
+}

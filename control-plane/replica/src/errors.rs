@@ -1,0 +1,61 @@
+//! Why a replica fails to open, write, read or change its members.
+
+use std::path::PathBuf;
+
+use crate::{log::LogError, snapshot::SnapshotError};
+
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    #[error("{path}: {error}", path = path.display())]
+    Io { path: PathBuf, error: std::io::Error },
+    #[error("{path} is in use by another process; each server needs its own data directory", path = path.display())]
+    Locked { path: PathBuf },
+    #[error("{0}")]
+    Log(#[from] LogError),
+    #[error("{path}: {error}. While the other servers have quorum, delete this server's data directory and join it again", path = path.display())]
+    Snapshot { path: PathBuf, error: SnapshotError },
+    #[error("raft: {0}")]
+    Raft(#[from] raft::Error),
+}
+
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub enum ProposeError {
+    #[error("this server is not the leader")]
+    NotLeader,
+    #[error("the leader changed; the write may or may not have been applied")]
+    Lost,
+    #[error("too many writes in progress; try again")]
+    Full,
+    #[error("failed to write the Raft log ({0}); the write may or may not have been applied")]
+    Disk(String),
+    #[error("the write was rejected: {0}")]
+    Refused(copepod_store::TxnError),
+    #[error("this server is shutting down")]
+    Stopping,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReadError {
+    #[error("this server is shutting down")]
+    Stopping,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum MembershipChangeError {
+    #[error("this server is not the leader")]
+    NotLeader,
+    #[error("another membership change is in progress; try again")]
+    Busy,
+    #[error("member {0} not found")]
+    Unknown(u64),
+    #[error("the last voting server cannot be removed")]
+    LastVoter,
+    #[error("a server named {0} is already running; stop it first, or give this server another name")]
+    Alive(String),
+    #[error("member {0} has this name and is unreachable")]
+    Silent(u64),
+    #[error("removing {name} would lose quorum because {silent} is unreachable; restore that server first")]
+    NoMajority { name: String, silent: String },
+    #[error("this server is shutting down")]
+    Stopping,
+}

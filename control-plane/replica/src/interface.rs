@@ -1,0 +1,78 @@
+//! What a replica is given when it opens, and what it reports.
+
+use std::{io::Read, path::PathBuf};
+
+use bytes::Bytes;
+use copepod_api::request::txn::TxnOrigin;
+use copepod_store::{View, WatchEvent};
+
+use crate::{RaftMember, snapshot::SnapshotError};
+
+pub struct ReplicaConfig {
+    /// Never zero, unique, and never reused after its server was removed.
+    pub id: u64,
+    pub data_dir: PathBuf,
+    pub name: String,
+    /// `host:port`.
+    pub address: String,
+    /// Create a cluster of one if the disk is empty.
+    pub bootstrap: bool,
+    /// The members that a joining server was told of. They are used until the log says who the members are.
+    pub contacts: Vec<RaftMember>,
+}
+
+/// Sends messages to other members. The Raft thread calls both methods, so they must return at once. Messages may be
+/// lost, repeated and reordered.
+pub trait Transport: Send + Sync + 'static {
+    fn send(&self, to: &RaftMember, messages: Vec<Bytes>);
+
+    /// Sends a snapshot message with its data, which must be read on another thread. `done` must be called with the
+    /// result.
+    fn send_snapshot(
+        &self,
+        to: &RaftMember,
+        message: Bytes,
+        data: Box<dyn Read + Send>,
+        done: Box<dyn FnOnce(SnapshotDelivery) + Send>,
+    );
+}
+
+/// Follows the transactions that a replica applies. After a start, those since the last snapshot come again; those in a
+/// snapshot from the leader never come.
+pub trait TxnObserver: Send + Sync + 'static {
+    /// Called by the Raft thread before anybody can see `after`, so it must return at once.
+    fn applied(&self, before: &View, after: &View, origin: Option<TxnOrigin>, events: &[WatchEvent]);
+
+    /// What was applied so far will not come again. This may block.
+    fn before_snapshot(&self);
+}
+
+/// Whether a snapshot has arrived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SnapshotDelivery {
+    Arrived,
+    /// The receiver is offline, or cannot take it now.
+    Lost,
+    /// The receiver got other bytes than were written.
+    Damaged,
+}
+
+impl SnapshotDelivery {
+    /// Derives the result from the receiver's answer.
+    pub fn of(taken: &Result<(), SnapshotError>) -> SnapshotDelivery {
+        match taken {
+            Ok(()) => SnapshotDelivery::Arrived,
+            Err(SnapshotError::Io(_)) => SnapshotDelivery::Lost,
+            Err(SnapshotError::Malformed(_) | SnapshotError::Damaged { .. }) => SnapshotDelivery::Damaged,
+        }
+    }
+}
+
+/// The current role of this replica, and the leader if it is known.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RaftRole {
+    pub term: u64,
+    /// This replica leads and has applied all entries of earlier terms, so writes can be decided on its view.
+    pub leading: bool,
+    pub leader: Option<RaftMember>,
+}

@@ -1,0 +1,247 @@
+//! Chooses nodes for the pods of one class.
+
+pub(crate) mod heaps;
+
+use std::{cmp::Reverse, collections::BTreeSet, sync::Arc};
+
+use copepod_store::View;
+use heaps::NodeHeaps;
+
+use crate::{
+    filters::{self, CountScope, Filter, FilterContext},
+    fit_error::{self, FilterReason},
+    nodes::{candidates::Candidates, table::NodeTable},
+    pods::shape::PodShape,
+    scores::{self, SchedulingContext},
+};
+
+/// What is counted of other pods for one class, and what its volumes and devices require. Filters and scores see no
+/// other objects than nodes and what is gathered here.
+#[derive(Default)]
+pub struct PreFilterState {
+    pods: filters::inter_pod_affinity::InterPodAffinityState,
+    spread: filters::pod_topology_spread::TopologySpreadState,
+    claims: filters::volume_binding::VolumeBindingState,
+    volume_limits: filters::node_volume_limits::VolumeLimitState,
+    devices: filters::dynamic_resources::DeviceAllocationState,
+    replicas: scores::pod_topology_spread::ReplicaSpreadState,
+    preferences: scores::PreferredAffinityState,
+}
+
+impl PreFilterState {
+    pub fn of(table: &NodeTable, view: &View, shape: &PodShape) -> PreFilterState {
+        let mut counts = PreFilterState {
+            pods: filters::inter_pod_affinity::InterPodAffinityState::of(table, view, shape),
+            spread: filters::pod_topology_spread::TopologySpreadState::default(),
+            claims: filters::volume_binding::VolumeBindingState::of(table, view, shape),
+            volume_limits: filters::node_volume_limits::VolumeLimitState::of(table, view, shape),
+            devices: filters::dynamic_resources::DeviceAllocationState::of(view, shape),
+            replicas: scores::pod_topology_spread::ReplicaSpreadState::of(table, shape),
+            preferences: scores::PreferredAffinityState::of(table, view, shape),
+        };
+        let spread = filters::pod_topology_spread::TopologySpreadState::of(table, shape, |rule, row| {
+            let context = counts.context(table, shape);
+            (!rule.honors_affinity || filters::affinity(&context, row))
+                && (!rule.honors_taints || filters::taints(&context, row))
+        });
+        counts.spread = spread;
+        counts
+    }
+
+    pub fn context<'a>(&'a self, table: &'a NodeTable, shape: &'a PodShape) -> SchedulingContext<'a> {
+        let filters = FilterContext {
+            count_scope: CountScope::All,
+            table,
+            shape,
+            pods: &self.pods,
+            spread: &self.spread,
+            claims: &self.claims,
+            volume_limits: &self.volume_limits,
+            devices: &self.devices,
+        };
+        SchedulingContext { filters, replicas: &self.replicas, preferences: &self.preferences }
+    }
+
+    pub fn placed(&mut self, row: usize) {
+        self.pods.placed(row);
+        self.spread.placed(row);
+        self.replicas.placed(row);
+        self.preferences.placed(row);
+    }
+}
+
+#[derive(Clone)]
+pub enum ScheduleResult {
+    Assigned(Arc<str>),
+    Unschedulable(String),
+}
+
+/// Up to so many pods are placed by scoring all nodes for each: setting up the heaps costs as much as scoring a few
+/// times.
+const FEW: usize = 3;
+
+/// Finds a node for each of `n_pods` pods of one shape. Leaves the table as it was.
+pub fn schedule_class(table: &mut NodeTable, view: &View, shape: &PodShape, n_pods: usize) -> Vec<ScheduleResult> {
+    let mut counts = PreFilterState::of(table, view, shape);
+    let candidates = candidates(table, shape, &counts);
+    let mut contest = (n_pods > FEW).then(|| NodeHeaps::new(&counts.context(table, shape), &candidates));
+    let mut placed = Vec::with_capacity(n_pods);
+    while placed.len() < n_pods {
+        let row = match &mut contest {
+            Some(contest) => contest.place(table, shape, &mut counts),
+            None => select_best_node(table, shape, &mut counts, &candidates),
+        };
+        let Some(row) = row else { break };
+        placed.push(row);
+    }
+    let mut outcomes: Vec<ScheduleResult> =
+        placed.iter().map(|row| ScheduleResult::Assigned(table.name(*row))).collect();
+    if outcomes.len() < n_pods {
+        let context = counts.context(table, shape);
+        let message = fit_error::fit_error_message(context.table, context.shape, |row, reasons| {
+            rejection_reasons(&context, row, reasons)
+        });
+        outcomes.resize_with(n_pods, || ScheduleResult::Unschedulable(message.clone()));
+    }
+    for row in placed {
+        table.release(row, shape);
+    }
+    outcomes
+}
+
+/// The nodes that pass the fixed filters, with their fixed scores.
+pub fn candidates(table: &mut NodeTable, shape: &PodShape, counts: &PreFilterState) -> Candidates {
+    let named = shape.nodes();
+    let cached_candidates = if named.is_none() { table.cached_candidates.get(shape) } else { None };
+    let context = counts.context(table, shape);
+    let fits = |row: &usize| filters::FIXED.iter().all(|filter| (filter.fits)(&context, *row));
+    let fixed = |row: usize| scores::FIXED.iter().map(|score| score(&context, row)).sum();
+    // A DaemonSet has a pod for each node, which names that node. To filter all nodes for each pod would take quadratic
+    // time, and caching the results would evict those of other pods.
+    if let Some(named) = named {
+        let rows: BTreeSet<usize> = named.into_iter().filter_map(|name| table.row(name)).collect();
+        return rows.into_iter().filter(fits).map(|row| (row, fixed(row))).collect();
+    }
+    let candidates: Candidates = match cached_candidates {
+        Some((candidates, touched)) if touched.is_empty() => return candidates,
+        Some((candidates, touched)) => {
+            let again = |(row, score): &(usize, i64)| (*row, if touched.contains(row) { fixed(*row) } else { *score });
+            candidates.iter().map(again).collect()
+        }
+        None => {
+            #[cfg(test)]
+            SEARCHES.set(SEARCHES.get() + 1);
+            table.rows().filter(fits).map(|row| (row, fixed(row))).collect()
+        }
+    };
+    table.cached_candidates.put(shape, &candidates);
+    candidates
+}
+
+/// Chooses the best of all nodes for one pod, and takes the room there.
+pub fn select_best_node(
+    table: &mut NodeTable,
+    shape: &PodShape,
+    counts: &mut PreFilterState,
+    candidates: &[(usize, i64)],
+) -> Option<usize> {
+    let context = counts.context(table, shape);
+    let scored = candidates.iter().filter_map(|(row, fixed)| {
+        let own = node_score(&context, *row)?;
+        Some((fixed + own + domain_score(&context, *row)?, Reverse(*row)))
+    });
+    let (_, Reverse(row)) = scored.max()?;
+    table.take(row, shape);
+    counts.placed(row);
+    Some(row)
+}
+
+#[cfg(test)]
+thread_local! {
+    static CHANGED_LOOKS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+    static SEARCHES: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
+/// How often this thread has filtered all nodes for candidates.
+#[cfg(test)]
+pub fn n_searches() -> usize {
+    SEARCHES.get()
+}
+
+/// How often this thread has computed the part of a node's score that pods change.
+#[cfg(test)]
+pub fn changed_looks() -> usize {
+    CHANGED_LOOKS.get()
+}
+
+/// The part of the score that depends on the pods of this node alone; `None` if the node cannot take another one.
+pub fn node_score(context: &SchedulingContext<'_>, row: usize) -> Option<i64> {
+    #[cfg(test)]
+    CHANGED_LOOKS.set(CHANGED_LOOKS.get() + 1);
+    let fits = filters::CHANGING.iter().all(|filter| (filter.fits)(context, row));
+    if !fits {
+        return None;
+    }
+    let score: i64 = scores::CHANGING.iter().map(|score| score(context, row)).sum();
+    Some(score + among_pods(context.at(CountScope::Node), row)?)
+}
+
+/// The part of the score that a node shares with the others of its domains; `None` if they cannot take another pod.
+pub fn domain_score(context: &SchedulingContext<'_>, row: usize) -> Option<i64> {
+    among_pods(context.at(CountScope::Domain), row)
+}
+
+fn among_pods(context: SchedulingContext<'_>, row: usize) -> Option<i64> {
+    let fits = filters::AMONG_PODS.iter().all(|filter| (filter.fits)(&context, row));
+    fits.then(|| scores::AMONG_PODS.iter().map(|score| score(&context, row)).sum())
+}
+
+/// Whether a node can take a pod now.
+pub fn node_fits(context: &SchedulingContext<'_>, row: usize) -> bool {
+    filters::FIXED.iter().chain(filters::CHANGING).chain(filters::AMONG_PODS).all(|filter| (filter.fits)(context, row))
+}
+
+/// Why a node cannot take a pod: the reasons of the first filter that refuses.
+fn rejection_reasons<'a>(context: &SchedulingContext<'a>, row: usize, reasons: &mut Vec<FilterReason<'a>>) {
+    let filters = filters::FIXED.iter().chain(filters::CHANGING).chain(filters::AMONG_PODS);
+    for Filter { why, .. } in filters {
+        why(context, row, reasons);
+        if !reasons.is_empty() {
+            return;
+        }
+    }
+}
+
+/// Whether a node could take a pod of this shape, judged by the node alone. That tells whether a change of the node can
+/// help a waiting pod.
+pub fn could_fit(table: &NodeTable, shape: &PodShape, row: usize) -> bool {
+    let counts = PreFilterState::default();
+    let context = counts.context(table, shape);
+    filters::FIXED.iter().chain(filters::CHANGING).all(|filter| (filter.fits)(&context, row))
+}
+
+/// How many nodes fit, then a line for each: why not, or its score.
+pub fn explain(table: &NodeTable, view: &View, shape: &PodShape) -> Vec<String> {
+    let counts = PreFilterState::of(table, view, shape);
+    let context = counts.context(table, shape);
+    let mut n_fit = 0;
+    let mut lines = vec![String::new()];
+    let mut reasons = Vec::new();
+    for row in table.rows() {
+        let node = table.name(row);
+        reasons.clear();
+        rejection_reasons(&context, row, &mut reasons);
+        if reasons.is_empty() {
+            let scores = scores::FIXED.iter().chain(scores::CHANGING).chain(scores::AMONG_PODS);
+            let score: i64 = scores.map(|score| score(&context, row)).sum();
+            lines.push(format!("{node}: fits, score {score}"));
+            n_fit += 1;
+        } else {
+            let description: Vec<String> =
+                reasons.iter().map(|reason| reason.description(context.table, context.shape, row)).collect();
+            lines.push(format!("{node}: {}", description.join(", ")));
+        }
+    }
+    lines[0] = format!("{n_fit} of {} nodes fit", table.count());
+    lines
+}

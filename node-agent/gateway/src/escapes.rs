@@ -1,0 +1,33 @@
+//! Percent-encoding of paths.
+
+/// RFC 3986, section 6.2.2.2: letters, digits and `-._~` mean the same with and without an escape.
+pub(crate) fn is_unreserved(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || b"-._~".contains(&byte)
+}
+
+/// Without any escapes.
+pub fn decoded(path: &str) -> String {
+    decode(path, |_| true)
+}
+
+pub(crate) fn decode(path: &str, is_wanted: fn(u8) -> bool) -> String {
+    let mut parts = path.split('%');
+    let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
+    for part in parts {
+        let code =
+            part.get(..2).filter(|code| !code.starts_with('+')).and_then(|code| u8::from_str_radix(code, 16).ok());
+        let (first, rest) = code.filter(|byte| is_wanted(*byte)).map_or((b'%', part), |byte| (byte, &part[2..]));
+        bytes.push(first);
+        bytes.extend_from_slice(rest.as_bytes());
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+/// A decoded path with the escapes that it needs. A semicolon keeps one, as it might begin parameters otherwise.
+pub fn encoded(path: &str) -> String {
+    let spelled = |byte: u8| match is_unreserved(byte) || b"/!$&'()*+,=:@".contains(&byte) {
+        true => char::from(byte).to_string(),
+        false => format!("%{byte:02X}"),
+    };
+    path.bytes().map(spelled).collect()
+}

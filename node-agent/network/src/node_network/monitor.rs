@@ -1,0 +1,227 @@
+//! Watches the node's network for what others do to it, and repairs it: firewalls that drop all unknown traffic, and
+//! networks that drop packets with pod addresses.
+
+use std::time::{Duration, Instant};
+
+use copepod_primitives::Backoff;
+
+use crate::{
+    NetworkLayout, NodeNetwork,
+    firewall::{self, AcceptRule, AcceptRules, FirewallChain, FirewallHook},
+    netfilter::conntrack_limits,
+    node_network::{connectivity_check, reachability::RouteProbeOutcome},
+    routing::probe,
+};
+
+/// The interval between full checks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Firewalls that restart remove the rules of others. The kernel's generation of nftables shows that, and costs nothing
+/// to query.
+const GENERATION_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The interval at which neighbours are probed until one has answered.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How many probes may fail before the tunnel is tried: agents that start together do not answer at once.
+const SILENT_PROBES_MAX: u32 = 3;
+
+/// How long the result of a successful probe is valid.
+const ROUTE_VALID_FOR: Duration = Duration::from_secs(600);
+
+/// The comment that marks our rules in the chains of others.
+const COMMENT: &str = "copepod";
+
+/// The state of the node's network, as its `NetworkUnavailable` condition reports it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NetworkCondition {
+    pub is_available: bool,
+    pub reason: &'static str,
+    pub message: String,
+}
+
+impl Default for NetworkCondition {
+    fn default() -> NetworkCondition {
+        let message = "the pod network is ready".to_owned();
+        NetworkCondition { is_available: true, reason: "PodsAreConnected", message }
+    }
+}
+
+/// The results of the last check.
+#[derive(Default)]
+struct MonitorState {
+    /// The generation of nftables before its chains were checked.
+    generation: Option<u32>,
+    /// Chains to which our rules cannot be added, and why.
+    closed_chains: Vec<(FirewallChain, String)>,
+    n_silent_probes: u32,
+    route_found: Option<Instant>,
+}
+
+impl NodeNetwork {
+    /// Monitors the network until the future is dropped.
+    pub async fn keep(&self) {
+        let mut seen = MonitorState::default();
+        loop {
+            self.look(&mut seen).await;
+            let pause = match seen.n_silent_probes {
+                0 => CHECK_INTERVAL,
+                silences => {
+                    Backoff::new(PROBE_INTERVAL, CHECK_INTERVAL).delay((silences + 1).saturating_sub(SILENT_PROBES_MAX))
+                }
+            };
+            let again = Instant::now() + pause;
+            while Instant::now() < again {
+                tokio::select! {
+                    () = tokio::time::sleep(GENERATION_INTERVAL.min(pause)) => (),
+                    // One answer is enough for all neighbours.
+                    () = self.new_neighbours.notified(), if seen.route_found.is_none() => break,
+                }
+                if self.is_touched().await {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Whether another program has changed nftables. If it has removed our rules, they are created again.
+    async fn is_touched(&self) -> bool {
+        let mut desired = self.desired.lock().await;
+        let generation = firewall::generation();
+        if generation == desired.generation() {
+            return false;
+        }
+        desired.has_seen(generation);
+        if let Err(error) = desired.apply_to_kernel() {
+            tracing::warn!(%error, "cannot restore the nftables rules after another process changed them");
+        }
+        true
+    }
+
+    /// Checks and repairs once. If neighbours do not answer directly, the tunnel is tried at once.
+    pub async fn check_now(&self) {
+        self.look(&mut MonitorState { n_silent_probes: SILENT_PROBES_MAX, ..MonitorState::default() }).await;
+    }
+
+    async fn look(&self, seen: &mut MonitorState) {
+        conntrack_limits::apply();
+        self.open_firewalls(seen).await;
+        if seen.route_found.is_none_or(|found| found.elapsed() >= ROUTE_VALID_FOR) {
+            match self.choose_route(seen.n_silent_probes >= SILENT_PROBES_MAX).await {
+                Ok(RouteProbeOutcome::Found) => (seen.route_found, seen.n_silent_probes) = (Some(Instant::now()), 0),
+                Ok(RouteProbeOutcome::Given) => seen.n_silent_probes = 0,
+                Ok(RouteProbeOutcome::Unknown) => seen.n_silent_probes = seen.n_silent_probes.saturating_add(1),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot probe the routes to other nodes; keeping the current ones")
+                }
+            }
+        }
+        let condition = self.current_condition(seen).await;
+        self.condition.send_if_modified(|before| {
+            let is_new = *before != condition;
+            if is_new && !condition.is_available {
+                tracing::warn!("{}", condition.message);
+            } else if is_new {
+                tracing::info!("{}", condition.message);
+            }
+            *before = condition;
+            is_new
+        });
+    }
+
+    async fn open_firewalls(&self, seen: &mut MonitorState) {
+        let generation = firewall::generation();
+        // The older tables of iptables have no generation.
+        let is_same = generation.is_some() && generation == seen.generation && !firewall::has_legacy_tables();
+        if is_same && seen.closed_chains.is_empty() {
+            return;
+        }
+        let rule_sets = accept_rules(&self.layout, self.names_port());
+        let opened = tokio::task::spawn_blocking(move || {
+            let closed =
+                rule_sets.iter().flat_map(|rule_set| rule_set.closed().into_iter().map(move |chain| (rule_set, chain)));
+            let mut closed_chains = Vec::new();
+            for (rule_set, chain) in closed {
+                match rule_set.open(&chain) {
+                    Ok(()) => tracing::info!("added accept rules for pod traffic to {chain}"),
+                    Err(why) => closed_chains.push((chain, why)),
+                }
+            }
+            closed_chains
+        });
+        if let Ok(closed_chains) = opened.await {
+            (seen.closed_chains, seen.generation) = (closed_chains, generation);
+        }
+    }
+
+    async fn current_condition(&self, seen: &MonitorState) -> NetworkCondition {
+        let is_tunnelled = self.desired.lock().await.reach.all_by_tunnel();
+        let open = match is_tunnelled {
+            true => NetworkCondition {
+                message: "the pod network is ready; traffic between nodes goes through a tunnel (VXLAN)".to_owned(),
+                ..NetworkCondition::default()
+            },
+            false => NetworkCondition::default(),
+        };
+        if seen.closed_chains.is_empty() || !self.connects_pods {
+            return open;
+        }
+        // Only a test shows what such a chain does: its owner may have allowed the pods' traffic.
+        let missing = match connectivity_check::run(self).await {
+            Ok(missing) if missing.is_empty() => return open,
+            Ok(missing) => missing.join(" and "),
+            Err(error) => {
+                tracing::debug!(%error, "cannot run the pod connectivity check");
+                return self.condition.borrow().clone();
+            }
+        };
+        let closed_chains: Vec<String> =
+            seen.closed_chains.iter().map(|(chain, why)| format!("{chain}: {why}")).collect();
+        let pods: Vec<String> = self.layout.pods.iter().map(ToString::to_string).collect();
+        let message = format!(
+            "pods of this node cannot reach {missing}: a firewall drops their traffic and rejects added rules; allow {} \
+             in it ({})",
+            pods.join(" and "),
+            closed_chains.join("; "),
+        );
+        NetworkCondition { is_available: false, reason: "FirewallDropsPods", message }
+    }
+}
+
+/// The traffic that pods need: through the machine from and to everywhere, and to the machine itself for services, DNS
+/// and answers.
+fn accept_rules(layout: &NetworkLayout, names_port: u16) -> [AcceptRules; 2] {
+    let pass = |iptables: String, nft: String| AcceptRule {
+        iptables: format!("{iptables} -m comment --comment {COMMENT}"),
+        nft,
+    };
+    let (mut through, mut to) = (Vec::new(), Vec::new());
+    for pods in &layout.pods {
+        through.push(pass(format!("-s {pods}"), format!("ip saddr {pods}")));
+        through.push(pass(format!("-d {pods}"), format!("ip daddr {pods}")));
+        for (iptables, nft) in [("RELATED,ESTABLISHED", "state established,related"), ("DNAT", "status dnat")] {
+            let iptables = format!("-s {pods} -m conntrack --ctstate {iptables}");
+            to.push(pass(iptables, format!("ip saddr {pods} ct {nft}")));
+        }
+        for protocol in ["udp", "tcp"] {
+            let iptables = format!("-s {pods} -d {}/32 -p {protocol} -m {protocol} --dport {names_port}", layout.dns);
+            to.push(pass(iptables, format!("ip saddr {pods} ip daddr {} {protocol} dport {names_port}", layout.dns)));
+        }
+        let port = probe::PORT;
+        to.push(pass(format!("-s {pods} -p udp -m udp --dport {port}"), format!("ip saddr {pods} udp dport {port}")));
+    }
+    let rule_set = |hook, rules| AcceptRules { hook, comment: COMMENT.to_owned(), rules };
+    [rule_set(FirewallHook::Forward, through), rule_set(FirewallHook::Input, to)]
+}
+
+/// Removes our rules from the chains of others.
+pub async fn remove_accept_rules() {
+    let left = tokio::task::spawn_blocking(|| {
+        for hook in [FirewallHook::Forward, FirewallHook::Input] {
+            AcceptRules { hook, comment: COMMENT.to_owned(), rules: Vec::new() }.close_all();
+        }
+    });
+    if let Err(error) = left.await {
+        tracing::warn!(%error, "cannot remove the accept rules from firewall chains");
+    }
+}
