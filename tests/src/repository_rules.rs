@@ -1,7 +1,7 @@
 //! Rules of the repository, as tests. Each message names the rule and says how to comply.
 //!
 //! These are conventions that the compiler cannot enforce: dependencies between crates, what a pure crate may use, how
-//! files begin. A rule may be changed for a reason: here, and in ARCHITECTURE.md with the reason.
+//! files begin. A rule may be changed for a reason: say which in the commit.
 
 mod imports;
 
@@ -320,7 +320,7 @@ fn crates_use_only_the_crates_below_them() {
     hold(
         "a crate uses only the crates that the table `CRATES` allows it",
         "move what is shared down (mostly into api), pass it as a trait or a value, or, where the map itself is wrong, \
-         change the table and ARCHITECTURE.md together",
+         change the table",
         faults,
     );
 }
@@ -368,6 +368,23 @@ fn the_table_of_crates_is_true() {
     hold(
         "the table `CRATES` says what is, from the bottom to the top",
         "take out what nobody uses any more, so that it does not come back unnoticed; put a new crate where it belongs",
+        faults,
+    );
+}
+
+#[test]
+fn the_architecture_is_a_short_map_of_all_crates() {
+    let map = read(&root().join("ARCHITECTURE.md"));
+    let names = CRATES.iter().map(|rule| format!("`{}`{}", rule.name, if rule.is_pure { "†" } else { "" }));
+    let mut faults: Vec<String> =
+        names.filter(|name| !map.contains(name)).map(|it| format!("{it} is missing")).collect();
+    let (n_lines, n_bytes) = (map.lines().count(), map.len());
+    if n_lines > 168 || n_bytes > 13_900 {
+        faults.push(format!("it has {n_lines} lines and {n_bytes} bytes"));
+    }
+    hold(
+        "ARCHITECTURE.md names every crate, marks pure ones with †, and has at most 168 lines and 13,900 bytes",
+        "describe details in the `//!` of their module or on a reference page",
         faults,
     );
 }

@@ -1,6 +1,6 @@
 //! A node: a machine and its agent, which stores what a server sends before it acts on it.
 //!
-//! The agent works in the order of `node-agent/src/agent.rs` and `node-agent/src/state/assignments.rs`: pods that are
+//! The agent works in the order of `node-agent/src/dispatcher.rs` and `node-agent/assignments/src/lib.rs`: pods that are
 //! no longer assigned are remembered until nothing is left of them, an agent that starts adopts running containers, and
 //! containers without a pod are stopped once the agent has heard from the control plane.
 

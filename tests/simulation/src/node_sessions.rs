@@ -3,7 +3,7 @@
 //!
 //! The real code (`copepod_nodes::rules`) decides what nodes are sent, when a terminating pod is released, and what a
 //! report changes. The order of events follows `deltas/dispatcher.rs`, `sessions/hub.rs`, `sessions/reader.rs` and
-//! `health/monitor.rs` in `control-plane/nodes/src`.
+//! `health_monitor.rs` in `control-plane/nodes/src`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,7 +1,7 @@
 //! A pod worker: the real `copepod_pods::next` decides, and its actions are simulated; they take time and sometimes
 //! fail.
 //!
-//! The state between the two is kept as in `node-agent/src/pods/worker.rs`, for pods without hooks and probes.
+//! The state between the two is kept as in `node-agent/pod-workers/src/worker.rs`, for pods without hooks and probes.
 
 use std::{borrow::Cow, sync::Arc};
 
