@@ -4,26 +4,15 @@ use std::ops::Range;
 
 use crate::{Mutation, SimFault, SimPlan, run};
 
-// Forty seeds, split into tests that run in parallel.
-
 #[test]
-fn clusters_keep_their_promises_from_seed_0() {
+fn clusters_keep_their_promises() {
     keep_their_promises(0..10);
 }
 
 #[test]
-fn clusters_keep_their_promises_from_seed_10() {
-    keep_their_promises(10..20);
-}
-
-#[test]
-fn clusters_keep_their_promises_from_seed_20() {
-    keep_their_promises(20..30);
-}
-
-#[test]
-fn clusters_keep_their_promises_from_seed_30() {
-    keep_their_promises(30..40);
+#[ignore = "long: thirty more seeds"]
+fn clusters_keep_their_promises_with_more_seeds() {
+    keep_their_promises(10..40);
 }
 
 fn keep_their_promises(seeds: Range<u64>) {

@@ -200,7 +200,8 @@ impl LabCluster {
     #[track_caller]
     pub fn until_ready(&self, app: &str, n: usize) {
         self.until(&format!("{n} pods of {app} are ready"), || {
-            self.ready_pods(app).len() == n && self.pods(app).len() == n
+            let pods = self.pods(app);
+            pods.len() == n && pods.iter().all(is_ready)
         });
     }
 
@@ -397,12 +398,13 @@ pub fn has_ended(pid: i32) -> bool {
 }
 
 pub fn within(limit: Duration, mut condition: impl FnMut() -> bool) -> bool {
-    let deadline = Instant::now() + limit;
+    let began = Instant::now();
     while !condition() {
-        if Instant::now() > deadline {
+        if began.elapsed() > limit {
             return false;
         }
-        std::thread::sleep(Duration::from_millis(100));
+        // Most conditions start a process, so a long wait polls less often.
+        std::thread::sleep((began.elapsed() / 8).clamp(Duration::from_millis(80), Duration::from_millis(400)));
     }
     true
 }
