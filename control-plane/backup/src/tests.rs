@@ -241,10 +241,15 @@ fn pruning_spares_a_backup_that_is_being_written_unless_that_seems_abandoned() {
 }
 
 #[test]
-fn damage_is_found_and_the_next_backup_does_without_what_is_gone() {
+fn damage_is_found_and_the_next_backup_does_without_what_is_damaged_or_gone() {
     let cluster = Cluster::new();
     let repository = cluster.repository();
     let (id, _) = cluster.save(&repository);
+    let next_is_whole = || {
+        let (next, _) = cluster.save(&repository);
+        assert_eq!(read(&repository, &next).unwrap(), present(&cluster));
+        fs::remove_file(cluster.path("repository/backups").join(next)).unwrap();
+    };
     for pack in cluster.packs() {
         let whole = fs::read(&pack).unwrap();
         let mut rotten = whole.clone();
@@ -253,11 +258,10 @@ fn damage_is_found_and_the_next_backup_does_without_what_is_gone() {
             fs::write(&pack, bytes).unwrap();
             let error = read(&repository, &id).unwrap_err().to_string();
             assert!(error.contains(pack.file_name().unwrap().to_str().unwrap()), "{error}");
+            next_is_whole();
         }
         fs::remove_file(&pack).unwrap();
-        let (next, _) = cluster.save(&repository);
-        assert_eq!(read(&repository, &next).unwrap(), present(&cluster));
-        fs::remove_file(cluster.path("repository/backups").join(next)).unwrap();
+        next_is_whole();
         fs::write(&pack, whole).unwrap();
     }
     let other = Cluster { id: "c2", ..Cluster::new() };

@@ -118,9 +118,10 @@ impl BackupCatalog {
 
     /// The claims that would be left without a copy, or without a good one, if these backups were deleted.
     pub fn lost_without(&self, ids: &[String]) -> BTreeSet<String> {
-        let left = best_copies(self.manifests.iter().filter(|manifest| !ids.contains(&manifest.id)));
+        let copies = || self.manifests.iter().flat_map(BackupManifest::copies);
+        let left = best_copies(copies().filter(|copy| !ids.contains(&copy.backup.id)));
         let is_lost = |uid: &str, best: &ClaimCopy<'_>| left.get(uid).is_none_or(|it| best.is_good() && !it.is_good());
-        let best = best_copies(self.manifests.iter());
+        let best = best_copies(copies());
         best.iter().filter(|(uid, best)| is_lost(uid, best)).map(|(_, best)| best.volume().label()).collect()
     }
 
@@ -130,7 +131,10 @@ impl BackupCatalog {
         let is_own = |other: &&BackupManifest| other.lineage.restores == own.lineage.restores;
         let is_of_series = |other: &&BackupManifest| other.schedule == own.schedule && other.selector == own.selector;
         let mut last_copies = BTreeMap::<&str, BTreeSet<String>>::new();
-        for copy in best_copies(self.manifests.iter().filter(is_own)).into_values() {
+        let copies = || self.manifests.iter().filter(is_own).flat_map(BackupManifest::copies);
+        // A volume that is suddenly empty has more likely lost its files than been cleared.
+        let with_files = best_copies(copies().filter(|copy| copy.volume().totals.n_entries > 0));
+        for copy in best_copies(copies()).into_values().chain(with_files.into_values()) {
             last_copies.entry(&copy.backup.id).or_default().insert(copy.volume().label());
         }
         let (series, foreign): (Vec<_>, Vec<_>) = self.manifests.iter().filter(is_of_series).partition(is_own);
@@ -150,9 +154,9 @@ impl BackupCatalog {
 }
 
 /// By the claim's uid, from backups that come newest first: the newest good copy, or else the newest with any data.
-fn best_copies<'a>(manifests: impl Iterator<Item = &'a BackupManifest>) -> BTreeMap<&'a str, ClaimCopy<'a>> {
+fn best_copies<'a>(copies: impl Iterator<Item = ClaimCopy<'a>>) -> BTreeMap<&'a str, ClaimCopy<'a>> {
     let mut best = BTreeMap::new();
-    for copy in manifests.flat_map(BackupManifest::copies).filter(ClaimCopy::has_data) {
+    for copy in copies.filter(ClaimCopy::has_data) {
         let found = best.entry(copy.volume().uid.as_str()).or_insert(copy);
         if !found.is_good() && copy.is_good() {
             *found = copy;

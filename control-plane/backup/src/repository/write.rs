@@ -9,6 +9,7 @@ use copepod_api::Timestamp;
 use copepod_archive::{
     ArchiveRecord, ChunkContent, FileChunk, PackId, PackRange, RecordReader, RecordWriter, TreeEntryKind,
 };
+use rand::seq::SliceRandom;
 
 use super::{
     BACKUPS, BackupManifest, BackupRepository, OWNER, PACKS, SETTINGS, StoredStream, StoredVolume,
@@ -22,6 +23,9 @@ use crate::{
 
 /// How many backups are searched for the last one of a claim. A new claim is in none, and there may be thousands.
 const PARENTS_MAX: usize = 50;
+
+/// So many packs of a volume are read again before a backup shares them. They are drawn anew each time.
+const PACKS_CHECKED: usize = 2;
 
 impl BackupRepository {
     /// Returns the id of the new backup. With `is_full`, it shares nothing with those before.
@@ -91,8 +95,8 @@ impl BackupRepository {
         self.store.put(&name, self.cipher.seal(name.as_bytes(), serde_json::to_vec(manifest)?)?)
     }
 
-    /// What a tree has, but for packs that are gone or of which it needs less than half. Their chunks are stored again,
-    /// so the packs go with the backups that have them, and a backup holds on to at most twice its size.
+    /// What a tree has, but for packs that are gone, damaged, or of which it needs less than half. Their chunks are
+    /// stored again, so the packs go with the backups that have them, and a backup holds at most twice its size.
     fn known_content(&self, tree: &StoredStream, sizes: &BTreeMap<String, u64>) -> io::Result<KnownContent> {
         let (mut records, mut known) = (RecordReader::new(self.read_stream(tree), 0), KnownContent::default());
         let (mut used, mut file) = (HashMap::<PackId, u64>::new(), None);
@@ -115,6 +119,16 @@ impl BackupRepository {
             }
         }
         used.retain(|pack, n_used| sizes.get(&hex(pack)).is_some_and(|size| (*n_used..=*n_used * 2).contains(size)));
+        let mut packs: Vec<PackId> = used.keys().copied().collect();
+        packs.shuffle(&mut rand::rng());
+        let is_sound = |pack: &PackId| {
+            let ranges = known.chunks.values().map(|(_, range)| *range).filter(|range| range.pack == *pack);
+            self.read_pieces(ranges.collect()).is_ok()
+        };
+        // Damage seldom comes alone, and to store everything again costs no more than to read it.
+        if !packs.iter().take(PACKS_CHECKED).all(is_sound) {
+            used.clear();
+        }
         known.chunks.retain(|_, (_, range)| used.contains_key(&range.pack));
         known.files.retain(|_, chunks| chunks.iter().all(|(_, id)| known.chunks.contains_key(id)));
         Ok(known)

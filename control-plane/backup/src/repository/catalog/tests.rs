@@ -1,7 +1,7 @@
 //! A repository is written as its backups, the oldest first and numbered from 0, such as `a b | a! b~ c?`.
 //!
 //! A letter is a good copy of that claim, and a digit after it makes it a later claim of that name. `!` was not saved,
-//! `~` is not consistent, `?` is Pending. `=TEXT` is a selector other than `all`, `@ID` a restore of the cluster.
+//! `~` is not consistent, `_` is empty, `?` is Pending. `=TEXT` is a selector other than `all`, `@ID` a restore of the cluster.
 
 use copepod_api::Timestamp;
 use copepod_archive::{ConsistencyLevel, VolumeConsistency};
@@ -31,10 +31,11 @@ fn manifest(id: usize, words: &str) -> BackupManifest {
             ("@", restore) => manifest.lineage.restores.push(restore.to_owned()),
             (name, "?") => manifest.pending.push(format!("/{name}")),
             (name, rest) => {
-                let uid = word.trim_end_matches(['!', '~']).to_owned();
+                let uid = word.trim_end_matches(['!', '~', '_']).to_owned();
                 let failure = rest.ends_with('!').then(|| "its node is unreachable".to_owned());
                 let mut claim = SavedVolume { name: name.to_owned(), uid, failure, ..SavedVolume::default() };
                 let level = if rest.ends_with('~') { ConsistencyLevel::Inconsistent } else { ConsistencyLevel::Crash };
+                claim.totals.n_entries = u64::from(!rest.ends_with('_'));
                 claim.totals.verdict = Some(VolumeConsistency::new(level, ""));
                 manifest.volumes.push(StoredVolume { claim, tree: StoredStream::default(), packs: BTreeSet::new() });
             }
@@ -51,6 +52,9 @@ fn retention_keeps_the_last_good_copy_of_every_claim_and_names_it() {
         ("a b | a b | b | b", 2, "0", "1:/a"),
         ("a | a | a? | a?", 2, "0", "1:/a"),
         ("a | a | a2 | a2 | a2", 2, "0 2", "1:/a"),
+        // Emptied, and always empty.
+        ("a | a | a_ | a_", 1, "0 2", "1:/a"),
+        ("a_ | a_", 1, "0", ""),
         // Failed runs do not count, and go when enough complete ones are newer.
         ("a | a | a! | a~ | a", 2, "0", ""),
         ("=x a | =x a | =x | =x a", 2, "0", ""),
