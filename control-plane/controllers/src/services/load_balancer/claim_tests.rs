@@ -139,3 +139,16 @@ fn an_older_pool_that_is_edited_takes_no_address_of_another() {
     };
     assert_eq!([ready("old"), ready("young")], ["False", "True"]);
 }
+
+#[test]
+fn a_service_that_cannot_have_its_ports_holds_nobody_up() {
+    let mut world = world(1, &[("a", 7000), ("b", 7001)]);
+    settled(&mut world);
+    world.edit("services default/a", |service| {
+        service["spec"]["ports"] = json!([{"port": 22, "protocol": "TCP"}, {"port": 7002, "protocol": "TCP"}]);
+    });
+    settled(&mut world);
+    edit(&mut world, "b", 7002, |_| ());
+    settled(&mut world);
+    assert_eq!(forwarded(&world), "b:7002");
+}

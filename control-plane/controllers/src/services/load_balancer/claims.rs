@@ -144,7 +144,9 @@ impl<'a> PortRequest<'a> {
                 && contend(self.scope, scope)
                 && place(other, scope) < own
                 && !(has_addresses(other) && is_anothers(other.object()))
-                && !pooled::is_pooled(self.view, other);
+                && !pooled::is_pooled(self.view, other)
+                // One that cannot have its ports holds nobody up.
+                && PortRequest::of(self.view, other, scope).conflict().is_none();
             if is_ahead { service_ports(other) } else { PortSet::new() }
         })
     }
