@@ -54,6 +54,12 @@ impl AtomicFile {
         self.finish(durability, |from, to| fs::rename(from, to))
     }
 
+    /// Like `commit`, under another name in the same directory.
+    pub fn commit_as(mut self, path: &Path, durability: Durability) -> io::Result<()> {
+        path.clone_into(&mut self.path);
+        self.commit(durability)
+    }
+
     /// Gives the file its name, or fails with `AlreadyExists`. Of several concurrent writers exactly one succeeds.
     pub fn commit_new(self, durability: Durability) -> io::Result<()> {
         self.finish(durability, rename_without_replacing)
