@@ -12,6 +12,8 @@ use copepod_api::{
 };
 use imbl::OrdMap;
 
+use crate::folded::Folded;
+
 /// Ordered by namespace and then by name, so that a namespace is a range.
 #[derive(Clone, Default)]
 pub(crate) struct Collection {
@@ -22,6 +24,7 @@ pub(crate) struct Collection {
     generated: OrdMap<Arc<str>, usize>,
     /// A value computed from these objects, shared by all views with the same state of the collection.
     pub derived: Arc<OnceLock<Arc<dyn Any + Send + Sync>>>,
+    pub index: Folded,
 }
 
 impl Collection {
@@ -30,7 +33,8 @@ impl Collection {
         let name = object.key.name.clone();
         let namespace = name.namespace.clone();
         let added = generated_bytes(&object);
-        let previous = self.change().insert(name, object);
+        let previous = self.change().insert(name, object.clone());
+        self.index.change(previous.as_ref(), Some(&object));
         self.weigh(&namespace, added, previous.as_deref().map_or(0, generated_bytes));
         if previous.is_none() {
             *self.counts.entry(namespace).or_default() += 1;
@@ -40,6 +44,7 @@ impl Collection {
 
     pub fn remove(&mut self, name: &NamespacedName) -> Option<Arc<Object>> {
         let previous = self.change().remove(name)?;
+        self.index.change(Some(&previous), None);
         self.weigh(&name.namespace, 0, generated_bytes(&previous));
         if let Some(count) = self.counts.get_mut(&name.namespace) {
             *count -= 1;

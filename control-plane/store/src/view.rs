@@ -14,6 +14,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeCl
 use crate::{
     collections::Collections,
     dependents,
+    folded::CollectionIndex,
     orphans::{ADOPTABLE, OrphanIndex},
     pod_counts::{ManagedPodState, PodCountIndex},
     service_index::{ServiceAllocation, ServiceIndex},
@@ -115,6 +116,12 @@ impl View {
         let collection = self.inner.collections.get(resource).filter(|collection| !collection.objects.is_empty())?;
         let derived = collection.derived.get_or_init(|| Arc::new(make(&mut collection.objects.values())));
         derived.clone().downcast::<T>().ok()
+    }
+
+    /// Like `derived`, but brought up to date from the index of an earlier view, at the cost of what has changed.
+    pub fn index<T: CollectionIndex>(&self, resource: &Resource, context: &T::Context) -> Option<Arc<T>> {
+        let collection = self.inner.collections.get(resource).filter(|collection| !collection.objects.is_empty())?;
+        collection.index.get(context, collection.objects.values())
     }
 
     pub fn count(&self, resource: &Resource) -> usize {

@@ -88,7 +88,9 @@ impl PruneSummary {
         let mut lines = vec![format!("deleted {} old backups; {freed}", self.n_backups)];
         lines.extend(self.last_copies.iter().map(|(id, claims)| {
             let claims = claims.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
-            format!("kept backup {id}: it has the last copy of {claims} (PVC deleted, replaced, emptied or not selected)")
+            format!(
+                "kept backup {id}: it has the last copy of {claims} (PVC deleted, replaced, emptied or not selected)"
+            )
         }));
         if self.n_foreign > 0 {
             lines.push(format!("kept {} backups from before a restore, or of a restored copy", self.n_foreign));
