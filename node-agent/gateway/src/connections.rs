@@ -18,7 +18,7 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use copepod_routes::ListenerProtocol;
 use drain::DrainSignal;
-use http::Request;
+use http::{HeaderValue, Request, StatusCode, Version, header::CONNECTION};
 use hyper::{body::Incoming, service::service_fn};
 use hyper_util::{
     rt::{TokioExecutor, TokioIo, TokioTimer},
@@ -171,10 +171,18 @@ async fn serve_with_hyper<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     facts: Arc<ConnectionFacts>,
     mut drain: DrainSignal,
 ) -> io::Result<()> {
+    let draining = drain.flag();
     let answer = service_fn(move |request: Request<Incoming>| {
+        let is_last = request.version() == Version::HTTP_11 && *draining.borrow();
         let (facts, request) = (facts.clone(), Box::new(request.map(Some)));
         // Boxed, or it would be copied on each step into the task of a stream.
-        Box::pin(async move { Ok::<_, std::convert::Infallible>(facts.proxy.answer(request, &facts).await) })
+        Box::pin(async move {
+            let mut response = facts.proxy.answer(request, &facts).await;
+            if is_last && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
+            Ok::<_, std::convert::Infallible>(response)
+        })
     });
     let mut builder = Builder::new(TokioExecutor::new());
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_MAX);

@@ -6,10 +6,11 @@ use std::{
     fs, io,
     os::unix::{
         fs::{MetadataExt, PermissionsExt},
-        net::UnixListener as StdUnixListener,
+        net::{UnixListener as StdUnixListener, UnixStream as StdUnixStream},
     },
     path::Path,
     sync::Arc,
+    time::Duration,
 };
 
 use copepod_routes::{GatewayState, GatewayUpdate};
@@ -19,7 +20,10 @@ use tokio::{
     sync::{mpsc, oneshot},
 };
 
-use crate::{difference::difference, ports::Ports, proxy::Proxy};
+use crate::{difference::difference, ports::Ports, proxy::Proxy, succession::SETTLE_TIME};
+
+/// A former gateway that hangs finds the order when it wakes up.
+const RETIRE_MAX: Duration = Duration::from_secs(10);
 
 const METRICS: &[u8] = b"\"metrics\"\n";
 const DEMAND: &[u8] = b"\"demand\"\n";
@@ -45,7 +49,12 @@ struct Order {
 }
 
 /// Does what agents say, one after the other, until there is nothing to serve or somebody else does.
-pub async fn obey(control: StdUnixListener, proxy: &Arc<Proxy>, ports: &mut Ports) -> io::Result<()> {
+pub async fn obey(
+    control: StdUnixListener,
+    proxy: &Arc<Proxy>,
+    ports: &mut Ports,
+    mut former: Option<GatewayLink>,
+) -> io::Result<()> {
     let control = UnixListener::from_std(control)?;
     let (sender, mut orders) = mpsc::channel::<Order>(1);
     loop {
@@ -63,6 +72,9 @@ pub async fn obey(control: StdUnixListener, proxy: &Arc<Proxy>, ports: &mut Port
                 let is_over = order.update.drain;
                 proxy.apply(order.update);
                 ports.follow_table();
+                if let Some(former) = former.take() {
+                    ports.before_exit(retire(former));
+                }
                 let _ = order.holds.send(());
                 if is_over || proxy.table().is_empty() {
                     let _ = order.answered.await;
@@ -70,6 +82,14 @@ pub async fn obey(control: StdUnixListener, proxy: &Arc<Proxy>, ports: &mut Port
                 }
             }
         }
+    }
+}
+
+/// A gateway of version 0.1.0 closes at once, so the pause is made here too.
+async fn retire(former: GatewayLink) {
+    tokio::time::sleep(SETTLE_TIME).await;
+    if let Ok(Err(error)) = tokio::time::timeout(RETIRE_MAX, former.drain()).await {
+        tracing::warn!(%error, "failed to tell the former gateway to end");
     }
 }
 
@@ -111,6 +131,11 @@ pub struct GatewayLink {
 impl GatewayLink {
     pub async fn connect(socket: &Path) -> io::Result<GatewayLink> {
         Ok(GatewayLink { stream: BufReader::new(UnixStream::connect(socket).await?), told: None })
+    }
+
+    pub(crate) fn of(stream: StdUnixStream) -> io::Result<GatewayLink> {
+        stream.set_nonblocking(true)?;
+        Ok(GatewayLink { stream: BufReader::new(UnixStream::from_std(stream)?), told: None })
     }
 
     /// Whether the gateway runs the program that this process runs. After an upgrade it does not.

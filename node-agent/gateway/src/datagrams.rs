@@ -145,6 +145,7 @@ fn bind(port: u16) -> io::Result<UdpSocket> {
     // Tells which address of the machine a datagram came to.
     setsockopt(&socket, Ipv4PacketInfo, &true)?;
     socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)).into())?;
+    crate::succession::prefer_successor(&socket);
     UdpSocket::from_std(socket.into())
 }
 

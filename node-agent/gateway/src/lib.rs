@@ -28,15 +28,22 @@ mod proxy;
 mod refusal;
 mod requests;
 mod streams;
+mod succession;
 mod table;
 mod tls;
 mod workers;
 
-use std::{ffi::OsString, path::Path, sync::Arc};
+use std::{
+    ffi::OsString,
+    os::unix::net::{UnixListener, UnixStream},
+    path::Path,
+    sync::Arc,
+};
 
 use access_log::LogFiles;
 pub use control::GatewayLink;
 use proxy::Proxy;
+pub use succession::make_way;
 use workers::Workers;
 
 /// `copepod gateway SOCKET [LOG]`: serves what is said at the socket, until it is told to end. Must be called before any thread
@@ -60,6 +67,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
 }
 
 fn serve(socket: &Path, log: Option<&Path>) -> std::io::Result<()> {
+    let former = UnixStream::connect(succession::former_socket(socket)).ok();
     let control = control::bind(socket)?;
     // Without a log requests are served all the same.
     let log = log.and_then(|path| match LogFiles::open(path) {
@@ -71,15 +79,16 @@ fn serve(socket: &Path, log: Option<&Path>) -> std::io::Result<()> {
     });
     privileges::drop_all_but_ports()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(run(control, log))
+    runtime.block_on(run(control, log, former))
 }
 
-/// Serves until the control socket says that it is over.
-async fn run(control: std::os::unix::net::UnixListener, log: Option<LogFiles>) -> std::io::Result<()> {
+/// Serves until the control socket says that it is over. `former` leads to the gateway that this one replaces.
+async fn run(control: UnixListener, log: Option<LogFiles>, former: Option<UnixStream>) -> std::io::Result<()> {
     let proxy = Arc::new(Proxy::new(log)?);
     let mut ports = ports::Ports::new(proxy.clone(), Workers::start()?);
+    let former = former.and_then(|former| GatewayLink::of(former).ok());
     let obeyed = tokio::select! {
-        obeyed = control::obey(control, &proxy, &mut ports) => obeyed,
+        obeyed = control::obey(control, &proxy, &mut ports, former) => obeyed,
         () = proxy.close_idle_connections() => Ok(()),
     };
     ports.drain().await;

@@ -15,14 +15,20 @@ use tokio::{
     task::JoinSet,
 };
 
-use crate::{client_limit::ClientLimit, connections, datagrams::DatagramPorts, proxy::Proxy, workers::Workers};
+use crate::{
+    client_limit::ClientLimit, connections, datagrams::DatagramPorts, proxy::Proxy, succession, workers::Workers,
+};
 
 /// Somebody else may have the port, and end.
 const BIND_AGAIN: Duration = Duration::from_secs(5);
 const SAID_AGAIN: Duration = Duration::from_secs(600);
 
-/// How long requests may go on after another gateway has taken over.
+/// How long requests may go on when nothing is left to serve.
 const DRAIN_MAX: Duration = Duration::from_secs(60);
+
+/// How long connections may go on after another gateway has taken over. WebSockets and database sessions last for hours;
+/// the limit keeps a replaced binary from serving for ever.
+const REPLACED_MAX: Duration = Duration::from_secs(24 * 3600);
 
 const BACKLOG: i32 = 4096;
 
@@ -66,12 +72,23 @@ impl Ports {
         while self.tasks.try_join_next().is_some() {}
     }
 
-    /// Answers the requests that there are, and takes no others.
+    /// Runs a task that `drain` waits for.
+    pub fn before_exit(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.spawn(task);
+    }
+
+    /// Serves the connections that there are, and takes no others.
     pub async fn drain(mut self) {
+        let is_replaced = !self.proxy.table().is_empty();
+        if is_replaced {
+            tokio::time::sleep(succession::SETTLE_TIME).await;
+        }
+        drop(self.datagrams);
         for close in self.open.values() {
             close.send_replace(true);
         }
-        while self.tasks.join_next().await.is_some() {}
+        let ended = async { while self.tasks.join_next().await.is_some() {} };
+        let _ = tokio::time::timeout(if is_replaced { REPLACED_MAX } else { DRAIN_MAX }, ended).await;
     }
 }
 
@@ -113,7 +130,7 @@ async fn listen(
         workers.serve(connections::serve(stream, client, port, proxy.clone(), held, close.clone()));
     }
     drop((listener, alive));
-    let _ = tokio::time::timeout(DRAIN_MAX, ended.recv()).await;
+    ended.recv().await;
 }
 
 async fn closed(close: &mut watch::Receiver<bool>) {
@@ -143,5 +160,6 @@ fn bind(port: u16) -> io::Result<TcpListener> {
     socket.set_reuse_port(true)?;
     socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)).into())?;
     socket.listen(BACKLOG)?;
+    succession::prefer_successor(&socket);
     TcpListener::from_std(socket.into())
 }

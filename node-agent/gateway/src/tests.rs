@@ -8,6 +8,7 @@ mod listeners;
 mod operation;
 mod pods;
 mod requests;
+mod succession;
 
 use std::{
     net::SocketAddr,
@@ -45,10 +46,14 @@ fn log_path(directory: &Path) -> PathBuf {
 impl Gateway {
     /// Without anything to serve.
     async fn start() -> Gateway {
+        Gateway::replacing(None).await
+    }
+
+    async fn replacing(former: Option<std::os::unix::net::UnixStream>) -> Gateway {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("gateway.sock");
         let log = LogFiles::open(&log_path(directory.path())).unwrap();
-        let task = tokio::spawn(run(control::bind(&socket).unwrap(), Some(log)));
+        let task = tokio::spawn(run(control::bind(&socket).unwrap(), Some(log), former));
         let link = GatewayLink::connect(&socket).await.unwrap();
         Gateway { link, state: GatewayState::default(), port: free_port().await, socket, task, directory }
     }
