@@ -45,6 +45,8 @@ pub enum Mutation {
     LoseEvent,
     /// Servers forget how far their logs were synchronised, and mistake corruption at the end for a torn write.
     ForgetSynced,
+    /// An upgraded server writes log entries in the newest format, whatever the cluster level is.
+    IgnoreLevel,
     /// The scheduler misses some new pods.
     ForgetPod,
     /// An agent reports more CPU than its machine has.
@@ -72,7 +74,7 @@ pub enum Mutation {
 }
 
 impl Mutation {
-    pub const ALL: [Mutation; 21] = [
+    pub const ALL: [Mutation; 22] = [
         Mutation::SkipSync,
         Mutation::Amnesia,
         Mutation::IgnoreTerm,
@@ -82,6 +84,7 @@ impl Mutation {
         Mutation::SplitTransaction,
         Mutation::LoseEvent,
         Mutation::ForgetSynced,
+        Mutation::IgnoreLevel,
         Mutation::ForgetPod,
         Mutation::Boast,
         Mutation::IgnoreDeletion,
@@ -103,6 +106,6 @@ impl Mutation {
 
     /// Whether the bug shows only in runs with nodes.
     pub fn is_about_nodes(self) -> bool {
-        Self::ALL.iter().position(|it| *it == self).is_some_and(|place| place >= 9)
+        Self::ALL.iter().position(|it| *it == self).is_some_and(|place| place >= 10)
     }
 }

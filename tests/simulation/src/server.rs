@@ -15,7 +15,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use copepod_api::{Request, Revision, Status, Timestamp};
+use copepod_api::{ClusterLevel, Key, Op, Precondition, Request, Revision, Status, Timestamp, resource::CONFIG_MAPS};
 use copepod_registry::{TxnEnv, transact};
 use copepod_replica::{
     OpenError, RaftEffects, RaftInput, RaftMember, RaftNode, ReadyOutcome, Replica, ReplicaConfig, SnapshotDelivery,
@@ -25,6 +25,9 @@ use copepod_store::View;
 use prost::Message as _;
 
 use crate::{Mutation, disk::SimDisk, random::SimRng};
+
+/// Stands for a format of level 2, as the real log has only one. It is the name in a check that always holds.
+pub const NEW_FORMAT: &str = "format-of-level-2";
 
 /// The result of a request.
 #[derive(Clone)]
@@ -76,6 +79,8 @@ pub struct SimServer {
     machine: RaftNode<SimDisk>,
     queue: mpsc::Receiver<RaftInput>,
     pub replica: Replica,
+    /// The newest level of its binary.
+    pub newest_level: ClusterLevel,
     outbox: Outbox,
     /// The speculative view, and the term in which it was built.
     ahead: Option<(u64, View)>,
@@ -114,6 +119,7 @@ impl SimServer {
             machine,
             queue,
             replica,
+            newest_level: ClusterLevel::ONE,
             outbox,
             ahead: None,
             in_flight: Rc::default(),
@@ -253,7 +259,7 @@ impl SimServer {
         let dice = &mut self.dice;
         let mut env = TxnEnv { now, dice: &mut || dice.next() };
         let replica = self.replica.clone();
-        let decided = match transact(&view, requests, &mut env) {
+        let mut decided = match transact(&view, requests, &mut env) {
             Ok(decided) if !decided.txn.ops.is_empty() => decided,
             refused => {
                 let status = refused.err();
@@ -276,6 +282,11 @@ impl SimServer {
                 return self.waiting.push((call, Box::pin(confirmed)));
             }
         };
+        let level = if self.mutation == Some(Mutation::IgnoreLevel) { self.newest_level } else { view.level() };
+        if level >= ClusterLevel::TWO {
+            let key = Key::new(CONFIG_MAPS, "default", NEW_FORMAT);
+            decided.txn.ops.insert(0, Op::Check { key, expect: Precondition::Absent });
+        }
         let expected = decided.view.revision();
         let next = (decided.view.clone(), decided.events);
         let committed = replica.propose(term, decided.txn, now, &view, next);

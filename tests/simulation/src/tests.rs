@@ -58,6 +58,7 @@ mistakes! {
     split_transaction_is_found: SplitTransaction by 3,
     lose_event_is_found: LoseEvent by 0,
     forget_synced_is_found: ForgetSynced by 4,
+    ignore_level_is_found: IgnoreLevel by 0,
     forget_pod_is_found: ForgetPod by 0,
     boast_is_found: Boast by 0,
     ignore_deletion_is_found: IgnoreDeletion by 0,
@@ -88,7 +89,9 @@ fn may_show_its_mutation(plan: &SimPlan) -> bool {
     let mut faults = plan.faults.iter().map(|(_, fault)| fault);
     match plan.mutation {
         Some(Mutation::BelieveClock) => faults.any(|fault| matches!(fault, SimFault::NodeClock { by: ..0, .. })),
-        Some(Mutation::KeepVersion) => faults.any(|fault| matches!(fault, SimFault::Upgrade { .. })),
+        Some(Mutation::KeepVersion | Mutation::IgnoreLevel) => {
+            faults.any(|fault| matches!(fault, SimFault::Upgrade { .. }))
+        }
         _ => true,
     }
 }

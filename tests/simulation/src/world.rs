@@ -20,7 +20,7 @@ use std::{
 
 use bytes::Bytes;
 use copepod_api::{
-    Key, Request, RequestAction, Revision, Timestamp, User, k8s_openapi::api::core::v1::Namespace,
+    ClusterLevel, Key, Request, RequestAction, Revision, Timestamp, User, k8s_openapi::api::core::v1::Namespace,
     resource::CONFIG_MAPS, time::SignedDuration,
 };
 use copepod_replica::{OpenError, RaftMember, ReadyOutcome, ReplicaCursor, SnapshotDelivery, TICK};
@@ -93,6 +93,10 @@ struct Host {
     first: Option<SimDiskCopy>,
     /// Whether the server has refused to start on its corrupted disk.
     refuses: bool,
+    /// The newest level of the installed binary.
+    newest_level: ClusterLevel,
+    /// Whether it was sent an entry in the format of level 2.
+    has_new_format: bool,
 }
 
 /// A client that watches ConfigMaps, at one server after the other.
@@ -260,6 +264,9 @@ impl SimWorld {
                 timers: BTreeMap::new(),
                 first: None,
                 refuses: false,
+                // The real cluster refuses an old server that joins too late.
+                newest_level: if self.version > 0 { ClusterLevel::TWO } else { ClusterLevel::ONE },
+                has_new_format: false,
             },
         );
     }
@@ -312,6 +319,7 @@ impl SimWorld {
                 }
             }
             SimEvent::Messages { to, messages } => {
+                self.check_format(to, &messages);
                 if let Some(server) = self.running(to) {
                     server.receive(messages);
                     self.act(to);

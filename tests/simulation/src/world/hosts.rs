@@ -115,7 +115,8 @@ impl SimWorld {
         }
         let opened = SimServer::open(id, host.disk.clone(), id == 1, host.contacts.clone(), dice, mutation);
         match opened {
-            Ok(server) => {
+            Ok(mut server) => {
+                server.newest_level = host.newest_level;
                 let view = server.replica.view();
                 host.cursor = Some(server.replica.watch(None, view.revision()));
                 host.shown = view.revision();

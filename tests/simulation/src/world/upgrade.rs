@@ -1,6 +1,13 @@
 //! Rolling upgrade: servers and then agents are restarted with a new version, one after the other, under load.
+//!
+//! The first upgrade of a run takes the servers from level 1 to level 2. With an odd seed, one of them goes back and
+//! forward again. Then the real rule decides whether the level is raised. No server may ever be sent, or go back with,
+//! an entry that its binary cannot read.
+
+use copepod_upgrades::{BuildInfo, MachineContact, MachineId, MachineRole, UpgradeMachine, next_level};
 
 use super::*;
+use crate::server::NEW_FORMAT;
 
 /// Time for a leader to hand over before it is stopped.
 const HANDS_OVER: u64 = 2 * SECOND;
@@ -8,9 +15,12 @@ const HANDS_OVER: u64 = 2 * SECOND;
 /// Pause between two restarts.
 const REST: u64 = 2 * SECOND;
 
-/// A process that still has to be restarted.
+/// A step of an upgrade that is still to come.
+#[derive(Clone, Copy)]
 pub enum Restart {
-    Server(u64),
+    /// With a binary that supports levels up to this one.
+    Server(u64, ClusterLevel),
+    Finalize,
     Agent(usize),
 }
 
@@ -20,9 +30,15 @@ impl SimWorld {
             return;
         }
         self.version += 1;
-        let servers = self.hosts.iter().filter(|(_, host)| host.server.is_some()).map(|(id, _)| Restart::Server(*id));
-        let agents = (0..self.nodes.len()).map(Restart::Agent);
-        self.restarts = servers.chain(agents).collect();
+        let running = self.hosts.iter().filter(|(_, host)| host.server.is_some());
+        self.restarts = running.map(|(id, _)| Restart::Server(*id, ClusterLevel::TWO)).collect();
+        if let Some(&Restart::Server(id, _)) =
+            self.restarts.front().filter(|_| self.version == 1 && self.plan.seed % 2 == 1)
+        {
+            self.restarts.extend([ClusterLevel::ONE, ClusterLevel::TWO].map(|level| Restart::Server(id, level)));
+        }
+        self.restarts.push_back(Restart::Finalize);
+        self.restarts.extend((0..self.nodes.len()).map(Restart::Agent));
         self.after(0, SimEvent::Restart { for_, is_told: false });
     }
 
@@ -31,22 +47,58 @@ impl SimWorld {
         if self.is_calmed {
             self.restarts.clear();
         }
-        match self.restarts.front() {
+        match self.restarts.front().copied() {
             None => return,
-            Some(Restart::Server(id)) if !is_told && self.leader() == Some(*id) => {
-                let id = *id;
+            Some(Restart::Server(id, _)) if !is_told && self.leader() == Some(id) => {
                 self.running(id).into_iter().for_each(|server| server.replica.hand_over());
                 self.act(id);
                 return self.after(HANDS_OVER, SimEvent::Restart { for_, is_told: true });
             }
-            Some(Restart::Server(id)) => self.crash(*id, false, for_),
+            Some(Restart::Server(id, level)) => {
+                self.crash(id, false, for_);
+                self.hosts.entry(id).and_modify(|host| host.newest_level = level);
+                self.check_format(id, &[]);
+            }
+            Some(Restart::Finalize) => self.finalize(),
             Some(Restart::Agent(place)) => {
-                let place = *place;
                 self.nodes[place].version = self.version;
                 self.end_agent(place, for_);
             }
         }
         self.restarts.pop_front();
         self.after(for_ + REST, SimEvent::Restart { for_, is_told: false });
+    }
+
+    pub(super) fn check_format(&mut self, id: u64, messages: &[Bytes]) {
+        let Some(host) = self.hosts.get_mut(&id).filter(|host| self.version > 0 && !host.is_gone) else { return };
+        let is_new = |message: &Bytes| message.windows(NEW_FORMAT.len()).any(|part| part == NEW_FORMAT.as_bytes());
+        host.has_new_format = host.has_new_format || messages.iter().any(is_new);
+        if host.has_new_format && host.newest_level < ClusterLevel::TWO {
+            self.facts.fail(format!("s{id} supports only level 1, and has an entry of level 2"));
+        }
+    }
+
+    fn finalize(&mut self) {
+        let Some(leader) = self.leader() else { return };
+        let machine = |(id, host): (&u64, &Host)| UpgradeMachine {
+            id: MachineId { role: MachineRole::Server, name: name(*id) },
+            build: Some(BuildInfo { newest_level: host.newest_level, ..BuildInfo::named(None) }),
+            is_leader: *id == leader,
+            contact: if host.server.is_some() { MachineContact::Alive } else { MachineContact::Silent },
+        };
+        let machines: Vec<UpgradeMachine> = self.hosts.iter().filter(|(_, host)| !host.is_gone).map(machine).collect();
+        let now = self.time(leader);
+        let Some(server) = self.running(leader) else { return };
+        let level = server.replica.view().level();
+        let next = next_level(level, &machines);
+        if let Some(next) = next.as_ref().ok().filter(|next| **next > level) {
+            let namespace =
+                json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": ClusterLevel::NAMESPACE}});
+            let (user, action) = (User::system("admin"), RequestAction::Create { object: namespace });
+            let namespace = Request::of::<Namespace>(&user, "", ClusterLevel::NAMESPACE, "", action);
+            let _ = server.submit(NOBODY, &[namespace, next.create()], now);
+        }
+        self.tell(format!("finalize at level {level}: {next:?}"));
+        self.act(leader);
     }
 }
