@@ -7,6 +7,8 @@
 //! Functions with identical instructions are folded into one, so every agent and shim maps less code. Only `rust-lld`
 //! does this, which is rustc's linker on x86-64.
 //!
+//! The commit is stamped into this crate alone, so that a commit recompiles no other.
+//!
 //! The script first checks for libseccomp: the linker would miss it only after minutes.
 
 use std::{env, path::Path, process::Command};
@@ -15,6 +17,7 @@ fn main() {
     println!("cargo:rerun-if-changed=build.rs");
     // "debug" or "release": `copepod bench` says of which build its figures are.
     println!("cargo:rustc-env=BUILD_PROFILE={}", env::var("PROFILE").unwrap_or_default());
+    println!("cargo:rustc-env=BUILD_COMMIT={}", commit().unwrap_or_else(|| "unknown".to_owned()));
     println!("cargo:rustc-link-arg-bins=-no-pie");
     let target = env::var("TARGET").unwrap_or_default();
     if target == "x86_64-unknown-linux-gnu" {
@@ -28,6 +31,25 @@ fn main() {
              libseccomp-devel"
         );
     }
+}
+
+/// From `COPEPOD_COMMIT`, or else from git if the workspace is a checkout.
+fn commit() -> Option<String> {
+    println!("cargo:rerun-if-env-changed=COPEPOD_COMMIT");
+    let git = |arguments: &[&str]| {
+        let output = Command::new("git").args(["--git-dir", "../.git"]).args(arguments).output().ok()?;
+        String::from_utf8(output.stdout).ok().filter(|_| output.status.success())
+    };
+    let commit = env::var("COPEPOD_COMMIT").ok().or_else(|| {
+        // The reflog grows whenever HEAD moves. A file that does not exist would count as changed in every build.
+        let reflog = git(&["rev-parse", "--git-path", "logs/HEAD"])?;
+        if Path::new(reflog.trim()).exists() {
+            println!("cargo:rerun-if-changed={}", reflog.trim());
+        }
+        git(&["rev-parse", "HEAD"])
+    })?;
+    Some(commit.chars().filter(char::is_ascii_alphanumeric).take(8).collect())
+        .filter(|commit: &String| !commit.is_empty())
 }
 
 /// Whether a program can be linked with libseccomp. A C compiler is there: this build script was linked with one.

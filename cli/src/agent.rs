@@ -7,7 +7,7 @@ mod stop_pods;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use copepod_node_agent::AgentConnectionState;
+use copepod_node_agent::{AgentConfig, AgentConnectionState};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -64,11 +64,19 @@ pub async fn verb(verb: AgentCommand) -> CliResult {
 }
 
 pub async fn run(agent: AgentRunArgs, stop: CancellationToken) -> CliResult {
-    let config = agent.config()?;
+    agent.check().map_err(CliError::new)?;
+    let Some(binaries) = agent.upgrades.open(&agent.place.data_dir) else { return Ok(()) };
+    let config = AgentConfig { binaries: Some(binaries.clone()), ..agent.config()? };
     let (standing, told) = watch::channel(AgentConnectionState::default());
+    let (on_trial, state) = (binaries.clone(), told.clone());
+    let is_connected = move || std::future::ready(matches!(*state.borrow(), AgentConnectionState::Connected { .. }));
+    tokio::spawn(async move { on_trial.confirm_when_healthy(is_connected).await });
     tokio::spawn(AgentRecord::begin(&config)?.follow(config.run_dir.clone(), told));
     // At shutdown the pods end before the agent does, and systemd has to wait for them.
     let patience = config.shutdown.all + STOP_MAX;
     sd_notify::notify_when_stopping(&stop, &format!("EXTEND_TIMEOUT_USEC={}", patience.as_micros()));
-    copepod_node_agent::run(config, standing, stop).await.map_err(|error| CliError::new(error.to_string()))
+    binaries
+        .supervise(&stop, |stop| copepod_node_agent::run(config, standing, stop))
+        .await
+        .map_err(|error| CliError::new(error.to_string()))
 }

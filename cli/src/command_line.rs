@@ -11,7 +11,7 @@ use crate::{
     error::CliResult,
     help, image, install, lab, pages, server,
     settings::{ConfigFile, DaemonRole, Setting, files, with_defaults},
-    verbs,
+    upgrade, verbs,
 };
 
 #[derive(Parser)]
@@ -75,6 +75,18 @@ pub enum Command {
     /// Remove Copepod's services and data from this machine
     #[command(after_help = "Examples:\n  copepod uninstall\n  copepod uninstall --keep-data")]
     Uninstall(install::Uninstall),
+    /// Upgrade all servers and nodes while pods keep running
+    ///
+    /// Checks the binary on the machines, backs up the cluster state, and restarts the servers and then the agents with
+    /// it. A machine whose new binary does not become healthy goes back by itself, and the upgrade stops.
+    Upgrade(upgrade::UpgradeArgs),
+    /// Show the versions of the client, the servers and the nodes
+    #[command(after_help = "Examples:\n  copepod version\n  copepod version --client")]
+    Version {
+        /// Show only the client's version, without contacting a cluster
+        #[arg(long)]
+        client: bool,
+    },
     /// Validate or show this machine's configuration
     #[command(subcommand, after_help = "Examples:\n  copepod config check\n  copepod config show agent")]
     Config(config::ConfigCommand),

@@ -79,7 +79,7 @@ pub async fn install(wanted: Install, matches: &ArgMatches) -> CliResult {
             let of_server = explicit_settings::<ServerRunArgs>(matches);
             let client = start_server(&of_server, made).await?;
             let mut settings = explicit_settings::<NodeArgs>(matches);
-            let shared = ["COPEPOD_NAME", "COPEPOD_CONFIG"];
+            let shared = ["COPEPOD_NAME", "COPEPOD_CONFIG", "COPEPOD_REMOTE_UPGRADES", "COPEPOD_UPGRADE_KEY"];
             settings.extend(of_server.into_iter().filter(|(name, _)| shared.contains(&name.as_str())));
             settings.push(("COPEPOD_SERVER".to_owned(), client.address().to_owned()));
             if !copepod_node_agent::has_joined(Path::new(&agent_data_dir()?)) {

@@ -33,6 +33,7 @@ mod settings;
 mod streams;
 mod targets;
 mod transactions;
+mod upgrade;
 mod verbs;
 mod workloads;
 
@@ -53,7 +54,14 @@ use crate::{
 #[global_allocator]
 static HEAP: MiMalloc = MiMalloc;
 
+/// Says which build this file is, also to those who cannot run it.
+#[used]
+#[unsafe(link_section = ".copepod_build")]
+static STAMP: [u8; copepod_binaries::STAMP_BYTES] = copepod_binaries::stamp(env!("BUILD_COMMIT"));
+
 fn main() -> ExitCode {
+    // A linker may drop a section that nothing refers to.
+    std::hint::black_box(&STAMP);
     #[cfg(target_env = "gnu")]
     if cfg!(target_feature = "crt-static") {
         os::name_service::use_built_in_sources();
@@ -69,6 +77,11 @@ fn main() -> ExitCode {
         os::fd_limit::raise_limit();
         return ExitCode::from(copepod_gateway::main(&arguments[2..]) as u8);
     }
+    if arguments.get(1).is_some_and(|first| first == copepod_binaries::WATCHDOG_COMMAND) {
+        copepod_binaries::watch(&arguments[2..]);
+        return ExitCode::SUCCESS;
+    }
+    settings::launch_selected_binary(&arguments);
     let CommandLine { cli, matches } = match command_line::read(&arguments) {
         Ok(line) => line,
         Err(failure) => {
@@ -127,6 +140,8 @@ async fn run(cli: Cli, matches: &ArgMatches) -> CliResult {
             os::fd_limit::raise_limit();
             bench::run(bench).await
         }
+        Command::Upgrade(args) => upgrade::run(args, &global).await,
+        Command::Version { client } => upgrade::version(client, &global).await,
         Command::Config(asked) => config::run(asked),
         Command::Image(images) => image::run(images, &global).await,
         Command::Keys(keys) => admin::keys::run(&connect(&global).await?, keys).await,

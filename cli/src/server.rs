@@ -70,13 +70,14 @@ pub async fn verb(verb: ServerCommand, global: &Global) -> CliResult {
 
 pub async fn run(server: ServerRunArgs, stop: CancellationToken) -> CliResult {
     server.check().and_then(|()| server.can_join()).map_err(CliError::new)?;
+    let Some(binaries) = server.upgrades.open(&server.itself.data_dir) else { return Ok(()) };
     let advertise = tokio::select! {
         address = server.advertise() => address,
         () = stop.cancelled() => return Ok(()),
     };
     let config = server.config(advertise)?;
     sd_notify::notify_when_stopping(&stop, "");
-    copepod_control_plane::run_and_notify(config, || sd_notify::notify("READY=1"), stop)
-        .await
-        .map_err(|error| CliError::new(error.to_string()))
+    let run =
+        |stop| copepod_control_plane::run_and_notify(config, binaries.clone(), || sd_notify::notify("READY=1"), stop);
+    binaries.supervise(&stop, run).await.map_err(|error| CliError::new(error.to_string()))
 }

@@ -21,6 +21,7 @@ mod registries;
 mod resources;
 mod server;
 pub mod setting_names;
+mod upgrades;
 mod values;
 
 use std::path::{Path, PathBuf};
@@ -33,6 +34,7 @@ pub use files::{Setting, as_environment};
 pub use node::{NodeArgs, mirror};
 pub use server::{ServerIdentityArgs, ServerRunArgs};
 pub use setting_names::reference;
+pub use upgrades::launch_selected_binary;
 
 pub const FILE: &str = "/etc/copepod/config.yaml";
 

@@ -39,6 +39,9 @@ pub enum ServerError {
     )]
     Settled { name: String, current: String, requested: String },
 
+    #[error("{0}; install a version that supports it, such as that of the other servers. The data directory is intact")]
+    Level(String),
+
     #[error("certificates: {0}")]
     Identity(String),
 }

@@ -4,6 +4,7 @@
 //! nothing to show but the token in its one message, and may be anybody who can reach the port. So a call with a single
 //! message is limited in size and time, whoever makes it.
 
+mod level_check;
 pub(crate) mod node_tunnels;
 pub(crate) mod peer_connections;
 pub(crate) mod peers;
@@ -37,11 +38,13 @@ const HEADERS_MAX: usize = 64;
 const ARRIVAL_MAX: Duration = Duration::from_secs(10);
 
 pub fn router(nodes: NodeService, peers: PeerService) -> Router {
+    let check_level = middleware::from_fn_with_state(peers.replica.clone(), level_check::check_caller);
     // gRPC's usual limit of 4 MiB is more than the longest status of an agent.
     let routes = Routes::new(NodesServer::new(nodes)).add_service(peers.service()).prepare();
     let calls = routes.into_axum_router().reset_fallback();
     // The last layer is the first that a call meets.
     calls
+        .route_layer(check_level)
         .route_layer(middleware::from_fn(limit_request))
         .route_layer(middleware::from_fn(caller_authorization::authorize_caller))
 }

@@ -13,6 +13,7 @@ mod membership;
 mod packing;
 mod raft_cluster_store;
 mod server;
+mod upgrades;
 mod volume_forecast;
 
 pub use admin_api::{BackupError, BackupSummary, VOLUME_PROTOCOL, check_backup, check_vacant, restore};

@@ -1,13 +1,15 @@
 //! Assembles a server and runs it.
 
-use std::sync::Arc;
+use std::{path::Path, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
-use copepod_api::{ClusterNetwork, Timestamp, cluster_network::NetworkSettings};
+use copepod_api::{ClusterNetwork, Timestamp, cluster_network::NetworkSettings, resource::CONFIG_MAPS};
 use copepod_apiserver::{Forwarder, HistorySource, Webhooks};
+use copepod_binaries::{BinaryStore, UpgradePolicy, running_build};
 use copepod_identity::CertificateAuthority;
 use copepod_nodes::{NodeHub, NodeService};
 use copepod_replica::{RaftMember, Replica, ReplicaConfig, TxnObserver};
+use copepod_store::ClusterStore;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
@@ -31,7 +33,11 @@ use crate::{
     },
     packing,
     raft_cluster_store::RaftClusterStore,
+    upgrades::{self, ClusterUpgrades, UpgradeCommands},
 };
+
+/// How long a leader that stops waits for its successor.
+const HANDOVER_MAX: Duration = Duration::from_secs(2);
 
 /// The host of `host:port` or `[host]:port`.
 fn host(address: &str) -> &str {
@@ -45,18 +51,21 @@ fn cluster_internal_names(network: &ClusterNetwork) -> [String; 2] {
 
 /// Runs a server until `stop`. It hands over leadership before it ends.
 pub async fn run(config: ServerConfig, stop: CancellationToken) -> Result<(), ServerError> {
-    run_and_notify(config, || (), stop).await
+    let policy = UpgradePolicy { allows_remote_upgrades: false, keys: Vec::new() };
+    let binaries = BinaryStore::open(&config.data_dir, policy, Vec::new());
+    run_and_notify(config, binaries, || (), stop).await
 }
 
-/// The same. Calls `is_up` when the server takes connections.
+/// The same for a server whose binary can be replaced. Calls `is_up` when the server takes connections.
 pub async fn run_and_notify(
     config: ServerConfig,
+    binaries: Arc<BinaryStore>,
     is_up: impl FnOnce(),
     stop: CancellationToken,
 ) -> Result<(), ServerError> {
     create_private_directory(&config.data_dir)?;
     let keys = KeyDirectory::in_directory(config.data_dir.join("keys"))?;
-    let identity = server_identity::load_or_create_identity(&config, &keys).await?;
+    let mut identity = server_identity::load_or_create_identity(&config, &keys).await?;
     let network = keys.network()?;
     check_network(&network, &config.network)?;
     let (certificate, key) = keys.authority()?.ok_or_else(|| {
@@ -83,26 +92,29 @@ pub async fn run_and_notify(
     let admission = JoinService::new(authority.clone(), keys.clone(), store.clone(), replica.clone());
     let admission = Arc::new(admission.with_names(names));
 
-    let nodes = NodeService::new(store.clone(), hub, admission.clone());
+    let nodes = NodeService::new(store.clone(), hub.clone(), admission.clone());
     let peers = PeerService { replica: replica.clone(), admission };
     let grpc = grpc::router(nodes.clone(), peers);
     let tls = copepod_identity::server_config(&certificate, &issued).map_err(identity_error)?;
     let certificate_and_key = Some((issued.certificate_pem.as_str(), issued.key_pem.as_str()));
     let forwarder =
         Forwarder::new(copepod_identity::client_config(&certificate, certificate_and_key).map_err(identity_error)?);
-    let front = copepod_apiserver::ApiServerConfig {
-        forwarder: Some(forwarder),
-        console: config.console,
-        history,
-        deleted_volumes: Some(crate::volume_forecast::answer),
-    };
-    let rest = copepod_apiserver::router(store.clone(), tunnels.clone(), front);
     let backups = Arc::new(ClusterBackups {
         replica: replica.clone(),
         store: store.clone(),
         keys: keys.clone(),
         tunnels: tunnels.clone(),
     });
+    let upgrades =
+        ClusterUpgrades::new(&config.name, &config.data_dir, binaries, backups.clone(), hub, forwarder.clone());
+    let front = copepod_apiserver::ApiServerConfig {
+        forwarder: Some(forwarder),
+        console: config.console,
+        history,
+        deleted_volumes: Some(crate::volume_forecast::answer),
+        upgrades: Some(Arc::new(UpgradeCommands(upgrades.clone()))),
+    };
+    let rest = copepod_apiserver::router(store.clone(), tunnels.clone(), front);
     let admin_api = AdminApi {
         name: config.name.clone(),
         replica: replica.clone(),
@@ -111,32 +123,76 @@ pub async fn run_and_notify(
         authority: authority.clone(),
         backups: backups.clone(),
     };
-    let router = grpc.merge(admin_api::router(admin_api)).merge(rest);
+    let router = grpc.merge(admin_api::router(admin_api)).merge(upgrades::router(upgrades.clone())).merge(rest);
 
     let packing = tokio::spawn(packing::run(store.clone()));
-    let context = LeaderContext {
-        replica: replica.clone(),
-        store,
-        nodes,
-        tunnels,
-        authority,
-        backups,
-        acme: config.acme.clone(),
-        network,
-    };
+    let trial = tokio::spawn(upgrades.clone().confirm_binary());
+    let (acme, cluster) = (config.acme.clone(), store.clone());
+    let context =
+        LeaderContext { replica: replica.clone(), store, nodes, tunnels, authority, backups, upgrades, acme, network };
     let loops = tokio::spawn(leader::while_leading(context));
     tracing::info!(name = config.name, address = config.advertise, "server started");
     is_up();
-    let removed = tokio::spawn(stop_when_removed(replica.clone(), identity.id, stop.clone()));
-    copepod_apiserver::serve(listener, Arc::new(ArcSwap::from_pointee(tls)), router, stop).await;
-
-    loops.abort();
-    packing.abort();
-    replica.transfer_leadership(None).await;
+    let closing = CancellationToken::new();
+    let serving = copepod_apiserver::serve(listener, Arc::new(ArcSwap::from_pointee(tls)), router, closing.clone());
+    let ending = async {
+        let ended = until_stopped(&replica, &*cluster, &mut identity, &config.data_dir, &stop).await;
+        closing.cancel();
+        ended
+    };
+    let ((), ended) = tokio::join!(serving, ending);
+    for task in [loops, packing, trial] {
+        task.abort();
+    }
     replica.shutdown().await;
-    match removed.is_finished() {
-        true => Err(ServerError::Removed { path: config.data_dir }),
-        false => Ok(()),
+    ended
+}
+
+/// Returns when the server is to close its port. By then it has handed over leadership, so writes do not pause.
+async fn until_stopped(
+    replica: &Replica,
+    store: &dyn ClusterStore,
+    identity: &mut ServerIdentity,
+    data_dir: &Path,
+    stop: &CancellationToken,
+) -> Result<(), ServerError> {
+    let id = identity.id;
+    let ended = tokio::select! {
+        () = stop.cancelled() => Ok(()),
+        () = until_removed(replica, id) => Err(ServerError::Removed { path: data_dir.to_owned() }),
+        why = follow_level(store, identity, data_dir) => Err(ServerError::Level(why)),
+    };
+    if replica.members().iter().any(|member| member.id != id && !member.learner) {
+        replica.hand_over();
+        let mut role = replica.role();
+        let leads = role.borrow().leading;
+        let successor = role.wait_for(|role| !leads || role.leader.as_ref().is_some_and(|leader| leader.id != id));
+        let _ = tokio::time::timeout(HANDOVER_MAX, successor).await;
+    }
+    ended
+}
+
+/// Records each cluster level on the disk. Returns when this binary does not support it, with the reason.
+async fn follow_level(store: &dyn ClusterStore, identity: &mut ServerIdentity, data_dir: &Path) -> String {
+    // A server that is catching up sees the levels of the past, and a new cluster has none before its first write.
+    let mut is_current = false;
+    loop {
+        let view = store.view();
+        let (level, revision, is_founded) = (view.level(), view.revision(), view.count(&CONFIG_MAPS) > 0);
+        drop(view);
+        if let Err(error) = identity.record_level(data_dir, level) {
+            tracing::warn!(%error, "failed to record the cluster level");
+        }
+        match running_build().check_level(level) {
+            Err(why) if level > running_build().newest_level => return why,
+            Err(why) if is_current && is_founded => return why,
+            Err(_) if !is_current => {
+                is_current = store.linearizable_view().await.is_ok();
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+            // Whether the events come or were compacted, the view is read again.
+            _ => drop(store.watch(Some(CONFIG_MAPS), revision).next().await),
+        }
     }
 }
 
@@ -173,8 +229,8 @@ fn replica_config(config: &ServerConfig, identity: &ServerIdentity) -> ReplicaCo
     }
 }
 
-/// Cancels `stop` when the cluster has removed this server.
-async fn stop_when_removed(replica: Replica, id: u64, stop: CancellationToken) {
+/// Returns when the cluster has removed this server.
+async fn until_removed(replica: &Replica, id: u64) {
     let mut members = replica.membership();
     // A server that joins knows no members yet, and the first ones that it hears of include it.
     let is_out = |members: &Arc<Vec<RaftMember>>| !members.is_empty() && members.iter().all(|member| member.id != id);
@@ -183,7 +239,6 @@ async fn stop_when_removed(replica: Replica, id: u64, stop: CancellationToken) {
         // The replica has stopped for another reason.
         std::future::pending::<()>().await;
     }
-    stop.cancel();
 }
 
 fn identity_error(error: impl std::fmt::Display) -> ServerError {

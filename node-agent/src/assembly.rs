@@ -97,7 +97,9 @@ pub async fn run_agent(
         // The final statuses of pods that end with their machine must still reach the control plane.
         async {
             stop.cancelled().await;
-            handover::leave_addresses(&node.name, view, conditions).await;
+            if !config.binaries.as_ref().is_some_and(|binaries| binaries.is_restarting()) {
+                handover::leave_addresses(&node.name, view, conditions).await;
+            }
             shutdown::terminate_pods(host, &workers, runtime, config.shutdown).await;
         }
         .boxed(),
@@ -252,7 +254,18 @@ impl LowerLayers {
             runtime,
             events.clone(),
         );
-        (api.clone(), Arc::new(Tunnels::new(node.clone(), dial.clone(), streams, api, volumes, pushed.clone())))
+        (
+            api.clone(),
+            Arc::new(Tunnels::new(
+                node.clone(),
+                dial.clone(),
+                streams,
+                api,
+                volumes,
+                pushed.clone(),
+                config.binaries.clone(),
+            )),
+        )
     }
 
     fn dispatcher(&self, workers: Arc<PodWorkers>, data_path: Arc<DataPathLoop>) -> Dispatcher {

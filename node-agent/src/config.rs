@@ -4,10 +4,12 @@ use std::{
     collections::BTreeMap,
     net::IpAddr,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use copepod_api::pod::sysctl;
 use copepod_backends::embedded::NetworkBackendSettings;
+use copepod_binaries::BinaryStore;
 use copepod_cluster_client::NodeJoinSettings;
 use copepod_host::{node_allocatable::ResourceSettings, taint::Taint};
 use copepod_images::Registries;
@@ -59,6 +61,8 @@ pub struct AgentConfig {
     pub resources: ResourceSettings,
     /// The grace periods of pods when the machine shuts down.
     pub shutdown: ShutdownGracePeriod,
+    /// Takes the orders of `copepod upgrade`; `None` for a hollow node.
+    pub binaries: Option<Arc<BinaryStore>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -96,6 +100,7 @@ impl AgentConfig {
             layout: NetworkLayout::default(),
             resources: ResourceSettings::default(),
             shutdown: ShutdownGracePeriod::default(),
+            binaries: None,
         }
     }
 

@@ -7,9 +7,10 @@ use copepod_api::{
     persistent_volumes::QUOTAS_ANNOTATION,
     pushed_images::KEEPS_IMAGES,
 };
+use copepod_binaries::running_build;
 use copepod_host::{
     NodeInfo,
-    machine::{BOOT_ID, KUBELET_VERSION, MACHINE_ID, SYSTEM_ID, first_line},
+    machine::{BOOT_ID, MACHINE_ID, SYSTEM_ID, first_line},
 };
 use copepod_runtime::user_namespace;
 use copepod_volume_manager::quota;
@@ -19,11 +20,7 @@ use crate::config::{AgentConfig, RuntimeChoice};
 
 /// The Node object for the first message of a session, without its conditions (`node_conditions`).
 pub fn node_object(config: &AgentConfig, address: IpAddr, node: &NodeInfo, runtime: &str) -> Value {
-    let arch = match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    };
+    let (arch, version) = (running_build().architecture.as_str(), running_build().kubelet_version());
     let mut labels = BTreeMap::from([
         ("kubernetes.io/hostname".to_owned(), config.name.clone()),
         ("kubernetes.io/os".to_owned(), "linux".to_owned()),
@@ -59,7 +56,7 @@ pub fn node_object(config: &AgentConfig, address: IpAddr, node: &NodeInfo, runti
                 "systemUUID": first_line(SYSTEM_ID),
                 "osImage": os_image(),
                 "containerRuntimeVersion": runtime,
-                "kubeletVersion": KUBELET_VERSION, "kubeProxyVersion": KUBELET_VERSION,
+                "kubeletVersion": version, "kubeProxyVersion": version,
             },
         },
     });

@@ -11,6 +11,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 use bytes::Bytes;
 use copepod_api::Timestamp;
 use copepod_assignments::NodeViewReader;
+use copepod_binaries::from_this_build;
 use copepod_cluster_client::{ApiClient, ServerDialer};
 use copepod_host::stalls::AgentWork;
 use copepod_interfaces::AgentConnectionState;
@@ -151,7 +152,7 @@ async fn run_session(session: &ControlPlaneSession, server: &str, answer_max: Du
     if outbox.send(message(from_node::Message::Hello(hello))).await.is_err() {
         return SessionEnd::Refused("the connection closed".into());
     }
-    let opened = tokio::time::timeout(answer_max, client.session(ReceiverStream::new(outbound))).await;
+    let opened = tokio::time::timeout(answer_max, client.session(from_this_build(ReceiverStream::new(outbound)))).await;
     let inbound = match opened {
         Ok(Ok(response)) => response.into_inner(),
         Ok(Err(status)) => return SessionEnd::Refused(format!("{}: {}", status.code(), status.message())),

@@ -349,7 +349,7 @@ pub struct OpenTunnel {
     #[prost(string, tag = "1")]
     pub id: ::prost::alloc::string::String,
     /// JSON, by `kind`: what to open.
-    #[prost(oneof = "open_tunnel::Request", tags = "2, 3, 4, 5, 6")]
+    #[prost(oneof = "open_tunnel::Request", tags = "2, 3, 4, 5, 6, 7")]
     pub request: ::core::option::Option<open_tunnel::Request>,
 }
 /// Nested message and enum types in `OpenTunnel`.
@@ -370,6 +370,9 @@ pub mod open_tunnel {
         /// JSON of a VolumeTransfer. Records of an archive follow, in both directions.
         #[prost(string, tag = "6")]
         VolumeContent(::prost::alloc::string::String),
+        /// An encoded MachineOrder of an upgrade. The agent answers with one message, the JSON of a MachineReport.
+        #[prost(bytes, tag = "7")]
+        Upgrade(::prost::bytes::Bytes),
     }
 }
 #[allow(clippy::all)]

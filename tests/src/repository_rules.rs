@@ -38,7 +38,9 @@ const CRATES: &[CrateRule] = &[
     pure("primitives", &[]),
     pure("api", &["kinds", "primitives"]),
     pure("routes", &[]),
+    pure("upgrades", &["api"]),
     impure("base", &[]),
+    impure("binaries", &["api", "upgrades", "base"]),
     impure("proto", &[]),
     impure("archive", &[]),
     impure("identity", &["api"]),
@@ -58,11 +60,13 @@ const CRATES: &[CrateRule] = &[
     impure("replica", &["api", "base", "store"]),
     impure("console", &[]),
     impure("apiserver", &["api", "store", "access", "registry", "protobuf", "history", "identity", "transport"]),
-    impure("nodes", &["api", "routes", "store", "gateways", "identity", "proto"]),
+    impure("nodes", &["api", "upgrades", "routes", "store", "gateways", "identity", "proto"]),
     impure(
         "control-plane",
         &[
             "api",
+            "upgrades",
+            "binaries",
             "base",
             "proto",
             "store",
@@ -96,7 +100,7 @@ const CRATES: &[CrateRule] = &[
     impure("assignments", &["api", "routes", "proto", "base", "pods", "images", "volumes", "host", "interfaces"]),
     impure(
         "cluster-client",
-        &["api", "proto", "base", "identity", "transport", "network", "volumes", "host", "interfaces"],
+        &["api", "binaries", "proto", "base", "identity", "transport", "network", "volumes", "host", "interfaces"],
     ),
     impure("backends", &["api", "routes", "base", "runtime", "images", "network", "gateway", "host", "interfaces"]),
     impure(
@@ -130,6 +134,7 @@ const CRATES: &[CrateRule] = &[
         "kubelet-api",
         &[
             "api",
+            "binaries",
             "proto",
             "archive",
             "base",
@@ -154,6 +159,7 @@ const CRATES: &[CrateRule] = &[
         "node-agent",
         &[
             "api",
+            "binaries",
             "proto",
             "base",
             "pods",
@@ -180,6 +186,8 @@ const CRATES: &[CrateRule] = &[
         "cli",
         &[
             "api",
+            "upgrades",
+            "binaries",
             "base",
             "registry",
             "identity",
@@ -196,11 +204,11 @@ const CRATES: &[CrateRule] = &[
             "transport",
         ],
     ),
-    impure("tests", &["api", "store", "registry", "scheduler", "controllers", "csi"]),
+    impure("tests", &["api", "binaries", "store", "registry", "scheduler", "controllers", "csi"]),
     impure("bench", &["api", "store", "replica", "scheduler", "identity", "control-plane", "node-agent"]),
     impure(
         "simulation",
-        &["api", "proto", "store", "registry", "scheduler", "controllers", "replica", "nodes", "pods"],
+        &["api", "upgrades", "proto", "store", "registry", "scheduler", "controllers", "replica", "nodes", "pods"],
     ),
 ];
 
@@ -225,7 +233,7 @@ const PURE_MAY_USE: &[&str] = &[
 ];
 
 /// Maximum number of third-party crates: everybody who builds Copepod has to compile them.
-const CRATES_MAX: usize = 292;
+const CRATES_MAX: usize = 293;
 
 /// Crates that exist in several versions, because other crates need each of them. For three, one version is a stand-in.
 const IN_SEVERAL_VERSIONS: &[&str] = &[

@@ -55,6 +55,7 @@ pub async fn down(args: DownArgs) -> CliResult {
                 LabRole::Server => process.kill(),
             }
         }
+        super::process::watchdog(member).inspect(|watchdog| watchdog.kill());
     }
     for member in &members {
         if member.role == LabRole::Node {

@@ -15,6 +15,7 @@ pub fn stop(names: &[String]) -> CliResult {
         if let Some(process) = ledger.processes.remove(&member.name) {
             process.kill();
         }
+        process::watchdog(&member).inspect(|watchdog| watchdog.kill());
         if member.role == LabRole::Node {
             node_cleanup::end_containers(&member.run_directory, &member.cgroup)?;
             // A machine that starts has no volume mounted.

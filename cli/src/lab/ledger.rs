@@ -6,7 +6,7 @@ use copepod_node_agent::firewall::FirewallChain;
 use copepod_runtime::host::cgroup_mount;
 use serde::{Deserialize, Serialize};
 
-use super::{Lab, LabMember, LabRole, network};
+use super::{Lab, LabMember, LabRole, network, process};
 use crate::{
     error::{CliError, CliResult, ErrorContext},
     os::{process::TrackedProcess, write_private},
@@ -83,10 +83,15 @@ impl Ledger {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error).context(path.display()),
         };
-        let ledger: Ledger = serde_json::from_slice(&bytes).context(path.display())?;
+        let mut ledger: Ledger = serde_json::from_slice(&bytes).context(path.display())?;
         if ledger.version != VERSION {
             return Err(CliError::new(format!("{} was written by another version of copepod", path.display()))
                 .hint("run `copepod down` with that version first"));
+        }
+        for member in ledger.members(lab) {
+            if let Some(ended) = ledger.processes.get_mut(&member.name).filter(|process| !process.is_alive()) {
+                *ended = process::watchdog(&member).unwrap_or(*ended);
+            }
         }
         Ok(Some(ledger))
     }

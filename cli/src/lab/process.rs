@@ -76,6 +76,18 @@ pub fn start(lab: &Lab, ledger: &mut Ledger, member: &LabMember, ticket: Option<
     ledger.write(lab)
 }
 
+/// The watchdog of a member's upgrade. If the member's process ends during its trial, the watchdog takes its place.
+pub fn watchdog(member: &LabMember) -> Option<TrackedProcess> {
+    let binaries = member.directory.join("binaries").canonicalize().ok()?;
+    let is_of_member = |entry: &fs::DirEntry| {
+        let line = fs::read_to_string(entry.path().join("cmdline")).unwrap_or_default();
+        fs::read_link(entry.path().join("exe")).is_ok_and(|program| program.starts_with(&binaries))
+            && line.contains(&format!("\0--name\0{}\0", member.name))
+    };
+    let mut entries = fs::read_dir("/proc").ok()?.flatten().filter(is_of_member);
+    entries.find_map(|entry| TrackedProcess::of(entry.file_name().to_str()?.parse().ok()?))
+}
+
 /// Pods with `hostNetwork` have the host name of their machine, and take it for the name of their node.
 fn give_host_name(command: &mut Command, name: String) {
     let rename = move || Ok(unshare(CloneFlags::CLONE_NEWUTS).and_then(|()| sethostname(&name))?);

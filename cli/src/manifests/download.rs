@@ -26,8 +26,12 @@ pub fn is_address(text: &str) -> bool {
 }
 
 pub async fn read(address: &str, n_bytes_max: usize) -> CliResult<Vec<u8>> {
-    let late = |_| CliError::new(format!("{address}: no response within {} s", TIMEOUT.as_secs()));
-    timeout(TIMEOUT, follow(address, n_bytes_max)).await.map_err(late)?
+    read_within(address, n_bytes_max, TIMEOUT).await
+}
+
+pub async fn read_within(address: &str, n_bytes_max: usize, limit: Duration) -> CliResult<Vec<u8>> {
+    let late = |_| CliError::new(format!("{address}: no response within {} s", limit.as_secs()));
+    timeout(limit, follow(address, n_bytes_max)).await.map_err(late)?
 }
 
 async fn follow(address: &str, n_bytes_max: usize) -> CliResult<Vec<u8>> {

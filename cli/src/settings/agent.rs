@@ -55,6 +55,8 @@ pub struct AgentRunArgs {
     port: u16,
     #[command(flatten)]
     node: NodeArgs,
+    #[command(flatten)]
+    pub upgrades: super::upgrades::UpgradeSettingsArgs,
 }
 
 impl AgentRunArgs {
@@ -97,6 +99,7 @@ impl AgentRunArgs {
             // The cluster provides it.
             layout: Default::default(),
             resources: node.resources.settings(usual),
+            binaries: None,
         })
     }
 }

@@ -44,6 +44,8 @@ pub struct ServerRunArgs {
     network: ClusterNetworkArgs,
     #[command(flatten)]
     acme: AcmeArgs,
+    #[command(flatten)]
+    pub upgrades: super::upgrades::UpgradeSettingsArgs,
 }
 
 fn history_size(text: &str) -> Result<u64, String> {

@@ -74,6 +74,7 @@ const CALLS: &[(&str, RpcCaller)] = &[
     ("/copepod.peers.v1.Peers/Join", RpcCaller::Joining),
     ("/copepod.peers.v1.Peers/Raft", RpcCaller::Server),
     ("/copepod.peers.v1.Peers/Snapshot", RpcCaller::Server),
+    ("/copepod/v1/machine", RpcCaller::Server),
     ("/copepod/v1/", RpcCaller::Administrator),
 ];
 

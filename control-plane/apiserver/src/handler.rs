@@ -45,6 +45,7 @@ use crate::{
     route::ApiRoute,
     token_request,
     transactions::{self, past_objects},
+    upgrades,
 };
 
 /// Prometheus' text format.
@@ -170,6 +171,7 @@ async fn answer(front: &Arc<ApiFrontend>, request: Request, counted: &mut Reques
             counted.class = Some(seat.class());
             Box::pin(transactions::answer(front, request, user, endpoint)).await
         }
+        ApiRoute::Upgrade => Box::pin(answer_upgrade(front, request, &user, &authorizer, counted)).await,
         ApiRoute::Past(moment, info) => {
             let verb = verb(request.method(), &info, &query)?;
             if !["get", "list"].contains(&verb) {
@@ -190,6 +192,18 @@ async fn answer(front: &Arc<ApiFrontend>, request: Request, counted: &mut Reques
             Box::pin(answer_non_resource(front, request, &user, &view, route)).await
         }
     }
+}
+
+async fn answer_upgrade(
+    front: &ApiFrontend,
+    request: Request,
+    user: &User,
+    authorizer: &Authorizer,
+    counted: &mut RequestAccounting,
+) -> StatusResult<Response> {
+    let access = upgrades::access_request(request.method());
+    let _seat = admit(front, &front.store.view(), authorizer, user, &access, counted).await?;
+    upgrades::answer(front, request, user).await
 }
 
 /// Waits until the request may run, and checks that its user may do this.

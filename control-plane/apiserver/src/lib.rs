@@ -24,13 +24,14 @@ mod tests;
 mod token_request;
 mod transactions;
 mod tunnels;
+mod upgrades;
 mod watch_event_cache;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use copepod_api::{Key, Request};
-use copepod_store::{ClusterStore, View};
+use copepod_api::{Key, Request, StatusResult};
+use copepod_store::{ClusterStore, View, cluster_store::BoxFuture};
 use http::{HeaderMap, Method};
 
 pub use auth::browsers::{accept_websocket_token, check_origin};
@@ -56,6 +57,16 @@ pub struct ApiServerConfig {
     pub history: Option<HistorySource>,
     /// Without it, `/copepod/v1/deleted-volumes` is not served.
     pub deleted_volumes: Option<VolumeForecaster>,
+    /// Without it, `/copepod/v1/upgrade` is not served.
+    pub upgrades: Option<Arc<dyn UpgradeEndpoint>>,
+}
+
+/// Answers `copepod upgrade`, for users who are authorized.
+pub trait UpgradeEndpoint: Send + Sync {
+    /// Called on any server.
+    fn status(&self) -> BoxFuture<'_, serde_json::Value>;
+    /// Called on the leader.
+    fn command(&self, message: Bytes) -> BoxFuture<'_, StatusResult<serde_json::Value>>;
 }
 
 /// Says which volumes requests would delete, given which objects the user may read. It may block. A function, because

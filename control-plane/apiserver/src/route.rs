@@ -53,6 +53,7 @@ pub enum ApiRoute {
     ComponentStatus(String),
     /// Transactions of clients, and their history.
     Transactions(TxnEndpoint),
+    Upgrade,
     /// An object or a collection at a past moment.
     Past(String, RequestInfo),
 }
@@ -108,6 +109,7 @@ fn own_route(catalog: &Catalog, path: &[&str]) -> StatusResult<ApiRoute> {
         ["deleted-volumes"] => return Ok(ApiRoute::Transactions(TxnEndpoint::DeletedVolumes)),
         ["history"] => return Ok(ApiRoute::Transactions(TxnEndpoint::History)),
         ["diff"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Diff)),
+        ["upgrade"] => return Ok(ApiRoute::Upgrade),
         ["undo"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Undo)),
         ["at" | "deleted-since", moment, "api", version, rest @ ..] => {
             (moment, resource_route(catalog, "", version, rest)?)

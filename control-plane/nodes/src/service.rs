@@ -9,8 +9,9 @@ use copepod_proto::nodes::{
     from_node, nodes_server::Nodes, to_node,
 };
 use copepod_store::{ClusterStore, LeaderLocation};
+use copepod_upgrades::BuildInfo;
 use futures::{Stream, StreamExt};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -136,13 +137,20 @@ impl Nodes for NodeService {
                 return Err(Status::unavailable("the cluster has no leader at the moment; try again"));
             }
         }
+        let build = BuildInfo::named(request.metadata().get(BuildInfo::HEADER).and_then(|text| text.to_str().ok()));
         let mut inbound = request.into_inner();
         let hello = match inbound.message().await?.and_then(|message| message.message) {
             Some(from_node::Message::Hello(hello)) => hello,
             _ => return Err(Status::invalid_argument("the first message of a session must be Hello")),
         };
-        let reported_node: Value = serde_json::from_slice(&hello.node)
+        let mut reported_node: Value = serde_json::from_slice(&hello.node)
             .map_err(|error| Status::invalid_argument(format!("hello.node is not valid JSON: {error}")))?;
+        // Written here, because an agent that went back to version 0.1.0 would leave its successor's word in place.
+        if let Some(metadata) = reported_node.get_mut("metadata").and_then(Value::as_object_mut)
+            && let Some(annotations) = metadata.entry("annotations").or_insert_with(|| json!({})).as_object_mut()
+        {
+            annotations.insert(BuildInfo::ANNOTATION.to_owned(), build.to_string().into());
+        }
         self.register_node(&node, &reported_node).await?;
 
         let (outbox, outbound) = mpsc::channel(SESSION_QUEUE);

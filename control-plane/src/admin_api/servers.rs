@@ -19,7 +19,7 @@ pub async fn server_status(State(context): AdminApiState) -> Response {
     let members: Vec<Value> = context.replica.members().iter().map(member_to_json).collect();
     let itself = json!({
         "name": context.name,
-        "version": env!("CARGO_PKG_VERSION"),
+        "version": copepod_binaries::running_build().version,
         "revision": context.replica.view().revision().0,
         "leading": role.leading,
         "leader": role.leader.as_ref().map(member_to_json),

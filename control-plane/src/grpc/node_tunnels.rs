@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use copepod_api::{
     Object, Status, UsageSource,
     node::resource_usage::{CpuAndMemory, UsageByContainer, UsageSample},
@@ -146,6 +147,17 @@ impl NodeTunnels {
             400 => Status::bad_request(format!("the agent on node {node} is too old for this request; upgrade it")),
             _ => status,
         })
+    }
+
+    /// Sends a node an encoded order of an upgrade, and returns its answer.
+    pub async fn upgrade(&self, node: &str, order: Vec<u8>) -> Result<Bytes, Status> {
+        let id = format!("{:032x}", rand::random::<u128>());
+        let mut tunnel = self.hub.open_tunnel(node, id, open_tunnel::Request::Upgrade(order.into())).await?;
+        match tunnel.from_node.message().await.map_err(lost)? {
+            Some(answer) if answer.channel == ERROR_CHANNEL => Err(refused(&answer.data)),
+            Some(answer) => Ok(answer.data),
+            None => Err(Status::unavailable("the node closed the connection")),
+        }
     }
 
     /// Opens a tunnel that is used in both directions. The node's first message says whether it accepts.

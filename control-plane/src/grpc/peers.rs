@@ -12,6 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use copepod_api::Backoff;
+use copepod_binaries::from_this_build;
 use copepod_proto::peers::{
     PeerJoinReply, PeerJoinRequest, RaftClosed, RaftMessage, SnapshotChunk, SnapshotReply, peers_client::PeersClient,
     peers_server::Peers,
@@ -109,7 +110,7 @@ async fn stream_to(links: PeerConnections, to: RaftMember, mut messages: mpsc::R
     while let Some(first) = messages.recv().await {
         let mut client = client(links.channel(&to.address));
         let (outbox, outbound) = mpsc::channel::<RaftMessage>(16);
-        let call = client.raft(ReceiverStream::new(outbound));
+        let call = client.raft(from_this_build(ReceiverStream::new(outbound)));
         tokio::pin!(call);
         let mut next = Some(first);
         let mut began = false;
@@ -148,7 +149,7 @@ async fn snapshot_to(
     // Read while it is sent: a state may be larger than the free memory.
     let (outbox, outbound) = mpsc::channel(CHUNKS_AHEAD);
     let reading = tokio::task::spawn_blocking(move || read_chunks(message, data, &outbox));
-    client(links.channel(&to.address)).snapshot(ReceiverStream::new(outbound)).await?;
+    client(links.channel(&to.address)).snapshot(from_this_build(ReceiverStream::new(outbound))).await?;
     reading.await.map_err(|error| Status::internal(error.to_string()))
 }
 

@@ -128,7 +128,7 @@ fn missing(
     }
     // Only a new cluster lacks this namespace. Others stay at their level until an upgrade is finalized.
     if view.object(&Key::new(NAMESPACES, "", ClusterLevel::NAMESPACE)).is_none() {
-        requests.push(ClusterLevel::NEWEST.create());
+        requests.push(copepod_binaries::running_build().newest_level.create());
     }
     // Before the first Service, because the range of its address is read from this ConfigMap.
     requests.extend(network_config_map(view, user, network));

@@ -6,11 +6,13 @@ use std::{
     time::Duration,
 };
 
-use copepod_api::{ClusterNetwork, Timestamp};
+use copepod_api::{ClusterLevel, ClusterNetwork, Timestamp};
+use copepod_binaries::{from_this_build, running_build};
 use copepod_identity::{CertificateAuthority, JoinTokens, MASTERS_GROUP};
 use copepod_proto::peers::{PeerJoinReply, PeerJoinRequest, peers_client::PeersClient};
 use copepod_replica::{Founder, RaftMember, RecoveredCluster, RecoveryError};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::{
     ServerConfig, ServerError,
@@ -36,6 +38,9 @@ pub struct ServerIdentity {
     /// The members that it was told of when it joined. It contacts these until the log says who the members are.
     #[serde(default)]
     pub contacts: Vec<Contact>,
+    /// The highest cluster level that it has seen. An older binary learns it here, before it touches the log.
+    #[serde(default)]
+    pub level: ClusterLevel,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -58,6 +63,9 @@ pub async fn load_or_create_identity(
 ) -> Result<ServerIdentity, ServerError> {
     let file = config.data_dir.join("server.json");
     if let Some(place) = read(&file)? {
+        if place.level > running_build().newest_level {
+            running_build().check_level(place.level).map_err(ServerError::Level)?;
+        }
         return Ok(place);
     }
     let place = match &config.join {
@@ -69,14 +77,14 @@ pub async fn load_or_create_identity(
                 let (certificate, key) = authority.to_pem();
                 keys.keep_authority(&certificate, &key)?;
             }
-            ServerIdentity { id: 1, founds: true, contacts: Vec::new() }
+            ServerIdentity { id: 1, founds: true, contacts: Vec::new(), level: ClusterLevel::ONE }
         }
         Some(join) => {
             let reply = request_join(config, join).await?;
             keys.keep_shared(&reply.keys)?;
             let contacts =
                 reply.members.into_iter().map(|peer| Contact { id: peer.id, name: peer.name, address: peer.address });
-            ServerIdentity { id: reply.id, founds: false, contacts: contacts.collect() }
+            ServerIdentity { id: reply.id, founds: false, contacts: contacts.collect(), level: ClusterLevel::ONE }
         }
     };
     keep(&file, &place)?;
@@ -85,12 +93,39 @@ pub async fn load_or_create_identity(
 
 /// Writes the identity of a server that goes on from what another cluster left.
 pub fn write_identity(data_dir: &Path, id: u64) -> Result<(), ServerError> {
-    keep(&data_dir.join("server.json"), &ServerIdentity { id, founds: false, contacts: Vec::new() })
+    let file = data_dir.join("server.json");
+    let level = read(&file)?.map(|former| former.level).unwrap_or_default();
+    keep(&file, &ServerIdentity { id, founds: false, contacts: Vec::new(), level })
+}
+
+impl ServerIdentity {
+    pub fn record_level(&mut self, data_dir: &Path, level: ClusterLevel) -> Result<(), ServerError> {
+        if level <= self.level {
+            return Ok(());
+        }
+        keep(&data_dir.join("server.json"), &ServerIdentity { level, contacts: self.contacts.clone(), ..*self })?;
+        self.level = level;
+        Ok(())
+    }
 }
 
 fn keep(file: &Path, place: &ServerIdentity) -> Result<(), ServerError> {
-    let text = serde_json::to_vec(place).map_err(|error| ServerError::Identity(error.to_string()))?;
-    write_private_file(file, &text)
+    let mut value = serde_json::to_value(place).map_err(|error| ServerError::Identity(error.to_string()))?;
+    if let Some(contacts) = value["contacts"].as_array_mut().filter(|_| place.level > ClusterLevel::ONE) {
+        // Version 0.1.0 knows no levels. It refuses to start on a contact that is a text, and prints that text.
+        let (level, version) = (place.level, &running_build().version);
+        let why = format!("DO NOT DELETE THIS DIRECTORY: the cluster is at level {level}; install Copepod {version}");
+        contacts.push(why.into());
+    }
+    write_private_file(file, value.to_string().as_bytes())
+}
+
+fn parse(bytes: &[u8]) -> serde_json::Result<ServerIdentity> {
+    let mut value: Value = serde_json::from_slice(bytes)?;
+    if let Some(contacts) = value.get_mut("contacts").and_then(Value::as_array_mut) {
+        contacts.retain(|contact| !contact.is_string());
+    }
+    serde_json::from_value(value)
 }
 
 /// Turns a server whose cluster has lost its majority into a cluster of one.
@@ -115,7 +150,7 @@ pub enum ServerRecoveryError {
 
 fn read(file: &Path) -> Result<Option<ServerIdentity>, ServerError> {
     match fs::read(file) {
-        Ok(bytes) => serde_json::from_slice(&bytes)
+        Ok(bytes) => parse(&bytes)
             .map(Some)
             .map_err(|error| ServerError::keys(file.to_owned(), &format!("cannot be read ({error})"))),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
@@ -134,7 +169,7 @@ async fn request_join(config: &ServerConfig, join: &JoinTarget) -> Result<PeerJo
             PeerJoinRequest { token: join.token.clone(), name: config.name.clone(), address: config.advertise.clone() };
         let channel = pinned_connection::connect_pinned(&server, &token.fingerprint).await;
         let outcome = match channel {
-            Ok(channel) => PeersClient::new(channel).join(request).await,
+            Ok(channel) => PeersClient::new(channel).join(from_this_build(request)).await,
             Err(error) => Err(tonic::Status::unavailable(error)),
         };
         let status = match outcome {

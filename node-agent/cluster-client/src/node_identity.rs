@@ -289,7 +289,7 @@ async fn join(config: &NodeJoinSettings, key_pem: &str) -> Result<SavedIdentity,
                 certificate_request: certificate_request.clone(),
                 knows_networks: true,
             };
-            NodesClient::new(channel).join(request).await
+            NodesClient::new(channel).join(copepod_binaries::from_this_build(request)).await
         };
         let asked = tokio::time::timeout(ANSWER_MAX, asked).await;
         let status = match asked {

@@ -4,9 +4,6 @@ use std::{collections::BTreeMap, fs, net::IpAddr, path::Path};
 
 use copepod_api::quantity::Quantity;
 
-/// The version of Kubernetes whose API this node implements.
-pub const KUBELET_VERSION: &str = concat!("v1.36.0+copepod.", env!("CARGO_PKG_VERSION"));
-
 /// The capacity of the machine.
 pub fn capacity(data_dir: &Path, max_pods: u32) -> BTreeMap<String, Quantity> {
     let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get() as i64);

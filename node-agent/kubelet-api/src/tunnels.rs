@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use copepod_api::Status;
+use copepod_binaries::BinaryStore;
 use copepod_cluster_client::ServerDialer;
 use copepod_host::NodeInfo;
 use copepod_image_manager::NodePushedImages;
@@ -12,7 +13,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
 use crate::{
-    frames::ERROR,
+    frames::{self, ERROR, TunnelSender},
     image_content,
     pod_streams::PodStreams,
     server::{self, KubeletApi},
@@ -33,6 +34,7 @@ pub struct Tunnels {
     kubelet_api: Arc<KubeletApi>,
     volumes: Arc<VolumeTransfers>,
     images: Arc<NodePushedImages>,
+    binaries: Option<Arc<BinaryStore>>,
 }
 
 impl Tunnels {
@@ -43,8 +45,16 @@ impl Tunnels {
         kubelet_api: Arc<KubeletApi>,
         volumes: Arc<VolumeTransfers>,
         images: Arc<NodePushedImages>,
+        binaries: Option<Arc<BinaryStore>>,
     ) -> Tunnels {
-        Tunnels { node, dialer, streams, kubelet_api, volumes, images }
+        Tunnels { node, dialer, streams, kubelet_api, volumes, images, binaries }
+    }
+
+    async fn upgrade(&self, order: Vec<u8>, up: &TunnelSender) -> Result<(), Status> {
+        let binaries =
+            self.binaries.as_ref().ok_or_else(|| Status::bad_request("this agent has no remote upgrades"))?;
+        frames::send(up, serde_json::to_vec(&binaries.obey(order).await?).map_err(Status::internal)?).await;
+        Ok(())
     }
 
     /// Opens a requested tunnel in a task of its own. `channel` is the session's connection to `server`.
@@ -86,6 +96,7 @@ impl Tunnels {
                 Some(open_tunnel::Request::VolumeContent(query)) => {
                     volume_transfers::answer(self.volumes.clone(), &query, &up, &mut down).await
                 }
+                Some(open_tunnel::Request::Upgrade(order)) => self.upgrade(order.into(), &up).await,
                 None => Err(Status::bad_request("the tunnel request is empty")),
             };
             if let Err(status) = done {

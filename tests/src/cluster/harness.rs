@@ -56,7 +56,12 @@ impl LabCluster {
 
     /// The same with more flags for `up`.
     pub fn up_with(n_servers: u32, n_nodes: u32, flags: &[&str]) -> LabCluster {
-        let cluster = LabCluster { copepod: program() };
+        LabCluster::up_as(&program(), n_servers, n_nodes, flags)
+    }
+
+    /// The same with members that run another binary.
+    pub fn up_as(members: &Path, n_servers: u32, n_nodes: u32, flags: &[&str]) -> LabCluster {
+        let mut cluster = LabCluster { copepod: members.to_owned() };
         // An earlier test may have been killed.
         cluster.run(&["down"]);
         cluster.build_hello(HELLO);
@@ -71,6 +76,7 @@ impl LabCluster {
         ]);
         let (n_servers, n_nodes) = (n_servers.to_string(), n_nodes.to_string());
         cluster.ok(&[&["up", "--servers", &n_servers, "--nodes", &n_nodes], flags].concat());
+        cluster.copepod = program();
         cluster
     }
 

@@ -5,6 +5,7 @@ pub(crate) mod certificates;
 mod consistent_backups;
 pub(crate) mod installed;
 pub(crate) mod settings;
+mod upgrades;
 
 use std::{collections::BTreeSet, fs, os::unix::fs::PermissionsExt, path::Path, process::Command};
 

@@ -227,6 +227,12 @@ impl Forwarder {
         Some(answered.ok()?.ok()?.map(Body::new))
     }
 
+    /// The response of any server to a request of this server itself; `None` if it gives none.
+    pub async fn post(&self, server: &str, path: &str, body: Bytes) -> Option<Response> {
+        let request = Request::post(format!("https://{server}{path}")).version(Version::HTTP_2).body(Full::new(body));
+        Some(self.client.request(request.ok()?).await.ok()?.map(Body::new))
+    }
+
     /// The leader's response; `None` if it certainly did nothing, so that the request can be sent again.
     async fn try_forward_buffered(
         &self,

@@ -70,6 +70,7 @@ impl TestApiServer {
         let config = ApiServerConfig {
             forwarder: Some(forwarder),
             deleted_volumes: None,
+            upgrades: None,
             history: Some(crate::HistorySource {
                 changes: memory.history.clone(),
                 peers: Arc::new({

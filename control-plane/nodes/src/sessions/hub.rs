@@ -45,6 +45,8 @@ pub struct NodeHub {
     sessions: DashMap<Arc<str>, Arc<HubSession>>,
     /// When each node without a session was last heard.
     seen: DashMap<Arc<str>, Instant>,
+    /// Until when nodes count as alive whose agents restart for an upgrade.
+    excused: DashMap<Arc<str>, Instant>,
     /// Outlasts the sessions of a node.
     acknowledgements: DashMap<Arc<str>, Acknowledgements>,
     pub(crate) tunnels: PendingTunnels,
@@ -121,6 +123,7 @@ impl NodeHub {
         Arc::new(NodeHub {
             sessions: DashMap::new(),
             seen: DashMap::new(),
+            excused: DashMap::new(),
             acknowledgements: DashMap::new(),
             tunnels: PendingTunnels::default(),
             news: NodeEventQueue::default(),
@@ -181,6 +184,9 @@ impl NodeHub {
             let long_ago = now.checked_sub(heartbeats::absence_max(self.heartbeat()) * 2).unwrap_or(now);
             let at = if lost { long_ago } else { now };
             self.seen.insert(session.node.clone(), at);
+            if lost {
+                self.excused.remove(&session.node);
+            }
             // Cannot fail: the hub holds the receiver.
             let _ = self.to_check.send(session.node.clone());
         }
@@ -195,6 +201,7 @@ impl NodeHub {
         closed.iter().for_each(|session| session.ended.notify_one());
         // Each leader finds out anew which nodes are alive, and so does this server if it leads again.
         self.seen.clear();
+        self.excused.clear();
         self.acknowledgements.clear();
         self.news.forget();
         self.programmed_revision.send_replace(Revision::ZERO);
@@ -236,8 +243,26 @@ impl NodeHub {
         self.heartbeat.fetch_max(wanted, Ordering::Relaxed) < wanted
     }
 
+    pub fn is_connected(&self, node: &str) -> bool {
+        self.sessions.contains_key(node)
+    }
+
+    /// Lets these nodes, and no others, be silent for a while. A machine that stops answering is still dead at once.
+    pub fn excuse<'a>(&self, nodes: impl Iterator<Item = &'a str>, duration: Duration) {
+        let nodes: Vec<&str> = nodes.collect();
+        self.excused.retain(|node, _| nodes.contains(&&**node));
+        for node in nodes {
+            self.excused.insert(node.into(), Instant::now() + duration);
+        }
+    }
+
     /// How much longer a node may be silent; zero if it counts as dead. `None` if it was never heard.
     pub(crate) fn remaining_grace(&self, node: &str) -> Option<Duration> {
+        let excused = self.excused.get(node).map(|until| until.saturating_duration_since(Instant::now()));
+        self.usual_grace(node).max(excused)
+    }
+
+    fn usual_grace(&self, node: &str) -> Option<Duration> {
         if let Some(session) = self.sessions.get(node) {
             let silent = Duration::from_millis(self.now().saturating_sub(session.heard.load(Ordering::Relaxed)));
             return Some(heartbeats::silence_max(self.heartbeat()).saturating_sub(silent));
@@ -465,6 +490,19 @@ mod tests {
             hub.remaining_grace("a").unwrap() > Duration::from_secs(3) && hub.is_current(&again),
             "that was the older one"
         );
+    }
+
+    #[test]
+    fn a_node_that_is_upgraded_may_be_away_for_longer_unless_its_machine_dies() {
+        let hub = NodeHub::new();
+        let (a, b) = (session(&hub, "a"), session(&hub, "b"));
+        hub.excuse(["a", "b"].into_iter(), Duration::from_secs(120));
+        hub.close(&a, true);
+        hub.close(&b, false);
+        assert_eq!(hub.remaining_grace("a"), Some(Duration::ZERO));
+        assert!(hub.remaining_grace("b").unwrap() > SILENCE_MAX);
+        hub.excuse(std::iter::empty(), Duration::ZERO);
+        assert!(hub.remaining_grace("b").unwrap() <= SILENCE_MAX);
     }
 
     #[test]

@@ -144,11 +144,8 @@ impl GatewayProcess {
         if self.link.is_none() {
             // Of a former agent, perhaps of another version: then the new one listens before the old one ends.
             self.link = GatewayLink::connect(&self.socket).await.ok();
-            if is_needed && let Some(former) = self.link.take_if(|link| !link.is_same_program()) {
-                let mut link = self.start().await?;
-                link.serve(state).await?;
-                self.link = Some(link);
-                return former.drain().await;
+            if is_needed && self.link.take_if(|link| !link.is_same_program()).is_some() {
+                copepod_gateway::make_way(&self.socket)?;
             }
         }
         if self.link.is_none() && is_needed {

@@ -3,7 +3,6 @@
 use std::{collections::BTreeSet, fs};
 
 use copepod_api::MetricsPage;
-use copepod_host::machine::KUBELET_VERSION;
 
 use super::{
     NodeMetrics,
@@ -19,7 +18,7 @@ pub async fn page(metrics: &NodeMetrics) -> String {
     let claims = volume_stats::claims(metrics, &scene).await;
     let mut page = MetricsPage::default();
     page.family("kubernetes_build_info", "gauge", "Kubernetes version that this node implements.");
-    page.sample(&[("git_version", KUBELET_VERSION)], 1);
+    page.sample(&[("git_version", copepod_binaries::running_build().kubelet_version().as_str())], 1);
     page.family("kubelet_node_name", "gauge", "The name of the node.");
     page.sample(&[("node", &metrics.node.name)], 1);
     let running = scene.pods.iter().map(|pod| pod.containers.len()).sum::<usize>();

@@ -1,0 +1,190 @@
+//! Rollouts on clusters that are written as words: `s1*` is the leading server, `n1` a node, and what follows a colon
+//! says what is special about the machine. All run the binary `old` unless they are `new`.
+
+use copepod_api::{ClusterLevel, Timestamp, time::SignedDuration};
+
+use crate::*;
+
+const START: Timestamp = Timestamp::UNIX_EPOCH;
+
+fn binary(sha256: &str, build: &str) -> ReleaseBinary {
+    let build = format!("copepod {build}").parse().unwrap();
+    ReleaseBinary { build, sha256: sha256.to_owned(), size: 50 << 20, signature: None }
+}
+
+fn old() -> ReleaseBinary {
+    binary("old", "0.2.0 aaaa amd64 1-2")
+}
+
+fn new() -> ReleaseBinary {
+    binary("new", "0.3.0 bbbb amd64 2-3")
+}
+
+fn cluster(words: &str) -> Vec<UpgradeMachine> {
+    let machine = |word: &str| {
+        let (name, special) = word.split_once(':').unwrap_or((word, ""));
+        let mut report = MachineReport {
+            running: if special == "new" { new() } else { old() },
+            previous: (special == "new").then(old),
+            stored: Vec::new(),
+            is_on_trial: special == "trial",
+            failure: (special == "failed").then(|| TrialFailure { rollout: 7, message: "it exited".to_owned() }),
+            allows_remote_upgrades: special != "manual",
+            requires_signature: special == "key",
+            room_bytes: if special == "full" { 10 << 20 } else { 1 << 30 },
+        };
+        if special == "arm" {
+            report.running.build.architecture = "arm64".to_owned();
+        }
+        let build = Some(report.running.build.clone());
+        let (build, contact) = match special {
+            "silent" => (None, MachineContact::Silent),
+            "absent" => (build, MachineContact::Absent),
+            "0.1.0" => (Some(BuildInfo::named(None)), MachineContact::Alive),
+            _ => (build, MachineContact::Reported(Box::new(report))),
+        };
+        let role = if name.starts_with('s') { MachineRole::Server } else { MachineRole::Node };
+        let id = MachineId { role, name: name.trim_end_matches('*').to_owned() };
+        UpgradeMachine { id, build, is_leader: name.ends_with('*'), contact }
+    };
+    words.split(' ').map(machine).collect()
+}
+
+fn rollout(is_rollback: bool) -> UpgradeRollout {
+    UpgradeRollout {
+        id: 7,
+        binaries: vec![new()],
+        is_rollback,
+        timeout_seconds: 60,
+        phase: UpgradePhase::Running,
+        batch: Vec::new(),
+        since: START,
+        message: String::new(),
+        backup: None,
+    }
+}
+
+/// Plays a rollout until it ends or waits. Machines switch at once, and the first other server takes over as leader.
+fn play(mut rollout: UpgradeRollout, words: &str) -> String {
+    let (mut machines, mut story) = (cluster(words), Vec::new());
+    while rollout.phase == UpgradePhase::Running {
+        match rollout.next(&machines, START) {
+            UpgradeStep::Record(next) => rollout = next,
+            UpgradeStep::Switch(batch) => {
+                for (id, binary) in &batch {
+                    assert!(rollout.batch.contains(id), "{id} switches before that is stored");
+                    let machine = machines.iter_mut().find(|machine| machine.id == *id).unwrap();
+                    let MachineContact::Reported(report) = &mut machine.contact else { panic!("{id}") };
+                    report.previous = Some(std::mem::replace(&mut report.running, binary.clone()));
+                }
+                story.push(batch.iter().map(|(id, _)| id.name.as_str()).collect::<Vec<_>>().join("+"));
+            }
+            UpgradeStep::HandOver => {
+                let next = machines.iter().position(|machine| !machine.is_leader).unwrap();
+                machines.iter_mut().enumerate().for_each(|(place, machine)| machine.is_leader = place == next);
+                story.push("hand-over".to_owned());
+            }
+            UpgradeStep::Wait => return format!("{} wait", story.join(" ")),
+        }
+    }
+    format!("{} {:?}: {}", story.join(" "), rollout.phase, rollout.message)
+}
+
+#[test]
+fn servers_go_first_and_the_leader_hands_over_and_a_rollback_goes_the_other_way() {
+    let done = "Complete: all servers and nodes run it";
+    assert_eq!(play(rollout(false), "s1* s2 s3 n1 n2"), format!("s2 s3 hand-over s1 n1 n2 {done}"));
+    assert_eq!(play(rollout(false), "s1* n1:new n2"), format!("s1 n2 {done}"));
+    let done = "Complete: no server or node runs it any more";
+    assert_eq!(play(rollout(true), "s1*:new s2:new s3 n1:new n2"), format!("n1 s2 hand-over s1 {done}"));
+    let packaged =
+        UpgradeRollout { binaries: vec![ReleaseBinary { sha256: "static".to_owned(), ..new() }], ..rollout(true) };
+    assert_eq!(play(packaged, "s1*:new"), format!("s1 {done}"), "the same build in another file");
+}
+
+#[test]
+fn one_node_goes_first_and_then_a_tenth_at_a_time() {
+    let nodes: Vec<String> = (1..=30).map(|number| format!("n{number}")).collect();
+    let story = play(rollout(false), &format!("s1* {}", nodes.join(" ")));
+    assert!(story.starts_with("s1 n1 n2+n3+n4 n5+n6+n7 ") && story.contains(" n29+n30 Complete"), "{story}");
+}
+
+#[test]
+fn nothing_restarts_while_a_machine_is_silent_or_on_trial_and_not_for_ever() {
+    for words in ["s1* s2 s3:silent", "s1* s2:trial s3", "s1*:new n1:trial n2", "s1*:new n1:silent n2"] {
+        assert_eq!(play(rollout(false), words), " wait", "{words}");
+        let late = rollout(false).next(&cluster(words), START + SignedDuration::from_secs(121));
+        assert!(matches!(late, UpgradeStep::Record(it) if it.phase == UpgradePhase::Failed), "{words}");
+    }
+    assert_eq!(play(rollout(true), "s1*:new s2:new s3:silent n1:new"), "n1 wait", "a second server would cost quorum");
+}
+
+#[test]
+fn a_node_of_the_batch_that_does_not_come_back_is_not_skipped() {
+    let machines = cluster("s1*:new n1:absent n2");
+    let rollout = UpgradeRollout { batch: vec![machines[1].id.clone()], ..rollout(false) };
+    assert_eq!(rollout.next(&machines, START), UpgradeStep::Wait);
+}
+
+#[test]
+fn a_failed_trial_stops_its_own_rollout_only() {
+    assert_eq!(play(rollout(false), "s1* s2:failed s3"), " Failed: server s2: it exited");
+    assert!(play(UpgradeRollout { id: 8, ..rollout(false) }, "s1* s2:failed s3").contains("Complete"));
+}
+
+#[test]
+fn skipped_nodes_are_named() {
+    assert_eq!(
+        play(rollout(false), "s1* n1:absent n2:manual n3:0.1.0 n4"),
+        "s1 n4 Complete: some machines were skipped: node n1 is not Ready, node n2 has remoteUpgrades set to false, \
+         node n3 runs a version without remote upgrades"
+    );
+}
+
+#[test]
+fn preflight_says_what_is_in_the_way() {
+    let cases = [
+        (false, "s1* s2:silent s3", 2, "server s2 does not respond"),
+        (false, "s1* s2:manual", 2, "server s2 has remoteUpgrades set to false; replace"),
+        (false, "s1* s2:0.1.0", 2, "server s2 runs a version without remote upgrades"),
+        (false, "s1* n1:arm", 2, "node n1 needs a binary for arm64"),
+        (false, "s1* n1:key", 2, "node n1 requires a signature"),
+        (false, "s1* n1:full", 2, "node n1 needs 40 MiB more disk space"),
+        (false, "s1*", 1, "supports only level 2-3; upgrade to an earlier version first"),
+        (false, "s1*", 4, "the level cannot be lowered"),
+        (true, "s1*:new", 3, "server s1 cannot go back, because the upgrade was finalized"),
+    ];
+    for (is_rollback, words, level, expected) in cases {
+        let refusal = preflight(&rollout(is_rollback), &cluster(words), ClusterLevel(level)).unwrap_err();
+        assert!(refusal.contains(expected), "{words}: {refusal}");
+    }
+    let (machines, mut rollout) = (cluster("s1* n1:manual n2:absent n3"), rollout(false));
+    assert_eq!(preflight(&rollout, &machines, ClusterLevel::TWO).unwrap().len(), 2);
+    rollout.binaries.push(binary("other", "0.3.0 cccc arm64 2-3"));
+    assert!(preflight(&rollout, &machines, ClusterLevel::TWO).unwrap_err().contains("different builds"));
+}
+
+#[test]
+fn the_level_rises_only_when_all_servers_and_living_nodes_support_it() {
+    let next = |words| next_level(ClusterLevel::TWO, &cluster(words)).map(|level| level.0);
+    assert_eq!((next("s1* n1"), next("s1*:new n1:new n2:absent")), (Ok(2), Ok(3)));
+    assert_eq!(next("s1*:new s2:silent n1"), Err("server s2 does not respond, node n1 runs 0.2.0 (aaaa)".to_owned()));
+    assert_eq!(next_level(ClusterLevel::ONE, &cluster("s1*:new n1")), Ok(ClusterLevel::TWO));
+}
+
+#[test]
+fn the_level_rises_after_a_day_unless_it_is_held_or_the_upgrade_failed() {
+    let state = UpgradeState { ready_since: Some(START), ..UpgradeState::default() };
+    assert_eq!(state.finalizes_at(), Some(START + SignedDuration::from_hours(24)));
+    assert_eq!(UpgradeState { is_held: true, ..state.clone() }.finalizes_at(), None);
+    let failed = rollout(false).ended(UpgradePhase::Failed, String::new());
+    assert_eq!(UpgradeState { rollout: Some(failed), ..state }.finalizes_at(), None);
+}
+
+#[test]
+fn a_build_is_read_as_it_is_written_and_anything_else_counts_as_the_first_version() {
+    assert_eq!(BuildInfo::named(Some(&format!("{} later", new().build))), new().build);
+    for text in ["", "copepod 1 2 3", "copepod 0.3.0 \u{1b}[2J amd64 1-9", "copepod 0.3.0 a amd64 x-9"] {
+        assert_eq!(BuildInfo::named(Some(text)).newest_level, ClusterLevel::ONE, "{text}");
+    }
+}

@@ -1,0 +1,89 @@
+//! The settings that servers and agents have for upgrades, and the start of the binary that an upgrade has selected.
+
+use std::{
+    ffi::OsString,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use clap::{ArgAction, Args};
+use copepod_api::decode::{DecodeLimits, yaml_documents};
+use copepod_binaries::{BinaryStore, CHECK_PASSED, UpgradePolicy, parse_key};
+
+use super::{FILE, files};
+use crate::paths;
+
+#[derive(Args)]
+pub struct UpgradeSettingsArgs {
+    /// Whether `copepod upgrade` may replace the binary
+    #[arg(long, env = "COPEPOD_REMOTE_UPGRADES", value_name = "BOOL", action = ArgAction::Set, default_value_t = true)]
+    remote_upgrades: bool,
+    /// minisign public key; if one is set, `copepod upgrade` needs a binary signed with it; can be repeated
+    #[arg(long, env = "COPEPOD_UPGRADE_KEY", value_name = "KEY", value_delimiter = ',', value_parser = parse_key)]
+    upgrade_key: Vec<String>,
+    /// Exit once the settings have been read: `copepod_binaries::CHECK_FLAG`
+    #[arg(long, hide = true)]
+    check_settings: bool,
+}
+
+impl UpgradeSettingsArgs {
+    /// Call this once all other settings are known to be valid. `None` if this run was only to check them.
+    pub fn open(&self, data_dir: &Path) -> Option<Arc<BinaryStore>> {
+        if self.check_settings {
+            println!("{CHECK_PASSED}");
+            return None;
+        }
+        let policy = UpgradePolicy { allows_remote_upgrades: self.remote_upgrades, keys: self.upgrade_key.clone() };
+        Some(BinaryStore::open(data_dir, policy, std::env::args_os().skip(1).collect()))
+    }
+}
+
+/// Hands `copepod server …` and `copepod agent …` to the binary that an upgrade has selected, if there is one.
+pub fn launch_selected_binary(arguments: &[OsString]) {
+    if let Some(data_dir) = data_dir(arguments) {
+        copepod_binaries::launch(&data_dir, &arguments[1..]);
+    }
+}
+
+/// Reads nothing else of the command line and the files: they may have settings that only the newer binary knows.
+fn data_dir(arguments: &[OsString]) -> Option<PathBuf> {
+    let (role, default) = match arguments.get(1)?.to_str()? {
+        "server" => ("server", paths::SERVER_DIR),
+        "agent" => ("agent", paths::AGENT_DIR),
+        _ => return None,
+    };
+    let given = |flag: &str, variable: &str| {
+        let separate = arguments.windows(2).find(|pair| pair[0] == flag).map(|pair| pair[1].clone());
+        let joined =
+            || arguments.iter().find_map(|it| Some(it.to_str()?.strip_prefix(flag)?.strip_prefix('=')?.into()));
+        separate.or_else(joined).or_else(|| std::env::var_os(variable)).map(PathBuf::from)
+    };
+    let configured = || {
+        let files = files::files(&given("--config", "COPEPOD_CONFIG").unwrap_or_else(|| FILE.into())).ok()?;
+        let read = |file: PathBuf| yaml_documents(&std::fs::read(file).ok()?, &DecodeLimits::default()).ok();
+        let documents = files.into_iter().filter_map(read).flatten();
+        documents.rev().find_map(|document| document.value[role]["dataDir"].as_str().map(PathBuf::from))
+    };
+    Some(given("--data-dir", "COPEPOD_DATA_DIR").or_else(configured).unwrap_or_else(|| default.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_data_directory_is_found_among_unknown_settings() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("config.yaml");
+        std::fs::write(&file, "agent: {dataDir: /first}\n---\nagent: {dataDir: /a, future: 1}\n").unwrap();
+        let found = |words: &str| {
+            let line = format!("copepod {words} --future --config {}", file.display());
+            data_dir(&line.split(' ').map(OsString::from).collect::<Vec<_>>())
+        };
+        let cases = [("agent", "/a"), ("agent status --data-dir /b", "/b"), ("server --data-dir=/c", "/c")];
+        for (words, expected) in cases.into_iter().chain([("server", paths::SERVER_DIR)]) {
+            assert_eq!(found(words), Some(expected.into()), "{words}");
+        }
+        assert_eq!(found("get pods"), None);
+    }
+}

@@ -1,0 +1,206 @@
+//! `copepod upgrade` and `copepod version`. The leader carries out an upgrade; this starts it and shows its progress.
+
+mod release_files;
+mod status;
+
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+use copepod_api::Timestamp;
+use copepod_upgrades::{
+    BinaryChunk, CHUNK_BYTES, ReleaseBinary, RolloutRequest, UpgradeCommand, UpgradePhase, UpgradeReply, encode_message,
+};
+use http::Method;
+use tokio::time::sleep;
+
+pub use status::version;
+
+use crate::{
+    client::{Client, Global, connect},
+    error::{CliError, CliResult},
+    flags,
+    output::with_progress,
+};
+use release_files::ReleaseFile;
+use status::RequestFailure;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How often a command is repeated after a failure that may pass, such as a change of leader.
+const ATTEMPTS_MAX: u32 = 5;
+
+/// A shorter timeout would end before a binary can have proved healthy.
+const TIMEOUT_SECONDS_MIN: u32 = 10;
+
+#[derive(Args)]
+#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+#[command(after_help = "Examples:
+  copepod upgrade copepod_0.3.0_amd64.tar.gz --dry-run
+  copepod upgrade copepod_0.3.0_amd64.tar.gz copepod_0.3.0_arm64.tar.gz
+  copepod upgrade /usr/bin/copepod --hold")]
+pub struct UpgradeArgs {
+    #[command(subcommand)]
+    verb: Option<UpgradeVerb>,
+    /// Release archive or binary, one for each architecture in the cluster
+    #[arg(required = true, value_name = "FILE|URL")]
+    files: Vec<String>,
+    /// Expected checksum; repeat it for each file [default: from SHA256SUMS beside the file]
+    #[arg(long, value_name = "HEX")]
+    sha256: Vec<String>,
+    /// Do not finalize automatically after 24 hours
+    #[arg(long)]
+    hold: bool,
+    #[command(flatten)]
+    rollout: RolloutArgs,
+}
+
+#[derive(Args)]
+struct RolloutArgs {
+    /// Run all checks and show the plan, but restart nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// How long a restarted server or agent may take to become healthy before it goes back
+    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = timeout_seconds)]
+    timeout: u32,
+}
+
+#[derive(Subcommand)]
+enum UpgradeVerb {
+    /// Show the last upgrade, and whether it can be finalized
+    #[command(after_help = "Examples:\n  copepod upgrade status")]
+    Status,
+    /// Return all machines to the binaries they ran before the last upgrade
+    #[command(after_help = "Examples:\n  copepod upgrade rollback")]
+    Rollback(RolloutArgs),
+    /// Raise the cluster level, which enables new features and rules out a rollback
+    #[command(after_help = "Examples:\n  copepod upgrade finalize")]
+    Finalize,
+    /// Keep the cluster level until `copepod upgrade finalize`
+    #[command(after_help = "Examples:\n  copepod upgrade hold")]
+    Hold,
+}
+
+fn timeout_seconds(text: &str) -> Result<u32, String> {
+    let seconds = Some(flags::seconds(text)?).filter(|seconds| (TIMEOUT_SECONDS_MIN..=3600).contains(seconds));
+    seconds.ok_or_else(|| format!("it must be between {TIMEOUT_SECONDS_MIN}s and 1h"))
+}
+
+pub async fn run(args: UpgradeArgs, global: &Global) -> CliResult {
+    let files = release_files::read_all(&args.files, &args.sha256).await?;
+    let client = connect(global).await?.keeping_connections();
+    match args.verb {
+        None => roll_out(&client, &files, &args.rollout, args.hold).await,
+        Some(UpgradeVerb::Rollback(rollout)) => roll_out(&client, &[], &rollout, false).await,
+        Some(UpgradeVerb::Status) => status::show(&client).await,
+        Some(UpgradeVerb::Finalize) => with_retries(async || command(&client, &UpgradeCommand::Finalize).await).await,
+        Some(UpgradeVerb::Hold) => with_retries(async || command(&client, &UpgradeCommand::Hold).await).await,
+    }
+}
+
+/// Without files, it rolls back.
+async fn roll_out(client: &Client, files: &[ReleaseFile], args: &RolloutArgs, holds: bool) -> CliResult {
+    let binaries: Vec<ReleaseBinary> = files.iter().map(|file| file.binary.clone()).collect();
+    let (id, is_dry_run) = (Timestamp::now().as_millisecond().unsigned_abs(), args.dry_run);
+    let request = RolloutRequest { id, binaries: binaries.clone(), timeout_seconds: args.timeout, is_dry_run, holds };
+    let start = UpgradeCommand::Start(request);
+    let followed = with_retries(async || {
+        let state = status::get(client).await?.state;
+        if let Some(running) = state.running().filter(|it| !it.is_rollback && it.binaries == binaries && !is_dry_run) {
+            println!("the {} is in progress", running.title());
+            if holds {
+                command(client, &UpgradeCommand::Hold).await?;
+            }
+            return Ok(running.id);
+        }
+        for file in files {
+            with_progress(|| format!("uploading {}", file.name), upload(client, file, &binaries)).await?;
+        }
+        with_progress(|| "checking the machines".to_owned(), command(client, &start)).await.map(|()| id)
+    });
+    let unchanged =
+        |error: CliError| CliError { hint: error.hint.or(Some("nothing was restarted".to_owned())), ..error };
+    let id = followed.await.map_err(unchanged)?;
+    if is_dry_run {
+        println!("all checks passed; nothing was restarted (dry run)");
+        return Ok(());
+    }
+    follow(client, id, Duration::from_secs(u64::from(args.timeout) + 60)).await
+}
+
+async fn upload(client: &Client, file: &ReleaseFile, all: &[ReleaseBinary]) -> Result<(), RequestFailure> {
+    let keep: Vec<String> = all.iter().map(|binary| binary.sha256.clone()).collect();
+    for (number, bytes) in file.bytes.chunks(CHUNK_BYTES).enumerate() {
+        let (sha256, offset) = (file.binary.sha256.clone(), (number * CHUNK_BYTES) as u64);
+        let chunk = UpgradeCommand::Upload(BinaryChunk { sha256, size: file.binary.size, offset, keep: keep.clone() });
+        if send(client, &chunk, bytes).await? != UpgradeReply::Pending {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Sends a command until it is done, and prints the reply.
+async fn command(client: &Client, command: &UpgradeCommand) -> Result<(), RequestFailure> {
+    loop {
+        if let UpgradeReply::Done(lines) = send(client, command, &[]).await? {
+            lines.iter().for_each(|line| println!("{}", status::printable(line)));
+            return Ok(());
+        }
+    }
+}
+
+async fn send(client: &Client, command: &UpgradeCommand, bytes: &[u8]) -> Result<UpgradeReply, RequestFailure> {
+    let message = encode_message(command, bytes).into();
+    status::answer(client.send(Method::POST, status::PATH, "application/octet-stream", message)).await
+}
+
+async fn with_retries<T>(attempt: impl AsyncFn() -> Result<T, RequestFailure>) -> CliResult<T> {
+    for _ in 1..ATTEMPTS_MAX {
+        match attempt().await {
+            Err(failure) if failure.may_pass => eprintln!("warning: {}; trying again", failure.error.message),
+            done => return done.map_err(|failure| failure.error),
+        }
+        sleep(2 * POLL_INTERVAL).await;
+    }
+    attempt().await.map_err(|failure| failure.error)
+}
+
+/// Prints the progress of a rollout until it ends. The server that is asked restarts too, and may be away for `patience`.
+async fn follow(client: &Client, id: u64, patience: Duration) -> CliResult {
+    let (mut shown, mut seen) = (String::new(), None::<Instant>);
+    let began = Instant::now();
+    loop {
+        let continues = "the cluster continues without this command; see `copepod upgrade status`";
+        let is_late = seen.unwrap_or(began).elapsed() > patience;
+        let status = match status::get(client).await {
+            Ok(status) => Some(status),
+            Err(failure) if is_late => return Err(failure.error.hint(continues)),
+            Err(_) => None,
+        };
+        match status.as_ref().and_then(|status| Some((status, status.state.rollout.as_ref()?))) {
+            Some((status, rollout)) if rollout.id == id => match rollout.phase {
+                UpgradePhase::Running => {
+                    if shown != rollout.message {
+                        println!("{}", status::printable(&rollout.message));
+                    }
+                    (shown, seen) = (rollout.message.clone(), Some(Instant::now()));
+                }
+                UpgradePhase::Complete => {
+                    println!("{}\n{}", status::describe(rollout), status::describe_level(status));
+                    return Ok(());
+                }
+                UpgradePhase::Failed => {
+                    let hint = "run the command again once the cause is fixed; `copepod upgrade rollback` returns the \
+                                machines that have switched";
+                    return Err(CliError::new(status::describe(rollout)).hint(hint));
+                }
+            },
+            // A server that is catching up shows an earlier rollout.
+            Some((_, other)) if is_late || (seen.is_some() && other.id > id) => {
+                return Err(CliError::new(format!("the {} has taken its place", other.title())).hint(continues));
+            }
+            _ => (),
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,164 @@
+//! Reads the files of a release, from the disk or the web, and checks what can be checked without a cluster.
+
+use std::{
+    fs::File,
+    io::{self, Cursor, Read},
+    path::Path,
+    time::Duration,
+};
+
+use copepod_binaries::{read_build, sha256};
+use copepod_upgrades::{BINARY_BYTES_MAX, ReleaseBinary};
+use flate2::read::GzDecoder;
+
+use crate::{
+    error::{CliError, CliResult, ErrorContext},
+    manifests::download,
+    output::with_progress,
+};
+
+/// Where archives and packages have the binary and its signature.
+const BINARY: &str = "bin/copepod";
+const SIGNATURE: &str = "share/copepod/copepod.minisig";
+
+/// A signature has 300 bytes. It is stored in the cluster, with the rollout.
+const SIGNATURE_BYTES_MAX: u64 = 8 << 10;
+const CHECKSUMS_BYTES_MAX: u64 = 1 << 20;
+
+/// A release at one megabit per second.
+const DOWNLOAD_MAX: Duration = Duration::from_secs(600);
+
+pub struct ReleaseFile {
+    pub name: String,
+    pub binary: ReleaseBinary,
+    pub bytes: Vec<u8>,
+}
+
+pub async fn read_all(names: &[String], checksums: &[String]) -> CliResult<Vec<ReleaseFile>> {
+    let mut files = Vec::new();
+    for name in names {
+        let bytes = with_progress(|| format!("reading {name}"), read(name, BINARY_BYTES_MAX)).await?;
+        check_sum(name, &bytes, checksums).await?;
+        let (bytes, signature) = match bytes.as_slice() {
+            [0x1f, 0x8b, ..] => unpack(&bytes).context(format_args!("{name} is not a complete release archive"))?,
+            [b'!', b'<', b'a', b'r', b'c', b'h', b'>', ..] => {
+                return Err(CliError::new(format!("{name} is a Debian package"))
+                    .hint("pass the release's .tar.gz, or install the package and pass /usr/bin/copepod"));
+            }
+            _ => (bytes, signature_beside(name).await),
+        };
+        let build = read_build(&mut Cursor::new(&bytes)).map_err(|what| CliError::new(format!("{name} {what}")))?;
+        let (sha256, size) = (sha256(&bytes[..]).context(name)?, bytes.len() as u64);
+        let signature = signature.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        files.push(ReleaseFile { name: name.clone(), binary: ReleaseBinary { build, sha256, size, signature }, bytes });
+    }
+    Ok(files)
+}
+
+async fn read(name: &str, n_bytes_max: u64) -> CliResult<Vec<u8>> {
+    match download::is_address(name) {
+        true => download::read_within(name, n_bytes_max as usize, DOWNLOAD_MAX).await,
+        false => File::open(name).and_then(|file| read_bounded(file, n_bytes_max)).context(name),
+    }
+}
+
+fn read_bounded(content: impl Read, n_bytes_max: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    match content.take(n_bytes_max + 1).read_to_end(&mut bytes)? as u64 > n_bytes_max {
+        true => Err(io::Error::other(format!("it is larger than {n_bytes_max} bytes"))),
+        false => Ok(bytes),
+    }
+}
+
+async fn check_sum(name: &str, bytes: &[u8], given: &[String]) -> CliResult {
+    if given.is_empty() && name.starts_with("http://") {
+        // SHA256SUMS would come the same way.
+        return Err(
+            CliError::new(format!("{name} is not encrypted")).hint("pass its checksum with --sha256, or use HTTPS")
+        );
+    }
+    let (directory, file) = name.split_at(name.rfind('/').map_or(0, |slash| slash + 1));
+    let (expected, source) = match given {
+        [] => {
+            let sums = read(&format!("{directory}SHA256SUMS"), CHECKSUMS_BYTES_MAX).await.unwrap_or_default();
+            (listed(&String::from_utf8_lossy(&sums), file), "SHA256SUMS")
+        }
+        given => (given.to_vec(), "--sha256"),
+    };
+    let actual = sha256(bytes).context(name)?;
+    if expected.is_empty() {
+        eprintln!(
+            "warning: neither --sha256 nor a SHA256SUMS beside it has a checksum for {name}; its SHA-256 is {actual}"
+        );
+    } else if !expected.iter().any(|sum| sum.trim().eq_ignore_ascii_case(&actual)) {
+        return Err(
+            CliError::new(format!("{name} does not match {source}: its SHA-256 is {actual}")).hint("download it again")
+        );
+    }
+    Ok(())
+}
+
+/// The checksums that the output of sha256sum(1) has for a file.
+fn listed(sums: &str, file: &str) -> Vec<String> {
+    let lines = sums.trim_start_matches('\u{feff}').lines().filter_map(|line| line.split_once(' '));
+    let is_file = |name: &str| name.trim().trim_start_matches('*').trim_start_matches("./") == file;
+    lines.filter(|(_, name)| is_file(name)).map(|(sum, _)| sum.to_owned()).collect()
+}
+
+/// A machine that requires a signature says so if there is none.
+async fn signature_beside(name: &str) -> Option<Vec<u8>> {
+    match (read(&format!("{name}.minisig"), SIGNATURE_BYTES_MAX).await, name.strip_suffix(BINARY)) {
+        (Err(_), Some(prefix)) => read(&format!("{prefix}{SIGNATURE}"), SIGNATURE_BYTES_MAX).await.ok(),
+        (signature, _) => signature.ok(),
+    }
+}
+
+/// The binary in an archive, and its signature.
+fn unpack(archive: &[u8]) -> io::Result<(Vec<u8>, Option<Vec<u8>>)> {
+    let (mut binary, mut signature) = (None, None);
+    let mut archive = tar::Archive::new(GzDecoder::new(archive));
+    for entry in archive.entries()? {
+        let entry = entry?;
+        let path = entry.path()?.into_owned();
+        if path.ends_with(Path::new(BINARY)) {
+            binary = Some(read_bounded(entry, BINARY_BYTES_MAX)?);
+        } else if path.ends_with(Path::new(SIGNATURE)) {
+            signature = Some(read_bounded(entry, SIGNATURE_BYTES_MAX)?);
+        }
+    }
+    // gzip's own checksum is at the end.
+    io::copy(&mut archive.into_inner(), &mut io::sink())?;
+    Ok((binary.ok_or_else(|| io::Error::other(format!("it has no usr/{BINARY}")))?, signature))
+}
+
+#[cfg(test)]
+mod tests {
+    use flate2::{Compression, write::GzEncoder};
+
+    use super::*;
+
+    #[test]
+    fn an_archive_gives_its_binary_and_signature_only_if_it_is_whole() {
+        let mut builder = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::fast()));
+        for path in [BINARY, SIGNATURE, "share/bash-completion/completions/copepod"] {
+            let mut header = tar::Header::new_gnu();
+            header.set_size(path.len() as u64);
+            builder.append_data(&mut header, format!("usr/{path}"), path.as_bytes()).unwrap();
+        }
+        let archive = builder.into_inner().unwrap().finish().unwrap();
+        assert_eq!(unpack(&archive).unwrap(), (BINARY.into(), Some(SIGNATURE.into())));
+        assert!((0..archive.len()).all(|length| unpack(&archive[..length]).is_err()));
+    }
+
+    #[tokio::test]
+    async fn a_checksum_that_is_given_or_listed_has_to_match() {
+        let directory = tempfile::tempdir().unwrap();
+        let (name, sum) = (format!("{}/a.tar.gz", directory.path().display()), sha256(&b"a"[..]).unwrap());
+        let sums = format!("\u{feff}{} *./a.tar.gz\r\n00  b.tar.gz\r\n", sum.to_uppercase());
+        std::fs::write(directory.path().join("SHA256SUMS"), sums).unwrap();
+        assert!(check_sum(&name, b"a", &[]).await.is_ok());
+        assert!(check_sum(&name, b"b", &[]).await.unwrap_err().message.contains("does not match SHA256SUMS"));
+        assert!(check_sum(&name, b"a", &["00".to_owned()]).await.unwrap_err().message.contains("--sha256"));
+        assert!(check_sum("http://127.0.0.1:1/a", b"a", &[]).await.unwrap_err().message.contains("not encrypted"));
+    }
+}

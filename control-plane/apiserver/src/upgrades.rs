@@ -1,0 +1,40 @@
+//! `/copepod/v1/upgrade`: authorizes `copepod upgrade`, and brings its commands to the leader.
+
+use axum::{extract::Request, response::Response};
+use copepod_access::{AccessRequest, RequestAttributes};
+use copepod_api::{Status, StatusResult, User};
+use http::Method;
+
+use crate::{
+    frontend::ApiFrontend,
+    requests::{
+        leader_forwarding::{self, ForwardOutcome, LeaderRequest},
+        negotiation::Encoding,
+        response, users,
+    },
+};
+
+/// An upgrade runs a binary as root on every machine, so no permission on another resource implies it.
+pub fn access_request(method: &Method) -> AccessRequest<'static> {
+    let verb = if method == Method::GET { "get" } else { "create" };
+    AccessRequest::Object(RequestAttributes { verb, group: "copepod.io", resource: "upgrades", ..Default::default() })
+}
+
+pub async fn answer(front: &ApiFrontend, request: Request, user: &User) -> StatusResult<Response> {
+    let upgrades = front.config.upgrades.as_ref().ok_or_else(Status::no_such_path)?;
+    let is_forwarded = users::is_forwarded(&request);
+    let (parts, body) = request.into_parts();
+    let (method, uri, headers) = (&parts.method, &parts.uri, &parts.headers);
+    if method == Method::GET {
+        return Ok(response::value(200, &upgrades.status().await, Encoding::Json));
+    }
+    if method != Method::POST {
+        return Err(Status::method_not_allowed("only GET and POST are supported here"));
+    }
+    let body = front.bodies.read(user, headers, body).await?;
+    let for_leader = LeaderRequest { user, method, uri, headers, body: &body.bytes, is_forwarded };
+    match leader_forwarding::forward_buffered(&*front.store, front.config.forwarder.as_ref(), &for_leader).await? {
+        ForwardOutcome::Done(response) => Ok(response),
+        ForwardOutcome::Here => Ok(response::value(200, &upgrades.command(body.bytes.clone()).await?, Encoding::Json)),
+    }
+}

@@ -1,0 +1,222 @@
+//! Answers `copepod upgrade`. The API server has authorized the user, and has brought commands to the leader.
+
+use std::{io::Write, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use copepod_api::{ClusterLevel, Status, StatusResult, Timestamp};
+use copepod_apiserver::UpgradeEndpoint;
+use copepod_base::{AtomicFile, Durability};
+use copepod_store::{ClusterStore, cluster_store::BoxFuture};
+use copepod_upgrades::{
+    MachineId, MachineOrder, MachineRole, ReleaseBinary, RolloutRequest, UpgradeCommand, UpgradeMachine, UpgradePhase,
+    UpgradeReply, UpgradeRollout, UpgradeState, UpgradeStatus, decode_message, next_level, preflight,
+};
+use futures::future::{join_all, try_join_all};
+use serde_json::{Value, json};
+use tokio::{task::JoinHandle, time::timeout};
+
+use super::{ClusterUpgrades, StoredUpgrade, machines::NodeAnswers};
+use crate::admin_api::backup_beginning;
+
+/// How long a request waits for the checks. Then the client asks again, and they go on meanwhile.
+const ANSWER_MAX: Duration = Duration::from_secs(10);
+
+/// So many nodes run the new binary's check before anything restarts. The others do when it is their turn.
+const CHECKED_NODES_MAX: usize = 50;
+
+const BACKUP_FILE: &str = "before-upgrade.backup";
+
+/// The checks before a rollout, which run on when the client is gone.
+pub struct RolloutStart {
+    id: u64,
+    task: JoinHandle<StatusResult<Vec<String>>>,
+}
+
+pub struct UpgradeCommands(pub Arc<ClusterUpgrades>);
+
+impl UpgradeEndpoint for UpgradeCommands {
+    fn status(&self) -> BoxFuture<'_, Value> {
+        Box::pin(async {
+            // The state is read first, so that the machines are never older than a rollout that has ended.
+            let StoredUpgrade { level, state, .. } = StoredUpgrade::read(&self.0.cluster.store.view());
+            json!(UpgradeStatus { level, machines: self.0.survey().await, state })
+        })
+    }
+
+    fn command(&self, message: Bytes) -> BoxFuture<'_, StatusResult<Value>> {
+        Box::pin(async move { Ok(json!(self.0.command(&message).await?)) })
+    }
+}
+
+fn refusal(message: impl Into<String>) -> Status {
+    Status::new(409, "Conflict", message)
+}
+
+fn require_idle(state: &UpgradeState) -> StatusResult<()> {
+    let Some(running) = state.running() else { return Ok(()) };
+    Err(refusal(format!("the {} is in progress; wait for it, or run `copepod upgrade rollback`", running.title())))
+}
+
+impl ClusterUpgrades {
+    async fn command(self: &Arc<Self>, message: &[u8]) -> StatusResult<UpgradeReply> {
+        let (command, bytes) = decode_message(message)?;
+        let mut stored = self.read().await?;
+        let done = |line: String| UpgradeReply::Done(vec![line]);
+        match command {
+            UpgradeCommand::Upload(chunk) => {
+                require_idle(&stored.state)?;
+                let (id, sha256) =
+                    (MachineId { role: MachineRole::Server, name: self.name.clone() }, chunk.sha256.clone());
+                let is_complete = self.order(&id, &MachineOrder::Store(chunk), bytes).await?.stored.contains(&sha256);
+                Ok(if is_complete { UpgradeReply::Done(Vec::new()) } else { UpgradeReply::Pending })
+            }
+            UpgradeCommand::Start(request) => self.await_start(request).await,
+            UpgradeCommand::Hold => {
+                stored.state.is_held = true;
+                self.write(&stored).await?;
+                Ok(done(format!("the cluster stays at level {} until `copepod upgrade finalize`", stored.level)))
+            }
+            UpgradeCommand::Finalize => {
+                require_idle(&stored.state)?;
+                let (before, machines) = (stored.level, self.survey().await);
+                let level = next_level(before, &machines)
+                    .map_err(|why| refusal(format!("the cluster stays at level {before}: {why}")))?;
+                self.finalize(stored, level).await?;
+                Ok(done(match level == before {
+                    true => format!("the cluster is at level {level}, the newest that its servers and nodes support"),
+                    false => format!("the cluster is now at level {level}"),
+                }))
+            }
+        }
+    }
+
+    async fn await_start(self: &Arc<Self>, request: RolloutRequest) -> StatusResult<UpgradeReply> {
+        let mut starting = self.starting.lock().await;
+        starting.take_if(|start| start.id != request.id && start.task.is_finished());
+        let id = request.id;
+        let start =
+            starting.get_or_insert_with(|| RolloutStart { id, task: tokio::spawn(self.clone().start(request)) });
+        if start.id != id {
+            return Err(refusal("the checks of another `copepod upgrade` are running; try again in a moment"));
+        }
+        let Ok(ended) = timeout(ANSWER_MAX, &mut start.task).await else { return Ok(UpgradeReply::Pending) };
+        *starting = None;
+        ended.map_err(Status::internal)?.map(UpgradeReply::Done)
+    }
+
+    /// Checks, takes a backup, and stores the rollout. Returns the plan.
+    async fn start(self: Arc<Self>, request: RolloutRequest) -> StatusResult<Vec<String>> {
+        let StoredUpgrade { level, state, .. } = self.read().await?;
+        if state.rollout.as_ref().is_some_and(|rollout| rollout.id == request.id) {
+            // The answer to the client was lost.
+            return Ok(Vec::new());
+        }
+        let mut rollout = new_rollout(&request, &state)?;
+        let machines = self.survey_with_nodes(&mut NodeAnswers::new()).await;
+        let plan = preflight(&rollout, &machines, level).map_err(refusal)?;
+        let mut lines = describe(&rollout, &machines, &plan);
+        if !rollout.is_rollback && !plan.is_empty() {
+            // Any server may become the leader, and then has to send each of the binaries.
+            for binary in &rollout.binaries {
+                let servers = machines.iter().filter(|machine| machine.is_server());
+                try_join_all(servers.map(|server| self.stage(server, binary, &rollout.binaries))).await?;
+            }
+        }
+        self.check(&rollout, &plan).await?;
+        if request.is_dry_run {
+            return Ok(lines);
+        }
+        if !rollout.is_rollback && !plan.is_empty() {
+            let backup = self.back_up().await?;
+            lines.push(format!("the cluster state is backed up in {backup}"));
+            rollout.backup = Some(backup);
+        }
+        self.record_start(rollout, level, request.holds).await.map(|()| lines)
+    }
+
+    async fn check(&self, rollout: &UpgradeRollout, plan: &[(&UpgradeMachine, &ReleaseBinary)]) -> StatusResult<()> {
+        let (servers, nodes): (Vec<_>, Vec<_>) = plan.iter().partition(|(machine, _)| machine.is_server());
+        let mut checks = Vec::new();
+        for &(machine, binary) in servers.into_iter().chain(nodes.into_iter().take(CHECKED_NODES_MAX)) {
+            checks.push(async move {
+                if !machine.is_server() {
+                    self.stage(machine, binary, &rollout.binaries).await?;
+                }
+                self.order(&machine.id, &MachineOrder::Check { binary: binary.clone() }, &[]).await.map(drop)
+            });
+        }
+        join_all(checks).await.into_iter().collect()
+    }
+
+    async fn record_start(&self, rollout: UpgradeRollout, level: ClusterLevel, holds: bool) -> StatusResult<()> {
+        let stored = self.read().await?;
+        if stored.level != level {
+            return Err(Status::unavailable("the cluster level has just changed; try again"));
+        }
+        // Nodes that are restarting stay excused.
+        let mut batch = stored.state.running().map(|running| running.batch.clone()).unwrap_or_default();
+        batch.retain(|id| id.role == MachineRole::Node);
+        let rollout = Some(UpgradeRollout { since: Timestamp::now(), batch, ..rollout });
+        let state = UpgradeState { rollout, is_held: stored.state.is_held || holds, ready_since: None };
+        self.write(&StoredUpgrade { state, ..stored }).await
+    }
+
+    /// Returns where the backup is.
+    async fn back_up(&self) -> StatusResult<String> {
+        let (path, cluster) = (self.data_dir.join(BACKUP_FILE), self.cluster.clone());
+        let (place, view) = (format!("{}:{}", self.name, path.display()), cluster.store.linearizable_view().await?);
+        let written = tokio::task::spawn_blocking(move || {
+            let mut file = AtomicFile::create(&path, 0o600)?;
+            file.write_all(&backup_beginning(&cluster)?)?;
+            cluster.replica.save(&view, &mut |piece| file.write_all(piece))?;
+            file.commit(Durability::PowerCuts)
+        });
+        match written.await.map_err(Status::internal)? {
+            Ok(()) => Ok(place),
+            Err(error) => Err(refusal(format!("cannot write the backup {place}: {error}"))),
+        }
+    }
+}
+
+fn new_rollout(request: &RolloutRequest, state: &UpgradeState) -> StatusResult<UpgradeRollout> {
+    let is_rollback = request.binaries.is_empty();
+    let binaries = match &state.rollout {
+        _ if !is_rollback => require_idle(state).map(|()| request.binaries.clone())?,
+        Some(last) => last.binaries.clone(),
+        None => {
+            return Err(refusal(
+                "`copepod upgrade` has not upgraded this cluster; reinstall the former binary by hand",
+            ));
+        }
+    };
+    Ok(UpgradeRollout {
+        id: request.id,
+        backup: state.rollout.as_ref().filter(|last| last.binaries == binaries).and_then(|last| last.backup.clone()),
+        binaries,
+        is_rollback,
+        timeout_seconds: request.timeout_seconds,
+        phase: UpgradePhase::Running,
+        batch: Vec::new(),
+        since: Timestamp::now(),
+        message: "starting".to_owned(),
+    })
+}
+
+fn describe(
+    rollout: &UpgradeRollout,
+    machines: &[UpgradeMachine],
+    plan: &[(&UpgradeMachine, &ReleaseBinary)],
+) -> Vec<String> {
+    let n_servers = plan.iter().filter(|(machine, _)| machine.is_server()).count();
+    let count = |n: usize, what: &str| format!("{n} {what}{}", if n == 1 { "" } else { "s" });
+    let (servers, nodes) = (count(n_servers, "server"), count(plan.len() - n_servers, "node"));
+    let mut lines = vec![format!("{}: {servers} and {nodes} to restart", rollout.title())];
+    lines.extend(rollout.left_out(machines).map(|left_out| format!("to be skipped: {left_out}")));
+    match machines.iter().filter(|machine| machine.is_server()).count() {
+        1 | 2 if n_servers > 0 => {
+            lines.push("with fewer than three servers, the API pauses while one restarts".to_owned())
+        }
+        _ => (),
+    }
+    lines
+}
