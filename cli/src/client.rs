@@ -153,7 +153,7 @@ impl Client {
         let response = self.connect().await?.request(request).await?;
         if response.status().is_success() {
             print_warnings(&response);
-            return Ok(Ok(ResponseReader { body: response.into_body(), held: BytesMut::new() }));
+            return Ok(Ok(ResponseReader { body: response.into_body(), held: BytesMut::new(), is_broken: false }));
         }
         let status = self.answer(response).await?.err();
         Ok(Err(status.unwrap_or_else(|| Status::internal("the server returned an error without a message"))))
@@ -293,6 +293,8 @@ fn print_warnings(response: &http::Response<hyper::body::Incoming>) {
 pub struct ResponseReader {
     body: hyper::body::Incoming,
     held: BytesMut,
+    /// The body did not arrive whole.
+    pub is_broken: bool,
 }
 
 impl ResponseReader {
@@ -301,12 +303,13 @@ impl ResponseReader {
         if !self.held.is_empty() {
             return Some(std::mem::take(&mut self.held).into());
         }
-        while let Some(Ok(frame)) = self.body.frame().await {
-            if let Ok(data) = frame.into_data() {
-                return Some(data);
-            }
-        }
-        None
+        self.receive().await
+    }
+
+    async fn receive(&mut self) -> Option<Bytes> {
+        let frame = self.body.frame().await?;
+        self.is_broken |= frame.is_err();
+        Some(frame.ok()?.into_data().unwrap_or_default())
     }
 
     /// The next line, without its end; `None` at the end.
@@ -317,8 +320,8 @@ impl ResponseReader {
                 return Some(self.held.split_to(searched + end + 1).freeze().slice(..searched + end));
             }
             searched = self.held.len();
-            match self.body.frame().await {
-                Some(Ok(frame)) => self.held.extend_from_slice(&frame.into_data().unwrap_or_default()),
+            match self.receive().await {
+                Some(data) => self.held.extend_from_slice(&data),
                 _ if self.held.is_empty() => return None,
                 _ => return Some(self.held.split().freeze()),
             }

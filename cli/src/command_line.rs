@@ -8,7 +8,7 @@ use crate::{
     admin, agent, bench,
     client::Global,
     completion, config,
-    error::CliResult,
+    error::{CliError, CliResult},
     help, image, install, lab, pages, server,
     settings::{ConfigFile, DaemonRole, Setting, files, with_defaults},
     upgrade, verbs,
@@ -135,6 +135,7 @@ pub struct CommandLine {
 /// Exits for `--help` and for invalid arguments.
 pub fn read(arguments: &[OsString]) -> CliResult<CommandLine> {
     let plain = parse(help::grouped(Cli::command()), arguments);
+    check_client_flags(&plain.cli)?;
     let Some((role, config)) = configured(&plain.cli) else { return Ok(plain) };
     let mut settings = files::read(config.path())?;
     settings.retain(|setting| setting.role == role);
@@ -147,8 +148,30 @@ pub fn read(arguments: &[OsString]) -> CliResult<CommandLine> {
 fn parse(command: clap::Command, arguments: &[OsString]) -> CommandLine {
     let matches = command.get_matches_from(arguments);
     match Cli::from_arg_matches(&matches) {
-        Ok(cli) => CommandLine { cli, matches },
+        Ok(mut cli) => {
+            // Daemons have flags of these names too, and COPEPOD_TOKEN is a join token.
+            let is_typed = |id| matches.value_source(id) == Some(clap::parser::ValueSource::CommandLine);
+            cli.global.server.take_if(|_| !is_typed("server"));
+            cli.global.token.take_if(|_| !is_typed("token"));
+            CommandLine { cli, matches }
+        }
         Err(error) => error.format(&mut Cli::command()).exit(),
+    }
+}
+
+/// Commands that start a cluster must not ignore `--server`: whoever passes it means an existing one.
+fn check_client_flags(cli: &Cli) -> CliResult {
+    let hint = match &cli.command {
+        Command::Server(server::ServerArgs { verb: None, .. })
+        | Command::Install(install::Install::Server(_) | install::Install::Both(_)) => {
+            "to join an existing cluster, pass --join HOST:PORT"
+        }
+        Command::Up(_) | Command::Down(_) | Command::Bench(_) => "this command works on a local cluster",
+        _ => return Ok(()),
+    };
+    match cli.global.server {
+        Some(_) => Err(CliError::new("--server does not apply to this command").hint(hint)),
+        None => Ok(()),
     }
 }
 
@@ -198,6 +221,16 @@ mod tests {
         assert!(matches!(parsed(&["copepod", "backup", "verify", "f"]), Ok(Command::Backup(it)) if it.verb.is_some()));
         assert!(matches!(parsed(&["copepod", "backup", "f"]), Ok(Command::Backup(it)) if it.verb.is_none()));
         assert!(parsed(&["copepod", "backup"]).is_err());
+    }
+
+    #[test]
+    fn the_flags_of_clients_and_daemons_do_not_mix() {
+        let read = |line: &str| read(&arguments(line)).map(|line| (line.cli.global.server, line.cli.global.token));
+        assert_eq!(read("copepod get pods --server s --token t").unwrap(), (Some("s".into()), Some("t".into())));
+        assert!(read("copepod install agent --server s1:6443 --token t").is_ok());
+        for founds_a_cluster in ["copepod server --server s1:6443 --token t", "copepod install both --server s1:6443"] {
+            assert!(read(founds_a_cluster).unwrap_err().to_string().contains("--join"));
+        }
     }
 
     fn arguments(line: &str) -> Vec<OsString> {

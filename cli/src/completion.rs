@@ -150,6 +150,9 @@ impl<'a> PartialCommandLine<'a> {
         match flag.get_id().as_str() {
             "kubeconfig" => self.global.kubeconfig = Some(value.into()),
             "context" => self.global.context = Some(value.to_owned()),
+            "server" => self.global.server = Some(value.to_owned()),
+            "token" => self.global.token = Some(value.to_owned()),
+            "certificate_authority" => self.global.certificate_authority = Some(value.into()),
             "namespace" => self.global.namespace = Some(value.to_owned()),
             _ => (),
         }
@@ -269,7 +272,10 @@ mod tests {
         assert_eq!(offered("token create --role "), "node server");
         assert_eq!(offered("-n apps get deploym"), "deployments");
         assert_eq!(offered("apply -f "), "", "files are the shell's");
-        assert_eq!(offered("down --"), "--yes --kubeconfig --context --namespace --help");
+        assert_eq!(
+            offered("down --"),
+            "--yes --kubeconfig --context --server --token --certificate-authority --namespace --help"
+        );
     }
 
     #[test]

@@ -4,6 +4,8 @@ use std::fmt;
 
 use copepod_api::Status;
 
+use crate::output::plain;
+
 /// The error that a command ends with.
 #[derive(Debug)]
 pub struct CliError {
@@ -26,9 +28,9 @@ impl CliError {
 
 impl fmt::Display for CliError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "error: {}", self.message)?;
+        write!(f, "error: {}", plain(&self.message))?;
         match &self.hint {
-            Some(hint) => write!(f, "\nhint: {hint}"),
+            Some(hint) => write!(f, "\nhint: {}", plain(hint)),
             None => Ok(()),
         }
     }

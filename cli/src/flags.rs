@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use clap::builder::TypedValueParser;
+
 /// A duration as in kubectl, or a number of seconds.
 pub fn duration(text: &str) -> Result<Duration, String> {
     let seconds = text.parse::<u64>().ok().map(|seconds| Duration::from_secs(seconds.min(u32::MAX.into())));
@@ -13,6 +15,18 @@ pub fn duration(text: &str) -> Result<Duration, String> {
 /// A duration for a field of the API that counts whole seconds. It is rounded up: 0 often has its own meaning.
 pub fn seconds(text: &str) -> Result<u32, String> {
     Ok(duration(text)?.as_nanos().div_ceil(1_000_000_000).try_into().unwrap_or(u32::MAX))
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum DryRun {
+    None,
+    Client,
+    Server,
+}
+
+/// `--dry-run`, for commands that always ask the server.
+pub fn is_dry_run() -> impl TypedValueParser<Value = bool> {
+    clap::builder::EnumValueParser::<DryRun>::new().map(|it| it != DryRun::None)
 }
 
 #[cfg(test)]

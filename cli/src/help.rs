@@ -6,8 +6,8 @@ use clap::{Arg, Command};
 
 /// The headings of the help and of the command reference, each with its commands.
 pub const GROUPS: [(&str, &[&str]); 8] = [
-    ("Deploy applications", &["apply", "plan", "delete", "scale", "rollout", "image", "convert"]),
-    ("Inspect and troubleshoot", &["get", "describe", "why", "logs", "top", "console"]),
+    ("Deploy applications", &["apply", "plan", "create", "delete", "scale", "rollout", "image", "convert"]),
+    ("Inspect and troubleshoot", &["get", "describe", "why", "logs", "events", "top", "console"]),
     ("Access containers", &["exec", "attach", "port-forward", "cp"]),
     ("History and backup", &["history", "diff", "undo", "backup", "restore"]),
     ("Set up a cluster", &["install", "uninstall", "server", "agent", "token", "config"]),

@@ -2,9 +2,9 @@
 //!
 //! Each module imports only from the layers before its own:
 //!
-//! 1. `error`, `flags`, `help`, `paths`, `os`, `output`
+//! 1. `error`, `flags`, `help`, `paths`, `os`, `output`, `formats`
 //! 2. `settings` of servers and agents, then the API `client`
-//! 3. what verbs share: `streams`, `targets`, `workloads`, `manifests`, `transactions`
+//! 3. what verbs share: `streams`, `workloads`, `targets`, `manifests`, `transactions`
 //! 4. the commands, then `command_line`, which lists them
 
 mod admin;
@@ -18,6 +18,7 @@ mod config;
 mod documented_commands;
 mod error;
 mod flags;
+mod formats;
 mod help;
 mod image;
 mod install;

@@ -2,6 +2,7 @@
 
 mod compose;
 pub(crate) mod download;
+mod printed;
 pub(crate) mod sources;
 
 use std::{path::Path, rc::Rc};
@@ -295,6 +296,7 @@ async fn manifest(
         return Err(at(CliError::new("a manifest must be a mapping with apiVersion, kind and metadata")));
     }
     let kind = kinds.of(&object).await.map_err(at)?;
+    printed::remove_server_fields(&mut object);
     if n_bytes > decode::BODY_BYTES_MAX {
         let limit = decode::BODY_BYTES_MAX;
         return Err(at(CliError::new(format!("the object is {n_bytes} bytes, which exceeds the limit of {limit}"))));
@@ -359,7 +361,7 @@ impl ObjectManifest {
         let failure = CliError::new(format!("{place}: {} cannot be applied: {}", self.label(), status.message()));
         match status.code() {
             404 if status.message().contains("namespaces") => {
-                failure.hint(format!("create the namespace first: add a Namespace {} to the manifests", self.namespace))
+                failure.hint(format!("create it first: copepod create namespace {}", self.namespace))
             }
             422 if self.source.is_compose() && named == "spec.selector" => {
                 CliError::new(format!("{place}: {} belongs to another project or manifest", self.label()))

@@ -26,6 +26,38 @@ pub fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
+/// A string without its quotes; anything else as JSON.
+pub fn unquoted(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+}
+
+/// Without escape sequences, and without control characters other than line feeds and tabs. Containers and other users
+/// choose much of what Copepod quotes, and could clear the screen or set the clipboard with it.
+pub fn plain(text: &str) -> String {
+    let (mut out, mut letters) = (String::with_capacity(text.len()), text.chars().peekable());
+    while let Some(letter) = letters.next() {
+        if letter != '\x1b' {
+            out.extend((!letter.is_control() || matches!(letter, '\n' | '\t')).then_some(letter));
+            continue;
+        }
+        // ECMA-48: a control string ends at a control character, any other sequence with a final byte.
+        let (within, ends) = match letters.next_if(|it| matches!(it, '[' | ']' | 'P' | 'X' | '^' | '_')) {
+            Some('[') => (' '..='?', true),
+            Some(_) => (' '..=char::MAX, false),
+            None => (' '..='/', true),
+        };
+        while letters.next_if(|it| within.contains(it)).is_some() {}
+        letters.next_if(|it| ends && it.is_ascii_graphic());
+    }
+    out
+}
+
+/// `println!` for lines that quote logs, events or messages.
+macro_rules! say {
+    ($($format:tt)*) => { println!("{}", $crate::output::plain(&format!($($format)*))) };
+}
+pub(crate) use say;
+
 /// A text from the server. Other users chose it, so it gets no say over the terminal.
 pub fn printable(value: &Value) -> String {
     text(value).replace(char::is_control, " ")
@@ -41,7 +73,9 @@ pub struct TableColumns(Vec<usize>);
 
 impl TableColumns {
     pub fn format(&mut self, rows: &[impl AsRef<[String]>]) -> String {
-        for row in rows.iter().map(AsRef::as_ref) {
+        let clean = |row: &[String]| row.iter().map(|cell| plain(cell).replace(['\n', '\t'], " ")).collect();
+        let rows: Vec<Vec<String>> = rows.iter().map(|row| clean(row.as_ref())).collect();
+        for row in &rows {
             self.0.resize(self.0.len().max(row.len()), 0);
             self.0.iter_mut().zip(row).for_each(|(width, cell)| *width = cell.chars().count().max(*width));
         }
@@ -49,7 +83,7 @@ impl TableColumns {
             let pad = |(cell, width): (&String, &usize)| cell.clone() + &" ".repeat(width + 3 - cell.chars().count());
             row.iter().zip(&self.0).map(pad).collect::<String>().trim_end().to_owned() + "\n"
         };
-        rows.iter().map(|row| line(row.as_ref())).collect()
+        rows.iter().map(|row| line(row)).collect()
     }
 }
 
@@ -84,7 +118,7 @@ pub fn field_lines(fields: &Value) -> Vec<String> {
             }
             None => {
                 let values = [('-', before), ('+', after)].into_iter().filter(|(_, value)| !value.is_null());
-                lines.extend(values.map(|(sign, value)| format!("  {sign} {path}: {value}")));
+                lines.extend(values.map(|(sign, value)| plain(&format!("  {sign} {path}: {value}"))));
             }
         }
     }
@@ -96,6 +130,18 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn escape_sequences_do_not_reach_the_terminal() {
+        for (text, expected) in [
+            ("\x1b[2J\x1b[1;31mred\x1b[0m\r\n\tnext", "red\n\tnext"),
+            ("a\x1b]0;title\x07b\x1b]52;c;eA==\x1b\\c", "abc"),
+            ("\x1bc\x1b(0é\x08\u{9b}\x7f\x1b", "é"),
+            ("\x1b]0;endless\nsecond line", "\nsecond line"),
+        ] {
+            assert_eq!(plain(text), expected);
+        }
+    }
 
     #[test]
     fn of_a_file_only_the_lines_that_differ_are_shown() {

@@ -30,7 +30,7 @@ pub const APPLY_PATH: &str = "/copepod/v1/apply";
 #[derive(Args)]
 pub struct ApplyOptions {
     /// Take ownership of fields that other managers own
-    #[arg(long)]
+    #[arg(long, alias = "force-conflicts")]
     pub force: bool,
     /// Delete objects of the apply set that are no longer in the manifests
     #[arg(long)]

@@ -5,6 +5,7 @@ mod console;
 pub(crate) mod convert;
 mod cordon;
 mod cp;
+mod create;
 mod delete;
 mod describe;
 mod drain;
@@ -30,6 +31,11 @@ pub enum OperatorCommand {
     Apply(apply::Apply),
     /// Preview the effects of an apply or a drain
     Plan(plan::PlanArgs),
+    /// Create a namespace, Secret, ConfigMap, account or token
+    #[command(after_help = "Examples:
+  copepod create namespace shop
+  copepod create secret generic db --from-literal user=shop --from-file password -n shop")]
+    Create(create::CreateArgs),
     /// Show who changed which objects, and when
     #[command(after_help = "Examples:\n  copepod history\n  copepod history deployment/web --all")]
     History(history::HistoryArgs),
@@ -45,9 +51,14 @@ pub enum OperatorCommand {
     #[command(after_help = "Examples:
   copepod get pods -A
   copepod get deployment/web -o yaml
+  copepod get pods --sort-by .metadata.creationTimestamp --show-labels
+  copepod get secret db -o 'jsonpath={.data.user}'
   copepod get configmaps --at 10m")]
     Get(get::Get),
-    /// Show an object with its conditions and events
+    /// List events, the newest last
+    #[command(after_help = "Examples:\n  copepod events --types Warning\n  copepod events --for pod/web-0 --watch")]
+    Events(get::EventsArgs),
+    /// Describe objects in words, with their conditions and events
     #[command(after_help = "Examples:\n  copepod describe pod/web-0")]
     Describe(describe::Describe),
     /// Delete objects and wait until they are gone
@@ -61,15 +72,16 @@ pub enum OperatorCommand {
     /// Show CPU and memory usage of nodes or pods
     #[command(after_help = "Examples:\n  copepod top nodes\n  copepod top pods -A")]
     Top(top::Top),
-    /// Watch, restart, pause or roll back a Deployment
+    /// Watch, restart, pause or roll back a workload
     #[command(
         subcommand,
         after_help = "Examples:\n  copepod rollout status deployment/web\n  copepod rollout undo deployment/web"
     )]
     Rollout(rollout::RolloutCommand),
-    /// Print a container's logs
+    /// Print the logs of a container, or of a whole workload
     #[command(after_help = "Examples:
-  copepod logs deployment/web --follow
+  copepod logs deployment/web --all-pods --follow
+  copepod logs -l app=web --since 12h --grep 'status=5'
   copepod logs web-0 --previous --tail 50")]
     Logs(logs::Logs),
     /// Run a command in a container
@@ -82,6 +94,8 @@ pub enum OperatorCommand {
     #[command(after_help = "Examples:\n  copepod port-forward service/web 8080:80")]
     PortForward(port_forward::PortForward),
     /// Copy files to or from a container
+    ///
+    /// The container needs `tar` in its PATH, and `test` to copy files into it.
     #[command(after_help = "Examples:
   copepod cp web-0:/data/report.csv report.csv
   copepod cp ./site web-0:/srv/site")]
@@ -106,6 +120,8 @@ pub async fn run(verb: OperatorCommand, client: &Client, namespace: Option<&str>
         OperatorCommand::Diff(diff) => history::diff(diff, client, namespace).await,
         OperatorCommand::Undo(undo) => undo::run(undo, client, scope).await,
         OperatorCommand::Why(why) => why::run(why, client, scope).await,
+        OperatorCommand::Create(create) => create::run(create, client, namespace).await,
+        OperatorCommand::Events(events) => get::events(events, client, namespace).await,
         OperatorCommand::Get(get) => get::run(get, client, namespace).await,
         OperatorCommand::Describe(describe) => describe::run(describe, client, namespace).await,
         OperatorCommand::Delete(delete) => delete::run(delete, client, namespace).await,

@@ -103,7 +103,7 @@ pub async fn last_words(client: &Client, namespace: &str, pod: &Value) -> String
     let params =
         LogParams { container: Some(container.to_owned()), tail_lines: Some(LAST_LINES), ..Default::default() };
     // Without permission to read logs, the rest of the message is still useful.
-    let Ok(Ok(mut log)) = client.api::<Pod>(namespace).logs(name, &params).await else { return String::new() };
+    let Ok(Ok(mut log)) = client.api::<Pod>(namespace).logs(name, &params, &[]).await else { return String::new() };
     let mut words = String::new();
     while let Some(line) = log.line().await {
         words.push_str("\n  ");
@@ -178,12 +178,18 @@ pub fn pod_waits(pod: &Value) -> Option<(String, bool)> {
     Some(("is not ready yet".to_owned(), false))
 }
 
+/// When an event happened last. Its two APIs have different fields for that.
+pub fn event_time(event: &Value) -> Option<copepod_api::Timestamp> {
+    let fields = ["/series/lastObservedTime", "/lastTimestamp", "/eventTime", "/metadata/creationTimestamp"];
+    fields.into_iter().find_map(|field| event.pointer(field)?.as_str()?.parse().ok())
+}
+
 /// The events of an object, oldest first.
 pub async fn events_of(client: &Client, object: &Value) -> CliResult<Vec<Value>> {
     let selector = ListParams::default().fields(&format!("involvedObject.uid={}", text(&object["metadata"]["uid"])));
     let mut events =
         client.api::<Event>(object["metadata"]["namespace"].as_str().unwrap_or("default")).list(selector).await?;
-    events.sort_by_key(|event| text(&event["lastTimestamp"]).to_owned());
+    events.sort_by_key(event_time);
     Ok(events)
 }
 

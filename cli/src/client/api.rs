@@ -34,6 +34,8 @@ pub struct Api<'a> {
     client: &'a Client,
     collection: Request,
     accept: &'static str,
+    /// Parameters of every request, which kube-core has no field for.
+    query: &'static [(&'static str, &'static str)],
 }
 
 impl Client {
@@ -55,19 +57,20 @@ impl Client {
     }
 
     fn api_at(&self, path: String) -> Api<'_> {
-        Api { client: self, collection: Request::new(path), accept: JSON }
+        Api { client: self, collection: Request::new(path), accept: JSON, query: &[] }
     }
 }
 
 impl<'a> Api<'a> {
-    /// Reads return `Table`s, which is how the server formats objects for people.
-    pub fn tables(self) -> Api<'a> {
-        Api { accept: TABLE, ..self }
+    /// Reads return `Table`s, which is how the server formats objects for people. A row has its object's metadata, or
+    /// all of it.
+    pub fn tables(self, with_objects: bool) -> Api<'a> {
+        Api { accept: TABLE, query: if with_objects { &[("includeObject", "Object")] } else { &[] }, ..self }
     }
 
-    /// Reads return the state at a moment of the history.
-    pub fn at(self, moment: &str) -> Api<'a> {
-        Api { collection: Request::new(format!("/copepod/v1/at/{}{}", segment(moment), self.collection())), ..self }
+    /// Reads return what the history has: the state `at` a moment, or the objects `deleted-since` then.
+    pub fn past(self, view: &str, moment: &str) -> Api<'a> {
+        Api { collection: Request::new(format!("/copepod/v1/{view}/{}{}", segment(moment), self.collection())), ..self }
     }
 
     pub fn collection(&self) -> &str {
@@ -91,8 +94,12 @@ impl<'a> Api<'a> {
         self.list(ListParams::default()).await
     }
 
-    /// All items of a list, read page by page.
     pub async fn list(&self, params: ListParams) -> CliResult<Vec<Value>> {
+        Ok(self.list_with_version(params).await?.0)
+    }
+
+    /// All items of a list, read page by page, and its `resourceVersion`.
+    pub async fn list_with_version(&self, params: ListParams) -> CliResult<(Vec<Value>, String)> {
         let (mut params, mut items) = (params.limit(PAGE_ITEMS), Vec::new());
         loop {
             let mut list = self.page(&params).await??;
@@ -101,7 +108,7 @@ impl<'a> Api<'a> {
             }
             match list["metadata"]["continue"].as_str().filter(|text| !text.is_empty()) {
                 Some(next) => params = params.continue_token(next),
-                None => return Ok(items),
+                None => return Ok((items, text(&list["metadata"]["resourceVersion"]).to_owned())),
             }
         }
     }
@@ -140,8 +147,13 @@ impl<'a> Api<'a> {
         self.send(self.collection.delete(&segment(name), params)).await
     }
 
-    pub async fn logs(&self, pod: &str, params: &LogParams) -> CliResult<Result<ResponseReader, Status>> {
-        self.client.open(accepting(self.collection.logs(&segment(pod), params), "*/*")?).await
+    pub async fn logs(
+        &self,
+        pod: &str,
+        params: &LogParams,
+        query: &[(&str, &str)],
+    ) -> CliResult<Result<ResponseReader, Status>> {
+        self.client.open(accepting(self.collection.logs(&segment(pod), params), "*/*", query)?).await
     }
 
     /// The changes after a `resourceVersion`.
@@ -152,7 +164,7 @@ impl<'a> Api<'a> {
     }
 
     async fn send(&self, request: Built) -> CliResult<ObjectResult> {
-        self.client.execute(accepting(request, self.accept)?).await
+        self.client.execute(accepting(request, self.accept, self.query)?).await
     }
 }
 
@@ -169,7 +181,8 @@ impl ApiWatch<'_> {
     pub async fn next(&mut self) -> CliResult<(Value, bool)> {
         loop {
             let Some((events, opened)) = &mut self.open else {
-                let request = accepting(self.api.collection.watch(&self.params, &self.version), self.api.accept)?;
+                let request =
+                    accepting(self.api.collection.watch(&self.params, &self.version), self.api.accept, self.api.query)?;
                 self.open = Some((self.api.client.open(request).await??, Instant::now()));
                 continue;
             };
@@ -195,8 +208,13 @@ impl ApiWatch<'_> {
     }
 }
 
-fn accepting(request: Built, accept: &'static str) -> CliResult<http::Request<Bytes>> {
+fn accepting(request: Built, accept: &'static str, query: &[(&str, &str)]) -> CliResult<http::Request<Bytes>> {
     let mut request = request.context("invalid request")?.map(Bytes::from);
+    for (name, value) in query {
+        let separator = if request.uri().query().is_some() { '&' } else { '?' };
+        let uri = format!("{}{separator}{name}={}", request.uri(), segment(value));
+        *request.uri_mut() = uri.parse().context("invalid request")?;
+    }
     request.headers_mut().insert(header::ACCEPT, HeaderValue::from_static(accept));
     Ok(request)
 }

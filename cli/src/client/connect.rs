@@ -9,7 +9,10 @@ use std::{
 use k8s_openapi::api::core::v1::Namespace;
 use tokio::time::timeout;
 
-use super::{Client, kubeconfig};
+use super::{
+    Client,
+    kubeconfig::{self, RestConfig},
+};
 use crate::{
     error::{CliError, CliResult, ErrorContext},
     os::write_private,
@@ -29,17 +32,56 @@ pub struct Global {
     /// Kubeconfig context to use
     #[arg(long, global = true)]
     pub context: Option<String>,
+    /// URL of the API server, instead of the kubeconfig's
+    #[arg(long, short, global = true, value_name = "URL")]
+    pub server: Option<String>,
+    /// Bearer token, instead of the kubeconfig's credentials
+    #[arg(long, global = true)]
+    pub token: Option<String>,
+    /// CA certificate of the cluster; with --server and --token, no kubeconfig is needed
+    #[arg(long, global = true, value_name = "FILE")]
+    pub certificate_authority: Option<PathBuf>,
     /// Namespace to use [default: the context's namespace, or "default"]
     #[arg(long, short, global = true)]
     pub namespace: Option<String>,
 }
 
+impl Global {
+    fn applied_to(&self, mut access: RestConfig) -> CliResult<RestConfig> {
+        if let Some(server) = &self.server {
+            let scheme = if server.contains("://") { "" } else { "https://" };
+            let (address, host) = kubeconfig::address(&format!("{scheme}{server}"))?;
+            // A tls-server-name stays; otherwise the name was the former host.
+            if access.address.trim_start_matches('[').starts_with(&access.tls_server_name) {
+                access.tls_server_name = host;
+            }
+            access.address = address;
+        }
+        if let Some(path) = &self.certificate_authority {
+            access.authority_pem = std::fs::read_to_string(path).context(path.display())?;
+        }
+        if let Some(token) = &self.token {
+            // The server would prefer a certificate, and so grant other permissions than were asked for.
+            (access.client, access.token) = (None, Some(token.trim().to_owned()));
+        }
+        Ok(access)
+    }
+}
+
 pub async fn connect(global: &Global) -> CliResult<Client> {
-    let path = find(global.kubeconfig.as_deref())?;
-    let open = || Client::new(kubeconfig::read(&path, global.context.as_deref())?);
+    let is_complete = global.server.is_some() && global.token.is_some() && global.certificate_authority.is_some();
+    if is_complete && global.kubeconfig.is_none() && global.context.is_none() {
+        return Client::new(global.applied_to(RestConfig::default())?);
+    }
+    let path = find(global.kubeconfig.as_deref()).map_err(|failure| match global.server {
+        Some(_) => failure.hint("without one, pass --server, --token and --certificate-authority"),
+        None => failure,
+    })?;
+    let open = || Client::new(global.applied_to(kubeconfig::read(&path, global.context.as_deref())?)?);
     let client = open()?;
     // A kubeconfig names one server. For the local cluster, the other servers are known too.
-    if path != paths::lab_kubeconfig() || timeout(LOCAL_CONNECT_MAX, client.is_reachable()).await == Ok(true) {
+    let is_local = path == paths::lab_kubeconfig() && global.server.is_none();
+    if !is_local || timeout(LOCAL_CONNECT_MAX, client.is_reachable()).await == Ok(true) {
         return Ok(client);
     }
     choose_lab_server().await?;

@@ -11,7 +11,7 @@ use serde::Deserialize;
 use crate::error::{CliError, CliResult, ErrorContext};
 
 /// Address and credentials of one cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RestConfig {
     /// `host:port`.
     pub address: String,
@@ -136,7 +136,7 @@ fn parse(text: &str, beside: &Path, context: Option<&str>) -> CliResult<RestConf
 }
 
 /// Splits `https://host[:port]` into `host:port` and the host.
-fn address(server: &str) -> CliResult<(String, String)> {
+pub fn address(server: &str) -> CliResult<(String, String)> {
     let uri: http::Uri = server.parse().context(format_args!("invalid server URL {server:?}"))?;
     if uri.scheme_str() != Some("https") {
         return Err(CliError::new(format!("server URL {server:?} must start with https://")));

@@ -1,23 +1,80 @@
 //! Resolves arguments to pods: `web-1`, `pod/web-1`, or `deployment/web` and `service/web` for one of their pods.
 
-use k8s_openapi::api::core::v1::Pod;
-use kube_core::params::ListParams;
-use serde_json::Value;
+use k8s_openapi::{
+    api::{batch::v1::Job, core::v1::Pod},
+    apimachinery::pkg::apis::meta::v1::LabelSelector,
+};
+use kube_core::{Selector, params::ListParams};
+use serde_json::{Value, json};
 
 use crate::{
-    client::{Client, rest_mapper::RestMapper},
+    client::{
+        Client,
+        rest_mapper::{RestMapper, built_in_named},
+    },
     error::{CliError, CliResult},
+    output::text,
+    workloads::is_owned_by,
 };
+
+const JOB_NAME: &str = "batch.kubernetes.io/job-name";
+
+/// The pods of an object.
+pub struct PodSelection {
+    pub params: ListParams,
+    /// No label names a CronJob, so its pods are known by their Jobs: its own name, and those of the Jobs it has now.
+    cron_job: Option<(String, Vec<String>)>,
+}
+
+impl PodSelection {
+    pub fn labelled(selector: &str) -> PodSelection {
+        PodSelection { params: ListParams::default().labels(selector), cron_job: None }
+    }
+
+    pub fn named(name: &str) -> PodSelection {
+        PodSelection { params: ListParams::default().fields(&format!("metadata.name={name}")), cron_job: None }
+    }
+
+    pub async fn of(what: &str, client: &Client, namespace: &str) -> CliResult<PodSelection> {
+        let (of, name) = what.split_once('/').unwrap_or(("pod", what));
+        let kind = RestMapper::new(client).kind_for(of).await?;
+        if kind.plural == "pods" {
+            return Ok(PodSelection::named(name));
+        }
+        let object = client.api_of(kind, namespace).get(name).await??;
+        if kind.plural != "cronjobs" {
+            let selector = selector_of(&object).ok_or_else(|| CliError::new(format!("{what} has no pods")))?;
+            return Ok(PodSelection::labelled(&selector));
+        }
+        let jobs = client.api::<Job>(namespace).all().await?;
+        let own =
+            jobs.iter().filter(|job| is_owned_by(job, &object)).map(|job| text(&job["metadata"]["name"]).to_owned());
+        Ok(PodSelection { cron_job: Some((name.to_owned(), own.collect())), ..PodSelection::labelled(JOB_NAME) })
+    }
+
+    /// For a pod that `params` selects.
+    pub fn has(&self, pod: &Value) -> bool {
+        let Some((name, jobs)) = &self.cron_job else { return true };
+        let job = text(&pod["metadata"]["labels"][JOB_NAME]);
+        // A scheduled Job is named after its minute since 1970.
+        let is_scheduled =
+            |(prefix, minute): (&str, &str)| prefix == name && minute.len() == 8 && minute.parse::<u32>().is_ok();
+        jobs.iter().any(|own| own == job) || job.rsplit_once('-').is_some_and(is_scheduled)
+    }
+}
 
 /// The name of the pod that `what` names, or of one that it selects, preferably a running one.
 pub async fn one(what: &str, client: &Client, namespace: &str) -> CliResult<String> {
-    let Some((of, name)) = what.split_once('/') else { return Ok(what.to_owned()) };
-    let kind = RestMapper::new(client).kind_for(of).await?;
-    if kind.plural == "pods" {
+    let (of, name) = what.split_once('/').unwrap_or(("pod", what));
+    if built_in_named(of).is_some_and(|kind| kind.plural == "pods") {
         return Ok(name.to_owned());
     }
-    let object = client.api_of(kind, namespace).get(name).await??;
-    let pods = selected(&object, client, namespace).await?;
+    let selection = PodSelection::of(what, client, namespace).await?;
+    let mut pods = client.api::<Pod>(namespace).list(selection.params.clone()).await?;
+    pods.retain(|pod| selection.has(pod));
+    if selection.cron_job.is_some() {
+        pods.sort_by_key(|pod| std::cmp::Reverse(text(&pod["metadata"]["creationTimestamp"]).to_owned()));
+    }
     let chosen = pods.iter().find(|pod| pod["status"]["phase"] == "Running").or(pods.first());
     let name = chosen.and_then(|pod| pod["metadata"]["name"].as_str());
     let name = name.ok_or_else(|| CliError::new(format!("{what} has no pods")))?;
@@ -29,11 +86,36 @@ pub async fn one(what: &str, client: &Client, namespace: &str) -> CliResult<Stri
 
 /// The pods that a workload or service selects.
 pub async fn selected(object: &Value, client: &Client, namespace: &str) -> CliResult<Vec<Value>> {
-    let labels = object["spec"]["selector"].get("matchLabels").unwrap_or(&object["spec"]["selector"]);
-    let labels = labels.as_object().into_iter().flatten();
-    let selector: Vec<_> = labels.map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default())).collect();
-    if selector.is_empty() {
-        return Ok(Vec::new());
+    let Some(selector) = selector_of(object) else { return Ok(Vec::new()) };
+    client.api::<Pod>(namespace).list(ListParams::default().labels(&selector)).await
+}
+
+fn selector_of(object: &Value) -> Option<String> {
+    let selector = &object["spec"]["selector"];
+    let is_plain = selector.as_object()?.values().all(Value::is_string);
+    let selector = if is_plain { json!({"matchLabels": selector}) } else { selector.clone() };
+    let selector = Selector::try_from(serde_json::from_value::<LabelSelector>(selector).ok()?).ok()?;
+    Some(selector.to_string()).filter(|text| !text.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn selectors_of_services_and_workloads_are_read_whole() {
+        let of = |selector: Value| selector_of(&json!({"spec": {"selector": selector}}));
+        assert_eq!(of(json!({"app": "web"})).as_deref(), Some("app=web"));
+        let tier = json!([{"key": "tier", "operator": "NotIn", "values": ["db"]}]);
+        let both = json!({"matchLabels": {"app": "web"}, "matchExpressions": tier});
+        assert_eq!(of(both).as_deref(), Some("app=web,tier notin (db)"));
+        assert_eq!([of(json!({})), of(Value::Null)], [None, None]);
     }
-    client.api::<Pod>(namespace).list(ListParams::default().labels(&selector.join(","))).await
+
+    #[test]
+    fn a_cron_job_has_the_pods_of_its_jobs_only() {
+        let own = PodSelection { cron_job: Some(("mail".into(), vec!["manual".into()])), ..PodSelection::labelled("") };
+        let has = |job| own.has(&json!({"metadata": {"labels": {JOB_NAME: job}}}));
+        assert_eq!(["mail-29970000", "manual", "mail-2", "mail-daily-29970000"].map(has), [true, true, false, false]);
+    }
 }

@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::{
     client::{Client, ObjectResult},
     error::CliResult,
-    output::{list, with_progress},
+    output::{field_lines, list, text, with_progress},
     targets::label_of,
 };
 
@@ -31,9 +31,10 @@ fn is_counted(change: &Value) -> bool {
 pub fn lines(forecast: &Value, kinds: &[&'static Kind]) -> Vec<String> {
     let named = list(&forecast["changes"]).iter().filter(|change| !is_counted(change));
     let line = |change: &Value| {
-        format!("{} would be {}", label_of(change, kinds), change["change"].as_str().unwrap_or_default())
+        let what = change["outcome"].as_str().unwrap_or(text(&change["change"]));
+        [format!("{} would be {what}", label_of(change, kinds))].into_iter().chain(field_lines(&change["fields"]))
     };
-    let lines: Vec<String> = named.map(line).chain(pod_lines(forecast)).collect();
+    let lines: Vec<String> = named.flat_map(line).chain(pod_lines(forecast)).collect();
     if lines.is_empty() { vec!["nothing would change".to_owned()] } else { lines }
 }
 
@@ -69,12 +70,15 @@ mod tests {
     fn pods_are_counted_and_the_rest_is_named() {
         let pod = |what: &str, node: Option<&str>, waits: Option<&str>| json!({"group": "", "plural": "pods", "name": "x", "change": what, "node": node, "waits": waits});
         let forecast = json!({"settled": true, "changes": [
-            {"group": "apps", "plural": "deployments", "name": "web", "change": "changed"},
+            {"group": "apps", "plural": "deployments", "name": "web", "change": "changed",
+                "fields": [{"path": "spec.replicas", "before": 2, "after": 5}]},
             pod("created", Some("n1"), None), pod("created", Some("n2"), None), pod("created", Some("n1"), None),
             pod("created", None, Some("no room")), pod("deleted", Some("n1"), None),
         ]});
         let told = [
             "deployment.apps/web would be changed",
+            "  - spec.replicas: 2",
+            "  + spec.replicas: 5",
             "2 pods would start on n1",
             "1 pod would start on n2",
             "1 pod would end",

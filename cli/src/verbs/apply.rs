@@ -22,7 +22,8 @@ pub struct Apply {
     #[command(flatten)]
     options: ApplyOptions,
     /// Validate on the server and print the result, without changing anything
-    #[arg(long)]
+    #[arg(long, value_name = "WHERE", action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true,
+        default_value = "none", default_missing_value = "server", value_parser = crate::flags::is_dry_run())]
     dry_run: bool,
     /// Wait until workloads are ready and Jobs are complete; fail early if they cannot be
     #[arg(long, conflicts_with = "dry_run")]

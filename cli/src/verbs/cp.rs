@@ -66,7 +66,8 @@ pub async fn run(cp: Cp, client: &Client, namespace: &str) -> CliResult {
     match (pod_path(&cp.from), pod_path(&cp.to)) {
         (None, Some(to)) => {
             let (directory, name) = parent_and_name(&to.path)?;
-            let is_directory = remote_is_directory(client, &there(&to, &["test", "-d", &to.path], false)).await?;
+            let is_directory =
+                remote_is_directory(client, &there(&to, &["test", "-d", &to.path], false)).await.map_err(explained)?;
             let own = Path::new(&cp.from).file_name().map(|name| name.to_string_lossy().into_owned());
             let (directory, name) = match (is_directory, own) {
                 (true, Some(own)) => (to.path.clone(), own),
@@ -74,14 +75,24 @@ pub async fn run(cp: Cp, client: &Client, namespace: &str) -> CliResult {
             };
             upload(client, &there(&to, &["tar", "-xmf", "-", "-C", &directory], true), PathBuf::from(&cp.from), name)
                 .await
+                .map_err(explained)
         }
         (Some(from), None) => {
             let (directory, name) = parent_and_name(&from.path)?;
             let command = ["tar", "-cf", "-", "-C", &directory, &name];
-            download(client, &there(&from, &command, false), &name, PathBuf::from(&cp.to)).await
+            download(client, &there(&from, &command, false), &name, PathBuf::from(&cp.to)).await.map_err(explained)
         }
         _ => Err(CliError::new("one argument must be a local path and the other POD:PATH")),
     }
+}
+
+/// Many images have no programs besides their own.
+fn explained(failure: CliError) -> CliError {
+    let is_missing =
+        ["executable", "$PATH", "exit code 126", "exit code 127"].iter().any(|it| failure.message.contains(it));
+    let hint = "`copepod cp` runs `tar` in the container, and `test` to copy files into it; add them to the image, or use \
+                -c with another container that mounts the volume";
+    if is_missing { failure.hint(hint) } else { failure }
 }
 
 fn parent_and_name(path: &str) -> CliResult<(String, String)> {

@@ -36,6 +36,9 @@ pub struct Delete {
     /// Delete all objects of the type in the namespace
     #[arg(long)]
     all: bool,
+    /// Succeed if an object does not exist
+    #[arg(long)]
+    ignore_not_found: bool,
     /// Do not wait until the objects are gone
     #[arg(long)]
     no_wait: bool,
@@ -43,7 +46,8 @@ pub struct Delete {
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     grace_period: Option<u32>,
     /// Print the objects and volumes that would be deleted, without deleting them
-    #[arg(long)]
+    #[arg(long, value_name = "WHERE", action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true,
+        default_value = "none", default_missing_value = "server", value_parser = crate::flags::is_dry_run())]
     dry_run: bool,
 }
 
@@ -84,6 +88,7 @@ pub async fn run(delete: Delete, client: &Client, namespace: Option<&str>) -> Cl
                 target.uid = uid.map(str::to_owned);
                 println!("{} {outcome}", label(target.kind, &target.name));
             }
+            Err(status) if status.code() == 404 && delete.ignore_not_found => (),
             Err(status) if status.code() == 404 && !delete.sources.is_empty() => {
                 println!("{} was not there", label(target.kind, &target.name));
             }

@@ -134,7 +134,7 @@ async fn empty(drain: &Drain, client: &Client, node: &str, is_last: bool) -> Cli
                 _ => "is terminating".to_owned(),
             };
             if told.get(&name) != Some(&why) {
-                eprintln!("pod {name} {why}");
+                eprintln!("pod {name} {}", crate::output::plain(&why));
                 told.insert(name.clone(), why.clone());
             }
             waits.push(format!("pod {name} {why}"));
@@ -167,21 +167,27 @@ fn owner(pod: &Value) -> Option<&Value> {
     owners.iter().find(|owner| owner["controller"] == true)
 }
 
+/// What evicting these pods loses for good, each with the flag that allows it.
+pub fn losses(pods: &[Value]) -> Vec<(&'static str, String)> {
+    let has_data =
+        |pod: &Value| pod["spec"]["volumes"].as_array().into_iter().flatten().any(|it| it["emptyDir"].is_object());
+    let loss = |flag, what: &str, chosen: &dyn Fn(&Value) -> bool| {
+        let names: Vec<String> = pods.iter().filter(|pod| chosen(pod)).map(named).collect();
+        (!names.is_empty()).then(|| (flag, format!("these pods {what}: {}", names.join(", "))))
+    };
+    let alone = loss("--force", "have no controller to recreate them", &|pod| owner(pod).is_none());
+    alone
+        .into_iter()
+        .chain(loss("--delete-emptydir-data", "would lose the data in their emptyDir volumes", &has_data))
+        .collect()
+}
+
 fn check(drain: &Drain, pods: &[Value]) -> CliResult {
-    let names = |chosen: &dyn Fn(&&Value) -> bool| pods.iter().filter(chosen).map(named).collect::<Vec<_>>().join(", ");
-    let alone = names(&|pod| owner(pod).is_none());
-    if !alone.is_empty() && !drain.force {
-        return Err(CliError::new(format!("these pods have no controller to recreate them: {alone}"))
-            .hint("pass --force to delete them anyway"));
+    let is_allowed = |flag: &str| if flag == "--force" { drain.force } else { drain.delete_emptydir_data };
+    match losses(pods).into_iter().find(|(flag, _)| !is_allowed(flag)) {
+        Some((flag, why)) => Err(CliError::new(why).hint(format!("pass {flag} to evict them anyway"))),
+        None => Ok(()),
     }
-    let with_data = names(&|pod| {
-        pod["spec"]["volumes"].as_array().into_iter().flatten().any(|volume| !volume["emptyDir"].is_null())
-    });
-    if !with_data.is_empty() && !drain.delete_emptydir_data {
-        return Err(CliError::new(format!("these pods would lose the data in their emptyDir volumes: {with_data}"))
-            .hint("pass --delete-emptydir-data to evict them anyway"));
-    }
-    Ok(())
 }
 
 /// Has a replacement for the pod created first, and says what that waits for.

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use crate::{
     client::{Client, rest_mapper::other_kinds},
-    error::{CliResult, unanswered},
+    error::{CliError, CliResult, unanswered},
     manifests::{self, ObjectManifest, short, sources::ManifestSources},
     output::{self, field_lines, list, printable, time},
     targets::{self, label_in},
@@ -50,7 +50,7 @@ pub struct DiffArgs {
     subject: Subject,
     /// Past state to compare with: a duration ago (10m), a time (2030-01-31T14:00:00Z) or a transaction number
     #[arg(long, value_name = "MOMENT")]
-    at: String,
+    at: Option<String>,
 }
 
 impl Subject {
@@ -131,8 +131,12 @@ pub async fn history(history: HistoryArgs, client: &Client, namespace: Option<&s
 }
 
 pub async fn diff(diff: DiffArgs, client: &Client, namespace: Option<&str>) -> CliResult {
+    let at = diff.at.ok_or_else(|| {
+        CliError::new("--at is required: `copepod diff` compares the cluster with its past")
+            .hint("to compare manifests with the cluster, as `kubectl diff` does, run `copepod plan -f`")
+    })?;
     let mut question = diff.subject.question(client, namespace).await?;
-    question["at"] = diff.at.into();
+    question["at"] = at.into();
     let Some(answer) = diff.subject.ask(client, "diff", &question).await? else { return Ok(()) };
     let (kinds, usual) = (other_kinds(client).await, printable(&question["namespace"]));
     for change in list(&answer["changes"]) {

@@ -1,6 +1,6 @@
 //! `copepod plan`: forecasts the result of applying manifests or of a drain, including the nodes of new pods. Nothing is changed.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use clap::Args;
 use copepod_api::Kind;
@@ -10,6 +10,7 @@ use crate::{
     client::Client,
     error::{CliResult, refused},
     manifests::{self, ObjectManifest, sources::ManifestSources},
+    output::text,
     transactions::{
         ApplyOptions, CheckedParts, MANAGER, Transactions, forecast, kinds_of, one_by_one, print_warnings,
         volumes::DeletedVolumes,
@@ -35,7 +36,14 @@ pub async fn run(plan: PlanArgs, client: &Client, namespace: Option<&str>) -> Cl
     if !plan.drain.is_empty() {
         let objects = drain_objects(client, &plan.drain).await?;
         let txn = json!({"manager": MANAGER, "objects": objects});
-        let forecast = forecast::ask(client, txn.to_string()).await??;
+        let mut forecast = forecast::ask(client, txn.to_string()).await??;
+        let changes = forecast["changes"].as_array_mut().into_iter().flatten();
+        changes.filter(|change| change["plural"] == "nodes").for_each(|node| node["outcome"] = "cordoned".into());
+        if plan.output.is_none() {
+            for pod in objects.iter().filter(|object| object["plural"] == "pods") {
+                println!("pod {}/{} would be evicted", text(&pod["namespace"]), text(&pod["name"]));
+            }
+        }
         print(&plan, forecast, &DeletedVolumes::of_objects(client, &objects).await, &[]);
         return Ok(());
     }
@@ -53,7 +61,7 @@ pub async fn run(plan: PlanArgs, client: &Client, namespace: Option<&str>) -> Cl
         Some((transactions, checked)) => {
             let kinds = transactions.kinds().await;
             print_warnings(&checked.results, &kinds);
-            let forecast = transactions.forecast(&checked).await?.map(|forecast| with_pruned(forecast, &checked));
+            let forecast = transactions.forecast(&checked).await?.map(|forecast| with_results(forecast, &checked));
             let forecast = forecast.unwrap_or_else(|status| {
                 eprintln!("warning: indirect changes, such as pods, are not shown: {}", status.message());
                 direct_changes(checked)
@@ -92,15 +100,23 @@ async fn drain_objects(client: &Client, nodes: &[String]) -> CliResult<Vec<Value
         json!({"plural": "pods", "version": "v1", "namespace": namespace, "name": name, "delete": {}})
     };
     let pods = super::drain::look_ahead(client, nodes).await?;
+    for (flag, why) in super::drain::losses(&pods) {
+        eprintln!("warning: {why}; the drain requires {flag}");
+    }
     Ok(nodes.iter().map(cordon).chain(pods.into_iter().map(evict)).collect())
 }
 
-/// Marks what is pruned, as opposed to what follows from that.
-fn with_pruned(mut forecast: Value, checked: &CheckedParts) -> Value {
+/// Adds what only the dry run knows: the changed fields, and what is pruned as opposed to what follows from that.
+fn with_results(mut forecast: Value, checked: &CheckedParts) -> Value {
     let place = |change: &Value| ["group", "plural", "namespace", "name"].map(|field| change[field].to_string());
-    let pruned: BTreeSet<_> = checked.results.iter().filter(|it| it["change"] == "deleted").map(place).collect();
-    let changes = forecast["changes"].as_array_mut().into_iter().flatten();
-    changes.filter(|change| pruned.contains(&place(change))).for_each(|change| change["pruned"] = true.into());
+    let results: BTreeMap<_, _> = checked.results.iter().map(|result| (place(result), result)).collect();
+    for change in forecast["changes"].as_array_mut().into_iter().flatten() {
+        match results.get(&place(change)) {
+            Some(result) if result["change"] == "deleted" => change["pruned"] = true.into(),
+            Some(result) if result["fields"].is_array() => change["fields"] = result["fields"].clone(),
+            _ => (),
+        }
+    }
     forecast
 }
 

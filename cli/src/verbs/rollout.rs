@@ -6,7 +6,10 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use k8s_openapi::api::{apps::v1::ReplicaSet, core::v1::Pod};
+use k8s_openapi::api::{
+    apps::v1::{ControllerRevision, ReplicaSet},
+    core::v1::Pod,
+};
 use kube_core::params::ListParams;
 use serde_json::{Value, json};
 
@@ -14,9 +17,9 @@ use crate::{
     client::{Api, Client},
     error::{CliError, CliResult},
     flags::duration,
-    output,
+    output::{self, text},
     targets::{self, label},
-    workloads::{REVISION, is_owned_by, last_words, past_deadline, pod_waits, waits_for},
+    workloads::{REVISION, is_owned_by, is_unseen, last_words, own_delay, past_deadline, pod_waits},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -49,7 +52,7 @@ pub enum RolloutCommand {
 
 #[derive(Args)]
 pub struct RolloutTarget {
-    /// deployment/NAME, or TYPE followed by a name
+    /// A Deployment, StatefulSet or DaemonSet, as TYPE/NAME or TYPE NAME
     #[arg(required = true)]
     what: Vec<String>,
 }
@@ -72,16 +75,17 @@ pub struct Undo {
     to_revision: Option<u64>,
 }
 
-struct Deployment<'a> {
+struct Workload<'a> {
     client: &'a Client,
     namespace: &'a str,
+    kind: &'a str,
     api: Api<'a>,
     name: String,
     label: String,
 }
 
 pub async fn run(rollout: RolloutCommand, client: &Client, namespace: &str) -> CliResult {
-    let of = |of| Deployment::named(of, client, namespace);
+    let of = |of| Workload::named(of, client, namespace);
     match rollout {
         RolloutCommand::Status(status) => of(&status.of).await?.status(status.timeout).await,
         RolloutCommand::Restart(what) => of(&what).await?.restart().await,
@@ -92,15 +96,15 @@ pub async fn run(rollout: RolloutCommand, client: &Client, namespace: &str) -> C
     }
 }
 
-impl<'a> Deployment<'a> {
-    async fn named(of: &RolloutTarget, client: &'a Client, namespace: &'a str) -> CliResult<Deployment<'a>> {
+impl<'a> Workload<'a> {
+    async fn named(of: &RolloutTarget, client: &'a Client, namespace: &'a str) -> CliResult<Workload<'a>> {
         let (kind, name) = targets::one(client, &of.what).await?;
-        if kind.plural != "deployments" {
+        if kind.group != "apps" || !["Deployment", "StatefulSet", "DaemonSet"].contains(&&*kind.name) {
             return Err(CliError::new(format!("`copepod rollout` does not support {}", kind.plural))
-                .hint("it supports only Deployments"));
+                .hint("it supports Deployments, StatefulSets and DaemonSets"));
         }
         let (api, label) = (client.api_of(kind, namespace), label(kind, &name));
-        Ok(Deployment { client, namespace, api, name, label })
+        Ok(Workload { client, namespace, kind: &kind.name, api, name, label })
     }
 
     async fn read(&self) -> CliResult<Value> {
@@ -111,16 +115,16 @@ impl<'a> Deployment<'a> {
         Ok(self.api.merge(&self.name, &patch).await??)
     }
 
-    /// The ReplicaSets of the deployment with their revisions, oldest first.
-    async fn revisions(&self, deployment: &Value) -> CliResult<Vec<(u64, Value)>> {
-        let revision = |set: &Value| set["metadata"]["annotations"][REVISION].as_str()?.parse().ok();
-        let own = self
-            .client
-            .api::<ReplicaSet>(self.namespace)
-            .all()
-            .await?
-            .into_iter()
-            .filter(|it| is_owned_by(it, deployment));
+    /// The ReplicaSets or ControllerRevisions of the workload with their numbers, oldest first.
+    async fn revisions(&self, workload: &Value) -> CliResult<Vec<(u64, Value)>> {
+        let api = match self.kind {
+            "Deployment" => self.client.api::<ReplicaSet>(self.namespace),
+            _ => self.client.api::<ControllerRevision>(self.namespace),
+        };
+        let revision = |it: &Value| {
+            it["revision"].as_u64().or_else(|| text(&it["metadata"]["annotations"][REVISION]).parse().ok())
+        };
+        let own = api.all().await?.into_iter().filter(|it| is_owned_by(it, workload));
         let mut sets: Vec<(u64, Value)> = own.filter_map(|set| Some((revision(&set)?, set))).collect();
         sets.sort_by_key(|(revision, _)| *revision);
         Ok(sets)
@@ -130,29 +134,35 @@ impl<'a> Deployment<'a> {
         let began = Instant::now();
         let mut told = String::new();
         loop {
-            let deployment = self.read().await?;
-            if deployment["spec"]["paused"] == true {
+            let workload = self.read().await?;
+            if workload["spec"]["paused"] == true {
                 return Err(CliError::new(format!("{} is paused", self.label))
-                    .hint(format!("resume it with `copepod rollout resume deployment/{}`", self.name)));
+                    .hint(format!("resume it with `copepod rollout resume {}`", self.label)));
             }
-            let waits = match waits_for(&deployment) {
+            if workload["spec"]["updateStrategy"]["type"] == "OnDelete" {
+                return Err(CliError::new(format!(
+                    "{} has the update strategy OnDelete, and so no rollout",
+                    self.label
+                )));
+            }
+            let waits = match own_delay(self.kind, &workload) {
                 None => {
                     println!("{} is rolled out", self.label);
                     return Ok(());
                 }
-                Some(waits) => waits,
+                Some((_, waits)) => waits,
             };
-            let (pods, hopeless) = self.new_pods(&deployment).await?;
+            let (pods, hopeless) = self.new_pods(&workload).await?;
             let text = std::iter::once(waits).chain(pods).collect::<Vec<_>>().join("; ");
             if text != told {
-                eprintln!("{text}");
+                eprintln!("{}", output::plain(&text));
                 told = text.clone();
             }
             if let Some(hopeless) = hopeless {
                 return Err(CliError::new(format!("{} cannot be rolled out: {hopeless}", self.label))
-                    .hint(format!("roll back with `copepod rollout undo deployment/{}`", self.name)));
+                    .hint(format!("roll back with `copepod rollout undo {}`", self.label)));
             }
-            if let Some(message) = past_deadline(&deployment) {
+            if let Some(message) = past_deadline(&workload) {
                 return Err(CliError::new(format!("{} exceeded its progress deadline: {message}", self.label)));
             }
             if !timeout.is_zero() && began.elapsed() > timeout {
@@ -164,10 +174,14 @@ impl<'a> Deployment<'a> {
     }
 
     /// What the pods of the newest revision wait for, and the reason if one of them can never become ready.
-    async fn new_pods(&self, deployment: &Value) -> CliResult<(Vec<String>, Option<String>)> {
-        let Some((_, newest)) = self.revisions(deployment).await?.pop() else { return Ok((Vec::new(), None)) };
-        let hash = newest["metadata"]["labels"]["pod-template-hash"].as_str().unwrap_or_default();
-        let selector = ListParams::default().labels(&format!("pod-template-hash={hash}"));
+    async fn new_pods(&self, workload: &Value) -> CliResult<(Vec<String>, Option<String>)> {
+        // Until the controller has seen the change, the newest revision may be the broken one before it.
+        let newest = self.revisions(workload).await?.pop().filter(|_| !is_unseen(workload));
+        let Some((_, newest)) = newest else { return Ok((Vec::new(), None)) };
+        let key = if self.kind == "Deployment" { "pod-template-hash" } else { "controller-revision-hash" };
+        let (metadata, is_stateful) = (&newest["metadata"], self.kind == "StatefulSet");
+        let hash = text(if is_stateful { &metadata["name"] } else { &metadata["labels"][key] });
+        let selector = ListParams::default().labels(&format!("{key}={hash}"));
         // Pods grouped by reason, so the output has one line for each reason.
         let mut reasons: BTreeMap<String, Vec<String>> = BTreeMap::new();
         let mut hopeless = None;
@@ -202,9 +216,9 @@ impl<'a> Deployment<'a> {
     }
 
     async fn undo(&self, to: Option<u64>) -> CliResult {
-        let deployment = self.read().await?;
-        let mut revisions = self.revisions(&deployment).await?;
-        let current = deployment["metadata"]["annotations"][REVISION].as_str().and_then(|text| text.parse().ok());
+        let workload = self.read().await?;
+        let mut revisions = self.revisions(&workload).await?;
+        let current = current_revision(&workload, &revisions);
         let wanted = match to {
             Some(wanted) => revisions.into_iter().find(|(revision, _)| *revision == wanted),
             None => {
@@ -214,15 +228,18 @@ impl<'a> Deployment<'a> {
         };
         let Some((revision, set)) = wanted else {
             return Err(CliError::new(format!("{} has no such revision", self.label))
-                .hint(format!("`copepod rollout history deployment/{}` lists them", self.name)));
+                .hint(format!("`copepod rollout history {}` lists them", self.label)));
         };
-        let mut template = set["spec"]["template"].clone();
-        if let Some(labels) = template["metadata"]["labels"].as_object_mut() {
+        let mut template = template_of(&set).clone();
+        if let Some(fields) = template.as_object_mut() {
+            fields.remove("$patch");
+        }
+        if let Some(labels) = template.pointer_mut("/metadata/labels").and_then(Value::as_object_mut) {
             labels.remove("pod-template-hash");
         }
         // Fails if somebody has changed the template meanwhile. Changes of status and size do not matter.
         let patch = json!([
-            {"op": "test", "path": "/spec/template", "value": deployment["spec"]["template"]},
+            {"op": "test", "path": "/spec/template", "value": workload["spec"]["template"]},
             {"op": "replace", "path": "/spec/template", "value": template},
         ]);
         let path = format!("{}?fieldManager={}", self.api.path(&self.name), copepod_registry::ROLLBACK_MANAGER);
@@ -233,15 +250,16 @@ impl<'a> Deployment<'a> {
     }
 
     async fn history(&self) -> CliResult {
-        let deployment = self.read().await?;
-        let current = deployment["metadata"]["annotations"][REVISION].as_str().unwrap_or_default().to_owned();
+        let workload = self.read().await?;
+        let revisions = self.revisions(&workload).await?;
+        let current = current_revision(&workload, &revisions);
         let mut rows = vec![["REVISION", "IMAGES", "CHANGE-CAUSE"].map(str::to_owned)];
-        for (revision, set) in self.revisions(&deployment).await? {
-            let containers = set["spec"]["template"]["spec"]["containers"].as_array();
+        for (revision, set) in revisions {
+            let containers = template_of(&set)["spec"]["containers"].as_array();
             let images: Vec<&str> =
                 containers.into_iter().flatten().filter_map(|container| container["image"].as_str()).collect();
             let cause = set["metadata"]["annotations"][CHANGE_CAUSE].as_str().unwrap_or("<none>");
-            let mark = if revision.to_string() == current { "*" } else { "" };
+            let mark = if Some(revision) == current { "*" } else { "" };
             rows.push([format!("{revision}{mark}"), images.join(","), cause.to_owned()]);
         }
         print!("{}", output::table(&rows));
@@ -249,8 +267,22 @@ impl<'a> Deployment<'a> {
     }
 
     async fn pause(&self, paused: bool) -> CliResult {
+        if self.kind != "Deployment" {
+            return Err(CliError::new(format!("a {} cannot be paused or resumed; only a Deployment can", self.kind)));
+        }
         self.patch(json!({"spec": {"paused": if paused { json!(true) } else { Value::Null }}})).await?;
         println!("{} {}", self.label, if paused { "paused" } else { "resumed" });
         Ok(())
     }
+}
+
+/// Only a Deployment states it.
+fn current_revision(workload: &Value, revisions: &[(u64, Value)]) -> Option<u64> {
+    let stated = text(&workload["metadata"]["annotations"][REVISION]).parse().ok();
+    stated.or(revisions.last().map(|(revision, _)| *revision))
+}
+
+/// A ControllerRevision has the pod template in a patch.
+fn template_of(revision: &Value) -> &Value {
+    &revision.get("data").unwrap_or(revision)["spec"]["template"]
 }

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::{
     client::{Client, rest_mapper::RestMapper},
     error::CliResult,
-    output::text,
+    output::{say, text},
     targets::{self, label, pods},
     workloads::{events_of, is_owned_by},
 };
@@ -37,12 +37,12 @@ pub async fn run(why: Why, client: &Client, namespace: &str) -> CliResult {
         && let Some(job) = teller.newest_job(&object).await?
     {
         is_silent = false;
-        println!("its latest Job is {}", text(&job["metadata"]["name"]));
+        say!("its latest Job is {}", text(&job["metadata"]["name"]));
         let jobs = RestMapper::new(client).kind_for("jobs").await?;
         teller.tell_of(jobs, text(&job["metadata"]["name"]), &job).await?;
     }
     if is_silent {
-        println!("{} is not waiting for anything known to the control plane", label(kind, &name));
+        say!("{} is not waiting for anything known to the control plane", label(kind, &name));
     }
     Ok(())
 }
@@ -67,7 +67,7 @@ impl Teller<'_> {
         // Other sets have replaced such pods long ago.
         let is_counted = is_pod || &*kind.plural == "jobs";
         if let Some(pod) = pods.iter().find(|pod| is_counted && is_refused_by_node(pod)) {
-            println!("pod {}:", text(&pod["metadata"]["name"]));
+            say!("pod {}:", text(&pod["metadata"]["name"]));
             let status = &pod["status"];
             tell_with_hints(&[format!("{}: {}", text(&status["reason"]), text(&status["message"]))]);
             has_told = true;
@@ -75,14 +75,14 @@ impl Teller<'_> {
         let waiting = pods.iter().find(|pod| waits_for_node(pod));
         if let Some(pod) = waiting.filter(|_| !is_pod) {
             let name = text(&pod["metadata"]["name"]);
-            println!("pod {name} is not scheduled yet");
+            say!("pod {name} is not scheduled yet");
             let pods = RestMapper::new(self.client).kind_for("pods").await?;
             self.tell_reasons(pods, name).await?;
             has_told = true;
         }
         let own = states::waits(&kind.plural, object);
         if !own.is_empty() {
-            println!("{}:", label(kind, name));
+            say!("{}:", label(kind, name));
             tell_with_hints(&own);
             has_told = true;
         }
@@ -95,7 +95,7 @@ impl Teller<'_> {
         }
         let unmet = if is_pod { Vec::new() } else { conditions::unmet(object, &reasons) };
         if !unmet.is_empty() {
-            println!("{}:", label(kind, name));
+            say!("{}:", label(kind, name));
             tell_with_hints(&unmet);
             has_told = true;
         }
@@ -115,7 +115,7 @@ impl Teller<'_> {
         };
         let mut all = Vec::new();
         for (who, reasons) in answer["reasons"].as_object().into_iter().flatten() {
-            println!("{who}:");
+            say!("{who}:");
             let reasons = reasons.as_array().into_iter().flatten().filter_map(Value::as_str);
             let reasons: Vec<String> = reasons.map(str::to_owned).collect();
             tell_with_hints(&reasons);
@@ -150,7 +150,7 @@ impl Teller<'_> {
             // The scheduler says so if there is no such claim.
             let Ok(claim) = claim else { continue };
             if claim["status"]["phase"] != "Bound" {
-                println!("PVC {name} is not bound yet");
+                say!("PVC {name} is not bound yet");
                 has_told = true;
             }
             has_told |= !self.tell_reasons(claims, &name).await?.is_empty();
@@ -166,7 +166,7 @@ impl Teller<'_> {
         let messages = last.iter().map(|event| format!("{}: {}", text(&event["reason"]), text(&event["message"])));
         let messages: Vec<String> = messages.collect();
         if !messages.is_empty() {
-            println!("events:");
+            say!("events:");
             tell_with_hints(&messages);
         }
         Ok(!messages.is_empty())
@@ -181,9 +181,9 @@ impl Teller<'_> {
 }
 
 fn tell_with_hints(reasons: &[String]) {
-    reasons.iter().for_each(|reason| println!("  {reason}"));
-    hints::of(reasons).iter().for_each(|hint| println!("  hint: {hint}"));
-    hints::smaller_request(reasons).iter().for_each(|hint| println!("  hint: {hint}"));
+    reasons.iter().for_each(|reason| say!("  {reason}"));
+    hints::of(reasons).iter().for_each(|hint| say!("  hint: {hint}"));
+    hints::smaller_request(reasons).iter().for_each(|hint| say!("  hint: {hint}"));
 }
 
 fn waits_for_node(pod: &Value) -> bool {

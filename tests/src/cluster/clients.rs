@@ -1,5 +1,6 @@
 //! Third-party clients, at the versions of `tests/clients/requirements.txt`.
 
+mod daily_work;
 pub(crate) mod kube_rs;
 pub(crate) mod kubectl;
 

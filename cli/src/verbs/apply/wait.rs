@@ -76,7 +76,7 @@ pub async fn until_ready(client: &Client, manifests: &[ObjectManifest], timeout:
         let more = if delays.len() > 1 { format!(" (and {} more)", delays.len() - 1) } else { String::new() };
         let text = format!("{}: {}{more}", first.label(), worst.why);
         if text != told.1 && told.0.elapsed() > TELL_INTERVAL {
-            eprintln!("{text}");
+            eprintln!("{}", crate::output::plain(&text));
             told = (Instant::now(), text);
         }
         left = delays.into_iter().map(|(manifest, _)| manifest).collect();

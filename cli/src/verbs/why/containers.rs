@@ -8,6 +8,7 @@ use super::{claim_names, text};
 use crate::{
     client::{Client, ResponseReader},
     error::CliResult,
+    output::say,
     workloads::events_of,
 };
 
@@ -20,18 +21,18 @@ pub async fn tell(pods: &[Value], client: &Client, namespace: &str) -> CliResult
     let Some(pod) = ailing.next() else { return Ok(false) };
     let (name, events) = (text(&pod["metadata"]["name"]), events_of(client, pod).await?);
     for ContainerProblem { container, what, log, hint } in troubles(pod, &events) {
-        println!("pod {name}, container {container}:\n  {what}");
+        say!("pod {name}, container {container}:\n  {what}");
         if let Some(log) = log {
             let (container, previous) = (Some(container.to_owned()), log == Log::Previous);
             let params = LogParams { container, previous, tail_lines: Some(LAST_WORDS_MAX), ..LogParams::default() };
-            tell_last_words(client.api::<Pod>(namespace).logs(name, &params).await?.ok()).await;
+            tell_last_words(client.api::<Pod>(namespace).logs(name, &params, &[]).await?.ok()).await;
         }
-        println!("  hint: {hint}");
+        say!("  hint: {hint}");
     }
     match ailing.count() {
         0 => (),
-        1 => println!("1 more pod has problems"),
-        n => println!("{n} more pods have problems"),
+        1 => say!("1 more pod has problems"),
+        n => say!("{n} more pods have problems"),
     }
     Ok(true)
 }
@@ -41,12 +42,12 @@ async fn tell_last_words(log: Option<ResponseReader>) {
     let mut is_silent = true;
     while let Some(line) = log.line().await {
         if std::mem::take(&mut is_silent) {
-            println!("  last log lines:");
+            say!("  last log lines:");
         }
-        println!("    {}", String::from_utf8_lossy(&line));
+        say!("    {}", String::from_utf8_lossy(&line));
     }
     if is_silent {
-        println!("  the log is empty");
+        say!("  the log is empty");
     }
 }
 

@@ -69,7 +69,7 @@ fn custom_resources_come_with_their_definitions() {
     assert!(cluster.ok(&["complete", "--", "get", "cront"]).starts_with("crontabs\t"), "shells offer it");
     for name in ["crontab", "CronTab", "crontabs.files.example.com", "crontabs.v1.files.example.com"] {
         let said = cluster.ok(&["describe", name, "nightly", "-n", "ops"]);
-        assert!(said.contains("schedule: 0 3 * * *"), "{said}");
+        assert!(said.lines().any(|line| line.starts_with("  Schedule: ") && line.ends_with(" 0 3 * * *")), "{said}");
     }
     let said = cluster.ok(&[&["delete"][..], &all].concat());
     assert!(said.starts_with("crontab.files.example.com/nightly deleted\n"), "{said}");

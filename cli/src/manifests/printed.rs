@@ -1,0 +1,71 @@
+//! Makes a manifest of an object that `get -o yaml` has printed, so that it applies whether or not the object exists.
+
+use serde_json::Value;
+
+use crate::{output::list, workloads::REVISION};
+
+const SERVER_METADATA: [&str; 8] = [
+    "managedFields",
+    "uid",
+    "resourceVersion",
+    "generation",
+    "creationTimestamp",
+    "deletionTimestamp",
+    "deletionGracePeriodSeconds",
+    "selfLink",
+];
+
+/// Removes what the cluster has set and would reject or conflict with. A manifest that somebody wrote stays as it is: a
+/// `resourceVersion` or `uid` in it is a precondition.
+pub fn remove_server_fields(object: &mut Value) {
+    let metadata = &object["metadata"];
+    let managers = list(&metadata["managedFields"]);
+    if managers.is_empty() && !(metadata["uid"].is_string() && metadata["creationTimestamp"].is_string()) {
+        return;
+    }
+    let is_allocated = object["kind"] == "Service"
+        && object["spec"]["clusterIP"] != "None"
+        && !managers.is_empty()
+        && managers.iter().all(|it| it["fieldsV1"]["f:spec"]["f:clusterIP"].is_null());
+    let has_generated_selector = object["apiVersion"] == "batch/v1" && object["spec"]["manualSelector"] != true;
+    let mut remove = |parent: &str, fields: &[&str]| {
+        if let Some(map) = object.pointer_mut(parent).and_then(Value::as_object_mut) {
+            map.retain(|field, _| !fields.contains(&&**field));
+        }
+    };
+    remove("/metadata", &SERVER_METADATA);
+    remove("/metadata/annotations", &[REVISION, "deprecated.daemonset.template.generation"]);
+    remove("/spec/template/metadata/annotations", &[copepod_api::config_copies::PINS]);
+    if is_allocated {
+        remove("/spec", &["clusterIP", "clusterIPs"]);
+    }
+    if has_generated_selector {
+        remove("/spec", &["selector"]);
+        for labels in ["/metadata/labels", "/spec/template/metadata/labels"] {
+            remove(labels, &["controller-uid", "batch.kubernetes.io/controller-uid"]);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_what_the_cluster_has_set_is_removed() {
+        let cleaned = |mut object: Value| {
+            remove_server_fields(&mut object);
+            object
+        };
+        let service = |owned: Value| {
+            let metadata = json!({"name": "a", "uid": "u", "managedFields": [{"fieldsV1": {"f:spec": owned}}]});
+            json!({"kind": "Service", "metadata": metadata, "spec": {"clusterIP": "10.96.0.9"}})
+        };
+        assert_eq!(cleaned(service(json!({}))), json!({"kind": "Service", "metadata": {"name": "a"}, "spec": {}}));
+        assert_eq!(cleaned(service(json!({"f:clusterIP": {}})))["spec"]["clusterIP"], "10.96.0.9");
+        let guarded = json!({"metadata": {"name": "a", "resourceVersion": "7", "creationTimestamp": null}});
+        assert_eq!(cleaned(guarded.clone()), guarded);
+    }
+}

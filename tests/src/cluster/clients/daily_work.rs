@@ -1,0 +1,138 @@
+//! A day's work with `copepod` alone, by a user who has a token for one namespace.
+
+use std::{fs, process::Output};
+
+use serde_json::{Value, json};
+
+use crate::cluster::harness::{BUSYBOX, LabCluster, text};
+
+struct Member<'a> {
+    cluster: &'a LabCluster,
+    flags: Vec<String>,
+}
+
+impl Member<'_> {
+    fn arguments<'w>(&'w self, words: &'w str) -> Vec<&'w str> {
+        self.flags.iter().map(String::as_str).chain(words.split(' ')).collect()
+    }
+
+    fn run(&self, words: &str) -> Output {
+        self.cluster.try_run(&self.arguments(words))
+    }
+
+    #[track_caller]
+    fn ok(&self, words: &str) -> String {
+        self.cluster.ok(&self.arguments(words))
+    }
+
+    fn file(&self, content: impl ToString) -> String {
+        let path = self.cluster.directory().join("manifest.yaml");
+        fs::write(&path, content.to_string()).unwrap();
+        path.display().to_string()
+    }
+
+    #[track_caller]
+    fn apply(&self, manifest: impl ToString) -> String {
+        self.ok(&format!("apply -f {}", self.file(manifest)))
+    }
+}
+
+fn workload(kind: &str, name: &str, replicas: u32, script: &str) -> Value {
+    let container = json!({"name": "c", "image": BUSYBOX, "command": ["/bin/sh", "-c", script]});
+    let pod = json!({"terminationGracePeriodSeconds": 0, "containers": [container]});
+    let template = json!({"metadata": {"labels": {"app": name}}, "spec": pod});
+    let spec = json!({"replicas": replicas, "selector": {"matchLabels": {"app": name}}, "template": template});
+    json!({"apiVersion": "apps/v1", "kind": kind, "metadata": {"name": name}, "spec": spec})
+}
+
+#[test]
+fn a_member_of_one_namespace_needs_no_kubectl() {
+    let cluster = LabCluster::up(1, 2);
+    let admin = Member { cluster: &cluster, flags: Vec::new() };
+    admin.ok("create namespace shop");
+    admin.ok("create serviceaccount ada -n shop");
+    admin.ok("create rolebinding ada -n shop --clusterrole edit --serviceaccount shop:ada");
+    let token = admin.ok("create token ada -n shop");
+    let ada = Member { cluster: &cluster, flags: ["-n", "shop", "--token", token.trim()].map(String::from).to_vec() };
+    assert!(
+        cluster.fails(&["get", "nodes", "--token", token.trim()]).contains("Forbidden"),
+        "it replaces the certificate"
+    );
+
+    ada.ok("create secret generic db --from-literal a.b=x --dry-run=server");
+    assert_eq!(ada.ok("get secret db --ignore-not-found") + &ada.ok("delete secret db --ignore-not-found"), "");
+    ada.ok("create secret generic db --from-literal a.b=x");
+    assert_eq!(ada.ok(r"get secret db -o jsonpath={.data.a\.b}"), "eA==");
+
+    logs_are_merged(&ada);
+    own_commands_do_not_fail_an_apply(&ada);
+    the_last_crash_is_shown_without_escape_codes(&ada);
+}
+
+fn logs_are_merged(ada: &Member) {
+    const LINES: usize = 20_000;
+    let script = format!("busybox seq {LINES}; exec sleep 999");
+    ada.apply(workload("StatefulSet", "talk", 2, &script));
+    ada.ok("rollout status statefulset/talk --timeout 2m");
+    let followed = ada.cluster.directory().join("followed");
+    let mut follower = ada.cluster.command(&ada.arguments("logs -l app=talk -f"));
+    let mut follower = follower.stdout(fs::File::create(&followed).unwrap()).spawn().unwrap();
+    let n_followed = || fs::read_to_string(&followed).unwrap().lines().count();
+    ada.cluster.until("both pods have written", || n_followed() == 2 * LINES);
+
+    // Its successor has the same name.
+    ada.ok("delete pod talk-1");
+    ada.cluster.until("the new pod is followed", || n_followed() == 3 * LINES);
+    follower.kill().and_then(|()| follower.wait()).unwrap();
+    let of_pod = |all: &str, pod: &str| -> Vec<usize> {
+        all.lines().filter_map(|line| line.strip_prefix(&format!("[pod/{pod}/c] "))?.parse().ok()).collect()
+    };
+    for all in [fs::read_to_string(&followed).unwrap(), ada.ok("logs statefulset/talk --all-pods --since 1h")] {
+        assert!(of_pod(&all, "talk-0").into_iter().eq(1..=LINES));
+        assert!(of_pod(&all, "talk-1").into_iter().eq((1..=LINES).chain(1..=LINES)));
+    }
+    assert_eq!(ada.ok("logs -l app=talk --grep ^77$ --prefix=false"), "77\n77\n");
+    let timed = ada.ok("logs -l app=talk --gone --timestamps --prefix=false");
+    assert!(timed.lines().map(|line| line.split(' ').next()).is_sorted() && timed.lines().count() == 3 * LINES);
+    assert!(ada.ok("events --for pod/talk-0").contains("Started"));
+    assert!(ada.ok("describe pod talk-0").contains("running, started"));
+}
+
+fn own_commands_do_not_fail_an_apply(ada: &Member) {
+    for kind in ["Deployment", "StatefulSet"] {
+        let release = |number: u32| {
+            let mut release = workload(kind, "web", 1, &format!("exec sleep 99{number}"));
+            release["spec"]["template"]["metadata"]["annotations"] = json!({format!("release-{number}"): "x"});
+            release
+        };
+        for number in [1, 2] {
+            ada.apply(release(number));
+            ada.ok(&format!("rollout status {kind}/web"));
+        }
+        ada.ok(&format!("rollout undo {kind}/web"));
+        ada.ok(&format!("scale {kind}/web --replicas 0"));
+        let plan = ada.ok(&format!("plan -f {}", ada.file(release(3))));
+        assert!(plan.contains("  - spec.replicas: 0\n  + spec.replicas: 1\n") && plan.contains("sleep 991"), "{plan}");
+        ada.apply(release(3));
+        let annotations = ada.ok(&format!("get {kind}/web -o jsonpath={{.spec.template.metadata.annotations}}"));
+        assert_eq!(annotations, r#"{"release-3":"x"}"#);
+
+        let printed = ada.ok(&format!("get {kind}/web -o yaml"));
+        assert!(ada.apply(&printed).ends_with("/web unchanged\n"));
+        ada.ok(&format!("delete {kind}/web"));
+        assert!(ada.apply(&printed).ends_with("/web created\n"));
+        ada.ok(&format!("delete {kind}/web"));
+    }
+}
+
+fn the_last_crash_is_shown_without_escape_codes(ada: &Member) {
+    ada.apply(workload("StatefulSet", "crash", 1, r"printf '\033[2Jrun '; cat /proc/sys/kernel/random/uuid; exit 1"));
+    let state = || text(&ada.run("get pod crash-0 -o jsonpath={..restartCount}{..state.waiting.reason}"));
+    ada.cluster.until("the previous log is that of the crash that it waits after", || {
+        let before = state();
+        let [last, previous] = ["logs crash-0", "logs crash-0 --previous"].map(|words| ada.run(words).stdout);
+        let why = text(&ada.run("why pod/crash-0"));
+        let waits = before.ends_with("CrashLoopBackOff") && state() == before;
+        waits && last.starts_with(b"\x1b[2Jrun ") && last == previous && why.contains("    run ")
+    });
+}
