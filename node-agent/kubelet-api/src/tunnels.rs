@@ -60,11 +60,12 @@ impl Tunnels {
     /// Opens a requested tunnel in a task of its own. `channel` is the session's connection to `server`.
     pub fn open(self: Arc<Self>, mut channel: Channel, server: String, request: OpenTunnel) {
         tokio::spawn(async move {
-            // Behind a slow store, a volume would fill the window of the session's connection, and hold up its heartbeats.
-            if matches!(request.request, Some(open_tunnel::Request::VolumeContent(_))) {
+            // A volume behind a slow store, or a log behind a pager, would fill the window of the session's connection,
+            // and hold up its heartbeats.
+            if matches!(request.request, Some(open_tunnel::Request::VolumeContent(_) | open_tunnel::Request::Logs(_))) {
                 match self.dialer.dial(&server).await {
                     Ok(own) => channel = own,
-                    Err(error) => return tracing::warn!(error, "failed to open a connection for a volume transfer"),
+                    Err(error) => return tracing::warn!(error, "failed to open a connection for a log or a volume"),
                 }
             }
             let (up, outbound) = mpsc::channel(QUEUE);

@@ -156,27 +156,26 @@ impl LogReader {
         Ok(out)
     }
 
-    /// At the end of a file: continues with the next one, or with a new file of the same name.
+    /// At the end of a file: continues with the next one. The log may have been rotated several times meanwhile.
     fn next_part(&mut self) -> io::Result<bool> {
-        if !self.parts.is_empty() {
-            self.current = None;
-            return Ok(true);
+        use std::os::unix::fs::MetadataExt;
+        let Some(file) = &mut self.current else { return Ok(false) };
+        let inode = file.get_ref().metadata()?.ino();
+        let is_replaced = fs::metadata(&self.path).is_ok_and(|now| now.ino() != inode && now.len() > 0);
+        if !is_replaced && self.parts.is_empty() {
+            return Ok(false);
         }
-        let Some(file) = &self.current else { return Ok(false) };
-        let replaced = match fs::metadata(&self.path) {
-            Ok(now) => {
-                use std::os::unix::fs::MetadataExt;
-                let read = file.get_ref().metadata()?;
-                now.ino() != read.ino() && now.len() > 0
-            }
-            Err(_) => false,
-        };
-        if replaced {
+        // Otherwise more was written between the last read and the rotation.
+        if file.fill_buf()?.is_empty() {
+            let mut parts = rotated(&self.path)?;
+            let read = parts.iter().position(|part| fs::metadata(part).is_ok_and(|it| it.ino() == inode));
+            // A file that is gone was the oldest.
+            self.parts = parts.split_off(read.map_or(0, |place| place + 1)).into();
+            self.parts.push_back(self.path.clone());
             self.current = None;
             self.unfinished.clear();
-            self.parts.push_back(self.path.clone());
         }
-        Ok(replaced)
+        Ok(true)
     }
 
     /// Whether the requested limit is reached, so that nothing more will be returned.
@@ -312,6 +311,11 @@ mod tests {
         fs::rename(&path, dir.path().join("0.log.1")).unwrap();
         fs::write(&path, "2026-01-01T00:00:03Z stdout F c\n").unwrap();
         assert_eq!(reader.read().unwrap(), b"c\n");
+        for (aside, text) in [("0.log.2", "d"), ("0.log.3", "e")] {
+            fs::rename(&path, dir.path().join(aside)).unwrap();
+            fs::write(&path, format!("2026-01-01T00:00:04Z stdout F {text}\n")).unwrap();
+        }
+        assert_eq!(reader.read().unwrap(), b"d\ne\n", "rotated twice between two reads");
         assert!(reader.read().unwrap().is_empty());
     }
 
