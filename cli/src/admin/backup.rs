@@ -115,22 +115,30 @@ fn back_up(cluster: &RemoteCluster, backup: &Backup, selector: Option<&ClaimSele
         .hint("add a trailing slash for a directory; to encrypt a single backup, write to - and use a pipe"));
     }
     let Some(selector) = selector else {
-        let summary = to_file(path, |out| cluster.copy_state(out))?;
+        let (summary, _) = to_file(path, |out| cluster.copy_state(out), |_| true)?;
         eprintln!("{}: {}, all well", path.display(), describe(&summary));
         return Ok(());
     };
-    let report = to_file(path, |out| copepod_backup::save_to_stream(cluster, selector, out))?;
-    conclude(&path.display().to_string(), &report)
+    let save = |out: &mut dyn Write| copepod_backup::save_to_stream(cluster, selector, out);
+    let (report, written) = to_file(path, save, |report| report.problems().is_empty())?;
+    if written != *path {
+        eprintln!("{} is unchanged, because this backup is incomplete", path.display());
+    }
+    conclude(&written.display().to_string(), &report)
 }
 
-/// The file gets its name only once it is complete and durable.
-fn to_file<T>(path: &Path, write: impl FnOnce(&mut dyn Write) -> io::Result<T>) -> CliResult<T> {
+/// The file gets its name only once it is durable, and replaces an earlier one only if it `is_good`. Returns that name.
+fn to_file<T>(
+    path: &Path,
+    write: impl FnOnce(&mut dyn Write) -> io::Result<T>,
+    is_good: fn(&T) -> bool,
+) -> CliResult<(T, PathBuf)> {
     let write = |out: &mut dyn Write| -> io::Result<T> {
         let mut out = BufWriter::new(out);
         write(&mut out).and_then(|done| out.flush().map(|()| done))
     };
     if path.as_os_str() == "-" {
-        return write(&mut io::stdout()).map_err(|error| not_written(path, &error));
+        return write(&mut io::stdout()).map(|done| (done, path.to_owned())).map_err(|error| not_written(path, &error));
     }
     let written = AtomicFile::create(path, 0o600).and_then(|mut file| {
         // A second backup to this file replaces the temporary one, and its content may be unfinished.
@@ -141,7 +149,9 @@ fn to_file<T>(path: &Path, write: impl FnOnce(&mut dyn Write) -> io::Result<T>) 
             std::mem::forget(file);
             return Err(io::Error::other("another backup to this file began meanwhile"));
         }
-        file.commit(Durability::PowerCuts).map(|()| done)
+        let name =
+            if is_good(&done) || !path.exists() { path.to_owned() } else { path.with_added_extension("incomplete") };
+        file.commit_as(&name, Durability::PowerCuts).map(|()| (done, name))
     });
     written.map_err(|error| not_written(path, &error))
 }

@@ -6,9 +6,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_api::persistent_volumes::{
-    AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST, AWAITS_RESTORE_UNTIL_DONE, LOCAL_PROVISIONER,
-    SELECTED_NODE_ANNOTATION,
+use copepod_api::{
+    persistent_volumes::{
+        AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST, AWAITS_RESTORE_UNTIL_DONE, LOCAL_PROVISIONER,
+        SELECTED_NODE_ANNOTATION,
+    },
+    validation::names,
 };
 use copepod_archive::{ArchiveRecord, NodeGreeting, RestoreOptions, TreeTotals, VolumeLink, VolumeOperation};
 use copepod_backup::{BackupReader, SavedVolume};
@@ -23,7 +26,7 @@ use serde_json::{Value, json};
 use crate::{
     admin::backup::cluster::RemoteCluster,
     client::{Api, ObjectResult},
-    error::{CliError, CliResult, refused},
+    error::{CliError, CliResult, ErrorContext, refused},
 };
 
 /// How long a claim may take to get its volume. One of the local class takes a transaction.
@@ -40,8 +43,10 @@ pub struct VolumeRestore {
 }
 
 impl VolumeRestore {
-    /// Rejects a restore in which one claim would overwrite another.
+    /// Rejects invalid names, and a restore in which one claim would overwrite another.
     pub fn check_targets<'a>(&self, selected: impl Iterator<Item = &'a SavedVolume>) -> CliResult {
+        self.namespace.iter().try_for_each(|name| names::dns_label(name)).context("invalid --to-namespace")?;
+        self.name.iter().try_for_each(|name| names::dns_subdomain(name)).context("invalid --to-claim")?;
         let mut targets = BTreeMap::new();
         for saved in selected {
             // One name is for one claim, whatever the namespaces are.

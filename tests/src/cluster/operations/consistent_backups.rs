@@ -280,6 +280,13 @@ fn hooks_run_in_pairs_and_no_pod_stays_frozen_whoever_is_killed() {
         assert!(said.contains(&format!("the {phase} hook of pod app failed: exit status 3: no luck")), "{said}");
         pod.until_hooks_ran("pre\npost\n");
     }
+    // An incomplete backup replaces no earlier file.
+    let file = cluster.directory().join("file").display().to_string();
+    fs::write(&file, "earlier").expect("written");
+    let said = pod.with_file("pre-fails", || cluster.fails(&["backup", &file, "--volumes", "all"]));
+    assert!(said.contains(&format!("{file}.incomplete: the state and 0 of 2 volumes")), "{said}");
+    assert_eq!(fs::read_to_string(&file).expect("read"), "earlier");
+    pod.until_hooks_ran("pre\npost\n");
 
     pod.kill_agent_in_pause();
     pod.until_it_writes();
