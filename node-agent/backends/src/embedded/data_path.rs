@@ -162,6 +162,11 @@ impl DataPathCompiler {
         self.frontends.machines.reserves(protocol, port)
     }
 
+    /// Why a new pod of this namespace cannot have a host port.
+    pub fn host_port_owner(&self, namespace: &str, protocol: &str, port: u16) -> Option<String> {
+        self.frontends.host_port_owner(namespace, (copepod_api::port_claims::protocol(Some(protocol)), port))
+    }
+
     /// What is left out and why, with the parts that the kernel has `rejected`.
     pub fn warnings(&self, rejected: &[(DataPathPart, String)]) -> Vec<ObjectWarning> {
         let of_service = |key: &str, reason, message| {

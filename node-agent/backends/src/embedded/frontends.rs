@@ -231,9 +231,16 @@ impl Frontends {
             return Some(RESERVED.to_owned());
         }
         if self.has_ingresses && INGRESS_PORTS.contains(&port) {
-            return Some("in use by Ingresses".to_owned());
+            return Some(OF_INGRESSES.to_owned());
         }
         self.claimants(Frontend::OfNodes(port)).find(|other| *other != key).map(in_use)
+    }
+
+    /// Why a pod of this namespace cannot have a host port. Charts often publish one port both ways.
+    pub fn host_port_owner(&self, namespace: &str, port: Port) -> Option<String> {
+        let is_foreign = |key: &&str| key.split('/').next() != Some(namespace);
+        let of_service = || self.claimants(Frontend::OfNodes(port)).find(is_foreign).map(in_use);
+        (self.has_ingresses && INGRESS_PORTS.contains(&port)).then(|| OF_INGRESSES.to_owned()).or_else(of_service)
     }
 
     fn claimants(&self, frontend: Frontend) -> impl DoubleEndedIterator<Item = &str> {
@@ -242,6 +249,8 @@ impl Frontends {
 }
 
 pub const RESERVED: &str = "reserved for the nodes and servers themselves";
+
+const OF_INGRESSES: &str = "in use by Ingresses";
 
 fn in_use(key: &str) -> String {
     format!("in use by Service {key}")

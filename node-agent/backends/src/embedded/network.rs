@@ -104,6 +104,17 @@ impl EmbeddedNetworkBackend {
         (link(pod, &permitted), reserved.first().map(message))
     }
 
+    /// Fails if the gateway or a Service answers at a host port of a new pod. Pods that run keep theirs.
+    async fn check_host_ports(&self, pod: &PodNetworkRequest) -> Result<(), BackendError> {
+        for port in pod.host_ports.iter().filter(|port| !port.host_ip.is_some_and(|address| address.is_loopback())) {
+            let (protocol, number) = (&port.protocol, port.host_port);
+            if let Some(why) = self.known.lock().await.compiler.host_port_owner(&pod.pod.namespace, protocol, number) {
+                return Err(BackendError(format!("hostPort {number}/{protocol} is {why}; use another port")));
+            }
+        }
+        Ok(())
+    }
+
     /// Applies the policies that select a pod before anything runs in it.
     async fn isolate_pod(&self, pod: &PodNetworkRequest, address: Ipv4Addr) -> Result<(), BackendError> {
         let mut known = self.known.lock().await;
@@ -146,6 +157,7 @@ impl NetworkBackend for EmbeddedNetworkBackend {
             (link, None) => link,
             (_, Some(message)) => return Err(BackendError(message)),
         };
+        self.check_host_ports(pod).await?;
         let address = self.node.attach(&link, netns).await.map_err(failure)?;
         self.isolate_pod(pod, address).await?;
         Ok(vec![IpAddr::V4(address)])

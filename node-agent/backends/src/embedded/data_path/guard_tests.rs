@@ -80,6 +80,10 @@ fn external_ips_get_no_port_of_machines_ingresses_or_other_services() {
     assert_eq!(withheld(&compiler, "z/greedy", other, Withheld::IfLocal), taken);
     assert_eq!(withheld(&compiler, "z/greedy", POOL, Withheld::Always), wanted);
     assert!(compiler.services["b/pooled"].withheld.is_empty() && compiler.services["b/door"].withheld.is_empty());
+
+    let taken_from = |namespace| wanted.map(|port| compiler.host_port_owner(namespace, "TCP", port).map(|_| port));
+    assert_eq!(taken_from("z").into_iter().flatten().collect::<Vec<_>>(), [80, 7001, 30080]);
+    assert_eq!(taken_from("b").into_iter().flatten().collect::<Vec<_>>(), [80]);
 }
 
 #[test]
