@@ -23,7 +23,7 @@ use crate::{
     index,
     ingress_outline::IngressOutline,
     listeners::{GatewayListener, GatewayListeners, KnownListeners},
-    objects::{self, GATEWAYS, LISTENER_SETS, ROUTES, Route},
+    objects::{GATEWAYS, LISTENER_SETS, ROUTES},
 };
 
 /// Where a claim counts.
@@ -166,16 +166,19 @@ impl HostClaims {
         let is_near = |name: &String| {
             near.contains(name) || !wildcards.is_empty() && wildcards_above(name).any(|it| wildcards.contains(&it))
         };
-        let view = known.view;
-        let ingresses = view.objects(&INGRESSES, None).filter(|it| IngressOutline::of(it).hosts.keys().any(is_near));
+        let (view, ingresses) = (known.view, INGRESSES);
         // A route that takes a name from its listener claims nothing that the listener does not.
-        let routes = ROUTES.iter().flat_map(|(resource, _)| view.objects(resource, None)).filter(|route| {
-            let names = &objects::read::<Route>(route).spec.hostnames;
-            names.iter().any(is_near) || names.is_empty() && near.contains("")
+        let named = ROUTES.iter().map(|(resource, _)| resource).chain([&ingresses]).flat_map(|resource| {
+            let all = if wildcards.is_empty() { Vec::new() } else { index::hosts_from(view, resource, "") };
+            index::with_hosts(
+                view,
+                resource,
+                near.iter().chain(all.iter().filter(|it| is_near(it))).map(String::as_str),
+            )
         });
         let owners = view.objects(&GATEWAYS, None).chain(view.objects(&LISTENER_SETS, None));
         let mut claims = HostClaims::default();
-        for object in ingresses.chain(routes).chain(owners) {
+        for object in named.chain(owners) {
             claims.add(claims_of(known, object).into_iter().filter(|(name, _)| is_near(name)));
         }
         claims

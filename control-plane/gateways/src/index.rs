@@ -1,18 +1,14 @@
 //! Which routes and Ingresses name something, so that a change finds them without a search.
-//!
-//! An index belongs to a collection of a view and is made when first asked for.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, sync::Arc};
 
 use copepod_api::{
-    Key, Resource,
+    Key, Object, Resource,
     k8s_openapi::api::networking::v1::Ingress,
     resource::{INGRESSES, SERVICES},
 };
-use copepod_store::View;
+use copepod_store::{CollectionIndex, View};
+use imbl::{OrdMap, OrdSet};
 
 use crate::{
     attachments::parent_key,
@@ -21,60 +17,95 @@ use crate::{
 };
 
 /// What the objects of one kind refer to.
-#[derive(Debug, Default)]
-pub struct ReferenceIndex {
+#[derive(Clone, Default)]
+struct ReferenceIndex {
     /// By Gateways, ListenerSets and Services.
-    users: BTreeMap<Key, BTreeSet<Key>>,
-    /// Ingresses by host, as gateways name it.
-    hosts: BTreeMap<String, BTreeSet<Key>>,
+    users: OrdMap<Key, OrdSet<Key>>,
+    /// By host, as gateways name it. A route without host names is under the empty one.
+    hosts: OrdMap<String, OrdSet<Key>>,
 }
 
-impl ReferenceIndex {
-    /// Routes of a kind, or Ingresses.
-    fn of(view: &View, resource: &Resource) -> Option<Arc<ReferenceIndex>> {
-        view.derived(resource, |objects| {
-            let mut index = ReferenceIndex::default();
-            for object in objects {
-                let namespace = object.key.namespace();
-                let mut references = BTreeSet::new();
-                if *resource == INGRESSES {
-                    let Ok(ingress) = object.typed::<Ingress>() else { continue };
-                    let services = ingress_outline::services(ingress);
-                    references.extend(services.map(|name| Key::new(SERVICES, namespace, name)));
-                    for host in IngressOutline::of(object).hosts.keys() {
-                        index.hosts.entry(host.clone()).or_default().insert(object.key.clone());
-                    }
-                } else {
-                    let route = objects::read::<Route>(object);
-                    references.extend(route.spec.parent_refs.iter().filter_map(|parent| parent_key(parent, namespace)));
-                    references.extend(route.services().map(|backend| {
-                        let namespace = backend.namespace.as_deref().unwrap_or(namespace);
-                        Key::new(SERVICES, namespace, backend.name.as_str())
-                    }));
-                }
-                for reference in references {
-                    index.users.entry(reference).or_default().insert(object.key.clone());
-                }
-            }
-            index
-        })
+/// The objects and the hosts that a route or an Ingress names.
+fn named_by(object: &Object) -> (BTreeSet<Key>, Vec<String>) {
+    let namespace = object.key.namespace();
+    if object.key.resource == INGRESSES {
+        let services = object.typed::<Ingress>().into_iter().flat_map(ingress_outline::services);
+        let hosts = IngressOutline::of(object).hosts.keys().cloned().collect();
+        return (services.map(|name| Key::new(SERVICES, namespace, name)).collect(), hosts);
     }
+    let route = objects::read::<Route>(object);
+    let parents = route.spec.parent_refs.iter().filter_map(|parent| parent_key(parent, namespace));
+    let services = route
+        .services()
+        .map(|backend| Key::new(SERVICES, backend.namespace.as_deref().unwrap_or(namespace), backend.name.as_str()));
+    let hosts = if route.spec.hostnames.is_empty() { vec![String::new()] } else { route.spec.hostnames.clone() };
+    (parents.chain(services).collect(), hosts)
+}
+
+fn forget<K: Ord + Clone>(users: &mut OrdMap<K, OrdSet<Key>>, named: &K, user: &Key) {
+    if users.get_mut(named).is_some_and(|keys| keys.remove(user).is_some() && keys.is_empty()) {
+        users.remove(named);
+    }
+}
+
+impl CollectionIndex for ReferenceIndex {
+    type Context = ();
+
+    fn add(&mut self, (): &(), object: &Object) {
+        let (references, hosts) = named_by(object);
+        for reference in references {
+            self.users.entry(reference).or_default().insert(object.key.clone());
+        }
+        for host in hosts {
+            self.hosts.entry(host).or_default().insert(object.key.clone());
+        }
+    }
+
+    fn remove(&mut self, object: &Object) {
+        let (references, hosts) = named_by(object);
+        references.iter().for_each(|reference| forget(&mut self.users, reference, &object.key));
+        hosts.iter().for_each(|host| forget(&mut self.hosts, host, &object.key));
+    }
+}
+
+fn of(view: &View, resource: &Resource) -> Option<Arc<ReferenceIndex>> {
+    view.index(resource, &())
+}
+
+fn listed(keys: Option<&OrdSet<Key>>) -> Vec<Key> {
+    keys.into_iter().flatten().cloned().collect()
 }
 
 /// The routes that name a Gateway, a ListenerSet or a Service.
 pub fn routes_naming(view: &View, named: &Key) -> Vec<Key> {
-    let indexes = ROUTES.iter().filter_map(|(resource, _)| ReferenceIndex::of(view, resource));
-    indexes.flat_map(|index| index.users.get(named).cloned().unwrap_or_default()).collect()
+    let indexes = ROUTES.iter().filter_map(|(resource, _)| of(view, resource));
+    indexes.flat_map(|index| listed(index.users.get(named))).collect()
 }
 
 /// The Ingresses that lead to a Service.
 pub fn ingresses_naming(view: &View, service: &Key) -> Vec<Key> {
-    let index = ReferenceIndex::of(view, &INGRESSES);
-    index.and_then(|index| index.users.get(service).cloned()).into_iter().flatten().collect()
+    of(view, &INGRESSES).map(|index| listed(index.users.get(service))).unwrap_or_default()
 }
 
 /// The Ingresses that name a host, whoever serves them.
 pub fn ingresses_for_host(view: &View, host: &str) -> Vec<Key> {
-    let index = ReferenceIndex::of(view, &INGRESSES);
-    index.and_then(|index| index.hosts.get(host).cloned()).into_iter().flatten().collect()
+    of(view, &INGRESSES).map(|index| listed(index.hosts.get(host))).unwrap_or_default()
+}
+
+/// The Ingresses or routes of a kind that name one of these hosts.
+pub(crate) fn with_hosts<'a, 'h>(
+    view: &'a View,
+    resource: &Resource,
+    hosts: impl IntoIterator<Item = &'h str>,
+) -> Vec<&'a Arc<Object>> {
+    let Some(index) = of(view, resource) else { return Vec::new() };
+    let keys: BTreeSet<&Key> = hosts.into_iter().filter_map(|host| index.hosts.get(host)).flatten().collect();
+    keys.into_iter().filter_map(|key| view.object(key)).collect()
+}
+
+/// The hosts with this prefix that Ingresses or routes of a kind name.
+pub(crate) fn hosts_from(view: &View, resource: &Resource, prefix: &str) -> Vec<String> {
+    let Some(index) = of(view, resource) else { return Vec::new() };
+    let hosts = index.hosts.range(prefix.to_owned()..).map(|(host, _)| host);
+    hosts.take_while(|host| host.starts_with(prefix)).cloned().collect()
 }

@@ -11,10 +11,11 @@ use copepod_store::View;
 
 use crate::{
     costs::ObjectCost,
+    index,
     ingress_outline::IngressOutline,
     limits::{CostLimit, Excess, HOST_LIMIT, NAMESPACE_LIMIT, RouteCost, host_subject, namespace_subject, overflow},
     listeners::KnownListeners,
-    objects::{self, ROUTES, Route},
+    objects::ROUTES,
     route_rules,
 };
 
@@ -34,12 +35,13 @@ fn in_namespace<'a>(view: &'a View, namespace: Option<&'a str>) -> impl Iterator
 fn neighbours<'a>(view: &'a View, object: &'a Object, cost: &ObjectCost) -> Vec<&'a Arc<Object>> {
     let names: BTreeSet<&str> = cost.hosts.keys().filter_map(|host| Some(host.split_once(' ')?.1)).collect();
     if object.key.resource == INGRESSES {
-        let shares = |it: &&Arc<Object>| IngressOutline::of(it).hosts.keys().any(|name| names.contains(name.as_str()));
-        return view.objects(&INGRESSES, Some(object.key.namespace())).filter(shares).collect();
+        let mut ingresses = index::with_hosts(view, &INGRESSES, names);
+        ingresses.retain(|other| other.key.namespace() == object.key.namespace());
+        return ingresses;
     }
-    let routes = ROUTES.iter().flat_map(|(kind, _)| view.objects(kind, None)).filter(|route| {
-        let own = &objects::read::<Route>(route).spec.hostnames;
-        own.is_empty() || own.iter().any(|name| name.starts_with('*') || names.contains(name.as_str()))
+    let routes = ROUTES.iter().flat_map(|(kind, _)| {
+        let wildcards = index::hosts_from(view, kind, "*");
+        index::with_hosts(view, kind, names.iter().copied().chain(wildcards.iter().map(String::as_str)).chain([""]))
     });
     routes.collect()
 }
@@ -53,7 +55,7 @@ fn by_host(
     let mut hosts: BTreeMap<HostKey, Vec<_>> = cost.hosts.keys().map(|host| (host.clone(), Vec::new())).collect();
     let neighbours = neighbours(known.view, object, cost);
     let bounds = neighbours.iter().map(|other| match other.key.resource == INGRESSES {
-        true => ingress_bound(other),
+        true => ingress_bound(known.view, other),
         false => route_rules::cost_at_host(other),
     });
     if bounds.fold(RouteCost::default(), RouteCost::plus).fits(HOST_LIMIT) {
@@ -67,9 +69,12 @@ fn by_host(
     hosts
 }
 
-/// The cost of an Ingress, whoever serves it.
-fn ingress_bound(object: &Object) -> RouteCost {
-    IngressOutline::of(object).cost(object).map(|cost| cost.total).unwrap_or_default()
+/// No less than the cost of an Ingress. Its class is looked up only if its cost is not known yet.
+fn ingress_bound(view: &View, object: &Object) -> RouteCost {
+    match IngressOutline::of(object).cost.get() {
+        Some(cost) => cost.as_ref().map(|cost| cost.total).unwrap_or_default(),
+        None => cost_of(&mut KnownListeners::new(view), object).map(|cost| cost.total).unwrap_or_default(),
+    }
 }
 
 /// Whether an object may be written. A write that does not add to a sum is never rejected for it.
@@ -94,7 +99,7 @@ pub fn admit(before: &View, after: &View, key: &Key) -> Result<(), Excess> {
     // An upper bound is quick and nearly always enough.
     let namespace = key.namespace();
     let bounds = in_namespace(after, Some(namespace)).map(|other| match other.key.resource == INGRESSES {
-        true => ingress_bound(other),
+        true => ingress_bound(after, other),
         false => route_rules::cost_bound(&mut known, other),
     });
     if bounds.fold(RouteCost::default(), RouteCost::plus).fits(NAMESPACE_LIMIT) {
