@@ -10,7 +10,7 @@ use copepod_host::{NodeInfo, machine, node_conditions::NodeConditions};
 use copepod_image_manager::{ImageManager, NodePushedImages, report_images};
 use copepod_interfaces::{AgentBackends, AgentConnectionState, AgentError};
 use copepod_kubelet_api::{
-    KubeletApi, KubeletListener, NodeMetrics, PodStreams, Tunnels, VolumeTransfers, pod_resources,
+    KubeletApi, KubeletListener, NodeMetrics, PodStreams, TunnelOpener, VolumeTransfers, pod_resources,
 };
 use copepod_pod_workers::{
     ContainerLauncher, DeviceCheckpoint, NodeAdmission, PodCheckpoints, PodSandboxes, PodVolumes, PodWorkers,
@@ -239,7 +239,7 @@ impl LowerLayers {
         backends: &AgentBackends,
         workers: &Arc<PodWorkers>,
         dial: &Arc<dyn ServerDialer>,
-    ) -> (Arc<KubeletApi>, Arc<Tunnels>) {
+    ) -> (Arc<KubeletApi>, Arc<TunnelOpener>) {
         let LowerLayers { node, view, storage, csi, events, pushed, .. } = self;
         let (runtime, settings, api) = (backends.runtime.clone(), config.kubelet_configuration(), self.api.clone());
         let streams = Arc::new(PodStreams::new(node.clone(), workers.clone(), runtime.clone()));
@@ -254,18 +254,9 @@ impl LowerLayers {
             runtime,
             events.clone(),
         );
-        (
-            api.clone(),
-            Arc::new(Tunnels::new(
-                node.clone(),
-                dial.clone(),
-                streams,
-                api,
-                volumes,
-                pushed.clone(),
-                config.binaries.clone(),
-            )),
-        )
+        let (pushed, binaries) = (pushed.clone(), config.binaries.clone());
+let tunnels = TunnelOpener::new(node.clone(), dial.clone(), streams, api.clone(), volumes, pushed, binaries);
+(api, Arc::new(tunnels))
     }
 
     fn dispatcher(&self, workers: Arc<PodWorkers>, data_path: Arc<DataPathLoop>) -> Dispatcher {

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 use crate::shutdown::ShutdownGracePeriod;
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct AgentConfig {
     /// The name of the node.
     pub name: String,
@@ -35,7 +35,7 @@ pub struct AgentConfig {
     pub device_plugins: Option<PathBuf>,
     /// What pods and CSI drivers know as `/var/lib/kubelet`; `None` for a hollow node.
     pub kubelet_dir: Option<PathBuf>,
-    /// The port of the kubelet API (`kubelet_api`); `None` for a hollow node.
+    /// The port of the kubelet API; `None` for a hollow node.
     pub api_port: Option<u16>,
     /// The directory with the manifests of static pods.
     pub static_pods: Option<PathBuf>,
@@ -65,8 +65,9 @@ pub struct AgentConfig {
     pub binaries: Option<Arc<BinaryStore>>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum RuntimeChoice {
+    #[default]
     Embedded,
     /// The CRI socket of a container runtime.
     Cri(PathBuf),
@@ -83,24 +84,7 @@ impl AgentConfig {
             images_dir: data_dir.join("images"),
             log_root: data_dir.join("var/log"),
             data_dir,
-            device_plugins: None,
-            kubelet_dir: None,
-            api_port: None,
-            static_pods: None,
-            server: None,
-            token: None,
-            address: None,
-            labels: BTreeMap::new(),
-            taints: Vec::new(),
-            runtime: RuntimeChoice::Embedded,
-            mirrors: Vec::new(),
-            registries: Registries::default(),
-            allowed_sysctls: sysctl::SysctlAllowlist::default(),
-            tunnel: TunnelMode::default(),
-            layout: NetworkLayout::default(),
-            resources: ResourceSettings::default(),
-            shutdown: ShutdownGracePeriod::default(),
-            binaries: None,
+            ..AgentConfig::default()
         }
     }
 

@@ -15,7 +15,7 @@ use copepod_binaries::from_this_build;
 use copepod_cluster_client::{ApiClient, ServerDialer};
 use copepod_host::stalls::AgentWork;
 use copepod_interfaces::AgentConnectionState;
-use copepod_kubelet_api::Tunnels;
+use copepod_kubelet_api::TunnelOpener;
 use copepod_proto::nodes::{
     Acknowledged, Delta, FromNode, Hello, StatusBatch, ToNode, Welcome, from_node, nodes_client::NodesClient, to_node,
 };
@@ -79,7 +79,7 @@ pub struct ControlPlaneSession {
     pub connection_state: watch::Sender<AgentConnectionState>,
     pub view: NodeViewReader,
     pub dispatcher: Arc<Dispatcher>,
-    pub tunnels: Arc<Tunnels>,
+    pub tunnels: Arc<TunnelOpener>,
     pub reports: NodeReports,
 }
 

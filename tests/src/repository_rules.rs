@@ -93,7 +93,7 @@ const CRATES: &[CrateRule] = &[
     impure("network", &["primitives", "base"]),
     impure("volumes", &["api"]),
     impure("csi", &["api", "base", "volumes", "transport"]),
-    impure("devices", &["transport"]),
+    impure("devices", &["base", "transport"]),
     impure("gateway", &["primitives", "routes", "transport"]),
     impure("host", &["api", "proto", "base", "pods", "runtime", "images", "network"]),
     impure("interfaces", &["api", "routes", "proto", "pods", "runtime", "images", "network", "host"]),

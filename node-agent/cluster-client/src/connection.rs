@@ -12,7 +12,7 @@ const CONNECT_MAX: Duration = Duration::from_secs(2);
 
 /// Together, these two determine how soon a dead machine is noticed. The kernel sends the keepalive probes, so a server
 /// with thousands of nodes need not answer them. Whether the server itself hangs is seen by its answers to heartbeats
-/// (`session.rs`).
+/// (`node-agent/src/session.rs`).
 const ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const ALIVE_MAX: Duration = Duration::from_millis(1500);
 

@@ -7,8 +7,10 @@ use std::{
     fs, io,
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
 };
+
+use copepod_base::lock;
 
 pub const KUBELET_DIRECTORY: &str = "/var/lib/kubelet";
 
@@ -52,7 +54,7 @@ impl KubeletDirectory {
     /// Lets what drivers mount here in their containers appear on the machine. With systemd it does anyway.
     pub fn share_mounts(&self) -> io::Result<()> {
         static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
-        let _alone = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = lock(&ONE_AT_A_TIME);
         copepod_volumes::make_shared(&self.0)
     }
 }

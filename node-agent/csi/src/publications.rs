@@ -5,10 +5,11 @@ use std::{
     fs, io,
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use copepod_api::csi::{CsiVolumeId, ISCSI_DRIVER};
+use copepod_base::lock;
 use copepod_volumes::FsGroup;
 use tonic::Code;
 
@@ -90,16 +91,12 @@ impl CsiPublications {
         CsiPublications { node: node.to_owned(), directory, markers, volumes: Mutex::new(volumes) }
     }
 
-    fn volumes(&self) -> MutexGuard<'_, BTreeMap<CsiVolumeId, VolumeOnNode>> {
-        self.volumes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub fn all(&self) -> Vec<CsiPublication> {
-        self.volumes().values().flat_map(|volume| volume.records.clone()).collect()
+        lock(&self.volumes).values().flat_map(|volume| volume.records.clone()).collect()
     }
 
     pub fn of_pod(&self, uid: &str) -> Vec<CsiPublication> {
-        let volumes = self.volumes();
+        let volumes = lock(&self.volumes);
         volumes.values().flat_map(|volume| &volume.records).filter(|record| record.pod_uid == uid).cloned().collect()
     }
 
@@ -123,7 +120,7 @@ impl CsiPublications {
         let calls = self.calls(&record.id);
         let _alone = calls.lock().await;
         {
-            let mut volumes = self.volumes();
+            let mut volumes = lock(&self.volumes);
             volumes.get_mut(&record.id).into_iter().for_each(|volume| volume.lingering.retain(|left| left != record));
             let mut all = volumes.values().flat_map(|volume| &volume.records);
             match all.find(|known| (&known.pod_uid, &known.name) == (&record.pod_uid, &record.name)) {
@@ -139,7 +136,7 @@ impl CsiPublications {
     }
 
     fn calls(&self, id: &CsiVolumeId) -> Arc<tokio::sync::Mutex<StagingPaths>> {
-        self.volumes().get(id).map(|volume| volume.calls.clone()).unwrap_or_default()
+        lock(&self.volumes).get(id).map(|volume| volume.calls.clone()).unwrap_or_default()
     }
 
     /// Stages and publishes a volume that is recorded. One that is published already is published again, for drivers
@@ -226,7 +223,7 @@ impl CsiPublications {
             if driver.name == ISCSI_DRIVER && !record.is_attached {
                 return Published(why);
             }
-            let mut volumes = self.volumes();
+            let mut volumes = lock(&self.volumes);
             if let Some(volume) = volumes.get_mut(&record.id).filter(|volume| !volume.lingering.contains(record)) {
                 volume.lingering.push(record.clone());
             }
@@ -236,12 +233,12 @@ impl CsiPublications {
 
     /// Tries again to unstage what pods have left. Returns why some of it is still there.
     pub async fn unstage_lingering(&self, drivers: &CsiDrivers) -> Result<(), String> {
-        let lingering: Vec<_> = self.volumes().values().flat_map(|volume| volume.lingering.clone()).collect();
+        let lingering: Vec<_> = lock(&self.volumes).values().flat_map(|volume| volume.lingering.clone()).collect();
         let mut outcome = Ok(());
         for record in &lingering {
             let calls = self.calls(&record.id);
             let mut staged = calls.lock().await;
-            if self.volumes().get(&record.id).is_some_and(|volume| volume.lingering.contains(record)) {
+            if lock(&self.volumes).get(&record.id).is_some_and(|volume| volume.lingering.contains(record)) {
                 let unstaged = async { self.unstage(&*drivers.get(&record.id.driver)?, record, &mut staged).await };
                 outcome = unstaged.await.and(outcome);
             }
@@ -257,7 +254,8 @@ impl CsiPublications {
         staged: &mut StagingPaths,
     ) -> Result<(), String> {
         let shares_staging = |other: &CsiPublication| other != record && other.staging() == record.staging();
-        let is_last = || self.volumes().get(&record.id).is_none_or(|volume| !volume.records.iter().any(shares_staging));
+        let is_last =
+            || lock(&self.volumes).get(&record.id).is_none_or(|volume| !volume.records.iter().any(shares_staging));
         if let Some(staging) = staging(driver, record).filter(|_| is_last()) {
             if staged.remove(&staging) != Some(Staging::Refused) {
                 let (volume_id, staging_target_path) = (record.id.handle.clone(), for_driver(&staging));
@@ -267,7 +265,7 @@ impl CsiPublications {
             self.remove_mount_point(&staging, !record.is_block)?;
         }
         record.remove(&self.directory).map_err(text)?;
-        self.volumes().retain(|_, volume| {
+        lock(&self.volumes).retain(|_, volume| {
             volume.records.retain(|other| other != record);
             volume.lingering.retain(|other| other != record);
             !volume.records.is_empty()

@@ -18,10 +18,11 @@ use std::{
     fs, io,
     os::unix::fs::{FileTypeExt, PermissionsExt},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
+use copepod_base::lock;
 use copepod_transport::grpc;
 use serde::{Deserialize, Serialize};
 use tokio::{net::UnixListener, sync::Notify};
@@ -159,11 +160,11 @@ impl DeviceManager {
     }
 
     fn resources(&self) -> MutexGuard<'_, BTreeMap<String, DeviceResource>> {
-        self.resources.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.resources)
     }
 
     fn shares(&self) -> MutexGuard<'_, PodDevices> {
-        self.shares.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.shares)
     }
 
     /// The counts of all resources that were ever registered. Without its plugin, a resource has no healthy devices.

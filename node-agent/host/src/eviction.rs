@@ -1,7 +1,7 @@
 //! Eviction decisions: which thresholds are crossed, which conditions the node reports, and which pod is evicted.
 //!
-//! The rules are those of kubelets, and depend on numbers alone. `eviction_manager` reads the numbers and carries the
-//! decisions out.
+//! The rules are those of kubelets, and depend on numbers alone. The agent's `eviction_manager` reads the numbers and
+//! carries the decisions out.
 //!
 //! ```text
 //! readings ─▶ ThresholdTracker::look ─▶ conditions, and starved resources ─▶ ranking::first ─▶ the pod to evict

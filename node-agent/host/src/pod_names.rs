@@ -34,14 +34,14 @@ pub const CONFIG_SOURCE: &str = "kubernetes.io/config.source";
 
 /// Whether a pod comes from a file of this machine.
 pub fn is_static(pod: &Pod) -> bool {
-    pod.metadata
-        .annotations
-        .as_ref()
-        .and_then(|annotations| annotations.get(CONFIG_SOURCE))
-        .is_some_and(|it| it == "file")
+    annotation(pod, CONFIG_SOURCE) == Some("file")
 }
 
 /// Whether a pod only shows a static pod in the API.
 pub fn is_mirror(pod: &Pod) -> bool {
-    pod.metadata.annotations.as_ref().is_some_and(|annotations| annotations.contains_key(MIRROR_POD_ANNOTATION))
+    annotation(pod, MIRROR_POD_ANNOTATION).is_some()
+}
+
+fn annotation<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
+    pod.metadata.annotations.as_ref()?.get(name).map(String::as_str)
 }

@@ -225,20 +225,16 @@ pub trait ImageBackend: Send + Sync + 'static {
         tell: PullProgressCallback<'_>,
     ) -> Result<ContainerImageConfig, PullError>;
     /// Mounts a root file system for a container, and returns its path. The path is empty if the runtime does that
-    /// itself.
-    async fn rootfs(&self, image: &ContainerImageConfig, container_id: &str) -> Result<PathBuf, BackendError>;
-    /// The same for a pod with a user namespace, whose users own the files.
-    async fn rootfs_of(
+    /// itself. In a pod with a user namespace, its `users` own the files.
+    async fn rootfs(
         &self,
         image: &ContainerImageConfig,
-        container_id: &str,
-        _users: &PodUserNamespace,
-    ) -> Result<PathBuf, BackendError> {
-        self.rootfs(image, container_id).await
-    }
+        id: &str,
+        users: Option<PodUserNamespace>,
+    ) -> Result<PathBuf, BackendError>;
     /// Mounts an image for an image volume, without a writable layer.
     async fn volume(&self, image: &ContainerImageConfig, id: &str) -> Result<PathBuf, BackendError> {
-        self.rootfs(image, id).await
+        self.rootfs(image, id, None).await
     }
     async fn release(&self, container_id: &str) -> Result<(), BackendError>;
     /// Removes images that no container uses, as far as `retention` requires it. `disk` is the state of the file system

@@ -13,5 +13,5 @@ pub use frames::CLOSE;
 pub use metrics::NodeMetrics;
 pub use pod_streams::PodStreams;
 pub use server::{KubeletApi, KubeletListener};
-pub use tunnels::Tunnels;
+pub use tunnels::TunnelOpener;
 pub use volume_transfers::VolumeTransfers;

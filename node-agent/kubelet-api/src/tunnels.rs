@@ -27,7 +27,7 @@ const QUEUE: usize = 8;
 const LINGER: Duration = Duration::from_secs(30);
 
 /// Opens the tunnels that servers request.
-pub struct Tunnels {
+pub struct TunnelOpener {
     node: Arc<NodeInfo>,
     dialer: Arc<dyn ServerDialer>,
     streams: Arc<PodStreams>,
@@ -37,7 +37,7 @@ pub struct Tunnels {
     binaries: Option<Arc<BinaryStore>>,
 }
 
-impl Tunnels {
+impl TunnelOpener {
     pub fn new(
         node: Arc<NodeInfo>,
         dialer: Arc<dyn ServerDialer>,
@@ -46,8 +46,8 @@ impl Tunnels {
         volumes: Arc<VolumeTransfers>,
         images: Arc<NodePushedImages>,
         binaries: Option<Arc<BinaryStore>>,
-    ) -> Tunnels {
-        Tunnels { node, dialer, streams, kubelet_api, volumes, images, binaries }
+    ) -> TunnelOpener {
+        TunnelOpener { node, dialer, streams, kubelet_api, volumes, images, binaries }
     }
 
     async fn upgrade(&self, order: Vec<u8>, up: &TunnelSender) -> Result<(), Status> {

@@ -7,9 +7,10 @@ mod reachability;
 use std::{
     net::Ipv4Addr,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
+use copepod_base::lock;
 use copepod_primitives::cidr::Ipv4Net;
 use monitor::NetworkCondition;
 use reachability::PeerReachability;
@@ -113,7 +114,7 @@ impl NodeNetwork {
     /// Gives a pod its link and address. A repeated call returns the same address.
     pub async fn attach(&self, pod: &PodLink, netns: &Path) -> Result<Ipv4Addr, NetworkError> {
         let range = self.range().ok_or(NetworkError::NoRange)?;
-        let taken = self.addresses.lock().unwrap_or_else(PoisonError::into_inner).take(&pod.uid, range);
+        let taken = lock(&self.addresses).take(&pod.uid, range);
         let address = taken
             .map_err(|error| NetworkError::io("storing the pod's IP address", error))?
             .ok_or_else(|| NetworkError::Full(range.to_string()))?;
@@ -144,7 +145,7 @@ impl NodeNetwork {
             }
             desired.pods.forget(uid).map_err(|error| NetworkError::io("removing the pod's network settings", error))?;
         }
-        let released = self.addresses.lock().unwrap_or_else(PoisonError::into_inner).release(uid);
+        let released = lock(&self.addresses).release(uid);
         if let Some(address) = released.map_err(|error| NetworkError::io("releasing the pod's IP address", error))? {
             self.dns.set_search(address, None);
         }
@@ -154,7 +155,7 @@ impl NodeNetwork {
     /// Takes over a pod that was attached before this process started.
     pub async fn adopt(&self, pod: &PodLink, address: Ipv4Addr) -> Result<(), NetworkError> {
         {
-            let mut addresses = self.addresses.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut addresses = lock(&self.addresses);
             if addresses.of(&pod.uid) != Some(address) {
                 let kept = addresses.keep(&pod.uid, address);
                 kept.map_err(|error| NetworkError::io("storing the pod's IP address", error))?;
@@ -164,7 +165,7 @@ impl NodeNetwork {
     }
 
     pub(crate) fn range(&self) -> Option<Ipv4Net> {
-        *self.range.lock().unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.range)
     }
 
     /// The port at which our DNS server listens, at the address of the DNS service.

@@ -74,22 +74,14 @@ impl ContainerLauncher {
             .map_err(ContainerLaunchError::Config)?;
         let devices =
             device_plugins::allocate(&self.devices, pod, wanted).await.map_err(ContainerLaunchError::Config)?;
-        let env = container::env(
-            &self.node,
-            &PodConfiguration { view: &self.view.current(), pod, volumes },
-            wanted,
-            &image,
-            &devices,
-            ips,
-        )
-        .map_err(ContainerLaunchError::Config)?;
+        let env = {
+            let sources = PodConfiguration { view: &self.view.current(), pod, volumes };
+            container::env(&self.node, &sources, wanted, &image, &devices, ips)
+        };
+        let env = env.map_err(ContainerLaunchError::Config)?;
         let seccomp = security_context::seccomp(pod, wanted)
             .map_err(|why| ContainerLaunchError::Runtime(StartError::Create(why)))?;
-        let images = &self.images;
-        let rootfs = match self.runtime.users(sandbox_id) {
-            None => images.rootfs(&image, id).await,
-            Some(users) => images.rootfs_of(&image, id, &users).await,
-        };
+        let rootfs = self.images.rootfs(&image, id, self.runtime.users(sandbox_id)).await;
         let rootfs = rootfs
             .map_err(|error| ContainerLaunchError::Runtime(StartError::Create(format!("root file system: {error}"))))?;
         let prepared = compose::prepare(&self.node, (pod, wanted), (&mut image, &rootfs), volumes).await;

@@ -27,11 +27,12 @@ use std::{
     future::Future,
     net::IpAddr,
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
     time::Duration,
 };
 
 use copepod_api::{Timestamp, with_causes};
+use copepod_base::lock;
 use copepod_transport::grpc;
 use futures::future::{try_join, try_join_all};
 use proto::{image_service_client::ImageServiceClient, runtime_service_client::RuntimeServiceClient};
@@ -187,7 +188,7 @@ impl CriClient {
                 None => return Err(refusal.into()),
             },
         };
-        self.known().sandboxes.insert(spec.id.clone(), (id.clone(), spec.clone()));
+        lock(&self.known).sandboxes.insert(spec.id.clone(), (id.clone(), spec.clone()));
         // As with kubelets, the agent manages the pod's cgroup.
         self.bound(spec, &spec.resources)?;
         if spec.host_network {
@@ -249,7 +250,7 @@ impl CriClient {
                 tracing::warn!(sandbox = id, %error, "failed to remove the pod's cgroup");
             }
         }
-        let mut known = self.known();
+        let mut known = lock(&self.known);
         known.sandboxes.remove(id);
         known.containers.clear();
         Ok(())
@@ -319,7 +320,7 @@ impl CriClient {
                 _ => StartError::Run(refusal.text),
             });
         }
-        self.known()
+        lock(&self.known)
             .containers
             .insert(spec.id.clone(), CachedContainer { own: id.clone(), log: spec.log_path.clone() });
         self.started_at(&id).await.map_err(create)
@@ -386,7 +387,7 @@ impl CriClient {
     pub async fn remove_container(&self, id: &str) -> Result<(), RuntimeError> {
         let Some(own) = self.container(id).await? else { return Ok(()) };
         self.stop_and_remove_container(&own).await?;
-        self.known().containers.remove(id);
+        lock(&self.known).containers.remove(id);
         Ok(())
     }
 
@@ -426,7 +427,7 @@ impl CriClient {
             let spec = sandbox_spec(sandbox);
             let own = containers.iter().filter(|container| container.pod_sandbox_id == sandbox.id);
             let states = try_join_all(own.map(|container| self.state(container))).await?;
-            self.known().sandboxes.insert(spec.id.clone(), (sandbox.id.clone(), spec.clone()));
+            lock(&self.known).sandboxes.insert(spec.id.clone(), (sandbox.id.clone(), spec.clone()));
             found.push(SandboxState {
                 spec,
                 ready: sandbox.state() == proto::PodSandboxState::SandboxReady,
@@ -450,7 +451,7 @@ impl CriClient {
             (None, Some(since)) => State::Running { pid: 0, since },
             (None, None) => return Ok(None),
         };
-        self.known()
+        lock(&self.known)
             .containers
             .insert(id.clone(), CachedContainer { own: container.id.clone(), log: status.log_path.into() });
         let metadata = container.metadata.clone().unwrap_or_default();
@@ -495,7 +496,7 @@ impl CriClient {
     /// Rotates logs that have grown too large, and has the runtime open new ones.
     pub async fn rotate_logs(&self) {
         let all: Vec<(String, CachedContainer)> =
-            self.known().containers.iter().map(|(id, met)| (id.clone(), met.clone())).collect();
+            lock(&self.known).containers.iter().map(|(id, met)| (id.clone(), met.clone())).collect();
         for (id, CachedContainer { own, log }) in
             all.into_iter().filter(|(_, met)| log_rotation::needs_rotation(&met.log))
         {
@@ -505,7 +506,7 @@ impl CriClient {
                     error = error.0,
                     "failed to rotate the container log; the file keeps growing"
                 );
-                if let Some(met) = self.known().containers.get_mut(&id) {
+                if let Some(met) = lock(&self.known).containers.get_mut(&id) {
                     met.log = PathBuf::new();
                 }
             }
@@ -532,19 +533,19 @@ impl CriClient {
 
     /// The runtime's id of a container, if there is such a container.
     async fn container(&self, id: &str) -> Result<Option<String>, RuntimeError> {
-        if let Some(met) = self.known().containers.get(id) {
+        if let Some(met) = lock(&self.known).containers.get(id) {
             return Ok(Some(met.own.clone()));
         }
         Ok(self.find_container(id).await?.map(|there| there.id))
     }
 
     async fn sandbox(&self, id: &str) -> Result<Option<(String, SandboxSpec)>, RuntimeError> {
-        if let Some(known) = self.known().sandboxes.get(id) {
+        if let Some(known) = lock(&self.known).sandboxes.get(id) {
             return Ok(Some(known.clone()));
         }
         let Some(there) = self.find_sandbox(id).await? else { return Ok(None) };
         let known = (there.id.clone(), sandbox_spec(&there));
-        self.known().sandboxes.insert(id.to_owned(), known.clone());
+        lock(&self.known).sandboxes.insert(id.to_owned(), known.clone());
         Ok(Some(known))
     }
 
@@ -584,10 +585,6 @@ impl CriClient {
         let asked = proto::ContainerStatusRequest { container_id: own.to_owned(), verbose: false };
         let answer = call_within(ANSWER_MAX, asked, |request| runtime.container_status(request)).await?;
         answer.status.ok_or_else(|| CriError { code: Code::Internal, text: "the runtime returned no status".into() })
-    }
-
-    fn known(&self) -> std::sync::MutexGuard<'_, IdCache> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

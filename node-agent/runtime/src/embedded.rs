@@ -11,11 +11,12 @@ use std::{
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     process::Stdio,
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
     time::{Duration, Instant},
 };
 
 use copepod_api::Timestamp;
+use copepod_base::lock;
 use nix::{
     mount::{MntFlags, umount2},
     sys::signal::{Signal, kill},
@@ -134,7 +135,7 @@ impl EmbeddedRuntime {
 
     /// Writes the spec to disk. A pod with a user namespace gets its uid range here.
     fn write_spec(&self, spec: &SandboxSpec) -> Result<(), RuntimeError> {
-        let _alone = self.id_range_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = lock(&self.id_range_lock);
         let mut spec = spec.clone();
         if spec.own_users {
             let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
@@ -171,7 +172,7 @@ impl EmbeddedRuntime {
             .await
             .map_err(|error| error.to_string())?
             .map_err(|error| RuntimeError(format!("removing sandbox {}: {error}", directory.display())))?;
-        self.lock_sandbox_by_container().retain(|_, sandbox| sandbox != id);
+        lock(&self.sandbox_by_container).retain(|_, sandbox| sandbox != id);
         Ok(())
     }
 
@@ -231,7 +232,7 @@ impl EmbeddedRuntime {
         let streams = ContainerStdio { stdin: spec.stdin, stdin_once: spec.stdin_once, tty: spec.tty };
         let log_path = spec.log_path.clone();
         let request = ShimRequest::Start { state: Box::new(state), bundle, log_path, streams, rest };
-        self.lock_sandbox_by_container().insert(spec.id.clone(), spec.sandbox_id.clone());
+        lock(&self.sandbox_by_container).insert(spec.id.clone(), spec.sandbox_id.clone());
         match self.call_shim(&spec.sandbox_id, &request).await {
             Ok(ShimResponse::Started(Ok(state))) => match state.state {
                 State::Running { since, .. } => Ok(since),
@@ -322,7 +323,7 @@ impl EmbeddedRuntime {
         match self.call_shim(&sandbox, &ShimRequest::Remove { id: id.to_owned() }).await {
             Ok(ShimResponse::Failed(error)) => Err(error.into()),
             Ok(_) => {
-                self.lock_sandbox_by_container().remove(id);
+                lock(&self.sandbox_by_container).remove(id);
                 Ok(())
             }
             Err(error) if self.has_sandbox(&sandbox).await => Err(error),
@@ -377,7 +378,7 @@ impl EmbeddedRuntime {
             let ready = self.has_sandbox(&spec.id).await;
             let mut containers = states(&entry.path());
             for container in &mut containers {
-                self.lock_sandbox_by_container().insert(container.id.clone(), spec.id.clone());
+                lock(&self.sandbox_by_container).insert(container.id.clone(), spec.id.clone());
                 if matches!(container.state, State::Running { .. }) && !ready {
                     container.state = State::Exited(kill_orphan(container));
                 }
@@ -427,12 +428,8 @@ impl EmbeddedRuntime {
         used.collect()
     }
 
-    fn lock_sandbox_by_container(&self) -> std::sync::MutexGuard<'_, HashMap<String, String>> {
-        self.sandbox_by_container.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn sandbox(&self, container: &str) -> Result<String, RuntimeError> {
-        if let Some(sandbox) = self.lock_sandbox_by_container().get(container) {
+        if let Some(sandbox) = lock(&self.sandbox_by_container).get(container) {
             return Ok(sandbox.clone());
         }
         let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
@@ -440,7 +437,7 @@ impl EmbeddedRuntime {
             .filter(|entry| crate::shim::state_path(&entry.path(), container).exists())
             .find_map(|entry| entry.file_name().into_string().ok());
         let found = found.ok_or_else(|| RuntimeError(format!("container {container} does not exist")))?;
-        self.lock_sandbox_by_container().insert(container.to_owned(), found.clone());
+        lock(&self.sandbox_by_container).insert(container.to_owned(), found.clone());
         Ok(found)
     }
 

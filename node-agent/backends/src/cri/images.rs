@@ -12,7 +12,7 @@ use copepod_base::{Durability, lock, replace_file};
 use copepod_images::{Digest, ImageAccess, ImageAccessPolicy, Reference, Registries, matching_credentials};
 use copepod_interfaces::{
     AgentError, BackendError, ContainerImageConfig, ContainerPullPolicy, ImageBackend, ImageFsSpace, ImageGcPolicy,
-    ImageGcResult, ImageSummary, PullError, PullProgress, PullProgressCallback, RegistryAuthConfig,
+    ImageGcResult, ImageSummary, PodUserNamespace, PullError, PullProgress, PullProgressCallback, RegistryAuthConfig,
 };
 use copepod_runtime::{CriAuthConfig, CriClient, CriImage, ImageConfig, RuntimeError};
 use serde::{Deserialize, Serialize};
@@ -102,7 +102,12 @@ impl ImageBackend for CriImageBackend {
         Ok(described(image, &name))
     }
 
-    async fn rootfs(&self, _: &ContainerImageConfig, _: &str) -> Result<PathBuf, BackendError> {
+    async fn rootfs(
+        &self,
+        _: &ContainerImageConfig,
+        _: &str,
+        _: Option<PodUserNamespace>,
+    ) -> Result<PathBuf, BackendError> {
         Ok(PathBuf::new())
     }
 

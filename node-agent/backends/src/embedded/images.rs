@@ -65,19 +65,15 @@ impl ImageBackend for EmbeddedImageBackend {
         Ok(ContainerImageConfig::of(image, &name))
     }
 
-    async fn rootfs(&self, image: &ContainerImageConfig, container_id: &str) -> Result<PathBuf, BackendError> {
-        self.mount(image, container_id, Some(self.below.clone()), None).await
-    }
-
-    async fn rootfs_of(
+    async fn rootfs(
         &self,
         image: &ContainerImageConfig,
-        container_id: &str,
-        users: &PodUserNamespace,
+        id: &str,
+        users: Option<PodUserNamespace>,
     ) -> Result<PathBuf, BackendError> {
-        let PodUserNamespace { first, namespace } = users.clone();
-        let users = copepod_images::RootfsIdMapping { first, namespace };
-        self.mount(image, container_id, Some(self.below.clone()), Some(users)).await
+        let users =
+            users.map(|PodUserNamespace { first, namespace }| copepod_images::RootfsIdMapping { first, namespace });
+        self.mount(image, id, Some(self.below.clone()), users).await
     }
 
     async fn volume(&self, image: &ContainerImageConfig, id: &str) -> Result<PathBuf, BackendError> {
@@ -170,7 +166,7 @@ mod tests {
             ..BuildSpec::default()
         });
         let image = images.ensure("app:1", ContainerPullPolicy::IfNotPresent, &[], &|_| ()).await.unwrap();
-        let root = images.rootfs(&image, "c1").await.unwrap();
+        let root = images.rootfs(&image, "c1", None).await.unwrap();
 
         assert_eq!(
             (image.id.clone(), image.command.clone()),

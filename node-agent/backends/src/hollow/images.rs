@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use copepod_interfaces::{
-    BackendError, ContainerImageConfig, ContainerPullPolicy, ImageBackend, PullError, PullProgress,
+    BackendError, ContainerImageConfig, ContainerPullPolicy, ImageBackend, PodUserNamespace, PullError, PullProgress,
     PullProgressCallback, RegistryAuthConfig,
 };
 
@@ -29,7 +29,12 @@ impl ImageBackend for HollowImages {
         })
     }
 
-    async fn rootfs(&self, _: &ContainerImageConfig, id: &str) -> Result<PathBuf, BackendError> {
+    async fn rootfs(
+        &self,
+        _: &ContainerImageConfig,
+        id: &str,
+        _: Option<PodUserNamespace>,
+    ) -> Result<PathBuf, BackendError> {
         Ok(std::env::temp_dir().join("copepod-no-such-root").join(id))
     }
 

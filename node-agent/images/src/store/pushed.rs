@@ -14,11 +14,11 @@ use std::{
     fs::{self, File},
     io::{self, BufReader, Read, Seek, SeekFrom, Write},
     path::{Path, PathBuf},
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::Mutex,
     time::{Duration, Instant},
 };
 
-use copepod_base::Durability;
+use copepod_base::{Durability, lock};
 use nix::sys::statvfs::statvfs;
 
 use crate::{
@@ -81,10 +81,6 @@ impl PushedBlobs {
         store_dir.join(DIRECTORY).exists()
     }
 
-    fn needed_at(&self) -> MutexGuard<'_, BTreeMap<(String, String), Instant>> {
-        self.needed_at.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn path(&self, namespace: &str, digest: &Digest) -> Result<PathBuf, ImageError> {
         let is_label = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
         if namespace.is_empty() || !namespace.bytes().all(is_label) {
@@ -96,7 +92,7 @@ impl PushedBlobs {
     /// Where a blob goes on; `None` if it is whole.
     pub fn offset(&self, namespace: &str, (digest, size): &SizedBlob) -> Result<Option<u64>, ImageError> {
         let path = self.path(namespace, digest)?;
-        let mut needed_at = self.needed_at();
+        let mut needed_at = lock(&self.needed_at);
         let offset = match length(&path) {
             Some(_) => None,
             None => Some(length(&partial(&path, *size)).unwrap_or(0)),
@@ -150,7 +146,7 @@ impl PushedBlobs {
 
     /// A new file counts with its final size, so that a blob without room is refused at its first byte.
     fn open_partial(&self, partial: &Path, size: u64, chunk: u64) -> Result<File, ImageError> {
-        let _alone = self.needed_at();
+        let _alone = lock(&self.needed_at);
         let is_new = !partial.exists();
         if is_new {
             self.make_room(partial.parent().unwrap_or(partial), size)?;
@@ -191,7 +187,7 @@ impl PushedBlobs {
             return Ok(());
         }
         File::open(&shared).and_then(|file| file.sync_all()).map_err(ImageError::io(shared.display().to_string()))?;
-        let _alone = self.needed_at();
+        let _alone = lock(&self.needed_at);
         self.make_room(&self.dir.join(namespace), *size)?;
         self.link(&shared, &own)
     }
@@ -342,7 +338,7 @@ impl PushedBlobs {
             let blobs = self.blobs_of(namespace, manifest).unwrap_or_default().into_iter().map(|(digest, _)| digest);
             needed.extend(blobs.chain([manifest.clone()]).map(|digest| (namespace.clone(), digest.hex().to_owned())));
         }
-        let mut needed_at = self.needed_at();
+        let mut needed_at = lock(&self.needed_at);
         let mut kept = BTreeMap::new();
         for dir in children(&self.dir) {
             for path in children(&dir) {

@@ -6,9 +6,11 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
     os::unix::fs::MetadataExt,
     path::PathBuf,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::Mutex,
     time::{Duration, Instant},
 };
+
+use copepod_base::lock;
 
 /// The interval at which the file is checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -48,13 +50,9 @@ impl HostNameservers {
         HostNameservers { file: PathBuf::new(), own: Ipv4Addr::UNSPECIFIED, read: Mutex::new(read) }
     }
 
-    fn read(&self) -> MutexGuard<'_, NameserverList> {
-        self.read.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The servers, in the order in which they are tried.
     pub fn servers(&self, now: Instant) -> Vec<SocketAddr> {
-        let mut read = self.read();
+        let mut read = lock(&self.read);
         if read.looked.is_none_or(|looked| now.saturating_duration_since(looked) >= RELOAD_INTERVAL) {
             read.looked = Some(now);
             let stamp = fs::metadata(&self.file).ok();
@@ -71,16 +69,16 @@ impl HostNameservers {
     }
 
     pub fn answers(&self, server: SocketAddr) {
-        self.read().silent.remove(&server);
+        lock(&self.read).silent.remove(&server);
     }
 
     pub fn does_not_answer(&self, server: SocketAddr, now: Instant) {
-        self.read().silent.insert(server, now + RETRY_INTERVAL);
+        lock(&self.read).silent.insert(server, now + RETRY_INTERVAL);
     }
 
     /// The silent servers that are due for a test, which the caller has to make.
     pub fn to_try(&self, now: Instant) -> Vec<SocketAddr> {
-        let mut read = self.read();
+        let mut read = lock(&self.read);
         let due = read.silent.iter_mut().filter(|(_, again)| **again <= now);
         due.map(|(server, again)| {
             *again = now + RETRY_INTERVAL;

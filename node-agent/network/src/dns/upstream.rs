@@ -6,10 +6,11 @@
 use std::{
     collections::BTreeMap,
     net::SocketAddr,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
+use copepod_base::lock;
 use hickory_proto::{
     op::{Message, MessageType, Query, ResponseCode},
     rr::{Name, RData, RecordType},
@@ -60,7 +61,7 @@ impl Upstream {
 
     pub async fn ask(&self, name: &Name, kind: RecordType) -> Reply {
         let key = (name.to_lowercase(), kind);
-        if let Some(reply) = self.kept().get(&key, Instant::now()) {
+        if let Some(reply) = lock(&self.kept).get(&key, Instant::now()) {
             return reply;
         }
         let mut question = Message::query();
@@ -68,12 +69,8 @@ impl Upstream {
         question.add_query(Query::query(key.0.clone(), kind));
         let Ok(_place) = self.passing.try_acquire() else { return Reply::of(ResponseCode::ServFail) };
         let reply = self.reply(&question).await.unwrap_or_else(|| Reply::of(ResponseCode::ServFail));
-        self.kept().put(key, &reply, Instant::now());
+        lock(&self.kept).put(key, &reply, Instant::now());
         reply
-    }
-
-    fn kept(&self) -> std::sync::MutexGuard<'_, AnswerCache> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the first useful response, or the last of the refusals.

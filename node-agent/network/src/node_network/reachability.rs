@@ -5,9 +5,9 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::Ipv4Addr,
     ops::Bound::{Excluded, Unbounded},
-    sync::PoisonError,
 };
 
+use copepod_base::lock;
 use copepod_primitives::cidr::Ipv4Net;
 use rtnetlink::Handle;
 
@@ -126,7 +126,7 @@ impl NodeNetwork {
     ) -> Result<(), NetworkError> {
         let mut desired = self.desired.lock().await;
         if let Some((range, _)) = own {
-            let before = self.range.lock().unwrap_or_else(PoisonError::into_inner).replace(range);
+            let before = lock(&self.range).replace(range);
             if before != Some(range) {
                 let address = probe::address(range);
                 // The address of a former range may belong to another node by now.
