@@ -255,8 +255,8 @@ impl LowerLayers {
             events.clone(),
         );
         let (pushed, binaries) = (pushed.clone(), config.binaries.clone());
-let tunnels = TunnelOpener::new(node.clone(), dial.clone(), streams, api.clone(), volumes, pushed, binaries);
-(api, Arc::new(tunnels))
+        let tunnels = TunnelOpener::new(node.clone(), dial.clone(), streams, api.clone(), volumes, pushed, binaries);
+        (api, Arc::new(tunnels))
     }
 
     fn dispatcher(&self, workers: Arc<PodWorkers>, data_path: Arc<DataPathLoop>) -> Dispatcher {

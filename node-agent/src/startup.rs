@@ -11,7 +11,7 @@ use std::{
 
 use copepod_backends::{
     cri,
-    embedded::{images::EmbeddedImageBackend, network::EmbeddedNetworkBackend, runtime::EmbeddedRuntimeBackend},
+    embedded::{images::EmbeddedImageBackend, network::EmbeddedNetworkBackend, runtime},
 };
 use copepod_cluster_client::{NodeIdentity, ServerDialer};
 use copepod_host::{LinuxHost, machine};
@@ -51,7 +51,7 @@ pub async fn run(
     let network = config.network_settings();
     let backends = match &config.runtime {
         RuntimeChoice::Embedded => AgentBackends {
-            runtime: Arc::new(EmbeddedRuntimeBackend::open(&config.run_dir)?),
+            runtime: Arc::new(runtime::open(&config.run_dir)?),
             network: Arc::new(EmbeddedNetworkBackend::open(&network, connection_state.subscribe()).await?),
             images: Arc::new(EmbeddedImageBackend::open(
                 &config.data_dir,

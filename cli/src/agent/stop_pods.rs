@@ -6,7 +6,7 @@
 use std::{fs, path::Path, process::Command, time::Duration};
 
 use clap::Args;
-use copepod_runtime::{ContainerState, CriClient, EmbeddedRuntime, RuntimeError, SandboxState, State};
+use copepod_runtime::{ContainerState, CriClient, EmbeddedRuntime, RuntimeBackend, RuntimeError, SandboxState, State};
 
 use super::AgentRecord;
 use crate::{
@@ -53,13 +53,13 @@ pub async fn stop_all(run_dir: &Path, grace: Duration) -> CliResult<usize> {
         let program = std::env::current_exe().context("the path of the copepod binary")?;
         let runtime = &EmbeddedRuntime::open(run_dir, program).map_err(failed)?;
         let sandboxes = runtime.list().await.map_err(failed)?;
-        n_stopped += stop(sandboxes, grace, async |id, grace| runtime.stop(&id, grace).await).await;
+        n_stopped += stop(runtime, sandboxes, grace).await;
     }
     if let Some(AgentRecord { name, runtime_socket: Some(socket), .. }) = AgentRecord::read(run_dir)? {
         let runtime = &CriClient::connect(&socket, &name).await.map_err(failed)?;
         let sandboxes = runtime.list().await.map_err(failed)?;
         let ids: Vec<String> = sandboxes.iter().map(|sandbox| sandbox.spec.id.clone()).collect();
-        n_stopped += stop(sandboxes, grace, async |id, grace| runtime.stop(&id, grace).await).await;
+        n_stopped += stop(runtime, sandboxes, grace).await;
         // Only their runtime can remove these sandboxes, and it may be gone later.
         for id in ids {
             runtime.remove_sandbox(&id).await.map_err(failed)?;
@@ -68,17 +68,13 @@ pub async fn stop_all(run_dir: &Path, grace: Duration) -> CliResult<usize> {
     Ok(n_stopped)
 }
 
-async fn stop(
-    sandboxes: Vec<SandboxState>,
-    grace: Duration,
-    stop: impl AsyncFn(String, Duration) -> Result<(), RuntimeError>,
-) -> usize {
+async fn stop(runtime: &dyn RuntimeBackend, sandboxes: Vec<SandboxState>, grace: Duration) -> usize {
     let containers = sandboxes.into_iter().flat_map(|sandbox| sandbox.containers);
     let running: Vec<ContainerState> =
         containers.filter(|container| matches!(container.state, State::Running { .. })).collect();
     let stops = running.iter().map(|container| {
         let grace = if hears(container) { grace } else { Duration::ZERO };
-        stop(container.id.clone(), grace)
+        runtime.stop(&container.id, grace)
     });
     let ended = futures::future::join_all(stops).await;
     for (container, error) in running.iter().zip(ended).filter_map(|(one, end)| Some((one, end.err()?))) {

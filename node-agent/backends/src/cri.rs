@@ -5,15 +5,13 @@
 
 mod image_gc;
 mod images;
-mod network;
-mod runtime;
 
 use std::{path::Path, sync::Arc};
 
 use copepod_host::Host;
 use copepod_images::Registries;
 use copepod_interfaces::{AgentBackends, AgentConnectionState, AgentError};
-use copepod_runtime::CriClient;
+use copepod_runtime::{CriClient, RuntimeBackend};
 use tokio::sync::watch;
 
 use crate::embedded::{NetworkBackendSettings, network::EmbeddedNetworkBackend};
@@ -32,8 +30,8 @@ pub async fn backends(
     }
     tokio::spawn(copepod_runtime::cri::run_log_rotation(Arc::downgrade(&cri)));
     Ok(AgentBackends {
-        runtime: Arc::new(runtime::CriRuntimeBackend(cri.clone())),
-        network: Arc::new(network::CriNetworkBackend(EmbeddedNetworkBackend::open(config, connection_state).await?)),
+        runtime: cri.clone(),
+        network: Arc::new(EmbeddedNetworkBackend::open(config, connection_state).await?),
         images: Arc::new(images::CriImageBackend::new(cri, config.data_dir.join("fetched"), registries)?),
         host,
     })

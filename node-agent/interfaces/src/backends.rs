@@ -1,16 +1,14 @@
 //! The interfaces between the agent and its backends: container runtime, network and image store.
 //!
-//! `copepod_backends` implements them for real machines, and in memory for tests and benchmarks. The types of the
-//! runtime's interface are those of `copepod_runtime`.
+//! `copepod_backends` implements them for real machines, and in memory for tests and benchmarks. The runtime's
+//! trait and its types are those of `copepod_runtime`.
 
 use std::{
     net::IpAddr,
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
 };
 
-use copepod_api::Timestamp;
 use copepod_host::Host;
 use copepod_images::{Reference, StoredImage};
 use k8s_openapi::{Metadata, api::core::v1::Pod, apimachinery::pkg::apis::meta::v1::ObjectMeta};
@@ -26,9 +24,9 @@ pub use copepod_network::NetworkCondition;
 
 pub use copepod_runtime::{
     AppArmor, AttachedProcess, BoxedReader, BoxedWriter, Capabilities, Cgroup, ContainerSpec, ContainerState,
-    DeviceFile, ExecOutput, Exit, HostPort, Mount, PodRef, Propagation, Resources, RuntimeError, SandboxSpec,
-    SandboxState, Seccomp, Selinux, StartError, State, StdioOptions, TerminalSize, Usage, UserAsked, UserIds,
-    user_namespace::PodUserNamespace,
+    DeviceFile, ExecOutput, Exit, HostPort, Mount, PodRef, Propagation, Resources, RuntimeBackend, RuntimeError,
+    SandboxNetwork, SandboxSpec, SandboxState, Seccomp, Selinux, StartError, State, StdioOptions, TerminalSize, Usage,
+    UserAsked, UserIds, user_namespace::PodUserNamespace,
 };
 
 /// A message for people. It does not say what the caller was doing: the caller adds that.
@@ -68,70 +66,6 @@ pub struct ObjectWarning {
     pub object: InvolvedObjectRef,
     pub reason: &'static str,
     pub message: String,
-}
-
-/// How the pod of a sandbox is connected to the network.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SandboxNetwork {
-    /// It uses the machine's network.
-    Machine,
-    /// It has this network namespace, which `NetworkBackend::attach` must configure.
-    Namespace(PathBuf),
-    /// The runtime has configured its network, and these are its addresses.
-    Given(Vec<IpAddr>),
-}
-
-/// Sandboxes and containers.
-///
-/// Workers of different pods call this concurrently, and one worker may stop a container while it waits for its end.
-/// Every call may be repeated, for example after a restart of the agent: creating a sandbox that exists succeeds, and
-/// so does stopping or removing what is gone. Containers must keep running while no agent does. Implementations decide
-/// nothing about the pod: they return an error, and the worker decides when to try again.
-#[tonic::async_trait]
-pub trait RuntimeBackend: Send + Sync + 'static {
-    async fn list(&self) -> Result<Vec<SandboxState>, RuntimeError>;
-    async fn create_sandbox(&self, spec: &SandboxSpec) -> Result<SandboxNetwork, RuntimeError>;
-    /// Whether containers can run in the sandbox. The worker replaces a sandbox for which this is false.
-    async fn has_sandbox(&self, id: &str) -> Result<bool, RuntimeError>;
-    /// Kills all processes of the sandbox, and removes it with its containers.
-    async fn remove_sandbox(&self, id: &str) -> Result<(), RuntimeError>;
-    async fn start(&self, spec: &ContainerSpec) -> Result<Timestamp, StartError>;
-    /// Returns the exit of a container, at once if it has ended.
-    async fn wait(&self, id: &str) -> Result<Exit, RuntimeError>;
-    async fn stop(&self, id: &str, grace: Duration) -> Result<(), RuntimeError>;
-    /// Changes the resources of a running container.
-    async fn resize(&self, id: &str, resources: &Resources) -> Result<(), RuntimeError>;
-    /// Changes the limits of a pod as a whole.
-    async fn resize_pod(&self, _sandbox: &str, _resources: &Resources) -> Result<(), RuntimeError> {
-        Ok(())
-    }
-    async fn remove_container(&self, id: &str) -> Result<(), RuntimeError>;
-    /// Runs a command in a container and waits for it. There is no time limit if `timeout` is zero. An error means that
-    /// the command could not run; its failure is in the exit code.
-    async fn exec(&self, id: &str, command: &[String], timeout: Duration) -> Result<ExecOutput, RuntimeError>;
-    /// Starts a command in a container, and returns its streams.
-    async fn run(&self, id: &str, command: &[String], wanted: StdioOptions) -> Result<AttachedProcess, RuntimeError>;
-    /// Attaches to the streams of a container's process.
-    async fn attach(&self, id: &str, wanted: StdioOptions) -> Result<AttachedProcess, RuntimeError>;
-    /// Why pods cannot have a user namespace, if they cannot.
-    fn lacks_own_users(&self) -> Option<String> {
-        Some("runtime does not support user namespaces".into())
-    }
-    /// The user namespace of a sandbox, if it has its own.
-    fn users(&self, _sandbox: &str) -> Option<PodUserNamespace> {
-        None
-    }
-    /// The path of a sandbox's network namespace, if the agent may enter it. `/proc/self/ns/net` is that of the
-    /// machine.
-    fn network_namespace(&self, sandbox: &str) -> Option<PathBuf>;
-    async fn usage(&self) -> Vec<Usage>;
-    /// The cgroups of the running containers. Empty if the runtime does not expose them; `usage` is then the only
-    /// source of metrics.
-    async fn cgroups(&self) -> Vec<Cgroup> {
-        Vec::new()
-    }
-    /// Name and version, for example `copepod://0.1.0`.
-    fn version(&self) -> String;
 }
 
 /// A pod to attach to the network.

@@ -18,7 +18,7 @@ mod log_rotation;
 #[allow(dead_code, reason = "not every message of the interface is read")]
 mod proto;
 mod spdy;
-mod streams;
+
 #[cfg(test)]
 mod tests;
 
@@ -42,12 +42,12 @@ use tonic::{Code, Request, Response, Status, transport::Channel};
 pub use self::images::{CriAuthConfig, CriImage, ImageConfig};
 use self::{
     cgroup_driver::CgroupDriver,
-    config::{ID_LABEL, IMAGE_ANNOTATION, NODE_LABEL, SANDBOX_ANNOTATION},
+    config::{ID_LABEL, IMAGE_ANNOTATION, NODE_LABEL, SANDBOX_ANNOTATION, TTY_ANNOTATION},
     exit_watcher::ExitWatcher,
 };
 use crate::{
-    ContainerSpec, ContainerState, ExecOutput, Exit, PodRef, Resources, RuntimeError, SandboxSpec, SandboxState,
-    StartError, State, Usage, cgroup, process::COMMAND_MAX,
+    AttachedProcess, ContainerSpec, ContainerState, ExecOutput, Exit, PodRef, Resources, RuntimeBackend, RuntimeError,
+    SandboxNetwork, SandboxSpec, SandboxState, StartError, State, StdioOptions, Usage, cgroup, process::COMMAND_MAX,
 };
 
 /// The time limit of calls that do not wait for a container. Starting a sandbox runs CNI plugins, which may depend on
@@ -158,11 +158,6 @@ impl CriClient {
         })
     }
 
-    /// `containerd://1.7.27`
-    pub fn version(&self) -> &str {
-        &self.version
-    }
-
     /// The runtime's conditions that are not met, most often because no network is configured.
     pub async fn unmet_conditions(&self) -> Result<Vec<String>, RuntimeError> {
         let mut runtime = self.runtime.clone();
@@ -171,30 +166,6 @@ impl CriClient {
         let conditions = answer.status.unwrap_or_default().conditions.into_iter();
         let bad = conditions.filter(|condition| !condition.status);
         Ok(bad.map(|condition| format!("{}: {}", condition.r#type, condition.message)).collect())
-    }
-
-    /// Creates the sandbox, and returns the addresses that the runtime's network gave the pod; none for a pod in the
-    /// host network.
-    pub async fn create_sandbox(&self, spec: &SandboxSpec) -> Result<Vec<IpAddr>, RuntimeError> {
-        let config = config::sandbox(spec, &self.node, self.driver);
-        let id = match self.run_sandbox(&config, &spec.handler).await {
-            Ok(id) => id,
-            Err(refusal) => match self.find_sandbox(&spec.id).await? {
-                Some(there) if there.state() == proto::PodSandboxState::SandboxReady => there.id,
-                Some(there) => {
-                    self.stop_and_remove_sandbox(&there.id).await?;
-                    self.run_sandbox(&config, &spec.handler).await?
-                }
-                None => return Err(refusal.into()),
-            },
-        };
-        lock(&self.known).sandboxes.insert(spec.id.clone(), (id.clone(), spec.clone()));
-        // As with kubelets, the agent manages the pod's cgroup.
-        self.bound(spec, &spec.resources)?;
-        if spec.host_network {
-            return Ok(Vec::new());
-        }
-        self.addresses(&id).await
     }
 
     async fn run_sandbox(&self, config: &proto::PodSandboxConfig, handler: &str) -> Result<String, CriError> {
@@ -218,42 +189,11 @@ impl CriClient {
         .collect()
     }
 
-    /// Whether containers can run in a sandbox.
-    pub async fn has_sandbox(&self, id: &str) -> Result<bool, RuntimeError> {
-        let there = self.find_sandbox(id).await?;
-        Ok(there.is_some_and(|sandbox| sandbox.state() == proto::PodSandboxState::SandboxReady))
-    }
-
-    /// Changes the limits of a pod as a whole.
-    pub async fn resize_pod(&self, sandbox: &str, resources: &Resources) -> Result<(), RuntimeError> {
-        let found = self.find_sandbox(sandbox).await?;
-        self.bound(&sandbox_spec(&found.ok_or_else(|| format!("sandbox {sandbox} does not exist"))?), resources)
-    }
-
     fn bound(&self, spec: &SandboxSpec, resources: &Resources) -> Result<(), RuntimeError> {
         let path = self.driver.path(&spec.cgroup_parent);
         let bounded =
             cgroup::pods::resize(&path, resources).and_then(|()| cgroup::pods::limit_pids(&path, spec.pids_limit));
         bounded.map_err(|error| RuntimeError(format!("the cgroup {path}: {error}")))
-    }
-
-    /// Kills all processes of a sandbox and removes it with its containers.
-    pub async fn remove_sandbox(&self, id: &str) -> Result<(), RuntimeError> {
-        let Some(there) = self.find_sandbox(id).await? else { return Ok(()) };
-        let spec = sandbox_spec(&there);
-        self.stop_and_remove_sandbox(&there.id).await?;
-        // The runtime removes the cgroups of containers. Their parent is the agent's.
-        let parent = Some(spec.cgroup_parent).filter(|parent| !parent.is_empty());
-        if let Some(path) = parent.map(|parent| self.driver.path(&parent)) {
-            let removed = tokio::task::spawn_blocking(move || cgroup::pods::remove(&path)).await;
-            if let Ok(Err(error)) = removed {
-                tracing::warn!(sandbox = id, %error, "failed to remove the pod's cgroup");
-            }
-        }
-        let mut known = lock(&self.known);
-        known.sandboxes.remove(id);
-        known.containers.clear();
-        Ok(())
     }
 
     async fn stop_and_remove_sandbox(&self, id: &str) -> Result<(), CriError> {
@@ -262,68 +202,6 @@ impl CriClient {
         ignore_not_found(call_within(ANSWER_MAX, stop, |request| runtime.stop_pod_sandbox(request)).await.map(drop))?;
         let remove = proto::RemovePodSandboxRequest { pod_sandbox_id: id.to_owned() };
         ignore_not_found(call_within(ANSWER_MAX, remove, |request| runtime.remove_pod_sandbox(request)).await.map(drop))
-    }
-
-    pub async fn start(&self, spec: &ContainerSpec) -> Result<Timestamp, StartError> {
-        let create = |error: RuntimeError| StartError::Create(error.0);
-        let (sandbox_id, sandbox) = self
-            .sandbox(&spec.sandbox_id)
-            .await
-            .map_err(create)?
-            .ok_or_else(|| StartError::Create(format!("sandbox {} does not exist", spec.sandbox_id)))?;
-        if let Some(mount) = spec.mounts.iter().find(|mount| mount.recursive_read_only)
-            && !self.recursive_read_only.contains(&sandbox.handler)
-        {
-            let target = mount.target.display();
-            let why = "does not support recursive read-only mounts";
-            return Err(StartError::Create(format!(
-                "volumeMounts: recursiveReadOnly of {target}: {} {why}",
-                self.version
-            )));
-        }
-        let target = match &spec.target {
-            None => None,
-            Some(id) => Some(
-                self.container(id)
-                    .await
-                    .map_err(create)?
-                    .ok_or_else(|| StartError::Create(format!("the target container {id} does not exist")))?,
-            ),
-        };
-        let asked = proto::CreateContainerRequest {
-            pod_sandbox_id: sandbox_id,
-            config: Some(config::container(&sandbox, spec, target, &self.node)?),
-            sandbox_config: Some(config::sandbox(&sandbox, &self.node, self.driver)),
-        };
-        let id = match self.create_container(&asked).await {
-            Ok(id) => id,
-            Err(refusal) => match self.find_container(&spec.id).await.map_err(create)? {
-                Some(there) if there.state() == proto::ContainerState::ContainerRunning => {
-                    return self.started_at(&there.id).await.map_err(create);
-                }
-                Some(there) => {
-                    self.stop_and_remove_container(&there.id)
-                        .await
-                        .map_err(|refusal| StartError::Create(refusal.text))?;
-                    self.create_container(&asked).await.map_err(|refusal| StartError::Create(refusal.text))?
-                }
-                None => return Err(StartError::Create(refusal.text)),
-            },
-        };
-        let mut runtime = self.runtime.clone();
-        let asked = proto::StartContainerRequest { container_id: id.clone() };
-        if let Err(refusal) = call_within(ANSWER_MAX, asked, |request| runtime.start_container(request)).await {
-            let _ = self.stop_and_remove_container(&id).await;
-            return Err(match refusal.code {
-                // Not the container's fault: the runtime is down, or took too long.
-                Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled => StartError::Create(refusal.text),
-                _ => StartError::Run(refusal.text),
-            });
-        }
-        lock(&self.known)
-            .containers
-            .insert(spec.id.clone(), CachedContainer { own: id.clone(), log: spec.log_path.clone() });
-        self.started_at(&id).await.map_err(create)
     }
 
     async fn create_container(&self, asked: &proto::CreateContainerRequest) -> Result<String, CriError> {
@@ -337,60 +215,6 @@ impl CriClient {
         Ok(time(status.started_at).unwrap_or_else(Timestamp::now))
     }
 
-    /// Returns the exit of a container, at once if it has ended. While the runtime is down, its containers run on, so
-    /// this keeps waiting.
-    pub async fn wait(&self, id: &str) -> Result<Exit, RuntimeError> {
-        let own = self.container(id).await?.ok_or_else(|| format!("container {id} does not exist"))?;
-        loop {
-            // Subscribes before asking for the state, so that an exit between the two is not missed.
-            let mut news = self.watch.subscribe();
-            match self.status(&own).await {
-                Ok(status) => match exit(&status) {
-                    Some(ended) if ended.code == SIGKILL_EXIT_CODE && !ended.oom_killed => {
-                        tokio::time::sleep(OOM_REASON_DELAY).await;
-                        let later = self.status(&own).await.ok().and_then(|status| exit(&status));
-                        return Ok(later.unwrap_or(ended));
-                    }
-                    Some(ended) => return Ok(ended),
-                    None => news.until_not_running(&own).await,
-                },
-                Err(refusal) if matches!(refusal.code, Code::Unavailable | Code::DeadlineExceeded) => {
-                    tokio::time::sleep(RECONNECT_PAUSE).await;
-                }
-                Err(refusal) => return Err(refusal.into()),
-            }
-        }
-    }
-
-    /// Sends the stop signal, and kills the container after `grace`. Returns when it has ended.
-    pub async fn stop(&self, id: &str, grace: Duration) -> Result<(), RuntimeError> {
-        let Some(own) = self.container(id).await? else { return Ok(()) };
-        let mut runtime = self.runtime.clone();
-        let asked = proto::StopContainerRequest { container_id: own, timeout: seconds(grace) };
-        ignore_not_found(
-            call_within(grace + MARGIN, asked, |request| runtime.stop_container(request)).await.map(drop),
-        )?;
-        self.watch.look();
-        Ok(())
-    }
-
-    /// Changes the resources of a running container.
-    pub async fn resize(&self, id: &str, resources: &Resources) -> Result<(), RuntimeError> {
-        let own = self.container(id).await?.ok_or_else(|| RuntimeError(format!("container {id} does not exist")))?;
-        let mut runtime = self.runtime.clone();
-        let linux = Some(config::resources(resources));
-        let asked = proto::UpdateContainerResourcesRequest { container_id: own, linux };
-        call_within(ANSWER_MAX, asked, |request| runtime.update_container_resources(request)).await?;
-        Ok(())
-    }
-
-    pub async fn remove_container(&self, id: &str) -> Result<(), RuntimeError> {
-        let Some(own) = self.container(id).await? else { return Ok(()) };
-        self.stop_and_remove_container(&own).await?;
-        lock(&self.known).containers.remove(id);
-        Ok(())
-    }
-
     async fn stop_and_remove_container(&self, own: &str) -> Result<(), CriError> {
         let mut runtime = self.runtime.clone();
         // Some runtimes refuse to remove a running container.
@@ -398,43 +222,6 @@ impl CriClient {
         ignore_not_found(call_within(ANSWER_MAX, stop, |request| runtime.stop_container(request)).await.map(drop))?;
         let remove = proto::RemoveContainerRequest { container_id: own.to_owned() };
         ignore_not_found(call_within(ANSWER_MAX, remove, |request| runtime.remove_container(request)).await.map(drop))
-    }
-
-    /// Runs a command in a container and waits for it. There is no time limit if `timeout` is zero.
-    pub async fn exec(&self, id: &str, command: &[String], timeout: Duration) -> Result<ExecOutput, RuntimeError> {
-        let own = self.container(id).await?.ok_or_else(|| format!("container {id} does not exist"))?;
-        let mut runtime = self.runtime.clone();
-        let timeout = if timeout.is_zero() { COMMAND_MAX } else { timeout.min(COMMAND_MAX) };
-        let asked = proto::ExecSyncRequest { container_id: own, cmd: command.to_vec(), timeout: seconds(timeout) };
-        match call_within(timeout + MARGIN, asked, |request| runtime.exec_sync(request)).await {
-            Ok(said) => {
-                let mut output = [said.stdout, said.stderr].concat();
-                output.truncate(OUTPUT_BYTES_MAX);
-                Ok(ExecOutput { exit_code: said.exit_code, output: String::from_utf8_lossy(&output).into_owned() })
-            }
-            Err(refusal) if refusal.code == Code::DeadlineExceeded => {
-                Err(format!("command timed out after {timeout:?}").into())
-            }
-            Err(refusal) => Err(refusal.into()),
-        }
-    }
-
-    pub async fn list(&self) -> Result<Vec<SandboxState>, RuntimeError> {
-        let (sandboxes, containers) =
-            try_join(self.list_sandboxes(HashMap::new()), self.list_containers(HashMap::new())).await?;
-        let mut found = Vec::new();
-        for sandbox in &sandboxes {
-            let spec = sandbox_spec(sandbox);
-            let own = containers.iter().filter(|container| container.pod_sandbox_id == sandbox.id);
-            let states = try_join_all(own.map(|container| self.state(container))).await?;
-            lock(&self.known).sandboxes.insert(spec.id.clone(), (sandbox.id.clone(), spec.clone()));
-            found.push(SandboxState {
-                spec,
-                ready: sandbox.state() == proto::PodSandboxState::SandboxReady,
-                containers: states.into_iter().flatten().collect(),
-            });
-        }
-        Ok(found)
     }
 
     /// `None` for a container that was never started: the agent creates it again.
@@ -469,28 +256,6 @@ impl CriClient {
             stop_signal: None,
             state,
         }))
-    }
-
-    /// The usage of the running containers.
-    pub async fn usage(&self) -> Result<Vec<Usage>, RuntimeError> {
-        let mut runtime = self.runtime.clone();
-        let filter = proto::ContainerStatsFilter {
-            label_selector: HashMap::from([(NODE_LABEL.into(), self.node.clone())]),
-            ..proto::ContainerStatsFilter::default()
-        };
-        let asked = proto::ListContainerStatsRequest { filter: Some(filter) };
-        let answer = call_within(ANSWER_MAX, asked, |request| runtime.list_container_stats(request)).await?;
-        let value = |number: Option<proto::UInt64Value>| number.map_or(0, |number| number.value);
-        let of = |stats: proto::ContainerStats| {
-            let attributes = stats.attributes?;
-            Some(Usage {
-                pod_uid: attributes.labels.get("io.kubernetes.pod.uid")?.clone(),
-                container: attributes.metadata?.name,
-                memory_bytes: value(stats.memory?.working_set_bytes),
-                cpu_nanoseconds: value(stats.cpu?.usage_core_nano_seconds),
-            })
-        };
-        Ok(answer.stats.into_iter().filter_map(of).collect())
     }
 
     /// Rotates logs that have grown too large, and has the runtime open new ones.
@@ -585,6 +350,280 @@ impl CriClient {
         let asked = proto::ContainerStatusRequest { container_id: own.to_owned(), verbose: false };
         let answer = call_within(ANSWER_MAX, asked, |request| runtime.container_status(request)).await?;
         answer.status.ok_or_else(|| CriError { code: Code::Internal, text: "the runtime returned no status".into() })
+    }
+}
+
+#[tonic::async_trait]
+impl RuntimeBackend for CriClient {
+    fn version(&self) -> String {
+        self.version.clone()
+    }
+
+    async fn create_sandbox(&self, spec: &SandboxSpec) -> Result<SandboxNetwork, RuntimeError> {
+        let config = config::sandbox(spec, &self.node, self.driver);
+        let id = match self.run_sandbox(&config, &spec.handler).await {
+            Ok(id) => id,
+            Err(refusal) => match self.find_sandbox(&spec.id).await? {
+                Some(there) if there.state() == proto::PodSandboxState::SandboxReady => there.id,
+                Some(there) => {
+                    self.stop_and_remove_sandbox(&there.id).await?;
+                    self.run_sandbox(&config, &spec.handler).await?
+                }
+                None => return Err(refusal.into()),
+            },
+        };
+        lock(&self.known).sandboxes.insert(spec.id.clone(), (id.clone(), spec.clone()));
+        // As with kubelets, the agent manages the pod's cgroup.
+        self.bound(spec, &spec.resources)?;
+        if spec.host_network {
+            return Ok(SandboxNetwork::Machine);
+        }
+        match self.addresses(&id).await? {
+            addresses if addresses.is_empty() => {
+                Err("the runtime assigned no IP address to the pod; check its CNI configuration".into())
+            }
+            addresses => Ok(SandboxNetwork::Given(addresses)),
+        }
+    }
+
+    async fn usage(&self) -> Vec<Usage> {
+        let mut runtime = self.runtime.clone();
+        let filter = proto::ContainerStatsFilter {
+            label_selector: HashMap::from([(NODE_LABEL.into(), self.node.clone())]),
+            ..proto::ContainerStatsFilter::default()
+        };
+        let asked = proto::ListContainerStatsRequest { filter: Some(filter) };
+        let answer = call_within(ANSWER_MAX, asked, |request| runtime.list_container_stats(request))
+            .await
+            .map_err(RuntimeError::from);
+        let answer =
+            answer.inspect_err(|error| tracing::warn!(%error, "failed to get container stats from the runtime"));
+        let value = |number: Option<proto::UInt64Value>| number.map_or(0, |number| number.value);
+        let of = |stats: proto::ContainerStats| {
+            let attributes = stats.attributes?;
+            Some(Usage {
+                pod_uid: attributes.labels.get("io.kubernetes.pod.uid")?.clone(),
+                container: attributes.metadata?.name,
+                memory_bytes: value(stats.memory?.working_set_bytes),
+                cpu_nanoseconds: value(stats.cpu?.usage_core_nano_seconds),
+            })
+        };
+        answer.into_iter().flat_map(|answer| answer.stats).filter_map(of).collect()
+    }
+
+    async fn resize(&self, id: &str, resources: &Resources) -> Result<(), RuntimeError> {
+        let own = self.container(id).await?.ok_or_else(|| RuntimeError(format!("container {id} does not exist")))?;
+        let mut runtime = self.runtime.clone();
+        let linux = Some(config::resources(resources));
+        let asked = proto::UpdateContainerResourcesRequest { container_id: own, linux };
+        call_within(ANSWER_MAX, asked, |request| runtime.update_container_resources(request)).await?;
+        Ok(())
+    }
+
+    /// Whether containers can run in a sandbox.
+    async fn has_sandbox(&self, id: &str) -> Result<bool, RuntimeError> {
+        let there = self.find_sandbox(id).await?;
+        Ok(there.is_some_and(|sandbox| sandbox.state() == proto::PodSandboxState::SandboxReady))
+    }
+
+    /// Changes the limits of a pod as a whole.
+    async fn resize_pod(&self, sandbox: &str, resources: &Resources) -> Result<(), RuntimeError> {
+        let found = self.find_sandbox(sandbox).await?;
+        self.bound(&sandbox_spec(&found.ok_or_else(|| format!("sandbox {sandbox} does not exist"))?), resources)
+    }
+
+    /// Kills all processes of a sandbox and removes it with its containers.
+    async fn remove_sandbox(&self, id: &str) -> Result<(), RuntimeError> {
+        let Some(there) = self.find_sandbox(id).await? else { return Ok(()) };
+        let spec = sandbox_spec(&there);
+        self.stop_and_remove_sandbox(&there.id).await?;
+        // The runtime removes the cgroups of containers. Their parent is the agent's.
+        let parent = Some(spec.cgroup_parent).filter(|parent| !parent.is_empty());
+        if let Some(path) = parent.map(|parent| self.driver.path(&parent)) {
+            let removed = tokio::task::spawn_blocking(move || cgroup::pods::remove(&path)).await;
+            if let Ok(Err(error)) = removed {
+                tracing::warn!(sandbox = id, %error, "failed to remove the pod's cgroup");
+            }
+        }
+        let mut known = lock(&self.known);
+        known.sandboxes.remove(id);
+        known.containers.clear();
+        Ok(())
+    }
+
+    async fn start(&self, spec: &ContainerSpec) -> Result<Timestamp, StartError> {
+        let create = |error: RuntimeError| StartError::Create(error.0);
+        let (sandbox_id, sandbox) = self
+            .sandbox(&spec.sandbox_id)
+            .await
+            .map_err(create)?
+            .ok_or_else(|| StartError::Create(format!("sandbox {} does not exist", spec.sandbox_id)))?;
+        if let Some(mount) = spec.mounts.iter().find(|mount| mount.recursive_read_only)
+            && !self.recursive_read_only.contains(&sandbox.handler)
+        {
+            let target = mount.target.display();
+            let why = "does not support recursive read-only mounts";
+            return Err(StartError::Create(format!(
+                "volumeMounts: recursiveReadOnly of {target}: {} {why}",
+                self.version
+            )));
+        }
+        let target = match &spec.target {
+            None => None,
+            Some(id) => Some(
+                self.container(id)
+                    .await
+                    .map_err(create)?
+                    .ok_or_else(|| StartError::Create(format!("the target container {id} does not exist")))?,
+            ),
+        };
+        let asked = proto::CreateContainerRequest {
+            pod_sandbox_id: sandbox_id,
+            config: Some(config::container(&sandbox, spec, target, &self.node)?),
+            sandbox_config: Some(config::sandbox(&sandbox, &self.node, self.driver)),
+        };
+        let id = match self.create_container(&asked).await {
+            Ok(id) => id,
+            Err(refusal) => match self.find_container(&spec.id).await.map_err(create)? {
+                Some(there) if there.state() == proto::ContainerState::ContainerRunning => {
+                    return self.started_at(&there.id).await.map_err(create);
+                }
+                Some(there) => {
+                    self.stop_and_remove_container(&there.id)
+                        .await
+                        .map_err(|refusal| StartError::Create(refusal.text))?;
+                    self.create_container(&asked).await.map_err(|refusal| StartError::Create(refusal.text))?
+                }
+                None => return Err(StartError::Create(refusal.text)),
+            },
+        };
+        let mut runtime = self.runtime.clone();
+        let asked = proto::StartContainerRequest { container_id: id.clone() };
+        if let Err(refusal) = call_within(ANSWER_MAX, asked, |request| runtime.start_container(request)).await {
+            let _ = self.stop_and_remove_container(&id).await;
+            return Err(match refusal.code {
+                // Not the container's fault: the runtime is down, or took too long.
+                Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled => StartError::Create(refusal.text),
+                _ => StartError::Run(refusal.text),
+            });
+        }
+        lock(&self.known)
+            .containers
+            .insert(spec.id.clone(), CachedContainer { own: id.clone(), log: spec.log_path.clone() });
+        self.started_at(&id).await.map_err(create)
+    }
+
+    /// Returns the exit of a container, at once if it has ended. While the runtime is down, its containers run on, so
+    /// this keeps waiting.
+    async fn wait(&self, id: &str) -> Result<Exit, RuntimeError> {
+        let own = self.container(id).await?.ok_or_else(|| format!("container {id} does not exist"))?;
+        loop {
+            // Subscribes before asking for the state, so that an exit between the two is not missed.
+            let mut news = self.watch.subscribe();
+            match self.status(&own).await {
+                Ok(status) => match exit(&status) {
+                    Some(ended) if ended.code == SIGKILL_EXIT_CODE && !ended.oom_killed => {
+                        tokio::time::sleep(OOM_REASON_DELAY).await;
+                        let later = self.status(&own).await.ok().and_then(|status| exit(&status));
+                        return Ok(later.unwrap_or(ended));
+                    }
+                    Some(ended) => return Ok(ended),
+                    None => news.until_not_running(&own).await,
+                },
+                Err(refusal) if matches!(refusal.code, Code::Unavailable | Code::DeadlineExceeded) => {
+                    tokio::time::sleep(RECONNECT_PAUSE).await;
+                }
+                Err(refusal) => return Err(refusal.into()),
+            }
+        }
+    }
+
+    /// Sends the stop signal, and kills the container after `grace`. Returns when it has ended.
+    async fn stop(&self, id: &str, grace: Duration) -> Result<(), RuntimeError> {
+        let Some(own) = self.container(id).await? else { return Ok(()) };
+        let mut runtime = self.runtime.clone();
+        let asked = proto::StopContainerRequest { container_id: own, timeout: seconds(grace) };
+        ignore_not_found(
+            call_within(grace + MARGIN, asked, |request| runtime.stop_container(request)).await.map(drop),
+        )?;
+        self.watch.look();
+        Ok(())
+    }
+
+    async fn remove_container(&self, id: &str) -> Result<(), RuntimeError> {
+        let Some(own) = self.container(id).await? else { return Ok(()) };
+        self.stop_and_remove_container(&own).await?;
+        lock(&self.known).containers.remove(id);
+        Ok(())
+    }
+
+    /// Runs a command in a container and waits for it. There is no time limit if `timeout` is zero.
+    async fn exec(&self, id: &str, command: &[String], timeout: Duration) -> Result<ExecOutput, RuntimeError> {
+        let own = self.container(id).await?.ok_or_else(|| format!("container {id} does not exist"))?;
+        let mut runtime = self.runtime.clone();
+        let timeout = if timeout.is_zero() { COMMAND_MAX } else { timeout.min(COMMAND_MAX) };
+        let asked = proto::ExecSyncRequest { container_id: own, cmd: command.to_vec(), timeout: seconds(timeout) };
+        match call_within(timeout + MARGIN, asked, |request| runtime.exec_sync(request)).await {
+            Ok(said) => {
+                let mut output = [said.stdout, said.stderr].concat();
+                output.truncate(OUTPUT_BYTES_MAX);
+                Ok(ExecOutput { exit_code: said.exit_code, output: String::from_utf8_lossy(&output).into_owned() })
+            }
+            Err(refusal) if refusal.code == Code::DeadlineExceeded => {
+                Err(format!("command timed out after {timeout:?}").into())
+            }
+            Err(refusal) => Err(refusal.into()),
+        }
+    }
+
+    async fn list(&self) -> Result<Vec<SandboxState>, RuntimeError> {
+        let (sandboxes, containers) =
+            try_join(self.list_sandboxes(HashMap::new()), self.list_containers(HashMap::new())).await?;
+        let mut found = Vec::new();
+        for sandbox in &sandboxes {
+            let spec = sandbox_spec(sandbox);
+            let own = containers.iter().filter(|container| container.pod_sandbox_id == sandbox.id);
+            let states = try_join_all(own.map(|container| self.state(container))).await?;
+            lock(&self.known).sandboxes.insert(spec.id.clone(), (sandbox.id.clone(), spec.clone()));
+            found.push(SandboxState {
+                spec,
+                ready: sandbox.state() == proto::PodSandboxState::SandboxReady,
+                containers: states.into_iter().flatten().collect(),
+            });
+        }
+        Ok(found)
+    }
+
+    fn network_namespace(&self, _: &str) -> Option<PathBuf> {
+        None
+    }
+
+    /// Starts a command in a container, and returns its streams.
+    async fn run(&self, id: &str, command: &[String], wanted: StdioOptions) -> Result<AttachedProcess, RuntimeError> {
+        let own = self.container(id).await?.ok_or_else(|| format!("container {id} does not exist"))?;
+        let mut runtime = self.runtime.clone();
+        let asked = proto::ExecRequest {
+            container_id: own,
+            cmd: command.to_vec(),
+            tty: wanted.tty,
+            stdin: wanted.stdin,
+            stdout: true,
+            stderr: !wanted.tty,
+        };
+        let answer = call_within(ANSWER_MAX, asked, |request| runtime.exec(request)).await?;
+        spdy::open(&answer.url, wanted).await
+    }
+
+    /// Attaches to the process of a container. Whether that has a terminal is a property of the container.
+    async fn attach(&self, id: &str, wanted: StdioOptions) -> Result<AttachedProcess, RuntimeError> {
+        let there = self.find_container(id).await?.ok_or_else(|| format!("container {id} does not exist"))?;
+        let tty = there.annotations.get(TTY_ANNOTATION).map_or(wanted.tty, |said| said == "true");
+        let wanted = StdioOptions { tty, ..wanted };
+        let mut runtime = self.runtime.clone();
+        let asked =
+            proto::AttachRequest { container_id: there.id, stdin: wanted.stdin, tty, stdout: true, stderr: !tty };
+        let answer = call_within(ANSWER_MAX, asked, |request| runtime.attach(request)).await?;
+        spdy::open(&answer.url, wanted).await
     }
 }
 

@@ -28,8 +28,8 @@ use tokio::{
 };
 
 use crate::{
-    Cgroup, ContainerSpec, ContainerState, ExecOutput, Exit, Resources, RuntimeError, SandboxSpec, SandboxState,
-    StartError, State, Usage, UserIds,
+    AttachedProcess, Cgroup, ContainerSpec, ContainerState, ExecOutput, Exit, Resources, RuntimeBackend, RuntimeError,
+    SandboxNetwork, SandboxSpec, SandboxState, StartError, State, StdioOptions, Usage, UserIds,
     cgroup::{self, CgroupLayout},
     devices::{self, DeviceRule},
     oci::{self, cdi},
@@ -84,22 +84,127 @@ impl EmbeddedRuntime {
         })
     }
 
-    pub fn version() -> String {
+    /// Writes the spec to disk. A pod with a user namespace gets its uid range here.
+    fn write_spec(&self, spec: &SandboxSpec) -> Result<(), RuntimeError> {
+        let _alone = lock(&self.id_range_lock);
+        let mut spec = spec.clone();
+        if spec.own_users {
+            let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
+            let taken = entries.filter_map(|entry| read_spec(&entry.path())?.first_user).collect();
+            let free = user_namespace::free_range(&taken, &self.directory);
+            spec.first_user =
+                Some(free.ok_or("hostUsers: false: this node has no free UID range for another user namespace")?);
+        }
+        let path = self.directory.join(&spec.id).join("sandbox.json");
+        let text = serde_json::to_vec(&spec).map_err(|error| error.to_string())?;
+        fs::write(&path, text).map_err(|error| RuntimeError(format!("{}: {error}", path.display())))
+    }
+
+    /// The PID namespace that a container joins: that of its pod, or of the container that it debugs.
+    fn existing_pid_namespace(&self, spec: &ContainerSpec, sandbox: &SandboxSpec) -> Result<Option<PathBuf>, String> {
+        match &spec.target {
+            None if sandbox.share_pid && !sandbox.host_pid => {
+                let namespaces = crate::shim::shared_namespaces(&self.directory.join(&spec.sandbox_id))?;
+                Ok(Some(namespaces.join("pid")))
+            }
+            None => Ok(None),
+            Some(id) => {
+                let pid = self
+                    .pid_of(&spec.sandbox_id, id)
+                    .ok_or_else(|| format!("the target container {id} is not running"))?;
+                Ok(Some(PathBuf::from(format!("/proc/{pid}/ns/pid"))))
+            }
+        }
+    }
+
+    /// The process whose PID namespace another container joins.
+    fn pid_of(&self, sandbox: &str, id: &str) -> Option<i32> {
+        match self.read(sandbox, id)?.state {
+            State::Running { pid, .. } => Some(pid).filter(|pid| *pid > 0),
+            State::Exited(_) => None,
+        }
+    }
+
+    /// The directory of a pod's namespaces, which are those of its shim. They are not pinned as files: that would be
+    /// three mounts per pod, and starting a container reads the table of all mounts several times.
+    fn namespaces(&self, sandbox: &str) -> Result<PathBuf, RuntimeError> {
+        let shim = shim_of(&self.directory.join(sandbox));
+        let shim = shim.ok_or_else(|| RuntimeError(format!("the shim of sandbox {sandbox} has exited")))?;
+        Ok(PathBuf::from(format!("/proc/{shim}/ns")))
+    }
+
+    fn sandbox(&self, container: &str) -> Result<String, RuntimeError> {
+        if let Some(sandbox) = lock(&self.sandbox_by_container).get(container) {
+            return Ok(sandbox.clone());
+        }
+        let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
+        let found = entries
+            .filter(|entry| crate::shim::state_path(&entry.path(), container).exists())
+            .find_map(|entry| entry.file_name().into_string().ok());
+        let found = found.ok_or_else(|| RuntimeError(format!("container {container} does not exist")))?;
+        lock(&self.sandbox_by_container).insert(container.to_owned(), found.clone());
+        Ok(found)
+    }
+
+    fn read(&self, sandbox: &str, id: &str) -> Option<ContainerState> {
+        let text = fs::read(crate::shim::state_path(&self.directory.join(sandbox), id)).ok()?;
+        serde_json::from_slice(&text).ok()
+    }
+
+    /// Whether containers can run in a sandbox: its shim is alive. A busy shim counts as alive.
+    async fn is_alive(&self, id: &str) -> bool {
+        let is_gone = |error: &io::Error| matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound);
+        UnixStream::connect(self.directory.join(id).join("shim.sock")).await.err().is_none_or(|error| !is_gone(&error))
+    }
+
+    async fn send_request(&self, sandbox: &str, request: &ShimRequest) -> Result<BufReader<UnixStream>, RuntimeError> {
+        let socket = self.directory.join(sandbox).join("shim.sock");
+        let failed = |error: io::Error| RuntimeError(format!("the shim of {sandbox} is not responding: {error}"));
+        let mut stream = UnixStream::connect(socket).await.map_err(failed)?;
+        let mut text = serde_json::to_vec(request).map_err(|error| error.to_string())?;
+        text.push(b'\n');
+        stream.write_all(&text).await.map_err(failed)?;
+        Ok(BufReader::new(stream))
+    }
+
+    async fn call_shim(&self, sandbox: &str, request: &ShimRequest) -> Result<ShimResponse, RuntimeError> {
+        self.call_shim_within(SHIM_RESPONSE_TIMEOUT, sandbox, request).await
+    }
+
+    async fn call_shim_within(
+        &self,
+        bound: Duration,
+        sandbox: &str,
+        request: &ShimRequest,
+    ) -> Result<ShimResponse, RuntimeError> {
+        let asked = async {
+            let mut stream = self.send_request(sandbox, request).await?;
+            read_response(&mut stream).await
+        };
+        match tokio::time::timeout(bound, asked).await {
+            Ok(answer) => answer,
+            Err(_) => Err(format!("the shim of {sandbox} is not responding").into()),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl RuntimeBackend for EmbeddedRuntime {
+    fn version(&self) -> String {
         format!("copepod://{}", env!("CARGO_PKG_VERSION"))
     }
 
-    /// Creates the namespaces. Returns the path of the network namespace, or `None` for the host network.
-    pub async fn create_sandbox(&self, spec: &SandboxSpec) -> Result<Option<PathBuf>, RuntimeError> {
+    async fn create_sandbox(&self, spec: &SandboxSpec) -> Result<SandboxNetwork, RuntimeError> {
         // Clusters that have a RuntimeClass for runc mean what this runtime does.
         if !["", "runc"].contains(&&*spec.handler) {
             return Err(format!("no runtime for {:?} is configured (spec.runtimeClassName)", spec.handler).into());
         }
         let directory = self.directory.join(&spec.id);
         let netns = || match spec.host_network {
-            true => Ok(None),
-            false => Ok(Some(self.namespaces(&spec.id)?.join("net"))),
+            true => Ok(SandboxNetwork::Machine),
+            false => Ok(SandboxNetwork::Namespace(self.namespaces(&spec.id)?.join("net"))),
         };
-        if self.has_sandbox(&spec.id).await {
+        if self.is_alive(&spec.id).await {
             return netns();
         }
         self.remove_sandbox(&spec.id).await?;
@@ -133,31 +238,41 @@ impl EmbeddedRuntime {
         netns()
     }
 
-    /// Writes the spec to disk. A pod with a user namespace gets its uid range here.
-    fn write_spec(&self, spec: &SandboxSpec) -> Result<(), RuntimeError> {
-        let _alone = lock(&self.id_range_lock);
-        let mut spec = spec.clone();
-        if spec.own_users {
-            let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
-            let taken = entries.filter_map(|entry| read_spec(&entry.path())?.first_user).collect();
-            let free = user_namespace::free_range(&taken, &self.directory);
-            spec.first_user =
-                Some(free.ok_or("hostUsers: false: this node has no free UID range for another user namespace")?);
+    async fn resize(&self, id: &str, resources: &Resources) -> Result<(), RuntimeError> {
+        let state = self.read(&self.sandbox(id)?, id);
+        let state = state.ok_or_else(|| RuntimeError(format!("container {id} does not exist")))?;
+        cgroup::resize(&state.cgroup, resources).map_err(|error| RuntimeError(error.to_string()))
+    }
+
+    async fn resize_pod(&self, sandbox: &str, resources: &Resources) -> Result<(), RuntimeError> {
+        let spec = read_spec(&self.directory.join(sandbox));
+        let spec = spec.ok_or_else(|| RuntimeError(format!("sandbox {sandbox} does not exist")))?;
+        cgroup::pods::resize(&spec.cgroup_parent, resources).map_err(|error| RuntimeError(error.to_string()))
+    }
+
+    async fn cgroups(&self) -> Vec<Cgroup> {
+        let mut found = Vec::new();
+        for entry in fs::read_dir(&self.directory).into_iter().flatten().flatten() {
+            let Some(spec) = read_spec(&entry.path()) else { continue };
+            let running = states(&entry.path()).into_iter().filter(|it| matches!(it.state, State::Running { .. }));
+            found.extend(running.map(|container| Cgroup {
+                pod_uid: spec.pod.uid.clone(),
+                container: container.name,
+                path: container.cgroup,
+            }));
         }
-        let path = self.directory.join(&spec.id).join("sandbox.json");
-        let text = serde_json::to_vec(&spec).map_err(|error| error.to_string())?;
-        fs::write(&path, text).map_err(|error| RuntimeError(format!("{}: {error}", path.display())))
+        found
     }
 
     /// The user namespace of a sandbox, if it has its own.
-    pub fn users(&self, sandbox: &str) -> Option<PodUserNamespace> {
+    fn users(&self, sandbox: &str) -> Option<PodUserNamespace> {
         let directory = self.directory.join(sandbox);
         let first = read_spec(&directory)?.first_user?;
         Some(PodUserNamespace { first, namespace: crate::shim::shared_namespaces(&directory).ok()?.join("user") })
     }
 
     /// Kills all processes of a sandbox and removes it with its containers.
-    pub async fn remove_sandbox(&self, id: &str) -> Result<(), RuntimeError> {
+    async fn remove_sandbox(&self, id: &str) -> Result<(), RuntimeError> {
         let directory = self.directory.join(id);
         if !directory.exists() {
             return Ok(());
@@ -176,7 +291,7 @@ impl EmbeddedRuntime {
         Ok(())
     }
 
-    pub async fn start(&self, spec: &ContainerSpec) -> Result<Timestamp, StartError> {
+    async fn start(&self, spec: &ContainerSpec) -> Result<Timestamp, StartError> {
         let directory = self.directory.join(&spec.sandbox_id);
         let create = |error: String| StartError::Create(error);
         let sandbox =
@@ -245,25 +360,8 @@ impl EmbeddedRuntime {
         }
     }
 
-    /// The PID namespace that a container joins: that of its pod, or of the container that it debugs.
-    fn existing_pid_namespace(&self, spec: &ContainerSpec, sandbox: &SandboxSpec) -> Result<Option<PathBuf>, String> {
-        match &spec.target {
-            None if sandbox.share_pid && !sandbox.host_pid => {
-                let namespaces = crate::shim::shared_namespaces(&self.directory.join(&spec.sandbox_id))?;
-                Ok(Some(namespaces.join("pid")))
-            }
-            None => Ok(None),
-            Some(id) => {
-                let pid = self
-                    .pid_of(&spec.sandbox_id, id)
-                    .ok_or_else(|| format!("the target container {id} is not running"))?;
-                Ok(Some(PathBuf::from(format!("/proc/{pid}/ns/pid"))))
-            }
-        }
-    }
-
     /// Returns the exit of a container, at once if it has ended.
-    pub async fn wait(&self, id: &str) -> Result<Exit, RuntimeError> {
+    async fn wait(&self, id: &str) -> Result<Exit, RuntimeError> {
         let sandbox = self.sandbox(id)?;
         for _ in 0..ENDING_LOOKS {
             let asked = async {
@@ -276,7 +374,7 @@ impl EmbeddedRuntime {
             // The shim is gone. What it wrote last is all that is known.
             match self.read(&sandbox, id) {
                 Some(ContainerState { state: State::Exited(exit), .. }) => return Ok(exit),
-                Some(state) if !self.has_sandbox(&sandbox).await => return Ok(kill_orphan(&state)),
+                Some(state) if !self.is_alive(&sandbox).await => return Ok(kill_orphan(&state)),
                 Some(_) => tokio::time::sleep(ENDING_PAUSE).await,
                 None => return Err(format!("container {id} does not exist").into()),
             }
@@ -285,7 +383,7 @@ impl EmbeddedRuntime {
     }
 
     /// Sends the stop signal, and kills the container after `grace`. Returns when it has ended.
-    pub async fn stop(&self, id: &str, grace: Duration) -> Result<(), RuntimeError> {
+    async fn stop(&self, id: &str, grace: Duration) -> Result<(), RuntimeError> {
         let Ok(sandbox) = self.sandbox(id) else { return Ok(()) };
         let Some(state) = self.read(&sandbox, id) else { return Ok(()) };
         if matches!(state.state, State::Exited(_)) {
@@ -318,7 +416,7 @@ impl EmbeddedRuntime {
             .map(drop)
     }
 
-    pub async fn remove_container(&self, id: &str) -> Result<(), RuntimeError> {
+    async fn remove_container(&self, id: &str) -> Result<(), RuntimeError> {
         let Ok(sandbox) = self.sandbox(id) else { return Ok(()) };
         match self.call_shim(&sandbox, &ShimRequest::Remove { id: id.to_owned() }).await {
             Ok(ShimResponse::Failed(error)) => Err(error.into()),
@@ -326,35 +424,13 @@ impl EmbeddedRuntime {
                 lock(&self.sandbox_by_container).remove(id);
                 Ok(())
             }
-            Err(error) if self.has_sandbox(&sandbox).await => Err(error),
+            Err(error) if self.is_alive(&sandbox).await => Err(error),
             Err(_) => Ok(()),
         }
     }
 
-    /// Changes the resources of a running container.
-    pub fn resize(&self, id: &str, resources: &Resources) -> Result<(), RuntimeError> {
-        let state = self.read(&self.sandbox(id)?, id);
-        let state = state.ok_or_else(|| RuntimeError(format!("container {id} does not exist")))?;
-        cgroup::resize(&state.cgroup, resources).map_err(|error| RuntimeError(error.to_string()))
-    }
-
-    /// Changes the limits of a pod as a whole.
-    pub fn resize_pod(&self, sandbox: &str, resources: &Resources) -> Result<(), RuntimeError> {
-        let spec = read_spec(&self.directory.join(sandbox));
-        let spec = spec.ok_or_else(|| RuntimeError(format!("sandbox {sandbox} does not exist")))?;
-        cgroup::pods::resize(&spec.cgroup_parent, resources).map_err(|error| RuntimeError(error.to_string()))
-    }
-
-    /// The process whose PID namespace another container joins.
-    fn pid_of(&self, sandbox: &str, id: &str) -> Option<i32> {
-        match self.read(sandbox, id)?.state {
-            State::Running { pid, .. } => Some(pid).filter(|pid| *pid > 0),
-            State::Exited(_) => None,
-        }
-    }
-
     /// Runs a command in a container and waits for it. There is no time limit if `timeout` is zero.
-    pub async fn exec(&self, id: &str, command: &[String], timeout: Duration) -> Result<ExecOutput, RuntimeError> {
+    async fn exec(&self, id: &str, command: &[String], timeout: Duration) -> Result<ExecOutput, RuntimeError> {
         let sandbox = self.sandbox(id)?;
         let timeout = if timeout.is_zero() { COMMAND_MAX } else { timeout.min(COMMAND_MAX) };
         let request = ShimRequest::Exec {
@@ -369,13 +445,13 @@ impl EmbeddedRuntime {
         }
     }
 
-    pub async fn list(&self) -> Result<Vec<SandboxState>, RuntimeError> {
+    async fn list(&self) -> Result<Vec<SandboxState>, RuntimeError> {
         let mut found = Vec::new();
         let entries =
             fs::read_dir(&self.directory).map_err(|error| format!("{}: {error}", self.directory.display()))?;
         for entry in entries.flatten() {
             let Some(spec) = read_spec(&entry.path()) else { continue };
-            let ready = self.has_sandbox(&spec.id).await;
+            let ready = self.is_alive(&spec.id).await;
             let mut containers = states(&entry.path());
             for container in &mut containers {
                 lock(&self.sandbox_by_container).insert(container.id.clone(), spec.id.clone());
@@ -389,97 +465,44 @@ impl EmbeddedRuntime {
     }
 
     /// The path of a sandbox's network namespace: its own, or the machine's.
-    pub fn network_namespace(&self, sandbox: &str) -> Option<PathBuf> {
+    fn network_namespace(&self, sandbox: &str) -> Option<PathBuf> {
         match read_spec(&self.directory.join(sandbox))?.host_network {
             true => Some("/proc/self/ns/net".into()),
             false => Some(self.namespaces(sandbox).ok()?.join("net")),
         }
     }
 
-    /// The directory of a pod's namespaces, which are those of its shim. They are not pinned as files: that would be
-    /// three mounts per pod, and starting a container reads the table of all mounts several times.
-    fn namespaces(&self, sandbox: &str) -> Result<PathBuf, RuntimeError> {
-        let shim = shim_of(&self.directory.join(sandbox));
-        let shim = shim.ok_or_else(|| RuntimeError(format!("the shim of sandbox {sandbox} has exited")))?;
-        Ok(PathBuf::from(format!("/proc/{shim}/ns")))
-    }
-
-    /// The cgroups of the running containers.
-    pub fn cgroups(&self) -> Vec<Cgroup> {
-        let mut found = Vec::new();
-        for entry in fs::read_dir(&self.directory).into_iter().flatten().flatten() {
-            let Some(spec) = read_spec(&entry.path()) else { continue };
-            let running = states(&entry.path()).into_iter().filter(|it| matches!(it.state, State::Running { .. }));
-            found.extend(running.map(|container| Cgroup {
-                pod_uid: spec.pod.uid.clone(),
-                container: container.name,
-                path: container.cgroup,
-            }));
-        }
-        found
-    }
-
     /// The usage of the running containers. Reads a few small files in `/sys` for each.
-    pub fn usage(&self) -> Vec<Usage> {
-        let used = self.cgroups().into_iter().map(|Cgroup { pod_uid, container, path }| {
+    async fn usage(&self) -> Vec<Usage> {
+        let used = self.cgroups().await.into_iter().map(|Cgroup { pod_uid, container, path }| {
             let (memory_bytes, cpu_nanoseconds) = cgroup::usage(&path);
             Usage { pod_uid, container, memory_bytes, cpu_nanoseconds }
         });
         used.collect()
     }
 
-    fn sandbox(&self, container: &str) -> Result<String, RuntimeError> {
-        if let Some(sandbox) = lock(&self.sandbox_by_container).get(container) {
-            return Ok(sandbox.clone());
-        }
-        let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
-        let found = entries
-            .filter(|entry| crate::shim::state_path(&entry.path(), container).exists())
-            .find_map(|entry| entry.file_name().into_string().ok());
-        let found = found.ok_or_else(|| RuntimeError(format!("container {container} does not exist")))?;
-        lock(&self.sandbox_by_container).insert(container.to_owned(), found.clone());
-        Ok(found)
+    async fn has_sandbox(&self, id: &str) -> Result<bool, RuntimeError> {
+        Ok(self.is_alive(id).await)
     }
 
-    fn read(&self, sandbox: &str, id: &str) -> Option<ContainerState> {
-        let text = fs::read(crate::shim::state_path(&self.directory.join(sandbox), id)).ok()?;
-        serde_json::from_slice(&text).ok()
+    fn lacks_own_users(&self) -> Option<String> {
+        user_namespace::unsupported_reason()
     }
 
-    /// Whether containers can run in a sandbox: its shim is alive. A busy shim counts as alive.
-    pub async fn has_sandbox(&self, id: &str) -> bool {
-        let is_gone = |error: &io::Error| matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound);
-        UnixStream::connect(self.directory.join(id).join("shim.sock")).await.err().is_none_or(|error| !is_gone(&error))
+    async fn run(&self, id: &str, command: &[String], wanted: StdioOptions) -> Result<AttachedProcess, RuntimeError> {
+        let sandbox = self.sandbox(id)?;
+        let StdioOptions { stdin, tty } = wanted;
+        let request = ShimRequest::Run { id: id.to_owned(), command: command.to_vec(), stdin, tty };
+        self.opened(&sandbox, &request).await
     }
 
-    async fn send_request(&self, sandbox: &str, request: &ShimRequest) -> Result<BufReader<UnixStream>, RuntimeError> {
-        let socket = self.directory.join(sandbox).join("shim.sock");
-        let failed = |error: io::Error| RuntimeError(format!("the shim of {sandbox} is not responding: {error}"));
-        let mut stream = UnixStream::connect(socket).await.map_err(failed)?;
-        let mut text = serde_json::to_vec(request).map_err(|error| error.to_string())?;
-        text.push(b'\n');
-        stream.write_all(&text).await.map_err(failed)?;
-        Ok(BufReader::new(stream))
-    }
-
-    async fn call_shim(&self, sandbox: &str, request: &ShimRequest) -> Result<ShimResponse, RuntimeError> {
-        self.call_shim_within(SHIM_RESPONSE_TIMEOUT, sandbox, request).await
-    }
-
-    async fn call_shim_within(
+    async fn attach(
         &self,
-        bound: Duration,
-        sandbox: &str,
-        request: &ShimRequest,
-    ) -> Result<ShimResponse, RuntimeError> {
-        let asked = async {
-            let mut stream = self.send_request(sandbox, request).await?;
-            read_response(&mut stream).await
-        };
-        match tokio::time::timeout(bound, asked).await {
-            Ok(answer) => answer,
-            Err(_) => Err(format!("the shim of {sandbox} is not responding").into()),
-        }
+        id: &str,
+        StdioOptions { stdin, .. }: StdioOptions,
+    ) -> Result<AttachedProcess, RuntimeError> {
+        let sandbox = self.sandbox(id)?;
+        self.opened(&sandbox, &ShimRequest::Attach { id: id.to_owned(), stdin }).await
     }
 }
 

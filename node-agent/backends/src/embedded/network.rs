@@ -35,6 +35,8 @@ const VERIFY_INTERVAL: Duration = Duration::from_secs(600);
 
 pub struct EmbeddedNetworkBackend {
     node: Node,
+    /// False with a CRI runtime, whose CNI plugins attach pods and report their own state.
+    connects_pods: bool,
     layout: NetworkLayout,
     health: ProxyHealthServer,
     gateway: GatewayManager,
@@ -73,6 +75,7 @@ impl EmbeddedNetworkBackend {
         let node = opened.await.map_err(|error| AgentError::Room { room: "network", reason: error.to_string() })?;
         Ok(EmbeddedNetworkBackend {
             node,
+            connects_pods: config.connects_pods,
             layout: config.layout.clone(),
             health: ProxyHealthServer::open().await,
             gateway: GatewayManager::start(config)
@@ -164,6 +167,9 @@ impl NetworkBackend for EmbeddedNetworkBackend {
     }
 
     async fn detach(&self, pod: &PodRef) -> Result<(), BackendError> {
+        if !self.connects_pods {
+            return Ok(());
+        }
         self.node.detach(&pod.uid).await.map_err(failure)?;
         let mut known = self.known.lock().await;
         known.pod_warnings.remove(&pod.uid);
@@ -175,7 +181,7 @@ impl NetworkBackend for EmbeddedNetworkBackend {
     }
 
     async fn adopt(&self, pod: &PodNetworkRequest, addresses: &[IpAddr]) -> Result<(), BackendError> {
-        match addresses.first() {
+        match addresses.first().filter(|_| self.connects_pods) {
             Some(IpAddr::V4(address)) => {
                 let (link, message) = self.permitted_link(pod).await;
                 if let Some(message) = message {
@@ -280,7 +286,7 @@ impl NetworkBackend for EmbeddedNetworkBackend {
     }
 
     fn condition(&self) -> Option<watch::Receiver<NetworkCondition>> {
-        Some(self.node.condition())
+        self.connects_pods.then(|| self.node.condition())
     }
 }
 

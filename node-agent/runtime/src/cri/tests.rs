@@ -233,7 +233,7 @@ async fn every_address_of_a_pod_is_given_and_bad_ones_are_told() {
     let fake = Fake::new(false);
     let (_directory, cri) = fake.serve().await;
     let addresses = cri.create_sandbox(&sandbox()).await.unwrap();
-    assert_eq!(addresses, ["10.0.0.7".parse::<IpAddr>().unwrap(), "fd00::7".parse().unwrap()]);
+    assert_eq!(addresses, SandboxNetwork::Given(vec!["10.0.0.7".parse().unwrap(), "fd00::7".parse().unwrap()]));
     fake.state.lock().unwrap().address = "nonsense".into();
     assert!(cri.create_sandbox(&sandbox()).await.unwrap_err().0.contains("\"nonsense\""));
 }

@@ -20,7 +20,7 @@ use tokio::{
 
 use super::{EmbeddedRuntime, RESPONSE_BYTES_MAX, SHIM_RESPONSE_TIMEOUT};
 use crate::{
-    AttachedProcess, RuntimeError, StdioOptions, TerminalSize,
+    AttachedProcess, RuntimeError, TerminalSize,
     shim::protocol::{ShimRequest, ShimResponse, StdioRole},
 };
 
@@ -28,26 +28,7 @@ use crate::{
 const DESCRIPTORS_MAX: usize = 4;
 
 impl EmbeddedRuntime {
-    /// Starts a command in a container, and returns its streams.
-    pub async fn run(
-        &self,
-        id: &str,
-        command: &[String],
-        wanted: StdioOptions,
-    ) -> Result<AttachedProcess, RuntimeError> {
-        let sandbox = self.sandbox(id)?;
-        let StdioOptions { stdin, tty } = wanted;
-        let request = ShimRequest::Run { id: id.to_owned(), command: command.to_vec(), stdin, tty };
-        self.opened(&sandbox, &request).await
-    }
-
-    /// Attaches to the process of a container.
-    pub async fn attach(&self, id: &str, stdin: bool) -> Result<AttachedProcess, RuntimeError> {
-        let sandbox = self.sandbox(id)?;
-        self.opened(&sandbox, &ShimRequest::Attach { id: id.to_owned(), stdin }).await
-    }
-
-    async fn opened(&self, sandbox: &str, request: &ShimRequest) -> Result<AttachedProcess, RuntimeError> {
+    pub(super) async fn opened(&self, sandbox: &str, request: &ShimRequest) -> Result<AttachedProcess, RuntimeError> {
         let stream = self.send_request(sandbox, request).await?.into_inner();
         let opened = tokio::time::timeout(SHIM_RESPONSE_TIMEOUT, open(stream)).await;
         opened.map_err(|_| RuntimeError(format!("the shim of {sandbox} is not responding")))?

@@ -11,8 +11,8 @@ use std::{
 
 use copepod_api::Timestamp;
 use copepod_runtime::{
-    AttachedProcess, BoxedReader, ContainerSpec, CriClient, ExecOutput, Exit, RuntimeError, SandboxSpec, SandboxState,
-    StartError, State, StdioOptions, TerminalSize, Usage, UserAsked,
+    AttachedProcess, BoxedReader, ContainerSpec, CriClient, ExecOutput, Exit, RuntimeBackend, RuntimeError,
+    SandboxNetwork, SandboxSpec, SandboxState, StartError, State, StdioOptions, TerminalSize, Usage, UserAsked,
 };
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -188,7 +188,7 @@ impl TestedRuntime for ContainerdSubject {
 
     async fn create_sandbox(&self, spec: &SandboxSpec) -> Result<(), RuntimeError> {
         let addresses = self.cri.create_sandbox(spec).await?;
-        assert_eq!(addresses.is_empty(), spec.host_network, "{addresses:?}");
+        assert_eq!(addresses == SandboxNetwork::Machine, spec.host_network, "{addresses:?}");
         Ok(())
     }
 
@@ -221,7 +221,7 @@ impl TestedRuntime for ContainerdSubject {
     }
 
     async fn usage(&self) -> Vec<Usage> {
-        self.cri.usage().await.unwrap()
+        self.cri.usage().await
     }
 
     fn end(self, _: &Path) {}
@@ -235,10 +235,11 @@ async fn it_says_who_it_is_and_gives_addresses() {
     let cri = &world.runtime.cri;
     assert!(cri.version().starts_with("containerd://"), "{}", cri.version());
     assert_eq!(cri.unmet_conditions().await.unwrap(), Vec::<String>::new());
-    let addresses = cri.create_sandbox(&world.sandbox()).await.unwrap();
+    let network = cri.create_sandbox(&world.sandbox()).await.unwrap();
+    let SandboxNetwork::Given(addresses) = &network else { panic!("{network:?}") };
     assert_eq!(addresses.len(), 1);
     // A repeated call returns the same.
-    assert_eq!(cri.create_sandbox(&world.sandbox()).await.unwrap(), addresses);
+    assert_eq!(cri.create_sandbox(&world.sandbox()).await.unwrap(), network);
     let (_, said) = world.run(|spec| spec.args = words("ip -4 addr show eth0")).await;
     assert!(said.contains(&addresses[0].to_string()), "{said}");
     assert!(matches!(addresses[0], IpAddr::V4(_)));

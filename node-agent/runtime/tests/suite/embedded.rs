@@ -9,8 +9,8 @@ use std::{
 
 use copepod_api::Timestamp;
 use copepod_runtime::{
-    ContainerSpec, EmbeddedRuntime, ExecOutput, Exit, Mount, Resources, RuntimeError, SandboxSpec, SandboxState,
-    Seccomp, StartError, Usage,
+    ContainerSpec, EmbeddedRuntime, ExecOutput, Exit, Mount, Resources, RuntimeBackend, RuntimeError, SandboxNetwork,
+    SandboxSpec, SandboxState, Seccomp, StartError, Usage,
 };
 
 use crate::{
@@ -36,7 +36,7 @@ impl TestedRuntime for EmbeddedSubject {
 
     async fn create_sandbox(&self, spec: &SandboxSpec) -> Result<(), RuntimeError> {
         let netns = self.runtime.create_sandbox(spec).await?;
-        assert_eq!(netns.is_some_and(|netns| netns.exists()), !spec.host_network);
+        assert_eq!(matches!(netns, SandboxNetwork::Namespace(netns) if netns.exists()), !spec.host_network);
         Ok(())
     }
 
@@ -69,7 +69,7 @@ impl TestedRuntime for EmbeddedSubject {
     }
 
     async fn usage(&self) -> Vec<Usage> {
-        self.runtime.usage()
+        self.runtime.usage().await
     }
 
     fn end(self, directory: &Path) {
@@ -257,7 +257,7 @@ async fn amounts_change_while_a_container_runs() {
     let spec = ContainerSpec { resources: amounts(10_000, 64 << 20), ..world.container("main", "sleep 600") };
     world.runtime.start(&spec).await.unwrap();
     for (quota, memory) in [(50_000, 128 << 20), (20_000, 32 << 20)] {
-        world.runtime.runtime.resize("main", &amounts(quota, memory)).unwrap();
+        world.runtime.runtime.resize("main", &amounts(quota, memory)).await.unwrap();
         let files = Command::new("sh")
             .arg("-c")
             .arg(format!("cat $(find /sys/fs/cgroup -path '*/{}/*/main/*' \\( -name memory.limit_in_bytes -o -name memory.max -o -name cpu.max -o -name cpu.cfs_quota_us \\))", world.node))
@@ -266,7 +266,7 @@ async fn amounts_change_while_a_container_runs() {
         let said = String::from_utf8_lossy(&files.stdout).into_owned();
         assert!(said.contains(&quota.to_string()) && said.contains(&memory.to_string()), "{said}");
     }
-    let too_small = world.runtime.runtime.resize("main", &amounts(20_000, 1)).unwrap_err();
+    let too_small = world.runtime.runtime.resize("main", &amounts(20_000, 1)).await.unwrap_err();
     assert!(too_small.0.contains("in use"), "{too_small}");
     world.end().await;
 }

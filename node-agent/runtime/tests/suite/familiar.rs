@@ -10,8 +10,8 @@ use std::{
 };
 
 use copepod_runtime::{
-    Capabilities, ContainerSpec, DeviceFile, Mount, Propagation, Resources, SandboxSpec, StartError, State,
-    StdioOptions, UserIds,
+    Capabilities, ContainerSpec, DeviceFile, Mount, Propagation, Resources, RuntimeBackend, SandboxSpec, StartError,
+    State, StdioOptions, UserIds,
 };
 use serde_json::json;
 use tokio::io::AsyncReadExt;
@@ -98,7 +98,7 @@ async fn containers_share_their_processes_when_the_pod_asks_for_it() {
         .unwrap();
     assert_eq!(world.runtime.wait("main").await.unwrap().code, 137);
     let gone = async {
-        while world.runtime.runtime.has_sandbox("pod-0").await {
+        while world.runtime.runtime.has_sandbox("pod-0").await.unwrap() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
@@ -283,7 +283,7 @@ async fn a_pod_is_bounded_as_a_whole() {
     assert_eq!(weight(&pod), weight(pod.rsplit_once('/').unwrap().0), "of its class it is the only one");
     world.runtime.start(&world.container("main", "sleep 600")).await.unwrap();
     let more = Resources { memory_limit_bytes: Some(128 << 20), ..resources };
-    world.runtime.runtime.resize_pod(&world.sandbox().id, &more).unwrap();
+    world.runtime.runtime.resize_pod(&world.sandbox().id, &more).await.unwrap();
     assert_eq!(limit(), (128 << 20).to_string());
     world.end().await;
 }
