@@ -28,7 +28,7 @@ pub use copepod_controllers::services::certificates::AcmeDirectory;
 pub use copepod_history::HistoryLimits;
 pub use copepod_replica::{Founder, RecoveredCluster};
 pub use error::ServerError;
-pub use leader::certificates::acme::{AcmeSettings, DnsProvider, DnsSolver};
+pub use leader::certificates::acme::{AcmeSettings, DnsProvider, DnsSolver, ExternalAccount};
 pub use membership::server_identity::{ServerRecoveryError, recover};
 pub use raft_cluster_store::RaftClusterStore;
 pub use server::{run, run_and_notify};

@@ -7,7 +7,7 @@ use std::{
 };
 
 use clap::Args;
-use copepod_control_plane::{AcmeDirectory, AcmeSettings, DnsProvider, DnsSolver};
+use copepod_control_plane::{AcmeDirectory, AcmeSettings, DnsProvider, DnsSolver, ExternalAccount};
 
 use crate::flags::duration;
 
@@ -36,6 +36,15 @@ pub struct AcmeArgs {
     /// CA certificate (PEM) for verifying the ACME server, if the system does not trust it
     #[arg(long, env = "COPEPOD_ACME_CA_FILE", value_name = "FILE")]
     acme_ca_file: Option<PathBuf>,
+    /// Key ID for external account binding (EAB), which CAs such as ZeroSSL and Google require
+    #[arg(long, env = "COPEPOD_ACME_EAB_KEY_ID", value_name = "ID")]
+    acme_eab_key_id: Option<String>,
+    /// File with the HMAC key for external account binding, in base64url
+    #[arg(long, env = "COPEPOD_ACME_EAB_KEY_FILE", value_name = "FILE")]
+    acme_eab_key_file: Option<PathBuf>,
+    /// Certificate profile to order, such as shortlived at Let's Encrypt [default: the CA's default]
+    #[arg(long, env = "COPEPOD_ACME_PROFILE", value_name = "NAME")]
+    acme_profile: Option<String>,
     /// Domains to validate with the DNS-01 challenge, which wildcard certificates require; any namespace can get
     /// certificates in them
     #[arg(long, env = "COPEPOD_ACME_DNS_DOMAINS", value_delimiter = ',', value_name = "DOMAINS")]
@@ -74,9 +83,21 @@ impl AcmeArgs {
             dns: self.dns_solver()?,
             email: self.acme_email.clone(),
             authority_pem: read("--acme-ca-file", self.acme_ca_file.as_deref())?,
+            external_account: self.external_account()?,
+            profile: self.acme_profile.clone().filter(|profile| !profile.is_empty()),
         };
         settings.check().map_err(|why| format!("--acme-ca-file: {why}"))?;
         Ok(Some(settings))
+    }
+
+    fn external_account(&self) -> Result<Option<ExternalAccount>, String> {
+        match (&self.acme_eab_key_id, read("--acme-eab-key-file", self.acme_eab_key_file.as_deref())?) {
+            (Some(id), Some(key)) => {
+                ExternalAccount::new(id, &key).map(Some).map_err(|why| format!("--acme-eab-key-file: {why}"))
+            }
+            (None, None) => Ok(None),
+            _ => Err("external account binding requires both --acme-eab-key-id and --acme-eab-key-file".to_owned()),
+        }
     }
 
     fn dns_solver(&self) -> Result<Option<DnsSolver>, String> {

@@ -14,7 +14,8 @@ const OWN_NAMES: [(&str, &str); 5] = [
 ];
 
 /// Words that are written as abbreviations.
-const ABBREVIATIONS: [(&str, &str); 5] = [("ca", "CA"), ("cidr", "CIDR"), ("dns", "DNS"), ("gc", "GC"), ("tos", "TOS")];
+const ABBREVIATIONS: [(&str, &str); 6] =
+    [("ca", "CA"), ("cidr", "CIDR"), ("dns", "DNS"), ("eab", "EAB"), ("gc", "GC"), ("tos", "TOS")];
 
 /// The setting name of a flag. `None` if it cannot be set in a file, such as the path of the file itself.
 pub fn key(arg: &Arg) -> Option<String> {

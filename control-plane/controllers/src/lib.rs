@@ -92,6 +92,7 @@ pub const ALL: &[Controller] = &[
     services::address_pools::CONTROLLER,
     services::ingress::CONTROLLER,
     services::ingress::WARNINGS,
+    services::certificates::watch::CONTROLLER,
     gateways::gateway_class::CONTROLLER,
     gateways::gateway::CONTROLLER,
     gateways::route::CONTROLLER,

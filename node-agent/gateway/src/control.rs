@@ -106,7 +106,8 @@ async fn hear(agent: UnixStream, proxy: &Proxy, orders: &mpsc::Sender<Order>) ->
         }
         let (answer_written, answered) = oneshot::channel();
         if line == METRICS {
-            agent.write_all(proxy.metrics().text().as_bytes()).await?;
+            let text = proxy.metrics().text() + &proxy.table().certificate_metrics();
+            agent.write_all(text.as_bytes()).await?;
         } else {
             let (holds, is_held) = oneshot::channel();
             let order = Order { update: serde_json::from_slice(&line)?, holds, answered };

@@ -113,6 +113,20 @@ impl RoutingTable {
         self.take_backends(update.backends, &before, &renewed);
     }
 
+    /// When each certificate that is loaded expires, in Prometheus' text format.
+    pub fn certificate_metrics(&self) -> String {
+        let mut page = copepod_primitives::MetricsPage::default();
+        let help = "When the certificate that is served from a Secret expires, in seconds since the Unix epoch.";
+        page.family("copepod_gateway_certificate_expiration_timestamp_seconds", "gauge", help);
+        for (secret, key) in &self.certificates {
+            if let Some((_, leaf)) = key.cert.first().and_then(|leaf| x509_parser::parse_x509_certificate(leaf).ok()) {
+                let (namespace, name) = secret.split_once('/').unwrap_or(("", secret));
+                page.sample(&[("namespace", namespace), ("secret", name)], leaf.validity().not_after.timestamp());
+            }
+        }
+        page.finish()
+    }
+
     /// Returns the names of those that have changed.
     fn take_certificates(&mut self, certificates: BTreeMap<String, Option<TlsCertificate>>) -> BTreeSet<String> {
         let names = certificates.keys().cloned().collect();

@@ -1,9 +1,8 @@
 //! Keys of applications' certificates that another authority signs.
 
-use copepod_api::Timestamp;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 
-use crate::{IdentityError, certificate_authority::der, certificate_expiry};
+use crate::IdentityError;
 
 /// The key of a certificate that is being ordered.
 pub struct ApplicationKey(KeyPair);
@@ -27,9 +26,4 @@ impl ApplicationKey {
         params.distinguished_name = DistinguishedName::new();
         Ok(params.serialize_request(&self.0)?.der().to_vec())
     }
-}
-
-/// When the first certificate of a chain (PEM) ends.
-pub fn chain_expiry(chain: &str) -> Option<Timestamp> {
-    certificate_expiry(&der(chain).ok()?)
 }

@@ -18,7 +18,7 @@ mod tls;
 mod x509;
 
 pub use application_authority::ApplicationAuthority;
-pub use application_keys::{ApplicationKey, chain_expiry};
+pub use application_keys::ApplicationKey;
 pub use certificate_authority::{CertificateAuthority, IssuedCertificate};
 pub use front_proxy::FrontProxyAuthority;
 pub use join_tokens::{

@@ -11,6 +11,7 @@ mod made_certificate;
 mod orders;
 #[cfg(test)]
 mod tests;
+pub mod watch;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,7 +25,7 @@ use copepod_api::{
         api::{core::v1::Secret, networking::v1::Ingress},
     },
     resource::{INGRESS_CLASSES, INGRESSES, SECRETS},
-    time::SignedDuration,
+    time::rfc3339,
 };
 use copepod_gateways::{claims::foreign_names, ingress_rules::certificate_hosts};
 use copepod_store::{View, WatchEvent, WatchEventKind};
@@ -53,9 +54,6 @@ const MANAGER: &str = "system:controller:certificate-controller";
 
 /// The pause after an authority could not sign, and until it is seen that a host is nobody else's any more, in seconds.
 const RETRY: i64 = 600;
-
-/// So long before its end a certificate is replaced at any rate, in seconds, if only by one that browsers do not know.
-const LAST: i64 = 3600;
 
 /// Signs a certificate for some hosts with the key of the authority, or says why that cannot be.
 pub type CertificateSigner<'a> = &'a dyn Fn(&[String]) -> Result<CertificateFiles, String>;
@@ -157,7 +155,7 @@ impl CertificateNeed {
         match made.hosts == self.hosts && is_of_wanted {
             false => Timestamp::UNIX_EPOCH,
             // A server that knows no directory leaves it to those that do for as long as it can.
-            true if directory.is_none() && !made.is_of_cluster() => before(made.end(), LAST),
+            true if directory.is_none() && !made.is_of_cluster() => made.last_moment(),
             true => made.renewal(),
         }
     }
@@ -175,10 +173,19 @@ impl CertificateNeed {
         let hosts: Vec<String> = self.hosts.iter().cloned().collect();
         match sign(&hosts) {
             Ok(files) => {
-                let made = MadeCertificate::new(&self.hosts, issuer, &files, two_thirds(now, files.end));
+                let made = MadeCertificate::new(&self.hosts, issuer, &files, None, now);
                 let secret = view.object(key).map(|secret| &**secret);
                 plan.requests.extend(write(key, secret, &made, &files, &self.consumers));
-                if self.directory(directory).is_none() {
+                let ordered = secret.and_then(MadeCertificate::read).filter(|old| !old.is_of_cluster());
+                if let Some(old) = ordered.filter(|old| old.last_moment() <= now) {
+                    let message = format!(
+                        "the certificate in the Secret {} from {} was not renewed in time; one from the cluster's own \
+                         CA replaces it, which browsers do not trust",
+                        key.name(),
+                        old.issuer
+                    );
+                    self.tell(plan, view, ("Warning", "CertificateExpired"), &message, now);
+                } else if self.directory(directory).is_none() {
                     let way_out = match directory {
                         Some(_) => {
                             "wildcard certificates require the DNS-01 challenge; add the domain to --acme-dns-domains"
@@ -267,7 +274,7 @@ fn renew(
     // What the cluster signs itself does not wait for anybody. A certificate that browsers trust stays until the next one is there.
     let due_here = made.as_ref().map(|made| match made.is_of_cluster() || need.directory(directory).is_none() {
         true => need.due(made, &issuer, None),
-        false => before(made.end(), LAST),
+        false => made.last_moment(),
     });
     if due_here.is_some_and(|due| now < due) {
         plan.requeue_at(due_here);
@@ -294,14 +301,8 @@ fn place(view: &View, key: &Key, wanted: Option<CertificateOrder>) -> Option<Req
     }
 }
 
-/// Puts an ordered certificate into its Secret. `renewal` is when the authority wants it renewed.
-pub fn issued(
-    view: &View,
-    order: &CertificateOrder,
-    files: &CertificateFiles,
-    renewal: Option<Timestamp>,
-    now: Timestamp,
-) -> Plan {
+/// Puts an ordered certificate into its Secret.
+pub fn issued(view: &View, order: &CertificateOrder, files: &CertificateFiles, now: Timestamp) -> Plan {
     let (mut plan, key) = (Plan::nothing(), order.target());
     let Some((stands, _)) = order.standing(view) else { return plan };
     plan.push(requests::delete_unchanged(&user(), stands));
@@ -310,8 +311,8 @@ pub fn issued(
     if secret.is_none_or(|secret| !secret.meta.is_terminating() && is_ours(secret))
         && let Ok(need) = CertificateNeed::of(view, &key)
     {
-        let renewal = renewal.unwrap_or_else(|| two_thirds(now, files.end));
-        let made = MadeCertificate::new(&order.hosts, &order.directory, files, renewal);
+        let replaced = secret.and_then(|secret| MadeCertificate::read(secret));
+        let made = MadeCertificate::new(&order.hosts, &order.directory, files, replaced.as_ref(), now);
         plan.requests.extend(write(&key, secret.map(|secret| &**secret), &made, files, &need.consumers));
         let message = format!("the Secret {} has a certificate from {}", key.name(), order.directory);
         need.tell(&mut plan, view, ("Normal", "CertificateIssued"), &message, now);
@@ -323,7 +324,9 @@ pub fn issued(
 pub fn refuse(view: &View, order: &CertificateOrder, refusal: &OrderRefusal, now: Timestamp) -> Plan {
     let (mut plan, key) = (Plan::nothing(), order.target());
     let Some((stands, known)) = order.standing(view) else { return plan };
-    let refused = known.refused(refusal, now);
+    let renewed = view.object(&key).and_then(|secret| MadeCertificate::read(secret));
+    let deadline = renewed.filter(|made| !made.is_of_cluster()).map(|made| made.last_moment());
+    let refused = known.refused(refusal, deadline, now);
     plan.push(refused.write(Some(stands), None));
     if let Ok(need) = CertificateNeed::of(view, &key) {
         need.tell(&mut plan, view, ("Warning", "CertificateFailed"), &refused.state(), now);
@@ -331,10 +334,22 @@ pub fn refuse(view: &View, order: &CertificateOrder, refusal: &OrderRefusal, now
     plan
 }
 
-/// The Secrets with certificates that were ordered from an authority: each with its chain, and when it will be renewed.
-pub fn made_by(view: &View, directory: &str) -> Vec<(Key, String, Timestamp)> {
+/// Records that an order waits for its namespace's share, and tells its consumers.
+pub fn delay(view: &View, order: &CertificateOrder, now: Timestamp) -> Plan {
+    let mut plan = Plan::nothing();
+    let Some((stands, known)) = order.standing(view).filter(|(_, known)| !known.is_delayed) else { return plan };
+    let delayed = CertificateOrder { is_delayed: true, ..known };
+    plan.push(delayed.write(Some(stands), None));
+    if let Ok(need) = CertificateNeed::of(view, &order.target()) {
+        need.tell(&mut plan, view, ("Warning", "CertificateDelayed"), &delayed.state(), now);
+    }
+    plan
+}
+
+/// The Secrets with unexpired certificates from an authority: each with its chain, and when it will be renewed.
+pub fn made_by(view: &View, directory: &str, now: Timestamp) -> Vec<(Key, String, Timestamp)> {
     let of_directory = |secret: &Arc<Object>| {
-        let made = MadeCertificate::read(secret).filter(|made| made.issuer == directory)?;
+        let made = MadeCertificate::read(secret).filter(|made| made.issuer == directory && now < made.end())?;
         Some((secret.key.clone(), chain(secret)?, made.renewal()))
     };
     view.objects(&SECRETS, None).filter_map(of_directory).collect()
@@ -350,8 +365,9 @@ pub fn replaced_chain(view: &View, order: &CertificateOrder) -> Option<String> {
 /// Has a certificate renewed at another time, if it is still there.
 pub fn renew_at(view: &View, key: &Key, known: &str, at: Timestamp) -> Option<Request> {
     let secret = view.object(key).filter(|secret| chain(secret).as_deref() == Some(known))?;
-    let made = MadeCertificate::read(secret)?.with_renewal(at);
-    Some(requests::patch(&user(), secret, json!({"metadata": made.metadata()})))
+    let before = MadeCertificate::read(secret)?;
+    let made = before.clone().with_renewal(at);
+    (made != before).then(|| requests::patch(&user(), secret, json!({"metadata": made.metadata()})))
 }
 
 fn chain(secret: &Object) -> Option<String> {
@@ -374,7 +390,10 @@ pub fn reasons(view: &View, ingress: &TypedObject<Ingress>) -> Vec<String> {
     let reason = |name: String| {
         let key = Key::new(SECRETS, namespace, name.as_str());
         if let Some(order) = view.object(&CertificateOrder::key(&key)).and_then(|order| CertificateOrder::read(order)) {
-            return Some(order.state());
+            let next = order.next_try().filter(|_| !order.is_delayed);
+            return Some(
+                order.state() + &next.map(|at| format!(" (next attempt at {})", rfc3339(at))).unwrap_or_default(),
+            );
         }
         let Some(secret) = view.object(&key) else {
             let why = CertificateNeed::of(view, &key).err().flatten().map(|why| format!(" ({why})"));
@@ -403,14 +422,6 @@ fn cluster_issuer(view: &View) -> Option<String> {
     let secret = view.object(&authority_key())?.decoded::<Secret>().ok()?;
     let certificate = secret.data?.remove("tls.crt")?;
     Some(format!("{CLUSTER_ISSUER}{:016x}", fnv1a(&[&certificate.0])))
-}
-
-fn before(at: Timestamp, seconds: i64) -> Timestamp {
-    after(at, -seconds)
-}
-
-fn two_thirds(from: Timestamp, end: Timestamp) -> Timestamp {
-    after(from, end.duration_since(from).max(SignedDuration::ZERO).as_secs() / 3 * 2)
 }
 
 /// Puts a certificate into a new Secret, or into the one that stands.

@@ -13,7 +13,6 @@ mod proofs;
 mod renewal_information;
 
 use std::{
-    collections::BTreeSet,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -23,15 +22,22 @@ use copepod_controllers::services::certificates::{self, AcmeDirectory, Certifica
 use copepod_nodes::NodeService;
 use copepod_store::ClusterStore;
 use futures::{StreamExt, stream::FuturesUnordered};
+use tokio::sync::Notify;
 
-pub use self::dns::{DnsProvider, DnsSolver};
 use self::{
     account::AcmeAccount,
     budget::{DueOrder, OrderBudget},
 };
+pub use self::{
+    account::ExternalAccount,
+    dns::{DnsProvider, DnsSolver},
+};
 
 /// The longest pause: clocks may be corrected.
 const PAUSE_MAX: Duration = Duration::from_secs(600);
+
+/// So many delayed orders are reported in one transaction.
+const DELAYS_AT_ONCE: usize = 32;
 
 /// Which authority certificates are ordered from.
 #[derive(Clone, Debug)]
@@ -43,6 +49,9 @@ pub struct AcmeSettings {
     pub email: Option<String>,
     /// Who certifies its own server, as PEM. Without it, those that the machine trusts.
     pub authority_pem: Option<String>,
+    pub external_account: Option<ExternalAccount>,
+    /// The kind of certificates to order, by the name that the CA gives it.
+    pub profile: Option<String>,
 }
 
 impl AcmeSettings {
@@ -57,12 +66,14 @@ pub(crate) struct AcmeClient {
     store: Arc<dyn ClusterStore>,
     nodes: NodeService,
     account: AcmeAccount,
+    /// A certificate has arrived.
+    issued: Notify,
 }
 
 /// Places orders and fetches certificates until dropped.
 pub async fn run(store: Arc<dyn ClusterStore>, nodes: NodeService, settings: AcmeSettings) {
     let account = AcmeAccount::new(store.clone(), settings);
-    let client = AcmeClient { store, nodes, account };
+    let client = AcmeClient { store, nodes, account, issued: Notify::new() };
     tokio::join!(place_orders(&client), renewal_information::keep(&client));
 }
 
@@ -70,7 +81,6 @@ async fn place_orders(client: &AcmeClient) {
     let mut cursor = client.store.watch(Some(SECRETS), client.store.view().revision());
     let mut under_way = FuturesUnordered::new();
     let mut budget = OrderBudget::default();
-    let mut reported = BTreeSet::new();
     loop {
         let (view, now, mut pause) = (client.store.view(), Timestamp::now(), PAUSE_MAX);
         let mut due = Vec::new();
@@ -81,20 +91,17 @@ async fn place_orders(client: &AcmeClient) {
             }
         }
         for order in budget.start(&mut due, Instant::now()) {
-            under_way.push(async move {
-                order::process(client, &order).await;
-                order.target()
-            });
+            under_way.push(async move { (order.target(), order::process(client, &order).await) });
         }
-        let exhausted = due.iter().filter(|due| !budget.has_room_for(due));
-        let exhausted: BTreeSet<String> = exhausted.map(|due| due.order.namespace.clone()).collect();
-        for namespace in exhausted.difference(&reported) {
-            tracing::warn!(
-                namespace,
-                "the namespace has used its share of ACME orders; more are placed within 3 hours"
-            );
+        // The write wakes this loop, which then reports the next ones.
+        let delayed = due.iter().filter(|due| !due.order.is_delayed && !budget.has_room_for(due)).take(DELAYS_AT_ONCE);
+        let requests: Vec<_> = delayed.flat_map(|due| certificates::delay(&view, &due.order, now).requests).collect();
+        drop(view);
+        if !requests.is_empty()
+            && let Err(status) = client.store.submit(requests).await
+        {
+            tracing::warn!(%status, "failed to report ACME orders that wait for their namespace's share");
         }
-        reported = exhausted;
         if under_way.is_empty()
             && let Some(clearance) = challenges::clearance(&client.store.view())
             && let Err(status) = client.store.submit(vec![clearance]).await
@@ -102,7 +109,7 @@ async fn place_orders(client: &AcmeClient) {
             tracing::debug!(%status, "failed to remove stale ACME challenges");
         }
         tokio::select! {
-            Some(key) = under_way.next(), if !under_way.is_empty() => budget.finish(&key),
+            Some((key, is_counted)) = under_way.next(), if !under_way.is_empty() => budget.finish(&key, is_counted),
             () = until_order_changes(client, &mut cursor) => (),
             () = tokio::time::sleep(pause) => (),
         }

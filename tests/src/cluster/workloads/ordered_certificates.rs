@@ -16,10 +16,16 @@ const NAMES: &str = "127.0.0.1:8053";
 
 const TSIG_SECRET: &str = "YSBzZWNyZXQgdGhhdCBvbmx5IHRlc3RzIGtub3cgb2Yu";
 
+/// The HMAC key of the external account that the authority requires.
+const EAB_KEY: &str = "YSBrZXkgZm9yIHRlc3RzLCBhcyBsb25nIGFzIFNIQS0yNTYgb3IgbG9uZ2Vy";
+
+/// In seconds: shorter than any fixed margin for renewal could be.
+const LIFETIME: i64 = 1800;
+
 /// The type of Secrets with orders, and their annotation.
 const ORDER: &str = "copepod.io/acme-order";
 
-/// The authority, and a name server that sends it to a node.
+/// The authority, and a name server that sends it to a node. It rejects a third of all good nonces.
 struct Authority(Vec<Child>);
 
 impl Authority {
@@ -29,6 +35,8 @@ impl Authority {
             "listenAddress": "127.0.0.1:14000", "managementListenAddress": "127.0.0.1:15000",
             "certificate": own_file("crt"), "privateKey": own_file("key"),
             "httpPort": http_port, "tlsPort": 443, "domainBlocklist": ["blocked.test"],
+            "externalAccountBindingRequired": true, "externalAccountMACKeys": {"customer": EAB_KEY},
+            "certificateValidityPeriod": LIFETIME,
         }});
         let file = directory.join("pebble.json");
         fs::write(&file, config.to_string()).expect("written");
@@ -38,7 +46,7 @@ impl Authority {
             Command::new("ip")
                 .args(["netns", "exec", &namespace])
                 .args(program)
-                .envs([("PEBBLE_VA_NOSLEEP", "1"), ("PEBBLE_WFE_NONCEREJECT", "0")])
+                .envs([("PEBBLE_VA_NOSLEEP", "1"), ("PEBBLE_WFE_NONCEREJECT", "33")])
                 .stdin(Stdio::null())
                 .stdout(log.try_clone().expect("a file"))
                 .stderr(log)
@@ -104,12 +112,14 @@ fn ingress(name: &str, host: &str) -> Value {
 
 /// A cluster that knows the authority, with an application. `http_port` is where the authority looks for proofs by HTTP.
 fn cluster_with_authority(http_port: u16) -> (LabCluster, Authority) {
-    let [certificate, key, tsig, settings] = ["crt", "key", "tsig", "yaml"].map(own_file);
+    let [certificate, key, tsig, eab, settings] = ["crt", "key", "tsig", "eab", "yaml"].map(own_file);
     let request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN=acme -addext \
                    subjectAltName=IP:127.0.0.1";
     run("openssl", &request.split(' ').chain(["-keyout", &key, "-out", &certificate]).collect::<Vec<_>>());
     fs::write(&tsig, format!("hmac-sha256:acme:{TSIG_SECRET}\n")).expect("written");
+    fs::write(&eab, format!("{EAB_KEY}\r\n")).expect("written");
     let server = json!({
+        "acmeEABKeyId": "customer", "acmeEABKeyFile": eab,
         "acmeDirectory": DIRECTORY, "acmeAgreeTOS": true, "acmeEmail": "me@example.org", "acmeCAFile": certificate,
         "acmeDNSDomains": ["own.test", "lost.example"], "acmeDNSServer": NAMES, "acmeDNSKeyFile": tsig, "acmeDNSWait": "0s",
     });
@@ -193,12 +203,23 @@ fn a_certificate_is_ordered_served_and_renewed() {
     let first = chain();
     let made = string(&secret()["metadata"]["annotations"]["copepod.io/certificate"]);
     let mut made: Value = serde_json::from_str(&made).expect("JSON");
+    let time = |name: &str| string(&made[name]).parse::<copepod_api::Timestamp>().expect("a time").as_second();
+    assert!((LIFETIME / 2..LIFETIME).contains(&(time("renewal") - time("start"))), "{made}");
+    let metric = format!(r#"expiration_timestamp_seconds{{namespace="default",secret="web-tls"}} {}"#, time("end"));
+    assert!(cluster.kubectl("get --raw /api/v1/nodes/n1/proxy/metrics/gateway").contains(&metric));
     made["renewal"] = json!("2001-01-01T00:00:00Z");
     cluster.kubectl(&format!("annotate --overwrite secret web-tls copepod.io/certificate={made}"));
     cluster.until("the certificate is renewed", || !chain().is_empty() && chain() != first);
     let mut orders = cluster.items(&["secrets", "-n", "kube-system"]);
     orders.retain(|secret| secret["type"] == ORDER);
     assert!(orders.is_empty(), "nothing is left to order: {orders:?}");
+
+    let [certificate, key] = ["crt", "key"].map(own_file);
+    cluster.kubectl(&format!("create secret tls mine-tls --cert {certificate} --key {key}"));
+    cluster.apply(&ingress("mine", "mine.test").to_string());
+    cluster.until("a certificate for another name is reported", || {
+        cluster.kubectl("get events --field-selector reason=CertificateInvalid").contains("the host mine.test")
+    });
 
     cluster.apply(&ingress("blocked", "blocked.test").to_string());
     cluster.until("the authority's own words are told", || {

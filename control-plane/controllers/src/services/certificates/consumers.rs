@@ -87,14 +87,17 @@ impl CertificateConsumer {
 }
 
 fn is_left_to_us(object: &Object) -> Result<(), String> {
-    let is_foreign = |name: &&str| {
-        let domain = name.split('/').next().unwrap_or_default();
-        domain == "cert-manager.io" || domain.ends_with(".cert-manager.io") || *name == OLDER_ANNOTATION
-    };
-    match object.meta.annotations.keys().find(is_foreign) {
+    match cert_manager_annotation(object) {
         Some(name) => Err(format!("the annotation {name} leaves it to cert-manager")),
         None => Ok(()),
     }
+}
+
+pub fn cert_manager_annotation(object: &Object) -> Option<&str> {
+    object.meta.annotations.keys().find(|name| {
+        let domain = name.split('/').next().unwrap_or_default();
+        domain == "cert-manager.io" || domain.ends_with(".cert-manager.io") || *name == OLDER_ANNOTATION
+    })
 }
 
 /// The Secrets that an Ingress or a Gateway names, whoever serves it.

@@ -3,10 +3,10 @@
 //! Each order is a Secret in kube-system, because it has the new certificate's key. So the next leader goes on where the last one
 //! was, and nothing is ordered twice. An order is there until its certificate is, and while it is refused.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use copepod_api::{
-    Key, Object, Request, RequestAction, Timestamp, k8s_openapi::api::core::v1::Secret, resource::SECRETS,
+    Backoff, Key, Object, Request, RequestAction, Timestamp, k8s_openapi::api::core::v1::Secret, resource::SECRETS,
     time::rfc3339,
 };
 use copepod_store::View;
@@ -14,16 +14,18 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{AUTHORITY_NAMESPACE, user};
-use crate::{hash::fnv1a, requests, time::after};
+use crate::{hash::fnv1a, requests};
 
 /// The annotation with it, in JSON.
 const ORDER: &str = "copepod.io/acme-order";
 const SECRET_TYPE: &str = "copepod.io/acme-order";
 
-/// The pause after the first refusal, in seconds; each further one is four times as long. Let's Encrypt takes five failed tries an
-/// hour for a host, and these are four.
-const RETRY_MIN: i64 = 60;
-const RETRY_MAX: i64 = 12 * 3600;
+/// After the CA has refused an order. Every other step is skipped, so that each pause is four times the last: Let's
+/// Encrypt allows five failed validations an hour for a host, and these are four.
+const AFTER_REFUSAL: Backoff = Backoff::new(Duration::from_secs(60), Duration::from_secs(12 * 3600));
+
+/// After a fault that says nothing about the order, such as an outage of the CA. Resuming counts against no limit.
+const AFTER_FAULT: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(15 * 60));
 
 /// An authority that certificates are ordered from.
 #[derive(Clone, Debug)]
@@ -47,8 +49,8 @@ pub struct OrderRefusal {
     pub message: String,
     /// Whether the authority has decided: then it has to be asked anew. Otherwise the order goes on where it is.
     pub is_final: bool,
-    /// How many seconds it wants to be left alone.
-    pub pause: Option<i64>,
+    /// From the response to this order's own request: most rate limits are per domain.
+    pub retry_after: Option<Duration>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,6 +65,10 @@ pub struct CertificateOrder {
     /// Where the authority has it, once it does.
     pub url: Option<String>,
     pub refusals: u32,
+    /// The faults since the last refusal.
+    pub faults: u32,
+    /// Its namespace has used its share of the cluster's orders.
+    pub is_delayed: bool,
     /// The authority's own words.
     pub refusal: Option<String>,
     pub next_try: Option<String>,
@@ -118,22 +124,33 @@ impl CertificateOrder {
         Some((stands, order))
     }
 
-    /// The order after a try that has failed.
-    pub fn refused(&self, refusal: &OrderRefusal, now: Timestamp) -> CertificateOrder {
-        let own = RETRY_MIN.saturating_mul(4_i64.saturating_pow(self.refusals)).min(RETRY_MAX);
-        CertificateOrder {
-            url: self.url.clone().filter(|_| !refusal.is_final),
-            refusals: self.refusals + 1,
-            refusal: Some(refusal.message.clone()),
-            next_try: Some(rfc3339(after(now, refusal.pause.unwrap_or_default().max(own)))),
-            ..self.clone()
-        }
+    /// The order after an attempt that has failed. `deadline` is when the certificate that it renews is given up:
+    /// attempts come closer together towards it.
+    pub fn refused(&self, refusal: &OrderRefusal, deadline: Option<Timestamp>, now: Timestamp) -> CertificateOrder {
+        let mut next = CertificateOrder { refusal: Some(refusal.message.clone()), is_delayed: false, ..self.clone() };
+        let (least, own) = if refusal.is_final {
+            (next.url, next.refusals, next.faults) = (None, self.refusals + 1, 0);
+            (AFTER_REFUSAL.first, AFTER_REFUSAL.delay(2 * self.refusals + 1))
+        } else {
+            next.faults += 1;
+            // Orders that failed together differ in their names.
+            let random = fnv1a(&[self.namespace.as_bytes(), self.secret.as_bytes()]) % 1000;
+            (AFTER_FAULT.first, AFTER_FAULT.jittered(next.faults, random as f64 / 1000.0))
+        };
+        let left = deadline.and_then(|deadline| Duration::try_from(deadline.duration_since(now)).ok());
+        let own = left.map_or(own, |left| own.min((left / 3).max(least)));
+        let pause = own.max(refusal.retry_after.unwrap_or_default());
+        CertificateOrder { next_try: Some(rfc3339(now.checked_add(pause).unwrap_or(Timestamp::MAX))), ..next }
     }
 
     /// What people are told of it.
     pub fn state(&self) -> String {
-        let CertificateOrder { secret, directory, .. } = self;
+        let CertificateOrder { namespace, secret, directory, .. } = self;
         match &self.refusal {
+            _ if self.is_delayed => format!(
+                "the order for the Secret {secret} waits, because the namespace {namespace} has used its share of the \
+                 cluster's ACME orders of the last 3 hours"
+            ),
             Some(why) => format!("no certificate for the Secret {secret} from {directory}: {why}"),
             None => format!("a certificate for the Secret {secret} is being ordered from {directory}"),
         }

@@ -1,5 +1,8 @@
 //! Certificates for Ingresses and Gateways.
 
+use std::time::Duration;
+
+use copepod_api::certificates::{der, pem};
 use insta::assert_snapshot;
 use serde_json::{Value, json};
 
@@ -59,12 +62,49 @@ fn order(world: &ControllerFixture) -> Option<CertificateOrder> {
     orders.pop().map(|(_, order)| order)
 }
 
-/// The authority issues what was ordered.
+/// The authority issues what was ordered, and may suggest when to renew it.
 fn issue(world: &mut ControllerFixture, renewal: Option<Timestamp>) {
+    issue_for(world, 90 * DAY, renewal);
+}
+
+fn issue_for(world: &mut ControllerFixture, lifetime: i64, renewal: Option<Timestamp>) {
     let order = order(world).expect("something was ordered");
     let chain = format!("ordered at {}", world.now.as_second());
-    let plan = issued(&world.view, &order, &files(&chain, world.now), renewal, world.now);
+    let files = CertificateFiles { end: time::after(world.now, lifetime), ..files(&chain, world.now) };
+    let plan = issued(&world.view, &order, &files, world.now);
     world.apply(&plan);
+    let mut plan = Plan::nothing();
+    plan.requests.extend(renewal.and_then(|at| renew_at(&world.view, &order.target(), &chain, at)));
+    world.apply(&plan);
+}
+
+/// The seconds until the only order is tried again after this failure.
+fn fail(world: &mut ControllerFixture, is_final: bool, retry_after: Option<u64>) -> i64 {
+    let retry_after = retry_after.map(Duration::from_secs);
+    let refusal = OrderRefusal { message: "no such name".to_owned(), is_final, retry_after };
+    let plan = refuse(&world.view, &order(world).unwrap(), &refusal, world.now);
+    world.apply(&plan);
+    order(world).unwrap().next_try().unwrap().duration_since(world.now).as_secs()
+}
+
+/// A world in which a certificate for the Ingress has been ordered.
+fn ordering() -> ControllerFixture {
+    let mut world = world();
+    ingress(&mut world, "default", json!([{"hosts": ["a.test"]}]));
+    look_knowing(DIRECTORY, &mut world, "default/web-tls");
+    world
+}
+
+/// Lets time pass until the next order is placed. Returns the seconds.
+fn until_ordered(world: &mut ControllerFixture) -> i64 {
+    let made = MadeCertificate::read(world.view.object(&world.key("secrets default/web-tls")).unwrap()).unwrap();
+    let seconds = made.renewal().duration_since(world.now).as_secs();
+    for (wait, is_ordered) in [(seconds - 1, false), (1, true)] {
+        world.wait(wait);
+        look_knowing(DIRECTORY, world, "default/web-tls");
+        assert_eq!(order(world).is_some(), is_ordered);
+    }
+    seconds
 }
 
 fn certificate(world: &ControllerFixture, secret: &str) -> String {
@@ -231,9 +271,7 @@ fn an_authority_that_cannot_sign_says_why() {
 
 #[test]
 fn what_is_ordered_takes_the_place_of_what_the_cluster_signs() {
-    let mut world = world();
-    ingress(&mut world, "default", json!([{"hosts": ["a.test"]}]));
-    look_knowing(DIRECTORY, &mut world, "default/web-tls");
+    let mut world = ordering();
     assert_eq!(certificate(&world, "default/web-tls"), "a.test since 1000000000");
     assert_snapshot!(why(&world), @"a certificate for the Secret web-tls is being ordered from https://ca.test/dir");
     assert_snapshot!(look_knowing(DIRECTORY, &mut world, "default/web-tls"), @"look again in 5184000s");
@@ -247,9 +285,7 @@ fn what_is_ordered_takes_the_place_of_what_the_cluster_signs() {
 
 #[test]
 fn a_certificate_that_browsers_trust_stays_until_the_next_one_is_there() {
-    let mut world = world();
-    ingress(&mut world, "default", json!([{"hosts": ["a.test"]}]));
-    look_knowing(DIRECTORY, &mut world, "default/web-tls");
+    let mut world = ordering();
     let renewal = time::after(world.now, 10 * DAY);
     issue(&mut world, Some(renewal));
     world.wait(10 * DAY - 1);
@@ -278,20 +314,10 @@ fn a_certificate_that_browsers_trust_stays_until_the_next_one_is_there() {
 
 #[test]
 fn a_refusal_is_told_in_the_authoritys_words_and_followed_by_growing_pauses() {
-    let mut world = world();
-    ingress(&mut world, "default", json!([{"hosts": ["a.test"]}]));
-    look_knowing(DIRECTORY, &mut world, "default/web-tls");
-    let refuse = |world: &mut ControllerFixture, is_final: bool, pause: Option<i64>| {
-        let refusal = OrderRefusal { message: "no such name".to_owned(), is_final, pause };
-        let placed = CertificateOrder { url: Some("1".to_owned()), ..order(world).unwrap() };
-        let plan = super::refuse(&world.view, &placed, &refusal, world.now);
-        world.apply(&plan);
-        let next = order(world).unwrap().next_try().unwrap();
-        next.duration_since(world.now).as_secs()
-    };
-    let pauses = [None, None, Some(3600), None, None, None].map(|pause| refuse(&mut world, true, pause));
+    let mut world = ordering();
+    let pauses = [None, None, Some(3600), None, None, None].map(|pause| fail(&mut world, true, pause));
     assert_eq!(pauses, [60, 240, 3600, 3840, 15360, 43200]);
-    assert_snapshot!(why(&world), @"no certificate for the Secret web-tls from https://ca.test/dir: no such name");
+    assert_snapshot!(why(&world), @"no certificate for the Secret web-tls from https://ca.test/dir: no such name (next attempt at 2001-09-09T13:46:40Z)");
     let events = world.view.objects(&copepod_api::resource::EVENTS, None);
     assert!(events.into_iter().any(|event| event.value()["reason"] == "CertificateFailed"));
     // The order stands, and is not placed anew.
@@ -302,14 +328,12 @@ fn a_refusal_is_told_in_the_authoritys_words_and_followed_by_growing_pauses() {
 
 #[test]
 fn nothing_is_ordered_for_a_secret_that_somebody_brings() {
-    let mut world = world();
-    ingress(&mut world, "default", json!([{"hosts": ["a.test"]}]));
-    look_knowing(DIRECTORY, &mut world, "default/web-tls");
+    let mut world = ordering();
     let placed = order(&world).unwrap();
     world.edit("secrets default/web-tls", |secret| secret["data"]["tls.crt"] = json!("YQ=="));
     look_knowing(DIRECTORY, &mut world, "default/web-tls");
     assert_eq!(order(&world), None);
-    let plan = issued(&world.view, &placed, &files("late", world.now), None, world.now);
+    let plan = issued(&world.view, &placed, &files("late", world.now), world.now);
     assert!(plan.requests.is_empty(), "{}", world.print(&plan));
 }
 
@@ -329,4 +353,137 @@ fn names_with_a_star_are_ordered_in_domains_whose_dns_servers_can_change() {
         look_knowing(DIRECTORY, &mut world, "default/web-tls");
         assert_eq!(order(&world).is_some(), is_ordered, "{host}");
     }
+}
+
+#[test]
+fn an_order_is_resumed_after_a_fault_and_placed_anew_after_a_refusal() {
+    let mut world = ordering();
+    let mut plan = Plan::nothing();
+    let placed = CertificateOrder { url: Some("1".to_owned()), ..order(&world).unwrap() };
+    plan.push(placed.write(placed.standing(&world.view).map(|(stands, _)| stands), None));
+    world.apply(&plan);
+    let pauses = [(); 12].map(|()| fail(&mut world, false, None));
+    assert!(pauses.is_sorted() && (2..=5).contains(&pauses[0]) && (450..=900).contains(&pauses[11]), "{pauses:?}");
+    assert_eq!((fail(&mut world, false, Some(7200)), order(&world).unwrap().url), (7200, placed.url));
+    assert_eq!((fail(&mut world, true, None), order(&world).unwrap().url), (60, None));
+}
+
+#[test]
+fn margins_are_a_share_of_the_lifetime() {
+    for lifetime in [1800, 6 * 3600, 6 * DAY] {
+        let mut world = ordering();
+        issue_for(&mut world, lifetime, None);
+        assert_eq!(until_ordered(&mut world), lifetime / 3 * 2);
+        // A suggestion beyond the end leaves time for retries, and these go on until the certificate is given up.
+        let (late, end) = (time::after(world.now, 60 * DAY), time::after(world.now, lifetime));
+        issue_for(&mut world, lifetime, Some(late));
+        assert_eq!(until_ordered(&mut world), lifetime / 4 * 3);
+        let mut n_attempts = 0;
+        while !look_knowing(DIRECTORY, &mut world, "default/web-tls").contains("event CertificateExpired") {
+            assert!(certificate(&world, "default/web-tls").starts_with("ordered"));
+            let pause = fail(&mut world, true, None);
+            world.wait(pause);
+            n_attempts += 1;
+        }
+        assert!(world.now < end && (5..30).contains(&n_attempts), "{lifetime}: {n_attempts}");
+    }
+}
+
+#[test]
+fn a_ca_that_always_asks_for_renewal_causes_no_loop() {
+    let mut world = ordering();
+    let pauses = [(); 6].map(|()| {
+        issue_for(&mut world, 6 * 3600, Some(Timestamp::UNIX_EPOCH));
+        until_ordered(&mut world)
+    });
+    assert_eq!(pauses, [30, 120, 480, 1920, 7200, 7200]);
+}
+
+#[test]
+fn an_order_that_waits_for_its_share_says_so_once() {
+    let mut world = ordering();
+    let plan = delay(&world.view, &order(&world).unwrap(), world.now);
+    assert!(world.print(&plan).contains("event CertificateDelayed"));
+    world.apply(&plan);
+    assert_snapshot!(why(&world), @"the order for the Secret web-tls waits, because the namespace default has used its share of the cluster's ACME orders of the last 3 hours");
+    assert!(delay(&world.view, &order(&world).unwrap(), world.now).requests.is_empty());
+}
+
+/// A Secret with a certificate for a.test that is valid for these days from now. It has only the fields that are read.
+fn own_secret(world: &mut ControllerFixture, name: &str, days: [i64; 2]) {
+    let sequence = |parts: &[&[u8]]| der::value(der::SEQUENCE, parts);
+    let identifier = |bytes: &[u8]| der::value(der::OBJECT_IDENTIFIER, &[bytes]);
+    let [start, end] = days.map(|days| {
+        let text = time::after(world.now, days * DAY).strftime("%y%m%d%H%M%SZ").to_string();
+        der::value(der::UTC_TIME, &[text.as_bytes()])
+    });
+    let (number, empty) = (der::value(der::INTEGER, &[&[0]]), sequence(&[]));
+    let ed25519 = sequence(&[&identifier(&[0x2b, 0x65, 0x70])]);
+    let public = sequence(&[&ed25519, &der::value(der::BIT_STRING, &[&[0]])]);
+    let names = der::value(der::OCTET_STRING, &[&sequence(&[&der::value(der::DNS, &[b"a.test"])])]);
+    let extensions =
+        der::value(der::EXTENSIONS, &[&sequence(&[&sequence(&[&identifier(&[0x55, 0x1d, 0x11]), &names])])]);
+    let fields = sequence(&[&number, &empty, &empty, &sequence(&[&start, &end]), &empty, &public, &extensions]);
+    let file = |label, content: Vec<u8>| ByteString(pem::write(label, &content).into_bytes());
+    let (chain, key) = (file("CERTIFICATE", sequence(&[&fields])), file("PRIVATE KEY", sequence(&[&number, &ed25519])));
+    world.create("", "secrets", "Secret", "default", name, json!({"data": {"tls.crt": chain, "tls.key": key}}));
+}
+
+/// The events and the next look for an object.
+fn watched(world: &ControllerFixture, object: &str) -> String {
+    let plan = (watch::CONTROLLER.reconcile)(&world.view, &world.key(object), world.now);
+    assert_eq!(plan.reasons.len(), plan.requests.len(), "`why` says what the events say");
+    world.print(&Plan { reasons: Vec::new(), ..plan })
+}
+
+#[test]
+fn a_certificate_of_ones_own_is_reported_before_and_after_it_expires() {
+    let mut world = world();
+    own_secret(&mut world, "own", [0, 90]);
+    ingress(&mut world, "default", json!([{"hosts": ["a.test"], "secretName": "own"}]));
+    let listener =
+        json!({"name": "a", "port": 443, "protocol": "HTTPS", "tls": {"certificateRefs": [{"name": "own"}]}});
+    let gateway = json!({"spec": {"gatewayClassName": "copepod", "listeners": [listener]}});
+    world.create("gateway.networking.k8s.io", "gateways", "Gateway", "default", "g", gateway);
+    let objects = [INGRESS, "gateways.gateway.networking.k8s.io default/g"];
+    let both = |world: &ControllerFixture| {
+        assert_eq!(watched(world, objects[0]), watched(world, objects[1]));
+        watched(world, INGRESS)
+    };
+    assert_eq!(both(&world), format!("look again in {}s", 72 * DAY));
+    world.wait(72 * DAY);
+    assert_snapshot!(both(&world), @r"
+        event CertificateExpiring: the certificate in the Secret own expires at 2001-12-08T01:46:40Z; Copepod did not issue it and does not renew it
+        look again in 3600s
+    ");
+    world.wait(18 * DAY);
+    assert!(both(&world).starts_with("event CertificateExpired: the certificate in the Secret own expired at"));
+    let events = world.edited("secrets default/own", |secret| secret["data"]["tls.key"] = json!("YQ=="));
+    assert_eq!((watch::CONTROLLER.wakes)(&world.view, &events[0]), objects.map(|object| world.key(object)));
+    assert!(watched(&world, INGRESS).contains("own cannot be served: tls: failed to find any PEM data in key input"));
+}
+
+#[test]
+fn what_clients_reject_is_reported() {
+    for (days, host, expected) in [
+        ([-3650, 22], "a.test", "look again in 86400s"),
+        ([1, 90], "a.test", "is not valid before 2001-09-10T01:46:40Z"),
+        ([0, 90], "b.test", "is not valid for the host b.test"),
+    ] {
+        let mut world = world();
+        own_secret(&mut world, "own", days);
+        ingress(&mut world, "default", json!([{"hosts": [host], "secretName": "own"}]));
+        assert!(watched(&world, INGRESS).contains(expected), "{}", watched(&world, INGRESS));
+    }
+}
+
+#[test]
+fn an_annotation_for_a_missing_cert_manager_is_reported() {
+    let mut world = world();
+    ingress(&mut world, "default", json!([{"hosts": ["a.test"]}]));
+    world.edit(INGRESS, |ingress| ingress["metadata"]["annotations"] = json!({"cert-manager.io/issuer": "public"}));
+    assert!(watched(&world, INGRESS).starts_with("event CertManagerMissing"));
+    let (kind, name) = ("CustomResourceDefinition", "certificates.cert-manager.io");
+    world.create("apiextensions.k8s.io", "customresourcedefinitions", kind, "", name, json!({}));
+    assert_eq!(watched(&world, INGRESS), "");
 }

@@ -1,15 +1,21 @@
 //! The cluster's account with the authority, whose key is kept in a Secret.
 
-use std::sync::Arc;
+use std::{fmt, sync::Arc};
 
-use base64::{Engine, prelude::BASE64_STANDARD};
+use base64::{
+    Engine,
+    prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD},
+};
 use copepod_api::{Key, Request, RequestAction, User, k8s_openapi::api::core::v1::Secret, resource::SECRETS};
 use copepod_store::ClusterStore;
-use instant_acme::{Account, AccountCredentials, NewAccount};
+use instant_acme::{Account, AccountCredentials, Error, ExternalAccountKey, NewAccount};
 use serde_json::json;
 use tokio::sync::Mutex;
 
-use super::{AcmeSettings, http_client::AcmeHttpClient};
+use super::{
+    AcmeSettings,
+    http_client::{AcmeHttpClient, is_problem, words},
+};
 
 const NAMESPACE: &str = "kube-system";
 const NAME: &str = "acme-account";
@@ -17,10 +23,35 @@ const CREDENTIALS: &str = "credentials.json";
 /// The annotation with the authority that knows the account.
 const DIRECTORY: &str = "copepod.io/acme-directory";
 
+/// The credentials of a customer account, which some CAs require for a new ACME account (RFC 8555, section 7.3.4).
+#[derive(Clone)]
+pub struct ExternalAccount(Arc<ExternalAccountKey>);
+
+impl ExternalAccount {
+    /// `key` is the HMAC key as CAs hand it out: in base64url, or in plain base64.
+    pub fn new(key_id: &str, key: &str) -> Result<ExternalAccount, String> {
+        let text = key.trim_start_matches('\u{feff}').trim().trim_end_matches('=').replace('+', "-").replace('/', "_");
+        let key = BASE64_URL_SAFE_NO_PAD.decode(text).ok().filter(|key| !key.is_empty());
+        let key = key.ok_or("expected the HMAC key in base64url, and nothing else")?;
+        Ok(ExternalAccount(Arc::new(ExternalAccountKey::new(key_id.to_owned(), &key))))
+    }
+}
+
+impl fmt::Debug for ExternalAccount {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ExternalAccount")
+    }
+}
+
+/// A failure of the account is no refusal of the order that needed it.
+fn failure(message: String) -> Error {
+    Error::Other(message.into())
+}
+
 pub struct AcmeAccount {
     store: Arc<dyn ClusterStore>,
     pub settings: AcmeSettings,
-    open: Mutex<Option<(Account, AcmeHttpClient)>>,
+    open: Mutex<Option<Account>>,
 }
 
 impl AcmeAccount {
@@ -29,28 +60,37 @@ impl AcmeAccount {
     }
 
     /// The account, which is opened once, and made if the cluster has none with this authority.
-    pub async fn open(&self) -> Result<(Account, AcmeHttpClient), String> {
+    pub async fn open(&self) -> Result<Account, Error> {
         let mut open = self.open.lock().await;
         if let Some(open) = &*open {
             return Ok(open.clone());
         }
-        let http = AcmeHttpClient::new(self.settings.authority_pem.as_deref())?;
-        let builder = Account::builder_with_http(Box::new(http.clone()));
+        let http = AcmeHttpClient::new(self.settings.authority_pem.as_deref()).map_err(failure)?;
+        let builder = Account::builder_with_http(Box::new(http));
         let account = match self.kept() {
-            Some(credentials) => builder.from_credentials(credentials).await.map_err(|error| error.to_string())?,
+            Some(credentials) => builder.from_credentials(credentials).await?,
             None => {
                 let contact = self.settings.email.iter().map(|email| format!("mailto:{email}")).collect::<Vec<_>>();
                 let contact: Vec<&str> = contact.iter().map(String::as_str).collect();
                 let wanted =
                     NewAccount { contact: &contact, terms_of_service_agreed: true, only_return_existing: false };
-                let made = builder.create(&wanted, self.settings.directory.url.clone(), None).await;
-                let (account, credentials) =
-                    made.map_err(|error| format!("failed to create the ACME account: {error}"))?;
-                self.keep(&credentials).await?;
+                let binding = self.settings.external_account.as_ref().map(|account| &*account.0);
+                let made = builder.create(&wanted, self.settings.directory.url.clone(), binding).await;
+                let (account, credentials) = made.map_err(|error| match &error {
+                    _ if binding.is_none() && is_problem(&error, "externalAccountRequired") => failure(
+                        "the CA requires external account binding; set --acme-eab-key-id and --acme-eab-key-file on \
+                         the servers"
+                            .to_owned(),
+                    ),
+                    _ if is_problem(&error, "badNonce") => error,
+                    Error::Api(problem) => failure(format!("failed to create the ACME account: {}", words(problem))),
+                    _ => error,
+                })?;
+                self.keep(&credentials).await.map_err(failure)?;
                 account
             }
         };
-        Ok(open.insert((account, http)).clone())
+        Ok(open.insert(account).clone())
     }
 
     /// Forgets an account that the authority does not know any more.

@@ -61,14 +61,19 @@ impl OrderBudget {
         started
     }
 
-    pub fn finish(&mut self, secret: &Key) {
+    /// An attempt that placed no new order, as during an outage of the CA, is given back.
+    pub fn finish(&mut self, secret: &Key, is_counted: bool) {
         self.in_progress.remove(secret);
+        let own = self.placed.iter().rposition(|(_, namespace)| namespace == secret.namespace());
+        if let Some((_, namespace)) = own.filter(|_| !is_counted).and_then(|own| self.placed.remove(own)) {
+            self.n_placed.entry(namespace).and_modify(|n| *n -= 1);
+        }
     }
 
-    /// Whether the order is within its namespace's share of this period.
+    /// Whether the order is within its namespace's share of this period, or is only resumed.
     pub fn has_room_for(&self, due: &DueOrder) -> bool {
         let limit = if due.is_renewal { ORDERS_MAX } else { ORDERS_MAX - RENEWAL_RESERVE };
-        has_share(self.used_by(due), self.placed.len(), limit)
+        due.order.url.is_some() || has_share(self.used_by(due), self.placed.len(), limit)
     }
 
     fn used_by(&self, due: &DueOrder) -> usize {
@@ -103,7 +108,7 @@ mod tests {
     fn n_placed(budget: &mut OrderBudget, mut due: Vec<DueOrder>, now: Instant) -> usize {
         let n_due = due.len();
         while let Some(started) = Some(budget.start(&mut due, now)).filter(|started| !started.is_empty()) {
-            started.iter().for_each(|order| budget.finish(&order.target()));
+            started.iter().for_each(|order| budget.finish(&order.target(), true));
         }
         n_due - due.len()
     }
@@ -118,6 +123,19 @@ mod tests {
         assert_eq!(budget.placed.len(), ORDERS_MAX - RENEWAL_RESERVE);
         assert_eq!(n_placed(&mut budget, orders("d", 30, true), now), 30);
         assert_eq!(n_placed(&mut budget, orders("a", 300, false), now + 2 * ORDERS_PERIOD), 134);
+    }
+
+    #[test]
+    fn attempts_during_an_outage_and_resumed_orders_need_no_share() {
+        let (mut budget, now) = (OrderBudget::default(), Instant::now());
+        for _ in 0..300 {
+            let started = budget.start(&mut orders("a", 1, false), now);
+            budget.finish(&started[0].target(), false);
+        }
+        assert_eq!(n_placed(&mut budget, orders("a", 300, false), now), 134);
+        let mut resumed = orders("a", 2, false);
+        resumed[0].order.url = Some("https://ca.test/order/1".to_owned());
+        assert_eq!(n_placed(&mut budget, resumed, now), 1);
     }
 
     #[test]

@@ -3,13 +3,23 @@
 use std::time::Duration;
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use copepod_api::{Plan, Timestamp, k8s_openapi::api::core::v1::Secret};
+use copepod_api::{
+    Plan, Timestamp,
+    certificates::{ServerCertificate, key_pair},
+    k8s_openapi::api::core::v1::Secret,
+    time::{SignedDuration, rfc3339},
+};
 use copepod_controllers::services::certificates::{self, CertificateFiles, CertificateOrder, OrderRefusal};
 use copepod_identity::ApplicationKey;
-use instant_acme::{Account, Identifier, NewOrder, Order, OrderStatus, Problem, RetryPolicy};
+use instant_acme::{Account, Error, Identifier, NewOrder, Order, OrderStatus, RetryPolicy};
 use serde_json::json;
 
-use super::{AcmeClient, proofs::Proofs, renewal_information};
+use super::{
+    AcmeClient,
+    http_client::{CaFault, is_problem, words},
+    proofs::Proofs,
+    renewal_information,
+};
 
 /// Until an authority has decided. Most do in seconds.
 const ORDER_TIME_MAX: Duration = Duration::from_secs(600);
@@ -21,13 +31,16 @@ const DECISION: RetryPolicy =
 /// How often what came of an order is written again on a newer view.
 const WRITES_MAX: usize = 10;
 
-/// The account is not there any more: somebody has deactivated it, or the authority has lost it.
-const NO_ACCOUNT: &str = "urn:ietf:params:acme:error:accountDoesNotExist";
+/// How often an order is resumed at once after the CA has rejected a nonce (RFC 8555, section 6.5).
+const NONCE_RETRIES: usize = 10;
 
-/// Does what is left to do for an order, and writes down what has come of it.
-pub async fn process(client: &AcmeClient, order: &CertificateOrder) {
-    let mut proofs = Proofs::default();
-    let outcome = tokio::time::timeout(ORDER_TIME_MAX, complete(client, order, &mut proofs)).await;
+/// With shorter-lived certificates, a few Secrets would use up all orders of the cluster.
+const LIFETIME_MIN: SignedDuration = SignedDuration::from_mins(4);
+
+/// Does what is left to do for an order, and stores the result. Returns whether that counts as a new order at the CA.
+pub async fn process(client: &AcmeClient, order: &CertificateOrder) -> bool {
+    let mut attempt = OrderAttempt { client, order, proofs: Proofs::default(), is_counted: false };
+    let outcome = tokio::time::timeout(ORDER_TIME_MAX, attempt.run()).await;
     let outcome = outcome.unwrap_or_else(|_| Err(interrupted("the CA did not complete the order within 10 minutes")));
     if let Err(OrderRefusal { message, .. }) = &outcome {
         tracing::warn!(secret = %order.target(), message, "failed to obtain a certificate; retrying with backoff");
@@ -35,10 +48,10 @@ pub async fn process(client: &AcmeClient, order: &CertificateOrder) {
     for _ in 0..WRITES_MAX {
         let (view, now) = (client.store.view(), Timestamp::now());
         let mut plan: Plan = match &outcome {
-            Ok((files, renewal)) => certificates::issued(&view, order, files, *renewal, now),
+            Ok(files) => certificates::issued(&view, order, files, now),
             Err(refusal) => certificates::refuse(&view, order, refusal, now),
         };
-        plan.requests.extend(proofs.withdrawal());
+        plan.requests.extend(attempt.proofs.withdrawal());
         if plan.requests.is_empty() {
             break;
         }
@@ -47,87 +60,181 @@ pub async fn process(client: &AcmeClient, order: &CertificateOrder) {
             Err(status) => tracing::debug!(%status, "failed to store the result of an ACME order"),
         }
     }
-    proofs.remove_records(client).await;
+    if outcome.is_ok() {
+        client.issued.notify_one();
+    }
+    attempt.proofs.remove_records(client).await;
+    attempt.is_counted
 }
 
 /// Something that says nothing about the order: it goes on from where it is.
 fn interrupted(message: impl Into<String>) -> OrderRefusal {
-    OrderRefusal { message: message.into(), is_final: false, pause: None }
+    OrderRefusal { message: message.into(), is_final: false, retry_after: None }
 }
 
-/// The certificate, and when the authority wants it renewed.
-async fn complete(
-    client: &AcmeClient,
-    order: &CertificateOrder,
-    proofs: &mut Proofs,
-) -> Result<(CertificateFiles, Option<Timestamp>), OrderRefusal> {
-    let (account, http) = client.account.open().await.map_err(interrupted)?;
-    let refused = |error: instant_acme::Error| match error {
-        instant_acme::Error::Api(problem) => {
-            OrderRefusal { message: words(&problem), is_final: true, pause: http.rest() }
-        }
-        error => OrderRefusal { pause: http.rest(), ..interrupted(error.to_string()) },
-    };
-    let placed = match &order.url {
-        Some(url) => match account.order(url.clone()).await {
-            // The authority forgets what nobody has asked for in days.
-            Err(instant_acme::Error::Api(_)) => None,
-            placed => Some(placed.map_err(refused)?),
-        },
-        None => None,
-    };
-    let (mut placed, key) = match placed.zip(kept_key(client, order)) {
-        Some(both) => both,
-        None => {
-            let placed = place(client, &account, order).await.map_err(refused)?;
-            let key = ApplicationKey::generate().map_err(|error| interrupted(error.to_string()))?;
-            keep(client, order, placed.url(), &key).await?;
-            (placed, key)
-        }
-    };
-    if placed.state().status == OrderStatus::Pending {
-        proofs.gather(client, order, &mut placed).await.map_err(refused)?;
-        proofs.publish(client).await.map_err(interrupted)?;
-        proofs.submit(&mut placed).await.map_err(refused)?;
-        placed.poll_ready(&DECISION).await.map_err(refused)?;
-    }
-    if placed.state().status == OrderStatus::Invalid {
-        let message = refusal(&mut placed).await.unwrap_or_else(|| "the CA rejected the order without a reason".into());
-        return Err(OrderRefusal { message, is_final: true, pause: http.rest() });
-    }
-    if placed.state().status == OrderStatus::Ready {
-        let hosts: Vec<String> = order.hosts.iter().cloned().collect();
-        let request = key.signing_request(&hosts).map_err(|error| interrupted(error.to_string()))?;
-        placed.finalize_csr(&request).await.map_err(refused)?;
-    }
-    let chain = match placed.certificate().await.map_err(refused)? {
-        Some(chain) => chain,
-        None => placed.poll_certificate(&DECISION).await.map_err(refused)?,
-    };
-    let end = copepod_identity::chain_expiry(&chain);
-    let end = end.ok_or_else(|| interrupted("the CA returned an invalid certificate chain"))?;
-    let renewal = renewal_information::suggested(&account, &chain, None).await;
-    Ok((CertificateFiles { chain, key: key.to_pem(), authority: None, end }, renewal))
+/// The order is of no use any more: the next attempt places another.
+fn rejected(message: impl Into<String>) -> OrderRefusal {
+    OrderRefusal { is_final: true, ..interrupted(message) }
 }
 
-/// Places a new order. One that names the certificate that it replaces is spared the authority's rate limits.
-async fn place(client: &AcmeClient, account: &Account, order: &CertificateOrder) -> Result<Order, instant_acme::Error> {
-    let hosts: Vec<Identifier> = order.hosts.iter().map(|host| Identifier::Dns(host.clone())).collect();
-    let replaced = certificates::replaced_chain(&client.store.view(), order);
-    if let Some(replaced) = replaced.and_then(|chain| renewal_information::identifier(&chain)) {
-        match account.new_order(&NewOrder::new(&hosts).replaces(replaced)).await {
-            Ok(placed) => return Ok(placed),
-            // It does not know the field, another account has ordered the certificate, or another order replaces it.
-            Err(error) => tracing::debug!(%error, "the CA did not accept the order as a renewal; placing a new order"),
+/// Whether the CA has decided against a request, so that repeating it is of no use.
+fn is_decision(error: &Error) -> bool {
+    matches!(error, Error::Api(_)) && !is_problem(error, "badNonce") && !is_problem(error, "orderNotReady")
+}
+
+enum StepError {
+    Acme(Error),
+    Refusal(OrderRefusal),
+}
+
+impl From<Error> for StepError {
+    fn from(error: Error) -> StepError {
+        StepError::Acme(error)
+    }
+}
+
+impl From<OrderRefusal> for StepError {
+    fn from(refusal: OrderRefusal) -> StepError {
+        StepError::Refusal(refusal)
+    }
+}
+
+impl From<StepError> for OrderRefusal {
+    fn from(error: StepError) -> OrderRefusal {
+        match error {
+            StepError::Refusal(refusal) => refusal,
+            StepError::Acme(error) => OrderRefusal {
+                message: if let Error::Api(problem) = &error { words(problem) } else { error.to_string() },
+                is_final: is_decision(&error),
+                retry_after: match &error {
+                    Error::Timeout(Some(at)) => Some(at.saturating_duration_since(std::time::Instant::now())),
+                    _ => CaFault::of(&error).and_then(|fault| fault.retry_after),
+                },
+            },
         }
     }
-    let placed = account.new_order(&NewOrder::new(&hosts)).await;
-    if let Err(instant_acme::Error::Api(Problem { r#type: Some(kind), .. })) = &placed
-        && kind == NO_ACCOUNT
-    {
-        client.account.forget().await;
+}
+
+struct OrderAttempt<'a> {
+    client: &'a AcmeClient,
+    order: &'a CertificateOrder,
+    proofs: Proofs,
+    /// The CA has accepted or refused a new order.
+    is_counted: bool,
+}
+
+impl OrderAttempt<'_> {
+    async fn run(&mut self) -> Result<CertificateFiles, OrderRefusal> {
+        for _ in 0..NONCE_RETRIES {
+            match self.complete().await {
+                Err(StepError::Acme(error)) if is_problem(&error, "badNonce") => (),
+                outcome => return Ok(outcome?),
+            }
+        }
+        Err(interrupted("the CA keeps rejecting its own nonces"))
     }
-    placed
+
+    /// Goes on from the state that the order has at the CA (RFC 8555, section 7.1.6).
+    async fn complete(&mut self) -> Result<CertificateFiles, StepError> {
+        let (client, order) = (self.client, self.order);
+        let account = client.account.open().await?;
+        let (mut placed, key) = match self.resume(&account).await? {
+            Some(resumed) => resumed,
+            None => self.place(&account).await?,
+        };
+        if placed.state().status == OrderStatus::Pending {
+            self.proofs.gather(client, order, &mut placed).await?;
+            self.proofs.publish(client).await.map_err(interrupted)?;
+            self.proofs.submit(&mut placed).await?;
+            placed.poll_ready(&DECISION).await?;
+        }
+        if placed.state().status == OrderStatus::Invalid {
+            let message = refusal(&mut placed).await.or_else(|| placed.state().error.as_ref().map(words));
+            return Err(rejected(message.unwrap_or_else(|| "the CA rejected the order without a reason".into())).into());
+        }
+        if placed.state().status == OrderStatus::Ready {
+            let hosts: Vec<String> = order.hosts.iter().cloned().collect();
+            let request = key.signing_request(&hosts).map_err(|error| interrupted(error.to_string()))?;
+            placed.finalize_csr(&request).await?;
+        }
+        let chain = match placed.certificate().await? {
+            Some(chain) => chain,
+            None => placed.poll_certificate(&DECISION).await?,
+        };
+        Ok(checked(chain, key.to_pem()).map_err(|why| rejected(format!("the CA's certificate is unusable: {why}")))?)
+    }
+
+    /// The order that was placed before, perhaps by another leader, with its key. `None` if the CA has forgotten it.
+    async fn resume(&self, account: &Account) -> Result<Option<(Order, ApplicationKey)>, Error> {
+        let stored = || {
+            let view = self.client.store.view();
+            let (secret, order) = self.order.standing(&view)?;
+            let key = String::from_utf8(secret.decoded::<Secret>().ok()?.data?.remove("tls.key")?.0).ok()?;
+            order.url.zip(ApplicationKey::from_pem(&key).ok())
+        };
+        let Some((url, key)) = stored() else { return Ok(None) };
+        match account.order(url).await {
+            Err(error) if is_decision(&error) => Ok(None),
+            placed => Ok(Some((placed?, key))),
+        }
+    }
+
+    /// Places a new order, and stores its URL and key so that it is not placed again.
+    async fn place(&mut self, account: &Account) -> Result<(Order, ApplicationKey), StepError> {
+        let placed = self.new_order(account).await;
+        let is_limited = placed.as_ref().err().and_then(CaFault::of).is_some_and(|fault| fault.is_rate_limit);
+        self.is_counted |= is_limited || placed.as_ref().err().is_none_or(is_decision);
+        let placed = match placed {
+            Ok(placed) => placed,
+            Err(error) if is_limited => {
+                return Err(OrderRefusal { is_final: true, ..StepError::Acme(error).into() }.into());
+            }
+            // Somebody has deactivated the account, or the CA has lost it.
+            Err(error) if is_problem(&error, "accountDoesNotExist") => {
+                self.client.account.forget().await;
+                return Err(interrupted("the CA does not know the ACME account; a new one is created").into());
+            }
+            Err(error) => return Err(error.into()),
+        };
+        let key = ApplicationKey::generate().map_err(|error| interrupted(error.to_string()))?;
+        let view = self.client.store.view();
+        let (stands, known) = self.order.standing(&view).ok_or_else(|| interrupted("the order has changed"))?;
+        let url = Some(placed.url().to_owned());
+        let known = CertificateOrder { url, is_delayed: false, next_try: None, ..known };
+        let request = known.write(Some(stands), Some(json!(BASE64_STANDARD.encode(key.to_pem()))));
+        let written = self.client.store.submit(vec![request]).await;
+        written.map_err(|status| interrupted(format!("failed to store the order: {status}")))?;
+        Ok((placed, key))
+    }
+
+    /// An order that names the certificate that it replaces is spared the CA's rate limits (RFC 9773, section 5).
+    async fn new_order(&self, account: &Account) -> Result<Order, Error> {
+        let hosts: Vec<Identifier> = self.order.hosts.iter().map(|host| Identifier::Dns(host.clone())).collect();
+        let wanted = || match &self.client.account.settings.profile {
+            Some(profile) => NewOrder::new(&hosts).profile(profile),
+            None => NewOrder::new(&hosts),
+        };
+        let replaced = certificates::replaced_chain(&self.client.store.view(), self.order);
+        if let Some(replaced) = replaced.and_then(|chain| renewal_information::identifier(&chain)) {
+            match account.new_order(&wanted().replaces(replaced)).await {
+                // The CA does not know the field, another account has the certificate, or another order replaces it.
+                Err(error) if CaFault::of(&error).is_none() && !is_problem(&error, "badNonce") => {
+                    tracing::debug!(%error, "the CA did not accept the order as a renewal; placing a new order");
+                }
+                placed => return placed,
+            }
+        }
+        account.new_order(&wanted()).await
+    }
+}
+
+/// CAs reuse an open order for the same names, so that of two Secrets one may get the certificate for the other's key.
+fn checked(chain: String, key: String) -> Result<CertificateFiles, String> {
+    key_pair::check(chain.as_bytes(), key.as_bytes())?;
+    match ServerCertificate::read(&chain)?.not_after {
+        end if end < Timestamp::now() + LIFETIME_MIN => Err(format!("it expires at {}", rfc3339(end))),
+        end => Ok(CertificateFiles { chain, key, authority: None, end }),
+    }
 }
 
 /// What the authority says of the hosts that it has refused.
@@ -140,34 +247,4 @@ async fn refusal(placed: &mut Order) -> Option<String> {
         told.extend(problems.map(|problem| format!("{}: {}", state.identifier(), words(problem))));
     }
     (!told.is_empty()).then(|| told.join("; "))
-}
-
-fn words(problem: &Problem) -> String {
-    let own = problem.detail.as_deref().or(problem.r#type.as_deref()).unwrap_or("no reason given");
-    let more = problem.subproblems.iter().map(|problem| format!("; {problem}"));
-    std::iter::once(own.to_owned()).chain(more).collect()
-}
-
-/// The key of an order that was placed before, perhaps by another leader.
-fn kept_key(client: &AcmeClient, order: &CertificateOrder) -> Option<ApplicationKey> {
-    let view = client.store.view();
-    let mut data = view.object(&CertificateOrder::key(&order.target()))?.decoded::<Secret>().ok()?.data?;
-    ApplicationKey::from_pem(&String::from_utf8(data.remove("tls.key")?.0).ok()?).ok()
-}
-
-/// Writes down where the authority has the order, so that it is not placed again.
-async fn keep(
-    client: &AcmeClient,
-    order: &CertificateOrder,
-    url: &str,
-    key: &ApplicationKey,
-) -> Result<(), OrderRefusal> {
-    let view = client.store.view();
-    let stands = view.object(&CertificateOrder::key(&order.target()));
-    let stands = stands.filter(|stands| CertificateOrder::read(stands).as_ref() == Some(order));
-    let stands = stands.ok_or_else(|| interrupted("the order has changed"))?;
-    let placed = CertificateOrder { url: Some(url.to_owned()), ..order.clone() };
-    let request = placed.write(Some(stands), Some(json!(BASE64_STANDARD.encode(key.to_pem()))));
-    let written = client.store.submit(vec![request]).await;
-    written.map(drop).map_err(|status| interrupted(format!("failed to store the order: {status}")))
 }

@@ -6,10 +6,7 @@ use copepod_api::Request;
 use copepod_controllers::services::certificates::CertificateOrder;
 use instant_acme::{AuthorizationStatus, ChallengeStatus, ChallengeType, Error, Order};
 
-use super::{AcmeClient, challenges, dns::TxtRecord};
-
-/// What authorities say to a proof that is not waited for any more.
-const MALFORMED: &str = "urn:ietf:params:acme:error:malformed";
+use super::{AcmeClient, challenges, dns::TxtRecord, http_client::is_problem};
 
 #[derive(Default)]
 pub struct Proofs {
@@ -45,6 +42,9 @@ impl Proofs {
                 continue;
             }
             let host = authorization.identifier().to_string();
+            if self.chosen.contains_key(&host) {
+                continue;
+            }
             let candidates = candidates(client.account.settings.directory.is_proved_in_dns(&host), order.refusals);
             let offered = &authorization.challenges;
             // The authority may be looking for the proof of an earlier try.
@@ -90,7 +90,7 @@ impl Proofs {
             };
             match challenge.set_ready().await {
                 // An earlier leader had the authority look, which has decided meanwhile. The order says how.
-                Err(Error::Api(problem)) if problem.r#type.as_deref() == Some(MALFORMED) => (),
+                Err(error) if is_problem(&error, "malformed") => (),
                 ready => ready?,
             }
         }
