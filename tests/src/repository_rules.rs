@@ -724,6 +724,42 @@ fn public_types_have_names_of_their_own() {
 }
 
 #[test]
+fn shared_mechanisms_have_one_home() {
+    // A text that marks a mechanism, and the files that may contain it.
+    const HOMES: &[(&str, &[&str])] = &[
+        ("load_native_certs", &["proto/transport/src/tls.rs"]),
+        ("impl ServerCertVerifier", &["proto/transport/src/tls.rs", "proto/identity/src/tls.rs"]),
+        ("Matcher::from_env", &["proto/transport/src/pool.rs"]),
+        ("# HELP", &["api/primitives/src/metrics_page.rs"]),
+    ];
+    let mut faults = Vec::new();
+    for (file, text) in sources() {
+        let (file, text) = (shown(&file), product(&text));
+        if file.contains("tests") {
+            continue;
+        }
+        let strays = HOMES.iter().filter(|(mark, homes)| text.contains(mark) && !homes.contains(&file.as_str()));
+        faults.extend(strays.map(|(mark, homes)| format!("{file} has `{mark}`, which belongs in {}", homes[0])));
+        // Directories and logs are renamed for other reasons, so clippy cannot forbid the call itself.
+        for (name, first, n_lines) in functions(text) {
+            let body: String = text.lines().skip(first).take(n_lines - 1).collect();
+            let paths = |call: &'static str| {
+                body.split(call).skip(1).filter_map(|rest| rest.trim_start_matches('&').split(',').next())
+            };
+            if paths("fs::write(").any(|written| paths("fs::rename(").any(|renamed| renamed == written)) {
+                faults
+                    .push(format!("{file}: {name} writes a file and renames it, as `copepod_base::replace_file` does"));
+            }
+        }
+    }
+    hold(
+        "trusted CAs, proxies, metrics text and atomic files are written once",
+        "use or extend the shared one",
+        faults,
+    );
+}
+
+#[test]
 fn modules_have_one_form() {
     let faults = files().into_iter().filter(|file| file.ends_with("mod.rs")).map(|file| shown(&file));
     hold("a module is a file beside the folder of its name", "move x/mod.rs to x.rs", faults.collect());
