@@ -1,5 +1,7 @@
 //! Labels and annotations by which pods from Compose files ask for what the Kubernetes API has no field for.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 
 use crate::persistent_volumes::WrittenVolume;
@@ -18,6 +20,43 @@ pub const POPULATE_ANNOTATION: &str = "compose.copepod.io/populate";
 
 /// Followed by the name of a container: `USER` or `USER:GROUP` by their names in the image, instead of the image's own.
 pub const USER_ANNOTATION_PREFIX: &str = "user.compose.copepod.io/";
+
+/// Followed by the name of a container: further groups by their names in the image, with commas.
+pub const GROUPS_ANNOTATION_PREFIX: &str = "groups.compose.copepod.io/";
+
+/// The annotation of a Service: further names in its namespace that no Service could have, with commas.
+pub const NAMES_ANNOTATION: &str = "compose.copepod.io/names";
+
+/// Paths that every node has for itself, and that hold no data of a service.
+const SYSTEM_PATHS: &str =
+    "/dev /etc/localtime /etc/machine-id /etc/timezone /lib/modules /proc /run /sys /tmp /usr /var/log /var/run";
+
+/// The paths of its node in which a pod of a service may keep data.
+pub fn data_paths(pod: &Value) -> Vec<&str> {
+    let is_data = |path: &str| {
+        let is_below = |system: &str| std::path::Path::new(path).starts_with(system);
+        path != "/" && !path.ends_with(".sock") && !SYSTEM_PATHS.split(' ').any(is_below)
+    };
+    let path = |volume| match volume {
+        WrittenVolume::HostPath(path) if is_data(path) => Some(path),
+        _ => None,
+    };
+    let is_of_service = pod["metadata"]["labels"][SERVICE_LABEL].is_string();
+    if is_of_service { WrittenVolume::of(pod).into_iter().filter_map(path).collect() } else { Vec::new() }
+}
+
+/// What a backup says of the data that these pods keep in paths of their nodes.
+pub fn left_out_of_backups(pods: impl Iterator<Item = Value>) -> BTreeSet<String> {
+    let mut lines = BTreeSet::new();
+    for pod in pods {
+        let (metadata, node) = (&pod["metadata"], &pod["spec"]["nodeName"]);
+        if let [Some(namespace), Some(service), Some(node)] = [&metadata["namespace"], &metadata["labels"][SERVICE_LABEL], node].map(Value::as_str) {
+            let line = |path| format!("{namespace}/{service}: the hostPath {path} on node {node} is not saved");
+            lines.extend(data_paths(&pod).into_iter().map(line));
+        }
+    }
+    lines
+}
 
 /// Whether a pod is of a service that writes to a volume. Its replacement starts only when it has exited.
 pub fn stops_before_replacement(pod: &Value) -> bool {

@@ -29,6 +29,7 @@ pub mod request;
 pub mod reserved_ports;
 pub mod resource;
 pub mod resource_quota;
+pub mod rollouts;
 pub mod schema;
 pub mod selector;
 pub mod time;

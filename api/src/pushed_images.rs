@@ -20,6 +20,13 @@ pub const CONTENT: &str = "content";
 /// The annotation of nodes whose agents keep pushed images. Agents of earlier versions do not.
 pub const KEEPS_IMAGES: &str = "copepod.io/keeps-images";
 
+/// The annotation of a PushedImage that keeps one manifest of another for the revisions that run it: that one's name.
+pub const PIN_OF: &str = "copepod.io/pin-of";
+
+/// How many digits of the digest the tag of a pin ends in, and how long a tag may be.
+const PIN_DIGITS: usize = 12;
+const TAG_MAX: usize = 128;
+
 /// How many nodes keep an image, so that it survives the loss of one.
 pub const COPIES: usize = 2;
 
@@ -114,6 +121,22 @@ pub fn key_of(namespace: &str, image: &str) -> Option<Key> {
     Some(Key::new(PUSHED_IMAGES, namespace, format!("{readable}{:012x}", hash(&[&name]) >> 16)))
 }
 
+/// The reference that means this manifest whatever is pushed to `image` later: `web:1--0123456789ab@sha256:0123…`. It
+/// has a tag of its own, because a tag means one PushedImage to every agent. `None` if `image` has a digest already.
+pub fn pinned(image: &str, manifest: &str) -> Option<String> {
+    let digits = manifest.strip_prefix("sha256:")?.get(..PIN_DIGITS).filter(|_| !image.contains('@'))?;
+    let (name, tag) = image.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).unwrap_or((image, ""));
+    let tag = format!("{tag}{}{digits}", if tag.is_empty() { "" } else { "--" });
+    (tag.len() <= TAG_MAX).then(|| format!("{name}:{tag}@{manifest}"))
+}
+
+/// The image and the manifest that a reference was `pinned` from.
+pub fn unpinned(reference: &str) -> Option<(&str, &str)> {
+    let (named, manifest) = reference.split_once('@')?;
+    let named = named.strip_suffix(manifest.strip_prefix("sha256:")?.get(..PIN_DIGITS)?)?;
+    Some((named.strip_suffix("--").or(named.strip_suffix(':'))?, manifest))
+}
+
 /// The images of a pod's containers and volumes.
 pub fn named_by(spec: &PodSpec) -> impl Iterator<Item = &str> {
     let containers = spec.init_containers.iter().flatten().chain(&spec.containers).map(|container| &container.image);
@@ -203,6 +226,18 @@ mod tests {
         }
         assert_eq!(name("example.org:5000/web@sha256:0"), None);
         assert!(name(&format!("{}:é", "x".repeat(300))).is_some_and(|name| name.len() == 60));
+    }
+
+    #[test]
+    fn a_pin_is_another_object_and_tells_its_origin() {
+        let manifest = format!("sha256:{}", "0123456789abcdef".repeat(4));
+        for image in ["web", "web:1", "example.org:5000/web", "web:a--b"] {
+            let pin = pinned(image, &manifest).unwrap();
+            assert_eq!(unpinned(&pin), Some((image, &*manifest)));
+            assert!(key_of("a", &pin).is_some_and(|key| Some(key) != key_of("a", image)));
+            assert_eq!(pinned(&pin, &manifest), None);
+        }
+        assert_eq!(unpinned(&format!("web:1@{manifest}")), None);
     }
 
     #[test]

@@ -41,6 +41,8 @@ pub struct PodFacts {
     pub is_ready: bool,
     /// Since when the pod is ready.
     pub ready_since: Option<Timestamp>,
+    /// When the last of its running containers started. Never before the pod's creation, whatever the node's clock says.
+    pub running_since: Option<Timestamp>,
     /// The highest restart count among the containers.
     pub restarts: i32,
     /// At most one of each address family.
@@ -54,6 +56,7 @@ impl PodFacts {
         phase: PodPhase::Pending,
         is_ready: false,
         ready_since: None,
+        running_since: None,
         restarts: 0,
         addresses: Vec::new(),
         hostname: None,
@@ -125,6 +128,19 @@ struct Condition<'a> {
 #[serde(default, rename_all = "camelCase")]
 struct Container {
     restart_count: i32,
+    state: Option<State>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct State {
+    running: Option<Running>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Running {
+    started_at: Option<Timestamp>,
 }
 
 impl PartialPod<'_> {
@@ -141,6 +157,8 @@ impl PartialPod<'_> {
         if addresses.is_empty() {
             addresses.extend(owned(&status.pod_ip));
         }
+        let containers = status.container_statuses.iter().flatten();
+        let started = containers.filter_map(|it| it.state.as_ref()?.running.as_ref()?.started_at).max();
         PodFacts {
             phase: match status.phase.as_deref() {
                 Some("Running") => PodPhase::Running,
@@ -151,6 +169,7 @@ impl PartialPod<'_> {
             },
             is_ready: ready.is_some(),
             ready_since: ready.and_then(|ready| ready.last_transition_time),
+            running_since: started.and(started.max(self.metadata.creation_timestamp)),
             restarts: status
                 .container_statuses
                 .iter()

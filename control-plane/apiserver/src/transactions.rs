@@ -93,7 +93,7 @@ async fn apply(front: &ApiFrontend, request: HttpRequest, user: User) -> StatusR
     if method == Method::GET {
         return Ok(response::value(
             200,
-            &json!({"bytesMax": TXN_BYTES_MAX, "objectsMax": REQUESTS_MAX}),
+            &json!({"bytesMax": TXN_BYTES_MAX, "objectsMax": REQUESTS_MAX, "guardsReleases": true}),
             Encoding::Json,
         ));
     }

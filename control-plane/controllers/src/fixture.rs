@@ -240,6 +240,9 @@ impl ControllerFixture {
         if has("leaving") {
             object["metadata"]["deletionTimestamp"] = json!(since);
         }
+        if has("started") {
+            object["status"]["containerStatuses"] = json!([{"name": "c", "state": {"running": {"startedAt": since}}}]);
+        }
         if has("replace") {
             object["metadata"]["annotations"] = json!({REPLACE_ANNOTATION: "true"});
         }
@@ -456,6 +459,12 @@ impl ControllerFixture {
             "phase": "Running", "podIP": "10.0.0.1",
             "conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": api_time::rfc3339(self.now)}],
         });
+        // Pods of other images do not say since when they run, and so have no uptime to wait for.
+        if object["spec"]["containers"][0]["image"].as_str().is_some_and(|image| image.starts_with("timed")) {
+            let running = json!({"running": {"startedAt": api_time::rfc3339(self.now)}});
+            object["status"]["containerStatuses"] = json!([{"name": "c", "ready": true, "state": running}]);
+            object["status"]["podIP"] = json!(format!("10.0.1.{}", object["metadata"]["uid"].as_str().unwrap()[1..].parse::<u64>().unwrap() % 250 + 1));
+        }
         self.put(key, &object, Precondition::Present);
     }
 

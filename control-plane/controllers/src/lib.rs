@@ -76,6 +76,7 @@ pub struct Controller {
 const NO_REFUSAL_REPORT: fn(&View, &Key, &Status, Timestamp) -> Plan = |_, _, _, _| Plan::nothing();
 
 pub const ALL: &[Controller] = &[
+    nodes::image_pins::CONTROLLER,
     workloads::deployment::CONTROLLER,
     workloads::replicaset::CONTROLLER,
     workloads::replicationcontroller::CONTROLLER,
@@ -84,6 +85,7 @@ pub const ALL: &[Controller] = &[
     workloads::job::CONTROLLER,
     workloads::cronjob::CONTROLLER,
     workloads::compose::CONTROLLER,
+    workloads::compose::host_paths::CONTROLLER,
     workloads::configuration::CONTROLLER,
     services::endpointslice::CONTROLLER,
     services::endpointslicemirroring::CONTROLLER,

@@ -3,6 +3,7 @@
 use copepod_api::{
     Object, PodPhase, Timestamp,
     k8s_openapi::api::core::v1::{Pod, PodCondition},
+    rollouts,
 };
 
 use crate::time;
@@ -34,6 +35,12 @@ pub fn available_at(pod: &Object, min_ready_seconds: i32) -> Option<Timestamp> {
         return Some(Timestamp::UNIX_EPOCH);
     }
     pod.facts().ready_since.map(|since| time::after(since, min_ready_seconds.into()))
+}
+
+/// When the containers of a ready pod reach their `rollouts::min_uptime`; `None` if they have. Until then the pod is not
+/// reported as available, and no rollout deletes another pod for it. Nothing else waits for that.
+pub fn uptime_due(pod: &Object, min_uptime: u32, now: Timestamp) -> Option<Timestamp> {
+    rollouts::uptime_due(pod.facts().running_since.filter(|_| is_ready(pod)), min_uptime, now)
 }
 
 /// The state of a pod, as the set that owns it counts it.

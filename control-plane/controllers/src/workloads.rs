@@ -14,6 +14,8 @@ pub(crate) mod pod_creation;
 pub(crate) mod pod_template;
 pub(crate) mod replica_failure;
 pub(crate) mod replicas;
+#[cfg(test)]
+mod release_tests;
 pub mod replicaset;
 pub mod replicationcontroller;
 pub(crate) mod set_context;

@@ -11,12 +11,14 @@ mod default_class;
 mod default_toleration_seconds;
 mod disabled_fields;
 mod generated_objects;
+pub(crate) mod image_pins;
 mod limit_ranger;
 mod mirror_pods;
 mod network_limits;
 mod pod_security;
 mod priority;
 mod resource_quota;
+mod rollout_annotations;
 mod runtime_class;
 mod served_routes;
 mod service_account;
@@ -64,6 +66,8 @@ const PLUGINS: &[AdmissionPlugin] = &[
     runtime_class::PLUGIN,
     default_toleration_seconds::PLUGIN,
     default_class::PLUGIN,
+    image_pins::PLUGIN,
+    rollout_annotations::PLUGIN,
     served_routes::PLUGIN,
     storage_object_in_use_protection::PLUGIN,
     claim_resize::PLUGIN,

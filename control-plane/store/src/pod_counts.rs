@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use copepod_api::{Object, StringMap, resource::PODS};
+use copepod_api::{Object, StringMap, Timestamp, resource::PODS};
 use imbl::OrdMap;
 
 /// The controllers that use counts. Others need to know their pods one by one, and those differ in their labels.
@@ -20,6 +20,8 @@ pub struct ManagedPodState {
     pub has_ended: bool,
     pub is_terminating: bool,
     pub is_ready: bool,
+    /// Of a ready pod. In whole seconds, so pods that start together share a count.
+    pub running_since: Option<Timestamp>,
     pub is_to_be_replaced: bool,
 }
 
@@ -64,6 +66,7 @@ fn counted(object: &Object) -> Option<(&str, &StringMap, ManagedPodState)> {
         has_ended: object.facts().has_ended(),
         is_terminating: object.meta.is_terminating(),
         is_ready: object.facts().is_ready,
+        running_since: object.facts().running_since.filter(|_| object.facts().is_ready),
         is_to_be_replaced: object.meta.is_to_be_replaced(),
     };
     (object.key.resource == PODS).then_some((&set.uid, &object.meta.labels, state))

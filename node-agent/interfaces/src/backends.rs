@@ -127,6 +127,8 @@ pub struct ContainerImageConfig {
     pub working_dir: String,
     /// `user`, `uid`, `user:group`, `uid:gid`; empty for root.
     pub user: String,
+    /// Further groups, by their names in the image.
+    pub groups: Vec<String>,
     pub stop_signal: Option<String>,
 }
 
@@ -140,6 +142,7 @@ impl ContainerImageConfig {
             env: image.config.env,
             working_dir: image.config.working_dir,
             user: image.config.user,
+            groups: Vec::new(),
             stop_signal: image.config.stop_signal,
         }
     }

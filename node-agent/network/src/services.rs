@@ -18,6 +18,8 @@ pub struct Service {
     pub ports: Vec<ServicePort>,
     /// The hosts that the name of a headless service resolves to; with or without ports.
     pub hosts: Vec<ServiceHost>,
+    /// Further names in its namespace, which may have dots and underscores.
+    pub aliases: Vec<String>,
     /// The name that the service is an alias for (type ExternalName).
     pub external_name: Option<String>,
     /// Traffic from outside the cluster stays on the node that it arrived at, and the client's address is preserved

@@ -1,9 +1,9 @@
-//! What containers from Compose files expect of Docker, and takes the files of their image: a user by name, and volumes
+//! What containers from Compose files expect of Docker, and takes the files of their image: users and groups by name, and volumes
 //! that begin with the image's content.
 
 use std::path::Path;
 
-use copepod_api::compose::{POPULATE_ANNOTATION, USER_ANNOTATION_PREFIX};
+use copepod_api::compose::{GROUPS_ANNOTATION_PREFIX, POPULATE_ANNOTATION, USER_ANNOTATION_PREFIX};
 use copepod_host::NodeInfo;
 use copepod_interfaces::ContainerImageConfig;
 use copepod_volumes::PreparedVolumes;
@@ -23,6 +23,11 @@ pub async fn prepare(
         Some(user) => {
             return Err(format!("this node's runtime cannot resolve the user name {user:?}; use a numeric UID"));
         }
+        None => (),
+    }
+    match annotations.get(&format!("{GROUPS_ANNOTATION_PREFIX}{}", container.name)) {
+        Some(groups) if has_files => image.groups = groups.split(',').map(str::to_owned).collect(),
+        Some(groups) => return Err(format!("this node's runtime cannot resolve the groups {groups:?}; use numeric GIDs")),
         None => (),
     }
     let Some(names) = annotations.get(POPULATE_ANNOTATION).filter(|_| has_files) else { return Ok(()) };

@@ -222,12 +222,12 @@ async fn deploy(api: &BenchApiClient, n_pods: usize) -> Result<(), String> {
     Ok(())
 }
 
-/// Changes the pod template of the first Deployment.
+/// Changes the pod template of the first Deployment. Its rollout waits for no uptime, which would be all that is measured.
 async fn roll(api: &BenchApiClient) -> Result<(), String> {
     let begin = Instant::now();
     loop {
         let mut deployment = api.get(FIRST).await?;
-        deployment["spec"]["template"]["metadata"]["annotations"] = json!({"turn": "2"});
+        deployment["spec"]["template"]["metadata"]["annotations"] = json!({"turn": "2", "copepod.io/min-uptime-seconds": "0"});
         match api.put(FIRST, &deployment).await {
             Ok(_) => return Ok(()),
             // The Deployment's status has changed in between.
@@ -255,11 +255,11 @@ async fn until_rolled(api: &BenchApiClient, n_pods: usize) -> Result<(), String>
     }
 }
 
-/// The number of available pods, from the status of the Deployments.
+/// The number of pods that serve, from the status of the Deployments.
 async fn available(api: &BenchApiClient) -> Result<usize, String> {
     let list = api.get("/apis/apps/v1/namespaces/default/deployments").await?;
     let items = list["items"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let available = items.iter().filter_map(|item| item["status"]["availableReplicas"].as_u64());
+    let available = items.iter().filter_map(|item| item["status"]["readyReplicas"].as_u64());
     Ok(available.sum::<u64>() as usize)
 }
 

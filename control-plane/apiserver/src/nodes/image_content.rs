@@ -118,7 +118,8 @@ impl Call<'_> {
         if view.object(&Key::new(NAMESPACES, "", namespace)).is_none() {
             return Err(Status::not_found(&NAMESPACES, namespace));
         }
-        if !exists && view.count_in(&PUSHED_IMAGES, Some(namespace)) >= IMAGES_MAX {
+        let is_pushed = |image: &&Arc<Object>| !image.meta.annotations.contains_key(pushed_images::PIN_OF);
+        if !exists && view.objects(&PUSHED_IMAGES, Some(namespace)).filter(is_pushed).count() >= IMAGES_MAX {
             let why = format!("a namespace may have at most {IMAGES_MAX} pushed images; delete unused ones");
             return Err(Status::forbidden(&PUSHED_IMAGES, self.key.name(), why));
         }

@@ -6,6 +6,7 @@
 
 mod hints;
 mod ports;
+mod probation;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -21,6 +22,7 @@ use copepod_api::{
 use copepod_store::{SERVICE_NAME, View, WatchEvent, WatchEventKind};
 use serde_json::{Value, json};
 
+use self::probation::EndpointProbation;
 use crate::{Controller, controller_refs, hash, pods, requests};
 
 pub const CONTROLLER: Controller =
@@ -124,7 +126,7 @@ fn selects(service: &Service, labels: &impl Labels) -> bool {
     selector.is_some_and(|selector| selector.iter().all(|(key, value)| labels.value(key) == Some(value.as_str())))
 }
 
-fn reconcile(view: &View, key: &Key, _now: Timestamp) -> Plan {
+fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
     let Some(service) = view.get::<Service>(key.namespace(), key.name()) else {
         return plan;
@@ -139,7 +141,9 @@ fn reconcile(view: &View, key: &Key, _now: Timestamp) -> Plan {
     let live: Vec<TypedObject<EndpointSlice>> = own_slices(view, &service).collect();
     let mut drafts: Vec<Draft> = live.iter().map(Draft::read).collect();
 
-    let mut wanted = wanted(view, &service, spec);
+    let mut probation = EndpointProbation::new(view, service.meta(), now);
+    let mut wanted = wanted(view, &service, spec, &mut probation);
+    plan.requeue_at(probation.next_change);
     if wanted.is_empty() {
         // One empty slice says that there are no endpoints, which is not the same as not knowing them yet.
         let family = families(spec)[0];
@@ -191,7 +195,7 @@ pub fn families(spec: &ServiceSpec) -> Vec<&'static str> {
 }
 
 /// The endpoints as they should be.
-fn wanted(view: &View, service: &TypedObject<Service>, spec: &ServiceSpec) -> BTreeMap<GroupKey, Group> {
+fn wanted<'a>(view: &'a View, service: &'a TypedObject<Service>, spec: &ServiceSpec, probation: &mut EndpointProbation<'a>) -> BTreeMap<GroupKey, Group> {
     let mut groups: BTreeMap<GroupKey, Group> = BTreeMap::new();
     let families = families(spec);
     let candidates = view.objects(&resource::PODS, Some(service.key().namespace()));
@@ -208,10 +212,13 @@ fn wanted(view: &View, service: &TypedObject<Service>, spec: &ServiceSpec) -> BT
             let key = GroupKey { family, ports: ports_key(&ports) };
             let group = groups.entry(key).or_default();
             group.ports = ports;
-            group.endpoints.insert(object.meta.uid.clone(), endpoint(view, service, spec, object, addresses));
+            let endpoint = endpoint(view, service, spec, object, addresses);
+            probation.add(object, &endpoint);
+            group.endpoints.insert(object.meta.uid.clone(), endpoint);
         }
     }
     for group in groups.values_mut() {
+        probation.withhold(&mut group.endpoints);
         hints::add(view, service, group.endpoints.values_mut().collect());
     }
     groups

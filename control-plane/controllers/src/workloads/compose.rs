@@ -2,6 +2,7 @@
 //! volumes, and keeps one Job for each service that runs to its end.
 
 mod former_writer;
+pub mod host_paths;
 
 use std::sync::Arc;
 
@@ -26,6 +27,7 @@ const RECHECK_SECONDS: i64 = 15;
 
 /// Gates a new pod that writes to a volume. The gate is not in the template, where adding it would restart the service.
 pub(super) fn gate_writer(pod: &mut Value) {
+    host_paths::prefer_neighbours(pod);
     let mut gates = pod["spec"]["schedulingGates"].as_array().cloned().unwrap_or_default();
     let can_be_gated = pod["spec"]["nodeName"].as_str().is_none_or(str::is_empty);
     if can_be_gated && compose::stops_before_replacement(pod) && !gates.iter().any(|gate| gate["name"] == DEPENDS_ON) {
@@ -88,8 +90,18 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         plan.reasons
             .extend(predecessor(view, object, service).map(|pod| format!("waiting for pod {pod} to terminate")));
     }
+    let mut patch = json!({"spec": {"schedulingGates": others}});
+    match host_paths::node_selector(view, object) {
+        Ok(selector) => selector.into_iter().for_each(|selector| patch["spec"]["nodeSelector"] = selector),
+        Err(message) => {
+            plan.because(message.clone());
+            plan.requeue_at(Some(time::after(now, RECHECK_SECONDS)));
+            let event = requests::ControllerEvent { kind: "Warning", reason: "WaitingForNode", message };
+            requests::record_event(&mut plan, view, &user, object, event, now);
+        }
+    }
     if plan.reasons.is_empty() {
-        plan.push(requests::patch(&user, object, json!({"spec": {"schedulingGates": others}})));
+        plan.push(requests::patch(&user, object, patch));
     }
     plan
 }

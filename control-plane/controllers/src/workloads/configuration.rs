@@ -21,6 +21,7 @@ use copepod_api::{
     config_copies::{self, COPY_OF, ConfigPins, PINS, ROLL_ON_CHANGE},
     k8s_openapi::api::core::v1::{ConfigMap, PodTemplateSpec, Secret},
     resource::{CONFIG_MAPS, DEPLOYMENTS, REPLICA_SETS, SECRETS},
+    rollouts::AUTO_ROLLBACK,
 };
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::{Value, json};
@@ -61,8 +62,14 @@ fn mentions(object: &Object, text: &str) -> bool {
     std::str::from_utf8(&object.bytes()).is_ok_and(|json| json.contains(text))
 }
 
+/// The value of `ROLL_ON_CHANGE`. Automatic rollback implies it, as it brings the configuration back too.
+fn asked_by(workload: &Object) -> Option<&str> {
+    let annotations = &workload.meta.annotations;
+    annotations.get(ROLL_ON_CHANGE).or(annotations.get(AUTO_ROLLBACK).filter(|value| *value == "true"))
+}
+
 fn is_concerned(view: &View, workload: &Object) -> bool {
-    workload.meta.annotations.contains_key(ROLL_ON_CHANGE)
+    asked_by(workload).is_some()
         || mentions(workload, PINS)
         || copies(view, workload).next().is_some()
 }
@@ -81,15 +88,14 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
     };
     let is_configuration = *resource == CONFIG_MAPS || *resource == SECRETS;
     if is_configuration && !object.meta.annotations.contains_key(COPY_OF) {
-        let asking = workloads(view, Some(namespace)).filter(|it| it.meta.annotations.contains_key(ROLL_ON_CHANGE));
+        let asking = workloads(view, Some(namespace)).filter(|it| asked_by(it).is_some());
         asking.filter(|workload| mentions(workload, object.key.name())).map(|it| it.key.clone()).collect()
     } else if is_configuration || event.kind == WatchEventKind::Deleted && [REPLICA_SETS, REVISIONS].contains(resource)
     {
         owner().into_iter().collect()
     } else if WORKLOADS.iter().any(|(own, _)| own == resource) {
         let is_same = event.previous.as_ref().is_some_and(|before| {
-            let asked = [before, object].map(|it| it.meta.annotations.get(ROLL_ON_CHANGE));
-            before.meta.generation == object.meta.generation && asked[0] == asked[1]
+            before.meta.generation == object.meta.generation && asked_by(before) == asked_by(object)
         });
         if is_same || !is_concerned(view, object) { Vec::new() } else { vec![object.key.clone()] }
     } else {
@@ -107,7 +113,7 @@ enum Followed<'a> {
 
 impl Followed<'_> {
     fn by(workload: &Object) -> Result<Followed<'_>, String> {
-        let list = match workload.meta.annotations.get(ROLL_ON_CHANGE) {
+        let list = match asked_by(workload) {
             None | Some("false") => return Ok(Followed::Nothing),
             Some("true") => return Ok(Followed::All),
             Some(list) => list,
@@ -144,7 +150,7 @@ impl Followed<'_> {
 /// be replaced a moment later.
 pub fn wait_for_pins(workload: &Object) -> Option<Plan> {
     if workload.meta.is_terminating()
-        || !workload.meta.annotations.contains_key(ROLL_ON_CHANGE) && !mentions(workload, PINS)
+        || asked_by(workload).is_none() && !mentions(workload, PINS)
     {
         return None;
     }

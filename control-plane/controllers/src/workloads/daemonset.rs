@@ -181,7 +181,7 @@ fn write_status(plan: &mut Plan, work: &DaemonSetContext<'_>, posts: &DaemonNode
         plan.push(requests::update_status(work.user, work.set, &status));
     }
     let min_ready = work.spec.min_ready_seconds.unwrap_or(0);
-    let ready = posts.wanted().flat_map(|post| post.staying()).filter_map(|pod| pods::available_at(pod, min_ready));
+    let ready = posts.wanted().flat_map(|post| post.staying()).filter_map(|pod| pods::available_at(pod, min_ready).max(work.uptime_due(pod)));
     plan.requeue_at(ready.filter(|at| *at > work.now).min());
 }
 
@@ -194,7 +194,7 @@ fn status(
     let count =
         |is: &dyn Fn(&Object) -> bool| to_i32(posts.wanted().filter(|post| post.staying().any(|pod| is(pod))).count());
     let wanted = to_i32(posts.wanted().count());
-    let available = count(&|pod| work.is_available(pod));
+    let available = count(&|pod| work.is_proven(pod));
     let some = |count: i32| (count > 0).then_some(count);
     let misplaced = posts
         .all

@@ -16,6 +16,7 @@ use copepod_api::{
     Key, Plan, Timestamp, User,
     k8s_openapi::api::apps::v1::{Deployment, ReplicaSet},
     resource,
+    rollouts::AUTO_ROLLBACK,
     selector::LabelSelector,
 };
 use copepod_store::{View, WatchEvent, WatchEventKind};
@@ -65,9 +66,11 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
     } else if key.resource == resource::PODS && event.kind != WatchEventKind::Added {
         // `Recreate` waits for the last old pod, which its set does not count any more.
         let gone = event.kind == WatchEventKind::Deleted || pods::has_ended(&event.object);
-        let set = event.object.meta.controller().filter(|owner| gone && owner.kind == "ReplicaSet");
-        let set = set.and_then(|owner| view.get::<ReplicaSet>(key.namespace(), &owner.name));
-        if let Some(owner) = set.as_ref().and_then(|set| set.meta().controller()) {
+        let may_fail = !pods::is_ready(&event.object) || event.object.facts().restarts > 0;
+        let set = event.object.meta.controller().filter(|owner| (gone || may_fail) && owner.kind == "ReplicaSet");
+        let set = set.and_then(|owner| view.object(&Key::new(resource::REPLICA_SETS, key.namespace(), &*owner.name)));
+        let set = set.filter(|set| gone || set.meta.annotations.get(AUTO_ROLLBACK) == Some("true"));
+        if let Some(owner) = set.and_then(|set| set.meta.controller()) {
             woken.push(Key::new(resource::DEPLOYMENTS, key.name.namespace.clone(), owner.name.as_str()));
         }
     }
@@ -100,9 +103,14 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     let claims = ClaimedObjects::of::<ReplicaSet, Deployment>(view, &deployment, &selector);
     let mut rollout = DeploymentRollout::read(view, &deployment, &claims.own_as());
 
-    if deployment.meta().is_terminating() || !requests::is_namespace_active(view, key.namespace()) {
+    let is_deleted = deployment.meta().is_terminating() || !requests::is_namespace_active(view, key.namespace());
+    let changes_owners = !claims.adopt.is_empty() || !claims.release.is_empty();
+    if !is_deleted && !changes_owners {
+        rollout.review_release(&mut plan, view, &user, now);
+    }
+    if is_deleted {
         // The garbage collector deletes its sets; only the status is kept up to date.
-    } else if !claims.adopt.is_empty() || !claims.release.is_empty() {
+    } else if changes_owners {
         // Sets must belong to the Deployment before they are resized. Their adoption wakes it again.
         plan.requests.extend(claims.adopt_and_release(&user, &deployment));
     } else if rollout.is_paused() || rollout.was_resized() {

@@ -10,7 +10,7 @@ use copepod_api::{
     DeleteOptions, Key, Object, Plan, Request, RequestAction, Status, StringMap, Timestamp, TypedObject, TypedResource,
     User,
     k8s_openapi::api::core::v1::{Pod, PodTemplateSpec},
-    resource,
+    resource, rollouts,
     selector::LabelSelector,
 };
 use copepod_store::{View, WatchEvent};
@@ -96,7 +96,7 @@ pub fn reconcile<S: ReplicaKind>(view: &View, key: &Key, now: Timestamp) -> Plan
     };
     let user = User::system(S::USER);
     let wanted = wanted(&set);
-    let counted = stored_counts::classify(view, &set, &selector, wanted);
+    let counted = stored_counts::classify(view, &set, &selector, wanted, now);
     let claims =
         if counted.is_some() { ClaimedObjects::default() } else { ClaimedObjects::of::<Pod, S>(view, &set, &selector) };
     let mut pods = counted.unwrap_or_else(|| ClassifiedPods::classify(&set, &claims.own, now));
@@ -149,7 +149,7 @@ pub fn refused<S: ReplicaKind>(view: &View, key: &Key, why: &Status, now: Timest
     };
     let user = User::system(S::USER);
     // The refused plan had a status update in it. Other changes have to be recorded even while pods are refused.
-    let counted = stored_counts::classify(view, &set, &selector, wanted(&set));
+    let counted = stored_counts::classify(view, &set, &selector, wanted(&set), now);
     let claims =
         if counted.is_some() { ClaimedObjects::default() } else { ClaimedObjects::of::<Pod, S>(view, &set, &selector) };
     let pods = counted.unwrap_or_else(|| ClassifiedPods::classify(&set, &claims.own, now));
@@ -181,10 +181,14 @@ struct ClassifiedPods<'a> {
 impl<'a> ClassifiedPods<'a> {
     fn classify<S: ReplicaKind>(set: &TypedObject<S>, own: &'a [Arc<Object>], now: Timestamp) -> ClassifiedPods<'a> {
         let min_ready = set.min_ready_seconds().unwrap_or(0);
-        let template_labels = template_labels(set);
+        let (template_labels, min_uptime) = (template_labels(set), set.template().map_or(0, rollouts::min_uptime));
         let mut pods = ClassifiedPods::default();
         for pod in own {
-            let replica_state = pods::replica_state(pod, min_ready, now);
+            let uptime_due = pods::uptime_due(pod, min_uptime, now);
+            let replica_state = match pods::replica_state(pod, min_ready, now) {
+                ReplicaState::Available if uptime_due.is_some() => ReplicaState::Ready,
+                state => state,
+            };
             match replica_state {
                 ReplicaState::Ended => continue,
                 ReplicaState::Terminating => {
@@ -197,7 +201,7 @@ impl<'a> ClassifiedPods<'a> {
                 }
                 ReplicaState::Ready => {
                     pods.counts.ready += 1;
-                    let at = pods::available_at(pod, min_ready);
+                    let at = pods::available_at(pod, min_ready).max(uptime_due);
                     pods.next_change = [pods.next_change, at].into_iter().flatten().min();
                 }
                 ReplicaState::Starting => {}

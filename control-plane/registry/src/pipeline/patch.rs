@@ -13,6 +13,7 @@ use super::{
 };
 use crate::{
     KindEntry,
+    admission::image_pins,
     deferred_work::{self, CostlyStep},
     json::{self, find_text},
     request_object,
@@ -111,7 +112,9 @@ pub fn server_side_apply(
     let manager = managed_fields::manager(entry, request);
     let force = request.options.force;
     let before = live.map(|live| live.value());
-    let (mut merged, taken) = own_managers::apply(entry.schema(), before, &stated, &manager, force, txn.now)?;
+    let unpinned = image_pins::before_apply(entry, request, before);
+    let base = unpinned.as_ref().or(before);
+    let (mut merged, taken) = own_managers::apply(entry.schema(), base, &stated, &manager, force, txn.now)?;
     if !taken.is_empty() {
         let (kind, name, fields) = (&entry.kind.singular, &request.target.name, taken.join(", "));
         txn.warn(format!("{kind}/{name}: the manifest overwrites {fields}, set by a copepod command or the console"));

@@ -117,7 +117,9 @@ pub fn replace(
     check_preconditions(entry, live, &new)?;
     apply_defaults(&mut new);
     let write = ObjectWrite { entry, request, old: Some(old) };
+    let mut repinned = None;
     if request.target.subresource.is_empty() && live.partial().is_none() {
+        repinned = admission::image_pins::before_update(&txn.view, &write, &new);
         admission::mutate(txn, &write, &mut new)?;
     }
     let attributes = AdmissionAttributes::of(entry, request, Some(old));
@@ -162,7 +164,7 @@ pub fn replace(
         return store_with_managed_fields(txn, entry, live, &new, &managed_fields);
     }
     if matches!(tracking, FieldTracking::Update) {
-        managed_fields::track(txn, entry, request, Some(old), &mut new);
+        managed_fields::track(txn, entry, request, repinned.as_ref().or(Some(old)), &mut new);
     }
     store_update(txn, entry, live, &new)
 }

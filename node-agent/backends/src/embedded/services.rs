@@ -7,6 +7,7 @@ use std::{
 };
 
 use copepod_api::cidr::{self, Ipv4Net};
+use copepod_api::compose::NAMES_ANNOTATION;
 use copepod_interfaces::EndpointSliceData;
 use copepod_network::{
     ExternalIp, NetworkLayout, Protocol, Service, ServiceEndpoint, ServiceHost, ServicePort, TUNNEL_PORT,
@@ -17,6 +18,10 @@ use super::{frontends::Restrictions, proxy_health::ServiceHealthCheck};
 
 /// The API's default timeout of ClientIP affinity.
 const AFFINITY_SECONDS: u64 = 10800;
+
+/// How many further names a Service has at most, and how long each is. Each has a record for every host.
+const ALIASES_MAX: usize = 32;
+const ALIAS_BYTES_MAX: usize = 128;
 
 /// A service with one of these labels, whatever its value, is not ours: another proxy implements it, or none.
 const OF_OTHERS: [&str; 2] = ["service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless"];
@@ -59,6 +64,7 @@ pub fn convert_service(service: &v1::Service, slices: &[&EndpointSliceData], zon
         address,
         ports: ports.collect(),
         hosts: slices.iter().filter(|_| is_headless).flat_map(|slice| hosts(slice)).collect(),
+        aliases: aliases(service),
         external_name: spec.external_name.clone().filter(|_| spec.type_.as_deref() == Some("ExternalName")),
         external_traffic_local: spec.external_traffic_policy.as_deref() == Some("Local"),
         internal_traffic_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
@@ -93,6 +99,12 @@ fn meant_for(zone: &str, slices: &[&EndpointSliceData]) -> BTreeSet<Ipv4Addr> {
     }
     let meant = ready().filter(|(_, endpoint)| endpoint.for_zones.iter().any(|hint| hint == zone));
     meant.map(|(address, _)| *address).collect()
+}
+
+fn aliases(service: &v1::Service) -> Vec<String> {
+    let listed = service.metadata.annotations.as_ref().and_then(|annotations| annotations.get(NAMES_ANNOTATION));
+    let names = listed.into_iter().flat_map(|names| names.split(','));
+    names.filter(|name| (1..=ALIAS_BYTES_MAX).contains(&name.len())).take(ALIASES_MAX).map(str::to_owned).collect()
 }
 
 fn has_other_proxy(service: &v1::Service) -> bool {

@@ -74,14 +74,15 @@ impl ClusterZone {
 
     /// Replaces the records of a service. `old` must be what it was last.
     pub fn replace(&mut self, old: Option<&Service>, new: Option<&Service>) {
+        let [old_aliases, new_aliases] = [old, new].map(|it| it.map(|it| aliases(it, &self.domain)).unwrap_or_default());
         let [old, new] = [old, new].map(|service| service.map(|it| records(it, &self.domain)).unwrap_or_default());
-        if old == new {
+        if old == new && old_aliases == new_aliases {
             return;
         }
-        for record in self.with_parents(new) {
+        for record in self.with_parents(new).into_iter().chain(new_aliases) {
             *self.records.entry(record).or_default() += 1;
         }
-        for record in self.with_parents(old) {
+        for record in self.with_parents(old).into_iter().chain(old_aliases) {
             match self.records.entry(record) {
                 Entry::Occupied(count) if *count.get() == 1 => drop(count.remove()),
                 entry => drop(entry.and_modify(|count| *count -= 1)),
@@ -171,6 +172,17 @@ fn records(service: &Service, domain: &str) -> Records {
     records
 }
 
+/// The further names of a service. Their parents do not exist: some resolvers would end their search for `example.org`
+/// in this namespace, only because `mail.example.org` is an alias here.
+fn aliases(service: &Service, domain: &str) -> Records {
+    let hosts = || service.hosts.iter().map(|host| host.address).chain(service.address);
+    let of_alias = |alias: &String| {
+        let name = format!("{alias}.{}.svc.{domain}", service.namespace).to_lowercase();
+        hosts().map(ZoneRecord::Address).chain([ZoneRecord::Empty]).map(move |record| (name.clone(), record))
+    };
+    service.aliases.iter().flat_map(of_alias).collect()
+}
+
 /// Names that contain their address: `10-244-0-2.default.pod.cluster.local`. It is not checked whether such a pod
 /// exists.
 fn of_pod(name: &str, kind: RecordType) -> ZoneLookup {
@@ -217,7 +229,8 @@ pub mod tests {
             hosts: vec![ServiceHost { address: pod(3), hostname: Some("db-0".into()) }],
             ..named("db")
         };
-        let bare = Service { hosts: vec![ServiceHost { address: pod(4), hostname: None }], ..named("bare") };
+        let hosts = vec![ServiceHost { address: pod(4), hostname: None }];
+        let bare = Service { hosts, aliases: vec!["shop_db".into(), "mail.example.org".into()], ..named("bare") };
         let out = Service { external_name: Some("Example.org".into()), ..named("out") };
         let inside = Service { external_name: Some("web.d.svc.cluster.local".into()), ..named("inside") };
         ClusterZone::of(&[web, db, bare, named("idle"), out, inside], &NetworkLayout::default())
@@ -252,6 +265,13 @@ pub mod tests {
         assert_eq!(ask("bare.d.svc.cluster.local", RecordType::A), "10.244.0.4");
         assert_eq!(ask("10-244-0-4.bare.d.svc.cluster.local", RecordType::A), "10.244.0.4");
         assert_eq!(ask("idle.d.svc.cluster.local", RecordType::A), "", "it exists, and nobody serves it");
+    }
+
+    #[test]
+    fn an_alias_hides_no_other_name() {
+        let asked = ["shop_db", "mail.example.org", "example.org"];
+        let found = asked.map(|name| ask(&format!("{name}.d.svc.cluster.local"), RecordType::A));
+        assert_eq!(found, ["10.244.0.4", "10.244.0.4", "Missing"]);
     }
 
     #[test]

@@ -59,6 +59,10 @@ pub(super) fn user(
         groups.extend(entries(&groups_file).filter(member).filter_map(|entry| entry.get(2)?.parse::<u32>().ok()));
     }
     groups.extend(groups_said(pod_security)?);
+    for name in &image.groups {
+        let id = entries(&groups_file).find(|entry| entry[0] == name).and_then(|entry| entry[2].parse::<u32>().ok());
+        groups.push(id.ok_or_else(|| format!("the group {name:?} of group_add is not in the image's /etc/group"))?);
+    }
     // Otherwise a setgid program would rid the user of this group, and of what is denied to it (CVE-2023-25173).
     groups.push(gid);
     groups.sort_unstable();

@@ -18,13 +18,14 @@ fn manifests(colour: &str, password: &str) -> String {
         "terminationGracePeriodSeconds": 0, "containers": [container],
         "volumes": [{"name": "settings", "configMap": {"name": "web"}}],
     });
+    let metadata = json!({"labels": {"app": "web"}, "annotations": {"copepod.io/min-uptime-seconds": "0"}});
     let objects = [
         json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "web"}, "data": {"colour": colour}}),
         json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "db"}, "stringData": {"password": password}}),
         json!({
             "apiVersion": "apps/v1", "kind": "Deployment",
             "metadata": {"name": "web", "annotations": {"copepod.io/roll-on-change": "true"}},
-            "spec": {"selector": {"matchLabels": {"app": "web"}}, "template": {"metadata": {"labels": {"app": "web"}}, "spec": pod}},
+            "spec": {"selector": {"matchLabels": {"app": "web"}}, "template": {"metadata": metadata, "spec": pod}},
         }),
     ];
     objects.map(|object| object.to_string()).join("\n---\n")

@@ -11,7 +11,7 @@ fn each_node_runs_a_daemon() {
         "spec": {
             "selector": {"matchLabels": {"app": "log"}},
             "template": {
-                "metadata": {"labels": {"app": "log"}},
+                "metadata": {"labels": {"app": "log"}, "annotations": {"copepod.io/min-uptime-seconds": "0"}},
                 "spec": {
                     "terminationGracePeriodSeconds": 0,
                     "containers": [{

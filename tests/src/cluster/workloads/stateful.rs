@@ -10,7 +10,7 @@ fn manifest() -> String {
         "spec": {
             "replicas": 0, "serviceName": "db", "selector": {"matchLabels": {"app": "db"}},
             "template": {
-                "metadata": {"labels": {"app": "db"}},
+                "metadata": {"labels": {"app": "db"}, "annotations": {"copepod.io/min-uptime-seconds": "0"}},
                 "spec": {
                     "terminationGracePeriodSeconds": 1,
                     "containers": [{

@@ -64,7 +64,7 @@ fn may_meet(view: &View, pod: &Object, other: &Object) -> bool {
 }
 
 /// Kind and name of the topmost owner of a pod; `None` if an owner is deleted, so that the pod is about to be.
-fn workload<'a>(view: &'a View, pod: &'a Object) -> Option<(&'a str, &'a str)> {
+pub fn workload<'a>(view: &'a View, pod: &'a Object) -> Option<(&'a str, &'a str)> {
     let (mut object, mut kind) = (pod, "Pod");
     // A ReplicaSet and its Deployment. Owners may form a cycle.
     for _ in 0..2 {

@@ -120,7 +120,7 @@ fn adjust_node<'a>(
     let (new, old): (Vec<_>, Vec<_>) = running.into_iter().partition(|pod| pod::is_of(pod, newest));
     // An old pod that works stays until the new one is available.
     let is_done =
-        new.first().is_some_and(|new| work.is_available(new) || old.first().is_some_and(|old| !pods::is_ready(old)));
+        new.first().is_some_and(|new| work.is_proven(new) || old.first().is_some_and(|old| !pods::is_ready(old)));
     draft.delete.extend(new.into_iter().skip(1));
     draft.delete.extend(old.into_iter().skip(usize::from(!is_done)));
 }
@@ -148,7 +148,7 @@ fn replace<'a>(
         match versions(post, newest) {
             (None, Some(old)) if work.is_available(old) => working.push(old),
             (None, Some(old)) => draft.delete.push(old),
-            (Some(new), None) if work.is_available(new) => {}
+            (Some(new), None) if work.is_proven(new) => {}
             _ => n_unavailable += 1,
         }
     }
@@ -179,5 +179,14 @@ fn surge<'a>(
 impl DaemonSetContext<'_> {
     pub fn is_available(&self, pod: &Object) -> bool {
         pods::replica_state(pod, self.spec.min_ready_seconds.unwrap_or(0), self.now) == ReplicaState::Available
+    }
+
+    /// Available, and has reached its minimum uptime. Old pods are not judged so: one that has just started works.
+    pub fn is_proven(&self, pod: &Object) -> bool {
+        self.is_available(pod) && self.uptime_due(pod).is_none()
+    }
+
+    pub fn uptime_due(&self, pod: &Object) -> Option<copepod_api::Timestamp> {
+        pods::uptime_due(pod, copepod_api::rollouts::min_uptime(&self.spec.template), self.now)
     }
 }

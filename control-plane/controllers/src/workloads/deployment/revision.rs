@@ -17,8 +17,13 @@ pub const MAX_REPLICAS: &str = "deployment.kubernetes.io/max-replicas";
 pub const TEMPLATE_HASH: &str = "pod-template-hash";
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-/// Annotations of the Deployment that have no meaning on a set.
-const NOT_COPIED: [&str; 5] = [REVISION, REVISION_HISTORY, DESIRED_REPLICAS, MAX_REPLICAS, LAST_APPLIED];
+/// With automatic rollback: when all pods of a set were available for the first time, and why its release has failed.
+pub const COMPLETED_AT: &str = "copepod.io/completed-at";
+pub const FAILURE: &str = "copepod.io/failure";
+
+/// Annotations of the Deployment that have no meaning on a set. `kubectl rollout undo` copies those of a set to it.
+const NOT_COPIED: [&str; 7] =
+    [REVISION, REVISION_HISTORY, DESIRED_REPLICAS, MAX_REPLICAS, LAST_APPLIED, COMPLETED_AT, FAILURE];
 
 /// How many letters of its former numbers a set keeps.
 const REVISION_HISTORY_LETTERS: usize = 2000;

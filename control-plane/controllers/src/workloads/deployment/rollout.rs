@@ -1,5 +1,8 @@
 //! A draft of the ReplicaSets of a Deployment, as they should be.
 
+mod pod_faults;
+mod rollback;
+
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use copepod_api::{
@@ -35,8 +38,11 @@ pub struct DeploymentRollout<'a> {
     pub sizes: RollingUpdateLimits,
     /// Oldest first.
     sets: Vec<ReplicaSetDraft>,
-    /// The index of the current template's set in `sets`.
+    /// The index in `sets` of the set that should have all pods: that of the current template, unless it has failed.
     new: Option<usize>,
+    /// With automatic rollback: the set to go back to, and that of the current template if it has failed.
+    fallback: Option<usize>,
+    failed: Option<usize>,
     /// The revision number that the Deployment should have.
     revision: Option<String>,
     pub collisions: Option<i32>,
@@ -130,13 +136,16 @@ impl<'a> DeploymentRollout<'a> {
             spec,
             sets,
             new,
+            fallback: None,
+            failed: None,
             revision: None,
             collisions: deployment.status.as_ref().and_then(|status| status.collision_count),
         }
     }
 
+    /// The set of the current template.
     pub fn new_set(&self) -> Option<&ReplicaSetDraft> {
-        self.new.map(|new| &self.sets[new])
+        self.failed.or(self.new).map(|new| &self.sets[new])
     }
 
     pub fn sets(&self) -> &[ReplicaSetDraft] {
@@ -184,7 +193,7 @@ impl<'a> DeploymentRollout<'a> {
 
     /// Gives the set of the current template its number, if there is such a set.
     pub fn annotate_revision(&mut self) {
-        let Some(new) = self.new else { return };
+        let (Some(new), None) = (self.new, self.failed) else { return };
         let newest_old = self.old().map(|old| revision::number(&self.sets[old].annotations)).max().unwrap_or(0);
         revision::annotate(&mut self.sets[new].annotations, &self.deployment.meta().annotations, newest_old + 1);
         self.sets[new].min_ready_seconds = self.spec.min_ready_seconds.unwrap_or(0);
@@ -325,7 +334,7 @@ impl<'a> DeploymentRollout<'a> {
     }
 
     fn is_saturated(&self) -> bool {
-        self.new_set().is_some_and(|new| {
+        self.new.map(|new| &self.sets[new]).is_some_and(|new| {
             new.replicas == self.sizes.replicas
                 && new.annotated_number(revision::DESIRED_REPLICAS) == Some(self.sizes.replicas)
                 && new.available() == self.sizes.replicas
@@ -384,6 +393,7 @@ impl<'a> DeploymentRollout<'a> {
     pub fn clean_up_old_sets(&mut self) {
         let limit = self.spec.revision_history_limit.unwrap_or(10).max(0);
         let mut old: Vec<usize> = self.old().collect();
+        old.retain(|set| ![self.fallback, self.failed].contains(&Some(*set)));
         old.retain(|set| self.sets[*set].live.as_ref().is_some_and(|live| !live.meta().is_terminating()));
         old.sort_by_key(|set| (revision::number(&self.sets[*set].annotations), *set));
         let surplus = old.len().saturating_sub(usize::try_from(limit).unwrap_or(usize::MAX));
@@ -449,6 +459,9 @@ fn replica_set_patch(is: &ReplicaSetDraft, should: &ReplicaSetDraft) -> Option<V
         if is.annotations.get(key) != Some(value) {
             patch["metadata"]["annotations"][key] = json!(value);
         }
+    }
+    for key in is.annotations.keys().filter(|key| !should.annotations.contains_key(*key)) {
+        patch["metadata"]["annotations"][key] = Value::Null;
     }
     (patch != json!({})).then_some(patch)
 }

@@ -6,6 +6,7 @@ use copepod_api::{
         api::apps::v1::{DeploymentCondition, DeploymentStatus},
         apimachinery::pkg::apis::meta::v1::Time,
     },
+    rollouts::{self, ROLLED_BACK},
 };
 
 use super::rollout::{DeploymentRollout, ReplicaSetDraft};
@@ -36,7 +37,9 @@ pub fn write(plan: &mut Plan, user: &User, rollout: &DeploymentRollout<'_>, now:
         conditions.set(AVAILABLE, "False", "MinimumReplicasUnavailable", message);
     }
     let deadline = rollout.spec.progress_deadline_seconds.filter(|seconds| *seconds != NO_DEADLINE);
+    let is_rolled_back = report_rollback(&mut conditions, rollout);
     match deadline {
+        _ if is_rolled_back => {}
         None => conditions.remove(PROGRESSING),
         Some(seconds) if !rollout.deployment.meta().is_terminating() => {
             update_progressing(&mut conditions, rollout, &known, &status, seconds);
@@ -89,6 +92,20 @@ fn count(rollout: &DeploymentRollout<'_>, known: &DeploymentStatus) -> Deploymen
     }
 }
 
+/// Reports a failed release with the one reason that kubectl, Helm and Flux take for a failure. Returns whether it has.
+fn report_rollback(conditions: &mut Conditions, rollout: &DeploymentRollout<'_>) -> bool {
+    let known = conditions.get(PROGRESSING).and_then(|condition| condition.message.clone()).unwrap_or_default();
+    let message = rollout.rollback_message();
+    match &message {
+        Some(message) if *message != known => conditions.replace(PROGRESSING, "False", DEADLINE_EXCEEDED, message),
+        None if known.contains(ROLLED_BACK) => {
+            conditions.replace(PROGRESSING, "True", "ReplicaSetUpdated", "Deployment is progressing.");
+        }
+        _ => {}
+    }
+    message.is_some()
+}
+
 /// Updates the condition Progressing.
 fn update_progressing(
     conditions: &mut Conditions,
@@ -127,7 +144,7 @@ fn update_progressing(
     }
     if is_complete(rollout, status) {
         conditions.set(PROGRESSING, "True", DONE, &format!("{subject} has successfully progressed."));
-    } else if has_progressed(known, status) {
+    } else if has_progressed(known, status, rollouts::min_uptime(&rollout.spec.template) == 0) {
         conditions.replace(PROGRESSING, "True", "ReplicaSetUpdated", &format!("{subject} is progressing."));
     } else if reason != DONE && is_past_deadline(conditions, deadline_seconds) {
         conditions.set(PROGRESSING, "False", DEADLINE_EXCEEDED, &format!("{subject} has timed out progressing."));
@@ -139,12 +156,12 @@ fn is_complete(rollout: &DeploymentRollout<'_>, status: &DeploymentStatus) -> bo
     status.updated_replicas == wanted && status.replicas == wanted && status.available_replicas == wanted
 }
 
-/// Whether any count has improved since the last status.
-fn has_progressed(known: &DeploymentStatus, status: &DeploymentStatus) -> bool {
+/// Whether any count has improved since the last status. A pod without probes becomes ready in each round of a crash loop.
+fn has_progressed(known: &DeploymentStatus, status: &DeploymentStatus, does_ready_count: bool) -> bool {
     let old = |status: &DeploymentStatus| status.replicas.unwrap_or(0) - status.updated_replicas.unwrap_or(0);
     status.updated_replicas > known.updated_replicas
         || old(status) < old(known)
-        || status.ready_replicas > known.ready_replicas
+        || does_ready_count && status.ready_replicas > known.ready_replicas
         || status.available_replicas > known.available_replicas
 }
 

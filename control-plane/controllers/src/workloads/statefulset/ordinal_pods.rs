@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
-use copepod_api::{Object, Timestamp};
+use copepod_api::{Object, Timestamp, rollouts};
 
 use super::{StatefulSetContext, identity};
 use crate::pods::{self, ReplicaState};
@@ -12,6 +12,7 @@ pub struct OrdinalPods<'a> {
     pub range: Range<i64>,
     pods: BTreeMap<i64, &'a Arc<Object>>,
     min_ready: i32,
+    min_uptime: u32,
     now: Timestamp,
 }
 
@@ -24,6 +25,7 @@ impl<'a> OrdinalPods<'a> {
             range: start..start + i64::from(work.replicas()),
             pods,
             min_ready: work.spec.min_ready_seconds.unwrap_or(0),
+            min_uptime: rollouts::min_uptime(&work.spec.template),
             now: work.now,
         }
     }
@@ -54,6 +56,11 @@ impl<'a> OrdinalPods<'a> {
         self.replica_state(pod) == ReplicaState::Available
     }
 
+    /// Whether a ready pod has yet to reach its minimum uptime. That holds up a rollout, and no creation of pods.
+    pub fn is_young(&self, pod: &Object) -> bool {
+        pods::uptime_due(pod, self.min_uptime, self.now).is_some()
+    }
+
     /// How many of the wanted pods are missing or not available.
     pub fn n_unavailable(&self) -> i64 {
         let available = self.wanted().filter(|(_, pod)| self.is_available(pod)).count();
@@ -73,12 +80,13 @@ impl<'a> OrdinalPods<'a> {
 
     /// Whether a pod has been ready for long enough, even if it is terminating.
     pub fn is_relied_on(&self, pod: &Object) -> bool {
-        !pods::has_ended(pod) && pods::available_at(pod, self.min_ready).is_some_and(|at| at <= self.now)
+        !pods::has_ended(pod) && !self.is_young(pod) && pods::available_at(pod, self.min_ready).is_some_and(|at| at <= self.now)
     }
 
     /// When the next ready pod will count as available.
     pub fn next_change(&self) -> Option<Timestamp> {
         let ready = self.all().filter(|pod| self.replica_state(pod) == ReplicaState::Ready);
-        ready.filter_map(|pod| pods::available_at(pod, self.min_ready)).min()
+        let uptimes = self.all().filter_map(|pod| pods::uptime_due(pod, self.min_uptime, self.now));
+        ready.filter_map(|pod| pods::available_at(pod, self.min_ready)).chain(uptimes).min()
     }
 }

@@ -154,7 +154,9 @@ fn roll<'a>(
         .map(|(_, pod)| pod)
         .filter(|pod| is_old(pod) && members.replica_state(pod) != ReplicaState::Ended)
         .collect();
-    let mut left = max_unavailable(rolling, work.replicas()) - members.n_unavailable();
+    let is_unproven = |pod: &Object| !is_old(pod) && members.is_available(pod) && members.is_young(pod);
+    let n_unproven = members.wanted().filter(|(_, pod)| is_unproven(pod)).count() as i64;
+    let mut left = max_unavailable(rolling, work.replicas()) - members.n_unavailable() - n_unproven;
     let (broken, working): (Vec<_>, Vec<_>) =
         old.into_iter().partition(|pod| members.replica_state(pod) == ReplicaState::Starting);
     let room = BURST.saturating_sub(draft.delete.len());

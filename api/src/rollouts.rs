@@ -1,0 +1,59 @@
+//! What Copepod adds to the rollouts of Kubernetes: a minimum uptime for containers without probes, and the annotations
+//! of automatic rollback.
+
+use k8s_openapi::api::core::v1::{Container, PodTemplateSpec};
+
+use crate::{Timestamp, time::SignedDuration};
+
+/// The annotation of a pod template that replaces `MIN_UPTIME_SECONDS`, with or without probes.
+pub const MIN_UPTIME: &str = "copepod.io/min-uptime-seconds";
+
+/// Longer than most programs take to fail on a bad setting. Docker Swarm watches a new task for the same time.
+pub const MIN_UPTIME_SECONDS: u32 = 5;
+
+/// The annotation with which a Deployment asks to be rolled back when a release fails.
+pub const AUTO_ROLLBACK: &str = "copepod.io/auto-rollback";
+
+/// The annotation of a Deployment that says how many seconds a running pod of a new release may be not ready.
+pub const MAX_UNREADY: &str = "copepod.io/max-unready-seconds";
+
+/// For how long after its rollout a crash still fails a release.
+pub const WATCH_SECONDS: u32 = 300;
+
+/// In the message of the condition `Progressing` while a Deployment is rolled back, followed by the revision.
+pub const ROLLED_BACK: &str = "Rolled back to revision";
+
+/// A start time further in the future comes from a wrong clock, and must not hold up a rollout for as long.
+const CLOCK_SKEW_MAX: SignedDuration = SignedDuration::from_secs(10);
+
+/// How many seconds the containers of such a pod must have run before it is available. Without a probe, a container is
+/// ready as soon as it starts, even if it exits a millisecond later.
+pub fn min_uptime(template: &PodTemplateSpec) -> u32 {
+    let stated = template.metadata.as_ref().and_then(|meta| meta.annotations.as_ref()?.get(MIN_UPTIME)?.parse().ok());
+    let has_probe = |container: &Container| container.readiness_probe.is_some() || container.startup_probe.is_some();
+    let has_probes = template.spec.iter().flat_map(|spec| &spec.containers).all(has_probe);
+    stated.unwrap_or(if has_probes { 0 } else { MIN_UPTIME_SECONDS })
+}
+
+/// When containers that run since then reach an uptime; `None` if they have.
+pub fn uptime_due(running_since: Option<Timestamp>, seconds: u32, now: Timestamp) -> Option<Timestamp> {
+    let since = running_since.filter(|since| seconds > 0 && since.duration_since(now) <= CLOCK_SKEW_MAX)?;
+    since.checked_add(SignedDuration::from_secs(seconds.into())).ok().filter(|due| *due > now)
+}
+
+/// Whether the message of a failed pull says that the registry has no such image for us.
+pub fn is_missing_image(message: &str) -> bool {
+    ["does not have it", "does not exist", "not found", "denied", "unauthorized"].iter().any(|it| message.contains(it))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_clock_that_is_far_ahead_holds_nothing_up() {
+        let at = |second: i64| Timestamp::from_second(second).ok();
+        let due = |since: i64| uptime_due(at(since), 5, at(100).unwrap());
+        assert_eq!([95, 96, 103, 4000].map(due), [None, at(101), at(108), None]);
+    }
+}

@@ -1,0 +1,163 @@
+//! Releases that fail: the minimum uptime of containers without probes, and automatic rollback.
+
+use copepod_api::{
+    resource::{ENDPOINT_SLICES, PODS},
+    rollouts::{AUTO_ROLLBACK, MAX_UNREADY, WATCH_SECONDS},
+};
+use serde_json::{Value, json};
+
+use crate::fixture::ControllerFixture;
+
+const WEB: &str = "deployments.apps default/web";
+
+impl ControllerFixture {
+    fn release(&mut self, key: &str, image: &str) {
+        self.edit(key, |workload| workload["spec"]["template"]["spec"]["containers"][0]["image"] = image.into());
+        self.run_until_stable();
+    }
+
+    fn pass(&mut self, seconds: i64) {
+        for _ in 0..seconds {
+            self.wait(1);
+            self.run_until_stable();
+        }
+    }
+
+    /// Sets the status of the container in the first pod of an image.
+    fn report(&mut self, image: &str, container: Value) {
+        let pod = self.view.objects(&PODS, None).find(|pod| pod.value()["spec"]["containers"][0]["image"] == image);
+        let key = pod.unwrap().key.to_string();
+        self.edit(&key, |pod| pod["status"]["containerStatuses"] = json!([container]));
+        self.run_until_stable();
+    }
+
+    fn crash(&mut self, image: &str, reason: &str) {
+        let state = json!({"running": {"startedAt": copepod_api::time::rfc3339(self.now)}});
+        let last = json!({"terminated": {"exitCode": 3, "reason": reason}});
+        self.report(image, json!({"name": "c", "restartCount": 1, "state": state, "lastState": last}));
+    }
+
+    fn progress(&self) -> String {
+        let status = self.value(&self.key(WEB))["status"].take();
+        let condition = status["conditions"].as_array().unwrap().iter().find(|it| it["type"] == "Progressing").unwrap();
+        format!("{} {}", condition["reason"].as_str().unwrap(), condition["message"].as_str().unwrap())
+    }
+}
+
+fn guarded(words: &str) -> ControllerFixture {
+    let mut world = ControllerFixture::read(&format!("node n1 | service web 80 | deployment web {words}"));
+    world.edit(WEB, |web| {
+        web["metadata"]["annotations"] = json!({AUTO_ROLLBACK: "true"});
+        web["spec"]["revisionHistoryLimit"] = json!(0);
+    });
+    world.release(WEB, "timed:1");
+    world.pass(5);
+    world
+}
+
+#[test]
+fn no_second_pod_goes_before_the_first_new_one_has_run_for_a_while() {
+    for (fixture, key, during) in [
+        ("deployment web 2", WEB, "2 × pod of timed:1\npod of timed:2"),
+        ("statefulset web 2", "statefulsets.apps default/web", "pod of timed:1\npod of timed:2"),
+        ("daemonset web", "daemonsets.apps default/web", "pod of timed:1\npod of timed:2"),
+    ] {
+        let mut world = ControllerFixture::read(&format!("node n1 | node n2 | {fixture}"));
+        world.release(key, "timed:1");
+        assert_eq!(world.summary_of("pods"), "2 × pod of timed:1", "no creation waits");
+        let status = world.value(&world.key(key))["status"].take();
+        assert!(status["availableReplicas"].as_u64().or(status["numberAvailable"].as_u64()) < Some(1), "{status}");
+        world.release(key, "timed:2");
+        world.pass(4);
+        assert_eq!(world.summary_of("pods"), during, "{fixture}");
+        world.pass(6);
+        assert_eq!(world.summary_of("pods"), "2 × pod of timed:2", "{fixture}");
+    }
+}
+
+#[test]
+fn a_release_that_crashes_gets_no_traffic_and_stays_rolled_back() {
+    let mut world = guarded("2");
+    world.bounds("web", 2, 3);
+    world.release(WEB, "timed:2");
+    let slice = world.view.objects(&ENDPOINT_SLICES, None).next().unwrap().value();
+    let ready = slice["endpoints"].as_array().unwrap().iter().map(|it| it["conditions"]["ready"] == true);
+    assert_eq!((ready.len(), ready.filter(|is_ready| *is_ready).count()), (3, 2));
+    world.crash("timed:2", "Error");
+    world.edit(WEB, |web| web["spec"]["replicas"] = json!(3));
+    world.pass(10);
+    assert_eq!(world.summary_of("pods"), "3 × pod of timed:1");
+    let told = world.progress();
+    assert!(told.starts_with("ProgressDeadlineExceeded Revision 2 failed: container c exited with code 3"), "{told}");
+    assert!(told.ends_with("Rolled back to revision 1."), "{told}");
+
+    world.bounds("web", 3, 4);
+    world.release(WEB, "timed:3");
+    assert!(!world.progress().contains("Exceeded"));
+    world.pass(15);
+    assert_eq!(world.summary_of("pods"), "3 × pod of timed:3");
+}
+
+#[test]
+fn a_crash_after_the_rollout_counts_while_the_release_is_watched() {
+    for (words, wait, reason, runs) in [
+        ("2", 60, "Error", "timed:1"),
+        ("2 recreate", 60, "OOMKilled", "timed:1"),
+        ("2", 60, "ContainerStatusUnknown", "timed:2"),
+        ("2", WATCH_SECONDS, "Error", "timed:2"),
+    ] {
+        let mut world = guarded(words);
+        world.release(WEB, "timed:2");
+        world.pass(10);
+        assert_eq!(world.summary_of("pods"), "2 × pod of timed:2");
+        world.wait(wait.into());
+        world.crash("timed:2", reason);
+        assert!(world.summary_of("pods").contains(runs), "at once");
+        world.pass(10);
+        assert_eq!(world.summary_of("pods"), format!("2 × pod of {runs}"), "{words} {wait} {reason}");
+    }
+}
+
+#[test]
+fn what_may_pass_gets_time() {
+    let waiting = |reason: &str, message: &str| json!({"name": "c", "state": {"waiting": {"reason": reason, "message": message}}});
+    let running = json!({"name": "c", "state": {"running": {"startedAt": "2001-09-09T01:46:45Z"}}});
+    for (container, seconds) in [
+        (waiting("CreateContainerConfigError", "secret a not found"), 10),
+        (waiting("ErrImagePull", "it does not exist"), 10),
+        (running, 30),
+        (waiting("ErrImagePull", "timed out"), 600),
+    ] {
+        let mut world = guarded("1");
+        world.edit(WEB, |web| web["metadata"]["annotations"][MAX_UNREADY] = json!("30"));
+        world.release(WEB, "broken:1");
+        world.report("broken:1", container);
+        world.wait(seconds - 2);
+        world.pass(1);
+        assert!(world.summary_of("pods").contains("broken"), "{seconds}");
+        world.pass(1);
+        assert_eq!(world.summary_of("pods"), "pod of timed:1", "{seconds}");
+    }
+}
+
+#[test]
+fn nothing_goes_back_to_a_revision_that_fails_too() {
+    let mut world = guarded("1 recreate");
+    world.crash("timed:1", "Error");
+    world.release(WEB, "timed:2");
+    world.crash("timed:2", "Error");
+    assert_eq!(world.summary_of("pods"), "pod of timed:2");
+}
+
+#[test]
+fn the_good_template_ends_a_rollback_and_the_bad_one_is_then_tried_again() {
+    let mut world = guarded("1");
+    world.edit(WEB, |web| web["spec"]["revisionHistoryLimit"] = json!(10));
+    world.release(WEB, "timed:2");
+    world.crash("timed:2", "Error");
+    world.release(WEB, "timed:1");
+    assert!(world.progress().starts_with("NewReplicaSetAvailable"));
+    world.release(WEB, "timed:2");
+    world.pass(5);
+    assert_eq!(world.summary_of("pods"), "pod of timed:2");
+}
