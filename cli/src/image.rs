@@ -1,5 +1,6 @@
 //! `copepod image`: the image store of this machine, which its nodes share, and pushes to a cluster.
 
+pub mod builders;
 mod push;
 mod source;
 

@@ -11,13 +11,14 @@ use copepod_api::{
     Kind, Status,
     decode::{self, DecodeError, DecodeLimits},
 };
-use copepod_compose::is_compose;
+use copepod_compose::{ComposeBuild, ComposeObject, ComposeSteps, ConvertedProject, is_compose};
 use serde_json::Value;
 
 use self::sources::{ManifestSources, ManifestText};
 use crate::{
     client::{Api, Client, rest_mapper::RestMapper},
     error::{CliError, CliResult},
+    output::text,
     targets,
 };
 
@@ -72,18 +73,115 @@ pub async fn read(
     client: &Client,
     namespace: Option<&str>,
 ) -> CliResult<Vec<ObjectManifest>> {
-    let parsed = parse(sources).await?;
-    parsed.warn();
-    resolve(parsed, client, namespace).await
+    Ok(ManifestInput::read(sources).await?.resolve(client, namespace).await?.0)
 }
 
-/// As `read`, without the volumes of Compose projects, which `docker compose down` keeps too.
+/// The texts of all sources. Standard input can be read only once, and a Compose project is converted again after a build.
+pub struct ManifestInput<'a> {
+    sources: &'a ManifestSources,
+    projects: Vec<ManifestText>,
+    texts: Vec<ManifestText>,
+    /// Whether the images of Compose projects are built.
+    pub builds: bool,
+    /// The apply set, if it is pruned.
+    pub pruned_set: Option<String>,
+}
+
+impl<'a> ManifestInput<'a> {
+    pub async fn read(sources: &'a ManifestSources) -> CliResult<ManifestInput<'a>> {
+        if sources.is_empty() {
+            return Err(CliError::new("specify manifests with -f FILE or -k DIRECTORY"));
+        }
+        let (projects, texts) = sources.read().await?.into_iter().partition(|it| is_compose(&it.text));
+        Ok(ManifestInput { sources, projects, texts, builds: false, pruned_set: None })
+    }
+
+    /// The images that the Compose files say how to build.
+    pub async fn images(&self, client: &Client, namespace: &str) -> CliResult<Vec<ComposeBuild>> {
+        if self.projects.is_empty() {
+            return Err(CliError::new("--build requires a Compose file")
+                .hint("put a compose.yaml beside the Dockerfile, such as `services: {web: {build: ., ports: [8080:8080]}}`"));
+        }
+        let mut parsed = Parsed::default();
+        self.convert(&mut parsed, &compose::live_objects(client, namespace).await?.0);
+        combine_errors(parsed.failures, 0).map(|()| parsed.steps.builds)
+    }
+
+    /// As `read`, with what else it takes to apply Compose projects.
+    pub async fn resolve(self, client: &Client, namespace: Option<&str>) -> CliResult<(Vec<ObjectManifest>, ComposeSteps)> {
+        self.resolve_with(client, namespace, Parsed::warn).await
+    }
+
+    async fn resolve_with(self, client: &Client, namespace: Option<&str>, warn: fn(&Parsed)) -> CliResult<(Vec<ObjectManifest>, ComposeSteps)> {
+        let (live, hidden) = match self.projects.is_empty() {
+            true => Default::default(),
+            false => compose::live_objects(client, namespace.unwrap_or(client.namespace())).await?,
+        };
+        let mut parsed = self.parse(&live);
+        // Without all workloads, nobody knows what the others still use.
+        if hidden.iter().any(|plural| ["deployments", "daemonsets", "jobs"].contains(plural)) {
+            parsed.steps.obsolete.clear();
+        }
+        if !hidden.is_empty() {
+            let kinds = hidden.join(", ");
+            parsed.warnings.push(format!("you may not list {kinds}, so objects that left the Compose file may stay"));
+        }
+        warn(&parsed);
+        let mut steps = std::mem::take(&mut parsed.steps);
+        steps.orphans.iter().for_each(|it| advise_deletion(it, "is of a service that has left the Compose file"));
+        let manifests = resolve(parsed, client, namespace).await?;
+        steps.obsolete.retain(|old| !manifests.iter().any(|it| old["kind"] == *it.kind.name && old["metadata"]["name"] == it.name));
+        Ok((manifests, steps))
+    }
+
+    fn parse(mut self, live: &[Value]) -> Parsed {
+        let mut parsed = Parsed::default();
+        for text in std::mem::take(&mut self.texts) {
+            match documents(text) {
+                Ok(more) => parsed.objects.extend(more),
+                Err(more) => parsed.failures.extend(more),
+            }
+        }
+        self.convert(&mut parsed, live);
+        parsed
+    }
+
+    fn convert(&self, parsed: &mut Parsed, live: &[Value]) {
+        for project in compose::projects(&self.projects) {
+            match self.sources.compose.convert(project, self.builds, self.pruned_set.as_deref(), live) {
+                Ok(ConvertedProject { objects, warnings, steps }) => {
+                    let placed = |it: ComposeObject| (it.object.to_string(), ManifestPosition::in_compose(it.file, it.line));
+                    parsed.objects.extend(objects.into_iter().map(placed));
+                    parsed.warnings.extend(warnings.iter().map(ToString::to_string));
+                    parsed.steps.builds.extend(steps.builds);
+                    parsed.steps.seeds.extend(steps.seeds);
+                    parsed.steps.obsolete.extend(steps.obsolete);
+                    parsed.steps.orphans.extend(steps.orphans);
+                    parsed.steps.conflicts.extend(steps.conflicts);
+                }
+                Err(more) => parsed.failures.extend(more),
+            }
+        }
+    }
+}
+
+pub fn advise_deletion(object: &Value, why: &str) {
+    let label = format!("{}/{}", text(&object["kind"]).to_lowercase(), text(&object["metadata"]["name"]));
+    eprintln!("warning: {label} {why}; `copepod delete {label} -n {}` deletes it", text(&object["metadata"]["namespace"]));
+}
+
+/// As `read`, without the volumes of Compose projects, which `docker compose down` keeps too, and with the
+/// objects that their services no longer stand for.
 pub async fn read_to_delete(
     sources: &ManifestSources,
     client: &Client,
     namespace: Option<&str>,
 ) -> CliResult<Vec<ObjectManifest>> {
-    let mut manifests = resolve(parse(sources).await?, client, namespace).await?;
+    let (mut manifests, steps) = ManifestInput::read(sources).await?.resolve_with(client, namespace, |_| ()).await?;
+    for object in steps.obsolete {
+        let (source, kinds) = (ManifestPosition::in_compose(String::new(), 0), RestMapper::new(client));
+        manifests.push(manifest(&object.to_string(), source, &kinds, namespace, client.namespace()).await?);
+    }
     for kept in manifests.extract_if(.., |it| it.source.is_compose() && it.kind.name == "PersistentVolumeClaim") {
         eprintln!("{0} is kept; `copepod delete {0} -n {1}` deletes its data", kept.label(), kept.namespace);
     }
@@ -92,7 +190,7 @@ pub async fn read_to_delete(
 
 /// The objects of all sources, without asking a cluster about them.
 pub async fn read_objects(sources: &ManifestSources) -> CliResult<Vec<Value>> {
-    let mut parsed = parse(sources).await?;
+    let mut parsed = ManifestInput::read(sources).await?.parse(&[]);
     parsed.warn();
     let objects: Vec<_> = parsed.objects.into_iter().map(|(json, source)| (value(&json), source)).collect();
     let strays = objects.iter().filter(|(object, _)| !object["kind"].is_string());
@@ -115,40 +213,13 @@ struct Parsed {
     objects: Vec<(String, ManifestPosition)>,
     warnings: Vec<String>,
     failures: Vec<CliError>,
+    steps: ComposeSteps,
 }
 
 impl Parsed {
     fn warn(&self) {
         self.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     }
-}
-
-async fn parse(sources: &ManifestSources) -> CliResult<Parsed> {
-    if sources.is_empty() {
-        return Err(CliError::new("specify manifests with -f FILE or -k DIRECTORY"));
-    }
-    let mut parsed = Parsed::default();
-    let (projects, texts): (Vec<_>, Vec<_>) = sources.read().await?.into_iter().partition(|it| is_compose(&it.text));
-    for text in texts {
-        match documents(text) {
-            Ok(more) => parsed.objects.extend(more),
-            Err(more) => parsed.failures.extend(more),
-        }
-    }
-    for project in compose::projects(&projects) {
-        match sources.compose.convert(project) {
-            Ok((objects, warnings)) => {
-                parsed.objects.extend(
-                    objects
-                        .into_iter()
-                        .map(|it| (it.object.to_string(), ManifestPosition::in_compose(it.file, it.line))),
-                );
-                parsed.warnings.extend(warnings);
-            }
-            Err(more) => parsed.failures.extend(more),
-        }
-    }
-    Ok(parsed)
 }
 
 /// Finds the kind and namespace of each object.
@@ -336,6 +407,10 @@ impl ObjectManifest {
 
     pub fn place(&self) -> Value {
         targets::place(self.kind, &self.namespace, &self.name)
+    }
+
+    pub fn is_of_compose(&self) -> bool {
+        self.source.is_compose()
     }
 
     /// Whether it is of a kind that goes first, because others may need it.

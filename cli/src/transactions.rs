@@ -15,11 +15,11 @@ use serde_json::{Value, json};
 
 use self::{one_by_one::needs, volumes::DeletedVolumes};
 use crate::{
-    client::{Client, ObjectResult, rest_mapper::RestMapper},
+    client::{Client, ObjectResult, rest_mapper::{self, RestMapper}},
     error::{CliError, CliResult, ErrorContext, refused},
     manifests::{ObjectManifest, combine_errors, sources::ManifestSources},
     output::with_progress,
-    targets::label_of,
+    targets::{self, label_of},
 };
 
 /// The field manager of everything that Copepod applies.
@@ -41,6 +41,10 @@ pub struct ApplyOptions {
 }
 
 impl ApplyOptions {
+    pub fn pruned_set(&self, sources: &ManifestSources, namespace: &str) -> Option<String> {
+        sources.apply_set(self.set.as_deref(), true, namespace).filter(|_| self.prune)
+    }
+
     pub fn check_without_transactions(&self) -> CliResult {
         match self.prune || self.set.is_some() {
             true => Err(CliError::new(
@@ -59,6 +63,8 @@ impl ApplyOptions {
 struct Limits {
     bytes_max: usize,
     objects_max: usize,
+    #[serde(default)]
+    guards_releases: bool,
 }
 
 pub struct Transactions<'a> {
@@ -68,6 +74,8 @@ pub struct Transactions<'a> {
     limits: Limits,
     source: String,
     set: Option<String>,
+    /// Deletions that go with the last manifests.
+    deletions: Vec<Value>,
 }
 
 /// What a dry run has found.
@@ -99,7 +107,23 @@ impl<'a> Transactions<'a> {
             Err(status) => return Err(status.into()),
         };
         let source = options.set.clone().unwrap_or_else(|| sources.name());
-        Ok(Some(Transactions { client, manifests, options, limits, source, set }))
+        Ok(Some(Transactions { client, manifests, options, limits, source, set, deletions: Vec::new() }))
+    }
+
+    /// Whether the leader pins pushed images and knows automatic rollback.
+    pub fn guards_releases(&self) -> bool {
+        self.limits.guards_releases
+    }
+
+    /// Also deletes these live objects.
+    pub fn deleting(self, objects: &[Value]) -> Transactions<'a> {
+        let deletion = |object: &Value| {
+            let (kind, metadata) = (rest_mapper::built_in().find(|kind| object["kind"] == *kind.name)?, &object["metadata"]);
+            let mut deletion = targets::place(kind, metadata["namespace"].as_str()?, metadata["name"].as_str()?);
+            (deletion["version"], deletion["delete"]) = (json!(kind.version), json!({"uid": metadata["uid"]}));
+            Some(deletion)
+        };
+        Transactions { deletions: objects.iter().filter_map(deletion).collect(), ..self }
     }
 
     /// Returns false, with nothing changed, if some kind takes no part in transactions.
@@ -219,7 +243,8 @@ impl<'a> Transactions<'a> {
             let keep: Vec<Value> = self.manifests[..part.start].iter().map(ObjectManifest::place).collect();
             fields["prune"] = json!({"keep": keep, "all": self.options.set.is_some()});
         }
-        body_of(sent, &fields)
+        let is_last = !part.is_empty() && part.end == self.manifests.len();
+        body_with(sent, if is_last { &self.deletions } else { &[] }, &fields)
     }
 
     /// What the server's controllers would make of it, if it is one transaction and the server tells this user.
@@ -251,12 +276,18 @@ impl<'a> Transactions<'a> {
 
 /// The JSON of a transaction with these other fields. Manifests are copied as text.
 pub fn body_of(manifests: &[&ObjectManifest], fields: &Value) -> String {
+    body_with(manifests, &[], fields)
+}
+
+/// The same with further objects behind the manifests, of which there is at least one.
+fn body_with(manifests: &[&ObjectManifest], further: &[Value], fields: &Value) -> String {
     let mut body = String::from("{\"objects\":[");
     for (index, manifest) in manifests.iter().enumerate() {
         let mut place = manifest.place();
         place["version"] = json!(manifest.kind.version);
         body.extend([if index == 0 { "" } else { "," }, "{\"object\":", &manifest.json, ",", &place.to_string()[1..]]);
     }
+    body.extend(further.iter().map(|object| format!(",{object}")));
     body + "]," + &fields.to_string()[1..]
 }
 

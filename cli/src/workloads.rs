@@ -1,6 +1,7 @@
 //! What workloads and their pods wait for, as their status and events show it.
 
-use k8s_openapi::api::core::v1::{Event, Pod};
+use copepod_api::{FromJson, Timestamp, rollouts};
+use k8s_openapi::api::core::v1::{Event, Pod, PodTemplateSpec};
 use kube_core::{params::ListParams, subresource::LogParams};
 use serde_json::Value;
 
@@ -65,6 +66,7 @@ pub fn own_delay(kind: &str, object: &Value) -> Option<(Outlook, String)> {
     let is_rolled = spec["updateStrategy"]["type"] != "OnDelete";
     match kind {
         "Pod" if object["status"]["phase"] == "Failed" => Some((Outlook::Hopeless, "it has failed".to_owned())),
+        "Pod" if is_ready(object) && is_young(object) => Some((Outlook::Waits, "has only just started".to_owned())),
         "Pod" if object["status"]["phase"] == "Succeeded" || is_ready(object) => None,
         "Pod" => Some((Outlook::Waits, "is not ready yet".to_owned())),
         "Job" => match holds(object, "Failed").or_else(|| holds(object, "FailureTarget")) {
@@ -86,7 +88,7 @@ pub fn own_delay(kind: &str, object: &Value) -> Option<(Outlook, String)> {
             let wanted = spec["replicas"].as_u64().unwrap_or(1);
             let held = spec["updateStrategy"]["rollingUpdate"]["partition"].as_u64().unwrap_or(0);
             let updated = short_of(wanted.saturating_sub(held), "updatedReplicas", "updated").filter(|_| is_rolled);
-            updated.or_else(|| short_of(wanted, "readyReplicas", "ready"))
+            updated.or_else(|| short_of(wanted, "availableReplicas", "available"))
         }
         _ => {
             let wanted = count("desiredNumberScheduled");
@@ -96,10 +98,30 @@ pub fn own_delay(kind: &str, object: &Value) -> Option<(Outlook, String)> {
     }
 }
 
+/// Whether a pod has yet to reach its minimum uptime, as controllers judge the pods of workloads.
+fn is_young(pod: &Value) -> bool {
+    let uptime = rollouts::min_uptime(&PodTemplateSpec::from_json(pod.to_string().as_bytes()).unwrap_or_default());
+    let started = containers(pod).filter_map(|it| text(&it["state"]["running"]["startedAt"]).parse().ok()).max();
+    rollouts::uptime_due(started, uptime, Timestamp::now()).is_some()
+}
+
+/// The end of the log of the container whose crash made a Deployment roll back. Its node keeps that for a while.
+pub async fn last_words_of_release(client: &Client, namespace: &str, message: &str) -> String {
+    let word_after = |(_, rest): (&str, &str)| rest.split(' ').next().unwrap_or_default().trim_end_matches('.').to_owned();
+    let (container, pod) = (message.split_once("failed: container "), message.rsplit_once(" in pod "));
+    match container.map(word_after).zip(pod.map(word_after)) {
+        Some((container, pod)) => log_tail(client, namespace, &pod, &container).await,
+        None => String::new(),
+    }
+}
+
 /// The end of a crashing container's log, on lines of its own.
 pub async fn last_words(client: &Client, namespace: &str, pod: &Value) -> String {
     let Some(container) = crashes(pod) else { return String::new() };
-    let name = pod["metadata"]["name"].as_str().unwrap_or_default();
+    log_tail(client, namespace, text(&pod["metadata"]["name"]), container).await
+}
+
+async fn log_tail(client: &Client, namespace: &str, name: &str, container: &str) -> String {
     let params =
         LogParams { container: Some(container.to_owned()), tail_lines: Some(LAST_LINES), ..Default::default() };
     // Without permission to read logs, the rest of the message is still useful.
@@ -117,6 +139,9 @@ pub fn waits_for(deployment: &Value) -> Option<String> {
     let status = |field: &str| deployment["status"][field].as_u64().unwrap_or(0);
     if deployment["status"]["observedGeneration"].as_u64() < deployment["metadata"]["generation"].as_u64() {
         return Some("waiting for the controller to observe the change".to_owned());
+    }
+    if past_deadline(deployment).is_some_and(|why| why.contains(rollouts::ROLLED_BACK)) {
+        return Some("the release has failed".to_owned());
     }
     let wanted = deployment["spec"]["replicas"].as_u64().unwrap_or(1);
     if status("updatedReplicas") < wanted {
@@ -226,9 +251,9 @@ mod tests {
     fn a_stateful_set_is_ready_when_all_beyond_its_partition_are_new() {
         let delay = |n_updated: u64, n_ready: u64| {
             let spec = json!({"replicas": 3, "updateStrategy": {"rollingUpdate": {"partition": 1}}});
-            let set = json!({"spec": spec, "status": {"updatedReplicas": n_updated, "readyReplicas": n_ready}});
+            let set = json!({"spec": spec, "status": {"updatedReplicas": n_updated, "availableReplicas": n_ready}});
             own_delay("StatefulSet", &set).map(|(_, why)| why).unwrap_or_default()
         };
-        assert_eq!([delay(1, 3), delay(2, 2), delay(2, 3)], ["1 of 2 pods updated", "2 of 3 pods ready", ""]);
+        assert_eq!([delay(1, 3), delay(2, 2), delay(2, 3)], ["1 of 2 pods updated", "2 of 3 pods available", ""]);
     }
 }

@@ -1,9 +1,14 @@
 //! Converts the services of a project, pod by pod. A pod is a service, and those that share its network.
 
+mod binds;
+mod build;
+mod claims;
 mod container;
 mod dependencies;
 mod environment;
 mod files;
+mod ingress;
+mod leftovers;
 mod mounts;
 mod networks;
 mod placement;
@@ -12,14 +17,14 @@ mod resources;
 mod security;
 mod workload;
 
-use std::{collections::BTreeMap, fmt::Display};
+use std::{collections::{BTreeMap, BTreeSet}, fmt::Display};
 
-use copepod_api::compose::{PROJECT_LABEL, SERVICE_LABEL};
+use copepod_api::compose::{NAMES_ANNOTATION, PROJECT_LABEL, SERVICE_LABEL};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::{
-    Checked, ComposeHost, ComposeMessage, ComposeObject, ConvertedProject,
+    Checked, ComposeHost, ComposeMessage, ComposeObject, ComposeProject, ComposeSteps, ConvertedProject,
     load::{ComposeModel, SECTIONS},
     tree::YamlNode,
 };
@@ -38,6 +43,7 @@ const KINDS: &[(&str, &str)] = &[
     ("PersistentVolumeClaim", "v1"),
     ("NetworkPolicy", "networking.k8s.io/v1"),
     ("Service", "v1"),
+    ("Ingress", "networking.k8s.io/v1"),
     ("Job", "batch/v1"),
     ("DaemonSet", "apps/v1"),
     ("Deployment", "apps/v1"),
@@ -53,6 +59,14 @@ struct Project<'a> {
     /// The service that has each published port.
     published: BTreeMap<(u16, String), &'a str>,
     warnings: Vec<ComposeMessage>,
+    options: &'a ComposeProject<'a>,
+    /// The binds of all services within the project's directory.
+    binds: Vec<binds::ProjectBind<'a>>,
+    /// By Service: names as they were written, which no Service can have.
+    written_names: BTreeMap<String, BTreeSet<String>>,
+    /// By Service: the ports that its pods are known to listen on.
+    exposed: BTreeMap<String, Value>,
+    steps: ComposeSteps,
 }
 
 /// A pod while it is put together.
@@ -69,10 +83,12 @@ struct Pod<'a> {
     configuration: Sha256,
 }
 
-pub fn project(model: &ComposeModel, host: &dyn ComposeHost) -> Result<ConvertedProject, Vec<ComposeMessage>> {
+pub fn project(model: &ComposeModel, options: &ComposeProject, host: &dyn ComposeHost) -> Result<ConvertedProject, Vec<ComposeMessage>> {
     let services = enabled_services(model).map_err(|error| vec![error])?;
-    let (objects, published, warnings) = Default::default();
-    let mut project = Project { model, host, services, objects, published, warnings };
+    let (objects, published, warnings, binds, written_names, exposed, steps) = Default::default();
+    let mut project =
+        Project { model, host, services, objects, published, warnings, options, binds, written_names, exposed, steps };
+    project.binds = binds::all(&project);
     let (mut pods, mut errors) = (Vec::new(), Vec::new());
     for service in project.services.clone() {
         match project.pod(service) {
@@ -88,11 +104,15 @@ pub fn project(model: &ComposeModel, host: &dyn ComposeHost) -> Result<Converted
         errors.dedup();
         return Err(errors);
     }
+    project.complete_services();
+    claims::complete_seeds(&mut project);
+    leftovers::find(&mut project);
     // What no service uses has no effect with Compose either.
     let definitions = SECTIONS.iter().filter_map(|section| model.root.get(section)).flat_map(YamlNode::children);
     definitions.filter(|it| !it.is_read.get()).for_each(YamlNode::dismiss);
     ["name", "version"].iter().filter_map(|key| model.root.peek(key)).for_each(YamlNode::dismiss);
-    Ok(ConvertedProject { objects: project.objects.into_values().collect(), warnings: project.warnings })
+    let Project { objects, warnings, steps, .. } = project;
+    Ok(ConvertedProject { objects: objects.into_values().collect(), warnings, steps })
 }
 
 fn enabled_services(model: &ComposeModel) -> Checked<Vec<&YamlNode>> {
@@ -137,11 +157,36 @@ impl<'a> Project<'a> {
             networks::add_names(self, &mut pod, member)?;
             push(&mut pod.spec["containers"], pod.container.take());
         }
-        let open = ports::add(self, &mut pod)?;
+        let mut open = ports::add(self, &mut pod)?;
+        ingress::add(self, &pod, &mut open)?;
         networks::add(self, &mut pod, &open)?;
         dependencies::add(self, &mut pod)?;
         placement::add(self, &mut pod)?;
         Ok(Some(pod))
+    }
+
+    /// Adds what several Compose services may say of one Service.
+    fn complete_services(&mut self) {
+        for ((_, name), made) in self.objects.iter_mut().filter(|(_, it)| it.object["kind"] == "Service") {
+            if let Some(names) = self.written_names.remove(name) {
+                made.object["metadata"]["annotations"][NAMES_ANNOTATION] = json!(Vec::from_iter(names).join(","));
+            }
+            if let Some(ports) = self.exposed.remove(name).filter(|ports| !ports.is_null()) {
+                made.object["spec"]["ports"] = ports;
+            }
+        }
+    }
+
+    /// The object that the cluster has.
+    fn live(&self, kind: &str, name: &str) -> Option<&'a Value> {
+        let is_it = |it: &&Value| it["kind"] == kind && it["metadata"]["name"] == name;
+        self.options.live.iter().find(is_it).filter(|it| it["metadata"]["deletionTimestamp"].is_null())
+    }
+
+    /// The workloads that the cluster has of this project.
+    fn live_workloads(&self) -> impl Iterator<Item = &'a Value> + use<'a> {
+        let (own, live) = (dns_label(&self.model.name), self.options.live);
+        live.iter().filter(move |it| it["spec"]["template"].is_object() && it["metadata"]["labels"][PROJECT_LABEL] == own)
     }
 
     /// The service that a setting names.
@@ -157,9 +202,16 @@ impl<'a> Project<'a> {
     /// The service in whose pod a service runs: mostly itself.
     fn pod_of(&self, service: &'a YamlNode) -> Checked<&'a YamlNode> {
         let Some(mode) = service.get("network_mode") else { return Ok(service) };
-        let Some(name) = mode.text()?.strip_prefix("service:") else { return Ok(service) };
-        let other = self.service(name, mode)?;
-        match other.text_at("network_mode")?.is_some_and(|mode| mode.starts_with("service:")) {
+        let (name, other) = match mode.text()?.split_once(':') {
+            Some(("service", name)) => (name, self.service(name, mode)?),
+            Some(("container", name)) => {
+                let is_named = |it: &&YamlNode| it.peek("container_name").is_some_and(|own| own.text() == Ok(name));
+                let found = self.services.iter().copied().find(is_named);
+                (name, found.ok_or_else(|| mode.message(format!("no service has the container_name {name}")))?)
+            }
+            _ => return Ok(service),
+        };
+        match other.text_at("network_mode")?.is_some_and(|mode| mode.contains(':')) {
             true => {
                 Err(mode
                     .message(format!("{name} also shares another service's network; refer to that service directly")))

@@ -18,7 +18,7 @@ use std::{
 
 use serde_json::Value;
 
-pub use load::is_compose;
+pub use load::{is_compose, listed_files};
 
 /// How much of a project's directory one mount may bring into the cluster, where servers hold it in memory.
 pub const MOUNT_BYTES_MAX: usize = 8 << 20;
@@ -30,6 +30,7 @@ pub const MOUNT_FILES_MAX: usize = 1000;
 pub trait ComposeHost {
     fn variable(&self, name: &str) -> Option<String>;
     fn text(&self, path: &Path) -> Result<Option<String>, String>;
+    fn is_file(&self, path: &Path) -> bool;
     /// A file, or all files below a directory, in order. An error beyond `MOUNT_BYTES_MAX` or `MOUNT_FILES_MAX`.
     fn files(&self, path: &Path) -> Result<Option<Vec<ProjectFile>>, String>;
 }
@@ -52,12 +53,68 @@ pub struct ComposeProject<'a> {
     pub profiles: &'a [String],
     /// Files with variables, instead of `.env`.
     pub env_files: Vec<PathBuf>,
+    /// Whether images will be built.
+    pub builds: bool,
+    /// The apply set, if it is pruned. Services that have left the files are then obsolete.
+    pub pruned_set: Option<&'a str>,
+    /// What the namespace has of `LIVE_KINDS`, each with its `kind`. Volumes that exist stay as they are.
+    pub live: &'a [Value],
 }
+
+/// The kinds that a conversion wants to know of: API version, kind, plural, and whether those of projects are enough.
+pub const LIVE_KINDS: [(&str, &str, &str, bool); 10] = [
+    ("v1", "ConfigMap", "configmaps", true),
+    ("v1", "Secret", "secrets", true),
+    ("v1", "PersistentVolumeClaim", "persistentvolumeclaims", false),
+    ("networking.k8s.io/v1", "NetworkPolicy", "networkpolicies", true),
+    ("v1", "Service", "services", true),
+    ("networking.k8s.io/v1", "Ingress", "ingresses", true),
+    ("batch/v1", "Job", "jobs", true),
+    ("apps/v1", "DaemonSet", "daemonsets", true),
+    ("apps/v1", "Deployment", "deployments", true),
+    ("copepod.io/v1", "PushedImage", "pushedimages", false),
+];
+
+/// The annotation of a PVC whose files are still being copied into it.
+pub const SEEDING_ANNOTATION: &str = "compose.copepod.io/seeding";
 
 pub struct ConvertedProject {
     /// In an order in which they can be applied one by one.
     pub objects: Vec<ComposeObject>,
     pub warnings: Vec<ComposeMessage>,
+    pub steps: ComposeSteps,
+}
+
+/// What it takes to apply a project, besides its objects.
+#[derive(Default)]
+pub struct ComposeSteps {
+    pub builds: Vec<ComposeBuild>,
+    pub seeds: Vec<ComposeSeed>,
+    /// Live objects that services of the project once became, and no longer do.
+    pub obsolete: Vec<Value>,
+    /// Live workloads of services that are no longer in the files.
+    pub orphans: Vec<Value>,
+    /// Why the project must not be applied beside its orphans.
+    pub conflicts: Vec<String>,
+}
+
+/// An image to build.
+#[derive(PartialEq)]
+pub struct ComposeBuild {
+    pub image: String,
+    /// For `build` of Docker, Podman or Buildah, with the context last.
+    pub arguments: Vec<String>,
+    /// A Dockerfile for its standard input.
+    pub input: Option<String>,
+    pub architecture: Option<String>,
+}
+
+/// A directory to copy into a new PVC before any service uses it.
+pub struct ComposeSeed {
+    pub claim: String,
+    pub directory: PathBuf,
+    /// A pod that waits, with the PVC at `/seed/CLAIM`.
+    pub pod: Value,
 }
 
 /// An object, and the line that it comes from.
@@ -86,7 +143,7 @@ type Checked<T = ()> = Result<T, ComposeMessage>;
 pub fn convert(project: &ComposeProject, host: &dyn ComposeHost) -> Result<ConvertedProject, Vec<ComposeMessage>> {
     let model = load::load(project, host).map_err(|error| vec![error])?;
     unread_keys::refuse_unknown(&model.root)?;
-    let mut converted = convert::project(&model, host)?;
+    let mut converted = convert::project(&model, project, host)?;
     converted.warnings.extend(unread_keys::warnings(&model.root));
     converted.warnings.extend(model.warnings);
     converted.warnings.sort();

@@ -48,6 +48,18 @@ pub fn is_compose(text: &str) -> bool {
     })
 }
 
+/// The files that `COMPOSE_FILE` names for a directory, in its `.env` or, if it has a Compose file, in the environment.
+pub fn listed_files(directory: &Path, env_files: &[PathBuf], has_main_file: bool, host: &dyn ComposeHost) -> Vec<PathBuf> {
+    let mut loader = Loader { host, top: directory, warnings: Vec::new(), n_reads: 0 };
+    // A file that cannot be read is reported when the project is.
+    let variables = loader.variables(&YamlNode::default(), directory, env_files).unwrap_or_default();
+    let is_project = has_main_file || variables.contains_key("COMPOSE_FILE");
+    let file = ComposeFile { variables, ..ComposeFile::default() };
+    let separator = file.variable("COMPOSE_PATH_SEPARATOR", host).filter(|it| !it.is_empty()).unwrap_or(":".to_owned());
+    let listed = file.variable("COMPOSE_FILE", host).filter(|_| is_project).unwrap_or_default();
+    listed.split(&separator).filter(|name| !name.is_empty()).map(|name| directory.join(name)).collect()
+}
+
 pub fn load(project: &ComposeProject, host: &dyn ComposeHost) -> Checked<ComposeModel> {
     let mut loader = Loader { host, top: &project.directory, warnings: Vec::new(), n_reads: 0 };
     let file = |name: &str, variables: &BTreeMap<String, String>| {

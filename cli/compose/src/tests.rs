@@ -1,5 +1,7 @@
 //! Projects as short texts. A line `== NAME` begins another file; those named `override…` are laid over the first.
 
+mod applied;
+
 use std::collections::BTreeMap;
 
 use base64::{Engine, prelude::BASE64_STANDARD};
@@ -18,6 +20,10 @@ impl ComposeHost for Files<'_> {
         Ok(self.0.get(path).map(|text| text.to_string()))
     }
 
+    fn is_file(&self, path: &Path) -> bool {
+        self.0.contains_key(path)
+    }
+
     fn files(&self, top: &Path) -> Result<Option<Vec<ProjectFile>>, String> {
         let file = |(path, text): (&PathBuf, &&str)| {
             let path = path.strip_prefix(top).ok()?.display().to_string();
@@ -29,15 +35,27 @@ impl ComposeHost for Files<'_> {
 
 /// The objects by `Kind/name`, with `warnings` or `errors` beside them.
 fn converted(text: &str) -> Value {
+    converted_in(&[], text)
+}
+
+/// The same for a cluster with these objects, with the steps too.
+fn converted_in(live: &[Value], text: &str) -> Value {
+    let pruned_set = text.starts_with("# --prune").then_some("default:shop/compose.yaml");
     let text = format!("compose.yaml\n{text}");
     let mut files: Vec<(&str, &str)> = text.split("\n== ").map(|file| file.split_once('\n').unwrap()).collect();
     let host = Files(files.iter().map(|(name, text)| (Path::new("/shop").join(name), *text)).collect());
     files.retain(|(name, _)| *name == "compose.yaml" || name.starts_with("override"));
     let lines = |messages: &[ComposeMessage]| messages.iter().map(ToString::to_string).collect::<Value>();
-    match convert(&ComposeProject { files, directory: "/shop".into(), ..ComposeProject::default() }, &host) {
+    match convert(&ComposeProject { files, directory: "/shop".into(), live, pruned_set, builds: true, ..ComposeProject::default() }, &host) {
         Err(errors) => json!({"errors": lines(&errors)}),
         Ok(project) => {
-            let mut all = json!({"warnings": lines(&project.warnings)});
+            let ComposeSteps { builds, seeds, obsolete, orphans, conflicts } = project.steps;
+            let labels = |all: &[Value]| all.iter().map(|it| format!("{}/{}", it["kind"], it["metadata"]["name"]).replace('"', "")).collect::<Value>();
+            let mut all = json!({
+                "warnings": lines(&project.warnings), "obsolete": labels(&obsolete), "orphans": labels(&orphans), "conflicts": conflicts,
+                "builds": builds.iter().map(|it| format!("{} {}", it.image, it.arguments.join(" "))).collect::<Value>(),
+                "seeds": seeds.iter().map(|it| json!([it.directory.to_str(), it.pod])).collect::<Value>(),
+            });
             for ComposeObject { object, .. } in project.objects {
                 let key = format!("{}/{}", object["kind"], object["metadata"]["name"]).replace('"', "");
                 all[key] = object;
@@ -84,7 +102,7 @@ fn keys_become_fields_of_the_container() {
         ("command: [echo, '$$(date) $$$$']", "/args/1", json!("$$(date) $$$$")),
         ("entrypoint: [], command: run", "/command", json!(["run"])),
         (
-            "environment: {A: yes, B: 1.10}",
+            "environment: {A: yes, B: '1.10'}",
             "/env",
             json!([{"name": "A", "value": "yes"}, {"name": "B", "value": "1.10"}]),
         ),
@@ -153,7 +171,7 @@ services:
     assert_eq!(named(&all, "Service/").len(), 2);
     assert_eq!(
         all["warnings"],
-        json!(["override.yaml:2: volumes: /b is mounted from whichever node runs the pod (hostPath)"])
+        json!(["override.yaml:2: volumes: /b is a path of the pod's node (hostPath), and is not in backups"])
     );
 }
 
@@ -222,6 +240,11 @@ fn mistakes_are_named_with_their_lines() {
         ("volumes: ['data:/data']", "", ":2: volumes: data is not defined"),
         ("volumes: ['a_b:/a']", "volumes: {a_b: , a-b: }", ":3: a_b: this volume would share the PVC"),
         ("healthcheck: {test: a, interval: 5}", "", ":2: interval: expected a duration"),
+        ("volumes: ['a:/a']", "volumes: {a: {name: x_y}, b: {name: x-y}}", "would share the PVC x-y with b"),
+        ("x-copepod: {hots: a}", "", ":2: hots: unknown Compose key; did you mean host?"),
+        ("x-copepod: {host: 'https://a.test'}", "", ":2: host: expected a host name"),
+        ("x-copepod: {host: a.test}, expose: [1, 2]", "", ":2: x-copepod: port is missing"),
+        ("volumes: ['a:/a']", "volumes: {a: {x-copepod: {seed: ./none}}}", ":3: seed: directory /shop/none not found"),
         ("deploy: 3", "", ":2: deploy: expected a mapping"),
         ("mem_limit: '1,5g'", "", ":2: mem_limit: expected a size"),
         ("user: '${UNSET:?who}'", "", ":2: user: variable UNSET is required: who"),

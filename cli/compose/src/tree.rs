@@ -1,7 +1,7 @@
 //! The values of Compose files, with their places.
 //!
-//! Scalars stay text until somebody asks for a number or a flag: `EULA: yes` and `VERSION: 1.10` reach a container as
-//! they are written, and any value may come from a variable.
+//! Scalars stay text until somebody asks for a number or a flag: `EULA: yes` reaches a container as it is written, and
+//! any value may come from a variable.
 
 use std::{
     cell::Cell,
@@ -40,6 +40,8 @@ pub struct YamlNode {
     pub merge: MergeTag,
     /// Part of it comes from a variable, and so may be a password that was kept out of the file.
     pub is_interpolated: bool,
+    /// A scalar by itself, without quotes, tag or variables.
+    pub is_plain: bool,
     pub is_read: Cell<bool>,
 }
 
@@ -79,7 +81,7 @@ impl YamlNode {
 
     /// Another value at the same place.
     pub fn with(&self, key: &str, value: YamlValue) -> YamlNode {
-        YamlNode { key: key.into(), value, file: self.file.clone(), is_read: Cell::new(false), ..*self }
+        YamlNode { key: key.into(), value, file: self.file.clone(), is_plain: false, is_read: Cell::new(false), ..*self }
     }
 
     pub fn children(&self) -> &[YamlNode] {

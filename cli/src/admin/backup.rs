@@ -13,11 +13,13 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use copepod_api::Timestamp;
+use copepod_api::{Timestamp, compose};
 use copepod_backup::{BackupReport, ClaimSelector, ClusterLineage, LINEAGE_NAMESPACE};
 use copepod_base::{AtomicFile, Durability};
 use copepod_control_plane::BackupSummary;
 use k8s_openapi::api::core::v1::Namespace;
+use k8s_openapi::api::core::v1::Pod;
+use kube_core::params::ListParams;
 use tokio::runtime::Handle;
 
 use self::{
@@ -81,6 +83,11 @@ pub async fn run(mut backup: Backup, global: &Global) -> CliResult {
         None => {
             let selector = selector(backup.volumes.as_deref(), global)?;
             let client = connect(global).await?;
+            if selector.is_some() {
+                let of_compose = ListParams::default().labels(compose::SERVICE_LABEL);
+                let pods = client.api::<Pod>(global.namespace.as_deref()).list(of_compose).await.unwrap_or_default();
+                compose::left_out_of_backups(pods.into_iter()).iter().for_each(|line| eprintln!("warning: {line}"));
+            }
             blocking(move |runtime| back_up(&RemoteCluster { client, runtime }, &backup, selector.as_ref())).await
         }
     }

@@ -41,7 +41,7 @@ const COPY_POLL: Duration = Duration::from_millis(100);
 
 #[derive(Args)]
 pub struct ImagePushArgs {
-    /// Image name in Docker, Podman or this machine's store; a Docker or OCI archive; an OCI directory; or - for
+    /// Image name in Docker, Podman, Buildah or this machine's store; a Docker or OCI archive; an OCI directory; or - for
     /// standard input
     image: String,
     /// Name that pods use for the image [default: its current name]
@@ -55,6 +55,18 @@ pub struct ImagePushArgs {
     arch: Option<String>,
 }
 
+impl ImagePushArgs {
+    pub fn built(image: &str, from: ImageSource, architecture: String) -> ImagePushArgs {
+        ImagePushArgs { image: image.to_owned(), name: None, from: Some(from), arch: Some(architecture) }
+    }
+}
+
+/// The architecture of the node that would receive an image. Fails if the user may not push it.
+pub async fn node_architecture(client: &Client, namespace: &str, image: &str) -> CliResult<String> {
+    let node = Upload::of(client, namespace, image)?.begin(&[]).await?;
+    Ok(node["architecture"].as_str().unwrap_or(std::env::consts::ARCH).to_owned())
+}
+
 pub async fn run(client: &Client, namespace: &str, wanted: ImagePushArgs, local_store: PathBuf) -> CliResult {
     let directory = ImageStagingDirectory::create()?;
     let pushed = async {
@@ -62,10 +74,7 @@ pub async fn run(client: &Client, namespace: &str, wanted: ImagePushArgs, local_
         let guess = wanted.name.as_deref().unwrap_or(&wanted.image);
         let architecture = match wanted.arch {
             Some(architecture) => architecture,
-            None => {
-                let node = Upload::of(client, namespace, guess)?.begin(&[]).await?;
-                node["architecture"].as_str().unwrap_or(std::env::consts::ARCH).to_owned()
-            }
+            None => node_architecture(client, namespace, guess).await?,
         };
         let staging = Store::open(&directory.0).context(directory.0.display())?.for_architecture(&architecture);
         let lookup = ImageLookup { image: wanted.image, from: wanted.from, name: wanted.name, local_store, staging };

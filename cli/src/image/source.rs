@@ -1,4 +1,4 @@
-//! Where the image of a push comes from: a file, Docker, Podman, or the store of this machine.
+//! Where the image of a push comes from: a file, Docker, Podman, Buildah, or the store of this machine.
 
 use std::{
     fs,
@@ -17,6 +17,7 @@ use crate::error::{CliError, CliResult, ErrorContext};
 pub enum ImageSource {
     Docker,
     Podman,
+    Buildah,
     /// Images from `copepod image build` and `copepod image import`
     Store,
 }
@@ -79,6 +80,7 @@ impl ImageLookup {
             let found = match source {
                 ImageSource::Docker => self.saved_by("docker", &name)?,
                 ImageSource::Podman => self.saved_by("podman", &name)?,
+                ImageSource::Buildah => self.saved_by("buildah", &name)?,
                 ImageSource::Store => self.in_store(&wanted, &name),
             };
             match found {
@@ -106,7 +108,11 @@ impl ImageLookup {
         let complaints = self.staging.dir().join("complaints");
         let errors = fs::File::create(&complaints).context(complaints.display())?;
         let mut command = Command::new(program);
-        command.args(["save", &image]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(errors);
+        match program {
+            "buildah" => command.args(["push", "--quiet", &image, "docker-archive:/dev/stdout"]),
+            _ => command.args(["save", &image]),
+        };
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(errors);
         let mut child = match command.spawn() {
             Ok(child) => child,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {

@@ -8,13 +8,16 @@ use std::{
 };
 
 use clap::Args;
-use copepod_compose::{ComposeHost, ComposeObject, ComposeProject, MOUNT_BYTES_MAX, MOUNT_FILES_MAX, ProjectFile};
+use copepod_api::compose::PROJECT_LABEL;
+use copepod_compose::{ComposeHost, ComposeProject, ConvertedProject, LIVE_KINDS, MOUNT_BYTES_MAX, MOUNT_FILES_MAX, ProjectFile};
+use kube_core::params::ListParams;
+use serde_json::Value;
 
 use super::{
     download,
     sources::{self, ManifestText},
 };
-use crate::error::{CliError, ErrorContext};
+use crate::{client::Client, error::{CliError, CliResult, ErrorContext}};
 
 /// The names that Compose looks for in a directory, in its order.
 const MAIN_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
@@ -33,7 +36,7 @@ pub struct ComposeOptions {
 }
 
 /// The Compose file of a directory and its override; nothing if it has none.
-pub fn files_of(directory: &Path) -> Vec<PathBuf> {
+fn files_of(directory: &Path) -> Vec<PathBuf> {
     let first = |names: [String; 4]| names.iter().map(|name| directory.join(name)).find(|path| path.is_file());
     let is_compose = |path: &PathBuf| match (Machine { only: None }).text(path) {
         // What cannot be parsed is reported when it is read.
@@ -42,6 +45,29 @@ pub fn files_of(directory: &Path) -> Vec<PathBuf> {
     };
     let Some(main) = first(MAIN_FILES.map(str::to_owned)).filter(is_compose) else { return Vec::new() };
     [main].into_iter().chain(first(MAIN_FILES.map(|name| name.replace(".y", ".override.y")))).collect()
+}
+
+/// What a namespace has that matters to a conversion, and the plurals of what this user may not list.
+pub async fn live_objects(client: &Client, namespace: &str) -> CliResult<(Vec<Value>, Vec<&'static str>)> {
+    let list = |(version, kind, plural, of_projects): (&'static str, &'static str, &'static str, bool)| async move {
+        let (group, version) = version.split_once('/').unwrap_or(("", version));
+        let params = if of_projects { ListParams::default().labels(PROJECT_LABEL) } else { ListParams::default() };
+        client.custom_api([group, version, kind, plural], Some(namespace)).list(params).await
+    };
+    let (mut live, mut hidden) = (Vec::new(), Vec::new());
+    for ((version, kind, plural, _), listed) in LIVE_KINDS.into_iter().zip(futures::future::join_all(LIVE_KINDS.map(list)).await) {
+        match listed {
+            Ok(objects) => live.extend(objects.into_iter().map(|mut object| {
+                (object["apiVersion"], object["kind"]) = (version.into(), kind.into());
+                object
+            })),
+            // Only Copepod has them.
+            Err(_) if kind == "PushedImage" => (),
+            Err(error) if error.message.ends_with("(Forbidden)") => hidden.push(plural),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok((live, hidden))
 }
 
 /// Files override those before them, until the main file of another directory begins a project of its own.
@@ -53,8 +79,23 @@ pub fn projects(texts: &[ManifestText]) -> impl Iterator<Item = &[ManifestText]>
 }
 
 impl ComposeOptions {
-    /// The objects of one project, and its warnings.
-    pub fn convert(&self, texts: &[ManifestText]) -> Result<(Vec<ComposeObject>, Vec<String>), Vec<CliError>> {
+    /// The files of the project in a directory; nothing if it has none.
+    pub fn files_of(&self, directory: &Path) -> Vec<PathBuf> {
+        let usual = files_of(directory);
+        let listed = copepod_compose::listed_files(directory, &self.env_files, !usual.is_empty(), &Machine { only: None });
+        let files = if listed.is_empty() { usual } else { listed };
+        let entries = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
+        for path in entries.filter(|it| !files.is_empty() && it.extension().is_some_and(|end| end == "yaml" || end == "yml")) {
+            let text = (Machine { only: None }).text(&path).ok().flatten().unwrap_or_default();
+            if ["apiVersion:", "kind:", "metadata:"].iter().all(|key| text.lines().any(|line| line.starts_with(key))) {
+                eprintln!("warning: {} is not part of the Compose project; name it with another -f", path.display());
+            }
+        }
+        files
+    }
+
+    /// Converts one project for a namespace that has the `live` objects.
+    pub fn convert(&self, texts: &[ManifestText], builds: bool, pruned_set: Option<&str>, live: &[Value]) -> Result<ConvertedProject, Vec<CliError>> {
         let absolute =
             |path: &Path| Path::new(".").join(path).canonicalize().context(path.display()).map_err(|it| vec![it]);
         let first = Path::new(&texts[0].name);
@@ -64,12 +105,16 @@ impl ComposeOptions {
             name: self.project_name.as_deref(),
             profiles: &self.profiles,
             env_files: self.env_files.clone(),
+            builds,
+            pruned_set,
+            live,
         };
         let is_downloaded = texts.iter().any(|text| download::is_address(&text.name));
-        match copepod_compose::convert(&project, &Machine { only: is_downloaded.then_some(&self.env_files) }) {
-            Ok(converted) => Ok((converted.objects, converted.warnings.iter().map(ToString::to_string).collect())),
-            Err(errors) => Err(errors.iter().map(|error| CliError::new(error.to_string())).collect()),
+        if is_downloaded && builds {
+            return Err(vec![CliError::new("--build does not take a Compose file from a URL; download it first")]);
         }
+        let converted = copepod_compose::convert(&project, &Machine { only: is_downloaded.then_some(&self.env_files) });
+        converted.map_err(|errors| errors.iter().map(|error| CliError::new(error.to_string())).collect())
     }
 }
 
@@ -90,6 +135,10 @@ impl ComposeHost for Machine<'_> {
         }
         let text = sources::text(&path.display().to_string(), read(path, MOUNT_BYTES_MAX)?);
         text.map(|text| Some(text.text)).map_err(|error| error.message)
+    }
+
+    fn is_file(&self, path: &Path) -> bool {
+        self.only.is_none() && path.is_file()
     }
 
     fn files(&self, top: &Path) -> Result<Option<Vec<ProjectFile>>, String> {

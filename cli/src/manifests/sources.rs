@@ -10,7 +10,7 @@ use std::{
 use clap::Args;
 
 use super::{
-    compose::{self, ComposeOptions},
+    compose::ComposeOptions,
     download,
 };
 use crate::error::{CliError, CliResult, ErrorContext};
@@ -101,13 +101,12 @@ impl ManifestSources {
 
     fn read_path(&self, path: &Path, texts: &mut Vec<ManifestText>) -> CliResult {
         if !path.is_dir() {
-            texts.push(text(&path.display().to_string(), fs::read(path).context(path.display())?)?);
-            return Ok(());
+            return read_file(path, texts);
         }
         // What else lies in a Compose project belongs to its programs.
-        let project = compose::files_of(path);
+        let project = self.compose.files_of(path);
         if !project.is_empty() {
-            return project.iter().try_for_each(|file| self.read_path(file, texts));
+            return project.iter().try_for_each(|file| read_file(file, texts));
         }
         let entries = fs::read_dir(path).context(path.display())?;
         let mut entries = entries.collect::<Result<Vec<_>, _>>().context(path.display())?;
@@ -123,6 +122,11 @@ impl ManifestSources {
         }
         Ok(())
     }
+}
+
+fn read_file(path: &Path, texts: &mut Vec<ManifestText>) -> CliResult {
+    texts.push(text(&path.display().to_string(), fs::read(path).context(path.display())?)?);
+    Ok(())
 }
 
 /// A path that is the same in each checkout of a Git repository: from the repository's own directory on.

@@ -1,21 +1,26 @@
 //! `copepod apply`: server-side apply of whole directories, as one transaction where the server has them.
 
+mod addresses;
+mod seed;
 mod wait;
 
 use std::time::Duration;
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 
 use crate::{
     client::Client,
-    error::CliResult,
+    error::{CliError, CliResult},
+    image::builders::{self, ImageBuilder},
+    os::stop_on_signal,
     flags::duration,
-    manifests::{self, sources::ManifestSources},
+    manifests::{ManifestInput, advise_deletion, sources::ManifestSources},
     transactions::{ApplyOptions, Transactions, one_by_one},
 };
 
 #[derive(Args)]
-#[command(after_help = "Examples:\n  copepod apply -f app/ --prune --wait\n  copepod apply -f compose.yaml")]
+#[command(after_help = "Examples:\n  copepod apply -f app/ --prune --wait\n  copepod apply -f compose.yaml\n  copepod apply -f . --build")]
+#[command(group(ArgGroup::new("waits").args(["wait", "build"]).multiple(true)))]
 pub struct Apply {
     #[command(flatten)]
     sources: ManifestSources,
@@ -28,15 +33,51 @@ pub struct Apply {
     /// Wait until workloads are ready and Jobs are complete; fail early if they cannot be
     #[arg(long, conflicts_with = "dry_run")]
     wait: bool,
+    /// Build and push the images of a Compose file first, and then wait
+    #[arg(long, conflicts_with = "dry_run", help_heading = "Compose files")]
+    build: bool,
+    /// Program that builds images [default: the first that works]
+    #[arg(long, value_enum, env = "COPEPOD_BUILDER", help_heading = "Compose files")]
+    builder: Option<ImageBuilder>,
     /// Maximum time to wait
-    #[arg(long, value_name = "TIME", value_parser = duration, default_value = "10m", requires = "wait")]
+    #[arg(long, value_name = "TIME", value_parser = duration, default_value = "10m", requires = "waits")]
     timeout: Duration,
 }
 
 pub async fn run(apply: Apply, client: &Client, namespace: Option<&str>) -> CliResult {
     let client = &client.keeping_connections();
-    let manifests = manifests::read(&apply.sources, client, namespace).await?;
+    let mut input = ManifestInput::read(&apply.sources).await?;
+    input.pruned_set = apply.options.pruned_set(&apply.sources, namespace.unwrap_or(client.namespace()));
+    if !apply.build {
+        return send(&apply, input, client, namespace).await;
+    }
+    input.builds = true;
+    let work = async {
+        let scope = namespace.unwrap_or(client.namespace());
+        builders::build_and_push(client, scope, &input.images(client, scope).await?, apply.builder).await?;
+        send(&apply, input, client, namespace).await
+    };
+    // A push handles signals, which from then on end nothing by themselves.
+    stop_on_signal().run_until_cancelled(work).await.unwrap_or_else(|| Err(CliError::new("interrupted")))
+}
+
+async fn send(apply: &Apply, input: ManifestInput<'_>, client: &Client, namespace: Option<&str>) -> CliResult {
+    let (manifests, steps) = input.resolve(client, namespace).await?;
+    if !steps.conflicts.is_empty() {
+        return Err(CliError::new(steps.conflicts.join("\n")).hint("nothing was changed; pass --prune, or delete the old service first"));
+    }
     let transactions = Transactions::of(client, &manifests, &apply.sources, &apply.options, namespace).await?;
+    let transactions = transactions.map(|it| it.deleting(&steps.obsolete));
+    let relies = apply.build || manifests.iter().any(|it| it.json.contains(copepod_api::rollouts::AUTO_ROLLBACK));
+    if relies && !transactions.as_ref().is_some_and(Transactions::guards_releases) {
+        eprintln!("warning: this server neither rolls out a new push by itself nor rolls a release back; upgrade it, or use `copepod rollout`");
+    }
+    if !apply.dry_run && !steps.seeds.is_empty() {
+        if let Some(transactions) = &transactions {
+            transactions.check().await?;
+        }
+        seed::run(client, &manifests, &steps.seeds, apply.timeout).await?;
+    }
     let is_done = match transactions {
         Some(transactions) if apply.dry_run => transactions.dry_run().await?,
         Some(transactions) => transactions.apply().await?,
@@ -45,6 +86,11 @@ pub async fn run(apply: Apply, client: &Client, namespace: Option<&str>) -> CliR
     if !is_done {
         apply.options.check_without_transactions()?;
         one_by_one::run(client, &manifests, apply.options.force, apply.dry_run).await?;
+        steps.obsolete.iter().for_each(|object| advise_deletion(object, "is no longer in the Compose file"));
     }
-    if apply.wait { wait::until_ready(client, &manifests, apply.timeout).await } else { Ok(()) }
+    if !apply.wait && !apply.build {
+        return Ok(());
+    }
+    wait::until_ready(client, &manifests, apply.timeout).await?;
+    addresses::check(client, &manifests).await
 }

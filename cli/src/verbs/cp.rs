@@ -14,11 +14,8 @@ use tokio::sync::mpsc;
 use crate::{
     client::Client,
     error::{CliError, CliResult, ErrorContext},
-    streams::remote_command::{QUEUE, RemoteCommand, StreamInput},
+    streams::{remote_command::RemoteCommand, tar_upload::{self, ended}},
 };
-
-/// Size of the pieces that are sent.
-const PART_BYTES: usize = 32 << 10;
 
 /// Pieces of an archive that may wait to be unpacked.
 const PIECES_MAX: usize = 16;
@@ -111,24 +108,12 @@ async fn remote_is_directory(client: &Client, path: &str) -> CliResult<bool> {
 }
 
 async fn upload(client: &Client, path: &str, from: PathBuf, name: String) -> CliResult {
-    let about = from.display().to_string();
-    let is_directory = std::fs::metadata(&from).context(&about)?.is_dir();
-    let remote = RemoteCommand::open(client, path).await?;
-    let (said, to_say) = mpsc::channel(QUEUE);
-    let packing = std::thread::spawn(move || -> io::Result<()> {
-        let mut archive = tar::Builder::new(io::BufWriter::with_capacity(PART_BYTES, Sender(said.clone())));
-        archive.follow_symlinks(false);
-        match is_directory {
-            true => archive.append_dir_all(&name, &from)?,
-            false => archive.append_path_with_name(&from, &name)?,
-        }
-        archive.into_inner()?.flush()?;
-        said.blocking_send(StreamInput::StdinEnds).map_err(io::Error::other)
-    });
-    let mut errors = Vec::new();
-    let code = remote.forward(to_say, io::sink(), &mut errors).await?;
-    ended(code, &errors)?;
-    packing.join().map_err(|_| CliError::new("failed to create the archive"))?.context(about)
+    let is_directory = std::fs::metadata(&from).context(from.display())?.is_dir();
+    tar_upload::upload(client, path, &from.clone(), move |archive| match is_directory {
+        true => archive.append_dir_all(&name, &from),
+        false => archive.append_path_with_name(&from, &name),
+    })
+    .await
 }
 
 async fn download(client: &Client, path: &str, name: &str, to: PathBuf) -> CliResult {
@@ -143,16 +128,6 @@ async fn download(client: &Client, path: &str, name: &str, to: PathBuf) -> CliRe
     let unpacked = unpacking.join().map_err(|_| CliError::new("failed to extract the archive"))?;
     ended(code?, &errors)?;
     unpacked.context(about)
-}
-
-fn ended(code: i32, errors: &[u8]) -> CliResult {
-    match code {
-        0 => Ok(()),
-        code => Err(CliError::new(format!(
-            "tar failed in the container: {} (exit code {code})",
-            String::from_utf8_lossy(errors).trim()
-        ))),
-    }
 }
 
 /// Unpacks the entries below `name` to `to`, or into it if it is a directory. The container's archive is not trusted:
@@ -184,19 +159,6 @@ fn unpack(archive: impl Read, name: &str, to: &Path) -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-struct Sender(mpsc::Sender<StreamInput>);
-
-impl Write for Sender {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.blocking_send(StreamInput::Stdin(Bytes::copy_from_slice(bytes))).map_err(io::Error::other)?;
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
 }
 
 struct Pieces(std::sync::mpsc::SyncSender<Bytes>);

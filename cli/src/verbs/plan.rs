@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use crate::{
     client::Client,
     error::{CliResult, refused},
-    manifests::{self, ObjectManifest, sources::ManifestSources},
     output::text,
+    manifests::{ManifestInput, ObjectManifest, sources::ManifestSources},
     transactions::{
         ApplyOptions, CheckedParts, MANAGER, Transactions, forecast, kinds_of, one_by_one, print_warnings,
         volumes::DeletedVolumes,
@@ -47,8 +47,12 @@ pub async fn run(plan: PlanArgs, client: &Client, namespace: Option<&str>) -> Cl
         print(&plan, forecast, &DeletedVolumes::of_objects(client, &objects).await, &[]);
         return Ok(());
     }
-    let manifests = manifests::read(&plan.sources, client, namespace).await?;
+    let mut input = ManifestInput::read(&plan.sources).await?;
+    input.pruned_set = plan.options.pruned_set(&plan.sources, namespace.unwrap_or(client.namespace()));
+    let (manifests, steps) = input.resolve(client, namespace).await?;
+    steps.conflicts.iter().for_each(|conflict| eprintln!("warning: apply would fail: {conflict}"));
     let transactions = Transactions::of(client, &manifests, &plan.sources, &plan.options, namespace).await?;
+    let transactions = transactions.map(|it| it.deleting(&steps.obsolete));
     let checked = match &transactions {
         Some(transactions) => transactions.check().await?,
         None => None,

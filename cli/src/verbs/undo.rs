@@ -5,6 +5,7 @@ use std::io::IsTerminal;
 use clap::Args;
 use copepod_api::Status;
 use copepod_registry::split_refusals;
+use k8s_openapi::api::authentication::v1::SelfSubjectReview;
 use serde_json::{Value, json};
 
 use crate::{
@@ -18,10 +19,11 @@ use crate::{
 };
 
 #[derive(Args)]
-#[command(after_help = "Examples:\n  copepod history deployment/web\n  copepod undo 1234 --dry-run")]
+#[command(after_help = "Examples:\n  copepod history deployment/web\n  copepod undo 1234 --dry-run\n  copepod undo last")]
 pub struct UndoArgs {
-    /// Transaction number, from `copepod history`
-    transaction: u64,
+    /// Transaction number, from `copepod history`, or `last` for your newest change in the namespace that is not undone
+    #[arg(value_parser = number_or_last)]
+    transaction: UndoTarget,
     /// Do not ask for confirmation
     #[arg(long, short)]
     yes: bool,
@@ -30,9 +32,53 @@ pub struct UndoArgs {
     dry_run: bool,
 }
 
+#[derive(Clone)]
+enum UndoTarget {
+    Number(u64),
+    Last,
+}
+
+/// How far back `last` looks.
+const TRANSACTIONS_MAX: usize = 500;
+
+fn number_or_last(text: &str) -> Result<UndoTarget, &'static str> {
+    let last = (text == "last").then_some(UndoTarget::Last);
+    text.parse().ok().map(UndoTarget::Number).or(last).ok_or("expected a transaction number or `last`")
+}
+
+async fn last(client: &Client, namespace: &str) -> CliResult<u64> {
+    let review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"});
+    let review = client.api::<SelfSubjectReview>(None).create(&review, false).await??;
+    let user = &review["status"]["userInfo"]["username"];
+    let answer = client.post("/copepod/v1/history", &json!({"namespace": namespace, "limit": TRANSACTIONS_MAX})).await?;
+    newest_in_effect(list(&answer.map_err(|status| unanswered(&status))?["transactions"]), user).ok_or_else(|| {
+        CliError::new(format!("{} has made no recent change in namespace {namespace}", printable(user)))
+            .hint("`copepod history` lists everybody's, with their numbers")
+    })
+}
+
+/// `transactions` begin with the newest. An undo that was undone has no effect.
+fn newest_in_effect(transactions: &[Value], user: &Value) -> Option<u64> {
+    let mut undone = Vec::new();
+    for txn in transactions {
+        let number = txn["transaction"].as_u64()?;
+        match txn["by"].as_str().and_then(|by| by.strip_prefix("undo ")?.parse().ok()) {
+            _ if undone.contains(&number) => (),
+            Some(earlier) => undone.push(earlier),
+            None if txn["user"] == *user => return Some(number),
+            None => (),
+        }
+    }
+    None
+}
+
 pub async fn run(undo: UndoArgs, client: &Client, namespace: &str) -> CliResult {
     let client = &client.keeping_connections();
-    let steps = client.post("/copepod/v1/undo", &json!({"transaction": undo.transaction})).await?;
+    let transaction = match undo.transaction {
+        UndoTarget::Number(number) => number,
+        UndoTarget::Last => last(client, namespace).await?,
+    };
+    let steps = client.post("/copepod/v1/undo", &json!({"transaction": transaction})).await?;
     let steps = steps.map_err(|status| match status.code() {
         409 => CliError::new(status.message())
             .hint("nothing was changed; undo the later transactions first, the newest first"),
@@ -108,4 +154,16 @@ fn confirm() -> CliResult {
         return Err(declined.hint("standard input is not a terminal; pass --yes to confirm"));
     }
     if terminal::confirm("undo it?")? { Ok(()) } else { Err(declined) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn last_is_the_newest_own_change_that_is_still_in_effect() {
+        let all = [(5, "ada", "undo 4"), (4, "ada", "undo 3"), (3, "ada", "apply"), (2, "bob", "apply"), (1, "ada", "")];
+        let all = all.map(|(number, user, by)| json!({"transaction": number, "user": user, "by": by}));
+        assert_eq!([0, 1, 2, 3].map(|n| newest_in_effect(&all[n..], &json!("ada"))), [3, 1, 3, 1].map(Some));
+    }
 }

@@ -41,6 +41,14 @@ pub async fn run(why: Why, client: &Client, namespace: &str) -> CliResult {
         let jobs = RestMapper::new(client).kind_for("jobs").await?;
         teller.tell_of(jobs, text(&job["metadata"]["name"]), &job).await?;
     }
+    for service in teller.services_without_ports(&object).await {
+        is_silent = false;
+        let (services, name) = (RestMapper::new(client).kind_for("services").await?, text(&service["metadata"]["name"]));
+        println!("its Service {name} cannot publish its ports");
+        if teller.tell_reasons(services, name).await?.is_empty() {
+            teller.tell_events(&service).await?;
+        }
+    }
     if is_silent {
         say!("{} is not waiting for anything known to the control plane", label(kind, &name));
     }
@@ -170,6 +178,18 @@ impl Teller<'_> {
             tell_with_hints(&messages);
         }
         Ok(!messages.is_empty())
+    }
+
+    /// The Services of a workload that wait for a port or an address.
+    async fn services_without_ports(&self, workload: &Value) -> Vec<Value> {
+        let labels = &workload["spec"]["template"]["metadata"]["labels"];
+        if !labels.is_object() {
+            return Vec::new();
+        }
+        let selects = |service: &Value| service["spec"]["selector"].as_object().is_some_and(|all| all.iter().all(|(key, it)| labels[key] == *it));
+        let waits = |service: &Value| crate::workloads::condition(service, copepod_api::port_claims::PORTS_REQUESTED).is_some();
+        let services = self.client.api::<k8s_openapi::api::core::v1::Service>(self.namespace).all().await.unwrap_or_default();
+        services.into_iter().filter(|service| selects(service) && waits(service)).collect()
     }
 
     /// The Job that a CronJob has made last.

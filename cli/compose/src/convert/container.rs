@@ -72,14 +72,15 @@ fn image(project: &mut Project, service: &YamlNode) -> Checked<Value> {
     if !image.bytes().all(|byte| byte.is_ascii_graphic()) || image.ends_with(':') || image.starts_with('/') {
         return Err(service.require("image")?.expected("an image name"));
     }
-    if let Some(build) = service.get("build") {
-        build.dismiss();
-        project.warn(
-            build,
-            format!("Copepod does not build images; build {image}, then run `copepod image push {image}`"),
-        );
-    }
+    super::build::add(project, service, &image)?;
     Ok(json!({"image": image, "imagePullPolicy": policy}))
+}
+
+/// After how many seconds Docker calls a container unhealthy that never passes its check.
+pub(super) fn unhealthy_after(service: &YamlNode) -> Checked<Option<u64>> {
+    let Some(probe) = probe(service)? else { return Ok(None) };
+    let [period, retries] = ["periodSeconds", "failureThreshold"].map(|field| probe[field].as_u64().unwrap_or(0));
+    Ok(Some(service.seconds_at("healthcheck.start_period")?.unwrap_or(0).saturating_add(period.saturating_mul(retries))))
 }
 
 /// A readiness probe and no liveness probe, as Compose does not restart unhealthy containers.

@@ -5,48 +5,45 @@ use std::path::Path;
 use copepod_api::compose::POPULATE_ANNOTATION;
 use serde_json::{Value, json};
 
-use super::{Pod, Project, dns_label, files, is_external, list, push, resources, short_hash};
+use super::{Pod, Project, binds, claims, dns_label, files, is_external, list, push, resources, short_hash};
 use crate::{Checked, tree::YamlNode};
-
-/// Claims have to name a size, which volumes of the class `local` do not enforce.
-const CLAIM_SIZE: &str = "1Gi";
 
 /// Options of the short syntax that only matter on desktops, or say what holds anyway.
 const NEUTRAL_OPTIONS: &[&str] = &["rw", "z", "Z", "cached", "delegated", "consistent", "private", "rprivate"];
 
-/// Files that keep an empty directory in a repository.
-const PLACEHOLDERS: &[&str] = &[".gitkeep", ".gitignore", ".keep"];
-
 /// An item of `volumes`, in either syntax.
-struct Mount<'a> {
-    at: &'a YamlNode,
-    kind: &'a str,
-    source: &'a str,
+pub(super) struct Mount<'a> {
+    pub at: &'a YamlNode,
+    pub kind: &'a str,
+    pub source: &'a str,
+    /// Its `x-copepod`.
+    pub extension: Option<&'a YamlNode>,
     /// A `volumeMount` without its name.
-    fields: Value,
+    pub fields: Value,
     is_populated: bool,
 }
 
-pub(super) fn add(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> Checked {
+pub(super) fn add<'a>(project: &mut Project<'a>, pod: &mut Pod, service: &'a YamlNode) -> Checked {
     for from in service.items("volumes_from")? {
         let (name, access) = from.text()?.split_once(':').unwrap_or((from.text()?, "rw"));
         let other = project.service(name, from)?;
         for item in other.items("volumes")? {
-            let mut mount = parse(item)?;
+            let mut mount = resolve(project, item)?;
             mount.option(access)?;
             add_volume(project, pod, other, mount)?;
         }
     }
     for item in service.items("volumes")? {
-        add_volume(project, pod, service, parse(item)?)?;
+        let mount = resolve(project, item)?;
+        add_volume(project, pod, service, mount)?;
     }
     for item in service.items("tmpfs")? {
         let (path, options) = item.text()?.split_once(':').unwrap_or((item.text()?, ""));
         let size = options.split(',').find_map(|option| option.strip_prefix("size="));
-        attach(pod, memory(item, size)?, target(item, path)?);
+        attach(pod, memory(project, item, size)?, target(item, path)?);
     }
     if let Some(size) = service.get("shm_size") {
-        attach(pod, memory(size, Some(size.text()?))?, json!({"mountPath": "/dev/shm"}));
+        attach(pod, memory(project, size, Some(size.text()?))?, json!({"mountPath": "/dev/shm"}));
     }
     files::add_configs_and_secrets(project, pod, service)?;
     files::add_mount_points(pod);
@@ -61,7 +58,11 @@ fn parse(at: &YamlNode) -> Checked<Mount<'_>> {
         if source.is_empty() && ["bind", "image"].contains(&kind) {
             return Err(at.message("source is missing"));
         }
-        let mut mount = Mount { at, kind, source, fields, is_populated: !at.flag("volume.nocopy", false)? };
+        let extension = at.get("x-copepod");
+        if extension.is_some() && kind != "bind" {
+            return Err(at.message("x-copepod is for binds; for a named volume, set it in the top-level `volumes`"));
+        }
+        let mut mount = Mount { at, kind, source, extension, fields, is_populated: !at.flag("volume.nocopy", false)? };
         mount.option(if at.flag("read_only", false)? { "ro" } else { "rw" })?;
         for key in ["bind.propagation", "bind.selinux", "consistency"] {
             mount.option(at.text_at(key)?.unwrap_or("rw"))?;
@@ -78,7 +79,7 @@ fn parse(at: &YamlNode) -> Checked<Mount<'_>> {
         _ => return Err(at.expected("SOURCE:TARGET or SOURCE:TARGET:OPTIONS")),
     };
     let kind = if source.starts_with(['.', '/', '~']) { "bind" } else { "volume" };
-    let mut mount = Mount { at, kind, source, fields: target(at, path)?, is_populated: true };
+    let mut mount = Mount { at, kind, source, extension: None, fields: target(at, path)?, is_populated: true };
     options.split(',').try_for_each(|option| mount.option(option))?;
     Ok(mount)
 }
@@ -100,7 +101,7 @@ impl Mount<'_> {
         Ok(())
     }
 
-    fn is_writable(&self) -> bool {
+    pub fn is_writable(&self) -> bool {
         self.fields["readOnly"] != true
     }
 }
@@ -116,8 +117,8 @@ fn target(at: &YamlNode, path: &str) -> Checked<Value> {
 fn add_volume(project: &mut Project, pod: &mut Pod, owner: &YamlNode, mount: Mount) -> Checked {
     let at = mount.at;
     let source = match mount.kind {
-        "bind" => return add_bind(project, pod, mount),
-        "tmpfs" => memory(at, at.text_at("tmpfs.size")?)?,
+        "bind" => return binds::add(project, pod, mount),
+        "tmpfs" => memory(project, at, at.text_at("tmpfs.size")?)?,
         "image" => json!({"image": {"reference": mount.source}}),
         _ if mount.source.is_empty() => anonymous(project, owner, &mount)?,
         _ => named(project, project.definition("volumes", mount.source, at)?)?,
@@ -137,7 +138,7 @@ fn anonymous(project: &mut Project, owner: &YamlNode, mount: &Mount) -> Checked<
         return Ok(json!({"emptyDir": {}}));
     }
     let path = mount.fields["mountPath"].as_str().unwrap_or_default();
-    claim(project, mount.at, &name_for_path(project, &format!("{}{path}", owner.key)))
+    claims::add(project, mount.at, &name_for_path(project, &format!("{}{path}", owner.key)), None, None)
 }
 
 fn named(project: &mut Project, volume: &YamlNode) -> Checked<Value> {
@@ -149,83 +150,72 @@ fn named(project: &mut Project, volume: &YamlNode) -> Checked<Value> {
     if volume.text_at("driver")?.is_some_and(|driver| driver != "local") {
         return Err(elsewhere(volume.require("driver")?));
     }
-    let Some(driver) = volume.get("driver_opts") else {
-        let mut others = project.model.root.require("volumes")?.children().iter().filter(|it| it.key != volume.key);
-        if let Some(other) = others.find(|it| volume.peek("name").is_none() && project.prefixed(&it.key) == name) {
+    let Some(driver) = driver_options(volume) else {
+        let claim_of = |it: &YamlNode| match it.peek("name").and_then(|name| name.text().ok()) {
+            Some(name) => (dns_label(name), name.to_owned()),
+            None => (project.prefixed(&it.key), format!("{}_{}", project.model.name, it.key)),
+        };
+        let shares = |it: &&YamlNode| {
+            let (own, other) = (claim_of(volume), claim_of(it));
+            own.0 == other.0 && own.1 != other.1 && it.peek("external").is_none()
+        };
+        if let Some(other) = project.model.root.require("volumes")?.children().iter().find(shares) {
             return Err(volume
                 .message(format!("this volume would share the PVC {name} with {}; rename one of them", other.key)));
         }
-        return claim(project, volume, &name);
+        let seed = volume.get("x-copepod.seed").map(|seed| claims::seed_directory(project, &name, seed)).transpose()?;
+        return claims::add(project, volume, &name, volume.get("x-copepod"), seed);
     };
     let options = driver.text_at("o")?.unwrap_or_default();
     let option = |name: &str| options.split(',').find_map(|option| option.strip_prefix(name));
     let device = driver.text_at("device")?.unwrap_or_default();
     match (driver.text_at("type")?, device.split_once(':')) {
-        (Some("tmpfs"), _) => memory(driver, option("size=")),
+        _ if volume.peek("x-copepod").is_some() => Err(volume.message("x-copepod cannot be combined with driver_opts")),
+        (Some("tmpfs"), _) => memory(project, driver, option("size=")),
         (Some("nfs" | "nfs4"), Some((server, path))) => {
+            let is_lost = |it: &&str| !["", "ro", "rw"].contains(it) && !it.starts_with("addr=");
+            if let lost @ [_, ..] = &options.split(',').filter(is_lost).collect::<Vec<_>>()[..] {
+                let advice = "to keep them, create a PV with mountOptions and use its PVC with `external: true`";
+                project.warn(driver, format!("the NFS options {} are ignored; {advice}", lost.join(",")));
+            }
             let (server, is_read_only) = (option("addr=").unwrap_or(server), option("ro") == Some(""));
             Ok(json!({"nfs": {"server": server, "path": path, "readOnly": is_read_only}}))
         }
-        _ if option("bind").is_some() && device.starts_with('/') => Ok(of_node(project, driver, Path::new(device))),
+        _ if option("bind").is_some() && device.starts_with('/') => Ok(binds::of_node(project, driver, Path::new(device))),
         _ => Err(elsewhere(driver)),
     }
 }
 
-/// The project's directory is not on the nodes. What is in it is copied; a place for data becomes a claim.
-fn add_bind(project: &mut Project, pod: &mut Pod, mount: Mount) -> Checked {
-    let (at, written) = (mount.at, mount.source);
-    let (path, top) = (at.resolve(written, project.host)?, &at.file.directory);
-    // `${PWD}/data` is in the project, too.
-    let source = if written.starts_with('/') && !(path.starts_with(top) && top.parent().is_some()) {
-        of_node(project, at, &path)
-    } else {
-        let below = path.strip_prefix(&project.model.directory).ok().and_then(Path::to_str);
-        let name = name_for_path(project, below.unwrap_or(written));
-        let advice = "add it to the image, or use a named volume or an absolute path on the nodes";
-        let found = project.host.files(&path).map_err(|why| at.message(format!("{why}: {advice}")))?;
-        if found.is_none() && !(mount.is_writable() && at.flag("bind.create_host_path", true)?) {
-            project.warn(at, format!("{written} does not exist"));
+fn driver_options(volume: &YamlNode) -> Option<&YamlNode> {
+    volume.get("driver_opts").filter(|options| !options.is_map() || !options.children().is_empty())
+}
+
+/// As `parse`. A named volume that binds a relative path is that bind.
+pub(super) fn resolve<'a>(project: &Project<'a>, at: &'a YamlNode) -> Checked<Mount<'a>> {
+    let mount = parse(at)?;
+    let volume = project.definition("volumes", mount.source, at).ok().filter(|_| mount.kind == "volume");
+    let Some((volume, driver)) = volume.and_then(|it| Some((it, driver_options(it)?))) else { return Ok(mount) };
+    let is_bind = driver.text_at("o")?.is_some_and(|options| options.split(',').any(|option| option == "bind"));
+    match driver.text_at("device")?.filter(|device| is_bind && !device.starts_with('/')) {
+        Some(source) => {
+            ["driver", "name", "driver_opts"].iter().filter_map(|key| volume.peek(key)).for_each(YamlNode::dismiss);
+            Ok(Mount { kind: "bind", source, extension: volume.get("x-copepod"), ..mount })
         }
-        let found = found.unwrap_or_default();
-        if found.iter().any(|file| !PLACEHOLDERS.contains(&file.path.as_str())) {
-            if mount.is_writable() {
-                project.warn(
-                    at,
-                    format!("the container gets a read-only copy of {written}; add :ro to silence this warning"),
-                );
-            }
-            return files::add_copy(project, pod, at, &name, found, mount.fields);
-        }
-        project.warn(at, format!("data written to {written} is stored in the cluster, in the PVC {name}"));
-        claim(project, at, &name)?
-    };
-    pod.is_exclusive |= mount.is_writable();
-    attach(pod, source, mount.fields);
-    Ok(())
+        None => Ok(mount),
+    }
 }
 
 /// The hash keeps `./db/data` apart from `./db-data` and from a volume `db_data`.
-fn name_for_path(project: &Project, path: &str) -> String {
+pub(super) fn name_for_path(project: &Project, path: &str) -> String {
     project.prefixed(&format!("{}-{}", dns_label(path), &short_hash(path.as_bytes())[..4]))
 }
 
-fn of_node(project: &mut Project, at: &YamlNode, path: &Path) -> Value {
-    let shown = path.display();
-    match path.ends_with("docker.sock") {
-        true => project.warn(at, format!("pods do not run under Docker, so {shown} does not show them")),
-        false => project.warn(at, format!("{shown} is mounted from whichever node runs the pod (hostPath)")),
-    }
-    json!({"hostPath": {"path": shown.to_string()}})
-}
-
-fn claim(project: &mut Project, at: &YamlNode, name: &str) -> Checked<Value> {
-    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": CLAIM_SIZE}}});
-    project.add(at, "PersistentVolumeClaim", name, json!({"spec": spec}))?;
-    Ok(json!({"persistentVolumeClaim": {"claimName": name}}))
-}
-
-fn memory(at: &YamlNode, size: Option<&str>) -> Checked<Value> {
+fn memory(project: &mut Project, at: &YamlNode, size: Option<&str>) -> Checked<Value> {
     let mut source = json!({"emptyDir": {"medium": "Memory"}});
+    if size.is_some_and(|size| size.ends_with('%')) {
+        project.warn(at, "a size in percent is ignored; the files count towards the service's memory limit");
+        return Ok(source);
+    }
     if let Some(bytes @ 1..) = size.map(|size| resources::bytes(at, size)).transpose()? {
         source["emptyDir"]["sizeLimit"] = json!(resources::quantity(bytes));
     }

@@ -2,14 +2,21 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
+use copepod_api::validation::names;
 use serde_json::{Value, json};
 
-use super::{Pod, Project, dns_label, is_external, push};
+use super::{NAME_MAX, Pod, Project, dns_label, is_external, push};
 use crate::{Checked, tree::YamlNode};
 
 /// Labels of pods: the networks that they are in, and their further names, which several services may share.
 const NETWORK_LABEL_PREFIX: &str = "network.compose.copepod.io/";
 const ALIAS_LABEL_PREFIX: &str = "alias.compose.copepod.io/";
+
+/// The length of a further name, which leaves room for the namespace and the cluster's domain behind it.
+const WRITTEN_NAME_MAX: usize = 128;
+
+/// The kernel's limit.
+const HOSTNAME_MAX: usize = 64;
 
 struct Network {
     name: String,
@@ -38,8 +45,12 @@ pub(super) fn add_names(project: &mut Project, pod: &mut Pod, service: &YamlNode
     }
     for (at, written) in names.into_iter().filter(|(_, name)| !name.is_empty()) {
         let name = dns_label(written);
-        if !name.eq_ignore_ascii_case(written) {
-            project.warn(at, format!("{written} is not a valid Service name; other services reach it as {name}"));
+        match name.eq_ignore_ascii_case(written) {
+            true => (),
+            false if is_dns_name(written) => {
+                project.written_names.entry(name.clone()).or_default().insert(written.to_ascii_lowercase());
+            }
+            false => project.warn(at, format!("{written} is not a valid DNS name; other services reach it as {name}")),
         }
         let mut selector = project.selector(&pod.name);
         if name != pod.name {
@@ -52,6 +63,16 @@ pub(super) fn add_names(project: &mut Project, pod: &mut Pod, service: &YamlNode
         project.add(at, "Service", &name, json!({"spec": spec}))?;
     }
     Ok(())
+}
+
+fn is_dns_name(name: &str) -> bool {
+    let is_plain = |label: &str| label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+    name.len() <= WRITTEN_NAME_MAX && name.split('.').all(|label| (1..=NAME_MAX).contains(&label.len()) && is_plain(label))
+}
+
+/// Whether a service can be reached from its own networks only.
+pub(super) fn is_isolated(project: &Project, service: &YamlNode) -> Checked<bool> {
+    Ok(networks_of(project, service)?.iter().all(|network| network.is_internal))
 }
 
 /// `open` are the pod's published ports.
@@ -117,6 +138,10 @@ fn add_resolver(project: &mut Project, pod: &mut Pod) -> Checked {
     let service = pod.service;
     if let Some(name) = service.text_at("hostname")? {
         pod.spec["hostname"] = json!(dns_label(name));
+        let is_own = service.text_at("network_mode")? != Some("host");
+        if is_own && name.contains('.') && name.len() <= HOSTNAME_MAX && names::dns_subdomain(name).is_ok() {
+            pod.spec["hostnameOverride"] = json!(name);
+        }
     }
     for server in service.items("dns")? {
         project.warn(server, "this DNS server is used only if cluster DNS does not respond");

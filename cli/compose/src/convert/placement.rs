@@ -12,14 +12,12 @@ const ARCHITECTURE: &str = "kubernetes.io/arch";
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 
 /// The label of pods that are connected by the claims that they share.
-const VOLUMES_LABEL: &str = "compose.copepod.io/volumes";
+pub(super) const VOLUMES_LABEL: &str = "compose.copepod.io/volumes";
 
 pub(super) fn add(project: &mut Project, pod: &mut Pod) -> Checked {
     let service = pod.service;
-    // WebAssembly runs on every architecture, by the service's `runtime`.
-    let platform = service.text_at("platform")?.filter(|platform| !platform.starts_with("wasi"));
-    if let Some(architecture) = platform.and_then(|platform| platform.split('/').nth(1)) {
-        pod.spec["nodeSelector"][ARCHITECTURE] = json!(go_architecture(architecture));
+    if let Some(architecture) = architecture(service)? {
+        pod.spec["nodeSelector"][ARCHITECTURE] = json!(architecture);
     }
     let mut expressions = Vec::new();
     for item in service.items("deploy.placement.constraints")? {
@@ -50,6 +48,12 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod) -> Checked {
         None => (),
     }
     Ok(())
+}
+
+pub(super) fn architecture(service: &YamlNode) -> Checked<Option<&str>> {
+    // WebAssembly runs on every architecture, by the service's `runtime`.
+    let platform = service.text_at("platform")?.filter(|platform| !platform.starts_with("wasi"));
+    Ok(platform.and_then(|platform| platform.split('/').nth(1)).map(go_architecture))
 }
 
 /// `None` for what only nodes of a swarm have, such as a role.

@@ -4,11 +4,14 @@ use std::{net::IpAddr, ops::RangeInclusive};
 
 use serde_json::{Value, json};
 
-use super::{Pod, Project, dns_label, push};
+use super::{Pod, Project, dns_label, list, push};
 use crate::{Checked, tree::YamlNode};
 
 /// Each port of a range is an entry of a Service, and of every node's tables.
 const RANGE_MAX: usize = 1024;
+
+/// How many ports the Service with the name of a Compose service lists. The others are reached all the same.
+const EXPOSED_MAX: usize = 100;
 
 /// An item of `ports`, in either syntax.
 struct Mapping {
@@ -25,8 +28,7 @@ struct Mapping {
 /// Returns the ports of the pod that are open to everybody, as network policies name them.
 pub(super) fn add<'a>(project: &mut Project<'a>, pod: &mut Pod<'a>) -> Checked<Value> {
     let service = pod.service;
-    // All ports of a pod can be reached anyway.
-    service.texts("expose")?;
+    expose(project, pod)?;
     let (mut open, mut balanced, mut any) = (Value::Null, Value::Null, Value::Null);
     if service.text_at("network_mode")? == Some("host") {
         return Ok(open);
@@ -69,6 +71,26 @@ pub(super) fn add<'a>(project: &mut Project<'a>, pod: &mut Pod<'a>) -> Checked<V
         }
     }
     Ok(open)
+}
+
+/// Lists `expose` and the inner side of `ports` in the pod's Service, so that Ingresses and routes can name them.
+fn expose<'a>(project: &mut Project<'a>, pod: &Pod<'a>) -> Checked {
+    let (mut ports, mut items) = (Value::Null, Vec::new());
+    for member in project.members(pod.service) {
+        items.extend(member.items("expose")?);
+    }
+    items.extend(pod.service.peek("ports").into_iter().flat_map(YamlNode::children));
+    for Mapping { targets, protocol, .. } in items.into_iter().filter_map(|item| parse(item).ok()) {
+        if list(&ports).len() + targets.len() <= EXPOSED_MAX {
+            targets.for_each(|port| push(&mut ports, exposed(port.into(), &protocol)));
+        }
+    }
+    project.exposed.insert(pod.name.clone(), ports);
+    Ok(())
+}
+
+pub(super) fn exposed(port: u64, protocol: &str) -> Value {
+    json!({"name": format!("{}-{port}", protocol.to_lowercase()), "port": port, "protocol": protocol})
 }
 
 fn parse(item: &YamlNode) -> Checked<Mapping> {

@@ -1,6 +1,6 @@
 //! Who a container runs as, what it may do, and what it shares with its node.
 
-use copepod_api::{compose::USER_ANNOTATION_PREFIX, pod::sysctl::SAFE_SYSCTLS};
+use copepod_api::{compose::{GROUPS_ANNOTATION_PREFIX, USER_ANNOTATION_PREFIX}, pod::sysctl::SAFE_SYSCTLS};
 use serde_json::json;
 
 use super::{Pod, Project, dns_label, push};
@@ -58,8 +58,11 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> C
 
 fn user(pod: &mut Pod, service: &YamlNode) -> Checked {
     for group in service.items("group_add")? {
-        let group = group.number().map_err(|_| group.expected("a numeric group ID"))?;
-        push(&mut pod.spec["securityContext"]["supplementalGroups"], json!(group));
+        match (group.number(), group.text()?) {
+            (Ok(id), _) => push(&mut pod.spec["securityContext"]["supplementalGroups"], json!(id)),
+            (Err(_), name) if name.is_empty() || name.contains(',') => return Err(group.expected("a group")),
+            (Err(_), name) => pod.annotate(&format!("{GROUPS_ANNOTATION_PREFIX}{}", dns_label(&service.key)), name),
+        }
     }
     // `${UID}:${GID}` without these variables names nobody.
     let Some(user) = service.text_at("user")?.filter(|user| *user != ":") else { return Ok(()) };

@@ -1,9 +1,10 @@
 //! What keeps a pod running: a Deployment, a DaemonSet, or a Job.
 
+use copepod_api::{pushed_images, rollouts::{AUTO_ROLLBACK, MAX_UNREADY, WATCH_SECONDS}};
 use serde_json::{Value, json};
 use sha2::Digest;
 
-use super::{Pod, Project, dependencies, dns_label, environment, short_hash};
+use super::{Pod, Project, container, dependencies, dns_label, environment, list, short_hash};
 use crate::{Checked, tree::YamlNode};
 
 /// Changes with the files and variables of a pod, so that it is replaced when they do.
@@ -30,7 +31,8 @@ pub(super) fn add(project: &mut Project, mut pod: Pod) -> Checked {
         let name = pod.name.clone();
         let spec = job(pod, restart.map_or(Restart::Never, |(restart, _)| restart))?;
         // A Job cannot be changed. The cluster deletes it when there is a newer one of its service.
-        let name = dns_label(&format!("{name}-{}", short_hash(spec.to_string().as_bytes())));
+        let identity = spec.to_string() + &pushed_digests(project, &spec["template"]["spec"]);
+        let name = dns_label(&format!("{name}-{}", short_hash(identity.as_bytes())));
         return project.add(service, "Job", &name, json!({"metadata": metadata, "spec": spec}));
     }
     if let Some((_, at)) = may_end {
@@ -44,6 +46,7 @@ pub(super) fn add(project: &mut Project, mut pod: Pod) -> Checked {
         spec["minReadySeconds"] = json!(seconds);
     }
     let is_global = mode == Some("global");
+    failure_action(project, service, is_global, &mut metadata)?;
     spec[if is_global { "updateStrategy" } else { "strategy" }] = strategy(&pod, is_global)?;
     // Without a number, `scale` and autoscalers keep theirs.
     if let Some(replicas) = replicas(service)?.filter(|_| !is_global) {
@@ -52,6 +55,34 @@ pub(super) fn add(project: &mut Project, mut pod: Pod) -> Checked {
     spec["template"] = json!({"metadata": pod.metadata, "spec": pod.spec});
     let kind = if is_global { "DaemonSet" } else { "Deployment" };
     project.add(service, kind, &pod.name, json!({"metadata": metadata, "spec": spec}))
+}
+
+/// The manifests of the pushed images that a pod runs. A Job runs again when one of them changes.
+fn pushed_digests(project: &Project, pod: &Value) -> String {
+    let keys = list(&pod["containers"]).iter().filter_map(|it| pushed_images::key_of("", it["image"].as_str()?));
+    keys.filter_map(|key| project.live("PushedImage", key.name())?["spec"]["manifest"].as_str()).collect()
+}
+
+fn failure_action(project: &mut Project, service: &YamlNode, is_global: bool, metadata: &mut Value) -> Checked {
+    let key = "deploy.update_config.failure_action";
+    match service.choice(key, &["continue", "pause", "rollback"])? {
+        Some("rollback") if is_global => {
+            project.warn(service.require(key)?, "a global service is not rolled back; its rollout stops at the first failure");
+        }
+        Some("rollback") => {
+            metadata["annotations"][AUTO_ROLLBACK] = json!("true");
+            if let Some(seconds) = container::unhealthy_after(service)? {
+                metadata["annotations"][MAX_UNREADY] = json!(seconds.min(u32::MAX.into()).to_string());
+            }
+            let key = "deploy.update_config.monitor";
+            if service.seconds_at(key)? > Some(WATCH_SECONDS.into()) {
+                project.warn(service.require(key)?, format!("a release is watched for {WATCH_SECONDS} s after its rollout"));
+            }
+        }
+        Some("continue") => service.require(key)?.is_read.set(false),
+        _ => (),
+    }
+    Ok(())
 }
 
 pub(super) fn replicas(service: &YamlNode) -> Checked<Option<u32>> {

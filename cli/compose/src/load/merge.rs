@@ -8,7 +8,7 @@ use crate::{
 };
 
 /// Mappings that may be written as lists of `NAME=value`, or of names.
-const MAPPINGS: &[&str] = &["annotations", "depends_on", "environment", "labels", "networks", "sysctls"];
+const MAPPINGS: &[&str] = &["additional_contexts", "annotations", "args", "depends_on", "environment", "labels", "networks", "sysctls"];
 
 /// Lists that may be written as their one item.
 const LISTS: &[&str] = &["dns", "dns_search", "env_file", "label_file", "tmpfs"];
@@ -46,7 +46,10 @@ pub fn normalize(service: &mut YamlNode) -> Checked {
                 }
                 setting.value = YamlValue::List(items);
             }
-            YamlValue::Map(_) if key == "deploy" => normalize(setting)?,
+            YamlValue::Text(_) if key == "build" => {
+                setting.value = YamlValue::Map(vec![setting.with("context", setting.value.clone())]);
+            }
+            YamlValue::Map(_) if key == "deploy" || key == "build" => normalize(setting)?,
             _ => (),
         }
     }

@@ -115,7 +115,7 @@ impl DotEnv<'_> {
             if text.is_empty() || text.starts_with('#') {
                 continue;
             }
-            let text = text.strip_prefix("export ").unwrap_or(text);
+            let text = text.strip_prefix("export").filter(|rest| rest.starts_with([' ', '\t'])).unwrap_or(text);
             let (name, value) = text.split_once(['=', ':']).map_or((text, None), |(name, value)| (name, Some(value)));
             let name = name.trim();
             if name.is_empty() || !name.chars().all(|it| it.is_ascii_alphanumeric() || "_.-[]".contains(it)) {

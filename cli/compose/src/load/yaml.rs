@@ -70,6 +70,7 @@ impl<'a> Reader<'a> {
                 at,
             ));
         }
+        let is_plain = matches!(&event, Event::Scalar(text, ScalarStyle::Plain, _, None) if !text.contains('$'));
         let (value, anchor, tag) = match event {
             Event::Scalar(text, style, anchor, tag) => {
                 let is_null = style == ScalarStyle::Plain && ["", "~", "null", "Null", "NULL"].contains(&&*text);
@@ -83,7 +84,7 @@ impl<'a> Reader<'a> {
             Event::Alias(anchor) => {
                 let known = self.anchors.get(&anchor).ok_or_else(|| error("this alias refers to itself", at))?;
                 self.n_values += known.size();
-                return Ok(Some(known.with(key, known.value.clone())));
+                return Ok(Some(YamlNode { is_plain: known.is_plain, ..known.with(key, known.value.clone()) }));
             }
             _ => return Ok(None),
         };
@@ -93,7 +94,7 @@ impl<'a> Reader<'a> {
             _ => MergeTag::Merge,
         };
         let (key, file) = (key.clone(), self.file.clone());
-        let setting = YamlNode { key, value, file, line: at.line(), merge, ..YamlNode::default() };
+        let setting = YamlNode { key, value, file, line: at.line(), merge, is_plain, ..YamlNode::default() };
         if anchor != 0 {
             self.anchors.insert(anchor, setting.clone());
         }

@@ -1,22 +1,22 @@
 //! `copepod apply --wait`: follows the workloads among the manifests until they are ready, or cannot become so.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
 
-use copepod_api::compose::PROJECT_LABEL;
+use copepod_api::{compose::PROJECT_LABEL, rollouts::{self, AUTO_ROLLBACK}};
 use k8s_openapi::api::{
     apps::v1::{ControllerRevision, ReplicaSet},
     core::v1::Pod,
 };
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::{
     client::{Api, Client},
     error::{CliError, CliResult},
     manifests::{MISTAKES_MAX, ObjectManifest},
-    output::text,
+    output::{list, text},
     workloads::{self, Outlook, REVISION, is_unseen, own_delay},
 };
 
@@ -31,8 +31,8 @@ const TELL_INTERVAL: Duration = Duration::from_secs(2);
 const WORKLOADS: [(&str, &str); 5] =
     [("apps", "deployments"), ("apps", "statefulsets"), ("apps", "daemonsets"), ("batch", "jobs"), ("", "pods")];
 
-/// Words of a registry that has no such image for us.
-const NO_IMAGE: [&str; 5] = ["does not have it", "does not exist", "not found", "denied", "unauthorized"];
+/// The same with automatic rollback, whose controller has the last word and takes up to ten seconds for it.
+const STUCK_MAX_WITH_ROLLBACK: Duration = Duration::from_secs(12);
 
 /// Why a workload is not ready.
 #[derive(Debug)]
@@ -45,7 +45,9 @@ struct Delay {
 pub async fn until_ready(client: &Client, manifests: &[ObjectManifest], timeout: Duration) -> CliResult {
     let is_workload = |it: &&ObjectManifest| WORKLOADS.contains(&(&*it.kind.group, &*it.kind.plural));
     let mut left: Vec<&ObjectManifest> = manifests.iter().filter(is_workload).collect();
-    let began = Instant::now();
+    // These may be rolled back after they were ready, while others are not yet.
+    let guarded: Vec<&ObjectManifest> = left.iter().copied().filter(|it| it.json.contains(AUTO_ROLLBACK)).collect();
+    let (began, mut announced) = (Instant::now(), BTreeSet::new());
     let (mut moved, mut told) = (began, (began, String::new()));
     loop {
         let asked = Instant::now();
@@ -54,6 +56,7 @@ pub async fn until_ready(client: &Client, manifests: &[ObjectManifest], timeout:
         for manifest in left {
             match lists.delay_of(manifest).await? {
                 Some(delay) => delays.push((manifest, delay)),
+                None if !announced.insert((&manifest.namespace, manifest.label())) => (),
                 None => println!(
                     "{} is {}",
                     manifest.label(),
@@ -66,12 +69,13 @@ pub async fn until_ready(client: &Client, manifests: &[ObjectManifest], timeout:
         if best.outlook == Outlook::Waits {
             moved = Instant::now();
         }
-        if worst.outlook == Outlook::Hopeless || moved.elapsed() > STUCK_MAX {
+        let stuck_max = if guarded.is_empty() { STUCK_MAX } else { STUCK_MAX_WITH_ROLLBACK };
+        if worst.outlook == Outlook::Hopeless || moved.elapsed() > stuck_max {
             let failed = delays.partition_point(|(_, delay)| delay.outlook == worst.outlook);
-            return Err(failure(client, "cannot become ready", &delays[..failed]).await);
+            return Err(failure(client, manifests, "cannot become ready", &delays[..failed]).await);
         }
         if began.elapsed() > timeout {
-            return Err(failure(client, &format!("is not ready after {} s", timeout.as_secs()), &delays).await);
+            return Err(failure(client, manifests, &format!("is not ready after {} s", timeout.as_secs()), &delays).await);
         }
         let more = if delays.len() > 1 { format!(" (and {} more)", delays.len() - 1) } else { String::new() };
         let text = format!("{}: {}{more}", first.label(), worst.why);
@@ -79,21 +83,32 @@ pub async fn until_ready(client: &Client, manifests: &[ObjectManifest], timeout:
             eprintln!("{}", crate::output::plain(&text));
             told = (Instant::now(), text);
         }
-        left = delays.into_iter().map(|(manifest, _)| manifest).collect();
+        left = delays.into_iter().map(|(manifest, _)| manifest).filter(|it| !it.json.contains(AUTO_ROLLBACK)).collect();
+        left.extend(&guarded);
         tokio::time::sleep(POLL_INTERVAL.max(asked.elapsed())).await;
     }
 }
 
-async fn failure(client: &Client, what: &str, delays: &[(&ObjectManifest, Delay)]) -> CliError {
+async fn failure(client: &Client, manifests: &[ObjectManifest], what: &str, delays: &[(&ObjectManifest, Delay)]) -> CliError {
     let mut lines = Vec::new();
     for (manifest, delay) in delays.iter().take(MISTAKES_MAX) {
         let last_words = match &delay.pod {
             Some(pod) => workloads::last_words(client, &manifest.namespace, pod).await,
-            None => String::new(),
+            None => workloads::last_words_of_release(client, &manifest.namespace, &delay.why).await,
         };
         lines.push(format!("{} {what}: {}{last_words}", manifest.label(), delay.why));
     }
-    CliError::new(lines.join("\n")).hint("the manifests are applied; `copepod history` shows the transaction to undo")
+    CliError::new(lines.join("\n")).hint(match last_apply(client, manifests).await {
+        Some(number) => format!("the manifests are applied; to undo that, run `copepod undo {number}`"),
+        None => "the manifests are applied".to_owned(),
+    })
+}
+
+/// The newest apply that changed one of these objects: this one, unless it found them as they are.
+async fn last_apply(client: &Client, manifests: &[ObjectManifest]) -> Option<u64> {
+    let objects: Vec<Value> = manifests.iter().map(ObjectManifest::place).collect();
+    let answer = client.post("/copepod/v1/history", &json!({"objects": objects, "limit": 10})).await.ok()?.ok()?;
+    list(&answer["transactions"]).iter().find(|txn| text(&txn["by"]).starts_with("apply"))?["transaction"].as_u64()
 }
 
 /// One look at the cluster: a list for each kind and namespace.
@@ -124,8 +139,10 @@ impl Lists<'_> {
         };
         let Some((outlook, why)) = own_delay(&manifest.kind.name, &object) else { return Ok(None) };
         let mut delay = Delay { outlook, why, pod: None };
+        let may_roll_back = object["metadata"]["annotations"][AUTO_ROLLBACK] == "true";
         for pod in self.newest_pods(manifest, object).await? {
             let Some((outlook, why)) = pod_delay(&pod, manifest.kind.name == "Job") else { continue };
+            let outlook = if may_roll_back { outlook.min(Outlook::Stuck) } else { outlook };
             if outlook > delay.outlook || outlook == Outlook::Waits && delay.outlook == outlook && delay.pod.is_none() {
                 delay = Delay { outlook, why: format!("pod {} {why}", text(&pod["metadata"]["name"])), pod: Some(pod) };
             }
@@ -200,7 +217,7 @@ fn pod_delay(pod: &Value, is_of_job: bool) -> Option<(Outlook, String)> {
     let (why, is_lasting) = workloads::pod_waits(pod)?;
     let says = |words: &[&str]| words.iter().any(|word| why.contains(word));
     let outlook = match () {
-        () if says(&["InvalidImageName", "ErrImageNeverPull"]) || says(&["ErrImagePull"]) && says(&NO_IMAGE) => {
+        () if says(&["InvalidImageName", "ErrImageNeverPull"]) || says(&["ErrImagePull"]) && rollouts::is_missing_image(&why) => {
             Outlook::Hopeless
         }
         () if is_of_job && workloads::crashes(pod).is_some() => Outlook::Waits,

@@ -1,0 +1,42 @@
+//! `x-copepod.host`: a host name with TLS for a service.
+
+use copepod_api::validation::names;
+use serde_json::{Value, json};
+
+use super::{Pod, Project, list, networks, push};
+use crate::Checked;
+
+/// Adds the port that the gateway connects to to those that are `open`.
+pub(super) fn add<'a>(project: &mut Project<'a>, pod: &Pod<'a>, open: &mut Value) -> Checked {
+    for service in project.members(pod.service) {
+        let Some(extension) = service.get("x-copepod") else { continue };
+        let mut hosts = Vec::new();
+        for host in extension.items("host")? {
+            let name = host.text()?.to_ascii_lowercase();
+            let plain = name.strip_prefix("*.").unwrap_or(&name);
+            names::dns_subdomain(plain).map_err(|_| host.expected("a host name such as shop.example.org"))?;
+            hosts.push(name);
+        }
+        if hosts.is_empty() {
+            return Err(extension.message("host is missing"));
+        }
+        if networks::is_isolated(project, pod.service)? {
+            return Err(extension.message("a service that is only in internal networks cannot have a host name"));
+        }
+        let exposed = project.exposed.entry(pod.name.clone()).or_default();
+        let known: Vec<u64> = list(exposed).iter().filter(|it| it["protocol"] == "TCP").filter_map(|it| it["port"].as_u64()).collect();
+        let port = match (extension.get("port"), &known[..]) {
+            (Some(port), _) => port.text()?.parse::<u64>().ok().filter(|it| (1..=65535).contains(it)).ok_or_else(|| port.expected("a port"))?,
+            (None, [only]) => *only,
+            (None, _) => return Err(extension.message("port is missing: name the container's port that serves HTTP")),
+        };
+        push(exposed, super::ports::exposed(port, "TCP"));
+        push(open, json!({"port": port, "protocol": "TCP"}));
+        let backend = json!({"service": {"name": pod.name, "port": {"number": port}}});
+        let paths = json!([{"path": "/", "pathType": "Prefix", "backend": backend}]);
+        let rules: Value = hosts.iter().map(|host| json!({"host": host, "http": {"paths": paths}})).collect();
+        let spec = json!({"tls": [{"hosts": hosts}], "rules": rules});
+        project.add(extension, "Ingress", &super::dns_label(&service.key), json!({"spec": spec}))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,80 @@
+//! Finds what the cluster has of a project and the files no longer stand for.
+//!
+//! What a service became follows that service. A service that has left the files, or whose profile is not enabled, keeps
+//! all that it uses, as with Docker, until the project is pruned. PVCs always stay.
+
+use std::collections::BTreeSet;
+
+use copepod_api::{compose::{PROJECT_LABEL, SERVICE_LABEL}, persistent_volumes::WrittenVolume};
+use serde_json::Value;
+
+use super::{KINDS, Project, dns_label, list};
+
+fn service_of(object: &Value) -> String {
+    object["metadata"]["labels"][SERVICE_LABEL].as_str().unwrap_or_default().to_owned()
+}
+
+/// Whether a workload was applied from here, as a file or as its directory. Another directory may have the same name.
+fn is_pruned(project: &Project, workload: &Value) -> bool {
+    let is_within = |inner: &str, outer: &str| std::path::Path::new(inner).starts_with(outer);
+    let own = workload["metadata"]["annotations"]["copepod.io/apply-set"].as_str();
+    project.options.pruned_set.is_some_and(|set| own.is_none_or(|own| is_within(own, set) || is_within(set, own)))
+}
+
+/// A new service that writes where an orphan does is mostly that one with another name.
+fn conflicts(project: &Project, orphans: &[Value]) -> Vec<String> {
+    let is_new = |made: &&Value| project.live_workloads().all(|live| service_of(live) != service_of(made));
+    let mut conflicts = Vec::new();
+    for made in project.objects.values().map(|made| &made.object).filter(is_new) {
+        let written = WrittenVolume::of(&made["spec"]["template"]);
+        for orphan in orphans.iter().filter(|it| it["kind"] != "Job" && it["spec"]["replicas"] != 0) {
+            let shared = WrittenVolume::of(&orphan["spec"]["template"]).into_iter().find(|it| written.contains(it));
+            let (new, old) = (service_of(made), service_of(orphan));
+            conflicts.extend(shared.map(|it| format!("{new} would write to {it} beside {old}, which has left the Compose file and still runs")));
+        }
+    }
+    conflicts
+}
+
+pub(super) fn find(project: &mut Project) {
+    let written = project.model.root.peek("services").into_iter().flat_map(|all| all.children());
+    let written: BTreeSet<String> = written.map(|service| dns_label(&service.key)).collect();
+    let enabled: BTreeSet<String> = project.services.iter().map(|service| dns_label(&service.key)).collect();
+    let stays = |workload: &&Value| written.contains(&service_of(workload)) || !is_pruned(project, workload);
+    let idle: Vec<&Value> = project.live_workloads().filter(|it| !enabled.contains(&service_of(it))).filter(stays).collect();
+    let specs: Vec<String> = idle.iter().map(|workload| workload["spec"]["template"]["spec"].to_string()).collect();
+    let selects_idle = |selector: &Value| {
+        let selects = |labels: &Value| selector.as_object().is_some_and(|all| all.iter().all(|(key, it)| labels[key] == *it));
+        idle.iter().any(|workload| selects(&workload["spec"]["template"]["metadata"]["labels"]))
+    };
+    let made = || project.objects.values().map(|made| &made.object);
+    let is_obsolete = |object: &&Value| {
+        let (kind, metadata, spec) = (object["kind"].as_str().unwrap_or_default(), &object["metadata"], &object["spec"]);
+        let name = metadata["name"].as_str().unwrap_or_default();
+        let Some(place) = KINDS.iter().position(|(known, _)| *known == kind) else { return false };
+        let is_ours = metadata["labels"][PROJECT_LABEL] == dns_label(&project.model.name)
+            && list(&metadata["managedFields"]).iter().any(|it| it["manager"] == "copepod" && it["operation"] == "Apply")
+            && list(&metadata["ownerReferences"]).is_empty()
+            && metadata["deletionTimestamp"].is_null();
+        if !is_ours || project.objects.contains_key(&(place, name.to_owned())) {
+            return false;
+        }
+        match kind {
+            "PersistentVolumeClaim" => false,
+            "ConfigMap" | "Secret" => !specs.iter().any(|spec| spec.contains(&format!("\"{name}\""))),
+            "Service" => !selects_idle(&spec["selector"]),
+            "NetworkPolicy" => !selects_idle(&spec["podSelector"]["matchLabels"]),
+            "Ingress" => {
+                let backend = &spec["rules"][0]["http"]["paths"][0]["backend"]["service"]["name"];
+                !idle.iter().any(|workload| *backend == service_of(workload))
+            }
+            // The cluster deletes a Job when its service has a newer one.
+            "Job" if made().any(|it| it["kind"] == "Job" && service_of(it) == service_of(object)) => false,
+            _ => !idle.contains(object),
+        }
+    };
+    let obsolete = project.options.live.iter().filter(is_obsolete).cloned().collect();
+    project.steps.orphans = idle.iter().filter(|it| !written.contains(&service_of(it))).map(|it| (*it).clone()).collect();
+    project.steps.obsolete = obsolete;
+    project.steps.conflicts = conflicts(project, &project.steps.orphans);
+}

@@ -1,0 +1,143 @@
+//! Projects against what the cluster has of them, and what it takes to ship them.
+
+use super::*;
+
+/// The objects of a project, as the cluster has them after an apply.
+fn applied(all: &Value) -> Vec<Value> {
+    let mut objects: Vec<Value> = all.as_object().unwrap().values().filter(|it| it["kind"].is_string()).cloned().collect();
+    for object in &mut objects {
+        object["metadata"]["managedFields"] = json!([{"manager": "copepod", "operation": "Apply"}]);
+    }
+    objects
+}
+
+fn web_in(before: &Value, keys: &str, rest: &str) -> Value {
+    converted_in(&applied(before), &format!("services:\n  web: {{image: web, {keys}}}\n{rest}"))
+}
+
+fn is_claim(all: &Value) -> bool {
+    pod(all)["volumes"][0]["persistentVolumeClaim"].is_object()
+}
+
+#[test]
+fn what_a_service_became_follows_it() {
+    let keys = "ports: ['80:80', 81], container_name: www, env_file: vars, networks: [a], x-copepod: {host: a.test, port: 80}";
+    let before = web(&format!("{keys}, volumes: ['./data:/data']"), "networks: {a: }\n== vars\nA=1");
+    assert_eq!(
+        web_in(&before, "deploy: {mode: global}", "")["obsolete"],
+        json!([
+            "Deployment/web", "Ingress/web", "NetworkPolicy/shop-web", "Secret/shop-web-env", "Service/web-node-ports",
+            "Service/web-published", "Service/www"
+        ])
+    );
+    for (web, orphans) in [("", json!(["Deployment/web"])), ("web: {image: web, profiles: [x]}", json!([]))] {
+        let after = converted_in(&applied(&before), &format!("services: {{db: {{image: db}}, {web}}}"));
+        assert_eq!((&after["obsolete"], &after["orphans"]), (&json!([]), &orphans));
+    }
+    let other = converted_in(&applied(&before), "name: blog\nservices: {web: {image: web}}");
+    assert_eq!(other["obsolete"], json!([]));
+}
+
+#[test]
+fn a_renamed_service_is_no_second_writer() {
+    let mut live = applied(&web("volumes: ['./data:/data']", ""));
+    let renamed = |live: &[Value], first: &str| converted_in(live, &format!("{first}\nservices: {{pg: {{image: a, volumes: ['./data:/d']}}}}"));
+    assert!(renamed(&live, "")["conflicts"][0].as_str().unwrap().starts_with("pg would write to PVC"));
+    for (set, obsolete) in [
+        (None, json!(["Deployment/web", "Service/web"])),
+        (Some("default:shop"), json!(["Deployment/web", "Service/web"])),
+        (Some("default:other/shop"), json!([])),
+    ] {
+        live.iter_mut().for_each(|object| object["metadata"]["annotations"] = json!({"copepod.io/apply-set": set}));
+        assert_eq!(renamed(&live, "# --prune")["obsolete"], obsolete);
+    }
+}
+
+#[test]
+fn a_file_that_appears_takes_no_claim_away_and_a_copy_stays_one() {
+    let keys = "volumes: ['./state:/state']";
+    for stray in ["", "== state/.DS_Store\nx", "== state/README.md\nx"] {
+        assert!(is_claim(&web(keys, stray)) && web(keys, stray)["seeds"] == json!([]), "{stray}");
+    }
+    let after = web_in(&web(keys, ""), keys, "== state/notes\nx");
+    assert!(is_claim(&after) && after["seeds"] == json!([]));
+    let copy = web(keys, "== state/app.conf\nx");
+    assert!(!is_claim(&copy) && !is_claim(&web_in(&copy, keys, "== state/cities.db\nx")));
+}
+
+#[test]
+fn data_is_seeded_once_by_a_pod_like_the_service() {
+    for (keys, rest) in [
+        ("volumes: ['./old:/data']", "== old/users.json\nx"),
+        ("volumes: ['./old:/x']", "== old/app.sqlite\nx"),
+        ("volumes: ['v:/x']", "volumes: {v: {x-copepod: {seed: ./old}}}\n== old/a\nx"),
+        ("volumes: ['v:/data']", "volumes: {v: {driver_opts: {type: none, o: bind, device: ./old}}}\n== old/a\nx"),
+    ] {
+        let all = web(&format!("user: '7', {keys}"), rest);
+        assert!(is_claim(&all) && all["seeds"][0][0] == "/shop/old", "{all}");
+        assert_eq!(all["seeds"][0][1]["spec"]["containers"][0]["securityContext"]["runAsUser"], 7);
+        assert_eq!(web_in(&all, keys, rest)["seeds"], json!([]));
+    }
+}
+
+#[test]
+fn a_directory_within_a_claim_is_part_of_it_unless_it_has_its_own() {
+    let (keys, writer) = ("volumes: ['./data/media:/media:ro']", "  app: {image: app, volumes: ['./data:/data']}");
+    let all = web(keys, writer);
+    assert_eq!((named(&all, "PersistentVolumeClaim/").len(), &container(&all)["volumeMounts"][0]["subPath"]), (1, &json!("media")));
+    assert_eq!(named(&web_in(&web(keys, ""), keys, writer), "PersistentVolumeClaim/").len(), 2);
+}
+
+#[test]
+fn a_claim_grows_and_never_shrinks() {
+    let sized = |before: &Value, size: &str| web_in(before, "volumes: ['v:/v']", &format!("volumes: {{v: {size}}}"));
+    let size = |all: &Value| all["PersistentVolumeClaim/shop-v"]["spec"]["resources"]["requests"]["storage"].clone();
+    let large = sized(&sized(&json!({}), ""), "{x-copepod: {size: 20Gi}}");
+    assert_eq!([&large, &sized(&large, ""), &sized(&large, "{x-copepod: {size: 5g}}")].map(size), ["20Gi"; 3]);
+}
+
+#[test]
+fn a_host_name_leads_to_the_one_port() {
+    let all = web("expose: [8080], networks: [a], x-copepod: {host: Shop.example.org}", "networks: {a: }");
+    let rule = &all["Ingress/web"]["spec"]["rules"][0];
+    assert_eq!((&rule["host"], &all["Ingress/web"]["spec"]["tls"][0]["hosts"][0]), (&json!("shop.example.org"), &rule["host"]));
+    assert_eq!(rule["http"]["paths"][0]["backend"]["service"], json!({"name": "web", "port": {"number": 8080}}));
+    assert_eq!(all["Service/web"]["spec"]["ports"], json!([{"name": "tcp-8080", "port": 8080, "protocol": "TCP"}]));
+    assert_eq!(all["NetworkPolicy/shop-web"]["spec"]["ingress"][1]["ports"][0]["port"], 8080);
+}
+
+#[test]
+fn names_stay_as_they_are_written() {
+    let all = web("hostname: mail.example.test", "  shop_db: {image: db, container_name: shop.db}");
+    assert_eq!(all["Service/shop-db"]["metadata"]["annotations"]["compose.copepod.io/names"], "shop.db,shop_db");
+    assert_eq!((&pod(&all)["hostnameOverride"], &all["warnings"]), (&json!("mail.example.test"), &json!([])));
+}
+
+#[test]
+fn values_without_quotes_are_read_as_docker_does_unless_a_service_has_them_already() {
+    let keys = "environment: {A: True, B: 1.10, C: 0755, D: 1.2.3, E: '0755', F: 1_000, G: -0x10, H: 089}";
+    let values = |all: &Value| container(all)["env"].as_array().unwrap().iter().map(|it| it["value"].clone()).collect::<Value>();
+    assert_eq!(values(&web(keys, "")), json!(["true", "1.1", "493", "1.2.3", "0755", "1000", "-16", "89"]));
+    assert_eq!(values(&web_in(&web("environment: [C=0755]", ""), "environment: {C: 0755}", "")), json!(["0755"]));
+    let all = web("env_file: vars, environment: {HOST: db}", "== vars\nexport\tURL=x://${HOST}/y");
+    assert_eq!(hidden(&all), json!({"URL": "x://db/y"}));
+}
+
+#[test]
+fn a_build_becomes_arguments_and_a_new_push_runs_a_job_again() {
+    let all = web("build: app", "== override.yaml\nservices: {web: {build: {dockerfile: Prod, args: [SET, UNSET, A=1], target: t}}}");
+    assert_eq!(all["builds"], json!(["web --file=/shop/app/Prod --build-arg=A=1 --build-arg=SET=set --target=t -- /shop/app"]));
+    let job = |manifest: &str| {
+        let name = copepod_api::pushed_images::key_of("", "web").unwrap().name().to_owned();
+        let image = json!({"kind": "PushedImage", "metadata": {"name": name}, "spec": {"manifest": manifest}});
+        named(&converted_in(&[image], "services: {web: {image: web, restart: 'no'}}"), "Job/")[0]["metadata"]["name"].clone()
+    };
+    assert!(job("a") == job("a") && job("a") != job("b"));
+}
+
+#[test]
+fn failure_action_asks_for_a_rollback() {
+    let all = web("deploy: {update_config: {failure_action: rollback}}, healthcheck: {test: a, interval: 2s, start_period: 4s}", "");
+    let expected = json!({"copepod.io/auto-rollback": "true", "copepod.io/max-unready-seconds": "10"});
+    assert_eq!((&all["Deployment/web"]["metadata"]["annotations"], &all["warnings"]), (&expected, &json!([])));
+}

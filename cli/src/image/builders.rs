@@ -1,0 +1,90 @@
+//! Builds the images of a Compose project with the builder that this machine has, and pushes them.
+
+use std::{
+    io::{self, Write},
+    path::PathBuf,
+    process::{Command, Stdio},
+};
+
+use clap::ValueEnum;
+use copepod_compose::ComposeBuild;
+
+use super::{
+    push::{self, ImagePushArgs},
+    source::ImageSource,
+};
+use crate::{
+    client::Client,
+    error::{CliError, CliResult, ErrorContext},
+};
+
+#[derive(Clone, Copy, ValueEnum)]
+pub enum ImageBuilder {
+    Docker,
+    Podman,
+    Buildah,
+}
+
+impl ImageBuilder {
+    fn program(self) -> (&'static str, ImageSource) {
+        match self {
+            ImageBuilder::Docker => ("docker", ImageSource::Docker),
+            ImageBuilder::Podman => ("podman", ImageSource::Podman),
+            ImageBuilder::Buildah => ("buildah", ImageSource::Buildah),
+        }
+    }
+
+    /// The first that responds. Docker's client is often installed without an engine.
+    fn find() -> CliResult<ImageBuilder> {
+        let mut reasons = Vec::new();
+        for builder in ImageBuilder::value_variants() {
+            let (program, _) = builder.program();
+            reasons.push(match Command::new(program).arg("info").stdin(Stdio::null()).output() {
+                Ok(output) if output.status.success() => return Ok(*builder),
+                Ok(output) => format!("{program} info: {}", String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or("failed")),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => format!("{program} is not installed"),
+                Err(error) => format!("{program}: {error}"),
+            });
+        }
+        Err(CliError::new(format!("no program can build images here:\n  {}", reasons.join("\n  ")))
+            .hint("install Docker, Podman or Buildah; or build elsewhere, and use `copepod image push`"))
+    }
+
+    async fn build(self, build: &ComposeBuild, architecture: &str) -> CliResult {
+        let (program, _) = self.program();
+        eprintln!("building {} with {program}", build.image);
+        let mut command = Command::new(program);
+        command.args(["build", &format!("--tag={}", build.image), &format!("--platform=linux/{architecture}")]);
+        // With its cache, the same sources give the same digest, and so no rollout. The others have it on by default.
+        command.args(matches!(self, ImageBuilder::Buildah).then_some("--layers"));
+        let mut child = command.args(&build.arguments).stdin(Stdio::piped()).stdout(io::stderr()).spawn().context(program)?;
+        let input = build.input.clone().unwrap_or_default();
+        // On a thread that nobody waits for, so that an interruption ends the command.
+        let (ended, wait) = tokio::sync::oneshot::channel();
+        std::thread::spawn(move || {
+            // A builder that does not read it has failed, and says why.
+            let _ = child.stdin.take().map(|mut stdin| stdin.write_all(input.as_bytes()));
+            ended.send(child.wait()).ok()
+        });
+        match wait.await.context(program)?.context(program)? {
+            status if status.success() => Ok(()),
+            status => Err(CliError::new(format!("{program} failed to build {} ({status}); nothing was pushed or applied", build.image))),
+        }
+    }
+}
+
+/// Pushes nothing unless all were built, so that a later apply does not roll out half of a release.
+pub async fn build_and_push(client: &Client, namespace: &str, builds: &[ComposeBuild], chosen: Option<ImageBuilder>) -> CliResult {
+    let Some(first) = builds.first() else { return Ok(()) };
+    let of_nodes = push::node_architecture(client, namespace, &first.image).await?;
+    let architecture = |build: &ComposeBuild| build.architecture.clone().unwrap_or_else(|| of_nodes.clone());
+    let builder = chosen.map_or_else(ImageBuilder::find, Ok)?;
+    for build in builds {
+        builder.build(build, &architecture(build)).await?;
+    }
+    for build in builds {
+        let wanted = ImagePushArgs::built(&build.image, builder.program().1, architecture(build));
+        push::run(client, namespace, wanted, PathBuf::new()).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,66 @@
+//! Sends files of this machine to a `tar` that runs in a container.
+
+use std::{
+    io::{self, BufWriter, Write},
+    path::Path,
+};
+
+use bytes::Bytes;
+use tokio::sync::mpsc;
+
+use super::remote_command::{QUEUE, RemoteCommand, StreamInput};
+use crate::{
+    client::Client,
+    error::{CliError, CliResult, ErrorContext},
+};
+
+/// Size of the pieces that are sent.
+const PART_BYTES: usize = 32 << 10;
+
+/// `path` is that of the command, and `pack` adds what is in `from` to the archive.
+pub async fn upload(
+    client: &Client,
+    path: &str,
+    from: &Path,
+    pack: impl FnOnce(&mut tar::Builder<BufWriter<StdinWriter>>) -> io::Result<()> + Send + 'static,
+) -> CliResult {
+    let remote = RemoteCommand::open(client, path).await?;
+    let (said, to_say) = mpsc::channel(QUEUE);
+    let packing = std::thread::spawn(move || -> io::Result<()> {
+        let mut archive = tar::Builder::new(BufWriter::with_capacity(PART_BYTES, StdinWriter(said.clone())));
+        archive.follow_symlinks(false);
+        // BusyBox's tar does not know sparse files.
+        archive.sparse(false);
+        let packed = pack(&mut archive).and_then(|()| archive.into_inner()?.flush());
+        // Also after a failure, or the command would wait for the rest. It may have seen the archive's end and gone.
+        let _ = said.blocking_send(StreamInput::StdinEnds);
+        packed
+    });
+    let mut errors = Vec::new();
+    let code = remote.forward(to_say, io::sink(), &mut errors).await?;
+    ended(code, &errors)?;
+    packing.join().map_err(|_| CliError::new("failed to create the archive"))?.context(from.display())
+}
+
+pub fn ended(code: i32, errors: &[u8]) -> CliResult {
+    match code {
+        0 => Ok(()),
+        code => Err(CliError::new(format!(
+            "tar failed in the container: {} (exit code {code})",
+            String::from_utf8_lossy(errors).trim()
+        ))),
+    }
+}
+
+pub struct StdinWriter(mpsc::Sender<StreamInput>);
+
+impl Write for StdinWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.blocking_send(StreamInput::Stdin(Bytes::copy_from_slice(bytes))).map_err(io::Error::other)?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
