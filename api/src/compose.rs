@@ -50,7 +50,9 @@ pub fn left_out_of_backups(pods: impl Iterator<Item = Value>) -> BTreeSet<String
     let mut lines = BTreeSet::new();
     for pod in pods {
         let (metadata, node) = (&pod["metadata"], &pod["spec"]["nodeName"]);
-        if let [Some(namespace), Some(service), Some(node)] = [&metadata["namespace"], &metadata["labels"][SERVICE_LABEL], node].map(Value::as_str) {
+        if let [Some(namespace), Some(service), Some(node)] =
+            [&metadata["namespace"], &metadata["labels"][SERVICE_LABEL], node].map(Value::as_str)
+        {
             let line = |path| format!("{namespace}/{service}: the hostPath {path} on node {node} is not saved");
             lines.extend(data_paths(&pod).into_iter().map(line));
         }

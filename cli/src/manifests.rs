@@ -99,8 +99,9 @@ impl<'a> ManifestInput<'a> {
     /// The images that the Compose files say how to build.
     pub async fn images(&self, client: &Client, namespace: &str) -> CliResult<Vec<ComposeBuild>> {
         if self.projects.is_empty() {
-            return Err(CliError::new("--build requires a Compose file")
-                .hint("put a compose.yaml beside the Dockerfile, such as `services: {web: {build: ., ports: [8080:8080]}}`"));
+            return Err(CliError::new("--build requires a Compose file").hint(
+                "put a compose.yaml beside the Dockerfile, such as `services: {web: {build: ., ports: [8080:8080]}}`",
+            ));
         }
         let mut parsed = Parsed::default();
         self.convert(&mut parsed, &compose::live_objects(client, namespace).await?.0);
@@ -108,11 +109,20 @@ impl<'a> ManifestInput<'a> {
     }
 
     /// As `read`, with what else it takes to apply Compose projects.
-    pub async fn resolve(self, client: &Client, namespace: Option<&str>) -> CliResult<(Vec<ObjectManifest>, ComposeSteps)> {
+    pub async fn resolve(
+        self,
+        client: &Client,
+        namespace: Option<&str>,
+    ) -> CliResult<(Vec<ObjectManifest>, ComposeSteps)> {
         self.resolve_with(client, namespace, Parsed::warn).await
     }
 
-    async fn resolve_with(self, client: &Client, namespace: Option<&str>, warn: fn(&Parsed)) -> CliResult<(Vec<ObjectManifest>, ComposeSteps)> {
+    async fn resolve_with(
+        self,
+        client: &Client,
+        namespace: Option<&str>,
+        warn: fn(&Parsed),
+    ) -> CliResult<(Vec<ObjectManifest>, ComposeSteps)> {
         let (live, hidden) = match self.projects.is_empty() {
             true => Default::default(),
             false => compose::live_objects(client, namespace.unwrap_or(client.namespace())).await?,
@@ -130,7 +140,9 @@ impl<'a> ManifestInput<'a> {
         let mut steps = std::mem::take(&mut parsed.steps);
         steps.orphans.iter().for_each(|it| advise_deletion(it, "is of a service that has left the Compose file"));
         let manifests = resolve(parsed, client, namespace).await?;
-        steps.obsolete.retain(|old| !manifests.iter().any(|it| old["kind"] == *it.kind.name && old["metadata"]["name"] == it.name));
+        steps.obsolete.retain(|old| {
+            !manifests.iter().any(|it| old["kind"] == *it.kind.name && old["metadata"]["name"] == it.name)
+        });
         Ok((manifests, steps))
     }
 
@@ -150,7 +162,8 @@ impl<'a> ManifestInput<'a> {
         for project in compose::projects(&self.projects) {
             match self.sources.compose.convert(project, self.builds, self.pruned_set.as_deref(), live) {
                 Ok(ConvertedProject { objects, warnings, steps }) => {
-                    let placed = |it: ComposeObject| (it.object.to_string(), ManifestPosition::in_compose(it.file, it.line));
+                    let placed =
+                        |it: ComposeObject| (it.object.to_string(), ManifestPosition::in_compose(it.file, it.line));
                     parsed.objects.extend(objects.into_iter().map(placed));
                     parsed.warnings.extend(warnings.iter().map(ToString::to_string));
                     parsed.steps.builds.extend(steps.builds);
@@ -167,7 +180,10 @@ impl<'a> ManifestInput<'a> {
 
 pub fn advise_deletion(object: &Value, why: &str) {
     let label = format!("{}/{}", text(&object["kind"]).to_lowercase(), text(&object["metadata"]["name"]));
-    eprintln!("warning: {label} {why}; `copepod delete {label} -n {}` deletes it", text(&object["metadata"]["namespace"]));
+    eprintln!(
+        "warning: {label} {why}; `copepod delete {label} -n {}` deletes it",
+        text(&object["metadata"]["namespace"])
+    );
 }
 
 /// As `read`, without the volumes of Compose projects, which `docker compose down` keeps too, and with the

@@ -15,7 +15,10 @@ use serde_json::{Value, json};
 
 use self::{one_by_one::needs, volumes::DeletedVolumes};
 use crate::{
-    client::{Client, ObjectResult, rest_mapper::{self, RestMapper}},
+    client::{
+        Client, ObjectResult,
+        rest_mapper::{self, RestMapper},
+    },
     error::{CliError, CliResult, ErrorContext, refused},
     manifests::{ObjectManifest, combine_errors, sources::ManifestSources},
     output::with_progress,
@@ -118,7 +121,8 @@ impl<'a> Transactions<'a> {
     /// Also deletes these live objects.
     pub fn deleting(self, objects: &[Value]) -> Transactions<'a> {
         let deletion = |object: &Value| {
-            let (kind, metadata) = (rest_mapper::built_in().find(|kind| object["kind"] == *kind.name)?, &object["metadata"]);
+            let (kind, metadata) =
+                (rest_mapper::built_in().find(|kind| object["kind"] == *kind.name)?, &object["metadata"]);
             let mut deletion = targets::place(kind, metadata["namespace"].as_str()?, metadata["name"].as_str()?);
             (deletion["version"], deletion["delete"]) = (json!(kind.version), json!({"uid": metadata["uid"]}));
             Some(deletion)

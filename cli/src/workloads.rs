@@ -107,7 +107,8 @@ fn is_young(pod: &Value) -> bool {
 
 /// The end of the log of the container whose crash made a Deployment roll back. Its node keeps that for a while.
 pub async fn last_words_of_release(client: &Client, namespace: &str, message: &str) -> String {
-    let word_after = |(_, rest): (&str, &str)| rest.split(' ').next().unwrap_or_default().trim_end_matches('.').to_owned();
+    let word_after =
+        |(_, rest): (&str, &str)| rest.split(' ').next().unwrap_or_default().trim_end_matches('.').to_owned();
     let (container, pod) = (message.split_once("failed: container "), message.rsplit_once(" in pod "));
     match container.map(word_after).zip(pod.map(word_after)) {
         Some((container, pod)) => log_tail(client, namespace, &pod, &container).await,

@@ -17,7 +17,10 @@ mod resources;
 mod security;
 mod workload;
 
-use std::{collections::{BTreeMap, BTreeSet}, fmt::Display};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Display,
+};
 
 use copepod_api::compose::{NAMES_ANNOTATION, PROJECT_LABEL, SERVICE_LABEL};
 use serde_json::{Value, json};
@@ -83,7 +86,11 @@ struct Pod<'a> {
     configuration: Sha256,
 }
 
-pub fn project(model: &ComposeModel, options: &ComposeProject, host: &dyn ComposeHost) -> Result<ConvertedProject, Vec<ComposeMessage>> {
+pub fn project(
+    model: &ComposeModel,
+    options: &ComposeProject,
+    host: &dyn ComposeHost,
+) -> Result<ConvertedProject, Vec<ComposeMessage>> {
     let services = enabled_services(model).map_err(|error| vec![error])?;
     let (objects, published, warnings, binds, written_names, exposed, steps) = Default::default();
     let mut project =
@@ -186,7 +193,8 @@ impl<'a> Project<'a> {
     /// The workloads that the cluster has of this project.
     fn live_workloads(&self) -> impl Iterator<Item = &'a Value> + use<'a> {
         let (own, live) = (dns_label(&self.model.name), self.options.live);
-        live.iter().filter(move |it| it["spec"]["template"].is_object() && it["metadata"]["labels"][PROJECT_LABEL] == own)
+        live.iter()
+            .filter(move |it| it["spec"]["template"].is_object() && it["metadata"]["labels"][PROJECT_LABEL] == own)
     }
 
     /// The service that a setting names.

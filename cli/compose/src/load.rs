@@ -49,7 +49,12 @@ pub fn is_compose(text: &str) -> bool {
 }
 
 /// The files that `COMPOSE_FILE` names for a directory, in its `.env` or, if it has a Compose file, in the environment.
-pub fn listed_files(directory: &Path, env_files: &[PathBuf], has_main_file: bool, host: &dyn ComposeHost) -> Vec<PathBuf> {
+pub fn listed_files(
+    directory: &Path,
+    env_files: &[PathBuf],
+    has_main_file: bool,
+    host: &dyn ComposeHost,
+) -> Vec<PathBuf> {
     let mut loader = Loader { host, top: directory, warnings: Vec::new(), n_reads: 0 };
     // A file that cannot be read is reported when the project is.
     let variables = loader.variables(&YamlNode::default(), directory, env_files).unwrap_or_default();

@@ -46,11 +46,25 @@ fn converted_in(live: &[Value], text: &str) -> Value {
     let host = Files(files.iter().map(|(name, text)| (Path::new("/shop").join(name), *text)).collect());
     files.retain(|(name, _)| *name == "compose.yaml" || name.starts_with("override"));
     let lines = |messages: &[ComposeMessage]| messages.iter().map(ToString::to_string).collect::<Value>();
-    match convert(&ComposeProject { files, directory: "/shop".into(), live, pruned_set, builds: true, ..ComposeProject::default() }, &host) {
+    match convert(
+        &ComposeProject {
+            files,
+            directory: "/shop".into(),
+            live,
+            pruned_set,
+            builds: true,
+            ..ComposeProject::default()
+        },
+        &host,
+    ) {
         Err(errors) => json!({"errors": lines(&errors)}),
         Ok(project) => {
             let ComposeSteps { builds, seeds, obsolete, orphans, conflicts } = project.steps;
-            let labels = |all: &[Value]| all.iter().map(|it| format!("{}/{}", it["kind"], it["metadata"]["name"]).replace('"', "")).collect::<Value>();
+            let labels = |all: &[Value]| {
+                all.iter()
+                    .map(|it| format!("{}/{}", it["kind"], it["metadata"]["name"]).replace('"', ""))
+                    .collect::<Value>()
+            };
             let mut all = json!({
                 "warnings": lines(&project.warnings), "obsolete": labels(&obsolete), "orphans": labels(&orphans), "conflicts": conflicts,
                 "builds": builds.iter().map(|it| format!("{} {}", it.image, it.arguments.join(" "))).collect::<Value>(),

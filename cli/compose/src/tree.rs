@@ -81,7 +81,14 @@ impl YamlNode {
 
     /// Another value at the same place.
     pub fn with(&self, key: &str, value: YamlValue) -> YamlNode {
-        YamlNode { key: key.into(), value, file: self.file.clone(), is_plain: false, is_read: Cell::new(false), ..*self }
+        YamlNode {
+            key: key.into(),
+            value,
+            file: self.file.clone(),
+            is_plain: false,
+            is_read: Cell::new(false),
+            ..*self
+        }
     }
 
     pub fn children(&self) -> &[YamlNode] {

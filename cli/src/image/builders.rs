@@ -41,7 +41,10 @@ impl ImageBuilder {
             let (program, _) = builder.program();
             reasons.push(match Command::new(program).arg("info").stdin(Stdio::null()).output() {
                 Ok(output) if output.status.success() => return Ok(*builder),
-                Ok(output) => format!("{program} info: {}", String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or("failed")),
+                Ok(output) => format!(
+                    "{program} info: {}",
+                    String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or("failed")
+                ),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => format!("{program} is not installed"),
                 Err(error) => format!("{program}: {error}"),
             });
@@ -57,7 +60,8 @@ impl ImageBuilder {
         command.args(["build", &format!("--tag={}", build.image), &format!("--platform=linux/{architecture}")]);
         // With its cache, the same sources give the same digest, and so no rollout. The others have it on by default.
         command.args(matches!(self, ImageBuilder::Buildah).then_some("--layers"));
-        let mut child = command.args(&build.arguments).stdin(Stdio::piped()).stdout(io::stderr()).spawn().context(program)?;
+        let mut child =
+            command.args(&build.arguments).stdin(Stdio::piped()).stdout(io::stderr()).spawn().context(program)?;
         let input = build.input.clone().unwrap_or_default();
         // On a thread that nobody waits for, so that an interruption ends the command.
         let (ended, wait) = tokio::sync::oneshot::channel();
@@ -68,13 +72,21 @@ impl ImageBuilder {
         });
         match wait.await.context(program)?.context(program)? {
             status if status.success() => Ok(()),
-            status => Err(CliError::new(format!("{program} failed to build {} ({status}); nothing was pushed or applied", build.image))),
+            status => Err(CliError::new(format!(
+                "{program} failed to build {} ({status}); nothing was pushed or applied",
+                build.image
+            ))),
         }
     }
 }
 
 /// Pushes nothing unless all were built, so that a later apply does not roll out half of a release.
-pub async fn build_and_push(client: &Client, namespace: &str, builds: &[ComposeBuild], chosen: Option<ImageBuilder>) -> CliResult {
+pub async fn build_and_push(
+    client: &Client,
+    namespace: &str,
+    builds: &[ComposeBuild],
+    chosen: Option<ImageBuilder>,
+) -> CliResult {
     let Some(first) = builds.first() else { return Ok(()) };
     let of_nodes = push::node_architecture(client, namespace, &first.image).await?;
     let architecture = |build: &ComposeBuild| build.architecture.clone().unwrap_or_else(|| of_nodes.clone());

@@ -9,7 +9,9 @@ use std::{
 
 use clap::Args;
 use copepod_api::compose::PROJECT_LABEL;
-use copepod_compose::{ComposeHost, ComposeProject, ConvertedProject, LIVE_KINDS, MOUNT_BYTES_MAX, MOUNT_FILES_MAX, ProjectFile};
+use copepod_compose::{
+    ComposeHost, ComposeProject, ConvertedProject, LIVE_KINDS, MOUNT_BYTES_MAX, MOUNT_FILES_MAX, ProjectFile,
+};
 use kube_core::params::ListParams;
 use serde_json::Value;
 
@@ -17,7 +19,10 @@ use super::{
     download,
     sources::{self, ManifestText},
 };
-use crate::{client::Client, error::{CliError, CliResult, ErrorContext}};
+use crate::{
+    client::Client,
+    error::{CliError, CliResult, ErrorContext},
+};
 
 /// The names that Compose looks for in a directory, in its order.
 const MAIN_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
@@ -55,7 +60,9 @@ pub async fn live_objects(client: &Client, namespace: &str) -> CliResult<(Vec<Va
         client.custom_api([group, version, kind, plural], Some(namespace)).list(params).await
     };
     let (mut live, mut hidden) = (Vec::new(), Vec::new());
-    for ((version, kind, plural, _), listed) in LIVE_KINDS.into_iter().zip(futures::future::join_all(LIVE_KINDS.map(list)).await) {
+    for ((version, kind, plural, _), listed) in
+        LIVE_KINDS.into_iter().zip(futures::future::join_all(LIVE_KINDS.map(list)).await)
+    {
         match listed {
             Ok(objects) => live.extend(objects.into_iter().map(|mut object| {
                 (object["apiVersion"], object["kind"]) = (version.into(), kind.into());
@@ -82,10 +89,13 @@ impl ComposeOptions {
     /// The files of the project in a directory; nothing if it has none.
     pub fn files_of(&self, directory: &Path) -> Vec<PathBuf> {
         let usual = files_of(directory);
-        let listed = copepod_compose::listed_files(directory, &self.env_files, !usual.is_empty(), &Machine { only: None });
+        let listed =
+            copepod_compose::listed_files(directory, &self.env_files, !usual.is_empty(), &Machine { only: None });
         let files = if listed.is_empty() { usual } else { listed };
         let entries = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
-        for path in entries.filter(|it| !files.is_empty() && it.extension().is_some_and(|end| end == "yaml" || end == "yml")) {
+        for path in
+            entries.filter(|it| !files.is_empty() && it.extension().is_some_and(|end| end == "yaml" || end == "yml"))
+        {
             let text = (Machine { only: None }).text(&path).ok().flatten().unwrap_or_default();
             if ["apiVersion:", "kind:", "metadata:"].iter().all(|key| text.lines().any(|line| line.starts_with(key))) {
                 eprintln!("warning: {} is not part of the Compose project; name it with another -f", path.display());
@@ -95,7 +105,13 @@ impl ComposeOptions {
     }
 
     /// Converts one project for a namespace that has the `live` objects.
-    pub fn convert(&self, texts: &[ManifestText], builds: bool, pruned_set: Option<&str>, live: &[Value]) -> Result<ConvertedProject, Vec<CliError>> {
+    pub fn convert(
+        &self,
+        texts: &[ManifestText],
+        builds: bool,
+        pruned_set: Option<&str>,
+        live: &[Value],
+    ) -> Result<ConvertedProject, Vec<CliError>> {
         let absolute =
             |path: &Path| Path::new(".").join(path).canonicalize().context(path.display()).map_err(|it| vec![it]);
         let first = Path::new(&texts[0].name);

@@ -9,10 +9,7 @@ use std::{
 
 use clap::Args;
 
-use super::{
-    compose::ComposeOptions,
-    download,
-};
+use super::{compose::ComposeOptions, download};
 use crate::error::{CliError, CliResult, ErrorContext};
 
 /// Upper bound of a download, which might never end. The largest bundles in use have about 10 MB.

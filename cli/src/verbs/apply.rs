@@ -11,15 +11,17 @@ use clap::{ArgGroup, Args};
 use crate::{
     client::Client,
     error::{CliError, CliResult},
-    image::builders::{self, ImageBuilder},
-    os::stop_on_signal,
     flags::duration,
+    image::builders::{self, ImageBuilder},
     manifests::{ManifestInput, advise_deletion, sources::ManifestSources},
+    os::stop_on_signal,
     transactions::{ApplyOptions, Transactions, one_by_one},
 };
 
 #[derive(Args)]
-#[command(after_help = "Examples:\n  copepod apply -f app/ --prune --wait\n  copepod apply -f compose.yaml\n  copepod apply -f . --build")]
+#[command(
+    after_help = "Examples:\n  copepod apply -f app/ --prune --wait\n  copepod apply -f compose.yaml\n  copepod apply -f . --build"
+)]
 #[command(group(ArgGroup::new("waits").args(["wait", "build"]).multiple(true)))]
 pub struct Apply {
     #[command(flatten)]
@@ -64,13 +66,16 @@ pub async fn run(apply: Apply, client: &Client, namespace: Option<&str>) -> CliR
 async fn send(apply: &Apply, input: ManifestInput<'_>, client: &Client, namespace: Option<&str>) -> CliResult {
     let (manifests, steps) = input.resolve(client, namespace).await?;
     if !steps.conflicts.is_empty() {
-        return Err(CliError::new(steps.conflicts.join("\n")).hint("nothing was changed; pass --prune, or delete the old service first"));
+        return Err(CliError::new(steps.conflicts.join("\n"))
+            .hint("nothing was changed; pass --prune, or delete the old service first"));
     }
     let transactions = Transactions::of(client, &manifests, &apply.sources, &apply.options, namespace).await?;
     let transactions = transactions.map(|it| it.deleting(&steps.obsolete));
     let relies = apply.build || manifests.iter().any(|it| it.json.contains(copepod_api::rollouts::AUTO_ROLLBACK));
     if relies && !transactions.as_ref().is_some_and(Transactions::guards_releases) {
-        eprintln!("warning: this server neither rolls out a new push by itself nor rolls a release back; upgrade it, or use `copepod rollout`");
+        eprintln!(
+            "warning: this server neither rolls out a new push by itself nor rolls a release back; upgrade it, or use `copepod rollout`"
+        );
     }
     if !apply.dry_run && !steps.seeds.is_empty() {
         if let Some(transactions) = &transactions {

@@ -14,7 +14,10 @@ use tokio::sync::mpsc;
 use crate::{
     client::Client,
     error::{CliError, CliResult, ErrorContext},
-    streams::{remote_command::RemoteCommand, tar_upload::{self, ended}},
+    streams::{
+        remote_command::RemoteCommand,
+        tar_upload::{self, ended},
+    },
 };
 
 /// Pieces of an archive that may wait to be unpacked.

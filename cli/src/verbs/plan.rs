@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use crate::{
     client::Client,
     error::{CliResult, refused},
-    output::text,
     manifests::{ManifestInput, ObjectManifest, sources::ManifestSources},
+    output::text,
     transactions::{
         ApplyOptions, CheckedParts, MANAGER, Transactions, forecast, kinds_of, one_by_one, print_warnings,
         volumes::DeletedVolumes,

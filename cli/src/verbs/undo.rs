@@ -19,7 +19,9 @@ use crate::{
 };
 
 #[derive(Args)]
-#[command(after_help = "Examples:\n  copepod history deployment/web\n  copepod undo 1234 --dry-run\n  copepod undo last")]
+#[command(
+    after_help = "Examples:\n  copepod history deployment/web\n  copepod undo 1234 --dry-run\n  copepod undo last"
+)]
 pub struct UndoArgs {
     /// Transaction number, from `copepod history`, or `last` for your newest change in the namespace that is not undone
     #[arg(value_parser = number_or_last)]
@@ -50,7 +52,8 @@ async fn last(client: &Client, namespace: &str) -> CliResult<u64> {
     let review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"});
     let review = client.api::<SelfSubjectReview>(None).create(&review, false).await??;
     let user = &review["status"]["userInfo"]["username"];
-    let answer = client.post("/copepod/v1/history", &json!({"namespace": namespace, "limit": TRANSACTIONS_MAX})).await?;
+    let answer =
+        client.post("/copepod/v1/history", &json!({"namespace": namespace, "limit": TRANSACTIONS_MAX})).await?;
     newest_in_effect(list(&answer.map_err(|status| unanswered(&status))?["transactions"]), user).ok_or_else(|| {
         CliError::new(format!("{} has made no recent change in namespace {namespace}", printable(user)))
             .hint("`copepod history` lists everybody's, with their numbers")
@@ -162,7 +165,8 @@ mod tests {
 
     #[test]
     fn last_is_the_newest_own_change_that_is_still_in_effect() {
-        let all = [(5, "ada", "undo 4"), (4, "ada", "undo 3"), (3, "ada", "apply"), (2, "bob", "apply"), (1, "ada", "")];
+        let all =
+            [(5, "ada", "undo 4"), (4, "ada", "undo 3"), (3, "ada", "apply"), (2, "bob", "apply"), (1, "ada", "")];
         let all = all.map(|(number, user, by)| json!({"transaction": number, "user": user, "by": by}));
         assert_eq!([0, 1, 2, 3].map(|n| newest_in_effect(&all[n..], &json!("ada"))), [3, 1, 3, 1].map(Some));
     }

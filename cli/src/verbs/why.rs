@@ -43,7 +43,8 @@ pub async fn run(why: Why, client: &Client, namespace: &str) -> CliResult {
     }
     for service in teller.services_without_ports(&object).await {
         is_silent = false;
-        let (services, name) = (RestMapper::new(client).kind_for("services").await?, text(&service["metadata"]["name"]));
+        let (services, name) =
+            (RestMapper::new(client).kind_for("services").await?, text(&service["metadata"]["name"]));
         println!("its Service {name} cannot publish its ports");
         if teller.tell_reasons(services, name).await?.is_empty() {
             teller.tell_events(&service).await?;
@@ -186,9 +187,13 @@ impl Teller<'_> {
         if !labels.is_object() {
             return Vec::new();
         }
-        let selects = |service: &Value| service["spec"]["selector"].as_object().is_some_and(|all| all.iter().all(|(key, it)| labels[key] == *it));
-        let waits = |service: &Value| crate::workloads::condition(service, copepod_api::port_claims::PORTS_REQUESTED).is_some();
-        let services = self.client.api::<k8s_openapi::api::core::v1::Service>(self.namespace).all().await.unwrap_or_default();
+        let selects = |service: &Value| {
+            service["spec"]["selector"].as_object().is_some_and(|all| all.iter().all(|(key, it)| labels[key] == *it))
+        };
+        let waits =
+            |service: &Value| crate::workloads::condition(service, copepod_api::port_claims::PORTS_REQUESTED).is_some();
+        let services =
+            self.client.api::<k8s_openapi::api::core::v1::Service>(self.namespace).all().await.unwrap_or_default();
         services.into_iter().filter(|service| selects(service) && waits(service)).collect()
     }
 

@@ -12,10 +12,10 @@ pub mod job;
 mod large_workloads_tests;
 pub(crate) mod pod_creation;
 pub(crate) mod pod_template;
-pub(crate) mod replica_failure;
-pub(crate) mod replicas;
 #[cfg(test)]
 mod release_tests;
+pub(crate) mod replica_failure;
+pub(crate) mod replicas;
 pub mod replicaset;
 pub mod replicationcontroller;
 pub(crate) mod set_context;

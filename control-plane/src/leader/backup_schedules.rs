@@ -278,7 +278,9 @@ impl LeaderSource {
         }
         summary.extend(report.pending.iter().map(|claim| format!("{claim} has no volume yet")));
         let view = self.backups.store.view();
-        let pods = view.objects(&PODS, None).filter(|pod| selector.is_some() && pod.meta.labels.contains_key(compose::SERVICE_LABEL));
+        let pods = view
+            .objects(&PODS, None)
+            .filter(|pod| selector.is_some() && pod.meta.labels.contains_key(compose::SERVICE_LABEL));
         summary.extend(compose::left_out_of_backups(pods.filter_map(|pod| serde_json::from_slice(&pod.bytes()).ok())));
         let has_met_outage = self.has_met_outage.load(Ordering::Relaxed);
         Ok(TakenBackup { id, summary: abridged(&summary), problems, has_met_outage })

@@ -27,7 +27,9 @@ pub async fn prepare(
     }
     match annotations.get(&format!("{GROUPS_ANNOTATION_PREFIX}{}", container.name)) {
         Some(groups) if has_files => image.groups = groups.split(',').map(str::to_owned).collect(),
-        Some(groups) => return Err(format!("this node's runtime cannot resolve the groups {groups:?}; use numeric GIDs")),
+        Some(groups) => {
+            return Err(format!("this node's runtime cannot resolve the groups {groups:?}; use numeric GIDs"));
+        }
         None => (),
     }
     let Some(names) = annotations.get(POPULATE_ANNOTATION).filter(|_| has_files) else { return Ok(()) };

@@ -227,7 +227,8 @@ async fn roll(api: &BenchApiClient) -> Result<(), String> {
     let begin = Instant::now();
     loop {
         let mut deployment = api.get(FIRST).await?;
-        deployment["spec"]["template"]["metadata"]["annotations"] = json!({"turn": "2", "copepod.io/min-uptime-seconds": "0"});
+        deployment["spec"]["template"]["metadata"]["annotations"] =
+            json!({"turn": "2", "copepod.io/min-uptime-seconds": "0"});
         match api.put(FIRST, &deployment).await {
             Ok(_) => return Ok(()),
             // The Deployment's status has changed in between.

@@ -53,7 +53,13 @@ fn of_project<'a>(project: &Project, mount: &Mount<'a>) -> Checked<Option<Projec
         || target.starts_with("/var/lib/")
         || DATA_DIRECTORIES.contains(&target.rsplit('/').next().unwrap_or_default());
     let is_writable = mount.is_writable();
-    Ok(Some(ProjectBind { path, name, is_writable, has_data_name: has_data_name && is_writable, extension: mount.extension }))
+    Ok(Some(ProjectBind {
+        path,
+        name,
+        is_writable,
+        has_data_name: has_data_name && is_writable,
+        extension: mount.extension,
+    }))
 }
 
 /// A path, as all services together use it.
@@ -129,7 +135,8 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, mut mount: Mount) -> Che
             return Err(at.message(format!("x-copepod requires a directory, and {written} is a file")));
         }
         if claims::exists(project, &bind.name) {
-            project.warn(at, format!("the container gets a copy of {written}, and not the data in the PVC {}", bind.name));
+            project
+                .warn(at, format!("the container gets a copy of {written}, and not the data in the PVC {}", bind.name));
         } else if mount.is_writable() {
             let advice = format!("add :ro to silence this warning; if it writes there, {as_data}");
             project.warn(at, format!("the container gets a read-only copy of {written}; {advice}"));
@@ -140,7 +147,8 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, mut mount: Mount) -> Che
         mount.fields["subPath"] = json!(bind.path.strip_prefix(&outer.path).unwrap_or(&bind.path).to_string_lossy());
         bind = outer;
     }
-    let has_files = project.host.files(&bind.path).map_or(true, |all| all.iter().flatten().any(|it| is_content(it, true)));
+    let has_files =
+        project.host.files(&bind.path).map_or(true, |all| all.iter().flatten().any(|it| is_content(it, true)));
     let note = match (has_files, claims::exists(project, &bind.name)) {
         (false, _) => "",
         (true, false) => "; the files that are there now are copied into it once",

@@ -29,7 +29,8 @@ pub(super) fn add(project: &mut Project, service: &YamlNode, image: &str) -> Che
     }
     for (key, flag) in [("args", "build-arg"), ("labels", "label")] {
         for entry in build.entries(key)? {
-            let value = if entry.is_null() { entry.file.variable(&entry.key, host) } else { Some(entry.text()?.into()) };
+            let value =
+                if entry.is_null() { entry.file.variable(&entry.key, host) } else { Some(entry.text()?.into()) };
             arguments.extend(value.map(|value| format!("--{flag}={}={value}", entry.key)));
         }
     }
@@ -56,7 +57,9 @@ pub(super) fn add(project: &mut Project, service: &YamlNode, image: &str) -> Che
     let architecture = placement::architecture(service)?.map(str::to_owned);
     let wanted = ComposeBuild { image: image.to_owned(), arguments, input, architecture };
     match project.steps.builds.iter().find(|other| other.image == image) {
-        Some(other) if *other != wanted => return Err(build.message(format!("another service builds {image} differently"))),
+        Some(other) if *other != wanted => {
+            return Err(build.message(format!("another service builds {image} differently")));
+        }
         Some(_) => (),
         None => project.steps.builds.push(wanted),
     }

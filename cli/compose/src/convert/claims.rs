@@ -76,7 +76,8 @@ pub(super) fn complete_seeds(project: &mut Project) {
         let is_grouped = |other: &Value| group.is_string() && other["metadata"]["labels"][VOLUMES_LABEL] == *group;
         let neighbours = templates.iter().filter(|other| uses(other) || is_grouped(other)).flat_map(|it| claims_of(it));
         let mounts_it = |it: &&Value| list(&it["volumeMounts"]).iter().any(|mount| mount["name"] == seed.claim);
-        let service = list(&first["spec"]["containers"]).iter().find(mounts_it).unwrap_or(&first["spec"]["containers"][0]);
+        let service =
+            list(&first["spec"]["containers"]).iter().find(mounts_it).unwrap_or(&first["spec"]["containers"][0]);
         let mut container = json!({"command": ["sleep", SEED_SECONDS_MAX.to_string()]});
         for field in ["name", "image", "imagePullPolicy", "resources", "securityContext"] {
             container[field] = service[field].clone();

@@ -80,7 +80,9 @@ fn image(project: &mut Project, service: &YamlNode) -> Checked<Value> {
 pub(super) fn unhealthy_after(service: &YamlNode) -> Checked<Option<u64>> {
     let Some(probe) = probe(service)? else { return Ok(None) };
     let [period, retries] = ["periodSeconds", "failureThreshold"].map(|field| probe[field].as_u64().unwrap_or(0));
-    Ok(Some(service.seconds_at("healthcheck.start_period")?.unwrap_or(0).saturating_add(period.saturating_mul(retries))))
+    Ok(Some(
+        service.seconds_at("healthcheck.start_period")?.unwrap_or(0).saturating_add(period.saturating_mul(retries)),
+    ))
 }
 
 /// A readiness probe and no liveness probe, as Compose does not restart unhealthy containers.

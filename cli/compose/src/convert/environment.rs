@@ -45,8 +45,15 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> C
     for (name, value) in from_files(project, service, "label_file")? {
         pod.metadata["annotations"][name] = json!(value);
     }
-    if let Some(label) = service.entries("labels")?.iter().find(|label| label.key.ends_with(".rule") && label.key.starts_with("traefik.")) {
-        project.warn(label, "Traefik's labels have no effect; give the service a host name with `x-copepod: {host: NAME}`");
+    if let Some(label) = service
+        .entries("labels")?
+        .iter()
+        .find(|label| label.key.ends_with(".rule") && label.key.starts_with("traefik."))
+    {
+        project.warn(
+            label,
+            "Traefik's labels have no effect; give the service a host name with `x-copepod: {host: NAME}`",
+        );
     }
     annotate(project, &mut pod.metadata, service.entries("labels")?)?;
     annotate(project, &mut pod.metadata, service.entries("annotations")?)
@@ -56,7 +63,9 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> C
 /// it is written keeps it: it may be the password of its database.
 fn value_of(project: &mut Project, pod: &Pod, variable: &YamlNode) -> Checked<String> {
     let written = variable.text()?;
-    let Some(read) = typed(written).filter(|read| variable.is_plain && read != written) else { return Ok(written.into()) };
+    let Some(read) = typed(written).filter(|read| variable.is_plain && read != written) else {
+        return Ok(written.into());
+    };
     let as_written = json!({"name": *variable.key, "value": written});
     let own = project.live_workloads().filter(|it| it["metadata"]["labels"][SERVICE_LABEL] == pod.name);
     let mut containers = own.flat_map(|it| list(&it["spec"]["template"]["spec"]["containers"]));
@@ -74,12 +83,16 @@ fn typed(text: &str) -> Option<String> {
         return Some(text.to_ascii_lowercase());
     }
     let (sign, digits) = text.strip_prefix('-').map_or((1, text.strip_prefix('+').unwrap_or(text)), |rest| (-1, rest));
-    let digits = Some(digits.replace('_', "")).filter(|_| digits.starts_with(|it: char| it.is_ascii_digit() || it == '.'))?;
+    let digits =
+        Some(digits.replace('_', "")).filter(|_| digits.starts_with(|it: char| it.is_ascii_digit() || it == '.'))?;
     let radixes = [("0x", 16), ("0o", 8), ("0b", 2), ("0", 8), ("", 10)];
-    let whole = radixes.iter().find_map(|(prefix, radix)| u64::from_str_radix(digits.strip_prefix(prefix)?, *radix).ok());
+    let whole =
+        radixes.iter().find_map(|(prefix, radix)| u64::from_str_radix(digits.strip_prefix(prefix)?, *radix).ok());
     // Go prints an exponent beyond this range.
     let fraction = || digits.parse::<f64>().ok().filter(|it| *it == 0.0 || (1e-4..1e21).contains(it));
-    whole.map(|it| (i128::from(it) * i128::from(sign)).to_string()).or_else(|| Some((fraction()? * f64::from(sign)).to_string()))
+    whole
+        .map(|it| (i128::from(it) * i128::from(sign)).to_string())
+        .or_else(|| Some((fraction()? * f64::from(sign)).to_string()))
 }
 
 /// Docker's labels hold any text, which only annotations do.
@@ -99,8 +112,12 @@ fn from_files(project: &mut Project, service: &YamlNode, key: &str) -> Checked<B
         let name = item.short_or("path")?.text()?;
         let text = read_named(item, &item.resolve(name, host)?, item.flag("required", true)?, host)?;
         let file = DotEnv { name, text: &text, is_raw: item.choice("format", &["raw"])?.is_some() };
-        let own = |name: &str| Some(service.peek("environment")?.peek(name).filter(|it| !it.is_null())?.text().ok()?.to_owned());
-        project.warnings.extend(file.read_into(&mut all, &|name| item.file.variable(name, host).or_else(|| own(name)))?);
+        let own = |name: &str| {
+            Some(service.peek("environment")?.peek(name).filter(|it| !it.is_null())?.text().ok()?.to_owned())
+        };
+        project
+            .warnings
+            .extend(file.read_into(&mut all, &|name| item.file.variable(name, host).or_else(|| own(name)))?);
     }
     Ok(all)
 }

@@ -24,9 +24,15 @@ pub(super) fn add<'a>(project: &mut Project<'a>, pod: &Pod<'a>, open: &mut Value
             return Err(extension.message("a service that is only in internal networks cannot have a host name"));
         }
         let exposed = project.exposed.entry(pod.name.clone()).or_default();
-        let known: Vec<u64> = list(exposed).iter().filter(|it| it["protocol"] == "TCP").filter_map(|it| it["port"].as_u64()).collect();
+        let known: Vec<u64> =
+            list(exposed).iter().filter(|it| it["protocol"] == "TCP").filter_map(|it| it["port"].as_u64()).collect();
         let port = match (extension.get("port"), &known[..]) {
-            (Some(port), _) => port.text()?.parse::<u64>().ok().filter(|it| (1..=65535).contains(it)).ok_or_else(|| port.expected("a port"))?,
+            (Some(port), _) => port
+                .text()?
+                .parse::<u64>()
+                .ok()
+                .filter(|it| (1..=65535).contains(it))
+                .ok_or_else(|| port.expected("a port"))?,
             (None, [only]) => *only,
             (None, _) => return Err(extension.message("port is missing: name the container's port that serves HTTP")),
         };

@@ -5,7 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use copepod_api::{compose::{PROJECT_LABEL, SERVICE_LABEL}, persistent_volumes::WrittenVolume};
+use copepod_api::{
+    compose::{PROJECT_LABEL, SERVICE_LABEL},
+    persistent_volumes::WrittenVolume,
+};
 use serde_json::Value;
 
 use super::{KINDS, Project, dns_label, list};
@@ -30,7 +33,9 @@ fn conflicts(project: &Project, orphans: &[Value]) -> Vec<String> {
         for orphan in orphans.iter().filter(|it| it["kind"] != "Job" && it["spec"]["replicas"] != 0) {
             let shared = WrittenVolume::of(&orphan["spec"]["template"]).into_iter().find(|it| written.contains(it));
             let (new, old) = (service_of(made), service_of(orphan));
-            conflicts.extend(shared.map(|it| format!("{new} would write to {it} beside {old}, which has left the Compose file and still runs")));
+            conflicts.extend(shared.map(|it| {
+                format!("{new} would write to {it} beside {old}, which has left the Compose file and still runs")
+            }));
         }
     }
     conflicts
@@ -41,19 +46,24 @@ pub(super) fn find(project: &mut Project) {
     let written: BTreeSet<String> = written.map(|service| dns_label(&service.key)).collect();
     let enabled: BTreeSet<String> = project.services.iter().map(|service| dns_label(&service.key)).collect();
     let stays = |workload: &&Value| written.contains(&service_of(workload)) || !is_pruned(project, workload);
-    let idle: Vec<&Value> = project.live_workloads().filter(|it| !enabled.contains(&service_of(it))).filter(stays).collect();
+    let idle: Vec<&Value> =
+        project.live_workloads().filter(|it| !enabled.contains(&service_of(it))).filter(stays).collect();
     let specs: Vec<String> = idle.iter().map(|workload| workload["spec"]["template"]["spec"].to_string()).collect();
     let selects_idle = |selector: &Value| {
-        let selects = |labels: &Value| selector.as_object().is_some_and(|all| all.iter().all(|(key, it)| labels[key] == *it));
+        let selects =
+            |labels: &Value| selector.as_object().is_some_and(|all| all.iter().all(|(key, it)| labels[key] == *it));
         idle.iter().any(|workload| selects(&workload["spec"]["template"]["metadata"]["labels"]))
     };
     let made = || project.objects.values().map(|made| &made.object);
     let is_obsolete = |object: &&Value| {
-        let (kind, metadata, spec) = (object["kind"].as_str().unwrap_or_default(), &object["metadata"], &object["spec"]);
+        let (kind, metadata, spec) =
+            (object["kind"].as_str().unwrap_or_default(), &object["metadata"], &object["spec"]);
         let name = metadata["name"].as_str().unwrap_or_default();
         let Some(place) = KINDS.iter().position(|(known, _)| *known == kind) else { return false };
         let is_ours = metadata["labels"][PROJECT_LABEL] == dns_label(&project.model.name)
-            && list(&metadata["managedFields"]).iter().any(|it| it["manager"] == "copepod" && it["operation"] == "Apply")
+            && list(&metadata["managedFields"])
+                .iter()
+                .any(|it| it["manager"] == "copepod" && it["operation"] == "Apply")
             && list(&metadata["ownerReferences"]).is_empty()
             && metadata["deletionTimestamp"].is_null();
         if !is_ours || project.objects.contains_key(&(place, name.to_owned())) {
@@ -74,7 +84,8 @@ pub(super) fn find(project: &mut Project) {
         }
     };
     let obsolete = project.options.live.iter().filter(is_obsolete).cloned().collect();
-    project.steps.orphans = idle.iter().filter(|it| !written.contains(&service_of(it))).map(|it| (*it).clone()).collect();
+    project.steps.orphans =
+        idle.iter().filter(|it| !written.contains(&service_of(it))).map(|it| (*it).clone()).collect();
     project.steps.obsolete = obsolete;
     project.steps.conflicts = conflicts(project, &project.steps.orphans);
 }

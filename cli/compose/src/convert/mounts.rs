@@ -181,7 +181,9 @@ fn named(project: &mut Project, volume: &YamlNode) -> Checked<Value> {
             let (server, is_read_only) = (option("addr=").unwrap_or(server), option("ro") == Some(""));
             Ok(json!({"nfs": {"server": server, "path": path, "readOnly": is_read_only}}))
         }
-        _ if option("bind").is_some() && device.starts_with('/') => Ok(binds::of_node(project, driver, Path::new(device))),
+        _ if option("bind").is_some() && device.starts_with('/') => {
+            Ok(binds::of_node(project, driver, Path::new(device)))
+        }
         _ => Err(elsewhere(driver)),
     }
 }

@@ -67,7 +67,8 @@ pub(super) fn add_names(project: &mut Project, pod: &mut Pod, service: &YamlNode
 
 fn is_dns_name(name: &str) -> bool {
     let is_plain = |label: &str| label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
-    name.len() <= WRITTEN_NAME_MAX && name.split('.').all(|label| (1..=NAME_MAX).contains(&label.len()) && is_plain(label))
+    name.len() <= WRITTEN_NAME_MAX
+        && name.split('.').all(|label| (1..=NAME_MAX).contains(&label.len()) && is_plain(label))
 }
 
 /// Whether a service can be reached from its own networks only.

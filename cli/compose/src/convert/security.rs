@@ -1,6 +1,9 @@
 //! Who a container runs as, what it may do, and what it shares with its node.
 
-use copepod_api::{compose::{GROUPS_ANNOTATION_PREFIX, USER_ANNOTATION_PREFIX}, pod::sysctl::SAFE_SYSCTLS};
+use copepod_api::{
+    compose::{GROUPS_ANNOTATION_PREFIX, USER_ANNOTATION_PREFIX},
+    pod::sysctl::SAFE_SYSCTLS,
+};
 use serde_json::json;
 
 use super::{Pod, Project, dns_label, push};

@@ -1,6 +1,9 @@
 //! What keeps a pod running: a Deployment, a DaemonSet, or a Job.
 
-use copepod_api::{pushed_images, rollouts::{AUTO_ROLLBACK, MAX_UNREADY, WATCH_SECONDS}};
+use copepod_api::{
+    pushed_images,
+    rollouts::{AUTO_ROLLBACK, MAX_UNREADY, WATCH_SECONDS},
+};
 use serde_json::{Value, json};
 use sha2::Digest;
 
@@ -67,7 +70,10 @@ fn failure_action(project: &mut Project, service: &YamlNode, is_global: bool, me
     let key = "deploy.update_config.failure_action";
     match service.choice(key, &["continue", "pause", "rollback"])? {
         Some("rollback") if is_global => {
-            project.warn(service.require(key)?, "a global service is not rolled back; its rollout stops at the first failure");
+            project.warn(
+                service.require(key)?,
+                "a global service is not rolled back; its rollout stops at the first failure",
+            );
         }
         Some("rollback") => {
             metadata["annotations"][AUTO_ROLLBACK] = json!("true");
@@ -76,7 +82,10 @@ fn failure_action(project: &mut Project, service: &YamlNode, is_global: bool, me
             }
             let key = "deploy.update_config.monitor";
             if service.seconds_at(key)? > Some(WATCH_SECONDS.into()) {
-                project.warn(service.require(key)?, format!("a release is watched for {WATCH_SECONDS} s after its rollout"));
+                project.warn(
+                    service.require(key)?,
+                    format!("a release is watched for {WATCH_SECONDS} s after its rollout"),
+                );
             }
         }
         Some("continue") => service.require(key)?.is_read.set(false),

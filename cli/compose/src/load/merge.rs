@@ -8,7 +8,8 @@ use crate::{
 };
 
 /// Mappings that may be written as lists of `NAME=value`, or of names.
-const MAPPINGS: &[&str] = &["additional_contexts", "annotations", "args", "depends_on", "environment", "labels", "networks", "sysctls"];
+const MAPPINGS: &[&str] =
+    &["additional_contexts", "annotations", "args", "depends_on", "environment", "labels", "networks", "sysctls"];
 
 /// Lists that may be written as their one item.
 const LISTS: &[&str] = &["dns", "dns_search", "env_file", "label_file", "tmpfs"];

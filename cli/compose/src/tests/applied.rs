@@ -4,7 +4,8 @@ use super::*;
 
 /// The objects of a project, as the cluster has them after an apply.
 fn applied(all: &Value) -> Vec<Value> {
-    let mut objects: Vec<Value> = all.as_object().unwrap().values().filter(|it| it["kind"].is_string()).cloned().collect();
+    let mut objects: Vec<Value> =
+        all.as_object().unwrap().values().filter(|it| it["kind"].is_string()).cloned().collect();
     for object in &mut objects {
         object["metadata"]["managedFields"] = json!([{"manager": "copepod", "operation": "Apply"}]);
     }
@@ -21,13 +22,19 @@ fn is_claim(all: &Value) -> bool {
 
 #[test]
 fn what_a_service_became_follows_it() {
-    let keys = "ports: ['80:80', 81], container_name: www, env_file: vars, networks: [a], x-copepod: {host: a.test, port: 80}";
+    let keys =
+        "ports: ['80:80', 81], container_name: www, env_file: vars, networks: [a], x-copepod: {host: a.test, port: 80}";
     let before = web(&format!("{keys}, volumes: ['./data:/data']"), "networks: {a: }\n== vars\nA=1");
     assert_eq!(
         web_in(&before, "deploy: {mode: global}", "")["obsolete"],
         json!([
-            "Deployment/web", "Ingress/web", "NetworkPolicy/shop-web", "Secret/shop-web-env", "Service/web-node-ports",
-            "Service/web-published", "Service/www"
+            "Deployment/web",
+            "Ingress/web",
+            "NetworkPolicy/shop-web",
+            "Secret/shop-web-env",
+            "Service/web-node-ports",
+            "Service/web-published",
+            "Service/www"
         ])
     );
     for (web, orphans) in [("", json!(["Deployment/web"])), ("web: {image: web, profiles: [x]}", json!([]))] {
@@ -41,7 +48,9 @@ fn what_a_service_became_follows_it() {
 #[test]
 fn a_renamed_service_is_no_second_writer() {
     let mut live = applied(&web("volumes: ['./data:/data']", ""));
-    let renamed = |live: &[Value], first: &str| converted_in(live, &format!("{first}\nservices: {{pg: {{image: a, volumes: ['./data:/d']}}}}"));
+    let renamed = |live: &[Value], first: &str| {
+        converted_in(live, &format!("{first}\nservices: {{pg: {{image: a, volumes: ['./data:/d']}}}}"))
+    };
     assert!(renamed(&live, "")["conflicts"][0].as_str().unwrap().starts_with("pg would write to PVC"));
     for (set, obsolete) in [
         (None, json!(["Deployment/web", "Service/web"])),
@@ -84,7 +93,10 @@ fn data_is_seeded_once_by_a_pod_like_the_service() {
 fn a_directory_within_a_claim_is_part_of_it_unless_it_has_its_own() {
     let (keys, writer) = ("volumes: ['./data/media:/media:ro']", "  app: {image: app, volumes: ['./data:/data']}");
     let all = web(keys, writer);
-    assert_eq!((named(&all, "PersistentVolumeClaim/").len(), &container(&all)["volumeMounts"][0]["subPath"]), (1, &json!("media")));
+    assert_eq!(
+        (named(&all, "PersistentVolumeClaim/").len(), &container(&all)["volumeMounts"][0]["subPath"]),
+        (1, &json!("media"))
+    );
     assert_eq!(named(&web_in(&web(keys, ""), keys, writer), "PersistentVolumeClaim/").len(), 2);
 }
 
@@ -100,7 +112,10 @@ fn a_claim_grows_and_never_shrinks() {
 fn a_host_name_leads_to_the_one_port() {
     let all = web("expose: [8080], networks: [a], x-copepod: {host: Shop.example.org}", "networks: {a: }");
     let rule = &all["Ingress/web"]["spec"]["rules"][0];
-    assert_eq!((&rule["host"], &all["Ingress/web"]["spec"]["tls"][0]["hosts"][0]), (&json!("shop.example.org"), &rule["host"]));
+    assert_eq!(
+        (&rule["host"], &all["Ingress/web"]["spec"]["tls"][0]["hosts"][0]),
+        (&json!("shop.example.org"), &rule["host"])
+    );
     assert_eq!(rule["http"]["paths"][0]["backend"]["service"], json!({"name": "web", "port": {"number": 8080}}));
     assert_eq!(all["Service/web"]["spec"]["ports"], json!([{"name": "tcp-8080", "port": 8080, "protocol": "TCP"}]));
     assert_eq!(all["NetworkPolicy/shop-web"]["spec"]["ingress"][1]["ports"][0]["port"], 8080);
@@ -116,7 +131,8 @@ fn names_stay_as_they_are_written() {
 #[test]
 fn values_without_quotes_are_read_as_docker_does_unless_a_service_has_them_already() {
     let keys = "environment: {A: True, B: 1.10, C: 0755, D: 1.2.3, E: '0755', F: 1_000, G: -0x10, H: 089}";
-    let values = |all: &Value| container(all)["env"].as_array().unwrap().iter().map(|it| it["value"].clone()).collect::<Value>();
+    let values =
+        |all: &Value| container(all)["env"].as_array().unwrap().iter().map(|it| it["value"].clone()).collect::<Value>();
     assert_eq!(values(&web(keys, "")), json!(["true", "1.1", "493", "1.2.3", "0755", "1000", "-16", "89"]));
     assert_eq!(values(&web_in(&web("environment: [C=0755]", ""), "environment: {C: 0755}", "")), json!(["0755"]));
     let all = web("env_file: vars, environment: {HOST: db}", "== vars\nexport\tURL=x://${HOST}/y");
@@ -125,19 +141,29 @@ fn values_without_quotes_are_read_as_docker_does_unless_a_service_has_them_alrea
 
 #[test]
 fn a_build_becomes_arguments_and_a_new_push_runs_a_job_again() {
-    let all = web("build: app", "== override.yaml\nservices: {web: {build: {dockerfile: Prod, args: [SET, UNSET, A=1], target: t}}}");
-    assert_eq!(all["builds"], json!(["web --file=/shop/app/Prod --build-arg=A=1 --build-arg=SET=set --target=t -- /shop/app"]));
+    let all = web(
+        "build: app",
+        "== override.yaml\nservices: {web: {build: {dockerfile: Prod, args: [SET, UNSET, A=1], target: t}}}",
+    );
+    assert_eq!(
+        all["builds"],
+        json!(["web --file=/shop/app/Prod --build-arg=A=1 --build-arg=SET=set --target=t -- /shop/app"])
+    );
     let job = |manifest: &str| {
         let name = copepod_api::pushed_images::key_of("", "web").unwrap().name().to_owned();
         let image = json!({"kind": "PushedImage", "metadata": {"name": name}, "spec": {"manifest": manifest}});
-        named(&converted_in(&[image], "services: {web: {image: web, restart: 'no'}}"), "Job/")[0]["metadata"]["name"].clone()
+        named(&converted_in(&[image], "services: {web: {image: web, restart: 'no'}}"), "Job/")[0]["metadata"]["name"]
+            .clone()
     };
     assert!(job("a") == job("a") && job("a") != job("b"));
 }
 
 #[test]
 fn failure_action_asks_for_a_rollback() {
-    let all = web("deploy: {update_config: {failure_action: rollback}}, healthcheck: {test: a, interval: 2s, start_period: 4s}", "");
+    let all = web(
+        "deploy: {update_config: {failure_action: rollback}}, healthcheck: {test: a, interval: 2s, start_period: 4s}",
+        "",
+    );
     let expected = json!({"copepod.io/auto-rollback": "true", "copepod.io/max-unready-seconds": "10"});
     assert_eq!((&all["Deployment/web"]["metadata"]["annotations"], &all["warnings"]), (&expected, &json!([])));
 }

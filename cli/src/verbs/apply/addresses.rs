@@ -30,7 +30,8 @@ fn address(object: &Value) -> Option<&str> {
 fn is_served(object: &Value) -> bool {
     let service = Service::from_json(object.to_string().as_bytes()).ok();
     let held = service.and_then(|service| PortClaim::of(&service, PORTS_HELD));
-    let holds = |port: &Value| held.as_ref().is_none_or(|held| held.ports.iter().any(|(_, number)| port["port"] == *number));
+    let holds =
+        |port: &Value| held.as_ref().is_none_or(|held| held.ports.iter().any(|(_, number)| port["port"] == *number));
     address(object).is_some() && list(&object["spec"]["ports"]).iter().all(holds)
 }
 
@@ -50,7 +51,10 @@ pub async fn check(client: &Client, manifests: &[ObjectManifest]) -> CliResult {
         let (label, spec) = (manifest.label(), &object["spec"]);
         let why = format!("`copepod why {label}` says more");
         if let Some(ports) = workloads::condition(&object, PORTS_REQUESTED).filter(|_| !is_served(&object)) {
-            let message = format!("{label} cannot publish {}: a port is taken, or no address is free", printable(&ports["message"]));
+            let message = format!(
+                "{label} cannot publish {}: a port is taken, or no address is free",
+                printable(&ports["message"])
+            );
             return Err(CliError::new(message).hint(format!("the manifests are applied; {why}")));
         }
         match address(&object) {
@@ -64,7 +68,9 @@ pub async fn check(client: &Client, manifests: &[ObjectManifest]) -> CliResult {
                 if let Some(event) = events.iter().find(|event| event["reason"] == "Taken") {
                     return Err(CliError::new(format!("{label} is not served: {}", printable(&event["message"]))));
                 }
-                list(&spec["rules"]).iter().for_each(|rule| println!("{} is at https://{}", manifest.name, text(&rule["host"])));
+                list(&spec["rules"])
+                    .iter()
+                    .for_each(|rule| println!("{} is at https://{}", manifest.name, text(&rule["host"])));
             }
         }
     }

@@ -26,7 +26,8 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub async fn run(client: &Client, manifests: &[ObjectManifest], seeds: &[ComposeSeed], timeout: Duration) -> CliResult {
-    let is_mounted = |name: &str| seeds.iter().flat_map(|seed| list(&seed.pod["spec"]["volumes"])).any(|it| it["name"] == name);
+    let is_mounted =
+        |name: &str| seeds.iter().flat_map(|seed| list(&seed.pod["spec"]["volumes"])).any(|it| it["name"] == name);
     let claims = manifests.iter().filter(|it| it.kind.name == "PersistentVolumeClaim" && is_mounted(&it.name));
     let mut unfilled = Vec::new();
     for claim in claims {
@@ -46,8 +47,9 @@ pub async fn run(client: &Client, manifests: &[ObjectManifest], seeds: &[Compose
         let copied = with_progress(doing, copy(client, &pods, seed, timeout)).await;
         let removed = remove(&pods, name, timeout).await;
         copied.map_err(|error| {
-            CliError::new(format!("{} failed, and no service was changed: {}", doing(), error.message))
-                .hint("the service's image needs sleep and tar; otherwise name another with `x-copepod: {seed_image: IMAGE}`")
+            CliError::new(format!("{} failed, and no service was changed: {}", doing(), error.message)).hint(
+                "the service's image needs sleep and tar; otherwise name another with `x-copepod: {seed_image: IMAGE}`",
+            )
         })?;
         removed?;
         apply_claim(client, claim, false).await?;
@@ -72,15 +74,24 @@ async fn copy(client: &Client, pods: &Api<'_>, seed: &ComposeSeed, timeout: Dura
         let pod = pods.get(name).await??;
         let Some((why, is_lasting)) = workloads::pod_waits(&pod) else { break };
         if let Some(end) = pod["status"]["containerStatuses"][0]["state"].get("terminated") {
-            return Err(CliError::new(format!("pod {name} has ended: {} {}", text(&end["reason"]), text(&end["message"]))));
+            return Err(CliError::new(format!(
+                "pod {name} has ended: {} {}",
+                text(&end["reason"]),
+                text(&end["message"])
+            )));
         }
-        if is_lasting || copepod_api::rollouts::is_missing_image(&why) && why.contains("ErrImagePull") || began.elapsed() > timeout {
+        if is_lasting
+            || copepod_api::rollouts::is_missing_image(&why) && why.contains("ErrImagePull")
+            || began.elapsed() > timeout
+        {
             return Err(CliError::new(format!("pod {name} {why}")));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     let mut path = format!("{}/exec?stdin=true&stdout=true&stderr=true", pods.path(name));
-    path.extend(["tar", "-xpf", "-", "-C", &format!("/seed/{}", seed.claim)].map(|word| format!("&command={}", encode(word))));
+    path.extend(
+        ["tar", "-xpf", "-", "-C", &format!("/seed/{}", seed.claim)].map(|word| format!("&command={}", encode(word))),
+    );
     let directory = seed.directory.clone();
     // Not the directory itself: only root could give the volume its owner and mode.
     tar_upload::upload(client, &path, &seed.directory, move |archive| {

@@ -5,7 +5,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_api::{compose::PROJECT_LABEL, rollouts::{self, AUTO_ROLLBACK}};
+use copepod_api::{
+    compose::PROJECT_LABEL,
+    rollouts::{self, AUTO_ROLLBACK},
+};
 use k8s_openapi::api::{
     apps::v1::{ControllerRevision, ReplicaSet},
     core::v1::Pod,
@@ -75,7 +78,9 @@ pub async fn until_ready(client: &Client, manifests: &[ObjectManifest], timeout:
             return Err(failure(client, manifests, "cannot become ready", &delays[..failed]).await);
         }
         if began.elapsed() > timeout {
-            return Err(failure(client, manifests, &format!("is not ready after {} s", timeout.as_secs()), &delays).await);
+            return Err(
+                failure(client, manifests, &format!("is not ready after {} s", timeout.as_secs()), &delays).await
+            );
         }
         let more = if delays.len() > 1 { format!(" (and {} more)", delays.len() - 1) } else { String::new() };
         let text = format!("{}: {}{more}", first.label(), worst.why);
@@ -89,7 +94,12 @@ pub async fn until_ready(client: &Client, manifests: &[ObjectManifest], timeout:
     }
 }
 
-async fn failure(client: &Client, manifests: &[ObjectManifest], what: &str, delays: &[(&ObjectManifest, Delay)]) -> CliError {
+async fn failure(
+    client: &Client,
+    manifests: &[ObjectManifest],
+    what: &str,
+    delays: &[(&ObjectManifest, Delay)],
+) -> CliError {
     let mut lines = Vec::new();
     for (manifest, delay) in delays.iter().take(MISTAKES_MAX) {
         let last_words = match &delay.pod {
@@ -217,7 +227,9 @@ fn pod_delay(pod: &Value, is_of_job: bool) -> Option<(Outlook, String)> {
     let (why, is_lasting) = workloads::pod_waits(pod)?;
     let says = |words: &[&str]| words.iter().any(|word| why.contains(word));
     let outlook = match () {
-        () if says(&["InvalidImageName", "ErrImageNeverPull"]) || says(&["ErrImagePull"]) && rollouts::is_missing_image(&why) => {
+        () if says(&["InvalidImageName", "ErrImageNeverPull"])
+            || says(&["ErrImagePull"]) && rollouts::is_missing_image(&why) =>
+        {
             Outlook::Hopeless
         }
         () if is_of_job && workloads::crashes(pod).is_some() => Outlook::Waits,

@@ -132,13 +132,17 @@ mod tests {
     #[test]
     fn a_pin_outlives_the_next_push_and_goes_with_its_last_revision() {
         let mut world = ControllerFixture::read("node n1 | deployment web 1");
-        let (manifest, source) = (format!("sha256:{}", "1".repeat(64)), pushed_images::key_of("default", "web:1").unwrap());
+        let (manifest, source) =
+            (format!("sha256:{}", "1".repeat(64)), pushed_images::key_of("default", "web:1").unwrap());
         let nodes = json!([{"name": "n1", "manifest": manifest}]);
-        let image = json!({"spec": {"image": "docker.io/library/web:1", "manifest": manifest}, "status": {"nodes": nodes}});
+        let image =
+            json!({"spec": {"image": "docker.io/library/web:1", "manifest": manifest}, "status": {"nodes": nodes}});
         world.create("copepod.io", "pushedimages", "PushedImage", "default", source.name(), image);
         let reference = pushed_images::pinned("web:1", &manifest).unwrap();
         let run = |world: &mut ControllerFixture, image: &str| {
-            world.edit("deployments.apps default/web", |it| it["spec"]["template"]["spec"]["containers"][0]["image"] = image.into());
+            world.edit("deployments.apps default/web", |it| {
+                it["spec"]["template"]["spec"]["containers"][0]["image"] = image.into()
+            });
             world.run_until_stable();
             world.wait(CHECK_SECONDS);
             world.run_until_stable();

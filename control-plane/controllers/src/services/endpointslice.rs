@@ -195,7 +195,12 @@ pub fn families(spec: &ServiceSpec) -> Vec<&'static str> {
 }
 
 /// The endpoints as they should be.
-fn wanted<'a>(view: &'a View, service: &'a TypedObject<Service>, spec: &ServiceSpec, probation: &mut EndpointProbation<'a>) -> BTreeMap<GroupKey, Group> {
+fn wanted<'a>(
+    view: &'a View,
+    service: &'a TypedObject<Service>,
+    spec: &ServiceSpec,
+    probation: &mut EndpointProbation<'a>,
+) -> BTreeMap<GroupKey, Group> {
     let mut groups: BTreeMap<GroupKey, Group> = BTreeMap::new();
     let families = families(spec);
     let candidates = view.objects(&resource::PODS, Some(service.key().namespace()));

@@ -69,9 +69,7 @@ fn asked_by(workload: &Object) -> Option<&str> {
 }
 
 fn is_concerned(view: &View, workload: &Object) -> bool {
-    asked_by(workload).is_some()
-        || mentions(workload, PINS)
-        || copies(view, workload).next().is_some()
+    asked_by(workload).is_some() || mentions(workload, PINS) || copies(view, workload).next().is_some()
 }
 
 fn all(view: &View) -> Vec<Key> {
@@ -149,9 +147,7 @@ impl Followed<'_> {
 /// The plan of a workload's own controller while its template is new and not pinned yet: a revision that was made now would
 /// be replaced a moment later.
 pub fn wait_for_pins(workload: &Object) -> Option<Plan> {
-    if workload.meta.is_terminating()
-        || asked_by(workload).is_none() && !mentions(workload, PINS)
-    {
+    if workload.meta.is_terminating() || asked_by(workload).is_none() && !mentions(workload, PINS) {
         return None;
     }
     let template = &workload.value()["spec"]["template"];

@@ -181,7 +181,10 @@ fn write_status(plan: &mut Plan, work: &DaemonSetContext<'_>, posts: &DaemonNode
         plan.push(requests::update_status(work.user, work.set, &status));
     }
     let min_ready = work.spec.min_ready_seconds.unwrap_or(0);
-    let ready = posts.wanted().flat_map(|post| post.staying()).filter_map(|pod| pods::available_at(pod, min_ready).max(work.uptime_due(pod)));
+    let ready = posts
+        .wanted()
+        .flat_map(|post| post.staying())
+        .filter_map(|pod| pods::available_at(pod, min_ready).max(work.uptime_due(pod)));
     plan.requeue_at(ready.filter(|at| *at > work.now).min());
 }
 

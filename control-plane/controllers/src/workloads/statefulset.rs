@@ -269,7 +269,9 @@ fn status(
     let ready = count(&|pod| pods::is_ready(pod) && !pods::has_ended(pod));
     let strategy = work.spec.update_strategy.as_ref().and_then(|strategy| strategy.type_.as_deref());
     // The rollout is over when every pod is new and ready; from then on the new revision is the current one.
-    let is_over = strategy != Some("OnDelete") && [replicas, updated, ready] == [work.replicas(); 3] && !members.all().any(|pod| members.is_young(pod));
+    let is_over = strategy != Some("OnDelete")
+        && [replicas, updated, ready] == [work.replicas(); 3]
+        && !members.all().any(|pod| members.is_young(pod));
     let current = if is_over { &names.update } else { &names.current };
     StatefulSetStatus {
         replicas,

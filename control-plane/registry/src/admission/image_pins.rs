@@ -16,7 +16,7 @@ use super::{AdmissionPlugin, NONE, ObjectWrite};
 use crate::{
     KindEntry,
     json::{at, each, find_mut, has},
-    pipeline::WriteTxn,
+    write_txn::WriteTxn,
 };
 
 pub(super) const PLUGIN: AdmissionPlugin = AdmissionPlugin { mutate, ..NONE };

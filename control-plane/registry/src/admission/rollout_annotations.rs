@@ -8,7 +8,7 @@ use copepod_api::{
 use serde_json::Value;
 
 use super::{AdmissionPlugin, NONE, ObjectWrite};
-use crate::{json::at, pipeline::WriteTxn};
+use crate::{json::at, write_txn::WriteTxn};
 
 pub const PLUGIN: AdmissionPlugin = AdmissionPlugin { validate, ..NONE };
 

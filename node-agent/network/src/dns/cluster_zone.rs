@@ -74,7 +74,8 @@ impl ClusterZone {
 
     /// Replaces the records of a service. `old` must be what it was last.
     pub fn replace(&mut self, old: Option<&Service>, new: Option<&Service>) {
-        let [old_aliases, new_aliases] = [old, new].map(|it| it.map(|it| aliases(it, &self.domain)).unwrap_or_default());
+        let [old_aliases, new_aliases] =
+            [old, new].map(|it| it.map(|it| aliases(it, &self.domain)).unwrap_or_default());
         let [old, new] = [old, new].map(|service| service.map(|it| records(it, &self.domain)).unwrap_or_default());
         if old == new && old_aliases == new_aliases {
             return;

@@ -56,7 +56,10 @@ fn a_folder_is_built_and_served_and_a_bad_release_goes_back() {
     write("Dockerfile", DOCKERFILE);
     write("compose.yaml", PROJECT);
     write("data/rows", "precious");
-    write("storage.conf", &format!("[storage]\ndriver = 'vfs'\ngraphroot = '{project}.graph'\nrunroot = '{project}.run'\n"));
+    write(
+        "storage.conf",
+        &format!("[storage]\ndriver = 'vfs'\ngraphroot = '{project}.graph'\nrunroot = '{project}.run'\n"),
+    );
     let as_user = |words: &[&str]| {
         let mut command = cluster.command(&[&["--kubeconfig", &config], words].concat());
         let output = command.env("CONTAINERS_STORAGE_CONF", directory.join("storage.conf")).output().expect("runs");
@@ -76,7 +79,9 @@ fn a_folder_is_built_and_served_and_a_bad_release_goes_back() {
     assert!(is_ready && said.contains("web is at https://shop.example.test"), "{said}");
     cluster.until("the host is served with TLS", || {
         let resolve = format!("shop.example.test:443:{node}");
-        let page = Command::new("curl").args(["-sk", "--noproxy", "*", "--resolve", &resolve, "https://shop.example.test/page"]).output();
+        let page = Command::new("curl")
+            .args(["-sk", "--noproxy", "*", "--resolve", &resolve, "https://shop.example.test/page"])
+            .output();
         text(&page.expect("curl runs")).contains("one red")
     });
     let script = "echo more >>/data/rows && cat /data/rows && nslookup shop_db.shop.svc.cluster.local";

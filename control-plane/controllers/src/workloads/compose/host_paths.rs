@@ -37,7 +37,8 @@ pub fn prefer_neighbours(pod: &mut Value) {
         return;
     }
     pod["metadata"]["labels"][LABEL] = json!("true");
-    let labels = json!({PROJECT_LABEL: pod["metadata"]["labels"][PROJECT_LABEL].as_str().unwrap_or_default(), LABEL: "true"});
+    let labels =
+        json!({PROJECT_LABEL: pod["metadata"]["labels"][PROJECT_LABEL].as_str().unwrap_or_default(), LABEL: "true"});
     let term = json!({"topologyKey": HOSTNAME, "labelSelector": {"matchLabels": labels}});
     pod["spec"]["affinity"]["podAffinity"][preferred] = json!([{"weight": 100, "podAffinityTerm": term}]);
 }
@@ -59,7 +60,10 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
     let was_placed = event.previous.as_ref().is_some_and(|before| before.node.is_some());
     if key.resource == PODS && !was_placed && is_placed(&&event.object) {
         vec![key.clone()]
-    } else if key.resource == CONFIG_MAPS && event.kind == WatchEventKind::Deleted && key.name().ends_with(RECORD_SUFFIX) {
+    } else if key.resource == CONFIG_MAPS
+        && event.kind == WatchEventKind::Deleted
+        && key.name().ends_with(RECORD_SUFFIX)
+    {
         placed(view, Some(key.namespace()))
     } else {
         Vec::new()
@@ -79,7 +83,8 @@ fn entries(view: &View, pod: &Object) -> Option<(Key, Vec<(String, String)>)> {
         return None;
     }
     let deployment = former_writer::workload(view, pod).filter(|(kind, _)| *kind == "Deployment");
-    let replicas = deployment.and_then(|(_, name)| view.get::<Deployment>(pod.key.namespace(), name)?.spec.as_ref()?.replicas);
+    let replicas =
+        deployment.and_then(|(_, name)| view.get::<Deployment>(pod.key.namespace(), name)?.spec.as_ref()?.replicas);
     let record = Key::new(CONFIG_MAPS, pod.key.namespace(), format!("{project}{RECORD_SUFFIX}").to_lowercase());
     (replicas <= Some(1)).then_some((record, entries))
 }
@@ -115,7 +120,8 @@ pub fn node_selector(view: &View, pod: &Object) -> Result<Option<Value>, String>
     let Some((name, path)) = home else { return Ok(None) };
     let takes_pods = |node: &&Arc<Object>| {
         let facts = node.node_facts();
-        facts.health == NodeReadiness::Ready && facts.taints.iter().all(|it| it.key != "node.kubernetes.io/unschedulable")
+        facts.health == NodeReadiness::Ready
+            && facts.taints.iter().all(|it| it.key != "node.kubernetes.io/unschedulable")
     };
     match view.object(&Key::new(NODES, "", name)).filter(takes_pods) {
         Some(node) => Ok(Some(json!({HOSTNAME: node.meta.labels.get(HOSTNAME).unwrap_or(name)}))),

@@ -80,7 +80,9 @@ impl<'a> OrdinalPods<'a> {
 
     /// Whether a pod has been ready for long enough, even if it is terminating.
     pub fn is_relied_on(&self, pod: &Object) -> bool {
-        !pods::has_ended(pod) && !self.is_young(pod) && pods::available_at(pod, self.min_ready).is_some_and(|at| at <= self.now)
+        !pods::has_ended(pod)
+            && !self.is_young(pod)
+            && pods::available_at(pod, self.min_ready).is_some_and(|at| at <= self.now)
     }
 
     /// When the next ready pod will count as available.

@@ -17,8 +17,13 @@ const MISSING_SECONDS: i64 = 10;
 const MESSAGE_MAX: usize = 300;
 
 /// Reasons to wait that last until somebody changes something.
-const LASTING: [&str; 5] =
-    ["InvalidImageName", "ErrImageNeverPull", "CreateContainerConfigError", "CreateContainerError", "RunContainerError"];
+const LASTING: [&str; 5] = [
+    "InvalidImageName",
+    "ErrImageNeverPull",
+    "CreateContainerConfigError",
+    "CreateContainerError",
+    "RunContainerError",
+];
 
 pub struct PodInspection<'a> {
     pub view: &'a View,

@@ -56,7 +56,14 @@ impl DeploymentRollout<'_> {
         self.fallback = Some(fallback);
         let deployment = self.deployment.object();
         let warn = |plan: &mut Plan, reason, message| {
-            requests::record_event(plan, view, user, deployment, ControllerEvent { kind: "Warning", reason, message }, now);
+            requests::record_event(
+                plan,
+                view,
+                user,
+                deployment,
+                ControllerEvent { kind: "Warning", reason, message },
+                now,
+            );
         };
         let max_unready = annotations.get(MAX_UNREADY).and_then(|seconds| seconds.parse().ok());
         let pods = PodInspection { view, max_unready, now };
@@ -125,6 +132,9 @@ impl DeploymentRollout<'_> {
         let template = good.live.as_ref()?.spec.as_ref()?.template.as_ref()?;
         let has_copies = template.metadata.iter().flat_map(|meta| &meta.annotations).any(|it| it.contains_key(PINS));
         let but = if has_copies { "" } else { ", which uses the current ConfigMaps and Secrets" };
-        Some(format!("Revision {bad_number} failed: {}. {ROLLED_BACK} {good_number}{but}.", failed.annotations.get(FAILURE)?))
+        Some(format!(
+            "Revision {bad_number} failed: {}. {ROLLED_BACK} {good_number}{but}.",
+            failed.annotations.get(FAILURE)?
+        ))
     }
 }
