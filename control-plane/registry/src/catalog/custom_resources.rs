@@ -176,3 +176,15 @@ fn entry(
         });
     if text_at(version, "name") == storage { entry } else { entry.stored_as(stored) }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::version_priority;
+
+    #[test]
+    fn versions_have_the_order_of_kubernetes() {
+        let names =
+            ["v10", "v2", "v11beta2", "v10beta3", "v12alpha1", "v11alpha2", "foo1", "foo10", "v1beta", "v9alpha"];
+        assert!(names.is_sorted_by(|higher, lower| version_priority(higher) > version_priority(lower)));
+    }
+}
