@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::{Key, Object, Resource, Revision, object::typed::resource_of};
 
@@ -35,6 +35,18 @@ impl User {
     pub fn system(name: &str) -> User {
         let groups = vec!["system:masters".into(), "system:authenticated".into()];
         User { name: name.into(), groups, ..User::default() }
+    }
+
+    /// The user as a `UserInfo`.
+    pub fn info(&self) -> Value {
+        let mut info = json!({"username": self.name, "groups": self.groups});
+        if let Some(uid) = &self.uid {
+            info["uid"] = json!(uid);
+        }
+        if !self.extra.is_empty() {
+            info["extra"] = json!(self.extra);
+        }
+        info
     }
 
     /// Whether this is a controller, the scheduler or a node, and not one of the cluster's clients.

@@ -27,8 +27,9 @@ use crate::Kind;
 
 use constraints::ValueConstraints;
 pub use constraints::pattern_error;
+pub use omitted::is_empty;
 pub(crate) use validate::whole;
-pub use validate::{SchemaFindings, closest_name};
+pub use validate::{SchemaFindings, closest_name, edit_distance};
 
 /// The compiled schema of one kind. Compiling takes milliseconds, so callers keep it.
 #[derive(Debug)]

@@ -216,6 +216,7 @@ const CRATES: &[CrateRule] = &[
 const PURE_MAY_USE: &[&str] = &[
     "base64",
     "bytes",
+    "form_urlencoded",
     "imbl",
     "ipnet",
     "jiff",

@@ -380,14 +380,14 @@ pub fn closest_name<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Opt
     let wanted = name.to_lowercase();
     let edits_max = if name.len() <= 3 { 1 } else { 2 };
     known
-        .map(|known| (distance(&wanted, &known.to_lowercase()), known))
+        .map(|known| (edit_distance(&wanted, &known.to_lowercase()), known))
         .filter(|(edits, known)| *edits <= edits_max && *edits < known.len())
         .min_by_key(|(edits, _)| *edits)
         .map(|(_, known)| known)
 }
 
 /// The edit distance between two names.
-fn distance(a: &str, b: &str) -> usize {
+pub fn edit_distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for (i, c) in a.chars().enumerate() {

@@ -3,6 +3,7 @@
 use copepod_api::{
     Kind,
     kind::{CowStr, SchemaSource, Scope},
+    schema::edit_distance,
 };
 use kube_core::discovery::v2::APIGroupDiscoveryList;
 use serde_json::Value;
@@ -131,7 +132,7 @@ fn unknown(word: &str, served: &[&'static Kind]) -> CliError {
     let failure = CliError::new(format!("unknown resource type {word:?}"));
     let lower = word.to_lowercase();
     let name = lower.split('.').next().unwrap_or_default();
-    match plurals().min_by_key(|plural| distance(plural, name)).filter(|plural| distance(plural, name) <= 3) {
+    match plurals().min_by_key(|plural| edit_distance(plural, name)).filter(|plural| edit_distance(plural, name) <= 3) {
         Some(near) => failure.hint(format!("did you mean {near}?")),
         None => failure.hint(format!("known types: {}", plurals().collect::<Vec<_>>().join(", "))),
     }
@@ -197,22 +198,6 @@ fn scope(value: &Value) -> Scope {
     if value == "Cluster" { Scope::Cluster } else { Scope::Namespaced }
 }
 
-/// The Levenshtein distance of two words, which are short here.
-fn distance(a: &str, b: &str) -> usize {
-    let b: Vec<char> = b.chars().collect();
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, x) in a.chars().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = i + 1;
-        for (j, y) in b.iter().enumerate() {
-            let cost = diagonal + usize::from(x != *y);
-            diagonal = row[j + 1];
-            row[j + 1] = cost.min(row[j] + 1).min(diagonal + 1);
-        }
-    }
-    row[b.len()]
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -264,8 +249,8 @@ mod tests {
 
     #[test]
     fn distances_count_changed_letters() {
-        assert_eq!(distance("deployments", "deploymnets"), 2);
-        assert_eq!(distance("pods", "pods"), 0);
-        assert_eq!(distance("", "abc"), 3);
+        assert_eq!(edit_distance("deployments", "deploymnets"), 2);
+        assert_eq!(edit_distance("pods", "pods"), 0);
+        assert_eq!(edit_distance("", "abc"), 3);
     }
 }

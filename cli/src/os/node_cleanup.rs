@@ -9,6 +9,7 @@ use std::{
 };
 
 use copepod_node_agent::mounts_below;
+use copepod_runtime::cgroup::processes_below;
 use nix::{
     mount::{MntFlags, umount2},
     sys::signal::{Signal, kill},
@@ -78,15 +79,6 @@ fn cgroups(cgroup: &str) -> Vec<PathBuf> {
     let mut roots = vec![PathBuf::from(CGROUPS)];
     roots.extend(fs::read_dir(CGROUPS).into_iter().flatten().flatten().map(|entry| entry.path()));
     roots.into_iter().map(|root| root.join(&own)).filter(|directory| directory.is_dir()).collect()
-}
-
-fn processes_below(directory: &Path) -> Vec<i32> {
-    let text = fs::read_to_string(directory.join("cgroup.procs")).unwrap_or_default();
-    let mut found: Vec<i32> = text.lines().filter_map(|line| line.parse().ok()).collect();
-    for child in directories(directory) {
-        found.extend(processes_below(&child));
-    }
-    found
 }
 
 fn directories(directory: &Path) -> Vec<PathBuf> {

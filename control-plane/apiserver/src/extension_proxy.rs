@@ -47,7 +47,7 @@ pub async fn answer(
     users::write_user_headers(user, passed_on.headers_mut())?;
     let mut answered = sender.send_request(passed_on).await.map_err(|error| failed(error.to_string()))?;
     if answered.status() == StatusCode::SWITCHING_PROTOCOLS {
-        leader_forwarding::splice(client, hyper::upgrade::on(&mut answered));
+        http1::splice(client, hyper::upgrade::on(&mut answered));
         return Ok(answered.map(Body::new));
     }
     let mut response = answered.map(Body::new);

@@ -7,6 +7,7 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use copepod_api::{
     Status, StatusResult, Timestamp,
     decode::{self, DEPTH_MAX},
+    schema::is_empty,
     time,
 };
 use serde_json::{Map, Value, json};
@@ -253,17 +254,6 @@ fn number(bytes: &[u8]) -> StatusResult<Value> {
         return Ok(json!(number as i64));
     }
     serde_json::Number::from_f64(number).map(Value::Number).ok_or_else(|| malformed("a number is not finite"))
-}
-
-fn is_empty(value: &Value) -> bool {
-    match value {
-        Value::Null => true,
-        Value::Bool(is) => !is,
-        Value::Number(number) => number.as_i64() == Some(0),
-        Value::String(text) => text.is_empty(),
-        Value::Array(items) => items.is_empty(),
-        Value::Object(fields) => fields.is_empty(),
-    }
 }
 
 fn instant(bytes: &[u8], is_fine: bool) -> StatusResult<Option<Value>> {

@@ -222,7 +222,8 @@ pub fn processes(path: &str) -> Vec<i32> {
     directories(path).iter().flat_map(|directory| processes_below(directory)).collect()
 }
 
-fn processes_below(directory: &Path) -> Vec<i32> {
+/// The processes in the directory of a cgroup and in all below it.
+pub fn processes_below(directory: &Path) -> Vec<i32> {
     let text = fs::read_to_string(directory.join("cgroup.procs")).unwrap_or_default();
     let mut found: Vec<i32> = text.lines().filter_map(|line| line.parse().ok()).collect();
     for child in children(directory) {

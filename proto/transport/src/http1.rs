@@ -4,7 +4,7 @@ use std::convert::Infallible;
 
 use futures::{FutureExt, future::BoxFuture};
 use http::{Request, Response};
-use hyper::{body::Incoming, client::conn::http1::SendRequest, service::service_fn};
+use hyper::{body::Incoming, client::conn::http1::SendRequest, service::service_fn, upgrade::OnUpgrade};
 pub use hyper::{client::conn::http1::Builder as ClientBuilder, server::conn::http1::Builder};
 use hyper_util::rt::{TokioIo, TokioTimer};
 
@@ -59,4 +59,12 @@ type Handler = dyn Fn(Request<Incoming>) -> BoxFuture<'static, Result<Response<B
 
 fn serve_boxed(mut settings: Builder, stream: Box<dyn Stream>, answer: Box<Handler>) -> Connection {
     settings.timer(TokioTimer::new()).serve_connection(TokioIo::new(stream), service_fn(answer)).with_upgrades().boxed()
+}
+
+/// Copies bytes between two upgraded connections until both have ended.
+pub fn splice(near: OnUpgrade, far: OnUpgrade) {
+    tokio::spawn(async move {
+        let (Ok(near), Ok(far)) = tokio::join!(near, far) else { return };
+        let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(near), &mut TokioIo::new(far)).await;
+    });
 }

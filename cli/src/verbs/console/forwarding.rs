@@ -1,6 +1,9 @@
 //! Passes the console's requests on to the API server, with the credentials of the kubeconfig.
 
-use copepod_transport::pool::{self, PooledClient};
+use copepod_transport::{
+    http1,
+    pool::{self, PooledClient},
+};
 use futures::{SinkExt, StreamExt};
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri,
@@ -118,7 +121,7 @@ impl ApiForwarder {
             Err(error) => return self.unreachable(&error),
         };
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-            tokio::spawn(splice(near, hyper::upgrade::on(&mut response)));
+            http1::splice(near, hyper::upgrade::on(&mut response));
         }
         response.map(Either::Right)
     }
@@ -153,11 +156,6 @@ impl ApiForwarder {
         }
         switched
     }
-}
-
-async fn splice(near: OnUpgrade, far: OnUpgrade) {
-    let (Ok(near), Ok(far)) = tokio::join!(near, far) else { return };
-    let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(near), &mut TokioIo::new(far)).await;
 }
 
 /// Sends a body as binary messages. That of a refusal is one text.

@@ -98,7 +98,7 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: &User, info: &R
     let (passed_on, client) = forwarded_request(request, &prefix, &rest, &target.host)?;
     let mut answered = sender.send_request(passed_on).await.map_err(|error| failed(&error.to_string()))?;
     if answered.status() == StatusCode::SWITCHING_PROTOCOLS {
-        leader_forwarding::splice(client, hyper::upgrade::on(&mut answered));
+        http1::splice(client, hyper::upgrade::on(&mut answered));
         return Ok(answered.map(Body::new));
     }
     let mut response = answered.map(|body| Body::from_stream(Body::new(body).into_data_stream()));

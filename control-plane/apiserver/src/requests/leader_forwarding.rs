@@ -25,7 +25,6 @@ use http::{
 };
 use http_body::Body as _;
 use http_body_util::Full;
-use hyper::upgrade::OnUpgrade;
 use hyper_util::{
     client::legacy::{
         Client,
@@ -318,7 +317,7 @@ impl Forwarder {
             return if had_body { Err(Status::unavailable("the leader has changed")) } else { Ok(None) };
         }
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-            splice(hyper::upgrade::on(request), hyper::upgrade::on(&mut response));
+            http1::splice(hyper::upgrade::on(request), hyper::upgrade::on(&mut response));
         }
         Ok(Some(response.map(Body::new)))
     }
@@ -391,12 +390,4 @@ impl AsyncWrite for PooledTlsStream {
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.0).poll_shutdown(context)
     }
-}
-
-/// Copies bytes between two upgraded connections until both have ended.
-pub fn splice(near: OnUpgrade, far: OnUpgrade) {
-    tokio::spawn(async move {
-        let (Ok(near), Ok(far)) = tokio::join!(near, far) else { return };
-        let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(near), &mut TokioIo::new(far)).await;
-    });
 }

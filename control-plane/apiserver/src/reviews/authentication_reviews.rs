@@ -1,6 +1,6 @@
 //! SelfSubjectReview and TokenReview.
 
-use copepod_api::{Status, StatusResult, User};
+use copepod_api::{Status, StatusResult};
 use k8s_openapi::api::authentication::v1::TokenReviewSpec;
 use serde_json::{Value, json};
 
@@ -10,7 +10,7 @@ use crate::auth::tokens;
 pub const TOKEN_REVIEW: &str = "TokenReview";
 
 pub fn self_subject_review(context: &ReviewContext<'_>, _: &Value) -> StatusResult<Value> {
-    Ok(json!({"userInfo": user_info(context.user)}))
+    Ok(json!({"userInfo": context.user.info()}))
 }
 
 pub fn token_review(context: &ReviewContext<'_>, sent: &Value) -> StatusResult<Value> {
@@ -21,20 +21,8 @@ pub fn token_review(context: &ReviewContext<'_>, sent: &Value) -> StatusResult<V
     }
     Ok(match tokens::authenticate_at(context.view, context.keys, token, &spec.audiences.unwrap_or_default()) {
         Ok(identity) => json!({
-            "authenticated": true, "user": user_info(&identity.user), "audiences": identity.audiences,
+            "authenticated": true, "user": identity.user.info(), "audiences": identity.audiences,
         }),
         Err(refusal) => json!({"user": {}, "error": refusal.into_text()}),
     })
-}
-
-/// A user as a `UserInfo`.
-pub fn user_info(user: &User) -> Value {
-    let mut info = json!({"username": user.name, "groups": user.groups});
-    if let Some(uid) = &user.uid {
-        info["uid"] = json!(uid);
-    }
-    if !user.extra.is_empty() {
-        info["extra"] = json!(user.extra);
-    }
-    info
 }

@@ -30,30 +30,8 @@ pub fn call(name: &str, args: &[CelValue], _: &mut Budget) -> CallResult {
 
 fn query(text: &str) -> CelValue {
     let mut found: BTreeMap<CelKey, Vec<CelValue>> = BTreeMap::new();
-    for pair in text.split('&').filter(|pair| !pair.is_empty()) {
-        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        found.entry(CelKey::text(&unescaped(name))).or_default().push(unescaped(value).into());
+    for (name, value) in form_urlencoded::parse(text.as_bytes()) {
+        found.entry(CelKey::text(&name)).or_default().push(value.into_owned().into());
     }
     CelValue::Map(Arc::new(found.into_iter().map(|(name, values)| (name, values.into())).collect()))
-}
-
-fn unescaped(text: &str) -> String {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.bytes();
-    while let Some(byte) = rest.next() {
-        let ahead = rest.clone();
-        let mut digit = || rest.next().and_then(|byte| char::from(byte).to_digit(16));
-        match byte {
-            b'+' => bytes.push(b' '),
-            b'%' => match digit().zip(digit()) {
-                Some((high, low)) => bytes.push((high * 16 + low) as u8),
-                None => {
-                    bytes.push(b'%');
-                    rest = ahead;
-                }
-            },
-            byte => bytes.push(byte),
-        }
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
 }

@@ -121,7 +121,7 @@ impl<'a> AdmissionAttributes<'a> {
             "requestKind": named(self.kind(self.entry), "kind"),
             "requestResource": named(resource(self.entry), "resource"),
             "operation": self.operation.name(),
-            "userInfo": user_info(self.user),
+            "userInfo": self.user.info(),
             "dryRun": self.asked.is_some_and(|(_, options)| options.dry_run),
             "options": self.asked.map_or(Value::Null, |(action, own)| options(action, own)),
         });
@@ -146,17 +146,6 @@ impl<'a> AdmissionAttributes<'a> {
     pub fn old_seen_by(&self, txn: &WriteTxn<'_>, entry: &KindEntry) -> StatusResult<Value> {
         self.old.map_or(Ok(Value::Null), |old| self.seen_by(txn, entry, old))
     }
-}
-
-fn user_info(user: &User) -> Value {
-    let mut info = json!({"username": &*user.name, "groups": user.groups});
-    if let Some(uid) = &user.uid {
-        json::set(&mut info, "uid", &**uid);
-    }
-    if !user.extra.is_empty() {
-        json::set(&mut info, "extra", json!(user.extra));
-    }
-    info
 }
 
 fn options(action: &RequestAction, options: &WriteOptions) -> Value {

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
-use copepod_api::{Key, LabelSelector, Object, PodPhase, Quantity, group_version, resource::PODS};
+use copepod_api::{Key, LabelSelector, Object, PodPhase, Quantity, group_version, percent_encoding, resource::PODS};
 use copepod_apiserver::{Tunnels, own_requests};
 use copepod_controllers::workloads::horizontalpodautoscaler::{MetricQuery, MetricSample, MetricSamples};
 use copepod_registry::Catalog;
@@ -189,10 +189,7 @@ fn segment(name: &str) -> Result<String, String> {
 }
 
 fn encoded(text: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._*".contains(&byte);
-    text.bytes()
-        .map(|byte| if is_plain(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") })
-        .collect()
+    percent_encoding::encode_except(text, |byte: u8| byte.is_ascii_alphanumeric() || b"-._*".contains(&byte))
 }
 
 #[cfg(test)]

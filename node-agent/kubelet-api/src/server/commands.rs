@@ -17,8 +17,7 @@ use http::{
     header::{CONNECTION, HOST, UPGRADE},
 };
 use http_body_util::{BodyExt, Empty};
-use hyper::{body::Incoming, upgrade::OnUpgrade};
-use hyper_util::rt::TokioIo;
+use hyper::body::Incoming;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::{KubeletApi, KubeletResponseBody, request::KubeletRequest, typed};
@@ -103,7 +102,7 @@ pub async fn answer(
     let passed_on = passed_on.body(Empty::<Bytes>::new()).map_err(Status::internal)?;
     let mut answered = send(api, passed_on).await?;
     if answered.status() == StatusCode::SWITCHING_PROTOCOLS {
-        splice(client, hyper::upgrade::on(&mut answered));
+        http1::splice(client, hyper::upgrade::on(&mut answered));
         let (parts, _) = answered.into_parts();
         return Ok(Response::from_parts(parts, super::whole("")));
     }
@@ -133,14 +132,6 @@ async fn send(api: &KubeletApi, request: Request<Empty<Bytes>>) -> Result<Respon
         return sender.send_request(request).await.map_err(|error| failed(error.to_string()));
     }
     Err(failed(last))
-}
-
-/// Copies bytes between two upgraded connections until both have ended.
-fn splice(near: OnUpgrade, far: OnUpgrade) {
-    tokio::spawn(async move {
-        let (Ok(near), Ok(far)) = tokio::join!(near, far) else { return };
-        let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(near), &mut TokioIo::new(far)).await;
-    });
 }
 
 /// Runs a command and returns its output.
