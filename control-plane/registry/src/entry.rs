@@ -100,10 +100,11 @@ pub(crate) struct Strategy {
     pub admit: fn(&mut WriteTxn<'_>, &mut Value) -> Result<(), Status>,
     /// The same for updates, except those of the status. Gets the new object and the stored one.
     pub admit_update: fn(&mut WriteTxn<'_>, &mut Value, &Object) -> Result<(), Status>,
-    /// Adds everything that is wrong with an object. Returns an error only if the object does not decode at all. Runs
-    /// at creation and when the desired state changed; for updates also on the old object, whose errors are then
-    /// ignored in the new one.
-    pub validate: fn(&Value, &mut FieldErrors) -> Result<(), String>,
+    /// Adds everything that is wrong with an object. Runs at creation and when the desired state changed; for updates
+    /// also on the old object, whose errors are then ignored in the new one.
+    pub validate: fn(&Value, &mut FieldErrors),
+    /// The same, for kinds that decode the object into its type first. Returns an error if that fails.
+    pub validate_typed: fn(&Value, &mut FieldErrors) -> Result<(), String>,
     /// Adds errors that only new objects are rejected for.
     pub validate_new: fn(&Value, &mut FieldErrors),
     /// Adds errors about changes that are not allowed: new object, old object. Runs only if the desired state changed.
@@ -179,7 +180,8 @@ impl Strategy {
         authorize: |_, _, _, _| Ok(()),
         admit: |_, _| Ok(()),
         admit_update: |_, _, _| Ok(()),
-        validate: |_, _| Ok(()),
+        validate: |_, _| {},
+        validate_typed: |_, _| Ok(()),
         validate_new: |_, _| (),
         validate_update: |_, _, _| (),
         warn: |_, _, _| (),
@@ -266,7 +268,6 @@ pub fn age(object: &Object, now: Timestamp) -> Value {
 /// The `Kind` whose objects are a `T`.
 pub(crate) fn kind<T: k8s_openapi::Resource>(
     plural: &'static str,
-    singular: &'static str,
     short: &'static [&'static str],
     scope: Scope,
     subresources: &'static [Subresource],
@@ -276,7 +277,7 @@ pub(crate) fn kind<T: k8s_openapi::Resource>(
         version: T::VERSION.into(),
         name: T::KIND.into(),
         plural: plural.into(),
-        singular: singular.into(),
+        singular: T::KIND.to_ascii_lowercase().into(),
         short: short.iter().map(|name| Cow::Borrowed(*name)).collect(),
         categories: Vec::new(),
         scope,

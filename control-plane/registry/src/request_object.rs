@@ -383,10 +383,14 @@ fn check_rules(
             return Ok(());
         }
         let mut found = FieldErrors::default();
-        (entry.strategy.validate)(object, &mut found).map_err(|why| decode_error(&entry.kind, &why))?;
+        let validate = |object: &Value, errors: &mut FieldErrors| {
+            (entry.strategy.validate)(object, errors);
+            (entry.strategy.validate_typed)(object, errors)
+        };
+        validate(object, &mut found).map_err(|why| decode_error(&entry.kind, &why))?;
         if let Some(old) = old.filter(|_| !found.is_empty()) {
             let mut before = FieldErrors::default();
-            let _ = (entry.strategy.validate)(old, &mut before);
+            let _ = validate(old, &mut before);
             found.remove_known(&before);
         }
         errors.merge(found);

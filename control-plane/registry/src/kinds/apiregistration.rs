@@ -26,7 +26,7 @@ pub(crate) fn entries() -> Vec<KindEntry> {
         column("Available", "string", "Whether this service is available."),
         AGE,
     ];
-    let mut kind = kind::<APIService>("apiservices", "apiservice", &[], Scope::Cluster, &[STATUS]);
+    let mut kind = kind::<APIService>("apiservices", &[], Scope::Cluster, &[STATUS]);
     kind.categories = vec!["api-extensions".into()];
     vec![KindEntry::new(
         kind,
@@ -39,10 +39,7 @@ pub(crate) fn entries() -> Vec<KindEntry> {
                     json::default(reference, "port", HTTPS);
                 }
             },
-            validate: |service, errors| {
-                validate(service, errors);
-                Ok(())
-            },
+            validate,
             // The core group has no name, so the name of its APIService ends in a dot.
             name_rule: names::path_segment,
             columns: COLUMNS,

@@ -35,20 +35,16 @@ const COLUMNS: &[TableColumn] = &[
 const UTILIZATION: i64 = 80;
 
 const PLURAL: &str = "horizontalpodautoscalers";
-const SINGULAR: &str = "horizontalpodautoscaler";
 
 pub(crate) fn entries() -> Vec<KindEntry> {
     let short = &["hpa"];
-    let second = kind::<v2::HorizontalPodAutoscaler>(PLURAL, SINGULAR, short, Scope::Namespaced, &[STATUS]);
-    let first = kind::<v1::HorizontalPodAutoscaler>(PLURAL, SINGULAR, short, Scope::Namespaced, &[STATUS]);
+    let second = kind::<v2::HorizontalPodAutoscaler>(PLURAL, short, Scope::Namespaced, &[STATUS]);
+    let first = kind::<v1::HorizontalPodAutoscaler>(PLURAL, short, Scope::Namespaced, &[STATUS]);
     let resource = second.resource();
     let stored = StorageVersion { resource, api_version: "autoscaling/v2".to_owned(), store: to_v2, show: to_v1 };
     let strategy = Strategy {
         default: defaults,
-        validate: |scaler, errors| {
-            validate(scaler, errors);
-            Ok(())
-        },
+        validate,
         validate_foreign_status: |scaler, _, errors| {
             let whole = LocatedValue::whole(scaler);
             ["status.currentReplicas", "status.desiredReplicas"]
@@ -69,7 +65,6 @@ pub(crate) fn entries() -> Vec<KindEntry> {
             let mut scaler = scaler.clone();
             to_v2(&mut scaler);
             validate(&scaler, errors);
-            Ok(())
         },
         warn: |scaler, _, warnings| {
             for carried in annotations::CARRIED {

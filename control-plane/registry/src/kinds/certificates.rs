@@ -70,13 +70,7 @@ const USAGES: &[&str] = &[
 
 pub(crate) fn entries() -> Vec<KindEntry> {
     vec![KindEntry::new(
-        kind::<CertificateSigningRequest>(
-            "certificatesigningrequests",
-            "certificatesigningrequest",
-            &["csr"],
-            Scope::Cluster,
-            &[APPROVAL, STATUS],
-        ),
+        kind::<CertificateSigningRequest>("certificatesigningrequests", &["csr"], Scope::Cluster, &[APPROVAL, STATUS]),
         Strategy {
             prepare: note_requester,
             authorize: |txn, request, new, old| match old {
@@ -86,10 +80,7 @@ pub(crate) fn entries() -> Vec<KindEntry> {
                 }
                 None => may_be_asked(request, new),
             },
-            validate: |request, errors| {
-                validate(request, errors);
-                Ok(())
-            },
+            validate,
             validate_update: |new, old, errors| {
                 immutable(new, old, &["spec"], errors);
             },

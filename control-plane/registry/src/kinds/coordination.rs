@@ -22,9 +22,9 @@ pub(crate) fn entries() -> Vec<KindEntry> {
 
 fn lease() -> KindEntry {
     KindEntry::new(
-        kind::<Lease>("leases", "lease", &[], Scope::Namespaced, &[]),
+        kind::<Lease>("leases", &[], Scope::Namespaced, &[]),
         Strategy {
-            validate: |object, errors| {
+            validate_typed: |object, errors| {
                 validate(&Lease::deserialize(object).map_err(|error| error.to_string())?, errors);
                 Ok(())
             },

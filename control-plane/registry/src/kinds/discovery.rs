@@ -48,7 +48,7 @@ pub(crate) fn entries() -> Vec<KindEntry> {
 
 fn endpoint_slice() -> KindEntry {
     KindEntry::new(
-        kind::<EndpointSlice>("endpointslices", "endpointslice", &[], Scope::Namespaced, &[]),
+        kind::<EndpointSlice>("endpointslices", &[], Scope::Namespaced, &[]),
         Strategy {
             default: |slice| {
                 for port in each(slice, "ports") {
@@ -61,7 +61,7 @@ fn endpoint_slice() -> KindEntry {
                     }
                 }
             },
-            validate: |object, errors| {
+            validate_typed: |object, errors| {
                 validate(&EndpointSlice::deserialize(object).map_err(|error| error.to_string())?, errors);
                 Ok(())
             },

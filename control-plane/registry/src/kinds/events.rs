@@ -35,7 +35,7 @@ const NAMES: &[(&str, &str)] = &[
 ];
 
 pub(crate) fn entries() -> Vec<KindEntry> {
-    let kind = kind::<Event>("events", "event", &["ev"], Scope::Namespaced, &[]);
+    let kind = kind::<Event>("events", &["ev"], Scope::Namespaced, &[]);
     let stored = StorageVersion {
         resource: resource::EVENTS,
         api_version: "v1".to_owned(),
@@ -43,7 +43,7 @@ pub(crate) fn entries() -> Vec<KindEntry> {
         show: |event| rename(event, NAMES.iter().map(|(here, core)| (*core, *here))),
     };
     let strategy = Strategy {
-        validate: |object, errors| {
+        validate_typed: |object, errors| {
             validate(&Event::deserialize(object).map_err(|error| error.to_string())?, errors);
             Ok(())
         },

@@ -27,17 +27,14 @@ fn schema() -> KindEntry {
         column("MissingPL", "string", "Whether the priority level is missing."),
     ];
     KindEntry::new(
-        kind::<FlowSchema>("flowschemas", "flowschema", &[], Scope::Cluster, &[STATUS]),
+        kind::<FlowSchema>("flowschemas", &[], Scope::Cluster, &[STATUS]),
         Strategy {
             default: |schema| {
                 if let Some(spec) = json::object(schema, "spec") {
                     json::default(spec, "matchingPrecedence", 1000);
                 }
             },
-            validate: |schema, errors| {
-                validate_schema(schema, errors);
-                Ok(())
-            },
+            validate: validate_schema,
             columns: COLUMNS,
             cells: |object, now| {
                 let schema = object.value();
@@ -125,19 +122,10 @@ fn level() -> KindEntry {
         AGE,
     ];
     KindEntry::new(
-        kind::<PriorityLevelConfiguration>(
-            "prioritylevelconfigurations",
-            "prioritylevelconfiguration",
-            &[],
-            Scope::Cluster,
-            &[STATUS],
-        ),
+        kind::<PriorityLevelConfiguration>("prioritylevelconfigurations", &[], Scope::Cluster, &[STATUS]),
         Strategy {
             default: default_level,
-            validate: |level, errors| {
-                validate_level(level, errors);
-                Ok(())
-            },
+            validate: validate_level,
             columns: COLUMNS,
             cells: |object, now| {
                 let spec = at(object.value(), "spec");

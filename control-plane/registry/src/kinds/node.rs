@@ -24,7 +24,7 @@ const COLUMNS: &[TableColumn] = &[NAME, column("Handler", "string", "The name of
 
 pub(crate) fn entries() -> Vec<KindEntry> {
     vec![KindEntry::new(
-        kind::<RuntimeClass>("runtimeclasses", "runtimeclass", &[], Scope::Cluster, &[]),
+        kind::<RuntimeClass>("runtimeclasses", &[], Scope::Cluster, &[]),
         Strategy {
             validate: |class, errors| {
                 let class = LocatedValue::whole(class);
@@ -43,7 +43,6 @@ pub(crate) fn entries() -> Vec<KindEntry> {
                         errors.duplicate(toleration.path, toleration.value);
                     }
                 });
-                Ok(())
             },
             validate_update: |new, old, errors| immutable(new, old, &["handler"], errors),
             warn: |class, _, warnings| {

@@ -31,17 +31,12 @@ pub(crate) fn entries() -> Vec<KindEntry> {
 
 fn pod_disruption_budget() -> KindEntry {
     KindEntry::new(
-        kind::<PodDisruptionBudget>(
-            "poddisruptionbudgets",
-            "poddisruptionbudget",
-            &["pdb"],
-            Scope::Namespaced,
-            &[STATUS],
-        ),
+        kind::<PodDisruptionBudget>("poddisruptionbudgets", &["pdb"], Scope::Namespaced, &[STATUS]),
         Strategy {
-            validate: |object, errors| {
+            validate_typed: |object, errors| {
                 validate(&copepod_api::deserialize_object(object)?, errors);
                 label_selector::validate(at(object, "spec.selector"), &FieldPath::root("spec.selector"), errors);
+
                 Ok(())
             },
             validate_foreign_status: |budget, _, errors| {

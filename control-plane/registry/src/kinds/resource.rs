@@ -26,13 +26,12 @@ pub(crate) fn entries() -> Vec<KindEntry> {
 
 fn class() -> KindEntry {
     KindEntry::new(
-        kind::<DeviceClass>("deviceclasses", "deviceclass", &[], Scope::Cluster, &[]),
+        kind::<DeviceClass>("deviceclasses", &[], Scope::Cluster, &[]),
         Strategy {
             validate: |class, errors| {
                 for (path, selector) in each_with_path(class, "spec.selectors") {
                     LocatedValue { value: selector, path: &path }.required("cel.expression", errors);
                 }
-                Ok(())
             },
             generation: true,
             ..Strategy::DEFAULT
@@ -98,7 +97,7 @@ fn claim() -> KindEntry {
     const COLUMNS: &[TableColumn] =
         &[NAME, column("State", "string", "Whether devices are allocated and reserved."), AGE];
     KindEntry::new(
-        kind::<ResourceClaim>("resourceclaims", "resourceclaim", &[], Scope::Namespaced, &[STATUS]),
+        kind::<ResourceClaim>("resourceclaims", &[], Scope::Namespaced, &[STATUS]),
         Strategy {
             default: |claim| {
                 if let Some(spec) = json::object(claim, "spec") {
@@ -106,8 +105,7 @@ fn claim() -> KindEntry {
                 }
             },
             validate: |claim, errors| {
-                validate_devices(&LocatedValue { value: at(claim, "spec"), path: "spec" }, errors);
-                Ok(())
+                validate_devices(&LocatedValue { value: at(claim, "spec"), path: "spec" }, errors)
             },
             validate_update: |new, old, errors| immutable(new, old, &["spec"], errors),
             columns: COLUMNS,
@@ -136,7 +134,7 @@ fn claim() -> KindEntry {
 
 fn template() -> KindEntry {
     KindEntry::new(
-        kind::<ResourceClaimTemplate>("resourceclaimtemplates", "resourceclaimtemplate", &[], Scope::Namespaced, &[]),
+        kind::<ResourceClaimTemplate>("resourceclaimtemplates", &[], Scope::Namespaced, &[]),
         Strategy {
             default: |template| {
                 if let Some(spec) = json::find_mut(template, "spec.spec") {
@@ -144,8 +142,7 @@ fn template() -> KindEntry {
                 }
             },
             validate: |template, errors| {
-                validate_devices(&LocatedValue { value: at(template, "spec.spec"), path: "spec.spec" }, errors);
-                Ok(())
+                validate_devices(&LocatedValue { value: at(template, "spec.spec"), path: "spec.spec" }, errors)
             },
             validate_update: |new, old, errors| immutable(new, old, &["spec"], errors),
             ..Strategy::DEFAULT
@@ -162,7 +159,7 @@ fn slice() -> KindEntry {
         AGE,
     ];
     KindEntry::new(
-        kind::<ResourceSlice>("resourceslices", "resourceslice", &[], Scope::Cluster, &[]),
+        kind::<ResourceSlice>("resourceslices", &[], Scope::Cluster, &[]),
         Strategy {
             validate: |slice, errors| {
                 let spec = LocatedValue { value: at(slice, "spec"), path: "spec" };
@@ -188,7 +185,6 @@ fn slice() -> KindEntry {
                     device.required("name", errors);
                     device.named("name", names::dns_label, errors);
                 }
-                Ok(())
             },
             validate_update: |new, old, errors| {
                 immutable(new, old, &["spec.driver", "spec.nodeName", "spec.pool.name"], errors)

@@ -28,14 +28,11 @@ const COLUMNS: &[TableColumn] = &[
 
 pub(crate) fn entries() -> Vec<KindEntry> {
     vec![KindEntry::new(
-        kind::<PriorityClass>("priorityclasses", "priorityclass", &["pc"], Scope::Cluster, &[]),
+        kind::<PriorityClass>("priorityclasses", &["pc"], Scope::Cluster, &[]),
         Strategy {
             default: |class| json::default_if_absent(class, "preemptionPolicy", "PreemptLowerPriority"),
             admit: only_default,
-            validate: |class, errors| {
-                validate(class, errors);
-                Ok(())
-            },
+            validate,
             validate_update: |new, old, errors| {
                 if at(new, "value") != at(old, "value") {
                     errors.forbidden("value", "may not be changed in an update.");

@@ -97,5 +97,5 @@ fn scale_schema(kind: &Kind) -> &'static Schema {
 }
 
 fn scale_kind() -> Kind {
-    entry::kind::<Scale>("scales", "scale", &[], Scope::Namespaced, &[])
+    entry::kind::<Scale>("scales", &[], Scope::Namespaced, &[])
 }

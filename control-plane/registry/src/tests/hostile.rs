@@ -144,7 +144,9 @@ fn spoiled_requests() {
         if let Some(stored) = world.get(&own) {
             let mut errors = Default::default();
             let entry = crate::entry(&super::fixture::resource(plural), "").unwrap();
-            (entry.strategy.validate)(&stored, &mut errors).unwrap_or_else(|why| panic!("{plural}: {why}\n{stored}"));
+            (entry.strategy.validate)(&stored, &mut errors);
+            (entry.strategy.validate_typed)(&stored, &mut errors)
+                .unwrap_or_else(|why| panic!("{plural}: {why}\n{stored}"));
         }
     }
     assert!(done > 500 && refused > 500, "{done} done, {refused} refused");

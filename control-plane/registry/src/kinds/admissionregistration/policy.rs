@@ -38,13 +38,7 @@ pub fn validating() -> KindEntry {
         AGE,
     ];
     KindEntry::new(
-        extension(kind::<ValidatingAdmissionPolicy>(
-            "validatingadmissionpolicies",
-            "validatingadmissionpolicy",
-            &[],
-            Scope::Cluster,
-            &[STATUS],
-        )),
+        extension(kind::<ValidatingAdmissionPolicy>("validatingadmissionpolicies", &[], Scope::Cluster, &[STATUS])),
         Strategy {
             protects_from_status: &["annotations", "labels"],
             default,
@@ -80,7 +74,6 @@ pub fn validating() -> KindEntry {
                     match_rules::written(&note, "valueExpression", errors);
                     expressions::check(&note, "valueExpression", &declared, &[Type::String, Type::Null], errors);
                 }
-                Ok(())
             },
             admit: |txn, policy| {
                 typed(txn, policy, 1);
@@ -129,13 +122,7 @@ pub fn mutating() -> KindEntry {
         AGE,
     ];
     KindEntry::new(
-        extension(kind::<MutatingAdmissionPolicy>(
-            "mutatingadmissionpolicies",
-            "mutatingadmissionpolicy",
-            &[],
-            Scope::Cluster,
-            &[],
-        )),
+        extension(kind::<MutatingAdmissionPolicy>("mutatingadmissionpolicies", &[], Scope::Cluster, &[])),
         Strategy {
             default: |policy| {
                 default(policy);
@@ -166,7 +153,6 @@ pub fn mutating() -> KindEntry {
                         errors.invalid(mutation.path_of(other), "{}", "does not match the patchType");
                     }
                 }
-                Ok(())
             },
             columns: COLUMNS,
             cells: |object, now| cells(object, "spec.mutations", now),
@@ -316,7 +302,6 @@ pub fn validating_binding() -> KindEntry {
     KindEntry::new(
         extension(kind::<ValidatingAdmissionPolicyBinding>(
             "validatingadmissionpolicybindings",
-            "validatingadmissionpolicybinding",
             &[],
             Scope::Cluster,
             &[],
@@ -346,7 +331,6 @@ pub fn validating_binding() -> KindEntry {
                     let why = "must not contain both Deny and Warn (repeating the same validation failure information in the API response and headers serves no purpose)";
                     errors.invalid("spec.validationActions", actions, why);
                 }
-                Ok(())
             },
             ..BINDING
         },
@@ -355,22 +339,13 @@ pub fn validating_binding() -> KindEntry {
 
 pub fn mutating_binding() -> KindEntry {
     KindEntry::new(
-        extension(kind::<MutatingAdmissionPolicyBinding>(
-            "mutatingadmissionpolicybindings",
-            "mutatingadmissionpolicybinding",
-            &[],
-            Scope::Cluster,
-            &[],
-        )),
+        extension(kind::<MutatingAdmissionPolicyBinding>("mutatingadmissionpolicybindings", &[], Scope::Cluster, &[])),
         Strategy {
             authorize: |txn, request, new, old| {
                 const POLICIES: Resource = Resource::known(GROUP, "mutatingadmissionpolicies");
                 parameter_access::authorize_binding(txn, request, new, old, &POLICIES)
             },
-            validate: |object, errors| {
-                binding(object, errors);
-                Ok(())
-            },
+            validate: binding,
             ..BINDING
         },
     )

@@ -32,19 +32,10 @@ const SHARED: Strategy = Strategy {
 
 pub fn validating() -> KindEntry {
     KindEntry::new(
-        extension(kind::<ValidatingWebhookConfiguration>(
-            "validatingwebhookconfigurations",
-            "validatingwebhookconfiguration",
-            &[],
-            Scope::Cluster,
-            &[],
-        )),
+        extension(kind::<ValidatingWebhookConfiguration>("validatingwebhookconfigurations", &[], Scope::Cluster, &[])),
         Strategy {
             default: |configuration| json::each(configuration, "webhooks").for_each(default),
-            validate: |configuration, errors| {
-                validate(configuration, errors);
-                Ok(())
-            },
+            validate,
             ..SHARED
         },
     )
@@ -52,13 +43,7 @@ pub fn validating() -> KindEntry {
 
 pub fn mutating() -> KindEntry {
     KindEntry::new(
-        extension(kind::<MutatingWebhookConfiguration>(
-            "mutatingwebhookconfigurations",
-            "mutatingwebhookconfiguration",
-            &[],
-            Scope::Cluster,
-            &[],
-        )),
+        extension(kind::<MutatingWebhookConfiguration>("mutatingwebhookconfigurations", &[], Scope::Cluster, &[])),
         Strategy {
             default: |configuration| {
                 for webhook in json::each(configuration, "webhooks") {
@@ -75,7 +60,6 @@ pub fn mutating() -> KindEntry {
                         errors,
                     );
                 }
-                Ok(())
             },
             ..SHARED
         },

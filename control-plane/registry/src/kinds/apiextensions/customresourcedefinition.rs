@@ -28,13 +28,8 @@ const DEPRECATION_BYTES_MAX: usize = 256;
 const COLUMN_TYPES: &[&str] = &["boolean", "date", "integer", "number", "string"];
 
 pub fn entry() -> KindEntry {
-    let mut kind = kind::<CustomResourceDefinition>(
-        "customresourcedefinitions",
-        "customresourcedefinition",
-        &["crd", "crds"],
-        Scope::Cluster,
-        &[STATUS],
-    );
+    let mut kind =
+        kind::<CustomResourceDefinition>("customresourcedefinitions", &["crd", "crds"], Scope::Cluster, &[STATUS]);
     kind.categories = vec!["api-extensions".into()];
     KindEntry::new(
         kind,
@@ -45,10 +40,7 @@ pub fn entry() -> KindEntry {
             prepare: |txn, _, definition| accepted_names::accept_names(txn, definition),
             admit: |txn, definition| admit(txn, definition, None),
             admit_update: |txn, definition, old| admit(txn, definition, Some(old)),
-            validate: |definition, errors| {
-                validate(definition, errors);
-                Ok(())
-            },
+            validate,
             validate_new: |definition, errors| {
                 let wanted =
                     format!("{}.{}", text_at(definition, "spec.names.plural"), text_at(definition, "spec.group"));

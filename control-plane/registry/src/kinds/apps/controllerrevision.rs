@@ -20,7 +20,7 @@ const COLUMNS: &[TableColumn] = &[
 
 pub fn entry() -> KindEntry {
     KindEntry::new(
-        kind::<ControllerRevision>("controllerrevisions", "controllerrevision", &[], Scope::Namespaced, &[]),
+        kind::<ControllerRevision>("controllerrevisions", &[], Scope::Namespaced, &[]),
         Strategy {
             validate: |revision, errors| {
                 let whole = LocatedValue::whole(revision);
@@ -28,7 +28,6 @@ pub fn entry() -> KindEntry {
                 if at(revision, "data").is_null() {
                     errors.required("data", "data is mandatory");
                 }
-                Ok(())
             },
             validate_update: |new, old, errors| immutable(new, old, &["data"], errors),
             columns: COLUMNS,

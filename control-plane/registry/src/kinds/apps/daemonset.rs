@@ -33,7 +33,7 @@ const COLUMNS: &[TableColumn] = &[
 
 pub fn entry() -> KindEntry {
     KindEntry::new(
-        in_category_all(kind::<DaemonSet>("daemonsets", "daemonset", &["ds"], Scope::Namespaced, &[STATUS])),
+        in_category_all(kind::<DaemonSet>("daemonsets", &["ds"], Scope::Namespaced, &[STATUS])),
         Strategy {
             default: defaults,
             validate: |set, errors| {
@@ -43,7 +43,6 @@ pub fn entry() -> KindEntry {
                 let _ = validate_selector(spec, template, &path, errors);
                 validate_template(template, &path.at("template"), errors);
                 validate(set, errors);
-                Ok(())
             },
             validate_update: immutable_selector,
             validate_foreign_status: replica_status::validate,

@@ -34,19 +34,10 @@ const QUARTER: &str = "25%";
 
 pub fn entry() -> KindEntry {
     KindEntry::new(
-        in_category_all(kind::<Deployment>(
-            "deployments",
-            "deployment",
-            &["deploy"],
-            Scope::Namespaced,
-            &[SCALE, STATUS],
-        )),
+        in_category_all(kind::<Deployment>("deployments", &["deploy"], Scope::Namespaced, &[SCALE, STATUS])),
         Strategy {
             default: defaults,
-            validate: |deployment, errors| {
-                validate(deployment, errors);
-                Ok(())
-            },
+            validate,
             validate_update: immutable_selector,
             validate_foreign_status: replica_status::validate,
             warn: warn_about_workload,

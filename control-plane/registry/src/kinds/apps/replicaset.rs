@@ -16,7 +16,7 @@ use crate::{
     validation::{field_checks::LocatedValue, replica_status},
 };
 
-const COLUMNS: &[TableColumn] = &[
+pub const COLUMNS: &[TableColumn] = &[
     NAME,
     column("Desired", "integer", "The desired number of pods."),
     column("Current", "integer", "The current number of pods."),
@@ -29,7 +29,7 @@ const COLUMNS: &[TableColumn] = &[
 
 pub fn entry() -> KindEntry {
     KindEntry::new(
-        in_category_all(kind::<ReplicaSet>("replicasets", "replicaset", &["rs"], Scope::Namespaced, &[SCALE, STATUS])),
+        in_category_all(kind::<ReplicaSet>("replicasets", &["rs"], Scope::Namespaced, &[SCALE, STATUS])),
         Strategy {
             default: |set| {
                 if let Some(spec) = object(set, "spec") {
@@ -40,10 +40,7 @@ pub fn entry() -> KindEntry {
                     default(status, "replicas", 0);
                 }
             },
-            validate: |set, errors| {
-                validate(set, errors);
-                Ok(())
-            },
+            validate,
             validate_update: immutable_selector,
             validate_foreign_status: replica_status::validate,
             warn: warn_about_workload,

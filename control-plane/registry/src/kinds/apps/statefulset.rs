@@ -44,20 +44,13 @@ const CHANGEABLE: &[&str] = &[
 
 pub fn entry() -> KindEntry {
     KindEntry::new(
-        in_category_all(kind::<StatefulSet>(
-            "statefulsets",
-            "statefulset",
-            &["sts"],
-            Scope::Namespaced,
-            &[SCALE, STATUS],
-        )),
+        in_category_all(kind::<StatefulSet>("statefulsets", &["sts"], Scope::Namespaced, &[SCALE, STATUS])),
         Strategy {
             default: defaults,
             validate: |set, errors| {
                 let spec = at(set, "spec");
                 validate_selector_and_template(spec, &template_with_claims(spec), &FieldPath::root("spec"), errors);
                 validate(set, errors);
-                Ok(())
             },
             // These cannot change. Names of pods and of the service become host names.
             validate_new: |set, errors| {

@@ -36,7 +36,7 @@ const NAME_MAX: usize = 52;
 
 pub fn entry() -> KindEntry {
     KindEntry::new(
-        in_category_all(kind::<CronJob>("cronjobs", "cronjob", &["cj"], Scope::Namespaced, &[STATUS])),
+        in_category_all(kind::<CronJob>("cronjobs", &["cj"], Scope::Namespaced, &[STATUS])),
         Strategy {
             default: |cron| {
                 let Some(spec) = object(cron, "spec") else { return };
@@ -48,10 +48,7 @@ pub fn entry() -> KindEntry {
                     crate::kinds::core::pod::template_defaults(job);
                 }
             },
-            validate: |cron, errors| {
-                validate(cron, errors);
-                Ok(())
-            },
+            validate,
             warn: |cron, old, warnings| {
                 if old.is_none() {
                     warnings::host_name(cron, "Pod names and hostnames", warnings);

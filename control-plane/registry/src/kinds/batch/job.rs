@@ -55,7 +55,7 @@ const MANAGER_MAX: usize = 63;
 
 pub fn entry() -> KindEntry {
     KindEntry::new(
-        in_category_all(kind::<Job>("jobs", "job", &[], Scope::Namespaced, &[STATUS])),
+        in_category_all(kind::<Job>("jobs", &[], Scope::Namespaced, &[STATUS])),
         Strategy {
             default: defaults,
             admit,
@@ -63,7 +63,6 @@ pub fn entry() -> KindEntry {
                 validate_spec(&LocatedValue { value: at(job, "spec"), path: "spec" }, errors);
                 validate_selector(job, errors);
                 validate_pod_host_names(job, errors);
-                Ok(())
             },
             validate_update,
             validate_foreign_status: |job, _, errors| validate_status(job, errors),

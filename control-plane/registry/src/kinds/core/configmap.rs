@@ -25,9 +25,9 @@ const COLUMNS: &[TableColumn] = &[NAME, column("Data", "string", "The number of 
 
 pub fn entry() -> KindEntry {
     KindEntry::new(
-        kind::<ConfigMap>("configmaps", "configmap", &["cm"], Scope::Namespaced, &[]),
+        kind::<ConfigMap>("configmaps", &["cm"], Scope::Namespaced, &[]),
         Strategy {
-            validate: |object, errors| {
+            validate_typed: |object, errors| {
                 validate(&ConfigMap::deserialize(object).map_err(|error| error.to_string())?, errors);
                 Ok(())
             },

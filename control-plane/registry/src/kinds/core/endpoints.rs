@@ -25,7 +25,7 @@ const COLUMNS: &[TableColumn] = &[NAME, column("Endpoints", "string", "The addre
 
 pub fn entry() -> KindEntry {
     KindEntry::new(
-        kind::<Endpoints>("endpoints", "endpoints", &["ep"], Scope::Namespaced, &[]),
+        kind::<Endpoints>("endpoints", &["ep"], Scope::Namespaced, &[]),
         Strategy {
             default: |object| {
                 for subset in json::each(object, "subsets") {
@@ -34,7 +34,7 @@ pub fn entry() -> KindEntry {
                     }
                 }
             },
-            validate: |object, errors| {
+            validate_typed: |object, errors| {
                 validate(&Endpoints::deserialize(object).map_err(|error| error.to_string())?, errors);
                 Ok(())
             },

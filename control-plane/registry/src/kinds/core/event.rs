@@ -30,9 +30,9 @@ pub const COLUMNS: &[TableColumn] = &[
 
 pub fn entry() -> KindEntry {
     KindEntry::new(
-        kind::<Event>("events", "event", &["ev"], Scope::Namespaced, &[]),
+        kind::<Event>("events", &["ev"], Scope::Namespaced, &[]),
         Strategy {
-            validate: |object, errors| {
+            validate_typed: |object, errors| {
                 let event = Event::deserialize(object).map_err(|error| error.to_string())?;
                 validate(&event, errors);
                 Ok(())

@@ -22,7 +22,7 @@ const TYPES: &[&str] = &["Container", "PersistentVolumeClaim", "Pod"];
 
 pub fn entry() -> KindEntry {
     KindEntry::new(
-        kind::<LimitRange>("limitranges", "limitrange", &["limits"], Scope::Namespaced, &[]),
+        kind::<LimitRange>("limitranges", &["limits"], Scope::Namespaced, &[]),
         Strategy {
             default,
             validate: |range, errors| {
@@ -35,7 +35,6 @@ pub fn entry() -> KindEntry {
                     seen.push(type_);
                     validate(&LocatedValue { value: limit, path: &path }, errors);
                 }
-                Ok(())
             },
             columns: &[NAME, CREATED_AT],
             cells: |object, _| vec![entry::name(object), entry::created_at(object)],

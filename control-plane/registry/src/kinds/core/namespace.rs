@@ -32,7 +32,7 @@ const VERBS: &[&str] = &["create", "delete", "get", "list", "patch", "update", "
 const COLUMNS: &[TableColumn] = &[NAME, column("Status", "string", "Active or Terminating."), AGE];
 
 pub fn entry() -> KindEntry {
-    let kind = kind::<Namespace>("namespaces", "namespace", &["ns"], Scope::Cluster, &[FINALIZE, STATUS]);
+    let kind = kind::<Namespace>("namespaces", &["ns"], Scope::Cluster, &[FINALIZE, STATUS]);
     let strategy = Strategy {
         default,
         admit: |_, object| {
@@ -53,7 +53,7 @@ pub fn entry() -> KindEntry {
             }
             Ok(())
         },
-        validate: |object, _| Namespace::deserialize(object).map(|_| ()).map_err(|error| error.to_string()),
+        validate_typed: |object, _| Namespace::deserialize(object).map(|_| ()).map_err(|error| error.to_string()),
         validate_new: |object, errors| {
             let path = FieldPath::root("spec");
             let path = path.at("finalizers");

@@ -38,10 +38,10 @@ const ROLE: &str = "node-role.kubernetes.io/";
 
 pub fn entry() -> KindEntry {
     KindEntry::new(
-        kind::<Node>("nodes", "node", &["no"], Scope::Cluster, &[PROXY, STATUS]),
+        kind::<Node>("nodes", &["no"], Scope::Cluster, &[PROXY, STATUS]),
         Strategy {
             admit,
-            validate: |object, errors| {
+            validate_typed: |object, errors| {
                 validate(&Node::deserialize(object).map_err(|error| error.to_string())?, errors);
                 Ok(())
             },

@@ -55,7 +55,7 @@ const NOT_SOURCES: &[&str] = &[
 
 pub fn entry() -> KindEntry {
     KindEntry::new(
-        kind::<PersistentVolume>("persistentvolumes", "persistentvolume", &["pv"], Scope::Cluster, &[STATUS]),
+        kind::<PersistentVolume>("persistentvolumes", &["pv"], Scope::Cluster, &[STATUS]),
         Strategy {
             default: |volume| {
                 if let Some(spec) = json::object(volume, "spec") {
@@ -67,10 +67,7 @@ pub fn entry() -> KindEntry {
                     json::default(status, "phase", "Pending");
                 }
             },
-            validate: |volume, errors| {
-                validate(volume, errors);
-                Ok(())
-            },
+            validate,
             validate_update: |new, old, errors| {
                 if !sources(new).eq(sources(old)) {
                     errors.forbidden(

@@ -43,13 +43,7 @@ const ACCESS_MODES: &[&str] = &["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce"
 
 pub fn entry() -> KindEntry {
     KindEntry::new(
-        kind::<PersistentVolumeClaim>(
-            "persistentvolumeclaims",
-            "persistentvolumeclaim",
-            &["pvc"],
-            Scope::Namespaced,
-            &[STATUS],
-        ),
+        kind::<PersistentVolumeClaim>("persistentvolumeclaims", &["pvc"], Scope::Namespaced, &[STATUS]),
         Strategy {
             default: |claim| {
                 if let Some(spec) = json::object(claim, "spec") {
@@ -59,10 +53,7 @@ pub fn entry() -> KindEntry {
                     json::default(status, "phase", "Pending");
                 }
             },
-            validate: |claim, errors| {
-                spec(at(claim, "spec"), &FieldPath::root("spec"), errors);
-                Ok(())
-            },
+            validate: |claim, errors| spec(at(claim, "spec"), &FieldPath::root("spec"), errors),
             validate_update,
             validate_foreign_status: |claim, _, errors| validate_status(claim, errors),
             returns_deleted: true,

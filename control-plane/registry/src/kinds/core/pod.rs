@@ -42,7 +42,6 @@ const LOG: Subresource = Subresource::fields("log", &["get"]);
 pub(crate) fn pods() -> Kind {
     in_category_all(kind::<Pod>(
         "pods",
-        "pod",
         &["po"],
         Scope::Namespaced,
         &[ATTACH, BINDING, EPHEMERAL_CONTAINERS, EVICTION, EXEC, LOG, PORT_FORWARD, PROXY, RESIZE, STATUS],
@@ -56,10 +55,7 @@ pub fn entry() -> KindEntry {
             default: defaults::pod_defaults,
             authorize: |_, _, new, old| stays_mirror(new, old),
             admit,
-            validate: |pod, errors| {
-                crate::kinds::core::pod_validation::validate(pod, errors);
-                Ok(())
-            },
+            validate: crate::kinds::core::pod_validation::validate,
             warn: warnings::warn_about_pod,
             validate_new: crate::kinds::core::pod_validation::validate_new,
             after_create: ephemeral_volume_claims::make,

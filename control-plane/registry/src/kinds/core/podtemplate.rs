@@ -21,13 +21,12 @@ const COLUMNS: &[TableColumn] = &[
 
 pub fn entry() -> KindEntry {
     KindEntry::new(
-        kind::<PodTemplate>("podtemplates", "podtemplate", &[], Scope::Namespaced, &[]),
+        kind::<PodTemplate>("podtemplates", &[], Scope::Namespaced, &[]),
         Strategy {
             default: template_defaults,
             validate: |object, errors| {
                 let policies = &["Always", "Never", "OnFailure"];
                 validate_any_template(at(object, "template"), &FieldPath::root("template"), policies, errors);
-                Ok(())
             },
             warn: |object, _, warnings| {
                 warn_about_template(at(object, "template"), &FieldPath::root("template"), warnings)

@@ -10,28 +10,16 @@ use serde_json::{Value, json};
 use super::pod::{template_defaults, validate_template, warn_about_workload};
 use crate::{
     KindEntry,
-    entry::{self, AGE, NAME, SCALE, STATUS, Strategy, TableColumn, column, in_category_all, kind, wide_column},
+    entry::{self, SCALE, STATUS, Strategy, in_category_all, kind},
     json::{at, default, find_number, has, map_at, object, set},
-    kinds::apps::pod_template_cells,
+    kinds::apps::{pod_template_cells, replicaset::COLUMNS},
     validation::{field_checks::LocatedValue, replica_status},
 };
-
-const COLUMNS: &[TableColumn] = &[
-    NAME,
-    column("Desired", "integer", "The desired number of pods."),
-    column("Current", "integer", "The current number of pods."),
-    column("Ready", "integer", "The number of ready pods."),
-    AGE,
-    wide_column("Containers", "The container names in the pod template."),
-    wide_column("Images", "The container images in the pod template."),
-    wide_column("Selector", "The pod selector."),
-];
 
 pub fn entry() -> KindEntry {
     KindEntry::new(
         in_category_all(kind::<ReplicationController>(
             "replicationcontrollers",
-            "replicationcontroller",
             &["rc"],
             Scope::Namespaced,
             &[SCALE, STATUS],
@@ -58,10 +46,7 @@ pub fn entry() -> KindEntry {
                     default(status, "replicas", 0);
                 }
             },
-            validate: |controller, errors| {
-                validate(controller, errors);
-                Ok(())
-            },
+            validate,
             validate_foreign_status: replica_status::validate,
             warn: warn_about_workload,
             fields: &[("status.replicas", |controller| {

@@ -39,12 +39,9 @@ const OF_PODS: &[&str] = &["cpu", "limits.cpu", "limits.memory", "memory", "pods
 
 pub fn entry() -> KindEntry {
     KindEntry::new(
-        kind::<ResourceQuota>("resourcequotas", "resourcequota", &["quota"], Scope::Namespaced, &[STATUS]),
+        kind::<ResourceQuota>("resourcequotas", &["quota"], Scope::Namespaced, &[STATUS]),
         Strategy {
-            validate: |quota, errors| {
-                validate(quota, errors);
-                Ok(())
-            },
+            validate,
             validate_update: |new, old, errors| immutable(new, old, &["spec.scopes"], errors),
             validate_foreign_status: |quota, _, errors| {
                 let status = LocatedValue { value: at(quota, "status"), path: "status" };

@@ -25,10 +25,10 @@ const COLUMNS: &[TableColumn] = &[
 
 pub fn entry() -> KindEntry {
     KindEntry::new(
-        kind::<Secret>("secrets", "secret", &[], Scope::Namespaced, &[]),
+        kind::<Secret>("secrets", &[], Scope::Namespaced, &[]),
         Strategy {
             default,
-            validate: |object, errors| {
+            validate_typed: |object, errors| {
                 validate(&Secret::deserialize(object).map_err(|error| error.to_string())?, errors);
                 Ok(())
             },

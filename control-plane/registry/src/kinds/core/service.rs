@@ -50,7 +50,7 @@ const AFFINITY_SECONDS_MAX: i32 = 86_400;
 const AFFINITY_SECONDS: i32 = 10_800;
 
 fn services() -> Kind {
-    in_category_all(kind::<Service>("services", "service", &["svc"], Scope::Namespaced, &[PROXY, STATUS]))
+    in_category_all(kind::<Service>("services", &["svc"], Scope::Namespaced, &[PROXY, STATUS]))
 }
 
 pub fn entry() -> KindEntry {
@@ -63,7 +63,7 @@ pub fn entry() -> KindEntry {
                 keep_allocations(object, old.value());
                 allocate(txn, object, Some(old.value()))
             },
-            validate: |object, errors| {
+            validate_typed: |object, errors| {
                 validate(&copepod_api::deserialize_object(object)?, errors);
                 Ok(())
             },

@@ -18,7 +18,7 @@ const TOKEN: Subresource = Subresource::command("token", ("authentication.k8s.io
 
 pub fn entry() -> KindEntry {
     KindEntry::new(
-        kind::<ServiceAccount>("serviceaccounts", "serviceaccount", &["sa"], Scope::Namespaced, &[TOKEN]),
+        kind::<ServiceAccount>("serviceaccounts", &["sa"], Scope::Namespaced, &[TOKEN]),
         Strategy {
             // Only the name of such a reference means anything.
             default: |account| {
@@ -26,7 +26,9 @@ pub fn entry() -> KindEntry {
                     secret.retain(|field, _| field == "name");
                 }
             },
-            validate: |object, _| ServiceAccount::deserialize(object).map(|_| ()).map_err(|error| error.to_string()),
+            validate_typed: |object, _| {
+                ServiceAccount::deserialize(object).map(|_| ()).map_err(|error| error.to_string())
+            },
             columns: COLUMNS,
             cells: |object, now| {
                 vec![entry::name(object), json!(list_at(object.value(), "secrets").len()), entry::age(object, now)]

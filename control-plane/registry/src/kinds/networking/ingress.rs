@@ -35,12 +35,9 @@ pub fn entry() -> KindEntry {
         AGE,
     ];
     KindEntry::new(
-        kind::<Ingress>("ingresses", "ingress", &["ing"], Scope::Namespaced, &[STATUS]),
+        kind::<Ingress>("ingresses", &["ing"], Scope::Namespaced, &[STATUS]),
         Strategy {
-            validate: |ingress, errors| {
-                validate(ingress, errors);
-                Ok(())
-            },
+            validate,
             validate_new: |ingress, errors| {
                 let annotated = &at(ingress, "metadata.annotations")[CLASS];
                 if !annotated.is_null()
@@ -207,7 +204,7 @@ pub fn class() -> KindEntry {
         AGE,
     ];
     KindEntry::new(
-        kind::<IngressClass>("ingressclasses", "ingressclass", &[], Scope::Cluster, &[]),
+        kind::<IngressClass>("ingressclasses", &[], Scope::Cluster, &[]),
         Strategy {
             default: |class| {
                 if let Some(parameters) = json::find_mut(class, "spec.parameters") {
@@ -225,7 +222,6 @@ pub fn class() -> KindEntry {
                 if has(class, "spec.parameters") {
                     parameters(&LocatedValue { value: at(class, "spec.parameters"), path: "spec.parameters" }, errors);
                 }
-                Ok(())
             },
             validate_update: |new, old, errors| immutable(new, old, &["spec.controller"], errors),
             columns: COLUMNS,

@@ -27,13 +27,10 @@ pub fn entry() -> KindEntry {
     const COLUMNS: &[TableColumn] =
         &[NAME, column("Pod-Selector", "string", "The selector of the pods that the policy applies to."), AGE];
     KindEntry::new(
-        kind::<NetworkPolicy>("networkpolicies", "networkpolicy", &["netpol"], Scope::Namespaced, &[]),
+        kind::<NetworkPolicy>("networkpolicies", &["netpol"], Scope::Namespaced, &[]),
         Strategy {
             default,
-            validate: |policy, errors| {
-                validate(policy, errors);
-                Ok(())
-            },
+            validate,
             columns: COLUMNS,
             cells: |object, now| {
                 let selector = at(object.value(), "spec.podSelector");

@@ -14,14 +14,13 @@ use crate::{
 pub fn address() -> KindEntry {
     const COLUMNS: &[TableColumn] = &[NAME, column("ParentRef", "string", "The object that owns the IP address.")];
     KindEntry::new(
-        kind::<IPAddress>("ipaddresses", "ipaddress", &["ip"], Scope::Cluster, &[]),
+        kind::<IPAddress>("ipaddresses", &["ip"], Scope::Cluster, &[]),
         Strategy {
             validate: |address, errors| {
                 let whole = LocatedValue::whole(address);
                 whole.required("spec.parentRef", errors);
                 whole.required("spec.parentRef.resource", errors);
                 whole.required("spec.parentRef.name", errors);
-                Ok(())
             },
             validate_update: |new, old, errors| immutable(new, old, &["spec.parentRef"], errors),
             columns: COLUMNS,
@@ -45,12 +44,9 @@ pub fn range() -> KindEntry {
     const COLUMNS: &[TableColumn] =
         &[NAME, column("CIDRs", "string", "The CIDRs that Service IP addresses are allocated from."), AGE];
     KindEntry::new(
-        kind::<ServiceCIDR>("servicecidrs", "servicecidr", &[], Scope::Cluster, &[STATUS]),
+        kind::<ServiceCIDR>("servicecidrs", &[], Scope::Cluster, &[STATUS]),
         Strategy {
-            validate: |range, errors| {
-                validate(range, errors);
-                Ok(())
-            },
+            validate,
             validate_update: |new, old, errors| immutable(new, old, &["spec.cidrs"], errors),
             columns: COLUMNS,
             cells: |object, now| {

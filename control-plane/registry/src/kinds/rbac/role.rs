@@ -33,9 +33,9 @@ const SHARED: Strategy = Strategy {
 
 pub fn entry() -> KindEntry {
     KindEntry::new(
-        kind::<Role>("roles", "role", &[], Scope::Namespaced, &[]),
+        kind::<Role>("roles", &[], Scope::Namespaced, &[]),
         Strategy {
-            validate: |object, errors| {
+            validate_typed: |object, errors| {
                 let role = Role::deserialize(object).map_err(|error| error.to_string())?;
                 rules(role.rules.as_deref().unwrap_or_default(), true, errors);
                 Ok(())
@@ -47,9 +47,9 @@ pub fn entry() -> KindEntry {
 
 pub fn cluster_entry() -> KindEntry {
     KindEntry::new(
-        kind::<ClusterRole>("clusterroles", "clusterrole", &[], Scope::Cluster, &[]),
+        kind::<ClusterRole>("clusterroles", &[], Scope::Cluster, &[]),
         Strategy {
-            validate: |object, errors| {
+            validate_typed: |object, errors| {
                 let role = ClusterRole::deserialize(object).map_err(|error| error.to_string())?;
                 rules(role.rules.as_deref().unwrap_or_default(), false, errors);
                 role.aggregation_rule.iter().for_each(|rule| aggregation(rule, errors));

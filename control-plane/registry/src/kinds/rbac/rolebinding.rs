@@ -45,9 +45,9 @@ const SHARED: Strategy = Strategy {
 
 pub fn entry() -> KindEntry {
     KindEntry::new(
-        kind::<RoleBinding>("rolebindings", "rolebinding", &[], Scope::Namespaced, &[]),
+        kind::<RoleBinding>("rolebindings", &[], Scope::Namespaced, &[]),
         Strategy {
-            validate: |object, errors| {
+            validate_typed: |object, errors| {
                 let binding = RoleBinding::deserialize(object).map_err(|error| error.to_string())?;
                 role(&binding.role_ref, &["Role", "ClusterRole"], errors);
                 subjects(binding.subjects.as_deref().unwrap_or_default(), true, errors);
@@ -60,9 +60,9 @@ pub fn entry() -> KindEntry {
 
 pub fn cluster_entry() -> KindEntry {
     KindEntry::new(
-        kind::<ClusterRoleBinding>("clusterrolebindings", "clusterrolebinding", &[], Scope::Cluster, &[]),
+        kind::<ClusterRoleBinding>("clusterrolebindings", &[], Scope::Cluster, &[]),
         Strategy {
-            validate: |object, errors| {
+            validate_typed: |object, errors| {
                 let binding = ClusterRoleBinding::deserialize(object).map_err(|error| error.to_string())?;
                 role(&binding.role_ref, &["ClusterRole"], errors);
                 subjects(binding.subjects.as_deref().unwrap_or_default(), false, errors);

@@ -36,7 +36,7 @@ pub fn driver() -> KindEntry {
         AGE,
     ];
     KindEntry::new(
-        kind::<CSIDriver>("csidrivers", "csidriver", &[], Scope::Cluster, &[]),
+        kind::<CSIDriver>("csidrivers", &[], Scope::Cluster, &[]),
         Strategy {
             default: |driver| {
                 let Some(spec) = json::object(driver, "spec") else { return };
@@ -54,10 +54,7 @@ pub fn driver() -> KindEntry {
                     json::set(spec, "volumeLifecycleModes", json!(["Persistent"]));
                 }
             },
-            validate: |driver, errors| {
-                validate_driver(&LocatedValue::whole(driver), errors);
-                Ok(())
-            },
+            validate: |driver, errors| validate_driver(&LocatedValue::whole(driver), errors),
             validate_update: |new, old, errors| {
                 immutable(new, old, &["spec.attachRequired", "spec.volumeLifecycleModes"], errors);
             },
@@ -120,7 +117,7 @@ pub fn node() -> KindEntry {
     const COLUMNS: &[TableColumn] =
         &[NAME, column("Drivers", "integer", "The number of CSI drivers on the node."), AGE];
     KindEntry::new(
-        kind::<CSINode>("csinodes", "csinode", &[], Scope::Cluster, &[]),
+        kind::<CSINode>("csinodes", &[], Scope::Cluster, &[]),
         Strategy {
             validate: |node, errors| {
                 let mut seen = Vec::new();
@@ -136,7 +133,6 @@ pub fn node() -> KindEntry {
                     }
                     seen.push(name);
                 }
-                Ok(())
             },
             columns: COLUMNS,
             cells: |object, now| {
@@ -155,13 +151,12 @@ pub fn capacity() -> KindEntry {
         column("Capacity", "string", "The available capacity."),
     ];
     KindEntry::new(
-        kind::<CSIStorageCapacity>("csistoragecapacities", "csistoragecapacity", &[], Scope::Namespaced, &[]),
+        kind::<CSIStorageCapacity>("csistoragecapacities", &[], Scope::Namespaced, &[]),
         Strategy {
             validate: |capacity, errors| {
                 let whole = LocatedValue::whole(capacity);
                 whole.required("storageClassName", errors);
                 whole.named("storageClassName", names::dns_subdomain, errors);
-                Ok(())
             },
             validate_update: |new, old, errors| immutable(new, old, &["nodeTopology", "storageClassName"], errors),
             columns: COLUMNS,
@@ -188,7 +183,7 @@ pub fn attachment() -> KindEntry {
         AGE,
     ];
     KindEntry::new(
-        kind::<VolumeAttachment>("volumeattachments", "volumeattachment", &[], Scope::Cluster, &[STATUS]),
+        kind::<VolumeAttachment>("volumeattachments", &[], Scope::Cluster, &[STATUS]),
         Strategy {
             protects_from_status: &["annotations", "labels"],
             validate: |attachment, errors| {
@@ -207,7 +202,6 @@ pub fn attachment() -> KindEntry {
                     ),
                     _ => {}
                 }
-                Ok(())
             },
             validate_update: |new, old, errors| immutable(new, old, &["spec"], errors),
             columns: COLUMNS,

@@ -36,7 +36,7 @@ pub fn storage() -> KindEntry {
         AGE,
     ];
     KindEntry::new(
-        kind::<StorageClass>("storageclasses", "storageclass", &["sc"], Scope::Cluster, &[]),
+        kind::<StorageClass>("storageclasses", &["sc"], Scope::Cluster, &[]),
         Strategy {
             default: |class| {
                 json::default_if_absent(class, "reclaimPolicy", "Delete");
@@ -50,7 +50,6 @@ pub fn storage() -> KindEntry {
                 whole.one_of("reclaimPolicy", &["Delete", "Retain"], errors);
                 whole.one_of_if_set("volumeBindingMode", &["Immediate", "WaitForFirstConsumer"], errors);
                 topologies(&whole, errors);
-                Ok(())
             },
             validate_update: |new, old, errors| {
                 for field in ["parameters", "provisioner", "reclaimPolicy"]
@@ -134,13 +133,7 @@ pub fn attributes() -> KindEntry {
     const COLUMNS: &[TableColumn] =
         &[NAME, column("DriverName", "string", "The CSI driver that applies this class."), AGE];
     KindEntry::new(
-        kind::<VolumeAttributesClass>(
-            "volumeattributesclasses",
-            "volumeattributesclass",
-            &["vac"],
-            Scope::Cluster,
-            &[],
-        ),
+        kind::<VolumeAttributesClass>("volumeattributesclasses", &["vac"], Scope::Cluster, &[]),
         Strategy {
             validate: |class, errors| {
                 let whole = LocatedValue::whole(class);
@@ -150,7 +143,6 @@ pub fn attributes() -> KindEntry {
                     errors.required("parameters", "must contain at least one key/value pair");
                 }
                 parameters(class, errors);
-                Ok(())
             },
             validate_update: |new, old, errors| immutable(new, old, &["driverName", "parameters"], errors),
             columns: COLUMNS,
