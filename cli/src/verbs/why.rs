@@ -97,7 +97,8 @@ impl Teller<'_> {
         }
         // Of a pod that has a node the scheduler can only say which, and that is no cause.
         let is_placed = is_pod && !text(&object["spec"]["nodeName"]).is_empty();
-        let reasons = if is_placed && has_told { Vec::new() } else { self.tell_reasons(kind, name).await? };
+        let (reasons, are_current) =
+            if is_placed && has_told { Default::default() } else { self.tell_reasons(kind, name).await? };
         has_told |= !reasons.is_empty();
         if let Some(pod) = waiting {
             has_told |= self.tell_of_claims(pod).await?;
@@ -108,15 +109,20 @@ impl Teller<'_> {
             tell_with_hints(&unmet);
             has_told = true;
         }
+        // The controllers know all that is wrong with an Ingress, and its events outlive their cause.
+        if kind.plural == "ingresses" && are_current {
+            return Ok(has_told);
+        }
         Ok(has_told || self.tell_events(object).await?)
     }
 
-    /// The reasons of the scheduler and the controllers.
-    async fn tell_reasons(&self, kind: &Kind, name: &str) -> CliResult<Vec<String>> {
+    /// The reasons of the scheduler and the controllers, and whether they were asked themselves.
+    async fn tell_reasons(&self, kind: &Kind, name: &str) -> CliResult<(Vec<String>, bool)> {
         let namespace = if kind.is_namespaced() { self.namespace } else { "" };
         let query = [("group", &*kind.group), ("plural", &*kind.plural), ("namespace", namespace), ("name", name)];
         let query: Vec<String> = query.iter().map(|(key, value)| format!("{key}={}", encode(value))).collect();
         let answer = self.client.get(&format!("/copepod/v1/why?{}", query.join("&"))).await?;
+        let are_current = answer.is_ok();
         let answer = match answer {
             // Only administrators may ask. Controllers and scheduler also record their reasons in events.
             Err(status) if status.code() == 403 => self.last_event_as_reason(kind, name).await?,
@@ -130,7 +136,7 @@ impl Teller<'_> {
             tell_with_hints(&reasons);
             all.extend(reasons);
         }
-        Ok(all)
+        Ok((all, are_current))
     }
 
     /// The newest event of an object that is pending, in the form of the server's reasons.
@@ -162,7 +168,7 @@ impl Teller<'_> {
                 say!("PVC {name} is not bound yet");
                 has_told = true;
             }
-            has_told |= !self.tell_reasons(claims, &name).await?.is_empty();
+            has_told |= !self.tell_reasons(claims, &name).await?.0.is_empty();
         }
         Ok(has_told)
     }
@@ -175,7 +181,7 @@ impl Teller<'_> {
         let messages = last.iter().map(|event| format!("{}: {}", text(&event["reason"]), text(&event["message"])));
         let messages: Vec<String> = messages.collect();
         if !messages.is_empty() {
-            say!("events:");
+            say!("past events:");
             tell_with_hints(&messages);
         }
         Ok(!messages.is_empty())
