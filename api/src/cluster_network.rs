@@ -71,6 +71,16 @@ impl ClusterNetwork {
     pub const NODE_PORTS: &str = "serviceNodePortRange";
     pub const DOMAIN: &str = "clusterDomain";
 
+    /// The ranges that no server outside the cluster has: those of pods and services, and those with a special meaning.
+    pub fn internal_ranges(&self) -> Vec<Ipv4Net> {
+        RESERVED_RANGES
+            .iter()
+            .map(|(_, range)| *range)
+            .chain(self.pods.iter().copied())
+            .chain([self.services])
+            .collect()
+    }
+
     pub fn settings(&self) -> NetworkSettings {
         let pods: Vec<String> = self.pods.iter().map(Ipv4Net::to_string).collect();
         let (first, last) = self.node_ports;

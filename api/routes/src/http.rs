@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::access::{AccessRules, ClientCertificateRule, ClientRateLimit};
 
 /// The requests for one host at one listener.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,6 +18,23 @@ pub struct VirtualHost {
     /// Somebody else holds the host at the nodes' addresses, so it is served at its Gateway's own addresses only.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_taken: bool,
+    /// It has no matches, and is served as another host is.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub alias: Option<HostAlias>,
+    /// All its actions then have `access`, so that earlier gateways close them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub client_certificate: Option<ClientCertificateRule>,
+    /// TLS connections go to the stream with the same key as they are.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub passes_tls: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HostAlias {
+    pub host: String,
+    /// The alias holds only while the routes of `host` are from this namespace.
+    pub namespace: String,
 }
 
 /// Which requests an action is for. All that is named must hold.
@@ -56,7 +75,7 @@ pub enum TextMatch {
 
 /// What becomes of a request. Headers are changed first, then it is redirected or sent on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, remote = "Self")]
 pub struct RouteAction {
     /// As people name it, for logs, metrics and answers: `httproute/NAMESPACE/NAME`.
     pub route: String,
@@ -82,6 +101,44 @@ pub struct RouteAction {
     /// Why all requests are rejected. Such an action is also invalid and has no backends, for gateways that do not know this field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub closed: Option<String>,
+    #[serde(skip)]
+    pub access: Option<Box<AccessRules>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rate_limit: Option<Box<ClientRateLimit>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pod_timeouts: Option<PodTimeouts>,
+    /// A template. Requests with the same result go to the same pod.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hash_by: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub response_rewrites: Option<Box<ResponseRewrites>>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub compresses: bool,
+}
+
+/// An action as it is sent. With access rules, its backends stand beside them, so a reader that skips the rules finds none.
+#[derive(Serialize, Deserialize)]
+struct SentAction {
+    #[serde(flatten, with = "RouteAction")]
+    action: RouteAction,
+    guarded: Option<(Box<AccessRules>, Vec<WeightedBackend>)>,
+}
+
+impl Serialize for RouteAction {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Some(access) = self.access.clone() else { return RouteAction::serialize(self, serializer) };
+        let mut action = RouteAction { is_invalid: true, ..self.clone() };
+        let guarded = Some((access, std::mem::take(&mut action.backends)));
+        SentAction { action, guarded }.serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for RouteAction {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<RouteAction, D::Error> {
+        let SentAction { action, guarded } = SentAction::deserialize(deserializer)?;
+        let Some((access, backends)) = guarded else { return Ok(action) };
+        Ok(RouteAction { access: Some(access), is_invalid: backends.is_empty(), backends, ..action })
+    }
 }
 
 impl RouteAction {
@@ -91,8 +148,40 @@ impl RouteAction {
 
     /// Whether it keeps some clients out.
     pub fn is_guarded(&self) -> bool {
-        self.closed.is_some() || !self.allowed_clients.is_empty()
+        self.closed.is_some() || !self.allowed_clients.is_empty() || self.access.is_some()
     }
+
+    /// Whether whoever passes the access rules of another action has passed those of this one.
+    pub fn is_covered_by(&self, other: &RouteAction) -> bool {
+        !self.is_guarded() || (&self.allowed_clients, &self.access) == (&other.allowed_clients, &other.access)
+    }
+
+    pub fn namespace(&self) -> Option<&str> {
+        self.route.split('/').nth(1)
+    }
+}
+
+/// How long a pod may make no progress, in seconds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PodTimeouts {
+    /// Zero for the gateway's own limit.
+    pub connect: u32,
+    pub send: u32,
+    pub read: u32,
+    /// `read` also holds between the pieces of a response without a length.
+    pub limits_streams: bool,
+}
+
+/// Pairs of templates: what to replace in a pod's response, and with what.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ResponseRewrites {
+    /// The start of the URL in `Location` and `Refresh`.
+    pub location: Option<[String; 2]>,
+    pub cookie_domain: Option<[String; 2]>,
+    /// The start of a cookie's path.
+    pub cookie_path: Option<[String; 2]>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -125,6 +214,9 @@ pub struct Redirect {
     /// Plain requests only; those with TLS go on.
     pub is_for_plain_requests: bool,
     pub status: u16,
+    /// A template for the whole URL. The parts above then say the same as nearly as they can, for earlier gateways.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub location: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -132,6 +224,9 @@ pub struct Redirect {
 pub struct Rewrite {
     pub host: Option<String>,
     pub path: Option<PathRewrite>,
+    /// A template with the meaning of nginx's `rewrite`. `path` then says the same as nearly as it can, for earlier gateways.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub target: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -185,4 +280,28 @@ pub struct SessionPersistence {
     pub is_header: bool,
     /// Of the cookie; zero for as long as the browser is open.
     pub lifetime_seconds: u64,
+    /// Of the cookie, such as `; Path=/shop`, in the place of the usual path and `SameSite`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub attributes: Option<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json, to_value};
+
+    use super::*;
+
+    #[test]
+    fn a_reader_that_skips_access_rules_finds_no_backend() {
+        let backends =
+            vec![WeightedBackend { backend: "d/web:80".to_owned(), weight: 1, ..WeightedBackend::default() }];
+        let open = RouteAction { backends, ..RouteAction::default() };
+        let guarded = RouteAction { access: Some(Box::default()), ..open.clone() };
+        for action in [&open, &guarded] {
+            assert_eq!(from_value::<RouteAction>(to_value(action).unwrap()).unwrap(), *action);
+        }
+        let sent = to_value(&guarded).unwrap();
+        assert_eq!((&sent["backends"], &sent["is_invalid"]), (&json!([]), &json!(true)));
+        assert_eq!(to_value(&open).unwrap()["backends"][0]["backend"], "d/web:80");
+    }
 }

@@ -11,6 +11,7 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    access::AuthFile,
     http::VirtualHost,
     stream::{PortListeners, StreamRoute},
 };
@@ -42,6 +43,7 @@ pub struct GatewayState {
     /// What certificate authorities are answered that ask for `/.well-known/acme-challenge/TOKEN`, by token; and those that ask
     /// in a TLS handshake, by host.
     pub challenges: OrdMap<String, Arc<String>>,
+    pub auth_files: OrdMap<String, Arc<AuthFile>>,
 }
 
 /// What of a state has changed. `None` takes something away.
@@ -58,6 +60,7 @@ pub struct GatewayUpdate {
     pub backends: BTreeMap<String, Option<Backend>>,
     pub certificates: BTreeMap<String, Option<TlsCertificate>>,
     pub challenges: BTreeMap<String, Option<String>>,
+    pub auth_files: BTreeMap<String, Option<AuthFile>>,
     /// Another gateway has taken over: serve who is here, and end.
     pub drain: bool,
 }
@@ -71,6 +74,20 @@ pub struct Backend {
     pub is_autoscaled: bool,
     pub protocol: BackendProtocol,
     pub tls: Option<BackendTls>,
+    /// In the place of `endpoints`.
+    pub external: Option<ExternalHost>,
+    /// Why it cannot have endpoints.
+    pub fault: Option<String>,
+}
+
+/// A server outside the cluster. The gateway looks its name up for each new connection.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ExternalHost {
+    pub host: String,
+    pub port: u16,
+    /// Ranges that the gateway does not connect to, whatever the name resolves to.
+    pub excluded: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -121,6 +138,8 @@ pub enum RouteEntry {
     Datagrams(Arc<String>),
     Backend(Arc<BackendTarget>),
     Challenge(Arc<String>),
+    /// Earlier agents skip it, as they do the rules that name it.
+    AuthFile(Arc<AuthFile>),
 }
 
 impl RouteEntry {
@@ -177,4 +196,15 @@ pub struct BackendTarget {
     pub is_autoscaled: bool,
     pub protocol: BackendProtocol,
     pub tls: Option<BackendTls>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub external: Option<ExternalHost>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fault: Option<String>,
+}
+
+impl BackendTarget {
+    pub fn with_endpoints(&self, endpoints: Vec<SocketAddr>) -> Backend {
+        let BackendTarget { is_autoscaled, protocol, tls, external, fault, .. } = self.clone();
+        Backend { endpoints, is_autoscaled, protocol, tls, external, fault }
+    }
 }

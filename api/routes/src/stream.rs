@@ -13,6 +13,21 @@ pub struct PortListeners {
     /// By host pattern; the most specific that matches has the request. Where nodes' own addresses are shared, several gateways may
     /// have the same: then the first that has something for the host.
     pub listeners: BTreeMap<String, Vec<Listener>>,
+    pub settings: PortSettings,
+}
+
+/// What the cluster's administrators have set for the HTTP listeners of a port.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PortSettings {
+    /// The ranges of load balancers and CDNs that may say who their client is.
+    pub trusted_proxies: Vec<String>,
+    /// The header in which they say it, beside `X-Forwarded-Proto` and `-Port`.
+    pub forwarded_for_header: Option<String>,
+    /// Their connections begin with a header of the PROXY protocol.
+    pub has_proxy_protocol: bool,
+    /// `Strict-Transport-Security`, for routes that redirect plain requests to HTTPS.
+    pub hsts: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

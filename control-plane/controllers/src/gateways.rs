@@ -5,6 +5,7 @@ mod conditions;
 pub mod gateway;
 pub mod gateway_class;
 mod gateway_service;
+pub mod ingress_service;
 pub mod route;
 
 use copepod_api::{Key, Object, Plan, Timestamp, User, ingress::GATEWAY_CONTROLLER, resource::NAMESPACES};
@@ -26,7 +27,7 @@ const CONTROLLER_NAME: &str = GATEWAY_CONTROLLER;
 const USER: &str = "system:controller:gateway-controller";
 
 /// Nothing wakes an object when another one gives up a host or makes room, so it is looked at again after so many seconds.
-const RECHECK: i64 = 60;
+pub(crate) const RECHECK: i64 = 60;
 
 /// So many warnings of an object are recorded at a time.
 const WARNINGS_MAX: usize = 16;

@@ -97,6 +97,7 @@ pub const ALL: &[Controller] = &[
     services::certificates::watch::CONTROLLER,
     gateways::gateway_class::CONTROLLER,
     gateways::gateway::CONTROLLER,
+    gateways::ingress_service::CONTROLLER,
     gateways::route::CONTROLLER,
     gateways::backend_tls_policy::CONTROLLER,
     nodes::node_lifecycle::CONTROLLER,

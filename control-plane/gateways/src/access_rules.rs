@@ -33,7 +33,7 @@ const CONTROLLERS: [&str; 24] = [
 ];
 
 /// Parts of the names of access rules.
-const ACCESS_WORDS: [&str; 33] = [
+const ACCESS_WORDS: [&str; 43] = [
     "access-control",
     "allow-list",
     "allow-source",
@@ -42,6 +42,7 @@ const ACCESS_WORDS: [&str; 33] = [
     "app-protect",
     "appid",
     "auth",
+    "bind-",
     "blacklist",
     "block",
     "cidr",
@@ -52,6 +53,9 @@ const ACCESS_WORDS: [&str; 33] = [
     "cr-backend",
     "deny",
     "frontendconfig",
+    "frontend-port",
+    "header-match",
+    "http-frontend",
     "iam",
     "jwt",
     "methods",
@@ -61,16 +65,24 @@ const ACCESS_WORDS: [&str; 33] = [
     "plugin",
     "polic",
     "prefix-lists",
+    "request-del-header",
+    "request-set-header",
     "security-group",
     "skipper-",
+    "snis",
+    "ssl-profile",
+    "tcp-service",
     "tls.options",
+    "verify-ca",
     "verify-client",
     "waf",
     "whitelist",
 ];
 
 /// Parts of the names of those that only look like one.
-const OTHER_WORDS: [&str; 9] = [
+const OTHER_WORDS: [&str; 11] = [
+    "limit-whitelist",
+    "manage-backend-security-group",
     "cors",
     "auth-realm",
     "referrer-policy",
@@ -82,14 +94,13 @@ const OTHER_WORDS: [&str; 9] = [
     "skipper-loadbalancer",
 ];
 
-/// Those of ingress-nginx, whose other `auth-` annotations do nothing without one of these.
-const OF_NGINX: [&str; 6] = [
-    "auth-tls-secret",
-    "auth-type",
-    "auth-url",
+/// Those of ingress-nginx that are left when the gateway has taken all that it enforces.
+const OF_NGINX: [&str; 5] = [
+    "auth-proxy-set-headers",
     "blacklist-source-range",
-    "denylist-source-range",
     "enable-global-auth",
+    "enable-modsecurity",
+    "enable-owasp-core-rules",
 ];
 
 /// Directives of nginx that decide nothing about who gets a response.
@@ -147,8 +158,12 @@ pub fn is_unenforced(name: &str, value: &str) -> bool {
         return OF_NGINX.contains(&own);
     }
     match own {
-        "scheme" => value == "internal",
-        "use-private-ip" => true,
+        "scheme" | "frontend-nlb-scheme" => value == "internal",
+        "use-private-ip" | "override" => true,
+        "router.pathmatcher" => value != "PathPrefix",
+        "listen-ports" | "listen-ports-ssl" => {
+            !value.split(|letter: char| !letter.is_ascii_digit()).any(|port| port == "80" || port == "443")
+        }
         "router.entrypoints" | "frontend-entry-points" | "frontend.entrypoints" => {
             !value.split(',').any(|point| ["web", "websecure", "http", "https"].contains(&point.trim()))
         }
@@ -159,7 +174,9 @@ pub fn is_unenforced(name: &str, value: &str) -> bool {
 
 /// Whether such a rule holds for all paths of the host, also for those of other Ingresses.
 pub fn is_for_host(name: &str) -> bool {
-    ["server-snippet", "auth-tls-secret", "tls.options", "client-ca"].iter().any(|word| name.contains(word))
+    ["server-snippet", "auth-tls-secret", "tls.options", "client-ca", "mutual-auth", "ssl-profile"]
+        .iter()
+        .any(|word| name.contains(word))
 }
 
 fn is_harmless_snippet(snippet: &str) -> bool {
@@ -216,6 +233,14 @@ mod tests {
             "haproxy.org/allow-list 10.0.0.0/8",
             "haproxy.org/backend-config-snippet http-request deny",
             "haproxy-ingress.github.io/oauth oauth2_proxy",
+            "haproxy.org/request-set-header X-User nobody",
+            "haproxy-ingress.github.io/http-header-match X-Token: secret",
+            "haproxy-ingress.github.io/tcp-service-port 5432",
+            "haproxy-ingress.github.io/bind-ip-addr-http 10.0.0.1",
+            "appgw.ingress.kubernetes.io/appgw-ssl-profile mutual",
+            "traefik.ingress.kubernetes.io/router.pathmatcher Path",
+            "nginx.org/listen-ports 8080",
+            "konghq.com/override only-get",
             "konghq.com/plugins key-auth",
             "nginx.org/basic-auth-secret users",
             "nginx.org/location-snippets deny all;",
@@ -227,7 +252,7 @@ mod tests {
             "alb.ingress.kubernetes.io/scheme internal",
             "ingress.kubernetes.io/whitelist-source-range 10.0.0.0/8",
             "ingress.pomerium.io/allowed_domains [a.test]",
-            "NGINX/auth-url http://a/",
+            "NGINX/enable-global-auth true",
             "NGINX/modsecurity-snippet SecRuleEngine On",
             "NGINX/server-snippet location /a { deny all; }",
             "NGINX/configuration-snippet add_header A b#c; return 403;",
@@ -247,6 +272,8 @@ mod tests {
             "alb.ingress.kubernetes.io/scheme internet-facing",
             "alb.ingress.kubernetes.io/ssl-policy ELBSecurityPolicy-2016-08",
             "haproxy.org/cors-allow-methods GET",
+            "haproxy.org/rate-limit-whitelist 10.0.0.0/8",
+            "alb.ingress.kubernetes.io/listen-ports [{\"HTTPS\": 443}]",
             "konghq.com/strip-path true",
             "example.org/author me",
             "NGINX/enable-global-auth false",

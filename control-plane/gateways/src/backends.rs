@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// A port of a service as nodes are told it, with the name by which actions refer to it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NamedTarget {
     pub name: String,
     pub target: BackendTarget,
@@ -94,6 +94,7 @@ impl BackendContext<'_> {
             is_autoscaled: !autoscalers_of(self.view, namespace, name).is_empty(),
             protocol,
             tls,
+            ..BackendTarget::default()
         };
         Ok(NamedTarget { name: backend, target })
     }

@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 
 use copepod_api::{Object, time::parse_duration};
 use copepod_routes::{
-    BackendTarget, CorsPolicy, HeaderChanges, Mirror, PathMatch, PathRewrite, Redirect, RetryPolicy, Rewrite,
-    RouteAction, RouteMatch, SessionPersistence, TextMatch, WeightedBackend,
+    BackendTarget, CorsPolicy, ForwardAuth, HeaderChanges, Mirror, PathMatch, PathRewrite, Redirect, RetryPolicy,
+    Rewrite, RouteAction, RouteMatch, SessionPersistence, TextMatch, WeightedBackend,
 };
 
 use crate::{
     backends::BackendContext,
     objects::{
-        Cors, HeaderModifier, MethodMatch, NamedValue, PathModifier, Persistence, RequestMatch, RouteFilter, RouteRule,
+        Cors, ExternalAuthFilter, HeaderModifier, MethodMatch, NamedValue, PathModifier, Persistence, RequestMatch,
+        RouteFilter, RouteRule,
     },
     parts::{DEFAULT_FORM, HostPart, RankedMatch},
     patterns::ObjectPatterns,
@@ -24,8 +25,15 @@ const SESSION_NAME: &str = "copepod-session";
 /// A request is tried again after these answers where a rule names none.
 const RETRY_CODES: [u16; 3] = [502, 503, 504];
 
-const FILTERS: [&str; 6] =
-    ["RequestHeaderModifier", "ResponseHeaderModifier", "RequestRedirect", "URLRewrite", "RequestMirror", "CORS"];
+const FILTERS: [&str; 7] = [
+    "RequestHeaderModifier",
+    "ResponseHeaderModifier",
+    "RequestRedirect",
+    "URLRewrite",
+    "RequestMirror",
+    "CORS",
+    "ExternalAuth",
+];
 
 /// Rules as a gateway gets them, with the first thing that is wrong with their references.
 #[derive(Debug, Default)]
@@ -74,6 +82,17 @@ fn unsupported_filter(rule: &RouteRule) -> Option<String> {
     let is_unknown = |filter: &&RouteFilter| !FILTERS.contains(&filter.kind.as_str());
     if let Some(filter) = rule.filters.iter().chain(of_backends.clone()).find(is_unknown) {
         return Some(format!("the gateway does not support the filter {}", filter.kind));
+    }
+    let mut logins = rule.filters.iter().chain(of_backends.clone()).filter(|filter| filter.kind == "ExternalAuth");
+    if let Some(filter) = logins.next() {
+        let has_no_body = |auth: &ExternalAuthFilter| auth.forward_body.as_ref().is_none_or(|body| body.max_size == 0);
+        let is_supported = filter.external_auth.as_ref().is_some_and(|auth| auth.http.is_some() && has_no_body(auth));
+        if !is_supported || logins.next().is_some() {
+            return Some(
+                "the gateway supports one ExternalAuth for a rule, with the protocol HTTP and no forwardBody"
+                    .to_owned(),
+            );
+        }
     }
     // The filters of a rule's only backend are the rule's, unless the rule has such a one itself.
     let is_own =
@@ -160,14 +179,28 @@ impl ConvertedRules {
                 path: redirect.path.as_ref().and_then(path_rewrite),
                 is_for_plain_requests: false,
                 status: redirect.status_code.unwrap_or(302),
+                location: None,
             });
         }
         if let Some(rewrite) = &filter.url_rewrite {
             let path = rewrite.path.as_ref().and_then(path_rewrite);
-            action.rewrite = Some(Rewrite { host: rewrite.hostname.clone(), path });
+            action.rewrite = Some(Rewrite { host: rewrite.hostname.clone(), path, target: None });
         }
         if let Some(rules) = &filter.cors {
             action.cors = Some(cors(rules));
+        }
+        if let Some(ExternalAuthFilter { backend_ref, http: Some(http), .. }) = &filter.external_auth {
+            let names = |names: &[String]| names.iter().map(|name| name.to_ascii_lowercase()).collect::<Vec<_>>();
+            action.access.get_or_insert_default().forward_auth = Some(ForwardAuth {
+                // No backend has the empty name, so all requests are rejected.
+                backend: Some(self.resolve(context, backend_ref).unwrap_or_default()),
+                target: format!("/{}$request_uri", http.path.trim_matches('/').replace('$', "%24")).replace("/$", "$"),
+                passed_headers: Some([names(&http.allowed_headers), vec!["authorization".to_owned()]].concat()),
+                response_headers: Some(names(&http.allowed_response_headers)).filter(|names| !names.is_empty()),
+                always_sets_cookies: true,
+                relays_denials: true,
+                ..ForwardAuth::default()
+            });
         }
     }
 }
@@ -260,6 +293,7 @@ fn session(wanted: &Persistence) -> SessionPersistence {
         name: wanted.session_name.clone().unwrap_or_else(|| SESSION_NAME.to_owned()),
         is_header: wanted.kind.as_deref() == Some("Header"),
         lifetime_seconds: if lifetime == Some("Permanent") { seconds } else { 0 },
+        attributes: None,
     }
 }
 

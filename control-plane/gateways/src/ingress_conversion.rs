@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 
 use crate::{
     RouteTable,
-    ingress_annotations::IngressAnnotations,
+    ingress_annotations::IngressOptions,
     ingress_rules::{covers, pattern_fault},
     listeners::KnownListeners,
     shared_limits,
@@ -120,14 +120,17 @@ impl ConvertedIngresses {
         const MAKER: &str = "copepod.io/certificates";
         let mut kept = json!({MAKER: "auto"});
         for ingress in view.objects(&INGRESSES, None) {
-            let (name, annotations) =
-                (crate::http_rules::route_name(ingress), IngressAnnotations(&ingress.meta.annotations));
+            let options = IngressOptions::of(ingress);
+            let name = &options.action.route;
             ingress.decoded::<Ingress>().map_err(|error| format!("{name}: {error}"))?;
-            if annotations.is_true("canary") && annotations.has_allow_list() {
-                return Err(format!("{name}: an HTTPRoute cannot enforce its source ranges"));
+            if let Some(reason) = &options.closure {
+                return Err(format!("{name}: {reason}; remove it first"));
             }
-            if let Some(guard) = annotations.unenforced().next() {
-                return Err(format!("{name}: an HTTPRoute cannot enforce {guard}; remove it first"));
+            if options.is_guarded() || options.pod_tls.verifies {
+                return Err(format!("{name}: an HTTPRoute cannot enforce its access rules; keep it as an Ingress"));
+            }
+            if options.passes_tls {
+                return Err(format!("{name}: ssl-passthrough is not converted; write a TLSRoute for it"));
             }
             if let Some(fault) = shared_limits::left_out(&mut KnownListeners::new(view), ingress)
                 .map(|excess| excess.to_string())
@@ -135,10 +138,10 @@ impl ConvertedIngresses {
             {
                 return Err(format!("{name}: {fault}"));
             }
-            self.warnings
-                .extend(annotations.unserved().map(|annotation| format!("{name}: {annotation} is not converted")));
+            let aliases = (!options.aliases.is_empty()).then(|| "server-alias is not converted".to_owned());
+            self.warnings.extend(options.notices.iter().cloned().chain(aliases).map(|loss| format!("{name}: {loss}")));
             for (key, value) in
-                annotations.0.iter().filter(|(key, _)| key.starts_with("cert-manager.io/") || *key == MAKER)
+                ingress.meta.annotations.iter().filter(|(key, _)| key.starts_with("cert-manager.io/") || *key == MAKER)
             {
                 kept[key] = json!(value);
             }

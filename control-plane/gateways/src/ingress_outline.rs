@@ -7,19 +7,25 @@ use std::{
 
 use copepod_api::{
     Object,
-    ingress::{self, GATEWAY_CONTROLLER},
+    ingress::{self, GATEWAY_CLASS, GATEWAY_CONTROLLER},
     k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressClass},
 };
 use copepod_store::View;
 
-use crate::{costs::ObjectCost, limits::Excess};
+use crate::{costs::ObjectCost, ingress_annotations::IngressOptions, limits::Excess};
+
+/// With the name of a class behind it, an annotation of the IngressClass `copepod` that has the gateway serve that class too.
+pub const ADOPT: &str = "adopt.copepod.io/";
 
 #[derive(Debug, Default)]
 pub struct IngressOutline {
-    class: Option<String>,
-    /// The hosts of its rules and certificates as gateways name them, and whether it has paths for them.
+    pub class: Option<String>,
+    /// The hosts of its rules, certificates and aliases as gateways name them, and whether it has paths for them.
     pub hosts: BTreeMap<String, bool>,
     pub secrets: BTreeSet<String>,
+    /// By host, its paths without a final slash, and whether they are exact. Empty for a canary.
+    pub paths: BTreeMap<String, BTreeSet<(String, bool)>>,
+    pub is_guarded: bool,
     pub(crate) cost: OnceLock<Result<Arc<ObjectCost>, Excess>>,
 }
 
@@ -30,12 +36,18 @@ impl IngressOutline {
             let tls = ingress.spec.iter().flat_map(|spec| spec.tls.iter().flatten());
             let named =
                 ingress::hosts(&ingress).into_iter().chain(tls.flat_map(|tls| tls.hosts.iter().flatten().cloned()));
+            let options = IngressOptions::of(object);
+            let named = named.chain(options.further_hosts(&ingress).into_keys());
             let mut hosts: BTreeMap<String, bool> = named.map(|host| (host_pattern(&host), false)).collect();
-            hosts.extend(paths(&ingress).into_keys().map(|host| (host_pattern(&host), true)));
+            let mut paths = written_paths(&ingress);
+            hosts.extend(paths.keys().map(|host| (host.clone(), true)));
+            paths.retain(|_, _| options.canary.is_none());
             IngressOutline {
                 class: ingress::class_name(&ingress).map(str::to_owned),
                 hosts,
-                secrets: ingress::tls_secrets(&ingress).collect(),
+                paths,
+                is_guarded: options.is_guarded(),
+                secrets: ingress::tls_secrets(&ingress).chain(options.pod_tls.secret).collect(),
                 cost: OnceLock::new(),
             }
         });
@@ -45,6 +57,11 @@ impl IngressOutline {
     /// `None` unless the nodes' gateways serve it.
     pub fn served(view: &View, object: &Object) -> Option<Arc<IngressOutline>> {
         Some(IngressOutline::of(object)).filter(|outline| !object.meta.is_terminating() && outline.is_served(view))
+    }
+
+    /// Whether its class is named after another controller, whose habits it then relies on.
+    pub fn is_for(&self, controller: &str) -> bool {
+        self.class.as_ref().is_some_and(|class| class.contains(controller))
     }
 
     fn is_served(&self, view: &View) -> bool {
@@ -61,10 +78,13 @@ pub fn host_pattern(host: &str) -> String {
 pub const INGRESS_LISTENER: &str = "ingress";
 
 pub(crate) fn is_served_class(view: &View, class: &str) -> bool {
-    view.get::<IngressClass>("", class).is_some_and(|class| {
-        let controller = class.spec.as_ref().and_then(|spec| spec.controller.as_deref());
-        controller == Some(GATEWAY_CONTROLLER)
-    })
+    let own = |name| {
+        let class = view.get::<IngressClass>("", name)?;
+        (class.spec.as_ref()?.controller.as_deref() == Some(GATEWAY_CONTROLLER)).then_some(class)
+    };
+    let adopts =
+        || own(GATEWAY_CLASS).is_some_and(|it| it.meta().annotations.get(&format!("{ADOPT}{class}")) == Some("true"));
+    own(class).is_some() || adopts()
 }
 
 /// A path with its backend; the default backend has none.
@@ -82,6 +102,16 @@ pub(crate) fn paths(ingress: &Ingress) -> BTreeMap<String, Vec<PathRule<'_>>> {
         ingress::hosts(ingress).into_iter().for_each(|host| hosts.entry(host).or_default().push((None, backend)));
     }
     hosts
+}
+
+/// As `IngressOutline::paths` has them. The default backend counts as the path `*`.
+pub(crate) fn written_paths(ingress: &Ingress) -> BTreeMap<String, BTreeSet<(String, bool)>> {
+    let written = |(path, _): &PathRule<'_>| {
+        let Some(path) = path else { return ("*".to_owned(), false) };
+        let (text, is_exact) = (path.path.as_deref().unwrap_or_default(), path.path_type == "Exact");
+        (if is_exact { text } else { text.trim_end_matches('/') }.to_owned(), is_exact)
+    };
+    paths(ingress).iter().map(|(host, rules)| (host_pattern(host), rules.iter().map(written).collect())).collect()
 }
 
 /// The services that an Ingress leads to, by name.

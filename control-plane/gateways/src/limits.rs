@@ -29,6 +29,9 @@ pub const ENTRY_BYTES_MAX: usize = 3_900_000;
 /// The CA certificates of a port or a BackendTLSPolicy; the public bundles have half of it.
 pub const AUTHORITY_BYTES_MAX: usize = MIB / 2;
 
+/// An htpasswd file, or CAs that an Ingress names. Its cost counts this much for each, as a Secret can grow later.
+pub const AUTH_FILE_BYTES_MAX: usize = 64 << 10;
+
 /// All listeners of a Gateway, each with its CA certificates.
 pub const GATEWAY_BYTES_MAX: usize = 3 * MIB;
 
@@ -123,7 +126,9 @@ pub(crate) fn json_bytes(value: &impl Serialize) -> usize {
 pub(crate) fn action_bytes(action: &RouteAction) -> usize {
     let cors =
         action.cors.iter().flat_map(|it| [&it.allow_origins, &it.allow_methods, &it.allow_headers, &it.expose_headers]);
-    json_bytes(action) + 16 * cors.chain([&action.allowed_clients]).map(Vec::len).sum::<usize>()
+    let denied = action.access.iter().map(|access| &access.denied_clients);
+    let ranges = denied.chain(action.rate_limit.iter().map(|limit| &limit.exempt_clients));
+    json_bytes(action) + 16 * cors.chain(ranges).chain([&action.allowed_clients]).map(Vec::len).sum::<usize>()
 }
 
 /// The objects that have to be left out for a sum to fit: the largest, and of equal ones the last by name.

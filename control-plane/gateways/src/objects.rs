@@ -347,12 +347,15 @@ pub struct Route {
 }
 
 impl Route {
-    /// All that gets its requests, or copies of them.
+    /// All that gets its requests, or copies of them, or decides about them.
     pub fn services(&self) -> impl Iterator<Item = &BackendReference> {
         self.spec.rules.iter().flat_map(|rule| {
             let filters = rule.filters.iter().chain(rule.backend_refs.iter().flat_map(|backend| &backend.filters));
-            let mirrors = filters.filter_map(|filter| filter.request_mirror.as_ref());
-            rule.backend_refs.iter().chain(mirrors.map(|mirror| &mirror.backend_ref))
+            let of_filters = filters.flat_map(|filter| {
+                let mirror = filter.request_mirror.iter().map(|mirror| &mirror.backend_ref);
+                mirror.chain(filter.external_auth.iter().map(|auth| &auth.backend_ref))
+            });
+            rule.backend_refs.iter().chain(of_filters)
         })
     }
 }
@@ -440,6 +443,29 @@ pub struct RouteFilter {
     pub request_redirect: Option<RequestRedirect>,
     pub url_rewrite: Option<UrlRewrite>,
     pub cors: Option<Cors>,
+    pub external_auth: Option<ExternalAuthFilter>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct ExternalAuthFilter {
+    pub backend_ref: BackendReference,
+    pub http: Option<HttpAuthConfig>,
+    pub forward_body: Option<ForwardBodyConfig>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct HttpAuthConfig {
+    pub path: String,
+    pub allowed_headers: Vec<String>,
+    pub allowed_response_headers: Vec<String>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct ForwardBodyConfig {
+    pub max_size: u64,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]

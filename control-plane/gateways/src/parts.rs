@@ -1,11 +1,17 @@
 //! What one route or Ingress adds to what gateways serve.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use copepod_api::{Key, Object, Timestamp};
-use copepod_routes::{BackendTarget, HostKey, PathMatch, RouteAction, RouteMatch, StreamRoute};
+use copepod_routes::{
+    AuthFile, BackendTarget, ClientCertificateRule, HostAlias, HostKey, PathMatch, RouteAction, RouteEntry,
+    RouteEntryKey, RouteMatch, StreamRoute,
+};
 
-use crate::{canaries::Canary, claims::HostClaim, limits::RouteCost, patterns};
+use crate::{claims::HostClaim, ingress_annotations::Canary, limits::RouteCost, patterns};
 
 /// Sorts routes that want the same: the older one has it.
 pub type RouteAge = (Option<Timestamp>, Key);
@@ -15,6 +21,21 @@ pub type RouteAge = (Option<Timestamp>, Key);
 pub struct RouteParts {
     pub hosts: BTreeMap<HostKey, HostShare>,
     pub backends: BTreeMap<String, BackendTarget>,
+    pub auth_files: BTreeMap<String, Arc<AuthFile>>,
+    /// The objects that it depends on, beside the Services that it names, whether or not they are there.
+    pub reads: BTreeSet<Key>,
+}
+
+impl RouteParts {
+    /// The entries that other routes may have too.
+    pub fn shared_entries(&self) -> BTreeMap<RouteEntryKey, RouteEntry> {
+        let backend = |(name, target): (&String, &BackendTarget)| {
+            (format!("backend {name}"), RouteEntry::Backend(target.clone().into()))
+        };
+        let files =
+            self.auth_files.iter().map(|(name, file)| (format!("auth {name}"), RouteEntry::AuthFile(file.clone())));
+        self.backends.iter().map(backend).chain(files).collect()
+    }
 }
 
 /// A route's share of a host. The hosts of one route have the same content, so they share it.
@@ -39,6 +60,12 @@ pub struct HostPart {
     pub certificate: Option<String>,
     /// It serves no path by itself, and takes a share of others' requests.
     pub canary: Option<Arc<Canary>>,
+    /// An annotation names the host, so it counts only while no rule does.
+    pub is_fallback: bool,
+    pub alias: Option<HostAlias>,
+    pub client_certificate: Option<ClientCertificateRule>,
+    /// Where TLS connections go as they are.
+    pub passthrough: Option<Arc<StreamRoute>>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -114,9 +141,11 @@ impl HostPart {
     /// What stands in for a part that is left out, so that no other route serves the paths that it guards.
     pub fn left_out(&self, reason: &str) -> HostPart {
         let action = |ranked: &RankedMatch| &self.actions[ranked.matches.action];
-        let guarded = self.matches.iter().filter(|ranked| self.canary.is_none() && action(ranked).is_guarded());
+        let is_for_host = self.client_certificate.is_some();
+        let is_guarded = |ranked: &&RankedMatch| self.canary.is_none() && (is_for_host || action(ranked).is_guarded());
+        let guarded = self.matches.iter().filter(is_guarded);
         let first = guarded.clone().next();
-        let paths = guarded.map(|ranked| &ranked.matches.path);
+        let paths = guarded.map(|ranked| &ranked.matches.path).filter(|_| !is_for_host);
         let part = first.map(|first| HostPart::closed(&action(first).route, reason, paths)).unwrap_or_default();
         HostPart { certificate: self.certificate.clone(), ..part }
     }

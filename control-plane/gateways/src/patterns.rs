@@ -38,7 +38,11 @@ impl ObjectPatterns {
 
     /// Why a match cannot be used.
     pub fn fault(&self, wanted: &RouteMatch) -> Option<String> {
-        of_match(wanted).find_map(|pattern| Some(describe(pattern, self.known.get(pattern)?.as_ref().err()?)))
+        of_match(wanted).find_map(|pattern| self.fault_of(pattern))
+    }
+
+    pub fn fault_of(&self, pattern: &str) -> Option<String> {
+        Some(describe(pattern, self.known.get(pattern)?.as_ref().err()?))
     }
 
     pub fn first_fault(&self) -> Option<String> {
@@ -76,20 +80,23 @@ pub fn of_text(text: &TextMatch) -> Option<&str> {
     if let TextMatch::Pattern(pattern) = text { Some(pattern) } else { None }
 }
 
+/// Whether it has a `|` outside all groups.
+pub fn has_alternatives(pattern: &str) -> bool {
+    let mut depth = 0;
+    pattern.chars().any(|letter| {
+        depth += i32::from(letter == '(') - i32::from(letter == ')');
+        letter == '|' && depth <= 0
+    })
+}
+
 /// The text that all paths of a match begin with.
 pub fn literal_start(path: &PathMatch) -> &str {
     let pattern = match path {
         PathMatch::Exact(path) | PathMatch::Prefix(path) => return path,
         PathMatch::Pattern(pattern) => pattern.trim_start_matches("(?i)").trim_start_matches('^'),
     };
-    let mut depth = 0;
-    for letter in pattern.chars() {
-        match letter {
-            '(' => depth += 1,
-            ')' => depth -= 1,
-            '|' if depth <= 0 => return "",
-            _ => (),
-        }
+    if has_alternatives(pattern) {
+        return "";
     }
     let end = pattern.find(['\\', '.', '+', '*', '?', '(', ')', '[', '{', '$', '|']).unwrap_or(pattern.len());
     let mut start = pattern[..end].chars();

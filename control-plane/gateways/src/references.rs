@@ -26,7 +26,7 @@ impl GatewayFault {
     }
 }
 
-/// Who refers to something: an object of this kind of Gateway API.
+/// Who refers to something: an Ingress, or an object of this kind of Gateway API.
 #[derive(Clone, Copy, Debug)]
 pub struct Referrer<'a> {
     pub kind: &'a str,
@@ -41,7 +41,7 @@ pub fn is_permitted(view: &View, from: Referrer<'_>, group: &str, kind: &str, na
     view.objects(&REFERENCE_GRANTS, Some(namespace)).any(|grant| {
         let grant = objects::read::<ReferenceGrant>(grant);
         let is_from = |allowed: &ObjectReference| {
-            allowed.group.as_deref() == Some(GROUP)
+            allowed.group.as_deref() == Some(if from.kind == "Ingress" { "networking.k8s.io" } else { GROUP })
                 && allowed.kind.as_deref() == Some(from.kind)
                 && allowed.namespace.as_deref() == Some(from.namespace)
         };

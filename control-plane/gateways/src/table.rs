@@ -15,15 +15,16 @@ use std::{
 use copepod_api::{
     Key, Object, Resource,
     k8s_openapi::api::core::v1::ConfigMap,
-    resource::{CONFIG_MAPS, INGRESS_CLASSES, INGRESSES, NAMESPACES, SECRETS, SERVICES},
+    resource::{CONFIG_MAPS, INGRESS_CLASSES, INGRESSES, NAMESPACES, NETWORK_POLICIES, SECRETS, SERVICES},
 };
-use copepod_routes::{HostKey, RouteEntry, RouteEntryKey, StreamRoute};
+use copepod_routes::{HostKey, PortListeners, RouteEntry, RouteEntryKey, StreamRoute};
 use copepod_store::{View, WatchEvent, WatchEventKind};
 
 use crate::{
     addresses::GATEWAY_NAME_LABEL,
     autoscaled::{self, AUTOSCALERS},
     claims::{HostClaims, NamedClaims, WEB, claims_of},
+    destinations::policies_of,
     entry_points::entry_points,
     index,
     ingress_outline::{INGRESS_LISTENER, IngressOutline},
@@ -33,7 +34,9 @@ use crate::{
     merging::merged,
     objects::{BACKEND_TLS_POLICIES, GATEWAY_CLASSES, GATEWAYS, LISTENER_SETS, REFERENCE_GRANTS, ROUTES, route_kind},
     parts::{self, HostContent, HostPart, HostShare, RouteAge, RouteParts},
-    route_rules, shared_limits,
+    route_rules,
+    settings::GatewaySettings,
+    shared_limits,
 };
 
 /// Where the answers for certificate authorities stand, by token.
@@ -49,8 +52,10 @@ pub struct RouteTable {
     namespaces: BTreeMap<Arc<str>, NamespaceCosts>,
     /// The routes that have a part in a host, the oldest first.
     hosts: BTreeMap<HostKey, BTreeSet<RouteAge>>,
-    /// The routes that lead to a backend.
-    backends: BTreeMap<String, BTreeSet<Key>>,
+    /// The routes that have a backend or a file, by its entry.
+    users: BTreeMap<RouteEntryKey, BTreeSet<Key>>,
+    /// The routes that have an object in `RouteParts::reads`.
+    readers: BTreeMap<Key, BTreeSet<Key>>,
     entries: BTreeMap<RouteEntryKey, RouteEntry>,
     /// The Secrets that entries name, and how often. Nodes get no others, so none whose use was not permitted.
     secret_uses: BTreeMap<Key, usize>,
@@ -142,9 +147,14 @@ impl RouteTable {
                 (false, false) => Effect::Routes(vec![key.clone()]),
             };
         }
+        let readers_of = |key: &Key| self.readers.get(key).into_iter().flatten().cloned().collect::<Vec<_>>();
         let users_of = |service: &Key| {
-            index::routes_naming(view, service).into_iter().chain(index::ingresses_naming(view, service))
+            let naming = index::routes_naming(view, service).into_iter().chain(index::ingresses_naming(view, service));
+            naming.chain(readers_of(service))
         };
+        if *resource == NETWORK_POLICIES {
+            return Effect::Routes(readers_of(&policies_of(key.namespace())));
+        }
         if *resource == SERVICES {
             if object.meta.labels.contains_key(GATEWAY_NAME_LABEL) {
                 return Effect::Everything;
@@ -157,7 +167,8 @@ impl RouteTable {
         }
         if *resource == SECRETS || *resource == CONFIG_MAPS {
             let is_challenge = *resource == CONFIG_MAPS && (key.namespace(), key.name()) == CHALLENGES;
-            return if is_challenge || self.of_gateways.contains(key) { Effect::Everything } else { Effect::Nothing };
+            let is_for_all = is_challenge || GatewaySettings::is_at(key) || self.of_gateways.contains(key);
+            return if is_for_all { Effect::Everything } else { Effect::Routes(readers_of(key)) };
         }
         if *resource == NAMESPACES {
             let labels = |object: &Object| object.meta.labels.clone();
@@ -187,7 +198,10 @@ impl RouteTable {
         let keys = routes.chain(view.objects(&INGRESSES, None)).map(|object| object.key.clone());
         table.compile(&mut known, keys.collect(), &mut ignored);
         let points = entry_points(view, &known.gateways());
-        let ports = points.ports.into_iter().map(|(key, port)| (format!("port {key}"), RouteEntry::Port(port.into())));
+        let settings = GatewaySettings::of(view);
+        let ports = points.ports.into_iter().map(|(key, port)| {
+            (format!("port {key}"), RouteEntry::Port(PortListeners { settings: settings.of_port(&key), ..port }.into()))
+        });
         let addresses = points
             .addresses
             .into_iter()
@@ -268,6 +282,7 @@ impl RouteTable {
         changes: &mut EntryChanges,
     ) {
         let former = self.routes.remove(&key);
+        let shared = route.as_ref().map(|route| route.parts.shared_entries()).unwrap_or_default();
         if let Some(former) = &former {
             for host in former.parts.hosts.keys() {
                 if self.hosts.get_mut(host).is_some_and(|routes| routes.remove(&former.age) && routes.is_empty()) {
@@ -275,11 +290,15 @@ impl RouteTable {
                 }
                 hosts.insert(host.clone());
             }
-            let is_kept = |name: &String| route.as_ref().is_some_and(|route| route.parts.backends.contains_key(name));
-            for name in former.parts.backends.keys().filter(|name| !is_kept(name)) {
-                if self.backends.get_mut(name).is_some_and(|users| users.remove(&key) && users.is_empty()) {
-                    self.backends.remove(name);
-                    self.put(format!("backend {name}"), None, changes);
+            for name in former.parts.shared_entries().into_keys().filter(|name| !shared.contains_key(name)) {
+                if self.users.get_mut(&name).is_some_and(|users| users.remove(&key) && users.is_empty()) {
+                    self.users.remove(&name);
+                    self.put(name, None, changes);
+                }
+            }
+            for read in &former.parts.reads {
+                if self.readers.get_mut(read).is_some_and(|readers| readers.remove(&key) && readers.is_empty()) {
+                    self.readers.remove(read);
                 }
             }
         }
@@ -302,9 +321,12 @@ impl RouteTable {
             self.hosts.entry(host.clone()).or_default().insert(route.age.clone());
             hosts.insert(host.clone());
         }
-        for (name, target) in &route.parts.backends {
-            self.backends.entry(name.clone()).or_default().insert(key.clone());
-            self.put(format!("backend {name}"), Some(RouteEntry::Backend(target.clone().into())), changes);
+        for (name, entry) in shared {
+            self.users.entry(name.clone()).or_default().insert(key.clone());
+            self.put(name, Some(entry), changes);
+        }
+        for read in &route.parts.reads {
+            self.readers.entry(read.clone()).or_default().insert(key.clone());
         }
         self.routes.insert(key, route);
     }
@@ -327,7 +349,10 @@ impl RouteTable {
         let (mut parts, mut stream) = (Vec::new(), None);
         for (key, share) in &shares {
             match (&share.content, left_out.get(*key)) {
-                (HostContent::Requests(part), None) => parts.push(Cow::Borrowed(&**part)),
+                (HostContent::Requests(part), None) => {
+                    stream = stream.or(part.passthrough.as_ref());
+                    parts.push(Cow::Borrowed(&**part));
+                }
                 (HostContent::Requests(part), Some(excess)) => {
                     parts.push(Cow::Owned(part.left_out(&excess.to_string())))
                 }

@@ -252,7 +252,7 @@ fn a_canary_shares_the_requests_of_its_own_namespace_only() {
 fn an_application_is_closed_where_nobody_would_keep_clients_out() {
     let mut cluster = Cluster::new();
     let mut closed = ingress("a.test", "/", "web");
-    closed["metadata"]["annotations"] = json!({"nginx.ingress.kubernetes.io/auth-url": "https://login.test/"});
+    closed["metadata"]["annotations"] = json!({"nginx.ingress.kubernetes.io/auth-type": "digest"});
     cluster.put(INGRESSES, "default", "web", closed);
     assert_eq!(cluster.hosts(), "ingress a.test: /→");
 }

@@ -10,6 +10,7 @@ mod cluster_level;
 mod default_class;
 mod default_toleration_seconds;
 mod disabled_fields;
+mod gateway_settings;
 mod generated_objects;
 pub(crate) mod image_pins;
 mod limit_ranger;
@@ -69,6 +70,7 @@ const PLUGINS: &[AdmissionPlugin] = &[
     image_pins::PLUGIN,
     rollout_annotations::PLUGIN,
     served_routes::PLUGIN,
+    gateway_settings::PLUGIN,
     storage_object_in_use_protection::PLUGIN,
     claim_resize::PLUGIN,
     network_limits::PLUGIN,

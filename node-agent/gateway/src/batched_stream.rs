@@ -116,6 +116,10 @@ impl BatchedStream {
         BatchedStream(Arc::new(Mutex::new(outbox)))
     }
 
+    pub fn set_user_timeout(&self, timeout: Option<Duration>) {
+        let _ = socket2::SockRef::from(&lock(&self.0).stream).set_tcp_user_timeout(timeout);
+    }
+
     /// How many bytes the peer may get. Those that a write has taken and that could not be sent are not among them.
     pub fn n_taken(&self) -> u64 {
         lock(&self.0).n_taken

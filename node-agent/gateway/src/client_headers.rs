@@ -26,6 +26,11 @@ impl ClientHeaders {
         headers
     }
 
+    pub fn certificate(&self) -> Option<String> {
+        let (_, value) = self.fields.iter().find(|(name, _)| name == "client-cert")?;
+        value.to_str().ok().map(str::to_owned)
+    }
+
     fn add(&mut self, name: &'static str, text: &str) {
         let Ok(value) = HeaderValue::from_str(text) else { return };
         self.fields.push((HeaderName::from_static(name), value));

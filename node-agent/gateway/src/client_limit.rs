@@ -20,11 +20,11 @@ pub struct ClientSeat {
 }
 
 impl ClientLimit {
-    /// `None` for one more than the client may have.
-    pub fn take(&self, client: IpAddr) -> Option<ClientSeat> {
+    /// `None` for one more than the client may have. A trusted proxy stands for many clients, and has no limit.
+    pub fn take(&self, client: IpAddr, is_proxy: impl FnOnce() -> bool) -> Option<ClientSeat> {
         let mut held = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let count = held.entry(client).or_default();
-        if *count >= CONNECTIONS_MAX {
+        if *count >= CONNECTIONS_MAX && !is_proxy() {
             return None;
         }
         *count += 1;
@@ -52,11 +52,11 @@ mod tests {
     fn one_client_leaves_room_for_others() {
         let limit = ClientLimit::default();
         let (one, other) = (IpAddr::from([192, 0, 2, 1]), IpAddr::from([192, 0, 2, 2]));
-        let mut held: Vec<ClientSeat> = std::iter::from_fn(|| limit.take(one)).collect();
+        let mut held: Vec<ClientSeat> = std::iter::from_fn(|| limit.take(one, || false)).collect();
         assert_eq!(held.len(), CONNECTIONS_MAX);
-        assert!(limit.take(other).is_some());
+        assert!(limit.take(other, || false).is_some() && limit.take(one, || true).is_some());
         held.pop();
-        assert!(limit.take(one).is_some());
+        assert!(limit.take(one, || false).is_some());
         held.clear();
         assert!(limit.0.lock().unwrap().is_empty(), "nothing is remembered of who has left");
     }

@@ -8,6 +8,7 @@ use std::{
 use tokio::sync::mpsc;
 
 use crate::{
+    auth_files::ShownCertificates,
     client_headers::ClientHeaders,
     client_limit::ClientSeat,
     proxy::Proxy,
@@ -18,7 +19,10 @@ use crate::{
 #[derive(Debug)]
 pub struct ConnectionFacts {
     pub client: IpAddr,
+    /// That the client has dialled.
     pub port: u16,
+    /// A load balancer has ended the client's TLS, as the PROXY protocol tells by port 443.
+    pub is_offloaded: bool,
     /// `None` until it is known that HTTP is spoken.
     pub headers: Option<Arc<ClientHeaders>>,
     /// In the table of ports.
@@ -33,11 +37,17 @@ pub struct ConnectionFacts {
 pub struct TlsFacts {
     pub group: Arc<ListenerGroup>,
     pub listener: Arc<ServedListener>,
+    /// `None` unless the rule of an Ingress's host has had the client asked for them.
+    pub certificates: Option<Box<ShownCertificates>>,
 }
 
 impl ConnectionFacts {
     pub fn is_tls(&self) -> bool {
         self.tls.is_some()
+    }
+
+    pub fn is_https(&self) -> bool {
+        self.is_tls() || self.is_offloaded
     }
 }
 

@@ -3,6 +3,7 @@
 mod bodiless;
 mod drain;
 mod original_destination;
+mod proxy_protocol;
 mod recorded_stream;
 mod rewound_stream;
 
@@ -35,6 +36,7 @@ use tokio::{
 use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
 
 use crate::{
+    auth_files::{CompiledAuthFile, ShownCertificates},
     batched_stream::BatchedStream,
     client_headers::ClientHeaders,
     client_limit::ClientSeat,
@@ -63,7 +65,7 @@ pub async fn serve(
     drain: watch::Receiver<bool>,
 ) {
     // From here on the thread that serves it hears of it.
-    let Ok(stream) = TcpStream::from_std(stream) else { return };
+    let Ok(mut stream) = TcpStream::from_std(stream) else { return };
     let _ = stream.set_nodelay(true);
     let table = proxy.table();
     let gateway = match table.has_addresses() {
@@ -73,9 +75,21 @@ pub async fn serve(
     let port_key = format!("{}:{port}", gateway.as_deref().unwrap_or_default());
     // Another gateway has this port, and at this address nobody.
     let Some(served) = table.port(&port_key).cloned() else { return };
+    let (mut client, mut port, mut is_offloaded) = (client.ip().to_canonical(), port, false);
+    if served.has_proxy_protocol && served.trusts(client) {
+        match Box::pin(timeout(HANDSHAKE_MAX, proxy_protocol::read(&mut stream)))
+            .await
+            .unwrap_or_else(|late| Err(late.into()))
+        {
+            Ok(Some(said)) => {
+                (client, port, is_offloaded) = (said.ip().to_canonical(), said.port(), said.port() == 443)
+            }
+            Ok(None) => (),
+            Err(error) => return tracing::debug!(%error, %client, "a connection from a proxy failed"),
+        }
+    }
     proxy.metrics().n_connections.fetch_add(1, Ordering::Relaxed);
-    let client = client.ip().to_canonical();
-    let facts = ConnectionFacts { client, port, headers: None, port_key, tls: None, proxy, _held: held };
+    let facts = ConnectionFacts { client, port, is_offloaded, headers: None, port_key, tls: None, proxy, _held: held };
     let stream = BatchedStream::new(stream);
     let done = match (served.has_tls, served.is_stream) {
         // Boxed, so that a plain connection is not spread over the room of the others.
@@ -125,12 +139,20 @@ async fn serve_tls(
     let Some((group, listener)) = table.find_listener(port, &name) else {
         return Err(io::Error::other(format!("no listener matches {name}")));
     };
-    if listener.protocol == ListenerProtocol::TlsPassthrough {
+    let host = table.host_of(port, &listener, &name).map(|(_, host)| host.clone());
+    let passed = host.as_ref().filter(|host| host.passes_tls).map(|host| &host.name);
+    if listener.protocol == ListenerProtocol::TlsPassthrough || passed.is_some() {
         let (stream, first) = start.io.into_parts();
-        return streams::lead(stream, first, (&listener.name, &name), table, &facts).await;
+        return streams::lead(stream, first, (&listener.name, passed.unwrap_or(&name)), table, &facts).await;
     }
-    let settings =
-        listener.tls.as_ref().ok_or_else(|| io::Error::other("the listener has no valid TLS configuration"))?;
+    let client_cas = host.and_then(|host| match table.auth_file(&host.client_certificate.as_ref()?.0.file)? {
+        CompiledAuthFile::ClientCas(cas) => Some(cas.settings.clone()),
+        CompiledAuthFile::Users(_) => None,
+    });
+    let settings = client_cas
+        .as_ref()
+        .or(listener.tls.as_ref())
+        .ok_or_else(|| io::Error::other("the listener has no valid TLS configuration"))?;
     let certificates = table.certificates(&listener, &name);
     let certificate = clients::choose(&certificates, &start.client_hello()).unwrap_or(&facts.proxy.self_signed);
     let settings = clients::with_certificate(settings, certificate.clone());
@@ -141,7 +163,9 @@ async fn serve_tls(
     }
     drop(table);
     let certificate = shown_certificate(&stream, &listener);
-    facts.tls = Some(TlsFacts { group, listener });
+    let chain = || stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+    let certificates = client_cas.map(|_| Box::new(ShownCertificates::new(chain())));
+    facts.tls = Some(TlsFacts { group, listener, certificates });
     serve_http(stream, facts, certificate, drain).await
 }
 
@@ -158,7 +182,7 @@ async fn serve_http<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     certificate: Option<String>,
     drain: watch::Receiver<bool>,
 ) -> io::Result<()> {
-    facts.headers = Some(Arc::new(ClientHeaders::new(facts.client, facts.port, facts.is_tls(), certificate)));
+    facts.headers = Some(Arc::new(ClientHeaders::new(facts.client, facts.port, facts.is_https(), certificate)));
     let (facts, mut drain) = (Arc::new(facts), DrainSignal::new(drain));
     match bodiless::serve(stream, &facts, &mut drain).await? {
         Some(stream) => Box::pin(serve_with_hyper(stream, facts, drain)).await,

@@ -16,6 +16,7 @@ pub fn difference(from: &GatewayState, to: &GatewayState) -> GatewayUpdate {
         backends: differing(&from.backends, &to.backends),
         certificates: differing(&from.certificates, &to.certificates),
         challenges: differing(&from.challenges, &to.challenges),
+        auth_files: differing(&from.auth_files, &to.auth_files),
         ..GatewayUpdate::default()
     }
 }

@@ -11,6 +11,10 @@ pub fn decoded(path: &str) -> String {
 }
 
 pub(crate) fn decode(path: &str, is_wanted: fn(u8) -> bool) -> String {
+    String::from_utf8_lossy(&decoded_bytes(path, is_wanted)).into_owned()
+}
+
+pub fn decoded_bytes(path: &str, is_wanted: fn(u8) -> bool) -> Vec<u8> {
     let mut parts = path.split('%');
     let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
     for part in parts {
@@ -20,14 +24,21 @@ pub(crate) fn decode(path: &str, is_wanted: fn(u8) -> bool) -> String {
         bytes.push(first);
         bytes.extend_from_slice(rest.as_bytes());
     }
-    String::from_utf8_lossy(&bytes).into_owned()
+    bytes
 }
 
 /// A decoded path with the escapes that it needs. A semicolon keeps one, as it might begin parameters otherwise.
 pub fn encoded(path: &str) -> String {
-    let spelled = |byte: u8| match is_unreserved(byte) || b"/!$&'()*+,=:@".contains(&byte) {
-        true => char::from(byte).to_string(),
-        false => format!("%{byte:02X}"),
-    };
-    path.bytes().map(spelled).collect()
+    escaped(path.as_bytes(), |byte| is_unreserved(byte) || b"/!$&'()*+,=:@".contains(&byte))
+}
+
+pub fn escaped(bytes: &[u8], stays: fn(u8) -> bool) -> String {
+    let mut text = String::with_capacity(bytes.len());
+    for byte in bytes {
+        match stays(*byte) {
+            true => text.push(char::from(*byte)),
+            false => text += &format!("%{byte:02X}"),
+        }
+    }
+    text
 }

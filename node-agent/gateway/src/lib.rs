@@ -9,6 +9,7 @@
 //! Not here: HTTP/3.
 
 mod access_log;
+mod auth_files;
 mod batched_stream;
 mod client_headers;
 mod client_limit;
@@ -25,6 +26,7 @@ mod pods;
 mod ports;
 mod privileges;
 mod proxy;
+mod rate_limits;
 mod refusal;
 mod requests;
 mod streams;

@@ -14,7 +14,7 @@ use rustls::sign::CertifiedKey;
 pub use balancing::{Endpoint, RequestGuard};
 pub use http1::{Http1Answer, Http1Body};
 pub use http2::Http2Body;
-pub use message::{BodyFailure, ClientBody, PodRequest, RequestBody, has_word};
+pub use message::{BodyFailure, BodyProgress, ClientBody, PodRequest, RequestBody, has_word};
 pub use stream::PodStream;
 
 use crate::tls::pods::PodTls;
@@ -35,6 +35,8 @@ pub struct PodBackend {
 pub struct PodError {
     pub kind: PodErrorKind,
     pub reason: String,
+    /// The reason is a matter of configuration and names no address, so the client may read it.
+    pub is_public: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,11 +51,15 @@ pub enum PodErrorKind {
 
 impl PodError {
     pub fn unreached(reason: impl fmt::Display) -> PodError {
-        PodError { kind: PodErrorKind::Unreached, reason: reason.to_string() }
+        PodError { kind: PodErrorKind::Unreached, reason: reason.to_string(), is_public: false }
+    }
+
+    pub fn misconfigured(reason: impl fmt::Display) -> PodError {
+        PodError { is_public: true, ..PodError::unreached(reason) }
     }
 
     pub fn broken(reason: impl fmt::Display) -> PodError {
-        PodError { kind: PodErrorKind::Broken, reason: reason.to_string() }
+        PodError { kind: PodErrorKind::Broken, reason: reason.to_string(), is_public: false }
     }
 }
 
@@ -77,7 +83,10 @@ impl PodBackend {
             _ => false,
         };
         let is_same_way = |before: &&PodBackend| {
-            before.source.protocol == source.protocol && before.source.tls == source.tls && is_same_certificate(before)
+            before.source.protocol == source.protocol
+                && before.source.tls == source.tls
+                && before.source.external == source.external
+                && is_same_certificate(before)
         };
         let before = before.filter(is_same_way);
         let make_tls = || {
@@ -91,8 +100,14 @@ impl PodBackend {
             Some(known) => (*known).clone(),
             None => Endpoint::new(*address),
         };
-        let endpoints = source.endpoints.iter().map(endpoint).collect();
+        // One endpoint stands for all addresses of a server outside.
+        let external = source.external.as_ref().map(|server| SocketAddr::from(([0; 4], server.port)));
+        let endpoints = source.endpoints.iter().chain(&external).map(endpoint).collect();
         PodBackend { name: name.to_owned(), source, endpoints, tls, client_certificate }
+    }
+
+    pub fn why_empty(&self) -> String {
+        self.source.fault.clone().unwrap_or_else(|| format!("no pod of the service {} is ready", self.name))
     }
 
     pub fn speaks_http2(&self) -> bool {
@@ -103,7 +118,7 @@ impl PodBackend {
         match &self.tls {
             None => Ok(None),
             Some(Ok(tls)) => Ok(Some(tls)),
-            Some(Err(reason)) => Err(PodError::unreached(reason)),
+            Some(Err(reason)) => Err(PodError::misconfigured(reason)),
         }
     }
 }

@@ -124,7 +124,7 @@ async fn listen(
             }
         };
         // One too many is closed without a word, which costs the least.
-        let Some(seat) = limit.take(client.ip()) else { continue };
+        let Some(seat) = limit.take(client.ip(), || proxy.table().is_proxy(client.ip())) else { continue };
         let Ok(stream) = stream.into_std() else { continue };
         let held = (seat, alive.clone());
         workers.serve(connections::serve(stream, client, port, proxy.clone(), held, close.clone()));

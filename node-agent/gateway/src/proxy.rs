@@ -11,6 +11,7 @@ use crate::{
     access_log::{AccessLog, LogFiles},
     metrics::{GatewayMetrics, RouteMetrics},
     pods,
+    rate_limits::RateLimiter,
     table::RoutingTable,
     tls,
 };
@@ -26,6 +27,7 @@ pub struct Proxy {
     pub pod_wanted: Notify,
     /// For names without a certificate.
     pub self_signed: Arc<CertifiedKey>,
+    pub rate_limiter: RateLimiter,
     metrics: Arc<GatewayMetrics>,
     unrouted: Arc<RouteMetrics>,
     log: Option<AccessLog>,
@@ -46,6 +48,7 @@ impl Proxy {
             table_changed: Notify::new(),
             pod_wanted: Notify::new(),
             self_signed: Arc::new(tls::self_signed()?),
+            rate_limiter: RateLimiter::default(),
             unrouted: metrics.of("", ""),
             log: log.map(|log| log.start(metrics.clone())).transpose()?,
             metrics,

@@ -1,7 +1,11 @@
 //! From a request to a pod's answer.
 
+mod access;
 mod answer;
+mod caller;
+mod compression;
 mod cors;
+mod finishing;
 mod headers;
 mod path;
 mod redirects;
@@ -12,6 +16,7 @@ mod session;
 mod spellings;
 mod trace;
 mod upgrades;
+mod variables;
 
 use std::{
     sync::Arc,
@@ -22,8 +27,10 @@ use copepod_routes::RouteAction;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header, uri::PathAndQuery};
 use hyper::body::Incoming;
 
+use access::{AccessCheck, AccessDenial};
 pub use answer::AnswerBody;
 use answer::RequestRecord;
+use finishing::ResponseFinish;
 use retries::PodAnswer;
 use routing::{Destination, RoutedRequest};
 use upgrades::Upgrade;
@@ -31,6 +38,7 @@ use upgrades::Upgrade;
 use crate::{
     access_log::LogEntry,
     connection_facts::ConnectionFacts,
+    header_changes::CompiledChanges,
     pods::{ClientBody, Endpoint, PodBackend, PodRequest},
     proxy::Proxy,
     refusal::{Refusal, refuse},
@@ -39,6 +47,8 @@ use crate::{
 
 /// Copies of requests take no longer, as nobody waits for them.
 const MIRROR_MAX: Duration = Duration::from_secs(30);
+
+static SERVER: HeaderValue = HeaderValue::from_static("copepod");
 
 /// The body is `None` where the connection has seen that there is none.
 pub type ClientRequest = Request<Option<Incoming>>;
@@ -56,13 +66,7 @@ struct Forwarding<'a> {
     body: ClientBody,
     upgrade: Option<Upgrade>,
     backend: ChosenBackend<'a>,
-}
-
-/// What a route does with a request.
-#[allow(clippy::large_enum_variant, reason = "it is taken apart at once")]
-enum Treatment<'a> {
-    Answer(Response<AnswerBody>),
-    Forward(Forwarding<'a>),
+    is_https: bool,
 }
 
 impl Proxy {
@@ -80,23 +84,53 @@ impl Proxy {
             Ok(Destination::Challenge(answer)) => {
                 return Response::new(AnswerBody::text(bytes::Bytes::copy_from_slice(answer.as_bytes())));
             }
-            Err(refusal) => return recorded(refusal.answer(is_grpc), RequestRecord::new(started, self.unrouted())),
+            Err(refusal) => {
+                let mut response = refusal.answer(is_grpc);
+                response.headers_mut().insert(header::SERVER, SERVER.clone());
+                return recorded(response, RequestRecord::new(started, self.unrouted()));
+            }
         };
         let action = routed.action;
         let cors = cors_headers(action, &request).map(Box::new);
         let mut record = RequestRecord::new(started, &action.metrics);
         if action.source.has_access_log {
-            record.log = self.log_entry(&request, &routed, connection);
+            record.log = self.log_entry(&request, &routed);
         }
+        let (hsts, mut finish) = (routed.hsts(), ResponseFinish::of(&routed, &request));
         let answered = 'answered: {
-            let mut forwarding = match self.treat(&table, *request, routed, connection, &mut record) {
-                Ok(Treatment::Forward(forwarding)) => forwarding,
-                Ok(Treatment::Answer(answer)) => break 'answered Ok(answer),
+            match self.own_answer(&request, &routed, &mut record) {
+                Ok(None) => (),
+                Ok(Some(answer)) => break 'answered Ok(answer),
+                Err(refusal) => break 'answered Err(refusal),
+            }
+            let mut granted = None;
+            if action.source.access.is_some() {
+                match Box::pin(AccessCheck { table: &table, request: &request, routed: &routed, connection }.run())
+                    .await
+                {
+                    Ok(grant) => {
+                        finish.get_or_insert_default().cookies = (grant.cookies, grant.always_sets_cookies);
+                        granted = Some(Box::new(grant.request_headers));
+                    }
+                    Err(AccessDenial::Answered(answer)) => break 'answered Ok(*answer),
+                    Err(AccessDenial::Refused(refusal)) => break 'answered Err(refusal),
+                }
+            }
+            let mut forwarding = match self.treat(&table, *request, routed, granted.as_deref(), connection, &mut record)
+            {
+                Ok(forwarding) => forwarding,
                 Err(refusal) => break 'answered Err(refusal),
             };
             self.forward(&action.source, &mut forwarding, connection, &mut record, started).await
         };
         let mut response = answered.unwrap_or_else(|refusal| refusal.answer(is_grpc));
+        if let Some(finish) = finish {
+            finish.apply(&mut response);
+        }
+        if let Some(hsts) = hsts {
+            response.headers_mut().entry(header::STRICT_TRANSPORT_SECURITY).or_insert_with(|| hsts.clone());
+        }
+        response.headers_mut().entry(header::SERVER).or_insert_with(|| SERVER.clone());
         if let Some(cors) = cors {
             cors::remove(response.headers_mut());
             for (name, value) in &*cors {
@@ -107,20 +141,59 @@ impl Proxy {
         recorded(response, record)
     }
 
+    /// What the gateway answers before a login or a pod is asked; `None` if the request goes on.
+    fn own_answer(
+        &self,
+        request: &ClientRequest,
+        routed: &RoutedRequest<'_>,
+        record: &mut RequestRecord,
+    ) -> Result<Option<Response<AnswerBody>>, Refusal> {
+        let (action, source, client) = (routed.action, &routed.action.source, routed.caller.address);
+        action.admit(client)?;
+        if source.cors.is_some() && cors::is_preflight(request) {
+            let mut response = Response::new(AnswerBody::empty());
+            *response.status_mut() = StatusCode::NO_CONTENT;
+            return Ok(Some(response));
+        }
+        if let Some(redirect) = routed.redirect() {
+            return redirects::redirected(redirect, request, routed).map(Some);
+        }
+        if let Some(url) = source.rewrite.as_ref().and_then(|it| it.target.as_ref()).filter(|it| variables::is_url(it))
+        {
+            return redirects::to(&routed.rewrite(url, request), 302).map(Some);
+        }
+        if let Some(limit) = &source.rate_limit
+            && !action.exempt_clients.iter().any(|range| range.contains(client))
+        {
+            let status = StatusCode::from_u16(limit.status).unwrap_or(StatusCode::SERVICE_UNAVAILABLE);
+            let seat = self.rate_limiter.take(&source.route, client, limit, Instant::now());
+            record.seat = Some(Box::new(seat.ok_or_else(|| refuse(status, "too many requests from this IP address"))?));
+        }
+        let length =
+            || request.headers().get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
+        if source.body_bytes_max > 0 && length().is_some_and(|length: u64| length > source.body_bytes_max) {
+            return Err(refuse(StatusCode::PAYLOAD_TOO_LARGE, "the body is larger than the route allows"));
+        }
+        Ok(None)
+    }
+
+    /// `granted` is what the access rules tell the pod.
     fn treat<'a>(
         &self,
         table: &RoutingTable,
         mut request: ClientRequest,
         routed: RoutedRequest<'a>,
+        granted: Option<&CompiledChanges>,
         connection: &ConnectionFacts,
         record: &mut RequestRecord,
-    ) -> Result<Treatment<'a>, Refusal> {
+    ) -> Result<Forwarding<'a>, Refusal> {
         let action = routed.action;
         let source = &action.source;
-        if let Some(answer) = own_answer(action, &request, &routed, connection)? {
-            return Ok(Treatment::Answer(answer));
+        let mut backend = choose_backend(table, action, request.headers())?;
+        if let Some(key) = source.hash_by.as_ref().filter(|_| backend.pinned.is_none()) {
+            backend.pinned = backend.pods.choose_by_key(&routed.expand(key, &request)).cloned();
         }
-        let backend = choose_backend(table, action, request.headers())?;
+        let rewritten = source.rewrite.as_ref().and_then(|it| Some(routed.rewrite(it.target.as_ref()?, &request)));
         record.count_for(&backend.route.metrics);
         if let Some(log) = &mut record.log {
             log.backend.clone_from(&backend.route.name);
@@ -140,6 +213,7 @@ impl Proxy {
             head.headers.insert(header::HOST, host);
         }
         let target = match (routed.new_path, head.uri.into_parts().path_and_query) {
+            _ if rewritten.is_some() => routing::target(&rewritten.unwrap_or_default())?,
             (Some(path), asked) => routing::with_path(&path, asked.as_ref().and_then(PathAndQuery::query))?,
             (None, Some(asked)) => asked,
             (None, None) => PathAndQuery::from_static("/"),
@@ -147,8 +221,10 @@ impl Proxy {
         // With HTTP/2 a pod may decline a request that was sent.
         let may_repeat = source.retry.is_some() || head.method.is_idempotent() || backend.pods.speaks_http2();
         let body = ClientBody::new(body, source.body_bytes_max, may_repeat);
-        let client_headers = connection.headers.clone();
-        let mut pod_request = PodRequest { method: head.method, target, headers: head.headers, client_headers };
+        let (client_headers, connect_seconds) = (routed.caller.headers(connection), action.connect_seconds());
+        let mut pod_request =
+            PodRequest { method: head.method, target, headers: head.headers, client_headers, connect_seconds };
+        granted.into_iter().for_each(|changes| pod_request.change_headers(changes));
         pod_request.change_headers(&action.request_headers);
         if !source.mirrors.is_empty() {
             self.mirror(table, action, &pod_request, &body);
@@ -157,13 +233,13 @@ impl Proxy {
         if !body.is_empty() {
             record.body = Some(body.clone());
         }
-        Ok(Treatment::Forward(Forwarding { request: pod_request, body, upgrade, backend }))
+        Ok(Forwarding { request: pod_request, body, upgrade, backend, is_https: routed.caller.is_https })
     }
 
     async fn forward(
         &self,
         source: &RouteAction,
-        Forwarding { request, body, upgrade, backend }: &mut Forwarding<'_>,
+        Forwarding { request, body, upgrade, backend, is_https }: &mut Forwarding<'_>,
         connection: &Arc<ConnectionFacts>,
         record: &mut RequestRecord,
         started: Instant,
@@ -184,7 +260,7 @@ impl Proxy {
             .session
             .as_ref()
             .filter(|session| session.is_header || session::told(session, &request.headers) != Some(guard.0.token));
-        let session = session.and_then(|session| session::header(session, guard.0.token, connection.is_tls()));
+        let session = session.and_then(|session| session::header(session, guard.0.token, *is_https));
         let mut response = match (answer, upgrade.take()) {
             (PodAnswer::Switched(head, stream, first), Some(upgrade)) => {
                 let counted = (guard, backend.route.metrics.clone());
@@ -193,10 +269,12 @@ impl Proxy {
             (PodAnswer::Switched(..), None) => {
                 return Err(refuse(StatusCode::BAD_GATEWAY, "the pod switched protocols without an upgrade request"));
             }
-            (PodAnswer::Response(mut head, source), _) => {
+            (PodAnswer::Response(mut head, body), _) => {
                 headers::remove_hop_by_hop(&mut head.headers);
                 record.guard = Some(guard);
-                Response::from_parts(head, AnswerBody::new(source, deadline))
+                let mut body = AnswerBody::new(body, deadline);
+                source.pod_timeouts.into_iter().for_each(|timeouts| body.limit_pauses(timeouts));
+                Response::from_parts(head, body)
             }
         };
         backend.route.response_headers.apply(response.headers_mut());
@@ -226,19 +304,14 @@ impl Proxy {
         }
     }
 
-    fn log_entry(
-        &self,
-        request: &ClientRequest,
-        routed: &RoutedRequest<'_>,
-        connection: &ConnectionFacts,
-    ) -> Option<Box<LogEntry>> {
+    fn log_entry(&self, request: &ClientRequest, routed: &RoutedRequest<'_>) -> Option<Box<LogEntry>> {
         let text = |value: Option<&HeaderValue>| {
             value.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned()).unwrap_or_default()
         };
         let headers = request.headers();
         Some(Box::new(LogEntry {
             time: jiff::Timestamp::now().to_string(),
-            client: connection.client,
+            client: routed.caller.address,
             method: request.method().to_string(),
             host: text(Some(&routed.host)),
             path: request.uri().path_and_query().map(ToString::to_string).unwrap_or_default(),
@@ -272,32 +345,6 @@ fn cors_headers(action: &CompiledAction, request: &ClientRequest) -> Option<Head
         headers.insert(header::VARY, header::ORIGIN.into());
     }
     Some(headers)
-}
-
-/// What the gateway answers before a pod is asked; `None` if one has to be.
-fn own_answer(
-    action: &CompiledAction,
-    request: &ClientRequest,
-    routed: &RoutedRequest<'_>,
-    connection: &ConnectionFacts,
-) -> Result<Option<Response<AnswerBody>>, Refusal> {
-    let source = &action.source;
-    action.admit(connection.client)?;
-    if source.cors.is_some() && cors::is_preflight(request) {
-        let mut response = Response::new(AnswerBody::empty());
-        *response.status_mut() = StatusCode::NO_CONTENT;
-        return Ok(Some(response));
-    }
-    if let Some(redirect) = &source.redirect
-        && !(redirect.is_for_plain_requests && connection.is_tls())
-    {
-        return redirects::redirected(redirect, request, routed, connection).map(Some);
-    }
-    let length = || request.headers().get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
-    if source.body_bytes_max > 0 && length().is_some_and(|length: u64| length > source.body_bytes_max) {
-        return Err(refuse(StatusCode::PAYLOAD_TOO_LARGE, "the body is larger than the route allows"));
-    }
-    Ok(None)
 }
 
 /// One of the route's backends: that of the client's session, if its pod is still there, or one by their weights.

@@ -41,6 +41,7 @@ pub async fn lead<S: AsyncRead + AsyncWrite + Unpin>(
     }
     let (mut pod, guard) = connect(&backend).await.inspect_err(|_| metrics.leave())?;
     drop(backend);
+    pod.set_patient(true);
     let led = async {
         pod.write_all(&first).await?;
         tokio::io::copy_bidirectional_with_sizes(&mut client, &mut pod, BUFFER_BYTES, BUFFER_BYTES).await
@@ -54,12 +55,12 @@ pub async fn lead<S: AsyncRead + AsyncWrite + Unpin>(
 
 async fn connect(backend: &PodBackend) -> Result<(PodStream, RequestGuard), PodError> {
     let mut tried = Vec::new();
-    let mut last = PodError::unreached(format!("no pod of the service {} is ready", backend.name));
+    let mut last = PodError::unreached(backend.why_empty());
     while tried.len() < TRIES_MAX
         && let Some(endpoint) = backend.choose(&tried)
     {
         let guard = endpoint.begin();
-        match PodStream::connect(backend, endpoint).await {
+        match PodStream::connect(backend, endpoint, 0).await {
             Ok(stream) => return Ok((stream, guard)),
             Err(error) => last = error,
         }

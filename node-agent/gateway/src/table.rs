@@ -27,6 +27,7 @@ pub use port::{ListenerGroup, ServedListener, ServedPort};
 use regexes::RegexCache;
 
 use crate::{
+    auth_files::CompiledAuthFile,
     metrics::{GatewayMetrics, RouteMetrics},
     pods::PodBackend,
     tls,
@@ -46,6 +47,7 @@ pub struct RoutingTable {
     autoscaled: OrdSet<String>,
     certificates: HashMap<String, Arc<CertifiedKey>>,
     challenges: HashMap<String, Arc<str>>,
+    auth_files: HashMap<String, CompiledAuthFile>,
     metrics: Arc<GatewayMetrics>,
     regexes: Arc<RegexCache>,
 }
@@ -95,6 +97,12 @@ impl RoutingTable {
         }
         for (token, answer) in update.challenges {
             set(&mut self.challenges, token, answer.map(Arc::from));
+        }
+        for (name, file) in update.auth_files {
+            let failed =
+                |error: &String| tracing::warn!(file = name, error, "failed to load a Secret; its routes are closed");
+            let file = file.and_then(|file| CompiledAuthFile::new(file).inspect_err(failed).ok());
+            set(&mut self.auth_files, name, file);
         }
         let metrics = self.metrics.clone();
         for (key, host) in update.hosts {
@@ -216,6 +224,15 @@ impl RoutingTable {
         &self.autoscaled
     }
 
+    pub fn auth_file(&self, name: &str) -> Option<&CompiledAuthFile> {
+        self.auth_files.get(name)
+    }
+
+    /// Whether a peer may stand for many clients.
+    pub fn is_proxy(&self, peer: IpAddr) -> bool {
+        self.ports.values().next().is_some_and(|port| port.trusts(peer))
+    }
+
     pub fn challenge(&self, token: &str) -> Option<&Arc<str>> {
         self.challenges.get(token)
     }
@@ -240,8 +257,19 @@ impl RoutingTable {
         FoundHost::Nothing
     }
 
-    fn host_of(&self, port: &ServedPort, listener: &ServedListener, host: &str) -> Option<(usize, &Arc<HostRoutes>)> {
-        let mut hosts = self.hosts.get(&listener.name)?.ranked(host);
+    /// With a number that is the larger, the more specific the host is.
+    pub fn host_of(
+        &self,
+        port: &ServedPort,
+        listener: &ServedListener,
+        host: &str,
+    ) -> Option<(usize, &Arc<HostRoutes>)> {
+        let all = self.hosts.get(&listener.name)?;
+        let mut hosts = all.ranked(host).filter_map(|(rank, routes)| {
+            let Some(alias) = &routes.alias else { return Some((rank, routes)) };
+            let main = all.named(&alias.host)?;
+            (main.actions.first()?.source.namespace() == Some(&alias.namespace)).then_some((rank, main))
+        });
         let found = hosts.find(|(_, routes)| routes.has_routes() && !(routes.is_taken && port.is_shared));
         found.filter(|_| listener.is_for(host))
     }
@@ -327,7 +355,8 @@ mod tests {
             let (key, route) = line.rsplit_once(' ').unwrap();
             let action = RouteAction { route: route.to_owned(), ..RouteAction::default() };
             let matches = if route == "none" { Vec::new() } else { vec![RouteMatch::default()] };
-            let host = VirtualHost { matches, actions: vec![action], is_taken: route == "taken", certificate: None };
+            let host =
+                VirtualHost { matches, actions: vec![action], is_taken: route == "taken", ..VirtualHost::default() };
             state.hosts.insert(key.to_owned(), Arc::new(host));
         }
         let mut table = RoutingTable::default();

@@ -4,6 +4,7 @@ mod bodiless;
 mod clients;
 mod features;
 mod http2_pods;
+mod ingresses;
 mod listeners;
 mod operation;
 mod pods;

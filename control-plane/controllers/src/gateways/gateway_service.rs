@@ -21,7 +21,7 @@ use crate::{node_addresses, requests};
 const ENDPOINTS_MAX: usize = 1000;
 
 /// By which programs that give addresses are asked for certain ones.
-const ADDRESSES_ANNOTATION: &str = "metallb.universe.tf/loadBalancerIPs";
+pub const ADDRESSES_ANNOTATION: &str = "metallb.universe.tf/loadBalancerIPs";
 
 /// Brings the Service and its slices to what the Gateway asks for.
 pub fn plan(plan: &mut Plan, view: &View, gateway: &Object, spec: &GatewaySpec, listeners: &GatewayListeners) {
@@ -31,34 +31,41 @@ pub fn plan(plan: &mut Plan, view: &View, gateway: &Object, spec: &GatewaySpec, 
         .filter(|listener| listener.accepted.is_ok() && listener.conflict.is_none())
         .map(|listener| (if listener.spec.protocol == "UDP" { "UDP" } else { "TCP" }, listener.spec.port))
         .collect();
-    if ports.is_empty() || !requests::is_namespace_active(view, gateway.key.namespace()) {
+    let key = Key::new(SERVICES, gateway.key.namespace(), service_name(gateway.key.name()));
+    let is_own = |service: &Object| service.meta.controller().is_some_and(|owner| owner.uid == gateway.meta.uid);
+    keep(plan, view, &key, of_gateway(gateway, spec, &key, &ports), &ports, is_own);
+}
+
+/// Creates or patches a Service whose endpoints are the gateways of all nodes.
+pub fn keep(
+    plan: &mut Plan,
+    view: &View,
+    key: &Key,
+    wanted: Value,
+    ports: &BTreeSet<(&str, u16)>,
+    is_own: impl Fn(&Object) -> bool,
+) {
+    let (user, namespace, name) = (User::system(super::USER), key.namespace(), key.name());
+    if ports.is_empty() || !requests::is_namespace_active(view, namespace) {
         return;
     }
-    let user = User::system(super::USER);
-    let namespace = gateway.key.namespace();
-    let name = service_name(gateway.key.name());
-    let wanted = service(gateway, spec, &name, &ports);
-    let key = Key::new(SERVICES, namespace, name.as_str());
-    let Some(service) = view.object(&key) else {
-        plan.push(Request::of::<Service>(&user, namespace, &name, "", RequestAction::Create { object: wanted }));
+    let Some(service) = view.object(key) else {
+        plan.push(Request::of::<Service>(&user, namespace, name, "", RequestAction::Create { object: wanted }));
         return;
     };
-    let is_own = service.meta.controller().is_some_and(|owner| owner.uid == gateway.meta.uid);
-    if !is_own {
-        plan.because(format!(
-            "the Service {name} does not belong to this Gateway, which needs that name; rename the Service"
-        ));
+    if !is_own(service) {
+        plan.because(format!("the gateway needs the name {name} for a Service of its own; rename the Service"));
         return;
     }
     let held = service.value();
-    let patch = difference(held, &wanted, &ports);
+    let patch = difference(held, &wanted, ports);
     if !patch.is_null() {
         plan.push(requests::patch(&user, service, patch));
     }
-    slices(plan, view, &user, service, &ports);
+    slices(plan, view, &user, service, ports);
 }
 
-fn service(gateway: &Object, spec: &GatewaySpec, name: &str, ports: &BTreeSet<(&str, u16)>) -> Value {
+fn of_gateway(gateway: &Object, spec: &GatewaySpec, key: &Key, ports: &BTreeSet<(&str, u16)>) -> Value {
     let infrastructure = spec.infrastructure.clone().unwrap_or_default();
     let mut labels = infrastructure.labels;
     labels.insert(GATEWAY_NAME_LABEL.to_owned(), gateway.key.name().to_owned());
@@ -68,15 +75,23 @@ fn service(gateway: &Object, spec: &GatewaySpec, name: &str, ports: &BTreeSet<(&
     if !addresses.is_empty() {
         annotations.insert(ADDRESSES_ANNOTATION.to_owned(), addresses.join(","));
     }
+    let mut service = service(key, labels, annotations, ports);
+    service["metadata"]["ownerReferences"] = json!([{
+        "apiVersion": "gateway.networking.k8s.io/v1", "kind": "Gateway", "name": gateway.key.name(),
+        "uid": gateway.meta.uid, "controller": true, "blockOwnerDeletion": true,
+    }]);
+    service
+}
+
+pub fn service(
+    key: &Key,
+    labels: BTreeMap<String, String>,
+    annotations: BTreeMap<String, String>,
+    ports: &BTreeSet<(&str, u16)>,
+) -> Value {
     json!({
         "apiVersion": "v1", "kind": "Service",
-        "metadata": {
-            "name": name, "namespace": gateway.key.namespace(), "labels": labels, "annotations": annotations,
-            "ownerReferences": [{
-                "apiVersion": "gateway.networking.k8s.io/v1", "kind": "Gateway", "name": gateway.key.name(),
-                "uid": gateway.meta.uid, "controller": true, "blockOwnerDeletion": true,
-            }],
-        },
+        "metadata": {"name": key.name(), "namespace": key.namespace(), "labels": labels, "annotations": annotations},
         // Each node has a gateway, so connections stay where they arrive, and clients' addresses are kept.
         "spec": {
             "type": "LoadBalancer", "externalTrafficPolicy": "Local", "internalTrafficPolicy": "Local",

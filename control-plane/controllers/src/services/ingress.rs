@@ -17,15 +17,21 @@ use copepod_api::{
 use copepod_gateways::{
     claim_order::CLAIM_ORDER,
     claims, entry_points,
-    ingress_annotations::IngressAnnotations,
-    ingress_rules::{is_served, pattern_fault},
+    ingress_reports::{self, adoption_hint},
+    ingress_rules::is_served,
     listeners::{KnownListeners, TOO_LARGE},
+    settings::GatewaySettings,
     shared_limits,
 };
 use copepod_store::{View, WatchEvent};
 
 use super::{certificates, load_balancer};
-use crate::{Controller, gateways, node_addresses, requests};
+use crate::{
+    Controller,
+    gateways::{self, ingress_service},
+    node_addresses, requests,
+    time::after,
+};
 
 pub const CONTROLLER: Controller =
     Controller { name: "ingress-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
@@ -42,6 +48,9 @@ pub const WARNINGS: Controller = Controller {
 
 const USER: &str = "system:controller:ingress-controller";
 
+/// So long another controller has to give an Ingress an address before it counts as gone.
+const OTHERS_GRACE_SECONDS: i64 = 120;
+
 fn all(view: &View) -> Vec<Key> {
     view.objects(&resource::INGRESSES, None).map(|ingress| ingress.key.clone()).collect()
 }
@@ -51,6 +60,12 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
         own if *own == resource::INGRESSES => vec![event.object.key.clone()],
         own if *own == resource::INGRESS_CLASSES => all(view),
         own if *own == resource::NODES && node_addresses::affects(event) => all(view),
+        own if *own == resource::SERVICES && ingress_service::is_own(&event.object) => {
+            let key = &event.object.key;
+            let namespace = (*key != ingress_service::shared_service()).then(|| key.namespace());
+            view.objects(&resource::INGRESSES, namespace).map(|ingress| ingress.key.clone()).collect()
+        }
+        _ if GatewaySettings::is_at(&event.object.key) => all(view),
         _ => Vec::new(),
     }
 }
@@ -63,9 +78,10 @@ fn wakes_warnings(view: &View, event: &WatchEvent) -> Vec<Key> {
     match &event.object.key.resource {
         own if *own == resource::INGRESSES => {
             let is_new = event.previous.as_deref().is_none_or(|before| said(before) != said(&event.object));
-            is_new.then(|| event.object.key.clone()).into_iter().collect()
+            let hidden = is_new.then(|| ingress_reports::hidden_by(view, &event.object)).into_iter().flatten();
+            hidden.chain(is_new.then(|| event.object.key.clone())).collect()
         }
-        own if *own == resource::INGRESS_CLASSES => all(view),
+        own if *own == resource::INGRESS_CLASSES || GatewaySettings::is_at(&event.object.key) => all(view),
         _ => Vec::new(),
     }
 }
@@ -75,42 +91,45 @@ fn served(view: &View, key: &Key) -> Option<TypedObject<Ingress>> {
     (!ingress.meta().is_terminating() && is_served(view, &ingress)).then_some(ingress)
 }
 
-/// Why nobody serves an Ingress that the gateways do not serve, unless another controller has given it an address.
-fn unserved(view: &View, key: &Key) -> Option<String> {
-    let own = view.get::<Ingress>(key.namespace(), key.name()).filter(|own| !own.meta().is_terminating())?;
+/// Says why nobody serves an Ingress that the gateways do not serve, unless another controller has given it an address.
+fn warn_of_class(view: &View, own: &TypedObject<Ingress>, now: Timestamp) -> Plan {
+    let mut plan = Plan::nothing();
     let addresses = own.status.as_ref().and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref());
-    if addresses.is_some_and(|addresses| !addresses.is_empty()) {
-        return None;
+    if own.meta().is_terminating() || addresses.is_some_and(|addresses| !addresses.is_empty()) {
+        return plan;
     }
-    let Some(name) = ingress::class_name(&own) else {
-        return Some("no controller serves this Ingress: it has no IngressClass".to_owned());
+    let Some(name) = ingress::class_name(own) else {
+        plan.because("no controller serves this Ingress: it has no IngressClass");
+        return plan;
     };
     let class = view.get::<IngressClass>("", name);
-    Some(match class.as_ref().and_then(|class| class.spec.as_ref()?.controller.as_ref()) {
-        None => format!("no controller serves this Ingress: there is no IngressClass {name}"),
-        Some(controller) => {
-            format!(
-                "no controller serves this Ingress: {controller}, the controller of its class {name}, has not \
-                 assigned an address"
-            )
-        }
-    })
+    let controller = class.as_ref().and_then(|class| class.spec.as_ref()?.controller.as_ref());
+    let why = match controller {
+        None => format!("there is no IngressClass {name}"),
+        Some(controller) => format!("{controller}, the controller of its class {name}, has not assigned an address"),
+    };
+    let message = format!("no controller serves this Ingress: {why}; {}", adoption_hint(name));
+    let due = own.meta().creation_timestamp.map(|created| after(created, OTHERS_GRACE_SECONDS));
+    if let Some(due) = due.filter(|due| controller.is_some() && *due > now) {
+        plan.because(message);
+        plan.requeue_at(due);
+    } else {
+        gateways::report(&mut plan, view, USER, own.object(), [("ClassNotServed", message)].into_iter(), now);
+    }
+    plan
 }
 
 fn warn(view: &View, key: &Key, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
     let Some(ingress) = served(view, key) else {
-        unserved(view, key).into_iter().for_each(|reason| plan.because(reason));
-        return plan;
+        return view.get::<Ingress>(key.namespace(), key.name()).map_or(plan, |own| warn_of_class(view, &own, now));
     };
-    let (object, annotations) = (ingress.object(), IngressAnnotations(&ingress.meta().annotations));
-    let closed = annotations.closure().map(|reason| format!("{reason}, so it rejects all requests for this Ingress"));
-    let unenforced: Vec<&str> = annotations.unenforced().collect();
-    let ignored: Vec<&str> = annotations.unserved().filter(|name| unenforced.first() != Some(name)).collect();
-    let ignored = (!ignored.is_empty()).then(|| format!("the gateway does not support {}", ignored.join(", ")));
-    let unsupported = closed.into_iter().chain(ignored).map(|message| ("UnsupportedAnnotation", message));
-    let pattern = pattern_fault(object).map(|message| ("InvalidPath", message));
-    gateways::report(&mut plan, view, USER, object, unsupported.chain(pattern), now);
+    let object = ingress.object();
+    let (warnings, depends_on_others) = ingress_reports::warnings(view, object);
+    gateways::report(&mut plan, view, USER, object, warnings.into_iter(), now);
+    if depends_on_others {
+        plan.requeue_at(after(now, gateways::RECHECK));
+    }
     // Only a Gateway that was there before the first Ingress can have one of their ports.
     let of_gateways = ingress.meta().annotations.contains_key(CLAIM_ORDER).then(|| entry_points::refused_ports(view));
     let ports = taken_ports(view)
@@ -121,6 +140,10 @@ fn warn(view: &View, key: &Key, now: Timestamp) -> Plan {
     let excess = shared_limits::left_out(&mut known, object)
         .map(|excess| (TOO_LARGE, format!("the Ingress is not served: {excess}")));
     gateways::report_while_it_lasts(&mut plan, view, USER, object, taken.chain(excess), now);
+    if let Some(service) = ingress_service::of_ingress(view, object).filter(|it| pool_addresses(view, it).is_empty()) {
+        let (name, namespace) = (service.name(), service.namespace());
+        plan.because(format!("it has no address from its pool yet; see `copepod why service/{name} -n {namespace}`"));
+    }
     missing(view, &ingress).into_iter().for_each(|reason| plan.because(reason));
     plan
 }
@@ -130,7 +153,10 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
     let Some(ingress) = served(view, key) else { return plan };
     let balancer = ingress.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     let listed = balancer.and_then(|balancer| balancer.ingress.as_deref()).unwrap_or_default();
-    let addresses = node_addresses::choose(view, None);
+    let addresses = match ingress_service::of_ingress(view, ingress.object()) {
+        Some(service) => pool_addresses(view, &service),
+        None => node_addresses::choose(view, None),
+    };
     let stands: Vec<&str> = listed.iter().filter_map(|ingress| ingress.ip.as_deref()).collect();
     if stands != addresses {
         let address = |ip: &String| IngressLoadBalancerIngress { ip: Some(ip.clone()), ..Default::default() };
@@ -143,6 +169,14 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
         ));
     }
     plan
+}
+
+fn pool_addresses(view: &View, service: &Key) -> Vec<String> {
+    let service =
+        view.get::<Service>(service.namespace(), service.name()).filter(|it| ingress_service::is_own(it.object()));
+    let balancer =
+        service.iter().filter_map(|service| service.status.as_ref()?.load_balancer.as_ref()?.ingress.as_ref());
+    balancer.flatten().filter_map(|given| given.ip.clone()).collect()
 }
 
 /// Ports of the gateway that lead to a balanced service instead.
@@ -170,12 +204,15 @@ fn missing_of_service(view: &View, namespace: &str, backend: &IngressServiceBack
         return Some(format!("there is no Service {name}"));
     };
     let (number, named) = backend.port.as_ref().map_or((None, None), |port| (port.number, port.name.as_ref()));
+    if ingress_reports::is_external_name(view, namespace, name) {
+        return None;
+    }
     let mut ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
     if !ports.any(|port| Some(port.port) == number || named.is_some() && port.name.as_ref() == named) {
         let port = named.cloned().or(number.map(|number| number.to_string())).unwrap_or_default();
         return Some(format!("the Service {name} has no port {port}"));
     }
-    let mut slices = view.dependents_of::<EndpointSlice>(service.uid());
+    let mut slices = view.slices_of(namespace, name).filter_map(|slice| slice.typed::<EndpointSlice>().ok());
     let is_ready =
         |endpoint: &Endpoint| endpoint.conditions.as_ref().and_then(|conditions| conditions.ready) != Some(false);
     let has_ready = slices.any(|slice| slice.endpoints.iter().flatten().any(is_ready));
@@ -221,6 +258,29 @@ mod tests {
     }
 
     #[test]
+    fn a_pool_gives_ingresses_a_service_for_as_long_as_one_asks() {
+        let mut world = world("copepod");
+        let service = "services default/ingress-front-copepod";
+        let keep = |world: &mut ControllerFixture| {
+            let plan = world.plan(&super::ingress_service::CONTROLLER, service);
+            world.apply(&plan);
+            world.print(&plan)
+        };
+        let ask = |world: &mut ControllerFixture, pool: &str| {
+            let annotations = json!({"copepod.io/address-pool": pool});
+            world.edit("ingresses.networking.k8s.io default/web", |it| it["metadata"]["annotations"] = annotations);
+        };
+        ask(&mut world, "front");
+        assert!(keep(&mut world).starts_with("create service") && keep(&mut world).starts_with("create endpointslice"));
+        assert_eq!((keep(&mut world), look(&mut world)), (String::new(), String::new()));
+        assert!(warnings(&mut world).contains("no address from its pool yet"));
+        world.edit(service, |it| it["status"] = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.240"}]}}));
+        assert!(look(&mut world).contains("ip:192.0.2.240"));
+        ask(&mut world, "nodes");
+        assert!(keep(&mut world).starts_with("delete service") && look(&mut world).contains("ip:192.0.2.1}"));
+    }
+
+    #[test]
     fn a_host_of_another_namespace_is_told() {
         let mut world = world("copepod");
         let spec = |class: &str| json!({"spec": {"ingressClassName": class, "rules": [{"host": "a.test"}]}});
@@ -261,7 +321,13 @@ mod tests {
     fn ingresses_of_other_classes_are_left_to_others() {
         let mut world = world("nginx");
         assert_eq!(look(&mut world), "");
-        assert_eq!(warnings(&mut world), "because no controller serves this Ingress: there is no IngressClass nginx");
+        let told = "event ClassNotServed: no controller serves this Ingress: there is no IngressClass nginx; to have the built-in \
+                    gateway serve the class, run: kubectl annotate ingressclass copepod adopt.copepod.io/nginx=true";
+        assert_eq!(warnings(&mut world).lines().next(), Some(told));
+        world.edit("ingressclasses.networking.k8s.io copepod", |class| {
+            class["metadata"]["annotations"] = json!({"adopt.copepod.io/nginx": "true"});
+        });
+        assert!(look(&mut world).contains("192.0.2.1") && warnings(&mut world).is_empty());
     }
 
     #[test]
@@ -269,12 +335,12 @@ mod tests {
         let mut world = world("copepod");
         world.edit("ingresses.networking.k8s.io default/web", |ingress| {
             ingress["metadata"]["annotations"] = json!({
-                "nginx.ingress.kubernetes.io/auth-url": "http://a/", "nginx.ingress.kubernetes.io/ssl-redirect": "false",
+                "nginx.ingress.kubernetes.io/auth-type": "digest", "nginx.ingress.kubernetes.io/ssl-redirect": "false",
             });
         });
         assert_snapshot!(warnings(&mut world), @r"
-            event UnsupportedAnnotation: the gateway cannot enforce the access rule in the annotation nginx.ingress.kubernetes.io/auth-url, so it rejects all requests for this Ingress
-            because the gateway cannot enforce the access rule in the annotation nginx.ingress.kubernetes.io/auth-url, so it rejects all requests for this Ingress
+            event UnsupportedAnnotation: the gateway cannot apply the annotation nginx.ingress.kubernetes.io/auth-type: expected basic, so it rejects all requests for this Ingress
+            because the gateway cannot apply the annotation nginx.ingress.kubernetes.io/auth-type: expected basic, so it rejects all requests for this Ingress
         ");
     }
 }

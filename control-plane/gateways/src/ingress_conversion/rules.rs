@@ -19,7 +19,17 @@ pub fn of_host(host: &VirtualHost, is_tls: bool, warnings: &mut BTreeSet<String>
 
 fn losses(action: &RouteAction) -> impl Iterator<Item = &'static str> {
     let speaks = |mark: &str| action.backends.iter().any(|backend| backend.backend.contains(mark));
+    let has_own_timeouts = action.pod_timeouts.is_some_and(|it| it.limits_streams || (it.connect, it.send) != (0, 60));
+    let location = action.redirect.as_ref().and_then(|redirect| redirect.location.as_ref());
+    let cookie = action.session.as_ref().and_then(|session| session.attributes.as_ref());
     let all = [
+        (has_own_timeouts, "the proxy timeouts are not converted"),
+        (action.rate_limit.is_some(), "rate limits are not converted"),
+        (action.hash_by.is_some(), "upstream-hash-by is not converted"),
+        (action.compresses, "compression is not converted"),
+        (action.response_rewrites.is_some(), "proxy-redirect and proxy-cookie annotations are not converted"),
+        (cookie.is_some_and(|it| it != "; Path=/"), "the session cookie gets Path=/ and SameSite=Lax"),
+        (location.is_some_and(|it| !it.ends_with("$request_uri")), "the redirect now keeps the query of the request"),
         (action.body_bytes_max > 0, "proxy-body-size is not converted: request bodies may have any size"),
         (action.has_access_log, "enable-access-log is not converted"),
         (speaks("+H2c"), "backend-protocol: give the Service's port `appProtocol: kubernetes.io/h2c`"),
@@ -29,8 +39,11 @@ fn losses(action: &RouteAction) -> impl Iterator<Item = &'static str> {
 }
 
 fn rule(wanted: &RouteMatch, action: &RouteAction, is_tls: bool) -> Result<Value, String> {
-    if !action.allowed_clients.is_empty() {
-        return Err("an HTTPRoute cannot enforce its source ranges; keep it as an Ingress".to_owned());
+    if let Some(reason) = &action.closed {
+        return Err(reason.clone());
+    }
+    if let Some(template) = inexpressible(action) {
+        return Err(format!("an HTTPRoute cannot express {template}; keep it as an Ingress"));
     }
     let (path, rewrite) = paths(&wanted.path, action.rewrite.as_ref().and_then(|rewrite| rewrite.path.as_ref()))?;
     let headers = wanted.headers.iter().map(|(name, text)| match text {
@@ -50,6 +63,21 @@ fn rule(wanted: &RouteMatch, action: &RouteAction, is_tls: bool) -> Result<Value
         "matches": matches, "filters": filters(action, rewrite), "backendRefs": backends(action)?,
         "sessionPersistence": action.session.as_ref().map(session),
     })))
+}
+
+/// A redirect or a rewrite that has more than the filters of an HTTPRoute do.
+fn inexpressible(action: &RouteAction) -> Option<&str> {
+    let redirect = action.redirect.as_ref().and_then(|redirect| {
+        let location = redirect.location.as_deref()?;
+        let rest = location.split_once("://")?.1.trim_start_matches("$http_host").trim_start_matches("$host");
+        let is_plain = match rest.strip_suffix("$request_uri") {
+            Some(host) => !host.contains(['$', '/']),
+            None => !rest.contains(['$', '?', '#']),
+        };
+        (!is_plain).then_some(location)
+    });
+    let target = action.rewrite.as_ref().and_then(|rewrite| rewrite.target.as_deref());
+    redirect.or(target.filter(|target| !target.starts_with('/') || target.contains('?')))
 }
 
 /// The path that a rule matches, and what becomes of it.

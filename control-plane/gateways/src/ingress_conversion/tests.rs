@@ -65,9 +65,10 @@ fn what_has_no_counterpart_is_named_and_no_guard_is_dropped() {
         ("auth-url=http://a/", "cannot enforce"),
         ("whitelist-source-range=192.0.2.0/24", "cannot enforce"),
         ("server-snippet=a", "cannot enforce"),
+        ("permanent-redirect=https://b.test/x$uri", "cannot express"),
         ("rewrite-target=/$1/x", "replaces prefixes only"),
     ] {
         assert!(convert(&[ingress("web", "/(.*)", annotations)]).unwrap_err().contains(why), "{annotations}");
     }
-    assert_eq!(convert(&[ingress("web", "/", "server-alias=a proxy-body-size=1m")]).unwrap().warnings.len(), 2);
+    assert_eq!(convert(&[ingress("web", "/", "server-alias=b.test proxy-body-size=1m")]).unwrap().warnings.len(), 2);
 }

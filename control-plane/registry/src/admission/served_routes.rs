@@ -1,13 +1,15 @@
 //! Ingresses, Gateways and routes that the nodes serve: records the order of their claims on hosts and ports, and rejects those that
-//! would cost servers and nodes too much. The rules are in the crate `gateways`.
+//! would cost servers and nodes too much. Warns of annotations that have no effect. The rules are in the crate `gateways`.
 
 use copepod_api::{
-    EncodedObject, Key, Op, Precondition, Status, StatusResult, Txn, resource::INGRESSES,
+    EncodedObject, Key, Object, Op, Precondition, Revision, Status, StatusResult, Txn, resource::INGRESSES,
     validation::field::FieldErrors,
 };
 use copepod_gateways::{
     claim_order::CLAIM_ORDER,
-    claims::order_after,
+    claims::{order_after, refusals},
+    ingress_reports::write_warnings,
+    listeners::KnownListeners,
     objects::{GATEWAYS, LISTENER_SETS, route_kind},
     shared_limits,
 };
@@ -21,6 +23,8 @@ use crate::{
 };
 
 pub const PLUGIN: AdmissionPlugin = AdmissionPlugin { mutate, validate, ..NONE };
+
+const TAKEN_WARNINGS_MAX: usize = 5;
 
 fn is_concerned(write: &ObjectWrite<'_>) -> bool {
     let resource = &write.request.target.resource;
@@ -76,10 +80,21 @@ fn validate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &Value) -> 
     if !write.request.target.subresource.is_empty() && write.old.and_then(recorded) != recorded(object) {
         return Err(write.forbidden(object, format_args!("the annotation {CLAIM_ORDER} is set by the server")));
     }
+    if write.is_of(&INGRESSES) && write.request.target.subresource.is_empty() {
+        let key = Key::new(INGRESSES, write.namespace(), find_text(object, "metadata.name").unwrap_or("-"));
+        let ingress = Object::store(key, &EncodedObject::encode(object), Revision::default());
+        let warnings = ingress.map(|it| write_warnings(&txn.view, &it, write.request.options.dry_run));
+        warnings.into_iter().flatten().for_each(|warning| txn.warn(warning));
+    }
     if write.is_of(&GATEWAYS) || write.is_of(&LISTENER_SETS) || asks_for_the_same(write, object) {
         return Ok(());
     }
     let Some((after, key)) = with_object(txn, write, object) else { return Ok(()) };
+    // Only a contested claim is recorded.
+    if let Some(stored) = after.object(&key).filter(|_| recorded(object).is_some()) {
+        let taken = refusals(&mut KnownListeners::new(&after), stored).into_iter().take(TAKEN_WARNINGS_MAX);
+        taken.for_each(|why| txn.warn(format!("{}: {why}", key.name())));
+    }
     shared_limits::admit(&txn.view, &after, &key).map_err(|excess| {
         let mut errors = FieldErrors::default();
         errors.forbidden(&excess.field, &excess.message);

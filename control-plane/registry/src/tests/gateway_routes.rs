@@ -53,3 +53,40 @@ fn limits_hold_for_what_nodes_serve_and_for_what_is_newly_asked() {
     cluster.rewrite("ingresses/web", |ingress| ingress["spec"]["ingressClassName"] = json!("own"));
     cluster.merge("ingresses/web", json!({"metadata": {"labels": {"a": "b"}}})).unwrap();
 }
+
+#[test]
+fn a_write_warns_of_what_the_gateway_would_not_follow() {
+    let warnings = |class: &str, is_dry_run: bool| {
+        let mut object = ingress(class, ["a.test".to_owned()].into_iter());
+        object["metadata"]["annotations"]["nginx.ingress.kubernetes.io/limit-rate"] = json!("1");
+        let mut cluster = cluster();
+        let running = json!({"metadata": {"name": "nginx"}, "spec": {"controller": "k8s.io/ingress-nginx"}});
+        cluster.create("ingressclasses", running).unwrap();
+        let mut create = request("ingresses", RequestAction::Create { object });
+        create.options.dry_run = is_dry_run;
+        cluster.one(create).unwrap().warnings
+    };
+    let ignored = "ingress/default/web: the gateway ignores nginx.ingress.kubernetes.io/limit-rate";
+    assert_eq!(warnings("own", false), [ignored]);
+    assert!(warnings("nginx", false).is_empty());
+    for (class, is_dry_run) in [("nginx", true), ("traefik", false)] {
+        let told = warnings(class, is_dry_run);
+        assert!(told[0] == ignored && told[1].ends_with(&format!("adopt.copepod.io/{class}=true")), "{told:?}");
+    }
+}
+
+#[test]
+fn settings_that_the_gateway_would_not_apply_are_rejected() {
+    for (data, why) in [
+        (json!({"global-auth-url": "http://a/"}), "the gateway has no such setting"),
+        (json!({"use-proxy-protocol": "true"}), "set proxy-real-ip-cidr"),
+        (json!({"proxy-real-ip-cidr": "10.0.0.0/8, cdn"}), "cdn is not an IP address"),
+        (json!({"proxy-read-timeout": "1m"}), "expected a number of seconds"),
+    ] {
+        let object = json!({"metadata": {"name": "copepod-gateway"}, "data": data});
+        cluster().create("configmaps", object.clone()).unwrap();
+        let mut create = request("configmaps", RequestAction::Create { object });
+        create.target.namespace = "kube-system".into();
+        assert!(cluster().one(create).unwrap_err().message().contains(why), "{data}");
+    }
+}

@@ -8,7 +8,7 @@ use std::{
 
 use copepod_interfaces::{ClusterNetworkState, changed};
 use copepod_network::{Protocol, Service, ServicePort};
-use copepod_routes::{Backend, BackendTarget, GatewayState, RouteEntry};
+use copepod_routes::{BackendTarget, GatewayState, RouteEntry};
 use imbl::OrdMap;
 
 #[derive(Default)]
@@ -52,11 +52,10 @@ impl GatewayCompiler {
             due.extend(from.take_while(|(own, _)| own == service).cloned());
         }
         for backend in due {
-            let made = self.backends.get(&backend).map(|target| Backend {
-                endpoints: services.get(backend.0.as_str()).map(|it| endpoints(it, target)).unwrap_or_default(),
-                is_autoscaled: target.is_autoscaled,
-                protocol: target.protocol,
-                tls: target.tls.clone(),
+            let made = self.backends.get(&backend).map(|target| {
+                target.with_endpoints(
+                    services.get(backend.0.as_str()).map(|it| endpoints(it, target)).unwrap_or_default(),
+                )
             });
             put(&mut state.backends, &backend.1, made.map(Arc::new).as_ref());
         }
@@ -73,6 +72,7 @@ fn put_entry(state: &mut GatewayState, key: &str, entry: &RouteEntry, is_there: 
         RouteEntry::Stream(stream) => put(&mut state.streams, key, is_there.then_some(stream)),
         RouteEntry::Datagrams(listener) => put(&mut state.datagrams, key, is_there.then_some(listener)),
         RouteEntry::Challenge(answer) => put(&mut state.challenges, key, is_there.then_some(answer)),
+        RouteEntry::AuthFile(file) => put(&mut state.auth_files, key, is_there.then_some(file)),
         RouteEntry::Backend(_) => (),
     }
 }

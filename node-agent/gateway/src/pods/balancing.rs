@@ -53,11 +53,8 @@ impl Drop for RequestGuard {
 }
 
 /// FNV-1a.
-fn token(address: SocketAddr) -> u64 {
-    address
-        .to_string()
-        .bytes()
-        .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
+fn fnv(text: &str) -> u64 {
+    text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
 fn now_milliseconds() -> u64 {
@@ -69,7 +66,7 @@ impl Endpoint {
     pub fn new(address: SocketAddr) -> Arc<Endpoint> {
         Arc::new(Endpoint {
             address,
-            token: token(address),
+            token: fnv(&address.to_string()),
             n_requests: AtomicUsize::new(0),
             failed_milliseconds: AtomicU64::new(0),
             connections: (0..workers::count()).map(|_| ThreadConnections::default()).collect(),
@@ -114,6 +111,16 @@ impl Endpoint {
 }
 
 impl PodBackend {
+    /// The same pod for a key on all nodes. Only the keys of a pod that leaves, or a new pod's share, move (rendezvous hashing).
+    pub fn choose_by_key(&self, key: &str) -> Option<&Arc<Endpoint>> {
+        let key = fnv(key);
+        let score = |endpoint: &&Arc<Endpoint>| {
+            let mixed = (key ^ endpoint.token).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            (mixed ^ mixed >> 32).wrapping_mul(0xbf58_476d_1ce4_e5b9)
+        };
+        self.endpoints.iter().max_by_key(score)
+    }
+
     /// One that has not been tried yet.
     pub fn choose(&self, tried: &[SocketAddr]) -> Option<&Arc<Endpoint>> {
         let is_left = |endpoint: &&Arc<Endpoint>| !tried.contains(&endpoint.address);
@@ -161,6 +168,14 @@ mod tests {
         assert_eq!((count(1), count(2)), (50, 50));
         assert_eq!(backend.choose(&[address(1)]).unwrap().address, address(2));
         assert!(backend.choose(&[address(1), address(2)]).is_none());
+    }
+
+    #[test]
+    fn keys_spread_over_pods_and_stay_with_theirs() {
+        let (three, two) = (backend(&[1, 2, 3], None), backend(&[1, 2], None));
+        let chosen = |backend: &PodBackend, key: u32| backend.choose_by_key(&format!("/item/{key}")).unwrap().address;
+        let moved: Vec<u32> = (0..3000).filter(|key| chosen(&three, *key) != chosen(&two, *key)).collect();
+        assert!((850..1150).contains(&moved.len()) && moved.iter().all(|key| chosen(&three, *key) == address(3)));
     }
 
     #[test]

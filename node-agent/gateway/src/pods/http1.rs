@@ -33,6 +33,9 @@ pub const IDLE_MAX: Duration = Duration::from_secs(4);
 /// More than these are closed when their answer has been read.
 const IDLE_CONNECTIONS_MAX: usize = 1024;
 
+/// A shorter body fits into the pod's socket, whether or not the pod reads.
+const WINDOW_BYTES_MIN: u64 = 32 * 1024;
+
 /// Enough for most answers.
 const READ_BYTES: usize = 8 * 1024;
 
@@ -48,6 +51,7 @@ pub struct Http1Connection {
     stream: PodStream,
     read: BytesMut,
     write: BytesMut,
+    is_patient: bool,
 }
 
 /// What a pod has answered.
@@ -89,6 +93,9 @@ impl Endpoint {
     }
 
     fn keep(&self, connection: Http1Connection) {
+        if connection.is_patient {
+            connection.stream.set_patient(false);
+        }
         let mut idle = self.connections().idle();
         if idle.len() < IDLE_CONNECTIONS_MAX {
             idle.push(IdleConnection { stream: connection.stream, since: Instant::now() });
@@ -106,11 +113,15 @@ pub async fn ask(
     let stream = match endpoint.take_idle() {
         Some(stream) => stream,
         // Boxed, as most requests should not carry the room of a handshake about.
-        None => Box::pin(PodStream::connect(backend, endpoint)).await?,
+        None => Box::pin(PodStream::connect(backend, endpoint, request.connect_seconds)).await?,
     };
     let n_taken = stream.n_taken();
-    let mut connection = Http1Connection { stream, read: BytesMut::new(), write: BytesMut::new() };
     let length = RequestLength::of(request, &body);
+    let is_patient = matches!(length, RequestLength::Chunked | RequestLength::Bytes(WINDOW_BYTES_MIN..));
+    if is_patient {
+        stream.set_patient(true);
+    }
+    let mut connection = Http1Connection { stream, read: BytesMut::new(), write: BytesMut::new(), is_patient };
     sending::write_head(&mut connection.write, request, length);
     let mut sending = Sending::new(body, length);
     let head = std::future::poll_fn(|cx| {
@@ -138,6 +149,7 @@ pub async fn ask(
     };
     endpoint.has_answered();
     if head.parts.status == StatusCode::SWITCHING_PROTOCOLS {
+        connection.stream.set_patient(true);
         return Ok(Http1Answer::Switched(head.parts, connection.stream, connection.read.freeze()));
     }
     let body = Http1Body::new(connection, sending, &head, endpoint);

@@ -86,12 +86,17 @@ impl Http2Connections {
         (has_room || is_enough).then(|| least.clone())
     }
 
-    async fn open_another(&self, backend: &PodBackend, endpoint: &Endpoint) -> Result<Http2Connection, PodError> {
+    async fn open_another(
+        &self,
+        backend: &PodBackend,
+        endpoint: &Endpoint,
+        seconds: u32,
+    ) -> Result<Http2Connection, PodError> {
         let _opening = self.opening.lock().await;
         if let Some(connection) = self.find(false) {
             return Ok(connection);
         }
-        match open(backend, endpoint).await {
+        match open(backend, endpoint, seconds).await {
             Ok(connection) => {
                 self.open.lock().unwrap_or_else(PoisonError::into_inner).push(connection.clone());
                 Ok(connection)
@@ -102,8 +107,8 @@ impl Http2Connections {
     }
 }
 
-async fn open(backend: &PodBackend, endpoint: &Endpoint) -> Result<Http2Connection, PodError> {
-    let stream = PodStream::connect(backend, endpoint).await?;
+async fn open(backend: &PodBackend, endpoint: &Endpoint, connect_seconds: u32) -> Result<Http2Connection, PodError> {
+    let stream = PodStream::connect(backend, endpoint, connect_seconds).await?;
     let handshake = Builder::new()
         .enable_push(false)
         .initial_max_send_streams(FIRST_STREAMS_MAX)
@@ -131,7 +136,7 @@ pub async fn ask(
     let mut connection = match connections.find(false) {
         Some(connection) => connection,
         // Boxed, as most requests should not carry the room of a handshake about.
-        None => Box::pin(connections.open_another(backend, endpoint)).await?,
+        None => Box::pin(connections.open_another(backend, endpoint, request.connect_seconds)).await?,
     };
     let begun = connection.sender.send_request(head(backend, endpoint, request, &body)?, body.is_end_stream());
     let (answer, stream) = begun.map_err(PodError::unreached)?;

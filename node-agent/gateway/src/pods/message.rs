@@ -6,6 +6,7 @@ use std::{
     pin::Pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     task::{Context, Poll},
+    time::Instant,
 };
 
 use bytes::Bytes;
@@ -37,6 +38,8 @@ pub struct PodRequest {
     pub headers: HeaderMap,
     /// Further ones, which are kept apart until a filter may change them: most requests need not hash them.
     pub client_headers: Option<Arc<ClientHeaders>>,
+    /// How long a new connection may take; zero for the usual time.
+    pub connect_seconds: u32,
 }
 
 impl PodRequest {
@@ -102,6 +105,17 @@ pub struct BodySource {
     copies: Vec<mpsc::Sender<Result<Frame<Bytes>, BodyFailure>>>,
     /// The try that may read. Former ones may still hold a reader.
     generation: u32,
+    last_read: Instant,
+    awaits_client: bool,
+}
+
+/// Whom a request's body waits for.
+pub enum BodyProgress {
+    AwaitsClient,
+    /// Since then it has taken nothing more.
+    AwaitsPod(Instant),
+    /// With the time of its last piece.
+    Sent(Option<Instant>),
 }
 
 /// The body of one try.
@@ -141,6 +155,8 @@ impl ClientBody {
             n_bytes_max,
             copies: Vec::new(),
             generation: 0,
+            last_read: Instant::now(),
+            awaits_client: false,
         }))))
     }
 
@@ -168,6 +184,15 @@ impl ClientBody {
             let held = lock(source);
             held.failure.is_none() && (held.is_kept || held.n_bytes == 0 && !held.is_ended)
         })
+    }
+
+    pub fn progress(&self) -> BodyProgress {
+        match self.0.as_deref().map(lock) {
+            None => BodyProgress::Sent(None),
+            Some(held) if held.is_ended => BodyProgress::Sent(Some(held.last_read)),
+            Some(held) if held.awaits_client => BodyProgress::AwaitsClient,
+            Some(held) => BodyProgress::AwaitsPod(held.last_read),
+        }
     }
 
     /// Why not all of it could be read.
@@ -199,7 +224,9 @@ impl BodySource {
         if self.is_ended {
             return Poll::Ready(None);
         }
-        let frame = match std::task::ready!(Pin::new(&mut self.incoming).poll_frame(cx)) {
+        let polled = Pin::new(&mut self.incoming).poll_frame(cx);
+        (self.awaits_client, self.last_read) = (polled.is_pending(), Instant::now());
+        let frame = match std::task::ready!(polled) {
             None => {
                 self.end();
                 return Poll::Ready(None);

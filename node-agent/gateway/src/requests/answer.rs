@@ -9,19 +9,25 @@ use std::{
 };
 
 use bytes::Bytes;
+use copepod_routes::PodTimeouts;
 use http_body::{Body, Frame, SizeHint};
 use tokio::time::Sleep;
 
+use super::compression::GzipStream;
 use crate::{
     access_log::LogEntry,
     metrics::RouteMetrics,
     pods::{ClientBody, Http1Body, Http2Body, RequestGuard},
+    rate_limits::RateSeat,
 };
 
 pub struct AnswerBody {
     source: AnswerSource,
     /// When all of it has to be there.
     deadline: Option<Pin<Box<Sleep>>>,
+    /// How long the pod may pause, in seconds; zero for ever. `deadline` is then the end of the present pause.
+    pause_max: u32,
+    is_paused: bool,
     record: Option<RequestRecord>,
 }
 
@@ -29,6 +35,7 @@ pub enum AnswerSource {
     Text(Bytes),
     Http1(Box<Http1Body>),
     Http2(Http2Body),
+    Gzip(Box<(GzipStream, AnswerSource)>),
 }
 
 impl AnswerSource {
@@ -38,6 +45,10 @@ impl AnswerSource {
             AnswerSource::Text(text) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(text))))),
             AnswerSource::Http1(body) => {
                 Pin::new(&mut **body).poll_frame(cx).map(|frame| frame.map(|frame| frame.map_err(io::Error::from)))
+            }
+            AnswerSource::Gzip(both) => {
+                let (gzip, source) = &mut **both;
+                gzip.poll(cx, |cx| source.poll(cx))
             }
             AnswerSource::Http2(body) => {
                 Pin::new(body).poll_frame(cx).map(|frame| frame.map(|frame| frame.map_err(io::Error::from)))
@@ -49,7 +60,19 @@ impl AnswerSource {
 impl AnswerBody {
     pub fn new(source: AnswerSource, deadline: Option<Instant>) -> AnswerBody {
         let deadline = deadline.map(|deadline| Box::pin(tokio::time::sleep_until(deadline.into())));
-        AnswerBody { source, deadline, record: None }
+        AnswerBody { source, deadline, pause_max: 0, is_paused: false, record: None }
+    }
+
+    /// A response without a length may be a stream of events, which is silent for as long as it likes unless the route says no.
+    pub fn limit_pauses(&mut self, timeouts: PodTimeouts) {
+        if self.deadline.is_none() && (timeouts.limits_streams || self.size_hint().exact().is_some()) {
+            self.pause_max = timeouts.read;
+        }
+    }
+
+    pub fn compress(&mut self) {
+        let plain = std::mem::replace(&mut self.source, AnswerSource::Text(Bytes::new()));
+        self.source = AnswerSource::Gzip(Box::new((GzipStream::new(), plain)));
     }
 
     pub fn text(text: Bytes) -> AnswerBody {
@@ -72,6 +95,11 @@ impl Body for AnswerBody {
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
         let this = self.get_mut();
         let polled = this.source.poll(cx);
+        let was_paused = std::mem::replace(&mut this.is_paused, polled.is_pending());
+        if this.pause_max > 0 && this.is_paused && !was_paused {
+            let end = tokio::time::Instant::now() + Duration::from_secs(this.pause_max.into());
+            this.deadline.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(end))).as_mut().reset(end);
+        }
         match &polled {
             Poll::Pending => {
                 if let Some(deadline) = &mut this.deadline
@@ -95,6 +123,7 @@ impl Body for AnswerBody {
             AnswerSource::Text(text) => text.is_empty(),
             AnswerSource::Http1(body) => body.is_end_stream(),
             AnswerSource::Http2(body) => body.is_end_stream(),
+            AnswerSource::Gzip(both) => both.0.is_ended(),
         }
     }
 
@@ -103,6 +132,7 @@ impl Body for AnswerBody {
             AnswerSource::Text(text) => SizeHint::with_exact(text.len() as u64),
             AnswerSource::Http1(body) => body.size_hint(),
             AnswerSource::Http2(body) => body.size_hint(),
+            AnswerSource::Gzip(_) => SizeHint::default(),
         }
     }
 }
@@ -116,6 +146,7 @@ pub struct RequestRecord {
     pub body: Option<ClientBody>,
     pub guard: Option<RequestGuard>,
     pub log: Option<Box<LogEntry>>,
+    pub seat: Option<Box<RateSeat>>,
 }
 
 /// What nginx says of clients that have left before the answer.
@@ -125,7 +156,16 @@ impl RequestRecord {
     pub fn new(started: Instant, metrics: &Arc<RouteMetrics>) -> RequestRecord {
         metrics.begin();
         let status = CLIENT_HAS_LEFT;
-        RequestRecord { started, metrics: metrics.clone(), status, n_sent: 0, body: None, guard: None, log: None }
+        RequestRecord {
+            started,
+            metrics: metrics.clone(),
+            status,
+            n_sent: 0,
+            body: None,
+            guard: None,
+            log: None,
+            seat: None,
+        }
     }
 
     /// A backend has been chosen.

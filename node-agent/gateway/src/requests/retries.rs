@@ -8,15 +8,15 @@ use std::{
 };
 
 use bytes::Bytes;
-use copepod_routes::RouteAction;
+use copepod_routes::{PodTimeouts, RouteAction};
 use http::{StatusCode, response};
 use http_body_util::BodyExt;
 
 use super::answer::AnswerSource;
 use crate::{
     pods::{
-        self, BodyFailure, ClientBody, Endpoint, Http1Answer, PodBackend, PodError, PodErrorKind, PodRequest,
-        PodStream, RequestBody, RequestGuard,
+        self, BodyFailure, BodyProgress, ClientBody, Endpoint, Http1Answer, PodBackend, PodError, PodErrorKind,
+        PodRequest, PodStream, RequestBody, RequestGuard,
     },
     refusal::{Refusal, refuse},
 };
@@ -45,15 +45,14 @@ pub async fn send(
     loop {
         // An only pod may have closed a connection that it had kept, and be well.
         let drawn = || backend.choose(&tried).or_else(|| backend.choose(&[])).cloned();
-        let endpoint = pinned.take().or_else(drawn).ok_or_else(|| {
-            refuse(StatusCode::SERVICE_UNAVAILABLE, format!("no pod of the service {} is ready", backend.name))
-        })?;
+        let endpoint =
+            pinned.take().or_else(drawn).ok_or_else(|| refuse(StatusCode::SERVICE_UNAVAILABLE, backend.why_empty()))?;
         let guard = endpoint.begin();
         let own = super::after(Instant::now, action.backend_timeout_milliseconds);
         let try_deadline = [own, deadline].into_iter().flatten().min();
         let asked = {
             let asking = std::pin::pin!(ask(backend, &endpoint, request, body.reader(), is_upgrade));
-            within(try_deadline, asking).await
+            within(try_deadline, unless_stalled(action.pod_timeouts, body, asking)).await.flatten()
         };
         let has_retries = retry.is_some_and(|retry| n_retries < retry.attempts) && body.can_repeat();
         let (refusal, repeats) = match asked {
@@ -66,7 +65,10 @@ pub async fn send(
             }
             Some(Err(error)) => {
                 tracing::debug!(reason = error.reason, service = backend.name, pod = %endpoint.address, "a request to a pod failed");
-                let reason = format!("a pod of the service {} did not respond", backend.name);
+                let reason = match error.is_public {
+                    true => format!("{}: {}", backend.name, error.reason),
+                    false => format!("a pod of the service {} did not respond", backend.name),
+                };
                 // With HTTP/2 the pod's end of the stream hears of it first.
                 match body.failure().map_or(error.kind, PodErrorKind::Body) {
                     PodErrorKind::Body(failure) => {
@@ -124,6 +126,33 @@ async fn within<T>(deadline: Option<Instant>, future: impl Future<Output = T>) -
     }
 }
 
+/// `None` if the pod stops reading the request, or does not begin its response, for too long. A slow client does not count.
+async fn unless_stalled<F: Future + Unpin>(
+    timeouts: Option<PodTimeouts>,
+    body: &ClientBody,
+    mut future: F,
+) -> Option<F::Output> {
+    let Some(timeouts) = timeouts else { return Some(future.await) };
+    let [send, read] = [timeouts.send, timeouts.read].map(|seconds| Duration::from_secs(seconds.into()));
+    let begun = Instant::now();
+    let mut next_look = begun + if body.is_empty() { read } else { send.min(read) };
+    loop {
+        if let Ok(done) = tokio::time::timeout_at(next_look.into(), &mut future).await {
+            return Some(done);
+        }
+        let now = Instant::now();
+        let due = match body.progress() {
+            BodyProgress::AwaitsClient => now + send,
+            BodyProgress::AwaitsPod(since) => since.max(begun) + send,
+            BodyProgress::Sent(since) => since.map_or(begun, |since| since.max(begun)) + read,
+        };
+        if due <= now {
+            return None;
+        }
+        next_look = due.min(now + read);
+    }
+}
+
 async fn ask(
     backend: &PodBackend,
     endpoint: &Arc<Endpoint>,
@@ -164,7 +193,7 @@ pub async fn send_copy(backend: &PodBackend, request: &PodRequest, body: Request
                 frame?;
             }
         }
-        PodAnswer::Response(_, AnswerSource::Text(_)) | PodAnswer::Switched(..) => (),
+        PodAnswer::Response(_, AnswerSource::Text(_) | AnswerSource::Gzip(_)) | PodAnswer::Switched(..) => (),
     }
     Ok(())
 }

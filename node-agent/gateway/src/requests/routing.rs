@@ -1,7 +1,8 @@
 //! Whom and what a request is for.
 
-use std::{borrow::Cow, sync::Arc};
+use std::{borrow::Cow, net::IpAddr, sync::Arc};
 
+use copepod_routes::Redirect;
 use http::{
     HeaderValue, Method, Request, StatusCode, Uri, header,
     uri::{Authority, PathAndQuery},
@@ -9,13 +10,15 @@ use http::{
 use hyper::ext::Protocol;
 
 use super::{
-    ClientRequest, path,
+    ClientRequest,
+    caller::RequestCaller,
+    path,
     spellings::{self, PathChoice},
 };
 use crate::{
     connection_facts::ConnectionFacts,
     refusal::{Refusal, refuse},
-    table::{CompiledAction, FoundHost, RequestLook, RoutingTable},
+    table::{CompiledAction, CompiledPath, FoundHost, HostRoutes, RequestLook, RoutingTable, ServedPort},
 };
 
 const CHALLENGES: &str = "/.well-known/acme-challenge/";
@@ -24,12 +27,40 @@ const CHALLENGES: &str = "/.well-known/acme-challenge/";
 const RESPELLINGS_MAX: usize = 3;
 
 /// What is for a request.
+#[derive(Clone)]
 pub struct RoutedRequest<'a> {
+    pub port: &'a ServedPort,
+    pub routes: &'a HostRoutes,
+    pub matched: &'a CompiledPath,
     pub action: &'a CompiledAction,
+    pub caller: RequestCaller,
     /// The host as the client writes it, perhaps with a port.
     pub host: HeaderValue,
     /// What the route makes of the path.
     pub new_path: Option<String>,
+}
+
+impl<'a> RoutedRequest<'a> {
+    pub fn host_without_port(&self) -> &str {
+        let asked = self.host.to_str().unwrap_or_default();
+        let without_port = asked.rsplit_once(':').filter(|(_, port)| port.bytes().all(|digit| digit.is_ascii_digit()));
+        without_port.map_or(asked, |(host, _)| host)
+    }
+
+    /// Unless it is one to HTTPS, and the client has come that way.
+    pub fn redirect(&self) -> Option<&'a Redirect> {
+        self.action
+            .source
+            .redirect
+            .as_ref()
+            .filter(|redirect| !(redirect.is_for_plain_requests && self.caller.is_https))
+    }
+
+    /// For routes that are served over HTTPS only.
+    pub fn hsts(&self) -> Option<&'a HeaderValue> {
+        let has_no_plain = self.action.source.redirect.as_ref().is_some_and(|redirect| redirect.is_for_plain_requests);
+        self.port.hsts.as_ref().filter(|_| has_no_plain && self.caller.is_https)
+    }
 }
 
 pub enum Destination<'a> {
@@ -72,26 +103,35 @@ pub fn find<'a>(
         }
         FoundHost::Nothing => return Err(nothing(request)),
     };
-    let mut n_respelled = 0;
-    let place = loop {
-        match spellings::choose(routes, RequestLook::of(request), connection.client)? {
-            PathChoice::Match(place) => break place,
-            PathChoice::Respelled(path) if n_respelled < RESPELLINGS_MAX => set_path(request, &path)?,
-            PathChoice::Respelled(_) => return Err(refuse(StatusCode::BAD_REQUEST, "the path is ambiguous")),
-        }
-        n_respelled += 1;
-    };
-    let look = RequestLook::of(request);
-    let (matched, action) = place.and_then(|place| routes.at(place)).ok_or_else(|| nothing(request))?;
-    let source = &action.source;
-    let redirect = source.redirect.as_ref().filter(|redirect| !(redirect.is_for_plain_requests && connection.is_tls()));
-    let rewrite = match redirect {
-        Some(redirect) => redirect.path.as_ref(),
-        None => source.rewrite.as_ref().and_then(|rewrite| rewrite.path.as_ref()),
-    };
-    let new_path = rewrite.map(|rewrite| path::rewritten(look.path, rewrite, &matched.path));
+    let caller = RequestCaller::of(connection, port, request.headers());
+    let (matched, action) = choose(routes, request, caller.address)?.ok_or_else(|| nothing(request))?;
     drop(name);
-    Ok(Destination::Route(RoutedRequest { action, host, new_path }))
+    let mut routed = RoutedRequest { port, routes, matched, action, caller, host, new_path: None };
+    let rewrite = match routed.redirect() {
+        Some(redirect) => redirect.path.as_ref(),
+        None => {
+            action.source.rewrite.as_ref().filter(|it| it.target.is_none()).and_then(|rewrite| rewrite.path.as_ref())
+        }
+    };
+    routed.new_path = rewrite.map(|rewrite| path::rewritten(RequestLook::of(request).path, rewrite, matched));
+    Ok(Destination::Route(routed))
+}
+
+/// The route of a request at its host. The request gets the spelling of its path that has decided.
+pub fn choose<'a>(
+    routes: &'a HostRoutes,
+    request: &mut ClientRequest,
+    client: IpAddr,
+) -> Result<Option<(&'a CompiledPath, &'a CompiledAction)>, Refusal> {
+    for _ in 0..=RESPELLINGS_MAX {
+        match spellings::choose(routes, RequestLook::of(request), client)? {
+            PathChoice::Match(place) => {
+                return Ok(place.and_then(|it| routes.at(it)).map(|(it, action)| (&it.path, &**action)));
+            }
+            PathChoice::Respelled(path) => set_path(request, &path)?,
+        }
+    }
+    Err(refuse(StatusCode::BAD_REQUEST, "the path is ambiguous"))
 }
 
 fn set_path(request: &mut ClientRequest, path: &str) -> Result<(), Refusal> {
@@ -131,6 +171,10 @@ fn host_name(host: &HeaderValue) -> Result<Cow<'_, str>, Refusal> {
         return Err(unclear());
     }
     Ok(Cow::Owned(authority.host().trim_end_matches('.').to_ascii_lowercase()))
+}
+
+pub fn target(text: &str) -> Result<PathAndQuery, Refusal> {
+    with_path(text, None)
 }
 
 pub fn with_path(path: &str, query: Option<&str>) -> Result<PathAndQuery, Refusal> {

@@ -27,8 +27,9 @@ pub fn header(session: &SessionPersistence, token: u64, is_tls: bool) -> Option<
         let name = HeaderName::try_from(name(session)).ok()?;
         return Some((name, HeaderValue::try_from(format!("{token:016x}")).ok()?));
     }
-    let mut cookie = format!("{}={token:016x}; Path=/; HttpOnly; SameSite=Lax", name(session));
-    if is_tls {
+    let attributes = session.attributes.as_deref().unwrap_or("; Path=/; SameSite=Lax");
+    let mut cookie = format!("{}={token:016x}{attributes}; HttpOnly", name(session));
+    if is_tls && !attributes.ends_with("; Secure") {
         cookie.push_str("; Secure");
     }
     if session.lifetime_seconds > 0 {
@@ -44,7 +45,8 @@ mod tests {
     #[test]
     fn clients_say_what_they_were_told() {
         for is_header in [false, true] {
-            let session = SessionPersistence { name: "pod".to_owned(), is_header, lifetime_seconds: 60 };
+            let session =
+                SessionPersistence { name: "pod".to_owned(), is_header, lifetime_seconds: 60, attributes: None };
             let (name, value) = header(&session, 0xab, true).unwrap();
             let value = value.to_str().unwrap();
             assert_eq!(name == header::SET_COOKIE && value.ends_with("; Secure; Max-Age=60"), !is_header);

@@ -3,7 +3,7 @@
 //! Some merge slashes, decode `%2F`, drop `;parameters`, take `\` for `/` or ignore case. The gateway does not know which kind a pod
 //! is, so a request has to pass the access rules of every reading, and no reading may hide a more specific route from it.
 
-use std::net::IpAddr;
+use std::{net::IpAddr, sync::Arc};
 
 use http::StatusCode;
 
@@ -11,7 +11,7 @@ use super::path::without_dots;
 use crate::{
     escapes::{decoded, encoded},
     refusal::{Refusal, refuse},
-    table::{HostRoutes, RequestLook},
+    table::{CompiledAction, HostRoutes, RequestLook},
 };
 
 /// The ways to read a path, as bits. Nginx does the first two.
@@ -29,10 +29,35 @@ pub enum PathChoice {
 }
 
 pub fn choose(routes: &HostRoutes, request: RequestLook<'_>, client: IpAddr) -> Result<PathChoice, Refusal> {
+    let mut others = Vec::new();
+    let choice = choose_among_readings(routes, request, &mut others, client)?;
+    let PathChoice::Match(Some(place)) = choice else { return Ok(choice) };
+    // A login is asked for by the route that serves the request, so it has to be the same one.
+    let is_asked_for = |other: &&CompiledAction| {
+        routes.at(place).is_some_and(|(_, own)| own.source.access == other.source.access && own.needs_login(client))
+    };
+    match others.iter().all(is_asked_for) {
+        true => Ok(choice),
+        false => Err(refuse(StatusCode::FORBIDDEN, "another spelling of this path needs a login")),
+    }
+}
+
+/// `logins` gets the actions of other readings that need a login.
+fn choose_among_readings<'a>(
+    routes: &'a HostRoutes,
+    request: RequestLook<'_>,
+    logins: &mut Vec<&'a CompiledAction>,
+    client: IpAddr,
+) -> Result<PathChoice, Refusal> {
+    let mut admit = |action: Option<&'a Arc<CompiledAction>>| {
+        let Some(action) = action else { return Ok(()) };
+        logins.extend(action.needs_login(client).then_some(&**action));
+        action.admit(client)
+    };
     let mut written = routes.position(request);
     let ways = ways_that_differ(request.path);
     if ways == 0 {
-        check_other_case(routes, request, written, client)?;
+        admit(routes.guard_in_other_case(request, written))?;
         return Ok(PathChoice::Match(written));
     }
     let action = |place: Option<usize>| place.and_then(|place| routes.at(place)).map(|(_, action)| action);
@@ -41,12 +66,10 @@ pub fn choose(routes: &HostRoutes, request: RequestLook<'_>, client: IpAddr) -> 
         let (path, climbs) = read(request.path, way);
         let reading = RequestLook { path: &path, ..request };
         let meant = routes.position(reading);
-        if let Some(action) = action(meant) {
-            action.admit(client)?;
-        }
-        check_other_case(routes, reading, meant, client)?;
+        admit(action(meant))?;
+        admit(routes.guard_in_other_case(reading, meant))?;
         let is_rewritten = action(written).and_then(|action| action.source.rewrite.as_ref()?.path.as_ref()).is_some();
-        let is_other = action(meant).map(std::sync::Arc::as_ptr) != action(written).map(std::sync::Arc::as_ptr);
+        let is_other = action(meant).map(Arc::as_ptr) != action(written).map(Arc::as_ptr);
         let is_more_specific = meant.is_some_and(|meant| written.is_none_or(|written| meant < written));
         if is_other && is_more_specific || climbs && (is_other || is_rewritten) {
             let respelled = if way & DECODES == 0 { path } else { encoded(&path) };
@@ -62,15 +85,6 @@ pub fn choose(routes: &HostRoutes, request: RequestLook<'_>, client: IpAddr) -> 
         true => Err(refuse(StatusCode::BAD_REQUEST, "the path is ambiguous: ';' or '\\' in it hides another route")),
         false => Ok(PathChoice::Match(written)),
     }
-}
-
-fn check_other_case(
-    routes: &HostRoutes,
-    request: RequestLook<'_>,
-    found: Option<usize>,
-    client: IpAddr,
-) -> Result<(), Refusal> {
-    routes.guard_in_other_case(request, found).map_or(Ok(()), |action| action.admit(client))
 }
 
 /// The ways that may change this path; none for an ordinary one.

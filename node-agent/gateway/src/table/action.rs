@@ -19,6 +19,9 @@ pub struct CompiledAction {
     pub request_headers: CompiledChanges,
     pub response_headers: CompiledChanges,
     allowed_clients: Vec<ClientRange>,
+    denied_clients: Vec<ClientRange>,
+    /// Those to whom the rate limit does not apply.
+    pub exempt_clients: Vec<ClientRange>,
     /// Of what the gateway answers by itself.
     pub metrics: Arc<RouteMetrics>,
 }
@@ -38,7 +41,7 @@ impl CompiledAction {
         let range = |text: &String| {
             let range = ClientRange::parse(text);
             if range.is_none() {
-                tracing::warn!(route, range = text, "invalid CIDR in an allow list; it matches no client");
+                tracing::warn!(route, range = text, "invalid CIDR; it matches no client");
             }
             range
         };
@@ -54,12 +57,14 @@ impl CompiledAction {
             request_headers: CompiledChanges::new(&source.request_headers, route),
             response_headers: CompiledChanges::new(&source.response_headers, route),
             allowed_clients: source.allowed_clients.iter().filter_map(range).collect(),
+            denied_clients: source.access.iter().flat_map(|it| &it.denied_clients).filter_map(range).collect(),
+            exempt_clients: source.rate_limit.iter().flat_map(|it| &it.exempt_clients).filter_map(range).collect(),
             metrics: metrics.of(route, ""),
             source,
         }
     }
 
-    /// Applies the access rules.
+    /// Applies the access rules that go by the address alone.
     pub fn admit(&self, client: IpAddr) -> Result<(), Refusal> {
         if let Some(reason) = &self.source.closed {
             return Err(refuse(
@@ -67,11 +72,27 @@ impl CompiledAction {
                 format!("{} is closed: {reason}", self.source.route),
             ));
         }
-        match self.source.allowed_clients.is_empty() || self.allowed_clients.iter().any(|range| range.contains(client))
-        {
+        let may_log_in = || self.source.access.as_ref().is_some_and(|access| access.satisfies_any);
+        let is_allowed = self.source.allowed_clients.is_empty() || self.allows(client) || may_log_in();
+        match is_allowed && !self.denied_clients.iter().any(|range| range.contains(client)) {
             true => Ok(()),
             false => Err(refuse(StatusCode::FORBIDDEN, "access denied for this IP address")),
         }
+    }
+
+    fn allows(&self, client: IpAddr) -> bool {
+        self.allowed_clients.iter().any(|range| range.contains(client))
+    }
+
+    pub fn needs_login(&self, client: IpAddr) -> bool {
+        self.source
+            .access
+            .as_ref()
+            .is_some_and(|access| access.has_login() && !(access.satisfies_any && self.allows(client)))
+    }
+
+    pub fn connect_seconds(&self) -> u32 {
+        self.source.pod_timeouts.map_or(0, |timeouts| timeouts.connect)
     }
 
     /// One of the backends by their weights. `None` if there is none with a weight.

@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use copepod_routes::{PathMatch, RouteMatch, TextMatch, VirtualHost};
+use copepod_routes::{ClientCertificateRule, HostAlias, PathMatch, RouteMatch, TextMatch, VirtualHost};
 use http::{HeaderMap, HeaderName, Method, Request};
 use regex::bytes::Regex;
 
@@ -43,6 +43,12 @@ pub struct HostRoutes {
     pub certificate: Option<String>,
     /// It is not served at the nodes' addresses.
     pub is_taken: bool,
+    /// Its pattern.
+    pub name: String,
+    pub alias: Option<HostAlias>,
+    /// With its pattern for subjects, if that compiles.
+    pub client_certificate: Option<Box<(ClientCertificateRule, Option<Arc<Regex>>)>>,
+    pub passes_tls: bool,
 }
 
 /// By path, the places in `HostRoutes::matches`.
@@ -101,7 +107,18 @@ impl CompiledPath {
 
 impl HostRoutes {
     pub fn compile(key: &str, host: VirtualHost, metrics: &GatewayMetrics, regexes: &RegexCache) -> HostRoutes {
-        let mut routes = HostRoutes { certificate: host.certificate, is_taken: host.is_taken, ..HostRoutes::default() };
+        let mut routes = HostRoutes {
+            certificate: host.certificate,
+            is_taken: host.is_taken,
+            name: key.split_once(' ').map_or("", |(_, name)| name).to_owned(),
+            alias: host.alias,
+            client_certificate: host.client_certificate.map(|rule| {
+                let subject = rule.subject.as_ref().and_then(|pattern| regexes.get(pattern).ok());
+                Box::new((rule, subject))
+            }),
+            passes_tls: host.passes_tls,
+            ..HostRoutes::default()
+        };
         for wanted in host.matches {
             let Some(action) = host.actions.get(wanted.action) else { continue };
             if let Err(error) = routes.add(wanted, action.is_guarded(), regexes) {

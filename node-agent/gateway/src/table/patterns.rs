@@ -37,6 +37,11 @@ impl<T: Clone> HostPatterns<T> {
         }
     }
 
+    /// What is for this very name.
+    pub fn named(&self, host: &str) -> Option<&T> {
+        self.names.get(host)
+    }
+
     pub fn is_empty(&self) -> bool {
         self.names.is_empty() && self.children.is_empty() && self.below.is_empty() && self.all.is_none()
     }

@@ -1,8 +1,10 @@
 //! Who listens at a port, made ready to take connections.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{collections::HashMap, net::IpAddr, sync::Arc};
 
+use copepod_primitives::cidr::ClientRange;
 use copepod_routes::{ClientValidation, Listener, ListenerProtocol, PortListeners};
+use http::{HeaderName, HeaderValue};
 use rustls::ServerConfig;
 
 use super::patterns::HostPatterns;
@@ -17,6 +19,10 @@ pub struct ServedPort {
     pub is_stream: bool,
     /// Whether it is at the nodes' addresses, which Gateways and Ingresses share.
     pub is_shared: bool,
+    trusted_proxies: Vec<ClientRange>,
+    pub forwarded_for_header: Option<HeaderName>,
+    pub has_proxy_protocol: bool,
+    pub hsts: Option<HeaderValue>,
 }
 
 /// The listeners of one host pattern.
@@ -40,8 +46,17 @@ pub struct ServedListener {
 
 impl ServedPort {
     pub fn new(key: &str, port: PortListeners) -> ServedPort {
-        let is_shared = key.starts_with(':');
-        let mut served = ServedPort { patterns: HostPatterns::default(), has_tls: false, is_stream: false, is_shared };
+        let settings = port.settings;
+        let mut served = ServedPort {
+            patterns: HostPatterns::default(),
+            has_tls: false,
+            is_stream: false,
+            is_shared: key.starts_with(':'),
+            trusted_proxies: settings.trusted_proxies.iter().filter_map(|range| ClientRange::parse(range)).collect(),
+            forwarded_for_header: settings.forwarded_for_header.and_then(|name| name.try_into().ok()),
+            has_proxy_protocol: settings.has_proxy_protocol,
+            hsts: settings.hsts.and_then(|value| value.try_into().ok()),
+        };
         for (pattern, listeners) in port.listeners {
             let mut gateways: HashMap<String, HostPatterns<Arc<str>>> = HashMap::new();
             for listener in &listeners {
@@ -62,6 +77,10 @@ impl ServedPort {
             served.patterns.set(&pattern, Some(Arc::new(ListenerGroup { pattern: pattern.clone(), listeners })));
         }
         served
+    }
+
+    pub fn trusts(&self, proxy: IpAddr) -> bool {
+        self.trusted_proxies.iter().any(|range| range.contains(proxy))
     }
 }
 

@@ -42,7 +42,7 @@ async fn headers_and_addresses_are_changed_on_both_ways() {
         action.backends[0].request_headers = changes(&[("x-backend", "1")], &[]);
         action.backends[0].response_headers = changes(&[("x-answer-backend", "1")], &[]);
         let path = Some(PathRewrite::Prefix("/new".to_owned()));
-        action.rewrite = Some(Rewrite { host: Some("inner.test".to_owned()), path });
+        action.rewrite = Some(Rewrite { host: Some("inner.test".to_owned()), path, target: None });
     })
     .await;
     let answer = gateway.ask(&request("GET /a?b", "a.test", &["x-set: client", "x-gone: 1"], "")).await;
@@ -203,7 +203,7 @@ async fn backends_that_are_not_there_have_their_share() {
 #[tokio::test]
 async fn a_session_stays_with_its_pod() {
     for is_header in [false, true] {
-        let session = SessionPersistence { name: "pod".to_owned(), is_header, lifetime_seconds: 0 };
+        let session = SessionPersistence { name: "pod".to_owned(), is_header, lifetime_seconds: 0, attributes: None };
         let mut gateway = Gateway::with_action(pod("one").await, |action| action.session = Some(session)).await;
         let other = pod("two").await;
         gateway.backend("web", &[other, pod("three").await, pod("four").await]);

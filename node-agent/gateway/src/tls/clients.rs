@@ -8,7 +8,7 @@ use rustls::{
     client::danger::HandshakeSignatureValid,
     client::verify_server_name,
     crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature},
-    pki_types::{CertificateDer, ServerName, UnixTime},
+    pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime, pem::PemObject},
     server::{
         ClientHello, NoClientAuth, ParsedCertificate, ResolvesServerCert, WebPkiClientVerifier,
         danger::{ClientCertVerified, ClientCertVerifier},
@@ -86,6 +86,14 @@ fn client_verifier(
     }
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build();
     verifier.map_err(|error| error.to_string())
+}
+
+/// For CA certificates and revocation lists in one text.
+pub fn verifier_with_revocations(pem: &str) -> Result<Arc<dyn ClientCertVerifier>, String> {
+    let lists = CertificateRevocationListDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>();
+    let builder =
+        WebPkiClientVerifier::builder_with_provider(super::authorities(pem)?.into(), ring::default_provider().into());
+    builder.with_crls(lists.map_err(|error| error.to_string())?).build().map_err(|error| error.to_string())
 }
 
 /// Takes what a client shows, and has pods look at it. That the client has the key of it is certain.

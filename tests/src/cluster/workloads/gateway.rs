@@ -121,6 +121,13 @@ fn a_secret_gives_a_host_its_certificate() {
     assert_eq!(ask("https://secure.test/", &["-o", "/dev/null", "-w", "%{http_version}"]), "2");
     let elsewhere = ask("http://secure.test/a?b", &["-o", "/dev/null", "-w", "%{http_code} %{redirect_url}"]);
     assert_eq!(elsewhere, "308 https://secure.test/a?b");
+
+    // The users of a login reach the node as an entry of their own.
+    cluster.kubectl("create secret generic users --from-literal=auth=ann:{SHA}0nofEXcSAJSXFLGvmfBIpBb11vQ=");
+    let nginx = "nginx.ingress.kubernetes.io";
+    cluster.kubectl(&format!("annotate ingress hello {nginx}/auth-type=basic {nginx}/auth-secret=users"));
+    cluster.until("the host asks for a password", || ask("https://secure.test/", &[]).starts_with("401"));
+    assert!(ask("https://secure.test/", &["-u", "ann:right"]).starts_with("hello from"));
 }
 
 const GATEWAY: &str = "

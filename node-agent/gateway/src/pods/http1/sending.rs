@@ -101,7 +101,7 @@ impl Sending {
                 Some(Ok(frame)) => self.take(frame, &mut connection.write),
                 Some(Err(failure)) => {
                     self.body = None;
-                    let error = PodError { kind: PodErrorKind::Body(failure), reason: failure.to_string() };
+                    let error = PodError { kind: PodErrorKind::Body(failure), ..PodError::broken(failure) };
                     return Poll::Ready(Err(error));
                 }
                 None => {

@@ -1,0 +1,104 @@
+//! The gateway's settings: load balancers in front of it, HSTS, and servers outside the cluster.
+
+use tokio::io::AsyncWriteExt;
+
+use super::*;
+
+fn client(answer: &str) -> String {
+    ["x-real-ip", "x-forwarded-proto"].map(|name| line(answer, name).unwrap_or(status(answer))).join(" ")
+}
+
+#[tokio::test]
+async fn only_trusted_proxies_say_who_asks() {
+    let mut site = Site::start().await;
+    site.main(ingress("a.test / web", &[])).await;
+    site.apply("staff", ingress("b.test / web", &["force-ssl-redirect=true", "whitelist-source-range=192.0.2.7"]))
+        .await;
+    let forwarded = [
+        "x-forwarded-for: ü, 198.51.100.1",
+        "x-forwarded-for: ü, 192.0.2.7, 10.1.1.1",
+        "x-forwarded-proto: https",
+        "x-cdn: 192.0.2.9",
+    ];
+    for (proxies, header, seen, of_staff) in [
+        ("10.0.0.0/8", "X-Forwarded-For", "127.0.0.1 http", "403"),
+        ("127.0.0.1", "X-Forwarded-For", "10.1.1.1 https", "403"),
+        ("127.0.0.1, 10.0.0.0/8", "X-Forwarded-For", "192.0.2.7 https", "200"),
+        ("127.0.0.1", "X-CDN", "192.0.2.9 https", "403"),
+    ] {
+        site.settings(
+            json!({"use-forwarded-headers": "true", "proxy-real-ip-cidr": proxies, "forwarded-for-header": header}),
+        )
+        .await;
+        assert_eq!(client(&site.ask("a.test/", &forwarded).await), seen);
+        assert_eq!(status(&site.ask("b.test/", &forwarded).await), of_staff);
+    }
+}
+
+#[tokio::test]
+async fn trusted_proxies_speak_the_proxy_protocol() {
+    let mut site = Site::start().await;
+    site.main(with_tls(ingress("a.test / web", &["ssl-redirect=false"]))).await;
+    let ask = async |site: &Site, header: &[u8]| {
+        let mut stream = site.gateway.connect().await;
+        stream.write_all(&[header, request("GET /", "a.test", &[], "").as_bytes()].concat()).await.unwrap();
+        client(&ask_on(stream, "").await)
+    };
+    let binary = |rest: &[u8]| [b"\r\n\r\n\0\r\nQUIT\n", rest].concat();
+    site.settings(json!({"use-proxy-protocol": "true", "proxy-real-ip-cidr": "127.0.0.1"})).await;
+    for (header, seen) in [
+        (b"PROXY TCP4 192.0.2.7 192.0.2.8 40000 80\r\n".to_vec(), "192.0.2.7 http"),
+        (b"PROXY TCP6 2001:db8::7 2001:db8::8 40000 443\r\n".to_vec(), "2001:db8::7 https"),
+        (b"PROXY UNKNOWN\r\n".to_vec(), "127.0.0.1 http"),
+        (binary(b"\x21\x11\0\x10\xc0\0\x02\x07\xc0\0\x02\x08\x9c\x40\0\x50\x04\0\x01\0"), "192.0.2.7 http"),
+        (binary(b"\x20\0\0\0"), "127.0.0.1 http"),
+        (binary(b"\x21\x11\0\x02ab"), " "),
+        (format!("PROXY {}", "x".repeat(200)).into_bytes(), " "),
+        (Vec::new(), " "),
+    ] {
+        assert_eq!(ask(&site, &header).await, seen);
+    }
+    site.settings(json!({"use-proxy-protocol": "true", "proxy-real-ip-cidr": "192.0.2.1"})).await;
+    assert_eq!([ask(&site, b"").await, ask(&site, b"PROXY UNKNOWN\r\n").await], ["127.0.0.1 http", "400 400"]);
+}
+
+#[tokio::test]
+async fn hosts_that_redirect_to_https_have_hsts() {
+    let mut site = Site::start().await;
+    site.main(with_tls(ingress("a.test / web", &[]))).await;
+    site.apply("both", with_tls(ingress("b.test / web", &["ssl-redirect=false"]))).await;
+    let all = json!({"hsts-max-age": "60", "hsts-include-subdomains": "true", "hsts-preload": "true"});
+    for (settings, url, hsts) in [
+        (json!({}), "a.test/", Some("max-age=31536000")),
+        (json!({}), "b.test/", None),
+        (all, "a.test/", Some("max-age=60; includeSubDomains; preload")),
+        (json!({"hsts": "false"}), "a.test/", None),
+    ] {
+        site.settings(settings).await;
+        assert_eq!(line(&site.ask_tls(url, &[], None).await, "strict-transport-security"), hsts);
+        assert_eq!(line(&site.ask(url, &[]).await, "strict-transport-security"), None);
+    }
+}
+
+#[tokio::test]
+async fn an_external_name_is_served_behind_a_switch() {
+    let (mut site, outside) = (Site::start().await, pod("outside").await);
+    let service = |name: &str, port: u16| {
+        Some(
+            json!({"spec": {"type": "ExternalName", "externalName": name, "ports": [{"port": 80, "targetPort": port}]}}),
+        )
+    };
+    site.store(SERVICES, "far", service("127.1", outside.port()));
+    site.apply("main", ingress("a.test / far", &[])).await;
+    assert!(
+        site.ask("a.test/", &[]).await.contains("allow-external-name")
+            && site.warnings("main").contains("allow-external-name")
+    );
+    site.settings(json!({"allow-external-name": "true"})).await;
+    assert_eq!(site.get("a.test/").await, "502");
+    site.allow_loopback().await;
+    assert_eq!(site.get("a.test/").await, "outside /");
+    site.store(SERVICES, "far", service("other.default.svc.cluster.local.", 80));
+    site.serve().await;
+    assert_eq!(site.get("a.test/").await, "other /");
+}
