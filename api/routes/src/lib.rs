@@ -27,4 +27,4 @@ pub use state::{
 pub use stream::{
     ClientValidation, Listener, ListenerProtocol, ListenerScope, PortListeners, PortSettings, StreamRoute,
 };
-pub use template::{TemplatePart, check_template, template_parts};
+pub use template::{NginxTextPart, check_template, template_parts};

@@ -4,7 +4,7 @@
 const VARIABLES_MAX: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TemplatePart<'a> {
+pub enum NginxTextPart<'a> {
     Text(&'a str),
     /// A group of the path's pattern.
     Group(usize),
@@ -28,12 +28,12 @@ pub enum TemplatePart<'a> {
     Unknown(&'a str),
 }
 
-pub fn template_parts(mut left: &str) -> impl Iterator<Item = TemplatePart<'_>> {
+pub fn template_parts(mut left: &str) -> impl Iterator<Item = NginxTextPart<'_>> {
     std::iter::from_fn(move || {
         let Some(rest) = left.strip_prefix('$') else {
             let text;
             (text, left) = left.split_at(left.find('$').unwrap_or(left.len()));
-            return (!text.is_empty()).then_some(TemplatePart::Text(text));
+            return (!text.is_empty()).then_some(NginxTextPart::Text(text));
         };
         let is_in_name = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
         let name;
@@ -46,34 +46,34 @@ pub fn template_parts(mut left: &str) -> impl Iterator<Item = TemplatePart<'_>> 
     })
 }
 
-fn variable(name: &str) -> TemplatePart<'_> {
+fn variable(name: &str) -> NginxTextPart<'_> {
     match (name, name.split_once('_')) {
-        ("scheme" | "pass_access_scheme", _) => TemplatePart::Scheme,
-        ("host", _) => TemplatePart::Host,
-        ("http_host" | "best_http_host", _) => TemplatePart::HostHeader,
-        ("request_method", _) => TemplatePart::Method,
-        ("remote_addr" | "binary_remote_addr", _) => TemplatePart::ClientAddress,
-        ("request_uri", _) => TemplatePart::PathAndQuery,
-        ("escaped_request_uri", _) => TemplatePart::EscapedPathAndQuery,
-        ("uri", _) => TemplatePart::Path,
-        ("args" | "query_string", _) => TemplatePart::Query,
-        ("is_args", _) => TemplatePart::QueryMark,
-        (_, Some(("http", name))) => TemplatePart::Header(name),
-        (_, Some(("cookie", name))) => TemplatePart::Cookie(name),
-        (_, Some(("arg", name))) => TemplatePart::Parameter(name),
+        ("scheme" | "pass_access_scheme", _) => NginxTextPart::Scheme,
+        ("host", _) => NginxTextPart::Host,
+        ("http_host" | "best_http_host", _) => NginxTextPart::HostHeader,
+        ("request_method", _) => NginxTextPart::Method,
+        ("remote_addr" | "binary_remote_addr", _) => NginxTextPart::ClientAddress,
+        ("request_uri", _) => NginxTextPart::PathAndQuery,
+        ("escaped_request_uri", _) => NginxTextPart::EscapedPathAndQuery,
+        ("uri", _) => NginxTextPart::Path,
+        ("args" | "query_string", _) => NginxTextPart::Query,
+        ("is_args", _) => NginxTextPart::QueryMark,
+        (_, Some(("http", name))) => NginxTextPart::Header(name),
+        (_, Some(("cookie", name))) => NginxTextPart::Cookie(name),
+        (_, Some(("arg", name))) => NginxTextPart::Parameter(name),
         _ => match name.as_bytes() {
-            [digit @ b'1'..=b'9'] => TemplatePart::Group(usize::from(digit - b'0')),
-            _ => TemplatePart::Unknown(name),
+            [digit @ b'1'..=b'9'] => NginxTextPart::Group(usize::from(digit - b'0')),
+            _ => NginxTextPart::Unknown(name),
         },
     }
 }
 
 /// Why a gateway cannot fill in a template.
 pub fn check_template(template: &str) -> Result<(), String> {
-    let variables = template_parts(template).filter(|part| !matches!(part, TemplatePart::Text(_)));
+    let variables = template_parts(template).filter(|part| !matches!(part, NginxTextPart::Text(_)));
     for (n_before, variable) in variables.enumerate() {
         match variable {
-            TemplatePart::Unknown(name) => return Err(format!("the variable ${name:.60} is not supported")),
+            NginxTextPart::Unknown(name) => return Err(format!("the variable ${name:.60} is not supported")),
             _ if n_before == VARIABLES_MAX => return Err(format!("it has more than {VARIABLES_MAX} variables")),
             _ => (),
         }
@@ -86,7 +86,7 @@ pub fn check_template(template: &str) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{TemplatePart::*, *};
+    use super::{NginxTextPart::*, *};
 
     #[test]
     fn names_end_where_nginx_ends_them() {

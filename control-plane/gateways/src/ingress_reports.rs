@@ -4,10 +4,7 @@ use std::collections::BTreeSet;
 
 use copepod_api::{
     Key, Object,
-    k8s_openapi::api::{
-        core::v1::Service,
-        networking::v1::{Ingress, IngressClass},
-    },
+    k8s_openapi::api::{core::v1::Service, networking::v1::Ingress},
 };
 use copepod_store::View;
 
@@ -34,13 +31,13 @@ pub fn adoption_hint(class: &str) -> String {
     )
 }
 
-/// The warnings for a write, which follow from the object alone. An Ingress of another running controller gets none, but in a dry
-/// run of a class that people move from.
+/// The warnings for a write, which follow from the object alone. An Ingress of another class gets none, but in a dry run of a
+/// class that people move from.
 pub fn write_warnings(view: &View, object: &Object, is_dry_run: bool) -> Vec<String> {
     let outline = IngressOutline::of(object);
     let Some(class) = &outline.class else { return Vec::new() };
     let (is_served, is_known) = (is_served_class(view, class), outline.is_for("nginx") || outline.is_for("traefik"));
-    if !(is_served || is_known && (is_dry_run || view.get::<IngressClass>("", class).is_none())) {
+    if !(is_served || is_known && is_dry_run) {
         return Vec::new();
     }
     let options = IngressOptions::of(object);

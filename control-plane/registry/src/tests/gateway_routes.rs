@@ -69,8 +69,8 @@ fn a_write_warns_of_what_the_gateway_would_not_follow() {
     let ignored = "ingress/default/web: the gateway ignores nginx.ingress.kubernetes.io/limit-rate";
     assert_eq!(warnings("own", false), [ignored]);
     assert!(warnings("nginx", false).is_empty());
-    for (class, is_dry_run) in [("nginx", true), ("traefik", false)] {
-        let told = warnings(class, is_dry_run);
+    for class in ["nginx", "traefik"] {
+        let told = warnings(class, true);
         assert!(told[0] == ignored && told[1].ends_with(&format!("adopt.copepod.io/{class}=true")), "{told:?}");
     }
 }

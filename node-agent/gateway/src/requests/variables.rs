@@ -1,6 +1,6 @@
 //! Fills in nginx's variables, and rewrites as its `rewrite` does.
 
-use copepod_routes::{TemplatePart, template_parts};
+use copepod_routes::{NginxTextPart, template_parts};
 use http::{HeaderName, header};
 
 use super::{ClientRequest, path::without_dots, routing::RoutedRequest};
@@ -32,29 +32,29 @@ impl RoutedRequest<'_> {
             let of_path =
                 |bytes: &[u8]| escaped(bytes, if text.contains('?') { stays_in_query } else { stays_in_path });
             text += &match part {
-                TemplatePart::Text(own) => own.to_owned(),
-                TemplatePart::Group(number) => of_path(&self.group(number, uri.path())),
-                TemplatePart::Path => of_path(&canonical(uri.path())),
-                TemplatePart::Scheme => self.caller.scheme().to_owned(),
-                TemplatePart::Host => self.host_without_port().trim_end_matches('.').to_ascii_lowercase(),
-                TemplatePart::HostHeader => host.to_owned(),
-                TemplatePart::Method => request.method().to_string(),
-                TemplatePart::ClientAddress => self.caller.address.to_string(),
-                TemplatePart::PathAndQuery => target.to_owned(),
-                TemplatePart::EscapedPathAndQuery => escaped(target.as_bytes(), is_unreserved),
-                TemplatePart::Query => uri.query().unwrap_or_default().to_owned(),
-                TemplatePart::QueryMark => uri.query().filter(|it| !it.is_empty()).map_or("", |_| "?").to_owned(),
-                TemplatePart::Header(name) => {
+                NginxTextPart::Text(own) => own.to_owned(),
+                NginxTextPart::Group(number) => of_path(&self.group(number, uri.path())),
+                NginxTextPart::Path => of_path(&canonical(uri.path())),
+                NginxTextPart::Scheme => self.caller.scheme().to_owned(),
+                NginxTextPart::Host => self.host_without_port().trim_end_matches('.').to_ascii_lowercase(),
+                NginxTextPart::HostHeader => host.to_owned(),
+                NginxTextPart::Method => request.method().to_string(),
+                NginxTextPart::ClientAddress => self.caller.address.to_string(),
+                NginxTextPart::PathAndQuery => target.to_owned(),
+                NginxTextPart::EscapedPathAndQuery => escaped(target.as_bytes(), is_unreserved),
+                NginxTextPart::Query => uri.query().unwrap_or_default().to_owned(),
+                NginxTextPart::QueryMark => uri.query().filter(|it| !it.is_empty()).map_or("", |_| "?").to_owned(),
+                NginxTextPart::Header(name) => {
                     let value =
                         HeaderName::try_from(name.replace('_', "-")).ok().and_then(|it| request.headers().get(it));
                     value.and_then(|value| value.to_str().ok()).unwrap_or_default().to_owned()
                 }
-                TemplatePart::Cookie(name) => {
+                NginxTextPart::Cookie(name) => {
                     let lines = request.headers().get_all(header::COOKIE).iter().filter_map(|it| it.to_str().ok());
                     value_of(name, lines.flat_map(|line| line.split(';')))
                 }
-                TemplatePart::Parameter(name) => value_of(name, uri.query().unwrap_or_default().split('&')),
-                TemplatePart::Unknown(_) => String::new(),
+                NginxTextPart::Parameter(name) => value_of(name, uri.query().unwrap_or_default().split('&')),
+                NginxTextPart::Unknown(_) => String::new(),
             };
         }
         text
