@@ -45,8 +45,8 @@ pub async fn run(why: Why, client: &Client, namespace: &str) -> CliResult {
         is_silent = false;
         let (services, name) =
             (RestMapper::new(client).kind_for("services").await?, text(&service["metadata"]["name"]));
-        println!("its Service {name} cannot publish its ports");
-        if teller.tell_reasons(services, name).await?.is_empty() {
+        say!("its Service {name} cannot publish its ports");
+        if teller.tell_reasons(services, name).await?.0.is_empty() {
             teller.tell_events(&service).await?;
         }
     }
