@@ -13,8 +13,19 @@ pub fn normalized(path: &str) -> Option<String> {
     if !path.contains('%') && !path.contains("/.") {
         return None;
     }
-    let meant = without_dots(&decode(path, is_unreserved), false);
+    let plain = decode(path, is_unreserved);
+    // What `..` removes depends on what counts as a slash, and nginx has set the custom.
+    let meant = if plain.split('/').any(|element| element == "..") {
+        with_plain_slashes(&plain)
+    } else {
+        without_dots(&plain, false)
+    };
     (path.starts_with('/') && meant != path).then_some(meant)
+}
+
+/// Without dot segments, and with one slash for several and for `%2F`.
+pub fn with_plain_slashes(path: &str) -> String {
+    without_dots(&path.replace("%2f", "/").replace("%2F", "/"), true)
 }
 
 /// Resolves the elements `.` and `..`.
@@ -84,6 +95,8 @@ mod tests {
             ("/a/./b/.", "/a/b/"),
             ("/../..", "/"),
             ("/a/..", "/"),
+            ("/a//..", "/"),
+            ("/a/b%2Fc/..", "/a/b/"),
         ] {
             assert_eq!(normalized(path).as_deref(), Some(meant), "{path}");
         }

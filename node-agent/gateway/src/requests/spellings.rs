@@ -11,7 +11,7 @@ use super::path::without_dots;
 use crate::{
     escapes::{decoded, encoded},
     refusal::{Refusal, refuse},
-    table::{CompiledAction, HostRoutes, RequestLook},
+    table::{CompiledAction, CompiledPath, HostRoutes, RequestLook},
 };
 
 /// The ways to read a path, as bits. Nginx does the first two.
@@ -71,7 +71,13 @@ fn choose_among_readings<'a>(
         let is_rewritten = action(written).and_then(|action| action.source.rewrite.as_ref()?.path.as_ref()).is_some();
         let is_other = action(meant).map(Arc::as_ptr) != action(written).map(Arc::as_ptr);
         let is_more_specific = meant.is_some_and(|meant| written.is_none_or(|written| meant < written));
-        if is_other && is_more_specific || climbs && (is_other || is_rewritten) {
+        // The patterns of Ingresses are written for the path as nginx reads it.
+        let is_of_nginx = way & MERGES_SLASHES != 0
+            && way == ways & (MERGES_SLASHES | DECODES)
+            && written.and_then(|place| routes.at(place)).is_some_and(|(matched, action)| {
+                matches!(matched.path, CompiledPath::Pattern(_)) && action.source.route.starts_with("ingress/")
+            });
+        if is_other && (is_more_specific || is_of_nginx) || climbs && (is_other || is_rewritten) {
             let respelled = if way & DECODES == 0 { path } else { encoded(&path) };
             match way {
                 ..DROPS_PARAMETERS if respelled != request.path => return Ok(PathChoice::Respelled(respelled)),

@@ -3,7 +3,7 @@
 use copepod_routes::{NginxTextPart, template_parts};
 use http::{HeaderName, header};
 
-use super::{ClientRequest, path::without_dots, routing::RoutedRequest};
+use super::{ClientRequest, path::with_plain_slashes, routing::RoutedRequest};
 use crate::{
     escapes::{decoded_bytes, escaped, is_unreserved},
     table::CompiledPath,
@@ -20,7 +20,7 @@ fn stays_in_query(byte: u8) -> bool {
 
 /// The path as nginx matches it: decoded, without dot segments, and with single slashes.
 fn canonical(path: &str) -> Vec<u8> {
-    decoded_bytes(&without_dots(&path.replace("%2f", "/").replace("%2F", "/"), true), |_| true)
+    decoded_bytes(&with_plain_slashes(path), |_| true)
 }
 
 impl RoutedRequest<'_> {

@@ -1,8 +1,7 @@
 //! Random Ingresses and requests, given to the gateway and to nginx with the configuration that ingress-nginx writes for them. Both
 //! have to choose the same pod and send it the same URL, or redirect to the same place. `COPEPOD_NGINX_SEED` draws others.
 //!
-//! Left out are the differences that the manual names: hosts that mix patterns with plain paths, a path without its final slash,
-//! and `..` together with `//` or `%2F`.
+//! Left out are the differences that the manual names: hosts that mix patterns with plain paths, and a path without its final slash.
 
 use std::{
     fmt::Write,
@@ -168,9 +167,6 @@ async fn paths_rewrites_and_redirects_are_those_of_nginx() {
     for (host, locations) in hosts.iter().zip(&locations).flat_map(|both| [both; N_REQUESTS]) {
         let mut path = format!("/{}", FIRST.choose(&mut dice).unwrap());
         (0..dice.random_range(0..4)).for_each(|_| write!(path, "/{}", LATER.choose(&mut dice).unwrap()).unwrap());
-        if path.contains("..") && (path.contains("//") || path.contains("%2F")) {
-            continue;
-        }
         let target = format!("{path}{}", QUERIES.choose(&mut dice).unwrap());
         let asked = request(&format!("GET {target}"), host, &[], "");
         let of_nginx = ask_on(TcpStream::connect(("127.0.0.1", port)).await.unwrap(), &asked).await;
