@@ -127,7 +127,13 @@ impl ClusterUpgrades {
             return Ok(lines);
         }
         if !rollout.is_rollback && !plan.is_empty() {
-            let backup = self.back_up().await?;
+            // A second run must not replace the backup by one of what the new binary has written.
+            let n_servers_left = plan.iter().filter(|(machine, _)| machine.is_server()).count();
+            let has_begun = n_servers_left < machines.iter().filter(|machine| machine.is_server()).count();
+            let backup = match rollout.backup.take().filter(|_| has_begun) {
+                Some(first) => first,
+                None => self.back_up().await?,
+            };
             lines.push(format!("the cluster state is backed up in {backup}"));
             rollout.backup = Some(backup);
         }
