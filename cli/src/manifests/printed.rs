@@ -41,8 +41,19 @@ pub fn remove_server_fields(object: &mut Value) {
     }
     if has_generated_selector {
         remove("/spec", &["selector"]);
-        for labels in ["/metadata/labels", "/spec/template/metadata/labels"] {
-            remove(labels, &["controller-uid", "batch.kubernetes.io/controller-uid"]);
+        for parent in ["/metadata", "/spec/template/metadata"] {
+            let Some(metadata) = object.pointer_mut(parent).and_then(Value::as_object_mut) else { continue };
+            let Some(labels) = metadata.get_mut("labels").and_then(Value::as_object_mut) else { continue };
+            labels.retain(|key, _| {
+                !["controller-uid", "job-name"].contains(&key.trim_start_matches("batch.kubernetes.io/"))
+            });
+            // Whoever applies the empty map would own it, and later remove the cluster's labels with it.
+            if labels.is_empty() {
+                metadata.remove("labels");
+            }
+        }
+        if let Some(template) = object.pointer_mut("/spec/template").and_then(Value::as_object_mut) {
+            template.retain(|field, value| field != "metadata" || value.as_object().is_none_or(|it| !it.is_empty()));
         }
     }
 }
@@ -65,6 +76,11 @@ mod tests {
         };
         assert_eq!(cleaned(service(json!({}))), json!({"kind": "Service", "metadata": {"name": "a"}, "spec": {}}));
         assert_eq!(cleaned(service(json!({"f:clusterIP": {}})))["spec"]["clusterIP"], "10.96.0.9");
+        let template = json!({"metadata": {"labels": {"job-name": "a", "batch.kubernetes.io/controller-uid": "u"}}});
+        let metadata = json!({"uid": "u", "creationTimestamp": "t"});
+        let job =
+            json!({"apiVersion": "batch/v1", "metadata": metadata, "spec": {"selector": {}, "template": template}});
+        assert_eq!(cleaned(job)["spec"], json!({"template": {}}));
         let guarded = json!({"metadata": {"name": "a", "resourceVersion": "7", "creationTimestamp": null}});
         assert_eq!(cleaned(guarded.clone()), guarded);
     }

@@ -22,6 +22,14 @@ use crate::{
 /// The column in which values begin.
 const LABEL_WIDTH: usize = 24;
 
+/// Defaults that nobody looks for.
+const USUAL: [(&str, &str); 4] = [
+    ("terminationMessagePath", "/dev/termination-log"),
+    ("terminationMessagePolicy", "File"),
+    ("schedulerName", "default-scheduler"),
+    ("preemptionPolicy", "PreemptLowerPriority"),
+];
+
 /// Fields whose keys users choose. They are shown as they are written.
 const MAPS: [&str; 14] = [
     "labels",
@@ -123,7 +131,7 @@ impl Page {
         self.field(0, "deletionTimestamp", &metadata["deletionTimestamp"]);
         for (column, cell) in list(&table["columnDefinitions"]).iter().zip(list(&table["rows"][0]["cells"])) {
             let (name, cell) = (text(&column["name"]), unquoted(cell));
-            let is_repeated = ["Name", "Age", "Created At", "Containers", "Data", "Selector"].contains(&name);
+            let is_repeated = ["Name", "Age", "Created At", "Containers", "Data", "Selector", "Type"].contains(&name);
             if !is_repeated && !["", "null", "<none>", "<unset>"].contains(&&*cell) {
                 self.line(0, name, &cell);
             }
@@ -172,6 +180,9 @@ impl Page {
             *value = format!("({} bytes)", BASE64_STANDARD.decode(text(value)).map_or(0, |bytes| bytes.len())).into();
         }
         if kind.group.is_empty() && kind.name == "Pod" {
+            if let Some(volumes) = object.pointer_mut("/spec/volumes").and_then(Value::as_array_mut) {
+                volumes.retain(|volume| !text(&volume["name"]).starts_with("kube-api-access-"));
+            }
             for (field, statuses) in [
                 ("initContainers", "initContainerStatuses"),
                 ("containers", "containerStatuses"),
@@ -238,7 +249,8 @@ impl Page {
             // An empty selector matches everything, and `emptyDir: {}` is a volume.
             Value::Object(map) if map.is_empty() && key.ends_with("Selector") => self.line(depth, &label, "all"),
             Value::Object(map) if map.is_empty() && key == "emptyDir" => self.line(depth, &label, "yes"),
-            Value::Object(map) if map.is_empty() => (),
+            Value::Object(map) if map.iter().all(|(key, it)| key == "loadBalancer" && *it == json!({})) => (),
+            Value::String(text) if text.is_empty() || USUAL.contains(&(key, &**text)) => (),
             Value::Object(map) if MAPS.contains(&key) && map.values().all(is_scalar) => {
                 let pairs: Vec<String> =
                     map.iter().map(|(key, value)| format!("{key}={}", unquoted(value).trim_end())).collect();
@@ -257,7 +269,7 @@ impl Page {
                     self.line(depth, &label, "");
                     for (number, item) in (1..).zip(items) {
                         let mut item = if item.is_object() { item.clone() } else { json!({"value": item}) };
-                        let name = Some(take(&mut item, "", "name")).filter(|name| !name.is_null());
+                        let name = Some(take(&mut item, "", "name")).filter(|name| !name.is_null() && name != "");
                         self.line(depth + 1, &unquoted(&name.unwrap_or(number.into())), "");
                         self.fields(depth + 2, &item);
                     }
@@ -322,6 +334,9 @@ fn words(key: &str) -> String {
     let words =
         letters.chunk_by(|one, next| one.is_uppercase() || !next.is_uppercase()).enumerate().map(|(place, word)| {
             let (first, rest) = (word[0], String::from_iter(&word[1..]));
+            if ["api", "dns", "http", "ip", "os", "qos", "tcp", "tls"].contains(&&*String::from_iter(word)) {
+                return String::from_iter(word).to_uppercase();
+            }
             let is_capital = place == 0 || rest.starts_with(char::is_uppercase);
             format!("{}{rest}", if is_capital { first.to_ascii_uppercase() } else { first.to_ascii_lowercase() })
         });

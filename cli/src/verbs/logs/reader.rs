@@ -98,6 +98,7 @@ impl ContainerReader {
             self.is_new || logs.since.is_some() && logs.params().tail_lines.is_none() && !logs.previous;
         let mut has_unread_run = wants_earlier_run && (first.n_restarts > 0 || self.is_gone);
         let (mut seen, mut failing, mut has_warned) = (first, None::<Instant>, false);
+        self.warn_of_skipped(if self.is_new { first.n_restarts.saturating_sub(1) } else { 0 });
         loop {
             // What was written before is read to its end first, so that it can be merged in order.
             let follow = follows && !self.source.borrow().is_awaited;
@@ -130,6 +131,7 @@ impl ContainerReader {
             }
             let now = *runs.borrow_and_update();
             has_unread_run |= now.n_restarts > seen.n_restarts;
+            self.warn_of_skipped(now.n_restarts.saturating_sub(seen.n_restarts + 2));
             seen = now;
         }
     }
@@ -149,7 +151,9 @@ impl ContainerReader {
             (params.tail_lines, params.since_seconds) = (None, Some(elapsed.max(1)));
         }
         let api = session.client.api::<Pod>(&*session.namespace);
-        let mut stream = match api.logs(&self.pod, &params, &[("uid", &*self.uid), ("node", &*self.node)]).await {
+        let earlier = if session.logs.previous { "false" } else { "true" };
+        let query = [("uid", &*self.uid), ("node", &*self.node), ("earlier", earlier)];
+        let mut stream = match api.logs(&self.pod, &params, &query).await {
             Ok(Ok(stream)) => stream,
             Ok(Err(status)) if [400, 404].contains(&status.code()) => {
                 return Err(ReadFailure::Absent(status.message().to_owned()));
@@ -190,6 +194,13 @@ impl ContainerReader {
     fn stop_waiting(&self) {
         self.source.borrow_mut().is_awaited = false;
         self.session.has_news.notify_one();
+    }
+
+    /// A node serves only the last two runs of a container.
+    fn warn_of_skipped(&self, n_runs: u64) {
+        if n_runs > 0 {
+            self.warn(&format!("it restarted too often meanwhile; the logs of {n_runs} runs are missing"));
+        }
     }
 
     fn warn(&self, why: &str) {

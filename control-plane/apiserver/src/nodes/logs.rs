@@ -119,7 +119,8 @@ fn log_query(pod: &Object, query: &Query) -> StatusResult<LogQuery> {
     let place = LogLocation { node: node.to_owned(), uid: pod.meta.uid.clone() };
     let mut selected = log_query_at(&pod.key, place, container(pod, query.text("container"))?, query)?;
     // The previous run is that of `lastState`. While a container waits for a restart, that is its newest one.
-    if selected.previous {
+    // With `earlier`, it is the run before the newest in any case.
+    if selected.previous && !query.flag("earlier") {
         let status = container_status(pod, &selected.container);
         let id = &status["containerID"];
         if id.is_string() && *id == status["lastState"]["terminated"]["containerID"] {

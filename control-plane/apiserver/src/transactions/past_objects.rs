@@ -93,7 +93,8 @@ fn deleted_since(
             _ => (),
         }
         for change in txn.changes.iter().filter(|it| it.kind == PastChangeKind::Deleted && access.may_read(it)) {
-            let Some(object) = before(change)? else { continue };
+            // The start of a graceful deletion is recorded as a deletion too.
+            let (None, Some(object)) = (change.after.read()?, before(change)?) else { continue };
             n_bytes += object.size();
             objects.push(object);
         }
