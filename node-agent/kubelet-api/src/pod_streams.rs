@@ -3,7 +3,7 @@
 mod exec;
 mod port_forward;
 
-use std::{sync::Arc, time::Duration};
+use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
 use copepod_api::{Status, Timestamp};
 use copepod_host::{
@@ -16,6 +16,7 @@ use copepod_host::{
 use copepod_interfaces::{ExecOutput, RuntimeBackend};
 use copepod_pod_workers::{PodWorkers, WorkerHandle};
 use copepod_proto::nodes::LogRequest;
+use tokio::sync::Semaphore;
 
 use crate::frames::{TunnelSender, send};
 
@@ -76,14 +77,14 @@ impl PodStreams {
             }
         };
         let path = self.node.log_path(&view.pod, container, attempt);
-        let failed = |error: std::io::Error| Status::internal(format!("failed to read the log: {error}"));
-        let mut reader = LogReader::open(&path, request, Timestamp::now()).map_err(failed)?;
+        let mut reader = open_log(path, request).await?;
         let mut has_shown = false;
         loop {
             // Checked before reading, so that everything up to the container's end is read after it.
             let running =
                 handle.view.borrow().runs.get(container).is_some_and(|run| run.running && run.attempt == attempt);
-            let data = reader.read().map_err(failed)?;
+            let data;
+            (reader, data) = read_log(reader).await?;
             if !data.is_empty() {
                 if !send(up, data).await {
                     return Ok(());
@@ -108,15 +109,40 @@ impl PodStreams {
 
     /// Sends the log of a deleted pod.
     async fn kept_logs(&self, request: &LogRequest, up: &TunnelSender) -> Result<(), Status> {
-        let failed = |error: std::io::Error| Status::internal(format!("failed to read the log: {error}"));
-        let found = retained::find(&self.node.data_dir, request).map_err(failed)?;
+        let found = retained::find(&self.node.data_dir, request).map_err(unreadable)?;
         let path = found.map_err(|why| Status::new(404, "NotFound", why))?;
-        let mut reader = LogReader::open(&path, request, Timestamp::now()).map_err(failed)?;
+        let mut reader = open_log(path, request).await?;
         loop {
-            let data = reader.read().map_err(failed)?;
+            let data;
+            (reader, data) = read_log(reader).await?;
             if data.is_empty() || !send(up, data).await {
                 return Ok(());
             }
         }
     }
+}
+
+async fn open_log(path: PathBuf, request: &LogRequest) -> Result<LogReader, Status> {
+    let request = request.clone();
+    off_thread(move || LogReader::open(&path, &request, Timestamp::now())).await
+}
+
+async fn read_log(mut reader: LogReader) -> Result<(LogReader, Vec<u8>), Status> {
+    off_thread(move || reader.read().map(|data| (reader, data))).await
+}
+
+/// The agent has one thread, and the logs of all its pods may be asked for at once. Scanning them there would hold up
+/// its heartbeats. Two at a time keep one long scan from holding up all other logs.
+async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, Status> {
+    static TURNS: Semaphore = Semaphore::const_new(2);
+    let turn = TURNS.acquire().await;
+    let done = tokio::task::spawn_blocking(move || {
+        let _turn = turn;
+        work()
+    });
+    done.await.map_err(Status::internal)?.map_err(unreadable)
+}
+
+fn unreadable(error: io::Error) -> Status {
+    Status::internal(format!("failed to read the log: {error}"))
 }

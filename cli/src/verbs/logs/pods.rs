@@ -44,6 +44,7 @@ pub async fn print_merged(logs: Logs, client: &Client, namespace: &str) -> CliRe
         client: client.clone(),
         namespace: namespace.to_owned(),
         began: Instant::now(),
+        warned: Default::default(),
         has_news: Default::default(),
         n_failed: Default::default(),
         n_expired: Default::default(),

@@ -2,6 +2,7 @@
 
 use std::{
     cell::{Cell, RefCell},
+    collections::BTreeMap,
     rc::Rc,
     time::{Duration, Instant},
 };
@@ -23,8 +24,9 @@ use crate::{client::Client, error::CliError};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a log may be out of reach before the other logs are printed without it. An election takes less.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// How long a log may be out of reach before the other logs are printed without it. An election, and the reconnection of
+/// the nodes after it, take less.
+const PATIENCE: Duration = Duration::from_secs(6);
 
 /// A longer line is printed in pieces.
 const LINE_BYTES_MAX: usize = 256 << 10;
@@ -38,6 +40,8 @@ pub struct LogSession {
     pub client: Client,
     pub namespace: String,
     pub began: Instant,
+    /// The last warning about each node. An unreachable one would otherwise get one for each of its containers.
+    pub warned: RefCell<BTreeMap<String, String>>,
     /// Wakes the merge.
     pub has_news: Notify,
     /// Containers whose logs are missing or cut short.
@@ -205,7 +209,10 @@ impl ContainerReader {
 
     fn warn(&self, why: &str) {
         let ContainerReader { pod, container, node, .. } = self;
-        eprintln!("warning: pod {pod}, container {container}, on node {node}: {}", crate::output::plain(why));
+        let last = self.session.warned.borrow_mut().insert(node.clone(), why.to_owned());
+        if last.as_deref() != Some(why) || !why.contains(&format!("node {node}")) {
+            eprintln!("warning: pod {pod}, container {container}, on node {node}: {}", crate::output::plain(why));
+        }
     }
 }
 
