@@ -93,6 +93,12 @@ fn recorded<'a>(view: &'a View, record: &Key, key: &str) -> Option<&'a str> {
     view.object(record)?.value()["data"][key].as_str()
 }
 
+/// Whether the path in one key of a record is that of the other, or within it.
+fn overlaps(one: &str, other: &str) -> bool {
+    let [one, other] = [one, other].map(|key| format!("{}_", key.split_once('.').unwrap_or_default().1));
+    one.starts_with(&other) || other.starts_with(&one)
+}
+
 fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
     let pod = view.object(key).filter(|pod| is_placed(pod) && requests::is_namespace_active(view, key.namespace()));
@@ -116,8 +122,13 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
 /// The node selector that takes a gated pod to its data, or why it has to wait.
 pub fn node_selector(view: &View, pod: &Object) -> Result<Option<Value>, String> {
     let Some((record, entries)) = entries(view, pod) else { return Ok(None) };
-    let home = entries.iter().find_map(|(key, path)| Some((recorded(view, &record, key)?, path)));
-    let Some((name, path)) = home else { return Ok(None) };
+    let own = entries.iter().find_map(|(key, path)| Some((recorded(view, &record, key)?, path)));
+    // A new service, or a renamed one, goes where another has written to its path or to one above or below it.
+    let of_others = || {
+        let all = view.object(&record)?.value()["data"].as_object()?;
+        entries.iter().find_map(|(key, path)| Some((all.iter().find(|(other, _)| overlaps(key, other))?.1.as_str()?, path)))
+    };
+    let Some((name, path)) = own.or_else(of_others) else { return Ok(None) };
     let takes_pods = |node: &&Arc<Object>| {
         let facts = node.node_facts();
         facts.health == NodeReadiness::Ready
@@ -140,6 +151,10 @@ mod tests {
 
     /// What a replacement waits for and the node that it gets, after a first pod ran on n1.
     fn replacement(path: &str, nodes: &str) -> (String, Value) {
+        successor(path, nodes, ("db", path))
+    }
+
+    fn successor(path: &str, nodes: &str, (service, new_path): (&str, &str)) -> (String, Value) {
         let mut world = ControllerFixture::read(nodes);
         let mut pod = json!({
             "metadata": {"labels": {PROJECT_LABEL: "shop", SERVICE_LABEL: "db"}},
@@ -150,11 +165,19 @@ mod tests {
         world.apply(&world.plan(&CONTROLLER, "pods default/old"));
         assert!(world.plan(&CONTROLLER, "pods default/old").is_nothing());
         world.delete("pods default/old");
+        pod["metadata"]["labels"][SERVICE_LABEL] = json!(service);
+        pod["spec"]["volumes"][0]["hostPath"]["path"] = json!(new_path);
         compose::gate_writer(&mut pod);
         world.create("", "pods", "Pod", "default", "new", pod);
         let plan = world.plan(&compose::CONTROLLER, "pods default/new");
         world.apply(&plan);
         (plan.reasons.concat(), world.value(&world.key("pods default/new"))["spec"]["nodeSelector"][HOSTNAME].clone())
+    }
+
+    #[test]
+    fn another_service_finds_the_node_that_has_its_path() {
+        let node = |path| successor("/srv/db", "node n1 | node n2", ("pg", path)).1;
+        assert_eq!(["/srv/db", "/srv/db/wal", "/srv/dbx"].map(node), [json!("n1"), json!("n1"), Value::Null]);
     }
 
     #[test]
