@@ -29,13 +29,13 @@ pub const NAMES_ANNOTATION: &str = "compose.copepod.io/names";
 
 /// Paths that every node has for itself, and that hold no data of a service.
 const SYSTEM_PATHS: &str =
-    "/dev /etc/localtime /etc/machine-id /etc/timezone /lib/modules /proc /run /sys /tmp /usr /var/log /var/run";
+    "/dev /etc/localtime /etc/machine-id /etc/timezone /lib/modules /proc /run /sys /var/log /var/run";
 
 /// The paths of its node in which a pod of a service may keep data.
 pub fn data_paths(pod: &Value) -> Vec<&str> {
     let is_data = |path: &str| {
         let is_below = |system: &str| std::path::Path::new(path).starts_with(system);
-        path != "/" && !path.ends_with(".sock") && !SYSTEM_PATHS.split(' ').any(is_below)
+        !["/", "/tmp"].contains(&path) && !path.ends_with(".sock") && !SYSTEM_PATHS.split(' ').any(is_below)
     };
     let path = |volume| match volume {
         WrittenVolume::HostPath(path) if is_data(path) => Some(path),

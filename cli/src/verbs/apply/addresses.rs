@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use copepod_api::{
-    FromJson,
+    FromJson, Timestamp,
     compose::SERVICE_LABEL,
     port_claims::{PORTS_HELD, PORTS_REQUESTED, PortClaim},
 };
@@ -22,6 +22,9 @@ use crate::{
 const WAIT_MAX: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The controller repeats a warning every minute while it holds.
+const REPEAT_SECONDS: i64 = 75;
+
 fn address(object: &Value) -> Option<&str> {
     object["status"]["loadBalancer"]["ingress"][0]["ip"].as_str()
 }
@@ -33,6 +36,15 @@ fn is_served(object: &Value) -> bool {
     let holds =
         |port: &Value| held.as_ref().is_none_or(|held| held.ports.iter().any(|(_, number)| port["port"] == *number));
     address(object).is_some() && list(&object["spec"]["ports"]).iter().all(holds)
+}
+
+/// Whether an event says that others have a host or a port of this Ingress. It may be about a host from before.
+fn is_still_taken(event: &Value, ingress: &Value) -> bool {
+    let message = text(&event["message"]);
+    let is_named = |rule: &Value| message.contains(&format!("the host {} ", text(&rule["host"])));
+    event["reason"] == "Taken"
+        && workloads::event_time(event).is_some_and(|at| Timestamp::now().duration_since(at).as_secs() <= REPEAT_SECONDS)
+        && (!message.contains("the host ") || list(&ingress["rules"]).iter().any(is_named))
 }
 
 pub async fn check(client: &Client, manifests: &[ObjectManifest]) -> CliResult {
@@ -65,7 +77,7 @@ pub async fn check(client: &Client, manifests: &[ObjectManifest]) -> CliResult {
             }
             Some(_) => {
                 let events = workloads::events_of(client, &object).await.unwrap_or_default();
-                if let Some(event) = events.iter().find(|event| event["reason"] == "Taken") {
+                if let Some(event) = events.iter().find(|event| is_still_taken(event, spec)) {
                     return Err(CliError::new(format!("{label} is not served: {}", printable(&event["message"]))));
                 }
                 list(&spec["rules"])
