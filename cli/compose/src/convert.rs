@@ -165,7 +165,7 @@ impl<'a> Project<'a> {
             push(&mut pod.spec["containers"], pod.container.take());
         }
         let mut open = ports::add(self, &mut pod)?;
-        ingress::add(self, &pod, &mut open)?;
+        ingress::add(self, &mut pod, &mut open)?;
         networks::add(self, &mut pod, &open)?;
         dependencies::add(self, &mut pod)?;
         placement::add(self, &mut pod)?;

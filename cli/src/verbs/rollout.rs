@@ -246,6 +246,13 @@ impl<'a> Workload<'a> {
         let body = patch.to_string().into();
         self.client.send(http::Method::PATCH, &path, "application/json-patch+json", body).await??;
         println!("{} is rolling back to revision {revision}", self.label);
+        let [old, new] = [template_of(&set), &workload["spec"]["template"]].map(|it| &it["metadata"]["annotations"]);
+        let configuration = "compose.copepod.io/configuration";
+        if old[configuration] != new[configuration] && old[copepod_api::config_copies::PINS].is_null() {
+            eprintln!(
+                "warning: files, and variables from files or with ${{…}}, stay as they are now; `copepod undo` of the apply reverts them too"
+            );
+        }
         Ok(())
     }
 

@@ -78,7 +78,9 @@ fn image(project: &mut Project, service: &YamlNode) -> Checked<Value> {
 
 /// After how many seconds Docker calls a container unhealthy that never passes its check.
 pub(super) fn unhealthy_after(service: &YamlNode) -> Checked<Option<u64>> {
-    let Some(probe) = probe(service)? else { return Ok(None) };
+    // The port of a host name is probed instead.
+    let of_port = service.peek("x-copepod").map(|_| CHECK_SECONDS * u64::from(CHECK_RETRIES));
+    let Some(probe) = probe(service)? else { return Ok(of_port) };
     let [period, retries] = ["periodSeconds", "failureThreshold"].map(|field| probe[field].as_u64().unwrap_or(0));
     Ok(Some(
         service.seconds_at("healthcheck.start_period")?.unwrap_or(0).saturating_add(period.saturating_mul(retries)),

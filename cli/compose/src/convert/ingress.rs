@@ -1,13 +1,16 @@
 //! `x-copepod.host`: a host name with TLS for a service.
 
-use copepod_api::validation::names;
+use copepod_api::{
+    rollouts::{MIN_UPTIME, MIN_UPTIME_SECONDS},
+    validation::names,
+};
 use serde_json::{Value, json};
 
 use super::{Pod, Project, list, networks, push};
 use crate::Checked;
 
 /// Adds the port that the gateway connects to to those that are `open`.
-pub(super) fn add<'a>(project: &mut Project<'a>, pod: &Pod<'a>, open: &mut Value) -> Checked {
+pub(super) fn add<'a>(project: &mut Project<'a>, pod: &mut Pod<'a>, open: &mut Value) -> Checked {
     for service in project.members(pod.service) {
         let Some(extension) = service.get("x-copepod") else { continue };
         let mut hosts = Vec::new();
@@ -38,6 +41,7 @@ pub(super) fn add<'a>(project: &mut Project<'a>, pod: &Pod<'a>, open: &mut Value
         };
         push(exposed, super::ports::exposed(port, "TCP"));
         push(open, json!({"port": port, "protocol": "TCP"}));
+        probe(pod, &super::dns_label(&service.key), port);
         let backend = json!({"service": {"name": pod.name, "port": {"number": port}}});
         let paths = json!([{"path": "/", "pathType": "Prefix", "backend": backend}]);
         let rules: Value = hosts.iter().map(|host| json!({"host": host, "http": {"paths": paths}})).collect();
@@ -45,4 +49,13 @@ pub(super) fn add<'a>(project: &mut Project<'a>, pod: &Pod<'a>, open: &mut Value
         project.add(extension, "Ingress", &super::dns_label(&service.key), json!({"spec": spec}))?;
     }
     Ok(())
+}
+
+/// Without a health check, a container is ready when its port accepts connections, and available as late as any other.
+fn probe(pod: &mut Pod, container: &str, port: u64) {
+    let containers = pod.spec["containers"].as_array_mut().into_iter().flatten();
+    for own in containers.filter(|it| it["name"] == container && it["readinessProbe"].is_null()) {
+        own["readinessProbe"] = json!({"tcpSocket": {"port": port}});
+        pod.metadata["annotations"][MIN_UPTIME] = json!(MIN_UPTIME_SECONDS.to_string());
+    }
 }

@@ -38,6 +38,15 @@ fn conflicts(project: &Project, orphans: &[Value]) -> Vec<String> {
             }));
         }
     }
+    let made = project.objects.values().map(|made| &made.object).filter(|it| it["kind"] == "Ingress");
+    let hosts: Vec<&Value> = made.flat_map(|it| list(&it["spec"]["rules"])).map(|rule| &rule["host"]).collect();
+    for old in orphans.iter().map(service_of) {
+        let rules = project.live("Ingress", &old).map(|it| list(&it["spec"]["rules"])).unwrap_or_default();
+        let taken = rules.iter().map(|rule| &rule["host"]).filter(|host| hosts.contains(host));
+        conflicts.extend(
+            taken.map(|host| format!("the host {host} leads to {old}, which has left the Compose file and still runs")),
+        );
+    }
     conflicts
 }
 

@@ -118,6 +118,9 @@ fn a_host_name_leads_to_the_one_port() {
     );
     assert_eq!(rule["http"]["paths"][0]["backend"]["service"], json!({"name": "web", "port": {"number": 8080}}));
     assert_eq!(all["Service/web"]["spec"]["ports"], json!([{"name": "tcp-8080", "port": 8080, "protocol": "TCP"}]));
+    assert_eq!(container(&all)["readinessProbe"], json!({"tcpSocket": {"port": 8080}}));
+    let renamed = "services: {www: {image: web, x-copepod: {host: shop.example.org, port: 80}}}";
+    assert!(converted_in(&applied(&all), renamed)["conflicts"][0].as_str().unwrap().contains("leads to web"));
     assert_eq!(all["NetworkPolicy/shop-web"]["spec"]["ingress"][1]["ports"][0]["port"], 8080);
 }
 

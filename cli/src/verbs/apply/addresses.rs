@@ -43,7 +43,8 @@ fn is_still_taken(event: &Value, ingress: &Value) -> bool {
     let message = text(&event["message"]);
     let is_named = |rule: &Value| message.contains(&format!("the host {} ", text(&rule["host"])));
     event["reason"] == "Taken"
-        && workloads::event_time(event).is_some_and(|at| Timestamp::now().duration_since(at).as_secs() <= REPEAT_SECONDS)
+        && workloads::event_time(event)
+            .is_some_and(|at| Timestamp::now().duration_since(at).as_secs() <= REPEAT_SECONDS)
         && (!message.contains("the host ") || list(&ingress["rules"]).iter().any(is_named))
 }
 

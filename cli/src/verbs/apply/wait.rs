@@ -108,6 +108,12 @@ async fn failure(
         };
         lines.push(format!("{} {what}: {}{last_words}", manifest.label(), delay.why));
     }
+    if delays.iter().any(|(_, delay)| delay.why.contains(rollouts::ROLLED_BACK)) {
+        lines.push(
+            "Only its pods and their configuration went back; changed ports, Services and Ingresses did not."
+                .to_owned(),
+        );
+    }
     CliError::new(lines.join("\n")).hint(match last_apply(client, manifests).await {
         Some(number) => format!("the manifests are applied; to undo that, run `copepod undo {number}`"),
         None => "the manifests are applied".to_owned(),

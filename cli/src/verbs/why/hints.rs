@@ -86,7 +86,10 @@ const HINTS: &[(&str, &str)] = &[
 
 /// What helps against these reasons, each once.
 pub fn of(reasons: &[String]) -> Vec<&'static str> {
-    let is_meant = |words: &str| reasons.iter().any(|reason| reason.contains(words));
+    // A Job's `DeadlineExceeded` is a part of a Deployment's `ProgressDeadlineExceeded`.
+    let says =
+        |reason: &str, words: &str| reason.match_indices(words).any(|(at, _)| !reason[..at].ends_with("Progress"));
+    let is_meant = |words: &str| reasons.iter().any(|reason| says(reason, words));
     HINTS.iter().filter(|(words, _)| is_meant(words)).map(|(_, hint)| *hint).collect()
 }
 

@@ -119,6 +119,28 @@ fn a_crash_after_the_rollout_counts_while_the_release_is_watched() {
 }
 
 #[test]
+fn a_node_that_restarts_fails_no_release() {
+    let runs_after = |happen: fn(&mut ControllerFixture)| {
+        let mut world = guarded("1");
+        world.release(WEB, "timed:2");
+        world.pass(10);
+        happen(&mut world);
+        world.summary_of("pods")
+    };
+    fn killed(restarts: i32) -> Value {
+        json!({"name": "c", "restartCount": restarts, "lastState": {"terminated": {"exitCode": 137, "reason": "Error"}}})
+    }
+    assert_eq!(runs_after(|world| world.report("timed:2", killed(1))), "pod of timed:2");
+    assert!(runs_after(|world| world.report("timed:2", killed(3))).contains("timed:1"));
+    let after_return = runs_after(|world| {
+        let now = copepod_api::time::rfc3339(world.now);
+        world.edit("nodes n1", |node| node["status"]["conditions"][0]["lastTransitionTime"] = json!(now));
+        world.crash("timed:2", "Error");
+    });
+    assert_eq!(after_return, "pod of timed:2");
+}
+
+#[test]
 fn what_may_pass_gets_time() {
     let waiting = |reason: &str, message: &str| json!({"name": "c", "state": {"waiting": {"reason": reason, "message": message}}});
     let running = json!({"name": "c", "state": {"running": {"startedAt": "2001-09-09T01:46:45Z"}}});

@@ -126,7 +126,9 @@ pub fn node_selector(view: &View, pod: &Object) -> Result<Option<Value>, String>
     // A new service, or a renamed one, goes where another has written to its path or to one above or below it.
     let of_others = || {
         let all = view.object(&record)?.value()["data"].as_object()?;
-        entries.iter().find_map(|(key, path)| Some((all.iter().find(|(other, _)| overlaps(key, other))?.1.as_str()?, path)))
+        entries
+            .iter()
+            .find_map(|(key, path)| Some((all.iter().find(|(other, _)| overlaps(key, other))?.1.as_str()?, path)))
     };
     let Some((name, path)) = own.or_else(of_others) else { return Ok(None) };
     let takes_pods = |node: &&Arc<Object>| {

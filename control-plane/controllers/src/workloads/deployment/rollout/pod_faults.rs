@@ -2,7 +2,7 @@
 
 use copepod_api::{
     Object, Plan, Timestamp,
-    k8s_openapi::api::core::v1::{ContainerStatus, Pod},
+    k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Node, Pod},
     resource::PODS,
     rollouts,
 };
@@ -12,6 +12,9 @@ use crate::{pods, time};
 
 /// How long a pod may lack an image, a Secret or a key. Tools write one object after the other.
 const MISSING_SECONDS: i64 = 10;
+
+/// The exit code after SIGKILL.
+const KILLED: i32 = 137;
 
 /// The length of a node's message in an annotation and a condition.
 const MESSAGE_MAX: usize = 300;
@@ -47,9 +50,34 @@ impl PodInspection<'_> {
         None
     }
 
+    /// Whether the node has failed or restarted under a pod. What its containers do then says nothing of the release.
+    fn is_disturbed(&self, object: &Object, pod: &Pod) -> bool {
+        let node = object.node.as_deref().and_then(|name| self.view.get::<Node>("", name));
+        let created = object.meta.creation_timestamp;
+        let has_node_changed = node.is_some_and(|node| {
+            let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+            let mut ready = conditions.filter(|condition| condition.type_ == "Ready");
+            ready.any(|it| it.status != "True" || time::timestamp(&it.last_transition_time) > created)
+        });
+        let sandbox = pods::condition(pod, "PodReadyToStartContainers");
+        let containers = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
+        // A run that began before the pod's present sandbox ended with the one before.
+        let has_lost_sandbox =
+            containers.flat_map(ends).filter_map(|end| time::timestamp(&end.started_at)).any(|started| {
+                sandbox.is_some_and(|it| {
+                    it.status != "True" || time::timestamp(&it.last_transition_time) > Some(time::after(started, 3))
+                })
+            });
+        let is_shut_down = pods::condition(pod, "Ready").is_some_and(|it| it.reason.as_deref() == Some("NodeShutdown"));
+        has_node_changed || has_lost_sandbox || is_shut_down
+    }
+
     /// Each with the time from which it counts.
     fn faults(&self, object: &Object) -> Vec<(Timestamp, String)> {
         let Ok(pod) = object.decoded::<Pod>() else { return Vec::new() };
+        if self.is_disturbed(object, &pod) {
+            return Vec::new();
+        }
         let created = object.meta.creation_timestamp.unwrap_or(self.now);
         let changed = pods::condition(&pod, "Ready").and_then(|ready| time::timestamp(&ready.last_transition_time));
         let fault = |container: &ContainerStatus, is_init: bool| {
@@ -68,11 +96,19 @@ impl PodInspection<'_> {
     }
 }
 
+fn ends(container: &ContainerStatus) -> Vec<&ContainerStateTerminated> {
+    [&container.state, &container.last_state].into_iter().flatten().filter_map(|it| it.terminated.as_ref()).collect()
+}
+
 fn crash(container: &ContainerStatus, is_init: bool) -> Option<String> {
-    let mut ends = [&container.state, &container.last_state].into_iter().flatten().flat_map(|it| &it.terminated);
     // A container that was lost in a reboot has no exit code of its own.
     let is_lost = |reason: Option<&str>| reason.is_some_and(|reason| reason.ends_with("Unknown"));
-    let end = ends.find(|end| !is_lost(end.reason.as_deref()) && (end.exit_code != 0 || !is_init))?;
+    // Mostly the node has killed it, unless that happens again and again.
+    let is_killed = |end: &ContainerStateTerminated| {
+        end.exit_code == KILLED && end.reason.as_deref() != Some("OOMKilled") && container.restart_count < 3
+    };
+    let is_own = |end: &ContainerStateTerminated| !is_lost(end.reason.as_deref()) && !is_killed(end);
+    let end = ends(container).into_iter().find(|end| is_own(end) && (end.exit_code != 0 || !is_init))?;
     Some(match end.reason.as_deref() {
         Some("OOMKilled") => "ran out of memory".to_owned(),
         Some("StartError") => format!("failed to start ({})", short(end.message.as_deref())),
