@@ -305,10 +305,12 @@ pub fn results(mut answer: Value) -> Vec<Value> {
     if let Value::Array(results) = answer["results"].take() { results } else { Vec::new() }
 }
 
-/// The server's warnings, and what it does not prune.
+/// The server's warnings, each once, and what it does not prune.
 pub fn print_warnings(results: &[Value], kinds: &[&'static Kind]) {
+    let mut seen = BTreeSet::new();
     for result in results {
-        for warning in result["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+        let warnings = result["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        for warning in warnings.filter(|warning| seen.insert(*warning)) {
             eprintln!("warning: {warning}");
         }
         if result["change"] == "kept" {

@@ -34,6 +34,7 @@ use crate::{
 };
 
 pub use backup::{BackupError, BackupSummary, backup_beginning, check_backup, check_vacant, restore};
+pub use plan::ingress_reasons;
 pub use volumes::VOLUME_PROTOCOL;
 
 /// The size of the manifests of one plan: a large directory, written out.

@@ -112,6 +112,7 @@ pub async fn run_and_notify(
         console: config.console,
         history,
         deleted_volumes: Some(crate::volume_forecast::answer),
+        ingress_reasons: Some(crate::admin_api::ingress_reasons),
         upgrades: Some(Arc::new(UpgradeCommands(upgrades.clone()))),
     };
     let rest = copepod_apiserver::router(store.clone(), tunnels.clone(), front);

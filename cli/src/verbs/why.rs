@@ -121,7 +121,12 @@ impl Teller<'_> {
         let namespace = if kind.is_namespaced() { self.namespace } else { "" };
         let query = [("group", &*kind.group), ("plural", &*kind.plural), ("namespace", namespace), ("name", name)];
         let query: Vec<String> = query.iter().map(|(key, value)| format!("{key}={}", encode(value))).collect();
-        let answer = self.client.get(&format!("/copepod/v1/why?{}", query.join("&"))).await?;
+        let query = query.join("&");
+        let mut answer = self.client.get(&format!("/copepod/v1/why?{query}")).await?;
+        if &*kind.plural == "ingresses" && answer.as_ref().is_err_and(|status| status.code() == 403) {
+            // Older servers do not know this path.
+            answer = self.client.get(&format!("/copepod/v1/ingress-reasons?{query}")).await?.or(answer);
+        }
         let are_current = answer.is_ok();
         let answer = match answer {
             // Only administrators may ask. Controllers and scheduler also record their reasons in events.

@@ -57,6 +57,8 @@ pub struct ApiServerConfig {
     pub history: Option<HistorySource>,
     /// Without it, `/copepod/v1/deleted-volumes` is not served.
     pub deleted_volumes: Option<VolumeForecaster>,
+    /// Without it, `/copepod/v1/ingress-reasons` is not served. It may block.
+    pub ingress_reasons: Option<fn(&View, &Key) -> serde_json::Value>,
     /// Without it, `/copepod/v1/upgrade` is not served.
     pub upgrades: Option<Arc<dyn UpgradeEndpoint>>,
 }

@@ -107,6 +107,7 @@ fn own_route(catalog: &Catalog, path: &[&str]) -> StatusResult<ApiRoute> {
     let (moment, route) = match path {
         ["apply"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Apply)),
         ["deleted-volumes"] => return Ok(ApiRoute::Transactions(TxnEndpoint::DeletedVolumes)),
+        ["ingress-reasons"] => return Ok(ApiRoute::Transactions(TxnEndpoint::IngressReasons)),
         ["history"] => return Ok(ApiRoute::Transactions(TxnEndpoint::History)),
         ["diff"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Diff)),
         ["upgrade"] => return Ok(ApiRoute::Upgrade),

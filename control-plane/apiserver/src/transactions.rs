@@ -4,6 +4,7 @@
 mod apply_sets;
 mod deleted_volumes;
 pub(crate) mod history;
+mod ingress_reasons;
 pub(crate) mod past_objects;
 mod request;
 
@@ -45,6 +46,7 @@ const TXN_BYTES_MAX: usize = 8 << 20;
 pub enum TxnEndpoint {
     Apply,
     DeletedVolumes,
+    IngressReasons,
     History,
     Diff,
     Undo,
@@ -62,6 +64,8 @@ pub async fn answer(
     match (endpoint, request.method()) {
         (TxnEndpoint::Apply, &Method::GET | &Method::POST) => apply(front, request, user).await,
         (TxnEndpoint::DeletedVolumes, &Method::POST) => deleted_volumes::answer(front, request, user).await,
+        (TxnEndpoint::IngressReasons, &Method::GET) => ingress_reasons::answer(front, request, user).await,
+        (TxnEndpoint::IngressReasons, _) => Err(Status::method_not_allowed("only GET is supported here")),
         (TxnEndpoint::History, &Method::GET) => history::horizon(front, &user).await,
         (_, &Method::POST) => history::answer(front, request, user, endpoint).await,
         _ => Err(Status::method_not_allowed("only POST is supported here")),

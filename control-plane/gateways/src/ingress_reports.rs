@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 
 use copepod_api::{
     Key, Object,
-    k8s_openapi::api::{core::v1::Service, networking::v1::Ingress},
+    k8s_openapi::api::{
+        core::v1::Service,
+        networking::v1::{Ingress, IngressClass},
+    },
 };
 use copepod_store::View;
 
@@ -31,13 +34,15 @@ pub fn adoption_hint(class: &str) -> String {
     )
 }
 
-/// The warnings for a write, which follow from the object alone. An Ingress of another class gets none, but in a dry run of a
-/// class that people move from.
-pub fn write_warnings(view: &View, object: &Object, is_dry_run: bool) -> Vec<String> {
+/// The warnings for a write, which follow from the object alone. An Ingress of another class gets none, but for a class that
+/// people move from: in a dry run, and in `copepod apply` if the class does not exist. Other clients expect no warning then,
+/// because a chart may create its Ingress before its IngressClass.
+pub fn write_warnings(view: &View, object: &Object, is_dry_run: bool, is_own_apply: bool) -> Vec<String> {
     let outline = IngressOutline::of(object);
     let Some(class) = &outline.class else { return Vec::new() };
     let (is_served, is_known) = (is_served_class(view, class), outline.is_for("nginx") || outline.is_for("traefik"));
-    if !(is_served || is_known && is_dry_run) {
+    let is_orphan = is_own_apply && view.get::<IngressClass>("", class).is_none();
+    if !(is_served || is_known && (is_dry_run || is_orphan)) {
         return Vec::new();
     }
     let options = IngressOptions::of(object);

@@ -39,7 +39,7 @@ pub use entry::{KindEntry, TableColumn};
 pub use human_duration::format_age;
 pub use jsonpath::JsonPath;
 pub use kinds::scheduling::SYSTEM as SYSTEM_PRIORITIES;
-pub use pipeline::own_managers::{CLI_MANAGER, ROLLBACK_MANAGER};
+pub use pipeline::own_managers::ROLLBACK_MANAGER;
 pub use pipeline::{REQUESTS_MAX, failed_request, transact, transact_with_answers};
 pub use pipeline::{
     in_line::{DeferredWork, LineOutcome, transact_in_line},
@@ -48,6 +48,7 @@ pub use pipeline::{
 pub use webhook_calls::{
     AdmissionCall, AdmissionResponse, AdmissionResult, PendingCalls, TransactError, WebhookAnswers,
 };
+pub use write_txn::CLI_MANAGER;
 
 /// What a decision may depend on besides the view and the requests: the time and unpredictable random numbers.
 pub struct TxnEnv<'a> {

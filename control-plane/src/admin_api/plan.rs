@@ -17,7 +17,10 @@ use copepod_api::{
     resource::{ENDPOINT_SLICES, EVENTS, PERSISTENT_VOLUMES, PODS},
 };
 use copepod_apiserver::ClientTxn;
-use copepod_controllers::ALL;
+use copepod_controllers::{
+    ALL,
+    services::{certificates, ingress},
+};
 use copepod_forecast::{Forecast, forecast};
 use copepod_history::changed_fields;
 use copepod_store::{ClusterStore, View};
@@ -116,6 +119,14 @@ pub async fn why(State(context): AdminApiState, Query(query): Query<ExplainQuery
         Ok(reasons) => answer(200, &json!({ "reasons": reasons })),
         Err(error) => refusal(&Status::internal(error)),
     }
+}
+
+/// What `why` answers of an Ingress to those who may read it. Only controllers whose reasons concern nobody else are asked.
+pub fn ingress_reasons(view: &View, key: &Key) -> Value {
+    let reasons = [ingress::WARNINGS, certificates::watch::CONTROLLER]
+        .map(|controller| (controller.name, (controller.reconcile)(view, key, Timestamp::now()).reasons));
+    let reasons: BTreeMap<_, _> = reasons.into_iter().filter(|(_, reasons)| !reasons.is_empty()).collect();
+    json!({ "reasons": reasons })
 }
 
 /// The reasons that controllers and scheduler give for the state of an object, by their names.

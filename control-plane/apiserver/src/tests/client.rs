@@ -70,6 +70,7 @@ impl TestApiServer {
         let config = ApiServerConfig {
             forwarder: Some(forwarder),
             deleted_volumes: None,
+            ingress_reasons: Some(|_, key| serde_json::json!({"reasons": {"test": [key.name()]}})),
             upgrades: None,
             history: Some(crate::HistorySource {
                 changes: memory.history.clone(),

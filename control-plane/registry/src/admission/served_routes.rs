@@ -19,7 +19,7 @@ use serde_json::Value;
 use super::{AdmissionPlugin, NONE, ObjectWrite};
 use crate::{
     json::{self, at, find_text, map_at},
-    write_txn::WriteTxn,
+    write_txn::{CLI_MANAGER, WriteTxn},
 };
 
 pub const PLUGIN: AdmissionPlugin = AdmissionPlugin { mutate, validate, ..NONE };
@@ -83,7 +83,9 @@ fn validate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &Value) -> 
     if write.is_of(&INGRESSES) && write.request.target.subresource.is_empty() {
         let key = Key::new(INGRESSES, write.namespace(), find_text(object, "metadata.name").unwrap_or("-"));
         let ingress = Object::store(key, &EncodedObject::encode(object), Revision::default());
-        let warnings = ingress.map(|it| write_warnings(&txn.view, &it, write.request.options.dry_run));
+        let options = &write.request.options;
+        let warnings =
+            ingress.map(|it| write_warnings(&txn.view, &it, options.dry_run, options.field_manager == CLI_MANAGER));
         warnings.into_iter().flatten().for_each(|warning| txn.warn(warning));
     }
     if write.is_of(&GATEWAYS) || write.is_of(&LISTENER_SETS) || asks_for_the_same(write, object) {

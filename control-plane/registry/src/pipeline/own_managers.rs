@@ -7,8 +7,7 @@ use copepod_api::{
 };
 use serde_json::{Value, json};
 
-/// `copepod apply`. The other commands have this name too, from their user agent.
-pub const CLI_MANAGER: &str = "copepod";
+use crate::write_txn::CLI_MANAGER;
 
 /// Restores an earlier pod template. Its fields count as applied, so the next manifest replaces the template as a
 /// whole. Otherwise the two would mix, as in a probe with two handlers.

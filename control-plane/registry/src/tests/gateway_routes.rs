@@ -56,7 +56,7 @@ fn limits_hold_for_what_nodes_serve_and_for_what_is_newly_asked() {
 
 #[test]
 fn a_write_warns_of_what_the_gateway_would_not_follow() {
-    let warnings = |class: &str, is_dry_run: bool| {
+    let warnings = |class: &str, is_dry_run: bool, manager: &str| {
         let mut object = ingress(class, ["a.test".to_owned()].into_iter());
         object["metadata"]["annotations"]["nginx.ingress.kubernetes.io/limit-rate"] = json!("1");
         let mut cluster = cluster();
@@ -64,13 +64,16 @@ fn a_write_warns_of_what_the_gateway_would_not_follow() {
         cluster.create("ingressclasses", running).unwrap();
         let mut create = request("ingresses", RequestAction::Create { object });
         create.options.dry_run = is_dry_run;
+        create.options.field_manager = manager.to_owned();
         cluster.one(create).unwrap().warnings
     };
     let ignored = "ingress/default/web: the gateway ignores nginx.ingress.kubernetes.io/limit-rate";
-    assert_eq!(warnings("own", false), [ignored]);
-    assert!(warnings("nginx", false).is_empty());
-    for class in ["nginx", "traefik"] {
-        let told = warnings(class, true);
+    assert_eq!(warnings("own", false, "helm"), [ignored]);
+    assert!(warnings("nginx", false, "copepod").is_empty() && warnings("traefik", false, "helm").is_empty());
+    for (class, is_dry_run, manager) in
+        [("nginx", true, "helm"), ("traefik", true, "helm"), ("traefik", false, "copepod")]
+    {
+        let told = warnings(class, is_dry_run, manager);
         assert!(told[0] == ignored && told[1].ends_with(&format!("adopt.copepod.io/{class}=true")), "{told:?}");
     }
 }
