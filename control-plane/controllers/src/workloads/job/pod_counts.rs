@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
     PodPhase, Timestamp, TypedObject,
+    compose::SERVICE_LABEL,
     k8s_openapi::api::{
         batch::v1::{Job, JobSpec},
         core::v1::Pod,
@@ -68,6 +69,10 @@ impl<'a> JobPodCounts<'a> {
             let has_failed = phase == PodPhase::Failed || (is_terminating && phase != PodPhase::Succeeded && !waits);
             let is_new = pod.meta().finalizers().iter().any(|finalizer| finalizer == TRACKING);
             match phase {
+                // A program that exits with 0 because it is told to stop has not done the work of its Compose service.
+                PodPhase::Succeeded if is_terminating && is_new && pod.meta().labels.contains_key(SERVICE_LABEL) => {
+                    tally.newly_finished.push(pod);
+                }
                 PodPhase::Succeeded => {
                     ends.push((ended_at(pod), true));
                     if is_new {

@@ -284,3 +284,19 @@ fn pods_leave_with_their_namespace() {
     world.close("default");
     assert_eq!(look(&mut world), "patch pod j-bmwlc {metadata:{finalizers:[]}}");
 }
+
+#[test]
+fn a_compose_service_that_is_stopped_has_not_completed() {
+    for (label, is_complete) in [(copepod_api::compose::SERVICE_LABEL, false), ("other", true)] {
+        let mut world = world(json!({"parallelism": 1, "completions": 1}));
+        look(&mut world);
+        end(&mut world, "Succeeded", 0);
+        let key = world.view.objects(&PODS, None).next().unwrap().key.to_string();
+        world.edit(&key, |pod| {
+            pod["metadata"]["labels"][label] = json!("cache");
+            pod["metadata"]["deletionTimestamp"] = json!("2001-09-09T01:46:40Z");
+        });
+        look(&mut world);
+        assert_eq!(status(&world).contains(r#""succeeded":1"#), is_complete, "{label}");
+    }
+}
