@@ -86,10 +86,14 @@ fn timeout_seconds(text: &str) -> Result<u32, String> {
 }
 
 pub async fn run(args: UpgradeArgs, global: &Global) -> CliResult {
-    let files = release_files::read_all(&args.files, &args.sha256).await?;
     let client = connect(global).await?.keeping_connections();
     match args.verb {
-        None => roll_out(&client, &files, &args.rollout, args.hold).await,
+        None => {
+            // A user without the permission is refused before a long download.
+            with_retries(async || status::get(&client).await).await?;
+            let files = release_files::read_all(&args.files, &args.sha256).await?;
+            roll_out(&client, &files, &args.rollout, args.hold).await
+        }
         Some(UpgradeVerb::Rollback(rollout)) => roll_out(&client, &[], &rollout, false).await,
         Some(UpgradeVerb::Status) => status::show(&client).await,
         Some(UpgradeVerb::Finalize) => with_retries(async || command(&client, &UpgradeCommand::Finalize).await).await,

@@ -217,6 +217,14 @@ fn describe(
     let count = |n: usize, what: &str| format!("{n} {what}{}", if n == 1 { "" } else { "s" });
     let (servers, nodes) = (count(n_servers, "server"), count(plan.len() - n_servers, "node"));
     let mut lines = vec![format!("{}: {servers} and {nodes} to restart", rollout.title())];
+    if let Some((first, former)) = plan.first().filter(|_| rollout.is_rollback) {
+        lines.push(format!(
+            "{} goes first, back to {} with the SHA-256 {}",
+            first.id,
+            former.build.name(),
+            former.sha256
+        ));
+    }
     lines.extend(rollout.left_out(machines).map(|left_out| format!("to be skipped: {left_out}")));
     match machines.iter().filter(|machine| machine.is_server()).count() {
         1 | 2 if n_servers > 0 => {

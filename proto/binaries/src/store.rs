@@ -3,12 +3,12 @@
 use std::{
     ffi::OsString,
     fs::{self, File},
-    io::{self, Write},
-    os::unix::fs::OpenOptionsExt,
+    io,
+    os::unix::fs::{FileExt, OpenOptionsExt},
     path::{Path, PathBuf},
     process::{Command, Stdio},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
+    sync::{Arc, Mutex, MutexGuard},
+    time::{Duration, SystemTime},
 };
 
 use copepod_api::{Status, StatusResult, Timestamp};
@@ -38,6 +38,9 @@ const HEALTH_INTERVAL: Duration = Duration::from_millis(200);
 /// Time for the answer to leave before the daemon stops.
 const ANSWER_TIME: Duration = Duration::from_millis(200);
 
+/// A binary that was sent more recently may belong to another command that is still uploading or checking.
+const UNUSED_MIN: Duration = Duration::from_secs(3600);
+
 /// Disk space that binaries never take, because the Raft log and the journal need it.
 const RESERVED_BYTES: u64 = 256 << 20;
 
@@ -62,6 +65,8 @@ pub struct BinaryStore {
     /// The daemon's arguments, without the program's name.
     arguments: Vec<OsString>,
     state: Mutex<StoreState>,
+    /// Held while a chunk is written.
+    storing: Mutex<()>,
     restart: CancellationToken,
 }
 
@@ -106,7 +111,14 @@ impl BinaryStore {
         let running = selection.trial.as_ref().map(|trial| trial.binary.clone()).or_else(|| selection.current.clone());
         let running = running.filter(|running| own.as_ref() == Some(&running.sha256));
         let state = Mutex::new(StoreState { selection, running });
-        Arc::new(BinaryStore { directory, policy, arguments, state, restart: CancellationToken::new() })
+        Arc::new(BinaryStore {
+            directory,
+            policy,
+            arguments,
+            state,
+            storing: Mutex::default(),
+            restart: CancellationToken::new(),
+        })
     }
 
     /// Carries out an encoded `MachineOrder`. A refusal has a code below 500; sending the order again will not help.
@@ -186,7 +198,7 @@ impl BinaryStore {
     }
 
     fn lock(&self) -> MutexGuard<'_, StoreState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        copepod_base::lock(&self.state)
     }
 
     fn select(&self, state: &mut StoreState, selection: BinarySelection) -> io::Result<()> {
@@ -246,28 +258,34 @@ impl BinaryStore {
             return Err(refusal("invalid checksum, offset or size; a binary may have at most 1 GiB"));
         }
         let path = self.path(&chunk.sha256);
-        let part = path.with_extension("part");
+        let (part, directory) = (path.with_extension("part"), self.directory.0.join(&chunk.sha256));
+        let _alone = copepod_base::lock(&self.storing);
+        let _ = File::open(&directory).and_then(|directory| directory.set_modified(SystemTime::now()));
         if path.is_file() {
             return Ok(());
         }
         if chunk.offset == 0 {
-            self.prune(&chunk.keep);
+            self.prune(&chunk.keep, UNUSED_MIN);
+            if chunk.size > self.report()?.room_bytes {
+                self.prune(&chunk.keep, Duration::ZERO);
+            }
             if let Some(missing) = chunk.size.checked_sub(self.report()?.room_bytes).filter(|missing| *missing > 0) {
                 let missing = missing.div_ceil(1 << 20);
                 return Err(refusal(format!("{} needs {missing} MiB more disk space", self.directory.0.display())));
             }
-            create_directories(&self.directory.0.join(&chunk.sha256), 0o700).map_err(self.failed())?;
-            let _ = fs::remove_file(&part);
+            create_directories(&directory, 0o700).map_err(self.failed())?;
         }
-        if fs::metadata(&part).map_or(0, |part| part.len()) != chunk.offset {
+        // Two commands may send the same binary at once, so a chunk may come again.
+        if fs::metadata(&part).map_or(0, |part| part.len()) < chunk.offset {
             return Err(Status::unavailable("the transfer of the binary was interrupted"));
         }
         let write = || {
-            let mut file = File::options().append(true).create(true).mode(0o700).open(&part)?;
-            file.write_all(bytes)?;
+            let file = File::options().write(true).create(true).truncate(false).mode(0o700).open(&part)?;
+            file.write_all_at(bytes, chunk.offset)?;
             if end < chunk.size {
                 return Ok(());
             }
+            file.set_len(chunk.size)?;
             file.sync_all()?;
             if sha256(File::open(&part)?)? != chunk.sha256 {
                 return Err(io::Error::other("the binary does not match its checksum"));
@@ -277,13 +295,17 @@ impl BinaryStore {
         write().inspect_err(|_| drop(fs::remove_file(&part))).map_err(self.failed())
     }
 
-    /// Running processes keep a deleted binary.
-    fn prune(&self, keep: &[String]) {
+    /// Deletes what is not selected and has not been sent for `unused_min`. Running processes keep a deleted binary.
+    fn prune(&self, keep: &[String], unused_min: Duration) {
         let selection = self.lock().selection.clone();
         let used = [selection.current, selection.previous, selection.trial.map(|trial| trial.binary)];
         let is_used = |name: &String| keep.contains(name) || used.iter().flatten().any(|used| used.sha256 == *name);
         for name in self.names().filter(|name| !is_used(name)) {
-            let _ = fs::remove_dir_all(self.directory.0.join(name));
+            let directory = self.directory.0.join(name);
+            let sent = fs::metadata(&directory).and_then(|directory| directory.modified());
+            if sent.is_ok_and(|sent| sent.elapsed().unwrap_or_default() >= unused_min) {
+                let _ = fs::remove_dir_all(&directory);
+            }
         }
     }
 
@@ -304,7 +326,10 @@ impl BinaryStore {
             return Ok(());
         }
         let said = String::from_utf8_lossy(&output.stderr[..output.stderr.len().min(2048)]);
-        Err(refusal(format!("{name} does not start with this machine's settings ({}): {}", output.status, said.trim())))
+        Err(refusal(match said.trim() {
+            "" => format!("{name} does not start: it ends without a message ({})", output.status),
+            said => format!("{name} does not start on this machine ({}): {said}", output.status),
+        }))
     }
 
     /// Everything that must hold before the binary is run even once.

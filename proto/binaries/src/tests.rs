@@ -90,9 +90,25 @@ async fn a_binary_is_stored_only_whole_and_with_its_checksum() {
     {
         assert!(order(&store, chunk(&bad, 0), &bytes).await.unwrap_err().starts_with("invalid"));
     }
-    assert_eq!(order(&store, chunk(&binary, 0), &bytes).await.unwrap().stored, [binary.sha256]);
+    assert_eq!(order(&store, chunk(&binary, 0), &bytes).await.unwrap().stored, [binary.sha256.as_str()]);
     let (other, bytes) = program("amd64", "return 1;");
+    let first = fs::File::open(store.path(&binary.sha256).parent().unwrap()).unwrap();
+    first.set_modified(std::time::SystemTime::UNIX_EPOCH).unwrap();
     assert_eq!(order(&store, chunk(&other, 0), &bytes).await.unwrap().stored, [other.sha256], "the first is pruned");
+}
+
+#[tokio::test]
+async fn uploads_that_overlap_all_arrive() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(directory.path(), true, &[]);
+    let (one, other) = (program("amd64", "return 0;"), program("amd64", "return 1;"));
+    for (binary, bytes) in [&one, &other, &one] {
+        order(&store, chunk(binary, 0), &bytes[..100]).await.unwrap();
+        order(&store, chunk(binary, 100), &bytes[100..200]).await.unwrap();
+    }
+    for (binary, bytes) in [&one, &other, &one] {
+        assert!(order(&store, chunk(binary, 200), &bytes[200..]).await.unwrap().stored.contains(&binary.sha256));
+    }
 }
 
 #[tokio::test]
