@@ -133,8 +133,6 @@ fn revert_at(states: [Option<&Value>; 3], place: &FieldPlace, conflicts: &mut Ve
             };
             Some((0..current.len()).filter_map(item).collect())
         }
-        // An apply after a rollback removes the pins, and their controller writes new ones. It follows the undo as well.
-        [_, None, current] if place.path.ends_with(copepod_api::config_copies::PINS) => current.cloned(),
         [_, _, current] => {
             conflicts.push(place.path.clone());
             current.cloned()
@@ -144,7 +142,6 @@ fn revert_at(states: [Option<&Value>; 3], place: &FieldPlace, conflicts: &mut Ve
 
 #[cfg(test)]
 mod tests {
-    use copepod_api::config_copies::PINS;
     use serde_json::json;
 
     use super::*;
@@ -158,7 +155,6 @@ mod tests {
             (json!({}), json!({"l": {"a": 1}}), json!({"l": {"a": 1, "b": 2}}), json!({"l": {"b": 2}}), ""),
             (json!({"l": {"a": 1}}), json!({}), json!({"l": {"b": 2}}), json!({"l": {"a": 1, "b": 2}}), ""),
             (json!({"l": {"a": 1}}), json!({"l": {"a": 2}}), json!({}), json!({}), "l"),
-            (json!({"m": {PINS: "a"}}), json!({}), json!({"m": {PINS: "b"}}), json!({"m": {PINS: "b"}}), ""),
             // Places in a list without names mean nothing.
             (json!({"a": [1, 2]}), json!({"a": [3, 2]}), json!({"a": [3, 4]}), json!({"a": [3, 4]}), "a"),
         ];
