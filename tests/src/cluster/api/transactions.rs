@@ -28,7 +28,7 @@ fn a_directory_is_pruned_and_that_is_undone_under_another_leader() {
     fs::remove_file(directory.join("b.yaml")).unwrap();
     assert_eq!(
         cluster.ok(&["plan", "-f", &path, "--prune"]),
-        "configmap/a would be changed\n  - data.name: \"one\"\n  + data.name: \"two\"\nconfigmap/b would be deleted\n"
+        "configmap/a would be changed\n  - data.key: \"one\"\n  + data.key: \"two\"\nconfigmap/b would be deleted\n"
     );
     assert_eq!(cluster.ok(&["apply", "-f", &path, "--prune"]), "configmap/a configured\nconfigmap/b deleted\n");
 
