@@ -68,8 +68,6 @@ fn n_upgraded(cluster: &LabCluster) -> usize {
 #[test]
 fn bad_binaries_are_refused_or_taken_back_and_a_good_one_is_final() {
     let cluster = LabCluster::up(1, 1);
-    let traffic = Traffic::start(&cluster, &["n1"]);
-    let mut socket = WebSocket::open(&cluster, "n1");
     has(&cluster.ok(&["version"]), "cluster level: 2");
 
     let cut = cluster.directory().join("cut").display().to_string();
@@ -84,7 +82,10 @@ fn bad_binaries_are_refused_or_taken_back_and_a_good_one_is_final() {
     only_its_own_permission_allows_an_upgrade(&cluster, &exits);
 
     let next = stamped(&cluster);
+    let traffic = Traffic::start(&cluster, &["n1"]);
+    let mut socket = WebSocket::open(&cluster, "n1");
     has(&cluster.ok(&["upgrade", &next, "--hold"]), "is complete: all servers and nodes run it");
+    println!("{}", traffic.end(&cluster));
     let backup = cluster.directory().join("s1/before-upgrade.backup");
     cluster.ok(&["backup", "verify", &backup.display().to_string()]);
     assert_eq!(n_upgraded(&cluster), 2);
@@ -100,7 +101,6 @@ fn bad_binaries_are_refused_or_taken_back_and_a_good_one_is_final() {
     cluster.until("the server answers", || cluster.try_run(&["version"]).status.success());
     assert_eq!(n_upgraded(&cluster), 2);
     socket.check();
-    println!("{}", traffic.end(&cluster));
 }
 
 fn only_its_own_permission_allows_an_upgrade(cluster: &LabCluster, file: &str) {

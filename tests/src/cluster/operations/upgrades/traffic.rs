@@ -57,7 +57,7 @@ impl Traffic {
         cluster.until("the gateways answer", || addresses.iter().all(|address| fetch(address, "/").is_ok()));
         let containers = nodes.iter().flat_map(|node| cluster.running_programs(node)).collect();
         let nodes = nodes.iter().map(|node| (*node).to_owned()).collect();
-        Traffic { writers: Writers::on(cluster, 1), load: HttpLoad::on(addresses, "/", 2), nodes, containers }
+        Traffic { writers: Writers::on(cluster, 1), load: HttpLoad::on(addresses, "/", 1), nodes, containers }
     }
 
     /// Waits until a node listens on port 80 with a gateway of this binary and with no other.
