@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::{
     Pod, Project, claims, files,
-    mounts::{self, Mount},
+    mounts::{self, ServiceMount},
 };
 use crate::{Checked, ProjectFile, tree::YamlNode};
 
@@ -40,7 +40,7 @@ pub(super) fn all<'a>(project: &Project<'a>) -> Vec<ProjectBind<'a>> {
 }
 
 /// `None` for a path of the node.
-fn of_project<'a>(project: &Project, mount: &Mount<'a>) -> Checked<Option<ProjectBind<'a>>> {
+fn of_project<'a>(project: &Project, mount: &ServiceMount<'a>) -> Checked<Option<ProjectBind<'a>>> {
     let (path, top) = (mount.at.resolve(mount.source, project.host)?, &mount.at.file.directory);
     // `${PWD}/data` is in the project, too.
     if mount.source.starts_with('/') && !(path.starts_with(top) && top.parent().is_some()) {
@@ -109,7 +109,7 @@ fn enclosing<'a>(project: &Project<'a>, inner: &ProjectBind) -> Option<ProjectBi
     outer.min_by_key(|outer| (!claims::exists(project, &outer.name), outer.path.components().count()))
 }
 
-pub(super) fn add(project: &mut Project, pod: &mut Pod, mut mount: Mount) -> Checked {
+pub(super) fn add(project: &mut Project, pod: &mut Pod, mut mount: ServiceMount) -> Checked {
     let (at, written) = (mount.at, mount.source);
     let Some(bind) = of_project(project, &mount)? else {
         if mount.extension.is_some() {

@@ -12,7 +12,7 @@ use crate::{Checked, tree::YamlNode};
 const NEUTRAL_OPTIONS: &[&str] = &["rw", "z", "Z", "cached", "delegated", "consistent", "private", "rprivate"];
 
 /// An item of `volumes`, in either syntax.
-pub(super) struct Mount<'a> {
+pub(super) struct ServiceMount<'a> {
     pub at: &'a YamlNode,
     pub kind: &'a str,
     pub source: &'a str,
@@ -50,7 +50,7 @@ pub(super) fn add<'a>(project: &mut Project<'a>, pod: &mut Pod, service: &'a Yam
     Ok(())
 }
 
-fn parse(at: &YamlNode) -> Checked<Mount<'_>> {
+fn parse(at: &YamlNode) -> Checked<ServiceMount<'_>> {
     if at.is_map() {
         let kind =
             at.choice("type", &["volume", "bind", "tmpfs", "image"])?.ok_or_else(|| at.message("type is missing"))?;
@@ -62,7 +62,8 @@ fn parse(at: &YamlNode) -> Checked<Mount<'_>> {
         if extension.is_some() && kind != "bind" {
             return Err(at.message("x-copepod is for binds; for a named volume, set it in the top-level `volumes`"));
         }
-        let mut mount = Mount { at, kind, source, extension, fields, is_populated: !at.flag("volume.nocopy", false)? };
+        let mut mount =
+            ServiceMount { at, kind, source, extension, fields, is_populated: !at.flag("volume.nocopy", false)? };
         mount.option(if at.flag("read_only", false)? { "ro" } else { "rw" })?;
         for key in ["bind.propagation", "bind.selinux", "consistency"] {
             mount.option(at.text_at(key)?.unwrap_or("rw"))?;
@@ -79,12 +80,12 @@ fn parse(at: &YamlNode) -> Checked<Mount<'_>> {
         _ => return Err(at.expected("SOURCE:TARGET or SOURCE:TARGET:OPTIONS")),
     };
     let kind = if source.starts_with(['.', '/', '~']) { "bind" } else { "volume" };
-    let mut mount = Mount { at, kind, source, extension: None, fields: target(at, path)?, is_populated: true };
+    let mut mount = ServiceMount { at, kind, source, extension: None, fields: target(at, path)?, is_populated: true };
     options.split(',').try_for_each(|option| mount.option(option))?;
     Ok(mount)
 }
 
-impl Mount<'_> {
+impl ServiceMount<'_> {
     fn option(&mut self, option: &str) -> Checked {
         match option {
             "ro" => self.fields["readOnly"] = json!(true),
@@ -114,7 +115,7 @@ fn target(at: &YamlNode, path: &str) -> Checked<Value> {
 }
 
 /// `owner` is the service that lists the mount.
-fn add_volume(project: &mut Project, pod: &mut Pod, owner: &YamlNode, mount: Mount) -> Checked {
+fn add_volume(project: &mut Project, pod: &mut Pod, owner: &YamlNode, mount: ServiceMount) -> Checked {
     let at = mount.at;
     let source = match mount.kind {
         "bind" => return binds::add(project, pod, mount),
@@ -132,7 +133,7 @@ fn add_volume(project: &mut Project, pod: &mut Pod, owner: &YamlNode, mount: Mou
 }
 
 /// Compose hands a volume without a name from a container to its successor, and gives each replica its own.
-fn anonymous(project: &mut Project, owner: &YamlNode, mount: &Mount) -> Checked<Value> {
+fn anonymous(project: &mut Project, owner: &YamlNode, mount: &ServiceMount) -> Checked<Value> {
     if super::workload::replicas(owner)?.is_some_and(|n| n > 1) || owner.text_at("deploy.mode")? == Some("global") {
         project.warn(mount.at, "with several replicas, an anonymous volume is deleted with its pod");
         return Ok(json!({"emptyDir": {}}));
@@ -193,7 +194,7 @@ fn driver_options(volume: &YamlNode) -> Option<&YamlNode> {
 }
 
 /// As `parse`. A named volume that binds a relative path is that bind.
-pub(super) fn resolve<'a>(project: &Project<'a>, at: &'a YamlNode) -> Checked<Mount<'a>> {
+pub(super) fn resolve<'a>(project: &Project<'a>, at: &'a YamlNode) -> Checked<ServiceMount<'a>> {
     let mount = parse(at)?;
     let volume = project.definition("volumes", mount.source, at).ok().filter(|_| mount.kind == "volume");
     let Some((volume, driver)) = volume.and_then(|it| Some((it, driver_options(it)?))) else { return Ok(mount) };
@@ -201,7 +202,7 @@ pub(super) fn resolve<'a>(project: &Project<'a>, at: &'a YamlNode) -> Checked<Mo
     match driver.text_at("device")?.filter(|device| is_bind && !device.starts_with('/')) {
         Some(source) => {
             ["driver", "name", "driver_opts"].iter().filter_map(|key| volume.peek(key)).for_each(YamlNode::dismiss);
-            Ok(Mount { kind: "bind", source, extension: volume.get("x-copepod"), ..mount })
+            Ok(ServiceMount { kind: "bind", source, extension: volume.get("x-copepod"), ..mount })
         }
         None => Ok(mount),
     }
