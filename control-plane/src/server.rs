@@ -68,12 +68,7 @@ pub async fn run_and_notify(
     let mut identity = server_identity::load_or_create_identity(&config, &keys).await?;
     let network = keys.network()?;
     check_network(&network, &config.network)?;
-    let (certificate, key) = keys.authority()?.ok_or_else(|| {
-        ServerError::keys(
-            config.data_dir.join("keys/authority.crt"),
-            "is missing, although this server has stored state",
-        )
-    })?;
+    let (certificate, key) = keys.authority()?.ok_or_else(|| missing_authority(&config))?;
     let authority = Arc::new(CertificateAuthority::from_pem(&certificate, &key).map_err(identity_error)?);
     // Issued at each start and in memory only: a server holds the authority's key anyway, so its own certificate needs
     // no life beyond the process.
@@ -147,6 +142,10 @@ pub async fn run_and_notify(
     }
     replica.shutdown().await;
     ended
+}
+
+fn missing_authority(config: &ServerConfig) -> ServerError {
+    ServerError::keys(config.data_dir.join("keys/authority.crt"), "is missing, although this server has stored state")
 }
 
 /// Returns when the server is to close its port. By then it has handed over leadership, so writes do not pause.

@@ -7,6 +7,7 @@ mod generator;
 mod kinds;
 mod neighbour;
 mod pods;
+mod routes;
 mod tenant;
 
 use std::{collections::BTreeSet, fs, time::Duration};

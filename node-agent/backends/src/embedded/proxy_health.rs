@@ -165,7 +165,7 @@ async fn answer(mut stream: TcpStream, port: u16, state: &Mutex<State>) -> io::R
     let mut words = head.split(' ');
     let (method, path) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
     let path = path.split('?').next().unwrap_or_default();
-    let (status, body, more) = lock(&state).answer(path, port);
+    let (status, body, more) = lock(state).answer(path, port);
     let reason = match status {
         200 => "OK",
         404 => "Not Found",

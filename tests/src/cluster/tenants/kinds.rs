@@ -8,6 +8,7 @@ use super::{
     generator::Generator,
     neighbour,
     pods::{self, metadata, selector},
+    routes,
 };
 
 pub struct TenantKind {
@@ -70,6 +71,12 @@ pub const KINDS: &[TenantKind] = &[
     kind(("policy/v1", "PodDisruptionBudget", "poddisruptionbudgets"), 253, disruption_budget, Everything),
     kind(("networking.k8s.io/v1", "Ingress", "ingresses"), 253, ingress, Everything),
     kind(("networking.k8s.io/v1", "NetworkPolicy", "networkpolicies"), 253, network_policy, Everything),
+    kind((routes::API_VERSION, "HTTPRoute", "httproutes"), 253, routes::http_route, Everything),
+    kind((routes::API_VERSION, "GRPCRoute", "grpcroutes"), 253, routes::grpc_route, Everything),
+    kind((routes::API_VERSION, "TLSRoute", "tlsroutes"), 253, routes::tls_route, Everything),
+    kind((routes::API_VERSION, "TCPRoute", "tcproutes"), 253, routes::port_route, Everything),
+    kind((routes::API_VERSION, "UDPRoute", "udproutes"), 253, routes::port_route, Everything),
+    kind((routes::API_VERSION, "BackendTLSPolicy", "backendtlspolicies"), 253, routes::backend_tls_policy, Everything),
     kind(("coordination.k8s.io/v1", "Lease", "leases"), 253, lease, Everything),
     kind(("resource.k8s.io/v1", "ResourceClaim", "resourceclaims"), 253, resource_claim, Metadata),
     kind(("resource.k8s.io/v1", "ResourceClaimTemplate", "resourceclaimtemplates"), 253, claim_template, Metadata),

@@ -49,6 +49,7 @@ impl Tenant {
         let config = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data});
         let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": data});
         cluster.apply(&format!("{}---\n{config}\n---\n{secret}", web.replace("app: hello", "app: web")));
+        cluster.apply(&super::routes::gateway(NAMESPACE).to_string());
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         let client = runtime.block_on(async {
             let kubeconfig = Kubeconfig::read_from(cluster.ok(&["kubeconfig"]).trim()).expect("a kubeconfig");
