@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use copepod_api::{Key, Resource, Revision, Status, StatusResult, group_version, resource};
+use copepod_api::{Key, Resource, Revision, Status, StatusResult, config_copies::PINS, group_version, resource};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -104,6 +104,17 @@ pub fn undo(
     Err(Status::new(409, "Conflict", why))
 }
 
+/// An apply after a rollback drops a template's pins of its configuration, and their controller then writes new ones. That
+/// is no later change, and the controller also pins the template that the undo brings back.
+fn leave_pins(before: &mut Value, after: &Value) {
+    let after = &after["spec"]["template"]["metadata"]["annotations"];
+    let Some(Value::Object(metadata)) = before.pointer_mut("/spec/template/metadata") else { return };
+    let Some(Value::Object(annotations)) = metadata.get_mut("annotations") else { return };
+    if after[PINS].is_null() && annotations.remove(PINS).is_some() && annotations.is_empty() && after.is_null() {
+        metadata.remove("annotations");
+    }
+}
+
 /// The step for one object, nothing if it is as it was, or the conflict.
 fn step(change: &PastChange, current: Option<Value>, since: &Since) -> StatusResult<Result<Option<UndoStep>, String>> {
     let by = since.last.get(&change.key);
@@ -136,7 +147,8 @@ fn step(change: &PastChange, current: Option<Value>, since: &Since) -> StatusRes
         },
         (Some(before), Some(current)) if !is_ending(&current) => {
             let after = after.unwrap_or_default();
-            let [desired_before, desired_after] = [&before, &after].map(|state| desired_state(state.clone()));
+            let [mut desired_before, desired_after] = [&before, &after].map(|state| desired_state(state.clone()));
+            leave_pins(&mut desired_before, &desired_after);
             let (reverted, conflicts) = revert(Some(&desired_before), Some(&desired_after), Some(&current));
             match (conflicts.as_slice(), reverted) {
                 ([], Some(reverted)) if reverted != current => {
