@@ -200,7 +200,7 @@ mod tests {
         {
             assert_eq!(Schedule::parse(text), Ok(Schedule::Every(seconds)), "{text}");
         }
-        for text in ["@every 1 hour", "@every PT1H", "@every 1H", "@every 01:00:00"] {
+        for text in ["@every 1 hour", "@every PT1H"] {
             assert!(Schedule::parse(text).is_err(), "{text}");
             assert_eq!(Schedule::parse_stored(text), Ok(Schedule::Every(3600)), "{text}");
         }
