@@ -193,7 +193,7 @@ mod tests {
             let spec = &question["spec"];
             let (wish, is_token) = (&spec["resourceAttributes"], reviews.url_path.ends_with("/v1/tokenreviews"));
             let asked = if is_token { &spec["token"] } else { &wish["subresource"] }.as_str().unwrap().to_owned();
-            lock(&self.0.0).unwrap().push(asked.clone());
+            lock(&self.0).push(asked.clone());
             let ann = json!({"username": "ann", "groups": ["people"], "extra": {"of": ["here"]}});
             Ok(match (is_token, &*asked) {
                 (_, "down") => return Err("nobody answers".to_owned()),
@@ -219,17 +219,17 @@ mod tests {
             assert_eq!(comes(&callers, &town, "Bearer good").await, Ok("ann".to_owned()));
             assert_eq!(comes(&callers, &town, "bearer bad").await, Err(401));
         }
-        assert_eq!(*lock(&town.0.0).unwrap(), ["good", "bad"]);
+        assert_eq!(*lock(&town.0), ["good", "bad"]);
         tokio::time::advance(KNOWN).await;
         assert_eq!(comes(&callers, &town, "Bearer good").await, Ok("ann".to_owned()));
-        assert_eq!(lock(&town.0.0).unwrap().len(), 3);
+        assert_eq!(lock(&town.0).len(), 3);
         for header in ["Basic good", "Bearer", "Bearer  ", &format!("Bearer {}", "x".repeat(TOKEN_BYTES_MAX + 1))] {
             assert_eq!(comes(&callers, &town, header).await, Err(401), "{header}");
         }
-        assert_eq!(lock(&town.0.0).unwrap().len(), 3, "none of these is a token");
+        assert_eq!(lock(&town.0).len(), 3, "none of these is a token");
         assert_eq!(comes(&callers, &town, "Bearer down").await, Err(503));
         assert_eq!(comes(&callers, &town, "Bearer down").await, Err(503));
-        assert_eq!(lock(&town.0.0).unwrap().len(), 5, "that nobody answers is no answer");
+        assert_eq!(lock(&town.0).len(), 5, "that nobody answers is no answer");
     }
 
     #[tokio::test(start_paused = true)]
@@ -243,11 +243,11 @@ mod tests {
         may(&["proxy", "metrics"]).await.unwrap();
         let refusal = may(&["pods", "proxy"]).await.unwrap_err();
         assert_eq!(refusal, "Forbidden (user=ann, verb=get, resource=nodes, subresource(s)=[pods proxy])");
-        assert_eq!(*lock(&town.0.0).unwrap(), ["good", "proxy", "metrics", "pods"], "what was refused is known, too");
+        assert_eq!(*lock(&town.0), ["good", "proxy", "metrics", "pods"], "what was refused is known, too");
         tokio::time::advance(REFUSED).await;
         may(&["pods"]).await.unwrap_err();
         may(&["metrics"]).await.unwrap();
-        assert_eq!(lock(&town.0.0).unwrap().len(), 5, "what is allowed is believed for longer");
+        assert_eq!(lock(&town.0).len(), 5, "what is allowed is believed for longer");
     }
 
     #[test]

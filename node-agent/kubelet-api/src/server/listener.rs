@@ -296,6 +296,6 @@ mod tests {
         here.extend(guests.enter(one));
         assert_eq!(here.len(), FROM_ONE_MAX);
         drop(here);
-        assert!(counts(&guests.by_address).is_empty());
+        assert!(lock(&guests.by_address).is_empty());
     }
 }
