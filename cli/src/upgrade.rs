@@ -37,7 +37,7 @@ const TIMEOUT_SECONDS_MIN: u32 = 10;
 #[command(after_help = "Examples:
   copepod upgrade copepod_0.3.0_amd64.tar.gz --dry-run
   copepod upgrade copepod_0.3.0_amd64.tar.gz copepod_0.3.0_arm64.tar.gz
-  copepod upgrade /usr/bin/copepod --hold")]
+  copepod upgrade --hold /usr/bin/copepod")]
 pub struct UpgradeArgs {
     #[command(subcommand)]
     verb: Option<UpgradeVerb>,
