@@ -51,7 +51,9 @@ pub fn describe(headers: &mut HeaderMap) {
     headers.remove(header::ACCEPT_RANGES);
     let strong = headers.get(header::ETAG).filter(|tag| !tag.as_bytes().starts_with(b"W/"));
     let weak = strong.and_then(|tag| HeaderValue::from_bytes(&[b"W/", tag.as_bytes()].concat()).ok());
-    headers.extend(weak.map(|tag| (header::ETAG, tag)));
+    if let Some(tag) = weak {
+        headers.insert(header::ETAG, tag);
+    }
 }
 
 pub struct GzipStream {
