@@ -163,6 +163,10 @@ pub fn container<'a>(status: &'a PodStatus, name: &str) -> Option<&'a ContainerS
     lists.into_iter().flatten().flatten().find(|status| status.name == name)
 }
 
+pub(super) fn seconds(nanoseconds: u64) -> f64 {
+    nanoseconds as f64 / 1e9
+}
+
 #[cfg(test)]
 pub mod tests {
     use super::*;
@@ -202,8 +206,4 @@ pub mod tests {
         );
         assert_eq!(sum(std::iter::empty()), CgroupStats::default());
     }
-}
-
-pub(super) fn seconds(nanoseconds: u64) -> f64 {
-    nanoseconds as f64 / 1e9
 }

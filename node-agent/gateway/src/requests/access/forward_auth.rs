@@ -138,8 +138,9 @@ impl AccessCheck<'_> {
             if let Some(target) = &rewrite.target {
                 *question.uri_mut() = routing::target(&routed.rewrite(target, question))?.into();
             }
-            let host = rewrite.host.as_ref().and_then(|host| HeaderValue::try_from(host).ok());
-            question.headers_mut().extend(host.map(|host| (header::HOST, host)));
+            if let Some(host) = rewrite.host.as_ref().and_then(|host| HeaderValue::try_from(host).ok()) {
+                question.headers_mut().insert(header::HOST, host);
+            }
         }
         Ok(choose_backend(self.table, action, question.headers())?.pods)
     }
