@@ -193,6 +193,10 @@ async fn follow(client: &Client, id: u64, patience: Duration) -> CliResult {
                     println!("{}\n{}", status::describe(rollout), status::describe_level(status));
                     return Ok(());
                 }
+                UpgradePhase::Incomplete => {
+                    let hint = "run the command again when they are Ready, or replace their binaries by hand";
+                    return Err(CliError::new(status::describe(rollout)).hint(hint));
+                }
                 UpgradePhase::Failed => {
                     let hint = "run the command again once the cause is fixed; `copepod upgrade rollback` returns the \
                                 machines that have switched";

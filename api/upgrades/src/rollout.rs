@@ -53,6 +53,8 @@ pub struct UpgradeRollout {
 pub enum UpgradePhase {
     Running,
     Complete,
+    /// It has ended, and has skipped machines.
+    Incomplete,
     Failed,
 }
 
@@ -74,8 +76,12 @@ impl UpgradeState {
 
     /// When the level will be raised automatically.
     pub fn finalizes_at(&self) -> Option<Timestamp> {
-        let has_failed = self.rollout.as_ref().is_some_and(|rollout| rollout.phase != UpgradePhase::Complete);
-        self.ready_since.filter(|_| !self.is_held && !has_failed)?.checked_add(FINALIZE_AFTER).ok()
+        self.ready_since.filter(|_| !self.is_held && self.has_ended_well())?.checked_add(FINALIZE_AFTER).ok()
+    }
+
+    /// Skipped machines do not count here: those that live keep the level down by their own versions.
+    pub fn has_ended_well(&self) -> bool {
+        self.rollout.as_ref().is_none_or(|it| matches!(it.phase, UpgradePhase::Complete | UpgradePhase::Incomplete))
     }
 }
 
@@ -111,7 +117,7 @@ impl UpgradeRollout {
         let untold: Vec<_> = remaining.iter().filter(|(machine, _)| is_in_batch(machine)).collect();
         let has_peers = machines.iter().filter(|machine| machine.is_server()).count() > 1;
         match untold.first().copied().or(remaining.first()) {
-            None => UpgradeStep::Record(self.ended(UpgradePhase::Complete, self.summary(machines))),
+            None => UpgradeStep::Record(self.finished(machines)),
             Some((machine, _)) if now > self.deadline() && (machine.is_leader || !untold.is_empty()) => {
                 wait(machine, "could not be told to restart; see the leader's log")
             }
@@ -199,11 +205,11 @@ impl UpgradeRollout {
         Some(first_few(left_out, ", ")).filter(|text| !text.is_empty())
     }
 
-    fn summary(&self, machines: &[UpgradeMachine]) -> String {
+    fn finished(&self, machines: &[UpgradeMachine]) -> UpgradeRollout {
+        let all = if self.is_rollback { "no server or node runs it any more" } else { "all servers and nodes run it" };
         match self.left_out(machines) {
-            Some(left_out) => format!("some machines were skipped: {left_out}"),
-            None if self.is_rollback => "no server or node runs it any more".to_owned(),
-            None => "all servers and nodes run it".to_owned(),
+            Some(left_out) => self.ended(UpgradePhase::Incomplete, format!("some machines were skipped: {left_out}")),
+            None => self.ended(UpgradePhase::Complete, all.to_owned()),
         }
     }
 }

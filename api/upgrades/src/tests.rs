@@ -136,7 +136,7 @@ fn a_failed_trial_stops_its_own_rollout_only() {
 fn skipped_nodes_are_named() {
     assert_eq!(
         play(rollout(false), "s1* n1:absent n2:manual n3:0.1.0 n4"),
-        "s1 n4 Complete: some machines were skipped: node n1 is not Ready, node n2 has remoteUpgrades set to false, \
+        "s1 n4 Incomplete: some machines were skipped: node n1 is not Ready, node n2 has remoteUpgrades set to false, \
          node n3 runs a version without remote upgrades"
     );
 }
@@ -177,6 +177,8 @@ fn the_level_rises_after_a_day_unless_it_is_held_or_the_upgrade_failed() {
     let state = UpgradeState { ready_since: Some(START), ..UpgradeState::default() };
     assert_eq!(state.finalizes_at(), Some(START + SignedDuration::from_hours(24)));
     assert_eq!(UpgradeState { is_held: true, ..state.clone() }.finalizes_at(), None);
+    let partly = Some(rollout(false).ended(UpgradePhase::Incomplete, String::new()));
+    assert_eq!(UpgradeState { rollout: partly, ..state.clone() }.finalizes_at(), state.finalizes_at());
     let failed = rollout(false).ended(UpgradePhase::Failed, String::new());
     assert_eq!(UpgradeState { rollout: Some(failed), ..state }.finalizes_at(), None);
 }

@@ -99,6 +99,7 @@ pub fn describe(rollout: &UpgradeRollout) -> String {
     let phase = match rollout.phase {
         UpgradePhase::Running => "is in progress",
         UpgradePhase::Complete => "is complete",
+        UpgradePhase::Incomplete => "is incomplete",
         UpgradePhase::Failed => "has stopped",
     };
     printable(&format!("the {} {phase}: {}", rollout.title(), rollout.message))
@@ -106,11 +107,10 @@ pub fn describe(rollout: &UpgradeRollout) -> String {
 
 pub fn describe_level(status: &UpgradeStatus) -> String {
     let (level, state) = (status.level, &status.state);
-    let has_ended_well = state.rollout.as_ref().is_none_or(|rollout| rollout.phase == UpgradePhase::Complete);
     let automatically = match state.finalizes_at() {
         _ if state.is_held => "; automatic finalization is held".to_owned(),
         Some(at) => format!("; that happens automatically at {}", rfc3339(at)),
-        None if has_ended_well => "; that happens automatically after 24 healthy hours".to_owned(),
+        None if state.has_ended_well() => "; that happens automatically after 24 healthy hours".to_owned(),
         None => String::new(),
     };
     printable(&match next_level(level, &status.machines) {
