@@ -70,7 +70,7 @@ pub async fn version(client_only: bool, global: &Global) -> CliResult {
     match client.get(PATH).await? {
         Ok(status) => {
             let status: UpgradeStatus = serde_json::from_value(status).context("the server's response")?;
-            print!("cluster level: {}\n\n{}", status.level, machine_table(&status));
+            print!("cluster level: {}\n\n{}", status.level, machine_table(&status, false));
         }
         Err(refusal) => {
             let version = client.get("/version").await?.map_err(|status| RequestFailure::from(status).error)?;
@@ -86,12 +86,16 @@ pub async fn version(client_only: bool, global: &Global) -> CliResult {
 }
 
 pub async fn show(client: &Client) -> CliResult {
-    let status = get(client).await.map_err(|failure| failure.error)?;
+    let path = format!("{PATH}?askNodes=true");
+    let status: UpgradeStatus = answer(client.get(&path)).await.map_err(|failure| failure.error)?;
     if let Some(rollout) = &status.state.rollout {
         println!("{}", describe(rollout));
+        for binary in &rollout.binaries {
+            println!("{}", printable(&format!("SHA-256 for {}: {}", binary.build.architecture, binary.sha256)));
+        }
         rollout.backup.iter().for_each(|backup| println!("backup from before the upgrade: {}", printable(backup)));
     }
-    print!("{}\n\n{}", describe_level(&status), machine_table(&status));
+    print!("{}\n\n{}", describe_level(&status), machine_table(&status, true));
     Ok(())
 }
 
@@ -124,24 +128,31 @@ pub fn describe_level(status: &UpgradeStatus) -> String {
     })
 }
 
-/// A row for each server, and one for all nodes that are alike.
-fn machine_table(status: &UpgradeStatus) -> String {
-    let row = |role: &str, names: String, build: Option<&BuildInfo>, note: &str| {
+/// A row for each server, and one for all nodes that are alike. Only the checksum tells two builds of a commit apart.
+fn machine_table(status: &UpgradeStatus, with_checksums: bool) -> String {
+    let row = |role: &str, names: String, build: Option<&BuildInfo>, sha256: &str, note: &str| {
         let cells = build.map(|it| [it.version.clone(), it.commit.clone(), it.architecture.clone(), it.levels()]);
         let cells = cells.unwrap_or_else(|| ["-"; 4].map(str::to_owned));
-        [&[role.to_owned(), names][..], &cells, &[note.to_owned()]].concat().iter().map(|it| printable(it)).collect()
+        let last = [format!("{sha256:.12}"), note.to_owned()];
+        [&[role.to_owned(), names][..], &cells, &last].concat().iter().map(|it| printable(it)).collect()
     };
     let mut rows: Vec<Vec<String>> =
-        vec![["ROLE", "NAME", "VERSION", "COMMIT", "ARCH", "LEVELS", "STATUS"].map(str::to_owned).to_vec()];
+        vec![["ROLE", "NAME", "VERSION", "COMMIT", "ARCH", "LEVELS", "SHA-256", "STATUS"].map(str::to_owned).to_vec()];
     let mut nodes: BTreeMap<_, Vec<&str>> = BTreeMap::new();
     for machine in &status.machines {
         let (build, note) = (machine.build.as_ref(), note(machine, status.level));
+        let sha256 = machine.report().map_or("-", |report| report.running.sha256.as_str());
         match machine.is_server() {
-            true => rows.push(row("server", machine.id.name.clone(), build, note)),
-            false => nodes.entry((build, note)).or_default().push(&machine.id.name),
+            true => rows.push(row("server", machine.id.name.clone(), build, sha256, note)),
+            false => nodes.entry((build, sha256, note)).or_default().push(&machine.id.name),
         }
     }
-    rows.extend(nodes.into_iter().map(|((build, note), names)| row("node", first_few(names, ", "), build, note)));
+    for ((build, sha256, note), names) in nodes {
+        rows.push(row("node", first_few(names, ", "), build, sha256, note));
+    }
+    if !with_checksums {
+        rows.iter_mut().for_each(|row| drop(row.remove(row.len() - 2)));
+    }
     table(&rows)
 }
 

@@ -65,8 +65,8 @@ pub struct ApiServerConfig {
 
 /// Answers `copepod upgrade`, for users who are authorized.
 pub trait UpgradeEndpoint: Send + Sync {
-    /// Called on any server.
-    fn status(&self) -> BoxFuture<'_, serde_json::Value>;
+    /// Called on any server, and with `asks_nodes` on the leader.
+    fn status(&self, asks_nodes: bool) -> BoxFuture<'_, serde_json::Value>;
     /// Called on the leader.
     fn command(&self, message: Bytes) -> BoxFuture<'_, StatusResult<serde_json::Value>>;
 }

@@ -1,8 +1,10 @@
 //! `/copepod/v1/upgrade`: authorizes `copepod upgrade`, and brings its commands to the leader.
 
 use axum::{extract::Request, response::Response};
+use bytes::Bytes;
 use copepod_access::{AccessRequest, RequestAttributes};
 use copepod_api::{Status, StatusResult, User};
+use copepod_store::LeaderLocation;
 use http::Method;
 
 use crate::{
@@ -26,7 +28,20 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: &User) -> Statu
     let (parts, body) = request.into_parts();
     let (method, uri, headers) = (&parts.method, &parts.uri, &parts.headers);
     if method == Method::GET {
-        return Ok(response::value(200, &upgrades.status().await, Encoding::Json));
+        // Only the leader reaches nodes. Without one, the status is still worth having.
+        let (asks_nodes, leader) = (uri.query() == Some("askNodes=true"), front.store.leader());
+        if let (LeaderLocation::At(leader), Some(forwarder)) = (&leader, front.config.forwarder.as_ref())
+            && asks_nodes
+            && !is_forwarded
+        {
+            let no_body = Bytes::new();
+            let request = LeaderRequest { user, method, uri, headers, body: &no_body, is_forwarded };
+            if let Some(response) = forwarder.ask(leader, &request).await.filter(|it| it.status().is_success()) {
+                return Ok(response);
+            }
+        }
+        let status = upgrades.status(asks_nodes && leader == LeaderLocation::Here).await;
+        return Ok(response::value(200, &status, Encoding::Json));
     }
     if method != Method::POST {
         return Err(Status::method_not_allowed("only GET and POST are supported here"));

@@ -35,11 +35,15 @@ pub struct RolloutStart {
 pub struct UpgradeCommands(pub Arc<ClusterUpgrades>);
 
 impl UpgradeEndpoint for UpgradeCommands {
-    fn status(&self) -> BoxFuture<'_, Value> {
-        Box::pin(async {
+    fn status(&self, asks_nodes: bool) -> BoxFuture<'_, Value> {
+        Box::pin(async move {
             // The state is read first, so that the machines are never older than a rollout that has ended.
             let StoredUpgrade { level, state, .. } = StoredUpgrade::read(&self.0.cluster.store.view());
-            json!(UpgradeStatus { level, machines: self.0.survey().await, state })
+            let machines = match asks_nodes {
+                true => self.0.survey_with_nodes(&mut NodeAnswers::new()).await,
+                false => self.0.survey().await,
+            };
+            json!(UpgradeStatus { level, machines, state })
         })
     }
 

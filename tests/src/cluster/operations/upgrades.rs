@@ -12,7 +12,7 @@ use std::{
     time::Instant,
 };
 
-use copepod_binaries::{CHECK_FLAG, CHECK_PASSED, running_build, stamp_range};
+use copepod_binaries::{CHECK_FLAG, CHECK_PASSED, running_build, sha256, stamp_range};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -89,7 +89,9 @@ fn bad_binaries_are_refused_or_taken_back_and_a_good_one_is_final() {
     let backup = cluster.directory().join("s1/before-upgrade.backup");
     cluster.ok(&["backup", "verify", &backup.display().to_string()]);
     assert_eq!(n_upgraded(&cluster), 2);
-    has(&cluster.ok(&["upgrade", "status"]), "raises it to 3 and rules out a rollback; automatic finalization is held");
+    let (status, checksum) = (cluster.ok(&["upgrade", "status"]), sha256(fs::File::open(&next).unwrap()).unwrap());
+    assert_eq!(status.matches(&checksum[..12]).count(), 3, "of the upgrade, the server and the node:\n{status}");
+    has(&status, "raises it to 3 and rules out a rollback; automatic finalization is held");
     has(&cluster.ok(&["upgrade", "finalize"]), "now at level 3");
     has(&cluster.fails(&["upgrade", "rollback"]), "cannot go back, because the upgrade was finalized");
 
