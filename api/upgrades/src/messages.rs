@@ -57,6 +57,8 @@ pub struct UpgradeStatus {
 #[serde(tag = "order", rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub enum MachineOrder {
     Report,
+    /// Reports when the binary on trial has proved healthy, or after a few seconds.
+    AwaitTrial,
     Store(BinaryChunk),
     /// Verifies a stored binary, and has it check the machine's settings. Nothing stops.
     Check {

@@ -9,16 +9,18 @@ use copepod_upgrades::{
     MachineContact, MachineId, MachineOrder, MachineRole, ReleaseBinary, UpgradeMachine, UpgradePhase, UpgradeRollout,
     UpgradeStep, next_level,
 };
-use futures::future::{join_all, try_join_all};
+use futures::future::{join, join_all, try_join_all};
 use tokio::time::{sleep, timeout};
 
 use super::{ClusterUpgrades, StoredUpgrade, machines::NodeAnswers};
 
-/// Machines do not announce the end of a trial, so the batch is asked this often.
+/// How often a machine is asked while it restarts. Once its new binary answers, one request waits for the trial's end.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How often a cluster below its newest level is checked for health.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(60);
+
+static AWAIT_TRIAL: MachineOrder = MachineOrder::AwaitTrial;
 
 /// Runs while this server leads.
 pub async fn run(upgrades: Arc<ClusterUpgrades>) {
@@ -87,7 +89,9 @@ impl ClusterUpgrades {
             UpgradeStep::Wait => None,
         };
         let Some(next) = next else {
-            sleep(POLL_INTERVAL).await;
+            let on_trial = machines.iter().filter(|machine| machine.report().is_some_and(|it| it.is_on_trial));
+            let awaited: Vec<_> = on_trial.map(|machine| self.order(&machine.id, &AWAIT_TRIAL, &[])).collect();
+            join(sleep(POLL_INTERVAL), join_all(awaited)).await;
             return Ok(());
         };
         if next.message != rollout.message {

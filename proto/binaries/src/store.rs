@@ -68,6 +68,8 @@ pub struct BinaryStore {
     /// Held while a chunk is written.
     storing: Mutex<()>,
     restart: CancellationToken,
+    /// This binary has passed its trial.
+    confirmed: CancellationToken,
 }
 
 #[derive(Debug)]
@@ -118,6 +120,7 @@ impl BinaryStore {
             state,
             storing: Mutex::default(),
             restart: CancellationToken::new(),
+            confirmed: CancellationToken::new(),
         })
     }
 
@@ -125,6 +128,12 @@ impl BinaryStore {
     pub async fn obey(self: &Arc<Self>, message: Vec<u8>) -> StatusResult<MachineReport> {
         match decode_message(&message)?.0 {
             MachineOrder::Report => (),
+            MachineOrder::AwaitTrial => {
+                let is_on_trial = self.lock().selection.trial.is_some();
+                if is_on_trial && !self.is_restarting() {
+                    let _ = timeout(HEALTHY_MIN, self.confirmed.cancelled()).await;
+                }
+            }
             MachineOrder::Store(chunk) => {
                 self.blocking(move |store| store.append(&chunk, decode_message::<MachineOrder>(&message)?.1)).await?;
             }
@@ -189,7 +198,10 @@ impl BinaryStore {
                 let (current, previous) = (Some(trial.binary.clone()), state.selection.current.clone());
                 let selection = BinarySelection { current, previous, trial: None, ..state.selection.clone() };
                 match self.select(&mut state, selection) {
-                    Ok(()) => return tracing::info!(version = trial.binary.build.name(), "the new binary is healthy"),
+                    Ok(()) => {
+                        self.confirmed.cancel();
+                        return tracing::info!(version = trial.binary.build.name(), "the new binary is healthy");
+                    }
                     Err(error) => tracing::warn!(%error, "failed to select the new binary; retrying"),
                 }
             }
