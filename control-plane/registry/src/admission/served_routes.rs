@@ -8,7 +8,7 @@ use copepod_api::{
 use copepod_gateways::{
     claim_order::CLAIM_ORDER,
     claims::{order_after, refusals},
-    ingress_reports::write_warnings,
+    ingress_reports::{unkept_rate_limit, write_warnings},
     listeners::KnownListeners,
     objects::{GATEWAYS, LISTENER_SETS, route_kind},
     shared_limits,
@@ -82,7 +82,13 @@ fn validate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &Value) -> 
     }
     if write.is_of(&INGRESSES) && write.request.target.subresource.is_empty() {
         let key = Key::new(INGRESSES, write.namespace(), find_text(object, "metadata.name").unwrap_or("-"));
-        let ingress = Object::store(key, &EncodedObject::encode(object), Revision::default());
+        let ingress = Object::store(key.clone(), &EncodedObject::encode(object), Revision::default());
+        // One that is stored stays editable, and has an event: to close its route would make an upgrade an outage.
+        if let Some(why) = ingress.as_ref().ok().and_then(|it| unkept_rate_limit(&txn.view, it))
+            && txn.view.object(&key).is_none_or(|stored| unkept_rate_limit(&txn.view, stored).is_none())
+        {
+            return Err(write.forbidden(object, why));
+        }
         let options = &write.request.options;
         let warnings =
             ingress.map(|it| write_warnings(&txn.view, &it, options.dry_run, options.field_manager == CLI_MANAGER));
@@ -102,4 +108,31 @@ fn validate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &Value) -> 
         errors.forbidden(&excess.field, &excess.message);
         Status::invalid(&write.entry.kind, key.name(), errors)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use copepod_api::ClusterLevel;
+    use serde_json::json;
+
+    use crate::tests::fixture::{self, Fixture};
+
+    #[test]
+    fn a_new_rate_limit_is_refused_while_an_old_gateway_may_serve() {
+        let mut cluster = Fixture::new();
+        let limited = |name: &str| {
+            let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+            json!({
+                "metadata": {"name": name, "annotations": {"nginx.ingress.kubernetes.io/limit-rps": "5"}},
+                "spec": {"ingressClassName": "front", "defaultBackend": backend},
+            })
+        };
+        cluster.create("ingresses", limited("stored")).unwrap();
+        let class = json!({"metadata": {"name": "front"}, "spec": {"controller": "copepod.io/gateway"}});
+        cluster.create("ingressclasses", class).unwrap();
+        cluster.merge("ingresses/stored", json!({"metadata": {"labels": {"a": "b"}}})).unwrap();
+        assert!(fixture::refusal(cluster.create("ingresses", limited("new"))).contains("needs cluster level 2"));
+        cluster.one(ClusterLevel::TWO.create()).unwrap();
+        cluster.create("ingresses", limited("new")).unwrap();
+    }
 }
