@@ -21,18 +21,23 @@ enum Step {
     Range(Option<i64>, Option<i64>),
     /// The value itself and everything below it.
     Descendants,
+    /// `[a,b]`. As in kubectl, the first member is applied to all values before the second.
+    Union(Vec<JsonPath>),
     /// Entries with a value at the path that compares so; without a comparison, with any value.
     Where(JsonPath, Option<(&'static str, String)>),
 }
 
 impl JsonPath {
     pub fn parse(text: &str) -> Result<JsonPath, String> {
-        Some(JsonPath::parse_with_descent(text)?)
-            .filter(|path| !path.0.contains(&Step::Descendants))
-            .ok_or_else(|| "a name is missing after `.`".to_owned())
+        let path = JsonPath::parse_with_descent(text)?;
+        match path.0.iter().find(|step| matches!(step, Step::Descendants | Step::Union(_))) {
+            Some(Step::Descendants) => Err("a name is missing after `.`".to_owned()),
+            Some(_) => Err("may not have a union".to_owned()),
+            None => Ok(path),
+        }
     }
 
-    /// Also with `..name`. That is for clients only, as its cost has no bound.
+    /// Also with `..name` and unions. They are for clients only, as their cost has no bound.
     pub fn parse_with_descent(text: &str) -> Result<JsonPath, String> {
         if text.len() > BYTES_MAX {
             return Err(format!("may not be longer than {BYTES_MAX} bytes"));
@@ -45,8 +50,8 @@ impl JsonPath {
         let mut rest = text;
         while !rest.is_empty() {
             if let Some(after) = rest.strip_prefix('[') {
-                let end = closing(after).ok_or("unclosed bracket")?;
-                steps.push(bracket(&after[..end])?);
+                let end = position(after, ']').ok_or("unclosed bracket")?;
+                steps.push(union(&after[..end])?);
                 rest = &after[end + 1..];
                 continue;
             }
@@ -72,7 +77,7 @@ impl JsonPath {
     }
 
     pub fn all<'a>(&self, value: &'a Value) -> Vec<&'a Value> {
-        self.0.iter().fold(vec![value], |found, step| found.into_iter().flat_map(|value| step.below(value)).collect())
+        self.0.iter().fold(vec![value], |found, step| step.below_each(&found))
     }
 
     /// The field names of the path if it has nothing else. Only such a path can be used to set a value.
@@ -91,6 +96,15 @@ impl JsonPath {
 }
 
 impl Step {
+    fn below_each<'a>(&self, values: &[&'a Value]) -> Vec<&'a Value> {
+        match self {
+            Step::Union(members) => {
+                members.iter().flat_map(|member| values.iter().flat_map(move |value| member.all(value))).collect()
+            }
+            _ => values.iter().flat_map(|value| self.below(value)).collect(),
+        }
+    }
+
     fn below<'a>(&self, value: &'a Value) -> Vec<&'a Value> {
         match self {
             Step::Field(name) => value.get(name).into_iter().collect(),
@@ -113,6 +127,7 @@ impl Step {
                 let (from, to) = (from.map_or(0, place), to.map_or(items.len(), place));
                 items.get(from..to).into_iter().flatten().collect()
             }
+            Step::Union(_) => self.below_each(&[value]),
             Step::Descendants => {
                 let children = Step::All.below(value).into_iter();
                 std::iter::once(value).chain(children.flat_map(|child| self.below(child))).collect()
@@ -141,8 +156,8 @@ fn compares(found: &Value, sign: &str, wanted: &str) -> bool {
     }
 }
 
-/// The position of the closing bracket, after nested brackets and quotes.
-fn closing(text: &str) -> Option<usize> {
+/// The position of a character outside of nested brackets and quotes.
+fn position(text: &str, wanted: char) -> Option<usize> {
     let mut quote = None;
     let mut depth = 0;
     for (at, letter) in text.char_indices() {
@@ -151,12 +166,30 @@ fn closing(text: &str) -> Option<usize> {
             (Some(_), _) => {}
             (None, '\'' | '"') => quote = Some(letter),
             (None, '[') => depth += 1,
-            (None, ']') if depth == 0 => return Some(at),
+            (None, letter) if letter == wanted && depth == 0 => return Some(at),
             (None, ']') => depth -= 1,
             (None, _) => {}
         }
     }
     None
+}
+
+/// What is between two brackets. In a union, a quoted member is a path: `['metadata.name', 'status.phase']`.
+fn union(mut inside: &str) -> Result<Step, String> {
+    let mut members = Vec::new();
+    while let Some(end) = position(inside, ',') {
+        members.push(&inside[..end]);
+        inside = &inside[end + 1..];
+    }
+    if members.is_empty() {
+        return bracket(inside);
+    }
+    let member = |text: &str| match unquoted(text.trim()) {
+        Some(path) => JsonPath::parse(&format!(".{path}")),
+        None if text.trim().is_empty() => Err("a member of the union is missing".to_owned()),
+        None => bracket(text).map(|step| JsonPath(vec![step])),
+    };
+    members.into_iter().chain([inside]).map(member).collect::<Result<_, _>>().map(Step::Union)
 }
 
 fn bracket(inside: &str) -> Result<Step, String> {
@@ -227,6 +260,16 @@ mod tests {
             let found = JsonPath::parse(path).unwrap().find(&object).cloned().unwrap_or_default();
             assert_eq!(found, expected, "{path}");
         }
+    }
+
+    #[test]
+    fn a_union_finds_each_member_in_all_values_as_kubectl_does() {
+        let list = json!({"items": [{"a": {"x": 1}, "b,c": 2}, {"a": {"x": 3}, "b,c": 4}, {"a": {"x": 5}}]});
+        let all = |path| json!(JsonPath::parse_with_descent(path).unwrap().all(&list));
+        assert_eq!(all(".items[*]['a.x', 'b,c']"), json!([1, 3, 5, 2, 4]));
+        assert_eq!(all(".items[2,0:2].a.x"), json!([5, 1, 3]));
+        assert_eq!(all(".items[0]['b,c']"), json!([2]));
+        assert!(JsonPath::parse_with_descent(".items[0,]").is_err() && JsonPath::parse(".items[0,1]").is_err());
     }
 
     #[test]
