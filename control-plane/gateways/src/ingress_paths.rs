@@ -5,7 +5,7 @@ use copepod_routes::{PathMatch, PathRewrite, Rewrite, RouteAction, RouteMatch};
 
 use crate::{
     ingress_annotations::IngressOptions,
-    ingress_outline::IngressOutline,
+    ingress_outline::{IngressOutline, PathRule},
     parts::{DEFAULT_FORM, PREFIX_FORM, RankedMatch},
     patterns::has_alternatives,
 };
@@ -18,6 +18,7 @@ pub(crate) struct IngressPaths<'a> {
     options: &'a IngressOptions,
     /// ingress-nginx and Traefik take `ImplementationSpecific` for a prefix of the text: `/shop` matches `/shops`.
     has_text_prefixes: bool,
+    is_beside_regex: bool,
 }
 
 /// What an action has of its path. Paths share their action if this and their backend are the same.
@@ -33,7 +34,16 @@ fn text_of(path: &HTTPIngressPath) -> &str {
 
 impl<'a> IngressPaths<'a> {
     pub fn new(options: &'a IngressOptions, outline: &IngressOutline) -> IngressPaths<'a> {
-        IngressPaths { options, has_text_prefixes: outline.is_for("nginx") || outline.is_for("traefik") }
+        let has_text_prefixes = outline.is_for("nginx") || outline.is_for("traefik");
+        IngressPaths { options, has_text_prefixes, is_beside_regex: false }
+    }
+
+    /// How paths are read where another Ingress of the host has `use-regex` or `rewrite-target`, if that differs for one of them.
+    /// As in ingress-nginx, those that are written as patterns are patterns then.
+    pub fn beside_regex(self, rules: &[PathRule<'_>]) -> Option<IngressPaths<'a>> {
+        let beside = IngressPaths { is_beside_regex: true, ..self };
+        let differs = |path: &HTTPIngressPath| beside.may_be_pattern(path) != self.may_be_pattern(path);
+        (self.options.canary.is_none() && rules.iter().filter_map(|(path, _)| *path).any(differs)).then_some(beside)
     }
 
     /// ingress-nginx does not rewrite a path that is written like its target.
@@ -42,7 +52,9 @@ impl<'a> IngressPaths<'a> {
     }
 
     fn may_be_pattern(self, path: &HTTPIngressPath) -> bool {
-        self.options.uses_regex || self.rewrite_target(path).is_some()
+        self.options.uses_regex
+            || self.rewrite_target(path).is_some()
+            || self.is_beside_regex && text_of(path).contains(PATTERN_MARKS)
     }
 
     /// As in ingress-nginx, patterns and prefixes are ordered by the length of what is written. `None` is the default backend.
@@ -94,8 +106,8 @@ impl<'a> IngressPaths<'a> {
         let text = text_of(path);
         match (self.may_be_pattern(path), text.contains(PATTERN_MARKS)) {
             (false, true) => Some(format!(
-                "the path {text:.80} is matched as plain text; for a regular expression, add \
-                 nginx.ingress.kubernetes.io/use-regex: \"true\""
+                "the path {text:.80} is matched as plain text unless another Ingress of its host has use-regex or \
+                 rewrite-target; for a regular expression, add nginx.ingress.kubernetes.io/use-regex: \"true\""
             )),
             (true, false) if path.path_type == "Exact" => Some(format!(
                 "the Exact path {text:.80} matches only itself; with use-regex or rewrite-target, ingress-nginx also matches \

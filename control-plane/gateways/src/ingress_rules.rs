@@ -77,7 +77,14 @@ pub(crate) fn cost(object: &Object) -> Result<ObjectCost, Excess> {
     check_certificates(&ingress)?;
 
     let reading = IngressPaths::new(&options, &outline);
-    let matches_of = |rules: &Vec<PathRule<'_>>| rules.iter().map(|(path, _)| reading.ranked(*path).matches).collect();
+    let matches_of = |rules: &Vec<PathRule<'_>>| {
+        let mut all: Vec<RouteMatch> = rules.iter().map(|(path, _)| reading.ranked(*path).matches).collect();
+        if let Some(beside) = reading.beside_regex(rules) {
+            let others = rules.iter().zip(all.clone()).map(|((path, _), own)| (beside.ranked(*path).matches, own));
+            all.extend(others.filter(|(other, own)| other != own).map(|(other, _)| other));
+        }
+        all
+    };
     let matches: Vec<Vec<RouteMatch>> = paths.values().map(matches_of).collect();
     let choices = options.canary.as_ref().map(|canary| &canary.choices);
     let of_canary = choices.into_iter().flatten().filter_map(|(_, text, _)| patterns::of_text(text));
@@ -143,6 +150,7 @@ pub(crate) fn left_out(object: &Object, reason: &str) -> RouteParts {
     let reading = IngressPaths::new(&options, &IngressOutline::of(object));
     let is_for_host = options.closes_host || options.client_certificate.is_some();
     for (host, rules) in paths(&ingress) {
+        let reading = reading.beside_regex(&rules).unwrap_or(reading);
         let paths: Vec<PathMatch> = rules.iter().map(|(path, _)| reading.ranked(*path).matches.path).collect();
         let part = HostPart::closed(&options.action.route, reason, paths.iter().filter(|_| !is_for_host));
         let content = HostContent::Requests(Arc::new(part));
@@ -174,20 +182,19 @@ pub(crate) fn parts(view: &View, object: &Object, cost: &ObjectCost) -> RoutePar
     let reading = IngressPaths::new(&written, &IngressOutline::of(object));
     for (host, rules) in paths(&ingress) {
         let redirects = options.always_redirects || options.redirects_with_tls && certificate(&host).is_some();
-        add_paths(hosts.entry(host).or_default(), &mut resolved, reading, &rules, redirects, &cost.patterns);
+        let part = hosts.entry(host).or_default();
+        part.uses_regex = written.canary.is_none() && (written.uses_regex || written.rewrite_target.is_some());
+        if let Some(beside) = reading.beside_regex(&rules) {
+            let mut other = part.clone();
+            add_paths(&mut other, &mut resolved, beside, &rules, redirects, &cost.patterns);
+            part.beside_regex = Some(Box::new(other));
+        }
+        add_paths(part, &mut resolved, reading, &rules, redirects, &cost.patterns);
     }
     for host in ingress::hosts(&ingress) {
         let part = hosts.entry(host).or_default();
-        part.client_certificate = options.client_certificate.as_ref().map(|(_, rule)| rule.clone());
-        if options.canary.is_some() {
-            continue;
-        }
-        if options.closes_host {
-            part.add(options.action.clone(), [RankedMatch::covering([].into_iter())]);
-            continue;
-        }
-        let root = RouteMatch { path: PathMatch::Exact("/".to_owned()), ..RouteMatch::default() };
-        root_redirect(&options).into_iter().for_each(|action| part.add(action, [RankedMatch::of(root.clone())]));
+        add_host_rules(part, &options);
+        part.beside_regex.iter_mut().for_each(|other| add_host_rules(other, &options));
     }
     for (host, (main, redirects)) in options.further_hosts(&ingress) {
         let certificate = certificate(&host).or_else(|| certificate(&main)).cloned();
@@ -208,6 +215,19 @@ pub(crate) fn parts(view: &View, object: &Object, cost: &ObjectCost) -> RoutePar
         (key, HostShare { content: HostContent::Requests(Arc::new(part)), cost, claim: None })
     });
     RouteParts { hosts: shares.collect(), ..resolved.parts }
+}
+
+/// What annotations say of a whole host.
+fn add_host_rules(part: &mut HostPart, options: &IngressOptions) {
+    part.client_certificate = options.client_certificate.as_ref().map(|(_, rule)| rule.clone());
+    if options.canary.is_some() {
+        return;
+    }
+    if options.closes_host {
+        return part.add(options.action.clone(), [RankedMatch::covering([].into_iter())]);
+    }
+    let root = RouteMatch { path: PathMatch::Exact("/".to_owned()), ..RouteMatch::default() };
+    root_redirect(options).into_iter().for_each(|action| part.add(action, [RankedMatch::of(root.clone())]));
 }
 
 /// With `redirects`, plain requests are sent to HTTPS.

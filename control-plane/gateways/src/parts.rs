@@ -66,6 +66,9 @@ pub struct HostPart {
     pub client_certificate: Option<ClientCertificateRule>,
     /// Where TLS connections go as they are.
     pub passthrough: Option<Arc<StreamRoute>>,
+    /// It has `use-regex` or `rewrite-target`, so the other parts of the host count as their `beside_regex`, if they have one.
+    pub uses_regex: bool,
+    pub beside_regex: Option<Box<HostPart>>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -121,6 +124,10 @@ pub fn age(object: &Object) -> RouteAge {
 }
 
 impl HostPart {
+    pub fn at_host(&self, uses_regex: bool) -> &HostPart {
+        self.beside_regex.as_deref().filter(|_| uses_regex).unwrap_or(self)
+    }
+
     /// Adds an action for requests that match one of these.
     pub fn add(&mut self, action: RouteAction, matches: impl IntoIterator<Item = RankedMatch>) {
         let place = self.actions.len();

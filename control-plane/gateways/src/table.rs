@@ -347,14 +347,15 @@ impl RouteTable {
         let costs = shares.iter().map(|(key, share)| (*key, share.cost));
         let left_out = limits::overflow(costs, limits::host_subject(host), HOST_LIMIT);
         let (mut parts, mut stream) = (Vec::new(), None);
+        let uses_regex = shares.iter().any(|(_, it)| matches!(&it.content, HostContent::Requests(it) if it.uses_regex));
         for (key, share) in &shares {
             match (&share.content, left_out.get(*key)) {
                 (HostContent::Requests(part), None) => {
                     stream = stream.or(part.passthrough.as_ref());
-                    parts.push(Cow::Borrowed(&**part));
+                    parts.push(Cow::Borrowed(part.at_host(uses_regex)));
                 }
                 (HostContent::Requests(part), Some(excess)) => {
-                    parts.push(Cow::Owned(part.left_out(&excess.to_string())))
+                    parts.push(Cow::Owned(part.at_host(uses_regex).left_out(&excess.to_string())))
                 }
                 (HostContent::Connections(route), _) => stream = stream.or(Some(route)),
             }

@@ -35,6 +35,19 @@ async fn paths_are_rewritten_and_redirected() {
 }
 
 #[tokio::test]
+async fn use_regex_of_one_ingress_makes_the_patterns_of_its_whole_host_count() {
+    let mut site = Site::start().await;
+    site.apply("versions", ingress("a.test /v[0-9]+ other", &[])).await;
+    site.apply("guard", ingress("a.test /users/[0-9]+ other", &["whitelist-source-range=192.0.2.1"])).await;
+    site.apply("elsewhere", ingress("b.test /(.*) web", &["use-regex=true"])).await;
+    assert_eq!(site.get("a.test/v12").await, "404");
+    site.main(ingress("a.test /(.*) web", &["use-regex=true"])).await;
+    assert_eq!([site.get("a.test/v12").await, site.get("a.test/users/7").await], ["other /v12", "403"]);
+    site.main(ingress("a.test / web", &[])).await;
+    assert_eq!(site.get("a.test/v12").await, "web /v12");
+}
+
+#[tokio::test]
 async fn an_older_open_ingress_does_not_hide_a_guarded_one() {
     let mut site = Site::start().await;
     site.apply("first", ingress("a.test /admin web", &[])).await;
