@@ -26,6 +26,7 @@ pub struct IngressOutline {
     /// By host, its paths without a final slash, and whether they are exact. Empty for a canary.
     pub paths: BTreeMap<String, BTreeSet<(String, bool)>>,
     pub is_guarded: bool,
+    pub may_be_closed: bool,
     pub(crate) cost: OnceLock<Result<Arc<ObjectCost>, Excess>>,
 }
 
@@ -47,6 +48,7 @@ impl IngressOutline {
                 hosts,
                 paths,
                 is_guarded: options.is_guarded(),
+                may_be_closed: options.is_guarded() || options.pod_tls.secret.is_some(),
                 secrets: ingress::tls_secrets(&ingress).chain(options.pod_tls.secret).collect(),
                 cost: OnceLock::new(),
             }

@@ -8,16 +8,20 @@ use copepod_api::{
         core::v1::Service,
         networking::v1::{Ingress, IngressClass},
     },
+    resource::INGRESSES,
 };
 use copepod_store::View;
 
 use crate::{
+    claim_order::CLAIM_ORDER,
+    claims::refusals,
     index,
     ingress_annotations::IngressOptions,
     ingress_outline::{ADOPT, IngressOutline, host_pattern, is_served_class, paths, written_paths},
     ingress_paths::IngressPaths,
     ingress_references::ResolvedIngress,
     ingress_rules::pattern_fault,
+    listeners::KnownListeners,
     parts::age,
 };
 
@@ -110,6 +114,26 @@ pub fn warnings(view: &View, object: &Object) -> (Vec<IngressWarning>, bool) {
     let depends_on_others = has_dependencies || has_neighbours || hidden.is_some();
     warnings.extend(hidden.map(|message| ("DuplicatePath", message)));
     (warnings, depends_on_others)
+}
+
+/// Whether no request reaches its pods: it is closed, or all its hosts belong to others.
+pub fn is_unreachable(view: &View, object: &Object) -> bool {
+    let outline = IngressOutline::of(object);
+    let is_taken = || refusals(&mut KnownListeners::new(view), object).len() >= outline.hosts.len().max(1);
+    may_be_closed(object) && ResolvedIngress::new(view, object).options.closure.is_some()
+        || object.meta.annotations.contains_key(CLAIM_ORDER) && is_taken()
+}
+
+/// The Ingresses that have contested one of its hosts.
+pub fn waiting_beside(view: &View, object: &Object) -> Vec<Key> {
+    let outline = IngressOutline::of(object);
+    let others = index::with_hosts(view, &INGRESSES, outline.hosts.keys().map(String::as_str)).into_iter();
+    others.filter(|it| it.meta.annotations.contains_key(CLAIM_ORDER)).map(|it| it.key.clone()).collect()
+}
+
+/// Whether it has an access rule or TLS to its pods, which fail closed.
+pub fn may_be_closed(object: &Object) -> bool {
+    IngressOutline::of(object).may_be_closed
 }
 
 /// The open Ingresses whose path a guarded one takes over.

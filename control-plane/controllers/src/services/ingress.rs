@@ -57,7 +57,17 @@ fn all(view: &View) -> Vec<Key> {
 
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
     match &event.object.key.resource {
-        own if *own == resource::INGRESSES => vec![event.object.key.clone()],
+        own if *own == resource::INGRESSES => {
+            let is_gone = view.object(&event.object.key).is_none();
+            let before = event.previous.as_deref().filter(|before| !copepod_gateways::is_same(before, &event.object));
+            let former = before.or(is_gone.then_some(&*event.object));
+            let others = former.into_iter().flat_map(|former| ingress_reports::waiting_beside(view, former));
+            others.chain([event.object.key.clone()]).collect()
+        }
+        own if *own == resource::SECRETS => {
+            let near = view.objects(&resource::INGRESSES, Some(event.object.key.namespace()));
+            near.filter(|it| ingress_reports::may_be_closed(it)).map(|it| it.key.clone()).collect()
+        }
         own if *own == resource::INGRESS_CLASSES => all(view),
         own if *own == resource::NODES && node_addresses::affects(event) => all(view),
         own if *own == resource::SERVICES && ingress_service::is_own(&event.object) => {
@@ -148,12 +158,19 @@ fn warn(view: &View, key: &Key, now: Timestamp) -> Plan {
     plan
 }
 
-fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
+/// People, DNS controllers and deployment tools take an address for success, so an Ingress that serves nothing has none.
+fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
     let Some(ingress) = served(view, key) else { return plan };
     let balancer = ingress.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     let listed = balancer.and_then(|balancer| balancer.ingress.as_deref()).unwrap_or_default();
+    let is_unreachable = ingress_reports::is_unreachable(view, ingress.object());
+    if is_unreachable || ingress_reports::may_be_closed(ingress.object()) {
+        // Gateways, grants and NetworkPolicies decide as well.
+        plan.requeue_at(after(now, gateways::RECHECK));
+    }
     let addresses = match ingress_service::of_ingress(view, ingress.object()) {
+        _ if is_unreachable => Vec::new(),
         Some(service) => pool_addresses(view, &service),
         None => node_addresses::choose(view, None),
     };
@@ -255,6 +272,23 @@ mod tests {
         let mut world = world("copepod");
         assert_snapshot!(look(&mut world), @"status ingresse web {conditions:null,loadBalancer:{ingress:[{ip:192.0.2.1}]}}");
         assert_eq!(look(&mut world), "");
+    }
+
+    #[test]
+    fn a_closed_ingress_has_no_address_until_its_secret_is_there() {
+        let mut world = world("copepod");
+        assert!(look(&mut world).contains("192.0.2.1"));
+        world.edit("ingresses.networking.k8s.io default/web", |ingress| {
+            ingress["metadata"]["annotations"] = json!({
+                "nginx.ingress.kubernetes.io/auth-type": "basic", "nginx.ingress.kubernetes.io/auth-secret": "users",
+            });
+        });
+        let closed = look(&mut world);
+        assert!(closed.starts_with("status ingresse web") && !closed.contains("192.0.2.1"), "{closed}");
+        // ann:{SHA}W6ph5Mm5Pz8GgiULbPgzG37mj9g=
+        let users = json!({"data": {"auth": "YW5uOntTSEF9VzZwaDVNbTVQejhHZ2lVTGJQZ3pHMzdtajlnPQ=="}});
+        world.create("", "secrets", "Secret", "default", "users", users);
+        assert!(look(&mut world).contains("192.0.2.1"));
     }
 
     #[test]
