@@ -1,9 +1,9 @@
 //! All that a gateway serves, and what changes of it.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fmt,
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::Arc,
 };
 
@@ -44,6 +44,9 @@ pub struct GatewayState {
     /// in a TLS handshake, by host.
     pub challenges: OrdMap<String, Arc<String>>,
     pub auth_files: OrdMap<String, Arc<AuthFile>>,
+    /// By TCP port, the addresses that lead into the cluster and not to a gateway, so no `ExternalHost` may have them. Under
+    /// port 0 are those of the machines, which count for all ports but 80 and 443.
+    pub inside: OrdMap<u16, Arc<BTreeSet<Ipv4Addr>>>,
 }
 
 /// What of a state has changed. `None` takes something away.
@@ -61,6 +64,7 @@ pub struct GatewayUpdate {
     pub certificates: BTreeMap<String, Option<TlsCertificate>>,
     pub challenges: BTreeMap<String, Option<String>>,
     pub auth_files: BTreeMap<String, Option<AuthFile>>,
+    pub inside: BTreeMap<u16, Option<BTreeSet<Ipv4Addr>>>,
     /// Another gateway has taken over: serve who is here, and end.
     pub drain: bool,
 }

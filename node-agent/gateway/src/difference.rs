@@ -17,6 +17,7 @@ pub fn difference(from: &GatewayState, to: &GatewayState) -> GatewayUpdate {
         certificates: differing(&from.certificates, &to.certificates),
         challenges: differing(&from.challenges, &to.challenges),
         auth_files: differing(&from.auth_files, &to.auth_files),
+        inside: differing(&from.inside, &to.inside),
         ..GatewayUpdate::default()
     }
 }

@@ -6,7 +6,12 @@ pub mod http2;
 mod message;
 mod stream;
 
-use std::{collections::HashMap, fmt, io, net::SocketAddr, sync::Arc};
+use std::{
+    collections::{BTreeSet, HashMap},
+    fmt, io,
+    net::{Ipv4Addr, SocketAddr},
+    sync::Arc,
+};
 
 use copepod_routes::{Backend, BackendProtocol};
 use rustls::sign::CertifiedKey;
@@ -25,6 +30,8 @@ pub struct PodBackend {
     pub name: String,
     pub source: Backend,
     pub endpoints: Vec<Arc<Endpoint>>,
+    /// The addresses that an external server must not have, because its port leads into the cluster there.
+    pub inside: Vec<Arc<BTreeSet<Ipv4Addr>>>,
     /// `None` without TLS, and an error where it cannot be spoken as it is asked for.
     tls: Option<Result<PodTls, String>>,
     client_certificate: Option<Arc<CertifiedKey>>,
@@ -103,7 +110,7 @@ impl PodBackend {
         // One endpoint stands for all addresses of a server outside.
         let external = source.external.as_ref().map(|server| SocketAddr::from(([0; 4], server.port)));
         let endpoints = source.endpoints.iter().chain(&external).map(endpoint).collect();
-        PodBackend { name: name.to_owned(), source, endpoints, tls, client_certificate }
+        PodBackend { name: name.to_owned(), source, endpoints, inside: Vec::new(), tls, client_certificate }
     }
 
     pub fn why_empty(&self) -> String {

@@ -12,7 +12,7 @@ mod regexes;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    net::{IpAddr, Ipv4Addr},
     sync::Arc,
 };
 
@@ -48,6 +48,7 @@ pub struct RoutingTable {
     certificates: HashMap<String, Arc<CertifiedKey>>,
     challenges: HashMap<String, Arc<str>>,
     auth_files: HashMap<String, CompiledAuthFile>,
+    inside: HashMap<u16, Arc<BTreeSet<Ipv4Addr>>>,
     metrics: Arc<GatewayMetrics>,
     regexes: Arc<RegexCache>,
 }
@@ -118,7 +119,16 @@ impl RoutingTable {
             set_pattern(&mut self.streams, &key, served);
         }
         let renewed = self.take_certificates(update.certificates);
-        self.take_backends(update.backends, &before, &renewed);
+        let mut backends = update.backends;
+        for backend in self.backends.values().take_while(|_| !update.inside.is_empty()) {
+            if backend.source.external.is_some() {
+                backends.entry(backend.name.clone()).or_insert_with(|| Some(backend.source.clone()));
+            }
+        }
+        for (port, addresses) in update.inside {
+            set(&mut self.inside, port, addresses.map(Arc::new));
+        }
+        self.take_backends(backends, &before, &renewed);
     }
 
     /// When each certificate that is loaded expires, in Prometheus' text format.
@@ -173,7 +183,11 @@ impl RoutingTable {
             };
             let backend = backend.map(|source| {
                 let certificate = shown(&source).and_then(|secret| self.certificates.get(&secret).cloned());
-                Arc::new(PodBackend::new(&name, source, certificate, before.get(&name).map(AsRef::as_ref)))
+                let port = source.external.as_ref().map(|server| server.port);
+                let ports = port.into_iter().chain(port.filter(|port| ![80, 443].contains(port)).map(|_| 0));
+                let mut backend = PodBackend::new(&name, source, certificate, before.get(&name).map(AsRef::as_ref));
+                backend.inside = ports.filter_map(|port| self.inside.get(&port).cloned()).collect();
+                Arc::new(backend)
             });
             set(&mut self.backends, name, backend);
         }

@@ -124,6 +124,7 @@ impl DataPathCompiler {
         due.into_iter().for_each(|key| self.update_service(key, now, &mut changes));
         self.policies.update(&before, now, &mut changes);
         self.gateway.update((&before, now), changes.services.keys().map(|key| &**key), &self.services);
+        self.gateway.follow(&self.frontends);
         let is_serving = |state: &GatewayState| state.ports.contains_key(":80") && !state.hosts.is_empty();
         self.frontends.set_has_ingresses(self.gateway().is_some_and(is_serving));
         self.frontends.settle().into_iter().for_each(|key| self.update_service(key, now, &mut changes));

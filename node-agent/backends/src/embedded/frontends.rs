@@ -25,6 +25,9 @@ const SERVERS: &str = "default/kubernetes";
 
 const INGRESS_PORTS: [Port; 2] = [("TCP", 80), ("TCP", 443)];
 
+/// The labels of Services whose addresses lead to the gateway.
+const OF_GATEWAY: [&str; 2] = ["gateway.networking.k8s.io/gateway-name", "copepod.io/ingress-addresses"];
+
 type Port = (&'static str, u16);
 
 /// What the machines of the cluster need for themselves.
@@ -67,6 +70,7 @@ struct Request {
     held: PortSet,
     /// It holds them at the addresses of all nodes, listed or not.
     is_on_nodes: bool,
+    is_of_gateway: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -88,6 +92,7 @@ impl Request {
             ports: port_claims::service_ports(service),
             held: port_claims::balanced_ports(service),
             is_on_nodes: PortClaim::of(service, PORTS_HELD).is_some_and(|claim| claim.scope != ClaimScope::Pool),
+            is_of_gateway: service.metadata.labels.iter().flatten().any(|(name, _)| OF_GATEWAY.contains(&&**name)),
             node_ports,
             external,
             balanced,
@@ -129,12 +134,15 @@ pub struct Frontends {
     restrictions: BTreeMap<Arc<str>, Restrictions>,
     /// The Services whose restrictions may have changed.
     stale: BTreeSet<Arc<str>>,
+    /// Grows whenever `inside` may have changed.
+    pub n_changes: u64,
 }
 
 impl Frontends {
     pub fn set_machines(&mut self, machines: Machines) {
         if self.machines != machines {
             self.machines = machines;
+            self.n_changes += 1;
             self.stale.extend(self.requests.keys().cloned());
         }
     }
@@ -155,6 +163,7 @@ impl Frontends {
                 self.claims.remove(&frontend);
             }
         }
+        self.n_changes += 1;
         self.external.remove(key);
         self.stale.insert(key.clone());
         let Some(new) = new else { return };
@@ -178,6 +187,28 @@ impl Frontends {
             differs
         });
         stale.into_iter().collect()
+    }
+
+    /// As `GatewayState::inside`. NetworkPolicies treat the gateway as a node, so they may let it in where a tenant's pods fail.
+    pub fn inside(&self) -> BTreeMap<u16, BTreeSet<Ipv4Addr>> {
+        let machines = &self.machines.addresses;
+        let mut inside = BTreeMap::from([(0, machines.clone())]);
+        // `externalIPs` cannot take a port there, and must not close it to others.
+        let is_held = |address: Ipv4Addr| {
+            machines.contains(&address) || self.claims.contains_key(&Frontend::BalancedAddress(address))
+        };
+        let is_of_gateway = |key: &Arc<str>| self.requests.get(key).is_some_and(|request| request.is_of_gateway);
+        for (frontend, _) in self.claims.iter().filter(|(_, keys)| !keys.iter().all(is_of_gateway)) {
+            match *frontend {
+                Frontend::External(address, _) if is_held(address) => (),
+                Frontend::Balanced(address, ("TCP", port)) | Frontend::External(address, ("TCP", port)) => {
+                    inside.entry(port).or_default().insert(address);
+                }
+                Frontend::OfNodes(("TCP", port @ (80 | 443))) => inside.entry(port).or_default().extend(machines),
+                _ => (),
+            }
+        }
+        inside
     }
 
     pub fn restrictions(&self) -> &BTreeMap<Arc<str>, Restrictions> {

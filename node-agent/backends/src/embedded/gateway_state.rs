@@ -11,12 +11,17 @@ use copepod_network::{Protocol, Service, ServicePort};
 use copepod_routes::{BackendTarget, GatewayState, RouteEntry};
 use imbl::OrdMap;
 
+use super::frontends::Frontends;
+
 #[derive(Default)]
 pub struct GatewayCompiler {
     /// `None` until a server has said what there is.
     state: Option<GatewayState>,
     /// By the key of their service, and by their own.
     backends: BTreeMap<(String, String), Arc<BackendTarget>>,
+    n_external_backends: usize,
+    /// The `Frontends::n_changes` that the state has; `None` without external backends.
+    inside_as_of: Option<u64>,
 }
 
 impl GatewayCompiler {
@@ -39,6 +44,9 @@ impl GatewayCompiler {
             for (entry, is_there) in old.map(|old| (old, false)).into_iter().chain(new.map(|new| (new, true))) {
                 put_entry(state, key, entry, is_there);
                 let RouteEntry::Backend(target) = entry else { continue };
+                if target.external.is_some() {
+                    self.n_external_backends = self.n_external_backends.saturating_add_signed(if is_there { 1 } else { -1 });
+                }
                 let backend = (format!("{}/{}", target.namespace, target.service), key.to_owned());
                 match is_there {
                     true => self.backends.insert(backend.clone(), target.clone()),
@@ -60,6 +68,16 @@ impl GatewayCompiler {
             put(&mut state.backends, &backend.1, made.map(Arc::new).as_ref());
         }
         state.certificates = now.certificates.clone();
+    }
+
+    /// Tells the gateway where an external backend must not be, if there is one.
+    pub fn follow(&mut self, frontends: &Frontends) {
+        let due = (self.n_external_backends > 0).then_some(frontends.n_changes);
+        if let Some(state) = self.state.as_mut().filter(|_| self.inside_as_of != due) {
+            let inside = due.map(|_| frontends.inside()).unwrap_or_default();
+            state.inside = inside.into_iter().map(|(port, addresses)| (port, Arc::new(addresses))).collect();
+            self.inside_as_of = due;
+        }
     }
 }
 

@@ -47,7 +47,7 @@ impl PodStream {
         let limit = |usual| if seconds == 0 { usual } else { Duration::from_secs(seconds.into()) };
         let stream = match &backend.source.external {
             Some(server) => {
-                let connected = timeout(limit(EXTERNAL_CONNECT_MAX), connect_outside(server)).await;
+                let connected = timeout(limit(EXTERNAL_CONNECT_MAX), connect_outside(backend, server)).await;
                 connected.unwrap_or_else(|_| Err(PodError::misconfigured("the connection timed out")))?
             }
             None => {
@@ -92,13 +92,13 @@ impl PodStream {
 }
 
 /// The addresses that are checked are those that are dialled, so a name cannot change in between.
-async fn connect_outside(server: &ExternalHost) -> Result<TcpStream, PodError> {
+async fn connect_outside(backend: &PodBackend, server: &ExternalHost) -> Result<TcpStream, PodError> {
     let found = tokio::net::lookup_host((server.host.as_str(), server.port)).await;
     let is_allowed = |address: &SocketAddr| {
         let excludes = |range: &String| ClientRange::parse(range).is_none_or(|range| range.contains(address.ip()));
         // NetworkPolicies let a pod's own node in, also by a hostPort. At ports 80 and 443 the gateway itself responds.
         let is_this_node = || !address.ip().is_loopback() && std::net::UdpSocket::bind((address.ip(), 0)).is_ok();
-        address.is_ipv4()
+        matches!(address, SocketAddr::V4(address) if backend.inside.iter().all(|it| !it.contains(address.ip())))
             && ([80, 443].contains(&server.port) || !is_this_node())
             && !server.excluded.iter().any(excludes)
     };

@@ -6,7 +6,7 @@ use copepod_api::{
 };
 use copepod_network::Withheld;
 use copepod_proto::nodes::SlicePort;
-use copepod_routes::{PortListeners, RouteEntry, VirtualHost};
+use copepod_routes::{BackendTarget, PortListeners, RouteEntry, VirtualHost};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use serde_json::{Value, json};
 
@@ -98,6 +98,30 @@ fn a_load_balancer_gets_only_the_ports_that_it_holds_and_none_of_machines() {
     assert_eq!(withheld(&compiler, "a/edited", NODE, Withheld::Always), [7001]);
     assert_eq!(withheld(&compiler, "a/unrecorded", NODE, Withheld::Always), [22]);
     assert_eq!(compiler.services["a/unrecorded"].ports[1].node_port, None);
+}
+
+#[test]
+fn an_external_backend_is_kept_from_machines_and_load_balancers_but_not_from_gateways() {
+    let (mut compiler, mut cluster) = cluster();
+    let inside = |compiler: &DataPathCompiler| {
+        let all = compiler.gateway().unwrap().inside.iter();
+        all.map(|(port, addresses)| format!("{port} {addresses:?}")).collect::<Vec<_>>()
+    };
+    let target = BackendTarget { external: Some(Default::default()), ..BackendTarget::default() };
+    cluster.routes.get_or_insert_default().insert("backend auth".into(), RouteEntry::Backend(target.into()).into());
+    compiler.update(&cluster);
+    assert_eq!(inside(&compiler), ["0 {192.0.2.1, 192.0.2.9}"]);
+    put_service(&mut cluster, "b/pooled", balanced(POOL, ClaimScope::Pool, 443, &[443]));
+    put_service(&mut cluster, "z/greedy", json!({"spec": {"externalIPs": [NODE, "198.51.100.7"], "ports": ports([80])}}));
+    compiler.update(&cluster);
+    assert_eq!(inside(&compiler)[1..], ["80 {198.51.100.7}", "443 {192.0.2.240}"]);
+    let labels = [("copepod.io/ingress-addresses".to_owned(), "true".to_owned())];
+    Arc::make_mut(cluster.services.get_mut("b/pooled").unwrap()).metadata.labels = Some(labels.into());
+    compiler.update(&cluster);
+    assert_eq!(inside(&compiler)[1..], ["80 {198.51.100.7}"]);
+    cluster.routes = Some(Default::default());
+    compiler.update(&cluster);
+    assert!(inside(&compiler).is_empty());
 }
 
 #[test]

@@ -97,6 +97,14 @@ async fn an_external_name_is_served_behind_a_switch() {
     site.settings(json!({"allow-external-name": "true"})).await;
     assert_eq!(site.get("a.test/").await, "502");
     site.allow_loopback().await;
+    for port in [0, outside.port()] {
+        site.gateway.state.inside.clear();
+        site.gateway.state.inside.insert(port, Arc::new([std::net::Ipv4Addr::LOCALHOST].into()));
+        site.gateway.serve().await;
+        assert_eq!(site.get("a.test/").await, "502", "the address of a machine, or of a load balancer");
+    }
+    site.gateway.state.inside.clear();
+    site.gateway.serve().await;
     assert_eq!(site.get("a.test/").await, "outside /");
     site.store(SERVICES, "far", service("other.default.svc.cluster.local.", 80));
     site.serve().await;
