@@ -76,7 +76,8 @@ impl ClusterUpgrades {
             };
             serde_json::from_slice(&answer).map_err(Status::internal)
         };
-        let limit = if matches!(order, MachineOrder::Report | MachineOrder::AwaitTrial) { REPORT_MAX } else { ORDER_MAX };
+        let limit =
+            if matches!(order, MachineOrder::Report | MachineOrder::AwaitTrial) { REPORT_MAX } else { ORDER_MAX };
         let answer = timeout(limit, answer).await.unwrap_or_else(|_| Err(Status::timeout("no response")));
         answer.map_err(|status| Status::new(status.code(), status.reason(), format!("{id}: {}", status.message())))
     }

@@ -7,6 +7,7 @@ mod compression;
 mod cors;
 mod finishing;
 mod headers;
+mod lent_timer;
 mod path;
 mod redirects;
 mod refusal;

@@ -45,7 +45,8 @@ impl GatewayCompiler {
                 put_entry(state, key, entry, is_there);
                 let RouteEntry::Backend(target) = entry else { continue };
                 if target.external.is_some() {
-                    self.n_external_backends = self.n_external_backends.saturating_add_signed(if is_there { 1 } else { -1 });
+                    self.n_external_backends =
+                        self.n_external_backends.saturating_add_signed(if is_there { 1 } else { -1 });
                 }
                 let backend = (format!("{}/{}", target.namespace, target.service), key.to_owned());
                 match is_there {

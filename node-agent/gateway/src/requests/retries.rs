@@ -12,7 +12,7 @@ use copepod_routes::{PodTimeouts, RouteAction};
 use http::{StatusCode, response};
 use http_body_util::BodyExt;
 
-use super::answer::AnswerSource;
+use super::{answer::AnswerSource, lent_timer};
 use crate::{
     pods::{
         self, BodyFailure, BodyProgress, ClientBody, Endpoint, Http1Answer, PodBackend, PodError, PodErrorKind,
@@ -137,7 +137,7 @@ async fn unless_stalled<F: Future + Unpin>(
     let begun = Instant::now();
     let mut next_look = begun + if body.is_empty() { read } else { send.min(read) };
     loop {
-        if let Ok(done) = tokio::time::timeout_at(next_look.into(), &mut future).await {
+        if let Some(done) = lent_timer::until(next_look, &mut future).await {
             return Some(done);
         }
         let now = Instant::now();

@@ -112,7 +112,11 @@ fn an_external_backend_is_kept_from_machines_and_load_balancers_but_not_from_gat
     compiler.update(&cluster);
     assert_eq!(inside(&compiler), ["0 {192.0.2.1, 192.0.2.9}"]);
     put_service(&mut cluster, "b/pooled", balanced(POOL, ClaimScope::Pool, 443, &[443]));
-    put_service(&mut cluster, "z/greedy", json!({"spec": {"externalIPs": [NODE, "198.51.100.7"], "ports": ports([80])}}));
+    put_service(
+        &mut cluster,
+        "z/greedy",
+        json!({"spec": {"externalIPs": [NODE, "198.51.100.7"], "ports": ports([80])}}),
+    );
     compiler.update(&cluster);
     assert_eq!(inside(&compiler)[1..], ["80 {198.51.100.7}", "443 {192.0.2.240}"]);
     let labels = [("copepod.io/ingress-addresses".to_owned(), "true".to_owned())];
