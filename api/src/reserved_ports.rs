@@ -1,9 +1,18 @@
 //! Ports at the addresses of nodes and servers that no Service, Gateway listener or hostPort may take.
 
 /// The port of SSH, the default ports of the API server and the kubelet API, the health ports of the service proxy,
-/// and the ports of the overlay and its probe.
-pub const RESERVED_PORTS: [(&str, u16); 7] =
-    [("TCP", 22), ("TCP", 6443), ("TCP", 10249), ("TCP", 10250), ("TCP", 10256), ("UDP", 8471), ("UDP", 8472)];
+/// and the ports of the route probe, VXLAN, WireGuard and its relay.
+pub const RESERVED_PORTS: [(&str, u16); 9] = [
+    ("TCP", 22),
+    ("TCP", 6443),
+    ("TCP", 10249),
+    ("TCP", 10250),
+    ("TCP", 10256),
+    ("UDP", 8471),
+    ("UDP", 8472),
+    ("UDP", 8473),
+    ("UDP", 8474),
+];
 
 /// Whether a port is reserved in every cluster. `protocol` is `TCP`, `UDP` or `SCTP`. Callers that know on which ports
 /// servers and agents are configured to listen reserve those as well.

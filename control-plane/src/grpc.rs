@@ -26,7 +26,7 @@ use tonic::{Status, service::Routes};
 use crate::{caller_authorization, grpc::peers::PeerService};
 
 /// The streaming calls of both services. Every other call has one short message.
-const STREAMS: [&str; 4] = ["Raft", "Snapshot", "Session", "Tunnel"];
+const STREAMS: [&str; 5] = ["Raft", "Snapshot", "Session", "Tunnel", "Relay"];
 
 /// Enough for a token, a name, and a request for a certificate of the longest keys.
 const MESSAGE_BYTES_MAX: usize = 16 * 1024;

@@ -336,6 +336,9 @@ pub struct Peer {
     /// Of the node; empty when the range is nobody's any more.
     #[prost(string, tag = "3")]
     pub address: ::prost::alloc::string::String,
+    /// The annotation with its NodeMeshInfo; empty if it has none.
+    #[prost(string, tag = "4")]
+    pub mesh: ::prost::alloc::string::String,
 }
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -457,6 +460,16 @@ pub struct TunnelData {
     #[prost(uint32, tag = "2")]
     pub channel: u32,
     #[prost(bytes = "bytes", tag = "3")]
+    pub data: ::prost::bytes::Bytes,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RelayedDatagram {
+    /// The receiver on the way to the server, and the sender on the way from it.
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// Empty if the server says that this node is not connected to it.
+    #[prost(bytes = "bytes", tag = "2")]
     pub data: ::prost::bytes::Bytes,
 }
 /// Generated client implementations.
@@ -656,6 +669,31 @@ pub mod nodes_client {
                 .insert(GrpcMethod::new("copepod.nodes.v1.Nodes", "Tunnel"));
             self.inner.streaming(req, path, codec).await
         }
+        /// Passes WireGuard datagrams to and from other nodes. Any server answers.
+        pub async fn relay(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::RelayedDatagram>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::RelayedDatagram>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Small::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/copepod.nodes.v1.Nodes/Relay",
+            );
+            let mut req = request.into_streaming_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("copepod.nodes.v1.Nodes", "Relay"));
+            self.inner.streaming(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -709,6 +747,17 @@ pub mod nodes_server {
             &self,
             request: tonic::Request<tonic::Streaming<super::TunnelData>>,
         ) -> std::result::Result<tonic::Response<Self::TunnelStream>, tonic::Status>;
+        /// Server streaming response type for the Relay method.
+        type RelayStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::RelayedDatagram, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Passes WireGuard datagrams to and from other nodes. Any server answers.
+        async fn relay(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::RelayedDatagram>>,
+        ) -> std::result::Result<tonic::Response<Self::RelayStream>, tonic::Status>;
     }
     #[derive(Debug)]
     pub struct NodesServer<T> {
@@ -988,6 +1037,50 @@ pub mod nodes_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = TunnelSvc(inner);
+                        let codec = crate::codec::Small::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/copepod.nodes.v1.Nodes/Relay" => {
+                    #[allow(non_camel_case_types)]
+                    struct RelaySvc<T: Nodes>(pub Arc<T>);
+                    impl<T: Nodes> tonic::server::StreamingService<super::RelayedDatagram>
+                    for RelaySvc<T> {
+                        type Response = super::RelayedDatagram;
+                        type ResponseStream = T::RelayStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<tonic::Streaming<super::RelayedDatagram>>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Nodes>::relay(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RelaySvc(inner);
                         let codec = crate::codec::Small::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -102,7 +102,11 @@ const CRATES: &[CrateRule] = &[
         "cluster-client",
         &["api", "binaries", "proto", "base", "identity", "transport", "network", "volumes", "host", "interfaces"],
     ),
-    impure("backends", &["api", "routes", "base", "runtime", "images", "network", "gateway", "host", "interfaces"]),
+    impure("mesh", &["api", "base", "proto", "binaries", "network", "cluster-client"]),
+    impure(
+        "backends",
+        &["api", "routes", "base", "runtime", "images", "network", "gateway", "mesh", "host", "interfaces"],
+    ),
     impure(
         "volume-manager",
         &["api", "archive", "base", "runtime", "volumes", "csi", "host", "interfaces", "assignments", "cluster-client"],
@@ -197,6 +201,7 @@ const CRATES: &[CrateRule] = &[
             "runtime",
             "images",
             "gateway",
+            "mesh",
             "node-agent",
             "compose",
             "archive",
@@ -234,11 +239,12 @@ const PURE_MAY_USE: &[&str] = &[
 ];
 
 /// Maximum number of third-party crates: everybody who builds Copepod has to compile them.
-const CRATES_MAX: usize = 298;
+const CRATES_MAX: usize = 316;
 
 /// Crates that exist in several versions, because other crates need each of them. For three, one version is a stand-in.
 const IN_SEVERAL_VERSIONS: &[&str] = &[
     "base64",
+    "chacha20",
     "cpufeatures",
     "getrandom",
     "hashbrown",

@@ -71,6 +71,7 @@ const CALLS: &[(&str, RpcCaller)] = &[
     ("/copepod.nodes.v1.Nodes/Token", RpcCaller::Node),
     ("/copepod.nodes.v1.Nodes/Session", RpcCaller::Node),
     ("/copepod.nodes.v1.Nodes/Tunnel", RpcCaller::Node),
+    ("/copepod.nodes.v1.Nodes/Relay", RpcCaller::Node),
     ("/copepod.peers.v1.Peers/Join", RpcCaller::Joining),
     ("/copepod.peers.v1.Peers/Raft", RpcCaller::Server),
     ("/copepod.peers.v1.Peers/Snapshot", RpcCaller::Server),

@@ -14,6 +14,7 @@ mod deltas;
 mod health;
 mod health_monitor;
 mod leases;
+mod relay;
 mod reports;
 mod service;
 mod sessions;

@@ -1,12 +1,16 @@
 //! The gRPC service that agents speak to.
 
-use std::{pin::Pin, sync::Arc};
+use std::{net::IpAddr, pin::Pin, sync::Arc};
 
-use copepod_api::{ClusterNetwork, Key, Object, Revision, Timestamp, User, resource::PODS, time::rfc3339};
+use copepod_api::{
+    ClusterNetwork, Key, Object, Revision, Timestamp, User,
+    resource::{NODES, PODS},
+    time::rfc3339,
+};
 use copepod_identity::NODES_GROUP;
 use copepod_proto::nodes::{
-    FromNode, JoinReply, JoinRequest, Network, Redirect, RenewRequest, ToNode, TokenReply, TokenRequest, TunnelData,
-    from_node, nodes_server::Nodes, to_node,
+    FromNode, JoinReply, JoinRequest, Network, Redirect, RelayedDatagram, RenewRequest, ToNode, TokenReply,
+    TokenRequest, TunnelData, from_node, nodes_server::Nodes, to_node,
 };
 use copepod_store::{ClusterStore, LeaderLocation};
 use copepod_upgrades::BuildInfo;
@@ -27,7 +31,8 @@ use crate::{
         references,
     },
     health_monitor, leases,
-    reports::status,
+    relay::Relay,
+    reports::{mesh, status},
     sessions::{
         hub::{HubSession, SESSION_QUEUE},
         reader::{self, NODE_USER_PREFIX, user_of},
@@ -40,11 +45,12 @@ pub struct NodeService {
     store: Arc<dyn ClusterStore>,
     hub: Arc<NodeHub>,
     issuer: Arc<dyn CredentialIssuer>,
+    relay: Arc<Relay>,
 }
 
 impl NodeService {
     pub fn new(store: Arc<dyn ClusterStore>, hub: Arc<NodeHub>, issuer: Arc<dyn CredentialIssuer>) -> NodeService {
-        NodeService { store, hub, issuer }
+        NodeService { store, hub, issuer, relay: Arc::default() }
     }
 
     /// Does the leader's work for nodes: sends deltas to all sessions, watches the nodes' health, renews their leases,
@@ -81,6 +87,7 @@ type Outbound<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 impl Nodes for NodeService {
     type SessionStream = Outbound<ToNode>;
     type TunnelStream = Outbound<TunnelData>;
+    type RelayStream = Outbound<RelayedDatagram>;
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
         let request = request.into_inner();
@@ -138,6 +145,7 @@ impl Nodes for NodeService {
             }
         }
         let build = BuildInfo::named(request.metadata().get(BuildInfo::HEADER).and_then(|text| text.to_str().ok()));
+        let caller = request.extensions().get::<CallerAddress>().map(|caller| caller.0);
         let mut inbound = request.into_inner();
         let hello = match inbound.message().await?.and_then(|message| message.message) {
             Some(from_node::Message::Hello(hello)) => hello,
@@ -151,7 +159,7 @@ impl Nodes for NodeService {
         {
             annotations.insert(BuildInfo::ANNOTATION.to_owned(), build.to_string().into());
         }
-        self.register_node(&node, &reported_node).await?;
+        self.register_node(&node, caller, &mut reported_node).await?;
 
         let (outbox, outbound) = mpsc::channel(SESSION_QUEUE);
         let session = self.hub.open(&node, outbox);
@@ -167,6 +175,15 @@ impl Nodes for NodeService {
         let outbox = self.hub.opened(request.into_inner()).await?;
         Ok(Response::new(Box::pin(ReceiverStream::new(outbox))))
     }
+
+    async fn relay(
+        &self,
+        request: Request<Streaming<RelayedDatagram>>,
+    ) -> Result<Response<Outbound<RelayedDatagram>>, Status> {
+        let (node, store) = (node_of(&request)?, self.store.clone());
+        let is_member = move |node: &str| store.view().object(&Key::new(NODES, "", node)).is_some();
+        Ok(Response::new(Box::pin(ReceiverStream::new(self.relay.open(node, request.into_inner(), is_member)))))
+    }
 }
 
 impl NodeService {
@@ -181,8 +198,9 @@ impl NodeService {
     }
 
     /// Creates the Node object or brings it in line with the agent's report, and marks the node as ready.
-    async fn register_node(&self, node: &str, reported_node: &Value) -> Result<(), Status> {
+    async fn register_node(&self, node: &str, caller: Option<IpAddr>, reported_node: &mut Value) -> Result<(), Status> {
         let view = self.store.linearizable_view().await.map_err(unavailable)?;
+        mesh::complete(&view, node, caller, reported_node).map_err(Status::failed_precondition)?;
         let now = rfc3339(Timestamp::now());
         let requests = status::node_registration(&view, &user_of(node), node, reported_node, &now);
         if !requests.is_empty() {

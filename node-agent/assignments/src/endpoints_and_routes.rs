@@ -402,7 +402,7 @@ mod tests {
     }
 
     fn peer(node: &str, range: &str, address: &str) -> Peer {
-        Peer { node: node.into(), range: range.into(), address: address.into() }
+        Peer { node: node.into(), range: range.into(), address: address.into(), ..Peer::default() }
     }
 
     fn told(slices: &EndpointSlices, peers: &PodCidrRoutes) -> String {

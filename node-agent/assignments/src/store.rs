@@ -501,7 +501,12 @@ mod tests {
         let pod = |revision, peers| Delta { peers, ..delta(revision, false, &[("pods/d/a", Some("1"))]) };
         apply(&mut assignments, pod(5, vec![])).unwrap();
         assert!(assignments.0.is_written(&assignments.1));
-        let peer = nodes::Peer { node: "n2".into(), range: "10.1.2.0/24".into(), address: "10.0.0.2".into() };
+        let peer = nodes::Peer {
+            node: "n2".into(),
+            range: "10.1.2.0/24".into(),
+            address: "10.0.0.2".into(),
+            ..Default::default()
+        };
         let told = Delta { peers: vec![peer.clone()], ..delta(6, false, &[("pods/d/b", Some("2"))]) };
         assert!(apply(&mut assignments, told).unwrap().paths);
         assert_eq!((assignments.1.revision, opened(dir.path()).1.revision), (6, 5));

@@ -8,7 +8,8 @@ use copepod_cluster_client::{NodeIdentity, NodeJoinSettings, ServerDialer};
 use copepod_identity::{CertificateAuthority, JoinTokens, JoiningRole, server_config, user_of_certificate};
 use copepod_interfaces::AgentError;
 use copepod_proto::nodes::{
-    FromNode, JoinReply, JoinRequest, Network, RenewRequest, ToNode, TokenReply, TokenRequest, TunnelData,
+    FromNode, JoinReply, JoinRequest, Network, RelayedDatagram, RenewRequest, ToNode, TokenReply, TokenRequest,
+    TunnelData,
     nodes_client::NodesClient,
     nodes_server::{Nodes, NodesServer},
 };
@@ -40,6 +41,11 @@ fn caller<T>(request: &Request<T>) -> Option<String> {
 impl Nodes for Front {
     type SessionStream = tokio_stream::Empty<Result<ToNode, Status>>;
     type TunnelStream = tokio_stream::Empty<Result<TunnelData, Status>>;
+    type RelayStream = futures::stream::Empty<Result<RelayedDatagram, Status>>;
+
+    async fn relay(&self, _: Request<Streaming<RelayedDatagram>>) -> Result<Response<Self::RelayStream>, Status> {
+        Err(Status::unimplemented("no relay"))
+    }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
         assert_eq!(caller(&request), None);

@@ -22,7 +22,7 @@ use copepod_interfaces::{AgentBackends, AgentConnectionState};
 use copepod_kubelet_api::CLOSE;
 use copepod_proto::nodes::{
     Change, Delta, FromNode, JoinReply, JoinRequest, LogRequest, OpenTunnel, Peer, PortForwardRequest, Redirect,
-    Released, RenewRequest, ToNode, TokenReply, TokenRequest, TunnelData, Welcome, from_node,
+    RelayedDatagram, Released, RenewRequest, ToNode, TokenReply, TokenRequest, TunnelData, Welcome, from_node,
     nodes_server::{Nodes, NodesServer},
     open_tunnel, to_node,
 };
@@ -326,6 +326,11 @@ type Outbound<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 impl Nodes for Front {
     type SessionStream = Outbound<ToNode>;
     type TunnelStream = Outbound<TunnelData>;
+    type RelayStream = futures::stream::Empty<Result<RelayedDatagram, Status>>;
+
+    async fn relay(&self, _: Request<Streaming<RelayedDatagram>>) -> Result<Response<Self::RelayStream>, Status> {
+        Err(Status::unimplemented("no relay"))
+    }
 
     async fn join(&self, _: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
         Err(Status::unimplemented(""))
@@ -415,7 +420,8 @@ impl TestServerSession {
 
     /// Sends the route to a node's pods; without an address, the node was deleted.
     pub async fn tell_place(&mut self, revision: u64, node: &str, address: &str) {
-        let peer = Peer { node: node.into(), range: "10.244.1.0/24".into(), address: address.into() };
+        let peer =
+            Peer { node: node.into(), range: "10.244.1.0/24".into(), address: address.into(), ..Peer::default() };
         let delta = Delta { revision, peers: vec![peer], ..Delta::default() };
         self.say(to_node::Message::Delta(delta.encode_to_vec().into())).await;
     }

@@ -1,11 +1,11 @@
-//! What nodes get to know of each other: the pod range and the address of each.
+//! What nodes get to know of each other: the pod range, the address and the WireGuard key of each.
 //!
 //! A Node object holds much more, and it changes when the node falls silent, is cordoned or has pulled an image. If it
-//! were sent as it is, all other nodes would read and write down each such change. So only the range and the address
+//! were sent as it is, all other nodes would read and write down each such change. So only these fields
 //! are sent, and only when they have changed.
 
 use bytes::Bytes;
-use copepod_api::{NamespacedName, Object, Revision, resource::NODES};
+use copepod_api::{NamespacedName, Object, Revision, node::mesh::MESH_ANNOTATION, resource::NODES};
 use copepod_proto::nodes::{Delta, Peer};
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use prost::Message;
@@ -70,7 +70,7 @@ pub fn change(event: &WatchEvent) -> Vec<Peer> {
         return Vec::new();
     }
     let left = before.filter(|before| now.as_ref().is_none_or(|now| now.range != before.range));
-    let left = left.map(|before| Peer { address: String::new(), ..before });
+    let left = left.map(|before| Peer { address: String::new(), mesh: String::new(), ..before });
     left.into_iter().chain(now).collect()
 }
 
@@ -80,5 +80,6 @@ fn make(node: &Object) -> Option<Peer> {
     let told: Node = serde_json::from_slice(&node.bytes()).ok()?;
     let addresses = told.status?.addresses?.into_iter();
     let address = addresses.filter(|address| address.kind == "InternalIP").map(|address| address.address).next()?;
-    Some(Peer { node: node.key.name().to_owned(), range, address })
+    let mesh = node.meta.annotations.get(MESH_ANNOTATION).unwrap_or_default().to_owned();
+    Some(Peer { node: node.key.name().to_owned(), range, address, mesh })
 }

@@ -1,0 +1,41 @@
+//! Completes what an agent reports for the WireGuard mesh with what only the leader knows.
+
+use std::net::IpAddr;
+
+use copepod_api::{
+    ClusterLevel, Key, Object,
+    node::mesh::{MESH_ANNOTATION, NodeMeshInfo},
+    resource::NODES,
+};
+use copepod_store::View;
+use serde_json::Value;
+
+/// Rewrites the annotation in the Node that an agent reports from the address `caller`. Fails if another node has its key.
+pub fn complete(view: &View, name: &str, caller: Option<IpAddr>, reported: &mut Value) -> Result<(), String> {
+    let stored_info = |node: &Object| node.meta.annotations.get(MESH_ANNOTATION).map(NodeMeshInfo::parse);
+    let stored = view.object(&Key::new(NODES, "", name)).and_then(|node| stored_info(node));
+    let address = reported["status"]["addresses"][0]["address"].as_str().and_then(|text| text.parse().ok());
+    let mut info = match reported["metadata"]["annotations"][MESH_ANNOTATION].as_str() {
+        Some(text) => NodeMeshInfo::parse(text),
+        // An agent that went back to version 0.1.0 has no key any more.
+        None if stored.is_some() => NodeMeshInfo::default(),
+        None => return Ok(()),
+    };
+    if !info.key.is_empty() && stored.as_ref().is_none_or(|stored| stored.key != info.key) {
+        let has_key =
+            |node: &Object| node.meta.annotations.get(MESH_ANNOTATION).is_some_and(|text| text.contains(&info.key));
+        if let Some(owner) = view.objects(&NODES, None).find(|node| has_key(node)) {
+            return Err(format!(
+                "node {} has the same WireGuard key; delete that node if it is gone, or remove network/wireguard.key from \
+                 this agent's data directory and restart the agent",
+                owner.key.name()
+            ));
+        }
+    }
+    info.observe(address, caller);
+    info.upgraded = view.level() < ClusterLevel::TWO || stored.is_some_and(|stored| stored.upgraded);
+    if let Some(annotations) = reported.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut) {
+        annotations.insert(MESH_ANNOTATION.to_owned(), info.to_annotation().into());
+    }
+    Ok(())
+}
