@@ -1,5 +1,5 @@
-//! The admin API, for the operators of a cluster: backups and their volumes, the list of servers and changes of it, what a change would
-//! do (`plan`), what an object waits for (`why`), and tokens for new servers.
+//! The admin API, for the operators of a cluster: backups and their volumes, the list of servers and changes of it,
+//! what an object waits for (`why`), and tokens for new servers.
 //!
 //! It is on the same port as the Kubernetes API, below `/copepod/v1/`. It is for administrators with a client
 //! certificate only: a backup holds the authority's key, and whoever has that can pass for everybody. What every user
@@ -7,7 +7,7 @@
 
 mod backup;
 mod backup_schedules;
-mod plan;
+pub(crate) mod plan;
 mod servers;
 mod tokens;
 mod volumes;
@@ -17,7 +17,7 @@ use std::sync::Arc;
 use axum::{
     Router,
     body::Body,
-    extract::{DefaultBodyLimit, State},
+    extract::State,
     middleware,
     response::Response,
     routing::{get, post},
@@ -37,9 +37,6 @@ pub use backup::{BackupError, BackupSummary, backup_beginning, check_backup, che
 pub use plan::ingress_reasons;
 pub use volumes::VOLUME_PROTOCOL;
 
-/// The size of the manifests of one plan: a large directory, written out.
-const MANIFESTS_BYTES_MAX: usize = 32 << 20;
-
 /// What the handlers need.
 pub struct AdminApi {
     pub name: String,
@@ -55,7 +52,6 @@ pub fn router(operations: AdminApi) -> Router {
         .route("/copepod/v1/backup", get(backup::stream))
         .route("/copepod/v1/backup-schedules/seal", post(backup_schedules::seal))
         .route("/copepod/v1/volume", get(volumes::connect))
-        .route("/copepod/v1/plan", post(plan::plan).layer(DefaultBodyLimit::max(MANIFESTS_BYTES_MAX)))
         .route("/copepod/v1/why", get(plan::why))
         .route("/copepod/v1/server", get(servers::server_status))
         .route("/copepod/v1/servers/{name}/remove", post(servers::remove))

@@ -27,6 +27,8 @@ pub struct ServerConfig {
     /// The authority that certificates for applications are ordered from. Without it, the cluster's own signs them.
     pub acme: Option<AcmeSettings>,
     pub history: HistoryLimits,
+    /// An AuthenticationConfiguration with OIDC issuers.
+    pub authentication_config: Option<PathBuf>,
 }
 
 #[derive(Clone, Debug)]

@@ -32,6 +32,9 @@ pub enum ServerError {
     #[error("{0}")]
     Network(String),
 
+    #[error("{0}")]
+    Authentication(String),
+
     #[error(
         "{name} is {current} in this cluster and cannot be changed to {requested}, because it is fixed when a \
          cluster is created. Remove the setting, or create a new cluster in another --data-dir and apply your \

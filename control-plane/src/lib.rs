@@ -23,7 +23,7 @@ pub use backups::{
     volumes::VolumeRequest,
 };
 pub use config::{JoinTarget, ServerConfig};
-pub use copepod_apiserver::accept_websocket_token;
+pub use copepod_apiserver::{OidcIssuers, accept_websocket_token};
 pub use copepod_controllers::services::certificates::AcmeDirectory;
 pub use copepod_history::HistoryLimits;
 pub use copepod_replica::{Founder, RecoveredCluster};

@@ -1,5 +1,6 @@
 //! How servers and nodes become part of the cluster, and the files in which a server keeps its keys and its identity.
 
+pub(crate) mod admin_renewal;
 pub(crate) mod join_service;
 pub(crate) mod key_directory;
 pub(crate) mod pinned_connection;

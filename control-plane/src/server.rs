@@ -27,6 +27,7 @@ use crate::{
     history::{self, HistoryRecorder},
     leader::{self, LeaderContext},
     membership::{
+        admin_renewal,
         join_service::JoinService,
         key_directory::{KeyDirectory, create_private_directory, write_private_file},
         server_identity::{self, ServerIdentity},
@@ -75,7 +76,7 @@ pub async fn run_and_notify(
     let names =
         [&[host(&config.advertise).to_owned()][..], &config.names[..], &cluster_internal_names(&network)[..]].concat();
     let issued = authority.issue_server_with_names(&config.name, &names, Timestamp::now()).map_err(identity_error)?;
-    let admin = server_identity::admin_kubeconfig(&config, &authority)?;
+    let admin = server_identity::admin_kubeconfig(&config.advertise, &authority, Timestamp::now())?;
     write_private_file(&config.data_dir.join("admin.kubeconfig"), admin.as_bytes())?;
 
     let listener = TcpListener::bind(config.listen).await.map_err(|error| listening(&config, error))?;
@@ -102,7 +103,10 @@ pub async fn run_and_notify(
     });
     let upgrades =
         ClusterUpgrades::new(&config.name, &config.data_dir, binaries, backups.clone(), hub, forwarder.clone());
+    let oidc = config.authentication_config.as_deref().map(copepod_apiserver::OidcIssuers::open).transpose();
     let front = copepod_apiserver::ApiServerConfig {
+        oidc: Arc::new(oidc.map_err(ServerError::Authentication)?.unwrap_or_default()),
+        plan: Some(admin_api::plan::plan),
         forwarder: Some(forwarder),
         console: config.console,
         history,
@@ -119,8 +123,11 @@ pub async fn run_and_notify(
         authority: authority.clone(),
         backups: backups.clone(),
     };
-    let router = grpc.merge(admin_api::router(admin_api)).merge(upgrades::router(upgrades.clone())).merge(rest);
+    let router = grpc.merge(admin_api::router(admin_api)).merge(upgrades::router(upgrades.clone()));
+    let router = copepod_apiserver::deny_revoked_certificates(router, store.clone()).merge(rest);
 
+    let (data_dir, address) = (config.data_dir.clone(), config.advertise.clone());
+    let renewal = tokio::spawn(admin_renewal::run(store.clone(), data_dir, address, authority.clone()));
     let packing = tokio::spawn(packing::run(store.clone()));
     let trial = tokio::spawn(upgrades.clone().confirm_binary());
     let (acme, cluster) = (config.acme.clone(), store.clone());
@@ -137,7 +144,7 @@ pub async fn run_and_notify(
         ended
     };
     let ((), ended) = tokio::join!(serving, ending);
-    for task in [loops, packing, trial] {
+    for task in [renewal, loops, packing, trial] {
         task.abort();
     }
     replica.shutdown().await;

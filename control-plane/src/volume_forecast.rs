@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use copepod_api::{Key, Request, Timestamp, persistent_volumes};
+use copepod_api::{Key, Request, StatusResult, Timestamp, persistent_volumes};
 use copepod_forecast::{DeletedVolume, VolumeFate, deleted_volumes};
 use copepod_store::View;
 use rand::{Rng, SeedableRng, rngs::StdRng};
@@ -12,9 +12,14 @@ use serde_json::{Value, json};
 const PLAY_MAX: Duration = Duration::from_secs(10);
 
 /// Volumes are named to a user who may read them or their claims. The others are counted.
-pub fn answer(view: &View, requests: &[Request], may_read: &dyn Fn(&Key) -> bool) -> Value {
+pub fn answer(
+    view: &View,
+    requests: &[Request],
+    may_read: &dyn Fn(&Key) -> bool,
+    is_awaited: &dyn Fn() -> bool,
+) -> StatusResult<Value> {
     let (began, mut dice) = (Instant::now(), StdRng::from_rng(&mut rand::rng()));
-    let goes_on = || began.elapsed() < PLAY_MAX;
+    let goes_on = || is_awaited() && began.elapsed() < PLAY_MAX;
     let forecast = deleted_volumes(view, requests, Timestamp::now(), &mut || dice.next_u64(), &goes_on);
     let describe = |DeletedVolume { volume, fate }: &DeletedVolume| {
         let (claim, spec) = (persistent_volumes::claim_of_volume(volume), volume.spec.as_ref()?);
@@ -32,5 +37,5 @@ pub fn answer(view: &View, requests: &[Request], may_read: &dyn Fn(&Key) -> bool
         })
     };
     let volumes: Vec<Value> = forecast.volumes.iter().filter_map(describe).collect();
-    json!({"settled": forecast.is_settled, "hidden": forecast.volumes.len() - volumes.len(), "volumes": volumes})
+    Ok(json!({"settled": forecast.is_settled, "hidden": forecast.volumes.len() - volumes.len(), "volumes": volumes}))
 }

@@ -59,7 +59,7 @@ const CRATES: &[CrateRule] = &[
     impure("history", &["api", "store"]),
     impure("replica", &["api", "base", "store"]),
     impure("console", &[]),
-    impure("apiserver", &["api", "store", "access", "registry", "protobuf", "history", "identity", "transport"]),
+    impure("apiserver", &["api", "store", "access", "cel", "registry", "protobuf", "history", "identity", "transport"]),
     impure("nodes", &["api", "upgrades", "routes", "store", "gateways", "identity", "proto"]),
     impure(
         "control-plane",

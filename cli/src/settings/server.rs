@@ -4,7 +4,7 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use clap::Args;
 use copepod_api::{ClusterNetwork, Quantity, cluster_network::NetworkSettings};
-use copepod_control_plane::{Founder, HistoryLimits, JoinTarget, ServerConfig};
+use copepod_control_plane::{Founder, HistoryLimits, JoinTarget, OidcIssuers, ServerConfig};
 
 use super::{ConfigFile, acme::AcmeArgs};
 use crate::{
@@ -40,6 +40,9 @@ pub struct ServerRunArgs {
     /// Maximum disk space for history; the oldest changes are deleted first [default: 256Mi]
     #[arg(long, env = "COPEPOD_HISTORY_SIZE", value_name = "BYTES", value_parser = history_size)]
     history_size: Option<u64>,
+    /// Kubernetes AuthenticationConfiguration with the OIDC issuers to trust; changes apply without a restart
+    #[arg(long, env = "COPEPOD_AUTHENTICATION_CONFIG", value_name = "FILE")]
+    authentication_config: Option<PathBuf>,
     #[command(flatten)]
     network: ClusterNetworkArgs,
     #[command(flatten)]
@@ -90,6 +93,7 @@ impl ServerRunArgs {
     /// Whether the settings are consistent.
     pub fn check(&self) -> Result<(), String> {
         ClusterNetwork::of(&self.network.settings())?;
+        self.authentication_config.as_deref().map(OidcIssuers::open).transpose()?;
         self.acme.settings().map(drop)
     }
 
@@ -116,6 +120,7 @@ impl ServerRunArgs {
             join: self.join.zip(self.token).map(|(server, token)| JoinTarget { server, token }),
             network: self.network.settings(),
             names: self.names,
+            authentication_config: self.authentication_config,
             console: Some(copepod_console::answer),
             acme: self.acme.settings().map_err(CliError::new)?,
         })

@@ -50,6 +50,9 @@ pub fn pod_lines(forecast: &Value) -> Vec<String> {
     let mut lines: Vec<String> = starts.iter().map(|(node, n)| format!("{} would start on {node}", pods(*n))).collect();
     lines.extend((ends > 0).then(|| format!("{} would end", pods(ends))));
     lines.extend(waits.iter().map(|(why, n)| format!("{} would wait: {why}", pods(*n))));
+    if let Some(n_hidden) = forecast["hidden"].as_u64().filter(|n_hidden| *n_hidden > 0) {
+        lines.push(format!("objects that you may not read would change too: {n_hidden}"));
+    }
     if forecast["settled"] == false {
         lines.push("and more: the simulation reached its limit before the cluster was stable".to_owned());
     }

@@ -1,7 +1,10 @@
-//! Authentication, authorization by RBAC, impersonation and tokens.
+//! Authentication, authorization by RBAC, impersonation, tokens and revocation.
 
 pub(crate) mod authentication;
 pub(crate) mod authorization;
 pub(crate) mod browsers;
 pub(crate) mod impersonation;
+pub(crate) mod oidc;
+pub(crate) mod open_streams;
+pub(crate) mod revocations;
 pub(crate) mod tokens;

@@ -1,12 +1,22 @@
 //! The state that all handlers share. Modules that it is made of lie below it, and those that handle requests above it.
 
-use std::sync::Arc;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+};
 
+use copepod_access::{CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, ROLE_BINDINGS, ROLES};
+use copepod_api::resource::{SECRETS, SERVICE_ACCOUNTS};
 use copepod_store::ClusterStore;
 
 use crate::{
     ApiServerConfig, Tunnels,
-    auth::{authorization::RbacCache, tokens::AccountKeysCache},
+    auth::{
+        authorization::RbacCache,
+        open_streams::OpenStreams,
+        revocations::REVOCATIONS,
+        tokens::{AccountKeysCache, TokenKeys, user::USERS},
+    },
     extensions::{aggregation::discovery_cache::DiscoveryCache, conversion::VersionConverter, webhooks::Webhooks},
     flow_control::{
         FlowControl,
@@ -31,6 +41,9 @@ pub struct ApiFrontend {
     pub watch_event_caches: WatchEventCaches,
     pub discovery_cache: DiscoveryCache,
     pub keys: AccountKeysCache,
+    pub open_streams: Arc<OpenStreams>,
+    /// When this server last tried to record the use of a User's token, by its ID.
+    pub recorded_uses: Mutex<BTreeMap<String, tokio::time::Instant>>,
     pub metrics: Arc<Metrics>,
     pub health: ServerHealth,
     pub large_transactions: TxnTurns,
@@ -39,9 +52,17 @@ pub struct ApiFrontend {
 }
 
 impl ApiFrontend {
+    pub fn token_keys(&self) -> TokenKeys<'_> {
+        TokenKeys { accounts: &self.keys, oidc: &self.config.oidc }
+    }
+
     pub fn new(store: Arc<dyn ClusterStore>, tunnels: Arc<dyn Tunnels>, config: ApiServerConfig) -> ApiFrontend {
         let webhooks = Webhooks::new(tunnels.clone());
+        let credentials = [USERS, REVOCATIONS, SERVICE_ACCOUNTS, SECRETS];
+        let permissions = [ROLES, ROLE_BINDINGS, CLUSTER_ROLES, CLUSTER_ROLE_BINDINGS];
         ApiFrontend {
+            open_streams: OpenStreams::start(store.clone(), [credentials, permissions].concat()),
+            recorded_uses: Mutex::default(),
             store,
             versions: Arc::new(VersionConverter::new(webhooks.clone())),
             webhooks,

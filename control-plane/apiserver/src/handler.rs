@@ -22,14 +22,15 @@ use http::{HeaderValue, Method, header::CACHE_CONTROL};
 
 use crate::{
     auth::{
-        authentication,
         authorization::{self, Authorizer},
         browsers, tokens,
     },
+    callers::{self, StreamAccess},
     discovery, extension_proxy,
     extensions::aggregation,
     flow_control::{FlowClassification, Seat},
     frontend::ApiFrontend,
+    login,
     monitoring::{component_status, health, metrics::RequestLabels},
     nodes::{logs, proxy, resource_metrics, streams},
     objects::{list, read, watch, write},
@@ -116,7 +117,7 @@ async fn answer(front: &Arc<ApiFrontend>, request: Request, counted: &mut Reques
     }
 
     let authorizer = front.access.at(&view);
-    let user = authentication::authenticate(&*front.store, &front.keys, &authorizer, &request).await;
+    let user = callers::authenticate(front, &authorizer, &request).await;
     if let ApiRoute::Version = route {
         // Everybody is told. Those who are known wait for their turn, as with other requests.
         if let Some(user) = user.ok().filter(|user| &*user.name != users::ANONYMOUS) {
@@ -140,7 +141,7 @@ async fn answer(front: &Arc<ApiFrontend>, request: Request, counted: &mut Reques
             // The registry adds the warning to writes.
             let is_read = ["get", "list", "watch"].contains(&verb);
             let warning = info.entry.deprecation().filter(|_| is_read).map(str::to_owned);
-            match answer_resource(front, request, user, info, verb, query).await {
+            match answer_revocably(front, request, user, info, verb, query).await {
                 Ok(mut response) => {
                     response::warn(&mut response, warning.as_deref());
                     Ok(seat.release_after(response))
@@ -164,11 +165,14 @@ async fn answer(front: &Arc<ApiFrontend>, request: Request, counted: &mut Reques
             let _seat = admit(front, &view, &authorizer, &user, &access, counted).await?;
             component_status::answer(&*front.store, &request, &name, &query)
         }
-        ApiRoute::Transactions(endpoint) => {
+        route @ (ApiRoute::Transactions(_) | ApiRoute::Login) => {
             let verb = request.method().as_str().to_lowercase();
             let access = AccessRequest::Path { verb: &verb, path: request.uri().path() };
             let seat = front.fairness.seat(&view, &user, &access).await?;
             counted.class = Some(seat.class());
+            let ApiRoute::Transactions(endpoint) = route else {
+                return Box::pin(login::answer(front, request, user)).await;
+            };
             Box::pin(transactions::answer(front, request, user, endpoint)).await
         }
         ApiRoute::Upgrade => Box::pin(answer_upgrade(front, request, &user, &authorizer, counted)).await,
@@ -295,13 +299,34 @@ async fn answer_from_extension(
     counted: &mut RequestAccounting,
 ) -> StatusResult<Response> {
     let authorizer = front.access.at(view);
-    let user = authentication::authenticate(&*front.store, &front.keys, &authorizer, &request).await?;
+    let user = callers::authenticate(front, &authorizer, &request).await?;
     let query = Query::of(request.uri())?;
     let full_path = request.uri().path().to_owned();
-    let access = path.access_request(&full_path, path.verb(request.method(), &query));
+    let verb = path.verb(request.method(), &query);
+    let access = path.access_request(&full_path, verb);
     let seat = admit(front, view, &authorizer, &user, &access, counted).await?;
+    let stream = StreamAccess::of(&request);
     let response = extension_proxy::answer(front, request, &user, &remote).await?;
+    let what = (path, full_path, verb);
+    let response =
+        stream.guard(front, what, |(path, full_path, verb)| path.access_request(full_path, verb), response)?;
     Ok(seat.release_after(response))
+}
+
+/// Watches, logs, commands, forwarded ports and proxied requests end when their access is withdrawn.
+async fn answer_revocably(
+    front: &Arc<ApiFrontend>,
+    request: Request,
+    user: User,
+    info: RequestInfo,
+    verb: &'static str,
+    query: Query,
+) -> StatusResult<Response> {
+    let is_long = verb == "watch" || info.subresource == "log" || proxy::is_proxy(&info) || streams::is_stream(&info);
+    let stream = is_long.then(|| (StreamAccess::of(&request), Box::new((info.clone(), verb, query.clone()))));
+    let response = answer_resource(front, request, user, info, verb, query).await?;
+    let Some((stream, what)) = stream else { return Ok(response) };
+    stream.guard(front, *what, |(info, verb, query)| authorization::access_request(info, verb, query), response)
 }
 
 async fn answer_resource(

@@ -5,6 +5,7 @@
 //! decoding them. A write becomes one `Request` to the cluster store; a follower forwards it to the leader.
 
 mod auth;
+mod callers;
 mod connections;
 mod discovery;
 mod extension_proxy;
@@ -12,6 +13,7 @@ mod extensions;
 mod flow_control;
 mod frontend;
 mod handler;
+mod login;
 mod monitoring;
 mod nodes;
 mod objects;
@@ -35,7 +37,10 @@ use copepod_store::{ClusterStore, View, cluster_store::BoxFuture};
 use http::{HeaderMap, Method};
 
 pub use auth::browsers::{accept_websocket_token, check_origin};
-pub use auth::tokens::AccountKeysCache;
+pub use auth::oidc::OidcIssuers;
+pub use auth::open_streams::deny_revoked_certificates;
+pub use auth::revocations::{REVOCATIONS, revocation_of};
+pub use auth::tokens::{AccountKeysCache, user::USERS};
 pub use connections::serve::{ClientAddress, serve};
 pub use extensions::aggregation::{API_SERVICES, availability, front_proxy};
 pub use extensions::own_requests;
@@ -43,7 +48,7 @@ pub use extensions::webhooks::Webhooks;
 pub use flow_control::defaults::all as flow_defaults;
 pub use requests::leader_forwarding::Forwarder;
 pub use token_request::pod_token;
-pub use transactions::{ClientTxn, ClientTxnRequests, history::HistorySource};
+pub use transactions::history::HistorySource;
 pub use tunnels::{ChannelFrame, ExecQuery, LogQuery, LogStream, PortForwardQuery, TunnelChannels, Tunnels};
 
 /// What the API server needs besides the cluster store.
@@ -56,9 +61,12 @@ pub struct ApiServerConfig {
     /// Without it, questions about the past are refused.
     pub history: Option<HistorySource>,
     /// Without it, `/copepod/v1/deleted-volumes` is not served.
-    pub deleted_volumes: Option<VolumeForecaster>,
+    pub deleted_volumes: Option<Forecaster>,
+    /// Without it, `/copepod/v1/plan` is not served.
+    pub plan: Option<Forecaster>,
     /// Without it, `/copepod/v1/ingress-reasons` is not served. It may block.
     pub ingress_reasons: Option<fn(&View, &Key) -> serde_json::Value>,
+    pub oidc: Arc<OidcIssuers>,
     /// Without it, `/copepod/v1/upgrade` is not served.
     pub upgrades: Option<Arc<dyn UpgradeEndpoint>>,
 }
@@ -71,9 +79,10 @@ pub trait UpgradeEndpoint: Send + Sync {
     fn command(&self, message: Bytes) -> BoxFuture<'_, StatusResult<serde_json::Value>>;
 }
 
-/// Says which volumes requests would delete, given which objects the user may read. It may block. A function, because
-/// it takes the controllers.
-pub type VolumeForecaster = fn(&View, &[Request], &dyn Fn(&Key) -> bool) -> serde_json::Value;
+/// Says what requests would lead to, given which objects the user may read and whether the user still waits. It may
+/// block. A function, because it takes the controllers.
+pub type Forecaster =
+    fn(&View, &[Request], &dyn Fn(&Key) -> bool, &dyn Fn() -> bool) -> StatusResult<serde_json::Value>;
 
 /// Answers requests for files that are the same for everybody. A function, so that whoever changes a file compiles the
 /// binary and not the server.

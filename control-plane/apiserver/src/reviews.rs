@@ -7,13 +7,16 @@ mod authentication_reviews;
 
 use axum::{extract::Request, response::Response};
 use copepod_access::{AccessRequest, RequestAttributes};
-use copepod_api::{Status, StatusResult, User};
+use copepod_api::{Status, StatusResult, Timestamp, User};
 use copepod_store::View;
 use http::Method;
 use serde_json::{Value, json};
 
 use crate::{
-    auth::{authorization::Authorizer, tokens::AccountKeysCache},
+    auth::{
+        authorization::Authorizer,
+        tokens::{self, TokenKeys},
+    },
     frontend::ApiFrontend,
     requests::response,
 };
@@ -34,7 +37,9 @@ pub struct Review {
 pub struct ReviewContext<'a> {
     pub user: &'a User,
     pub authorizer: &'a Authorizer,
-    pub keys: &'a AccountKeysCache,
+    pub keys: TokenKeys<'a>,
+    /// The result of `tokens::verify_if_oidc` for the token under review.
+    pub verified_at: Result<Option<Timestamp>, String>,
     pub view: &'a View,
     /// The namespace of a namespaced review; otherwise empty.
     pub namespace: &'a str,
@@ -142,7 +147,9 @@ pub async fn answer(
     } else {
         front.store.view()
     };
-    let context = ReviewContext { user, authorizer, keys: &front.keys, view: &view, namespace };
+    let keys = front.token_keys();
+    let verified_at = tokens::verify_if_oidc(keys, sent["spec"]["token"].as_str().unwrap_or_default()).await;
+    let context = ReviewContext { user, authorizer, keys, verified_at, view: &view, namespace };
     sent["status"] = (review.answer)(&context, sent)?;
     sent["apiVersion"] = json!(format!("{}/{}", review.group, review.version));
     sent["kind"] = json!(review.kind);

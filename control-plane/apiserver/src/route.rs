@@ -54,6 +54,7 @@ pub enum ApiRoute {
     /// Transactions of clients, and their history.
     Transactions(TxnEndpoint),
     Upgrade,
+    Login,
     /// An object or a collection at a past moment.
     Past(String, RequestInfo),
 }
@@ -111,6 +112,8 @@ fn own_route(catalog: &Catalog, path: &[&str]) -> StatusResult<ApiRoute> {
         ["history"] => return Ok(ApiRoute::Transactions(TxnEndpoint::History)),
         ["diff"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Diff)),
         ["upgrade"] => return Ok(ApiRoute::Upgrade),
+        ["plan"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Plan)),
+        ["login"] => return Ok(ApiRoute::Login),
         ["undo"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Undo)),
         ["at" | "deleted-since", moment, "api", version, rest @ ..] => {
             (moment, resource_route(catalog, "", version, rest)?)

@@ -2,7 +2,7 @@
 //! ordinary request for it, and takes the same way through admission.
 
 mod apply_sets;
-mod deleted_volumes;
+mod forecasts;
 pub(crate) mod history;
 mod ingress_reasons;
 pub(crate) mod past_objects;
@@ -24,7 +24,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-pub use request::{ClientTxn, ClientTxnRequests};
+use request::{ClientTxn, ClientTxnRequests};
 
 use crate::{
     flow_control::permits::LARGE_WAIT_MAX,
@@ -50,6 +50,7 @@ pub enum TxnEndpoint {
     History,
     Diff,
     Undo,
+    Plan,
 }
 
 pub async fn answer(
@@ -63,7 +64,9 @@ pub async fn answer(
     }
     match (endpoint, request.method()) {
         (TxnEndpoint::Apply, &Method::GET | &Method::POST) => apply(front, request, user).await,
-        (TxnEndpoint::DeletedVolumes, &Method::POST) => deleted_volumes::answer(front, request, user).await,
+        (TxnEndpoint::DeletedVolumes | TxnEndpoint::Plan, &Method::POST) => {
+            forecasts::answer(front, request, user, endpoint).await
+        }
         (TxnEndpoint::IngressReasons, &Method::GET) => ingress_reasons::answer(front, request, user).await,
         (TxnEndpoint::IngressReasons, _) => Err(Status::method_not_allowed("only GET is supported here")),
         (TxnEndpoint::History, &Method::GET) => history::horizon(front, &user).await,
@@ -148,8 +151,12 @@ async fn read_large(body: Body, length: usize) -> StatusResult<Bytes> {
 }
 
 fn parse<T: DeserializeOwned>(bytes: &[u8]) -> StatusResult<T> {
+    parse_at_most(bytes, TXN_BYTES_MAX)
+}
+
+fn parse_at_most<T: DeserializeOwned>(bytes: &[u8], n_bytes_max: usize) -> StatusResult<T> {
     let refused = |why: &dyn std::fmt::Display| Status::bad_request(format!("failed to read the request body: {why}"));
-    let limits = DecodeLimits { bytes: TXN_BYTES_MAX, ..DecodeLimits::default() };
+    let limits = DecodeLimits { bytes: n_bytes_max, ..DecodeLimits::default() };
     let (value, duplicates) = decode::json(bytes, &limits).map_err(|error| refused(&error))?;
     match duplicates.first() {
         Some(path) => Err(refused(&format_args!("duplicate field {path:?}"))),

@@ -1,4 +1,5 @@
-//! The requests `plan` and `why`: what would happen if manifests were applied, and what an object waits for.
+//! The requests `plan` and `why`: what would happen if manifests were applied, and what an object waits for. The
+//! API server serves and authorizes `plan`.
 
 use std::{
     collections::BTreeMap,
@@ -7,28 +8,24 @@ use std::{
 };
 
 use axum::{
-    Extension, Json,
     extract::{Query, State},
     response::Response,
 };
 use copepod_api::{
-    Key, Object, Resource, Status, Timestamp, User,
+    Key, Object, Request, Resource, Status, StatusResult, Timestamp,
     k8s_openapi::api::core::v1::Pod,
     resource::{ENDPOINT_SLICES, EVENTS, PERSISTENT_VOLUMES, PODS},
 };
-use copepod_apiserver::ClientTxn;
 use copepod_controllers::{
     ALL,
     services::{certificates, ingress},
 };
-use copepod_forecast::{Forecast, forecast};
+use copepod_forecast::forecast;
 use copepod_history::changed_fields;
 use copepod_store::{ClusterStore, View};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::sync::Semaphore;
-use tokio_util::sync::CancellationToken;
 
 use super::{AdminApiState, answer, refusal};
 
@@ -39,37 +36,21 @@ const DERIVED_RESOURCES: [Resource; 4] =
 /// How long a forecast is played; then it tells what it has so far. `replicas: 1000000` would take a quarter of an hour.
 const PLAY_MAX: Duration = Duration::from_secs(20);
 
-/// Each forecast takes a core, and memory for all that it makes.
-static PLAYING: Semaphore = Semaphore::const_new(1);
-
-pub async fn plan(
-    State(context): AdminApiState,
-    Extension(user): Extension<User>,
-    Json(wish): Json<ClientTxn>,
-) -> Response {
-    let turn = PLAYING.acquire().await;
-    let view = context.store.view();
-    let has_left = CancellationToken::new();
-    // This future is dropped when its client leaves.
-    let _is_waiting = has_left.clone().drop_guard();
-    let play = move || {
-        let (_turn, began) = (turn, Instant::now());
-        let requests = wish.requests_to_forecast(&user, &view)?.requests;
-        let mut dice = StdRng::from_rng(&mut rand::rng());
-        let goes_on = || !has_left.is_cancelled() && began.elapsed() < PLAY_MAX;
-        forecast(&view, &requests, Timestamp::now(), &mut || dice.next_u64(), &goes_on).map(|it| forecast_to_json(&it))
-    };
-    match tokio::task::spawn_blocking(play).await {
-        Ok(Ok(forecast)) => answer(200, &forecast),
-        Ok(Err(status)) => refusal(&status),
-        Err(error) => refusal(&Status::internal(error)),
-    }
-}
-
-fn forecast_to_json(forecast: &Forecast) -> Value {
+/// Changes of objects that the user may not read are only counted.
+pub fn plan(
+    view: &View,
+    requests: &[Request],
+    may_read: &dyn Fn(&Key) -> bool,
+    is_awaited: &dyn Fn() -> bool,
+) -> StatusResult<Value> {
+    let (began, mut dice) = (Instant::now(), StdRng::from_rng(&mut rand::rng()));
+    let goes_on = || is_awaited() && began.elapsed() < PLAY_MAX;
+    let forecast = forecast(view, requests, Timestamp::now(), &mut || dice.next_u64(), &goes_on)?;
     let changes = forecast.changes.iter().filter(|(key, _)| !DERIVED_RESOURCES.contains(&key.resource));
-    let changes: Vec<Value> = changes.filter_map(|(key, (before, after))| change(key, before, after)).collect();
-    json!({"settled": forecast.is_settled, "changes": changes})
+    let changes: Vec<_> =
+        changes.filter_map(|(key, (before, after))| Some((key, change(key, before, after)?))).collect();
+    let shown: Vec<&Value> = changes.iter().filter(|(key, _)| may_read(key)).map(|(_, change)| change).collect();
+    Ok(json!({"settled": forecast.is_settled, "hidden": changes.len() - shown.len(), "changes": shown}))
 }
 
 fn change(key: &Key, before: &Option<Arc<Object>>, after: &Option<Arc<Object>>) -> Option<Value> {

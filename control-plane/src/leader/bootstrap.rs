@@ -8,6 +8,7 @@ pub(crate) mod crds;
 pub(crate) mod flow_schemas;
 pub(crate) mod gateway_api;
 pub(crate) mod pushed_images;
+pub(crate) mod users;
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 

@@ -192,12 +192,15 @@ async fn request_join(config: &ServerConfig, join: &JoinTarget) -> Result<PeerJo
     }
 }
 
-pub fn admin_kubeconfig(config: &ServerConfig, authority: &CertificateAuthority) -> Result<String, ServerError> {
+pub fn admin_kubeconfig(
+    address: &str,
+    authority: &CertificateAuthority,
+    now: Timestamp,
+) -> Result<String, ServerError> {
     let identity = |error: &dyn std::fmt::Display| ServerError::Identity(error.to_string());
-    let issued = authority
-        .issue_client("admin", MASTERS_GROUP, Timestamp::now(), ADMIN_VALIDITY)
-        .map_err(|error| identity(&error))?;
-    let url = format!("https://{}", config.advertise);
+    let issued =
+        authority.issue_client("admin", MASTERS_GROUP, now, ADMIN_VALIDITY).map_err(|error| identity(&error))?;
+    let url = format!("https://{address}");
     Ok(copepod_identity::kubeconfig(
         "copepod",
         &url,

@@ -27,7 +27,7 @@ const AUTHORITY_VALIDITY: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
 const SERVER_VALIDITY: Duration = Duration::from_secs(5 * 365 * 24 * 3600);
 
 /// The clocks of machines differ, so a certificate is valid from shortly before it was issued.
-const CLOCK_SKEW: Duration = Duration::from_secs(3600);
+pub(crate) const CLOCK_SKEW: Duration = Duration::from_secs(3600);
 
 /// Names and addresses by which clients reach a server besides [`SERVER_NAME`], in every cluster.
 const SERVER_NAMES: [&str; 6] =

@@ -1,9 +1,10 @@
 //! Writes the kubeconfig with which clients connect to a cluster.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
+use copepod_api::{User, decode};
 use serde_json::json;
 
-use crate::SERVER_NAME;
+use crate::{SERVER_NAME, certificate_authority::der, user_of_certificate};
 
 /// A kubeconfig with one cluster, one user and one context, all called `name`. It is JSON, which is also YAML.
 pub fn kubeconfig(name: &str, server_url: &str, authority_pem: &str, certificate_pem: &str, key_pem: &str) -> String {
@@ -23,5 +24,12 @@ pub fn kubeconfig(name: &str, server_url: &str, authority_pem: &str, certificate
         }}],
         "contexts": [{"name": name, "context": {"cluster": name, "user": name}}],
     });
-    copepod_api::decode::to_yaml(&config)
+    decode::to_yaml(&config)
+}
+
+/// The user of the client certificate in a kubeconfig that `kubeconfig` wrote.
+pub fn user_of_kubeconfig(text: &str) -> Option<User> {
+    let config = decode::documents(text, &decode::DecodeLimits::default()).ok()?.pop()?.value;
+    let pem = BASE64_STANDARD.decode(config["users"][0]["user"]["client-certificate-data"].as_str()?).ok()?;
+    user_of_certificate(&der(&String::from_utf8(pem).ok()?).ok()?)
 }

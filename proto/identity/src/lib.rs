@@ -9,12 +9,14 @@ mod application_keys;
 mod certificate_authority;
 mod front_proxy;
 mod join_tokens;
+mod jwt;
 mod key_rotation;
 mod kubeconfig;
 mod proof_of_possession;
 mod service_account_tokens;
 mod signing_requests;
 mod tls;
+mod user_tokens;
 mod x509;
 
 pub use application_authority::ApplicationAuthority;
@@ -24,13 +26,15 @@ pub use front_proxy::FrontProxyAuthority;
 pub use join_tokens::{
     JoinToken, JoinTokenError, JoinTokenTerms, JoinTokens, JoiningRole, MintedJoinToken, requested_key,
 };
+pub use jwt::Jwt;
 pub use key_rotation::{KeyRotation, SigningKeyState};
-pub use kubeconfig::kubeconfig;
+pub use kubeconfig::{kubeconfig, user_of_kubeconfig};
 pub use service_account_tokens::{AccountKeys, LEGACY_ISSUER, legacy_claims, random_uuid};
 pub use signing_requests::VerifiedSigningRequest;
 pub use tls::{
     CREDENTIAL_ID, certificate_expiry, client_config, pinned_client_config, server_config, user_of_certificate,
 };
+pub use user_tokens::{UserInvitation, UserToken};
 pub use x509::{CertificateUsages, IdentityError};
 
 /// The name in every server's certificate. Clients check it, whatever address they connect to.
@@ -42,6 +46,14 @@ pub const FRONT_PROXY: &str = "front-proxy-client";
 pub const SERVERS_GROUP: &str = "system:servers";
 pub const NODES_GROUP: &str = "system:nodes";
 pub const MASTERS_GROUP: &str = "system:masters";
+
+/// Extra attributes of a certificate's user, which Revocations are matched against: the SHA-256 of the public key, and
+/// the second from which the certificate is valid. They go with the user to the leader and into access reviews.
+pub const CERTIFICATE_PUBLIC_KEY: &str = "copepod.io/public-key";
+pub const CERTIFICATE_NOT_BEFORE: &str = "copepod.io/not-before";
+
+/// How long before it is issued a long-lived certificate becomes valid.
+pub const BACKDATED_BY: std::time::Duration = certificate_authority::CLOCK_SKEW;
 
 #[cfg(test)]
 mod tests {

@@ -105,8 +105,14 @@ pub fn user_of_certificate(certificate: &CertificateDer<'_>) -> Option<User> {
     let mut groups: Vec<Arc<str>> =
         parsed.subject().iter_organization().filter_map(|group| group.as_str().ok()).map(Arc::from).collect();
     groups.push("system:authenticated".into());
-    let shown = format!("X509SHA256={}", fingerprint(certificate));
-    Some(User { name: name.into(), groups, uid: None, extra: [(CREDENTIAL_ID.into(), vec![shown.into()])].into() })
+    let public_key = <sha2::Sha256 as sha2::Digest>::digest(parsed.public_key().raw);
+    let extra = [
+        (CREDENTIAL_ID, format!("X509SHA256={}", fingerprint(certificate))),
+        (crate::CERTIFICATE_PUBLIC_KEY, crate::certificate_authority::hex(&public_key)),
+        (crate::CERTIFICATE_NOT_BEFORE, parsed.validity().not_before.timestamp().to_string()),
+    ];
+    let extra = extra.into_iter().map(|(key, value)| (key.into(), vec![value.into()])).collect();
+    Some(User { name: name.into(), groups, uid: None, extra })
 }
 
 /// The last second in which a certificate is valid. `None` if that is beyond the range of `Timestamp`.

@@ -7,19 +7,19 @@
 use std::sync::Arc;
 
 use axum::extract::Request;
-use copepod_api::{Status, StatusResult, User};
+use copepod_api::{Status, StatusResult, Timestamp, User};
 use copepod_identity::SERVERS_GROUP;
-use copepod_store::ClusterStore;
+use copepod_store::{ClusterStore, View};
 use http::{HeaderMap, header::AUTHORIZATION};
 
 use crate::{
     auth::{
         authorization::Authorizer,
-        browsers, impersonation,
-        tokens::{self, AccountKeysCache},
+        browsers, impersonation, revocations,
+        tokens::{self, TokenKeys},
     },
     connections::unauthenticated::UnauthenticatedRequest,
-    requests::users::{ANONYMOUS, anonymous, read_user_headers},
+    requests::users::{ANONYMOUS, anonymous, is_identity_header, read_user_headers},
 };
 
 /// The user as far as the connection alone identifies it.
@@ -41,7 +41,7 @@ fn connection_identity(request: &Request) -> ConnectionIdentity {
 /// The user that a request is handled as, after tokens, forwarding and impersonation.
 pub fn authenticate(
     store: &dyn ClusterStore,
-    keys: &AccountKeysCache,
+    keys: TokenKeys<'_>,
     authorizer: &Authorizer,
     request: &Request,
 ) -> impl Future<Output = StatusResult<User>> {
@@ -51,7 +51,7 @@ pub fn authenticate(
 
 async fn resolve_user(
     store: &dyn ClusterStore,
-    keys: &AccountKeysCache,
+    keys: TokenKeys<'_>,
     authorizer: &Authorizer,
     caller: ConnectionIdentity,
     headers: &HeaderMap,
@@ -62,22 +62,59 @@ async fn resolve_user(
     } else if &*caller.name == ANONYMOUS
         && let Some(token) = bearer(headers)
     {
-        let identity = Box::pin(tokens::authenticate(store, keys, token, &[])).await;
-        caller = identity.map_err(|_| Status::unauthorized())?.user;
+        caller = Box::pin(tokens::authenticate(store, keys, token)).await?;
         if let Some(unauthenticated_request) = unauthenticated_request {
             unauthenticated_request.mark_authenticated();
         }
     }
-    if caller.is_in(SERVERS_GROUP)
+    acting_user(authorizer, caller, headers)
+}
+
+/// The user in whose name an authenticated caller acts. Neither may be revoked.
+fn acting_user(authorizer: &Authorizer, caller: User, headers: &HeaderMap) -> StatusResult<User> {
+    revocations::check(authorizer.view(), &caller)?;
+    let user = if caller.is_in(SERVERS_GROUP)
         && let Some(user) = read_user_headers(headers)?
     {
-        return Ok(user);
+        user
+    } else {
+        impersonation::impersonated_user(authorizer, caller, headers)?
+    };
+    revocations::check(authorizer.view(), &user).map(|()| user)
+}
+
+/// The credentials of a request that has been authenticated, kept to check them again.
+pub struct PresentedCredentials {
+    connection: User,
+    headers: HeaderMap,
+    verified_at: Timestamp,
+}
+
+impl PresentedCredentials {
+    pub fn of(request: &Request) -> PresentedCredentials {
+        let headers = request.headers().iter().filter(|(name, _)| is_identity_header(name));
+        PresentedCredentials {
+            connection: request.extensions().get::<User>().cloned().unwrap_or_else(anonymous),
+            headers: headers.map(|(name, value)| (name.clone(), value.clone())).collect(),
+            verified_at: Timestamp::now(),
+        }
     }
-    impersonation::impersonated_user(authorizer, caller, headers)
+
+    /// The user that the request is handled as in this view.
+    pub fn user(&self, view: &View, keys: TokenKeys<'_>, authorizer: &Authorizer) -> StatusResult<User> {
+        let caller = match bearer(&self.headers).filter(|_| &*self.connection.name == ANONYMOUS) {
+            Some(token) => {
+                let identity = tokens::authenticate_at(view, keys, token, &[], Some(self.verified_at));
+                identity.map_err(|error| Status::new(401, "Unauthorized", error.into_text()))?.user
+            }
+            None => self.connection.clone(),
+        };
+        acting_user(authorizer, caller, &self.headers)
+    }
 }
 
 /// The token that a request bears.
-fn bearer(headers: &HeaderMap) -> Option<&str> {
+pub fn bearer(headers: &HeaderMap) -> Option<&str> {
     let (scheme, token) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     scheme.eq_ignore_ascii_case("bearer").then_some(token.trim()).filter(|token| !token.is_empty())
 }

@@ -40,6 +40,10 @@ pub struct Authorizer {
 }
 
 impl Authorizer {
+    pub fn view(&self) -> &View {
+        &self.view
+    }
+
     pub fn decide(&self, user: &User, access: &AccessRequest<'_>) -> Decision {
         let as_node =
             || node_authorizer::name(user).is_some_and(|name| node_authorizer::allows(&self.view, name, access));

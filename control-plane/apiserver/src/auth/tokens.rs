@@ -1,18 +1,19 @@
-//! Bearer tokens: those of service accounts, and bootstrap tokens.
+//! Bearer tokens: those of Users, OIDC issuers and service accounts, and bootstrap tokens.
 
 mod bootstrap;
 pub(crate) mod service_account;
+pub(crate) mod user;
 
 use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
 use axum::response::Response;
 use copepod_api::{Key, Object, Status, StatusResult, Timestamp, User, resource::SECRETS};
-use copepod_identity::AccountKeys;
+use copepod_identity::{AccountKeys, Jwt, UserToken};
 use copepod_store::{ClusterStore, View};
 use serde_json::{Value, json};
 
-use crate::requests::response;
+use crate::{auth::oidc::OidcIssuers, requests::response};
 
 /// The signing keys of service account tokens, read at first use and again when their Secret changes.
 #[derive(Default)]
@@ -68,18 +69,37 @@ pub struct Identity {
     pub audiences: Vec<String>,
 }
 
-/// Authenticates a token. `audiences`: whom it may be meant for; if empty, this API.
-pub async fn authenticate(
-    store: &dyn ClusterStore,
-    keys: &AccountKeysCache,
-    token: &str,
-    audiences: &[String],
-) -> Result<Identity, String> {
-    let known = authenticate_at(&store.view(), keys, token, audiences);
-    let Err(BearerTokenError::Unknown(_)) = known else { return known.map_err(BearerTokenError::into_text) };
+/// What verifies signed tokens.
+#[derive(Clone, Copy)]
+pub struct TokenKeys<'a> {
+    pub accounts: &'a AccountKeysCache,
+    pub oidc: &'a OidcIssuers,
+}
+
+/// Authenticates a token that is presented to this API.
+pub async fn authenticate(store: &dyn ClusterStore, keys: TokenKeys<'_>, token: &str) -> StatusResult<User> {
+    let verified_at = verify_if_oidc(keys, token).await.map_err(|why| Status::new(401, "Unauthorized", why))?;
+    let mut known = authenticate_at(&store.view(), keys, token, &[], verified_at);
     // A token may be newer than this server's view. Only tokens that could be valid are worth asking the leader.
-    let view = store.linearizable_view().await.map_err(|status| status.message().to_owned())?;
-    authenticate_at(&view, keys, token, audiences).map_err(BearerTokenError::into_text)
+    if let Err(BearerTokenError::Unknown(_)) = known
+        && let Ok(view) = store.linearizable_view().await
+    {
+        known = authenticate_at(&view, keys, token, &[], None);
+    }
+    known.map(|identity| identity.user).map_err(|error| {
+        match verified_at.is_some() || UserToken::parse(token).is_some() {
+            // People are told what to do about it.
+            true => Status::new(401, "Unauthorized", error.into_text()),
+            false => Status::unauthorized(),
+        }
+    })
+}
+
+/// Verifies the signature of a token from an OIDC issuer, which may take a call to it. Returns the time, or
+/// `None` for other tokens.
+pub async fn verify_if_oidc(keys: TokenKeys<'_>, token: &str) -> Result<Option<Timestamp>, String> {
+    let Some((issuer, token)) = keys.oidc.of(token) else { return Ok(None) };
+    issuer.verify(&token).await.map(|()| Some(Timestamp::now()))
 }
 
 /// Why a token is not accepted.
@@ -98,19 +118,37 @@ impl BearerTokenError {
     }
 }
 
-/// Authenticates a token by one view.
+/// Authenticates a token by one view. `audiences`: whom it may be meant for; if empty, this API.
+///
+/// With `verified_at`, the signature was verified at that time, and a signed token may have expired since: a shell must
+/// not end because its token lasts five minutes. A token from an OIDC issuer is accepted only in this way.
 pub fn authenticate_at(
     view: &View,
-    keys: &AccountKeysCache,
+    keys: TokenKeys<'_>,
     token: &str,
     audiences: &[String],
+    verified_at: Option<Timestamp>,
 ) -> Result<Identity, BearerTokenError> {
-    let now = Timestamp::now();
+    let now = verified_at.unwrap_or_else(Timestamp::now);
     if let Some((id, secret)) = bootstrap::parse(token) {
         return bootstrap::validate(view, id, secret, now);
     }
-    let keys = keys.at(view).map_err(|status| BearerTokenError::Bad(status.message().to_owned()))?;
-    let claims = keys.verify(token).ok_or_else(|| {
+    let for_api = |user: User| match service_account::issuer(view) {
+        api if audiences.is_empty() || audiences.contains(&api) => Ok(Identity { user, audiences: vec![api] }),
+        _ => Err(BearerTokenError::Bad("the token is not valid for any of the audiences".to_owned())),
+    };
+    if let Some(token) = UserToken::parse(token) {
+        return for_api(user::validate(view, &token)?);
+    }
+    if let Some((issuer, token)) = verified_at.and_then(|_| keys.oidc.of(token)) {
+        return for_api(issuer.user(&token, now).map_err(BearerTokenError::Bad)?);
+    }
+    let keys = keys.accounts.at(view).map_err(|status| BearerTokenError::Bad(status.message().to_owned()))?;
+    let claims = match verified_at {
+        Some(_) if keys.has_signed(token) => Jwt::parse(token).map(|token| token.claims),
+        _ => keys.verify(token),
+    };
+    let claims = claims.ok_or_else(|| {
         let why = "invalid bearer token".to_owned();
         // The signing key may be newer than this view, for instance right after a rotation.
         if service_account::has_own_issuer(view, token) && !keys.has_signed(token) {

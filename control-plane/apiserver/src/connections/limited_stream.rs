@@ -16,12 +16,17 @@ use tokio::{
     time::{Instant, Sleep},
 };
 
-use crate::connections::unauthenticated::{self, UnauthenticatedClient};
+use crate::connections::{
+    cut_off::CutOff,
+    unauthenticated::{self, UnauthenticatedClient},
+};
 
 pub struct LimitedStream<S> {
     stream: S,
     /// When the connection is cut off, if ever.
     end: Option<Pin<Box<Sleep>>>,
+    /// Cuts it off earlier, when its client's access is withdrawn.
+    pub cut_off: Arc<CutOff>,
     /// The client while it is not authenticated, and how many bytes are still read before its request is answered.
     client: Option<(Arc<UnauthenticatedClient>, usize)>,
 }
@@ -34,11 +39,16 @@ impl<S> LimitedStream<S> {
             // waits.
             let _ = futures::poll!(end.as_mut());
         }
-        LimitedStream { stream, end, client: client.map(|client| (client, unauthenticated::UNAUTHENTICATED_BYTES_MAX)) }
+        LimitedStream {
+            stream,
+            end,
+            cut_off: Arc::default(),
+            client: client.map(|client| (client, unauthenticated::UNAUTHENTICATED_BYTES_MAX)),
+        }
     }
 
     fn is_cut_off(&self) -> bool {
-        self.end.as_ref().is_some_and(|end| end.is_elapsed())
+        self.cut_off.is_cut() || self.end.as_ref().is_some_and(|end| end.is_elapsed())
     }
 
     /// Whether the client may send anything at the moment.
@@ -57,7 +67,7 @@ impl<S> LimitedStream<S> {
 /// Not one of the errors that tell the server a machine is dead (`nodes/src/health/connection_loss.rs`): the agent
 /// reconnects with its new certificate.
 fn expiry_error() -> io::Error {
-    io::Error::new(io::ErrorKind::ConnectionAborted, "the client certificate has expired")
+    io::Error::new(io::ErrorKind::ConnectionAborted, "the client's credential has expired or was revoked")
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for LimitedStream<S> {
@@ -74,6 +84,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for LimitedStream<S> {
                 *left = left.saturating_sub(out.filled().len() - n_before);
             }
             return Poll::Ready(read);
+        }
+        if line.cut_off.poll_is_cut(context) {
+            return Poll::Ready(Err(expiry_error()));
         }
         match &mut line.end {
             Some(end) => end.as_mut().poll(context).map(|()| Err(expiry_error())),

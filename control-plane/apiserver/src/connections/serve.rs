@@ -186,10 +186,11 @@ async fn serve_connection(
     let limited_stream =
         LimitedStream::new(stream, ends_at.map(|end| end + drain_time), unauthenticated_client.clone()).await;
 
-    let client = unauthenticated_client.clone();
+    let (client, cut_off) = (unauthenticated_client.clone(), limited_stream.cut_off.clone());
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(user.clone());
         request.extensions_mut().insert(ClientAddress(peer));
+        request.extensions_mut().insert(cut_off.clone());
         if let Some(unauthenticated_request) = client.as_ref().and_then(UnauthenticatedClient::begin_request) {
             request.extensions_mut().insert(unauthenticated_request);
         }

@@ -6,6 +6,7 @@ use std::num::IntErrorKind;
 use copepod_api::{Revision, Status, StatusResult};
 use http::Uri;
 
+#[derive(Clone)]
 pub struct Query {
     pairs: Vec<(String, String)>,
 }

@@ -9,6 +9,7 @@ use k8s_openapi::api::authorization::v1::{
 use serde_json::{Value, json};
 
 use super::{ReviewContext, read};
+use crate::auth::revocations;
 
 pub fn self_subject_access_review(context: &ReviewContext<'_>, sent: &Value) -> StatusResult<Value> {
     let kind = "SelfSubjectAccessReview";
@@ -97,6 +98,10 @@ fn exactly_one<'a>(
 }
 
 fn access_decision(context: &ReviewContext<'_>, user: &User, access: &AccessRequest<'_>) -> Value {
+    // Nodes and extension servers verify client certificates themselves, and learn of revocations only here.
+    if let Err(revoked) = revocations::check(context.view, user) {
+        return json!({"allowed": false, "denied": true, "reason": revoked.message()});
+    }
     let decision = context.authorizer.decide(user, access);
     let mut status = json!({"allowed": decision.is_allowed});
     if !decision.reason.is_empty() {

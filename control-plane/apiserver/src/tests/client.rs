@@ -68,6 +68,8 @@ impl TestApiServer {
         let own = Some((&*issued.certificate_pem, &*issued.key_pem));
         let forwarder = Forwarder::new(client_config(authority.certificate_pem(), own).unwrap());
         let config = ApiServerConfig {
+            plan: None,
+            oidc: Arc::default(),
             forwarder: Some(forwarder),
             deleted_volumes: None,
             ingress_reasons: Some(|_, key| serde_json::json!({"reasons": {"test": [key.name()]}})),

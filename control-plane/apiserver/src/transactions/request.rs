@@ -97,11 +97,6 @@ pub struct ClientTxnRequests {
 }
 
 impl ClientTxn {
-    /// The requests of a user who may do everything, to be carried out on a fork.
-    pub fn requests_to_forecast(self, user: &User, view: &View) -> StatusResult<ClientTxnRequests> {
-        ClientTxn { dry_run: false, ..self }.requests(user, view, &|_| true)
-    }
-
     pub(super) fn authorized_requests(
         mut self,
         user: &User,

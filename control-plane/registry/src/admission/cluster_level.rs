@@ -1,7 +1,8 @@
 //! Protects the ConfigMap with the cluster level and the state of an upgrade. Whoever could write it could turn on
-//! formats that some servers cannot read, or restart every machine.
+//! formats that some servers cannot read, or restart every machine. Also refuses Revocations while older servers would
+//! ignore them.
 
-use copepod_api::{ClusterLevel, StatusResult, resource::CONFIG_MAPS};
+use copepod_api::{ClusterLevel, Resource, StatusResult, resource::CONFIG_MAPS};
 use serde_json::Value;
 
 use super::{AdmissionPlugin, NONE, ObjectWrite};
@@ -9,7 +10,10 @@ use crate::{json::find_text, write_txn::WriteTxn};
 
 pub const PLUGIN: AdmissionPlugin = AdmissionPlugin { validate, ..NONE };
 
-fn validate(_: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &Value) -> StatusResult<()> {
+fn validate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &Value) -> StatusResult<()> {
+    if write.is_new(&Resource::known("copepod.io", "revocations")) {
+        txn.view.level().require(ClusterLevel::TWO, "a Revocation").map_err(|why| write.forbidden(object, why))?;
+    }
     let is_protected = write.is_of(&CONFIG_MAPS)
         && write.namespace() == ClusterLevel::NAMESPACE
         && find_text(object, "metadata.name") == Some(ClusterLevel::CONFIG_MAP);

@@ -8,7 +8,7 @@ use copepod_api::{
 use copepod_store::View;
 use serde_json::{Value, json};
 
-use super::{address_pools, backup_schedules, pushed_images};
+use super::{address_pools, backup_schedules, pushed_images, users};
 use crate::backups::schedule::BACKUP_SCHEDULES;
 
 /// Raise this whenever a schema gains a field. A leader leaves a CRD with a higher revision alone, because a downgrade
@@ -28,6 +28,8 @@ fn all() -> impl Iterator<Item = (String, Value)> {
         named(ADDRESS_POOLS, address_pools::definition),
         named(PUSHED_IMAGES, pushed_images::definition),
         named(BACKUP_SCHEDULES, backup_schedules::definition),
+        named(copepod_apiserver::USERS, users::user_definition),
+        named(copepod_apiserver::REVOCATIONS, users::revocation_definition),
     ]
     .into_iter()
 }

@@ -39,6 +39,7 @@ pub fn run(data_dir: PathBuf) -> ExitCode {
         names: Vec::new(),
         console: None,
         history: Default::default(),
+        authentication_config: None,
     };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let ended = runtime.map(|runtime| runtime.block_on(copepod_control_plane::run(config, CancellationToken::new())));

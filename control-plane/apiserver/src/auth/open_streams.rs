@@ -1,0 +1,140 @@
+//! Ends streams and connections whose credential or permission has been withdrawn.
+//!
+//! Each has a check, which runs again when one of the resources changes that access depends on. Comparing their
+//! snapshots on a timer costs the same however much is written, and bounds the work when roles change in bursts.
+
+use std::{
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use axum::{
+    Router,
+    extract::Request,
+    middleware::{self, Next},
+};
+use copepod_api::{Resource, StatusResult, User};
+use copepod_store::{ClusterStore, LeaderLocation, View};
+use tokio::time::Instant;
+
+use crate::{
+    auth::revocations::{self, REVOCATIONS},
+    connections::cut_off::CutOff,
+    requests::{negotiation::Encoding, response},
+};
+
+/// A quarter of the second within which a revocation must act.
+const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// For what changes too often to be followed, or outside the store: pods that tokens are bound to, expiry, OIDC issuers.
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Much longer than an election.
+const LEADERLESS_MAX: Duration = Duration::from_secs(30);
+
+type Check = Box<dyn Fn(&View) -> StatusResult<()> + Send>;
+
+pub struct OpenStreams {
+    store: Arc<dyn ClusterStore>,
+    open: Mutex<Vec<(Weak<CutOff>, Check)>>,
+    is_isolated: AtomicBool,
+}
+
+impl OpenStreams {
+    pub fn start(store: Arc<dyn ClusterStore>, resources: Vec<Resource>) -> Arc<OpenStreams> {
+        let streams = Arc::new(OpenStreams { store, open: Mutex::default(), is_isolated: AtomicBool::new(false) });
+        tokio::spawn(follow(Arc::downgrade(&streams), resources));
+        streams
+    }
+
+    /// Whether this server has had no leader for so long that it may have missed a revocation.
+    pub fn is_isolated(&self) -> bool {
+        self.is_isolated.load(Ordering::Relaxed)
+    }
+
+    /// Cuts the stream off as soon as `check` fails. Fails if it does so already.
+    pub fn add(
+        &self,
+        stream: &Arc<CutOff>,
+        check: impl Fn(&View) -> StatusResult<()> + Clone + Send + 'static,
+    ) -> StatusResult<()> {
+        let mut open = self.lock();
+        if open.len() == open.capacity() {
+            open.retain(|(stream, _)| stream.strong_count() > 0);
+            let n_open = open.len();
+            open.reserve(n_open);
+        }
+        open.push((Arc::downgrade(stream), Box::new(check.clone())));
+        drop(open);
+        // A change before the push has not been checked against this stream.
+        check(&self.store.view())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Vec<(Weak<CutOff>, Check)>> {
+        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn check_all(&self) {
+        let mut open = std::mem::take(&mut *self.lock());
+        let view = self.store.view();
+        open.retain(|(stream, check)| {
+            let Some(stream) = stream.upgrade() else { return false };
+            let Err(why) = check(&view) else { return true };
+            tracing::info!(%why, "ending a stream whose access was withdrawn");
+            stream.cut();
+            false
+        });
+        self.lock().append(&mut open);
+    }
+}
+
+async fn follow(streams: Weak<OpenStreams>, resources: Vec<Resource>) {
+    let (mut checked_at, mut led_at) = (Instant::now(), Instant::now());
+    let mut seen: Vec<_> = resources.iter().map(|resource| View::default().snapshot(resource)).collect();
+    while let Some(streams) = streams.upgrade() {
+        if streams.store.leader() != LeaderLocation::Unknown {
+            led_at = Instant::now();
+        }
+        let is_isolated = led_at.elapsed() >= LEADERLESS_MAX;
+        let mut is_due = streams.is_isolated.swap(is_isolated, Ordering::Relaxed) != is_isolated;
+        let view = streams.store.view();
+        for (resource, seen) in resources.iter().zip(&mut seen) {
+            let snapshot = view.snapshot(resource);
+            is_due |= !snapshot.ptr_eq(seen);
+            *seen = snapshot;
+        }
+        drop(view);
+        if (is_due || checked_at.elapsed() >= CHECK_INTERVAL) && !streams.lock().is_empty() {
+            checked_at = Instant::now();
+            let _ = tokio::task::spawn_blocking(move || streams.check_all()).await;
+        } else {
+            drop(streams);
+        }
+        tokio::time::sleep(LOOK_INTERVAL).await;
+    }
+}
+
+/// Refuses revoked certificates on routes that take the user from the connection (gRPC, the admin API), and closes a
+/// connection that has used them when its certificate is revoked.
+pub fn deny_revoked_certificates(routes: Router, store: Arc<dyn ClusterStore>) -> Router {
+    let connections = OpenStreams::start(store, vec![REVOCATIONS]);
+    routes.route_layer(middleware::from_fn(move |request: Request, next: Next| {
+        let checked = match (request.extensions().get::<User>(), request.extensions().get::<Arc<CutOff>>()) {
+            (Some(user), Some(connection)) if !connection.is_watched.swap(true, Ordering::Relaxed) => {
+                let user = Arc::new(user.clone());
+                connections.add(connection, move |view: &View| revocations::check(view, &user))
+            }
+            (Some(user), _) => revocations::check(&connections.store.view(), user),
+            (None, _) => Ok(()),
+        };
+        async move {
+            match checked {
+                Ok(()) => next.run(request).await,
+                Err(status) => response::from_status(&status, Encoding::Json),
+            }
+        }
+    }))
+}

@@ -1,0 +1,34 @@
+//! A switch that ends a connection or a response from outside.
+
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    task::Context,
+};
+
+use futures::task::AtomicWaker;
+
+/// That of a connection is in the extensions of its requests, in an `Arc`.
+#[derive(Default)]
+pub struct CutOff {
+    is_cut: AtomicBool,
+    reader: AtomicWaker,
+    /// Whether the connection is already watched for the revocation of its certificate.
+    pub is_watched: AtomicBool,
+}
+
+impl CutOff {
+    pub fn cut(&self) {
+        self.is_cut.store(true, Ordering::Release);
+        self.reader.wake();
+    }
+
+    pub fn is_cut(&self) -> bool {
+        self.is_cut.load(Ordering::Acquire)
+    }
+
+    /// Like `is_cut`, and wakes the task when that changes.
+    pub fn poll_is_cut(&self, context: &Context<'_>) -> bool {
+        self.reader.register(context.waker());
+        self.is_cut()
+    }
+}

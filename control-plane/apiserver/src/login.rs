@@ -1,0 +1,115 @@
+//! `/copepod/v1/login`, for callers who have no credentials yet.
+//!
+//! | request | response |
+//! |---|---|
+//! | GET | the CA bundle, the OIDC issuers, and the default namespace of a User's token |
+//! | POST `{invitation, device}` | a token, once |
+//! | POST `{issuer, form}` | the response of the issuer's token or device authorization endpoint |
+
+use std::time::Duration;
+
+use axum::{extract::Request, response::Response};
+use copepod_api::{Key, Patch, Status, StatusResult, User, resource::CONFIG_MAPS};
+use copepod_identity::UserToken;
+use http::Method;
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+
+use crate::{
+    auth::{authentication, revocations, tokens},
+    callers,
+    frontend::ApiFrontend,
+    objects::{read, write},
+    requests::{
+        leader_forwarding::{self, ForwardOutcome, LeaderRequest},
+        negotiation::Encoding,
+        response, users,
+    },
+};
+
+/// Limits of a request's body. Refresh tokens have some kilobytes.
+const BODY_BYTES_MAX: usize = 16 << 10;
+const BODY_WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// Enough for a hostname.
+const DEVICE_LENGTH_MAX: usize = 64;
+
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum LoginRequest {
+    Invitation { invitation: String, device: String },
+    Oidc { issuer: String, form: Map<String, Value> },
+}
+
+pub async fn answer(front: &ApiFrontend, request: Request, user: User) -> StatusResult<Response> {
+    let is_forwarded = users::is_forwarded(&request);
+    let (parts, body) = request.into_parts();
+    if parts.method == Method::GET {
+        let token = authentication::bearer(&parts.headers).and_then(UserToken::parse);
+        return Ok(response::value(200, &describe(front, token).await, Encoding::Json));
+    } else if parts.method != Method::POST {
+        return Err(Status::method_not_allowed("only GET and POST are supported here"));
+    }
+    let invalid = || Status::bad_request("expected JSON with invitation and device, or with issuer and form");
+    let body = tokio::time::timeout(BODY_WAIT_MAX, axum::body::to_bytes(body, BODY_BYTES_MAX)).await;
+    let body = body.ok().and_then(Result::ok).ok_or_else(invalid)?;
+    let answer = match serde_json::from_slice::<LoginRequest>(&body).map_err(|_| invalid())? {
+        LoginRequest::Oidc { issuer, form } => {
+            let unknown = || Status::bad_request(format!("this server does not trust the OIDC issuer {issuer:?}"));
+            front.config.oidc.find(&issuer).ok_or_else(unknown)?.relay(form).await?
+        }
+        LoginRequest::Invitation { invitation, device } => {
+            let (method, uri, headers) = (&parts.method, &parts.uri, &parts.headers);
+            let for_leader = LeaderRequest { user: &user, method, uri, headers, body: &body, is_forwarded };
+            let forwarder = front.config.forwarder.as_ref();
+            if let ForwardOutcome::Done(response) =
+                leader_forwarding::forward_buffered(&*front.store, forwarder, &for_leader).await?
+            {
+                return Ok(response);
+            }
+            redeem(front, &invitation, &device).await?
+        }
+    };
+    Ok(response::value(200, &answer, Encoding::Json))
+}
+
+async fn describe(front: &ApiFrontend, token: Option<UserToken>) -> Value {
+    let issuers = front.config.oidc.all();
+    let issuers = futures::future::join_all(issuers.iter().map(|issuer| issuer.describe())).await;
+    let view = front.store.view();
+    let bundle = view.object(&Key::new(CONFIG_MAPS, "kube-system", "kube-root-ca.crt"));
+    let credential = token.and_then(|token| tokens::user::find(&view, &token));
+    json!({
+        "ca": bundle.map(|bundle| &bundle.value()["data"]["ca.crt"]), "issuers": issuers,
+        "namespace": credential.map(|(_, credential)| &credential["namespace"]),
+    })
+}
+
+/// Replaces the invitation in its User with a new token.
+async fn redeem(front: &ApiFrontend, invitation: &str, device: &str) -> StatusResult<Value> {
+    let used = || {
+        let why = "the invitation has been used, has expired or was removed; ask an administrator for a new one";
+        Status::new(401, "Unauthorized", why)
+    };
+    let invitation = UserToken::parse(invitation).filter(|token| token.is_invitation).ok_or_else(used)?;
+    let view = read::view(&*front.store, None).await?;
+    let (_, invited) = tokens::user::find(&view, &invitation).ok_or_else(used)?;
+    revocations::check(&view, &User { name: invitation.user.as_str().into(), ..User::default() })?;
+    let token = UserToken::mint(&invitation.user, false);
+    let device: String = device.chars().filter(|letter| !letter.is_control()).take(DEVICE_LENGTH_MAX).collect();
+    let mut credential = json!({"hash": token.hash(), "device": device});
+    if let Some(namespace) = invited.get("namespace") {
+        credential["namespace"] = namespace.clone();
+    }
+    // The removal fails if another request has used the invitation in the meantime.
+    let patch = json!([
+        {"op": "remove", "path": format!("/spec/credentials/{}", invitation.id())},
+        {"op": "add", "path": format!("/spec/credentials/{}", token.id()), "value": credential},
+    ]);
+    let written = write::submit(&*front.store, vec![callers::patch_user(&token.user, "", Patch::Json(patch))]).await;
+    written.map_err(|status| match tokens::user::find(&front.store.view(), &invitation) {
+        Some(_) => status,
+        None => used(),
+    })?;
+    Ok(json!({"user": token.user, "token": token.text, "namespace": invited["namespace"]}))
+}

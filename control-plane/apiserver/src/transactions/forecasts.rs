@@ -1,0 +1,58 @@
+//! `/copepod/v1/plan` and `deleted-volumes`: what a transaction would lead to, and the volumes whose files it would
+//! delete. They change nothing, need the permissions that the transaction needs, and name only objects that the user
+//! may read. Any server answers.
+
+use axum::{extract::Request, response::Response};
+use copepod_api::{Key, Status, StatusResult, User};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    ClientTxn, TxnEndpoint, blocking,
+    request::{access_to, may_read},
+};
+use crate::{
+    flow_control::permits::LARGE_WAIT_MAX,
+    frontend::ApiFrontend,
+    objects::read,
+    requests::{negotiation::Encoding, response},
+};
+
+/// The size of the manifests of one plan: a large directory, written out. It may take several transactions to apply.
+const MANIFESTS_BYTES_MAX: usize = 32 << 20;
+
+pub async fn answer(
+    front: &ApiFrontend,
+    request: Request,
+    user: User,
+    endpoint: TxnEndpoint,
+) -> StatusResult<Response> {
+    let is_plan = endpoint == TxnEndpoint::Plan;
+    let forecast = if is_plan { front.config.plan } else { front.config.deleted_volumes };
+    let forecast = forecast.ok_or_else(Status::no_such_path)?;
+    let (parts, body) = request.into_parts();
+    let is_large = super::stated_length(&parts.headers).is_some_and(|length| length > super::BODY_BYTES_MAX);
+    let (bytes, _large, _memory) = if is_large {
+        let turn = front.large_transactions.take(&user).await?;
+        let read = tokio::time::timeout(LARGE_WAIT_MAX, axum::body::to_bytes(body, MANIFESTS_BYTES_MAX)).await;
+        let why = format!("the manifests exceed {} MiB or did not arrive in time", MANIFESTS_BYTES_MAX >> 20);
+        (read.ok().and_then(Result::ok).ok_or_else(|| Status::too_large(why))?, Some(turn), None)
+    } else {
+        let body = front.bodies.read(&user, &parts.headers, body).await?;
+        (body.bytes.clone(), None, Some(body))
+    };
+    let turn = front.forecasts.take(&user).await?;
+    let view = if is_plan { front.store.view() } else { read::view(&*front.store, None).await? };
+    let (authorizer, has_left) = (front.access.at(&view), CancellationToken::new());
+    // This future is dropped when its client leaves.
+    let _is_waiting = has_left.clone().drop_guard();
+    let answer = blocking(move || {
+        let _turn = turn;
+        let txn: ClientTxn = super::parse_at_most(&bytes, MANIFESTS_BYTES_MAX)?;
+        let mut requests = txn.authorized_requests(&user, &view, &authorizer)?.requests;
+        // A dry run would leave the fork as it is.
+        requests.iter_mut().for_each(|request| request.options.dry_run = false);
+        let is_readable = |key: &Key| may_read(&authorizer, &user, access_to(key, "get"));
+        forecast(&view, &requests, &is_readable, &|| !has_left.is_cancelled())
+    });
+    Ok(response::value(200, &answer.await?, Encoding::Json))
+}
