@@ -83,16 +83,26 @@ pub fn owners<S: TypedResource>(
                 owners.push(Key::new(S::resource(), key.name.namespace.clone(), owner.name.as_str()));
             }
             Some(_) => {}
-            None => owners.extend(
-                view.list::<S>(Some(key.namespace()))
-                    .filter(|set| selector(set).is_ok_and(|selector| selector.matches(&object.meta.labels)))
-                    .map(|set| set.key().clone()),
-            ),
+            None => owners.extend(may_select::<S>(view, object, |set| selector(set).ok())),
         }
     }
     owners.sort();
     owners.dedup();
     owners
+}
+
+/// The objects of the type `S` whose selector may match `object`, to be woken by a change of it.
+///
+/// Large ones are included unread. Their selectors could cost seconds for a burst of events, and all controllers would
+/// wait, whereas the work queue rations a `reconcile` that takes long.
+pub fn may_select<S: TypedResource>(
+    view: &View,
+    object: &Object,
+    selector: impl Fn(&S) -> Option<LabelSelector>,
+) -> Vec<Key> {
+    let matches = |selector: LabelSelector| selector.matches(&object.meta.labels);
+    let selects = |it: &&Arc<Object>| it.is_large() || it.typed::<S>().ok().and_then(&selector).is_some_and(matches);
+    view.objects(&S::resource(), Some(object.key.namespace())).filter(selects).map(|it| it.key.clone()).collect()
 }
 
 pub fn is_controlled_by(meta: &Meta, uid: &str) -> bool {

@@ -21,7 +21,7 @@ use copepod_api::{
 use copepod_store::{View, WatchEvent};
 
 use crate::{
-    Controller,
+    Controller, controller_refs,
     int_or_percent::{self, Round},
     pods, requests, time,
 };
@@ -46,17 +46,16 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
     let is_set = key.resource == resource::REPLICA_SETS
         || key.resource == resource::DEPLOYMENTS
         || key.resource.plural == "statefulsets";
-    if key.resource != resource::PODS && !is_set {
+    if is_set {
+        let budgets = view.objects(&resource::POD_DISRUPTION_BUDGETS, Some(key.namespace()));
+        return budgets.map(|budget| budget.key.clone()).collect();
+    }
+    if key.resource != resource::PODS {
         return Vec::new();
     }
-    let versions = [Some(&event.object), event.previous.as_ref()];
-    let concerns = |budget: &TypedObject<PodDisruptionBudget>| {
-        is_set || selector(budget).is_some_and(|s| versions.iter().flatten().any(|pod| s.matches(&pod.meta.labels)))
-    };
-    view.list::<PodDisruptionBudget>(Some(key.namespace()))
-        .filter(concerns)
-        .map(|budget| budget.key().clone())
-        .collect()
+    let relabelled = event.previous.iter().filter(|previous| previous.meta.labels != event.object.meta.labels);
+    let versions = relabelled.chain([&event.object]);
+    versions.flat_map(|pod| controller_refs::may_select::<PodDisruptionBudget>(view, pod, selector)).collect()
 }
 
 /// A missing selector selects nothing, an empty one everything.
@@ -226,6 +225,20 @@ mod tests {
     #[test]
     fn healthy_pods_beyond_the_need_may_be_disturbed() {
         assert_snapshot!(plan("budget web minAvailable=1 | replicaset web 2 | pod a web ready | pod b web ready"), @"status poddisruptionbudget web {conditions:[DisruptionAllowed=True:SufficientPods],currentHealthy:2,desiredHealthy:1,disruptionsAllowed:1,expectedPods:2,observedGeneration:1}");
+    }
+
+    #[test]
+    fn a_pod_wakes_the_budgets_that_select_it_and_those_too_large_to_read() {
+        let mut world = ControllerFixture::read("budget web minAvailable=1 | pod a - app=web | pod b - app=db");
+        let n_woken = |world: &mut ControllerFixture, pod: &str, note: &str| {
+            let change = |pod: &mut serde_json::Value| pod["status"]["message"] = note.into();
+            world.woken(&super::CONTROLLER, &format!("pods default/{pod}"), change).len()
+        };
+        assert_eq!([n_woken(&mut world, "a", "1"), n_woken(&mut world, "b", "1")], [1, 0]);
+        world.edit("poddisruptionbudgets.policy default/web", |budget| {
+            budget["metadata"]["annotations"] = serde_json::json!({"note": "x".repeat(40_000)});
+        });
+        assert_eq!(n_woken(&mut world, "b", "2"), 1);
     }
 
     #[test]

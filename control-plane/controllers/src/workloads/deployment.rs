@@ -22,7 +22,7 @@ use copepod_api::{
 use copepod_store::{View, WatchEvent, WatchEventKind};
 
 use self::rollout::DeploymentRollout;
-use crate::{Controller, controller_refs::ClaimedObjects, pods, requests, time};
+use crate::{Controller, controller_refs::{self, ClaimedObjects}, pods, requests, time};
 
 pub const CONTROLLER: Controller = Controller {
     name: "deployment-controller",
@@ -56,11 +56,7 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
                     woken.push(Key::new(resource::DEPLOYMENTS, key.name.namespace.clone(), owner.name.as_str()));
                 }
                 // Without a controller: every Deployment that selects it may adopt it.
-                None => woken.extend(
-                    view.list::<Deployment>(Some(key.namespace()))
-                        .filter(|d| selector(d).is_ok_and(|selector| selector.matches(&set.meta.labels)))
-                        .map(|d| d.key().clone()),
-                ),
+                None => woken.extend(controller_refs::may_select::<Deployment>(view, set, |it| selector(it).ok())),
             }
         }
     } else if key.resource == resource::PODS && event.kind != WatchEventKind::Added {

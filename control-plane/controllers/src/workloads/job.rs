@@ -29,7 +29,7 @@ use serde_json::{Value, json};
 
 use crate::{
     Controller,
-    controller_refs::ClaimedObjects,
+    controller_refs::{self, ClaimedObjects},
     requests, time,
     workloads::{pod_creation, replica_failure, replicas},
 };
@@ -97,9 +97,7 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
         woken.extend(job_of(pod));
         if pod.meta.controller().is_none() {
             // Without a controller: every job that selects it may adopt it.
-            let jobs = view.list::<Job>(Some(key.namespace()));
-            let selecting = jobs.filter(|job| selector(job).is_some_and(|own| own.matches(&pod.meta.labels)));
-            woken.extend(selecting.map(|job| job.key().clone()));
+            woken.extend(controller_refs::may_select::<Job>(view, pod, selector));
         }
     }
     woken.sort();
