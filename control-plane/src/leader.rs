@@ -14,7 +14,10 @@ pub(crate) mod lease;
 pub(crate) mod local_copies;
 pub(crate) mod scheduling;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
 
 use copepod_api::ClusterNetwork;
 use copepod_apiserver::Tunnels;
@@ -22,7 +25,10 @@ use copepod_identity::CertificateAuthority;
 use copepod_nodes::NodeService;
 use copepod_replica::Replica;
 use copepod_store::ClusterStore;
-use tokio::task::JoinSet;
+use tokio::{
+    runtime::{Builder, Runtime},
+    task::JoinSet,
+};
 
 use crate::leader::{
     api_services::LocalApiServices,
@@ -32,6 +38,13 @@ use crate::leader::{
 
 /// The pause before failed tasks start again, so that one that fails at once does not keep the server busy.
 const RETRY: Duration = Duration::from_secs(1);
+
+/// A thread each for the controllers and the scheduler. They compute for seconds when thousands of pods change, and on the
+/// threads that serve connections that would delay requests and the nodes' heartbeats.
+static COMPUTING: LazyLock<Runtime> = LazyLock::new(|| {
+    let runtime = Builder::new_multi_thread().worker_threads(2).thread_name("leader-loops").enable_all().build();
+    runtime.expect("the process can start two threads")
+});
 
 /// What the leader's tasks need.
 pub struct LeaderContext {
@@ -92,9 +105,9 @@ fn spawn_leader_tasks(context: &LeaderContext) -> JoinSet<()> {
     let mut loops = JoinSet::new();
     loops.spawn(bootstrap::run(store.clone(), replica.clone(), network.clone()));
     loops.spawn(lease::run(store.clone(), replica.clone()));
-    loops.spawn(controller_manager::run(store.clone(), reconcilers));
+    loops.spawn_on(controller_manager::run(store.clone(), reconcilers), COMPUTING.handle());
     loops.spawn(autoscaling.scale_from_zero(store.clone()));
-    loops.spawn(scheduling::run(store.clone()));
+    loops.spawn_on(scheduling::run(store.clone()), COMPUTING.handle());
     loops.spawn(api_services::run(store.clone(), tunnels.clone()));
     loops.spawn(backup_schedules::run(backups.clone()));
     loops.spawn(local_copies::run(backups.clone()));

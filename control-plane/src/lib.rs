@@ -6,6 +6,7 @@ mod caller_authorization;
 mod client_pace;
 mod config;
 mod error;
+mod fair_queue;
 mod grpc;
 mod history;
 mod leader;

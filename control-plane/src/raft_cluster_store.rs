@@ -1,8 +1,8 @@
 //! `ClusterStore` on Raft: the one way into the store for every write.
 //!
-//! On the leader one task takes submissions in order, and decides each on a *speculative* view: the committed state
+//! On the leader one task takes submissions one by one, and decides each on a *speculative* view: the committed state
 //! plus everything proposed before it in this term. So a thousand writes wait for one fsync together and still see each
-//! other.
+//! other. Namespaces take turns, so the backlog of one does not delay the others.
 //!
 //! A client is answered when its transaction is committed. If the request is refused or changes nothing, two things
 //! come first: the writes that this rests on are committed, and a majority confirms that this server still leads
@@ -32,10 +32,14 @@ use tokio::{
     time::Instant,
 };
 
-use crate::client_pace::ClientPace;
+use crate::{client_pace::ClientPace, fair_queue::FairQueue};
 
-/// Submissions that may wait to be decided. Each holds a few kilobytes; beyond this, callers wait.
-const SUBMISSIONS_MAX: usize = 4096;
+/// Submissions that take turns to be decided. Each holds a few kilobytes; beyond this, callers wait in the order of
+/// their arrival. It is four times what the controllers submit for one namespace.
+const SUBMISSIONS_MAX: usize = 16_384;
+
+/// After so long without a pause, the decider lets the other tasks of its thread run.
+const TIME_SLICE: Duration = Duration::from_millis(2);
 
 /// Transactions proposed and not yet committed. Bounds what is lost with a lost leadership, and the memory it takes.
 const PROPOSALS_MAX: usize = 2048;
@@ -64,6 +68,40 @@ struct Submission {
     answer: Answer,
 }
 
+impl Submission {
+    /// Whether it comes from a part of the cluster, and not from a client.
+    fn is_own(&self) -> bool {
+        self.requests.first().is_some_and(|request| request.user.is_part_of_cluster())
+    }
+
+    /// The namespace of all its requests, if there is one.
+    fn namespace(&self) -> Option<Arc<str>> {
+        let first = &self.requests.first()?.target.namespace;
+        self.requests.iter().all(|request| request.target.namespace == *first).then(|| first.clone())
+    }
+}
+
+/// The submissions that wait. In a namespace, clients and controllers have a turn each, so that a user can always delete
+/// what keeps the controllers busy.
+struct SubmissionQueue {
+    arrivals: mpsc::Receiver<Submission>,
+    waiting: FairQueue<(Option<Arc<str>>, bool), Submission>,
+}
+
+impl SubmissionQueue {
+    async fn next(&mut self) -> Option<Submission> {
+        while self.waiting.len() < SUBMISSIONS_MAX
+            && let Ok(submission) = self.arrivals.try_recv()
+        {
+            self.waiting.push((submission.namespace(), submission.is_own()), submission);
+        }
+        match self.waiting.pop() {
+            Some(submission) => Some(submission),
+            None => self.arrivals.recv().await,
+        }
+    }
+}
+
 /// The store as the parts of one server use it.
 pub struct RaftClusterStore {
     replica: Replica,
@@ -76,7 +114,7 @@ pub struct RaftClusterStore {
 impl RaftClusterStore {
     /// Creates the store, and starts the task that decides.
     pub fn open(replica: Replica, webhooks: Webhooks) -> Arc<RaftClusterStore> {
-        let (submissions, queue) = mpsc::channel(SUBMISSIONS_MAX);
+        let (submissions, queue) = mpsc::channel(SUBMISSIONS_MAX / 4);
         tokio::spawn(Decider::new(replica.clone()).run(queue));
         let n_workers = std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2));
         Arc::new(RaftClusterStore { replica, submissions, webhooks, workers: Arc::new(Semaphore::new(n_workers)) })
@@ -217,8 +255,10 @@ impl Decider {
         Decider { replica, speculative: None, last: None, in_flight: Arc::default(), pace: ClientPace::default(), dice }
     }
 
-    async fn run(mut self, mut queue: mpsc::Receiver<Submission>) {
-        while let Some(submission) = queue.recv().await {
+    async fn run(mut self, arrivals: mpsc::Receiver<Submission>) {
+        let mut queue = SubmissionQueue { arrivals, waiting: FairQueue::new() };
+        let mut busy = Duration::ZERO;
+        while let Some(submission) = queue.next().await {
             if let Err(status) = self.refresh_speculative().await {
                 let _ = submission.answer.send(Err(refused(status)));
                 continue;
@@ -227,17 +267,22 @@ impl Decider {
             let mut next = Some(submission);
             while let Some(submission) = next.take() {
                 let now = Instant::now();
-                let is_own = submission.requests.first().is_some_and(|request| request.user.is_part_of_cluster());
+                let is_own = submission.is_own();
                 held.extend(self.decide(submission));
+                busy += now.elapsed();
                 if !is_own {
                     self.pace.record_write(now);
                 } else if let Some(end) = self.pace.expects_until(now).filter(|_| (1..HELD_MAX).contains(&held.len())) {
-                    next = tokio::time::timeout_at(end, queue.recv()).await.ok().flatten();
+                    next = tokio::time::timeout_at(end, queue.next()).await.ok().flatten();
                 }
             }
             held.into_iter().for_each(|proposal| self.propose(proposal));
             if self.in_flight.count.load(Ordering::Acquire) >= PROPOSALS_MAX {
                 self.in_flight.wait_below(PROPOSALS_MAX / 2).await;
+            }
+            if busy >= TIME_SLICE {
+                busy = Duration::ZERO;
+                tokio::task::yield_now().await;
             }
         }
     }
@@ -439,6 +484,18 @@ mod tests {
         tokio::spawn(Decider::new(one.clone()).run(queue));
         assert_eq!(futures::future::join_all(decided).await, [200, 200, 200, 409, 409, 200, 200]);
         one.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn a_write_does_not_wait_for_the_backlog_of_another_namespace() {
+        let (store, arrivals) = mpsc::channel(200);
+        for namespace in ["busy"; 100].into_iter().chain(["quiet"]) {
+            drop(create::<ConfigMap>(&store, namespace, json!({"metadata": {"name": "a"}})).await);
+        }
+        let mut queue = SubmissionQueue { arrivals, waiting: FairQueue::new() };
+        for expected in ["busy", "quiet", "busy"] {
+            assert_eq!(queue.next().await.unwrap().namespace().as_deref(), Some(expected));
+        }
     }
 
     #[tokio::test]

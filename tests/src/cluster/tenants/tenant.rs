@@ -55,6 +55,8 @@ impl Tenant {
             let kubeconfig = Kubeconfig::read_from(cluster.ok(&["kubeconfig"]).trim()).expect("a kubeconfig");
             let config = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await;
             let mut config = config.expect("a context");
+            // A retry would hide a timeout.
+            config.default_retry = false;
             config.auth_info.impersonate = Some(USER.to_owned());
             Client::try_from(config).expect("a client")
         });
