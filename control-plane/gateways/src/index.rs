@@ -49,9 +49,7 @@ fn forget<K: Ord + Clone>(users: &mut OrdMap<K, OrdSet<Key>>, named: &K, user: &
 }
 
 impl CollectionIndex for ReferenceIndex {
-    type Context = ();
-
-    fn add(&mut self, (): &(), object: &Object) {
+    fn add(&mut self, object: &Object) {
         let (references, hosts) = named_by(object);
         for reference in references {
             self.users.entry(reference).or_default().insert(object.key.clone());
@@ -69,7 +67,7 @@ impl CollectionIndex for ReferenceIndex {
 }
 
 fn of(view: &View, resource: &Resource) -> Option<Arc<ReferenceIndex>> {
-    view.index(resource, &())
+    view.index(resource)
 }
 
 fn listed(keys: Option<&OrdSet<Key>>) -> Vec<Key> {

@@ -18,10 +18,7 @@ const CHANGES_MAX: usize = 1024;
 
 /// A value to which each object of a collection contributes. It must be cheap to clone.
 pub trait CollectionIndex: Clone + Default + Send + Sync + 'static {
-    /// What `add` may read beside the object.
-    type Context;
-
-    fn add(&mut self, context: &Self::Context, object: &Object);
+    fn add(&mut self, object: &Object);
 
     fn remove(&mut self, object: &Object);
 }
@@ -50,7 +47,6 @@ impl Folded {
 
     pub fn get<'a, T: CollectionIndex>(
         &self,
-        context: &T::Context,
         objects: impl Iterator<Item = &'a Arc<Object>>,
     ) -> Option<Arc<T>> {
         let make = || -> AnyIndex {
@@ -58,13 +54,13 @@ impl Folded {
                 self.earlier.as_ref().and_then(|(index, changes)| Some((index.downcast_ref::<T>()?, changes)));
             let Some((index, changes)) = earlier else {
                 let mut index = T::default();
-                objects.for_each(|object| index.add(context, object));
+                objects.for_each(|object| index.add(object));
                 return Arc::new(index);
             };
             let mut index = index.clone();
             for (removed, added) in changes {
                 removed.iter().for_each(|object| index.remove(object));
-                added.iter().for_each(|object| index.add(context, object));
+                added.iter().for_each(|object| index.add(object));
             }
             Arc::new(index)
         };
@@ -82,15 +78,15 @@ mod tests {
     use super::*;
     use crate::View;
 
-    /// The names and revisions of the objects. The context counts the calls of `add`.
+    thread_local!(static N_ADDED: Cell<usize> = const { Cell::new(0) });
+
+    /// The names and revisions of the objects.
     #[derive(Clone, Default)]
     struct Names(BTreeSet<(String, u64)>);
 
     impl CollectionIndex for Names {
-        type Context = Cell<usize>;
-
-        fn add(&mut self, n_added: &Cell<usize>, object: &Object) {
-            n_added.set(n_added.get() + 1);
+        fn add(&mut self, object: &Object) {
+            N_ADDED.set(N_ADDED.get() + 1);
             assert!(self.0.insert((object.key.name().to_owned(), object.revision.0)));
         }
 
@@ -111,11 +107,10 @@ mod tests {
 
     /// Checks the index of a view, and returns how many objects had to be added for it.
     fn cost_of_index(view: &View) -> usize {
-        let n_added = Cell::new(0);
-        let index = view.index::<Names>(&CONFIG_MAPS, &n_added).unwrap();
+        let index = view.index::<Names>(&CONFIG_MAPS).unwrap();
         let objects = view.objects(&CONFIG_MAPS, None).map(|it| (it.key.name().to_owned(), it.revision.0));
         assert_eq!(index.0, objects.collect());
-        n_added.get()
+        N_ADDED.take()
     }
 
     #[test]

@@ -119,9 +119,9 @@ impl View {
     }
 
     /// Like `derived`, but brought up to date from the index of an earlier view, at the cost of what has changed.
-    pub fn index<T: CollectionIndex>(&self, resource: &Resource, context: &T::Context) -> Option<Arc<T>> {
+    pub fn index<T: CollectionIndex>(&self, resource: &Resource) -> Option<Arc<T>> {
         let collection = self.inner.collections.get(resource).filter(|collection| !collection.objects.is_empty())?;
-        collection.index.get(context, collection.objects.values())
+        collection.index.get(collection.objects.values())
     }
 
     pub fn count(&self, resource: &Resource) -> usize {
