@@ -45,10 +45,7 @@ impl Folded {
         }
     }
 
-    pub fn get<'a, T: CollectionIndex>(
-        &self,
-        objects: impl Iterator<Item = &'a Arc<Object>>,
-    ) -> Option<Arc<T>> {
+    pub fn get<'a, T: CollectionIndex>(&self, objects: impl Iterator<Item = &'a Arc<Object>>) -> Option<Arc<T>> {
         let make = || -> AnyIndex {
             let earlier =
                 self.earlier.as_ref().and_then(|(index, changes)| Some((index.downcast_ref::<T>()?, changes)));

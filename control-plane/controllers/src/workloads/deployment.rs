@@ -22,7 +22,11 @@ use copepod_api::{
 use copepod_store::{View, WatchEvent, WatchEventKind};
 
 use self::rollout::DeploymentRollout;
-use crate::{Controller, controller_refs::{self, ClaimedObjects}, pods, requests, time};
+use crate::{
+    Controller,
+    controller_refs::{self, ClaimedObjects},
+    pods, requests, time,
+};
 
 pub const CONTROLLER: Controller = Controller {
     name: "deployment-controller",

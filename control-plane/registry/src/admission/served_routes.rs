@@ -2,7 +2,7 @@
 //! would cost servers and nodes too much. Warns of annotations that have no effect. The rules are in the crate `gateways`.
 
 use copepod_api::{
-    EncodedObject, Key, Object, Op, Precondition, Revision, Status, StatusResult, Txn, resource::INGRESSES,
+    EncodedObject, Key, Op, Precondition, Status, StatusResult, Txn, resource::INGRESSES,
     validation::field::FieldErrors,
 };
 use copepod_gateways::{
@@ -80,24 +80,26 @@ fn validate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &Value) -> 
     if !write.request.target.subresource.is_empty() && write.old.and_then(recorded) != recorded(object) {
         return Err(write.forbidden(object, format_args!("the annotation {CLAIM_ORDER} is set by the server")));
     }
-    if write.is_of(&INGRESSES) && write.request.target.subresource.is_empty() {
-        let key = Key::new(INGRESSES, write.namespace(), find_text(object, "metadata.name").unwrap_or("-"));
-        let ingress = Object::store(key.clone(), &EncodedObject::encode(object), Revision::default());
+    let warns = write.is_of(&INGRESSES) && write.request.target.subresource.is_empty();
+    let is_admitted = write.is_of(&GATEWAYS) || write.is_of(&LISTENER_SETS) || asks_for_the_same(write, object);
+    if is_admitted && !warns {
+        return Ok(());
+    }
+    let Some((after, key)) = with_object(txn, write, object) else { return Ok(()) };
+    if let Some(ingress) = after.object(&key).filter(|_| warns) {
         // One that is stored stays editable, and has an event: to close its route would make an upgrade an outage.
-        if let Some(why) = ingress.as_ref().ok().and_then(|it| unkept_rate_limit(&txn.view, it))
+        if let Some(why) = unkept_rate_limit(&txn.view, ingress)
             && txn.view.object(&key).is_none_or(|stored| unkept_rate_limit(&txn.view, stored).is_none())
         {
             return Err(write.forbidden(object, why));
         }
         let options = &write.request.options;
-        let warnings =
-            ingress.map(|it| write_warnings(&txn.view, &it, options.dry_run, options.field_manager == CLI_MANAGER));
-        warnings.into_iter().flatten().for_each(|warning| txn.warn(warning));
+        let warnings = write_warnings(&txn.view, ingress, options.dry_run, options.field_manager == CLI_MANAGER);
+        warnings.into_iter().for_each(|warning| txn.warn(warning));
     }
-    if write.is_of(&GATEWAYS) || write.is_of(&LISTENER_SETS) || asks_for_the_same(write, object) {
+    if is_admitted {
         return Ok(());
     }
-    let Some((after, key)) = with_object(txn, write, object) else { return Ok(()) };
     // Only a contested claim is recorded.
     if let Some(stored) = after.object(&key).filter(|_| recorded(object).is_some()) {
         let taken = refusals(&mut KnownListeners::new(&after), stored).into_iter().take(TAKEN_WARNINGS_MAX);
