@@ -65,7 +65,7 @@ pub async fn verb(verb: AgentCommand) -> CliResult {
 
 pub async fn run(agent: AgentRunArgs, stop: CancellationToken) -> CliResult {
     agent.check().map_err(CliError::new)?;
-    let Some(binaries) = agent.upgrades.open(&agent.place.data_dir) else { return Ok(()) };
+    let Some((binaries, _lock)) = agent.upgrades.open(&agent.place.data_dir)? else { return Ok(()) };
     let config = AgentConfig { binaries: Some(binaries.clone()), ..agent.config()? };
     let (standing, told) = watch::channel(AgentConnectionState::default());
     let (on_trial, state) = (binaries.clone(), told.clone());

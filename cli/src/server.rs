@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     client::{Global, connect},
     error::{CliError, CliResult},
-    os::sd_notify,
+    os::{host, sd_notify},
     settings::{ConfigFile, ServerIdentityArgs, ServerRunArgs},
 };
 
@@ -70,11 +70,18 @@ pub async fn verb(verb: ServerCommand, global: &Global) -> CliResult {
 
 pub async fn run(server: ServerRunArgs, stop: CancellationToken) -> CliResult {
     server.check().and_then(|()| server.can_join()).map_err(CliError::new)?;
-    let Some(binaries) = server.upgrades.open(&server.itself.data_dir) else { return Ok(()) };
+    let Some((binaries, _lock)) = server.upgrades.open(&server.itself.data_dir)? else { return Ok(()) };
     let advertise = tokio::select! {
         address = server.advertise() => address,
         () = stop.cancelled() => return Ok(()),
     };
+    if let Some(address) = advertise.parse().ok().filter(|_| server.detects_address()) {
+        let binaries = binaries.clone();
+        tokio::spawn(async move {
+            host::until_moved(address).await;
+            binaries.restart();
+        });
+    }
     let config = server.config(advertise)?;
     sd_notify::notify_when_stopping(&stop, "");
     let run =

@@ -15,7 +15,8 @@ pub struct ServerConfig {
     pub listen: SocketAddr,
     /// `host:port` under which nodes, clients and other servers reach this one.
     pub advertise: String,
-    /// The cluster to join. Without it, a server with an empty disk begins a new cluster.
+    /// The cluster to join. Without it, a server with an empty disk begins a new cluster. A member looks for
+    /// the others there if their addresses have changed.
     pub join: Option<JoinTarget>,
     /// Network settings for a new cluster, as far as they differ from the defaults. Those of an existing cluster must
     /// agree with them.
@@ -35,5 +36,6 @@ pub struct ServerConfig {
 pub struct JoinTarget {
     /// `host:port` of any server of the cluster.
     pub server: String,
-    pub token: String,
+    /// A member needs none.
+    pub token: Option<String>,
 }

@@ -29,6 +29,26 @@ pub enum ServerError {
     )]
     Removed { path: PathBuf },
 
+    #[error(
+        "this server belongs to another cluster than {what}. To keep its cluster, remove --join and --token from its \
+         settings. To join the other one, delete {path}, which deletes this server's copy of its present cluster",
+        path = path.display()
+    )]
+    OtherCluster { what: String, path: PathBuf },
+
+    #[error(
+        "this server is named {stored} in its cluster, not {given}; start it with --name {stored}. To rename it, run \
+         `copepod server remove {stored}`, delete its data directory and join it again"
+    )]
+    Renamed { stored: String, given: String },
+
+    #[error(
+        "this server is a clone: a server with the same identity runs at {original}. To add this machine as a server \
+         of its own, delete {path} and start it with --name, --join and --token",
+        path = path.display()
+    )]
+    Duplicate { original: String, path: PathBuf },
+
     #[error("{0}")]
     Network(String),
 

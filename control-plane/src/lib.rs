@@ -30,6 +30,6 @@ pub use copepod_history::HistoryLimits;
 pub use copepod_replica::{Founder, RecoveredCluster};
 pub use error::ServerError;
 pub use leader::certificates::acme::{AcmeSettings, DnsProvider, DnsSolver, ExternalAccount};
-pub use membership::server_identity::{ServerRecoveryError, recover};
+pub use membership::server_identity::{LastStart, ServerRecoveryError, last_start, recover};
 pub use raft_cluster_store::RaftClusterStore;
 pub use server::{run, run_and_notify};

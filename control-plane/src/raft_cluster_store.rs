@@ -24,7 +24,7 @@ use std::{
 use copepod_api::{Request, Resource, Revision, Status, Timestamp, WriteResponse};
 use copepod_apiserver::Webhooks;
 use copepod_registry::{DeferredWork, LineOutcome, PreparedTxn, TransactError, TxnEnv, WebhookAnswers};
-use copepod_replica::{RaftRole, Replica};
+use copepod_replica::{ProposeError, RaftRole, Replica};
 use copepod_store::{ClusterStore, Cursor, LeaderLocation, View, cluster_store::BoxFuture};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tokio::{
@@ -169,6 +169,10 @@ impl ClusterStore for RaftClusterStore {
 
     fn linearizable_view(&self) -> BoxFuture<'_, Result<View, Status>> {
         Box::pin(async {
+            // Raft stands still on a full disk, so only the sole member of a cluster can answer.
+            if let Some(why) = self.full_disk().filter(|_| !self.replica.can_read_locally()) {
+                return Err(Status::disk_full(why));
+            }
             match tokio::time::timeout(READ_MAX, self.replica.linearizable_view()).await {
                 Ok(Ok(view)) => Ok(view),
                 Ok(Err(error)) => Err(Status::unavailable(error.to_string())),
@@ -214,6 +218,10 @@ impl ClusterStore for RaftClusterStore {
             RaftRole { leader: Some(member), .. } => LeaderLocation::At(member.address),
             RaftRole { leader: None, .. } => LeaderLocation::Unknown,
         }
+    }
+
+    fn full_disk(&self) -> Option<String> {
+        self.replica.full_disk()
     }
 }
 
@@ -294,7 +302,10 @@ impl Decider {
             self.speculative = None;
             return Err(match role.leader {
                 Some(leader) => Status::unavailable(format!("the leader is {}", leader.name)),
-                None => Status::unavailable("the cluster has no leader; try again"),
+                None => self
+                    .replica
+                    .full_disk()
+                    .map_or_else(|| Status::unavailable("the cluster has no leader; try again"), Status::disk_full),
             });
         }
         let lost = self.in_flight.lost.load(Ordering::Acquire);
@@ -344,6 +355,7 @@ impl Decider {
                 Ok(Ok(revision)) => Err(Status::unavailable(format!(
                     "the write was committed at revision {revision}, but its response was lost; read the object again"
                 ))),
+                Ok(Err(error @ ProposeError::DiskFull(_))) => Err(Status::disk_full(error.to_string())),
                 Ok(Err(error)) => Err(Status::unavailable(error.to_string())),
                 Err(_) => {
                     Err(Status::unavailable("this server is shutting down; the write may or may not have been applied"))

@@ -82,6 +82,7 @@ pub async fn run_and_notify(
     let listener = TcpListener::bind(config.listen).await.map_err(|error| listening(&config, error))?;
     let links = PeerConnections::new(&certificate, &issued.certificate_pem, &issued.key_pem);
     let (replica, history) = open_replica(&config, &identity, PeerTransport::new(links))?;
+    identity.record_start(&config, &replica.members(), &certificate)?;
     let hub = NodeHub::new();
     let tunnels = Arc::new(NodeTunnels::new(hub.clone()));
     let store = RaftClusterStore::open(replica.clone(), Webhooks::new(tunnels.clone()));
@@ -167,6 +168,7 @@ async fn until_stopped(
     let ended = tokio::select! {
         () = stop.cancelled() => Ok(()),
         () = until_removed(replica, id) => Err(ServerError::Removed { path: data_dir.to_owned() }),
+        original = replica.until_found_duplicate() => Err(ServerError::Duplicate { original, path: data_dir.to_owned() }),
         why = follow_level(store, identity, data_dir) => Err(ServerError::Level(why)),
     };
     if replica.members().iter().any(|member| member.id != id && !member.learner) {
@@ -219,6 +221,9 @@ fn open_replica(
     let history = history::open(&config.data_dir.join("history"), &settings.data_dir, config.history)?;
     let observer = history.clone().map(|history| Arc::new(HistoryRecorder(history)) as Arc<dyn TxnObserver>);
     let replica = Replica::open_observed(settings, Arc::new(transport), observer)?;
+    if let Some(join) = &config.join {
+        replica.add_seed(join.server.clone());
+    }
     let (members, id) = (replica.membership(), identity.id);
     let peers =
         Arc::new(move || members.borrow().iter().filter(|it| it.id != id).map(|it| it.address.clone()).collect());

@@ -31,7 +31,7 @@ pub mod backends {
 }
 
 pub use config::{AgentConfig, RuntimeChoice, csi_markers};
-pub use copepod_cluster_client::has_joined;
+pub use copepod_cluster_client::{has_joined, joined_name};
 pub use copepod_csi::{KUBELET_DIRECTORY, KubeletDirectory};
 pub use copepod_host::{
     container_logs::directories::remove_all as remove_logs,

@@ -6,7 +6,7 @@
 mod connect_backoff;
 mod reports;
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{collections::VecDeque, error::Error, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use copepod_api::Timestamp;
@@ -35,6 +35,10 @@ pub use self::reports::NodeReports;
 
 /// The pause while the agent knows no server.
 const NOBODY: Duration = Duration::from_secs(2);
+
+/// When the log says why there is no session: later than an election ends, and then once a minute.
+const WARN_FIRST: Duration = Duration::from_secs(5);
+const WARN_AGAIN: Duration = Duration::from_secs(60);
 
 /// Status changes within this time are sent together. It is long enough for the pods of one Deployment, and too short
 /// to be noticed.
@@ -102,6 +106,7 @@ impl ControlPlaneSession {
 pub async fn run_sessions(session: ControlPlaneSession) {
     let mut tries = ConnectBackoff::default();
     let mut next: VecDeque<String> = VecDeque::new();
+    let mut warn_at = Instant::now() + WARN_FIRST;
     loop {
         if next.is_empty() {
             next = session.dial.servers().into();
@@ -118,7 +123,9 @@ pub async fn run_sessions(session: ControlPlaneSession) {
                     next.push_front(leader.clone());
                 }
             }
+            SessionEnd::Duplicate(why) => return stand_down(&session, why).await,
             SessionEnd::Broken(why) => {
+                warn_at = Instant::now() + WARN_FIRST;
                 tracing::info!(server, why, "the session ended; reconnecting, pods keep running");
                 session.set_connection_state(AgentConnectionState::Disconnected(format!("{server}: {why}")));
             }
@@ -131,8 +138,38 @@ pub async fn run_sessions(session: ControlPlaneSession) {
                 session.set_connection_state(AgentConnectionState::Disconnected(format!("{server}: {why}")));
             }
         }
+        if Instant::now() >= warn_at && !matches!(end, SessionEnd::Redirect(_)) {
+            warn_at = Instant::now() + WARN_AGAIN;
+            let state = session.connection_state.borrow().told(session.reports.name());
+            tracing::warn!("{state}. If all servers have new addresses, restart the agent with --server");
+        }
         tokio::time::sleep(jittered(tries.after(&end))).await;
     }
+}
+
+/// Stops the pods in the journal, which the other machine runs, and waits for the operator.
+async fn stand_down(session: &ControlPlaneSession, why: &str) {
+    let state = AgentConnectionState::Duplicate(session.dial.stand_down(why));
+    tracing::error!("{}", state.told(session.reports.name()));
+    session.set_connection_state(state);
+    if let Err(error) = session.dispatcher.apply(Delta { reset: true, ..Delta::default() }) {
+        tracing::warn!(%error, "failed to stop the pods of the other machine");
+    }
+    std::future::pending().await
+}
+
+/// Why a server has not begun a session.
+async fn refusal(session: &ControlPlaneSession, server: &str, status: tonic::Status) -> SessionEnd {
+    if status.code() == tonic::Code::AlreadyExists {
+        return SessionEnd::Duplicate(status.message().to_owned());
+    }
+    // Only errors of the transport have a source. In TLS 1.3 the server checks the client's certificate after the
+    // client's handshake is over, and its alert may be lost with the connection.
+    let is_rejected = status.source().is_some();
+    if is_rejected && let Err(why) = session.dial.renew_by_key(server).await {
+        return SessionEnd::Refused(format!("the connection was closed, and renewing the certificate failed: {why}"));
+    }
+    SessionEnd::Refused(format!("{}: {}", status.code(), status.message()))
 }
 
 fn jittered(pause: Duration) -> Duration {
@@ -152,10 +189,14 @@ async fn run_session(session: &ControlPlaneSession, server: &str, answer_max: Du
     if outbox.send(message(from_node::Message::Hello(hello))).await.is_err() {
         return SessionEnd::Refused("the connection closed".into());
     }
-    let opened = tokio::time::timeout(answer_max, client.session(from_this_build(ReceiverStream::new(outbound)))).await;
+    let mut request = from_this_build(ReceiverStream::new(outbound));
+    if let Ok(instance) = session.dial.instance().parse() {
+        request.metadata_mut().insert(copepod_proto::AGENT_INSTANCE, instance);
+    }
+    let opened = tokio::time::timeout(answer_max, client.session(request)).await;
     let inbound = match opened {
         Ok(Ok(response)) => response.into_inner(),
-        Ok(Err(status)) => return SessionEnd::Refused(format!("{}: {}", status.code(), status.message())),
+        Ok(Err(status)) => return refusal(session, server, status).await,
         Err(_) => return SessionEnd::Unanswered,
     };
     session.api.connect(Some(channel.clone()));

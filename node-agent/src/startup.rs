@@ -1,23 +1,18 @@
 //! Starts a node: joins the cluster, opens the backends, and finds the address of the machine.
 
-use std::{
-    fs,
-    net::{IpAddr, ToSocketAddrs},
-    os::unix::fs::PermissionsExt,
-    path::Path,
-    sync::Arc,
-    time::Duration,
-};
+use std::{fs, net::IpAddr, os::unix::fs::PermissionsExt, path::Path, sync::Arc, time::Duration};
 
 use copepod_backends::{
     cri,
     embedded::{images::EmbeddedImageBackend, network::EmbeddedNetworkBackend, runtime},
 };
+use copepod_base::addresses;
+use copepod_binaries::BinaryStore;
 use copepod_cluster_client::{NodeIdentity, ServerDialer};
-use copepod_host::{LinuxHost, machine};
+use copepod_host::LinuxHost;
 use copepod_interfaces::{AgentBackends, AgentConnectionState, AgentError};
 use copepod_runtime::host::{overcommit, tmpfs};
-use tokio::sync::watch;
+use tokio::{sync::watch, task::JoinSet};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -31,6 +26,9 @@ const LOOK_AGAIN: Duration = Duration::from_millis(500);
 /// A missing address is logged once a minute.
 const SAID_EVERY: u32 = 120;
 
+/// A new route to the servers is noticed within ten seconds.
+const DETECT_EVERY: u64 = 20;
+
 /// Runs a node on this machine until `stop`, and reports its state to `connection_state`.
 pub async fn run(
     config: AgentConfig,
@@ -38,7 +36,7 @@ pub async fn run(
     stop: CancellationToken,
 ) -> Result<(), AgentError> {
     // The cluster determines the layout of the network.
-    let Some(membership) = join(&config, &stop).await? else { return Ok(()) };
+    let Some(membership) = join(&config, &connection_state, &stop).await? else { return Ok(()) };
     let config = AgentConfig { layout: membership.layout(), ..config };
     // Nodes of a local cluster run on somebody's own machine, and do not change its settings. Their cgroups are not
     // named like the node.
@@ -81,22 +79,27 @@ pub async fn tear_down_network() -> Result<(), AgentError> {
 
 /// Runs a node with the given backends until `stop`. Its containers run on after that.
 pub async fn run_with(config: AgentConfig, backends: AgentBackends, stop: CancellationToken) -> Result<(), AgentError> {
-    match join(&config, &stop).await? {
+    let connection_state = watch::Sender::default();
+    match join(&config, &connection_state, &stop).await? {
         Some(membership) => {
             let config = AgentConfig { layout: membership.layout(), ..config };
-            run_joined(config, backends, membership, watch::Sender::default(), stop).await
+            run_joined(config, backends, membership, connection_state, stop).await
         }
         None => Ok(()),
     }
 }
 
 /// Joins the cluster, or loads the saved identity; `None` if the agent is stopped before that.
-async fn join(config: &AgentConfig, stop: &CancellationToken) -> Result<Option<Arc<NodeIdentity>>, AgentError> {
+async fn join(
+    config: &AgentConfig,
+    state: &watch::Sender<AgentConnectionState>,
+    stop: &CancellationToken,
+) -> Result<Option<Arc<NodeIdentity>>, AgentError> {
     restrict_data_dir(&config.data_dir)?;
     let settings = config.join_settings();
     tokio::select! {
         () = stop.cancelled() => Ok(None),
-        membership = NodeIdentity::establish(&settings) => Ok(Some(Arc::new(membership?))),
+        membership = NodeIdentity::establish_and_report(&settings, state) => Ok(Some(Arc::new(membership?))),
     }
 }
 
@@ -114,6 +117,15 @@ async fn run_joined(
             () = stop.cancelled() => return Ok(()),
         },
     };
+    if config.address.is_some() && !addresses::is_own(address) {
+        tracing::warn!(%address, "--address is not an address of this machine; unless NAT forwards it here, remove it");
+    }
+    // Aborts its task when it is dropped.
+    let mut following = JoinSet::new();
+    if let Some(binaries) = config.binaries.clone().filter(|_| config.address.is_none()) {
+        following.spawn(follow_address(address, membership.clone(), binaries));
+    }
+    let config = AgentConfig { address: Some(address), ..config };
     let renewal = tokio::spawn({
         let (membership, stop) = (membership.clone(), stop.clone());
         async move { membership.keep_renewed(stop).await }
@@ -132,17 +144,29 @@ fn restrict_data_dir(data_dir: &Path) -> Result<(), AgentError> {
         .map_err(AgentError::io(format!("the data directory {}", data_dir.display())))
 }
 
-/// The address at which other machines reach this one: the source address of connections to its servers. The machine's
-/// network may come up after the agent, so this waits for it.
+/// The address at which other machines reach this one: the source address of connections to its servers. The default
+/// route may lead out of an address that all machines have, as in VirtualBox.
+async fn detect_address(membership: &NodeIdentity) -> Option<IpAddr> {
+    if let Some(address) = addresses::outbound().filter(|_| !membership.has_address_towards_servers()) {
+        return Some(address);
+    }
+    let mut loopback = None;
+    for server in membership.servers() {
+        let found = tokio::net::lookup_host(server.as_str()).await.into_iter().flatten();
+        // The pod network needs an IPv4 address.
+        match found.filter_map(addresses::source_towards).min_by_key(IpAddr::is_ipv6) {
+            Some(address) if address.is_ipv4() && !address.is_loopback() => return Some(address),
+            other => loopback = loopback.or(other),
+        }
+    }
+    addresses::outbound().or(loopback)
+}
+
+/// The machine's network may come up after the agent, so this waits for it.
 async fn address(membership: &NodeIdentity) -> IpAddr {
     let mut n_tries = 0_u32;
     loop {
-        let servers = membership.servers();
-        let found = servers.iter().find_map(|server| {
-            let server = server.to_socket_addrs().ok()?.next()?;
-            machine::address_towards(&server.to_string()).ok()
-        });
-        if let Some(address) = found {
+        if let Some(address) = detect_address(membership).await {
             return address;
         }
         if n_tries.is_multiple_of(SAID_EVERY) {
@@ -153,5 +177,21 @@ async fn address(membership: &NodeIdentity) -> IpAddr {
         }
         n_tries += 1;
         tokio::time::sleep(LOOK_AGAIN).await;
+    }
+}
+
+/// Restarts the agent when the machine has another address. Pods keep running, and the next session tells the cluster.
+async fn follow_address(address: IpAddr, membership: Arc<NodeIdentity>, binaries: Arc<BinaryStore>) {
+    for n_looks in 1_u64.. {
+        tokio::time::sleep(LOOK_AGAIN).await;
+        // Detection may query DNS, so it is rare while the address is there.
+        let is_due = n_looks.is_multiple_of(DETECT_EVERY) && membership.has_address_towards_servers();
+        if !is_due && !address.is_loopback() && addresses::is_own(address) {
+            continue;
+        }
+        if let Some(new) = detect_address(&membership).await.filter(|new| *new != address && !new.is_loopback()) {
+            tracing::warn!(from = %address, to = %new, "this machine has a new address; restarting the agent with it");
+            return binaries.restart();
+        }
     }
 }

@@ -12,3 +12,7 @@ pub mod nodes;
 
 /// Between servers.
 pub mod peers;
+
+/// The metadata entry of a session that tells an agent apart from copies of it: its boot id and data directory, and
+/// ` moved` if this is not the machine that joined.
+pub const AGENT_INSTANCE: &str = "copepod-instance";

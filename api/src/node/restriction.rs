@@ -13,6 +13,13 @@ pub const MIRROR_POD_ANNOTATION: &str = "kubernetes.io/config.mirror";
 /// own `source` cannot.
 pub const REPORTING_NODE_ANNOTATION: &str = "copepod.io/told-by-node";
 
+/// The annotation of a Node that identifies its machine's key. Its holder gets a certificate without a token, so only
+/// `NODE_SERVICE_USER` can change it.
+pub const NODE_KEY_ANNOTATION: &str = "copepod.io/node-key";
+
+/// The user as which the leader writes what it knows about nodes.
+pub const NODE_SERVICE_USER: &str = "system:node-front";
+
 /// Labels in Kubernetes' own domains that nodes may set on themselves, besides those in `SELF_SETTABLE_DOMAINS`.
 const SELF_SETTABLE_LABELS: &[&str] = &[
     "beta.kubernetes.io/arch",

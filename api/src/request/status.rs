@@ -133,6 +133,11 @@ impl Status {
         Status::new(503, "ServiceUnavailable", message)
     }
 
+    /// Not 503, which clients repeat for a minute before they show the message.
+    pub fn disk_full(message: impl Into<String>) -> Status {
+        Status::new(507, "InsufficientStorage", message)
+    }
+
     pub fn timeout(message: impl Into<String>) -> Status {
         Status::new(504, "Timeout", message)
     }

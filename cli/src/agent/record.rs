@@ -129,7 +129,8 @@ impl AgentRecord {
             if let Err(failure) = self.write(&run_dir) {
                 tracing::warn!("{}", failure.message);
             }
-            let ready = if standing == AgentConnectionState::Starting { "" } else { "READY=1\n" };
+            let is_starting = matches!(standing, AgentConnectionState::Starting | AgentConnectionState::Joining(_));
+            let ready = if is_starting { "" } else { "READY=1\n" };
             sd_notify::notify(&format!("{ready}STATUS={}", self.standing));
         }
     }

@@ -1,9 +1,8 @@
 //! Defaults for the host's name and address.
 
-use std::{
-    net::{IpAddr, SocketAddr, UdpSocket},
-    time::Duration,
-};
+use std::{net::SocketAddr, time::Duration};
+
+use copepod_base::addresses;
 
 use crate::error::{CliError, CliResult, ErrorContext};
 
@@ -18,22 +17,27 @@ pub fn host_name() -> CliResult<String> {
     Ok(name.to_string_lossy().to_lowercase())
 }
 
-/// The source address of packets to the internet. Nothing is sent: connecting a UDP socket only looks up the route.
-pub fn outbound_address() -> Option<IpAddr> {
-    let socket = UdpSocket::bind(("0.0.0.0", 0)).ok()?;
-    socket.connect(("192.0.2.1", 9)).ok()?;
-    socket.local_addr().ok().map(|address| address.ip()).filter(|address| !address.is_unspecified())
-}
-
 /// The address at which others reach this machine, as far as it can be determined.
 pub fn own_address(port: u16) -> CliResult<String> {
-    let address = outbound_address().ok_or_else(|| {
+    let address = addresses::outbound().ok_or_else(|| {
         CliError::new("failed to detect this machine's IP address").hint("set it with --advertise HOST:PORT")
     })?;
     Ok(SocketAddr::new(address, port).to_string())
 }
 
-/// The same for services, which may start before the machine's network is up and wait for it.
+/// Returns when the machine has lost this address and has another one.
+pub async fn until_moved(address: SocketAddr) {
+    loop {
+        tokio::time::sleep(LOOK_AGAIN).await;
+        if !addresses::is_own(address.ip())
+            && let Some(new) = addresses::outbound()
+        {
+            return tracing::warn!(from = %address.ip(), to = %new, "this machine has a new address; restarting with it");
+        }
+    }
+}
+
+/// `own_address` for services, which may start before the machine's network is up and wait for it.
 pub async fn await_own_address(port: u16) -> String {
     let mut n_tries = 0_u32;
     loop {

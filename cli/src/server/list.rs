@@ -40,6 +40,7 @@ fn table(members: &[Value], answers: &[Option<Value>]) -> String {
         };
         let behind = match (answer, newest) {
             (None, _) => "unreachable".to_owned(),
+            (Some(answer), _) if answer["diskFull"].is_string() => "disk-full".to_owned(),
             (Some(answer), Some(newest)) => newest.saturating_sub(revision(answer)).to_string(),
             (Some(_), None) => "?".to_owned(),
         };
@@ -59,7 +60,22 @@ fn table(members: &[Value], answers: &[Option<Value>]) -> String {
     let n_voters = members.iter().filter(|member| votes(member)).count();
     let n_up = members.iter().zip(answers).filter(|(member, answer)| votes(member) && answer.is_some()).count();
     let majority = n_voters / 2 + 1;
-    text.push_str(&match n_up.checked_sub(majority) {
+    let mut n_full = 0;
+    for (member, answer) in members.iter().zip(answers) {
+        if let Some(why) = answer.as_ref().and_then(|answer| answer["diskFull"].as_str()) {
+            text.push_str(&format!("{why}\n"));
+            n_full += usize::from(votes(member));
+        }
+    }
+    let n_writing = n_up - n_full;
+    text.push_str(&match n_writing.checked_sub(majority) {
+        None if n_full > 0 => format!(
+            "{n_writing} of {n_voters} voting servers can write; writes fail until {majority} are reachable and have \
+             disk space\n"
+        ),
+        Some(n) if n_full > 0 => {
+            format!("{n_writing} of {n_voters} voting servers can write; {n} more can fail without losing quorum\n")
+        }
         Some(0) => format!("{n_up} of {n_voters} voting servers are reachable; one more failure loses quorum\n"),
         Some(n) => format!("{n_up} of {n_voters} voting servers are reachable; {n} can fail without losing quorum\n"),
         None => format!(
@@ -88,6 +104,14 @@ mod tests {
     fn a_long_name_does_not_run_into_the_id() {
         let text = table(&[json!({"name": "control-plane-01.example.org", "id": 1})], &[None]);
         assert!(text.contains("control-plane-01.example.org   1 "), "{text}");
+    }
+
+    #[test]
+    fn a_full_disk_is_named_and_does_not_count_for_quorum() {
+        let text = table(&[json!({"name": "s1", "id": 1})], &[Some(json!({"diskFull": "the disk of s1 is full"}))]);
+        for part in [" disk-full ", "\nthe disk of s1 is full\n", "0 of 1 voting servers can write; writes fail"] {
+            assert!(text.contains(part), "{text}");
+        }
     }
 
     #[test]

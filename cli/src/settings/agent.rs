@@ -8,6 +8,7 @@ use copepod_node_agent::{AgentConfig, ResourceSettings};
 use super::{ConfigFile, NodeArgs};
 use crate::{
     error::CliResult,
+    flags::server_address,
     os::host,
     paths::{AGENT_DIR, DEVICE_PLUGINS, IMAGES_DIR, LOG_DIR, RUN_DIR},
 };
@@ -27,11 +28,11 @@ pub struct AgentDirs {
 
 #[derive(Args)]
 pub struct AgentRunArgs {
-    /// Name of the node [default: the hostname]
+    /// Name of the node; fixed when it joins [default: the hostname]
     #[arg(long, env = "COPEPOD_NAME")]
     name: Option<String>,
-    /// HOST:PORT of any server; required on the first start
-    #[arg(long, env = "COPEPOD_SERVER")]
+    /// HOST[:PORT] of any server; required on the first start, and after all servers have changed their addresses
+    #[arg(long, env = "COPEPOD_SERVER", value_parser = server_address)]
     server: Option<String>,
     /// Join token from `copepod token create`; required on the first start
     #[arg(long, env = "COPEPOD_TOKEN", hide_env_values = true)]
@@ -47,7 +48,7 @@ pub struct AgentRunArgs {
     /// Directory in which log collectors look for container logs
     #[arg(long, hide = true, default_value = LOG_DIR)]
     log_dir: PathBuf,
-    /// IP address at which other nodes reach this one [default: the source address of the default route]
+    /// IP address at which other nodes reach this one [default: its source address towards the servers]
     #[arg(long, env = "COPEPOD_ADDRESS")]
     address: Option<IpAddr>,
     /// Port of the kubelet API
@@ -66,7 +67,8 @@ impl AgentRunArgs {
     }
 
     pub fn config(self) -> CliResult<AgentConfig> {
-        let name = self.name.map_or_else(host::host_name, Ok)?;
+        let name = self.name.or_else(|| copepod_node_agent::joined_name(&self.place.data_dir));
+        let name = name.map_or_else(host::host_name, Ok)?;
         let node = self.node;
         // Only a local cluster names the cgroup.
         let usual = if self.cgroup.is_some() { ResourceSettings::local() } else { ResourceSettings::default() };
@@ -84,9 +86,9 @@ impl AgentRunArgs {
             log_root: self.log_dir,
             device_plugins: Some(device_plugins),
             api_port: Some(self.port),
-            server: self.server,
-            token: self.token,
-            address: self.address.or_else(host::outbound_address),
+            server: self.server.filter(|server| !server.is_empty()),
+            token: self.token.filter(|token| !token.is_empty()),
+            address: self.address,
             runtime: node.runtime(),
             shutdown: node.shutdown(),
             static_pods: node.static_pod_path,

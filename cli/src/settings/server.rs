@@ -4,18 +4,17 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use clap::Args;
 use copepod_api::{ClusterNetwork, Quantity, cluster_network::NetworkSettings};
-use copepod_control_plane::{Founder, HistoryLimits, JoinTarget, OidcIssuers, ServerConfig};
+use copepod_base::addresses;
+use copepod_control_plane::{Founder, HistoryLimits, JoinTarget, OidcIssuers, ServerConfig, last_start};
 
 use super::{ConfigFile, acme::AcmeArgs};
 use crate::{
     error::{CliError, CliResult},
-    flags::duration,
+    flags::{SERVER_PORT, duration, host_and_port, server_address},
     os::host,
     paths::SERVER_DIR,
 };
 
-/// Default port of servers.
-const PORT: u16 = 6443;
 const LISTEN: &str = "0.0.0.0:6443";
 
 #[derive(Args)]
@@ -28,8 +27,9 @@ pub struct ServerRunArgs {
     /// Additional hostname or IP address (SAN) for the server's TLS certificate; can be repeated
     #[arg(long = "tls-san", env = "COPEPOD_TLS_SAN", value_delimiter = ',', value_name = "NAME")]
     names: Vec<String>,
-    /// HOST:PORT of an existing server to join; omit it to create a new cluster
-    #[arg(long, env = "COPEPOD_JOIN")]
+    /// HOST[:PORT] of an existing server to join, or to find again after addresses have changed; omit it to create a
+    /// new cluster
+    #[arg(long, env = "COPEPOD_JOIN", value_parser = server_address)]
     join: Option<String>,
     /// Server join token, from `copepod token create --role server`
     #[arg(long, env = "COPEPOD_TOKEN", hide_env_values = true)]
@@ -94,16 +94,30 @@ impl ServerRunArgs {
     pub fn check(&self) -> Result<(), String> {
         ClusterNetwork::of(&self.network.settings())?;
         self.authentication_config.as_deref().map(OidcIssuers::open).transpose()?;
+        self.itself.advertise(self.listen.port())?;
         self.acme.settings().map(drop)
     }
 
     /// The address of this server for others. It waits for the machine's network if no setting names one.
     pub async fn advertise(&self) -> String {
-        match &self.itself.advertise {
-            Some(advertise) => advertise.clone(),
-            None if !self.listen.ip().is_unspecified() => self.listen.to_string(),
-            None => host::await_own_address(self.listen.port()).await,
+        let port = self.listen.port();
+        if let Ok(Some(advertise)) = self.itself.advertise(port) {
+            return advertise;
         }
+        if !self.detects_address() {
+            return self.listen.to_string();
+        }
+        // Another default route, such as that of a VPN, is no reason to move.
+        let last = last_start(&self.itself.data_dir).address.and_then(|last| last.parse::<SocketAddr>().ok());
+        match last.map(|last| last.ip()).filter(|last| !last.is_loopback() && addresses::is_own(*last)) {
+            Some(last) => SocketAddr::new(last, port).to_string(),
+            None => host::await_own_address(port).await,
+        }
+    }
+
+    /// Whether no setting names the address, so that the server follows its machine.
+    pub fn detects_address(&self) -> bool {
+        self.itself.advertise.is_none() && self.listen.ip().is_unspecified()
     }
 
     pub fn config(self, advertise: String) -> CliResult<ServerConfig> {
@@ -117,7 +131,7 @@ impl ServerRunArgs {
             data_dir: self.itself.data_dir,
             listen: self.listen,
             advertise,
-            join: self.join.zip(self.token).map(|(server, token)| JoinTarget { server, token }),
+            join: self.join.filter(|join| !join.is_empty()).map(|server| JoinTarget { server, token: self.token }),
             network: self.network.settings(),
             names: self.names,
             authentication_config: self.authentication_config,
@@ -129,11 +143,15 @@ impl ServerRunArgs {
     /// Whether a server that is to join a cluster has all it needs.
     pub fn can_join(&self) -> Result<(), String> {
         let is_member = self.itself.data_dir.join("server.json").exists();
-        match self.join.is_some() && self.token.is_none() && !is_member {
-            true => Err("--join requires --token; create one on an existing server with `copepod token create --role \
-                     server`"
+        let is_set = |setting: &Option<String>| setting.as_ref().is_some_and(|text| !text.is_empty());
+        match (is_set(&self.join), is_set(&self.token)) {
+            (true, false) if !is_member => Err("--join requires --token; create one on an existing server with \
+                                                `copepod token create --role server`"
                 .to_owned()),
-            false => Ok(()),
+            (false, true) if !is_member => {
+                Err("--token requires --join HOST:PORT; to create a new cluster, remove the token".to_owned())
+            }
+            _ => Ok(()),
         }
     }
 }
@@ -146,7 +164,7 @@ pub struct ServerIdentityArgs {
     /// Directory for the Raft log, snapshots and keys
     #[arg(long, env = "COPEPOD_DATA_DIR", default_value = SERVER_DIR)]
     pub data_dir: PathBuf,
-    /// Unique name of this server [default: the hostname]
+    /// Unique name of this server; fixed at its first start [default: the hostname]
     #[arg(long, env = "COPEPOD_NAME")]
     name: Option<String>,
     /// HOST:PORT that nodes and other servers use to reach this server [default: the source IP address of the default
@@ -161,12 +179,18 @@ impl ServerIdentityArgs {
     }
 
     pub fn name(&self) -> CliResult<String> {
-        self.name.clone().map_or_else(host::host_name, Ok)
+        self.name.clone().or_else(|| last_start(&self.data_dir).name).map_or_else(host::host_name, Ok)
     }
 
-    /// The only member of a recovered or restored cluster. It has to be started with the same name and address.
+    fn advertise(&self, default_port: u16) -> Result<Option<String>, String> {
+        let given = self.advertise.as_deref().map(|text| host_and_port(text, default_port));
+        given.transpose().map_err(|why| format!("--advertise: {why}"))
+    }
+
+    /// The only member of a recovered or restored cluster. It has to be started with the same name.
     pub fn founder(&self) -> CliResult<Founder> {
-        let address = self.advertise.clone().map_or_else(|| host::own_address(PORT), Ok)?;
+        let address =
+            self.advertise(SERVER_PORT).map_err(CliError::new)?.map_or_else(|| host::own_address(SERVER_PORT), Ok)?;
         Ok(Founder { name: self.name()?, address })
     }
 

@@ -2,8 +2,10 @@
 
 use std::{
     ffi::OsString,
+    fs::{File, TryLockError},
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
 use clap::{ArgAction, Args};
@@ -11,7 +13,10 @@ use copepod_api::decode::{DecodeLimits, yaml_documents};
 use copepod_binaries::{BinaryStore, CHECK_PASSED, UpgradePolicy, parse_key};
 
 use super::{FILE, files};
-use crate::paths;
+use crate::{
+    error::{CliError, CliResult, ErrorContext},
+    paths,
+};
 
 #[derive(Args)]
 pub struct UpgradeSettingsArgs {
@@ -28,14 +33,32 @@ pub struct UpgradeSettingsArgs {
 
 impl UpgradeSettingsArgs {
     /// Call this once all other settings are known to be valid. `None` if this run was only to check them.
-    pub fn open(&self, data_dir: &Path) -> Option<Arc<BinaryStore>> {
+    /// The file holds the lock on the data directory.
+    pub fn open(&self, data_dir: &Path) -> CliResult<Option<(Arc<BinaryStore>, File)>> {
         if self.check_settings {
             println!("{CHECK_PASSED}");
-            return None;
+            return Ok(None);
         }
+        let lock = lock(data_dir)?;
         let policy = UpgradePolicy { allows_remote_upgrades: self.remote_upgrades, keys: self.upgrade_key.clone() };
-        Some(BinaryStore::open(data_dir, policy, std::env::args_os().skip(1).collect()))
+        Ok(Some((BinaryStore::open(data_dir, policy, std::env::args_os().skip(1).collect()), lock)))
     }
+}
+
+/// Locks the directory itself, which works on a full disk. A process that was just killed gets a second to end.
+fn lock(data_dir: &Path) -> CliResult<File> {
+    copepod_base::create_directories(data_dir, 0o755).context(data_dir.display())?;
+    let directory = File::open(data_dir).context(data_dir.display())?;
+    for _ in 0..20 {
+        match directory.try_lock() {
+            Ok(()) => return Ok(directory),
+            Err(TryLockError::WouldBlock) => std::thread::sleep(Duration::from_millis(50)),
+            Err(TryLockError::Error(error)) => return Err(error).context(data_dir.display()),
+        }
+    }
+    Err(CliError::new(format!("{} is in use by another running server or agent", data_dir.display())).hint(
+        "see its state with `copepod agent status` or `copepod server list`; another one needs its own --data-dir",
+    ))
 }
 
 /// Hands `copepod server …` and `copepod agent …` to the binary that an upgrade has selected, if there is one.

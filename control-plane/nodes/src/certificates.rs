@@ -2,4 +2,5 @@
 //! serves.
 
 pub(crate) mod join;
+pub(crate) mod node_key;
 pub(crate) mod serving;

@@ -7,7 +7,7 @@ use copepod_api::{
     resource::{NODES, PODS},
     time::rfc3339,
 };
-use copepod_identity::NODES_GROUP;
+use copepod_identity::{CertifiedPublicKey, NODES_GROUP};
 use copepod_proto::nodes::{
     FromNode, JoinReply, JoinRequest, Network, Redirect, RelayedDatagram, RenewRequest, ToNode, TokenReply,
     TokenRequest, TunnelData, from_node, nodes_server::Nodes, to_node,
@@ -23,7 +23,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::{
     CredentialIssuer, NodeHub,
     certificates::{
-        join,
+        join, node_key,
         serving::{self, CallerAddress},
     },
     deltas::{
@@ -34,10 +34,14 @@ use crate::{
     relay::Relay,
     reports::{mesh, status},
     sessions::{
+        duplicates,
         hub::{HubSession, SESSION_QUEUE},
         reader::{self, NODE_USER_PREFIX, user_of},
     },
 };
+
+/// More than the name of an agent's instance has.
+const INSTANCE_CHARS_MAX: usize = 128;
 
 /// The service for agents on one server.
 #[derive(Clone)]
@@ -96,12 +100,15 @@ impl Nodes for NodeService {
         let node = request.node_name;
         let signed = self.issuer.sign_node(&request.certificate_request, &user_of(&node));
         let certificate = signed.map_err(Status::invalid_argument)?;
-        tracing::info!(node, "a node has joined");
+        match request.token.is_empty() {
+            true => tracing::info!(node, "issued a new certificate for the recorded key of a node"),
+            false => tracing::info!(node, "a node has joined"),
+        }
         Ok(Response::new(self.join_reply(certificate, &view.network())))
     }
 
     async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<JoinReply>, Status> {
-        let user = user_of(&node_of(&request)?);
+        let user = user_of(&self.current_node_of(&request)?);
         let origin = request.extensions().get::<CallerAddress>().map(|origin| origin.0);
         let RenewRequest { certificate_request, serving_address } = request.into_inner();
         let signed = if serving_address.is_empty() {
@@ -116,7 +123,7 @@ impl Nodes for NodeService {
     }
 
     async fn token(&self, request: Request<TokenRequest>) -> Result<Response<TokenReply>, Status> {
-        let node = node_of(&request)?;
+        let node = self.current_node_of(&request)?;
         let token_request = request.into_inner();
         let view = self.store.linearizable_view().await.map_err(unavailable)?;
         let key = Key::new(PODS, token_request.namespace.as_str(), token_request.pod.as_str());
@@ -141,11 +148,16 @@ impl Nodes for NodeService {
                 return Ok(Response::new(Box::pin(tokio_stream::once(Ok(redirect)))));
             }
             LeaderLocation::Unknown => {
-                return Err(Status::unavailable("the cluster has no leader at the moment; try again"));
+                let usual = || "the cluster has no leader at the moment; try again".to_owned();
+                return Err(Status::unavailable(self.store.full_disk().unwrap_or_else(usual)));
             }
         }
-        let build = BuildInfo::named(request.metadata().get(BuildInfo::HEADER).and_then(|text| text.to_str().ok()));
+        let key = request.extensions().get::<CertifiedPublicKey>().cloned();
         let caller = request.extensions().get::<CallerAddress>().map(|caller| caller.0);
+        let instance = request.metadata().get(copepod_proto::AGENT_INSTANCE).and_then(|text| text.to_str().ok());
+        let instance: String = instance.unwrap_or_default().chars().take(INSTANCE_CHARS_MAX).collect();
+        self.admit_session(&node, key.as_ref(), &instance, caller).await?;
+        let build = BuildInfo::named(request.metadata().get(BuildInfo::HEADER).and_then(|text| text.to_str().ok()));
         let mut inbound = request.into_inner();
         let hello = match inbound.message().await?.and_then(|message| message.message) {
             Some(from_node::Message::Hello(hello)) => hello,
@@ -159,10 +171,11 @@ impl Nodes for NodeService {
         {
             annotations.insert(BuildInfo::ANNOTATION.to_owned(), build.to_string().into());
         }
-        self.register_node(&node, caller, &mut reported_node).await?;
+        self.register_node(&node, caller, key.as_ref(), &mut reported_node).await?;
 
         let (outbox, outbound) = mpsc::channel(SESSION_QUEUE);
         let session = self.hub.open(&node, outbox);
+        session.set_instance(instance);
         tracing::info!(node, "session begins");
         tokio::spawn(self.clone().run_session(session, Revision(hello.revision), inbound));
         let outbound = ReceiverStream::new(outbound).flat_map(|messages| futures::stream::iter(messages.into_vec()));
@@ -197,12 +210,54 @@ impl NodeService {
         JoinReply { certificate, authority, servers, network: Some(network) }
     }
 
+    /// The node that the caller's certificate names, unless another machine has replaced the caller.
+    fn current_node_of<T>(&self, request: &Request<T>) -> Result<String, Status> {
+        let node = node_of(request)?;
+        if let Some(key) = request.extensions().get::<CertifiedPublicKey>() {
+            node_key::check_not_replaced(&self.store.view(), &node, key)?;
+        }
+        Ok(node)
+    }
+
+    /// Fails if another machine is this node, and then tells of it in an event.
+    async fn admit_session(
+        &self,
+        node: &str,
+        key: Option<&CertifiedPublicKey>,
+        instance: &str,
+        caller: Option<IpAddr>,
+    ) -> Result<(), Status> {
+        let admitted = match (key, node_key::recorded(&self.store.view(), node)) {
+            (Some(key), Some(recorded)) if key.hash != recorded.hash => {
+                node_key::check_not_replaced(&self.store.view(), node, key)
+            }
+            _ => duplicates::admit(&self.hub, node, instance).await,
+        };
+        admitted.inspect_err(|refusal| {
+            if refusal.code() == tonic::Code::AlreadyExists {
+                let from = caller.map_or_else(|| "an unknown address".to_owned(), |caller| caller.to_string());
+                let message = format!("refused a second agent at {from}, which was told: {}", refusal.message());
+                tracing::warn!(node, "{message}");
+                let (kind, now) = (("DuplicateAgent", "duplicate-agent"), rfc3339(Timestamp::now()));
+                let event = status::warning(&self.store.view(), node, kind, &message, &now);
+                self.hub.news.add(user_of(node), event.to_string().into());
+            }
+        })
+    }
+
     /// Creates the Node object or brings it in line with the agent's report, and marks the node as ready.
-    async fn register_node(&self, node: &str, caller: Option<IpAddr>, reported_node: &mut Value) -> Result<(), Status> {
+    async fn register_node(
+        &self,
+        node: &str,
+        caller: Option<IpAddr>,
+        key: Option<&CertifiedPublicKey>,
+        reported_node: &mut Value,
+    ) -> Result<(), Status> {
         let view = self.store.linearizable_view().await.map_err(unavailable)?;
         mesh::complete(&view, node, caller, reported_node).map_err(Status::failed_precondition)?;
         let now = rfc3339(Timestamp::now());
-        let requests = status::node_registration(&view, &user_of(node), node, reported_node, &now);
+        let mut requests = status::node_registration(&view, &user_of(node), node, reported_node, &now);
+        requests.extend(key.and_then(|key| node_key::record(&view, node, key)));
         if !requests.is_empty() {
             self.store.submit(requests).await.map_err(refused)?;
         }

@@ -21,6 +21,10 @@ pub struct PublishedState {
     changed: watch::Sender<Revision>,
     /// This server is the only member and leads, so its view contains every acknowledged write.
     is_sole: AtomicBool,
+    /// While the log cannot grow: the message for clients.
+    pub full_disk: watch::Sender<Option<String>>,
+    /// The address of another running server with this one's identity.
+    pub original: watch::Sender<Option<String>>,
 }
 
 impl PublishedState {
@@ -31,6 +35,8 @@ impl PublishedState {
             history: RwLock::new((EventLog::beginning(revision), revision)),
             changed: watch::Sender::new(revision),
             is_sole: AtomicBool::new(false),
+            full_disk: watch::Sender::new(None),
+            original: watch::Sender::new(None),
         })
     }
 

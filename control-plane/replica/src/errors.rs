@@ -28,6 +28,8 @@ pub enum ProposeError {
     Full,
     #[error("failed to write the Raft log ({0}); the write may or may not have been applied")]
     Disk(String),
+    #[error("{0}. This write may still be applied then")]
+    DiskFull(String),
     #[error("the write was rejected: {0}")]
     Refused(copepod_store::TxnError),
     #[error("this server is shutting down")]

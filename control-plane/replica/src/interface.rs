@@ -13,7 +13,7 @@ pub struct ReplicaConfig {
     pub id: u64,
     pub data_dir: PathBuf,
     pub name: String,
-    /// `host:port`.
+    /// `host:port`. If the log has another one, the replica announces this one.
     pub address: String,
     /// Create a cluster of one if the disk is empty.
     pub bootstrap: bool,
@@ -22,7 +22,7 @@ pub struct ReplicaConfig {
 }
 
 /// Sends messages to other members. The Raft thread calls both methods, so they must return at once. Messages may be
-/// lost, repeated and reordered.
+/// lost, repeated and reordered. A receiver with the id zero is whichever server has the address.
 pub trait Transport: Send + Sync + 'static {
     fn send(&self, to: &RaftMember, messages: Vec<Bytes>);
 

@@ -4,6 +4,7 @@
 //! messages and slow work go out through `RaftEffects`. `raft_thread` runs it on a thread. The simulator runs several
 //! in one thread, from a seed.
 
+mod addresses;
 mod membership_changes;
 mod read_index;
 mod snapshots;
@@ -41,6 +42,7 @@ use crate::{
     snapshot::{SnapshotFile, SnapshotState},
 };
 
+use addresses::MemberAddresses;
 use read_index::PendingReads;
 use snapshots::create_first_snapshot;
 pub use snapshots::{SnapshotWork, newest_snapshot, write_snapshot};
@@ -120,6 +122,8 @@ pub enum RaftInput {
         id: u64,
         answer: MemberAnswer,
     },
+    /// An address at which some member may be.
+    Seed(String),
     /// Hands leadership to a member, or to the one that has most of the log.
     Transfer {
         to: Option<u64>,
@@ -191,6 +195,7 @@ pub struct RaftNode<D: ReplicaDisk> {
     applied: (u64, u64),
     membership: RaftMembership,
     contacts: Vec<RaftMember>,
+    addresses: MemberAddresses,
     cluster: String,
     published: Arc<PublishedState>,
     role: watch::Sender<RaftRole>,
@@ -317,6 +322,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
             applied,
             membership,
             contacts: config.contacts,
+            addresses: MemberAddresses::of(config.id, config.name, config.address),
             published: published.clone(),
             role: watch::Sender::new(RaftRole::default()),
             members: watch::Sender::new(members),
@@ -370,6 +376,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
             self.raw.raft.set_randomized_election_timeout(ELECTION_TICKS + random as usize);
         }
         self.raw.tick();
+        self.tick_addresses();
         self.promote_learner();
         self.snapshot_if_due();
         self.tick_reads();
@@ -379,7 +386,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
     pub fn take(&mut self, input: RaftInput) {
         let Some((_, error)) = &self.blocked_write else { return self.handle_input(input) };
         match input {
-            RaftInput::Propose { answer, .. } => drop(answer.send(Err(ProposeError::Disk(error.to_string())))),
+            RaftInput::Propose { answer, .. } => drop(answer.send(Err(self.refusal(error)))),
             RaftInput::Read { answer } => self.reads.waiting.push(answer),
             RaftInput::AddMember { answer, .. } | RaftInput::RemoveMember { answer, .. } => {
                 drop(answer.send(Err(MembershipChangeError::Busy)));
@@ -389,7 +396,9 @@ impl<D: ReplicaDisk> RaftNode<D> {
             | RaftInput::Snapshot { .. }
             | RaftInput::Transfer { .. }
             | RaftInput::Stop { .. } => (),
-            input @ (RaftInput::Written { .. } | RaftInput::SnapshotSent { .. }) => self.deferred.push(input),
+            input @ (RaftInput::Written { .. } | RaftInput::SnapshotSent { .. } | RaftInput::Seed(_)) => {
+                self.deferred.push(input);
+            }
         }
     }
 
@@ -423,6 +432,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
             }
             RaftInput::AddMember { name, address, answer } => self.add_member(name, address, answer),
             RaftInput::RemoveMember { id, answer } => self.remove_member(id, answer),
+            RaftInput::Seed(address) => self.addresses.seed = Some(address),
             RaftInput::Transfer { to } => self.transfer(to),
             RaftInput::Written { written } => self.written(written),
             RaftInput::SnapshotSent { to, sent } => self.snapshot_sent(to, sent),
@@ -431,6 +441,9 @@ impl<D: ReplicaDisk> RaftNode<D> {
     }
 
     fn step(&mut self, mut message: Message) {
+        if message.to == addresses::ANYBODY {
+            return self.handle_announcement(&message);
+        }
         if message.to != self.id {
             // The message is for a server that had this address before, such as one that lost its disk. This server has
             // not cast that one's votes and must not answer for them.
@@ -513,6 +526,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
         self.answer_reads();
         self.fail_lost_proposals();
         self.publish_role();
+        self.published.full_disk.send_if_modified(|why| why.take().is_some());
         Ok(ReadyOutcome::Done)
     }
 
@@ -668,11 +682,24 @@ impl<D: ReplicaDisk> RaftNode<D> {
         conf_state.voters == [self.id] && conf_state.voters_outgoing.is_empty() && conf_state.learners.is_empty()
     }
 
+    fn refusal(&self, error: &LogError) -> ProposeError {
+        if !error.is_full() {
+            return ProposeError::Disk(error.to_string());
+        }
+        let name = &self.addresses.own.name;
+        ProposeError::DiskFull(format!(
+            "the disk of server {name} is full ({error}); free some space there, and the server resumes by itself"
+        ))
+    }
+
     fn refuse_proposals(&mut self, error: &LogError) {
+        let refusal = self.refusal(error);
+        if let ProposeError::DiskFull(why) = &refusal {
+            self.published.full_disk.send_replace(Some(why.clone()));
+        }
         // Change the role first: a caller that gets an error must not find this server still leading.
         self.role.send_replace(RaftRole::default());
         self.refused_to = (self.raw.raft.raft_log.last_index(), self.raw.raft.term);
-        let refusal = ProposeError::Disk(error.to_string());
         let proposed = self.proposed.drain(..).map(|(_, proposal)| proposal);
         for proposal in self.proposals.drain(..).chain(proposed) {
             let _ = proposal.answer.send(Err(refusal.clone()));

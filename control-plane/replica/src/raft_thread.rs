@@ -34,6 +34,9 @@ const INPUTS_A_ROUND: usize = 1024;
 /// The pause before a write is tried again on a full disk.
 const DISK_RETRY: Duration = Duration::from_millis(500);
 
+/// One line a minute: the log may be on the same disk.
+const RETRIES_PER_LOG_LINE: u32 = 120;
+
 /// Opens a `RaftNode` on a thread of its own. Returns where to send its inputs, and what it publishes.
 pub fn spawn<D: ReplicaDisk>(
     config: ReplicaConfig,
@@ -80,11 +83,17 @@ impl Drop for SoleMemberGuard {
 /// Runs the node until `RaftInput::Stop`. Returns the sender to be answered once the log and the lock are released.
 fn run<D: ReplicaDisk>(mut machine: RaftNode<D>, queue: &mpsc::Receiver<RaftInput>) -> Option<oneshot::Sender<()>> {
     let mut ticked = Instant::now();
+    let mut n_retries = 0_u32;
     loop {
         match machine.process_ready() {
-            Ok(ReadyOutcome::Done) => (),
+            Ok(ReadyOutcome::Done) => n_retries = 0,
             Ok(ReadyOutcome::DiskFull) => {
-                tracing::error!("the disk is full; no data is lost, and this server resumes when there is free space");
+                if n_retries.is_multiple_of(RETRIES_PER_LOG_LINE) {
+                    tracing::error!(
+                        "the disk is full; no data is lost, and this server resumes when there is free space"
+                    );
+                }
+                n_retries += 1;
                 std::thread::sleep(DISK_RETRY);
             }
             Err(error) => exit_on_log_error(&error),

@@ -163,8 +163,26 @@ impl Replica {
         }
     }
 
-    pub(crate) fn can_read_locally(&self) -> bool {
+    pub fn can_read_locally(&self) -> bool {
         self.published.is_sole()
+    }
+
+    /// While the disk is full: a message that says so, and what to do.
+    pub fn full_disk(&self) -> Option<String> {
+        self.published.full_disk.borrow().clone()
+    }
+
+    /// Names an address at which to look for the other members while no leader is heard. Any member may be there.
+    pub fn add_seed(&self, address: String) {
+        let _ = self.inputs.send(RaftInput::Seed(address));
+    }
+
+    /// Returns when a member reports that this replica is a copy of one that runs, with that one's address.
+    pub async fn until_found_duplicate(&self) -> String {
+        let mut original = self.published.original.subscribe();
+        let found = original.wait_for(Option::is_some).await;
+        // `self` holds the sender, so the wait does not fail.
+        found.ok().and_then(|address| address.clone()).unwrap_or_default()
     }
 
     pub async fn wait_for_revision(&self, revision: Revision) -> Result<View, ReadError> {

@@ -22,6 +22,7 @@ pub async fn server_status(State(context): AdminApiState) -> Response {
         "version": copepod_binaries::running_build().version,
         "revision": context.replica.view().revision().0,
         "leading": role.leading,
+        "diskFull": context.replica.full_disk(),
         "leader": role.leader.as_ref().map(member_to_json),
         "members": members,
     });

@@ -45,7 +45,8 @@ const RECONNECT: Backoff = Backoff::new(Duration::from_millis(50), Duration::fro
 pub struct PeerTransport {
     links: PeerConnections,
     runtime: tokio::runtime::Handle,
-    peers: Mutex<BTreeMap<u64, Peer>>,
+    /// By id. Servers whose id is not known have the id zero, and are told apart by their address.
+    peers: Mutex<BTreeMap<(u64, String), Peer>>,
 }
 
 struct Peer {
@@ -61,13 +62,14 @@ impl PeerTransport {
 
     fn queue(&self, to: &RaftMember) -> mpsc::Sender<Vec<Bytes>> {
         let mut peers = self.peers.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-        match peers.get(&to.id) {
+        let key = (to.id, if to.id == 0 { to.address.clone() } else { String::new() });
+        match peers.get(&key) {
             Some(peer) if peer.address == to.address => peer.queue.clone(),
             _ => {
                 // Dropping the old queue ends the task that served the old address.
                 let (queue, messages) = mpsc::channel(PEER_QUEUE);
                 self.runtime.spawn(stream_to(self.links.clone(), to.clone(), messages));
-                peers.insert(to.id, Peer { address: to.address.clone(), queue: queue.clone() });
+                peers.insert(key, Peer { address: to.address.clone(), queue: queue.clone() });
                 queue
             }
         }

@@ -1,6 +1,7 @@
 //! How a server gets its identity: it founds a cluster, joins one, or comes back to its own.
 
 use std::{
+    collections::BTreeSet,
     fs,
     path::{Path, PathBuf},
     time::Duration,
@@ -8,7 +9,7 @@ use std::{
 
 use copepod_api::{ClusterLevel, ClusterNetwork, Timestamp};
 use copepod_binaries::{from_this_build, running_build};
-use copepod_identity::{CertificateAuthority, JoinTokens, MASTERS_GROUP};
+use copepod_identity::{CertificateAuthority, JoinTokens, MASTERS_GROUP, OTHER_CLUSTER, fingerprints};
 use copepod_proto::peers::{PeerJoinReply, PeerJoinRequest, peers_client::PeersClient};
 use copepod_replica::{Founder, RaftMember, RecoveredCluster, RecoveryError};
 use serde::{Deserialize, Serialize};
@@ -26,11 +27,14 @@ use crate::{
 /// How long a server tries to join while the cluster has no leader.
 const JOIN_MAX: Duration = Duration::from_secs(60);
 
+/// How long a start waits to learn which cluster is at the address of `--join`.
+const CHECK_MAX: Duration = Duration::from_secs(1);
+
 /// Ten years, for the operator's own kubeconfig. Whoever can read the server's disk could make a new one anyway.
 const ADMIN_VALIDITY: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// The identity of this server in its cluster, stored as `server.json`.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub struct ServerIdentity {
     pub id: u64,
     /// Whether it founded its cluster, and so may begin with an empty log.
@@ -41,6 +45,22 @@ pub struct ServerIdentity {
     /// The highest cluster level that it has seen. An older binary learns it here, before it touches the log.
     #[serde(default)]
     pub level: ClusterLevel,
+    #[serde(default)]
+    last: LastStart,
+    /// The fingerprints of all CAs that it has had. The token in its settings may be older than the present one.
+    #[serde(default)]
+    authorities: BTreeSet<String>,
+}
+
+/// The name and address with which a server last ran. They are the defaults of its next start.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastStart {
+    pub name: Option<String>,
+    pub address: Option<String>,
+}
+
+pub fn last_start(data_dir: &Path) -> LastStart {
+    read(&data_dir.join("server.json")).ok().flatten().map(|identity| identity.last).unwrap_or_default()
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -66,6 +86,7 @@ pub async fn load_or_create_identity(
         if place.level > running_build().newest_level {
             running_build().check_level(place.level).map_err(ServerError::Level)?;
         }
+        check_cluster(config, &place, keys).await?;
         return Ok(place);
     }
     let place = match &config.join {
@@ -77,33 +98,81 @@ pub async fn load_or_create_identity(
                 let (certificate, key) = authority.to_pem();
                 keys.keep_authority(&certificate, &key)?;
             }
-            ServerIdentity { id: 1, founds: true, contacts: Vec::new(), level: ClusterLevel::ONE }
+            ServerIdentity { id: 1, founds: true, ..ServerIdentity::default() }
         }
         Some(join) => {
             let reply = request_join(config, join).await?;
             keys.keep_shared(&reply.keys)?;
             let contacts =
                 reply.members.into_iter().map(|peer| Contact { id: peer.id, name: peer.name, address: peer.address });
-            ServerIdentity { id: reply.id, founds: false, contacts: contacts.collect(), level: ClusterLevel::ONE }
+            ServerIdentity { id: reply.id, contacts: contacts.collect(), ..ServerIdentity::default() }
         }
     };
     keep(&file, &place)?;
     Ok(place)
 }
 
+/// Fails if `--join` or `--token` means another cluster than the one on the disk.
+async fn check_cluster(
+    config: &ServerConfig,
+    identity: &ServerIdentity,
+    keys: &KeyDirectory,
+) -> Result<(), ServerError> {
+    let (Some(join), Some((authority, _))) = (&config.join, keys.authority()?) else { return Ok(()) };
+    let own = fingerprints(&authority);
+    let other = |what: String| Err(ServerError::OtherCluster { what, path: config.data_dir.clone() });
+    match join.token.as_deref().map(JoinTokens::parse) {
+        Some(Ok(token)) if own.contains(&token.fingerprint) || identity.authorities.contains(&token.fingerprint) => (),
+        Some(Ok(_)) => return other("the one that issued the token".to_owned()),
+        Some(Err(error)) => tracing::warn!(%error, "ignoring --token: this server is a member already"),
+        None => (),
+    }
+    // Whoever has joined through this address keeps starting when it passes to another cluster.
+    if let Some(fingerprint) = own.first().filter(|_| identity.founds) {
+        let answer =
+            tokio::time::timeout(CHECK_MAX, pinned_connection::connect_pinned(&join.server, fingerprint)).await;
+        if matches!(answer, Ok(Err(why)) if why.contains(OTHER_CLUSTER)) {
+            return other(format!("the server at {}", join.server));
+        }
+    }
+    Ok(())
+}
+
 /// Writes the identity of a server that goes on from what another cluster left.
 pub fn write_identity(data_dir: &Path, id: u64) -> Result<(), ServerError> {
     let file = data_dir.join("server.json");
-    let level = read(&file)?.map(|former| former.level).unwrap_or_default();
-    keep(&file, &ServerIdentity { id, founds: false, contacts: Vec::new(), level })
+    let ServerIdentity { level, authorities, .. } = read(&file)?.unwrap_or_default();
+    keep(&file, &ServerIdentity { id, level, authorities, ..ServerIdentity::default() })
 }
 
 impl ServerIdentity {
+    /// Records this start, and fails if the cluster knows this server by another name. `members` may be empty.
+    pub fn record_start(
+        &mut self,
+        config: &ServerConfig,
+        members: &[RaftMember],
+        authority: &str,
+    ) -> Result<(), ServerError> {
+        let member = members.iter().find(|member| member.id == self.id).map(|member| member.name.clone());
+        let name = member.or_else(|| self.last.name.clone()).unwrap_or_else(|| config.name.clone());
+        let last = LastStart { name: Some(name.clone()), address: Some(config.advertise.clone()) };
+        let n_authorities = self.authorities.len();
+        self.authorities.extend(fingerprints(authority));
+        if last != self.last || n_authorities != self.authorities.len() {
+            self.last = last;
+            keep(&config.data_dir.join("server.json"), self)?;
+        }
+        match name == config.name {
+            true => Ok(()),
+            false => Err(ServerError::Renamed { stored: name, given: config.name.clone() }),
+        }
+    }
+
     pub fn record_level(&mut self, data_dir: &Path, level: ClusterLevel) -> Result<(), ServerError> {
         if level <= self.level {
             return Ok(());
         }
-        keep(&data_dir.join("server.json"), &ServerIdentity { level, contacts: self.contacts.clone(), ..*self })?;
+        keep(&data_dir.join("server.json"), &ServerIdentity { level, ..self.clone() })?;
         self.level = level;
         Ok(())
     }
@@ -161,12 +230,13 @@ fn read(file: &Path) -> Result<Option<ServerIdentity>, ServerError> {
 /// Sends the request to any server, follows it to the leader, and tries again while there is none.
 async fn request_join(config: &ServerConfig, join: &JoinTarget) -> Result<PeerJoinReply, ServerError> {
     let failed = |cause: String| ServerError::Join { server: join.server.clone(), cause };
-    let token = JoinTokens::parse(&join.token).map_err(|error| failed(error.to_string()))?;
+    let text = join.token.clone().unwrap_or_default();
+    let token = JoinTokens::parse(&text).map_err(|error| failed(error.to_string()))?;
     let deadline = tokio::time::Instant::now() + JOIN_MAX;
     let mut server = join.server.clone();
     loop {
         let request =
-            PeerJoinRequest { token: join.token.clone(), name: config.name.clone(), address: config.advertise.clone() };
+            PeerJoinRequest { token: text.clone(), name: config.name.clone(), address: config.advertise.clone() };
         let channel = pinned_connection::connect_pinned(&server, &token.fingerprint).await;
         let outcome = match channel {
             Ok(channel) => PeersClient::new(channel).join(from_this_build(request)).await,
@@ -182,7 +252,9 @@ async fn request_join(config: &ServerConfig, join: &JoinTarget) -> Result<PeerJo
             .and_then(|leader| leader.to_str().ok())
         {
             Some(leader) if leader != server => server = leader.to_owned(),
-            _ if status.code() != tonic::Code::Unavailable => return Err(failed(status.message().to_owned())),
+            _ if status.code() != tonic::Code::Unavailable || status.message().contains(OTHER_CLUSTER) => {
+                return Err(failed(status.message().to_owned()));
+            }
             _ if tokio::time::Instant::now() > deadline => return Err(failed(status.message().to_owned())),
             _ => {
                 server = join.server.clone();

@@ -31,6 +31,11 @@ pub trait ClusterStore: Send + Sync + 'static {
     fn watch(&self, resource: Option<Resource>, from: Revision) -> Box<dyn Cursor>;
 
     fn leader(&self) -> LeaderLocation;
+
+    /// While this server's disk is full: a message for clients that says so. The server then knows no leader.
+    fn full_disk(&self) -> Option<String> {
+        None
+    }
 }
 
 /// A position in the event log, from which a watch continues.

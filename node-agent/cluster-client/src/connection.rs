@@ -26,6 +26,18 @@ pub trait ServerDialer: Send + Sync + 'static {
     async fn dial(&self, server: &str) -> Result<Channel, String>;
     /// A connection for HTTP/1.1, which can be upgraded to another protocol.
     async fn open(&self, server: &str) -> Result<ServerTlsStream, String>;
+    /// Gets a new certificate without the present one, after a server has broken a connection off at its start.
+    async fn renew_by_key(&self, _server: &str) -> Result<(), String> {
+        Ok(())
+    }
+    /// The value of `copepod_proto::AGENT_INSTANCE`.
+    fn instance(&self) -> String {
+        String::new()
+    }
+    /// Records that another machine is this node. Returns the reason with what to do.
+    fn stand_down(&self, why: &str) -> String {
+        why.to_owned()
+    }
 }
 
 pub type ServerTlsStream = TlsStream<TcpStream>;

@@ -3,13 +3,18 @@
 //! The private key is created here and never leaves the machine. The join token is used once, to get the first
 //! certificate from a cluster whose certificate authority the token pins. From then on, the node renews its certificate
 //! when two thirds of its lifetime have passed, and the token is not needed again, not even after a restart.
+//!
+//! The node's clock only decides when to renew early. Whether the certificate is valid is up to the servers: if one
+//! rejects it, the node asks for another with its key alone.
 
 use std::{
+    collections::BTreeSet,
     fs, io,
-    net::{IpAddr, SocketAddr},
-    path::PathBuf,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
     sync::{Arc, Mutex},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use copepod_api::{
@@ -17,9 +22,10 @@ use copepod_api::{
     cidr::{self, Ipv4Net},
     error_chain,
 };
-use copepod_base::{Durability, create_directories, lock, replace_file};
-use copepod_identity::{JoinTokens, SERVER_NAME};
-use copepod_interfaces::AgentError;
+use copepod_base::{Durability, addresses, create_directories, lock, replace_file};
+use copepod_host::machine::{BOOT_ID, MACHINE_ID, SYSTEM_ID, first_line};
+use copepod_identity::{JoinTokens, SERVER_NAME, fingerprints};
+use copepod_interfaces::{AgentConnectionState, AgentError};
 use copepod_network::NetworkLayout;
 use copepod_proto::{
     LEADER,
@@ -28,7 +34,10 @@ use copepod_proto::{
 use copepod_transport::grpc;
 use rustls::{ClientConfig, pki_types::ServerName};
 use serde::{Deserialize, Serialize};
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::{
+    net::{TcpSocket, TcpStream},
+    sync::watch,
+};
 use tokio_rustls::TlsConnector;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, transport::Channel};
@@ -45,6 +54,16 @@ const ANSWER_MAX: Duration = Duration::from_secs(10);
 /// The interval for checking the certificate's age. Its lifetime is measured by the wall clock, which may jump.
 const LOOK: Duration = Duration::from_secs(60);
 
+/// The pause after a renewal that is due again at once, because the clock is months ahead.
+const WRONG_CLOCK_PAUSE: Duration = Duration::from_secs(24 * 3600);
+
+/// A connection that breaks this soon after a renewal by key has another cause.
+const RENEWED_MIN: Duration = Duration::from_secs(10);
+
+const JOIN_ANEW: &str = "run `copepod uninstall`, which deletes this machine's local volumes, and join it again";
+
+/// Exists once a server has said that another machine is this node, and has the reason.
+const DUPLICATE: &str = "duplicate";
 const KEY: &str = "node.key";
 const MEMBERSHIP: &str = "membership.json";
 
@@ -52,7 +71,7 @@ const MEMBERSHIP: &str = "membership.json";
 const DNS_PLACE: u32 = 10;
 
 /// What the cluster issued to this node. Stored beside the key.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct SavedIdentity {
     certificate: String,
     authority: String,
@@ -60,6 +79,21 @@ struct SavedIdentity {
     /// The layout of the cluster's network; `None` if the server is of a former version and did not send it.
     #[serde(default)]
     network: Option<SavedNetwork>,
+    /// The last `--server`. A new one is tried first.
+    #[serde(default)]
+    configured: Option<String>,
+    /// The loopback address of a server on this machine, which changes its address when the node does.
+    #[serde(default)]
+    local_server: Option<String>,
+    /// The fingerprints of earlier CAs. The token in the settings may be older than the present one.
+    #[serde(default)]
+    former_authorities: BTreeSet<String>,
+    /// The machine that joined, as `this_machine` describes it.
+    #[serde(default)]
+    machine: Option<String>,
+    /// False for nodes that joined with version 0.1.0: they keep the address of their default route.
+    #[serde(default)]
+    has_address_towards_servers: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,6 +104,61 @@ struct SavedNetwork {
 }
 
 impl SavedIdentity {
+    fn read(dir: &Path) -> Option<SavedIdentity> {
+        serde_json::from_slice(&fs::read(dir.join(MEMBERSHIP)).ok()?).ok()
+    }
+
+    /// The node's name in its certificate.
+    fn name(&self) -> Option<String> {
+        let (_, pem) = parse_x509_pem(self.certificate.as_bytes()).ok()?;
+        let (_, certificate) = parse_x509_certificate(&pem.contents).ok()?;
+        let user = certificate.subject().iter_common_name().next()?.as_str().ok()?;
+        user.strip_prefix("system:node:").map(str::to_owned)
+    }
+
+    fn take_reply(&mut self, reply: JoinReply) {
+        if reply.authority != self.authority {
+            self.former_authorities.extend(fingerprints(&self.authority));
+        }
+        // The layout never changes, and servers of former versions do not send it.
+        let network = reply.network.map(|it| SavedNetwork { pods: it.pods, services: it.services, domain: it.domain });
+        self.network = network.or(self.network.take());
+        (self.certificate, self.authority) = (reply.certificate, reply.authority);
+        self.set_servers(reply.servers);
+    }
+
+    fn set_servers(&mut self, servers: Vec<String>) {
+        let mut sockets = servers.iter().filter_map(|server| server.parse::<SocketAddr>().ok());
+        let local = sockets.find(|server| !server.ip().is_loopback() && addresses::is_own(server.ip()));
+        let local = local.map(|server| SocketAddr::from((Ipv4Addr::LOCALHOST, server.port())).to_string());
+        // For a moment after a change of address, the list has only the server's former one.
+        self.local_server = local.or(self.local_server.take());
+        self.servers = servers;
+    }
+
+    /// Fails if the settings mean another node or another cluster.
+    fn check(&self, config: &NodeJoinSettings) -> Result<(), String> {
+        if let Some(name) = self.name().filter(|name| *name != config.name) {
+            return Err(format!(
+                "this machine joined as node {name}, not {}; remove --name from its settings. To rename it, or if it \
+                 is a clone of {name}, {JOIN_ANEW}",
+                config.name
+            ));
+        }
+        let is_own = |it: &String| self.former_authorities.contains(it) || fingerprints(&self.authority).contains(it);
+        match config.token.as_deref().map(JoinTokens::parse) {
+            Some(Ok(token)) if !is_own(&token.fingerprint) => {
+                return Err(format!(
+                    "this machine is a node of another cluster than the one that issued the token. To keep its \
+                     cluster, remove --token from its settings. To move it, {JOIN_ANEW}"
+                ));
+            }
+            Some(Err(error)) => tracing::warn!(%error, "ignoring --token: this node has joined already"),
+            _ => (),
+        }
+        Ok(())
+    }
+
     /// The values are valid: servers check them when a cluster is created.
     fn layout(&self) -> NetworkLayout {
         let layout = || {
@@ -84,8 +173,26 @@ impl SavedIdentity {
 }
 
 /// Whether a node with this data directory has joined a cluster, and so needs no token.
-pub fn has_joined(data_dir: &std::path::Path) -> bool {
+pub fn has_joined(data_dir: &Path) -> bool {
     data_dir.join("identity").join(MEMBERSHIP).exists()
+}
+
+/// The name under which it joined, which it keeps when its host is renamed.
+pub fn joined_name(data_dir: &Path) -> Option<String> {
+    SavedIdentity::read(&data_dir.join("identity"))?.name()
+}
+
+/// What a clone of a machine usually does not share with it.
+fn this_machine() -> String {
+    ["/proc/sys/kernel/hostname", MACHINE_ID, SYSTEM_ID].map(first_line).join(" ")
+}
+
+fn duplicate_message(dir: &Path, why: &str) -> String {
+    format!(
+        "{why}. To make this machine a node of its own, {JOIN_ANEW} under another name. If it is the right one, stop \
+         the other, delete the Node, remove {} and restart the agent",
+        dir.join(DUPLICATE).display()
+    )
 }
 
 /// Who the node is, and how it finds its cluster.
@@ -105,6 +212,10 @@ pub struct NodeIdentity {
     configured: Option<String>,
     /// The source address of connections, if one is configured.
     from: Option<IpAddr>,
+    /// Used again if the cluster has no record of the key.
+    token: Option<String>,
+    instance: String,
+    renewed_by_key: Mutex<Option<Instant>>,
     current: Mutex<CurrentIdentity>,
 }
 
@@ -117,30 +228,90 @@ impl NodeIdentity {
     /// Loads the saved identity, or joins the cluster. Waits while no server answers, and fails only if one refuses the
     /// node.
     pub async fn establish(config: &NodeJoinSettings) -> Result<NodeIdentity, AgentError> {
+        NodeIdentity::establish_and_report(config, &watch::Sender::default()).await
+    }
+
+    /// The same, and `state` says why joining has not succeeded yet.
+    pub async fn establish_and_report(
+        config: &NodeJoinSettings,
+        state: &watch::Sender<AgentConnectionState>,
+    ) -> Result<NodeIdentity, AgentError> {
         let dir = config.data_dir.join("identity");
         let io = |error| AgentError::io(format!("the node's identity in {}", dir.display()))(error);
         create_directories(&dir, 0o700).map_err(io)?;
         let key_pem = key(&dir).map_err(io)?;
-        let saved =
-            fs::read(dir.join(MEMBERSHIP)).ok().and_then(|bytes| serde_json::from_slice::<SavedIdentity>(&bytes).ok());
-        let saved = match saved {
-            Some(saved) => saved,
-            None => {
-                let saved = join(config, &key_pem).await?;
-                save(&dir, &saved).map_err(io)?;
-                saved
-            }
-        };
+        if let Ok(why) = fs::read_to_string(dir.join(DUPLICATE)) {
+            return Err(AgentError::Join(duplicate_message(&dir, &why)));
+        }
+        let stored = SavedIdentity::read(&dir);
+        let mut saved = stored.clone().unwrap_or_default();
+        if stored.is_some() {
+            saved.check(config).map_err(AgentError::Join)?;
+        } else {
+            saved.take_reply(join(config, &key_pem, state).await?);
+            (saved.configured, saved.has_address_towards_servers) = (config.server.clone(), true);
+        }
+        if let Some(server) = config.server.clone().filter(|_| config.server != saved.configured) {
+            saved.servers.retain(|known| *known != server);
+            saved.servers.insert(0, server.clone());
+            saved.configured = Some(server);
+        }
+        let has_moved = *saved.machine.get_or_insert_with(this_machine) != this_machine();
+        match &stored {
+            None => save(&dir, &saved).map_err(io)?,
+            // A node with a full disk must still start.
+            Some(stored) if *stored != saved => drop(save(&dir, &saved)),
+            Some(_) => (),
+        }
         let tls = tls(&saved, &key_pem).map_err(AgentError::Join)?;
-        let configured = config.server.clone();
+        let (place, moved) = (fs::metadata(&dir).map_err(io)?, if has_moved { " moved" } else { "" });
         Ok(NodeIdentity {
+            instance: format!("{} {} {}{moved}", first_line(BOOT_ID), place.dev(), place.ino()),
             dir,
             name: config.name.clone(),
             key_pem,
-            configured,
+            configured: config.server.clone(),
             from: source(config),
+            token: config.token.clone(),
+            renewed_by_key: Mutex::default(),
             current: Mutex::new(CurrentIdentity { saved, tls }),
         })
+    }
+
+    /// Whether the node's default address is the one towards its servers, and not that of its default route.
+    pub fn has_address_towards_servers(&self) -> bool {
+        lock(&self.current).saved.has_address_towards_servers
+    }
+
+    /// Uses and stores a new certificate. If the disk is full, the node renews it again after a restart.
+    fn adopt(&self, reply: JoinReply) -> Result<(), String> {
+        let mut current = lock(&self.current);
+        let mut saved = current.saved.clone();
+        saved.take_reply(reply);
+        let tls = tls(&saved, &self.key_pem)?;
+        if let Err(error) = save(&self.dir, &saved) {
+            tracing::warn!(%error, "failed to save the node's new certificate");
+        }
+        *current = CurrentIdentity { saved, tls };
+        Ok(())
+    }
+
+    /// Asks for a certificate without showing one: by the key alone, or else with the token.
+    async fn request_by_key(&self, server: &str) -> Result<JoinReply, String> {
+        let tls = copepod_identity::node_client_config(&self.authority(), None).map_err(|error| error.to_string())?;
+        let mut client = NodesClient::new(connect(server, self.from, Arc::new(tls)).await?);
+        let (node_name, certificate_request) = (self.name.clone(), request(&self.key_pem, &self.name)?);
+        let by_key = JoinRequest { token: String::new(), node_name, certificate_request, knows_networks: true };
+        let refusal = match client.join(copepod_binaries::from_this_build(by_key.clone())).await {
+            Ok(reply) => return Ok(reply.into_inner()),
+            Err(refusal) => refusal,
+        };
+        let token = self.token.clone().filter(|_| refusal.code() == Code::Unauthenticated);
+        let token = token.ok_or_else(|| refusal.message().to_owned())?;
+        let joined = client.join(copepod_binaries::from_this_build(JoinRequest { token, ..by_key })).await;
+        let failed =
+            |status: tonic::Status| format!("{}; its present token failed: {}", refusal.message(), status.message());
+        joined.map(tonic::Response::into_inner).map_err(failed)
     }
 
     pub fn authority(&self) -> String {
@@ -155,9 +326,14 @@ impl NodeIdentity {
     pub async fn keep_renewed(&self, stop: CancellationToken) {
         let work = async {
             loop {
-                let certificate = lock(&self.current).saved.certificate.clone();
-                if is_renewal_due(&certificate, Timestamp::now()) {
-                    match self.renew().await {
+                let is_due = || is_renewal_due(&lock(&self.current).saved.certificate, Timestamp::now());
+                if is_due() {
+                    let renewed = self.renew().await;
+                    match renewed {
+                        Ok(()) if is_due() => {
+                            tracing::warn!("this machine's clock is months ahead of the servers'; correct it");
+                            tokio::time::sleep(WRONG_CLOCK_PAUSE).await;
+                        }
                         Ok(()) => tracing::info!("renewed the node certificate"),
                         Err(error) => tracing::warn!(error, "failed to renew the node certificate; will retry"),
                     }
@@ -182,15 +358,7 @@ impl NodeIdentity {
                 client.renew(request).await.map_err(|status| status.message().to_owned())
             };
             match tokio::time::timeout(ANSWER_MAX, renewal).await {
-                Ok(Ok(reply)) => {
-                    let mut saved = saved(reply.into_inner());
-                    // The layout never changes, and servers of former versions do not send it.
-                    saved.network = saved.network.or_else(|| lock(&self.current).saved.network.clone());
-                    let tls = tls(&saved, &self.key_pem)?;
-                    save(&self.dir, &saved).map_err(|error| error.to_string())?;
-                    *lock(&self.current) = CurrentIdentity { saved, tls };
-                    return Ok(());
-                }
+                Ok(Ok(reply)) => return self.adopt(reply.into_inner()),
                 Ok(Err(error)) => last = format!("{server}: {error}"),
                 Err(_) => last = format!("{server}: no response"),
             }
@@ -202,25 +370,56 @@ impl NodeIdentity {
 #[tonic::async_trait]
 impl ServerDialer for NodeIdentity {
     fn servers(&self) -> Vec<String> {
-        let mut servers = lock(&self.current).saved.servers.clone();
-        servers.extend(self.configured.clone().filter(|server| !servers.contains(server)));
+        let saved = &lock(&self.current).saved;
+        let mut servers = saved.servers.clone();
+        for server in [&saved.local_server, &self.configured] {
+            servers.extend(server.clone().filter(|server| !servers.contains(server)));
+        }
         servers
     }
 
     fn learn(&self, servers: &[String]) {
         let mut current = lock(&self.current);
-        if servers.is_empty() || current.saved.servers == servers {
-            return;
+        let before = current.saved.clone();
+        if !servers.is_empty() {
+            current.saved.set_servers(servers.to_vec());
         }
-        current.saved.servers = servers.to_vec();
-        if let Err(error) = save(&self.dir, &current.saved) {
+        if current.saved != before
+            && let Err(error) = save(&self.dir, &current.saved)
+        {
             tracing::warn!(%error, "failed to save the list of servers");
         }
     }
 
     async fn dial(&self, server: &str) -> Result<Channel, String> {
         let tls = lock(&self.current).tls.clone();
-        connect(server, self.from, tls).await
+        connect(server, self.from, tls).await.map_err(|why| match why.contains("UnknownIssuer") {
+            true => format!("the server belongs to another cluster ({why}); to move this node there, {JOIN_ANEW}"),
+            false => why,
+        })
+    }
+
+    async fn renew_by_key(&self, server: &str) -> Result<(), String> {
+        if lock(&self.renewed_by_key).is_some_and(|at| at.elapsed() < RENEWED_MIN) {
+            return Ok(());
+        }
+        let reply = tokio::time::timeout(ANSWER_MAX, self.request_by_key(server)).await;
+        self.adopt(reply.map_err(|_| "no response")??)?;
+        *lock(&self.renewed_by_key) = Some(Instant::now());
+        tracing::info!(server, "renewed the node certificate with the node's key");
+        Ok(())
+    }
+
+    fn instance(&self) -> String {
+        self.instance.clone()
+    }
+
+    fn stand_down(&self, why: &str) -> String {
+        // Otherwise it would take the node whenever both agents restart and this one is faster.
+        if let Err(error) = replace_file(&self.dir.join(DUPLICATE), why.as_bytes(), Durability::PowerCuts) {
+            tracing::warn!(%error, "failed to record that this machine is a duplicate");
+        }
+        duplicate_message(&self.dir, why)
     }
 
     async fn open(&self, server: &str) -> Result<ServerTlsStream, String> {
@@ -267,7 +466,11 @@ async fn open(server: &str, from: Option<IpAddr>) -> io::Result<TcpStream> {
     socket.connect(address).await
 }
 
-async fn join(config: &NodeJoinSettings, key_pem: &str) -> Result<SavedIdentity, AgentError> {
+async fn join(
+    config: &NodeJoinSettings,
+    key_pem: &str,
+    state: &watch::Sender<AgentConnectionState>,
+) -> Result<JoinReply, AgentError> {
     let hint = "set --server and --token (create a token with `copepod token create`)";
     let configured = config
         .server
@@ -293,7 +496,7 @@ async fn join(config: &NodeJoinSettings, key_pem: &str) -> Result<SavedIdentity,
         };
         let asked = tokio::time::timeout(ANSWER_MAX, asked).await;
         let status = match asked {
-            Ok(Ok(reply)) => return Ok(saved(reply.into_inner())),
+            Ok(Ok(reply)) => return Ok(reply.into_inner()),
             Ok(Err(status)) => status,
             Err(_) => tonic::Status::unavailable("no response"),
         };
@@ -307,21 +510,20 @@ async fn join(config: &NodeJoinSettings, key_pem: &str) -> Result<SavedIdentity,
             continue;
         }
         tracing::warn!(server, reason = status.message(), "failed to join the cluster; will retry");
+        let failed = AgentConnectionState::Joining(format!("{server}: {}", status.message()));
+        if *state.borrow() != failed {
+            state.send_replace(failed);
+        }
         server = configured.to_owned();
         tokio::time::sleep(AGAIN).await;
     }
 }
 
-fn saved(reply: JoinReply) -> SavedIdentity {
-    let network = reply.network.map(|it| SavedNetwork { pods: it.pods, services: it.services, domain: it.domain });
-    SavedIdentity { certificate: reply.certificate, authority: reply.authority, servers: reply.servers, network }
-}
-
-fn save(dir: &std::path::Path, saved: &SavedIdentity) -> io::Result<()> {
+fn save(dir: &Path, saved: &SavedIdentity) -> io::Result<()> {
     replace_file(&dir.join(MEMBERSHIP), &serde_json::to_vec(saved).map_err(io::Error::other)?, Durability::PowerCuts)
 }
 
-fn key(dir: &std::path::Path) -> io::Result<String> {
+fn key(dir: &Path) -> io::Result<String> {
     match fs::read_to_string(dir.join(KEY)) {
         Ok(pem) if rcgen::KeyPair::from_pem(&pem).is_ok() => Ok(pem),
         Ok(_) => Err(io::Error::other(format!(
@@ -349,7 +551,7 @@ fn request(key_pem: &str, name: &str) -> Result<String, String> {
 }
 
 fn tls(saved: &SavedIdentity, key_pem: &str) -> Result<Arc<ClientConfig>, String> {
-    let config = copepod_identity::client_config(&saved.authority, Some((&saved.certificate, key_pem)));
+    let config = copepod_identity::node_client_config(&saved.authority, Some((&saved.certificate, key_pem)));
     config.map(Arc::new).map_err(|error| format!("the node's certificate: {error}"))
 }
 
@@ -388,12 +590,17 @@ mod tests {
         assert!(!is_renewal_due(&certificate, later(19 * DAY)));
         assert!(is_renewal_due(&certificate, later(21 * DAY)));
         assert!(is_renewal_due("nonsense", now));
-        let saved = SavedIdentity {
-            certificate,
-            authority: authority.certificate_pem().into(),
-            servers: vec![],
-            network: None,
+        let saved =
+            SavedIdentity { certificate, authority: authority.certificate_pem().into(), ..SavedIdentity::default() };
+        let check = |name: &str, authority: &str| {
+            let token = JoinTokens::mint(copepod_identity::JoiningRole::Node, authority, month, now).unwrap().text;
+            let (name, data_dir) = (name.to_owned(), PathBuf::new());
+            saved.check(&NodeJoinSettings { name, data_dir, server: None, token: Some(token), address: None })
         };
+        let other = CertificateAuthority::create(now).unwrap();
+        assert_eq!(check("n", &saved.authority), Ok(()));
+        assert!(check("m", &saved.authority).unwrap_err().contains("joined as node n, not m"));
+        assert!(check("n", other.certificate_pem()).unwrap_err().contains("another cluster"));
         assert!(tls(&saved, &key_pem).is_ok());
     }
 }

@@ -1,6 +1,6 @@
 //! The capacity, usage and identity of the machine, as the kernel reports them.
 
-use std::{collections::BTreeMap, fs, net::IpAddr, path::Path};
+use std::{collections::BTreeMap, fs, path::Path};
 
 use copepod_api::quantity::Quantity;
 
@@ -86,21 +86,6 @@ pub const SYSTEM_ID: &str = "/sys/class/dmi/id/product_uuid";
 
 pub fn first_line(path: &str) -> String {
     fs::read_to_string(path).ok().and_then(|text| text.lines().next().map(str::to_owned)).unwrap_or_default()
-}
-
-/// The address from which this machine connects to the server. Other nodes can reach it there.
-pub fn address_towards(server: &str) -> std::io::Result<IpAddr> {
-    let socket = std::net::UdpSocket::bind("0.0.0.0:0").and_then(|socket| socket.connect(server).map(|()| socket));
-    // Connecting a datagram socket sends nothing; it only selects the route.
-    let socket = match socket {
-        Ok(socket) => socket,
-        Err(_) => {
-            let socket = std::net::UdpSocket::bind("[::]:0")?;
-            socket.connect(server)?;
-            socket
-        }
-    };
-    Ok(socket.local_addr()?.ip())
 }
 
 #[cfg(test)]

@@ -85,7 +85,7 @@ impl NodeConditions {
     pub fn put_network(&self, condition: NetworkCondition, now: Timestamp) {
         let mut inner = lock(&self.inner);
         let before = inner.network.take();
-        let is_same = |before: &&(NetworkCondition, Timestamp)| before.0.is_available == condition.is_available;
+        let is_same = |before: &&(NetworkCondition, Timestamp)| before.0.status() == condition.status();
         let since = before.as_ref().filter(is_same).map_or(now, |(_, since)| *since);
         if before.is_none_or(|(before, _)| before != condition) {
             inner.is_unsaid = true;
@@ -156,7 +156,9 @@ impl NodeConditions {
         };
         let network = stalled(NETWORK).or_else(|| {
             let (network, since) = inner.network.as_ref()?;
-            Some(said(NETWORK, !network.is_available, network.reason, &network.message, *since))
+            let mut condition = said(NETWORK, false, network.reason, &network.message, *since);
+            condition["status"] = network.status().into();
+            Some(condition)
         });
         inner.all.iter().map(one).chain(network).collect()
     }

@@ -6,6 +6,10 @@ pub enum AgentConnectionState {
     /// The node has not joined yet, or has not taken over its running containers yet.
     #[default]
     Starting,
+    /// The last attempt to join has failed, for this reason.
+    Joining(String),
+    /// Another machine is this node. The agent has stopped its pods and connects no more. The text says what to do.
+    Duplicate(String),
     /// No server answers, with the reason of the last one. Pods run on as they were assigned.
     Disconnected(String),
     /// A session with this server is established.
@@ -20,6 +24,8 @@ impl AgentConnectionState {
     pub fn told(&self, node: &str) -> String {
         match self {
             AgentConnectionState::Starting => format!("node {node} is starting, or waiting to join the cluster"),
+            AgentConnectionState::Joining(why) => format!("node {node} has not joined the cluster yet ({why})"),
+            AgentConnectionState::Duplicate(why) => format!("this machine does not run node {node}: {why}"),
             AgentConnectionState::Disconnected(why) => {
                 format!("node {node} is not connected to a server ({why}); its pods keep running")
             }

@@ -22,6 +22,8 @@ pub enum SessionEnd {
     /// The session was established, and the connection broke.
     Broken(String),
     Refused(String),
+    /// Another machine is this node.
+    Duplicate(String),
     /// The server did not answer in time.
     Unanswered,
 }
@@ -57,7 +59,9 @@ impl ConnectBackoff {
             }
             // A server that refuses is not overloaded. So one that does not answer hangs, and the time limit returns to
             // its initial value.
-            SessionEnd::Refused(_) => *self = ConnectBackoff { pause: longer, ..ConnectBackoff::default() },
+            SessionEnd::Refused(_) | SessionEnd::Duplicate(_) => {
+                *self = ConnectBackoff { pause: longer, ..ConnectBackoff::default() }
+            }
             SessionEnd::Unanswered => {
                 *self = ConnectBackoff { pause: longer, answer_max: ANSWER.after(self.answer_max) };
             }

@@ -1,5 +1,6 @@
 //! Small mechanisms that servers, agents and the command line share.
 
+pub mod addresses;
 mod atomic_file;
 mod mutex;
 

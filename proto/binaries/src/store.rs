@@ -4,7 +4,10 @@ use std::{
     ffi::OsString,
     fs::{self, File},
     io,
-    os::unix::fs::{FileExt, OpenOptionsExt},
+    os::unix::{
+        fs::{FileExt, OpenOptionsExt},
+        process::CommandExt,
+    },
     path::{Path, PathBuf},
     process::{Command, Stdio},
     sync::{Arc, Mutex, MutexGuard},
@@ -151,7 +154,13 @@ impl BinaryStore {
         self.directory.binary(sha256)
     }
 
-    /// Whether the daemon stops only to run another binary.
+    /// Has `supervise` stop the daemon and run the same binary again, in the same process. That is how a daemon takes
+    /// a new address of its machine to all its parts.
+    pub fn restart(&self) {
+        self.restart.cancel();
+    }
+
+    /// Whether the daemon stops only to start again, perhaps with another binary.
     pub fn is_restarting(&self) -> bool {
         self.restart.is_cancelled()
     }
@@ -172,7 +181,15 @@ impl BinaryStore {
         };
         let ended = tokio::select! { ended = daemon(own_stop.clone()) => ended, never = restart => never };
         let mut state = self.lock();
-        let Some(trial) = state.selection.trial.clone() else { return ended };
+        let Some(trial) = state.selection.trial.clone() else {
+            if self.is_restarting() && !stop.is_cancelled() {
+                // The path keeps the process's name. It does not exist if a package has replaced the file.
+                let path = std::env::current_exe().ok().filter(|path| path.exists());
+                let error = Command::new(path.unwrap_or_else(|| OWN_BINARY.into())).args(&self.arguments).exec();
+                tracing::error!(%error, "failed to restart");
+            }
+            return ended;
+        };
         if stop.is_cancelled() {
             // Without a trial, the watchdog does not undo the stop.
             let message = format!("it was stopped while it tried {}", trial.binary.build.name());

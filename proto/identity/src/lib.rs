@@ -32,7 +32,8 @@ pub use kubeconfig::{kubeconfig, user_of_kubeconfig};
 pub use service_account_tokens::{AccountKeys, LEGACY_ISSUER, legacy_claims, random_uuid};
 pub use signing_requests::VerifiedSigningRequest;
 pub use tls::{
-    CREDENTIAL_ID, certificate_expiry, client_config, pinned_client_config, server_config, user_of_certificate,
+    CREDENTIAL_ID, CertifiedPublicKey, OTHER_CLUSTER, certificate_expiry, certified_key, client_config, fingerprints,
+    node_client_config, pinned_client_config, server_config, user_of_certificate,
 };
 pub use user_tokens::{UserInvitation, UserToken};
 pub use x509::{CertificateUsages, IdentityError};
@@ -241,6 +242,32 @@ mod tests {
         let pinned = pinned_client_config(&ours.fingerprint()).unwrap();
         let refusal = handshake(pinned, &theirs, &server).unwrap_err();
         assert!(refusal.contains("does not belong to the cluster"), "{refusal}");
+    }
+
+    #[test]
+    fn a_node_with_a_wrong_clock_recognises_its_servers_and_no_others() {
+        let years = 24 * 365 * HOUR;
+        for issued in [now() - 10 * years, now() + 10 * years] {
+            let (ours, theirs) =
+                (CertificateAuthority::create(issued).unwrap(), CertificateAuthority::create(issued).unwrap());
+            let server = |authority: &CertificateAuthority| authority.issue_server("s1", "192.0.2.7", issued).unwrap();
+            let node = || node_client_config(ours.certificate_pem(), None).unwrap();
+            assert!(handshake(client_config(ours.certificate_pem(), None).unwrap(), &ours, &server(&ours)).is_err());
+            assert_eq!(handshake(node(), &ours, &server(&ours)), Ok(None));
+            assert_eq!(handshake(pinned_client_config(&ours.fingerprint()).unwrap(), &ours, &server(&ours)), Ok(None));
+            assert!(handshake(node(), &theirs, &server(&theirs)).is_err());
+            assert!(handshake_with("192.0.2.8", node(), &ours, &server(&ours)).is_err());
+        }
+    }
+
+    #[test]
+    fn a_key_has_one_hash_in_requests_and_certificates() {
+        let authority = CertificateAuthority::create(now()).unwrap();
+        let key = rcgen::KeyPair::generate().unwrap();
+        let request = rcgen::CertificateParams::default().serialize_request(&key).unwrap().pem().unwrap();
+        let signed = authority.sign_request(&request, "system:node:n1", NODES_GROUP, now(), HOUR).unwrap();
+        let certified = certified_key(&certificate_authority::der(&signed).unwrap()).unwrap();
+        assert_eq!(*certified.hash, requested_key(&request).unwrap());
     }
 
     #[test]

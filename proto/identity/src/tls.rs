@@ -1,7 +1,7 @@
 //! TLS settings of servers and clients: rustls' safe versions, one crypto provider, and the cluster's authority as the
 //! only one.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use copepod_api::{Timestamp, User};
 use rustls::{
@@ -14,11 +14,12 @@ use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
     server::{StoresServerSessions, WebPkiClientVerifier},
 };
+use sha2::{Digest, Sha256};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::{
     IdentityError, IssuedCertificate,
-    certificate_authority::{der, fingerprint},
+    certificate_authority::{der, fingerprint, hex},
 };
 
 /// For servers. Clients may connect without a certificate (to join, or for health checks), but a certificate that they
@@ -80,6 +81,18 @@ pub fn client_config(authority_pem: &str, client: Option<(&str, &str)>) -> Resul
     Ok(config)
 }
 
+/// `client_config` for a node, whose clock may be wrong by years. The validity period of a server's certificate is not
+/// compared with it. That period protects little: a server has the CA's key, and can issue itself any certificate.
+pub fn node_client_config(authority_pem: &str, client: Option<(&str, &str)>) -> Result<ClientConfig, IdentityError> {
+    let mut config = client_config(authority_pem, client)?;
+    let verifier = PinnedAuthority { trust: Trust::Roots(roots(authority_pem)?), provider: provider() };
+    config.dangerous().set_certificate_verifier(Arc::new(verifier));
+    Ok(config)
+}
+
+/// The error of a client of `pinned_client_config` that meets a server of another cluster contains this.
+pub const OTHER_CLUSTER: &str = "the server does not belong to the cluster that issued the token";
+
 /// For machines that are joining: they know only the fingerprint of the authority, from their token. The server's
 /// certificate must be issued by the authority that the server sends, and that authority must have this fingerprint.
 pub fn pinned_client_config(fingerprint: &str) -> Result<ClientConfig, IdentityError> {
@@ -87,7 +100,7 @@ pub fn pinned_client_config(fingerprint: &str) -> Result<ClientConfig, IdentityE
         .with_safe_default_protocol_versions()?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(PinnedAuthority {
-            fingerprint: fingerprint.to_owned(),
+            trust: Trust::Fingerprint(fingerprint.to_owned()),
             provider: provider(),
         }))
         .with_no_client_auth();
@@ -121,6 +134,26 @@ pub fn certificate_expiry(certificate: &CertificateDer<'_>) -> Option<Timestamp>
     Timestamp::from_second(parsed.validity().not_after.timestamp()).ok()
 }
 
+/// The public key in a certificate, which identifies a machine across renewals.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CertifiedPublicKey {
+    /// In the form of `requested_key`.
+    pub hash: Arc<str>,
+    /// The start of the certificate's validity, in Unix seconds.
+    pub issued: i64,
+}
+
+pub fn certified_key(certificate: &CertificateDer<'_>) -> Option<CertifiedPublicKey> {
+    let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
+    let hash = hex(&Sha256::digest(parsed.public_key().raw)).into();
+    Some(CertifiedPublicKey { hash, issued: parsed.validity().not_before.timestamp() })
+}
+
+/// The fingerprints of all certificates in a PEM text, in the form that join tokens have.
+pub fn fingerprints(pem: &str) -> Vec<String> {
+    CertificateDer::pem_slice_iter(pem.as_bytes()).flatten().map(|certificate| fingerprint(&certificate)).collect()
+}
+
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
@@ -137,8 +170,16 @@ fn key(pem: &str) -> Result<PrivateKeyDer<'static>, IdentityError> {
 }
 
 #[derive(Debug)]
+enum Trust {
+    /// The CA that the server sends, if it has this fingerprint.
+    Fingerprint(String),
+    Roots(RootCertStore),
+}
+
+/// Verifies servers without this machine's clock: the chain has to be valid at some time.
+#[derive(Debug)]
 struct PinnedAuthority {
-    fingerprint: String,
+    trust: Trust,
     provider: Arc<CryptoProvider>,
 }
 
@@ -151,16 +192,28 @@ impl ServerCertVerifier for PinnedAuthority {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let authority =
-            intermediates.iter().find(|certificate| fingerprint(certificate) == self.fingerprint).ok_or_else(|| {
-                Error::General("the server does not belong to the cluster that issued the token".to_owned())
-            })?;
-        let mut roots = RootCertStore::empty();
-        roots.add(authority.clone().into_owned())?;
+        let roots = match &self.trust {
+            Trust::Roots(roots) => roots.clone(),
+            Trust::Fingerprint(pinned) => {
+                let authority = intermediates.iter().find(|certificate| fingerprint(certificate) == *pinned);
+                let authority = authority.ok_or_else(|| Error::General(OTHER_CLUSTER.to_owned()))?;
+                let mut roots = RootCertStore::empty();
+                roots.add(authority.clone().into_owned())?;
+                roots
+            }
+        };
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone())
             .build()
             .map_err(|error| Error::General(error.to_string()))?;
-        verifier.verify_server_cert(end_entity, &[], server_name, ocsp_response, now)
+        let verify = |time| verifier.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, time);
+        let start = |certificate: &CertificateDer<'_>| {
+            let seconds = certified_key(certificate)?.issued.max(0).unsigned_abs();
+            Some(UnixTime::since_unix_epoch(Duration::from_secs(seconds)))
+        };
+        verify(now).or_else(|error| {
+            let mut starts = start(end_entity).into_iter().chain(intermediates.iter().filter_map(start));
+            starts.find_map(|time| verify(time).ok()).ok_or(error)
+        })
     }
 
     fn verify_tls12_signature(

@@ -173,6 +173,7 @@ async fn serve_connection(
     let user = certificate.and_then(copepod_identity::user_of_certificate);
     let ends_at = certificate.and_then(end);
     let is_node = user.as_ref().is_some_and(|user| user.is_in(copepod_identity::NODES_GROUP));
+    let node_key = certificate.filter(|_| is_node).and_then(copepod_identity::certified_key);
     if is_node {
         set_keepalive(stream.get_ref().0, NODE_KEEPALIVE_INTERVAL, NODE_KEEPALIVE_TIMEOUT);
     }
@@ -191,6 +192,9 @@ async fn serve_connection(
         request.extensions_mut().insert(user.clone());
         request.extensions_mut().insert(ClientAddress(peer));
         request.extensions_mut().insert(cut_off.clone());
+        if let Some(key) = &node_key {
+            request.extensions_mut().insert(key.clone());
+        }
         if let Some(unauthenticated_request) = client.as_ref().and_then(UnauthenticatedClient::begin_request) {
             request.extensions_mut().insert(unauthenticated_request);
         }

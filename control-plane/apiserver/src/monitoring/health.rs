@@ -34,7 +34,10 @@ const PING: Check = Check { name: "ping", fault: |_| None };
 /// Passes when the server knows the leader.
 const LEADER: Check = Check {
     name: "etcd",
-    fault: |store| (store.leader() == LeaderLocation::Unknown).then_some("the cluster has no leader"),
+    fault: |store| match store.full_disk() {
+        Some(_) => Some("the disk of this server is full"),
+        None => (store.leader() == LeaderLocation::Unknown).then_some("the cluster has no leader"),
+    },
 };
 
 impl HealthEndpoint {

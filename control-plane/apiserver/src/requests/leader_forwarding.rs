@@ -174,7 +174,7 @@ pub async fn forward_streaming(
                     "nodes are connected to the leader {leader}, not to this server"
                 )));
             }
-            (LeaderLocation::Unknown, _) => {}
+            (LeaderLocation::Unknown, _) => check_disk(store)?,
         }
         if Instant::now() >= give_up {
             return Err(Status::unavailable("the cluster has no leader, so nodes cannot be reached"));
@@ -207,7 +207,7 @@ pub async fn forward_buffered(
             (LeaderLocation::At(leader), None) => {
                 return Err(Status::unavailable(format!("this server does not accept writes; the leader is {leader}")));
             }
-            (LeaderLocation::Unknown, _) => {}
+            (LeaderLocation::Unknown, _) => check_disk(store)?,
         }
         if Instant::now() >= give_up {
             return Err(Status::unavailable(
@@ -217,6 +217,11 @@ pub async fn forward_buffered(
         }
         tokio::time::sleep(LEADER_LOOK_INTERVAL).await;
     }
+}
+
+/// Waiting for a leader does not help a server whose disk is full.
+fn check_disk(store: &dyn ClusterStore) -> StatusResult<()> {
+    store.full_disk().map_or(Ok(()), |why| Err(Status::disk_full(why)))
 }
 
 impl Forwarder {

@@ -1,4 +1,5 @@
-//! How a machine becomes a node: it exchanges a token for a certificate with the node's name.
+//! How a machine becomes a node: it exchanges a token for a certificate with the node's name. A node that
+//! sends no token asks for a new certificate by its key (`node_key`).
 //!
 //! A node's certificate gives access to what its pods may read. So nobody gets the name of a living node. A machine
 //! that lost its disk waits until its old node is silent, which takes seconds, or is deleted.
@@ -17,7 +18,7 @@ use k8s_openapi::api::core::v1::Secret;
 use serde_json::json;
 use tonic::Status;
 
-use crate::reports::status;
+use crate::{certificates::node_key, reports::status};
 
 /// Checks join tokens, and issues certificates and tokens. `control-plane` implements it, because it has the keys. The
 /// calls for joining and renewing use it on every server, not only on the leader. Errors are sent to the caller, so
@@ -53,6 +54,15 @@ pub async fn admit(
     join_request: &JoinRequest,
 ) -> Result<(), Status> {
     let name = &join_request.node_name;
+    if join_request.token.is_empty() {
+        return match node_key::is_requested(view, name, &join_request.certificate_request) {
+            true => Ok(()),
+            false => Err(Status::unauthenticated(format!(
+                "the cluster has no record of this machine's key: the Node {name:?} was deleted or replaced, or has not \
+                 connected since the upgrade from 0.1.0. Restart the agent with --token (`copepod token create`)"
+            ))),
+        };
+    }
     issuer.admit(view, &join_request.token)?;
     names::dns_subdomain(name).map_err(|why| Status::invalid_argument(format!("node name {name:?}: {why}")))?;
     let network = view.network();
@@ -290,6 +300,24 @@ mod tests {
         cluster.node("n1", "Unknown");
         cluster.join(&token, "n1", &request(&key)).await.unwrap();
         cluster.join(&token, "n2", &request(&key)).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn the_recorded_key_needs_no_token_until_the_node_is_deleted_or_replaced() {
+        let (cluster, key) = (Cluster::new(), rcgen::KeyPair::generate().unwrap());
+        let hash = requested_key(&request(&key)).unwrap();
+        assert_eq!(cluster.join("", "n1", &request(&key)).await.unwrap_err().0, Code::Unauthenticated);
+        let annotations = json!({"copepod.io/node-key": format!("{hash}/100")});
+        cluster.put(Key::new(NODES, "", "n1"), &json!({"metadata": {"name": "n1", "annotations": annotations}}));
+        cluster.join("", "n1", &request(&key)).await.unwrap();
+        for (name, request) in [("n1", request(&rcgen::KeyPair::generate().unwrap())), ("n2", request(&key))] {
+            assert_eq!(cluster.join("", name, &request).await.unwrap_err().0, Code::Unauthenticated, "{name}");
+        }
+        let may_connect = |hash: &str, issued| {
+            let key = copepod_identity::CertifiedPublicKey { hash: hash.into(), issued };
+            node_key::check_not_replaced(&cluster.view(), "n1", &key).is_ok()
+        };
+        assert_eq!([may_connect(&hash, 1), may_connect("other", 99), may_connect("other", 101)], [true, false, true]);
     }
 
     #[tokio::test]

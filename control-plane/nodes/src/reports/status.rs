@@ -103,15 +103,20 @@ pub fn refused_labels(view: &View, name: &str, reported_node: &Value) -> BTreeMa
 /// The event that reports these labels, for people who look at the node and not into its log.
 pub fn refused_labels_event(view: &View, name: &str, refused: &BTreeMap<String, String>, now: &str) -> Value {
     let how: Vec<String> = refused.iter().map(|(key, value)| label_command(name, key, value)).collect();
+    let message = format!(
+        "the agent is configured with labels that a node may not set on itself, so they were ignored; an \
+         administrator can set them: {}",
+        how.join("; "),
+    );
+    warning(view, name, ("LabelsRefused", "labels-refused"), &message, now)
+}
+
+/// A Warning event about a node. There is one for each node and suffix, however often its agent comes back.
+pub fn warning(view: &View, name: &str, (reason, suffix): (&str, &str), message: &str, now: &str) -> Value {
     let uid = view.object(&Key::new(NODES, "", name)).map(|node| node.meta.uid.clone());
     json!({
-        "apiVersion": "v1", "kind": "Event", "type": "Warning", "reason": "LabelsRefused", "count": 1,
-        "message": format!(
-            "the agent is configured with labels that a node may not set on itself, so they were ignored; an \
-             administrator can set them: {}", how.join("; "),
-        ),
-        // One event per node, however often its agent comes back.
-        "metadata": {"name": format!("{name}.labels-refused"), "namespace": "default"},
+        "apiVersion": "v1", "kind": "Event", "type": "Warning", "reason": reason, "count": 1, "message": message,
+        "metadata": {"name": format!("{name}.{suffix}"), "namespace": "default"},
         "involvedObject": {"apiVersion": "v1", "kind": "Node", "name": name, "uid": uid},
         "firstTimestamp": now, "lastTimestamp": now,
         "source": {"component": "kubelet", "host": name},

@@ -2,7 +2,7 @@
 
 use std::{
     sync::{
-        Arc, MutexGuard, PoisonError,
+        Arc, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant},
@@ -101,6 +101,8 @@ pub(crate) struct SyncRequest {
 pub struct HubSession {
     pub node: Arc<str>,
     number: u64,
+    /// Tells the agent apart from copies of it (`duplicates`).
+    instance: OnceLock<String>,
     /// Notified when another session of the node has begun, or this server has stopped leading.
     pub(crate) ended: Notify,
     outbox: mpsc::Sender<QueuedMessages>,
@@ -152,6 +154,7 @@ impl NodeHub {
         let session = Arc::new(HubSession {
             node: name,
             number: self.numbers.fetch_add(1, Ordering::Relaxed),
+            instance: OnceLock::new(),
             ended: Notify::new(),
             outbox,
             // The data path counts as empty until the node has acknowledged a full sync.
@@ -377,6 +380,20 @@ impl NodeHub {
 }
 
 impl HubSession {
+    /// Empty for agents of version 0.1.0.
+    pub(crate) fn instance(&self) -> &str {
+        self.instance.get().map_or("", String::as_str)
+    }
+
+    pub(crate) fn set_instance(&self, instance: String) {
+        let _ = self.instance.set(instance);
+    }
+
+    /// Changes whenever the agent is heard.
+    pub(crate) fn heard(&self) -> u64 {
+        self.heard.load(Ordering::Relaxed)
+    }
+
     /// The resource usage of the node.
     pub(crate) fn usage(&self) -> MutexGuard<'_, HeartbeatWindow> {
         // Nothing that holds the lock can fail half-way.

@@ -79,6 +79,7 @@ pub fn create_decoded(
     entry.apply_defaults(&mut object);
     (entry.strategy.authorize)(txn, request, &object, None)?;
     node_restriction::record_event_source(entry, request, &mut object);
+    node_restriction::keep_node_key(request, &mut object, None);
     node_restriction::check(txn, entry, request, Some(&object), None)?;
     (entry.strategy.admit)(txn, &mut object)?;
     request_object::validate(txn, entry, request, &object, None)?;

@@ -7,7 +7,10 @@ use copepod_api::{
     Request, Status, StatusResult,
     node::{
         LEASES_NAMESPACE,
-        restriction::{MIRROR_POD_ANNOTATION, REPORTING_NODE_ANNOTATION, may_node_set_label},
+        restriction::{
+            MIRROR_POD_ANNOTATION, NODE_KEY_ANNOTATION, NODE_SERVICE_USER, REPORTING_NODE_ANNOTATION,
+            may_node_set_label,
+        },
     },
     resource::NODES,
 };
@@ -49,6 +52,27 @@ pub fn record_event_source(entry: &KindEntry, request: &Request, event: &mut Val
         None => {
             if let Some(annotations) = metadata.get_mut("annotations") {
                 json::remove(annotations, REPORTING_NODE_ANNOTATION);
+            }
+        }
+    }
+}
+
+/// Keeps the record of a node's key as it was, unless the leader writes it. Otherwise the permission to annotate a Node
+/// would be enough to get its certificate.
+pub fn keep_node_key(request: &Request, new: &mut Value, old: Option<&Value>) {
+    if request.target.resource != NODES || &*request.user.name == NODE_SERVICE_USER {
+        return;
+    }
+    let Some(metadata) = new.get_mut("metadata") else { return };
+    match old.and_then(|old| old["metadata"]["annotations"][NODE_KEY_ANNOTATION].as_str()) {
+        Some(key) => {
+            if let Some(annotations) = json::object(metadata, "annotations") {
+                json::set(annotations, NODE_KEY_ANNOTATION, key);
+            }
+        }
+        None => {
+            if let Some(annotations) = metadata.get_mut("annotations") {
+                json::remove(annotations, NODE_KEY_ANNOTATION);
             }
         }
     }

@@ -144,6 +144,7 @@ pub fn replace(
     }
     (entry.strategy.authorize)(txn, request, &new, Some(old))?;
     node_restriction::record_event_source(entry, request, &mut new);
+    node_restriction::keep_node_key(request, &mut new, Some(old));
     node_restriction::check(txn, entry, request, Some(&new), Some(old))?;
     if !is_of_status {
         (entry.strategy.admit_update)(txn, &mut new, live)?;

@@ -44,9 +44,14 @@ impl<D: ReplicaDisk> RaftNode<D> {
         else {
             return;
         };
-        let introduced = self.member(message.from).is_none().then(|| read_member(introduction));
+        let is_known = self.member(message.from).is_some();
+        let is_wanted = !is_known || message.get_msg_type() != MessageType::MsgAppend;
+        let introduced = is_wanted.then(|| read_member(introduction));
         message.context.clear();
         let Some(Ok(member)) = introduced else { return };
+        if is_known {
+            return self.consider_address(&member, None);
+        }
         if member.id == message.from {
             if self.contacts.len() >= CONTACTS_MAX {
                 self.contacts.remove(0);
@@ -58,7 +63,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
     /// Whether a server was a member and has been removed. Ids are assigned in order and never reused. So if this state
     /// has seen the id, or a later one, and does not list the member, it has seen the removal. A state that lags behind
     /// cannot tell, and the answer is false.
-    fn was_removed(&self, id: u64) -> bool {
+    pub(super) fn was_removed(&self, id: u64) -> bool {
         id <= self.membership.last_id && !self.membership.members.contains_key(&id)
     }
 
@@ -91,16 +96,14 @@ impl<D: ReplicaDisk> RaftNode<D> {
 
     /// Adds this server's name and address to a message.
     pub(super) fn attach_sender_address(&self, message: &mut Message) {
-        if may_carry_sender(message)
-            && message.context.is_empty()
-            && let Some(own) = self.membership.members.get(&self.id)
-        {
-            message.context = [SENDER_CONTEXT_PREFIX, &write_member(own)].concat();
+        if may_carry_sender(message) && message.context.is_empty() && self.membership.members.contains_key(&self.id) {
+            message.context = [SENDER_CONTEXT_PREFIX, &write_member(&self.addresses.own)].concat();
         }
     }
 
     pub(super) fn member(&self, id: u64) -> Option<&RaftMember> {
-        self.membership.members.get(&id).or_else(|| self.contacts.iter().find(|member| member.id == id))
+        let known = self.membership.members.get(&id).or_else(|| self.contacts.iter().find(|member| member.id == id))?;
+        Some(self.addresses.moved.get(&id).unwrap_or(known))
     }
 
     pub(super) fn apply_change(&mut self, entry: &Entry, change: &ConfChangeV2) {
@@ -166,7 +169,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
         self.change(ConfChangeType::AddLearnerNode, RaftMember { id, name, address, learner: true }, answer);
     }
 
-    fn is_responding(&self, id: u64) -> bool {
+    pub(super) fn is_responding(&self, id: u64) -> bool {
         self.heard.get(&id).is_some_and(|at| self.n_ticks - at <= SILENT_TICKS)
     }
 

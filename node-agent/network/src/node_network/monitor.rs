@@ -10,7 +10,7 @@ use crate::{
     firewall::{self, AcceptRule, AcceptRules, FirewallChain, FirewallHook},
     netfilter::conntrack_limits,
     node_network::{connectivity_check, reachability::RouteProbeOutcome},
-    routing::probe,
+    routing::{probe, vxlan},
 };
 
 /// The interval between full checks.
@@ -40,10 +40,23 @@ pub struct NetworkCondition {
     pub message: String,
 }
 
+impl NetworkCondition {
+    const UNANSWERED: &str = "ProbesUnanswered";
+
+    /// The `status` of the condition. Silent neighbours may be off, so they must not taint this node.
+    pub fn status(&self) -> &'static str {
+        match (self.is_available, self.reason) {
+            (false, _) => "True",
+            (true, NetworkCondition::UNANSWERED) => "Unknown",
+            (true, _) => "False",
+        }
+    }
+}
+
 impl Default for NetworkCondition {
     fn default() -> NetworkCondition {
-        let message = "the pod network is ready".to_owned();
-        NetworkCondition { is_available: true, reason: "PodsAreConnected", message }
+        let message = "no fault is known; pod traffic to other nodes has not been probed".to_owned();
+        NetworkCondition { is_available: true, reason: "NotProbed", message }
     }
 }
 
@@ -109,7 +122,7 @@ impl NodeNetwork {
         if seen.route_found.is_none_or(|found| found.elapsed() >= ROUTE_VALID_FOR) {
             match self.choose_route(seen.n_silent_probes >= SILENT_PROBES_MAX).await {
                 Ok(RouteProbeOutcome::Found) => (seen.route_found, seen.n_silent_probes) = (Some(Instant::now()), 0),
-                Ok(RouteProbeOutcome::Given) => seen.n_silent_probes = 0,
+                Ok(RouteProbeOutcome::Given) => (seen.route_found, seen.n_silent_probes) = (None, 0),
                 Ok(RouteProbeOutcome::Unknown) => seen.n_silent_probes = seen.n_silent_probes.saturating_add(1),
                 Err(error) => {
                     tracing::warn!(%error, "cannot probe the routes to other nodes; keeping the current ones")
@@ -156,13 +169,22 @@ impl NodeNetwork {
 
     async fn current_condition(&self, seen: &MonitorState) -> NetworkCondition {
         let is_tunnelled = self.desired.lock().await.reach.all_by_tunnel();
-        let open = match is_tunnelled {
-            true => NetworkCondition {
-                message: "the pod network is ready; traffic between nodes goes through a tunnel (VXLAN)".to_owned(),
-                ..NetworkCondition::default()
-            },
-            false => NetworkCondition::default(),
-        };
+        let mut open = NetworkCondition::default();
+        if seen.n_silent_probes > SILENT_PROBES_MAX {
+            open.reason = NetworkCondition::UNANSWERED;
+            open.message = format!(
+                "no neighbouring node answers probes between pod addresses; if they are up, check the nodes' \
+                 InternalIPs and that firewalls allow UDP ports {} and {}",
+                probe::PORT,
+                vxlan::PORT
+            );
+        } else if seen.route_found.is_some() {
+            open.reason = "PodsAreConnected";
+            open.message = "a neighbouring node answered the last probe between pod addresses".to_owned();
+        }
+        if is_tunnelled {
+            open.message.push_str("; traffic between nodes goes through a tunnel (VXLAN)");
+        }
         if seen.closed_chains.is_empty() || !self.connects_pods {
             return open;
         }

@@ -136,6 +136,11 @@ impl NodeNetwork {
             }
         }
         let reach = &mut desired.reach;
+        if own.is_some() && reach.own.is_some() && own != reach.own {
+            // Our end of the tunnel has the former address. Adding the peers again replaces it.
+            reach.peers.clear();
+            reach.uplinks.clear();
+        }
         reach.own = own.or(reach.own);
         // The kernel removes the routes of a link that goes down, and does not restore them.
         reach.routes = routes::installed(&self.handle).await?;
