@@ -76,7 +76,7 @@ fn update_range(source: &File, target: &File, range: Range<u64>, check: Progress
     punch_hole(target, position..range.end)
 }
 
-fn punch_hole(file: &File, range: Range<u64>) -> io::Result<()> {
+pub(crate) fn punch_hole(file: &File, range: Range<u64>) -> io::Result<()> {
     if !range.is_empty() && next_extent(file, range.clone())?.is_some() {
         let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
         fallocate(file, flags, range.start as i64, (range.end - range.start) as i64)?;
@@ -103,7 +103,7 @@ fn buffer_for(range: &Range<u64>) -> Vec<u8> {
 }
 
 /// Passes on the data in a range, without its holes.
-fn read_blocks(
+pub(crate) fn read_blocks(
     file: &File,
     mut range: Range<u64>,
     check: ProgressCheck<'_>,

@@ -152,30 +152,11 @@ impl TreeExtractor {
         Ok(())
     }
 
-    /// The data is worth more than an attribute that this file system refuses, so that is only noted. A new owner
-    /// takes away capabilities and the set-user-id bit, so it comes first.
+    /// The data is worth more than an attribute that this file system refuses, so that is only noted.
     fn set_attributes(&mut self, inode: impl AsFd, attributes: &InodeAttributes) {
-        let path = path_of(&inode);
-        let mut note = |what: &str, outcome: io::Result<()>| {
-            if let Err(error) = &outcome {
-                self.refused.note(false, &format!("failed to restore the {what} of {}: {error}", self.checker.path()));
-            }
-            outcome.is_ok()
-        };
-        let is_owned = note("owner", chown(&path, Some(attributes.uid), Some(attributes.gid)));
-        for (name, value) in &attributes.extended {
-            let name = OsStr::from_bytes(name);
-            note(&format!("attribute {name:?}"), xattr::set_deref(&path, name, value));
-        }
-        if fs::metadata(&path).is_ok_and(|found| !found.is_symlink()) {
-            // A program must not run as whoever restores it.
-            let mode = if is_owned { attributes.mode } else { attributes.mode & !0o6000 };
-            note("mode", fs::set_permissions(&path, Permissions::from_mode(mode)));
-        }
-        let time = |time: FileTime| TimeSpec::new(time.seconds, time.nanoseconds.into());
-        let (accessed, modified) = (time(attributes.accessed), time(attributes.modified));
-        let set = utimensat(AT_FDCWD, &path, &accessed, &modified, UtimensatFlags::FollowSymlink);
-        note("times", set.map_err(io::Error::from));
+        set_attributes(inode, attributes, &mut |what, error| {
+            self.refused.note(false, &format!("failed to restore the {what} of {}: {error}", self.checker.path()));
+        });
     }
 
     /// Puts the tree in place. Returns what is in it; the notes are about attributes that could not be set.
@@ -213,7 +194,27 @@ impl Drop for TreeExtractor {
     }
 }
 
-fn make_directory(parent: &OwnedFd, name: &[u8]) -> io::Result<OwnedFd> {
+/// A new owner takes away capabilities and the set-user-id bit, so it comes first.
+pub(crate) fn set_attributes(inode: impl AsFd, attributes: &InodeAttributes, refused: &mut dyn FnMut(&str, io::Error)) {
+    let path = path_of(&inode);
+    let mut note = |what: &str, outcome: io::Result<()>| outcome.map_err(|error| refused(what, error)).is_ok();
+        let is_owned = note("owner", chown(&path, Some(attributes.uid), Some(attributes.gid)));
+        for (name, value) in &attributes.extended {
+            let name = OsStr::from_bytes(name);
+            note(&format!("attribute {name:?}"), xattr::set_deref(&path, name, value));
+        }
+        if fs::metadata(&path).is_ok_and(|found| !found.is_symlink()) {
+            // A program must not run as whoever restores it.
+            let mode = if is_owned { attributes.mode } else { attributes.mode & !0o6000 };
+            note("mode", fs::set_permissions(&path, Permissions::from_mode(mode)));
+        }
+        let time = |time: FileTime| TimeSpec::new(time.seconds, time.nanoseconds.into());
+        let (accessed, modified) = (time(attributes.accessed), time(attributes.modified));
+        let set = utimensat(AT_FDCWD, &path, &accessed, &modified, UtimensatFlags::FollowSymlink);
+        note("times", set.map_err(io::Error::from));
+}
+
+pub(crate) fn make_directory(parent: &OwnedFd, name: &[u8]) -> io::Result<OwnedFd> {
     mkdirat(parent, name, Mode::S_IRWXU)?;
     Ok(open_directory(parent, name)?)
 }

@@ -1,4 +1,4 @@
-//! The files of a volume as a stream of records, and back: how backups read and write volumes.
+//! The files of a volume as a stream of records, and back: how backups and moves read and write volumes.
 //!
 //! Tenants write what is in a volume, and may change it while root reads it. So no path is ever resolved: a record has
 //! one name, and each step goes from an open directory to an entry of it, without following a link or crossing a mount.
@@ -11,6 +11,7 @@ mod descriptors;
 mod extract;
 mod framing;
 mod link;
+mod mirror;
 mod record;
 mod removal;
 mod snapshot;
@@ -28,6 +29,7 @@ pub use copy::ProgressCheck;
 pub use extract::{TreeExtractor, is_vacant};
 pub use framing::{RecordReader, RecordWriter};
 pub use link::VolumeLink;
+pub use mirror::{DiskSpace, MirrorProgress, TreeMirror, receive_pass};
 pub use record::{
     ArchiveRecord, ChunkContent, ContentId, FileChunk, FileTime, InodeAttributes, PackId, PackRange, TreeEntry,
     TreeEntryKind,

@@ -41,6 +41,15 @@ const SETTLING_SECONDS_ELSEWHERE: i64 = 120;
 /// A larger copy is written back at once. Its dirty pages would make the kernel throttle the last pass.
 const WRITE_BACK_BYTES: u64 = 64 << 20;
 
+/// How long after its last change a file below `root` is settled; `None` where times never show all writes.
+pub(crate) fn settling_seconds(root: &Path) -> io::Result<Option<i64>> {
+    Ok(match statfs(root).map_err(|error| about(root.display())(error.into()))?.filesystem_type() {
+        EXT4_SUPER_MAGIC | XFS_SUPER_MAGIC | BTRFS_SUPER_MAGIC => Some(SETTLING_SECONDS),
+        TMPFS_MAGIC => None,
+        _ => Some(SETTLING_SECONDS_ELSEWHERE),
+    })
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct CopyId {
     place: usize,
@@ -73,7 +82,6 @@ impl KeptFile {
 
 pub struct TreeSnapshot {
     root: PathBuf,
-    /// `None` where times never show all writes.
     settling: Option<i64>,
     /// A copy goes to the first that has room.
     places: Vec<StagingDirectory>,
@@ -97,14 +105,9 @@ pub struct TreeSnapshot {
 impl TreeSnapshot {
     /// Files whose fingerprints are `known` need no copy. Nothing is read yet.
     pub fn new(root: &Path, places: Vec<StagingDirectory>, known: HashSet<ContentId>) -> io::Result<TreeSnapshot> {
-        let settling = match statfs(root).map_err(|error| about(root.display())(error.into()))?.filesystem_type() {
-            EXT4_SUPER_MAGIC | XFS_SUPER_MAGIC | BTRFS_SUPER_MAGIC => Some(SETTLING_SECONDS),
-            TMPFS_MAGIC => None,
-            _ => Some(SETTLING_SECONDS_ELSEWHERE),
-        };
         Ok(TreeSnapshot {
             root: root.to_owned(),
-            settling,
+            settling: settling_seconds(root)?,
             places,
             has_reflinks: false,
             known,

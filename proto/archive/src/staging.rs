@@ -37,15 +37,14 @@ impl StagingDirectory {
     pub fn create(path: PathBuf, limit: u64) -> io::Result<StagingDirectory> {
         DirBuilder::new().recursive(true).mode(0o700).create(&path).map_err(about(path.display()))?;
         let mut directory = StagingDirectory { path, reserve: 0 };
-        let (free, size) = free_and_size(&directory.path)?;
-        let room = free.saturating_sub(size / RESERVE_DIVISOR).max(ROOM_BYTES_MIN.min(free / 2));
+        let (room, free) = room_and_free(&directory.path)?;
         directory.reserve = free - room.min(limit);
         Ok(directory)
     }
 
     /// How many more bytes copies may take.
     pub(crate) fn room(&self) -> u64 {
-        free_and_size(&self.path).map_or(0, |(free, _)| free.saturating_sub(self.reserve))
+        room_and_free(&self.path).map_or(0, |(_, free)| free.saturating_sub(self.reserve))
     }
 
     pub(crate) fn path_of(&self, number: u64) -> PathBuf {
@@ -113,8 +112,10 @@ pub(crate) fn space_of(found: &Metadata) -> u64 {
     (found.blocks() * 512).min(found.len().next_multiple_of(4096))
 }
 
-fn free_and_size(path: &Path) -> io::Result<(u64, u64)> {
+/// What copies may take of a file system, and what is free.
+pub(crate) fn room_and_free(path: &Path) -> io::Result<(u64, u64)> {
     let disk = statvfs(path)?;
     let bytes = |n_blocks: u64| n_blocks.saturating_mul(disk.fragment_size());
-    Ok((bytes(disk.blocks_available()), bytes(disk.blocks())))
+    let (free, size) = (bytes(disk.blocks_available()), bytes(disk.blocks()));
+    Ok((free.saturating_sub(size / RESERVE_DIVISOR).max(ROOM_BYTES_MIN.min(free / 2)), free))
 }

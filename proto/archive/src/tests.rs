@@ -68,12 +68,12 @@ pub(crate) fn listing(root: &Path) -> BTreeMap<PathBuf, String> {
     all
 }
 
-fn noise(n_bytes: usize) -> Vec<u8> {
+pub(crate) fn noise(n_bytes: usize) -> Vec<u8> {
     (0..n_bytes as u64 / 32).flat_map(|number| chunks::content_id(&number.to_le_bytes())).collect()
 }
 
 /// A directory with `from`, `to` and a file `secret` beside them.
-fn scene() -> (tempfile::TempDir, PathBuf, PathBuf) {
+pub(crate) fn scene() -> (tempfile::TempDir, PathBuf, PathBuf) {
     let directory = tempfile::tempdir().unwrap();
     let [from, to] = ["from", "to"].map(|name| directory.path().join(name));
     [&from, &to].iter().for_each(|path| fs::create_dir(path).unwrap());

@@ -1,0 +1,109 @@
+//! Keeps a copy of a tree on another node up to date, pass by pass: how a volume is moved while its pods run.
+//!
+//! The stream goes one way. The sender keeps a *manifest* of what it has sent, in a file and in the order of its walk:
+//! each entry, and a digest for each block of a file. A pass merges the walk with the last manifest, so its memory
+//! grows only with the largest directory and with the number of hard links. A file that was settled (see `snapshot`)
+//! and has kept its times is not read again. Of other files, the blocks with a new digest are sent.
+//!
+//! A pass names every entry, and the receiver removes all others. After writing, it reads back all data of each file
+//! that the sender has read, and compares checksums.
+
+mod receiver;
+mod sender;
+#[cfg(test)]
+mod tests;
+
+use std::{io, ops::Range, path::Path};
+
+use nix::sys::statvfs::statvfs;
+pub use receiver::receive_pass;
+pub use sender::TreeMirror;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    ArchiveRecord, ProgressCheck,
+    consistency::CHANGED_WHILE_READ,
+    malformed,
+    staging::{room_and_free, space_of},
+    walk::walk,
+};
+
+/// What a tree takes of a disk, or what a disk has room for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct DiskSpace {
+    pub n_bytes: u64,
+    pub n_files: u64,
+}
+
+impl DiskSpace {
+    /// Fails for a tree that a mirror would not copy whole.
+    pub fn of_tree(root: &Path, check: ProgressCheck<'_>) -> io::Result<DiskSpace> {
+        let mut size = DiskSpace::default();
+        walk(root, i64::MIN, &mut |record, file| {
+            check()?;
+            size.n_files += u64::from(matches!(record, ArchiveRecord::Entry(_)));
+            size.n_bytes += file.map(|file| file.metadata()).transpose()?.as_ref().map_or(0, space_of);
+            refuse_note(&record, false)
+        })?;
+        Ok(size)
+    }
+
+    /// What may be written to the file system that has `path`, or will have it, before its node evicts pods.
+    pub fn room_at(path: &Path) -> io::Result<DiskSpace> {
+        let path = path.ancestors().find(|path| path.exists()).unwrap_or(path);
+        let disk = statvfs(path)?;
+        // btrfs has no fixed number of inodes.
+        let n_files = if disk.files() == 0 { u64::MAX } else { disk.files_free().saturating_sub(disk.files() / 20) };
+        Ok(DiskSpace { n_bytes: room_and_free(path)?.0, n_files })
+    }
+}
+
+/// The bytes of data that a pass has gone through so far, and how many of them it had to send.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct MirrorProgress {
+    pub n_seen: u64,
+    pub n_sent: u64,
+}
+
+/// A walk notes what it leaves out, and files that change under it. The next pass makes up only for the latter.
+fn refuse_note(record: &ArchiveRecord, is_last: bool) -> io::Result<()> {
+    match record {
+        ArchiveRecord::Note { text, .. } if is_last || !text.ends_with(CHANGED_WHILE_READ) => {
+            Err(io::Error::other(format!("the copy would not be complete: {text}")))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// What a `Piece` in a pass means. An entry replaces whatever has its name, unless `Unchanged` or `Patch` precedes it.
+#[derive(Clone, Copy)]
+enum FileStep {
+    /// The next entry is a file that the receiver has, and that it changes in place.
+    Patch,
+    /// With the compressed bytes of the range.
+    Data,
+    Hole,
+    /// With the CRC-32C of the range.
+    Verify,
+}
+
+impl FileStep {
+    fn record(self, range: Range<u64>, payload: &[u8]) -> ArchiveRecord {
+        let [start, end] = [range.start, range.end].map(u64::to_le_bytes);
+        ArchiveRecord::Piece([&[self as u8][..], &start[..], &end[..], payload].concat())
+    }
+
+    fn parse(piece: &[u8]) -> io::Result<(FileStep, Range<u64>, &[u8])> {
+        let parsed = || {
+            let (tag, rest) = piece.split_first()?;
+            let step = *[FileStep::Patch, FileStep::Data, FileStep::Hole, FileStep::Verify].get(usize::from(*tag))?;
+            let (start, rest) = rest.split_first_chunk::<8>()?;
+            let (end, payload) = rest.split_first_chunk::<8>()?;
+            let range = u64::from_le_bytes(*start)..u64::from_le_bytes(*end);
+            (range.start <= range.end).then_some((step, range, payload))
+        };
+        parsed().ok_or_else(|| malformed("a piece of a file is invalid"))
+    }
+}

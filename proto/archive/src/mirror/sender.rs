@@ -1,0 +1,251 @@
+//! The side of a mirror that has the tree.
+
+use std::{
+    collections::VecDeque,
+    fs::{File, OpenOptions},
+    io::{self, BufReader, BufWriter, Seek, Write},
+    ops::Range,
+    os::unix::fs::OpenOptionsExt,
+    path::{Path, PathBuf},
+    time::{Duration, Instant, SystemTime},
+};
+
+use nix::libc;
+use ring::{
+    aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey},
+    rand::{SystemRandom, generate},
+};
+
+use super::{FileStep, MirrorProgress, refuse_note};
+use crate::{
+    ArchiveRecord, ContentId, FileTime, RecordReader, RecordWriter, TreeEntry, TreeEntryKind, VolumeLink, about,
+    copy::{read_blocks, write_back},
+    snapshot::settling_seconds,
+    staging::space_of,
+    walk::walk,
+};
+
+/// A database that changes a page costs a block. A manifest takes 32 bytes for each, which is 0.2% of the data.
+const BLOCK_BYTES: usize = 16 << 10;
+
+/// zstd's fastest regular level, which outruns a gigabit network.
+const COMPRESSION_LEVEL: i32 = 1;
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+pub struct TreeMirror {
+    root: PathBuf,
+    /// The directory for manifests, which have no names.
+    scratch: PathBuf,
+    key: LessSafeKey,
+    /// Of the last pass.
+    manifest: Option<File>,
+}
+
+impl TreeMirror {
+    pub fn new(root: &Path, scratch: &Path) -> io::Result<TreeMirror> {
+        let key = generate::<[u8; 16]>(&SystemRandom::new());
+        let key = key.and_then(|key| UnboundKey::new(&AES_128_GCM, &key.expose()));
+        let key = LessSafeKey::new(key.map_err(|_| io::Error::other("failed to generate a key"))?);
+        Ok(TreeMirror { root: root.to_owned(), scratch: scratch.to_owned(), key, manifest: None })
+    }
+
+    /// Sends what has changed since the last pass, all but its end. During the last one, nothing may change.
+    pub fn send_pass(&mut self, link: &mut VolumeLink, progress: &mut MirrorProgress, is_last: bool) -> io::Result<()> {
+        let now = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs() as i64);
+        let settled = settling_seconds(&self.root)?.map_or(i64::MIN, |seconds| now - seconds);
+        let file = OpenOptions::new().read(true).write(true).mode(0o600).custom_flags(libc::O_TMPFILE).open(&self.scratch);
+        let mut file = file.map_err(about(self.scratch.display()))?;
+        let mut pass = MirrorPass {
+            link,
+            progress,
+            is_last,
+            key: &self.key,
+            old: ManifestReader::new(self.manifest.take())?,
+            new: RecordWriter::new(BufWriter::new(file.try_clone()?)),
+            directories: Vec::new(),
+            compressor: zstd::bulk::Compressor::new(COMPRESSION_LEVEL)?,
+            sealed: Vec::new(),
+            reported: Instant::now(),
+        };
+        walk(&self.root, settled, &mut |record, file| pass.visit(record, file))?;
+        pass.new.write(&ArchiveRecord::End)?;
+        pass.new.get_mut().flush()?;
+        pass.link.send_document(&*pass.progress)?;
+        file.rewind()?;
+        self.manifest = Some(file);
+        Ok(())
+    }
+}
+
+/// An `Entry` of a manifest has its whole path as its name, and is followed by `Known` records with its blocks.
+struct ManifestReader {
+    records: Option<RecordReader<BufReader<File>>>,
+    next: ArchiveRecord,
+    /// Of the present entry.
+    blocks: VecDeque<ContentId>,
+}
+
+impl ManifestReader {
+    fn new(file: Option<File>) -> io::Result<ManifestReader> {
+        let mut records = file.map(|file| RecordReader::new(BufReader::new(file), 0));
+        let next = records.as_mut().map_or(Ok(ArchiveRecord::End), RecordReader::read)?;
+        Ok(ManifestReader { records, next, blocks: VecDeque::new() })
+    }
+
+    fn take_if(&mut self, is_wanted: impl Fn(&ArchiveRecord) -> bool) -> io::Result<Option<ArchiveRecord>> {
+        match &mut self.records {
+            Some(records) if self.next != ArchiveRecord::End && is_wanted(&self.next) => {
+                Ok(Some(std::mem::replace(&mut self.next, records.read()?)))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Skips to the entry with this path, if there is one.
+    fn find(&mut self, path: &[u8]) -> io::Result<Option<TreeEntry>> {
+        self.blocks.clear();
+        let is_later = |record: &ArchiveRecord| matches!(record, ArchiveRecord::Entry(it) if it.name[..] > *path);
+        while let Some(record) = self.take_if(|record| !is_later(record))? {
+            if let ArchiveRecord::Entry(entry) = record
+                && entry.name == path
+            {
+                return Ok(Some(entry));
+            }
+        }
+        Ok(None)
+    }
+
+    fn next_blocks(&mut self) -> io::Result<Option<ArchiveRecord>> {
+        self.take_if(|record| matches!(record, ArchiveRecord::Known(_)))
+    }
+
+    /// Whether the present entry has this block. Blocks are asked for in the order of their offsets.
+    fn has(&mut self, block: &ContentId) -> io::Result<bool> {
+        loop {
+            match self.blocks.front() {
+                Some(old) if old[..8] < block[..8] => _ = self.blocks.pop_front(),
+                Some(old) => return Ok(old == block),
+                None => match self.next_blocks()? {
+                    Some(ArchiveRecord::Known(blocks)) => self.blocks = blocks.into(),
+                    _ => return Ok(false),
+                },
+            }
+        }
+    }
+}
+
+struct MirrorPass<'a> {
+    link: &'a mut VolumeLink,
+    progress: &'a mut MirrorProgress,
+    is_last: bool,
+    key: &'a LessSafeKey,
+    old: ManifestReader,
+    new: RecordWriter<BufWriter<File>>,
+    /// The paths of the open directories. A zero ends each name, so that paths sort in the order of the walk.
+    directories: Vec<Vec<u8>>,
+    compressor: zstd::bulk::Compressor<'static>,
+    sealed: Vec<u8>,
+    reported: Instant,
+}
+
+impl MirrorPass<'_> {
+    fn visit(&mut self, record: ArchiveRecord, file: Option<&File>) -> io::Result<()> {
+        let entry = match &record {
+            ArchiveRecord::Entry(entry) => entry,
+            ArchiveRecord::Up => {
+                self.directories.pop();
+                return self.queue(&record);
+            }
+            _ => return refuse_note(&record, self.is_last),
+        };
+        let parent = self.directories.last().map_or(&[][..], Vec::as_slice);
+        let mut listed = TreeEntry { name: [parent, &entry.name[..], &[0][..]].concat(), ..entry.clone() };
+        listed.attributes.accessed = FileTime::default();
+        if entry.kind == TreeEntryKind::Directory {
+            self.directories.push(listed.name);
+            return self.queue(&record);
+        }
+        let (TreeEntryKind::File { size, fingerprint }, Some(file)) = (&entry.kind, file) else {
+            return self.queue(&record);
+        };
+        let old = self.old.find(&listed.name)?;
+        let is_unchanged = fingerprint.is_some() && old.as_ref() == Some(&listed);
+        self.new.write(&ArchiveRecord::Entry(listed))?;
+        if is_unchanged {
+            while let Some(blocks) = self.old.next_blocks()? {
+                self.new.write(&blocks)?;
+            }
+            self.progress.n_seen += space_of(&file.metadata()?);
+            self.queue(&ArchiveRecord::Unchanged)?;
+            return self.queue(&record);
+        }
+        if fingerprint.is_some() && !self.is_last {
+            write_back(file)?;
+        }
+        if old.is_some() {
+            self.queue(&FileStep::Patch.record(0..0, &[]))?;
+        }
+        self.queue(&record)?;
+        self.send_file(file, *size, old.is_some())
+    }
+
+    fn send_file(&mut self, file: &File, size: u64, is_patch: bool) -> io::Result<()> {
+        let mut position = 0;
+        read_blocks(file, 0..size, &|| Ok(()), &mut |offset, bytes| {
+            self.send_hole(position..offset, is_patch)?;
+            position = offset + bytes.len() as u64;
+            self.send_data(offset, bytes, is_patch)
+        })?;
+        self.send_hole(position..size, is_patch)
+    }
+
+    fn send_hole(&mut self, range: Range<u64>, is_patch: bool) -> io::Result<()> {
+        if is_patch && !range.is_empty() { self.queue(&FileStep::Hole.record(range, &[])) } else { Ok(()) }
+    }
+
+    fn send_data(&mut self, offset: u64, bytes: &[u8], is_patch: bool) -> io::Result<()> {
+        let (mut blocks, mut changed) = (Vec::new(), Vec::<Range<usize>>::new());
+        for start in (0..bytes.len()).step_by(BLOCK_BYTES) {
+            let end = bytes.len().min(start + BLOCK_BYTES);
+            let block = self.block_id(offset + start as u64, &bytes[start..end])?;
+            blocks.push(block);
+            if is_patch && self.old.has(&block)? {
+                continue;
+            }
+            match changed.last_mut() {
+                Some(run) if run.end == start => run.end = end,
+                _ => changed.push(start..end),
+            }
+        }
+        self.new.write(&ArchiveRecord::Known(blocks))?;
+        for run in changed {
+            let range = offset + run.start as u64..offset + run.end as u64;
+            self.progress.n_sent += run.len() as u64;
+            let compressed = self.compressor.compress(&bytes[run])?;
+            self.queue(&FileStep::Data.record(range, &compressed))?;
+        }
+        self.progress.n_seen += bytes.len().next_multiple_of(4096) as u64;
+        self.queue(&FileStep::Verify.record(offset..offset + bytes.len() as u64, &crc32c::crc32c(bytes).to_le_bytes()))
+    }
+
+    /// The block's offset and its digest, which is the tag of AES-GCM under a random key: 128 bits, and several times
+    /// faster than SHA-256 while pods wait. Tags never leave the node and nothing is kept secret, so one nonce will do.
+    fn block_id(&mut self, offset: u64, bytes: &[u8]) -> io::Result<ContentId> {
+        bytes.clone_into(&mut self.sealed);
+        let nonce = Nonce::assume_unique_for_key([0; 12]);
+        let tag = self.key.seal_in_place_separate_tag(nonce, Aad::empty(), &mut self.sealed);
+        let mut id = [0; 32];
+        id[..8].copy_from_slice(&offset.to_be_bytes());
+        id[16..].copy_from_slice(tag.map_err(|_| io::Error::other("failed to compute a digest"))?.as_ref());
+        Ok(id)
+    }
+
+    fn queue(&mut self, record: &ArchiveRecord) -> io::Result<()> {
+        if self.reported.elapsed() > PROGRESS_INTERVAL {
+            self.reported = Instant::now();
+            self.link.send_document(&*self.progress)?;
+        }
+        self.link.queue(record).map(drop)
+    }
+}
