@@ -40,6 +40,15 @@ pub const LIMITED_ANNOTATION: &str = "local.copepod.io/limited";
 /// On a local volume: `true` once its directory has existed. Its node then never creates an empty one in its place.
 pub const CREATED_ANNOTATION: &str = "local.copepod.io/created";
 
+/// On a local volume while it is moved: the id of that move.
+pub const MOVE_ANNOTATION: &str = "local.copepod.io/move";
+
+/// On a local volume during the last step of a move, in which no pod gets it: the target node.
+pub const MOVING_TO_ANNOTATION: &str = "local.copepod.io/moving-to";
+
+/// On a local volume: the nodes, separated by commas, on which a move may have left a copy that is not in use.
+pub const LEFTOVERS_ANNOTATION: &str = "local.copepod.io/leftovers";
+
 /// On a claim: its pods wait for its data. A database that finds an empty directory initialises itself.
 pub const AWAITS_RESTORE_ANNOTATION: &str = "copepod.io/awaits-restore";
 /// Pods wait if the node does not have the volume's directory.
@@ -124,6 +133,18 @@ pub fn local(spec: &PersistentVolumeSpec) -> Option<(&str, &str)> {
     let required = spec.node_affinity.as_ref()?.required.as_ref()?;
     let node = node_affinity::names(&required.node_selector_terms)?.first().copied()?;
     Some((node, &source.volume_handle))
+}
+
+/// The `nodeAffinity` of a local volume on this node.
+pub fn affinity_to(node: &str) -> serde_json::Value {
+    let requirement = node_affinity::node_name_requirement(node);
+    serde_json::json!({"required": {"nodeSelectorTerms": [{"matchFields": [requirement]}]}})
+}
+
+/// Why no pod may start with this volume now, if it is in the last step of a move.
+pub fn move_hold(volume: &PersistentVolume, claim: &str) -> Option<String> {
+    let node = volume.metadata.annotations.as_ref()?.get(MOVING_TO_ANNOTATION)?;
+    Some(format!("persistentvolumeclaim {claim:?} is being moved to node {node}"))
 }
 
 /// The node that has to remove a volume's files, once the volume is being deleted, nothing else keeps it, and its

@@ -149,6 +149,18 @@ impl Client {
         self.open(built(Request::get(path).header(header::ACCEPT, accept), Bytes::new())?).await
     }
 
+    /// Posts an object, and streams the response body.
+    pub async fn post_stream(&self, path: &str, object: &Value) -> CliResult<Result<ResponseReader, Status>> {
+        self.open(built(Request::post(path).header(header::CONTENT_TYPE, JSON), Bytes::from(object.to_string()))?).await
+    }
+
+    /// A client for the server that leads, which alone has sessions with agents.
+    pub async fn leader(&self) -> CliResult<Client> {
+        let server = self.get("/copepod/v1/server").await??;
+        let leader = server["leader"]["address"].as_str().filter(|_| server["leading"] != true);
+        leader.map_or_else(|| Ok(self.clone()), |address| self.at(address))
+    }
+
     async fn open(&self, request: Request<Bytes>) -> CliResult<Result<ResponseReader, Status>> {
         let response = self.connect().await?.request(request).await?;
         if response.status().is_success() {

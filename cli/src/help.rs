@@ -11,7 +11,7 @@ pub const GROUPS: [(&str, &[&str]); 8] = [
     ("Access containers", &["exec", "attach", "port-forward", "cp"]),
     ("History and backup", &["history", "diff", "undo", "backup", "restore"]),
     ("Set up a cluster", &["install", "uninstall", "server", "agent", "token", "config"]),
-    ("Maintain a cluster", &["cordon", "uncordon", "drain", "keys", "upgrade", "version"]),
+    ("Maintain a cluster", &["cordon", "uncordon", "drain", "volume", "keys", "upgrade", "version"]),
     ("Run a local cluster", &["up", "down", "kubeconfig", "lab", "bench"]),
     ("Shell", &["completion"]),
 ];

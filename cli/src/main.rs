@@ -4,7 +4,7 @@
 //!
 //! 1. `error`, `flags`, `help`, `paths`, `os`, `output`, `formats`
 //! 2. `settings` of servers and agents, then the API `client`
-//! 3. what verbs share: `streams`, `workloads`, `targets`, `manifests`, `transactions`
+//! 3. what verbs share: `streams`, `workloads`, `targets`, `manifests`, `transactions`, `volume_moves`
 //! 4. the commands, then `command_line`, which lists them
 
 mod admin;
@@ -36,6 +36,7 @@ mod targets;
 mod transactions;
 mod upgrade;
 mod verbs;
+mod volume_moves;
 mod workloads;
 
 use std::{io::IsTerminal, process::ExitCode};

@@ -19,6 +19,7 @@ mod rollout;
 mod scale;
 mod top;
 mod undo;
+mod volume;
 mod why;
 
 use clap::Subcommand;
@@ -107,8 +108,13 @@ pub enum OperatorCommand {
     #[command(after_help = "Examples:\n  copepod uncordon n1")]
     Uncordon(cordon::CordonArgs),
     /// Evict pods from nodes, respecting PodDisruptionBudgets
-    #[command(after_help = "Examples:\n  copepod drain n1\n  copepod drain n1 --surge --timeout 5m")]
+    #[command(
+        after_help = "Examples:\n  copepod drain n1\n  copepod drain n1 --surge --timeout 5m\n  copepod drain n1 --move-volumes"
+    )]
     Drain(drain::Drain),
+    /// Move local volumes between nodes
+    #[command(subcommand, after_help = "Examples:\n  copepod volume move data-db-0 --to n2")]
+    Volume(volume::VolumeCommand),
 }
 
 pub async fn run(verb: OperatorCommand, client: &Client, namespace: Option<&str>) -> CliResult {
@@ -137,5 +143,6 @@ pub async fn run(verb: OperatorCommand, client: &Client, namespace: Option<&str>
         OperatorCommand::Cordon(nodes) => cordon::run(nodes, client, true).await,
         OperatorCommand::Uncordon(nodes) => cordon::run(nodes, client, false).await,
         OperatorCommand::Drain(drain) => drain::run(drain, client).await,
+        OperatorCommand::Volume(volume) => volume::run(volume, client, scope).await,
     }
 }

@@ -10,6 +10,7 @@ mod backup_schedules;
 pub(crate) mod plan;
 mod servers;
 mod tokens;
+mod volume_moves;
 mod volumes;
 
 use std::sync::Arc;
@@ -45,6 +46,7 @@ pub struct AdminApi {
     pub keys: KeyDirectory,
     pub authority: Arc<CertificateAuthority>,
     pub backups: Arc<ClusterBackups>,
+    pub moves: Arc<crate::volume_moves::VolumeMoves>,
 }
 
 pub fn router(operations: AdminApi) -> Router {
@@ -52,6 +54,8 @@ pub fn router(operations: AdminApi) -> Router {
         .route("/copepod/v1/backup", get(backup::stream))
         .route("/copepod/v1/backup-schedules/seal", post(backup_schedules::seal))
         .route("/copepod/v1/volume", get(volumes::connect))
+        .route("/copepod/v1/volume-moves", post(volume_moves::run))
+        .route("/copepod/v1/volume-moves/plan", post(volume_moves::plan))
         .route("/copepod/v1/why", get(plan::why))
         .route("/copepod/v1/server", get(servers::server_status))
         .route("/copepod/v1/servers/{name}/remove", post(servers::remove))

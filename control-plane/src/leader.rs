@@ -54,6 +54,7 @@ pub struct LeaderContext {
     pub tunnels: Arc<dyn Tunnels>,
     pub authority: Arc<CertificateAuthority>,
     pub backups: Arc<crate::backups::ClusterBackups>,
+    pub moves: Arc<crate::volume_moves::VolumeMoves>,
     pub upgrades: Arc<crate::upgrades::ClusterUpgrades>,
     /// Where certificates for applications are ordered.
     pub acme: Option<AcmeSettings>,
@@ -91,7 +92,7 @@ pub async fn while_leading(context: LeaderContext) {
 /// Each loop is a task of its own: the scheduler may compute for a second with thousands of pods, and the readers of
 /// the event log must not fall behind meanwhile.
 fn spawn_leader_tasks(context: &LeaderContext) -> JoinSet<()> {
-    let LeaderContext { replica, store, nodes, tunnels, authority, backups, upgrades, acme, network } = context;
+    let LeaderContext { replica, store, nodes, tunnels, authority, backups, moves, upgrades, acme, network } = context;
     let controllers = copepod_controllers::ALL
         .iter()
         .map(|controller| Box::new(controller) as Box<dyn controller_manager::Reconciler>);
@@ -111,6 +112,7 @@ fn spawn_leader_tasks(context: &LeaderContext) -> JoinSet<()> {
     loops.spawn(api_services::run(store.clone(), tunnels.clone()));
     loops.spawn(backup_schedules::run(backups.clone()));
     loops.spawn(local_copies::run(backups.clone()));
+    loops.spawn(crate::volume_moves::clean_up(moves.clone()));
     loops.spawn(crate::upgrades::run(upgrades.clone()));
     if let Some(acme) = acme {
         loops.spawn(certificates::acme::run(store.clone(), nodes.clone(), acme.clone()));

@@ -16,6 +16,7 @@ mod raft_cluster_store;
 mod server;
 mod upgrades;
 mod volume_forecast;
+mod volume_moves;
 
 pub use admin_api::{BackupError, BackupSummary, VOLUME_PROTOCOL, check_backup, check_vacant, restore};
 pub use backups::{
@@ -33,3 +34,4 @@ pub use leader::certificates::acme::{AcmeSettings, DnsProvider, DnsSolver, Exter
 pub use membership::server_identity::{LastStart, ServerRecoveryError, last_start, recover};
 pub use raft_cluster_store::RaftClusterStore;
 pub use server::{run, run_and_notify};
+pub use volume_moves::{MoveReport, MoveRequest, PlannedMove};

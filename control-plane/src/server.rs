@@ -116,6 +116,7 @@ pub async fn run_and_notify(
         upgrades: Some(Arc::new(UpgradeCommands(upgrades.clone()))),
     };
     let rest = copepod_apiserver::router(store.clone(), tunnels.clone(), front);
+    let moves = crate::volume_moves::VolumeMoves::new(backups.clone());
     let admin_api = AdminApi {
         name: config.name.clone(),
         replica: replica.clone(),
@@ -123,6 +124,7 @@ pub async fn run_and_notify(
         keys,
         authority: authority.clone(),
         backups: backups.clone(),
+        moves: moves.clone(),
     };
     let router = grpc.merge(admin_api::router(admin_api)).merge(upgrades::router(upgrades.clone()));
     let router = copepod_apiserver::deny_revoked_certificates(router, store.clone()).merge(rest);
@@ -132,8 +134,18 @@ pub async fn run_and_notify(
     let packing = tokio::spawn(packing::run(store.clone()));
     let trial = tokio::spawn(upgrades.clone().confirm_binary());
     let (acme, cluster) = (config.acme.clone(), store.clone());
-    let context =
-        LeaderContext { replica: replica.clone(), store, nodes, tunnels, authority, backups, upgrades, acme, network };
+    let context = LeaderContext {
+        replica: replica.clone(),
+        store,
+        nodes,
+        tunnels,
+        authority,
+        backups,
+        moves,
+        upgrades,
+        acme,
+        network,
+    };
     let loops = tokio::spawn(leader::while_leading(context));
     tracing::info!(name = config.name, address = config.advertise, "server started");
     is_up();

@@ -1,6 +1,7 @@
 //! `copepod restore`: the state of a backup into the directory of a new server, and then its volumes to their nodes.
 
 mod choice;
+mod lost_node;
 mod volumes;
 
 use std::{
@@ -9,7 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use copepod_archive::{RestoreOptions, TreeTotals};
 use copepod_backup::{BackupReader, ClaimSelector, SavedVolume};
 use copepod_control_plane::BackupError;
@@ -18,6 +19,7 @@ use tokio::runtime::Handle;
 pub use self::choice::BackupChoice;
 use self::{
     choice::{OpenedBackup, RestoreScope},
+    lost_node::LostNode,
     volumes::VolumeRestore,
 };
 use super::backup::{
@@ -35,10 +37,11 @@ const EXAMPLES: &str = "Examples:
   copepod restore /backups/ --check
   copepod restore /backups/ --name s1 --advertise 192.0.2.11:6443
   copepod restore /backups/ --volumes all
+  copepod restore /backups/ --lost-node n2
   copepod restore /backups/ --volumes metadata.name=data -n shop --to-claim data-copy";
 
 #[derive(Args)]
-#[command(after_help = EXAMPLES)]
+#[command(after_help = EXAMPLES, group = ArgGroup::new("data").args(["volumes", "lost_node"]))]
 pub struct Restore {
     /// Verify the backup and print what would happen, without changing anything
     #[arg(long)]
@@ -46,14 +49,20 @@ pub struct Restore {
     /// Restore the data of these PVCs into the running cluster, instead of the state: all, or a label selector
     #[arg(long, value_name = "SELECTOR")]
     volumes: Option<String>,
+    /// Delete this node, which is gone for good, and restore its local volumes on other nodes
+    #[arg(long, value_name = "NODE", conflicts_with_all = ["in_use", "to_namespace", "to_claim", "to_directory"])]
+    lost_node: Option<String>,
+    /// Do not ask before giving up the node
+    #[arg(long, requires = "lost_node")]
+    yes: bool,
     /// Replace the files of a volume that is not empty
-    #[arg(long, requires = "volumes")]
+    #[arg(long, requires = "data")]
     overwrite: bool,
     /// Restore while a pod has the volume mounted; NFS and CSI volumes require this
     #[arg(long, requires = "volumes")]
     in_use: bool,
-    /// The node for new local volumes [default: the node that the data came from]
-    #[arg(long, requires = "volumes")]
+    /// The node for new local volumes [default: the node that the data came from; with --lost-node, the scheduler's choice]
+    #[arg(long, requires = "data")]
     node: Option<String>,
     /// Restore into this namespace, which is created if it is missing
     #[arg(long, requires = "volumes", value_name = "NAMESPACE")]
@@ -71,6 +80,13 @@ pub struct Restore {
 }
 
 pub async fn run(restore: Restore, global: &Global) -> CliResult {
+    if let Some(name) = restore.lost_node.clone() {
+        if global.namespace.is_some() {
+            return Err(CliError::new("--lost-node restores the volumes of all namespaces").hint("omit --namespace"));
+        }
+        let client = connect(global).await?;
+        return blocking(move |runtime| replace_node(&restore, &name, RemoteCluster { client, runtime })).await;
+    }
     let Some(selector) = selector(restore.volumes.as_deref(), global)? else {
         return blocking(move |runtime| restore_state(&restore, runtime)).await;
     };
@@ -93,6 +109,21 @@ pub async fn run(restore: Restore, global: &Global) -> CliResult {
         each_volume(backup, Some(&selector), &mut |backup, volume| to_cluster.restore(backup, volume))
     })
     .await
+}
+
+fn replace_node(restore: &Restore, name: &str, cluster: RemoteCluster) -> CliResult {
+    let options = RestoreOptions { overwrite: restore.overwrite, ..RestoreOptions::default() };
+    let to_cluster = VolumeRestore { cluster, options, node: restore.node.clone(), namespace: None, name: None };
+    let (mut lost, cluster) = (LostNode::find(&to_cluster, name)?, &to_cluster.cluster);
+    let all = ClaimSelector::parse("all", None).map_err(CliError::new)?;
+    let mut backup =
+        restore.backup.open(RestoreScope::Claims(&all, Some(&lineage(cluster)?)), cluster.runtime.clone())?;
+    lost.plan(&to_cluster, &mut backup)?;
+    if !restore.check {
+        lost.give_up(&to_cluster, restore.yes)?;
+        each_chosen(backup, &|saved| lost.has(saved), &mut |backup, saved| lost.restore(&to_cluster, backup, saved))?;
+    }
+    lost.check_none_left()
 }
 
 pub fn verify(choice: &BackupChoice, runtime: Handle) -> CliResult {
@@ -162,19 +193,24 @@ fn restore_state(Restore { check: is_check, itself, backup: choice, .. }: &Resto
 /// Does something with the present volume of a backup. Returns what is in it, and what became of it.
 type VolumeAction<'a> = &'a mut dyn FnMut(&mut dyn BackupReader, &SavedVolume) -> io::Result<(TreeTotals, String)>;
 
-/// One volume that fails does not keep the others from being restored. A copy that is not good is restored too, as it
-/// may be all there is, and fails the command.
 fn each_volume(backup: OpenedBackup, selector: Option<&ClaimSelector>, act: VolumeAction<'_>) -> CliResult {
-    let OpenedBackup { mut reader, sources, elsewhere } = backup;
+    let OpenedBackup { reader, elsewhere, .. } = &backup;
     let is_chosen = |volume: &SavedVolume| selector.is_none_or(|selector| selector.matches(volume));
-    let n_chosen = reader.claims().iter().filter(|volume| is_chosen(volume)).count();
     if let Some(selector) = selector {
         elsewhere.iter().for_each(|(volume, id)| eprintln!("note: backup {id} has {}: use --id {id}", volume.label()));
-        if n_chosen == 0 {
+        if !reader.claims().iter().any(is_chosen) {
             return Err(CliError::new(format!("the backup has no claim that matches {}", selector.as_str()))
                 .hint("`copepod backup verify` lists the PVCs of a backup, `backup list` those of a repository"));
         }
     }
+    each_chosen(backup, &is_chosen, act)
+}
+
+/// One volume that fails does not keep the others from being restored. A copy that is not good is restored too, as it
+/// may be all there is, and fails the command.
+fn each_chosen(backup: OpenedBackup, is_chosen: &dyn Fn(&SavedVolume) -> bool, act: VolumeAction<'_>) -> CliResult {
+    let OpenedBackup { mut reader, sources, .. } = backup;
+    let n_chosen = reader.claims().iter().filter(|volume| is_chosen(volume)).count();
     let mut n_failed = 0;
     while let Some(volume) = reader.next_volume().context("failed to read the rest of the backup")? {
         let done = match &volume.failure {

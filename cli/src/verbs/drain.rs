@@ -9,6 +9,7 @@ use std::{
 
 use clap::Args;
 use copepod_api::{compose, object::metadata::REPLACE_ANNOTATION};
+use copepod_control_plane::{MoveRequest, PlannedMove};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube_core::params::ListParams;
 use serde_json::{Value, json};
@@ -19,6 +20,7 @@ use crate::{
     error::{CliError, CliResult},
     flags::duration,
     output::text,
+    volume_moves,
     workloads::{condition, is_ready},
 };
 
@@ -30,12 +32,11 @@ pub struct Drain {
     /// Node names
     #[arg(required = true)]
     nodes: Vec<String>,
-    /// Also delete pods that have no controller to recreate them
+    #[command(flatten)]
+    losses: AcceptedLosses,
+    /// Move local volumes to other nodes, each just before its pods are evicted
     #[arg(long)]
-    force: bool,
-    /// Also delete pods with emptyDir volumes, whose data is lost
-    #[arg(long)]
-    delete_emptydir_data: bool,
+    move_volumes: bool,
     /// Start a replacement on another node and wait until it is ready before deleting each pod (ReplicaSet pods only)
     #[arg(long)]
     surge: bool,
@@ -44,8 +45,23 @@ pub struct Drain {
     timeout: Duration,
 }
 
+#[derive(Args)]
+pub struct AcceptedLosses {
+    /// Also delete pods that have no controller to recreate them
+    #[arg(long)]
+    force: bool,
+    /// Also delete pods with emptyDir volumes, whose data is lost
+    #[arg(long)]
+    delete_emptydir_data: bool,
+}
+
 pub async fn run(drain: Drain, client: &Client) -> CliResult {
-    look_ahead(client, &drain.nodes).await?;
+    let moves = if drain.move_volumes { plan_moves(client, &drain.nodes).await? } else { Vec::new() };
+    volume_moves::check(&moves)?;
+    let pods = look_ahead(client, &drain.nodes, &moves).await?;
+    if drain.move_volumes {
+        drain.losses.check(&pods)?;
+    }
     for node in &drain.nodes {
         let is_last = is_last_open(client, node).await?;
         if is_last && drain.surge {
@@ -61,10 +77,23 @@ pub async fn run(drain: Drain, client: &Client) -> CliResult {
             );
         }
         cordon::set(client, node, true).await?;
-        empty(&drain, client, node, is_last).await?;
+        let began = Instant::now();
+        for planned in moves.iter().filter(|planned| planned.from == *node) {
+            let left =
+                if drain.timeout.is_zero() { Duration::MAX } else { drain.timeout.saturating_sub(began.elapsed()) };
+            tokio::time::timeout(left, volume_moves::carry_out(client, planned)).await.map_err(|_| {
+                let (seconds, label) = (drain.timeout.as_secs_f64(), volume_moves::label(planned));
+                CliError::new(format!("node/{node} is not drained after {seconds} s: the move of {label} is cancelled"))
+            })??;
+        }
+        empty(&drain, client, node, is_last, began).await?;
         println!("node/{node} drained");
     }
     Ok(())
+}
+
+pub async fn plan_moves(client: &Client, nodes: &[String]) -> CliResult<Vec<PlannedMove>> {
+    volume_moves::plan(client, &MoveRequest { nodes: nodes.to_vec(), ..MoveRequest::default() }).await
 }
 
 /// Whether no other node is ready and accepts pods without tolerations.
@@ -86,13 +115,13 @@ async fn pods_to_evict(client: &Client, node: &str) -> CliResult<Vec<Value>> {
 }
 
 /// Warns of the volumes that a drain of these nodes strands. Returns the pods that it evicts.
-pub async fn look_ahead(client: &Client, nodes: &[String]) -> CliResult<Vec<Value>> {
+pub async fn look_ahead(client: &Client, nodes: &[String], moves: &[PlannedMove]) -> CliResult<Vec<Value>> {
     let mut pods = Vec::new();
     for node in nodes {
         pods.extend(pods_to_evict(client, node).await?);
     }
     // Whoever may drain need not be allowed to read volumes.
-    let warnings = stranded::warnings(client, nodes, &pods).await;
+    let warnings = stranded::warnings(client, nodes, &pods, moves).await;
     for warning in
         warnings.unwrap_or_else(|error| vec![format!("failed to check for local volumes: {}", error.message)])
     {
@@ -101,8 +130,7 @@ pub async fn look_ahead(client: &Client, nodes: &[String]) -> CliResult<Vec<Valu
     Ok(pods)
 }
 
-async fn empty(drain: &Drain, client: &Client, node: &str, is_last: bool) -> CliResult {
-    let began = Instant::now();
+async fn empty(drain: &Drain, client: &Client, node: &str, is_last: bool, began: Instant) -> CliResult {
     let mut told: BTreeMap<String, String> = BTreeMap::new();
     let mut checked = false;
     loop {
@@ -111,7 +139,7 @@ async fn empty(drain: &Drain, client: &Client, node: &str, is_last: bool) -> Cli
             return Ok(());
         }
         if !checked {
-            check(drain, &pods)?;
+            drain.losses.check(&pods)?;
             checked = true;
         }
         let mut waits = Vec::new();
@@ -182,11 +210,13 @@ pub fn losses(pods: &[Value]) -> Vec<(&'static str, String)> {
         .collect()
 }
 
-fn check(drain: &Drain, pods: &[Value]) -> CliResult {
-    let is_allowed = |flag: &str| if flag == "--force" { drain.force } else { drain.delete_emptydir_data };
-    match losses(pods).into_iter().find(|(flag, _)| !is_allowed(flag)) {
-        Some((flag, why)) => Err(CliError::new(why).hint(format!("pass {flag} to evict them anyway"))),
-        None => Ok(()),
+impl AcceptedLosses {
+    pub fn check(&self, pods: &[Value]) -> CliResult {
+        let is_allowed = |flag: &str| if flag == "--force" { self.force } else { self.delete_emptydir_data };
+        match losses(pods).into_iter().find(|(flag, _)| !is_allowed(flag)) {
+            Some((flag, why)) => Err(CliError::new(why).hint(format!("pass {flag} to evict them anyway"))),
+            None => Ok(()),
+        }
     }
 }
 

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use copepod_api::Kind;
+use copepod_api::{Kind, persistent_volumes};
+use copepod_control_plane::PlannedMove;
 use serde_json::{Value, json};
 
 use crate::{
@@ -15,10 +16,11 @@ use crate::{
         ApplyOptions, CheckedParts, MANAGER, Transactions, forecast, kinds_of, one_by_one, print_warnings,
         volumes::DeletedVolumes,
     },
+    volume_moves,
 };
 
 #[derive(Args)]
-#[command(after_help = "Examples:\n  copepod plan -f app/ --prune\n  copepod plan --drain n1")]
+#[command(after_help = "Examples:\n  copepod plan -f app/ --prune\n  copepod plan --drain n1 --move-volumes")]
 pub struct PlanArgs {
     #[command(flatten)]
     sources: ManifestSources,
@@ -27,6 +29,9 @@ pub struct PlanArgs {
     /// Forecast a drain of these nodes, and list the volumes that would stay behind
     #[arg(long, value_name = "NODE", value_delimiter = ',', conflicts_with_all = ["files", "kustomize"])]
     drain: Vec<String>,
+    /// Forecast a drain that moves local volumes
+    #[arg(long, requires = "drain")]
+    move_volumes: bool,
     /// Output format
     #[arg(long, short, value_parser = ["json"])]
     output: Option<String>,
@@ -34,18 +39,28 @@ pub struct PlanArgs {
 
 pub async fn run(plan: PlanArgs, client: &Client, namespace: Option<&str>) -> CliResult {
     if !plan.drain.is_empty() {
-        let objects = drain_objects(client, &plan.drain).await?;
+        let moves = match super::drain::plan_moves(client, &plan.drain).await {
+            // Only an aside, which an older cluster cannot give.
+            Err(_) if !plan.move_volumes => Vec::new(),
+            moves => moves?,
+        };
+        let made: &[PlannedMove] = if plan.move_volumes { &moves } else { &[] };
+        let objects = drain_objects(client, &plan.drain, made).await?;
         let txn = json!({"manager": MANAGER, "objects": objects});
         let mut forecast = forecast::ask(client, txn.to_string()).await??;
         let changes = forecast["changes"].as_array_mut().into_iter().flatten();
         changes.filter(|change| change["plural"] == "nodes").for_each(|node| node["outcome"] = "cordoned".into());
+        forecast["volumeMoves"] = json!(moves);
         if plan.output.is_none() {
+            for line in moves.iter().map(volume_moves::describe) {
+                println!("{}{line}", if plan.move_volumes { "" } else { "with --move-volumes, " });
+            }
             for pod in objects.iter().filter(|object| object["plural"] == "pods") {
                 println!("pod {}/{} would be evicted", text(&pod["namespace"]), text(&pod["name"]));
             }
         }
         print(&plan, forecast, &DeletedVolumes::of_objects(client, &objects).await, &[]);
-        return Ok(());
+        return volume_moves::check(made);
     }
     let mut input = ManifestInput::read(&plan.sources).await?;
     input.pruned_set = plan.options.pruned_set(&plan.sources, namespace.unwrap_or(client.namespace()));
@@ -97,17 +112,22 @@ fn print(plan: &PlanArgs, mut forecast: Value, volumes: &DeletedVolumes, kinds: 
 }
 
 /// A drain as a transaction, as if no disruption budget held it up.
-async fn drain_objects(client: &Client, nodes: &[String]) -> CliResult<Vec<Value>> {
+async fn drain_objects(client: &Client, nodes: &[String], moves: &[PlannedMove]) -> CliResult<Vec<Value>> {
     let cordon = |name| json!({"plural": "nodes", "version": "v1", "name": name, "mergePatch": {"spec": {"unschedulable": true}}});
     let evict = |pod: Value| {
         let [namespace, name] = ["namespace", "name"].map(|field| &pod["metadata"][field]);
         json!({"plural": "pods", "version": "v1", "namespace": namespace, "name": name, "delete": {}})
     };
-    let pods = super::drain::look_ahead(client, nodes).await?;
+    let pods = super::drain::look_ahead(client, nodes, moves).await?;
     for (flag, why) in super::drain::losses(&pods) {
         eprintln!("warning: {why}; the drain requires {flag}");
     }
-    Ok(nodes.iter().map(cordon).chain(pods.into_iter().map(evict)).collect())
+    let moved = moves.iter().filter(|planned| planned.problem.is_none()).flat_map(|planned| {
+        let patch = json!({"spec": {"nodeAffinity": persistent_volumes::affinity_to(&planned.to)}});
+        let switch = move |name: &String| json!({"plural": "persistentvolumes", "version": "v1", "name": name, "mergePatch": patch});
+        planned.volumes.iter().map(switch)
+    });
+    Ok(nodes.iter().map(cordon).chain(moved).chain(pods.into_iter().map(evict)).collect())
 }
 
 /// Adds what only the dry run knows: the changed fields, and what is pruned as opposed to what follows from that.

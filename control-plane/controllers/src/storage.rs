@@ -2,7 +2,7 @@
 
 pub mod attach;
 pub mod attributes_class;
-mod claim_users;
+pub mod claim_users;
 pub mod detach;
 pub mod local;
 pub mod persistentvolume;

@@ -4,6 +4,7 @@
 //! Simulated nodes do everything at once: a bound pod is ready, and a terminating pod is gone. So the result is the
 //! final state if nothing fails.
 
+mod moves;
 mod volumes;
 
 use std::{
@@ -23,6 +24,7 @@ use copepod_scheduler::Scheduler;
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::json;
 
+pub use moves::{VolumeGroup, local_place};
 pub use volumes::{DeletedVolume, VolumeFate, VolumeForecast, deleted_volumes};
 
 /// The number of rounds. What is not stable by then never will be, or is too large to be simulated.

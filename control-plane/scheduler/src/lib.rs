@@ -333,6 +333,17 @@ impl Scheduler {
     }
 }
 
+/// The node that a pod like this one would get without preemption, or why it would get none.
+pub fn choose_node(view: &View, pod: &Pod) -> Result<String, String> {
+    let mut scheduler = Scheduler::new();
+    scheduler.rebuild(view);
+    match selection::schedule_class(&mut scheduler.table, view, &PodShape::of(pod), 1).pop() {
+        Some(ScheduleResult::Assigned(node)) => Ok(node.to_string()),
+        Some(ScheduleResult::Unschedulable(why)) => Err(why),
+        None => Err("no node is available".to_owned()),
+    }
+}
+
 /// Why a pod is on its node, or on none: its binding, its scheduling gates, or a line for every node.
 pub fn explain(view: &View, pod: &Pod, _now: Timestamp) -> Vec<String> {
     let spec = pod.spec.as_ref();

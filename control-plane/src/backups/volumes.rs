@@ -16,13 +16,15 @@ use copepod_api::{
 };
 use copepod_apiserver::{ChannelFrame, TunnelChannels};
 use copepod_archive::{
-    ArchiveRecord, CompanionVolume, NodeGreeting, RecordReader, RecordWriter, VolumeOperation, VolumePlace,
+    ArchiveRecord, CompanionVolume, NodeGreeting, RecordReader, RecordWriter, VolumeLink, VolumeOperation, VolumePlace,
     VolumeTransfer,
 };
 use copepod_backup::SavedVolume;
 use copepod_store::{ClusterStore, View};
 use futures::{Sink, SinkExt, Stream, StreamExt, stream};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
 
 use super::ClusterBackups;
 use crate::grpc::node_tunnels::NodeTunnels;
@@ -75,6 +77,21 @@ impl ClusterBackups {
             }
         });
         Ok((from_node.flatten().boxed(), to_node))
+    }
+
+    /// For an operation that the node answers with one document.
+    pub async fn ask_node<T>(&self, node: &str, transfer: VolumeTransfer) -> io::Result<T>
+    where
+        T: DeserializeOwned + Send + 'static,
+    {
+        let opened = self.open_tunnel(node, transfer).await;
+        let (from_node, to_node) = opened.map_err(|status| io::Error::other(status.message().to_owned()))?;
+        // The thread ends with this task.
+        let stop = CancellationToken::new();
+        let _waits = stop.clone().drop_guard();
+        let from_node = from_node.take_until(stop.cancelled_owned());
+        let mut link = VolumeLink::over_messages(Handle::current(), from_node, to_node);
+        tokio::task::spawn_blocking(move || link.reader.read_document::<T>()).await?
     }
 
     pub async fn open_tunnel(
@@ -146,6 +163,11 @@ fn locate(view: &View, request: &VolumeRequest) -> Result<(String, VolumePlace),
     let spec = volume.as_ref().and_then(|volume| volume.spec.as_ref()).ok_or("the claim has no volume")?;
     if spec.volume_mode.as_deref() == Some("Block") {
         return Err("it is a block device (volumeMode: Block); only file systems can be backed up".to_owned());
+    }
+    let is_moving =
+        volume.as_ref().is_some_and(|it| it.meta().annotations.contains_key(persistent_volumes::MOVE_ANNOTATION));
+    if is_moving && !matches!(request.operation, VolumeOperation::Save { .. }) {
+        return Err("it is being moved to another node; try again when that has ended".to_owned());
     }
     if let Some((node, handle)) = persistent_volumes::local(spec) {
         return Ok((node.to_owned(), VolumePlace::Local { handle: handle.to_owned() }));

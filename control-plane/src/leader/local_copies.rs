@@ -9,15 +9,14 @@ use std::{
 };
 
 use copepod_api::{Backoff, Key, Timestamp, resource::PERSISTENT_VOLUMES};
-use copepod_archive::{NodeGreeting, VolumeLink, VolumeOperation, VolumePlace, VolumeTransfer};
+use copepod_archive::{NodeGreeting, VolumeOperation, VolumePlace, VolumeTransfer};
 use copepod_controllers::storage::local::{
     snapshots::{SNAPSHOT_CONTENTS, SNAPSHOTS},
     tasks::LocalTask,
 };
 use copepod_store::ClusterStore;
 use futures::{StreamExt, stream::FuturesUnordered};
-use tokio::{runtime::Handle, sync::Semaphore, time::Instant};
-use tokio_util::sync::CancellationToken;
+use tokio::{sync::Semaphore, time::Instant};
 
 use crate::backups::ClusterBackups;
 
@@ -121,15 +120,7 @@ async fn ask_node(backups: &ClusterBackups, task: &LocalTask) -> io::Result<()> 
     };
     let place = VolumePlace::Local { handle: task.handle.clone() };
     let transfer = VolumeTransfer { namespace, claim, place, operation, companions: Vec::new() };
-    let (from_node, to_node) = backups
-        .open_tunnel(&task.node, transfer)
-        .await
-        .map_err(|status| io::Error::other(status.message().to_owned()))?;
-    // The thread ends with this task.
-    let stop = CancellationToken::new();
-    let _leads = stop.clone().drop_guard();
-    let mut link = VolumeLink::over_messages(Handle::current(), from_node.take_until(stop.cancelled_owned()), to_node);
-    tokio::task::spawn_blocking(move || link.reader.read_document::<NodeGreeting>().map(drop)).await?
+    backups.ask_node::<NodeGreeting>(&task.node, transfer).await.map(drop)
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
-//! Reads a volume for a backup, writes it from one, or copies it, at a server's request.
+//! Reads a volume for a backup, writes it from one, copies or moves it, at a server's request.
 
 mod backup;
 mod hooks;
+mod moves;
 
 use std::{
     io,
@@ -12,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use copepod_api::{Status, persistent_volumes};
 use copepod_archive::{
-    ArchiveRecord, NodeGreeting, ProgressCheck, RestoreOptions, TreeExtractor, VolumeLink, VolumeOperation,
+    ArchiveRecord, DiskSpace, NodeGreeting, ProgressCheck, RestoreOptions, TreeExtractor, VolumeLink, VolumeOperation,
     VolumePlace, VolumeTransfer,
 };
 use copepod_cluster_client::EventRecorder;
@@ -55,6 +56,7 @@ impl VolumeTransfers {
     ) -> Arc<VolumeTransfers> {
         let transfers = Arc::new(VolumeTransfers { node, workers, storage, csi, runtime, events });
         backup::recover(&transfers);
+        tokio::spawn(moves::expire_old_copies(Arc::downgrade(&transfers.storage)));
         transfers
     }
 }
@@ -123,6 +125,15 @@ fn carry_out(
         }
         VolumeOperation::Save { deduplicates, together } => return backup.save(link, *deduplicates, *together),
         VolumeOperation::RunHooks => return backup.run_hooks(link),
+        VolumeOperation::Measure => {
+            return link.send_document(&DiskSpace::of_tree(&storage.existing(handle.unwrap_or_default())?, check)?);
+        }
+        VolumeOperation::Room => return link.send_document(&DiskSpace::room_at(storage.dir())?),
+        VolumeOperation::MoveOut => return moves::send(transfers, request, link, check),
+        VolumeOperation::MoveIn => return moves::receive(transfers, request, link),
+        VolumeOperation::Retire => {
+            return storage.retire(handle.unwrap_or_default()).and_then(|()| link.send_document(&greeting));
+        }
     };
     let root = root_of(transfers, &request.place)?;
     let lock = (!options.check).then(|| transfers.storage.lock(&request.namespace, &request.claim)).transpose()?;

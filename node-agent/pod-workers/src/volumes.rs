@@ -126,6 +126,15 @@ impl PodVolumes {
         }
         let volume = view.bound_volume(&own.namespace, claim);
         let volume = volume.ok_or_else(|| format!("persistentvolumeclaim {claim:?} is not bound yet"))?;
+        if let Some(hold) = persistent_volumes::move_hold(&volume, claim) {
+            return Err(hold);
+        }
+        // After a move, the old copy is here for a moment more.
+        if let Some((node, _)) = volume.spec.as_ref().and_then(persistent_volumes::local)
+            && node != self.node.name
+        {
+            return Err(format!("the volume of persistentvolumeclaim {claim:?} is on node {node}"));
+        }
         self.storage
             .admit(&found, &volume, self.checkpoints.is_running(&own))
             .map(|()| PersistentVolume::clone(&volume))

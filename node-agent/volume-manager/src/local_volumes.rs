@@ -3,6 +3,7 @@
 pub mod capture;
 mod copies;
 pub mod freezer;
+mod moves;
 pub mod quota;
 
 use std::{

@@ -198,20 +198,20 @@ impl Drop for TreeExtractor {
 pub(crate) fn set_attributes(inode: impl AsFd, attributes: &InodeAttributes, refused: &mut dyn FnMut(&str, io::Error)) {
     let path = path_of(&inode);
     let mut note = |what: &str, outcome: io::Result<()>| outcome.map_err(|error| refused(what, error)).is_ok();
-        let is_owned = note("owner", chown(&path, Some(attributes.uid), Some(attributes.gid)));
-        for (name, value) in &attributes.extended {
-            let name = OsStr::from_bytes(name);
-            note(&format!("attribute {name:?}"), xattr::set_deref(&path, name, value));
-        }
-        if fs::metadata(&path).is_ok_and(|found| !found.is_symlink()) {
-            // A program must not run as whoever restores it.
-            let mode = if is_owned { attributes.mode } else { attributes.mode & !0o6000 };
-            note("mode", fs::set_permissions(&path, Permissions::from_mode(mode)));
-        }
-        let time = |time: FileTime| TimeSpec::new(time.seconds, time.nanoseconds.into());
-        let (accessed, modified) = (time(attributes.accessed), time(attributes.modified));
-        let set = utimensat(AT_FDCWD, &path, &accessed, &modified, UtimensatFlags::FollowSymlink);
-        note("times", set.map_err(io::Error::from));
+    let is_owned = note("owner", chown(&path, Some(attributes.uid), Some(attributes.gid)));
+    for (name, value) in &attributes.extended {
+        let name = OsStr::from_bytes(name);
+        note(&format!("attribute {name:?}"), xattr::set_deref(&path, name, value));
+    }
+    if fs::metadata(&path).is_ok_and(|found| !found.is_symlink()) {
+        // A program must not run as whoever restores it.
+        let mode = if is_owned { attributes.mode } else { attributes.mode & !0o6000 };
+        note("mode", fs::set_permissions(&path, Permissions::from_mode(mode)));
+    }
+    let time = |time: FileTime| TimeSpec::new(time.seconds, time.nanoseconds.into());
+    let (accessed, modified) = (time(attributes.accessed), time(attributes.modified));
+    let set = utimensat(AT_FDCWD, &path, &accessed, &modified, UtimensatFlags::FollowSymlink);
+    note("times", set.map_err(io::Error::from));
 }
 
 pub(crate) fn make_directory(parent: &OwnedFd, name: &[u8]) -> io::Result<OwnedFd> {

@@ -93,6 +93,17 @@ pub enum VolumeOperation {
     },
     /// Removes a local directory, and greets when it is done.
     Remove,
+    /// The node answers with the `DiskSpace` that a local volume takes.
+    Measure,
+    /// The node answers with the `DiskSpace` that it has for more volumes.
+    Room,
+    /// Sends a pass of a mirror of the volume and its companions for each `Document` that says whether it is the last.
+    /// A pass ends with `Checkpoint`, the last one with `End`.
+    MoveOut,
+    /// Takes those passes, and answers each end with the same record. By `End` it has created the directories.
+    MoveIn,
+    /// Sets the directory of a volume aside that is in use on another node, and greets when it is done.
+    Retire,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

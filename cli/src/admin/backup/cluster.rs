@@ -47,9 +47,7 @@ impl RemoteCluster {
     pub fn open_volume(&self, request: &VolumeRequest) -> io::Result<VolumeLink> {
         let path = format!("/copepod/v1/volume?request={}", encode(&serde_json::to_string(request)?));
         let socket = self.wait(async {
-            let server = self.client.get("/copepod/v1/server").await??;
-            let leader = server["leader"]["address"].as_str().filter(|_| server["leading"] != true);
-            let client = leader.map_or_else(|| Ok(self.client.clone()), |address| self.client.at(address))?;
+            let client = self.client.leader().await?;
             client.websocket(&path, VOLUME_PROTOCOL).await?.map_err(|status| match status.code() {
                 404 => CliError::new("the leader does not support volume backups; upgrade it"),
                 _ => CliError::new(status.message()),

@@ -8,7 +8,7 @@ use std::{
 };
 
 use clap::Args;
-use copepod_api::time::rfc3339;
+use copepod_api::{Timestamp, time::rfc3339};
 use copepod_backup::{
     BackupCatalog, BackupManifest, BackupReader, BackupStreamReader, ClaimCopy, ClaimSelector, ClusterLineage,
     STREAM_BEGINNING, SavedVolume,
@@ -54,6 +54,7 @@ pub(super) struct OpenedBackup {
 pub(super) struct ClaimSource {
     /// Its id and time.
     pub backup: String,
+    pub taken: Timestamp,
     pub mark: &'static str,
     /// What other backups have of the claim, if that may change the user's choice.
     pub notes: Vec<String>,
@@ -147,7 +148,7 @@ impl ClaimSource {
             notes.push(format!("an earlier PVC had this name; for its data use --id {}", predecessor.backup.id));
         }
         let backup = format!("backup {}, taken {}", chosen.backup.id, rfc3339(chosen.backup.taken));
-        ClaimSource { backup, mark: chosen.mark(), notes, earlier }
+        ClaimSource { backup, taken: chosen.backup.taken, mark: chosen.mark(), notes, earlier }
     }
 }
 

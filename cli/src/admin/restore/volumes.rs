@@ -171,7 +171,7 @@ impl VolumeRestore {
         Err(io::Error::other("its PVC is still Pending; restore again once it is bound, which may require a pod"))
     }
 
-    fn annotate(&self, volume: &SavedVolume, annotations: Value) -> io::Result<()> {
+    pub fn annotate(&self, volume: &SavedVolume, annotations: Value) -> io::Result<()> {
         let patch = json!({"metadata": {"annotations": annotations}});
         self.expect(self.claims(volume).merge(&volume.name, &patch)).map(drop)
     }
@@ -191,7 +191,7 @@ impl VolumeRestore {
         }
     }
 
-    fn expect(&self, request: impl Future<Output = CliResult<ObjectResult>>) -> io::Result<Value> {
+    pub fn expect(&self, request: impl Future<Output = CliResult<ObjectResult>>) -> io::Result<Value> {
         self.cluster.wait(async { request.await?.map_err(|status| refused(&status)) })
     }
 }

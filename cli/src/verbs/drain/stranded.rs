@@ -5,14 +5,23 @@ use copepod_api::{
     k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod},
     persistent_volumes,
 };
+use copepod_control_plane::PlannedMove;
 use serde_json::Value;
 
 use super::{is_open, named, text};
 use crate::{client::Client, error::CliResult};
 
 /// A warning for each such volume. `pods` are those that are evicted.
-pub async fn warnings(client: &Client, drained: &[String], pods: &[Value]) -> CliResult<Vec<String>> {
-    let (nodes, volumes) = (client.api::<Node>(None).all().await?, client.api::<PersistentVolume>(None).all().await?);
+pub async fn warnings(
+    client: &Client,
+    drained: &[String],
+    pods: &[Value],
+    moves: &[PlannedMove],
+) -> CliResult<Vec<String>> {
+    let (nodes, mut volumes) =
+        (client.api::<Node>(None).all().await?, client.api::<PersistentVolume>(None).all().await?);
+    let moved = || moves.iter().filter(|planned| planned.problem.is_none()).flat_map(|planned| &planned.volumes);
+    volumes.retain(|volume| !moved().any(|name| volume["metadata"]["name"] == *name));
     Ok(find(&nodes, volumes, drained, pods))
 }
 

@@ -22,7 +22,6 @@ use copepod_api::{
         self, CREATED_ANNOTATION, FILES_FINALIZER, LIMITED_ANNOTATION, LOCAL_PROVISIONER, PROVISIONED_BY_ANNOTATION,
         QUOTAS_ANNOTATION,
     },
-    pod::node_affinity::node_name_requirement,
     resource::NODES,
 };
 use copepod_store::View;
@@ -74,7 +73,7 @@ pub(super) fn new_volume(
                 "uid": claim.uid(), "resourceVersion": claim.object().revision.to_string(),
             },
             "csi": {"driver": LOCAL_PROVISIONER, "volumeHandle": name}, "mountOptions": class.mount_options,
-            "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchFields": [node_name_requirement(node)]}]}},
+            "nodeAffinity": persistent_volumes::affinity_to(node),
             "persistentVolumeReclaimPolicy": class.reclaim_policy.as_deref().unwrap_or("Delete"),
             "storageClassName": class.key().name(), "volumeMode": "Filesystem",
         },

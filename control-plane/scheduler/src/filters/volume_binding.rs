@@ -103,8 +103,9 @@ impl VolumeBindingState {
             let is_pending = claim.status.as_ref().is_none_or(|status| status.phase.as_deref() == Some("Pending"));
             return match view.get::<PersistentVolume>("", &named) {
                 Some(volume) if persistent_volumes::is_bound_to(&claim, &volume) => {
+                    let hold = persistent_volumes::move_hold(&volume, name);
                     self.volumes.push(volume);
-                    Ok(())
+                    hold.map_or(Ok(()), Err)
                 }
                 None if !is_pending => Err(format!("persistentvolumeclaim \"{name}\" has lost its volume")),
                 _ => Err(format!("{UNBOUND}: \"{name}\" is not bound to its requested volume \"{named}\"")),

@@ -102,7 +102,11 @@ impl MirrorCopy {
                     replace_attributes(&file, &attributes)?;
                 }
                 self.checker.check(record)?;
-                if let ArchiveRecord::Entry(entry) = record { self.entry(entry)? } else { self.close_directory()? }
+                if let ArchiveRecord::Entry(entry) = record {
+                    self.entry(entry)?
+                } else {
+                    self.close_directory()?
+                }
                 return Ok(!self.directories.is_empty());
             }
             _ => return Err(malformed("a record is out of place")),

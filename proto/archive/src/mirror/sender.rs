@@ -54,7 +54,8 @@ impl TreeMirror {
     pub fn send_pass(&mut self, link: &mut VolumeLink, progress: &mut MirrorProgress, is_last: bool) -> io::Result<()> {
         let now = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs() as i64);
         let settled = settling_seconds(&self.root)?.map_or(i64::MIN, |seconds| now - seconds);
-        let file = OpenOptions::new().read(true).write(true).mode(0o600).custom_flags(libc::O_TMPFILE).open(&self.scratch);
+        let file =
+            OpenOptions::new().read(true).write(true).mode(0o600).custom_flags(libc::O_TMPFILE).open(&self.scratch);
         let mut file = file.map_err(about(self.scratch.display()))?;
         let mut pass = MirrorPass {
             link,

@@ -1,0 +1,79 @@
+//! Asks the leader to plan moves of local volumes and to carry them out, and prints what it reports.
+
+use std::time::{Duration, Instant};
+
+use copepod_api::Status;
+use copepod_backup::size_for_people;
+use copepod_control_plane::{MoveReport, MoveRequest, PlannedMove};
+use serde_json::json;
+
+use crate::{
+    client::Client,
+    error::{CliError, CliResult, ErrorContext},
+    output::{plain, with_progress},
+};
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+pub async fn plan(client: &Client, request: &MoveRequest) -> CliResult<Vec<PlannedMove>> {
+    let (leader, request) = (client.leader().await?, json!(request));
+    let asked = leader.post("/copepod/v1/volume-moves/plan", &request);
+    let moves = with_progress(|| "the nodes are measuring the volumes".to_owned(), asked).await?.map_err(refusal)?;
+    serde_json::from_value(moves).context("the server's plan")
+}
+
+fn refusal(status: Status) -> CliError {
+    match status.code() {
+        409 => CliError::new(status.message()),
+        404 => CliError::new("the leader cannot move volumes; upgrade it"),
+        _ => status.into(),
+    }
+}
+
+/// `PVC shop/data, shop/wal`
+pub fn label(planned: &PlannedMove) -> String {
+    let claims: Vec<String> = planned.claims.iter().map(|claim| format!("{}/{claim}", planned.namespace)).collect();
+    format!("PVC {}", claims.join(", "))
+}
+
+/// What would happen, or why not.
+pub fn describe(planned: &PlannedMove) -> String {
+    let (PlannedMove { from, to, size, .. }, label) = (planned, label(planned));
+    match &planned.problem {
+        Some(why) => format!("{label} cannot be moved: {}", plain(why)),
+        None if from == to => format!("{label} is already on {to}"),
+        None => {
+            let amount = size_for_people(size.n_bytes);
+            format!("{label} would move from {from} to {to}: {amount} in {} files", size.n_files)
+        }
+    }
+}
+
+/// Fails if any of the moves cannot be made.
+pub fn check(moves: &[PlannedMove]) -> CliResult {
+    let problems: Vec<String> = moves.iter().filter(|it| it.problem.is_some()).map(describe).collect();
+    if problems.is_empty() { Ok(()) } else { Err(CliError::new(problems.join("\n")).hint("nothing was changed")) }
+}
+
+/// The move ends, and the pods go on where they were, if this future is dropped before the switch.
+pub async fn carry_out(client: &Client, planned: &PlannedMove) -> CliResult {
+    let PlannedMove { namespace, claims, from, to, .. } = planned.clone();
+    let request = json!(MoveRequest { namespace, claims, to: Some(to.clone()), ..MoveRequest::default() });
+    let leader = client.leader().await?;
+    let mut reports = leader.post_stream("/copepod/v1/volume-moves", &request).await?.map_err(refusal)?;
+    let (label, mut shown) = (label(planned), Instant::now());
+    while let Some(Ok(report)) = reports.line().await.map(|line| serde_json::from_slice::<MoveReport>(&line)) {
+        match report {
+            MoveReport::Progress(_) if shown.elapsed() < PROGRESS_INTERVAL => continue,
+            MoveReport::Progress(text) | MoveReport::Step(text) => eprintln!("{label}: {}", plain(&text)),
+            MoveReport::Done(text) => {
+                println!("{label} {}", plain(&text));
+                return Ok(());
+            }
+            MoveReport::Failed(why) => return Err(CliError::new(format!("failed to move {label}: {why}"))),
+        }
+        shown = Instant::now();
+    }
+    Err(CliError::new(format!("lost the connection to the leader while moving {label}"))
+        .hint(format!("the data is whole on {from} or on {to}, and its pods run there; run the command again")))
+}

@@ -1,0 +1,38 @@
+//! Plans moves of local volumes, and carries one out while it streams its reports, one JSON value a line.
+
+use std::convert::Infallible;
+
+use axum::{Extension, Json, body::Body, extract::State, response::Response};
+use copepod_api::{Status, User};
+use futures::StreamExt;
+use serde_json::json;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::{AdminApiState, answer, refusal};
+use crate::volume_moves::{MoveReport, MoveRequest};
+
+/// Reports that wait for the client. Further ones are dropped, but for the last.
+const REPORTS_AHEAD: usize = 64;
+
+pub async fn plan(State(context): AdminApiState, Json(request): Json<MoveRequest>) -> Response {
+    match tokio::task::spawn_blocking(move || context.moves.plan(&request)).await {
+        Ok(Ok(moves)) => answer(200, &json!(moves)),
+        Ok(Err(why)) => refusal(&Status::new(409, "Conflict", why)),
+        Err(error) => refusal(&Status::internal(error)),
+    }
+}
+
+pub async fn run(
+    State(context): AdminApiState,
+    Extension(user): Extension<User>,
+    Json(request): Json<MoveRequest>,
+) -> Response {
+    tracing::info!(user = &*user.name, ?request, "a client asks to move volumes");
+    let (reports, received) = mpsc::channel::<MoveReport>(REPORTS_AHEAD);
+    tokio::task::spawn_blocking(move || {
+        let _ = reports.blocking_send(context.moves.run(&request, &reports));
+    });
+    let lines = ReceiverStream::new(received).map(|report| Ok::<_, Infallible>(format!("{}\n", json!(report))));
+    Response::new(Body::from_stream(lines))
+}

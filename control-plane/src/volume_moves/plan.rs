@@ -1,0 +1,148 @@
+//! Chooses the target of each move: the scheduler's choice for its pods among the nodes that have room for its files.
+
+use std::collections::{BTreeMap, btree_map::Entry};
+
+use copepod_api::{ClusterLevel, Key, resource::NODES};
+use copepod_archive::{DiskSpace, VolumeOperation, size_for_people};
+use copepod_forecast::{VolumeGroup, local_place};
+use copepod_store::{ClusterStore, View};
+use serde::{Deserialize, Serialize};
+use tokio::runtime::Handle;
+
+use super::VolumeMoves;
+
+/// So many nodes are asked for room for one group, in the scheduler's order.
+const TARGETS_MAX: usize = 20;
+
+/// Names either claims or nodes.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct MoveRequest {
+    pub namespace: String,
+    pub claims: Vec<String>,
+    /// All volumes of these nodes, none of which is a target.
+    pub nodes: Vec<String>,
+    pub to: Option<String>,
+    /// For volumes that are lost and will be restored: their sizes by `NAMESPACE/CLAIM`.
+    pub lost: Option<BTreeMap<String, DiskSpace>>,
+}
+
+/// Volumes that move together.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct PlannedMove {
+    pub namespace: String,
+    pub claims: Vec<String>,
+    /// The PV of each claim.
+    pub volumes: Vec<String>,
+    /// Those that have to stop.
+    pub pods: Vec<String>,
+    pub from: String,
+    /// Empty if there is a problem.
+    pub to: String,
+    pub size: DiskSpace,
+    pub problem: Option<String>,
+}
+
+struct MovePlanner<'a> {
+    moves: &'a VolumeMoves,
+    request: &'a MoveRequest,
+    /// As if the moves that are planned so far were done.
+    fork: View,
+    rooms: BTreeMap<String, Result<DiskSpace, String>>,
+}
+
+impl VolumeMoves {
+    /// Changes nothing. It blocks while nodes measure their volumes.
+    pub fn plan(&self, request: &MoveRequest) -> Result<Vec<PlannedMove>, String> {
+        let view = Handle::current().block_on(self.backups.store.linearizable_view());
+        let view = view.map_err(|status| status.message().to_owned())?;
+        // Older agents and schedulers would ignore the hold.
+        view.level().require(ClusterLevel::TWO, "moving a volume")?;
+        let named = request.to.iter().chain(request.nodes.iter().filter(|_| request.lost.is_none()));
+        for node in named {
+            view.object(&Key::new(NODES, "", node.as_str())).ok_or_else(|| format!("node {node} does not exist"))?;
+        }
+        let groups: Vec<VolumeGroup> = match request.nodes.is_empty() {
+            true => vec![VolumeGroup::of(&view, &request.namespace, &request.claims)?],
+            false => request.nodes.iter().flat_map(|node| VolumeGroup::on(&view, node)).collect(),
+        };
+        let mut planner = MovePlanner { moves: self, request, fork: view.clone(), rooms: BTreeMap::new() };
+        let plan = |group: &VolumeGroup| {
+            let pods = group.pods.values().filter(|pod| pod.node.is_some());
+            let mut planned = PlannedMove {
+                namespace: group.namespace.clone(),
+                claims: group.volumes.keys().cloned().collect(),
+                volumes: group.volumes.values().map(|volume| volume.key().name().to_owned()).collect(),
+                pods: pods.map(|pod| pod.key.name().to_owned()).collect(),
+                from: group.node.clone(),
+                to: String::new(),
+                size: DiskSpace::default(),
+                problem: None,
+            };
+            match planner.choose(&view, group, &mut planned.size) {
+                Ok(to) => planned.to = to,
+                Err(why) => planned.problem = Some(why),
+            }
+            planned
+        };
+        Ok(groups.iter().map(plan).collect())
+    }
+}
+
+impl MovePlanner<'_> {
+    fn choose(&mut self, view: &View, group: &VolumeGroup, size: &mut DiskSpace) -> Result<String, String> {
+        let (moves, request) = (self.moves, self.request);
+        let ask = |node: &str, handle: &str, operation: VolumeOperation| {
+            Handle::current().block_on(moves.ask::<DiskSpace>(node, handle, operation)).map_err(|it| it.to_string())
+        };
+        if request.to.as_ref() == Some(&group.node) {
+            return Ok(group.node.clone());
+        }
+        if let Some(why) = group.obstacle(view).filter(|_| request.lost.is_none()) {
+            return Err(why);
+        }
+        for (claim, volume) in &group.volumes {
+            let own = match &request.lost {
+                Some(sizes) => sizes.get(&format!("{}/{claim}", group.namespace)).copied().unwrap_or_default(),
+                None => ask(&group.node, local_place(volume).unwrap_or_default().1, VolumeOperation::Measure)?,
+            };
+            size.n_bytes += own.n_bytes;
+            size.n_files += own.n_files;
+        }
+        let (mut excluded, mut refusals) = (request.nodes.clone(), Vec::<String>::new());
+        while refusals.len() < if request.to.is_some() { 1 } else { TARGETS_MAX } {
+            let (node, fork) = match group.place(&self.fork, request.to.as_deref(), &excluded) {
+                Ok(both) => both,
+                Err(why) if refusals.is_empty() => return Err(why),
+                Err(_) => break,
+            };
+            let room = match self.rooms.entry(node.clone()) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(new) => new.insert(ask(&node, "", VolumeOperation::Room)),
+            };
+            match room.as_mut().map_err(|why| why.clone()).and_then(|room| take_room(&node, room, *size)) {
+                Ok(()) => {
+                    self.fork = fork;
+                    return Ok(node);
+                }
+                Err(why) => refusals.push(why),
+            }
+            excluded.push(node);
+        }
+        Err(refusals.join("; "))
+    }
+}
+
+fn take_room(node: &str, room: &mut DiskSpace, size: DiskSpace) -> Result<(), String> {
+    if room.n_bytes < size.n_bytes {
+        let [room, size] = [room.n_bytes, size.n_bytes].map(size_for_people);
+        return Err(format!("node {node} has room for {room}, and {size} are needed"));
+    }
+    if room.n_files < size.n_files {
+        return Err(format!("node {node} has inodes for {} files, and {} are needed", room.n_files, size.n_files));
+    }
+    room.n_bytes -= size.n_bytes;
+    room.n_files -= size.n_files;
+    Ok(())
+}

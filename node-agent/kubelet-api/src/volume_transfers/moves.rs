@@ -1,0 +1,104 @@
+//! The two nodes of a move. The leader asks the source for each pass, carries it to the target, and hears from there
+//! how far it is (`control-plane/src/volume_moves.rs`).
+
+use std::{io, sync::Weak, time::Duration};
+
+use copepod_api::Timestamp;
+use copepod_archive::{
+    ArchiveRecord, DiskSpace, MirrorProgress, ProgressCheck, TreeMirror, VolumeLink, VolumePlace, VolumeTransfer,
+    malformed, receive_pass,
+};
+use copepod_volume_manager::LocalVolumes;
+
+use super::{VolumeTransfers, users_of};
+
+/// With less room on the disk, which may be why a volume leaves, the mirror's manifests are kept in memory.
+const SCRATCH_BYTES_MIN: u64 = 256 << 20;
+
+/// A pod that was deleted by force is gone from the API before it has exited. It is waited for this long.
+const EXIT_MAX: Duration = Duration::from_secs(60);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(15 * 60);
+
+/// The claims that move together, and the names of their directories.
+fn volumes_of(request: &VolumeTransfer) -> io::Result<(Vec<&str>, Vec<&str>)> {
+    let (mut claims, mut handles) = (Vec::new(), Vec::new());
+    let companions = request.companions.iter().map(|companion| (&companion.claim, &companion.place));
+    for (claim, place) in [(&request.claim, &request.place)].into_iter().chain(companions) {
+        let VolumePlace::Local { handle } = place else { return Err(malformed("only local volumes can be moved")) };
+        claims.push(claim.as_str());
+        handles.push(handle.as_str());
+    }
+    Ok((claims, handles))
+}
+
+pub fn send(
+    transfers: &VolumeTransfers,
+    request: &VolumeTransfer,
+    link: &mut VolumeLink,
+    check: ProgressCheck<'_>,
+) -> io::Result<()> {
+    let ((claims, handles), storage) = (volumes_of(request)?, &transfers.storage);
+    let has_room = DiskSpace::room_at(storage.dir())?.n_bytes >= SCRATCH_BYTES_MIN;
+    let scratch = if has_room { storage.dir() } else { transfers.node.memory_dir.as_path() };
+    std::fs::create_dir_all(scratch)?;
+    let mirrors = handles.iter().map(|handle| TreeMirror::new(&storage.existing(handle)?, scratch));
+    let mut mirrors = mirrors.collect::<io::Result<Vec<_>>>()?;
+    let unused = || match users_of(transfers, &request.namespace, &claims).first() {
+        Some(user) => Err(io::Error::other(format!("pod {} is still using the volume", user.pod.name))),
+        None if claims.iter().any(|claim| storage.is_restoring(&request.namespace, claim)) => {
+            Err(io::Error::other("a restore is writing to the volume"))
+        }
+        None => Ok(()),
+    };
+    loop {
+        let (is_last, mut progress) = (link.reader.read_document::<bool>()?, MirrorProgress::default());
+        let began = std::time::Instant::now();
+        while is_last && let Err(error) = unused() {
+            check()?;
+            if began.elapsed() > EXIT_MAX {
+                return Err(error);
+            }
+            std::thread::sleep(EXIT_POLL_INTERVAL);
+        }
+        mirrors.iter_mut().try_for_each(|mirror| mirror.send_pass(link, &mut progress, is_last))?;
+        if is_last {
+            unused().and_then(|()| link.send(&ArchiveRecord::End))?;
+            // The leader takes an early end of the tunnel for a failure, so it is the one to close it.
+            let _ = link.reader.read();
+            return Ok(());
+        }
+        link.send(&ArchiveRecord::Checkpoint)?;
+    }
+}
+
+pub fn receive(transfers: &VolumeTransfers, request: &VolumeTransfer, link: &mut VolumeLink) -> io::Result<()> {
+    transfers.storage.receive(&volumes_of(request)?.1, &mut |roots| {
+        let mut unwritten = roots.iter();
+        loop {
+            match link.reader.read()? {
+                record @ ArchiveRecord::Document(_) => link.send(&record)?,
+                ArchiveRecord::Failed(why) => return Err(io::Error::other(why)),
+                ArchiveRecord::End if unwritten.as_slice().is_empty() => return Ok(()),
+                ArchiveRecord::Checkpoint => {
+                    unwritten = roots.iter();
+                    link.send(&ArchiveRecord::Checkpoint)?;
+                }
+                first => receive_pass(link, first, unwritten.next().ok_or_else(|| malformed("a tree is too many"))?)?,
+            }
+        }
+    })?;
+    link.send(&ArchiveRecord::End)
+}
+
+/// Runs as long as the agent has its volumes.
+pub async fn expire_old_copies(storage: Weak<LocalVolumes>) {
+    while let Some(storage) = storage.upgrade() {
+        let removed = tokio::task::spawn_blocking(move || storage.remove_expired_copies(Timestamp::now().as_second()));
+        if let Ok(Err(error)) = removed.await {
+            tracing::warn!(%error, "failed to remove the old copy of a moved volume; it is tried again");
+        }
+        tokio::time::sleep(EXPIRY_INTERVAL).await;
+    }
+}
