@@ -48,6 +48,9 @@ pub struct UpArgs {
     /// Give each node its own image store, as on separate machines; distribute images with `copepod image push`
     #[arg(long)]
     separate_images: bool,
+    /// Put each of the last COUNT new nodes behind a NAT router of its own, as in a home network
+    #[arg(long, value_name = "COUNT", default_value_t = 0)]
+    nat: u8,
 }
 
 #[derive(Subcommand)]
@@ -190,6 +193,16 @@ pub struct LabMember {
 impl LabMember {
     pub fn endpoint(&self) -> String {
         format!("{}:{PORT}", self.address)
+    }
+
+    /// The namespace of its NAT router, if it has one.
+    pub fn router(&self) -> String {
+        format!("{}-nat", self.namespace)
+    }
+
+    /// An address behind that router. Each home has its own subnet.
+    pub fn home_address(&self, host: u8) -> Ipv4Addr {
+        Ipv4Addr::new(198, 19, self.address.octets()[3], host)
     }
 
     pub fn kubeconfig(&self) -> PathBuf {

@@ -79,6 +79,11 @@ fn main() -> ExitCode {
         os::fd_limit::raise_limit();
         return ExitCode::from(copepod_gateway::main(&arguments[2..]) as u8);
     }
+    if arguments.get(1).is_some_and(|first| first == "mesh") {
+        log_to_stderr();
+        os::fd_limit::raise_limit();
+        return ExitCode::from(copepod_mesh::main(&arguments[2..]));
+    }
     if arguments.get(1).is_some_and(|first| first == copepod_binaries::WATCHDOG_COMMAND) {
         copepod_binaries::watch(&arguments[2..]);
         return ExitCode::SUCCESS;
@@ -168,8 +173,9 @@ async fn run(cli: Cli, matches: &ArgMatches) -> CliResult {
 
 /// Daemons log to standard error; the journal adds the time.
 fn log_to_stderr() {
-    let filter = tracing_subscriber::EnvFilter::try_from_env("COPEPOD_LOG")
-        .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("info,raft=warn,libcontainer=warn,libcgroups=warn"));
+    let filter = tracing_subscriber::EnvFilter::try_from_env("COPEPOD_LOG").unwrap_or_else(|_| {
+        tracing_subscriber::EnvFilter::new("info,raft=warn,libcontainer=warn,libcgroups=warn,boringtun=off")
+    });
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     builder.with_ansi(std::io::stderr().is_terminal()).init();
 }

@@ -5,9 +5,10 @@ use std::{
     net::IpAddr,
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
-use copepod_api::pod::sysctl;
+use copepod_api::{node::mesh::PodEncryption, pod::sysctl};
 use copepod_backends::embedded::NetworkBackendSettings;
 use copepod_binaries::BinaryStore;
 use copepod_cluster_client::NodeJoinSettings;
@@ -55,6 +56,10 @@ pub struct AgentConfig {
     pub allowed_sysctls: sysctl::SysctlAllowlist,
     /// When traffic between pods of different nodes is encapsulated.
     pub tunnel: TunnelMode,
+    /// When that traffic is encrypted; `None` for the cluster's default.
+    pub encryption: Option<PodEncryption>,
+    /// How long the node may be unreachable before its pods are replaced.
+    pub offline_grace_period: Duration,
     /// The address ranges of pods and services, and the cluster's domain.
     pub layout: NetworkLayout,
     /// The resources that are reserved, and the eviction thresholds.
@@ -99,9 +104,21 @@ impl AgentConfig {
     }
 
     pub(crate) fn network_settings(&self) -> NetworkBackendSettings {
-        let AgentConfig { name, cgroup, data_dir, run_dir, log_root, layout, tunnel, api_port, .. } = self.clone();
+        let AgentConfig { name, cgroup, data_dir, run_dir, log_root, layout, tunnel, encryption, api_port, .. } =
+            self.clone();
         let connects_pods = self.runtime == RuntimeChoice::Embedded;
-        NetworkBackendSettings { name, cgroup, data_dir, run_dir, log_root, layout, tunnel, api_port, connects_pods }
+        NetworkBackendSettings {
+            name,
+            cgroup,
+            data_dir,
+            run_dir,
+            log_root,
+            layout,
+            tunnel,
+            encryption,
+            api_port,
+            connects_pods,
+        }
     }
 
     /// In the form of a KubeletConfiguration. It contains nothing about how the node joined.

@@ -3,7 +3,10 @@
 use std::{collections::BTreeMap, fs, net::IpAddr};
 
 use copepod_api::{
-    node::restriction::{label_command, may_node_set_label},
+    node::{
+        mesh::OFFLINE_GRACE_ANNOTATION,
+        restriction::{label_command, may_node_set_label},
+    },
     persistent_volumes::QUOTAS_ANNOTATION,
     pushed_images::KEEPS_IMAGES,
 };
@@ -60,6 +63,8 @@ pub fn node_object(config: &AgentConfig, address: IpAddr, node: &NodeInfo, runti
             },
         },
     });
+    node["metadata"]["annotations"][OFFLINE_GRACE_ANNOTATION] =
+        config.offline_grace_period.as_secs().to_string().into();
     if matches!(config.runtime, RuntimeChoice::Embedded) {
         let has_users = user_namespace::unsupported_reason().is_none();
         let features = json!({"recursiveReadOnlyMounts": true, "userNamespaces": has_users});

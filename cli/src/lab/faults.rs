@@ -40,7 +40,7 @@ pub fn partition(names: &[String]) -> CliResult {
 pub fn heal(names: &[String]) -> CliResult {
     let (lab, mut ledger) = (Lab::checked()?, Ledger::expected(&Lab::checked()?)?);
     for member in ledger.named(&lab, names)? {
-        network::attach(&lab, &member)?;
+        network::attach(&lab, &ledger, &member)?;
         if !ledger.is_running(&member) {
             process::start(&lab, &mut ledger, &member, None)?;
             println!("{} is on", member.name);

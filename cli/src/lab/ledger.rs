@@ -32,6 +32,9 @@ pub struct Ledger {
     /// Each node has an image store of its own.
     #[serde(default)]
     pub separate_images: bool,
+    /// The names of the nodes behind NAT.
+    #[serde(default)]
+    pub behind_nat: Vec<String>,
     /// Firewall chains with accept rules for the lab. Older ledgers do not have this field.
     #[serde(default)]
     pub gates: Vec<FirewallChain>,

@@ -8,6 +8,9 @@ use crate::{
     os::{IP_FORWARD, process::system},
 };
 
+/// The subnets behind NAT routers. Nodes try these addresses, and that must not leave the machine.
+const HOMES: &str = "198.19.0.0/16";
+
 /// Creates the bridge, and masquerades what members send to the outside.
 pub fn open(lab: &Lab, ledger: &mut Ledger) -> CliResult {
     let bridge = lab.bridge();
@@ -26,7 +29,8 @@ pub fn open(lab: &Lab, ledger: &mut Ledger) -> CliResult {
     let (table, network) = (table(lab), lab.network());
     let rules = format!(
         "table ip {table} {{}}\ndelete table ip {table}\ntable ip {table} {{\n\
-         chain to_outside {{ type nat hook postrouting priority srcnat; ip saddr {network} oifname != \"{bridge}\" masquerade; }}\n}}\n"
+         chain to_outside {{ type nat hook postrouting priority srcnat; ip saddr {network} oifname != \"{bridge}\" masquerade; }}\n\
+         chain to_homes {{ type filter hook forward priority 0; iifname \"{bridge}\" ip daddr {HOMES} drop; }}\n}}\n"
     );
     system("nft", &["-f", "-"], &rules)?;
     let passage = firewall::accept_rules(&bridge);
@@ -61,7 +65,7 @@ pub fn disabled_forwarding() -> CliResult<Option<String>> {
 }
 
 /// Creates a member's namespace and link, unless they exist.
-pub fn attach(lab: &Lab, member: &LabMember) -> CliResult {
+pub fn attach(lab: &Lab, ledger: &Ledger, member: &LabMember) -> CliResult {
     let LabMember { namespace, link, address, .. } = member;
     if !has_namespace(member) {
         system("ip", &["netns", "add", namespace], "")?;
@@ -69,7 +73,11 @@ pub fn attach(lab: &Lab, member: &LabMember) -> CliResult {
     if exists(link) {
         return set_link(member, true);
     }
-    let bridge = lab.bridge();
+    let (bridge, router, has_router) = (lab.bridge(), member.router(), ledger.behind_nat.contains(&member.name));
+    if has_router && !is_namespace(&router) {
+        system("ip", &["netns", "add", &router], "")?;
+    }
+    let namespace = if has_router { &router } else { namespace };
     let outside =
         format!("link add {link} type veth peer name eth0 netns {namespace}\nlink set {link} master {bridge} up\n");
     system("ip", &["-batch", "-"], &outside)?;
@@ -77,15 +85,34 @@ pub fn attach(lab: &Lab, member: &LabMember) -> CliResult {
         "link set lo up\naddr add {address}/24 dev eth0\nlink set eth0 up\nroute add default via {}\n",
         lab.host_address()
     );
-    system("ip", &["-n", namespace, "-batch", "-"], &inside).map(drop)
+    system("ip", &["-n", namespace, "-batch", "-"], &inside)?;
+    if has_router { attach_to_router(member) } else { Ok(()) }
+}
+
+/// The router has the member's address on the bridge. Like a home router, it lets in only answers.
+fn attach_to_router(member: &LabMember) -> CliResult {
+    let (router, home, gateway, address) =
+        (member.router(), &member.namespace, member.home_address(1), member.home_address(2));
+    let outside =
+        format!("link add lan type veth peer name eth0 netns {home}\naddr add {gateway}/24 dev lan\nlink set lan up\n");
+    system("ip", &["-n", &router, "-batch", "-"], &outside)?;
+    let inside =
+        format!("link set lo up\naddr add {address}/24 dev eth0\nlink set eth0 up\nroute add default via {gateway}\n");
+    system("ip", &["-n", home, "-batch", "-"], &inside)?;
+    let rules = "table ip router {\n\
+        chain to_outside { type nat hook postrouting priority srcnat; oifname eth0 masquerade; }\n\
+        chain to_router { type filter hook input priority 0; iifname eth0 ct state new drop; }\n\
+        chain to_home { type filter hook forward priority 0; iifname eth0 ct state new drop; }\n}\n";
+    let script = format!("echo 1 > {IP_FORWARD} && nft -f -");
+    system("nsenter", &[&format!("--net=/run/netns/{router}"), "sh", "-c", &script], rules).map(drop)
 }
 
 pub fn detach(member: &LabMember) -> CliResult {
     if exists(&member.link) {
         system("ip", &["link", "del", &member.link], "")?;
     }
-    if has_namespace(member) {
-        system("ip", &["netns", "del", &member.namespace], "")?;
+    for namespace in [&member.namespace, &member.router()].into_iter().filter(|name| is_namespace(name)) {
+        system("ip", &["netns", "del", namespace], "")?;
     }
     Ok(())
 }
@@ -96,7 +123,11 @@ pub fn set_link(member: &LabMember, up: bool) -> CliResult {
 }
 
 pub fn has_namespace(member: &LabMember) -> bool {
-    Path::new("/run/netns").join(&member.namespace).exists()
+    is_namespace(&member.namespace)
+}
+
+fn is_namespace(name: &str) -> bool {
+    Path::new("/run/netns").join(name).exists()
 }
 
 /// `/sys/class/net` would not do: it shows the network namespace of whoever mounted it.

@@ -51,7 +51,9 @@ pub fn start(lab: &Lab, ledger: &mut Ledger, member: &LabMember, ticket: Option<
             command.args(["agent", "--name", &member.name, "--data-dir"]).arg(&member.directory);
             let images = if ledger.separate_images { member.directory.join("images") } else { lab.images() };
             command.arg("--run-dir").arg(&member.run_directory).arg("--images-dir").arg(images);
-            command.args(["--address", &member.address.to_string(), "--cgroup", &member.cgroup]);
+            let address =
+                if ledger.behind_nat.contains(&member.name) { member.home_address(2) } else { member.address };
+            command.args(["--address", &address.to_string(), "--cgroup", &member.cgroup]);
             // The machine's own log directory is for nodes that stay.
             command.arg("--log-dir").arg(member.directory.join("var/log"));
             command.args(ledger.mirrors.iter().flat_map(|mirror| ["--mirror", mirror.as_str()]));

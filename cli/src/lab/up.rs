@@ -32,6 +32,9 @@ pub async fn up(wanted: UpArgs) -> CliResult {
     let began = Instant::now();
     let lab = Lab::checked()?;
     preflight(&lab)?;
+    if wanted.nat > wanted.nodes {
+        return Err(CliError::new(format!("--nat {} is more than --nodes {}", wanted.nat, wanted.nodes)));
+    }
     for mirror in &wanted.mirrors {
         settings::mirror(mirror).map_err(|error| CliError::new(format!("--mirror {mirror}: {error}")))?;
     }
@@ -43,6 +46,8 @@ pub async fn up(wanted: UpArgs) -> CliResult {
         ))
         .hint("delete it with `copepod down`, then start a smaller one"));
     }
+    let behind_nat = ledger.nodes.max(wanted.nodes - wanted.nat) + 1..=wanted.nodes;
+    ledger.behind_nat.extend(behind_nat.map(|number| lab.member(LabRole::Node, number).name));
     ledger.servers = wanted.servers;
     ledger.nodes = wanted.nodes;
     ledger.mirrors = wanted.mirrors;
@@ -59,7 +64,7 @@ pub async fn up(wanted: UpArgs) -> CliResult {
     say.step("network");
     network::open(&lab, &mut ledger)?;
     for member in ledger.members(&lab) {
-        network::attach(&lab, &member)?;
+        network::attach(&lab, &ledger, &member)?;
     }
 
     say.step("servers");

@@ -98,6 +98,8 @@ impl AgentRunArgs {
             registries: node.registries.settings(),
             allowed_sysctls: node.allowed_unsafe_sysctls,
             tunnel: node.tunnel,
+            encryption: node.encryption,
+            offline_grace_period: node.offline_grace_period,
             // The cluster provides it.
             layout: Default::default(),
             resources: node.resources.settings(usual),

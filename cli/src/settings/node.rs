@@ -3,7 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::Args;
-use copepod_api::pod::sysctl::SysctlAllowlist;
+use copepod_api::{node::mesh::PodEncryption, pod::sysctl::SysctlAllowlist};
 use copepod_node_agent::{ResourceSettings, RuntimeChoice, ShutdownGracePeriod, Taint, TunnelMode};
 
 use super::{registries::RegistryArgs, resources::ResourceArgs};
@@ -47,6 +47,13 @@ pub struct NodeArgs {
     /// (only across routers)
     #[arg(long, env = "COPEPOD_TUNNEL", value_name = "WHEN", default_value = "auto")]
     pub tunnel: TunnelMode,
+    /// When to encrypt pod traffic to other nodes with WireGuard: between-links (unless both are in one subnet), always, or never;
+    /// the stricter setting of two nodes applies [default: between-links; never on nodes upgraded from 0.1.0]
+    #[arg(long, env = "COPEPOD_ENCRYPTION", value_name = "WHEN")]
+    pub encryption: Option<PodEncryption>,
+    /// Time for which the node keeps its pods after it has become unreachable, such as 5m on a home connection
+    #[arg(long, env = "COPEPOD_OFFLINE_GRACE_PERIOD", value_name = "TIME", default_value = "0s", value_parser = duration)]
+    pub offline_grace_period: Duration,
 }
 
 impl NodeArgs {

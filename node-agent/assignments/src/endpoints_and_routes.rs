@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     files::{is_safe, remove, write},
     journal::Journal,
+    mesh_nodes::MeshNodes,
 };
 
 const PEERS: &str = "peers";
@@ -49,6 +50,8 @@ struct Counts {
     /// Agents of former versions did not keep the topology hints of slices.
     #[serde(default)]
     has_hints: bool,
+    #[serde(default)]
+    mesh_nodes: usize,
 }
 
 /// Tracks the changes that are not on disk.
@@ -60,6 +63,7 @@ pub struct EndpointsAndRoutes {
     /// Changed slices, by namespace and name.
     changed: BTreeSet<String>,
     peers: ChangedPeers,
+    mesh: MeshNodes,
     /// The number of lines in the file of routes; `None` if there is no file to append to.
     n_lines: Option<usize>,
 }
@@ -100,6 +104,7 @@ impl EndpointsAndRoutes {
             node: node.into(),
             changed: BTreeSet::new(),
             peers: ChangedPeers::none(),
+            mesh: MeshNodes::open(dir)?,
             n_lines: None,
         };
         let (mut slices, mut peers) = (EndpointSlices::default(), PodCidrRoutes::default());
@@ -115,18 +120,19 @@ impl EndpointsAndRoutes {
         if let Some((written, n_lines)) = unpack(&read(PEERS)?) {
             (peers, paths.n_lines) = (written, Some(n_lines));
         }
+        peers.mesh = paths.mesh.load()?;
         paths.changed.clear();
         let counts = serde_json::from_slice(&read(COUNTS)?).unwrap_or(Counts { has_hints: true, ..Counts::default() });
         if !counts.has_hints {
             // So that the counts are written again, even if asking for everything changes nothing.
             paths.peers = ChangedPeers::All;
         }
-        let is_whole = counts == paths.counts(&slices);
+        let is_whole = counts == paths.counts(&slices, &peers);
         Ok((paths, slices, peers, is_whole))
     }
 
-    fn counts(&self, slices: &EndpointSlices) -> Counts {
-        Counts { slices: slices.len(), peers: self.n_lines.unwrap_or(0), has_hints: true }
+    fn counts(&self, slices: &EndpointSlices, peers: &PodCidrRoutes) -> Counts {
+        Counts { slices: slices.len(), peers: self.n_lines.unwrap_or(0), has_hints: true, mesh_nodes: peers.mesh.len() }
     }
 
     /// Applies a delta. Returns whether anything has changed.
@@ -136,7 +142,7 @@ impl EndpointsAndRoutes {
         slices: &mut EndpointSlices,
         peers: &mut PodCidrRoutes,
     ) -> Result<bool, MissingSliceBase> {
-        let mut changed = false;
+        let mut changed = self.mesh.apply(&delta, &mut peers.mesh);
         if delta.reset {
             let named: BTreeSet<String> = delta.slices.iter().map(key).collect();
             let others: Vec<String> = slices.keys().filter(|key| !named.contains(*key)).cloned().collect();
@@ -242,7 +248,7 @@ impl EndpointsAndRoutes {
     }
 
     pub fn is_written(&self) -> bool {
-        self.changed.is_empty() && self.peers.is_none()
+        self.changed.is_empty() && self.peers.is_none() && self.mesh.is_written()
     }
 
     pub fn has_unwritten_slices(&self) -> bool {
@@ -260,8 +266,10 @@ impl EndpointsAndRoutes {
         self.slices.write(&changes.collect::<Vec<_>>())?;
         self.changed.clear();
         let mut n_bytes = encoded.iter().flatten().map(Vec::len).sum();
+        // First: a route without its key would be used in plain text.
+        n_bytes += self.mesh.write(&peers.mesh)?;
         n_bytes += self.write_peers(peers)?;
-        write(&self.dir, COUNTS, &serde_json::to_vec(&self.counts(slices)).map_err(io::Error::other)?)?;
+        write(&self.dir, COUNTS, &serde_json::to_vec(&self.counts(slices, peers)).map_err(io::Error::other)?)?;
         Ok(n_bytes)
     }
 
@@ -373,7 +381,7 @@ fn unpack(packed: &[u8]) -> Option<(PodCidrRoutes, usize)> {
     let n_lines = lines.len();
     let mut others: BTreeMap<Ipv4Net, Ipv4Addr> = lines.collect();
     others.retain(|_, address| !address.is_unspecified());
-    Some((PodCidrRoutes { own, others: Arc::new(others) }, n_lines))
+    Some((PodCidrRoutes { own, others: Arc::new(others), ..PodCidrRoutes::default() }, n_lines))
 }
 
 fn key(slice: &nodes::Slice) -> String {
@@ -530,7 +538,7 @@ mod tests {
         let (one, two) = (Ipv4Addr::new(10, 0, 0, 1), Ipv4Addr::new(192, 0, 2, 1));
         let others = Arc::new(BTreeMap::from([(range("10.1.2.0/24"), one), (range("240.0.0.0/20"), two)]));
         for own in [None, Some((range("10.1.1.0/24"), two))] {
-            let packed = pack(&PodCidrRoutes { own, others: others.clone() });
+            let packed = pack(&PodCidrRoutes { own, others: others.clone(), ..PodCidrRoutes::default() });
             let (read, n_lines) = unpack(&packed).unwrap();
             assert_eq!((read.own, read.others, n_lines), (own, others.clone(), 2));
             let torn = &packed[..packed.len() - 1];

@@ -5,6 +5,7 @@ mod endpoints_and_routes;
 mod files;
 mod journal;
 mod left_out;
+mod mesh_nodes;
 mod network;
 mod objects;
 pub mod references;

@@ -1,11 +1,13 @@
 //! The embedded backends: container runtime, network and image store of this machine.
 
 pub mod announcements;
+mod child_process;
 mod data_path;
 mod frontends;
 mod gateway;
 mod gateway_state;
 pub mod images;
+mod mesh;
 mod namespace_costs;
 pub mod network;
 mod network_policies;
@@ -15,6 +17,7 @@ mod services;
 
 use std::path::PathBuf;
 
+use copepod_api::node::mesh::PodEncryption;
 use copepod_network::{NetworkLayout, TunnelMode};
 
 /// What the network backend and its gateway need to know of the node.
@@ -26,6 +29,7 @@ pub struct NetworkBackendSettings {
     pub log_root: PathBuf,
     pub layout: NetworkLayout,
     pub tunnel: TunnelMode,
+    pub encryption: Option<PodEncryption>,
     pub api_port: Option<u16>,
     /// False if the CNI plugins of a CRI runtime do that.
     pub connects_pods: bool,

@@ -108,6 +108,14 @@ pub trait NetworkBackend: Send + Sync + 'static {
     async fn gateway_metrics(&self) -> String {
         String::new()
     }
+    /// The annotation with which a node with this address joins the WireGuard mesh.
+    fn mesh_annotation(&self, _address: IpAddr) -> Option<String> {
+        None
+    }
+    /// How the pods of each other node are reached: the kubelet API's `/network/peers`.
+    async fn peers(&self) -> serde_json::Value {
+        serde_json::json!({"peers": []})
+    }
     /// The state of the network, for a condition of the node.
     fn condition(&self) -> Option<watch::Receiver<NetworkCondition>> {
         None

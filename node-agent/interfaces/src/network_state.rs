@@ -2,12 +2,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::Ipv4Addr,
+    net::{IpAddr, Ipv4Addr},
     ops::Deref,
     sync::Arc,
 };
 
-use copepod_api::cidr::Ipv4Net;
+use copepod_api::{cidr::Ipv4Net, node::mesh::NodeMeshInfo};
 use copepod_proto::nodes::SlicePort;
 use copepod_routes::{RouteEntry, TlsCertificate};
 use imbl::{OrdMap, ordmap::DiffItem};
@@ -147,6 +147,15 @@ pub struct PodCidrRoutes {
     pub own: Option<(Ipv4Net, Ipv4Addr)>,
     /// Those of the other nodes.
     pub others: Arc<BTreeMap<Ipv4Net, Ipv4Addr>>,
+    /// The nodes that have published something for the WireGuard mesh, this one included.
+    pub mesh: OrdMap<Ipv4Net, Arc<MeshNode>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MeshNode {
+    pub name: String,
+    pub address: IpAddr,
+    pub info: NodeMeshInfo,
 }
 
 #[cfg(test)]

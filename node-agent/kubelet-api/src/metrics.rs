@@ -66,6 +66,10 @@ impl NodeMetrics {
         })
     }
 
+    pub(crate) async fn peers(&self) -> Value {
+        self.network.peers().await
+    }
+
     pub(crate) async fn summary(&self, is_short: bool) -> Value {
         summary::document(self, &NodeStatsSnapshot::of(self).await, is_short).await
     }

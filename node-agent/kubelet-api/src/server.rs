@@ -117,6 +117,7 @@ async fn answer(api: &Arc<KubeletApi>, mut request: Request<Incoming>) -> Respon
         }
         ["pods"] => Ok(json(&pods::all(&api.workers))),
         ["runningpods"] => Ok(json(&pods::running(&api.workers))),
+        ["network", "peers"] => Ok(json(&api.metrics.peers().await)),
         ["configz"] => Ok(json(&api.settings)),
         ["containerLogs", namespace, pod, container] => {
             pods::log(api.streams.clone(), &kubelet_request, namespace, pod, container).await

@@ -1,1 +1,88 @@
-//! The WireGuard mesh between nodes.
+//! The WireGuard mesh between nodes: `copepod mesh`, a process that outlives the agent.
+//!
+//! The agent decides which nodes are peers, and creates the interface (`copepod_network::wireguard`). This process
+//! configures the peers, finds a path to each (`path`), and carries their datagrams through a server if there is no
+//! direct one (`relay`). Where the kernel has no WireGuard, it also encrypts the packets (`userspace`).
+
+mod control;
+mod device;
+mod node_key;
+mod offload;
+mod path;
+mod peers;
+mod relay;
+mod userspace;
+
+use std::{ffi::OsString, io, path::Path, time::Duration};
+
+use caps::{CapSet, Capability, CapsHashSet};
+use tokio::{net::UnixListener, sync::mpsc, time::MissedTickBehavior};
+
+pub use self::{
+    control::{MeshConfig, MeshLink, MeshNodeConfig, MeshPath, MeshPeer, MeshPeerReport, MeshReport, MeshRequest},
+    node_key::{describe_node, public_key},
+};
+use self::{peers::Mesh, relay::Relays};
+
+/// How long the process waits for its first configuration.
+const CONFIG_MAX: Duration = Duration::from_secs(30);
+
+/// Datagrams that wait on their way between WireGuard and the relay.
+const QUEUE: usize = 256;
+
+/// `copepod mesh SOCKET`. Returns the exit code.
+pub fn main(arguments: &[OsString]) -> u8 {
+    let [socket] = arguments else {
+        eprintln!("error: `copepod mesh` is started by the agent");
+        return 2;
+    };
+    let runtime = drop_privileges().and_then(|()| tokio::runtime::Builder::new_current_thread().enable_all().build());
+    match runtime.and_then(|runtime| runtime.block_on(run(Path::new(socket)))) {
+        Ok(()) => 0,
+        Err(error) => {
+            tracing::error!(%error, "the WireGuard process failed");
+            1
+        }
+    }
+}
+
+fn drop_privileges() -> io::Result<()> {
+    let kept: CapsHashSet = [Capability::CAP_NET_ADMIN, Capability::CAP_NET_RAW].into_iter().collect();
+    for set in [CapSet::Effective, CapSet::Permitted] {
+        caps::set(None, set, &kept).map_err(|error| io::Error::other(error.to_string()))?;
+    }
+    Ok(nix::sys::prctl::set_no_new_privs()?)
+}
+
+async fn run(socket: &Path) -> io::Result<()> {
+    let (requests, mut asked) = mpsc::channel(1);
+    tokio::spawn(control::serve(UnixListener::bind(socket)?, requests));
+    let (outgoing, mut from_wireguard) = mpsc::channel(QUEUE);
+    let (incoming, mut from_relay) = mpsc::channel(QUEUE);
+    let relays = Relays::default();
+    let mut mesh = loop {
+        let Some((request, reply)) = tokio::time::timeout(CONFIG_MAX, asked.recv()).await? else { return Ok(()) };
+        let MeshRequest::Configure(config) = request else {
+            let _ = reply.send(Ok(MeshReport::default()));
+            continue;
+        };
+        match Mesh::open(config.node.clone(), relays.clone(), outgoing.clone()) {
+            Ok(mut mesh) => {
+                tokio::spawn(relays.keep(config.node.name.clone(), config.node.data_dir.clone(), incoming));
+                mesh.answer(MeshRequest::Configure(config), reply);
+                break mesh;
+            }
+            Err(error) => drop(reply.send(Err(error.to_string()))),
+        }
+    };
+    let mut ticks = tokio::time::interval(path::TICK);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            Some((peer, datagram)) = from_wireguard.recv() => mesh.send(&peer, datagram),
+            Some((server, datagram)) = from_relay.recv() => mesh.receive(server, datagram).await,
+            Some((request, reply)) = asked.recv() => mesh.answer(request, reply),
+            _ = ticks.tick() => mesh.tick()?,
+        }
+    }
+}

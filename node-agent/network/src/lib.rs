@@ -16,6 +16,7 @@ mod pod_state;
 mod refusals;
 mod routing;
 mod services;
+pub mod wireguard;
 
 pub use announcer::AddressAnnouncer;
 pub use data_path::DataPathChanges;

@@ -27,7 +27,8 @@ use crate::{
         ipam::Ipam,
         settings::{PodNetworkSettings, PodSettingsStore},
     },
-    routing::{links, routes, vxlan},
+    routing::{WIREGUARD_NAME, links, probe, routes, vxlan},
+    wireguard::{self, WireguardInterface},
 };
 
 pub struct NodeNetworkConfig {
@@ -71,6 +72,7 @@ pub(crate) struct DesiredNetwork {
     pods: PodSettingsStore,
     table: NftTable,
     pub(crate) reach: PeerReachability,
+    has_wireguard: bool,
 }
 
 impl NodeNetwork {
@@ -93,9 +95,14 @@ impl NodeNetwork {
             path.set_host_ports(pod, Some((address, settings.host_ports.clone())));
         }
         let reach = PeerReachability::found(&handle, tunnel).await?;
-        let table =
-            NftTable::new(BaseChainParams { layout: layout.clone(), names_port, has_tunnel: reach.has_tunnel() });
-        let desired = DesiredNetwork { path, has_services: false, pods, table, reach };
+        let has_wireguard = links::index_of(&handle, WIREGUARD_NAME).await?.is_some();
+        let table = NftTable::new(BaseChainParams {
+            layout: layout.clone(),
+            names_port,
+            has_tunnel: reach.has_tunnel(),
+            has_wireguard,
+        });
+        let desired = DesiredNetwork { path, has_services: false, pods, table, reach, has_wireguard };
         Ok(NodeNetwork {
             handle,
             layout,
@@ -118,7 +125,11 @@ impl NodeNetwork {
         let address = taken
             .map_err(|error| NetworkError::io("storing the pod's IP address", error))?
             .ok_or_else(|| NetworkError::Full(range.to_string()))?;
-        let around = if self.desired.lock().await.reach.uses_tunnel() { vxlan::VXLAN_OVERHEAD } else { 0 };
+        let around = match &*self.desired.lock().await {
+            desired if desired.has_wireguard => wireguard::OVERHEAD,
+            desired if desired.reach.uses_tunnel() => vxlan::VXLAN_OVERHEAD,
+            _ => 0,
+        };
         let mtu = self.mtu().await.map(|mtu| mtu.saturating_sub(around));
         links::attach(&self.handle, &pod.uid, netns, address, mtu).await?;
         self.remember_pod(pod, address).await?;
@@ -179,6 +190,34 @@ impl NodeNetwork {
         links::mtu(&self.handle, uplink).await
     }
 
+    /// Sends pod traffic through WireGuard, except to the nodes of `set_nodes`. `own` is this node's pod range.
+    pub async fn open_wireguard(&self, own: Ipv4Net) -> Result<WireguardInterface, NetworkError> {
+        let mtu = self.mtu().await.unwrap_or(probe::DEFAULT_MTU).saturating_sub(wireguard::OVERHEAD);
+        let mut desired = self.desired.lock().await;
+        if !std::mem::replace(&mut desired.has_wireguard, true) {
+            desired.apply_to_kernel()?;
+        }
+        wireguard::open(&self.handle, own, &self.layout.pods, mtu).await
+    }
+
+    pub async fn close_wireguard(&self) -> Result<(), NetworkError> {
+        let mut desired = self.desired.lock().await;
+        if !desired.has_wireguard {
+            return Ok(());
+        }
+        wireguard::remove(&self.handle).await?;
+        desired.has_wireguard = false;
+        desired.apply_to_kernel()
+    }
+
+    /// The pod ranges that are reached in plain text: whether through VXLAN, and with which MTU.
+    pub async fn plain_routes(&self) -> Vec<(Ipv4Net, bool, u32)> {
+        let mtu = self.mtu().await.unwrap_or(probe::DEFAULT_MTU);
+        let all = routes::installed(&self.handle).await.unwrap_or_default().into_iter();
+        all.map(|it| (it.range, it.is_tunnel(), if it.is_tunnel() { mtu - vxlan::VXLAN_OVERHEAD } else { mtu }))
+            .collect()
+    }
+
     /// Changes services and network policies; the first call brings all of them. When it returns, they apply to every
     /// new connection on this node. After an error the changes are kept, and the next call applies them.
     pub async fn change(&self, changes: DataPathChanges) -> Result<(), NetworkError> {
@@ -230,6 +269,7 @@ impl NodeNetwork {
             routes::remove(&handle, route).await;
         }
         vxlan::remove(&handle).await?;
+        wireguard::remove(&handle).await?;
         links::remove_all(&handle).await?;
         links::remove_loopback_addresses(&handle, &[]).await?;
         monitor::remove_accept_rules().await;
@@ -248,8 +288,8 @@ impl DesiredNetwork {
     }
 
     pub(crate) fn apply_to_kernel(&mut self) -> Result<(), NetworkError> {
-        let has_tunnel = self.reach.has_tunnel();
-        self.table.change_params(|params| params.has_tunnel = has_tunnel);
+        let tunnels = (self.reach.has_tunnel(), self.has_wireguard);
+        self.table.change_params(|params| (params.has_tunnel, params.has_wireguard) = tunnels);
         if !self.has_services {
             return Ok(());
         }

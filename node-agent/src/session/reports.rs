@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use copepod_api::Timestamp;
+use copepod_api::{Timestamp, node::mesh::MESH_ANNOTATION};
 use copepod_cluster_client::{EventRecorder, StatusManager};
 use copepod_devices::DeviceManager;
 use copepod_host::{Host, node_conditions::NodeConditions};
@@ -36,6 +36,10 @@ impl NodeReports {
     pub fn node_object(&self) -> Value {
         let mut node = self.node.clone();
         self.put_state(&mut node["status"]);
+        let address = node["status"]["addresses"][0]["address"].as_str().and_then(|text| text.parse().ok());
+        if let Some(annotation) = address.and_then(|address| self.network.mesh_annotation(address)) {
+            node["metadata"]["annotations"][MESH_ANNOTATION] = annotation.into();
+        }
         node
     }
 

@@ -1,25 +1,15 @@
 //! The gateway's process: started when there is something to serve, told of each change, and replaced when this program is another.
 
-use std::{
-    io,
-    path::{Path, PathBuf},
-    process::Stdio,
-    time::Duration,
-};
+use std::{io, path::PathBuf, time::Duration};
 
 use copepod_gateway::GatewayLink;
 use copepod_routes::GatewayState;
-use copepod_runtime::cgroup;
 use tokio::{
     process::Command,
     sync::{Mutex, mpsc, watch},
 };
 
-use super::NetworkBackendSettings;
-
-/// How long a gateway may take to open its socket.
-const START_MAX: Duration = Duration::from_secs(5);
-const LOOK_AGAIN: Duration = Duration::from_millis(5);
+use super::{NetworkBackendSettings, child_process};
 
 /// Whoever collects measurements does not wait longer.
 const METRICS_MAX: Duration = Duration::from_secs(2);
@@ -27,9 +17,6 @@ const METRICS_MAX: Duration = Duration::from_secs(2);
 /// A change usually takes a millisecond, and the first one as long as a process takes to start. A gateway that does not answer must
 /// not keep services waiting, nor pods that are about to end.
 const SERVE_MAX: Duration = Duration::from_secs(1);
-
-/// The variable that says what is logged.
-const LOG_FILTER: &str = "COPEPOD_LOG";
 
 /// The pause after the gateway could not be told something.
 const TELL_AGAIN: Duration = Duration::from_secs(1);
@@ -162,33 +149,9 @@ impl GatewayProcess {
     }
 
     async fn start(&self) -> io::Result<GatewayLink> {
-        remove_stale(&self.socket)?;
         let mut command = Command::new(&self.program);
-        command.arg("gateway").arg(&self.socket).arg(&self.log).stdin(Stdio::null()).process_group(0);
-        // The agent's may have a token in it, which is not for a process that reads what anybody sends.
-        command.env_clear().envs(std::env::var_os(LOG_FILTER).map(|filter| (LOG_FILTER, filter)));
-        let mut child = command.spawn()?;
-        if let Some(pid) = child.id()
-            && let Err(error) = cgroup::leave_service(pid, &self.cgroup)
-        {
-            tracing::warn!(%error, "failed to move the gateway out of the agent's cgroup; it stops with the agent's service");
-        }
-        let connected = async {
-            loop {
-                match GatewayLink::connect(&self.socket).await {
-                    Ok(link) => return Ok(link),
-                    Err(_) => tokio::time::sleep(LOOK_AGAIN).await,
-                }
-            }
-        };
-        let link = tokio::select! {
-            link = connected => link,
-            status = child.wait() => Err(io::Error::other(format!("the gateway exited at startup: {}", status?))),
-            () = tokio::time::sleep(START_MAX) => Err(io::Error::other("the gateway does not respond")),
-        };
-        // Somebody has to hear how it ends.
-        tokio::spawn(async move { child.wait().await });
-        link
+        command.arg("gateway").arg(&self.socket).arg(&self.log);
+        child_process::start(command, &self.socket, &self.cgroup, || GatewayLink::connect(&self.socket)).await
     }
 }
 
@@ -199,12 +162,5 @@ async fn follow_demand(socket: PathBuf, mut served: watch::Receiver<u64>, report
             // While no server listens, reports are of no use.
             let _ = link.follow_demand(|report| drop(reports.try_send(report))).await;
         }
-    }
-}
-
-fn remove_stale(socket: &Path) -> io::Result<()> {
-    match std::fs::remove_file(socket) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
     }
 }

@@ -17,11 +17,12 @@ use copepod_network::{
     resolv_conf,
 };
 use k8s_openapi::api::core::v1::Pod;
+use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use super::{
     NetworkBackendSettings, data_path::DataPathCompiler, frontends::RESERVED, gateway::GatewayManager,
-    proxy_health::ProxyHealthServer, services::protocol,
+    mesh::MeshManager, proxy_health::ProxyHealthServer, services::protocol,
 };
 
 /// Links that go down take routes with them, and firewalls remove chains, without telling anybody. To look for that
@@ -40,6 +41,7 @@ pub struct EmbeddedNetworkBackend {
     layout: NetworkLayout,
     health: ProxyHealthServer,
     gateway: GatewayManager,
+    mesh: MeshManager,
     announcer: AddressAnnouncer,
     connection_state: watch::Receiver<AgentConnectionState>,
     known: tokio::sync::Mutex<Known>,
@@ -80,6 +82,8 @@ impl EmbeddedNetworkBackend {
             health: ProxyHealthServer::open().await,
             gateway: GatewayManager::start(config)
                 .map_err(|error| AgentError::Room { room: "gateway", reason: error.to_string() })?,
+            mesh: MeshManager::start(config)
+                .map_err(|error| AgentError::Room { room: "network", reason: error.to_string() })?,
             announcer: AddressAnnouncer::default(),
             connection_state,
             known: tokio::sync::Mutex::new(Known {
@@ -134,11 +138,26 @@ impl EmbeddedNetworkBackend {
             return Ok(());
         }
         known.routes = None;
-        self.node.set_nodes(peers.own, &peers.others).await.and(self.node.repair().await)?;
+        self.set_nodes(peers).await.and(self.node.repair().await)?;
         known.routes = Some(peers.clone());
         known.repair_at =
             Instant::now() + (began.elapsed() * REPAIR_PAUSE_FACTOR).clamp(REPAIR_PAUSE_MIN, REPAIR_PAUSE_MAX);
         Ok(())
+    }
+
+    /// The new way to a node is opened before the old one is closed. Plain routes go even if WireGuard does not work.
+    async fn set_nodes(&self, peers: &PodCidrRoutes) -> Result<(), NetworkError> {
+        // A node that does not know its own range does not know what to encrypt.
+        let Some(own) = peers.own else { return self.node.set_nodes(None, &BTreeMap::new()).await };
+        let split = self.mesh.split(own, peers);
+        if split.encrypted.is_empty() {
+            let routed = self.node.set_nodes(Some(own), &split.plain).await;
+            self.mesh.serve(own.0, Ok(None), Vec::new()).await;
+            return routed.and(self.node.close_wireguard().await);
+        }
+        let interface = self.node.open_wireguard(own.0).await.map(Some).map_err(|error| error.to_string());
+        self.mesh.serve(own.0, interface, split.encrypted).await;
+        self.node.set_nodes(Some(own), &split.plain).await
     }
 
     async fn verify(&self, known: &mut Known) -> Result<(), NetworkError> {
@@ -228,7 +247,8 @@ impl NetworkBackend for EmbeddedNetworkBackend {
 
     async fn warnings(&self) -> Vec<ObjectWarning> {
         let (rejected, known) = (self.node.rejected().await, self.known.lock().await);
-        known.compiler.warnings(&rejected).into_iter().chain(known.pod_warnings.values().cloned()).collect()
+        let others = known.pod_warnings.values().cloned().chain(self.mesh.warning());
+        known.compiler.warnings(&rejected).into_iter().chain(others).collect()
     }
 
     fn resolv_conf(&self, pod: &Pod) -> String {
@@ -283,6 +303,22 @@ impl NetworkBackend for EmbeddedNetworkBackend {
 
     async fn gateway_metrics(&self) -> String {
         self.gateway.metrics().await
+    }
+
+    fn mesh_annotation(&self, address: IpAddr) -> Option<String> {
+        Some(self.mesh.info(address).to_annotation())
+    }
+
+    async fn peers(&self) -> Value {
+        let (mut peers, problem) = self.mesh.probe().await;
+        let nodes = self.known.lock().await.routes.clone().unwrap_or_default();
+        for (range, is_tunnel, mtu) in self.node.plain_routes().await {
+            let Some(address) = nodes.others.get(&range) else { continue };
+            let node = nodes.mesh.get(&range).map_or_else(|| address.to_string(), |node| node.name.clone());
+            let path = format!("{} to {address}", if is_tunnel { "VXLAN" } else { "routed" });
+            peers.push(json!({"node": node, "path": path, "encryption": "none", "mtu": mtu}));
+        }
+        json!({"peers": peers, "problem": problem})
     }
 
     fn condition(&self) -> Option<watch::Receiver<NetworkCondition>> {

@@ -19,7 +19,7 @@ use crate::{
         overlay_guard,
         uapi::*,
     },
-    routing::{probe, vxlan},
+    routing::{WIREGUARD_NAME, WIREGUARD_PORT, probe, vxlan},
     services::Protocol,
 };
 
@@ -45,6 +45,8 @@ pub struct BaseChainParams {
     pub names_port: u16,
     /// The tunnel to other nodes exists.
     pub has_tunnel: bool,
+    /// The WireGuard interface exists.
+    pub has_wireguard: bool,
 }
 
 /// How a base chain is attached to a netfilter hook.
@@ -80,7 +82,7 @@ const SOURCE_NAT: i32 = 100;
 
 /// The chains that always exist. Chains come before those that jump to them.
 pub fn chains(params: &BaseChainParams) -> Vec<NftChain> {
-    let BaseChainParams { layout, names_port, has_tunnel } = params;
+    let BaseChainParams { layout, names_port, has_tunnel, has_wireguard } = params;
     let hooked = |name: &str, kind, place, priority, rules| NftChain {
         name: name.to_owned(),
         hook: Some(ChainHook { kind, place, priority }),
@@ -185,15 +187,37 @@ pub fn chains(params: &BaseChainParams) -> Vec<NftChain> {
             [refused(&unserved(layout)), accept_established(), refused(&unserved_outside())].concat(),
         ),
     ];
-    if *has_tunnel {
+    if *has_tunnel || *has_wireguard {
         // Pods announce an MSS that fits their own links. A sender may never learn that this is too much for the
         // tunnel.
-        let ways = [rule().oifname(Equal, vxlan::NAME), rule().iifname(Equal, vxlan::NAME)];
-        let rules = ways.into_iter().map(|way| way.tcp_syn().clamp_mss()).collect();
+        let ways = [vxlan::NAME, WIREGUARD_NAME].map(|name| [rule().oifname(Equal, name), rule().iifname(Equal, name)]);
+        let rules = ways.into_iter().flatten().map(|way| way.tcp_syn().clamp_mss()).collect();
         chains.push(hooked("segments", "filter", NetfilterHook::Forward, MANGLE, rules));
     }
     chains.extend(overlay_chains(layout));
+    if *has_wireguard {
+        chains.extend(wireguard_chains(layout));
+    }
     chains
+}
+
+fn wireguard_chains(layout: &NetworkLayout) -> [NftChain; 2] {
+    let hooked = |name: &str, place, priority, rules| NftChain {
+        name: name.to_owned(),
+        hook: Some(ChainHook { kind: "filter", place, priority }),
+        rules,
+    };
+    // Pods that are reached through WireGuard send only through it.
+    let outside = NftRule::new().iifname(NotEqual, WIREGUARD_NAME);
+    let forged = |pods: &Ipv4Net| outside.clone().within(Source, Equal, *pods).route_back(WIREGUARD_NAME).drop();
+    // The peer accepts only pod addresses, and connections from before encryption was on cannot be masqueraded any more.
+    // A reset makes the gateway connect again.
+    let stranded = not_a_pod(NftRule::new().oifname(Equal, WIREGUARD_NAME), Source, layout).ct_established();
+    let stranded = [vec![stranded.clone().ct_snat().verdict(&NftVerdict::Accept)], refused(&stranded)].concat();
+    [
+        hooked("wireguard_in", NetfilterHook::Prerouting, RAW - 1, layout.pods.iter().map(forged).collect()),
+        hooked("wireguard_out", NetfilterHook::Output, FILTER, stranded),
+    ]
 }
 
 /// Other packets pay for one comparison at each hook.
@@ -214,7 +238,7 @@ fn overlay_chains(layout: &NetworkLayout) -> Vec<NftChain> {
 
 /// Traffic between nodes is accepted first, in case a service has a node port with the same number.
 fn between_nodes() -> Vec<NftRule> {
-    let to_this_machine = NftRule::new().protocol(Protocol::Udp).ports(probe::PORT, vxlan::PORT);
+    let to_this_machine = NftRule::new().protocol(Protocol::Udp).ports(probe::PORT, WIREGUARD_PORT);
     vec![to_this_machine.fib_local(Destination, Equal).verdict(&NftVerdict::Accept)]
 }
 
@@ -291,6 +315,7 @@ fn postrouting(layout: &NetworkLayout) -> Vec<NftRule> {
         rule().has_mark(NODE_PORT_MARK).oifname(NotEqual, POD_LINK_PREFIX).masquerade(),
         // The answer goes to the source address of the packet, and that has to be reached through the tunnel as well.
         not_a_pod(rule(), Source, layout).oifname(Equal, vxlan::NAME).masquerade(),
+        not_a_pod(rule(), Source, layout).oifname(Equal, WIREGUARD_NAME).masquerade(),
     ];
     first.into_iter().chain(leaving).collect()
 }

@@ -271,6 +271,18 @@ impl NftRule {
         self.add("fib", &numbers, &[]).compare(must, &RTN_LOCAL.to_ne_bytes())
     }
 
+    /// Matches if the route back to the source leads through an interface whose name begins like this.
+    pub fn route_back(self, prefix: &str) -> NftRule {
+        let numbers =
+            [(NFTA_FIB_DREG, FIRST), (NFTA_FIB_RESULT, NFT_FIB_RESULT_OIFNAME), (NFTA_FIB_FLAGS, NFTA_FIB_F_SADDR)];
+        self.add("fib", &numbers, &[]).compare(NftCompare::Equal, prefix.as_bytes())
+    }
+
+    /// Matches connections whose source was translated (SNAT).
+    pub fn ct_snat(self) -> NftRule {
+        self.connection(NFT_CT_STATUS, IPS_SRC_NAT)
+    }
+
     /// Matches the first packet of a connection.
     pub fn ct_new(self) -> NftRule {
         self.connection(NFT_CT_STATE, NF_CT_STATE_BIT_NEW)

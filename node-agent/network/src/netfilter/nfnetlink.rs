@@ -66,8 +66,12 @@ pub struct NetfilterSocket {
 
 impl NetfilterSocket {
     pub fn open() -> io::Result<NetfilterSocket> {
-        let socket =
-            socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::NetlinkNetFilter)?;
+        NetfilterSocket::open_for(SockProtocol::NetlinkNetFilter)
+    }
+
+    /// Generic netlink has messages of the same form, with a command and a version in the second header.
+    pub fn open_for(protocol: SockProtocol) -> io::Result<NetfilterSocket> {
+        let socket = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
         connect(socket.as_raw_fd(), &NetlinkAddr::new(0, 0))?;
         Ok(NetfilterSocket { socket, number: 0, buffer: vec![0; RECEIVE_BUFFER] })
     }
@@ -79,7 +83,7 @@ impl NetfilterSocket {
 
     /// Requests one object; `each` receives its attributes.
     pub fn ask(&mut self, kind: u16, attributes: &[u8], each: impl FnMut(&[u8])) -> io::Result<()> {
-        self.send(kind, NLM_F_REQUEST | NLM_F_ACK, NFPROTO_IPV4, attributes, each)
+        self.send(kind, NLM_F_REQUEST | NLM_F_ACK, [NFPROTO_IPV4, 0, 0, 0], attributes, each)
     }
 
     /// Requests all objects of a kind; `each` receives the attributes of one.
@@ -89,20 +93,20 @@ impl NetfilterSocket {
 
     /// As [`NetfilterSocket::dump`], for another protocol family than IPv4.
     pub fn dump_of(&mut self, family: u8, kind: u16, attributes: &[u8], each: impl FnMut(&[u8])) -> io::Result<()> {
-        self.send(kind, NLM_F_REQUEST | NLM_F_DUMP, family, attributes, each)
+        self.send(kind, NLM_F_REQUEST | NLM_F_DUMP, [family, 0, 0, 0], attributes, each)
     }
 
-    fn send(
+    pub fn send(
         &mut self,
         kind: u16,
         flags: u16,
-        family: u8,
+        header: [u8; GENERIC],
         attributes: &[u8],
         each: impl FnMut(&[u8]),
     ) -> io::Result<()> {
         self.number = self.number.wrapping_add(1);
         let mut message = Vec::new();
-        write(&mut message, kind, flags, self.number, [family, 0, 0, 0], attributes);
+        write(&mut message, kind, flags, self.number, header, attributes);
         self.exchange(&message, self.number, each)
     }
 

@@ -19,7 +19,7 @@ use crate::{
             PacketField::{Destination, Source},
         },
     },
-    routing::{probe, vxlan},
+    routing::{WIREGUARD_NAME, probe, vxlan},
     services::Protocol,
 };
 
@@ -47,6 +47,7 @@ pub fn input(layout: &NetworkLayout) -> Vec<NftRule> {
         tunnelled().drop(),
         probing().iifname(Equal, POD_LINK_PREFIX).drop(),
         probing().in_set(&[Source], "node_probes").verdict(&NftVerdict::Accept),
+        probing().iifname(Equal, WIREGUARD_NAME).verdict(&NftVerdict::Accept),
     ];
     rules.extend(layout.pods.iter().map(|pods| probing().within(Destination, Equal, *pods).drop()));
     rules

@@ -166,6 +166,7 @@ pub const NFTA_NAT_REG_PROTO_MIN: u16 = 5;
 pub const NFTA_FIB_DREG: u16 = 1;
 pub const NFTA_FIB_RESULT: u16 = 2;
 pub const NFTA_FIB_FLAGS: u16 = 3;
+pub const NFT_FIB_RESULT_OIFNAME: u32 = 2;
 pub const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
 pub const NFTA_FIB_F_SADDR: u32 = 1;
 pub const NFTA_FIB_F_DADDR: u32 = 2;
@@ -188,6 +189,7 @@ pub const CTA_PROTO_NUM: u16 = 1;
 pub const CTA_PROTO_SRC_PORT: u16 = 2;
 pub const CTA_PROTO_DST_PORT: u16 = 3;
 pub const IP_CT_DIR_ORIGINAL: u8 = 0;
+pub const IPS_SRC_NAT: u32 = 0x10;
 pub const IPS_DST_NAT: u32 = 0x20;
 // NF_CT_STATE_BIT(IP_CT_ESTABLISHED) and so on.
 pub const NF_CT_STATE_BIT_ESTABLISHED: u32 = 2;

@@ -269,7 +269,7 @@ pub async fn hardware_address(handle: &Handle, name: &str) -> Result<Option<Vec<
     }))
 }
 
-async fn find(handle: &Handle, name: &str) -> Result<Option<LinkMessage>, NetworkError> {
+pub async fn find(handle: &Handle, name: &str) -> Result<Option<LinkMessage>, NetworkError> {
     match handle.link().get().match_name(name.to_owned()).execute().try_next().await {
         Ok(link) => Ok(link),
         Err(error) if is_absent(&error) => Ok(None),

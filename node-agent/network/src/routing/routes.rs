@@ -11,7 +11,7 @@ use rtnetlink::{
     Handle, RouteMessageBuilder,
     packet_route::{
         AddressFamily,
-        route::{RouteAddress, RouteAttribute, RouteMessage, RouteProtocol},
+        route::{RouteAddress, RouteAttribute, RouteMessage, RouteProtocol, RouteType},
     },
 };
 
@@ -35,11 +35,25 @@ impl PodRoute {
 }
 
 fn message(route: PodRoute) -> RouteMessageBuilder<Ipv4Addr> {
-    let PodRoute { range, hop } = route;
+    to(route.range).gateway(route.hop)
+}
+
+/// A route of ours to this range.
+pub fn to(range: Ipv4Net) -> RouteMessageBuilder<Ipv4Addr> {
     RouteMessageBuilder::<Ipv4Addr>::new()
         .destination_prefix(range.network(), range.prefix_len())
-        .gateway(hop)
         .protocol(ROUTE_PROTOCOL)
+}
+
+/// Removes our routes that refuse packets.
+pub async fn remove_unreachable(handle: &Handle) -> Result<(), NetworkError> {
+    for route in all(handle).await? {
+        if route.header.protocol == ROUTE_PROTOCOL && route.header.kind == RouteType::Unreachable {
+            let removed = handle.route().del(route).execute().await;
+            removed.map_err(|error| NetworkError::netlink("removing an unreachable route", error))?;
+        }
+    }
+    Ok(())
 }
 
 /// `tunnel`: the tunnel's interface, for a route through it.

@@ -5,6 +5,7 @@ use std::{ops::Deref, sync::Arc};
 use copepod_api::{
     Plan, Timestamp, TypedObject,
     k8s_openapi::api::core::v1::{Node, Taint, Toleration},
+    node::mesh::OFFLINE_GRACE_ANNOTATION,
 };
 
 use super::{
@@ -39,8 +40,9 @@ pub fn eviction_time<'n>(
     outage: &dyn Deref<Target = Arc<Outage>>,
     now: Timestamp,
 ) -> EvictionTime<'n> {
-    let ends = taints::no_execute_taints(node)
-        .filter_map(|taint| toleration_end(tolerations, taint, now).map(|end| (end, taint)));
+    let ends = taints::no_execute_taints(node).filter_map(|taint| {
+        toleration_end(tolerations, taint, now).map(|end| (end.max(grace_end(node, taint, now)), taint))
+    });
     let Some((mut end, taint)) = ends.min_by_key(|(end, _)| *end) else { return EvictionTime::Never };
     if [taints::NOT_READY, taints::UNREACHABLE].contains(&taint.key.as_str()) {
         match outage.decide(node.object()) {
@@ -59,6 +61,14 @@ pub fn eviction_time<'n>(
         return EvictionTime::At(end);
     }
     EvictionTime::Now(taint)
+}
+
+/// Until when the node keeps all its pods: its agent's `offlineGracePeriod`.
+fn grace_end(node: &TypedObject<Node>, taint: &Taint, now: Timestamp) -> Timestamp {
+    let asked =
+        node.object().meta.annotations.get(OFFLINE_GRACE_ANNOTATION).filter(|_| taint.key == taints::UNREACHABLE);
+    let seconds = asked.and_then(|text| text.parse::<u32>().ok()).unwrap_or(0);
+    time::after(time::timestamp(&taint.time_added).unwrap_or(now), seconds.into())
 }
 
 /// Until when a pod tolerates a taint; `None` for ever.

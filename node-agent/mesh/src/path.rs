@@ -1,0 +1,184 @@
+//! Chooses between the direct path to a peer and the relay.
+//!
+//! WireGuard sends to wherever a peer's last authentic packet came from, and ignores duplicates. So no discovery
+//! protocol is needed. A peer's endpoint begins as a loopback address of this process, which passes each datagram to the
+//! relay, and now and then sends a copy straight to the peer's addresses. If a copy arrives, the peer answers directly,
+//! and both have left the relay. Copies from both sides also open NATs. If none arrives, nothing is lost.
+//!
+//! A peer that stops answering, or is idle for so long that a NAT may forget it, goes back to the loopback address.
+//! Idle peers exchange nothing.
+
+use std::{
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
+
+use copepod_network::wireguard::WireguardPeerStats;
+
+pub const TICK: Duration = Duration::from_secs(1);
+
+/// NATs keep a UDP mapping for 30 s or more.
+const IDLE_TICKS: u32 = 20;
+
+/// Ticks in which something was sent and nothing received. One is normal, after the last packet of an exchange. From
+/// the second on, probes ask for an answer.
+const PROBE_AT: u32 = 2;
+const RELAY_AT: u32 = 4;
+const RESET_AT: u32 = 7;
+/// The steps are repeated after so many. WireGuard's own 18 retries stay below that, so a dead peer is left alone.
+const AGAIN_AT: u32 = 40;
+
+/// Copies are sent for longer than a round trip: each datagram that arrives only through the relay leads back there.
+const COPY_FOR: Duration = Duration::from_millis(500);
+const COPY_PAUSE_MIN: Duration = Duration::from_secs(1);
+const COPY_PAUSE_MAX: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PathStep {
+    Wait,
+    Probe,
+    /// Set the endpoint to the loopback address.
+    Rest,
+    /// The same, and probe.
+    Relay,
+    /// Add the peer anew, and probe. That starts a handshake, and forgets the time of the peer's last one, which keeps a
+    /// peer out whose clock went back.
+    Reset,
+}
+
+#[derive(Default)]
+pub struct PeerPath {
+    pub stats: WireguardPeerStats,
+    /// Where the peer was last reached directly.
+    pub last_direct: Option<SocketAddr>,
+    /// Since the last tick a probe was sent, or the relay brought a datagram.
+    pub expects_answer: bool,
+    unanswered: u32,
+    /// Ticks since the peer was heard; `None` if it never was.
+    silent: Option<u32>,
+    /// Ticks since an answer was expected.
+    unused: u32,
+    /// When the last round of copies began, and the pause until the next one.
+    copying: Option<(Instant, Duration)>,
+}
+
+impl PeerPath {
+    /// For a peer that WireGuard has already.
+    pub fn resuming(stats: WireguardPeerStats) -> PeerPath {
+        PeerPath { stats, ..PeerPath::default() }
+    }
+
+    pub fn direct(&self) -> Option<SocketAddr> {
+        self.stats.endpoint.filter(|endpoint| !endpoint.ip().is_loopback())
+    }
+
+    pub fn is_active(&self) -> bool {
+        self.was_heard_within(IDLE_TICKS)
+    }
+
+    pub fn was_heard_within(&self, ticks: u32) -> bool {
+        self.silent.is_some_and(|silent| silent < ticks)
+    }
+
+    pub fn is_broken(&self) -> bool {
+        self.unanswered > RESET_AT && self.unused < IDLE_TICKS
+    }
+
+    pub fn tick(&mut self, stats: WireguardPeerStats) -> PathStep {
+        let before = std::mem::replace(&mut self.stats, stats);
+        let has_tried = std::mem::take(&mut self.expects_answer) || stats.sent > before.sent;
+        self.last_direct = self.direct().or(self.last_direct);
+        if stats.received > before.received {
+            (self.unanswered, self.silent, self.unused) = (0, Some(0), 0);
+            self.copying = self.copying.filter(|_| self.direct().is_none());
+            return PathStep::Wait;
+        }
+        self.silent = self.silent.map(|silent| silent.saturating_add(1));
+        self.unused = if has_tried { 0 } else { self.unused.saturating_add(1) };
+        if !has_tried {
+            if self.unused == IDLE_TICKS || self.silent == Some(IDLE_TICKS) && self.unanswered < PROBE_AT {
+                (self.unanswered, self.copying) = (0, None);
+                return PathStep::Rest;
+            }
+            return PathStep::Wait;
+        }
+        self.unanswered = self.unanswered.saturating_add(1);
+        // WireGuard repeats a handshake only after 5 s, and the first one often comes before the peer knows this node.
+        let step = match (self.unanswered % AGAIN_AT, stats.handshake) {
+            (RESET_AT, _) | (PROBE_AT, None) => PathStep::Reset,
+            (RELAY_AT, _) => PathStep::Relay,
+            (1, None) | (PROBE_AT..RESET_AT, _) => PathStep::Probe,
+            _ => PathStep::Wait,
+        };
+        self.expects_answer = step != PathStep::Wait;
+        if step == PathStep::Reset {
+            self.stats = WireguardPeerStats::default();
+        }
+        step
+    }
+
+    /// Whether a datagram for the relay is also sent directly. Not while the peer is unheard: if only this direction is
+    /// open, a copy makes the peer answer where nothing arrives.
+    pub fn copies(&mut self, now: Instant) -> bool {
+        let (began, pause) = match self.copying {
+            Some((began, pause)) if now < began + pause => (began, pause),
+            _ if self.unanswered >= PROBE_AT => return false,
+            Some((_, pause)) => (now, (pause * 2).min(COPY_PAUSE_MAX)),
+            None => (now, COPY_PAUSE_MIN),
+        };
+        self.copying = Some((began, pause));
+        now < began + COPY_FOR
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::SystemTime;
+
+    use super::*;
+
+    /// A tick for each letter: `b`oth ways, `s`ent only, `.` nothing. Returns the steps, with `~` for `Rest`.
+    fn steps(has_session: bool, traffic: &str) -> (String, PeerPath) {
+        let mut path = PeerPath::default();
+        let handshake = has_session.then_some(SystemTime::UNIX_EPOCH);
+        let steps = traffic.chars().map(|tick| {
+            let mut stats = WireguardPeerStats { handshake, ..path.stats };
+            stats.sent += u64::from(tick != '.');
+            stats.received += u64::from(tick == 'b');
+            match path.tick(stats) {
+                PathStep::Wait => '.',
+                PathStep::Probe => 'p',
+                PathStep::Rest => '~',
+                PathStep::Relay => 'r',
+                PathStep::Reset => 'x',
+            }
+        });
+        let steps = steps.collect();
+        (steps, path)
+    }
+
+    #[test]
+    fn a_peer_that_stops_answering_is_probed_relayed_and_reset() {
+        let (taken, path) = steps(true, "bss.......");
+        assert_eq!((taken.as_str(), path.is_broken()), ("..pprppx..", true));
+        assert_eq!(steps(true, "bssbssb").0, "..p..p.");
+        assert_eq!(steps(false, "s.b").0, "px.");
+    }
+
+    #[test]
+    fn an_idle_peer_is_sent_nothing() {
+        for traffic in ["", "b", "bs"] {
+            let (taken, path) = steps(true, &format!("{traffic}{}", ".".repeat(100)));
+            assert!(taken.chars().all(|step| ".~".contains(step)) && taken.contains('~'), "{traffic}: {taken}");
+            assert!(!path.is_active() && !path.is_broken());
+        }
+    }
+
+    #[test]
+    fn copies_become_rare_and_pause_while_the_peer_is_unheard() {
+        let (mut path, start) = (PeerPath::default(), Instant::now());
+        let copied: Vec<u64> = (0..200).filter(|second| path.copies(start + Duration::from_secs(*second))).collect();
+        assert_eq!(copied, [0, 1, 3, 7, 15, 31, 63, 123, 183]);
+        assert!(!steps(true, "bss").1.copies(start));
+    }
+}
