@@ -1,6 +1,8 @@
-//! Commands of administrators about a whole cluster: its backups, signing keys and join tokens.
+//! Commands of administrators about a whole cluster: its backups, users, signing keys and join tokens.
 
 pub(crate) mod backup;
 pub(crate) mod keys;
 pub(crate) mod restore;
+pub(crate) mod revoke;
 pub(crate) mod token;
+pub(crate) mod user;

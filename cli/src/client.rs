@@ -5,8 +5,10 @@
 
 mod api;
 mod connect;
+mod exec_plugin;
 pub mod join_token;
 mod kubeconfig;
+mod kubeconfig_update;
 pub mod rest_mapper;
 
 use std::{
@@ -28,7 +30,9 @@ use tokio_tungstenite::{WebSocketStream, tungstenite};
 
 pub use self::{
     api::Api,
-    connect::{Global, choose_lab_server, connect, is_ready},
+    connect::{Global, choose_lab_server, connect, find_kubeconfig, is_ready},
+    kubeconfig::certificate_of_kubeconfig,
+    kubeconfig_update::KubeconfigUpdate,
 };
 use crate::{
     client::kubeconfig::RestConfig,
@@ -66,7 +70,23 @@ impl Client {
         Client::new(kubeconfig::read(kubeconfig, None)?)
     }
 
-    fn new(access: RestConfig) -> CliResult<Client> {
+    /// A client without a kubeconfig, for `host:port` or a URL.
+    pub fn with_token(server: &str, authority_pem: &str, token: Option<&str>) -> CliResult<Client> {
+        let (authority_pem, token) = (authority_pem.to_owned(), token.map(str::to_owned));
+        Client::new(RestConfig { authority_pem, token, ..any_server(server)? })
+    }
+
+    /// An anonymous client that knows only the fingerprint of the cluster's CA.
+    pub fn pinned(server: &str, fingerprint: &str) -> CliResult<Client> {
+        let tls = copepod_identity::pinned_client_config(fingerprint).context("TLS")?;
+        Ok(Client { access: Arc::new(any_server(server)?), tls: TlsConnector::from(Arc::new(tls)), idle: None })
+    }
+
+    fn new(mut access: RestConfig) -> CliResult<Client> {
+        if let Some(plugin) = &access.plugin {
+            let credential = plugin.credential()?;
+            access.client = credential.client_certificate_data.zip(credential.client_key_data);
+        }
         let client = access.client.as_ref().map(|(certificate, key)| (certificate.as_str(), key.as_str()));
         let tls = copepod_identity::client_config(&access.authority_pem, client)
             .context("invalid certificates in the kubeconfig")?;
@@ -96,8 +116,11 @@ impl Client {
     }
 
     /// The kubeconfig's token, for clients that make their own requests.
-    pub fn token(&self) -> Option<&str> {
-        self.access.token.as_deref()
+    pub fn token(&self) -> CliResult<Option<String>> {
+        match &self.access.plugin {
+            Some(plugin) => Ok(plugin.credential()?.token),
+            None => Ok(self.access.token.clone()),
+        }
     }
 
     /// TLS settings with the kubeconfig's certificates, and the name that the server's certificate must have.
@@ -223,7 +246,7 @@ impl Client {
             .header(header::SEC_WEBSOCKET_VERSION, "13")
             .header(header::SEC_WEBSOCKET_KEY, tungstenite::handshake::client::generate_key())
             .header(header::SEC_WEBSOCKET_PROTOCOL, protocol);
-        if let Some(token) = &self.access.token {
+        if let Some(token) = self.token()? {
             request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
         }
         let request = built(request, ())?;
@@ -277,11 +300,17 @@ impl KeepAliveConnection {
         headers.entry(header::ACCEPT).or_insert(HeaderValue::from_static(JSON));
         headers.insert(header::USER_AGENT, HeaderValue::from_static(AGENT_NAME));
         headers.insert(header::HOST, access.address.parse().context("invalid server address")?);
-        if let Some(token) = &access.token {
+        if let Some(token) = self.client.token()? {
             headers.insert(header::AUTHORIZATION, format!("Bearer {token}").parse().context("invalid token")?);
         }
         self.sender.send_request(request.map(Full::new)).await.map_err(|error| self.client.broken(&error))
     }
+}
+
+/// The certificate of every server has the same name, so any address of it will do.
+fn any_server(server: &str) -> CliResult<RestConfig> {
+    let (address, _) = kubeconfig::address(&format!("https://{}", server.trim_start_matches("https://")))?;
+    Ok(RestConfig { address, tls_server_name: copepod_identity::SERVER_NAME.to_owned(), ..RestConfig::default() })
 }
 
 fn built<B>(request: http::request::Builder, body: B) -> CliResult<Request<B>> {

@@ -9,7 +9,7 @@ use crate::{
     client::Global,
     completion, config,
     error::{CliError, CliResult},
-    help, image, install, lab, pages, server,
+    help, image, install, lab, login, pages, server,
     settings::{ConfigFile, DaemonRole, Setting, files, with_defaults},
     upgrade, verbs,
 };
@@ -104,6 +104,13 @@ pub enum Command {
     /// Create join tokens for nodes and servers
     #[command(subcommand, after_help = "Examples:\n  copepod token create")]
     Token(admin::token::TokenCommand),
+    /// Log in with an invitation, and add the cluster to your kubeconfig
+    Login(login::LoginArgs),
+    /// Add, list and remove users
+    #[command(subcommand, after_help = "Examples:\n  copepod user add ada --role edit -n shop\n  copepod user list")]
+    User(admin::user::UserCommand),
+    /// Deny a certificate, a user or every admin.kubeconfig at once
+    Revoke(admin::revoke::RevokeArgs),
     /// Print a shell completion script
     #[command(after_help = "Examples:
   source <(copepod completion bash)

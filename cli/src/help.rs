@@ -5,13 +5,14 @@ use std::fmt::Write;
 use clap::{Arg, Command};
 
 /// The headings of the help and of the command reference, each with its commands.
-pub const GROUPS: [(&str, &[&str]); 8] = [
+pub const GROUPS: [(&str, &[&str]); 9] = [
     ("Deploy applications", &["apply", "plan", "create", "delete", "scale", "rollout", "image", "convert"]),
     ("Inspect and troubleshoot", &["get", "describe", "why", "logs", "events", "top", "console"]),
     ("Access containers", &["exec", "attach", "port-forward", "cp"]),
     ("History and backup", &["history", "diff", "undo", "backup", "restore"]),
     ("Set up a cluster", &["install", "uninstall", "server", "agent", "token", "config"]),
     ("Maintain a cluster", &["cordon", "uncordon", "drain", "volume", "keys", "upgrade", "version"]),
+    ("Control access", &["login", "user", "revoke"]),
     ("Run a local cluster", &["up", "down", "kubeconfig", "lab", "bench"]),
     ("Shell", &["completion"]),
 ];

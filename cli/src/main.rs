@@ -23,6 +23,7 @@ mod help;
 mod image;
 mod install;
 mod lab;
+mod login;
 mod manifests;
 mod os;
 mod output;
@@ -153,6 +154,9 @@ async fn run(cli: Cli, matches: &ArgMatches) -> CliResult {
         Command::Image(images) => image::run(images, &global).await,
         Command::Keys(keys) => admin::keys::run(&connect(&global).await?, keys).await,
         Command::Token(token) => admin::token::run(&connect(&global).await?, token).await,
+        Command::Login(args) => login::run(args, &global).await,
+        Command::User(user) => admin::user::run(&connect(&global).await?, user, global.namespace.as_deref()).await,
+        Command::Revoke(args) => admin::revoke::run(&connect(&global).await?, args).await,
         Command::Completion(asked) => {
             completion::run(&asked);
             Ok(())

@@ -1,5 +1,6 @@
 //! Operating system interfaces: processes, limits, signals, memory, systemd, and the host's name and address.
 
+pub(crate) mod browser;
 pub(crate) mod code_pages;
 pub(crate) mod fd_limit;
 pub(crate) mod host;

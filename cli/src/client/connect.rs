@@ -62,7 +62,7 @@ impl Global {
         }
         if let Some(token) = &self.token {
             // The server would prefer a certificate, and so grant other permissions than were asked for.
-            (access.client, access.token) = (None, Some(token.trim().to_owned()));
+            (access.client, access.plugin, access.token) = (None, None, Some(token.trim().to_owned()));
         }
         Ok(access)
     }
@@ -73,7 +73,7 @@ pub async fn connect(global: &Global) -> CliResult<Client> {
     if is_complete && global.kubeconfig.is_none() && global.context.is_none() {
         return Client::new(global.applied_to(RestConfig::default())?);
     }
-    let path = find(global.kubeconfig.as_deref()).map_err(|failure| match global.server {
+    let path = find_kubeconfig(global.kubeconfig.as_deref()).map_err(|failure| match global.server {
         Some(_) => failure.hint("without one, pass --server, --token and --certificate-authority"),
         None => failure,
     })?;
@@ -89,7 +89,7 @@ pub async fn connect(global: &Global) -> CliResult<Client> {
 }
 
 /// The kubeconfig to use when no flag names one.
-fn find(named: Option<&Path>) -> CliResult<PathBuf> {
+pub fn find_kubeconfig(named: Option<&Path>) -> CliResult<PathBuf> {
     if let Some(path) = named {
         return Ok(path.to_owned());
     }
@@ -105,8 +105,9 @@ fn find(named: Option<&Path>) -> CliResult<PathBuf> {
         || std::env::var_os("HOME").map(|home| Path::new(&home).join(".kube/config")),
     ];
     places.into_iter().filter_map(|place| place()).find(|path| path.exists()).ok_or_else(|| {
-        CliError::new("no kubeconfig found")
-            .hint("start a local cluster with `copepod up`, or set --kubeconfig or KUBECONFIG")
+        CliError::new("no kubeconfig found").hint(
+            "log in with `copepod login`, start a local cluster with `copepod up`, or set --kubeconfig or KUBECONFIG",
+        )
     })
 }
 

@@ -3,15 +3,18 @@
 use std::{
     fs,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use serde::Deserialize;
+use serde_json::{Value, json};
 
+use super::exec_plugin::ExecPlugin;
 use crate::error::{CliError, CliResult, ErrorContext};
 
 /// Address and credentials of one cluster.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Default)]
 pub struct RestConfig {
     /// `host:port`.
     pub address: String,
@@ -20,6 +23,8 @@ pub struct RestConfig {
     /// Certificate and key, PEM.
     pub client: Option<(String, String)>,
     pub token: Option<String>,
+    /// Set only if the kubeconfig has neither a certificate nor a token.
+    pub plugin: Option<Arc<ExecPlugin>>,
     pub namespace: Option<String>,
 }
 
@@ -65,6 +70,7 @@ struct User {
     client_certificate: Option<PathBuf>,
     client_key: Option<PathBuf>,
     token: Option<String>,
+    exec: Option<Value>,
 }
 
 #[derive(Deserialize)]
@@ -87,7 +93,7 @@ pub fn read(path: &Path, context: Option<&str>) -> CliResult<RestConfig> {
 }
 
 fn parse(text: &str, beside: &Path, context: Option<&str>) -> CliResult<RestConfig> {
-    let config: Kubeconfig = serde_yaml::from_str(text).context("not a kubeconfig")?;
+    let config: Kubeconfig = serde_yaml::from_str(text.trim_start_matches('\u{feff}')).context("not a kubeconfig")?;
     let wanted = context.unwrap_or(&config.current_context);
     let context = config
         .contexts
@@ -120,8 +126,15 @@ fn parse(text: &str, beside: &Path, context: Option<&str>) -> CliResult<RestConf
         }
         None => None,
     };
+    let token = user.and_then(|user| user.user.token.clone());
+    let exec = user.and_then(|user| user.user.exec.as_ref()).filter(|_| client.is_none() && token.is_none());
+    let cluster_info = json!({
+        "server": cluster.cluster.server, "tls-server-name": cluster.cluster.tls_server_name,
+        "certificate-authority-data": authority.as_ref().map(|pem| BASE64_STANDARD.encode(pem)),
+    });
     Ok(RestConfig {
         address,
+        plugin: exec.map(|exec| ExecPlugin::new(exec, beside, cluster_info)).transpose()?.map(Arc::new),
         tls_server_name: cluster.cluster.tls_server_name.clone().unwrap_or(host),
         authority_pem: authority.ok_or_else(|| {
             CliError::new(format!(
@@ -130,9 +143,14 @@ fn parse(text: &str, beside: &Path, context: Option<&str>) -> CliResult<RestConf
             ))
         })?,
         client,
-        token: user.and_then(|user| user.user.token.clone()),
+        token,
         namespace: context.context.namespace.clone(),
     })
+}
+
+/// The client certificate of the current context.
+pub fn certificate_of_kubeconfig(path: &Path) -> CliResult<Option<String>> {
+    Ok(read(path, None)?.client.map(|(certificate, _)| certificate))
 }
 
 /// Splits `https://host[:port]` into `host:port` and the host.
@@ -169,7 +187,7 @@ contexts: [{name: c, context: {cluster: k, user: u, namespace: apps}}]
 
     #[test]
     fn a_context_that_is_not_there_is_named() {
-        let failure = parse(TEXT, Path::new("/"), Some("other")).unwrap_err();
+        let failure = parse(TEXT, Path::new("/"), Some("other")).err().unwrap();
         assert_eq!(failure.message, "context \"other\" not found");
     }
 }

@@ -17,7 +17,7 @@
 mod forwarding;
 mod session;
 
-use std::{net::Ipv4Addr, path::PathBuf, process::Stdio, sync::Arc};
+use std::{net::Ipv4Addr, path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
 use clap::Args;
@@ -25,7 +25,7 @@ use copepod_transport::http1;
 use http::{Method, Request, Response, StatusCode, header::CONTENT_TYPE};
 use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper::body::Incoming;
-use tokio::{net::TcpListener, process::Command};
+use tokio::net::TcpListener;
 
 use crate::{
     client::Client,
@@ -69,8 +69,8 @@ pub async fn run(console: ConsoleArgs, client: &Client) -> CliResult {
     let forwarder = ApiForwarder::new(client)?;
     let served = Arc::new(Console { session: Session::new(), forwarder, files: console.files, port });
     println!("The console for {} is at\n  {}", client.address(), served.link());
-    if !console.no_browser && has_desktop() {
-        open_browser(&served.link());
+    if !console.no_browser {
+        crate::os::browser::open(&served.link());
     }
     println!("Press Ctrl-C to stop.");
     loop {
@@ -143,17 +143,4 @@ fn refusal(code: StatusCode, message: &str) -> ConsoleResponse {
     *response.status_mut() = code;
     response.headers_mut().insert(CONTENT_TYPE, http::HeaderValue::from_static("application/json"));
     response
-}
-
-fn has_desktop() -> bool {
-    ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()))
-}
-
-/// The link is printed anyway, so it does no harm if there is no browser.
-fn open_browser(link: &str) {
-    let silent = || Stdio::null();
-    let opened = Command::new("xdg-open").arg(link).stdin(silent()).stdout(silent()).stderr(silent()).spawn();
-    if let Ok(mut opened) = opened {
-        tokio::spawn(async move { opened.wait().await });
-    }
 }

@@ -22,10 +22,7 @@ use tokio_tungstenite::{
 };
 
 use super::{ConsoleResponse, refusal};
-use crate::{
-    client::Client,
-    error::{CliError, CliResult},
-};
+use crate::{client::Client, error::CliResult};
 
 /// Reads a response that does not end, as watches and logs have, over a WebSocket: `?path=…&accept=…`. A browser opens
 /// only six connections for requests to one port without TLS, and each watch would keep one.
@@ -40,7 +37,7 @@ const UPGRADE_HEADERS: [HeaderName; 5] =
 
 pub struct ApiForwarder {
     address: String,
-    authorization: Option<HeaderValue>,
+    client: Client,
     /// All requests share one connection, if the server speaks HTTP/2.
     requests: PooledClient,
     /// HTTP/2 has no upgrades.
@@ -49,10 +46,6 @@ pub struct ApiForwarder {
 
 impl ApiForwarder {
     pub fn new(client: &Client) -> CliResult<ApiForwarder> {
-        let authorization = client.token().map(|token| {
-            let value = HeaderValue::from_str(&format!("Bearer {token}"));
-            value.map_err(|_| CliError::new("the token in the kubeconfig contains invalid characters"))
-        });
         let connector = || -> CliResult<_> {
             let (tls, name) = client.tls()?;
             let builder = HttpsConnectorBuilder::new().with_tls_config(tls).https_only();
@@ -60,7 +53,7 @@ impl ApiForwarder {
         };
         Ok(ApiForwarder {
             address: client.address().to_owned(),
-            authorization: authorization.transpose()?,
+            client: client.clone(),
             requests: PooledClient::new(connector()?.enable_http1().enable_http2().wrap_connector(pool::direct(None))),
             upgrades: PooledClient::new(connector()?.enable_http1().wrap_connector(pool::direct(None))),
         })
@@ -102,7 +95,10 @@ impl ApiForwarder {
         for name in names {
             request.headers_mut().extend(headers.get_all(name).iter().map(|value| (name.clone(), value.clone())));
         }
-        request.headers_mut().extend(self.authorization.clone().map(|value| (AUTHORIZATION, value)));
+        // A credential plugin renews its token here. Without a token, the server refuses the request.
+        let token = self.client.token().inspect_err(|error| eprintln!("{error}")).unwrap_or_default();
+        let authorization = token.and_then(|token| HeaderValue::from_str(&format!("Bearer {token}")).ok());
+        request.headers_mut().extend(authorization.map(|value| (AUTHORIZATION, value)));
         request
     }
 

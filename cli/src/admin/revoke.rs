@@ -1,0 +1,67 @@
+//! `copepod revoke`: creates Revocations.
+
+use std::path::{Path, PathBuf};
+
+use clap::{ArgGroup, Args};
+use copepod_api::ClusterLevel;
+use copepod_identity::{CERTIFICATE_PUBLIC_KEY, user_of_certificate};
+use k8s_openapi::api::core::v1::ConfigMap;
+use rustls::pki_types::{CertificateDer, pem::PemObject};
+use serde_json::json;
+
+use crate::{
+    client::{Client, certificate_of_kubeconfig},
+    error::{CliError, CliResult, ErrorContext},
+    output::text,
+};
+
+#[derive(Args)]
+#[command(group(ArgGroup::new("what").required(true)), after_help = "Examples:
+  copepod revoke --admin
+  copepod revoke --certificate lost.kubeconfig
+  copepod revoke --user oidc:ada@example.org")]
+pub struct RevokeArgs {
+    /// Revoke every admin.kubeconfig written so far; each server writes a new one
+    #[arg(long, group = "what")]
+    admin: bool,
+    /// Revoke the key of this client certificate (PEM or kubeconfig)
+    #[arg(long, group = "what", value_name = "FILE")]
+    certificate: Option<PathBuf>,
+    /// Deny this user name, whatever its credential, until the Revocation is deleted
+    #[arg(long, group = "what", value_name = "NAME")]
+    user: Option<String>,
+}
+
+pub async fn run(client: &Client, args: RevokeArgs) -> CliResult {
+    let (prefix, spec) = match (&args.certificate, &args.user) {
+        (Some(file), _) => ("certificate-", json!({"publicKey": public_key(file)?})),
+        (_, Some(user)) => ("user-", json!({ "user": user })),
+        _ => ("admin-", json!({"adminKubeconfigs": true})),
+    };
+    // Servers check this too, but a leader of an older version does not.
+    let level = match client.api::<ConfigMap>(ClusterLevel::NAMESPACE).get(ClusterLevel::CONFIG_MAP).await? {
+        Err(status) if status.code() == 404 => 1,
+        stored => text(&stored?["data"][ClusterLevel::KEY]).parse().unwrap_or(1),
+    };
+    ClusterLevel(level).require(ClusterLevel::TWO, "`copepod revoke`").map_err(CliError::new)?;
+    let revocation = json!({"apiVersion": "copepod.io/v1", "kind": "Revocation", "metadata": {"generateName": prefix}, "spec": spec});
+    let revocations = client.custom_api(["copepod.io", "v1", "Revocation", "revocations"], None);
+    let created = revocations.create(&revocation, false).await??;
+    println!("revocation/{} created", text(&created["metadata"]["name"]));
+    if args.admin {
+        println!("each server replaces the admin.kubeconfig in its data directory within a few seconds");
+    }
+    Ok(())
+}
+
+fn public_key(file: &Path) -> CliResult<String> {
+    let content = std::fs::read_to_string(file).context(file.display())?;
+    let pem = if content.contains("-----BEGIN ") { Some(content) } else { certificate_of_kubeconfig(file)? };
+    let der = pem.and_then(|pem| CertificateDer::from_pem_slice(pem.trim_start_matches('\u{feff}').as_bytes()).ok());
+    let user = der.as_ref().and_then(user_of_certificate).ok_or_else(|| {
+        CliError::new(format!("{} has no client certificate", file.display()))
+            .hint("for a token, use `copepod user remove`, or delete its ServiceAccount")
+    })?;
+    println!("the certificate is of the user {:?}", user.name);
+    Ok(user.extra[CERTIFICATE_PUBLIC_KEY][0].to_string())
+}

@@ -1,0 +1,317 @@
+//! `copepod user`: Users with their role bindings, invitations and tokens.
+
+use std::{path::PathBuf, time::Duration};
+
+use clap::{Args, Subcommand};
+use copepod_api::{Timestamp, time::rfc3339, validation::names};
+use copepod_identity::{UserInvitation, UserToken};
+use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding};
+use serde_json::{Value, json};
+
+use crate::{
+    client::{Api, Client, KubeconfigUpdate, ObjectResult},
+    error::{CliError, CliResult, ErrorContext},
+    flags::duration,
+    output::{list, table, text, time},
+    transactions::APPLY_PATH,
+};
+
+const RBAC: &str = "rbac.authorization.k8s.io";
+
+/// Lasts over a weekend.
+const INVITATION_TTL: Duration = Duration::from_secs(72 * 3600);
+
+#[derive(Subcommand)]
+pub enum UserCommand {
+    /// Create a user and print an invitation, or give an existing user more roles
+    #[command(after_help = "Examples:
+  copepod user add ada --role edit -n shop
+  copepod user add ci --role edit,image-pusher -n shop --kubeconfig-out ci.kubeconfig
+  copepod user add grace --role cluster-admin --all-namespaces")]
+    Add(AddUser),
+    /// Print an invitation for another device of a user, or for signing in with OIDC
+    #[command(after_help = "Examples:\n  copepod user invite ada -n shop\n  copepod user invite --oidc")]
+    Invite {
+        /// Name of the user
+        #[arg(required_unless_present = "oidc")]
+        name: Option<String>,
+        /// Print the invitation for all users of the OIDC provider; it holds no secret
+        #[arg(long, conflicts_with_all = ["name", "kubeconfig_out", "ttl"])]
+        oidc: bool,
+        #[command(flatten)]
+        credential: CredentialArgs,
+    },
+    /// List users with their roles, devices and last use
+    #[command(after_help = "Examples:\n  copepod user list")]
+    List,
+    /// Remove a user or one of their devices, and end their open connections
+    #[command(after_help = "Examples:\n  copepod user remove ada\n  copepod user remove ada --id 3fa85f6457")]
+    Remove {
+        /// Name of the user
+        name: String,
+        /// Remove only this token or invitation, by its ID in `copepod user list`
+        #[arg(long)]
+        id: Option<String>,
+    },
+}
+
+#[derive(Args)]
+pub struct AddUser {
+    /// Name of the user: lowercase letters, digits, '-' and '.'
+    name: String,
+    /// Role or ClusterRole to grant in the namespace: view, edit, admin, image-pusher, or your own
+    #[arg(long = "role", value_delimiter = ',', value_name = "ROLE")]
+    roles: Vec<String>,
+    /// Grant the roles in the whole cluster
+    #[arg(long, short = 'A', requires = "roles")]
+    all_namespaces: bool,
+    /// Add the user to this group; can be repeated
+    #[arg(long = "group", value_name = "GROUP")]
+    groups: Vec<String>,
+    #[command(flatten)]
+    credential: CredentialArgs,
+}
+
+#[derive(Args)]
+pub struct CredentialArgs {
+    /// Write a kubeconfig with a token instead of printing an invitation
+    #[arg(long, value_name = "FILE")]
+    kubeconfig_out: Option<PathBuf>,
+    /// Time until the invitation or the kubeconfig expires [default: 72h for an invitation, never for a kubeconfig]
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    ttl: Option<Duration>,
+}
+
+pub async fn run(client: &Client, command: UserCommand, namespace: Option<&str>) -> CliResult {
+    match command {
+        UserCommand::Add(user) => add(client, user, namespace).await,
+        UserCommand::Invite { name: Some(name), credential, .. } => {
+            let stored = users(client).get(&name).await??;
+            let mut known = credentials(&stored).filter_map(|(_, it)| it["namespace"].as_str());
+            let credential = NewCredential::mint(&name, credential, namespace.or(known.next()))?;
+            let patch = json!({"spec": {"credentials": credential.patch(&stored)}});
+            users(client).merge(&name, &patch).await??;
+            credential.hand_out(client)
+        }
+        UserCommand::Invite { .. } => print_invitation(client, None),
+        UserCommand::List => list_users(client).await,
+        UserCommand::Remove { name, id: Some(id) } => {
+            if users(client).get(&name).await??["spec"]["credentials"][&id].is_null() {
+                return Err(
+                    CliError::new(format!("user {name} has no credential {id:?}")).hint("see `copepod user list`")
+                );
+            }
+            users(client).merge(&name, &json!({"spec": {"credentials": {&id: null}}})).await??;
+            println!("credential {id} of user {name} removed");
+            Ok(())
+        }
+        UserCommand::Remove { name, id: None } => remove(client, &name).await,
+    }
+}
+
+fn users(client: &Client) -> Api<'_> {
+    client.custom_api(["copepod.io", "v1", "User", "users"], None)
+}
+
+fn credentials(user: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    user["spec"]["credentials"].as_object().into_iter().flatten()
+}
+
+fn has_expired(credential: &Value) -> bool {
+    text(&credential["expires"]).parse::<Timestamp>().is_ok_and(|end| end <= Timestamp::now())
+}
+
+fn found(result: ObjectResult) -> CliResult<Option<Value>> {
+    match result {
+        Err(status) if status.code() == 404 => Ok(None),
+        result => Ok(Some(result?)),
+    }
+}
+
+/// An entry of a transaction.
+fn step(group: &str, plural: &str, namespace: &str, name: &str, action: &str, body: Value) -> Value {
+    json!({"group": group, "version": "v1", "plural": plural, "namespace": namespace, "name": name, action: body})
+}
+
+async fn commit(client: &Client, steps: Vec<Value>, command: &str) -> CliResult {
+    let txn = json!({"objects": steps, "manager": "copepod", "purpose": {"apply": command}});
+    client.post(APPLY_PATH, &txn).await??;
+    Ok(())
+}
+
+struct NewCredential {
+    token: UserToken,
+    entry: Value,
+    kubeconfig: Option<KubeconfigUpdate>,
+}
+
+impl NewCredential {
+    fn mint(user: &str, args: CredentialArgs, namespace: Option<&str>) -> CliResult<NewCredential> {
+        let kubeconfig = args.kubeconfig_out.as_deref().map(KubeconfigUpdate::open).transpose()?;
+        let token = UserToken::mint(user, kubeconfig.is_none());
+        let mut entry = json!({"hash": token.hash(), "namespace": namespace.unwrap_or("default")});
+        match args.kubeconfig_out.as_deref().and_then(|path| path.file_name()) {
+            Some(file) => entry["device"] = json!(file.to_string_lossy()),
+            None => entry["invitation"] = json!(true),
+        }
+        if let Some(ttl) = args.ttl.or(token.is_invitation.then_some(INVITATION_TTL)) {
+            let end = Timestamp::now().checked_add(ttl).ok().filter(|_| ttl.as_secs() > 0);
+            entry["expires"] = json!(rfc3339(end.ok_or_else(|| CliError::new("--ttl: must be at least 1s"))?));
+        }
+        Ok(NewCredential { token, entry, kubeconfig })
+    }
+
+    /// Adds it to the credentials of a User, and removes those that have expired.
+    fn patch(&self, stored: &Value) -> Value {
+        let expired = credentials(stored).filter(|(_, it)| has_expired(it)).map(|(id, _)| (id.clone(), Value::Null));
+        expired.chain([(self.token.id(), self.entry.clone())]).collect()
+    }
+
+    fn hand_out(self, client: &Client) -> CliResult {
+        let Some(kubeconfig) = self.kubeconfig else {
+            eprintln!(
+                "send this invitation to {}; it works once, until {}",
+                self.token.user,
+                text(&self.entry["expires"])
+            );
+            return print_invitation(client, Some(self.token));
+        };
+        let user = json!({"token": self.token.text});
+        let context = kubeconfig.add(client, &self.token.user, user, self.entry["namespace"].as_str())?;
+        eprintln!("wrote the context {context} to {}", text(&self.entry["device"]));
+        Ok(())
+    }
+}
+
+fn print_invitation(client: &Client, secret: Option<UserToken>) -> CliResult {
+    let invitation =
+        UserInvitation::new(secret, client.address(), client.authority_pem()).context("the kubeconfig's CA")?;
+    eprintln!("on the user's machine:  copepod login <the invitation below>");
+    println!("{}", invitation.text());
+    Ok(())
+}
+
+async fn add(client: &Client, user: AddUser, namespace: Option<&str>) -> CliResult {
+    let AddUser { name, roles, all_namespaces, mut groups, credential } = user;
+    names::dns_subdomain(&name).context(format_args!("invalid user name {name:?}"))?;
+    if name == "admin" {
+        return Err(CliError::new("the name admin belongs to admin.kubeconfig").hint("choose another name"));
+    }
+    if !roles.is_empty() && namespace.is_some() == all_namespaces {
+        return Err(CliError::new("--role needs either --namespace or --all-namespaces"));
+    }
+    let stored = found(users(client).get(&name).await?)?;
+    let is_issued = stored.is_none() || credential.kubeconfig_out.is_some() || credential.ttl.is_some();
+    let credential = is_issued.then(|| NewCredential::mint(&name, credential, namespace)).transpose()?;
+    let old = stored.clone().unwrap_or_default();
+    groups.extend(list(&old["spec"]["groups"]).iter().map(|group| text(group).to_owned()));
+    groups.sort();
+    groups.dedup();
+    let credentials = credential.as_ref().map_or(json!({}), |credential| credential.patch(&old));
+    let spec = json!({"groups": groups, "credentials": credentials});
+    let object = json!({"apiVersion": "copepod.io/v1", "kind": "User", "metadata": {"name": name}, "spec": spec});
+    let action = if stored.is_some() { "mergePatch" } else { "create" };
+    let mut steps = vec![step("copepod.io", "users", "", &name, action, object)];
+    for role in &roles {
+        steps.push(binding(client, &name, role, namespace).await?);
+    }
+    commit(client, steps, "user add").await?;
+    let roles = roles_of(&bindings(client).await?, &name, &json!(groups));
+    eprintln!("user {name} {}; roles: {roles}", if stored.is_some() { "updated" } else { "created" });
+    match credential {
+        Some(credential) => credential.hand_out(client),
+        None => {
+            eprintln!("the user existed already; for a new invitation, run `copepod user invite {name}`");
+            Ok(())
+        }
+    }
+}
+
+async fn binding(client: &Client, user: &str, role: &str, namespace: Option<&str>) -> CliResult<Value> {
+    let kind = if found(client.api::<ClusterRole>(None).get(role).await?)?.is_some() {
+        "ClusterRole"
+    } else if namespace.is_some() && found(client.api::<Role>(namespace).get(role).await?)?.is_some() {
+        "Role"
+    } else {
+        return Err(CliError::new(format!("role {role:?} not found")).hint("the usual roles are view, edit and admin"));
+    };
+    let name = format!("user:{user}:{role}");
+    let own_kind = if namespace.is_some() { "RoleBinding" } else { "ClusterRoleBinding" };
+    let object = json!({
+        "apiVersion": format!("{RBAC}/v1"), "kind": own_kind, "metadata": {"name": name},
+        "roleRef": {"apiGroup": RBAC, "kind": kind, "name": role},
+        "subjects": [{"apiGroup": RBAC, "kind": "User", "name": user}],
+    });
+    Ok(step(RBAC, &format!("{}s", own_kind.to_lowercase()), namespace.unwrap_or_default(), &name, "object", object))
+}
+
+async fn bindings(client: &Client) -> CliResult<Vec<Value>> {
+    Ok([client.api::<ClusterRoleBinding>(None).all().await?, client.api::<RoleBinding>(None).all().await?].concat())
+}
+
+fn binds(binding: &Value, user: &str, groups: &Value) -> bool {
+    list(&binding["subjects"]).iter().any(|subject| match text(&subject["kind"]) {
+        "User" => subject["name"] == user,
+        "Group" => list(groups).contains(&subject["name"]),
+        _ => false,
+    })
+}
+
+/// `shop/edit`, or `*/view` for the whole cluster.
+fn roles_of(bindings: &[Value], user: &str, groups: &Value) -> String {
+    let role = |it: &Value| {
+        format!("{}/{}", it["metadata"]["namespace"].as_str().unwrap_or("*"), text(&it["roleRef"]["name"]))
+    };
+    let roles: Vec<String> = bindings.iter().filter(|it| binds(it, user, groups)).map(role).collect();
+    if roles.is_empty() { "<none>".to_owned() } else { roles.join(",") }
+}
+
+async fn list_users(client: &Client) -> CliResult {
+    let (users, bindings) = (users(client).all().await?, bindings(client).await?);
+    let mut rows = vec![["NAME", "ROLES", "DEVICE", "ID", "LAST USED", "EXPIRES"].map(str::to_owned)];
+    let or_never = |at: &Value| if at.is_string() { time(at) } else { "never".to_owned() };
+    for user in &users {
+        let name = text(&user["metadata"]["name"]);
+        let roles = roles_of(&bindings, name, &user["spec"]["groups"]);
+        for (id, credential) in credentials(user) {
+            let device = if credential["invitation"] == true { "<invited>" } else { text(&credential["device"]) };
+            let expires = if has_expired(credential) { "expired".to_owned() } else { or_never(&credential["expires"]) };
+            rows.push(
+                [name, &roles, device, id, &or_never(&user["status"]["lastUsed"][id]), &expires].map(str::to_owned),
+            );
+        }
+        if credentials(user).next().is_none() {
+            rows.push([name, &roles, "<none>", "-", "-", "-"].map(str::to_owned));
+        }
+    }
+    print!("{}", table(&rows));
+    Ok(())
+}
+
+async fn remove(client: &Client, name: &str) -> CliResult {
+    let user = found(users(client).get(name).await?)?.ok_or_else(|| {
+        CliError::new(format!("user {name:?} not found"))
+            .hint("for users of OIDC and of certificates, use `copepod revoke --user NAME`")
+    })?;
+    let deletion = |group: &str, plural: &str, object: &Value| {
+        let [namespace, name, uid] = ["namespace", "name", "uid"].map(|field| text(&object["metadata"][field]));
+        step(group, plural, namespace, name, "delete", json!({ "uid": uid }))
+    };
+    let (mut steps, mut left) = (vec![deletion("copepod.io", "users", &user)], Vec::new());
+    for binding in bindings(client).await?.iter().filter(|binding| binds(binding, name, &Value::Null)) {
+        let (own_name, namespace) = (text(&binding["metadata"]["name"]), binding["metadata"]["namespace"].as_str());
+        let plural = if namespace.is_some() { "rolebindings" } else { "clusterrolebindings" };
+        match own_name.starts_with(&format!("user:{name}:")) && list(&binding["subjects"]).len() == 1 {
+            true => steps.push(deletion(RBAC, plural, binding)),
+            false => {
+                left.push(format!("{plural}/{own_name}{}", namespace.map(|it| format!(" -n {it}")).unwrap_or_default()))
+            }
+        }
+    }
+    commit(client, steps, "user remove").await?;
+    println!("user {name} removed; the workloads and ServiceAccount tokens that they created remain");
+    for binding in left {
+        eprintln!("warning: {binding} still names {name}, and would apply to a new user of that name");
+    }
+    Ok(())
+}

@@ -1,0 +1,66 @@
+//! Adds a context to a kubeconfig, and keeps everything else in it.
+
+use std::{
+    fs,
+    io::ErrorKind,
+    path::{Path, PathBuf},
+};
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use copepod_base::{AtomicFile, create_directories};
+use serde_json::{Value, json};
+
+use super::Client;
+use crate::error::{CliError, CliResult, ErrorContext};
+
+const LISTS: [&str; 3] = ["clusters", "users", "contexts"];
+
+pub struct KubeconfigUpdate {
+    path: PathBuf,
+    config: Value,
+}
+
+impl KubeconfigUpdate {
+    /// Fails if the file cannot be updated, so that no credential is issued and then lost.
+    pub fn open(path: &Path) -> CliResult<KubeconfigUpdate> {
+        let path = fs::canonicalize(path).or_else(|_| std::path::absolute(path)).context(path.display())?;
+        let invalid = || CliError::new(format!("{} is not a kubeconfig", path.display())).hint("choose another file");
+        if path.exists() && !path.is_file() {
+            return Err(invalid());
+        }
+        let text = match fs::read_to_string(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
+            text => text.context(path.display())?,
+        };
+        let config = match serde_yaml::from_str(text.trim_start_matches('\u{feff}')).map_err(|_| invalid())? {
+            Value::Null => json!({"apiVersion": "v1", "kind": "Config"}),
+            config => config,
+        };
+        let has_lists = LISTS.iter().all(|list| config[list].is_array() || config[list].is_null());
+        if !has_lists || (config["kind"] != "Config" && config["clusters"].is_null()) {
+            return Err(invalid());
+        }
+        create_directories(path.parent().unwrap_or(&path), 0o700)
+            .and_then(|()| AtomicFile::create(&path, 0o600))
+            .context(format_args!("cannot write {}", path.display()))?;
+        Ok(KubeconfigUpdate { path, config })
+    }
+
+    /// Writes a current context for the server of `client`, and returns its name. `user` is as in a kubeconfig.
+    pub fn add(mut self, client: &Client, name: &str, user: Value, namespace: Option<&str>) -> CliResult<String> {
+        let name = format!("{name}@{}", client.address());
+        let cluster = json!({
+            "server": format!("https://{}", client.address()), "tls-server-name": client.access.tls_server_name,
+            "certificate-authority-data": BASE64_STANDARD.encode(client.authority_pem()),
+        });
+        let context = json!({"cluster": name, "user": name, "namespace": namespace.unwrap_or("default")});
+        for (list, entry) in LISTS.into_iter().zip([cluster, user, context]) {
+            let others = crate::output::list(&self.config[list]).iter().filter(|other| other["name"] != name);
+            let entries: Value =
+                others.cloned().chain([json!({"name": name, list.trim_end_matches('s'): entry})]).collect();
+            self.config[list] = entries;
+        }
+        self.config["current-context"] = json!(name);
+        crate::os::write_private(&self.path, copepod_api::decode::to_yaml(&self.config).as_bytes()).map(|()| name)
+    }
+}
