@@ -37,7 +37,7 @@ pub mod validation;
 
 pub use cluster_level::ClusterLevel;
 pub use cluster_network::ClusterNetwork;
-pub use copepod_primitives::{Backoff, MetricsPage, SampleLabels, cidr, error_chain, with_causes};
+pub use copepod_primitives::{AtomicHistogram, Backoff, MetricsPage, SampleLabels, cidr, error_chain, with_causes};
 pub use k8s_openapi;
 pub use kind::{Kind, Scope, Subresource, SubresourceMode, group_version};
 pub use node::resource_usage::UsageSource;

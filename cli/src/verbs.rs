@@ -1,5 +1,6 @@
 //! The operator's verbs, one file each. They are those of kubectl, with better messages.
 
+mod alerts;
 mod apply;
 mod console;
 pub(crate) mod convert;
@@ -48,6 +49,9 @@ pub enum OperatorCommand {
     /// Explain why an object is not ready, and suggest a fix
     #[command(after_help = "Examples:\n  copepod why pod/web-0\n  copepod why deployment/web")]
     Why(why::Why),
+    /// List alerts, and manage their receivers and silences
+    #[command(after_help = "Examples:\n  copepod alerts\n  copepod alerts -n shop -o json")]
+    Alerts(alerts::AlertsArgs),
     /// List objects
     #[command(after_help = "Examples:
   copepod get pods -A
@@ -125,6 +129,7 @@ pub async fn run(verb: OperatorCommand, client: &Client, namespace: Option<&str>
         OperatorCommand::History(history) => history::history(history, client, namespace).await,
         OperatorCommand::Diff(diff) => history::diff(diff, client, namespace).await,
         OperatorCommand::Undo(undo) => undo::run(undo, client, scope).await,
+        OperatorCommand::Alerts(alerts) => alerts::run(alerts, client, namespace).await,
         OperatorCommand::Why(why) => why::run(why, client, scope).await,
         OperatorCommand::Create(create) => create::run(create, client, namespace).await,
         OperatorCommand::Events(events) => get::events(events, client, namespace).await,

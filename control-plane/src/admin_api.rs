@@ -35,7 +35,6 @@ use crate::{
 };
 
 pub use backup::{BackupError, BackupSummary, backup_beginning, check_backup, check_vacant, restore};
-pub use plan::ingress_reasons;
 pub use volumes::VOLUME_PROTOCOL;
 
 /// What the handlers need.

@@ -49,6 +49,7 @@ static COMPUTING: LazyLock<Runtime> = LazyLock::new(|| {
 /// What the leader's tasks need.
 pub struct LeaderContext {
     pub replica: Replica,
+    pub alerts: Arc<crate::alerting::ClusterAlerts>,
     pub store: Arc<dyn ClusterStore>,
     pub nodes: NodeService,
     pub tunnels: Arc<dyn Tunnels>,
@@ -92,7 +93,8 @@ pub async fn while_leading(context: LeaderContext) {
 /// Each loop is a task of its own: the scheduler may compute for a second with thousands of pods, and the readers of
 /// the event log must not fall behind meanwhile.
 fn spawn_leader_tasks(context: &LeaderContext) -> JoinSet<()> {
-    let LeaderContext { replica, store, nodes, tunnels, authority, backups, moves, upgrades, acme, network } = context;
+    let LeaderContext { replica, alerts, store, nodes, tunnels, authority, backups, moves, upgrades, acme, network } =
+        context;
     let controllers = copepod_controllers::ALL
         .iter()
         .map(|controller| Box::new(controller) as Box<dyn controller_manager::Reconciler>);
@@ -108,6 +110,7 @@ fn spawn_leader_tasks(context: &LeaderContext) -> JoinSet<()> {
     loops.spawn(lease::run(store.clone(), replica.clone()));
     loops.spawn_on(controller_manager::run(store.clone(), reconcilers), COMPUTING.handle());
     loops.spawn(autoscaling.scale_from_zero(store.clone()));
+    loops.spawn(alerts.clone().lead());
     loops.spawn_on(scheduling::run(store.clone()), COMPUTING.handle());
     loops.spawn(api_services::run(store.clone(), tunnels.clone()));
     loops.spawn(backup_schedules::run(backups.clone()));

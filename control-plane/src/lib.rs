@@ -1,11 +1,13 @@
 //! The control plane: assembles the control plane's crates into a server.
 
 mod admin_api;
+mod alerting;
 mod backups;
 mod caller_authorization;
 mod client_pace;
 mod config;
 mod error;
+mod exposition;
 mod fair_queue;
 mod grpc;
 mod history;
@@ -19,6 +21,7 @@ mod volume_forecast;
 mod volume_moves;
 
 pub use admin_api::{BackupError, BackupSummary, VOLUME_PROTOCOL, check_backup, check_vacant, restore};
+pub use alerting::check_receiver;
 pub use backups::{
     destination::{RepositoryAccess, S3_SCHEME},
     schedule::BackupScheduleSpec,

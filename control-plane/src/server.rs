@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     ServerError,
     admin_api::{self, AdminApi},
+    alerting::ClusterAlerts,
     backups::ClusterBackups,
     config::ServerConfig,
     grpc::{
@@ -105,6 +106,7 @@ pub async fn run_and_notify(
     let upgrades =
         ClusterUpgrades::new(&config.name, &config.data_dir, binaries, backups.clone(), hub, forwarder.clone());
     let oidc = config.authentication_config.as_deref().map(copepod_apiserver::OidcIssuers::open).transpose();
+    let alerts = ClusterAlerts::new(&config.name, replica.clone(), store.clone(), tunnels.clone());
     let front = copepod_apiserver::ApiServerConfig {
         oidc: Arc::new(oidc.map_err(ServerError::Authentication)?.unwrap_or_default()),
         plan: Some(admin_api::plan::plan),
@@ -112,7 +114,7 @@ pub async fn run_and_notify(
         console: config.console,
         history,
         deleted_volumes: Some(crate::volume_forecast::answer),
-        ingress_reasons: Some(crate::admin_api::ingress_reasons),
+        diagnostics: Some(alerts.clone()),
         upgrades: Some(Arc::new(UpgradeCommands(upgrades.clone()))),
     };
     let rest = copepod_apiserver::router(store.clone(), tunnels.clone(), front);
@@ -131,10 +133,12 @@ pub async fn run_and_notify(
 
     let (data_dir, address) = (config.data_dir.clone(), config.advertise.clone());
     let renewal = tokio::spawn(admin_renewal::run(store.clone(), data_dir, address, authority.clone()));
+    let watchdog = tokio::spawn(alerts.clone().watch_this_server());
     let packing = tokio::spawn(packing::run(store.clone()));
     let trial = tokio::spawn(upgrades.clone().confirm_binary());
     let (acme, cluster) = (config.acme.clone(), store.clone());
     let context = LeaderContext {
+        alerts,
         replica: replica.clone(),
         store,
         nodes,
@@ -157,7 +161,7 @@ pub async fn run_and_notify(
         ended
     };
     let ((), ended) = tokio::join!(serving, ending);
-    for task in [renewal, loops, packing, trial] {
+    for task in [renewal, loops, watchdog, packing, trial] {
         task.abort();
     }
     replica.shutdown().await;

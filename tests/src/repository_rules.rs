@@ -56,6 +56,8 @@ const CRATES: &[CrateRule] = &[
     pure("scheduler", &["api", "store"]),
     pure("controllers", &["api", "store", "gateways"]),
     pure("forecast", &["api", "store", "registry", "scheduler", "controllers"]),
+    pure("diagnosis", &["api", "store", "scheduler", "controllers"]),
+    pure("alerts", &["api", "store", "controllers", "diagnosis"]),
     impure("history", &["api", "store"]),
     impure("replica", &["api", "base", "store"]),
     impure("console", &[]),
@@ -76,6 +78,8 @@ const CRATES: &[CrateRule] = &[
             "scheduler",
             "controllers",
             "forecast",
+            "diagnosis",
+            "alerts",
             "history",
             "identity",
             "replica",
@@ -204,6 +208,8 @@ const CRATES: &[CrateRule] = &[
             "mesh",
             "node-agent",
             "compose",
+            "diagnosis",
+            "alerts",
             "archive",
             "backup",
             "transport",
@@ -239,7 +245,7 @@ const PURE_MAY_USE: &[&str] = &[
 ];
 
 /// Maximum number of third-party crates: everybody who builds Copepod has to compile them.
-const CRATES_MAX: usize = 316;
+const CRATES_MAX: usize = 321;
 
 /// Crates that exist in several versions, because other crates need each of them. For three, one version is a stand-in.
 const IN_SEVERAL_VERSIONS: &[&str] = &[
@@ -252,6 +258,7 @@ const IN_SEVERAL_VERSIONS: &[&str] = &[
     "netlink-packet-route",
     "netlink-sys",
     "nix",
+    "nom",
     "rand",
     "rand_chacha",
     "rand_core",

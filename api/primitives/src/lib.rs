@@ -6,8 +6,10 @@
 mod backoff;
 pub mod cidr;
 mod error_chain;
+mod histogram;
 mod metrics_page;
 
 pub use backoff::Backoff;
 pub use error_chain::{error_chain, with_causes};
+pub use histogram::AtomicHistogram;
 pub use metrics_page::{MetricsPage, SampleLabels};

@@ -13,6 +13,8 @@ pub struct Plan {
     pub requeue_at: Option<Timestamp>,
     /// For `copepod why`: sentences that say what the controller is waiting for.
     pub reasons: Vec<String>,
+    /// What people can do about the reasons.
+    pub cures: Vec<String>,
 }
 
 impl Plan {
@@ -37,5 +39,12 @@ impl Plan {
 
     pub fn because(&mut self, reason: impl Into<String>) {
         self.reasons.push(reason.into());
+    }
+
+    pub fn advise(&mut self, cure: impl Into<String>) {
+        let cure = cure.into();
+        if !self.cures.contains(&cure) {
+            self.cures.push(cure);
+        }
     }
 }

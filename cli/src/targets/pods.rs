@@ -84,12 +84,6 @@ pub async fn one(what: &str, client: &Client, namespace: &str) -> CliResult<Stri
     Ok(name.to_owned())
 }
 
-/// The pods that a workload or service selects.
-pub async fn selected(object: &Value, client: &Client, namespace: &str) -> CliResult<Vec<Value>> {
-    let Some(selector) = selector_of(object) else { return Ok(Vec::new()) };
-    client.api::<Pod>(namespace).list(ListParams::default().labels(&selector)).await
-}
-
 fn selector_of(object: &Value) -> Option<String> {
     let selector = &object["spec"]["selector"];
     let is_plain = selector.as_object()?.values().all(Value::is_string);

@@ -238,7 +238,11 @@ async fn answer_non_resource(
         ApiRoute::OpenIdConfiguration => Ok(tokens::openid_configuration(view)),
         ApiRoute::Jwks => tokens::jwks(view, &front.keys),
         ApiRoute::HealthMetrics => metrics(front.health.metrics(&*front.store)),
-        ApiRoute::Metrics => metrics(front.metrics.text(view, &front.fairness)),
+        ApiRoute::Metrics => {
+            let mut page = front.metrics.page(view, &front.fairness);
+            front.config.diagnostics.iter().for_each(|source| source.write_metrics(view, &mut page));
+            metrics(page.finish())
+        }
         ApiRoute::OpenApi(Some(path)) => match aggregation::openapi_documents::owner(view, &path) {
             Some(remote) => extension_proxy::answer(front, request, user, &remote).await,
             None => {

@@ -48,7 +48,7 @@ pub use extensions::webhooks::Webhooks;
 pub use flow_control::defaults::all as flow_defaults;
 pub use requests::leader_forwarding::Forwarder;
 pub use token_request::pod_token;
-pub use transactions::history::HistorySource;
+pub use transactions::{diagnostics::DiagnosticsSource, history::HistorySource};
 pub use tunnels::{ChannelFrame, ExecQuery, LogQuery, LogStream, PortForwardQuery, TunnelChannels, Tunnels};
 
 /// What the API server needs besides the cluster store.
@@ -64,8 +64,8 @@ pub struct ApiServerConfig {
     pub deleted_volumes: Option<Forecaster>,
     /// Without it, `/copepod/v1/plan` is not served.
     pub plan: Option<Forecaster>,
-    /// Without it, `/copepod/v1/ingress-reasons` is not served. It may block.
-    pub ingress_reasons: Option<fn(&View, &Key) -> serde_json::Value>,
+    /// Without it, `/copepod/v1/diagnosis` and `/copepod/v1/alerts` are not served.
+    pub diagnostics: Option<Arc<dyn DiagnosticsSource>>,
     pub oidc: Arc<OidcIssuers>,
     /// Without it, `/copepod/v1/upgrade` is not served.
     pub upgrades: Option<Arc<dyn UpgradeEndpoint>>,

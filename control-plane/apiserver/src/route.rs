@@ -8,7 +8,7 @@ use crate::{
     nodes::resource_metrics,
     requests::request_info::{RequestInfo, percent_decode},
     reviews::{self, Review},
-    transactions::TxnEndpoint,
+    transactions::{TxnEndpoint, diagnostics::DiagnosticsEndpoint},
 };
 
 /// Longer than any valid path.
@@ -108,7 +108,11 @@ fn own_route(catalog: &Catalog, path: &[&str]) -> StatusResult<ApiRoute> {
     let (moment, route) = match path {
         ["apply"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Apply)),
         ["deleted-volumes"] => return Ok(ApiRoute::Transactions(TxnEndpoint::DeletedVolumes)),
-        ["ingress-reasons"] => return Ok(ApiRoute::Transactions(TxnEndpoint::IngressReasons)),
+        ["diagnosis"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Diagnostics(DiagnosticsEndpoint::Diagnosis))),
+        ["alerts"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Diagnostics(DiagnosticsEndpoint::Alerts))),
+        ["alerts", "test"] => {
+            return Ok(ApiRoute::Transactions(TxnEndpoint::Diagnostics(DiagnosticsEndpoint::AlertsTest)));
+        }
         ["history"] => return Ok(ApiRoute::Transactions(TxnEndpoint::History)),
         ["diff"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Diff)),
         ["upgrade"] => return Ok(ApiRoute::Upgrade),

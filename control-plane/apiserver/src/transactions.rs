@@ -2,9 +2,9 @@
 //! ordinary request for it, and takes the same way through admission.
 
 mod apply_sets;
+pub(crate) mod diagnostics;
 mod forecasts;
 pub(crate) mod history;
-mod ingress_reasons;
 pub(crate) mod past_objects;
 mod request;
 
@@ -46,7 +46,7 @@ const TXN_BYTES_MAX: usize = 8 << 20;
 pub enum TxnEndpoint {
     Apply,
     DeletedVolumes,
-    IngressReasons,
+    Diagnostics(diagnostics::DiagnosticsEndpoint),
     History,
     Diff,
     Undo,
@@ -67,8 +67,7 @@ pub async fn answer(
         (TxnEndpoint::DeletedVolumes | TxnEndpoint::Plan, &Method::POST) => {
             forecasts::answer(front, request, user, endpoint).await
         }
-        (TxnEndpoint::IngressReasons, &Method::GET) => ingress_reasons::answer(front, request, user).await,
-        (TxnEndpoint::IngressReasons, _) => Err(Status::method_not_allowed("only GET is supported here")),
+        (TxnEndpoint::Diagnostics(endpoint), _) => diagnostics::answer(front, request, user, endpoint).await,
         (TxnEndpoint::History, &Method::GET) => history::horizon(front, &user).await,
         (_, &Method::POST) => history::answer(front, request, user, endpoint).await,
         _ => Err(Status::method_not_allowed("only POST is supported here")),

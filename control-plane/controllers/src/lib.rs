@@ -25,7 +25,7 @@ mod watch_events;
 pub mod work_queue;
 pub mod workloads;
 
-use copepod_api::{Key, Plan, Status, Timestamp};
+use copepod_api::{Key, Plan, Status, Timestamp, User, resource::EVENTS};
 use copepod_store::{View, WatchEvent};
 
 /// A control loop: a name, and four functions that the controller manager of the leader calls
@@ -63,8 +63,8 @@ pub struct Controller {
     /// stale plan refused (`requests`, `hash`), and making a plan twice must be harmless. Once a plan is committed and
     /// nothing else changes, the next call must find nothing to do, or the loop never comes to rest.
     pub reconcile: fn(&View, &Key, now: Timestamp) -> Plan,
-    /// What to tell people about a plan that the registry refused for good (`work_queue::is_final`). The refusal is the
-    /// same on every newer view until somebody changes something, so people must hear of it.
+    /// What to tell people about a plan whose refusal lasts (`work_queue::is_lasting`). It does not go away on a newer
+    /// view, so people must hear of it.
     ///
     /// Called after each such refusal, with the newest view and the reason. The requests of the result are committed in
     /// one transaction; the rest of it is ignored. They must not repeat what was refused. The work queue tries the
@@ -72,8 +72,17 @@ pub struct Controller {
     pub refused: fn(&View, &Key, &Status, now: Timestamp) -> Plan,
 }
 
-/// For controllers whose requests are never refused for good, or whose refusals concern nobody.
-const NO_REFUSAL_REPORT: fn(&View, &Key, &Status, Timestamp) -> Plan = |_, _, _, _| Plan::nothing();
+/// For controllers with no report of their own: the refusal becomes a Warning event on the object.
+const NO_REFUSAL_REPORT: fn(&View, &Key, &Status, Timestamp) -> Plan = |view, key, why, now| {
+    let mut plan = Plan::nothing();
+    if let Some(object) = view.object(key).filter(|_| key.resource != EVENTS) {
+        let message = workloads::replica_failure::refusal_message(why);
+        let event = requests::ControllerEvent { kind: "Warning", reason: "FailedSync", message };
+        let user = User::system("system:controller:controller-manager");
+        requests::record_repeated_event(&mut plan, view, &user, object, event, time::whole_seconds(now));
+    }
+    plan
+};
 
 pub const ALL: &[Controller] = &[
     nodes::image_pins::CONTROLLER,

@@ -191,6 +191,11 @@ impl ReconcileQueue {
         refusals.n
     }
 
+    /// How many plans for a key were refused in a row.
+    pub fn n_refusals(&self, work: &ReconcileItem) -> u32 {
+        self.refusals.get(work).map_or(0, |refusals| refusals.n)
+    }
+
     /// When the next key with long calls is due.
     fn long_due(&self) -> Option<Duration> {
         self.free_long.first().map(|(rested, _)| self.rest_until.max(*rested))
@@ -250,6 +255,14 @@ pub fn is_final(status: &Status) -> bool {
     matches!(status.code(), 403 | 413 | 422)
 }
 
+/// Whether people must hear of a refusal that follows so many others: it is final, or it keeps coming and is not the
+/// result of a stale view or a busy server. A webhook may deny with any code.
+pub fn is_lasting(status: &Status, n_before: u32) -> bool {
+    let passes =
+        matches!(status.code(), 404 | 409 | 429 | 503 | 504) && !status.message().contains("admission webhook");
+    is_final(status) || n_before >= 2 && !passes
+}
+
 #[cfg(test)]
 mod tests {
     use copepod_api::{Request, User, k8s_openapi::api::core::v1::Pod, resource::PODS};
@@ -273,6 +286,15 @@ mod tests {
 
     const START: Duration = Duration::from_secs(7);
     const CLOCK: Timestamp = Timestamp::UNIX_EPOCH;
+
+    #[test]
+    fn a_refusal_that_keeps_coming_is_reported_whatever_its_code() {
+        let denied = |code| Status::new(code, "", "admission webhook \"a.b\" denied the request: no");
+        for status in [denied(400), denied(409), denied(429), Status::internal("failed calling webhook")] {
+            assert!(!is_lasting(&status, 0) && is_lasting(&status, 2), "{status}");
+        }
+        assert!(is_lasting(&denied(403), 0) && !is_lasting(&changed(), 100));
+    }
 
     #[test]
     fn a_key_under_way_waits_for_its_plan() {

@@ -25,6 +25,7 @@ pub struct PublishedState {
     pub full_disk: watch::Sender<Option<String>>,
     /// The address of another running server with this one's identity.
     pub original: watch::Sender<Option<String>>,
+    pub health: std::sync::Mutex<crate::interface::RaftHealth>,
 }
 
 impl PublishedState {
@@ -37,6 +38,7 @@ impl PublishedState {
             is_sole: AtomicBool::new(false),
             full_disk: watch::Sender::new(None),
             original: watch::Sender::new(None),
+            health: Default::default(),
         })
     }
 

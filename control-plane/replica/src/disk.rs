@@ -18,6 +18,11 @@ use std::{
     time::Duration,
 };
 
+/// How long the log's fdatasync takes in this process. The bounds are etcd's.
+pub static LOG_FSYNC_SECONDS: copepod_api::AtomicHistogram<14> = copepod_api::AtomicHistogram::new([
+    0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048, 4.096, 8.192,
+]);
+
 /// Files by name, in one directory. Only the Raft thread uses it, and waits for each call.
 pub trait ReplicaDisk: Send + 'static {
     fn list(&self) -> io::Result<Vec<String>>;
@@ -215,7 +220,10 @@ impl ReplicaDisk for ReplicaDirectory {
     }
 
     fn sync(&mut self, name: &str) -> io::Result<()> {
-        self.file(name)?.sync_data()
+        let began = std::time::Instant::now();
+        let synced = self.file(name)?.sync_data();
+        LOG_FSYNC_SECONDS.observe(began.elapsed().as_secs_f64(), 1);
+        synced
     }
 
     fn write_at(&mut self, name: &str, offset: u64, bytes: &[u8]) -> io::Result<()> {

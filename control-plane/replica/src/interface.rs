@@ -1,6 +1,6 @@
 //! What a replica is given when it opens, and what it reports.
 
-use std::{io::Read, path::PathBuf};
+use std::{collections::BTreeMap, io::Read, path::PathBuf};
 
 use bytes::Bytes;
 use copepod_api::request::txn::TxnOrigin;
@@ -75,4 +75,24 @@ pub struct RaftRole {
     /// This replica leads and has applied all entries of earlier terms, so writes can be decided on its view.
     pub leading: bool,
     pub leader: Option<RaftMember>,
+}
+
+/// What monitoring shows of a replica, as of its last tick.
+#[derive(Clone, Debug, Default)]
+pub struct RaftHealth {
+    pub committed: u64,
+    pub applied: u64,
+    /// How many leaders it has seen since it started.
+    pub n_leaders: u64,
+    /// The term of the last of them.
+    pub(crate) leader_term: u64,
+    /// The other members by id. Only the leader knows them.
+    pub peers: BTreeMap<u64, RaftPeerHealth>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct RaftPeerHealth {
+    pub is_silent: bool,
+    /// The index of the last entry that it is known to have.
+    pub matched: u64,
 }

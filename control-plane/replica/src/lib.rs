@@ -24,9 +24,9 @@ mod synced_position;
 mod tests;
 
 pub use cursor::ReplicaCursor;
-pub use disk::{ReplicaDirectory, ReplicaDisk, SnapshotDraft, SnapshotStore};
+pub use disk::{LOG_FSYNC_SECONDS, ReplicaDirectory, ReplicaDisk, SnapshotDraft, SnapshotStore};
 pub use errors::{MembershipChangeError, OpenError, ProposeError, ReadError};
-pub use interface::{RaftRole, ReplicaConfig, SnapshotDelivery, Transport, TxnObserver};
+pub use interface::{RaftHealth, RaftPeerHealth, RaftRole, ReplicaConfig, SnapshotDelivery, Transport, TxnObserver};
 pub use local_replicas::LocalReplicas;
 pub use membership::RaftMember;
 pub use raft_node::{RaftEffects, RaftInput, RaftNode, RaftRng, ReadyOutcome, SnapshotWork, TICK};

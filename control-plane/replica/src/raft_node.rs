@@ -380,6 +380,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
         self.promote_learner();
         self.snapshot_if_due();
         self.tick_reads();
+        self.publish_health();
     }
 
     /// Takes one input. What follows from it happens in `process_ready`.

@@ -126,6 +126,10 @@ impl Replica {
         self.published.view()
     }
 
+    pub fn health(&self) -> crate::RaftHealth {
+        copepod_base::lock(&self.published.health).clone()
+    }
+
     pub fn role(&self) -> watch::Receiver<RaftRole> {
         self.role.clone()
     }

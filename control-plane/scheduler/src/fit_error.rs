@@ -119,11 +119,7 @@ impl FilterReason<'_> {
             FilterReason::Taint { key, effect, .. } => format!("it has the taint {key}:{effect}"),
             FilterReason::TooManyPods => format!("it has {} of {} pods", used.pods, capacity.pods),
             FilterReason::Insufficient(name) => {
-                let write: fn(i64) -> Quantity = match *name {
-                    "cpu" => Quantity::from_milli,
-                    "memory" | "ephemeral-storage" => Quantity::from_bytes,
-                    _ => Quantity::from_value,
-                };
+                let write = |amount| quantity(name, amount);
                 let (ask, used, capacity) = (requests.of(name), used.of(name), capacity.of(name));
                 let free = write((capacity - used).max(0));
                 format!("needs {} {name}, {free} free of {}", write(ask), write(capacity))
@@ -134,9 +130,40 @@ impl FilterReason<'_> {
         })
     }
 
+    /// What would make such a node take the pod.
+    pub fn cure(&self) -> Option<&'static str> {
+        Some(match self {
+            FilterReason::Cordoned => "make the node schedulable with `copepod uncordon`",
+            FilterReason::NodeAffinity => "label a node, or change nodeSelector or affinity",
+            FilterReason::Taint { .. } => "add a toleration for the taint to the pod, or remove its cause",
+            FilterReason::TooManyPods | FilterReason::VolumeLimit => "add a node",
+            FilterReason::Insufficient(_) => "lower the pod's resource requests, or add a node",
+            FilterReason::Port(_) => "only one pod per node can use a given hostPort; consider a Service instead",
+            FilterReason::ExistingAntiAffinity | FilterReason::PodAntiAffinity => {
+                "add a node, or use preferred instead of required anti-affinity"
+            }
+            FilterReason::PodAffinity => "start the pods that its affinity requires, or make the affinity preferred",
+            FilterReason::MissingTopologyLabel(_) | FilterReason::TopologySpread => {
+                "add a node with the topologyKey label, raise maxSkew, or set whenUnsatisfiable to ScheduleAnyway"
+            }
+            FilterReason::Volume => "the pod can run only where its volume is, so make that node fit",
+            FilterReason::NoVolume | FilterReason::NoStorage => "add storage, or request less in the PVC",
+            FilterReason::Claim(_) | FilterReason::Device => return None,
+        })
+    }
+
     /// The detail if there is one, else the general text.
     pub fn description(&self, table: &NodeTable, shape: &PodShape, row: usize) -> String {
         self.detail(table, shape, row).unwrap_or_else(|| self.text())
+    }
+}
+
+/// An amount of a resource, from the unit in which the scheduler counts it.
+pub fn quantity(resource: &str, amount: i64) -> Quantity {
+    match resource {
+        "cpu" => Quantity::from_milli(amount),
+        "memory" | "ephemeral-storage" => Quantity::from_bytes(amount),
+        _ => Quantity::from_value(amount),
     }
 }
 

@@ -345,10 +345,10 @@ pub fn choose_node(view: &View, pod: &Pod) -> Result<String, String> {
 }
 
 /// Why a pod is on its node, or on none: its binding, its scheduling gates, or a line for every node.
-pub fn explain(view: &View, pod: &Pod, _now: Timestamp) -> Vec<String> {
+pub fn explain(view: &View, pod: &Pod, _now: Timestamp) -> Plan {
     let spec = pod.spec.as_ref();
     if let Some(node) = spec.and_then(|spec| spec.node_name.as_deref()).filter(|node| !node.is_empty()) {
-        return vec![format!("it is bound to node {node}")];
+        return Plan { reasons: vec![format!("it is bound to node {node}")], ..Plan::default() };
     }
     let gates: Vec<&str> = spec
         .into_iter()
@@ -356,7 +356,8 @@ pub fn explain(view: &View, pod: &Pod, _now: Timestamp) -> Vec<String> {
         .map(|gate| gate.name.as_str())
         .collect();
     if !gates.is_empty() {
-        return vec![format!("waiting for its scheduling gates to be removed: {}", gates.join(", "))];
+        let reason = format!("waiting for its scheduling gates to be removed: {}", gates.join(", "));
+        return Plan { reasons: vec![reason], ..Plan::default() };
     }
     let mut scheduler = Scheduler::new();
     scheduler.rebuild(view);

@@ -4,6 +4,7 @@ pub(crate) mod heaps;
 
 use std::{cmp::Reverse, collections::BTreeSet, sync::Arc};
 
+use copepod_api::Plan;
 use copepod_store::View;
 use heaps::NodeHeaps;
 
@@ -220,13 +221,15 @@ pub fn could_fit(table: &NodeTable, shape: &PodShape, row: usize) -> bool {
     filters::FIXED.iter().chain(filters::CHANGING).all(|filter| (filter.fits)(&context, row))
 }
 
-/// How many nodes fit, then a line for each: why not, or its score.
-pub fn explain(table: &NodeTable, view: &View, shape: &PodShape) -> Vec<String> {
+/// How many nodes fit, then a line for each: why not, or its score. If none fits, also what would help.
+pub fn explain(table: &NodeTable, view: &View, shape: &PodShape) -> Plan {
     let counts = PreFilterState::of(table, view, shape);
     let context = counts.context(table, shape);
     let mut n_fit = 0;
     let mut lines = vec![String::new()];
-    let mut reasons = Vec::new();
+    let (mut reasons, mut plan) = (Vec::new(), Plan::nothing());
+    // The node with most of the one resource that it lacks.
+    let mut roomiest: Option<(&str, i64, usize)> = None;
     for row in table.rows() {
         let node = table.name(row);
         reasons.clear();
@@ -240,8 +243,18 @@ pub fn explain(table: &NodeTable, view: &View, shape: &PodShape) -> Vec<String> 
             let description: Vec<String> =
                 reasons.iter().map(|reason| reason.description(context.table, context.shape, row)).collect();
             lines.push(format!("{node}: {}", description.join(", ")));
+            reasons.iter().filter_map(FilterReason::cure).for_each(|cure| plan.advise(cure));
+            if let [FilterReason::Insufficient(name)] = reasons[..] {
+                roomiest = roomiest.max(Some((name, table.capacity[row].of(name) - table.used[row].of(name), row)));
+            }
         }
     }
     lines[0] = format!("{n_fit} of {} nodes fit", table.count());
-    lines
+    if let Some((name, free, row)) = roomiest.filter(|(_, free, _)| *free > 0) {
+        let (free, node) = (fit_error::quantity(name, free), table.name(row));
+        plan.cures.retain(|cure| Some(cure.as_str()) != FilterReason::Insufficient(name).cure());
+        plan.advise(format!("lower the {name} request to {free} or less to fit on {node}, or add a node"));
+    }
+    plan.cures.retain(|_| n_fit == 0);
+    Plan { reasons: lines, ..plan }
 }

@@ -446,7 +446,7 @@ fn a_table_kept_by_events_equals_one_made_afresh() {
 fn explain_tells_about_every_node() {
     let world = World::read("node n1 cordoned | node n2 cpu=1 | node n3 | pods web 1 cpu=2");
     let pod = world.view.get("default", "web-0").unwrap();
-    assert_snapshot!(super::explain(&world.view, &pod, Timestamp::UNIX_EPOCH).join("\n"), @r"
+    assert_snapshot!(super::explain(&world.view, &pod, Timestamp::UNIX_EPOCH).reasons.join("\n"), @r"
         1 of 3 nodes fit
         n1: it is cordoned
         n2: needs 2 cpu, 1 free of 1

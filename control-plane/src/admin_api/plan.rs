@@ -16,10 +16,7 @@ use copepod_api::{
     k8s_openapi::api::core::v1::Pod,
     resource::{ENDPOINT_SLICES, EVENTS, PERSISTENT_VOLUMES, PODS},
 };
-use copepod_controllers::{
-    ALL,
-    services::{certificates, ingress},
-};
+use copepod_controllers::ALL;
 use copepod_forecast::forecast;
 use copepod_history::changed_fields;
 use copepod_store::{ClusterStore, View};
@@ -102,14 +99,6 @@ pub async fn why(State(context): AdminApiState, Query(query): Query<ExplainQuery
     }
 }
 
-/// What `why` answers of an Ingress to those who may read it. Only controllers whose reasons concern nobody else are asked.
-pub fn ingress_reasons(view: &View, key: &Key) -> Value {
-    let reasons = [ingress::WARNINGS, certificates::watch::CONTROLLER]
-        .map(|controller| (controller.name, (controller.reconcile)(view, key, Timestamp::now()).reasons));
-    let reasons: BTreeMap<_, _> = reasons.into_iter().filter(|(_, reasons)| !reasons.is_empty()).collect();
-    json!({ "reasons": reasons })
-}
-
 /// The reasons that controllers and scheduler give for the state of an object, by their names.
 fn reasons(view: &View, key: &Key, now: Timestamp) -> BTreeMap<&'static str, Vec<String>> {
     let concerned = ALL.iter().filter(|controller| (controller.all)(view).contains(key));
@@ -118,7 +107,7 @@ fn reasons(view: &View, key: &Key, now: Timestamp) -> BTreeMap<&'static str, Vec
     if key.resource == PODS
         && let Some(pod) = view.get::<Pod>(key.namespace(), key.name())
     {
-        reasons.insert("scheduler", copepod_scheduler::explain(view, &pod, now));
+        reasons.insert("scheduler", copepod_scheduler::explain(view, &pod, now).reasons);
     }
     reasons.retain(|_, reasons| !reasons.is_empty());
     reasons

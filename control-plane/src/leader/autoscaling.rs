@@ -3,7 +3,6 @@
 //! A gateway's first report of requests for a Service without pods runs its autoscaler at once. A new leader takes a
 //! workload's current size as the desired one until agents have reported their load.
 
-mod exposition;
 mod metric_cache;
 mod metric_sources;
 

@@ -11,7 +11,7 @@ use std::{
 use copepod_api::{Key, Plan, Status, Timestamp};
 use copepod_controllers::{
     Controller,
-    work_queue::{ReconcileItem, ReconcileQueue, is_final},
+    work_queue::{ReconcileItem, ReconcileQueue, is_lasting},
 };
 use copepod_store::{ClusterStore, View, WatchEvent};
 use futures::{StreamExt, stream::FuturesUnordered};
@@ -106,12 +106,12 @@ async fn session(store: &Arc<dyn ClusterStore>, reconcilers: &[Box<dyn Reconcile
             if !agenda.record_plan(&work, &plan, clock, now) {
                 continue;
             }
-            let (store, n_requests) = (store.clone(), plan.requests.len());
+            let (store, n_requests, n_refusals) = (store.clone(), plan.requests.len(), agenda.n_refusals(&work));
             in_flight.entry(namespace.clone()).or_default().n_requests += n_requests;
             plans.push(async move {
                 let outcome = store.submit(plan.requests).await.map(drop);
                 if let Err(status) = &outcome
-                    && is_final(status)
+                    && is_lasting(status, n_refusals)
                 {
                     let plan = reconcilers[work.0].refused(&store.view(), &work.1, status, Timestamp::now());
                     if !plan.requests.is_empty()

@@ -8,6 +8,8 @@ use copepod_scheduler::Scheduler;
 use copepod_store::ClusterStore;
 use futures::future::join_all;
 
+use crate::alerting::SCHEDULING_SECONDS;
+
 /// After a refused batch of bindings. The view that it was decided on is out of date after the first delay, but a policy
 /// may forbid what is decided again and again.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(1280));
@@ -28,8 +30,12 @@ async fn session(store: &Arc<dyn ClusterStore>) -> String {
     // Whether the last round was rejected for a reason that a newer view does not remove.
     let mut isolates = false;
     loop {
-        let now = Timestamp::now();
+        let (now, began) = (Timestamp::now(), std::time::Instant::now());
         let plans = scheduler.schedule(&store.view(), &events, now);
+        // Pods are placed together, so each gets its share of the round.
+        let n_bound =
+            plans.iter().flat_map(|plan| &plan.requests).filter(|it| &*it.target.subresource == "binding").count();
+        SCHEDULING_SECONDS.observe(began.elapsed().as_secs_f64() / n_bound.max(1) as f64, n_bound as u64);
         events.clear();
         let requeue_at = plans.iter().filter_map(|plan| plan.requeue_at).min();
         let submitted = plans.into_iter().map(|plan| plan.requests).filter(|requests| !requests.is_empty());

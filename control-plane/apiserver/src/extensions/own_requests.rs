@@ -57,6 +57,12 @@ pub async fn get_from_pod(tunnels: &dyn Tunnels, pod: &Object, port: u16, path: 
     get_through_tunnel(tunnels, query, &format!("{}:{port}", pod.key.name()), path).await
 }
 
+/// Asks the kubelet API of a node.
+pub async fn get_from_node(tunnels: &dyn Tunnels, node: &str, path: &str) -> Result<Bytes, String> {
+    let query = PortForwardQuery { node: node.to_owned(), port: 10250, node_api: true, ..PortForwardQuery::default() };
+    get_through_tunnel(tunnels, query, node, path).await
+}
+
 async fn get_through_tunnel(
     tunnels: &dyn Tunnels,
     query: PortForwardQuery,

@@ -160,8 +160,7 @@ impl Metrics {
         self.series.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// All metrics as text.
-    pub fn text(&self, view: &View, fairness: &FlowControl) -> String {
+    pub fn page(&self, view: &View, fairness: &FlowControl) -> MetricsPage {
         let mut page = MetricsPage::default();
         self.write_requests(&mut page);
         write_seats(&mut page, fairness);
@@ -170,7 +169,7 @@ impl Metrics {
             page.sample(&[("group", &resource.group), ("resource", &resource.plural)], view.count(resource));
         }
         write_process(&mut page);
-        page.finish()
+        page
     }
 
     fn write_requests(&self, page: &mut MetricsPage) {

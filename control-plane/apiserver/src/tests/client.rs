@@ -72,7 +72,7 @@ impl TestApiServer {
             oidc: Arc::default(),
             forwarder: Some(forwarder),
             deleted_volumes: None,
-            ingress_reasons: Some(|_, key| serde_json::json!({"reasons": {"test": [key.name()]}})),
+            diagnostics: None,
             upgrades: None,
             history: Some(crate::HistorySource {
                 changes: memory.history.clone(),

@@ -157,29 +157,3 @@ async fn small_patches_of_large_objects_make_no_huge_transaction() {
     let refused = send(&http, (0..100).map(patch).collect(), json!({})).await;
     assert!(refused[0].starts_with("413 TransactionTooLarge"), "{refused:?}");
 }
-
-#[tokio::test]
-async fn the_reasons_of_an_ingress_need_its_events_and_services_too() {
-    let (server, admin) = cluster().await;
-    let create = async |kinds: &str, group: &str, object: Value| {
-        let created = admin.post(&format!("/apis/{group}.k8s.io/v1/namespaces/default/{kinds}"), &object).await;
-        assert_eq!(created.code, 201, "{}", created.text);
-    };
-    let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
-    create("ingresses", "networking", json!({"metadata": {"name": "web"}, "spec": {"defaultBackend": backend}})).await;
-    let ada = server.client(As::User("ada"));
-    let ask = async |query: &str| ada.get(&format!("/copepod/v1/ingress-reasons?{query}")).await;
-    for name in ["ingresses", "events", "services"] {
-        assert_eq!(ask("namespace=default&name=web").await.code, 403, "without {name}");
-        let rules = json!([{"apiGroups": ["*"], "resources": [name], "verbs": ["get", "list"]}]);
-        create("roles", "rbac.authorization", json!({"metadata": {"name": name}, "rules": rules})).await;
-        let role = json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": name});
-        let binding =
-            json!({"metadata": {"name": name}, "roleRef": role, "subjects": [{"kind": "User", "name": "ada"}]});
-        create("rolebindings", "rbac.authorization", binding).await;
-    }
-    assert_eq!(ask("namespace=default&name=web").await.json(), json!({"reasons": {"test": ["web"]}}));
-    for (query, code) in [("namespace=default&name=none", 404), ("namespace=other&name=web", 403), ("name=web", 400)] {
-        assert_eq!(ask(query).await.code, code, "{query}");
-    }
-}

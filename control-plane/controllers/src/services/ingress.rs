@@ -110,6 +110,7 @@ fn warn_of_class(view: &View, own: &TypedObject<Ingress>, now: Timestamp) -> Pla
     }
     let Some(name) = ingress::class_name(own) else {
         plan.because("no controller serves this Ingress: it has no IngressClass");
+        plan.advise("set `ingressClassName: copepod` to use the built-in gateway");
         return plan;
     };
     let class = view.get::<IngressClass>("", name);
@@ -154,7 +155,7 @@ fn warn(view: &View, key: &Key, now: Timestamp) -> Plan {
         let (name, namespace) = (service.name(), service.namespace());
         plan.because(format!("it has no address from its pool yet; see `copepod why service/{name} -n {namespace}`"));
     }
-    missing(view, &ingress).into_iter().for_each(|reason| plan.because(reason));
+    explain_missing(&mut plan, view, &ingress);
     plan
 }
 
@@ -205,19 +206,26 @@ fn taken_ports(view: &View) -> Option<String> {
 }
 
 /// What a request would miss on its way: services, their ports and pods, and certificates.
-fn missing(view: &View, ingress: &TypedObject<Ingress>) -> Vec<String> {
+fn explain_missing(plan: &mut Plan, view: &View, ingress: &TypedObject<Ingress>) {
     let namespace = ingress.key().namespace();
     let rules = ingress.spec.iter().flat_map(|spec| spec.rules.iter().flatten());
     let paths = rules.flat_map(|rule| rule.http.iter().flat_map(|http| &http.paths));
     let default = ingress.spec.as_ref().and_then(|spec| spec.default_backend.as_ref());
     let backends = paths.map(|path| &path.backend).chain(default).filter_map(|backend| backend.service.as_ref());
-    let services = backends.filter_map(|backend| missing_of_service(view, namespace, backend));
-    services.chain(certificates::reasons(view, ingress)).collect::<BTreeSet<String>>().into_iter().collect()
+    let services = backends.filter_map(|backend| missing_of_service(plan, view, namespace, backend));
+    let reasons: BTreeSet<String> = services.chain(certificates::reasons(view, ingress)).collect();
+    plan.reasons.extend(reasons);
 }
 
-fn missing_of_service(view: &View, namespace: &str, backend: &IngressServiceBackend) -> Option<String> {
+fn missing_of_service(
+    plan: &mut Plan,
+    view: &View,
+    namespace: &str,
+    backend: &IngressServiceBackend,
+) -> Option<String> {
     let name = &backend.name;
     let Some(service) = view.get::<Service>(namespace, name) else {
+        plan.advise("create the Service in the namespace of the Ingress, or correct the backend's name");
         return Some(format!("there is no Service {name}"));
     };
     let (number, named) = backend.port.as_ref().map_or((None, None), |port| (port.number, port.name.as_ref()));
@@ -227,6 +235,7 @@ fn missing_of_service(view: &View, namespace: &str, backend: &IngressServiceBack
     let mut ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
     if !ports.any(|port| Some(port.port) == number || named.is_some() && port.name.as_ref() == named) {
         let port = named.cloned().or(number.map(|number| number.to_string())).unwrap_or_default();
+        plan.advise("name a port of the Service in the backend, not its targetPort");
         return Some(format!("the Service {name} has no port {port}"));
     }
     let mut slices = view.slices_of(namespace, name).filter_map(|slice| slice.typed::<EndpointSlice>().ok());

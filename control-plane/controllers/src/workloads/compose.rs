@@ -83,6 +83,10 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     plan.reasons.extend(dependencies.filter_map(|dependency| unmet(view, object, dependency)));
     if let Some(message) = former_writer::awaited_by(view, object) {
         plan.because(message.clone());
+        plan.advise(
+            "the pod starts when that one has exited. Delete it, or its workload if that is obsolete; if its node is down \
+             for good, run `copepod delete node NAME`",
+        );
         plan.requeue_at(Some(time::after(now, RECHECK_SECONDS)));
         let event = requests::ControllerEvent { kind: "Normal", reason: "WaitingForVolume", message };
         requests::record_event(&mut plan, view, &user, object, event, now);

@@ -11,7 +11,7 @@ use futures::future::join_all;
 use serde_json::Value;
 use tokio::sync::Semaphore;
 
-use super::exposition::{self, ExposedMetric};
+use crate::exposition::{self, ExposedMetric};
 
 /// The last reading of a counter, by pod.
 type PodCounters = BTreeMap<String, (Instant, f64)>;

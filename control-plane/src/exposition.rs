@@ -13,7 +13,7 @@ pub struct ExposedMetric {
 
 /// `None` if no series has this name and these labels.
 pub fn read(text: &str, name: &str, selector: &LabelSelector) -> Option<ExposedMetric> {
-    let all = text.lines().filter_map(|line| series(line.strip_prefix(name)?));
+    let all = samples(text, name);
     let sum =
         all.filter(|(labels, _)| selector.matches(labels)).map(|(_, value)| value).reduce(|sum, value| sum + value)?;
     let declaration = format!("# TYPE {name} ");
@@ -23,6 +23,11 @@ pub fn read(text: &str, name: &str, selector: &LabelSelector) -> Option<ExposedM
         None => ["_total", "_count", "_sum", "_bucket"].iter().any(|ending| name.ends_with(ending)),
     };
     Some(ExposedMetric { sum, is_counter })
+}
+
+/// The labels and the value of each series of this name.
+pub fn samples(text: &str, name: &str) -> impl Iterator<Item = (BTreeMap<String, String>, f64)> {
+    text.lines().filter_map(move |line| series(line.strip_prefix(name)?))
 }
 
 /// The labels and the value that follow a name. Escapes stay as they are: no selector has what they stand for.

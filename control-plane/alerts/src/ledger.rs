@@ -1,0 +1,219 @@
+//! Which alerts fire, and which receivers know of them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use copepod_api::{Timestamp, k8s_openapi::api::core::v1::ConfigMap};
+use copepod_diagnosis::{Cause, Finding, FindingSubject, diagnose};
+use copepod_store::View;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    rules::{AlertRule, AlertSeverity, Symptom},
+    settings::{ALERTS_NAMESPACE, AlertSilence, LEDGER_CONFIG_MAP},
+};
+
+/// The ledger has to fit into one ConfigMap of 1 MiB, with two texts of `TEXT_BYTES_MAX` and names for each alert.
+const ALERTS_MAX: usize = 400;
+const TEXT_BYTES_MAX: usize = 600;
+
+/// One namespace cannot use up the room of the others, nor all namespaces that of nodes and servers.
+const NAMESPACE_ALERTS_MAX: usize = 50;
+const NAMESPACED_ALERTS_MAX: usize = 300;
+
+/// Each takes a diagnosis.
+const NEW_ALERTS_MAX: usize = 50;
+
+/// For how many seconds the symptom of an alert that had to wait may be absent before the alert ends.
+const KEEP_FIRING: i64 = 30;
+
+/// A new leader needs so many seconds until it has measured everything once.
+const MEASURING: i64 = 180;
+
+/// For how many seconds the end of an alert is kept for a receiver that does not answer.
+const ENDED_MAX: i64 = 24 * 3600;
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Alert {
+    pub name: String,
+    pub severity: AlertSeverity,
+    pub object: FindingSubject,
+    pub message: String,
+    pub cure: String,
+    pub since: Timestamp,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ended: Option<Timestamp>,
+    /// The receivers that were told that it fires, and not yet that it has ended.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub told: BTreeSet<String>,
+}
+
+type AlertId = (String, FindingSubject);
+
+impl Alert {
+    fn id(&self) -> AlertId {
+        (self.name.clone(), self.object.clone())
+    }
+}
+
+/// What is serialized changes only when an alert starts or ends, or a receiver is told or starts or stops failing.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AlertLedger {
+    pub alerts: Vec<Alert>,
+    /// Why the last message to a receiver failed.
+    pub errors: BTreeMap<String, String>,
+    /// Since when each symptom has lasted.
+    #[serde(skip)]
+    pending: BTreeMap<AlertId, Timestamp>,
+    /// The second until which an alert fires without a symptom.
+    #[serde(skip)]
+    fires_until: BTreeMap<AlertId, i64>,
+}
+
+impl AlertLedger {
+    /// The key of the ledger in its ConfigMap. Another format gets another key.
+    pub const KEY: &str = "v1.json";
+
+    /// The ledger that the last leader has stored.
+    pub fn load(view: &View, now: Timestamp) -> AlertLedger {
+        let map = view.get::<ConfigMap>(ALERTS_NAMESPACE, LEDGER_CONFIG_MAP);
+        let stored = map.and_then(|map| serde_json::from_str(map.data.as_ref()?.get(Self::KEY)?).ok());
+        let mut ledger: AlertLedger = stored.unwrap_or_default();
+        let firing = ledger.alerts.iter().filter(|alert| alert.ended.is_none());
+        ledger.fires_until =
+            firing.map(|alert| (alert.id(), now.as_second() + grace_after_election(&alert.name))).collect();
+        ledger
+    }
+
+    /// Starts the alerts whose symptoms have lasted long enough, and ends those whose symptoms are gone.
+    pub fn observe(&mut self, view: &View, symptoms: &[Symptom], now: Timestamp) {
+        let (before, second) = (std::mem::take(&mut self.pending), now.as_second());
+        let mut places: BTreeMap<AlertId, usize> = self.alerts.iter().map(Alert::id).zip(0..).collect();
+        let mut n_new = 0;
+        for symptom in symptoms {
+            let id = (symptom.rule.name.to_owned(), symptom.object.clone());
+            let since = before.get(&id).copied().unwrap_or(now);
+            self.pending.insert(id.clone(), since);
+            match places.get(&id) {
+                Some(place) => self.alerts[*place].ended = None,
+                None if second - since.as_second() >= symptom.rule.wait
+                    && n_new < NEW_ALERTS_MAX
+                    && self.has_room(symptom) =>
+                {
+                    places.insert(id.clone(), self.alerts.len());
+                    self.alerts.push(start(view, symptom, since, now));
+                    n_new += 1;
+                }
+                None => continue,
+            }
+            self.fires_until.insert(id, second + symptom.rule.wait.min(KEEP_FIRING));
+        }
+        self.fires_until.retain(|id, until| *until > second || self.pending.contains_key(id));
+        for alert in self.alerts.iter_mut().filter(|alert| !self.fires_until.contains_key(&alert.id())) {
+            alert.ended.get_or_insert(now);
+        }
+        self.alerts.retain(|it| it.ended.is_none_or(|at| !it.told.is_empty() && second - at.as_second() < ENDED_MAX));
+    }
+
+    fn has_room(&self, symptom: &Symptom) -> bool {
+        let namespace = &symptom.object.namespace;
+        let n_own = || self.alerts.iter().filter(|alert| alert.object.namespace == *namespace).count();
+        match namespace.is_empty() {
+            true => self.alerts.len() < ALERTS_MAX,
+            false => self.alerts.len() < NAMESPACED_ALERTS_MAX && n_own() < NAMESPACE_ALERTS_MAX,
+        }
+    }
+
+    /// The messages that a receiver is owed, one for each name with news: all that fires under that name, and what has
+    /// ended. With `repeats`, firing is news enough.
+    pub fn due(&self, receiver: &str, silences: &[AlertSilence], repeats: bool) -> Vec<Vec<Alert>> {
+        let mut groups: BTreeMap<&str, Vec<Alert>> = BTreeMap::new();
+        for alert in &self.alerts {
+            let is_included = match alert.ended {
+                Some(_) => alert.told.contains(receiver),
+                None => !silences.iter().any(|silence| silence.matches(alert)),
+            };
+            if is_included {
+                groups.entry(&alert.name).or_default().push(alert.clone());
+            }
+        }
+        let is_news = |alert: &Alert| repeats || alert.ended.is_some() || !alert.told.contains(receiver);
+        groups.into_values().filter(|group| group.iter().any(is_news)).collect()
+    }
+
+    /// Records that a receiver has accepted these alerts, which may have changed since they were sent.
+    pub fn delivered(&mut self, receiver: &str, sent: &[Alert], now: Timestamp) {
+        for sent in sent {
+            let known = self.alerts.iter_mut().find(|alert| alert.name == sent.name && alert.object == sent.object);
+            let told = || BTreeSet::from([receiver.to_owned()]);
+            match (known, sent.ended) {
+                (Some(alert), None) => alert.told.extend(told()),
+                (Some(alert), Some(_)) => alert.told.retain(|name| name != receiver),
+                (None, None) => self.alerts.push(Alert { ended: Some(now), told: told(), ..sent.clone() }),
+                (None, Some(_)) => (),
+            }
+        }
+    }
+
+    /// Forgets receivers that were removed.
+    pub fn retain_receivers(&mut self, exists: impl Fn(&str) -> bool) {
+        self.errors.retain(|name, _| exists(name));
+        self.alerts.iter_mut().for_each(|alert| alert.told.retain(|name| exists(name)));
+    }
+}
+
+fn grace_after_election(name: &str) -> i64 {
+    let measured = [
+        AlertRule::NODE_DISK_FILLING,
+        AlertRule::VOLUME_FILLING,
+        AlertRule::GATEWAY_ERRORS,
+        AlertRule::CERTIFICATE,
+        AlertRule::CA_EXPIRING,
+    ];
+    if measured.iter().any(|rule| rule.name == name) { MEASURING } else { KEEP_FIRING }
+}
+
+fn start(view: &View, symptom: &Symptom, since: Timestamp, now: Timestamp) -> Alert {
+    let (message, cure) = symptom.text.clone().unwrap_or_else(|| explain(view, symptom, now));
+    let [message, cure] = [message, cure].map(|text| {
+        let text = text.split(|it: char| it.is_whitespace() || it.is_control()).filter(|it| !it.is_empty());
+        let text = text.collect::<Vec<_>>().join(" ");
+        text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned()
+    });
+    let AlertRule { name, severity, .. } = symptom.rule;
+    let (object, told) = (symptom.object.clone(), BTreeSet::new());
+    Alert { name: name.to_owned(), severity, object, message, cure, since, ended: None, told }
+}
+
+/// The message and the cure of an alert, from the diagnosis.
+fn explain(view: &View, symptom: &Symptom, now: Timestamp) -> (String, String) {
+    let mut findings = diagnose(view, &symptom.source, &|key| may_quote(key, symptom), now);
+    // Only an OOM kill is an alert when it is over.
+    let is_oom = symptom.rule == AlertRule::OOM_KILLED;
+    findings.retain(|it| if is_oom { it.cause == Cause::OutOfMemory } else { it.cause != Cause::Hidden });
+    findings.sort_by_key(|it| (it.past.is_some(), it.cause == Cause::Waiting && it.cures.is_empty()));
+    let sentence = |finding: &Finding| {
+        // Probes and the runtime may quote Secrets.
+        let message = match finding.cause {
+            Cause::ReadinessProbeFailed => "running but not ready".to_owned(),
+            Cause::LivenessProbeFailed => "killed after a failed probe".to_owned(),
+            Cause::StartFailed => "failed to start".to_owned(),
+            Cause::Unschedulable => [std::slice::from_ref(&finding.message), &finding.details].concat().join(": "),
+            _ => finding.message.clone(),
+        };
+        let object = Some(&finding.object).filter(|object| **object != symptom.object).map(|it| format!("{it}: "));
+        let container = finding.container.as_ref().map(|name| format!("container {name}: "));
+        [object, container, Some(message)].into_iter().flatten().collect::<String>()
+    };
+    let shown = &findings[..findings.len().min(2)];
+    let messages: Vec<String> = shown.iter().map(sentence).collect();
+    let cures: Vec<&str> = shown.iter().flat_map(|it| &it.cures).map(String::as_str).collect();
+    let or = |text: String, default: &str| if text.is_empty() { default.to_owned() } else { text };
+    (or(messages.join("; "), "the cause is not known"), or(cures.join("; "), "run `copepod why` on it"))
+}
+
+/// Everybody who may read an object sees its alerts, so they quote nothing from outside its namespace.
+fn may_quote(key: &copepod_api::Key, symptom: &Symptom) -> bool {
+    symptom.object.namespace.is_empty() && *key == symptom.source
+        || !key.namespace().is_empty() && key.namespace() == symptom.object.namespace
+}

@@ -1,0 +1,21 @@
+//! Decides which alerts fire, and who is told what.
+//!
+//! `rules` finds the symptoms that a view shows now. The `AlertLedger` turns those that last into alerts, takes their
+//! text from the diagnosis once, and records which receivers know of each. What a receiver is owed is the difference
+//! between that record and what fires, so there is no queue, and a new leader that reads the ledger goes on where the
+//! last one stopped. A message may arrive twice, and is never lost while its alert fires.
+//!
+//! Receivers are Secrets and silences are a ConfigMap (`settings`), so RBAC, backups and `apply` work on them as on
+//! anything else. `control-plane/src/alerting.rs` has the clock and the network.
+
+mod ledger;
+mod messages;
+mod rules;
+mod settings;
+#[cfg(test)]
+mod tests;
+
+pub use ledger::{Alert, AlertLedger};
+pub use messages::{AlertMessage, render};
+pub use rules::{AlertRule, AlertSeverity, Symptom, certificate_symptoms, symptoms};
+pub use settings::{ALERTS_NAMESPACE, AlertReceiver, AlertSilence, LEDGER_CONFIG_MAP, ReceiverFormat};

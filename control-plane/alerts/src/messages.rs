@@ -1,0 +1,151 @@
+//! Alerts of one name as the message that a receiver takes.
+
+use std::collections::BTreeMap;
+
+use copepod_api::{Timestamp, time::rfc3339};
+use serde_json::{Value, json};
+
+use crate::{
+    ledger::Alert,
+    rules::AlertSeverity,
+    settings::{AlertReceiver, ReceiverFormat},
+};
+
+/// ntfy turns more than 4096 bytes into an attachment, and Slack recommends at most 4000 characters.
+const TEXT_BYTES_MAX: usize = 3500;
+
+pub struct AlertMessage {
+    /// One line of ASCII.
+    pub title: String,
+    /// For HTTP, with lowercase names.
+    pub headers: Vec<(&'static str, String)>,
+    pub body: String,
+}
+
+/// `alerts` have the same name.
+pub fn render(name: &str, receiver: &AlertReceiver, alerts: &[Alert], now: Timestamp) -> AlertMessage {
+    let (title, cluster) = (title(&receiver.cluster, alerts), receiver.cluster.as_str());
+    let firing = alerts.iter().find(|alert| alert.ended.is_none());
+    let as_json = |body: Value| (vec![("content-type", "application/json".to_owned())], body.to_string());
+    let (headers, body) = match receiver.format {
+        ReceiverFormat::Webhook => as_json(webhook(name, cluster, alerts, &title)),
+        ReceiverFormat::Alertmanager => {
+            // Like Prometheus, let an alert outlive three missed repetitions.
+            let end = now.checked_add(receiver.format.repeat_interval() * 4).unwrap_or(now);
+            as_json(alerts.iter().map(|alert| postable(cluster, alert, &rfc3339(alert.ended.unwrap_or(end)))).collect())
+        }
+        ReceiverFormat::Slack => {
+            let text =
+                format!("{title}\n{}", text(alerts)).replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+            // Mattermost and Discord, which take this format too, notify people of plain mentions.
+            as_json(json!({"text": text.replace('@', "@\u{200b}"), "mrkdwn": false, "unfurl_links": false}))
+        }
+        ReceiverFormat::Ntfy => {
+            let (priority, tag) = match firing.map(|alert| alert.severity) {
+                Some(AlertSeverity::Critical) => ("high", "rotating_light"),
+                Some(AlertSeverity::Warning) => ("default", "warning"),
+                None => ("low", "white_check_mark"),
+            };
+            let headers = [
+                ("content-type", "text/plain; charset=utf-8"),
+                ("title", title.as_str()),
+                ("priority", priority),
+                ("tags", tag),
+            ];
+            (headers.map(|(name, value)| (name, value.to_owned())).to_vec(), text(alerts))
+        }
+        ReceiverFormat::Mail | ReceiverFormat::Heartbeat => (Vec::new(), text(alerts)),
+    };
+    AlertMessage { title, headers, body }
+}
+
+fn place(alert: &Alert) -> String {
+    match alert.object.namespace.as_str() {
+        "" => alert.object.to_string(),
+        namespace => format!("{} in {namespace}", alert.object),
+    }
+}
+
+/// `[FIRING:2] KubeNodeNotReady (prod)`, with the object if there is only one.
+fn title(cluster: &str, alerts: &[Alert]) -> String {
+    let mut title = match alerts.iter().filter(|alert| alert.ended.is_none()).count() {
+        0 => "[RESOLVED]".to_owned(),
+        n => format!("[FIRING:{n}]"),
+    };
+    title.extend(alerts.first().map(|alert| format!(" {}", alert.name)));
+    title.extend(alerts.first().filter(|_| alerts.len() == 1).map(|alert| format!(" {}", place(alert))));
+    title.extend((!cluster.is_empty()).then(|| format!(" ({cluster})")));
+    title.replace(|letter: char| !(' '..='~').contains(&letter), "?")
+}
+
+/// The latest changes first, as far as they fit.
+fn text(alerts: &[Alert]) -> String {
+    let mut alerts: Vec<&Alert> = alerts.iter().collect();
+    alerts.sort_by_key(|alert| std::cmp::Reverse(alert.ended.unwrap_or(alert.since)));
+    let mut text = String::new();
+    for (n_done, alert) in alerts.iter().enumerate() {
+        let paragraph = match alert.ended {
+            Some(at) => format!("Resolved at {}: {}\nIt was: {}\n\n", rfc3339(at), place(alert), alert.message),
+            None => format!(
+                "{}, since {}\n{}\nWhat to do: {}\n\n",
+                place(alert),
+                rfc3339(alert.since),
+                alert.message,
+                alert.cure
+            ),
+        };
+        if text.len() + paragraph.len() > TEXT_BYTES_MAX {
+            return text + &format!("and {} more; see `copepod alerts`", alerts.len() - n_done);
+        }
+        text += &paragraph;
+    }
+    text.trim_end().to_owned()
+}
+
+fn labels(cluster: &str, alert: &Alert) -> BTreeMap<String, Value> {
+    let (object, kind) = (&alert.object, alert.object.kind.to_lowercase());
+    // In Prometheus, `job` is the scrape job.
+    let kind = if kind == "job" { "job_name" } else { kind.as_str() };
+    let texts =
+        [("alertname", &*alert.name), ("cluster", cluster), ("namespace", &*object.namespace), (kind, &*object.name)];
+    let texts =
+        texts.into_iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| (name.to_owned(), json!(value)));
+    texts.chain([("severity".to_owned(), json!(alert.severity))]).collect()
+}
+
+/// An alert as `POST /api/v2/alerts` of Alertmanager takes it.
+fn postable(cluster: &str, alert: &Alert, end: &str) -> Value {
+    let summary = format!("{}: {}", alert.name, place(alert));
+    json!({
+        "labels": labels(cluster, alert), "startsAt": rfc3339(alert.since), "endsAt": end,
+        "annotations": {"summary": summary, "description": alert.message, "action": alert.cure},
+    })
+}
+
+/// Version 4 of what Alertmanager sends to webhooks.
+fn webhook(receiver: &str, cluster: &str, alerts: &[Alert], title: &str) -> Value {
+    let status = |is_firing: bool| if is_firing { "firing" } else { "resolved" };
+    let one = |alert: &Alert| {
+        let mut value = postable(cluster, alert, &alert.ended.map_or("0001-01-01T00:00:00Z".to_owned(), rfc3339));
+        // FNV-1a, as in Prometheus.
+        let hash = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+        let fingerprint = value["labels"].to_string().bytes().fold(0xcbf2_9ce4_8422_2325, hash);
+        value["fingerprint"] = json!(format!("{fingerprint:016x}"));
+        value["status"] = json!(status(alert.ended.is_none()));
+        value["generatorURL"] = json!("");
+        value
+    };
+    let all: Vec<Value> = alerts.iter().map(one).collect();
+    let common = |field: &str| {
+        let mut pairs = all.first().and_then(|first| first[field].as_object().cloned()).unwrap_or_default();
+        pairs.retain(|name, value| all.iter().all(|other| other[field][name] == *value));
+        pairs
+    };
+    let name = alerts.first().map_or("", |alert| alert.name.as_str());
+    json!({
+        "version": "4", "groupKey": format!("{{}}:{{alertname=\"{name}\"}}"), "truncatedAlerts": 0,
+        "status": status(alerts.iter().any(|alert| alert.ended.is_none())), "receiver": receiver,
+        "groupLabels": {"alertname": name}, "commonLabels": common("labels"), "commonAnnotations": common("annotations"),
+        "externalURL": "", "alerts": all, "title": title,
+    })
+}

@@ -1,0 +1,107 @@
+//! `/copepod/v1/diagnosis` and `/copepod/v1/alerts`: what is wrong now.
+//!
+//! They need no permission of their own: the answer covers only what the user may read anyway. Any server answers, also
+//! without a quorum, which is when people ask.
+
+use std::{sync::Arc, time::Duration};
+
+use axum::{
+    extract::{Query, Request},
+    response::Response,
+};
+use copepod_access::AccessRequest;
+use copepod_api::{Key, MetricsPage, Resource, Status, StatusResult, User, resource::SECRETS};
+use copepod_store::{View, cluster_store::BoxFuture};
+use http::Method;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::{
+    blocking,
+    request::{access_to, may_read},
+};
+use crate::{
+    frontend::ApiFrontend,
+    requests::{negotiation::Encoding, response},
+};
+
+/// How long an answer waits for the newest state before it is made of this server's.
+const FRESH_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// Knows what is wrong. `may_read` says whether the user may get an object, or list a collection if the key has no name.
+pub trait DiagnosticsSource: Send + Sync {
+    /// It may block.
+    fn diagnose(&self, view: &View, key: &Key, may_read: &dyn Fn(&Key) -> bool) -> Value;
+    /// Of all namespaces if `namespace` is empty.
+    fn alerts(&self, view: &View, namespace: &str, may_read: &dyn Fn(&Key) -> bool) -> Value;
+    /// Sends a test alert to a receiver, or to all if `name` is empty.
+    fn test_receivers<'a>(&'a self, view: &'a View, name: &'a str) -> BoxFuture<'a, Value>;
+    /// Adds what the rest of the server measures to `/metrics`.
+    fn write_metrics(&self, view: &View, page: &mut MetricsPage);
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum DiagnosticsEndpoint {
+    Diagnosis,
+    Alerts,
+    AlertsTest,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Subject {
+    group: String,
+    plural: String,
+    namespace: String,
+    name: String,
+}
+
+pub async fn answer(
+    front: &ApiFrontend,
+    request: Request,
+    user: User,
+    endpoint: DiagnosticsEndpoint,
+) -> StatusResult<Response> {
+    let source: Arc<dyn DiagnosticsSource> = front.config.diagnostics.clone().ok_or_else(Status::no_such_path)?;
+    let method = if endpoint == DiagnosticsEndpoint::AlertsTest { Method::POST } else { Method::GET };
+    if *request.method() != method {
+        return Err(Status::method_not_allowed(format!("only {method} is supported here")));
+    }
+    let subject = Query::<Subject>::try_from_uri(request.uri());
+    let Subject { group, plural, namespace, name } = subject.map_err(|error| Status::bad_request(error.body_text()))?.0;
+    let fresh = tokio::time::timeout(FRESH_WAIT_MAX, front.store.linearizable_view()).await;
+    let view = fresh.ok().and_then(Result::ok).unwrap_or_else(|| front.store.view());
+    let authorizer = front.access.at(&view);
+    let may = {
+        let (authorizer, user) = (authorizer.clone(), user.clone());
+        move |key: &Key| match key.name().is_empty() {
+            true => authorizer.decide(&user, &AccessRequest::Object(access_to(key, "list"))).is_allowed,
+            false => may_read(&authorizer, &user, access_to(key, "get")),
+        }
+    };
+    let answer = match endpoint {
+        DiagnosticsEndpoint::Alerts => source.alerts(&view, &namespace, &may),
+        DiagnosticsEndpoint::AlertsTest => {
+            let receivers = Key::new(SECRETS, "kube-system", "");
+            authorizer.check(&user, &AccessRequest::Object(access_to(&receivers, "create")))?;
+            source.test_receivers(&view, &name).await
+        }
+        DiagnosticsEndpoint::Diagnosis if plural.is_empty() || name.is_empty() => {
+            return Err(Status::bad_request("the parameters plural and name are required"));
+        }
+        DiagnosticsEndpoint::Diagnosis => {
+            let key = Key::new(Resource::new(group, plural), namespace, name);
+            authorizer.check(&user, &AccessRequest::Object(access_to(&key, "get")))?;
+            if view.object(&key).is_none() {
+                return Err(Status::not_found(&key.resource, key.name()));
+            }
+            let turn = front.forecasts.take(&user).await?;
+            let diagnose = move || {
+                let _turn = turn;
+                Ok(source.diagnose(&view, &key, &may))
+            };
+            blocking(diagnose).await?
+        }
+    };
+    Ok(response::value(200, &answer, Encoding::Json))
+}

@@ -1,0 +1,161 @@
+//! Why pods do not run: the scheduler, their PVCs, their node and their containers.
+
+use std::cmp::Reverse;
+
+use copepod_api::{
+    Key, NodeReadiness, Object, PodPhase,
+    k8s_openapi::api::core::v1::Pod,
+    persistent_volumes,
+    resource::{NODES, PERSISTENT_VOLUME_CLAIMS, PODS, STORAGE_CLASSES},
+};
+use serde_json::Value;
+
+use crate::{
+    conditions::condition,
+    containers::PodEvidence,
+    finding::{Cause, Finding},
+    inquiry::{Inquiry, items, json_of, text},
+};
+
+/// How many pods of one owner are examined. The others usually have the same problems.
+const EXAMINED_MAX: usize = 20;
+
+/// For how many nodes it is said why they do not fit.
+const NODES_MAX: usize = 20;
+
+/// Explains each different problem of these pods once.
+pub fn explain_all<'a>(inquiry: &mut Inquiry<'a>, mut pods: Vec<&'a Object>) {
+    pods.retain(|pod| {
+        let facts = pod.facts();
+        !pod.meta.is_terminating() && facts.phase != PodPhase::Succeeded && (!facts.is_ready || facts.restarts > 0)
+    });
+    pods.sort_by_key(|pod| (pod.facts().is_ready, pod.node.is_none(), Reverse(pod.meta.creation_timestamp)));
+    // To ask the scheduler is costly, and pods of one owner wait for the same.
+    let unscheduled = pods.iter().find(|pod| pod.node.is_none()).copied();
+    let scheduled = pods.iter().copied().filter(|pod| pod.node.is_some()).take(EXAMINED_MAX);
+    let first = inquiry.findings.len();
+    for pod in scheduled.chain(unscheduled) {
+        let known = inquiry.findings.len();
+        explain(inquiry, pod);
+        for finding in inquiry.findings.split_off(known) {
+            let is_same = |other: &Finding| other.cause == finding.cause && other.container == finding.container;
+            if !inquiry.findings[first..known].iter().any(is_same) {
+                inquiry.findings.push(finding);
+            }
+        }
+    }
+    let n_unready = pods.iter().filter(|pod| !pod.facts().is_ready).count();
+    if let Some(finding) = inquiry.findings.get_mut(first).filter(|_| n_unready > 1) {
+        finding.details.push(format!("{n_unready} pods have problems"));
+    }
+}
+
+pub fn explain<'a>(inquiry: &mut Inquiry<'a>, object: &'a Object) {
+    let Ok(typed) = object.decoded::<Pod>() else { return };
+    let (pod, phase) = (json_of(object), object.facts().phase);
+    if phase == PodPhase::Succeeded || object.meta.is_terminating() {
+        return;
+    }
+    let claims: Vec<String> = persistent_volumes::claims(&typed).map(|(_, name, _)| name).collect();
+    let [reason, message] = ["reason", "message"].map(|field| text(&pod["status"][field]));
+    if phase == PodPhase::Failed && !reason.is_empty() {
+        let cure = match reason {
+            "Evicted" => "set requests to match usage: pods that exceed their requests are evicted first",
+            _ => "a failed pod does not start again; correct what the message names, and replace the pod",
+        };
+        return inquiry
+            .findings
+            .push(Finding::new(Cause::RejectedByNode, object, format!("{reason}: {message}")).cure(cure));
+    }
+    let Some(node) = &object.node else {
+        explain_unscheduled(inquiry, object, &pod, &typed);
+        inquiry.ask_controllers(object, &[]);
+        return explain_claims(inquiry, object, &claims);
+    };
+    // The status of its containers is what the node said before it stopped reporting.
+    let health = inquiry.view.object(&Key::new(NODES, "", node.clone())).map(|node| node.node_facts().health);
+    if phase != PodPhase::Failed && matches!(health, None | Some(NodeReadiness::Unknown)) {
+        let finding = Finding::new(Cause::NodeNotReady, object, format!("its node {node} is not reporting"));
+        return inquiry.findings.push(finding.cure(format!("an administrator can run `copepod why node/{node}`")));
+    }
+    let events = inquiry.events(object);
+    let mut findings = PodEvidence { object, pod: &pod, events: &events, claims: &claims, now: inquiry.now }.findings();
+    for gate in items(&pod["spec"]["readinessGates"]).iter().map(|gate| text(&gate["conditionType"])) {
+        if condition(&pod, gate)["status"] != "True" {
+            let message = format!("it is not ready until its readiness gate {gate} is true");
+            let cure = "an external controller must set this condition in the pod's status; check that it runs";
+            findings.push(Finding::new(Cause::ReadinessGate, object, message).cure(cure));
+        }
+    }
+    if findings.is_empty() && phase == PodPhase::Pending {
+        findings.push(Finding::new(Cause::ContainerWaiting, object, format!("node {node} is starting it")));
+    }
+    inquiry.findings.extend(findings);
+}
+
+fn explain_unscheduled(inquiry: &mut Inquiry<'_>, object: &Object, pod: &Value, typed: &Pod) {
+    let plan = copepod_scheduler::explain(inquiry.view, typed, inquiry.now);
+    let Some((summary, nodes)) = plan.reasons.split_first() else { return };
+    let mut finding = Finding::new(Cause::Unschedulable, object, format!("not scheduled: {summary}"));
+    if inquiry.may_list(&NODES, "") {
+        finding.details.extend(nodes.iter().take(NODES_MAX).cloned());
+        finding
+            .details
+            .extend((nodes.len() > NODES_MAX).then(|| format!("and {} more nodes", nodes.len() - NODES_MAX)));
+    } else {
+        // The scheduler's summary, which is in the pod anyway.
+        finding.details.extend(condition(pod, "PodScheduled")["message"].as_str().map(str::to_owned));
+    }
+    finding.cures = plan.cures;
+    if !items(&pod["spec"]["resourceClaims"]).is_empty() {
+        finding = finding
+            .cure("Copepod does not allocate ResourceClaims; request a device plugin's resource in resources.limits");
+    }
+    inquiry.findings.push(finding);
+}
+
+fn explain_claims(inquiry: &mut Inquiry<'_>, pod: &Object, claims: &[String]) {
+    for name in claims {
+        let key = Key::new(PERSISTENT_VOLUME_CLAIMS, pod.key.namespace(), name.as_str());
+        match inquiry.read(&key) {
+            Some(claim) => explain_claim(inquiry, claim),
+            None if (inquiry.may_read)(&key) => inquiry.findings.push(
+                Finding::new(Cause::Unschedulable, pod, format!("there is no PVC {name}"))
+                    .cure("create the PVC, or correct its name in the pod's volumes"),
+            ),
+            None => (),
+        }
+    }
+}
+
+fn explain_claim(inquiry: &mut Inquiry<'_>, object: &Object) {
+    let (view, first) = (inquiry.view, inquiry.findings.len());
+    inquiry.ask_controllers(object, &[]);
+    let claim = json_of(object);
+    let class = text(&claim["spec"]["storageClassName"]);
+    let volume = view.bound_volume(object.key.namespace(), object.key.name());
+    let node = volume.as_ref().and_then(|volume| Some(persistent_volumes::local(volume.spec.as_ref()?)?.0));
+    let cure = if node.is_some_and(|node| view.object(&Key::new(NODES, "", node)).is_none()) {
+        "join that node again with its storage directory; or give up the volume with `copepod delete pvc NAME`, then \
+         apply the PVC again or restore it with `copepod restore BACKUP --volumes all --node NODE`"
+    } else if volume.is_none() && !class.is_empty() && view.object(&Key::new(STORAGE_CLASSES, "", class)).is_none() {
+        "list the classes with `copepod get storageclasses`; a PVC without storageClassName uses the default class"
+    } else {
+        return;
+    };
+    if let Some(finding) = inquiry.findings.get_mut(first).filter(|finding| finding.cures.is_empty()) {
+        finding.cures.push(cure.to_owned());
+    }
+}
+
+/// A PVC, and the pods to which their node refuses its volume.
+pub fn explain_claim_and_users<'a>(inquiry: &mut Inquiry<'a>, claim: &'a Object) {
+    explain_claim(inquiry, claim);
+    let uses = |pod: &Pod| persistent_volumes::claims(pod).any(|(_, name, _)| name == claim.key.name());
+    let mut pods = inquiry.list(&PODS, claim.key.namespace());
+    pods.retain(|pod| pod.node.is_some() && !pod.facts().is_ready && pod.decoded::<Pod>().is_ok_and(|pod| uses(&pod)));
+    let first = inquiry.findings.len();
+    explain_all(inquiry, pods);
+    let of_pods = inquiry.findings.split_off(first).into_iter();
+    inquiry.findings.extend(of_pods.filter(|it| matches!(it.cause, Cause::ContainerWaiting | Cause::NodeNotReady)));
+}

@@ -1,0 +1,246 @@
+//! Runs alerts, and answers the API server's questions about what is wrong.
+//!
+//! The leader evaluates the rules of `copepod_alerts` and keeps the ledger in a ConfigMap. Besides, every server watches
+//! itself with a ledger in memory: a server without a leader or with a full disk can write nothing, but it still has the
+//! receivers in its last view.
+
+mod delivery;
+mod measurements;
+mod metrics;
+mod notifier;
+
+use std::{
+    sync::{Arc, Mutex},
+    time::{Duration, Instant},
+};
+
+use copepod_alerts::{
+    ALERTS_NAMESPACE, Alert, AlertLedger, AlertReceiver, AlertRule, AlertSeverity, AlertSilence, LEDGER_CONFIG_MAP,
+    Symptom,
+};
+use copepod_api::{
+    Key, MetricsPage, Request, RequestAction, Resource, Timestamp, User,
+    k8s_openapi::api::core::v1::ConfigMap,
+    resource::{CONFIG_MAPS, NODES, PODS, SECRETS},
+};
+use copepod_apiserver::{DiagnosticsSource, Tunnels};
+use copepod_base::lock;
+use copepod_diagnosis::FindingSubject;
+use copepod_replica::Replica;
+use copepod_store::{ClusterStore, View, cluster_store::BoxFuture};
+use futures::future::join_all;
+use serde_json::{Value, json};
+
+pub use delivery::check_receiver;
+pub(crate) use metrics::SCHEDULING_SECONDS;
+use notifier::Notifier;
+
+/// How often the rules are evaluated. In a large cluster less often, so that it takes a fiftieth of a core at most.
+const INTERVAL: Duration = Duration::from_secs(5);
+const REST_FACTOR: u32 = 50;
+
+pub struct ClusterAlerts {
+    name: String,
+    replica: Replica,
+    store: Arc<dyn ClusterStore>,
+    tunnels: Arc<dyn Tunnels>,
+    /// The alerts of this server about itself.
+    own: Mutex<Vec<Alert>>,
+}
+
+impl ClusterAlerts {
+    pub fn new(name: &str, replica: Replica, store: Arc<dyn ClusterStore>, tunnels: Arc<dyn Tunnels>) -> Arc<Self> {
+        Arc::new(ClusterAlerts { name: name.to_owned(), replica, store, tunnels, own: Mutex::default() })
+    }
+
+    /// A task of the leader.
+    pub async fn lead(self: Arc<Self>) {
+        let measured = measurements::MeasuredSymptoms::default();
+        tokio::join!(measured.run(&*self.store, &*self.tunnels), self.evaluate(&measured));
+    }
+
+    async fn evaluate(&self, measured: &measurements::MeasuredSymptoms) {
+        let mut notifier = Notifier::new(AlertLedger::load(&self.store.view(), Timestamp::now()), true);
+        let mut pause = INTERVAL;
+        loop {
+            notifier.wait(pause).await;
+            let (view, began) = (self.store.view(), Instant::now());
+            let (mut ledger, mut symptoms) = (std::mem::take(&mut notifier.ledger), self.silent_servers());
+            symptoms.extend(measured.current());
+            let observe = move || {
+                symptoms.extend(copepod_alerts::symptoms(&view, Timestamp::now()));
+                ledger.observe(&view, &symptoms, Timestamp::now());
+                ledger
+            };
+            let observed = tokio::task::spawn_blocking(observe).await;
+            notifier.ledger = observed.unwrap_or_else(|_| AlertLedger::load(&self.store.view(), Timestamp::now()));
+            pause = INTERVAL.max(began.elapsed() * REST_FACTOR).min(12 * INTERVAL);
+            // Sending does not depend on the write: what keeps it from succeeding may be what has to be reported.
+            notifier.send(&self.store.view());
+            let _ = tokio::time::timeout(INTERVAL, self.save(&notifier.ledger)).await;
+        }
+    }
+
+    async fn save(&self, ledger: &AlertLedger) {
+        let text = |ledger: &AlertLedger| serde_json::to_string(ledger).unwrap_or_default();
+        let (view, user) = (self.store.view(), User::system("system:alerts"));
+        if text(&AlertLedger::load(&view, Timestamp::now())) == text(ledger) {
+            return;
+        }
+        let object = json!({
+            "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"namespace": ALERTS_NAMESPACE, "name": LEDGER_CONFIG_MAP},
+            "data": {AlertLedger::KEY: text(ledger)},
+        });
+        let action = match view.object(&Key::new(CONFIG_MAPS, ALERTS_NAMESPACE, LEDGER_CONFIG_MAP)) {
+            Some(_) => RequestAction::Update { object },
+            None => RequestAction::Create { object },
+        };
+        let request = Request::of::<ConfigMap>(&user, ALERTS_NAMESPACE, LEDGER_CONFIG_MAP, "", action);
+        if let Err(status) = self.store.submit(vec![request]).await {
+            tracing::warn!(%status, "failed to store the alerts; they are still sent, but `copepod alerts` is out of date");
+        }
+    }
+
+    fn silent_servers(&self) -> Vec<Symptom> {
+        let (members, peers) = (self.replica.members(), self.replica.health().peers);
+        let is_silent = |id: u64| peers.get(&id).is_some_and(|peer| peer.is_silent);
+        let voters = || members.iter().filter(|member| !member.learner);
+        let (n_voters, n_up) = (voters().count(), voters().filter(|member| !is_silent(member.id)).count());
+        let margin = match n_up.saturating_sub(n_voters / 2 + 1) {
+            0 => "the quorum is at risk: if one more fails, the cluster stops".to_owned(),
+            n => format!("{n} more may fail"),
+        };
+        let symptoms = members.iter().filter(|member| is_silent(member.id)).map(|member| {
+            let message =
+                format!("the leader does not hear from it; {n_up} of {n_voters} voting servers are up, and {margin}");
+            let cure = format!(
+                "start it again; if it is gone for good, run `copepod server remove {}` and add another",
+                member.name
+            );
+            Symptom::new(AlertRule::SERVER_DOWN, server(&member.name), message, &cure)
+        });
+        symptoms.collect()
+    }
+
+    /// A task of every server.
+    pub async fn watch_this_server(self: Arc<Self>) {
+        let mut notifier = Notifier::new(AlertLedger::default(), false);
+        loop {
+            notifier.wait(INTERVAL).await;
+            let view = self.store.view();
+            notifier.ledger.observe(&view, &self.own_symptoms(), Timestamp::now());
+            notifier.send(&view);
+            lock(&self.own).clone_from(&notifier.ledger.alerts);
+        }
+    }
+
+    fn own_symptoms(&self) -> Vec<Symptom> {
+        let symptom = |rule, message: String, cure| Symptom::new(rule, server(&self.name), message, cure);
+        let mut symptoms = Vec::new();
+        if let Some(why) = self.replica.full_disk() {
+            symptoms.push(symptom(AlertRule::SERVER_DISK_FULL, why, "free space on that disk; nothing is lost"));
+        } else if !self.has_leader() {
+            let message = "this server has no leader: most servers are down, or it is cut off from them. Without a quorum, \
+                           pods keep running, but nothing is changed or replaced";
+            let cure = "run `copepod server list`, and start the servers that are down; if most are gone for good, use \
+                        `copepod server recover`";
+            symptoms.push(symptom(AlertRule::QUORUM_LOST, message.to_owned(), cure));
+        }
+        symptoms
+    }
+
+    fn has_leader(&self) -> bool {
+        self.replica.role().borrow().leader.is_some()
+    }
+
+    /// The stored alerts that fire, and those of this server.
+    fn firing(&self, view: &View) -> Vec<Alert> {
+        let mut alerts = lock(&self.own).clone();
+        alerts.extend(AlertLedger::load(view, Timestamp::now()).alerts);
+        alerts.retain(|alert| alert.ended.is_none());
+        alerts
+    }
+}
+
+fn server(name: &str) -> FindingSubject {
+    FindingSubject::new(&Key::new(Resource::known("copepod.io", "servers"), "", name), "Server")
+}
+
+impl DiagnosticsSource for ClusterAlerts {
+    fn diagnose(&self, view: &View, key: &Key, may_read: &dyn Fn(&Key) -> bool) -> Value {
+        let findings = copepod_diagnosis::diagnose(view, key, may_read, Timestamp::now());
+        json!({"findings": findings, "hasLeader": self.has_leader()})
+    }
+
+    fn alerts(&self, view: &View, namespace: &str, may_read: &dyn Fn(&Key) -> bool) -> Value {
+        let (now, sees_servers) = (Timestamp::now(), may_read(&Key::new(NODES, "", "")));
+        let is_visible = |alert: &Alert| match alert.object.namespace.as_str() {
+            _ if alert.object.kind == "Server" => sees_servers,
+            "" => may_read(&alert.object.key()),
+            // The message may be about the pods of the object.
+            own => may_read(&alert.object.key()) && may_read(&Key::new(PODS, own, "")),
+        };
+        let silences = AlertSilence::all(view, now);
+        let shown = |alert: Alert| {
+            let until = silences.values().filter(|silence| silence.matches(&alert)).map(|silence| silence.until).max();
+            let mut shown = json!(Alert { told: Default::default(), ..alert });
+            if let Some(until) = until {
+                shown["silencedUntil"] = json!(until);
+            }
+            shown
+        };
+        let alerts =
+            self.firing(view).into_iter().filter(|it| namespace.is_empty() || it.object.namespace == namespace);
+        let alerts: Vec<Value> = alerts.filter(is_visible).map(shown).collect();
+        let mut answer = json!({"alerts": alerts, "hasLeader": self.has_leader()});
+        if sees_servers {
+            let (leader, peers) = (self.replica.role().borrow().leader.clone(), self.replica.health().peers);
+            let servers = self.replica.members().into_iter().map(|member| {
+                let (is_leader, silent) = (
+                    leader.as_ref().is_some_and(|it| it.id == member.id),
+                    peers.get(&member.id).map(|it| it.is_silent),
+                );
+                json!({"name": member.name, "leader": is_leader, "voter": !member.learner, "silent": silent})
+            });
+            answer["servers"] = servers.collect();
+        }
+        if may_read(&Key::new(SECRETS, ALERTS_NAMESPACE, "")) {
+            let errors = AlertLedger::load(view, now).errors;
+            let receivers = AlertReceiver::all(view).into_iter().map(|(name, receiver)| {
+                let (format, invalid) = (receiver.as_ref().ok().map(|it| it.format), receiver.as_ref().err());
+                json!({"name": name, "format": format, "error": invalid.or(errors.get(&name))})
+            });
+            answer["receivers"] = receivers.collect();
+            answer["silences"] = json!(silences);
+        }
+        answer
+    }
+
+    fn test_receivers<'a>(&'a self, view: &'a View, name: &'a str) -> BoxFuture<'a, Value> {
+        let alert = Alert {
+            name: "Test".to_owned(),
+            severity: AlertSeverity::Warning,
+            object: server(&self.name),
+            message: "this is a test from `copepod alerts test`".to_owned(),
+            cure: "nothing".to_owned(),
+            since: Timestamp::now(),
+            ended: None,
+            told: Default::default(),
+        };
+        let receivers = AlertReceiver::all(view).into_iter().filter(|(own, _)| name.is_empty() || own == name);
+        let tests: Vec<_> = receivers.map(|(name, receiver)| test(name, receiver, alert.clone())).collect();
+        Box::pin(async move { json!({"results": join_all(tests).await}) })
+    }
+
+    fn write_metrics(&self, view: &View, page: &mut MetricsPage) {
+        metrics::write(&self.replica, &self.firing(view), page);
+    }
+}
+
+async fn test(name: String, receiver: Result<AlertReceiver, String>, alert: Alert) -> Value {
+    let outcome = match receiver {
+        Ok(receiver) => delivery::send(&name, &receiver, &[alert]).await,
+        Err(error) => Err(error),
+    };
+    json!({"name": name, "error": outcome.err()})
+}

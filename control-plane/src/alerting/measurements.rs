@@ -1,0 +1,128 @@
+//! Symptoms that are too costly to look for every few seconds: full disks and volumes, and certificates.
+//!
+//! The leader reads the metrics of one node after the other, so the load is the same in a cluster of any size, and a
+//! round takes longer in a large one.
+
+use std::{collections::BTreeMap, sync::Mutex, time::Duration};
+
+use copepod_alerts::{AlertRule, Symptom, certificate_symptoms};
+use copepod_api::{
+    Key, NodeReadiness, Timestamp,
+    resource::{NODES, PERSISTENT_VOLUME_CLAIMS},
+};
+use copepod_apiserver::{Tunnels, own_requests::get_from_node};
+use copepod_base::lock;
+use copepod_diagnosis::FindingSubject;
+use copepod_store::ClusterStore;
+
+use crate::exposition::samples;
+
+const INTERVAL: Duration = Duration::from_secs(60);
+const PAUSE_BETWEEN_NODES: Duration = Duration::from_millis(100);
+
+/// The shares of a node's disk and of a volume that must stay free. Nodes evict pods at a tenth.
+const DISK_FREE_MIN: f64 = 0.15;
+const VOLUME_FREE_MIN: f64 = 0.1;
+
+/// By node; those of certificates have the empty name.
+#[derive(Default)]
+pub struct MeasuredSymptoms(Mutex<BTreeMap<String, Vec<Symptom>>>);
+
+impl MeasuredSymptoms {
+    pub fn current(&self) -> Vec<Symptom> {
+        lock(&self.0).values().flatten().cloned().collect()
+    }
+
+    pub async fn run(&self, store: &dyn ClusterStore, tunnels: &dyn Tunnels) {
+        let mut rounds = tokio::time::interval_at(tokio::time::Instant::now() + INTERVAL / 4, INTERVAL);
+        rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            rounds.tick().await;
+            let view = store.view();
+            lock(&self.0)
+                .retain(|name, _| name.is_empty() || view.object(&Key::new(NODES, "", name.as_str())).is_some());
+            let ready = view.objects(&NODES, None).filter(|node| node.node_facts().health == NodeReadiness::Ready);
+            let nodes: Vec<String> = ready.map(|node| node.key.name().to_owned()).collect();
+            if let Ok(symptoms) =
+                tokio::task::spawn_blocking(move || certificate_symptoms(&view, Timestamp::now())).await
+            {
+                lock(&self.0).insert(String::new(), symptoms);
+            }
+            for node in nodes {
+                // A node that does not answer keeps its last result.
+                if let Ok(page) = get_from_node(tunnels, &node, "/metrics").await {
+                    let mut symptoms = storage_symptoms(&node, &String::from_utf8_lossy(&page));
+                    let view = store.view();
+                    symptoms.retain(|symptom| view.object(&symptom.source).is_some());
+                    lock(&self.0).insert(node, symptoms);
+                }
+                tokio::time::sleep(PAUSE_BETWEEN_NODES).await;
+            }
+        }
+    }
+}
+
+fn storage_symptoms(node: &str, page: &str) -> Vec<Symptom> {
+    let by_labels = |name: &str| samples(page, name).collect::<BTreeMap<_, _>>();
+    let percent = |free: f64, size: f64| (100.0 * (size - free) / size).floor();
+    let mut symptoms = Vec::new();
+    let disk_sizes = by_labels("copepod_node_filesystem_size_bytes");
+    for (labels, free) in by_labels("copepod_node_filesystem_avail_bytes") {
+        let Some(size) = disk_sizes.get(&labels).filter(|size| free < **size * DISK_FREE_MIN) else { continue };
+        let path = labels.get("path").map_or("", String::as_str);
+        let message = format!("the file system of {path} is {} % full", percent(free, *size));
+        let cure = "free disk space or enlarge the disk; the node evicts pods when it is nearly full";
+        symptoms.push(Symptom::new(
+            AlertRule::NODE_DISK_FILLING,
+            FindingSubject::new(&Key::new(NODES, "", node), "Node"),
+            message,
+            cure,
+        ));
+    }
+    let capacities = by_labels("kubelet_volume_stats_capacity_bytes");
+    for (what, free, size) in [("bytes", "available_bytes", "capacity_bytes"), ("inodes", "inodes_free", "inodes")] {
+        let sizes = by_labels(&format!("kubelet_volume_stats_{size}"));
+        for (labels, free) in by_labels(&format!("kubelet_volume_stats_{free}")) {
+            let Some(size) = sizes.get(&labels).filter(|size| free < **size * VOLUME_FREE_MIN) else { continue };
+            // A local volume without a quota reports the disk of its node, whose bytes have an alert of their own.
+            if what == "bytes" && disk_sizes.values().any(|disk| capacities.get(&labels) == Some(disk)) {
+                continue;
+            }
+            let [namespace, name] =
+                ["namespace", "persistentvolumeclaim"].map(|it| labels.get(it).map_or("", String::as_str));
+            let claim =
+                FindingSubject::new(&Key::new(PERSISTENT_VOLUME_CLAIMS, namespace, name), "PersistentVolumeClaim");
+            let message = format!("{} % of the volume's {what} are used", percent(free, *size));
+            let cure = "delete data, or raise spec.resources.requests.storage of the PVC";
+            symptoms.push(Symptom::new(AlertRule::VOLUME_FILLING, claim, message, cure));
+        }
+    }
+    symptoms
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_disk_is_reported_once_and_not_for_each_volume_on_it() {
+        let volume = |name: &str, free: u32, size: u32| {
+            let labels = format!("{{namespace=\"shop\",persistentvolumeclaim=\"{name}\"}}");
+            format!(
+                "kubelet_volume_stats_available_bytes{labels} {free}\nkubelet_volume_stats_capacity_bytes{labels} {size}\n"
+            )
+        };
+        let found = |free: u32| {
+            let disk = format!(
+                "copepod_node_filesystem_size_bytes{{path=\"/a\"}} 1000\ncopepod_node_filesystem_avail_bytes{{path=\"/a\"}} {free}\n"
+            );
+            let page =
+                [disk, volume("unlimited", free, 1000), volume("full", 5, 100), volume("fine", 10, 100)].concat();
+            let symptoms = storage_symptoms("n1", &page).into_iter();
+            symptoms.map(|it| format!("{}: {}", it.object, it.text.unwrap().0)).collect::<Vec<_>>()
+        };
+        let full = "persistentvolumeclaim/full: 95 % of the volume's bytes are used";
+        assert_eq!(found(150), [full]);
+        assert_eq!(found(50), ["node/n1: the file system of /a is 95 % full", full]);
+    }
+}

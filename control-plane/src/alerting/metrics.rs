@@ -1,0 +1,37 @@
+//! The metrics of Raft, the scheduler and alerts. Raft's have the names of etcd where the meaning is the same.
+
+use copepod_alerts::Alert;
+use copepod_api::{AtomicHistogram, MetricsPage};
+use copepod_replica::{LOG_FSYNC_SECONDS, Replica};
+
+/// The time to choose the node of a pod. The bounds are kube-scheduler's, thinned out.
+pub static SCHEDULING_SECONDS: AtomicHistogram<8> =
+    AtomicHistogram::new([0.001, 0.004, 0.016, 0.064, 0.256, 1.024, 4.096, 16.384]);
+
+pub fn write(replica: &Replica, alerts: &[Alert], page: &mut MetricsPage) {
+    let (role, health, members) = (replica.role().borrow().clone(), replica.health(), replica.members());
+    let n_voters = members.iter().filter(|member| !member.learner).count() as u64;
+    for (name, kind, help, value) in [
+        ("etcd_server_has_leader", "gauge", "1 if this server knows a leader.", u64::from(role.leader.is_some())),
+        ("etcd_server_is_leader", "gauge", "1 if this server is the leader.", u64::from(role.leading)),
+        ("etcd_server_leader_changes_seen_total", "counter", "Leaders that this server has seen.", health.n_leaders),
+        ("etcd_server_proposals_committed_total", "gauge", "Index of the last committed entry.", health.committed),
+        ("etcd_server_proposals_applied_total", "gauge", "Index of the last applied entry.", health.applied),
+        ("copepod_raft_voters", "gauge", "Number of voting servers.", n_voters),
+    ] {
+        page.single(name, kind, help, value);
+    }
+    let peers = || members.iter().filter_map(|member| Some((member.name.as_str(), health.peers.get(&member.id)?)));
+    page.family("copepod_raft_peer_up", "gauge", "On the leader: 1 if it hears from this server.");
+    peers().for_each(|(name, peer)| page.sample(&[("server", name)], u8::from(!peer.is_silent)));
+    page.family("copepod_raft_peer_lag_entries", "gauge", "On the leader: committed entries that this server lacks.");
+    peers().for_each(|(name, peer)| page.sample(&[("server", name)], health.committed.saturating_sub(peer.matched)));
+    page.family("etcd_disk_wal_fsync_duration_seconds", "histogram", "Duration of fdatasync on the Raft log.");
+    LOG_FSYNC_SECONDS.write(page, &[]);
+    page.family("scheduler_scheduling_attempt_duration_seconds", "histogram", "Time to choose a node for a pod.");
+    SCHEDULING_SECONDS.write(page, &[("profile", "default-scheduler"), ("result", "scheduled")]);
+    page.family("copepod_alerts_firing", "gauge", "Number of Copepod's own alerts that fire, by name.");
+    for rule in copepod_alerts::AlertRule::ALL {
+        page.sample(&[("alert", rule.name)], alerts.iter().filter(|alert| alert.name == rule.name).count());
+    }
+}
