@@ -25,6 +25,7 @@ mod install;
 mod lab;
 mod login;
 mod manifests;
+mod moments;
 mod os;
 mod output;
 mod pages;

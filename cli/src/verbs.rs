@@ -38,8 +38,11 @@ pub enum OperatorCommand {
   copepod create namespace shop
   copepod create secret generic db --from-literal user=shop --from-file password -n shop")]
     Create(create::CreateArgs),
-    /// Show who changed which objects, and when
-    #[command(after_help = "Examples:\n  copepod history\n  copepod history deployment/web --all")]
+    /// Show who changed which objects, and what else happened
+    #[command(after_help = "Examples:
+  copepod history
+  copepod history deployment/web --all
+  copepod history -A --since 02:45 --until 03:15    # also crashes, OOM kills and lost nodes")]
     History(history::HistoryArgs),
     /// Compare objects with their state at an earlier time
     #[command(after_help = "Examples:\n  copepod diff --at 10m\n  copepod diff deployment/web --at 1h")]
@@ -74,8 +77,12 @@ pub enum OperatorCommand {
     /// Set the number of replicas of a workload
     #[command(after_help = "Examples:\n  copepod scale deployment/web --replicas 5")]
     Scale(scale::Scale),
-    /// Show CPU and memory usage of nodes or pods
-    #[command(after_help = "Examples:\n  copepod top nodes\n  copepod top pods -A")]
+    /// Show CPU and memory usage, now or in the last 30 days
+    #[command(after_help = "Examples:
+  copepod top nodes
+  copepod top pods -A
+  copepod top workloads --since 02:45 --until 03:15
+  copepod top routes --since 7d")]
     Top(top::Top),
     /// Watch, restart, pause or roll back a workload
     #[command(

@@ -17,6 +17,7 @@ mod packing;
 mod raft_cluster_store;
 mod server;
 mod upgrades;
+mod usage;
 mod volume_forecast;
 mod volume_moves;
 

@@ -36,6 +36,7 @@ use crate::{
     packing,
     raft_cluster_store::RaftClusterStore,
     upgrades::{self, ClusterUpgrades, UpgradeCommands},
+    usage,
 };
 
 /// How long a leader that stops waits for its successor.
@@ -103,6 +104,8 @@ pub async fn run_and_notify(
         keys: keys.clone(),
         tunnels: tunnels.clone(),
     });
+    let sampling = usage::run(store.clone(), hub.clone(), history.clone(), forwarder.clone());
+    let grpc = grpc.merge(usage::router(history.clone()));
     let upgrades =
         ClusterUpgrades::new(&config.name, &config.data_dir, binaries, backups.clone(), hub, forwarder.clone());
     let oidc = config.authentication_config.as_deref().map(copepod_apiserver::OidcIssuers::open).transpose();
@@ -134,6 +137,7 @@ pub async fn run_and_notify(
     let (data_dir, address) = (config.data_dir.clone(), config.advertise.clone());
     let renewal = tokio::spawn(admin_renewal::run(store.clone(), data_dir, address, authority.clone()));
     let watchdog = tokio::spawn(alerts.clone().watch_this_server());
+    let sampling = tokio::spawn(sampling);
     let packing = tokio::spawn(packing::run(store.clone()));
     let trial = tokio::spawn(upgrades.clone().confirm_binary());
     let (acme, cluster) = (config.acme.clone(), store.clone());
@@ -161,7 +165,7 @@ pub async fn run_and_notify(
         ended
     };
     let ((), ended) = tokio::join!(serving, ending);
-    for task in [renewal, loops, watchdog, packing, trial] {
+    for task in [renewal, loops, watchdog, packing, trial, sampling] {
         task.abort();
     }
     replica.shutdown().await;

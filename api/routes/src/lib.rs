@@ -14,7 +14,7 @@ mod stream;
 mod template;
 
 pub use access::{AccessRules, AuthFile, BasicAuth, ClientCertificateRule, ClientRateLimit, ForwardAuth};
-pub use demand::{DemandReport, ServiceDemand};
+pub use demand::{DemandReport, ROUTE_PREFIX, ServiceDemand};
 pub use http::{
     CorsPolicy, HeaderChanges, HostAlias, Mirror, PathMatch, PathRewrite, PodTimeouts, Redirect, ResponseRewrites,
     RetryPolicy, Rewrite, RouteAction, RouteMatch, SessionPersistence, TextMatch, VirtualHost, WeightedBackend,

@@ -37,8 +37,8 @@ pub struct Get {
     /// Print nothing for objects that do not exist, and succeed
     #[arg(long)]
     ignore_not_found: bool,
-    /// Show past state: a duration ago (10m), a time (2030-01-31T14:00:00Z) or a transaction number
-    #[arg(long, value_name = "MOMENT", conflicts_with = "watch")]
+    /// Show past state: a duration ago (10m), a time (03:00, 2030-01-31T14:00:00Z) or a transaction number
+    #[arg(long, value_name = "MOMENT", value_parser = crate::moments::moment, conflicts_with = "watch")]
     at: Option<String>,
 }
 

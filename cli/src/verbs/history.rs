@@ -7,6 +7,7 @@ use crate::{
     client::{Client, rest_mapper::other_kinds},
     error::{CliError, CliResult, unanswered},
     manifests::{self, ObjectManifest, short, sources::ManifestSources},
+    moments::{self, IntervalArgs, local_time},
     output::{self, field_lines, list, printable, time},
     targets::{self, label_in},
 };
@@ -39,17 +40,19 @@ pub struct HistoryArgs {
     /// Include changes made by controllers and nodes
     #[arg(long)]
     all: bool,
-    /// Maximum number of recent transactions to show
-    #[arg(long, default_value_t = 30)]
-    limit: usize,
+    #[command(flatten)]
+    interval: IntervalArgs,
+    /// Maximum number of recent transactions to show [default: 30; with --since, 1000]
+    #[arg(long)]
+    limit: Option<usize>,
 }
 
 #[derive(Args)]
 pub struct DiffArgs {
     #[command(flatten)]
     subject: Subject,
-    /// Past state to compare with: a duration ago (10m), a time (2030-01-31T14:00:00Z) or a transaction number
-    #[arg(long, value_name = "MOMENT")]
+    /// Past state to compare with: a duration ago (10m), a time (03:00, 2030-01-31T14:00:00Z) or a transaction number
+    #[arg(long, value_name = "MOMENT", value_parser = moments::moment)]
     at: Option<String>,
 }
 
@@ -90,13 +93,22 @@ impl Subject {
 
 pub async fn history(history: HistoryArgs, client: &Client, namespace: Option<&str>) -> CliResult {
     let mut question = history.subject.question(client, namespace).await?;
-    (question["all"], question["limit"]) = (history.all.into(), history.limit.into());
+    let interval = history.interval.resolve()?;
+    let limit = history.limit.unwrap_or(if interval.is_some() { 1000 } else { 30 });
+    (question["all"], question["limit"]) = (history.all.into(), limit.into());
+    let time: fn(&Value) -> String = if interval.is_some() { local_time } else { time };
+    if let Some([since, until]) = interval {
+        (question["since"], question["until"], question["incidents"]) = (since.into(), until.into(), true.into());
+    }
     let Some(answer) = history.subject.ask(client, "history", &question).await? else { return Ok(()) };
     let (kinds, usual) = (other_kinds(client).await, printable(&question["namespace"]));
     let mut rows = vec![["TRANSACTION", "TIME", "USER", "BY", "CHANGES"].map(str::to_owned)];
     for txn in list(&answer["transactions"]).iter().rev() {
         let changes = list(&txn["changes"]);
         let line = |change: &Value| {
+            if change["change"] == "incident" {
+                return format!("{}: {}", label_in(change, &kinds, &usual), printable(&change["message"]));
+            }
             let fields: Vec<String> = list(&change["fields"]).iter().map(printable).collect();
             let colon = if fields.is_empty() { "" } else { ": " };
             format!(
@@ -109,6 +121,10 @@ pub async fn history(history: HistoryArgs, client: &Client, namespace: Option<&s
         let more = changes.len().checked_sub(CHANGES_SHOWN_MAX).filter(|n| *n > 0).map(|n| format!("and {n} more"));
         let or_dash = |value| Some(printable(value)).filter(|text| !text.is_empty()).unwrap_or_else(|| "-".to_owned());
         let mut head = [txn["transaction"].to_string(), time(&txn["at"]), or_dash(&txn["user"]), or_dash(&txn["by"])];
+        // Nobody asked for these, and they cannot be undone.
+        if changes.iter().all(|change| change["change"] == "incident") {
+            head = ["-".to_owned(), time(&txn["at"]), "-".to_owned(), "-".to_owned()];
+        }
         for line in changes.iter().take(CHANGES_SHOWN_MAX).map(line).chain(more) {
             let [number, at, user, by] = std::mem::take(&mut head);
             rows.push([number, at, user, by, line]);

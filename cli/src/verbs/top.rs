@@ -1,5 +1,7 @@
 //! `copepod top`: current CPU and memory usage of nodes and pods, the busiest first.
 
+mod past;
+
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use clap::{Args, ValueEnum};
@@ -8,19 +10,26 @@ use k8s_openapi::api::core::v1::Node;
 use kube_core::params::ListParams;
 use serde_json::Value;
 
-use crate::{client::Client, error::CliResult, output};
+use crate::{
+    client::Client,
+    error::{CliError, CliResult},
+    moments::IntervalArgs,
+    output,
+};
 
 #[derive(Args)]
 pub struct Top {
-    /// What to show
+    /// What to show; workloads and routes come from the history, by default of the last hour
     #[arg(default_value = "nodes")]
     what: What,
     /// Label selector, such as app=web,tier!=cache
-    #[arg(long = "selector", short = 'l')]
+    #[arg(long = "selector", short = 'l', conflicts_with = "since")]
     labels: Option<String>,
-    /// Show pods in all namespaces
+    /// Show all namespaces
     #[arg(long, short = 'A')]
     all_namespaces: bool,
+    #[command(flatten)]
+    interval: IntervalArgs,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -29,6 +38,10 @@ enum What {
     Nodes,
     #[value(alias = "pod")]
     Pods,
+    #[value(alias = "workload")]
+    Workloads,
+    #[value(alias = "route")]
+    Routes,
 }
 
 /// CPU in thousandths of a core, and memory in bytes.
@@ -55,7 +68,15 @@ impl Amounts {
 pub async fn run(top: Top, client: &Client, namespace: &str) -> CliResult {
     let selector = || ListParams { label_selector: top.labels.clone(), ..ListParams::default() };
     let metrics = |kind, plural, namespace| client.custom_api(["metrics.k8s.io", "v1beta1", kind, plural], namespace);
+    let (interval, scope) = (top.interval.resolve()?, if top.all_namespaces { "" } else { namespace });
     let lines = match top.what {
+        What::Workloads | What::Routes if top.labels.is_some() => {
+            return Err(CliError::new("--selector works only with nodes and pods: the history has no labels"));
+        }
+        What::Nodes if interval.is_some() => return past::run(client, past::NODES, "", interval).await,
+        What::Pods if interval.is_some() => return past::run(client, past::WORKLOADS, scope, interval).await,
+        What::Workloads => return past::run(client, past::WORKLOADS, scope, interval).await,
+        What::Routes => return past::run(client, past::ROUTES, scope, interval).await,
         What::Nodes => {
             let taken = metrics("NodeMetrics", "nodes", None).list(selector()).await?;
             nodes(&taken, &client.api::<Node>(None).list(selector()).await?)

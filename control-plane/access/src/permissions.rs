@@ -76,6 +76,7 @@ const CALLS: &[(&str, RpcCaller)] = &[
     ("/copepod.peers.v1.Peers/Raft", RpcCaller::Server),
     ("/copepod.peers.v1.Peers/Snapshot", RpcCaller::Server),
     ("/copepod/v1/machine", RpcCaller::Server),
+    ("/copepod/v1/usage-sample", RpcCaller::Server),
     ("/copepod/v1/", RpcCaller::Administrator),
 ];
 

@@ -7,6 +7,7 @@ mod forecasts;
 pub(crate) mod history;
 pub(crate) mod past_objects;
 mod request;
+mod usage;
 
 use std::sync::Arc;
 
@@ -51,6 +52,7 @@ pub enum TxnEndpoint {
     Diff,
     Undo,
     Plan,
+    Usage,
 }
 
 pub async fn answer(
@@ -68,6 +70,10 @@ pub async fn answer(
             forecasts::answer(front, request, user, endpoint).await
         }
         (TxnEndpoint::Diagnostics(endpoint), _) => diagnostics::answer(front, request, user, endpoint).await,
+        (TxnEndpoint::Usage, &Method::GET) => usage::answer(front, request, user).await,
+        (TxnEndpoint::Usage, _) => {
+            Err(Status::method_not_allowed("only GET is supported here"))
+        }
         (TxnEndpoint::History, &Method::GET) => history::horizon(front, &user).await,
         (_, &Method::POST) => history::answer(front, request, user, endpoint).await,
         _ => Err(Status::method_not_allowed("only POST is supported here")),

@@ -12,7 +12,7 @@ use std::{
 };
 
 use copepod_api::{
-    Key, Object, Resource, Timestamp,
+    Key, Object, Resource, Revision, Timestamp,
     request::txn::{TxnAuthor, TxnOrigin},
     resource::{ENDPOINT_SLICES, EVENTS, LEASES},
     time::SignedDuration,
@@ -21,16 +21,29 @@ use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::Value;
 
 use crate::{
-    APPLY_SET, HistoryHorizon, PastChangeKind, PastReader, changed_fields,
+    APPLY_SET, HistoryHorizon, PastChangeKind, PastIncident, PastReader, UsageHistory, changed_fields,
     churn::is_churn,
+    incidents::incident,
     ring::{HistoryRing, IndexChange, IndexEntry},
 };
 
 /// These only tell how things are, and change all the time.
 const UNRECORDED: [Resource; 4] = [EVENTS, LEASES, ENDPOINT_SLICES, Resource::known("", "endpoints")];
 
-/// The part of the bytes that this ring has: a quarter.
+pub fn is_recorded(resource: &Resource) -> bool {
+    !UNRECORDED.contains(resource)
+}
+
+/// The rings, and the parts of the bytes that they have: churn a quarter, status an eighth.
+const MAIN: usize = 0;
+const CHURN: usize = 1;
+const STATUS: usize = 2;
 const CHURN_SHARE: u64 = 4;
+const STATUS_SHARE: u64 = 8;
+
+/// Reports between two flushes. At a higher rate the ring of status would hold only seconds, and its writes would compete
+/// with those of the log, so it begins again afterwards.
+const REPORTS_MAX: usize = 500;
 
 /// Changes that may wait for a disk that hangs. Beyond this the history is given up, and not the cluster.
 const QUEUED_MAX: usize = 200_000;
@@ -51,8 +64,10 @@ impl Default for HistoryLimits {
 pub struct ChangeHistory {
     keep: SignedDuration,
     queue: Mutex<Queue>,
-    /// The main ring, and that of churn.
-    rings: Mutex<[HistoryRing; 2]>,
+    rings: Mutex<[HistoryRing; 3]>,
+    /// Reports up to here were written before this start. The replica may apply them again.
+    reports_reached: Revision,
+    pub usage: UsageHistory,
 }
 
 #[derive(Default)]
@@ -63,11 +78,14 @@ struct Queue {
     gap: Option<HistoryHorizon>,
     transactions: Vec<Queued>,
     n_changes: usize,
+    n_reports: usize,
 }
 
 struct Queued {
     entry: IndexEntry,
+    is_report: bool,
     events: Vec<WatchEvent>,
+    incidents: BTreeMap<Key, PastIncident>,
 }
 
 impl Queue {
@@ -88,13 +106,22 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl ChangeHistory {
     pub fn open(directory: &Path, limits: HistoryLimits) -> io::Result<ChangeHistory> {
-        let churn_bytes = limits.bytes / CHURN_SHARE;
-        let main = HistoryRing::open(directory.join("main"), limits.bytes - churn_bytes)?;
+        let (churn_bytes, status_bytes) = (limits.bytes / CHURN_SHARE, limits.bytes / STATUS_SHARE);
+        let main = HistoryRing::open(directory.join("main"), limits.bytes - churn_bytes - status_bytes)?;
         let churn = HistoryRing::open(directory.join("churn"), churn_bytes)?;
+        let is_older = !directory.join("status").exists();
+        let mut status = HistoryRing::open(directory.join("status"), status_bytes)?;
+        // An earlier version has written the others, and recorded no status.
+        if is_older {
+            status.restart(main.reached.min(churn.reached))?;
+        }
+        let applied = main.reached.min(churn.reached).min(status.reached);
         Ok(ChangeHistory {
             keep: limits.keep.try_into().unwrap_or(SignedDuration::MAX),
-            queue: Mutex::new(Queue { applied: main.reached.min(churn.reached), ..Queue::default() }),
-            rings: Mutex::new([main, churn]),
+            queue: Mutex::new(Queue { applied, ..Queue::default() }),
+            reports_reached: status.reached.revision,
+            rings: Mutex::new([main, churn, status]),
+            usage: UsageHistory::open(directory)?,
         })
     }
 
@@ -111,11 +138,19 @@ impl ChangeHistory {
         queue.restart_if_behind(before);
         queue.applied = HistoryHorizon { revision: after.revision(), at: after.at() };
         let author = origin.as_ref().map(|origin| origin.author);
-        let is_recorded = |event: &&WatchEvent| {
-            let is_report = author == Some(TxnAuthor::Reporter) && event.kind == WatchEventKind::Modified;
-            !is_report && !UNRECORDED.contains(&event.object.key.resource)
+        let is_report = author == Some(TxnAuthor::Reporter);
+        let incidents: BTreeMap<Key, PastIncident> =
+            events.iter().filter_map(|it| incident(after, it).map(|found| (it.object.key.clone(), found))).collect();
+        let is_new = after.revision() > self.reports_reached;
+        let is_kept = |event: &&WatchEvent| {
+            if !is_report || event.kind != WatchEventKind::Modified || incidents.contains_key(&event.object.key) {
+                return true;
+            }
+            queue.n_reports += usize::from(is_new);
+            is_new && queue.n_reports <= REPORTS_MAX
         };
-        let events: Vec<WatchEvent> = events.iter().filter(is_recorded).cloned().collect();
+        let events = events.iter().filter(|event| is_recorded(&event.object.key.resource));
+        let events: Vec<WatchEvent> = events.filter(is_kept).cloned().collect();
         if events.is_empty() {
             return;
         }
@@ -124,7 +159,7 @@ impl ChangeHistory {
         let HistoryHorizon { revision, at } = queue.applied;
         let entry = IndexEntry { first, revision, at, user, by, is_system, changes: Vec::new() };
         queue.n_changes += events.len();
-        queue.transactions.push(Queued { entry, events });
+        queue.transactions.push(Queued { entry, is_report, events, incidents });
     }
 
     /// Writes what is queued, and removes what is too old. Blocks.
@@ -156,7 +191,7 @@ impl ChangeHistory {
         &self,
         now: Timestamp,
         then: fn(&mut HistoryRing) -> io::Result<()>,
-    ) -> MutexGuard<'_, [HistoryRing; 2]> {
+    ) -> MutexGuard<'_, [HistoryRing; 3]> {
         let mut rings = locked(&self.rings);
         let queue = {
             let mut queue = locked(&self.queue);
@@ -175,16 +210,27 @@ impl ChangeHistory {
     }
 }
 
-fn write(rings: &mut [HistoryRing; 2], queue: Queue, now: Timestamp, keep: SignedDuration) -> io::Result<()> {
+fn write(rings: &mut [HistoryRing; 3], queue: Queue, now: Timestamp, keep: SignedDuration) -> io::Result<()> {
     if let Some(horizon) = queue.gap {
         rings.iter_mut().try_for_each(|ring| ring.restart(horizon))?;
     }
-    for Queued { entry, events } in &queue.transactions {
-        let mut changes = net_changes(events);
-        changes.retain(|change| !change.is_of_status(entry.is_system));
-        for (ring, of_churn) in rings.iter_mut().zip([false, true]) {
-            let own = changes.iter().filter(|change| of_churn == (entry.is_system && is_churn(&change.key.resource)));
-            let (changes, before): (Vec<_>, Vec<_>) = own.map(|change| (change.in_index(), change.before)).unzip();
+    if queue.n_reports > REPORTS_MAX {
+        rings[STATUS].restart(queue.applied)?;
+    }
+    for Queued { entry, is_report, events, incidents } in &queue.transactions {
+        let mut parts = rings.each_ref().map(|_| (Vec::new(), Vec::new()));
+        for change in net_changes(events) {
+            let incident = incidents.get(change.key).cloned();
+            let is_reported = *is_report && change.before.is_some() && change.after.is_some();
+            let ring = match is_reported || change.is_of_status(entry.is_system) {
+                true if incident.is_none() => STATUS,
+                false if !(entry.is_system && is_churn(&change.key.resource)) => MAIN,
+                _ => CHURN,
+            };
+            parts[ring].0.push(change.in_index(incident));
+            parts[ring].1.push(change.before);
+        }
+        for (ring, (changes, before)) in rings.iter_mut().zip(parts) {
             ring.append(IndexEntry { changes, ..entry.clone() }, &before)?;
         }
     }
@@ -226,7 +272,7 @@ impl NetChange<'_> {
             && (after.meta.generation > 0 || changed_fields(value(before), value(after)).is_empty())
     }
 
-    fn in_index(&self) -> IndexChange {
+    fn in_index(&self, incident: Option<PastIncident>) -> IndexChange {
         let kind = match (self.before, self.after) {
             (None, _) => PastChangeKind::Created,
             (Some(before), Some(after)) if before.meta.is_terminating() == after.meta.is_terminating() => {
@@ -237,6 +283,6 @@ impl NetChange<'_> {
         // Controllers copy annotations to what they make.
         let object = self.after.or(self.before).filter(|object| object.meta.controller().is_none());
         let set = object.and_then(|object| object.meta.annotations.get(APPLY_SET)).map(str::to_owned);
-        IndexChange { key: self.key.clone(), kind, set, before: None }
+        IndexChange { key: self.key.clone(), kind, set, before: None, incident }
     }
 }

@@ -16,7 +16,7 @@ use copepod_store::View;
 use serde_json::Value;
 
 use crate::{
-    HistoryHorizon, PastChangeKind, is_churn,
+    HistoryHorizon, PastChangeKind, PastIncident, is_churn,
     ring::{HistorySegment, IndexEntry, KeptText},
 };
 
@@ -40,7 +40,14 @@ impl PastPoint {
         })
     }
 
-    fn is_before(self, txn: &PastTxn) -> bool {
+    fn is_within(self, horizon: HistoryHorizon) -> bool {
+        match self {
+            PastPoint::At(at) => at >= horizon.at || horizon.revision == Revision::ZERO,
+            PastPoint::After(revision) => revision >= horizon.revision,
+        }
+    }
+
+    pub fn is_before(self, txn: &PastTxn) -> bool {
         match self {
             PastPoint::At(at) => at < txn.at,
             PastPoint::After(revision) => revision < txn.first,
@@ -99,37 +106,47 @@ pub struct PastChange {
     pub after: ObjectState,
     /// The namespace of that name has been made anew since, perhaps for somebody else.
     pub is_of_former_namespace: bool,
+    pub incident: Option<PastIncident>,
 }
 
 /// A view, and the history that leads to it.
 pub struct PastReader {
     pub view: View,
-    rings: [Vec<HistorySegment>; 2],
+    /// The main ring, and those of churn and of status.
+    rings: [Vec<HistorySegment>; 3],
+    reads_status: bool,
 }
 
 impl PastReader {
-    pub(crate) fn new(view: View, rings: [Vec<HistorySegment>; 2]) -> PastReader {
-        PastReader { view, rings }
+    pub(crate) fn new(view: View, rings: [Vec<HistorySegment>; 3]) -> PastReader {
+        PastReader { view, rings, reads_status: false }
+    }
+
+    /// Includes changes of status from now on. Returns whether they are all known since that moment.
+    pub fn include_status(&mut self, point: PastPoint) -> bool {
+        self.reads_status = true;
+        self.horizons().into_iter().all(|horizon| point.is_within(horizon))
+    }
+
+    fn horizons(&self) -> [HistoryHorizon; 3] {
+        let now = HistoryHorizon { revision: self.view.revision(), at: self.view.at() };
+        self.rings.each_ref().map(|ring| ring.first().map_or(now, |oldest| oldest.after))
     }
 
     /// Since when all changes of a resource are known; `None`: all but the churn of controllers.
     pub fn horizon(&self, resource: Option<&Resource>) -> HistoryHorizon {
-        let now = HistoryHorizon { revision: self.view.revision(), at: self.view.at() };
-        let [main, churn] = self.rings.each_ref().map(|ring| ring.first().map_or(now, |oldest| oldest.after));
+        let [main, churn, _] = self.horizons();
         if resource.is_some_and(is_churn) { main.max(churn) } else { main }
     }
 
     pub(crate) fn check_reaches(&self, point: PastPoint, resource: Option<&Resource>) -> StatusResult<()> {
         let horizon = self.horizon(resource);
-        match point {
-            PastPoint::At(at) if at >= horizon.at || horizon.revision == Revision::ZERO => Ok(()),
-            PastPoint::After(revision) if revision >= horizon.revision => Ok(()),
-            _ => {
-                let of = resource.filter(|it| is_churn(it)).map(|it| format!(" of {it}")).unwrap_or_default();
-                let (at, revision) = (time::rfc3339(horizon.at), horizon.revision);
-                Err(Status::expired(format!("the history{of} goes back to {at} (transaction {revision}) only")))
-            }
+        if point.is_within(horizon) {
+            return Ok(());
         }
+        let of = resource.filter(|it| is_churn(it)).map(|it| format!(" of {it}")).unwrap_or_default();
+        let (at, revision) = (time::rfc3339(horizon.at), horizon.revision);
+        Err(Status::expired(format!("the history{of} goes back to {at} (transaction {revision}) only")))
     }
 
     /// Transactions with their changes of the selected objects, newest first.
@@ -138,10 +155,14 @@ impl PastReader {
         selects: impl Fn(&Key) -> bool + 'a,
     ) -> impl Iterator<Item = StatusResult<PastTxn>> + 'a {
         let mut rings = self.rings.each_ref().map(|segments| Backwards { segments, entries: Vec::new() });
+        if !self.reads_status {
+            rings[2].segments = &[];
+        }
         let (mut later, mut made_anew) = (BTreeMap::<Key, ObjectState>::new(), BTreeSet::<Arc<str>>::new());
         let mut next = move || -> io::Result<Option<PastTxn>> {
             let newest = self.view.revision();
-            let Some(revision) = rings[0].peek(newest)?.max(rings[1].peek(newest)?) else { return Ok(None) };
+            let revision = rings[0].peek(newest)?.max(rings[1].peek(newest)?).max(rings[2].peek(newest)?);
+            let Some(revision) = revision else { return Ok(None) };
             let mut txn: Option<PastTxn> = None;
             // A controller's transaction may have a part in each ring.
             for (entry, objects) in rings.iter_mut().filter_map(|ring| ring.take(revision)) {
@@ -160,8 +181,8 @@ impl PastReader {
                     let before = ObjectState(change.before.map(|text| Held::Kept(objects.clone(), text)));
                     let after = later.insert(change.key.clone(), before.clone());
                     let after = after.unwrap_or_else(|| ObjectState::live(&self.view, &change.key));
-                    let (key, kind, set) = (change.key, change.kind, change.set);
-                    txn.changes.push(PastChange { key, kind, set, before, after, is_of_former_namespace });
+                    let (key, kind, set, incident) = (change.key, change.kind, change.set, change.incident);
+                    txn.changes.push(PastChange { key, kind, set, before, after, is_of_former_namespace, incident });
                 }
                 txn.changes.reverse();
             }

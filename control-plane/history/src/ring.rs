@@ -15,6 +15,8 @@ use std::{
 use copepod_api::{Key, Object, Revision, Timestamp, time::SignedDuration};
 use serde::{Deserialize, Serialize};
 
+use crate::PastIncident;
+
 const VERSION: u32 = 1;
 
 /// A segment holds about this part of the bytes or of the time. So much is lost at once, or kept too long.
@@ -63,6 +65,8 @@ pub struct IndexChange {
     pub set: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub before: Option<KeptText>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub incident: Option<PastIncident>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,7 +8,7 @@ use copepod_api::{
     resource::{CONFIG_MAPS, EVENTS, NODES, PODS},
 };
 use copepod_store::View;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::*;
 
@@ -34,7 +34,11 @@ impl Recorded {
     }
 
     fn put(&mut self, author: TxnAuthor, resource: Resource, name: &str, data: &str) {
-        let body = EncodedObject::encode(&json!({"metadata": {"name": name}, "data": data}));
+        self.put_object(author, resource, name, &json!({"metadata": {"name": name}, "data": data}));
+    }
+
+    fn put_object(&mut self, author: TxnAuthor, resource: Resource, name: &str, object: &Value) {
+        let body = EncodedObject::encode(object);
         let mut txn =
             Txn { ops: vec![Op::Put { key: Key::new(resource, "d", name), body, expect: Precondition::Any }] };
         txn.add_origin(TxnOrigin { author, user: "ada".into(), by: "test".into() });
@@ -76,7 +80,7 @@ impl Recorded {
 
     fn files(&self) -> Vec<PathBuf> {
         let of = |ring| fs::read_dir(self.directory.path().join(ring)).unwrap().map(|entry| entry.unwrap().path());
-        of("main").chain(of("churn")).collect()
+        of("main").chain(of("churn")).chain(of("status")).collect()
     }
 }
 
@@ -148,11 +152,72 @@ fn the_oldest_goes_by_bytes_and_by_time() {
     }
     let n_bytes: u64 = recorded.files().iter().map(|file| file.metadata().unwrap().len()).sum();
     let told = recorded.told();
-    assert!(n_bytes <= LIMITS.bytes && (50..100).contains(&told.len()), "{n_bytes} bytes, {} changes", told.len());
+    assert!(n_bytes <= LIMITS.bytes && (40..100).contains(&told.len()), "{n_bytes} bytes, {} changes", told.len());
     recorded.history.flush(second(23 * 3600));
-    assert!(recorded.told().len() >= 50);
+    assert!(recorded.told().len() >= 40);
     recorded.history.flush(second(25 * 3600));
     assert!(recorded.told().is_empty());
+}
+
+#[test]
+fn each_end_of_a_container_and_each_loss_of_a_node_is_told_once() {
+    let mut recorded = Recorded::new();
+    let end =
+        |id: &str, code: i32, why: &str| json!({"terminated": {"containerID": id, "exitCode": code, "reason": why}});
+    let (running, waiting) = (json!({"running": {}}), json!({"waiting": {}}));
+    for (phase, state, last) in [
+        ("Running", &running, json!({})),
+        ("Running", &end("1", 137, "OOMKilled"), json!({})),
+        ("Running", &waiting, end("1", 137, "OOMKilled")),
+        ("Running", &running, end("1", 137, "OOMKilled")),
+        ("Running", &running, end("2", 0, "Completed")),
+        ("Failed", &end("3", 1, "Error"), end("2", 0, "Completed")),
+    ] {
+        let status = json!({"phase": phase, "containerStatuses": [{"name": "app", "state": state, "lastState": last}]});
+        recorded.put_object(TxnAuthor::Reporter, PODS, "p", &json!({"metadata": {"name": "p"}, "status": status}));
+    }
+    for ready in ["True", "True", "Unknown", "True"] {
+        let node = json!({"metadata": {"name": "n"}, "status": {"conditions": [{"type": "Ready", "status": ready}]}});
+        recorded.put_object(TxnAuthor::Reporter, NODES, "n", &node);
+    }
+    recorded.restart(0);
+    let past = recorded.past();
+    let changes = past.transactions(|_| true).flat_map(|txn| txn.unwrap().changes);
+    let mut messages: Vec<String> = changes.filter_map(|change| Some(change.incident?.message)).collect();
+    messages.reverse();
+    let expected = [
+        "container app ran out of memory (OOMKilled)",
+        "container app exited with code 0",
+        "container app exited with code 1; the pod failed",
+        "joined the cluster",
+        "stopped responding",
+        "is ready",
+    ];
+    assert_eq!(messages, expected);
+}
+
+#[test]
+fn a_past_status_is_known_or_said_not_to_be() {
+    let mut recorded = three_changes();
+    let then = |recorded: &Recorded, revision: u64| {
+        let (mut past, point) = (recorded.past(), PastPoint::After(Revision(revision)));
+        let is_known = past.include_status(point);
+        let changed = past.changed_since(point, None, |key| key.resource == NODES).unwrap();
+        let node = changed.values().next().unwrap().before.read().unwrap().unwrap();
+        is_known.then(|| node["data"].as_str().unwrap().to_owned())
+    };
+    for data in ["up", "down", "up"] {
+        recorded.put(TxnAuthor::Reporter, NODES, "n", data);
+    }
+    assert_eq!([then(&recorded, 4), then(&recorded, 5)], [Some("up".into()), Some("down".into())]);
+
+    // As after an upgrade from a version that recorded no status.
+    recorded.history.sync(recorded.view.at());
+    fs::remove_dir_all(recorded.directory.path().join("status")).unwrap();
+    recorded.restart(6);
+    recorded.put(TxnAuthor::Reporter, NODES, "n", "down");
+    assert_eq!([then(&recorded, 5), then(&recorded, 6)], [None, Some("up".into())]);
+    assert_eq!(recorded.told(), THREE);
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! Services that autoscalers follow: their requests are reported, and held while they have no pod.
+//! Services that autoscalers follow: their requests are reported, and held while they have no pod. The same reports
+//! carry the requests and errors of routes, for the usage history.
 
 use std::{
     collections::BTreeMap,
@@ -7,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_routes::{DemandReport, ServiceDemand};
+use copepod_routes::{DemandReport, ROUTE_PREFIX, ServiceDemand};
 use tokio::{
     io::{AsyncWrite, AsyncWriteExt},
     time::{sleep, timeout, timeout_at},
@@ -19,6 +20,8 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A request that waits is reported at once, and those that come right after it together.
 const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(100);
+
+const TRAFFIC_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Enough to pull a usual image. Few clients wait longer.
 const HOLD_MAX: Duration = Duration::from_secs(60);
@@ -60,20 +63,37 @@ impl Proxy {
     /// Writes a line of JSON each second in which there is demand, until that fails.
     pub async fn report_demand(&self, agent: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
         let mut before = BTreeMap::new();
+        let (mut traffic, mut traffic_due) = (self.metrics().totals(), Instant::now() + TRAFFIC_INTERVAL);
         loop {
             let changed = self.table_changed.notified();
             if self.table().autoscaled().is_empty() {
                 before.clear();
-                changed.await;
-                continue;
+                if timeout_at(traffic_due.into(), changed).await.is_ok() && Instant::now() < traffic_due {
+                    continue;
+                }
             }
-            let report = self.demand_since(&mut before);
+            let mut report = self.demand_since(&mut before);
+            if Instant::now() >= traffic_due {
+                report.extend(self.traffic_since(&mut traffic));
+                traffic_due = Instant::now() + TRAFFIC_INTERVAL;
+            }
             if !report.is_empty() {
                 agent.write_all((serde_json::to_string(&report)? + "\n").as_bytes()).await?;
                 sleep(REPORT_INTERVAL_MIN).await;
             }
             let _ = timeout(REPORT_INTERVAL - REPORT_INTERVAL_MIN, self.pod_wanted.notified()).await;
         }
+    }
+
+    /// `before` has the totals of the last call.
+    fn traffic_since(&self, before: &mut BTreeMap<String, (u64, u64)>) -> DemandReport {
+        let known = std::mem::replace(before, self.metrics().totals());
+        let new = |(route, (n_ended, n_failed)): (&String, &(u64, u64))| {
+            let known = known.get(route).copied().unwrap_or_default();
+            let (n_begun, n_failed) = (small(n_ended.saturating_sub(known.0)), small(n_failed.saturating_sub(known.1)));
+            (n_begun > 0).then(|| (format!("{ROUTE_PREFIX}{route}"), ServiceDemand { n_begun, n_active: 0, n_failed }))
+        };
+        before.iter().filter_map(new).collect()
     }
 
     /// `before` has how many requests of each service had begun at the last call.
@@ -88,13 +108,16 @@ impl Proxy {
                 *n_active += metrics.n_active();
             }
         });
-        let small = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
         let demands = totals.iter().map(|(service, (n_begun, n_active))| {
             let n_begun = before.get(service).map_or(*n_active, |before| n_begun.saturating_sub(*before));
-            (service.clone(), ServiceDemand { n_begun: small(n_begun), n_active: small(*n_active) })
+            (service.clone(), ServiceDemand { n_begun: small(n_begun), n_active: small(*n_active), n_failed: 0 })
         });
         let report = demands.filter(|(_, demand)| *demand != ServiceDemand::default()).collect();
         *before = totals.into_iter().map(|(service, (n_begun, _))| (service, n_begun)).collect();
         report
     }
+}
+
+fn small(count: u64) -> u32 {
+    u32::try_from(count).unwrap_or(u32::MAX)
 }

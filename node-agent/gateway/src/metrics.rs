@@ -94,6 +94,18 @@ impl GatewayMetrics {
         routes.iter().for_each(|((_, backend), metrics)| visit(backend, metrics));
     }
 
+    /// By route, the requests and connections that have ended, and the responses with a status of 500 or more.
+    pub fn totals(&self) -> BTreeMap<String, (u64, u64)> {
+        let (mut totals, routes) = (BTreeMap::new(), self.routes.lock().unwrap_or_else(PoisonError::into_inner));
+        for ((route, _), metrics) in routes.iter().filter(|((route, _), _)| !route.is_empty()) {
+            let by_class = metrics.by_class.each_ref().map(|count| count.load(Ordering::Relaxed));
+            let (n_ended, n_failed) = totals.entry(route.clone()).or_insert((0, 0));
+            *n_ended += by_class.iter().sum::<u64>() + metrics.connections.load(Ordering::Relaxed);
+            *n_failed += by_class[4];
+        }
+        totals
+    }
+
     /// In Prometheus' text format. It has no empty lines.
     pub fn text(&self) -> String {
         let routes = {
@@ -148,6 +160,7 @@ mod tests {
             shop.end(status, Duration::from_millis(milliseconds), 10, 100);
         }
         shop.begin();
+        assert_eq!(metrics.totals()["httproute/d/shop"], (3, 1));
         let text = metrics.text();
         let labels = "route=\"httproute/d/shop\",backend=\"d/shop:80\"";
         for line in [

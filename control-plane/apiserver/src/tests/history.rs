@@ -167,6 +167,47 @@ async fn nobody_learns_of_objects_that_they_may_not_read() {
 }
 
 #[tokio::test]
+async fn an_interval_has_the_transactions_after_its_start_up_to_its_end() {
+    let (_server, http) = cluster().await;
+    let mut numbers = Vec::new();
+    for name in ["a", "b", "c"] {
+        send(&http, vec![config(name, "1")], json!({})).await;
+        numbers.push(last(&http).await.to_string());
+    }
+    assert_eq!(history(&http, json!({"since": numbers[0], "until": numbers[1]})).await, ["admin, apply: b created"]);
+    assert_eq!(http.post("/copepod/v1/history", &json!({"since": "soon"})).await.code, 400);
+}
+
+#[tokio::test]
+async fn usage_is_shown_to_those_who_may_read_the_object_in_this_namespace() {
+    use copepod_api::{Key, Timestamp, resource::CONFIG_MAPS};
+    use copepod_history::{UsagePoint, UsageRow, UsageSeries};
+    let (server, admin) = cluster().await;
+    send(&admin, vec![namespace("shop")], json!({})).await;
+    let_ada(&admin, "shop", &["get", "list"]).await;
+    let shop = admin.get("/api/v1/namespaces/shop").await.json();
+    let uid = shop["metadata"]["uid"].as_str().unwrap();
+    let series = |(namespace, uid, requests): (&str, &str, u64)| {
+        let series = UsageSeries { key: Key::new(CONFIG_MAPS, namespace, "a"), namespace_uid: uid.to_owned() };
+        (series, UsagePoint { samples: 1, requests, ..UsagePoint::default() })
+    };
+    let points = [("shop", uid, 1), ("shop", "former", 10), ("default", "other", 100)].map(series).to_vec();
+    let sample = UsageRow { at: Timestamp::now().as_second(), is_partial: false, points };
+    server.memory.history.usage.add(&sample).unwrap();
+    let requests = async |http: &Http| {
+        http.get("/copepod/v1/usage?name=a&sum=true").await.json()["series"][0]["points"][0]["requests"].clone()
+    };
+    let ada = server.client(As::User("ada"));
+    assert_eq!([requests(&admin).await, requests(&ada).await], [111, 1]);
+    assert_eq!(ada.get("/copepod/v1/usage?plural=nodes").await.code, 403);
+    assert_eq!(admin.get("/copepod/v1/usage?since=1h&until=2h").await.code, 400);
+
+    let late = server.beside(MemoryCluster::new()).await;
+    late.memory.peers.lock().unwrap().push(server.address.to_string());
+    assert_eq!(requests(&late.client(As::Admin)).await, 111, "a server that lacks rows asks the others");
+}
+
+#[tokio::test]
 async fn a_server_that_came_late_asks_one_that_knows_more() {
     let (early, http) = cluster().await;
     send(&http, vec![config("a", "1")], json!({})).await;

@@ -9,12 +9,13 @@ use bytes::Bytes;
 use copepod_access::{AccessRequest, RequestAttributes};
 use copepod_api::{
     Key, Revision, Status, StatusResult, Timestamp, User,
-    resource::{NAMESPACES, SECRETS},
+    resource::{NAMESPACES, NODES, PODS, SECRETS},
 };
 use copepod_history::{
-    ChangeHistory, FieldChange, HistoryHorizon, ObjectState, PastChange, PastChangeKind, PastPoint, PastReader,
-    PastTxn, changed_fields,
+    APPLY_SET, ChangeHistory, FieldChange, HistoryHorizon, ObjectState, PastChange, PastChangeKind, PastIncident,
+    PastPoint, PastReader, PastTxn, changed_fields,
 };
+use copepod_store::View;
 use http::{HeaderMap, Method, Uri, request::Parts};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -68,6 +69,11 @@ struct Question {
     limit: Option<usize>,
     at: Option<String>,
     transaction: Option<Revision>,
+    since: Option<String>,
+    until: Option<String>,
+    /// Also containers that ended, pods that failed, and nodes that came and went.
+    #[serde(default)]
+    incidents: bool,
 }
 
 /// A user, and the past that they ask about.
@@ -85,15 +91,18 @@ pub enum PastOutcome {
     Done(Response),
 }
 
+pub fn source_for(front: &ApiFrontend, user: &User) -> StatusResult<HistorySource> {
+    // A node may read what its pods need, and they need nothing that was.
+    if user.is_in(copepod_identity::NODES_GROUP) {
+        return Err(Status::new(403, "Forbidden", "nodes may not read the history"));
+    }
+    let disabled = || Status::new(501, "NoHistory", "history is disabled on this server (historyRetention is 0)");
+    front.config.history.clone().ok_or_else(disabled)
+}
+
 impl PastAccess {
     async fn own(front: &ApiFrontend, user: &User) -> StatusResult<PastAccess> {
-        let Some(HistorySource { changes, .. }) = front.config.history.clone() else {
-            return Err(Status::new(501, "NoHistory", "history is disabled on this server (historyRetention is 0)"));
-        };
-        // A node may read what its pods need, and they need nothing that was.
-        if user.is_in(copepod_identity::NODES_GROUP) {
-            return Err(Status::new(403, "Forbidden", "nodes may not read the history"));
-        }
+        let changes = source_for(front, user)?.changes;
         let turn = front.history_readers.take(user).await?;
         let view = read::view(&*front.store, None).await?;
         let authorizer = front.access.at(&view);
@@ -206,6 +215,17 @@ impl Selected {
     fn has(&self, change: &PastChange) -> bool {
         self.set.is_some() && change.set == self.set || self.names(&change.key)
     }
+
+    /// What happens to a pod concerns its workload, and what happens to a node concerns every namespace.
+    fn has_incident(&self, change: &PastChange, view: &View) -> bool {
+        let Some(PastIncident { workload, .. }) = &change.incident else { return false };
+        let set = view.object(workload).and_then(|workload| workload.meta.annotations.get(APPLY_SET));
+        let is_everything = self.keys.is_empty() && self.set.is_none();
+        self.has(change)
+            || self.names(workload)
+            || set.is_some() && set == self.set.as_deref()
+            || is_everything && change.key.resource == NODES
+    }
 }
 
 fn describe(txn: &PastTxn) -> Value {
@@ -215,8 +235,18 @@ fn describe(txn: &PastTxn) -> Value {
 /// Newest first.
 fn transactions(access: &PastAccess, selected: &Selected, question: &Question) -> StatusResult<Value> {
     let (mut found, mut n_changes, mut has_more) = (Vec::new(), 0, false);
-    for txn in access.past.transactions(|key| selected.may_have(key)) {
+    let point =
+        |text: &Option<String>| text.as_deref().map(|text| PastPoint::parse(text, Timestamp::now())).transpose();
+    let (since, until) = (point(&question.since)?, point(&question.until)?);
+    let may_have_incidents = |key: &Key| question.incidents && [PODS, NODES].contains(&key.resource);
+    for txn in access.past.transactions(|key| selected.may_have(key) || may_have_incidents(key)) {
         let txn = txn?;
+        if since.is_some_and(|since| !since.is_before(&txn)) {
+            break;
+        }
+        if until.is_some_and(|until| until.is_before(&txn)) {
+            continue;
+        }
         let is_shown =
             |change: &&PastChange| (question.all || !txn.is_system) && selected.has(change) && access.may_read(change);
         let mut changes = Vec::new();
@@ -228,6 +258,12 @@ fn transactions(access: &PastAccess, selected: &Selected, question: &Question) -
             }
             if change.kind != PastChangeKind::Changed || !fields.is_empty() {
                 changes.push(with_key(&change.key, json!({"change": change.kind, "fields": fields})));
+            }
+        }
+        for change in txn.changes.iter().filter(|_| question.incidents) {
+            if selected.has_incident(change, &access.past.view) && access.may_read(change) {
+                let message = change.incident.as_ref().map(|incident| &incident.message);
+                changes.push(with_key(&change.key, json!({"change": "incident", "fields": [], "message": message})));
             }
         }
         if changes.is_empty() {
@@ -242,7 +278,8 @@ fn transactions(access: &PastAccess, selected: &Selected, question: &Question) -
         told["changes"] = changes.into();
         found.push(told);
     }
-    Ok(json!({"transactions": found, "more": has_more, "since": access.past.horizon(None)}))
+    let horizon = access.past.horizon(Some(PODS).filter(|_| question.incidents).as_ref());
+    Ok(json!({"transactions": found, "more": has_more, "since": horizon}))
 }
 
 fn diff(access: &PastAccess, selected: &Selected, at: &str) -> StatusResult<Value> {

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use axum::{extract::Request, response::Response};
 use bytes::Bytes;
 use copepod_api::{EncodedObject, Key, Object, Revision, Status, StatusResult, Timestamp, User, time::rfc3339};
-use copepod_history::{PastChange, PastChangeKind, PastPoint};
+use copepod_history::{PastChange, PastChangeKind, PastPoint, is_recorded};
+use serde_json::{Value, json};
 
 use super::{
     blocking,
@@ -44,7 +45,7 @@ pub async fn answer(
     let (view, asked) = (access.past.view.clone(), info.clone());
     let (objects, warning) = match parts.uri.path().starts_with("/copepod/v1/deleted-since/") {
         true => blocking(move || deleted_since(&access, point, &asked)).await?,
-        false => (blocking(move || objects_at(&access, point, &asked)).await?, None),
+        false => blocking(move || objects_at(access, point, &asked)).await?,
     };
     let mut objects = front.versions.all(&view, &info.entry, objects).await?;
     if info.name.is_empty() {
@@ -55,12 +56,19 @@ pub async fn answer(
     }
     let object = objects.first().ok_or_else(|| Status::not_found(&info.entry.kind.resource(), &info.name))?;
     let shown = shape::render(&info.entry, &info.entry.show(object), wanted.shape, Timestamp::now());
-    Ok(response::json(200, shown, wanted.encoding))
+    let mut response = response::json(200, shown, wanted.encoding);
+    response::warn(&mut response, warning.iter().map(String::as_str));
+    Ok(response)
 }
 
-/// In the order of their names.
-fn objects_at(access: &PastAccess, point: PastPoint, info: &RequestInfo) -> StatusResult<Vec<Arc<Object>>> {
+/// In the order of their names. The text says what is not known of them.
+fn objects_at(
+    mut access: PastAccess,
+    point: PastPoint,
+    info: &RequestInfo,
+) -> StatusResult<(Vec<Arc<Object>>, Option<String>)> {
     let resource = info.entry.resource();
+    let knows_status = access.past.include_status(point) || info.entry.kind.subresource("status").is_none();
     let changed = access.past.changed_since(point, Some(&resource), |key| is_asked(info, key))?;
     let live = access.past.view.objects(&resource, info.namespace());
     let mut objects: Vec<_> =
@@ -73,7 +81,19 @@ fn objects_at(access: &PastAccess, point: PastPoint, info: &RequestInfo) -> Stat
         objects.push(object);
     }
     objects.sort_by(|one, other| one.key.name.cmp(&other.key.name));
-    Ok(objects)
+    if !is_recorded(&resource) {
+        return Ok((objects, Some(format!("the history does not record {resource}; these are the current ones"))));
+    }
+    if knows_status {
+        return Ok((objects, None));
+    }
+    for object in &mut objects {
+        let mut value: Value = serde_json::from_slice(&object.bytes()).map_err(Status::internal)?;
+        value["status"] = json!({});
+        *object = Arc::new(object.with_value(&value).map_err(Status::internal)?);
+    }
+    let warning = "the status at that time is no longer known and is left out; ignore columns such as READY and STATUS";
+    Ok((objects, Some(warning.to_owned())))
 }
 
 /// As far as the history goes back. The text says so if that is not as far as was asked.

@@ -1,4 +1,4 @@
-//! What the gateways of all nodes are asked of the services that autoscalers follow.
+//! What the gateways of all nodes are asked of the services that autoscalers follow, and of routes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,7 +7,7 @@ use std::{
 
 use copepod_api::Timestamp;
 use copepod_gateways::autoscaled::GatewayMetric;
-use copepod_routes::DemandReport;
+use copepod_routes::{DemandReport, ROUTE_PREFIX};
 use tokio::sync::Notify;
 
 /// Over how many seconds requests are averaged.
@@ -15,6 +15,10 @@ const WINDOW: i64 = 10;
 
 /// Nodes report every second while they have requests, and say nothing when they have none. In seconds.
 const REPORT_LIFETIME: i64 = 3;
+
+/// The routes that are counted between two samples, and the length of their names: a node cannot fill the leader's memory.
+const ROUTES_MAX: usize = 10_000;
+const ROUTE_BYTES_MAX: usize = 400;
 
 #[derive(Default)]
 pub struct GatewayDemand {
@@ -28,6 +32,8 @@ struct FollowedServices {
     services: BTreeMap<String, ServiceRequests>,
     /// Those that had no requests and have some now.
     risen: BTreeSet<String>,
+    /// Requests and errors by route, until the usage history takes them.
+    traffic: BTreeMap<String, (u64, u64)>,
 }
 
 #[derive(Default)]
@@ -54,6 +60,13 @@ impl GatewayDemand {
         let report: DemandReport = serde_json::from_slice(report).unwrap_or_default();
         let (state, now) = (&mut *self.state(), now.as_second());
         for (service, demand) in report {
+            if let Some(route) = service.strip_prefix(ROUTE_PREFIX).filter(|route| route.len() <= ROUTE_BYTES_MAX)
+                && (state.traffic.len() < ROUTES_MAX || state.traffic.contains_key(route))
+            {
+                let (requests, errors) = state.traffic.entry(route.to_owned()).or_default();
+                *requests = requests.saturating_add(demand.n_begun.into());
+                *errors = errors.saturating_add(demand.n_failed.into());
+            }
             let Some(requests) = state.services.get_mut(&service) else { continue };
             requests.begun.retain(|second, _| now - second < WINDOW);
             if requests.begun.is_empty() {
@@ -78,6 +91,10 @@ impl GatewayDemand {
             GatewayMetric::ActiveRequests => requests.active.values().map(|(_, count)| u64::from(*count) * 1000).sum(),
         };
         thousandths.max(u64::from(!requests.begun.is_empty()))
+    }
+
+    pub(crate) fn take_traffic(&self) -> BTreeMap<String, (u64, u64)> {
+        std::mem::take(&mut self.state().traffic)
     }
 
     /// Follows only these services any more.
@@ -112,5 +129,10 @@ mod tests {
         assert_eq!([read(2), read(5), read(11)], [[3000, 4000], [3000, 1], [0, 0]]);
         demand.add("n1", br#"{"d/web": {"n_active": 1}}"#, at(12));
         assert_eq!(read(12), [1, 1000], "a WebSocket keeps its pod");
+        for node in ["n1", "n2"] {
+            demand.add(node, br#"{"route:ingress/d/web": {"n_begun": 10, "n_failed": 1}}"#, at(12));
+        }
+        assert_eq!(demand.take_traffic(), [("ingress/d/web".to_owned(), (20, 2))].into());
+        assert!(demand.take_traffic().is_empty());
     }
 }

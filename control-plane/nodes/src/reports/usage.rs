@@ -3,7 +3,10 @@
 //! Agents report the processor time that a container has used since it started. Its current usage is the difference of
 //! two heartbeats. Heartbeats are kept as they came, and nothing is computed until somebody asks.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
 use copepod_api::{
     Timestamp,
@@ -29,6 +32,7 @@ struct HistoryMark {
 }
 
 /// A heartbeat, without the buffer that it came in.
+#[derive(Clone)]
 struct HeartbeatSample {
     clock_nanoseconds: u64,
     node_cpu_nanoseconds: u64,
@@ -49,6 +53,8 @@ pub(crate) struct HeartbeatWindow {
     beats: VecDeque<HeartbeatSample>,
     at: Timestamp,
     history: VecDeque<HistoryMark>,
+    /// The newest heartbeat at the last call of `take`.
+    taken: Option<HeartbeatSample>,
 }
 
 impl HeartbeatWindow {
@@ -104,6 +110,26 @@ impl HeartbeatWindow {
         let taken = newest.node_cpu_nanoseconds.checked_sub(cpu)?;
         let taken = CpuAndMemory { cpu_nanocores: rate(taken, window), memory_bytes: newest.node_memory_bytes };
         Some(UsageSample { at: self.at, window, taken })
+    }
+
+    /// What the node and each pod, by uid, have used since the last call. `None` without a heartbeat since.
+    pub(crate) fn take(&mut self) -> Option<(CpuAndMemory, BTreeMap<String, CpuAndMemory>)> {
+        let newest = self.beats.back()?;
+        let before = self.taken.replace(newest.clone()).or_else(|| self.beats.front().cloned())?;
+        let window = Some(since(&before, newest.clock_nanoseconds)).filter(|window| !window.is_zero())?;
+        let known: BTreeMap<_, _> =
+            before.pods().into_iter().map(|pod| ((pod.uid, pod.container), pod.cpu_nanoseconds)).collect();
+        let mut pods = BTreeMap::<String, CpuAndMemory>::new();
+        for PodUsage { uid, container, memory_bytes, cpu_nanoseconds } in newest.pods() {
+            // A restarted container counts from zero again. Of a new one it is not known since when it counts.
+            let cpu = known.get(&(uid.clone(), container));
+            let cpu = cpu.map_or(0, |known| cpu_nanoseconds.checked_sub(*known).unwrap_or(cpu_nanoseconds));
+            let sum = pods.entry(uid).or_default();
+            sum.cpu_nanocores = sum.cpu_nanocores.saturating_add(rate(cpu, window));
+            sum.memory_bytes = sum.memory_bytes.saturating_add(memory_bytes);
+        }
+        let cpu_nanocores = rate(newest.node_cpu_nanoseconds.saturating_sub(before.node_cpu_nanoseconds), window);
+        Some((CpuAndMemory { cpu_nanocores, memory_bytes: newest.node_memory_bytes }, pods))
     }
 
     pub(crate) fn history_of_node(&self) -> Vec<UsageSample<CpuAndMemory>> {
@@ -191,6 +217,18 @@ mod tests {
             history.iter().all(|sample| sample.window == HISTORY_INTERVAL && sample.taken.cpu_nanocores == 2 * CORE)
         );
         assert_eq!(heard([beat(0, &[])]).history_of_node(), []);
+    }
+
+    #[test]
+    fn a_sample_for_the_history_covers_all_the_time_since_the_last() {
+        let mut told = heard([beat(0, &[("a", 0), ("b", CORE * 50)])]);
+        assert_eq!(told.take(), None);
+        // `a` works only in the first seconds, and `b` restarts.
+        (1..=20).for_each(|second| told.add(beat(second, &[("a", CORE * 8), ("b", CORE * 2)]), Timestamp::UNIX_EPOCH));
+        let (node, pods) = told.take().unwrap();
+        assert_eq!(node.cpu_nanocores, 2 * CORE);
+        assert_eq!(pods["u1"], CpuAndMemory { cpu_nanocores: CORE / 2, memory_bytes: 14 });
+        assert_eq!(told.take(), None, "a silent node has a gap");
     }
 
     #[test]

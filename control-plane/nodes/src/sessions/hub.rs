@@ -1,6 +1,7 @@
 //! The live state of nodes, which is never stored: their sessions, heartbeats and acknowledgements.
 
 use std::{
+    collections::BTreeMap,
     sync::{
         Arc, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicU64, Ordering},
@@ -441,6 +442,16 @@ pub(crate) struct SessionClosed;
 pub(crate) struct SessionQueueFull;
 
 impl NodeHub {
+    /// What a node and each of its pods, by uid, have used since the last call.
+    pub fn take_usage(&self, node: &str) -> Option<(CpuAndMemory, BTreeMap<String, CpuAndMemory>)> {
+        self.session(node)?.usage().take()
+    }
+
+    /// The requests and the errors of each route since the last call.
+    pub fn take_route_traffic(&self) -> BTreeMap<String, (u64, u64)> {
+        self.demand.take_traffic()
+    }
+
     /// What a node has used in each minute of the last hour, as far as its session goes back. The oldest is first.
     pub fn history_of_node(&self, name: &str) -> Vec<UsageSample<CpuAndMemory>> {
         self.session(name).map(|session| session.usage().history_of_node()).unwrap_or_default()

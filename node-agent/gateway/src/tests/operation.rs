@@ -77,7 +77,11 @@ async fn a_request_waits_for_the_pod_that_its_report_brings() {
 
     let connection = gateway.connect().await;
     let held = tokio::spawn(async { ask_on(connection, &request("POST /", "a", &[], "12345")).await });
-    let report: DemandReport = serde_json::from_str(&reports.recv().await.unwrap()).unwrap();
+    let mut report = DemandReport::new();
+    while report.is_empty() {
+        report = serde_json::from_str(&reports.recv().await.unwrap()).unwrap();
+        report.retain(|name, _| !name.starts_with(copepod_routes::ROUTE_PREFIX));
+    }
     assert_eq!((report.len(), report["d/web"].n_active), (1, 1));
     gateway.backend("d/web:80", &[pod("web").await]).is_autoscaled = true;
     gateway.serve().await;

@@ -1,0 +1,144 @@
+//! Moments as people type them, in the forms that servers take: a duration, an RFC 3339 time or a transaction number.
+
+use clap::Args;
+use copepod_api::time::{self, SignedDuration, TimeZone, Timestamp};
+use jiff::civil;
+use serde_json::Value;
+
+use crate::error::{CliError, CliResult};
+
+/// An interval of the past.
+#[derive(Args)]
+pub struct IntervalArgs {
+    /// Start of the interval: a duration ago (10m, 2d), a local time (02:45, "2030-01-31 02:45") or an RFC 3339 time
+    #[arg(long, value_name = "MOMENT")]
+    pub since: Option<String>,
+    /// End of the interval, in the same forms [default: now]
+    #[arg(long, value_name = "MOMENT", requires = "since")]
+    until: Option<String>,
+}
+
+impl IntervalArgs {
+    /// `since` and `until` for a server; `None` without `--since`.
+    pub fn resolve(&self) -> CliResult<Option<[String; 2]>> {
+        let until = self.until.as_deref().unwrap_or("0s");
+        let resolve = |since| interval(since, until, Timestamp::now(), &local_zone()).map_err(CliError::new);
+        self.since.as_deref().map(resolve).transpose()
+    }
+}
+
+/// The value parser of `--at`.
+pub fn moment(text: &str) -> Result<String, String> {
+    resolve(text, Timestamp::now(), &local_zone())
+}
+
+/// A time of an answer, in the zone in which times are typed.
+pub fn local_time(value: &Value) -> String {
+    let at = value.as_str().and_then(|text| text.parse().ok());
+    at.map(|at| time::rfc3339_at(at, &local_zone())).unwrap_or_default()
+}
+
+fn local_zone() -> TimeZone {
+    let of_file = |path: &str| TimeZone::tzif("Local", &std::fs::read(path).ok()?).ok();
+    let zone = match std::env::var("TZ") {
+        Ok(name) => {
+            let name = name.trim_start_matches(':');
+            time::zone(name).or_else(|_| TimeZone::posix(name)).ok().or_else(|| of_file(name))
+        }
+        Err(_) => of_file("/etc/localtime"),
+    };
+    zone.unwrap_or(time::UTC)
+}
+
+fn interval(since: &str, until: &str, now: Timestamp, zone: &TimeZone) -> Result<[String; 2], String> {
+    let start = resolve(since, now, zone).map_err(|why| format!("--since: {why}"))?;
+    let mut end = resolve(until, now, zone).map_err(|why| format!("--until: {why}"))?;
+    let at = |text: &str| text.parse().ok().or_else(|| now.checked_sub(time::parse_duration(text)?).ok());
+    let is_empty = |end: &str| at(&start).zip(at(end)).is_some_and(|(start, end): (Timestamp, Timestamp)| start >= end);
+    // At 03:00, `--since 02:45 --until 03:15` does not mean yesterday's 03:15.
+    if is_empty(&end) && time_of_day(until).is_some() {
+        end = resolve(until, now + SignedDuration::from_hours(24), zone)?;
+    }
+    match is_empty(&end) {
+        true => Err(format!("--since {since} must be in the past, and before --until")),
+        false => Ok([start, end]),
+    }
+}
+
+fn time_of_day(text: &str) -> Option<civil::Time> {
+    let (hour, _) = text.split_once(':')?;
+    // A date with a time would parse too.
+    format!("{}{text}", if hour.len() == 1 { "0" } else { "" }).parse().ok().filter(|_| hour.len() <= 2)
+}
+
+/// A time of day is the last such time before `now`.
+fn resolve(text: &str, now: Timestamp, zone: &TimeZone) -> Result<String, String> {
+    let duration = text.strip_suffix("ago").unwrap_or(text).trim();
+    if text.parse::<u64>().is_ok() || text.parse::<Timestamp>().is_ok() {
+        return Ok(text.to_owned());
+    }
+    if time::parse_duration(duration).is_some() {
+        return Ok(duration.to_owned());
+    }
+    if let Some((days, rest)) = duration.split_once('d')
+        && let Ok(days) = days.parse::<u16>()
+        && (rest.is_empty() || time::parse_duration(rest).is_some())
+    {
+        return Ok(format!("{}h{rest}", u32::from(days) * 24));
+    }
+    let local = match time_of_day(text) {
+        Some(time) => {
+            let now = zone.to_datetime(now);
+            let day = if time > now.time() { now.date().yesterday().ok() } else { Some(now.date()) };
+            day.map(|day| day.to_datetime(time))
+        }
+        None => text.parse::<civil::DateTime>().ok(),
+    };
+    local.and_then(|local| zone.to_timestamp(local).ok()).map(time::rfc3339).ok_or_else(|| {
+        format!(
+            "invalid time {text:?}; use a duration (10m, 2d), a local time (02:45, \"2030-01-31 02:45\") or an RFC 3339 \
+             time"
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// 03:00 in Berlin.
+    fn now() -> (Timestamp, TimeZone) {
+        ("2030-01-31T02:00:00Z".parse().unwrap(), time::zone("Europe/Berlin").unwrap())
+    }
+
+    #[test]
+    fn moments_are_read_as_people_type_them() {
+        let (now, zone) = now();
+        for (text, sent) in [
+            ("4711", "4711"),
+            ("10m ago", "10m"),
+            ("2d", "48h"),
+            ("1d12h", "24h12h"),
+            ("02:45", "2030-01-31T01:45:00Z"),
+            ("2:45", "2030-01-31T01:45:00Z"),
+            ("23:00:30", "2030-01-30T22:00:30Z"),
+            ("2029-07-01 03:00", "2029-07-01T01:00:00Z"),
+            ("2030-01-30", "2030-01-29T23:00:00Z"),
+            ("2030-01-30T03:00:00+05:00", "2030-01-30T03:00:00+05:00"),
+        ] {
+            assert_eq!(resolve(text, now, &zone).as_deref(), Ok(sent), "{text}");
+        }
+        for text in ["", "yesterday", "25:00", "-5m", "1dx", "2030-02-30 03:00"] {
+            assert!(resolve(text, now, &zone).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn an_interval_ends_after_it_begins() {
+        let (now, zone) = now();
+        let interval = |since, until| interval(since, until, now, &zone).map(|both| both.join(" "));
+        assert_eq!(interval("02:45", "03:15").unwrap(), "2030-01-31T01:45:00Z 2030-01-31T02:15:00Z");
+        assert_eq!(interval("23:50", "00:10").unwrap(), "2030-01-30T22:50:00Z 2030-01-30T23:10:00Z");
+        assert!(interval("1h", "2h").is_err() && interval("2031-01-01", "0s").is_err());
+    }
+}

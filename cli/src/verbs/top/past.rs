@@ -1,0 +1,67 @@
+//! `copepod top --since`: means and peaks from the usage history.
+
+use std::cmp::Reverse;
+
+use serde_json::Value;
+
+use crate::{
+    client::{Client, rest_mapper::other_kinds},
+    error::{CliResult, unanswered},
+    moments::local_time,
+    output::{self, list, printable},
+    targets::label_of,
+};
+
+/// The plurals of each kind of series.
+pub const NODES: &[&str] = &["nodes"];
+pub const WORKLOADS: &[&str] =
+    &["deployments", "statefulsets", "daemonsets", "cronjobs", "jobs", "replicasets", "pods"];
+pub const ROUTES: &[&str] = &["ingresses", "httproutes", "grpcroutes", "tlsroutes", "tcproutes", "udproutes"];
+
+/// An empty namespace stands for all.
+pub async fn run(client: &Client, plurals: &[&str], namespace: &str, interval: Option<[String; 2]>) -> CliResult {
+    let [since, until] = interval.unwrap_or_else(|| ["1h", "0s"].map(str::to_owned)).map(|it| it.replace('+', "%2B"));
+    let path = format!(
+        "/copepod/v1/usage?points=1&since={since}&until={until}&namespace={namespace}&plural={}",
+        plurals.join("&plural=")
+    );
+    let answer = client.get(&path).await?.map_err(|status| unanswered(&status))?;
+    let (kinds, is_routes) = (other_kinds(client).await, plurals == ROUTES);
+    let number = |series: &Value, field: &str| series["points"][0][field].as_u64().unwrap_or(0);
+    let mut all: Vec<&Value> = list(&answer["series"]).iter().collect();
+    if all.is_empty() {
+        eprintln!("no {} recorded in this interval", if is_routes { "requests were" } else { "usage was" });
+        return Ok(());
+    }
+    all.sort_by_key(|series| Reverse(["requests", "cpuMicrocores"].map(|field| number(series, field))));
+    let columns: &[(&str, &str)] = match is_routes {
+        true => &[("REQUESTS", "requests"), ("5XX", "errors")],
+        false => &[
+            ("CPU", "cpuMicrocores"),
+            ("CPU-MAX", "cpuMicrocoresMax"),
+            ("MEMORY", "memoryBytes"),
+            ("MEMORY-MAX", "memoryBytesMax"),
+            ("RESTARTS", "restarts"),
+        ],
+    };
+    let n_skipped = usize::from(!namespace.is_empty() || plurals == NODES);
+    let head = ["NAMESPACE", "NAME"].into_iter().chain(columns.iter().map(|(heading, _)| *heading));
+    let mut lines: Vec<Vec<String>> = vec![head.skip(n_skipped).map(str::to_owned).collect()];
+    for series in all {
+        let name = if plurals == NODES { printable(&series["name"]) } else { label_of(series, &kinds) };
+        let cells = columns.iter().map(|(_, field)| match number(series, field) {
+            microcores if field.starts_with("cpu") => format!("{}m", microcores.div_ceil(1000)),
+            bytes if field.starts_with("memory") => format!("{}Mi", bytes.div_ceil(1 << 20)),
+            count => count.to_string(),
+        });
+        lines.push([printable(&series["namespace"]), name].into_iter().chain(cells).skip(n_skipped).collect());
+    }
+    eprintln!("from {} to {}", local_time(&answer["first"]), local_time(&answer["until"]));
+    if answer["partial"] == true {
+        eprintln!(
+            "warning: the cluster has more series than the history holds; the smallest of each namespace are missing"
+        );
+    }
+    print!("{}", output::table(&lines));
+    Ok(())
+}
