@@ -143,7 +143,7 @@ pub async fn run(verb: OperatorCommand, client: &Client, namespace: Option<&str>
         OperatorCommand::Get(get) => get::run(get, client, namespace).await,
         OperatorCommand::Describe(describe) => describe::run(describe, client, namespace).await,
         OperatorCommand::Delete(delete) => delete::run(delete, client, namespace).await,
-        OperatorCommand::Console(console) => console::run(console, client).await,
+        OperatorCommand::Console(console) => console::run(console, client, namespace).await,
         OperatorCommand::Scale(scale) => scale::run(scale, client, scope).await,
         OperatorCommand::Top(top) => top::run(top, client, scope).await,
         OperatorCommand::Rollout(rollout) => rollout::run(rollout, client, scope).await,

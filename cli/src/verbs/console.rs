@@ -60,14 +60,19 @@ struct Console {
     forwarder: ApiForwarder,
     files: Option<PathBuf>,
     port: u16,
+    /// The query of the first page, which names its namespace.
+    query: String,
 }
 
-pub async fn run(console: ConsoleArgs, client: &Client) -> CliResult {
+pub async fn run(console: ConsoleArgs, client: &Client, namespace: Option<&str>) -> CliResult {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, console.port)).await;
     let listener = listener.context(format_args!("127.0.0.1:{}", console.port))?;
     let port = listener.local_addr().context("failed to read the listen port")?.port();
     let forwarder = ApiForwarder::new(client)?;
-    let served = Arc::new(Console { session: Session::new(), forwarder, files: console.files, port });
+    // Most kubeconfigs say `default` without meaning it.
+    let namespace = namespace.or(Some(client.namespace()).filter(|name| *name != "default"));
+    let query = namespace.map(|name| format!("?namespace={name}")).unwrap_or_default();
+    let served = Arc::new(Console { session: Session::new(), forwarder, files: console.files, port, query });
     println!("The console for {} is at\n  {}", client.address(), served.link());
     if !console.no_browser {
         crate::os::browser::open(&served.link());
@@ -92,7 +97,7 @@ pub async fn run(console: ConsoleArgs, client: &Client) -> CliResult {
 impl Console {
     /// The address for the next window.
     fn link(&self) -> String {
-        format!("http://127.0.0.1:{}{}#code={}", self.port, copepod_console::ROOT, self.session.code())
+        format!("http://127.0.0.1:{}{}{}#code={}", self.port, copepod_console::ROOT, self.query, self.session.code())
     }
 
     async fn answer(&self, mut request: Request<Incoming>) -> ConsoleResponse {

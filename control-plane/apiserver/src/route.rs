@@ -115,6 +115,7 @@ fn own_route(catalog: &Catalog, path: &[&str]) -> StatusResult<ApiRoute> {
         }
         ["history"] => return Ok(ApiRoute::Transactions(TxnEndpoint::History)),
         ["diff"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Diff)),
+        ["manifests"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Manifests)),
         ["usage"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Usage)),
         ["upgrade"] => return Ok(ApiRoute::Upgrade),
         ["plan"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Plan)),

@@ -5,6 +5,7 @@ mod apply_sets;
 pub(crate) mod diagnostics;
 mod forecasts;
 pub(crate) mod history;
+mod manifests;
 pub(crate) mod past_objects;
 mod request;
 mod usage;
@@ -53,6 +54,7 @@ pub enum TxnEndpoint {
     Undo,
     Plan,
     Usage,
+    Manifests,
 }
 
 pub async fn answer(
@@ -71,9 +73,8 @@ pub async fn answer(
         }
         (TxnEndpoint::Diagnostics(endpoint), _) => diagnostics::answer(front, request, user, endpoint).await,
         (TxnEndpoint::Usage, &Method::GET) => usage::answer(front, request, user).await,
-        (TxnEndpoint::Usage, _) => {
-            Err(Status::method_not_allowed("only GET is supported here"))
-        }
+        (TxnEndpoint::Usage, _) => Err(Status::method_not_allowed("only GET is supported here")),
+        (TxnEndpoint::Manifests, &Method::POST) => manifests::answer(front, request, user).await,
         (TxnEndpoint::History, &Method::GET) => history::horizon(front, &user).await,
         (_, &Method::POST) => history::answer(front, request, user, endpoint).await,
         _ => Err(Status::method_not_allowed("only POST is supported here")),

@@ -1,11 +1,12 @@
 // Changes, each with its plan shown first: what would come of it, down to the nodes of pods.
 //
-// The plan is made by the server, on a copy of its state (`copepod plan` asks the same). It answers administrators only,
-// and no other Kubernetes has it; then the change is checked by a dry run.
+// The plan is made by the server, on a copy of its state (`copepod plan` asks the same). No other Kubernetes has it;
+// there the change is checked by a dry run.
 
 import { ApiError, get, jsonPatch, mergePatch, parsePath, pathOf, pause, post, remove } from "./api.js";
 import { h } from "./dom.js";
-import { plural, singular } from "./format.js";
+import { plural, singular, yaml } from "./format.js";
+import { labelOf } from "./place.js";
 
 const REVISION = "deployment.kubernetes.io/revision";
 
@@ -47,15 +48,77 @@ async function plan(requests) {
     if (patch) await jsonPatch(`${path}?dryRun=All`, patch);
     if (requests.length === 1 && !merge && !patch) await remove(`${path}?dryRun=All`);
   }
-  return ["The server would accept this change.", "Previewing its effects requires an administrator's client certificate."];
+  return ["The server would accept this change.", "It does not preview the effects."];
 }
 
-// Opens a dialog. `plans()` are the requests to forecast, and `run(say)` carries them out.
-function dialog({ title, text, fields = [], plans, run, verb, isDangerous }) {
+// Deleting one of these deletes data or other objects, so its name has to be typed.
+const HOLDERS = ["namespaces", "persistentvolumeclaims", "persistentvolumes", "customresourcedefinitions"];
+
+// The values of fields before and after. Of a text with several lines, the part that differs.
+export function fieldLines(fields = []) {
+  return fields.map(({ path, before, after }) => {
+    const isTexts = typeof before === "string" && typeof after === "string" && `${before}${after}`.includes("\n");
+    const [old, now] = [before, after].map((value) => (value === null || value === undefined ? [] : (isTexts ? value : yaml(value).trim()).split("\n")));
+    while (old.length > 1 && now.length > 1 && old[0] === now[0]) [old, now].forEach((lines) => lines.shift());
+    while (old.length && now.length && old.at(-1) === now.at(-1) && old.length + now.length > 2) [old, now].forEach((lines) => lines.pop());
+    return h("div.field", h("code", path), old.map((line) => h("pre.removed", `- ${line}`)), now.map((line) => h("pre.added", `+ ${line}`)));
+  });
+}
+
+// The volumes whose files would be deleted.
+async function lostVolumes(objects) {
+  if (!objects.some((object) => object.delete)) return [];
+  const { volumes = [], hidden = 0 } = await post("/copepod/v1/deleted-volumes", { objects, manager: "copepod-console" }).catch(() => ({}));
+  const lines = volumes.map(({ name, claim, size }) => `the files of volume ${claim ?? name} (${size}) would be deleted for good`);
+  return [...lines, hidden && `the files of ${plural(hidden, "other volume")} would be deleted for good`].filter(Boolean).map((line) => h("span.bad", line));
+}
+
+// Changes several objects at once, as `copepod apply` and `copepod undo` do. `prepare()` gives {objects, purpose}.
+export function transact({ title, text = "", verb, prepare, then = null, isEdit = false }) {
+  let txn;
+  const send = (dryRun) => post("/copepod/v1/apply", { ...txn, dryRun }).catch((error) => {
+    const refusals = (error.status?.details?.causes ?? []).filter(({ field }) => /^requests\[\d+\]$/.test(field));
+    const lines = refusals.map(({ field, message }) => `${labelOf(txn.objects[field.slice(9, -1)])}: ${JSON.parse(message).message}`);
+    const isOvertaken = isEdit && /\btest/i.test(error.message) && error.code === 422;
+    throw new Error(isOvertaken ? "Somebody else has changed the same fields since you began. Copy your text, discard it, and edit again." : lines.join("\n") || error.message);
+  });
+  const preview = async (confirm) => {
+    txn = { manager: "copepod-console", purpose: { apply: "in the console" }, ...(await prepare()) };
+    if (!txn.objects.length) throw new Error("nothing would change");
+    const { results } = await send(true);
+    const changes = results.flatMap((result) => {
+      const name = `${labelOf(result)}${result.namespace ? ` in ${result.namespace}` : ""}`;
+      const line = result.change === "unchanged" ? `${name} is unchanged` : `${name} would be ${result.change.replace("configured", "changed")}`;
+      return [h("b", line), ...fieldLines(result.fields), ...(result.warnings ?? []).map((warning) => h("span.warning", `warning: ${warning}`))];
+    });
+    const forecast = await post("/copepod/v1/plan", txn).catch(() => null);
+    const isNamed = (change) => results.some((result) => ["plural", "namespace", "name"].every((field) => result[field] === change[field])) && change.plural !== "pods";
+    const effects = forecast?.changes.filter((change) => !isNamed(change)) ?? [];
+    confirm(txn.objects.find((object) => object.delete && HOLDERS.includes(object.plural))?.name);
+    return [...changes, ...(effects.length ? planLines({ ...forecast, changes: effects }) : []), ...(await lostVolumes(txn.objects))];
+  };
+  const run = async () => {
+    await send(false);
+    then?.(txn);
+  };
+  dialog({ title, text, preview, run, verb: () => verb });
+}
+
+// Opens a dialog. `plans()` are the requests to forecast, and `run(say)` carries them out. Instead of `plans`, `preview(confirm)`
+// may give the lines of the plan; it calls `confirm(name)` if a name has to be typed.
+export function dialog({ title, text = "", fields = [], plans = null, preview = async (_confirm) => plan(await plans()), run, verb, isDangerous = false }) {
+  const [wanted, typed] = [h("b"), h("input", { name: "confirmation", autocomplete: "off" })];
+  const confirmation = h("label.confirmation", { hidden: true }, "Type ", wanted, " to confirm ", typed);
+  const confirm = (name = "") => {
+    wanted.textContent = name;
+    confirmation.hidden = !name;
+  };
+  let isPlanned = false;
+  const enable = () => (go.disabled = !isPlanned || typed.value.trim() !== wanted.textContent);
   const outcome = h("ul.plan", { "aria-live": "polite" });
   const go = h("button.primary", { type: "submit", class: isDangerous ? "danger" : "" }, verb());
   const cancel = h("button", { type: "button", onclick: () => element.close() }, "Cancel");
-  const form = h("form", { method: "dialog" }, h("h2", title), text && h("p.dim", text), ...fields, h("h3", "Plan"), outcome, h("div.buttons", cancel, go));
+  const form = h("form", { method: "dialog" }, h("h2", title), text && h("p.dim", text), ...fields, h("h3", "Plan"), outcome, confirmation, h("div.buttons", cancel, go));
   const element = h("dialog", { class: "action", "aria-label": title }, form);
   const say = (lines, isError) => {
     outcome.replaceChildren(...lines.map((line) => h("li", { class: isError ? "bad" : "" }, line)));
@@ -63,21 +126,24 @@ function dialog({ title, text, fields = [], plans, run, verb, isDangerous }) {
   let turn = 0;
   const refresh = async () => {
     const own = ++turn;
-    go.disabled = true;
+    isPlanned = false;
+    enable();
     go.textContent = verb();
     outcome.classList.add("waiting");
     try {
-      const lines = await plan(await plans());
+      const lines = await preview(confirm);
       if (own !== turn) return;
       say(lines);
-      go.disabled = false;
+      isPlanned = true;
+      enable();
     } catch (error) {
       if (own === turn) say([error.message], true);
     }
     if (own === turn) outcome.classList.remove("waiting");
   };
   let typing;
-  form.addEventListener("input", () => {
+  form.addEventListener("input", ({ target }) => {
+    if (target === typed) return enable();
     go.disabled = true;
     clearTimeout(typing);
     typing = setTimeout(refresh, TYPING_MS);
@@ -85,7 +151,8 @@ function dialog({ title, text, fields = [], plans, run, verb, isDangerous }) {
   form.addEventListener("submit", async (event) => {
     event.preventDefault();
     if (go.disabled) return;
-    go.disabled = true;
+    isPlanned = false;
+    enable();
     try {
       await run(say, () => element.open);
       element.close();
@@ -161,7 +228,11 @@ export function undo(path, object, { revision, set }) {
 export function deleteObject(path, name, then) {
   dialog({
     title: `Delete ${name}`,
-    plans: () => [{ path, delete: {} }],
+    preview: async (confirm) => {
+      const object = parsePath(path);
+      confirm(HOLDERS.includes(object.plural) ? name : "");
+      return [...(await lostVolumes([{ ...object, delete: {} }])), ...(await plan([{ path, delete: {} }]))];
+    },
     run: async () => {
       await remove(path);
       then?.();

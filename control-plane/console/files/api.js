@@ -26,11 +26,34 @@ export function setToken(value) {
   else sessionStorage.removeItem(TOKEN);
 }
 
+// A new tab asks the console's other tabs for their token, and logging out ends all of them.
+const tabs = new BroadcastChannel(TOKEN);
+const OTHER_TABS_MS = 300;
+let onShared;
+
+tabs.onmessage = ({ data }) => {
+  if (data.asks && token) tabs.postMessage({ token });
+  if (data.token) onShared?.(data.token);
+  if (data.logsOut) logout(false);
+};
+
+export function logout(tellsOthers = true) {
+  if (tellsOthers) tabs.postMessage({ logsOut: true });
+  setToken(null);
+  location.reload();
+}
+
+async function askOtherTabs() {
+  tabs.postMessage({ asks: true });
+  const shared = await Promise.race([new Promise((resolve) => (onShared = resolve)), pause(OTHER_TABS_MS)]);
+  if (shared) setToken(shared);
+}
+
 // Exchanges the code of a link from `copepod console`, and takes it out of the address.
 export async function login() {
   const code = /^#code=(\w+)$/.exec(location.hash)?.[1];
-  if (!code) return;
-  history.replaceState(null, "", location.pathname);
+  if (!code) return token || askOtherTabs();
+  history.replaceState(null, "", location.pathname + location.search);
   const response = await fetch("login", { method: "POST", body: code });
   if (response.ok) setToken(await response.text());
   else if (!token) throw await failure(response);
@@ -75,13 +98,14 @@ async function write(method, path, type, body) {
 }
 
 export const post = (path, body) => write("POST", path, "application/json", body);
+export const postText = async (path, body) => (await send(path, { method: "POST", headers: { "content-type": "application/yaml" }, body })).json();
 
 // `copepod apply` takes fields back from these managers without a conflict.
 const by = (manager, path) => `${path}${path.includes("?") ? "&" : "?"}fieldManager=${manager}`;
 
 export const mergePatch = (path, patch) => write("PATCH", by("copepod-console", path), "application/merge-patch+json", patch);
 export const jsonPatch = (path, patch, manager = "copepod-console") => write("PATCH", by(manager, path), "application/json-patch+json", patch);
-export const remove = (path) => write("DELETE", path, "application/json");
+export const remove = (path) => write("DELETE", by("copepod-console", path), "application/json");
 
 // The pieces of a response that does not end, as bytes.
 export async function* stream(path, accept, signal) {
@@ -107,7 +131,8 @@ export async function* stream(path, accept, signal) {
     ended = true;
     wake?.();
   };
-  signal?.addEventListener("abort", () => socket.close());
+  const close = () => socket.close();
+  signal?.addEventListener("abort", close);
   try {
     while (!ended || pieces.length) {
       if (!pieces.length) await new Promise((resolve) => (wake = resolve));
@@ -121,11 +146,12 @@ export async function* stream(path, accept, signal) {
       }
     }
   } finally {
-    socket.close();
+    signal?.removeEventListener("abort", close);
+    close();
   }
 }
 
-// The lines of such a response.
+// The lines of such a response, several at a time. A last line without its end comes alone, marked `isOpen`.
 export async function* lines(path, accept, signal) {
   const decoder = new TextDecoder();
   let rest = "";
@@ -134,7 +160,7 @@ export async function* lines(path, accept, signal) {
     rest = parts.pop();
     if (parts.length) yield parts;
   }
-  if (rest) yield [rest];
+  if (rest) yield Object.assign([rest], { isOpen: true });
 }
 
 export function websocket(path, protocols) {

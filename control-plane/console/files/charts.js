@@ -1,47 +1,97 @@
-// Curves and bars: what is used, over time and of what there is.
+// Charts and bars: what is used, over time and of what there is.
 
-import { h, svg } from "./dom.js";
+import { get } from "./api.js";
+import { h, setText, svg } from "./dom.js";
+import { bytes, cores, digits, moment, plural } from "./format.js";
 
-const [WIDTH, HEIGHT] = [600, 96];
+const [WIDTH, HEIGHT] = [600, 100];
+const POINTS = 120;
+const RANGES = { "1h": "last hour", "6h": "last 6 hours", "24h": "last 24 hours", "168h": "last 7 days", "720h": "last 30 days" };
 
-export const SPAN_MS = 60 * 60 * 1000;
+// The range stays while people go from page to page.
+let range = "1h";
 
-// A curve of samples {at, value} of the last hour, below the line of what there is.
-export class Curve {
-  constructor(title, format) {
-    this.format = format;
-    this.area = svg("path", { class: "area" });
-    this.line = svg("path", { class: "line" });
-    this.value = h("strong");
-    this.of = h("span.dim");
-    this.since = h("span.dim");
-    const drawing = svg("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", "aria-hidden": "true" }, this.area, this.line);
-    this.element = h("figure.curve", h("figcaption", h("span", title), this.value, this.of), drawing, h("div.axis", this.since, h("span.dim", "now")));
-  }
+// The top of a scale: a round number whose half is round too. With `base` 1024 it is a power of two.
+export function scaleTop(most, base = 10) {
+  if (base === 1024) return 2 ** Math.ceil(Math.log2(most));
+  const unit = 10 ** Math.floor(Math.log10(most));
+  return unit * [1, 2, 4, 6, 8, 10].find((step) => step * unit >= most * 0.999999);
+}
 
-  draw(samples, capacity) {
-    const last = samples.at(-1);
-    if (!last) {
-      this.value.textContent = "–";
-      this.of.textContent = "no metrics yet";
-      return;
-    }
-    const now = last.at;
-    // The axis grows with the history, so that the first minutes are no dot in a corner.
-    const span = Math.min(SPAN_MS, Math.max(2 * 60_000, now - samples[0].at));
-    const most = Math.max(...samples.map((sample) => sample.value));
-    const top = Math.max(Math.min(capacity || Infinity, most * 1.6), most * 1.05) || 1;
-    const x = (at) => (WIDTH * (1 - (now - at) / span)).toFixed(1);
-    const y = (value) => (HEIGHT - 2 - (HEIGHT - 6) * (value / top)).toFixed(1);
-    const shown = samples.filter((sample) => now - sample.at <= span);
-    const points = shown.map((sample) => `${x(sample.at)},${y(sample.value)}`);
-    if (points.length === 1) points.unshift(`${WIDTH - 4},${y(last.value)}`);
-    this.line.setAttribute("d", `M${points.join("L")}`);
-    this.area.setAttribute("d", `M${points[0].split(",")[0]},${HEIGHT}L${points.join("L")}L${WIDTH},${HEIGHT}Z`);
-    this.value.textContent = this.format(last.value);
-    this.of.textContent = capacity ? `of ${this.format(capacity)} · ${Math.round((100 * last.value) / capacity)} %` : "";
-    this.since.textContent = `${Math.round(span / 60_000)} min ago`;
-  }
+// `main` is drawn as an area and `second` as a line. Both take a point of the usage history and its length in minutes.
+const MEASURES = [
+  { title: "CPU", least: 0.002, format: cores, names: ["mean", "peak"], main: (point) => point.cpuMicrocores / 1e6, second: (point) => point.cpuMicrocoresMax / 1e6 },
+  { title: "Memory", least: 2 ** 20, base: 1024, format: bytes, names: ["mean", "peak"], main: (point) => point.memoryBytes, second: (point) => point.memoryBytesMax },
+  { title: "Requests per minute", isTraffic: true, least: 2, format: (n) => digits(n < 10 ? Number(n.toPrecision(2)) : Math.round(n)), names: ["all", "5xx"], main: (point, minutes) => point.requests / minutes, second: (point, minutes) => point.errors / minutes },
+];
+
+function chart(measure, answer, capacity) {
+  const { title, format, names, isTraffic } = measure;
+  const [since, until, step] = [Date.parse(answer.since), Date.parse(answer.until), answer.stepSeconds * 1000];
+  const points = answer.series[0].points.filter((point) => isTraffic || point.memoryBytesMax || point.restarts).map((point) => {
+    const at = Date.parse(point.at);
+    return { at, values: [measure.main(point, step / 60_000), measure.second(point, step / 60_000)], restarts: isTraffic ? 0 : point.restarts };
+  });
+  if (!points.some(({ values }) => values[0] || (!isTraffic && points.length))) return "";
+  const top = scaleTop(Math.max(measure.least, ...points.flatMap(({ values }) => values)), measure.base);
+  const x = (at) => (WIDTH * Math.min(1, (at - since) / (until - since))).toFixed(1);
+  const y = (value) => (HEIGHT * (1 - value / top)).toFixed(1);
+  // A point is a step as wide as its interval, and nothing is drawn where nothing was measured.
+  const steps = (i) => points.map(({ at, values }, n) => `${points[n - 1]?.at === at - step ? "L" : "M"}${x(at)},${y(values[i])}H${x(at + step)}`).join("");
+  const area = points.map(({ at, values }) => `M${x(at)},${HEIGHT}V${y(values[0])}H${x(at + step)}V${HEIGHT}Z`).join("");
+  const marks = points.filter((point) => point.restarts).map(({ at }) => `M${x(at + step / 2)},${HEIGHT}v-10`).join("");
+  const paths = { grid: `M0,0H${WIDTH}M0,${HEIGHT / 2}H${WIDTH}M0,${HEIGHT}H${WIDTH}`, area, [isTraffic ? "errors" : "peak"]: steps(1), line: steps(0), restarts: marks };
+  const drawing = svg("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", role: "img", "aria-label": `${title}, from 0 to ${format(top)}` }, ...Object.entries(paths).map(([name, d]) => svg("path", { class: name, d })));
+
+  const reading = h("span.dim");
+  const nRestarts = points.reduce((sum, point) => sum + point.restarts, 0);
+  const most = (i) => format(Math.max(...points.map(({ values }) => values[i])));
+  const usual = [isTraffic ? `up to ${most(0)}, 5xx up to ${most(1)}` : `peak ${most(1)}${capacity ? ` of ${format(capacity)}` : ""}`, nRestarts && plural(nRestarts, "restart")];
+  const timeAt = (event) => since + Math.floor((event.offsetX / drawing.clientWidth) * ((until - since) / step)) * step;
+  const read = (event) => {
+    const point = event && points.find(({ at }) => at === timeAt(event));
+    const parts = point ? [moment(point.at, false), ...point.values.map((value, i) => `${names[i]} ${format(value)}`), point.restarts && plural(point.restarts, "restart")] : usual;
+    setText(reading, parts.filter(Boolean).join(" · "));
+  };
+  drawing.addEventListener("pointermove", read);
+  drawing.addEventListener("pointerleave", () => read());
+  drawing.addEventListener("dblclick", (event) => {
+    const [from, to] = [-5, 6].map((n) => new Date(timeAt(event) + n * step).toISOString());
+    location.hash = `#/history?since=${from}&until=${to}`;
+  });
+  read();
+  const scale = h("div.scale.dim", ...[format(top), format(top / 2), "0"].map((text) => h("span", text)));
+  const axis = h("div.axis.dim", ...[since, (since + until) / 2, until].map((at) => h("span", moment(at, false))));
+  return h("figure.curve", h("figcaption", h("b", title), reading), scale, drawing, axis);
+}
+
+// Charts of the sum of the series that `selection`, pairs of query parameters, names. `capacities()` are those of CPU and memory.
+export function usageCharts(selection, onEnd, capacities = () => []) {
+  const figures = h("div.curves");
+  const note = h("span.dim");
+  const choice = h("select", { "aria-label": "Time range" }, ...Object.entries(RANGES).map(([value, text]) => h("option", { value, selected: value === range }, text)));
+  const element = h("section.usage", h("div.filter", h("h2", "Usage"), choice, note), figures);
+  let [timer, turn] = [0, 0];
+  const load = async () => {
+    clearTimeout(timer);
+    const own = ++turn;
+    range = choice.value;
+    const answer = await get(`/copepod/v1/usage?${new URLSearchParams([...selection, ["sum", "true"], ["since", range], ["points", POINTS]])}`).catch((error) => ({ error }));
+    if (own !== turn) return;
+    timer = setTimeout(load, range === "1h" ? 15_000 : 60_000);
+    // Not permitted, or a server without a usage history.
+    element.hidden = [403, 404, 501].includes(answer.error?.code);
+    if (answer.error) return setText(note, answer.error.message);
+    figures.replaceChildren(...(answer.series.length ? MEASURES.map((measure, i) => chart(measure, answer, capacities()[i])) : []));
+    setText(note, !figures.childElementCount ? "Nothing was recorded in this time." : answer.partial ? "Incomplete: the cluster has more series than the history holds." : "");
+  };
+  choice.addEventListener("change", load);
+  load();
+  onEnd(() => {
+    turn++;
+    clearTimeout(timer);
+  });
+  return element;
 }
 
 // How much of something is there: of a rollout, or of room, which should not be used up.

@@ -5,7 +5,7 @@ import { h, setText } from "./dom.js";
 import { age, bytes, cores, tone } from "./format.js";
 import { hrefOf, ownerHref } from "./place.js";
 import * as usage from "./usage.js";
-import { rollout } from "./workloads.js";
+import { podTemplate, rollout } from "./workloads.js";
 import { certificateOf, expiry } from "./x509.js";
 
 // What kubectl keeps for itself: the whole manifest.
@@ -106,10 +106,9 @@ function describeWorkload(object, kind) {
   const progress = bar();
   progress.set(ready, wanted, `${ready} of ${wanted} ready${updated < wanted ? `, ${updated} updated` : ""}`);
   progress.element.classList.add("wide");
-  const pod = spec.template?.spec ?? spec.jobTemplate?.spec.template.spec;
   const pairs = [
     ["Rollout", text],
-    ["Images", pod.containers.map((own) => h("div", own.image))],
+    ["Images", podTemplate(object).spec.containers.map((own) => h("div", own.image))],
     ["Strategy", spec.strategy?.type ?? spec.updateStrategy?.type],
     ["Schedule", spec.schedule],
   ];
@@ -117,7 +116,7 @@ function describeWorkload(object, kind) {
 }
 
 function describeNode({ status, spec }, name) {
-  const last = usage.history.get(name)?.at(-1);
+  const last = usage.nodes.get(name);
   const all = usage.taken(status.allocatable);
   const bars = ["cpu", "memory"].map((field) => {
     const format = field === "cpu" ? cores : bytes;

@@ -19,6 +19,7 @@ export function bytes(n) {
 
 // Processor time in cores, with as many digits as say something.
 export function cores(n) {
+  if (n && n < 0.001) return `${(n * 1000).toFixed(1)}m`;
   if (n < 0.1) return `${Math.round(n * 1000)}m`;
   return n < 10 ? n.toFixed(2) : n.toFixed(n < 100 ? 1 : 0);
 }
@@ -36,6 +37,17 @@ export function age(timestamp, now = Date.now()) {
   if (d < 8) return hours % 24 ? `${d}d${hours % 24}h` : `${d}d`;
   return d < 730 ? `${d}d` : `${Math.floor(d / 365)}y`;
 }
+
+// A time on this machine's clock, with its date unless it is today.
+export function moment(time, hasSeconds = true) {
+  const at = new Date(time);
+  const two = (n) => String(n).padStart(2, "0");
+  const day = at.toDateString() === new Date().toDateString() ? "" : `${at.toDateString().slice(4, 10)} `;
+  return `${day}${two(at.getHours())}:${two(at.getMinutes())}${hasSeconds ? `:${two(at.getSeconds())}` : ""}`;
+}
+
+// A line without colours and cursor movement, which are for terminals.
+export const plainText = (line) => line.replace(/\x1b\[[0-9;:?]*[ -/]*[@-~]|\x1b\][^\x07\x1b]*(?:\x07|\x1b\\)|[\x00-\x08\x0b-\x1f]/g, "");
 
 const GOOD = new Set(["Running", "Completed", "Succeeded", "Ready", "Active", "Bound", "Available", "Complete", "True"]);
 const MOVING =
@@ -84,6 +96,6 @@ export function yaml(value, indent = "") {
 function scalar(value) {
   if (typeof value !== "string") return String(value);
   const isPlain = /^[\w./][\w./ :@%+,=()-]*$/.test(value) && !/: |:$|\s$/.test(value);
-  const isOther = /^(true|false|yes|no|on|off|null|~|y|n|[-+.]?[\d._]+([eE][-+]?\d+)?|0[xob][\da-f]+|\d{4}-\d\d.*)$/i;
+  const isOther = /^(true|false|yes|no|on|off|null|~|y|n|\.inf|\.nan|[-+.]?[\d._]+([eE][-+]?\d+)?|0[xob][\da-f]+|\d{4}-\d\d.*)$/i;
   return isPlain && !isOther.test(value) ? value : JSON.stringify(value);
 }

@@ -15,6 +15,15 @@ const KEPT_MS = 60_000;
 
 const RETRY_MS = [500, 1000, 2000, 5000, 10_000];
 
+// Without a quorum, a server tells only what it knew last, and only if it is asked for that.
+let isStale = false;
+
+// A watch may have died silently meanwhile, so all begin again afterwards.
+export function setStale(value) {
+  isStale = value;
+  for (const informer of shared.values()) if (informer.stop && !(isStale && informer.isComplete)) informer.restart();
+}
+
 export class Informer {
   constructor(path, { whole = false, selector = "" } = {}) {
     this.path = path;
@@ -42,6 +51,11 @@ export class Informer {
         this.stop = null;
       }, KEPT_MS);
     };
+  }
+
+  restart() {
+    this.stop.abort();
+    this.#run();
   }
 
   async #run() {
@@ -72,7 +86,7 @@ export class Informer {
     let next = "";
     let limit = PAGE;
     for (;;) {
-      const page = await getTable(`${this.path}?${this.query}&limit=${limit}${next && `&continue=${next}`}`, { signal });
+      const page = await getTable(`${this.path}?${this.query}&limit=${limit}${next ? `&continue=${next}` : isStale ? "&resourceVersion=0" : ""}`, { signal });
       this.#columns(page);
       for (const row of page.rows ?? []) this.#put(rows, row);
       next = encodeURIComponent(page.metadata.continue ?? "");

@@ -10,6 +10,10 @@ const SEARCHED = [
   ["daemonset", { group: "apps", plural: "daemonsets" }, { whole: true }],
   ["service", { plural: "services" }],
   ["ingress", { group: "networking.k8s.io", plural: "ingresses" }],
+  ["cronjob", { group: "batch", plural: "cronjobs" }, { whole: true }],
+  ["configmap", { plural: "configmaps" }],
+  ["secret", { plural: "secrets" }],
+  ["pvc", { plural: "persistentvolumeclaims" }],
   ["node", { plural: "nodes" }, { whole: true }],
   ["pod", { plural: "pods" }],
 ];
@@ -17,7 +21,7 @@ const SEARCHED = [
 const RESULTS_MAX = 12;
 
 export function openJump() {
-  const input = h("input", { type: "search", placeholder: "Name of a workload, pod, node or Service", "aria-label": "Name", autofocus: true });
+  const input = h("input", { type: "search", placeholder: "Name of a workload, pod, node, Service, Secret or volume", "aria-label": "Name", autofocus: true });
   const results = h("ul.results");
   const sources = SEARCHED.map(([kind, resource, options]) => {
     const namespace = kind === "node" ? "" : place.namespace;

@@ -8,7 +8,7 @@ const DISCOVERY = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscov
 
 let known;
 
-async function discover() {
+export async function discover() {
   const groups = await Promise.all(["/api", "/apis"].map((path) => get(path, { headers: { accept: DISCOVERY } })));
   return groups.flatMap((list) => list.items).flatMap((group) => {
     // The first version is the preferred one.

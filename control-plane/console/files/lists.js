@@ -61,7 +61,7 @@ export function podColumns(podUse) {
 }
 
 function nodeColumns(podsOf) {
-  const last = (row) => usage.history.get(row.name)?.at(-1);
+  const last = (row) => usage.nodes.get(row.name);
   const share = (field, all) => (row) => {
     const use = last(row);
     return use ? `${Math.round((100 * use[field]) / usage.taken(row.object.status.allocatable)[all])} %` : "";
@@ -77,6 +77,21 @@ function nodeColumns(podsOf) {
     named("Version", 7, "1.5fr"),
     AGE,
   ];
+}
+
+const eventTime = ({ object }) => object.series?.lastObservedTime ?? object.lastTimestamp ?? object.eventTime ?? object.metadata.creationTimestamp;
+
+// The newest first. Without `selector`, those of all objects.
+export function eventsPanel(context, selector = "") {
+  const about = ({ object: { involvedObject } }) => `${involvedObject.kind?.toLowerCase()}/${involvedObject.name}`;
+  const columns = [
+    { title: "Age", width: "4rem", isDown: true, text: (row) => age(eventTime(row)), sort: eventTime },
+    { title: "Reason", width: "11rem", rank: 1, text: (row) => row.object.reason, tone: (row) => (row.object.type === "Warning" ? "bad" : "good") },
+    ...(selector ? [] : [{ title: "Object", width: "1.5fr", rank: 2, text: about }, { ...NAMESPACE, width: "7rem" }]),
+    { title: "Message", width: "4fr", text: (row) => row.object.message },
+    { title: "Count", width: "3rem", rank: 5, class: "number", text: (row) => row.object.series?.count ?? row.object.count ?? 1 },
+  ];
+  return listPanel({ plural: "events" }, { ...context, columns, sort: 0, options: { whole: true, selector }, empty: "No recent events." });
 }
 
 function columnsOf(informer, resource) {
@@ -97,13 +112,13 @@ function matcher(text) {
 
 export function explain(error, what) {
   if (!error) return "Loading…";
-  if (error.code === 403) return `You do not have permission to list ${what} here. Choose a namespace that you have access to.`;
+  if (error.code === 403) return `You do not have permission to list ${what} here. Choose a namespace that you have access to, or ask an administrator.`;
   if (error.code === 404) return `This cluster has no ${what}.`;
   return `${error.message}. Retrying…`;
 }
 
 // A list with a filter. `more` has the columns, and options of the informer.
-export function listPanel(resource, { namespace, query, onEnd, columns, options, chosen = () => true, empty }) {
+export function listPanel(resource, { namespace, query, onEnd, columns, options, chosen = () => true, empty, sort }) {
   const informer = collection({ ...resource, namespace }, options);
   const search = h("input", { type: "search", placeholder: "Filter: name, state, node, label=value", "aria-label": "Filter", value: query?.get("q") ?? "" });
   const count = h("span.dim", { role: "status" });
@@ -113,7 +128,7 @@ export function listPanel(resource, { namespace, query, onEnd, columns, options,
     if (!list) {
       if (!informer.columns.length && informer.error) setText(count, explain(informer.error, resource.plural));
       if (!informer.columns.length) return;
-      list = new List({ columns: columns ?? columnsOf(informer, resource), hrefOf: (row) => hrefOf(resource, row), label: resource.plural });
+      list = new List({ columns: columns ?? columnsOf(informer, resource), sort, hrefOf: (row) => hrefOf(resource, row), label: resource.plural });
       place.replaceChildren(list.element);
     }
     const all = [...informer.rows.values()].filter(chosen);
@@ -124,8 +139,11 @@ export function listPanel(resource, { namespace, query, onEnd, columns, options,
     list.setRows(rows, informer.error ? "" : all.length ? "Nothing matches the filter." : informer.isComplete ? (empty ?? `There are no ${resource.plural} here.`) : "Loading…");
   });
   search.addEventListener("input", () => {
-    const [path] = location.hash.split("?");
-    history.replaceState(null, "", search.value ? `${path}?q=${encodeURIComponent(search.value)}` : path);
+    const [path, rest] = location.hash.split("?");
+    const now = new URLSearchParams(rest);
+    if (search.value) now.set("q", search.value);
+    else now.delete("q");
+    history.replaceState(null, "", now.size ? `${path}?${now}` : path);
     draw();
   });
   onEnd(informer.subscribe(draw));
@@ -172,7 +190,7 @@ export function nodesPanel(context) {
 
 export function list(context) {
   const resource = parsePath(context.path);
-  const panels = { pods: podsPanel, nodes: nodesPanel };
+  const panels = { pods: podsPanel, nodes: nodesPanel, events: eventsPanel };
   const isKnown = !resource.group && panels[resource.plural];
   const panel = isKnown ? isKnown(context) : listPanel(resource, { ...context, namespace: context.query.has("cluster") ? "" : context.namespace });
   const title = resource.plural[0].toUpperCase() + resource.plural.slice(1);

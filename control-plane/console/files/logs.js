@@ -1,122 +1,237 @@
-// A container's log, followed. Only the lines in sight are in the page, so that it may have many thousands.
+// The logs of a pod or of all pods of a workload, merged by time and followed. Only the lines in sight are in the page, so
+// that it may have many thousands. Whatever is left out is said.
 
-import { lines, pathOf, pause } from "./api.js";
+import { get, lines, pathOf, pause } from "./api.js";
 import { eachFrame, h, setText } from "./dom.js";
-import { plural } from "./format.js";
+import { digits, plainText, plural } from "./format.js";
 
 const ROW = 18;
 const TAIL = 2000;
 const LINES_MAX = 100_000;
+const STREAMS_MAX = 40;
 const RETRY_MS = 2000;
 
-// Colours and cursor movement, which are for terminals.
-const ESCAPES = /\x1b\[[0-9;:?]*[ -/]*[@-~]|\x1b\][^\x07\x1b]*(?:\x07|\x1b\\)|[\x00-\x08\x0b-\x1f]/g;
-
 // Fractions of seconds come without their last zeros.
-const sortable = (time) => time.replace(/(?:\.(\d+))?Z$/, (_, digits = "") => `.${digits.padEnd(9, "0")}Z`);
+const sortable = (time) => time.replace(/(?:\.(\d+))?Z$/, (_, fraction = "") => `.${fraction.padEnd(9, "0")}Z`);
 
-export function logs(pod, onEnd) {
-  const { namespace, name } = pod.metadata;
-  const containers = [...pod.spec.containers, ...(pod.spec.initContainers ?? []), ...(pod.spec.ephemeralContainers ?? [])].map((own) => own.name);
-  const container = h("select", { "aria-label": "Container" }, ...containers.map((own) => h("option", own)));
-  const previous = h("input", { type: "checkbox" });
-  const times = h("input", { type: "checkbox" });
+// How far a log was read. A time is not enough: all lines that a node reads at once have the same.
+export class LogCursor {
+  time = "";
+  count = 0;
+  #toSkip = null;
+
+  // The log is sent again from the start of a second. Returns that second.
+  resume() {
+    this.#toSkip = this.count;
+    return this.time.replace(/\.\d+Z$/, "Z");
+  }
+
+  // Whether the next line, which has this time, is new.
+  takes(time) {
+    if (this.#toSkip !== null && (time < this.time || (time === this.time && this.#toSkip-- > 0))) return false;
+    this.#toSkip = null;
+    this.count = time === this.time ? this.count + 1 : 1;
+    this.time = time;
+    return true;
+  }
+}
+
+const containersOf = ({ spec }) => [...spec.containers, ...(spec.initContainers ?? []), ...(spec.ephemeralContainers ?? [])].map((own) => own.name);
+
+function statusOf({ pod: { status = {} }, container }) {
+  return [...(status.containerStatuses ?? []), ...(status.initContainerStatuses ?? []), ...(status.ephemeralContainerStatuses ?? [])].find((own) => own.name === container) ?? {};
+}
+
+// Reads the log of one container, across restarts and broken connections. `source.pod` is kept up to date by the caller.
+async function follow(source, { tail, isPrevious, signal, add, changed }) {
+  const cursor = new LogCursor();
+  const { namespace, name, uid } = source.pod.metadata;
+  const read = async (more) => {
+    // With uid and node, the log of a deleted pod is found too.
+    const query = new URLSearchParams({ container: source.container, timestamps: "true", uid, node: source.pod.spec.nodeName, ...more });
+    const isTail = tail && !cursor.time;
+    if (cursor.time) query.set("sinceTime", cursor.resume());
+    if (isTail) query.set("tailLines", String(tail));
+    let [n, first] = [0, ""];
+    for await (const part of lines(`${pathOf({ plural: "pods", namespace, name })}/log?${query}`, "*/*", signal)) {
+      for (const line of part) {
+        const end = line.indexOf(" ");
+        const time = sortable(line.slice(0, end));
+        // A line without its end may have been cut by the connection. It is read again, and replaced.
+        if (end < 0 || (part.isOpen && time < cursor.time) || (!part.isOpen && !cursor.takes(time))) continue;
+        const text = plainText(line.slice(end + 1));
+        const entry = source.open ? Object.assign(source.open, { time, text }) : add({ time, text, source });
+        source.open = part.isOpen ? entry : null;
+        first ||= time;
+        if (isTail && ++n === tail) {
+          source.isCut = true;
+          // The tail began amid lines of this time, so they cannot be counted. It has had the last of them.
+          if (time === first) cursor.count = Infinity;
+        }
+      }
+      source.state = "followed";
+      changed();
+    }
+  };
+  for (let known = null; !signal.aborted; await pause(RETRY_MS)) {
+    const { restartCount = 0, state = {} } = statusOf(source);
+    const isOver = isPrevious || source.isGone || ["Succeeded", "Failed"].includes(source.pod.status?.phase);
+    try {
+      if (known !== null && restartCount > known.restartCount && !isPrevious) {
+        // Nodes keep the last two runs.
+        await read({ previous: "true", earlier: "true" }).catch(() => {});
+        if (restartCount > known.restartCount + 1) add({ time: cursor.time, source, text: `[the container restarted ${restartCount - known.restartCount} times; the logs of some runs may be missing here]` });
+      }
+      // A container that does not run writes nothing, and is read once more when its state changes.
+      const key = JSON.stringify([restartCount, state, isOver]);
+      if (state.running || key !== known?.key) await read(isPrevious ? { previous: "true" } : { follow: String(!isOver) });
+      known = { restartCount, key };
+      source.state = isPrevious ? "previous container" : "end of log";
+      if (isOver) break;
+    } catch (error) {
+      source.state = error.message;
+      if (isOver && [400, 403, 404].includes(error.code)) break;
+    } finally {
+      changed();
+    }
+  }
+}
+
+// `informer` has the pods as whole objects, of which `chosen` are read. With `deleted`, a query, those that are gone can be added.
+export function logs({ name, namespace, informer, chosen = () => true, deleted = null }, onEnd) {
+  const box = (more = {}) => h("input", { type: "checkbox", ...more });
+  const [previous, times, wraps, gone] = [box(), box(), box({ checked: innerWidth < 700 }), box()];
+  const container = h("select", { "aria-label": "Container", hidden: true });
   const search = h("input", { type: "search", placeholder: "Filter lines", "aria-label": "Filter lines" });
   const state = h("span.dim", { role: "status" });
-  const shown = h("div.lines");
-  const room = h("div.room", shown);
+  const whole = h("button", { hidden: true }, "Load all lines");
+  const [shown, probe] = [h("div.lines"), h("span.probe", "0".repeat(100))];
+  const room = h("div.room", shown, probe);
   const frame = h("div.log", { tabindex: "0", role: "log", "aria-label": `Log of ${name}` }, room);
-  let all = [];
-  let found = all;
-  let follows = true;
-  let stop;
+  const sources = new Map();
+  let [all, rows, gonePods] = [[], [], []];
+  let [follows, isDirty, tail, nDropped, nFound, nLeftOut, problem] = [true, true, TAIL, 0, 0, 0, ""];
+  let stop = new AbortController();
 
-  const matches = ({ text }) => text.toLowerCase().includes(search.value.toLowerCase());
+  const label = ({ source }) => (deleted === null && container.value ? "" : source.label);
+  const omissions = () => [
+    [...sources.values()].some((source) => source.isCut) && `began with the last ${digits(TAIL)} lines${sources.size > 1 ? " of each container" : ""}`,
+    nDropped && `${plural(nDropped, "older line")} dropped; copepod logs prints all`,
+    nLeftOut && `${plural(nLeftOut, "older container")} not read`,
+    problem,
+    ...new Set([...sources.values()].filter((source) => !["followed", "end of log", "previous container", "reading…"].includes(source.state)).map((source) => source.state)),
+  ].filter(Boolean);
+  const arrange = () => {
+    if (sources.size > 1) all.sort((a, b) => (a.time < b.time ? -1 : Number(a.time > b.time)));
+    if (all.length > LINES_MAX) nDropped += all.splice(0, all.length - LINES_MAX * 0.9).length;
+    const word = search.value.toLowerCase();
+    const found = word ? all.filter((line) => `${label(line)} ${line.text}`.toLowerCase().includes(word)) : all;
+    const width = wraps.checked ? Math.floor((100 * (frame.clientWidth - 24)) / probe.offsetWidth) || 80 : Infinity;
+    [rows, nFound, isDirty] = [[], found.length, false];
+    for (const line of found) {
+      const head = [times.checked && line.time.slice(0, 23).replace("T", " "), label(line)].filter(Boolean).map((part) => `${part}  `).join("");
+      const room = Math.max(1, width - head.length);
+      rows.push([head, line.text.slice(0, room), line.source.colour]);
+      for (let at = room; at < line.text.length; at += width) rows.push(["", line.text.slice(at, at + width)]);
+    }
+  };
   const draw = eachFrame(() => {
-    const count = search.value ? `${found.length} of ${plural(all.length, "line")}` : plural(all.length, "line");
-    setText(state, note ? `${count} · ${note}` : count);
-    room.style.height = `${found.length * ROW}px`;
+    if (isDirty) arrange();
+    const states = [...sources.values()].map((source) => source.state);
+    const now = ["followed", "reading…", "previous container", "end of log"].find((own) => states.includes(own)) ?? (sources.size ? "" : "no container has started");
+    setText(state, [`${search.value ? `${digits(nFound)} of ` : ""}${plural(all.length, "line")}`, now, ...omissions()].filter(Boolean).join(" · "));
+    whole.hidden = ![...sources.values()].some((source) => source.isCut);
+    room.style.height = `${rows.length * ROW}px`;
     if (follows) frame.scrollTop = frame.scrollHeight;
     const first = Math.max(0, Math.floor(frame.scrollTop / ROW) - 4);
-    const last = Math.min(found.length, first + Math.ceil(frame.clientHeight / ROW) + 8);
+    const visible = rows.slice(first, first + Math.ceil(frame.clientHeight / ROW) + 8);
     shown.style.transform = `translateY(${first * ROW}px)`;
-    while (shown.childElementCount > last - first) shown.lastChild.remove();
-    while (shown.childElementCount < last - first) shown.append(h("div"));
-    for (let i = first; i < last; i++) {
-      const { time, text } = found[i];
-      setText(shown.children[i - first], times.checked ? `${time.slice(0, 23).replace("T", " ")}  ${text}` : text);
-    }
+    while (shown.childElementCount > visible.length) shown.lastChild.remove();
+    while (shown.childElementCount < visible.length) shown.append(h("div", h("span"), h("span")));
+    visible.forEach(([head, text, colour], i) => {
+      const [left, right] = shown.children[i].children;
+      left.className = `source${colour}`;
+      setText(left, head);
+      setText(right, text);
+    });
   });
-  let note = "";
-  const say = (text) => {
-    note = text;
-    draw();
-  };
-  const filter = () => {
-    found = search.value ? all.filter(matches) : all;
+  const changed = () => {
+    isDirty = true;
     draw();
   };
 
-  const read = async () => {
-    stop?.abort();
-    const { signal } = (stop = new AbortController());
-    all = [];
-    filter();
-    let since = "";
-    while (!signal.aborted) {
-      const query = new URLSearchParams({ container: container.value, follow: !previous.checked, timestamps: true, tailLines: TAIL });
-      if (previous.checked) query.set("previous", true);
-      if (since) query.set("sinceTime", since.replace(/\.\d+Z$/, "Z"));
-      try {
-        say(all.length ? note : "reading…");
-        for await (const part of lines(`${pathOf({ plural: "pods", namespace, name })}/log?${query}`, "*/*", signal)) {
-          const news = part.map((line) => {
-            const end = line.indexOf(" ");
-            return { time: line.slice(0, end), text: line.slice(end + 1).replace(ESCAPES, "") };
-          });
-          const fresh = since ? news.filter(({ time }) => sortable(time) > sortable(since)) : news;
-          if (!fresh.length) continue;
-          since = fresh.at(-1).time;
-          for (const line of fresh) all.push(line);
-          if (search.value) found.push(...fresh.filter(matches));
-          if (all.length > LINES_MAX) {
-            all.splice(0, all.length - LINES_MAX * 0.9);
-            filter();
-          }
-          say("followed");
+  // Begins to read the containers that are new.
+  const attach = () => {
+    const live = [...informer.rows.values()].map((row) => row.object).filter(chosen);
+    const pods = [...live, ...gonePods].filter((pod) => pod.spec.nodeName).sort((a, b) => b.metadata.creationTimestamp.localeCompare(a.metadata.creationTimestamp));
+    const names = [...new Set(pods.flatMap(containersOf))];
+    if (!container.childElementCount && names.length) container.append(h("option", { value: "" }, "all containers"));
+    for (const own of names) if (![...container.options].some((option) => option.value === own)) container.append(h("option", own));
+    container.hidden = container.childElementCount < 3;
+    if (container.hidden) container.value = names[0] ?? container.value;
+    const uids = new Set(live.map((pod) => pod.metadata.uid));
+    for (const source of sources.values()) source.isGone = !uids.has(source.pod.metadata.uid);
+    const { signal } = stop;
+    const add = (line) => {
+      if (!signal.aborted) all.push(line);
+      return line;
+    };
+    let nOpen = [...sources.values()].filter((source) => !source.isDone).length;
+    nLeftOut = 0;
+    for (const pod of pods) {
+      for (const own of containersOf(pod).filter((it) => !container.value || it === container.value)) {
+        const key = `${pod.metadata.uid} ${own}`;
+        const source = Object.assign(sources.get(key) ?? { container: own, state: "reading…", colour: sources.size % 4 }, { pod, isGone: !uids.has(pod.metadata.uid) });
+        const status = statusOf(source);
+        if (sources.has(key) || !(status.state?.running || status.state?.terminated || status.lastState?.terminated)) continue;
+        if (nOpen++ >= STREAMS_MAX) {
+          nLeftOut++;
+          continue;
         }
-        if (signal.aborted) return;
-        say(previous.checked ? "previous container" : "end of log");
-      } catch (error) {
-        if (signal.aborted) return;
-        say(error.message);
+        const short = deleted === null ? "" : pod.metadata.name.replace(`${name}-`, "");
+        source.label = [short, !container.value && own].filter(Boolean).join("/");
+        sources.set(key, source);
+        follow(source, { tail, isPrevious: previous.checked, signal, add, changed }).then(() => Object.assign(source, { isDone: true }) && !signal.aborted && nLeftOut && attach());
       }
-      if (previous.checked) return;
-      await pause(RETRY_MS);
     }
+    problem = informer.error?.message ?? gone.problem ?? "";
+    changed();
+  };
+  const restart = () => {
+    stop.abort();
+    [stop, all, nDropped] = [new AbortController(), [], 0];
+    sources.clear();
+    attach();
   };
 
   const save = () => {
-    const url = URL.createObjectURL(new Blob(all.map(({ time, text }) => `${time} ${text}\n`), { type: "text/plain" }));
-    h("a", { href: url, download: `${name}-${container.value}.log` }).click();
+    const text = [...omissions().map((own) => `# incomplete: ${own}\n`), ...all.map((line) => `${[line.time, label(line)].filter(Boolean).join(" ")} ${line.text}\n`)];
+    const url = URL.createObjectURL(new Blob(text, { type: "text/plain" }));
+    h("a", { href: url, download: `${name}.log` }).click();
     setTimeout(() => URL.revokeObjectURL(url), 10_000);
   };
-
   frame.addEventListener("scroll", () => {
     follows = frame.scrollTop + frame.clientHeight > frame.scrollHeight - 2 * ROW;
     draw();
   });
-  search.addEventListener("input", filter);
-  times.addEventListener("change", draw);
-  previous.addEventListener("change", read);
-  container.addEventListener("change", read);
-  const observer = new ResizeObserver(draw);
+  for (const control of [search, times, wraps]) control.addEventListener("input", changed);
+  for (const control of [previous, container]) control.addEventListener("change", restart);
+  whole.addEventListener("click", () => {
+    tail = 0;
+    restart();
+  });
+  gone.addEventListener("change", async () => {
+    const list = gone.checked ? await get(`/copepod/v1/deleted-since/24h${pathOf({ plural: "pods", namespace })}?${deleted}`).catch((error) => error) : {};
+    [gonePods, gone.problem] = [(list.items ?? []).filter(chosen), list.message];
+    restart();
+  });
+  const observer = new ResizeObserver(changed);
   observer.observe(frame);
-  read();
+  onEnd(informer.subscribe(attach));
   onEnd(() => {
     stop.abort();
     observer.disconnect();
   });
-  const choice = containers.length > 1 ? container : "";
-  return h("section", h("div.filter", choice, search, h("label", times, " timestamps"), h("label", previous, " previous container"), h("button", { onclick: save }, "Save"), state), frame);
+  const options = [h("label", times, " timestamps"), h("label", wraps, " wrap"), deleted === null ? h("label", previous, " previous container") : h("label", gone, " deleted pods")];
+  return h("section", h("div.filter", container, search, options, h("button", { onclick: save }, "Save"), whole, state), frame);
 }

@@ -4,24 +4,34 @@
 
 import * as api from "./api.js";
 import { h } from "./dom.js";
+import { alertsIn, banner, check, subscribe } from "./health.js";
 import { collection } from "./informer.js";
 import { openJump } from "./jump.js";
 import { overview } from "./overview.js";
-import { place } from "./place.js";
+import { can, place } from "./place.js";
 import * as usage from "./usage.js";
 
 const SECTIONS = [
   { name: "Overview", href: "#/", key: "o", isOf: (path) => path === "/" },
+  { name: "Applications", href: "#/applications", key: "a", isOf: (path) => path.startsWith("/applications") },
   { name: "Workloads", href: "#/workloads", key: "w", isOf: (path) => /^\/workloads|^\/apis\/(apps|batch)\//.test(path) },
   { name: "Pods", href: "#/api/v1/pods", key: "p", isOf: (path) => /^\/api\/v1\/(namespaces\/[^/]+\/)?pods/.test(path) },
   { name: "Nodes", href: "#/api/v1/nodes", key: "n", isOf: (path) => path.startsWith("/api/v1/nodes") },
   { name: "Network", href: "#/network", key: "s", isOf: (path) => /^\/network|networking\.k8s\.io|\/services/.test(path) },
-  { name: "All kinds", href: "#/kinds", key: "k", isOf: () => true },
+  { name: "Alerts", href: "#/alerts", key: "l", isOf: (path) => path === "/alerts" },
+  { name: "History", href: "#/history", key: "h", isOf: (path) => path === "/history" },
+  { name: "Events", href: "#/api/v1/events", key: "e", isOf: (path) => /^\/api\/v1\/(namespaces\/[^/]+\/)?events/.test(path) },
+  { name: "All kinds", href: "#/kinds", key: "k", isOf: (path) => path !== "/create" },
 ];
 
 // What most people do not open first is loaded when they do.
 const VIEWS = [
   [/^\/$/, async () => overview],
+  [/^\/applications$/, async () => (await import("./applications.js")).applications],
+  [/^\/applications\/[^/]+\/[^/]+$/, async () => (await import("./applications.js")).application],
+  [/^\/alerts$/, async () => (await import("./alerts.js")).alerts],
+  [/^\/history$/, async () => (await import("./history.js")).history],
+  [/^\/create$/, async () => (await import("./editor.js")).create],
   [/^\/workloads$/, async () => (await import("./workloads.js")).workloads],
   [/^\/network$/, async () => (await import("./network.js")).network],
   [/^\/kinds$/, async () => (await import("./kinds.js")).kinds],
@@ -32,7 +42,9 @@ const VIEWS = [
 const main = h("main", { id: "main", tabindex: "-1" });
 const nav = h("nav", { "aria-label": "Sections" }, ...SECTIONS.map(({ name, href }) => h("a", { href }, name)));
 const scope = h("span.scope");
+const linkOf = (name) => nav.children[SECTIONS.findIndex((section) => section.name === name)];
 let view = null;
+let seesNodes = false;
 
 function route() {
   const [path, query = ""] = (location.hash.slice(1) || "/").split("?");
@@ -40,11 +52,13 @@ function route() {
 }
 
 async function show() {
+  if (!main.isConnected) return;
   const { path, query } = route();
   if (view?.path === path && view.update?.(query)) return;
   document.querySelectorAll("dialog").forEach((dialog) => dialog.close());
   const current = SECTIONS.findIndex((section) => section.isOf(path));
   [...nav.children].forEach((link, i) => link.toggleAttribute("aria-current", i === current));
+  nav.children[current]?.scrollIntoView({ block: "nearest", inline: "nearest" });
   const open = VIEWS.find(([pattern]) => pattern.test(path))?.[1];
   const next = { path, ends: [] };
   const isOther = view && view.path !== path;
@@ -52,14 +66,14 @@ async function show() {
   view = next;
   const shown = open ? await open() : () => ({ title: "Not found", element: h("p.note", "Page not found. ", h("a", { href: "#/" }, "Overview")) });
   if (view !== next) return;
-  const { title, element, update } = shown({ path, query, namespace: place.namespace, onEnd: (end) => next.ends.push(end) });
+  const { title, element, update } = shown({ path, query, namespace: place.namespace, seesNodes, onEnd: (end) => next.ends.push(end) });
   next.update = update;
   document.title = title ? `${title} · Copepod` : "Copepod";
   main.replaceChildren(element);
   if (isOther) scrollTo(0, 0);
 }
 
-function showNamespaces() {
+function showNamespaces(seesAll) {
   const select = h("select", { "aria-label": "Namespace", onchange: () => choose(select.value) });
   const choose = (namespace) => {
     place.namespace = namespace;
@@ -68,7 +82,7 @@ function showNamespaces() {
     show();
   };
   const draw = (names) => {
-    const options = ["", ...new Set([...names, place.namespace].filter(Boolean))];
+    const options = [...(seesAll ? [""] : []), ...new Set([...names, place.namespace].filter(Boolean))];
     select.replaceChildren(...options.map((name) => h("option", { value: name }, name || "all namespaces")));
     select.value = place.namespace;
   };
@@ -107,7 +121,8 @@ function onKey(event) {
   }
   const isTyping = event.target.closest?.("input, textarea, select");
   if (event.key === "Escape" && isTyping && !isTyping.closest(".terminal")) return isTyping.blur();
-  if (isTyping || event.ctrlKey || event.metaKey || event.altKey) return;
+  const leavesFilter = event.key === "ArrowDown" && isTyping?.type === "search";
+  if ((isTyping && !leavesFilter) || event.ctrlKey || event.metaKey || event.altKey) return;
   const section = isGoing && SECTIONS.find(({ key }) => key === event.key);
   isGoing = event.key === "g";
   if (section) location.hash = section.href;
@@ -130,6 +145,12 @@ async function whoAmI() {
   return status.userInfo;
 }
 
+// The namespace of a user who does not see all.
+async function homeOf({ username }) {
+  const { namespace } = await api.get("/copepod/v1/login").catch(() => ({}));
+  return namespace || /^system:serviceaccount:([^:]+):/.exec(username)?.[1] || "default";
+}
+
 function askForToken(reason) {
   const token = h("textarea", { id: "token", rows: 4, required: true, autocomplete: "off", spellcheck: "false", autofocus: true });
   const submit = async (event) => {
@@ -138,27 +159,20 @@ function askForToken(reason) {
     start();
   };
   const how = [h("code", "copepod console"), " opens this page and logs you in with your kubeconfig."];
-  const form = h("form.login", { onsubmit: submit }, h("img", { src: "icon.svg", alt: "", width: 48, height: 48 }), h("h1", "Copepod"), reason && h("p.bad", { role: "alert" }, reason), h("label", { for: "token" }, "Token"), token, h("p.dim", "For example, a ServiceAccount token from ", h("code", "kubectl create token NAME"), ". The token is stored only in this window."), h("button.primary", "Log in"), h("p.dim", ...how));
+  const form = h("form.login", { onsubmit: submit }, h("img", { src: "icon.svg", alt: "", width: 48, height: 48 }), h("h1", "Copepod"), reason && h("p.bad", { role: "alert" }, reason), h("label", { for: "token" }, "Token"), token, h("p.dim", "For example, a ServiceAccount token from ", h("code", "kubectl create token NAME"), ". The token is kept until the console's last tab is closed."), h("button.primary", "Log in"), h("p.dim", ...how));
   document.body.replaceChildren(form);
 }
-
-let isStarted = false;
 
 async function start() {
   try {
     await api.login();
-    // The views begin to load at once; who we are is asked meanwhile. Without a token, it may be nobody.
-    collection({ plural: "pods", namespace: place.namespace }).subscribe(() => {})();
-    if (api.hasToken()) open();
-    const user = await whoAmI();
+    const [user, seesAll, nodes] = await Promise.all([whoAmI(), can("list", { plural: "pods" }), can("list", { plural: "nodes" })]);
     if (user.username === "system:anonymous") return askForToken();
-    open();
-    const logout = () => {
-      api.setToken(null);
-      location.reload();
-    };
+    seesNodes = nodes;
+    if (!seesAll && !place.namespace) place.namespace = await homeOf(user);
+    open(seesAll);
     const isKept = location.protocol === "https:" && api.hasToken();
-    document.querySelector("header .user").replaceChildren(h("span", { title: (user.groups ?? []).join(", ") }, user.username), isKept ? h("button", { onclick: logout }, "Log out") : "");
+    document.querySelector("header .user").replaceChildren(h("span", { title: (user.groups ?? []).join(", ") }, user.username), isKept ? h("button", { onclick: () => api.logout() }, "Log out") : "");
   } catch (error) {
     // Without a token and a certificate, even this question is refused.
     if (error.code === 403 && !api.hasToken()) return askForToken();
@@ -166,20 +180,22 @@ async function start() {
       api.setToken(null);
       return askForToken(location.protocol === "http:" ? "Open the link that `copepod console` prints." : "The token is invalid or has expired.");
     }
-    if (isStarted) return;
     document.body.replaceChildren(h("div.login", h("h1", "Copepod"), h("p.bad", { role: "alert" }, error.message), h("button.primary", { onclick: () => location.reload() }, "Try again")));
   }
 }
 
-function open() {
-  if (isStarted && main.isConnected) return;
-  isStarted = true;
+function open(seesAll) {
+  linkOf("Nodes").hidden = !seesNodes;
+  const count = linkOf("Alerts").appendChild(h("span.count"));
+  subscribe(() => (count.textContent = alertsIn(place.namespace).filter((alert) => !alert.silencedUntil).length || ""));
+  const create = h("button", { onclick: () => (location.hash = "#/create") }, "Create");
   const jump = h("button.jump", { onclick: openJump, title: "Go to an object (Ctrl K)" }, "Go to…");
   const help = h("button.help", { onclick: showHelp, title: "Keys (?)", "aria-label": "Keys" }, "?");
   const home = h("a.home", { href: "#/", title: "Overview" }, h("img", { src: "icon.svg", alt: "Copepod", width: 24, height: 24 }));
-  document.body.replaceChildren(h("header", home, nav, h("div.tools", scope, jump, h("span.user"), help)), main);
-  showNamespaces();
-  usage.begin();
+  document.body.replaceChildren(h("header", home, nav, h("div.tools", scope, create, jump, h("span.user"), help)), banner, main);
+  showNamespaces(seesAll);
+  if (seesNodes) usage.begin();
+  check();
   show();
 }
 

@@ -2,18 +2,22 @@
 
 import * as actions from "./actions.js";
 import { get, parsePath, pathOf } from "./api.js";
+import { usageCharts } from "./charts.js";
 import { eachFrame, h, setText } from "./dom.js";
+import { drafts, edit } from "./editor.js";
 import { describe, stateOf, table } from "./facts.js";
 import { age, yaml } from "./format.js";
-import { collection } from "./informer.js";
-import { explain, listPanel, podsPanel } from "./lists.js";
+import { historyPanel } from "./history.js";
+import { collection, owner } from "./informer.js";
+import { eventsPanel, explain, listPanel, podsPanel } from "./lists.js";
 import { logs } from "./logs.js";
-import { hrefOf } from "./place.js";
+import { can, hrefOf } from "./place.js";
 import { shell } from "./shell.js";
+import * as usage from "./usage.js";
 import { why } from "./why.js";
-import { KINDS } from "./workloads.js";
+import { isPodOf, KINDS } from "./workloads.js";
 
-const TABS = { "": "Overview", logs: "Logs", shell: "Shell", events: "Events", yaml: "YAML" };
+const TABS = { "": "Overview", logs: "Logs", shell: "Shell", events: "Events", history: "History", yaml: "YAML" };
 
 const encode = encodeURIComponent;
 
@@ -27,7 +31,7 @@ export function object({ path, query, onEnd }) {
   const tabs = h("div.tabs", { role: "tablist" });
   const buttons = h("div.buttons");
   const state = h("span.state");
-  const panel = h("div");
+  const panel = h("div", h("p.note", "Loading…"));
   const crumbs = h("p.crumbs", h("a", { href: `#${pathOf({ ...resource, name: "", namespace: "" })}` }, plural), namespace && [" in ", h("a", { href: hrefOf({ plural: "namespaces" }, { name: namespace }) }, namespace)]);
   const element = h("article", crumbs, h("div.title", h("h1", name), state, buttons), tabs, panel);
 
@@ -51,7 +55,7 @@ export function object({ path, query, onEnd }) {
     if (!(tab in names)) tab = "";
     if (tabs.shown !== tab || !tabs.childElementCount) tabs.replaceChildren(...Object.keys(names).map((own) => h("a", { role: "tab", href: `#${path}${own && `?tab=${own}`}`, "aria-selected": String(own === tab) }, TABS[own])));
     tabs.shown = tab;
-    const [text, mood] = stateOf(context, row);
+    const [text, mood] = informer.error ? [`out of date: ${informer.error.message}`, "moving"] : stateOf(context, row);
     setText(state, text);
     state.className = `state tone ${mood}`;
     const key = JSON.stringify([row.object.spec?.paused, row.object.spec?.unschedulable]);
@@ -79,14 +83,37 @@ export function object({ path, query, onEnd }) {
   return { title: name, element, update };
 }
 
-function tabsOf({ resource, object }) {
+function tabsOf({ resource, object, kind, name, namespace, informer }) {
   const isPod = resource.plural === "pods" && !resource.group;
-  const others = isPod ? { logs: ({ onEnd }) => logs(object, onEnd), shell: ({ onEnd }) => shell(object, onEnd) } : {};
-  return { "": overviewOf, ...others, events, yaml: yamlOf };
+  const ofPod = { logs: ({ onEnd }) => logs({ name, namespace, informer, chosen: (pod) => pod.metadata.uid === object.metadata.uid }, onEnd), shell: ({ onEnd }) => shell(object, onEnd) };
+  const ofWorkload = ({ onEnd }) => {
+    const selector = kind === "CronJob" ? "labelSelector=job-name" : selectorOf(object.spec.selector);
+    const pods = collection({ plural: "pods", namespace }, { whole: true, selector });
+    return logs({ name, namespace, informer: pods, chosen: (pod) => isPodOf({ ...object, kind }, pod), deleted: selector }, onEnd);
+  };
+  const events = ({ onEnd }) => eventsPanel({ namespace, onEnd }, `fieldSelector=involvedObject.uid%3D${object.metadata.uid}`);
+  const history = ({ onEnd }) => historyPanel({ objects: [{ group: resource.group, plural: resource.plural, namespace, name }] }, { namespace, onEnd });
+  return { "": overviewOf, ...(isPod ? ofPod : kind ? { logs: ofWorkload } : {}), events, history, yaml: yamlOf };
+}
+
+// A label selector as a query parameter; empty if it selects by nothing.
+function selectorOf({ matchLabels = {}, matchExpressions = [] } = {}) {
+  const terms = Object.entries(matchLabels).map(([name, value]) => `${name}=${value}`);
+  for (const { key, operator, values = [] } of matchExpressions) {
+    terms.push({ In: `${key} in (${values})`, NotIn: `${key} notin (${values})`, Exists: key, DoesNotExist: `!${key}` }[operator]);
+  }
+  return terms.length ? `labelSelector=${encode(terms.join(","))}` : "";
+}
+
+// A button appears if the user may do what it does.
+function permitted(verb, resource, button) {
+  button.hidden = true;
+  can(verb, resource).then((may) => (button.hidden = !may));
+  return button;
 }
 
 function actionsOf({ path, kind, resource, name, object }) {
-  const button = (text, run, more) => h("button", { onclick: run, ...more }, text);
+  const button = (text, run, more) => permitted(text === "Delete" ? "delete" : "patch", { ...resource, subresource: text === "Scale" ? "scale" : "" }, h("button", { onclick: run, ...more }, text));
   const simply = (run) => async (event) => {
     event.target.disabled = true;
     await run().catch((error) => alert(error.message));
@@ -108,20 +135,20 @@ function actionsOf({ path, kind, resource, name, object }) {
 function overviewOf(context) {
   const { resource, object, namespace, onEnd, kind } = context;
   const [summary, details] = [h("div"), h("aside")];
-  const parts = [why(context), summary];
+  const parts = [why([resource], onEnd), summary];
   const pods = (selector, options) => podsPanel({ namespace, onEnd }, { options: { selector }, ...options });
-  const selector = object.spec?.selector;
-  const matched = resource.plural === "services" ? selector : selector?.matchLabels && { ...selector.matchLabels };
+  const selector = selectorOf(resource.plural === "services" ? { matchLabels: object.spec?.selector } : (object.spec?.selector ?? {}));
+  // The history counts pods with their workload.
+  if (resource.plural === "nodes" || /^(ingresses|\w+routes)$/.test(resource.plural) || ((kind || resource.plural === "pods") && !owner(object.metadata))) {
+    const { cpu, memory } = usage.taken(object.status?.allocatable);
+    parts.push(usageCharts([["namespace", namespace], ["object", `${resource.plural}/${context.name}`]], onEnd, () => [cpu, memory]));
+  }
   if (kind === "Deployment") parts.push(revisions(context));
   if (resource.plural === "nodes") {
     const panel = podsPanel({ namespace: "", onEnd }, { options: { selector: `fieldSelector=spec.nodeName%3D${encode(context.name)}` } });
     parts.push(h("h2", "Pods"), panel.element);
-  } else if (matched && typeof matched === "object" && Object.keys(matched).length) {
-    const text = Object.entries(matched).map(([name, value]) => `${name}=${value}`);
-    for (const { key, operator, values = [] } of selector.matchExpressions ?? []) {
-      text.push({ In: `${key} in (${values})`, NotIn: `${key} notin (${values})`, Exists: key, DoesNotExist: `!${key}` }[operator]);
-    }
-    parts.push(h("h2", "Pods"), pods(`labelSelector=${encode(text.join(","))}`).element);
+  } else if (selector) {
+    parts.push(h("h2", "Pods"), pods(selector).element);
   } else if (kind === "CronJob") {
     const isOwn = (row) => row.meta.ownerReferences?.some((own) => own.uid === object.metadata.uid);
     parts.push(h("h2", "Jobs"), listPanel({ group: "batch", plural: "jobs" }, { namespace, onEnd, chosen: isOwn, options: { whole: true } }).element);
@@ -134,7 +161,7 @@ function overviewOf(context) {
   return { element: h("div.columns", h("div", ...parts), details), update };
 }
 
-function revisions({ path, informer, onEnd }) {
+function revisions({ path, resource, informer, onEnd }) {
   const element = h("section");
   let known;
   const read = async () => {
@@ -147,7 +174,7 @@ function revisions({ path, informer, onEnd }) {
     const found = await actions.revisions(object);
     const rows = found.map((own) => {
       const images = own.set.spec.template.spec.containers.map((container) => container.image).join(", ");
-      const back = h("button", { onclick: async () => actions.undo(path, await get(path), own) }, "Roll back");
+      const back = permitted("patch", resource, h("button", { onclick: async () => actions.undo(path, await get(path), own) }, "Roll back"));
       const cause = own.set.metadata.annotations?.["kubernetes.io/change-cause"] ?? "";
       return [String(own.revision), images, cause, age(own.set.metadata.creationTimestamp), own.revision === current ? "current" : back];
     });
@@ -158,30 +185,23 @@ function revisions({ path, informer, onEnd }) {
   return element;
 }
 
-const time = (event) => event.series?.lastObservedTime ?? event.lastTimestamp ?? event.eventTime ?? event.metadata.creationTimestamp;
-
-const EVENT_COLUMNS = [
-  { title: "Age", width: "5rem", isDown: true, text: (row) => age(time(row.object)), sort: (row) => time(row.object) },
-  { title: "Reason", width: "9rem", text: (row) => row.object.reason, tone: (row) => (row.object.type === "Warning" ? "bad" : "good") },
-  { title: "Message", width: "4fr", text: (row) => row.object.message ?? row.object.note },
-  { title: "Count", width: "4rem", rank: 3, class: "number", text: (row) => row.object.series?.count ?? row.object.count ?? 1 },
-  { title: "Source", width: "1fr", rank: 5, text: (row) => row.object.source?.component || row.object.reportingComponent },
-];
-
-function events({ object, namespace, onEnd }) {
-  const selector = `fieldSelector=involvedObject.uid%3D${object.metadata.uid}`;
-  return listPanel({ plural: "events" }, { namespace, onEnd, columns: EVENT_COLUMNS, options: { whole: true, selector }, empty: "No recent events." });
-}
-
-function yamlOf({ object }) {
+function yamlOf({ path, resource, object }) {
   const text = h("pre.yaml");
   const update = (now) => {
+    object = now;
     const shown = structuredClone(now);
     // Who has the right to read a Secret may see it in the overview, value by value, and not by passing.
-    if (shown.kind === "Secret") for (const name of Object.keys(shown.data ?? {})) shown.data[name] = `(${atob(shown.data[name]).length} bytes)`;
+    if (shown.kind === "Secret") {
+      for (const name of Object.keys(shown.data ?? {})) shown.data[name] = `(${atob(shown.data[name]).length} bytes)`;
+      delete shown.metadata.annotations?.["kubectl.kubernetes.io/last-applied-configuration"];
+    }
     setText(text, yaml(shown).trim());
   };
   const copy = h("button", { onclick: () => navigator.clipboard.writeText(text.textContent).then(() => setText(copy, "Copied")) }, "Copy");
+  const begin = () => element.replaceChildren(edit(path, object, () => element.replaceChildren(reader)));
+  const reader = h("section", h("div.filter", permitted("patch", resource, h("button.primary", { onclick: begin }, "Edit")), copy), text);
+  const element = h("div", reader);
   update(object);
-  return { element: h("section", h("div.filter", copy), text), update };
+  if (drafts.has(path)) begin();
+  return { element, update };
 }

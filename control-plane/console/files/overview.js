@@ -1,13 +1,14 @@
-// The cluster at a glance: what is not well and why, what is being rolled out, what is used, and nodes with their pods.
+// The cluster at a glance: what is not well and why, what is being rolled out, what is used, servers, and nodes with their pods.
 
-import { get } from "./api.js";
-import { bar, Curve } from "./charts.js";
+import { bar, usageCharts } from "./charts.js";
 import { eachFrame, h, setText, shownOnce } from "./dom.js";
-import { bytes, cores, digits, plural, tone } from "./format.js";
+import { digits, plural, singular, tone } from "./format.js";
+import { alertsIn, health, serverState, subscribe } from "./health.js";
 import { cell, collection, owner } from "./informer.js";
+import { explain } from "./lists.js";
 import { hrefOf } from "./place.js";
-import { nodeProblem, problemsOf } from "./problems.js";
 import * as usage from "./usage.js";
+import { findingsOf } from "./why.js";
 
 // Starting takes a moment, and is no trouble yet.
 const PATIENCE_MS = 20_000;
@@ -15,21 +16,27 @@ const PATIENCE_MS = 20_000;
 const PROBLEMS_MAX = 8;
 const NODES_MAX = 60;
 
+// What may be broken while all pods are well. Each object that is diagnosed is a request.
+const SUSPECTS = [
+  { resource: { plural: "persistentvolumeclaims" }, isSuspect: (row) => cell(row, "Status") !== "Bound" && Date.now() - Date.parse(row.meta.creationTimestamp) > PATIENCE_MS },
+  { resource: { group: "networking.k8s.io", plural: "ingresses" }, isSuspect: () => true },
+];
+const SUSPECTS_MAX = 20;
+const DIAGNOSIS_MS = 30_000;
+
 // A pod in the picture of its node.
 const [SQUARE, GAP] = [9, 3];
 
 const WORKLOADS = ["deployments", "statefulsets", "daemonsets"];
 
-export function overview({ namespace, onEnd }) {
+export function overview({ namespace, onEnd, seesNodes }) {
   const pods = collection({ plural: "pods", namespace });
-  const nodes = collection({ plural: "nodes" }, { whole: true });
+  const nodes = seesNodes ? collection({ plural: "nodes" }, { whole: true }) : { rows: new Map() };
   const summary = h("p.summary", { role: "status" }, "Loading…");
   const troubles = h("section.troubles", { hidden: true });
   const moving = h("section.rollouts", { hidden: true });
-  const cpu = new Curve("CPU", cores);
-  const memory = new Curve("Memory", bytes);
-  const grid = h("div.nodes");
-  const more = h("p");
+  const [servers, grid, more] = [h("section"), h("div.nodes"), h("p")];
+  const suspects = SUSPECTS.map((own) => ({ ...own, informer: collection({ ...own.resource, namespace }) }));
   const reasons = new Map();
   // How many pods of a workload are not well, which explains a rollout that stands still.
   const ailing = new Map();
@@ -39,66 +46,72 @@ export function overview({ namespace, onEnd }) {
     const groups = unwell(rows);
     ailing.clear();
     for (const { rows: own } of groups) ailing.set(workloadOf(own[0]), own.length);
-    const downs = [...nodes.rows.values()].filter((row) => nodeProblem(row.object));
-    const nReady = nodes.rows.size - downs.length;
+    const nReady = [...nodes.rows.values()].filter((row) => isReady(row.object)).length;
     const nRunning = rows.filter((row) => cell(row, "Status") === "Running").length;
     const nBad = groups.reduce((sum, group) => sum + group.rows.length, 0);
+    const nSilent = (health.servers ?? []).filter((server) => serverState(server)[1] === "bad").length;
     const error = pods.error ?? nodes.error;
-    if (error && !rows.length) setText(summary, error.message);
+    if (error && !rows.length) setText(summary, explain(error, "pods"));
     else if (pods.isComplete || rows.length) {
       const size = nodes.rows.size && `${nReady === nodes.rows.size ? plural(nReady, "node") : `${nReady} of ${plural(nodes.rows.size, "node")}`} ready`;
-      const all = [size, `${plural(nRunning, "pod")} running`, nBad && `${digits(nBad)} unhealthy`, error && `${error.message}; showing the last known state`];
-      setText(summary, all.filter(Boolean).join(" · "));
-      if (nodes.rows.size) shownOnce();
+      const all = [nSilent && `${nSilent} of ${plural(health.servers.length, "server")} not responding`, size, `${plural(nRunning, "pod")} running${namespace && ` in ${namespace}`}`, nBad && `${digits(nBad)} unhealthy`];
+      setText(summary, `${health.isStale || error ? "Last known state: " : ""}${all.filter(Boolean).join(" · ")}`);
+      if (nodes.rows.size || !seesNodes) shownOnce();
     }
-    drawTroubles(groups, downs);
+    drawTroubles(groups);
     moving.draw?.();
+    drawServers(servers);
     drawNodes(grid, more, nodes, rows);
   });
 
-  const drawTroubles = (groups, downs) => {
-    troubles.hidden = !groups.length && !downs.length;
-    const items = downs.map((row) => trouble(hrefOf({ plural: "nodes" }, row), row.name, "node", "NotReady", nodeProblem(row.object)));
-    for (const group of groups.slice(0, PROBLEMS_MAX)) {
-      const [first] = group.rows;
-      const status = cell(first, "Status");
-      const key = `${first.meta.uid} ${first.meta.resourceVersion}`;
-      if (reasons.get(first.meta.uid)?.key !== key) {
-        const known = reasons.get(first.meta.uid)?.text;
-        reasons.set(first.meta.uid, { key, text: known });
-        read(first).then((text) => {
-          reasons.set(first.meta.uid, { key, text });
-          draw();
-        });
-      }
-      const count = group.rows.length > 1 ? plural(group.rows.length, "pod") : "pod";
-      items.push(trouble(hrefOf({ plural: "pods" }, first), first.name, `${count} in ${first.namespace}`, status, reasons.get(first.meta.uid).text ?? ""));
+  // The first present finding of an object. It is asked for again when the object changes, and now and then.
+  const reasonOf = (resource, row) => {
+    const key = `${row.meta.resourceVersion} ${Math.floor(Date.now() / DIAGNOSIS_MS)}`;
+    const known = reasons.get(row.meta.uid) ?? {};
+    reasons.set(row.meta.uid, known);
+    if (known.key !== key) {
+      known.key = key;
+      findingsOf({ ...resource, ...row }).then((found) => {
+        known.finding = found.find((finding) => !finding.past);
+        draw();
+      }, () => {});
     }
+    return known.finding ? `${known.finding.container ? `${known.finding.container}: ` : ""}${known.finding.message}` : "";
+  };
+
+  const drawTroubles = (groups) => {
+    const items = [];
+    const listed = new Set(ailing.keys());
+    for (const row of [...nodes.rows.values()].filter(({ object }) => nodeProblem(object))) {
+      listed.add(`/${row.name}`);
+      items.push(trouble(hrefOf({ plural: "nodes" }, row), row.name, "node", ...nodeProblem(row.object)));
+    }
+    for (const { rows } of groups.slice(0, PROBLEMS_MAX)) {
+      const [first] = rows;
+      items.push(trouble(hrefOf({ plural: "pods" }, first), first.name, `${rows.length > 1 ? plural(rows.length, "pod") : "pod"} in ${first.namespace}`, cell(first, "Status"), reasonOf({ plural: "pods" }, first)));
+    }
+    for (const { resource, informer, isSuspect } of suspects) {
+      for (const row of [...informer.rows.values()].filter(isSuspect).slice(0, SUSPECTS_MAX)) {
+        const reason = reasonOf(resource, row);
+        if (!reason) continue;
+        listed.add(`${row.namespace}/${row.name}`);
+        items.push(trouble(hrefOf(resource, row), row.name, `${singular(resource.plural)} in ${row.namespace}`, reasons.get(row.meta.uid).finding.cause, reason));
+      }
+    }
+    const others = alertsIn(namespace).filter(({ object, silencedUntil }) => !silencedUntil && !listed.has(`${object.namespace ?? ""}/${object.name}`));
+    items.unshift(...others.slice(0, PROBLEMS_MAX).map(({ name, object, message }) => trouble("#/alerts", object.name, `${singular(object.plural)}${object.namespace ? ` in ${object.namespace}` : ""}`, name, message)));
     const rest = groups.length - PROBLEMS_MAX;
     if (rest > 0) items.push(h("li", h("a", { href: "#/api/v1/pods?q=!running+!completed" }, `${plural(rest, "workload")} more`)));
+    troubles.hidden = !items.length;
     troubles.replaceChildren(h("h2", "Problems"), h("ul", ...items));
   };
 
-  const drawUsage = () => {
-    const all = { cpu: 0, memory: 0 };
-    for (const { object } of nodes.rows.values()) {
-      const own = usage.taken(object.status.allocatable);
-      all.cpu += own.cpu;
-      all.memory += own.memory;
-    }
-    cpu.draw(usage.total("cpu"), all.cpu);
-    memory.draw(usage.total("memory"), all.memory);
-    draw();
-  };
-
-  onEnd(pods.subscribe(draw));
-  onEnd(nodes.subscribe(drawUsage));
-  onEnd(usage.subscribe(drawUsage));
+  const capacities = () => ["cpu", "memory"].map((field) => [...nodes.rows.values()].reduce((sum, { object }) => sum + usage.taken(object.status.allocatable)[field], 0));
+  const charts = namespace ? usageCharts([["namespace", namespace]], onEnd) : usageCharts(["nodes", "ingresses", "httproutes", "grpcroutes"].map((kind) => ["plural", kind]), onEnd, capacities);
+  for (const source of [pods, seesNodes && nodes, usage, { subscribe }, ...suspects.map(({ informer }) => informer)]) if (source) onEnd(source.subscribe(draw));
   // Rollouts need whole objects and a module of their own, and may come a moment later.
   const begin = setTimeout(() => follow(moving, namespace, ailing, onEnd), 100);
   onEnd(() => clearTimeout(begin));
-  const aging = setInterval(draw, 10_000);
-  onEnd(() => clearInterval(aging));
   const scheme = matchMedia("(prefers-color-scheme: dark)");
   scheme.addEventListener("change", draw);
   addEventListener("resize", draw);
@@ -106,7 +119,25 @@ export function overview({ namespace, onEnd }) {
     scheme.removeEventListener("change", draw);
     removeEventListener("resize", draw);
   });
-  return { title: "", element: h("div.overview", summary, troubles, moving, h("section.curves", cpu.element, memory.element), h("section", h("h2", "Nodes"), grid, more)) };
+  return { title: "", element: h("div.overview", summary, troubles, moving, charts, servers, h("section", { hidden: !seesNodes }, h("h2", "Nodes"), grid, more)) };
+}
+
+function drawServers(element) {
+  const card = (server) => {
+    const [text, mood] = serverState(server);
+    return h("div.node", h("div.name", h("b", server.name), h("span.tone", { class: mood }, text)));
+  };
+  element.replaceChildren(...(health.servers ? [h("h2", "Servers"), h("div.nodes", ...health.servers.map(card))] : []));
+}
+
+const isReady = (node) => node.status?.conditions?.some(({ type, status }) => type === "Ready" && status === "True");
+
+// A word and a sentence, if something is wrong.
+function nodeProblem(node) {
+  const conditions = node.status?.conditions ?? [];
+  if (!isReady(node)) return ["NotReady", conditions.find(({ type }) => type === "Ready")?.message || "is not reporting its status"];
+  const pressed = conditions.find(({ type, status }) => /Pressure$|^AssignmentsNotApplied$|^NetworkUnavailable$/.test(type) && status === "True");
+  return pressed && [pressed.type, pressed.message];
 }
 
 const trouble = (href, name, where, status, why) =>
@@ -132,13 +163,6 @@ function unwell(rows) {
 function workloadOf(pod) {
   const { kind, name = pod.name } = owner(pod.meta) ?? {};
   return `${pod.namespace}/${kind === "ReplicaSet" ? name.replace(/-[^-]+$/, "") : name}`;
-}
-
-async function read(row) {
-  const path = `/api/v1/namespaces/${row.namespace}/pods/${row.name}`;
-  const pod = await get(path).catch(() => null);
-  const [first] = pod ? problemsOf(pod) : [];
-  return first ? `${first.container ? `${first.container}: ` : ""}${first.what}` : "";
 }
 
 async function follow(element, namespace, ailing, onEnd) {
@@ -218,10 +242,10 @@ function nodeCard({ name }) {
     pods = own;
     const problem = nodeProblem(row.object);
     const isClosed = row.object.spec.unschedulable;
-    setText(status, problem ? "NotReady" : isClosed ? "cordoned" : "Ready");
+    setText(status, problem ? problem[0] : isClosed ? "cordoned" : "Ready");
     status.className = `tone ${problem ? "bad" : isClosed ? "moving" : "good"}`;
     setText(count, plural(pods.length, "pod"));
-    const last = usage.history.get(name)?.at(-1);
+    const last = usage.nodes.get(name);
     const room = usage.taken(row.object.status.allocatable);
     cpu.set(last?.cpu ?? 0, room.cpu, last ? `CPU ${Math.round((100 * last.cpu) / room.cpu)} %` : "CPU –");
     memory.set(last?.memory ?? 0, room.memory, last ? `memory ${Math.round((100 * last.memory) / room.memory)} %` : "memory –");

@@ -1,15 +1,25 @@
-// Which namespace the lists are of; empty for all. It belongs to this window.
+// Where the user is and may go: the namespace of the lists, the addresses of objects, and permissions.
 
-const STORED = "copepod.namespace";
+import { post } from "./api.js";
+import { h } from "./dom.js";
+import { singular } from "./format.js";
 
+// The namespace is in the address, before the "#", so that links and new tabs keep it. Empty for all.
 export const place = {
   get namespace() {
-    return sessionStorage.getItem(STORED) ?? "";
+    return new URLSearchParams(location.search).get("namespace") ?? "";
   },
   set namespace(name) {
-    sessionStorage.setItem(STORED, name);
+    history.replaceState(null, "", `${location.pathname}${name ? `?namespace=${encodeURIComponent(name)}` : ""}${location.hash}`);
   },
 };
+
+// Whether the user may do something. It only spares them a refusal, so in doubt they may.
+export function can(verb, { group = "", plural, namespace = "", name = "", subresource = "" }) {
+  const spec = { resourceAttributes: { verb, group, resource: plural, namespace, name, subresource } };
+  const review = post("/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", { apiVersion: "authorization.k8s.io/v1", kind: "SelfSubjectAccessReview", spec });
+  return review.then(({ status }) => status.allowed, () => true);
+}
 
 // The console's address of an object, of which `row` has the metadata.
 export const hrefOf = (resource, row) => {
@@ -32,4 +42,17 @@ const OWNERS = {
 export function ownerHref(reference, namespace) {
   const [group, plural] = OWNERS[reference.kind] ?? [];
   return plural && hrefOf({ group, plural }, { name: reference.name, namespace: plural === "nodes" ? "" : namespace });
+}
+
+// "deployment/web", of {plural, name}.
+export const labelOf = ({ plural, name }) => `${singular(plural)}/${name}`;
+
+// The version of a group that is not served as v1, or not only.
+const VERSIONS = { autoscaling: "v2" };
+
+// A link to {group, plural, namespace, name}. It names the namespace unless that is the `usual` one.
+export function linkTo(object, usual = "") {
+  const { group = "", plural, namespace = "" } = object;
+  const link = plural === "servers" ? labelOf(object) : h("a", { href: hrefOf({ group, plural, version: VERSIONS[group] }, object) }, labelOf(object));
+  return h("span", link, namespace && namespace !== usual && h("span.dim", ` in ${namespace}`));
 }

@@ -1,65 +1,60 @@
-// Why an object does not get on: what its containers say, their last words, and the reasons of the control plane.
+// What is wrong with an object and what to do about it, as the server diagnoses it for `copepod why`.
 
 import { get, getText, pathOf } from "./api.js";
-import { eachFrame, h } from "./dom.js";
-import { stateOf } from "./facts.js";
-import { hrefOf } from "./place.js";
-import { nodeProblem, problemsOf } from "./problems.js";
+import { h } from "./dom.js";
+import { moment, plainText } from "./format.js";
+import { linkTo } from "./place.js";
 
-const LAST_WORDS = 8;
+const LAST_LINES = 8;
 
-// A panel that is there while something is amiss.
-export function why({ resource, kind, name, namespace, informer, object, onEnd }) {
-  const element = h("section.why", { hidden: true });
-  const isPod = resource.plural === "pods" && !resource.group;
-  if (!isPod && resource.plural !== "nodes" && !object.spec?.template) return element;
-  let asked;
-  const ask = async () => {
-    const [row] = informer.rows.values();
-    if (!row || asked === row.meta.resourceVersion) return;
-    asked = row.meta.resourceVersion;
-    if (stateOf({ resource, kind, object: row.object }, row)[1] === "good") return (element.hidden = true);
-    const found = await reasonsOf(row.object, { isPod, resource });
-    const query = new URLSearchParams({ group: resource.group, plural: resource.plural, namespace, name });
-    // For administrators only, and of no other Kubernetes.
-    const { reasons = {} } = await get(`/copepod/v1/why?${query}`).catch(() => ({}));
-    for (const [who, own] of Object.entries(reasons)) found.push(h("p", h("span.dim", `${who}: `), own.join("; ")));
-    element.hidden = !found.length;
-    element.replaceChildren(h("h2", "Why"), ...found);
-  };
-  const later = eachFrame(() => ask().catch(() => {}));
-  onEnd(informer.subscribe(later));
-  return element;
+// A pod of a workload may begin to fail while the workload itself does not change.
+const INTERVAL_MS = 5000;
+
+// A server without a diagnosis leaves a pod's own words.
+function fromStatus({ status = {} }, object) {
+  const waits = [...(status.initContainerStatuses ?? []), ...(status.containerStatuses ?? [])].map((own) => own.state?.waiting);
+  const all = [status, ...waits, ...(status.conditions ?? []).filter((own) => own.status === "False")];
+  return all.filter((own) => own?.message).map(({ message }) => ({ object, message }));
 }
 
-async function reasonsOf(object, { isPod, resource }) {
-  if (isPod) return podReasons(object);
-  if (resource.plural === "nodes") return [nodeProblem(object)].filter(Boolean).map((what) => h("p", what));
-  // The first pod that has trouble; others of a workload mostly have the same.
-  const labels = Object.entries(object.spec.selector?.matchLabels ?? {}).map((pair) => pair.join("="));
-  if (!labels.length) return [];
-  const list = await get(`${pathOf({ plural: "pods", namespace: object.metadata.namespace })}?labelSelector=${encodeURIComponent(labels.join(","))}`);
-  const ailing = list.items.filter((pod) => problemsOf(pod).length);
-  if (!ailing.length) return [];
-  const [{ metadata }] = ailing;
-  const others = ailing.length > 1 ? `, and ${ailing.length - 1} more with problems` : "";
-  return [h("p", "Pod ", h("a", { href: hrefOf({ plural: "pods" }, metadata) }, metadata.name), others), ...(await podReasons(ailing[0]))];
-}
-
-async function podReasons(pod) {
-  const { namespace, name, uid } = pod.metadata;
-  if (!problemsOf(pod).length) return [];
-  const list = await get(`/api/v1/namespaces/${namespace}/events?fieldSelector=involvedObject.uid%3D${uid}`).catch(() => ({ items: [] }));
-  const events = list.items.sort((a, b) => (a.lastTimestamp < b.lastTimestamp ? -1 : 1));
-  const parts = [];
-  for (const { container, what, hint, log } of problemsOf(pod, events)) {
-    parts.push(h("p", container && h("b", `${container}: `), what));
-    if (log) {
-      const query = new URLSearchParams({ container, tailLines: LAST_WORDS, previous: log === "previous" });
-      const text = await getText(`${pathOf({ plural: "pods", namespace, name })}/log?${query}`).catch(() => "");
-      if (text.trim()) parts.push(h("pre", text.trimEnd()));
-    }
-    if (hint) parts.push(h("p.dim", hint));
+export async function findingsOf({ group = "", plural, namespace = "", name }) {
+  try {
+    return (await get(`/copepod/v1/diagnosis?${new URLSearchParams({ group, plural, namespace, name })}`)).findings;
+  } catch (error) {
+    if (![403, 404].includes(error.code) || plural !== "pods") throw error;
+    return fromStatus(await get(pathOf({ plural, namespace, name })), { plural, namespace, name });
   }
-  return parts;
+}
+
+async function explain({ object, container, message, details = [], cures = [], log, past }, about) {
+  const isOther = object.name !== about.name || object.plural !== about.plural;
+  const query = new URLSearchParams({ container, tailLines: String(LAST_LINES), previous: String(log === "previous") });
+  const lines = log ? await getText(`${pathOf(object)}/log?${query}`).catch(() => "") : "";
+  const first = h("p", past && h("span.dim", `${moment(past)}: `), isOther && [linkTo(object, about.namespace), " "], container && h("b", `${container}: `), message);
+  return h("div", first, details.map((line) => h("p", line)), lines.trim() && h("pre", lines.trimEnd().split("\n").map(plainText).join("\n")), cures.map((cure) => h("p.dim", cure)));
+}
+
+// A panel that is there while something is wrong with one of these objects, or was a moment ago.
+export function why(objects, onEnd) {
+  const element = h("section.why", { hidden: true });
+  let [timer, shown] = [0, ""];
+  const ask = async () => {
+    const all = await Promise.all(objects.map((about) => findingsOf(about).then((own) => own.map((finding) => [finding, about]), () => [])));
+    // A workload and its Service may have the same trouble.
+    const found = [...new Map(all.flat().map((pair) => [JSON.stringify(pair[0]), pair])).values()];
+    if (JSON.stringify(found) !== shown) {
+      shown = JSON.stringify(found);
+      const isOver = found.every(([finding]) => finding.past);
+      element.replaceChildren(h("h2", isOver ? "Earlier" : "Why"), ...(await Promise.all(found.map(([finding, about]) => explain(finding, about)))));
+      element.classList.toggle("past", isOver);
+      element.hidden = !found.length;
+    }
+    if (timer !== null) timer = setTimeout(ask, INTERVAL_MS + 500 * objects.length);
+  };
+  ask();
+  onEnd(() => {
+    clearTimeout(timer);
+    timer = null;
+  });
+  return element;
 }

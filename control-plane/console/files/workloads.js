@@ -2,11 +2,10 @@
 
 import { eachFrame, h, setText } from "./dom.js";
 import { plural } from "./format.js";
-import { collection } from "./informer.js";
+import { collection, owner } from "./informer.js";
 import { List } from "./list.js";
 import { AGE, explain, NAME, NAMESPACE } from "./lists.js";
 import { hrefOf } from "./place.js";
-import { workloadProblem } from "./problems.js";
 
 export const KINDS = [
   { kind: "Deployment", resource: { group: "apps", plural: "deployments" } },
@@ -22,7 +21,9 @@ export function rollout({ spec = {}, status = {}, metadata }, kind) {
   if (kind === "CronJob") {
     const n = status.active?.length ?? 0;
     const text = spec.suspend ? "suspended" : n ? `${plural(n, "job")} running` : `schedule ${spec.schedule}`;
-    return { wanted: n, updated: n, ready: n, text, tone: spec.suspend ? "moving" : "good" };
+    // A run that has ended, and not well.
+    const hasFailed = !n && !spec.suspend && status.lastScheduleTime > (status.lastSuccessfulTime ?? "");
+    return { wanted: n, updated: n, ready: n, text: hasFailed ? "the last run did not succeed" : text, tone: hasFailed ? "bad" : spec.suspend ? "moving" : "good" };
   }
   if (kind === "Job") {
     const [wanted, ready] = [spec.completions ?? 1, status.succeeded ?? 0];
@@ -36,8 +37,8 @@ export function rollout({ spec = {}, status = {}, metadata }, kind) {
   const ready = (isDaemon ? status.numberReady : status.readyReplicas) ?? 0;
   const all = isDaemon ? (status.currentNumberScheduled ?? 0) : (status.replicas ?? 0);
   const told = (text, tone) => ({ wanted, updated, ready, text, tone });
-  const problem = workloadProblem({ status });
-  if (problem) return told(problem, "bad");
+  const problem = status.conditions?.find((own) => ({ ReplicaFailure: "True", Progressing: "False" })[own.type] === own.status);
+  if (problem) return told(problem.message, "bad");
   if (spec.paused) return told("paused", "moving");
   if ((status.observedGeneration ?? 0) < metadata.generation) return told("waiting for the controller", "moving");
   if (updated < wanted) return told(`${updated} of ${wanted} new replicas created`, "moving");
@@ -46,10 +47,16 @@ export function rollout({ spec = {}, status = {}, metadata }, kind) {
   return told(wanted ? "rolled out" : "scaled to 0", wanted ? "good" : "moving");
 }
 
-const images = ({ spec }) => {
-  const pod = spec.template?.spec ?? spec.jobTemplate?.spec.template.spec;
-  return pod?.containers.map((container) => container.image).join(", ");
-};
+export const podTemplate = ({ spec }) => spec.template ?? spec.jobTemplate.spec.template;
+
+export const images = (workload) => podTemplate(workload).spec.containers.map((container) => container.image).join(", ");
+
+// A ReplicaSet is named for its Deployment and a hash, and a Job for its CronJob and a time.
+export function isPodOf({ kind, metadata }, pod) {
+  const { kind: own, name = "" } = owner(pod.metadata) ?? {};
+  const between = { Deployment: "ReplicaSet", CronJob: "Job" }[kind];
+  return own === (between ?? kind) && (between ? name.replace(/-[^-]+$/, "") : name) === metadata.name;
+}
 
 const COLUMNS = [
   NAME,

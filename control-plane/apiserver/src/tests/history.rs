@@ -175,7 +175,21 @@ async fn an_interval_has_the_transactions_after_its_start_up_to_its_end() {
         numbers.push(last(&http).await.to_string());
     }
     assert_eq!(history(&http, json!({"since": numbers[0], "until": numbers[1]})).await, ["admin, apply: b created"]);
+    send(&http, vec![config("a", "2"), object("secrets", "default", "s", json!({"key": "MQ=="}))], json!({})).await;
+    let changes = transactions(&http, json!({"limit": 1, "values": true})).await[0]["changes"].clone();
+    assert_eq!(changes[0]["values"], json!([{"path": "data.key", "before": "1", "after": "2"}]));
+    assert!(changes[1]["values"][0]["after"] == "(hidden)" && !changes.to_string().contains("MQ=="), "{changes}");
     assert_eq!(http.post("/copepod/v1/history", &json!({"since": "soon"})).await.code, 400);
+}
+
+#[tokio::test]
+async fn yaml_is_parsed_for_the_console() {
+    let (_server, http) = cluster().await;
+    let parse = async |text: &'static str| http.send(Method::POST, "/copepod/v1/manifests", &[], text).await;
+    let parsed = parse("\u{feff}a: yes\r\n---\r\n---\r\nb: 0644\r\n").await.json();
+    assert_eq!(parsed["documents"], json!([{"a": true}, {"b": 420}]));
+    assert!(parse("a: 1\na: 2").await.refusal().contains("line 2: duplicate field"));
+    assert_eq!(parse("a: [").await.code, 400);
 }
 
 #[tokio::test]
@@ -195,7 +209,8 @@ async fn usage_is_shown_to_those_who_may_read_the_object_in_this_namespace() {
     let sample = UsageRow { at: Timestamp::now().as_second(), is_partial: false, points };
     server.memory.history.usage.add(&sample).unwrap();
     let requests = async |http: &Http| {
-        http.get("/copepod/v1/usage?name=a&sum=true").await.json()["series"][0]["points"][0]["requests"].clone()
+        http.get("/copepod/v1/usage?object=configmaps/a&sum=true").await.json()["series"][0]["points"][0]["requests"]
+            .clone()
     };
     let ada = server.client(As::User("ada"));
     assert_eq!([requests(&admin).await, requests(&ada).await], [111, 1]);

@@ -74,6 +74,9 @@ struct Question {
     /// Also containers that ended, pods that failed, and nodes that came and went.
     #[serde(default)]
     incidents: bool,
+    /// Also the values of the fields, before and after.
+    #[serde(default)]
+    values: bool,
 }
 
 /// A user, and the past that they ask about.
@@ -234,7 +237,7 @@ fn describe(txn: &PastTxn) -> Value {
 
 /// Newest first.
 fn transactions(access: &PastAccess, selected: &Selected, question: &Question) -> StatusResult<Value> {
-    let (mut found, mut n_changes, mut has_more) = (Vec::new(), 0, false);
+    let (mut found, mut n_changes, mut n_bytes, mut has_more) = (Vec::new(), 0, 0, false);
     let point =
         |text: &Option<String>| text.as_deref().map(|text| PastPoint::parse(text, Timestamp::now())).transpose();
     let (since, until) = (point(&question.since)?, point(&question.until)?);
@@ -251,14 +254,24 @@ fn transactions(access: &PastAccess, selected: &Selected, question: &Question) -
             |change: &&PastChange| (question.all || !txn.is_system) && selected.has(change) && access.may_read(change);
         let mut changes = Vec::new();
         for change in txn.changes.iter().filter(is_shown) {
-            let mut fields = Vec::new();
-            if change.kind == PastChangeKind::Changed {
-                let changed = changed_fields(change.before.read()?, change.after.read()?);
-                fields.extend(changed.into_iter().take(FIELDS_MAX).map(|field| field.path));
+            let is_changed = change.kind == PastChangeKind::Changed;
+            let changed = match is_changed || question.values {
+                // An object that has begun to terminate is still there.
+                true if change.kind == PastChangeKind::Deleted => changed_fields(change.before.read()?, None),
+                true => changed_fields(change.before.read()?, change.after.read()?),
+                false => Vec::new(),
+            };
+            if is_changed && changed.is_empty() {
+                continue;
             }
-            if change.kind != PastChangeKind::Changed || !fields.is_empty() {
-                changes.push(with_key(&change.key, json!({"change": change.kind, "fields": fields})));
+            let fields: Vec<_> = changed.iter().filter(|_| is_changed).take(FIELDS_MAX).map(|it| &it.path).collect();
+            let mut told = with_key(&change.key, json!({"change": change.kind, "fields": fields}));
+            if question.values {
+                told["values"] = shown_fields(&change.key, changed);
+                n_bytes += told.to_string().len();
+                check_size(n_bytes)?;
             }
+            changes.push(told);
         }
         for change in txn.changes.iter().filter(|_| question.incidents) {
             if selected.has_incident(change, &access.past.view) && access.may_read(change) {

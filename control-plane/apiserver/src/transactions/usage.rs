@@ -94,17 +94,19 @@ fn read(
     if n_points < 1 {
         return Err(Status::bad_request("points: must be at least 1"));
     }
-    let [namespace, name] = ["namespace", "name"].map(|field| query.text(field).unwrap_or_default());
+    let namespace = query.text("namespace").unwrap_or_default();
     let plurals: Vec<&str> = query.all("plural").collect();
+    let objects: Option<Vec<(&str, &str)>> = query.all("object").map(|object| object.split_once('/')).collect();
+    let objects = objects.ok_or_else(|| Status::bad_request("object: must be PLURAL/NAME, as in deployments/web"))?;
     // Silence would be taken for an idle cluster.
-    if name.is_empty() {
+    if objects.is_empty() {
         let asked = if plurals == ["nodes"] { Key::new(NODES, "", "") } else { Key::new(PODS, namespace, "") };
         authorizer.check(user, &AccessRequest::Object(access_to(&asked, "list")))?;
     }
-    let selects = |[its_namespace, plural, its_name]: [&str; 3]| {
+    let selects = |[its_namespace, plural, name]: [&str; 3]| {
         (namespace.is_empty() || namespace == its_namespace)
             && (plurals.is_empty() || plurals.contains(&plural))
-            && (name.is_empty() || name == its_name)
+            && (objects.is_empty() || objects.contains(&(plural, name)))
     };
     let is_readable = |series: &UsageSeries| {
         // Roles in a namespace say nothing about an earlier one of its name.

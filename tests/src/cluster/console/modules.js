@@ -1,8 +1,8 @@
 // Tests of the console's modules, run in its page as the body of an async function. Returns what is not as expected.
 
 const load = (name) => import(new URL(`/console/${name}`, location.href).href);
-const [{ Terminal, keyCode }, format, { problemsOf }, { planLines }, { certificateOf, expiry }, { rollout }] = await Promise.all(
-  ["terminal.js", "format.js", "problems.js", "actions.js", "x509.js", "workloads.js"].map(load),
+const [{ Terminal, keyCode }, format, { planLines }, { certificateOf, expiry }, { rollout }, { LogCursor }, { patchBetween }, { applicationName, matches }, { scaleTop }] = await Promise.all(
+  ["terminal.js", "format.js", "actions.js", "x509.js", "workloads.js", "logs.js", "editor.js", "applications.js", "charts.js"].map(load),
 );
 const faults = [];
 const is = (what, got, wanted) => {
@@ -50,10 +50,17 @@ is("states", ["Running", "ContainerCreating", "CrashLoopBackOff", "Ready,Schedul
 const object = { kind: "Pod", on: "yes", port: "80", list: [{ a: 1, b: [] }, "x: y"], text: "one\ntwo\n", none: {} };
 is("yaml", format.yaml(object), '\nkind: Pod\n"on": "yes"\nport: "80"\nlist:\n- a: 1\n  b: []\n- "x: y"\ntext: |\n  one\n  two\nnone: {}');
 
-const pod = (status) => ({ metadata: {}, spec: { containers: [{ name: "a" }] }, status: { containerStatuses: [{ name: "a", ...status }] } });
-const crashed = pod({ state: { waiting: { reason: "CrashLoopBackOff" } }, lastState: { terminated: { exitCode: 3 } }, restartCount: 2 });
-is("why a container crashes", problemsOf(crashed)[0].what, "exited with code 3; restarted 2 times");
-is("what is well", problemsOf(pod({ ready: true })), []);
+const cursor = new LogCursor();
+const taken = (times) => [...times].filter((time) => cursor.takes(time)).join("");
+is("log lines of one time", taken("1122"), "1122");
+cursor.resume();
+is("log lines after a broken connection", taken("112223"), "23");
+const paths = (before, after) => patchBetween(before, after).map(({ op, path }) => `${op} ${path}`);
+is("an edit", paths({ l: [{ name: "a", x: 1 }], "a/b": 1 }, { l: [{ name: "a", x: 2 }], constructor: 1 }), ["test /l/0/name", "test /l/0/x", "replace /l/0/x", "test /a~1b", "remove /a~1b", "add /constructor"]);
+const inSet = (set) => applicationName({ name: "web", annotations: set ? { "copepod.io/apply-set": set } : {} });
+is("applications", ["d:shop/k8s/**", "d:/home/ada/blog.yaml", "d:wiki", ""].map(inSet), ["shop", "blog", "wiki", "web"]);
+is("selectors", ["a=1", "a!=1", "a in (2, 1),!b", "a notin (1)", "b", "b!=1,a"].map((selector) => matches(selector, { a: "1" })), [true, false, true, false, false, true]);
+is("scales", [scaleTop(0.07), scaleTop(100), scaleTop(101), scaleTop(3000, 1024)], [0.08, 100, 200, 4096]);
 const changes = [
   { plural: "deployments", name: "web", change: "changed" },
   { plural: "pods", change: "created", node: "n1" },
@@ -64,5 +71,6 @@ const changes = [
 is("plans", planLines({ changes, settled: true }), ["deployment/web would be changed", "2 pods would start on n1", "1 pod would be terminated", "1 pod would stay Pending: no room"]);
 const deployment = { metadata: { generation: 2 }, spec: { replicas: 3 }, status: { observedGeneration: 2, replicas: 4, updatedReplicas: 3, readyReplicas: 3 } };
 is("rollouts", rollout(deployment, "Deployment").text, "1 old replica pending termination");
+is("a CronJob that fails", rollout({ metadata: {}, status: { lastScheduleTime: "2030-01-31T14:00:00Z" } }, "CronJob").tone, "bad");
 is("no certificate", [certificateOf(btoa("text")), expiry(null).text], [null, "no certificate"]);
 return faults;

@@ -1,0 +1,54 @@
+// The alerts that are firing, with their causes and cures, and where they are sent.
+
+import { dialog } from "./actions.js";
+import { mergePatch, post } from "./api.js";
+import { h } from "./dom.js";
+import { table } from "./facts.js";
+import { age, moment } from "./format.js";
+import { alertsIn, check, health, subscribe } from "./health.js";
+import { can, linkTo } from "./place.js";
+
+const SILENCES = { plural: "configmaps", namespace: "kube-system", name: "copepod-alert-silences" };
+
+function silence({ name, object }) {
+  const hours = h("select", ...[1, 4, 24, 168].map((n) => h("option", { value: n }, n === 168 ? "1 week" : `${n} h`)));
+  const until = () => new Date(Date.now() + hours.value * 3_600_000).toISOString().replace(/\.\d+/, "");
+  const target = `${object.kind.toLowerCase()}/${object.name}`;
+  const run = async () => {
+    const data = { [`console-${Date.now()}`]: JSON.stringify({ alert: name, namespace: object.namespace ?? "", object: target, until: until(), comment: "" }) };
+    const maps = `/api/v1/namespaces/${SILENCES.namespace}/configmaps`;
+    await mergePatch(`${maps}/${SILENCES.name}`, { data }).catch((error) => {
+      if (error.code !== 404) throw error;
+      return post(`${maps}?fieldManager=copepod-console`, { apiVersion: "v1", kind: "ConfigMap", metadata: { name: SILENCES.name }, data });
+    });
+    check();
+  };
+  dialog({ title: `Silence ${name}`, fields: [h("label", "For ", hours)], preview: () => [`no message about this alert of ${target} would be sent until ${moment(until())}`], run, verb: () => "Silence" });
+}
+
+export function alerts({ namespace, onEnd }) {
+  const element = h("div");
+  let [maySilence, shown] = [false, ""];
+  const item = (alert) => {
+    const { name, severity, object, message, cure, since, silencedUntil } = alert;
+    const state = silencedUntil ? h("span.dim", `silenced until ${moment(silencedUntil)}`) : maySilence && h("button", { onclick: () => silence(alert) }, "Silence");
+    const title = h("div.title", h("b.tone", { class: severity === "critical" ? "bad" : "moving" }, name), linkTo(object, namespace), h("span.dim", `${severity}, since ${moment(since)} (${age(since).replace(/^\d+s$|(?<=m)\d+s$/, "") || "just now"})`), h("div.buttons", state));
+    return h("li", title, h("p", message), cure && h("p.dim", cure));
+  };
+  const draw = () => {
+    const [firing, { receivers, isServed, currentAt }] = [alertsIn(namespace), health];
+    const key = JSON.stringify([firing, receivers, isServed, maySilence, !currentAt, Math.floor(Date.now() / 60_000)]);
+    if (key === shown) return;
+    shown = key;
+    const none = !isServed ? "This server does not have alerts." : currentAt ? "No alert is firing." : "Loading…";
+    const rows = (receivers ?? []).map(({ name, format, error }) => [name, format, error ? h("span.bad", error) : "no error"]);
+    const hint = receivers && !rows.length ? h("p.dim", "Nobody is notified. Add a receiver with ", h("code", "copepod alerts add-receiver NAME URL"), ".") : "";
+    element.replaceChildren(firing.length ? h("ul.cards", ...firing.map(item)) : h("p.note", none), table("Receivers", ["Name", "Format", "Last delivery"], rows), hint);
+  };
+  onEnd(subscribe(draw));
+  can("patch", SILENCES).then((may) => {
+    maySilence = may;
+    draw();
+  });
+  return { title: "Alerts", element: h("div", h("h1", "Alerts"), element) };
+}

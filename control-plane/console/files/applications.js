@@ -1,0 +1,230 @@
+// Applications: the workloads that were deployed together, with their addresses, variables, volumes and backups.
+
+import { usageCharts } from "./charts.js";
+import { eachFrame, h, setText } from "./dom.js";
+import { table } from "./facts.js";
+import { age, plural, tone } from "./format.js";
+import { historyPanel } from "./history.js";
+import { collection } from "./informer.js";
+import { List } from "./list.js";
+import { explain, NAME, NAMESPACE } from "./lists.js";
+import { logs } from "./logs.js";
+import { can, linkTo } from "./place.js";
+import { why } from "./why.js";
+import { images, isPodOf, KINDS, podTemplate, rollout } from "./workloads.js";
+
+// What tells that workloads belong together, before the files that they were applied from: Compose, convention, Helm.
+const LABELS = ["compose.copepod.io/project", "app.kubernetes.io/part-of", "app.kubernetes.io/instance"];
+
+const GATEWAY = "gateway.networking.k8s.io";
+const SOURCES = [...KINDS.map(({ resource }) => resource), { plural: "services" }, { group: "networking.k8s.io", plural: "ingresses" }, { group: GATEWAY, plural: "httproutes" }, { group: GATEWAY, plural: "gateways" }, { plural: "persistentvolumeclaims" }];
+const SCHEDULES = { group: "copepod.io", plural: "backupschedules" };
+
+// Objects of one application that are diagnosed; each is a request.
+const DIAGNOSED_MAX = 20;
+
+export function applicationName({ name, labels = {}, annotations = {} }) {
+  // An apply set is NAMESPACE:PATH or NAMESPACE:NAME. The last part of a path says little if it is "k8s".
+  const parts = annotations["copepod.io/apply-set"]?.replace(/^[^:]*:/, "").replace(/(\/\*\*|\.\w+)$/, "").split("/") ?? [];
+  return LABELS.map((label) => labels[label]).find(Boolean) ?? parts.findLast((part) => part && !/^(k8s|kubernetes|manifests|deploy|base)$/.test(part)) ?? name;
+}
+
+// Whether labels match a selector such as "tier=db,env in (a, b),!scratch".
+export function matches(selector, labels = {}) {
+  return selector.split(/,(?![^(]*\))/).every((term) => {
+    const [, not, key, operator, values = ""] = /^\s*(!?)\s*([^\s!=]+)\s*(==|!=|=|in\b|notin\b)?\s*\(?([^)]*)/.exec(term) ?? [];
+    if (!operator) return Object.hasOwn(labels, key) === !not;
+    return values.split(",").some((value) => value.trim() === labels[key]) === !["!=", "notin"].includes(operator);
+  });
+}
+
+// `of(plural)` are the objects of one namespace. Each member is {group, plural, namespace, name, object}.
+export function membersOf(workloads, of) {
+  const pods = workloads.map(({ object }) => podTemplate(object));
+  const selects = ({ selector = {} }) => Object.keys(selector).length && pods.some(({ metadata }) => Object.entries(selector).every(([key, value]) => metadata?.labels?.[key] === value));
+  const services = of("services").filter(({ object }) => selects(object.spec));
+  const isOwn = (name) => services.some((service) => service.name === name);
+  const addresses = [];
+  const add = (route, isSecure, host, port, path = "") => host && addresses.push({ route, url: `${isSecure ? "https" : "http"}://${host.includes(":") ? `[${host}]` : host}${port && port !== (isSecure ? 443 : 80) ? `:${port}` : ""}${path.startsWith("/") && path !== "/" ? path : ""}` });
+  const outside = ({ status }) => status?.loadBalancer?.ingress?.map((own) => own.ip ?? own.hostname)[0];
+  for (const route of of("ingresses")) {
+    const { rules = [], tls = [], defaultBackend } = route.object.spec;
+    for (const { host, http } of [...rules, { http: { paths: [{ backend: defaultBackend }] } }]) {
+      const isSecure = tls.some(({ hosts = [host] }) => hosts.some((own) => own === host || own === host?.replace(/^[^.]+/, "*")));
+      for (const { path, backend } of http?.paths ?? []) if (isOwn(backend?.service?.name)) add(route, isSecure, host ?? outside(route.object), 0, path);
+    }
+  }
+  for (const route of of("httproutes")) {
+    const { rules = [], hostnames, parentRefs: [parent] = [] } = route.object.spec;
+    const gateway = (parent?.namespace ?? route.namespace) === route.namespace ? of("gateways").find(({ name }) => name === parent?.name)?.object : null;
+    const listeners = gateway?.spec.listeners.filter(({ name }) => !parent.sectionName || name === parent.sectionName) ?? [];
+    const listener = listeners.find(({ protocol }) => protocol === "HTTPS") ?? listeners[0];
+    for (const rule of rules.filter(({ backendRefs = [] }) => backendRefs.some((own) => isOwn(own.name) && (own.namespace ?? route.namespace) === route.namespace))) {
+      for (const host of hostnames ?? [listener?.hostname ?? gateway?.status?.addresses?.[0]?.value]) add(route, listener?.protocol === "HTTPS", host, listener?.port, rule.matches?.[0]?.path?.value);
+    }
+  }
+  const routes = [...new Set(addresses.map(({ route }) => route))];
+  for (const route of services) {
+    for (const { port, nodePort, protocol } of route.object.spec.ports ?? []) {
+      if (outside(route.object) || nodePort) addresses.push({ route, text: `${outside(route.object) ? `${outside(route.object)}:${port}` : `port ${nodePort} of any node`} (${protocol})` });
+    }
+  }
+  const isOfSet = (name, { object }) => object.spec.volumeClaimTemplates?.some(({ metadata }) => name.replace(/-\d+$/, "") === `${metadata.name}-${object.metadata.name}`);
+  const claims = of("persistentvolumeclaims").filter(({ name }) => pods.some(({ spec }) => spec.volumes?.some((own) => own.persistentVolumeClaim?.claimName === name)) || workloads.some((own) => isOfSet(name, own)));
+  return { workloads, services, routes, claims, addresses };
+}
+
+// Calls `draw` with the applications of a namespace, or of all, at each change.
+function watch(namespace, onEnd, draw) {
+  const informers = SOURCES.map((resource) => collection({ ...resource, namespace }, { whole: true }));
+  const gather = eachFrame(() => {
+    const [all, groups] = [new Map(), new Map()];
+    const put = (map, key, value) => map.get(key)?.push(value) ?? map.set(key, [value]);
+    informers.forEach(({ rows }, i) => {
+      for (const row of rows.values()) {
+        const member = { ...SOURCES[i], kind: KINDS[i]?.kind, namespace: row.namespace, name: row.name, object: row.object };
+        if (!member.kind) put(all, `${row.namespace}/${member.plural}`, member);
+        else if (member.kind !== "Job" || !row.meta.ownerReferences) put(groups, `${row.namespace}/${applicationName(row.meta)}`, member);
+      }
+    });
+    const found = [...groups].map(([key, workloads]) => {
+      const [own, ...name] = key.split("/");
+      const states = workloads.map(({ object, kind }) => rollout(object, kind));
+      const worst = ["bad", "moving"].map((mood) => states.findIndex((state) => state.tone === mood)).find((i) => i >= 0);
+      const state = worst === undefined ? { text: "healthy", tone: "good" } : { ...states[worst], text: `${workloads.length > 1 ? `${workloads[worst].name}: ` : ""}${states[worst].text}` };
+      return { namespace: own, name: name.join("/"), state, ...membersOf(workloads, (kind) => all.get(`${own}/${kind}`) ?? []) };
+    });
+    // Routes and volumes are left out for users who may not list them.
+    draw(found, informers.every((own) => own.isComplete || own.error), informers[0].error);
+  });
+  for (const informer of informers) onEnd(informer.subscribe(gather));
+}
+
+const COLUMNS = [
+  { ...NAME, width: "1.2fr" },
+  NAMESPACE,
+  { title: "State", width: "1.4fr", text: (row) => row.state.text, tone: (row) => row.state.tone },
+  { title: "Address", width: "1.8fr", rank: 2, text: (row) => row.addresses.map((own) => own.url ?? own.text).join(", ") },
+  { title: "Workloads", width: "1.8fr", rank: 5, text: (row) => row.workloads.map((own) => own.name).join(", ") },
+  { title: "Volumes", width: "5rem", rank: 6, class: "number", text: (row) => row.claims.length },
+];
+
+export function applications({ namespace, onEnd }) {
+  const list = new List({ columns: COLUMNS, hrefOf: (row) => `#/applications/${row.namespace}/${encodeURIComponent(row.name)}`, label: "applications", sort: -1, empty: "" });
+  const search = h("input", { type: "search", placeholder: "Filter", "aria-label": "Filter" });
+  let [all, note] = [[], "Loading…"];
+  const draw = () => list.setRows(all.filter((row) => COLUMNS.some(({ text }) => String(text(row)).toLowerCase().includes(search.value.toLowerCase()))), all.length ? "Nothing matches the filter." : note);
+  search.addEventListener("input", draw);
+  watch(namespace, onEnd, (found, isComplete, error) => {
+    [all, note] = [found, error || !isComplete ? explain(error, "workloads") : "No applications. Deploy one with Create, or with `copepod apply -f FILE`."];
+    draw();
+  });
+  onEnd(() => list.close());
+  return { title: "Applications", element: h("div", h("h1", "Applications"), h("div.filter", search), list.element) };
+}
+
+// `schedules` is null for users who may not list them.
+function backupOf({ metadata }, schedules) {
+  if (!schedules) return h("span.dim", "visible to administrators only");
+  const own = schedules.filter(({ spec }) => spec.volumes && (spec.volumes === "all" || matches(spec.volumes, metadata.labels)));
+  if (!own.length) return h("span.tone.moving", "no schedule saves it");
+  return own.map(({ metadata: { name }, spec, status = {} }) => {
+    const failure = status.conditions?.find((condition) => condition.type === "BackedUp" && condition.status === "False")?.reason;
+    const isSaved = status.lastSuccessfulTime >= metadata.creationTimestamp;
+    const text = `${isSaved ? `saved ${age(status.lastSuccessfulTime)} ago` : "not saved yet"}${failure ? `; now ${failure}` : ""}`;
+    return h("div", h("span.tone", { class: failure ? "bad" : isSaved ? "good" : "moving" }, text), " by ", linkTo({ ...SCHEDULES, name }), h("span.dim", ` (${spec.schedule})`));
+  });
+}
+
+function variablesOf(workload) {
+  const from = (kind, name) => linkTo({ plural: kind, namespace: workload.namespace, name }, workload.namespace);
+  return podTemplate(workload.object).spec.containers.flatMap(({ env = [], envFrom = [] }) => [
+    ...envFrom.map(({ secretRef, configMapRef }) => [workload.name, "all keys of", secretRef ? from("secrets", secretRef.name) : from("configmaps", configMapRef?.name)]),
+    ...env.map(({ name, value = "", valueFrom: { secretKeyRef, configMapKeyRef, fieldRef, resourceFieldRef } = Object() }) => {
+      const key = secretKeyRef ?? configMapKeyRef;
+      return [workload.name, h("code", name), key ? [`${key.key} of `, from(secretKeyRef ? "secrets" : "configmaps", key.name)] : h("code", fieldRef?.fieldPath ?? resourceFieldRef?.resource ?? value)];
+    }),
+  ]);
+}
+
+function overviewOf(first, onEnd) {
+  const { namespace } = first;
+  const [top, bottom] = [h("div"), h("div")];
+  let [now, schedules] = [first, null];
+  const update = (application) => {
+    now = application;
+    const link = (member) => linkTo(member, namespace);
+    const addresses = now.addresses.map(({ url, text, route }) => [url && !url.includes("*") ? h("a", { href: url, target: "_blank", rel: "noreferrer" }, url) : (url ?? text), link(route)]);
+    const workloads = now.workloads.map((own) => {
+      const { text, tone: mood, ready, wanted } = rollout(own.object, own.kind);
+      return [link(own), h("span.tone", { class: mood }, text), `${ready}/${wanted}`, images(own.object)];
+    });
+    const services = now.services.map((own) => [link(own), h("code", `${own.name}.${namespace}`), (own.object.spec.ports ?? []).map(({ port }) => port).join(", ")]);
+    const volumes = now.claims.map((own) => {
+      const { status = {}, spec } = own.object;
+      return [link(own), h("span.tone", { class: tone(status.phase) }, status.phase), status.capacity?.storage ?? spec.resources?.requests?.storage, backupOf(own.object, schedules)];
+    });
+    top.replaceChildren(table("Addresses", ["Address", "From"], addresses), table("Workloads", ["Name", "State", "Ready", "Images"], workloads));
+    bottom.replaceChildren(table("Volumes", ["Name", "State", "Size", "Backup"], volumes), table("Services", ["Name", "Address in the cluster", "Ports"], services), table("Variables", ["Workload", "Name", "Value"], now.workloads.flatMap(variablesOf)));
+  };
+  let end = () => {};
+  onEnd(() => {
+    end();
+    end = null;
+  });
+  can("list", SCHEDULES).then((may) => {
+    if (!may || !end) return;
+    end = collection(SCHEDULES, { whole: true }).subscribe(({ rows, isComplete }) => {
+      schedules = isComplete ? [...rows.values()].map((row) => row.object) : null;
+      update(now);
+    });
+  });
+  const measured = [...first.workloads, ...first.routes].map((own) => ["object", `${own.plural}/${own.name}`]);
+  const diagnosis = why([...first.workloads, ...first.routes, ...first.claims].slice(0, DIAGNOSED_MAX), onEnd);
+  return { element: h("div.application", diagnosis, top, usageCharts([["namespace", namespace], ...measured], onEnd), bottom), update };
+}
+
+const membersIn = ({ workloads, services, routes, claims }) => [...workloads, ...services, ...routes, ...claims].map(({ group, plural: kind, namespace, name }) => ({ group, plural: kind, namespace, name }));
+
+// The ConfigMaps and Secrets that its pods name.
+function configurationOf({ workloads, namespace }) {
+  const text = JSON.stringify(workloads.map(({ object }) => podTemplate(object).spec));
+  const named = (kind, pattern) => [...text.matchAll(pattern)].map(([, name]) => ({ plural: kind, namespace, name }));
+  return [...named("configmaps", /"configMap(?:KeyRef|Ref)?":\{(?:[^{}]|\{[^{}]*\})*?"name":"([^"]+)"/g), ...named("secrets", /"secret(?:KeyRef|Ref)?":\{(?:[^{}]|\{[^{}]*\})*?"(?:secretName|name)":"([^"]+)"/g)];
+}
+
+const TABS = {
+  Overview: overviewOf,
+  Logs: ({ name, namespace, workloads }, onEnd) => ({
+    element: logs({ name, namespace, informer: collection({ plural: "pods", namespace }, { whole: true }), chosen: (pod) => workloads.some(({ object }) => isPodOf(object, pod)), deleted: "" }, onEnd),
+  }),
+  History: (own, onEnd) => ({ element: historyPanel({ objects: [...membersIn(own), ...configurationOf(own)] }, { namespace: own.namespace, onEnd }) }),
+};
+
+export function application({ path, query, onEnd }) {
+  const [namespace, name] = path.split("/").slice(2).map(decodeURIComponent);
+  const tab = Object.keys(TABS).find((own) => own === query.get("tab")) ?? "Overview";
+  const tabs = Object.keys(TABS).map((own) => h("a", { href: `#${path}?tab=${own}`, "aria-current": own === tab }, own));
+  const [state, count, panel] = [h("span.state"), h("span.dim"), h("div", h("p.note", "Loading…"))];
+  const ends = [];
+  const leave = () => {
+    for (const end of ends.splice(0)) end();
+  };
+  let shown = null;
+  watch(namespace, onEnd, (found, isComplete, error) => {
+    if (!isComplete) return;
+    const own = found.find((it) => it.name === name);
+    const key = own && JSON.stringify(membersIn(own));
+    if (!shown || key !== shown.key) {
+      leave();
+      shown = { key, ...(own ? TABS[tab](own, (end) => ends.push(end)) : { element: h("p.note", error ? explain(error, "workloads") : `There is no application ${name} in ${namespace}.`) }) };
+      panel.replaceChildren(shown.element);
+    }
+    shown.update?.(own);
+    setText(state, own?.state.text ?? "");
+    setText(count, own ? plural(own.workloads.length, "workload") : "");
+    state.className = `state tone ${own?.state.tone}`;
+  });
+  onEnd(leave);
+  return { title: name, element: h("article", h("p.crumbs", h("a", { href: "#/applications" }, "applications"), ` in ${namespace}`), h("div.title", h("h1", name), state, count), h("div.tabs", ...tabs), panel) };
+}
