@@ -8,6 +8,7 @@ mod members;
 mod recover;
 
 use clap::{Args, Subcommand};
+use futures::future::OptionFuture;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -75,13 +76,14 @@ pub async fn run(server: ServerRunArgs, stop: CancellationToken) -> CliResult {
         address = server.advertise() => address,
         () = stop.cancelled() => return Ok(()),
     };
-    if let Some(address) = advertise.parse().ok().filter(|_| server.detects_address()) {
-        let binaries = binaries.clone();
-        tokio::spawn(async move {
-            host::until_moved(address).await;
-            binaries.restart();
-        });
-    }
+    let (detected, restarted) = (advertise.parse().ok().filter(|_| server.detects_address()), binaries.clone());
+    tokio::spawn(async move {
+        tokio::select! {
+            Some(()) = OptionFuture::from(detected.map(host::until_moved)) => (),
+            () = host::until_clock_is_set() => (),
+        }
+        restarted.restart();
+    });
     let config = server.config(advertise)?;
     sd_notify::notify_when_stopping(&stop, "");
     let run =

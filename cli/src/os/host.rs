@@ -1,6 +1,9 @@
 //! Defaults for the host's name and address.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{
+    net::SocketAddr,
+    time::{Duration, SystemTime},
+};
 
 use copepod_base::addresses;
 
@@ -33,6 +36,17 @@ pub async fn until_moved(address: SocketAddr) {
             && let Some(new) = addresses::outbound()
         {
             return tracing::warn!(from = %address.ip(), to = %new, "this machine has a new address; restarting with it");
+        }
+    }
+}
+
+/// Returns when the clock has jumped ahead by more than a year, as when a machine without a battery has booted in 1970.
+pub async fn until_clock_is_set() {
+    loop {
+        let before = SystemTime::now();
+        tokio::time::sleep(LOOK_AGAIN).await;
+        if before.elapsed().is_ok_and(|passed| passed > Duration::from_secs(365 * 24 * 3600)) {
+            return tracing::warn!("the clock has jumped ahead by more than a year; restarting with a new certificate");
         }
     }
 }

@@ -6,6 +6,7 @@
 //! All nodes share about 650 heartbeats a second: up to 650 nodes send one every second, 10,000 nodes one every sixteen
 //! seconds. A node is unreachable after three missed heartbeats and at least ten seconds.
 
+pub(crate) mod address_conflicts;
 pub(crate) mod connection_loss;
 pub(crate) mod heartbeats;
 pub(crate) mod lag;

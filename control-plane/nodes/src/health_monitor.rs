@@ -10,7 +10,7 @@ use std::{
 use copepod_api::{
     Key, Object, Request, Revision, Timestamp, User,
     k8s_openapi::api::{coordination::v1::Lease, core::v1::Node},
-    node::LEASES_NAMESPACE,
+    node::{LEASES_NAMESPACE, restriction::NODE_SERVICE_USER},
     resource::NODES,
     time::rfc3339,
 };
@@ -19,6 +19,7 @@ use copepod_store::{ClusterStore, View, WatchEventKind};
 use crate::{
     NodeHub,
     health::{
+        address_conflicts::AddressConflicts,
         heartbeats::SILENCE_MAX,
         lag::{Lag, lag_max},
     },
@@ -33,11 +34,12 @@ const LOOK_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
 /// Watches the nodes' health while this server leads. To be dropped when it stops leading.
 pub async fn watch(store: Arc<dyn ClusterStore>, hub: Arc<NodeHub>) {
-    let user = User::system("system:node-front");
+    let user = User::system(NODE_SERVICE_USER);
     let mut nodes = store.watch(Some(NODES), store.view().revision());
     let mut noted = KnownReadiness::default();
     let mut unchecked = hub.unchecked.lock().await;
     let mut next = Instant::now();
+    let (mut conflicts, mut conflicts_at) = (AddressConflicts::default(), Instant::now() + SILENCE_MAX);
     loop {
         let mut objects: Vec<Arc<Object>> = Vec::new();
         let mut names = Vec::new();
@@ -71,6 +73,11 @@ pub async fn watch(store: Arc<dyn ClusterStore>, hub: Arc<NodeHub>) {
         let now = Timestamp::now();
         let changed = objects.iter().filter_map(|node| noted.look(&view, &hub, &user, node, now)).collect();
         write_readiness(&*store, changed).await;
+        if Instant::now() >= conflicts_at {
+            conflicts_at = Instant::now() + SILENCE_MAX;
+            let changed = conflicts.look(&store.view(), &user, &rfc3339(now));
+            write_readiness(&*store, changed).await;
+        }
     }
 }
 

@@ -28,7 +28,10 @@ pub use sessions::tunnel::Tunnel;
 
 /// The parts that need no clock, task or socket, for the simulator.
 pub mod rules {
+    pub use copepod_identity::CertifiedPublicKey;
+
     pub use crate::{
+        certificates::node_key::{record as record_node_key, recorded as recorded_node_key},
         deltas::{
             planner::{DeltaPlanner, NodeDelta, SharedNodeName},
             shared_changes::EncodedDelta,

@@ -23,6 +23,9 @@ use crate::api_client::ApiClient;
 /// The part of its lifetime after which a token is renewed.
 const RENEW_AFTER: f64 = 0.8;
 
+/// The shortest lifetime that Kubernetes allows, in seconds.
+const LIFE_MIN: i64 = 600;
+
 /// A token is renewed after this time, however long it is valid.
 const AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 
@@ -96,7 +99,7 @@ impl ServiceAccountTokens {
         match answer {
             Ok((text, expires_at)) => {
                 let text = Some((text, Timestamp::from_second(expires_at).unwrap_or(now)));
-                *kept = CachedToken { text, renew_at: renew_at(now, expires_at), told_at: None };
+                *kept = CachedToken { text, renew_at: renew_at(now, expires_at, seconds), told_at: None };
             }
             Err(why) => {
                 tracing::debug!(pod = reference.name, why, "no token to be had");
@@ -154,7 +157,22 @@ impl ServiceAccountTokens {
     }
 }
 
-fn renew_at(now: Timestamp, expires_at: i64) -> Timestamp {
-    let life = Duration::from_secs(u64::try_from(expires_at - now.as_second()).unwrap_or(0));
-    now + life.mul_f64(RENEW_AFTER).min(AGE_MAX)
+/// `expires_at` is by the server's clock. If this one differs, the lifetime is still that of a valid request.
+fn renew_at(now: Timestamp, expires_at: i64, requested: i64) -> Timestamp {
+    let life = (expires_at - now.as_second()).min(requested).max(LIFE_MIN);
+    now + Duration::from_secs(life.unsigned_abs()).mul_f64(RENEW_AFTER).min(AGE_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wrong_clock_makes_renewals_neither_late_nor_endless() {
+        let after = |ahead: i64| {
+            let now = Timestamp::from_second(1_000_000_000 + ahead).unwrap();
+            renew_at(now, 1_000_003_600, 3600).as_second() - now.as_second()
+        };
+        assert_eq!([0, -900_000_000, 900_000_000].map(after), [2880, 2880, 480]);
+    }
 }

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 
 use copepod_api::{
     ClusterNetwork, Key, Object, Request, User,
+    node::restriction::NODE_SERVICE_USER,
     resource::{NODES, SECRETS},
     validation::names,
 };
@@ -141,7 +142,7 @@ async fn redeem_token(
     // If two machines come at once, the second finds another revision, and asks again.
     let metadata = json!({"uid": secret.meta.uid, "resourceVersion": secret.revision.to_string()});
     let patch = json!({"metadata": metadata, "data": JoinTokens::mark_used_by(&machine)});
-    let user = User::system("system:node-front");
+    let user = User::system(NODE_SERVICE_USER);
     let request = Request::merge::<Secret>(&user, secret.key.namespace(), secret.key.name(), patch);
     store.submit(vec![request]).await.map(drop).map_err(|status| Status::unavailable(status.message().to_owned()))
 }

@@ -148,7 +148,7 @@ fn state(node: &Value) -> String {
     // Such a node is Ready and gets no new pods, which kubectl's own column would not show.
     for condition in list_at(node, "status.conditions").iter().filter(|condition| condition["status"] == "True") {
         let kind = find_text(condition, "type").unwrap_or_default();
-        if ["AssignmentsNotApplied", "NetworkUnavailable"].contains(&kind)
+        if ["AddressConflict", "AssignmentsNotApplied", "NetworkUnavailable"].contains(&kind)
             || condition["reason"] == "AssignmentsNotStored"
         {
             state = format!("{state},{kind}");
