@@ -465,8 +465,10 @@ async fn a_full_disk_refuses_writes_and_loses_nothing() {
     let disk = cluster.disks[&1].clone();
     disk.with(|disk| disk.full = true);
     let refusal = write_data(&leader, "b", "").await.unwrap_err();
-    assert!(refusal.to_string().contains("failed to write"), "{refusal}");
+    assert!(refusal.to_string().contains("the disk of server s1 is full"), "{refusal}");
+    assert!(leader.full_disk().is_some());
     disk.with(|disk| disk.full = false);
+    until(|| leader.full_disk().is_none()).await;
     let leader = cluster.leader().await;
     until(|| leader.role().borrow().leading).await;
     assert!(has(&leader, "a"));

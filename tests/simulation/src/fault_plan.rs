@@ -85,6 +85,19 @@ pub enum SimFault {
         server: u64,
         by: i64,
     },
+    /// A server restarts with another address; without a number, all do.
+    Move {
+        server: Option<u64>,
+        for_: u64,
+    },
+    /// An agent restarts with another address.
+    NodeMove {
+        node: u64,
+    },
+    /// A node is off while 400 days pass for everybody else, and comes back with the clock that it had.
+    NodeAway {
+        node: u64,
+    },
     /// Leadership is transferred.
     Transfer,
     /// A new server joins.
@@ -143,6 +156,10 @@ impl SimPlan {
                 if n_nodes > 0 && dice.chance(500) { of_node(&mut dice, n_nodes) } else { any(&mut dice, n_servers) };
             faults.push((at, fault));
             at += dice.between(pause / 4, pause * 2);
+        }
+        if mutation.is_none() {
+            faults.extend(of_addresses(&mut SimRng::of(seed, 9), n_nodes > 0, calm_from));
+            faults.sort_by_key(|(at, _)| *at);
         }
         let think = dice.between(20, 2000) * MS;
         let n_clients = dice.between(2, 6) as usize;
@@ -208,6 +225,21 @@ fn any(dice: &mut SimRng, n_servers: u64) -> SimFault {
         _ if dice.chance(500) => SimFault::Join,
         _ => SimFault::Leave { server },
     }
+}
+
+fn of_addresses(dice: &mut SimRng, has_nodes: bool, until: u64) -> Vec<(u64, SimFault)> {
+    let n_faults = dice.below(4);
+    let one = |_| {
+        let (number, for_) = (dice.below(60), dice.between(200, 4000) * MS);
+        let fault = match dice.below(if has_nodes { 7 } else { 3 }) {
+            0 => SimFault::Move { server: None, for_ },
+            1 | 2 => SimFault::Move { server: Some(number), for_ },
+            3 | 4 => SimFault::NodeMove { node: number },
+            _ => SimFault::NodeAway { node: number },
+        };
+        (dice.between(FAULTS_BEGIN, until - 1), fault)
+    };
+    (0..n_faults).map(one).collect()
 }
 
 fn of_node(dice: &mut SimRng, n_nodes: u64) -> SimFault {

@@ -13,8 +13,8 @@ use std::{
 
 use copepod_api::{Request, Revision, Timestamp, User, resource::NODES, time::rfc3339};
 use copepod_nodes::rules::{
-    Backlog, DeltaPlanner, EncodedDelta, NodeDelta, Readiness, SharedNodeName, TerminatingPods, node_registration,
-    ready,
+    Backlog, CertifiedPublicKey, DeltaPlanner, EncodedDelta, NodeDelta, Readiness, SharedNodeName, TerminatingPods,
+    node_registration, ready, record_node_key,
 };
 use copepod_proto::nodes::{PodStatus, StatusBatch};
 use copepod_replica::{Replica, ReplicaCursor};
@@ -184,7 +184,9 @@ impl NodeFrontend {
         match heard {
             SimAgentMessage::Hello { node, link, revision, told } => {
                 self.seen.insert(node.clone(), now);
-                let requests = node_registration(view, &user(&node), &node, &told, &rfc3339(clock));
+                let mut requests = node_registration(view, &user(&node), &node, &told, &rfc3339(clock));
+                let key = CertifiedPublicKey { hash: node.as_str().into(), issued: 0 };
+                requests.extend(record_node_key(view, &node, &key));
                 if requests.is_empty() {
                     self.arrived.push((node, link, revision));
                     return Vec::new();

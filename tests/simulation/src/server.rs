@@ -45,8 +45,8 @@ pub enum SimRequestOutcome {
 
 /// What the Raft node asks of the simulation.
 pub enum SimOutput {
-    Messages { to: u64, messages: Vec<Bytes> },
-    Snapshot { to: u64, message: Bytes, data: Vec<u8> },
+    Messages { to: RaftMember, messages: Vec<Bytes> },
+    Snapshot { to: RaftMember, message: Bytes, data: Vec<u8> },
     Write(SnapshotWork),
 }
 
@@ -55,14 +55,14 @@ struct Outbox(Rc<RefCell<Vec<SimOutput>>>);
 
 impl RaftEffects for Outbox {
     fn send(&mut self, to: &RaftMember, messages: Vec<Bytes>) {
-        self.0.borrow_mut().push(SimOutput::Messages { to: to.id, messages });
+        self.0.borrow_mut().push(SimOutput::Messages { to: to.clone(), messages });
     }
 
     fn send_snapshot(&mut self, to: &RaftMember, message: Bytes, mut data: Box<dyn Read + Send>) {
         let mut content = Vec::new();
         // If the file cannot be read, the snapshot arrives truncated and is refused there.
         let _ = data.read_to_end(&mut content);
-        self.0.borrow_mut().push(SimOutput::Snapshot { to: to.id, message, data: content });
+        self.0.borrow_mut().push(SimOutput::Snapshot { to: to.clone(), message, data: content });
     }
 
     fn write_snapshot(&mut self, work: SnapshotWork) {
@@ -97,20 +97,14 @@ pub struct SimServer {
 impl SimServer {
     pub fn open(
         id: u64,
+        address: String,
         disk: SimDisk,
         bootstrap: bool,
         contacts: Vec<RaftMember>,
         mut dice: SimRng,
         mutation: Option<Mutation>,
     ) -> Result<SimServer, OpenError> {
-        let config = ReplicaConfig {
-            id,
-            data_dir: "/simulated".into(),
-            name: name(id),
-            address: format!("{}:1", name(id)),
-            bootstrap,
-            contacts,
-        };
+        let config = ReplicaConfig { id, data_dir: "/simulated".into(), name: name(id), address, bootstrap, contacts };
         let outbox = Outbox::default();
         let mut lots = SimRng::of(dice.next(), 2);
         let (machine, queue, replica) =

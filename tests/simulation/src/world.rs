@@ -75,6 +75,7 @@ struct Host {
     /// Counts starts and stops. Events for an earlier life are dropped.
     life: u64,
     contacts: Vec<RaftMember>,
+    address: String,
     /// In seconds.
     clock_ahead: i64,
     sync_takes: u64,
@@ -150,6 +151,10 @@ pub struct SimWorld {
     /// How many times in a row the final check was postponed.
     postponed: u32,
     joining: Option<u64>,
+    /// How many times a server has changed its address.
+    n_moves: u64,
+    /// The seconds that have passed for all clocks outside of simulated time.
+    skipped: i64,
     hash: u64,
     trace: VecDeque<String>,
 }
@@ -214,6 +219,8 @@ impl SimWorld {
             is_calm: false,
             postponed: 0,
             joining: None,
+            n_moves: 0,
+            skipped: 0,
             hash: 0,
             trace: VecDeque::new(),
             plan,
@@ -251,6 +258,7 @@ impl SimWorld {
                 server: None,
                 life: 0,
                 contacts: Vec::new(),
+                address: format!("{}:1", name(id)),
                 clock_ahead: 0,
                 sync_takes: 0,
                 slow_until: 0,

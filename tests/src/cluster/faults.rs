@@ -3,5 +3,6 @@
 pub(crate) mod chaos;
 pub(crate) mod failures;
 pub(crate) mod firewalls;
+pub(crate) mod machines;
 pub(crate) mod networks;
 pub(crate) mod writers;

@@ -6,6 +6,7 @@ use copepod_api::{
     Object,
     resource::{DEPLOYMENTS, NODES, PODS, Resource, SERVICES},
 };
+use copepod_nodes::rules::recorded_node_key;
 use serde_json::Value;
 
 use super::*;
@@ -38,6 +39,13 @@ impl SimWorld {
             };
             if is_true(object, "Ready") == node.is_dead {
                 return Some(format!("node {} is ready={}", node.name, !node.is_dead));
+            }
+            let address = object.value().pointer("/status/addresses/0/address").and_then(Value::as_str);
+            if !node.is_dead && address != Some(&*node.machine.address) {
+                return Some(format!("node {} is at {} and shows {address:?}", node.name, node.machine.address));
+            }
+            if recorded_node_key(view, &node.name).is_none_or(|key| *key.hash != *node.name) {
+                return Some(format!("the key of node {} is not recorded, so it could not come back", node.name));
             }
             let shown = object.value().pointer("/status/nodeInfo/kubeletVersion").and_then(Value::as_str);
             if !node.is_dead && shown != Some(&*node.shown_version()) {

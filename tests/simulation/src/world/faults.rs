@@ -14,6 +14,15 @@ impl SimWorld {
         match fault {
             SimFault::Crash { server, loses_power, for_ } => self.crash(pick(server), loses_power, for_),
             SimFault::Blackout { for_ } => there.iter().for_each(|id| self.crash(*id, true, for_)),
+            SimFault::Move { server, for_ } => {
+                for id in server.map_or(there.clone(), |server| vec![pick(server)]) {
+                    self.crash(id, false, for_);
+                    self.n_moves += 1;
+                    if let Some(host) = self.hosts.get_mut(&id) {
+                        host.address = format!("{}:{}", name(id), self.n_moves + 1);
+                    }
+                }
+            }
             SimFault::BadDisk { server, after } => {
                 let disk = &self.hosts[&pick(server)].disk;
                 disk.with(|platter| platter.fails_after = Some(after));
@@ -54,6 +63,8 @@ impl SimWorld {
             | SimFault::NodeOff { .. }
             | SimFault::NodeDead { .. }
             | SimFault::NodeCut { .. }
+            | SimFault::NodeMove { .. }
+            | SimFault::NodeAway { .. }
             | SimFault::NodeClock { .. } => self.node_fault(fault),
             SimFault::Leave { server } => {
                 let id = pick(server);
@@ -116,6 +127,11 @@ impl SimWorld {
             if self.hosts[&id].server.is_none() && !self.hosts[&id].contacts.is_empty() || id == 1 {
                 self.start(id);
             }
+        }
+        // One change of address must heal by itself. After more, the operator names one server to all.
+        let running = || self.hosts.values().filter(|host| host.server.is_some());
+        if let Some(seed) = running().next().filter(|_| self.n_moves > 1) {
+            running().flat_map(|host| &host.server).for_each(|server| server.replica.add_seed(seed.address.clone()));
         }
     }
 }

@@ -43,12 +43,15 @@ impl SimWorld {
     pub(super) fn carry(&mut self, from: u64, life: u64, took: u64, output: SimOutput) {
         match output {
             SimOutput::Messages { to, messages } => {
+                let Some(to) = self.host_at(&to.address) else { return };
                 for delay in self.network.carry(from, to, self.now, &mut self.dice) {
                     self.after(took + delay, SimEvent::Messages { to, messages: messages.clone() });
                 }
             }
             SimOutput::Snapshot { to, message, data } => {
-                let arrives = self.network.carry(from, to, self.now, &mut self.dice).first().copied();
+                let (is_there, to) = (self.host_at(&to.address) == Some(to.id), to.id);
+                let arrives =
+                    self.network.carry(from, to, self.now, &mut self.dice).first().copied().filter(|_| is_there);
                 match arrives {
                     Some(delay) => self.after(took + delay, SimEvent::Snapshot { from, life, to, message, data }),
                     None => {
@@ -62,6 +65,10 @@ impl SimWorld {
                 self.after(takes, SimEvent::SnapshotWritten { to: from, life, work: Box::new(work) });
             }
         }
+    }
+
+    fn host_at(&self, address: &str) -> Option<u64> {
+        self.hosts.iter().find(|(_, host)| host.address == address).map(|(id, _)| *id)
     }
 
     /// Records whether a server leads, and what it has applied.
@@ -113,7 +120,15 @@ impl SimWorld {
         if mutation == Some(Mutation::ForgetSynced) {
             host.disk.lose("synced");
         }
-        let opened = SimServer::open(id, host.disk.clone(), id == 1, host.contacts.clone(), dice, mutation);
+        let opened = SimServer::open(
+            id,
+            host.address.clone(),
+            host.disk.clone(),
+            id == 1,
+            host.contacts.clone(),
+            dice,
+            mutation,
+        );
         match opened {
             Ok(mut server) => {
                 server.newest_level = host.newest_level;
@@ -193,7 +208,7 @@ impl SimWorld {
 
     pub(super) fn time(&self, id: u64) -> Timestamp {
         let ahead = self.hosts.get(&id).map_or(0, |host| host.clock_ahead);
-        let passed = SignedDuration::from_micros(self.now as i64) + SignedDuration::from_secs(ahead);
+        let passed = SignedDuration::from_micros(self.now as i64) + SignedDuration::from_secs(ahead + self.skipped);
         Timestamp::UNIX_EPOCH + SignedDuration::from_secs(1_800_000_000) + passed
     }
 }

@@ -23,6 +23,9 @@ impl SimWorld {
             if member.learner && self.joining != Some(member.id) {
                 self.facts.fail(format!("{} does not vote yet", member.name));
             }
+            if self.hosts.get(&member.id).is_some_and(|host| host.server.is_some() && host.address != member.address) {
+                self.facts.fail(format!("the log still has {} at {}", member.name, member.address));
+            }
             let Some(server) = self.running(member.id) else { continue };
             let own = server.replica.view();
             if own.revision() != view.revision() || contents(&own) != contents(&view) {

@@ -2,6 +2,9 @@
 
 use super::{cluster::NOTICED, *};
 
+/// Longer than any certificate of a node is valid.
+const AWAY_SECONDS: i64 = 400 * 24 * 3600;
+
 impl SimWorld {
     pub(super) fn node_fault(&mut self, fault: SimFault) {
         let n_nodes = self.nodes.len().max(1) as u64;
@@ -28,6 +31,15 @@ impl SimWorld {
             }
             SimFault::NodeCut { node, for_ } => self.network.isolate(self.nodes[place(node)].id, self.now + for_),
             SimFault::NodeClock { node, by } => self.nodes[place(node)].clock_ahead += by,
+            SimFault::NodeMove { node } => {
+                self.end_agent(place(node), 500 * MS);
+                self.nodes[place(node)].machine.address = format!("10.1.{}.{}", place(node), self.now % 250 + 1);
+            }
+            SimFault::NodeAway { node } => {
+                self.node_fault(SimFault::NodeOff { node, for_: 10 * SECOND });
+                self.skipped += AWAY_SECONDS;
+                self.nodes[place(node)].clock_ahead -= AWAY_SECONDS;
+            }
             _ => (),
         }
     }
