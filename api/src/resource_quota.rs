@@ -24,6 +24,11 @@ const COUNTED: &[Resource] = &[
     Resource::known("", "resourcequotas"),
 ];
 
+const RESOURCE_CLAIMS: Resource = Resource::known("resource.k8s.io", "resourceclaims");
+
+/// What a request for all devices of a class counts as: the most that one claim can be allocated.
+const CLAIM_DEVICES_MAX: i64 = 32;
+
 /// Everything that an object uses.
 pub fn usage(resource: &Resource, object: &Value) -> ResourceList {
     let one = Quantity::from_value(1);
@@ -40,6 +45,7 @@ pub fn usage(resource: &Resource, object: &Value) -> ResourceList {
         own if *own == resource::PODS => used.extend(of_pod(object)),
         own if *own == resource::SERVICES => used.extend(of_service(object)),
         own if *own == resource::PERSISTENT_VOLUME_CLAIMS => used.extend(of_claim(object)),
+        own if *own == RESOURCE_CLAIMS => used.extend(of_device_claim(object)),
         _ => {}
     }
     used
@@ -153,6 +159,22 @@ fn of_claim(claim: &Value) -> ResourceList {
     used
 }
 
+/// Of the alternatives of a request, each class counts with its largest.
+fn of_device_claim(claim: &Value) -> ResourceList {
+    let mut used = ResourceList::new();
+    for request in list(&claim["spec"]["devices"]["requests"]) {
+        let mut most = ResourceList::new();
+        for wish in list(&request["firstAvailable"]).chain([&request["exactly"]]) {
+            let Some(class) = wish["deviceClassName"].as_str() else { continue };
+            let count = if wish["allocationMode"] == "All" { CLAIM_DEVICES_MAX } else { wish["count"].as_i64().unwrap_or(1) };
+            let name = format!("{class}.deviceclass.resource.k8s.io/devices");
+            at_least(&mut most, &ResourceList::from([(name, Quantity::from_value(count))]));
+        }
+        add(&mut used, &most);
+    }
+    used
+}
+
 /// What an object uses of the quota with this spec: nothing if it is outside of the quota's scopes.
 pub fn usage_in(spec: &Value, resource: &Resource, object: &Value) -> ResourceList {
     if matches_quota_scopes(spec, resource, object) { usage(resource, object) } else { ResourceList::new() }
@@ -240,7 +262,7 @@ pub fn count<'a>(spec: &Value, objects: impl Iterator<Item = &'a Object>) -> Res
     for object in objects {
         let resource = &object.key.resource;
         // Objects of most kinds are only counted, so they are not decoded.
-        let is_measured = [resource::PODS, resource::SERVICES, resource::PERSISTENT_VOLUME_CLAIMS].contains(resource);
+        let is_measured = [resource::PODS, resource::SERVICES, resource::PERSISTENT_VOLUME_CLAIMS, RESOURCE_CLAIMS].contains(resource);
         if is_for_pods && !is_measured {
             continue;
         }
@@ -324,6 +346,17 @@ mod tests {
              fast.storageclass.storage.k8s.io/requests.storage=2Gi persistentvolumeclaims=1 requests.storage=2Gi"
         );
         assert_eq!(told(usage(&resource::DEPLOYMENTS, &json!({}))), "count/deployments.apps=1");
+    }
+
+    #[test]
+    fn a_claim_uses_the_most_devices_that_it_may_get() {
+        let wish = |class: &str, count: i64| json!({"deviceClassName": class, "count": count});
+        let requests = json!([
+            {"exactly": wish("a", 2)}, {"firstAvailable": [wish("a", 3), wish("a", 1)]},
+            {"exactly": {"deviceClassName": "b", "allocationMode": "All"}},
+        ]);
+        let used = usage(&RESOURCE_CLAIMS, &json!({"spec": {"devices": {"requests": requests}}}));
+        assert_eq!(["a", "b"].map(|class| used[&format!("{class}.deviceclass.resource.k8s.io/devices")].value()), [5, 32]);
     }
 
     #[test]
