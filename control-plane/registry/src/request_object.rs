@@ -16,7 +16,7 @@ use crate::{
     allowance::Allowance,
     deferred_work::CostlyStep,
     json::{self, find_text, text_at},
-    validation::{object_meta, warnings::Warnings},
+    validation::{object_meta, ratcheting, warnings::Warnings},
     write_txn::WriteTxn,
 };
 
@@ -48,7 +48,7 @@ pub fn decode_object(
     }
     // An object that is older than a rule of its schema may keep its old errors when something else is changed.
     let findings = match !findings.errors.is_empty() {
-        true => ratchet(entry, findings, txn.find(entry, &request.target).ok().as_ref().map(|live| live.value())),
+        true => ratchet(entry, findings, &object, txn.find(entry, &request.target).ok().as_ref().map(|live| live.value())),
         false => findings,
     };
     apply_field_validation(txn, entry, request, &mut object, findings)?;
@@ -95,17 +95,21 @@ pub fn decode_apply_patch(
 /// schema.
 pub fn check_merged(entry: &KindEntry, object: &mut Value, live: Option<&Value>) -> StatusResult<()> {
     entry.schema().fill_defaults(object);
-    let errors = ratchet(entry, entry.schema().check(object), live).errors;
+    let errors = ratchet(entry, entry.schema().check(object), object, live).errors;
     match errors.is_empty() {
         true => Ok(()),
         false => Err(against_schema(entry, object, errors)),
     }
 }
 
-/// Drops the errors that `live` has as well (ratcheting).
-fn ratchet(entry: &KindEntry, mut findings: SchemaFindings, live: Option<&Value>) -> SchemaFindings {
-    if let Some(live) = live.filter(|_| !findings.errors.is_empty()) {
-        findings.errors.remove_known(&entry.schema().check(live).errors);
+/// Drops the errors that `object` has kept from `live` (ratcheting).
+fn ratchet(entry: &KindEntry, mut findings: SchemaFindings, object: &Value, live: Option<&Value>) -> SchemaFindings {
+    match live.filter(|_| !findings.errors.is_empty()) {
+        Some(live) if entry.is_custom() => {
+            findings.errors = ratcheting::ratchet(entry.schema(), (object, live), std::mem::take(&mut findings.errors));
+        }
+        Some(live) => findings.errors.remove_known(&entry.schema().check(live).errors),
+        None => (),
     }
     findings
 }
@@ -426,7 +430,8 @@ fn check_rules(
             definition.validate_parts(object, errors);
         });
     }
-    if differs && errors.is_empty() {
+    // Transition rules hold for every update, but must not keep the cluster from removing a finalizer.
+    if (differs || !request.user.is_part_of_cluster()) && errors.is_empty() {
         entry.evaluate_rules((object, old), allowance, &mut errors);
     }
     match errors.is_empty() {

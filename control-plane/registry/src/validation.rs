@@ -6,6 +6,7 @@ pub(crate) mod embedded_resources;
 pub(crate) mod field_checks;
 pub(crate) mod label_selector;
 pub(crate) mod load_balancer_status;
+pub(crate) mod ratcheting;
 pub(crate) mod replica_status;
 pub(crate) mod resource_names;
 

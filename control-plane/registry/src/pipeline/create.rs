@@ -51,9 +51,7 @@ pub fn create_decoded(
     mut object: Value,
     tracking: FieldTracking,
 ) -> StatusResult<Arc<Object>> {
-    if find_text(&object, "metadata.resourceVersion").is_some() {
-        return Err(Status::bad_request("resourceVersion should not be set on objects to be created"));
-    }
+    let has_revision = find_text(&object, "metadata.resourceVersion").is_some();
     if entry.is_terminating() {
         let why = "create not allowed while custom resource definition is terminating";
         return Err(Status::method_not_allowed(why));
@@ -87,6 +85,10 @@ pub fn create_decoded(
     admission::validate(txn, &write, &object)?;
     dynamic_admission::validate(txn, &attributes, &object)?;
     admission::charge(txn, &write, &object)?;
+    // Kubernetes finds this out in its storage, so admission speaks first.
+    if has_revision {
+        return Err(Status::bad_request("resourceVersion should not be set on objects to be created"));
+    }
     entry.schema().omit_empty(&mut object);
     let name = text_at(&object, "metadata.name");
     let stored = txn.create(entry, (&request.target.namespace, name), &object, &managed_fields)?;

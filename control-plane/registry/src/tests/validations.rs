@@ -67,6 +67,69 @@ fn a_rule_must_hold_for_new_objects_and_for_changes() {
     merge(&mut fixture, "status", json!({"status": {"health": "ok"}})).unwrap();
 }
 
+/// Replaces the schema of the spec of the kind that `with` has made.
+fn tighten(fixture: &mut Fixture, spec: Value) {
+    let path = "/spec/versions/0/schema/openAPIV3Schema/properties/spec";
+    let patch = Patch::Json(json!([{"op": "replace", "path": path, "value": spec}]));
+    let request = super::fixture::request("customresourcedefinitions/gadgets.example.com", RequestAction::Patch { patch });
+    fixture.one(request).unwrap();
+}
+
+#[test]
+fn old_errors_are_forgiven_only_in_values_that_can_be_matched_and_are_unchanged() {
+    let schema = |most: u32| {
+        let word = json!({"type": "string", "maxLength": most});
+        let ruled = json!({"type": "string", "maxLength": 9, "x-kubernetes-validations": [{"rule": format!("self.size() <= {most}")}]});
+        let item = json!({"type": "object", "required": ["id"], "properties": {"id": {"type": "integer"}, "word": word}});
+        json!({"type": "object", "properties": {
+            "n": {"type": "integer"}, "word": word, "map": {"type": "object", "additionalProperties": word},
+            "atomic": {"type": "array", "items": word}, "ruled": {"type": "array", "maxItems": 9, "items": ruled},
+            "keyed": {"type": "array", "items": item, "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["id"]},
+        }})
+    };
+    let mut fixture = with(schema(9)).unwrap();
+    let old = json!({"id": 1, "word": "long"});
+    let spec = json!({"word": "long", "map": {"a.b": "long"}, "atomic": ["long"], "ruled": ["long"], "keyed": [old]});
+    create(&mut fixture, spec).unwrap();
+    tighten(&mut fixture, schema(2));
+    merge(&mut fixture, "", json!({"metadata": {"labels": {"a": "b"}}})).unwrap();
+    merge(&mut fixture, "", json!({"spec": {"n": 1, "map": {"a": "ok"}, "keyed": [{"id": 0}, old]}})).unwrap();
+    for (change, field) in [
+        (json!({"word": "other"}), "spec.word"),
+        (json!({"atomic": ["long", "ok"]}), "spec.atomic[0]"),
+        (json!({"ruled": ["long", "ok"]}), "spec.ruled[0]"),
+        (json!({"keyed": [{"id": 0}, {"id": 2, "word": "long"}]}), "spec.keyed[1].word"),
+    ] {
+        let refused = merge(&mut fixture, "", json!({"spec": change})).unwrap_err();
+        assert!(refused.contains(field), "{refused}");
+    }
+}
+
+#[test]
+fn a_transition_rule_holds_for_an_update_of_labels() {
+    let turns = json!({"turns": {"type": "integer", "x-kubernetes-validations": [{"rule": "self != oldSelf"}]}});
+    let mut fixture = with(object(turns, json!([]))).unwrap();
+    create(&mut fixture, json!({"turns": 1})).unwrap();
+    assert!(merge(&mut fixture, "", json!({"metadata": {"labels": {"a": "b"}}})).unwrap_err().contains("spec.turns"));
+}
+
+#[test]
+fn a_default_of_the_root_is_a_whole_valid_object() {
+    let define = |default: Value| {
+        let mut schema = object(json!({"size": {"type": "integer"}}), json!([{"rule": "self.size > 0"}]));
+        schema["default"] = default;
+        Fixture::new().create("customresourcedefinitions", json!({"metadata": {"name": "gadgets.example.com"}, "spec": {
+            "group": "example.com", "scope": "Namespaced", "names": {"plural": "gadgets", "kind": "Gadget"},
+            "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}}],
+        }}))
+    };
+    let whole = |size: i64, name: &str| json!({"apiVersion": "a.b/v1", "kind": "A", "metadata": {"name": name}, "size": size});
+    define(whole(1, "a")).unwrap();
+    assert!(refusal(define(json!({"size": 1}))).contains("default.apiVersion: Required value"));
+    assert!(refusal(define(whole(1, "a/b"))).contains("default.metadata.name"));
+    assert!(refusal(define(whole(0, "a"))).contains("default: Invalid value: failed rule: self.size > 0"));
+}
+
 #[test]
 fn messages_reasons_and_fields_are_those_of_the_rule() {
     let properties = json!({"min": {"type": "integer"}, "max": {"type": "integer"}});

@@ -11,7 +11,7 @@ use crate::{
     },
 };
 
-const MARK: &str = "x-kubernetes-embedded-resource";
+pub const MARK: &str = "x-kubernetes-embedded-resource";
 
 /// The schema without the parts that lead to no embedded resource; `None` if it has none.
 pub fn paths_in(schema: &Value) -> Option<Value> {

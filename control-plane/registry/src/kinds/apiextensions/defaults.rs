@@ -12,15 +12,25 @@ use copepod_api::{
 use serde_json::{Map, Value, json};
 
 use crate::{
+    allowance::{Allowance, Lane},
     json::{has, map_at},
-    validation::field_checks::LocatedValue,
+    validation::{cel_rules::{ValidationTree, evaluate_rules}, embedded_resources, field_checks::LocatedValue},
 };
 
 pub fn validate(schema: &LocatedValue<'_>, errors: &mut FieldErrors) {
-    let mut found = Vec::new();
-    collect(schema.value, schema.path, &mut found);
+    // A default of the root is a whole object, like that of an embedded resource.
+    let mut root = has(schema.value, "default").then(|| schema.value.clone());
+    root.iter_mut().for_each(|root| root[embedded_resources::MARK] = json!(true));
+    let (mut found, n_errors) = (Vec::new(), errors.len());
+    collect(root.as_ref().unwrap_or(schema.value), schema.path, &mut found);
     if found.is_empty() {
         return;
+    }
+    for (path, schema) in &found {
+        if let Some(paths) = embedded_resources::paths_in(schema) {
+            let default = LocatedValue { value: &schema["default"], path: &format!("{path}.default") };
+            embedded_resources::validate(&paths, &default, errors);
+        }
     }
     // All defaults become the fields of one object, so that one schema is compiled for them.
     let named = |value: fn(&Value) -> &Value| -> Map<String, Value> {
@@ -43,6 +53,22 @@ pub fn validate(schema: &LocatedValue<'_>, errors: &mut FieldErrors) {
         let (path, below) = place(&field);
         let message = cause.message.unwrap_or_default().replace(&format!("{field} in body"), "the default");
         errors.add(&cause.reason.unwrap_or_default(), path + &below, message);
+    }
+    if root.is_some() && errors.len() == n_errors {
+        check_root_rules(schema, errors);
+    }
+}
+
+/// The default must pass the CEL rules as a new object, and as one that is written again.
+fn check_root_rules(schema: &LocatedValue<'_>, errors: &mut FieldErrors) {
+    let (tree, default, mut found) = (ValidationTree::of(schema.value), &schema.value["default"], FieldErrors::default());
+    for old in [None, Some(default)] {
+        evaluate_rules(&tree, (default, old), &Allowance::of(Lane::Alone), &mut found);
+    }
+    for cause in found.into_causes() {
+        let below = cause.field.filter(|field| field != "<nil>").map(|field| format!(".{field}")).unwrap_or_default();
+        let path = format!("{}.default{below}", schema.path);
+        errors.add(&cause.reason.unwrap_or_default(), path, cause.message.unwrap_or_default());
     }
 }
 

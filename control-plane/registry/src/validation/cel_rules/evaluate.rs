@@ -22,8 +22,12 @@ pub fn evaluate_rules(
     allowance: &Allowance,
     errors: &mut FieldErrors,
 ) {
+    fn content(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
+        object.as_object().into_iter().flatten().filter(|(field, _)| *field != "metadata")
+    }
+    let is_same = old.is_some_and(|old| content(object).eq(content(old)));
     allowance.evaluate(OBJECT_COST_MAX, |budget| {
-        RuleEvaluator { budget, is_over: false, errors }.place(tree, "", object, old)
+        RuleEvaluator { budget, is_over: false, errors }.place(tree, "", (object, old), is_same)
     });
 }
 
@@ -35,37 +39,38 @@ struct RuleEvaluator<'e> {
 }
 
 impl RuleEvaluator<'_> {
-    fn place(&mut self, tree: &ValidationTree, path: &str, value: &Value, old: Option<&Value>) {
+    /// `is_same` says that a value around this one is unchanged, which counts for list items that have no keys too.
+    fn place(&mut self, tree: &ValidationTree, path: &str, (value, old): (&Value, Option<&Value>), is_same: bool) {
         if !tree.has_rules || self.is_over || value.is_null() {
             return;
         }
-        self.rules(tree, path, value, old);
+        let is_same = is_same || old == Some(value);
+        self.rules(tree, path, (value, old), is_same);
         let below = |name: &str| if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") };
         match (tree.shape(), value) {
             (CelShape::Object(fields), Value::Object(all)) => {
                 for (name, field) in fields {
                     if let Some(value) = all.get(name) {
-                        self.place(field, &below(name), value, old.and_then(|old| old.get(name)));
+                        self.place(field, &below(name), (value, old.and_then(|old| old.get(name))), is_same);
                     }
                 }
             }
             (CelShape::Map(values, _), Value::Object(all)) => {
                 for (name, value) in all {
-                    self.place(values, &format!("{path}[{name}]"), value, old.and_then(|old| old.get(name)));
+                    self.place(values, &format!("{path}[{name}]"), (value, old.and_then(|old| old.get(name))), is_same);
                 }
             }
             (CelShape::List(items, _, keys, _), Value::Array(all)) => {
                 for (index, item) in all.iter().enumerate() {
                     let old = old.and_then(|old| same_entry(old, item, keys));
-                    self.place(items, &format!("{path}[{index}]"), item, old);
+                    self.place(items, &format!("{path}[{index}]"), (item, old), is_same);
                 }
             }
             _ => {}
         }
     }
 
-    fn rules(&mut self, tree: &ValidationTree, path: &str, value: &Value, old: Option<&Value>) {
-        let is_same = old == Some(value);
+    fn rules(&mut self, tree: &ValidationTree, path: &str, (value, old): (&Value, Option<&Value>), is_same: bool) {
         let mut variables: Option<(CelValue, Option<CelValue>)> = None;
         for rule in &tree.rules {
             let is_due = match (rule.is_transition, old) {
