@@ -311,7 +311,7 @@ impl KindEntry {
     }
 
     /// Whether a CustomResourceDefinition defines the kind. Its schema has rules beyond types.
-    pub(crate) fn is_custom(&self) -> bool {
+    pub fn is_custom(&self) -> bool {
         self.definition.is_some()
     }
 

@@ -45,7 +45,8 @@ pub async fn respond(
     let size: usize = objects.iter().map(|object| object.size()).sum();
     let format = ItemFormat::of(entry, wanted)?;
     let (entry, shape) = (entry.clone(), wanted.shape);
-    let items = Items { entry, shape, format, now: Timestamp::now(), objects: objects.into(), next: 0 };
+    let is_typed = wanted.has_typed_items || entry.is_custom() || matches!(format, ItemFormat::Protobuf(_));
+    let items = Items { entry, shape, is_typed, format, now: Timestamp::now(), objects: objects.into(), next: 0 };
     if let ItemFormat::Protobuf(kind) = &items.format {
         return in_protobuf(kind, items.clone(), metadata, size).await;
     }
@@ -168,6 +169,8 @@ impl ItemFormat {
 struct Items {
     entry: Arc<KindEntry>,
     shape: ObjectShape,
+    /// Whole items have `apiVersion` and `kind`.
+    is_typed: bool,
     format: ItemFormat,
     now: Timestamp,
     objects: Arc<[Arc<Object>]>,
@@ -213,7 +216,8 @@ impl Items {
 
     fn write_json(&self, out: &mut Vec<u8>, object: &Object) {
         match self.shape {
-            ObjectShape::Whole => out.extend_from_slice(&object.bytes()),
+            ObjectShape::Whole if self.is_typed => out.extend_from_slice(&object.bytes()),
+            ObjectShape::Whole => shape::write_untyped(out, &object.bytes()),
             ObjectShape::Metadata(meta) => shape::write_metadata(out, &object.bytes(), meta),
             ObjectShape::Table(include, meta) => shape::write_row(out, &self.entry, object, (include, meta), self.now),
         }

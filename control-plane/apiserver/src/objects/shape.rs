@@ -4,7 +4,7 @@
 
 use copepod_api::{Object, Timestamp};
 use copepod_registry::KindEntry;
-use serde::Deserialize;
+use serde::{Deserialize, de::IgnoredAny};
 use serde_json::{json, value::RawValue};
 
 use crate::requests::negotiation::{IncludeObject, MetaVersion, ObjectShape};
@@ -93,6 +93,28 @@ pub fn write_metadata(out: &mut Vec<u8>, object: &[u8], meta: MetaVersion) {
     out.push(b'}');
 }
 
+/// Writes canonical JSON without `apiVersion` and `kind`. Fields are sorted, so only those up to `kind` are read.
+pub fn write_untyped(out: &mut Vec<u8>, object: &[u8]) {
+    let field_length = |text: &[u8]| {
+        let colon = text.iter().position(|byte| *byte == b':')?;
+        let mut value = serde_json::Deserializer::from_slice(&text[colon + 1..]).into_iter::<IgnoredAny>();
+        value.next()?.ok()?;
+        Some(colon + 1 + value.byte_offset() + 1).filter(|length| *length < text.len())
+    };
+    let (brace, mut rest) = object.split_at(object.len().min(1));
+    out.extend_from_slice(brace);
+    while rest < b"\"l".as_slice()
+        && let Some(length) = field_length(rest)
+    {
+        let (field, after) = rest.split_at(length);
+        if !field.starts_with(b"\"apiVersion\":") && !field.starts_with(b"\"kind\":") {
+            out.extend_from_slice(field);
+        }
+        rest = after;
+    }
+    out.extend_from_slice(rest);
+}
+
 /// Writes the beginning of an object, up to its metadata.
 fn write_type(out: &mut Vec<u8>, kind: &str, meta: MetaVersion) {
     for part in [r#"{"kind":""#, kind, r#"","apiVersion":""#, meta.api_version(), r#"","metadata":"#] {
@@ -102,4 +124,21 @@ fn write_type(out: &mut Vec<u8>, kind: &str, meta: MetaVersion) {
 
 fn write_json(out: &mut Vec<u8>, value: &impl serde::Serialize) {
     serde_json::to_writer(out, value).expect("JSON values always encode into memory");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_type_of_the_object_itself_is_left_out() {
+        let object = json!({
+            "action": "a:\"kind\":", "apiVersion": "v1", "count": 3, "immutable": true, "involvedObject": {"kind": "Pod"},
+            "kind": "Event", "lastTimestamp": null, "metadata": {"labels": {"kind": "x"}},
+        });
+        let (mut written, mut expected) = (Vec::new(), object.clone());
+        write_untyped(&mut written, object.to_string().as_bytes());
+        expected.as_object_mut().unwrap().retain(|field, _| field != "kind" && field != "apiVersion");
+        assert_eq!(String::from_utf8(written).unwrap(), expected.to_string());
+    }
 }

@@ -14,6 +14,9 @@ use crate::requests::query::Query;
 pub struct ResponseFormat {
     pub shape: ObjectShape,
     pub encoding: Encoding,
+    /// Items of lists of built-in kinds have `apiVersion` and `kind`, which Kubernetes leaves out. Copepod's command
+    /// line, in every version, and its console rely on them.
+    pub has_typed_items: bool,
 }
 
 /// The shape in which an object is returned.
@@ -79,9 +82,11 @@ impl ResponseFormat {
     pub fn of(headers: &HeaderMap, uri: &Uri, offer: SupportedFormats) -> StatusResult<ResponseFormat> {
         let SupportedFormats { has_protobuf, has_shapes } = offer;
         let json = json(headers, uri);
+        let agent = headers.get(USER_AGENT).map_or(&[][..], |agent| agent.as_bytes());
+        let has_typed_items = agent.starts_with(b"copepod") || agent.starts_with(b"Mozilla/");
         let mut ranges = ranges(headers).peekable();
         if ranges.peek().is_none() {
-            return Ok(ResponseFormat { shape: ObjectShape::Whole, encoding: json });
+            return Ok(ResponseFormat { shape: ObjectShape::Whole, encoding: json, has_typed_items });
         }
         for range in ranges {
             let encoding = match &*range.media {
@@ -105,7 +110,7 @@ impl ResponseFormat {
                 }
                 _ => continue,
             };
-            return Ok(ResponseFormat { shape, encoding });
+            return Ok(ResponseFormat { shape, encoding, has_typed_items });
         }
         let protobuf = if has_protobuf { ", application/vnd.kubernetes.protobuf" } else { "" };
         let shapes = if has_shapes {

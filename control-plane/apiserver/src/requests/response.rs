@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::requests::{compression::LongResponse, negotiation::Encoding};
 
-/// The default for `Retry-After`.
+/// The `Retry-After` of a server that is unavailable.
 const RETRY_SECONDS: i32 = 1;
 
 /// Warnings are headers, whose size is limited.
@@ -70,8 +70,8 @@ pub fn long(content_type: &'static str, body: Body) -> Response {
 pub fn from_status(status: &Status, encoding: Encoding) -> Response {
     let mut response = value(status.code(), &status.to_value(), encoding);
     let seconds = status.details().and_then(|details| details.retry_after_seconds);
-    let is_temporary = matches!(status.code(), 429 | 503);
-    if let Some(seconds) = seconds.or(is_temporary.then_some(RETRY_SECONDS)) {
+    // A 429 without seconds, such as a refused eviction, is to reach its caller and not be retried in silence.
+    if let Some(seconds) = seconds.or((status.code() == 503).then_some(RETRY_SECONDS)) {
         response.headers_mut().insert(RETRY_AFTER, HeaderValue::from(seconds));
     }
     warn(&mut response, status.warnings().iter().map(String::as_str));
