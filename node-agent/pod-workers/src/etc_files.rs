@@ -37,9 +37,10 @@ pub fn hostname(pod: &Pod, node: &str, zone: &str) -> String {
     }
 }
 
-/// The DNS domain of a pod with a subdomain.
+/// The DNS domain of a pod with a subdomain. A `hostnameOverride` is the whole name.
 fn domain(pod: &Pod, zone: &str) -> Option<String> {
-    let subdomain = pod.spec.as_ref()?.subdomain.as_deref().filter(|subdomain| !subdomain.is_empty())?;
+    let spec = pod.spec.as_ref().filter(|spec| spec.hostname_override.as_deref().is_none_or(str::is_empty))?;
+    let subdomain = spec.subdomain.as_deref().filter(|subdomain| !subdomain.is_empty())?;
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     Some(format!("{subdomain}.{namespace}.svc.{zone}"))
 }
@@ -137,6 +138,13 @@ mod tests {
         let text = hosts(&pod, &["10.0.0.5".into()], &hostname(&pod, "n1", "c.test"), "c.test");
         assert!(text.contains("10.0.0.5\tweb-0.web.d.svc.c.test\tweb-0\n"), "{text}");
         assert!(text.ends_with("# Entries added by HostAliases.\n1.2.3.4\ta\tb\n"), "{text}");
+    }
+
+    #[test]
+    fn an_overridden_host_name_gets_no_domain() {
+        let pod = pod(json!({"containers": [], "subdomain": "web", "hostnameOverride": "mine"}));
+        let text = hosts(&pod, &["10.0.0.5".into()], &hostname(&pod, "n1", "c.test"), "c.test");
+        assert!(text.contains("10.0.0.5\tmine\n"), "{text}");
     }
 
     #[test]

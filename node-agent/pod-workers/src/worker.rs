@@ -311,6 +311,7 @@ impl PodWorker {
             if image_changed {
                 let seen = self.seen(&wanted.name.clone());
                 seen.image = ImageSeen::Unknown;
+                seen.image_changed_at = Some(Timestamp::now());
                 seen.ends = 0;
                 seen.start_failure = None;
             }

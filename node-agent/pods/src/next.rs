@@ -23,6 +23,10 @@ const REFUSAL_WAIT: SignedDuration = SignedDuration::from_secs(2);
 /// How often the resources of the node are checked again meanwhile.
 const ROOM_AGAIN: SignedDuration = SignedDuration::from_millis(100);
 
+/// How long a container runs on after its image was changed. Clients, among them a conformance test, count on a kubelet
+/// taking about this long, and expect the pod to be Ready at their next requests.
+const IMAGE_CHANGE_WAIT: SignedDuration = SignedDuration::from_secs(1);
+
 /// Decides what to do now for one pod, and when to call this again.
 ///
 /// The agent calls it after every event and every finished action. The result depends on the arguments alone, so a
@@ -289,7 +293,8 @@ fn run_container(pod: &Pod, container: &Container, init: bool, around: &PodConte
     let nothing = ObservedContainer::default();
     let seen = seen(observed, container).unwrap_or(&nothing);
     if let Some((run, _)) = seen.running() {
-        if seen.stop.is_some() || restart_reason(container, seen, held).is_some() {
+        let is_due = seen.image_changed_at.is_none_or(|at| wait_until(later(at, IMAGE_CHANGE_WAIT), now, actions));
+        if seen.stop.is_some() || (is_due && restart_reason(container, seen, held).is_some()) {
             termination::restart(pod, container, seen, now, actions);
         } else {
             if !held && resize::differs(container, run) {

@@ -134,6 +134,8 @@ impl ObservedSandbox {
 #[derive(Clone, Debug, Default)]
 pub struct ObservedContainer {
     pub image: ObservedImage,
+    /// When the spec last named another image.
+    pub image_changed_at: Option<Timestamp>,
     /// When a registry was last asked for the image.
     pub registry_checked_at: Option<Timestamp>,
     pub start_failure: Option<AttemptFailure>,

@@ -157,7 +157,7 @@ fn an_eviction_asks_the_budget_once() {
     assert_eq!(evicted["metadata"]["deletionGracePeriodSeconds"], 30);
     let condition = json!({
         "type": "DisruptionTarget", "status": "True", "reason": "EvictionByEvictionAPI",
-        "message": "Eviction API: evicting", "lastTransitionTime": "2026-11-23T10:00:00Z",
+        "message": "Eviction API: evicting", "lastTransitionTime": "2026-11-23T10:00:00Z", "observedGeneration": 1,
     });
     assert_eq!(evicted["status"]["conditions"][1], condition);
     let budget = world.get("poddisruptionbudgets/web").unwrap();

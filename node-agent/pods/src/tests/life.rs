@@ -91,6 +91,7 @@ impl Life {
             [name, "image", image] => {
                 let containers = &mut self.pod.spec.as_mut().unwrap().containers;
                 containers.iter_mut().find(|c| c.name == name).unwrap().image = Some(image.into());
+                self.observed.containers.entry(name.into()).or_default().image_changed_at = Some(self.now);
             }
             ["delete", grace] => {
                 let at = k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(self.now);

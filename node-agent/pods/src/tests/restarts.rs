@@ -154,10 +154,10 @@ fn a_registry_is_asked_before_each_run_unless_there_are_many() {
 }
 
 #[test]
-fn a_changed_image_replaces_the_container_at_once() {
+fn a_changed_image_replaces_the_container_after_a_second() {
     let mut life = Life::of(one());
     life.tell("until 0s");
-    story(&mut life, "a image y:1\nuntil 1s", "0.0s stop a 30s\n0.0s start a 1");
+    story(&mut life, "a image y:1\nuntil 2s", "1.0s stop a 30s\n1.0s start a 1");
 }
 
 #[test]

@@ -69,7 +69,8 @@ pub fn bind(txn: &mut WriteTxn<'_>, entry: &KindEntry, request: &Request) -> Sta
             }
         }
     }
-    set_condition(&mut pod, json!({"type": "PodScheduled", "status": "True"}), &time::rfc3339(txn.now));
+    let scheduled = json!({"type": "PodScheduled", "status": "True", "observedGeneration": live.meta.generation});
+    set_condition(&mut pod, scheduled, &time::rfc3339(txn.now));
     // The pod no longer needs room reserved by preemption.
     if let Some(status) = json::object(&mut pod, "status") {
         json::remove(status, "nominatedNodeName");

@@ -57,7 +57,10 @@ pub fn evict(txn: &mut WriteTxn<'_>, entry: &KindEntry, request: &Request) -> St
 /// Records in a terminating pod whether its deletion is a disruption.
 pub fn mark_disrupted(pod: &mut Value, options: &DeleteOptions, now: Timestamp) {
     if let Some(Disruption { reason, message, also }) = &options.disruption {
-        let condition = json!({"type": "DisruptionTarget", "status": "True", "reason": reason, "message": message});
+        let condition = json!({
+            "type": "DisruptionTarget", "status": "True", "reason": reason, "message": message,
+            "observedGeneration": pod["metadata"]["generation"].as_i64().unwrap_or(1),
+        });
         for condition in also.iter().cloned().chain([condition]) {
             set_condition(pod, condition, &time::rfc3339(now));
         }
