@@ -294,6 +294,9 @@ pub struct Slice {
     /// First addresses of those that are gone.
     #[prost(string, repeated, tag = "9")]
     pub left: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// It has a label that keeps it from the proxy of a Service with a cluster IP.
+    #[prost(bool, tag = "10")]
+    pub is_unproxied: bool,
 }
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1055,7 +1058,9 @@ pub mod nodes_server {
                 "/copepod.nodes.v1.Nodes/Relay" => {
                     #[allow(non_camel_case_types)]
                     struct RelaySvc<T: Nodes>(pub Arc<T>);
-                    impl<T: Nodes> tonic::server::StreamingService<super::RelayedDatagram>
+                    impl<
+                        T: Nodes,
+                    > tonic::server::StreamingService<super::RelayedDatagram>
                     for RelaySvc<T> {
                         type Response = super::RelayedDatagram;
                         type ResponseStream = T::RelayStream;
@@ -1065,7 +1070,9 @@ pub mod nodes_server {
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<tonic::Streaming<super::RelayedDatagram>>,
+                            request: tonic::Request<
+                                tonic::Streaming<super::RelayedDatagram>,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {

@@ -13,7 +13,7 @@ pub(crate) mod users;
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
 use copepod_api::{
-    Backoff, ClusterLevel, ClusterNetwork, Key, Object, Patch, Request, RequestAction, Timestamp, TypedResource, User,
+    Backoff, ClusterLevel, ClusterNetwork, Key, Object, Patch, Request, RequestAction, Revision, Timestamp, TypedResource, User,
     ingress::{GATEWAY_CLASS, GATEWAY_CONTROLLER},
     k8s_openapi::api::{
         core::v1::{ConfigMap, Endpoints, Namespace, Secret, Service},
@@ -31,7 +31,7 @@ use copepod_controllers::services::certificates::{AUTHORITY_NAMESPACE, AUTHORITY
 use copepod_identity::{AccountKeys, ApplicationAuthority, FrontProxyAuthority};
 use copepod_registry::SYSTEM_PRIORITIES;
 use copepod_replica::{RaftMember, Replica};
-use copepod_store::{ClusterStore, View};
+use copepod_store::{ClusterStore, View, WatchEvent};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
@@ -50,8 +50,13 @@ pub async fn run(store: Arc<dyn ClusterStore>, replica: Replica, network: Cluste
     let mut membership = replica.membership();
     create_essentials(&*store, &user, &mut membership, &network).await;
     let follow_servers = async {
-        while membership.changed().await.is_ok() {
+        loop {
+            let from = store.view().revision();
             create_essentials(&*store, &user, &mut membership, &network).await;
+            tokio::select! {
+                changed = membership.changed() => if changed.is_err() { return },
+                () = api_service_changes(&*store, from) => (),
+            }
         }
     };
     // Each in a transaction of its own: a policy that rejects one of them must stop nothing else.
@@ -61,6 +66,18 @@ pub async fn run(store: Arc<dyn ClusterStore>, replica: Replica, network: Cluste
         upgrade(&*store, &user, "the Gateway API CRDs", gateway_api::missing),
         upgrade(&*store, &user, "the default FlowSchemas", flow_schemas::outdated),
     );
+}
+
+/// Returns a moment after somebody has written to the Service `kubernetes` or to its endpoints.
+async fn api_service_changes(store: &dyn ClusterStore, from: Revision) {
+    let is_it = |event: &WatchEvent| (event.object.key.namespace(), event.object.key.name()) == ("default", "kubernetes");
+    let changes = [SERVICES, EndpointSlice::resource(), Endpoints::resource()].map(|resource| {
+        let mut events = store.watch(Some(resource), from);
+        Box::pin(async move { while events.next().await.is_ok_and(|events| !events.iter().any(is_it)) {} })
+    });
+    futures::future::select_all(changes).await;
+    // A webhook that changes what is written back must not cause a busy loop.
+    tokio::time::sleep(RETRY).await;
 }
 
 async fn create_essentials(
@@ -319,10 +336,15 @@ fn ensure_fields<T: TypedResource>(view: &View, user: &User, wanted: Value, fiel
         None => RequestAction::Create { object: wanted },
         Some(stands) => {
             let stands: Value = serde_json::from_slice(&stands.bytes()).unwrap_or_default();
-            if fields.iter().all(|field| stands[*field] == wanted[*field]) {
+            let labels = &wanted["metadata"]["labels"];
+            let has_label = |(key, value): (&String, &Value)| stands["metadata"]["labels"][key] == *value;
+            if fields.iter().all(|field| stands[*field] == wanted[*field])
+                && labels.as_object().into_iter().flatten().all(has_label)
+            {
                 return None;
             }
             let own = fields.iter().map(|field| ((*field).to_owned(), wanted[*field].clone()));
+            let own = own.chain([("metadata".to_owned(), json!({"labels": labels}))]);
             RequestAction::Patch { patch: Patch::Merge(Value::Object(own.collect())) }
         }
     };

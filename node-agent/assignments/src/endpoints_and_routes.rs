@@ -190,6 +190,7 @@ impl EndpointsAndRoutes {
         slice.service = change.service;
         slice.revision = change.revision;
         slice.ports = change.ports;
+        slice.is_unproxied = change.is_unproxied;
         for left in change.left.iter().filter_map(|address| address.parse().ok()) {
             slice.endpoints.remove(&left);
         }
@@ -316,6 +317,7 @@ impl EndpointsAndRoutes {
             revision: slice.revision,
             service: slice.service.clone(),
             ports: slice.ports.clone(),
+            is_unproxied: slice.is_unproxied,
             endpoints: endpoints.collect(),
             ..nodes::Slice::default()
         }

@@ -124,6 +124,8 @@ pub struct EndpointSliceData {
     pub service: String,
     pub revision: u64,
     pub ports: Vec<SlicePort>,
+    /// It has a label that keeps it from the proxy of a service with a cluster IP.
+    pub is_unproxied: bool,
     pub endpoints: BTreeMap<Ipv4Addr, SliceEndpoint>,
 }
 

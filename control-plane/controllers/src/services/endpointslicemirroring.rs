@@ -112,9 +112,15 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
             }
             Some(slice) => {
                 let stands = slice.object().value();
-                let differs = ["endpoints", "ports"].iter().any(|field| stands[*field] != object[*field]);
-                if differs {
-                    let patch = json!({"endpoints": object["endpoints"], "ports": object["ports"]});
+                let parts = ["/endpoints", "/ports", "/metadata/labels", "/metadata/ownerReferences"];
+                if parts.iter().any(|part| stands.pointer(part) != object.pointer(part)) {
+                    let mut patch = json!({"endpoints": object["endpoints"], "ports": object["ports"]});
+                    for field in ["labels", "ownerReferences"] {
+                        patch["metadata"][field] = object["metadata"][field].clone();
+                    }
+                    for key in slice.meta().labels.keys().filter(|key| object["metadata"]["labels"][*key].is_null()) {
+                        patch["metadata"]["labels"][key] = Value::Null;
+                    }
                     plan.push(requests::patch(&user, slice.object(), patch));
                 }
             }
@@ -231,6 +237,12 @@ mod tests {
         assert_eq!(look(&mut world), "");
         world.edit(KEY, |endpoints| endpoints["subsets"][0]["addresses"][0]["ip"] = json!("192.0.2.9"));
         assert_snapshot!(look(&mut world), @"patch endpointslice db-snkdq [192.0.2.9 ready][192.0.2.8]");
+        for labels in [json!({"old": "1"}), json!({"new": "1"})] {
+            world.edit(KEY, |endpoints| endpoints["metadata"]["labels"] = labels.clone());
+            look(&mut world);
+            let mirrored = world.value(&world.key("endpointslices default/db-snkdq"))["metadata"]["labels"].clone();
+            assert_eq!((&mirrored["old"], &mirrored["new"]), (&labels["old"], &labels["new"]));
+        }
         world.delete(KEY);
         assert_snapshot!(look(&mut world), @r"
             delete endpointslice db-bpqm6

@@ -10,6 +10,9 @@ use copepod_api::{Key, Object, k8s_openapi::api::discovery::v1};
 use copepod_proto::nodes::{Endpoint, Slice, SlicePort};
 use copepod_store::SERVICE_NAME;
 
+/// kube-proxy watches only the slices that have none of these labels.
+const UNPROXIED: [&str; 2] = ["service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless"];
+
 /// A whole slice.
 pub fn whole(object: &Object) -> Slice {
     let Some(slice) = read(object) else { return Slice { revision: object.revision.0, ..named(&object.key) } };
@@ -18,6 +21,7 @@ pub fn whole(object: &Object) -> Slice {
         revision: object.revision.0,
         service: labels.and_then(|labels| labels.get(SERVICE_NAME)).cloned().unwrap_or_default(),
         ports: slice.ports.iter().flatten().filter_map(port).collect(),
+        is_unproxied: UNPROXIED.iter().any(|label| object.meta.labels.contains_key(label)),
         endpoints: by_address(slice).into_values().collect(),
         ..named(&object.key)
     }

@@ -38,6 +38,11 @@ pub fn protocol(name: &str) -> Protocol {
 pub fn convert_service(service: &v1::Service, slices: &[&EndpointSliceData], zone: Option<&str>) -> Option<Service> {
     let (namespace, name) = (service.metadata.namespace.as_deref()?, service.metadata.name.as_deref()?);
     let spec = service.spec.as_ref()?;
+    let address: Option<Ipv4Addr> = spec.cluster_ip.as_deref().and_then(|address| address.parse().ok());
+    let is_headless = address.is_none();
+    // Where nothing is proxied anyway, DNS and the gateway need all slices.
+    let counts = |slice: &&EndpointSliceData| !slice.is_unproxied || is_headless || has_other_proxy(service);
+    let slices: &[&EndpointSliceData] = &slices.iter().copied().filter(counts).collect::<Vec<_>>();
     // The ports of a slice have the names of the service's ports.
     let mut targets: BTreeMap<(&str, &str), Vec<(&EndpointSliceData, u16)>> = BTreeMap::new();
     for (slice, port) in slices.iter().flat_map(|slice| slice.ports.iter().map(move |port| (*slice, port))) {
@@ -56,8 +61,6 @@ pub fn convert_service(service: &v1::Service, slices: &[&EndpointSliceData], zon
             endpoints: targets.flat_map(|(slice, port)| endpoints(slice, *port)).collect(),
         }
     });
-    let address = spec.cluster_ip.as_deref().and_then(|address| address.parse().ok());
-    let is_headless = address.is_none();
     Some(Service {
         namespace: namespace.to_owned(),
         name: name.to_owned(),
