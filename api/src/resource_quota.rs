@@ -166,7 +166,8 @@ fn of_device_claim(claim: &Value) -> ResourceList {
         let mut most = ResourceList::new();
         for wish in list(&request["firstAvailable"]).chain([&request["exactly"]]) {
             let Some(class) = wish["deviceClassName"].as_str() else { continue };
-            let count = if wish["allocationMode"] == "All" { CLAIM_DEVICES_MAX } else { wish["count"].as_i64().unwrap_or(1) };
+            let count =
+                if wish["allocationMode"] == "All" { CLAIM_DEVICES_MAX } else { wish["count"].as_i64().unwrap_or(1) };
             let name = format!("{class}.deviceclass.resource.k8s.io/devices");
             at_least(&mut most, &ResourceList::from([(name, Quantity::from_value(count))]));
         }
@@ -262,7 +263,8 @@ pub fn count<'a>(spec: &Value, objects: impl Iterator<Item = &'a Object>) -> Res
     for object in objects {
         let resource = &object.key.resource;
         // Objects of most kinds are only counted, so they are not decoded.
-        let is_measured = [resource::PODS, resource::SERVICES, resource::PERSISTENT_VOLUME_CLAIMS, RESOURCE_CLAIMS].contains(resource);
+        let is_measured = [resource::PODS, resource::SERVICES, resource::PERSISTENT_VOLUME_CLAIMS, RESOURCE_CLAIMS]
+            .contains(resource);
         if is_for_pods && !is_measured {
             continue;
         }
@@ -356,7 +358,10 @@ mod tests {
             {"exactly": {"deviceClassName": "b", "allocationMode": "All"}},
         ]);
         let used = usage(&RESOURCE_CLAIMS, &json!({"spec": {"devices": {"requests": requests}}}));
-        assert_eq!(["a", "b"].map(|class| used[&format!("{class}.deviceclass.resource.k8s.io/devices")].value()), [5, 32]);
+        assert_eq!(
+            ["a", "b"].map(|class| used[&format!("{class}.deviceclass.resource.k8s.io/devices")].value()),
+            [5, 32]
+        );
     }
 
     #[test]

@@ -48,7 +48,9 @@ pub fn decode_object(
     }
     // An object that is older than a rule of its schema may keep its old errors when something else is changed.
     let findings = match !findings.errors.is_empty() {
-        true => ratchet(entry, findings, &object, txn.find(entry, &request.target).ok().as_ref().map(|live| live.value())),
+        true => {
+            ratchet(entry, findings, &object, txn.find(entry, &request.target).ok().as_ref().map(|live| live.value()))
+        }
         false => findings,
     };
     apply_field_validation(txn, entry, request, &mut object, findings)?;

@@ -13,7 +13,8 @@ pub(crate) mod users;
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
 use copepod_api::{
-    Backoff, ClusterLevel, ClusterNetwork, Key, Object, Patch, Request, RequestAction, Revision, Timestamp, TypedResource, User,
+    Backoff, ClusterLevel, ClusterNetwork, Key, Object, Patch, Request, RequestAction, Revision, Timestamp,
+    TypedResource, User,
     ingress::{GATEWAY_CLASS, GATEWAY_CONTROLLER},
     k8s_openapi::api::{
         core::v1::{ConfigMap, Endpoints, Namespace, Secret, Service},
@@ -70,7 +71,8 @@ pub async fn run(store: Arc<dyn ClusterStore>, replica: Replica, network: Cluste
 
 /// Returns a moment after somebody has written to the Service `kubernetes` or to its endpoints.
 async fn api_service_changes(store: &dyn ClusterStore, from: Revision) {
-    let is_it = |event: &WatchEvent| (event.object.key.namespace(), event.object.key.name()) == ("default", "kubernetes");
+    let is_it =
+        |event: &WatchEvent| (event.object.key.namespace(), event.object.key.name()) == ("default", "kubernetes");
     let changes = [SERVICES, EndpointSlice::resource(), Endpoints::resource()].map(|resource| {
         let mut events = store.watch(Some(resource), from);
         Box::pin(async move { while events.next().await.is_ok_and(|events| !events.iter().any(is_it)) {} })

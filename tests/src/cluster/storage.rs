@@ -1,8 +1,9 @@
-//! Volumes of CSI drivers, with a driver that takes note of every call out of order (`driver.rs`).
+//! Volumes of CSI drivers, with a driver that takes note of every call out of order (`driver.rs`), and moves of local ones.
 
 mod attacher;
 mod crashes;
 mod driver;
+mod moves;
 mod volumes;
 
 use serde_json::{Value, json};

@@ -72,7 +72,9 @@ fn pod_status_request(pod: &Object, user: &User, report: &PodStatus) -> Option<R
     // The scheduler sets this condition, and the node keeps its generation up to date, as a kubelet does.
     if let Some(generation) = status.get("observedGeneration").cloned() {
         let conditions = status.get_mut("conditions").and_then(Value::as_array_mut).into_iter().flatten();
-        conditions.filter(|it| it["type"] == "PodScheduled").for_each(|it| it["observedGeneration"] = generation.clone());
+        conditions
+            .filter(|it| it["type"] == "PodScheduled")
+            .for_each(|it| it["observedGeneration"] = generation.clone());
     }
     if !status.contains_key("qosClass") {
         status.extend(current.get("qosClass").map(|class| ("qosClass".to_owned(), class.clone())));
@@ -367,7 +369,8 @@ mod tests {
 
     #[test]
     fn the_condition_of_the_scheduler_follows_the_generation() {
-        let scheduled = |generation: i64| json!([{"type": "PodScheduled", "status": "True", "observedGeneration": generation}]);
+        let scheduled =
+            |generation: i64| json!([{"type": "PodScheduled", "status": "True", "observedGeneration": generation}]);
         let view = view(pod(json!({"phase": "Running", "conditions": scheduled(1)})));
         let patched = patch(&view, "u", json!({"phase": "Running", "observedGeneration": 2})).unwrap();
         assert_eq!(patched["conditions"], scheduled(2));

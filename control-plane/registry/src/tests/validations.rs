@@ -71,7 +71,8 @@ fn a_rule_must_hold_for_new_objects_and_for_changes() {
 fn tighten(fixture: &mut Fixture, spec: Value) {
     let path = "/spec/versions/0/schema/openAPIV3Schema/properties/spec";
     let patch = Patch::Json(json!([{"op": "replace", "path": path, "value": spec}]));
-    let request = super::fixture::request("customresourcedefinitions/gadgets.example.com", RequestAction::Patch { patch });
+    let request =
+        super::fixture::request("customresourcedefinitions/gadgets.example.com", RequestAction::Patch { patch });
     fixture.one(request).unwrap();
 }
 
@@ -80,7 +81,8 @@ fn old_errors_are_forgiven_only_in_values_that_can_be_matched_and_are_unchanged(
     let schema = |most: u32| {
         let word = json!({"type": "string", "maxLength": most});
         let ruled = json!({"type": "string", "maxLength": 9, "x-kubernetes-validations": [{"rule": format!("self.size() <= {most}")}]});
-        let item = json!({"type": "object", "required": ["id"], "properties": {"id": {"type": "integer"}, "word": word}});
+        let item =
+            json!({"type": "object", "required": ["id"], "properties": {"id": {"type": "integer"}, "word": word}});
         json!({"type": "object", "properties": {
             "n": {"type": "integer"}, "word": word, "map": {"type": "object", "additionalProperties": word},
             "atomic": {"type": "array", "items": word}, "ruled": {"type": "array", "maxItems": 9, "items": ruled},
@@ -118,12 +120,16 @@ fn a_default_of_the_root_is_a_whole_valid_object() {
     let define = |default: Value| {
         let mut schema = object(json!({"size": {"type": "integer"}}), json!([{"rule": "self.size > 0"}]));
         schema["default"] = default;
-        Fixture::new().create("customresourcedefinitions", json!({"metadata": {"name": "gadgets.example.com"}, "spec": {
-            "group": "example.com", "scope": "Namespaced", "names": {"plural": "gadgets", "kind": "Gadget"},
-            "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}}],
-        }}))
+        Fixture::new().create(
+            "customresourcedefinitions",
+            json!({"metadata": {"name": "gadgets.example.com"}, "spec": {
+                "group": "example.com", "scope": "Namespaced", "names": {"plural": "gadgets", "kind": "Gadget"},
+                "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}}],
+            }}),
+        )
     };
-    let whole = |size: i64, name: &str| json!({"apiVersion": "a.b/v1", "kind": "A", "metadata": {"name": name}, "size": size});
+    let whole =
+        |size: i64, name: &str| json!({"apiVersion": "a.b/v1", "kind": "A", "metadata": {"name": name}, "size": size});
     define(whole(1, "a")).unwrap();
     assert!(refusal(define(json!({"size": 1}))).contains("default.apiVersion: Required value"));
     assert!(refusal(define(whole(1, "a/b"))).contains("default.metadata.name"));

@@ -30,7 +30,8 @@ fn is_kept(cursor: SchemaCursor<'_>, path: &str, new: &Value, old: &Value) -> bo
         _ if new == old => true,
         (Value::Object(new), Value::Object(old), _) => {
             // A key may contain dots, so the longest one that fits is meant.
-            let below = |name: &str| path.strip_prefix(name).filter(|rest| rest.is_empty() || rest.starts_with(['.', '[']));
+            let below =
+                |name: &str| path.strip_prefix(name).filter(|rest| rest.is_empty() || rest.starts_with(['.', '[']));
             let found = new.iter().filter_map(|(name, value)| Some((name, value, below(name)?)));
             found.max_by_key(|(name, ..)| name.len()).is_some_and(|(name, value, rest)| {
                 let rest = rest.strip_prefix('.').unwrap_or(rest);
@@ -38,7 +39,9 @@ fn is_kept(cursor: SchemaCursor<'_>, path: &str, new: &Value, old: &Value) -> bo
             })
         }
         (Value::Array(new), Value::Array(old), ListType::Map(keys)) => {
-            let Some((index, rest)) = path.strip_prefix('[').and_then(|path| path.split_once(']')) else { return false };
+            let Some((index, rest)) = path.strip_prefix('[').and_then(|path| path.split_once(']')) else {
+                return false;
+            };
             let Some(item) = index.parse::<usize>().ok().and_then(|index| new.get(index)) else { return false };
             let before = old.iter().find(|old| keys.iter().all(|(key, _)| old.get(&**key) == item.get(&**key)));
             before.is_some_and(|old| is_kept(cursor.items(), rest.strip_prefix('.').unwrap_or(rest), item, old))

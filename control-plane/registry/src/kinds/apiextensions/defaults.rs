@@ -14,7 +14,11 @@ use serde_json::{Map, Value, json};
 use crate::{
     allowance::{Allowance, Lane},
     json::{has, map_at},
-    validation::{cel_rules::{ValidationTree, evaluate_rules}, embedded_resources, field_checks::LocatedValue},
+    validation::{
+        cel_rules::{ValidationTree, evaluate_rules},
+        embedded_resources,
+        field_checks::LocatedValue,
+    },
 };
 
 pub fn validate(schema: &LocatedValue<'_>, errors: &mut FieldErrors) {
@@ -61,7 +65,8 @@ pub fn validate(schema: &LocatedValue<'_>, errors: &mut FieldErrors) {
 
 /// The default must pass the CEL rules as a new object, and as one that is written again.
 fn check_root_rules(schema: &LocatedValue<'_>, errors: &mut FieldErrors) {
-    let (tree, default, mut found) = (ValidationTree::of(schema.value), &schema.value["default"], FieldErrors::default());
+    let (tree, default, mut found) =
+        (ValidationTree::of(schema.value), &schema.value["default"], FieldErrors::default());
     for old in [None, Some(default)] {
         evaluate_rules(&tree, (default, old), &Allowance::of(Lane::Alone), &mut found);
     }
