@@ -273,7 +273,7 @@ mod tests {
         );
         assert_eq!(
             told(file, "copepod server --config FILE --name s1"),
-            expected(&[("name", "s1"), ("data_dir", SERVER_DIR), ("listen", "0.0.0.0:6443")])
+            expected(&[("name", "s1"), ("data_dir", SERVER_DIR), ("listen", "[::]:6443")])
         );
     }
 

@@ -14,6 +14,7 @@ mod exec;
 mod get;
 mod history;
 mod logs;
+mod node_peers;
 mod plan;
 mod port_forward;
 mod rollout;

@@ -10,7 +10,6 @@ use copepod_identity::CertificateAuthority;
 use copepod_nodes::{NodeHub, NodeService};
 use copepod_replica::{RaftMember, Replica, ReplicaConfig, TxnObserver};
 use copepod_store::ClusterStore;
-use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -81,7 +80,7 @@ pub async fn run_and_notify(
     let admin = server_identity::admin_kubeconfig(&config.advertise, &authority, Timestamp::now())?;
     write_private_file(&config.data_dir.join("admin.kubeconfig"), admin.as_bytes())?;
 
-    let listener = TcpListener::bind(config.listen).await.map_err(|error| listening(&config, error))?;
+    let listener = copepod_apiserver::listen(config.listen).map_err(|error| listening(&config, error))?;
     let links = PeerConnections::new(&certificate, &issued.certificate_pem, &issued.key_pem);
     let (replica, history) = open_replica(&config, &identity, PeerTransport::new(links))?;
     identity.record_start(&config, &replica.members(), &certificate)?;

@@ -7,6 +7,14 @@ use std::net::IpAddr;
 
 pub use ipnet::{IpNet, Ipv4Net};
 
+/// What limits for each client count by: an IPv4 address, or the /64 of an IPv6 one, which one machine often has to itself.
+pub fn client_key(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => IpAddr::V6((address.to_bits() >> 64 << 64).into()),
+        address => address,
+    }
+}
+
 /// `ADDRESS/LENGTH`, like Go's `net.ParseCIDR`. Host bits are kept.
 pub fn parse(text: &str) -> Option<IpNet> {
     let (address, length) = text.split_once('/').filter(|(_, length)| !length.starts_with('+'))?;

@@ -15,13 +15,13 @@ use crate::{
     paths::SERVER_DIR,
 };
 
-const LISTEN: &str = "0.0.0.0:6443";
+const LISTEN: &str = "[::]:6443";
 
 #[derive(Args)]
 pub struct ServerRunArgs {
     #[command(flatten)]
     pub itself: ServerIdentityArgs,
-    /// Address and port to listen on for clients, nodes and other servers
+    /// Address and port to listen on for clients, nodes and other servers; [::] is both IPv4 and IPv6
     #[arg(long, env = "COPEPOD_LISTEN", default_value = LISTEN)]
     listen: SocketAddr,
     /// Additional hostname or IP address (SAN) for the server's TLS certificate; can be repeated

@@ -6,6 +6,7 @@ use copepod_diagnosis::{ContainerLogChoice, Finding};
 use k8s_openapi::api::core::v1::Pod;
 use kube_core::subresource::LogParams;
 
+use super::node_peers;
 use crate::{
     client::Client,
     error::{CliError, CliResult, ErrorContext},
@@ -40,7 +41,10 @@ pub async fn run(why: Why, client: &Client, namespace: &str) -> CliResult {
         say!("warning: this server has no leader, so this may be out of date; see `copepod server list`");
     }
     let (past, present): (Vec<&Finding>, Vec<&Finding>) = findings.iter().partition(|finding| finding.past.is_some());
-    if present.is_empty() {
+    let is_node = kind.group.is_empty() && &*kind.plural == "nodes";
+    let peers =
+        if is_node { node_peers::fetch(client, &name).await.unwrap_or_default() } else { serde_json::Value::Null };
+    if present.is_empty() && peers["problem"].is_null() {
         say!("{} has no known problem now", label(kind, &name));
     }
     let mut heading = String::new();
@@ -57,6 +61,7 @@ pub async fn run(why: Why, client: &Client, namespace: &str) -> CliResult {
         print_log(client, finding).await?;
         finding.cures.iter().for_each(|cure| say!("  hint: {cure}"));
     }
+    node_peers::print(&peers);
     Ok(())
 }
 

@@ -7,6 +7,7 @@ mod frontends;
 mod gateway;
 mod gateway_state;
 pub mod images;
+mod ipv6_node_ports;
 mod mesh;
 mod namespace_costs;
 pub mod network;

@@ -22,6 +22,7 @@ pub struct ClientSeat {
 impl ClientLimit {
     /// `None` for one more than the client may have. A trusted proxy stands for many clients, and has no limit.
     pub fn take(&self, client: IpAddr, is_proxy: impl FnOnce() -> bool) -> Option<ClientSeat> {
+        let client = copepod_primitives::cidr::client_key(client);
         let mut held = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let count = held.entry(client).or_default();
         if *count >= CONNECTIONS_MAX && !is_proxy() {
@@ -55,6 +56,11 @@ mod tests {
         let mut held: Vec<ClientSeat> = std::iter::from_fn(|| limit.take(one, || false)).collect();
         assert_eq!(held.len(), CONNECTIONS_MAX);
         assert!(limit.take(other, || false).is_some() && limit.take(one, || true).is_some());
+        let of_one_subnet = (0_u16..).map(|host| IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, host]));
+        assert_eq!(
+            of_one_subnet.map_while(|client| limit.take(client, || false)).collect::<Vec<_>>().len(),
+            CONNECTIONS_MAX
+        );
         held.pop();
         assert!(limit.take(one, || false).is_some());
         held.clear();

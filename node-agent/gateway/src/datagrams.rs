@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, HashMap},
     io::{self, IoSlice, IoSliceMut},
-    net::{Ipv4Addr, SocketAddr, SocketAddrV4},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     os::fd::AsRawFd,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
@@ -12,14 +12,14 @@ use std::{
 use nix::{
     libc,
     sys::socket::{
-        ControlMessage, ControlMessageOwned, MsgFlags, SockaddrIn, recvmsg, sendmsg, setsockopt,
-        sockopt::Ipv4PacketInfo,
+        ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg, setsockopt,
+        sockopt::{Ipv4PacketInfo, Ipv6RecvPacketInfo},
     },
 };
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::Type;
 use tokio::{io::Interest, net::UdpSocket, task::JoinHandle, time::timeout};
 
-use crate::{pods::RequestGuard, proxy::Proxy, table::choose_by_weight};
+use crate::{pods::RequestGuard, proxy::Proxy, succession, table::choose_by_weight};
 
 /// As long as the kernel remembers a conversation with UDP in both directions.
 const SILENCE_MAX: Duration = Duration::from_secs(120);
@@ -31,25 +31,25 @@ const DATAGRAM_BYTES_MAX: usize = 65_535;
 
 /// The ports that are open, with their tasks.
 #[derive(Default)]
-pub struct DatagramPorts(BTreeMap<u16, JoinHandle<()>>);
+pub struct DatagramPorts(BTreeMap<SocketAddr, JoinHandle<()>>);
 
 impl DatagramPorts {
     /// Opens and closes what the table says.
     pub fn follow_table(&mut self, proxy: &Arc<Proxy>) {
         let table = proxy.table();
-        self.0.retain(|port, task| {
-            let is_wanted = table.datagram_listener(*port).is_some() && !task.is_finished();
+        self.0.retain(|address, task| {
+            let is_wanted = table.datagram_listener(address.port()).is_some() && !task.is_finished();
             if !is_wanted {
                 task.abort();
             }
             is_wanted
         });
-        for port in table.datagram_ports() {
-            self.0.entry(port).or_insert_with(|| {
+        for address in table.datagram_ports().flat_map(succession::any_addresses) {
+            self.0.entry(address).or_insert_with(|| {
                 let proxy = proxy.clone();
                 tokio::spawn(async move {
-                    if let Err(error) = serve(port, proxy).await {
-                        tracing::warn!(%error, port, "failed to listen on a UDP port");
+                    if let Err(error) = serve(address, proxy).await {
+                        tracing::warn!(%error, %address, "failed to listen on a UDP port");
                     }
                 })
             });
@@ -64,13 +64,13 @@ impl Drop for DatagramPorts {
 }
 
 /// A client, and the address of this machine that it sends to: answers have to come from there.
-type Ends = (SocketAddrV4, Ipv4Addr);
+type Ends = (SocketAddr, IpAddr);
 
 /// The sockets to pods, by conversation.
 type Conversations = Arc<Mutex<HashMap<Ends, Arc<UdpSocket>>>>;
 
-async fn serve(port: u16, proxy: Arc<Proxy>) -> io::Result<()> {
-    let socket = Arc::new(bind(port)?);
+async fn serve(address: SocketAddr, proxy: Arc<Proxy>) -> io::Result<()> {
+    let (socket, port) = (Arc::new(bind(address)?), address.port());
     let conversations = Conversations::default();
     let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
     loop {
@@ -138,33 +138,53 @@ async fn answer(
     conversations.lock().unwrap_or_else(PoisonError::into_inner).remove(&ends);
 }
 
-fn bind(port: u16) -> io::Result<UdpSocket> {
-    let socket = Socket::new(Domain::IPV4, Type::DGRAM.nonblocking(), Some(Protocol::UDP))?;
-    socket.set_reuse_address(true)?;
-    socket.set_reuse_port(true)?;
+fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
+    let socket = succession::bind(address, Type::DGRAM)?;
     // Tells which address of the machine a datagram came to.
-    setsockopt(&socket, Ipv4PacketInfo, &true)?;
-    socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)).into())?;
-    crate::succession::prefer_successor(&socket);
+    match address {
+        SocketAddr::V4(_) => setsockopt(&socket, Ipv4PacketInfo, &true)?,
+        SocketAddr::V6(_) => setsockopt(&socket, Ipv6RecvPacketInfo, &true)?,
+    }
+    succession::prefer_successor(&socket);
     UdpSocket::from_std(socket.into())
 }
 
 fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<(usize, Ends)> {
-    let mut space = nix::cmsg_space!(libc::in_pktinfo);
+    let mut space = nix::cmsg_space!(libc::in6_pktinfo);
     let mut parts = [IoSliceMut::new(buffer)];
-    let message = recvmsg::<SockaddrIn>(socket.as_raw_fd(), &mut parts, Some(&mut space), MsgFlags::empty())?;
-    let client = message.address.ok_or(io::ErrorKind::InvalidData)?;
+    let message = recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut parts, Some(&mut space), MsgFlags::empty())?;
+    let client = message.address.and_then(|client| {
+        let ipv4 = client.as_sockaddr_in().map(|it| SocketAddr::V4((*it).into()));
+        ipv4.or_else(|| client.as_sockaddr_in6().map(|it| SocketAddr::V6((*it).into())))
+    });
     let own = message.cmsgs()?.find_map(|told| match told {
-        ControlMessageOwned::Ipv4PacketInfo(info) => Some(Ipv4Addr::from(info.ipi_spec_dst.s_addr.to_ne_bytes())),
+        ControlMessageOwned::Ipv4PacketInfo(info) => Some(IpAddr::from(info.ipi_spec_dst.s_addr.to_ne_bytes())),
+        ControlMessageOwned::Ipv6PacketInfo(info) => Some(IpAddr::from(info.ipi6_addr.s6_addr)),
         _ => None,
     });
-    Ok((message.bytes, (client.into(), own.ok_or(io::ErrorKind::InvalidData)?)))
+    // The first datagrams may have come before the option was set.
+    let unknown =
+        |client: SocketAddr| if client.is_ipv4() { IpAddr::from([0_u8; 4]) } else { IpAddr::from([0_u8; 16]) };
+    let client = client.ok_or(io::ErrorKind::InvalidData)?;
+    Ok((message.bytes, (client, own.unwrap_or_else(|| unknown(client)))))
 }
 
 fn send(socket: &UdpSocket, bytes: &[u8], (client, own): Ends) -> io::Result<usize> {
-    let source = libc::in_addr { s_addr: u32::from_ne_bytes(own.octets()) };
-    let info = libc::in_pktinfo { ipi_ifindex: 0, ipi_spec_dst: source, ipi_addr: source };
-    let parts = [IoSlice::new(bytes)];
-    let told = [ControlMessage::Ipv4PacketInfo(&info)];
-    Ok(sendmsg(socket.as_raw_fd(), &parts, &told, MsgFlags::empty(), Some(&SockaddrIn::from(client)))?)
+    let (parts, client) = ([IoSlice::new(bytes)], SockaddrStorage::from(client));
+    let send =
+        |source: ControlMessage| sendmsg(socket.as_raw_fd(), &parts, &[source], MsgFlags::empty(), Some(&client));
+    Ok(match own {
+        IpAddr::V4(own) => {
+            let source = libc::in_addr { s_addr: u32::from_ne_bytes(own.octets()) };
+            send(ControlMessage::Ipv4PacketInfo(&libc::in_pktinfo {
+                ipi_ifindex: 0,
+                ipi_spec_dst: source,
+                ipi_addr: source,
+            }))?
+        }
+        IpAddr::V6(own) => {
+            let source = libc::in6_addr { s6_addr: own.octets() };
+            send(ControlMessage::Ipv6PacketInfo(&libc::in6_pktinfo { ipi6_addr: source, ipi6_ifindex: 0 }))?
+        }
+    })
 }

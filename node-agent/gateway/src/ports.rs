@@ -3,12 +3,12 @@
 use std::{
     collections::BTreeMap,
     io,
-    net::{Ipv4Addr, SocketAddr},
+    net::SocketAddr,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::Type;
 use tokio::{
     net::TcpListener,
     sync::{mpsc, watch},
@@ -64,9 +64,10 @@ impl Ports {
                 continue;
             }
             let close = watch::Sender::new(false);
-            let listener = bind(port).ok();
-            let (proxy, workers) = (self.proxy.clone(), self.workers.clone());
-            self.tasks.spawn(listen(port, listener, (proxy, workers), self.limit.clone(), close.subscribe()));
+            for address in succession::any_addresses(port) {
+                let (listener, serving) = (bind(address).ok(), (self.proxy.clone(), self.workers.clone()));
+                self.tasks.spawn(listen(address, listener, serving, self.limit.clone(), close.subscribe()));
+            }
             self.open.insert(port, close);
         }
         while self.tasks.try_join_next().is_some() {}
@@ -94,16 +95,17 @@ impl Ports {
 
 /// Serves a port until it is to be closed and all requests are answered.
 async fn listen(
-    port: u16,
+    address: SocketAddr,
     listener: Option<TcpListener>,
     (proxy, workers): (Arc<Proxy>, Arc<Workers>),
     limit: ClientLimit,
     mut close: watch::Receiver<bool>,
 ) {
+    let port = address.port();
     let listener = match listener {
         Some(listener) => listener,
         None => tokio::select! {
-            listener = bind_when_free(port) => listener,
+            listener = bind_when_free(address) => listener,
             () = closed(&mut close) => return,
         },
     };
@@ -138,13 +140,13 @@ async fn closed(close: &mut watch::Receiver<bool>) {
     let _ = close.wait_for(|close| *close).await;
 }
 
-async fn bind_when_free(port: u16) -> TcpListener {
+async fn bind_when_free(address: SocketAddr) -> TcpListener {
     let mut said: Option<Instant> = None;
     loop {
-        match bind(port) {
+        match bind(address) {
             Ok(listener) => return listener,
             Err(error) if said.is_none_or(|said| said.elapsed() > SAID_AGAIN) => {
-                tracing::warn!(%error, port, "failed to bind a port; retrying until it is free");
+                tracing::warn!(%error, %address, "failed to bind a port; retrying until it is free");
                 said = Some(Instant::now());
             }
             Err(_) => (),
@@ -153,12 +155,8 @@ async fn bind_when_free(port: u16) -> TcpListener {
     }
 }
 
-/// Two gateways may listen at once: the next one begins before the former ends.
-fn bind(port: u16) -> io::Result<TcpListener> {
-    let socket = Socket::new(Domain::IPV4, Type::STREAM.nonblocking(), Some(Protocol::TCP))?;
-    socket.set_reuse_address(true)?;
-    socket.set_reuse_port(true)?;
-    socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)).into())?;
+fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = succession::bind(address, Type::STREAM)?;
     socket.listen(BACKLOG)?;
     succession::prefer_successor(&socket);
     TcpListener::from_std(socket.into())

@@ -35,7 +35,7 @@ impl RateLimiter {
 
     /// `None` for a request too many, which does not count. As nginx's `limit_req` with `nodelay`.
     pub fn take(&self, route: &str, client: IpAddr, limit: &ClientRateLimit, now: Instant) -> Option<RateSeat> {
-        let (key, mut clients) = ((route.to_owned(), client), self.lock());
+        let (key, mut clients) = ((route.to_owned(), copepod_primitives::cidr::client_key(client)), self.lock());
         if clients.len() == clients.capacity() && !clients.contains_key(&key) {
             let has_room = clients.len() < CLIENTS_MAX;
             clients.retain(|_, usage| usage.n_active > 0 || has_room && usage.paid_until.iter().any(|at| *at > now));

@@ -8,6 +8,7 @@
 
 use std::{
     io,
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
     os::fd::AsFd,
     path::{Path, PathBuf},
     time::Duration,
@@ -17,9 +18,29 @@ use nix::{
     libc,
     sys::socket::{setsockopt, sockopt::AttachReusePortCbpf},
 };
+use socket2::{Domain, Socket, Type};
 
 /// Time for the handshakes that began before the successor listened, and for their first requests.
 pub const SETTLE_TIME: Duration = Duration::from_secs(1);
+
+/// Where a port is served. IPv6 has a socket of its own, so that the one for IPv4 joins that of version 0.1.0.
+pub fn any_addresses(port: u16) -> impl Iterator<Item = SocketAddr> {
+    let has_ipv6 = Socket::new(Domain::IPV6, Type::DGRAM, None).is_ok();
+    let ipv6 = has_ipv6.then_some(SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)));
+    std::iter::once(SocketAddr::from((Ipv4Addr::UNSPECIFIED, port))).chain(ipv6)
+}
+
+/// Two gateways may listen at once: the next one begins before the former ends.
+pub fn bind(address: SocketAddr, kind: Type) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(address), kind.nonblocking(), None)?;
+    if address.is_ipv6() {
+        socket.set_only_v6(true)?;
+    }
+    socket.set_reuse_address(true)?;
+    socket.set_reuse_port(true)?;
+    socket.bind(&address.into())?;
+    Ok(socket)
+}
 
 /// Call this once the socket listens. The rule belongs to the port's group of sockets, and outlives this one. While the
 /// group has one socket, the index is out of range and the kernel ignores it (socket(7)).

@@ -44,6 +44,7 @@ impl AddressLimiter {
     }
 
     pub fn enter(self: &Arc<Self>, address: IpAddr) -> AddressSlot {
+        let address = copepod_api::cidr::client_key(address);
         let mut counts = self.lock();
         let count = counts.entry(address).or_default();
         *count += 1;

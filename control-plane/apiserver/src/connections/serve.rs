@@ -18,7 +18,7 @@ use hyper_util::{
     server::conn::auto::Builder,
 };
 use rustls::{ServerConfig, pki_types::CertificateDer};
-use socket2::{SockRef, TcpKeepalive};
+use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -80,6 +80,23 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The client's address, in the extensions of its requests.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientAddress(pub SocketAddr);
+
+/// Listens at an address. `[::]` stands for all addresses of both families, or those of IPv4 if the kernel has no IPv6.
+pub fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
+    let is_dual_stack = address.is_ipv6() && address.ip().is_unspecified();
+    let socket = match Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), None) {
+        Err(_) if is_dual_stack => return listen(SocketAddr::from(([0, 0, 0, 0], address.port()))),
+        socket => socket?,
+    };
+    if is_dual_stack {
+        socket.set_only_v6(false)?;
+    }
+    socket.set_reuse_address(true)?;
+    socket.bind(&address.into())?;
+    // The kernel lowers this to `somaxconn`.
+    socket.listen(i32::MAX)?;
+    TcpListener::from_std(socket.into())
+}
 
 /// Serves until `stop`, then gives requests in flight a moment to end. The certificates in `tls` may be replaced
 /// meanwhile; new connections use the new ones.
@@ -144,7 +161,7 @@ async fn accept(
     let permit = permits.clone().acquire_owned().await.ok();
     loop {
         match listener.accept().await {
-            Ok((stream, peer)) => return (stream, peer, permit),
+            Ok((stream, peer)) => return (stream, SocketAddr::new(peer.ip().to_canonical(), peer.port()), permit),
             Err(error) => {
                 tracing::warn!(%error, "failed to accept a connection");
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;

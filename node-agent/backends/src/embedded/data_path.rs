@@ -23,6 +23,7 @@ use super::{
     announcements::announced,
     frontends::{Frontends, Machines},
     gateway_state::GatewayCompiler,
+    ipv6_node_ports,
     namespace_costs::NamespaceCosts,
     network_policies::PolicyCompiler,
     proxy_health::ServiceHealthCheck,
@@ -195,6 +196,19 @@ impl DataPathCompiler {
     /// `None` until a server has said what there is to serve.
     pub fn gateway(&self) -> Option<&GatewayState> {
         self.gateway.state()
+    }
+
+    /// The same, with the node ports that the gateway serves over IPv6.
+    pub fn gateway_with_node_ports(&self) -> Option<GatewayState> {
+        let mut state = self.gateway()?.clone();
+        let has_policies = |namespace: &str| {
+            let prefix = format!("{namespace}/");
+            self.cluster.policies.get_next(&prefix).is_some_and(|(key, _)| key.starts_with(&prefix))
+        };
+        self.services
+            .values()
+            .for_each(|service| ipv6_node_ports::add(&mut state, service, &self.layout, has_policies));
+        Some(state)
     }
 
     pub fn health_checks(&self) -> BTreeMap<u16, ServiceHealthCheck> {

@@ -22,7 +22,7 @@ use tokio::sync::watch;
 
 use super::{
     NetworkBackendSettings, data_path::DataPathCompiler, frontends::RESERVED, gateway::GatewayManager,
-    mesh::MeshManager, proxy_health::ProxyHealthServer, services::protocol,
+    ipv6_node_ports::has_ipv6, mesh::MeshManager, proxy_health::ProxyHealthServer, services::protocol,
 };
 
 /// Links that go down take routes with them, and firewalls remove chains, without telling anybody. To look for that
@@ -228,8 +228,8 @@ impl NetworkBackend for EmbeddedNetworkBackend {
             self.verify(&mut known).await.map_err(failure)?;
         }
         let compiled = &known.compiler;
-        let (gateway, announced, checks) =
-            (compiled.gateway().cloned(), compiled.announced(), compiled.health_checks());
+        let gateway = if has_ipv6() { compiled.gateway_with_node_ports() } else { compiled.gateway().cloned() };
+        let (announced, checks) = (compiled.announced(), compiled.health_checks());
         drop(known);
         if let Some(gateway) = gateway {
             self.gateway.serve(gateway).await;
