@@ -22,6 +22,7 @@ mod tokens;
 mod transactions;
 mod watch_event_cache;
 mod webhooks;
+mod withdrawn_access;
 
 use std::sync::atomic::Ordering;
 

@@ -34,8 +34,15 @@ let onShared;
 tabs.onmessage = ({ data }) => {
   if (data.asks && token) tabs.postMessage({ token });
   if (data.token) onShared?.(data.token);
+  if (data.replaces && data.replaces === token) setToken(data.token);
   if (data.logsOut) logout(false);
 };
+
+// Tabs that share the old token get the new one.
+export function replaceToken(value) {
+  tabs.postMessage({ replaces: token, token: value });
+  setToken(value);
+}
 
 export function logout(tellsOthers = true) {
   if (tellsOthers) tabs.postMessage({ logsOut: true });

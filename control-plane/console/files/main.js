@@ -9,6 +9,7 @@ import { collection } from "./informer.js";
 import { openJump } from "./jump.js";
 import { overview } from "./overview.js";
 import { can, place } from "./place.js";
+import { resumeSignIn, signInButtons } from "./sign-in.js";
 import * as usage from "./usage.js";
 
 const SECTIONS = [
@@ -159,12 +160,14 @@ function askForToken(reason) {
     start();
   };
   const how = [h("code", "copepod console"), " opens this page and logs you in with your kubeconfig."];
-  const form = h("form.login", { onsubmit: submit }, h("img", { src: "icon.svg", alt: "", width: 48, height: 48 }), h("h1", "Copepod"), reason && h("p.bad", { role: "alert" }, reason), h("label", { for: "token" }, "Token"), token, h("p.dim", "For example, a ServiceAccount token from ", h("code", "kubectl create token NAME"), ". The token is kept until the console's last tab is closed."), h("button.primary", "Log in"), h("p.dim", ...how));
+  const form = h("form.login", { onsubmit: submit }, h("img", { src: "icon.svg", alt: "", width: 48, height: 48 }), h("h1", "Copepod"), reason && h("p.bad", { role: "alert" }, reason), h("label", { for: "token" }, "Token"), token, h("p.dim", "The token in your kubeconfig, or a ServiceAccount token from ", h("code", "kubectl create token NAME"), ". The token is kept until the console's last tab is closed."), h("button.primary", "Log in"), h("p.dim", ...how));
   document.body.replaceChildren(form);
+  if (location.protocol === "https:") signInButtons(start).then((buttons) => form.querySelector("label").before(...buttons));
 }
 
 async function start() {
   try {
+    await resumeSignIn();
     await api.login();
     const [user, seesAll, nodes] = await Promise.all([whoAmI(), can("list", { plural: "pods" }), can("list", { plural: "nodes" })]);
     if (user.username === "system:anonymous") return askForToken();

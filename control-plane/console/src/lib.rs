@@ -63,6 +63,7 @@ const FILES: &[(&str, &[u8])] = files![
     "overview.js"
     "place.js"
     "shell.js"
+    "sign-in.js"
     "style.css"
     "terminal.js"
     "usage.js"

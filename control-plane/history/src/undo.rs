@@ -81,6 +81,13 @@ pub fn undo(
         );
         return Err(Status::new(403, "Forbidden", why));
     }
+    if txn.changes.iter().any(may_withdraw_access) {
+        let why = format!(
+            "undoing transaction {revision} could restore access that was withdrawn; use `copepod user`, or delete the \
+             Revocation"
+        );
+        return Err(Status::new(409, "Conflict", why));
+    }
     let (mut steps, mut conflicts) = (Vec::new(), Vec::new());
     // Deletions follow the creations that they needed, so what is made anew comes in the right order as well.
     for change in txn.changes.iter().rev() {
@@ -102,6 +109,11 @@ pub fn undo(
     let why =
         format!("transaction {revision} cannot be undone, because of later changes:\n  {}", conflicts.join("\n  "));
     Err(Status::new(409, "Conflict", why))
+}
+
+fn may_withdraw_access(change: &PastChange) -> bool {
+    let is_of = |plural: &'static str| change.key.resource == Resource::known("copepod.io", plural);
+    if change.kind == PastChangeKind::Created { is_of("revocations") } else { is_of("users") }
 }
 
 /// An apply after a rollback drops a template's pins of its configuration, and their controller then writes new ones. That

@@ -6,6 +6,7 @@ pub(crate) mod manifests;
 pub(crate) mod readme;
 pub(crate) mod refusals;
 pub(crate) mod transactions;
+pub(crate) mod users;
 pub(crate) mod why;
 
 use std::{

@@ -56,3 +56,11 @@ fn the_python_client_works_unchanged() {
 fn helm_installs_upgrades_rolls_back_and_uninstalls_a_chart() {
     script(&LabCluster::up(1, 1), "helm.py", &[]);
 }
+
+#[test]
+fn oidc_tokens_are_verified_and_login_renews_them() {
+    let mut command = Command::new("python3");
+    let output =
+        command.arg(Path::new(CLIENTS).join("oidc.py")).arg(super::harness::program()).output().expect("python runs");
+    assert!(output.status.success(), "{}", text(&output));
+}

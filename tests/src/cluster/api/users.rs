@@ -1,0 +1,99 @@
+//! Users: logging in, working in one namespace, and losing access.
+
+use std::{
+    fs,
+    io::{BufRead, BufReader},
+    process::{Child, Stdio},
+};
+
+use crate::cluster::harness::{BUSYBOX, LabCluster, text};
+
+fn talker(min_ready_seconds: u32) -> String {
+    format!(
+        "
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {{name: talker}}
+spec:
+  minReadySeconds: {min_ready_seconds}
+  selector: {{matchLabels: {{app: talker}}}}
+  template:
+    metadata: {{labels: {{app: talker}}}}
+    spec:
+      terminationGracePeriodSeconds: 0
+      containers: [{{name: c, image: {BUSYBOX}, command: [sh, -c, 'echo started; exec sleep 3600']}}]
+"
+    )
+}
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+/// Starts a command that does not end by itself, and waits for its first line.
+fn stream(cluster: &LabCluster, arguments: &[&str]) -> Child {
+    let mut child = cluster.command(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
+    let n_bytes = BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap();
+    assert!(n_bytes > 0, "{arguments:?} printed nothing");
+    child
+}
+
+fn until_all_end(cluster: &LabCluster, streams: impl IntoIterator<Item = Child>) {
+    for (index, mut stream) in streams.into_iter().enumerate() {
+        cluster.until(&format!("stream {index} ends"), || stream.try_wait().unwrap().is_some());
+    }
+}
+
+#[test]
+fn a_user_works_in_one_namespace_until_access_is_withdrawn() {
+    let cluster = LabCluster::up(3, 1);
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name).display().to_string();
+    let (ada, manifest) = (path("ada"), path("talker.yaml"));
+    let follower = if cluster.leader() == "s1" { "s2" } else { "s1" };
+    let admin = cluster.directory().join(follower).join("admin.kubeconfig").display().to_string();
+    let as_admin = |line: &str| cluster.ok(&words(&format!("--kubeconfig {admin} {line}")));
+    let of_ada = |line: &str| format!("--kubeconfig {ada} {line}");
+    let as_ada = |line: &str| cluster.ok(&words(&of_ada(line)));
+    as_admin("create namespace shop");
+    as_admin("create configmap not-for-ada");
+
+    let invitation = as_admin("user add ada --role edit -n shop");
+    as_ada(&format!("login {} --device laptop", invitation.trim()));
+    assert!(cluster.fails(&["--kubeconfig", &path("again"), "login", invitation.trim()]).contains("has been used"));
+    fs::write(&manifest, talker(0)).unwrap();
+    assert!(as_ada(&format!("plan -f {manifest}")).contains("1 pod would start on n1"));
+    as_ada(&format!("apply -f {manifest} --wait"));
+    fs::write(&manifest, talker(1)).unwrap();
+    as_ada(&format!("apply -f {manifest}"));
+    let history = as_ada("history -A");
+    assert!(history.contains("spec.minReadySeconds") && !history.contains("not-for-ada"), "{history}");
+    as_ada("undo last --yes");
+    as_ada("why statefulset/talker");
+    assert!(cluster.fails(&words(&of_ada(&format!("plan -f {manifest} -n default")))).contains("cannot"));
+    let is_used = |line: &str| line.contains("laptop") && line.matches("never").count() == 1;
+    cluster.until("the use of the token is recorded", || as_admin("user list").lines().any(is_used));
+
+    let shell = ["--kubeconfig", &ada, "exec", "talker-0", "--", "sh", "-c", "echo in; sleep 3600"];
+    let streams = ["get pods --watch", "logs -f talker-0"].map(|line| stream(&cluster, &words(&of_ada(line))));
+    let (shell, mut of_admin) = (stream(&cluster, &shell), stream(&cluster, &words("logs -f talker-0 -n shop")));
+    as_admin("user remove ada");
+    until_all_end(&cluster, streams.into_iter().chain([shell]));
+    assert!(cluster.fails(&words(&of_ada("get pods"))).contains("was removed"));
+    assert!(cluster.fails(&words("undo last --yes -n shop")).contains("could restore access"));
+    assert!(of_admin.try_wait().unwrap().is_none());
+
+    as_admin("revoke --user system:node:n1");
+    cluster.until("the node is cut off", || as_admin("get nodes").contains("NotReady"));
+    let leaked = path("leaked");
+    fs::copy(&admin, &leaked).unwrap();
+    let watch = stream(&cluster, &["--kubeconfig", &leaked, "get", "namespaces", "--watch"]);
+    as_admin("revoke --admin");
+    until_all_end(&cluster, [watch, of_admin]);
+    for command in ["get nodes", "server list"] {
+        let refusal = cluster.fails(&words(&format!("--kubeconfig {leaked} {command}")));
+        assert!(refusal.contains("is denied by revocation/admin-"), "{refusal}");
+    }
+    let works = || text(&cluster.try_run(&["--kubeconfig", &admin, "get", "revocations"])).contains("system:node:n1");
+    cluster.until("the server has written a new admin.kubeconfig", works);
+}
