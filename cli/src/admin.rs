@@ -1,5 +1,6 @@
 //! Commands of administrators about a whole cluster: its backups, users, signing keys and join tokens.
 
+pub(crate) mod audit;
 pub(crate) mod backup;
 pub(crate) mod keys;
 pub(crate) mod restore;

@@ -101,6 +101,8 @@ pub enum Command {
     /// Manage ServiceAccount token signing keys
     #[command(subcommand, after_help = "Examples:\n  copepod keys list\n  copepod keys rotate")]
     Keys(admin::keys::KeysCommand),
+    /// Show who read or changed what, from the audit log
+    Audit(admin::audit::AuditArgs),
     /// Create join tokens for nodes and servers
     #[command(subcommand, after_help = "Examples:\n  copepod token create")]
     Token(admin::token::TokenCommand),

@@ -9,7 +9,7 @@ pub const GROUPS: [(&str, &[&str]); 9] = [
     ("Deploy applications", &["apply", "plan", "create", "delete", "scale", "rollout", "image", "convert"]),
     ("Inspect and troubleshoot", &["get", "describe", "why", "alerts", "logs", "events", "top", "console"]),
     ("Access containers", &["exec", "attach", "port-forward", "cp"]),
-    ("History and backup", &["history", "diff", "undo", "backup", "restore"]),
+    ("History and backup", &["history", "diff", "undo", "audit", "backup", "restore"]),
     ("Set up a cluster", &["install", "uninstall", "server", "agent", "token", "config"]),
     ("Maintain a cluster", &["cordon", "uncordon", "drain", "volume", "keys", "upgrade", "version"]),
     ("Control access", &["login", "user", "revoke"]),

@@ -14,6 +14,7 @@
 
 mod acme;
 mod agent;
+mod audit;
 mod environment_file;
 pub mod files;
 mod node;

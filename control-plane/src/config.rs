@@ -30,6 +30,7 @@ pub struct ServerConfig {
     pub history: HistoryLimits,
     /// An AuthenticationConfiguration with OIDC issuers.
     pub authentication_config: Option<PathBuf>,
+    pub audit: copepod_audit::AuditSettings,
 }
 
 #[derive(Clone, Debug)]

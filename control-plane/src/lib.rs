@@ -2,6 +2,7 @@
 
 mod admin_api;
 mod alerting;
+mod audit;
 mod backups;
 mod caller_authorization;
 mod client_pace;

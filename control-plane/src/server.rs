@@ -16,6 +16,7 @@ use crate::{
     ServerError,
     admin_api::{self, AdminApi},
     alerting::ClusterAlerts,
+    audit::ServerAudit,
     backups::ClusterBackups,
     config::ServerConfig,
     grpc::{
@@ -109,12 +110,14 @@ pub async fn run_and_notify(
         ClusterUpgrades::new(&config.name, &config.data_dir, binaries, backups.clone(), hub, forwarder.clone());
     let oidc = config.authentication_config.as_deref().map(copepod_apiserver::OidcIssuers::open).transpose();
     let alerts = ClusterAlerts::new(&config.name, replica.clone(), store.clone(), tunnels.clone());
+    let audit = ServerAudit::open(&config, &replica)?;
     let front = copepod_apiserver::ApiServerConfig {
         oidc: Arc::new(oidc.map_err(ServerError::Authentication)?.unwrap_or_default()),
         plan: Some(admin_api::plan::plan),
         forwarder: Some(forwarder),
         console: config.console,
         history,
+        audit: Some(audit.source.clone()),
         deleted_volumes: Some(crate::volume_forecast::answer),
         diagnostics: Some(alerts.clone()),
         upgrades: Some(Arc::new(UpgradeCommands(upgrades.clone()))),
@@ -132,6 +135,7 @@ pub async fn run_and_notify(
     };
     let router = grpc.merge(admin_api::router(admin_api)).merge(upgrades::router(upgrades.clone()));
     let router = copepod_apiserver::deny_revoked_certificates(router, store.clone()).merge(rest);
+    let router = copepod_apiserver::audited(router, audit.source.log.clone());
 
     let (data_dir, address) = (config.data_dir.clone(), config.advertise.clone());
     let renewal = tokio::spawn(admin_renewal::run(store.clone(), data_dir, address, authority.clone()));

@@ -46,6 +46,7 @@ const CRATES: &[CrateRule] = &[
     impure("identity", &["api"]),
     impure("transport", &["primitives"]),
     // Control plane.
+    impure("audit", &["api", "base", "transport"]),
     impure("backup", &["api", "base", "archive", "transport"]),
     pure("store", &["api"]),
     pure("access", &["api", "store"]),
@@ -61,7 +62,7 @@ const CRATES: &[CrateRule] = &[
     impure("history", &["api", "store"]),
     impure("replica", &["api", "base", "store"]),
     impure("console", &[]),
-    impure("apiserver", &["api", "store", "access", "cel", "registry", "protobuf", "history", "identity", "transport"]),
+    impure("apiserver", &["api", "audit", "store", "access", "cel", "registry", "protobuf", "history", "identity", "transport"]),
     impure("nodes", &["api", "upgrades", "routes", "store", "gateways", "identity", "proto"]),
     impure(
         "control-plane",
@@ -86,6 +87,7 @@ const CRATES: &[CrateRule] = &[
             "apiserver",
             "nodes",
             "archive",
+            "audit",
             "backup",
             "transport",
         ],
@@ -211,6 +213,7 @@ const CRATES: &[CrateRule] = &[
             "diagnosis",
             "alerts",
             "archive",
+            "audit",
             "backup",
             "transport",
         ],

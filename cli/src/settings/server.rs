@@ -48,6 +48,8 @@ pub struct ServerRunArgs {
     #[command(flatten)]
     acme: AcmeArgs,
     #[command(flatten)]
+    audit: super::audit::AuditSettingsArgs,
+    #[command(flatten)]
     pub upgrades: super::upgrades::UpgradeSettingsArgs,
 }
 
@@ -95,6 +97,7 @@ impl ServerRunArgs {
         ClusterNetwork::of(&self.network.settings())?;
         self.authentication_config.as_deref().map(OidcIssuers::open).transpose()?;
         self.itself.advertise(self.listen.port())?;
+        self.audit.settings()?;
         self.acme.settings().map(drop)
     }
 
@@ -135,6 +138,7 @@ impl ServerRunArgs {
             network: self.network.settings(),
             names: self.names,
             authentication_config: self.authentication_config,
+            audit: self.audit.settings().map_err(CliError::new)?,
             console: Some(copepod_console::answer),
             acme: self.acme.settings().map_err(CliError::new)?,
         })

@@ -21,6 +21,7 @@ use futures::FutureExt;
 use http::{HeaderValue, Method, header::CACHE_CONTROL};
 
 use crate::{
+    audit_query,
     auth::{
         authorization::{self, Authorizer},
         browsers, tokens,
@@ -175,6 +176,7 @@ async fn answer(front: &Arc<ApiFrontend>, request: Request, counted: &mut Reques
             };
             Box::pin(transactions::answer(front, request, user, endpoint)).await
         }
+        ApiRoute::Audit => Box::pin(answer_audit(front, request, &user, &authorizer, counted)).await,
         ApiRoute::Upgrade => Box::pin(answer_upgrade(front, request, &user, &authorizer, counted)).await,
         ApiRoute::Past(moment, info) => {
             let verb = verb(request.method(), &info, &query)?;
@@ -196,6 +198,18 @@ async fn answer(front: &Arc<ApiFrontend>, request: Request, counted: &mut Reques
             Box::pin(answer_non_resource(front, request, &user, &view, route)).await
         }
     }
+}
+
+async fn answer_audit(
+    front: &ApiFrontend,
+    request: Request,
+    user: &User,
+    authorizer: &Authorizer,
+    counted: &mut RequestAccounting,
+) -> StatusResult<Response> {
+    let access = AccessRequest::Path { verb: "post", path: "/copepod/v1/audit" };
+    let _seat = admit(front, &front.store.view(), authorizer, user, &access, counted).await?;
+    audit_query::answer(front, request, user).await
 }
 
 async fn answer_upgrade(
@@ -241,6 +255,7 @@ async fn answer_non_resource(
         ApiRoute::Metrics => {
             let mut page = front.metrics.page(view, &front.fairness);
             front.config.diagnostics.iter().for_each(|source| source.write_metrics(view, &mut page));
+            front.config.audit.iter().flat_map(|audit| &audit.log).for_each(|log| log.write_metrics(&mut page));
             metrics(page.finish())
         }
         ApiRoute::OpenApi(Some(path)) => match aggregation::openapi_documents::owner(view, &path) {

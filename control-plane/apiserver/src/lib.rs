@@ -4,6 +4,8 @@
 //! which verbs exist, how tables look and which fields selectors may name. Reads are written from stored bytes without
 //! decoding them. A write becomes one `Request` to the cluster store; a follower forwards it to the leader.
 
+mod audit;
+mod audit_query;
 mod auth;
 mod callers;
 mod connections;
@@ -36,6 +38,8 @@ use copepod_api::{Key, Request, StatusResult};
 use copepod_store::{ClusterStore, View, cluster_store::BoxFuture};
 use http::{HeaderMap, Method};
 
+pub use audit::audited;
+pub use audit_query::AuditSource;
 pub use auth::browsers::{accept_websocket_token, check_origin};
 pub use auth::oidc::OidcIssuers;
 pub use auth::open_streams::deny_revoked_certificates;
@@ -67,6 +71,8 @@ pub struct ApiServerConfig {
     /// Without it, `/copepod/v1/diagnosis` and `/copepod/v1/alerts` are not served.
     pub diagnostics: Option<Arc<dyn DiagnosticsSource>>,
     pub oidc: Arc<OidcIssuers>,
+    /// Without it, `/copepod/v1/audit` is not served.
+    pub audit: Option<AuditSource>,
     /// Without it, `/copepod/v1/upgrade` is not served.
     pub upgrades: Option<Arc<dyn UpgradeEndpoint>>,
 }

@@ -55,6 +55,7 @@ pub enum ApiRoute {
     Transactions(TxnEndpoint),
     Upgrade,
     Login,
+    Audit,
     /// An object or a collection at a past moment.
     Past(String, RequestInfo),
 }
@@ -117,6 +118,7 @@ fn own_route(catalog: &Catalog, path: &[&str]) -> StatusResult<ApiRoute> {
         ["diff"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Diff)),
         ["manifests"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Manifests)),
         ["usage"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Usage)),
+        ["audit"] => return Ok(ApiRoute::Audit),
         ["upgrade"] => return Ok(ApiRoute::Upgrade),
         ["plan"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Plan)),
         ["login"] => return Ok(ApiRoute::Login),

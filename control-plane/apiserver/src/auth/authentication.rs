@@ -67,6 +67,7 @@ async fn resolve_user(
             unauthenticated_request.mark_authenticated();
         }
     }
+    crate::audit::note_user(&caller);
     acting_user(authorizer, caller, headers)
 }
 

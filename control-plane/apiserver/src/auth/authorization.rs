@@ -64,7 +64,12 @@ impl Authorizer {
     }
 
     pub fn check(&self, user: &User, access: &AccessRequest<'_>) -> StatusResult<()> {
-        let Some(why) = self.refusal(user, access) else { return Ok(()) };
+        let decision = self.decide(user, access);
+        crate::audit::note_decision(&decision);
+        if decision.is_allowed {
+            return Ok(());
+        }
+        let why = access.refusal(&user.name);
         Err(match access {
             AccessRequest::Path { .. } => Status::new(403, "Forbidden", format!("forbidden: {why}")),
             AccessRequest::Object(access) => {

@@ -61,6 +61,7 @@ pub fn impersonated_user(authorizer: &Authorizer, caller: User, headers: &Header
     if !user.is_in(AUTHENTICATED) && !user.is_in(UNAUTHENTICATED) {
         user.groups.push(known.into());
     }
+    crate::audit::note_impersonated(&user);
     Ok(user)
 }
 

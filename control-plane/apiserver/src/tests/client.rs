@@ -74,6 +74,7 @@ impl TestApiServer {
             deleted_volumes: None,
             diagnostics: None,
             upgrades: None,
+            audit: None,
             history: Some(crate::HistorySource {
                 changes: memory.history.clone(),
                 peers: Arc::new({

@@ -1,0 +1,136 @@
+//! `copepod audit`: who asked for what, from the audit logs of all servers.
+
+use std::collections::BTreeMap;
+
+use clap::Args;
+use copepod_api::{Timestamp, time};
+use copepod_audit::{AuditAnswer, AuditEvent, AuditQuery, GAP_ANNOTATION, OBJECTS_ANNOTATION};
+use serde_json::{Value, json};
+
+use crate::{
+    client::Client,
+    error::{CliError, CliResult, ErrorContext},
+    output, targets,
+};
+
+#[derive(Args)]
+#[command(after_help = "Examples:
+  copepod audit secret/db -n shop
+  copepod audit --subresource exec --since 24h
+  copepod audit --user ann --refused -o json")]
+pub struct AuditArgs {
+    /// A type or an object, such as secrets or secret/db; without -n, in any namespace [default: all requests]
+    #[arg(value_name = "TYPE[/NAME]")]
+    what: Option<String>,
+    /// Only requests for this subresource, such as exec, attach, portforward, log or token
+    #[arg(long)]
+    subresource: Option<String>,
+    /// Only requests by this user, or by somebody who impersonates them
+    #[arg(long)]
+    user: Option<String>,
+    /// Only requests with one of these verbs, such as get,list,watch
+    #[arg(long, value_delimiter = ',')]
+    verb: Vec<String>,
+    /// Only requests that were refused with 401 or 403
+    #[arg(long)]
+    refused: bool,
+    /// Only events after a duration ago (1h) or a time (2030-01-31T14:00:00Z)
+    #[arg(long, value_name = "MOMENT", value_parser = moment)]
+    since: Option<String>,
+    /// Only events before a duration ago or a time
+    #[arg(long, value_name = "MOMENT", value_parser = moment)]
+    until: Option<String>,
+    /// Maximum number of recent events to show
+    #[arg(long, default_value_t = 100)]
+    limit: usize,
+    /// Output format: one audit.k8s.io/v1 Event per line
+    #[arg(long, short, value_parser = ["json"])]
+    output: Option<String>,
+}
+
+fn moment(text: &str) -> Result<String, String> {
+    let ago = || Timestamp::now().checked_sub(time::parse_duration(text)?).ok();
+    let at = text.parse::<Timestamp>().ok().or_else(ago);
+    at.map(time::rfc3339_micro)
+        .ok_or_else(|| "expected a duration such as 1h or a time such as 2030-01-31T14:00:00Z".into())
+}
+
+pub async fn run(client: &Client, args: AuditArgs, namespace: Option<&str>) -> CliResult {
+    let mut query = AuditQuery {
+        user: args.user.unwrap_or_default(),
+        verbs: args.verb,
+        refused: args.refused,
+        since: args.since.unwrap_or_default(),
+        until: args.until.unwrap_or_default(),
+        limit: args.limit,
+        ..AuditQuery::default()
+    };
+    query.object.namespace = namespace.unwrap_or_default().to_owned();
+    query.object.subresource = args.subresource.unwrap_or_default();
+    if let Some(what) = args.what {
+        let targets = targets::parse(client, &[what]).await?;
+        let [(kind, name)] = &targets[..] else { return Err(CliError::new("name one type or one object")) };
+        targets::check_scope(kind, namespace)?;
+        (query.object.api_group, query.object.resource) = (kind.group.to_string(), kind.plural.to_string());
+        query.object.name = name.clone().unwrap_or_default();
+    }
+    let answers = client.post("/copepod/v1/audit", &json!(query)).await?.map_err(|status| match status.code() {
+        404 => CliError::new("this server has no audit log").hint("upgrade it"),
+        _ => status.into(),
+    })?;
+    let answers: BTreeMap<String, Value> = serde_json::from_value(answers).context("the server's response")?;
+
+    let (mut events, mut missing, mut has_more) = (Vec::new(), Vec::new(), false);
+    for (server, answer) in answers {
+        missing.extend(answer["error"].as_str().map(|why| format!("server {server}: {why}")));
+        let answer: AuditAnswer = serde_json::from_value(answer).context("the server's response")?;
+        answer.problem.iter().for_each(|problem| eprintln!("warning: server {server}: {}", output::plain(problem)));
+        answer.begins.iter().for_each(|at| eprintln!("note: server {server} has removed its events from before {at}"));
+        has_more |= answer.has_more;
+        events.extend(answer.events.into_iter().rev().map(|event| (event, server.clone())));
+    }
+    events.sort_by(|(one, _), (other, _)| one.stage_timestamp.cmp(&other.stage_timestamp));
+    let shown = &events[events.len().saturating_sub(args.limit)..];
+    if has_more || shown.len() < events.len() {
+        eprintln!("note: older events match too; raise --limit or set --until");
+    }
+    if args.output.is_some() {
+        shown.iter().for_each(|(event, _)| println!("{}", json!(event)));
+    } else if shown.is_empty() {
+        eprintln!("no audit events match");
+    } else {
+        let head = ["TIME", "SERVER", "USER", "SOURCE", "CODE", "VERB", "REQUEST"].map(str::to_owned);
+        let rows: Vec<_> = [head].into_iter().chain(shown.iter().map(|(event, server)| row(event, server))).collect();
+        print!("{}", output::table(&rows));
+    }
+    match missing.is_empty() {
+        true => Ok(()),
+        false => Err(CliError::new(format!("the answer is incomplete: {}", missing.join("; ")))),
+    }
+}
+
+fn row(event: &AuditEvent, server: &str) -> [String; 7] {
+    let mut user = event.user.username.to_string();
+    user.extend(event.impersonated_user.as_ref().map(|other| format!(" as {}", other.username)));
+    let code = event.response_status["code"].as_u64().map(|code| code.to_string()).unwrap_or_default();
+    let (at, source) = (output::time(&json!(event.request_received_timestamp)), event.source_ips.last().cloned());
+    [at, server.to_owned(), user, source.unwrap_or_default(), code, event.verb.clone(), request(event)]
+        .map(|cell| if cell.is_empty() { "-".to_owned() } else { cell.replace(char::is_control, " ") })
+}
+
+fn request(event: &AuditEvent) -> String {
+    let Some(object) = &event.object_ref else {
+        let n_objects = event.annotations.get(OBJECTS_ANNOTATION).map(|all| all.split(',').count());
+        let objects = n_objects.map(|count| format!(" (objects: {count})")).unwrap_or_default();
+        return event.annotations.get(GAP_ANNOTATION).cloned().unwrap_or(format!("{}{objects}", event.request_uri));
+    };
+    let parts = [&object.resource, &object.name, &object.subresource].map(String::as_str);
+    let mut text = parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("/");
+    if !object.namespace.is_empty() {
+        text.push_str(&format!(" -n {}", object.namespace));
+    }
+    let words = event.request_uri.split(['?', '&']).filter_map(|pair| pair.strip_prefix("command="));
+    let command: Vec<String> =
+        words.filter_map(|it| copepod_api::percent_encoding::decode(&it.replace('+', " "))).collect();
+    if command.is_empty() { text } else { format!("{text} -- {}", command.join(" ")) }
+}

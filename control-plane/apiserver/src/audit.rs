@@ -1,0 +1,167 @@
+//! Records requests in the audit log, as a layer around all routes of a server.
+//!
+//! A request's event is written when its response has been sent, or when the client has left. Authentication and
+//! authorization add what they found through a task-local, so no handler has to pass the event along. A request that
+//! another server forwards is not recorded again.
+
+mod attributes;
+mod bodies;
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use axum::{
+    Router,
+    extract::{Request, State},
+    middleware::{self, Next},
+    response::Response,
+};
+use copepod_access::Decision;
+use copepod_api::{Timestamp, User, time::rfc3339_micro};
+use copepod_audit::{AuditEvent, AuditLevel, AuditLog, AuditStage};
+use http::{HeaderValue, Method};
+use serde_json::json;
+
+use self::bodies::CopiedBody;
+use crate::requests::users;
+
+const DECISION: &str = "authorization.k8s.io/decision";
+
+tokio::task_local! {
+    static RECORDING: Arc<Recording>;
+}
+
+/// Records the requests to all routes of `router`, except gRPC calls.
+pub fn audited(router: Router, log: Option<Arc<AuditLog>>) -> Router {
+    match log {
+        Some(log) => router.layer(middleware::from_fn_with_state(log, record)),
+        None => router,
+    }
+}
+
+/// Notes whose credentials the request has.
+pub fn note_user(user: &User) {
+    let _ = RECORDING.try_with(|recording| {
+        let mut state = recording.state();
+        (state.event.user, state.is_identified) = (user.into(), true);
+        recording.begin(&mut state);
+    });
+}
+
+pub fn note_impersonated(user: &User) {
+    let _ = RECORDING.try_with(|recording| {
+        let mut state = recording.state();
+        state.event.impersonated_user = Some(user.into());
+        // The decisions so far were about the impersonation.
+        state.event.annotations.clear();
+    });
+}
+
+/// Notes the first decision about the request, or a later refusal.
+pub fn note_decision(decision: &Decision) {
+    let _ = RECORDING.try_with(|recording| {
+        let annotations = &mut recording.state().event.annotations;
+        if !decision.is_allowed || !annotations.contains_key(DECISION) {
+            annotations.insert(DECISION.to_owned(), if decision.is_allowed { "allow" } else { "forbid" }.to_owned());
+            annotations.insert("authorization.k8s.io/reason".to_owned(), decision.reason.clone());
+        }
+    });
+}
+
+struct Recording {
+    log: Arc<AuditLog>,
+    state: Mutex<RecordingState>,
+}
+
+#[derive(Default)]
+struct RecordingState {
+    event: AuditEvent,
+    is_identified: bool,
+    has_begun: bool,
+    request: Option<CopiedBody>,
+    response: Option<CopiedBody>,
+}
+
+async fn record(State(log): State<Arc<AuditLog>>, mut request: Request, next: Next) -> Response {
+    if request.uri().path().starts_with("/copepod.") || users::is_forwarded(&request) {
+        return next.run(request).await;
+    }
+    let event = attributes::event_of(&request);
+    let (is_long, id) = (attributes::is_long_running(&event), HeaderValue::from_str(&event.audit_id));
+    let (is_deletion, is_undo) = (request.method() == Method::DELETE, event.request_uri.starts_with(bodies::UNDO));
+    let state = Mutex::new(RecordingState { event, ..RecordingState::default() });
+    let recording = Arc::new(Recording { log, state });
+    if !is_long && request.method() != Method::GET {
+        recording.state().request = Some(CopiedBody::of(request.headers()));
+        let recording = recording.clone();
+        request = request.map(|body| bodies::copying(body, move |data| add(&mut recording.state().request, data)));
+    }
+
+    let mut response = RECORDING.scope(recording.clone(), next.run(request)).await;
+
+    let (code, mut state) = (response.status().as_u16(), recording.state());
+    state.event.response_status = json!({"metadata": {}, "code": code});
+    if code == 401 && !state.is_identified {
+        state.event.user = Default::default();
+    } else {
+        recording.begin(&mut state);
+    }
+    response.headers_mut().extend(id.ok().map(|id| (http::HeaderName::from_static("audit-id"), id)));
+    let Some(rule) = recording.log.policy.rule_for(&state.event) else { return response };
+    if is_long && code < 400 {
+        recording.write(&mut state.event, AuditStage::ResponseStarted);
+    } else if code >= 400 || is_deletion || is_undo || rule.level == AuditLevel::RequestResponse {
+        state.response = Some(CopiedBody::of(response.headers()));
+    }
+    drop(state);
+    response.map(|body| bodies::copying(body, move |data| add(&mut recording.state().response, data)))
+}
+
+fn add(copy: &mut Option<CopiedBody>, data: &bytes::Bytes) {
+    if let Some(copy) = copy {
+        copy.add(data);
+    }
+}
+
+impl Recording {
+    fn state(&self) -> MutexGuard<'_, RecordingState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn begin(&self, state: &mut RecordingState) {
+        if !std::mem::replace(&mut state.has_begun, true) {
+            let status = state.event.response_status.take();
+            self.write(&mut state.event, AuditStage::RequestReceived);
+            state.event.response_status = status;
+        }
+    }
+
+    fn write(&self, event: &mut AuditEvent, stage: AuditStage) {
+        if let Some(rule) = self.log.policy.rule_for(event).filter(|rule| !rule.omit_stages.contains(&stage)) {
+            (event.level, event.stage) = (bodies::level(event, rule), stage);
+            event.stage_timestamp = match stage {
+                AuditStage::RequestReceived => event.request_received_timestamp.clone(),
+                _ => rfc3339_micro(Timestamp::now()),
+            };
+            self.log.record(event);
+        }
+    }
+}
+
+impl Drop for Recording {
+    fn drop(&mut self) {
+        let RecordingState { mut event, has_begun, request, response, .. } = std::mem::take(&mut *self.state());
+        let Some(rule) = self.log.policy.rule_for(&event) else { return };
+        if event.response_status.is_null() {
+            let message = "the client left before the response; the request may have been carried out";
+            event.response_status = json!({"metadata": {}, "status": "Failure", "message": message, "code": 499});
+        }
+        // Kubernetes records a failed authentication once, at this stage.
+        let is_unauthenticated = !has_begun && event.response_status["code"] == 401;
+        bodies::add_to(&mut event, rule, request, response);
+        let stage = if is_unauthenticated { AuditStage::ResponseStarted } else { AuditStage::ResponseComplete };
+        if !is_unauthenticated && event.is_failure() && attributes::is_long_running(&event) {
+            self.write(&mut event, AuditStage::ResponseStarted);
+        }
+        self.write(&mut event, stage);
+    }
+}

@@ -1,0 +1,86 @@
+//! What a request asks for, read from its path alone as Kubernetes does. So it is also known of requests that fail
+//! before they are routed.
+
+use std::net::IpAddr;
+
+use axum::extract::Request;
+use copepod_api::{User, percent_encoding};
+use copepod_audit::{AuditEvent, AuditObjectRef};
+
+use crate::{connections::serve::ClientAddress, requests::query::Query};
+
+/// Clients choose these texts, and must not fill the log with them.
+const URI_BYTES_MAX: usize = 4096;
+const USER_AGENT_BYTES_MAX: usize = 1024;
+const NAME_BYTES_MAX: usize = 512;
+const ADDRESSES_MAX: usize = 16;
+
+/// Its user is that of the connection, until the request is authenticated.
+pub fn event_of(request: &Request) -> AuditEvent {
+    let uri = request.uri();
+    let decode = |segment: &str| cut(&percent_encoding::decode(segment).unwrap_or_default(), NAME_BYTES_MAX);
+    let segments: Vec<String> = uri.path().split('/').filter(|it| !it.is_empty()).take(16).map(decode).collect();
+    let method = request.method().as_str().to_ascii_lowercase();
+    let mut object = object_of(&segments.iter().map(String::as_str).collect::<Vec<_>>());
+    let verb = match (&mut object, method.as_str()) {
+        (Some(object), "get" | "head") if object.name.is_empty() => {
+            let query = Query::of(uri).ok();
+            let selector = query.as_ref().and_then(|query| query.text("fieldSelector")).unwrap_or_default();
+            let name = selector.split(',').find_map(|term| term.trim().strip_prefix("metadata.name="));
+            object.name = cut(name.unwrap_or_default().trim_start_matches('='), NAME_BYTES_MAX);
+            if query.is_some_and(|query| query.flag("watch")) { "watch" } else { "list" }
+        }
+        (Some(_), "head") => "get",
+        (Some(_), "post") => "create",
+        (Some(_), "put") => "update",
+        (Some(object), "delete") if object.name.is_empty() => "deletecollection",
+        (_, method) => method,
+    };
+    let whole = uri.path_and_query().map_or("/", |it| it.as_str());
+    let mut event = AuditEvent::begin(&cut(verb, NAME_BYTES_MAX), &cut(whole, URI_BYTES_MAX));
+    let header = |name: &str| request.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    event.object_ref = object;
+    event.user = request.extensions().get::<User>().map(Into::into).unwrap_or_default();
+    event.user_agent = cut(header("user-agent"), USER_AGENT_BYTES_MAX);
+    // Only the last address is not the client's own word.
+    let claimed = header("x-forwarded-for").split(',').chain([header("x-real-ip")]).take(ADDRESSES_MAX);
+    let own = request.extensions().get::<ClientAddress>().map(|address| address.0.ip().to_canonical());
+    let addresses = claimed.filter_map(|text| text.trim().parse::<IpAddr>().ok()).chain(own);
+    event.source_ips = addresses.map(|address| address.to_string()).collect();
+    event.source_ips.dedup();
+    event
+}
+
+fn object_of(segments: &[&str]) -> Option<AuditObjectRef> {
+    let (group, version, rest) = match segments {
+        ["copepod", "v1", "at" | "deleted-since", _, rest @ ..] => return object_of(rest),
+        ["api", version, rest @ ..] => ("", *version, rest),
+        ["apis", group, version, rest @ ..] => (*group, *version, rest),
+        _ => return None,
+    };
+    let (namespace, rest) = match rest {
+        ["namespaces", namespace] | ["namespaces", namespace, "status" | "finalize"] => (*namespace, rest),
+        ["namespaces", namespace, rest @ ..] => (*namespace, rest),
+        _ => ("", rest),
+    };
+    let part = |place: usize| rest.get(place).copied().unwrap_or_default().to_owned();
+    (!rest.is_empty()).then(|| AuditObjectRef {
+        resource: part(0),
+        namespace: namespace.to_owned(),
+        name: part(1),
+        api_group: group.to_owned(),
+        api_version: version.to_owned(),
+        subresource: part(2),
+        ..AuditObjectRef::default()
+    })
+}
+
+/// Such a request is recorded when its response starts too, and without bodies.
+pub fn is_long_running(event: &AuditEvent) -> bool {
+    let subresource = event.object_ref.as_ref().map_or("", |object| object.subresource.as_str());
+    event.verb == "watch" || ["attach", "exec", "log", "portforward", "proxy"].contains(&subresource)
+}
+
+pub fn cut(text: &str, n_bytes: usize) -> String {
+    text[..text.floor_char_boundary(n_bytes)].to_owned()
+}

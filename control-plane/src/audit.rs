@@ -1,0 +1,37 @@
+//! Opens this server's audit log, and runs its webhook.
+
+use std::sync::Arc;
+
+use copepod_apiserver::AuditSource;
+use copepod_audit::AuditLog;
+use copepod_replica::Replica;
+use tokio::task::JoinHandle;
+
+use crate::{ServerConfig, ServerError};
+
+/// Dropping it closes the log.
+pub struct ServerAudit {
+    pub source: AuditSource,
+    webhook: Option<JoinHandle<()>>,
+}
+
+impl ServerAudit {
+    pub fn open(config: &ServerConfig, replica: &Replica) -> Result<ServerAudit, ServerError> {
+        let directory = config.data_dir.join("audit");
+        let log = (config.audit.bytes > 0).then(|| AuditLog::open(&directory, &config.audit));
+        let log = log.transpose().map_err(|error| ServerError::disk(&directory, error))?;
+        let webhook = config.audit.webhook.clone().zip(log.clone()).map(|(to, log)| tokio::spawn(to.deliver(log)));
+        let (replica, own) = (replica.clone(), config.name.clone());
+        let peers = Arc::new(move || {
+            replica.members().into_iter().filter(|it| it.name != own).map(|it| (it.name, it.address)).collect()
+        });
+        Ok(ServerAudit { source: AuditSource { server: config.name.clone(), log, peers }, webhook })
+    }
+}
+
+impl Drop for ServerAudit {
+    fn drop(&mut self) {
+        self.webhook.iter().for_each(JoinHandle::abort);
+        self.source.log.iter().for_each(|log| log.close());
+    }
+}
