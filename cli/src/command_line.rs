@@ -103,6 +103,9 @@ pub enum Command {
     Keys(admin::keys::KeysCommand),
     /// Show who read or changed what, from the audit log
     Audit(admin::audit::AuditArgs),
+    /// Show or rotate the keys of encryption at rest
+    #[command(subcommand, after_help = "Examples:\n  copepod encryption status\n  copepod encryption rotate")]
+    Encryption(admin::encryption::EncryptionCommand),
     /// Create join tokens for nodes and servers
     #[command(subcommand, after_help = "Examples:\n  copepod token create")]
     Token(admin::token::TokenCommand),

@@ -30,6 +30,8 @@ pub struct ServerConfig {
     pub history: HistoryLimits,
     /// An AuthenticationConfiguration with OIDC issuers.
     pub authentication_config: Option<PathBuf>,
+    /// The first protects the data keys, and each may decrypt them. If empty, the source of the last start applies.
+    pub encryption_keys: Vec<crate::key_source::EncryptionKeySource>,
     pub audit: copepod_audit::AuditSettings,
 }
 

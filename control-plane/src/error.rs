@@ -65,6 +65,9 @@ pub enum ServerError {
     #[error("{0}; install a version that supports it, such as that of the other servers. The data directory is intact")]
     Level(String),
 
+    #[error("{0}")]
+    Encryption(String),
+
     #[error("certificates: {0}")]
     Identity(String),
 }

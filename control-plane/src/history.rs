@@ -3,6 +3,7 @@
 use std::{fs, io, path::Path, sync::Arc, time::Duration};
 
 use copepod_api::{Timestamp, request::txn::TxnOrigin};
+use copepod_encryption::DataKeys;
 use copepod_history::{ChangeHistory, HistoryLimits};
 use copepod_replica::TxnObserver;
 use copepod_store::{View, WatchEvent};
@@ -13,7 +14,12 @@ use crate::ServerError;
 const FLUSH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Opens the history of a server whose log is in `raft`; `None` if it is to keep none.
-pub fn open(directory: &Path, raft: &Path, limits: HistoryLimits) -> Result<Option<Arc<ChangeHistory>>, ServerError> {
+pub fn open(
+    directory: &Path,
+    raft: &Path,
+    limits: HistoryLimits,
+    keys: &DataKeys,
+) -> Result<Option<Arc<ChangeHistory>>, ServerError> {
     let failed = |error: io::Error| ServerError::Disk { path: directory.to_owned(), cause: error.to_string() };
     // Without its log, a history may be of another cluster.
     if directory.exists() && (limits.keep.is_zero() || !raft.exists()) {
@@ -22,7 +28,7 @@ pub fn open(directory: &Path, raft: &Path, limits: HistoryLimits) -> Result<Opti
     if limits.keep.is_zero() {
         return Ok(None);
     }
-    let history = Arc::new(ChangeHistory::open(directory, limits).map_err(failed)?);
+    let history = Arc::new(ChangeHistory::open_with_keys(directory, limits, keys).map_err(failed)?);
     let weak = Arc::downgrade(&history);
     let write = move || {
         while let Some(history) = weak.upgrade() {

@@ -3,5 +3,6 @@
 pub(crate) mod admin_renewal;
 pub(crate) mod join_service;
 pub(crate) mod key_directory;
+mod key_vault;
 pub(crate) mod pinned_connection;
 pub(crate) mod server_identity;

@@ -19,6 +19,7 @@ use crate::{
     audit::ServerAudit,
     backups::ClusterBackups,
     config::ServerConfig,
+    encryption::{self, ServerEncryption},
     grpc::{
         self,
         node_tunnels::NodeTunnels,
@@ -26,6 +27,7 @@ use crate::{
         peers::{PeerService, PeerTransport},
     },
     history::{self, HistoryRecorder},
+    key_management::{self, KeyManagement},
     leader::{self, LeaderContext},
     membership::{
         admin_renewal,
@@ -67,8 +69,9 @@ pub async fn run_and_notify(
     stop: CancellationToken,
 ) -> Result<(), ServerError> {
     create_private_directory(&config.data_dir)?;
-    let keys = KeyDirectory::in_directory(config.data_dir.join("keys"))?;
+    let keys = encryption::unlock(&config)?;
     let mut identity = server_identity::load_or_create_identity(&config, &keys).await?;
+    encryption::check_level(&keys, identity.level)?;
     let network = keys.network()?;
     check_network(&network, &config.network)?;
     let (certificate, key) = keys.authority()?.ok_or_else(|| missing_authority(&config))?;
@@ -83,7 +86,7 @@ pub async fn run_and_notify(
 
     let listener = copepod_apiserver::listen(config.listen).map_err(|error| listening(&config, error))?;
     let links = PeerConnections::new(&certificate, &issued.certificate_pem, &issued.key_pem);
-    let (replica, history) = open_replica(&config, &identity, PeerTransport::new(links))?;
+    let (replica, history) = open_replica(&config, &identity, &keys, PeerTransport::new(links))?;
     identity.record_start(&config, &replica.members(), &certificate)?;
     let hub = NodeHub::new();
     let tunnels = Arc::new(NodeTunnels::new(hub.clone()));
@@ -110,6 +113,14 @@ pub async fn run_and_notify(
         ClusterUpgrades::new(&config.name, &config.data_dir, binaries, backups.clone(), hub, forwarder.clone());
     let oidc = config.authentication_config.as_deref().map(copepod_apiserver::OidcIssuers::open).transpose();
     let alerts = ClusterAlerts::new(&config.name, replica.clone(), store.clone(), tunnels.clone());
+    let encryption = Arc::new(ServerEncryption {
+        data_dir: config.data_dir.clone(),
+        keys: keys.clone(),
+        replica: replica.clone(),
+        history: history.as_ref().map(|history| history.changes.clone()),
+    });
+    let key_management =
+        KeyManagement { name: config.name.clone(), encryption: encryption.clone(), servers: forwarder.clone() };
     let audit = ServerAudit::open(&config, &replica)?;
     let front = copepod_apiserver::ApiServerConfig {
         oidc: Arc::new(oidc.map_err(ServerError::Authentication)?.unwrap_or_default()),
@@ -134,6 +145,7 @@ pub async fn run_and_notify(
         moves: moves.clone(),
     };
     let router = grpc.merge(admin_api::router(admin_api)).merge(upgrades::router(upgrades.clone()));
+    let router = router.merge(key_management::router(key_management));
     let router = copepod_apiserver::deny_revoked_certificates(router, store.clone()).merge(rest);
     let router = copepod_apiserver::audited(router, audit.source.log.clone());
 
@@ -141,6 +153,7 @@ pub async fn run_and_notify(
     let renewal = tokio::spawn(admin_renewal::run(store.clone(), data_dir, address, authority.clone()));
     let watchdog = tokio::spawn(alerts.clone().watch_this_server());
     let sampling = tokio::spawn(sampling);
+    let encryption = tokio::spawn(encryption.run());
     let packing = tokio::spawn(packing::run(store.clone()));
     let trial = tokio::spawn(upgrades.clone().confirm_binary());
     let (acme, cluster) = (config.acme.clone(), store.clone());
@@ -168,7 +181,7 @@ pub async fn run_and_notify(
         ended
     };
     let ((), ended) = tokio::join!(serving, ending);
-    for task in [renewal, loops, watchdog, packing, trial, sampling] {
+    for task in [encryption, renewal, loops, watchdog, packing, trial, sampling] {
         task.abort();
     }
     replica.shutdown().await;
@@ -238,12 +251,13 @@ fn check_network(network: &ClusterNetwork, settings: &NetworkSettings) -> Result
 fn open_replica(
     config: &ServerConfig,
     identity: &ServerIdentity,
+    keys: &KeyDirectory,
     transport: PeerTransport,
 ) -> Result<(Replica, Option<HistorySource>), ServerError> {
     let settings = replica_config(config, identity);
-    let history = history::open(&config.data_dir.join("history"), &settings.data_dir, config.history)?;
+    let history = history::open(&config.data_dir.join("history"), &settings.data_dir, config.history, &keys.data_keys)?;
     let observer = history.clone().map(|history| Arc::new(HistoryRecorder(history)) as Arc<dyn TxnObserver>);
-    let replica = Replica::open_observed(settings, Arc::new(transport), observer)?;
+    let replica = Replica::open_observed(settings, Arc::new(transport), observer, &keys.data_keys)?;
     if let Some(join) = &config.join {
         replica.add_seed(join.server.clone());
     }

@@ -47,7 +47,8 @@ const CRATES: &[CrateRule] = &[
     impure("transport", &["primitives"]),
     // Control plane.
     impure("audit", &["api", "base", "transport"]),
-    impure("backup", &["api", "base", "archive", "transport"]),
+    impure("encryption", &[]),
+    impure("backup", &["api", "base", "encryption", "archive", "transport"]),
     pure("store", &["api"]),
     pure("access", &["api", "store"]),
     pure("cel", &["api"]),
@@ -59,10 +60,13 @@ const CRATES: &[CrateRule] = &[
     pure("forecast", &["api", "store", "registry", "scheduler", "controllers"]),
     pure("diagnosis", &["api", "store", "scheduler", "controllers"]),
     pure("alerts", &["api", "store", "controllers", "diagnosis"]),
-    impure("history", &["api", "store"]),
-    impure("replica", &["api", "base", "store"]),
+    impure("history", &["api", "encryption", "store"]),
+    impure("replica", &["api", "encryption", "base", "store"]),
     impure("console", &[]),
-    impure("apiserver", &["api", "audit", "store", "access", "cel", "registry", "protobuf", "history", "identity", "transport"]),
+    impure(
+        "apiserver",
+        &["api", "audit", "store", "access", "cel", "registry", "protobuf", "history", "identity", "transport"],
+    ),
     impure("nodes", &["api", "upgrades", "routes", "store", "gateways", "identity", "proto"]),
     impure(
         "control-plane",
@@ -78,6 +82,7 @@ const CRATES: &[CrateRule] = &[
             "gateways",
             "scheduler",
             "controllers",
+            "encryption",
             "forecast",
             "diagnosis",
             "alerts",
@@ -222,7 +227,19 @@ const CRATES: &[CrateRule] = &[
     impure("bench", &["api", "store", "replica", "scheduler", "identity", "control-plane", "node-agent"]),
     impure(
         "simulation",
-        &["api", "upgrades", "proto", "store", "registry", "scheduler", "controllers", "replica", "nodes", "pods"],
+        &[
+            "api",
+            "upgrades",
+            "proto",
+            "store",
+            "registry",
+            "scheduler",
+            "controllers",
+            "encryption",
+            "replica",
+            "nodes",
+            "pods",
+        ],
     ),
 ];
 

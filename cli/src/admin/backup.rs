@@ -34,6 +34,7 @@ use crate::{
 
 const EXAMPLES: &str = "Examples:
   copepod backup cluster.backup
+  copepod backup cluster.backup --password-file password
   copepod backup /backups/ --volumes all --keep 14
   copepod backup s3://backups/prod --password-file password --volumes app=db";
 
@@ -114,20 +115,18 @@ fn back_up(cluster: &RemoteCluster, backup: &Backup, selector: Option<&ClaimSele
     if is_repository(path) {
         return to_repository(cluster, backup, path, selector);
     }
-    if backup.keep.is_some() || backup.repository.has_password() {
-        return Err(CliError::new(format!(
-            "--keep and --password-file need a repository, and {} is a file",
-            path.display()
-        ))
-        .hint("add a trailing slash for a directory; to encrypt a single backup, write to - and use a pipe"));
+    if backup.keep.is_some() {
+        return Err(CliError::new(format!("--keep needs a repository, and {} is a file", path.display()))
+            .hint("add a trailing slash for a directory"));
     }
+    let password = backup.repository.password()?;
     let Some(selector) = selector else {
-        let (summary, _) = to_file(path, |out| cluster.copy_state(out), |_| true)?;
+        let (summary, _) = to_file(path, password.as_deref(), |out| cluster.copy_state(out), |_| true)?;
         eprintln!("{}: {}, all well", path.display(), describe(&summary));
         return Ok(());
     };
     let save = |out: &mut dyn Write| copepod_backup::save_to_stream(cluster, selector, out);
-    let (report, written) = to_file(path, save, |report| report.problems().is_empty())?;
+    let (report, written) = to_file(path, password.as_deref(), save, |report| report.problems().is_empty())?;
     if written != *path {
         eprintln!("{} is unchanged, because this backup is incomplete", path.display());
     }
@@ -137,12 +136,13 @@ fn back_up(cluster: &RemoteCluster, backup: &Backup, selector: Option<&ClaimSele
 /// The file gets its name only once it is durable, and replaces an earlier one only if it `is_good`. Returns that name.
 fn to_file<T>(
     path: &Path,
+    password: Option<&str>,
     write: impl FnOnce(&mut dyn Write) -> io::Result<T>,
     is_good: fn(&T) -> bool,
 ) -> CliResult<(T, PathBuf)> {
     let write = |out: &mut dyn Write| -> io::Result<T> {
         let mut out = BufWriter::new(out);
-        write(&mut out).and_then(|done| out.flush().map(|()| done))
+        copepod_backup::write_backup_file(&mut out, password, write).and_then(|done| out.flush().map(|()| done))
     };
     if path.as_os_str() == "-" {
         return write(&mut io::stdout()).map(|done| (done, path.to_owned())).map_err(|error| not_written(path, &error));

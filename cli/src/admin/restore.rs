@@ -156,9 +156,14 @@ fn restore_state(Restore { check: is_check, itself, backup: choice, .. }: &Resto
     let (name, mut backup) = (founder.name.clone(), choice.open(RestoreScope::Cluster, runtime)?);
     let mut claims = backup.reader.claims();
     claims.extend(backup.elsewhere.iter().map(|(volume, _)| volume.clone()));
-    let (restored, schedules) =
-        copepod_control_plane::restore(&mut backup.reader.state(), &itself.data_dir, founder, &claims)
-            .map_err(|error| unusable(&choice.file, &error))?;
+    let (restored, schedules) = copepod_control_plane::restore(
+        &mut backup.reader.state(),
+        &itself.data_dir,
+        founder,
+        &claims,
+        &itself.encryption_key,
+    )
+    .map_err(|error| unusable(&choice.file, &error))?;
     println!(
         "restored {} objects of cluster {} into {}",
         restored.n_objects,

@@ -8,7 +8,8 @@ use crate::{
 pub fn run(itself: ServerIdentityArgs) -> CliResult {
     let founder = itself.founder()?;
     let name = founder.name.clone();
-    let found = copepod_control_plane::recover(&itself.data_dir, founder).context("recovery")?;
+    let found =
+        copepod_control_plane::recover(&itself.data_dir, founder, &itself.encryption_key).context("recovery")?;
     println!("recovered {} objects at revision {}", found.n_objects, found.found.0);
     println!("  only server:     {name}, id {}; the cluster continues at revision {}", found.id, found.revision.0);
     println!("  start it:        {}", itself.command(&name));

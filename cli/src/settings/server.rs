@@ -5,7 +5,9 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 use clap::Args;
 use copepod_api::{ClusterNetwork, Quantity, cluster_network::NetworkSettings};
 use copepod_base::addresses;
-use copepod_control_plane::{Founder, HistoryLimits, JoinTarget, OidcIssuers, ServerConfig, last_start};
+use copepod_control_plane::{
+    EncryptionKeySource, Founder, HistoryLimits, JoinTarget, OidcIssuers, ServerConfig, last_start,
+};
 
 use super::{ConfigFile, acme::AcmeArgs};
 use crate::{
@@ -132,6 +134,7 @@ impl ServerRunArgs {
             },
             name: self.itself.name()?,
             data_dir: self.itself.data_dir,
+            encryption_keys: self.itself.encryption_key,
             listen: self.listen,
             advertise,
             join: self.join.filter(|join| !join.is_empty()).map(|server| JoinTarget { server, token: self.token }),
@@ -175,6 +178,10 @@ pub struct ServerIdentityArgs {
     /// route, and the listen port]
     #[arg(long, env = "COPEPOD_ADVERTISE")]
     advertise: Option<String>,
+    /// What protects the data keys and the CA key on disk: file:/PATH, credential:NAME, kms:/SOCKET or none; to change it,
+    /// list NEW,OLD [default: that of the last start, or none]
+    #[arg(long, env = "COPEPOD_ENCRYPTION_KEY", value_delimiter = ',', value_name = "SOURCE")]
+    pub encryption_key: Vec<EncryptionKeySource>,
 }
 
 impl ServerIdentityArgs {

@@ -75,6 +75,7 @@ const CALLS: &[(&str, RpcCaller)] = &[
     ("/copepod.peers.v1.Peers/Join", RpcCaller::Joining),
     ("/copepod.peers.v1.Peers/Raft", RpcCaller::Server),
     ("/copepod.peers.v1.Peers/Snapshot", RpcCaller::Server),
+    ("/copepod/v1/key-order", RpcCaller::Server),
     ("/copepod/v1/machine", RpcCaller::Server),
     ("/copepod/v1/usage-sample", RpcCaller::Server),
     ("/copepod/v1/", RpcCaller::Administrator),

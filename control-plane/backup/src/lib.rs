@@ -6,8 +6,8 @@
 
 pub use copepod_archive::size_for_people;
 
-mod cipher;
 mod claims;
+mod encrypted_file;
 mod repository;
 mod restore;
 mod save;
@@ -16,8 +16,8 @@ mod stream;
 #[cfg(test)]
 mod tests;
 
-pub use cipher::BackupCipher;
 pub use claims::{ClaimSelector, SavedVolume};
+pub use encrypted_file::{ENCRYPTED_BEGINNING, decrypt_backup_file, write_backup_file};
 pub use repository::{
     BackupCatalog, BackupManifest, BackupRepository, ClaimCopy, ClusterLineage, LINEAGE_NAMESPACE, PruneSummary,
 };

@@ -23,9 +23,10 @@ use std::{collections::BTreeSet, io, num::NonZeroU32, sync::Arc};
 
 use copepod_api::{Timestamp, time::SignedDuration};
 use copepod_archive::{PackId, PackRange, about, malformed};
+use copepod_encryption::PieceCipher;
 use serde::{Deserialize, Serialize};
 
-use crate::{BackupCipher, BackupStore, SavedVolume};
+use crate::{BackupStore, SavedVolume};
 
 pub use catalog::{BackupCatalog, ClaimCopy};
 pub use lineage::{ClusterLineage, LINEAGE_NAMESPACE};
@@ -39,7 +40,7 @@ const PACKS: &str = "packs";
 const RUNNING: &str = "running";
 
 /// Of PBKDF2 with HMAC-SHA256: what OWASP recommends, and a bound on what a repository can make its reader do.
-const ITERATIONS: NonZeroU32 = NonZeroU32::new(600_000).unwrap();
+pub(crate) const ITERATIONS: NonZeroU32 = NonZeroU32::new(600_000).unwrap();
 const ITERATIONS_MAX: u32 = 50_000_000;
 
 #[derive(Serialize, Deserialize)]
@@ -59,7 +60,7 @@ struct Encryption {
 #[derive(Clone)]
 pub struct BackupRepository {
     store: Arc<dyn BackupStore>,
-    cipher: Arc<BackupCipher>,
+    cipher: Arc<PieceCipher>,
     /// The bytes of `repository.json` that the cipher follows from.
     settings: Arc<[u8]>,
     /// Of the cluster whose backups are saved.
@@ -130,7 +131,7 @@ impl BackupRepository {
             return Err(malformed("the repository was written by a newer version of copepod"));
         }
         let cipher = match (settings.encryption, password) {
-            (None, None) => BackupCipher::PLAIN,
+            (None, None) => PieceCipher::PLAIN,
             // Whoever can write to the store must not be able to switch the encryption off.
             (None, Some(_)) => return Err(malformed("the repository is not encrypted, but --password-file was given")),
             (Some(_), None) => {
@@ -140,7 +141,7 @@ impl BackupRepository {
                 return Err(malformed(format!("{SETTINGS} is damaged")));
             }
             (Some(Encryption { salt, iterations, proof }), Some(password)) => {
-                let cipher = BackupCipher::from_password(password, &salt, iterations);
+                let cipher = PieceCipher::from_password(password, &salt, iterations);
                 cipher
                     .open(SETTINGS.as_bytes(), &proof)
                     .map_err(|_| malformed("wrong password for this repository"))?;
@@ -150,7 +151,7 @@ impl BackupRepository {
         Ok(BackupRepository::new(store, cipher, json))
     }
 
-    fn new(store: Arc<dyn BackupStore>, cipher: BackupCipher, settings: Vec<u8>) -> BackupRepository {
+    fn new(store: Arc<dyn BackupStore>, cipher: PieceCipher, settings: Vec<u8>) -> BackupRepository {
         let (cipher, settings) = (Arc::new(cipher), settings.into());
         BackupRepository { store, cipher, settings, lineage: ClusterLineage::default() }
     }
@@ -170,10 +171,10 @@ impl BackupRepository {
                 _ => error,
             });
         }
-        let (mut cipher, mut encryption) = (BackupCipher::PLAIN, None);
+        let (mut cipher, mut encryption) = (PieceCipher::PLAIN, None);
         if let Some(password) = password {
             let salt: [u8; 16] = rand::random();
-            cipher = BackupCipher::from_password(password, &salt, ITERATIONS);
+            cipher = PieceCipher::from_password(password, &salt, ITERATIONS);
             let proof = cipher.seal(SETTINGS.as_bytes(), Vec::new())?;
             encryption = Some(Encryption { salt, iterations: ITERATIONS, proof });
         }

@@ -17,6 +17,7 @@ use copepod_api::{
     resource::{ENDPOINT_SLICES, EVENTS, LEASES},
     time::SignedDuration,
 };
+use copepod_encryption::DataKeys;
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::Value;
 
@@ -106,11 +107,15 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl ChangeHistory {
     pub fn open(directory: &Path, limits: HistoryLimits) -> io::Result<ChangeHistory> {
+        ChangeHistory::open_with_keys(directory, limits, &DataKeys::default())
+    }
+
+    pub fn open_with_keys(directory: &Path, limits: HistoryLimits, keys: &DataKeys) -> io::Result<ChangeHistory> {
         let (churn_bytes, status_bytes) = (limits.bytes / CHURN_SHARE, limits.bytes / STATUS_SHARE);
-        let main = HistoryRing::open(directory.join("main"), limits.bytes - churn_bytes - status_bytes)?;
-        let churn = HistoryRing::open(directory.join("churn"), churn_bytes)?;
+        let main = HistoryRing::open(directory.join("main"), limits.bytes - churn_bytes - status_bytes, keys.clone())?;
+        let churn = HistoryRing::open(directory.join("churn"), churn_bytes, keys.clone())?;
         let is_older = !directory.join("status").exists();
-        let mut status = HistoryRing::open(directory.join("status"), status_bytes)?;
+        let mut status = HistoryRing::open(directory.join("status"), status_bytes, keys.clone())?;
         // An earlier version has written the others, and recorded no status.
         if is_older {
             status.restart(main.reached.min(churn.reached))?;
@@ -180,6 +185,11 @@ impl ChangeHistory {
         let is_whole = locked(&self.queue).gap.is_none();
         let segments = rings.each_ref().map(|ring| ring.segments.iter().filter(|_| is_whole).cloned().collect());
         PastReader::new(view, segments)
+    }
+
+    /// The ids of the data keys of its files. Blocks.
+    pub fn keys_in_use(&self) -> Vec<u64> {
+        locked(&self.rings).iter().flat_map(|ring| &ring.segments).map(|segment| segment.key_id()).collect()
     }
 
     /// Whether changes are missing that are not too old: this server came late, was away, or lacks room.

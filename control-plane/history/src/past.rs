@@ -2,7 +2,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::File,
     io,
     sync::Arc,
 };
@@ -17,7 +16,7 @@ use serde_json::Value;
 
 use crate::{
     HistoryHorizon, PastChangeKind, PastIncident, is_churn,
-    ring::{HistorySegment, IndexEntry, KeptText},
+    ring::{HistorySegment, IndexEntry, KeptObjects, KeptText},
 };
 
 /// A moment that somebody asks about.
@@ -62,7 +61,7 @@ pub struct ObjectState(Option<Held>);
 #[derive(Clone)]
 enum Held {
     Live(Arc<Object>),
-    Kept(Arc<File>, KeptText),
+    Kept(Arc<KeptObjects>, KeptText),
 }
 
 impl ObjectState {
@@ -219,7 +218,7 @@ impl PastReader {
 struct Backwards<'a> {
     /// Those not read yet.
     segments: &'a [HistorySegment],
-    entries: Vec<(IndexEntry, Arc<File>)>,
+    entries: Vec<(IndexEntry, Arc<KeptObjects>)>,
 }
 
 impl Backwards<'_> {
@@ -235,7 +234,7 @@ impl Backwards<'_> {
         Ok(self.entries.last().map(|(entry, _)| entry.revision))
     }
 
-    fn take(&mut self, revision: Revision) -> Option<(IndexEntry, Arc<File>)> {
+    fn take(&mut self, revision: Revision) -> Option<(IndexEntry, Arc<KeptObjects>)> {
         self.entries.pop_if(|(entry, _)| entry.revision == revision)
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! A segment is two files. `N.index` has a line of JSON for each transaction, and `N.objects` the objects that these
 //! lines point to. Nothing of them is kept in memory.
+//!
+//! The first line of an index may name a data key. Then each object is encrypted, and their file is `N.KEY.objects`. So
+//! a segment gets another key by writing a second such file and then replacing the index, which a crash cannot tear.
 
 use std::{
     collections::VecDeque,
@@ -13,11 +16,13 @@ use std::{
 };
 
 use copepod_api::{Key, Object, Revision, Timestamp, time::SignedDuration};
+use copepod_encryption::{DataKey, DataKeys};
 use serde::{Deserialize, Serialize};
 
 use crate::PastIncident;
 
 const VERSION: u32 = 1;
+const VERSION_ENCRYPTED: u32 = 2;
 
 /// A segment holds about this part of the bytes or of the time. So much is lost at once, or kept too long.
 const SEGMENTS: u32 = 24;
@@ -38,10 +43,24 @@ enum Line {
     Begins {
         version: u32,
         after: HistoryHorizon,
+        #[serde(default)]
+        key: u64,
     },
     Txn(IndexEntry),
     /// Nothing was to be recorded up to here.
     Reached(HistoryHorizon),
+}
+
+impl Line {
+    fn begins(after: HistoryHorizon, key: u64) -> Line {
+        Line::Begins { version: if key == DataKey::NONE { VERSION } else { VERSION_ENCRYPTED }, after, key }
+    }
+
+    fn append_to(&self, index: &mut Vec<u8>) -> io::Result<()> {
+        serde_json::to_writer(&mut *index, self)?;
+        index.push(b'\n');
+        Ok(())
+    }
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -78,20 +97,54 @@ pub enum PastChangeKind {
     Deleted,
 }
 
-/// The offset, length and checksum of an object's JSON.
+/// The offset, length and checksum of an object's JSON, as it is in the file.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub struct KeptText(u64, u32, u32);
 
 impl KeptText {
-    pub fn read(self, objects: &File) -> io::Result<Vec<u8>> {
+    /// Appends an object to `out`, which will be written to `objects` at `start`.
+    fn append(text: &[u8], objects: &KeptObjects, start: u64, out: &mut Vec<u8>) -> io::Result<KeptText> {
+        let offset = start + out.len() as u64;
+        let sealed =
+            objects.key.as_ref().map(|key| key.cipher.seal(&offset.to_le_bytes(), text.to_vec())).transpose()?;
+        let text = sealed.as_deref().unwrap_or(text);
+        out.extend_from_slice(text);
+        Ok(KeptText(offset, text.len() as u32, crc32c::crc32c(text)))
+    }
+
+    pub fn read(self, KeptObjects { file: objects, key }: &KeptObjects) -> io::Result<Vec<u8>> {
         let KeptText(offset, length, checksum) = self;
         if offset + u64::from(length) > objects.metadata()?.len() {
             return Err(io::Error::other("an object is missing"));
         }
         let mut text = vec![0; length as usize];
         objects.read_exact_at(&mut text, offset)?;
-        if crc32c::crc32c(&text) == checksum { Ok(text) } else { Err(io::Error::other("an object is damaged")) }
+        match key {
+            _ if crc32c::crc32c(&text) != checksum => Err(io::Error::other("an object is damaged")),
+            Some(key) => key.cipher.open(&offset.to_le_bytes(), &text),
+            None => Ok(text),
+        }
     }
+}
+
+/// The file with the objects of a segment.
+pub struct KeptObjects {
+    file: File,
+    key: Option<Arc<DataKey>>,
+}
+
+impl KeptObjects {
+    fn open(directory: &Path, number: u64, key: Option<Arc<DataKey>>) -> io::Result<KeptObjects> {
+        Ok(KeptObjects { file: open(&path(directory, number, &objects_end(DataKey::id_of(&key))))?, key })
+    }
+}
+
+fn objects_end(key: u64) -> String {
+    if key == DataKey::NONE { "objects".to_owned() } else { format!("{key:016x}.objects") }
+}
+
+fn open(path: &Path) -> io::Result<File> {
+    File::options().read(true).write(true).create(true).truncate(false).open(path)
 }
 
 /// A clone reads what was written until then, even if the files are removed.
@@ -100,36 +153,67 @@ pub struct HistorySegment {
     number: u64,
     pub after: HistoryHorizon,
     index: Arc<File>,
-    pub objects: Arc<File>,
+    pub objects: Arc<KeptObjects>,
     index_bytes: u64,
     object_bytes: u64,
     has_entries: bool,
 }
 
 impl HistorySegment {
-    fn open(directory: &Path, number: u64) -> io::Result<HistorySegment> {
-        let open = |end| {
-            File::options().read(true).write(true).create(true).truncate(false).open(path(directory, number, end))
-        };
-        let (index, objects) = (open("index")?, open("objects")?);
+    fn open(directory: &Path, number: u64, key: Option<Arc<DataKey>>) -> io::Result<HistorySegment> {
+        let (index, objects) = (open(&path(directory, number, "index"))?, KeptObjects::open(directory, number, key)?);
         Ok(HistorySegment {
             number,
             after: HistoryHorizon::default(),
             index_bytes: index.metadata()?.len(),
-            object_bytes: objects.metadata()?.len(),
+            object_bytes: objects.file.metadata()?.len(),
             index: Arc::new(index),
             objects: Arc::new(objects),
             has_entries: true,
         })
     }
 
-    fn header(&self) -> Option<HistoryHorizon> {
+    /// Where a segment begins, and the id of its key.
+    fn header(index: File) -> Option<(HistoryHorizon, u64)> {
         let mut first = Vec::new();
-        BufReader::new(&*self.index).read_until(b'\n', &mut first).ok()?;
-        match serde_json::from_slice(&first) {
-            Ok(Line::Begins { version: VERSION, after }) if first.ends_with(b"\n") => Some(after),
+        BufReader::new(index).read_until(b'\n', &mut first).ok()?;
+        match serde_json::from_slice(&first).ok().filter(|_| first.ends_with(b"\n"))? {
+            Line::Begins { version: VERSION | VERSION_ENCRYPTED, after, key } => Some((after, key)),
             _ => None,
         }
+    }
+
+    pub fn key_id(&self) -> u64 {
+        DataKey::id_of(&self.objects.key)
+    }
+
+    /// Writes the segment again with another key.
+    fn rewritten(&self, directory: &Path, key: Option<Arc<DataKey>>) -> io::Result<HistorySegment> {
+        let objects = KeptObjects::open(directory, self.number, key.clone())?;
+        let (mut index, mut texts) = (Vec::new(), Vec::new());
+        for line in self.index_text()?.split_inclusive(|byte| *byte == b'\n') {
+            let mut line: Line = serde_json::from_slice(line)?;
+            match &mut line {
+                Line::Begins { .. } => line = Line::begins(self.after, DataKey::id_of(&key)),
+                Line::Txn(entry) => {
+                    for text in entry.changes.iter_mut().filter_map(|change| change.before.as_mut()) {
+                        *text = KeptText::append(&text.read(&self.objects)?, &objects, 0, &mut texts)?;
+                    }
+                }
+                Line::Reached(_) => (),
+            }
+            line.append_to(&mut index)?;
+        }
+        let draft = path(directory, self.number, "new");
+        for (file, content) in [(objects.file, texts), (File::create(&draft)?, index)] {
+            file.write_all_at(&content, 0)?;
+            file.sync_all()?;
+        }
+        File::open(directory)?.sync_all()?;
+        fs::rename(draft, path(directory, self.number, "index"))?;
+        File::open(directory)?.sync_all()?;
+        let segment = HistorySegment::open(directory, self.number, key)?;
+        Ok(HistorySegment { after: self.after, has_entries: self.has_entries, ..segment })
     }
 
     fn index_text(&self) -> io::Result<Vec<u8>> {
@@ -175,7 +259,7 @@ impl HistorySegment {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.objects.sync_data()?;
+        self.objects.file.sync_data()?;
         self.index.sync_data()
     }
 }
@@ -187,6 +271,7 @@ fn path(directory: &Path, number: u64, end: &str) -> PathBuf {
 pub struct HistoryRing {
     directory: PathBuf,
     bytes_max: u64,
+    keys: DataKeys,
     /// Empty only after an error.
     pub segments: VecDeque<HistorySegment>,
     /// All transactions up to here are recorded.
@@ -200,7 +285,7 @@ pub struct HistoryRing {
 const BUFFER_BYTES_MAX: usize = 256 * 1024;
 
 impl HistoryRing {
-    pub fn open(directory: PathBuf, bytes_max: u64) -> io::Result<HistoryRing> {
+    pub fn open(directory: PathBuf, bytes_max: u64, keys: DataKeys) -> io::Result<HistoryRing> {
         // There are Secrets in it.
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
         let names = fs::read_dir(&directory)?.flatten().map(|entry| entry.file_name());
@@ -210,14 +295,15 @@ impl HistoryRing {
         let mut ring = HistoryRing {
             directory,
             bytes_max,
+            keys,
             segments: VecDeque::new(),
             reached: HistoryHorizon::default(),
             index: Vec::new(),
             objects: Vec::new(),
         };
         for number in &numbers {
-            let segment = HistorySegment::open(&ring.directory, *number)?;
-            let Some(after) = segment.header() else {
+            let Some((after, key)) = HistorySegment::header(File::open(path(&ring.directory, *number, "index"))?)
+            else {
                 // The last one was just being begun. Behind any other, what is older is of no use.
                 while Some(number) != numbers.last() && !ring.segments.is_empty() {
                     ring.remove_oldest()?;
@@ -225,6 +311,8 @@ impl HistoryRing {
                 ring.remove(*number)?;
                 continue;
             };
+            let segment = HistorySegment::open(&ring.directory, *number, ring.keys.get(key)?)?;
+            ring.remove_except(*number, &["index", &objects_end(key)])?;
             ring.segments.push_back(HistorySegment { after, ..segment });
         }
         match ring.segments.back_mut() {
@@ -251,9 +339,8 @@ impl HistoryRing {
         }
         for (change, object) in entry.changes.iter_mut().zip(before) {
             let Some(text) = object.map(|object| object.bytes()) else { continue };
-            let offset = self.last()?.object_bytes + self.objects.len() as u64;
-            change.before = Some(KeptText(offset, text.len() as u32, crc32c::crc32c(&text)));
-            self.objects.extend_from_slice(&text);
+            let (objects, start) = self.last().map(|last| (last.objects.clone(), last.object_bytes))?;
+            change.before = Some(KeptText::append(&text, &objects, start, &mut self.objects)?);
             self.write_if_full()?;
         }
         self.reached = HistoryHorizon { revision: entry.revision, at: entry.at };
@@ -263,9 +350,7 @@ impl HistoryRing {
     }
 
     fn add_line(&mut self, line: &Line) -> io::Result<()> {
-        serde_json::to_writer(&mut self.index, line)?;
-        self.index.push(b'\n');
-        Ok(())
+        line.append_to(&mut self.index)
     }
 
     fn last(&mut self) -> io::Result<&mut HistorySegment> {
@@ -279,7 +364,7 @@ impl HistoryRing {
     fn write(&mut self) -> io::Result<()> {
         let (index, objects) = (std::mem::take(&mut self.index), std::mem::take(&mut self.objects));
         let last = self.last()?;
-        last.objects.write_all_at(&objects, last.object_bytes)?;
+        last.objects.file.write_all_at(&objects, last.object_bytes)?;
         last.index.write_all_at(&index, last.index_bytes)?;
         last.object_bytes += objects.len() as u64;
         last.index_bytes += index.len() as u64;
@@ -303,6 +388,13 @@ impl HistoryRing {
         {
             self.remove_oldest()?;
         }
+        // One segment at a time, so that questions need not wait long. The newest is first: it is still written to.
+        let current = self.keys.current();
+        if let Some(place) = self.segments.iter().rposition(|segment| segment.key_id() != DataKey::id_of(&current)) {
+            let segment = self.segments[place].rewritten(&self.directory, current)?;
+            self.remove_except(segment.number, &["index", &objects_end(segment.key_id())])?;
+            self.segments[place] = segment;
+        }
         Ok(())
     }
 
@@ -317,9 +409,10 @@ impl HistoryRing {
     fn begin_segment(&mut self) -> io::Result<()> {
         let number = self.segments.back().map_or(0, |last| last.number + 1);
         self.remove(number)?;
-        let segment = HistorySegment::open(&self.directory, number)?;
+        let segment = HistorySegment::open(&self.directory, number, self.keys.current())?;
+        let key = segment.key_id();
         self.segments.push_back(HistorySegment { after: self.reached, has_entries: false, ..segment });
-        self.add_line(&Line::Begins { version: VERSION, after: self.reached })?;
+        self.add_line(&Line::begins(self.reached, key))?;
         self.write()
     }
 
@@ -330,9 +423,18 @@ impl HistoryRing {
     }
 
     fn remove(&self, number: u64) -> io::Result<()> {
-        ["objects", "index"].iter().try_for_each(|end| match fs::remove_file(path(&self.directory, number, end)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed,
-        })
+        self.remove_except(number, &["index"])?;
+        self.remove_except(number, &[])
+    }
+
+    /// Removes the files of a segment, except those whose names end so.
+    fn remove_except(&self, number: u64, kept: &[&str]) -> io::Result<()> {
+        let prefix = format!("{number:016}.");
+        for entry in fs::read_dir(&self.directory)?.flatten() {
+            if entry.file_name().to_string_lossy().strip_prefix(&prefix).is_some_and(|end| !kept.contains(&end)) {
+                fs::remove_file(entry.path())?;
+            }
+        }
+        Ok(())
     }
 }

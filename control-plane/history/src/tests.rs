@@ -110,6 +110,24 @@ fn what_a_crash_has_cut_off_comes_again_from_the_log() {
 }
 
 #[test]
+fn a_history_follows_the_data_key_and_a_foreign_key_changes_nothing() {
+    let (mut recorded, keys) = (three_changes(), copepod_encryption::DataKeys::default());
+    let contents = |recorded: &Recorded| Vec::from_iter(recorded.files().iter().map(|file| fs::read(file).unwrap()));
+    let is_plain = |recorded: &Recorded| contents(recorded).concat().windows(8).any(|part| part == b"metadata");
+    assert!(is_plain(&recorded));
+    for secret in [b"first", b"other"] {
+        keys.add(secret);
+        recorded.history = ChangeHistory::open_with_keys(recorded.directory.path(), LIMITS, &keys).unwrap();
+        assert_eq!(recorded.told(), THREE);
+        assert!(recorded.history.keys_in_use().iter().all(|id| *id == keys.current_id()));
+        assert!(!is_plain(&recorded) && keys.former().iter().all(|(_, is_held)| !is_held));
+    }
+    let before = contents(&recorded);
+    assert!(ChangeHistory::open(recorded.directory.path(), LIMITS).is_err());
+    assert_eq!(contents(&recorded), before);
+}
+
+#[test]
 fn a_history_outlives_the_log_and_never_has_a_hole() {
     let mut recorded = three_changes();
     recorded.put(TxnAuthor::Reporter, CONFIG_MAPS, "a", "3");

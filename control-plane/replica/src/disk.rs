@@ -18,6 +18,8 @@ use std::{
     time::Duration,
 };
 
+use copepod_encryption::DataKeys;
+
 /// How long the log's fdatasync takes in this process. The bounds are etcd's.
 pub static LOG_FSYNC_SECONDS: copepod_api::AtomicHistogram<14> = copepod_api::AtomicHistogram::new([
     0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048, 4.096, 8.192,
@@ -41,7 +43,12 @@ pub trait ReplicaDisk: Send + 'static {
     fn remove(&mut self, name: &str) -> io::Result<()>;
     /// The path of a file, for messages.
     fn place(&self, name: &str) -> PathBuf;
+    /// The files as they are; `encrypted_files::snapshots_of` encrypts and decrypts them.
     fn snapshot_store(&self) -> Arc<dyn SnapshotStore>;
+    /// The keys that the log and the snapshots are encrypted with.
+    fn keys(&self) -> DataKeys {
+        DataKeys::default()
+    }
 }
 
 /// The same directory, for threads that write or read a large file in a stream.
@@ -74,6 +81,7 @@ pub struct ReplicaDirectory {
     open: HashMap<String, fs::File>,
     snapshot_store: Arc<FileSnapshotStore>,
     janitor: Option<FileRemover>,
+    keys: DataKeys,
 }
 
 /// Removes files on a thread, one after the other.
@@ -151,7 +159,13 @@ impl ReplicaDirectory {
             open: HashMap::new(),
             snapshot_store,
             janitor: Some(FileRemover::start()?),
+            keys: DataKeys::default(),
         })
+    }
+
+    pub fn with_keys(mut self, keys: &DataKeys) -> ReplicaDirectory {
+        self.keys = keys.clone();
+        self
     }
 
     /// Removes drafts that a crash left behind. Call this only while holding the lock on the directory.
@@ -258,6 +272,10 @@ impl ReplicaDisk for ReplicaDirectory {
 
     fn snapshot_store(&self) -> Arc<dyn SnapshotStore> {
         self.snapshot_store.clone()
+    }
+
+    fn keys(&self) -> DataKeys {
+        self.keys.clone()
     }
 }
 

@@ -8,6 +8,7 @@ mod codec;
 mod committed_entry;
 mod cursor;
 mod disk;
+mod encrypted_files;
 mod errors;
 mod interface;
 mod local_replicas;
@@ -25,6 +26,7 @@ mod tests;
 
 pub use cursor::ReplicaCursor;
 pub use disk::{LOG_FSYNC_SECONDS, ReplicaDirectory, ReplicaDisk, SnapshotDraft, SnapshotStore};
+pub use encrypted_files::keys_in_use;
 pub use errors::{MembershipChangeError, OpenError, ProposeError, ReadError};
 pub use interface::{RaftHealth, RaftPeerHealth, RaftRole, ReplicaConfig, SnapshotDelivery, Transport, TxnObserver};
 pub use local_replicas::LocalReplicas;

@@ -5,17 +5,22 @@
 //! state). So a crash can tear only the last frame of the last segment, which is then cut off. A bad frame is not torn
 //! but has rotted if a good one follows it, or if it begins before the length that is remembered as synchronised
 //! (`synced_position.rs`). That is an error with the file and the offset, because the frame was acknowledged.
+//!
+//! The header of a segment may name a data key. Then each of its entries is encrypted. Checksums cover the encrypted
+//! bytes, so a wrong key never looks like a torn frame.
 
 mod replay;
 
-use std::{collections::VecDeque, io, path::PathBuf};
+use std::{collections::VecDeque, io, path::PathBuf, sync::Arc};
 
+use copepod_encryption::{DataKey, DataKeys};
 use prost::Message as _;
 use raft::prelude::{Entry, HardState};
 
 use crate::{
     crc32c,
     disk::ReplicaDisk,
+    encrypted_files,
     synced_position::{SyncedPosition, SyncedPositionWriter},
 };
 
@@ -51,6 +56,8 @@ pub enum LogError {
         path = path.display()
     )]
     Damaged { path: PathBuf, offset: usize, what: &'static str },
+    #[error("cannot read {path}: {why}", path = path.display(), why = DataKeys::MISSING)]
+    Key { path: PathBuf },
     /// Skipping the entry would leave this server with another state than the server that wrote it.
     #[error(
         "cannot read entry {index} of the Raft log: {cause}. Its checksum is valid, so a newer version of Copepod probably \
@@ -75,6 +82,29 @@ struct Segment {
     bytes: u64,
     /// The highest index of any entry in it.
     last: u64,
+    key: Option<Arc<DataKey>>,
+}
+
+impl Segment {
+    /// Appends the record of an entry to a frame. Returns where its content begins.
+    fn encode(&self, frame: &mut Vec<u8>, entry: &Entry) -> io::Result<usize> {
+        let Some(key) = &self.key else { return Ok(record(frame, ENTRY, entry)) };
+        // With room for what sealing appends.
+        let mut plain = Vec::with_capacity(entry.encoded_len() + 64);
+        entry.encode_raw(&mut plain);
+        let sealed = key.cipher.seal(&self.number.to_le_bytes(), plain)?;
+        frame.push(ENTRY);
+        frame.extend_from_slice(&(sealed.len() as u32).to_le_bytes());
+        frame.extend_from_slice(&sealed);
+        Ok(frame.len() - sealed.len())
+    }
+
+    fn decode(&self, content: &[u8]) -> Option<Entry> {
+        match &self.key {
+            Some(key) => Entry::decode(&key.cipher.open(&self.number.to_le_bytes(), content).ok()?[..]).ok(),
+            None => Entry::decode(content).ok(),
+        }
+    }
 }
 
 /// Where an entry is on disk.
@@ -93,6 +123,7 @@ struct EntryLocation {
 /// for followers that were offline.
 pub struct DiskLog<D> {
     disk: D,
+    keys: DataKeys,
     segments: VecDeque<Segment>,
     /// Number of the next segment.
     next: u32,
@@ -178,10 +209,11 @@ impl<D: ReplicaDisk> DiskLog<D> {
         let length = (end - u64::from(first.offset)) as usize;
         let bytes = self.disk.read_at(&name, first.offset.into(), length);
         let bytes = bytes.map_err(|error| LogError::Io { path: self.disk.place(&name), error })?;
+        let segment = self.segments.iter().find(|segment| segment.number == first.segment);
         for place in &together {
             let from = (place.offset - first.offset) as usize;
             let record = bytes.get(from..from + place.length as usize).filter(|it| crc32c(it) == place.checksum);
-            let Some(entry) = record.and_then(|record| Entry::decode(record).ok()) else {
+            let Some(entry) = record.and_then(|record| segment?.decode(record)) else {
                 let what = "an entry differs from what was written";
                 return Err(LogError::Damaged { path: self.disk.place(&name), offset: place.offset as usize, what });
             };
@@ -214,12 +246,14 @@ impl<D: ReplicaDisk> DiskLog<D> {
         if self.segments.back().is_none_or(|segment| segment.bytes >= SEGMENT_BYTES_MAX) {
             self.begin_segment()?;
         }
+        self.follow_key()?;
         let Some(segment) = self.segments.back_mut() else { return Ok(()) };
         self.frame.clear();
         self.frame.extend_from_slice(&[0; FRAME_HEADER_BYTES]);
         let mut places = Vec::with_capacity(entries.len());
         for entry in entries.iter() {
-            let from = record(&mut self.frame, ENTRY, entry);
+            let from = segment.encode(&mut self.frame, entry);
+            let from = from.map_err(|error| LogError::Io { path: self.disk.place(&segment.name), error })?;
             places.push(place(segment.number, segment.bytes, from, &self.frame[from..]));
         }
         if let Some(hard_state) = hard_state {
@@ -295,15 +329,28 @@ impl<D: ReplicaDisk> DiskLog<D> {
         let mut content = vec![0; FRAME_HEADER_BYTES];
         record(&mut content, HARD_STATE, &self.hard_state);
         write_frame_header(&mut content);
-        let mut bytes = HEADER.to_vec();
+        let key = self.keys.current();
+        let mut bytes = key.as_deref().map_or_else(|| HEADER.to_vec(), encrypted_files::header);
         bytes.extend(content);
         let failed = |disk: &D, error| LogError::Io { path: disk.place(&name), error };
         self.disk.replace(&name, &bytes).map_err(|error| failed(&self.disk, error))?;
         let length = bytes.len() as u64;
         self.position_writer.write(&mut self.disk, SyncedPosition { segment: self.next, bytes: length });
-        self.segments.push_back(Segment { name, number: self.next, bytes: length, last: 0 });
+        self.segments.push_back(Segment { name, number: self.next, bytes: length, last: 0, key });
         self.next += 1;
         Ok(())
+    }
+
+    /// Begins a segment if the last one has another key than the current one.
+    pub fn follow_key(&mut self) -> Result<(), LogError> {
+        let is_outdated = self.segments.back().is_some_and(|last| DataKey::id_of(&last.key) != self.keys.current_id());
+        if is_outdated { self.begin_segment() } else { Ok(()) }
+    }
+
+    /// The index up to which the log must be compacted, so that all its segments have the current key.
+    pub fn last_with_former_key(&self) -> Option<u64> {
+        let current = self.keys.current_id();
+        self.segments.iter().filter(|it| DataKey::id_of(&it.key) != current).map(|it| it.last).max()
     }
 
     /// The lowest index from which on replaying the log costs no more than `bytes`.

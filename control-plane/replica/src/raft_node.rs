@@ -217,6 +217,9 @@ pub struct RaftNode<D: ReplicaDisk> {
     /// The snapshot that Raft has accepted and that is not installed yet.
     incoming: Option<IncomingSnapshot>,
     snapshot_store: Arc<dyn SnapshotStore>,
+    keys: copepod_encryption::DataKeys,
+    /// The id of the data key that all files were last found to have.
+    files_key: u64,
     /// A snapshot is being written.
     is_writing: bool,
     /// Ticks until a snapshot may be written again.
@@ -289,7 +292,8 @@ impl<D: ReplicaDisk> RaftNode<D> {
         effects: Box<dyn RaftEffects>,
         mut rng: RaftRng,
     ) -> Result<(RaftNode<D>, RaftObservers), OpenError> {
-        let snapshot_store = disk.snapshot_store();
+        let snapshot_store = crate::encrypted_files::snapshots_of(&disk);
+        let keys = disk.keys();
         let newest = match newest_snapshot(&disk)? {
             Some(newest) => Some(newest),
             None if config.bootstrap => Some(create_first_snapshot(&config, &mut disk, rng())?),
@@ -338,6 +342,8 @@ impl<D: ReplicaDisk> RaftNode<D> {
             member_change: None,
             incoming: None,
             snapshot_store: snapshot_store.clone(),
+            keys,
+            files_key: copepod_encryption::DataKey::NONE,
             is_writing: false,
             snapshot_pause: 0,
             snapshot_bytes,

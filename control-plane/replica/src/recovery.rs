@@ -14,12 +14,14 @@ use std::{
 };
 
 use copepod_api::Revision;
+use copepod_encryption::DataKeys;
 use raft::prelude::{Entry, EntryType};
 
 use crate::{
     OpenError, RaftMember, SnapshotError,
     committed_entry::{apply_txn, read_change},
-    disk::{ReplicaDirectory, ReplicaDisk},
+    disk::ReplicaDirectory,
+    encrypted_files::snapshots_of,
     log::{DiskLog, LogError},
     membership::RaftMembership,
     raft_node::{newest_snapshot, write_snapshot},
@@ -76,18 +78,19 @@ pub fn restore(
     directory: &Path,
     source: &mut dyn Read,
     founder: Founder,
+    keys: &DataKeys,
     amend: impl FnOnce(copepod_store::View) -> copepod_store::View,
 ) -> Result<RecoveredCluster, RecoveryError> {
     let state = SnapshotState::read(source)?;
     let found = state.view.revision();
-    let recovered = create_cluster(directory, SnapshotState { view: amend(state.view), ..state }, founder)?;
+    let recovered = create_cluster(directory, SnapshotState { view: amend(state.view), ..state }, founder, keys)?;
     Ok(RecoveredCluster { found, ..recovered })
 }
 
 /// Turns the Raft directory of a server whose cluster lost its majority into that of a cluster of one. Every entry in
 /// its log counts, committed or not. So all acknowledged writes are kept, except those that only lost servers had. The
 /// old directory is kept beside the new one.
-pub fn recover(directory: &Path, founder: Founder) -> Result<RecoveredCluster, RecoveryError> {
+pub fn recover(directory: &Path, founder: Founder, keys: &DataKeys) -> Result<RecoveredCluster, RecoveryError> {
     let (before, beside) = (directory.with_extension("before-recovery"), directory.with_extension("recovered"));
     if before.exists() {
         return Err(RecoveryError::Before { path: before });
@@ -100,11 +103,11 @@ pub fn recover(directory: &Path, founder: Founder) -> Result<RecoveredCluster, R
         move |error| RecoveryError::Io { path, error }
     };
     let lock = replica::lock(directory)?;
-    let state = last_state(directory)?;
+    let state = last_state(directory, keys)?;
     if beside.exists() {
         fs::remove_dir_all(&beside).map_err(failed(&beside))?;
     }
-    let recovered = create_cluster(&beside, state, founder)?;
+    let recovered = create_cluster(&beside, state, founder, keys)?;
     fs::rename(directory, &before).map_err(failed(directory))?;
     fs::rename(&beside, directory).map_err(failed(directory))?;
     copepod_base::sync_parent(directory).map_err(failed(directory))?;
@@ -112,9 +115,14 @@ pub fn recover(directory: &Path, founder: Founder) -> Result<RecoveredCluster, R
     Ok(recovered)
 }
 
-fn create_cluster(directory: &Path, state: SnapshotState, founder: Founder) -> Result<RecoveredCluster, RecoveryError> {
+fn create_cluster(
+    directory: &Path,
+    state: SnapshotState,
+    founder: Founder,
+    keys: &DataKeys,
+) -> Result<RecoveredCluster, RecoveryError> {
     let failed = |error| RecoveryError::Io { path: directory.to_owned(), error };
-    let disk = ReplicaDirectory::open(directory).map_err(failed)?;
+    let disk = ReplicaDirectory::open(directory).map_err(failed)?.with_keys(keys);
     let id = state.membership.last_id + ID_JUMP;
     let member = RaftMember { id, name: founder.name, address: founder.address, learner: false };
     let found = state.view.revision();
@@ -128,15 +136,15 @@ fn create_cluster(directory: &Path, state: SnapshotState, founder: Founder) -> R
         membership: RaftMembership::of_founder(member),
         cluster_id: state.cluster_id,
     };
-    write_snapshot(&state, &*disk.snapshot_store(), &AtomicBool::new(false)).map_err(failed)?;
+    write_snapshot(&state, &*snapshots_of(&disk), &AtomicBool::new(false)).map_err(failed)?;
     let n_objects = state.view.resources().map(|resource| state.view.count(resource) as u64).sum();
     Ok(RecoveredCluster { id, cluster_id: state.cluster_id, n_objects, found, revision })
 }
 
 /// The newest snapshot, and the whole log after it.
-fn last_state(directory: &Path) -> Result<SnapshotState, RecoveryError> {
+fn last_state(directory: &Path, keys: &DataKeys) -> Result<SnapshotState, RecoveryError> {
     let failed = |error| RecoveryError::Io { path: directory.to_owned(), error };
-    let disk = ReplicaDirectory::open(directory).map_err(failed)?;
+    let disk = ReplicaDirectory::open(directory).map_err(failed)?.with_keys(keys);
     let Some((mut state, _)) = newest_snapshot(&disk)? else {
         return Err(RecoveryError::Nothing { path: directory.to_owned() });
     };
@@ -244,11 +252,14 @@ mod tests {
         let replica = open(&path, 1).await;
         write(&replica, "a").await;
         write(&replica, "b").await;
-        assert!(matches!(recover(&path, founder()), Err(RecoveryError::Open(OpenError::Locked { .. }))));
+        assert!(matches!(
+            recover(&path, founder(), &DataKeys::default()),
+            Err(RecoveryError::Open(OpenError::Locked { .. }))
+        ));
         replica.shutdown().await;
-        let recovered = recover(&path, founder()).unwrap();
+        let recovered = recover(&path, founder(), &DataKeys::default()).unwrap();
         assert_eq!((recovered.id, recovered.n_objects, recovered.found), (1001, 2, Revision(2)));
-        assert!(matches!(recover(&path, founder()), Err(RecoveryError::Before { .. })));
+        assert!(matches!(recover(&path, founder(), &DataKeys::default()), Err(RecoveryError::Before { .. })));
 
         let replica = open(&path, recovered.id).await;
         assert_eq!(replica.view().revision(), recovered.revision);
@@ -257,6 +268,42 @@ mod tests {
         assert_eq!(replica.view().revision(), Revision(recovered.revision.0 + 1));
         assert_eq!(replica.members().iter().map(|member| member.id).collect::<Vec<_>>(), [1001]);
         replica.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn files_follow_the_current_key_and_a_foreign_key_changes_nothing() {
+        let root = tempfile::tempdir().unwrap();
+        let (path, keys) = (root.path().join("raft"), DataKeys::default());
+        let start = |keys: &DataKeys, id| Replica::open_observed(config(&path, id), Arc::new(Nobody), None, keys);
+        let files = || -> Vec<Vec<u8>> {
+            let names = crate::ReplicaDisk::list(&ReplicaDirectory::open(&path).unwrap()).unwrap();
+            names.iter().filter_map(|name| fs::read(path.join(name)).ok()).collect()
+        };
+        let has_marker = || files().iter().any(|file| file.windows(6).any(|part| part == b"marker"));
+        let replica = start(&keys, 1).unwrap();
+        replica.role().wait_for(|role| role.leading).await.unwrap();
+        write(&replica, "marker0").await;
+        assert!(has_marker());
+        for round in 1..3 {
+            keys.add(&[round]);
+            write(&replica, &format!("marker{round}")).await;
+            let in_use = || crate::keys_in_use(&ReplicaDirectory::open(&path).unwrap()).unwrap();
+            while Vec::from_iter(in_use()) != [keys.current_id()] {
+                tokio::time::sleep(crate::TICK).await;
+            }
+            keys.remove(&Vec::from_iter(keys.former().into_iter().map(|(id, _)| id)));
+            assert!(!has_marker());
+        }
+        write(&replica, "marker3").await;
+        replica.shutdown().await;
+
+        let (before, foreign) = (files(), DataKeys::default());
+        foreign.add(b"other");
+        assert!(matches!(start(&foreign, 1), Err(OpenError::Log(LogError::Key { .. }))));
+        assert!(recover(&path, founder(), &DataKeys::default()).is_err());
+        assert!(files() == before);
+        assert_eq!(recover(&path, founder(), &keys).unwrap().n_objects, 4);
+        assert!(!has_marker());
     }
 
     struct NoEffects;
@@ -290,7 +337,7 @@ mod tests {
             log.append(&mut vec![entry], None, true).unwrap();
             drop(log);
 
-            let refused = recover(&path, founder()).unwrap_err().to_string();
+            let refused = recover(&path, founder(), &DataKeys::default()).unwrap_err().to_string();
             assert!(refused.contains(&format!("cannot read entry {index} of the Raft log")), "{refused}");
             let (mut node, _queue, replica) =
                 Replica::without_thread(config(&path, 1), disk(), Box::new(NoEffects), Box::new(|| 1)).unwrap();
@@ -313,10 +360,10 @@ mod tests {
         };
         replica.save(&view, &mut { copied }).unwrap();
         let other = root.path().join("other");
-        let cut = restore(&other, &mut &saved[..saved.len() - 1], founder(), |view| view);
+        let cut = restore(&other, &mut &saved[..saved.len() - 1], founder(), &DataKeys::default(), |view| view);
         assert!(matches!(cut, Err(RecoveryError::Snapshot(SnapshotError::Damaged { .. }))));
         assert!(!other.exists());
-        let recovered = restore(&other, &mut &saved[..], founder(), |view| view).unwrap();
+        let recovered = restore(&other, &mut &saved[..], founder(), &DataKeys::default(), |view| view).unwrap();
         assert_eq!(recovered.cluster_id, replica.cluster_id());
         let restored = open(&other, recovered.id).await;
         assert!(restored.view().object(&key("a")).is_some());

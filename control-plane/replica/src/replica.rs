@@ -11,6 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use copepod_api::{Resource, Revision, Timestamp, Txn};
+use copepod_encryption::DataKeys;
 use copepod_store::{View, WatchEvent};
 use tokio::sync::{oneshot, watch};
 
@@ -70,16 +71,17 @@ impl Read for TeeReader<'_> {
 impl Replica {
     /// Reads the disk and starts the thread.
     pub fn open(config: ReplicaConfig, transport: Arc<dyn Transport>) -> Result<Replica, OpenError> {
-        Replica::open_observed(config, transport, None)
+        Replica::open_observed(config, transport, None, &DataKeys::default())
     }
 
     pub fn open_observed(
         config: ReplicaConfig,
         transport: Arc<dyn Transport>,
         observer: Option<Arc<dyn TxnObserver>>,
+        keys: &DataKeys,
     ) -> Result<Replica, OpenError> {
         let failed = |error| OpenError::Io { path: config.data_dir.clone(), error };
-        let directory = ReplicaDirectory::open(&config.data_dir).map_err(failed)?;
+        let directory = ReplicaDirectory::open(&config.data_dir).map_err(failed)?.with_keys(keys);
         let lock = lock(&config.data_dir)?;
         directory.clean().map_err(failed)?;
         let (inputs, shown) = raft_thread::spawn(config, directory, transport, observer, Some(lock))?;

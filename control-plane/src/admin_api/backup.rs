@@ -32,6 +32,7 @@ use super::{AdminApiState, refusal};
 use crate::{
     ServerError,
     backups::{ClusterBackups, schedule::BACKUP_SCHEDULES},
+    key_source::EncryptionKeySource,
     membership::{key_directory::KeyDirectory, server_identity},
 };
 
@@ -154,18 +155,27 @@ pub fn restore(
     data_dir: &Path,
     founder: Founder,
     claims: &[SavedVolume],
+    sources: &[EncryptionKeySource],
 ) -> Result<(RecoveredCluster, Vec<String>), BackupError> {
     check_vacant(data_dir)?;
     let (head, start) = read_head(source)?;
     let mut suspended = Vec::new();
-    let amend = |view: View| hold_back(view, claims, &mut suspended);
+    let keys = KeyDirectory::unlock(data_dir.join("keys"), sources)?;
+    let files = head.keys.into_iter().map(|(name, text)| (name, Bytes::from(text))).collect();
+    let mut kept = Ok(());
+    // This runs when the backup is known to be whole, and before the state is written with the data key.
+    let amend = |view: View| {
+        kept = keys.keep_shared(&files);
+        hold_back(view, claims, &mut suspended)
+    };
     let recovered =
-        copepod_replica::restore(&data_dir.join("raft"), source, founder, amend).map_err(|error| match error {
-            RecoveryError::Snapshot(error) => placed(error, start),
-            other => BackupError::Recovery(other),
+        copepod_replica::restore(&data_dir.join("raft"), source, founder, &keys.data_keys, amend).map_err(|error| {
+            match error {
+                RecoveryError::Snapshot(error) => placed(error, start),
+                other => BackupError::Recovery(other),
+            }
         })?;
-    let keys = head.keys.into_iter().map(|(name, text)| (name, Bytes::from(text))).collect();
-    KeyDirectory::in_directory(data_dir.join("keys"))?.keep_shared(&keys)?;
+    kept?;
     server_identity::write_identity(data_dir, recovered.id)?;
     Ok((recovered, suspended))
 }
@@ -276,7 +286,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("server.json"), "{}").unwrap();
         let founder = Founder { name: "s1".to_owned(), address: "s1:1".to_owned() };
-        let refused = restore(&mut &b""[..], directory.path(), founder, &[]);
+        let refused = restore(&mut &b""[..], directory.path(), founder, &[], &[]);
         assert!(matches!(refused, Err(BackupError::NotEmpty { .. })));
     }
 }

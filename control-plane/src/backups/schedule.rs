@@ -11,7 +11,8 @@ use copepod_api::{
     Resource, Timestamp,
     time::{self, cron::Schedule},
 };
-use copepod_backup::{BackupCipher, ClaimSelector};
+use copepod_backup::ClaimSelector;
+use copepod_encryption::PieceCipher;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -70,10 +71,10 @@ impl BackupScheduleSpec {
     }
 }
 
-fn cipher(keys: &KeyDirectory) -> io::Result<BackupCipher> {
+fn cipher(keys: &KeyDirectory) -> io::Result<PieceCipher> {
     let (_, key) =
         keys.authority().map_err(io::Error::other)?.ok_or_else(|| io::Error::other("the CA key is missing"))?;
-    Ok(BackupCipher::from_secret(format!("backup schedule\n{key}").as_bytes()))
+    Ok(PieceCipher::from_secret(format!("backup schedule\n{key}").as_bytes()))
 }
 
 #[cfg(test)]

@@ -5,19 +5,24 @@
 //!
 //! Beside them is `network.json` with the network settings of the cluster, which a server needs before it can read the
 //! log. Clusters that were created before there were such settings have no such file.
+//!
+//! `data-keys.json` is this server's alone (`key_vault.rs`).
 
 use std::{
     collections::HashMap,
     fs,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
+    sync::{Arc, Mutex},
 };
 
 use bytes::Bytes;
 use copepod_api::{ClusterNetwork, cluster_network::NetworkSettings};
-use copepod_base::{Durability, create_directories, replace_file};
+use copepod_base::{Durability, create_directories, lock, replace_file};
+use copepod_encryption::{DataKey, DataKeys};
 
-use crate::ServerError;
+use super::key_vault::{KeyVault, VaultContent};
+use crate::{ServerError, key_source::EncryptionKeySource};
 
 const AUTHORITY_CERTIFICATE: &str = "authority.crt";
 const AUTHORITY_KEY: &str = "authority.key";
@@ -28,15 +33,115 @@ const NETWORK: &str = "network.json";
 /// What a joining server gets: everything that it must share with the others.
 const SHARED: [&str; 2] = [AUTHORITY_CERTIFICATE, AUTHORITY_KEY];
 
+/// Shared like a file if the server encrypts its data. Then whoever receives the state does so from the start.
+const IS_ENCRYPTED: &str = "encrypted";
+
+const VAULT: &str = "data-keys.json";
+
+/// These are in the vault if a key source protects it.
+const SECRET_FILES: [&str; 1] = [AUTHORITY_KEY];
+
+/// The backup that a leader writes to its data directory before an upgrade. The vault has its password.
+pub const UPGRADE_BACKUP: &str = "before-upgrade.backup";
+
 #[derive(Clone)]
 pub struct KeyDirectory {
     directory: PathBuf,
+    vault: Arc<Mutex<KeyVault>>,
+    pub data_keys: DataKeys,
+}
+
+/// The password of a server's own backup, if `file` is one and its data directory is at hand.
+pub fn password_of_upgrade_backup(file: &Path) -> Result<Option<String>, ServerError> {
+    Ok(KeyDirectory::in_directory(file.with_file_name("keys"))?.upgrade_backup_password())
 }
 
 impl KeyDirectory {
     pub fn in_directory(directory: PathBuf) -> Result<KeyDirectory, ServerError> {
-        create_private_directory(&directory)?;
-        Ok(KeyDirectory { directory })
+        KeyDirectory::unlock(directory, &[])
+    }
+
+    /// Writes nothing. Without `sources`, the vault is decrypted with the one that it names.
+    pub fn unlock(directory: PathBuf, sources: &[EncryptionKeySource]) -> Result<KeyDirectory, ServerError> {
+        let first = sources.first().cloned().unwrap_or(EncryptionKeySource::None);
+        let vault = KeyVault::read(&directory.join(VAULT), sources)
+            .and_then(|vault| vault.map_or_else(|| KeyVault::new(first, VaultContent::default()), Ok))
+            .map_err(ServerError::Encryption)?;
+        let data_keys = DataKeys::default();
+        vault.content.data_keys.iter().for_each(|secret| data_keys.add(secret));
+        Ok(KeyDirectory { directory, vault: Arc::new(Mutex::new(vault)), data_keys })
+    }
+
+    pub fn source(&self) -> EncryptionKeySource {
+        lock(&self.vault).source.clone()
+    }
+
+    /// Changes to another key source, or to a plugin's newer key. Whoever had the former key may have the data key, so
+    /// that changes too.
+    pub fn wrap_with(&self, source: Option<&EncryptionKeySource>) -> Result<(), ServerError> {
+        let mut vault = lock(&self.vault);
+        if vault.content.data_keys.is_empty() {
+            return Ok(());
+        }
+        let source = source.unwrap_or(&vault.source).clone();
+        let is_same = source == vault.source && !vault.has_moved;
+        match KeyVault::new(source, vault.content.clone()) {
+            Ok(next) if !is_same || next.wrapped.key_id != vault.wrapped.key_id => self.add_data_key(&mut vault, next),
+            Err(why) if !is_same => Err(ServerError::Encryption(why)),
+            // A crash may have left these behind.
+            _ => self.remove_plain_copies(&vault),
+        }
+    }
+
+    pub fn enable_encryption(&self) -> Result<(), ServerError> {
+        if self.data_keys.current().is_some() { Ok(()) } else { self.rotate_data_key() }
+    }
+
+    pub fn rotate_data_key(&self) -> Result<(), ServerError> {
+        let mut vault = lock(&self.vault);
+        let next = vault.clone();
+        self.add_data_key(&mut vault, next)
+    }
+
+    fn add_data_key(&self, vault: &mut KeyVault, mut next: KeyVault) -> Result<(), ServerError> {
+        let secret: [u8; 32] = rand::random();
+        next.content.data_keys.push(secret);
+        next.content.files.entry(UPGRADE_BACKUP.to_owned()).or_insert_with(|| format!("{:x}", rand::random::<u128>()));
+        for name in SECRET_FILES.into_iter().filter(|_| next.source != EncryptionKeySource::None) {
+            if let Some(text) = self.read_plain(name)? {
+                next.content.files.entry(name.to_owned()).or_insert(text);
+            }
+        }
+        self.store(vault, next)?;
+        self.data_keys.add(&secret);
+        self.remove_plain_copies(vault)
+    }
+
+    /// No file may have these keys any more.
+    pub fn remove_data_keys(&self, ids: &[u64]) -> Result<(), ServerError> {
+        if ids.is_empty() {
+            return Ok(());
+        }
+        let mut vault = lock(&self.vault);
+        let mut next = vault.clone();
+        next.content.data_keys.retain(|secret| !ids.contains(&DataKey::id_of_secret(secret)));
+        self.store(&mut vault, next).map(|()| self.data_keys.remove(ids))
+    }
+
+    /// `None` while encryption is off.
+    pub fn upgrade_backup_password(&self) -> Option<String> {
+        lock(&self.vault).content.files.get(UPGRADE_BACKUP).cloned()
+    }
+
+    fn store(&self, vault: &mut KeyVault, next: KeyVault) -> Result<(), ServerError> {
+        self.write_plain(VAULT, &next.encode().map_err(|error| ServerError::disk(&self.directory, error))?)?;
+        *vault = next;
+        Ok(())
+    }
+
+    fn remove_plain_copies(&self, vault: &KeyVault) -> Result<(), ServerError> {
+        let mut paths = vault.content.files.keys().map(|name| self.directory.join(name)).filter(|path| path.exists());
+        paths.try_for_each(|path| fs::remove_file(&path).map_err(|error| ServerError::disk(&path, error)))
     }
 
     /// The authority's certificate and key, PEM; `None` before the first start.
@@ -62,10 +167,14 @@ impl KeyDirectory {
         for name in SHARED.into_iter().chain([NETWORK]) {
             files.extend(self.read(name)?.map(|text| (name.to_owned(), Bytes::from(text))));
         }
+        files.extend(self.data_keys.current().map(|_| (IS_ENCRYPTED.to_owned(), Bytes::new())));
         Ok(files)
     }
 
     pub fn keep_shared(&self, files: &HashMap<String, Bytes>) -> Result<(), ServerError> {
+        if files.contains_key(IS_ENCRYPTED) {
+            self.enable_encryption()?;
+        }
         for name in SHARED.iter().rev() {
             let content = files.get(*name).ok_or_else(|| {
                 ServerError::keys(self.directory.join(name), "was not received when joining the cluster")
@@ -89,6 +198,11 @@ impl KeyDirectory {
     }
 
     fn read(&self, name: &str) -> Result<Option<String>, ServerError> {
+        let vault = lock(&self.vault);
+        vault.content.files.get(name).map_or_else(|| self.read_plain(name), |text| Ok(Some(text.clone())))
+    }
+
+    fn read_plain(&self, name: &str) -> Result<Option<String>, ServerError> {
         let path = self.directory.join(name);
         match fs::read_to_string(&path) {
             Ok(text) => Ok(Some(text)),
@@ -98,6 +212,18 @@ impl KeyDirectory {
     }
 
     fn write(&self, name: &str, content: &[u8]) -> Result<(), ServerError> {
+        let mut vault = lock(&self.vault);
+        let is_protected = vault.source != EncryptionKeySource::None && !vault.content.data_keys.is_empty();
+        if vault.content.files.contains_key(name) || is_protected && SECRET_FILES.contains(&name) {
+            let mut next = vault.clone();
+            next.content.files.insert(name.to_owned(), String::from_utf8_lossy(content).into_owned());
+            return self.store(&mut vault, next);
+        }
+        self.write_plain(name, content)
+    }
+
+    fn write_plain(&self, name: &str, content: &[u8]) -> Result<(), ServerError> {
+        create_private_directory(&self.directory)?;
         write_private_file(&self.directory.join(name), content)
     }
 }
@@ -112,4 +238,46 @@ pub fn create_private_directory(directory: &Path) -> Result<(), ServerError> {
 /// Replaces a file as a whole, durable and readable by its owner only.
 pub fn write_private_file(path: &Path, content: &[u8]) -> Result<(), ServerError> {
     replace_file(path, content, Durability::PowerCuts).map_err(|error| ServerError::disk(path, error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_keys_open_with_the_right_key_only_and_follow_a_new_one() {
+        let root = tempfile::tempdir().unwrap();
+        let [old, new, short] = [("old", 32), ("new", 32), ("short", 3)].map(|(name, length)| {
+            fs::write(root.path().join(name), name.repeat(length)).unwrap();
+            EncryptionKeySource::File(root.path().join(name))
+        });
+        let directory = root.path().join("keys");
+        let start = |sources: &[&EncryptionKeySource]| -> Result<KeyDirectory, String> {
+            let sources: Vec<_> = sources.iter().copied().cloned().collect();
+            let keys = KeyDirectory::unlock(directory.clone(), &sources).map_err(|error| error.to_string())?;
+            keys.wrap_with(sources.first()).map(|()| keys).map_err(|error| error.to_string())
+        };
+        let keys = start(&[]).unwrap();
+        keys.keep_authority("certificate", "the key").unwrap();
+        keys.enable_encryption().unwrap();
+        let first = keys.data_keys.current_id();
+        assert!(start(&[&short]).err().unwrap().contains("shorter than 32 bytes"));
+
+        assert_ne!(start(&[&old]).unwrap().data_keys.current_id(), first);
+        assert!(!directory.join(AUTHORITY_KEY).exists());
+        let stored = fs::read(directory.join(VAULT)).unwrap();
+        for wrong in [&new, &EncryptionKeySource::None] {
+            assert!(start(&[wrong]).err().unwrap().contains("it is not the right key"));
+        }
+        fs::write(root.path().join("old"), format!("\u{feff}{}\r\n", "old".repeat(32))).unwrap();
+        assert!(start(&[]).is_ok() && fs::read(directory.join(VAULT)).unwrap() == stored);
+
+        start(&[&new, &old]).unwrap();
+        assert!(start(&[&old]).is_err());
+        let keys = start(&[&new]).unwrap();
+        assert_eq!(keys.authority().unwrap().unwrap().1, "the key");
+        assert!(keys.data_keys.get(first).is_ok());
+        keys.remove_data_keys(&[first]).unwrap();
+        assert!(start(&[]).unwrap().data_keys.get(first).is_err());
+    }
 }

@@ -18,6 +18,7 @@ use serde_json::Value;
 use crate::{
     ServerConfig, ServerError,
     config::JoinTarget,
+    key_source::EncryptionKeySource,
     membership::{
         key_directory::{KeyDirectory, write_private_file},
         pinned_connection,
@@ -198,11 +199,16 @@ fn parse(bytes: &[u8]) -> serde_json::Result<ServerIdentity> {
 }
 
 /// Turns a server whose cluster has lost its majority into a cluster of one.
-pub fn recover(data_dir: &Path, founder: Founder) -> Result<RecoveredCluster, ServerRecoveryError> {
+pub fn recover(
+    data_dir: &Path,
+    founder: Founder,
+    sources: &[EncryptionKeySource],
+) -> Result<RecoveredCluster, ServerRecoveryError> {
     if read(&data_dir.join("server.json"))?.is_none() {
         return Err(ServerRecoveryError::NoServer { path: data_dir.to_owned() });
     }
-    let recovered = copepod_replica::recover(&data_dir.join("raft"), founder)?;
+    let keys = KeyDirectory::unlock(data_dir.join("keys"), sources)?;
+    let recovered = copepod_replica::recover(&data_dir.join("raft"), founder, &keys.data_keys)?;
     write_identity(data_dir, recovered.id)?;
     Ok(recovered)
 }

@@ -1,6 +1,6 @@
 //! Answers `copepod upgrade`. The API server has authorized the user, and has brought commands to the leader.
 
-use std::{io::Write, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use copepod_api::{ClusterLevel, Status, StatusResult, Timestamp};
@@ -16,15 +16,13 @@ use serde_json::{Value, json};
 use tokio::{task::JoinHandle, time::timeout};
 
 use super::{ClusterUpgrades, StoredUpgrade, machines::NodeAnswers};
-use crate::admin_api::backup_beginning;
+use crate::{admin_api::backup_beginning, membership::key_directory::UPGRADE_BACKUP};
 
 /// How long a request waits for the checks. Then the client asks again, and they go on meanwhile.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
 
 /// So many nodes run the new binary's check before anything restarts. The others do when it is their turn.
 const CHECKED_NODES_MAX: usize = 50;
-
-const BACKUP_FILE: &str = "before-upgrade.backup";
 
 /// The checks before a rollout, which run on when the client is gone.
 pub struct RolloutStart {
@@ -173,12 +171,14 @@ impl ClusterUpgrades {
 
     /// Returns where the backup is.
     async fn back_up(&self) -> StatusResult<String> {
-        let (path, cluster) = (self.data_dir.join(BACKUP_FILE), self.cluster.clone());
+        let (path, cluster) = (self.data_dir.join(UPGRADE_BACKUP), self.cluster.clone());
         let (place, view) = (format!("{}:{}", self.name, path.display()), cluster.store.linearizable_view().await?);
         let written = tokio::task::spawn_blocking(move || {
             let mut file = AtomicFile::create(&path, 0o600)?;
-            file.write_all(&backup_beginning(&cluster)?)?;
-            cluster.replica.save(&view, &mut |piece| file.write_all(piece))?;
+            copepod_backup::write_backup_file(&mut file, cluster.keys.upgrade_backup_password().as_deref(), |out| {
+                out.write_all(&backup_beginning(&cluster)?)?;
+                cluster.replica.save(&view, &mut |piece| out.write_all(piece))
+            })?;
             file.commit(Durability::PowerCuts)
         });
         match written.await.map_err(Status::internal)? {

@@ -15,7 +15,7 @@ use crate::error::{CliError, CliResult, ErrorContext};
 #[derive(Args)]
 #[command(next_help_heading = "Repositories")]
 pub struct RepositoryArgs {
-    /// A file whose first line is the repository's password; required for S3
+    /// A file whose first line is the password of the repository or the backup file; required for S3
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
     /// The S3 endpoint; credentials come from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN [default: AWS_ENDPOINT_URL_S3, AWS_ENDPOINT_URL, or Amazon's if a region is set]
@@ -39,8 +39,13 @@ pub fn is_repository(place: &Path) -> bool {
 }
 
 impl RepositoryArgs {
-    pub fn has_password(&self) -> bool {
-        self.password_file.is_some()
+    pub fn password(&self) -> CliResult<Option<String>> {
+        let password = self.password_file.as_deref().map(read).transpose()?;
+        let password = password.map(|text| text.lines().next().unwrap_or_default().to_owned());
+        if password.as_deref() == Some("") {
+            return Err(CliError::new("--password-file: its first line is empty"));
+        }
+        Ok(password)
     }
 
     pub fn open(&self, place: &Path, runtime: Handle) -> CliResult<BackupRepository> {
@@ -52,11 +57,7 @@ impl RepositoryArgs {
     }
 
     pub fn access(&self, place: &str) -> CliResult<RepositoryAccess> {
-        let password = self.password_file.as_deref().map(read).transpose()?;
-        let password = password.map(|text| text.lines().next().unwrap_or_default().to_owned());
-        if password.as_deref() == Some("") {
-            return Err(CliError::new("--password-file: its first line is empty"));
-        }
+        let password = self.password()?;
         let s3 = place.starts_with(S3_SCHEME).then(|| self.s3_settings(&|name| std::env::var(name).ok()));
         Ok(RepositoryAccess { password, s3: s3.transpose()? })
     }

@@ -11,7 +11,7 @@ use clap::Args;
 use copepod_api::{Timestamp, time::rfc3339};
 use copepod_backup::{
     BackupCatalog, BackupManifest, BackupReader, BackupStreamReader, ClaimCopy, ClaimSelector, ClusterLineage,
-    STREAM_BEGINNING, SavedVolume,
+    ENCRYPTED_BEGINNING, STREAM_BEGINNING, SavedVolume,
 };
 use tokio::runtime::Handle;
 
@@ -123,6 +123,19 @@ impl BackupChoice {
         };
         let mut beginning = Vec::new();
         source.by_ref().take(STREAM_BEGINNING.len() as u64).read_to_end(&mut beginning).context(&place)?;
+        if beginning == ENCRYPTED_BEGINNING {
+            let password = match self.repository.password()? {
+                None => copepod_control_plane::password_of_upgrade_backup(&self.file).context(&place)?,
+                password => password,
+            };
+            let password = password.ok_or_else(|| {
+                CliError::new(format!("{place} is encrypted"))
+                    .hint("pass --password-file; before-upgrade.backup needs its server's keys directory beside it")
+            })?;
+            source = copepod_backup::decrypt_backup_file(source, &password).context(&place)?;
+            beginning.clear();
+            source.by_ref().take(STREAM_BEGINNING.len() as u64).read_to_end(&mut beginning).context(&place)?;
+        }
         match beginning == STREAM_BEGINNING {
             true => Ok(Box::new(BackupStreamReader::new(source).context(&place)?)),
             false => Ok(Box::new(StateAlone(io::Cursor::new(beginning).chain(source)))),

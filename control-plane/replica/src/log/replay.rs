@@ -12,6 +12,7 @@ use super::{
 use crate::{
     crc32c,
     disk::ReplicaDisk,
+    encrypted_files,
     synced_position::{self, SyncedPosition, SyncedPositionWriter},
 };
 
@@ -21,6 +22,7 @@ impl<D: ReplicaDisk> DiskLog<D> {
         let names = disk.list().map_err(|error| LogError::Io { path: disk.place(""), error })?;
         let names: Vec<String> = names.into_iter().filter(|name| name.ends_with(".log")).collect();
         let mut log = DiskLog {
+            keys: disk.keys(),
             disk,
             segments: VecDeque::new(),
             next: 1,
@@ -86,12 +88,15 @@ impl<D: ReplicaDisk> DiskLog<D> {
     ) -> Result<Segment, LogError> {
         let path = self.disk.place(name);
         let damaged = |offset: usize, what: &'static str| LogError::Damaged { path: path.clone(), offset, what };
-        if !content.starts_with(HEADER) {
+        let key = self.keys.get(encrypted_files::key_named(content));
+        let key = key.map_err(|_| LogError::Key { path: path.clone() })?;
+        if key.is_none() && !content.starts_with(HEADER) {
             return Err(damaged(0, "unsupported log header"));
         }
         let number = name.trim_end_matches(".log").parse().ok();
         let number = number.ok_or_else(|| damaged(0, "the file name is not a number"))?;
-        let mut segment = Segment { name: name.to_owned(), number, bytes: HEADER.len() as u64, last: 0 };
+        let header = if key.is_some() { encrypted_files::HEADER_BYTES } else { HEADER.len() };
+        let mut segment = Segment { name: name.to_owned(), number, bytes: header as u64, last: 0, key };
         while segment.bytes < content.len() as u64 {
             let offset = segment.bytes as usize;
             let Some(records) = frame_at(content, offset) else {
@@ -119,7 +124,7 @@ impl<D: ReplicaDisk> DiskLog<D> {
             let (bytes, after) = after.split_at_checked(length).ok_or(BAD)?;
             match *kind {
                 ENTRY => {
-                    let entry = Entry::decode(bytes).map_err(|_| BAD)?;
+                    let entry = segment.decode(bytes).ok_or(BAD)?;
                     segment.last = segment.last.max(entry.index);
                     let from = FRAME_HEADER_BYTES + records.len() - after.len() - length;
                     self.read_entry(entry, place(segment.number, segment.bytes, from, bytes))?;

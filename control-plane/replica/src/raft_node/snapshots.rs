@@ -8,6 +8,7 @@ use std::{
     },
 };
 
+use copepod_encryption::DataKey;
 use copepod_store::View;
 use prost::Message as _;
 use raft::{
@@ -19,6 +20,7 @@ use super::{IncomingSnapshot, RaftInput, RaftNode};
 use crate::{
     OpenError, RaftMember,
     disk::{ReplicaDisk, SnapshotStore},
+    encrypted_files::{self, snapshots_of},
     interface::{ReplicaConfig, SnapshotDelivery},
     log::LogError,
     membership::RaftMembership,
@@ -95,7 +97,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
             let error = std::io::Error::other("the accepted snapshot is missing");
             return Err(LogError::Io { path: self.shared.borrow_mut().log.disk().place(""), error });
         };
-        self.snapshot_bytes = n_bytes;
+        (self.snapshot_bytes, self.files_key) = (n_bytes, DataKey::NONE);
         let mut shared = self.shared.borrow_mut();
         let name = state.file_name();
         // The data was written and synchronised while it arrived, so this is quick.
@@ -127,7 +129,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
         }
         let requested_index = self.shared.borrow_mut().requested_index.take();
         let is_due = self.shared.borrow().log.bytes > self.snapshot_after();
-        if !is_due && requested_index.is_none() {
+        if !is_due && requested_index.is_none() && !self.is_due_for_key() {
             return;
         }
         let conf_state = self.shared.borrow().conf_state.clone();
@@ -142,6 +144,35 @@ impl<D: ReplicaDisk> RaftNode<D> {
         };
         self.is_writing = true;
         self.effects.write_snapshot(SnapshotWork { state, snapshot_store: self.snapshot_store.clone() });
+    }
+
+    /// Whether a snapshot would replace files that lack the current data key. This depends on the files alone, so it
+    /// goes on after a crash.
+    fn is_due_for_key(&mut self) -> bool {
+        let current = self.keys.current_id();
+        if self.files_key == current {
+            return false;
+        }
+        let log = &mut self.shared.borrow_mut().log;
+        if let Err(error) = log.follow_key() {
+            tracing::warn!(%error, "failed to begin a Raft log file with the current data key");
+            self.snapshot_pause = SNAPSHOT_RETRY_TICKS;
+            return false;
+        }
+        if let Some(last) = log.last_with_former_key() {
+            return last <= self.applied.0;
+        }
+        let Some(newest) = log.disk().list().ok().and_then(|names| names.into_iter().rfind(|it| is_snapshot_file(it)))
+        else {
+            return false;
+        };
+        let beginning = log.disk().read_at(&newest, 0, encrypted_files::HEADER_BYTES).unwrap_or_default();
+        if encrypted_files::key_named(&beginning) != current {
+            return true;
+        }
+        remove_older(log.disk(), &newest);
+        self.files_key = current;
+        false
     }
 
     /// Tells Raft whether a snapshot has arrived. If its file is damaged, every receiver refuses it. The state in
@@ -163,7 +194,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
 
     /// Takes over a snapshot that was written in the background, and removes older ones and the log behind it.
     pub(super) fn written(&mut self, written: std::io::Result<(SnapshotFile, u64)>) {
-        self.is_writing = false;
+        (self.is_writing, self.files_key) = (false, DataKey::NONE);
         let (ready, n_bytes) = match written {
             Ok(written) => written,
             // This does no harm but that the log stays longer.
@@ -184,7 +215,8 @@ impl<D: ReplicaDisk> RaftNode<D> {
         }
         self.snapshot_bytes = n_bytes;
         let kept = shared.log.index_of_last(self.snapshot_after() / LOG_KEPT);
-        if let Err(error) = shared.log.compact(index.min(kept - 1)) {
+        let outdated = shared.log.last_with_former_key().unwrap_or_default();
+        if let Err(error) = shared.log.compact(index.min(outdated.max(kept - 1))) {
             tracing::warn!(%error, "failed to compact the Raft log");
         }
     }
@@ -194,7 +226,10 @@ impl<D: ReplicaDisk> RaftNode<D> {
 pub fn newest_snapshot(disk: &impl ReplicaDisk) -> Result<Option<(SnapshotState, u64)>, OpenError> {
     let names = disk.list().map_err(|error| OpenError::Io { path: disk.place(""), error })?;
     let Some(name) = names.iter().rfind(|name| is_snapshot_file(name)) else { return Ok(None) };
-    let file = disk.snapshot_store().open(name).map_err(|error| OpenError::Io { path: disk.place(name), error })?;
+    let file = snapshots_of(disk).open(name).map_err(|error| match error.kind() {
+        std::io::ErrorKind::InvalidData => OpenError::Log(LogError::Key { path: disk.place(name) }),
+        _ => OpenError::Io { path: disk.place(name), error },
+    })?;
     let mut file = CountingReader { file, n_bytes: 0 };
     let state =
         SnapshotState::read(&mut file).map_err(|error| OpenError::Snapshot { path: disk.place(name), error })?;
@@ -260,7 +295,7 @@ pub fn create_first_snapshot(
         membership: RaftMembership::of_founder(member),
         cluster_id: format!("{:016x}", random),
     };
-    let written = write_snapshot(&state, &*disk.snapshot_store(), &AtomicBool::new(false));
+    let written = write_snapshot(&state, &*snapshots_of(&*disk), &AtomicBool::new(false));
     let (_, n_bytes) = written.map_err(|error| OpenError::Io { path: disk.place(&state.file_name()), error })?;
     Ok((state, n_bytes))
 }

@@ -40,6 +40,7 @@ pub fn run(data_dir: PathBuf) -> ExitCode {
         console: None,
         history: Default::default(),
         authentication_config: None,
+        encryption_keys: Vec::new(),
         audit: Default::default(),
     };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();

@@ -1,31 +1,31 @@
-//! Seals the pieces of a repository: with AES-256-GCM under a password, or else with a checksum.
+//! Seals pieces of files: with AES-256-GCM under a key or a password, or else with a checksum.
 
 use std::{io, num::NonZeroU32};
 
-use copepod_archive::malformed;
 use ring::{
     aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey},
     hmac, pbkdf2,
 };
 
 /// Without a key it only finds damage.
-pub struct BackupCipher(Option<hmac::Key>);
+#[derive(Clone)]
+pub struct PieceCipher(Option<hmac::Key>);
 
 /// Each piece has a key of its own, made from so many random bytes. So no number of pieces repeats a nonce.
 const SALT_BYTES: usize = 24;
 
-impl BackupCipher {
-    pub(crate) const PLAIN: BackupCipher = BackupCipher(None);
+impl PieceCipher {
+    pub const PLAIN: PieceCipher = PieceCipher(None);
 
     /// `secret` must be impossible to guess.
-    pub fn from_secret(secret: &[u8]) -> BackupCipher {
-        BackupCipher(Some(hmac::Key::new(hmac::HMAC_SHA256, secret)))
+    pub fn from_secret(secret: &[u8]) -> PieceCipher {
+        PieceCipher(Some(hmac::Key::new(hmac::HMAC_SHA256, secret)))
     }
 
-    pub(crate) fn from_password(password: &str, salt: &[u8], iterations: NonZeroU32) -> BackupCipher {
+    pub fn from_password(password: &str, salt: &[u8], iterations: NonZeroU32) -> PieceCipher {
         let mut secret = [0; 32];
         pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, iterations, salt, password.as_bytes(), &mut secret);
-        BackupCipher::from_secret(&secret)
+        PieceCipher::from_secret(&secret)
     }
 
     /// The result opens only with the same `place`, so pieces cannot be exchanged for each other.
@@ -42,7 +42,6 @@ impl BackupCipher {
     }
 
     pub fn open(&self, place: &[u8], sealed: &[u8]) -> io::Result<Vec<u8>> {
-        let damaged = || malformed("damaged: integrity check failed");
         let Some(secret) = &self.0 else {
             let (bytes, found) = sealed.split_last_chunk().ok_or_else(damaged)?;
             return if *found == checksum(place, bytes) { Ok(bytes.to_vec()) } else { Err(damaged()) };
@@ -54,6 +53,10 @@ impl BackupCipher {
         bytes.truncate(length);
         Ok(bytes)
     }
+}
+
+pub(crate) fn damaged() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "damaged: integrity check failed")
 }
 
 fn key(secret: &hmac::Key, salt: &[u8; SALT_BYTES]) -> io::Result<LessSafeKey> {

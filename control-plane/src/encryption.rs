@@ -1,0 +1,139 @@
+//! Encryption at rest on this server: unlocks its keys, turns encryption on at cluster level 2, and removes a former
+//! data key once the replica and the history have rewritten their files.
+
+use std::{
+    collections::BTreeSet,
+    fs::File,
+    io::{self, Read},
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use copepod_api::ClusterLevel;
+use copepod_backup::ENCRYPTED_BEGINNING;
+use copepod_encryption::{DataKey, DataKeys};
+use copepod_history::ChangeHistory;
+use copepod_replica::{Replica, ReplicaDirectory};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    ServerConfig, ServerError,
+    key_source::EncryptionKeySource,
+    membership::key_directory::{KeyDirectory, UPGRADE_BACKUP},
+};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const RETRY: Duration = Duration::from_secs(10);
+
+const BEFORE_RECOVERY: &str = "raft.before-recovery";
+
+/// Opens the keys of a server that starts. It changes no file unless the keys could be decrypted.
+pub fn unlock(config: &ServerConfig) -> Result<KeyDirectory, ServerError> {
+    let keys = KeyDirectory::unlock(config.data_dir.join("keys"), &config.encryption_keys)?;
+    let raft = config.data_dir.join("raft");
+    let in_use = keys_in_use(&raft).map_err(|error| ServerError::disk(&raft, error))?;
+    // One key is enough here: a damaged header is reported with its file when the log is read.
+    let is_known = |id: &u64| keys.data_keys.get(*id).is_ok_and(|key| key.is_some());
+    if in_use.iter().any(|id| *id != DataKey::NONE) && !in_use.iter().any(is_known) {
+        return Err(ServerError::Encryption(format!("cannot read {}: {}", raft.display(), DataKeys::MISSING)));
+    }
+    keys.wrap_with(config.encryption_keys.first())?;
+    if config.join.is_none() && !config.data_dir.join("server.json").exists() && in_use.is_empty() {
+        keys.enable_encryption()?;
+    }
+    Ok(keys)
+}
+
+/// Refuses a key that would protect nothing, because the previous version has to be able to read the files.
+pub fn check_level(keys: &KeyDirectory, level: ClusterLevel) -> Result<(), ServerError> {
+    match keys.data_keys.current().is_some() || keys.source() == EncryptionKeySource::None {
+        true => Ok(()),
+        false => level.require(ClusterLevel::TWO, "--encryption-key").map_err(ServerError::Encryption),
+    }
+}
+
+fn keys_in_use(raft: &Path) -> io::Result<BTreeSet<u64>> {
+    if raft.exists() { copepod_replica::keys_in_use(&ReplicaDirectory::open(raft)?) } else { Ok(BTreeSet::new()) }
+}
+
+/// What `copepod encryption status` shows of a server.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct EncryptionStatus {
+    /// The id of the current data key; `None` below cluster level 2.
+    pub data_key: Option<String>,
+    pub source: String,
+    /// Some files still have a former key, or none.
+    pub is_rewriting: bool,
+    /// Copies of the state from before encryption, which only the operator may delete.
+    pub plain_copies: Vec<PathBuf>,
+}
+
+pub struct ServerEncryption {
+    pub data_dir: PathBuf,
+    pub keys: KeyDirectory,
+    pub replica: Replica,
+    pub history: Option<Arc<ChangeHistory>>,
+}
+
+impl ServerEncryption {
+    /// Runs until it is dropped.
+    pub async fn run(self: Arc<Self>) {
+        let mut settled = DataKey::NONE;
+        loop {
+            let current = self.keys.data_keys.current_id();
+            if current != settled || current == DataKey::NONE && self.replica.view().level() >= ClusterLevel::TWO {
+                let this = self.clone();
+                match tokio::task::spawn_blocking(move || this.settle()).await {
+                    Ok(Ok(true)) => settled = current,
+                    Ok(Err(error)) => {
+                        tracing::warn!(%error, "failed to update the data keys; will retry");
+                        tokio::time::sleep(RETRY).await;
+                    }
+                    _ => (),
+                }
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Returns whether all files have the current key, and the former keys are gone.
+    fn settle(&self) -> Result<bool, ServerError> {
+        self.keys.enable_encryption()?;
+        let failed = |error| ServerError::disk(&self.data_dir, error);
+        let former = self.keys.data_keys.former();
+        if former.iter().any(|(_, is_held)| *is_held) || self.is_rewriting().map_err(failed)? {
+            return Ok(false);
+        }
+        // A removed file must not come back after a power failure, when its key is gone.
+        let rings = self.data_dir.join("history").read_dir().into_iter().flatten().flatten().map(|ring| ring.path());
+        for directory in rings.filter(|path| path.is_dir()).chain([self.data_dir.join("raft")]) {
+            File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)?;
+        }
+        let kept = keys_in_use(&self.data_dir.join(BEFORE_RECOVERY)).map_err(failed)?;
+        let unused: Vec<u64> = former.into_iter().map(|(id, _)| id).filter(|id| !kept.contains(id)).collect();
+        self.keys.remove_data_keys(&unused).map(|()| true)
+    }
+
+    fn is_rewriting(&self) -> io::Result<bool> {
+        let current = self.keys.data_keys.current_id();
+        let mut ids = keys_in_use(&self.data_dir.join("raft"))?;
+        ids.extend(self.history.iter().flat_map(|history| history.keys_in_use()));
+        Ok(ids.iter().any(|id| *id != current))
+    }
+
+    /// Blocks.
+    pub fn status(&self) -> io::Result<EncryptionStatus> {
+        let (backup, recovery) = (self.data_dir.join(UPGRADE_BACKUP), self.data_dir.join(BEFORE_RECOVERY));
+        let mut beginning = [0; ENCRYPTED_BEGINNING.len()];
+        let is_read = File::open(&backup).and_then(|mut file| file.read_exact(&mut beginning)).is_ok();
+        let is_plain = [is_read && beginning != *ENCRYPTED_BEGINNING, keys_in_use(&recovery)?.contains(&DataKey::NONE)];
+        Ok(EncryptionStatus {
+            data_key: self.keys.data_keys.current().map(|key| format!("{:016x}", key.id)),
+            source: self.keys.source().to_string(),
+            is_rewriting: self.is_rewriting()?,
+            plain_copies: [backup, recovery].into_iter().zip(is_plain).filter(|it| it.1).map(|it| it.0).collect(),
+        })
+    }
+}
