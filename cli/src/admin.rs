@@ -2,6 +2,7 @@
 
 pub(crate) mod audit;
 pub(crate) mod backup;
+pub(crate) mod ca;
 pub(crate) mod encryption;
 pub(crate) mod keys;
 pub(crate) mod restore;

@@ -111,6 +111,11 @@ impl Client {
         &self.access.authority_pem
     }
 
+    /// The kubeconfig's client certificate, PEM.
+    pub fn certificate_pem(&self) -> Option<&str> {
+        self.access.client.as_ref().map(|(certificate, _)| certificate.as_str())
+    }
+
     pub fn address(&self) -> &str {
         &self.access.address
     }

@@ -106,6 +106,9 @@ pub enum Command {
     /// Show or rotate the keys of encryption at rest
     #[command(subcommand, after_help = "Examples:\n  copepod encryption status\n  copepod encryption rotate")]
     Encryption(admin::encryption::EncryptionCommand),
+    /// Show or replace the cluster's CA
+    #[command(subcommand, after_help = "Examples:\n  copepod ca status\n  copepod ca rotate")]
+    Ca(admin::ca::CaCommand),
     /// Create join tokens for nodes and servers
     #[command(subcommand, after_help = "Examples:\n  copepod token create")]
     Token(admin::token::TokenCommand),

@@ -11,7 +11,10 @@ pub const GROUPS: [(&str, &[&str]); 9] = [
     ("Access containers", &["exec", "attach", "port-forward", "cp"]),
     ("History and backup", &["history", "diff", "undo", "audit", "backup", "restore"]),
     ("Set up a cluster", &["install", "uninstall", "server", "agent", "token", "config"]),
-    ("Maintain a cluster", &["cordon", "uncordon", "drain", "volume", "keys", "encryption", "upgrade", "version"]),
+    (
+        "Maintain a cluster",
+        &["cordon", "uncordon", "drain", "volume", "keys", "ca", "encryption", "upgrade", "version"],
+    ),
     ("Control access", &["login", "user", "revoke"]),
     ("Run a local cluster", &["up", "down", "kubeconfig", "lab", "bench"]),
     ("Shell", &["completion"]),

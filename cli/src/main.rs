@@ -156,6 +156,7 @@ async fn run(cli: Cli, matches: &ArgMatches) -> CliResult {
         Command::Keys(keys) => admin::keys::run(&connect(&global).await?, keys).await,
         Command::Audit(args) => admin::audit::run(&connect(&global).await?, args, global.namespace.as_deref()).await,
         Command::Encryption(command) => admin::encryption::run(&connect(&global).await?, command).await,
+        Command::Ca(command) => admin::ca::run(command, &global).await,
         Command::Token(token) => admin::token::run(&connect(&global).await?, token).await,
         Command::Login(args) => login::run(args, &global).await,
         Command::User(user) => admin::user::run(&connect(&global).await?, user, global.namespace.as_deref()).await,

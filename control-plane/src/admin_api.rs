@@ -25,12 +25,13 @@ use axum::{
 };
 use bytes::Bytes;
 use copepod_api::Status;
-use copepod_identity::CertificateAuthority;
 use copepod_replica::{RaftMember, Replica};
 use serde_json::Value;
 
 use crate::{
-    backups::ClusterBackups, caller_authorization, membership::key_directory::KeyDirectory,
+    backups::ClusterBackups,
+    caller_authorization,
+    membership::{key_directory::KeyDirectory, live_authority::LiveAuthority},
     raft_cluster_store::RaftClusterStore,
 };
 
@@ -43,7 +44,7 @@ pub struct AdminApi {
     pub replica: Replica,
     pub store: Arc<RaftClusterStore>,
     pub keys: KeyDirectory,
-    pub authority: Arc<CertificateAuthority>,
+    pub authority: Arc<LiveAuthority>,
     pub backups: Arc<ClusterBackups>,
     pub moves: Arc<crate::volume_moves::VolumeMoves>,
 }

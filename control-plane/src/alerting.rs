@@ -44,13 +44,20 @@ pub struct ClusterAlerts {
     replica: Replica,
     store: Arc<dyn ClusterStore>,
     tunnels: Arc<dyn Tunnels>,
+    audit: Option<Arc<copepod_audit::AuditLog>>,
     /// The alerts of this server about itself.
     own: Mutex<Vec<Alert>>,
 }
 
 impl ClusterAlerts {
-    pub fn new(name: &str, replica: Replica, store: Arc<dyn ClusterStore>, tunnels: Arc<dyn Tunnels>) -> Arc<Self> {
-        Arc::new(ClusterAlerts { name: name.to_owned(), replica, store, tunnels, own: Mutex::default() })
+    pub fn new(
+        name: &str,
+        replica: Replica,
+        store: Arc<dyn ClusterStore>,
+        tunnels: Arc<dyn Tunnels>,
+        audit: Option<Arc<copepod_audit::AuditLog>>,
+    ) -> Arc<Self> {
+        Arc::new(ClusterAlerts { name: name.to_owned(), replica, store, tunnels, audit, own: Mutex::default() })
     }
 
     /// A task of the leader.
@@ -145,6 +152,9 @@ impl ClusterAlerts {
             let cure = "run `copepod server list`, and start the servers that are down; if most are gone for good, use \
                         `copepod server recover`";
             symptoms.push(symptom(AlertRule::QUORUM_LOST, message.to_owned(), cure));
+        }
+        if let Some(why) = self.audit.as_ref().and_then(|log| log.problem()) {
+            symptoms.push(symptom(AlertRule::AUDIT_FAILING, why, "check the server's disk and the audit webhook"));
         }
         symptoms
     }

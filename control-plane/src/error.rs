@@ -72,6 +72,12 @@ pub enum ServerError {
     Identity(String),
 }
 
+impl From<copepod_identity::IdentityError> for ServerError {
+    fn from(error: copepod_identity::IdentityError) -> ServerError {
+        ServerError::Identity(error.to_string())
+    }
+}
+
 impl ServerError {
     pub(crate) fn disk(path: &Path, error: std::io::Error) -> ServerError {
         let hint = match error.kind() {

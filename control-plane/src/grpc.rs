@@ -84,7 +84,6 @@ async fn read_message(request: Request, max: Duration) -> Result<Request, Status
 mod tests {
     use std::sync::Arc;
 
-    use arc_swap::ArcSwap;
     use copepod_api::Timestamp;
     use copepod_apiserver::Webhooks;
     use copepod_identity::CertificateAuthority;
@@ -109,7 +108,6 @@ mod tests {
     async fn who_has_no_certificate_is_heard_out_only_if_that_is_short() {
         let dir = tempfile::tempdir().unwrap();
         let authority = Arc::new(CertificateAuthority::create(Timestamp::now()).unwrap());
-        let issued = authority.issue_server("s1", "127.0.0.1", Timestamp::now()).unwrap();
         let (name, address) = ("s1".to_owned(), "s1:1".to_owned());
         let data_dir = dir.path().to_owned();
         let config = ReplicaConfig { id: 1, data_dir, name, address, bootstrap: true, contacts: Vec::new() };
@@ -118,17 +116,23 @@ mod tests {
         let hub = NodeHub::new();
         let store = RaftClusterStore::open(replica.clone(), Webhooks::new(Arc::new(NodeTunnels::new(hub.clone()))));
         let keys = KeyDirectory::in_directory(dir.path().join("keys")).unwrap();
-        let admission = Arc::new(JoinService::new(authority.clone(), keys, store.clone(), replica.clone()));
+        keys.keep_authority(&authority.to_pem().0, &authority.to_pem().1).unwrap();
+        let live = crate::membership::live_authority::LiveAuthority::open(&keys, Default::default()).unwrap();
+        let admission = Arc::new(JoinService::new(live.clone(), keys, store.clone(), replica.clone()));
         let router = router(
             NodeService::new(store, hub, admission.clone()),
             PeerService { replica: replica.clone(), admission },
         );
-        let tls = copepod_identity::server_config(authority.certificate_pem(), &issued).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let stop = CancellationToken::new();
-        let tls = Arc::new(ArcSwap::from_pointee(tls));
-        let serving = tokio::spawn(copepod_apiserver::serve(listener, tls, router, stop.clone()));
+        let serving = tokio::spawn(copepod_apiserver::serve(
+            listener,
+            live.server_tls.clone(),
+            Arc::default(),
+            router,
+            stop.clone(),
+        ));
 
         let channel = pinned_connection::connect_pinned(&address, &authority.fingerprint()).await.unwrap();
         let (mut nodes, mut peers) = (NodesClient::new(channel.clone()), PeersClient::new(channel));

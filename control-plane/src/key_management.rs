@@ -11,7 +11,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post},
 };
-use copepod_api::{ClusterLevel, Status, StatusResult};
+use copepod_api::{ClusterLevel, NodeReadiness, Status, StatusResult, Timestamp, resource::NODES};
 use copepod_apiserver::Forwarder;
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
@@ -20,6 +20,10 @@ use serde_json::json;
 use crate::{
     caller_authorization,
     encryption::{EncryptionStatus, ServerEncryption},
+    membership::{
+        authority_state::{AuthorityState, RotationGoal, RotationPhase},
+        live_authority::LiveAuthority,
+    },
 };
 
 const ORDER_PATH: &str = "/copepod/v1/key-order";
@@ -31,12 +35,31 @@ const ANSWER_BYTES_MAX: usize = 1 << 20;
 enum KeyOrder {
     Report,
     RotateDataKey,
+    Adopt(Box<AuthorityState>),
 }
 
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct KeyReport {
     encryption: EncryptionStatus,
+    authority: AuthorityState,
+}
+
+/// What `copepod ca` shows.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct AuthorityStatus {
+    pub phase: RotationPhase,
+    /// The certificates that clients must trust, and the fingerprint of the one that signs theirs.
+    pub bundle: String,
+    pub signer: String,
+    /// When nodes and pods were given the new CA.
+    pub since: Option<Timestamp>,
+    /// Those that do not answer, or have not taken the last step.
+    pub servers_behind: Vec<String>,
+    /// Nodes with other CAs than the servers: those that are Ready, and those that are not.
+    pub waiting_nodes: Vec<String>,
+    pub absent_nodes: Vec<String>,
 }
 
 /// By the name of the server.
@@ -46,6 +69,7 @@ pub struct KeyManagement {
     /// Of this server.
     pub name: String,
     pub encryption: Arc<ServerEncryption>,
+    pub authority: Arc<LiveAuthority>,
     pub servers: Forwarder,
 }
 
@@ -56,6 +80,8 @@ pub fn router(keys: KeyManagement) -> Router {
         .route(ORDER_PATH, post(take_order))
         .route("/copepod/v1/encryption", get(encryption_status))
         .route("/copepod/v1/encryption/rotate", post(rotate_data_keys))
+        .route("/copepod/v1/ca", get(authority_status))
+        .route("/copepod/v1/ca/rotate", post(rotate_authority))
         .route_layer(middleware::from_fn(caller_authorization::authorize_caller))
         .with_state(Arc::new(keys))
 }
@@ -90,6 +116,16 @@ async fn rotate_data_keys(State(keys): Context) -> Response {
     })
 }
 
+async fn authority_status(State(keys): Context) -> Response {
+    respond(keys.authority_status(&keys.order_all(KeyOrder::Report).await).map(|status| json!(status)))
+}
+
+async fn rotate_authority(State(keys): Context, Json(goal): Json<RotationGoal>) -> Response {
+    // It goes on when the client leaves.
+    let rotation = tokio::spawn(async move { keys.rotate_authority(goal).await.map(|status| json!(status)) });
+    respond(rotation.await.unwrap_or_else(|error| Err(Status::internal(error))))
+}
+
 fn encryption_of(reports: KeyReports) -> serde_json::Value {
     let shown = |report: Result<KeyReport, String>| match report {
         Ok(report) => json!(report.encryption),
@@ -103,14 +139,76 @@ impl KeyManagement {
         self.encryption.replica.view().level().require(ClusterLevel::TWO, what).map_err(conflict)
     }
 
+    async fn rotate_authority(self: &Arc<Self>, goal: RotationGoal) -> StatusResult<AuthorityStatus> {
+        self.require_level("a CA rotation")?;
+        // A server that is cut off may not know all members.
+        let is_current = tokio::time::timeout(ANSWER_MAX, self.encryption.replica.linearizable_view()).await.is_ok();
+        if !is_current {
+            return Err(Status::unavailable("the cluster has no leader"));
+        }
+        let mut order = KeyOrder::Report;
+        loop {
+            let reports = self.order_all(order).await;
+            let mut states = Vec::new();
+            for (name, report) in &reports {
+                let hint = "a CA rotation needs all servers; start or remove it, and run the command again";
+                let report = report.as_ref().map_err(|why| conflict(format!("server {name}: {why}; {hint}")))?;
+                states.push(report.authority.clone());
+            }
+            let status = self.authority_status(&reports)?;
+            let next = AuthorityState::next_step(&states, goal, Timestamp::now()).map_err(Status::internal)?;
+            let Some(next) = next else { return Ok(status) };
+            let is_begun = states.iter().any(|state| state.phase == RotationPhase::Serving);
+            if let Some(node) =
+                status.waiting_nodes.first().filter(|_| next.phase == RotationPhase::Serving && !is_begun)
+            {
+                return Err(conflict(format!("node {node} does not have the new CA yet")));
+            }
+            order = KeyOrder::Adopt(Box::new(next));
+        }
+    }
+
+    fn authority_status(&self, reports: &KeyReports) -> StatusResult<AuthorityStatus> {
+        let own = self.authority.now();
+        let states = reports.values().flatten().map(|report| &report.authority);
+        let state = states.max_by_key(|state| state.generation).unwrap_or(&own.state);
+        let signer = state.signer().map_err(Status::internal)?;
+        let mut status = AuthorityStatus {
+            phase: state.phase,
+            bundle: signer.certificate_pem().to_owned(),
+            signer: signer.fingerprint(),
+            since: state.since,
+            ..AuthorityStatus::default()
+        };
+        for (name, report) in reports {
+            if !report.as_ref().is_ok_and(|report| report.authority.generation == state.generation) {
+                status.servers_behind.push(name.clone());
+            }
+        }
+        let (view, label) = (self.encryption.replica.view(), copepod_identity::bundle_label(&state.node_bundle()));
+        let is_rotated = state.generation > 0 && state.phase != RotationPhase::Trusting;
+        for node in view.objects(&NODES, None).filter(|_| is_rotated) {
+            if node.meta.annotations.get(copepod_nodes::AUTHORITY_ANNOTATION) != Some(label.as_str()) {
+                let is_ready = node.node_facts().health == NodeReadiness::Ready;
+                let list = if is_ready { &mut status.waiting_nodes } else { &mut status.absent_nodes };
+                list.push(node.key.name().to_owned());
+            }
+        }
+        Ok(status)
+    }
+
     async fn obey(self: &Arc<Self>, order: KeyOrder) -> Result<KeyReport, String> {
         let this = self.clone();
         let work = move || -> Result<KeyReport, String> {
             match order {
                 KeyOrder::Report => (),
                 KeyOrder::RotateDataKey => this.encryption.keys.rotate_data_key().map_err(|error| error.to_string())?,
+                KeyOrder::Adopt(state) => this.authority.adopt(*state).map_err(|error| error.to_string())?,
             }
-            Ok(KeyReport { encryption: this.encryption.status().map_err(|error| error.to_string())? })
+            Ok(KeyReport {
+                authority: this.authority.now().state.clone(),
+                encryption: this.encryption.status().map_err(|error| error.to_string())?,
+            })
         };
         tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(error.to_string()))
     }

@@ -21,7 +21,6 @@ use std::{
 
 use copepod_api::ClusterNetwork;
 use copepod_apiserver::Tunnels;
-use copepod_identity::CertificateAuthority;
 use copepod_nodes::NodeService;
 use copepod_replica::Replica;
 use copepod_store::ClusterStore;
@@ -53,7 +52,7 @@ pub struct LeaderContext {
     pub store: Arc<dyn ClusterStore>,
     pub nodes: NodeService,
     pub tunnels: Arc<dyn Tunnels>,
-    pub authority: Arc<CertificateAuthority>,
+    pub authority: Arc<crate::membership::live_authority::LiveAuthority>,
     pub backups: Arc<crate::backups::ClusterBackups>,
     pub moves: Arc<crate::volume_moves::VolumeMoves>,
     pub upgrades: Arc<crate::upgrades::ClusterUpgrades>,
@@ -69,9 +68,12 @@ pub async fn while_leading(context: LeaderContext) {
     loop {
         let Ok(leading) = role.wait_for(|role| role.leading).await.map(|role| role.clone()) else { return };
         tracing::info!(term = leading.term, "this server leads");
+        let authorities = context.authority.now();
         let mut loops = spawn_leader_tasks(&context);
         let is_over = tokio::select! {
             lost = role.wait_for(|role| !role.leading || role.term != leading.term) => Some(lost.is_err()),
+            // Controllers publish the new CA, and nodes learn of it when they reconnect.
+            () = context.authority.until_replaced(&authorities) => Some(false),
             // No task ends by itself. If one fails, all start again.
             ended = loops.join_next() => {
                 tracing::error!(?ended, "a leader task failed; restarting the leader tasks");
@@ -104,7 +106,8 @@ fn spawn_leader_tasks(context: &LeaderContext) -> JoinSet<()> {
         Box::new(autoscaling.clone()),
         Box::new(ApplicationCertificates { directory: acme.as_ref().map(|acme| acme.directory.clone()) }),
     ];
-    let reconcilers = controllers.chain(authority_controllers::reconcilers(authority)).chain(others).collect();
+    let reconcilers =
+        controllers.chain(authority_controllers::reconcilers(&authority.now().signer)).chain(others).collect();
     let mut loops = JoinSet::new();
     loops.spawn(bootstrap::run(store.clone(), replica.clone(), network.clone()));
     loops.spawn(lease::run(store.clone(), replica.clone()));

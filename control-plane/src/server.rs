@@ -2,14 +2,13 @@
 
 use std::{path::Path, sync::Arc, time::Duration};
 
-use arc_swap::ArcSwap;
 use copepod_api::{ClusterNetwork, Timestamp, cluster_network::NetworkSettings, resource::CONFIG_MAPS};
 use copepod_apiserver::{Forwarder, HistorySource, Webhooks};
 use copepod_binaries::{BinaryStore, UpgradePolicy, running_build};
-use copepod_identity::CertificateAuthority;
 use copepod_nodes::{NodeHub, NodeService};
 use copepod_replica::{RaftMember, Replica, ReplicaConfig, TxnObserver};
 use copepod_store::ClusterStore;
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -32,7 +31,8 @@ use crate::{
     membership::{
         admin_renewal,
         join_service::JoinService,
-        key_directory::{KeyDirectory, create_private_directory, write_private_file},
+        key_directory::{KeyDirectory, create_private_directory},
+        live_authority::{LiveAuthority, ServerNames},
         server_identity::{self, ServerIdentity},
     },
     packing,
@@ -74,54 +74,89 @@ pub async fn run_and_notify(
     encryption::check_level(&keys, identity.level)?;
     let network = keys.network()?;
     check_network(&network, &config.network)?;
-    let (certificate, key) = keys.authority()?.ok_or_else(|| missing_authority(&config))?;
-    let authority = Arc::new(CertificateAuthority::from_pem(&certificate, &key).map_err(identity_error)?);
-    // Issued at each start and in memory only: a server holds the authority's key anyway, so its own certificate needs
-    // no life beyond the process.
     let names =
         [&[host(&config.advertise).to_owned()][..], &config.names[..], &cluster_internal_names(&network)[..]].concat();
-    let issued = authority.issue_server_with_names(&config.name, &names, Timestamp::now()).map_err(identity_error)?;
-    let admin = server_identity::admin_kubeconfig(&config.advertise, &authority, Timestamp::now())?;
-    write_private_file(&config.data_dir.join("admin.kubeconfig"), admin.as_bytes())?;
+    let (name, address, kubeconfig) =
+        (config.name.clone(), config.advertise.clone(), config.data_dir.join("admin.kubeconfig"));
+    let authority = LiveAuthority::open(&keys, ServerNames { name, address, names, kubeconfig })?;
+    authority.write_kubeconfig(Timestamp::now())?;
 
     let listener = copepod_apiserver::listen(config.listen).map_err(|error| listening(&config, error))?;
-    let links = PeerConnections::new(&certificate, &issued.certificate_pem, &issued.key_pem);
+    let links = PeerConnections::new(authority.credentials.client_config()?);
     let (replica, history) = open_replica(&config, &identity, &keys, PeerTransport::new(links))?;
-    identity.record_start(&config, &replica.members(), &certificate)?;
+    identity.record_start(&config, &replica.members(), &authority.now().state.trusted())?;
+    let audit = ServerAudit::open(&config, &replica)?;
+    let parts =
+        ServerParts { keys, network, authority: authority.clone(), replica: replica.clone(), history, binaries };
+    let mut tasks = JoinSet::new();
+    let (router, store) = assemble(&config, parts, &audit, &mut tasks)?;
+
+    tracing::info!(name = config.name, address = config.advertise, "server started");
+    is_up();
+    let (tls, issuers, closing) = (authority.server_tls.clone(), authority.issuers.clone(), CancellationToken::new());
+    let serving = copepod_apiserver::serve(listener, tls, issuers, router, closing.clone());
+    let ending = async {
+        let ended = until_stopped(&replica, &*store, &mut identity, &config.data_dir, &stop).await;
+        closing.cancel();
+        ended
+    };
+    let ((), ended) = tokio::join!(serving, ending);
+    tasks.abort_all();
+    replica.shutdown().await;
+    ended
+}
+
+/// What a server has read from its data directory.
+struct ServerParts {
+    keys: KeyDirectory,
+    network: ClusterNetwork,
+    authority: Arc<LiveAuthority>,
+    replica: Replica,
+    history: Option<HistorySource>,
+    binaries: Arc<BinaryStore>,
+}
+
+/// Builds all routes, and starts the background tasks.
+fn assemble(
+    config: &ServerConfig,
+    ServerParts { keys, network, authority, replica, history, binaries }: ServerParts,
+    audit: &ServerAudit,
+    tasks: &mut JoinSet<()>,
+) -> Result<(axum::Router, Arc<RaftClusterStore>), ServerError> {
     let hub = NodeHub::new();
     let tunnels = Arc::new(NodeTunnels::new(hub.clone()));
     let store = RaftClusterStore::open(replica.clone(), Webhooks::new(tunnels.clone()));
-    let admission = JoinService::new(authority.clone(), keys.clone(), store.clone(), replica.clone());
-    let admission = Arc::new(admission.with_names(names));
+    let admission = Arc::new(JoinService::new(authority.clone(), keys.clone(), store.clone(), replica.clone()));
 
     let nodes = NodeService::new(store.clone(), hub.clone(), admission.clone());
     let peers = PeerService { replica: replica.clone(), admission };
     let grpc = grpc::router(nodes.clone(), peers);
-    let tls = copepod_identity::server_config(&certificate, &issued).map_err(identity_error)?;
-    let certificate_and_key = Some((issued.certificate_pem.as_str(), issued.key_pem.as_str()));
-    let forwarder =
-        Forwarder::new(copepod_identity::client_config(&certificate, certificate_and_key).map_err(identity_error)?);
+    let forwarder = Forwarder::new(authority.credentials.client_config()?);
     let backups = Arc::new(ClusterBackups {
         replica: replica.clone(),
         store: store.clone(),
         keys: keys.clone(),
         tunnels: tunnels.clone(),
     });
-    let sampling = usage::run(store.clone(), hub.clone(), history.clone(), forwarder.clone());
+    tasks.spawn(usage::run(store.clone(), hub.clone(), history.clone(), forwarder.clone()));
     let grpc = grpc.merge(usage::router(history.clone()));
     let upgrades =
         ClusterUpgrades::new(&config.name, &config.data_dir, binaries, backups.clone(), hub, forwarder.clone());
     let oidc = config.authentication_config.as_deref().map(copepod_apiserver::OidcIssuers::open).transpose();
-    let alerts = ClusterAlerts::new(&config.name, replica.clone(), store.clone(), tunnels.clone());
+    let alerts =
+        ClusterAlerts::new(&config.name, replica.clone(), store.clone(), tunnels.clone(), audit.source.log.clone());
     let encryption = Arc::new(ServerEncryption {
         data_dir: config.data_dir.clone(),
         keys: keys.clone(),
         replica: replica.clone(),
         history: history.as_ref().map(|history| history.changes.clone()),
     });
-    let key_management =
-        KeyManagement { name: config.name.clone(), encryption: encryption.clone(), servers: forwarder.clone() };
-    let audit = ServerAudit::open(&config, &replica)?;
+    let key_management = KeyManagement {
+        name: config.name.clone(),
+        encryption: encryption.clone(),
+        authority: authority.clone(),
+        servers: forwarder.clone(),
+    };
     let front = copepod_apiserver::ApiServerConfig {
         oidc: Arc::new(oidc.map_err(ServerError::Authentication)?.unwrap_or_default()),
         plan: Some(admin_api::plan::plan),
@@ -149,47 +184,16 @@ pub async fn run_and_notify(
     let router = copepod_apiserver::deny_revoked_certificates(router, store.clone()).merge(rest);
     let router = copepod_apiserver::audited(router, audit.source.log.clone());
 
-    let (data_dir, address) = (config.data_dir.clone(), config.advertise.clone());
-    let renewal = tokio::spawn(admin_renewal::run(store.clone(), data_dir, address, authority.clone()));
-    let watchdog = tokio::spawn(alerts.clone().watch_this_server());
-    let sampling = tokio::spawn(sampling);
-    let encryption = tokio::spawn(encryption.run());
-    let packing = tokio::spawn(packing::run(store.clone()));
-    let trial = tokio::spawn(upgrades.clone().confirm_binary());
+    tasks.spawn(admin_renewal::run(store.clone(), authority.clone()));
+    tasks.spawn(alerts.clone().watch_this_server());
+    tasks.spawn(encryption.run());
+    tasks.spawn(packing::run(store.clone()));
+    tasks.spawn(upgrades.clone().confirm_binary());
     let (acme, cluster) = (config.acme.clone(), store.clone());
-    let context = LeaderContext {
-        alerts,
-        replica: replica.clone(),
-        store,
-        nodes,
-        tunnels,
-        authority,
-        backups,
-        moves,
-        upgrades,
-        acme,
-        network,
-    };
-    let loops = tokio::spawn(leader::while_leading(context));
-    tracing::info!(name = config.name, address = config.advertise, "server started");
-    is_up();
-    let closing = CancellationToken::new();
-    let serving = copepod_apiserver::serve(listener, Arc::new(ArcSwap::from_pointee(tls)), router, closing.clone());
-    let ending = async {
-        let ended = until_stopped(&replica, &*cluster, &mut identity, &config.data_dir, &stop).await;
-        closing.cancel();
-        ended
-    };
-    let ((), ended) = tokio::join!(serving, ending);
-    for task in [encryption, renewal, loops, watchdog, packing, trial, sampling] {
-        task.abort();
-    }
-    replica.shutdown().await;
-    ended
-}
-
-fn missing_authority(config: &ServerConfig) -> ServerError {
-    ServerError::keys(config.data_dir.join("keys/authority.crt"), "is missing, although this server has stored state")
+    let context =
+        LeaderContext { alerts, replica, store, nodes, tunnels, authority, backups, moves, upgrades, acme, network };
+    tasks.spawn(leader::while_leading(context));
+    Ok((router, cluster))
 }
 
 /// Returns when the server is to close its port. By then it has handed over leadership, so writes do not pause.
@@ -288,10 +292,6 @@ async fn until_removed(replica: &Replica, id: u64) {
         // The replica has stopped for another reason.
         std::future::pending::<()>().await;
     }
-}
-
-fn identity_error(error: impl std::fmt::Display) -> ServerError {
-    ServerError::Identity(error.to_string())
 }
 
 fn listening(config: &ServerConfig, error: std::io::Error) -> ServerError {

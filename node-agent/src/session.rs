@@ -193,12 +193,18 @@ async fn run_session(session: &ControlPlaneSession, server: &str, answer_max: Du
     if let Ok(instance) = session.dial.instance().parse() {
         request.metadata_mut().insert(copepod_proto::AGENT_INSTANCE, instance);
     }
+    session.dial.name_authority(request.metadata_mut());
     let opened = tokio::time::timeout(answer_max, client.session(request)).await;
-    let inbound = match opened {
-        Ok(Ok(response)) => response.into_inner(),
+    let (metadata, inbound, _) = match opened {
+        Ok(Ok(response)) => response.into_parts(),
         Ok(Err(status)) => return refusal(session, server, status).await,
         Err(_) => return SessionEnd::Unanswered,
     };
+    if session.dial.follow_authority(server, &metadata).await {
+        tracing::info!(server, "the cluster's CA has changed; reconnecting with a new certificate");
+        return SessionEnd::Redirect(server.to_owned());
+    }
+    session.api.set_authority(session.dial.authority());
     session.api.connect(Some(channel.clone()));
     let mut open = OpenSession::new(session, server, &channel, answer_max);
     let end = exchange_messages(&mut open, outbox, inbound).await;

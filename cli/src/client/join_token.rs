@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use copepod_identity::{JoinTokenTerms, JoinTokens, JoiningRole, MintedJoinToken};
-use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use serde_json::json;
 
 use super::Client;
@@ -21,9 +21,9 @@ pub async fn create(
     terms: &JoinTokenTerms,
     good_for: Duration,
 ) -> CliResult<String> {
-    let mut minted =
-        JoinTokens::mint_with_terms(role, terms, client.authority_pem(), good_for, copepod_api::Timestamp::now())
-            .context("failed to read the token")?;
+    let authority = current_authority(client).await;
+    let mut minted = JoinTokens::mint_with_terms(role, terms, &authority, good_for, copepod_api::Timestamp::now())
+        .context("failed to read the token")?;
     if role == JoiningRole::Server {
         let seal = seal(client, &minted).await?;
         minted.data.extend(seal.map(|seal| (JoinTokens::SEAL.to_owned(), seal)));
@@ -35,6 +35,18 @@ pub async fn create(
     });
     client.api::<Secret>(JoinTokens::NAMESPACE).create(&secret, false).await??;
     Ok(minted.text)
+}
+
+/// A kubeconfig from the time of a rotation has two CAs, and a token must not pin the one that was retired since.
+async fn current_authority(client: &Client) -> String {
+    let own = client.authority_pem();
+    if copepod_identity::fingerprints(own).len() > 1
+        && let Ok(Ok(published)) = client.api::<ConfigMap>(JoinTokens::NAMESPACE).get("kube-root-ca.crt").await
+        && let Some(current) = published["data"]["ca.crt"].as_str().filter(|current| own.contains(*current))
+    {
+        return current.to_owned();
+    }
+    own.to_owned()
 }
 
 /// Has a server seal the token, which it does for administrators only. `None` from servers whose version needs no seal.

@@ -2,6 +2,7 @@
 //! authenticated.
 
 pub(crate) mod address_limit;
+pub(crate) mod client_issuers;
 pub(crate) mod cut_off;
 pub(crate) mod limited_stream;
 pub(crate) mod serve;

@@ -45,6 +45,7 @@ pub use auth::oidc::OidcIssuers;
 pub use auth::open_streams::deny_revoked_certificates;
 pub use auth::revocations::{REVOCATIONS, revocation_of};
 pub use auth::tokens::{AccountKeysCache, user::USERS};
+pub use connections::client_issuers::ClientIssuers;
 pub use connections::serve::{ClientAddress, listen, serve};
 pub use extensions::aggregation::{API_SERVICES, availability, front_proxy};
 pub use extensions::own_requests;

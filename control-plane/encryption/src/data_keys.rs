@@ -8,8 +8,6 @@ use std::{
     sync::{Arc, PoisonError, RwLock, RwLockReadGuard},
 };
 
-use ring::digest::{SHA256, digest};
-
 use crate::PieceCipher;
 
 pub struct DataKey {
@@ -22,8 +20,8 @@ impl DataKey {
     pub const NONE: u64 = 0;
 
     pub fn id_of_secret(secret: &[u8]) -> u64 {
-        let hash = digest(&SHA256, &[&b"data key id\n"[..], secret].concat());
-        hash.as_ref().iter().take(8).fold(0, |id, byte| (id << 8) | u64::from(*byte)) | 1
+        let hash = crate::sha256(&[&b"data key id\n"[..], secret].concat());
+        hash.iter().take(8).fold(0, |id, byte| (id << 8) | u64::from(*byte)) | 1
     }
 
     pub fn id_of(key: &Option<Arc<DataKey>>) -> u64 {

@@ -10,3 +10,7 @@ mod stream;
 pub use cipher::PieceCipher;
 pub use data_keys::{DataKey, DataKeys};
 pub use stream::{DecryptingReader, EncryptingWriter};
+
+pub fn sha256(bytes: &[u8]) -> Vec<u8> {
+    ring::digest::digest(&ring::digest::SHA256, bytes).as_ref().to_vec()
+}

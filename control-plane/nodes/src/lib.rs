@@ -43,3 +43,6 @@ pub mod rules {
         },
     };
 }
+
+/// The annotation of a Node with the `bundle_label` of the CAs that its agent had when its session began.
+pub const AUTHORITY_ANNOTATION: &str = "copepod.io/ca";

@@ -158,6 +158,8 @@ impl Nodes for NodeService {
         let instance: String = instance.unwrap_or_default().chars().take(INSTANCE_CHARS_MAX).collect();
         self.admit_session(&node, key.as_ref(), &instance, caller).await?;
         let build = BuildInfo::named(request.metadata().get(BuildInfo::HEADER).and_then(|text| text.to_str().ok()));
+        let authority = request.metadata().get(copepod_identity::BUNDLE_METADATA).and_then(|text| text.to_str().ok());
+        let authority = authority.filter(|_| self.issuer.is_authority_rotated()).map(str::to_owned);
         let mut inbound = request.into_inner();
         let hello = match inbound.message().await?.and_then(|message| message.message) {
             Some(from_node::Message::Hello(hello)) => hello,
@@ -170,6 +172,7 @@ impl Nodes for NodeService {
             && let Some(annotations) = metadata.entry("annotations").or_insert_with(|| json!({})).as_object_mut()
         {
             annotations.insert(BuildInfo::ANNOTATION.to_owned(), build.to_string().into());
+            annotations.extend(authority.map(|label| (crate::AUTHORITY_ANNOTATION.to_owned(), label.into())));
         }
         self.register_node(&node, caller, key.as_ref(), &mut reported_node).await?;
 
@@ -180,7 +183,11 @@ impl Nodes for NodeService {
         tokio::spawn(self.clone().run_session(session, Revision(hello.revision), inbound));
         let outbound = ReceiverStream::new(outbound).flat_map(|messages| futures::stream::iter(messages.into_vec()));
         let outbound = outbound.map(|message| Ok(ToNode { message: Some(message) }));
-        Ok(Response::new(Box::pin(outbound)))
+        let mut response: Response<Outbound<ToNode>> = Response::new(Box::pin(outbound));
+        if let Ok(label) = copepod_identity::bundle_label(&self.issuer.authority()).parse() {
+            response.metadata_mut().insert(copepod_identity::BUNDLE_METADATA, label);
+        }
+        Ok(response)
     }
 
     async fn tunnel(&self, request: Request<Streaming<TunnelData>>) -> Result<Response<Outbound<TunnelData>>, Status> {

@@ -22,5 +22,5 @@ pub struct UnsealedToken {
 
 /// Any server can do this: it needs the authority's key and changes nothing.
 pub async fn seal(State(context): AdminApiState, Json(UnsealedToken { name, data }): Json<UnsealedToken>) -> Response {
-    answer(200, &json!({"seal": JoinTokens::seal(&context.authority, &name, &data)}))
+    answer(200, &json!({"seal": JoinTokens::seal(&context.authority.now().serving, &name, &data)}))
 }

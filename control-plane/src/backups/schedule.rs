@@ -72,9 +72,7 @@ impl BackupScheduleSpec {
 }
 
 fn cipher(keys: &KeyDirectory) -> io::Result<PieceCipher> {
-    let (_, key) =
-        keys.authority().map_err(io::Error::other)?.ok_or_else(|| io::Error::other("the CA key is missing"))?;
-    Ok(PieceCipher::from_secret(format!("backup schedule\n{key}").as_bytes()))
+    Ok(PieceCipher::from_secret(&keys.authority_state().map_err(io::Error::other)?.schedule_secret()))
 }
 
 #[cfg(test)]

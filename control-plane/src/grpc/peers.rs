@@ -299,8 +299,7 @@ mod tests {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let authority = CertificateAuthority::create(Timestamp::now()).unwrap();
-        let issued = authority.issue_server("s1", "localhost", Timestamp::now()).unwrap();
-        let links = PeerConnections::new(authority.certificate_pem(), &issued.certificate_pem, &issued.key_pem);
+        let links = PeerConnections::new(copepod_identity::client_config(authority.certificate_pem(), None).unwrap());
         let transport = PeerTransport::new(links);
         let peer = RaftMember { id: 2, name: "s2".to_owned(), address, learner: false };
         let say = async {

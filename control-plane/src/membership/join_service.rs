@@ -4,14 +4,17 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use copepod_api::{Key, Object, Timestamp, resource::SECRETS};
 use copepod_apiserver::AccountKeysCache;
-use copepod_identity::{CertificateAuthority, JoinTokens, JoiningRole};
+use copepod_identity::{JoinTokens, JoiningRole};
 use copepod_nodes::CredentialIssuer;
 use copepod_proto::peers::{Member, PeerJoinReply, PeerJoinRequest};
 use copepod_replica::Replica;
 use copepod_store::{ClusterStore, LeaderLocation, View};
 use tonic::Status;
 
-use crate::{membership::key_directory::KeyDirectory, raft_cluster_store::RaftClusterStore};
+use crate::{
+    membership::{key_directory::KeyDirectory, live_authority::LiveAuthority},
+    raft_cluster_store::RaftClusterStore,
+};
 
 /// The metadata entry that tells a refused caller where the leader is.
 pub const LEADER_METADATA_KEY: &str = "copepod-leader";
@@ -20,27 +23,21 @@ pub const LEADER_METADATA_KEY: &str = "copepod-leader";
 const NODE_VALIDITY: Duration = Duration::from_secs(90 * 24 * 3600);
 
 pub struct JoinService {
-    authority: Arc<CertificateAuthority>,
+    authority: Arc<LiveAuthority>,
     keys: KeyDirectory,
     account_keys: AccountKeysCache,
     store: Arc<RaftClusterStore>,
     replica: Replica,
-    names: Vec<String>,
 }
 
 impl JoinService {
     pub fn new(
-        authority: Arc<CertificateAuthority>,
+        authority: Arc<LiveAuthority>,
         keys: KeyDirectory,
         store: Arc<RaftClusterStore>,
         replica: Replica,
     ) -> JoinService {
-        JoinService { authority, keys, account_keys: AccountKeysCache::default(), store, replica, names: Vec::new() }
-    }
-
-    /// Sets the names and addresses under which clients know this server.
-    pub fn with_names(self, names: Vec<String>) -> JoinService {
-        JoinService { names, ..self }
+        JoinService { authority, keys, account_keys: AccountKeysCache::default(), store, replica }
     }
 
     /// A machine with a server token becomes a learner, and a voter when it has caught up.
@@ -96,7 +93,7 @@ impl JoinService {
         }
         // A machine that joins as a server gets the authority's key, and the right to write Secrets must not be enough
         // for that.
-        if role == JoiningRole::Server && !JoinTokens::is_sealed(secret.value(), &self.authority) {
+        if role == JoiningRole::Server && !JoinTokens::is_sealed(secret.value(), &self.authority.now().serving) {
             return Err(Status::unauthenticated(
                 "this token was not sealed by a server; create a new one with `copepod token create --role server`, \
                  using this version of the CLI and an administrator's client certificate",
@@ -113,13 +110,14 @@ impl CredentialIssuer for JoinService {
 
     fn sign_node(&self, request: &str, user: &copepod_api::User) -> Result<String, String> {
         let group = user.groups.first().map_or("", |group| group);
-        let signed = self.authority.sign_request(request, &user.name, group, Timestamp::now(), NODE_VALIDITY);
+        let signed =
+            self.authority.now().signer.sign_request(request, &user.name, group, Timestamp::now(), NODE_VALIDITY);
         signed.map_err(|error| error.to_string())
     }
 
     fn sign_serving(&self, request: &str, user: &copepod_api::User, address: IpAddr) -> Result<String, String> {
         let who = (&*user.name, user.groups.first().map_or("", |group| group));
-        let signed = self.authority.sign_serving(request, who, address, Timestamp::now(), NODE_VALIDITY);
+        let signed = self.authority.now().serving.sign_serving(request, who, address, Timestamp::now(), NODE_VALIDITY);
         signed.map_err(|error| error.to_string())
     }
 
@@ -130,11 +128,15 @@ impl CredentialIssuer for JoinService {
     }
 
     fn authority(&self) -> String {
-        self.authority.certificate_pem().to_owned()
+        self.authority.now().state.node_bundle()
+    }
+
+    fn is_authority_rotated(&self) -> bool {
+        self.authority.now().state.generation > 0
     }
 
     fn names(&self) -> Vec<String> {
-        self.names.clone()
+        self.authority.server.names.clone()
     }
 
     fn servers(&self) -> Vec<String> {

@@ -21,11 +21,15 @@ use copepod_api::{ClusterNetwork, cluster_network::NetworkSettings};
 use copepod_base::{Durability, create_directories, lock, replace_file};
 use copepod_encryption::{DataKey, DataKeys};
 
+use super::authority_state::AuthorityState;
 use super::key_vault::{KeyVault, VaultContent};
 use crate::{ServerError, key_source::EncryptionKeySource};
 
 const AUTHORITY_CERTIFICATE: &str = "authority.crt";
 const AUTHORITY_KEY: &str = "authority.key";
+
+/// Exists from the first rotation on, and then takes precedence over the two files above. Shared like them.
+const AUTHORITIES: &str = "authorities.json";
 
 /// Shared like the keys, if it exists.
 const NETWORK: &str = "network.json";
@@ -39,7 +43,7 @@ const IS_ENCRYPTED: &str = "encrypted";
 const VAULT: &str = "data-keys.json";
 
 /// These are in the vault if a key source protects it.
-const SECRET_FILES: [&str; 1] = [AUTHORITY_KEY];
+const SECRET_FILES: [&str; 2] = [AUTHORITY_KEY, AUTHORITIES];
 
 /// The backup that a leader writes to its data directory before an upgrade. The vault has its password.
 pub const UPGRADE_BACKUP: &str = "before-upgrade.backup";
@@ -162,9 +166,29 @@ impl KeyDirectory {
         self.write(AUTHORITY_CERTIFICATE, certificate.as_bytes())
     }
 
+    pub fn authority_state(&self) -> Result<AuthorityState, ServerError> {
+        let failed = |name: &str, what: &str| ServerError::keys(self.directory.join(name), what);
+        match self.read(AUTHORITIES)? {
+            Some(text) => {
+                serde_json::from_str(&text).map_err(|it| failed(AUTHORITIES, &format!("cannot be read ({it})")))
+            }
+            None => (self.authority()?.map(AuthorityState::first))
+                .ok_or_else(|| failed(AUTHORITY_CERTIFICATE, "is missing, although this server has stored state")),
+        }
+    }
+
+    pub fn keep_authority_state(&self, state: &AuthorityState) -> Result<(), ServerError> {
+        self.write(AUTHORITIES, serde_json::json!(state).to_string().as_bytes())
+    }
+
+    /// Replaces a retired CA in the files that other programs read.
+    pub fn keep_current_authority(&self, AuthorityState { current, .. }: &AuthorityState) -> Result<(), ServerError> {
+        if self.authority()?.as_ref() == Some(current) { Ok(()) } else { self.keep_authority(&current.0, &current.1) }
+    }
+
     pub fn shared(&self) -> Result<HashMap<String, Bytes>, ServerError> {
         let mut files = HashMap::new();
-        for name in SHARED.into_iter().chain([NETWORK]) {
+        for name in SHARED.into_iter().chain([NETWORK, AUTHORITIES]) {
             files.extend(self.read(name)?.map(|text| (name.to_owned(), Bytes::from(text))));
         }
         files.extend(self.data_keys.current().map(|_| (IS_ENCRYPTED.to_owned(), Bytes::new())));
@@ -181,7 +205,7 @@ impl KeyDirectory {
             })?;
             self.write(name, content)?;
         }
-        files.get(NETWORK).map_or(Ok(()), |content| self.write(NETWORK, content))
+        [NETWORK, AUTHORITIES].iter().try_for_each(|name| files.get(*name).map_or(Ok(()), |it| self.write(name, it)))
     }
 
     pub fn network(&self) -> Result<ClusterNetwork, ServerError> {

@@ -106,7 +106,10 @@ pub async fn load_or_create_identity(
             keys.keep_shared(&reply.keys)?;
             let contacts =
                 reply.members.into_iter().map(|peer| Contact { id: peer.id, name: peer.name, address: peer.address });
-            ServerIdentity { id: reply.id, contacts: contacts.collect(), ..ServerIdentity::default() }
+            // The token may pin a former CA.
+            let token = join.token.as_deref().and_then(|token| JoinTokens::parse(token).ok());
+            let authorities = token.into_iter().map(|token| token.fingerprint).collect();
+            ServerIdentity { id: reply.id, contacts: contacts.collect(), authorities, ..ServerIdentity::default() }
         }
     };
     keep(&file, &place)?;

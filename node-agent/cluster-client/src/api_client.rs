@@ -38,13 +38,14 @@ pub fn collection<K: Resource<DynamicType = ()>>(namespace: Option<&str>) -> Req
     Request::new(K::url_path(&(), namespace))
 }
 
-/// The connection to the leader while there is a session, and since when it has existed or been missing.
+/// The connection to the leader while there is a session, and since when it has existed or been missing. Beside it,
+/// the CAs that the node trusted when its last session began.
 #[derive(Clone)]
-pub struct ApiClient(watch::Sender<(Option<Channel>, Instant)>);
+pub struct ApiClient(watch::Sender<(Option<Channel>, Instant)>, watch::Sender<String>);
 
 impl Default for ApiClient {
     fn default() -> ApiClient {
-        ApiClient(watch::Sender::new((None, Instant::now())))
+        ApiClient(watch::Sender::new((None, Instant::now())), watch::Sender::default())
     }
 }
 
@@ -52,6 +53,15 @@ impl ApiClient {
     /// Sets the connection; `None` when the session has ended.
     pub fn connect(&self, channel: Option<Channel>) {
         self.0.send_replace((channel, Instant::now()));
+    }
+
+    pub fn set_authority(&self, pem: String) {
+        self.1.send_replace(pem);
+    }
+
+    /// `None` before the first session.
+    pub fn authority(&self) -> Option<String> {
+        Some(self.1.borrow().clone()).filter(|pem| !pem.is_empty())
     }
 
     /// The connection itself, for gRPC calls.

@@ -2,10 +2,14 @@
 
 use std::{io, time::Duration};
 
+use copepod_identity::{BUNDLE_METADATA, bundle_label};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
-use tonic::transport::{Channel, Endpoint};
+use tonic::{
+    metadata::MetadataMap,
+    transport::{Channel, Endpoint},
+};
 
 /// How long a connection may take.
 const CONNECT_MAX: Duration = Duration::from_secs(2);
@@ -29,6 +33,20 @@ pub trait ServerDialer: Send + Sync + 'static {
     /// Gets a new certificate without the present one, after a server has broken a connection off at its start.
     async fn renew_by_key(&self, _server: &str) -> Result<(), String> {
         Ok(())
+    }
+    /// The certificates of the CAs that this node trusts, PEM.
+    fn authority(&self) -> String {
+        String::new()
+    }
+    /// Names these CAs in the request that begins a session.
+    fn name_authority(&self, request: &mut MetadataMap) {
+        if let Ok(label) = bundle_label(&self.authority()).parse() {
+            request.insert(BUNDLE_METADATA, label);
+        }
+    }
+    /// Gets the leader's CAs and a certificate from them, if its response names others. Returns whether it did.
+    async fn follow_authority(&self, _leader: &str, _response: &MetadataMap) -> bool {
+        false
     }
     /// The value of `copepod_proto::AGENT_INSTANCE`.
     fn instance(&self) -> String {

@@ -24,7 +24,7 @@ use copepod_api::{
 };
 use copepod_base::{Durability, addresses, create_directories, lock, replace_file};
 use copepod_host::machine::{BOOT_ID, MACHINE_ID, SYSTEM_ID, first_line};
-use copepod_identity::{JoinTokens, SERVER_NAME, fingerprints};
+use copepod_identity::{BUNDLE_METADATA, JoinTokens, SERVER_NAME, bundle_label, fingerprints};
 use copepod_interfaces::{AgentConnectionState, AgentError};
 use copepod_network::NetworkLayout;
 use copepod_proto::{
@@ -40,7 +40,7 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, transport::Channel};
+use tonic::{Code, metadata::MetadataMap, transport::Channel};
 use x509_parser::{parse_x509_certificate, pem::parse_x509_pem};
 
 use crate::connection::{ServerDialer, ServerTlsStream, enable_keepalive, endpoint};
@@ -249,6 +249,9 @@ impl NodeIdentity {
             saved.check(config).map_err(AgentError::Join)?;
         } else {
             saved.take_reply(join(config, &key_pem, state).await?);
+            // The token may pin a former CA.
+            let token = config.token.as_deref().and_then(|token| JoinTokens::parse(token).ok());
+            saved.former_authorities.extend(token.map(|token| token.fingerprint));
             (saved.configured, saved.has_address_towards_servers) = (config.server.clone(), true);
         }
         if let Some(server) = config.server.clone().filter(|_| config.server != saved.configured) {
@@ -328,7 +331,7 @@ impl NodeIdentity {
             loop {
                 let is_due = || is_renewal_due(&lock(&self.current).saved.certificate, Timestamp::now());
                 if is_due() {
-                    let renewed = self.renew().await;
+                    let renewed = self.renew(self.servers()).await;
                     match renewed {
                         Ok(()) if is_due() => {
                             tracing::warn!("this machine's clock is months ahead of the servers'; correct it");
@@ -347,10 +350,10 @@ impl NodeIdentity {
         }
     }
 
-    async fn renew(&self) -> Result<(), String> {
+    async fn renew(&self, servers: Vec<String>) -> Result<(), String> {
         let certificate_request = request(&self.key_pem, &self.name)?;
         let mut last = "no server is known".to_owned();
-        for server in self.servers() {
+        for server in servers {
             let renewal = async {
                 let mut client = NodesClient::new(self.dial(&server).await?);
                 let request =
@@ -397,6 +400,23 @@ impl ServerDialer for NodeIdentity {
             true => format!("the server belongs to another cluster ({why}); to move this node there, {JOIN_ANEW}"),
             false => why,
         })
+    }
+
+    fn authority(&self) -> String {
+        NodeIdentity::authority(self)
+    }
+
+    async fn follow_authority(&self, leader: &str, response: &MetadataMap) -> bool {
+        let is_other = || {
+            response.get(BUNDLE_METADATA).is_some_and(|it| it.as_bytes() != bundle_label(&self.authority()).as_bytes())
+        };
+        if !is_other() {
+            return false;
+        }
+        if let Err(error) = self.renew(vec![leader.to_owned()]).await {
+            tracing::warn!(error, "failed to get a certificate from the cluster's new CA");
+        }
+        !is_other()
     }
 
     async fn renew_by_key(&self, server: &str) -> Result<(), String> {

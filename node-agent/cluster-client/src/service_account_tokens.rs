@@ -121,8 +121,14 @@ impl ServiceAccountTokens {
     /// returns whether the pod exists. Runs for as long as the agent does.
     pub async fn keep_renewed(&self, renew: impl Fn(&str) -> bool) {
         let mut reconnected = Box::pin(self.api.connection_changed());
+        let mut authority = None;
         loop {
             let now = Timestamp::now();
+            // When a CA has leaked, the keys that sign tokens are replaced with it.
+            let former = std::mem::replace(&mut authority, self.api.authority());
+            if former.is_some() && former != authority {
+                lock(&self.kept).values_mut().for_each(|kept| (kept.renew_at, kept.told_at) = (now, None));
+            }
             let mut due = BTreeSet::new();
             let mut next = now + AGE_MAX;
             for ((uid, ..), kept) in lock(&self.kept).iter_mut() {

@@ -20,7 +20,7 @@ use crate::{
     x509::{CertificateContent, CertificateUsages, IdentityError, IssuerFields},
 };
 
-/// The authority outlives every certificate that it issues. To replace it, all machines have to join again.
+/// The authority outlives every certificate that it issues.
 const AUTHORITY_VALIDITY: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
 
 /// A server issues itself a new certificate at each start.
@@ -61,17 +61,36 @@ impl CertificateAuthority {
         now: Timestamp,
     ) -> Result<CertificateAuthority, IdentityError> {
         let key = KeyPair::generate()?;
+        let mut params = CertificateAuthority::params(name, &key, now);
+        params.extended_key_usages = uses.to_vec();
+        let pem = params.self_signed(&key)?.pem();
+        CertificateAuthority::from_pem(&pem, &key.serialize_pem())
+    }
+
+    /// The certificate of the cluster's next authority as signed by this one. Whoever trusts only this one can verify
+    /// servers through it, unless their TLS library holds this one to its path length of zero, as Go's does.
+    pub fn cross_sign(&self, next: &CertificateAuthority, now: Timestamp) -> Result<String, IdentityError> {
+        let mut params = CertificateAuthority::params("copepod", next.issuer.key(), now);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.use_authority_key_identifier_extension = true;
+        Ok(params.signed_by(next.issuer.key(), &self.issuer)?.pem())
+    }
+
+    /// The same authority, whose `certificate_pem` has all certificates that clients are to trust.
+    pub fn with_bundle(self, bundle: String) -> CertificateAuthority {
+        CertificateAuthority { certificate_pem: bundle, ..self }
+    }
+
+    fn params(name: &str, key: &KeyPair, now: Timestamp) -> CertificateParams {
         let mut params = CertificateParams::default();
         // The name contains a hash of the key, so that the issuer tells the certificates of two clusters apart.
         let id = &hex(&Sha256::digest(key.public_key_raw()))[..12];
         params.distinguished_name = subject(&format!("{name}-{id}"), None);
-        params.extended_key_usages = uses.to_vec();
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages =
             vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign, KeyUsagePurpose::DigitalSignature];
         (params.not_before, params.not_after) = period(now, AUTHORITY_VALIDITY);
-        let pem = params.self_signed(&key)?.pem();
-        CertificateAuthority::from_pem(&pem, &key.serialize_pem())
+        params
     }
 
     pub fn from_pem(certificate: &str, key: &str) -> Result<CertificateAuthority, IdentityError> {

@@ -32,8 +32,9 @@ pub use kubeconfig::{kubeconfig, user_of_kubeconfig};
 pub use service_account_tokens::{AccountKeys, LEGACY_ISSUER, legacy_claims, random_uuid};
 pub use signing_requests::VerifiedSigningRequest;
 pub use tls::{
-    CREDENTIAL_ID, CertifiedPublicKey, OTHER_CLUSTER, certificate_expiry, certified_key, client_config, fingerprints,
-    node_client_config, pinned_client_config, server_config, user_of_certificate,
+    CREDENTIAL_ID, CertifiedPublicKey, OTHER_CLUSTER, ReplaceableCredentials, bundle_label, certificate_expiry,
+    certified_key, client_config, fingerprints, issuer_in, issuer_name, node_client_config, pinned_client_config,
+    server_config, user_of_certificate,
 };
 pub use user_tokens::{UserInvitation, UserToken};
 pub use x509::{CertificateUsages, IdentityError};
@@ -43,6 +44,9 @@ pub const SERVER_NAME: &str = "copepod";
 
 /// The common name in the client certificate of the front proxy.
 pub const FRONT_PROXY: &str = "front-proxy-client";
+
+/// The metadata entry of a session in which a node and its leader each name their CAs, by `bundle_label`.
+pub const BUNDLE_METADATA: &str = "copepod-ca";
 
 pub const SERVERS_GROUP: &str = "system:servers";
 pub const NODES_GROUP: &str = "system:nodes";

@@ -1,18 +1,22 @@
 //! TLS settings of servers and clients: rustls' safe versions, one crypto provider, and the cluster's authority as the
 //! only one.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, PoisonError, RwLock},
+    time::Duration,
+};
 
 use copepod_api::{Timestamp, User};
 use rustls::{
     ClientConfig, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, ServerConfig, SignatureScheme,
     client::{
-        Resumption, WebPkiServerVerifier,
+        ResolvesClientCert, Resumption, WebPkiServerVerifier,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     },
     crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature},
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
     server::{StoresServerSessions, WebPkiClientVerifier},
+    sign::CertifiedKey,
 };
 use sha2::{Digest, Sha256};
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -33,7 +37,7 @@ pub fn server_config(authority_pem: &str, issued: &IssuedCertificate) -> Result<
         .allow_unauthenticated()
         .build()
         .map_err(|error| IdentityError::Pem(error.to_string()))?;
-    let chain = vec![der(&issued.certificate_pem)?, der(authority_pem)?];
+    let chain = [all(&issued.certificate_pem)?, all(authority_pem)?].concat();
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()?
         .with_client_cert_verifier(verifier)
@@ -88,6 +92,47 @@ pub fn node_client_config(authority_pem: &str, client: Option<(&str, &str)>) -> 
     let verifier = PinnedAuthority { trust: Trust::Roots(roots(authority_pem)?), provider: provider() };
     config.dangerous().set_certificate_verifier(Arc::new(verifier));
     Ok(config)
+}
+
+/// A client's certificate and the CAs that it trusts, which a rotation replaces while its connection pools live on.
+#[derive(Debug)]
+pub struct ReplaceableCredentials(RwLock<(RootCertStore, Arc<CertifiedKey>)>);
+
+impl ReplaceableCredentials {
+    pub fn new(authority_pem: &str, own: &IssuedCertificate) -> Result<ReplaceableCredentials, IdentityError> {
+        let own = CertifiedKey::from_der(all(&own.certificate_pem)?, key(&own.key_pem)?, &provider())?;
+        Ok(ReplaceableCredentials(RwLock::new((roots(authority_pem)?, Arc::new(own)))))
+    }
+
+    pub fn replace(&self, next: ReplaceableCredentials) {
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = next.get();
+    }
+
+    /// Like `node_client_config`, with the credentials at the time of each connection.
+    pub fn client_config(self: &Arc<Self>) -> Result<ClientConfig, IdentityError> {
+        let verifier = PinnedAuthority { trust: Trust::Replaceable(self.clone()), provider: provider() };
+        let mut config = ClientConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier))
+            .with_client_cert_resolver(self.clone());
+        config.resumption = Resumption::disabled();
+        Ok(config)
+    }
+
+    fn get(&self) -> (RootCertStore, Arc<CertifiedKey>) {
+        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+impl ResolvesClientCert for ReplaceableCredentials {
+    fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        Some(self.get().1)
+    }
+
+    fn has_certs(&self) -> bool {
+        true
+    }
 }
 
 /// The error of a client of `pinned_client_config` that meets a server of another cluster contains this.
@@ -154,13 +199,34 @@ pub fn fingerprints(pem: &str) -> Vec<String> {
     CertificateDer::pem_slice_iter(pem.as_bytes()).flatten().map(|certificate| fingerprint(&certificate)).collect()
 }
 
+/// A short name of the CAs in a bundle, by which a node and its leader compare theirs.
+pub fn bundle_label(pem: &str) -> String {
+    fingerprints(pem).iter().map(|fingerprint| &fingerprint[..12]).collect::<Vec<_>>().join(",")
+}
+
+/// The name of the CA that has issued a certificate; for a CA, its own. Empty if the certificate is invalid.
+pub fn issuer_name(certificate: &CertificateDer<'_>) -> Vec<u8> {
+    X509Certificate::from_der(certificate).map(|(_, parsed)| parsed.issuer().as_raw().to_vec()).unwrap_or_default()
+}
+
+/// The fingerprint of the CA in a bundle that has issued a certificate.
+pub fn issuer_in(bundle: &str, certificate_pem: &str) -> Option<String> {
+    let issuer = issuer_name(&der(certificate_pem).ok()?);
+    all(bundle).ok()?.iter().find(|authority| issuer_name(authority) == issuer).map(fingerprint)
+}
+
+/// The certificates of a PEM text, at least one.
+fn all(pem: &str) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
+    Ok([der(pem)?].into_iter().chain(CertificateDer::pem_slice_iter(pem.as_bytes()).skip(1).flatten()).collect())
+}
+
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
 fn roots(authority_pem: &str) -> Result<RootCertStore, IdentityError> {
     let mut roots = RootCertStore::empty();
-    roots.add(der(authority_pem)?)?;
+    all(authority_pem)?.into_iter().try_for_each(|certificate| roots.add(certificate))?;
     Ok(roots)
 }
 
@@ -174,6 +240,7 @@ enum Trust {
     /// The CA that the server sends, if it has this fingerprint.
     Fingerprint(String),
     Roots(RootCertStore),
+    Replaceable(Arc<ReplaceableCredentials>),
 }
 
 /// Verifies servers without this machine's clock: the chain has to be valid at some time.
@@ -194,6 +261,7 @@ impl ServerCertVerifier for PinnedAuthority {
     ) -> Result<ServerCertVerified, Error> {
         let roots = match &self.trust {
             Trust::Roots(roots) => roots.clone(),
+            Trust::Replaceable(credentials) => credentials.get().0,
             Trust::Fingerprint(pinned) => {
                 let authority = intermediates.iter().find(|certificate| fingerprint(certificate) == *pinned);
                 let authority = authority.ok_or_else(|| Error::General(OTHER_CLUSTER.to_owned()))?;

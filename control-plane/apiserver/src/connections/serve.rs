@@ -31,6 +31,7 @@ use tower::ServiceExt;
 use crate::{
     connections::{
         address_limit::{self, AddressLimiter},
+        client_issuers::ClientIssuers,
         limited_stream::LimitedStream,
         unauthenticated::{UNAUTHENTICATED_MAX, UnauthenticatedClient, UnauthenticatedClients},
     },
@@ -100,16 +101,25 @@ pub fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
 
 /// Serves until `stop`, then gives requests in flight a moment to end. The certificates in `tls` may be replaced
 /// meanwhile; new connections use the new ones.
-pub async fn serve(listener: TcpListener, tls: Arc<ArcSwap<ServerConfig>>, router: Router, stop: CancellationToken) {
+pub async fn serve(
+    listener: TcpListener,
+    tls: Arc<ArcSwap<ServerConfig>>,
+    issuers: Arc<ClientIssuers>,
+    router: Router,
+    stop: CancellationToken,
+) {
     let limits = ConnectionLimits {
         crowd: AddressLimiter::new(address_limit::CONNECTIONS_PER_ADDRESS_MAX),
         strangers: UnauthenticatedClients::new(UNAUTHENTICATED_MAX),
+        issuers,
     };
     serve_with_limits(listener, tls, router, stop, limits).await;
 }
 
 /// The limits on connections by address and of unauthenticated clients.
+#[derive(Clone)]
 pub struct ConnectionLimits {
+    pub issuers: Arc<ClientIssuers>,
     pub crowd: Arc<AddressLimiter>,
     pub strangers: Arc<UnauthenticatedClients>,
 }
@@ -134,10 +144,10 @@ pub async fn serve_with_limits(
         let acceptor = TlsAcceptor::from(tls.load_full());
         let address_slot = limits.crowd.enter(peer.ip());
         let router = if address_slot.is_over_limit { address_limit::too_many_connections() } else { router.clone() };
-        let (stop, closing, strangers) = (stop.clone(), closing.clone(), limits.strangers.clone());
+        let (stop, closing, limits) = (stop.clone(), closing.clone(), limits.clone());
         connections.spawn(async move {
             tokio::select! {
-                () = serve_connection(stream, peer, acceptor, router, strangers, stop) => {}
+                () = serve_connection(stream, peer, acceptor, router, limits, stop) => {}
                 () = tokio::time::sleep(address_limit::REFUSAL_MAX), if address_slot.is_over_limit => {}
                 () = closing.cancelled() => {}
             }
@@ -175,7 +185,7 @@ async fn serve_connection(
     peer: SocketAddr,
     acceptor: TlsAcceptor,
     router: Router,
-    strangers: Arc<UnauthenticatedClients>,
+    ConnectionLimits { strangers, issuers, .. }: ConnectionLimits,
     stop: CancellationToken,
 ) {
     let _ = stream.set_nodelay(true);
@@ -201,10 +211,12 @@ async fn serve_connection(
     let unauthenticated_client = unauthenticated.as_ref().map(|connection| connection.client.clone());
     let user = user.unwrap_or_else(users::anonymous);
     let streams_max = if unauthenticated.is_some() { STREAMS_MAX_WITHOUT_CERTIFICATE } else { STREAMS_MAX };
+    let certificate = certificate.cloned();
     let limited_stream =
         LimitedStream::new(stream, ends_at.map(|end| end + drain_time), unauthenticated_client.clone()).await;
 
     let (client, cut_off) = (unauthenticated_client.clone(), limited_stream.cut_off.clone());
+    let retired = certificate.map(|certificate| issuers.enter(&certificate, &cut_off)).unwrap_or_default();
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(user.clone());
         request.extensions_mut().insert(ClientAddress(peer));
@@ -236,7 +248,7 @@ async fn serve_connection(
                 }
                 return;
             }
-            () = stop.cancelled(), if !is_stopping => {
+            _ = futures::future::select(Box::pin(stop.cancelled()), Box::pin(retired.cancelled())), if !is_stopping => {
                 is_stopping = true;
                 connection.as_mut().graceful_shutdown();
             }

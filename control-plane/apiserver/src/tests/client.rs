@@ -89,6 +89,7 @@ impl TestApiServer {
         let address = listener.local_addr().unwrap();
         let stop = CancellationToken::new();
         let guests = ConnectionLimits {
+            issuers: Arc::default(),
             crowd: AddressLimiter::new(CROWD),
             strangers: UnauthenticatedClients::new(UNAUTHENTICATED_MAX),
         };

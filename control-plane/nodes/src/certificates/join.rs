@@ -40,6 +40,11 @@ pub trait CredentialIssuer: Send + Sync + 'static {
     /// The authority's certificate, PEM.
     fn authority(&self) -> String;
 
+    /// Whether the cluster has had another authority, which a node may still have.
+    fn is_authority_rotated(&self) -> bool {
+        false
+    }
+
     /// Names and addresses under which clients know this server, including those of a load balancer.
     fn names(&self) -> Vec<String>;
 

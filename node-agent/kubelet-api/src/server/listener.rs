@@ -179,7 +179,8 @@ async fn serve_client(stream: TcpStream, api: &Arc<KubeletApi>, serving: &Servin
     let _ = stream.set_nodelay(true);
     let stranger_until = tokio::time::Instant::now() + STRANGER_MAX;
     let shaken = async {
-        let tls = serving.tls(&api.node.authority, &api.client).await?;
+        let authority = api.client.authority().unwrap_or_else(|| api.node.authority.clone());
+        let tls = serving.tls(&authority, &api.client).await?;
         TlsAcceptor::from(tls).accept(stream).await.map_err(|error| error.to_string())
     };
     let stream = tokio::time::timeout_at(stranger_until, shaken).await.map_err(|_| "the TLS handshake timed out")??;

@@ -27,6 +27,7 @@ pub struct ServingCertificate {
 
 struct CurrentCertificate {
     tls: Arc<ServerConfig>,
+    authority: String,
     certificate_pem: String,
     /// When to ask servers for a better certificate.
     ask_at: Instant,
@@ -41,6 +42,7 @@ impl ServingCertificate {
     pub async fn tls(&self, authority: &str, client: &ApiClient) -> Result<Arc<ServerConfig>, String> {
         // Connections that come meanwhile wait for the same certificate.
         let mut held = self.held.lock().await;
+        held.take_if(|held| held.authority != authority);
         if let Some(held) = &*held
             && (Instant::now() < held.ask_at || !is_renewal_due(&held.certificate_pem, Timestamp::now()))
         {
@@ -69,7 +71,7 @@ impl ServingCertificate {
         // A self-signed certificate is replaced as soon as servers may be asked again. The empty text makes it count as
         // due.
         let certificate_pem = if is_given { issued.certificate_pem } else { String::new() };
-        *held = Some(CurrentCertificate { tls: tls.clone(), certificate_pem, ask_at });
+        *held = Some(CurrentCertificate { tls: tls.clone(), authority: authority.to_owned(), certificate_pem, ask_at });
         Ok(tls)
     }
 

@@ -1,0 +1,115 @@
+//! The CA of a running server, and everything that follows from it: TLS settings and `admin.kubeconfig`.
+//!
+//! A server's own certificates are issued at each start and each step of a rotation, and stay in memory. It holds the
+//! CA's key anyway, so they need no life beyond the process.
+
+use std::{
+    path::PathBuf,
+    sync::{Arc, Mutex},
+};
+
+use arc_swap::ArcSwap;
+use copepod_api::Timestamp;
+use copepod_apiserver::ClientIssuers;
+use copepod_base::lock;
+use copepod_identity::{CertificateAuthority, IdentityError, ReplaceableCredentials};
+use tokio::sync::watch;
+use tokio_rustls::rustls;
+
+use super::{
+    authority_state::AuthorityState,
+    key_directory::{KeyDirectory, write_private_file},
+    server_identity::admin_kubeconfig,
+};
+use crate::ServerError;
+
+/// Who this server is.
+#[derive(Default)]
+pub struct ServerNames {
+    pub name: String,
+    /// The address that it advertises.
+    pub address: String,
+    /// The names and addresses under which clients know it.
+    pub names: Vec<String>,
+    pub kubeconfig: PathBuf,
+}
+
+/// The CAs of one state, ready to sign.
+pub struct SigningAuthorities {
+    pub state: AuthorityState,
+    pub signer: Arc<CertificateAuthority>,
+    pub serving: CertificateAuthority,
+}
+
+pub struct LiveAuthority {
+    pub server: ServerNames,
+    pub server_tls: Arc<ArcSwap<rustls::ServerConfig>>,
+    /// For connections to other servers.
+    pub credentials: Arc<ReplaceableCredentials>,
+    pub issuers: Arc<ClientIssuers>,
+    current: watch::Sender<Arc<SigningAuthorities>>,
+    keys: Mutex<KeyDirectory>,
+}
+
+type Issued = (SigningAuthorities, rustls::ServerConfig, ReplaceableCredentials);
+
+fn issue(state: AuthorityState, server: &ServerNames) -> Result<Issued, IdentityError> {
+    let ([serving, client], trusted) = (state.issue(&server.name, &server.names, Timestamp::now())?, state.trusted());
+    let tls = copepod_identity::server_config(&trusted, &serving)?;
+    let authorities = SigningAuthorities { signer: Arc::new(state.signer()?), serving: state.serving()?, state };
+    Ok((authorities, tls, ReplaceableCredentials::new(&trusted, &client)?))
+}
+
+impl LiveAuthority {
+    pub fn open(keys: &KeyDirectory, server: ServerNames) -> Result<Arc<LiveAuthority>, ServerError> {
+        let state = keys.authority_state()?;
+        if state.generation > 0 {
+            keys.keep_current_authority(&state)?;
+        }
+        let (authorities, tls, credentials) = issue(state, &server)?;
+        Ok(Arc::new(LiveAuthority {
+            server,
+            server_tls: Arc::new(ArcSwap::from_pointee(tls)),
+            credentials: Arc::new(credentials),
+            issuers: Arc::default(),
+            current: watch::Sender::new(Arc::new(authorities)),
+            keys: Mutex::new(keys.clone()),
+        }))
+    }
+
+    pub fn now(&self) -> Arc<SigningAuthorities> {
+        self.current.borrow().clone()
+    }
+
+    /// Returns when nodes and pods need other certificates than in `known`.
+    pub async fn until_replaced(&self, known: &SigningAuthorities) {
+        let bundle = known.state.node_bundle();
+        let _ = self.current.subscribe().wait_for(|now| now.state.node_bundle() != bundle).await;
+    }
+
+    pub fn write_kubeconfig(&self, now: Timestamp) -> Result<(), ServerError> {
+        let text = admin_kubeconfig(&self.server.address, &self.now().signer, now)?;
+        write_private_file(&self.server.kubeconfig, text.as_bytes())
+    }
+
+    /// Stores a later state and acts on it. Blocks.
+    pub fn adopt(&self, state: AuthorityState) -> Result<(), ServerError> {
+        let (keys, former) = (lock(&self.keys), self.now());
+        if state.generation <= former.state.generation {
+            return Ok(());
+        }
+        let (authorities, tls, credentials) = issue(state, &self.server)?;
+        let authorities = Arc::new(authorities);
+        let state = &authorities.state;
+        keys.keep_authority_state(state)?;
+        self.server_tls.store(Arc::new(tls));
+        self.credentials.replace(credentials);
+        self.current.send_replace(authorities.clone());
+        if former.state.current != state.current {
+            self.issuers.retire(&former.state.current.0);
+        }
+        tracing::info!(phase = ?state.phase, "took a step of the CA rotation");
+        keys.keep_current_authority(state)?;
+        self.write_kubeconfig(Timestamp::now())
+    }
+}
