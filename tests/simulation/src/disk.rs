@@ -8,6 +8,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
+use copepod_encryption::DataKeys;
 use copepod_replica::{ReplicaDisk, SnapshotDraft, SnapshotStore};
 
 use crate::random::SimRng;
@@ -26,6 +27,9 @@ pub struct SimDiskState {
     /// Reports syncs as successful without doing them.
     pub lies: bool,
     pub n_syncs: u64,
+    /// They outlive the process, as their file is written before they are used.
+    keys: DataKeys,
+    n_key_steps: u64,
 }
 
 #[derive(Clone, Default)]
@@ -42,6 +46,9 @@ struct File {
     /// Whether bytes have flipped in this file.
     is_rotten: bool,
 }
+
+/// How often a server acts between two data keys: a few times for each fault.
+const STEPS_PER_KEY: u64 = 400;
 
 /// Number of in-place writes that may still be lost. The kernel has written back older ones.
 const LOOSE_MAX: usize = 16;
@@ -68,6 +75,8 @@ impl SimDisk {
             has_failed: false,
             lies: false,
             n_syncs: 0,
+            keys: DataKeys::default(),
+            n_key_steps: 0,
         })))
     }
 
@@ -100,6 +109,25 @@ impl SimDisk {
             platter.has_failed = false;
             platter.fails_after = None;
         });
+    }
+
+    /// Now and then adds a data key, and removes former ones as soon as a server would. The first key encrypts a log that
+    /// was plain text.
+    pub fn rotate_keys(&self) {
+        let (keys, step) = self.with(|platter| {
+            platter.n_key_steps += 1;
+            (platter.keys.clone(), platter.n_key_steps)
+        });
+        if step.is_multiple_of(STEPS_PER_KEY) {
+            keys.add(&step.to_le_bytes());
+        }
+        let former = keys.former();
+        if !former.is_empty()
+            && former.iter().all(|(_, is_held)| !is_held)
+            && copepod_replica::keys_in_use(self).is_ok_and(|ids| ids.iter().all(|id| *id == keys.current_id()))
+        {
+            keys.remove(&Vec::from_iter(former.into_iter().map(|(id, _)| id)));
+        }
     }
 
     /// Makes all in-place writes durable.
@@ -292,6 +320,10 @@ impl ReplicaDisk for SimDisk {
 
     fn snapshot_store(&self) -> Arc<dyn SnapshotStore> {
         Arc::new(self.clone())
+    }
+
+    fn keys(&self) -> DataKeys {
+        self.with(|platter| platter.keys.clone())
     }
 }
 

@@ -7,6 +7,9 @@ impl SimWorld {
     pub(super) fn act(&mut self, id: u64) {
         let Some(host) = self.hosts.get_mut(&id) else { return };
         let Some(server) = &mut host.server else { return };
+        if self.plan.seed % 2 == 1 && self.plan.mutation.is_none() {
+            host.disk.rotate_keys();
+        }
         let n_syncs = host.disk.with(|platter| platter.n_syncs);
         let settled = server.process_ready();
         let (outputs, ended, life) = (server.outputs(), server.ended(), host.life);
