@@ -1,5 +1,7 @@
 //! `/copepod/v1/upgrade`: authorizes `copepod upgrade`, and brings its commands to the leader.
 
+use std::time::Duration;
+
 use axum::{extract::Request, response::Response};
 use bytes::Bytes;
 use copepod_access::{AccessRequest, RequestAttributes};
@@ -15,6 +17,9 @@ use crate::{
         response, users,
     },
 };
+
+/// A leader that has lost power does not close its connections, and the client waits for 30 s.
+const LEADER_ANSWER_MAX: Duration = Duration::from_secs(18);
 
 /// An upgrade runs a binary as root on every machine, so no permission on another resource implies it.
 pub fn access_request(method: &Method) -> AccessRequest<'static> {
@@ -36,7 +41,8 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: &User) -> Statu
         {
             let no_body = Bytes::new();
             let request = LeaderRequest { user, method, uri, headers, body: &no_body, is_forwarded };
-            if let Some(response) = forwarder.ask(leader, &request).await.filter(|it| it.status().is_success()) {
+            let answer = tokio::time::timeout(LEADER_ANSWER_MAX, forwarder.ask(leader, &request)).await;
+            if let Some(response) = answer.ok().flatten().filter(|it| it.status().is_success()) {
                 return Ok(response);
             }
         }
