@@ -23,7 +23,7 @@ use copepod_api::{
     k8s_openapi::api::core::v1::ConfigMap,
     resource::{CONFIG_MAPS, NODES, PODS, SECRETS},
 };
-use copepod_apiserver::{DiagnosticsSource, Tunnels};
+use copepod_apiserver::{DiagnosticsSource, HistorySource, Tunnels};
 use copepod_base::lock;
 use copepod_diagnosis::FindingSubject;
 use copepod_replica::Replica;
@@ -40,30 +40,21 @@ const INTERVAL: Duration = Duration::from_secs(5);
 const REST_FACTOR: u32 = 50;
 
 pub struct ClusterAlerts {
-    name: String,
-    replica: Replica,
-    store: Arc<dyn ClusterStore>,
-    tunnels: Arc<dyn Tunnels>,
-    audit: Option<Arc<copepod_audit::AuditLog>>,
+    pub name: String,
+    pub replica: Replica,
+    pub store: Arc<dyn ClusterStore>,
+    pub tunnels: Arc<dyn Tunnels>,
+    pub history: Option<HistorySource>,
+    pub audit: Option<Arc<copepod_audit::AuditLog>>,
     /// The alerts of this server about itself.
-    own: Mutex<Vec<Alert>>,
+    pub own: Mutex<Vec<Alert>>,
 }
 
 impl ClusterAlerts {
-    pub fn new(
-        name: &str,
-        replica: Replica,
-        store: Arc<dyn ClusterStore>,
-        tunnels: Arc<dyn Tunnels>,
-        audit: Option<Arc<copepod_audit::AuditLog>>,
-    ) -> Arc<Self> {
-        Arc::new(ClusterAlerts { name: name.to_owned(), replica, store, tunnels, audit, own: Mutex::default() })
-    }
-
     /// A task of the leader.
     pub async fn lead(self: Arc<Self>) {
         let measured = measurements::MeasuredSymptoms::default();
-        tokio::join!(measured.run(&*self.store, &*self.tunnels), self.evaluate(&measured));
+        tokio::join!(measured.run(&*self.store, &*self.tunnels, &self.history), self.evaluate(&measured));
     }
 
     async fn evaluate(&self, measured: &measurements::MeasuredSymptoms) {

@@ -143,8 +143,15 @@ fn assemble(
     let upgrades =
         ClusterUpgrades::new(&config.name, &config.data_dir, binaries, backups.clone(), hub, forwarder.clone());
     let oidc = config.authentication_config.as_deref().map(copepod_apiserver::OidcIssuers::open).transpose();
-    let alerts =
-        ClusterAlerts::new(&config.name, replica.clone(), store.clone(), tunnels.clone(), audit.source.log.clone());
+    let alerts = Arc::new(ClusterAlerts {
+        name: config.name.clone(),
+        replica: replica.clone(),
+        store: store.clone(),
+        tunnels: tunnels.clone(),
+        history: history.clone(),
+        audit: audit.source.log.clone(),
+        own: Default::default(),
+    });
     let encryption = Arc::new(ServerEncryption {
         data_dir: config.data_dir.clone(),
         keys: keys.clone(),

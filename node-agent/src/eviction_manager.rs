@@ -199,6 +199,7 @@ impl EvictionManager<'_> {
                 max.and_then(|max| i64::try_from(max.as_secs()).ok())
             }
         };
+        self.workers.counters().1.evicts(starved.signal);
         evict(running, PodEviction { verdict, grace_seconds, is_disruption: true }).await;
         true
     }

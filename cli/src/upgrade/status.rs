@@ -75,7 +75,10 @@ pub async fn version(client_only: bool, global: &Global) -> CliResult {
         Err(refusal) => {
             let version = client.get("/version").await?.map_err(|status| RequestFailure::from(status).error)?;
             let version = output::printable(&version["gitVersion"]);
-            println!("server: {}", version.split_once("+copepod").map_or(&*version, |(_, own)| own));
+            println!(
+                "server: {}",
+                version.split_once("+copepod").map_or(&*version, |(_, own)| own.trim_start_matches('.'))
+            );
             match refusal.code() {
                 404 => println!("cluster level: 1"),
                 _ => eprintln!("warning: cannot list the servers and nodes: {}", printable(refusal.message())),

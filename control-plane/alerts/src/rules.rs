@@ -67,7 +67,7 @@ rules! {
     ROLLED_BACK: "DeploymentRolledBack" Warning 0,
     JOB_FAILED: "KubeJobFailed" Warning 0,
     VOLUME_FILLING: "KubePersistentVolumeFillingUp" Warning 60,
-    GATEWAY_ERRORS: "GatewayErrors" Warning 120,
+    GATEWAY_ERRORS: "GatewayErrors" Warning 0,
     CERTIFICATE: "CertificateProblem" Warning 60,
     CA_EXPIRING: "ClusterCAExpiring" Critical 0,
     BACKUP_FAILED: "BackupFailed" Warning 60,

@@ -1,1 +1,271 @@
-//! Tests.
+//! Times are seconds since the Unix epoch. A `Night` evaluates the rules every five seconds as the leader does, and
+//! less often over long stretches.
+
+use copepod_api::{EncodedObject, Key, Object, Resource, Revision, Timestamp};
+use copepod_store::View;
+use serde_json::{Value, json};
+
+use super::*;
+
+fn at(second: i64) -> Timestamp {
+    Timestamp::from_second(second).unwrap()
+}
+
+/// `kind` is `Deployment.apps`.
+fn object(kind: &str, name: &str, mut value: Value) -> Object {
+    let (kind, group) = kind.split_once('.').unwrap_or((kind, ""));
+    let namespace = match kind {
+        "Node" | "BackupSchedule" => "",
+        "ConfigMap" => ALERTS_NAMESPACE,
+        _ => "shop",
+    };
+    value["apiVersion"] = json!(format!("{group}/v1").trim_start_matches('/'));
+    value["kind"] = json!(kind);
+    for (field, text) in [("name", name), ("namespace", namespace), ("uid", name)] {
+        value["metadata"][field] = json!(text);
+    }
+    let key = Key::new(Resource::new(group, format!("{}s", kind.to_lowercase())), namespace, name);
+    Object::store(key, &EncodedObject::encode(&value), Revision(1)).unwrap()
+}
+
+fn with_condition(type_: &str, status: &str, reason: &str, message: &str) -> Value {
+    let condition =
+        json!({"type": type_, "status": status, "reason": reason, "message": message, "lastTransitionTime": at(0)});
+    json!({"status": {"conditions": [condition]}})
+}
+
+fn node(name: &str, ready: &str) -> Object {
+    object("Node", name, with_condition("Ready", ready, "", ""))
+}
+
+fn owned_by(kind: &str, name: &str, created: i64) -> Value {
+    json!({"creationTimestamp": at(created), "ownerReferences": [{"kind": kind, "name": name, "uid": name, "controller": true}]})
+}
+
+/// A pod of the Deployment `web`.
+fn pod(name: &str, node: Option<&str>, mut status: Value) -> Object {
+    status["name"] = json!("main");
+    let mut pod = with_condition("Ready", if status["ready"] == true { "True" } else { "False" }, "", "");
+    pod["status"]["containerStatuses"] = json!([status]);
+    pod["spec"] = json!({"nodeName": node, "containers": [{"name": "main"}]});
+    pod["metadata"] = owned_by("ReplicaSet", "web-1", 5);
+    object("Pod", name, pod)
+}
+
+fn crashing(name: &str) -> Object {
+    pod(
+        name,
+        Some("n1"),
+        json!({"state": {"waiting": {"reason": "CrashLoopBackOff"}}, "lastState": {"terminated": {"exitCode": 3}}}),
+    )
+}
+
+fn view(objects: Vec<Object>) -> View {
+    let set = object("ReplicaSet.apps", "web-1", json!({"metadata": owned_by("Deployment", "web", 0)}));
+    let all = [node("n1", "True"), set, object("Deployment.apps", "web", json!({}))];
+    View::restore(Revision(1), at(0), all.into_iter().chain(objects))
+}
+
+#[derive(Default)]
+struct Night {
+    ledger: AlertLedger,
+    silences: Vec<AlertSilence>,
+    is_receiver_down: bool,
+    now: i64,
+}
+
+impl Night {
+    /// The titles of the messages that are sent while the cluster stays like this.
+    fn pass(&mut self, seconds: i64, view: &View) -> Vec<String> {
+        let mut titles = Vec::new();
+        let step = if seconds >= 3600 { 120 } else { 5 };
+        for _ in 0..seconds / step {
+            self.now += step;
+            self.ledger.observe(view, &symptoms(view, at(self.now)), at(self.now));
+            for group in self.ledger.due("r", &self.silences, false).into_iter().filter(|_| !self.is_receiver_down) {
+                titles.push(render("r", &AlertReceiver::default(), &group, at(self.now)).title);
+                self.ledger.delivered("r", &group, at(self.now));
+            }
+        }
+        titles
+    }
+
+    fn elect(&mut self) {
+        let data = json!({AlertLedger::KEY: serde_json::to_string(&self.ledger).unwrap()});
+        self.ledger = AlertLedger::load(
+            &view(vec![object("ConfigMap", LEDGER_CONFIG_MAP, json!({ "data": data }))]),
+            at(self.now),
+        );
+    }
+}
+
+const NOTHING: [&str; 0] = [];
+
+#[test]
+fn each_rule_fires_once_with_a_cause_and_a_cure_and_ends() {
+    let of_node = |type_: &str| {
+        let conditions = json!([{"type": "Ready", "status": "True"}, {"type": type_, "status": "True"}]);
+        object("Node", "n2", json!({"status": {"conditions": conditions}}))
+    };
+    let deployment = |type_, status, reason, message| {
+        object("Deployment.apps", "api", with_condition(type_, status, reason, message))
+    };
+    let killed = json!({"exitCode": 137, "reason": "OOMKilled", "finishedAt": at(700)});
+    let recovered = json!({"ready": true, "restartCount": 1, "state": {"running": {"startedAt": at(700)}}, "lastState": {"terminated": killed}});
+    let unpulled = json!({"state": {"waiting": {"reason": "ErrImagePull", "message": "not found"}}});
+    let overdue =
+        json!({"spec": {"schedule": "* * * * *", "timeZone": "UTC"}, "status": {"lastSuccessfulTime": at(0)}});
+    let table = [
+        (node("n2", "Unknown"), "KubeNodeNotReady node/n2", "copepod agent status"),
+        (of_node("DiskPressure"), "KubeNodePressure node/n2", "free disk space"),
+        (of_node("AddressConflict"), "NodeDegraded node/n2", "AddressConflict"),
+        (crashing("a"), "KubePodCrashLooping deployment/web in shop", "pod/a: container main: exited with code 3"),
+        (pod("a", Some("n1"), recovered), "ContainerOOMKilled deployment/web in shop", "limits.memory"),
+        (pod("a", Some("n1"), unpulled), "PodPending deployment/web in shop", "not found"),
+        (pod("a", None, json!({})), "PodPending deployment/web in shop", "0 of 1 nodes fit"),
+        (
+            pod("a", Some("n1"), json!({"state": {"running": {}}})),
+            "KubePodNotReady deployment/web in shop",
+            "check the probe",
+        ),
+        (
+            deployment("ReplicaFailure", "True", "", "exceeded quota"),
+            "PodsNotCreated deployment/api in shop",
+            "resourcequota",
+        ),
+        (
+            deployment("Progressing", "False", "ProgressDeadlineExceeded", ""),
+            "KubeDeploymentRolloutStuck deployment/api in shop",
+            "undo",
+        ),
+        (
+            deployment("Progressing", "False", "", "Rolled back to revision 1"),
+            "DeploymentRolledBack deployment/api in shop",
+            "restart",
+        ),
+        (
+            object("Job.batch", "j", with_condition("Failed", "True", "", "")),
+            "KubeJobFailed job/j in shop",
+            "delete the Job",
+        ),
+        (
+            object("BackupSchedule.copepod.io", "b", with_condition("BackedUp", "False", "", "no bucket")),
+            "BackupFailed backupschedule/b",
+            "no bucket",
+        ),
+        (object("BackupSchedule.copepod.io", "b", overdue), "BackupTooOld backupschedule/b", "1970-01-01T00:00:00Z"),
+    ];
+    for (trouble, title, words) in table {
+        let mut night = Night { now: 100, ..Night::default() };
+        assert_eq!(night.pass(700, &view(vec![trouble])), [format!("[FIRING:1] {title}")]);
+        let Alert { message, cure, .. } = &night.ledger.alerts[0];
+        assert!(format!("{message} {cure}").contains(words), "{title}: {message} {cure}");
+        assert_eq!(night.pass(60, &view(vec![])), [format!("[RESOLVED] {title}")]);
+        assert!(night.ledger.alerts.is_empty());
+    }
+}
+
+#[test]
+fn a_lost_node_with_a_hundred_pods_is_one_message() {
+    let pods = (0..100)
+        .flat_map(|n| [pod(&format!("old-{n}"), Some("n2"), json!({})), pod(&format!("new-{n}"), None, json!({}))]);
+    let (lost, mut night) = (view(pods.chain([node("n2", "Unknown")]).collect()), Night::default());
+    assert_eq!(night.pass(70, &lost), ["[FIRING:1] KubeNodeNotReady node/n2"]);
+    assert_eq!(night.pass(900, &lost), NOTHING);
+}
+
+#[test]
+fn a_week_of_restarts_rollouts_and_drains_is_no_message_and_no_write() {
+    let mut drained = with_condition("Ready", "Unknown", "", "");
+    drained["spec"] = json!({"unschedulable": true});
+    let ready = || pod("a", Some("n1"), json!({"ready": true}));
+    let starting = pod("b", Some("n1"), json!({"state": {"waiting": {"reason": "ContainerCreating"}}}));
+    let day = [
+        (50, view(vec![ready(), node("n2", "Unknown")])),
+        (90, view(vec![ready(), pod("b", None, json!({}))])),
+        (500, view(vec![ready(), starting])),
+        (40, view(vec![crashing("a")])),
+        (3600, view(vec![ready(), object("Node", "n2", drained)])),
+        (82120, view(vec![ready()])),
+    ];
+    let mut night = Night::default();
+    for (seconds, view) in day.iter().cycle().take(7 * day.len()) {
+        assert_eq!(night.pass(*seconds, view), NOTHING);
+        assert_eq!(json!(night.ledger), json!(AlertLedger::default()));
+    }
+}
+
+#[test]
+fn a_new_leader_sends_what_is_owed_and_nothing_else() {
+    let (bad, good, mut night) = (view(vec![crashing("a"), crashing("b")]), view(vec![]), Night::default());
+    night.is_receiver_down = true;
+    night.pass(70, &bad);
+    night.elect();
+    night.is_receiver_down = false;
+    assert_eq!(night.pass(5, &bad), ["[FIRING:1] KubePodCrashLooping deployment/web in shop"]);
+    night.elect();
+    let stored = json!(night.ledger);
+    assert_eq!([night.pass(20, &good), night.pass(600, &bad)].concat(), NOTHING);
+    assert_eq!(json!(night.ledger), stored);
+    night.is_receiver_down = true;
+    night.pass(60, &good);
+    night.elect();
+    night.is_receiver_down = false;
+    assert_eq!(night.pass(60, &good), ["[RESOLVED] KubePodCrashLooping deployment/web in shop"]);
+}
+
+#[test]
+fn a_silenced_alert_is_sent_when_the_silence_ends() {
+    let (bad, mut night) = (view(vec![crashing("a"), node("n2", "False")]), Night::default());
+    night.silences = vec![
+        serde_json::from_value(json!({"namespace": "shop", "object": "deployment/web", "until": at(999)})).unwrap(),
+    ];
+    assert_eq!(night.pass(70, &bad), ["[FIRING:1] KubeNodeNotReady node/n2"]);
+    night.silences.clear();
+    assert_eq!(night.pass(5, &bad), ["[FIRING:1] KubePodCrashLooping deployment/web in shop"]);
+}
+
+#[test]
+fn a_cron_job_fails_until_a_later_run_succeeds() {
+    let job = |name: &str, created: i64, outcome: &str| {
+        let mut job = with_condition(outcome, "True", "", "");
+        job["metadata"] = owned_by("CronJob", "nightly", created);
+        object("Job.batch", name, job)
+    };
+    let runs = |outcomes: &[&str]| {
+        let jobs = outcomes.iter().zip(0..).map(|(outcome, n)| job(&format!("j{n}"), n, outcome));
+        view(jobs.chain([object("CronJob.batch", "nightly", json!({}))]).collect())
+    };
+    let mut night = Night::default();
+    assert_eq!(night.pass(5, &runs(&["Failed"])), ["[FIRING:1] KubeJobFailed cronjob/nightly in shop"]);
+    assert_eq!(night.pass(60, &runs(&["Failed", "Failed", "Running"])), NOTHING);
+    assert_eq!(
+        night.pass(5, &runs(&["Failed", "Failed", "Complete"])),
+        ["[RESOLVED] KubeJobFailed cronjob/nightly in shop"]
+    );
+}
+
+#[test]
+fn one_namespace_leaves_room_for_the_alerts_of_nodes() {
+    let jobs = (0..500).map(|n| object("Job.batch", &format!("j{n}"), with_condition("Failed", "True", "", "")));
+    let titles = Night::default().pass(70, &view(jobs.chain([node("n2", "False")]).collect()));
+    assert_eq!(titles, ["[FIRING:50] KubeJobFailed", "[FIRING:1] KubeNodeNotReady node/n2"]);
+}
+
+#[test]
+fn the_text_of_users_stays_text_and_what_a_container_said_stays_out() {
+    let hostile = with_condition("Failed", "True", "", "<!channel> @all\r\nBcc: a@b \x1b[2J & <b>");
+    let leaky =
+        json!({"state": {"terminated": {"exitCode": 128, "reason": "StartError", "message": "no file hunter2"}}});
+    let mut night = Night::default();
+    night.pass(700, &view(vec![object("Job.batch", "j", hostile), pod("a", Some("n1"), leaky)]));
+    assert!(night.ledger.alerts.len() == 2 && !json!(night.ledger).to_string().contains("hunter2"));
+    let message = |format| {
+        let receiver = AlertReceiver { format, cluster: "a\r\nBcc: b".to_owned(), ..AlertReceiver::default() };
+        render("r", &receiver, &night.ledger.alerts[..1], at(0))
+    };
+    let slack: Value = serde_json::from_str(&message(ReceiverFormat::Slack).body).unwrap();
+    let escaped = "&lt;!channel&gt; @\u{200b}all Bcc: a@\u{200b}b [2J &amp; &lt;b&gt;";
+    assert!(slack["text"].as_str().unwrap().contains(escaped) && slack["mrkdwn"] == false, "{slack}");
+    assert_eq!(message(ReceiverFormat::Mail).title, "[FIRING:1] KubeJobFailed job/j in shop (a??Bcc: b)");
+}

@@ -1,1 +1,184 @@
-//! Tests.
+//! A test is a few objects of the namespace `shop` in JSON, and the findings about the first as lines.
+
+use copepod_api::{EncodedObject, Resource, Revision};
+use serde_json::json;
+
+use super::*;
+
+const NOW: &str = "2027-01-01T12:00:00Z";
+
+fn object(plural: &str, kind: &str, name: &str, mut value: Value) -> Object {
+    let (plural, group) = plural.split_once('.').unwrap_or((plural, ""));
+    let namespace = if ["Node", "Namespace"].contains(&kind) { "" } else { "shop" };
+    value["apiVersion"] = json!(format!("{group}/v1").trim_start_matches('/'));
+    value["kind"] = json!(kind);
+    for (field, text) in [("name", name), ("namespace", namespace), ("uid", name)] {
+        value["metadata"][field] = json!(text);
+    }
+    Object::store(Key::new(Resource::new(group, plural), namespace, name), &EncodedObject::encode(&value), Revision(1))
+        .unwrap()
+}
+
+fn found_by(may_read: &dyn Fn(&Key) -> bool, objects: Vec<Object>) -> Vec<Finding> {
+    let (key, now) = (objects[0].key.clone(), NOW.parse().unwrap());
+    let ready = json!({"allocatable": {"cpu": "2", "pods": "10"}, "conditions": [{"type": "Ready", "status": "True"}]});
+    let around =
+        [object("nodes", "Node", "n1", json!({"status": ready})), object("namespaces", "Namespace", "bank", json!({}))];
+    diagnose(&View::restore(Revision(1), now, objects.into_iter().chain(around)), &key, may_read, now)
+}
+
+/// Without the notes of controllers.
+fn found(objects: Vec<Object>) -> String {
+    let findings = found_by(&|_| true, objects).into_iter().filter(|it| it.cause != Cause::Waiting);
+    let line = |it: Finding| {
+        assert!(!it.cures.is_empty(), "{it:?}");
+        format!(
+            "{:?}{}: {}",
+            it.cause,
+            if it.past.is_some() { " earlier" } else { "" },
+            [vec![it.message], it.details].concat().join(" | ")
+        )
+    };
+    findings.map(line).collect::<Vec<_>>().join("\n")
+}
+
+fn pod(mut status: Value) -> Object {
+    status["name"] = json!("main");
+    let ports = json!([{"name": "http", "containerPort": 8080, "protocol": "TCP"}]);
+    let container = json!({"name": "main", "ports": ports, "resources": {"limits": {"memory": "20Mi"}}});
+    let ready = json!({"type": "Ready", "status": if status["ready"] == true { "True" } else { "False" }});
+    let status = json!({"phase": "Running", "conditions": [ready], "containerStatuses": [status]});
+    let spec = json!({"nodeName": "n1", "containers": [container]});
+    object("pods", "Pod", "web", json!({"metadata": {"labels": {"app": "web"}}, "spec": spec, "status": status}))
+}
+
+fn event(reason: &str, message: &str) -> Object {
+    let about = json!({"uid": "web", "fieldPath": "spec.containers{main}"});
+    let event = json!({"type": "Warning", "reason": reason, "message": message, "involvedObject": about, "lastTimestamp": "2027-01-01T11:59:00Z"});
+    object("events", "Event", &format!("web.{}", message.len()), event)
+}
+
+fn service(selector: &str, target: Value) -> Object {
+    let spec = json!({"selector": {"app": selector}, "ports": [{"port": 80, "protocol": "TCP", "targetPort": target}]});
+    object("services", "Service", "front", json!({ "spec": spec }))
+}
+
+#[test]
+fn a_container_is_explained_by_the_cause_and_not_by_what_follows() {
+    let waiting = |reason: &str, message: &str, end: Value| json!({"image": "web:1", "state": {"waiting": {"reason": reason, "message": message}}, "lastState": {"terminated": end}});
+    let crashed = |end| waiting("CrashLoopBackOff", "back-off", end);
+    let oom = |at: &str| json!({"exitCode": 137, "reason": "OOMKilled", "finishedAt": at});
+    let recovered = |at| json!({"ready": true, "state": {"running": {}}, "lastState": {"terminated": oom(at)}});
+    let table = [
+        (crashed(json!({"exitCode": 3})), "Exited: exited with code 3"),
+        (
+            crashed(json!({"exitCode": 137})),
+            "LivenessProbeFailed: killed after a failed probe: Liveness probe failed: no",
+        ),
+        (crashed(oom(NOW)), "OutOfMemory: killed for exceeding its memory limit (20Mi)"),
+        (
+            crashed(json!({"exitCode": 128, "reason": "StartError", "message": "no /x"})),
+            "StartFailed: failed to start: no /x",
+        ),
+        (
+            waiting("ImagePullBackOff", "Back-off: ErrImagePull: gone", Value::Null),
+            "ImagePullFailed: failed to pull the image web:1: gone",
+        ),
+        (waiting("ContainerCreating", "", Value::Null), "ImagePulling: pulling the image web:1 for 60 s"),
+        (json!({"state": {"running": {}}}), "ReadinessProbeFailed: running but not ready: Readiness probe failed: 404"),
+        (recovered(NOW), "OutOfMemory earlier: killed for exceeding its memory limit (20Mi)"),
+        // Neither an old crash nor the events of a pod that is ready by now are a finding.
+        (recovered("2026-01-01T00:00:00Z"), ""),
+    ];
+    for (status, expected) in table {
+        let probes = ["Liveness probe failed: no", "Readiness probe failed: 404"].map(|it| event("Unhealthy", it));
+        let objects = [pod(status), event("Pulling", "Pulling image \"web:1\"")].into_iter().chain(probes);
+        assert_eq!(found(objects.collect()), expected);
+    }
+}
+
+#[test]
+fn a_service_is_checked_against_the_labels_and_ports_of_its_pods() {
+    let table = [
+        ("web", json!(8080), ""),
+        ("web", json!("http"), ""),
+        (
+            "wbe",
+            json!(8080),
+            "SelectorMatchesNothing: its selector app=wbe matches no pod | the nearest labels are app=web",
+        ),
+        (
+            "web",
+            json!("htp"),
+            "TargetPort: port 80 has targetPort \"htp\", but its pods declare http (8080), so it has no endpoints",
+        ),
+        (
+            "web",
+            json!(80),
+            "TargetPort: port 80 has targetPort 80, but its pods declare http (8080), so probably nothing listens there",
+        ),
+    ];
+    for (selector, target, expected) in table {
+        assert_eq!(found(vec![service(selector, target), pod(json!({"ready": true}))]), expected);
+    }
+}
+
+#[test]
+fn a_network_policy_is_named_only_if_it_admits_nobody_to_the_port() {
+    let port = |port: Value, protocol: &str| json!([{"ports": [{"port": port, "protocol": protocol}]}]);
+    let table = [
+        (json!([]), true),
+        (json!([{}]), false),
+        (port(json!(8080), "TCP"), false),
+        (port(json!("http"), "TCP"), false),
+        (port(json!(8080), "UDP"), true),
+        (port(json!(80), "TCP"), true),
+        (json!([{"ports": [{"port": 8000, "endPort": 9000, "protocol": "TCP"}]}]), false),
+    ];
+    for (ingress, is_blocked) in table {
+        let spec = json!({"podSelector": {}, "policyTypes": ["Ingress"], "ingress": ingress});
+        let policy = object("networkpolicies.networking.k8s.io", "NetworkPolicy", "wall", json!({ "spec": spec }));
+        let found = found(vec![service("web", json!("http")), pod(json!({"ready": true})), policy]);
+        assert_eq!(found.ends_with("allow no connection to its port 8080: wall"), is_blocked, "{ingress}: {found}");
+    }
+}
+
+#[test]
+fn a_reader_learns_nothing_of_what_they_may_not_read() {
+    let big = || {
+        let spec = json!({"containers": [{"name": "main", "resources": {"requests": {"cpu": "64"}}}]});
+        vec![object("pods", "Pod", "big", json!({ "spec": spec }))]
+    };
+    let of_shop = |key: &Key| key.namespace() == "shop";
+    assert_eq!(found_by(&|_| true, big())[0].details, ["n1: needs 64 cpu, 2 free of 2"]);
+    let finding = found_by(&of_shop, big()).remove(0);
+    assert_eq!((&*finding.message, finding.details.len()), ("not scheduled: 0 of 1 nodes fit", 0));
+
+    let hidden = found_by(&|key| key.resource.plural == "services", vec![service("wbe", json!(80)), pod(json!({}))]);
+    assert!(!hidden.is_empty() && hidden.iter().all(|it| it.cause == Cause::Hidden), "{hidden:?}");
+
+    let taken =
+        json!({"type": "Ready", "status": "False", "message": "held by Service bank/vault; not by shop/web or a/b"});
+    let widget = object("widgets.example.org", "Widget", "w", json!({"status": {"conditions": [taken]}}));
+    let expected = "not Ready: held by Service (in another namespace); not by shop/web or a/b";
+    assert_eq!(found_by(&of_shop, vec![widget])[0].message, expected);
+}
+
+#[test]
+fn a_stuck_rollout_does_not_get_the_cure_of_a_job() {
+    let stuck =
+        json!({"type": "Progressing", "status": "False", "reason": "ProgressDeadlineExceeded", "message": "late"});
+    let deployment = object("deployments.apps", "Deployment", "web", json!({"status": {"conditions": [stuck]}}));
+    let finding = found_by(&|key| key.resource.plural != "events", vec![deployment]).remove(0);
+    assert_eq!(finding.cause, Cause::RolloutStuck);
+    assert_eq!(finding.cures, ["apply a fix, or go back with `copepod rollout undo deployment/web`"]);
+}
+
+#[test]
+fn a_stuck_namespace_names_the_object_and_its_finalizer() {
+    let held = json!({"metadata": {"deletionTimestamp": NOW, "finalizers": ["example.org/cleanup"]}});
+    let namespace = object("namespaces", "Namespace", "shop", json!({"metadata": {"deletionTimestamp": NOW}}));
+    let finding = found_by(&|_| true, vec![namespace, object("configmaps", "ConfigMap", "held", held)]).pop().unwrap();
+    assert_eq!(finding.object.to_string(), "configmap/held");
+    assert!(finding.message.ends_with("example.org/cleanup") && finding.cures[0].contains("configmaps/held -n shop"));
+}

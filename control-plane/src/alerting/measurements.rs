@@ -1,4 +1,4 @@
-//! Symptoms that are too costly to look for every few seconds: full disks and volumes, and certificates.
+//! Symptoms that are too costly to look for every few seconds: full disks and volumes, certificates, and errors of routes.
 //!
 //! The leader reads the metrics of one node after the other, so the load is the same in a cluster of any size, and a
 //! round takes longer in a large one.
@@ -10,10 +10,11 @@ use copepod_api::{
     Key, NodeReadiness, Timestamp,
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS},
 };
-use copepod_apiserver::{Tunnels, own_requests::get_from_node};
+use copepod_apiserver::{HistorySource, Tunnels, own_requests::get_from_node};
 use copepod_base::lock;
 use copepod_diagnosis::FindingSubject;
-use copepod_store::ClusterStore;
+use copepod_history::{UsagePoint, UsageQuery, UsageSeries};
+use copepod_store::{ClusterStore, View};
 
 use crate::exposition::samples;
 
@@ -24,7 +25,11 @@ const PAUSE_BETWEEN_NODES: Duration = Duration::from_millis(100);
 const DISK_FREE_MIN: f64 = 0.15;
 const VOLUME_FREE_MIN: f64 = 0.1;
 
-/// By node; those of certificates have the empty name.
+/// The 5xx responses of a route in a minute that are worth an alert.
+const ERRORS_MIN: u64 = 5;
+const ERRORS_PERCENT_MIN: u64 = 5;
+
+/// By node; those of certificates and routes have the empty name.
 #[derive(Default)]
 pub struct MeasuredSymptoms(Mutex<BTreeMap<String, Vec<Symptom>>>);
 
@@ -33,7 +38,7 @@ impl MeasuredSymptoms {
         lock(&self.0).values().flatten().cloned().collect()
     }
 
-    pub async fn run(&self, store: &dyn ClusterStore, tunnels: &dyn Tunnels) {
+    pub async fn run(&self, store: &dyn ClusterStore, tunnels: &dyn Tunnels, history: &Option<HistorySource>) {
         let mut rounds = tokio::time::interval_at(tokio::time::Instant::now() + INTERVAL / 4, INTERVAL);
         rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -43,9 +48,12 @@ impl MeasuredSymptoms {
                 .retain(|name, _| name.is_empty() || view.object(&Key::new(NODES, "", name.as_str())).is_some());
             let ready = view.objects(&NODES, None).filter(|node| node.node_facts().health == NodeReadiness::Ready);
             let nodes: Vec<String> = ready.map(|node| node.key.name().to_owned()).collect();
-            if let Ok(symptoms) =
-                tokio::task::spawn_blocking(move || certificate_symptoms(&view, Timestamp::now())).await
-            {
+            let (history, now) = (history.clone(), Timestamp::now());
+            let look = move || {
+                let of_routes = history.map(|history| route_symptoms(&view, &history, now)).unwrap_or_default();
+                [certificate_symptoms(&view, now), of_routes].concat()
+            };
+            if let Ok(symptoms) = tokio::task::spawn_blocking(look).await {
                 lock(&self.0).insert(String::new(), symptoms);
             }
             for node in nodes {
@@ -60,6 +68,29 @@ impl MeasuredSymptoms {
             }
         }
     }
+}
+
+/// Routes with too many errors in their last minute with requests, and in another of the last three.
+fn route_symptoms(view: &View, history: &HistorySource, now: Timestamp) -> Vec<Symptom> {
+    let query = UsageQuery {
+        since: now - 3 * INTERVAL,
+        until: now,
+        n_points: 4,
+        selects: &|[_, plural, _]: [&str; 3]| plural == "ingresses" || plural.ends_with("routes"),
+        reported_as: &mut |series: &UsageSeries| Some(series.key.clone()),
+    };
+    let is_bad =
+        |point: &&UsagePoint| point.errors >= ERRORS_MIN && point.errors * 100 >= point.requests * ERRORS_PERCENT_MIN;
+    let routes = history.changes.usage.read(query, now).unwrap_or_default().series;
+    let symptoms = routes.iter().filter_map(|(key, minutes)| {
+        let last =
+            minutes.values().next_back().filter(|last| is_bad(last) && minutes.values().filter(is_bad).count() > 1)?;
+        let object = FindingSubject::of(view.object(key)?);
+        let message = format!("{} of {} requests in a minute got a 5xx response", last.errors, last.requests);
+        let cure = format!("run `copepod why {object} -n {}`, and read the logs of its backends", key.namespace());
+        Some(Symptom::new(AlertRule::GATEWAY_ERRORS, object, message, &cure))
+    });
+    symptoms.collect()
 }
 
 fn storage_symptoms(node: &str, page: &str) -> Vec<Symptom> {

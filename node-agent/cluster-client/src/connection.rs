@@ -48,6 +48,10 @@ pub trait ServerDialer: Send + Sync + 'static {
     async fn follow_authority(&self, _leader: &str, _response: &MetadataMap) -> bool {
         false
     }
+    /// When the node's client certificate expires.
+    fn certificate_expiry(&self) -> Option<copepod_api::Timestamp> {
+        None
+    }
     /// The value of `copepod_proto::AGENT_INSTANCE`.
     fn instance(&self) -> String {
         String::new()

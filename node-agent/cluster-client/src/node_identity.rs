@@ -372,6 +372,10 @@ impl NodeIdentity {
 
 #[tonic::async_trait]
 impl ServerDialer for NodeIdentity {
+    fn certificate_expiry(&self) -> Option<Timestamp> {
+        Some(copepod_api::certificates::ServerCertificate::read(&lock(&self.current).saved.certificate).ok()?.not_after)
+    }
+
     fn servers(&self) -> Vec<String> {
         let saved = &lock(&self.current).saved;
         let mut servers = saved.servers.clone();

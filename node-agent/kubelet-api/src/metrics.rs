@@ -54,10 +54,15 @@ impl NodeMetrics {
         }
     }
 
+    /// `/metrics` itself.
+    pub(crate) async fn agent_page(&self, certificate_expiry: Option<copepod_api::Timestamp>) -> String {
+        agent_metrics::page(self, certificate_expiry).await
+    }
+
     /// The page below `/metrics` with this path, in Prometheus' text format.
     pub(crate) async fn page(&self, path: &[&str]) -> Option<String> {
         Some(match path {
-            [] => agent_metrics::page(self).await,
+            ["slis"] => agent_metrics::health_page(),
             ["cadvisor"] => cadvisor::page(self, &NodeStatsSnapshot::of(self).await),
             ["resource"] => summary::page(&NodeStatsSnapshot::of(self).await),
             ["gateway"] => self.network.gateway_metrics().await,

@@ -110,6 +110,7 @@ async fn answer(api: &Arc<KubeletApi>, mut request: Request<Incoming>) -> Respon
     let not_found = || Status::new(404, "NotFound", "404 page not found");
     let answered = match path[..] {
         ["healthz"] | ["healthz", "ping" | "log" | "syncloop"] => Ok(text("ok")),
+        ["metrics"] => Ok(measurements(api.metrics.agent_page(api.dial.certificate_expiry()).await)),
         ["metrics", ref page @ ..] => api.metrics.page(page).await.map(measurements).ok_or_else(not_found),
         ["stats"] | ["stats", "summary"] => {
             let is_short = kubelet_request.get("only_cpu_and_memory") == Some("true");

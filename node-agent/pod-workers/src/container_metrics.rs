@@ -1,11 +1,16 @@
-//! Counts started and ended containers since the start of the agent, for `/metrics`.
+//! Counts started and ended containers, and started and evicted pods, since the start of the agent, for `/metrics`.
 
 use std::{collections::BTreeMap, sync::Mutex};
 
-use copepod_api::MetricsPage;
+use copepod_api::{AtomicHistogram, MetricsPage};
 use copepod_base::lock;
+use copepod_host::thresholds::EvictionSignal;
 use copepod_pods::spec;
 use k8s_openapi::api::core::v1::Pod;
+
+/// The seconds from accepting a pod to starting its first container, which includes its volumes and its image.
+pub static POD_START_SECONDS: AtomicHistogram<9> =
+    AtomicHistogram::new([0.1, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0]);
 
 #[derive(Default)]
 pub struct ContainerRunMetrics(Mutex<Counts>);
@@ -16,6 +21,8 @@ struct Counts {
     begun: BTreeMap<&'static str, u64>,
     /// By the type of container, the exit code and the reason.
     ended: BTreeMap<(&'static str, i32, String), u64>,
+    /// By the name of the signal.
+    evicted: BTreeMap<&'static str, u64>,
 }
 
 impl ContainerRunMetrics {
@@ -25,6 +32,24 @@ impl ContainerRunMetrics {
 
     pub fn ends(&self, pod: &Pod, container: &str, code: i32, reason: &str) {
         *lock(&self.0).ended.entry((sort(pod, container), code, reason.to_owned())).or_default() += 1;
+    }
+
+    pub fn evicts(&self, signal: EvictionSignal) {
+        *lock(&self.0).evicted.entry(signal.name()).or_default() += 1;
+    }
+
+    /// The metrics of whole pods.
+    pub fn write_pods(&self, page: &mut MetricsPage) {
+        page.family("kubelet_evictions", "counter", "Number of pods evicted under node pressure, by signal.");
+        for signal in EvictionSignal::ALL.map(EvictionSignal::name) {
+            page.sample(&[("eviction_signal", signal)], lock(&self.0).evicted.get(signal).copied().unwrap_or(0));
+        }
+        page.family(
+            "kubelet_pod_worker_duration_seconds",
+            "histogram",
+            "Time until the first container of a pod runs.",
+        );
+        POD_START_SECONDS.write(page, &[("operation_type", "create")]);
     }
 
     pub fn write(&self, page: &mut MetricsPage) {

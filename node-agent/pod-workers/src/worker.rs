@@ -99,6 +99,8 @@ pub struct PodWorker {
     /// removal would leave files behind.
     volumes_lock: Arc<tokio::sync::Mutex<bool>>,
     waits: Vec<AbortHandle>,
+    /// When a new pod was accepted, until its first container starts.
+    starting_since: Option<std::time::Instant>,
 }
 
 /// Starts the worker of a pod. `found` are sandboxes of the pod that exist already.
@@ -124,6 +126,7 @@ pub fn spawn(parts: Arc<WorkerParts>, pod: Arc<Pod>, wanted: bool, found: Vec<Sa
         view,
         volumes_lock: Arc::default(),
         waits: Vec::new(),
+        starting_since: found.is_empty().then(std::time::Instant::now),
     };
     // Boxed, because a task is moved several times while it is spawned.
     let task = tokio::spawn(Box::pin(async move {

@@ -1,5 +1,6 @@
 //! Operations on a cluster: backup, restore, recovery, and replacing servers.
 
+mod alerts;
 pub(crate) mod backups;
 pub(crate) mod certificates;
 mod consistent_backups;

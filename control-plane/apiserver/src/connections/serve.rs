@@ -28,6 +28,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tower::ServiceExt;
 
+use crate::monitoring::metrics::CLIENT_CERTIFICATE_SECONDS;
 use crate::{
     connections::{
         address_limit::{self, AddressLimiter},
@@ -226,6 +227,9 @@ async fn serve_connection(
         }
         if let Some(unauthenticated_request) = client.as_ref().and_then(UnauthenticatedClient::begin_request) {
             request.extensions_mut().insert(unauthenticated_request);
+        }
+        if let Some(end) = ends_at {
+            CLIENT_CERTIFICATE_SECONDS.observe(end.saturating_duration_since(Instant::now()).as_secs_f64(), 1);
         }
         let router = match ends_at {
             Some(end) if Instant::now() >= end => address_limit::error_router(certificate_expired()),

@@ -167,7 +167,7 @@ fn text(code: u16, body: String) -> Response {
 
 /// The version of Kubernetes' API, and the version of Copepod that serves it.
 pub fn git_version() -> String {
-    format!("v1.36.0+copepod{}", env!("CARGO_PKG_VERSION"))
+    format!("v1.36.0+copepod.{}", env!("CARGO_PKG_VERSION"))
 }
 
 pub fn version() -> Response {

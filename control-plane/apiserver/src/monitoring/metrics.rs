@@ -12,13 +12,17 @@ use std::{
     time::Instant,
 };
 
-use copepod_api::MetricsPage;
+use copepod_api::{AtomicHistogram, MetricsPage, Resource};
 use copepod_store::View;
 
 use crate::{flow_control::FlowControl, requests::request_info::RequestInfo};
 
 /// The upper bounds of the duration buckets, in seconds.
-const BUCKETS: [f64; 12] = [0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 2.0, 5.0, 15.0];
+const BUCKETS: [f64; 13] = [0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 2.0, 5.0, 15.0, 30.0];
+
+/// For each request with a client certificate, the seconds that it had left. The bounds are from an hour to a year.
+pub static CLIENT_CERTIFICATE_SECONDS: AtomicHistogram<8> =
+    AtomicHistogram::new([0.0, 3600.0, 86400.0, 345_600.0, 604_800.0, 2_592_000.0, 7_776_000.0, 31_104_000.0]);
 
 /// A deleted kind leaves its series behind. Beyond this number, new label sets are not counted.
 const SERIES_MAX: usize = 20_000;
@@ -168,6 +172,15 @@ impl Metrics {
         for resource in view.resources() {
             page.sample(&[("group", &resource.group), ("resource", &resource.plural)], view.count(resource));
         }
+        let help = "Remaining lifetime of the client certificates of requests, in seconds.";
+        page.family("apiserver_client_certificate_expiration_seconds", "histogram", help);
+        CLIENT_CERTIFICATE_SECONDS.write(&mut page, &[]);
+        page.family("aggregator_unavailable_apiservice", "gauge", "1 if an APIService is not available.");
+        for service in view.objects(&Resource::known("apiregistration.k8s.io", "apiservices"), None) {
+            let mut conditions = service.value()["status"]["conditions"].as_array().into_iter().flatten();
+            let is_down = conditions.any(|it| it["type"] == "Available" && it["status"] == "False");
+            page.sample(&[("name", service.key.name())], u8::from(is_down));
+        }
         write_process(&mut page);
         page
     }
@@ -182,9 +195,11 @@ impl Metrics {
             }
         }
         let help = "Time until the response started, in seconds, by verb and resource.";
-        page.family("apiserver_request_duration_seconds", "histogram", help);
-        for (labels, series) in all.iter().filter(|(_, series)| !series.by_code.is_empty()) {
-            page.histogram(&labels.pairs(), &BUCKETS, &series.by_duration, series.seconds);
+        for name in ["apiserver_request_duration_seconds", "apiserver_request_sli_duration_seconds"] {
+            page.family(name, "histogram", help);
+            for (labels, series) in all.iter().filter(|(_, series)| !series.by_code.is_empty()) {
+                page.histogram(&labels.pairs(), &BUCKETS, &series.by_duration, series.seconds);
+            }
         }
         page.family("apiserver_longrunning_requests", "gauge", "Number of open watches and streams, by resource.");
         for (labels, series) in all.iter().filter(|(labels, _)| ["WATCH", "CONNECT"].contains(&labels.verb)) {
@@ -215,9 +230,17 @@ fn write_seats(page: &mut MetricsPage, fairness: &FlowControl) {
     }
     let help = "Number of requests rejected by flow control, by FlowSchema and priority level.";
     page.family("apiserver_flowcontrol_rejected_requests_total", "counter", help);
+    let mut n_rejected = 0;
     for ((schema, level), count) in fairness.refusals() {
+        n_rejected += count;
         page.sample(&[("flow_schema", &schema), ("priority_level", &level), ("reason", "queue-full")], count);
     }
+    page.family(
+        "apiserver_request_terminations_total",
+        "counter",
+        "Number of requests rejected to protect the server.",
+    );
+    page.sample(&[("code", "429"), ("component", "apiserver")], n_rejected);
 }
 
 const TICKS_A_SECOND: f64 = 100.0;

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fs};
 
-use copepod_api::MetricsPage;
+use copepod_api::{MetricsPage, Timestamp};
 
 use super::{
     NodeMetrics,
@@ -13,7 +13,7 @@ use super::{
 /// The kernel counts the CPU time of processes in hundredths of a second.
 const TICKS: f64 = 100.0;
 
-pub async fn page(metrics: &NodeMetrics) -> String {
+pub async fn page(metrics: &NodeMetrics, certificate_expiry: Option<Timestamp>) -> String {
     let scene = NodeStatsSnapshot::of(metrics).await;
     let claims = volume_stats::claims(metrics, &scene).await;
     let mut page = MetricsPage::default();
@@ -26,9 +26,40 @@ pub async fn page(metrics: &NodeMetrics) -> String {
     page.family("kubelet_running_containers", "gauge", "Number of containers, by state.");
     page.sample(&[("container_state", "running")], running);
     metrics.workers.counters().1.write(&mut page);
+    metrics.workers.counters().1.write_pods(&mut page);
+    if let Some(expiry) = certificate_expiry {
+        let (help, left) =
+            ("Seconds until the node's client certificate expires.", expiry.duration_since(Timestamp::now()));
+        page.single("kubelet_certificate_manager_client_ttl_seconds", "gauge", help, left.as_secs());
+    }
     volumes(&mut page, &claims);
+    disks(metrics, &mut page).await;
     process(&mut page);
     page.finish()
+}
+
+/// `/metrics/slis`: the check of `/healthz`, which passes whenever the agent answers.
+pub fn health_page() -> String {
+    let mut page = MetricsPage::default();
+    page.family("kubernetes_healthcheck", "gauge", "The result of a health check.");
+    page.sample(&[("name", "ping"), ("type", "healthz")], 1);
+    page.finish()
+}
+
+/// The file systems of the data directory and of local volumes.
+async fn disks(metrics: &NodeMetrics, page: &mut MetricsPage) {
+    let mut disks = Vec::new();
+    for dir in [metrics.node.data_dir.clone(), metrics.node.storage_dir()] {
+        let path = dir.display().to_string();
+        let Some(disk) = metrics.silent.in_time(path.clone(), || Some(dir)).await else { continue };
+        let [size, free] = [disk.blocks(), disk.blocks_available()].map(|n| n.saturating_mul(disk.fragment_size()));
+        disks.push((path, size, free, disk.filesystem_id()));
+    }
+    disks.dedup_by_key(|(_, size, _, id)| (*size, *id));
+    page.family("copepod_node_filesystem_size_bytes", "gauge", "Size of the file system of a directory of the agent.");
+    disks.iter().for_each(|(path, size, ..)| page.sample(&[("path", path.as_str())], size));
+    page.family("copepod_node_filesystem_avail_bytes", "gauge", "Available bytes in that file system.");
+    disks.iter().for_each(|(path, _, free, _)| page.sample(&[("path", path.as_str())], free));
 }
 
 fn volumes(page: &mut MetricsPage, claims: &[MountedClaim]) {

@@ -226,6 +226,9 @@ impl PodWorker {
                 self.seen(&name).began(run);
                 self.seen(&name).setup = setup;
                 self.parts.runs.begins(&self.pod, &name);
+                if let Some(since) = self.starting_since.take() {
+                    crate::container_metrics::POD_START_SECONDS.observe(since.elapsed().as_secs_f64(), 1);
+                }
                 // Tools look for both events; the runtime creates and starts a container in one step.
                 self.record_event(&name, "Created", format!("Created container: {name}"));
                 self.record_event(&name, "Started", format!("Started container {name}"));

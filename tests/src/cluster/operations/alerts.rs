@@ -1,0 +1,167 @@
+//! Alerts on a real cluster: receivers, a real Alertmanager, permissions, Prometheus' rules, and the loss of machines.
+
+use std::{
+    fs,
+    io::{BufRead, BufReader, Read, Write},
+    net::TcpListener,
+    process::{Child, Command, Stdio},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use serde_json::{Value, json};
+
+use super::crash;
+use crate::cluster::harness::{BUSYBOX, LabCluster, fetch, hello_manifest, run, string, text, within};
+
+const RULES: &str = include_str!("../../../../manifests/prometheus-rules.yaml");
+
+/// Listens on this machine's address in the lab.
+fn listen(cluster: &LabCluster) -> (TcpListener, String) {
+    let node = cluster.node_address("n1");
+    let listener = TcpListener::bind(format!("{}.1:0", node.rsplit_once('.').expect("an address").0)).expect("a port");
+    let address = listener.local_addr().expect("bound").to_string();
+    (listener, address)
+}
+
+/// A webhook that keeps what it accepts.
+#[derive(Clone, Default)]
+struct Inbox {
+    messages: Arc<Mutex<Vec<Value>>>,
+    is_refusing: Arc<Mutex<bool>>,
+}
+
+impl Inbox {
+    fn open(cluster: &LabCluster) -> Inbox {
+        let (inbox, (listener, address)) = (Inbox::default(), listen(cluster));
+        let own = inbox.clone();
+        std::thread::spawn(move || {
+            for mut stream in listener.incoming().flatten().map(BufReader::new) {
+                let head: Vec<String> =
+                    (&mut stream).lines().map_while(Result::ok).take_while(|it| !it.is_empty()).collect();
+                let length = head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+                let mut body = vec![0; length.unwrap_or(0)];
+                let is_taken = stream.read_exact(&mut body).is_ok() && !*own.is_refusing.lock().unwrap();
+                own.messages.lock().unwrap().extend(serde_json::from_slice::<Value>(&body).ok().filter(|_| is_taken));
+                let _ = write!(
+                    stream.get_mut(),
+                    "HTTP/1.1 {} \r\ncontent-length: 0\r\n\r\n",
+                    if is_taken { 200 } else { 503 }
+                );
+            }
+        });
+        cluster.ok(&["alerts", "add-receiver", "hook", &format!("http://{address}/secret-path")]);
+        inbox
+    }
+
+    /// `firing KubeJobFailed`, for each message.
+    fn titles(&self) -> Vec<String> {
+        let title = |it: &Value| format!("{} {}", string(&it["status"]), string(&it["groupLabels"]["alertname"]));
+        self.messages.lock().unwrap().iter().map(title).collect()
+    }
+
+    fn until(&self, title: &str) {
+        let has_come = within(Duration::from_secs(180), || self.titles().iter().any(|it| it == title));
+        assert!(has_come, "{title} is not among {:?}", self.titles());
+    }
+}
+
+struct Alertmanager(Child);
+
+impl Drop for Alertmanager {
+    fn drop(&mut self) {
+        let _ = (self.0.kill(), self.0.wait());
+    }
+}
+
+fn start_alertmanager(cluster: &LabCluster) -> (Alertmanager, String) {
+    let (directory, address) = (cluster.directory(), listen(cluster).1);
+    fs::write(directory.join("am.yaml"), "{route: {receiver: none}, receivers: [{name: none}]}").expect("written");
+    let mut command = Command::new("prometheus-alertmanager");
+    command.args([
+        "--config.file=am.yaml",
+        "--storage.path=am",
+        "--cluster.listen-address=",
+        "--web.listen-address",
+        &address,
+    ]);
+    let child = command.current_dir(directory).stderr(Stdio::null()).spawn().map(Alertmanager);
+    (child.expect("Alertmanager is installed"), address)
+}
+
+fn failing_job(namespace: &str) -> String {
+    let pod = json!({"restartPolicy": "Never", "containers": [{"name": "main", "image": BUSYBOX, "command": ["sh", "-c", "exit 3"]}]});
+    let spec = json!({"backoffLimit": 0, "template": {"spec": pod}});
+    json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "report", "namespace": namespace}, "spec": spec}).to_string()
+}
+
+#[test]
+fn an_alert_reaches_its_receivers_and_only_those_who_may_read_its_object() {
+    run("promtool", &["test", "rules", concat!(env!("CARGO_MANIFEST_DIR"), "/prometheus-rules.test.yaml")]);
+    let cluster = LabCluster::up(1, 1);
+    let (_alertmanager, manager) = start_alertmanager(&cluster);
+    let inbox = Inbox::open(&cluster);
+    cluster.until("Alertmanager is up", || fetch(&manager, "/-/ready").is_ok());
+    cluster.ok(&["alerts", "add-receiver", "manager", &format!("http://{manager}"), "--format", "alertmanager"]);
+    assert_eq!(cluster.ok(&["alerts", "test"]), "hook: accepted\nmanager: accepted\n");
+    let (_never_accepts, hanging) = listen(&cluster);
+    cluster.ok(&["alerts", "add-receiver", "hangs", &format!("http://{hanging}")]);
+    cluster.kubectl("create namespace bank");
+    cluster.apply(&[failing_job("default"), failing_job("bank")].join("\n---\n"));
+    let managed = || fetch(&manager, "/api/v2/alerts").unwrap_or_default().matches("exited with code 3").count();
+    cluster.until("Alertmanager has both", || managed() == 2);
+    inbox.until("firing KubeJobFailed");
+    cluster.until("both are listed", || cluster.ok(&["alerts"]).matches("KubeJobFailed").count() == 2);
+    assert!(!cluster.ok(&["alerts", "-o", "json"]).contains("secret-path"));
+
+    cluster.kubectl("create rolebinding ada --clusterrole view --user ada");
+    let as_ada = |verb: &str, path: &str| {
+        let raw = format!("--raw=/copepod/v1/{path}");
+        let body: &[&str] = if verb == "create" { &["-f", "-"] } else { &[] };
+        text(&cluster.try_kubectl(&[&[verb, raw.as_str(), "--as=ada"][..], body].concat()))
+    };
+    let listed: Value = serde_json::from_str(&as_ada("get", "alerts")).expect("JSON");
+    assert_eq!(listed["alerts"].as_array().map(Vec::len), Some(1), "{listed}");
+    assert!(!listed.to_string().contains("bank") && listed["receivers"].is_null() && listed["servers"].is_null());
+    let why = |namespace: &str| {
+        as_ada("get", &format!("diagnosis?group=batch&plural=jobs&name=report&namespace={namespace}"))
+    };
+    assert!(why("default").contains("exited with code 3") && why("bank").contains("Forbidden"));
+    assert!(as_ada("create", "alerts/test").contains("Forbidden"));
+
+    // The rules name only metrics that exist. Those of peers and of the gateway need more than this cluster has.
+    let pages = cluster.kubectl("get --raw /metrics") + &cluster.kubectl("get --raw /api/v1/nodes/n1/proxy/metrics");
+    let names = RULES.split(|it: char| !it.is_ascii_alphanumeric() && it != '_');
+    for name in names.filter(|it| it.starts_with("etcd_") || it.starts_with("copepod_node_")) {
+        assert!(pages.contains(&format!("\n{name}")), "{name}");
+    }
+
+    cluster.kubectl("delete jobs --all --all-namespaces");
+    inbox.until("resolved KubeJobFailed");
+    cluster.until("Alertmanager has none", || managed() == 0);
+}
+
+#[test]
+#[ignore = "long: alerts wait for a minute"]
+fn the_loss_of_a_leader_a_node_and_the_quorum_is_reported() {
+    let cluster = LabCluster::up(3, 2);
+    let inbox = Inbox::open(&cluster);
+    cluster.apply(&hello_manifest(4, "hello"));
+    cluster.until_ready("hello", 4);
+    *inbox.is_refusing.lock().unwrap() = true;
+    cluster.apply(&failing_job("default"));
+    cluster.until("it fires, and is not sent", || cluster.ok(&["alerts"]).contains("503"));
+    let first = cluster.leader();
+    crash(&cluster, &first);
+    cluster.ok(&["lab", "stop", "n2"]);
+    *inbox.is_refusing.lock().unwrap() = false;
+    let expected = ["firing KubeJobFailed", "firing KubeNodeNotReady", "firing ServerDown"];
+    expected.iter().for_each(|title| inbox.until(title));
+    let mut titles = inbox.titles();
+    titles.sort();
+    assert_eq!(titles, expected);
+    crash(&cluster, &cluster.leader());
+    inbox.until("firing QuorumLost");
+    cluster.ok(&["up", "--servers", "3", "--nodes", "2"]);
+    ["QuorumLost", "ServerDown", "KubeNodeNotReady"].iter().for_each(|name| inbox.until(&format!("resolved {name}")));
+}
