@@ -23,7 +23,7 @@ function silence({ name, object }) {
     });
     check();
   };
-  dialog({ title: `Silence ${name}`, fields: [h("label", "For ", hours)], preview: () => [`no message about this alert of ${target} would be sent until ${moment(until())}`], run, verb: () => "Silence" });
+  dialog({ title: `Silence ${name}`, fields: [h("label", "For ", hours)], preview: async () => [`no message about this alert of ${target} would be sent until ${moment(until())}`], run, verb: () => "Silence" });
 }
 
 export function alerts({ namespace, onEnd }) {

@@ -128,9 +128,9 @@ function backupOf({ metadata }, schedules) {
   if (!schedules) return h("span.dim", "visible to administrators only");
   const own = schedules.filter(({ spec }) => spec.volumes && (spec.volumes === "all" || matches(spec.volumes, metadata.labels)));
   if (!own.length) return h("span.tone.moving", "no schedule saves it");
-  return own.map(({ metadata: { name }, spec, status = {} }) => {
-    const failure = status.conditions?.find((condition) => condition.type === "BackedUp" && condition.status === "False")?.reason;
-    const isSaved = status.lastSuccessfulTime >= metadata.creationTimestamp;
+  return own.map(({ metadata: { name }, spec, status }) => {
+    const failure = status?.conditions?.find((condition) => condition.type === "BackedUp" && condition.status === "False")?.reason;
+    const isSaved = status?.lastSuccessfulTime >= metadata.creationTimestamp;
     const text = `${isSaved ? `saved ${age(status.lastSuccessfulTime)} ago` : "not saved yet"}${failure ? `; now ${failure}` : ""}`;
     return h("div", h("span.tone", { class: failure ? "bad" : isSaved ? "good" : "moving" }, text), " by ", linkTo({ ...SCHEDULES, name }), h("span.dim", ` (${spec.schedule})`));
   });

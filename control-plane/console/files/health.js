@@ -65,5 +65,6 @@ export function serverState({ name, leader, voter, silent }) {
   if (health.isStale) return ["unknown", ""];
   if (leader) return ["leader", "good"];
   if (silent || health.alerts.some(({ object }) => object.plural === "servers" && object.name === name)) return ["not responding", "bad"];
-  return voter ? ["follower", "good"] : ["catching up", "moving"];
+  // Only the leader knows at once that a follower is silent.
+  return voter ? ["follower", silent === null ? "" : "good"] : ["catching up", "moving"];
 }

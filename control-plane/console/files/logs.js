@@ -38,7 +38,7 @@ export class LogCursor {
 
 const containersOf = ({ spec }) => [...spec.containers, ...(spec.initContainers ?? []), ...(spec.ephemeralContainers ?? [])].map((own) => own.name);
 
-function statusOf({ pod: { status = {} }, container }) {
+function statusOf({ pod: { status }, container }) {
   return [...(status.containerStatuses ?? []), ...(status.initContainerStatuses ?? []), ...(status.ephemeralContainerStatuses ?? [])].find((own) => own.name === container) ?? {};
 }
 
@@ -54,14 +54,15 @@ async function follow(source, { tail, isPrevious, signal, add, changed }) {
     if (isTail) query.set("tailLines", String(tail));
     let [n, first] = [0, ""];
     for await (const part of lines(`${pathOf({ plural: "pods", namespace, name })}/log?${query}`, "*/*", signal)) {
+      const isOpen = "isOpen" in part;
       for (const line of part) {
         const end = line.indexOf(" ");
         const time = sortable(line.slice(0, end));
         // A line without its end may have been cut by the connection. It is read again, and replaced.
-        if (end < 0 || (part.isOpen && time < cursor.time) || (!part.isOpen && !cursor.takes(time))) continue;
+        if (end < 0 || (isOpen && time < cursor.time) || (!isOpen && !cursor.takes(time))) continue;
         const text = plainText(line.slice(end + 1));
         const entry = source.open ? Object.assign(source.open, { time, text }) : add({ time, text, source });
-        source.open = part.isOpen ? entry : null;
+        source.open = isOpen ? entry : null;
         first ||= time;
         if (isTail && ++n === tail) {
           source.isCut = true;

@@ -11,7 +11,7 @@ const LAST_LINES = 8;
 const INTERVAL_MS = 5000;
 
 // A server without a diagnosis leaves a pod's own words.
-function fromStatus({ status = {} }, object) {
+function fromStatus({ status }, object) {
   const waits = [...(status.initContainerStatuses ?? []), ...(status.containerStatuses ?? [])].map((own) => own.state?.waiting);
   const all = [status, ...waits, ...(status.conditions ?? []).filter((own) => own.status === "False")];
   return all.filter((own) => own?.message).map(({ message }) => ({ object, message }));

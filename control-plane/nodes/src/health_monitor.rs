@@ -8,13 +8,14 @@ use std::{
 };
 
 use copepod_api::{
-    Key, Object, Request, Revision, Timestamp, User,
+    Key, NodeReadiness, Object, Request, Revision, Timestamp, User,
     k8s_openapi::api::{coordination::v1::Lease, core::v1::Node},
     node::{LEASES_NAMESPACE, restriction::NODE_SERVICE_USER},
     resource::NODES,
     time::rfc3339,
 };
 use copepod_store::{ClusterStore, View, WatchEventKind};
+use serde_json::{Value, json};
 
 use crate::{
     NodeHub,
@@ -58,6 +59,9 @@ pub async fn watch(store: Arc<dyn ClusterStore>, hub: Arc<NodeHub>) {
             }
             events = nodes.next() => match events {
                 Ok(events) => for event in events {
+                    if let Some(news) = event.previous.as_ref().and_then(|before| readiness_event(before, &event.object)) {
+                        hub.news.add(user.clone(), news.to_string().into());
+                    }
                     match event.kind {
                         WatchEventKind::Deleted => noted.forget(&hub, event.object.key.name()),
                         _ => objects.push(event.object),
@@ -79,6 +83,23 @@ pub async fn watch(store: Arc<dyn ClusterStore>, hub: Arc<NodeHub>) {
             write_readiness(&*store, changed).await;
         }
     }
+}
+
+/// The Event for a node that has failed or is back. One that becomes ready for the first time has none.
+fn readiness_event(before: &Object, after: &Object) -> Option<Value> {
+    let (kind, reason) = match (before.node_facts().health, after.node_facts().health) {
+        (NodeReadiness::Ready, NodeReadiness::NotReady | NodeReadiness::Unknown) => ("Warning", "NodeNotReady"),
+        (NodeReadiness::Unknown, NodeReadiness::Ready) => ("Normal", "NodeReady"),
+        _ => return None,
+    };
+    let (name, now) = (after.key.name(), rfc3339(Timestamp::now()));
+    Some(json!({
+        "apiVersion": "v1", "kind": "Event", "type": kind, "reason": reason, "count": 1,
+        "metadata": {"namespace": "default", "name": format!("{name}.{}", after.revision)},
+        "involvedObject": {"apiVersion": "v1", "kind": "Node", "name": name, "uid": after.meta.uid},
+        "message": format!("Node {name} status is now: {reason}"), "source": {"component": "node-controller"},
+        "firstTimestamp": now, "lastTimestamp": now,
+    }))
 }
 
 /// Nodes whose stored readiness is up to date, so that they need not be read again. This is a cache only: each decision

@@ -21,7 +21,7 @@ kind: Pod
 metadata: {name: box, annotations: {note: \"MARKUP\"}}
 spec:
   terminationGracePeriodSeconds: 0
-  containers: [{name: box, image: IMAGE, command: [/bin/sh, -c, \"echo \\\"MARKUP\\\"; sleep 1000\"]}]
+  containers: [{name: box, image: IMAGE, command: [/bin/sh, -c, \"seq 1500; echo \\\"MARKUP\\\"; sleep 1000\"]}]
 ";
 
 /// `copepod console` as a process, and the link that it has printed.
@@ -80,7 +80,7 @@ fn people_see_and_change_a_cluster_in_a_browser() {
     cluster.ok(&["scale", "deployment/hello", "--replicas", "4"]);
     browser.until_shown("4 of 4 ready");
 
-    browser.click("button", "Scale");
+    browser.click("button:not([hidden])", "Scale");
     browser.write("dialog input", "5");
     browser.until_shown("deployment/hello would be changed");
     browser.until_shown("1 pod would start on n");
@@ -88,10 +88,26 @@ fn people_see_and_change_a_cluster_in_a_browser() {
     browser.until_shown("5 of 5 ready");
     assert_eq!(cluster.get(&["deployment", "hello"])["spec"]["replicas"], 5);
 
+    // An edit, its difference in the history, and its undo.
+    browser.click("[role=tab]", "YAML");
+    browser.click("button:not([hidden])", "Edit");
+    browser.run("const area = document.querySelector('.editor'); area.value = area.value.replace('replicas: 5', 'replicas: 3');");
+    browser.click("button", "Review changes");
+    browser.until_shown("2 pods would be terminated");
+    browser.click("dialog button", "Apply");
+    browser.until_shown("\n  replicas: 3\n");
+    browser.click("[role=tab]", "History");
+    browser.click("button", "Difference");
+    browser.until_shown("- 5\n+ 3");
+    browser.click("button", "Undo");
+    browser.until_shown("- 3\n+ 5");
+    browser.click("dialog button", "Undo");
+    cluster.until("the edit is undone", || cluster.get(&["deployment", "hello"])["spec"]["replicas"] == 5);
+
     browser.open(&console.page("/api/v1/namespaces/default/pods/box"));
     browser.until_shown(MARKUP);
     browser.click("[role=tab]", "Logs");
-    browser.until_shown("1 line · followed");
+    browser.until_shown("1,501 lines · followed");
     assert!(browser.text().contains(MARKUP), "{}", browser.text());
     browser.click("[role=tab]", "Shell");
     browser.until_shown("/ #");
@@ -99,6 +115,9 @@ fn people_see_and_change_a_cluster_in_a_browser() {
     browser.until_shown("\n42\n");
     assert_eq!(browser.run("return document.title;"), "box · Copepod", "no text was run as a script");
     assert_eq!(browser.run("return document.querySelectorAll('img[src=x]').length;"), 0);
+    cluster.until("usage is recorded", || cluster.ok(&["top", "workloads"]).contains("/hello"));
+    browser.open(&console.page("/"));
+    browser.until_shown("Memorypeak ");
 }
 
 #[test]
@@ -116,7 +135,7 @@ fn people_take_a_rollout_back_and_drain_a_node() {
     browser.until_shown("2 nodes ready");
 
     browser.open(&console.page("/apis/apps/v1/namespaces/default/deployments/hello"));
-    browser.click("button", "Roll back");
+    browser.click("button:not([hidden])", "Roll back");
     browser.until_shown("2 pods would be terminated");
     browser.click("dialog button", "Roll back to 1");
     cluster.until("it is as at first", || template() == first);
@@ -124,7 +143,7 @@ fn people_take_a_rollout_back_and_drain_a_node() {
 
     cluster.apply(&BOX.replace("IMAGE", BUSYBOX).replace("MARKUP", "").replace("spec:", "spec:\n  nodeName: n1"));
     browser.open(&console.page("/api/v1/nodes/n1"));
-    browser.click("button", "Drain");
+    browser.click("button:not([hidden])", "Drain");
     browser.until_shown("no controller to recreate them: box");
     browser.click("dialog input", "");
     browser.until_shown("node/n1 would be changed");
@@ -149,7 +168,8 @@ fn a_server_lets_people_in_with_a_token() {
     browser.until_shown("The token is invalid");
     browser.write("textarea", token.trim());
     browser.click("button", "Log in");
-    browser.until_shown("system:serviceaccount:default:viewer");
+    browser.until_shown("0 pods running");
+    assert!(browser.run("return document.querySelector('.user').textContent;").to_string().contains(":default:viewer"));
     browser.click("nav a", "Network");
     browser.until_shown("kubernetes");
     // What this user may not see is refused by the API, as for every other client.
