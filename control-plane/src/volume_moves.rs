@@ -10,7 +10,8 @@
 //!
 //! `nodeAffinity` alone says which copy is in use. Every transaction of a move requires its id on the PVs, and
 //! `clean_up` removes the id of a move that does not run on this leader. So after any failure, either the switch was
-//! committed or it never will be, and only then are the copies on other nodes set aside. No move is resumed.
+//! committed or it never will be, and only then are the copies on other nodes set aside, once the PV's own node has
+//! confirmed that it has the directory. No move is resumed.
 
 mod clean_up;
 mod plan;

@@ -131,6 +131,9 @@ fn carry_out(
         VolumeOperation::Room => return link.send_document(&DiskSpace::room_at(storage.dir())?),
         VolumeOperation::MoveOut => return moves::send(transfers, request, link, check),
         VolumeOperation::MoveIn => return moves::receive(transfers, request, link),
+        VolumeOperation::Confirm => {
+            return storage.existing(handle.unwrap_or_default()).and_then(|_| link.send_document(&greeting));
+        }
         VolumeOperation::Retire => {
             return storage.retire(handle.unwrap_or_default()).and_then(|()| link.send_document(&greeting));
         }

@@ -102,6 +102,8 @@ pub enum VolumeOperation {
     MoveOut,
     /// Takes those passes, and answers each end with the same record. By `End` it has created the directories.
     MoveIn,
+    /// The node greets if it has the directory of a local volume.
+    Confirm,
     /// Sets the directory of a volume aside that is in use on another node, and greets when it is done.
     Retire,
 }

@@ -20,7 +20,7 @@ pub async fn warnings(
 ) -> CliResult<Vec<String>> {
     let (nodes, mut volumes) =
         (client.api::<Node>(None).all().await?, client.api::<PersistentVolume>(None).all().await?);
-    let moved = || moves.iter().filter(|planned| planned.problem.is_none()).flat_map(|planned| &planned.volumes);
+    let moved = || moves.iter().flat_map(|planned| &planned.volumes);
     volumes.retain(|volume| !moved().any(|name| volume["metadata"]["name"] == *name));
     Ok(find(&nodes, volumes, drained, pods))
 }
@@ -54,8 +54,9 @@ fn find(nodes: &[Value], volumes: Vec<Value>, drained: &[String], pods: &[Value]
             format!("the replacement for pod {}", users.join(", "))
         };
         let (claim, node) = (format!("{}/{}", claim.namespace(), claim.name()), name(node));
+        let cure = if persistent_volumes::local(spec).is_some() { "; --move-volumes takes it along" } else { "" };
         Some(format!(
-            "the volume of PVC {claim} stays on {node}: {who} cannot start until that node is schedulable again"
+            "the volume of PVC {claim} stays on {node}: {who} cannot start until that node is schedulable again{cure}"
         ))
     });
     stranded.collect()
