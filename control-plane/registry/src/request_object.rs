@@ -253,7 +253,8 @@ fn apply_field_validation(
 /// Cleans up an object that a webhook or policy changed: applies defaults, checks the schema, drops unknown fields.
 pub fn normalize(entry: &KindEntry, object: &mut Value, old: Option<&Value>) -> StatusResult<()> {
     entry.apply_defaults(object);
-    let findings = ratchet(entry, check_fields(entry, object, Schema::check), old.filter(|_| entry.is_custom()));
+    let findings = check_fields(entry, object, Schema::check);
+    let findings = ratchet(entry, findings, object, old.filter(|_| entry.is_custom()));
     if !findings.errors.is_empty() && !entry.is_custom() {
         return Err(Status::internal(join_errors(findings.errors)));
     }

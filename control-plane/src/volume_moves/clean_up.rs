@@ -70,9 +70,9 @@ async fn tend_now(moves: &VolumeMoves, name: &str) -> Result<(), String> {
                 outcome = Ok(node);
                 if node != own && view.object(&Key::new(NODES, "", node)).is_some() {
                     // In a cluster that was restored from a backup, the PV may name a node that the data has left since.
-let confirmed = moves.ask::<NodeGreeting>(own, handle, VolumeOperation::Confirm).await;
-confirmed.map_err(|error| error.to_string())?;
-let retired = moves.ask::<NodeGreeting>(node, handle, VolumeOperation::Retire).await;
+                    let confirmed = moves.ask::<NodeGreeting>(own, handle, VolumeOperation::Confirm).await;
+                    confirmed.map_err(|error| error.to_string())?;
+                    let retired = moves.ask::<NodeGreeting>(node, handle, VolumeOperation::Retire).await;
                     outcome = retired.map(|_| node).map_err(|error| error.to_string());
                 }
                 if outcome.is_ok() {
