@@ -15,6 +15,9 @@ use crate::{
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The leader says something every two seconds. One that has lost power closes no connection.
+const SILENCE_MAX: Duration = Duration::from_secs(20);
+
 pub async fn plan(client: &Client, request: &MoveRequest) -> CliResult<Vec<PlannedMove>> {
     let (leader, request) = (client.leader().await?, json!(request));
     let asked = leader.post("/copepod/v1/volume-moves/plan", &request);
@@ -57,13 +60,17 @@ pub fn check(moves: &[PlannedMove]) -> CliResult {
 
 /// The move ends, and the pods go on where they were, if this future is dropped before the switch.
 pub async fn carry_out(client: &Client, planned: &PlannedMove) -> CliResult {
-    let PlannedMove { namespace, claims, from, to, .. } = planned.clone();
-    let request = json!(MoveRequest { namespace, claims, to: Some(to.clone()), ..MoveRequest::default() });
+    let PlannedMove { namespace, claims, from, to, size, .. } = planned.clone();
+    let request =
+        json!(MoveRequest { namespace, claims, to: Some(to.clone()), size: Some(size), ..MoveRequest::default() });
     let leader = client.leader().await?;
     let mut reports = leader.post_stream("/copepod/v1/volume-moves", &request).await?.map_err(refusal)?;
     let (label, mut shown) = (label(planned), Instant::now());
-    while let Some(Ok(report)) = reports.line().await.map(|line| serde_json::from_slice::<MoveReport>(&line)) {
+    while let Ok(Some(line)) = tokio::time::timeout(SILENCE_MAX, reports.line()).await
+        && let Ok(report) = serde_json::from_slice::<MoveReport>(&line)
+    {
         match report {
+            MoveReport::Alive => continue,
             MoveReport::Progress(_) if shown.elapsed() < PROGRESS_INTERVAL => continue,
             MoveReport::Progress(text) | MoveReport::Step(text) => eprintln!("{label}: {}", plain(&text)),
             MoveReport::Done(text) => {

@@ -1,19 +1,20 @@
 //! Plans moves of local volumes, and carries one out while it streams its reports, one JSON value a line.
 
-use std::convert::Infallible;
+use std::{convert::Infallible, time::Duration};
 
 use axum::{Extension, Json, body::Body, extract::State, response::Response};
 use copepod_api::{Status, User};
-use futures::StreamExt;
+use futures::{StreamExt, stream};
 use serde_json::json;
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 
 use super::{AdminApiState, answer, refusal};
 use crate::volume_moves::{MoveReport, MoveRequest};
 
 /// Reports that wait for the client. Further ones are dropped, but for the last.
 const REPORTS_AHEAD: usize = 64;
+
+const ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 
 pub async fn plan(State(context): AdminApiState, Json(request): Json<MoveRequest>) -> Response {
     match tokio::task::spawn_blocking(move || context.moves.plan(&request)).await {
@@ -33,6 +34,10 @@ pub async fn run(
     tokio::task::spawn_blocking(move || {
         let _ = reports.blocking_send(context.moves.run(&request, &reports));
     });
-    let lines = ReceiverStream::new(received).map(|report| Ok::<_, Infallible>(format!("{}\n", json!(report))));
+    let reports = stream::unfold(received, |mut received| async move {
+        let report = tokio::time::timeout(ALIVE_INTERVAL, received.recv()).await.unwrap_or(Some(MoveReport::Alive));
+        Some((report?, received))
+    });
+    let lines = reports.map(|report| Ok::<_, Infallible>(format!("{}\n", json!(report))));
     Response::new(Body::from_stream(lines))
 }

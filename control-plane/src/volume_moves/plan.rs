@@ -23,6 +23,8 @@ pub struct MoveRequest {
     /// All volumes of these nodes, none of which is a target.
     pub nodes: Vec<String>,
     pub to: Option<String>,
+    /// What an earlier plan has measured for the claims, which saves a walk over all their files.
+    pub size: Option<DiskSpace>,
     /// For volumes that are lost and will be restored: their sizes by `NAMESPACE/CLAIM`.
     pub lost: Option<BTreeMap<String, DiskSpace>>,
 }
@@ -102,7 +104,8 @@ impl MovePlanner<'_> {
         if let Some(why) = group.obstacle(view).filter(|_| request.lost.is_none()) {
             return Err(why);
         }
-        for (claim, volume) in &group.volumes {
+        *size = request.size.unwrap_or_default();
+        for (claim, volume) in group.volumes.iter().filter(|_| request.size.is_none()) {
             let own = match &request.lost {
                 Some(sizes) => sizes.get(&format!("{}/{claim}", group.namespace)).copied().unwrap_or_default(),
                 None => ask(&group.node, local_place(volume).unwrap_or_default().1, VolumeOperation::Measure)?,

@@ -47,6 +47,8 @@ pub enum MoveReport {
     Step(String),
     /// Comes about once a second, and replaces the one before it.
     Progress(String),
+    /// Fills a silence, so that the client can tell a slow step from a dead leader.
+    Alive,
     Done(String),
     Failed(String),
 }
@@ -106,7 +108,7 @@ impl RunningMove<'_> {
         let mut before = Duration::MAX;
         for _ in 0..PASSES_MAX {
             let took = self.pass(&mut link, false)?;
-            if took < QUICK_PASS || took > before / 2 {
+            if bound_pods(&group).next().is_none() || took < QUICK_PASS || took > before / 2 {
                 break;
             }
             before = took;

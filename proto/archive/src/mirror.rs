@@ -46,7 +46,8 @@ impl DiskSpace {
             size.n_bytes += file.map(|file| file.metadata()).transpose()?.as_ref().map_or(0, space_of);
             refuse_note(&record, false)
         })?;
-        Ok(size)
+        // Without the root, as in backups.
+        Ok(DiskSpace { n_files: size.n_files.saturating_sub(1), ..size })
     }
 
     /// What may be written to the file system that has `path`, or will have it, before its node evicts pods.
