@@ -70,6 +70,13 @@ pub async fn check(client: &Client, manifests: &[ObjectManifest]) -> CliResult {
             );
             return Err(CliError::new(message).hint(format!("the manifests are applied; {why}")));
         }
+        // An Ingress whose hosts are all taken has no address, and one that has lost only some has one.
+        if manifest.kind.name == "Ingress" {
+            let events = workloads::events_of(client, &object).await.unwrap_or_default();
+            if let Some(event) = events.iter().find(|event| is_still_taken(event, spec)) {
+                return Err(CliError::new(format!("{label} is not served: {}", printable(&event["message"]))));
+            }
+        }
         match address(&object) {
             _ if !manifest.is_of_compose() => (),
             None => eprintln!("warning: {label} has no address; {why}"),
@@ -77,10 +84,6 @@ pub async fn check(client: &Client, manifests: &[ObjectManifest]) -> CliResult {
                 println!("{} is at {address}:{}", text(&spec["selector"][SERVICE_LABEL]), spec["ports"][0]["port"]);
             }
             Some(_) => {
-                let events = workloads::events_of(client, &object).await.unwrap_or_default();
-                if let Some(event) = events.iter().find(|event| is_still_taken(event, spec)) {
-                    return Err(CliError::new(format!("{label} is not served: {}", printable(&event["message"]))));
-                }
                 list(&spec["rules"])
                     .iter()
                     .for_each(|rule| println!("{} is at https://{}", manifest.name, text(&rule["host"])));
