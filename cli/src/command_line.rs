@@ -39,7 +39,7 @@ pub enum Command {
     /// Start a local multi-node cluster on this machine
     ///
     /// Each server and node runs in its own network namespace. Requires root.
-    #[command(after_help = "Examples:\n  copepod up\n  copepod up --servers 1 --nodes 2")]
+    #[command(after_help = "Examples:\n  copepod up\n  copepod up --servers 1 --nodes 2\n  copepod up --nat 2")]
     Up(lab::UpArgs),
     /// Delete the local cluster and all its data
     Down(lab::DownArgs),

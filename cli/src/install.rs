@@ -151,6 +151,7 @@ async fn start_agent(given: &[(String, String)], mut made: InstalledFiles) -> Cl
     settings.without("COPEPOD_TOKEN").write()?;
     println!("the agent is running and starts at boot");
     println!("  copepod agent status                      # show its connection to the cluster");
+    println!("with several nodes, open UDP 8471 to 8473 between them for pod traffic (8473 is WireGuard)");
     Ok(())
 }
 

@@ -33,6 +33,10 @@ const COPY_FOR: Duration = Duration::from_millis(500);
 const COPY_PAUSE_MIN: Duration = Duration::from_secs(1);
 const COPY_PAUSE_MAX: Duration = Duration::from_secs(60);
 
+/// A path's MTU is checked again after so many ticks with more traffic than the check itself causes.
+const BUSY_TICKS: u32 = 10;
+const BUSY_BYTES: u64 = 32 << 10;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PathStep {
     Wait,
@@ -58,6 +62,8 @@ pub struct PeerPath {
     silent: Option<u32>,
     /// Ticks since an answer was expected.
     unused: u32,
+    /// Busy ticks since the MTU was checked.
+    busy: u32,
     /// When the last round of copies began, and the pause until the next one.
     copying: Option<(Instant, Duration)>,
 }
@@ -89,6 +95,9 @@ impl PeerPath {
         let has_tried = std::mem::take(&mut self.expects_answer) || stats.sent > before.sent;
         self.last_direct = self.direct().or(self.last_direct);
         if stats.received > before.received {
+            // If only a probe got an answer, larger packets may be lost.
+            let is_busy = stats.sent.saturating_sub(before.sent) > BUSY_BYTES;
+            self.busy = if self.unanswered >= PROBE_AT { BUSY_TICKS } else { self.busy.saturating_add(is_busy.into()) };
             (self.unanswered, self.silent, self.unused) = (0, Some(0), 0);
             self.copying = self.copying.filter(|_| self.direct().is_none());
             return PathStep::Wait;
@@ -115,6 +124,15 @@ impl PeerPath {
             self.stats = WireguardPeerStats::default();
         }
         step
+    }
+
+    /// Whether the MTU should be checked, as the path may have changed.
+    pub fn take_mtu_doubt(&mut self) -> bool {
+        let is_due = self.busy >= BUSY_TICKS;
+        if is_due {
+            self.busy = 0;
+        }
+        is_due
     }
 
     /// Whether a datagram for the relay is also sent directly. Not while the peer is unheard: if only this direction is
@@ -163,6 +181,15 @@ mod tests {
         assert_eq!((taken.as_str(), path.is_broken()), ("..pprppx..", true));
         assert_eq!(steps(true, "bssbssb").0, "..p..p.");
         assert_eq!(steps(false, "s.b").0, "px.");
+    }
+
+    #[test]
+    fn the_mtu_is_checked_again_when_only_a_probe_is_answered() {
+        let (mut healthy, mut stalled) = (steps(true, "bsb").1, steps(true, "bssb").1);
+        assert_eq!(
+            [healthy.take_mtu_doubt(), stalled.take_mtu_doubt(), stalled.take_mtu_doubt()],
+            [false, true, false]
+        );
     }
 
     #[test]

@@ -38,7 +38,7 @@ const SMALL_PROBE: u32 = 64;
 /// A request to probe the peers reaches at most so many.
 const PROBED_MAX: usize = 200;
 
-/// Ticks until such a request is answered: enough to time out, and to measure the MTU.
+/// Ticks until such a request is answered, unless all peers have answered after two.
 const PROBE_TICKS: u32 = 4;
 
 pub struct Mesh {
@@ -188,15 +188,17 @@ impl Mesh {
             if matches!(step, PathStep::Probe | PathStep::Relay | PathStep::Reset) {
                 probe(self.range, peer);
             }
-            if peer.path.was_heard_within(1) && peer.path.direct().is_some_and(|direct| peer.measured != Some(direct)) {
-                peer.measured = peer.path.direct();
-                tokio::spawn(measure(self.node.interface, self.range, peer.range, peer.mtu.clone()));
+            let Some(direct) = peer.path.direct().filter(|_| peer.path.was_heard_within(1)) else { continue };
+            let is_new = peer.measured.replace(direct) != Some(direct);
+            if peer.path.take_mtu_doubt() || is_new {
+                tokio::spawn(measure(self.node.interface, self.range, peer.range, peer.mtu.clone(), is_new));
             }
         }
         for (ticks, reply) in std::mem::take(&mut self.probing) {
-            match ticks {
-                ..=1 => drop(reply.send(Ok(self.report(true)))),
-                _ => self.probing.push((ticks - 1, reply)),
+            let all_answered = || self.peers.values().take(PROBED_MAX).all(|peer| peer.path.was_heard_within(2));
+            match ticks <= 1 || ticks == PROBE_TICKS - 1 && all_answered() {
+                true => drop(reply.send(Ok(self.report(true)))),
+                false => self.probing.push((ticks - 1, reply)),
             }
         }
         Ok(())
@@ -228,17 +230,19 @@ fn probe(own: Ipv4Net, peer: &Peer) {
     tokio::spawn(wireguard::answers(own, peer.range, SMALL_PROBE));
 }
 
-/// Finds the largest packets that get through: some paths drop fragments, and say nothing.
-async fn measure(interface: WireguardInterface, own: Ipv4Net, other: Ipv4Net, result: Arc<AtomicU32>) {
-    let sizes: Vec<u32> =
-        SMALLER_MTUS.into_iter().filter(|size| *size < interface.mtu).chain([interface.mtu]).collect();
-    let _ = wireguard::set_path_mtu(interface.index, other, None).await;
+/// Finds the largest packets that get through: some paths drop fragments, and say nothing. Only a new path may
+/// have a larger MTU than before, since large packets are lost while that is tried.
+async fn measure(interface: WireguardInterface, own: Ipv4Net, other: Ipv4Net, result: Arc<AtomicU32>, is_new: bool) {
+    if is_new {
+        let _ = wireguard::set_path_mtu(interface.index, other, None).await;
+        result.store(interface.mtu, Ordering::Relaxed);
+    }
+    let current = result.load(Ordering::Relaxed);
+    let sizes: Vec<u32> = SMALLER_MTUS.into_iter().filter(|size| *size < current).chain([current]).collect();
     let answers = join_all(sizes.iter().map(|size| wireguard::answers(own, other, *size))).await;
     let largest = sizes.iter().zip(answers).filter(|(_, answered)| *answered).map(|(size, _)| *size).max();
-    let mtu = largest.unwrap_or(interface.mtu);
-    if mtu < interface.mtu
-        && let Err(error) = wireguard::set_path_mtu(interface.index, other, Some(mtu)).await
-    {
+    let Some(mtu) = largest.filter(|largest| *largest < current) else { return };
+    if let Err(error) = wireguard::set_path_mtu(interface.index, other, Some(mtu)).await {
         return tracing::warn!(%error, pods = %other, "cannot lower the MTU; large packets to these pods are lost");
     }
     result.store(mtu, Ordering::Relaxed);
