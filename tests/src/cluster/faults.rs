@@ -4,5 +4,6 @@ pub(crate) mod chaos;
 pub(crate) mod failures;
 pub(crate) mod firewalls;
 pub(crate) mod machines;
+pub(crate) mod mesh;
 pub(crate) mod networks;
 pub(crate) mod writers;

@@ -1,0 +1,79 @@
+//! Nodes behind NAT: their pods reach each other through WireGuard, directly or through a server.
+
+use std::{
+    fs,
+    io::{BufRead, BufReader},
+    process::{Child, Command, Stdio},
+};
+
+use crate::cluster::harness::{BUSYBOX, LAB, LabCluster, run, string};
+
+const MARKER: &str = "only-pods-may-read-this";
+
+/// Writes all packets on the lab's bridge to a file.
+struct Capture(Child);
+
+impl Capture {
+    fn start(file: &str) -> Capture {
+        let mut command = Command::new("tcpdump");
+        command.args(["-i", &format!("cpd-{LAB}"), "--immediate-mode", "-U", "-Z", "root", "-w", file]);
+        let mut child = command.stderr(Stdio::piped()).spawn().expect("tcpdump is installed");
+        let mut said = BufReader::new(child.stderr.as_mut().expect("piped")).lines().map_while(Result::ok);
+        let is_listening = said.any(|line| line.contains("listening on"));
+        let capture = Capture(child);
+        assert!(is_listening);
+        capture
+    }
+}
+
+impl Drop for Capture {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn pods_behind_nat_are_reached_encrypted_also_without_udp_and_without_their_agent() {
+    let cluster = LabCluster::up_with(1, 3, &["--nat", "2"]);
+    let file = cluster.directory().join("capture").display().to_string();
+    let _capture = Capture::start(&file);
+    cluster.apply(&format!(
+        "{{apiVersion: apps/v1, kind: DaemonSet, metadata: {{name: web}}, spec: {{selector: {{matchLabels: {{app: web}}}},
+          template: {{metadata: {{labels: {{app: web}}}}, spec: {{terminationGracePeriodSeconds: 0, containers: [
+            {{name: c, image: '{BUSYBOX}', args: [-c, 'busybox yes {MARKER} | busybox head -n 9000 > /tmp/index.html;
+              exec busybox httpd -f -h /tmp']}}]}}}}}}}}"
+    ));
+    cluster.until_ready("web", 3);
+    let pods = cluster.pods("web");
+    let pod = |node: &str| pods.iter().find(|pod| pod["spec"]["nodeName"] == node).expect("a pod on each node");
+    let reaches = |from: &str, to: &str| {
+        let (name, address) = (string(&pod(from)["metadata"]["name"]), string(&pod(to)["status"]["podIP"]));
+        cluster.until(&format!("the pod on {from} reaches that on {to}"), || {
+            let output = cluster.try_run(&["exec", &name, "--", "busybox", "timeout", "10", "wget", "-qO-", &address]);
+            String::from_utf8_lossy(&output.stdout).matches(MARKER).count() == 9000
+        });
+    };
+    let has_path = |from: &str, to: &str, path: &str| {
+        cluster.until(&format!("{from} says that its path to {to} is {path}"), || {
+            let why = cluster.ok(&["why", &format!("node/{from}")]);
+            why.lines().any(|line| line.split_whitespace().take(2).eq([to, path]) && line.contains("WireGuard"))
+        });
+    };
+    reaches("n1", "n2");
+    reaches("n2", "n3");
+    has_path("n2", "n3", "direct");
+
+    cluster.in_namespace("n3-nat", &["nft", "insert rule ip router to_home meta l4proto udp drop"]);
+    reaches("n1", "n3");
+    has_path("n1", "n3", "relayed");
+
+    let agent = cluster.process("n3");
+    run("kill", &["-9", &agent.to_string()]);
+    cluster.until_ended(agent);
+    reaches("n1", "n3");
+
+    let captured = fs::read(&file).expect("captured");
+    assert!(captured.len() > 9000 * MARKER.len(), "the capture has the traffic");
+    assert!(!captured.windows(MARKER.len()).any(|bytes| bytes == MARKER.as_bytes()));
+}
