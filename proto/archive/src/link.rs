@@ -47,7 +47,7 @@ impl VolumeLink {
         to: impl Sink<Bytes, Error = io::Error> + Send + 'static,
     ) -> VolumeLink {
         let reader = MessageReader { runtime: runtime.clone(), messages: Box::pin(from), rest: Bytes::new() };
-        VolumeLink::new(reader, MessageWriter { runtime, messages: Box::pin(to) })
+        VolumeLink::new(reader, MessageWriter { runtime, messages: Box::pin(to), has_failed: false })
     }
 
     /// Returns the number of bytes that the record takes.
@@ -118,12 +118,19 @@ impl Read for MessageReader {
 struct MessageWriter {
     runtime: Handle,
     messages: Pin<Box<dyn Sink<Bytes, Error = io::Error> + Send>>,
+    /// A sink may panic if it is used after an error, and the buffer before this writes again when it is dropped.
+    has_failed: bool,
 }
 
 impl Write for MessageWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.has_failed {
+            return Err(io::Error::new(io::ErrorKind::BrokenPipe, "the connection broke"));
+        }
         let length = bytes.len().min(MESSAGE_BYTES);
-        in_time(&self.runtime, self.messages.send(Bytes::copy_from_slice(&bytes[..length]))).map(|()| length)
+        let sent = in_time(&self.runtime, self.messages.send(Bytes::copy_from_slice(&bytes[..length])));
+        self.has_failed = sent.is_err();
+        sent.map(|()| length)
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -65,6 +65,18 @@ impl WriterLab {
         if affinity.contains("\"n1\"") { ["n1", "n2"] } else { ["n2", "n1"] }
     }
 
+    /// The log of a server that lost power still says that it leads, so the servers are asked.
+    fn leader(&self) -> String {
+        let mut leader = None;
+        self.cluster.until("a server leads", || {
+            let list = String::from_utf8_lossy(&self.cluster.try_run(&["server", "list"]).stdout).into_owned();
+            let line = list.lines().find(|line| line.split_whitespace().nth(2) == Some("leader"));
+            leader = line.and_then(|line| line.split_whitespace().next()).map(str::to_owned);
+            leader.is_some() && list.contains("3 of 3")
+        });
+        leader.expect("found")
+    }
+
     fn storage(&self, node: &str) -> PathBuf {
         self.cluster.directory().join(node).join("storage")
     }
@@ -169,7 +181,7 @@ fn one_whole_copy_is_in_use_whoever_dies_in_a_move() {
     let cluster = &lab.cluster;
     for phase in ["copy", "stop", "finish", "switched"] {
         for victim in ["source", "target", "leader"] {
-            let ([from, to], leader) = (lab.nodes(), cluster.leader());
+            let ([from, to], leader) = (lab.nodes(), lab.leader());
             let target = Pid::from_raw(cluster.process(to));
             match phase {
                 "copy" => drop(cluster.kubectl("create pdb writer --selector app=writer --min-available 1")),
@@ -204,6 +216,8 @@ fn one_whole_copy_is_in_use_whoever_dies_in_a_move() {
             }
             cluster.until("the command has ended", || started.command.try_wait().expect("it is known").is_some());
             eprintln!("{victim} died in the phase {phase}:\n{}", started.said());
+            let blames_leader = started.said().contains("lost the connection to the leader");
+            assert_eq!(blames_leader, victim == "leader" && phase != "switched");
             lab.until_one_copy_is_in_use(&written);
             cluster.until("both nodes take volumes", || {
                 cluster.try_run(&["volume", "move", "data", "--dry-run"]).status.success()
