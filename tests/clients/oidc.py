@@ -25,6 +25,7 @@ import urllib.parse
 import urllib.request
 from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from typing import Any
 
 Json = dict[str, Any]
@@ -33,8 +34,9 @@ UPSTREAM = os.path.abspath(sys.argv[2]) if sys.argv[2:] else None
 CURVES = {"P-256": 32, "P-384": 48, "P-521": 66}
 ABSENT = object()
 
-# Tokens that only kube-apiserver accepts; docs/security/oidc.md lists them.
-STRICTER = {"ES512", "short RSA key", "system group"}
+# Tokens that only kube-apiserver accepts, or of which it makes an empty group; docs/security/oidc.md lists them.
+STRICTER = {"ES512", "short RSA key", "system group", 'plain: email ""', "plain: email null"}
+STRICTER |= {'plain: groups ""', 'plain: groups ["a", ""]'}
 
 
 def b64(data: bytes) -> str:
@@ -48,9 +50,11 @@ def run(*command: str, data: bytes = b"") -> bytes:
 
 
 def until(what: str, condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 180
+    deadline = time.monotonic() + 90
     while not condition():
-        assert time.monotonic() < deadline, f"gave up waiting until {what}"
+        if time.monotonic() > deadline:
+            logs = [f"{log}:\n{log.read_text()[-2000:]}" for log in Path().glob("*.log")]
+            sys.exit("\n".join([f"gave up waiting until {what}", *logs]))
         time.sleep(0.1)
 
 
@@ -249,9 +253,7 @@ def start_upstream(stack: contextlib.ExitStack) -> str:
     start(stack, f"{UPSTREAM}/etcd", *flags.split())
     flags = f"--etcd-servers={etcd} --bind-address=127.0.0.1 --secure-port={port} --advertise-address=127.0.0.1"
     flags += " --endpoint-reconciler-type=none --cert-dir=upstream --authentication-config=auth.json"
-    flags += (
-        " --service-account-issuer=local --service-account-key-file=tls.key --service-account-signing-key-file=tls.key"
-    )
+    flags += " --service-account-issuer=local --service-account-key-file=rsa --service-account-signing-key-file=rsa"
     start(stack, f"{UPSTREAM}/kube-apiserver", *flags.split())
     return f"127.0.0.1:{port}"
 
@@ -281,7 +283,7 @@ def check_login(invitation: str, flow: str) -> None:
             urllib.request.urlopen(link, context=ssl.create_default_context(cafile="ca.crt")).close()
         assert "logged in as id:ada@example.org" in login.stdout.read()
     for program in [COPEPOD, "kubectl"]:
-        assert b"default" in run(program, "--kubeconfig", flow, "get", "namespaces")
+        assert b"kubernetes" in run(program, "--kubeconfig", flow, "get", "services")
 
 
 def main(stack: contextlib.ExitStack) -> None:
@@ -310,7 +312,7 @@ def main(stack: contextlib.ExitStack) -> None:
     Issuer.keys.append(rotated)
     token = sign(claims(), key="rotated")
     until("a new key is fetched", lambda: who(address, token) != 401)
-    run(COPEPOD, "create", "clusterrolebinding", "dev", "--clusterrole=view", "--group=id:dev")
+    run(COPEPOD, "create", "rolebinding", "dev", "--clusterrole=view", "--group=id:dev")
     invitation = run(COPEPOD, "user", "invite", "--oidc").decode()
     for flow in ["device", "browser"]:
         check_login(invitation, flow)
