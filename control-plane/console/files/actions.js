@@ -231,7 +231,9 @@ export function deleteObject(path, name, then) {
     preview: async (confirm) => {
       const object = parsePath(path);
       confirm(HOLDERS.includes(object.plural) ? name : "");
-      return [...(await lostVolumes([{ ...object, delete: {} }])), ...(await plan([{ path, delete: {} }]))];
+      // A finalizer keeps the object in the forecast.
+      const lines = (await plan([{ path, delete: {} }])).map((line) => (line === "nothing would change" ? `${labelOf(object)} would be deleted once nothing holds it` : line));
+      return [...lines, ...(await lostVolumes([{ ...object, delete: {} }]))];
     },
     run: async () => {
       await remove(path);

@@ -91,7 +91,7 @@ function watch(namespace, onEnd, draw) {
       const [own, ...name] = key.split("/");
       const states = workloads.map(({ object, kind }) => rollout(object, kind));
       const worst = ["bad", "moving"].map((mood) => states.findIndex((state) => state.tone === mood)).find((i) => i >= 0);
-      const state = worst === undefined ? { text: "healthy", tone: "good" } : { ...states[worst], text: `${workloads.length > 1 ? `${workloads[worst].name}: ` : ""}${states[worst].text}` };
+      const state = worst === undefined ? { text: "ready", tone: "good" } : { ...states[worst], text: `${workloads.length > 1 ? `${workloads[worst].name}: ` : ""}${states[worst].text}` };
       return { namespace: own, name: name.join("/"), state, ...membersOf(workloads, (kind) => all.get(`${own}/${kind}`) ?? []) };
     });
     // Routes and volumes are left out for users who may not list them.

@@ -27,12 +27,14 @@ const MEASURES = [
 
 function chart(measure, answer, capacity) {
   const { title, format, names, isTraffic } = measure;
-  const [since, until, step] = [Date.parse(answer.since), Date.parse(answer.until), answer.stepSeconds * 1000];
+  const [start, first, until, step] = [Date.parse(answer.since), Date.parse(answer.first), Date.parse(answer.until), answer.stepSeconds * 1000];
+  // The axis grows with the history, so that a new cluster's first minutes are no dot in a corner.
+  const since = start + step * Math.max(0, Math.floor((Math.min(first, until - 10 * step) - start) / step));
   const points = answer.series[0].points.filter((point) => isTraffic || point.memoryBytesMax || point.restarts).map((point) => {
     const at = Date.parse(point.at);
     return { at, values: [measure.main(point, step / 60_000), measure.second(point, step / 60_000)], restarts: isTraffic ? 0 : point.restarts };
   });
-  if (!points.some(({ values }) => values[0] || (!isTraffic && points.length))) return "";
+  if (!points.some(({ values }) => values[0] || !isTraffic)) return "";
   const top = scaleTop(Math.max(measure.least, ...points.flatMap(({ values }) => values)), measure.base);
   const x = (at) => (WIDTH * Math.min(1, (at - since) / (until - since))).toFixed(1);
   const y = (value) => (HEIGHT * (1 - value / top)).toFixed(1);

@@ -127,7 +127,8 @@ export function logs({ name, namespace, informer, chosen = () => true, deleted =
     if (all.length > LINES_MAX) nDropped += all.splice(0, all.length - LINES_MAX * 0.9).length;
     const word = search.value.toLowerCase();
     const found = word ? all.filter((line) => `${label(line)} ${line.text}`.toLowerCase().includes(word)) : all;
-    const width = wraps.checked ? Math.floor((100 * (frame.clientWidth - 24)) / probe.offsetWidth) || 80 : Infinity;
+    // A frame that has left the page has no width.
+    const width = wraps.checked ? Math.max(20, Math.floor((100 * (frame.clientWidth - 24)) / (probe.offsetWidth || 750))) : Infinity;
     [rows, nFound, isDirty] = [[], found.length, false];
     for (const line of found) {
       const head = [times.checked && line.time.slice(0, 23).replace("T", " "), label(line)].filter(Boolean).map((part) => `${part}  `).join("");

@@ -26,8 +26,8 @@ export async function findingsOf({ group = "", plural, namespace = "", name }) {
   }
 }
 
-async function explain({ object, container, message, details = [], cures = [], log, past }, about) {
-  const isOther = object.name !== about.name || object.plural !== about.plural;
+async function explain({ object, container, message, details = [], cures = [], log, past }, about, isOneOfMany) {
+  const isOther = isOneOfMany || object.name !== about.name || object.plural !== about.plural;
   const query = new URLSearchParams({ container, tailLines: String(LAST_LINES), previous: String(log === "previous") });
   const lines = log ? await getText(`${pathOf(object)}/log?${query}`).catch(() => "") : "";
   const first = h("p", past && h("span.dim", `${moment(past)}: `), isOther && [linkTo(object, about.namespace), " "], container && h("b", `${container}: `), message);
@@ -45,7 +45,7 @@ export function why(objects, onEnd) {
     if (JSON.stringify(found) !== shown) {
       shown = JSON.stringify(found);
       const isOver = found.every(([finding]) => finding.past);
-      element.replaceChildren(h("h2", isOver ? "Earlier" : "Why"), ...(await Promise.all(found.map(([finding, about]) => explain(finding, about)))));
+      element.replaceChildren(h("h2", isOver ? "Earlier" : "Why"), ...(await Promise.all(found.map(([finding, about]) => explain(finding, about, objects.length > 1)))));
       element.classList.toggle("past", isOver);
       element.hidden = !found.length;
     }

@@ -115,6 +115,8 @@ fn a_history_follows_the_data_key_and_a_foreign_key_changes_nothing() {
     let contents = |recorded: &Recorded| Vec::from_iter(recorded.files().iter().map(|file| fs::read(file).unwrap()));
     let is_plain = |recorded: &Recorded| contents(recorded).concat().windows(8).any(|part| part == b"metadata");
     assert!(is_plain(&recorded));
+    // It is opened again without the log.
+    recorded.history.sync(recorded.view.at());
     for secret in [b"first", b"other"] {
         keys.add(secret);
         recorded.history = ChangeHistory::open_with_keys(recorded.directory.path(), LIMITS, &keys).unwrap();

@@ -266,6 +266,8 @@ impl NodeService {
         let mut requests = status::node_registration(&view, &user_of(node), node, reported_node, &now);
         requests.extend(key.and_then(|key| node_key::record(&view, node, key)));
         if !requests.is_empty() {
+            // The health monitor sees a new node before its session is open, and would take it for a silent one.
+            self.hub.assume_alive(node);
             self.store.submit(requests).await.map_err(refused)?;
         }
         let refused = status::refused_labels(&view, node, reported_node);
