@@ -174,6 +174,8 @@ fn restore_state(Restore { check: is_check, itself, backup: choice, .. }: &Resto
     println!("  start it:      {}", itself.command(&name));
     println!("  more servers:  copepod token create --role server");
     println!("  nodes:         reconnect by themselves if they know this server's address");
+    println!("  access:        credentials that were withdrawn after the backup work again; repeat");
+    println!("                 each `copepod revoke`, `user remove` and `keys drop` since then");
     if !claims.is_empty() {
         let id = choice.id.as_ref().filter(|_| !backup.sources.is_empty());
         let id = id.map(|id| format!(" --id {id}")).unwrap_or_default();

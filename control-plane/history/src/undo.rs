@@ -81,12 +81,11 @@ pub fn undo(
         );
         return Err(Status::new(403, "Forbidden", why));
     }
-    if txn.changes.iter().any(may_withdraw_access) {
-        let why = format!(
-            "undoing transaction {revision} could restore access that was withdrawn; use `copepod user`, or delete the \
-             Revocation"
-        );
-        return Err(Status::new(409, "Conflict", why));
+    for change in &txn.changes {
+        if let Some(instead) = instead_of_restoring_access(change)? {
+            let why = format!("undoing transaction {revision} could restore access that was withdrawn; {instead}");
+            return Err(Status::new(403, "Forbidden", why));
+        }
     }
     let (mut steps, mut conflicts) = (Vec::new(), Vec::new());
     // Deletions follow the creations that they needed, so what is made anew comes in the right order as well.
@@ -111,9 +110,24 @@ pub fn undo(
     Err(Status::new(409, "Conflict", why))
 }
 
-fn may_withdraw_access(change: &PastChange) -> bool {
+/// What to do instead of undoing a change that may have withdrawn a credential.
+fn instead_of_restoring_access(change: &PastChange) -> StatusResult<Option<&'static str>> {
     let is_of = |plural: &'static str| change.key.resource == Resource::known("copepod.io", plural);
-    if change.kind == PastChangeKind::Created { is_of("revocations") } else { is_of("users") }
+    if is_of("revocations") && change.kind != PastChangeKind::Deleted {
+        return Ok(Some("to lift a Revocation, delete it"));
+    }
+    if is_of("users") && change.kind != PastChangeKind::Created {
+        return Ok(Some("use `copepod user` instead"));
+    }
+    if change.key.resource != resource::SECRETS {
+        return Ok(None);
+    }
+    let before = change.before.read()?.unwrap_or_default();
+    Ok(match before["type"].as_str() {
+        Some("copepod.io/join-token" | "bootstrap.kubernetes.io/token") => Some("create a new token instead"),
+        Some("copepod.io/service-account-keys") => Some("use `copepod keys` instead"),
+        _ => None,
+    })
 }
 
 /// An apply after a rollback drops a template's pins of its configuration, and their controller then writes new ones. That
@@ -257,9 +271,15 @@ fn as_new(key: &Key, mut object: Value) -> Value {
         ["uid", "resourceVersion", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds"];
     let has_generated_selector =
         key.resource == Resource::known("batch", "jobs") && object["spec"]["manualSelector"] != true;
+    let has_token = key.resource == resource::SECRETS && object["type"] == "kubernetes.io/service-account-token";
     let mut remove = |pointer: &str, is_removed: &dyn Fn(&str) -> bool| remove_fields(&mut object, pointer, is_removed);
     remove("", &|name| name == "status");
     remove("/metadata", &|name| OF_LIFE.contains(&name));
+    if has_token {
+        // The deletion revoked its token. The controller issues a new one.
+        remove("/data", &|name| name == "token");
+        remove("/metadata/annotations", &|name| name == "kubernetes.io/service-account.uid");
+    }
     if has_generated_selector {
         remove("/spec", &|name| name == "selector");
         for labels in ["/metadata/labels", "/spec/template/metadata/labels"] {

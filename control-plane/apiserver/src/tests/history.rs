@@ -1,5 +1,6 @@
 //! The history as users get it: what they are shown of it, past objects, and undoing.
 
+use copepod_identity::{AccountKeys, JoinTokens};
 use http::Method;
 use serde_json::{Value, json};
 
@@ -130,6 +131,27 @@ async fn an_undo_destroys_nothing_that_came_later() {
         send(&http, steps["objects"].as_array().unwrap().clone(), json!({"purpose": {"undo": transaction}})).await;
     assert_eq!(late, ["0: 422"], "the object has changed between the plan and the answer");
     assert!(undo(&http, &json!(1_000_000)).await[0].starts_with("404"));
+}
+
+#[tokio::test]
+async fn an_undo_brings_no_credential_back() {
+    const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
+    let (_server, http) = cluster().await;
+    let deleted = async |name: &str, kind: &str| {
+        let metadata = json!({"name": name, "annotations": {"kubernetes.io/service-account.name": "bot"}});
+        let secret = json!({"metadata": metadata, "type": kind, "data": {"token": "MQ==", "other": "Mg=="}});
+        assert_eq!(http.post(SECRETS, &secret).await.code, 201, "{kind}");
+        assert_eq!(http.send(Method::DELETE, &format!("{SECRETS}/{name}"), &[], "").await.code, 200, "{kind}");
+        last(&http).await
+    };
+    for kind in [JoinTokens::SECRET_TYPE, AccountKeys::SECRET_TYPE, "bootstrap.kubernetes.io/token"] {
+        let refusal = undo(&http, &deleted("a", kind).await).await;
+        assert!(refusal[0].contains("could restore access"), "{kind}: {refusal:?}");
+    }
+    for (name, kind) in [("b", "kubernetes.io/service-account-token"), ("c", "Opaque")] {
+        assert_eq!(undo(&http, &deleted(name, kind).await).await, [format!("{name} created")]);
+    }
+    assert_eq!(data(&http, SECRETS).await, ["b {other:Mg==}", "c {other:Mg==,token:MQ==}"]);
 }
 
 #[tokio::test]
