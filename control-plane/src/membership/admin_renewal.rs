@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use copepod_api::Timestamp;
 use copepod_apiserver::{REVOCATIONS, revocation_of};
-use copepod_identity::{BACKDATED_BY, user_of_kubeconfig};
+use copepod_identity::BACKDATED_BY;
 use copepod_store::ClusterStore;
 
 use super::live_authority::LiveAuthority;
@@ -17,9 +17,7 @@ pub async fn run(store: Arc<dyn ClusterStore>, authority: Arc<LiveAuthority>) {
         let known = authority.now();
         let view = store.view();
         let is_revoked = view.count(&REVOCATIONS) > 0
-            && std::fs::read_to_string(&authority.server.kubeconfig)
-                .ok()
-                .and_then(|text| user_of_kubeconfig(&text))
+            && authority.administrator()
                 .is_some_and(|it| revocation_of(&view, &it).is_some());
         let revision = view.revision();
         drop(view);

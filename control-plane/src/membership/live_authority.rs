@@ -9,10 +9,10 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use copepod_api::Timestamp;
+use copepod_api::{Timestamp, User};
 use copepod_apiserver::ClientIssuers;
 use copepod_base::lock;
-use copepod_identity::{CertificateAuthority, IdentityError, ReplaceableCredentials};
+use copepod_identity::{BACKDATED_BY, CERTIFICATE_NOT_BEFORE, CertificateAuthority, IdentityError, ReplaceableCredentials, user_of_kubeconfig};
 use tokio::sync::watch;
 use tokio_rustls::rustls;
 
@@ -87,8 +87,17 @@ impl LiveAuthority {
         let _ = self.current.subscribe().wait_for(|now| now.state.node_bundle() != bundle).await;
     }
 
+    /// The user of this server's `admin.kubeconfig`.
+    pub fn administrator(&self) -> Option<User> {
+        user_of_kubeconfig(&std::fs::read_to_string(&self.server.kubeconfig).ok()?)
+    }
+
+    /// Revocations go by the start of a certificate, so it is not backdated beyond that of the one that it replaces.
     pub fn write_kubeconfig(&self, now: Timestamp) -> Result<(), ServerError> {
-        let text = admin_kubeconfig(&self.server.address, &self.now().signer, now)?;
+        let start =
+            |user: User| Timestamp::from_second(user.extra.get(CERTIFICATE_NOT_BEFORE)?.first()?.parse().ok()?).ok();
+        let former = self.administrator().and_then(start).map(|start| start.min(Timestamp::now()) + BACKDATED_BY);
+        let text = admin_kubeconfig(&self.server.address, &self.now().signer, former.map_or(now, |at| at.max(now)))?;
         write_private_file(&self.server.kubeconfig, text.as_bytes())
     }
 
