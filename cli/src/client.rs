@@ -50,6 +50,9 @@ const AGENT_NAME: &str = concat!("copepod/", env!("CARGO_PKG_VERSION"));
 
 const JSON: &str = "application/json";
 
+/// Takes invitations, and lists the OIDC issuers.
+pub const LOGIN_PATH: &str = "/copepod/v1/login";
+
 /// A WebSocket to the API server.
 pub type ApiWebSocket = WebSocketStream<TlsStream<TcpStream>>;
 

@@ -9,13 +9,11 @@ use copepod_identity::UserInvitation;
 use serde_json::{Value, json};
 
 use crate::{
-    client::{Client, Global, KubeconfigUpdate, find_kubeconfig},
+    client::{Client, Global, KubeconfigUpdate, LOGIN_PATH, find_kubeconfig},
     error::{CliError, CliResult, ErrorContext},
     os::host::host_name,
     output::{list, printable, text},
 };
-
-const PATH: &str = "/copepod/v1/login";
 
 #[derive(Args)]
 #[command(after_help = "Examples:
@@ -50,12 +48,12 @@ pub async fn run(args: LoginArgs, global: &Global) -> CliResult {
     let path = kubeconfig_path(global)?;
     let kubeconfig = KubeconfigUpdate::open(&path)?;
     let server = global.server.as_deref().unwrap_or(&invitation.address);
-    let offer = Client::pinned(server, &invitation.fingerprint)?.get(PATH).await??;
+    let offer = Client::pinned(server, &invitation.fingerprint)?.get(LOGIN_PATH).await??;
     let client = Client::with_token(server, text(&offer["ca"]), None)?;
     let (name, user, namespace) = match invitation.secret {
         Some(secret) => {
             let device = args.device.map_or_else(host_name, Ok)?;
-            let login = client.post(PATH, &json!({"invitation": secret.text, "device": device})).await??;
+            let login = client.post(LOGIN_PATH, &json!({"invitation": secret.text, "device": device})).await??;
             (secret.user, json!({"token": login["token"]}), login["namespace"].clone())
         }
         None => {

@@ -6,13 +6,15 @@ use clap::{ArgGroup, Args};
 use copepod_api::ClusterLevel;
 use copepod_identity::{CERTIFICATE_PUBLIC_KEY, user_of_certificate};
 use k8s_openapi::api::core::v1::ConfigMap;
+use kube_core::params::ListParams;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
-    client::{Client, certificate_of_kubeconfig},
+    client::{Api, Client, certificate_of_kubeconfig},
     error::{CliError, CliResult, ErrorContext},
-    output::text,
+    output::{list, text},
+    paths,
 };
 
 #[derive(Args)]
@@ -44,14 +46,36 @@ pub async fn run(client: &Client, args: RevokeArgs) -> CliResult {
         stored => text(&stored?["data"][ClusterLevel::KEY]).parse().unwrap_or(1),
     };
     ClusterLevel(level).require(ClusterLevel::TWO, "`copepod revoke`").map_err(CliError::new)?;
+    // One Revocation for each, so that deleting it lifts the denial. That of admin.kubeconfig goes by its time.
+    if let Some(known) = existing(client).await?.iter().find(|it| it["spec"] == spec && !args.admin) {
+        println!("revocation/{} exists already", text(&known["metadata"]["name"]));
+        return Ok(());
+    }
     let revocation = json!({"apiVersion": "copepod.io/v1", "kind": "Revocation", "metadata": {"generateName": prefix}, "spec": spec});
-    let revocations = client.custom_api(["copepod.io", "v1", "Revocation", "revocations"], None);
-    let created = revocations.create(&revocation, false).await??;
+    let created = revocations(client).create(&revocation, false).await??;
     println!("revocation/{} created", text(&created["metadata"]["name"]));
     if args.admin {
         println!("each server replaces the admin.kubeconfig in its data directory within a few seconds");
+        if Client::of(&paths::lab_kubeconfig()).is_ok_and(|lab| lab.authority_pem() == client.authority_pem()) {
+            println!("then `copepod kubeconfig` renews the kubeconfig of the local cluster");
+        }
+    }
+    if args.user.is_some() {
+        println!("it denies exactly this name; that of an OIDC user includes the prefix");
     }
     Ok(())
+}
+
+fn revocations(client: &Client) -> Api<'_> {
+    client.custom_api(["copepod.io", "v1", "Revocation", "revocations"], None)
+}
+
+/// The Revocations, if this user may list them.
+pub async fn existing(client: &Client) -> CliResult<Vec<Value>> {
+    match revocations(client).page(&ListParams::default()).await? {
+        Err(status) if status.code() == 403 => Ok(Vec::new()),
+        page => Ok(list(&page?["items"]).to_vec()),
+    }
 }
 
 fn public_key(file: &Path) -> CliResult<String> {

@@ -8,11 +8,12 @@ use copepod_identity::{UserInvitation, UserToken};
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding};
 use serde_json::{Value, json};
 
+use super::revoke;
 use crate::{
-    client::{Api, Client, KubeconfigUpdate, ObjectResult},
+    client::{Api, Client, KubeconfigUpdate, LOGIN_PATH, ObjectResult},
     error::{CliError, CliResult, ErrorContext},
     flags::duration,
-    output::{list, table, text, time},
+    output::{list, printable, table, text, time},
     transactions::APPLY_PATH,
 };
 
@@ -87,13 +88,19 @@ pub async fn run(client: &Client, command: UserCommand, namespace: Option<&str>)
         UserCommand::Add(user) => add(client, user, namespace).await,
         UserCommand::Invite { name: Some(name), credential, .. } => {
             let stored = users(client).get(&name).await??;
+            check_not_revoked(client, &name).await?;
             let mut known = credentials(&stored).filter_map(|(_, it)| it["namespace"].as_str());
             let credential = NewCredential::mint(&name, credential, namespace.or(known.next()))?;
             let patch = json!({"spec": {"credentials": credential.patch(&stored)}});
             users(client).merge(&name, &patch).await??;
             credential.hand_out(client)
         }
-        UserCommand::Invite { .. } => print_invitation(client, None),
+        UserCommand::Invite { .. } => {
+            if list(&client.get(LOGIN_PATH).await??["issuers"]).is_empty() {
+                return Err(CliError::new("this server trusts no OIDC issuer").hint("it needs --authentication-config"));
+            }
+            print_invitation(client, None)
+        }
         UserCommand::List => list_users(client).await,
         UserCommand::Remove { name, id: Some(id) } => {
             if users(client).get(&name).await??["spec"]["credentials"][&id].is_null() {
@@ -119,6 +126,15 @@ fn credentials(user: &Value) -> impl Iterator<Item = (&String, &Value)> {
 
 fn has_expired(credential: &Value) -> bool {
     text(&credential["expires"]).parse::<Timestamp>().is_ok_and(|end| end <= Timestamp::now())
+}
+
+async fn check_not_revoked(client: &Client, name: &str) -> CliResult {
+    let revocations = revoke::existing(client).await?;
+    let Some(revocation) = revocations.iter().find(|it| it["spec"]["user"] == name) else { return Ok(()) };
+    let revocation = text(&revocation["metadata"]["name"]);
+    Err(CliError::new(format!("the name {name} is denied by revocation/{revocation}")).hint(format!(
+        "choose another name, or run `copepod delete revocation {revocation}`, which lifts it for old credentials too"
+    )))
 }
 
 fn found(result: ObjectResult) -> CliResult<Option<Value>> {
@@ -177,8 +193,9 @@ impl NewCredential {
             return print_invitation(client, Some(self.token));
         };
         let user = json!({"token": self.token.text});
+        let path = kubeconfig.path.clone();
         let context = kubeconfig.add(client, &self.token.user, user, self.entry["namespace"].as_str())?;
-        eprintln!("wrote the context {context} to {}", text(&self.entry["device"]));
+        eprintln!("wrote the context {context} to {}", path.display());
         Ok(())
     }
 }
@@ -200,6 +217,7 @@ async fn add(client: &Client, user: AddUser, namespace: Option<&str>) -> CliResu
     if !roles.is_empty() && namespace.is_some() == all_namespaces {
         return Err(CliError::new("--role needs either --namespace or --all-namespaces"));
     }
+    check_not_revoked(client, &name).await?;
     let stored = found(users(client).get(&name).await?)?;
     let is_issued = stored.is_none() || credential.kubeconfig_out.is_some() || credential.ttl.is_some();
     let credential = is_issued.then(|| NewCredential::mint(&name, credential, namespace)).transpose()?;
@@ -268,20 +286,28 @@ fn roles_of(bindings: &[Value], user: &str, groups: &Value) -> String {
 
 async fn list_users(client: &Client) -> CliResult {
     let (users, bindings) = (users(client).all().await?, bindings(client).await?);
-    let mut rows = vec![["NAME", "ROLES", "DEVICE", "ID", "LAST USED", "EXPIRES"].map(str::to_owned)];
+    let revocations = revoke::existing(client).await?;
+    let mut rows = vec![["NAME", "GROUPS", "ROLES", "DEVICE", "ID", "LAST USED", "EXPIRES"].map(str::to_owned)];
     let or_never = |at: &Value| if at.is_string() { time(at) } else { "never".to_owned() };
     for user in &users {
         let name = text(&user["metadata"]["name"]);
         let roles = roles_of(&bindings, name, &user["spec"]["groups"]);
+        let groups = list(&user["spec"]["groups"]).iter().map(printable).collect::<Vec<_>>().join(",");
+        let groups = if groups.is_empty() { "<none>" } else { groups.as_str() };
+        let is_revoked = revocations.iter().any(|it| it["spec"]["user"] == name);
         for (id, credential) in credentials(user) {
             let device = if credential["invitation"] == true { "<invited>" } else { text(&credential["device"]) };
-            let expires = if has_expired(credential) { "expired".to_owned() } else { or_never(&credential["expires"]) };
+            let expires = match (is_revoked, has_expired(credential)) {
+                (true, _) => "revoked".to_owned(),
+                (false, true) => "expired".to_owned(),
+                (false, false) => or_never(&credential["expires"]),
+            };
             rows.push(
-                [name, &roles, device, id, &or_never(&user["status"]["lastUsed"][id]), &expires].map(str::to_owned),
+                [name, groups, &roles, device, id, &or_never(&user["status"]["lastUsed"][id]), &expires].map(str::to_owned),
             );
         }
         if credentials(user).next().is_none() {
-            rows.push([name, &roles, "<none>", "-", "-", "-"].map(str::to_owned));
+            rows.push([name, groups, &roles, "<none>", "-", "-", "-"].map(str::to_owned));
         }
     }
     print!("{}", table(&rows));

@@ -16,7 +16,7 @@ use crate::error::{CliError, CliResult, ErrorContext};
 const LISTS: [&str; 3] = ["clusters", "users", "contexts"];
 
 pub struct KubeconfigUpdate {
-    path: PathBuf,
+    pub path: PathBuf,
     config: Value,
 }
 

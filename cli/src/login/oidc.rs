@@ -23,9 +23,9 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio::{net::TcpListener, sync::mpsc};
 
-use super::{PATH, kube_directory};
+use super::kube_directory;
 use crate::{
-    client::Client,
+    client::{Client, LOGIN_PATH},
     error::{CliError, CliResult, ErrorContext},
     os::{browser, write_private},
     output::{printable, text},
@@ -101,7 +101,7 @@ fn digest(text: &str) -> String {
 }
 
 async fn relay(client: &Client, provider: &Value, form: Value) -> CliResult<Value> {
-    Ok(client.post(PATH, &json!({"issuer": provider["issuer"], "form": form})).await??)
+    Ok(client.post(LOGIN_PATH, &json!({"issuer": provider["issuer"], "form": form})).await??)
 }
 
 fn refusal(response: &Value) -> CliError {

@@ -79,6 +79,7 @@ pub(super) fn revocation_definition(name: &str) -> Value {
         "additionalPrinterColumns": [
             column("User", "string", ".spec.user", "The user that is denied"),
             column("Public key", "string", ".spec.publicKey", "The key that is denied"),
+            column("Admin", "boolean", ".spec.adminKubeconfigs", "Whether every older admin.kubeconfig is denied"),
             column("Age", "date", ".metadata.creationTimestamp", "Time since creation"),
         ],
     });
