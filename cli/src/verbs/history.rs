@@ -137,7 +137,7 @@ pub async fn history(history: HistoryArgs, client: &Client, namespace: Option<&s
     }
     if rows.len() == 1 {
         eprintln!(
-            "no changes found{}",
+            "no changes found in the objects that you may read{}",
             if history.all { "" } else { "; pass --all to include changes made by controllers" }
         );
         return Ok(());
@@ -160,7 +160,7 @@ pub async fn diff(diff: DiffArgs, client: &Client, namespace: Option<&str>) -> C
         field_lines(&change["fields"]).iter().for_each(|line| println!("{line}"));
     }
     if list(&answer["changes"]).is_empty() {
-        eprintln!("nothing has changed");
+        eprintln!("nothing has changed in the objects that you may read");
     }
     Ok(())
 }

@@ -78,7 +78,11 @@ pub async fn run(top: Top, client: &Client, namespace: &str) -> CliResult {
         What::Workloads => return past::run(client, past::WORKLOADS, scope, interval).await,
         What::Routes => return past::run(client, past::ROUTES, scope, interval).await,
         What::Nodes => {
-            let taken = metrics("NodeMetrics", "nodes", None).list(selector()).await?;
+            let taken = metrics("NodeMetrics", "nodes", None).list(selector()).await;
+            let taken = taken.map_err(|error| match error.message.ends_with("(Forbidden)") {
+                true => error.hint("`copepod top pods` shows the pods of your namespace"),
+                false => error,
+            })?;
             nodes(&taken, &client.api::<Node>(None).list(selector()).await?)
         }
         What::Pods => {
