@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
+use base64::{Engine, prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD}};
 use bytes::Bytes;
 use clap::{Args, ValueEnum};
 use copepod_api::{
@@ -83,15 +83,12 @@ pub async fn sign_in(client: &Client, issuers: &[Value], args: &OidcLoginArgs) -
     let directory = kube_directory()?.join("cache/copepod");
     copepod_base::create_directories(&directory, 0o700).context(directory.display())?;
     let file = directory.join(digest(&format!("{name}@{}", client.address())));
-    let session = json!({
-        "server": client.address(), "ca": client.authority_pem(), "issuer": provider["issuer"],
-        "id_token": id_token, "refresh_token": tokens["refresh_token"],
-    });
+    let session = json!({"issuer": provider["issuer"], "id_token": id_token, "refresh_token": tokens["refresh_token"]});
     write_private(&file, session.to_string().as_bytes())?;
     let command = std::env::current_exe().context("cannot find the path of this program")?;
     let exec = json!({
         "apiVersion": EXEC_VERSION, "command": command.to_string_lossy(), "interactiveMode": "Never",
-        "args": ["login", "--exec-credential", file.to_string_lossy()],
+        "args": ["login", "--exec-credential", file.to_string_lossy()], "provideClusterInfo": true,
     });
     Ok((name, json!({ "exec": exec })))
 }
@@ -179,6 +176,15 @@ async fn await_redirect(listener: TcpListener, state: &str) -> CliResult<Value> 
     }
 }
 
+/// The server and the CA come from the caller's kubeconfig, where they are updated after a move or a CA rotation.
+fn client_of_caller() -> CliResult<Client> {
+    const VARIABLE: &str = "KUBERNETES_EXEC_INFO";
+    let info: Value = serde_json::from_str(&std::env::var(VARIABLE).context(VARIABLE)?).context(VARIABLE)?;
+    let cluster = &info["spec"]["cluster"];
+    let authority = BASE64_STANDARD.decode(text(&cluster["certificate-authority-data"])).context(VARIABLE)?;
+    Client::with_token(text(&cluster["server"]), &String::from_utf8_lossy(&authority), None)
+}
+
 /// Prints the session's ID token as an ExecCredential, after renewing it if necessary.
 pub async fn print_credential(file: &Path) -> CliResult {
     let again = |error: CliError| error.hint("sign in again with `copepod login` and the cluster's OIDC invitation");
@@ -194,7 +200,7 @@ pub async fn print_credential(file: &Path) -> CliResult {
         if !session["refresh_token"].is_string() {
             return Err(again(CliError::new("the ID token has expired, and the provider issued no refresh token")));
         }
-        let client = Client::with_token(text(&session["server"]), text(&session["ca"]), None).map_err(again)?;
+        let client = client_of_caller().map_err(again)?;
         let form = json!({"grant_type": "refresh_token", "refresh_token": session["refresh_token"]});
         let tokens = relay(&client, &session, form).await?;
         if !tokens["id_token"].is_string() {

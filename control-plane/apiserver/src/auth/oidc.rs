@@ -36,8 +36,9 @@ const KEYS_AGE_MAX: Duration = Duration::from_secs(300);
 /// Anybody can send tokens with unknown keys. They cause one fetch in this time.
 const FETCH_INTERVAL_MIN: Duration = Duration::from_secs(3);
 
-/// Limits of a call to an issuer.
-const CALL_MAX: Duration = Duration::from_secs(5);
+/// Limits of a call to an issuer. A POST gets longer: giving up loses a code or refresh token that works only once.
+const GET_MAX: Duration = Duration::from_secs(5);
+const POST_MAX: Duration = Duration::from_secs(20);
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// Anybody can start a login, so the calls that a server relays at one time are few.
@@ -195,7 +196,8 @@ impl OidcIssuer {
             let body = body.filter(|body| status.is_success() || (is_post && body["error"].is_string()));
             body.ok_or_else(|| format!("unexpected response with status {status}"))
         };
-        let result = tokio::time::timeout(CALL_MAX, exchange).await.unwrap_or_else(|_| Err("timed out".to_owned()));
+        let limit = if is_post { POST_MAX } else { GET_MAX };
+        let result = tokio::time::timeout(limit, exchange).await.unwrap_or_else(|_| Err("timed out".to_owned()));
         result.map_err(|why| format!("{url}: {why}"))
     }
 
@@ -212,7 +214,8 @@ impl OidcIssuer {
         json!({
             "issuer": issuer.url, "clientId": issuer.audiences[0], "scope": scopes.collect::<Vec<_>>().join(" "),
             "authorizationEndpoint": fetched.discovery["authorization_endpoint"].as_str().filter(|url| is_https(url)),
-            "hasDeviceFlow": fetched.discovery["device_authorization_endpoint"].is_string(), "error": fetched.error,
+            "hasDeviceFlow": fetched.discovery["device_authorization_endpoint"].is_string(),
+            "error": fetched.error.as_ref().filter(|_| fetched.discovery.is_null()),
         })
     }
 
