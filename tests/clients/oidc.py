@@ -1,4 +1,4 @@
-"""Tries OIDC on a server and a mock issuer, both on the loopback interface: tokens, `copepod login`, and revocation.
+"""Tries OIDC on a server and a mock issuer, in a network namespace of their own: tokens, login and revocation.
 
 usage: oidc.py COPEPOD [DIRECTORY]
 
@@ -13,7 +13,6 @@ import hmac
 import json
 import os
 import re
-import socket
 import ssl
 import subprocess
 import sys
@@ -56,11 +55,6 @@ def until(what: str, condition: Callable[[], object]) -> None:
             logs = [f"{log}:\n{log.read_text()[-2000:]}" for log in Path().glob("*.log")]
             sys.exit("\n".join([f"gave up waiting until {what}", *logs]))
         time.sleep(0.1)
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return int(listener.getsockname()[1])
 
 
 def make_key(name: str, kind: int | str) -> Json:
@@ -137,8 +131,7 @@ class Issuer(BaseHTTPRequestHandler):
         challenge = b64(hashlib.sha256(form.get("code_verifier", "").encode()).digest())
         if terms is None or form["client_id"] != "cluster" or terms.get("code_challenge", challenge) != challenge:
             return self.reply({"error": "invalid_grant"})
-        # So short that every use renews it.
-        self.reply({"id_token": sign(claims(exp=int(time.time()) + 10)), "refresh_token": self.grant({})})
+        self.reply({"id_token": sign(claims()), "refresh_token": self.grant({})})
 
 
 def claims(issuer: str = "plain", **changes: Any) -> Json:
@@ -247,7 +240,7 @@ def start(stack: contextlib.ExitStack, *command: str) -> None:
 
 
 def start_upstream(stack: contextlib.ExitStack) -> str:
-    etcd, peer, port = f"http://127.0.0.1:{free_port()}", f"http://127.0.0.1:{free_port()}", free_port()
+    etcd, peer, port = "http://127.0.0.1:2379", "http://127.0.0.1:2380", 6444
     flags = f"--listen-client-urls={etcd} --advertise-client-urls={etcd} --listen-peer-urls={peer}"
     flags += f" --initial-advertise-peer-urls={peer} --initial-cluster=default={peer}"
     start(stack, f"{UPSTREAM}/etcd", *flags.split())
@@ -274,7 +267,7 @@ def check_tokens(address: str, upstream: str | None) -> None:
 
 
 def check_login(invitation: str, flow: str) -> None:
-    """Signs in, and uses the kubeconfig twice: the second command needs the rotated refresh token."""
+    """Signs in, and uses the kubeconfig twice with an expired token: the second command needs the rotated refresh token."""
     flags = f"--kubeconfig {flow} --flow {flow} --port 0 --issuer {Issuer.url}/plain".split()
     with subprocess.Popen([COPEPOD, "login", invitation, *flags], stdout=subprocess.PIPE, text=True) as login:
         assert login.stdout
@@ -282,7 +275,9 @@ def check_login(invitation: str, flow: str) -> None:
         if flow == "browser":
             urllib.request.urlopen(link, context=ssl.create_default_context(cafile="ca.crt")).close()
         assert "logged in as id:ada@example.org" in login.stdout.read()
+    (session,) = [file for file in Path(".kube/cache/copepod").iterdir() if not file.suffix]
     for program in [COPEPOD, "kubectl"]:
+        session.write_text(json.dumps(json.loads(session.read_text()) | {"id_token": sign(claims(exp=1))}))
         assert b"kubernetes" in run(program, "--kubeconfig", flow, "get", "services")
 
 
@@ -301,12 +296,9 @@ def main(stack: contextlib.ExitStack) -> None:
     threading.Thread(target=issuer.serve_forever, daemon=True).start()
     with open("auth.json", "w") as file:
         json.dump(configuration(), file)
-    address = f"127.0.0.1:{free_port()}"
-    start(
-        stack,
-        COPEPOD,
-        *f"server --name s1 --data-dir data --listen {address} --authentication-config auth.json".split(),
-    )
+    address = "127.0.0.1:6443"
+    flags = f"--name s1 --config /dev/null --data-dir data --listen {address} --advertise {address}"
+    start(stack, COPEPOD, "server", *flags.split(), "--authentication-config", "auth.json")
     check_tokens(address, start_upstream(stack) if UPSTREAM else None)
 
     Issuer.keys.append(rotated)
@@ -328,5 +320,9 @@ def main(stack: contextlib.ExitStack) -> None:
 
 
 if __name__ == "__main__":
+    if "HAS_OWN_NETWORK" not in os.environ:
+        os.environ["HAS_OWN_NETWORK"] = "1"
+        os.execvp("unshare", ["unshare", "--net", sys.executable, *sys.argv])
+    run("ip", "link", "set", "lo", "up")
     with contextlib.ExitStack() as resources:
         main(resources)

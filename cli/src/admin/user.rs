@@ -303,7 +303,8 @@ async fn list_users(client: &Client) -> CliResult {
                 (false, false) => or_never(&credential["expires"]),
             };
             rows.push(
-                [name, groups, &roles, device, id, &or_never(&user["status"]["lastUsed"][id]), &expires].map(str::to_owned),
+                [name, groups, &roles, device, id, &or_never(&user["status"]["lastUsed"][id]), &expires]
+                    .map(str::to_owned),
             );
         }
         if credentials(user).next().is_none() {

@@ -8,7 +8,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use base64::{Engine, prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD}};
+use base64::{
+    Engine,
+    prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD},
+};
 use bytes::Bytes;
 use clap::{Args, ValueEnum};
 use copepod_api::{

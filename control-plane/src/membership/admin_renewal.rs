@@ -17,8 +17,7 @@ pub async fn run(store: Arc<dyn ClusterStore>, authority: Arc<LiveAuthority>) {
         let known = authority.now();
         let view = store.view();
         let is_revoked = view.count(&REVOCATIONS) > 0
-            && authority.administrator()
-                .is_some_and(|it| revocation_of(&view, &it).is_some());
+            && authority.administrator().is_some_and(|it| revocation_of(&view, &it).is_some());
         let revision = view.revision();
         drop(view);
         if !is_revoked {

@@ -12,7 +12,10 @@ use arc_swap::ArcSwap;
 use copepod_api::{Timestamp, User};
 use copepod_apiserver::ClientIssuers;
 use copepod_base::lock;
-use copepod_identity::{BACKDATED_BY, CERTIFICATE_NOT_BEFORE, CertificateAuthority, IdentityError, ReplaceableCredentials, user_of_kubeconfig};
+use copepod_identity::{
+    BACKDATED_BY, CERTIFICATE_NOT_BEFORE, CertificateAuthority, IdentityError, ReplaceableCredentials,
+    user_of_kubeconfig,
+};
 use tokio::sync::watch;
 use tokio_rustls::rustls;
 

@@ -76,7 +76,8 @@ async fn kubectl_is_at_home() {
     ];
     for (arguments, expected) in conversation {
         let Some(told) = kubectl.run(arguments, WEB).await else { return };
-        assert_eq!(told, expected, "kubectl {arguments}");
+        // Newer versions name the namespace of what they delete.
+        assert_eq!(told.replace(" from default namespace", ""), expected, "kubectl {arguments}");
     }
     let explained = kubectl.run("explain deployment.spec.replicas", "").await.unwrap();
     assert!(explained.contains("FIELD: replicas <integer>"), "{explained}");

@@ -76,24 +76,37 @@ fn a_user_works_in_one_namespace_until_access_is_withdrawn() {
 
     let shell = ["--kubeconfig", &ada, "exec", "talker-0", "--", "sh", "-c", "echo in; sleep 3600"];
     let streams = ["get pods --watch", "logs -f talker-0"].map(|line| stream(&cluster, &words(&of_ada(line))));
-    let (shell, mut of_admin) = (stream(&cluster, &shell), stream(&cluster, &words("logs -f talker-0 -n shop")));
+    let leaked = path("leaked");
+    fs::copy(&admin, &leaked).unwrap();
+    // Unlike a log, a watch outlasts a change of leader.
+    let mut of_admin = stream(&cluster, &["--kubeconfig", &leaked, "get", "namespaces", "--watch"]);
+    let shell = stream(&cluster, &shell);
     as_admin("user remove ada");
     until_all_end(&cluster, streams.into_iter().chain([shell]));
     assert!(cluster.fails(&words(&of_ada("get pods"))).contains("was removed"));
-    assert!(cluster.fails(&words("undo last --yes -n shop")).contains("could restore access"));
+    assert!(
+        cluster
+            .fails(&words(&format!("--kubeconfig {admin} undo last --yes -n shop")))
+            .contains("could restore access")
+    );
     assert!(of_admin.try_wait().unwrap().is_none());
+
+    as_admin("user add bob");
+    as_admin("revoke --user bob");
+    assert!(as_admin("revoke --user bob").contains("exists already"));
+    assert!(as_admin("user list").contains("revoked"));
+    assert!(cluster.fails(&["user", "invite", "bob"]).contains("is denied by revocation/user-"));
 
     as_admin("revoke --user system:node:n1");
     cluster.until("the node is cut off", || as_admin("get nodes").contains("NotReady"));
-    let leaked = path("leaked");
-    fs::copy(&admin, &leaked).unwrap();
-    let watch = stream(&cluster, &["--kubeconfig", &leaked, "get", "namespaces", "--watch"]);
     as_admin("revoke --admin");
-    until_all_end(&cluster, [watch, of_admin]);
+    until_all_end(&cluster, [of_admin]);
     for command in ["get nodes", "server list"] {
         let refusal = cluster.fails(&words(&format!("--kubeconfig {leaked} {command}")));
         assert!(refusal.contains("is denied by revocation/admin-"), "{refusal}");
     }
     let works = || text(&cluster.try_run(&["--kubeconfig", &admin, "get", "revocations"])).contains("system:node:n1");
     cluster.until("the server has written a new admin.kubeconfig", works);
+    // The rotation goes on with the file that its first step writes.
+    as_admin("ca rotate --compromised");
 }
