@@ -22,7 +22,7 @@ use copepod_routes::{
     TlsCertificate, WeightedBackend,
 };
 use tempfile::TempDir;
-use tokio::net::TcpListener;
+use tokio::net::TcpSocket;
 
 use crate::{GatewayLink, access_log::LogFiles, control, run};
 
@@ -36,8 +36,13 @@ struct Gateway {
     directory: TempDir,
 }
 
-async fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port()
+/// A port that nobody listens on, and that the kernel gives to no other test: a socket stays bound to it until the
+/// process ends. A server that sets `SO_REUSEADDR` can still listen there.
+fn reserved_port() -> u16 {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind(SocketAddr::from(([0, 0, 0, 0], 0))).unwrap();
+    Box::leak(Box::new(socket)).local_addr().unwrap().port()
 }
 
 fn log_path(directory: &Path) -> PathBuf {
@@ -56,7 +61,7 @@ impl Gateway {
         let log = LogFiles::open(&log_path(directory.path())).unwrap();
         let task = tokio::spawn(run(control::bind(&socket).unwrap(), Some(log), former));
         let link = GatewayLink::connect(&socket).await.unwrap();
-        Gateway { link, state: GatewayState::default(), port: free_port().await, socket, task, directory }
+        Gateway { link, state: GatewayState::default(), port: reserved_port(), socket, task, directory }
     }
 
     /// With a listener `http` for all hosts, and routes as `HOST PATH BACKEND`.

@@ -203,7 +203,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_load_balancer_hears_whether_there_are_pods() {
-        let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap().local_addr().unwrap().port();
+        // Stays bound without listening, so that no other test gets the port.
+        let reservation = tokio::net::TcpSocket::new_v4().unwrap();
+        reservation.set_reuseaddr(true).unwrap();
+        reservation.bind((Ipv4Addr::UNSPECIFIED, 0).into()).unwrap();
+        let free = reservation.local_addr().unwrap().port();
         let health = ProxyHealthServer { state: Arc::default(), ports: Mutex::default() };
         health.has_changed(true, BTreeMap::from([(free, check(2))])).await;
         let (head, body) = asked(free, "/").await.unwrap();

@@ -21,8 +21,8 @@ use serde_json::{Value, json};
 use super::{
     Gateway, certificate,
     clients::{ask_on, connect_tls, line, request, status},
-    free_port,
     pods::pod,
+    reserved_port,
 };
 
 /// A cluster of one gateway, with the Services `web` and `other`, and a certificate `own` for all its hosts.
@@ -73,7 +73,7 @@ impl Site {
     async fn start() -> Site {
         let mut site = Site {
             gateway: Gateway::start().await,
-            tls_port: free_port().await,
+            tls_port: reserved_port(),
             view: View::default(),
             table: RouteTable::default(),
             pods: BTreeMap::new(),

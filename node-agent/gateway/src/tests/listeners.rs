@@ -13,8 +13,8 @@ use tokio::{
 use super::{
     Gateway, certificate,
     clients::{ask_on, connect_tls, get, http2, line, status},
-    free_port,
     pods::{pod, pod_with_tls, tcp_pod},
+    reserved_port,
 };
 
 /// With HTTPS for these hosts, each at a listener of its own, and one certificate.
@@ -33,7 +33,7 @@ async fn https(hosts: &[&str]) -> (Gateway, copepod_routes::TlsCertificate) {
 #[tokio::test]
 async fn ports_open_and_close_as_they_are_named() {
     let mut gateway = Gateway::with_routes(&[" / web"], &[("web", pod("web").await)]).await;
-    let (first, second) = (gateway.address(), free_port().await);
+    let (first, second) = (gateway.address(), reserved_port());
     gateway.port = second;
     gateway.listen("", "http", ListenerProtocol::Http);
     gateway.serve().await;
@@ -177,7 +177,7 @@ async fn a_port_may_lead_all_connections_to_pods() {
     let mut gateway = Gateway::start().await;
     gateway.listen("", "tcp", ListenerProtocol::Tcp);
     gateway.stream("tcp ", "tcp");
-    let gone = SocketAddr::from(([127, 0, 0, 1], free_port().await));
+    let gone = SocketAddr::from(([127, 0, 0, 1], reserved_port()));
     gateway.backend("tcp", &[gone, tcp_pod("tcp ").await]);
     gateway.serve().await;
     for _ in 0..5 {

@@ -9,8 +9,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::{
     Gateway,
     clients::{get, http2, line, request, status},
-    free_port,
     pods::{head, pod, pod_by},
+    reserved_port,
 };
 
 #[tokio::test]
@@ -45,7 +45,7 @@ async fn requests_reach_the_pods_of_their_host_and_path() {
 #[tokio::test]
 async fn a_pod_that_is_gone_costs_no_request() {
     let mut gateway = Gateway::with_routes(&[" / web"], &[]).await;
-    let gone = SocketAddr::from(([127, 0, 0, 1], free_port().await));
+    let gone = SocketAddr::from(([127, 0, 0, 1], reserved_port()));
     gateway.backend("web", &[gone, pod("web").await]);
     gateway.serve().await;
     for _ in 0..20 {

@@ -138,7 +138,7 @@ fn meaning(outcome: &str) -> String {
 #[tokio::test]
 async fn paths_rewrites_and_redirects_are_those_of_nginx() {
     let seed = std::env::var("COPEPOD_NGINX_SEED").map_or(1, |seed| seed.parse().unwrap());
-    let (mut site, mut dice, port) = (Site::start().await, StdRng::seed_from_u64(seed), free_port().await);
+    let (mut site, mut dice, port) = (Site::start().await, StdRng::seed_from_u64(seed), reserved_port());
     for name in ["s0", "s1", "s2", "s3", "s4", "s5", "s6", "s7", "s8"] {
         site.service(name, &[pod(name).await]);
     }
