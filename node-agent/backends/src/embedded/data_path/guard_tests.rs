@@ -120,7 +120,9 @@ fn an_external_backend_is_kept_from_machines_and_load_balancers_but_not_from_gat
     compiler.update(&cluster);
     assert_eq!(inside(&compiler)[1..], ["80 {198.51.100.7}", "443 {192.0.2.240}"]);
     let labels = [("copepod.io/ingress-addresses".to_owned(), "true".to_owned())];
-    Arc::make_mut(cluster.services.get_mut("b/pooled").unwrap()).metadata.labels = Some(labels.into());
+    let mut pooled = (*cluster.services["b/pooled"]).clone();
+    pooled.metadata.labels = Some(labels.into());
+    cluster.services.insert("b/pooled".into(), pooled.into());
     compiler.update(&cluster);
     assert_eq!(inside(&compiler)[1..], ["80 {198.51.100.7}"]);
     cluster.routes = Some(Default::default());
