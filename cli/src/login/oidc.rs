@@ -106,7 +106,8 @@ async fn relay(client: &Client, provider: &Value, form: Value) -> CliResult<Valu
 
 fn refusal(response: &Value) -> CliError {
     let why = format!("{} {}", text(&response["error"]), text(&response["error_description"]));
-    CliError::new(format!("the OIDC provider issued no ID token: {}", why.trim()))
+    let why = if why.trim().is_empty() { "its response has no id_token" } else { why.trim() };
+    CliError::new(format!("the OIDC provider issued no ID token: {why}"))
 }
 
 async fn by_device_code(client: &Client, provider: &Value) -> CliResult<Value> {

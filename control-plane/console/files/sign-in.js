@@ -48,7 +48,7 @@ export async function resumeSignIn() {
   const [query, pending] = [new URLSearchParams(location.search), stored(PENDING)];
   if (pending && query.get("state") === pending.state) {
     sessionStorage.removeItem(PENDING);
-    history.replaceState(null, "", location.pathname + pending.hash);
+    history.replaceState(null, "", location.pathname + pending.place);
     if (!query.has("code")) throw refusal(Object.fromEntries(query));
     accept(pending.issuer, await relay(pending.issuer, { grant_type: "authorization_code", code: query.get("code"), ...pending.form }));
   }
@@ -57,7 +57,7 @@ export async function resumeSignIn() {
 
 async function byRedirect({ issuer, clientId, scope, authorizationEndpoint }) {
   const [state, form] = [random(), { code_verifier: random(), redirect_uri: location.origin + location.pathname }];
-  sessionStorage.setItem(PENDING, JSON.stringify({ issuer, state, form, hash: location.hash }));
+  sessionStorage.setItem(PENDING, JSON.stringify({ issuer, state, form, place: location.search + location.hash }));
   const challenge = base64url(new Uint8Array(await crypto.subtle.digest("SHA-256", new TextEncoder().encode(form.code_verifier))));
   const query = { response_type: "code", client_id: clientId, scope, state, nonce: state, redirect_uri: form.redirect_uri, code_challenge: challenge, code_challenge_method: "S256" };
   const link = new URL(authorizationEndpoint);
