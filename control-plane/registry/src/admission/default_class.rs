@@ -1,4 +1,7 @@
 //! DefaultStorageClass and DefaultIngressClass: an object that names no class gets the default class.
+//!
+//! Unlike in Kubernetes, an update that drops the default class keeps it, so a manifest without a class means the same
+//! whether or not an earlier one named it.
 
 use copepod_api::{Resource, StatusResult, resource};
 use serde_json::Value;
@@ -39,13 +42,14 @@ const CLASSED_KINDS: &[ClassedKind] = &[
 ];
 
 fn mutate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, made: &mut Value) -> StatusResult<()> {
-    let Some(classed) = CLASSED_KINDS.iter().find(|classed| write.is_new(&classed.of)) else {
+    let Some(classed) = CLASSED_KINDS.iter().find(|classed| write.is_of(&classed.of)) else {
         return Ok(());
     };
+    let former = write.old.map(|old| old["spec"][classed.field].as_str());
     // An empty name means that the object wants no class.
     let says = made.get("spec").is_some_and(|spec| spec.get(classed.field).is_some_and(Value::is_string))
         || find(made, "metadata.annotations").is_some_and(|own| own.get(classed.annotation).is_some());
-    if says {
+    if says || former == Some(None) {
         return Ok(());
     }
     let is_default = |class: &Value| {
@@ -61,6 +65,7 @@ fn mutate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, made: &mut Value) -> 
             best = Some((since, class.key.name()));
         }
     }
+    let best = best.filter(|(_, name)| former.is_none_or(|former| former == Some(*name)));
     if let (Some((_, name)), Some(spec)) = (best, object(made, "spec")) {
         set(spec, classed.field, name);
     }

@@ -42,6 +42,21 @@ fn only_the_server_writes_the_order_of_claims() {
 }
 
 #[test]
+fn an_update_that_drops_the_default_class_keeps_it() {
+    for (class, kept) in [("own", json!("own")), ("other", Value::Null)] {
+        let mut cluster = Fixture::new();
+        let annotations = json!({"ingressclass.kubernetes.io/is-default-class": "true"});
+        let metadata = json!({"name": "own", "annotations": annotations});
+        cluster.create("ingressclasses", json!({"metadata": metadata, "spec": {"controller": "copepod.io/gateway"}})).unwrap();
+        cluster.create("ingresses", ingress(class, ["a.test".to_owned()].into_iter())).unwrap();
+        for host in ["b.test", "c.test"] {
+            let patch = json!({"spec": {"ingressClassName": null, "rules": [{"host": host}]}});
+            assert_eq!(cluster.merge("ingresses/web", patch).unwrap()["spec"]["ingressClassName"], kept);
+        }
+    }
+}
+
+#[test]
 fn limits_hold_for_what_nodes_serve_and_for_what_is_newly_asked() {
     let mut cluster = cluster();
     let hosts = || (0..2001).map(|number| format!("h{number}.test"));
