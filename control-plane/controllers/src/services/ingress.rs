@@ -101,11 +101,19 @@ fn served(view: &View, key: &Key) -> Option<TypedObject<Ingress>> {
     (!ingress.meta().is_terminating() && is_served(view, &ingress)).then_some(ingress)
 }
 
+/// Whether the addresses in its status were written by this controller.
+fn has_own_addresses(object: &Object) -> bool {
+    let value: serde_json::Value = serde_json::from_slice(&object.bytes()).unwrap_or_default();
+    let mut managers = value["metadata"]["managedFields"].as_array().into_iter().flatten();
+    managers.any(|it| it["manager"] == USER && it["fieldsV1"]["f:status"]["f:loadBalancer"]["f:ingress"].is_object())
+}
+
 /// Says why nobody serves an Ingress that the gateways do not serve, unless another controller has given it an address.
 fn warn_of_class(view: &View, own: &TypedObject<Ingress>, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
     let addresses = own.status.as_ref().and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref());
-    if own.meta().is_terminating() || addresses.is_some_and(|addresses| !addresses.is_empty()) {
+    let is_of_others = addresses.is_some_and(|addresses| !addresses.is_empty()) && !has_own_addresses(own.object());
+    if own.meta().is_terminating() || is_of_others {
         return plan;
     }
     let Some(name) = ingress::class_name(own) else {
@@ -162,10 +170,14 @@ fn warn(view: &View, key: &Key, now: Timestamp) -> Plan {
 /// People, DNS controllers and deployment tools take an address for success, so an Ingress that serves nothing has none.
 fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
-    let Some(ingress) = served(view, key) else { return plan };
+    let Some(ingress) = view.get::<Ingress>(key.namespace(), key.name()) else { return plan };
+    let has_left = !is_served(view, &ingress);
+    if ingress.meta().is_terminating() || has_left && !has_own_addresses(ingress.object()) {
+        return plan;
+    }
     let balancer = ingress.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     let listed = balancer.and_then(|balancer| balancer.ingress.as_deref()).unwrap_or_default();
-    let is_unreachable = ingress_reports::is_unreachable(view, ingress.object());
+    let is_unreachable = has_left || ingress_reports::is_unreachable(view, ingress.object());
     if is_unreachable || ingress_reports::may_be_closed(ingress.object()) {
         // Gateways, grants and NetworkPolicies decide as well.
         plan.requeue_at(after(now, gateways::RECHECK));
@@ -281,6 +293,22 @@ mod tests {
         let mut world = world("copepod");
         assert_snapshot!(look(&mut world), @"status ingresse web {conditions:null,loadBalancer:{ingress:[{ip:192.0.2.1}]}}");
         assert_eq!(look(&mut world), "");
+    }
+
+    #[test]
+    fn an_ingress_that_leaves_the_class_loses_only_the_gateways_addresses() {
+        for (manager, is_own) in [(super::USER, true), ("nginx", false)] {
+            let mut world = world("copepod");
+            assert!(look(&mut world).contains("192.0.2.1"));
+            world.edit("ingresses.networking.k8s.io default/web", |ingress| {
+                let fields = json!({"f:status": {"f:loadBalancer": {"f:ingress": {}}}});
+                ingress["metadata"]["managedFields"] = json!([{"manager": manager, "fieldsV1": fields}]);
+                ingress["spec"]["ingressClassName"] = json!("nginx");
+            });
+            assert_eq!(warnings(&mut world).contains("ClassNotServed"), is_own);
+            let status = look(&mut world);
+            assert!(status.starts_with("status") == is_own && !status.contains("192.0.2.1"), "{status}");
+        }
     }
 
     #[test]
