@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use copepod_api::{
-    FromJson, Timestamp,
+    FromJson,
     compose::SERVICE_LABEL,
     port_claims::{PORTS_HELD, PORTS_REQUESTED, PortClaim},
 };
@@ -22,8 +22,9 @@ use crate::{
 const WAIT_MAX: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The controller repeats a warning every minute while it holds.
-const REPEAT_SECONDS: i64 = 75;
+/// In the diagnosis of an Ingress whose host, path or port others have, or that is closed or beyond a limit.
+const OBSTACLES: [&str; 5] =
+    ["which claimed it first", "gets all requests", "and not to Ingresses", "rejects all requests", "Ingress is not served"];
 
 fn address(object: &Value) -> Option<&str> {
     object["status"]["loadBalancer"]["ingress"][0]["ip"].as_str()
@@ -38,17 +39,24 @@ fn is_served(object: &Value) -> bool {
     address(object).is_some() && list(&object["spec"]["ports"]).iter().all(holds)
 }
 
-/// Whether an event says that others have a host or a port of this Ingress. It may be about a host from before.
-fn is_still_taken(event: &Value, ingress: &Value) -> bool {
-    let message = text(&event["message"]);
-    let is_named = |rule: &Value| message.contains(&format!("the host {} ", text(&rule["host"])));
-    event["reason"] == "Taken"
-        && workloads::event_time(event)
-            .is_some_and(|at| Timestamp::now().duration_since(at).as_secs() <= REPEAT_SECONDS)
-        && (!message.contains("the host ") || list(&ingress["rules"]).iter().any(is_named))
+/// Why the gateway does not serve an Ingress as it is written. Events would not do: they come late, and outlast their cause.
+async fn obstacle(client: &Client, ingress: &ObjectManifest) -> Option<String> {
+    let query = format!("group=networking.k8s.io&plural=ingresses&namespace={}&name={}", ingress.namespace, ingress.name);
+    let answer = client.get(&format!("/copepod/v1/diagnosis?{query}")).await.ok()?.ok()?;
+    let present = list(&answer["findings"]).iter().filter(|finding| finding["past"].is_null());
+    let mut messages = present.map(|finding| &finding["message"]);
+    let message = messages.find(|message| OBSTACLES.iter().any(|words| text(message).contains(words)))?;
+    Some(format!("{} is not served: {}", ingress.label(), printable(message)))
 }
 
 pub async fn check(client: &Client, manifests: &[ObjectManifest]) -> CliResult {
+    for ingress in manifests.iter().filter(|it| it.kind.group == "networking.k8s.io" && it.kind.name == "Ingress") {
+        match obstacle(client, ingress).await {
+            Some(why) if ingress.is_of_compose() => return Err(CliError::new(why).hint("the manifests are applied")),
+            Some(why) => eprintln!("warning: {why}"),
+            None => (),
+        }
+    }
     let is_public = |it: &&ObjectManifest| match &*it.kind.plural {
         "ingresses" => it.is_of_compose(),
         plural => plural == "services" && it.kind.group.is_empty() && it.json.contains("\"LoadBalancer\""),
@@ -69,13 +77,6 @@ pub async fn check(client: &Client, manifests: &[ObjectManifest]) -> CliResult {
                 printable(&ports["message"])
             );
             return Err(CliError::new(message).hint(format!("the manifests are applied; {why}")));
-        }
-        // An Ingress whose hosts are all taken has no address, and one that has lost only some has one.
-        if manifest.kind.name == "Ingress" {
-            let events = workloads::events_of(client, &object).await.unwrap_or_default();
-            if let Some(event) = events.iter().find(|event| is_still_taken(event, spec)) {
-                return Err(CliError::new(format!("{label} is not served: {}", printable(&event["message"]))));
-            }
         }
         match address(&object) {
             _ if !manifest.is_of_compose() => (),
