@@ -63,7 +63,6 @@ pub(super) fn find(project: &mut Project) {
             |labels: &Value| selector.as_object().is_some_and(|all| all.iter().all(|(key, it)| labels[key] == *it));
         idle.iter().any(|workload| selects(&workload["spec"]["template"]["metadata"]["labels"]))
     };
-    let made = || project.objects.values().map(|made| &made.object);
     let is_obsolete = |object: &&Value| {
         let (kind, metadata, spec) =
             (object["kind"].as_str().unwrap_or_default(), &object["metadata"], &object["spec"]);
@@ -87,8 +86,7 @@ pub(super) fn find(project: &mut Project) {
                 let backend = &spec["rules"][0]["http"]["paths"][0]["backend"]["service"]["name"];
                 !idle.iter().any(|workload| *backend == service_of(workload))
             }
-            // The cluster deletes a Job when its service has a newer one.
-            "Job" if made().any(|it| it["kind"] == "Job" && service_of(it) == service_of(object)) => false,
+            // This includes the former Job of a service. The cluster would delete it too, but no undo would bring it back.
             _ => !idle.contains(object),
         }
     };

@@ -46,6 +46,14 @@ fn what_a_service_became_follows_it() {
 }
 
 #[test]
+fn a_changed_job_is_replaced_in_one_transaction() {
+    let before = web("restart: 'no'", "");
+    let name = named(&before, "Job/")[0]["metadata"]["name"].as_str().unwrap().to_owned();
+    assert_eq!(web_in(&before, "restart: 'no'", "")["obsolete"], json!([]));
+    assert_eq!(web_in(&before, "restart: 'no', command: other", "")["obsolete"], json!([format!("Job/{name}")]));
+}
+
+#[test]
 fn a_renamed_service_is_no_second_writer() {
     let mut live = applied(&web("volumes: ['./data:/data']", ""));
     let renamed = |live: &[Value], first: &str| {
