@@ -163,6 +163,25 @@ fn what_may_pass_gets_time() {
 }
 
 #[test]
+fn the_refusal_of_an_old_set_does_not_fail_the_release_that_corrects_it() {
+    let mut world = ControllerFixture::read("node n1 | deployment web 1");
+    world.release(WEB, "timed:1");
+    let set = world.view.objects(&copepod_api::Resource::known("apps", "replicasets"), None).find(|set| set.value()["spec"]["replicas"] == 1);
+    let set = set.unwrap().key.to_string();
+    let conditions = |world: &mut ControllerFixture| {
+        world.apply(&world.plan(&super::deployment::CONTROLLER, WEB));
+        world.value(&world.key(WEB))["status"]["conditions"].to_string()
+    };
+    for message in ["no quota", "no seccomp"] {
+        let failure = json!({"type": "ReplicaFailure", "status": "True", "reason": "FailedCreate", "message": message});
+        world.edit(&set, |set| set["status"]["conditions"] = json!([failure]));
+        assert!(conditions(&mut world).contains(message));
+    }
+    world.edit(WEB, |web| web["spec"]["template"]["spec"]["containers"][0]["image"] = json!("timed:2"));
+    assert!(!conditions(&mut world).contains("ReplicaFailure"));
+}
+
+#[test]
 fn nothing_goes_back_to_a_revision_that_fails_too() {
     let mut world = guarded("1 recreate");
     world.crash("timed:1", "Error");

@@ -183,14 +183,18 @@ fn deadline_of(conditions: &Conditions, rollout: &DeploymentRollout<'_>, deadlin
     time::timestamp(&condition.last_update_time).map(|since| time::after(since, deadline_seconds.into()))
 }
 
-/// Shows on the Deployment what keeps one of its sets from creating pods.
+/// Shows on the Deployment what keeps its new set from creating pods. An old set that is refused stays until the new pods
+/// are available, and would make the release that corrects it look failed.
 fn copy_failure(conditions: &mut Conditions, rollout: &DeploymentRollout<'_>) {
-    let newest_first = rollout.new_set().into_iter().chain(rollout.sets().iter().rev());
-    let failure = newest_first
+    let old = rollout.sets().iter().rev().filter(|_| rollout.new_set().is_none());
+    let sets = rollout.new_set().into_iter().chain(old);
+    let failure = sets
         .filter_map(|set| set.live.as_ref()?.status.as_ref()?.conditions.as_ref())
         .find_map(|conditions| conditions.iter().find(|condition| condition.type_ == REPLICA_FAILURE));
+    let known = conditions.get(REPLICA_FAILURE).map(|known| known.message.clone().unwrap_or_default());
     match failure {
-        Some(failure) => conditions.set(
+        Some(failure) if known == Some(failure.message.clone().unwrap_or_default()) => {}
+        Some(failure) => conditions.replace(
             REPLICA_FAILURE,
             &failure.status,
             failure.reason.as_deref().unwrap_or_default(),
