@@ -17,6 +17,9 @@ const PULL_FAILURES: [&str; 2] = ["ErrImagePull", "ImagePullBackOff"];
 /// Number of log lines to show of a crashing container.
 const LAST_LINES: i64 = 10;
 
+/// How often the log of a failed release is asked for. That of a program that writes nothing costs a second.
+const RELEASE_LOG_TRIES: usize = 4;
+
 /// Crashes of a new container after which the rollout is considered failed.
 const CRASHES_MAX: u64 = 3;
 
@@ -110,21 +113,27 @@ pub async fn last_words_of_release(client: &Client, namespace: &str, message: &s
     let word_after =
         |(_, rest): (&str, &str)| rest.split(' ').next().unwrap_or_default().trim_end_matches('.').to_owned();
     let (container, pod) = (message.split_once("failed: container "), message.rsplit_once(" in pod "));
-    match container.map(word_after).zip(pod.map(word_after)) {
-        Some((container, pod)) => log_tail(client, namespace, &pod, &container).await,
-        None => String::new(),
+    let Some((container, pod)) = container.map(word_after).zip(pod.map(word_after)) else { return String::new() };
+    // The container may have restarted and written nothing yet, and its pod is being deleted meanwhile.
+    for previous in [true, false].repeat(RELEASE_LOG_TRIES) {
+        let words = log_tail(client, namespace, &pod, &container, previous).await;
+        if !words.is_empty() {
+            return words;
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(if previous { 0 } else { 250 })).await;
     }
+    String::new()
 }
 
 /// The end of a crashing container's log, on lines of its own.
 pub async fn last_words(client: &Client, namespace: &str, pod: &Value) -> String {
     let Some(container) = crashes(pod) else { return String::new() };
-    log_tail(client, namespace, text(&pod["metadata"]["name"]), container).await
+    log_tail(client, namespace, text(&pod["metadata"]["name"]), container, false).await
 }
 
-async fn log_tail(client: &Client, namespace: &str, name: &str, container: &str) -> String {
+async fn log_tail(client: &Client, namespace: &str, name: &str, container: &str, previous: bool) -> String {
     let params =
-        LogParams { container: Some(container.to_owned()), tail_lines: Some(LAST_LINES), ..Default::default() };
+        LogParams { container: Some(container.to_owned()), previous, tail_lines: Some(LAST_LINES), ..Default::default() };
     // Without permission to read logs, the rest of the message is still useful.
     let Ok(Ok(mut log)) = client.api::<Pod>(namespace).logs(name, &params, &[]).await else { return String::new() };
     let mut words = String::new();
@@ -183,6 +192,10 @@ pub fn crashes(pod: &Value) -> Option<&str> {
 pub fn pod_waits(pod: &Value) -> Option<(String, bool)> {
     if is_ready(pod) {
         return None;
+    }
+    if list(&pod["spec"]["schedulingGates"]).iter().any(|gate| gate["name"] == copepod_api::compose::DEPENDS_ON) {
+        let why = format!("`copepod why pod/{}` says which", text(&pod["metadata"]["name"]));
+        return Some((format!("is not scheduled: it waits for another service, a volume or a node; {why}"), false));
     }
     if let Some(unscheduled) = condition(pod, "PodScheduled").filter(|it| it["status"] == "False") {
         return Some((format!("is not scheduled: {}", unscheduled["message"].as_str().unwrap_or_default()), false));

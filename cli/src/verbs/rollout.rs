@@ -26,6 +26,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
 
+/// The annotation of a ReplicaSet that was rolled back automatically, with the cause.
+const FAILURE: &str = "copepod.io/failure";
+
 #[derive(Subcommand)]
 pub enum RolloutCommand {
     /// Wait for a rollout to finish and show its progress
@@ -70,7 +73,7 @@ pub struct RolloutStatusArgs {
 pub struct Undo {
     #[command(flatten)]
     of: RolloutTarget,
-    /// Revision to roll back to [default: the previous one]
+    /// Revision to roll back to [default: the previous one that has not failed]
     #[arg(long)]
     to_revision: Option<u64>,
 }
@@ -162,7 +165,7 @@ impl<'a> Workload<'a> {
                 return Err(CliError::new(format!("{} cannot be rolled out: {hopeless}", self.label))
                     .hint(format!("roll back with `copepod rollout undo {}`", self.label)));
             }
-            if let Some(message) = past_deadline(&workload) {
+            if let Some(message) = past_deadline(&workload).filter(|_| !is_unseen(&workload)) {
                 return Err(CliError::new(format!("{} exceeded its progress deadline: {message}", self.label)));
             }
             if !timeout.is_zero() && began.elapsed() > timeout {
@@ -222,7 +225,7 @@ impl<'a> Workload<'a> {
         let wanted = match to {
             Some(wanted) => revisions.into_iter().find(|(revision, _)| *revision == wanted),
             None => {
-                revisions.retain(|(revision, _)| Some(*revision) != current);
+                revisions.retain(|(revision, set)| Some(*revision) != current && set["metadata"]["annotations"][FAILURE].is_null());
                 revisions.pop()
             }
         };
@@ -265,9 +268,11 @@ impl<'a> Workload<'a> {
             let containers = template_of(&set)["spec"]["containers"].as_array();
             let images: Vec<&str> =
                 containers.into_iter().flatten().filter_map(|container| container["image"].as_str()).collect();
-            let cause = set["metadata"]["annotations"][CHANGE_CAUSE].as_str().unwrap_or("<none>");
+            let annotations = &set["metadata"]["annotations"];
+            let mut cause = annotations[CHANGE_CAUSE].as_str().unwrap_or("<none>").to_owned();
+            cause.extend(annotations[FAILURE].as_str().map(|why| format!(" (rolled back: {})", output::plain(why))));
             let mark = if Some(revision) == current { "*" } else { "" };
-            rows.push([format!("{revision}{mark}"), images.join(","), cause.to_owned()]);
+            rows.push([format!("{revision}{mark}"), images.join(","), cause]);
         }
         print!("{}", output::table(&rows));
         Ok(())

@@ -25,6 +25,9 @@ const JOBS: Resource = Resource::known("batch", "jobs");
 /// How often a pod looks at the one that it waits for. That one's exit wakes it at once; changes of owners and nodes do not.
 const RECHECK_SECONDS: i64 = 15;
 
+/// The same for the node that has its data. Waking on nodes' changes would take a look at all pods for each.
+const NODE_RECHECK_SECONDS: i64 = 2;
+
 /// Gates a new pod that writes to a volume. The gate is not in the template, where adding it would restart the service.
 pub(super) fn gate_writer(pod: &mut Value) {
     host_paths::prefer_neighbours(pod);
@@ -99,7 +102,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         Ok(selector) => selector.into_iter().for_each(|selector| patch["spec"]["nodeSelector"] = selector),
         Err(message) => {
             plan.because(message.clone());
-            plan.requeue_at(Some(time::after(now, RECHECK_SECONDS)));
+            plan.requeue_at(Some(time::after(now, NODE_RECHECK_SECONDS)));
             let event = requests::ControllerEvent { kind: "Warning", reason: "WaitingForNode", message };
             requests::record_event(&mut plan, view, &user, object, event, now);
         }
