@@ -132,8 +132,12 @@ pub async fn last_words(client: &Client, namespace: &str, pod: &Value) -> String
 }
 
 async fn log_tail(client: &Client, namespace: &str, name: &str, container: &str, previous: bool) -> String {
-    let params =
-        LogParams { container: Some(container.to_owned()), previous, tail_lines: Some(LAST_LINES), ..Default::default() };
+    let params = LogParams {
+        container: Some(container.to_owned()),
+        previous,
+        tail_lines: Some(LAST_LINES),
+        ..Default::default()
+    };
     // Without permission to read logs, the rest of the message is still useful.
     let Ok(Ok(mut log)) = client.api::<Pod>(namespace).logs(name, &params, &[]).await else { return String::new() };
     let mut words = String::new();

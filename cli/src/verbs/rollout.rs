@@ -225,7 +225,9 @@ impl<'a> Workload<'a> {
         let wanted = match to {
             Some(wanted) => revisions.into_iter().find(|(revision, _)| *revision == wanted),
             None => {
-                revisions.retain(|(revision, set)| Some(*revision) != current && set["metadata"]["annotations"][FAILURE].is_null());
+                revisions.retain(|(revision, set)| {
+                    Some(*revision) != current && set["metadata"]["annotations"][FAILURE].is_null()
+                });
                 revisions.pop()
             }
         };

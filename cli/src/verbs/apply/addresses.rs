@@ -23,8 +23,13 @@ const WAIT_MAX: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// In the diagnosis of an Ingress whose host, path or port others have, or that is closed or beyond a limit.
-const OBSTACLES: [&str; 5] =
-    ["which claimed it first", "gets all requests", "and not to Ingresses", "rejects all requests", "Ingress is not served"];
+const OBSTACLES: [&str; 5] = [
+    "which claimed it first",
+    "gets all requests",
+    "and not to Ingresses",
+    "rejects all requests",
+    "Ingress is not served",
+];
 
 fn address(object: &Value) -> Option<&str> {
     object["status"]["loadBalancer"]["ingress"][0]["ip"].as_str()
@@ -41,7 +46,8 @@ fn is_served(object: &Value) -> bool {
 
 /// Why the gateway does not serve an Ingress as it is written. Events would not do: they come late, and outlast their cause.
 async fn obstacle(client: &Client, ingress: &ObjectManifest) -> Option<String> {
-    let query = format!("group=networking.k8s.io&plural=ingresses&namespace={}&name={}", ingress.namespace, ingress.name);
+    let query =
+        format!("group=networking.k8s.io&plural=ingresses&namespace={}&name={}", ingress.namespace, ingress.name);
     let answer = client.get(&format!("/copepod/v1/diagnosis?{query}")).await.ok()?.ok()?;
     let present = list(&answer["findings"]).iter().filter(|finding| finding["past"].is_null());
     let mut messages = present.map(|finding| &finding["message"]);

@@ -166,7 +166,10 @@ fn what_may_pass_gets_time() {
 fn the_refusal_of_an_old_set_does_not_fail_the_release_that_corrects_it() {
     let mut world = ControllerFixture::read("node n1 | deployment web 1");
     world.release(WEB, "timed:1");
-    let set = world.view.objects(&copepod_api::Resource::known("apps", "replicasets"), None).find(|set| set.value()["spec"]["replicas"] == 1);
+    let set = world
+        .view
+        .objects(&copepod_api::Resource::known("apps", "replicasets"), None)
+        .find(|set| set.value()["spec"]["replicas"] == 1);
     let set = set.unwrap().key.to_string();
     let conditions = |world: &mut ControllerFixture| {
         world.apply(&world.plan(&super::deployment::CONTROLLER, WEB));

@@ -47,7 +47,9 @@ fn an_update_that_drops_the_default_class_keeps_it() {
         let mut cluster = Fixture::new();
         let annotations = json!({"ingressclass.kubernetes.io/is-default-class": "true"});
         let metadata = json!({"name": "own", "annotations": annotations});
-        cluster.create("ingressclasses", json!({"metadata": metadata, "spec": {"controller": "copepod.io/gateway"}})).unwrap();
+        cluster
+            .create("ingressclasses", json!({"metadata": metadata, "spec": {"controller": "copepod.io/gateway"}}))
+            .unwrap();
         cluster.create("ingresses", ingress(class, ["a.test".to_owned()].into_iter())).unwrap();
         for host in ["b.test", "c.test"] {
             let patch = json!({"spec": {"ingressClassName": null, "rules": [{"host": host}]}});

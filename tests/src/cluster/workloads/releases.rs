@@ -1,10 +1,10 @@
 //! From a folder to HTTPS and back, with Buildah, as a user who has one namespace.
 
-use std::{fs, process::Command};
+use std::{fs, process::Command, time::Instant};
 
 use serde_json::{Value, json};
 
-use crate::cluster::harness::{HttpLoad, LabCluster, busybox_root, fetch, run, text};
+use crate::cluster::harness::{BUSYBOX, HttpLoad, LabCluster, busybox_root, fetch, run, text};
 
 const DOCKERFILE: &str = r#"
 FROM scratch
@@ -110,8 +110,97 @@ fn a_folder_is_built_and_served_and_a_bad_release_goes_back() {
         cluster.kubectl("-n shop get deployment web -o jsonpath={.status.conditions}").contains("Rolled back")
     });
 
+    assert!(as_user(&["rollout", "undo", "deployment/web"]).0);
+    let (is_rolled_out, said) = as_user(&["rollout", "status", "deployment/web"]);
+    assert!(is_rolled_out, "{said}");
+
     write("compose.yaml", "services: {web: {image: shop-web, pull_policy: never}}");
     let (_, said) = as_user(&["apply", "-f", &format!("{project}/compose.yaml")]);
     assert!(said.contains("service/web-published deleted") && said.contains("secret/shop-web-env deleted"), "{said}");
     cluster.until("the port is closed", || !serves(""));
+}
+
+/// A Deployment with automatic rollback that serves a word at a port of the nodes, with changes to its container.
+fn guarded(name: &str, port: usize, word: &str, changes: &Value) -> String {
+    let labels = json!({"app": name});
+    let script = "trap exit TERM; echo $WORD >/tmp/page; busybox httpd -f -p 8080 -h /tmp & eval \"$THEN\"; wait";
+    let mut container = json!({
+        "name": "c", "image": BUSYBOX, "imagePullPolicy": "Never", "command": ["sh", "-c", script],
+        "env": [{"name": "WORD", "value": word}], "readinessProbe": {"httpGet": {"path": "/page", "port": 8080}, "periodSeconds": 1, "timeoutSeconds": 10},
+    });
+    for (field, value) in changes.as_object().expect("fields") {
+        match (field.as_str(), &mut container["env"]) {
+            ("env", Value::Array(variables)) => variables.push(value.clone()),
+            _ => container[field] = value.clone(),
+        }
+    }
+    let metadata = json!({"labels": labels, "annotations": {"copepod.io/min-uptime-seconds": "5"}});
+    let annotations = json!({"copepod.io/auto-rollback": "true", "copepod.io/max-unready-seconds": "20"});
+    let deployment = json!({
+        "apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name, "annotations": annotations},
+        "spec": {
+            "selector": {"matchLabels": labels}, "progressDeadlineSeconds": 40,
+            "template": {"metadata": metadata, "spec": {"containers": [container]}},
+        },
+    });
+    let service = json!({
+        "apiVersion": "v1", "kind": "Service", "metadata": {"name": name},
+        "spec": {"type": "LoadBalancer", "selector": labels, "ports": [{"port": port, "targetPort": 8080}]},
+    });
+    format!("{deployment}\n---\n{service}\n---\n")
+}
+
+#[test]
+#[ignore = "long: waits for a progress deadline"]
+fn ten_bad_releases_cost_no_request_and_a_late_crash_goes_back() {
+    let then = |script: &str| json!({"name": "THEN", "value": script});
+    let lost = json!({"name": "KEY", "valueFrom": {"secretKeyRef": {"name": "lost", "key": "a"}}});
+    let memory = json!({"command": ["busybox", "tail", "/dev/zero"], "resources": {"limits": {"memory": "24Mi"}}});
+    let releases = [
+        ("exits", json!({"command": ["sh", "-c", "exit 3"]}), "exited with code 3"),
+        ("completes", json!({"command": ["echo"]}), "exited with code 0"),
+        ("serves-briefly", json!({"env": then("sleep 2; exit 4")}), "exited with code 4"),
+        ("no-program", json!({"command": ["/nothing"]}), "start"),
+        ("no-image", json!({"image": "copepod.local/nothing:1"}), "ErrImageNeverPull"),
+        ("no-secret", json!({"env": lost}), "lost"),
+        ("root", json!({"securityContext": {"runAsNonRoot": true}}), "CreateContainerConfigError"),
+        ("memory", memory, "ran out of memory"),
+        ("hangs", json!({"command": ["sleep", "3600"]}), "was not ready for 20 s"),
+        ("no-room", json!({"resources": {"requests": {"cpu": "999"}}}), "progressDeadlineSeconds"),
+        ("late", json!({"env": then("until test -e /tmp/crash; do sleep 0.1; done; exit 5")}), "exited with code 5"),
+    ];
+    let cluster = LabCluster::up(1, 1);
+    let node = cluster.node_address("n1");
+    let addresses: Vec<String> = (0..releases.len()).map(|index| format!("{node}:{}", 8100 + index)).collect();
+    let release = |word: &str| {
+        let manifests = releases.iter().enumerate().map(|(index, (name, changes, _))| {
+            guarded(name, 8100 + index, word, &if word == "old" { json!({}) } else { changes.clone() })
+        });
+        cluster.apply(&manifests.collect::<String>())
+    };
+    let serves = |address: &String, word: &str| fetch(address, "/page").is_ok_and(|answer| answer == word);
+    release("old");
+    for (name, ..) in &releases {
+        cluster.ok(&["rollout", "status", &format!("deployment/{name}")]);
+    }
+    cluster.until("all serve", || addresses.iter().all(|address| serves(address, "old")));
+
+    let (late, early) = addresses.split_last().expect("eleven");
+    let load = HttpLoad::on(early.to_vec(), "/page", 2);
+    release("new");
+    cluster.ok(&["rollout", "status", "deployment/late"]);
+    cluster.until("only the new pod is left", || cluster.pods("late").len() == 1 && serves(late, "new"));
+    cluster.try_run(&["exec", "deployment/late", "--", "touch", "/tmp/crash"]);
+    let crashed = Instant::now();
+    cluster.until("the old version serves again", || serves(late, "old"));
+    let outage = crashed.elapsed();
+    for (name, _, cause) in &releases {
+        let conditions = || cluster.get(&["deployment", name])["status"]["conditions"].to_string();
+        cluster.until(&format!("{name} is rolled back"), || conditions().contains("Rolled back to revision 1"));
+        assert!(conditions().contains(cause), "{name}: {}", conditions());
+    }
+    assert!(!release("new").contains("configured"));
+    let (answers, failures) = load.end();
+    assert!(failures.is_empty() && answers.keys().eq(["old"]), "{answers:?} {failures:?}");
+    println!("{answers:?} requests; the old version served {outage:.1?} after the late crash");
 }
