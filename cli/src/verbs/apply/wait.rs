@@ -28,6 +28,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long everything has to be stuck. Controllers mend some things in a moment, such as a missing service account.
 const STUCK_MAX: Duration = Duration::from_secs(3);
 
+/// …and in how many looks. One look that a stalled server answers late is no proof.
+const STUCK_LOOKS_MIN: u32 = 5;
+
 /// What waits is told at most this often.
 const TELL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -51,7 +54,7 @@ pub async fn until_ready(client: &Client, manifests: &[ObjectManifest], timeout:
     // These may be rolled back after they were ready, while others are not yet.
     let guarded: Vec<&ObjectManifest> = left.iter().copied().filter(|it| it.json.contains(AUTO_ROLLBACK)).collect();
     let (began, mut announced) = (Instant::now(), BTreeSet::new());
-    let (mut moved, mut told) = (began, (began, String::new()));
+    let (mut stuck_since, mut n_stuck, mut told) = (began, 0, (began, String::new()));
     loop {
         let asked = Instant::now();
         let mut lists = Lists { client, listed: BTreeMap::new(), indexed: BTreeMap::new() };
@@ -69,11 +72,12 @@ pub async fn until_ready(client: &Client, manifests: &[ObjectManifest], timeout:
         }
         delays.sort_by_key(|(_, delay)| std::cmp::Reverse(delay.outlook));
         let (Some((first, worst)), Some((_, best))) = (delays.first(), delays.last()) else { return Ok(()) };
-        if best.outlook == Outlook::Waits {
-            moved = Instant::now();
+        n_stuck = if best.outlook == Outlook::Waits { 0 } else { n_stuck + 1 };
+        if n_stuck <= 1 {
+            stuck_since = Instant::now();
         }
         let stuck_max = if guarded.is_empty() { STUCK_MAX } else { STUCK_MAX_WITH_ROLLBACK };
-        if worst.outlook == Outlook::Hopeless || moved.elapsed() > stuck_max {
+        if worst.outlook == Outlook::Hopeless || n_stuck >= STUCK_LOOKS_MIN && stuck_since.elapsed() > stuck_max {
             let failed = delays.partition_point(|(_, delay)| delay.outlook == worst.outlook);
             return Err(failure(client, manifests, "cannot become ready", &delays[..failed]).await);
         }

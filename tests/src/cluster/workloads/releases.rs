@@ -90,6 +90,7 @@ fn a_folder_is_built_and_served_and_a_bad_release_goes_back() {
 
     // From here on without the database, whose pod each new image would replace too.
     write("compose.yaml", PROJECT.split("  shop_db").next().expect("the first service"));
+    cluster.until("the published port is open", || serves("one red"));
     let load = HttpLoad::on(vec![address.clone()], "/page", 1);
     let (is_ready, said) = release("blue", "echo no database; exit 3");
     assert!(!is_ready && said.contains("Rolled back to revision 1") && said.contains("no database"), "{said}");
@@ -104,7 +105,8 @@ fn a_folder_is_built_and_served_and_a_bad_release_goes_back() {
     cluster.until("the first release serves", || serves("one red"));
 
     let (is_ready, said) = release("green", &server("two"));
-    assert!(is_ready && serves("two green"), "{said}");
+    assert!(is_ready, "{said}");
+    cluster.until("the new release serves", || serves("two green"));
     assert!(as_user(&["undo", "last", "--yes"]).0);
     cluster.until("the release before runs and goes back again", || {
         cluster.kubectl("-n shop get deployment web -o jsonpath={.status.conditions}").contains("Rolled back")
