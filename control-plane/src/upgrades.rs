@@ -11,7 +11,7 @@ use std::{
 };
 
 use copepod_api::{
-    ClusterLevel, Key, Request, Revision, Status, StatusResult, User, k8s_openapi::api::core::v1::ConfigMap,
+    ClusterLevel, Key, Request, Revision, Status, StatusResult, Timestamp, User, k8s_openapi::api::core::v1::ConfigMap,
     resource::CONFIG_MAPS,
 };
 use copepod_apiserver::Forwarder;
@@ -35,6 +35,7 @@ pub struct ClusterUpgrades {
     /// Of this server.
     name: String,
     data_dir: PathBuf,
+    started: Timestamp,
     binaries: Arc<BinaryStore>,
     cluster: Arc<ClusterBackups>,
     hub: Arc<NodeHub>,
@@ -72,7 +73,8 @@ impl ClusterUpgrades {
     ) -> Arc<ClusterUpgrades> {
         let (name, data_dir, changed, starting) =
             (name.to_owned(), data_dir.to_owned(), Notify::new(), Mutex::default());
-        Arc::new(ClusterUpgrades { name, data_dir, binaries, cluster, hub, servers, changed, starting })
+        let started = Timestamp::now();
+        Arc::new(ClusterUpgrades { name, data_dir, started, binaries, cluster, hub, servers, changed, starting })
     }
 
     /// A server's new binary is healthy when it is part of a quorum and has applied the log.

@@ -1,10 +1,10 @@
 //! What must hold before a rollout starts, and before the cluster level is raised.
 
-use copepod_api::ClusterLevel;
+use copepod_api::{ClusterLevel, Timestamp};
 
 use crate::{
     machines::{MachineContact, ReleaseBinary, UpgradeMachine, first_few},
-    rollout::{UpgradeRollout, skip_reason},
+    rollout::{UpgradeRollout, UpgradeState, skip_reason},
 };
 
 /// The machines that a rollout would restart, in order and with their new binaries; or all reasons against it.
@@ -82,4 +82,26 @@ pub fn next_level(level: ClusterLevel, machines: &[UpgradeMachine]) -> Result<Cl
         faults if faults.is_empty() => Ok(living().map(newest).min().unwrap_or(level)),
         faults => Err(faults),
     }
+}
+
+/// One check of the day before an automatic finalization: the level to store, and `UpgradeState::ready_since`.
+///
+/// The day counts only if the leader's process, which began at `started`, has lived through it. Otherwise the cluster
+/// may have been off, or back at version 0.1.0, which leaves the stored time as it is.
+pub fn watch_health(
+    level: ClusterLevel,
+    state: &UpgradeState,
+    mut machines: Vec<UpgradeMachine>,
+    started: Timestamp,
+    now: Timestamp,
+) -> (ClusterLevel, Option<Timestamp>) {
+    let higher = |machines: &[UpgradeMachine]| next_level(level, machines).ok().filter(|next| *next > level);
+    let since = state.ready_since.filter(|since| *since >= started);
+    let is_due = since.is_some() && state.finalizes_at().is_some_and(|at| at <= now);
+    if let Some(next) = higher(&machines).filter(|_| is_due) {
+        return (next, None);
+    }
+    // In a large cluster some node is always reconnecting. That does not start the day again.
+    machines.retain(|machine| machine.is_server() || machine.contact != MachineContact::Silent);
+    (level, higher(&machines).map(|_| since.unwrap_or(now)))
 }

@@ -184,6 +184,23 @@ fn the_level_rises_after_a_day_unless_it_is_held_or_the_upgrade_failed() {
 }
 
 #[test]
+fn the_day_begins_again_when_a_server_is_missed_or_the_leader_has_not_seen_all_of_it() {
+    let hour = |hours: i64| START + SignedDuration::from_hours(hours);
+    let watch = |words: &str, since: Option<i64>, started: i64, now: i64| {
+        let state = UpgradeState { ready_since: since.map(hour), ..UpgradeState::default() };
+        let (level, since) = watch_health(ClusterLevel::ONE, &state, cluster(words), hour(started), hour(now));
+        (level.0, since)
+    };
+    assert_eq!(watch("s1* n1", None, 0, 1), (1, Some(hour(1))));
+    assert_eq!(watch("s1* n1", Some(1), 0, 24), (1, Some(hour(1))));
+    assert_eq!(watch("s1* n1", Some(1), 0, 25), (2, None));
+    assert_eq!(watch("s1* n1", Some(1), 99, 100), (1, Some(hour(100))), "it was back at 0.1.0 for days");
+    assert_eq!(watch("s1* n1:silent", Some(1), 0, 25), (1, Some(hour(1))));
+    assert_eq!(watch("s1* s2:silent", Some(1), 0, 25), (1, None));
+    assert_eq!(watch("s1* n1:0.1.0", Some(1), 0, 25), (1, None));
+}
+
+#[test]
 fn a_build_is_read_as_it_is_written_and_anything_else_counts_as_the_first_version() {
     assert_eq!(BuildInfo::named(Some(&format!("{} later", new().build))), new().build);
     for text in ["", "copepod 1 2 3", "copepod 0.3.0 \u{1b}[2J amd64 1-9", "copepod 0.3.0 a amd64 x-9"] {

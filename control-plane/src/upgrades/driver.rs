@@ -7,7 +7,7 @@ use copepod_binaries::running_build;
 use copepod_store::ClusterStore;
 use copepod_upgrades::{
     MachineContact, MachineId, MachineOrder, MachineRole, ReleaseBinary, UpgradeMachine, UpgradePhase, UpgradeRollout,
-    UpgradeStep, next_level,
+    UpgradeStep, watch_health,
 };
 use futures::future::{join, join_all, try_join_all};
 use tokio::time::{sleep, timeout};
@@ -122,15 +122,11 @@ impl ClusterUpgrades {
     }
 
     async fn finalize_if_due(&self, mut stored: StoredUpgrade) -> StatusResult<()> {
-        let (mut machines, now) = (self.survey().await, Timestamp::now());
-        let higher =
-            |machines: &[UpgradeMachine]| next_level(stored.level, machines).ok().filter(|it| *it > stored.level);
-        if let Some(level) = higher(&machines).filter(|_| stored.state.finalizes_at().is_some_and(|at| at <= now)) {
+        let machines = self.survey().await;
+        let (level, ready_since) = watch_health(stored.level, &stored.state, machines, self.started, Timestamp::now());
+        if level > stored.level {
             return self.finalize(stored, level).await;
         }
-        // In a large cluster some node is always reconnecting. That does not start the day again.
-        machines.retain(|machine| machine.is_server() || machine.contact != MachineContact::Silent);
-        let ready_since = higher(&machines).map(|_| stored.state.ready_since.unwrap_or(now));
         if ready_since == stored.state.ready_since {
             return Ok(());
         }
