@@ -184,10 +184,12 @@ async fn follow(client: &Client, id: u64, patience: Duration) -> CliResult {
         match status.as_ref().and_then(|status| Some((status, status.state.rollout.as_ref()?))) {
             Some((status, rollout)) if rollout.id == id => match rollout.phase {
                 UpgradePhase::Running => {
-                    if shown != rollout.message {
-                        println!("{}", status::printable(&rollout.message));
+                    let line = status::printable(&rollout.message) + &status::awaited(rollout, status);
+                    if !shown.starts_with(&line) {
+                        println!("{line}");
+                        shown = line;
                     }
-                    (shown, seen) = (rollout.message.clone(), Some(Instant::now()));
+                    seen = Some(Instant::now());
                 }
                 UpgradePhase::Complete => {
                     println!("{}\n{}", status::describe(rollout), status::describe_level(status));

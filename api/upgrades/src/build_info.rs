@@ -38,6 +38,14 @@ impl BuildInfo {
         (self.oldest_level..=self.newest_level).contains(&level)
     }
 
+    /// Compares the numbers of the versions. A pre-release counts as its release.
+    pub fn is_older_than(&self, other: &BuildInfo) -> bool {
+        let numbers = |build: &BuildInfo| -> Vec<u64> {
+            build.version.split(['.', '-', '+']).take(3).map(|part| part.parse().unwrap_or(0)).collect()
+        };
+        numbers(self) < numbers(other)
+    }
+
     /// Version and commit, for messages.
     pub fn name(&self) -> String {
         match self.commit.as_str() {

@@ -24,5 +24,5 @@ pub use messages::{
     BINARY_BYTES_MAX, BinaryChunk, CHUNK_BYTES, MachineOrder, RolloutRequest, UpgradeCommand, UpgradeReply,
     UpgradeStatus, decode_message, encode_message,
 };
-pub use preflight::{next_level, preflight, watch_health};
+pub use preflight::{locked_out, next_level, preflight, watch_health};
 pub use rollout::{FINALIZE_AFTER, UpgradePhase, UpgradeRollout, UpgradeState, UpgradeStep};

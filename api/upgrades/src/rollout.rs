@@ -205,6 +205,13 @@ impl UpgradeRollout {
         Some(first_few(left_out, ", ")).filter(|text| !text.is_empty())
     }
 
+    /// Names the machines that do not respond although it is not their turn. No server restarts meanwhile.
+    pub fn awaited(&self, machines: &[UpgradeMachine]) -> Option<String> {
+        let silent = machines.iter().filter(|it| it.contact == MachineContact::Silent && !self.batch.contains(&it.id));
+        let names = first_few(silent.map(|machine| &machine.id), ", ");
+        (!names.is_empty()).then(|| format!("no response from {names}"))
+    }
+
     fn finished(&self, machines: &[UpgradeMachine]) -> UpgradeRollout {
         let all = if self.is_rollback { "no server or node runs it any more" } else { "all servers and nodes run it" };
         match self.left_out(machines) {

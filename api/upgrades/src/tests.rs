@@ -173,6 +173,24 @@ fn the_level_rises_only_when_all_servers_and_living_nodes_support_it() {
 }
 
 #[test]
+fn machines_that_hold_a_rollout_up_or_that_a_level_locks_out_are_named() {
+    let machines = cluster("s1*:new s2:silent s3:silent n1:absent n2");
+    let rollout = UpgradeRollout { batch: vec![machines[1].id.clone()], ..rollout(false) };
+    assert_eq!(rollout.awaited(&machines).as_deref(), Some("no response from server s3"));
+    assert_eq!(rollout.awaited(&machines[..2]), None);
+    assert!(locked_out(ClusterLevel(3), &machines).unwrap().ends_with("there: node n1"));
+    assert_eq!(locked_out(ClusterLevel::TWO, &machines), None);
+}
+
+#[test]
+fn versions_are_compared_as_numbers() {
+    let build = |version: &str| binary("", &format!("{version} a amd64 1-2")).build;
+    for (one, other, is_older) in [("0.9.0", "0.10.0", true), ("1.0.0", "0.10.0", false), ("0.2.0", "0.2.0-rc.1", false)] {
+        assert_eq!(build(one).is_older_than(&build(other)), is_older, "{one} {other}");
+    }
+}
+
+#[test]
 fn the_level_rises_after_a_day_unless_it_is_held_or_the_upgrade_failed() {
     let state = UpgradeState { ready_since: Some(START), ..UpgradeState::default() };
     assert_eq!(state.finalizes_at(), Some(START + SignedDuration::from_hours(24)));

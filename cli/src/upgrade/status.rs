@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use copepod_api::{ClusterLevel, Status, time::rfc3339};
 use copepod_binaries::running_build;
 use copepod_upgrades::{
-    BuildInfo, MachineContact, UpgradeMachine, UpgradePhase, UpgradeRollout, UpgradeStatus, first_few, next_level,
+    BuildInfo, MachineContact, UpgradeMachine, UpgradePhase, UpgradeRollout, UpgradeStatus, first_few, locked_out, next_level,
 };
 use serde::de::DeserializeOwned;
 
@@ -92,7 +92,7 @@ pub async fn show(client: &Client) -> CliResult {
     let path = format!("{PATH}?askNodes=true");
     let status: UpgradeStatus = answer(client.get(&path)).await.map_err(|failure| failure.error)?;
     if let Some(rollout) = &status.state.rollout {
-        println!("{}", describe(rollout));
+        println!("{}{}", describe(rollout), awaited(rollout, &status));
         for binary in &rollout.binaries {
             println!("{}", printable(&format!("SHA-256 for {}: {}", binary.build.architecture, binary.sha256)));
         }
@@ -112,6 +112,12 @@ pub fn describe(rollout: &UpgradeRollout) -> String {
     printable(&format!("the {} {phase}: {}", rollout.title(), rollout.message))
 }
 
+/// What holds a running rollout up, to follow its message.
+pub fn awaited(rollout: &UpgradeRollout, status: &UpgradeStatus) -> String {
+    let awaited = rollout.awaited(&status.machines).filter(|_| rollout.phase == UpgradePhase::Running);
+    awaited.map(|awaited| printable(&format!("; {awaited}"))).unwrap_or_default()
+}
+
 pub fn describe_level(status: &UpgradeStatus) -> String {
     let (level, state) = (status.level, &status.state);
     let automatically = match state.finalizes_at() {
@@ -125,7 +131,8 @@ pub fn describe_level(status: &UpgradeStatus) -> String {
         Ok(next) if next == level => format!("the cluster is at level {level}; there is nothing to finalize"),
         Ok(next) => format!(
             "the cluster is at level {level}; `copepod upgrade finalize` raises it to {next} and rules out a \
-             rollback{automatically}"
+             rollback{automatically}{}",
+            locked_out(next, &status.machines).map(|nodes| format!("\n{nodes}")).unwrap_or_default()
         ),
         Err(why) => format!("the cluster is at level {level}, and cannot be finalized yet: {why}"),
     })

@@ -1,6 +1,6 @@
 //! What an object says of itself: the conditions in its status that are not as they should be.
 
-use copepod_api::{Object, rollouts::ROLLED_BACK};
+use copepod_api::{ClusterLevel, Object, rollouts::ROLLED_BACK};
 use serde_json::Value;
 
 use crate::{
@@ -60,7 +60,12 @@ pub fn explain(inquiry: &mut Inquiry<'_>, object: &Object, value: &Value) {
             (why, "") | ("", why) => format!("{state}: {why}"),
             (reason, message) => format!("{state} ({reason}): {message}"),
         };
-        let (cause, cure) = classify(value, (type_, reason), &message);
+        let (cause, mut cure) = classify(value, (type_, reason), &message);
+        let is_first_version = text(&value["status"]["nodeInfo"]["kubeletVersion"]).ends_with("+copepod.0.1.0");
+        if matches!(cause, Cause::NodeNotReady) && is_first_version && inquiry.view.level() > ClusterLevel::ONE {
+            cure = "it last ran Copepod 0.1.0, which the servers refuse since the upgrade was finalized; install their \
+                    version on it";
+        }
         let mut finding = match cause {
             Cause::Refused => refusal(object, &message),
             _ => Finding::new(cause, object, sentence),

@@ -9,7 +9,7 @@ use copepod_base::{AtomicFile, Durability};
 use copepod_store::{ClusterStore, cluster_store::BoxFuture};
 use copepod_upgrades::{
     MachineId, MachineOrder, MachineRole, ReleaseBinary, RolloutRequest, UpgradeCommand, UpgradeMachine, UpgradePhase,
-    UpgradeReply, UpgradeRollout, UpgradeState, UpgradeStatus, decode_message, next_level, preflight,
+    UpgradeReply, UpgradeRollout, UpgradeState, UpgradeStatus, decode_message, locked_out, next_level, preflight,
 };
 use futures::future::{join_all, try_join_all};
 use serde_json::{Value, json};
@@ -56,7 +56,8 @@ fn refusal(message: impl Into<String>) -> Status {
 
 fn require_idle(state: &UpgradeState) -> StatusResult<()> {
     let Some(running) = state.running() else { return Ok(()) };
-    Err(refusal(format!("the {} is in progress; wait for it, or run `copepod upgrade rollback`", running.title())))
+    let other_way = if running.is_rollback { "" } else { ", or run `copepod upgrade rollback`" };
+    Err(refusal(format!("the {} is in progress; wait for it{other_way}", running.title())))
 }
 
 impl ClusterUpgrades {
@@ -84,10 +85,11 @@ impl ClusterUpgrades {
                 let level = next_level(before, &machines)
                     .map_err(|why| refusal(format!("the cluster stays at level {before}: {why}")))?;
                 self.finalize(stored, level).await?;
-                Ok(done(match level == before {
+                let outcome = match level == before {
                     true => format!("the cluster is at level {level}, the newest that its servers and nodes support"),
                     false => format!("the cluster is now at level {level}"),
-                }))
+                };
+                Ok(UpgradeReply::Done([outcome].into_iter().chain(locked_out(level, &machines)).collect()))
             }
         }
     }
@@ -229,6 +231,12 @@ fn describe(
             former.sha256
         ));
     }
+    for (machine, binary) in plan.iter().take(1).filter(|_| !rollout.is_rollback) {
+        let newer = machine.build.as_ref().filter(|running| binary.build.is_older_than(running));
+        lines.extend(newer.map(|running| format!("this is a downgrade: {} runs {}", machine.id, running.name())));
+    }
+    let waits = "which this count leaves out; the rollout waits for a response, and stops if none comes";
+    lines.extend(rollout.awaited(machines).map(|awaited| format!("{awaited}, {waits}")));
     lines.extend(rollout.left_out(machines).map(|left_out| format!("to be skipped: {left_out}")));
     match machines.iter().filter(|machine| machine.is_server()).count() {
         1 | 2 if n_servers > 0 => {
