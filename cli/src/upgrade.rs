@@ -86,15 +86,16 @@ fn timeout_seconds(text: &str) -> Result<u32, String> {
 }
 
 pub async fn run(args: UpgradeArgs, global: &Global) -> CliResult {
-    let client = connect(global).await?.keeping_connections();
+    let client = connect(global).await?;
     match args.verb {
         None => {
             // A user without the permission is refused before a long download.
             with_retries(async || status::get(&client).await).await?;
             let files = release_files::read_all(&args.files, &args.sha256).await?;
-            roll_out(&client, &files, &args.rollout, args.hold).await
+            // Only now, because the server closes a connection that is idle during a download.
+            roll_out(&client.keeping_connections(), &files, &args.rollout, args.hold).await
         }
-        Some(UpgradeVerb::Rollback(rollout)) => roll_out(&client, &[], &rollout, false).await,
+        Some(UpgradeVerb::Rollback(rollout)) => roll_out(&client.keeping_connections(), &[], &rollout, false).await,
         Some(UpgradeVerb::Status) => status::show(&client).await,
         Some(UpgradeVerb::Finalize) => with_retries(async || command(&client, &UpgradeCommand::Finalize).await).await,
         Some(UpgradeVerb::Hold) => with_retries(async || command(&client, &UpgradeCommand::Hold).await).await,

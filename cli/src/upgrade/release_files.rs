@@ -38,7 +38,8 @@ pub async fn read_all(names: &[String], checksums: &[String]) -> CliResult<Vec<R
     let mut files = Vec::new();
     for name in names {
         let bytes = with_progress(|| format!("reading {name}"), read(name, BINARY_BYTES_MAX)).await?;
-        check_sum(name, &bytes, checksums).await?;
+        let checksum = check_sum(name, &bytes, checksums).await?;
+        let is_binary = bytes.starts_with(b"\x7fELF");
         let (bytes, signature) = match bytes.as_slice() {
             [0x1f, 0x8b, ..] => unpack(&bytes).context(format_args!("{name} is not a complete release archive"))?,
             [b'!', b'<', b'a', b'r', b'c', b'h', b'>', ..] => {
@@ -48,7 +49,7 @@ pub async fn read_all(names: &[String], checksums: &[String]) -> CliResult<Vec<R
             _ => (bytes, signature_beside(name).await),
         };
         let build = read_build(&mut Cursor::new(&bytes)).map_err(|what| CliError::new(format!("{name} {what}")))?;
-        let (sha256, size) = (sha256(&bytes[..]).context(name)?, bytes.len() as u64);
+        let (sha256, size) = (if is_binary { checksum } else { sha256(&bytes[..]).context(name)? }, bytes.len() as u64);
         let signature = signature.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         files.push(ReleaseFile { name: name.clone(), binary: ReleaseBinary { build, sha256, size, signature }, bytes });
     }
@@ -70,7 +71,8 @@ fn read_bounded(content: impl Read, n_bytes_max: u64) -> io::Result<Vec<u8>> {
     }
 }
 
-async fn check_sum(name: &str, bytes: &[u8], given: &[String]) -> CliResult {
+/// Returns the file's SHA-256.
+async fn check_sum(name: &str, bytes: &[u8], given: &[String]) -> CliResult<String> {
     if given.is_empty() && name.starts_with("http://") {
         // SHA256SUMS would come the same way.
         return Err(
@@ -95,7 +97,7 @@ async fn check_sum(name: &str, bytes: &[u8], given: &[String]) -> CliResult {
             CliError::new(format!("{name} does not match {source}: its SHA-256 is {actual}")).hint("download it again")
         );
     }
-    Ok(())
+    Ok(actual)
 }
 
 /// The checksums that the output of sha256sum(1) has for a file.

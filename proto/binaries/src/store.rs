@@ -70,6 +70,8 @@ pub struct BinaryStore {
     state: Mutex<StoreState>,
     /// Held while a chunk is written.
     storing: Mutex<()>,
+    /// Held while the running binary is read. A leader that loses patience asks again, and must not multiply that work.
+    hashing: Mutex<()>,
     restart: CancellationToken,
     /// This binary has passed its trial.
     confirmed: CancellationToken,
@@ -122,6 +124,7 @@ impl BinaryStore {
             arguments,
             state,
             storing: Mutex::default(),
+            hashing: Mutex::default(),
             restart: CancellationToken::new(),
             confirmed: CancellationToken::new(),
         })
@@ -247,6 +250,7 @@ impl BinaryStore {
     }
 
     fn running(&self) -> StatusResult<ReleaseBinary> {
+        let _alone = copepod_base::lock(&self.hashing);
         if let Some(running) = self.lock().running.clone() {
             return Ok(running);
         }
