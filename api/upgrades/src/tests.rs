@@ -185,7 +185,9 @@ fn machines_that_hold_a_rollout_up_or_that_a_level_locks_out_are_named() {
 #[test]
 fn versions_are_compared_as_numbers() {
     let build = |version: &str| binary("", &format!("{version} a amd64 1-2")).build;
-    for (one, other, is_older) in [("0.9.0", "0.10.0", true), ("1.0.0", "0.10.0", false), ("0.2.0", "0.2.0-rc.1", false)] {
+    for (one, other, is_older) in
+        [("0.9.0", "0.10.0", true), ("1.0.0", "0.10.0", false), ("0.2.0", "0.2.0-rc.1", false)]
+    {
         assert_eq!(build(one).is_older_than(&build(other)), is_older, "{one} {other}");
     }
 }

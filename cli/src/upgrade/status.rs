@@ -5,7 +5,8 @@ use std::{collections::BTreeMap, time::Duration};
 use copepod_api::{ClusterLevel, Status, time::rfc3339};
 use copepod_binaries::running_build;
 use copepod_upgrades::{
-    BuildInfo, MachineContact, UpgradeMachine, UpgradePhase, UpgradeRollout, UpgradeStatus, first_few, locked_out, next_level,
+    BuildInfo, MachineContact, UpgradeMachine, UpgradePhase, UpgradeRollout, UpgradeStatus, first_few, locked_out,
+    next_level,
 };
 use serde::de::DeserializeOwned;
 

@@ -18,7 +18,7 @@ use nix::{
     unistd::Pid,
 };
 
-use crate::cluster::harness::{CopiedProgram, LabCluster, beside_program, making, program, run, text};
+use crate::cluster::harness::{LAB, LabCluster, beside_program, fetch, hello_manifest, making, program, run, text};
 use traffic::{Traffic, WebSocket};
 
 const SERVERS: [&str; 3] = ["s1", "s2", "s3"];
@@ -60,14 +60,38 @@ fn has(text: &str, part: &str) {
     assert!(text.contains(part), "no {part:?} in:\n{text}");
 }
 
-/// The number of rows of `copepod version` with the build of `stamped`. Nodes that are alike share a row.
+/// `copepod upgrade status`, once every machine responds. A first report takes long on a busy machine.
+fn settled_status(cluster: &LabCluster) -> String {
+    let mut status = String::new();
+    cluster.until("all machines report", || {
+        status = text(&cluster.try_run(&["upgrade", "status"]));
+        // A machine without a report has a dash in place of its checksum.
+        status.split_once("\nROLE ").is_some_and(|(_, table)| table.contains("leader") && !table.contains(" - "))
+    });
+    status
+}
+
+/// The number of rows of the status with the build of `stamped`. Nodes that are alike share a row.
 fn n_upgraded(cluster: &LabCluster) -> usize {
-    cluster.ok(&["version"]).lines().filter(|line| line.contains(" 9.0.0 ")).count()
+    settled_status(cluster).lines().filter(|line| line.contains("  9.0.0 ")).count()
+}
+
+/// The log of a server that was killed as the leader does not tell that it leads no more.
+fn leader(cluster: &LabCluster) -> &'static str {
+    let mut leader = None;
+    cluster.until("a server leads", || {
+        let list = text(&cluster.try_run(&["server", "list"]));
+        let leads = |server: &&str| list.lines().any(|row| row.starts_with(*server) && row.contains(" leader "));
+        leader = SERVERS.into_iter().find(leads);
+        leader.is_some()
+    });
+    leader.unwrap()
 }
 
 #[test]
 fn bad_binaries_are_refused_or_taken_back_and_a_good_one_is_final() {
     let cluster = LabCluster::up(1, 1);
+    settled_status(&cluster);
     has(&cluster.ok(&["version"]), "cluster level: 2");
 
     let cut = cluster.directory().join("cut").display().to_string();
@@ -89,7 +113,7 @@ fn bad_binaries_are_refused_or_taken_back_and_a_good_one_is_final() {
     let backup = cluster.directory().join("s1/before-upgrade.backup");
     cluster.ok(&["backup", "verify", &backup.display().to_string()]);
     assert_eq!(n_upgraded(&cluster), 2);
-    let (status, checksum) = (cluster.ok(&["upgrade", "status"]), sha256(fs::File::open(&next).unwrap()).unwrap());
+    let (status, checksum) = (settled_status(&cluster), sha256(fs::File::open(&next).unwrap()).unwrap());
     assert_eq!(status.matches(&checksum[..12]).count(), 3, "of the upgrade, the server and the node:\n{status}");
     has(&status, "raises it to 3 and rules out a rollback; automatic finalization is held");
     has(&cluster.ok(&["upgrade", "finalize"]), "now at level 3");
@@ -100,7 +124,6 @@ fn bad_binaries_are_refused_or_taken_back_and_a_good_one_is_final() {
     has(&failure, "server s1: 6.6.6 (broken) exited before it became healthy");
     has(&failure, "last words");
     restart(&cluster, "s1", &program());
-    cluster.until("the server answers", || cluster.try_run(&["version"]).status.success());
     assert_eq!(n_upgraded(&cluster), 2);
     socket.check();
 }
@@ -135,10 +158,16 @@ fn only_its_own_permission_allows_an_upgrade(cluster: &LabCluster, file: &str) {
 
 /// Stops a member as a service manager does, and starts it with this binary.
 fn restart(cluster: &LabCluster, member: &str, program: &Path) {
+    restart_with(cluster, member, program, &[]);
+}
+
+fn restart_with(cluster: &LabCluster, member: &str, program: &Path, environment: &[(&str, &str)]) {
     let process = cluster.process(member);
     kill(Pid::from_raw(process), Signal::SIGTERM).unwrap();
     cluster.until_ended(process);
-    let healed = CopiedProgram { path: program.to_owned() }.output(&["lab", "heal", member]);
+    let mut heal = Command::new(program);
+    heal.args(["lab", "heal", member]).env("COPEPOD_LAB", LAB).env_remove("KUBECONFIG");
+    let healed = heal.envs(environment.iter().copied()).output().unwrap();
     assert!(healed.status.success(), "{}", text(&healed));
 }
 
@@ -165,7 +194,7 @@ fn snapshot_and_change_leader(cluster: &LabCluster) {
         cluster.try_apply(&object.to_string());
         SERVERS.map(snapshots).iter().zip(&before).all(|(now, before)| now != before)
     });
-    let leader = cluster.leader();
+    let leader = leader(cluster);
     let next = SERVERS.iter().cycle().skip_while(|server| **server != leader).nth(1).unwrap();
     cluster.until("the leader changes", || cluster.try_run(&["server", "transfer", next]).status.success());
 }
@@ -187,6 +216,40 @@ fn released() -> PathBuf {
         assert!(built.status.success(), "{}", text(&built));
     }
     program
+}
+
+/// Each feature of this version either is refused, or writes nothing that stops version 0.1.0.
+fn use_what_is_new_at_the_first_level(cluster: &LabCluster) {
+    cluster.ok(&["user", "add", "ada", "--role", "edit", "-n", "default"]);
+    cluster.ok(&["alerts", "add-receiver", "phone", "http://127.0.0.1:9/", "--format", "ntfy"]);
+    cluster.ok(&["upgrade", "hold"]);
+    cluster.until("the audit log has events", || text(&cluster.try_run(&["audit"])).contains(" admin "));
+    has(&cluster.ok(&["encryption", "status"]), "off until cluster level 2");
+    for refused in [&["encryption", "rotate"][..], &["ca", "rotate"], &["revoke", "--user", "ada"]] {
+        has(&cluster.fails(refused), "needs cluster level 2");
+    }
+}
+
+#[test]
+#[ignore = "long: builds the released binary"]
+fn nodes_that_have_used_wireguard_go_back_to_the_released_version() {
+    let (old, new) = (released(), program());
+    let cluster = LabCluster::up_as(&old, 1, 2, &[]);
+    cluster.apply(&hello_manifest(1, "hello"));
+    cluster.until_ready("hello", 1);
+    // One of the two has to pass the request on to the other.
+    let ports = ["n1", "n2"].map(|node| format!("{}:30080", cluster.node_address(node)));
+    let is_served = || ports.iter().all(|port| fetch(port, "/").is_ok());
+    restart(&cluster, "s1", &new);
+    for node in ["n1", "n2"] {
+        restart_with(&cluster, node, &new, &[("COPEPOD_ENCRYPTION", "always")]);
+    }
+    cluster.until("the nodes encrypt", || text(&cluster.try_run(&["why", "node/n1"])).contains("direct to"));
+    cluster.until("the pod is reached through WireGuard", is_served);
+    for member in ["n1", "n2", "s1"] {
+        restart(&cluster, member, &old);
+    }
+    cluster.until("the pod is reached without it", is_served);
 }
 
 #[test]
@@ -212,7 +275,9 @@ fn the_released_version_goes_forward_back_and_forward_and_is_refused_after_final
     let forward = || SERVERS.into_iter().chain(NODES);
     forward().for_each(|member| replace(member, &new));
     has(&cluster.ok(&["version"]), "cluster level: 1");
+    use_what_is_new_at_the_first_level(&cluster);
     forward().rev().for_each(|member| replace(member, &old));
+    has(&cluster.ok(&["history", "-A"]), "user.copepod.io/ada");
     for member in forward() {
         if member == "n3" {
             cluster.until("n3 is in the way", || {
@@ -223,6 +288,9 @@ fn the_released_version_goes_forward_back_and_forward_and_is_refused_after_final
     }
     cluster.until("it is finalized", || text(&cluster.try_run(&["upgrade", "finalize"])).contains("now at level 2"));
     sockets.iter_mut().for_each(WebSocket::check);
+    let n_encrypted = || text(&cluster.try_run(&["encryption", "status"])).matches("  encrypted ").count();
+    cluster.until("all servers encrypt", || n_encrypted() == 3);
+    has(&cluster.ok(&["user", "list"]), "ada");
     println!("{}", traffic.end(&cluster));
 
     restart(&cluster, "s3", &old);
@@ -240,6 +308,7 @@ fn an_upgrade_survives_its_client_its_leader_and_a_power_cut_and_can_be_rolled_b
     let traffic = Traffic::start(&cluster, &NODES);
     let mut socket = WebSocket::open(&cluster, "n1");
     let next = stamped(&cluster);
+    settled_status(&cluster);
     for (arguments, n_rows) in [(["upgrade", &next], 4), (["upgrade", "rollback"], 0)] {
         let began = Instant::now();
         println!("{}took {:.0?}", cluster.ok(&arguments), began.elapsed());
@@ -253,18 +322,19 @@ fn an_upgrade_survives_its_client_its_leader_and_a_power_cut_and_can_be_rolled_b
     let status = || text(&cluster.try_run(&["upgrade", "status"]));
     let start = |file: &str| cluster.command(&["upgrade", file]).stdout(Stdio::null()).spawn().unwrap();
     let mut client = start(&next);
-    for step in ["restarting server", "restarting node n1"] {
+    for step in ["restarting server", "restarting node"] {
         cluster.until(step, || status().contains(step));
         let _ = client.kill();
-        let leader = cluster.leader();
-        cluster.ok(&["lab", "stop", &leader]);
-        cluster.ok(&["lab", "heal", &leader]);
+        let leader = leader(&cluster);
+        cluster.ok(&["lab", "stop", leader]);
+        cluster.ok(&["lab", "heal", leader]);
     }
     client.wait().unwrap();
     cluster.until("the upgrade is complete", || status().contains("is complete: all servers and nodes run it"));
     assert_eq!(n_upgraded(&cluster), 4);
     faults_stop_an_upgrade(&cluster);
     assert_eq!(n_upgraded(&cluster), 4);
+    has(&cluster.ok(&["upgrade", "finalize"]), "now at level 3");
     socket.check();
     println!("{}", traffic.end(&cluster));
 }
