@@ -125,9 +125,9 @@ async fn a_pod_that_hangs_holds_no_request_and_a_slow_client_is_not_blamed() {
     site.service("full", &[full.local_addr().unwrap()]);
     for (name, rule, annotations) in [
         ("silent", "silent.test / silent", &["proxy-read-timeout=1"][..]),
-        ("half", "half.test / half", &["proxy-read-timeout=1"]),
+        ("half", "half.test / half", &["proxy-read-timeout=6"]),
         ("deaf", "deaf.test / silent", &["proxy-send-timeout=1", "proxy-read-timeout=600"]),
-        ("web", "web.test / web", &["proxy-send-timeout=1", "proxy-read-timeout=1"]),
+        ("web", "web.test / web", &["proxy-send-timeout=5", "proxy-read-timeout=5"]),
         // With the usual limit, three tries would have ended with 502 by then.
         ("full", "full.test / full", &["proxy-connect-timeout=600", "proxy-read-timeout=7"]),
     ] {
@@ -142,7 +142,7 @@ async fn a_pod_that_hangs_holds_no_request_and_a_slow_client_is_not_blamed() {
     let slow = async {
         let (mut stream, sent) = (site.gateway.connect().await, request("PUT /", "web.test", &[], "ab"));
         stream.write_all(&sent.as_bytes()[..sent.len() - 1]).await.unwrap();
-        tokio::time::sleep(Duration::from_millis(2500)).await;
+        tokio::time::sleep(Duration::from_millis(6500)).await;
         outcome(&ask_on(stream, "b").await)
     };
     let (silent, half, full, upload, slow) =
