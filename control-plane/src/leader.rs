@@ -108,6 +108,8 @@ fn spawn_leader_tasks(context: &LeaderContext) -> JoinSet<()> {
     ];
     let reconcilers =
         controllers.chain(authority_controllers::reconcilers(&authority.now().signer)).chain(others).collect();
+    // Before `bootstrap` corrects the endpoints.
+    let has_moved = bootstrap::is_unpublished(&store.view(), &authority.server.address);
     let mut loops = JoinSet::new();
     loops.spawn(bootstrap::run(store.clone(), replica.clone(), network.clone()));
     loops.spawn(lease::run(store.clone(), replica.clone()));
@@ -125,7 +127,7 @@ fn spawn_leader_tasks(context: &LeaderContext) -> JoinSet<()> {
     }
     loops.spawn({
         let nodes = nodes.clone();
-        async move { nodes.lead().await }
+        async move { nodes.lead(has_moved).await }
     });
     loops
 }

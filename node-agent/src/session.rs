@@ -107,6 +107,7 @@ pub async fn run_sessions(session: ControlPlaneSession) {
     let mut tries = ConnectBackoff::default();
     let mut next: VecDeque<String> = VecDeque::new();
     let mut warn_at = Instant::now() + WARN_FIRST;
+    let mut without_leader = None;
     loop {
         if next.is_empty() {
             next = session.dial.servers().into();
@@ -133,17 +134,27 @@ pub async fn run_sessions(session: ControlPlaneSession) {
                 tracing::debug!(server, answer_max = ?tries.answer_max(), "no response");
                 session.set_connection_state(AgentConnectionState::Disconnected(format!("{server}: no response")));
             }
-            SessionEnd::Refused(why) => {
+            SessionEnd::Refused(why) | SessionEnd::Unavailable(why) => {
                 tracing::debug!(server, why, "no session");
                 session.set_connection_state(AgentConnectionState::Disconnected(format!("{server}: {why}")));
             }
         }
         if Instant::now() >= warn_at && !matches!(end, SessionEnd::Redirect(_)) {
             warn_at = Instant::now() + WARN_AGAIN;
-            let state = session.connection_state.borrow().told(session.reports.name());
-            tracing::warn!("{state}. If all servers have new addresses, restart the agent with --server");
+            tracing::warn!("{}", session.connection_state.borrow().told(session.reports.name()));
         }
-        tokio::time::sleep(jittered(tries.after(&end))).await;
+        let pause = jittered(tries.after(&end));
+        // Each address at which nobody answers takes seconds, and after a move of all servers most are such. So a server
+        // that only lacks a leader is asked again after each of them.
+        match (&end, without_leader.take()) {
+            (SessionEnd::Unavailable(_), _) => without_leader = Some(server),
+            (SessionEnd::Refused(_) | SessionEnd::Unanswered, Some(waiting)) => {
+                next.push_front(waiting);
+                continue;
+            }
+            _ => (),
+        }
+        tokio::time::sleep(pause).await;
     }
 }
 
@@ -169,7 +180,10 @@ async fn refusal(session: &ControlPlaneSession, server: &str, status: tonic::Sta
     if is_rejected && let Err(why) = session.dial.renew_by_key(server).await {
         return SessionEnd::Refused(format!("the connection was closed, and renewing the certificate failed: {why}"));
     }
-    SessionEnd::Refused(format!("{}: {}", status.code(), status.message()))
+    match status.code() {
+        tonic::Code::Unavailable if !is_rejected => SessionEnd::Unavailable(status.message().to_owned()),
+        code => SessionEnd::Refused(format!("{code}: {}", status.message())),
+    }
 }
 
 fn jittered(pause: Duration) -> Duration {

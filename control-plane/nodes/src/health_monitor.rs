@@ -23,6 +23,7 @@ use crate::{
         address_conflicts::AddressConflicts,
         heartbeats::SILENCE_MAX,
         lag::{Lag, lag_max},
+        left_behind::LeftBehind,
     },
     reports::status::{self, Readiness},
 };
@@ -34,7 +35,7 @@ const LEASE_SECONDS: u64 = 40;
 const LOOK_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
 /// Watches the nodes' health while this server leads. To be dropped when it stops leading.
-pub async fn watch(store: Arc<dyn ClusterStore>, hub: Arc<NodeHub>) {
+pub async fn watch(store: Arc<dyn ClusterStore>, hub: Arc<NodeHub>, mut left_behind: LeftBehind) {
     let user = User::system(NODE_SERVICE_USER);
     let mut nodes = store.watch(Some(NODES), store.view().revision());
     let mut noted = KnownReadiness::default();
@@ -75,7 +76,12 @@ pub async fn watch(store: Arc<dyn ClusterStore>, hub: Arc<NodeHub>) {
         }
         let view = store.view();
         let now = Timestamp::now();
-        let changed = objects.iter().filter_map(|node| noted.look(&view, &hub, &user, node, now)).collect();
+        let mut changed = Vec::new();
+        for node in &objects {
+            let Some(readiness) = readiness(&view, &hub, node, now) else { continue };
+            let grace = left_behind.look(&hub, &user, node, readiness == Readiness::Silent);
+            changed.extend(grace.or_else(|| noted.look(&view, &hub, &user, node, readiness, now)));
+        }
         write_readiness(&*store, changed).await;
         if Instant::now() >= conflicts_at {
             conflicts_at = Instant::now() + SILENCE_MAX;
@@ -109,9 +115,8 @@ struct KnownReadiness(BTreeMap<Arc<str>, (Revision, Readiness, Option<Lag>)>);
 
 impl KnownReadiness {
     /// The request that corrects one of the node's conditions, if this server knows better than the object.
-    fn look(&mut self, view: &View, hub: &NodeHub, user: &User, node: &Object, now: Timestamp) -> Option<Request> {
+    fn look(&mut self, view: &View, hub: &NodeHub, user: &User, node: &Object, readiness: Readiness, now: Timestamp) -> Option<Request> {
         let name = node.key.name();
-        let readiness = readiness(view, hub, node, now)?;
         if readiness == Readiness::Silent {
             hub.forget_lag(name);
         }

@@ -30,6 +30,7 @@ use crate::{
         dispatcher::{self, dispatch},
         references,
     },
+    health::left_behind::LeftBehind,
     health_monitor, leases,
     relay::Relay,
     reports::{mesh, status},
@@ -58,12 +59,14 @@ impl NodeService {
     }
 
     /// Does the leader's work for nodes: sends deltas to all sessions, watches the nodes' health, renews their leases,
-    /// and writes the events that agents report. Runs until dropped; then call `stop_leading`.
-    pub async fn lead(&self) {
+    /// and writes the events that agents report. Runs until dropped; then call `stop_leading`. `has_moved`: nodes
+    /// have not been told of this server's present address.
+    pub async fn lead(&self, has_moved: bool) {
+        let left_behind = if has_moved { LeftBehind::all(&self.store.view()) } else { LeftBehind::default() };
         health_monitor::assume_alive(&self.hub, &self.store.view());
         tokio::select! {
             () = dispatch(self.store.clone(), self.hub.clone(), self.issuer.clone()) => (),
-            () = health_monitor::watch(self.store.clone(), self.hub.clone()) => (),
+            () = health_monitor::watch(self.store.clone(), self.hub.clone(), left_behind) => (),
             () = leases::renew(&*self.store, &self.hub) => (),
             () = self.hub.count() => (),
             () = self.hub.news.write(&*self.store) => (),

@@ -127,6 +127,16 @@ fn is_managed_only_by(object: &Object, manager: &str) -> bool {
     !managers.is_empty() && managers.iter().all(is_ours)
 }
 
+/// Whether the endpoints of `kubernetes`, which nodes learn together with the list of servers, lack this address.
+pub fn is_unpublished(view: &View, address: &str) -> bool {
+    let address = split(address).map(|(address, _)| address);
+    let address = address.filter(|it| it.is_ipv4() && endpoint_ip::validate_endpoint_ip(*it).is_ok());
+    let (Some(address), Some(slice)) = (address, view.get::<EndpointSlice>("default", "kubernetes")) else {
+        return false;
+    };
+    !String::from_utf8_lossy(&slice.object().bytes()).contains(&format!("\"{address}\""))
+}
+
 fn split(address: &str) -> Option<(IpAddr, u16)> {
     let (host, port) = address.rsplit_once(':')?;
     Some((host.trim_matches(['[', ']']).parse().ok()?, port.parse().ok()?))

@@ -26,9 +26,10 @@ impl AgentConnectionState {
             AgentConnectionState::Starting => format!("node {node} is starting, or waiting to join the cluster"),
             AgentConnectionState::Joining(why) => format!("node {node} has not joined the cluster yet ({why})"),
             AgentConnectionState::Duplicate(why) => format!("this machine does not run node {node}: {why}"),
-            AgentConnectionState::Disconnected(why) => {
-                format!("node {node} is not connected to a server ({why}); its pods keep running")
-            }
+            AgentConnectionState::Disconnected(why) => format!(
+                "node {node} is not connected to a server ({why}); its pods keep running. If all servers have new \
+                 addresses, restart the agent with --server"
+            ),
             AgentConnectionState::Connected { server } => format!("node {node} is connected to server {server}"),
             AgentConnectionState::Deleted => format!(
                 "node {node} was deleted from the cluster: its pods are stopped and it gets no new ones; restart this \

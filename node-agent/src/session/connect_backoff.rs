@@ -22,6 +22,8 @@ pub enum SessionEnd {
     /// The session was established, and the connection broke.
     Broken(String),
     Refused(String),
+    /// The server is there, and cannot begin a session yet, as while it has no leader.
+    Unavailable(String),
     /// Another machine is this node.
     Duplicate(String),
     /// The server did not answer in time.
@@ -59,7 +61,7 @@ impl ConnectBackoff {
             }
             // A server that refuses is not overloaded. So one that does not answer hangs, and the time limit returns to
             // its initial value.
-            SessionEnd::Refused(_) | SessionEnd::Duplicate(_) => {
+            SessionEnd::Refused(_) | SessionEnd::Unavailable(_) | SessionEnd::Duplicate(_) => {
                 *self = ConnectBackoff { pause: longer, ..ConnectBackoff::default() }
             }
             SessionEnd::Unanswered => {
