@@ -29,6 +29,8 @@ const WANTED: &[&str] = &[
 const UNWANTED: &[&str] =
     &["Degraded", "Denied", "Failed", "NonStructuralSchema", "ReplicaFailure", "Stalled", "Suspended"];
 
+const PROBES_UNANSWERED: &str = "ProbesUnanswered";
+
 pub fn condition<'a>(object: &'a Value, type_: &str) -> &'a Value {
     items(&object["status"]["conditions"]).iter().find(|it| it["type"] == type_).unwrap_or(&Value::Null)
 }
@@ -43,7 +45,9 @@ pub fn is_unhealthy(kind: &str, condition: &Value) -> bool {
 
 pub fn explain(inquiry: &mut Inquiry<'_>, object: &Object, value: &Value) {
     let kind = text(&value["kind"]);
-    for condition in items(&value["status"]["conditions"]).iter().filter(|it| is_unhealthy(kind, it)) {
+    // No alert, because the neighbours may be off; but whoever asks about the node is told.
+    let is_told = |it: &&Value| is_unhealthy(kind, it) || kind == "Node" && it["reason"] == PROBES_UNANSWERED;
+    for condition in items(&value["status"]["conditions"]).iter().filter(is_told) {
         let [type_, reason, message] = ["type", "reason", "message"].map(|field| text(&condition[field]));
         // The first follows from the state of its pods, and the other from spec.suspend.
         if matches!((kind, type_), ("Deployment", "Available") | ("Job", "Suspended")) {
@@ -57,6 +61,7 @@ pub fn explain(inquiry: &mut Inquiry<'_>, object: &Object, value: &Value) {
         };
         let sentence = match (reason, message.as_str()) {
             ("", "") => state,
+            (PROBES_UNANSWERED, message) => message.to_owned(),
             (why, "") | ("", why) => format!("{state}: {why}"),
             (reason, message) => format!("{state} ({reason}): {message}"),
         };
@@ -100,6 +105,9 @@ fn classify(object: &Value, (type_, reason): (&str, &str), message: &str) -> (Ca
             "check that the machine is on and reaches the servers, and run `copepod agent status` on it. If it is gone \
              for good: copepod delete node NAME",
         ),
+        ("Node", "AddressConflict", _) | ("Node", _, PROBES_UNANSWERED) => {
+            (Cause::NodeUnhealthy, "compare the nodes' addresses in `copepod get nodes -o wide`")
+        }
         ("Node", "DiskPressure", _) => (Cause::NodeUnhealthy, "free disk space on the node; it evicts pods until then"),
         ("Node", "MemoryPressure" | "PIDPressure", _) => (
             Cause::NodeUnhealthy,

@@ -182,3 +182,11 @@ fn a_stuck_namespace_names_the_object_and_its_finalizer() {
     assert_eq!(finding.object.to_string(), "configmap/held");
     assert!(finding.message.ends_with("example.org/cleanup") && finding.cures[0].contains("configmaps/held -n shop"));
 }
+
+#[test]
+fn a_node_whose_probes_are_unanswered_says_so() {
+    let silent =
+        json!({"type": "NetworkUnavailable", "status": "Unknown", "reason": "ProbesUnanswered", "message": "no answer"});
+    let node = object("nodes", "Node", "n2", json!({"status": {"conditions": [silent]}}));
+    assert_eq!(found(vec![node]), "NodeUnhealthy: no answer");
+}

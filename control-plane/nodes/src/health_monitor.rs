@@ -58,8 +58,10 @@ pub async fn watch(store: Arc<dyn ClusterStore>, hub: Arc<NodeHub>, mut left_beh
                 objects.extend(nodes.filter_map(|node| view.object(&node).cloned()));
                 next = next.min(Instant::now() + next_look(&hub, &objects));
             }
+            () = tokio::time::sleep_until(conflicts_at.into()) => (),
             events = nodes.next() => match events {
                 Ok(events) => for event in events {
+                    conflicts_at = conflicts_at.min(Instant::now() + hub.heartbeat());
                     if let Some(news) = event.previous.as_ref().and_then(|before| readiness_event(before, &event.object)) {
                         hub.news.add(user.clone(), news.to_string().into());
                     }
