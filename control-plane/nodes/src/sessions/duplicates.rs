@@ -10,8 +10,13 @@ use tonic::Status;
 
 use crate::sessions::hub::NodeHub;
 
-/// Less than an agent waits for the answer. If this is too short to tell, as with rare heartbeats, it asks again.
-const WAIT_MAX: Duration = Duration::from_secs(4);
+/// With `CONFIRM`, less than an agent waits for the answer. If this is too short to tell, as with rare heartbeats, it
+/// asks again.
+const WAIT_MAX: Duration = Duration::from_millis(2500);
+
+/// How long a session must stay open after it was heard. A server that has stalled reads old heartbeats of a closed
+/// one, and an agent that is told that it is a clone stops its pods for good.
+const CONFIRM: Duration = Duration::from_secs(2);
 const LOOK: Duration = Duration::from_millis(100);
 
 /// The end of an instance's name if its agent runs on another machine than the one that joined.
@@ -27,7 +32,12 @@ pub async fn admit(hub: &NodeHub, node: &str, instance: &str) -> Result<(), Stat
     }
     let (heard, deadline) = (holder.heard(), Instant::now() + WAIT_MAX);
     while hub.is_current(&holder) && hub.remaining_grace(node).is_some_and(|grace| !grace.is_zero()) {
-        if holder.heard() != heard {
+        // Agents of version 0.1.0 name no instance, so the newcomer may be the same agent after its upgrade.
+        if holder.heard() != heard && !holder.instance().is_empty() {
+            sleep(CONFIRM).await;
+            if !hub.is_current(&holder) {
+                return Err(Status::unavailable(format!("the previous session of node {node} has just ended")));
+            }
             return Err(Status::already_exists(format!(
                 "another machine is connected as node {node} with the same key, so this one is a clone of it"
             )));
@@ -46,6 +56,7 @@ mod tests {
     use tonic::Code;
 
     use super::*;
+    use crate::sessions::hub::HubSession;
 
     #[tokio::test(start_paused = true)]
     async fn another_instance_gets_the_node_only_from_a_dead_session_or_a_copy() {
@@ -58,14 +69,24 @@ mod tests {
         let holder = open("a");
         admit(&hub, "n1", "a").await.unwrap();
         assert_eq!(admit(&hub, "n1", "b").await.unwrap_err().code(), Code::Unavailable);
-        let beat = async {
-            let before = holder.heard();
-            while holder.heard() == before {
-                hub.beat(&holder);
+        let beat = async |session: &HubSession| {
+            let before = session.heard();
+            while session.heard() == before {
+                hub.beat(session);
             }
         };
-        let (refused, ()) = tokio::join!(biased; admit(&hub, "n1", "b"), beat);
+        let (refused, ()) = tokio::join!(biased; admit(&hub, "n1", "b"), beat(&holder));
         assert_eq!(refused.unwrap_err().code(), Code::AlreadyExists);
+        let last_words = async {
+            beat(&holder).await;
+            sleep(2 * LOOK).await;
+            hub.close(&holder, false);
+        };
+        let (delayed, ()) = tokio::join!(biased; admit(&hub, "n1", "b"), last_words);
+        assert_eq!(delayed.unwrap_err().code(), Code::Unavailable);
+        let holder = open("");
+        let (delayed, ()) = tokio::join!(biased; admit(&hub, "n1", "b"), beat(&holder));
+        assert_eq!(delayed.unwrap_err().code(), Code::Unavailable);
         let (admitted, ()) = tokio::join!(biased; admit(&hub, "n1", "b"), async { hub.close(&holder, true) });
         admitted.unwrap();
         open("b moved");
