@@ -7,7 +7,10 @@ mod list;
 mod members;
 mod recover;
 
+use std::net::SocketAddr;
+
 use clap::{Args, Subcommand};
+use copepod_base::addresses;
 use futures::future::OptionFuture;
 use tokio_util::sync::CancellationToken;
 
@@ -76,6 +79,12 @@ pub async fn run(server: ServerRunArgs, stop: CancellationToken) -> CliResult {
         address = server.advertise() => address,
         () = stop.cancelled() => return Ok(()),
     };
+    if advertise.parse::<SocketAddr>().is_ok_and(|address| !addresses::is_own(address.ip())) {
+        tracing::warn!(
+            address = advertise,
+            "--advertise is not an address of this machine; unless NAT forwards it here, correct or remove it"
+        );
+    }
     let (detected, restarted) = (advertise.parse().ok().filter(|_| server.detects_address()), binaries.clone());
     tokio::spawn(async move {
         tokio::select! {

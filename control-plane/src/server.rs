@@ -79,7 +79,13 @@ pub async fn run_and_notify(
     let (name, address, kubeconfig) =
         (config.name.clone(), config.advertise.clone(), config.data_dir.join("admin.kubeconfig"));
     let authority = LiveAuthority::open(&keys, ServerNames { name, address, names, kubeconfig })?;
-    authority.write_kubeconfig(Timestamp::now())?;
+    match authority.write_kubeconfig(Timestamp::now()) {
+        // A full disk must not keep the server from starting.
+        Err(error @ ServerError::Disk { .. }) if authority.server.kubeconfig.exists() => {
+            tracing::warn!(%error, "failed to replace admin.kubeconfig; the former one stays");
+        }
+        written => written?,
+    }
 
     let listener = copepod_apiserver::listen(config.listen).map_err(|error| listening(&config, error))?;
     let links = PeerConnections::new(authority.credentials.client_config()?);

@@ -13,7 +13,15 @@ const ANSWER_MAX: Duration = Duration::from_secs(2);
 
 pub async fn run(client: &Client) -> CliResult {
     let told = server_status(client).await?;
-    let members = told["members"].as_array().cloned().unwrap_or_default();
+    let mut members = told["members"].as_array().cloned().unwrap_or_default();
+    // Recording a new address needs a quorum.
+    let has_moved = |member: &&mut Value| {
+        member["name"] == told["name"] && told["address"].is_string() && member["address"] != told["address"]
+    };
+    let moved = members.iter_mut().find(has_moved).map(|member| {
+        member["address"] = told["address"].clone();
+        told["address"].as_str().unwrap_or_default()
+    });
     let asked = members.iter().map(|member| async {
         let other = client.at(member["address"].as_str().unwrap_or_default()).ok()?;
         tokio::time::timeout(ANSWER_MAX, server_status(&other))
@@ -23,6 +31,9 @@ pub async fn run(client: &Client) -> CliResult {
             .filter(|it| it["name"] == member["name"])
     });
     print!("{}", table(&members, &join_all(asked).await));
+    if let Some(address) = moved.filter(|_| told["leader"].is_null() && members.len() > 1) {
+        println!("{address} is a new address; if the other servers have moved too, restart them with --join {address}");
+    }
     Ok(())
 }
 
@@ -70,8 +81,8 @@ fn table(members: &[Value], answers: &[Option<Value>]) -> String {
     let n_writing = n_up - n_full;
     text.push_str(&match n_writing.checked_sub(majority) {
         None if n_full > 0 => format!(
-            "{n_writing} of {n_voters} voting servers can write; writes fail until {majority} are reachable and have \
-             disk space\n"
+            "{n_writing} of {n_voters} voting servers can write; writes fail until a quorum of {majority} is reachable \
+             and has disk space\n"
         ),
         Some(n) if n_full > 0 => {
             format!("{n_writing} of {n_voters} voting servers can write; {n} more can fail without losing quorum\n")

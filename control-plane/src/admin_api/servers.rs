@@ -19,6 +19,7 @@ pub async fn server_status(State(context): AdminApiState) -> Response {
     let members: Vec<Value> = context.replica.members().iter().map(member_to_json).collect();
     let itself = json!({
         "name": context.name,
+        "address": context.authority.server.address,
         "version": copepod_binaries::running_build().version,
         "revision": context.replica.view().revision().0,
         "leading": role.leading,

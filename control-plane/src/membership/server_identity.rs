@@ -53,11 +53,13 @@ pub struct ServerIdentity {
     authorities: BTreeSet<String>,
 }
 
-/// The name and address with which a server last ran. They are the defaults of its next start.
+/// The settings with which a server last ran. Name and address are the defaults of its next start.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastStart {
     pub name: Option<String>,
     pub address: Option<String>,
+    /// The value of `--join`.
+    pub join: Option<String>,
 }
 
 pub fn last_start(data_dir: &Path) -> LastStart {
@@ -131,8 +133,13 @@ async fn check_cluster(
         Some(Err(error)) => tracing::warn!(%error, "ignoring --token: this server is a member already"),
         None => (),
     }
-    // Whoever has joined through this address keeps starting when it passes to another cluster.
-    if let Some(fingerprint) = own.first().filter(|_| identity.founds) {
+    // Whoever has joined through this address keeps starting when it passes to another cluster. Version 0.1.0 did not
+    // record the address.
+    let is_as_before = match &identity.last.name {
+        Some(_) => identity.last.join.as_ref() == Some(&join.server),
+        None => !identity.contacts.is_empty(),
+    };
+    if let Some(fingerprint) = own.first().filter(|_| identity.founds || !is_as_before) {
         let answer =
             tokio::time::timeout(CHECK_MAX, pinned_connection::connect_pinned(&join.server, fingerprint)).await;
         if matches!(answer, Ok(Err(why)) if why.contains(OTHER_CLUSTER)) {
@@ -159,12 +166,16 @@ impl ServerIdentity {
     ) -> Result<(), ServerError> {
         let member = members.iter().find(|member| member.id == self.id).map(|member| member.name.clone());
         let name = member.or_else(|| self.last.name.clone()).unwrap_or_else(|| config.name.clone());
-        let last = LastStart { name: Some(name.clone()), address: Some(config.advertise.clone()) };
+        let join = config.join.as_ref().map(|join| join.server.clone());
+        let last = LastStart { name: Some(name.clone()), address: Some(config.advertise.clone()), join };
         let n_authorities = self.authorities.len();
         self.authorities.extend(fingerprints(authority));
         if last != self.last || n_authorities != self.authorities.len() {
             self.last = last;
-            keep(&config.data_dir.join("server.json"), self)?;
+            // A full disk must not keep the server from starting.
+            if let Err(error) = keep(&config.data_dir.join("server.json"), self) {
+                tracing::warn!(%error, "failed to record the settings of this start");
+            }
         }
         match name == config.name {
             true => Ok(()),

@@ -51,6 +51,9 @@ const AGAIN: Duration = Duration::from_secs(1);
 /// The time limit of one request.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
 
+/// How long a start waits to learn which cluster is at a new `--server`.
+const CHECK_MAX: Duration = Duration::from_secs(1);
+
 /// The interval for checking the certificate's age. Its lifetime is measured by the wall clock, which may jump.
 const LOOK: Duration = Duration::from_secs(60);
 
@@ -61,6 +64,13 @@ const WRONG_CLOCK_PAUSE: Duration = Duration::from_secs(24 * 3600);
 const RENEWED_MIN: Duration = Duration::from_secs(10);
 
 const JOIN_ANEW: &str = "run `copepod uninstall`, which deletes this machine's local volumes, and join it again";
+
+/// A node that was away while a leaked CA was replaced finds its own cluster just as foreign.
+const REPLACED_CA: &str = "If its cluster's CA was replaced while it was away, delete identity/membership.json in its \
+                           data directory and start it with a new token; its volumes stay";
+
+/// How a connection fails if the server's certificate is from another CA.
+const FOREIGN: &str = "UnknownIssuer";
 
 /// Exists once a server has said that another machine is this node, and has the reason.
 const DUPLICATE: &str = "duplicate";
@@ -150,7 +160,7 @@ impl SavedIdentity {
             Some(Ok(token)) if !is_own(&token.fingerprint) => {
                 return Err(format!(
                     "this machine is a node of another cluster than the one that issued the token. To keep its \
-                     cluster, remove --token from its settings. To move it, {JOIN_ANEW}"
+                     cluster, remove --token from its settings. To move it, {JOIN_ANEW}. {REPLACED_CA}"
                 ));
             }
             Some(Err(error)) => tracing::warn!(%error, "ignoring --token: this node has joined already"),
@@ -254,7 +264,12 @@ impl NodeIdentity {
             saved.former_authorities.extend(token.map(|token| token.fingerprint));
             (saved.configured, saved.has_address_towards_servers) = (config.server.clone(), true);
         }
+        let tls = tls(&saved, &key_pem).map_err(AgentError::Join)?;
         if let Some(server) = config.server.clone().filter(|_| config.server != saved.configured) {
+            // Version 0.1.0 recorded neither the machine nor the setting, which then need not be new.
+            if saved.machine.is_some() {
+                check_server(&server, source(config), tls.clone()).await.map_err(AgentError::Join)?;
+            }
             saved.servers.retain(|known| *known != server);
             saved.servers.insert(0, server.clone());
             saved.configured = Some(server);
@@ -266,7 +281,6 @@ impl NodeIdentity {
             Some(stored) if *stored != saved => drop(save(&dir, &saved)),
             Some(_) => (),
         }
-        let tls = tls(&saved, &key_pem).map_err(AgentError::Join)?;
         let (place, moved) = (fs::metadata(&dir).map_err(io)?, if has_moved { " moved" } else { "" });
         Ok(NodeIdentity {
             instance: format!("{} {} {}{moved}", first_line(BOOT_ID), place.dev(), place.ino()),
@@ -400,8 +414,10 @@ impl ServerDialer for NodeIdentity {
 
     async fn dial(&self, server: &str) -> Result<Channel, String> {
         let tls = lock(&self.current).tls.clone();
-        connect(server, self.from, tls).await.map_err(|why| match why.contains("UnknownIssuer") {
-            true => format!("the server belongs to another cluster ({why}); to move this node there, {JOIN_ANEW}"),
+        connect(server, self.from, tls).await.map_err(|why| match why.contains(FOREIGN) {
+            true => format!(
+                "the server belongs to another cluster ({why}); to move this node there, {JOIN_ANEW}. {REPLACED_CA}"
+            ),
             false => why,
         })
     }
@@ -449,6 +465,17 @@ impl ServerDialer for NodeIdentity {
     async fn open(&self, server: &str) -> Result<ServerTlsStream, String> {
         let tls = lock(&self.current).tls.clone();
         connect_tls(server, self.from, tls, b"http/1.1").await.map_err(|error| error.to_string())
+    }
+}
+
+/// Fails if a server of another cluster answers at this address.
+async fn check_server(server: &str, from: Option<IpAddr>, tls: Arc<ClientConfig>) -> Result<(), String> {
+    match tokio::time::timeout(CHECK_MAX, connect(server, from, tls)).await {
+        Ok(Err(why)) if why.contains(FOREIGN) => Err(format!(
+            "this machine is a node of another cluster than the server at {server}. To keep its cluster, correct or \
+             remove --server in its settings. To move it, {JOIN_ANEW}. {REPLACED_CA}"
+        )),
+        _ => Ok(()),
     }
 }
 
