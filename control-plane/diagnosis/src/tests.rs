@@ -185,8 +185,7 @@ fn a_stuck_namespace_names_the_object_and_its_finalizer() {
 
 #[test]
 fn a_node_whose_probes_are_unanswered_says_so() {
-    let silent =
-        json!({"type": "NetworkUnavailable", "status": "Unknown", "reason": "ProbesUnanswered", "message": "no answer"});
+    let silent = json!({"type": "NetworkUnavailable", "status": "Unknown", "reason": "ProbesUnanswered", "message": "no answer"});
     let node = object("nodes", "Node", "n2", json!({"status": {"conditions": [silent]}}));
     assert_eq!(found(vec![node]), "NodeUnhealthy: no answer");
 }

@@ -117,7 +117,15 @@ struct KnownReadiness(BTreeMap<Arc<str>, (Revision, Readiness, Option<Lag>)>);
 
 impl KnownReadiness {
     /// The request that corrects one of the node's conditions, if this server knows better than the object.
-    fn look(&mut self, view: &View, hub: &NodeHub, user: &User, node: &Object, readiness: Readiness, now: Timestamp) -> Option<Request> {
+    fn look(
+        &mut self,
+        view: &View,
+        hub: &NodeHub,
+        user: &User,
+        node: &Object,
+        readiness: Readiness,
+        now: Timestamp,
+    ) -> Option<Request> {
         let name = node.key.name();
         if readiness == Readiness::Silent {
             hub.forget_lag(name);

@@ -16,7 +16,17 @@ impl Daemon {
         let log = cluster.directory().join(format!("log/{directory}.log"));
         let log = fs::File::options().create(true).append(true).open(log).expect("opened");
         let mut command = Command::new("nsenter");
-        command.arg(format!("--net=/run/netns/copepod-{LAB}-{machine}")).arg(&cluster.copepod).args(arguments);
+        command.arg(format!("--net=/run/netns/copepod-{LAB}-{machine}"));
+        // With the hostname that it joined under, an original takes its node back if a clone gets it during a stall.
+        command.args([
+            "unshare",
+            "--uts",
+            "sh",
+            "-c",
+            r#"echo "$0" > /proc/sys/kernel/hostname && exec "$@""#,
+            machine,
+        ]);
+        command.arg(&cluster.copepod).args(arguments);
         command.args(["--config", "/dev/null", "--data-dir"]).arg(cluster.directory().join(directory));
         if arguments[0] == "agent" {
             command.args(["--run-dir", &format!("/run/copepod/{LAB}/{directory}")]);
