@@ -95,9 +95,13 @@ impl NodeMeshInfo {
         self.subnet.is_empty() || cidr::parse(&self.subnet).is_some_and(|subnet| subnet.contains(&address))
     }
 
-    /// Two homes often use the same private subnet, but not the same public address.
+    /// Two homes often use the same private subnet, but not the same public address. An agent that connects over IPv6
+    /// does not show that address, and the /64 of its link stands for it.
     fn site(&self) -> Option<IpAddr> {
-        self.public.filter(|_| self.behind_nat)
+        match self.public? {
+            IpAddr::V4(public) => self.behind_nat.then_some(IpAddr::V4(public)),
+            IpAddr::V6(public) => Some(IpAddr::V6(Ipv6Addr::from_bits(public.to_bits() >> 64 << 64))),
+        }
     }
 }
 
@@ -156,6 +160,9 @@ mod tests {
             ("10.0.0.1/24 from=192.0.2.1", "10.0.0.2/24 from=192.0.2.2", true),
             ("10.0.0.1/24 from=192.0.2.1", "10.0.0.2/24", true),
             ("10.0.0.1/24 from=192.0.2.1 has=192.0.2.1", "10.0.0.2/24 from=127.0.0.1", false),
+            ("10.0.0.1/24 from=fd01::1 has=fd01::1", "10.0.0.2/24 from=fd02::2 has=fd02::2", true),
+            ("10.0.0.1/24 from=fd01::1 has=fd01::1", "10.0.0.2/24 from=fd01::2 has=fd01::2", false),
+            ("10.0.0.1/24 from=fd01::1 has=fd01::1", "10.0.0.2/24", true),
             ("2001:db8::1/64 never", "2001:db8::2/64 never", true),
         ] {
             let (a, b) = (node(one), node(other));
