@@ -35,7 +35,10 @@ impl Relay {
         is_member: impl Fn(&str) -> bool + Send + 'static,
     ) -> mpsc::Receiver<Result<RelayedDatagram, Status>> {
         let (outbox, outbound) = mpsc::channel(QUEUE);
-        self.nodes.insert(node.clone(), outbox.clone());
+        if let Some(former) = self.nodes.insert(node.clone(), outbox.clone()) {
+            // An attempt that the node has given up may arrive last. The node must then connect again.
+            let _ = former.try_send(Err(Status::aborted("a newer connection of this node replaces this one")));
+        }
         let relay = self.clone();
         tokio::spawn(async move {
             let mut n_datagrams = 0_usize;
@@ -83,5 +86,13 @@ mod tests {
         let mut removed = relay.open("c".into(), stream::iter([Ok(datagram("b", "x"))]), |_| false);
         assert!(removed.recv().await.is_none());
         assert_eq!(slow.len(), QUEUE - 1);
+    }
+
+    #[tokio::test]
+    async fn a_replaced_stream_is_told() {
+        let relay = Arc::new(Relay::default());
+        let [mut former, newer] = [(); 2].map(|()| relay.open("a".into(), stream::pending(), |_| true));
+        assert!(former.try_recv().unwrap().is_err());
+        assert!(newer.is_empty());
     }
 }

@@ -203,7 +203,7 @@ impl Nodes for NodeService {
         &self,
         request: Request<Streaming<RelayedDatagram>>,
     ) -> Result<Response<Outbound<RelayedDatagram>>, Status> {
-        let (node, store) = (node_of(&request)?, self.store.clone());
+        let (node, store) = (self.current_node_of(&request)?, self.store.clone());
         let is_member = move |node: &str| store.view().object(&Key::new(NODES, "", node)).is_some();
         Ok(Response::new(Box::pin(ReceiverStream::new(self.relay.open(node, request.into_inner(), is_member)))))
     }
