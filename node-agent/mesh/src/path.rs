@@ -33,9 +33,10 @@ const COPY_FOR: Duration = Duration::from_millis(500);
 const COPY_PAUSE_MIN: Duration = Duration::from_secs(1);
 const COPY_PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// A path's MTU is checked again after so many ticks with more traffic than the check itself causes.
-const BUSY_TICKS: u32 = 10;
-const BUSY_BYTES: u64 = 32 << 10;
+/// A path's MTU is checked again after so many ticks in which a large packet may have been sent: small ones can keep a
+/// peer answering while all large ones are lost. A check causes fewer such ticks, so checks end when the traffic does.
+const BUSY_TICKS: u32 = 5;
+const BUSY_BYTES: u64 = 1200;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PathStep {
@@ -94,10 +95,12 @@ impl PeerPath {
         let before = std::mem::replace(&mut self.stats, stats);
         let has_tried = std::mem::take(&mut self.expects_answer) || stats.sent > before.sent;
         self.last_direct = self.direct().or(self.last_direct);
+        self.busy = self.busy.saturating_add((stats.sent.saturating_sub(before.sent) > BUSY_BYTES).into());
         if stats.received > before.received {
             // If only a probe got an answer, larger packets may be lost.
-            let is_busy = stats.sent.saturating_sub(before.sent) > BUSY_BYTES;
-            self.busy = if self.unanswered >= PROBE_AT { BUSY_TICKS } else { self.busy.saturating_add(is_busy.into()) };
+            if self.unanswered >= PROBE_AT {
+                self.busy = BUSY_TICKS;
+            }
             (self.unanswered, self.silent, self.unused) = (0, Some(0), 0);
             self.copying = self.copying.filter(|_| self.direct().is_none());
             return PathStep::Wait;
@@ -155,14 +158,15 @@ mod tests {
 
     use super::*;
 
-    /// A tick for each letter: `b`oth ways, `s`ent only, `.` nothing. Returns the steps, with `~` for `Rest`.
+    /// A tick for each letter: `b`oth ways, the same with a `L`arge packet, `s`ent only, `.` nothing. Returns the steps,
+    /// with `~` for `Rest`.
     fn steps(has_session: bool, traffic: &str) -> (String, PeerPath) {
         let mut path = PeerPath::default();
         let handshake = has_session.then_some(SystemTime::UNIX_EPOCH);
         let steps = traffic.chars().map(|tick| {
             let mut stats = WireguardPeerStats { handshake, ..path.stats };
-            stats.sent += u64::from(tick != '.');
-            stats.received += u64::from(tick == 'b');
+            stats.sent += if tick == 'L' { 1452 } else { u64::from(tick != '.') };
+            stats.received += u64::from("bL".contains(tick));
             match path.tick(stats) {
                 PathStep::Wait => '.',
                 PathStep::Probe => 'p',
@@ -190,6 +194,12 @@ mod tests {
             [healthy.take_mtu_doubt(), stalled.take_mtu_doubt(), stalled.take_mtu_doubt()],
             [false, true, false]
         );
+    }
+
+    #[test]
+    fn the_mtu_is_checked_again_after_large_packets_although_small_ones_are_answered() {
+        let is_checked = |traffic| steps(true, traffic).1.take_mtu_doubt();
+        assert_eq!(["bbbbbbbbbbbb", "LLbb", "LLbLbbbLbbbbbbbL"].map(is_checked), [false, false, true]);
     }
 
     #[test]

@@ -238,6 +238,10 @@ async fn measure(interface: WireguardInterface, own: Ipv4Net, other: Ipv4Net, re
         result.store(interface.mtu, Ordering::Relaxed);
     }
     let current = result.load(Ordering::Relaxed);
+    // Usually one probe settles it. Otherwise the size is tried again below, so a moment of congestion lowers nothing.
+    if !is_new && wireguard::answers(own, other, current).await {
+        return;
+    }
     let sizes: Vec<u32> = SMALLER_MTUS.into_iter().filter(|size| *size < current).chain([current]).collect();
     let answers = join_all(sizes.iter().map(|size| wireguard::answers(own, other, *size))).await;
     let largest = sizes.iter().zip(answers).filter(|(_, answered)| *answered).map(|(size, _)| *size).max();
