@@ -82,7 +82,7 @@ pub async fn run_agent(
     let mut loops = FuturesUnordered::from_iter([
         session::run_sessions(session).boxed(),
         data_path.keep_applied().boxed(),
-        data_path.keep_checked().boxed(),
+        data_path.keep_checked(address).boxed(),
         lower.tokens.keep_renewed(|uid| workers.refresh_volumes(uid)).boxed(),
         assignments.keep_written().boxed(),
         dispatcher.keep_left_out().boxed(),

@@ -1,12 +1,12 @@
 //! Keeps the network backend up to date with the view, and says which revision it has reached.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{net::IpAddr, pin::pin, sync::Arc, time::Duration};
 
 use copepod_api::Timestamp;
 use copepod_assignments::NodeViewReader;
 use copepod_cluster_client::EventRecorder;
 use copepod_host::{node_conditions::NodeConditions, stalls::AgentWork};
-use copepod_interfaces::{BackendError, NetworkBackend};
+use copepod_interfaces::{BackendError, NetworkBackend, NetworkCondition};
 use tokio::sync::watch;
 
 /// The data path is applied again after this time even without a change. Restarted firewalls remove rules of others,
@@ -61,11 +61,21 @@ impl DataPathLoop {
         self.applied_revision.subscribe()
     }
 
-    /// Runs the network's own checks, and reports its condition. Runs for as long as the agent does.
-    pub async fn keep_checked(&self) {
+    /// Runs the network's own checks, and reports its condition on the node with this address. Runs for as long as the
+    /// agent does.
+    pub async fn keep_checked(&self, address: IpAddr) {
         let network = &self.network;
         let told = async {
             let Some(mut condition) = network.condition() else { return };
+            if address.is_ipv6() {
+                let message = format!(
+                    "the node's address {address} is IPv6, and pods need one of IPv4; give the machine one, which may be \
+                     private and behind NAT, and remove --address if it is set"
+                );
+                tracing::warn!("{message}");
+                let unavailable = NetworkCondition { is_available: false, reason: "NoIPv4Address", message };
+                return self.conditions.put_network(unavailable, Timestamp::now());
+            }
             loop {
                 let now = condition.borrow_and_update().clone();
                 self.conditions.put_network(now, Timestamp::now());
