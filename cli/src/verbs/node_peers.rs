@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use copepod_api::percent_encoding::encode;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::{
     client::Client,
@@ -13,10 +13,14 @@ use crate::{
 /// The node probes its peers for some seconds before it answers.
 const ANSWER_MAX: Duration = Duration::from_secs(15);
 
-/// `None` if the node is down, has an older agent, or the user may not read `nodes/proxy`.
+/// `None` if the node has an older agent, or the user may not read `nodes/proxy`.
 pub async fn fetch(client: &Client, node: &str) -> Option<Value> {
     let path = format!("/api/v1/nodes/{}/proxy/network/peers", encode(node));
-    tokio::time::timeout(ANSWER_MAX, client.get(&path)).await.ok()?.ok()?.ok()
+    match tokio::time::timeout(ANSWER_MAX, client.get(&path)).await {
+        Ok(Ok(Ok(report))) => Some(report),
+        Ok(Ok(Err(status))) if status.code() != 503 => None,
+        _ => Some(json!({"problem": "the node's agent does not answer, so its paths to other nodes are unknown"})),
+    }
 }
 
 pub fn print(report: &Value) {
