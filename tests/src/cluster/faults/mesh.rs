@@ -16,7 +16,7 @@ struct Capture(Child);
 impl Capture {
     fn start(file: &str) -> Capture {
         let mut command = Command::new("tcpdump");
-        command.args(["-i", &format!("cpd-{LAB}"), "--immediate-mode", "-U", "-Z", "root", "-w", file]);
+        command.args(["-i", &format!("cpd-{LAB}"), "--immediate-mode", "-B65536", "-U", "-Z", "root", "-w", file]);
         let mut child = command.stderr(Stdio::piped()).spawn().expect("tcpdump is installed");
         let mut said = BufReader::new(child.stderr.as_mut().expect("piped")).lines().map_while(Result::ok);
         let is_listening = said.any(|line| line.contains("listening on"));
@@ -71,9 +71,11 @@ fn pods_behind_nat_are_reached_encrypted_also_without_udp_and_without_their_agen
     let agent = cluster.process("n3");
     run("kill", &["-9", &agent.to_string()]);
     cluster.until_ended(agent);
-    reaches("n1", "n3");
-
-    let captured = fs::read(&file).expect("captured");
-    assert!(captured.len() > 9000 * MARKER.len(), "the capture has the traffic");
+    let read = || fs::read(&file).expect("captured");
+    cluster.until("the capture has as much as four downloads", || {
+        reaches("n1", "n3");
+        read().len() > 4 * 9000 * MARKER.len()
+    });
+    let captured = read();
     assert!(!captured.windows(MARKER.len()).any(|bytes| bytes == MARKER.as_bytes()));
 }
