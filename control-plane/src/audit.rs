@@ -18,6 +18,9 @@ pub struct ServerAudit {
 impl ServerAudit {
     pub fn open(config: &ServerConfig, replica: &Replica) -> Result<ServerAudit, ServerError> {
         let directory = config.data_dir.join("audit");
+        if config.audit.bytes == 0 {
+            AuditLog::mark_turned_off(&directory);
+        }
         let log = (config.audit.bytes > 0).then(|| AuditLog::open(&directory, &config.audit));
         let log = log.transpose().map_err(|error| ServerError::disk(&directory, error))?;
         let webhook = config.audit.webhook.clone().zip(log.clone()).map(|(to, log)| tokio::spawn(to.deliver(log)));

@@ -90,7 +90,9 @@ pub async fn run(client: &Client, args: AuditArgs, namespace: Option<&str>) -> C
         events.extend(answer.events.into_iter().rev().map(|event| (event, server.clone())));
     }
     events.sort_by(|(one, _), (other, _)| one.stage_timestamp.cmp(&other.stage_timestamp));
-    let shown = &events[events.len().saturating_sub(args.limit)..];
+    // Gaps do not count towards the limit.
+    let too_old = events.iter().enumerate().rev().filter(|(_, (event, _))| !event.is_gap()).nth(args.limit);
+    let shown = &events[too_old.map_or(0, |(place, _)| place + 1)..];
     if has_more || shown.len() < events.len() {
         eprintln!("note: older events match too; raise --limit or set --until");
     }

@@ -6,13 +6,29 @@ use copepod_api::{Timestamp, User, time::rfc3339_micro};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::{AuditLevel, AuditStage};
-
 /// Marks an event that stands for lost ones, and says why they were lost.
 pub const GAP_ANNOTATION: &str = "copepod.io/audit-gap";
 
 /// The objects that a transaction names, separated by commas, each as `GROUP/RESOURCE/NAMESPACE/NAME`.
 pub const OBJECTS_ANNOTATION: &str = "copepod.io/objects";
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum AuditLevel {
+    #[default]
+    None,
+    Metadata,
+    Request,
+    RequestResponse,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AuditStage {
+    #[default]
+    RequestReceived,
+    ResponseStarted,
+    ResponseComplete,
+    Panic,
+}
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase", tag = "kind", rename = "Event")]
@@ -133,6 +149,10 @@ impl AuditEvent {
         let _ = serde_json::to_writer(&mut line, self);
         line.push(b'\n');
         line
+    }
+
+    pub fn is_gap(&self) -> bool {
+        self.annotations.contains_key(GAP_ANNOTATION)
     }
 
     pub fn is_failure(&self) -> bool {

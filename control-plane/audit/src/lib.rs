@@ -8,12 +8,13 @@ mod files;
 mod log;
 mod policy;
 mod query;
+mod settings;
 #[cfg(test)]
 mod tests;
 mod webhook;
 
-pub use event::{AuditEvent, AuditObjectRef, AuditUser, GAP_ANNOTATION, OBJECTS_ANNOTATION};
-pub use log::{AuditLog, AuditSettings};
-pub use policy::{AuditLevel, AuditPolicy, AuditRule, AuditStage};
+pub use event::{AuditEvent, AuditLevel, AuditObjectRef, AuditStage, AuditUser, GAP_ANNOTATION, OBJECTS_ANNOTATION};
+pub use log::AuditLog;
+pub use policy::{AuditPolicy, AuditRule};
 pub use query::{AuditAnswer, AuditQuery};
-pub use webhook::AuditWebhook;
+pub use settings::{AuditSettings, AuditWebhook};

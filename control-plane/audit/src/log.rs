@@ -8,10 +8,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_api::MetricsPage;
+use copepod_api::{MetricsPage, Timestamp, time::rfc3339};
 use copepod_base::{Durability, create_directories, lock, replace_file};
 
-use crate::{AuditEvent, AuditPolicy, AuditWebhook, files::AuditFiles};
+use crate::{AuditEvent, AuditPolicy, AuditSettings, files::{self, AuditFiles}};
 
 /// How often the queue is written. A killed server loses the events of this last moment.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(100);
@@ -29,19 +29,8 @@ const PROBLEM_KEPT: Duration = Duration::from_secs(15 * 60);
 /// Exists while a server writes, so the next start knows whether the queue was written at the end.
 const RUNNING: &str = "running";
 
-#[derive(Clone)]
-pub struct AuditSettings {
-    pub policy: AuditPolicy,
-    /// Of all files. Zero turns the log off.
-    pub bytes: u64,
-    pub webhook: Option<AuditWebhook>,
-}
-
-impl Default for AuditSettings {
-    fn default() -> AuditSettings {
-        AuditSettings { policy: AuditPolicy::default(), bytes: 256 << 20, webhook: None }
-    }
-}
+/// Exists if a server ran without its log since the last event.
+const TURNED_OFF: &str = "turned-off";
 
 pub struct AuditLog {
     pub policy: AuditPolicy,
@@ -72,14 +61,35 @@ impl State {
     }
 }
 
+/// ` after TIME`, with the time of the last write. Empty if there was none.
+fn after_last(directory: &Path) -> String {
+    let newest = files::numbers(directory).unwrap_or_default().pop();
+    let written = newest.and_then(|number| fs::metadata(files::path(directory, number)).ok()?.modified().ok());
+    let written = written.and_then(|at| Timestamp::try_from(at).ok());
+    written.map(|at| format!(" after {}", rfc3339(at))).unwrap_or_default()
+}
+
 impl AuditLog {
+    /// For a server that starts without its log. If it has had one, that gets a gap event when it is turned on again.
+    pub fn mark_turned_off(directory: &Path) {
+        if directory.exists() {
+            let _ = replace_file(&directory.join(TURNED_OFF), b"", Durability::PowerCuts);
+        }
+    }
+
     pub fn open(directory: &Path, settings: &AuditSettings) -> io::Result<Arc<AuditLog>> {
         create_directories(directory, 0o700)?;
         let mut state = State::default();
-        if directory.join(RUNNING).exists() {
-            let why = "the server did not shut down cleanly, so events of its last moments may be missing";
-            state.queue = AuditEvent::gap(why).line();
-        } else if let Err(error) = replace_file(&directory.join(RUNNING), b"", Durability::PowerCuts) {
+        let has_crashed = directory.join(RUNNING).exists();
+        if has_crashed {
+            let why = format!("the server did not shut down cleanly; events{} may be missing", after_last(directory));
+            state.queue = AuditEvent::gap(&why).line();
+        }
+        if fs::remove_file(directory.join(TURNED_OFF)).is_ok() {
+            let why = format!("the audit log was turned off; events{} are missing", after_last(directory));
+            state.queue.extend(AuditEvent::gap(&why).line());
+        }
+        if !has_crashed && let Err(error) = replace_file(&directory.join(RUNNING), b"", Durability::PowerCuts) {
             // A full disk must not keep the server from starting.
             state.disk_error = Some(error.to_string());
         }

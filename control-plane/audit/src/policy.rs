@@ -1,27 +1,9 @@
 //! Which requests are recorded, and how much of them: Kubernetes' audit Policy. The first rule that matches decides.
 
 use copepod_api::decode::{self, DecodeLimits};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
-use crate::{AuditEvent, AuditObjectRef};
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum AuditLevel {
-    #[default]
-    None,
-    Metadata,
-    Request,
-    RequestResponse,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum AuditStage {
-    #[default]
-    RequestReceived,
-    ResponseStarted,
-    ResponseComplete,
-    Panic,
-}
+use crate::{AuditEvent, AuditLevel, AuditObjectRef, AuditStage};
 
 #[derive(Clone, Debug)]
 pub struct AuditPolicy {

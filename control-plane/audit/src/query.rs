@@ -4,10 +4,13 @@ use std::{collections::HashSet, fs, io};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{AuditEvent, AuditLog, AuditObjectRef, GAP_ANNOTATION, OBJECTS_ANNOTATION, files};
+use crate::{AuditEvent, AuditLog, AuditObjectRef, OBJECTS_ANNOTATION, files};
 
 /// An answer ends after so many bytes of events, whatever its limit.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
+
+/// Gaps do not count towards the limit of a query, so that they cannot crowd out the events that were asked for.
+const GAPS_MAX: usize = 100;
 
 /// Empty fields select everything.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -27,7 +30,7 @@ pub struct AuditQuery {
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct AuditAnswer {
-    /// The last event of each request, and all gaps. Newest first.
+    /// The last event of each request, and the gaps. Newest first.
     pub events: Vec<AuditEvent>,
     /// Older events match too.
     pub has_more: bool,
@@ -68,7 +71,7 @@ impl AuditLog {
     pub fn search(&self, query: &AuditQuery) -> io::Result<AuditAnswer> {
         self.flush(true);
         let mut answer = AuditAnswer { problem: self.problem(), ..AuditAnswer::default() };
-        let (mut seen, mut n_bytes) = (HashSet::new(), 0);
+        let (mut seen, mut n_bytes, mut n_gaps) = (HashSet::new(), 0, 0);
         let numbers = files::numbers(&self.directory)?;
         for number in numbers.iter().rev() {
             let text = match fs::read(files::path(&self.directory, *number)) {
@@ -83,9 +86,17 @@ impl AuditLog {
                 if event.stage_timestamp < query.since {
                     return Ok(AuditAnswer { begins: None, ..answer });
                 }
-                let is_wanted = event.annotations.contains_key(GAP_ANNOTATION) || !is_late && query.matches(&event);
-                if is_wanted && seen.insert(event.audit_id.clone()) {
-                    if answer.events.len() >= query.limit || n_bytes > ANSWER_BYTES_MAX {
+                if event.is_gap() {
+                    // A gap event follows the loss. So of those after `until`, the first may concern the query.
+                    if is_late && answer.events.pop_if(|later| later.is_gap()).is_some() {
+                        n_gaps -= 1;
+                    }
+                    if n_gaps < GAPS_MAX {
+                        n_gaps += 1;
+                        answer.events.push(event);
+                    }
+                } else if !is_late && query.matches(&event) && seen.insert(event.audit_id.clone()) {
+                    if seen.len() > query.limit || n_bytes > ANSWER_BYTES_MAX {
                         return Ok(AuditAnswer { has_more: true, begins: None, ..answer });
                     }
                     n_bytes += line.len();

@@ -147,3 +147,21 @@ fn a_crash_and_a_flood_leave_a_gap_event() {
     assert!(all[0].contains("did not shut down cleanly") && all.contains(&"ann".to_owned()), "{all:?}");
     assert!(all.iter().any(|line| line.contains("without valid credentials")), "{all:?}");
 }
+
+#[test]
+fn gaps_crowd_out_no_event_and_a_pause_is_one() {
+    let directory = tempfile::tempdir().unwrap();
+    let log = open(&directory, 1 << 20);
+    let mut early = event("ann get /x");
+    early.request_received_timestamp = "2001".to_owned();
+    log.record(&early);
+    (0..200).for_each(|number| log.note_gap(format!("gap {number}")));
+    let answer = log.search(&AuditQuery { limit: 1, ..AuditQuery::default() }).unwrap();
+    assert!(!answer.has_more && !answer.events.last().unwrap().is_gap());
+    assert_eq!(found(&log, AuditQuery { until: "2002".to_owned(), ..AuditQuery::default() }), ["ann", "gap 0"]);
+    log.close();
+
+    AuditLog::mark_turned_off(directory.path());
+    let all = found(&open(&directory, 1 << 20), AuditQuery::default());
+    assert!(all.last().unwrap().starts_with("the audit log was turned off; events after 2"), "{all:?}");
+}

@@ -4,7 +4,6 @@
 use std::{
     fs,
     io::{self, BufRead, BufReader, Seek, SeekFrom},
-    path::PathBuf,
     sync::Arc,
     time::Duration,
 };
@@ -12,12 +11,12 @@ use std::{
 use bytes::Bytes;
 use copepod_api::error_chain;
 use copepod_base::{Durability, replace_file};
-use copepod_transport::{pool::PooledClient, tls::ServerTrust};
-use http::{Request, StatusCode, Uri, header};
+use copepod_transport::pool::PooledClient;
+use http::{Request, StatusCode, header};
 use http_body_util::Full;
 use serde::{Deserialize, Serialize};
 
-use crate::{AuditLog, files};
+use crate::{AuditLog, AuditWebhook, files};
 
 const CURSOR: &str = "webhook-cursor";
 
@@ -27,14 +26,6 @@ const BATCH_BYTES: usize = 512 << 10;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 const ANSWER_MAX: Duration = Duration::from_secs(30);
-
-#[derive(Clone)]
-pub struct AuditWebhook {
-    pub url: Uri,
-    pub trust: ServerTrust,
-    /// A file with a bearer token. It is read for each request.
-    pub token_file: Option<PathBuf>,
-}
 
 /// The first event that was not delivered.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
