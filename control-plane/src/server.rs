@@ -149,6 +149,7 @@ fn assemble(
     let upgrades =
         ClusterUpgrades::new(&config.name, &config.data_dir, binaries, backups.clone(), hub, forwarder.clone());
     let oidc = config.authentication_config.as_deref().map(copepod_apiserver::OidcIssuers::open).transpose();
+    let oidc = Arc::new(oidc.map_err(ServerError::Authentication)?.unwrap_or_default());
     let alerts = Arc::new(ClusterAlerts {
         name: config.name.clone(),
         replica: replica.clone(),
@@ -171,7 +172,7 @@ fn assemble(
         servers: forwarder.clone(),
     };
     let front = copepod_apiserver::ApiServerConfig {
-        oidc: Arc::new(oidc.map_err(ServerError::Authentication)?.unwrap_or_default()),
+        oidc: oidc.clone(),
         plan: Some(admin_api::plan::plan),
         forwarder: Some(forwarder),
         console: config.console,
@@ -192,8 +193,9 @@ fn assemble(
         backups: backups.clone(),
         moves: moves.clone(),
     };
-    let router = grpc.merge(admin_api::router(admin_api)).merge(upgrades::router(upgrades.clone()));
-    let router = router.merge(key_management::router(key_management));
+    let admin = admin_api::router(admin_api).merge(key_management::router(key_management));
+    let admin = copepod_apiserver::audit_token_users(admin, store.clone(), oidc);
+    let router = grpc.merge(admin).merge(upgrades::router(upgrades.clone()));
     let router = copepod_apiserver::deny_revoked_certificates(router, store.clone()).merge(rest);
     let router = copepod_apiserver::audited(router, audit.source.log.clone());
 

@@ -17,7 +17,7 @@ use axum::{
 };
 use copepod_access::Decision;
 use copepod_api::{Timestamp, User, time::rfc3339_micro};
-use copepod_audit::{AuditEvent, AuditLevel, AuditLog, AuditStage};
+use copepod_audit::{AuditEvent, AuditLevel, AuditLog, AuditRule, AuditStage};
 use http::{HeaderValue, Method};
 use serde_json::json;
 
@@ -108,7 +108,7 @@ async fn record(State(log): State<Arc<AuditLog>>, mut request: Request, next: Ne
     response.headers_mut().extend(id.ok().map(|id| (http::HeaderName::from_static("audit-id"), id)));
     let Some(rule) = recording.log.policy.rule_for(&state.event) else { return response };
     if is_long && code < 400 {
-        recording.write(&mut state.event, AuditStage::ResponseStarted);
+        recording.write(&mut state.event, rule, AuditStage::ResponseStarted);
     } else if code >= 400 || is_deletion || is_undo || rule.level == AuditLevel::RequestResponse {
         state.response = Some(CopiedBody::of(response.headers()));
     }
@@ -130,13 +130,15 @@ impl Recording {
     fn begin(&self, state: &mut RecordingState) {
         if !std::mem::replace(&mut state.has_begun, true) {
             let status = state.event.response_status.take();
-            self.write(&mut state.event, AuditStage::RequestReceived);
+            if let Some(rule) = self.log.policy.rule_for(&state.event) {
+                self.write(&mut state.event, rule, AuditStage::RequestReceived);
+            }
             state.event.response_status = status;
         }
     }
 
-    fn write(&self, event: &mut AuditEvent, stage: AuditStage) {
-        if let Some(rule) = self.log.policy.rule_for(event).filter(|rule| !rule.omit_stages.contains(&stage)) {
+    fn write(&self, event: &mut AuditEvent, rule: &AuditRule, stage: AuditStage) {
+        if !rule.omit_stages.contains(&stage) {
             (event.level, event.stage) = (bodies::level(event, rule), stage);
             event.stage_timestamp = match stage {
                 AuditStage::RequestReceived => event.request_received_timestamp.clone(),
@@ -150,6 +152,7 @@ impl Recording {
 impl Drop for Recording {
     fn drop(&mut self) {
         let RecordingState { mut event, has_begun, request, response, .. } = std::mem::take(&mut *self.state());
+        // As in Kubernetes, a name in the body does not select the rule.
         let Some(rule) = self.log.policy.rule_for(&event) else { return };
         if event.response_status.is_null() {
             let message = "the client left before the response; the request may have been carried out";
@@ -160,8 +163,8 @@ impl Drop for Recording {
         bodies::add_to(&mut event, rule, request, response);
         let stage = if is_unauthenticated { AuditStage::ResponseStarted } else { AuditStage::ResponseComplete };
         if !is_unauthenticated && event.is_failure() && attributes::is_long_running(&event) {
-            self.write(&mut event, AuditStage::ResponseStarted);
+            self.write(&mut event, rule, AuditStage::ResponseStarted);
         }
-        self.write(&mut event, stage);
+        self.write(&mut event, rule, stage);
     }
 }

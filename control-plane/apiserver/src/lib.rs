@@ -40,6 +40,7 @@ use http::{HeaderMap, Method};
 
 pub use audit::audited;
 pub use audit_query::AuditSource;
+pub use auth::authentication::audit_token_users;
 pub use auth::browsers::{accept_websocket_token, check_origin};
 pub use auth::oidc::OidcIssuers;
 pub use auth::open_streams::deny_revoked_certificates;
