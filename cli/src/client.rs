@@ -18,7 +18,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use copepod_api::Status;
+use copepod_api::{Status, error_chain};
 use copepod_transport::http1::{self, RequestSender};
 use http::{HeaderValue, Method, Request, header};
 use http_body_util::{BodyExt, Full};
@@ -268,15 +268,29 @@ impl Client {
     }
 
     fn away(&self, error: &dyn std::fmt::Display) -> CliError {
-        CliError::new(format!("cannot connect to the server {}: {error}", self.access.address)).hint(
-            "check that the server is running; for a local cluster, `copepod kubeconfig` selects a reachable \
-                 server",
-        )
+        let hint = "check that the server is running; for a local cluster, `copepod kubeconfig` selects a reachable \
+                    server";
+        with_ca_hint(format!("cannot connect to the server {}: {error}", self.access.address), Some(hint))
     }
 
-    fn broken(&self, error: &dyn std::fmt::Display) -> CliError {
-        CliError::new(format!("lost the connection to {}: {error}", self.access.address))
+    fn broken(&self, error: &dyn std::error::Error) -> CliError {
+        with_ca_hint(format!("lost the connection to {}: {}", self.access.address, error_chain(error)), None)
     }
+}
+
+/// Explains a TLS error about an unknown CA on either side. Other errors get the hint `otherwise`.
+fn with_ca_hint(message: String, otherwise: Option<&str>) -> CliError {
+    let hint = if message.contains(copepod_identity::OTHER_CLUSTER) {
+        Some("if the cluster's CA was replaced, ask for a new invitation")
+    } else if message.contains("UnknownIssuer") || message.contains("UnknownCA") {
+        Some(
+            "the kubeconfig is of another cluster, or older than a CA rotation; copy admin.kubeconfig from a server \
+             again, or ask an administrator for the output of `copepod ca bundle`",
+        )
+    } else {
+        otherwise
+    };
+    hint.into_iter().fold(CliError::new(message), |error, hint| error.hint(hint))
 }
 
 /// A keep-alive connection to the API.

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use copepod_api::Timestamp;
 use copepod_control_plane::{AuthorityStatus, RotationGoal, RotationPhase};
 use copepod_identity::{AccountKeys, JoinTokens, KeyRotation, SigningKeyState, fingerprints};
-use k8s_openapi::api::core::v1::{Pod, Secret};
+use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret};
 use kube_core::params::{DeleteParams, ListParams};
 use serde_json::{Value, json};
 
@@ -56,7 +56,7 @@ pub struct CaRotateArgs {
 pub async fn run(command: CaCommand, global: &Global) -> CliResult {
     let client = connect(global).await?;
     match command {
-        CaCommand::Bundle => print!("{}", status(&client).await?.bundle),
+        CaCommand::Bundle => print!("{}", bundle(&client, global).await?),
         CaCommand::Status => show(&client, &status(&client).await?).await?,
         CaCommand::Rotate(args) => rotate(client, args, global).await?,
     }
@@ -65,6 +65,18 @@ pub async fn run(command: CaCommand, global: &Global) -> CliResult {
 
 async fn status(client: &Client) -> CliResult<AuthorityStatus> {
     serde_json::from_value(client.get(PATH).await??).context("the server's response")
+}
+
+/// Users who are no administrators read it where pods do.
+async fn bundle(client: &Client, global: &Global) -> CliResult<String> {
+    match client.get(PATH).await? {
+        Err(status) if status.code() == 403 => {
+            let namespace = global.namespace.as_deref().unwrap_or(client.namespace());
+            let published = client.api::<ConfigMap>(namespace).get("kube-root-ca.crt").await??;
+            Ok(text(&published["data"]["ca.crt"]).to_owned())
+        }
+        answer => Ok(text(&answer?["bundle"]).to_owned()),
+    }
 }
 
 async fn advance(client: &Client, goal: RotationGoal) -> CliResult<AuthorityStatus> {
@@ -89,7 +101,9 @@ async fn until_nodes_follow(client: &Client) -> CliResult<AuthorityStatus> {
 
 async fn rotate(mut client: Client, args: CaRotateArgs, global: &Global) -> CliResult {
     let before = status(&client).await?;
-    if args.finish && before.phase < RotationPhase::Signing && before.servers_behind.is_empty() {
+    // A server that is behind may have missed the last step.
+    let is_over = before.phase == RotationPhase::Stable && before.servers_behind.is_empty();
+    if args.finish && (is_over || before.phase == RotationPhase::Trusting) {
         return Err(CliError::new("no new CA is ready").hint("run `copepod ca rotate` first"));
     }
     if !args.finish {
@@ -140,7 +154,10 @@ async fn rotate(mut client: Client, args: CaRotateArgs, global: &Global) -> CliR
     show(&client, &finished).await?;
     println!("replaced the token signing keys and deleted all join tokens");
     if !finished.absent_nodes.is_empty() {
-        println!("absent nodes cannot follow this rotation, and must join again");
+        println!(
+            "absent nodes cannot follow: on each, delete identity/membership.json in the agent's data directory, and \
+             start the agent with a new join token"
+        );
     }
     if before.phase != RotationPhase::Stable {
         println!("the new CA is from a rotation that had begun earlier; if it may have leaked too, run this again");

@@ -61,7 +61,8 @@ impl BackupScheduleSpec {
 
     pub(crate) fn unseal(&self, name: &str, keys: &KeyDirectory) -> io::Result<RepositoryAccess> {
         let opened = cipher(keys)?.open(&self.sealed_fields(name), &BASE64.decode(&self.sealed).unwrap_or_default());
-        let why = "spec.sealed does not match this spec: create and update schedules with `copepod backup schedule`";
+        let why = "spec.sealed does not match this spec, or is older than `ca rotate --compromised`: create and update \
+                   schedules with `copepod backup schedule`";
         Ok(serde_json::from_slice(&opened.map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, why))?)?)
     }
 
