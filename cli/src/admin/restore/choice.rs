@@ -135,6 +135,8 @@ impl BackupChoice {
             source = copepod_backup::decrypt_backup_file(source, &password).context(&place)?;
             beginning.clear();
             source.by_ref().take(STREAM_BEGINNING.len() as u64).read_to_end(&mut beginning).context(&place)?;
+        } else if self.repository.password()?.is_some() {
+            eprintln!("warning: {place} is not encrypted; --password-file is ignored");
         }
         match beginning == STREAM_BEGINNING {
             true => Ok(Box::new(BackupStreamReader::new(source).context(&place)?)),
