@@ -5,6 +5,7 @@ pub(crate) mod backups;
 pub(crate) mod certificates;
 mod consistent_backups;
 pub(crate) mod installed;
+mod keys;
 pub(crate) mod settings;
 mod upgrades;
 
