@@ -11,7 +11,10 @@ use std::{
 use copepod_api::{MetricsPage, Timestamp, time::rfc3339};
 use copepod_base::{Durability, create_directories, lock, replace_file};
 
-use crate::{AuditEvent, AuditPolicy, AuditSettings, files::{self, AuditFiles}};
+use crate::{
+    AuditEvent, AuditPolicy, AuditSettings,
+    files::{self, AuditFiles},
+};
 
 /// How often the queue is written. A killed server loses the events of this last moment.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(100);

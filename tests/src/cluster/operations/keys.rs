@@ -54,7 +54,8 @@ fn a_secret_is_in_no_file_and_whoever_reads_it_is_on_record() {
     fs::write(&config, format!("server:\n  encryptionKey: ['file:{key}']\n")).unwrap();
     let cluster = LabCluster::up_with(1, 0, &["--config", &config]);
     let run = |line: &str| cluster.ok(&words(line));
-    let secret = |value: &str| format!("{{apiVersion: v1, kind: Secret, metadata: {{name: db}}, stringData: {{p: {value}}}}}");
+    let secret =
+        |value: &str| format!("{{apiVersion: v1, kind: Secret, metadata: {{name: db}}, stringData: {{p: {value}}}}}");
     cluster.apply(&secret(MARKERS[0]));
     cluster.apply(&secret("other"));
 
@@ -83,7 +84,8 @@ fn a_secret_is_in_no_file_and_whoever_reads_it_is_on_record() {
     assert!(files(Path::new(&own)) == stored, "a wrong key has changed files");
     fs::write(&key, "right".repeat(8)).unwrap();
     run("lab heal");
-    cluster.until("the Secret is back", || string(&cluster.get(&["secret", "db"])["data"]["p"]).starts_with(MARKERS[1]));
+    cluster
+        .until("the Secret is back", || string(&cluster.get(&["secret", "db"])["data"]["p"]).starts_with(MARKERS[1]));
     cluster.until("the audit log has a gap for each server", || {
         text(&cluster.try_run(&words("audit secret/db"))).matches("did not shut down cleanly").count() == 3
     });
