@@ -43,8 +43,9 @@ pub enum ServerError {
     Renamed { stored: String, given: String },
 
     #[error(
-        "this server is a clone: a server with the same identity runs at {original}. To add this machine as a server \
-         of its own, delete {path} and start it with --name, --join and --token",
+        "this server is a clone: a server with the same identity was found at {original}. To add this machine as a \
+         server of its own, delete {path} and start it with --name, --join and --token. If it is the right one, stop the \
+         other for good and remove {path}/duplicate",
         path = path.display()
     )]
     Duplicate { original: String, path: PathBuf },

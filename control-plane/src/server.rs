@@ -223,7 +223,7 @@ async fn until_stopped(
     let ended = tokio::select! {
         () = stop.cancelled() => Ok(()),
         () = until_removed(replica, id) => Err(ServerError::Removed { path: data_dir.to_owned() }),
-        original = replica.until_found_duplicate() => Err(ServerError::Duplicate { original, path: data_dir.to_owned() }),
+        original = replica.until_found_duplicate() => Err(server_identity::stand_down(data_dir, original)),
         why = follow_level(store, identity, data_dir) => Err(ServerError::Level(why)),
     };
     if replica.members().iter().any(|member| member.id != id && !member.learner) {

@@ -31,6 +31,9 @@ const JOIN_MAX: Duration = Duration::from_secs(60);
 /// How long a start waits to learn which cluster is at the address of `--join`.
 const CHECK_MAX: Duration = Duration::from_secs(1);
 
+/// Exists once the other servers have said that this one is a clone, and has the address of the original.
+const DUPLICATE: &str = "duplicate";
+
 /// Ten years, for the operator's own kubeconfig. Whoever can read the server's disk could make a new one anyway.
 const ADMIN_VALIDITY: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
@@ -84,6 +87,9 @@ pub async fn load_or_create_identity(
     config: &ServerConfig,
     keys: &KeyDirectory,
 ) -> Result<ServerIdentity, ServerError> {
+    if let Ok(original) = fs::read_to_string(config.data_dir.join(DUPLICATE)) {
+        return Err(ServerError::Duplicate { original, path: config.data_dir.clone() });
+    }
     let file = config.data_dir.join("server.json");
     if let Some(place) = read(&file)? {
         if place.level > running_build().newest_level {
@@ -149,10 +155,21 @@ async fn check_cluster(
     Ok(())
 }
 
+/// Records that this server is a clone. Otherwise it would take the original's place as soon as that restarts, without
+/// its votes and its log.
+pub fn stand_down(data_dir: &Path, original: String) -> ServerError {
+    if let Err(error) = write_private_file(&data_dir.join(DUPLICATE), original.as_bytes()) {
+        tracing::warn!(%error, "failed to record that this server is a clone");
+    }
+    ServerError::Duplicate { original, path: data_dir.to_owned() }
+}
+
 /// Writes the identity of a server that goes on from what another cluster left.
 pub fn write_identity(data_dir: &Path, id: u64) -> Result<(), ServerError> {
     let file = data_dir.join("server.json");
     let ServerIdentity { level, authorities, .. } = read(&file)?.unwrap_or_default();
+    // With its new id, a clone is nobody's duplicate any more.
+    let _ = fs::remove_file(data_dir.join(DUPLICATE));
     keep(&file, &ServerIdentity { id, level, authorities, ..ServerIdentity::default() })
 }
 
