@@ -1,11 +1,13 @@
-//! Machines that change their address, are cloned, or were off until their certificate expired.
+//! Machines that change their address, are cloned, were off until their certificate expired, are pointed at another
+//! cluster, or start on a full disk.
 
 use std::{
     fs,
     process::{Child, Command, Stdio},
+    time::Duration,
 };
 
-use crate::cluster::harness::{LAB, LabCluster, clock, fetch, hello_manifest, run, string, text};
+use crate::cluster::harness::{LAB, LabCluster, clock, fetch, hello_manifest, run, string, text, within};
 
 /// A server or agent that takes its address from its machine, as a service does. Members of a lab are given theirs.
 struct Daemon(Child);
@@ -107,4 +109,41 @@ fn machines_are_followed_and_come_back_and_a_clone_is_turned_away() {
     let _agent = Daemon::start(&cluster, "n1", "n1", &["agent", "--server", &format!("https://{network}.51")]);
     cluster.until("n1 is back", || status("n1").contains(&format!("is connected to server {network}.51:6443")));
     assert!(cluster.log("n1").contains("with the node's key"), "{}", cluster.log("n1"));
+}
+
+#[test]
+fn another_cluster_is_refused_and_a_server_starts_on_a_full_disk() {
+    let cluster = LabCluster::up(1, 1);
+    let (directory, address) = (cluster.directory().join("other"), cluster.node_address_of_file("n1"));
+    fs::create_dir(&directory).expect("made");
+    run("mount", &["-t", "tmpfs", "-o", "size=16m", "tmpfs", &directory.display().to_string()]);
+    let kubeconfig = directory.join("admin.kubeconfig").display().to_string();
+    let ask = |arguments: &[&str]| cluster.try_run(&[&["--kubeconfig", kubeconfig.as_str()][..], arguments].concat());
+    let other = Daemon::start(&cluster, "n1", "other", &["server"]);
+    cluster.until("the other cluster is up", || ask(&["get", "namespace", "default"]).status.success());
+
+    let members = [("n1", "agent", "--server", "identity/membership.json"), ("s1", "server", "--join", "server.json")];
+    for (member, role, flag, file) in members {
+        let pid = cluster.process(member);
+        run("kill", &["-9", &pid.to_string()]);
+        cluster.until_ended(pid);
+        let file = cluster.directory().join(member).join(file);
+        let stored = fs::read(&file).expect("read");
+        // A start does not wait for a server that stalls, and then records the setting.
+        cluster.until("it refuses the other cluster", || {
+            fs::write(&file, &stored).expect("written");
+            let mut daemon = Daemon::start(&cluster, member, member, &[role, flag, &address]);
+            within(Duration::from_secs(10), || daemon.0.try_wait().expect("a child").is_some())
+                && cluster.log(member).contains("another cluster than the server at")
+        });
+    }
+
+    // `dd` fails when the disk is full.
+    let filler = directory.join("filler");
+    let _ = Command::new("dd").args(["if=/dev/zero", &format!("of={}", filler.display()), "bs=4k"]).output();
+    drop(other);
+    let _other = Daemon::start(&cluster, "n1", "other", &["server"]);
+    cluster.until("it runs without room", || text(&ask(&["server", "list"])).contains("voting servers"));
+    fs::remove_file(&filler).expect("removed");
+    cluster.until("it writes again", || ask(&["create", "configmap", "after"]).status.success());
 }
