@@ -223,7 +223,9 @@ mod tests {
             apply(&mut view, put(&Key::new(resource, namespace, name), &object)).unwrap();
         };
         for (name, cpu) in [("n1", "2"), ("n2", "2"), ("n3", "3")] {
-            add(NODES, "", name, json!({"status": {"allocatable": {"cpu": cpu, "memory": "4Gi", "pods": "110"}}}));
+            let allocatable = json!({"cpu": cpu, "memory": "4Gi", "pods": "110"});
+            let conditions = json!([{"type": "Ready", "status": "True"}]);
+            add(NODES, "", name, json!({"status": {"allocatable": allocatable, "conditions": conditions}}));
         }
         for name in claims.split(' ') {
             let spec = json!({
