@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
-use copepod_api::{ClusterLevel, Key, resource::NODES};
-use copepod_archive::{DiskSpace, VolumeOperation, size_for_people};
+use copepod_api::{ClusterLevel, Key, NodeReadiness, resource::NODES};
+use copepod_archive::{DiskSpace, NodeGreeting, VolumeOperation, size_for_people};
 use copepod_forecast::{VolumeGroup, local_place};
 use copepod_store::{ClusterStore, View};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
-use super::VolumeMoves;
+use super::{VolumeMoves, leftovers};
 
 /// So many nodes are asked for room for one group, in the scheduler's order.
 const TARGETS_MAX: usize = 20;
@@ -108,7 +108,8 @@ impl MovePlanner<'_> {
         for (claim, volume) in group.volumes.iter().filter(|_| request.size.is_none()) {
             let own = match &request.lost {
                 Some(sizes) => sizes.get(&format!("{}/{claim}", group.namespace)).copied().unwrap_or_default(),
-                None => ask(&group.node, local_place(volume).unwrap_or_default().1, VolumeOperation::Measure)?,
+                None => ask(&group.node, local_place(volume).unwrap_or_default().1, VolumeOperation::Measure)
+                    .map_err(|why| with_lost_node_hint(view, &group.node, why))?,
             };
             size.n_bytes += own.n_bytes;
             size.n_files += own.n_files;
@@ -120,11 +121,13 @@ impl MovePlanner<'_> {
                 Err(why) if refusals.is_empty() => return Err(why),
                 Err(_) => break,
             };
+            let vacant = self.check_vacant(group, &node);
             let room = match self.rooms.entry(node.clone()) {
                 Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(new) => new.insert(ask(&node, "", VolumeOperation::Room)),
             };
-            match room.as_mut().map_err(|why| why.clone()).and_then(|room| take_room(&node, room, *size)) {
+            let room = vacant.and(room.as_mut().map_err(|why| why.clone()));
+            match room.and_then(|room| take_room(&node, room, *size)) {
                 Ok(()) => {
                     self.fork = fork;
                     return Ok(node);
@@ -134,6 +137,30 @@ impl MovePlanner<'_> {
             excluded.push(node);
         }
         Err(refusals.join("; "))
+    }
+
+    /// A directory that no move has left on the target may have data that exists nowhere else: that of a lost node
+    /// which has come back, or what was written after the backup that the cluster's state was restored from. For a
+    /// volume that is lost, so may one that a move has left.
+    fn check_vacant(&self, group: &VolumeGroup, node: &str) -> Result<(), String> {
+        for volume in group.volumes.values() {
+            if self.request.lost.is_none() && leftovers(volume.object()).any(|other| other == node) {
+                continue;
+            }
+            let handle = local_place(volume).unwrap_or_default().1;
+            let asked = self.moves.ask::<NodeGreeting>(node, handle, VolumeOperation::ConfirmAbsent);
+            Handle::current().block_on(asked).map_err(|error| error.to_string())?;
+        }
+        Ok(())
+    }
+}
+
+fn with_lost_node_hint(view: &View, node: &str, why: String) -> String {
+    match view.object(&Key::new(NODES, "", node)).map(|node| node.node_facts().health) {
+        None | Some(NodeReadiness::Unknown) => {
+            format!("{why}. If it is gone for good, run `copepod restore BACKUP --lost-node {node}`")
+        }
+        _ => why,
     }
 }
 

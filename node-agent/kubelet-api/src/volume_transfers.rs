@@ -134,6 +134,9 @@ fn carry_out(
         VolumeOperation::Confirm => {
             return storage.existing(handle.unwrap_or_default()).and_then(|_| link.send_document(&greeting));
         }
+        VolumeOperation::ConfirmAbsent => {
+            return storage.check_absent(handle.unwrap_or_default()).and_then(|()| link.send_document(&greeting));
+        }
         VolumeOperation::Retire => {
             return storage.retire(handle.unwrap_or_default()).and_then(|()| link.send_document(&greeting));
         }

@@ -104,6 +104,8 @@ pub enum VolumeOperation {
     MoveIn,
     /// The node greets if it has the directory of a local volume.
     Confirm,
+    /// The node greets if it does not have that directory.
+    ConfirmAbsent,
     /// Sets the directory of a volume aside that is in use on another node, and greets when it is done.
     Retire,
 }

@@ -18,6 +18,18 @@ const OLD_COPIES: &str = ".old";
 const OLD_COPY_SECONDS: i64 = 24 * 60 * 60;
 
 impl LocalVolumes {
+    /// Fails if this node has a directory for a volume that is about to come here.
+    pub fn check_absent(&self, name: &str) -> io::Result<()> {
+        let path = self.path(name)?;
+        if !path.try_exists()? {
+            return Ok(());
+        }
+        Err(io::Error::other(format!(
+            "{} is another copy of the volume, and may have data that exists nowhere else; rename or delete it first",
+            path.display()
+        )))
+    }
+
     /// Creates the directories of volumes that arrive. They get their names only if `fill` succeeds.
     pub fn receive(&self, names: &[&str], fill: &mut dyn FnMut(&[PathBuf]) -> io::Result<()>) -> io::Result<()> {
         let _busy = self.occupy(names);
@@ -89,8 +101,10 @@ mod tests {
         assert!(receive("cut").is_err());
         assert_eq!(fs::read_dir(volumes.dir()).unwrap().count(), 0);
         receive("first").unwrap();
+        assert!(volumes.check_absent("a").is_err());
         volumes.retire("a").unwrap();
         volumes.retire("a").unwrap();
+        volumes.check_absent("a").unwrap();
         assert_eq!([read("a"), read(".old/a")], [None, Some("first".to_owned())]);
         receive("second").unwrap();
         assert_eq!([read("b"), read(".old/b")], [Some("second".to_owned()), Some("first".to_owned())]);

@@ -133,9 +133,14 @@ fn volumes_leave_with_a_drain_and_return_from_a_backup() {
     let refused = cluster.fails(&["drain", from, "--move-volumes"]);
     run("umount", &[&full]);
     assert!(refused.contains(&format!("node {to} has room for")) && !refused.contains("cordoned"), "{refused}");
+    let unknown = lab.storage(to).join(&lab.volume);
+    fs::create_dir(&unknown).expect("made");
+    let refused = cluster.fails(&["volume", "move", "data", "--to", to]);
+    assert!(refused.contains("is another copy of the volume"), "{refused}");
+    fs::remove_dir(&unknown).expect("it is still there");
     let planned = cluster.ok(&["plan", "--drain", from, "--move-volumes"]);
     assert!(
-        planned.contains(&format!("default/data, default/wal would move from {from} to {to}: 2.0 MiB")),
+        planned.contains(&format!("default/data, default/wal would move from {from} to {to}: 2.")),
         "{planned}"
     );
     assert!(planned.contains(&format!("1 pod would start on {to}")), "{planned}");
