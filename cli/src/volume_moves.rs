@@ -2,15 +2,16 @@
 
 use std::time::{Duration, Instant};
 
-use copepod_api::Status;
+use copepod_api::{FromJson, Status, persistent_volumes};
 use copepod_backup::size_for_people;
 use copepod_control_plane::{MoveReport, MoveRequest, PlannedMove};
+use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::json;
 
 use crate::{
     client::Client,
     error::{CliError, CliResult, ErrorContext},
-    output::{plain, with_progress},
+    output::{plain, text, with_progress},
 };
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -31,6 +32,29 @@ fn refusal(status: Status) -> CliError {
         404 => CliError::new("the leader cannot move volumes; upgrade it"),
         _ => status.into(),
     }
+}
+
+/// The local data on these nodes that no move takes along and no backup holds, each with its node.
+pub async fn immovable(client: &Client, nodes: &[String]) -> CliResult<Vec<(String, String)>> {
+    let mut found = Vec::new();
+    for value in client.api::<PersistentVolume>(None).all().await? {
+        let Some(spec) = PersistentVolume::from_value(&value).ok().and_then(|volume| volume.spec) else { continue };
+        let is_kept = value["status"]["phase"] != "Bound" && persistent_volumes::is_retained(&spec);
+        if let Some((node, _)) = persistent_volumes::local(&spec).filter(|_| is_kept) {
+            found.push((format!("the retained PV {}", text(&value["metadata"]["name"])), node.to_owned()));
+        }
+    }
+    // Their CRD is optional.
+    let contents = client.get("/apis/snapshot.storage.k8s.io/v1/volumesnapshotcontents").await?.unwrap_or_default();
+    for content in contents["items"].as_array().into_iter().flatten() {
+        let place = text(&content["status"]["snapshotHandle"]).split_once('/');
+        if let Some((node, _)) = place.filter(|_| content["spec"]["driver"] == persistent_volumes::LOCAL_PROVISIONER) {
+            let [namespace, name] = ["namespace", "name"].map(|it| text(&content["spec"]["volumeSnapshotRef"][it]));
+            found.push((format!("VolumeSnapshot {namespace}/{name}"), node.to_owned()));
+        }
+    }
+    found.retain(|(_, node)| nodes.contains(node));
+    Ok(found)
 }
 
 /// `PVC shop/data, shop/wal`
@@ -72,9 +96,9 @@ pub async fn carry_out(client: &Client, planned: &PlannedMove) -> CliResult {
         match report {
             MoveReport::Alive => continue,
             MoveReport::Progress(_) if shown.elapsed() < PROGRESS_INTERVAL => continue,
-            MoveReport::Progress(text) | MoveReport::Step(text) => eprintln!("{label}: {}", plain(&text)),
-            MoveReport::Done(text) => {
-                println!("{label} {}", plain(&text));
+            MoveReport::Progress(line) | MoveReport::Step(line) => eprintln!("{label}: {}", plain(&line)),
+            MoveReport::Done(line) => {
+                println!("{label} {}", plain(&line));
                 return Ok(());
             }
             MoveReport::Failed(why) => return Err(CliError::new(format!("failed to move {label}: {why}"))),

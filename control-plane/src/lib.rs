@@ -46,4 +46,4 @@ pub use membership::key_directory::password_of_upgrade_backup;
 pub use membership::server_identity::{LastStart, ServerRecoveryError, last_start, recover};
 pub use raft_cluster_store::RaftClusterStore;
 pub use server::{run, run_and_notify};
-pub use volume_moves::{MoveReport, MoveRequest, PlannedMove};
+pub use volume_moves::{MOVED_ANNOTATION, MoveReport, MoveRequest, PlannedMove};

@@ -37,6 +37,9 @@ use tokio::sync::Notify;
 
 use crate::backups::ClusterBackups;
 
+/// On a local volume: the node that its last move took it from, a space, and the time. The old copy dates from then.
+pub const MOVED_ANNOTATION: &str = "local.copepod.io/moved-from";
+
 pub struct VolumeMoves {
     backups: Arc<ClusterBackups>,
     /// The PVs that a move or a clean-up is working on.

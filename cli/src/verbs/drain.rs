@@ -56,11 +56,12 @@ pub struct AcceptedLosses {
 }
 
 pub async fn run(drain: Drain, client: &Client) -> CliResult {
-    let moves = if drain.move_volumes { plan_moves(client, &drain.nodes).await? } else { Vec::new() };
+    let mut moves = if drain.move_volumes { plan_moves(client, &drain.nodes).await? } else { Vec::new() };
     volume_moves::check(&moves)?;
     let pods = look_ahead(client, &drain.nodes, &moves).await?;
     if drain.move_volumes {
         drain.losses.check(&pods)?;
+        warn_of_immovable(client, &drain.nodes).await?;
     }
     for node in &drain.nodes {
         let is_last = is_last_open(client, node).await?;
@@ -78,16 +79,37 @@ pub async fn run(drain: Drain, client: &Client) -> CliResult {
         }
         cordon::set(client, node, true).await?;
         let began = Instant::now();
-        for planned in moves.iter().filter(|planned| planned.from == *node) {
-            let left =
-                if drain.timeout.is_zero() { Duration::MAX } else { drain.timeout.saturating_sub(began.elapsed()) };
-            tokio::time::timeout(left, volume_moves::carry_out(client, planned)).await.map_err(|_| {
-                let (seconds, label) = (drain.timeout.as_secs_f64(), volume_moves::label(planned));
-                CliError::new(format!("node/{node} is not drained after {seconds} s: the move of {label} is cancelled"))
-            })??;
+        let mut has_volumes = drain.move_volumes;
+        while has_volumes {
+            move_from(&drain, client, node, &moves, began).await?;
+            // Until it was cordoned, the node may have got new volumes.
+            moves = plan_moves(client, &drain.nodes).await?;
+            has_volumes = moves.iter().any(|planned| planned.from == *node);
         }
         empty(&drain, client, node, is_last, began).await?;
         println!("node/{node} drained");
+    }
+    Ok(())
+}
+
+async fn move_from(drain: &Drain, client: &Client, node: &str, moves: &[PlannedMove], began: Instant) -> CliResult {
+    for planned in moves.iter().filter(|planned| planned.from == node) {
+        if planned.problem.is_some() {
+            return Err(CliError::new(volume_moves::describe(planned)));
+        }
+        drain.losses.check(&pods_to_evict(client, node).await?)?;
+        let left = if drain.timeout.is_zero() { Duration::MAX } else { drain.timeout.saturating_sub(began.elapsed()) };
+        tokio::time::timeout(left, volume_moves::carry_out(client, planned)).await.map_err(|_| {
+            let (seconds, label) = (drain.timeout.as_secs_f64(), volume_moves::label(planned));
+            CliError::new(format!("node/{node} is not drained after {seconds} s: the move of {label} is cancelled"))
+        })??;
+    }
+    Ok(())
+}
+
+pub async fn warn_of_immovable(client: &Client, nodes: &[String]) -> CliResult {
+    for (what, node) in volume_moves::immovable(client, nodes).await? {
+        eprintln!("warning: {what} stays on {node}, and is lost if that node is removed");
     }
     Ok(())
 }

@@ -45,6 +45,9 @@ pub async fn run(plan: PlanArgs, client: &Client, namespace: Option<&str>) -> Cl
             moves => moves?,
         };
         let made: &[PlannedMove] = if plan.move_volumes { &moves } else { &[] };
+        if plan.move_volumes {
+            super::drain::warn_of_immovable(client, &plan.drain).await?;
+        }
         let objects = drain_objects(client, &plan.drain, made).await?;
         let txn = json!({"manager": MANAGER, "objects": objects});
         let mut forecast = forecast::ask(client, txn.to_string()).await??;

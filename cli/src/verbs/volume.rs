@@ -40,7 +40,8 @@ pub async fn run(VolumeCommand::Move(args): VolumeCommand, client: &Client, name
         _ => claim.clone(),
     };
     let claims = args.claims.iter().map(name).collect();
-    let request = MoveRequest { namespace: namespace.to_owned(), claims, to: args.to, ..MoveRequest::default() };
+    let to = args.to.map(|node| node.trim_start_matches("node/").to_owned());
+    let request = MoveRequest { namespace: namespace.to_owned(), claims, to, ..MoveRequest::default() };
     let moves = volume_moves::plan(client, &request).await?;
     volume_moves::check(&moves)?;
     for planned in &moves {

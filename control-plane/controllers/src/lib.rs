@@ -27,6 +27,7 @@ pub mod workloads;
 
 use copepod_api::{Key, Plan, Status, Timestamp, User, resource::EVENTS};
 use copepod_store::{View, WatchEvent};
+pub use requests::{ControllerEvent, record_repeated_event};
 
 /// A control loop: a name, and four functions that the controller manager of the leader calls
 /// (`control-plane/src/leader/controller_manager.rs`).

@@ -1,6 +1,7 @@
 //! The steps of one move, on a thread that may block.
 
 use std::{
+    cell::Cell,
     io,
     sync::Arc,
     time::{Duration, Instant},
@@ -8,14 +9,17 @@ use std::{
 
 use bytes::Bytes;
 use copepod_api::{
-    DeleteOptions, Object, Request, RequestAction, Status,
+    DeleteOptions, Key, Object, Plan, Request, RequestAction, Status, Timestamp,
     k8s_openapi::api::core::v1::Pod,
     persistent_volumes::{self, CREATED_ANNOTATION, LEFTOVERS_ANNOTATION, MOVE_ANNOTATION, MOVING_TO_ANNOTATION},
+    resource::PERSISTENT_VOLUME_CLAIMS,
+    time::rfc3339,
 };
 use copepod_archive::{
     ArchiveRecord, CompanionVolume, MirrorProgress, VolumeLink, VolumeOperation, VolumePlace, VolumeTransfer,
     size_for_people,
 };
+use copepod_controllers::{ControllerEvent, record_repeated_event};
 use copepod_forecast::{VolumeGroup, local_place};
 use copepod_store::{ClusterStore, View};
 use futures::{SinkExt, StreamExt, stream};
@@ -23,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::{runtime::Handle, sync::mpsc};
 
-use super::{MoveRequest, PlannedMove, VolumeMoves, leftovers_with, mover, patch_volume};
+use super::{MOVED_ANNOTATION, MoveRequest, PlannedMove, VolumeMoves, leftovers_with, mover, patch_volume};
 
 /// After a pass this short, another one would not shorten the pods' absence by much.
 const QUICK_PASS: Duration = Duration::from_millis(500);
@@ -60,6 +64,7 @@ struct RunningMove<'a> {
     planned: &'a PlannedMove,
     reports: &'a mpsc::Sender<MoveReport>,
     id: String,
+    n_passes: Cell<u32>,
 }
 
 impl VolumeMoves {
@@ -73,12 +78,33 @@ impl VolumeMoves {
         if from == to {
             return MoveReport::Done(format!("already on {to}"));
         }
-        let running =
-            RunningMove { moves: self, planned: &planned, reports, id: format!("{:016x}", rand::random::<u64>()) };
+        let id = format!("{:016x}", rand::random::<u64>());
+        let running = RunningMove { moves: self, planned: &planned, reports, id, n_passes: Cell::new(0) };
         let outcome = planned.problem.clone().map_or_else(|| running.run(), |why| Err(io::Error::other(why)));
         let report = outcome.unwrap_or_else(|error| MoveReport::Failed(format!("{error}; the data stays on {from}")));
         tracing::info!(namespace, ?claims, from, to, ?report, "a move of volumes has ended");
+        self.record_events(&planned, &report);
         report
+    }
+
+    /// Tells the owners of the claims, who see only their namespace, why their pods were evicted.
+    fn record_events(&self, planned: &PlannedMove, report: &MoveReport) {
+        let (kind, reason, message) = match report {
+            MoveReport::Done(text) => ("Normal", "Moved", format!("the volume was {text}")),
+            MoveReport::Failed(why) => ("Warning", "FailedMove", format!("failed to move the volume: {why}")),
+            _ => return,
+        };
+        let (store, mut plan) = (self.backups.store.clone(), Plan::nothing());
+        let view = store.view();
+        let key = |claim: &String| Key::new(PERSISTENT_VOLUME_CLAIMS, planned.namespace.as_str(), claim.as_str());
+        for claim in planned.claims.iter().filter_map(|claim| view.object(&key(claim))) {
+            let event = ControllerEvent { kind, reason, message: message.clone() };
+            record_repeated_event(&mut plan, &view, &mover(), claim, event, Timestamp::now());
+        }
+        // The client's report does not wait for a store that may have lost its quorum.
+        if !plan.requests.is_empty() {
+            tokio::spawn(async move { drop(store.submit(plan.requests).await) });
+        }
     }
 }
 
@@ -197,6 +223,8 @@ impl RunningMove<'_> {
     /// Returns how long it took until the target had the pass on its disk.
     fn pass(&self, link: &mut VolumeLink, is_last: bool) -> io::Result<Duration> {
         let (began, total) = (Instant::now(), size_for_people(self.planned.size.n_bytes));
+        self.n_passes.set(self.n_passes.get() + 1);
+        let name = if is_last { "last pass".to_owned() } else { format!("pass {}", self.n_passes.get()) };
         // If the source is gone, the reads below say why.
         let _ = link.send_document(&is_last);
         loop {
@@ -204,7 +232,7 @@ impl RunningMove<'_> {
                 ArchiveRecord::Document(json) => {
                     let MirrorProgress { n_seen, n_sent } = serde_json::from_slice(&json)?;
                     let [seen, sent] = [n_seen, n_sent].map(size_for_people);
-                    self.report(MoveReport::Progress(format!("{seen} of {total} compared, {sent} sent")))?;
+                    self.report(MoveReport::Progress(format!("{name}: {seen} of {total} compared, {sent} sent")))?;
                 }
                 ArchiveRecord::Checkpoint if !is_last => return Ok(began.elapsed()),
                 ArchiveRecord::End if is_last => return Ok(began.elapsed()),
@@ -280,7 +308,7 @@ impl RunningMove<'_> {
             let leftovers = leftovers_with(volume, to, Some(from.as_str()));
             let mut patch = annotations(json!({
                 MOVE_ANNOTATION: null, MOVING_TO_ANNOTATION: null, CREATED_ANNOTATION: "true",
-                LEFTOVERS_ANNOTATION: leftovers,
+                LEFTOVERS_ANNOTATION: leftovers, MOVED_ANNOTATION: format!("{from} {}", rfc3339(Timestamp::now())),
             }));
             patch["spec"]["nodeAffinity"] = persistent_volumes::affinity_to(to);
             patch

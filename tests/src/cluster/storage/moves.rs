@@ -158,6 +158,7 @@ fn volumes_leave_with_a_drain_and_return_from_a_backup() {
     lab.until_one_copy_is_in_use("");
     let old = fs::read_to_string(lab.storage(from).join(".old").join(&lab.volume).join("log")).expect("it is kept");
     assert!(old.ends_with(&format!("{pod} stopped\n")) && lab.log(to).starts_with(&old));
+    cluster.until("the PVC has an event", || cluster.ok(&["events"]).contains("the volume was moved from"));
     let moved = fs::metadata(lab.file(to, "sparse")).expect("it is there");
     assert_eq!((moved.uid(), moved.gid(), moved.len(), moved.blocks() < 8192), (70, 71, (1 << 30) + (2 << 20), true));
 
@@ -165,7 +166,7 @@ fn volumes_leave_with_a_drain_and_return_from_a_backup() {
     let (backups, written) = (format!("{}/backups/", cluster.directory().display()), lab.log(to));
     cluster.ok(&["backup", &backups, "--volumes", "all"]);
     let restore = ["restore", &backups, "--lost-node", to, "--yes"];
-    assert!(cluster.fails(&restore).contains("is Ready"));
+    cluster.until("a Ready node is refused", || cluster.fails(&restore[..4]).contains("is Ready"));
     cluster.ok(&["lab", "stop", to]);
     let mut asked = String::new();
     cluster.until("the node is lost", || {
