@@ -103,7 +103,7 @@ fn classify(object: &Value, (type_, reason): (&str, &str), message: &str) -> (Ca
         ("Node", "Ready", _) => (
             Cause::NodeNotReady,
             "check that the machine is on and reaches the servers, and run `copepod agent status` on it. If it is gone \
-             for good: copepod delete node NAME",
+             for good: copepod delete node NAME, or with its local volumes: copepod restore BACKUP --lost-node NAME",
         ),
         ("Node", "AddressConflict", _) | ("Node", _, PROBES_UNANSWERED) => {
             (Cause::NodeUnhealthy, "compare the nodes' addresses in `copepod get nodes -o wide`")

@@ -5,7 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use copepod_api::{Key, Resource, Revision, Status, StatusResult, config_copies::PINS, group_version, resource};
+use copepod_api::{
+    Key, Resource, Revision, Status, StatusResult, config_copies::PINS, group_version,
+    persistent_volumes::LOCAL_PROVISIONER, resource,
+};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -141,6 +144,11 @@ fn leave_pins(before: &mut Value, after: &Value) {
     }
 }
 
+fn moves_local_volume(before: &Value, after: &Value) -> bool {
+    after["spec"]["csi"]["driver"] == LOCAL_PROVISIONER
+        && before["spec"]["nodeAffinity"] != after["spec"]["nodeAffinity"]
+}
+
 /// The step for one object, nothing if it is as it was, or the conflict.
 fn step(change: &PastChange, current: Option<Value>, since: &Since) -> StatusResult<Result<Option<UndoStep>, String>> {
     let by = since.last.get(&change.key);
@@ -173,6 +181,14 @@ fn step(change: &PastChange, current: Option<Value>, since: &Since) -> StatusRes
         },
         (Some(before), Some(current)) if !is_ending(&current) => {
             let after = after.unwrap_or_default();
+            if moves_local_volume(&before, &after) {
+                let why = "its files are on its new node, and an undo moves no files; use `copepod volume move`";
+                return Err(Status::new(
+                    403,
+                    "Forbidden",
+                    format!("cannot undo the change of PV {}: {why}", change.key.name()),
+                ));
+            }
             let [mut desired_before, desired_after] = [&before, &after].map(|state| desired_state(state.clone()));
             leave_pins(&mut desired_before, &desired_after);
             let (reverted, conflicts) = revert(Some(&desired_before), Some(&desired_after), Some(&current));

@@ -139,10 +139,7 @@ fn volumes_leave_with_a_drain_and_return_from_a_backup() {
     assert!(refused.contains("is another copy of the volume"), "{refused}");
     fs::remove_dir(&unknown).expect("it is still there");
     let planned = cluster.ok(&["plan", "--drain", from, "--move-volumes"]);
-    assert!(
-        planned.contains(&format!("default/data, default/wal would move from {from} to {to}: 2.")),
-        "{planned}"
-    );
+    assert!(planned.contains(&format!("default/data, default/wal would move from {from} to {to}: 2.")), "{planned}");
     assert!(planned.contains(&format!("1 pod would start on {to}")), "{planned}");
 
     let pod = string(&cluster.pods("writer")[0]["metadata"]["name"]);
@@ -178,6 +175,10 @@ fn volumes_leave_with_a_drain_and_return_from_a_backup() {
     assert_eq!(cluster.items(&["nodes"]).len(), 1);
     cluster.until_ready("writer", 1);
     assert!(lab.log(from).starts_with(&written));
+    let history = cluster.ok(&["history", &format!("pv/{}", lab.volume)]);
+    let switch = history.lines().rfind(|line| line.contains("spec.nodeAffinity")).expect("the restore is recorded");
+    let refused = cluster.fails(&["undo", switch.split(' ').next().unwrap_or_default()]);
+    assert!(refused.contains("an undo moves no files"), "{refused}");
 }
 
 #[test]
