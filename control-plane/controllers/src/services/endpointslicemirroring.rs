@@ -240,7 +240,9 @@ mod tests {
         for labels in [json!({"old": "1"}), json!({"new": "1"})] {
             world.edit(KEY, |endpoints| endpoints["metadata"]["labels"] = labels.clone());
             look(&mut world);
-            let mirrored = world.value(&world.key("endpointslices default/db-snkdq"))["metadata"]["labels"].clone();
+            let mirrored =
+                world.value(&world.key("endpointslices.discovery.k8s.io default/db-snkdq"))["metadata"]["labels"]
+                    .clone();
             assert_eq!((&mirrored["old"], &mirrored["new"]), (&labels["old"], &labels["new"]));
         }
         world.delete(KEY);
