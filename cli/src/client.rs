@@ -206,7 +206,7 @@ impl Client {
         print_warnings(&response);
         let code = response.status();
         let body = http_body_util::Limited::new(response.into_body(), ANSWER_BYTES_MAX);
-        let bytes = body.collect().await.map_err(|error| self.broken(&error))?.to_bytes();
+        let bytes = body.collect().await.map_err(|error| self.broken(&*error))?.to_bytes();
         if code.is_success() {
             return serde_json::from_slice(&bytes).context("the server's response is not valid JSON").map(Ok);
         }
@@ -313,7 +313,7 @@ impl KeepAliveConnection {
         let response = self.request(built(request, body)?).await?;
         let code = response.status().as_u16();
         let body = http_body_util::Limited::new(response.into_body(), ANSWER_BYTES_MAX);
-        let bytes = body.collect().await.map_err(|error| self.client.broken(&error))?.to_bytes();
+        let bytes = body.collect().await.map_err(|error| self.client.broken(&*error))?.to_bytes();
         Ok((code, bytes))
     }
 
