@@ -240,6 +240,13 @@ fn nodes_that_have_used_wireguard_go_back_to_the_released_version() {
     // One of the two has to pass the request on to the other.
     let ports = ["n1", "n2"].map(|node| format!("{}:30080", cluster.node_address(node)));
     let is_served = || ports.iter().all(|port| fetch(port, "/").is_ok());
+    // Packages may upgrade the agents before the servers.
+    for node in ["n1", "n2"] {
+        restart(&cluster, node, &new);
+    }
+    let version = running_build().kubelet_version();
+    cluster.until("the nodes report", || cluster.ok(&["get", "nodes"]).matches(&version).count() == 2);
+    cluster.until("the pod is reached", is_served);
     restart(&cluster, "s1", &new);
     for node in ["n1", "n2"] {
         restart_with(&cluster, node, &new, &[("COPEPOD_ENCRYPTION", "always")]);
