@@ -183,7 +183,7 @@ impl DiagnosticsSource for ClusterAlerts {
         };
         let silences = AlertSilence::all(view, now);
         let shown = |alert: Alert| {
-            let until = silences.values().filter(|silence| silence.matches(&alert)).map(|silence| silence.until).max();
+            let until = silences.values().filter(|it| alert.is_silenced_by(it)).map(|it| it.until).max();
             let mut shown = json!(Alert { told: Default::default(), ..alert });
             if let Some(until) = until {
                 shown["silencedUntil"] = json!(until);

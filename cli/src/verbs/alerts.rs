@@ -286,7 +286,7 @@ async fn add_silence(args: SilenceArgs, client: &Client, namespace: Option<&str>
     let firing = serde_json::from_value::<Vec<Alert>>(fetch(client, "").await?["alerts"].take()).unwrap_or_default();
     let id = format!("{:06x}", Timestamp::now().as_microsecond() & 0xff_ffff);
     edit_silences(client, &id, json!(silence).to_string().into()).await?;
-    let n_matched = firing.iter().filter(|alert| silence.matches(alert)).count();
+    let n_matched = firing.iter().filter(|alert| alert.is_silenced_by(&silence)).count();
     say!("silence {id} lasts until {}; it matches {n_matched} of the alerts that fire now", rfc3339(until));
     Ok(())
 }

@@ -53,6 +53,15 @@ impl Alert {
     fn id(&self) -> AlertId {
         (self.name.clone(), self.object.clone())
     }
+
+    pub fn is_silenced_by(&self, silence: &AlertSilence) -> bool {
+        let pairs = [
+            (&silence.alert, &self.name),
+            (&silence.namespace, &self.object.namespace),
+            (&silence.object, &self.object.to_string()),
+        ];
+        pairs.iter().all(|(wanted, actual)| wanted.is_empty() || wanted == actual)
+    }
 }
 
 /// What is serialized changes only when an alert starts or ends, or a receiver is told or starts or stops failing.
@@ -131,7 +140,7 @@ impl AlertLedger {
         for alert in &self.alerts {
             let is_included = match alert.ended {
                 Some(_) => alert.told.contains(receiver),
-                None => !silences.iter().any(|silence| silence.matches(alert)),
+                None => !silences.iter().any(|silence| alert.is_silenced_by(silence)),
             };
             if is_included {
                 groups.entry(&alert.name).or_default().push(alert.clone());

@@ -12,8 +12,6 @@ use copepod_store::View;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::ledger::Alert;
-
 pub const ALERTS_NAMESPACE: &str = "kube-system";
 
 /// Where the leader keeps the `AlertLedger`.
@@ -107,14 +105,5 @@ impl AlertSilence {
             .flatten()
             .filter_map(|(id, json)| Some((id, serde_json::from_str::<AlertSilence>(&json).ok()?)));
         all.filter(|(_, silence)| silence.until > now).collect()
-    }
-
-    pub fn matches(&self, alert: &Alert) -> bool {
-        let pairs = [
-            (&self.alert, &alert.name),
-            (&self.namespace, &alert.object.namespace),
-            (&self.object, &alert.object.to_string()),
-        ];
-        pairs.iter().all(|(wanted, actual)| wanted.is_empty() || wanted == actual)
     }
 }

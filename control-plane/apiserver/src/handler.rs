@@ -179,14 +179,7 @@ async fn answer(front: &Arc<ApiFrontend>, request: Request, counted: &mut Reques
         ApiRoute::Audit => Box::pin(answer_audit(front, request, &user, &authorizer, counted)).await,
         ApiRoute::Upgrade => Box::pin(answer_upgrade(front, request, &user, &authorizer, counted)).await,
         ApiRoute::Past(moment, info) => {
-            let verb = verb(request.method(), &info, &query)?;
-            if !["get", "list"].contains(&verb) {
-                return Err(Status::method_not_allowed("past revisions are read-only"));
-            }
-            let access = authorization::access_request(&info, verb, &query);
-            let seat = admit(front, &view, &authorizer, &user, &access, counted).await?;
-            Ok(seat
-                .release_after(Box::pin(past_objects::answer(front, request, &user, (&moment, &info), &query)).await?))
+            Box::pin(answer_past(front, request, &user, &authorizer, (&moment, &info, &query), counted)).await
         }
         route => {
             let verb = request.method().as_str().to_lowercase();
@@ -198,6 +191,23 @@ async fn answer(front: &Arc<ApiFrontend>, request: Request, counted: &mut Reques
             Box::pin(answer_non_resource(front, request, &user, &view, route)).await
         }
     }
+}
+
+async fn answer_past(
+    front: &ApiFrontend,
+    request: Request,
+    user: &User,
+    authorizer: &Authorizer,
+    (moment, info, query): (&str, &RequestInfo, &Query),
+    counted: &mut RequestAccounting,
+) -> StatusResult<Response> {
+    let verb = verb(request.method(), info, query)?;
+    if !["get", "list"].contains(&verb) {
+        return Err(Status::method_not_allowed("past revisions are read-only"));
+    }
+    let access = authorization::access_request(info, verb, query);
+    let seat = admit(front, &front.store.view(), authorizer, user, &access, counted).await?;
+    Ok(seat.release_after(past_objects::answer(front, request, user, (moment, info), query).await?))
 }
 
 async fn answer_audit(
