@@ -184,14 +184,16 @@ fn is_ours(node: &Object) -> bool {
     info.is_some_and(|info| info.kubelet_version.contains("+copepod"))
 }
 
-/// The readiness of a node as the leader sees it; `None` if the node's own word counts. A node with another agent says
+/// The readiness of a node as the leader sees it; `None` if what is stored counts. A node with another agent says
 /// itself that it is ready, and shows that it is alive by renewing its lease. One without a lease is believed.
 fn readiness(view: &View, hub: &NodeHub, node: &Object, now: Timestamp) -> Option<Readiness> {
     let name = node.key.name();
     let remaining_grace = hub.remaining_grace(name);
     if remaining_grace.is_some() || is_ours(node) {
         let alive = remaining_grace.is_some_and(|remaining_grace| !remaining_grace.is_zero());
-        return Some(if alive { Readiness::Alive } else { Readiness::Silent });
+        // Grace keeps a node ready, but only a session makes it so. Otherwise each election would revive dead nodes.
+        let is_credible = hub.is_connected(name) || node.node_facts().health == NodeReadiness::Ready;
+        return if alive { is_credible.then_some(Readiness::Alive) } else { Some(Readiness::Silent) };
     }
     let lease = view.get::<Lease>(LEASES_NAMESPACE, name)?;
     let spec = lease.spec.as_ref()?;
@@ -210,4 +212,27 @@ fn next_look(hub: &NodeHub, nodes: &[Arc<Object>]) -> Duration {
         .unwrap_or(SILENCE_MAX)
         .min(SILENCE_MAX)
         .max(LOOK_INTERVAL_MIN)
+}
+
+#[cfg(test)]
+mod tests {
+    use copepod_api::EncodedObject;
+
+    use super::*;
+
+    #[test]
+    fn a_new_leader_takes_no_dead_node_for_ready_until_it_connects() {
+        let node = |(name, ready): (&str, &str)| {
+            let conditions = json!([{"type": "Ready", "status": ready}]);
+            let value = json!({"metadata": {"name": name}, "status": {"conditions": conditions}});
+            Object::store(Key::new(NODES, "", name), &EncodedObject::encode(&value), Revision(1)).unwrap()
+        };
+        let (hub, now) = (NodeHub::new(), Timestamp::UNIX_EPOCH);
+        let view = View::restore(Revision(1), now, [("alive", "True"), ("dead", "Unknown")].map(node));
+        let of = |name: &str| readiness(&view, &hub, view.object(&Key::new(NODES, "", name)).unwrap(), now);
+        hub.excuse(["alive", "dead"].into_iter(), Duration::from_secs(3600));
+        assert_eq!([of("alive"), of("dead")], [Some(Readiness::Alive), None]);
+        let _session = hub.open("dead", tokio::sync::mpsc::channel(1).0);
+        assert_eq!(of("dead"), Some(Readiness::Alive));
+    }
 }

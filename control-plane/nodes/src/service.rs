@@ -3,7 +3,7 @@
 use std::{net::IpAddr, pin::Pin, sync::Arc};
 
 use copepod_api::{
-    ClusterNetwork, Key, Object, Revision, Timestamp, User,
+    ClusterNetwork, Key, NodeReadiness, Object, Revision, Timestamp, User,
     resource::{NODES, PODS},
     time::rfc3339,
 };
@@ -269,7 +269,12 @@ impl NodeService {
         let mut requests = status::node_registration(&view, &user_of(node), node, reported_node, &now);
         requests.extend(key.and_then(|key| node_key::record(&view, node, key)));
         if !requests.is_empty() {
-            // The health monitor sees a new node before its session is open, and would take it for a silent one.
+            // The health monitor sees the node become ready before its session is open, and would take it for a silent
+            // one: it has never heard of it, or too long ago.
+            let stored = view.object(&Key::new(NODES, "", node));
+            if stored.is_some_and(|it| it.node_facts().health != NodeReadiness::Ready) {
+                self.hub.forget(node);
+            }
             self.hub.assume_alive(node);
             self.store.submit(requests).await.map_err(refused)?;
         }
