@@ -103,17 +103,21 @@ impl AlertLedger {
             let id = (symptom.rule.name.to_owned(), symptom.object.clone());
             let since = before.get(&id).copied().unwrap_or(now);
             self.pending.insert(id.clone(), since);
-            match places.get(&id) {
-                Some(place) => self.alerts[*place].ended = None,
-                None if second - since.as_second() >= symptom.rule.wait
-                    && n_new < NEW_ALERTS_MAX
-                    && self.has_room(symptom) =>
-                {
+            let may_start = second - since.as_second() >= symptom.rule.wait && n_new < NEW_ALERTS_MAX;
+            match places.get(&id).copied() {
+                Some(place) if self.alerts[place].ended.is_none() => (),
+                // Some receiver has not been told of its end yet.
+                Some(place) if may_start => {
+                    let told = std::mem::take(&mut self.alerts[place].told);
+                    self.alerts[place] = Alert { told, ..start(view, symptom, since, now) };
+                    n_new += 1;
+                }
+                None if may_start && self.has_room(symptom) => {
                     places.insert(id.clone(), self.alerts.len());
                     self.alerts.push(start(view, symptom, since, now));
                     n_new += 1;
                 }
-                None => continue,
+                _ => continue,
             }
             self.fires_until.insert(id, second + symptom.rule.wait.min(KEEP_FIRING));
         }

@@ -215,6 +215,18 @@ fn a_new_leader_sends_what_is_owed_and_nothing_else() {
 }
 
 #[test]
+fn an_alert_whose_end_is_still_owed_waits_before_it_fires_again() {
+    let (bad, good, mut night) = (view(vec![crashing("a")]), view(vec![]), Night::default());
+    night.pass(70, &bad);
+    night.ledger.alerts[0].told.insert("down".to_owned());
+    assert_eq!(night.pass(60, &good), ["[RESOLVED] KubePodCrashLooping deployment/web in shop"]);
+    assert_eq!([night.pass(50, &bad), night.pass(5, &good)].concat(), NOTHING);
+    let again = view(vec![crashing("b")]);
+    assert_eq!(night.pass(70, &again), ["[FIRING:1] KubePodCrashLooping deployment/web in shop"]);
+    assert!(night.ledger.alerts[0].message.starts_with("pod/b"));
+}
+
+#[test]
 fn a_silenced_alert_is_sent_when_the_silence_ends() {
     let (bad, mut night) = (view(vec![crashing("a"), node("n2", "False")]), Night::default());
     night.silences = vec![
