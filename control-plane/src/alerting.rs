@@ -167,20 +167,25 @@ fn server(name: &str) -> FindingSubject {
     FindingSubject::new(&Key::new(Resource::known("copepod.io", "servers"), "", name), "Server")
 }
 
+fn is_visible(alert: &Alert, may_read: &dyn Fn(&Key) -> bool) -> bool {
+    match alert.object.namespace.as_str() {
+        _ if alert.object.kind == "Server" => may_read(&Key::new(NODES, "", "")),
+        "" => may_read(&alert.object.key()),
+        // The message may be about the pods of the object.
+        own => may_read(&alert.object.key()) && may_read(&Key::new(PODS, own, "")),
+    }
+}
+
 impl DiagnosticsSource for ClusterAlerts {
     fn diagnose(&self, view: &View, key: &Key, may_read: &dyn Fn(&Key) -> bool) -> Value {
-        let findings = copepod_diagnosis::diagnose(view, key, may_read, Timestamp::now());
+        let mut findings = copepod_diagnosis::diagnose(view, key, may_read, Timestamp::now());
+        let own = self.firing(view).into_iter().filter(|it| it.object.key() == *key && is_visible(it, may_read));
+        findings.extend(own.filter_map(|alert| alert.finding()));
         json!({"findings": findings, "hasLeader": self.has_leader()})
     }
 
     fn alerts(&self, view: &View, namespace: &str, may_read: &dyn Fn(&Key) -> bool) -> Value {
         let (now, sees_servers) = (Timestamp::now(), may_read(&Key::new(NODES, "", "")));
-        let is_visible = |alert: &Alert| match alert.object.namespace.as_str() {
-            _ if alert.object.kind == "Server" => sees_servers,
-            "" => may_read(&alert.object.key()),
-            // The message may be about the pods of the object.
-            own => may_read(&alert.object.key()) && may_read(&Key::new(PODS, own, "")),
-        };
         let silences = AlertSilence::all(view, now);
         let shown = |alert: Alert| {
             let until = silences.values().filter(|it| alert.is_silenced_by(it)).map(|it| it.until).max();
@@ -190,10 +195,12 @@ impl DiagnosticsSource for ClusterAlerts {
             }
             shown
         };
-        let alerts =
-            self.firing(view).into_iter().filter(|it| namespace.is_empty() || it.object.namespace == namespace);
-        let alerts: Vec<Value> = alerts.filter(is_visible).map(shown).collect();
-        let mut answer = json!({"alerts": alerts, "hasLeader": self.has_leader()});
+        // Nodes and servers concern every namespace.
+        let is_asked = |it: &Alert| namespace.is_empty() || ["", namespace].contains(&it.object.namespace.as_str());
+        let alerts = self.firing(view).into_iter().filter(|it| is_asked(it) && is_visible(it, may_read));
+        let alerts: Vec<Value> = alerts.map(shown).collect();
+        let is_partial = !sees_servers || !may_read(&Key::new(PODS, namespace, ""));
+        let mut answer = json!({"alerts": alerts, "partial": is_partial, "hasLeader": self.has_leader()});
         if sees_servers {
             let (leader, peers) = (self.replica.role().borrow().leader.clone(), self.replica.health().peers);
             let servers = self.replica.members().into_iter().map(|member| {

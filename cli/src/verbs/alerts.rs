@@ -162,7 +162,7 @@ async fn print(client: &Client, namespace: &str, is_json: bool) -> CliResult {
         say!("{line}\n  {}\n  hint: {}", alert.message, alert.cure);
     }
     if list(&answer["alerts"]).is_empty() {
-        say!("no alerts are firing");
+        say!("no alerts are firing{}", if answer["partial"] == true { " on objects that you may read" } else { "" });
     }
     let print_table = |header: &[&str], rows: Vec<Vec<String>>| {
         let header = vec![header.iter().map(|name| (*name).to_owned()).collect()];

@@ -32,6 +32,17 @@ const MEASURING: i64 = 180;
 /// For how many seconds the end of an alert is kept for a receiver that does not answer.
 const ENDED_MAX: i64 = 24 * 3600;
 
+const ASK_WHY: &str = "run `copepod why` on it";
+
+/// Alerts whose symptoms the leader measures once a minute, and not by each look at the view.
+const MEASURED: [AlertRule; 5] = [
+    AlertRule::NODE_DISK_FILLING,
+    AlertRule::VOLUME_FILLING,
+    AlertRule::GATEWAY_ERRORS,
+    AlertRule::CERTIFICATE,
+    AlertRule::CA_EXPIRING,
+];
+
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Alert {
     pub name: String,
@@ -52,6 +63,22 @@ type AlertId = (String, FindingSubject);
 impl Alert {
     fn id(&self) -> AlertId {
         (self.name.clone(), self.object.clone())
+    }
+
+    /// The alert as a finding, if a diagnosis cannot see its symptom.
+    pub fn finding(&self) -> Option<Finding> {
+        let mut unseen = MEASURED.into_iter().chain([AlertRule::BACKUP_TOO_OLD]);
+        let is_unseen = unseen.any(|rule| rule.name == self.name && rule != AlertRule::CERTIFICATE);
+        is_unseen.then(|| Finding {
+            cause: Cause::Alert,
+            object: self.object.clone(),
+            container: None,
+            message: format!("the alert {} fires: {}", self.name, self.message),
+            details: Vec::new(),
+            cures: vec![self.cure.clone()],
+            log: None,
+            past: None,
+        })
     }
 
     pub fn is_silenced_by(&self, silence: &AlertSilence) -> bool {
@@ -176,18 +203,15 @@ impl AlertLedger {
 }
 
 fn grace_after_election(name: &str) -> i64 {
-    let measured = [
-        AlertRule::NODE_DISK_FILLING,
-        AlertRule::VOLUME_FILLING,
-        AlertRule::GATEWAY_ERRORS,
-        AlertRule::CERTIFICATE,
-        AlertRule::CA_EXPIRING,
-    ];
-    if measured.iter().any(|rule| rule.name == name) { MEASURING } else { KEEP_FIRING }
+    if MEASURED.iter().any(|rule| rule.name == name) { MEASURING } else { KEEP_FIRING }
 }
 
 fn start(view: &View, symptom: &Symptom, since: Timestamp, now: Timestamp) -> Alert {
-    let (message, cure) = symptom.text.clone().unwrap_or_else(|| explain(view, symptom, now));
+    let (message, cure) = match (symptom.text.clone(), explain(view, symptom, now)) {
+        (Some((count, _)), Some((cause, cure))) => (format!("{count}; {cause}"), cure),
+        (Some(text), None) | (None, Some(text)) => text,
+        (None, None) => ("the cause is not known".to_owned(), ASK_WHY.to_owned()),
+    };
     let [message, cure] = [message, cure].map(|text| {
         let text = text.split(|it: char| it.is_whitespace() || it.is_control()).filter(|it| !it.is_empty());
         let text = text.collect::<Vec<_>>().join(" ");
@@ -199,21 +223,31 @@ fn start(view: &View, symptom: &Symptom, since: Timestamp, now: Timestamp) -> Al
 }
 
 /// The message and the cure of an alert, from the diagnosis.
-fn explain(view: &View, symptom: &Symptom, now: Timestamp) -> (String, String) {
+fn explain(view: &View, symptom: &Symptom, now: Timestamp) -> Option<(String, String)> {
+    // Other symptoms with a text of their own name their cause.
+    if symptom.text.is_some() && symptom.rule != AlertRule::GATEWAY_ERRORS {
+        return None;
+    }
     let mut findings = diagnose(view, &symptom.source, &|key| may_quote(key, symptom), now);
     // Only an OOM kill is an alert when it is over.
     let is_oom = symptom.rule == AlertRule::OOM_KILLED;
     findings.retain(|it| if is_oom { it.cause == Cause::OutOfMemory } else { it.cause != Cause::Hidden });
-    findings.sort_by_key(|it| (it.past.is_some(), it.cause == Cause::Waiting && it.cures.is_empty()));
+    let is_note = |it: &Finding| it.cause == Cause::Waiting && it.cures.is_empty();
+    findings.sort_by_key(|it| (it.past.is_some(), is_note(it), it.cause == Cause::RolloutStuck));
     let sentence = |finding: &Finding| {
         // Probes and the runtime may quote Secrets.
         let message = match finding.cause {
             Cause::ReadinessProbeFailed => "running but not ready".to_owned(),
             Cause::LivenessProbeFailed => "killed after a failed probe".to_owned(),
             Cause::StartFailed => "failed to start".to_owned(),
-            Cause::Unschedulable => [std::slice::from_ref(&finding.message), &finding.details].concat().join(": "),
+            // The scheduler's summary has the causes.
+            Cause::Unschedulable => match finding.details.iter().find(|it| it.contains(" available")) {
+                Some(summary) => format!("not scheduled: {summary}"),
+                None => finding.message.clone(),
+            },
             _ => finding.message.clone(),
         };
+        let message = message.trim_end_matches('.').to_owned();
         let object = Some(&finding.object).filter(|object| **object != symptom.object).map(|it| format!("{it}: "));
         let container = finding.container.as_ref().map(|name| format!("container {name}: "));
         [object, container, Some(message)].into_iter().flatten().collect::<String>()
@@ -221,8 +255,9 @@ fn explain(view: &View, symptom: &Symptom, now: Timestamp) -> (String, String) {
     let shown = &findings[..findings.len().min(2)];
     let messages: Vec<String> = shown.iter().map(sentence).collect();
     let cures: Vec<&str> = shown.iter().flat_map(|it| &it.cures).map(String::as_str).collect();
-    let or = |text: String, default: &str| if text.is_empty() { default.to_owned() } else { text };
-    (or(messages.join("; "), "the cause is not known"), or(cures.join("; "), "run `copepod why` on it"))
+    let otherwise = symptom.text.as_ref().map_or(ASK_WHY, |(_, cure)| cure.as_str());
+    let cure = if cures.is_empty() { otherwise.to_owned() } else { cures.join("; ") };
+    (!messages.is_empty()).then(|| (messages.join("; "), cure))
 }
 
 /// Everybody who may read an object sees its alerts, so they quote nothing from outside its namespace.

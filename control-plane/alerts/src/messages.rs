@@ -15,7 +15,7 @@ use crate::{
 const TEXT_BYTES_MAX: usize = 3500;
 
 pub struct AlertMessage {
-    /// One line of ASCII.
+    /// One line.
     pub title: String,
     /// For HTTP, with lowercase names.
     pub headers: Vec<(&'static str, String)>,
@@ -75,7 +75,7 @@ fn title(cluster: &str, alerts: &[Alert]) -> String {
     title.extend(alerts.first().map(|alert| format!(" {}", alert.name)));
     title.extend(alerts.first().filter(|_| alerts.len() == 1).map(|alert| format!(" {}", place(alert))));
     title.extend((!cluster.is_empty()).then(|| format!(" ({cluster})")));
-    title.replace(|letter: char| !(' '..='~').contains(&letter), "?")
+    title.replace(char::is_control, "?")
 }
 
 /// The latest changes first, as far as they fit.

@@ -83,7 +83,8 @@ rules! {
 pub struct Symptom {
     pub rule: AlertRule,
     pub object: FindingSubject,
-    /// The message and the cure. Without them, they are those of the diagnosis of `source`.
+    /// The message and the cure. Without them, they are those of the diagnosis of `source`, which also adds its cause to
+    /// the errors of a route.
     pub text: Option<(String, String)>,
     pub source: Key,
 }
@@ -286,9 +287,8 @@ fn backup_symptoms(object: &Object, now: Timestamp) -> [Option<Symptom>; 2] {
         let message = last.map_or("it has never completed a backup".to_owned(), |last| {
             format!("its last complete backup started at {}", time::rfc3339(last))
         });
-        let cure =
-            format!("run `copepod why backupschedule/{}`, and take a backup with `copepod backup`", object.key.name());
-        Symptom::new(AlertRule::BACKUP_TOO_OLD, FindingSubject::of(object), message, &cure)
+        let cure = "take a backup with `copepod backup`, and look for the cause in the status of the BackupSchedule";
+        Symptom::new(AlertRule::BACKUP_TOO_OLD, FindingSubject::of(object), message, cure)
     });
     [
         (condition(&value, "BackedUp")["status"] == "False").then(|| Symptom::of(AlertRule::BACKUP_FAILED, object)),
@@ -312,7 +312,7 @@ pub fn certificate_symptoms(view: &View, now: Timestamp) -> Vec<Symptom> {
         let map = view.get::<ConfigMap>("kube-system", "kube-root-ca.crt")?;
         let end = ServerCertificate::read(map.data.as_ref()?.get("ca.crt")?).ok()?.not_after;
         let message = format!("the cluster's CA expires at {}", time::rfc3339(end));
-        let cure = "rotate the CA before then; afterwards no node or client can connect";
+        let cure = "run `copepod ca rotate` before then; afterwards no node or client can connect";
         let is_near = end.duration_since(now) < SignedDuration::from_hours(90 * 24);
         is_near.then(|| Symptom::new(AlertRule::CA_EXPIRING, FindingSubject::of(map.object()), message, cure))
     };

@@ -166,6 +166,45 @@ fn each_rule_fires_once_with_a_cause_and_a_cure_and_ends() {
 }
 
 #[test]
+fn what_is_measured_fires_after_its_wait_shows_in_a_diagnosis_and_ends() {
+    let spec = json!({"selector": {"app": "none"}, "ports": [{"port": 80}]});
+    let (service, mut ledger) = (object("Service", "front", json!({ "spec": spec })), AlertLedger::default());
+    let subject = copepod_diagnosis::FindingSubject::of(&service);
+    let view = view(vec![service]);
+    let symptom = |rule: &AlertRule| Symptom::new(*rule, subject.clone(), "measured".to_owned(), "its cure");
+    let all: Vec<Symptom> = AlertRule::ALL.iter().map(symptom).collect();
+    for second in [0, 59, 60, 120, 600] {
+        ledger.observe(&view, &all, at(second));
+        assert_eq!(ledger.alerts.len(), all.iter().filter(|it| it.rule.wait <= second).count());
+    }
+    let found: Vec<String> = ledger.alerts.iter().filter_map(Alert::finding).map(|it| it.message).collect();
+    let errors = "the alert GatewayErrors fires: measured; its selector app=none matches no pod";
+    assert!(found.len() == 5 && found[0].starts_with(errors), "{found:?}");
+    assert_eq!(found[1], "the alert ClusterCAExpiring fires: measured");
+    ledger.observe(&view, &[], at(630));
+    assert!(ledger.alerts.is_empty());
+}
+
+#[test]
+fn the_ca_is_reported_ninety_days_before_it_expires() {
+    let ca = "\
+-----BEGIN CERTIFICATE-----
+MIIBLjCB4aADAgECAhRn/TX11y8ygTYCqmYU+vg8cAyIyzAFBgMrZXAwDTELMAkG
+A1UEAwwCY2EwHhcNMjYxMjI3MjAyMzIxWhcNMjcxMjI3MjAyMzIxWjANMQswCQYD
+VQQDDAJjYTAqMAUGAytlcAMhAHffpyBqSYidkR6EVoV/1+AhnsU5LPLdIdHn5jg4
+tpczo1MwUTAdBgNVHQ4EFgQUmx721J9y3Al44WjdXlAacB3tWbgwHwYDVR0jBBgw
+FoAUmx721J9y3Al44WjdXlAacB3tWbgwDwYDVR0TAQH/BAUwAwEB/zAFBgMrZXAD
+QQB87xBWn21XEeVpro1clAp2MNpJqA4LEbZlOWVdXaUdoDzCxmF6lozw5d9l1O60
+Y2EB9JcOmyul8NFjnJhN+uwG
+-----END CERTIFICATE-----
+";
+    let view = view(vec![object("ConfigMap", "kube-root-ca.crt", json!({"data": {"ca.crt": ca}}))]);
+    let found = |now: &str| certificate_symptoms(&view, now.parse().unwrap());
+    assert!(found("2027-09-28T00:00:00Z").is_empty());
+    assert_eq!(found("2027-09-29T00:00:00Z")[0].rule, AlertRule::CA_EXPIRING);
+}
+
+#[test]
 fn a_lost_node_with_a_hundred_pods_is_one_message() {
     let pods = (0..100)
         .flat_map(|n| [pod(&format!("old-{n}"), Some("n2"), json!({})), pod(&format!("new-{n}"), None, json!({}))]);
@@ -273,11 +312,11 @@ fn the_text_of_users_stays_text_and_what_a_container_said_stays_out() {
     night.pass(700, &view(vec![object("Job.batch", "j", hostile), pod("a", Some("n1"), leaky)]));
     assert!(night.ledger.alerts.len() == 2 && !json!(night.ledger).to_string().contains("hunter2"));
     let message = |format| {
-        let receiver = AlertReceiver { format, cluster: "a\r\nBcc: b".to_owned(), ..AlertReceiver::default() };
+        let receiver = AlertReceiver { format, cluster: "ä\r\nBcc: b".to_owned(), ..AlertReceiver::default() };
         render("r", &receiver, &night.ledger.alerts[..1], at(0))
     };
     let slack: Value = serde_json::from_str(&message(ReceiverFormat::Slack).body).unwrap();
     let escaped = "&lt;!channel&gt; @\u{200b}all Bcc: a@\u{200b}b [2J &amp; &lt;b&gt;";
     assert!(slack["text"].as_str().unwrap().contains(escaped) && slack["mrkdwn"] == false, "{slack}");
-    assert_eq!(message(ReceiverFormat::Mail).title, "[FIRING:1] KubeJobFailed job/j in shop (a??Bcc: b)");
+    assert_eq!(message(ReceiverFormat::Mail).title, "[FIRING:1] KubeJobFailed job/j in shop (ä??Bcc: b)");
 }

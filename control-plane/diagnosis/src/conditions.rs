@@ -75,18 +75,26 @@ pub fn explain(inquiry: &mut Inquiry<'_>, object: &Object, value: &Value) {
             Cause::Refused => refusal(object, &message),
             _ => Finding::new(cause, object, sentence),
         };
-        finding.cures.extend((!cure.is_empty()).then(|| cure.replace("NAME", object.key.name())));
+        let name = match object.key.namespace() {
+            "" => object.key.name().to_owned(),
+            namespace => format!("{} -n {namespace}", object.key.name()),
+        };
+        finding.cures.extend((!cure.is_empty()).then(|| cure.replace("NAME", &name)));
         inquiry.findings.push(finding);
     }
 }
 
-/// The cause that a condition stands for, and its cure unless the message has one. `NAME` is the name of the object.
+/// The cause that a condition stands for, and its cure unless the message has one. `NAME` stands for the object.
 fn classify(object: &Value, (type_, reason): (&str, &str), message: &str) -> (Cause, &'static str) {
     let is_scheduled = items(&object["metadata"]["ownerReferences"]).iter().any(|owner| owner["kind"] == "CronJob");
+    let is_first_revision = object["metadata"]["annotations"]["deployment.kubernetes.io/revision"] == "1";
     match (text(&object["kind"]), type_, reason) {
         (_, "ReplicaFailure", _) => (Cause::Refused, ""),
         ("Deployment", "Progressing", _) if message.contains(ROLLED_BACK) => {
             (Cause::RolledBack, "apply a fix, or try again with `copepod rollout restart deployment/NAME`")
+        }
+        ("Deployment", "Progressing", "ProgressDeadlineExceeded") if is_first_revision => {
+            (Cause::RolloutStuck, "apply a fix; there is no earlier revision to go back to")
         }
         ("Deployment", "Progressing", "ProgressDeadlineExceeded") => {
             (Cause::RolloutStuck, "apply a fix, or go back with `copepod rollout undo deployment/NAME`")

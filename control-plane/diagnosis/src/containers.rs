@@ -135,6 +135,9 @@ impl PodEvidence<'_> {
         // Nodes count an event that keeps repeating only every few minutes.
         let since = time_of(&end["startedAt"]).and_then(|at| at.checked_sub(SignedDuration::from_mins(10)).ok());
         let probe = self.failed_probe(name, &["Liveness", "Startup"], since);
+        let (pod, namespace) = (self.object.key.name(), self.object.key.namespace());
+        let previous = if log == ContainerLogChoice::Previous { " --previous" } else { "" };
+        let read_log = format!("read its log with `copepod logs {pod} -c {name} -n {namespace}{previous}`");
         let (cause, what, cure) = match (text(&end["reason"]), probe, code) {
             ("OOMKilled", ..) => {
                 let mut all = ["containers", "initContainers"].into_iter().flat_map(|it| items(&self.pod["spec"][it]));
@@ -161,7 +164,7 @@ impl PodEvidence<'_> {
                 "exited with code 0".to_owned(),
                 "a server process must stay in the foreground; use a Job for a task that finishes",
             ),
-            _ => (Cause::Exited, format!("exited with code {code}"), "run `copepod logs` for the full log"),
+            _ => (Cause::Exited, format!("exited with code {code}"), read_log.as_str()),
         };
         let times = match status["restartCount"].as_u64().unwrap_or(0) {
             0 => String::new(),

@@ -44,6 +44,8 @@ pub enum Cause {
     Waiting,
     /// A Warning event.
     Warning,
+    /// An alert that rests on measurements, such as errors of a route or a full disk.
+    Alert,
     /// The reader may not read something that the diagnosis needs.
     Hidden,
     /// A cause that a later version has added.

@@ -171,7 +171,7 @@ fn a_stuck_rollout_does_not_get_the_cure_of_a_job() {
     let deployment = object("deployments.apps", "Deployment", "web", json!({"status": {"conditions": [stuck]}}));
     let finding = found_by(&|key| key.resource.plural != "events", vec![deployment]).remove(0);
     assert_eq!(finding.cause, Cause::RolloutStuck);
-    assert_eq!(finding.cures, ["apply a fix, or go back with `copepod rollout undo deployment/web`"]);
+    assert_eq!(finding.cures, ["apply a fix, or go back with `copepod rollout undo deployment/web -n shop`"]);
 }
 
 #[test]

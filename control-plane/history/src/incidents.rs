@@ -79,9 +79,10 @@ fn of_pod(before: &Arc<Object>, after: &Arc<Object>) -> Option<String> {
     for (name, end) in last_ends(&after) {
         let is_same = |old: &Value| ["containerID", "finishedAt"].iter().all(|field| old[field] == end[field]);
         if !last_ends(&before).any(|(old_name, old)| old_name == name && is_same(old)) {
-            messages.push(match end["reason"] == "OOMKilled" {
-                true => format!("container {} ran out of memory (OOMKilled)", text(name)),
-                false => format!("container {} exited with code {}", text(name), end["exitCode"]),
+            messages.push(match end["reason"].as_str() {
+                Some("OOMKilled") => format!("container {} ran out of memory (OOMKilled)", text(name)),
+                Some("StartError" | "ContainerCannotRun") => format!("container {} failed to start", text(name)),
+                _ => format!("container {} exited with code {}", text(name), end["exitCode"]),
             });
         }
     }

@@ -135,6 +135,9 @@ impl FilterReason<'_> {
         Some(match self {
             FilterReason::Cordoned => "make the node schedulable with `copepod uncordon`",
             FilterReason::NodeAffinity => "label a node, or change nodeSelector or affinity",
+            FilterReason::Taint { key, .. } if key.starts_with("node.kubernetes.io/") => {
+                "a node is down or unhealthy; `copepod why node/NAME` says how to bring it back"
+            }
             FilterReason::Taint { .. } => "add a toleration for the taint to the pod, or remove its cause",
             FilterReason::TooManyPods | FilterReason::VolumeLimit => "add a node",
             FilterReason::Insufficient(_) => "lower the pod's resource requests, or add a node",

@@ -229,7 +229,7 @@ pub fn explain(table: &NodeTable, view: &View, shape: &PodShape) -> Plan {
     let mut lines = vec![String::new()];
     let (mut reasons, mut plan) = (Vec::new(), Plan::nothing());
     // The node with most of the one resource that it lacks.
-    let mut roomiest: Option<(&str, i64, usize)> = None;
+    let mut roomiest: Option<(&str, i64, Reverse<usize>)> = None;
     for row in table.rows() {
         let node = table.name(row);
         reasons.clear();
@@ -245,12 +245,13 @@ pub fn explain(table: &NodeTable, view: &View, shape: &PodShape) -> Plan {
             lines.push(format!("{node}: {}", description.join(", ")));
             reasons.iter().filter_map(FilterReason::cure).for_each(|cure| plan.advise(cure));
             if let [FilterReason::Insufficient(name)] = reasons[..] {
-                roomiest = roomiest.max(Some((name, table.capacity[row].of(name) - table.used[row].of(name), row)));
+                let free = table.capacity[row].of(name) - table.used[row].of(name);
+                roomiest = roomiest.max(Some((name, free, Reverse(row))));
             }
         }
     }
     lines[0] = format!("{n_fit} of {} nodes fit", table.count());
-    if let Some((name, free, row)) = roomiest.filter(|(_, free, _)| *free > 0) {
+    if let Some((name, free, Reverse(row))) = roomiest.filter(|(_, free, _)| *free > 0) {
         let (free, node) = (fit_error::quantity(name, free), table.name(row));
         plan.cures.retain(|cure| Some(cure.as_str()) != FilterReason::Insufficient(name).cure());
         plan.advise(format!("lower the {name} request to {free} or less to fit on {node}, or add a node"));

@@ -70,7 +70,6 @@ impl MeasuredSymptoms {
     }
 }
 
-/// Routes with too many errors in their last minute with requests, and in another of the last three.
 fn route_symptoms(view: &View, history: &HistorySource, now: Timestamp) -> Vec<Symptom> {
     let query = UsageQuery {
         since: now - 3 * INTERVAL,
@@ -79,18 +78,21 @@ fn route_symptoms(view: &View, history: &HistorySource, now: Timestamp) -> Vec<S
         selects: &|[_, plural, _]: [&str; 3]| plural == "ingresses" || plural.ends_with("routes"),
         reported_as: &mut |series: &UsageSeries| Some(series.key.clone()),
     };
-    let is_bad =
-        |point: &&UsagePoint| point.errors >= ERRORS_MIN && point.errors * 100 >= point.requests * ERRORS_PERCENT_MIN;
     let routes = history.changes.usage.read(query, now).unwrap_or_default().series;
     let symptoms = routes.iter().filter_map(|(key, minutes)| {
-        let last =
-            minutes.values().next_back().filter(|last| is_bad(last) && minutes.values().filter(is_bad).count() > 1)?;
+        let last = last_if_failing(minutes)?;
         let object = FindingSubject::of(view.object(key)?);
         let message = format!("{} of {} requests in a minute got a 5xx response", last.errors, last.requests);
-        let cure = format!("run `copepod why {object} -n {}`, and read the logs of its backends", key.namespace());
-        Some(Symptom::new(AlertRule::GATEWAY_ERRORS, object, message, &cure))
+        let cure = "read the logs of its pods, and check that they listen on the targetPort of their Service";
+        Some(Symptom::new(AlertRule::GATEWAY_ERRORS, object, message, cure))
     });
     symptoms.collect()
+}
+
+/// The last minute with requests, if it had too many errors, and another one had too.
+fn last_if_failing(minutes: &BTreeMap<i64, UsagePoint>) -> Option<&UsagePoint> {
+    let is_bad = |it: &&UsagePoint| it.errors >= ERRORS_MIN && it.errors * 100 >= it.requests * ERRORS_PERCENT_MIN;
+    minutes.values().next_back().filter(|last| is_bad(last) && minutes.values().filter(is_bad).count() > 1)
 }
 
 fn storage_symptoms(node: &str, page: &str) -> Vec<Symptom> {
@@ -134,6 +136,17 @@ fn storage_symptoms(node: &str, page: &str) -> Vec<Symptom> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_route_fails_after_two_bad_minutes_and_until_a_good_one() {
+        let fails = |minutes: &[(u64, u64)]| {
+            let point = |&(errors, requests): &(u64, u64)| UsagePoint { errors, requests, ..UsagePoint::default() };
+            last_if_failing(&(0..).zip(minutes.iter().map(point)).collect()).is_some()
+        };
+        assert!(fails(&[(5, 100), (0, 100), (5, 5)]));
+        assert!(!fails(&[(0, 100), (100, 100)]) && !fails(&[(50, 100), (50, 100), (0, 100)]));
+        assert!(!fails(&[(4, 4), (4, 4)]) && !fails(&[(49, 1000), (49, 1000)]));
+    }
 
     #[test]
     fn a_full_disk_is_reported_once_and_not_for_each_volume_on_it() {

@@ -32,7 +32,7 @@ const FRESH_WAIT_MAX: Duration = Duration::from_secs(2);
 pub trait DiagnosticsSource: Send + Sync {
     /// It may block.
     fn diagnose(&self, view: &View, key: &Key, may_read: &dyn Fn(&Key) -> bool) -> Value;
-    /// Of all namespaces if `namespace` is empty.
+    /// Of one namespace and of the cluster itself, or of all namespaces if `namespace` is empty.
     fn alerts(&self, view: &View, namespace: &str, may_read: &dyn Fn(&Key) -> bool) -> Value;
     /// Sends a test alert to a receiver, or to all if `name` is empty.
     fn test_receivers<'a>(&'a self, view: &'a View, name: &'a str) -> BoxFuture<'a, Value>;
