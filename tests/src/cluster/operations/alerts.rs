@@ -16,10 +16,13 @@ use crate::cluster::harness::{BUSYBOX, LabCluster, fetch, hello_manifest, run, s
 
 const RULES: &str = include_str!("../../../../docs/operations/prometheus-rules.yaml");
 
-/// Listens on this machine's address in the lab.
+/// This machine's address in the lab.
+fn host_address(cluster: &LabCluster) -> String {
+    format!("{}.1", cluster.node_address("n1").rsplit_once('.').expect("an address").0)
+}
+
 fn listen(cluster: &LabCluster) -> (TcpListener, String) {
-    let node = cluster.node_address("n1");
-    let listener = TcpListener::bind(format!("{}.1:0", node.rsplit_once('.').expect("an address").0)).expect("a port");
+    let listener = TcpListener::bind(format!("{}:0", host_address(cluster))).expect("a port");
     let address = listener.local_addr().expect("bound").to_string();
     (listener, address)
 }
@@ -75,7 +78,8 @@ impl Drop for Alertmanager {
 }
 
 fn start_alertmanager(cluster: &LabCluster) -> (Alertmanager, String) {
-    let (directory, address) = (cluster.directory(), listen(cluster).1);
+    // The address belongs to this lab, and the kernel hands out no port this low.
+    let (directory, address) = (cluster.directory(), format!("{}:19093", host_address(cluster)));
     fs::write(directory.join("am.yaml"), "{route: {receiver: none}, receivers: [{name: none}]}").expect("written");
     let mut command = Command::new("prometheus-alertmanager");
     command.args([
@@ -103,13 +107,14 @@ fn an_alert_reaches_its_receivers_and_only_those_who_may_read_its_object() {
     let inbox = Inbox::open(&cluster);
     cluster.until("Alertmanager is up", || fetch(&manager, "/-/ready").is_ok());
     cluster.ok(&["alerts", "add-receiver", "manager", &format!("http://{manager}"), "--format", "alertmanager"]);
-    assert_eq!(cluster.ok(&["alerts", "test"]), "hook: accepted\nmanager: accepted\n");
+    let tested = || cluster.try_run(&["alerts", "test"]).stdout;
+    cluster.until("both accept a test", || tested() == b"hook: accepted\nmanager: accepted\n");
     let (_never_accepts, hanging) = listen(&cluster);
     cluster.ok(&["alerts", "add-receiver", "hangs", &format!("http://{hanging}")]);
     cluster.kubectl("create namespace bank");
     cluster.apply(&[failing_job("default"), failing_job("bank")].join("\n---\n"));
-    let managed = || fetch(&manager, "/api/v2/alerts").unwrap_or_default().matches("exited with code 3").count();
-    cluster.until("Alertmanager has both", || managed() == 2);
+    let managed = || fetch(&manager, "/api/v2/alerts").ok().map(|it| it.matches("exited with code 3").count());
+    cluster.until("Alertmanager has both", || managed() == Some(2));
     inbox.until("firing KubeJobFailed");
     cluster.until("both are listed", || cluster.ok(&["alerts"]).matches("KubeJobFailed").count() == 2);
     assert!(!cluster.ok(&["alerts", "-o", "json"]).contains("secret-path"));
@@ -122,6 +127,7 @@ fn an_alert_reaches_its_receivers_and_only_those_who_may_read_its_object() {
     };
     let listed: Value = serde_json::from_str(&as_ada("get", "alerts")).expect("JSON");
     assert_eq!(listed["alerts"].as_array().map(Vec::len), Some(1), "{listed}");
+    assert_eq!(listed["partial"], true);
     assert!(!listed.to_string().contains("bank") && listed["receivers"].is_null() && listed["servers"].is_null());
     let why = |namespace: &str| {
         as_ada("get", &format!("diagnosis?group=batch&plural=jobs&name=report&namespace={namespace}"))
@@ -138,7 +144,7 @@ fn an_alert_reaches_its_receivers_and_only_those_who_may_read_its_object() {
 
     cluster.kubectl("delete jobs --all --all-namespaces");
     inbox.until("resolved KubeJobFailed");
-    cluster.until("Alertmanager has none", || managed() == 0);
+    cluster.until("Alertmanager has none", || managed() == Some(0));
 }
 
 #[test]
