@@ -207,7 +207,7 @@ fn a_server_says_why_it_does_not_start() {
 
     // A torn frame at the end was never acknowledged, and is cut off.
     let mut torn = whole.clone();
-    torn.extend_from_slice(&whole[20..60]);
+    torn.extend_from_slice(&[0x5a; 40]);
     fs::write(&log, &torn).expect("written");
     cluster.ok(&["lab", "heal", "s1"]);
     cluster.until("it is back with its data", || !cluster.get(&["configmap", "kept"]).is_null());
