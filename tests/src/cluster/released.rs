@@ -109,8 +109,11 @@ fn the_data_of_a_released_server_opens_and_keeps_its_network() {
     server.copepod(&format!("apply -f {}", new.display())).expect("it takes writes");
     assert!(string(&server.get("service new")["spec"]["clusterIP"]).starts_with("10.96."));
 
-    let refused =
-        Server::command(&server.data_dir, ADDRESS).args(["--service-cidr", "10.43.0.0/16"]).output().expect("it runs");
+    drop(server);
+    let refused = Server::command(&directory.join("s1"), ADDRESS)
+        .args(["--service-cidr", "10.43.0.0/16"])
+        .output()
+        .expect("it runs");
     let told = String::from_utf8_lossy(&refused.stderr);
     assert!(told.contains("serviceCIDR is 10.96.0.0/16 in this cluster"), "{told}");
 }

@@ -74,6 +74,11 @@ fn a_cluster_with_ranges_a_domain_and_nodes_of_its_own() {
     }
 
     // Settings that all objects depend on cannot be changed later.
+    let kept: Value = cluster.get(&["configmap", "copepod-network", "-n", "kube-system"]);
+    assert_eq!((&kept["immutable"], &kept["data"]["clusterDomain"]), (&json!(true), &json!("corp.test")));
+    let refused = cluster.fails(&["delete", "configmap", "copepod-network", "-n", "kube-system"]);
+    assert!(refused.contains("cannot be deleted"), "{refused}");
+    cluster.ok(&["lab", "stop", "s1"]);
     let data_dir = cluster.directory().join("s1").display().to_string();
     let begin =
         ["server", "--name", "s1", "--advertise", "127.0.0.1:9", "--data-dir", &data_dir, "--config", "/dev/null"];
@@ -81,8 +86,4 @@ fn a_cluster_with_ranges_a_domain_and_nodes_of_its_own() {
     for expected in ["clusterCIDR is 10.42.0.0/20 in this cluster", "another --data-dir"] {
         assert!(refused.contains(expected), "{refused}");
     }
-    let kept: Value = cluster.get(&["configmap", "copepod-network", "-n", "kube-system"]);
-    assert_eq!((&kept["immutable"], &kept["data"]["clusterDomain"]), (&json!(true), &json!("corp.test")));
-    let refused = cluster.fails(&["delete", "configmap", "copepod-network", "-n", "kube-system"]);
-    assert!(refused.contains("cannot be deleted"), "{refused}");
 }
