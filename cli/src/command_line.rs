@@ -112,7 +112,7 @@ pub enum Command {
     /// Create join tokens for nodes and servers
     #[command(subcommand, after_help = "Examples:\n  copepod token create")]
     Token(admin::token::TokenCommand),
-    /// Log in with an invitation, and add the cluster to your kubeconfig
+    /// Log in with an invitation, and write your kubeconfig
     Login(login::LoginArgs),
     /// Add, list and remove users
     #[command(subcommand, after_help = "Examples:\n  copepod user add ada --role edit -n shop\n  copepod user list")]

@@ -95,7 +95,7 @@ mod tests {
     /// The arguments of the last `copepod` call in a line of shell.
     fn arguments(line: &str) -> Option<Vec<String>> {
         let line = line.split('#').next()?;
-        let call = line[line.rfind("copepod ")?..].split(['|', '>', ')']).next()?;
+        let call = line[line.rfind("copepod ")?..].split(['|', '<', '>', ')']).next()?;
         let mut is_quoted = false;
         let words = call.split(|letter| {
             is_quoted ^= letter == '\'' || letter == '"';

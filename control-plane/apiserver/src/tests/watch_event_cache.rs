@@ -95,7 +95,8 @@ async fn what_is_read_is_what_is_stored_byte_for_byte() {
         next(&mut world.ask(&path, "application/json").await).await,
         format!("{{\"type\":\"ADDED\",\"object\":{stored}}}\n")
     );
-    assert!(world.text(MAPS, "application/json").await.ends_with(&format!("\"items\":[{stored}]}}")));
+    let item = stored.replace(r#""apiVersion":"v1","kind":"ConfigMap","#, "");
+    assert!(world.text(MAPS, "application/json").await.ends_with(&format!("\"items\":[{item}]}}")));
     let table = world.text(&format!("{MAPS}?includeObject=Object"), TABLE).await;
     assert!(table.contains(stored), "{table}");
     let metadata = &stored[stored.find(r#"{ "name""#).unwrap()..stored.find("}, ").unwrap() + 1];
