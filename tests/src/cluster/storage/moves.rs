@@ -106,7 +106,9 @@ impl WriterLab {
             let volumes = self.cluster.try_run(&["get", "pv", "-o", "json"]);
             let text = String::from_utf8_lossy(&volumes.stdout);
             volumes.status.success()
-                && !["local.copepod.io/mov", "local.copepod.io/leftovers"].iter().any(|it| text.contains(it))
+                && !["move", "moving-to", "leftovers"]
+                    .iter()
+                    .any(|it| text.contains(&format!("local.copepod.io/{it}\"")))
         });
         let [node, other] = self.nodes();
         self.cluster.until_ready("writer", 1);
