@@ -50,8 +50,8 @@ struct Counts {
     /// Agents of former versions did not keep the topology hints of slices.
     #[serde(default)]
     has_hints: bool,
-    #[serde(default)]
-    mesh_nodes: usize,
+    /// Version 0.1.0 does not write this, and skips what nodes publish for the mesh.
+    mesh_nodes: Option<usize>,
 }
 
 /// Tracks the changes that are not on disk.
@@ -122,8 +122,9 @@ impl EndpointsAndRoutes {
         }
         peers.mesh = paths.mesh.load()?;
         paths.changed.clear();
-        let counts = serde_json::from_slice(&read(COUNTS)?).unwrap_or(Counts { has_hints: true, ..Counts::default() });
-        if !counts.has_hints {
+        let empty = Counts { has_hints: true, mesh_nodes: Some(0), ..Counts::default() };
+        let counts = serde_json::from_slice(&read(COUNTS)?).unwrap_or(empty);
+        if !counts.has_hints || counts.mesh_nodes.is_none() {
             // So that the counts are written again, even if asking for everything changes nothing.
             paths.peers = ChangedPeers::All;
         }
@@ -132,7 +133,12 @@ impl EndpointsAndRoutes {
     }
 
     fn counts(&self, slices: &EndpointSlices, peers: &PodCidrRoutes) -> Counts {
-        Counts { slices: slices.len(), peers: self.n_lines.unwrap_or(0), has_hints: true, mesh_nodes: peers.mesh.len() }
+        Counts {
+            slices: slices.len(),
+            peers: self.n_lines.unwrap_or(0),
+            has_hints: true,
+            mesh_nodes: Some(peers.mesh.len()),
+        }
     }
 
     /// Applies a delta. Returns whether anything has changed.
@@ -496,15 +502,17 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_without_hints_is_used_and_asked_for_once_more() {
+    fn what_was_written_without_hints_or_keys_is_used_and_asked_for_once_more() {
         let mut world = World::new();
         world.apply(vec![slice(5, 0, &[("10.1.2.2", true)], &[])], vec![], true).unwrap();
         world.paths.write(&world.slices, &world.peers).unwrap();
-        fs::write(world.dir.path().join(COUNTS), r#"{"slices":1,"peers":0}"#).unwrap();
-        let (mut paths, slices, peers, is_whole) = EndpointsAndRoutes::open(world.dir.path(), "n1").unwrap();
-        assert_eq!((told(&slices, &peers), is_whole), (world.told(), false));
-        paths.write(&slices, &peers).unwrap();
-        assert!(EndpointsAndRoutes::open(world.dir.path(), "n1").unwrap().3);
+        for former in [r#"{"slices":1,"peers":0}"#, r#"{"slices":1,"peers":0,"has_hints":true}"#] {
+            fs::write(world.dir.path().join(COUNTS), former).unwrap();
+            let (mut paths, slices, peers, is_whole) = EndpointsAndRoutes::open(world.dir.path(), "n1").unwrap();
+            assert_eq!((told(&slices, &peers), is_whole), (world.told(), false));
+            paths.write(&slices, &peers).unwrap();
+            assert!(EndpointsAndRoutes::open(world.dir.path(), "n1").unwrap().3);
+        }
     }
 
     #[test]
