@@ -1,5 +1,6 @@
 //! Makes a manifest of an object that `get -o yaml` has printed, so that it applies whether or not the object exists.
 
+use copepod_api::persistent_volumes::{PV_PROTECTION_FINALIZER, PVC_PROTECTION_FINALIZER};
 use serde_json::Value;
 
 use crate::{output::list, workloads::REVISION};
@@ -56,6 +57,15 @@ pub fn remove_server_fields(object: &mut Value) {
             template.retain(|field, value| field != "metadata" || value.as_object().is_none_or(|it| !it.is_empty()));
         }
     }
+    // Admission sets these for no manager. Whoever applies them would own them, and remove them with the next manifest.
+    if let Some(Value::Array(finalizers)) = object.pointer_mut("/metadata/finalizers") {
+        finalizers.retain(|it| {
+            ![PVC_PROTECTION_FINALIZER, PV_PROTECTION_FINALIZER].iter().any(|own| it.as_str() == Some(*own))
+        });
+    }
+    if let Some(Value::Object(metadata)) = object.get_mut("metadata") {
+        metadata.retain(|field, value| field != "finalizers" || !list(value).is_empty());
+    }
 }
 
 #[cfg(test)]
@@ -81,6 +91,9 @@ mod tests {
         let job =
             json!({"apiVersion": "batch/v1", "metadata": metadata, "spec": {"selector": {}, "template": template}});
         assert_eq!(cleaned(job)["spec"], json!({"template": {}}));
+        let claim =
+            json!({"metadata": {"uid": "u", "creationTimestamp": "t", "finalizers": [PVC_PROTECTION_FINALIZER]}});
+        assert_eq!(cleaned(claim), json!({"metadata": {}}));
         let guarded = json!({"metadata": {"name": "a", "resourceVersion": "7", "creationTimestamp": null}});
         assert_eq!(cleaned(guarded.clone()), guarded);
     }
