@@ -36,11 +36,11 @@ export function alerts({ namespace, onEnd }) {
     return h("li", title, h("p", message), cure && h("p.dim", cure));
   };
   const draw = () => {
-    const [firing, { receivers, isServed, currentAt }] = [alertsIn(namespace), health];
+    const [firing, { receivers, isPartial, isServed, currentAt }] = [alertsIn(namespace), health];
     const key = JSON.stringify([firing, receivers, isServed, maySilence, !currentAt, Math.floor(Date.now() / 60_000)]);
     if (key === shown) return;
     shown = key;
-    const none = !isServed ? "This server does not have alerts." : currentAt ? "No alert is firing." : "Loading…";
+    const none = !isServed ? "This server does not have alerts." : currentAt ? `No alert is firing${isPartial ? " on objects that you may read" : ""}.` : "Loading…";
     const rows = (receivers ?? []).map(({ name, format, error }) => [name, format, error ? h("span.bad", error) : "no error"]);
     const hint = receivers && !rows.length ? h("p.dim", "Nobody is notified. Add a receiver with ", h("code", "copepod alerts add-receiver NAME URL"), ".") : "";
     element.replaceChildren(firing.length ? h("ul.cards", ...firing.map(item)) : h("p.note", none), table("Receivers", ["Name", "Format", "Last delivery"], rows), hint);

@@ -11,7 +11,7 @@ const INTERVAL_MS = 4000;
 const ANSWER_MS = 5000;
 
 // `servers` and `receivers` are null for users who may not see them. `currentAt` is when all was last known to be current.
-export const health = { alerts: [], servers: null, receivers: null, isServed: true, isStale: false, isReachable: true, currentAt: 0 };
+export const health = { alerts: [], servers: null, receivers: null, isPartial: false, isServed: true, isStale: false, isReachable: true, currentAt: 0 };
 
 export const banner = h("p.banner", { role: "alert", hidden: true });
 
@@ -23,8 +23,8 @@ let nFailures = 0;
 async function ask() {
   health.isReachable = true;
   try {
-    const { alerts, servers = null, receivers = null, hasLeader } = await get("/copepod/v1/alerts", { signal: AbortSignal.timeout(ANSWER_MS) });
-    Object.assign(health, { alerts, servers, receivers, isServed: true });
+    const { alerts, servers = null, receivers = null, partial, hasLeader } = await get("/copepod/v1/alerts", { signal: AbortSignal.timeout(ANSWER_MS) });
+    Object.assign(health, { alerts, servers, receivers, isPartial: partial, isServed: true });
     return hasLeader ? "" : "This server has no quorum: it cannot reach a majority of the servers. Running pods are not affected, but nothing can be changed.";
   } catch (error) {
     // An older server, or another Kubernetes.
@@ -64,7 +64,7 @@ export const alertsIn = (namespace) => health.alerts.filter(({ object }) => !nam
 export function serverState({ name, leader, voter, silent }) {
   if (health.isStale) return ["unknown", ""];
   if (leader) return ["leader", "good"];
-  if (silent || health.alerts.some(({ object }) => object.plural === "servers" && object.name === name)) return ["not responding", "bad"];
+  if (silent || health.alerts.some((alert) => alert.name === "ServerDown" && alert.object.name === name)) return ["not responding", "bad"];
   // Only the leader knows at once that a follower is silent.
   return voter ? ["follower", silent === null ? "" : "good"] : ["catching up", "moving"];
 }
