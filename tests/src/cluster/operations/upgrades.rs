@@ -106,6 +106,8 @@ fn bad_binaries_are_refused_or_taken_back_and_a_good_one_is_final() {
     only_its_own_permission_allows_an_upgrade(&cluster, &exits);
 
     let next = stamped(&cluster);
+    // This sends the binary, which would take several times as long beside the traffic.
+    cluster.ok(&["upgrade", &next, "--dry-run"]);
     let traffic = Traffic::start(&cluster, &["n1"]);
     let mut socket = WebSocket::open(&cluster, "n1");
     has(&cluster.ok(&["upgrade", &next, "--hold"]), "is complete: all servers and nodes run it");
