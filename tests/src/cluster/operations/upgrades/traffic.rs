@@ -67,8 +67,8 @@ impl Traffic {
             let listeners = ss.args(["netns", "exec", &format!("copepod-{LAB}-{node}"), "ss", "-Htlnp", "sport", "80"]);
             let listeners = String::from_utf8_lossy(&listeners.output().unwrap().stdout).into_owned();
             let pids = listeners.split("pid=").skip(1).filter_map(|rest| rest.split(',').next());
-            let programs: Vec<_> = pids.map(|pid| fs::read_link(format!("/proc/{pid}/exe")).ok()).collect();
-            programs == [program.canonicalize().ok()]
+            let programs: BTreeSet<_> = pids.map(|pid| fs::read_link(format!("/proc/{pid}/exe")).ok()).collect();
+            programs == BTreeSet::from([program.canonicalize().ok()])
         });
         socket.check();
     }
