@@ -66,7 +66,8 @@ fn custom_resources_come_with_their_definitions() {
     assert!(said.ends_with("crontab.files.example.com/nightly created\n"), "{said}");
     let said = cluster.ok(&["get", "ct", "-n", "ops"]);
     assert!(said.contains("SCHEDULE") && said.contains("0 3 * * *"), "{said}");
-    assert!(cluster.ok(&["complete", "--", "get", "cront"]).starts_with("crontabs\t"), "shells offer it");
+    // Completion does not wait for a slow server.
+    cluster.until("shells offer it", || cluster.ok(&["complete", "--", "get", "cront"]).starts_with("crontabs\t"));
     for name in ["crontab", "CronTab", "crontabs.files.example.com", "crontabs.v1.files.example.com"] {
         let said = cluster.ok(&["describe", name, "nightly", "-n", "ops"]);
         assert!(said.lines().any(|line| line.starts_with("  Schedule: ") && line.ends_with(" 0 3 * * *")), "{said}");
