@@ -10,4 +10,3 @@ pub(crate) mod address_conflicts;
 pub(crate) mod connection_loss;
 pub(crate) mod heartbeats;
 pub(crate) mod lag;
-pub(crate) mod left_behind;

@@ -1,6 +1,8 @@
 //! Decides which nodes are alive. The leader gets the heartbeats, and writes a node's `Ready` condition only when it
 //! changes. So it does with the condition of a node that is behind (`lag.rs`).
 
+pub(crate) mod left_behind;
+
 use std::{
     collections::BTreeMap,
     sync::Arc,
@@ -17,13 +19,13 @@ use copepod_api::{
 use copepod_store::{ClusterStore, View, WatchEventKind};
 use serde_json::{Value, json};
 
+use self::left_behind::LeftBehind;
 use crate::{
     NodeHub,
     health::{
         address_conflicts::AddressConflicts,
         heartbeats::SILENCE_MAX,
         lag::{Lag, lag_max},
-        left_behind::LeftBehind,
     },
     reports::status::{self, Readiness},
 };

@@ -30,8 +30,8 @@ use crate::{
         dispatcher::{self, dispatch},
         references,
     },
-    health::left_behind::LeftBehind,
-    health_monitor, leases,
+    health_monitor::{self, left_behind::LeftBehind},
+    leases,
     relay::Relay,
     reports::{mesh, status},
     sessions::{
