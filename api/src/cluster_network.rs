@@ -4,11 +4,14 @@
 //! They are chosen when the cluster is created. Afterwards objects, kernels and running programs depend on them, so
 //! they never change. The cluster stores them in a ConfigMap that nobody can change or delete, under the names that
 //! Kubernetes' own components use. A cluster without that ConfigMap was created before the settings existed and uses
-//! the defaults.
+//! the defaults. A running cluster can add ranges (`service_cidrs.rs`).
 
-use std::{collections::BTreeMap, net::Ipv4Addr};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv4Addr},
+};
 
-use copepod_primitives::cidr::{self, Ipv4Net};
+use copepod_primitives::cidr::{self, IpNet, Ipv4Net, Ipv6PodRange};
 
 use crate::validation::names;
 
@@ -19,6 +22,21 @@ const RESERVED_RANGES: [(&str, Ipv4Net); 4] = [
     ("the link-local range", Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 0, 0), 16)),
     ("the multicast range", Ipv4Net::new_assert(Ipv4Addr::new(224, 0, 0, 0), 4)),
 ];
+
+/// For a cluster that is created with IPv6 and without a range of its own. No packet to it leaves a node.
+pub const IPV6_SERVICE_CIDR: &str = "fd00:10:96::/112";
+
+/// Fails for a range that pods and Services cannot use.
+pub fn check_usable(range: IpNet) -> Result<(), String> {
+    if let Some((what, _)) = RESERVED_RANGES.iter().find(|(_, reserved)| cidr::overlap((*reserved).into(), range)) {
+        return Err(format!("{range} is in {what}"));
+    }
+    let is_in = |text: &str| cidr::parse(text).is_some_and(|wide| wide.contains(&range));
+    match range.addr().is_ipv4() || is_in("fc00::/7") || is_in("2000::/3") {
+        true => Ok(()),
+        false => Err(format!("{range} is neither unique local (fc00::/7) nor global unicast (2000::/3)")),
+    }
+}
 
 /// Prefix lengths of the service range. As in Kubernetes, it has at most a million addresses. It needs one for the API
 /// and one for DNS.
@@ -37,6 +55,12 @@ pub struct ClusterNetwork {
     /// The first and the last node port.
     pub node_ports: (u32, u32),
     pub domain: String,
+    /// Of a cluster that was created with IPv6. `View::added_ranges` has those of any cluster.
+    pub ipv6_services: Option<IpNet>,
+    /// `None` for a random range.
+    pub ipv6_pods: Option<Ipv6PodRange>,
+    /// The servers have IPv6 addresses, so the Service `kubernetes` has one too.
+    pub has_ipv6_servers: bool,
 }
 
 /// The second range is for nodes beyond the first 256: hardly any network uses these addresses, and Linux routes them
@@ -53,6 +77,9 @@ impl Default for ClusterNetwork {
             // Below the range from which kernels take ports for outgoing connections.
             node_ports: (30_000, 32_767),
             domain: "cluster.local".to_owned(),
+            ipv6_services: None,
+            ipv6_pods: None,
+            has_ipv6_servers: false,
         }
     }
 }
@@ -70,6 +97,9 @@ impl ClusterNetwork {
     pub const SERVICES: &str = "serviceCIDR";
     pub const NODE_PORTS: &str = "serviceNodePortRange";
     pub const DOMAIN: &str = "clusterDomain";
+    pub const IPV6_PODS: &str = "clusterCIDR.ipv6";
+    pub const IPV6_SERVICES: &str = "serviceCIDR.ipv6";
+    pub const SERVER_FAMILY: &str = "serverIPFamily";
 
     /// The ranges that no server outside the cluster has: those of pods and services, and those with a special meaning.
     pub fn internal_ranges(&self) -> Vec<Ipv4Net> {
@@ -91,7 +121,12 @@ impl ClusterNetwork {
             (Self::NODE_PORTS, format!("{first}-{last}")),
             (Self::DOMAIN, self.domain.clone()),
         ];
-        parts.into_iter().map(|(name, text)| (name.to_owned(), text)).collect()
+        let ipv6 = [
+            self.ipv6_pods.map(|pods| (Self::IPV6_PODS, pods.whole().to_string())),
+            self.ipv6_services.map(|services| (Self::IPV6_SERVICES, services.to_string())),
+            self.has_ipv6_servers.then(|| (Self::SERVER_FAMILY, "IPv6".to_owned())),
+        ];
+        parts.into_iter().chain(ipv6.into_iter().flatten()).map(|(name, text)| (name.to_owned(), text)).collect()
     }
 
     /// The network with these settings, and the defaults for all others. The error names the setting.
@@ -123,6 +158,18 @@ impl ClusterNetwork {
             names::dns_subdomain(text).map_err(|why| format!("{name}: {text:?}: {why}"))?;
             network.domain = text.to_owned();
         }
+        if let Some((name, text)) = part(Self::IPV6_PODS) {
+            network.ipv6_pods = Some(Ipv6PodRange::parse(text).map_err(|why| format!("{name}: {why}"))?);
+        }
+        network.has_ipv6_servers = part(Self::SERVER_FAMILY).is_some_and(|(_, family)| family == "IPv6");
+        let needs_ipv6 = network.ipv6_pods.is_some() || network.has_ipv6_servers;
+        if let Some((name, text)) =
+            part(Self::IPV6_SERVICES).or(needs_ipv6.then_some((Self::IPV6_SERVICES, IPV6_SERVICE_CIDR)))
+        {
+            let range = cidr::parse_strict(text).ok().filter(|it| it.addr().is_ipv6() && it.prefix_len() <= 124);
+            let why = || format!("{name}: invalid IPv6 CIDR {text:?}; expected a value such as {IPV6_SERVICE_CIDR}");
+            network.ipv6_services = Some(range.ok_or_else(why)?);
+        }
         network.check()?;
         Ok(network)
     }
@@ -139,13 +186,12 @@ impl ClusterNetwork {
             return Err(format!("{pods}: {why}; use a larger CIDR, or change {}", Self::NODE_BITS));
         }
         let named = self.pods.iter().map(|range| (pods, *range)).chain([(services, self.services)]);
-        let named: Vec<(&str, Ipv4Net)> = named.collect();
-        let overlaps = |one: &Ipv4Net, other: &Ipv4Net| one.contains(other) || other.contains(one);
+        let mut named: Vec<(&str, IpNet)> = named.map(|(name, range)| (name, range.into())).collect();
+        named.extend(self.ipv6_pods.map(|pods| (Self::IPV6_PODS, pods.whole())));
+        named.extend(self.ipv6_services.map(|services| (Self::IPV6_SERVICES, services)));
         for (place, (name, range)) in named.iter().enumerate() {
-            if let Some((what, _)) = RESERVED_RANGES.iter().find(|(_, nobodys)| overlaps(nobodys, range)) {
-                return Err(format!("{name}: {range} is in {what}"));
-            }
-            if let Some((_, other)) = named[..place].iter().find(|(_, other)| overlaps(other, range)) {
+            check_usable(*range).map_err(|why| format!("{name}: {why}"))?;
+            if let Some((_, other)) = named[..place].iter().find(|(_, other)| cidr::overlap(*other, *range)) {
                 return Err(format!("{name}: {range} overlaps {other}; CIDRs must not overlap"));
             }
         }
@@ -165,8 +211,8 @@ impl ClusterNetwork {
     }
 
     /// The address of the API service.
-    pub fn api_address(&self) -> Ipv4Addr {
-        (self.services.network().to_bits() + 1).into()
+    pub fn api_address(&self) -> IpAddr {
+        cidr::nth(self.ipv6_services.filter(|_| self.has_ipv6_servers).unwrap_or(self.services.into()), 1)
     }
 
     /// The address at which agents answer DNS queries.
@@ -191,7 +237,7 @@ mod tests {
         let own =
             ClusterNetwork::of(&settings(&[("clusterCIDR", "10.42.0.0/16"), ("serviceCIDR", "10.43.0.0/20")])).unwrap();
         assert_eq!(own.settings()["serviceCIDR"], "10.43.0.0/20");
-        assert_eq!([own.api_address(), own.dns_address()].map(|it| it.to_string()), ["10.43.0.1", "10.43.0.10"]);
+        assert_eq!([own.api_address(), own.dns_address().into()].map(|it| it.to_string()), ["10.43.0.1", "10.43.0.10"]);
         assert_eq!((own.pods.len(), &*own.domain), (1, "cluster.local"));
     }
 
@@ -230,5 +276,18 @@ mod tests {
         let (name, is) =
             stands.first_difference(&settings(&[("nodeCIDRMaskSize", "24"), ("serviceCIDR", "10.97.0.0/16")])).unwrap();
         assert_eq!((&*name, &*is), ("serviceCIDR", "10.96.0.0/16"));
+    }
+
+    #[test]
+    fn ipv6_servers_make_a_dual_stack_cluster_with_the_api_at_an_ipv6_address() {
+        let own = ClusterNetwork::of(&settings(&[("serverIPFamily", "IPv6")])).unwrap();
+        assert_eq!(own.api_address().to_string(), "fd00:10:96::1");
+        assert_eq!(ClusterNetwork::of(&own.settings()), Ok(own));
+        let dual = ClusterNetwork::of(&settings(&[("clusterCIDR.ipv6", "fd00:1::/56")])).unwrap();
+        assert!(dual.ipv6_services.is_some() && dual.api_address().is_ipv4());
+        for (range, expected) in [("fe80::/64", "neither unique local"), ("fd00:10:96::/64", "overlaps")] {
+            let why = ClusterNetwork::of(&settings(&[("clusterCIDR.ipv6", range)])).unwrap_err();
+            assert!(why.contains(expected), "{why}");
+        }
     }
 }

@@ -32,6 +32,7 @@ pub mod resource_quota;
 pub mod rollouts;
 pub mod schema;
 pub mod selector;
+pub mod service_cidrs;
 pub mod time;
 pub mod validation;
 

@@ -85,6 +85,7 @@ pub const EVENTS: Resource = Resource::known("", "events");
 pub const DEPLOYMENTS: Resource = Resource::known("apps", "deployments");
 pub const REPLICA_SETS: Resource = Resource::known("apps", "replicasets");
 pub const ENDPOINT_SLICES: Resource = Resource::known("discovery.k8s.io", "endpointslices");
+pub const SERVICE_CIDRS: Resource = Resource::known("networking.k8s.io", "servicecidrs");
 pub const NETWORK_POLICIES: Resource = Resource::known("networking.k8s.io", "networkpolicies");
 pub const INGRESSES: Resource = Resource::known("networking.k8s.io", "ingresses");
 pub const INGRESS_CLASSES: Resource = Resource::known("networking.k8s.io", "ingressclasses");

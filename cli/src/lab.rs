@@ -12,9 +12,13 @@ mod network;
 mod process;
 mod up;
 
-use std::{net::Ipv4Addr, path::PathBuf};
+use std::{
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    path::PathBuf,
+};
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
+use serde::{Deserialize, Serialize};
 
 use crate::{
     client,
@@ -51,6 +55,23 @@ pub struct UpArgs {
     /// Put each of the last COUNT new nodes behind a NAT router of its own, as in a home network
     #[arg(long, value_name = "COUNT", default_value_t = 0)]
     nat: u8,
+    /// Give the machines of a new cluster IPv6 addresses, and make it dual-stack
+    #[arg(long, value_name = "MODE", num_args = 0..=1, default_missing_value = "dual")]
+    ipv6: Option<LabIpv6>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+pub enum LabIpv6 {
+    /// Machines have both families
+    Dual,
+    /// Machines have no IPv4 address
+    Only,
+}
+
+/// The IPv6 address that a machine of a lab has beside this one, or in its place. They are unique local addresses.
+fn ipv6_of(address: Ipv4Addr) -> Ipv6Addr {
+    let [.., lab, host] = address.octets();
+    Ipv6Addr::new(0xfd00, 0x198, 0x18, lab.into(), 0, 0, 0, host.into())
 }
 
 #[derive(Subcommand)]
@@ -155,6 +176,7 @@ impl Lab {
         let name = format!("{letter}{number}");
         LabMember {
             role,
+            is_ipv6_only: false,
             address: Ipv4Addr::new(198, 18, self.network_byte(), base + number),
             namespace: format!("copepod-{}-{name}", self.name),
             link: format!("cpd{}-{name}", self.name),
@@ -179,6 +201,7 @@ pub struct LabMember {
     pub name: String,
     pub role: LabRole,
     pub address: Ipv4Addr,
+    pub is_ipv6_only: bool,
     /// Its network namespace, in `/run/netns`.
     pub namespace: String,
     /// The host's end of its veth link, on the bridge.
@@ -191,8 +214,13 @@ pub struct LabMember {
 }
 
 impl LabMember {
+    /// Its address on the bridge.
+    pub fn ip(&self) -> IpAddr {
+        if self.is_ipv6_only { ipv6_of(self.address).into() } else { self.address.into() }
+    }
+
     pub fn endpoint(&self) -> String {
-        format!("{}:{PORT}", self.address)
+        SocketAddr::new(self.ip(), PORT).to_string()
     }
 
     /// The namespace of its NAT router, if it has one.

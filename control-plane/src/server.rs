@@ -263,6 +263,12 @@ async fn follow_level(store: &dyn ClusterStore, identity: &mut ServerIdentity, d
 /// The network of an existing cluster does not change.
 fn check_network(network: &ClusterNetwork, settings: &NetworkSettings) -> Result<(), ServerError> {
     let Some((name, current)) = network.first_difference(settings) else { return Ok(()) };
+    if current.is_empty() {
+        return Err(ServerError::Network(format!(
+            "{name} applies only when a cluster is created; remove the setting. A running cluster gets IPv6 through its \
+             ServiceCIDR `kubernetes`"
+        )));
+    }
     let requested = settings.get(&name).cloned().unwrap_or_default();
     Err(ServerError::Settled { name, current, requested })
 }

@@ -33,23 +33,24 @@ use crate::{
     shutdown,
 };
 
-/// Runs the agent, independent of how servers are reached.
+/// Runs the agent, independent of how servers are reached. The first of `addresses` is the node's main one.
 pub async fn run_agent(
     config: &AgentConfig,
     backends: AgentBackends,
     dial: Arc<dyn ServerDialer>,
     authority: String,
-    address: IpAddr,
+    addresses: &[IpAddr],
     connection_state: watch::Sender<AgentConnectionState>,
     stop: CancellationToken,
 ) -> Result<(), AgentError> {
-    let lower = LowerLayers::open(config, &backends, node_info(config, address, authority)?)?;
+    let address = addresses[0];
+    let lower = LowerLayers::open(config, &backends, node_info(config, addresses, authority)?)?;
     let LowerLayers { node, api, statuses, events, conditions, assignments, view, csi, devices, .. } = &lower;
     let listener = match config.api_port {
         Some(port) => KubeletListener::open(address, port).await,
         None => None,
     };
-    let mut object = node_object(config, address, node, &backends.runtime.version());
+    let mut object = node_object(config, node, &backends.runtime.version());
     if config.api_port.is_some() {
         let port = listener.as_ref().map_or(0, KubeletListener::port);
         object["status"]["daemonEndpoints"] = json!({"kubeletEndpoint": {"Port": port}});
@@ -120,14 +121,14 @@ async fn optional(work: Option<impl Future<Output = ()>>) {
     std::future::pending().await
 }
 
-fn node_info(config: &AgentConfig, address: IpAddr, authority: String) -> Result<NodeInfo, AgentError> {
+fn node_info(config: &AgentConfig, addresses: &[IpAddr], authority: String) -> Result<NodeInfo, AgentError> {
     let capacity = machine::capacity(&config.data_dir, config.resources.max_pods);
     let allocatable = config.resources.check().and_then(|()| config.resources.allocatable(&capacity));
     Ok(NodeInfo {
         name: config.name.clone(),
         domain: config.layout.domain.clone(),
         cgroup: config.cgroup.clone(),
-        host_ips: vec![address.to_string()],
+        host_ips: addresses.iter().map(IpAddr::to_string).collect(),
         allocatable: allocatable.map_err(AgentError::Settings)?,
         capacity,
         authority,

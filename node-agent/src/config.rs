@@ -107,7 +107,9 @@ impl AgentConfig {
         let AgentConfig { name, cgroup, data_dir, run_dir, log_root, layout, tunnel, encryption, api_port, .. } =
             self.clone();
         let connects_pods = self.runtime == RuntimeChoice::Embedded;
+        let binaries = self.binaries.clone();
         NetworkBackendSettings {
+            restart: std::sync::Arc::new(move || binaries.iter().for_each(|binaries| binaries.restart())),
             name,
             cgroup,
             data_dir,

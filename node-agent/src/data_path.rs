@@ -3,7 +3,7 @@
 use std::{net::IpAddr, pin::pin, sync::Arc, time::Duration};
 
 use copepod_api::Timestamp;
-use copepod_assignments::NodeViewReader;
+use copepod_assignments::{NodeView, NodeViewReader};
 use copepod_cluster_client::EventRecorder;
 use copepod_host::{node_conditions::NodeConditions, stalls::AgentWork};
 use copepod_interfaces::{BackendError, NetworkBackend, NetworkCondition};
@@ -67,10 +67,10 @@ impl DataPathLoop {
         let network = &self.network;
         let told = async {
             let Some(mut condition) = network.condition() else { return };
-            if address.is_ipv6() {
+            if address.is_ipv6() && !self.is_api_on_ipv6().await {
                 let message = format!(
-                    "the node's address {address} is IPv6, and pods need one of IPv4; give the machine one, which may be \
-                     private and behind NAT, and remove --address if it is set"
+                    "the node's address {address} is IPv6, and pods reach the API of this cluster over IPv4; give the \
+                     machine an IPv4 address, which may be private and behind NAT, and remove --address if it is set"
                 );
                 tracing::warn!("{message}");
                 let unavailable = NetworkCondition { is_available: false, reason: "NoIPv4Address", message };
@@ -85,6 +85,14 @@ impl DataPathLoop {
             }
         };
         tokio::join!(network.keep(), told);
+    }
+
+    /// Whether the cluster was created on servers with IPv6 addresses.
+    async fn is_api_on_ipv6(&self) -> bool {
+        let address =
+            |view: &NodeView| view.network().services.get("default/kubernetes")?.spec.as_ref()?.cluster_ip.clone();
+        self.view.until(|view| address(view).is_some()).await;
+        address(&self.view.current()).is_some_and(|address| address.contains(':'))
     }
 
     /// Applies changes to the data path, and then advances `applied_revision`. Runs for as long as the agent does.

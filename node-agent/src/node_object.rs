@@ -1,6 +1,6 @@
 //! The Node object with which the agent registers.
 
-use std::{collections::BTreeMap, fs, net::IpAddr};
+use std::{collections::BTreeMap, fs};
 
 use copepod_api::{
     node::{
@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use crate::config::{AgentConfig, RuntimeChoice};
 
 /// The Node object for the first message of a session, without its conditions (`node_conditions`).
-pub fn node_object(config: &AgentConfig, address: IpAddr, node: &NodeInfo, runtime: &str) -> Value {
+pub fn node_object(config: &AgentConfig, node: &NodeInfo, runtime: &str) -> Value {
     let (arch, version) = (running_build().architecture.as_str(), running_build().kubelet_version());
     let mut labels = BTreeMap::from([
         ("kubernetes.io/hostname".to_owned(), config.name.clone()),
@@ -41,16 +41,15 @@ pub fn node_object(config: &AgentConfig, address: IpAddr, node: &NodeInfo, runti
         );
     }
     let has_quotas = quota::is_enforced(&node.storage_dir());
+    let addresses = node.host_ips.iter().map(|ip| ("InternalIP", ip)).chain([("Hostname", &config.name)]);
+    let addresses: Vec<Value> = addresses.map(|(kind, address)| json!({"type": kind, "address": address})).collect();
     let mut node = json!({
         "apiVersion": "v1", "kind": "Node",
         "metadata": {"name": config.name, "labels": labels, "annotations": {KEEPS_IMAGES: "true", QUOTAS_ANNOTATION: has_quotas.to_string()}},
         "spec": {"taints": config.taints},
         "status": {
             "capacity": node.capacity, "allocatable": node.allocatable,
-            "addresses": [
-                {"type": "InternalIP", "address": address.to_string()},
-                {"type": "Hostname", "address": config.name},
-            ],
+            "addresses": addresses,
             "nodeInfo": {
                 "architecture": arch, "operatingSystem": "linux",
                 "kernelVersion": first_line("/proc/sys/kernel/osrelease"),

@@ -4,7 +4,7 @@ use std::{fs, net::IpAddr, os::unix::fs::PermissionsExt, path::Path, sync::Arc, 
 
 use copepod_backends::{
     cri,
-    embedded::{images::EmbeddedImageBackend, network::EmbeddedNetworkBackend, runtime},
+    embedded::{added_ranges, images::EmbeddedImageBackend, network::EmbeddedNetworkBackend, runtime},
 };
 use copepod_base::addresses;
 use copepod_binaries::BinaryStore;
@@ -37,7 +37,8 @@ pub async fn run(
 ) -> Result<(), AgentError> {
     // The cluster determines the layout of the network.
     let Some(membership) = join(&config, &connection_state, &stop).await? else { return Ok(()) };
-    let config = AgentConfig { layout: membership.layout(), ..config };
+    let mut config = AgentConfig { layout: membership.layout(), ..config };
+    config.layout.added = added_ranges::load(&config.data_dir);
     // Nodes of a local cluster run on somebody's own machine, and do not change its settings. Their cgroups are not
     // named like the node.
     if config.cgroup == config.name
@@ -125,13 +126,22 @@ async fn run_joined(
     if let Some(binaries) = config.binaries.clone().filter(|_| config.address.is_none()) {
         following.spawn(follow_address(address, membership.clone(), binaries));
     }
+    let mut addresses = vec![address];
+    if config.layout.is_dual_stack() && address.is_ipv4() {
+        let layout = config.layout.clone();
+        let detect = move || addresses::outbound_ipv6().filter(|found| !layout.has(*found));
+        addresses.extend(detect());
+        if let Some(binaries) = config.binaries.clone() {
+            following.spawn(follow_ipv6_address(addresses.get(1).copied(), detect, binaries));
+        }
+    }
     let config = AgentConfig { address: Some(address), ..config };
     let renewal = tokio::spawn({
         let (membership, stop) = (membership.clone(), stop.clone());
         async move { membership.keep_renewed(stop).await }
     });
     let authority = membership.authority();
-    let done = run_agent(&config, backends, membership, authority, address, connection_state, stop).await;
+    let done = run_agent(&config, backends, membership, authority, &addresses, connection_state, stop).await;
     renewal.abort();
     done
 }
@@ -191,6 +201,21 @@ async fn follow_address(address: IpAddr, membership: Arc<NodeIdentity>, binaries
         }
         if let Some(new) = detect_address(&membership).await.filter(|new| *new != address && !new.is_loopback()) {
             tracing::warn!(from = %address, to = %new, "this machine has a new address; restarting the agent with it");
+            return binaries.restart();
+        }
+    }
+}
+
+/// Restarts the agent when the machine gets an IPv6 address, or another one in the place of the one that it reports.
+async fn follow_ipv6_address(
+    reported: Option<IpAddr>,
+    detect: impl Fn() -> Option<IpAddr>,
+    binaries: Arc<BinaryStore>,
+) {
+    loop {
+        tokio::time::sleep(LOOK_AGAIN * DETECT_EVERY as u32).await;
+        if let Some(new) = detect().filter(|_| !reported.is_some_and(addresses::is_own)) {
+            tracing::warn!(to = %new, "this machine has a new IPv6 address; restarting the agent with it");
             return binaries.restart();
         }
     }

@@ -3,9 +3,102 @@
 //! Use these functions and not `str::parse`: ipnet's own parser accepts addresses with leading zeros, which some
 //! programs read as octal.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-pub use ipnet::{IpNet, Ipv4Net};
+pub use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum IpFamily {
+    V4,
+    V6,
+}
+
+impl IpFamily {
+    pub const ALL: [IpFamily; 2] = [IpFamily::V4, IpFamily::V6];
+
+    pub fn of(address: IpAddr) -> IpFamily {
+        if address.is_ipv4() { IpFamily::V4 } else { IpFamily::V6 }
+    }
+
+    pub fn has(self, address: IpAddr) -> bool {
+        IpFamily::of(address) == self
+    }
+
+    /// As the API spells it.
+    pub fn name(self) -> &'static str {
+        match self {
+            IpFamily::V4 => "IPv4",
+            IpFamily::V6 => "IPv6",
+        }
+    }
+
+    pub fn named(name: &str) -> Option<IpFamily> {
+        IpFamily::ALL.into_iter().find(|family| family.name() == name)
+    }
+}
+
+/// An address as a number.
+pub fn to_bits(address: IpAddr) -> u128 {
+    match address {
+        IpAddr::V4(address) => address.to_bits().into(),
+        IpAddr::V6(address) => address.to_bits(),
+    }
+}
+
+/// The address that comes `offset` after the first of a range.
+pub fn nth(range: IpNet, offset: u32) -> IpAddr {
+    match range.network() {
+        IpAddr::V4(first) => IpAddr::V4(first.to_bits().wrapping_add(offset).into()),
+        IpAddr::V6(first) => IpAddr::V6(first.to_bits().wrapping_add(offset.into()).into()),
+    }
+}
+
+pub fn overlap(one: IpNet, other: IpNet) -> bool {
+    one.contains(&other) || other.contains(&one)
+}
+
+/// The /96 of the pods' IPv6 addresses, each of which ends with the pod's IPv4 address. So one allocation and one list
+/// of nodes serve both families, and a running cluster can add IPv6.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Ipv6PodRange(pub Ipv6Addr);
+
+impl Ipv6PodRange {
+    const BITS: u8 = 96;
+
+    /// The first /96 of a CIDR.
+    pub fn parse(text: &str) -> Result<Ipv6PodRange, String> {
+        match parse_strict(text.trim()) {
+            Ok(IpNet::V6(range)) if (1..=Self::BITS).contains(&range.prefix_len()) => Ok(Ipv6PodRange(range.network())),
+            _ => Err(format!("invalid IPv6 pod CIDR {text:?}; expected a /96 or larger, such as fd00:10:244::/64")),
+        }
+    }
+
+    pub fn whole(self) -> IpNet {
+        Ipv6Net::new_assert(self.0, Self::BITS).into()
+    }
+
+    pub fn address(self, pod: Ipv4Addr) -> Ipv6Addr {
+        (self.0.to_bits() | u128::from(pod.to_bits())).into()
+    }
+
+    pub fn range(self, node: Ipv4Net) -> Ipv6Net {
+        Ipv6Net::new_assert(self.address(node.network()), Self::BITS + node.prefix_len())
+    }
+
+    /// The IPv4 address of the pod with this address.
+    pub fn ipv4(self, pod: Ipv6Addr) -> Option<Ipv4Addr> {
+        u32::try_from(pod.to_bits() ^ self.0.to_bits()).ok().map(Ipv4Addr::from)
+    }
+}
+
+/// The ranges that ServiceCIDRs add to those that a cluster was created with.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AddedRanges {
+    /// In order, each once.
+    pub services: Vec<IpNet>,
+    /// The cluster is dual-stack if it has this.
+    pub ipv6_pods: Option<Ipv6PodRange>,
+}
 
 /// What limits for each client count by: an IPv4 address, or the /64 of an IPv6 one, which one machine often has to itself.
 pub fn client_key(address: IpAddr) -> IpAddr {
@@ -34,6 +127,11 @@ pub fn parse_strict(text: &str) -> Result<IpNet, String> {
         Some(_) => Err("must not have bits set beyond the prefix length".to_owned()),
         None => Err("must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)".to_owned()),
     }
+}
+
+/// A CIDR from a stored object, with its host bits cleared.
+pub fn parse_range(text: &str) -> Option<IpNet> {
+    parse(text).map(|range| range.trunc())
 }
 
 /// An IPv4 CIDR from a stored object, with its host bits cleared.
@@ -123,5 +221,18 @@ mod tests {
             assert_eq!(found, is_in, "{range} {address}");
         }
         assert!(["", "a", "10.0.0.0/33", "::/129"].iter().all(|text| ClientRange::parse(text).is_none()));
+    }
+
+    #[test]
+    fn the_ipv6_address_of_a_pod_ends_with_its_ipv4_address() {
+        let pods = Ipv6PodRange::parse("fd00:10:244::/56").unwrap();
+        let (pod, node) = (Ipv4Addr::new(10, 244, 1, 2), parse_ipv4("10.244.1.0/24").unwrap());
+        assert_eq!(pods.address(pod).to_string(), "fd00:10:244::af4:102");
+        assert_eq!(pods.range(node).to_string(), "fd00:10:244::af4:100/120");
+        assert_eq!(pods.ipv4(pods.address(pod)), Some(pod));
+        assert_eq!(pods.ipv4("fd00:10:244:1::af4:102".parse().unwrap()), None);
+        for text in ["fd00::/112", "fd00::1/64", "::/0", "10.0.0.0/8"] {
+            assert!(Ipv6PodRange::parse(text).is_err(), "{text}");
+        }
     }
 }

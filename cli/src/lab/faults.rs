@@ -61,7 +61,7 @@ pub fn status() -> CliResult {
             (false, _) => "off",
         };
         let pid = ledger.processes.get(&member.name).map_or_else(String::new, |process| process.pid.to_string());
-        println!("{:<6} {state:<8} {:<16} {pid:<8} {}", member.name, member.address.to_string(), member.log.display());
+        println!("{:<6} {state:<8} {:<16} {pid:<8} {}", member.name, member.ip().to_string(), member.log.display());
     }
     Ok(())
 }

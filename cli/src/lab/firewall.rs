@@ -11,7 +11,12 @@ pub fn accept_rules(bridge: &str) -> AcceptRules {
         iptables: format!("-o {bridge} -m conntrack --ctstate RELATED,ESTABLISHED"),
         nft: format!("oifname \"{bridge}\" ct state established,related"),
     };
-    AcceptRules { hook: FirewallHook::Forward, comment: format!("copepod up: {bridge}"), rules: vec![from, answers] }
+    AcceptRules {
+        family: copepod_api::cidr::IpFamily::V4,
+        hook: FirewallHook::Forward,
+        comment: format!("copepod up: {bridge}"),
+        rules: vec![from, answers],
+    }
 }
 
 /// A hint for members that cannot reach each other.

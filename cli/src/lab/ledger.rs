@@ -6,7 +6,7 @@ use copepod_node_agent::firewall::FirewallChain;
 use copepod_runtime::host::cgroup_mount;
 use serde::{Deserialize, Serialize};
 
-use super::{Lab, LabMember, LabRole, network, process};
+use super::{Lab, LabIpv6, LabMember, LabRole, network, process};
 use crate::{
     error::{CliError, CliResult, ErrorContext},
     os::{process::TrackedProcess, write_private},
@@ -35,6 +35,8 @@ pub struct Ledger {
     /// The names of the nodes behind NAT.
     #[serde(default)]
     pub behind_nat: Vec<String>,
+    #[serde(default)]
+    pub ipv6: Option<LabIpv6>,
     /// Firewall chains with accept rules for the lab. Older ledgers do not have this field.
     #[serde(default)]
     pub gates: Vec<FirewallChain>,
@@ -109,12 +111,16 @@ impl Ledger {
         write_private(&lab.directory().join("ledger.json"), &text)
     }
 
+    fn member(&self, lab: &Lab, role: LabRole, number: u8) -> LabMember {
+        LabMember { is_ipv6_only: self.ipv6 == Some(LabIpv6::Only), ..lab.member(role, number) }
+    }
+
     pub fn servers(&self, lab: &Lab) -> Vec<LabMember> {
-        (1..=self.servers).map(|number| lab.member(LabRole::Server, number)).collect()
+        (1..=self.servers).map(|number| self.member(lab, LabRole::Server, number)).collect()
     }
 
     pub fn nodes(&self, lab: &Lab) -> Vec<LabMember> {
-        (1..=self.nodes).map(|number| lab.member(LabRole::Node, number)).collect()
+        (1..=self.nodes).map(|number| self.member(lab, LabRole::Node, number)).collect()
     }
 
     pub fn members(&self, lab: &Lab) -> Vec<LabMember> {

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use super::{Lab, LabMember, Ledger, firewall};
+use super::{Lab, LabMember, Ledger, firewall, ipv6_of};
 use crate::{
     error::{CliResult, ErrorContext},
     os::{IP_FORWARD, process::system},
@@ -15,10 +15,13 @@ const HOMES: &str = "198.19.0.0/16";
 pub fn open(lab: &Lab, ledger: &mut Ledger) -> CliResult {
     let bridge = lab.bridge();
     if !exists(&bridge) {
-        let commands = format!(
+        let mut commands = format!(
             "link add {bridge} type bridge\naddr add {}/24 dev {bridge}\nlink set {bridge} up\n",
             lab.host_address()
         );
+        if ledger.ipv6.is_some() {
+            commands += &format!("addr add {}/64 dev {bridge} nodad\n", ipv6_of(lab.host_address()));
+        }
         system("ip", &["-batch", "-"], &commands)?;
     }
     if let Some(before) = disabled_forwarding()? {
@@ -81,10 +84,13 @@ pub fn attach(lab: &Lab, ledger: &Ledger, member: &LabMember) -> CliResult {
     let outside =
         format!("link add {link} type veth peer name eth0 netns {namespace}\nlink set {link} master {bridge} up\n");
     system("ip", &["-batch", "-"], &outside)?;
-    let inside = format!(
-        "link set lo up\naddr add {address}/24 dev eth0\nlink set eth0 up\nroute add default via {}\n",
-        lab.host_address()
-    );
+    let (mut inside, host) = ("link set lo up\nlink set eth0 up\n".to_owned(), lab.host_address());
+    if !member.is_ipv6_only {
+        inside += &format!("addr add {address}/24 dev eth0\nroute add default via {host}\n");
+    }
+    if ledger.ipv6.is_some() && !has_router {
+        inside += &format!("addr add {}/64 dev eth0 nodad\nroute add ::/0 via {}\n", ipv6_of(*address), ipv6_of(host));
+    }
     system("ip", &["-n", namespace, "-batch", "-"], &inside)?;
     if has_router { attach_to_router(member) } else { Ok(()) }
 }

@@ -41,6 +41,8 @@ pub fn start(lab: &Lab, ledger: &mut Ledger, member: &LabMember, ticket: Option<
             command.args(["--listen", &member.endpoint(), "--advertise", &member.endpoint()]);
             if let Some(ticket) = ticket {
                 command.args(["--join", &ticket.server]);
+            } else if ledger.ipv6.is_some() {
+                command.args(["--service-cidr", copepod_api::cluster_network::IPV6_SERVICE_CIDR]);
             }
         }
         LabRole::Node => {
@@ -52,7 +54,7 @@ pub fn start(lab: &Lab, ledger: &mut Ledger, member: &LabMember, ticket: Option<
             let images = if ledger.separate_images { member.directory.join("images") } else { lab.images() };
             command.arg("--run-dir").arg(&member.run_directory).arg("--images-dir").arg(images);
             let address =
-                if ledger.behind_nat.contains(&member.name) { member.home_address(2) } else { member.address };
+                if ledger.behind_nat.contains(&member.name) { member.home_address(2).into() } else { member.ip() };
             command.args(["--address", &address.to_string(), "--cgroup", &member.cgroup]);
             // The machine's own log directory is for nodes that stay.
             command.arg("--log-dir").arg(member.directory.join("var/log"));

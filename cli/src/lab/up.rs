@@ -11,7 +11,7 @@ use k8s_openapi::api::{
     discovery::v1::EndpointSlice,
 };
 
-use super::{Lab, LabMember, LabRole, Ledger, UpArgs, firewall, network, process};
+use super::{Lab, LabIpv6, LabMember, LabRole, Ledger, UpArgs, firewall, network, process};
 use crate::{
     client::{Client, is_ready, join_token},
     error::{CliError, CliResult, ErrorContext},
@@ -35,6 +35,10 @@ pub async fn up(wanted: UpArgs) -> CliResult {
     if wanted.nat > wanted.nodes {
         return Err(CliError::new(format!("--nat {} is more than --nodes {}", wanted.nat, wanted.nodes)));
     }
+    let mode = wanted.ipv6.or(Ledger::read(&lab)?.and_then(|ledger| ledger.ipv6));
+    if wanted.nat > 0 && mode == Some(LabIpv6::Only) {
+        return Err(CliError::new("--nat needs IPv4, which machines with --ipv6 only do not have"));
+    }
     for mirror in &wanted.mirrors {
         settings::mirror(mirror).map_err(|error| CliError::new(format!("--mirror {mirror}: {error}")))?;
     }
@@ -46,6 +50,11 @@ pub async fn up(wanted: UpArgs) -> CliResult {
         ))
         .hint("delete it with `copepod down`, then start a smaller one"));
     }
+    if wanted.ipv6.is_some_and(|mode| ledger.servers > 0 && ledger.ipv6 != Some(mode)) {
+        let failure = CliError::new("--ipv6 applies only to a new local cluster");
+        return Err(failure.hint("delete this one with `copepod down`"));
+    }
+    ledger.ipv6 = ledger.ipv6.or(wanted.ipv6);
     let behind_nat = ledger.nodes.max(wanted.nodes - wanted.nat) + 1..=wanted.nodes;
     ledger.behind_nat.extend(behind_nat.map(|number| lab.member(LabRole::Node, number).name));
     ledger.servers = wanted.servers;

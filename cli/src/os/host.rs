@@ -15,6 +15,9 @@ const LOOK_AGAIN: Duration = Duration::from_millis(500);
 /// Number of checks between two warnings: one a minute.
 const SAID_EVERY: u32 = 120;
 
+/// Number of checks until a machine counts as one without IPv4: its IPv6 address may come before the DHCP lease.
+const IPV4_TRIES: u32 = 20;
+
 pub fn host_name() -> CliResult<String> {
     let name = nix::unistd::gethostname().context("failed to read the hostname")?;
     Ok(name.to_string_lossy().to_lowercase())
@@ -22,7 +25,7 @@ pub fn host_name() -> CliResult<String> {
 
 /// The address at which others reach this machine, as far as it can be determined.
 pub fn own_address(port: u16) -> CliResult<String> {
-    let address = addresses::outbound().ok_or_else(|| {
+    let address = addresses::outbound().or_else(addresses::outbound_ipv6).ok_or_else(|| {
         CliError::new("failed to detect this machine's IP address").hint("set it with --advertise HOST:PORT")
     })?;
     Ok(SocketAddr::new(address, port).to_string())
@@ -33,7 +36,7 @@ pub async fn until_moved(address: SocketAddr) {
     loop {
         tokio::time::sleep(LOOK_AGAIN).await;
         if !addresses::is_own(address.ip())
-            && let Some(new) = addresses::outbound()
+            && let Some(new) = if address.is_ipv4() { addresses::outbound() } else { addresses::outbound_ipv6() }
         {
             return tracing::warn!(from = %address.ip(), to = %new, "this machine has a new address; restarting with it");
         }
@@ -52,10 +55,12 @@ pub async fn until_clock_is_set() {
 }
 
 /// `own_address` for services, which may start before the machine's network is up and wait for it.
-pub async fn await_own_address(port: u16) -> String {
+pub async fn await_own_address(port: u16, had_ipv4: bool) -> String {
     let mut n_tries = 0_u32;
     loop {
-        if let Ok(address) = own_address(port) {
+        if let Ok(address) = own_address(port)
+            && (!address.starts_with('[') || !had_ipv4 && n_tries >= IPV4_TRIES)
+        {
             return address;
         }
         if n_tries.is_multiple_of(SAID_EVERY) {

@@ -63,14 +63,14 @@ fn history_size(text: &str) -> Result<u64, String> {
 /// What the network of a new cluster is to be like. It never changes.
 #[derive(Args)]
 struct ClusterNetworkArgs {
-    /// Pod CIDRs, comma-separated; fixed when the cluster is created [default: 10.244.0.0/16,240.0.0.0/8]
+    /// Pod CIDRs, comma-separated, of which one may be IPv6; fixed when the cluster is created [default: 10.244.0.0/16,240.0.0.0/8]
     #[arg(long, env = "COPEPOD_CLUSTER_CIDR", value_name = "RANGES")]
     cluster_cidr: Option<String>,
     /// Prefix length of each node's pod subnet (24 allows 253 pods); fixed when the cluster is created [default: 24]
     #[arg(long, env = "COPEPOD_NODE_CIDR_MASK_SIZE", value_name = "BITS")]
     node_cidr_mask_size: Option<String>,
-    /// Service CIDR; fixed when the cluster is created [default: 10.96.0.0/16]
-    #[arg(long, env = "COPEPOD_SERVICE_CIDR", value_name = "RANGE")]
+    /// Service CIDR of a new cluster; a second one that is IPv6 makes it dual-stack [default: 10.96.0.0/16]
+    #[arg(long, env = "COPEPOD_SERVICE_CIDR", value_name = "RANGES")]
     service_cidr: Option<String>,
     /// Port range for NodePort Services; fixed when the cluster is created [default: 30000-32767]
     #[arg(long, env = "COPEPOD_SERVICE_NODE_PORT_RANGE", value_name = "FIRST-LAST")]
@@ -82,10 +82,16 @@ struct ClusterNetworkArgs {
 
 impl ClusterNetworkArgs {
     fn settings(&self) -> NetworkSettings {
+        let of_family = |list: &Option<String>, is_ipv6: bool| {
+            let ranges: Vec<&str> = list.as_deref()?.split(',').filter(|it| it.contains(':') == is_ipv6).collect();
+            (!ranges.is_empty()).then(|| ranges.join(","))
+        };
         let parts = [
-            (ClusterNetwork::PODS, &self.cluster_cidr),
+            (ClusterNetwork::PODS, &of_family(&self.cluster_cidr, false)),
+            (ClusterNetwork::IPV6_PODS, &of_family(&self.cluster_cidr, true)),
             (ClusterNetwork::NODE_BITS, &self.node_cidr_mask_size),
-            (ClusterNetwork::SERVICES, &self.service_cidr),
+            (ClusterNetwork::SERVICES, &of_family(&self.service_cidr, false)),
+            (ClusterNetwork::IPV6_SERVICES, &of_family(&self.service_cidr, true)),
             (ClusterNetwork::NODE_PORTS, &self.service_node_port_range),
             (ClusterNetwork::DOMAIN, &self.cluster_domain),
         ];
@@ -116,7 +122,7 @@ impl ServerRunArgs {
         let last = last_start(&self.itself.data_dir).address.and_then(|last| last.parse::<SocketAddr>().ok());
         match last.map(|last| last.ip()).filter(|last| !last.is_loopback() && addresses::is_own(*last)) {
             Some(last) => SocketAddr::new(last, port).to_string(),
-            None => host::await_own_address(port).await,
+            None => host::await_own_address(port, last.is_some_and(|last| last.is_ipv4())).await,
         }
     }
 

@@ -102,6 +102,7 @@ pub const ALL: &[Controller] = &[
     services::endpoints::CONTROLLER,
     services::load_balancer::CONTROLLER,
     services::address_pools::CONTROLLER,
+    services::service_cidrs::CONTROLLER,
     services::ingress::CONTROLLER,
     services::ingress::WARNINGS,
     services::certificates::watch::CONTROLLER,

@@ -1,8 +1,8 @@
 //! Addresses of nodes, at which services and Ingresses are reached from outside of the cluster.
 
-use std::{collections::BTreeSet, net::Ipv4Addr};
+use std::{collections::BTreeSet, net::IpAddr};
 
-use copepod_api::{NodeReadiness, Object, k8s_openapi::api::discovery::v1::EndpointSlice, resource};
+use copepod_api::{NodeReadiness, Object, cidr, k8s_openapi::api::discovery::v1::EndpointSlice, resource};
 use copepod_store::{View, WatchEvent};
 use serde::Deserialize;
 
@@ -37,7 +37,7 @@ struct Address {
 /// Whether an event of a node changes what can be listed.
 pub fn affects(event: &WatchEvent) -> bool {
     let [before, now] = states(event);
-    let listed = |node: Option<&Object>| node.filter(|node| is_listed(node)).and_then(address);
+    let listed = |node: Option<&Object>| node.filter(|node| is_listed(node)).map(internal_addresses);
     listed(before) != listed(now)
 }
 
@@ -63,12 +63,12 @@ fn is_in_use(node: &Object) -> bool {
 /// The names and addresses of all ready nodes. Those that are not listed have a gateway, too, for their own pods.
 pub fn gateways(view: &View) -> Vec<(String, String)> {
     let nodes = view.objects(&resource::NODES, None).filter(|node| is_in_use(node));
-    nodes.filter_map(|node| Some((node.key.name().to_owned(), address(node)?))).collect()
+    nodes.filter_map(|node| Some((node.key.name().to_owned(), gateway_address(node)?))).collect()
 }
 
 /// Whether an event of a node changes what `gateways` returns.
 pub fn affects_gateways(event: &WatchEvent) -> bool {
-    let [before, now] = states(event).map(|node| node.filter(|node| is_in_use(node)).and_then(address));
+    let [before, now] = states(event).map(|node| node.filter(|node| is_in_use(node)).and_then(gateway_address));
     before != now
 }
 
@@ -78,16 +78,29 @@ fn addresses(node: &Object) -> impl Iterator<Item = Address> {
     node.status.addresses.into_iter().flatten()
 }
 
-fn address(node: &Object) -> Option<String> {
-    addresses(node).find(|address| address.kind == "InternalIP").map(|address| address.address)
+/// The first of each family.
+fn internal_addresses(node: &Object) -> Vec<String> {
+    let mut all: Vec<String> = addresses(node).filter(|it| it.kind == "InternalIP").map(|it| it.address).collect();
+    all.sort_by_key(|address| address.contains(':'));
+    all.dedup_by_key(|address| address.contains(':'));
+    all
 }
 
-fn own_addresses(node: &Object) -> Vec<Ipv4Addr> {
+/// A machine without IPv4 has the first address of its pod CIDR.
+fn gateway_address(node: &Object) -> Option<String> {
+    let address = internal_addresses(node).into_iter().next()?;
+    match address.contains(':') {
+        true => Some(cidr::parse_ipv4(node.node_facts().range.as_deref()?)?.network().to_string()),
+        false => Some(address),
+    }
+}
+
+fn own_addresses(node: &Object) -> Vec<IpAddr> {
     addresses(node).filter_map(|address| address.address.parse().ok()).collect()
 }
 
 /// The addresses of all machines of the cluster, with what each machine is.
-pub fn machines(view: &View) -> Vec<(Ipv4Addr, String)> {
+pub fn machines(view: &View) -> Vec<(IpAddr, String)> {
     let named = |node: &Object| {
         let name = format!("node {}", node.key.name());
         own_addresses(node).into_iter().map(move |address| (address, name.clone()))
@@ -100,11 +113,11 @@ pub fn machines(view: &View) -> Vec<(Ipv4Addr, String)> {
     nodes.chain(servers).collect()
 }
 
-/// The addresses of the first ready nodes, or of the first of those among `nodes`.
+/// The addresses of the first ready nodes, or of the first of those among `nodes`. IPv4 comes first.
 pub fn choose(view: &View, nodes: Option<&BTreeSet<String>>) -> Vec<String> {
     let is_meant = |node: &Object| nodes.is_none_or(|nodes| nodes.contains(node.key.name()));
     let chosen = view.objects(&resource::NODES, None).filter(|node| is_listed(node) && is_meant(node));
-    let mut addresses: Vec<String> = chosen.take(ADDRESSES_MAX).filter_map(|node| address(node)).collect();
-    addresses.sort();
+    let mut addresses: Vec<String> = chosen.take(ADDRESSES_MAX).flat_map(|node| internal_addresses(node)).collect();
+    addresses.sort_by(|one, other| (one.contains(':'), one).cmp(&(other.contains(':'), other)));
     addresses
 }

@@ -7,3 +7,4 @@ pub mod endpointslice;
 pub mod endpointslicemirroring;
 pub mod ingress;
 pub mod load_balancer;
+pub mod service_cidrs;

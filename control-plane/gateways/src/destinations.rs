@@ -3,12 +3,13 @@
 //! The gateway connects from a node, which NetworkPolicies do not restrict. So a name is accepted only where the pods of the
 //! Ingress's namespace could certainly reach it too.
 
-use std::{collections::BTreeSet, net::Ipv4Addr};
+use std::{collections::BTreeSet, net::IpAddr};
 
 use copepod_api::{
     Key,
+    cidr::IpNet,
     k8s_openapi::api::networking::v1::NetworkPolicy,
-    resource::{NETWORK_POLICIES, SERVICES},
+    resource::{NETWORK_POLICIES, SERVICE_CIDRS, SERVICES},
 };
 use copepod_routes::{BackendTarget, ExternalHost};
 use copepod_store::View;
@@ -22,6 +23,11 @@ use crate::{
 /// Stands for all NetworkPolicies of a namespace.
 pub fn policies_of(namespace: &str) -> Key {
     Key::new(NETWORK_POLICIES, namespace, "")
+}
+
+/// Stands for all ServiceCIDRs.
+pub fn all_service_cidrs() -> Key {
+    Key::new(SERVICE_CIDRS, "", "")
 }
 
 fn has_policy(view: &View, namespace: &str, direction: &str) -> bool {
@@ -54,8 +60,10 @@ pub fn resolve(
         let reference = BackendReference { name: name.to_owned(), port: Some(port), ..BackendReference::default() };
         return context.resolve(&reference).map_err(|fault| fault.message);
     }
-    let excluded = network.internal_ranges();
-    let is_excluded = |address: Ipv4Addr| excluded.iter().any(|range| range.contains(&address));
+    reads.insert(all_service_cidrs());
+    let created = network.internal_ranges().into_iter().map(IpNet::from);
+    let excluded: Vec<IpNet> = created.chain(view.added_ranges().services).collect();
+    let is_excluded = |address: IpAddr| excluded.iter().any(|range| range.contains(&address));
     if short != host || !host.contains('.') || host.parse().is_ok_and(is_excluded) {
         return Err(format!(
             "{host} is not outside the cluster; name a Service as NAME.NAMESPACE.svc.{}",

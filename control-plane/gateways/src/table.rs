@@ -24,7 +24,7 @@ use crate::{
     addresses::GATEWAY_NAME_LABEL,
     autoscaled::{self, AUTOSCALERS},
     claims::{HostClaims, NamedClaims, WEB, claims_of},
-    destinations::policies_of,
+    destinations::{all_service_cidrs, policies_of},
     entry_points::entry_points,
     index,
     ingress_outline::{INGRESS_LISTENER, IngressOutline},
@@ -152,6 +152,9 @@ impl RouteTable {
             let naming = index::routes_naming(view, service).into_iter().chain(index::ingresses_naming(view, service));
             naming.chain(readers_of(service))
         };
+        if *resource == all_service_cidrs().resource {
+            return Effect::Routes(readers_of(&all_service_cidrs()));
+        }
         if *resource == NETWORK_POLICIES {
             return Effect::Routes(readers_of(&policies_of(key.namespace())));
         }

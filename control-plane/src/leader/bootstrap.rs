@@ -15,6 +15,7 @@ use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 use copepod_api::{
     Backoff, ClusterLevel, ClusterNetwork, Key, Object, Patch, Request, RequestAction, Revision, Timestamp,
     TypedResource, User,
+    cidr::IpFamily,
     ingress::{GATEWAY_CLASS, GATEWAY_CONTROLLER},
     k8s_openapi::api::{
         core::v1::{ConfigMap, Endpoints, Namespace, Secret, Service},
@@ -26,6 +27,7 @@ use copepod_api::{
     node::LEASES_NAMESPACE,
     persistent_volumes,
     resource::{NAMESPACES, SECRETS, SERVICES},
+    service_cidrs::{DEFAULT_SERVICE_CIDR, IPV6_POD_CIDR},
     validation::endpoint_ip,
 };
 use copepod_controllers::services::certificates::{AUTHORITY_NAMESPACE, AUTHORITY_SECRET};
@@ -130,7 +132,8 @@ fn is_managed_only_by(object: &Object, manager: &str) -> bool {
 /// Whether the endpoints of `kubernetes`, which nodes learn together with the list of servers, lack this address.
 pub fn is_unpublished(view: &View, address: &str) -> bool {
     let address = split(address).map(|(address, _)| address);
-    let address = address.filter(|it| it.is_ipv4() && endpoint_ip::validate_endpoint_ip(*it).is_ok());
+    let family = IpFamily::of(view.network().api_address());
+    let address = address.filter(|it| family.has(*it) && endpoint_ip::validate_endpoint_ip(*it).is_ok());
     let (Some(address), Some(slice)) = (address, view.get::<EndpointSlice>("default", "kubernetes")) else {
         return false;
     };
@@ -160,8 +163,9 @@ fn missing(
     if view.object(&Key::new(NAMESPACES, "", ClusterLevel::NAMESPACE)).is_none() {
         requests.push(copepod_binaries::running_build().newest_level.create());
     }
-    // Before the first Service, because the range of its address is read from this ConfigMap.
+    // Before the first Service, because the range of its address is read from these.
     requests.extend(network_config_map(view, user, network));
+    requests.extend(service_range(view, user, network, now));
     let port = servers.first_key_value().map_or(6443, |((_, port), _)| *port);
     if view.object(&Key::new(SERVICES, "default", "kubernetes")).is_none() {
         let service = json!({
@@ -179,7 +183,6 @@ fn missing(
             RequestAction::Create { object: service },
         ));
     }
-    requests.extend(service_range(view, user, network, now));
     requests.extend(cluster_roles::missing(view, user));
     requests.extend(flow_schemas::missing(view, user));
     requests.extend(priority_classes(view, user));
@@ -189,7 +192,7 @@ fn missing(
     requests.extend(account_keys(view, user));
     requests.extend(front_proxy(view, user, now));
     requests.extend(application_authority(view, user, now));
-    requests.extend(endpoints(view, user, servers, port));
+    requests.extend(endpoints(view, user, servers, port, IpFamily::of(network.api_address())));
     requests
 }
 
@@ -206,18 +209,20 @@ fn network_config_map(view: &View, user: &User, network: &ClusterNetwork) -> Opt
     Some(Request::of::<ConfigMap>(user, namespace, name, "", RequestAction::Create { object }))
 }
 
-/// The ServiceCIDR with the range of the services' addresses, for clients that look it up.
-///
-/// Its name and condition are KEP-1880's. Further ranges are kept as objects, but no address is taken from them yet.
+/// The ServiceCIDR with the ranges that the cluster was created with. Its name and condition are KEP-1880's.
 fn service_range(view: &View, user: &User, network: &ClusterNetwork, now: Timestamp) -> Vec<Request> {
-    const NAME: &str = "kubernetes";
+    const NAME: &str = DEFAULT_SERVICE_CIDR;
     if view.get::<ServiceCIDR>("", NAME).is_some() {
         return Vec::new();
     }
-    let range = json!({
+    let cidrs = [network.services.to_string()].into_iter().chain(network.ipv6_services.map(|it| it.to_string()));
+    let mut range = json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR", "metadata": {"name": NAME},
-        "spec": {"cidrs": [network.services.to_string()]},
+        "spec": {"cidrs": cidrs.collect::<Vec<_>>()},
     });
+    if let Some(pods) = network.ipv6_pods {
+        range["metadata"]["annotations"][IPV6_POD_CIDR] = pods.whole().to_string().into();
+    }
     let ready = json!({"status": {"conditions": [{
         "type": "Ready", "status": "True", "reason": "", "lastTransitionTime": now,
         "message": "Services get their cluster IPs from this CIDR.",
@@ -306,10 +311,16 @@ fn application_authority(view: &View, user: &User, now: Timestamp) -> Option<Req
 }
 
 /// The endpoints of `kubernetes`. A server that does not vote yet is not ready: until it votes, one failure may stop
-/// the cluster. A server on a loopback address is left out, because no pod reaches it.
-fn endpoints(view: &View, user: &User, servers: &BTreeMap<(IpAddr, u16), bool>, port: u16) -> Vec<Request> {
+/// the cluster. A server on a loopback address or in the other IP family is left out, because no pod reaches it.
+fn endpoints(
+    view: &View,
+    user: &User,
+    servers: &BTreeMap<(IpAddr, u16), bool>,
+    port: u16,
+    family: IpFamily,
+) -> Vec<Request> {
     let mut servers = servers.clone();
-    servers.retain(|(address, _), _| endpoint_ip::validate_endpoint_ip(*address).is_ok());
+    servers.retain(|(address, _), _| family.has(*address) && endpoint_ip::validate_endpoint_ip(*address).is_ok());
     let all: Vec<Value> = servers
         .iter()
         .map(|((address, _), votes)| json!({"addresses": [address.to_string()], "conditions": {"ready": votes}}))
@@ -319,7 +330,7 @@ fn endpoints(view: &View, user: &User, servers: &BTreeMap<(IpAddr, u16), bool>, 
         "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
         "metadata": {"namespace": "default", "name": "kubernetes",
                      "labels": {"kubernetes.io/service-name": "kubernetes"}},
-        "addressType": "IPv4", "ports": ports, "endpoints": all,
+        "addressType": family.name(), "ports": ports, "endpoints": all,
     });
     let voting: Vec<Value> = servers
         .iter()

@@ -100,7 +100,11 @@ pub async fn load_or_create_identity(
     }
     let place = match &config.join {
         None => {
-            keys.keep_network(&ClusterNetwork::of(&config.network).map_err(ServerError::Network)?)?;
+            let mut settings = config.network.clone();
+            if config.advertise.parse::<std::net::SocketAddr>().is_ok_and(|it| it.is_ipv6() && !it.ip().is_loopback()) {
+                settings.insert(ClusterNetwork::SERVER_FAMILY.to_owned(), "IPv6".to_owned());
+            }
+            keys.keep_network(&ClusterNetwork::of(&settings).map_err(ServerError::Network)?)?;
             if keys.authority()?.is_none() {
                 let authority = CertificateAuthority::create(Timestamp::now())
                     .map_err(|error| ServerError::Identity(error.to_string()))?;

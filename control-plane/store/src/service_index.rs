@@ -1,10 +1,11 @@
 //! What Services have, what they select and which EndpointSlices name them, so that neither a new Service nor a changed pod costs a
 //! look at all of them.
 
-use std::{collections::BTreeMap, net::Ipv4Addr, sync::Arc};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use copepod_api::{
     NamespacedName, Object, StringMap,
+    cidr::IpNet,
     resource::{ENDPOINT_SLICES, SERVICES},
 };
 use imbl::OrdSet;
@@ -16,7 +17,7 @@ pub const SERVICE_NAME: &str = "kubernetes.io/service-name";
 /// Something that only one Service can have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ServiceAllocation {
-    ClusterIp(Ipv4Addr),
+    ClusterIp(IpAddr),
     NodePort(u32),
 }
 
@@ -43,6 +44,8 @@ struct PartialService {
 struct Spec {
     #[serde(rename = "clusterIP")]
     cluster_ip: Option<String>,
+    #[serde(rename = "clusterIPs")]
+    cluster_ips: Option<Vec<String>>,
     health_check_node_port: Option<u32>,
     ports: Option<Vec<Port>>,
     selector: Option<BTreeMap<String, String>>,
@@ -60,9 +63,10 @@ impl Spec {
     }
 
     fn allocations(&self) -> impl Iterator<Item = ServiceAllocation> {
-        let address = self.cluster_ip.as_ref().and_then(|address| address.parse().ok());
+        let second = self.cluster_ips.iter().flatten().skip(1);
+        let addresses = self.cluster_ip.iter().chain(second).filter_map(|address| address.parse().ok());
         let ports = self.ports.iter().flatten().filter_map(|port| port.node_port).chain(self.health_check_node_port);
-        ports.map(ServiceAllocation::NodePort).chain(address.map(ServiceAllocation::ClusterIp))
+        ports.map(ServiceAllocation::NodePort).chain(addresses.map(ServiceAllocation::ClusterIp))
     }
 
     fn labels(&self) -> impl Iterator<Item = Arc<str>> {
@@ -94,6 +98,15 @@ impl ServiceIndex {
     pub fn is_allocated(&self, wanted: ServiceAllocation) -> bool {
         let mut from = self.allocations.range((wanted, NamespacedName::new("", ""))..);
         from.next().is_some_and(|(allocation, _)| *allocation == wanted)
+    }
+
+    pub fn cluster_ips(&self, range: IpNet) -> impl Iterator<Item = (IpAddr, &NamespacedName)> {
+        let from =
+            self.allocations.range((ServiceAllocation::ClusterIp(range.network()), NamespacedName::new("", ""))..);
+        from.map_while(move |(allocation, service)| match allocation {
+            ServiceAllocation::ClusterIp(address) if range.contains(address) => Some((*address, service)),
+            _ => None,
+        })
     }
 
     pub fn slices_of<'a>(

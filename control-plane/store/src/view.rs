@@ -1,15 +1,21 @@
 //! Views: immutable, consistent snapshots of the cluster's state.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use copepod_api::{
     ClusterLevel, ClusterNetwork, Key, NamespacedName, Object, Resource, Revision, StringMap, Timestamp, TypedObject,
-    TypedResource, persistent_volumes,
+    TypedResource,
+    cidr::{AddedRanges, IpNet},
+    persistent_volumes,
     resource::{ENDPOINT_SLICES, PODS},
     selector::LabelSelector,
+    service_cidrs::added_ranges,
 };
 use imbl::{OrdMap, OrdSet};
-use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::{
+    core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim},
+    networking::v1::ServiceCIDR,
+};
 
 use crate::{
     collections::Collections,
@@ -227,6 +233,16 @@ impl View {
         let settings = self.get::<ConfigMap>(ClusterNetwork::NAMESPACE, ClusterNetwork::CONFIG_MAP);
         let settings = settings.and_then(|settings| settings.data.clone()).unwrap_or_default();
         ClusterNetwork::of(&settings).unwrap_or_default()
+    }
+
+    /// The ranges that the cluster has beyond those of `network`.
+    pub fn added_ranges(&self) -> AddedRanges {
+        added_ranges(self.list::<ServiceCIDR>(None))
+    }
+
+    /// The cluster IPs in a range, with their Services.
+    pub fn cluster_ips(&self, range: IpNet) -> impl Iterator<Item = (IpAddr, &NamespacedName)> {
+        self.inner.services.cluster_ips(range)
     }
 
     /// Says which formats, kinds and fields may be written. Clusters that version 0.1.0 created are at level 1.

@@ -8,7 +8,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     io::{self, ErrorKind, Write},
-    net::Ipv4Addr,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -212,7 +212,7 @@ impl EndpointsAndRoutes {
 
     /// Converts an endpoint. Its first address identifies it, and further ones are equivalent. Loopback addresses are
     /// ignored, because they would lead to this machine; servers of former versions accept such slices.
-    fn endpoint(&self, message: &nodes::Endpoint) -> Option<(Ipv4Addr, SliceEndpoint)> {
+    fn endpoint(&self, message: &nodes::Endpoint) -> Option<(IpAddr, SliceEndpoint)> {
         let endpoint = SliceEndpoint {
             is_ready: message.ready,
             is_terminating: message.leaving,
@@ -235,7 +235,8 @@ impl EndpointsAndRoutes {
         };
         let address: Option<Ipv4Addr> = peer.address.parse().ok();
         if peer.node == self.node {
-            let own = address.map(|address| (range, address));
+            let without_ipv4 = peer.address.parse().ok().map(|_: Ipv6Addr| range.network());
+            let own = address.or(without_ipv4).map(|address| (range, address));
             let changed = std::mem::replace(&mut peers.own, own) != own;
             if changed {
                 self.peers = ChangedPeers::All;
@@ -423,7 +424,7 @@ mod tests {
 
     fn told(slices: &EndpointSlices, peers: &PodCidrRoutes) -> String {
         let slices = slices.iter().flat_map(|(key, slice)| {
-            let one = |(address, endpoint): (&Ipv4Addr, &SliceEndpoint)| format!("{address}={}", endpoint.is_ready);
+            let one = |(address, endpoint): (&IpAddr, &SliceEndpoint)| format!("{address}={}", endpoint.is_ready);
             std::iter::once(format!("{key}@{}", slice.revision)).chain(slice.endpoints.iter().map(one))
         });
         let own = peers.own.iter().map(|(range, _)| format!("own {range}"));
@@ -470,7 +471,7 @@ mod tests {
         let mut world = World::new();
         let nodes = vec![peer("n1", "10.1.1.0/24", "10.0.0.1"), peer("n2", "10.1.2.0/24", "10.0.0.2")];
         assert_eq!(world.apply(vec![slice(5, 0, &[("10.1.2.2", true)], &[])], nodes, true), Ok(true));
-        let changed = slice(7, 5, &[("10.1.2.2", false), ("10.1.2.3", true), ("fd00::1", true)], &[]);
+        let changed = slice(7, 5, &[("10.1.2.2", false), ("10.1.2.3", true), ("fe80::1", true)], &[]);
         assert_eq!(world.apply(vec![changed], vec![], false), Ok(true));
         assert_eq!(
             world.told(),
@@ -498,7 +499,7 @@ mod tests {
         world.apply(vec![hinted], vec![], true).unwrap();
         world.paths.write(&world.slices, &world.peers).unwrap();
         let (_, slices, ..) = EndpointsAndRoutes::open(world.dir.path(), "n1").unwrap();
-        assert_eq!(*slices["d/web-1"].endpoints[&Ipv4Addr::new(10, 1, 2, 2)].for_zones, ["a"]);
+        assert_eq!(*slices["d/web-1"].endpoints[&IpAddr::from([10, 1, 2, 2])].for_zones, ["a"]);
     }
 
     #[test]

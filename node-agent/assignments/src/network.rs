@@ -6,7 +6,7 @@ use copepod_interfaces::{InvolvedObjectRef, ObjectWarning, PolicyPod, SharedObje
 use copepod_routes::{ALL_ENTRIES, RouteEntry, TlsCertificate, entry_key};
 use k8s_openapi::api::{
     core::v1::{Namespace, Pod, Secret, Service},
-    networking::v1::NetworkPolicy,
+    networking::v1::{NetworkPolicy, ServiceCIDR},
 };
 
 use crate::{
@@ -27,6 +27,7 @@ pub(crate) fn update(
         let key = || format!("{}/{}", place.namespace, place.name);
         match place.plural.as_str() {
             Service::PLURAL => put(&mut network.services, key(), object.and_then(AssignedObject::typed)),
+            ServiceCIDR::PLURAL => put(&mut network.service_cidrs, key(), object.and_then(AssignedObject::typed)),
             NetworkPolicy::PLURAL => put(&mut network.policies, key(), object.and_then(AssignedObject::typed)),
             Namespace::PLURAL => {
                 put(&mut network.namespaces, place.name.clone(), object.and_then(AssignedObject::typed))

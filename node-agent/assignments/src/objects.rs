@@ -14,7 +14,7 @@ use k8s_openapi::{
     List,
     api::{
         core::v1::{ConfigMap, Namespace, PersistentVolume, PersistentVolumeClaim, Pod, Secret, Service},
-        networking::v1::NetworkPolicy,
+        networking::v1::{NetworkPolicy, ServiceCIDR},
         node::v1::RuntimeClass,
         storage::v1::{CSIDriver, VolumeAttachment},
     },
@@ -98,6 +98,7 @@ api_kinds!(
     RuntimeClass,
     Secret,
     Service,
+    ServiceCIDR,
     VolumeAttachment
 );
 

@@ -1,5 +1,6 @@
 //! The embedded backends: container runtime, network and image store of this machine.
 
+pub mod added_ranges;
 pub mod announcements;
 mod child_process;
 mod data_path;
@@ -16,7 +17,7 @@ mod proxy_health;
 pub mod runtime;
 mod services;
 
-use std::path::PathBuf;
+use std::{path::PathBuf, sync::Arc};
 
 use copepod_api::node::mesh::PodEncryption;
 use copepod_network::{NetworkLayout, TunnelMode};
@@ -34,4 +35,6 @@ pub struct NetworkBackendSettings {
     pub api_port: Option<u16>,
     /// False if the CNI plugins of a CRI runtime do that.
     pub connects_pods: bool,
+    /// Has the agent start again, which leaves its pods running.
+    pub restart: Arc<dyn Fn() + Send + Sync>,
 }

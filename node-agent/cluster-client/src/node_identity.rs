@@ -176,7 +176,13 @@ impl SavedIdentity {
             let pods: Option<Vec<Ipv4Net>> = pods.iter().map(|range| cidr::parse_ipv4(range)).collect();
             let services = cidr::parse_ipv4(services)?;
             let dns = (u32::from(services.network()) + DNS_PLACE).into();
-            Some(NetworkLayout { pods: pods?, services, dns, domain: domain.to_lowercase() })
+            Some(NetworkLayout {
+                pods: pods?,
+                services,
+                dns,
+                domain: domain.to_lowercase(),
+                ..NetworkLayout::default()
+            })
         };
         layout().unwrap_or_default()
     }

@@ -53,6 +53,12 @@ pub struct InvolvedObjectRef {
 }
 
 impl InvolvedObjectRef {
+    /// Like the kubelet, this takes the name for the uid.
+    pub fn of_node(name: &str) -> InvolvedObjectRef {
+        let (api_version, kind, name, uid) = ("v1".into(), "Node".into(), name.into(), name.into());
+        InvolvedObjectRef { api_version, kind, namespace: String::new(), name, uid }
+    }
+
     pub fn of<T: Metadata<Ty = ObjectMeta>>(object: &T) -> InvolvedObjectRef {
         let ObjectMeta { namespace, name, uid, .. } = object.metadata();
         let [namespace, name, uid] = [namespace, name, uid].map(|text| text.clone().unwrap_or_default());

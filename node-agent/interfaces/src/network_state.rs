@@ -13,7 +13,7 @@ use copepod_routes::{RouteEntry, TlsCertificate};
 use imbl::{OrdMap, ordmap::DiffItem};
 use k8s_openapi::api::{
     core::v1::{Namespace, Pod, Service},
-    networking::v1::NetworkPolicy,
+    networking::v1::{NetworkPolicy, ServiceCIDR},
 };
 
 /// Objects by namespace and name. A clone costs a pointer, and shares with the original what does not change.
@@ -68,6 +68,7 @@ pub type EndpointSlices = SharedObjects<EndpointSliceData>;
 #[derive(Clone, Debug, Default)]
 pub struct ClusterNetworkState {
     pub services: SharedObjects<Service>,
+    pub service_cidrs: SharedObjects<ServiceCIDR>,
     pub slices: EndpointSlices,
     pub peers: PodCidrRoutes,
     /// The zone of this node.
@@ -88,7 +89,7 @@ pub struct PolicyPod {
     pub namespace: String,
     pub name: String,
     pub labels: BTreeMap<String, String>,
-    pub addresses: Vec<Ipv4Addr>,
+    pub addresses: Vec<IpAddr>,
     /// Named ports: name, protocol and number.
     pub ports: Vec<(String, String, u16)>,
 }
@@ -126,7 +127,7 @@ pub struct EndpointSliceData {
     pub ports: Vec<SlicePort>,
     /// It has a label that keeps it from the proxy of a service with a cluster IP.
     pub is_unproxied: bool,
-    pub endpoints: BTreeMap<Ipv4Addr, SliceEndpoint>,
+    pub endpoints: BTreeMap<IpAddr, SliceEndpoint>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -145,7 +146,7 @@ pub struct SliceEndpoint {
 /// The pod CIDRs of all nodes, with the address that each is reached by.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PodCidrRoutes {
-    /// The pod CIDR of this node, and the node's address.
+    /// The pod CIDR of this node, and the node's address: the first of that CIDR if the machine has no IPv4.
     pub own: Option<(Ipv4Net, Ipv4Addr)>,
     /// Those of the other nodes.
     pub others: Arc<BTreeMap<Ipv4Net, Ipv4Addr>>,

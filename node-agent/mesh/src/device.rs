@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use copepod_api::cidr::Ipv4Net;
+use copepod_api::cidr::{Ipv4Net, Ipv6PodRange};
 use copepod_network::wireguard::{KernelWireguard, PORT, WireguardInterface, WireguardKey, WireguardPeerStats};
 use nix::libc;
 use socket2::{Domain, Protocol, Socket, Type};
@@ -14,22 +14,22 @@ use socket2::{Domain, Protocol, Socket, Type};
 use crate::userspace::{Userspace, set_option};
 
 pub enum Device {
-    Kernel(KernelWireguard),
+    Kernel(KernelWireguard, WireguardInterface),
     Userspace(Arc<Userspace>),
 }
 
 impl Device {
     pub fn open(interface: WireguardInterface, private_key: WireguardKey) -> io::Result<Device> {
         let opened = match interface.is_kernel {
-            true => KernelWireguard::open(interface.index, &private_key, PORT).map(Device::Kernel),
-            false => Userspace::start(private_key).map(Device::Userspace),
+            true => KernelWireguard::open(interface.index, &private_key, PORT).map(|it| Device::Kernel(it, interface)),
+            false => Userspace::start(private_key, interface.ipv6_pods.map(Ipv6PodRange)).map(Device::Userspace),
         };
         opened.map_err(|error| io::Error::other(format!("cannot start WireGuard on UDP port {PORT}: {error}")))
     }
 
     pub fn add_peer(&mut self, key: &WireguardKey, range: Ipv4Net) -> io::Result<()> {
         match self {
-            Device::Kernel(device) => return device.add_peer(key, range),
+            Device::Kernel(device, interface) => return device.add_peer(key, interface.ranges(range)),
             Device::Userspace(device) => device.add_peer(key, range),
         }
         Ok(())
@@ -37,7 +37,7 @@ impl Device {
 
     pub fn set_endpoint(&mut self, key: &WireguardKey, endpoint: SocketAddr) -> io::Result<()> {
         match self {
-            Device::Kernel(device) => return device.set_endpoint(key, endpoint),
+            Device::Kernel(device, _) => return device.set_endpoint(key, endpoint),
             Device::Userspace(device) => device.set_endpoint(key, endpoint),
         }
         Ok(())
@@ -45,7 +45,7 @@ impl Device {
 
     pub fn remove_peer(&mut self, key: &WireguardKey) -> io::Result<()> {
         match self {
-            Device::Kernel(device) => return device.remove_peer(key),
+            Device::Kernel(device, _) => return device.remove_peer(key),
             Device::Userspace(device) => device.remove_peer(key),
         }
         Ok(())
@@ -54,7 +54,7 @@ impl Device {
     /// Call this once a second: it also runs the timers of the userspace implementation.
     pub fn peers(&mut self) -> io::Result<Vec<(WireguardKey, WireguardPeerStats)>> {
         match self {
-            Device::Kernel(device) => device.peers(),
+            Device::Kernel(device, _) => device.peers(),
             Device::Userspace(device) => Ok(device.tick()),
         }
     }

@@ -41,6 +41,8 @@ pub fn describe_node(address: IpAddr) -> NodeMeshInfo {
         v4.or_else(|| socket.as_sockaddr_in6().map(|it| IpAddr::V6(it.ip())))
     };
     let all = nix::ifaddrs::getifaddrs().into_iter().flatten();
+    // Our own links have addresses of the pod network.
+    let all = all.filter(|it| !it.interface_name.starts_with("cp"));
     let own: Vec<IpNet> = all.filter_map(|it| IpNet::with_netmask(ip(it.address?)?, ip(it.netmask?)?).ok()).collect();
     // An address that is on no interface, such as the public one of a cloud machine, has no neighbours.
     let subnet = own.iter().find(|own| own.addr() == address || address.is_loopback() && own.contains(&address));

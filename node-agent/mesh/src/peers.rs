@@ -234,7 +234,7 @@ fn probe(own: Ipv4Net, peer: &Peer) {
 /// have a larger MTU than before, since large packets are lost while that is tried.
 async fn measure(interface: WireguardInterface, own: Ipv4Net, other: Ipv4Net, result: Arc<AtomicU32>, is_new: bool) {
     if is_new {
-        let _ = wireguard::set_path_mtu(interface.index, other, None).await;
+        let _ = wireguard::set_path_mtu(interface, other, None).await;
         result.store(interface.mtu, Ordering::Relaxed);
     }
     let current = result.load(Ordering::Relaxed);
@@ -246,7 +246,7 @@ async fn measure(interface: WireguardInterface, own: Ipv4Net, other: Ipv4Net, re
     let answers = join_all(sizes.iter().map(|size| wireguard::answers(own, other, *size))).await;
     let largest = sizes.iter().zip(answers).filter(|(_, answered)| *answered).map(|(size, _)| *size).max();
     let Some(mtu) = largest.filter(|largest| *largest < current) else { return };
-    if let Err(error) = wireguard::set_path_mtu(interface.index, other, Some(mtu)).await {
+    if let Err(error) = wireguard::set_path_mtu(interface, other, Some(mtu)).await {
         return tracing::warn!(%error, pods = %other, "cannot lower the MTU; large packets to these pods are lost");
     }
     result.store(mtu, Ordering::Relaxed);

@@ -15,7 +15,7 @@ use boringtun::{
     noise::{Packet, Tunn, TunnResult, handshake::parse_handshake_anon, rate_limiter::RateLimiter},
     x25519::{PublicKey, StaticSecret},
 };
-use copepod_api::cidr::Ipv4Net;
+use copepod_api::cidr::{Ipv4Net, Ipv6PodRange};
 use copepod_base::lock;
 use copepod_network::wireguard::{PORT, WireguardKey, WireguardPeerStats, open_tun};
 use nix::{
@@ -52,6 +52,7 @@ pub struct Userspace {
     tun: File,
     socket: UdpSocket,
     peers: Mutex<Peers>,
+    ipv6_pods: Option<Ipv6PodRange>,
 }
 
 #[derive(Default)]
@@ -93,12 +94,13 @@ fn bind() -> io::Result<UdpSocket> {
 }
 
 impl Userspace {
-    pub fn start(private_key: WireguardKey) -> io::Result<Arc<Userspace>> {
+    pub fn start(private_key: WireguardKey, ipv6_pods: Option<Ipv6PodRange>) -> io::Result<Arc<Userspace>> {
         let secret = StaticSecret::from(private_key);
         let public = PublicKey::from(&secret);
         let limiter = Arc::new(RateLimiter::new(&public, HANDSHAKES_MAX));
         let peers = Mutex::new(Peers { last_index: rand::random(), ..Peers::default() });
-        let device = Arc::new(Userspace { secret, public, limiter, tun: open_tun()?, socket: bind()?, peers });
+        let device =
+            Arc::new(Userspace { secret, public, limiter, tun: open_tun()?, socket: bind()?, peers, ipv6_pods });
         let loops: [fn(&Userspace) -> io::Result<()>; 2] = [Userspace::encrypt_all, Userspace::decrypt_all];
         for run in loops {
             let device = device.clone();
@@ -176,6 +178,14 @@ impl Userspace {
         }
     }
 
+    /// Peers are known by their IPv4 ranges.
+    fn ipv4_of(&self, pod: IpAddr) -> Option<Ipv4Addr> {
+        match pod {
+            IpAddr::V4(pod) => Some(pod),
+            IpAddr::V6(pod) => self.ipv6_pods?.ipv4(pod),
+        }
+    }
+
     fn encrypt_all(&self) -> io::Result<()> {
         let (mut read, mut segment, mut batch) = (vec![0; BUFFER], Vec::new(), vec![0; 3 * BUFFER]);
         loop {
@@ -186,7 +196,7 @@ impl Userspace {
                 length => length?,
             };
             let packet = read[..length].get(offload::VNET_HEADER..).unwrap_or_default();
-            let Some(IpAddr::V4(to)) = Tunn::dst_address(packet) else { continue };
+            let Some(to) = Tunn::dst_address(packet).and_then(|to| self.ipv4_of(to)) else { continue };
             let peer = lock(&self.peers).by_range.range(..=to).next_back().map(|(_, peer)| peer.clone());
             let Some(peer) = peer.filter(|peer| peer.range.contains(&to)) else { continue };
             let (mut state, mut end, mut size) = (lock(&peer.state), 0, 0);
@@ -269,7 +279,10 @@ impl Userspace {
                 None
             }
             TunnResult::WriteToTunnelV4(packet, source) => peer.range.contains(&source).then_some(packet.len()),
-            TunnResult::WriteToTunnelV6(..) | TunnResult::Done => None,
+            TunnResult::WriteToTunnelV6(packet, source) => {
+                self.ipv4_of(source.into()).filter(|source| peer.range.contains(source)).map(|_| packet.len())
+            }
+            TunnResult::Done => None,
         };
         stats.endpoint = Some(from);
         stats.received += datagram.len() as u64;

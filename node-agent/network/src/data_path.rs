@@ -7,15 +7,16 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    net::Ipv4Addr,
+    net::{IpAddr, Ipv4Addr},
     sync::Arc,
 };
 
 use copepod_primitives::cidr::Ipv4Net;
 
 use crate::{
-    DataPathPart, HostPortForward, NetworkLayout, PeerSetName, PodIsolation, PolicyRules, Service,
+    DataPathPart, HostPortForward, PeerSetName, PodIsolation, PolicyRules, Service,
     dns::ClusterZone,
+    layout::FamilyLayout,
     netfilter::{
         composed_ruleset::{ComposedRuleset, RuleOwner},
         elements::{DynamicRuleset, host_port_rules, service_rules},
@@ -31,9 +32,9 @@ pub struct DataPathChanges {
     /// By `NAMESPACE/NAME`.
     pub services: BTreeMap<Arc<str>, Option<Arc<Service>>>,
     /// The pods of this node that policies select, by their addresses.
-    pub isolated: BTreeMap<Ipv4Addr, Option<PodIsolation>>,
+    pub isolated: BTreeMap<IpAddr, Option<PodIsolation>>,
     /// Whether an address is in a set of peers.
-    pub peers: BTreeMap<PeerSetName, BTreeMap<Ipv4Addr, bool>>,
+    pub peers: BTreeMap<PeerSetName, BTreeMap<IpAddr, bool>>,
 }
 
 impl DataPathChanges {
@@ -42,13 +43,14 @@ impl DataPathChanges {
     }
 }
 
+/// That of one IP family.
 #[derive(Debug, PartialEq)]
 pub(crate) struct DataPath {
-    layout: NetworkLayout,
+    pub layout: FamilyLayout,
     services: BTreeMap<Arc<str>, Arc<Service>>,
-    isolated: BTreeMap<Ipv4Addr, PodIsolation>,
+    isolated: BTreeMap<IpAddr, PodIsolation>,
     /// By the uid of the pod, with its address.
-    host_ports: BTreeMap<Arc<str>, (Ipv4Addr, Vec<HostPortForward>)>,
+    host_ports: BTreeMap<Arc<str>, (IpAddr, Vec<HostPortForward>)>,
     /// The policies of the isolated pods, with the number of their uses.
     policies: BTreeMap<Arc<PolicyRules>, usize>,
     /// The other nodes.
@@ -61,7 +63,7 @@ pub(crate) struct DataPath {
 }
 
 impl DataPath {
-    pub fn new(layout: NetworkLayout) -> DataPath {
+    pub fn new(layout: FamilyLayout) -> DataPath {
         let (services, isolated, host_ports, policies, nodes, rejected, untried, rules) = Default::default();
         DataPath { layout, services, isolated, host_ports, policies, nodes, rejected, untried, rules }
     }
@@ -80,23 +82,31 @@ impl DataPath {
         fresh
     }
 
-    /// Changes the rules, and the names in `zone`.
-    pub fn change(&mut self, changes: DataPathChanges, zone: &mut ClusterZone) {
-        for (key, new) in changes.services {
-            zone.replace(self.services.get(&key).map(|old| &**old), new.as_deref());
+    /// Changes the names in `zone`. Call it before `change`.
+    pub fn change_names(&self, changes: &DataPathChanges, zone: &mut ClusterZone) {
+        for (key, new) in &changes.services {
+            zone.replace(self.services.get(key).map(|old| &**old), new.as_deref());
+        }
+    }
+
+    pub fn change(&mut self, changes: &DataPathChanges) {
+        let family = self.layout.family;
+        for (key, new) in &changes.services {
             let part = DataPathPart::Service(key.clone());
             if self.rejected.remove(&part).is_some() {
-                self.services.remove(&key);
+                self.services.remove(key);
             }
-            self.set_service(key, new);
+            self.set_service(key.clone(), new.clone());
             self.untried.insert(part);
         }
-        for (pod, new) in changes.isolated {
-            self.isolate(pod, new);
+        for (pod, new) in changes.isolated.iter().filter(|(pod, _)| family.has(**pod)) {
+            self.isolate(*pod, new.clone());
         }
-        for (set, members) in changes.peers {
+        for (set, members) in &changes.peers {
             let set = set.in_kernel();
-            members.into_iter().for_each(|(address, is_member)| self.rules.set_member(set.clone(), address, is_member));
+            for (address, is_member) in members.iter().filter(|(address, _)| family.has(**address)) {
+                self.rules.set_member(set.clone(), *address, *is_member);
+            }
         }
     }
 
@@ -108,7 +118,7 @@ impl DataPath {
         }
     }
 
-    fn isolate(&mut self, pod: Ipv4Addr, new: Option<PodIsolation>) {
+    fn isolate(&mut self, pod: IpAddr, new: Option<PodIsolation>) {
         let old = put(&mut self.isolated, pod, new.clone());
         let usable = |policy: &Arc<PolicyRules>| !self.rejected.contains_key(&DataPathPart::Policy(policy.clone()));
         let [before, now] = [&old, &new].map(|it| it.as_ref().map(|it| isolation_rules(pod, it, usable)));
@@ -117,7 +127,7 @@ impl DataPath {
             let n_uses = *self.policies.entry(policy.clone()).and_modify(|n_uses| *n_uses += 1).or_insert(1);
             let part = DataPathPart::Policy(policy.clone());
             if n_uses == 1 && !self.rejected.contains_key(&part) {
-                self.rules.replace(&RuleOwner::Policy, DynamicRuleset::default(), policy.ruleset());
+                self.rules.replace(&RuleOwner::Policy, DynamicRuleset::default(), policy.ruleset(self.layout.family));
                 self.untried.insert(part);
             }
         }
@@ -125,7 +135,7 @@ impl DataPath {
             let n_left = self.policies.get(policy).map(|n_uses| n_uses - 1).filter(|n_left| *n_left > 0);
             put(&mut self.policies, policy.clone(), n_left);
             if n_left.is_none() && self.rejected.remove(&DataPathPart::Policy(policy.clone())).is_none() {
-                self.rules.replace(&RuleOwner::Policy, policy.ruleset(), DynamicRuleset::default());
+                self.rules.replace(&RuleOwner::Policy, policy.ruleset(self.layout.family), DynamicRuleset::default());
             }
         }
     }
@@ -174,13 +184,13 @@ impl DataPath {
     }
 
     /// Returns whether that is a change.
-    pub fn set_host_ports(&mut self, pod: &str, new: Option<(Ipv4Addr, Vec<HostPortForward>)>) -> bool {
+    pub fn set_host_ports(&mut self, pod: &str, new: Option<(IpAddr, Vec<HostPortForward>)>) -> bool {
         let new = new.filter(|(_, ports)| !ports.is_empty());
         let old = put(&mut self.host_ports, pod.into(), new.clone());
         if old == new {
             return false;
         }
-        let rules = |(address, ports): (Ipv4Addr, Vec<_>)| host_port_rules(&self.layout, address, &ports);
+        let rules = |(address, ports): (IpAddr, Vec<_>)| host_port_rules(&self.layout, address, &ports);
         let [old, new] = [old, new].map(|ports| ports.map(rules).unwrap_or_default());
         self.rules.replace(&RuleOwner::HostPorts(pod.into()), old, new);
         true

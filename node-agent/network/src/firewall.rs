@@ -11,11 +11,12 @@ use std::{
     process::{Command, Stdio},
 };
 
+use copepod_primitives::cidr::IpFamily;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::netfilter::{
-    nfnetlink::{NFTABLES, NetfilterSocket, find, generation_on},
+    nfnetlink::{NFTABLES, NetfilterSocket, find, generation_on, nfproto},
     uapi::*,
 };
 
@@ -62,6 +63,7 @@ impl FirewallHook {
 /// The traffic that the chains at a hook must accept.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AcceptRules {
+    pub family: IpFamily,
     pub hook: FirewallHook,
     /// The comment that marks our rules in nftables, and in iptables if the rules contain it.
     pub comment: String,
@@ -77,17 +79,19 @@ pub struct AcceptRule {
     pub nft: String,
 }
 
-/// The legacy tables of iptables, which are separate from nftables. The file exists only once they have been used.
-const LEGACY_TABLES: &str = "/proc/thread-self/net/ip_tables_names";
+/// The family as nft names it. The variants of iptables begin with the same word.
+pub fn family_word(family: IpFamily) -> &'static str {
+    if family == IpFamily::V4 { "ip" } else { "ip6" }
+}
 
 impl AcceptRules {
     /// Returns the chains that may drop this traffic and lack some of our rules.
     pub fn closed(&self) -> Vec<FirewallChain> {
         let mut gates = Vec::new();
-        let mut others = foreign_base_chains(self.hook);
-        let usual = format!("ip filter {}", self.hook.iptables());
+        let mut others = foreign_base_chains(self.family, self.hook);
+        let usual = format!("{} filter {}", family_word(self.family), self.hook.iptables());
         if others.contains(&usual)
-            && let Some(keeper) = iptables(true)
+            && let Some(keeper) = iptables(self.family, true)
             && let Ok(rules) = run_program(keeper, &["-w", "-S"], "")
         {
             others.remove(&usual);
@@ -103,8 +107,8 @@ impl AcceptRules {
             }
             gates.retain(|gate| gate.keeper != "nft" || others.contains(&gate.chain));
         }
-        if has_legacy_tables()
-            && let Some(keeper) = iptables(false)
+        if has_legacy_tables(self.family)
+            && let Some(keeper) = iptables(self.family, false)
             && run_program(keeper, &["-w", "-S"], "").is_ok_and(|rules| self.closed_in_iptables(&rules))
         {
             gates.push(self.gate(keeper));
@@ -128,7 +132,9 @@ impl AcceptRules {
         let all = || ruleset["nftables"].as_array().into_iter().flatten();
         let chains = all().map(|item| &item["chain"]).filter(|chain| {
             let is_ours = chain["table"].as_str().is_some_and(|table| table.starts_with("copepod"));
-            chain["hook"] == self.hook.nft() && (chain["family"] == "ip" || chain["family"] == "inet") && !is_ours
+            chain["hook"] == self.hook.nft()
+                && (chain["family"] == family_word(self.family) || chain["family"] == "inet")
+                && !is_ours
         });
         let is_closed = |chain: &&Value| {
             let rules_of = |name: &str| {
@@ -210,26 +216,28 @@ impl AcceptRules {
 
     /// Removes our rules from all chains at the hook.
     pub fn close_all(&self) {
-        let usual = format!("ip filter {}", self.hook.iptables());
-        for chain in foreign_base_chains(self.hook) {
+        let usual = format!("{} filter {}", family_word(self.family), self.hook.iptables());
+        for chain in foreign_base_chains(self.family, self.hook) {
             if chain == usual
-                && let Some(keeper) = iptables(true)
+                && let Some(keeper) = iptables(self.family, true)
             {
                 self.close(&self.gate(keeper));
             }
             // Also for the chain of iptables, which does not touch chains that others have written to.
             self.close(&FirewallChain { keeper: "nft".to_owned(), chain });
         }
-        if has_legacy_tables()
-            && let Some(keeper) = iptables(false)
+        if has_legacy_tables(self.family)
+            && let Some(keeper) = iptables(self.family, false)
         {
             self.close(&self.gate(keeper));
         }
     }
 }
 
-pub fn has_legacy_tables() -> bool {
-    fs::read_to_string(LEGACY_TABLES).is_ok_and(|names| names.lines().any(|name| name == "filter"))
+/// The legacy tables of iptables are separate from nftables. The file exists only once they have been used.
+pub fn has_legacy_tables(family: IpFamily) -> bool {
+    fs::read_to_string(format!("/proc/thread-self/net/{}_tables_names", family_word(family)))
+        .is_ok_and(|names| names.lines().any(|name| name == "filter"))
 }
 
 /// The generation of nftables, which changes with every transaction.
@@ -239,9 +247,9 @@ pub fn generation() -> Option<u32> {
 
 /// The base chains of other programs at this hook, by family, table and name. The kernel is asked, since most machines
 /// have none and then no program has to be started.
-fn foreign_base_chains(hook: FirewallHook) -> BTreeSet<String> {
+fn foreign_base_chains(family: IpFamily, hook: FirewallHook) -> BTreeSet<String> {
     let mut chains = BTreeSet::new();
-    for (family, name_of_family) in [(NFPROTO_IPV4, "ip"), (NFPROTO_INET, "inet")] {
+    for (family, name_of_family) in [(nfproto(family), family_word(family)), (NFPROTO_INET, "inet")] {
         let word = |bytes: &[u8]| String::from_utf8_lossy(bytes.strip_suffix(&[0]).unwrap_or(bytes)).into_owned();
         let each = |message: &[u8]| {
             let number = find(message, NFTA_CHAIN_HOOK).and_then(|place| find(place, NFTA_HOOK_HOOKNUM));
@@ -254,8 +262,8 @@ fn foreign_base_chains(hook: FirewallHook) -> BTreeSet<String> {
                 chains.insert(format!("{name_of_family} {table} {name}"));
             }
         };
-        let listed = NetfilterSocket::open()
-            .and_then(|mut socket| socket.dump_of(family, NFTABLES | NFT_MSG_GETCHAIN, &[], each));
+        let listed =
+            NetfilterSocket::open().and_then(|mut socket| socket.dump(family, NFTABLES | NFT_MSG_GETCHAIN, &[], each));
         if let Err(error) = listed {
             tracing::debug!(%error, "cannot list firewall chains");
         }
@@ -265,9 +273,12 @@ fn foreign_base_chains(hook: FirewallHook) -> BTreeSet<String> {
 
 /// The variant of iptables for nftables, or the legacy one. Which of them is called just `iptables` depends on the
 /// machine.
-fn iptables(in_nftables: bool) -> Option<&'static str> {
-    let by_name = if in_nftables { "iptables-nft" } else { "iptables-legacy" };
-    [by_name, "iptables"].into_iter().find(|program| {
+fn iptables(family: IpFamily, in_nftables: bool) -> Option<&'static str> {
+    let [usual, nft, legacy] = match family {
+        IpFamily::V4 => ["iptables", "iptables-nft", "iptables-legacy"],
+        IpFamily::V6 => ["ip6tables", "ip6tables-nft", "ip6tables-legacy"],
+    };
+    [if in_nftables { nft } else { legacy }, usual].into_iter().find(|program| {
         run_program(program, &["--version"], "").is_ok_and(|version| version.contains("nf_tables") == in_nftables)
     })
 }
@@ -350,7 +361,7 @@ mod tests {
     fn passage() -> AcceptRules {
         let pass = |iptables: &str, nft: &str| AcceptRule { iptables: iptables.into(), nft: nft.into() };
         let rules = vec![pass("-i cpd-lab", "iifname \"cpd-lab\""), pass("-s 10.0.0.0/8", "ip saddr 10.0.0.0/8")];
-        AcceptRules { hook: FirewallHook::Forward, comment: "ours".into(), rules }
+        AcceptRules { family: IpFamily::V4, hook: FirewallHook::Forward, comment: "ours".into(), rules }
     }
 
     #[test]

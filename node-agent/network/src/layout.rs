@@ -1,8 +1,8 @@
-//! The cluster's address ranges and DNS domain: the same on all nodes, and never changed.
+//! The cluster's address ranges and DNS domain: the same on all nodes, and fixed while an agent runs.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
-use copepod_primitives::cidr::{self, Ipv4Net};
+use copepod_primitives::cidr::{self, AddedRanges, IpFamily, IpNet, Ipv4Net};
 
 use crate::{CLUSTER_DOMAIN, DNS_ADDRESS, POD_RANGES, SERVICE_RANGE};
 
@@ -15,12 +15,65 @@ pub struct NetworkLayout {
     pub dns: Ipv4Addr,
     /// The DNS domain, in lower case and without a trailing dot.
     pub domain: String,
+    pub added: AddedRanges,
+}
+
+/// The ranges of one IP family, each of which has an nftables table of its own.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FamilyLayout {
+    pub family: IpFamily,
+    pub pods: Vec<IpNet>,
+    pub services: Vec<IpNet>,
+    /// The DNS service has only an IPv4 address.
+    pub dns: Option<IpAddr>,
+}
+
+impl FamilyLayout {
+    pub fn has_pod(&self, address: IpAddr) -> bool {
+        self.pods.iter().any(|range| range.contains(&address))
+    }
+
+    pub fn has_service(&self, address: IpAddr) -> bool {
+        self.services.iter().any(|range| range.contains(&address))
+    }
 }
 
 impl NetworkLayout {
     /// Whether an address belongs to a pod or a service.
-    pub fn has(&self, address: Ipv4Addr) -> bool {
-        self.services.contains(&address) || self.pods.iter().any(|pods| pods.contains(&address))
+    pub fn has(&self, address: IpAddr) -> bool {
+        self.pod_ranges().chain(self.service_ranges()).any(|range| range.contains(&address))
+    }
+
+    fn pod_ranges(&self) -> impl Iterator<Item = IpNet> {
+        self.pods.iter().copied().map(IpNet::from).chain(self.added.ipv6_pods.map(|pods| pods.whole()))
+    }
+
+    fn service_ranges(&self) -> impl Iterator<Item = IpNet> {
+        [self.services.into()].into_iter().chain(self.added.services.iter().copied())
+    }
+
+    pub fn is_dual_stack(&self) -> bool {
+        self.added.ipv6_pods.is_some()
+    }
+
+    /// The addresses of the pod with this one.
+    pub fn pod_addresses(&self, pod: Ipv4Addr) -> Vec<IpAddr> {
+        [pod.into()].into_iter().chain(self.added.ipv6_pods.map(|pods| pods.address(pod).into())).collect()
+    }
+
+    pub(crate) fn of(&self, family: IpFamily) -> FamilyLayout {
+        let is_own = |range: &IpNet| family.has(range.addr());
+        FamilyLayout {
+            family,
+            pods: self.pod_ranges().filter(is_own).collect(),
+            services: self.service_ranges().filter(is_own).collect(),
+            dns: (family == IpFamily::V4).then_some(self.dns.into()),
+        }
+    }
+
+    /// IPv4 comes first.
+    pub(crate) fn families(&self) -> impl Iterator<Item = FamilyLayout> {
+        IpFamily::ALL.into_iter().map(|family| self.of(family)).filter(|own| !own.pods.is_empty())
     }
 }
 
@@ -32,6 +85,7 @@ impl Default for NetworkLayout {
             services: range(SERVICE_RANGE),
             dns: DNS_ADDRESS,
             domain: CLUSTER_DOMAIN.to_owned(),
+            added: AddedRanges::default(),
         }
     }
 }

@@ -3,6 +3,8 @@
 //! A pod has one link, with an address from its node's range. The node routes between its pods and to the ranges of
 //! other nodes. Services are elements of nftables maps: the rules are created once, and a change to a service's
 //! endpoints changes elements, all in one transaction. DNS queries for names of the cluster are answered from memory.
+//!
+//! In a dual-stack cluster there is a second table for IPv6, with the same rules (`routing/ipv6.rs` has the rest).
 
 mod announcer;
 mod data_path;
@@ -25,9 +27,12 @@ pub use dns::resolv_conf::{DnsConfig, DnsPolicy, RESOLV_CONF, host_resolv_conf, 
 pub use error::NetworkError;
 pub use layout::NetworkLayout;
 pub use netfilter::policies::{AllowedTraffic, PeerSetName, PodIsolation, PolicyPeers, PolicyPorts, PolicyRules};
-pub use node_network::{NodeNetwork, NodeNetworkConfig, PodLink, monitor::NetworkCondition};
+pub use node_network::{
+    NodeNetwork, NodeNetworkConfig, PodLink, monitor::NetworkCondition, reachability::is_ipv6_only,
+};
 pub use pod_state::settings::PodNetworkSettings;
 pub use refusals::DataPathPart;
+pub use routing::ipv6::kernel_has_ipv6;
 pub use routing::vxlan::{PORT as TUNNEL_PORT, TunnelMode};
 pub use services::{
     ExternalIp, HostPortForward, Protocol, Service, ServiceEndpoint, ServiceHost, ServicePort, Withheld,

@@ -2,7 +2,7 @@
 
 mod connectivity_check;
 pub(crate) mod monitor;
-mod reachability;
+pub(crate) mod reachability;
 
 use std::{
     net::Ipv4Addr,
@@ -11,7 +11,7 @@ use std::{
 };
 
 use copepod_base::lock;
-use copepod_primitives::cidr::Ipv4Net;
+use copepod_primitives::cidr::{IpFamily, Ipv4Net};
 use monitor::NetworkCondition;
 use reachability::PeerReachability;
 use rtnetlink::Handle;
@@ -27,7 +27,7 @@ use crate::{
         ipam::Ipam,
         settings::{PodNetworkSettings, PodSettingsStore},
     },
-    routing::{WIREGUARD_NAME, links, probe, routes, vxlan},
+    routing::{WIREGUARD_NAME, ipv6, links, probe, routes, vxlan},
     wireguard::{self, WireguardInterface},
 };
 
@@ -66,11 +66,11 @@ pub struct NodeNetwork {
 }
 
 pub(crate) struct DesiredNetwork {
-    pub(crate) path: DataPath,
+    /// One for each IP family. IPv4 comes first.
+    families: Vec<(DataPath, NftTable)>,
     /// Until the first `change`, the kernel keeps the rules that it has.
     has_services: bool,
     pods: PodSettingsStore,
-    table: NftTable,
     pub(crate) reach: PeerReachability,
     has_wireguard: bool,
 }
@@ -81,6 +81,9 @@ impl NodeNetwork {
     pub async fn open(config: NodeNetworkConfig) -> Result<NodeNetwork, NetworkError> {
         let NodeNetworkConfig { state_dir, resolv_conf, layout, tunnel, connects_pods } = config;
         links::sysctl("ip_forward", "1")?;
+        if layout.is_dual_stack() {
+            ipv6::enable_forwarding()?;
+        }
         let handle = links::connect()?;
         links::add_loopback_address(&handle, layout.dns).await?;
         let (dns, names_port) = DnsServer::start(&layout, resolv_conf).await?;
@@ -88,21 +91,22 @@ impl NodeNetwork {
         let addresses = Ipam::open(&directory).map_err(|error| NetworkError::io(directory.display(), error))?;
         let directory = state_dir.join("pods");
         let pods = PodSettingsStore::open(&directory).map_err(|error| NetworkError::io(directory.display(), error))?;
-        let mut path = DataPath::new(layout.clone());
+        let reach = PeerReachability::found(&handle, tunnel).await?;
+        let has_wireguard = links::index_of(&handle, WIREGUARD_NAME).await?.is_some();
+        let has_tunnel = reach.has_tunnel();
+        let families = layout.families().map(|layout| {
+            (
+                DataPath::new(layout.clone()),
+                NftTable::new(BaseChainParams { layout, names_port, has_tunnel, has_wireguard }),
+            )
+        });
+        let mut families: Vec<(DataPath, NftTable)> = families.collect();
         for (pod, settings) in pods.all() {
             let Some(address) = addresses.of(pod) else { continue };
             dns.set_search(address, Some(settings.search.clone()));
-            path.set_host_ports(pod, Some((address, settings.host_ports.clone())));
+            set_host_ports(&mut families, &layout, pod, Some((address, settings)));
         }
-        let reach = PeerReachability::found(&handle, tunnel).await?;
-        let has_wireguard = links::index_of(&handle, WIREGUARD_NAME).await?.is_some();
-        let table = NftTable::new(BaseChainParams {
-            layout: layout.clone(),
-            names_port,
-            has_tunnel: reach.has_tunnel(),
-            has_wireguard,
-        });
-        let desired = DesiredNetwork { path, has_services: false, pods, table, reach, has_wireguard };
+        let desired = DesiredNetwork { families, has_services: false, pods, reach, has_wireguard };
         Ok(NodeNetwork {
             handle,
             layout,
@@ -127,11 +131,12 @@ impl NodeNetwork {
             .ok_or_else(|| NetworkError::Full(range.to_string()))?;
         let around = match &*self.desired.lock().await {
             desired if desired.has_wireguard => wireguard::OVERHEAD,
-            desired if desired.reach.uses_tunnel() => vxlan::VXLAN_OVERHEAD,
+            desired if desired.reach.uses_tunnel() || self.layout.is_dual_stack() => vxlan::VXLAN_OVERHEAD,
             _ => 0,
         };
         let mtu = self.mtu().await.map(|mtu| mtu.saturating_sub(around));
-        links::attach(&self.handle, &pod.uid, netns, address, mtu).await?;
+        let ipv6 = self.layout.added.ipv6_pods.filter(|_| pod.settings.has_ipv6).map(|pods| pods.address(address));
+        links::attach(&self.handle, &pod.uid, netns, (address, ipv6), mtu).await?;
         self.remember_pod(pod, address).await?;
         Ok(address)
     }
@@ -141,7 +146,7 @@ impl NodeNetwork {
         let mut desired = self.desired.lock().await;
         let kept = desired.pods.keep(&pod.uid, &pod.settings);
         kept.map_err(|error| NetworkError::io("storing the pod's network settings", error))?;
-        match desired.path.set_host_ports(&pod.uid, Some((address, pod.settings.host_ports.clone()))) {
+        match set_host_ports(&mut desired.families, &self.layout, &pod.uid, Some((address, &pod.settings))) {
             true => desired.apply_to_kernel(),
             false => Ok(()),
         }
@@ -151,7 +156,7 @@ impl NodeNetwork {
         links::detach(&self.handle, uid).await?;
         {
             let mut desired = self.desired.lock().await;
-            if desired.path.set_host_ports(uid, None) {
+            if set_host_ports(&mut desired.families, &self.layout, uid, None) {
                 desired.apply_to_kernel()?;
             }
             desired.pods.forget(uid).map_err(|error| NetworkError::io("removing the pod's network settings", error))?;
@@ -184,20 +189,21 @@ impl NodeNetwork {
         self.names_port
     }
 
-    /// The MTU of the uplink.
+    /// The MTU of the uplink. If that leaves too little for IPv6 inside, the packets around it are fragmented.
     pub(crate) async fn mtu(&self) -> Option<u32> {
         let uplink = routes::uplink(&self.handle).await?;
-        links::mtu(&self.handle, uplink).await
+        let least = if self.layout.is_dual_stack() { ipv6::MTU_MIN + wireguard::OVERHEAD } else { 0 };
+        links::mtu(&self.handle, uplink).await.map(|mtu| mtu.max(least))
     }
 
-    /// Sends pod traffic through WireGuard, except to the nodes of `set_nodes`. `own` is this node's pod range.
-    pub async fn open_wireguard(&self, own: Ipv4Net) -> Result<WireguardInterface, NetworkError> {
+    /// Sends pod traffic through WireGuard, except to the nodes of `set_nodes`. `own` is this node's pod range and address.
+    pub async fn open_wireguard(&self, own: (Ipv4Net, Ipv4Addr)) -> Result<WireguardInterface, NetworkError> {
         let mtu = self.mtu().await.unwrap_or(probe::DEFAULT_MTU).saturating_sub(wireguard::OVERHEAD);
         let mut desired = self.desired.lock().await;
         if !std::mem::replace(&mut desired.has_wireguard, true) {
             desired.apply_to_kernel()?;
         }
-        wireguard::open(&self.handle, own, &self.layout.pods, mtu).await
+        wireguard::open(&self.handle, (own.0, reachability::is_ipv6_only(own)), &self.layout, mtu).await
     }
 
     pub async fn close_wireguard(&self) -> Result<(), NetworkError> {
@@ -222,8 +228,9 @@ impl NodeNetwork {
     /// new connection on this node. After an error the changes are kept, and the next call applies them.
     pub async fn change(&self, changes: DataPathChanges) -> Result<(), NetworkError> {
         let mut desired = self.desired.lock().await;
-        if !changes.is_empty() || !desired.table.is_known() {
-            desired.path.change(changes, &mut self.dns.zone());
+        if !changes.is_empty() || desired.families.iter().any(|(_, table)| !table.is_known()) {
+            desired.ipv4().change_names(&changes, &mut self.dns.zone());
+            desired.families.iter_mut().for_each(|(path, _)| path.change(&changes));
             desired.has_services = true;
             desired.apply_to_kernel()?;
         }
@@ -239,22 +246,27 @@ impl NodeNetwork {
     /// differ; `whole` counts from then on.
     pub async fn verify(&self, whole: DataPathChanges) -> Result<bool, NetworkError> {
         let mut desired = self.desired.lock().await;
-        let (mut path, mut zone) = (desired.path.without_objects(), ClusterZone::new(&self.layout));
-        path.change(whole, &mut zone);
-        path.untried.clear();
-        // What the kernel has rejected is tried again: it may have been short of memory.
-        let is_retry = !desired.path.rejected.is_empty();
-        if path == desired.path && zone == *self.dns.zone() {
-            return Ok(true);
+        let mut zone = ClusterZone::new(&self.layout);
+        desired.ipv4().without_objects().change_names(&whole, &mut zone);
+        let mut agrees = zone == *self.dns.zone();
+        *self.dns.zone() = zone;
+        for (path, table) in &mut desired.families {
+            let mut fresh = path.without_objects();
+            fresh.change(&whole);
+            fresh.untried.clear();
+            if fresh != *path {
+                // What the kernel has rejected is tried again: it may have been short of memory.
+                agrees &= !path.rejected.is_empty();
+                *path = fresh;
+                table.forget();
+            }
         }
-        (desired.path, *self.dns.zone()) = (path, zone);
-        desired.table.forget();
-        desired.apply_to_kernel().map(|()| is_retry)
+        desired.apply_to_kernel().map(|()| agrees)
     }
 
     /// What is left out because the kernel rejects its rules, with the error.
     pub async fn rejected(&self) -> Vec<(DataPathPart, String)> {
-        self.desired.lock().await.path.rejected.clone().into_iter().collect()
+        self.desired.lock().await.families.iter().flat_map(|(path, _)| path.rejected.clone()).collect()
     }
 
     /// The condition of the network, and its changes.
@@ -273,33 +285,59 @@ impl NodeNetwork {
         links::remove_all(&handle).await?;
         links::remove_loopback_addresses(&handle, &[]).await?;
         monitor::remove_accept_rules().await;
-        NftTable::remove()
+        // Not every kernel has IPv6.
+        let _ = NftTable::remove(IpFamily::V6);
+        NftTable::remove(IpFamily::V4)
     }
 }
 
+/// Returns whether that is a change.
+fn set_host_ports(
+    families: &mut [(DataPath, NftTable)],
+    layout: &NetworkLayout,
+    uid: &str,
+    pod: Option<(Ipv4Addr, &PodNetworkSettings)>,
+) -> bool {
+    let mut is_change = false;
+    for (place, (path, _)) in families.iter_mut().enumerate() {
+        let pod = pod.filter(|(_, settings)| place == 0 || settings.has_ipv6);
+        let ports = pod.map(|(address, settings)| (layout.pod_addresses(address)[place], settings.host_ports.clone()));
+        is_change |= path.set_host_ports(uid, ports);
+    }
+    is_change
+}
+
 impl DesiredNetwork {
+    pub(crate) fn ipv4(&mut self) -> &mut DataPath {
+        &mut self.families[0].0
+    }
+
     /// The generation of nftables after our last change.
     pub(crate) fn generation(&self) -> Option<u32> {
-        self.table.generation()
+        self.families[0].1.generation()
     }
 
     pub(crate) fn has_seen(&mut self, generation: Option<u32>) {
-        self.table.has_seen(generation);
+        self.families.iter_mut().for_each(|(_, table)| table.has_seen(generation));
     }
 
     pub(crate) fn apply_to_kernel(&mut self) -> Result<(), NetworkError> {
         let tunnels = (self.reach.has_tunnel(), self.has_wireguard);
-        self.table.change_params(|params| (params.has_tunnel, params.has_wireguard) = tunnels);
-        if !self.has_services {
-            return Ok(());
+        for (_, table) in &mut self.families {
+            table.change_params(|params| (params.has_tunnel, params.has_wireguard) = tunnels);
         }
-        if let Err(error) = self.table.apply(&mut self.path.rules) {
-            tracing::warn!(%error, "the kernel rejected the ruleset; looking for Services and NetworkPolicies to leave out");
-            self.path.leave_out_rejected(|rules| self.table.check(rules)).map_err(|_| error)?;
-            self.table.forget();
-            self.table.apply(&mut self.path.rules)?;
+        for place in (0..self.families.len()).filter(|_| self.has_services) {
+            let (path, table) = &mut self.families[place];
+            let n_commits = table.apply(&mut path.rules).or_else(|error| {
+                tracing::warn!(%error, "the kernel rejected the ruleset; looking for Services and NetworkPolicies to leave out");
+                path.leave_out_rejected(|rules| table.check(rules)).map_err(|_| error)?;
+                table.forget();
+                table.apply(&mut path.rules)
+            })?;
+            path.untried.clear();
+            let others = self.families.iter_mut().enumerate().filter(|(other, _)| *other != place);
+            others.for_each(|(_, (_, table))| table.skip(n_commits));
         }
-        self.path.untried.clear();
         Ok(())
     }
 

@@ -2,11 +2,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::Ipv4Addr,
+    net::IpAddr,
     time::Duration,
 };
 
-use copepod_primitives::cidr::Ipv4Net;
+use copepod_primitives::cidr::IpNet;
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -14,7 +14,9 @@ pub struct Service {
     pub namespace: String,
     pub name: String,
     /// `None` for headless services.
-    pub address: Option<Ipv4Addr>,
+    pub address: Option<IpAddr>,
+    /// In the other IP family.
+    pub second_address: Option<IpAddr>,
     pub ports: Vec<ServicePort>,
     /// The hosts that the name of a headless service resolves to; with or without ports.
     pub hosts: Vec<ServiceHost>,
@@ -30,15 +32,21 @@ pub struct Service {
     /// Pods of this node are preferred while some of them are ready (trafficDistribution PreferSameNode).
     pub prefers_same_node: bool,
     /// The endpoints that are meant for this node's zone. They are preferred next, while some of them are ready.
-    pub same_zone: BTreeSet<Ipv4Addr>,
+    pub same_zone: BTreeSet<IpAddr>,
     /// A client keeps its endpoint if its last connection is no longer ago than this (sessionAffinity ClientIP).
     pub affinity: Option<Duration>,
     /// External addresses of the service.
     pub outer: Vec<ExternalIp>,
     /// Ports at those addresses that belong to somebody else.
-    pub withheld: BTreeMap<(Ipv4Addr, Protocol, u16), Withheld>,
+    pub withheld: BTreeMap<(IpAddr, Protocol, u16), Withheld>,
     /// Another program forwards its traffic; only its DNS names are served here.
     pub has_other_proxy: bool,
+}
+
+impl Service {
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + Clone + use<> {
+        self.address.into_iter().chain(self.second_address)
+    }
 }
 
 /// When a port at an external address does not route to the service.
@@ -52,9 +60,9 @@ pub enum Withheld {
 /// An external IP or load balancer address of a service, whose packets arrive at nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExternalIp {
-    pub address: Ipv4Addr,
+    pub address: IpAddr,
     /// The allowed source ranges; if empty, all sources are allowed.
-    pub sources: Vec<Ipv4Net>,
+    pub sources: Vec<IpNet>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -97,7 +105,7 @@ impl Protocol {
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ServiceEndpoint {
-    pub address: Ipv4Addr,
+    pub address: IpAddr,
     pub port: u16,
     /// Its pod runs on this node.
     pub is_local: bool,
@@ -110,7 +118,7 @@ pub struct ServiceEndpoint {
 /// A pod or a machine that the name of a headless service resolves to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceHost {
-    pub address: Ipv4Addr,
+    pub address: IpAddr,
     pub hostname: Option<String>,
 }
 
@@ -118,8 +126,8 @@ pub struct ServiceHost {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostPortForward {
     pub protocol: Protocol,
-    /// The address of the node at which the port is open; `None` for all of them.
-    pub host_ip: Option<Ipv4Addr>,
+    /// The address of the node at which the port is open; `None` for all of them, in both IP families.
+    pub host_ip: Option<IpAddr>,
     pub host_port: u16,
     pub container_port: u16,
 }

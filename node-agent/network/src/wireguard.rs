@@ -5,9 +5,14 @@
 
 mod kernel;
 
-use std::{fs::File, io, net::IpAddr, os::fd::AsRawFd};
+use std::{
+    fs::File,
+    io,
+    net::{IpAddr, Ipv6Addr},
+    os::fd::AsRawFd,
+};
 
-use copepod_primitives::cidr::Ipv4Net;
+use copepod_primitives::cidr::{IpNet, Ipv4Net, Ipv6PodRange};
 use futures::TryStreamExt;
 use nix::{errno::Errno, libc};
 use rtnetlink::{
@@ -22,8 +27,9 @@ use rtnetlink::{
 pub use self::kernel::{KernelWireguard, WireguardKey, WireguardPeerStats};
 pub use crate::routing::WIREGUARD_PORT as PORT;
 use crate::{
+    NetworkLayout,
     error::NetworkError,
-    routing::{WIREGUARD_NAME as NAME, links, probe, routes},
+    routing::{WIREGUARD_NAME as NAME, ipv6, links, probe, routes},
 };
 
 /// The size of the outer headers over IPv6.
@@ -39,20 +45,31 @@ pub struct WireguardInterface {
     pub index: u32,
     pub is_kernel: bool,
     pub mtu: u32,
+    /// The first address of the `Ipv6PodRange` of a dual-stack cluster.
+    #[serde(default)]
+    pub ipv6_pods: Option<Ipv6Addr>,
+}
+
+impl WireguardInterface {
+    /// The ranges of the node with this pod range.
+    pub fn ranges(self, node: Ipv4Net) -> impl Iterator<Item = IpNet> {
+        [node.into()].into_iter().chain(self.ipv6_pods.map(|pods| Ipv6PodRange(pods).range(node).into()))
+    }
 }
 
 fn failed(what: &'static str) -> impl Fn(rtnetlink::Error) -> NetworkError {
     move |error| NetworkError::netlink(what, error)
 }
 
-/// Creates the interface with the first address of `own`, and routes `pods` to it. Repeating it changes nothing.
+/// Creates the interface with the first address of `own`, and routes all pods to it. Repeating it changes nothing.
 pub(crate) async fn open(
     handle: &Handle,
-    own: Ipv4Net,
-    pods: &[Ipv4Net],
+    (own, is_ipv6_only): (Ipv4Net, bool),
+    layout: &NetworkLayout,
     mtu: u32,
 ) -> Result<WireguardInterface, NetworkError> {
-    for range in pods {
+    let pods: Vec<IpNet> = layout.families().flat_map(|family| family.pods).collect();
+    for range in &pods {
         let refusal = routes::to(*range).kind(RouteType::Unreachable).priority(REFUSAL_METRIC).build();
         handle.route().add(refusal).replace().execute().await.map_err(failed("adding an unreachable route"))?;
     }
@@ -68,7 +85,11 @@ pub(crate) async fn open(
     let (index, address) = (link.header.index, IpAddr::V4(own.network()));
     let held = handle.address().get().set_link_index_filter(index).execute().try_collect::<Vec<_>>().await;
     for former in held.map_err(failed("listing addresses"))? {
-        if !former.attributes.contains(&AddressAttribute::Local(address)) {
+        if !layout
+            .pod_addresses(own.network())
+            .into_iter()
+            .any(|it| former.attributes.contains(&AddressAttribute::Address(it)))
+        {
             let _ = handle.address().del(former).execute().await;
         }
     }
@@ -80,11 +101,19 @@ pub(crate) async fn open(
     for (setting, value) in [("rp_filter", "2"), ("forwarding", "1"), ("route_localnet", "1")] {
         links::sysctl(&format!("conf/{NAME}/{setting}"), value)?;
     }
-    for range in pods {
+    let ipv6_pods = layout.added.ipv6_pods;
+    if let Some(pods) = ipv6_pods {
+        ipv6::enable_at(NAME)?;
+        ipv6::add_address(handle, index, pods.address(own.network())).await?;
+    }
+    for family in layout.families().filter(|_| is_ipv6_only) {
+        routes::add_services(handle, index, &family.services).await?;
+    }
+    for range in &pods {
         let route = routes::to(*range).output_interface(index).scope(RouteScope::Link).priority(METRIC).build();
         handle.route().add(route).replace().execute().await.map_err(failed("adding a route through WireGuard"))?;
     }
-    Ok(WireguardInterface { index, is_kernel: is_kernel(&link), mtu })
+    Ok(WireguardInterface { index, is_kernel: is_kernel(&link), mtu, ipv6_pods: ipv6_pods.map(|pods| pods.0) })
 }
 
 fn is_kernel(link: &LinkMessage) -> bool {
@@ -119,16 +148,20 @@ pub fn open_tun() -> io::Result<File> {
 }
 
 /// Lowers the MTU towards one node's pods; `None` restores that of the interface.
-pub async fn set_path_mtu(interface: u32, range: Ipv4Net, mtu: Option<u32>) -> Result<(), NetworkError> {
+pub async fn set_path_mtu(interface: WireguardInterface, range: Ipv4Net, mtu: Option<u32>) -> Result<(), NetworkError> {
     let handle = links::connect()?;
-    let mut route = routes::to(range).output_interface(interface).scope(RouteScope::Link).priority(METRIC).build();
-    let Some(mtu) = mtu else {
-        // Mostly there is no such route.
-        let _ = handle.route().del(route).execute().await;
-        return Ok(());
-    };
-    route.attributes.push(RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)]));
-    handle.route().add(route).replace().execute().await.map_err(failed("setting the MTU of a route"))
+    for range in interface.ranges(range) {
+        let mut route =
+            routes::to(range).output_interface(interface.index).scope(RouteScope::Link).priority(METRIC).build();
+        let Some(mtu) = mtu.map(|mtu| if range.addr().is_ipv6() { mtu.max(ipv6::MTU_MIN) } else { mtu }) else {
+            // Mostly there is no such route.
+            let _ = handle.route().del(route).execute().await;
+            continue;
+        };
+        route.attributes.push(RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)]));
+        handle.route().add(route).replace().execute().await.map_err(failed("setting the MTU of a route"))?;
+    }
+    Ok(())
 }
 
 /// Whether the node with the pod range `other` answers a probe of this size from the node with the range `own`.

@@ -128,7 +128,7 @@ impl AgentTestWorld {
         let (dial, connection_state, stopped) = (self.dial.clone(), self.connection_state.clone(), stop.clone());
         let task = tokio::spawn(async move {
             let address = IpAddr::from([127, 0, 0, 1]);
-            run_agent(&config, backends, dial, "PEM".into(), address, connection_state, stopped).await.unwrap();
+            run_agent(&config, backends, dial, "PEM".into(), &[address], connection_state, stopped).await.unwrap();
         });
         self.agent = Some((stop, task));
     }

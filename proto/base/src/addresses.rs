@@ -10,9 +10,15 @@ pub fn source_towards(target: SocketAddr) -> Option<IpAddr> {
     socket.local_addr().ok().map(|address| address.ip()).filter(|address| !address.is_unspecified())
 }
 
-/// The source address of the default route.
+/// The source address of the IPv4 default route.
 pub fn outbound() -> Option<IpAddr> {
     source_towards(([192, 0, 2, 1], 9).into())
+}
+
+/// The source address of the IPv6 default route, if other machines can reach it.
+pub fn outbound_ipv6() -> Option<IpAddr> {
+    let source = source_towards((Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1), 9).into());
+    source.filter(|it| matches!(it, IpAddr::V6(it) if !it.is_unicast_link_local() && !it.is_loopback()))
 }
 
 /// Whether an interface has this address. Binding alone does not tell: `ip_nonlocal_bind` allows any address.

@@ -3,6 +3,7 @@
 pub(crate) mod chaos;
 pub(crate) mod failures;
 pub(crate) mod firewalls;
+pub(crate) mod ipv6;
 pub(crate) mod machines;
 pub(crate) mod mesh;
 pub(crate) mod networks;

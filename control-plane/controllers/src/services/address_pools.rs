@@ -42,6 +42,7 @@ fn all(view: &View) -> Vec<Key> {
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
     let concerns = match &event.object.key.resource {
         own if *own == ADDRESS_POOLS => true,
+        own if *own == resource::SERVICE_CIDRS => true,
         own if *own == resource::NODES => view.count(&ADDRESS_POOLS) > 0 && node_addresses::has_moved(event),
         own if *own == resource::SERVICES => view.count(&ADDRESS_POOLS) > 0 && pooled::has_moved(event),
         _ => false,
@@ -86,6 +87,9 @@ fn faults(view: &View, pools: &AddressPools, pool: &AddressPool) -> Vec<String> 
     let mut taken: Vec<(AddressRange, String)> = Vec::new();
     taken.extend(network.pods.iter().map(|range| ((*range).into(), format!("{range} is the pod CIDR"))));
     taken.push((network.services.into(), format!("{} is the Service CIDR", network.services)));
+    let added =
+        view.added_ranges().services.into_iter().filter_map(|it| copepod_api::cidr::parse_ipv4(&it.to_string()));
+    taken.extend(added.map(|range| (range.into(), format!("{range} is a Service CIDR"))));
     let reserved =
         RESERVED.iter().filter_map(|(range, what)| Some((range.parse().ok()?, format!("{range} is {what}"))));
     taken.extend(reserved);
@@ -95,6 +99,7 @@ fn faults(view: &View, pools: &AddressPools, pool: &AddressPool) -> Vec<String> 
         );
     }
     for (address, machine) in node_addresses::machines(view) {
+        let std::net::IpAddr::V4(address) = address else { continue };
         taken.push((AddressRange { first: address, last: address }, format!("{address} is the address of {machine}")));
     }
     for (place, range) in pool.ranges.iter().enumerate() {

@@ -14,7 +14,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use copepod_api::{
     Key, Object, Plan, Timestamp, TypedObject, User,
@@ -30,7 +30,10 @@ use copepod_store::{View, WatchEvent};
 use serde_json::Value;
 
 use self::{claims::PortRequest, status::BalancerStatus};
-use super::{address_pools::pool, endpointslice::service_of};
+use super::{
+    address_pools::pool,
+    endpointslice::{families, service_of},
+};
 use crate::{
     Controller, node_addresses,
     requests::{self, ControllerEvent},
@@ -186,6 +189,8 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
             if let Some(addresses) = &mut status.addresses {
                 let with_pods = stays_local(service.object()).then(|| nodes_with_pods(view, &service));
                 *addresses = node_addresses::choose(view, with_pods.as_ref());
+                let families = service.spec.as_ref().map(families).unwrap_or_default();
+                addresses.retain(|address| families.contains(if address.contains(':') { &"IPv6" } else { &"IPv4" }));
                 if addresses.is_empty() {
                     plan.because("no ready node can be listed with its address".to_owned());
                 }
@@ -199,8 +204,8 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
 /// The scope in which a service with another program's addresses got ports here, while it lists a machine's address.
 fn recorded_on_nodes(view: &View, service: &Service) -> Option<ClaimScope> {
     let scope = PortClaim::of(service, PORTS_HELD).map(|held| held.scope).filter(|scope| *scope != ClaimScope::Pool)?;
-    let listed = pooled::listed(service);
-    node_addresses::machines(view).iter().any(|(address, _)| listed.contains(address)).then_some(scope)
+    let is_listed = |address: IpAddr| ingress(service).iter().any(|it| it.ip == Some(address.to_string()));
+    node_addresses::machines(view).iter().any(|(address, _)| is_listed(*address)).then_some(scope)
 }
 
 /// A balanced service that holds a port of Ingresses.

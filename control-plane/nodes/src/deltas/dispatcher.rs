@@ -16,7 +16,7 @@ use copepod_api::{
     pushed_images::PUSHED_IMAGES,
     resource::{
         CONFIG_MAPS, ENDPOINT_SLICES, INGRESS_CLASSES, INGRESSES, NAMESPACES, NETWORK_POLICIES, NODES,
-        PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, RUNTIME_CLASSES, SECRETS, SERVICES,
+        PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, RUNTIME_CLASSES, SECRETS, SERVICE_CIDRS, SERVICES,
     },
 };
 use copepod_gateways::objects::{
@@ -41,10 +41,11 @@ use crate::{
 const MESSAGE_COST: Duration = Duration::from_micros(75);
 
 /// The resources that nodes get, or that decide what their gateways serve.
-pub(crate) const SENT_RESOURCES: [Resource; 24] = [
+pub(crate) const SENT_RESOURCES: [Resource; 25] = [
     PODS,
     NODES,
     SERVICES,
+    SERVICE_CIDRS,
     ENDPOINT_SLICES,
     NETWORK_POLICIES,
     NAMESPACES,

@@ -12,7 +12,9 @@ use std::{
 use bytes::Bytes;
 use copepod_api::{
     Key, Object, Resource, Revision,
-    resource::{ENDPOINT_SLICES, INGRESS_CLASSES, INGRESSES, NAMESPACES, NETWORK_POLICIES, NODES, PODS, SERVICES},
+    resource::{
+        ENDPOINT_SLICES, INGRESS_CLASSES, INGRESSES, NAMESPACES, NETWORK_POLICIES, NODES, PODS, SERVICE_CIDRS, SERVICES,
+    },
 };
 use copepod_gateways::{EntryChanges, RouteTable};
 use copepod_proto::nodes::{Change, Delta, Peer};
@@ -23,7 +25,7 @@ use prost::Message;
 use crate::deltas::{endpoint_slices, neighbours, peers};
 
 /// Resources that nodes get as they are stored. Ingresses and their classes are for agents of before `ROUTE_ENTRIES`.
-const AS_STORED: [Resource; 5] = [SERVICES, NETWORK_POLICIES, NAMESPACES, INGRESSES, INGRESS_CLASSES];
+const AS_STORED: [Resource; 6] = [SERVICES, SERVICE_CIDRS, NETWORK_POLICIES, NAMESPACES, INGRESSES, INGRESS_CLASSES];
 
 /// The changes since the last flush, as the newest state of each object.
 #[derive(Default)]

@@ -4,7 +4,7 @@
 //! A write that adds nothing is never rejected, so an object from before a limit can be made smaller step by step. What
 //! controllers write is not checked either: endpoints must follow their pods. Nodes leave out what is too much.
 
-use std::{collections::BTreeSet, net::Ipv4Addr};
+use std::{collections::BTreeSet, net::IpAddr};
 
 use copepod_api::{
     Resource, Status, StatusResult,
@@ -114,7 +114,7 @@ fn count_endpoints(view: &View, namespace: &str, service: &str) -> usize {
 
 /// Like a node port, a port at an external IP belongs to whoever has it, so the objects themselves are the record.
 fn taken_external_ip(view: &View, namespace: &str, new: &Service, old: Option<&Service>) -> Option<Fault> {
-    let external = |service: &Service| -> BTreeSet<Ipv4Addr> {
+    let external = |service: &Service| -> BTreeSet<IpAddr> {
         let addresses = service.spec.iter().flat_map(|spec| spec.external_ips.iter().flatten());
         addresses.filter_map(|address| address.parse().ok()).collect()
     };
@@ -154,7 +154,7 @@ mod tests {
     }
 
     fn addresses(count: u32) -> Vec<String> {
-        (0..count).map(|number| Ipv4Addr::from(0xc612_0000 + number).to_string()).collect()
+        (0..count).map(|number| std::net::Ipv4Addr::from(0xc612_0000 + number).to_string()).collect()
     }
 
     #[test]

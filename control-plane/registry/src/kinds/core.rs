@@ -16,6 +16,7 @@ mod replicationcontroller;
 mod resourcequota;
 mod secret;
 mod service;
+mod service_addresses;
 mod serviceaccount;
 
 use crate::KindEntry;

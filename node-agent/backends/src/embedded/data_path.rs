@@ -7,7 +7,7 @@ mod tests;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::Ipv4Addr,
+    net::{IpAddr, Ipv4Addr},
     sync::Arc,
 };
 
@@ -87,7 +87,11 @@ impl DataPathCompiler {
     /// Follows a pod that was attached here, or detached.
     pub fn set_attached(&mut self, address: Ipv4Addr, pod: Option<PolicyPod>) -> DataPathChanges {
         let mut changes = DataPathChanges::default();
-        self.policies.set_attached(address, pod);
+        let addresses = self.layout.pod_addresses(address);
+        for address in &addresses {
+            self.policies
+                .set_attached(*address, pod.clone().map(|pod| PolicyPod { addresses: addresses.clone(), ..pod }));
+        }
         self.policies.update(&self.cluster, &self.cluster, &mut changes);
         changes
     }
@@ -146,7 +150,7 @@ impl DataPathCompiler {
         let machines = &self.frontends.machines;
         let check = object.and_then(|object| health_check(object, &slices));
         put(&mut self.health_checks, &key, check.filter(|(port, _)| !machines.reserves("TCP", *port)));
-        let is_inside = |address| self.layout.has(address) || machines.addresses.contains(&address);
+        let is_inside = |address| self.layout.has(IpAddr::V4(address)) || machines.addresses.contains(&address.into());
         let addresses = object.map(|object| announced(object, &self.node, is_inside));
         put(&mut self.announced, &key, addresses.filter(|addresses| !addresses.is_empty()));
         let service = object.and_then(|object| convert_service(object, &slices, cluster.zone.as_deref()));

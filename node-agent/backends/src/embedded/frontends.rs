@@ -6,7 +6,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::Ipv4Addr,
+    net::{IpAddr, Ipv4Addr},
     sync::Arc,
 };
 
@@ -34,7 +34,7 @@ type Port = (&'static str, u16);
 #[derive(Debug, Default, PartialEq)]
 pub struct Machines {
     /// Of nodes and servers.
-    pub addresses: BTreeSet<Ipv4Addr>,
+    pub addresses: BTreeSet<IpAddr>,
     /// The TCP ports at which the servers and this agent are configured to listen.
     ports: BTreeSet<u16>,
 }
@@ -43,9 +43,11 @@ impl Machines {
     pub fn of(cluster: &ClusterNetworkState, api_port: Option<u16>) -> Machines {
         let servers = cluster.slices.get(SERVERS);
         let nodes = cluster.peers.others.values().chain(cluster.peers.own.iter().map(|(_, address)| address));
+        let ipv6 = cluster.peers.mesh.values().flat_map(|node| [Some(node.address), node.info.ipv6.map(IpAddr::V6)]);
+        let nodes = nodes.copied().map(IpAddr::V4).chain(ipv6.flatten());
         let ports = servers.iter().flat_map(|slice| &slice.ports).filter_map(|port| u16::try_from(port.port).ok());
         Machines {
-            addresses: nodes.chain(servers.iter().flat_map(|slice| slice.endpoints.keys())).copied().collect(),
+            addresses: nodes.chain(servers.iter().flat_map(|slice| slice.endpoints.keys().copied())).collect(),
             ports: ports.chain(api_port).collect(),
         }
     }
@@ -64,9 +66,9 @@ impl Machines {
 struct Request {
     ports: PortSet,
     node_ports: PortSet,
-    external: BTreeSet<Ipv4Addr>,
+    external: BTreeSet<IpAddr>,
     /// The addresses of its load balancer, and the ports that it holds there.
-    balanced: BTreeSet<Ipv4Addr>,
+    balanced: BTreeSet<IpAddr>,
     held: PortSet,
     /// It holds them at the addresses of all nodes, listed or not.
     is_on_nodes: bool,
@@ -76,9 +78,9 @@ struct Request {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Frontend {
     OfNodes(Port),
-    BalancedAddress(Ipv4Addr),
-    Balanced(Ipv4Addr, Port),
-    External(Ipv4Addr, Port),
+    BalancedAddress(IpAddr),
+    Balanced(IpAddr, Port),
+    External(IpAddr, Port),
 }
 
 impl Request {
@@ -86,7 +88,7 @@ impl Request {
         let spec = service.spec.as_ref()?;
         let status = service.status.as_ref().filter(|_| spec.type_.as_deref() == Some("LoadBalancer"));
         let ingress = status.and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref()).into_iter().flatten();
-        let balanced: BTreeSet<Ipv4Addr> = ingress.filter_map(|ingress| ingress.ip.as_deref()?.parse().ok()).collect();
+        let balanced: BTreeSet<IpAddr> = ingress.filter_map(|ingress| ingress.ip.as_deref()?.parse().ok()).collect();
         let (node_ports, external) = (port_claims::node_ports(service), external_ips(spec).collect::<BTreeSet<_>>());
         (status.is_some() || !node_ports.is_empty() || !external.is_empty()).then(|| Request {
             ports: port_claims::service_ports(service),
@@ -116,7 +118,7 @@ impl Request {
 /// What a Service does not get.
 #[derive(Debug, Default, PartialEq)]
 pub struct Restrictions {
-    pub withheld: BTreeMap<(Ipv4Addr, Protocol, u16), Withheld>,
+    pub withheld: BTreeMap<(IpAddr, Protocol, u16), Withheld>,
     pub node_ports: BTreeSet<(Protocol, u16)>,
     /// About the first of them.
     pub warning: Option<String>,
@@ -190,11 +192,12 @@ impl Frontends {
     }
 
     /// As `GatewayState::inside`. NetworkPolicies treat the gateway as a node, so they may let it in where a tenant's pods fail.
+    /// It connects to such servers only over IPv4.
     pub fn inside(&self) -> BTreeMap<u16, BTreeSet<Ipv4Addr>> {
         let machines = &self.machines.addresses;
         let mut inside = BTreeMap::from([(0, machines.clone())]);
         // `externalIPs` cannot take a port there, and must not close it to others.
-        let is_held = |address: Ipv4Addr| {
+        let is_held = |address: IpAddr| {
             machines.contains(&address) || self.claims.contains_key(&Frontend::BalancedAddress(address))
         };
         let is_of_gateway = |key: &Arc<str>| self.requests.get(key).is_some_and(|request| request.is_of_gateway);
@@ -208,7 +211,8 @@ impl Frontends {
                 _ => (),
             }
         }
-        inside
+        let ipv4 = |address| if let IpAddr::V4(address) = address { Some(address) } else { None };
+        inside.into_iter().map(|(port, addresses)| (port, addresses.into_iter().filter_map(ipv4).collect())).collect()
     }
 
     pub fn restrictions(&self) -> &BTreeMap<Arc<str>, Restrictions> {
@@ -237,7 +241,10 @@ impl Frontends {
                 };
                 own.withheld.extend(withheld.map(|withheld| ((address, protocol(name), number), withheld)));
                 if let Some(why) = why.filter(|_| own.warning.is_none()) {
-                    let what = format!("{address}:{number}/{name} is not forwarded to this Service");
+                    let what = format!(
+                        "{}/{name} is not forwarded to this Service",
+                        std::net::SocketAddr::new(address, number)
+                    );
                     own.warning = Some(format!("{what}: it is {why}; use another address or port"));
                 }
             }
@@ -246,7 +253,7 @@ impl Frontends {
     }
 
     /// Why a port of an external IP belongs to somebody else.
-    fn owner(&self, key: &str, address: Ipv4Addr, port: Port, is_machine: bool) -> Option<String> {
+    fn owner(&self, key: &str, address: IpAddr, port: Port, is_machine: bool) -> Option<String> {
         let namespace = |key: &str| key.split('/').next().map(str::to_owned);
         let of_address = self.claimants(Frontend::BalancedAddress(address)).filter(|_| !is_machine);
         let others = (self.claimants(Frontend::Balanced(address, port)).filter(|other| *other != key))

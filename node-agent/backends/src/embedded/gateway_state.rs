@@ -109,9 +109,12 @@ fn endpoints(service: &Service, target: &BackendTarget) -> Vec<SocketAddr> {
     let protocol = if target.is_udp { Protocol::Udp } else { Protocol::Tcp };
     let is_meant = |port: &&ServicePort| port.port == target.port && port.protocol == protocol;
     let Some(port) = service.ports.iter().find(is_meant) else { return Vec::new() };
-    let ready = port.endpoints.iter().filter(|endpoint| endpoint.is_ready);
+    // A pod is listed once for each family.
+    let has_ipv4 = port.endpoints.iter().any(|endpoint| endpoint.address.is_ipv4());
+    let all = port.endpoints.iter().filter(|endpoint| endpoint.address.is_ipv4() == has_ipv4);
+    let ready = all.clone().filter(|endpoint| endpoint.is_ready);
     // Where a request gets a new pod, it waits for that.
-    let ending = port.endpoints.iter().filter(|endpoint| endpoint.is_terminating && !target.is_autoscaled);
+    let ending = all.filter(|endpoint| endpoint.is_terminating && !target.is_autoscaled);
     let chosen = if ready.clone().next().is_some() { ready.collect::<Vec<_>>() } else { ending.collect() };
     let mut addresses: Vec<SocketAddr> =
         chosen.iter().map(|endpoint| SocketAddr::from((endpoint.address, endpoint.port))).collect();
@@ -122,7 +125,7 @@ fn endpoints(service: &Service, target: &BackendTarget) -> Vec<SocketAddr> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::Ipv4Addr;
+    use std::net::IpAddr;
 
     use copepod_network::ServiceEndpoint;
     use copepod_routes::{TlsCertificate, VirtualHost};
@@ -131,7 +134,7 @@ mod tests {
 
     fn service(ready: &[u8], ending: &[u8]) -> Service {
         let endpoint = |last: &u8, is_ready| ServiceEndpoint {
-            address: Ipv4Addr::new(10, 244, 0, *last),
+            address: IpAddr::from([10, 244, 0, *last]),
             port: 8080,
             is_local: false,
             is_ready,

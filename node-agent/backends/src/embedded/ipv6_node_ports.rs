@@ -1,28 +1,21 @@
-//! Node ports over IPv6. Pods have only IPv4, so the gateway accepts these connections and opens others to the cluster IP.
+//! Node ports over IPv6 of Services that have only IPv4: the gateway accepts these connections and opens others to the
+//! cluster IP.
 //!
 //! Pods then see the node's address in place of the client's. So a Service is left out if anything depends on that
 //! address: NetworkPolicies in its namespace, a local traffic policy, session affinity, or endpoints that are not pods.
 
-use std::{
-    collections::BTreeMap,
-    net::{IpAddr, Ipv6Addr, SocketAddr},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
-use copepod_base::addresses::source_towards;
 use copepod_network::{NetworkLayout, Protocol, Service};
 use copepod_routes::{Backend, GatewayState, Listener, ListenerProtocol, PortListeners, StreamRoute, WeightedBackend};
-
-/// Whether this machine has a default route for IPv6. Nothing is sent.
-pub fn has_ipv6() -> bool {
-    let source = source_towards((Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1), 9).into());
-    matches!(source, Some(IpAddr::V6(source)) if !source.is_unicast_link_local() && !source.is_loopback())
-}
 
 /// Adds the node ports of a Service to what the gateway serves. `has_policies` tells that of a namespace.
 pub fn add(state: &mut GatewayState, service: &Service, layout: &NetworkLayout, has_policies: impl Fn(&str) -> bool) {
     let needs_client = service.external_traffic_local || service.internal_traffic_local || service.affinity.is_some();
-    let Some(address) = service.address.filter(|_| !needs_client && !service.has_other_proxy) else { return };
+    let is_ipv4_only = service.addresses().all(|address| address.is_ipv4());
+    let Some(address) = service.address.filter(|_| is_ipv4_only && !needs_client && !service.has_other_proxy) else {
+        return;
+    };
     for port in &service.ports {
         let Some(number) = port.node_port else { continue };
         // Without a ready endpoint no rule takes the port over IPv4, and the gateway would accept those connections.

@@ -149,9 +149,7 @@ impl MeshManager {
     /// What is wrong with encrypted traffic from this node, with the cure.
     pub fn warning(&self) -> Option<ObjectWarning> {
         let status = self.status.borrow();
-        let (name, uid) = (self.node.clone(), self.node.clone());
-        let object =
-            InvolvedObjectRef { api_version: "v1".into(), kind: "Node".into(), namespace: String::new(), name, uid };
+        let object = InvolvedObjectRef::of_node(&self.node);
         Some(ObjectWarning { object, reason: "PeersUnreachable", message: problem(&status, &status.report)? })
     }
 

@@ -3,10 +3,13 @@
 use std::{
     collections::BTreeMap,
     net::{IpAddr, Ipv4Addr},
-    path::Path,
+    path::{Path, PathBuf},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use copepod_api::{cidr::AddedRanges, service_cidrs};
+use copepod_base::addresses::outbound_ipv6;
 use copepod_interfaces::{
     AgentConnectionState, AgentError, BackendError, ClusterNetworkState, HostPort, InvolvedObjectRef, NetworkBackend,
     ObjectWarning, PodCidrRoutes, PodNetworkRequest, PodRef, PolicyPod,
@@ -14,15 +17,15 @@ use copepod_interfaces::{
 use copepod_network::{
     AddressAnnouncer, DnsConfig, DnsPolicy, DnsSearchPath, HostPortForward, NetworkCondition, NetworkError,
     NetworkLayout, NodeNetwork as Node, NodeNetworkConfig, PodLink, PodNetworkSettings, RESOLV_CONF, host_resolv_conf,
-    resolv_conf,
+    is_ipv6_only, kernel_has_ipv6, resolv_conf,
 };
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use super::{
-    NetworkBackendSettings, data_path::DataPathCompiler, frontends::RESERVED, gateway::GatewayManager,
-    ipv6_node_ports::has_ipv6, mesh::MeshManager, proxy_health::ProxyHealthServer, services::protocol,
+    NetworkBackendSettings, added_ranges, data_path::DataPathCompiler, frontends::RESERVED, gateway::GatewayManager,
+    mesh::MeshManager, proxy_health::ProxyHealthServer, services::protocol,
 };
 
 /// Links that go down take routes with them, and firewalls remove chains, without telling anybody. To look for that
@@ -39,6 +42,11 @@ pub struct EmbeddedNetworkBackend {
     /// False with a CRI runtime, whose CNI plugins attach pods and report their own state.
     connects_pods: bool,
     layout: NetworkLayout,
+    /// Those of the cluster. `layout` lacks IPv6 if the kernel does.
+    added: AddedRanges,
+    name: String,
+    data_dir: PathBuf,
+    restart: Arc<dyn Fn() + Send + Sync>,
     health: ProxyHealthServer,
     gateway: GatewayManager,
     mesh: MeshManager,
@@ -51,6 +59,8 @@ struct Known {
     compiler: DataPathCompiler,
     /// Until the first state of the cluster has come, the kernel keeps the rules of the agent before.
     has_cluster: bool,
+    /// The cluster has other ranges than `added`, so a new pod might lack an address.
+    is_outdated: bool,
     /// The addresses of attached pods, by uid.
     pods: BTreeMap<String, Ipv4Addr>,
     /// About adopted pods that have a reserved hostPort, by uid.
@@ -67,10 +77,12 @@ impl EmbeddedNetworkBackend {
         config: &NetworkBackendSettings,
         connection_state: watch::Receiver<AgentConnectionState>,
     ) -> Result<EmbeddedNetworkBackend, AgentError> {
+        let mut layout = config.layout.clone();
+        layout.added.ipv6_pods.take_if(|_| !kernel_has_ipv6());
         let opened = Node::open(NodeNetworkConfig {
             state_dir: config.data_dir.join("network"),
             resolv_conf: RESOLV_CONF.into(),
-            layout: config.layout.clone(),
+            layout: layout.clone(),
             tunnel: config.tunnel,
             connects_pods: config.connects_pods,
         });
@@ -78,8 +90,12 @@ impl EmbeddedNetworkBackend {
         Ok(EmbeddedNetworkBackend {
             node,
             connects_pods: config.connects_pods,
-            layout: config.layout.clone(),
-            health: ProxyHealthServer::open().await,
+            layout: layout.clone(),
+            added: config.layout.added.clone(),
+            name: config.name.clone(),
+            data_dir: config.data_dir.clone(),
+            restart: config.restart.clone(),
+            health: ProxyHealthServer::open(layout.is_dual_stack()).await,
             gateway: GatewayManager::start(config)
                 .map_err(|error| AgentError::Room { room: "gateway", reason: error.to_string() })?,
             mesh: MeshManager::start(config)
@@ -87,8 +103,9 @@ impl EmbeddedNetworkBackend {
             announcer: AddressAnnouncer::default(),
             connection_state,
             known: tokio::sync::Mutex::new(Known {
-                compiler: DataPathCompiler::new(config.name.clone(), config.layout.clone(), config.api_port),
+                compiler: DataPathCompiler::new(config.name.clone(), layout, config.api_port),
                 has_cluster: false,
+                is_outdated: false,
                 pods: BTreeMap::new(),
                 pod_warnings: BTreeMap::new(),
                 routes: None,
@@ -99,16 +116,16 @@ impl EmbeddedNetworkBackend {
     }
 
     /// The link of a pod without its reserved host ports, and a message if it has any.
-    async fn permitted_link(&self, pod: &PodNetworkRequest) -> (PodLink, Option<String>) {
+    async fn permitted_link(&self, pod: &PodNetworkRequest, has_ipv6: bool) -> (PodLink, Option<String>) {
         if pod.host_ports.is_empty() {
-            return (link(pod, &[]), None);
+            return (link(pod, &[], has_ipv6), None);
         }
         let known = self.known.lock().await;
         let (reserved, permitted): (Vec<_>, Vec<_>) =
             pod.host_ports.iter().partition(|port| known.compiler.reserves(&port.protocol, port.host_port));
         let message =
             |port: &&HostPort| format!("hostPort {}/{} is {RESERVED}; use another port", port.host_port, port.protocol);
-        (link(pod, &permitted), reserved.first().map(message))
+        (link(pod, &permitted, has_ipv6), reserved.first().map(message))
     }
 
     /// Fails if the gateway or a Service answers at a host port of a new pod. Pods that run keep theirs.
@@ -126,8 +143,7 @@ impl EmbeddedNetworkBackend {
     async fn isolate_pod(&self, pod: &PodNetworkRequest, address: Ipv4Addr) -> Result<(), BackendError> {
         let mut known = self.known.lock().await;
         known.pods.insert(pod.pod.uid.clone(), address);
-        let seen = PolicyPod { addresses: vec![address], ..PolicyPod::of(&pod.object) };
-        let changes = known.compiler.set_attached(address, Some(seen));
+        let changes = known.compiler.set_attached(address, Some(PolicyPod::of(&pod.object)));
         if known.has_cluster { self.node.change(changes).await.map_err(failure) } else { Ok(()) }
     }
 
@@ -150,14 +166,32 @@ impl EmbeddedNetworkBackend {
         // A node that does not know its own range does not know what to encrypt.
         let Some(own) = peers.own else { return self.node.set_nodes(None, &BTreeMap::new()).await };
         let split = self.mesh.split(own, peers);
-        if split.encrypted.is_empty() {
+        if split.encrypted.is_empty() && !is_ipv6_only(own) {
             let routed = self.node.set_nodes(Some(own), &split.plain).await;
             self.mesh.serve(own.0, Ok(None), Vec::new()).await;
             return routed.and(self.node.close_wireguard().await);
         }
-        let interface = self.node.open_wireguard(own.0).await.map(Some).map_err(|error| error.to_string());
+        let interface = self.node.open_wireguard(own).await.map(Some).map_err(|error| error.to_string());
         self.mesh.serve(own.0, interface, split.encrypted).await;
         self.node.set_nodes(Some(own), &split.plain).await
+    }
+
+    /// Restarts the agent if the cluster has other ranges now. An agent of 0.1.0 got no ServiceCIDRs.
+    fn follow_ranges(&self, known: &mut Known, cluster: &ClusterNetworkState) {
+        let added = service_cidrs::added_ranges(cluster.service_cidrs.values().map(|object| &**object));
+        known.is_outdated = !cluster.service_cidrs.is_empty() && added != self.added;
+        if !known.is_outdated {
+            return;
+        }
+        match added_ranges::save(&self.data_dir, &added) {
+            Ok(()) => {
+                tracing::info!("the ServiceCIDRs have changed; restarting the agent with them");
+                (self.restart)();
+            }
+            Err(error) => {
+                tracing::warn!(%error, "cannot save the changed ServiceCIDRs; no pod starts until that works")
+            }
+        }
     }
 
     async fn verify(&self, known: &mut Known) -> Result<(), NetworkError> {
@@ -175,14 +209,17 @@ impl EmbeddedNetworkBackend {
 #[tonic::async_trait]
 impl NetworkBackend for EmbeddedNetworkBackend {
     async fn attach(&self, pod: &PodNetworkRequest, netns: &Path) -> Result<Vec<IpAddr>, BackendError> {
-        let link = match self.permitted_link(pod).await {
+        if self.known.lock().await.is_outdated {
+            return Err(BackendError("the node has yet to take up the changed ServiceCIDRs".to_owned()));
+        }
+        let link = match self.permitted_link(pod, self.layout.is_dual_stack()).await {
             (link, None) => link,
             (_, Some(message)) => return Err(BackendError(message)),
         };
         self.check_host_ports(pod).await?;
         let address = self.node.attach(&link, netns).await.map_err(failure)?;
         self.isolate_pod(pod, address).await?;
-        Ok(vec![IpAddr::V4(address)])
+        Ok(self.layout.pod_addresses(address))
     }
 
     async fn detach(&self, pod: &PodRef) -> Result<(), BackendError> {
@@ -202,7 +239,7 @@ impl NetworkBackend for EmbeddedNetworkBackend {
     async fn adopt(&self, pod: &PodNetworkRequest, addresses: &[IpAddr]) -> Result<(), BackendError> {
         match addresses.first().filter(|_| self.connects_pods) {
             Some(IpAddr::V4(address)) => {
-                let (link, message) = self.permitted_link(pod).await;
+                let (link, message) = self.permitted_link(pod, addresses.iter().any(IpAddr::is_ipv6)).await;
                 if let Some(message) = message {
                     let warning =
                         ObjectWarning { object: InvolvedObjectRef::of(&*pod.object), reason: "PortConflict", message };
@@ -218,6 +255,7 @@ impl NetworkBackend for EmbeddedNetworkBackend {
     async fn apply(&self, cluster: &ClusterNetworkState) -> Result<(), BackendError> {
         self.health.begins_to_change();
         let mut known = self.known.lock().await;
+        self.follow_ranges(&mut known, cluster);
         // If one node cannot be reached, services must still be applied.
         let routed = self.route(&mut known, &cluster.peers).await;
         let changes = known.compiler.update(cluster);
@@ -228,7 +266,8 @@ impl NetworkBackend for EmbeddedNetworkBackend {
             self.verify(&mut known).await.map_err(failure)?;
         }
         let compiled = &known.compiler;
-        let gateway = if has_ipv6() { compiled.gateway_with_node_ports() } else { compiled.gateway().cloned() };
+        let gateway =
+            if outbound_ipv6().is_some() { compiled.gateway_with_node_ports() } else { compiled.gateway().cloned() };
         let (announced, checks) = (compiled.announced(), compiled.health_checks());
         drop(known);
         if let Some(gateway) = gateway {
@@ -248,6 +287,12 @@ impl NetworkBackend for EmbeddedNetworkBackend {
     async fn warnings(&self) -> Vec<ObjectWarning> {
         let (rejected, known) = (self.node.rejected().await, self.known.lock().await);
         let others = known.pod_warnings.values().cloned().chain(self.mesh.warning());
+        let without_ipv6 = (self.layout.added != self.added).then(|| ObjectWarning {
+            object: InvolvedObjectRef::of_node(&self.name),
+            reason: "IPv6Unavailable",
+            message: "the kernel has no IPv6, so pods here get only IPv4; remove ipv6.disable=1 and reboot".to_owned(),
+        });
+        let others = others.chain(without_ipv6);
         known.compiler.warnings(&rejected).into_iter().chain(others).collect()
     }
 
@@ -326,19 +371,18 @@ impl NetworkBackend for EmbeddedNetworkBackend {
     }
 }
 
-fn link(pod: &PodNetworkRequest, host_ports: &[&HostPort]) -> PodLink {
+fn link(pod: &PodNetworkRequest, host_ports: &[&HostPort], has_ipv6: bool) -> PodLink {
     let host_ports = host_ports.iter().filter_map(|port| {
-        let host_ip = match port.host_ip {
-            Some(IpAddr::V4(address)) => Some(address),
-            // This network has no IPv6, so such a host port is ignored. Listening at all addresses would open more than
-            // the pod asked for.
-            Some(IpAddr::V6(_)) => return None,
-            None => None,
-        };
+        // Such a host port is ignored. Listening at all addresses would open more than the pod asked for.
+        let host_ip = port.host_ip;
+        if host_ip.is_some_and(|address| address.is_ipv6() && (!has_ipv6 || address.is_loopback())) {
+            return None;
+        }
         let protocol = protocol(&port.protocol);
         Some(HostPortForward { protocol, host_ip, host_port: port.host_port, container_port: port.container_port })
     });
-    let settings = PodNetworkSettings { host_ports: host_ports.collect(), search: DnsSearchPath::of(&pod.resolv_conf) };
+    let settings =
+        PodNetworkSettings { host_ports: host_ports.collect(), search: DnsSearchPath::of(&pod.resolv_conf), has_ipv6 };
     PodLink { uid: pod.pod.uid.clone(), settings }
 }
 

@@ -11,7 +11,7 @@ mod tests;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::Ipv4Addr,
+    net::IpAddr,
     sync::{Arc, Weak},
 };
 
@@ -29,10 +29,10 @@ pub struct PolicyCompiler {
     node: String,
     /// Pods that were attached here, by address. A pod is attached before the cluster knows its address, and its
     /// policies must apply from then on.
-    attached: BTreeMap<Ipv4Addr, Arc<PolicyPod>>,
+    attached: BTreeMap<IpAddr, Arc<PolicyPod>>,
     /// Addresses whose pods were attached or detached since the last update.
-    touched: BTreeSet<Ipv4Addr>,
-    isolated: BTreeMap<Ipv4Addr, (PodIsolation, Vec<Arc<Compiled>>)>,
+    touched: BTreeSet<IpAddr>,
+    isolated: BTreeMap<IpAddr, (PodIsolation, Vec<Arc<Compiled>>)>,
     /// By `NAMESPACE/NAME`.
     policies: BTreeMap<Arc<str>, Policy>,
     costs: [NamespaceCosts; 2],
@@ -76,7 +76,7 @@ impl PolicyCompiler {
         PolicyCompiler { attached: self.attached.clone(), touched, ..PolicyCompiler::new(self.node.clone()) }
     }
 
-    pub fn set_attached(&mut self, address: Ipv4Addr, pod: Option<PolicyPod>) {
+    pub fn set_attached(&mut self, address: IpAddr, pod: Option<PolicyPod>) {
         match pod {
             Some(pod) => self.attached.insert(address, Arc::new(pod)),
             None => self.attached.remove(&address),
@@ -172,7 +172,7 @@ impl PolicyCompiler {
 
     fn isolate(
         &mut self,
-        address: Ipv4Addr,
+        address: IpAddr,
         listed: &BTreeSet<Arc<PolicyPod>>,
         cluster: &ClusterNetworkState,
         changes: &mut DataPathChanges,

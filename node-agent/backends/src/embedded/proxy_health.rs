@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeMap,
     io,
-    net::{Ipv4Addr, SocketAddr},
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
     sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
@@ -49,6 +49,7 @@ pub struct ProxyHealthServer {
     state: Arc<Mutex<State>>,
     /// The health check ports of services.
     ports: Mutex<BTreeMap<u16, AbortHandle>>,
+    is_dual_stack: bool,
 }
 
 #[derive(Default)]
@@ -98,8 +99,8 @@ impl State {
 
 impl ProxyHealthServer {
     /// If a port is taken, perhaps by a kube-proxy, that port is not served.
-    pub async fn open() -> ProxyHealthServer {
-        let health = ProxyHealthServer { state: Arc::default(), ports: Mutex::default() };
+    pub async fn open(is_dual_stack: bool) -> ProxyHealthServer {
+        let health = ProxyHealthServer { state: Arc::default(), ports: Mutex::default(), is_dual_stack };
         for address in [HEALTH, STATUS] {
             if let Err(error) = health.listen(address).await {
                 tracing::info!(%address, %error, "cannot listen for service proxy health checks");
@@ -108,7 +109,10 @@ impl ProxyHealthServer {
         health
     }
 
-    async fn listen(&self, address: SocketAddr) -> io::Result<AbortHandle> {
+    async fn listen(&self, mut address: SocketAddr) -> io::Result<AbortHandle> {
+        if self.is_dual_stack && address.ip().is_unspecified() {
+            address.set_ip(Ipv6Addr::UNSPECIFIED.into());
+        }
         let listener = TcpListener::bind(address).await?;
         Ok(tokio::spawn(serve(listener, self.state.clone())).abort_handle())
     }
@@ -208,7 +212,7 @@ mod tests {
         reservation.set_reuseaddr(true).unwrap();
         reservation.bind((Ipv4Addr::UNSPECIFIED, 0).into()).unwrap();
         let free = reservation.local_addr().unwrap().port();
-        let health = ProxyHealthServer { state: Arc::default(), ports: Mutex::default() };
+        let health = ProxyHealthServer { state: Arc::default(), ports: Mutex::default(), is_dual_stack: false };
         health.has_changed(true, BTreeMap::from([(free, check(2))])).await;
         let (head, body) = asked(free, "/").await.unwrap();
         assert!(head.starts_with("HTTP/1.1 200 OK") && head.contains("X-Load-Balancing-Endpoint-Weight: 2"), "{head}");

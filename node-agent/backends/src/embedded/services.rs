@@ -2,11 +2,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::Ipv4Addr,
+    net::IpAddr,
     time::Duration,
 };
 
-use copepod_api::cidr::{self, Ipv4Net};
+use copepod_api::cidr::{self, IpNet};
 use copepod_api::compose::NAMES_ANNOTATION;
 use copepod_interfaces::EndpointSliceData;
 use copepod_network::{
@@ -38,8 +38,11 @@ pub fn protocol(name: &str) -> Protocol {
 pub fn convert_service(service: &v1::Service, slices: &[&EndpointSliceData], zone: Option<&str>) -> Option<Service> {
     let (namespace, name) = (service.metadata.namespace.as_deref()?, service.metadata.name.as_deref()?);
     let spec = service.spec.as_ref()?;
-    let address: Option<Ipv4Addr> = spec.cluster_ip.as_deref().and_then(|address| address.parse().ok());
+    let address: Option<IpAddr> = spec.cluster_ip.as_deref().and_then(|address| address.parse().ok());
+    let second_address: Option<IpAddr> = spec.cluster_ips.as_ref().and_then(|all| all.get(1)?.parse().ok());
     let is_headless = address.is_none();
+    let has_family =
+        |of: IpAddr| is_headless || [address, second_address].iter().flatten().any(|it| it.is_ipv4() == of.is_ipv4());
     // Where nothing is proxied anyway, DNS and the gateway need all slices.
     let counts = |slice: &&EndpointSliceData| !slice.is_unproxied || is_headless || has_other_proxy(service);
     let slices: &[&EndpointSliceData] = &slices.iter().copied().filter(counts).collect::<Vec<_>>();
@@ -58,13 +61,17 @@ pub fn convert_service(service: &v1::Service, slices: &[&EndpointSliceData], zon
             protocol: protocol(wire),
             port: u16::try_from(port.port).unwrap_or_default(),
             node_port: port.node_port.and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0),
-            endpoints: targets.flat_map(|(slice, port)| endpoints(slice, *port)).collect(),
+            endpoints: targets
+                .flat_map(|(slice, port)| endpoints(slice, *port))
+                .filter(|it| has_family(it.address))
+                .collect(),
         }
     });
     Some(Service {
         namespace: namespace.to_owned(),
         name: name.to_owned(),
         address,
+        second_address,
         ports: ports.collect(),
         hosts: slices.iter().filter(|_| is_headless).flat_map(|slice| hosts(slice)).collect(),
         aliases: aliases(service),
@@ -95,7 +102,7 @@ pub fn restrict(service: &mut Service, restrictions: Option<&Restrictions>, layo
 
 /// The ready endpoints with a hint for a zone. Hints only count once all have them: while they are being written, the
 /// first endpoint with one would get all the traffic of its zone.
-fn meant_for(zone: &str, slices: &[&EndpointSliceData]) -> BTreeSet<Ipv4Addr> {
+fn meant_for(zone: &str, slices: &[&EndpointSliceData]) -> BTreeSet<IpAddr> {
     let ready = || slices.iter().flat_map(|slice| &slice.endpoints).filter(|(_, endpoint)| endpoint.is_ready);
     if ready().any(|(_, endpoint)| endpoint.for_zones.is_empty()) {
         return BTreeSet::new();
@@ -115,7 +122,7 @@ fn has_other_proxy(service: &v1::Service) -> bool {
     labels.is_some_and(|labels| OF_OTHERS.iter().any(|own| labels.contains_key(*own)))
 }
 
-pub fn external_ips(spec: &v1::ServiceSpec) -> impl Iterator<Item = Ipv4Addr> {
+pub fn external_ips(spec: &v1::ServiceSpec) -> impl Iterator<Item = IpAddr> {
     spec.external_ips.iter().flatten().filter_map(|address| address.parse().ok())
 }
 
@@ -134,11 +141,11 @@ fn outer(service: &v1::Service, spec: &v1::ServiceSpec) -> Vec<ExternalIp> {
     outer
 }
 
-fn sources(spec: &v1::ServiceSpec) -> Vec<Ipv4Net> {
+fn sources(spec: &v1::ServiceSpec) -> Vec<IpNet> {
     let named = spec.load_balancer_source_ranges.as_deref().unwrap_or_default();
-    let ranges: Vec<Ipv4Net> = named.iter().filter_map(|range| cidr::parse_ipv4(range.trim())).collect();
-    // If all listed source ranges are IPv6, no IPv4 client is allowed. No client has this address.
-    let nobody = Ipv4Net::new_assert(Ipv4Addr::UNSPECIFIED, 32);
+    let ranges: Vec<IpNet> = named.iter().filter_map(|range| cidr::parse_range(range.trim())).collect();
+    // If none of the listed ranges can be read, nobody is allowed. No client has this address.
+    let nobody = IpNet::from(IpAddr::from([0, 0, 0, 0]));
     if ranges.is_empty() && !named.is_empty() { vec![nobody] } else { ranges }
 }
 
@@ -152,7 +159,9 @@ pub fn health_check(service: &v1::Service, slices: &[&EndpointSliceData]) -> Opt
     let (namespace, name) = (service.metadata.namespace.clone()?, service.metadata.name.clone()?);
     let endpoints = slices.iter().flat_map(|slice| &slice.endpoints);
     let here = endpoints.filter(|(_, endpoint)| endpoint.is_local && endpoint.is_ready).map(|(address, _)| address);
-    let n_local = here.collect::<BTreeSet<_>>().len();
+    // A pod is listed once for each family.
+    let (ipv4, ipv6): (BTreeSet<IpAddr>, BTreeSet<IpAddr>) = here.partition(|address| address.is_ipv4());
+    let n_local = ipv4.len().max(ipv6.len());
     Some((port, ServiceHealthCheck { namespace, name, n_local }))
 }
 
@@ -198,7 +207,7 @@ mod tests {
     fn converted(service: Value) -> (Service, Option<(u16, ServiceHealthCheck)>) {
         let endpoint = |is_local| SliceEndpoint { is_ready: true, is_local, ..SliceEndpoint::default() };
         let endpoints = [(2, true), (3, true), (4, false)];
-        let endpoints = endpoints.map(|(last, is_local)| (Ipv4Addr::new(10, 244, 0, last), endpoint(is_local)));
+        let endpoints = endpoints.map(|(last, is_local)| (IpAddr::from([10, 244, 0, last]), endpoint(is_local)));
         let slice = EndpointSliceData {
             namespace: "d".into(),
             service: "web".into(),
@@ -213,7 +222,7 @@ mod tests {
         let mut service = json!({
             "metadata": {"namespace": "d", "name": "web"},
             "spec": {
-                "type": "LoadBalancer", "clusterIP": "10.96.0.5", "ports": [{"port": 80}], "externalIPs": ["192.0.2.7", "::1"],
+                "type": "LoadBalancer", "clusterIP": "10.96.0.5", "ports": [{"port": 80}], "externalIPs": ["192.0.2.7"],
                 "loadBalancerSourceRanges": ["203.0.113.0/24", "2001:db8::/32"],
             },
             "status": {"loadBalancer": {"ingress": [
@@ -236,9 +245,9 @@ mod tests {
             });
             said.collect::<Vec<_>>().join(", ")
         };
-        assert_eq!(outer(json!({})), "192.0.2.7 , 198.51.100.7 203.0.113.0/24");
+        assert_eq!(outer(json!({})), "192.0.2.7 , 198.51.100.7 203.0.113.0/24 2001:db8::/32");
         assert_eq!(outer(json!({"type": "ClusterIP"})), "192.0.2.7 ");
-        let of_others = json!({"loadBalancerSourceRanges": ["2001:db8::/32"]});
+        let of_others = json!({"loadBalancerSourceRanges": ["everybody"]});
         assert_eq!(outer(of_others), "192.0.2.7 , 198.51.100.7 0.0.0.0/32", "and not everybody");
     }
 
@@ -268,10 +277,10 @@ mod tests {
             let endpoints = (1..).zip(endpoints).map(|(last, (zones, is_ready))| {
                 let for_zones = zones.split_whitespace().map(str::to_owned).collect();
                 let endpoint = SliceEndpoint { is_ready: *is_ready, for_zones, ..SliceEndpoint::default() };
-                (Ipv4Addr::new(10, 244, 0, last), endpoint)
+                (IpAddr::from([10, 244, 0, last]), endpoint)
             });
             let slice = EndpointSliceData { endpoints: endpoints.collect(), ..EndpointSliceData::default() };
-            meant_for("a", &[&slice]).iter().map(|address| address.octets()[3]).collect::<Vec<_>>()
+            meant_for("a", &[&slice]).iter().map(|address| cidr::to_bits(*address) & 0xff).collect::<Vec<_>>()
         };
         assert_eq!(meant(&[("a", true), ("b", true), ("b a", true), ("", false)]), [1, 3]);
         assert!(meant(&[("a", true), ("", true)]).is_empty());

@@ -1,18 +1,25 @@
 //! What changes build is what would be made from scratch, in memory and in a model of the kernel.
 
-use std::{net::SocketAddrV4, time::Duration};
+use std::{net::SocketAddr, time::Duration};
 
 use copepod_primitives::cidr;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::*;
+use crate::NetworkLayout;
 use crate::{
     AllowedTraffic, ExternalIp, PolicyPeers, PolicyPorts, Protocol, ServiceEndpoint, ServiceHost, ServicePort,
     netfilter::composed_ruleset::RulesetChange,
 };
+use copepod_primitives::cidr::IpFamily;
 
-fn pod(last: u8) -> Ipv4Addr {
-    Ipv4Addr::new(10, 244, 0, last)
+fn change(path: &mut DataPath, changes: &DataPathChanges, zone: &mut ClusterZone) {
+    path.change_names(changes, zone);
+    path.change(changes);
+}
+
+fn pod(last: u8) -> IpAddr {
+    IpAddr::from([10, 244, 0, last])
 }
 
 fn ready(last: u8) -> ServiceEndpoint {
@@ -34,11 +41,11 @@ fn service(name: &str, dice: &mut StdRng) -> Service {
     };
     let endpoints: Vec<ServiceEndpoint> = (0..dice.random_range(0..4)).map(|_| endpoint(dice)).collect();
     let host = |own: &ServiceEndpoint| ServiceHost { address: own.address, hostname: own.is_local.then(|| "h".into()) };
-    let sources = cidr::parse_ipv4("192.0.2.0/24").filter(|_| dice.random()).into_iter().collect();
+    let sources = cidr::parse_range("192.0.2.0/24").filter(|_| dice.random()).into_iter().collect();
     Service {
         namespace: "d".into(),
         name: name.into(),
-        address: dice.random_bool(0.7).then(|| Ipv4Addr::new(10, 96, 1, dice.random_range(1..5))),
+        address: dice.random_bool(0.7).then(|| IpAddr::from([10, 96, 1, dice.random_range(1..5)])),
         hosts: endpoints.iter().map(host).collect(),
         ports: vec![ServicePort {
             name: "web".into(),
@@ -110,7 +117,7 @@ fn commit(kernel: &mut DynamicRuleset, RulesetChange { held, wanted }: RulesetCh
 }
 
 fn empty() -> (DataPath, ClusterZone) {
-    (DataPath::new(NetworkLayout::default()), ClusterZone::new(&NetworkLayout::default()))
+    (DataPath::new(NetworkLayout::default().of(IpFamily::V4)), ClusterZone::new(&NetworkLayout::default()))
 }
 
 #[test]
@@ -124,12 +131,12 @@ fn any_history_of_changes_leads_to_the_state_that_is_made_from_scratch() {
             all.services.extend(changes.services.clone());
             all.isolated.extend(changes.isolated.clone());
             changes.peers.iter().for_each(|(set, members)| all.peers.entry(set.clone()).or_default().extend(members));
-            path.change(changes, &mut zone);
+            change(&mut path, &changes, &mut zone);
             // Some changes reach the kernel together.
             if dice.random_bool(0.7) {
                 commit(&mut kernel, path.rules.take_changes());
                 let (mut fresh, mut fresh_zone) = empty();
-                fresh.change(all.clone(), &mut fresh_zone);
+                change(&mut fresh, &all, &mut fresh_zone);
                 fresh.untried = path.untried.clone();
                 assert!(path == fresh && zone == fresh_zone, "seed {seed}, step {step}");
                 assert_eq!(kernel, fresh.rules.whole(), "seed {seed}, step {step}");
@@ -148,8 +155,8 @@ fn a_rejected_policy_allows_nothing_and_its_pods_stay_isolated() {
         DataPathChanges { isolated: pods.into(), ..Default::default() }
     };
     let ((mut path, mut zone), (mut closed, _)) = (empty(), empty());
-    path.change(isolated(std::slice::from_ref(&bad)), &mut zone);
-    closed.change(isolated(&[]), &mut zone);
+    change(&mut path, &isolated(std::slice::from_ref(&bad)), &mut zone);
+    change(&mut closed, &isolated(&[]), &mut zone);
     assert!(path.leave_out_rejected(|_| Err(io::Error::other("no nftables"))).is_err() && path.rejected.is_empty());
     let no_sets = |rules: &ComposedRuleset| match rules.whole().intervals.is_empty() {
         true => Ok(()),
@@ -158,7 +165,7 @@ fn a_rejected_policy_allows_nothing_and_its_pods_stay_isolated() {
     path.leave_out_rejected(no_sets).unwrap();
     assert_eq!(path.rejected, [(DataPathPart::Policy(bad), "no sets".to_owned())].into());
     assert_eq!(path.rules, closed.rules);
-    path.change(isolated(&[]), &mut zone);
+    change(&mut path, &isolated(&[]), &mut zone);
     assert!(path.rejected.is_empty() && path.rules == closed.rules);
 }
 
@@ -167,21 +174,21 @@ fn one_more_endpoint_touches_the_elements_of_its_service_only() {
     let with = |number: u8, n_endpoints: u8| {
         let ports =
             vec![ServicePort { port: 80, endpoints: (0..n_endpoints).map(ready).collect(), ..ServicePort::default() }];
-        let service = Service { address: Some(Ipv4Addr::new(10, 96, 1, number)), ports, ..Service::default() };
+        let service = Service { address: Some(IpAddr::from([10, 96, 1, number])), ports, ..Service::default() };
         (number.to_string().into(), Some(Arc::new(service)))
     };
     let (mut path, mut zone) = empty();
     let all = DataPathChanges { services: (0..200).map(|number| with(number, 2)).collect(), ..Default::default() };
-    path.change(all, &mut zone);
+    change(&mut path, &all, &mut zone);
     assert_eq!(path.rules.take_changes().elements().count(), 600);
-    path.change(DataPathChanges { services: [with(7, 3)].into(), ..Default::default() }, &mut zone);
+    change(&mut path, &DataPathChanges { services: [with(7, 3)].into(), ..Default::default() }, &mut zone);
     let changed = path.rules.take_changes();
     assert_eq!(changed.elements().map(|(map, ..)| map).collect::<Vec<_>>(), ["endpoints"]);
 }
 
 #[test]
 fn of_two_services_at_one_external_address_one_gets_all_connections() {
-    let front = Ipv4Addr::new(203, 0, 113, 1);
+    let front = IpAddr::from([203, 0, 113, 1]);
     let with = |name: &str, pods: &[u8]| {
         let ports = vec![ServicePort {
             port: 80,
@@ -193,9 +200,8 @@ fn of_two_services_at_one_external_address_one_gets_all_connections() {
     };
     let (mut path, mut zone) = empty();
     let mut reached = |services| {
-        path.change(DataPathChanges { services, ..Default::default() }, &mut zone);
-        let leads =
-            |last| path.rules.leads(SocketAddrV4::new(front, 80), Protocol::Tcp, SocketAddrV4::new(pod(last), 80));
+        change(&mut path, &DataPathChanges { services, ..Default::default() }, &mut zone);
+        let leads = |last| path.rules.leads(SocketAddr::new(front, 80), Protocol::Tcp, SocketAddr::new(pod(last), 80));
         (1..=4).filter(|last| leads(*last) == Some(true)).collect::<Vec<_>>()
     };
     assert_eq!(reached([with("a", &[1, 2, 3]), with("b", &[4])].into()), [4]);

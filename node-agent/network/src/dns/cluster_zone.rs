@@ -2,12 +2,12 @@
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
-    net::Ipv4Addr,
+    net::IpAddr,
 };
 
 use hickory_proto::rr::{
     Name, RData, RecordType,
-    rdata::{A, PTR, SRV, TXT},
+    rdata::{A, AAAA, PTR, SRV, TXT},
 };
 
 use super::fqdn;
@@ -32,7 +32,7 @@ pub struct ClusterZone {
 enum ZoneRecord {
     /// The name exists without a record of its own: it has others below it, or is a service without hosts.
     Empty,
-    Address(Ipv4Addr),
+    Address(IpAddr),
     Service(u16, String),
     Alias(String),
     /// For a host of several services, a hostname that was set explicitly comes first.
@@ -60,7 +60,7 @@ pub enum ZoneLookup {
 impl ClusterZone {
     pub fn new(layout: &NetworkLayout) -> ClusterZone {
         let mut zone = ClusterZone { domain: layout.domain.clone(), records: BTreeMap::new() };
-        let server = vec![(format!("ns.dns.{}", layout.domain), ZoneRecord::Address(layout.dns))];
+        let server = vec![(format!("ns.dns.{}", layout.domain), ZoneRecord::Address(layout.dns.into()))];
         zone.records.extend(zone.with_parents(server).into_iter().map(|record| (record, 1)));
         zone
     }
@@ -131,7 +131,7 @@ impl ClusterZone {
             return ZoneLookup::Records(super::soa_record(&self.domain).map(|zone| zone.data).into_iter().collect());
         }
         let data = found.filter_map(|record| match (kind, record) {
-            (RecordType::A, ZoneRecord::Address(address)) => Some(RData::A(A(*address))),
+            (_, ZoneRecord::Address(address)) => address_record(*address, kind),
             (RecordType::SRV, ZoneRecord::Service(port, host)) => {
                 Some(RData::SRV(SRV::new(PRIORITY, WEIGHT, *port, fqdn(host)?)))
             }
@@ -148,16 +148,17 @@ fn records(service: &Service, domain: &str) -> Records {
     }
     let ports = service.ports.iter().filter(|port| !port.name.is_empty());
     let ports = ports.map(|port| (format!("_{}._{}.{name}", port.name, port.protocol.word()).to_lowercase(), port));
-    if let Some(address) = service.address {
+    if service.address.is_some() {
         let pointer = ZoneRecord::Pointer { is_generated: false, target: name.clone() };
         let ports = ports.map(|(record, port)| (record, ZoneRecord::Service(port.port, name.clone())));
-        return ports.chain([(name.clone(), ZoneRecord::Address(address)), (reversed(address), pointer)]).collect();
+        let both_ways = |address| [(name.clone(), ZoneRecord::Address(address)), (reversed(address), pointer.clone())];
+        return ports.chain(service.addresses().flat_map(both_ways)).collect();
     }
     // The name of a headless service has the addresses of its hosts, and each host has a name below it.
     let mut records = vec![(name.clone(), ZoneRecord::Empty)];
-    let mut hosts: BTreeMap<Ipv4Addr, String> = BTreeMap::new();
+    let mut hosts: BTreeMap<IpAddr, String> = BTreeMap::new();
     for host in &service.hosts {
-        let named = host.hostname.clone().unwrap_or_else(|| host.address.to_string().replace('.', "-"));
+        let named = host.hostname.clone().unwrap_or_else(|| host.address.to_string().replace(['.', ':'], "-"));
         let named = format!("{named}.{name}").to_lowercase();
         records.extend([name.clone(), named.clone()].map(|name| (name, ZoneRecord::Address(host.address))));
         let pointer = ZoneRecord::Pointer { is_generated: host.hostname.is_none(), target: named.clone() };
@@ -176,7 +177,7 @@ fn records(service: &Service, domain: &str) -> Records {
 /// The further names of a service. Their parents do not exist: some resolvers would end their search for `example.org`
 /// in this namespace, only because `mail.example.org` is an alias here.
 fn aliases(service: &Service, domain: &str) -> Records {
-    let hosts = || service.hosts.iter().map(|host| host.address).chain(service.address);
+    let hosts = || service.hosts.iter().map(|host| host.address).chain(service.addresses());
     let of_alias = |alias: &String| {
         let name = format!("{alias}.{}.svc.{domain}", service.namespace).to_lowercase();
         hosts().map(ZoneRecord::Address).chain([ZoneRecord::Empty]).map(move |record| (name.clone(), record))
@@ -190,17 +191,30 @@ fn of_pod(name: &str, kind: RecordType) -> ZoneLookup {
     let Some((host, namespace)) = name.trim_end_matches('.').split_once('.') else {
         return ZoneLookup::Records(Vec::new());
     };
-    match host.replace('-', ".").parse() {
+    match host.replace('-', ".").parse().or_else(|_| host.replace('-', ":").parse()) {
         Ok(address) if !namespace.contains('.') => {
-            ZoneLookup::Records((kind == RecordType::A).then_some(RData::A(A(address))).into_iter().collect())
+            ZoneLookup::Records(address_record(address, kind).into_iter().collect())
         }
         _ => ZoneLookup::Missing,
     }
 }
 
-fn reversed(address: Ipv4Addr) -> String {
-    let [a, b, c, d] = address.octets();
-    format!("{d}.{c}.{b}.{a}.in-addr.arpa")
+fn address_record(address: IpAddr, kind: RecordType) -> Option<RData> {
+    match (kind, address) {
+        (RecordType::A, IpAddr::V4(address)) => Some(RData::A(A(address))),
+        (RecordType::AAAA, IpAddr::V6(address)) => Some(RData::AAAA(AAAA(address))),
+        _ => None,
+    }
+}
+
+fn reversed(address: IpAddr) -> String {
+    match address {
+        IpAddr::V4(address) => format!("{}.in-addr.arpa", std::net::Ipv4Addr::from(address.to_bits().swap_bytes())),
+        IpAddr::V6(address) => {
+            let digits = format!("{:032x}", address.to_bits());
+            digits.chars().rev().flat_map(|digit| [digit, '.']).chain("ip6.arpa".chars()).collect()
+        }
+    }
 }
 
 #[cfg(test)]
@@ -216,15 +230,15 @@ pub mod tests {
         ServicePort { name: "http".into(), port: 80, endpoints, ..ServicePort::default() }
     }
 
-    fn pod(last: u8) -> Ipv4Addr {
-        Ipv4Addr::new(10, 244, 0, last)
+    fn pod(last: u8) -> IpAddr {
+        IpAddr::from([10, 244, 0, last])
     }
 
     pub fn names() -> ClusterZone {
         let ready =
             ServiceEndpoint { address: pod(3), port: 8080, is_local: true, is_ready: true, is_terminating: false };
         let unready = ServiceEndpoint { is_ready: false, ..ready.clone() };
-        let web = Service { address: Some(Ipv4Addr::new(10, 96, 0, 7)), ports: vec![port(vec![])], ..named("web") };
+        let web = Service { address: Some(IpAddr::from([10, 96, 0, 7])), ports: vec![port(vec![])], ..named("web") };
         let db = Service {
             ports: vec![port(vec![ready, unready])],
             hosts: vec![ServiceHost { address: pod(3), hostname: Some("db-0".into()) }],
@@ -291,7 +305,7 @@ pub mod tests {
 
     #[test]
     fn a_cluster_may_have_another_domain() {
-        let web = Service { address: Some(Ipv4Addr::new(10, 43, 0, 7)), ..named("web") };
+        let web = Service { address: Some(IpAddr::from([10, 43, 0, 7])), ..named("web") };
         let layout = NetworkLayout { domain: "corp.test".into(), ..NetworkLayout::default() };
         let names = ClusterZone::of(&[web], &layout);
         let found = |name: &str| format!("{:?}", names.find(name, RecordType::A));
@@ -313,5 +327,21 @@ pub mod tests {
         assert_eq!(ask("dns-version.cluster.local", RecordType::TXT), "1.1.0");
         assert_eq!(ask("ns.dns.cluster.local", RecordType::A), "10.96.0.10");
         assert!(ask("cluster.local", RecordType::SOA).starts_with("ns.dns.cluster.local."));
+    }
+
+    #[test]
+    fn ipv6_addresses_have_names_too() {
+        let [address, second_address] = ["fd00::7", "10.96.0.7"].map(|text| text.parse().ok());
+        let zone = ClusterZone::of(&[Service { address, second_address, ..named("web") }], &NetworkLayout::default());
+        let pointer = format!("7.{}d.f.ip6.arpa", "0.".repeat(29));
+        for (name, kind, expected) in [
+            ("web.d.svc.cluster.local", RecordType::AAAA, "fd00::7"),
+            ("web.d.svc.cluster.local", RecordType::A, "10.96.0.7"),
+            (&pointer, RecordType::PTR, "web.d.svc.cluster.local."),
+            ("fd00--af4-2.d.pod.cluster.local", RecordType::AAAA, "fd00::af4:2"),
+        ] {
+            let ZoneLookup::Records(records) = zone.find(name, kind) else { panic!("{name} has no records") };
+            assert_eq!(records.iter().map(ToString::to_string).collect::<Vec<_>>(), [expected]);
+        }
     }
 }

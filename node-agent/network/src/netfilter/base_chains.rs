@@ -3,12 +3,12 @@
 //! They are written so that the kernel may have them already: existing maps and chains stay, and their content is
 //! replaced in the same transaction. So an agent that restarts takes over a table that is in use.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use copepod_primitives::cidr::Ipv4Net;
+use copepod_primitives::cidr::{IpFamily, IpNet};
 
 use crate::{
-    layout::NetworkLayout,
+    layout::FamilyLayout,
     netfilter::{
         expressions::{
             NftCompare::{Equal, NotEqual},
@@ -32,7 +32,17 @@ pub const NODE_PORT_MARK: u32 = 0x4000;
 /// How the names of pods' links begin.
 pub const POD_LINK_PREFIX: &str = "cpd";
 
-const LOOPBACK: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8);
+/// How the names of all our links begin.
+pub const LINK_PREFIX: &str = "cp";
+
+const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+
+fn loopback(layout: &FamilyLayout) -> IpNet {
+    match layout.family {
+        IpFamily::V4 => IpNet::new_assert(Ipv4Addr::new(127, 0, 0, 0).into(), 8),
+        IpFamily::V6 => IpAddr::from(Ipv6Addr::LOCALHOST).into(),
+    }
+}
 
 /// The port to which clients send DNS queries.
 const DNS_PORT: u16 = 53;
@@ -40,7 +50,7 @@ const DNS_PORT: u16 = 53;
 /// What the rules depend on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BaseChainParams {
-    pub layout: NetworkLayout,
+    pub layout: FamilyLayout,
     /// The port of our DNS server. Port 53 is left to the programs of the machine.
     pub names_port: u16,
     /// The tunnel to other nodes exists.
@@ -80,17 +90,22 @@ const DESTINATION_NAT: i32 = -100;
 const FILTER: i32 = 0;
 const SOURCE_NAT: i32 = 100;
 
+fn hooked(name: &str, kind: &'static str, place: NetfilterHook, priority: i32, rules: Vec<NftRule>) -> NftChain {
+    NftChain { name: name.to_owned(), hook: Some(ChainHook { kind, place, priority }), rules }
+}
+
+fn inner(name: &str, rules: Vec<NftRule>) -> NftChain {
+    NftChain { name: name.to_owned(), hook: None, rules }
+}
+
+fn jump(chain: &str) -> NftVerdict {
+    NftVerdict::Jump(chain.to_owned())
+}
+
 /// The chains that always exist. Chains come before those that jump to them.
 pub fn chains(params: &BaseChainParams) -> Vec<NftChain> {
     let BaseChainParams { layout, names_port, has_tunnel, has_wireguard } = params;
-    let hooked = |name: &str, kind, place, priority, rules| NftChain {
-        name: name.to_owned(),
-        hook: Some(ChainHook { kind, place, priority }),
-        rules,
-    };
-    let inner = |name: &str, rules| NftChain { name: name.to_owned(), hook: None, rules };
-    let rule = NftRule::new;
-    let jump = |chain: &str| NftVerdict::Jump(chain.to_owned());
+    let rule = || NftRule::new(layout.family);
     let to_balance = || {
         let jump = |chain: &str| Protocol::ALL.map(|protocol| rule().protocol(protocol).verdict(&jump(chain)));
         [jump("balance"), jump("missed")].concat()
@@ -104,53 +119,16 @@ pub fn chains(params: &BaseChainParams) -> Vec<NftChain> {
             vec![
                 rule().vmap(SERVICE_KEY, "services"),
                 rule().vmap(&[Destination], "outer"),
-                rule()
-                    .address(Destination, NotEqual, layout.dns)
-                    .fib_local(Destination, Equal)
-                    .verdict(&jump("local_ports")),
+                not_to_dns(layout).fib_local(Destination, Equal).verdict(&jump("local_ports")),
             ],
         ),
         inner("missed", drop_missed(layout)),
-        inner(
-            "asked",
-            names(|protocol| rule().protocol(protocol).port(DNS_PORT).notrack().write_port(protocol, *names_port)),
-        ),
-        inner(
-            "answered",
-            names(|protocol| {
-                rule().protocol(protocol).source_port(*names_port).notrack().write_source_port(protocol, DNS_PORT)
-            }),
-        ),
-        // DNS queries are many and short, so their connections are not tracked. Packets to and from 127.0.0.0/8 must
-        // stay on this machine: `route_localnet` is on for the sake of node ports, and without these rules neighbours
-        // could reach what listens on the loopback (CVE-2020-8558).
-        hooked(
-            "untracked_in",
-            "filter",
-            NetfilterHook::Prerouting,
-            RAW,
-            vec![
-                rule().iifname(NotEqual, "lo\0").within(Destination, Equal, LOOPBACK).drop(),
-                rule().iifname(NotEqual, "lo\0").within(Source, Equal, LOOPBACK).drop(),
-                rule().address(Destination, Equal, layout.dns).verdict(&jump("asked")),
-            ],
-        ),
-        hooked(
-            "untracked_out",
-            "filter",
-            NetfilterHook::Output,
-            RAW,
-            vec![
-                rule().address(Source, Equal, layout.dns).verdict(&jump("answered")),
-                rule().address(Destination, Equal, layout.dns).verdict(&jump("asked")),
-            ],
-        ),
         hooked(
             "prerouting",
             "nat",
             NetfilterHook::Prerouting,
             DESTINATION_NAT,
-            [between_nodes(), to_balance()].concat(),
+            [between_nodes(layout), to_balance()].concat(),
         ),
         hooked("output", "nat", NetfilterHook::Output, DESTINATION_NAT, to_balance()),
         // After NAT, the endpoint that was chosen for a client is known.
@@ -169,22 +147,27 @@ pub fn chains(params: &BaseChainParams) -> Vec<NftChain> {
         ),
         // Packets from the node to its own pods do not pass this hook, so no policy applies to them: probes must work.
         // A packet between two pods must be allowed by the policies of both: egress and ingress.
-        hooked("egress", "filter", NetfilterHook::Forward, FILTER - 2, isolated(Source, "isolated_out")),
-        hooked("ingress", "filter", NetfilterHook::Forward, FILTER - 1, isolated(Destination, "isolated_in")),
+        hooked("egress", "filter", NetfilterHook::Forward, FILTER - 2, isolated(layout, Source, "isolated_out")),
+        hooked("ingress", "filter", NetfilterHook::Forward, FILTER - 1, isolated(layout, Destination, "isolated_in")),
         hooked("postrouting", "nat", NetfilterHook::Postrouting, SOURCE_NAT, postrouting(layout)),
         hooked(
             "unserved_forward",
             "filter",
             NetfilterHook::Forward,
             FILTER,
-            [accept_established(), refused(&unserved(layout).ct_new()), refused(&unserved_outside().ct_new())].concat(),
+            [
+                accept_established(layout),
+                unserved(layout, NftRule::ct_new),
+                refused(&unserved_outside(layout).ct_new()),
+            ]
+            .concat(),
         ),
         hooked(
             "unserved_output",
             "filter",
             NetfilterHook::Output,
             FILTER,
-            [refused(&unserved(layout)), accept_established(), refused(&unserved_outside())].concat(),
+            [unserved(layout, |rule| rule), accept_established(layout), refused(&unserved_outside(layout))].concat(),
         ),
     ];
     if *has_tunnel || *has_wireguard {
@@ -194,41 +177,91 @@ pub fn chains(params: &BaseChainParams) -> Vec<NftChain> {
         let rules = ways.into_iter().flatten().map(|way| way.tcp_syn().clamp_mss()).collect();
         chains.push(hooked("segments", "filter", NetfilterHook::Forward, MANGLE, rules));
     }
-    chains.extend(overlay_chains(layout));
+    match layout.dns {
+        Some(dns) => chains.extend(ipv4_chains(layout, dns, *names_port)),
+        None => chains.push(ipv6_sources(layout)),
+    }
     if *has_wireguard {
         chains.extend(wireguard_chains(layout));
     }
     chains
 }
 
-fn wireguard_chains(layout: &NetworkLayout) -> [NftChain; 2] {
-    let hooked = |name: &str, place, priority, rules| NftChain {
-        name: name.to_owned(),
-        hook: Some(ChainHook { kind: "filter", place, priority }),
-        rules,
-    };
+/// What only IPv4 has: the DNS service, node ports at 127.0.0.1, and the tunnel's own packets.
+fn ipv4_chains(layout: &FamilyLayout, dns: IpAddr, names_port: u16) -> Vec<NftChain> {
+    let rule = || NftRule::new(layout.family);
+    let mut chains = vec![
+        inner(
+            "asked",
+            names(|protocol| rule().protocol(protocol).port(DNS_PORT).notrack().write_port(protocol, names_port)),
+        ),
+        inner(
+            "answered",
+            names(|protocol| {
+                rule().protocol(protocol).source_port(names_port).notrack().write_source_port(protocol, DNS_PORT)
+            }),
+        ),
+        // DNS queries are many and short, so their connections are not tracked. Packets to and from 127.0.0.0/8 must
+        // stay on this machine: `route_localnet` is on for the sake of node ports, and without these rules neighbours
+        // could reach what listens on the loopback (CVE-2020-8558).
+        hooked(
+            "untracked_in",
+            "filter",
+            NetfilterHook::Prerouting,
+            RAW,
+            vec![
+                rule().iifname(NotEqual, "lo\0").within(Destination, Equal, loopback(layout)).drop(),
+                rule().iifname(NotEqual, "lo\0").within(Source, Equal, loopback(layout)).drop(),
+                rule().address(Destination, Equal, dns).verdict(&jump("asked")),
+            ],
+        ),
+        hooked(
+            "untracked_out",
+            "filter",
+            NetfilterHook::Output,
+            RAW,
+            vec![
+                rule().address(Source, Equal, dns).verdict(&jump("answered")),
+                rule().address(Destination, Equal, dns).verdict(&jump("asked")),
+            ],
+        ),
+    ];
+    chains.extend(overlay_chains(layout));
+    chains
+}
+
+/// IPv6 has no `rp_filter`, and its packets between pods always come through one of our links.
+fn ipv6_sources(layout: &FamilyLayout) -> NftChain {
+    let foreign = NftRule::new(layout.family).iifname(NotEqual, LINK_PREFIX).iifname(NotEqual, "lo\0");
+    let mut rules = vec![NftRule::new(layout.family).iifname(Equal, POD_LINK_PREFIX).has_forged_source().drop()];
+    rules.extend(layout.pods.iter().map(|pods| foreign.clone().within(Source, Equal, *pods).drop()));
+    hooked("sources", "filter", NetfilterHook::Prerouting, RAW, rules)
+}
+
+fn wireguard_chains(layout: &FamilyLayout) -> [NftChain; 2] {
     // Pods that are reached through WireGuard send only through it.
-    let outside = NftRule::new().iifname(NotEqual, WIREGUARD_NAME);
-    let forged = |pods: &Ipv4Net| outside.clone().within(Source, Equal, *pods).route_back(WIREGUARD_NAME).drop();
+    let outside = NftRule::new(layout.family).iifname(NotEqual, WIREGUARD_NAME);
+    let forged = |pods: &IpNet| outside.clone().within(Source, Equal, *pods).route_back(WIREGUARD_NAME).drop();
     // The peer accepts only pod addresses, and connections from before encryption was on cannot be masqueraded any more.
     // A reset makes the gateway connect again.
-    let stranded = not_a_pod(NftRule::new().oifname(Equal, WIREGUARD_NAME), Source, layout).ct_established();
+    let stranded =
+        not_a_pod(NftRule::new(layout.family).oifname(Equal, WIREGUARD_NAME), Source, layout).ct_established();
     let stranded = [vec![stranded.clone().ct_snat().verdict(&NftVerdict::Accept)], refused(&stranded)].concat();
     [
-        hooked("wireguard_in", NetfilterHook::Prerouting, RAW - 1, layout.pods.iter().map(forged).collect()),
-        hooked("wireguard_out", NetfilterHook::Output, FILTER, stranded),
+        hooked("wireguard_in", "filter", NetfilterHook::Prerouting, RAW - 1, layout.pods.iter().map(forged).collect()),
+        hooked("wireguard_out", "filter", NetfilterHook::Output, FILTER, stranded),
     ]
 }
 
 /// Other packets pay for one comparison at each hook.
-fn overlay_chains(layout: &NetworkLayout) -> Vec<NftChain> {
+fn overlay_chains(layout: &FamilyLayout) -> Vec<NftChain> {
     let guards = [
         ("overlay_input", NetfilterHook::Input, overlay_guard::input(layout)),
         ("overlay_forward", NetfilterHook::Forward, overlay_guard::forward(layout)),
     ];
     let chains = guards.into_iter().flat_map(|(name, place, rules)| {
         let guard = NftChain { name: format!("{name}_guard"), hook: None, rules };
-        let ports = NftRule::new().protocol(Protocol::Udp).ports(probe::PORT, vxlan::PORT);
+        let ports = NftRule::new(layout.family).protocol(Protocol::Udp).ports(probe::PORT, vxlan::PORT);
         let rules = vec![ports.verdict(&NftVerdict::Goto(guard.name.clone()))];
         let hook = Some(ChainHook { kind: "filter", place, priority: FILTER - 3 });
         [guard, NftChain { name: name.to_owned(), hook, rules }]
@@ -237,8 +270,8 @@ fn overlay_chains(layout: &NetworkLayout) -> Vec<NftChain> {
 }
 
 /// Traffic between nodes is accepted first, in case a service has a node port with the same number.
-fn between_nodes() -> Vec<NftRule> {
-    let to_this_machine = NftRule::new().protocol(Protocol::Udp).ports(probe::PORT, WIREGUARD_PORT);
+fn between_nodes(layout: &FamilyLayout) -> Vec<NftRule> {
+    let to_this_machine = NftRule::new(layout.family).protocol(Protocol::Udp).ports(probe::PORT, WIREGUARD_PORT);
     vec![to_this_machine.fib_local(Destination, Equal).verdict(&NftVerdict::Accept)]
 }
 
@@ -248,37 +281,38 @@ fn names(rule: impl Fn(Protocol) -> NftRule) -> Vec<NftRule> {
 }
 
 /// Matches if the field is no pod address.
-pub fn not_a_pod(rule: NftRule, field: PacketField, layout: &NetworkLayout) -> NftRule {
+pub fn not_a_pod(rule: NftRule, field: PacketField, layout: &FamilyLayout) -> NftRule {
     layout.pods.iter().fold(rule, |rule, pods| rule.within(field, NotEqual, *pods))
 }
 
 /// Matches packets that come neither from a pod nor from this machine.
-fn from_outside(layout: &NetworkLayout) -> NftRule {
-    not_a_pod(NftRule::new(), Source, layout).fib_local(Source, NotEqual)
+fn from_outside(layout: &FamilyLayout) -> NftRule {
+    not_a_pod(NftRule::new(layout.family), Source, layout).fib_local(Source, NotEqual)
 }
 
 /// Node ports are open at 127.0.0.1 as well, where people try them first, but not at other loopback addresses, where
-/// machines have DNS servers of their own.
-fn local_ports(layout: &NetworkLayout) -> Vec<NftRule> {
-    let rule = NftRule::new;
+/// machines have DNS servers of their own. IPv6 routes nothing from its loopback address.
+fn local_ports(layout: &FamilyLayout) -> Vec<NftRule> {
+    let rule = || NftRule::new(layout.family);
+    let mut closed_loopback = rule().within(Destination, Equal, loopback(layout));
+    if layout.family == IpFamily::V4 {
+        closed_loopback = closed_loopback.address(Destination, NotEqual, LOCALHOST);
+    }
     vec![
         rule().dnat(SERVICE_KEY, "host_address_ports"),
-        from_outside(layout).within(Destination, NotEqual, LOOPBACK).vmap(NODE_KEY, "kept_ports"),
-        rule()
-            .within(Destination, Equal, LOOPBACK)
-            .address(Destination, NotEqual, Ipv4Addr::LOCALHOST)
-            .verdict(&NftVerdict::Return),
+        from_outside(layout).within(Destination, NotEqual, loopback(layout)).vmap(NODE_KEY, "kept_ports"),
+        closed_loopback.verdict(&NftVerdict::Return),
         rule().vmap(NODE_KEY, "node_ports"),
         rule().dnat(NODE_KEY, "host_ports"),
     ]
 }
 
 /// For external addresses of services. Other ports at such an address may belong to this machine.
-fn outer(layout: &NetworkLayout) -> Vec<NftRule> {
+fn outer(layout: &FamilyLayout) -> Vec<NftRule> {
     vec![
-        NftRule::new().vmap(SERVICE_KEY, "outer_sources"),
+        NftRule::new(layout.family).vmap(SERVICE_KEY, "outer_sources"),
         from_outside(layout).vmap(SERVICE_KEY, "outer_kept"),
-        NftRule::new().vmap(SERVICE_KEY, "outer_services"),
+        NftRule::new(layout.family).vmap(SERVICE_KEY, "outer_services"),
     ]
 }
 
@@ -286,23 +320,17 @@ fn outer(layout: &NetworkLayout) -> Vec<NftRule> {
 /// kernel replaces rules and elements together, but a packet that is being processed may see some of the old and some
 /// of the new. A dropped packet is the first of its connection, and is sent again; if it were passed on, the connection
 /// would be refused.
-fn drop_missed(layout: &NetworkLayout) -> Vec<NftRule> {
-    let rule = NftRule::new;
+fn drop_missed(layout: &FamilyLayout) -> Vec<NftRule> {
+    let rule = || NftRule::new(layout.family);
     let first = |front: &[PacketField]| [front, &[Random(1)]].concat();
-    vec![
-        rule().in_map(&first(SERVICE_KEY), "endpoints").drop(),
-        rule()
-            .within(Destination, NotEqual, LOOPBACK)
-            .address(Destination, NotEqual, layout.dns)
-            .fib_local(Destination, Equal)
-            .in_map(&first(NODE_KEY), "node_endpoints")
-            .drop(),
-        rule().address(Destination, Equal, Ipv4Addr::LOCALHOST).in_map(&first(NODE_KEY), "node_endpoints").drop(),
-    ]
+    let to_node = not_to_dns(layout).within(Destination, NotEqual, loopback(layout)).fib_local(Destination, Equal);
+    let to_localhost = (layout.family == IpFamily::V4).then(|| rule().address(Destination, Equal, LOCALHOST));
+    let node_ports = [to_node].into_iter().chain(to_localhost).map(|to| to.in_map(&first(NODE_KEY), "node_endpoints"));
+    [rule().in_map(&first(SERVICE_KEY), "endpoints")].into_iter().chain(node_ports).map(NftRule::drop).collect()
 }
 
-fn postrouting(layout: &NetworkLayout) -> Vec<NftRule> {
-    let rule = NftRule::new;
+fn postrouting(layout: &FamilyLayout) -> Vec<NftRule> {
+    let rule = || NftRule::new(layout.family);
     let leaving = layout.pods.iter().map(|pods| {
         not_a_pod(rule().within(Source, Equal, *pods), Destination, layout)
             .oifname(NotEqual, POD_LINK_PREFIX)
@@ -311,7 +339,7 @@ fn postrouting(layout: &NetworkLayout) -> Vec<NftRule> {
     });
     let first = [
         rule().in_set(&[Source, Destination], "hairpins").masquerade(),
-        rule().within(Source, Equal, LOOPBACK).oifname(Equal, POD_LINK_PREFIX).masquerade(),
+        rule().within(Source, Equal, loopback(layout)).oifname(Equal, POD_LINK_PREFIX).masquerade(),
         rule().has_mark(NODE_PORT_MARK).oifname(NotEqual, POD_LINK_PREFIX).masquerade(),
         // The answer goes to the source address of the packet, and that has to be reached through the tunnel as well.
         not_a_pod(rule(), Source, layout).oifname(Equal, vxlan::NAME).masquerade(),
@@ -321,22 +349,27 @@ fn postrouting(layout: &NetworkLayout) -> Vec<NftRule> {
 }
 
 /// The chain for isolated pods. Answers, and a pod's packets to itself, are always accepted.
-fn isolated(pod: PacketField, map: &str) -> Vec<NftRule> {
+fn isolated(layout: &FamilyLayout, pod: PacketField, map: &str) -> Vec<NftRule> {
     vec![
-        NftRule::new().ct_established().verdict(&NftVerdict::Accept),
-        NftRule::new().in_set(&[Source, Destination], "hairpins").verdict(&NftVerdict::Accept),
-        NftRule::new().vmap(&[pod], map),
+        NftRule::new(layout.family).ct_established().verdict(&NftVerdict::Accept),
+        NftRule::new(layout.family).in_set(&[Source, Destination], "hairpins").verdict(&NftVerdict::Accept),
+        NftRule::new(layout.family).vmap(&[pod], map),
     ]
 }
 
-/// Matches packets to a cluster IP that were not translated: the service has no endpoints.
-fn unserved(layout: &NetworkLayout) -> NftRule {
-    NftRule::new().within(Destination, Equal, layout.services).address(Destination, NotEqual, layout.dns)
+fn not_to_dns(layout: &FamilyLayout) -> NftRule {
+    layout.dns.iter().fold(NftRule::new(layout.family), |rule, dns| rule.address(Destination, NotEqual, *dns))
 }
 
-/// Matches the same for external addresses of services.
-fn unserved_outside() -> NftRule {
-    NftRule::new().in_set(SERVICE_KEY, "unserved")
+/// Rejects packets to a cluster IP that were not translated: the service has no endpoints.
+fn unserved(layout: &FamilyLayout, and: fn(NftRule) -> NftRule) -> Vec<NftRule> {
+    let to = |range: &IpNet| NftRule::new(layout.family).within(Destination, Equal, *range).and(&not_to_dns(layout));
+    layout.services.iter().flat_map(|range| refused(&and(to(range)))).collect()
+}
+
+/// Matches such packets to external addresses of services.
+fn unserved_outside(layout: &FamilyLayout) -> NftRule {
+    NftRule::new(layout.family).in_set(SERVICE_KEY, "unserved")
 }
 
 /// Rejects the packet at once.
@@ -345,6 +378,6 @@ fn refused(rule: &NftRule) -> Vec<NftRule> {
 }
 
 /// Accepts packets of established connections, which are most of them and need no further checks.
-fn accept_established() -> Vec<NftRule> {
-    vec![NftRule::new().ct_established().verdict(&NftVerdict::Accept)]
+fn accept_established(layout: &FamilyLayout) -> Vec<NftRule> {
+    vec![NftRule::new(layout.family).ct_established().verdict(&NftVerdict::Accept)]
 }

@@ -6,7 +6,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
-    net::{Ipv4Addr, SocketAddrV4},
+    net::{IpAddr, SocketAddr},
     sync::Arc,
 };
 
@@ -26,7 +26,7 @@ pub enum RuleOwner {
     Service(Arc<str>),
     /// By the uid of the pod.
     HostPorts(Arc<str>),
-    Isolation(Ipv4Addr),
+    Isolation(IpAddr),
     /// Has chains and sets, and no elements.
     Policy,
     /// Another node, by its pod range.
@@ -43,7 +43,7 @@ pub struct ComposedRuleset {
     intervals: Shared<IntervalSet>,
     sets: BTreeMap<String, usize>,
     /// The members of sets. The kernel has only those sets that a chain uses.
-    members: BTreeSet<(String, Ipv4Addr)>,
+    members: BTreeSet<(String, IpAddr)>,
     before: Before,
 }
 
@@ -52,7 +52,7 @@ pub struct ComposedRuleset {
 struct Before {
     elements: BTreeMap<(&'static str, ElementKey), Option<ElementValue>>,
     sets: BTreeMap<String, bool>,
-    members: BTreeMap<(String, Ipv4Addr), bool>,
+    members: BTreeMap<(String, IpAddr), bool>,
 }
 
 /// Chains or sets whose content follows from their name.
@@ -145,14 +145,14 @@ impl ComposedRuleset {
         }
     }
 
-    pub fn set_member(&mut self, set: String, address: Ipv4Addr, is_member: bool) {
+    pub fn set_member(&mut self, set: String, address: IpAddr, is_member: bool) {
         let member = (set, address);
         let was_member = if is_member { !self.members.insert(member.clone()) } else { self.members.remove(&member) };
         self.before.members.entry(member).or_insert(was_member);
     }
 
-    fn members_of(&self, set: &str) -> BTreeSet<Ipv4Addr> {
-        let all = (set.to_owned(), Ipv4Addr::UNSPECIFIED)..=(set.to_owned(), Ipv4Addr::BROADCAST);
+    fn members_of(&self, set: &str) -> BTreeSet<IpAddr> {
+        let all = (set.to_owned(), IpAddr::from([0_u8; 4]))..=(set.to_owned(), IpAddr::from([u8::MAX; 16]));
         self.members.range(all).map(|(_, address)| *address).collect()
     }
 
@@ -217,16 +217,16 @@ impl ComposedRuleset {
     }
 
     /// Whether `endpoint` is behind a service's address and port; `None` if nobody is.
-    pub fn leads(&self, to: SocketAddrV4, protocol: Protocol, endpoint: SocketAddrV4) -> Option<bool> {
-        self.front_leads(&[KeyPart::Address(*to.ip()), KeyPart::Protocol(protocol), KeyPart::Port(to.port())], endpoint)
+    pub fn leads(&self, to: SocketAddr, protocol: Protocol, endpoint: SocketAddr) -> Option<bool> {
+        self.front_leads(&[KeyPart::Address(to.ip()), KeyPart::Protocol(protocol), KeyPart::Port(to.port())], endpoint)
     }
 
     /// The same for a port at any address of the node.
-    pub fn node_port_leads(&self, port: u16, protocol: Protocol, endpoint: SocketAddrV4) -> Option<bool> {
+    pub fn node_port_leads(&self, port: u16, protocol: Protocol, endpoint: SocketAddr) -> Option<bool> {
         self.front_leads(&[KeyPart::Protocol(protocol), KeyPart::Port(port)], endpoint)
     }
 
-    fn front_leads(&self, front: &[KeyPart], endpoint: SocketAddrV4) -> Option<bool> {
+    fn front_leads(&self, front: &[KeyPart], endpoint: SocketAddr) -> Option<bool> {
         let maps = MAPS.iter().filter(|map| map.data == MapData::AddressAndPort);
         let elements = maps.flat_map(|map| {
             let from = self.elements.range((map.name, front.to_vec())..);

@@ -4,17 +4,15 @@
 //! as a client keeps sending, the kernel sends its datagrams to the endpoint of the first one, even if that is long
 //! gone. So when endpoints change, the entries of removed ones are deleted, and the next datagram gets a new endpoint.
 
-use std::{
-    io,
-    net::{Ipv4Addr, SocketAddrV4},
-};
+use std::{io, net::SocketAddr};
 
 use crate::{
     error::NetworkError,
-    layout::NetworkLayout,
+    layout::FamilyLayout,
     netfilter::{
         composed_ruleset::ComposedRuleset,
-        nfnetlink::{CONNECTIONS, NetfilterSocket, attribute, find, nested},
+        expressions::read_address,
+        nfnetlink::{CONNECTIONS, NetfilterSocket, attribute, find, nested, nfproto},
         uapi::*,
     },
     services::Protocol,
@@ -25,22 +23,22 @@ const ENOENT: i32 = 2;
 /// The addresses of an entry, in both directions.
 #[derive(Debug, PartialEq)]
 struct Flow {
-    from: SocketAddrV4,
-    to: SocketAddrV4,
-    answers_from: SocketAddrV4,
-    answers_to: SocketAddrV4,
+    from: SocketAddr,
+    to: SocketAddr,
+    answers_from: SocketAddr,
+    answers_to: SocketAddr,
 }
 
 /// Deletes the entries that would send datagrams to removed endpoints.
-pub fn forget_datagrams(rules: &ComposedRuleset, layout: &NetworkLayout) -> Result<(), NetworkError> {
-    forget(|flow| is_stale(flow, rules, layout))
+pub fn forget_datagrams(rules: &ComposedRuleset, layout: &FamilyLayout) -> Result<(), NetworkError> {
+    forget(nfproto(layout.family), |flow| is_stale(flow, rules, layout))
         .map_err(|error| NetworkError::io("deleting UDP conntrack entries", error))
 }
 
-fn forget(is_stale: impl Fn(&Flow) -> bool) -> io::Result<()> {
+fn forget(family: u8, is_stale: impl Fn(&Flow) -> bool) -> io::Result<()> {
     let mut socket = NetfilterSocket::open()?;
     let mut stale = Vec::new();
-    socket.dump(CONNECTIONS | IPCTNL_MSG_CT_GET, &[], |attributes| {
+    socket.dump(family, CONNECTIONS | IPCTNL_MSG_CT_GET, &[], |attributes| {
         if flow(attributes).is_some_and(|flow| is_stale(&flow)) {
             let mut this = Vec::new();
             if let Some(tuple) = find(attributes, CTA_TUPLE_ORIG) {
@@ -54,7 +52,7 @@ fn forget(is_stale: impl Fn(&Flow) -> bool) -> io::Result<()> {
         }
     })?;
     for this in stale {
-        match socket.order(CONNECTIONS | IPCTNL_MSG_CT_DELETE, &this) {
+        match socket.ask(family, CONNECTIONS | IPCTNL_MSG_CT_DELETE, &this, |_| ()) {
             Err(error) if error.raw_os_error() != Some(ENOENT) => return Err(error),
             _ => {}
         }
@@ -69,26 +67,26 @@ fn flow(attributes: &[u8]) -> Option<Flow> {
     Some(Flow { from, to, answers_from, answers_to })
 }
 
-fn tuple(attributes: &[u8]) -> Option<(SocketAddrV4, SocketAddrV4)> {
+fn tuple(attributes: &[u8]) -> Option<(SocketAddr, SocketAddr)> {
     let (addresses, ports) = (find(attributes, CTA_TUPLE_IP)?, find(attributes, CTA_TUPLE_PROTO)?);
     if find(ports, CTA_PROTO_NUM)? != [Protocol::Udp.number()] {
         return None;
     }
-    let address = |kind| Some(Ipv4Addr::from(<[u8; 4]>::try_from(find(addresses, kind)?).ok()?));
+    let address = |ipv4, ipv6| read_address(find(addresses, ipv4).or_else(|| find(addresses, ipv6))?);
     let port = |kind| Some(u16::from_be_bytes(find(ports, kind)?.try_into().ok()?));
-    let from = SocketAddrV4::new(address(CTA_IP_V4_SRC)?, port(CTA_PROTO_SRC_PORT)?);
-    let to = SocketAddrV4::new(address(CTA_IP_V4_DST)?, port(CTA_PROTO_DST_PORT)?);
+    let from = SocketAddr::new(address(CTA_IP_V4_SRC, CTA_IP_V6_SRC)?, port(CTA_PROTO_SRC_PORT)?);
+    let to = SocketAddr::new(address(CTA_IP_V4_DST, CTA_IP_V6_DST)?, port(CTA_PROTO_DST_PORT)?);
     Some((from, to))
 }
 
-fn is_stale(flow: &Flow, rules: &ComposedRuleset, layout: &NetworkLayout) -> bool {
-    let is_pod = |address: &Ipv4Addr| layout.pods.iter().any(|range| range.contains(address));
+fn is_stale(flow: &Flow, rules: &ComposedRuleset, layout: &FamilyLayout) -> bool {
+    let is_pod = |address| layout.has_pod(address);
     let (to, end) = (flow.to, flow.answers_from);
     let is_led = to != end;
     if let Some(leads) = rules.leads(to, Protocol::Udp, end) {
         return !leads;
     }
-    if layout.services.contains(to.ip()) {
+    if layout.has_service(to.ip()) {
         return is_led;
     }
     // Other destinations are addresses of this machine, or have nothing to do with the cluster.
@@ -103,6 +101,8 @@ fn is_stale(flow: &Flow, rules: &ComposedRuleset, layout: &NetworkLayout) -> boo
 
 #[cfg(test)]
 mod tests {
+    use copepod_primitives::cidr::IpFamily;
+
     use super::*;
     use crate::netfilter::{
         composed_ruleset::RuleOwner,
@@ -112,7 +112,7 @@ mod tests {
     fn backends() -> ComposedRuleset {
         let to = ElementValue::DnatTo("10.244.1.2:5353".parse().unwrap());
         let udp = |port| [KeyPart::Protocol(Protocol::Udp), KeyPart::Port(port), KeyPart::Index(0)].to_vec();
-        let service = [vec![KeyPart::Address(Ipv4Addr::new(10, 96, 0, 5))], udp(53)].concat();
+        let service = [vec![KeyPart::Address([10, 96, 0, 5].into())], udp(53)].concat();
         let elements = MapElements::from([
             ("endpoints", [(service, to.clone())].into()),
             ("node_endpoints", [(udp(30053), to)].into()),
@@ -125,7 +125,11 @@ mod tests {
     fn stale(from: &str, to: &str, answers_from: &str, answers_to: &str) -> bool {
         let [from, to, answers_from, answers_to] =
             [from, to, answers_from, answers_to].map(|address| address.parse().unwrap());
-        is_stale(&Flow { from, to, answers_from, answers_to }, &backends(), &NetworkLayout::default())
+        is_stale(
+            &Flow { from, to, answers_from, answers_to },
+            &backends(),
+            &crate::NetworkLayout::default().of(IpFamily::V4),
+        )
     }
 
     #[test]

@@ -4,26 +4,26 @@ use std::{
     borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     fmt,
-    net::{Ipv4Addr, SocketAddrV4},
+    net::{IpAddr, SocketAddr},
 };
 
-use copepod_primitives::cidr::Ipv4Net;
+use copepod_primitives::cidr::{IpFamily, IpNet};
 use sha2::{Digest, Sha256};
 
 use crate::{
-    layout::NetworkLayout,
+    layout::FamilyLayout,
     netfilter::{
-        expressions::{NftCompare, NftRule, NftVerdict, PacketField},
+        expressions::{NftCompare, NftRule, NftVerdict, PacketField, octets},
         intervals::{IntervalSet, interval},
         service_chains::{FrontendKind, ServiceChain, slots_for},
     },
     services::{ExternalIp, HostPortForward, Protocol, Service, ServiceEndpoint, ServicePort, Withheld},
 };
 
-/// A part of a concatenated key: four bytes in the kernel.
+/// A part of a concatenated key: a multiple of four bytes in the kernel.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum KeyPart {
-    Address(Ipv4Addr),
+    Address(IpAddr),
     Protocol(Protocol),
     Port(u16),
     /// The index of an endpoint.
@@ -31,16 +31,14 @@ pub enum KeyPart {
 }
 
 impl KeyPart {
-    pub fn bytes(self) -> [u8; 4] {
+    pub fn write(self, into: &mut Vec<u8>) {
         match self {
-            KeyPart::Address(address) => address.octets(),
-            KeyPart::Protocol(protocol) => [protocol.number(), 0, 0, 0],
-            KeyPart::Port(port) => {
-                let [high, low] = port.to_be_bytes();
-                [high, low, 0, 0]
-            }
-            KeyPart::Index(place) => place.to_ne_bytes(),
+            KeyPart::Address(address) => into.extend(octets(address)),
+            KeyPart::Protocol(protocol) => into.push(protocol.number()),
+            KeyPart::Port(port) => into.extend(port.to_be_bytes()),
+            KeyPart::Index(place) => into.extend(place.to_ne_bytes()),
         }
+        into.resize(into.len().next_multiple_of(4), 0);
     }
 }
 
@@ -61,7 +59,7 @@ pub type ElementKey = Vec<KeyPart>;
 pub enum ElementValue {
     /// An element of a set, which has no value.
     Member,
-    DnatTo(SocketAddrV4),
+    DnatTo(SocketAddr),
     /// Continues in a chain.
     Goto(String),
     /// Jumps to a chain, and continues with the next rule if that chain has no verdict.
@@ -94,7 +92,7 @@ pub struct DynamicRuleset {
     /// Chains that elements refer to. The content of a chain follows from its name.
     pub chains: BTreeMap<String, ChainRules>,
     /// Sets of addresses that these chains use.
-    pub sets: BTreeMap<String, BTreeSet<Ipv4Addr>>,
+    pub sets: BTreeMap<String, BTreeSet<IpAddr>>,
     /// Constant sets that these chains use.
     pub intervals: BTreeMap<String, IntervalSet>,
 }
@@ -110,9 +108,9 @@ impl ChainRules {
     /// For a chain of which only the name matters.
     pub const NONE: ChainRules = ChainRules::Encoded(Vec::new());
 
-    pub fn rules(&self) -> Cow<'_, [NftRule]> {
+    pub fn rules(&self, family: IpFamily) -> Cow<'_, [NftRule]> {
         match self {
-            ChainRules::Shared(chain) => Cow::Owned(chain.rules()),
+            ChainRules::Shared(chain) => Cow::Owned(chain.rules(family)),
             ChainRules::Encoded(rules) => Cow::Borrowed(rules),
         }
     }
@@ -140,15 +138,19 @@ pub fn name_by_content<'a>(prefix: &str, parts: impl Iterator<Item = &'a [u8]>) 
     format!("{prefix}-{first:016x}")
 }
 
-pub fn service_rules(layout: &NetworkLayout, service: &Service) -> DynamicRuleset {
+pub fn service_rules(layout: &FamilyLayout, service: &Service) -> DynamicRuleset {
     let mut writer = RulesetBuilder { ruleset: DynamicRuleset::default(), layout };
-    if service.has_other_proxy {
+    // A Service without a cluster IP counts as one of IPv4.
+    let is_of_family =
+        service.address.map_or(layout.dns.is_some(), |_| service.addresses().any(|it| layout.family.has(it)));
+    if service.has_other_proxy || !is_of_family {
         return writer.ruleset;
     }
     // Users choose a service's external addresses, so those that belong to the cluster are ignored.
-    let outer = service.outer.iter().filter(|outer| !layout.has(outer.address));
+    let is_outside = |address| layout.family.has(address) && !layout.has_pod(address) && !layout.has_service(address);
+    let outer = service.outer.iter().filter(|outer| is_outside(outer.address));
     let mut guarded = |ExternalIp { address, sources }: &ExternalIp| (*address, writer.only_from(sources));
-    let outer: Vec<(Ipv4Addr, Option<ElementValue>)> = outer.map(&mut guarded).collect();
+    let outer: Vec<(IpAddr, Option<ElementValue>)> = outer.map(&mut guarded).collect();
     for port in &service.ports {
         writer.port(service, port, &outer);
     }
@@ -156,11 +158,11 @@ pub fn service_rules(layout: &NetworkLayout, service: &Service) -> DynamicRulese
 }
 
 /// The rules for the host ports of the pod at this address.
-pub fn host_port_rules(layout: &NetworkLayout, pod: Ipv4Addr, ports: &[HostPortForward]) -> DynamicRuleset {
+pub fn host_port_rules(layout: &FamilyLayout, pod: IpAddr, ports: &[HostPortForward]) -> DynamicRuleset {
     let mut writer = RulesetBuilder { ruleset: DynamicRuleset::default(), layout };
-    for port in ports {
+    for port in ports.iter().filter(|port| port.host_ip.is_none_or(|address| layout.family.has(address))) {
         let key = vec![KeyPart::Protocol(port.protocol), KeyPart::Port(port.host_port)];
-        let to = ElementValue::DnatTo(SocketAddrV4::new(pod, port.container_port));
+        let to = ElementValue::DnatTo(SocketAddr::new(pod, port.container_port));
         writer.hairpin(pod);
         match port.host_ip.filter(|address| !address.is_unspecified()) {
             Some(address) => writer.put("host_address_ports", [vec![KeyPart::Address(address)], key].concat(), to),
@@ -172,7 +174,7 @@ pub fn host_port_rules(layout: &NetworkLayout, pod: Ipv4Addr, ports: &[HostPortF
 
 struct RulesetBuilder<'a> {
     ruleset: DynamicRuleset,
-    layout: &'a NetworkLayout,
+    layout: &'a FamilyLayout,
 }
 
 impl RulesetBuilder<'_> {
@@ -187,35 +189,41 @@ impl RulesetBuilder<'_> {
     }
 
     /// Jumps to a chain that drops packets from other sources than these; `None` if all are allowed.
-    fn only_from(&mut self, sources: &[Ipv4Net]) -> Option<ElementValue> {
-        let allowed =
-            self.ruleset.match_intervals(PacketField::Source, sources.iter().copied().map(interval).collect())?;
-        let rules = vec![allowed.verdict(&NftVerdict::Return), NftRule::new().drop()];
+    fn only_from(&mut self, sources: &[IpNet]) -> Option<ElementValue> {
+        let family = self.layout.family;
+        let own = sources.iter().filter(|range| family.has(range.addr())).copied().map(interval).collect();
+        let Some(allowed) = self.ruleset.match_intervals(family, PacketField::Source, own) else {
+            // Ranges of the other family allow nobody here.
+            return (!sources.is_empty()).then_some(ElementValue::Drop);
+        };
+        let rules = vec![allowed.verdict(&NftVerdict::Return), NftRule::new(family).drop()];
         Some(ElementValue::Jump(self.ruleset.add_chain("from", rules)))
     }
 
     /// Jumps to a chain that treats packets for an address of this machine as if the service did not name it.
     fn unless_local(&mut self) -> ElementValue {
-        let local = || NftRule::new().fib_local(PacketField::Destination, NftCompare::Equal);
+        let family = self.layout.family;
+        let local = || NftRule::new(family).fib_local(PacketField::Destination, NftCompare::Equal);
         let verdicts = [NftVerdict::Jump("local_ports".to_owned()), NftVerdict::Accept];
         ElementValue::Jump(self.ruleset.add_chain("unless-local", verdicts.map(|it| local().verdict(&it)).to_vec()))
     }
 
     /// Registers a pod that may be an endpoint for its own requests. Their source must be translated, or the pod would
     /// get packets from its own address.
-    fn hairpin(&mut self, pod: Ipv4Addr) {
+    fn hairpin(&mut self, pod: IpAddr) {
         self.put("hairpins", vec![KeyPart::Address(pod); 2], ElementValue::Member);
     }
 
     /// `outer`: the external addresses, with the check of their sources.
-    fn port(&mut self, service: &Service, port: &ServicePort, outer: &[(Ipv4Addr, Option<ElementValue>)]) {
-        let local = reached(port, |endpoint| endpoint.is_local);
-        let all = nearest(service, port);
+    fn port(&mut self, service: &Service, port: &ServicePort, outer: &[(IpAddr, Option<ElementValue>)]) {
+        let family = self.layout.family;
+        let local = reached(port, family, |endpoint| endpoint.is_local);
+        let all = nearest(service, port, family);
         for endpoint in &local {
-            self.hairpin(*endpoint.ip());
+            self.hairpin(endpoint.ip());
         }
         let protocol = KeyPart::Protocol(port.protocol);
-        let withheld = |address: &Ipv4Addr| service.withheld.get(&(*address, port.protocol, port.port)).copied();
+        let withheld = |address: &IpAddr| service.withheld.get(&(*address, port.protocol, port.port)).copied();
         if all.is_empty() {
             for (address, _) in outer.iter().filter(|(address, _)| withheld(address).is_none()) {
                 let key = vec![KeyPart::Address(*address), protocol, KeyPart::Port(port.port)];
@@ -226,7 +234,7 @@ impl RulesetBuilder<'_> {
         let record = service.affinity.map(|time| self.goes(ServiceChain::Record(time)));
         let sticky = record.is_some();
         // A service with the address of the DNS service is ignored at that address.
-        if let Some(address) = service.address.filter(|address| *address != self.layout.dns) {
+        if let Some(address) = service.addresses().find(|it| family.has(*it) && Some(*it) != self.layout.dns) {
             let key = vec![KeyPart::Address(address), protocol, KeyPart::Port(port.port)];
             let endpoints = if service.internal_traffic_local { &local } else { &all };
             self.front(FrontendKind::Service, &key, sticky, endpoints);
@@ -265,7 +273,7 @@ impl RulesetBuilder<'_> {
         }
     }
 
-    fn front(&mut self, family: FrontendKind, key: &[KeyPart], sticky: bool, endpoints: &[SocketAddrV4]) {
+    fn front(&mut self, family: FrontendKind, key: &[KeyPart], sticky: bool, endpoints: &[SocketAddr]) {
         let slots = slots_for(endpoints.len());
         let value = match slots {
             0 => ElementValue::Drop,
@@ -282,25 +290,28 @@ impl RulesetBuilder<'_> {
 }
 
 /// The endpoints for traffic that may leave the node: those that the service prefers, or else all.
-fn nearest(service: &Service, port: &ServicePort) -> Vec<SocketAddrV4> {
+fn nearest(service: &Service, port: &ServicePort, family: IpFamily) -> Vec<SocketAddr> {
     let of_node = |endpoint: &ServiceEndpoint| service.prefers_same_node && endpoint.is_local;
     let of_zone = |endpoint: &ServiceEndpoint| service.same_zone.contains(&endpoint.address);
-    let ready = || port.endpoints.iter().filter(|endpoint| endpoint.is_ready);
+    let ready = || port.endpoints.iter().filter(|endpoint| endpoint.is_ready && family.has(endpoint.address));
     if ready().any(of_node) {
-        reached(port, of_node)
+        reached(port, family, of_node)
     } else if ready().any(of_zone) {
-        reached(port, of_zone)
+        reached(port, family, of_zone)
     } else {
-        reached(port, |_| true)
+        reached(port, family, |_| true)
     }
 }
 
 /// The ready endpoints; if there are none, those that are terminating and still serve.
-fn reached(port: &ServicePort, counts: impl Fn(&ServiceEndpoint) -> bool) -> Vec<SocketAddrV4> {
+fn reached(port: &ServicePort, family: IpFamily, counts: impl Fn(&ServiceEndpoint) -> bool) -> Vec<SocketAddr> {
     let among = |wanted: fn(&ServiceEndpoint) -> bool| {
-        let chosen = port.endpoints.iter().filter(|endpoint| wanted(endpoint) && counts(endpoint));
+        let chosen = port
+            .endpoints
+            .iter()
+            .filter(|endpoint| family.has(endpoint.address) && wanted(endpoint) && counts(endpoint));
         // EndpointSlices may contain the same endpoint twice.
-        chosen.map(|endpoint| SocketAddrV4::new(endpoint.address, endpoint.port)).collect::<BTreeSet<_>>()
+        chosen.map(|endpoint| SocketAddr::new(endpoint.address, endpoint.port)).collect::<BTreeSet<_>>()
     };
     let ready = among(|endpoint| endpoint.is_ready);
     let reached = if ready.is_empty() { among(|endpoint| endpoint.is_terminating) } else { ready };
@@ -314,15 +325,15 @@ mod tests {
     use copepod_primitives::cidr;
 
     use super::*;
-    use crate::DNS_ADDRESS;
+    use crate::{DNS_ADDRESS, NetworkLayout};
 
     fn ruleset(service: &Service) -> DynamicRuleset {
-        service_rules(&NetworkLayout::default(), service)
+        service_rules(&NetworkLayout::default().of(IpFamily::V4), service)
     }
 
     fn endpoint(last: u8, is_local: bool, is_ready: bool) -> ServiceEndpoint {
         ServiceEndpoint {
-            address: Ipv4Addr::new(10, 244, 0, last),
+            address: IpAddr::from([10, 244, 0, last]),
             port: 8080,
             is_local,
             is_ready,
@@ -333,7 +344,7 @@ mod tests {
     fn service(endpoints: Vec<ServiceEndpoint>, external_traffic_local: bool) -> Service {
         let port = ServicePort { port: 80, node_port: Some(30080), endpoints, ..ServicePort::default() };
         Service {
-            address: Some(Ipv4Addr::new(10, 96, 0, 5)),
+            address: Some(IpAddr::from([10, 96, 0, 5])),
             ports: vec![port],
             external_traffic_local,
             ..Service::default()
@@ -366,7 +377,7 @@ mod tests {
     #[test]
     fn names_of_chains_follow_from_what_the_kernel_is_sent() {
         let mut ruleset = DynamicRuleset::default();
-        let rule = |bytes: &[u8]| NftRule { expressions: bytes.to_vec() };
+        let rule = |bytes: &[u8]| NftRule { family: IpFamily::V4, expressions: bytes.to_vec() };
         // Fixed, because a restarted agent must give its existing chains the same names.
         assert_eq!(ruleset.add_chain("in", vec![rule(&[1, 2])]), "in-09c8048c70b1581f");
         let divided = ruleset.add_chain("in", vec![rule(&[1]), rule(&[2])]);
@@ -429,7 +440,7 @@ mod tests {
             let endpoints = vec![endpoint(2, true, here), endpoint(3, false, zone), endpoint(4, false, true)];
             let same_zone = endpoints[..2].iter().map(|endpoint| endpoint.address).collect();
             let service = Service { prefers_same_node, same_zone, ..service(endpoints, false) };
-            nearest(&service, &service.ports[0]).iter().map(|to| to.ip().octets()[3]).collect::<Vec<_>>()
+            nearest(&service, &service.ports[0], IpFamily::V4).iter().map(|to| octets(to.ip())[3]).collect::<Vec<_>>()
         };
         assert_eq!(reached(false, [true, true]), [2, 3]);
         assert_eq!(reached(true, [true, true]), [2]);
@@ -454,12 +465,14 @@ mod tests {
     fn ports_of_the_node_belong_to_all_of_its_addresses_or_to_one() {
         let port = |host_ip: Option<[u8; 4]>| HostPortForward {
             protocol: Protocol::Udp,
-            host_ip: host_ip.map(Ipv4Addr::from),
+            host_ip: host_ip.map(IpAddr::from),
             host_port: 53,
             container_port: 5353,
         };
         let ports = [port(None), port(Some([192, 0, 2, 1]))];
-        let text = written(host_port_rules(&NetworkLayout::default(), Ipv4Addr::new(10, 244, 0, 2), &ports).elements);
+        let text = written(
+            host_port_rules(&NetworkLayout::default().of(IpFamily::V4), IpAddr::from([10, 244, 0, 2]), &ports).elements,
+        );
         for expected in
             ["host_ports: udp 53 → 10.244.0.2:5353", "host_address_ports: 192.0.2.1 udp 53 → 10.244.0.2:5353"]
         {
@@ -468,8 +481,8 @@ mod tests {
     }
 
     fn outer(last: u8, sources: &[&str]) -> ExternalIp {
-        let sources = sources.iter().map(|range| cidr::parse_ipv4(range).unwrap()).collect();
-        ExternalIp { address: Ipv4Addr::new(198, 51, 100, last), sources }
+        let sources = sources.iter().map(|range| cidr::parse_range(range).unwrap()).collect();
+        ExternalIp { address: IpAddr::from([198, 51, 100, last]), sources }
     }
 
     #[test]
@@ -494,7 +507,7 @@ mod tests {
         let idle = |last| Service { outer: vec![outer(last, &[])], ..service(vec![], false) };
         assert_eq!(text(idle(7)), "unserved: 198.51.100.7 tcp 80 → \n");
         // The name service, another service, a pod.
-        for taken in [DNS_ADDRESS, Ipv4Addr::new(10, 96, 0, 1), Ipv4Addr::new(10, 244, 3, 9)] {
+        for taken in [DNS_ADDRESS.into(), IpAddr::from([10, 96, 0, 1]), IpAddr::from([10, 244, 3, 9])] {
             let outer = vec![ExternalIp { address: taken, sources: Vec::new() }];
             assert_eq!(text(Service { outer: outer.clone(), ..service(vec![], false) }), "");
             let served = service(vec![endpoint(2, true, true)], false);
@@ -510,5 +523,24 @@ mod tests {
     #[test]
     fn without_endpoints_nothing_leads_anywhere() {
         assert_eq!(text(service(vec![endpoint(2, true, false)], false)), "");
+    }
+
+    #[test]
+    fn each_family_has_its_own_address_endpoints_and_allowed_sources() {
+        let mut layout = NetworkLayout::default();
+        layout.added.ipv6_pods = cidr::Ipv6PodRange::parse("fd00:1::/96").ok();
+        let ipv6 = |service: &Service| written(service_rules(&layout.of(IpFamily::V6), service).elements);
+        let other = ServiceEndpoint { address: "fd00:1::2".parse().unwrap(), ..endpoint(2, false, true) };
+        let mut service = service(vec![endpoint(2, false, true), other], false);
+        service.outer = vec![ExternalIp { address: "2001:db8::7".parse().unwrap(), ..outer(7, &["203.0.113.0/24"]) }];
+        assert_eq!(ipv6(&service), "", "it has no IPv6 address");
+        service.second_address = "fd00:2::5".parse().ok();
+        let (ipv6, ipv4) = (ipv6(&service), text(service));
+        for expected in
+            ["endpoints: fd00:2::5 tcp 80 #0 → [fd00:1::2]:8080", "outer_sources: 2001:db8::7 tcp 80 → drop"]
+        {
+            assert!(ipv6.contains(expected), "{expected}: {ipv6}");
+        }
+        assert!(!ipv6.contains("10.") && !ipv4.contains("::"), "{ipv4}{ipv6}");
     }
 }

@@ -5,13 +5,13 @@
 //! everything the kernel holds. And its type system makes some rules impossible: in a map, it takes a port for either a
 //! TCP or a UDP port, and our maps hold both.
 
-use std::{net::Ipv4Addr, time::Duration};
+use std::{net::IpAddr, time::Duration};
 
-use copepod_primitives::cidr::Ipv4Net;
+use copepod_primitives::cidr::{IpFamily, IpNet};
 
 use crate::{
     netfilter::{
-        nfnetlink::{attribute, nested},
+        nfnetlink::{attribute, nested, nfproto},
         uapi::*,
     },
     services::Protocol,
@@ -39,17 +39,40 @@ pub enum PacketField {
 
 impl PacketField {
     /// The type by which nft displays the field.
-    pub fn shown_as(self) -> u32 {
+    pub fn shown_as(self, family: IpFamily) -> u32 {
         match self {
             PacketField::Source
             | PacketField::Destination
             | PacketField::OriginalSource
-            | PacketField::OriginalDestination => TYPE_IPADDR,
+            | PacketField::OriginalDestination => {
+                if family == IpFamily::V4 {
+                    TYPE_IPADDR
+                } else {
+                    TYPE_IP6ADDR
+                }
+            }
             PacketField::Protocol => TYPE_INET_PROTOCOL,
             PacketField::Port | PacketField::OriginalPort => TYPE_INET_SERVICE,
             PacketField::Random(_) => TYPE_MARK,
         }
     }
+
+    /// The number of registers of four bytes that it takes in a key.
+    pub fn n_words(self, family: IpFamily) -> u32 {
+        if self.shown_as(family) == TYPE_IP6ADDR { 4 } else { 1 }
+    }
+}
+
+pub fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => address.octets().to_vec(),
+        IpAddr::V6(address) => address.octets().to_vec(),
+    }
+}
+
+/// The address that has these octets.
+pub fn read_address(bytes: &[u8]) -> Option<IpAddr> {
+    <[u8; 4]>::try_from(bytes).map(IpAddr::from).or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -112,14 +135,15 @@ impl NftCompare {
 }
 
 /// One rule: matches, and the statements that apply if all of them hold.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NftRule {
+    pub family: IpFamily,
     pub expressions: Vec<u8>,
 }
 
 impl NftRule {
-    pub fn new() -> NftRule {
-        NftRule::default()
+    pub fn new(family: IpFamily) -> NftRule {
+        NftRule { family, expressions: Vec::new() }
     }
 
     fn add(mut self, name: &str, numbers: &[(u16, u32)], nests: &[(u16, &[u8])]) -> NftRule {
@@ -151,7 +175,14 @@ impl NftRule {
             ];
             ("payload", numbers)
         };
+        let is_ipv6 = self.family == IpFamily::V6;
         let (name, numbers) = match field {
+            // Extension headers may come first.
+            PacketField::Protocol if is_ipv6 => {
+                ("meta", vec![(NFTA_META_DREG, register), (NFTA_META_KEY, NFT_META_L4PROTO)])
+            }
+            PacketField::Source if is_ipv6 => payload(NFT_PAYLOAD_NETWORK_HEADER, 8, 16),
+            PacketField::Destination if is_ipv6 => payload(NFT_PAYLOAD_NETWORK_HEADER, 24, 16),
             PacketField::Protocol => payload(NFT_PAYLOAD_NETWORK_HEADER, 9, 1),
             PacketField::Source => payload(NFT_PAYLOAD_NETWORK_HEADER, 12, 4),
             PacketField::Destination => payload(NFT_PAYLOAD_NETWORK_HEADER, 16, 4),
@@ -161,6 +192,8 @@ impl NftRule {
             }
             PacketField::OriginalSource | PacketField::OriginalDestination | PacketField::OriginalPort => {
                 let key: u32 = match field {
+                    PacketField::OriginalSource if is_ipv6 => NFT_CT_SRC_IP6,
+                    PacketField::OriginalDestination if is_ipv6 => NFT_CT_DST_IP6,
                     PacketField::OriginalSource => NFT_CT_SRC_IP,
                     PacketField::OriginalDestination => NFT_CT_DST_IP,
                     _ => NFT_CT_PROTO_DST,
@@ -177,7 +210,15 @@ impl NftRule {
     }
 
     fn key(self, fields: &[PacketField]) -> NftRule {
-        (FIRST..).zip(fields).fold(self, |rule, (register, field)| rule.load(*field, register))
+        let load = |rule: NftRule, (place, field): (usize, &PacketField)| {
+            let register = rule.register_after(&fields[..place]);
+            rule.load(*field, register)
+        };
+        fields.iter().enumerate().fold(self, load)
+    }
+
+    fn register_after(&self, fields: &[PacketField]) -> u32 {
+        FIRST + fields.iter().map(|field| field.n_words(self.family)).sum::<u32>()
     }
 
     fn compare(self, must: NftCompare, bytes: &[u8]) -> NftRule {
@@ -194,12 +235,12 @@ impl NftRule {
         self.add("bitwise", &numbers, &[(NFTA_BITWISE_MASK, &value(mask)), (NFTA_BITWISE_XOR, &value(set))])
     }
 
-    pub fn address(self, field: PacketField, must: NftCompare, address: Ipv4Addr) -> NftRule {
-        self.load(field, FIRST).compare(must, &address.octets())
+    pub fn address(self, field: PacketField, must: NftCompare, address: IpAddr) -> NftRule {
+        self.load(field, FIRST).compare(must, &octets(address))
     }
 
-    pub fn within(self, field: PacketField, must: NftCompare, range: Ipv4Net) -> NftRule {
-        self.load(field, FIRST).mask(&range.netmask().octets()).compare(must, &range.network().octets())
+    pub fn within(self, field: PacketField, must: NftCompare, range: IpNet) -> NftRule {
+        self.load(field, FIRST).mask(&octets(range.netmask())).compare(must, &octets(range.network()))
     }
 
     pub fn protocol(self, protocol: Protocol) -> NftRule {
@@ -278,6 +319,13 @@ impl NftRule {
         self.add("fib", &numbers, &[]).compare(NftCompare::Equal, prefix.as_bytes())
     }
 
+    /// Matches if no route to the source leads through the interface at which the packet has arrived.
+    pub fn has_forged_source(self) -> NftRule {
+        let flags = NFTA_FIB_F_SADDR | NFTA_FIB_F_IIF;
+        let numbers = [(NFTA_FIB_DREG, FIRST), (NFTA_FIB_RESULT, NFT_FIB_RESULT_OIF), (NFTA_FIB_FLAGS, flags)];
+        self.add("fib", &numbers, &[]).compare(NftCompare::Equal, &[0; 4])
+    }
+
     /// Matches connections whose source was translated (SNAT).
     pub fn ct_snat(self) -> NftRule {
         self.connection(NFT_CT_STATUS, IPS_SRC_NAT)
@@ -333,9 +381,9 @@ impl NftRule {
     pub fn dnat(self, fields: &[PacketField], map: &str) -> NftRule {
         let numbers = [
             (NFTA_NAT_TYPE, NFT_NAT_DNAT),
-            (NFTA_NAT_FAMILY, u32::from(NFPROTO_IPV4)),
+            (NFTA_NAT_FAMILY, u32::from(nfproto(self.family))),
             (NFTA_NAT_REG_ADDR_MIN, FIRST),
-            (NFTA_NAT_REG_PROTO_MIN, FIRST + 1),
+            (NFTA_NAT_REG_PROTO_MIN, self.register_after(&[PacketField::Destination])),
         ];
         let found = self.key(fields).look_up(map, Some(FIRST));
         found.add("nat", &numbers, &[])
@@ -355,8 +403,8 @@ impl NftRule {
     /// Adds an element to a map, with a timeout: these fields are the key, and the packet's current destination address
     /// and port are the value.
     pub fn update_map(self, fields: &[PacketField], map: &str, time: Duration) -> NftRule {
-        let data_at = FIRST + fields.len() as u32;
-        let mut rule = self.key(fields).load(PacketField::Destination, data_at).load(PacketField::Port, data_at + 1);
+        let data_at = self.register_after(fields);
+        let mut rule = self.key(&[fields, &[PacketField::Destination, PacketField::Port]].concat());
         let mut data = Vec::new();
         attribute(&mut data, NFTA_DYNSET_SET_NAME, &text(map));
         attribute(&mut data, NFTA_DYNSET_OP, &NFT_DYNSET_OP_UPDATE.to_be_bytes());
@@ -449,7 +497,8 @@ impl NftRule {
         let kind = if is_reset { NFT_REJECT_TCP_RST } else { NFT_REJECT_ICMP_UNREACH };
         attribute(&mut data, NFTA_REJECT_TYPE, &kind.to_be_bytes());
         if !is_reset {
-            attribute(&mut data, NFTA_REJECT_ICMP_CODE, &[ICMP_PORT_UNREACH]);
+            let code = if self.family == IpFamily::V4 { ICMP_PORT_UNREACH } else { ICMPV6_PORT_UNREACH };
+            attribute(&mut data, NFTA_REJECT_ICMP_CODE, &[code]);
         }
         self.expression("reject", &data);
         self

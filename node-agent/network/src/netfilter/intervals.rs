@@ -1,6 +1,6 @@
 //! Sets of address or port intervals. A rule looks one up in logarithmic time, however many CIDRs or ports it stands for.
 
-use copepod_primitives::cidr::Ipv4Net;
+use copepod_primitives::cidr::{IpFamily, IpNet, to_bits};
 
 use crate::netfilter::{
     elements::{DynamicRuleset, name_by_content},
@@ -8,30 +8,29 @@ use crate::netfilter::{
 };
 
 /// The first and the last value.
-pub type Interval = (u32, u32);
+pub type Interval = (u128, u128);
 
 /// Never changed in the kernel: its name follows from its content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IntervalSet {
     /// `Port`, or `Source` for any address.
     pub field: PacketField,
+    pub key_len: usize,
     /// In order, with gaps between them.
     pub intervals: Vec<Interval>,
 }
 
 impl IntervalSet {
-    pub fn key_len(&self) -> usize {
-        if self.field == PacketField::Port { 2 } else { 4 }
-    }
-
     /// A value as the packet has it; `None` if it is beyond the last one.
-    pub fn key(&self, value: u64) -> Option<Vec<u8>> {
-        (value >> (8 * self.key_len()) == 0).then(|| value.to_be_bytes()[8 - self.key_len()..].to_vec())
+    pub fn key(&self, value: u128) -> Option<Vec<u8>> {
+        let bytes = value.to_be_bytes();
+        let (beyond, key) = bytes.split_at(bytes.len() - self.key_len);
+        beyond.iter().all(|byte| *byte == 0).then(|| key.to_vec())
     }
 }
 
-pub fn interval(range: Ipv4Net) -> Interval {
-    (range.network().into(), range.broadcast().into())
+pub fn interval(range: IpNet) -> Interval {
+    (to_bits(range.network()), to_bits(range.broadcast()))
 }
 
 /// Sorts intervals, and joins those that overlap or touch.
@@ -48,7 +47,7 @@ fn merged(mut intervals: Vec<Interval>) -> Vec<Interval> {
 }
 
 /// The addresses of `range` that are in none of `except`.
-pub fn without(range: Ipv4Net, except: &[Ipv4Net]) -> Vec<Interval> {
+pub fn without(range: IpNet, except: &[IpNet]) -> Vec<Interval> {
     let (first, last) = interval(range);
     let (mut rest, mut from) = (Vec::new(), Some(first));
     for (start, end) in merged(except.iter().copied().map(interval).collect()) {
@@ -61,18 +60,24 @@ pub fn without(range: Ipv4Net, except: &[Ipv4Net]) -> Vec<Interval> {
 
 impl DynamicRuleset {
     /// A rule that matches if the field is in one of the intervals; `None` if there are none.
-    pub fn match_intervals(&mut self, field: PacketField, intervals: Vec<Interval>) -> Option<NftRule> {
+    pub fn match_intervals(
+        &mut self,
+        family: IpFamily,
+        field: PacketField,
+        intervals: Vec<Interval>,
+    ) -> Option<NftRule> {
         let is_port = field == PacketField::Port;
-        let set =
-            IntervalSet { field: if is_port { field } else { PacketField::Source }, intervals: merged(intervals) };
+        let (kind, key_len) =
+            if is_port { (field, 2) } else { (PacketField::Source, 4 * field.n_words(family) as usize) };
+        let set = IntervalSet { field: kind, key_len, intervals: merged(intervals) };
         match set.intervals[..] {
             [] => None,
-            [(first, last)] => Some(NftRule::new().between(field, &set.key(first.into())?, &set.key(last.into())?)),
+            [(first, last)] => Some(NftRule::new(family).between(field, &set.key(first)?, &set.key(last)?)),
             _ => {
                 let bounds = set.intervals.iter().flat_map(|(first, last)| [first, last]);
-                let content: Vec<u8> = bounds.flat_map(|bound| bound.to_be_bytes()).collect();
+                let content: Vec<u8> = bounds.filter_map(|bound| set.key(*bound)).flatten().collect();
                 let name = name_by_content(if is_port { "ports" } else { "cidrs" }, [&*content].into_iter());
-                let rule = NftRule::new().in_set(&[field], &name);
+                let rule = NftRule::new(family).in_set(&[field], &name);
                 self.intervals.insert(name, set);
                 Some(rule)
             }
@@ -92,13 +97,13 @@ mod tests {
         let mut dice = StdRng::seed_from_u64(1);
         for prefix in ["0.0.0", "10.0.0", "255.255.255"].into_iter().cycle().take(600) {
             let mut block = |bits_min: u8| {
-                cidr::parse_ipv4(&format!("{prefix}.{}/{}", dice.random::<u8>(), dice.random_range(bits_min..=32)))
+                cidr::parse_range(&format!("{prefix}.{}/{}", dice.random::<u8>(), dice.random_range(bits_min..=32)))
                     .unwrap()
             };
             let (range, except) = (block(24), [(); 6].map(|()| block(26)));
             let left = merged(without(range, &except));
-            for address in (0..=255).map(|last| format!("{prefix}.{last}").parse::<std::net::Ipv4Addr>().unwrap()) {
-                let is_left = left.iter().any(|(first, last)| (*first..=*last).contains(&u32::from(address)));
+            for address in (0..=255).map(|last| format!("{prefix}.{last}").parse::<std::net::IpAddr>().unwrap()) {
+                let is_left = left.iter().any(|(first, last)| (*first..=*last).contains(&to_bits(address)));
                 let is_excepted = except.iter().any(|except| except.contains(&address));
                 assert_eq!(is_left, range.contains(&address) && !is_excepted, "{address} of {range} but {except:?}");
             }

@@ -18,7 +18,7 @@ pub enum MapData {
 
 pub struct NftMap<'a> {
     pub name: &'a str,
-    /// The parts of a key, each of four bytes.
+    /// The parts of a key.
     pub key: &'a [PacketField],
     pub data: MapData,
     /// The maximum number of elements, for a map to which rules add elements with a timeout.

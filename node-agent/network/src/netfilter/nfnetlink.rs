@@ -5,6 +5,7 @@ use std::{
     os::fd::{AsRawFd, OwnedFd},
 };
 
+use copepod_primitives::cidr::IpFamily;
 use nix::{
     errno::Errno,
     sys::socket::{
@@ -28,6 +29,14 @@ const SEND_BUFFER: usize = 64 * 1024;
 
 /// The kernel returns at most this much at a time.
 const RECEIVE_BUFFER: usize = 256 * 1024;
+
+/// The number by which netfilter knows a family.
+pub fn nfproto(family: IpFamily) -> u8 {
+    match family {
+        IpFamily::V4 => NFPROTO_IPV4,
+        IpFamily::V6 => NFPROTO_IPV6,
+    }
+}
 
 /// Appends an attribute: length, type, content, and padding to a multiple of four.
 pub fn attribute(into: &mut Vec<u8>, kind: u16, content: &[u8]) {
@@ -76,23 +85,13 @@ impl NetfilterSocket {
         Ok(NetfilterSocket { socket, number: 0, buffer: vec![0; RECEIVE_BUFFER] })
     }
 
-    /// Sends a command, and returns when the kernel has executed it.
-    pub fn order(&mut self, kind: u16, attributes: &[u8]) -> io::Result<()> {
-        self.ask(kind, attributes, |_| ())
-    }
-
-    /// Requests one object; `each` receives its attributes.
-    pub fn ask(&mut self, kind: u16, attributes: &[u8], each: impl FnMut(&[u8])) -> io::Result<()> {
-        self.send(kind, NLM_F_REQUEST | NLM_F_ACK, [NFPROTO_IPV4, 0, 0, 0], attributes, each)
+    /// Sends a command, and returns when the kernel has executed it. `each` receives the attributes of an answer.
+    pub fn ask(&mut self, family: u8, kind: u16, attributes: &[u8], each: impl FnMut(&[u8])) -> io::Result<()> {
+        self.send(kind, NLM_F_REQUEST | NLM_F_ACK, [family, 0, 0, 0], attributes, each)
     }
 
     /// Requests all objects of a kind; `each` receives the attributes of one.
-    pub fn dump(&mut self, kind: u16, attributes: &[u8], each: impl FnMut(&[u8])) -> io::Result<()> {
-        self.dump_of(NFPROTO_IPV4, kind, attributes, each)
-    }
-
-    /// As [`NetfilterSocket::dump`], for another protocol family than IPv4.
-    pub fn dump_of(&mut self, family: u8, kind: u16, attributes: &[u8], each: impl FnMut(&[u8])) -> io::Result<()> {
+    pub fn dump(&mut self, family: u8, kind: u16, attributes: &[u8], each: impl FnMut(&[u8])) -> io::Result<()> {
         self.send(kind, NLM_F_REQUEST | NLM_F_DUMP, [family, 0, 0, 0], attributes, each)
     }
 
@@ -163,21 +162,20 @@ fn write(into: &mut Vec<u8>, kind: u16, flags: u16, number: u32, generic: [u8; G
 
 /// A transaction of nftables: all of it, or nothing.
 pub struct NftBatch {
+    pub family: IpFamily,
     messages: Vec<u8>,
     number: u32,
     /// The offset of the last message's flags.
     last_flags: usize,
 }
 
-impl Default for NftBatch {
-    fn default() -> NftBatch {
-        let mut batch = NftBatch { messages: Vec::new(), number: 0, last_flags: 0 };
+impl NftBatch {
+    pub fn new(family: IpFamily) -> NftBatch {
+        let mut batch = NftBatch { family, messages: Vec::new(), number: 0, last_flags: 0 };
         batch.boundary(NFNL_MSG_BATCH_BEGIN);
         batch
     }
-}
 
-impl NftBatch {
     fn boundary(&mut self, kind: u16) {
         let [high, low] = NFNL_SUBSYS_NFTABLES.to_be_bytes();
         write(&mut self.messages, kind, NLM_F_REQUEST, self.number, [0, 0, high, low], &[]);
@@ -191,7 +189,7 @@ impl NftBatch {
             NFTABLES | kind,
             NLM_F_REQUEST | flags,
             self.number,
-            [NFPROTO_IPV4, 0, 0, 0],
+            [nfproto(self.family), 0, 0, 0],
             attributes,
         );
     }
@@ -253,7 +251,7 @@ pub fn generation_on(socket: &mut NetfilterSocket) -> Option<u32> {
     let mut found = None;
     let read =
         |message: &[u8]| found = find(message, NFTA_GEN_ID).and_then(|id| id.try_into().ok()).map(u32::from_be_bytes);
-    socket.ask(NFTABLES | NFT_MSG_GETGEN, &[], read).ok()?;
+    socket.ask(NFPROTO_IPV4, NFTABLES | NFT_MSG_GETGEN, &[], read).ok()?;
     found
 }
 

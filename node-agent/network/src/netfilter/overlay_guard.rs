@@ -6,10 +6,10 @@
 
 use std::net::Ipv4Addr;
 
-use copepod_primitives::cidr::Ipv4Net;
+use copepod_primitives::cidr::{IpFamily, Ipv4Net};
 
 use crate::{
-    layout::NetworkLayout,
+    layout::FamilyLayout,
     netfilter::{
         base_chains::{POD_LINK_PREFIX, not_a_pod},
         elements::{DynamicRuleset, ElementValue, KeyPart},
@@ -25,22 +25,22 @@ use crate::{
 
 /// The addresses from which another node sends: its own for the tunnel, and two of its pod range for probes.
 pub fn node_rules(pods: Ipv4Net, address: Ipv4Addr) -> DynamicRuleset {
-    let member = |address| (vec![KeyPart::Address(address)], ElementValue::Member);
+    let member = |address: Ipv4Addr| (vec![KeyPart::Address(address.into())], ElementValue::Member);
     let probes = [member(pods.network()), member(probe::address(pods))];
     let elements = [("nodes", [member(address)].into()), ("node_probes", probes.into())].into();
     DynamicRuleset { elements, ..DynamicRuleset::default() }
 }
 
 fn tunnelled() -> NftRule {
-    NftRule::new().protocol(Protocol::Udp).port(vxlan::PORT).vxlan_id(vxlan::VNI)
+    NftRule::new(IpFamily::V4).protocol(Protocol::Udp).port(vxlan::PORT).vxlan_id(vxlan::VNI)
 }
 
 fn probing() -> NftRule {
-    NftRule::new().protocol(Protocol::Udp).port(probe::PORT)
+    NftRule::new(IpFamily::V4).protocol(Protocol::Udp).port(probe::PORT)
 }
 
 /// The rules for UDP packets at both ports that this node receives.
-pub fn input(layout: &NetworkLayout) -> Vec<NftRule> {
+pub fn input(layout: &FamilyLayout) -> Vec<NftRule> {
     let mut rules = vec![
         tunnelled().iifname(Equal, POD_LINK_PREFIX).drop(),
         not_a_pod(tunnelled(), Destination, layout).in_set(&[Source], "nodes").verdict(&NftVerdict::Accept),
@@ -54,7 +54,7 @@ pub fn input(layout: &NetworkLayout) -> Vec<NftRule> {
 }
 
 /// The rules for those that it forwards. It may be the router between other nodes.
-pub fn forward(layout: &NetworkLayout) -> Vec<NftRule> {
+pub fn forward(layout: &FamilyLayout) -> Vec<NftRule> {
     let leaving = || not_a_pod(tunnelled(), Destination, layout);
     let mut rules = vec![
         probing().in_set(&[Destination], "node_probes").drop(),

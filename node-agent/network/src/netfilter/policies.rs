@@ -6,9 +6,9 @@
 //! replaces it, in one transaction. CIDRs and ports are sets of intervals, so their numbers add up and do not multiply.
 //! Peers are sets that are named by what selects them, so a pod that comes or goes elsewhere is one element.
 
-use std::{cmp::Ordering, collections::BTreeSet, net::Ipv4Addr, sync::Arc};
+use std::{cmp::Ordering, collections::BTreeSet, net::IpAddr, sync::Arc};
 
-use copepod_primitives::cidr::Ipv4Net;
+use copepod_primitives::cidr::{IpFamily, IpNet};
 
 use crate::{
     netfilter::{
@@ -43,25 +43,26 @@ pub struct PolicyRules {
     pub allowed: Vec<AllowedTraffic>,
     /// The field that has the address of the peer.
     peer: PacketField,
-    chain: String,
+    /// Its chain in the table of each family.
+    chains: [String; 2],
 }
 
 impl PolicyRules {
     pub fn new(policy: Arc<str>, is_ingress: bool, allowed: Vec<AllowedTraffic>) -> PolicyRules {
         let peer = if is_ingress { Source } else { Destination };
-        let chain = compile(peer, &allowed).0;
-        PolicyRules { policy, allowed, peer, chain }
+        let chains = IpFamily::ALL.map(|family| compile(family, peer, &allowed).0);
+        PolicyRules { policy, allowed, peer, chains }
     }
 
     /// Its chain and sets. Sets of pods are named, without their members.
-    pub(crate) fn ruleset(&self) -> DynamicRuleset {
-        compile(self.peer, &self.allowed).1
+    pub(crate) fn ruleset(&self, family: IpFamily) -> DynamicRuleset {
+        compile(family, self.peer, &self.allowed).1
     }
 }
 
 impl Ord for PolicyRules {
     fn cmp(&self, other: &PolicyRules) -> Ordering {
-        (&self.chain, &self.policy).cmp(&(&other.chain, &other.policy))
+        (&self.chains, &self.policy).cmp(&(&other.chains, &other.policy))
     }
 }
 
@@ -91,7 +92,11 @@ pub struct AllowedTraffic {
 pub enum PolicyPeers {
     Everybody,
     Pods(PeerSetName),
-    Block { range: Ipv4Net, except: Vec<Ipv4Net> },
+    /// `except` is of the same family.
+    Block {
+        range: IpNet,
+        except: Vec<IpNet>,
+    },
 }
 
 /// Any text that stands for one set of pods' addresses.
@@ -114,41 +119,46 @@ pub struct PolicyPorts {
 
 /// The chains and elements for one pod, with those of its policies that are `usable`.
 pub fn isolation_rules(
-    pod: Ipv4Addr,
+    pod: IpAddr,
     isolation: &PodIsolation,
     usable: impl Fn(&Arc<PolicyRules>) -> bool,
 ) -> DynamicRuleset {
-    let mut ruleset = DynamicRuleset::default();
+    let (mut ruleset, family) = (DynamicRuleset::default(), IpFamily::of(pod));
     for (map, prefix, policies) in
         [("isolated_in", "in", &isolation.ingress), ("isolated_out", "out", &isolation.egress)]
     {
         let Some(policies) = policies else { continue };
         let policies = policies.iter().filter(|rules| !rules.allowed.is_empty() && usable(rules));
-        let jumps = policies.map(|rules| NftRule::new().verdict(&NftVerdict::Jump(rules.chain.clone())));
-        let name = ruleset.add_chain(prefix, jumps.chain([NftRule::new().drop()]).collect());
+        let jumps = policies
+            .map(|rules| NftRule::new(family).verdict(&NftVerdict::Jump(rules.chains[family as usize].clone())));
+        let name = ruleset.add_chain(prefix, jumps.chain([NftRule::new(family).drop()]).collect());
         ruleset.elements.entry(map).or_default().insert(vec![KeyPart::Address(pod)], ElementValue::Goto(name));
     }
     ruleset
 }
 
 /// A chain that accepts this traffic, and its name. Each set of peers takes one rule for each protocol.
-fn compile(peer: PacketField, allowed: &[AllowedTraffic]) -> (String, DynamicRuleset) {
+fn compile(family: IpFamily, peer: PacketField, allowed: &[AllowedTraffic]) -> (String, DynamicRuleset) {
     let (mut ruleset, mut rules) = (DynamicRuleset::default(), Vec::new());
     for AllowedTraffic { peers, ports } in allowed {
         let (mut with_peers, mut blocks) = (Vec::new(), Vec::new());
         for peers in peers {
             match peers {
-                PolicyPeers::Everybody => with_peers.push(NftRule::new()),
+                PolicyPeers::Everybody => with_peers.push(NftRule::new(family)),
                 PolicyPeers::Pods(pods) => {
                     let name = pods.in_kernel();
-                    with_peers.push(NftRule::new().in_set(&[peer], &name));
+                    with_peers.push(NftRule::new(family).in_set(&[peer], &name));
                     ruleset.sets.insert(name, BTreeSet::new());
                 }
-                PolicyPeers::Block { range, except } => blocks.extend(without(*range, except)),
+                PolicyPeers::Block { range, except } if family.has(range.addr()) => {
+                    blocks.extend(without(*range, except))
+                }
+                PolicyPeers::Block { .. } => (),
             }
         }
-        with_peers.extend(ruleset.match_intervals(peer, blocks));
-        let at_ports = ports.as_ref().map_or_else(|| vec![NftRule::new()], |ports| match_ports(&mut ruleset, ports));
+        with_peers.extend(ruleset.match_intervals(family, peer, blocks));
+        let at_ports =
+            ports.as_ref().map_or_else(|| vec![NftRule::new(family)], |ports| match_ports(family, &mut ruleset, ports));
         for peers in with_peers {
             rules.extend(at_ports.iter().map(|ports| peers.clone().and(ports).verdict(&NftVerdict::Accept)));
         }
@@ -156,12 +166,15 @@ fn compile(peer: PacketField, allowed: &[AllowedTraffic]) -> (String, DynamicRul
     (ruleset.add_chain("policy", rules), ruleset)
 }
 
-fn match_ports(ruleset: &mut DynamicRuleset, ports: &BTreeSet<PolicyPorts>) -> Vec<NftRule> {
+fn match_ports(family: IpFamily, ruleset: &mut DynamicRuleset, ports: &BTreeSet<PolicyPorts>) -> Vec<NftRule> {
     let of = |protocol| {
         let own = ports.iter().filter(|ports| ports.protocol == protocol);
-        let numbers =
-            ruleset.match_intervals(Port, own.map(|ports| (ports.first.into(), ports.last.into())).collect())?;
-        Some(NftRule::new().protocol(protocol).and(&numbers))
+        let numbers = ruleset.match_intervals(
+            family,
+            Port,
+            own.map(|ports| (ports.first.into(), ports.last.into())).collect(),
+        )?;
+        Some(NftRule::new(family).protocol(protocol).and(&numbers))
     };
     Protocol::ALL.into_iter().filter_map(of).collect()
 }
@@ -172,11 +185,11 @@ mod tests {
 
     #[test]
     fn many_peers_at_many_ports_are_one_rule_and_two_sets() {
-        let block = |number: u32| Ipv4Net::new_assert((number << 9).into(), 24);
+        let block = |number: u32| IpNet::new_assert((number << 9).to_be_bytes().into(), 24);
         let peers = (0..2000).map(|number| PolicyPeers::Block { range: block(number), except: Vec::new() }).collect();
         let ports = (0..2000).map(|half| PolicyPorts { protocol: Protocol::Tcp, first: 2 * half, last: 2 * half });
-        let ruleset = compile(Source, &[AllowedTraffic { peers, ports: Some(ports.collect()) }]).1;
-        assert_eq!(ruleset.chains.values().map(|chain| chain.rules().len()).collect::<Vec<_>>(), [1]);
+        let ruleset = compile(IpFamily::V4, Source, &[AllowedTraffic { peers, ports: Some(ports.collect()) }]).1;
+        assert_eq!(ruleset.chains.values().map(|chain| chain.rules(IpFamily::V4).len()).collect::<Vec<_>>(), [1]);
         assert_eq!(ruleset.intervals.values().map(|set| set.intervals.len()).collect::<Vec<_>>(), [2000, 2000]);
     }
 }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use copepod_primitives::cidr::IpFamily;
+
 use crate::netfilter::{
     base_chains::NODE_PORT_MARK,
     expressions::{
@@ -86,11 +88,11 @@ impl ServiceChain {
         }
     }
 
-    pub fn rules(self) -> Vec<NftRule> {
+    pub fn rules(self, ip_family: IpFamily) -> Vec<NftRule> {
         match self {
             ServiceChain::Record(time) => {
                 let fields = [OriginalSource, OriginalDestination, PacketField::Protocol, OriginalPort];
-                vec![NftRule::new().update_map(&fields, AFFINITY, time)]
+                vec![NftRule::new(ip_family).update_map(&fields, AFFINITY, time)]
             }
             ServiceChain::Pick { family, slots, sticky } => {
                 let address: &[PacketField] = match family {
@@ -98,11 +100,12 @@ impl ServiceChain {
                     FrontendKind::Port | FrontendKind::Kept => &[],
                 };
                 let marked = matches!(family, FrontendKind::Port | FrontendKind::Outer)
-                    .then(|| NftRule::new().mark(NODE_PORT_MARK));
+                    .then(|| NftRule::new(ip_family).mark(NODE_PORT_MARK));
                 let before = [Source, Destination, PacketField::Protocol, Port];
-                let again = sticky.then(|| NftRule::new().dnat(&before, AFFINITY));
-                let draw =
-                    |below| NftRule::new().dnat(&[address, NODE_KEY, &[Random(below)]].concat(), family.endpoints());
+                let again = sticky.then(|| NftRule::new(ip_family).dnat(&before, AFFINITY));
+                let draw = |below| {
+                    NftRule::new(ip_family).dnat(&[address, NODE_KEY, &[Random(below)]].concat(), family.endpoints())
+                };
                 marked.into_iter().chain(again).chain((0..SLOTS_STEP).map(|fewer| draw(slots - fewer))).collect()
             }
         }

@@ -12,8 +12,10 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    net::{Ipv4Addr, SocketAddrV4},
+    net::SocketAddr,
 };
+
+use copepod_primitives::cidr::IpFamily;
 
 use crate::{
     error::NetworkError,
@@ -22,10 +24,10 @@ use crate::{
         composed_ruleset::{ComposedRuleset, RulesetChange},
         conntrack,
         elements::{ChainRules, DynamicRuleset, ElementKey, ElementValue, KeyPart, MapElements},
-        expressions::{NftRule, PacketField, text, value},
+        expressions::{NftRule, PacketField, read_address, text, value},
         intervals::IntervalSet,
         maps::{AFFINITY, MAPS, MapData, NftMap},
-        nfnetlink::{self, NFTABLES, NetfilterSocket, NftBatch, attribute, attributes, find, nested},
+        nfnetlink::{self, NFTABLES, NetfilterSocket, NftBatch, attribute, attributes, find, nested, nfproto},
         uapi::*,
     },
     services::Protocol,
@@ -74,8 +76,8 @@ impl NftTable {
     }
 
     /// Makes the kernel's table equal to `wanted`. When it returns, the change is in effect, and no tracked datagram
-    /// and no client with session affinity is still led to a removed endpoint.
-    pub fn apply(&mut self, wanted: &mut ComposedRuleset) -> Result<(), NetworkError> {
+    /// and no client with session affinity is still led to a removed endpoint. Returns the number of transactions.
+    pub fn apply(&mut self, wanted: &mut ComposedRuleset) -> Result<u32, NetworkError> {
         let failed = |error| NetworkError::io("nftables", error);
         let mut socket = self.socket.take().map_or_else(NetfilterSocket::open, Ok).map_err(failed)?;
         let generation = nfnetlink::generation_on(&mut socket);
@@ -83,7 +85,7 @@ impl NftTable {
         let is_untouched = generation.is_some() && generation == self.verified;
         let mut n_commits = self.hold(socket, &changed, wanted, is_untouched).map_err(failed)?;
         let affinity = match !was_known || concerns_affinity(&changed, wanted) {
-            true => forget_clients(wanted, &mut n_commits),
+            true => forget_clients(self.params.layout.family, wanted, &mut n_commits),
             false => Ok(()),
         };
         let datagrams = match !was_known || concerns_datagrams(&changed) {
@@ -100,7 +102,14 @@ impl NftTable {
         if self.generation.is_none() || self.generation == generation {
             self.generation = generation.map(|generation| generation_after(generation, n_commits));
         }
-        Ok(())
+        Ok(n_commits)
+    }
+
+    /// Counts the transactions on our other table, since all tables have one generation.
+    pub fn skip(&mut self, n_commits: u32) {
+        for known in [&mut self.generation, &mut self.verified] {
+            *known = known.map(|generation| generation_after(generation, n_commits));
+        }
     }
 
     pub fn generation(&self) -> Option<u32> {
@@ -121,7 +130,7 @@ impl NftTable {
         is_untouched: bool,
     ) -> io::Result<u32> {
         if std::mem::take(&mut self.is_known) {
-            let mut batch = NftBatch::default();
+            let mut batch = NftBatch::new(self.params.layout.family);
             change(&mut batch, &changed.held, &changed.wanted);
             // Without a change there is no transaction that would fail if another program had removed the table.
             let outcome = match batch.is_empty() {
@@ -152,8 +161,8 @@ impl NftTable {
     }
 
     /// Removes the table, if it exists.
-    pub fn remove() -> Result<(), NetworkError> {
-        let mut batch = NftBatch::default();
+    pub fn remove(family: IpFamily) -> Result<(), NetworkError> {
+        let mut batch = NftBatch::new(family);
         drop_table(&mut batch);
         batch.commit().map_err(|error| NetworkError::io("nftables", error))
     }
@@ -216,7 +225,7 @@ fn create_base_table(batch: &mut NftBatch, params: &BaseChainParams) {
 }
 
 fn recreate(params: &BaseChainParams, wanted: &DynamicRuleset) -> NftBatch {
-    let mut batch = NftBatch::default();
+    let mut batch = NftBatch::new(params.layout.family);
     drop_table(&mut batch);
     create_base_table(&mut batch, params);
     change(&mut batch, &DynamicRuleset::default(), wanted);
@@ -225,14 +234,18 @@ fn recreate(params: &BaseChainParams, wanted: &DynamicRuleset) -> NftBatch {
 
 /// Builds a transaction that replaces the whole content of the table that an earlier agent has left.
 fn replace_in_place(params: &BaseChainParams, wanted: &DynamicRuleset) -> io::Result<NftBatch> {
-    let mut batch = NftBatch::default();
+    let mut batch = NftBatch::new(params.layout.family);
     create_base_table(&mut batch, params);
     let mut before = DynamicRuleset::default();
     let own: BTreeSet<String> = chains(params).into_iter().map(|chain| chain.name).collect();
-    for name in names(NFT_MSG_GETCHAIN, NFTA_CHAIN_NAME)?.into_iter().filter(|name| !own.contains(name)) {
+    for name in
+        names(params.layout.family, NFT_MSG_GETCHAIN, NFTA_CHAIN_NAME)?.into_iter().filter(|name| !own.contains(name))
+    {
         before.chains.insert(name, ChainRules::NONE);
     }
-    for name in names(NFT_MSG_GETSET, NFTA_SET_NAME)?.into_iter().filter(|name| MAPS.iter().all(|map| map.name != name))
+    for name in names(params.layout.family, NFT_MSG_GETSET, NFTA_SET_NAME)?
+        .into_iter()
+        .filter(|name| MAPS.iter().all(|map| map.name != name))
     {
         batch.delete(NFT_MSG_DELSETELEM, &named(&name));
         before.sets.insert(name, BTreeSet::new());
@@ -246,7 +259,7 @@ fn replace_in_place(params: &BaseChainParams, wanted: &DynamicRuleset) -> io::Re
 }
 
 fn check_chains(params: &BaseChainParams, wanted: &ComposedRuleset) -> io::Result<()> {
-    let held: BTreeSet<String> = names(NFT_MSG_GETCHAIN, NFTA_CHAIN_NAME)?.into_iter().collect();
+    let held: BTreeSet<String> = names(params.layout.family, NFT_MSG_GETCHAIN, NFTA_CHAIN_NAME)?.into_iter().collect();
     let all = chains(params).into_iter().map(|chain| chain.name).chain(wanted.chain_names().cloned());
     match all.into_iter().find(|name| !held.contains(name)) {
         Some(gone) => Err(io::Error::other(format!("nftables chain {gone} is missing"))),
@@ -255,12 +268,12 @@ fn check_chains(params: &BaseChainParams, wanted: &ComposedRuleset) -> io::Resul
 }
 
 /// The names of all chains or sets of the table.
-fn names(kind: u16, attribute_of_name: u16) -> io::Result<Vec<String>> {
+fn names(family: IpFamily, kind: u16, attribute_of_name: u16) -> io::Result<Vec<String>> {
     let word = |bytes: &[u8]| String::from_utf8_lossy(bytes.strip_suffix(&[0]).unwrap_or(bytes)).into_owned();
     let mut names = Vec::new();
     let mut table = Vec::new();
     attribute(&mut table, NFTA_TABLE_NAME, &text(TABLE));
-    NetfilterSocket::open()?.dump(NFTABLES | kind, &table, |message| {
+    NetfilterSocket::open()?.dump(nfproto(family), NFTABLES | kind, &table, |message| {
         if let (Some(table), Some(name)) = (find(message, NFTA_TABLE_NAME), find(message, attribute_of_name))
             && word(table) == TABLE
         {
@@ -271,20 +284,23 @@ fn names(kind: u16, attribute_of_name: u16) -> io::Result<Vec<String>> {
 }
 
 fn create_set(batch: &mut NftBatch, map: &NftMap) {
-    /// The type by which nft displays elements; the kernel only stores it.
-    const ADDRESS_AND_PORT: u32 = (TYPE_IPADDR << TYPE_BITS) | TYPE_INET_SERVICE;
+    const ADDRESS_AND_PORT: &[PacketField] = &[PacketField::Destination, PacketField::Port];
+    let family = batch.family;
+    // The type by which nft displays elements; the kernel only stores it.
+    let shown = |fields: &[PacketField]| fields.iter().fold(0, |kind, it| (kind << TYPE_BITS) | it.shown_as(family));
+    let length = |fields: &[PacketField]| fields.iter().map(|field| 4 * field.n_words(family)).sum();
     let mut set = named(map.name);
     let mut put = |kind, number: u32| attribute(&mut set, kind, &number.to_be_bytes());
     let flags = if map.data == MapData::Membership { 0 } else { NFT_SET_MAP };
     put(NFTA_SET_FLAGS, flags | if map.dynamic_size.is_some() { NFT_SET_TIMEOUT | NFT_SET_EVAL } else { 0 });
-    put(NFTA_SET_KEY_TYPE, map.key.iter().fold(0, |kind, field| (kind << TYPE_BITS) | field.shown_as()));
-    put(NFTA_SET_KEY_LEN, map.key.len() as u32 * 4);
+    put(NFTA_SET_KEY_TYPE, shown(map.key));
+    put(NFTA_SET_KEY_LEN, length(map.key));
     match map.data {
         MapData::Membership => {}
         MapData::Verdict => put(NFTA_SET_DATA_TYPE, NFT_DATA_VERDICT),
         MapData::AddressAndPort => {
-            put(NFTA_SET_DATA_TYPE, ADDRESS_AND_PORT);
-            put(NFTA_SET_DATA_LEN, 8);
+            put(NFTA_SET_DATA_TYPE, shown(ADDRESS_AND_PORT));
+            put(NFTA_SET_DATA_LEN, length(ADDRESS_AND_PORT));
         }
     }
     put(NFTA_SET_ID, batch.next());
@@ -301,16 +317,16 @@ fn create_interval_set(batch: &mut NftBatch, name: &str, set: &IntervalSet) {
     let mut message = named(name);
     let numbers = [
         (NFTA_SET_FLAGS, NFT_SET_INTERVAL),
-        (NFTA_SET_KEY_TYPE, set.field.shown_as()),
-        (NFTA_SET_KEY_LEN, set.key_len() as u32),
+        (NFTA_SET_KEY_TYPE, set.field.shown_as(batch.family)),
+        (NFTA_SET_KEY_LEN, set.key_len as u32),
         (NFTA_SET_ID, batch.next()),
     ];
     numbers.into_iter().for_each(|(kind, number)| attribute(&mut message, kind, &number.to_be_bytes()));
     batch.create(NFT_MSG_NEWSET, &message);
     for some in set.intervals.chunks(ELEMENTS_AT_ONCE) {
         let (mut list, mut message) = (Vec::new(), named(name));
-        let bounds = some.iter().flat_map(|&(first, last)| [(first.into(), false), (u64::from(last) + 1, true)]);
-        for (key, is_end) in bounds.filter_map(|(bound, is_end)| Some((set.key(bound)?, is_end))) {
+        let bounds = some.iter().flat_map(|&(first, last)| [(Some(first), false), (last.checked_add(1), true)]);
+        for (key, is_end) in bounds.filter_map(|(bound, is_end)| Some((set.key(bound?)?, is_end))) {
             let mut element = Vec::new();
             nested(&mut element, NFTA_SET_ELEM_KEY, &value(&key));
             if is_end {
@@ -339,7 +355,7 @@ fn make(batch: &mut NftBatch, name: &str, hook: Option<&ChainHook>) {
 }
 
 fn fill(batch: &mut NftBatch, chain: &str, rules: &[NftRule]) {
-    for NftRule { expressions } in rules {
+    for NftRule { expressions, .. } in rules {
         let mut rule = named(chain);
         nested(&mut rule, NFTA_RULE_EXPRESSIONS, expressions);
         batch.append(NFT_MSG_NEWRULE, &rule);
@@ -366,7 +382,8 @@ fn change(batch: &mut NftBatch, held: &DynamicRuleset, wanted: &DynamicRuleset) 
     let added = || wanted.chains.iter().filter(|(name, _)| !held.chains.contains_key(*name));
     let removed = || held.chains.keys().filter(|name| !wanted.chains.contains_key(*name));
     added().for_each(|(name, _)| make(batch, name, None));
-    added().for_each(|(name, rules)| fill(batch, name, &rules.rules()));
+    let family = batch.family;
+    added().for_each(|(name, rules)| fill(batch, name, &rules.rules(family)));
     // Removals first: an element whose value changes is removed and added again, in the same transaction.
     for (from, to, is_added) in [(held, wanted, false), (wanted, held, true)] {
         for (map, elements) in differing(&from.elements, &to.elements) {
@@ -415,13 +432,14 @@ fn differing<'a>(
 
 fn element(key: &[KeyPart], given: Option<&ElementValue>) -> Vec<u8> {
     let mut element = Vec::new();
-    let key: Vec<u8> = key.iter().flat_map(|part| part.bytes()).collect();
-    nested(&mut element, NFTA_SET_ELEM_KEY, &value(&key));
+    let concatenated = |parts: &[KeyPart]| {
+        let mut bytes = Vec::with_capacity(32);
+        parts.iter().for_each(|part| part.write(&mut bytes));
+        value(&bytes)
+    };
+    nested(&mut element, NFTA_SET_ELEM_KEY, &concatenated(key));
     let data = given.and_then(|given| match given {
-        ElementValue::DnatTo(to) => {
-            let parts = [KeyPart::Address(*to.ip()), KeyPart::Port(to.port())];
-            Some(value(&parts.map(KeyPart::bytes).concat()))
-        }
+        ElementValue::DnatTo(to) => Some(concatenated(&[KeyPart::Address(to.ip()), KeyPart::Port(to.port())])),
         other => other.verdict().map(|verdict| verdict.data()),
     });
     if let Some(data) = data {
@@ -431,10 +449,10 @@ fn element(key: &[KeyPart], given: Option<&ElementValue>) -> Vec<u8> {
 }
 
 /// Removes clients from the affinity map whose endpoint is gone.
-fn forget_clients(rules: &ComposedRuleset, n_commits: &mut u32) -> Result<(), NetworkError> {
+fn forget_clients(family: IpFamily, rules: &ComposedRuleset, n_commits: &mut u32) -> Result<(), NetworkError> {
     let mut gone = Vec::new();
     let listed = NetfilterSocket::open().and_then(|mut socket| {
-        socket.dump(NFTABLES | NFT_MSG_GETSETELEM, &named(AFFINITY), |message| {
+        socket.dump(nfproto(family), NFTABLES | NFT_MSG_GETSETELEM, &named(AFFINITY), |message| {
             let elements = find(message, NFTA_SET_ELEM_LIST_ELEMENTS).into_iter().flat_map(attributes);
             for client in elements.filter_map(|(_, element)| AffinityEntry::read(element)) {
                 let AffinityEntry { frontend, protocol, backend, .. } = client;
@@ -447,19 +465,19 @@ fn forget_clients(rules: &ComposedRuleset, n_commits: &mut u32) -> Result<(), Ne
     });
     let removed = listed.and_then(|()| {
         gone.iter().try_for_each(|key| {
-            *n_commits += forget_client(key)?;
+            *n_commits += forget_client(family, key)?;
             Ok(())
         })
     });
     removed.map_err(|error| NetworkError::io("clearing session affinity", error))
 }
 
-fn forget_client(key: &[u8]) -> io::Result<u32> {
+fn forget_client(family: IpFamily, key: &[u8]) -> io::Result<u32> {
     let (mut element, mut list, mut message) = (Vec::new(), Vec::new(), named(AFFINITY));
     nested(&mut element, NFTA_SET_ELEM_KEY, &value(key));
     nested(&mut list, NFTA_LIST_ELEM, &element);
     nested(&mut message, NFTA_SET_ELEM_LIST_ELEMENTS, &list);
-    let mut batch = NftBatch::default();
+    let mut batch = NftBatch::new(family);
     batch.delete(NFT_MSG_DELSETELEM, &message);
     match batch.commit() {
         // The element has expired meanwhile.
@@ -471,23 +489,24 @@ fn forget_client(key: &[u8]) -> io::Result<u32> {
 /// An element of the affinity map.
 struct AffinityEntry {
     key: Vec<u8>,
-    frontend: SocketAddrV4,
+    frontend: SocketAddr,
     protocol: Protocol,
-    backend: SocketAddrV4,
+    backend: SocketAddr,
 }
 
 impl AffinityEntry {
     fn read(element: &[u8]) -> Option<AffinityEntry> {
         let bytes = |kind| find(find(element, kind)?, NFTA_DATA_VALUE);
-        let address = |bytes: &[u8]| Some(Ipv4Addr::from(<[u8; 4]>::try_from(bytes).ok()?));
         let port = |bytes: &[u8]| Some(u16::from_be_bytes(bytes.try_into().ok()?));
         let (key, data) = (bytes(NFTA_SET_ELEM_KEY)?, bytes(NFTA_SET_ELEM_DATA)?);
-        let number = *key.get(8)?;
+        // The length of an address.
+        let n = data.len().checked_sub(4)?;
+        let number = *key.get(2 * n)?;
         Some(AffinityEntry {
             key: key.to_vec(),
-            frontend: SocketAddrV4::new(address(key.get(4..8)?)?, port(key.get(12..14)?)?),
+            frontend: SocketAddr::new(read_address(key.get(n..2 * n)?)?, port(key.get(2 * n + 4..2 * n + 6)?)?),
             protocol: Protocol::ALL.into_iter().find(|protocol| protocol.number() == number)?,
-            backend: SocketAddrV4::new(address(data.get(..4)?)?, port(data.get(4..6)?)?),
+            backend: SocketAddr::new(read_address(data.get(..n)?)?, port(data.get(n..n + 2)?)?),
         })
     }
 }
@@ -497,7 +516,7 @@ mod tests {
     use super::*;
 
     fn endpoints(list: &[(u16, u16)]) -> MapElements {
-        let leads = |to: u16| ElementValue::DnatTo(SocketAddrV4::new(Ipv4Addr::LOCALHOST, to));
+        let leads = |to: u16| ElementValue::DnatTo(SocketAddr::from(([127, 0, 0, 1], to)));
         let map = list.iter().map(|(key, to)| (vec![KeyPart::Port(*key)], leads(*to))).collect();
         MapElements::from([("endpoints", map)])
     }

@@ -27,6 +27,7 @@ pub const NF_INET_LOCAL_OUT: isize = 3;
 pub const NF_INET_POST_ROUTING: isize = 4;
 pub const NFPROTO_INET: u8 = 1;
 pub const NFPROTO_IPV4: u8 = 2;
+pub const NFPROTO_IPV6: u8 = 10;
 
 // linux/netfilter/nf_tables.h: messages.
 pub const NFT_MSG_NEWTABLE: u16 = 0;
@@ -140,6 +141,7 @@ pub const NFTA_EXTHDR_SREG: u16 = 7;
 pub const NFT_META_MARK: u32 = 3;
 pub const NFT_META_IIFNAME: u32 = 6;
 pub const NFT_META_OIFNAME: u32 = 7;
+pub const NFT_META_L4PROTO: u32 = 16;
 pub const NFT_RT_TCPMSS: u32 = 3;
 pub const NFTA_META_DREG: u16 = 1;
 pub const NFTA_META_KEY: u16 = 2;
@@ -151,6 +153,8 @@ pub const NFT_CT_STATUS: u32 = 2;
 pub const NFT_CT_PROTO_DST: u32 = 12;
 pub const NFT_CT_SRC_IP: u32 = 19;
 pub const NFT_CT_DST_IP: u32 = 20;
+pub const NFT_CT_SRC_IP6: u32 = 21;
+pub const NFT_CT_DST_IP6: u32 = 22;
 pub const NFTA_CT_DREG: u16 = 1;
 pub const NFTA_CT_KEY: u16 = 2;
 pub const NFTA_CT_DIRECTION: u16 = 3;
@@ -166,10 +170,12 @@ pub const NFTA_NAT_REG_PROTO_MIN: u16 = 5;
 pub const NFTA_FIB_DREG: u16 = 1;
 pub const NFTA_FIB_RESULT: u16 = 2;
 pub const NFTA_FIB_FLAGS: u16 = 3;
+pub const NFT_FIB_RESULT_OIF: u32 = 1;
 pub const NFT_FIB_RESULT_OIFNAME: u32 = 2;
 pub const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
 pub const NFTA_FIB_F_SADDR: u32 = 1;
 pub const NFTA_FIB_F_DADDR: u32 = 2;
+pub const NFTA_FIB_F_IIF: u32 = 8;
 pub const NFTA_NG_DREG: u16 = 1;
 pub const NFTA_NG_MODULUS: u16 = 2;
 pub const NFTA_NG_TYPE: u16 = 3;
@@ -185,6 +191,8 @@ pub const CTA_TUPLE_IP: u16 = 1;
 pub const CTA_TUPLE_PROTO: u16 = 2;
 pub const CTA_IP_V4_SRC: u16 = 1;
 pub const CTA_IP_V4_DST: u16 = 2;
+pub const CTA_IP_V6_SRC: u16 = 3;
+pub const CTA_IP_V6_DST: u16 = 4;
 pub const CTA_PROTO_NUM: u16 = 1;
 pub const CTA_PROTO_SRC_PORT: u16 = 2;
 pub const CTA_PROTO_DST_PORT: u16 = 3;
@@ -196,15 +204,17 @@ pub const NF_CT_STATE_BIT_ESTABLISHED: u32 = 2;
 pub const NF_CT_STATE_BIT_RELATED: u32 = 4;
 pub const NF_CT_STATE_BIT_NEW: u32 = 8;
 
-// linux/rtnetlink.h, linux/icmp.h and netinet/tcp.h.
+// linux/rtnetlink.h, linux/icmp.h, linux/icmpv6.h and netinet/tcp.h.
 pub const TCPOPT_MAXSEG: u8 = 2;
 pub const RTN_LOCAL: u32 = 2;
 pub const ICMP_PORT_UNREACH: u8 = 3;
+pub const ICMPV6_PORT_UNREACH: u8 = 4;
 
 // include/datatype.h of nft: the types by which it displays values. The type of a concatenated key has `TYPE_BITS` bits
 // for each of its parts.
 pub const TYPE_BITS: u32 = 6;
 pub const TYPE_IPADDR: u32 = 7;
+pub const TYPE_IP6ADDR: u32 = 8;
 pub const TYPE_INET_PROTOCOL: u32 = 12;
 pub const TYPE_INET_SERVICE: u32 = 13;
 pub const TYPE_MARK: u32 = 19;

@@ -3,11 +3,12 @@
 
 use std::time::{Duration, Instant};
 
-use copepod_primitives::Backoff;
+use copepod_primitives::{Backoff, cidr::IpFamily};
 
 use crate::{
-    NetworkLayout, NodeNetwork,
+    NodeNetwork,
     firewall::{self, AcceptRule, AcceptRules, FirewallChain, FirewallHook},
+    layout::FamilyLayout,
     netfilter::conntrack_limits,
     node_network::{connectivity_check, reachability::RouteProbeOutcome},
     routing::{probe, vxlan},
@@ -29,8 +30,10 @@ const SILENT_PROBES_MAX: u32 = 3;
 /// How long the result of a successful probe is valid.
 const ROUTE_VALID_FOR: Duration = Duration::from_secs(600);
 
-/// The comment that marks our rules in the chains of others.
-const COMMENT: &str = "copepod";
+/// The comment that marks our rules in the chains of others. A chain of nftables may have those of both families.
+fn comment(family: IpFamily) -> &'static str {
+    if family == IpFamily::V4 { "copepod" } else { "copepod-ipv6" }
+}
 
 /// The state of the node's network, as its `NetworkUnavailable` condition reports it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -145,11 +148,12 @@ impl NodeNetwork {
     async fn open_firewalls(&self, seen: &mut MonitorState) {
         let generation = firewall::generation();
         // The older tables of iptables have no generation.
-        let is_same = generation.is_some() && generation == seen.generation && !firewall::has_legacy_tables();
+        let has_legacy = self.layout.families().any(|it| firewall::has_legacy_tables(it.family));
+        let is_same = generation.is_some() && generation == seen.generation && !has_legacy;
         if is_same && seen.closed_chains.is_empty() {
             return;
         }
-        let rule_sets = accept_rules(&self.layout, self.names_port());
+        let rule_sets: Vec<_> = self.layout.families().flat_map(|it| accept_rules(&it, self.names_port())).collect();
         let opened = tokio::task::spawn_blocking(move || {
             let closed =
                 rule_sets.iter().flat_map(|rule_set| rule_set.closed().into_iter().map(move |chain| (rule_set, chain)));
@@ -199,7 +203,7 @@ impl NodeNetwork {
         };
         let closed_chains: Vec<String> =
             seen.closed_chains.iter().map(|(chain, why)| format!("{chain}: {why}")).collect();
-        let pods: Vec<String> = self.layout.pods.iter().map(ToString::to_string).collect();
+        let pods: Vec<String> = self.layout.families().flat_map(|it| it.pods).map(|it| it.to_string()).collect();
         let message = format!(
             "pods of this node cannot reach {missing}: a firewall drops their traffic and rejects added rules; allow {} \
              in it ({})",
@@ -212,27 +216,29 @@ impl NodeNetwork {
 
 /// The traffic that pods need: through the machine from and to everywhere, and to the machine itself for services, DNS
 /// and answers.
-fn accept_rules(layout: &NetworkLayout, names_port: u16) -> [AcceptRules; 2] {
+fn accept_rules(layout: &FamilyLayout, names_port: u16) -> [AcceptRules; 2] {
+    let (family, comment, ip) = (layout.family, comment(layout.family), firewall::family_word(layout.family));
     let pass = |iptables: String, nft: String| AcceptRule {
-        iptables: format!("{iptables} -m comment --comment {COMMENT}"),
+        iptables: format!("{iptables} -m comment --comment {comment}"),
         nft,
     };
     let (mut through, mut to) = (Vec::new(), Vec::new());
     for pods in &layout.pods {
-        through.push(pass(format!("-s {pods}"), format!("ip saddr {pods}")));
-        through.push(pass(format!("-d {pods}"), format!("ip daddr {pods}")));
+        through.push(pass(format!("-s {pods}"), format!("{ip} saddr {pods}")));
+        through.push(pass(format!("-d {pods}"), format!("{ip} daddr {pods}")));
         for (iptables, nft) in [("RELATED,ESTABLISHED", "state established,related"), ("DNAT", "status dnat")] {
             let iptables = format!("-s {pods} -m conntrack --ctstate {iptables}");
-            to.push(pass(iptables, format!("ip saddr {pods} ct {nft}")));
+            to.push(pass(iptables, format!("{ip} saddr {pods} ct {nft}")));
         }
+        let Some(dns) = layout.dns else { continue };
         for protocol in ["udp", "tcp"] {
-            let iptables = format!("-s {pods} -d {}/32 -p {protocol} -m {protocol} --dport {names_port}", layout.dns);
-            to.push(pass(iptables, format!("ip saddr {pods} ip daddr {} {protocol} dport {names_port}", layout.dns)));
+            let iptables = format!("-s {pods} -d {dns}/32 -p {protocol} -m {protocol} --dport {names_port}");
+            to.push(pass(iptables, format!("{ip} saddr {pods} ip daddr {dns} {protocol} dport {names_port}")));
         }
         let port = probe::PORT;
-        to.push(pass(format!("-s {pods} -p udp -m udp --dport {port}"), format!("ip saddr {pods} udp dport {port}")));
+        to.push(pass(format!("-s {pods} -p udp -m udp --dport {port}"), format!("{ip} saddr {pods} udp dport {port}")));
     }
-    let rule_set = |hook, rules| AcceptRules { hook, comment: COMMENT.to_owned(), rules };
+    let rule_set = |hook, rules| AcceptRules { family, hook, comment: comment.to_owned(), rules };
     [rule_set(FirewallHook::Forward, through), rule_set(FirewallHook::Input, to)]
 }
 
@@ -240,7 +246,9 @@ fn accept_rules(layout: &NetworkLayout, names_port: u16) -> [AcceptRules; 2] {
 pub async fn remove_accept_rules() {
     let left = tokio::task::spawn_blocking(|| {
         for hook in [FirewallHook::Forward, FirewallHook::Input] {
-            AcceptRules { hook, comment: COMMENT.to_owned(), rules: Vec::new() }.close_all();
+            for family in IpFamily::ALL {
+                AcceptRules { family, hook, comment: comment(family).to_owned(), rules: Vec::new() }.close_all();
+            }
         }
     });
     if let Err(error) = left.await {

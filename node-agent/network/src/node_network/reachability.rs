@@ -8,7 +8,7 @@ use std::{
 };
 
 use copepod_base::lock;
-use copepod_primitives::cidr::Ipv4Net;
+use copepod_primitives::cidr::{IpFamily, Ipv4Net};
 use rtnetlink::Handle;
 
 use crate::{
@@ -16,6 +16,7 @@ use crate::{
     error::NetworkError,
     node_network::DesiredNetwork,
     routing::{
+        ipv6::{self, Ipv6Peers},
         links, probe,
         routes::{self, PodRoute},
         vxlan,
@@ -42,6 +43,7 @@ pub struct PeerReachability {
     tunnel: Option<u32>,
     /// This process answers probes at our end of the tunnel.
     end_answers: bool,
+    ipv6: Ipv6Peers,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,6 +81,7 @@ impl PeerReachability {
             some_by_tunnel: false,
             tunnel: links::index_of(handle, vxlan::NAME).await?,
             end_answers: false,
+            ipv6: Ipv6Peers::default(),
         })
     }
 
@@ -167,11 +170,29 @@ impl NodeNetwork {
                 failed.get_or_insert(NetworkError::Other(format!("{range} at {address}: {error}")));
             }
         }
-        if desired.path.set_nodes(wanted) || !had_tunnel && desired.reach.has_tunnel() {
+        if let Err(error) = self.reach_over_ipv6(&mut desired, wanted).await {
+            failed.get_or_insert(error);
+        }
+        if desired.ipv4().set_nodes(wanted) || !had_tunnel && desired.reach.has_tunnel() {
             desired.apply_to_kernel()?;
         }
         desired.enable_route_localnet(&self.handle).await?;
         failed.map_or(Ok(()), Err)
+    }
+
+    /// A machine without IPv4 has WireGuard in the place of the tunnel.
+    async fn reach_over_ipv6(
+        &self,
+        desired: &mut DesiredNetwork,
+        wanted: &BTreeMap<Ipv4Net, Ipv4Addr>,
+    ) -> Result<(), NetworkError> {
+        let own = desired.reach.own.filter(|own| !is_ipv6_only(*own));
+        let Some((own, pods)) = own.zip(self.layout.added.ipv6_pods) else { return Ok(()) };
+        let tunnel = self.open_tunnel(desired).await?;
+        ipv6::enable_at(vxlan::NAME)?;
+        ipv6::add_address(&self.handle, tunnel, pods.address(own.0.network())).await?;
+        routes::add_services(&self.handle, tunnel, &self.layout.of(IpFamily::V6).services).await?;
+        desired.reach.ipv6.set(&self.handle, tunnel, pods, wanted).await
     }
 
     /// Adds the route to the pods of another node, and removes any other route to them.
@@ -209,13 +230,18 @@ impl NodeNetwork {
         range: Ipv4Net,
         node: Ipv4Addr,
     ) -> Result<u32, NetworkError> {
+        let index = self.open_tunnel(desired).await?;
+        vxlan::add_peer(&self.handle, index, range, node).await?;
+        Ok(index)
+    }
+
+    async fn open_tunnel(&self, desired: &mut DesiredNetwork) -> Result<u32, NetworkError> {
         let own = desired.reach.own.ok_or(NetworkError::NoRange)?;
         let index = vxlan::open(&self.handle, own, self.mtu().await).await?;
         desired.reach.tunnel = Some(index);
         if !std::mem::replace(&mut desired.reach.end_answers, true) {
             answer_at(own.0.network()).await;
         }
-        vxlan::add_peer(&self.handle, index, range, node).await?;
         Ok(index)
     }
 
@@ -287,6 +313,11 @@ impl NodeNetwork {
     }
 }
 
+/// A machine without IPv4 has the first address of its pod range in the place of one.
+pub fn is_ipv6_only((range, address): (Ipv4Net, Ipv4Addr)) -> bool {
+    address == range.network()
+}
+
 /// Answers the probes of neighbours at this address.
 async fn answer_at(address: Ipv4Addr) {
     if let Err(error) = probe::answer(address).await {
@@ -317,6 +348,7 @@ mod tests {
                 some_by_tunnel: false,
                 tunnel: None,
                 end_answers: false,
+                ipv6: Ipv6Peers::default(),
             };
             let probe_targets = reach.probe_targets().map(|probe_targets| probe_targets.others).unwrap_or_default();
             (own, probe_targets.into_iter().map(|(range, _)| range.network().octets()[2]).collect())

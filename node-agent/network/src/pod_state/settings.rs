@@ -19,6 +19,9 @@ pub struct PodNetworkSettings {
     pub host_ports: Vec<HostPortForward>,
     /// The search path of its `resolv.conf`.
     pub search: DnsSearchPath,
+    /// False for a pod from before the cluster had IPv6.
+    #[serde(default)]
+    pub has_ipv6: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -78,7 +81,11 @@ mod tests {
     fn wishes_outlive_the_process_and_damage_is_no_reason_to_stop() {
         let directory = tempfile::tempdir().unwrap();
         let port = HostPortForward { protocol: Protocol::Tcp, host_ip: None, host_port: 80, container_port: 8080 };
-        let wishes = PodNetworkSettings { host_ports: vec![port], search: DnsSearchPath::of("search example.org\n") };
+        let wishes = PodNetworkSettings {
+            host_ports: vec![port],
+            search: DnsSearchPath::of("search example.org\n"),
+            has_ipv6: true,
+        };
         let mut pods = PodSettingsStore::open(directory.path()).unwrap();
         assert_eq!([pods.keep("a", &wishes).unwrap(), pods.keep("a", &wishes).unwrap()], [true, false]);
         fs::write(directory.path().join("b"), "{").unwrap();

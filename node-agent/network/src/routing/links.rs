@@ -2,11 +2,12 @@
 
 use std::{
     fs::{self, File},
-    net::{IpAddr, Ipv4Addr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
     os::fd::{AsRawFd, RawFd},
     path::Path,
 };
 
+use copepod_primitives::cidr::IpNet;
 use futures::TryStreamExt;
 use nix::sched::{CloneFlags, setns};
 use rtnetlink::{
@@ -20,7 +21,7 @@ use rtnetlink::{
     },
 };
 
-use crate::{DNS_ADDRESS, error::NetworkError};
+use crate::{DNS_ADDRESS, error::NetworkError, routing::ipv6};
 
 /// The gateway of pods. No interface has this address: its neighbour entry is created with the link.
 const NEXT_HOP: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
@@ -51,14 +52,14 @@ pub async fn attach(
     handle: &Handle,
     pod: &str,
     netns: &Path,
-    address: Ipv4Addr,
+    (address, ipv6_address): (Ipv4Addr, Option<Ipv6Addr>),
     mtu: Option<u32>,
 ) -> Result<(), NetworkError> {
     let name = name_of(pod);
     let failed = |what: &'static str| move |error: rtnetlink::Error| NetworkError::netlink(what, error);
     let namespace = File::open(netns).map_err(|error| NetworkError::io(netns.display(), error))?;
     let mut is_whole = index_of(handle, &name).await?.is_some();
-    if is_whole && !inside(&namespace, address).await? {
+    if is_whole && !inside(&namespace, address, ipv6_address).await? {
         // The other end is in a former namespace, which may be about to be removed together with the link.
         detach(handle, pod).await?;
         is_whole = false;
@@ -66,11 +67,14 @@ pub async fn attach(
     if !is_whole {
         let made = handle.link().add(pair(&name, namespace.as_raw_fd(), mtu)).execute().await;
         made.map_err(failed("creating the pod's veth pair"))?;
-        if !inside(&namespace, address).await? {
+        if !inside(&namespace, address, ipv6_address).await? {
             return Err(NetworkError::Other(format!("the peer of veth {name} is missing")));
         }
     }
     let index = expect(handle, &name).await?;
+    if ipv6_address.is_some() {
+        ipv6::enable_at(&name)?;
+    }
     let up = LinkUnspec::new_with_index(index).address(HOST_MAC.to_vec()).up().build();
     handle.link().set(up).execute().await.map_err(failed("bringing a link up"))?;
     // A pod has a single address that is routed to this link, so the loose check is as good as the strict one.
@@ -84,7 +88,11 @@ pub async fn attach(
         .output_interface(index)
         .scope(RouteScope::Link)
         .build();
-    handle.route().add(route).replace().execute().await.map_err(failed("adding the route to the pod"))
+    let to_ipv6 = |address| RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(address, 128);
+    for route in [route].into_iter().chain(ipv6_address.map(|it| to_ipv6(it).output_interface(index).build())) {
+        handle.route().add(route).replace().execute().await.map_err(failed("adding the route to the pod"))?;
+    }
+    Ok(())
 }
 
 /// Creates both ends in one step, the pod's end in its namespace, so there is never half a link.
@@ -100,7 +108,7 @@ fn pair(name: &str, namespace: RawFd, mtu: Option<u32>) -> LinkMessage {
 
 /// Configures the end inside the namespace, in a thread of its own, since a namespace belongs to a thread. Returns
 /// false if there is no eth0.
-async fn inside(namespace: &File, address: Ipv4Addr) -> Result<bool, NetworkError> {
+async fn inside(namespace: &File, address: Ipv4Addr, ipv6_address: Option<Ipv6Addr>) -> Result<bool, NetworkError> {
     let namespace =
         namespace.try_clone().map_err(|error| NetworkError::io("opening the pod's network namespace", error))?;
     let (done, outcome) = tokio::sync::oneshot::channel();
@@ -116,6 +124,9 @@ async fn inside(namespace: &File, address: Ipv4Addr) -> Result<bool, NetworkErro
             let failed = |what: &'static str| move |error: rtnetlink::Error| NetworkError::netlink(what, error);
             let Some(index) = index_of(&handle, "eth0").await? else { return Ok(false) };
             let loopback = expect(&handle, "lo").await?;
+            if ipv6_address.is_some() {
+                ipv6::enable_at("eth0")?;
+            }
             for index in [loopback, index] {
                 let up = LinkUnspec::new_with_index(index).up().build();
                 handle.link().set(up).execute().await.map_err(failed("bringing eth0 up"))?;
@@ -138,6 +149,11 @@ async fn inside(namespace: &File, address: Ipv4Addr) -> Result<bool, NetworkErro
             handle.route().add(hop).replace().execute().await.map_err(failed("adding the route to the next hop"))?;
             let out = RouteMessageBuilder::<Ipv4Addr>::new().gateway(NEXT_HOP).output_interface(index).build();
             handle.route().add(out).replace().execute().await.map_err(failed("adding the pod's default route"))?;
+            if let Some(address) = ipv6_address {
+                ipv6::add_address(&handle, index, address).await?;
+                let everywhere = IpNet::new_assert(Ipv6Addr::UNSPECIFIED.into(), 0);
+                ipv6::add_route(&handle, index, everywhere, NEXT_HOP, &HOST_MAC).await?;
+            }
             Ok(true)
         })
     };
@@ -284,9 +300,12 @@ fn is_absent(error: &rtnetlink::Error) -> bool {
 }
 
 pub fn sysctl(name: &str, value: &str) -> Result<(), NetworkError> {
-    let path = format!("/proc/sys/net/ipv4/{name}");
-    if fs::read_to_string(&path).is_ok_and(|held| held.trim() == value) {
+    set(&format!("/proc/sys/net/ipv4/{name}"), value)
+}
+
+pub fn set(path: &str, value: &str) -> Result<(), NetworkError> {
+    if fs::read_to_string(path).is_ok_and(|held| held.trim() == value) {
         return Ok(());
     }
-    fs::write(&path, value).map_err(|error| NetworkError::io(path, error))
+    fs::write(path, value).map_err(|error| NetworkError::io(path, error))
 }

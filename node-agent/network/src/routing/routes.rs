@@ -3,16 +3,16 @@
 //! They are marked with a protocol number of our own, so that a restarted agent finds the routes of its predecessor and
 //! removes those to nodes that have left the cluster meanwhile.
 
-use std::{collections::BTreeSet, net::Ipv4Addr};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+};
 
-use copepod_primitives::cidr::Ipv4Net;
+use copepod_primitives::cidr::{IpFamily, IpNet, Ipv4Net};
 use futures::TryStreamExt;
 use rtnetlink::{
     Handle, RouteMessageBuilder,
-    packet_route::{
-        AddressFamily,
-        route::{RouteAddress, RouteAttribute, RouteMessage, RouteProtocol, RouteType},
-    },
+    packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteProtocol, RouteType},
 };
 
 use crate::error::NetworkError;
@@ -34,20 +34,42 @@ impl PodRoute {
     }
 }
 
-fn message(route: PodRoute) -> RouteMessageBuilder<Ipv4Addr> {
-    to(route.range).gateway(route.hop)
-}
+/// Behind any route of the machine's own.
+const SERVICES_METRIC: u32 = 2000;
 
 /// A route of ours to this range.
-pub fn to(range: Ipv4Net) -> RouteMessageBuilder<Ipv4Addr> {
-    RouteMessageBuilder::<Ipv4Addr>::new()
-        .destination_prefix(range.network(), range.prefix_len())
-        .protocol(ROUTE_PROTOCOL)
+pub fn to(range: IpNet) -> RouteMessageBuilder<IpAddr> {
+    let mut route = RouteMessageBuilder::<IpAddr>::new();
+    *route.get_mut() = match range {
+        IpNet::V4(it) => {
+            RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(it.network(), it.prefix_len()).build()
+        }
+        IpNet::V6(it) => {
+            RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(it.network(), it.prefix_len()).build()
+        }
+    };
+    route.protocol(ROUTE_PROTOCOL)
+}
+
+pub fn via(mut route: RouteMessage, hop: IpAddr) -> RouteMessage {
+    route.attributes.push(RouteAttribute::Gateway(hop.into()));
+    route
+}
+
+/// Programs of the machine need some route to a cluster IP before the rules translate it.
+pub async fn add_services(handle: &Handle, link: u32, ranges: &[IpNet]) -> Result<(), NetworkError> {
+    for range in ranges {
+        let route = to(*range).output_interface(link).priority(SERVICES_METRIC).build();
+        let added = handle.route().add(route).replace().execute().await;
+        added.map_err(|error| NetworkError::netlink("adding the route to Services", error))?;
+    }
+    Ok(())
 }
 
 /// Removes our routes that refuse packets.
 pub async fn remove_unreachable(handle: &Handle) -> Result<(), NetworkError> {
-    for route in all(handle).await? {
+    let ipv6 = all(handle, IpFamily::V6).await.unwrap_or_default();
+    for route in all(handle, IpFamily::V4).await?.into_iter().chain(ipv6) {
         if route.header.protocol == ROUTE_PROTOCOL && route.header.kind == RouteType::Unreachable {
             let removed = handle.route().del(route).execute().await;
             removed.map_err(|error| NetworkError::netlink("removing an unreachable route", error))?;
@@ -56,13 +78,48 @@ pub async fn remove_unreachable(handle: &Handle) -> Result<(), NetworkError> {
     Ok(())
 }
 
+/// Removes our routes to other nodes whose ranges are not wanted, and returns the ranges of the rest.
+pub async fn retain_with_hop(
+    handle: &Handle,
+    family: IpFamily,
+    is_wanted: impl Fn(&IpNet) -> bool,
+) -> Result<BTreeSet<IpNet>, NetworkError> {
+    let mut kept = BTreeSet::new();
+    for (range, hop) in all(handle, family).await?.iter().filter_map(range_and_hop) {
+        if is_wanted(&range) {
+            kept.insert(range);
+        } else if let Err(error) = handle.route().del(via(to(range).build(), hop)).execute().await {
+            tracing::debug!(%range, %error, "cannot remove a route to another node");
+        }
+    }
+    Ok(kept)
+}
+
+/// Of one of our routes to another node.
+fn range_and_hop(route: &RouteMessage) -> Option<(IpNet, IpAddr)> {
+    let address = |address: &RouteAddress| match address {
+        RouteAddress::Inet(address) => Some(IpAddr::V4(*address)),
+        RouteAddress::Inet6(address) => Some(IpAddr::V6(*address)),
+        _ => None,
+    };
+    let (mut base, mut hop) = (None, None);
+    for attribute in route.attributes.iter().filter(|_| route.header.protocol == ROUTE_PROTOCOL) {
+        match attribute {
+            RouteAttribute::Destination(found) => base = address(found),
+            RouteAttribute::Gateway(found) => hop = address(found),
+            _ => {}
+        }
+    }
+    Some((IpNet::new(base?, route.header.destination_prefix_length).ok()?, hop?))
+}
+
 /// `tunnel`: the tunnel's interface, for a route through it.
 pub async fn add(handle: &Handle, route: PodRoute, tunnel: Option<u32>) -> Result<(), NetworkError> {
     let message = match tunnel {
-        Some(index) => message(route).output_interface(index).onlink(),
-        None => message(route),
+        Some(index) => to(route.range.into()).output_interface(index).onlink(),
+        None => to(route.range.into()),
     };
-    let added = handle.route().add(message.build()).replace().execute().await;
+    let added = handle.route().add(via(message.build(), route.hop.into())).replace().execute().await;
     added.map_err(|error| NetworkError::netlink("adding a route to another node", error))
 }
 
@@ -93,41 +150,41 @@ fn output(route: &RouteMessage) -> Option<u32> {
 
 /// Removes a route. It is no error if it does not exist.
 pub async fn remove(handle: &Handle, route: PodRoute) {
-    if let Err(error) = handle.route().del(message(route).build()).execute().await {
+    if let Err(error) = handle.route().del(via(to(route.range.into()).build(), route.hop.into())).execute().await {
         tracing::debug!(range = %route.range, %error, "cannot remove a route to another node");
     }
 }
 
 /// Our routes that exist in the kernel.
 pub async fn installed(handle: &Handle) -> Result<BTreeSet<PodRoute>, NetworkError> {
-    let all = all(handle).await?;
-    let ours = all.iter().filter(|route| route.header.protocol == ROUTE_PROTOCOL);
-    Ok(ours
-        .filter_map(|route| {
-            let mut base = None;
-            let mut hop = None;
-            for attribute in &route.attributes {
-                match attribute {
-                    RouteAttribute::Destination(RouteAddress::Inet(address)) => base = Some(*address),
-                    RouteAttribute::Gateway(RouteAddress::Inet(address)) => hop = Some(*address),
-                    _ => {}
-                }
-            }
-            Some(PodRoute { range: Ipv4Net::new_assert(base?, route.header.destination_prefix_length), hop: hop? })
-        })
-        .collect())
+    let of_ipv4 = |found| match found {
+        (IpNet::V4(range), IpAddr::V4(hop)) => Some(PodRoute { range, hop }),
+        _ => None,
+    };
+    Ok(all(handle, IpFamily::V4).await?.iter().filter_map(range_and_hop).filter_map(of_ipv4).collect())
 }
 
 /// The interface of the default route.
 pub async fn uplink(handle: &Handle) -> Option<u32> {
-    let all = all(handle).await.ok()?;
-    output(all.iter().find(|route| route.header.destination_prefix_length == 0)?)
+    for family in IpFamily::ALL {
+        let is_default = |route: &&RouteMessage| {
+            route.header.destination_prefix_length == 0 && route.header.kind == RouteType::Unicast
+        };
+        if let Some(route) = all(handle, family).await.ok()?.iter().find(is_default) {
+            return output(route);
+        }
+    }
+    None
 }
 
-async fn all(handle: &Handle) -> Result<Vec<RouteMessage>, NetworkError> {
-    let asked = handle.route().get(RouteMessageBuilder::<Ipv4Addr>::new().build()).execute();
+async fn all(handle: &Handle, family: IpFamily) -> Result<Vec<RouteMessage>, NetworkError> {
+    let any = match family {
+        IpFamily::V4 => RouteMessageBuilder::<Ipv4Addr>::new().build(),
+        IpFamily::V6 => RouteMessageBuilder::<Ipv6Addr>::new().build(),
+    };
+    let (wanted, asked) = (any.header.address_family, handle.route().get(any).execute());
     let mut all: Vec<RouteMessage> =
         asked.try_collect().await.map_err(|error| NetworkError::netlink("listing routes", error))?;
-    all.retain(|route| route.header.address_family == AddressFamily::Inet);
+    all.retain(|route| route.header.address_family == wanted);
     Ok(all)
 }

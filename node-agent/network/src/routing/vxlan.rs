@@ -60,7 +60,7 @@ pub const PORT: u16 = 8472;
 pub const VXLAN_OVERHEAD: u32 = 50;
 
 /// The hardware address of a node's end of the tunnel, which is locally administered.
-fn vtep_mac(node: Ipv4Addr) -> [u8; 6] {
+pub fn vtep_mac(node: Ipv4Addr) -> [u8; 6] {
     let [a, b, c, d] = node.octets();
     [0x02, 0xc0, a, b, c, d]
 }

@@ -6,10 +6,11 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use copepod_primitives::cidr::Ipv4Net;
+use copepod_primitives::cidr::IpNet;
 use nix::{libc, sys::socket::SockProtocol};
 
 use crate::netfilter::{
+    expressions::octets,
     nfnetlink::{NetfilterSocket, attribute, attributes, find, nested},
     uapi::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST},
 };
@@ -90,13 +91,19 @@ impl KernelWireguard {
         self.call(WG_CMD_SET_DEVICE, NLM_F_ACK, &list_of_one(WGDEVICE_A_PEERS, &peer), |_| ())
     }
 
-    /// Adds a peer, or sets its range: the only addresses that it may send from, and those that are sent to it.
-    pub fn add_peer(&mut self, key: &WireguardKey, range: Ipv4Net) -> io::Result<()> {
-        let mut allowed = Vec::new();
-        attribute(&mut allowed, WGALLOWEDIP_A_FAMILY, &(libc::AF_INET as u16).to_ne_bytes());
-        attribute(&mut allowed, WGALLOWEDIP_A_IPADDR, &range.network().octets());
-        attribute(&mut allowed, WGALLOWEDIP_A_CIDR_MASK, &[range.prefix_len()]);
-        self.change_peer(key, WGPEER_F_REPLACE_ALLOWEDIPS, &list_of_one(WGPEER_A_ALLOWEDIPS, &allowed))
+    /// Adds a peer, or sets its ranges: the only addresses that it may send from, and those that are sent to it.
+    pub fn add_peer(&mut self, key: &WireguardKey, ranges: impl Iterator<Item = IpNet>) -> io::Result<()> {
+        let (mut entries, mut list) = (Vec::new(), Vec::new());
+        for range in ranges {
+            let (mut allowed, family) =
+                (Vec::new(), if range.addr().is_ipv4() { libc::AF_INET } else { libc::AF_INET6 });
+            attribute(&mut allowed, WGALLOWEDIP_A_FAMILY, &(family as u16).to_ne_bytes());
+            attribute(&mut allowed, WGALLOWEDIP_A_IPADDR, &octets(range.network()));
+            attribute(&mut allowed, WGALLOWEDIP_A_CIDR_MASK, &[range.prefix_len()]);
+            nested(&mut entries, 0, &allowed);
+        }
+        nested(&mut list, WGPEER_A_ALLOWEDIPS, &entries);
+        self.change_peer(key, WGPEER_F_REPLACE_ALLOWEDIPS, &list)
     }
 
     pub fn set_endpoint(&mut self, key: &WireguardKey, endpoint: SocketAddr) -> io::Result<()> {

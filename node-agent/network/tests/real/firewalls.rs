@@ -48,7 +48,7 @@ fn to_the_machine(node: &NetnsNode) -> Service {
     api.address = Some([10, 96, 0, 1].into());
     (api.ports[0].port, api.ports[0].node_port) = (443, None);
     api.ports[0].endpoints = vec![copepod_network::ServiceEndpoint {
-        address: node.address(),
+        address: node.address().into(),
         port: 6000,
         is_local: false,
         is_ready: true,

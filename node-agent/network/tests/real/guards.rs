@@ -39,7 +39,7 @@ fn a_withheld_port_stays_with_the_machine_at_each_of_its_addresses() {
     one.space.serve("machine", 22);
     one.space.sh("ip addr add 192.0.2.50/24 dev eth0");
     outside.sh("ip route add 198.51.100.7 via 192.0.2.1");
-    let addresses = [one.address(), [192, 0, 2, 50].into(), [198, 51, 100, 7].into()];
+    let addresses = [one.address().into(), [192, 0, 2, 50].into(), [198, 51, 100, 7].into()];
     let mut ssh = service(&[&web], 1, Protocol::Tcp);
     ssh.ports[0].port = 22;
     ssh.outer = addresses.map(|address| ExternalIp { address, sources: Vec::new() }).to_vec();
@@ -70,7 +70,7 @@ fn the_tunnel_and_the_probe_take_packets_from_nodes_only() {
     let (store, near, far) = (one.pod("store"), one.pod("near"), two.pod("far"));
     let mut relay = service(&[&store], 1, Protocol::Udp);
     let endpoint = &mut relay.ports[0].endpoints[0];
-    (endpoint.address, endpoint.port) = (one.address(), 8472);
+    (endpoint.address, endpoint.port) = (one.address().into(), 8472);
     one.services(&[]);
     two.services(&[relay]);
     let heard = store.space.run(|| UdpSocket::bind("0.0.0.0:9000").unwrap());

@@ -62,7 +62,7 @@ fn a_pod_finds_services_with_one_question_also_when_the_agent_has_started_again(
     let web = Service {
         namespace: "d".into(),
         name: "web".into(),
-        address: Some(Ipv4Addr::new(10, 96, 0, 5)),
+        address: Some(Ipv4Addr::new(10, 96, 0, 5).into()),
         ..Service::default()
     };
     node.peers(&[]);

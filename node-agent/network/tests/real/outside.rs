@@ -1,6 +1,6 @@
 //! Addresses that services have outside of the cluster, and ports of the node wherever their range is.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use copepod_network::{ExternalIp, Protocol, Service};
 use copepod_primitives::cidr;
@@ -16,8 +16,8 @@ const GUARDED: &str = "203.0.113.8:80";
 
 fn balanced(pods: &[&NetnsPod], number: u8, external_traffic_local: bool, sources: &str) -> Service {
     let outer = |last, sources: &[&str]| ExternalIp {
-        address: Ipv4Addr::new(203, 0, 113, last),
-        sources: sources.iter().map(|range| cidr::parse_ipv4(range).unwrap()).collect(),
+        address: IpAddr::from([203, 0, 113, last]),
+        sources: sources.iter().map(|range| cidr::parse_range(range).unwrap()).collect(),
     };
     let outer = vec![outer(7, &[]), outer(8, &[sources])];
     Service { external_traffic_local, outer, ..service(pods, number, Protocol::Tcp) }

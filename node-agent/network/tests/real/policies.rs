@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use copepod_network::{
     AllowedTraffic, DataPathChanges, PeerSetName, PodIsolation, PolicyPeers, PolicyPorts, PolicyRules, Protocol,
 };
-use copepod_primitives::cidr::{self, Ipv4Net};
+use copepod_primitives::cidr::{self, IpNet};
 
 use crate::{
     traffic::{WEB, service, two_nodes},
@@ -36,7 +36,7 @@ fn isolated(pods: &[(&NetnsPod, Allowed<'_>, Allowed<'_>)]) -> DataPathChanges {
         let [ingress, egress] = [(ingress, true), (egress, false)].map(|(all, is_ingress)| {
             all.map(|all| [Arc::new(PolicyRules::new("d/p".into(), is_ingress, all.to_vec()))].into())
         });
-        changes.isolated.insert(pod.address, Some(PodIsolation { ingress, egress }));
+        changes.isolated.insert(pod.address.into(), Some(PodIsolation { ingress, egress }));
     }
     changes
 }
@@ -70,8 +70,8 @@ fn an_isolated_pod_is_reached_by_whom_a_policy_names() {
     ingress(&one, &web, &[allowed(pods(&[&other]), Some((8000, 9000))), allowed(pods(&[&near]), Some((8080, 8080)))]);
     assert_eq!(all(), [true, false, true]);
     let block = PolicyPeers::Block {
-        range: cidr::parse_ipv4("10.244.2.0/24").unwrap(),
-        except: vec![cidr::parse_ipv4(&format!("{}/32", far.address)).unwrap()],
+        range: cidr::parse_range("10.244.2.0/24").unwrap(),
+        except: vec![cidr::parse_range(&format!("{}/32", far.address)).unwrap()],
     };
     ingress(&one, &web, &[allowed(block, None)]);
     assert_eq!(all(), [false, false, true]);
@@ -98,7 +98,7 @@ fn an_isolated_pod_speaks_to_whom_a_policy_names_also_through_services() {
     };
     assert_eq!(egress(&[]), [false; 4]);
     assert_eq!(egress(&[allowed(pods(&[&far]), Some((8080, 8080)))]), [false, true, true, false]);
-    let world = PolicyPeers::Block { range: cidr::parse_ipv4("192.0.2.0/24").unwrap(), except: Vec::new() };
+    let world = PolicyPeers::Block { range: cidr::parse_range("192.0.2.0/24").unwrap(), except: Vec::new() };
     assert_eq!(egress(&[allowed(world, None)]), [false, false, false, true]);
     // Allowed to send is not yet allowed to get.
     let both = isolated(&[(&web, Some(&[]), None), (&client, None, Some(&[allowed(pods(&[&web]), None)]))]);
@@ -112,9 +112,9 @@ fn thousands_of_exceptions_and_ports_are_enforced_also_after_a_restart() {
     let (mut one, _two, _outside) = two_nodes();
     let (web, a, b) = (one.pod("web"), one.pod("a"), one.pod("b"));
     [8080, 8081, 65535].into_iter().for_each(|port| web.space.serve("web", port));
-    let others = (0..3000_u32).map(|number| Ipv4Net::new_assert((0xac10_0000 + (number << 9)).into(), 24));
-    let except = others.chain([Ipv4Net::new_assert(b.address, 32)]).collect();
-    let peers = vec![PolicyPeers::Block { range: cidr::parse_ipv4("0.0.0.0/0").unwrap(), except }];
+    let others = (0..3000_u32).map(|number| IpNet::new_assert((0xac10_0000 + (number << 9)).to_be_bytes().into(), 24));
+    let except = others.chain([IpNet::new_assert(b.address.into(), 32)]).collect();
+    let peers = vec![PolicyPeers::Block { range: cidr::parse_range("0.0.0.0/0").unwrap(), except }];
     let ports = (3000..6000).map(|half| 2 * half).chain([65535]);
     let ports = Some(ports.map(|port| PolicyPorts { protocol: Protocol::Tcp, first: port, last: port }).collect());
     let allowed = [AllowedTraffic { peers, ports }];
@@ -152,7 +152,8 @@ fn peers_come_and_go_and_those_that_left_during_a_restart_are_gone() {
     let (web, a, b) = (one.pod("web"), one.pod("a"), one.pod("b"));
     web.space.serve("web", 8080);
     let name = PeerSetName("".into());
-    let members = |a_is: bool, b_is: bool| [(name.clone(), [(a.address, a_is), (b.address, b_is)].into())].into();
+    let members =
+        |a_is: bool, b_is: bool| [(name.clone(), [(a.address.into(), a_is), (b.address.into(), b_is)].into())].into();
     let whole = |a_is, b_is| {
         let allowance = allowed(PolicyPeers::Pods(name.clone()), None);
         DataPathChanges { peers: members(a_is, b_is), ..isolated(&[(&web, Some(&[allowance]), None)]) }

@@ -9,7 +9,7 @@ pub const WEB: &str = "10.96.0.5:80";
 
 pub fn service(endpoints: &[&NetnsPod], own: u8, protocol: Protocol) -> Service {
     let endpoints = endpoints.iter().map(|pod| ServiceEndpoint {
-        address: pod.address,
+        address: pod.address.into(),
         port: 8080,
         is_local: pod.node == own,
         is_ready: true,
@@ -25,7 +25,7 @@ pub fn service(endpoints: &[&NetnsPod], own: u8, protocol: Protocol) -> Service 
     Service {
         namespace: "d".into(),
         name: "web".into(),
-        address: Some(Ipv4Addr::new(10, 96, 0, 5)),
+        address: Some(Ipv4Addr::new(10, 96, 0, 5).into()),
         ports: vec![port],
         ..Service::default()
     }
@@ -125,8 +125,9 @@ fn neighbours_do_not_reach_what_listens_at_the_loopback() {
 }
 
 fn wishes(host_ip: Option<Ipv4Addr>, host_port: u16) -> PodNetworkSettings {
-    let port = HostPortForward { protocol: Protocol::Tcp, host_ip, host_port, container_port: 8080 };
-    PodNetworkSettings { host_ports: vec![port], search: search() }
+    let port =
+        HostPortForward { protocol: Protocol::Tcp, host_ip: host_ip.map(Into::into), host_port, container_port: 8080 };
+    PodNetworkSettings { host_ports: vec![port], search: search(), has_ipv6: false }
 }
 
 #[test]

@@ -4,6 +4,8 @@ use std::net::Ipv4Addr;
 
 use copepod_api::{TypedObject, k8s_openapi::api::core::v1::Service};
 
+use crate::services::endpointslice::families;
+
 /// The AddressPool to take an address from.
 const POOL: &str = "copepod.io/address-pool";
 
@@ -28,6 +30,10 @@ pub struct AddressRequest {
     pub fault: Option<String>,
 }
 
+pub fn has_ipv4(service: &Service) -> bool {
+    service.spec.as_ref().is_none_or(|spec| families(spec).contains(&"IPv4"))
+}
+
 impl AddressRequest {
     pub fn of(service: &TypedObject<Service>) -> AddressRequest {
         let annotations = &service.meta().annotations;
@@ -45,6 +51,9 @@ impl AddressRequest {
                 Ok(address) => request.addresses.push(address),
                 Err(_) => request.fault = Some(format!("invalid requested address {text:?}: only IPv4 is supported")),
             }
+        }
+        if request.needs_pool() && !request.is_for_nodes() && !has_ipv4(service) {
+            request.fault = Some("AddressPools have only IPv4 addresses; add IPv4 to spec.ipFamilies".to_owned());
         }
         request
     }

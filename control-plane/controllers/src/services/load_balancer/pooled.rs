@@ -95,7 +95,7 @@ fn is_pooled_by(view: &View, pools: &AddressPools, service: &TypedObject<Service
     if is_marked(service) || request.names_pool {
         return true;
     }
-    if pools.is_empty() {
+    if pools.is_empty() || !super::address_request::has_ipv4(service) && !request.needs_pool() {
         return false;
     }
     // Whoever replaces a service by a file takes the annotation away.

@@ -5,14 +5,15 @@
 //! just released is not reused at once (clients that still remember it would connect to the wrong service). The ranges
 //! are chosen when a cluster is founded (`api/src/cluster_network.rs`).
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use copepod_api::{
     ClusterNetwork,
-    cidr::{self, Ipv4Net},
-    k8s_openapi::api::core::v1::Service,
+    cidr::{self, IpFamily, IpNet, Ipv4Net},
+    k8s_openapi::api::{core::v1::Service, networking::v1::ServiceCIDR},
     port_claims::{ClaimScope, PORTS_HELD, PortClaim},
     resource,
+    service_cidrs::added_by,
     validation::field::{FieldErrors, FieldPath},
 };
 use copepod_store::ServiceAllocation::{self, ClusterIp, NodePort};
@@ -60,38 +61,46 @@ fn from_random(range: (u32, u32), dice: u64) -> impl Iterator<Item = u32> {
     (start..=range.1).chain(range.0..start)
 }
 
+/// The ranges of a family from which Services get addresses.
+fn service_ranges(txn: &WriteTxn<'_>, family: IpFamily) -> Vec<IpNet> {
+    let objects = txn.view.list::<ServiceCIDR>(None).filter(|object| !object.meta().is_terminating());
+    let added = objects.flat_map(|object| added_by(&object));
+    [txn.view.network().services.into()].into_iter().chain(added).filter(|range| family.has(range.addr())).collect()
+}
+
+fn listed(ranges: &[IpNet]) -> String {
+    ranges.iter().map(IpNet::to_string).collect::<Vec<_>>().join(", ")
+}
+
 /// A free address for a Service, or the reason why there is none.
-pub fn service_address(txn: &mut WriteTxn<'_>) -> Result<Ipv4Addr, String> {
-    let dice = txn.random();
-    let network = txn.view.network();
+pub fn service_address(txn: &mut WriteTxn<'_>, family: IpFamily) -> Result<IpAddr, String> {
+    let (dice, network, ranges) = (txn.random(), txn.view.network(), service_ranges(txn, family));
     // These are not allocated, but a Service may ask for them explicitly.
-    let kept = [network.api_address(), network.dns_address()];
-    // The first address is that of the network, the last one the broadcast address.
-    let range = (network.services.network().to_bits() + 1, network.services.broadcast().to_bits() - 1);
-    let mut addresses = from_random(range, dice).map(Ipv4Addr::from);
+    let kept = [network.api_address(), network.dns_address().into()];
+    let usable = |range: &IpNet| {
+        // Not the first address and the last. Of a larger range, a million addresses are used.
+        let n_usable = (1_u32 << (range.max_prefix_len() - range.prefix_len()).min(20)).saturating_sub(2);
+        let (range, offsets) = (*range, (n_usable > 0).then(|| from_random((1, n_usable), dice)));
+        offsets.into_iter().flatten().map(move |offset| cidr::nth(range, offset))
+    };
+    let mut addresses = ranges.iter().flat_map(usable);
     let address = addresses.find(|address| !kept.contains(address) && take(txn, ClusterIp(*address)));
-    address.ok_or_else(|| format!("no free IP address in the Service CIDR {}", network.services))
+    address.ok_or_else(|| format!("no free IP address in the Service CIDR {}; add a ServiceCIDR", listed(&ranges)))
 }
 
 /// Claims the address that a Service asks for.
-pub fn claim_service_address(
-    txn: &mut WriteTxn<'_>,
-    address: Ipv4Addr,
-    path: &FieldPath<'_>,
-    errors: &mut FieldErrors,
-) {
-    let range = txn.view.network().services;
-    // Kubernetes reports the list, also where it has one address.
-    let text = [address.to_string()];
-    if address <= range.network() || address >= range.broadcast() {
-        let why = format!(
+pub fn claim_service_address(txn: &mut WriteTxn<'_>, address: IpAddr) -> Result<(), String> {
+    let ranges = service_ranges(txn, IpFamily::of(address));
+    if !ranges.iter().any(|range| range.network() < address && address < range.broadcast()) {
+        return Err(format!(
             "failed to allocate IP {address}: the provided IP ({address}) is not in the valid range. The range of valid \
-             IPs is {range}"
-        );
-        errors.invalid(path, text, &why);
-    } else if !take(txn, ClusterIp(address)) {
-        let why = format!("failed to allocate IP {address}: provided IP is already allocated");
-        errors.invalid(path, text, &why);
+             IPs is {}",
+            listed(&ranges)
+        ));
+    }
+    match take(txn, ClusterIp(address)) {
+        true => Ok(()),
+        false => Err(format!("failed to allocate IP {address}: provided IP is already allocated")),
     }
 }
 

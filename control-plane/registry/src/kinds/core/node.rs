@@ -49,7 +49,11 @@ pub fn entry() -> KindEntry {
                 let path = FieldPath::root("spec");
                 for field in ["podCIDR", "podCIDRs", "providerID"] {
                     let before = find(old, "spec").and_then(|spec| spec.get(field));
-                    if before.is_some() && before != find(new, "spec").and_then(|spec| spec.get(field)) {
+                    let now = find(new, "spec").and_then(|spec| spec.get(field));
+                    // The cluster may get IPv6 later.
+                    let lists = before.and_then(Value::as_array).zip(now.and_then(Value::as_array));
+                    let has_gained = lists.is_some_and(|(before, now)| now.len() == 2 && now[..1] == before[..]);
+                    if before.is_some() && before != now && !has_gained {
                         errors.forbidden(path.at(field), "node updates may not change it once it is set");
                     }
                 }
@@ -79,7 +83,9 @@ fn admit(txn: &mut WriteTxn<'_>, object: &mut Value) -> StatusResult<()> {
             // A node without a range is accepted, as in Kubernetes. Its agent reports that it waits for one.
             let Some(range) = allocate::node_range(txn) else { return Ok(()) };
             if let Some(spec) = json::object(object, "spec") {
-                json::set(spec, "podCIDRs", json!([range]));
+                let ipv6 = txn.view.added_ranges().ipv6_pods.zip(copepod_api::cidr::parse_ipv4(&range));
+                let ipv6 = ipv6.map(|(pods, range)| pods.range(range).to_string());
+                json::set(spec, "podCIDRs", [range.clone()].into_iter().chain(ipv6).collect::<Vec<_>>());
                 json::set(spec, "podCIDR", range);
             }
         }

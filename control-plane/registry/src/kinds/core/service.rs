@@ -16,7 +16,7 @@ use k8s_openapi::{
 };
 use serde_json::{Value, json};
 
-use super::allocate;
+use super::{allocate, service_addresses};
 use crate::{
     KindEntry,
     entry::{self, AGE, NAME, STATUS, Strategy, TableColumn, column, field_text, in_category_all, kind, wide_column},
@@ -141,10 +141,6 @@ fn default(object: &mut Value) {
     } else if let Some(fields) = spec.as_object_mut() {
         // An empty text is not defaulted: validation rejects it.
         fields.entry("internalTrafficPolicy").or_insert("Cluster".into());
-        fields.entry("ipFamilyPolicy").or_insert("SingleStack".into());
-        if fields.get("ipFamilies").and_then(Value::as_array).is_none_or(Vec::is_empty) {
-            fields.insert("ipFamilies".to_owned(), json!(["IPv4"]));
-        }
     }
     if ["NodePort", "LoadBalancer"].contains(&&*kind)
         || (kind == "ClusterIP" && !list_at(spec, "externalIPs").is_empty())
@@ -222,7 +218,6 @@ fn keep_allocations(object: &mut Value, old: &Value) {
 fn allocate(txn: &mut WriteTxn<'_>, object: &mut Value, old: Option<&Value>) -> StatusResult<()> {
     let name = text_at(object, "metadata.name").to_owned();
     let mut errors = FieldErrors::default();
-    let needs_address = kind_of(object) != "ExternalName" && !is_headless(object);
     let needs_ports = has_node_ports(object);
     let needs_health_port = needs_health_port(object);
     let path = FieldPath::root("spec");
@@ -231,27 +226,8 @@ fn allocate(txn: &mut WriteTxn<'_>, object: &mut Value, old: Option<&Value>) -> 
     }
     let Some(spec) = json::object(object, "spec") else { return Ok(()) };
 
-    same_addresses(spec, old, &mut errors);
-    if needs_address {
-        let wanted = find_text(spec, "clusterIP").map(str::to_owned);
-        let before = old.and_then(|old| find_text(old, "spec.clusterIP"));
-        match wanted {
-            Some(wanted) => {
-                if before != Some(&*wanted)
-                    && let Ok(address) = wanted.parse()
-                {
-                    allocate::claim_service_address(txn, address, &path.at("clusterIPs"), &mut errors);
-                }
-            }
-            None => match allocate::service_address(txn) {
-                Ok(address) => json::set(spec, "clusterIP", address.to_string()),
-                Err(why) => errors.add("InternalError", path.at("clusterIPs"), why),
-            },
-        }
-    }
-    if let Some(address) = find_text(spec, "clusterIP").map(str::to_owned) {
-        json::set(spec, "clusterIPs", json!([address]));
-    }
+    let old_spec = old.and_then(|old| old.get("spec"));
+    service_addresses::assign(txn, spec, old_spec, &mut errors);
 
     if needs_health_port {
         let path = path.at("healthCheckNodePort");
@@ -306,32 +282,6 @@ fn allocate(txn: &mut WriteTxn<'_>, object: &mut Value, old: Option<&Value>) -> 
     }
 }
 
-/// `clusterIPs` begins with `clusterIP`. Clients that know only the latter leave the list as it was.
-fn same_addresses(spec: &Value, old: Option<&Value>, errors: &mut FieldErrors) {
-    let all = list_at(spec, "clusterIPs");
-    if all.is_empty() || old.is_some_and(|old| list_at(old, "spec.clusterIPs") == all) {
-        return;
-    }
-    if spec["type"] == "ExternalName" {
-        return errors.forbidden("spec.clusterIPs", "may not be set for ExternalName services");
-    }
-    match find_text(spec, "clusterIP") {
-        None => errors.invalid("spec.clusterIPs", all, "must be empty when `clusterIP` is not specified"),
-        Some(address) if all[0] != address => {
-            errors.invalid("spec.clusterIPs", all, "first value must match `clusterIP`")
-        }
-        Some(_) if all.len() > 1 => errors.invalid(
-            "spec.clusterIPs",
-            all,
-            "may have one address: this cluster is not configured for dual-stack services",
-        ),
-        Some(_) => {}
-    }
-    for (index, address) in all.iter().filter_map(Value::as_str).enumerate().filter(|(_, address)| *address != "None") {
-        report_invalid(addresses::ip(address), address, format_args!("spec.clusterIPs[{index}]"), errors);
-    }
-}
-
 fn validate(service: &Service, errors: &mut FieldErrors) {
     let root = FieldPath::root("spec");
     let empty = ServiceSpec::default();
@@ -364,9 +314,13 @@ fn validate(service: &Service, errors: &mut FieldErrors) {
             errors.invalid(root.at("externalName"), name, &why);
         }
     } else if let Some(address) = spec.cluster_ip.as_deref().filter(|address| !address.is_empty() && !headless)
-        && address.parse::<std::net::Ipv4Addr>().is_err()
+        && address.parse::<std::net::IpAddr>().is_err()
     {
-        errors.invalid(root.at("clusterIPs").index(0), address, "must be a valid IPv4 address");
+        errors.invalid(
+            root.at("clusterIPs").index(0),
+            address,
+            "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)",
+        );
     }
     validate_families(spec, kind, &root, errors);
     validate_outside(spec, kind, &root, errors);
@@ -400,7 +354,7 @@ fn validate(service: &Service, errors: &mut FieldErrors) {
     validate_ports(ports, kind, &root.at("ports"), errors);
 }
 
-/// The addresses of a cluster are all of one IP family.
+/// Which families the cluster has is checked when addresses are assigned.
 fn validate_families(spec: &ServiceSpec, kind: &str, root: &FieldPath<'_>, errors: &mut FieldErrors) {
     let families = spec.ip_families.as_deref().unwrap_or_default();
     let policy = spec.ip_family_policy.as_deref();
@@ -412,15 +366,8 @@ fn validate_families(spec: &ServiceSpec, kind: &str, root: &FieldPath<'_>, error
         }
         return;
     }
-    // Clients of a headless service without a selector get its endpoints, whatever their family is.
-    let has_any = spec.cluster_ip.as_deref() == Some("None") && spec.selector.as_ref().is_none_or(BTreeMap::is_empty);
     match policy {
-        None | Some("SingleStack" | "PreferDualStack") => {}
-        Some("RequireDualStack") if has_any => {}
-        Some("RequireDualStack") => {
-            let why = "this cluster is not configured for dual-stack services";
-            errors.invalid(root.at("ipFamilyPolicy"), policy, why);
-        }
+        None | Some("SingleStack" | "PreferDualStack" | "RequireDualStack") => {}
         Some(other) => {
             let known = &["PreferDualStack", "RequireDualStack", "SingleStack"];
             errors.not_supported(root.at("ipFamilyPolicy"), other, known);
@@ -432,11 +379,8 @@ fn validate_families(spec: &ServiceSpec, kind: &str, root: &FieldPath<'_>, error
         if !seen.insert(family) {
             errors.duplicate(path.index(index), family);
         }
-        match &**family {
-            "IPv4" => {}
-            "IPv6" if has_any => {}
-            "IPv6" => errors.invalid(path.index(index), family, "not configured on this cluster"),
-            other => errors.not_supported(path.index(index), other, &["IPv4", "IPv6"]),
+        if cidr::IpFamily::named(family).is_none() {
+            errors.not_supported(path.index(index), family, &["IPv4", "IPv6"]);
         }
     }
 }

@@ -158,7 +158,11 @@ fn pods_share_a_policy_and_one_beyond_a_limit_closes_them() {
     compiler.update(&cluster);
     assert!(warnings(&compiler).is_empty(), "no pod of this node is selected");
     let [closed, one, other] = [("a", 1), ("b", 2), ("b", 3)].map(|(namespace, number): (&str, u32)| {
-        let pod = PolicyPod { namespace: namespace.into(), addresses: vec![number.into()], ..PolicyPod::default() };
+        let pod = PolicyPod {
+            namespace: namespace.into(),
+            addresses: vec![u32::to_be_bytes(number).into()],
+            ..PolicyPod::default()
+        };
         let isolation = compiler.set_attached(number.into(), Some(pod)).isolated.pop_first().unwrap().1.unwrap();
         isolation.ingress.unwrap().pop_first().unwrap()
     });

@@ -27,7 +27,7 @@ impl History {
             namespace: self.one(&["a", "b"]).into(),
             name: self.one(&["p", "q"]).into(),
             labels: [("app".into(), self.one(&["web", "db"]).into())].into(),
-            addresses: vec![address],
+            addresses: vec![address.into()],
             ports: vec![("http".into(), "TCP".into(), self.dice.random_range(80..83))],
         }
     }
@@ -66,7 +66,7 @@ impl History {
             namespace: namespace.into(),
             service: self.one(&["x", "y"]).into(),
             ports: vec![copepod_proto::nodes::SlicePort { protocol: "TCP".into(), port: 8080, ..Default::default() }],
-            endpoints: [(self.address(), endpoint)].into(),
+            endpoints: [(self.address().into(), endpoint)].into(),
             ..EndpointSliceData::default()
         }
     }
@@ -154,7 +154,12 @@ fn among_thousands_a_change_concerns_what_it_names() {
     let mut history = History { dice: StdRng::seed_from_u64(1), cluster: ClusterNetworkState::default() };
     let pods = |number: u32, app: &str| {
         let labels = [("app".to_owned(), app.to_owned())].into();
-        let pod = PolicyPod { namespace: "a".into(), labels, addresses: vec![number.into()], ..PolicyPod::default() };
+        let pod = PolicyPod {
+            namespace: "a".into(),
+            labels,
+            addresses: vec![u32::to_be_bytes(number).into()],
+            ..PolicyPod::default()
+        };
         BTreeSet::from([Arc::new(pod)]).into()
     };
     let service = |history: &mut History, name: &str| {
@@ -180,6 +185,7 @@ fn among_thousands_a_change_concerns_what_it_names() {
     history.cluster.services.remove("a/1234");
     history.cluster.pods_by_node.insert("777".into(), pods(777, "db"));
     assert_eq!(sizes(compiler.update(&history.cluster)), [2, 0, 1]);
-    let attached = PolicyPod { namespace: "a".into(), addresses: vec![5000.into()], ..PolicyPod::default() };
+    let attached =
+        PolicyPod { namespace: "a".into(), addresses: vec![5000_u32.to_be_bytes().into()], ..PolicyPod::default() };
     assert_eq!(sizes(compiler.set_attached(5000.into(), Some(attached))), [0, 1, 0]);
 }

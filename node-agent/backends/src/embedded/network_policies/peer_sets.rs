@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
-    net::Ipv4Addr,
+    net::IpAddr,
     sync::Arc,
 };
 
@@ -42,7 +42,7 @@ struct PeerSet {
     query: PeerQuery,
     n_users: usize,
     /// By port number. Addresses are counted, as one may pass to a new pod before the old one is gone.
-    members: BTreeMap<u16, BTreeMap<Ipv4Addr, u32>>,
+    members: BTreeMap<u16, BTreeMap<IpAddr, u32>>,
 }
 
 impl PeerQuery {

@@ -81,8 +81,9 @@ fn peers(peers: Option<&[NetworkPolicyPeer]>, namespace: &str, sets: &mut FindSe
     let Some(peers) = peers.filter(|peers| !peers.is_empty()) else { return vec![PolicyPeers::Everybody] };
     let block = |peer: &NetworkPolicyPeer| {
         let block = peer.ip_block.as_ref()?;
-        let except = block.except.iter().flatten().filter_map(|range| cidr::parse_ipv4(range));
-        Some(PolicyPeers::Block { range: cidr::parse_ipv4(&block.cidr)?, except: except.collect() })
+        let range = cidr::parse_range(&block.cidr)?;
+        let except = block.except.iter().flatten().filter_map(|range| cidr::parse_range(range));
+        Some(PolicyPeers::Block { range, except: except.filter(|except| cidr::overlap(range, *except)).collect() })
     };
     let pods = peers.iter().filter_map(|peer| query(peer, namespace)).flat_map(|query| sets(&query));
     pods.map(|(name, _)| PolicyPeers::Pods(name)).chain(peers.iter().filter_map(block)).collect()

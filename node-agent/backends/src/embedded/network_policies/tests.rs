@@ -57,7 +57,7 @@ fn allowed(spec: Value) -> String {
             let mut all: Vec<String> =
                 allowed.flat_map(|it| it.peers.iter().map(|peers| said(peers, it, &made))).collect();
             all.sort();
-            Some(format!("{}: {}", pod.octets()[3], all.join(", ")))
+            Some(format!("{}: {}", copepod_api::cidr::to_bits(*pod) & 0xff, all.join(", ")))
         });
         allowances.collect::<Vec<_>>().join("; ")
     };
@@ -69,7 +69,7 @@ fn said(peers: &PolicyPeers, allowance: &AllowedTraffic, made: &DataPathChanges)
         PolicyPeers::Everybody => "all".to_owned(),
         PolicyPeers::Pods(name) => {
             let pods = made.peers.get(name).into_iter().flat_map(BTreeMap::keys);
-            pods.map(|pod| pod.octets()[3].to_string()).collect::<Vec<_>>().join("+")
+            pods.map(|pod| (copepod_api::cidr::to_bits(*pod) & 0xff).to_string()).collect::<Vec<_>>().join("+")
         }
         PolicyPeers::Block { range, except } => {
             except.iter().fold(range.to_string(), |text, range| format!("{text}-{range}"))
@@ -100,7 +100,7 @@ fn a_pod_is_isolated_before_the_cluster_knows_its_address() {
     let [new, relabelled, successor] = [1, 2, 3].map(|last| PolicyPod::of(&pod("a", "web", last, 80)));
     put_pods(&mut cluster, "here", &[pod("a", "other", 2, 80), pod("b", "other", 3, 80)]);
     let isolated = policies(&cluster, &[new, relabelled, successor]).isolated;
-    assert_eq!(isolated.keys().map(|pod| pod.octets()[3]).collect::<Vec<_>>(), [1, 3]);
+    assert_eq!(isolated.keys().map(|pod| copepod_api::cidr::to_bits(*pod) & 0xff).collect::<Vec<_>>(), [1, 3]);
 }
 
 #[test]

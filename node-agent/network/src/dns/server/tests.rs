@@ -168,7 +168,8 @@ async fn who_speaks_edns_is_answered_in_edns() {
 #[tokio::test]
 async fn of_too_many_records_as_many_are_said_as_fit() {
     let (server, _) = server().await;
-    let hosts = (0..40).map(|last| ServiceHost { address: Ipv4Addr::new(10, 244, 1, last), hostname: None }).collect();
+    let hosts =
+        (0..40).map(|last| ServiceHost { address: Ipv4Addr::new(10, 244, 1, last).into(), hostname: None }).collect();
     let many = crate::Service { namespace: "d".into(), name: "many".into(), hosts, ..crate::Service::default() };
     *server.zone() = ClusterZone::of(&[many], &NetworkLayout::default());
     let mut question = question("many.d.svc.cluster.local.", RecordType::A);
