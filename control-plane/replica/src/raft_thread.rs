@@ -63,7 +63,10 @@ pub fn spawn<D: ReplicaDisk>(
                     let _ = waiting.send(());
                 }
             }
-            Err(error) => drop(started.send(Err(error))),
+            Err(error) => {
+                drop(lock);
+                let _ = started.send(Err(error));
+            }
         })
         .map_err(failed)?;
     let shown = opened.recv().map_err(|_| failed(std::io::Error::other("the Raft thread exited during startup")))??;
