@@ -286,7 +286,7 @@ fn the_released_version_goes_forward_back_and_forward_and_is_refused_after_final
     has(&cluster.ok(&["version"]), "cluster level: 1");
     use_what_is_new_at_the_first_level(&cluster);
     forward().rev().for_each(|member| replace(member, &old));
-    has(&cluster.ok(&["history", "-A"]), "user.copepod.io/ada");
+    has(&cluster.ok(&["history", "user.copepod.io/ada"]), "user.copepod.io/ada");
     for member in forward() {
         if member == "n3" {
             cluster.until("n3 is in the way", || {
