@@ -156,7 +156,14 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         fill(&mut drafts, &group_key, group);
     }
     let ready = drafts.iter().flat_map(|draft| &draft.endpoints).filter(|endpoint| is_ready(endpoint)).count();
-    if ready == 0 {
+    let lacks_ipv6 = |pod: &&Arc<Object>| {
+        selects(&service, &pod.meta.labels) && pods::is_ready(pod) && addresses(pod, "IPv6").is_empty()
+    };
+    let mut candidates = view.objects(&resource::PODS, Some(key.namespace()));
+    if let Some(pod) = families(spec).contains(&"IPv6").then(|| candidates.find(lacks_ipv6)).flatten() {
+        plan.because(format!("pod {} has no IPv6 address, so it gets no IPv6 traffic", pod.key.name()));
+        plan.advise("replace pods from before the cluster had IPv6, for example with `copepod rollout restart`");
+    } else if ready == 0 {
         plan.because("no pod that the selector matches is ready");
     }
     write_drafts(&mut plan, view, &user, &service, spec, &drafts);

@@ -49,6 +49,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
             };
             let message = format!("the Service {service} still has a cluster IP in it");
             plan.because(message.clone());
+            plan.advise(format!("delete the Service {service}, or add another ServiceCIDR that holds its address"));
             ("False", "Terminating", message)
         }
         (false, true) => ("True", "", "Services get their cluster IPs from this CIDR.".to_owned()),

@@ -195,6 +195,11 @@ mod tests {
         let early = fixture::service("early", json!({"ipFamilyPolicy": "PreferDualStack"}));
         let early = txn.create("services", early).unwrap();
         txn.one(ClusterLevel::TWO.create()).unwrap();
+        for (typo, expected) in [("fd00:1::/128", "too small"), ("fd00:1::5/112", "bits set beyond")] {
+            let mut range = range.clone();
+            range["spec"]["cidrs"][1] = json!(typo);
+            assert!(refusal(txn.create("servicecidrs", range)).contains(expected), "{typo}");
+        }
         txn.create("servicecidrs", range).unwrap();
         assert_eq!(txn.update("services/early", early).unwrap()["spec"]["ipFamilies"], json!(["IPv4"]));
 

@@ -163,6 +163,9 @@ fn admit_further(txn: &WriteTxn<'_>, object: &mut Value, old: &Value) -> Result<
 /// Nodes reject packets to a Service range that no Service has, so it must hold no pod and no machine.
 fn check_range(txn: &WriteTxn<'_>, range: IpNet, ipv6_pods: Option<IpNet>) -> Result<(), String> {
     check_usable(range)?;
+    if range.prefix_len() + 3 > range.max_prefix_len() {
+        return Err(format!("{range} is too small; use a /{} or larger", range.max_prefix_len() - 3));
+    }
     let mut pods = txn.view.network().pods.into_iter().map(IpNet::from).chain(ipv6_pods);
     if let Some(pods) = pods.find(|pods| cidr::overlap(*pods, range)) {
         return Err(format!("{range} overlaps the pod CIDR {pods}; use another range"));
@@ -199,8 +202,8 @@ fn validate(range: &Value, errors: &mut FieldErrors) {
     }
     for (path, cidr) in each_with_path(range, "spec.cidrs") {
         let text = cidr.as_str().unwrap_or_default();
-        if cidr::parse(text).is_none() {
-            errors.invalid(path, text, "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)");
+        if let Err(why) = cidr::parse_strict(text) {
+            errors.invalid(path, text, &why);
         }
     }
 }
