@@ -33,6 +33,9 @@ const AGE: SignedDuration = SignedDuration::from_hours(1);
 /// How many old events are dropped at a time. Writes wait meanwhile.
 const EXPIRED_A_ROUND: usize = 256;
 
+/// How many of the newest events keep their decoded objects for controllers that have yet to read them.
+const RECENT_EVENTS: usize = 256;
+
 #[derive(Default)]
 pub struct EventLog {
     events: VecDeque<WatchEvent>,
@@ -67,8 +70,7 @@ impl EventLog {
 
     pub fn push(&mut self, event: WatchEvent) {
         // Nobody needs the decoded form of a replaced object any more.
-        let bare = |object: Arc<Object>| if object.is_decoded() { Arc::new(object.uncached()) } else { object };
-        let event = WatchEvent { previous: event.previous.map(bare), ..event };
+        let event = WatchEvent { previous: event.previous.as_ref().map(undecoded), ..event };
         self.bytes += superseded_bytes(&event);
         let place = self.n_dropped + self.events.len();
         let resource = &event.object.key.resource;
@@ -79,6 +81,26 @@ impl EventLog {
         self.events.push_back(event);
         while self.bytes > EVENT_LOG_BYTES_MAX || self.events.len() > EVENT_LOG_LENGTH_MAX {
             self.drop_oldest();
+        }
+        if let Some(index) = self.events.len().checked_sub(RECENT_EVENTS + 1) {
+            self.drop_decoded_forms(index);
+        }
+    }
+
+    /// Controllers decode the objects of an event when they read it. The limit on bytes does not count these forms,
+    /// which are ten times as large as the text.
+    fn drop_decoded_forms(&mut self, index: usize) {
+        let event = &mut self.events[index];
+        if event.kind == WatchEventKind::Deleted {
+            event.object = undecoded(&event.object);
+        }
+        event.previous = event.previous.as_ref().map(undecoded);
+        let Some(previous) = event.previous.clone() else { return };
+        // The event that wrote the replaced object holds it too.
+        let first = self.events.partition_point(|event| event.revision < previous.revision).min(index);
+        let mut of_revision = self.events.range_mut(first..index).take_while(|it| it.revision == previous.revision);
+        if let Some(written) = of_revision.find(|it| it.object.key == previous.key) {
+            written.object = previous;
         }
     }
 
@@ -139,6 +161,10 @@ impl EventLog {
     fn start(&self, revision: Revision) -> usize {
         self.events.partition_point(|event| event.revision <= revision)
     }
+}
+
+fn undecoded(object: &Arc<Object>) -> Arc<Object> {
+    if object.is_decoded() { Arc::new(object.uncached()) } else { object.clone() }
 }
 
 /// The memory that an event takes by itself: the object that it replaced. The new object is also in the view, until a
@@ -235,5 +261,31 @@ mod tests {
         let payload = "x".repeat(EVENT_LOG_BYTES_MAX / 2);
         let kinds: Vec<Resource> = (0..5).map(|number| Resource::new("", format!("kind{number}"))).collect();
         assert_eq!(written(&kinds, &payload).oldest(), Revision::ZERO);
+    }
+
+    #[test]
+    fn replaced_and_deleted_objects_do_not_stay_decoded() {
+        use copepod_api::{EncodedObject, Key, Op, Precondition, Txn, resource::PODS};
+
+        let (mut log, mut view) = (EventLog::default(), crate::View::default());
+        for number in 0..3 * RECENT_EVENTS {
+            let (key, expect) = (Key::new(PODS, "default", "web"), Precondition::Any);
+            let pod = serde_json::json!({"metadata": {"name": "web", "namespace": "default", "generation": number}});
+            let op = match number % 3 {
+                2 => Op::Delete { key, expect },
+                _ => Op::Put { key, body: EncodedObject::encode(&pod), expect },
+            };
+            let (next, events) = view.apply(&Txn { ops: vec![op] }, Timestamp::UNIX_EPOCH).unwrap();
+            let before = std::mem::replace(&mut view, next).revision();
+            events.into_iter().for_each(|event| log.push(event));
+            for event in log.after_any(before, 1).unwrap() {
+                event.previous.iter().chain([&event.object]).for_each(|object| assert!(object.value().is_object()));
+            }
+        }
+        let events = log.after_any(Revision(0), usize::MAX).unwrap();
+        let (old, recent) = events.split_at(2 * RECENT_EVENTS - 1);
+        assert!(!old.iter().flat_map(|it| it.previous.iter().chain([&it.object])).any(|object| object.is_decoded()));
+        assert!(old.iter().all(|event| event.object.revision == event.revision));
+        assert!(recent[1..].iter().all(|event| event.object.is_decoded()));
     }
 }
