@@ -16,8 +16,8 @@ use axum::{
     response::Response,
 };
 use copepod_access::Decision;
-use copepod_api::{Timestamp, User, time::rfc3339_micro};
-use copepod_audit::{AuditEvent, AuditLevel, AuditLog, AuditRule, AuditStage};
+use copepod_api::User;
+use copepod_audit::{AuditEvent, AuditLevel, AuditLog, AuditRule, AuditStage, audit_time_now};
 use http::{HeaderValue, Method};
 use serde_json::json;
 
@@ -42,7 +42,10 @@ pub fn audited(router: Router, log: Option<Arc<AuditLog>>) -> Router {
 pub fn note_user(user: &User) {
     let _ = RECORDING.try_with(|recording| {
         let mut state = recording.state();
-        (state.event.user, state.is_identified) = (user.into(), true);
+        state.is_identified = true;
+        if state.event.user != *user {
+            state.event.user = user.into();
+        }
         recording.begin(&mut state);
     });
 }
@@ -128,7 +131,7 @@ impl Recording {
     }
 
     fn begin(&self, state: &mut RecordingState) {
-        if !std::mem::replace(&mut state.has_begun, true) {
+        if !std::mem::replace(&mut state.has_begun, true) && self.log.policy.has_stage(AuditStage::RequestReceived) {
             let status = state.event.response_status.take();
             if let Some(rule) = self.log.policy.rule_for(&state.event) {
                 self.write(&mut state.event, rule, AuditStage::RequestReceived);
@@ -142,7 +145,7 @@ impl Recording {
             (event.level, event.stage) = (bodies::level(event, rule), stage);
             event.stage_timestamp = match stage {
                 AuditStage::RequestReceived => event.request_received_timestamp.clone(),
-                _ => rfc3339_micro(Timestamp::now()),
+                _ => audit_time_now(),
             };
             self.log.record(event);
         }

@@ -1,8 +1,8 @@
 //! An audit event, with the fields and their order as in Kubernetes.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, fmt::Write, sync::Arc};
 
-use copepod_api::{Timestamp, User, time::rfc3339_micro};
+use copepod_api::{Timestamp, User};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -76,6 +76,12 @@ pub struct AuditUser {
     pub extra: BTreeMap<Arc<str>, Vec<Arc<str>>>,
 }
 
+impl PartialEq<User> for AuditUser {
+    fn eq(&self, User { name, uid, groups, extra }: &User) -> bool {
+        (&self.username, &self.uid, &self.groups, &self.extra) == (name, uid, groups, extra)
+    }
+}
+
 impl From<&User> for AuditUser {
     fn from(user: &User) -> AuditUser {
         let User { name: username, uid, groups, extra } = user.clone();
@@ -117,19 +123,33 @@ impl AuditObjectRef {
     }
 }
 
+/// The time with microseconds, as events have it.
+pub fn audit_time_now() -> String {
+    let mut text = String::with_capacity(32);
+    let _ = write!(text, "{:.6}", Timestamp::now());
+    text
+}
+
 impl AuditEvent {
     /// The event of a request that arrives now.
     pub fn begin(verb: &str, request_uri: &str) -> AuditEvent {
         // A version 4 UUID.
         let id = (rand::random::<u128>() & !(0xf << 76) & !(0b11 << 62)) | (4 << 76) | (0b10 << 62);
-        let mut audit_id = format!("{id:032x}");
-        [20, 16, 12, 8].into_iter().for_each(|place| audit_id.insert(place, '-'));
+        let mut audit_id = String::with_capacity(36);
+        for place in 0..32 {
+            if matches!(place, 8 | 12 | 16 | 20) {
+                audit_id.push('-');
+            }
+            audit_id.push(
+                b"0123456789abcdef"[usize::from(id.to_be_bytes()[place / 2] >> (4 - place % 2 * 4) & 0xf)].into(),
+            );
+        }
         AuditEvent {
             api_version: "audit.k8s.io/v1".to_owned(),
             audit_id,
             request_uri: request_uri.to_owned(),
             verb: verb.to_owned(),
-            request_received_timestamp: rfc3339_micro(Timestamp::now()),
+            request_received_timestamp: audit_time_now(),
             ..AuditEvent::default()
         }
     }
@@ -141,14 +161,6 @@ impl AuditEvent {
         event.annotations.insert(GAP_ANNOTATION.to_owned(), why.to_owned());
         event.stage_timestamp = event.request_received_timestamp.clone();
         event
-    }
-
-    pub(crate) fn line(&self) -> Vec<u8> {
-        let mut line = Vec::with_capacity(1024);
-        // Writing to memory cannot fail, and all keys are strings.
-        let _ = serde_json::to_writer(&mut line, self);
-        line.push(b'\n');
-        line
     }
 
     pub fn is_gap(&self) -> bool {

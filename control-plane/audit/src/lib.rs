@@ -5,6 +5,7 @@
 
 mod event;
 mod files;
+mod line;
 mod log;
 mod policy;
 mod query;
@@ -13,7 +14,9 @@ mod settings;
 mod tests;
 mod webhook;
 
-pub use event::{AuditEvent, AuditLevel, AuditObjectRef, AuditStage, AuditUser, GAP_ANNOTATION, OBJECTS_ANNOTATION};
+pub use event::{
+    AuditEvent, AuditLevel, AuditObjectRef, AuditStage, AuditUser, GAP_ANNOTATION, OBJECTS_ANNOTATION, audit_time_now,
+};
 pub use log::AuditLog;
 pub use policy::{AuditPolicy, AuditRule};
 pub use query::{AuditAnswer, AuditQuery};

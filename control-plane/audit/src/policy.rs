@@ -94,6 +94,11 @@ impl AuditPolicy {
         self.rules.iter().map(|rule| rule.level).max().unwrap_or_default()
     }
 
+    /// Whether any rule records events of this stage.
+    pub fn has_stage(&self, stage: AuditStage) -> bool {
+        self.rules.iter().any(|rule| !rule.omit_stages.contains(&stage))
+    }
+
     /// The rule under which a request is recorded; `None` if it is not.
     pub fn rule_for(&self, event: &AuditEvent) -> Option<&AuditRule> {
         let refusals = self.refusals.as_ref().filter(|_| event.is_refusal());
@@ -127,8 +132,9 @@ impl AuditRule {
     }
 
     fn matches(&self, event: &AuditEvent) -> bool {
-        let path = event.request_uri.split('?').next().unwrap_or_default();
-        let is_path = |own: &str| own.strip_suffix('*').map_or(own == path, |prefix| path.starts_with(prefix));
+        let path = || event.request_uri.split('?').next().unwrap_or_default();
+        let is_path =
+            |own: &str| own.strip_suffix('*').map_or_else(|| own == path(), |prefix| path().starts_with(prefix));
         allows(&self.users, |user| user == &*event.user.username)
             && allows(&self.user_groups, |group| event.user.groups.iter().any(|own| &**own == group))
             && allows(&self.verbs, |verb| verb == event.verb)
@@ -145,12 +151,11 @@ impl AuditRule {
 
 impl GroupResources {
     fn matches(&self, object: &AuditObjectRef) -> bool {
-        let is_resource = |pattern: &str| match pattern.split_once('/').unwrap_or((pattern, "")) {
-            ("*", "") => true,
-            ("*", subresource) => subresource == object.subresource,
-            (resource, subresource) => {
-                resource == object.resource && (subresource == "*" || subresource == object.subresource)
-            }
+        let is_resource = |pattern: &str| {
+            let after = pattern.strip_prefix(object.resource.as_str());
+            let is_own =
+                |rest: &str| rest.strip_prefix('/').or(rest.is_empty().then_some("")) == Some(&object.subresource);
+            pattern == "*" || after == Some("/*") || after.or(pattern.strip_prefix('*')).is_some_and(is_own)
         };
         (self.group == object.api_group || self.group == "*")
             && allows(&self.resources, is_resource)

@@ -165,3 +165,13 @@ fn gaps_crowd_out_no_event_and_a_pause_is_one() {
     let all = found(&open(&directory, 1 << 20), AuditQuery::default());
     assert!(all.last().unwrap().starts_with("the audit log was turned off; events after 2"), "{all:?}");
 }
+
+#[test]
+fn an_event_has_a_version_4_uuid_and_a_time_with_microseconds() {
+    let event = AuditEvent::begin("get", "/");
+    let groups: Vec<&str> = event.audit_id.split('-').collect();
+    assert_eq!(groups.iter().map(|group| group.len()).collect::<Vec<_>>(), [8, 4, 4, 4, 12]);
+    assert!(groups[2].starts_with('4') && groups[3].starts_with(['8', '9', 'a', 'b']), "{groups:?}");
+    let time = event.request_received_timestamp;
+    assert_eq!(copepod_api::time::rfc3339_micro(time.parse().unwrap()), time);
+}

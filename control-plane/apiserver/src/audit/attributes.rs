@@ -1,11 +1,12 @@
 //! What a request asks for, read from its path alone as Kubernetes does. So it is also known of requests that fail
 //! before they are routed.
 
-use std::net::IpAddr;
+use std::{borrow::Cow, net::IpAddr};
 
 use axum::extract::Request;
 use copepod_api::{User, percent_encoding};
 use copepod_audit::{AuditEvent, AuditObjectRef};
+use http::{HeaderName, header::USER_AGENT};
 
 use crate::{connections::serve::ClientAddress, requests::query::Query};
 
@@ -14,14 +15,18 @@ const URI_BYTES_MAX: usize = 4096;
 const USER_AGENT_BYTES_MAX: usize = 1024;
 const NAME_BYTES_MAX: usize = 512;
 const ADDRESSES_MAX: usize = 16;
+const SEGMENTS_MAX: usize = 16;
+
+const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+const REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 
 /// Its user is that of the connection, until the request is authenticated.
 pub fn event_of(request: &Request) -> AuditEvent {
     let uri = request.uri();
-    let decode = |segment: &str| cut(&percent_encoding::decode(segment).unwrap_or_default(), NAME_BYTES_MAX);
-    let segments: Vec<String> = uri.path().split('/').filter(|it| !it.is_empty()).take(16).map(decode).collect();
+    let mut segments = Vec::with_capacity(SEGMENTS_MAX);
+    segments.extend(uri.path().split('/').filter(|it| !it.is_empty()).take(SEGMENTS_MAX).map(decoded));
     let method = request.method().as_str().to_ascii_lowercase();
-    let mut object = object_of(&segments.iter().map(String::as_str).collect::<Vec<_>>());
+    let mut object = object_of(&segments.iter().map(Cow::as_ref).collect::<Vec<&str>>());
     let verb = match (&mut object, method.as_str()) {
         (Some(object), "get" | "head") if object.name.is_empty() => {
             let query = Query::of(uri).ok();
@@ -37,18 +42,26 @@ pub fn event_of(request: &Request) -> AuditEvent {
         (_, method) => method,
     };
     let whole = uri.path_and_query().map_or("/", |it| it.as_str());
-    let mut event = AuditEvent::begin(&cut(verb, NAME_BYTES_MAX), &cut(whole, URI_BYTES_MAX));
-    let header = |name: &str| request.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let mut event = AuditEvent::begin(start(verb, NAME_BYTES_MAX), start(whole, URI_BYTES_MAX));
+    let header =
+        |name: HeaderName| request.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     event.object_ref = object;
     event.user = request.extensions().get::<User>().map(Into::into).unwrap_or_default();
-    event.user_agent = cut(header("user-agent"), USER_AGENT_BYTES_MAX);
+    event.user_agent = cut(header(USER_AGENT), USER_AGENT_BYTES_MAX);
     // Only the last address is not the client's own word.
-    let claimed = header("x-forwarded-for").split(',').chain([header("x-real-ip")]).take(ADDRESSES_MAX);
+    let claimed = header(FORWARDED_FOR).split(',').chain([header(REAL_IP)]).take(ADDRESSES_MAX);
     let own = request.extensions().get::<ClientAddress>().map(|address| address.0.ip().to_canonical());
     let addresses = claimed.filter_map(|text| text.trim().parse::<IpAddr>().ok()).chain(own);
     event.source_ips = addresses.map(|address| address.to_string()).collect();
     event.source_ips.dedup();
     event
+}
+
+fn decoded(segment: &str) -> Cow<'_, str> {
+    match segment.contains('%') {
+        true => cut(&percent_encoding::decode(segment).unwrap_or_default(), NAME_BYTES_MAX).into(),
+        false => start(segment, NAME_BYTES_MAX).into(),
+    }
 }
 
 fn object_of(segments: &[&str]) -> Option<AuditObjectRef> {
@@ -82,5 +95,9 @@ pub fn is_long_running(event: &AuditEvent) -> bool {
 }
 
 pub fn cut(text: &str, n_bytes: usize) -> String {
-    text[..text.floor_char_boundary(n_bytes)].to_owned()
+    start(text, n_bytes).to_owned()
+}
+
+fn start(text: &str, n_bytes: usize) -> &str {
+    &text[..text.floor_char_boundary(n_bytes)]
 }

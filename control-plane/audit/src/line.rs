@@ -1,0 +1,158 @@
+//! Writes an event as a line of JSON, exactly as its `Serialize` does. Each request pays for this, and `serde_json`
+//! takes four times as long, as it escapes keys and texts byte by byte.
+
+use serde::Serialize;
+use serde_json::Value;
+
+use crate::{AuditEvent, AuditUser};
+
+struct Line(Vec<u8>);
+
+impl AuditEvent {
+    pub(crate) fn line(&self) -> Vec<u8> {
+        let mut line = Line(Vec::with_capacity(1024));
+        line.raw(r#"{"kind":"Event","apiVersion":"#).text(&self.api_version);
+        line.raw(r#","level":"#).any(&self.level).raw(r#","auditID":"#).text(&self.audit_id);
+        line.raw(r#","stage":"#).any(&self.stage).raw(r#","requestURI":"#).text(&self.request_uri);
+        line.raw(r#","verb":"#).text(&self.verb).raw(r#","user":"#).user(&self.user);
+        if let Some(user) = &self.impersonated_user {
+            line.raw(r#","impersonatedUser":"#).user(user);
+        }
+        if !self.source_ips.is_empty() {
+            line.raw(r#","sourceIPs":"#).texts(&self.source_ips);
+        }
+        line.raw(",").optional(r#""userAgent":"#, &self.user_agent);
+        if let Some(object) = &self.object_ref {
+            line.raw(r#""objectRef":{"#).optional(r#""resource":"#, &object.resource);
+            line.optional(r#""namespace":"#, &object.namespace).optional(r#""name":"#, &object.name);
+            line.optional(r#""uid":"#, &object.uid).optional(r#""apiGroup":"#, &object.api_group);
+            line.optional(r#""apiVersion":"#, &object.api_version);
+            line.optional(r#""resourceVersion":"#, &object.resource_version);
+            line.optional(r#""subresource":"#, &object.subresource).close("},");
+        }
+        line.value(r#""responseStatus":"#, &self.response_status);
+        line.value(r#""requestObject":"#, &self.request_object).value(r#""responseObject":"#, &self.response_object);
+        line.raw(r#""requestReceivedTimestamp":"#).text(&self.request_received_timestamp);
+        line.raw(r#","stageTimestamp":"#).text(&self.stage_timestamp);
+        if !self.annotations.is_empty() {
+            line.raw(r#","annotations":{"#);
+            for (key, value) in &self.annotations {
+                line.text(key).raw(":").text(value).raw(",");
+            }
+            line.close("}");
+        }
+        line.raw("}\n");
+        line.0
+    }
+}
+
+impl Line {
+    fn raw(&mut self, json: &str) -> &mut Line {
+        self.0.extend_from_slice(json.as_bytes());
+        self
+    }
+
+    /// Ends an object or a list whose items each end with a comma.
+    fn close(&mut self, end: &str) -> &mut Line {
+        self.0.pop_if(|last| *last == b',');
+        self.raw(end)
+    }
+
+    fn any(&mut self, value: &(impl Serialize + ?Sized)) -> &mut Line {
+        // Writing to memory cannot fail, and all keys are strings.
+        let _ = serde_json::to_writer(&mut self.0, value);
+        self
+    }
+
+    fn text(&mut self, text: &str) -> &mut Line {
+        // Without an early exit, the compiler checks many bytes at once.
+        let needs_escapes = text.bytes().fold(false, |so, byte| so | (byte < b' ') | (byte == b'"') | (byte == b'\\'));
+        if needs_escapes { self.any(text) } else { self.raw("\"").raw(text).raw("\"") }
+    }
+
+    fn texts(&mut self, texts: &[impl AsRef<str>]) -> &mut Line {
+        texts.iter().fold(self.raw("["), |line, text| line.text(text.as_ref()).raw(",")).close("]")
+    }
+
+    fn optional(&mut self, key: &str, text: &str) -> &mut Line {
+        if text.is_empty() { self } else { self.raw(key).text(text).raw(",") }
+    }
+
+    fn value(&mut self, key: &str, value: &Value) -> &mut Line {
+        if value.is_null() { self } else { self.raw(key).any(value).raw(",") }
+    }
+
+    fn user(&mut self, user: &AuditUser) -> &mut Line {
+        self.raw("{").optional(r#""username":"#, &user.username);
+        if let Some(uid) = &user.uid {
+            self.raw(r#""uid":"#).text(uid).raw(",");
+        }
+        if !user.groups.is_empty() {
+            self.raw(r#""groups":"#).texts(&user.groups).raw(",");
+        }
+        if !user.extra.is_empty() {
+            self.raw(r#""extra":{"#);
+            for (key, values) in &user.extra {
+                self.text(key).raw(":").texts(values).raw(",");
+            }
+            self.close("}");
+        }
+        self.close("}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::{AuditLevel, AuditObjectRef, AuditStage};
+
+    /// It names every field, so a new one does not compile until it is here.
+    fn full(text: &str) -> AuditEvent {
+        let (own, shared) = (|| text.to_owned(), || text.into());
+        let user = AuditUser {
+            username: shared(),
+            uid: Some(shared()),
+            groups: vec![shared(), shared()],
+            extra: [(shared(), vec![shared()]), ("none".into(), Vec::new())].into(),
+        };
+        let object = AuditObjectRef {
+            resource: own(),
+            namespace: own(),
+            name: own(),
+            uid: own(),
+            api_group: own(),
+            api_version: own(),
+            resource_version: own(),
+            subresource: own(),
+        };
+        AuditEvent {
+            api_version: own(),
+            level: AuditLevel::Request,
+            audit_id: own(),
+            stage: AuditStage::ResponseComplete,
+            request_uri: own(),
+            verb: own(),
+            impersonated_user: Some(user.clone()),
+            user,
+            source_ips: vec![own(), own()],
+            user_agent: own(),
+            object_ref: Some(object),
+            response_status: json!({"code": 200}),
+            request_object: json!([text]),
+            response_object: json!({text: 1}),
+            request_received_timestamp: own(),
+            stage_timestamp: own(),
+            annotations: [(own(), own()), ("a".to_owned(), own())].into(),
+        }
+    }
+
+    #[test]
+    fn a_line_is_what_serde_writes() {
+        let texts = ["", "plain", ",", "\",\"user\":\"other", "a\\", "a\nb", "\u{1f}", "\u{7f}\u{e9}\u{2028}"];
+        for event in texts.into_iter().map(full).chain([AuditEvent::default(), AuditEvent::gap("why")]) {
+            assert_eq!(String::from_utf8(event.line()).unwrap(), serde_json::to_string(&event).unwrap() + "\n");
+        }
+    }
+}
