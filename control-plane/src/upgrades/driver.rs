@@ -45,7 +45,7 @@ pub async fn run(upgrades: Arc<ClusterUpgrades>) {
             }
             None => match timeout(HEALTH_INTERVAL, upgrades.changed.notified()).await {
                 Ok(()) => Ok(()),
-                Err(_) => upgrades.finalize_if_due(stored).await,
+                Err(_) => upgrades.finalize_if_due().await,
             },
         };
         if let Err(status) = done {
@@ -121,7 +121,12 @@ impl ClusterUpgrades {
         join_all(switched).await.into_iter().try_for_each(|answer| answer.map(drop)).map(|()| None)
     }
 
-    async fn finalize_if_due(&self, mut stored: StoredUpgrade) -> StatusResult<()> {
+    async fn finalize_if_due(&self) -> StatusResult<()> {
+        // A new cluster has got its level meanwhile. A survey would make each server read its whole binary.
+        let mut stored = StoredUpgrade::read(&self.cluster.store.view());
+        if stored.level >= running_build().newest_level || stored.state.running().is_some() {
+            return Ok(());
+        }
         let machines = self.survey().await;
         let (level, ready_since) = watch_health(stored.level, &stored.state, machines, self.started, Timestamp::now());
         if level > stored.level {
