@@ -51,6 +51,10 @@ const USER: &str = "system:controller:ingress-controller";
 /// So long another controller has to give an Ingress an address before it counts as gone.
 const OTHERS_GRACE_SECONDS: i64 = 120;
 
+/// A new Ingress gets its addresses this many seconds after the whole second of its creation. Clients send requests as
+/// soon as they see one, and nodes start their gateways only when there is something to serve.
+const FIRST_ADDRESS_SECONDS: i64 = 2;
+
 fn all(view: &View) -> Vec<Key> {
     view.objects(&resource::INGRESSES, None).map(|ingress| ingress.key.clone()).collect()
 }
@@ -188,7 +192,12 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         None => node_addresses::choose(view, None),
     };
     let stands: Vec<&str> = listed.iter().filter_map(|ingress| ingress.ip.as_deref()).collect();
-    if stands != addresses {
+    let due = ingress.meta().creation_timestamp.map(|created| after(created, FIRST_ADDRESS_SECONDS));
+    // A leader whose clock is behind that of its predecessor does not wait for the difference.
+    let due = due.filter(|due| now < *due && *due <= after(now, FIRST_ADDRESS_SECONDS));
+    if let Some(due) = due.filter(|_| stands.is_empty() && !addresses.is_empty()) {
+        plan.requeue_at(due);
+    } else if stands != addresses {
         let address = |ip: &String| IngressLoadBalancerIngress { ip: Some(ip.clone()), ..Default::default() };
         let ingresses: Vec<IngressLoadBalancerIngress> = addresses.iter().map(address).collect();
         let balancer = IngressLoadBalancerStatus { ingress: (!ingresses.is_empty()).then_some(ingresses) };
@@ -285,7 +294,17 @@ mod tests {
         world.create("networking.k8s.io", "ingressclasses", "IngressClass", "", "copepod", spec);
         let ingress = json!({"spec": {"ingressClassName": class}});
         world.create("networking.k8s.io", "ingresses", "Ingress", "default", "web", ingress);
+        world.now = super::after(world.now, super::FIRST_ADDRESS_SECONDS);
         world
+    }
+
+    #[test]
+    fn a_new_ingress_has_no_address_while_the_gateways_start() {
+        let mut world = world("copepod");
+        world.now = super::after(world.now, -1);
+        assert_eq!(look(&mut world), "look again in 1s");
+        world.now = super::after(world.now, 1);
+        assert!(look(&mut world).contains("192.0.2.1"));
     }
 
     #[test]
