@@ -21,7 +21,10 @@ const REFUSALS: &[(&str, &str)] = &[
         "this comes from an admission webhook or policy in the cluster; change the object to comply",
     ),
     ("exceeded quota", "check usage with `copepod describe resourcequota`; this resumes once the quota allows it"),
-    ("failed quota", "set the listed requests and limits in the pod template, or set defaults with a LimitRange"),
+    (
+        "failed quota",
+        "set the listed requests and limits in the pod template (in Compose: `deploy.resources`), or set defaults with a LimitRange",
+    ),
     (
         "violates PodSecurity",
         "set the listed fields in the securityContext, or change the namespace's Pod Security level",
