@@ -7,6 +7,7 @@ mod consistent_backups;
 pub(crate) mod installed;
 mod keys;
 pub(crate) mod settings;
+mod story;
 mod upgrades;
 
 use std::{collections::BTreeSet, fs, os::unix::fs::PermissionsExt, path::Path, process::Command};

@@ -29,13 +29,13 @@ fn listen(cluster: &LabCluster) -> (TcpListener, String) {
 
 /// A webhook that keeps what it accepts.
 #[derive(Clone, Default)]
-struct Inbox {
+pub(super) struct Inbox {
     messages: Arc<Mutex<Vec<Value>>>,
     is_refusing: Arc<Mutex<bool>>,
 }
 
 impl Inbox {
-    fn open(cluster: &LabCluster) -> Inbox {
+    pub(super) fn open(cluster: &LabCluster) -> Inbox {
         let (inbox, (listener, address)) = (Inbox::default(), listen(cluster));
         let own = inbox.clone();
         std::thread::spawn(move || {
@@ -63,7 +63,7 @@ impl Inbox {
         self.messages.lock().unwrap().iter().map(title).collect()
     }
 
-    fn until(&self, title: &str) {
+    pub(super) fn until(&self, title: &str) {
         let has_come = within(Duration::from_secs(180), || self.titles().iter().any(|it| it == title));
         assert!(has_come, "{title} is not among {:?}", self.titles());
     }

@@ -25,7 +25,7 @@ const SERVERS: [&str; 3] = ["s1", "s2", "s3"];
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
 /// Writes the binary under test with the stamp of a later release. Returns its path.
-fn stamped(cluster: &LabCluster) -> String {
+pub(super) fn stamped(cluster: &LabCluster) -> String {
     let stamp = format!("copepod 9.0.0 next {} 2-3\0", running_build().architecture);
     let path = cluster.directory().join("next").display().to_string();
     run("strip", &["-o", &path, &program().display().to_string()]);
