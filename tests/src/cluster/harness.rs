@@ -544,7 +544,8 @@ pub fn busybox_root() -> PathBuf {
 
 /// The path of an artefact that tests create once and reuse.
 pub fn beside_program(name: &str) -> PathBuf {
-    program().with_file_name(name)
+    let own = std::env::current_exe().expect("the path of the tests");
+    own.parent().and_then(Path::parent).expect("target/PROFILE/deps").join(name)
 }
 
 /// Keeps other tests from making the same artefact, until it is dropped.
@@ -554,11 +555,9 @@ pub fn making(name: &str) -> fs::File {
     lock
 }
 
-/// The binary under test, which is beside the tests' own.
+/// The binary under test: `COPEPOD_PROGRAM`, or the one that was built with the tests.
 pub fn program() -> PathBuf {
-    let own = std::env::current_exe().expect("the path of the tests");
-    let directory = own.parent().and_then(Path::parent).expect("target/PROFILE/deps");
-    let program = directory.join("copepod");
+    let program = std::env::var_os("COPEPOD_PROGRAM").map_or_else(|| beside_program("copepod"), PathBuf::from);
     assert!(program.exists(), "{} is missing: run the tests with ./tests/run", program.display());
     program
 }

@@ -1,0 +1,36 @@
+"""The parts that run the repository's own tests."""
+
+import os
+import re
+import secrets
+
+from qualification.part import Context, Result
+
+SEEDS = 200
+
+
+def run_tests(context: Context, selection: str) -> Result:
+    environment = {**os.environ, "COPEPOD_PROGRAM": str(context.copepod)}
+    passed, output = context.run(["./tests/run", "--long", "--color=never", "-E", selection], environment)
+    summary = re.search(r"Summary \[.*?\] (.*)", output)
+    return Result(passed, f"{summary[1]}." if summary else "The tests did not run to their end.")
+
+
+def long_tests(context: Context) -> Result:
+    return run_tests(context, "not test(cluster::operations::upgrades::)")
+
+
+def upgrade(context: Context) -> Result:
+    return run_tests(context, "test(cluster::operations::upgrades::)")
+
+
+def seeds(context: Context) -> Result:
+    first = secrets.randbelow(1 << 40)
+    cargo = ["cargo", "run", "--release", "--locked", "-p", "copepod-simulation", "--bin", "copepod-sim", "--"]
+    passed, _ = context.run([*cargo, f"--from={first}", f"--seeds={SEEDS}"])
+    return Result(passed, f"{SEEDS} seeds from {first}.")
+
+
+def machines(context: Context) -> Result:
+    passed, _ = context.run(["./tests/machines", context.copepod])
+    return Result(passed, "`./tests/machines`, on an emulated Debian server.")

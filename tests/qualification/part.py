@@ -1,0 +1,58 @@
+"""What a part is given, and what it returns."""
+
+import subprocess
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from qualification.lab import ROOT
+
+
+class NotRun(Exception):
+    """Something that the part needs is missing."""
+
+
+@dataclass(frozen=True)
+class Result:
+    passed: bool
+    # Markdown for the manual.
+    text: str
+
+
+@dataclass(frozen=True)
+class Context:
+    copepod: Path
+    # The part's own directory, for logs and reports.
+    work: Path
+    suites: Path | None
+
+    def suite(self, name: str, *files: str) -> Path:
+        """The folder of a program or suite that is not part of this repository."""
+        if self.suites is None:
+            raise NotRun(f"it needs --suites, with {name}/")
+        if missing := [file for file in files if not (self.suites / name / file).exists()]:
+            raise NotRun(f"{self.suites / name} lacks {', '.join(missing)}")
+        return self.suites / name
+
+    def run(
+        self, command: Sequence[str | Path], environment: Mapping[str, str] | None = None, directory: Path = ROOT
+    ) -> tuple[bool, str]:
+        """Whether the command succeeds, and all that it prints. That is added to `output.log` meanwhile."""
+        with (self.work / "output.log").open("a+", errors="replace") as log:
+            start = log.tell()
+            done = subprocess.run(
+                command, cwd=directory, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+            )
+            log.seek(start)
+            return done.returncode == 0, log.read()
+
+
+def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
+    def line(cells: Sequence[object]) -> str:
+        return "| " + " | ".join(str(cell).replace("|", "\\|") for cell in cells) + " |"
+
+    return "\n".join([line(head), "|---" * len(head) + "|", *map(line, rows)])
+
+
+def number(value: float) -> str:
+    return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"

@@ -1,0 +1,116 @@
+"""The parts that run public suites, each against a local cluster of its own."""
+
+import json
+import os
+import re
+import signal
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from qualification.lab import Failure, Lab, cluster
+from qualification.part import Context, Result
+
+CONFORMANCE_TESTS = 446
+CONFORMANCE_ROUNDS = 3
+GATEWAY_TESTS = 131
+INGRESS_SCENARIOS = 30
+
+OTHER_AREAS = r"\[sig-(node|network|apps|auth|cli|scheduling|api-machinery)\]"
+# These need a cloud, SSH to the nodes, or a feature gate that is off by default.
+OTHER_SKIPPED = r"\[(Conformance|Disruptive|Flaky|Alpha)\]|\[Feature:"
+OTHER_SHARE_MIN = 0.99
+
+# The name of each test that ran, and whether it passed.
+Verdicts = list[tuple[str, bool]]
+
+
+@contextmanager
+def prepared(context: Context, suite: Path, name: str, *flags: str) -> Iterator[Lab]:
+    """A cluster with the suite's images. What the suite's script leaves running, such as a registry, ends with it."""
+    config = [f"--config={suite}/config.yaml"] if (suite / "config.yaml").exists() else []
+    with cluster(context.copepod, name, "--servers=1", *flags, *config) as lab:
+        command = [suite / "images", context.copepod]
+        images = subprocess.Popen(command, env=lab.environment, stdout=subprocess.DEVNULL, start_new_session=True)
+        try:
+            if images.wait() != 0:
+                raise Failure(f"{suite / 'images'} failed")
+            yield lab
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(images.pid, signal.SIGTERM)
+
+
+def counted(verdicts: Verdicts, needed: float) -> Result:
+    failed = sorted(name for name, passed in verdicts if not passed)
+    n_passed = len(verdicts) - len(failed)
+    text = f"{n_passed} of {len(verdicts)} passed." + "".join(f"\n- Failed: `{name}`" for name in failed)
+    return Result(n_passed > 0 and n_passed >= needed, text)
+
+
+def ginkgo_verdicts(report: Path) -> Verdicts:
+    tests = (spec for spec in json.loads(report.read_text())[0]["SpecReports"] if spec["LeafNodeType"] == "It")
+    return [
+        (" ".join([*(test["ContainerHierarchyTexts"] or []), test["LeafNodeText"]]), test["State"] == "passed")
+        for test in tests
+        if test["State"] not in ("skipped", "pending")
+    ]
+
+
+def e2e(context: Context, report: str, selection: list[str], *flags: str) -> Verdicts:
+    suite = context.suite("kubernetes", "e2e.test", "ginkgo", "kubectl", "images")
+    with prepared(context, suite, "qkube", "--nodes=3", *flags) as lab:
+        ginkgo = [suite / "ginkgo", "--no-color", "--procs=6", "--timeout=8h", f"--json-report={report}", *selection]
+        own = ["--provider=skeleton", f"--kubectl-path={suite}/kubectl", "--dump-logs-on-failure=false"]
+        command = [*map(str, ginkgo), str(suite / "e2e.test"), "--", f"--kubeconfig={lab.directory}/kubeconfig", *own]
+        context.run(command, lab.environment, context.work)
+    return ginkgo_verdicts(context.work / report)
+
+
+def conformance(context: Context) -> Result:
+    for number in range(1, CONFORMANCE_ROUNDS + 1):
+        result = counted(e2e(context, f"report-{number}.json", [r"--focus=\[Conformance\]"]), CONFORMANCE_TESTS)
+        if not result.passed:
+            return Result(False, f"Run {number}: {result.text}")
+    return Result(True, f"{CONFORMANCE_ROUNDS} runs in a row, each: {result.text}")
+
+
+def other_e2e(context: Context) -> Result:
+    verdicts = e2e(context, "report.json", [f"--focus={OTHER_AREAS}", f"--skip={OTHER_SKIPPED}"])
+    return counted(verdicts, OTHER_SHARE_MIN * len(verdicts))
+
+
+def dual_stack(context: Context) -> Result:
+    verdicts = e2e(context, "report.json", [r"--focus=\[Feature:(IPv6DualStack|NetworkPolicy)\]"], "--ipv6")
+    return counted(verdicts, len(verdicts))
+
+
+def gateway_api(context: Context) -> Result:
+    suite = context.suite("gateway-api", "conformance.test", "images")
+    with prepared(context, suite, "qgate", "--nodes=2") as lab:
+        network = lab.host_address.rpartition(".")[0]
+        pool = {"metadata": {"name": "conformance"}, "spec": {"addresses": [f"{network}.200-{network}.250"]}}
+        lab.run("apply", "-f", "-", text=json.dumps({"apiVersion": "copepod.io/v1", "kind": "AddressPool", **pool}))
+        go = ["-test.run=^TestConformance$", "-test.v", "-test.timeout=40m", "-test.parallel=8"]
+        own = ["--gateway-class=copepod", f"--usable-address={network}.250", f"--unusable-address={network}.199"]
+        _, output = context.run([suite / "conformance.test", *go, *own], lab.environment, context.work)
+    # The suite skips the features that the GatewayClass does not list, and still succeeds.
+    lines = re.findall(r"^    --- (PASS|FAIL|SKIP): TestConformance/(\S+)", output, re.MULTILINE)
+    verdicts = [(name, state == "PASS") for state, name in lines if not name.startswith("Mesh")]
+    return counted(verdicts, max(len(verdicts), GATEWAY_TESTS))
+
+
+def ingress(context: Context) -> Result:
+    suite = context.suite("ingress", "conformance.test", "features", "images")
+    with prepared(context, suite, "qingr", "--nodes=2") as lab:
+        own = ["--ingress-class=copepod", "--wait-time-for-ingress-status=30s", "--format=cucumber"]
+        command = [str(suite / "conformance.test"), "-test.timeout=40m", *own, f"--output-directory={context.work}"]
+        context.run(command, lab.environment, suite)
+    verdicts = [
+        (scenario["name"], all(step["result"]["status"] == "passed" for step in scenario["steps"]))
+        for report in context.work.glob("*.feature-report.json")
+        for feature in json.loads(report.read_text())
+        for scenario in feature["elements"]
+    ]
+    return counted(verdicts, max(len(verdicts), INGRESS_SCENARIOS))
