@@ -103,13 +103,13 @@ pub(crate) fn add_object_fields(definition: &mut Value) {
     let properties = definition.entry("properties").or_insert_with(|| Value::Object(Map::new()));
     let Some(properties) = properties.as_object_mut() else { return };
     let about = [
-        ("apiVersion", "APIVersion is the API group and version of this object's schema."),
+        ("apiVersion", "APIVersion defines the API group and version of this object's schema."),
         ("kind", "Kind is the type of this object, in CamelCase. It cannot be changed."),
     ];
     for (field, description) in about {
         properties.insert(field.to_owned(), json!({"type": "string", "description": description}));
     }
-    let description = "Standard object metadata, such as the name, labels and owner references.";
+    let description = "Standard object's metadata, such as the name, labels and owner references.";
     properties
         .insert("metadata".to_owned(), json!({"$ref": format!("{REF}{OBJECT_META}"), "description": description}));
 }
@@ -138,5 +138,13 @@ mod tests {
             definitions.all["io.k8s.apimachinery.pkg.apis.meta.v1.LabelSelector"]["x-kubernetes-map-type"],
             "atomic"
         );
+    }
+
+    #[test]
+    fn descriptions_begin_as_the_conformance_tests_of_kubectl_explain_expect() {
+        let definition = with_object_fields(Value::Null);
+        for (field, start) in [("apiVersion", "APIVersion defines"), ("metadata", "Standard object's metadata")] {
+            assert!(definition["properties"][field]["description"].as_str().unwrap().starts_with(start), "{field}");
+        }
     }
 }
