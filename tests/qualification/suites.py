@@ -63,6 +63,8 @@ def e2e(context: Context, report: str, selection: list[str], *flags: str) -> Ver
     with prepared(context, suite, "qkube", "--nodes=3", *flags) as lab:
         ginkgo = [suite / "ginkgo", "--no-color", "--procs=6", "--timeout=8h", f"--json-report={report}", *selection]
         own = ["--provider=skeleton", f"--kubectl-path={suite}/kubectl", "--dump-logs-on-failure=false"]
+        # Without it, the tests that need two nodes skip themselves.
+        own.append("--num-nodes=3")
         command = [*map(str, ginkgo), str(suite / "e2e.test"), "--", f"--kubeconfig={lab.directory}/kubeconfig", *own]
         context.run(command, lab.environment, context.work)
     return ginkgo_verdicts(context.work / report)
