@@ -44,10 +44,11 @@ fn a_host_is_served_while_pods_and_agents_are_replaced() {
         cluster.until("the balanced service answers", || fetch(&format!("{node}:8000"), "/").is_ok());
     }
     for kind in ["service/balanced", "ingress/hello"] {
-        let object = cluster.get(&[kind]);
-        let listed = object["status"]["loadBalancer"]["ingress"].as_array().cloned().unwrap_or_default();
-        let listed: Vec<&str> = listed.iter().filter_map(|ingress| ingress["ip"].as_str()).collect();
-        assert_eq!(listed, nodes, "{kind}");
+        cluster.until(&format!("{kind} lists the nodes"), || {
+            let object = cluster.get(&[kind]);
+            let listed = object["status"]["loadBalancer"]["ingress"].as_array().into_iter().flatten();
+            listed.filter_map(|ingress| ingress["ip"].as_str()).collect::<Vec<_>>() == nodes
+        });
     }
 
     let load = HttpLoad::on(nodes.iter().map(|node| format!("{node}:80")).collect(), "/", 4);
