@@ -18,8 +18,8 @@ use crate::{
     workloads,
 };
 
-/// How long addresses may take. The cluster gives them at once, unless something else has the port.
-const WAIT_MAX: Duration = Duration::from_secs(3);
+/// How long addresses may take. The cluster gives them within two seconds, unless something else has the port.
+const WAIT_MAX: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// In the diagnosis of an Ingress whose host, path or port others have, or that is closed or beyond a limit.
