@@ -41,7 +41,8 @@ fn an_application_of_one_namespace_outlives_drain_upgrade_rotation_and_a_lost_no
 
     fs::write(&compose, compose_file()).unwrap();
     as_ada(&["apply", "-f", &compose, "--wait"]);
-    let order = |name: &str| as_ada(&["exec", "deployment/db", "--", "sh", "-c", &format!("echo {name} >> /data/orders")]);
+    let order =
+        |name: &str| as_ada(&["exec", "deployment/db", "--", "sh", "-c", &format!("echo {name} >> /data/orders")]);
     let node_of_db = || {
         let pods = cluster.items(&["pods", "-n", "shop"]);
         let db = pods.iter().find(|pod| string(&pod["metadata"]["name"]).starts_with("db-")).expect("a pod");
@@ -54,7 +55,8 @@ fn an_application_of_one_namespace_outlives_drain_upgrade_rotation_and_a_lost_no
             let issuer = secrets.iter().find_map(|it| serde_json::from_value(it["data"]["ca.crt"].clone()).ok());
             fs::write(&ca, issuer.map_or(Vec::new(), |ByteString(pem)| pem)).unwrap();
             let flags = ["-sS", "--noproxy", "*", "--max-time", "5", "--cacert", &ca, "--resolve", &address];
-            text(&Command::new("curl").args(flags).arg("https://shop.test/").output().unwrap()).starts_with("hello from")
+            text(&Command::new("curl").args(flags).arg("https://shop.test/").output().unwrap())
+                .starts_with("hello from")
         });
         let read = ["--kubeconfig", &ada, "exec", "deployment/db", "--", "cat", "/data/orders"];
         cluster.until(&format!("the volume has {orders:?}"), || cluster.try_run(&read).stdout == orders.as_bytes());
