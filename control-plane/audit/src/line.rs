@@ -1,5 +1,5 @@
 //! Writes an event as a line of JSON, exactly as its `Serialize` does. Each request pays for this, and `serde_json`
-//! takes four times as long, as it escapes keys and texts byte by byte.
+//! escapes keys and texts byte by byte.
 
 use serde::Serialize;
 use serde_json::Value;
