@@ -29,5 +29,8 @@ pub fn zone(name: &str) -> Result<jiff::tz::TimeZone, jiff::Error> {
 
 /// `2026-11-23T10:53:17.000123Z`, the precision of every `metav1.MicroTime`.
 pub fn rfc3339_micro(at: Timestamp) -> String {
-    jiff::fmt::strtime::format("%Y-%m-%dT%H:%M:%S.%6fZ", at).unwrap_or_default()
+    let mut text = String::with_capacity(32);
+    // Writing to a string cannot fail.
+    let _ = jiff::fmt::temporal::DateTimePrinter::new().precision(Some(6)).print_timestamp(&at, &mut text);
+    text
 }

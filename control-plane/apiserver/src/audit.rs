@@ -17,7 +17,7 @@ use axum::{
 };
 use copepod_access::Decision;
 use copepod_api::User;
-use copepod_audit::{AuditEvent, AuditLevel, AuditLog, AuditRule, AuditStage, audit_time_now};
+use copepod_audit::{AuditEvent, AuditLevel, AuditLog, AuditRule, AuditStage};
 use http::{HeaderValue, Method};
 use serde_json::json;
 
@@ -145,7 +145,7 @@ impl Recording {
             (event.level, event.stage) = (bodies::level(event, rule), stage);
             event.stage_timestamp = match stage {
                 AuditStage::RequestReceived => event.request_received_timestamp.clone(),
-                _ => audit_time_now(),
+                _ => copepod_api::time::rfc3339_micro(copepod_api::Timestamp::now()),
             };
             self.log.record(event);
         }

@@ -1,8 +1,8 @@
 //! An audit event, with the fields and their order as in Kubernetes.
 
-use std::{collections::BTreeMap, fmt::Write, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc};
 
-use copepod_api::{Timestamp, User};
+use copepod_api::{Timestamp, User, time::rfc3339_micro};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -123,13 +123,6 @@ impl AuditObjectRef {
     }
 }
 
-/// The time with microseconds, as events have it.
-pub fn audit_time_now() -> String {
-    let mut text = String::with_capacity(32);
-    let _ = write!(text, "{:.6}", Timestamp::now());
-    text
-}
-
 impl AuditEvent {
     /// The event of a request that arrives now.
     pub fn begin(verb: &str, request_uri: &str) -> AuditEvent {
@@ -149,7 +142,7 @@ impl AuditEvent {
             audit_id,
             request_uri: request_uri.to_owned(),
             verb: verb.to_owned(),
-            request_received_timestamp: audit_time_now(),
+            request_received_timestamp: rfc3339_micro(Timestamp::now()),
             ..AuditEvent::default()
         }
     }

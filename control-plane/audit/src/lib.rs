@@ -14,9 +14,7 @@ mod settings;
 mod tests;
 mod webhook;
 
-pub use event::{
-    AuditEvent, AuditLevel, AuditObjectRef, AuditStage, AuditUser, GAP_ANNOTATION, OBJECTS_ANNOTATION, audit_time_now,
-};
+pub use event::{AuditEvent, AuditLevel, AuditObjectRef, AuditStage, AuditUser, GAP_ANNOTATION, OBJECTS_ANNOTATION};
 pub use log::AuditLog;
 pub use policy::{AuditPolicy, AuditRule};
 pub use query::{AuditAnswer, AuditQuery};

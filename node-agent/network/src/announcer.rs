@@ -1,5 +1,5 @@
-//! Announces addresses of services on the links of this node: it answers who asks for them by ARP, and tells everybody
-//! when it takes one over. Clusters have IPv4 only, so there is no neighbour discovery.
+//! Announces addresses of services on the links of this node: it answers who asks for them by ARP or NDP, and tells
+//! everybody when it takes one over.
 //!
 //! The leader names one node for each address. It names another when it has not heard a node for a while, and cannot
 //! know whether that node is dead or only cut off from the servers. So two nodes may take themselves for the right one.
@@ -14,13 +14,15 @@
 //!
 //! Clients that had a wrong answer are put right by the next announcement.
 
-pub mod arp;
+mod arp;
 mod claims;
 mod link;
+mod ndp;
+mod request;
 
 use std::{
     collections::BTreeSet,
-    net::Ipv4Addr,
+    net::IpAddr,
     time::{Duration, Instant},
 };
 
@@ -28,9 +30,9 @@ use futures::future::select_all;
 use tokio::sync::watch;
 
 use self::{
-    arp::ArpRequest,
     claims::AddressClaims,
-    link::{ArpLink, reachable_links},
+    link::{NeighborLink, reachable_links},
+    request::NeighborRequest,
 };
 
 /// Links come and go, and so do their addresses.
@@ -42,7 +44,7 @@ const LINKS_RETRY: Duration = Duration::from_secs(1);
 /// What this node is told.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct AnnouncerOrders {
-    addresses: BTreeSet<Ipv4Addr>,
+    addresses: BTreeSet<IpAddr>,
     /// The node has a session with the leader.
     is_led: bool,
 }
@@ -54,7 +56,7 @@ pub struct AddressAnnouncer {
 
 impl AddressAnnouncer {
     /// Sets the addresses that the leader has given to this node.
-    pub fn announce(&self, addresses: BTreeSet<Ipv4Addr>) {
+    pub fn announce(&self, addresses: BTreeSet<IpAddr>) {
         self.change(|orders| orders.addresses = addresses);
     }
 
@@ -102,7 +104,7 @@ impl AddressAnnouncer {
                     Ok(Some(request)) => hear(&links[link], &request, &mut claims, began.elapsed()),
                     Ok(None) => (),
                     Err(error) => {
-                        tracing::debug!(link = links[link].place.name, %error, "cannot read ARP packets from this interface");
+                        tracing::debug!(link = links[link].place.name, %error, "cannot read ARP or NDP packets from this interface");
                         links.remove(link);
                         looks_at = Some(Instant::now() + LINKS_RETRY);
                     }
@@ -113,7 +115,7 @@ impl AddressAnnouncer {
 }
 
 /// Opens the links by which these addresses are reached, and closes others. False if one could not be opened.
-async fn open_links(links: &mut Vec<ArpLink>, addresses: &BTreeSet<Ipv4Addr>) -> bool {
+async fn open_links(links: &mut Vec<NeighborLink>, addresses: &BTreeSet<IpAddr>) -> bool {
     let wanted = match reachable_links(addresses).await {
         Ok(wanted) => wanted,
         Err(error) => {
@@ -121,14 +123,13 @@ async fn open_links(links: &mut Vec<ArpLink>, addresses: &BTreeSet<Ipv4Addr>) ->
             return false;
         }
     };
-    links.retain(|link| wanted.contains(&link.place));
+    let mut open = std::mem::take(links);
     let mut is_whole = true;
-    for place in wanted {
-        if links.iter().any(|link| link.place == place) {
-            continue;
-        }
+    for (place, addresses) in wanted {
         let name = place.name.clone();
-        match ArpLink::open(place) {
+        let kept = open.iter().position(|link| link.place == place).map(|at| open.swap_remove(at));
+        let link = kept.map_or_else(|| NeighborLink::open(place), Ok);
+        match link.and_then(|mut link| link.serve(addresses).map(|()| link)) {
             Ok(link) => links.push(link),
             Err(error) => {
                 tracing::warn!(link = name, %error, "cannot announce load balancer addresses on this interface");
@@ -140,7 +141,7 @@ async fn open_links(links: &mut Vec<ArpLink>, addresses: &BTreeSet<Ipv4Addr>) ->
 }
 
 /// The next request on any link, with the number of the link.
-async fn receive(links: &[ArpLink]) -> (usize, std::io::Result<Option<ArpRequest>>) {
+async fn receive(links: &[NeighborLink]) -> (usize, std::io::Result<Option<NeighborRequest>>) {
     if links.is_empty() {
         return std::future::pending().await;
     }
@@ -148,7 +149,7 @@ async fn receive(links: &[ArpLink]) -> (usize, std::io::Result<Option<ArpRequest
     (link, heard)
 }
 
-fn hear(link: &ArpLink, request: &ArpRequest, claims: &mut AddressClaims, now: Duration) {
+fn hear(link: &NeighborLink, request: &NeighborRequest, claims: &mut AddressClaims, now: Duration) {
     if request.sender_mac != link.place.mac {
         claims.hear_other(request.sender, now);
     }

@@ -3,19 +3,24 @@
 //! `pool.rs` reads pools. Services get their addresses in `load_balancer/pooled.rs`, from pools that are ready.
 
 pub mod pool;
+mod range;
 
 use std::collections::BTreeSet;
 
 use copepod_api::{
     Key, Patch, Plan, RequestAction, Timestamp, User,
-    address_pools::{ADDRESS_POOLS, AddressRange},
+    address_pools::ADDRESS_POOLS,
+    cidr::{IpFamily, IpNet},
     k8s_openapi::api::core::v1::Service,
     resource, time as api_time,
 };
 use copepod_store::{View, WatchEvent};
 use serde_json::json;
 
-use self::pool::{AddressPool, AddressPools};
+use self::{
+    pool::{AddressPool, AddressPools},
+    range::AddressRange,
+};
 use super::load_balancer::pooled;
 use crate::{Controller, node_addresses, requests};
 
@@ -28,11 +33,14 @@ const USER: &str = "system:controller:addresspool-controller";
 const FAULTS_MAX: usize = 4;
 
 /// Ranges that are nobody's on any network.
-const RESERVED: [(&str, &str); 4] = [
+const RESERVED: [(&str, &str); 7] = [
     ("0.0.0.0-0.255.255.255", "reserved"),
     ("127.0.0.0-127.255.255.255", "the loopback range"),
     ("169.254.0.0-169.254.255.255", "the link-local range"),
     ("224.0.0.0-255.255.255.255", "multicast or reserved"),
+    ("::/8", "reserved"),
+    ("fe80::/10", "the link-local range"),
+    ("ff00::/8", "the multicast range"),
 ];
 
 fn all(view: &View) -> Vec<Key> {
@@ -57,8 +65,13 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     let faults = faults(view, &pools, pool);
     faults.iter().for_each(|fault| plan.because(fault.clone()));
     let used: BTreeSet<_> = view.list::<Service>(None).flat_map(|service| pooled::listed(&service)).collect();
-    let used = used.into_iter().filter(|address| pool.offers(*address)).count() as u64;
+    let used = used.into_iter().filter(|address| pool.offers(*address)).count();
     let (status, reason, message) = match faults.is_empty() {
+        true if pool.has(IpFamily::V6) && view.added_ranges().ipv6_pods.is_none() => (
+            "True",
+            "SingleStackCluster",
+            "Services get its IPv6 addresses only once the cluster is dual-stack".to_owned(),
+        ),
         true => ("True", "AddressesAreFree", "services get its addresses".to_owned()),
         false => ("False", "InvalidSpec", faults[..faults.len().min(FAULTS_MAX)].join("; ")),
     };
@@ -68,7 +81,8 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         "observedGeneration": pool.generation,
         "lastTransitionTime": since.cloned().unwrap_or_else(|| api_time::rfc3339(now)),
     });
-    let free = pool.ranges.iter().map(|range| range.count_offered()).sum::<u64>().saturating_sub(used);
+    let offered = pool.ranges.iter().map(|range| range.count_offered()).fold(0, u128::saturating_add);
+    let free = i64::try_from(offered.saturating_sub(used as u128)).unwrap_or(i64::MAX);
     let status = json!({"used": used, "free": free, "conditions": [ready]});
     if pool.status != status {
         let patch = json!({"metadata": {"resourceVersion": object.revision.to_string()}, "status": status});
@@ -85,11 +99,11 @@ fn faults(view: &View, pools: &AddressPools, pool: &AddressPool) -> Vec<String> 
     let mut faults = pool.faults.clone();
     let network = view.network();
     let mut taken: Vec<(AddressRange, String)> = Vec::new();
-    taken.extend(network.pods.iter().map(|range| ((*range).into(), format!("{range} is the pod CIDR"))));
-    taken.push((network.services.into(), format!("{} is the Service CIDR", network.services)));
-    let added =
-        view.added_ranges().services.into_iter().filter_map(|it| copepod_api::cidr::parse_ipv4(&it.to_string()));
-    taken.extend(added.map(|range| (range.into(), format!("{range} is a Service CIDR"))));
+    let added = view.added_ranges();
+    let pods = network.pods.iter().map(|range| IpNet::V4(*range)).chain(added.ipv6_pods.map(|range| range.whole()));
+    taken.extend(pods.map(|range| (range.into(), format!("{range} is the pod CIDR"))));
+    taken.push((IpNet::V4(network.services).into(), format!("{} is the Service CIDR", network.services)));
+    taken.extend(added.services.into_iter().map(|range| (range.into(), format!("{range} is a Service CIDR"))));
     let reserved =
         RESERVED.iter().filter_map(|(range, what)| Some((range.parse().ok()?, format!("{range} is {what}"))));
     taken.extend(reserved);
@@ -99,8 +113,7 @@ fn faults(view: &View, pools: &AddressPools, pool: &AddressPool) -> Vec<String> 
         );
     }
     for (address, machine) in node_addresses::machines(view) {
-        let std::net::IpAddr::V4(address) = address else { continue };
-        taken.push((AddressRange { first: address, last: address }, format!("{address} is the address of {machine}")));
+        taken.push((IpNet::from(address).into(), format!("{address} is the address of {machine}")));
     }
     for (place, range) in pool.ranges.iter().enumerate() {
         let twice = pool.ranges[..place].iter().find(|other| other.meets(*range));
@@ -156,7 +169,7 @@ mod tests {
         );
         assert_eq!(look(&mut world, "first"), "");
         assert_snapshot!(look(&mut world, "second"), @r#"
-            spec.addresses[5]: invalid IPv4 address "x"; use a range such as 192.0.2.10-192.0.2.20, or a CIDR such as 192.0.2.16/28
+            spec.addresses[5]: invalid IP address "x"; use a range such as 192.0.2.10-192.0.2.20, or a CIDR such as 192.0.2.16/28 or 2001:db8::100/120
             spec.addresses: 192.0.2.0-192.0.2.255: 192.0.2.1 is the address of node n1; remove these addresses
             spec.addresses: 203.0.113.9-203.0.113.12: 203.0.113.0-203.0.113.255 belongs to AddressPool first; remove these addresses
             spec.addresses: 10.96.1.0-10.96.1.255: 10.96.0.0/16 is the Service CIDR; remove these addresses
@@ -165,5 +178,26 @@ mod tests {
         "#);
         let status = world.value(&world.key("addresspools.copepod.io second"))["status"]["conditions"][0].clone();
         assert_eq!((&status["status"], &status["reason"]), (&json!("False"), &json!("InvalidSpec")));
+    }
+
+    #[test]
+    fn ipv6_ranges_are_checked_and_counted() {
+        let mut world = ControllerFixture::read("node n1");
+        world.edit("nodes n1", |node| {
+            node["status"]["addresses"] = json!([{"type": "InternalIP", "address": "2001:db8:1::1"}]);
+        });
+        add(&mut world, "large", json!(["2001:db8::/48"]));
+        add(&mut world, "wrong", json!(["2001:db8:1::/120", "fe80::100/120", "::ffff:192.0.2.1"]));
+        assert_eq!(look(&mut world, "large"), "");
+        let status = world.value(&world.key("addresspools.copepod.io large"))["status"].clone();
+        assert_eq!(
+            (&status["free"], &status["conditions"][0]["reason"]),
+            (&json!(i64::MAX), &json!("SingleStackCluster"))
+        );
+        assert_snapshot!(look(&mut world, "wrong"), @r"
+            spec.addresses: 2001:db8:1::-2001:db8:1::ff: 2001:db8:1::1 is the address of node n1; remove these addresses
+            spec.addresses: fe80::100-fe80::1ff: fe80::/10 is the link-local range; remove these addresses
+            spec.addresses: ::ffff:192.0.2.1: ::/8 is reserved; remove these addresses
+        ");
     }
 }

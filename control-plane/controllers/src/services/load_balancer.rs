@@ -9,6 +9,8 @@ mod announcing_nodes;
 #[cfg(test)]
 mod claim_tests;
 mod claims;
+#[cfg(test)]
+mod family_tests;
 pub mod pooled;
 mod status;
 #[cfg(test)]

@@ -9,7 +9,7 @@ use super::crds::{column, conditions};
 const RANGES_MAX: usize = 64;
 
 /// The longest range: two addresses, a hyphen and some spaces.
-const RANGE_LENGTH_MAX: usize = 40;
+const RANGE_LENGTH_MAX: usize = 100;
 
 pub(super) fn definition(name: &str) -> Value {
     json!({
@@ -37,20 +37,19 @@ fn schema() -> Value {
     let number = |description: &str| json!({"type": "integer", "format": "int64", "description": description});
     json!({
         "type": "object", "required": ["spec"],
-        "description": "AddressPool provides IP addresses for Services of type LoadBalancer. Each Service gets its own address, which one node announces by ARP.",
+        "description": "AddressPool provides IP addresses for Services of type LoadBalancer. Each Service gets its own address, which one node announces by ARP, or by NDP for IPv6.",
         "properties": {
             "spec": {
                 "type": "object", "required": ["addresses"],
                 "properties": {
                     "addresses": {
                         "type": "array", "minItems": 1, "maxItems": RANGES_MAX, "x-kubernetes-list-type": "atomic",
-                        "description": "Unused IP addresses of the node network: 192.0.2.240-192.0.2.250, 192.0.2.240/28 or one address. IPv4 only.",
+                        "description": "Unused IP addresses of the node network: 192.0.2.240-192.0.2.250, 192.0.2.240/28, 2001:db8::100/120 or one address.",
                         "items": {
                             "type": "string", "maxLength": RANGE_LENGTH_MAX,
                             "x-kubernetes-validations": [{
-                                "rule": "isCIDR(self) ? cidr(self).ip().family() == 4 \
-                                         : self.split('-').size() <= 2 && self.split('-').all(part, isIP(part.trim()) && ip(part.trim()).family() == 4)",
-                                "message": "must be IPv4 addresses: write 192.0.2.240-192.0.2.250, 192.0.2.240/28 or one address",
+                                "rule": "isCIDR(self) || self.split('-').size() <= 2 && self.split('-').all(part, isIP(part.trim()))",
+                                "message": "must be IP addresses: write 192.0.2.240-192.0.2.250, 192.0.2.240/28, 2001:db8::100/120 or one address",
                             }],
                         },
                     },
@@ -67,7 +66,7 @@ fn schema() -> Value {
                 "type": "object",
                 "properties": {
                     "used": number("The number of allocated addresses."),
-                    "free": number("The number of free addresses."),
+                    "free": number("The number of free addresses, at most 2^63 - 1."),
                     "conditions": conditions("Ready: the pool is valid and can allocate addresses."),
                 },
             },
@@ -116,10 +115,13 @@ mod tests {
             let request = Request { target, action: RequestAction::Create { object }, ..definition.clone() };
             transact(&view, &[request], &mut env).map(drop).map_err(|status| status.to_string())
         };
-        for address in ["192.0.2.240-192.0.2.250", "192.0.2.1 - 192.0.2.9", "192.0.2.240/28", "192.0.2.7"] {
+        for address in
+            ["192.0.2.240-192.0.2.250", "192.0.2.1 - 192.0.2.9", "192.0.2.240/28", "192.0.2.7", "2001:db8::/64"]
+        {
             assert_eq!(create(address), Ok(()), "{address}");
         }
-        for address in ["", "home", "192.0.2.240-250", "192.0.2.0/33", "2001:db8::/64", "192.0.2.1-192.0.2.2-192.0.2.3"]
+        for address in
+            ["", "home", "192.0.2.240-250", "192.0.2.0/33", "2001:db8::/129", "192.0.2.1-192.0.2.2-192.0.2.3"]
         {
             let refused = create(address).unwrap_err();
             assert!(refused.contains("spec.addresses[0]") && refused.contains("write 192.0.2.240-"), "{refused}");

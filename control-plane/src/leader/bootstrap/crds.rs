@@ -11,9 +11,9 @@ use serde_json::{Value, json};
 use super::{address_pools, backup_schedules, pushed_images, users};
 use crate::backups::schedule::BACKUP_SCHEDULES;
 
-/// Raise this whenever a schema gains a field. A leader leaves a CRD with a higher revision alone, because a downgrade
+/// Raise this whenever a schema gains a field or accepts more. A leader leaves a CRD with a higher revision alone, because a downgrade
 /// would make the API drop the newer fields from stored objects.
-const REVISION: u32 = 1;
+const REVISION: u32 = 2;
 const REVISION_ANNOTATION: &str = "copepod.io/schema-revision";
 
 /// Each CRD with its name.

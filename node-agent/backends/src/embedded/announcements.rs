@@ -1,12 +1,12 @@
 //! Which addresses of services the leader has this node announce.
 
-use std::{collections::BTreeSet, net::Ipv4Addr};
+use std::{collections::BTreeSet, net::IpAddr};
 
 use copepod_api::address_pools::ANNOUNCED_BY;
 use k8s_openapi::api::core::v1::Service;
 
 /// Users can write the annotation, so the addresses of pods, Services and machines (`is_inside`) are never announced.
-pub fn announced(service: &Service, node: &str, is_inside: impl Fn(Ipv4Addr) -> bool) -> BTreeSet<Ipv4Addr> {
+pub fn announced(service: &Service, node: &str, is_inside: impl Fn(IpAddr) -> bool) -> BTreeSet<IpAddr> {
     let announcer = service.metadata.annotations.as_ref().and_then(|annotations| annotations.get(ANNOUNCED_BY));
     let status = service.status.as_ref().filter(|_| announcer.is_some_and(|announcer| announcer == node));
     let ingress = status.and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref());
@@ -27,9 +27,10 @@ mod tests {
                 "metadata": {"annotations": {ANNOUNCED_BY: node}},
                 "status": {"loadBalancer": {"ingress": [{"ip": address}, {"hostname": "a.example"}]}},
             });
-            announced(&serde_json::from_value(service).unwrap(), "n1", |address| address.octets()[0] == 10)
+            announced(&serde_json::from_value(service).unwrap(), "n1", |address| address.to_string().starts_with("10."))
         };
-        assert_eq!(announced("n1", "192.0.2.1"), BTreeSet::from([Ipv4Addr::new(192, 0, 2, 1)]));
+        assert_eq!(announced("n1", "192.0.2.1"), BTreeSet::from([IpAddr::from([192, 0, 2, 1])]));
+        assert_eq!(announced("n1", "2001:db8::1").first(), "2001:db8::1".parse().ok().as_ref());
         assert!(announced("n2", "192.0.2.2").is_empty() && announced("n1", "10.96.0.1").is_empty());
     }
 }

@@ -41,7 +41,7 @@ pub struct DataPathCompiler {
     slices: BTreeSet<(String, String)>,
     services: BTreeMap<Arc<str>, Arc<Service>>,
     health_checks: BTreeMap<Arc<str>, (u16, ServiceHealthCheck)>,
-    announced: BTreeMap<Arc<str>, BTreeSet<Ipv4Addr>>,
+    announced: BTreeMap<Arc<str>, BTreeSet<IpAddr>>,
     costs: NamespaceCosts,
     frontends: Frontends,
     policies: PolicyCompiler,
@@ -150,7 +150,7 @@ impl DataPathCompiler {
         let machines = &self.frontends.machines;
         let check = object.and_then(|object| health_check(object, &slices));
         put(&mut self.health_checks, &key, check.filter(|(port, _)| !machines.reserves("TCP", *port)));
-        let is_inside = |address| self.layout.has(IpAddr::V4(address)) || machines.addresses.contains(&address.into());
+        let is_inside = |address| self.layout.has(address) || machines.addresses.contains(&address);
         let addresses = object.map(|object| announced(object, &self.node, is_inside));
         put(&mut self.announced, &key, addresses.filter(|addresses| !addresses.is_empty()));
         let service = object.and_then(|object| convert_service(object, &slices, cluster.zone.as_deref()));
@@ -220,7 +220,7 @@ impl DataPathCompiler {
     }
 
     /// The addresses of services that the leader has this node announce.
-    pub fn announced(&self) -> BTreeSet<Ipv4Addr> {
+    pub fn announced(&self) -> BTreeSet<IpAddr> {
         self.announced.values().flatten().copied().collect()
     }
 }

@@ -2,9 +2,9 @@
 
 use std::net::Ipv4Addr;
 
-pub type MacAddress = [u8; 6];
+use super::request::{MacAddress, NeighborRequest};
 
-pub const FRAME_BYTES: usize = 42;
+const FRAME_BYTES: usize = 42;
 
 const BROADCAST: MacAddress = [0xff; 6];
 const ETHERTYPE_ARP: [u8; 2] = [0x08, 0x06];
@@ -15,30 +15,17 @@ const ETHERNET_IPV4: [u8; 6] = [0, 1, 0x08, 0, 6, 4];
 const REQUEST: [u8; 2] = [0, 1];
 const REPLY: [u8; 2] = [0, 2];
 
-/// Somebody asks for an address. If it is the sender's own, it is an announcement.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ArpRequest {
-    pub sender_mac: MacAddress,
-    pub sender: Ipv4Addr,
-    pub target: Ipv4Addr,
+/// `None` for everything but a request.
+pub fn read(frame: &[u8]) -> Option<NeighborRequest> {
+    let arp = frame.get(14..FRAME_BYTES)?;
+    let address = |at: usize| Some(<[u8; 4]>::try_from(arp.get(at..at + 4)?).ok()?.into());
+    let is_request = frame[12..14] == ETHERTYPE_ARP && arp[..6] == ETHERNET_IPV4 && arp[6..8] == REQUEST;
+    NeighborRequest::new(arp[8..14].try_into().ok()?, address(14)?, address(24)?).filter(|_| is_request)
 }
 
-impl ArpRequest {
-    /// `None` for everything else.
-    pub fn read(frame: &[u8]) -> Option<ArpRequest> {
-        let arp = frame.get(14..FRAME_BYTES)?;
-        let address = |at: usize| Some(Ipv4Addr::from(<[u8; 4]>::try_from(arp.get(at..at + 4)?).ok()?));
-        let is_request = frame[12..14] == ETHERTYPE_ARP && arp[..6] == ETHERNET_IPV4 && arp[6..8] == REQUEST;
-        let request =
-            ArpRequest { sender_mac: arp[8..14].try_into().ok()?, sender: address(14)?, target: address(24)? };
-        // A group of machines is no sender, and must not get answers.
-        (is_request && request.sender_mac[0] & 1 == 0).then_some(request)
-    }
-
-    /// Says that the target is at `mac`, to the sender only.
-    pub fn answer(&self, mac: MacAddress) -> [u8; FRAME_BYTES] {
-        frame(self.sender_mac, REPLY, (mac, self.target), (self.sender_mac, self.sender))
-    }
+/// Says that an address is at `mac`, only to who has asked.
+pub fn answer(mac: MacAddress, address: Ipv4Addr, to: (MacAddress, Ipv4Addr)) -> [u8; FRAME_BYTES] {
+    frame(to.0, REPLY, (mac, address), to)
 }
 
 /// Says to everybody that an address is at `mac`. It is a request, since some machines take no answers that they have
@@ -82,34 +69,34 @@ mod tests {
     #[test]
     fn an_answer_names_the_node_and_goes_to_who_has_asked() {
         let asked = frame(BROADCAST, REQUEST, (THEIRS, CLIENT), ([0; 6], SERVICE));
-        let request = ArpRequest::read(&asked).unwrap();
-        assert_eq!(request, ArpRequest { sender_mac: THEIRS, sender: CLIENT, target: SERVICE });
+        let request = read(&asked).unwrap();
+        assert_eq!(request, NeighborRequest { sender_mac: THEIRS, sender: CLIENT.into(), target: SERVICE.into() });
         // As RFC 826 has it, byte by byte.
-        let answer = [
+        let expected = [
             2, 0, 0, 0, 0, 2, 2, 0, 0, 0, 0, 1, 8, 6, 0, 1, 8, 0, 6, 4, 0, 2, 2, 0, 0, 0, 0, 1, 192, 0, 2, 240, 2, 0,
             0, 0, 0, 2, 192, 0, 2, 9,
         ];
-        assert_eq!(request.answer(OURS), answer);
-        assert_eq!(ArpRequest::read(&answer), None, "an answer is no request");
+        assert_eq!(answer(OURS, SERVICE, (THEIRS, CLIENT)), expected);
+        assert_eq!(read(&expected), None, "an answer is no request");
     }
 
     #[test]
     fn an_announcement_is_a_request_for_the_senders_own_address() {
-        let read = ArpRequest::read(&announcement(OURS, SERVICE)).unwrap();
-        assert_eq!(read, ArpRequest { sender_mac: OURS, sender: SERVICE, target: SERVICE });
+        let request = read(&announcement(OURS, SERVICE)).unwrap();
+        assert_eq!(request, NeighborRequest { sender_mac: OURS, sender: SERVICE.into(), target: SERVICE.into() });
     }
 
     #[test]
     fn what_is_short_or_about_something_else_is_ignored() {
         let whole = announcement(THEIRS, SERVICE);
         for length in 0..FRAME_BYTES {
-            assert_eq!(ArpRequest::read(&whole[..length]), None);
+            assert_eq!(read(&whole[..length]), None);
         }
         // The type of the frame, hardware, protocol, lengths and operation, and a sender that is a group.
         for place in (12..22).chain([22]) {
             let mut other = whole;
             other[place] ^= 1;
-            assert_eq!(ArpRequest::read(&other), None, "{place}");
+            assert_eq!(read(&other), None, "{place}");
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::Ipv4Addr,
+    net::IpAddr,
     time::Duration,
 };
 
@@ -26,7 +26,7 @@ const SETTLING: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub struct AddressClaims {
-    held: BTreeMap<Ipv4Addr, AddressClaim>,
+    held: BTreeMap<IpAddr, AddressClaim>,
     is_led: bool,
 }
 
@@ -38,7 +38,7 @@ struct AddressClaim {
 
 impl AddressClaims {
     /// Takes over what the leader has said, and whether there is a session with it.
-    pub fn follow(&mut self, addresses: &BTreeSet<Ipv4Addr>, is_led: bool, now: Duration) {
+    pub fn follow(&mut self, addresses: &BTreeSet<IpAddr>, is_led: bool, now: Duration) {
         self.held.retain(|address, _| addresses.contains(address));
         if is_led && !self.is_led {
             for claim in self.held.values_mut() {
@@ -54,12 +54,12 @@ impl AddressClaims {
         }
     }
 
-    pub fn answers(&self, address: Ipv4Addr, now: Duration) -> bool {
+    pub fn answers(&self, address: IpAddr, now: Duration) -> bool {
         self.held.get(&address).is_some_and(|claim| claim.silent_until <= now)
     }
 
     /// Another machine has used the address as its own.
-    pub fn hear_other(&mut self, address: Ipv4Addr, now: Duration) {
+    pub fn hear_other(&mut self, address: IpAddr, now: Duration) {
         let silence = self.pause_max() * SILENCE_PAUSES;
         let Some(claim) = self.held.get_mut(&address) else { return };
         if self.is_led {
@@ -71,7 +71,7 @@ impl AddressClaims {
     }
 
     /// The addresses to announce now.
-    pub fn due(&mut self, now: Duration) -> Vec<Ipv4Addr> {
+    pub fn due(&mut self, now: Duration) -> Vec<IpAddr> {
         let pause_max = self.pause_max();
         let due = self.held.iter_mut().filter(|(_, claim)| self.is_led && claim.announces_at <= now);
         due.map(|(address, claim)| {
@@ -95,9 +95,11 @@ impl AddressClaims {
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
+
     use super::*;
 
-    const ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 240);
+    const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 240));
 
     fn seconds(seconds: u64) -> Duration {
         Duration::from_secs(seconds)
@@ -119,7 +121,7 @@ mod tests {
     fn an_address_is_announced_often_at_first_and_then_now_and_then() {
         assert_eq!(announced(&mut claims(true), 40), [0, 1, 3, 7, 15, 25, 35]);
         let mut claims = claims(true);
-        assert!(claims.answers(ADDRESS, seconds(0)) && !claims.answers(Ipv4Addr::LOCALHOST, seconds(0)));
+        assert!(claims.answers(ADDRESS, seconds(0)) && !claims.answers(Ipv4Addr::LOCALHOST.into(), seconds(0)));
         claims.follow(&BTreeSet::new(), true, seconds(1));
         assert!(!claims.answers(ADDRESS, seconds(1)) && claims.next().is_none());
     }
@@ -150,7 +152,8 @@ mod tests {
 
     #[test]
     fn many_addresses_are_announced_no_more_often_than_a_link_can_bear() {
-        let addresses: BTreeSet<Ipv4Addr> = (0..1000_u32).map(|number| Ipv4Addr::from(0x0a00_0000 + number)).collect();
+        let addresses: BTreeSet<IpAddr> =
+            (0..1000_u32).map(|number| Ipv4Addr::from(0x0a00_0000 + number).into()).collect();
         let mut claims = AddressClaims::default();
         claims.follow(&addresses, true, Duration::ZERO);
         let n_announced: usize = (0..1000).map(|second| claims.due(seconds(second)).len()).sum();

@@ -166,7 +166,12 @@ pub async fn installed(handle: &Handle) -> Result<BTreeSet<PodRoute>, NetworkErr
 
 /// The interface of the default route.
 pub async fn uplink(handle: &Handle) -> Option<u32> {
-    for family in IpFamily::ALL {
+    uplink_for(handle, IpFamily::V4).await
+}
+
+/// The link of a family's default route, or else of the other's.
+pub async fn uplink_for(handle: &Handle, family: IpFamily) -> Option<u32> {
+    for family in [family].into_iter().chain(IpFamily::ALL.into_iter().filter(|other| *other != family)) {
         let is_default = |route: &&RouteMessage| {
             route.header.destination_prefix_length == 0 && route.header.kind == RouteType::Unicast
         };

@@ -122,4 +122,22 @@ fn machines_without_ipv4_are_servers_and_nodes() {
             cluster.until(&format!("{node} answers at {address}"), || fetch(&address, "/").as_deref() == Ok(node));
         }
     }
+
+    let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+    let ingress = json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": {"name": "web"},
+        "spec": {"defaultBackend": backend},
+    });
+    let node = string(&listed()[1]["ip"]);
+    cluster.kubectl("delete service web");
+    cluster.apply(&service("web", json!({"ipFamilies": ["IPv6"]})));
+    cluster.apply(&ingress.to_string());
+    cluster.until("the gateway reaches an IPv6 Service", || fetch(&format!("[{node}]:80"), "/").as_deref() == Ok("n1"));
+
+    cluster.apply(&format!(
+        "{{apiVersion: v1, kind: Pod, metadata: {{name: host-port}}, spec: {{nodeName: n2, terminationGracePeriodSeconds: 0,
+          containers: [{{name: c, image: '{BUSYBOX}', ports: [{{containerPort: 80, hostPort: 8088}}],
+            args: [-c, 'echo here > /tmp/index.html; exec busybox httpd -f -h /tmp']}}]}}}}"
+    ));
+    cluster.until("a host port answers", || fetch(&format!("[{node}]:8088"), "/").as_deref() == Ok("here"));
 }

@@ -1,6 +1,6 @@
 //! Services at addresses of their own, asked for by a machine that is not part of the cluster.
 
-use std::process::Command;
+use std::{net::SocketAddr, process::Command};
 
 use serde_json::Value;
 
@@ -10,6 +10,8 @@ use crate::cluster::harness::{LAB, LabCluster, hello_manifest, run, string, text
 struct OutsideClient {
     /// The first three bytes of all addresses there.
     network: String,
+    /// The same for IPv6, up to the `::`.
+    ipv6_network: String,
 }
 
 impl OutsideClient {
@@ -19,10 +21,14 @@ impl OutsideClient {
         let network = cluster.node_address("n1").rsplit_once('.').expect("an address").0.to_owned();
         let (namespace, link) = (Self::namespace(Self::NAMESPACE), Self::link());
         run("ip", &["netns", "add", &namespace]);
-        let client = OutsideClient { network };
+        let ipv6 = string(&cluster.get(&["node", "n1"])["status"]["addresses"][1]["address"]);
+        let ipv6_network = ipv6.split_once("::").expect("an IPv6 address").0.to_owned();
+        let client = OutsideClient { network, ipv6_network };
         run("ip", &["link", "add", &link, "type", "veth", "peer", "name", "eth0", "netns", &namespace]);
         run("ip", &["link", "set", &link, "master", &format!("cpd-{LAB}"), "up"]);
         cluster.in_namespace(Self::NAMESPACE, &["ip", "addr", "add", &client.address("99/24"), "dev", "eth0"]);
+        let ipv6 = client.ipv6_address("999/64");
+        cluster.in_namespace(Self::NAMESPACE, &["ip", "addr", "add", &ipv6, "dev", "eth0", "nodad"]);
         cluster.in_namespace(Self::NAMESPACE, &["ip", "link", "set", "eth0", "up"]);
         client
     }
@@ -39,6 +45,10 @@ impl OutsideClient {
         format!("{}.{last}", self.network)
     }
 
+    fn ipv6_address(&self, last: &str) -> String {
+        format!("{}::{last}", self.ipv6_network)
+    }
+
     fn output(member: &str, command: &[&str]) -> String {
         let mut entered = Command::new("ip");
         entered.args(["netns", "exec", &Self::namespace(member)]).args(command).env_remove("http_proxy");
@@ -46,15 +56,15 @@ impl OutsideClient {
     }
 
     /// Whether the service answers at an address and port.
-    fn is_answered(&self, at: &str) -> bool {
-        let url = format!("http://{at}/");
+    fn is_answered(&self, address: &str, port: u16) -> bool {
+        let url = format!("http://{}/", SocketAddr::new(address.parse().expect("an address"), port));
         Self::output(Self::NAMESPACE, &["curl", "-s", "--max-time", "2", &url]).starts_with("hello from")
     }
 
     /// The node that answers when the client asks anew where an address is.
     fn answering_node(&self, address: &str) -> Option<String> {
         Self::output(Self::NAMESPACE, &["ip", "neigh", "flush", "all"]);
-        self.is_answered(&format!("{address}:80"));
+        self.is_answered(address, 80);
         let neighbour = Self::output(Self::NAMESPACE, &["ip", "neigh", "show", address]);
         let mac = neighbour.split_whitespace().skip_while(|word| *word != "lladdr").nth(1)?.to_owned();
         let nodes = ["n1", "n2", "n3"].into_iter();
@@ -80,7 +90,7 @@ fn address(service: &Value) -> String {
 
 #[test]
 fn a_service_keeps_its_own_address_when_the_node_that_announces_it_dies() {
-    let cluster = LabCluster::up(1, 3);
+    let cluster = LabCluster::up_with(1, 3, &["--ipv6"]);
     let client = OutsideClient::connect(&cluster);
     let service = |name: &str, port: u16| {
         format!(
@@ -91,18 +101,20 @@ kind: Service
 metadata: {{name: {name}}}
 spec:
   type: LoadBalancer
+  ipFamilyPolicy: RequireDualStack
   selector: {{app: hello}}
   ports: [{{port: {port}, targetPort: http}}]
 "
         )
     };
     let range = format!("{}-{}", client.address("200"), client.address("209"));
+    let (ipv6_range, web6) = (client.ipv6_address("200/120"), client.ipv6_address("200"));
     let pool = format!(
         "
 apiVersion: copepod.io/v1
 kind: AddressPool
 metadata: {{name: home}}
-spec: {{addresses: [{range}]}}
+spec: {{addresses: [{range}, '{ipv6_range}']}}
 "
     );
     cluster.apply(&hello_manifest(3, "hello"));
@@ -117,19 +129,20 @@ spec: {{addresses: [{range}]}}
     // The Service that asked first gets the first address.
     assert_eq!([&*web, &*git], [client.address("200"), client.address("201")]);
     cluster.until("both are reached", || {
-        client.is_answered(&format!("{web}:80")) && client.is_answered(&format!("{git}:22"))
+        client.is_answered(&web, 80) && client.is_answered(&web6, 80) && client.is_answered(&git, 22)
     });
     let first = announcer(&cluster, "web");
     assert_ne!(first, announcer(&cluster, "git"), "nodes share the work");
-    assert_eq!(client.answering_node(&web), Some(first.clone()));
+    let is_answered_by = |node: &str| [&web, &web6].iter().all(|it| client.answering_node(it).as_deref() == Some(node));
+    assert!(is_answered_by(&first));
     let told = cluster.ok(&["why", "service/web"]);
-    assert!(told.contains(&format!("node {first} announces {web}")), "{told}");
+    assert!(told.contains(&format!("node {first} announces {web}, {web6}")), "{told}");
 
     cluster.ok(&["lab", "stop", &first]);
     cluster.until("another node announces it", || announcer(&cluster, "web") != first);
-    cluster.until("it is reached again", || client.is_answered(&format!("{web}:80")));
+    cluster.until("it is reached again", || client.is_answered(&web, 80) && client.is_answered(&web6, 80));
     let second = announcer(&cluster, "web");
-    assert_eq!(client.answering_node(&web), Some(second.clone()));
+    assert!(is_answered_by(&second));
 
     // The next one is cut off from the server alone. It hears the other, and gives way.
     let server = client.address("11");
@@ -140,7 +153,7 @@ spec: {{addresses: [{range}]}}
     cluster.in_namespace(&second, &["nft", &cut]);
     cluster.until("a third node announces it", || announcer(&cluster, "web") != second);
     let third = announcer(&cluster, "web");
-    cluster.until("only that one answers", || (0..5).all(|_| client.answering_node(&web).as_ref() == Some(&third)));
+    cluster.until("only that one answers", || (0..5).all(|_| is_answered_by(&third)));
     cluster.in_namespace(&second, &["nft", "delete table ip cut"]);
     cluster.ok(&["lab", "heal"]);
 
@@ -151,5 +164,5 @@ spec: {{addresses: [{range}]}}
     });
     cluster.ok(&["cordon", &third]);
     cluster.until("a node that stays announces it", || announcer(&cluster, "web") != third);
-    cluster.until("it answers", || client.answering_node(&web) == Some(announcer(&cluster, "web")));
+    cluster.until("it answers", || is_answered_by(&announcer(&cluster, "web")));
 }

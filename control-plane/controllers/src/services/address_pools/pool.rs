@@ -1,10 +1,11 @@
 //! AddressPools as values: their ranges, and which services and nodes they are for.
 
-use std::{net::Ipv4Addr, sync::Arc};
+use std::{net::IpAddr, sync::Arc};
 
 use copepod_api::{
     Object, TypedObject,
-    address_pools::{ADDRESS_POOLS, AddressRange},
+    address_pools::ADDRESS_POOLS,
+    cidr::IpFamily,
     k8s_openapi::{
         api::core::v1::{Namespace, Service},
         apimachinery::pkg::apis::meta::v1,
@@ -15,6 +16,7 @@ use copepod_store::{View, WatchEvent};
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::range::AddressRange;
 use crate::watch_events::states;
 
 /// All pools, in the order of their names.
@@ -25,7 +27,7 @@ pub struct AddressPool {
     pub name: String,
     pub generation: i64,
     created: Option<copepod_api::Timestamp>,
-    pub ranges: Vec<AddressRange>,
+    pub(super) ranges: Vec<AddressRange>,
     /// Whether services get its addresses without asking for them.
     pub is_automatic: bool,
     services: LabelSelector,
@@ -95,7 +97,7 @@ impl AddressPools {
     }
 
     /// The pool that an address belongs to.
-    pub fn with(&self, address: Ipv4Addr) -> Option<&AddressPool> {
+    pub fn with(&self, address: IpAddr) -> Option<&AddressPool> {
         self.0.iter().filter(|pool| pool.offers(address)).min_by_key(|pool| pool.rank())
     }
 }
@@ -141,12 +143,17 @@ impl AddressPool {
         (!was_ready, !self.is_ready(), self.created, &self.name)
     }
 
-    pub fn offers(&self, address: Ipv4Addr) -> bool {
+    pub fn offers(&self, address: IpAddr) -> bool {
         self.ranges.iter().any(|range| range.offers(address))
     }
 
-    pub fn offered(&self) -> impl Iterator<Item = Ipv4Addr> + '_ {
-        self.ranges.iter().flat_map(|range| range.offered())
+    pub fn offered(&self, family: IpFamily) -> impl Iterator<Item = IpAddr> + '_ {
+        self.ranges.iter().filter(move |range| range.family() == family).flat_map(|range| range.offered())
+    }
+
+    /// Whether it has addresses of a family. It may be meant to, while a range cannot be read.
+    pub fn has(&self, family: IpFamily) -> bool {
+        !self.faults.is_empty() || self.ranges.iter().any(|range| range.family() == family)
     }
 
     /// Whether its controller has looked at the spec as it is now, and found no fault.

@@ -1,8 +1,8 @@
 //! What a service asks for in the way of addresses. Annotations of MetalLB count as well, since people come from there.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
-use copepod_api::{TypedObject, k8s_openapi::api::core::v1::Service};
+use copepod_api::{TypedObject, cidr::IpFamily, k8s_openapi::api::core::v1::Service};
 
 use crate::services::endpointslice::families;
 
@@ -21,7 +21,9 @@ const METALLB: [&str; 2] = ["metallb.universe.tf/", "metallb.io/"];
 #[derive(Debug, Default, PartialEq)]
 pub struct AddressRequest {
     /// All of these and no others; empty if any address will do.
-    pub addresses: Vec<Ipv4Addr>,
+    pub addresses: Vec<IpAddr>,
+    /// Those of the service, the primary one first.
+    pub families: Vec<IpFamily>,
     pub pool: Option<String>,
     pub shared_by: Option<String>,
     /// Our own annotation names the pool, which says so even where there is none yet.
@@ -30,17 +32,15 @@ pub struct AddressRequest {
     pub fault: Option<String>,
 }
 
-pub fn has_ipv4(service: &Service) -> bool {
-    service.spec.as_ref().is_none_or(|spec| families(spec).contains(&"IPv4"))
-}
-
 impl AddressRequest {
     pub fn of(service: &TypedObject<Service>) -> AddressRequest {
         let annotations = &service.meta().annotations;
         let foreign = |name: &str| METALLB.iter().find_map(|prefix| annotations.get(&format!("{prefix}{name}")));
         let field = service.spec.as_ref().and_then(|spec| spec.load_balancer_ip.as_deref());
         let asked = field.filter(|address| !address.is_empty()).or_else(|| foreign("loadBalancerIPs"));
+        let families = service.spec.as_ref().map(families).unwrap_or_default();
         let mut request = AddressRequest {
+            families: families.into_iter().filter_map(IpFamily::named).collect(),
             pool: annotations.get(POOL).or_else(|| foreign("address-pool")).map(str::to_owned),
             shared_by: annotations.get(SHARED).or_else(|| foreign("allow-shared-ip")).map(str::to_owned),
             names_pool: annotations.get(POOL).is_some(),
@@ -48,14 +48,19 @@ impl AddressRequest {
         };
         for text in asked.iter().flat_map(|asked| asked.split(',')).map(str::trim) {
             match text.parse() {
-                Ok(address) => request.addresses.push(address),
-                Err(_) => request.fault = Some(format!("invalid requested address {text:?}: only IPv4 is supported")),
+                Ok(address) if request.allows(address) => request.addresses.push(address),
+                Ok(address) => {
+                    let family = IpFamily::of(address).name();
+                    request.fault = Some(format!("requested address {address} needs {family} in spec.ipFamilies"));
+                }
+                Err(_) => request.fault = Some(format!("requested address {text:?} is not an IP address")),
             }
         }
-        if request.needs_pool() && !request.is_for_nodes() && !has_ipv4(service) {
-            request.fault = Some("AddressPools have only IPv4 addresses; add IPv4 to spec.ipFamilies".to_owned());
-        }
         request
+    }
+
+    pub fn allows(&self, address: IpAddr) -> bool {
+        self.families.contains(&IpFamily::of(address))
     }
 
     pub fn is_for_nodes(&self) -> bool {

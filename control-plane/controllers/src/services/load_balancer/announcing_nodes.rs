@@ -2,7 +2,7 @@
 //!
 //! An address stays where it is while its node may announce it: connections break when it moves.
 
-use std::{cell::OnceCell, collections::BTreeMap, net::Ipv4Addr, sync::Arc};
+use std::{cell::OnceCell, collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use copepod_api::{Key, Object, resource};
 use copepod_store::{View, WatchEvent};
@@ -78,12 +78,16 @@ impl<'a> AnnouncingNodes<'a> {
 
     /// The node with the fewest addresses; of several, the one that the address leads to by its hash, so that all have
     /// their turn. `None` if no node is ready.
-    pub fn choose(&self, address: Ipv4Addr, is_meant: &dyn Fn(&Object) -> bool) -> Option<String> {
+    pub fn choose(&self, address: IpAddr, is_meant: &dyn Fn(&Object) -> bool) -> Option<String> {
         let best = self.best(is_meant)?;
         let nodes = self.able().iter().filter(|(fitness, node)| *fitness == best && is_meant(node));
         let names = nodes.map(|(_, node)| node.key.name());
+        let octets = match address {
+            IpAddr::V4(address) => address.octets().to_vec(),
+            IpAddr::V6(address) => address.octets().to_vec(),
+        };
         let load = |name: &&str| {
-            let turn = hash::fnv1a(&[&address.octets(), name.as_bytes()]);
+            let turn = hash::fnv1a(&[&octets, name.as_bytes()]);
             (self.n_addresses.get(*name).copied().unwrap_or_default(), turn)
         };
         names.min_by_key(load).map(str::to_owned)

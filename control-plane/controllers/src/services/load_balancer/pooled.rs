@@ -9,12 +9,13 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::Ipv4Addr,
+    net::IpAddr,
 };
 
 use copepod_api::{
     Key, Object, Plan, Revision, Timestamp, TypedObject, User,
     address_pools::ANNOUNCED_BY,
+    cidr::IpFamily,
     k8s_openapi::api::core::v1::{Service, ServiceSpec},
     port_claims::{ClaimScope, PORTS_HELD, PORTS_REQUESTED, PortClaim, PortSet, service_ports},
     resource,
@@ -72,7 +73,7 @@ fn announcer(service: &Object) -> Option<&str> {
 }
 
 /// The addresses at which a service is reached from outside of the cluster, whoever has given them.
-pub fn listed(service: &Service) -> Vec<Ipv4Addr> {
+pub fn listed(service: &Service) -> Vec<IpAddr> {
     ingress(service).iter().filter_map(|ingress| ingress.ip.as_deref()?.parse().ok()).collect()
 }
 
@@ -95,15 +96,16 @@ fn is_pooled_by(view: &View, pools: &AddressPools, service: &TypedObject<Service
     if is_marked(service) || request.names_pool {
         return true;
     }
-    if pools.is_empty() || !super::address_request::has_ipv4(service) && !request.needs_pool() {
+    if pools.is_empty() {
         return false;
     }
     // Whoever replaces a service by a file takes the annotation away.
-    let is_from_pool = |address: &Ipv4Addr| pools.with(*address).is_some_and(AddressPool::is_ready);
+    let is_from_pool = |address: &IpAddr| pools.with(*address).is_some_and(AddressPool::is_ready);
     if request.needs_pool() || listed(service).iter().any(is_from_pool) {
         return true;
     }
-    let mut automatic = pools.iter().filter(|pool| pool.is_automatic && pool.serves(view, service)).peekable();
+    let has_family = |pool: &&AddressPool| request.families.iter().any(|family| pool.has(*family));
+    let mut automatic = automatic_pools(view, pools, service).filter(has_family).peekable();
     // Clients may know an older service by the addresses of nodes. It leaves them only if it has none for its ports.
     automatic.peek().is_some()
         && (automatic.any(|pool| !pool.is_younger_than(service))
@@ -111,12 +113,21 @@ fn is_pooled_by(view: &View, pools: &AddressPools, service: &TypedObject<Service
                 && PortRequest::of(view, service, claims::scope_on_nodes(service)).conflict().is_some())
 }
 
+/// The pools that give a service addresses without being named.
+fn automatic_pools<'a>(
+    view: &View,
+    pools: &'a AddressPools,
+    service: &TypedObject<Service>,
+) -> impl Iterator<Item = &'a AddressPool> {
+    pools.iter().filter(|pool| pool.is_automatic && pool.serves(view, service))
+}
+
 /// A service that has addresses of pools or should get some.
 struct Tenant {
     service: TypedObject<Service>,
     request: AddressRequest,
     ports: PortSet,
-    held: Vec<Ipv4Addr>,
+    held: Vec<IpAddr>,
     /// What it holds at those addresses.
     claim: Option<PortClaim>,
     /// Its addresses are another program's, or it is to have those of nodes. They are not free yet.
@@ -127,7 +138,7 @@ impl Tenant {
     fn read(view: &View, pools: &AddressPools, service: TypedObject<Service>) -> Option<Tenant> {
         let request = AddressRequest::of(&service);
         let (is_pooled, is_marked) = (is_pooled_by(view, pools, &service, &request), is_marked(&service));
-        let is_from_pool = |address: &Ipv4Addr| pools.with(*address).is_some();
+        let is_from_pool = |address: &IpAddr| pools.with(*address).is_some();
         let listed = listed(&service);
         // Looked up only where it is not plain: that takes decoding the whole object.
         if !is_pooled && !is_marked && !listed.iter().any(is_from_pool) {
@@ -135,9 +146,9 @@ impl Tenant {
         }
         let is_ours = listed.is_empty() || holds_addresses(view, &service) || !is_anothers(service.object());
         let is_foreign = !(is_pooled && is_ours);
-        let is_machine = |address: &Ipv4Addr| node_addresses::machines(view).iter().any(|(own, _)| own == address);
-        let is_held = |address: &Ipv4Addr| is_from_pool(address) || is_marked && !is_machine(address);
-        let held: Vec<Ipv4Addr> = listed.into_iter().filter(is_held).collect();
+        let is_machine = |address: &IpAddr| node_addresses::machines(view).iter().any(|(own, _)| own == address);
+        let is_held = |address: &IpAddr| is_from_pool(address) || is_marked && !is_machine(address);
+        let held: Vec<IpAddr> = listed.into_iter().filter(is_held).collect();
         let (ports, claim) = (service_ports(&service), claims::held(&service).filter(|_| !held.is_empty()));
         (!is_foreign || !held.is_empty()).then_some(Tenant { service, request, ports, held, claim, is_foreign })
     }
@@ -154,12 +165,15 @@ impl Tenant {
         (wants_more, since, self.service.object().revision)
     }
 
-    /// Whether its addresses are still what it asks for.
-    fn is_content(&self, pools: &AddressPools) -> bool {
-        let pool = self.request.pool.as_deref().and_then(|name| pools.named(name));
-        let is_asked = self.request.addresses.is_empty() || self.request.addresses == self.held;
-        let is_in_pool = pool.is_none_or(|pool| self.held.iter().all(|address| pool.offers(*address)));
-        !self.held.is_empty() && is_asked && is_in_pool
+    /// Those of its addresses that are still what it asks for.
+    fn wanted(&self, pools: &AddressPools) -> impl Iterator<Item = IpAddr> {
+        let AddressRequest { addresses, pool, .. } = &self.request;
+        let pool = pool.as_deref().and_then(|name| pools.named(name));
+        self.held.iter().copied().filter(move |held| {
+            self.request.allows(*held)
+                && (addresses.is_empty() || addresses.contains(held))
+                && pool.is_none_or(|pool| pool.offers(*held))
+        })
     }
 
     fn spec(&self) -> Option<&ServiceSpec> {
@@ -192,7 +206,7 @@ impl Tenant {
     }
 }
 
-/// Why a service gets no address.
+/// Why a service lacks an address.
 struct MissingAddress {
     why: String,
     /// The pool has not been looked at yet, so there is nothing to tell people.
@@ -207,15 +221,15 @@ impl From<String> for MissingAddress {
 
 /// Which services have which addresses, as numbers of tenants.
 #[derive(Default)]
-struct AddressBook(BTreeMap<Ipv4Addr, Vec<usize>>);
+struct AddressBook(BTreeMap<IpAddr, Vec<usize>>);
 
 impl AddressBook {
-    fn enter(&mut self, addresses: &[Ipv4Addr], tenant: usize) {
+    fn enter(&mut self, addresses: &[IpAddr], tenant: usize) {
         addresses.iter().for_each(|address| self.0.entry(*address).or_default().push(tenant));
     }
 
-    fn refusal(&self, address: Ipv4Addr, tenants: &[Tenant], own: usize) -> Option<String> {
-        let mut others = self.0.get(&address).into_iter().flatten();
+    fn refusal(&self, address: IpAddr, tenants: &[Tenant], own: usize) -> Option<String> {
+        let mut others = self.0.get(&address).into_iter().flatten().filter(|other| **other != own);
         others.find_map(|other| tenants[own].refusal(&tenants[*other]))
     }
 }
@@ -224,7 +238,9 @@ impl AddressBook {
 struct Assignment {
     tenants: Vec<Tenant>,
     /// For each tenant.
-    addresses: Vec<Result<Vec<Ipv4Addr>, MissingAddress>>,
+    addresses: Vec<Vec<IpAddr>>,
+    /// For each tenant. One that waits for the address of one family has that of the other meanwhile.
+    missing: Vec<Option<MissingAddress>>,
 }
 
 impl Assignment {
@@ -233,88 +249,119 @@ impl Assignment {
         let mut tenants: Vec<Tenant> = services.filter_map(|service| Tenant::read(view, pools, service)).collect();
         tenants.sort_by_cached_key(Tenant::rank);
         let mut book = AddressBook::default();
-        let stays = |(number, tenant): (usize, &Tenant)| {
-            let has_place = || tenant.held.iter().all(|held| book.refusal(*held, &tenants, number).is_none());
-            let stays = tenant.is_foreign || tenant.is_content(pools) && has_place();
-            if stays {
-                book.enter(&tenant.held, number);
-            }
-            stays
+        let keep = |(own, tenant): (usize, &Tenant)| {
+            let kept: Vec<IpAddr> = match tenant.is_foreign {
+                true => tenant.held.clone(),
+                false => tenant.wanted(pools).filter(|held| book.refusal(*held, &tenants, own).is_none()).collect(),
+            };
+            book.enter(&kept, own);
+            kept
         };
-        let stay: Vec<bool> = tenants.iter().enumerate().map(stays).collect();
-        let mut addresses = Vec::new();
-        for (number, stays) in stay.into_iter().enumerate() {
-            let found =
-                if stays { Ok(tenants[number].held.clone()) } else { find(view, pools, &book, &tenants, number) };
-            if let (Ok(found), false) = (&found, stays) {
-                book.enter(found, number);
-            }
-            addresses.push(found);
-        }
-        Assignment { tenants, addresses }
+        let mut addresses: Vec<Vec<IpAddr>> = tenants.iter().enumerate().map(keep).collect();
+        let complete = |(own, addresses): (usize, &mut Vec<IpAddr>)| {
+            let Tenant { request, is_foreign: false, .. } = &tenants[own] else { return None };
+            let n_kept = addresses.len();
+            let missing = AddressSearch { view, pools, book: &book, tenants: &tenants, own }.complete(addresses).err();
+            book.enter(&addresses[n_kept..], own);
+            addresses.sort_by_key(|address| {
+                let asked = request.addresses.iter().position(|asked| asked == address);
+                (asked, request.families.iter().position(|family| family.has(*address)))
+            });
+            missing
+        };
+        let missing = addresses.iter_mut().enumerate().map(complete).collect();
+        Assignment { tenants, addresses, missing }
     }
 }
 
-/// Addresses for a service that has none, or others than it asks for.
-fn find(
-    view: &View,
-    pools: &AddressPools,
-    book: &AddressBook,
-    tenants: &[Tenant],
+/// Looks for the addresses that one tenant lacks.
+struct AddressSearch<'a> {
+    view: &'a View,
+    pools: &'a AddressPools,
+    book: &'a AddressBook,
+    tenants: &'a [Tenant],
     own: usize,
-) -> Result<Vec<Ipv4Addr>, MissingAddress> {
-    let Tenant { service, request, .. } = &tenants[own];
-    if let Some(fault) = &request.fault {
-        return Err(fault.clone().into());
+}
+
+impl AddressSearch<'_> {
+    /// Adds what the service asks for to the addresses that it keeps. Without a request that is one address of each of
+    /// its families that its pools have.
+    fn complete(&self, addresses: &mut Vec<IpAddr>) -> Result<(), MissingAddress> {
+        let Tenant { service, request, .. } = &self.tenants[self.own];
+        if let Some(fault) = &request.fault {
+            return Err(fault.clone().into());
+        }
+        let mut lacking = request.families.clone();
+        lacking.retain(|family| !addresses.iter().any(|address| family.has(*address)));
+        let asked: Vec<IpAddr> = request.addresses.iter().filter(|asked| !addresses.contains(asked)).copied().collect();
+        let named = match request.pool.as_ref().map(|name| self.pools.named(name).ok_or(name)).transpose() {
+            Ok(named) => named,
+            Err(_) if !addresses.is_empty() && asked.is_empty() => return Ok(()),
+            Err(name) => return Err(format!("there is no AddressPool {name}").into()),
+        };
+        if !request.addresses.is_empty() {
+            asked.iter().try_for_each(|address| self.check_requested(*address, named))?;
+            addresses.extend(asked);
+            return Ok(());
+        }
+        let automatic = || automatic_pools(self.view, self.pools, service).collect();
+        let meant: Vec<&AddressPool> = named.map_or_else(automatic, |pool| vec![pool]);
+        lacking.retain(|family| meant.iter().any(|pool| pool.has(*family)));
+        if lacking.is_empty() && addresses.is_empty() {
+            let family = request.families.first().map_or("", |family| family.name());
+            return Err(match named {
+                Some(pool) => {
+                    format!("AddressPool {} has no {family} addresses; add some, or change spec.ipFamilies", pool.name)
+                }
+                None => "no AddressPool selects this Service; name one with the annotation copepod.io/address-pool"
+                    .to_owned(),
+            }
+            .into());
+        }
+        let found = lacking.into_iter().map(|family| self.find(family, &meant).map(|found| addresses.push(found)));
+        found.fold(Ok(()), Result::and)
     }
-    let named = match &request.pool {
-        Some(name) => Some(pools.named(name).ok_or_else(|| format!("there is no AddressPool {name}"))?),
-        None => None,
-    };
-    if !request.addresses.is_empty() {
-        for address in &request.addresses {
-            let pool =
-                named.filter(|pool| pool.offers(*address)).or_else(|| pools.with(*address).filter(|_| named.is_none()));
-            let nowhere = || match named {
-                Some(pool) => format!("requested address {address} is not in AddressPool {}", pool.name),
-                None => format!("requested address {address} is not in any AddressPool"),
-            };
-            check(view, pool.ok_or_else(nowhere)?, service)?;
-            if let Some(why) = book.refusal(*address, tenants, own) {
-                return Err(format!("requested address {address} {why}").into());
+
+    fn check_requested(&self, address: IpAddr, named: Option<&AddressPool>) -> Result<(), MissingAddress> {
+        let pool = match named {
+            Some(pool) if pool.offers(address) => pool,
+            Some(pool) => return Err(format!("requested address {address} is not in AddressPool {}", pool.name).into()),
+            None => self
+                .pools
+                .with(address)
+                .ok_or_else(|| format!("requested address {address} is not in any AddressPool"))?,
+        };
+        check(self.view, pool, &self.tenants[self.own].service)?;
+        let refusal = self.book.refusal(address, self.tenants, self.own);
+        refusal.map_or(Ok(()), |why| Err(format!("requested address {address} {why}").into()))
+    }
+
+    /// An address to share, or else the first free one.
+    fn find(&self, family: IpFamily, meant: &[&AddressPool]) -> Result<IpAddr, MissingAddress> {
+        let Tenant { service, request, .. } = &self.tenants[self.own];
+        let (mut open, mut missing) = (Vec::new(), None);
+        for pool in meant.iter().filter(|pool| pool.has(family)) {
+            match check(self.view, pool, service) {
+                Ok(()) => open.push(pool),
+                Err(why) => missing = Some(why),
             }
         }
-        return Ok(request.addresses.clone());
+        let may_share = |held: &IpAddr| {
+            family.has(*held)
+                && open.iter().any(|pool| pool.offers(*held))
+                && self.book.refusal(*held, self.tenants, self.own).is_none()
+        };
+        let shared = request.shared_by.as_ref().and_then(|_| self.book.0.keys().copied().find(may_share));
+        let free = || open.iter().flat_map(|pool| pool.offered(family)).find(|it| !self.book.0.contains_key(it));
+        shared.or_else(free).ok_or_else(|| {
+            missing.filter(|_| open.is_empty()).unwrap_or_else(|| {
+                let (names, family) =
+                    (open.iter().map(|pool| &*pool.name).collect::<Vec<_>>().join(", "), family.name());
+                format!("AddressPool {names} has no free {family} address; add addresses, or delete unused Services")
+                    .into()
+            })
+        })
     }
-    let automatic = || pools.iter().filter(|pool| pool.is_automatic && pool.serves(view, service));
-    let meant: Vec<&AddressPool> = named.map_or_else(|| automatic().collect(), |pool| vec![pool]);
-    let mut missing = None;
-    let mut open = Vec::new();
-    for pool in meant {
-        match check(view, pool, service) {
-            Ok(()) => open.push(pool),
-            Err(why) => missing = Some(why),
-        }
-    }
-    let is_open = |address: Ipv4Addr| open.iter().any(|pool| pool.offers(address));
-    let mut shared = book.0.keys().filter(|_| request.shared_by.is_some());
-    if let Some(shared) = shared.find(|held| is_open(**held) && book.refusal(**held, tenants, own).is_none()) {
-        return Ok(vec![*shared]);
-    }
-    if let Some(free) = open.iter().flat_map(|pool| pool.offered()).find(|address| !book.0.contains_key(address)) {
-        return Ok(vec![free]);
-    }
-    let names: Vec<&str> = open.iter().map(|pool| &*pool.name).collect();
-    Err(match (names.is_empty(), missing) {
-        (true, Some(missing)) => missing,
-        (true, None) => "no AddressPool selects this Service; name one with the annotation copepod.io/address-pool"
-            .to_owned()
-            .into(),
-        _ => {
-            let names = names.join(", ");
-            format!("AddressPool {names} has no free address; add addresses, or delete unused Services").into()
-        }
-    })
 }
 
 /// Whether a pool gives addresses to a service.
@@ -334,8 +381,7 @@ fn check(view: &View, pool: &AddressPool, service: &TypedObject<Service>) -> Res
 pub fn reconcile_all(view: &View, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
     let pools = AddressPools::of(view);
-    let Assignment { tenants, addresses } = Assignment::of(view, &pools);
-    let addresses: Vec<Vec<Ipv4Addr>> = addresses.into_iter().map(Result::unwrap_or_default).collect();
+    let Assignment { tenants, addresses, .. } = Assignment::of(view, &pools);
     let nodes = choose_nodes(view, &pools, &tenants, &addresses);
     for ((tenant, addresses), node) in tenants.iter().zip(&addresses).zip(nodes) {
         let object = tenant.service.object();
@@ -345,7 +391,7 @@ pub fn reconcile_all(view: &View, now: Timestamp) -> Plan {
         let new = claims::new_claim(&tenant.service, ClaimScope::Pool, now);
         let since = tenant.claim.as_ref().filter(|_| !has_moved).map_or(new.since, |claim| claim.since);
         let status = BalancerStatus {
-            addresses: Some(addresses.iter().map(Ipv4Addr::to_string).collect()),
+            addresses: Some(addresses.iter().map(IpAddr::to_string).collect()),
             announcer: node.as_deref(),
             held: node.is_some().then_some(PortClaim { since, ..new }),
             requested: node.is_none().then(|| claims::requested(&tenant.service, ClaimScope::Pool, now)),
@@ -368,9 +414,9 @@ pub fn reconcile_all(view: &View, now: Timestamp) -> Plan {
 }
 
 /// The node for the addresses of each tenant; empty where none may announce them, or another program sees to it.
-fn choose_nodes(view: &View, pools: &AddressPools, tenants: &[Tenant], addresses: &[Vec<Ipv4Addr>]) -> Vec<String> {
+fn choose_nodes(view: &View, pools: &AddressPools, tenants: &[Tenant], addresses: &[Vec<IpAddr>]) -> Vec<String> {
     let mut nodes = AnnouncingNodes::of(view);
-    let mut by_address: BTreeMap<Ipv4Addr, String> = BTreeMap::new();
+    let mut by_address: BTreeMap<IpAddr, String> = BTreeMap::new();
     let with_pods: Vec<Option<BTreeSet<String>>> =
         tenants.iter().map(|tenant| tenant.is_local().then(|| nodes_with_pods(view, &tenant.service))).collect();
     // Those that stay are counted before others are spread.
@@ -379,11 +425,13 @@ fn choose_nodes(view: &View, pools: &AddressPools, tenants: &[Tenant], addresses
             let Some(first) = addresses.first().filter(|_| !tenants[number].is_foreign) else {
                 continue;
             };
-            if addresses.iter().any(|address| by_address.contains_key(address)) {
+            // One node announces all addresses of a service, and so all those of the services that share one with it.
+            if let Some(node) = addresses.iter().find_map(|address| by_address.get(address)).cloned() {
+                by_address.extend(addresses.iter().map(|address| (*address, node.clone())));
                 continue;
             }
-            let pool = pools.with(*first);
-            let is_reached = |node: &Object| pool.is_none_or(|pool| pool.reaches(node));
+            let own_pools: Vec<&AddressPool> = addresses.iter().filter_map(|address| pools.with(*address)).collect();
+            let is_reached = |node: &Object| own_pools.iter().all(|pool| pool.reaches(node));
             let has_pods =
                 |node: &Object| with_pods[number].as_ref().is_none_or(|nodes| nodes.contains(node.key.name()));
             let is_meant = |node: &Object| is_reached(node) && has_pods(node);
@@ -400,11 +448,11 @@ fn choose_nodes(view: &View, pools: &AddressPools, tenants: &[Tenant], addresses
             }
         }
     }
-    let node = |addresses: &Vec<Ipv4Addr>| addresses.iter().find_map(|address| by_address.get(address).cloned());
+    let node = |addresses: &Vec<IpAddr>| addresses.iter().find_map(|address| by_address.get(address).cloned());
     addresses.iter().map(|addresses| node(addresses).unwrap_or_default()).collect()
 }
 
-/// Says who announces the addresses of a service, or why it has none.
+/// Says who announces the addresses of a service, and why it lacks one.
 pub fn explain(view: &View, service: &TypedObject<Service>, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
     let held = listed(service);
@@ -423,11 +471,20 @@ pub fn explain(view: &View, service: &TypedObject<Service>, now: Timestamp) -> P
         } else {
             format!("node {node} announces {held}")
         });
+    }
+    // The search reads all services, so it is for those that may lack an address.
+    let request = AddressRequest::of(service);
+    let pools = AddressPools::of(view);
+    let lacks =
+        |family: &IpFamily| !held.iter().any(|held| family.has(*held)) && pools.iter().any(|pool| pool.has(*family));
+    let is_short =
+        request.families.iter().any(lacks) || request.addresses.len() > held.len() || request.fault.is_some();
+    if !plan.reasons.is_empty() && !is_short {
         return plan;
     }
-    let assignment = Assignment::of(view, &AddressPools::of(view));
+    let assignment = Assignment::of(view, &pools);
     let own = assignment.tenants.iter().position(|tenant| tenant.service.key() == service.key());
-    if let Some(Err(missing)) = own.map(|own| &assignment.addresses[own]) {
+    if let Some(missing) = own.and_then(|own| assignment.missing[own].as_ref()) {
         plan.because(missing.why.clone());
         if !missing.is_passing {
             let news = ControllerEvent { kind: "Warning", reason: "NoAddress", message: missing.why.clone() };
@@ -437,6 +494,6 @@ pub fn explain(view: &View, service: &TypedObject<Service>, now: Timestamp) -> P
     plan
 }
 
-fn listing(addresses: &[Ipv4Addr]) -> String {
-    addresses.iter().map(Ipv4Addr::to_string).collect::<Vec<_>>().join(", ")
+fn listing(addresses: &[IpAddr]) -> String {
+    addresses.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(", ")
 }

@@ -220,8 +220,8 @@ fn an_address_that_is_asked_for_is_given_or_refused_with_the_reason() {
     assert_snapshot!(reasons.join("\n"), @r#"
         requested address 192.0.2.245 belongs to Service default/a; to share it, give both the same value of the annotation copepod.io/shared-address
         requested address 203.0.113.1 is not in any AddressPool
-        invalid requested address "2001:db8::1": only IPv4 is supported
-        AddressPool spare has no free address; add addresses, or delete unused Services
+        requested address 2001:db8::1 needs IPv6 in spec.ipFamilies
+        AddressPool spare has no free IPv4 address; add addresses, or delete unused Services
         there is no AddressPool none
     "#);
     assert!(world.view.objects(&resource::EVENTS, None).any(|event| event.value()["reason"] == "NoAddress"));
