@@ -1,11 +1,11 @@
 //! A client's connection: which gateway and listener it is for, and what is spoken there.
 
-mod bodiless;
 mod drain;
 mod original_destination;
 mod proxy_protocol;
 mod recorded_stream;
 mod rewound_stream;
+mod short_requests;
 
 use std::{
     io,
@@ -41,6 +41,7 @@ use crate::{
     client_headers::ClientHeaders,
     client_limit::ClientSeat,
     connection_facts::{ConnectionFacts, TlsFacts},
+    pods::IncomingBody,
     proxy::Proxy,
     streams,
     table::{RoutingTable, ServedListener, ServedPort},
@@ -184,7 +185,7 @@ async fn serve_http<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
 ) -> io::Result<()> {
     facts.headers = Some(Arc::new(ClientHeaders::new(facts.client, facts.port, facts.is_https(), certificate)));
     let (facts, mut drain) = (Arc::new(facts), DrainSignal::new(drain));
-    match bodiless::serve(stream, &facts, &mut drain).await? {
+    match short_requests::serve(stream, &facts, &mut drain).await? {
         Some(stream) => Box::pin(serve_with_hyper(stream, facts, drain)).await,
         None => Ok(()),
     }
@@ -198,7 +199,7 @@ async fn serve_with_hyper<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     let draining = drain.flag();
     let answer = service_fn(move |request: Request<Incoming>| {
         let is_last = request.version() == Version::HTTP_11 && *draining.borrow();
-        let (facts, request) = (facts.clone(), Box::new(request.map(Some)));
+        let (facts, request) = (facts.clone(), Box::new(request.map(IncomingBody::Streamed)));
         // Boxed, or it would be copied on each step into the task of a stream.
         Box::pin(async move {
             let mut response = facts.proxy.answer(request, &facts).await;

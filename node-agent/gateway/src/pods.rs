@@ -3,6 +3,7 @@
 mod balancing;
 pub mod http1;
 pub mod http2;
+mod incoming_body;
 mod message;
 mod stream;
 
@@ -19,6 +20,7 @@ use rustls::sign::CertifiedKey;
 pub use balancing::{Endpoint, RequestGuard};
 pub use http1::{Http1Answer, Http1Body};
 pub use http2::Http2Body;
+pub use incoming_body::IncomingBody;
 pub use message::{BodyFailure, BodyProgress, ClientBody, PodRequest, RequestBody, has_word};
 pub use stream::PodStream;
 

@@ -26,7 +26,6 @@ use std::{
 
 use copepod_routes::RouteAction;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header, uri::PathAndQuery};
-use hyper::body::Incoming;
 
 use access::{AccessCheck, AccessDenial};
 pub use answer::AnswerBody;
@@ -40,7 +39,7 @@ use crate::{
     access_log::LogEntry,
     connection_facts::ConnectionFacts,
     header_changes::CompiledChanges,
-    pods::{ClientBody, Endpoint, PodBackend, PodRequest},
+    pods::{ClientBody, Endpoint, IncomingBody, PodBackend, PodRequest},
     proxy::Proxy,
     refusal::{Refusal, refuse},
     table::{CompiledAction, CompiledBackend, RoutingTable},
@@ -51,8 +50,7 @@ const MIRROR_MAX: Duration = Duration::from_secs(30);
 
 static SERVER: HeaderValue = HeaderValue::from_static("copepod");
 
-/// The body is `None` where the connection has seen that there is none.
-pub type ClientRequest = Request<Option<Incoming>>;
+pub type ClientRequest = Request<IncomingBody>;
 
 /// A backend, and the pod of the client's session.
 struct ChosenBackend<'a> {

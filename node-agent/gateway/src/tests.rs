@@ -1,6 +1,5 @@
 //! Gateways on ports of the loopback, with pods that say what they were asked.
 
-mod bodiless;
 mod clients;
 mod features;
 mod http2_pods;
@@ -9,6 +8,7 @@ mod listeners;
 mod operation;
 mod pods;
 mod requests;
+mod short_requests;
 mod succession;
 
 use std::{

@@ -12,9 +12,9 @@ use std::{
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, Method, uri::PathAndQuery};
 use http_body::{Body, Frame, SizeHint};
-use hyper::body::Incoming;
 use tokio::sync::mpsc;
 
+use super::IncomingBody;
 use crate::{client_headers::ClientHeaders, header_changes::CompiledChanges};
 
 /// So much of a body is kept to be sent again. Forms and calls are smaller; files are not.
@@ -93,7 +93,7 @@ pub struct ClientBody(Option<Arc<Mutex<BodySource>>>);
 
 #[derive(Debug)]
 pub struct BodySource {
-    incoming: Incoming,
+    incoming: IncomingBody,
     is_ended: bool,
     failure: Option<BodyFailure>,
     kept: Vec<Bytes>,
@@ -142,8 +142,10 @@ fn lock(source: &Mutex<BodySource>) -> MutexGuard<'_, BodySource> {
 
 impl ClientBody {
     /// `n_bytes_max` is zero for no limit.
-    pub fn new(incoming: Option<Incoming>, n_bytes_max: u64, may_repeat: bool) -> ClientBody {
-        let Some(incoming) = incoming.filter(|incoming| !incoming.is_end_stream()) else { return ClientBody(None) };
+    pub fn new(incoming: IncomingBody, n_bytes_max: u64, may_repeat: bool) -> ClientBody {
+        if incoming.is_end_stream() {
+            return ClientBody(None);
+        }
         ClientBody(Some(Arc::new(Mutex::new(BodySource {
             incoming,
             is_ended: false,

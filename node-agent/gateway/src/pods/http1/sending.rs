@@ -70,6 +70,8 @@ impl Sending {
     /// Ready when all is sent.
     pub fn poll(&mut self, connection: &mut Http1Connection, cx: &mut Context<'_>) -> Poll<Result<(), PodError>> {
         loop {
+            // A piece that has come with the head leaves with it.
+            let is_waiting = self.data.is_empty() && self.poll_piece(&mut connection.write, cx)?.is_pending();
             while !connection.write.is_empty() || !self.data.is_empty() {
                 let stream = Pin::new(&mut connection.stream);
                 let wrote = match (connection.write.is_empty(), self.data.is_empty()) {
@@ -88,34 +90,39 @@ impl Sending {
                 connection.write.advance(of_head);
                 self.data.advance(wrote - of_head);
             }
-            let Some(body) = &mut self.body else {
+            if self.body.is_none() {
                 connection.write = BytesMut::new();
                 return Pin::new(&mut connection.stream).poll_flush(cx).map_err(PodError::broken);
-            };
-            let Poll::Ready(frame) = Pin::new(body).poll_frame(cx) else {
+            }
+            if is_waiting {
                 // What is encrypted and not sent must not wait for the next piece.
                 let _ = Pin::new(&mut connection.stream).poll_flush(cx);
                 return Poll::Pending;
-            };
-            match frame {
-                Some(Ok(frame)) => self.take(frame, &mut connection.write),
-                Some(Err(failure)) => {
-                    self.body = None;
-                    let error = PodError { kind: PodErrorKind::Body(failure), ..PodError::broken(failure) };
-                    return Poll::Ready(Err(error));
-                }
-                None => {
-                    self.body = None;
-                    if self.length == RequestLength::Chunked {
-                        self.end_chunk(&mut connection.write);
-                        connection.write.put_slice(b"0\r\n\r\n");
-                    }
-                }
-            }
-            if self.body.as_ref().is_some_and(Body::is_end_stream) && self.length != RequestLength::Chunked {
-                self.body = None;
             }
         }
+    }
+
+    /// Takes the next piece of the body, if it has more.
+    fn poll_piece(&mut self, write: &mut BytesMut, cx: &mut Context<'_>) -> Poll<Result<(), PodError>> {
+        let Some(body) = &mut self.body else { return Poll::Ready(Ok(())) };
+        match ready!(Pin::new(body).poll_frame(cx)) {
+            Some(Ok(frame)) => self.take(frame, write),
+            Some(Err(failure)) => {
+                self.body = None;
+                return Poll::Ready(Err(PodError { kind: PodErrorKind::Body(failure), ..PodError::broken(failure) }));
+            }
+            None => {
+                self.body = None;
+                if self.length == RequestLength::Chunked {
+                    self.end_chunk(write);
+                    write.put_slice(b"0\r\n\r\n");
+                }
+            }
+        }
+        if self.body.as_ref().is_some_and(Body::is_end_stream) && self.length != RequestLength::Chunked {
+            self.body = None;
+        }
+        Poll::Ready(Ok(()))
     }
 
     fn take(&mut self, frame: Frame<Bytes>, write: &mut BytesMut) {

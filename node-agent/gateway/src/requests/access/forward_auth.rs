@@ -13,7 +13,7 @@ use http_body_util::{BodyExt, Limited};
 use super::{AccessCheck, AccessDenial, AccessGrant};
 use crate::{
     header_changes::CompiledChanges,
-    pods::{ClientBody, PodBackend, PodRequest},
+    pods::{ClientBody, IncomingBody, PodBackend, PodRequest},
     refusal::{Refusal, refuse},
     requests::{
         ClientRequest,
@@ -121,7 +121,8 @@ impl AccessCheck<'_> {
             None => self.request.method().clone(),
         };
         let target = routing::target(&self.routed.expand(&auth.target, self.request))?;
-        let mut question = Request::builder().method(method).uri(target).body(None).map_err(failure)?;
+        let mut question =
+            Request::builder().method(method).uri(target).body(IncomingBody::default()).map_err(failure)?;
         *question.headers_mut() = passed;
         Ok(question)
     }

@@ -1,8 +1,8 @@
-//! HTTP/1.1 with a client for as long as its requests are a head and nothing else, which most are. That costs a tenth fewer
-//! instructions than hyper does, and an idle connection holds no buffer.
+//! HTTP/1.1 with a client for as long as its requests are a head and at most a short body, which most are. That costs a tenth
+//! fewer instructions than hyper does, and an idle connection holds no buffer.
 //!
-//! Nothing is refused here, and no request's length is decided. At the first request that is in any way more (a body, an upgrade,
-//! another version, a head in pieces, a mistake) the connection goes to hyper, with that request unread.
+//! Nothing is refused here. At the first request that is in any way more (a long, slow or chunked body, an upgrade, another
+//! version, a head in pieces, a mistake) the connection goes to hyper, with that request unread.
 
 mod answer;
 mod request;
@@ -14,20 +14,24 @@ use std::{
     pin::{Pin, pin},
     sync::Arc,
     task::{Context, Poll, ready},
+    time::Duration,
 };
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes, BytesMut};
 use http::Method;
 use tokio::{
-    io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf},
-    time::{Instant, sleep},
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf},
+    time::{Instant, sleep, timeout},
 };
 
 use super::{HEAD_MAX, drain::DrainSignal, rewound_stream::RewoundStream};
-use crate::connection_facts::ConnectionFacts;
+use crate::{connection_facts::ConnectionFacts, pods::IncomingBody};
 
-/// Enough for a head with cookies.
-const READ_BYTES: usize = 8 * 1024;
+/// Enough for a head with cookies, and for the longest body that is read here.
+const READ_BYTES: usize = 8 * 1024 + request::BODY_BYTES_MAX;
+
+/// How long the rest of a body may take. A slower one is streamed, as its pod may respond before it ends.
+const BODY_WAIT_MAX: Duration = Duration::from_millis(20);
 
 struct Client<S> {
     stream: S,
@@ -50,9 +54,16 @@ pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
         if !has_more.await? {
             break;
         }
-        let Some((request, says_close)) = request::take(&mut client.unread) else {
+        let head = match request::read(&client.unread) {
+            Some(head) if client.unread.len() >= head.body.end => Some(head),
+            Some(head) => Box::pin(client.read_up_to(head.body.end)).await?.then_some(head),
+            None => None,
+        };
+        let Some(request::RequestHead { mut request, body, says_close }) = head else {
             return Ok(Some(RewoundStream::new(client.unread, client.stream)));
         };
+        *request.body_mut() = IncomingBody::Whole(client.unread.slice(body.clone()));
+        client.unread = client.unread.slice(body.end..);
         let is_head = request.method() == Method::HEAD;
         let response = client.unless_gone(pin!(facts.proxy.answer(request, facts))).await?;
         if !answer::write(&mut client, response, is_head, says_close || drain.has_begun()).await? {
@@ -73,6 +84,19 @@ impl<S: AsyncRead + Unpin> Client<S> {
             self.unread = Bytes::copy_from_slice(buffer.filled());
         }
         Poll::Ready(Ok(!self.unread.is_empty()))
+    }
+
+    /// Returns whether so many bytes are unread in time.
+    async fn read_up_to(&mut self, length: usize) -> io::Result<bool> {
+        let mut all = BytesMut::with_capacity(length);
+        all.put_slice(&self.unread);
+        let reading = async {
+            while all.len() < length && self.stream.read_buf(&mut all).await? > 0 {}
+            io::Result::Ok(())
+        };
+        timeout(BODY_WAIT_MAX, reading).await.unwrap_or(Ok(()))?;
+        self.unread = all.freeze();
+        Ok(self.unread.len() >= length)
     }
 
     /// No pod is kept busy for a client that has left.

@@ -1,9 +1,9 @@
-//! Reads a request that is a head and nothing else.
+//! Reads the head of a request that has at most a short body.
 
-use std::mem::MaybeUninit;
+use std::{mem::MaybeUninit, ops::Range};
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Uri, header};
 
 use crate::requests::ClientRequest;
 
@@ -13,8 +13,20 @@ const HEADERS_MAX: usize = 100;
 /// For those that the gateway adds.
 const SPARE_HEADERS: usize = 2;
 
-/// Also says whether the request is the client's last. `None`, and nothing is taken, if it is of any other sort.
-pub fn take(unread: &mut Bytes) -> Option<(Box<ClientRequest>, bool)> {
+/// Forms and calls are shorter; files are not.
+pub const BODY_BYTES_MAX: usize = 32 * 1024;
+
+pub struct RequestHead {
+    /// Without its body.
+    pub request: Box<ClientRequest>,
+    /// Where the body is, from the start of the head. It may not have come yet.
+    pub body: Range<usize>,
+    /// The request is the client's last.
+    pub says_close: bool,
+}
+
+/// `None` for a request of any other sort.
+pub fn read(unread: &Bytes) -> Option<RequestHead> {
     let mut room = [const { MaybeUninit::uninit() }; HEADERS_MAX];
     let mut parsed = httparse::Request::new(&mut []);
     let httparse::Status::Complete(length) = parsed.parse_with_uninit_headers(unread, &mut room).ok()? else {
@@ -22,11 +34,19 @@ pub fn take(unread: &mut Bytes) -> Option<(Box<ClientRequest>, bool)> {
     };
     let target = parsed.path.filter(|target| target.starts_with('/') && parsed.version == Some(1))?;
     let mut headers = HeaderMap::with_capacity(parsed.headers.len() + SPARE_HEADERS);
-    let mut says_close = false;
+    let (mut says_close, mut body_length) = (false, None);
     for field in parsed.headers.iter() {
         match HeaderName::from_bytes(field.name.as_bytes()).ok()? {
-            header::CONTENT_LENGTH | header::TRANSFER_ENCODING | header::EXPECT | header::UPGRADE | header::TE => {
+            header::TRANSFER_ENCODING | header::EXPECT | header::UPGRADE | header::TE => return None,
+            header::CONTENT_LENGTH if body_length.is_some() || !field.value.iter().all(u8::is_ascii_digit) => {
                 return None;
+            }
+            header::CONTENT_LENGTH => {
+                body_length = Some(str::from_utf8(field.value).ok()?.parse().ok().filter(|it| *it <= BODY_BYTES_MAX)?);
+                headers.insert(
+                    header::CONTENT_LENGTH,
+                    HeaderValue::from_maybe_shared(unread.slice_ref(field.value)).ok()?,
+                );
             }
             header::CONNECTION if field.value.eq_ignore_ascii_case(b"keep-alive") => (),
             header::CONNECTION if field.value.eq_ignore_ascii_case(b"close") => says_close = true,
@@ -34,12 +54,11 @@ pub fn take(unread: &mut Bytes) -> Option<(Box<ClientRequest>, bool)> {
             name => drop(headers.append(name, HeaderValue::from_maybe_shared(unread.slice_ref(field.value)).ok()?)),
         }
     }
-    let mut request = Box::new(Request::new(None));
+    let mut request = Box::<ClientRequest>::default();
     *request.method_mut() = Method::from_bytes(parsed.method?.as_bytes()).ok()?;
     *request.uri_mut() = Uri::from_maybe_shared(unread.slice_ref(target.as_bytes())).ok()?;
     *request.headers_mut() = headers;
-    *unread = unread.slice(length..);
-    Some((request, says_close))
+    Some(RequestHead { request, body: length..length + body_length.unwrap_or(0), says_close })
 }
 
 #[cfg(test)]
@@ -47,23 +66,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_head_is_taken_and_what_follows_stays() {
-        let mut unread = Bytes::from("GET /a?b HTTP/1.1\r\nHost: c\r\nX: 1\r\nConnection: Close\r\nx:\r\n\r\nGET");
-        let (request, says_close) = take(&mut unread).unwrap();
-        assert_eq!((request.uri().to_string().as_str(), says_close, &unread[..]), ("/a?b", true, &b"GET"[..]));
+    fn a_head_says_where_its_body_is() {
+        let text = "PUT /a?b HTTP/1.1\r\nHost: c\r\nX: 1\r\nConnection: Close\r\nContent-Length: 02\r\nx:\r\n\r\nabGET";
+        let RequestHead { request, body, says_close } = read(&text.into()).unwrap();
+        assert_eq!((request.uri().to_string().as_str(), says_close, &text[body]), ("/a?b", true, "ab"));
         assert_eq!(request.headers().get_all("x").iter().collect::<Vec<_>>(), ["1", ""]);
     }
 
     #[test]
-    fn whatever_may_be_more_than_a_head_is_left() {
+    fn a_request_whose_end_is_not_plain_is_left() {
         let with = |line: &str| format!("GET / HTTP/1.1\r\nhost: a\r\n{line}\r\n\r\n");
         let lines = [
-            "Content-Length: 0",
+            "content-length: 3\r\nContent-Length: 3",
+            "content-length: 3, 3",
+            "content-length: +3",
+            "content-length:",
+            "content-length: 32769",
+            "content-length: 18446744073709551619",
+            "content-length: 3\r\ntransfer-encoding: chunked",
             "content-length : 3",
             "TRANSFER-ENCODING: chunked",
             " transfer-encoding: chunked",
             "x: 1\rcontent-length: 3",
-            "x: 1\ncontent-length: 3",
+            "x: 1\ntransfer-encoding: chunked",
             "expect: 100-continue",
             "upgrade: websocket",
             "te: trailers",
@@ -78,8 +103,7 @@ mod tests {
             "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
         ];
         for text in lines.map(with).into_iter().chain(others.map(str::to_owned)) {
-            let mut unread = Bytes::from(text.clone());
-            assert!(take(&mut unread).is_none() && unread == text, "{text}");
+            assert!(read(&text.clone().into()).is_none(), "{text}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Requests without a body are answered as hyper answers the others.
+//! Requests with at most a short body are answered as hyper answers the others.
 
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -33,6 +33,36 @@ async fn requests_that_come_at_once_are_answered_in_order() {
         assert!(text.starts_with(&format!("web\nGET /{number} ")), "{text}");
         assert_eq!(text.ends_with(hidden), number == 100);
     }
+}
+
+#[tokio::test]
+async fn bodies_of_any_length_arrive_whole_and_in_order() {
+    let gateway = Gateway::with_routes(&[" / web"], &[("web", pod("web").await)]).await;
+    let mut stream = gateway.connect().await;
+    for length in [0, 1, 16_384, 32_768, 7, 32_769, 7] {
+        let sent: String = ('a'..='w').cycle().take(length).collect();
+        let whole = format!("POST /{length} HTTP/1.1\r\nhost: a\r\ncontent-length: {length}\r\n\r\n{sent}");
+        for piece in whole.as_bytes().chunks(9_000) {
+            stream.write_all(piece).await.unwrap();
+            tokio::task::yield_now().await;
+        }
+        let answer = head(&mut stream).await;
+        let text = body(&mut stream, &answer).await;
+        assert!(text.starts_with(&format!("web\nPOST /{length} ")) && text.ends_with(&sent), "{length}");
+    }
+}
+
+#[tokio::test]
+async fn a_pod_gets_the_start_of_a_slow_body() {
+    let pod = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let gateway = Gateway::with_routes(&[" / web"], &[("web", pod.local_addr().unwrap())]).await;
+    let mut client = gateway.connect().await;
+    client.write_all(b"POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 4\r\n\r\nab").await.unwrap();
+    let (mut asked, _) = pod.accept().await.unwrap();
+    head(&mut asked).await;
+    assert_eq!(asked.read_u16().await.unwrap().to_be_bytes(), *b"ab");
+    client.write_all(b"cd").await.unwrap();
+    assert_eq!(asked.read_u16().await.unwrap().to_be_bytes(), *b"cd");
 }
 
 #[tokio::test]
