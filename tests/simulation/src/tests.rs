@@ -6,13 +6,13 @@ use crate::{Mutation, SimFault, SimPlan, run};
 
 #[test]
 fn clusters_keep_their_promises() {
-    keep_their_promises(0..10);
+    keep_their_promises(0..4);
 }
 
 #[test]
-#[ignore = "long: thirty more seeds"]
+#[ignore = "long: more seeds"]
 fn clusters_keep_their_promises_with_more_seeds() {
-    keep_their_promises(10..40);
+    keep_their_promises(4..40);
 }
 
 fn keep_their_promises(seeds: Range<u64>) {
@@ -27,7 +27,17 @@ fn keep_their_promises(seeds: Range<u64>) {
 
 #[test]
 fn a_seed_is_a_whole_run() {
-    for seed in 0..3 {
+    runs_repeat(0..1);
+}
+
+#[test]
+#[ignore = "long: more seeds"]
+fn a_seed_is_a_whole_run_with_more_seeds() {
+    runs_repeat(1..3);
+}
+
+fn runs_repeat(seeds: Range<u64>) {
+    for seed in seeds {
         let plan = SimPlan::of(seed, 0, None);
         assert_eq!(run(&plan).hash, run(&plan).hash, "{seed}");
     }
