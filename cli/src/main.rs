@@ -23,6 +23,7 @@ mod help;
 mod image;
 mod install;
 mod lab;
+mod log_excerpt;
 mod login;
 mod manifests;
 mod moments;

@@ -1,21 +1,19 @@
 //! What workloads and their pods wait for, as their status and events show it.
 
 use copepod_api::{FromJson, Timestamp, rollouts};
-use k8s_openapi::api::core::v1::{Event, Pod, PodTemplateSpec};
-use kube_core::{params::ListParams, subresource::LogParams};
+use k8s_openapi::api::core::v1::{Event, PodTemplateSpec};
+use kube_core::params::ListParams;
 use serde_json::Value;
 
 use crate::{
     client::Client,
     error::CliResult,
+    log_excerpt,
     output::{list, text},
 };
 
 /// Reasons that alternate in a pod's status while its image cannot be pulled.
 const PULL_FAILURES: [&str; 2] = ["ErrImagePull", "ImagePullBackOff"];
-
-/// Number of log lines to show of a crashing container.
-const LAST_LINES: i64 = 10;
 
 /// How often the log of a failed release is asked for. That of a program that writes nothing costs a second.
 const RELEASE_LOG_TRIES: usize = 4;
@@ -132,20 +130,8 @@ pub async fn last_words(client: &Client, namespace: &str, pod: &Value) -> String
 }
 
 async fn log_tail(client: &Client, namespace: &str, name: &str, container: &str, previous: bool) -> String {
-    let params = LogParams {
-        container: Some(container.to_owned()),
-        previous,
-        tail_lines: Some(LAST_LINES),
-        ..Default::default()
-    };
-    // Without permission to read logs, the rest of the message is still useful.
-    let Ok(Ok(mut log)) = client.api::<Pod>(namespace).logs(name, &params, &[]).await else { return String::new() };
-    let mut words = String::new();
-    while let Some(line) = log.line().await {
-        words.push_str("\n  ");
-        words.push_str(&String::from_utf8_lossy(&line));
-    }
-    words
+    let lines = log_excerpt::read(client, namespace, name, Some(container), previous).await;
+    lines.iter().flatten().flat_map(|line| ["\n  ", line]).collect()
 }
 
 /// What the deployment as a whole waits for; `None` when the rollout is complete.

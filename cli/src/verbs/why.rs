@@ -3,19 +3,15 @@
 use clap::Args;
 use copepod_api::{percent_encoding::encode, time::rfc3339};
 use copepod_diagnosis::{ContainerLogChoice, Finding};
-use k8s_openapi::api::core::v1::Pod;
-use kube_core::subresource::LogParams;
 
 use super::node_peers;
 use crate::{
     client::Client,
     error::{CliError, CliResult, ErrorContext},
+    log_excerpt,
     output::{list, say, text},
     targets::{self, label},
 };
-
-/// Number of log lines to show; most errors fit.
-const LOG_LINES_MAX: i64 = 8;
 
 #[derive(Args)]
 pub struct Why {
@@ -58,31 +54,20 @@ pub async fn run(why: Why, client: &Client, namespace: &str) -> CliResult {
         }
         say!("  {}", finding.message);
         finding.details.iter().for_each(|detail| say!("  {detail}"));
-        print_log(client, finding).await?;
+        print_log(client, finding).await;
         finding.cures.iter().for_each(|cure| say!("  hint: {cure}"));
     }
     node_peers::print(&peers);
     Ok(())
 }
 
-async fn print_log(client: &Client, finding: &Finding) -> CliResult {
-    let Some(log) = finding.log else { return Ok(()) };
-    let (container, previous) = (finding.container.clone(), log == ContainerLogChoice::Previous);
-    let params = LogParams { container, previous, tail_lines: Some(LOG_LINES_MAX), ..LogParams::default() };
-    let pods = client.api::<Pod>(finding.object.namespace.as_str());
-    // The user may not be allowed to read logs.
-    let Ok(mut log) = pods.logs(&finding.object.name, &params, &[]).await? else { return Ok(()) };
-    let mut is_empty = true;
-    while let Some(line) = log.line().await {
-        if std::mem::take(&mut is_empty) {
-            say!("  last log lines:");
-        }
-        say!("    {}", String::from_utf8_lossy(&line));
-    }
-    if is_empty {
-        say!("  the log is empty");
-    }
-    Ok(())
+async fn print_log(client: &Client, finding: &Finding) {
+    let Some(log) = finding.log else { return };
+    let (pod, container) = (&finding.object, finding.container.as_deref());
+    let previous = log == ContainerLogChoice::Previous;
+    let Some(lines) = log_excerpt::read(client, &pod.namespace, &pod.name, container, previous).await else { return };
+    say!("  {}", if lines.is_empty() { "the log is empty" } else { "last log lines:" });
+    lines.iter().for_each(|line| say!("    {line}"));
 }
 
 /// Version 0.1.0 tells administrators the reasons of its controllers.

@@ -14,6 +14,7 @@ use axum::{
 use copepod_api::{
     Key, Object, Request, Resource, Status, StatusResult, Timestamp,
     k8s_openapi::api::core::v1::Pod,
+    persistent_volumes::SELECTED_NODE_ANNOTATION,
     resource::{ENDPOINT_SLICES, EVENTS, PERSISTENT_VOLUMES, PODS},
 };
 use copepod_controllers::ALL;
@@ -62,10 +63,16 @@ fn change(key: &Key, before: &Option<Arc<Object>>, after: &Option<Arc<Object>>) 
         (Some(_), Some(_)) => "changed",
     };
     let pod = after.as_ref().or(before.as_ref()).filter(|object| object.key.resource == PODS);
-    Some(json!({
+    let mut change = json!({
         "group": key.resource.group, "plural": key.resource.plural, "namespace": key.namespace(), "name": key.name(),
         "change": what, "node": pod.map(|pod| &pod.node), "waits": pod.and_then(|pod| unscheduled(pod)),
-    }))
+    });
+    // As "changed", the first pod of a claim would read like an edit of the volume.
+    let is_placed = |claim: &Object| claim.meta.annotations.contains_key(SELECTED_NODE_ANNOTATION);
+    if before.as_deref().map(is_placed) == Some(false) && after.as_deref().is_some_and(is_placed) {
+        change["outcome"] = json!("bound");
+    }
+    Some(change)
 }
 
 /// Why a pod is not scheduled.

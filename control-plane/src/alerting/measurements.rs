@@ -104,7 +104,7 @@ fn storage_symptoms(node: &str, page: &str) -> Vec<Symptom> {
         let Some(size) = disk_sizes.get(&labels).filter(|size| free < **size * DISK_FREE_MIN) else { continue };
         let path = labels.get("path").map_or("", String::as_str);
         let message = format!("the file system of {path} is {} % full", percent(free, *size));
-        let cure = "free disk space or enlarge the disk; the node evicts pods when it is nearly full";
+        let cure = "free disk space or enlarge the disk; with the default thresholds, the node evicts pods when it is nearly full";
         symptoms.push(Symptom::new(
             AlertRule::NODE_DISK_FILLING,
             FindingSubject::new(&Key::new(NODES, "", node), "Node"),
