@@ -48,8 +48,8 @@ const RETRY_SECONDS: i32 = 1;
 const OBJECTS_A_SEAT: usize = 500;
 const WIDTH_MAX: u32 = 10;
 
-const SCHEMAS: (&str, &str) = ("flowcontrol.apiserver.k8s.io", "flowschemas");
-const LEVELS: (&str, &str) = ("flowcontrol.apiserver.k8s.io", "prioritylevelconfigurations");
+const SCHEMAS: Resource = Resource::known("flowcontrol.apiserver.k8s.io", "flowschemas");
+const LEVELS: Resource = Resource::known("flowcontrol.apiserver.k8s.io", "prioritylevelconfigurations");
 
 const SCHEMA_HEADER: HeaderName = HeaderName::from_static("x-kubernetes-pf-flowschema-uid");
 const LEVEL_HEADER: HeaderName = HeaderName::from_static("x-kubernetes-pf-prioritylevel-uid");
@@ -147,7 +147,7 @@ impl FlowControl {
 
     /// The configuration of a view, recomputed when one of its objects has changed.
     fn plan(&self, view: &View) -> Arc<FlowControlConfig> {
-        let made_of = [SCHEMAS, LEVELS].map(|(group, plural)| view.snapshot(&Resource::new(group, plural)));
+        let made_of = [view.snapshot(&SCHEMAS), view.snapshot(&LEVELS)];
         let mut state = self.lock();
         let is_same =
             state.made_of.as_ref().is_some_and(|known| known[0].ptr_eq(&made_of[0]) && known[1].ptr_eq(&made_of[1]));

@@ -6,7 +6,7 @@ use copepod_registry::Catalog;
 use crate::{
     monitoring::{component_status, health::HealthEndpoint},
     nodes::resource_metrics,
-    requests::request_info::{RequestInfo, percent_decode},
+    requests::request_info::{RequestInfo, path_segments, percent_decode},
     reviews::{self, Review},
     transactions::{TxnEndpoint, diagnostics::DiagnosticsEndpoint},
 };
@@ -69,13 +69,12 @@ impl ApiRoute {
                 format!("the path is longer than {PATH_BYTES_MAX} bytes"),
             ));
         }
-        let segments: Vec<String> = path
-            .trim_matches('/')
-            .split('/')
-            .filter(|segment| !segment.is_empty())
-            .map(percent_decode)
-            .collect::<StatusResult<_>>()?;
-        let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
+        let decoded: Vec<String>;
+        let mut segments = path_segments(path);
+        if path.contains('%') {
+            decoded = segments.into_iter().map(percent_decode).collect::<StatusResult<_>>()?;
+            segments = decoded.iter().map(String::as_str).collect();
+        }
         match segments.as_slice() {
             [] => Ok(ApiRoute::Root),
             ["healthz", check @ ..] => Ok(health_route(HealthEndpoint::Healthz, check)),

@@ -46,7 +46,18 @@ impl AuditEvent {
     }
 }
 
+/// Checks 16 bytes at a time, the last of them overlapping: the compiler does that only for a fixed length without an early exit.
+fn needs_escapes(text: &[u8]) -> bool {
+    let has_any =
+        |bytes: &[u8]| bytes.iter().fold(false, |so, &byte| so | (byte < b' ') | (byte == b'"') | (byte == b'\\'));
+    match text.last_chunk::<16>() {
+        Some(last) => text.as_chunks::<16>().0.iter().any(|chunk| has_any(chunk)) || has_any(last),
+        None => has_any(text),
+    }
+}
+
 impl Line {
+    #[inline]
     fn raw(&mut self, json: &str) -> &mut Line {
         self.0.extend_from_slice(json.as_bytes());
         self
@@ -65,9 +76,7 @@ impl Line {
     }
 
     fn text(&mut self, text: &str) -> &mut Line {
-        // Without an early exit, the compiler checks many bytes at once.
-        let needs_escapes = text.bytes().fold(false, |so, byte| so | (byte < b' ') | (byte == b'"') | (byte == b'\\'));
-        if needs_escapes { self.any(text) } else { self.raw("\"").raw(text).raw("\"") }
+        if needs_escapes(text.as_bytes()) { self.any(text) } else { self.raw("\"").raw(text).raw("\"") }
     }
 
     fn texts(&mut self, texts: &[impl AsRef<str>]) -> &mut Line {
@@ -153,6 +162,19 @@ mod tests {
         let texts = ["", "plain", ",", "\",\"user\":\"other", "a\\", "a\nb", "\u{1f}", "\u{7f}\u{e9}\u{2028}"];
         for event in texts.into_iter().map(full).chain([AuditEvent::default(), AuditEvent::gap("why")]) {
             assert_eq!(String::from_utf8(event.line()).unwrap(), serde_json::to_string(&event).unwrap() + "\n");
+        }
+    }
+
+    #[test]
+    fn a_quote_is_found_wherever_it_is() {
+        for length in 0..50 {
+            let plain = vec![b'a'; length];
+            assert!(!needs_escapes(&plain));
+            for place in 0..length {
+                let mut text = plain.clone();
+                text[place] = b'"';
+                assert!(needs_escapes(&text), "{place} of {length}");
+            }
         }
     }
 }

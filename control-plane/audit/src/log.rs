@@ -142,7 +142,9 @@ impl AuditLog {
                 state.gap(format!("{count} events were dropped: {cause}"));
             }
         }
-        let mut lines = std::mem::take(&mut state.queue);
+        // The next interval will probably bring as much.
+        let next = Vec::with_capacity(state.queue.len().min(QUEUE_BYTES_MAX / 8));
+        let mut lines = std::mem::replace(&mut state.queue, next);
         drop(state);
         if lines.is_empty() {
             return;

@@ -181,6 +181,10 @@ pub fn assume_alive(hub: &NodeHub, view: &View) {
 
 /// Whether a copepod agent runs the node. Others, such as a kubelet, hold no session here.
 fn is_ours(node: &Object) -> bool {
+    // Asked for each foreign node at each look, and a search costs a fraction of decoding.
+    if !str::from_utf8(&node.bytes()).is_ok_and(|text| text.contains("+copepod")) {
+        return false;
+    }
     let Ok(node) = node.decoded::<Node>() else { return false };
     let info = node.status.as_ref().and_then(|status| status.node_info.as_ref());
     info.is_some_and(|info| info.kubelet_version.contains("+copepod"))

@@ -1,14 +1,17 @@
 //! What a request asks for, read from its path alone as Kubernetes does. So it is also known of requests that fail
 //! before they are routed.
 
-use std::{borrow::Cow, net::IpAddr};
+use std::net::IpAddr;
 
 use axum::extract::Request;
 use copepod_api::{User, percent_encoding};
 use copepod_audit::{AuditEvent, AuditObjectRef};
 use http::{HeaderName, header::USER_AGENT};
 
-use crate::{connections::serve::ClientAddress, requests::query::Query};
+use crate::{
+    connections::serve::ClientAddress,
+    requests::{query::Query, request_info::path_segments},
+};
 
 /// Clients choose these texts, and must not fill the log with them.
 const URI_BYTES_MAX: usize = 4096;
@@ -23,10 +26,16 @@ const REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 /// Its user is that of the connection, until the request is authenticated.
 pub fn event_of(request: &Request) -> AuditEvent {
     let uri = request.uri();
-    let mut segments = Vec::with_capacity(SEGMENTS_MAX);
-    segments.extend(uri.path().split('/').filter(|it| !it.is_empty()).take(SEGMENTS_MAX).map(decoded));
     let method = request.method().as_str().to_ascii_lowercase();
-    let mut object = object_of(&segments.iter().map(Cow::as_ref).collect::<Vec<&str>>());
+    let mut segments = path_segments(uri.path());
+    segments.truncate(SEGMENTS_MAX);
+    let decoded: Vec<String>;
+    if uri.path().contains('%') {
+        decoded = segments.into_iter().map(|it| percent_encoding::decode(it).unwrap_or_default()).collect();
+        segments = decoded.iter().map(String::as_str).collect();
+    }
+    segments.iter_mut().for_each(|segment| *segment = start(segment, NAME_BYTES_MAX));
+    let mut object = object_of(&segments);
     let verb = match (&mut object, method.as_str()) {
         (Some(object), "get" | "head") if object.name.is_empty() => {
             let query = Query::of(uri).ok();
@@ -43,25 +52,17 @@ pub fn event_of(request: &Request) -> AuditEvent {
     };
     let whole = uri.path_and_query().map_or("/", |it| it.as_str());
     let mut event = AuditEvent::begin(start(verb, NAME_BYTES_MAX), start(whole, URI_BYTES_MAX));
-    let header =
-        |name: HeaderName| request.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let header = |name: HeaderName| request.headers().get(name).and_then(|value| value.to_str().ok());
     event.object_ref = object;
     event.user = request.extensions().get::<User>().map(Into::into).unwrap_or_default();
-    event.user_agent = cut(header(USER_AGENT), USER_AGENT_BYTES_MAX);
+    event.user_agent = cut(header(USER_AGENT).unwrap_or_default(), USER_AGENT_BYTES_MAX);
     // Only the last address is not the client's own word.
-    let claimed = header(FORWARDED_FOR).split(',').chain([header(REAL_IP)]).take(ADDRESSES_MAX);
+    let claimed = header(FORWARDED_FOR).into_iter().flat_map(|list| list.split(',')).chain(header(REAL_IP));
     let own = request.extensions().get::<ClientAddress>().map(|address| address.0.ip().to_canonical());
-    let addresses = claimed.filter_map(|text| text.trim().parse::<IpAddr>().ok()).chain(own);
+    let addresses = claimed.take(ADDRESSES_MAX).filter_map(|text| text.trim().parse::<IpAddr>().ok()).chain(own);
     event.source_ips = addresses.map(|address| address.to_string()).collect();
     event.source_ips.dedup();
     event
-}
-
-fn decoded(segment: &str) -> Cow<'_, str> {
-    match segment.contains('%') {
-        true => cut(&percent_encoding::decode(segment).unwrap_or_default(), NAME_BYTES_MAX).into(),
-        false => start(segment, NAME_BYTES_MAX).into(),
-    }
 }
 
 fn object_of(segments: &[&str]) -> Option<AuditObjectRef> {

@@ -31,6 +31,19 @@ impl RequestInfo {
     }
 }
 
+/// The segments of a path that are not empty, still encoded. Each request pays for this, and `split` searches for short
+/// pieces at a high cost for each.
+pub fn path_segments(path: &str) -> Vec<&str> {
+    let (mut segments, mut start) = (Vec::with_capacity(8), 0);
+    for segment in path.as_bytes().split(|byte| *byte == b'/') {
+        if !segment.is_empty() {
+            segments.push(&path[start..start + segment.len()]);
+        }
+        start += segment.len() + 1;
+    }
+    segments
+}
+
 /// Percent-decoding.
 pub fn percent_decode(segment: &str) -> StatusResult<String> {
     percent_encoding::decode(segment)
