@@ -92,7 +92,8 @@ impl AccessCheck<'_> {
             changes.set.push((HeaderName::try_from(name).map_err(failure)?, value));
         }
         request.change_headers(&changes);
-        let (no_body, deadline) = (ClientBody::new(None, 0, true), Some(Instant::now() + ANSWER_MAX));
+        let (no_body, deadline) =
+            (ClientBody::new(IncomingBody::default(), 0, true), Some(Instant::now() + ANSWER_MAX));
         let sent = retries::send(&self.routed.action.source, &pods, None, &request, &no_body, false, deadline);
         let (PodAnswer::Response(head, source), _guard, deadline) = sent.await? else {
             return Err(failure("it switched protocols"));
