@@ -70,7 +70,7 @@ fn of_pod(pod: &Value) -> ResourceList {
     used
 }
 
-/// Like `pod_amounts`, but a container that is being resized counts with the larger of its old and new amounts. It may
+/// Like `pod_amounts`, but a pod or container that is being resized counts with the larger of its old and new amounts. It may
 /// never give the old ones back (KEP-1287).
 fn held_amounts(pod: &Value, which: &str) -> ResourceList {
     let statuses = list(&pod["status"]["containerStatuses"]).chain(list(&pod["status"]["initContainerStatuses"]));
@@ -82,7 +82,9 @@ fn held_amounts(pod: &Value, which: &str) -> ResourceList {
         }
         amounts
     };
-    with_pod_level(&pod["spec"], which, sum_containers(&pod["spec"], held))
+    let mut amounts = with_pod_level(&pod["spec"], which, sum_containers(&pod["spec"], held));
+    at_least(&mut amounts, &resource_list_from_json(&pod["status"]["resources"][which]));
+    amounts
 }
 
 /// The `requests` or `limits` of a pod: the sum over its containers and sidecars, or more if an init container needs

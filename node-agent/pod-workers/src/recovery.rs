@@ -12,7 +12,7 @@ use copepod_host::{NodeInfo, container_id, pod_ref};
 use copepod_interfaces::{ContainerState, PodRef, SandboxState, State};
 use copepod_pods::{
     ContainerRun, ContainerTermination, ObservedContainer, ObservedPod, ObservedSandbox, ProbeKind, ProbeRecord,
-    RunSetup, RunState, backoff,
+    RunResources, RunSetup, RunState, backoff,
     observed::LifecycleHookState,
     spec,
     status::{ID_SCHEME, RESTARTING_ALL, public_container_id},
@@ -110,7 +110,7 @@ fn seen(
         attempt: newest.attempt,
         image: newest.image.clone(),
         image_id: newest.image_id.clone(),
-        resources: known.and_then(|known| known.resources.clone()),
+        resources: RunResources::reported(pod, reported, known),
         state,
         // The container started before this agent did, so its hook has finished.
         post_start: LifecycleHookState::Done,
@@ -183,7 +183,7 @@ fn container_before_reboot(pod: &Pod, known: &ContainerStatus, now: Timestamp) -
             // Assumes the image of the spec. With another image, the container would restart because of the difference.
             image: spec::container(pod, &known.name)?.image.clone().unwrap_or_default(),
             image_id: known.image_id.clone(),
-            resources: known.resources.clone(),
+            resources: RunResources::reported(pod, pod.status.as_ref(), Some(known)),
             state: RunState::Ended(ended),
             post_start: LifecycleHookState::Done,
         }),

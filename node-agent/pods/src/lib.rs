@@ -27,7 +27,7 @@ pub use action::{ActionKey, NextActions, PodAction, PodFailure};
 pub use next::next;
 pub use observed::{
     AttemptFailure, ContainerRun, ContainerTermination, ObservedContainer, ObservedImage, ObservedPod, ObservedSandbox,
-    RunSetup, RunState, VolumeSetup,
+    RunResources, RunSetup, RunState, VolumeSetup,
 };
 pub use probe::{ProbeKind, ProbeRecord};
 pub use qos::QosClass;

@@ -253,7 +253,7 @@ fn ensure_image(pod: &Pod, container: &Container, init: bool, around: &PodContex
 fn due(pod: &Pod, container: &Container, init: bool, seen: &ObservedContainer, held: bool) -> Option<Timestamp> {
     let Some(run) = &seen.run else { return Some(Timestamp::MIN) };
     let ended = seen.ended()?;
-    let changed = run.image != spec::image(container) || (!held && resize::restarts(container, run));
+    let changed = run.image != spec::image(container) || (!held && resize::restarts(pod, container, run));
     let after = spec::restart_decision(pod, container, init, ended.exit_code);
     // The container that caused a restart of all waits for its own back-off. The others did not fail, and start at
     // once.
@@ -294,10 +294,10 @@ fn run_container(pod: &Pod, container: &Container, init: bool, around: &PodConte
     let seen = seen(observed, container).unwrap_or(&nothing);
     if let Some((run, _)) = seen.running() {
         let is_due = seen.image_changed_at.is_none_or(|at| wait_until(later(at, IMAGE_CHANGE_WAIT), now, actions));
-        if seen.stop.is_some() || (is_due && restart_reason(container, seen, held).is_some()) {
+        if seen.stop.is_some() || (is_due && restart_reason(pod, container, seen, held).is_some()) {
             termination::restart(pod, container, seen, now, actions);
         } else {
-            if !held && resize::differs(container, run) {
+            if !held && resize::differs(pod, container, run) {
                 resize_in_place(container, seen, now, actions);
             }
             run_hooks_and_probes(container, seen, now, actions);
@@ -309,12 +309,12 @@ fn run_container(pod: &Pod, container: &Container, init: bool, around: &PodConte
 
 /// Why a running container must be restarted, worded as by kubelets. With `held`, its resources stay as they are for
 /// now.
-pub fn restart_reason(container: &Container, seen: &ObservedContainer, held: bool) -> Option<String> {
+pub fn restart_reason(pod: &Pod, container: &Container, seen: &ObservedContainer, held: bool) -> Option<String> {
     let (run, _) = seen.running()?;
     let name = &container.name;
     let what = if run.image != spec::image(container) {
         format!("Container {name} definition changed")
-    } else if !held && resize::restarts(container, run) {
+    } else if !held && resize::restarts(pod, container, run) {
         format!("Container {name} resize requires restart")
     } else {
         match failed(container, seen)? {

@@ -180,9 +180,30 @@ pub struct ContainerRun {
     pub image: String,
     pub image_id: String,
     /// The resources that the container runs with.
-    pub resources: Option<ResourceRequirements>,
+    pub resources: RunResources,
     pub state: RunState,
     pub post_start: LifecycleHookState,
+}
+
+/// The requests and limits that a container was given.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct RunResources {
+    pub own: Option<ResourceRequirements>,
+    /// Those of the pod as a whole. They are set with each container's, and stand in for limits that it lacks.
+    pub pod: Option<Box<ResourceRequirements>>,
+}
+
+impl RunResources {
+    pub fn wanted(pod: &Pod, container: &Container) -> RunResources {
+        RunResources { own: container.resources.clone(), pod: spec::pod_resources(pod).cloned().map(Box::new) }
+    }
+
+    /// As a former agent reported them. One that reported no `allocatedResources` did not report the pod's either.
+    pub fn reported(pod: &Pod, status: Option<&PodStatus>, container: Option<&ContainerStatus>) -> RunResources {
+        let status = status.filter(|status| status.allocated_resources.is_some());
+        let whole = status.map_or(spec::pod_resources(pod), |status| status.resources.as_ref());
+        RunResources { own: container.and_then(|known| known.resources.clone()), pod: whole.cloned().map(Box::new) }
+    }
 }
 
 /// What the status says of a run, and the spec alone does not: it depends on image and machine.

@@ -2,12 +2,13 @@
 //!
 //! A resize is accepted when the machine has room for the whole pod in its new size. Until then the pod runs on as it
 //! is, and its status says why. An accepted resize is carried out container by container, in place or by a restart, as
-//! `resizePolicy` says.
+//! `resizePolicy` says. A change of the pod's own `resources` concerns each of its containers.
 
 use std::collections::BTreeMap;
 
 use copepod_api::{
     pod::resource_requests::ResourceAmounts,
+    quantity::Quantity,
     time::{SignedDuration, Timestamp},
 };
 use k8s_openapi::{
@@ -39,29 +40,40 @@ pub struct PendingResize {
 
 /// Whether some container runs with other resources than its spec says.
 pub fn is_wanted(pod: &Pod, observed: &ObservedPod) -> bool {
-    spec::all_containers(pod).any(|container| changed(container, observed))
+    spec::all_containers(pod).any(|container| changed(pod, container, observed))
 }
 
-fn changed(container: &Container, observed: &ObservedPod) -> bool {
+fn changed(pod: &Pod, container: &Container, observed: &ObservedPod) -> bool {
     let run = seen(observed, container).and_then(ObservedContainer::running);
-    run.is_some_and(|(run, _)| differs(container, run))
+    run.is_some_and(|(run, _)| differs(pod, container, run))
 }
 
-pub(crate) fn differs(container: &Container, run: &ContainerRun) -> bool {
-    RESIZABLE.iter().any(|name| differs_in(container, run, name))
+pub(crate) fn differs(pod: &Pod, container: &Container, run: &ContainerRun) -> bool {
+    are_different(container.resources.as_ref(), run.resources.own.as_ref())
+        || are_different(spec::pod_resources(pod), run.resources.pod.as_deref())
 }
 
-fn differs_in(container: &Container, run: &ContainerRun, name: &str) -> bool {
-    let of = |resources: Option<&ResourceRequirements>| [amount(resources, false, name), amount(resources, true, name)];
-    of(container.resources.as_ref()) != of(run.resources.as_ref())
+fn are_different(one: Option<&ResourceRequirements>, other: Option<&ResourceRequirements>) -> bool {
+    let differ = |is_limit, name| amount(one, is_limit, name) != amount(other, is_limit, name);
+    RESIZABLE.into_iter().any(|name| differ(false, name) || differ(true, name))
 }
 
-/// Whether the container's `resizePolicy` asks for a restart when such a resource changes.
-pub(crate) fn restarts(container: &Container, run: &ContainerRun) -> bool {
-    let policies = container.resize_policy.iter().flatten();
-    policies
-        .filter(|policy| policy.restart_policy == "RestartContainer")
-        .any(|policy| differs_in(container, run, &policy.resource_name))
+/// Whether the container's `resizePolicy` asks for a restart when such a resource changes for the container.
+pub(crate) fn restarts(pod: &Pod, container: &Container, run: &ContainerRun) -> bool {
+    let changes = |name: &str| {
+        let of = |own, whole| (amount(own, false, name), amount(own, true, name).or_else(|| amount(whole, true, name)));
+        of(container.resources.as_ref(), spec::pod_resources(pod))
+            != of(run.resources.own.as_ref(), run.resources.pod.as_deref())
+    };
+    let mut policies = container.resize_policy.iter().flatten();
+    policies.any(|policy| policy.restart_policy == "RestartContainer" && changes(&policy.resource_name))
+}
+
+/// The pod's own `resources` as they are in effect: the former ones until each running container has the new ones.
+pub(crate) fn of_pod<'a>(pod: &'a Pod, observed: &'a ObservedPod) -> Option<&'a ResourceRequirements> {
+    let runs = observed.containers.values().filter_map(|seen| seen.running());
+    let mut given = runs.map(|(run, _)| run.resources.pod.as_deref());
+    given.find(|given| are_different(spec::pod_resources(pod), *given)).unwrap_or(spec::pod_resources(pod))
 }
 
 /// The reason why a resize is pending, if it is.
@@ -95,8 +107,38 @@ pub(crate) fn allocated(
     run: Option<&ContainerRun>,
     pending: bool,
 ) -> Option<BTreeMap<String, Written>> {
-    let own = run.filter(|run| pending && differs(container, run)).map(|run| run.resources.as_ref());
+    let own = run.filter(|_| pending).map(|run| run.resources.own.as_ref());
     own.unwrap_or(container.resources.as_ref())?.requests.clone()
+}
+
+/// The same for the pod: its own requests, and for other resources those of its containers together.
+pub(crate) fn allocated_to_pod(pod: &Pod, observed: &ObservedPod) -> Option<BTreeMap<String, Written>> {
+    let is_pending = pending(pod, observed).is_some();
+    let requests = |container: &Container| {
+        let run = seen(observed, container).and_then(ObservedContainer::running).map(|(run, _)| run);
+        let written = allocated(container, run, is_pending).into_iter().flatten();
+        written.filter_map(|(name, amount)| Some((name, Quantity::parse(&amount.0).ok()?)))
+    };
+    let add = |mut sum: BTreeMap<String, Quantity>, container: &Container| {
+        requests(container).for_each(|(name, amount)| *sum.entry(name).or_default() += amount);
+        sum
+    };
+    // An init container runs beside the sidecars before it.
+    let (mut sidecars, mut peaks) = (BTreeMap::new(), Vec::new());
+    for container in spec::init_containers(pod) {
+        match spec::is_sidecar(container) {
+            true => sidecars = add(sidecars, container),
+            false => peaks.extend(add(sidecars.clone(), container)),
+        }
+    }
+    let mut all = spec::containers(pod).iter().fold(sidecars, add);
+    for (name, peak) in peaks {
+        all.entry(name).and_modify(|sum| *sum = peak.max(*sum)).or_insert(peak);
+    }
+    let mut all: BTreeMap<_, _> = all.into_iter().map(|(name, amount)| (name, Written(amount.to_string()))).collect();
+    let whole = if is_pending { of_pod(pod, observed) } else { spec::pod_resources(pod) };
+    all.extend(whole.and_then(|whole| whole.requests.clone()).into_iter().flatten());
+    (!all.is_empty()).then_some(all)
 }
 
 /// When a deferred resize is checked again.

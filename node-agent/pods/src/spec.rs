@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use copepod_api::{persistent_volumes, pod::ephemeral_containers::as_container};
 use k8s_openapi::api::core::v1::{
     Container, ContainerRestartRule, EphemeralContainer, LifecycleHandler, PersistentVolumeClaim, Pod, PodSpec,
+    ResourceRequirements,
 };
 
 /// The default grace period.
@@ -29,6 +30,10 @@ pub enum RestartDecision {
 
 pub fn spec(pod: &Pod) -> Option<&PodSpec> {
     pod.spec.as_ref()
+}
+
+pub fn pod_resources(pod: &Pod) -> Option<&ResourceRequirements> {
+    spec(pod)?.resources.as_ref()
 }
 
 pub fn containers(pod: &Pod) -> &[Container] {

@@ -140,6 +140,8 @@ pub fn status(pod: &Pod, observed: &ObservedPod, now: Timestamp) -> PodStatus {
         pod_ips: (!ips.is_empty()).then(|| ips.iter().map(|ip| PodIP { ip: ip.clone() }).collect()),
         start_time: observed.accepted_at.map(seconds),
         qos_class: Some(QosClass::of(pod).name().into()),
+        resources: resize::of_pod(pod, observed).cloned(),
+        allocated_resources: resize::allocated_to_pod(pod, observed),
         init_container_statuses: (!init_statuses.is_empty()).then_some(init_statuses),
         container_statuses: Some(container_statuses),
         ephemeral_container_statuses: (!ephemeral_statuses.is_empty()).then_some(ephemeral_statuses),
@@ -247,7 +249,7 @@ fn container_status(
         state: Some(state),
         last_state: Some(ContainerState { terminated: last.map(terminated_state), ..ContainerState::default() }),
         // What it runs with, and what is reserved for it. They differ during a resize.
-        resources: seen.running().map_or(container.resources.clone(), |(run, _)| run.resources.clone()),
+        resources: seen.running().map_or(container.resources.clone(), |(run, _)| run.resources.own.clone()),
         allocated_resources: resize::allocated(
             container,
             seen.running().map(|(run, _)| run),

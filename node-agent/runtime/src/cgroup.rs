@@ -124,7 +124,8 @@ fn check_memory_limit(path: &str, resources: &Resources) -> io::Result<()> {
     let Some(limit) = resources.memory_limit_bytes else { return Ok(()) };
     let (used, _) = usage(path);
     if u64::try_from(limit).is_ok_and(|limit| limit < used) {
-        return Err(io::Error::other(format!("cannot lower the memory limit to {limit}: {used} bytes are in use")));
+        // Worded as by the kubelet.
+        return Err(io::Error::other(format!("cannot set the memory limit ({limit}) below current usage ({used})")));
     }
     Ok(())
 }

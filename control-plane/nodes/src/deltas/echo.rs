@@ -16,7 +16,7 @@ type Fields<'a> = BTreeMap<Cow<'a, str>, &'a RawValue>;
 const WRITE_METADATA_FIELDS: [&str; 2] = ["resourceVersion", "managedFields"];
 
 /// Fields of the status that only the agent writes. `conditions` has other writers too, and is compared one by one.
-const AGENT_STATUS_FIELDS: [&str; 14] = [
+const AGENT_STATUS_FIELDS: [&str; 16] = [
     "phase",
     "reason",
     "message",
@@ -26,6 +26,8 @@ const AGENT_STATUS_FIELDS: [&str; 14] = [
     "podIPs",
     "startTime",
     "qosClass",
+    "resources",
+    "allocatedResources",
     "initContainerStatuses",
     "containerStatuses",
     "ephemeralContainerStatuses",

@@ -68,6 +68,22 @@ fn a_resize_frees_nothing_before_the_node_has_applied_it() {
     assert_refused(world.create("pods", asking("b", "1")), "exceeded quota");
 }
 
+#[test]
+fn nor_does_a_resize_of_the_pod_as_a_whole() {
+    let mut world = Fixture::new();
+    quota(&mut world, "q", json!({"hard": {"cpu": "2"}}));
+    let asking = |name: &str, requests: Value| {
+        let mut pod = pod(name);
+        pod["spec"]["resources"] = json!({"requests": requests});
+        pod
+    };
+    world.create("pods", asking("a", json!({"cpu": "2", "memory": "1Mi"}))).unwrap();
+    world.rewrite("pods/a", |pod| pod["status"]["resources"] = pod["spec"]["resources"].clone());
+    assert_refused(world.merge("pods/a/resize", asking("a", json!({"memory": null}))), "requests cannot be removed");
+    world.merge("pods/a/resize", asking("a", json!({"cpu": "1"}))).unwrap();
+    assert_refused(world.create("pods", asking("b", json!({"cpu": "1"}))), "exceeded quota");
+}
+
 fn autoscaler(name: &str, n_metrics: usize) -> Value {
     let metric = json!({"type": "Pods", "pods": {"metric": {"name": "m"}, "target": {"type": "AverageValue", "averageValue": "1"}}});
     let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"});

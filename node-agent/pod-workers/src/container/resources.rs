@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 /// The resources of a container. Without a limit of its own it gets that of its pod, because programs look for theirs.
 pub fn resources(node: &NodeInfo, pod: &Pod, wanted: &Container) -> Resources {
     let own = wanted.resources.as_ref();
-    let limit = |name: &str| amount(own, true, name).or_else(|| amount(whole(pod), true, name));
+    let limit = |name: &str| amount(own, true, name).or_else(|| amount(spec::pod_resources(pod), true, name));
     let memory_bytes = node.allocatable.get("memory").map_or(0, Quantity::value);
     Resources {
         cpu_shares: Some(shares(requested(own, "cpu"))),
@@ -46,24 +46,19 @@ pub fn pod_resources(pod: &Pod) -> Resources {
         let containers = spec::containers(pod).iter().filter(|_| spec::init_containers(pod).is_empty());
         let limits: Vec<_> = containers.map(|one| amount(one.resources.as_ref(), true, name)).collect();
         let all: Option<Vec<Quantity>> = limits.into_iter().collect();
-        let limit = amount(whole(pod), true, name).or_else(|| all.filter(|all| !all.is_empty()).map(add));
+        let limit = amount(spec::pod_resources(pod), true, name).or_else(|| all.filter(|all| !all.is_empty()).map(add));
         limit.map(|limit| with_overhead(name, limit))
     };
     let sidecars = spec::init_containers(pod).iter().filter(|container| spec::is_sidecar(container));
     let running = spec::containers(pod).iter().chain(sidecars);
     let requests = running.filter_map(|one| requested(one.resources.as_ref(), "cpu")).collect();
-    let request = requested(whole(pod), "cpu").unwrap_or_else(|| add(requests));
+    let request = requested(spec::pod_resources(pod), "cpu").unwrap_or_else(|| add(requests));
     Resources {
         cpu_shares: Some(shares(Some(with_overhead("cpu", request)))),
         cpu_quota: limit("cpu").map(quota),
         memory_limit_bytes: limit("memory").map(|quantity| quantity.value()),
         oom_score_adj: None,
     }
-}
-
-/// The pod's own `resources`.
-fn whole(pod: &Pod) -> Option<&ResourceRequirements> {
-    pod.spec.as_ref()?.resources.as_ref()
 }
 
 /// The request, which is equal to the limit if only that is set.
@@ -92,7 +87,11 @@ fn oom_score(pod: &Pod, wanted: &Container, machine_bytes: i64) -> i32 {
     // A sidecar is not killed before all of the containers that it serves.
     let is_sidecar = spec::init_containers(pod).iter().any(|init| init.name == wanted.name && spec::is_sidecar(init));
     let served = spec::containers(pod).iter().filter(|_| is_sidecar).map(request).min();
-    let request_bytes = request(wanted).max(served.unwrap_or(0));
+    // What the pod requests beyond its containers is shared among them.
+    let all = || spec::init_containers(pod).iter().chain(spec::containers(pod));
+    let of_pod = amount(spec::pod_resources(pod), false, "memory").map_or(0, |bytes| bytes.value());
+    let share = (of_pod - all().map(request).fold(0, i64::saturating_add)).max(0) / all().count().max(1) as i64;
+    let request_bytes = request(wanted).max(served.unwrap_or(0)).saturating_add(share);
     match QosClass::of(pod) {
         QosClass::Guaranteed => PROTECTED,
         QosClass::BestEffort => 1000,

@@ -5,7 +5,7 @@ use std::{borrow::Cow, time::Duration};
 use copepod_api::Timestamp;
 use copepod_host::{cgroup_parent, container_id, eviction, pod_ref};
 use copepod_pods::{
-    ActionKey, ObservedImage as ImageSeen, PodAction, PodFailure, ProbeKind, next,
+    ActionKey, ObservedImage as ImageSeen, PodAction, PodFailure, ProbeKind, RunResources, next,
     observed::{LifecycleHookState, StopRecord},
     resize, spec,
 };
@@ -137,7 +137,13 @@ impl PodWorker {
             let id = container_id(&pod_ref(&pod), &wanted.name, attempt);
             let started = parts.containers.start(&pod, &wanted, attempt, &id, &sandbox, target, image, &volumes, &ips);
             let started = parts.limiter.during(StartPriority::Begun, started).await;
-            PodActionOutcome::Started { container, attempt, id, resources: wanted.resources, started }
+            PodActionOutcome::Started {
+                container,
+                attempt,
+                id,
+                resources: RunResources::wanted(&pod, &wanted),
+                started,
+            }
         });
     }
 
@@ -146,7 +152,7 @@ impl PodWorker {
         let (parts, pod, sandbox) = (self.parts.clone(), self.pod.clone(), self.current_sandbox());
         self.spawn(key, async move {
             let done = parts.containers.resize(&pod, &wanted, &id, &sandbox).await;
-            PodActionOutcome::Resized { container, id, resources: wanted.resources, done }
+            PodActionOutcome::Resized { container, id, resources: RunResources::wanted(&pod, &wanted), done }
         });
     }
 
@@ -221,7 +227,7 @@ impl PodWorker {
         let goes_with_pod = self.observed.terminating_since.is_some() || self.observed.verdict.is_some();
         let held = resize::pending(&self.pod, &self.observed).is_some();
         let wanted = spec::container(&self.pod, name).filter(|_| !goes_with_pod);
-        let why = wanted.and_then(|wanted| next::restart_reason(&wanted, seen, held));
+        let why = wanted.and_then(|wanted| next::restart_reason(&self.pod, &wanted, seen, held));
         self.record_event(name, "Killing", why.unwrap_or_else(|| format!("Stopping container {name}")));
     }
 

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use copepod_api::Timestamp;
 use copepod_interfaces::{ContainerImageConfig, Exit, PullError};
-use copepod_pods::{ActionKey, PodFailure, ProbeKind, RunSetup};
+use copepod_pods::{ActionKey, PodFailure, ProbeKind, RunResources, RunSetup};
 use copepod_volumes::{PreparedVolumes, VolumeError};
-use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
+use k8s_openapi::api::core::v1::Pod;
 
 use crate::{launcher::ContainerLaunchError, probes_and_hooks::ContainerProbeResult};
 
@@ -74,13 +74,13 @@ pub enum PodActionOutcome {
         container: String,
         attempt: u32,
         id: String,
-        resources: Option<ResourceRequirements>,
+        resources: RunResources,
         started: Result<(Timestamp, RunSetup), ContainerLaunchError>,
     },
     Resized {
         container: String,
         id: String,
-        resources: Option<ResourceRequirements>,
+        resources: RunResources,
         done: Result<(), String>,
     },
     PostStart {

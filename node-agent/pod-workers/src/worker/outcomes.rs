@@ -5,11 +5,10 @@ use std::time::Duration;
 use copepod_api::Timestamp;
 use copepod_interfaces::{ContainerImageConfig, PullError, StartError};
 use copepod_pods::{
-    ActionKey, AttemptFailure, ContainerRun, ObservedImage as ImageSeen, ObservedSandbox, ProbeKind, RunSetup,
-    RunState, VolumeSetup, next, observed::LifecycleHookState, spec, status::full_name,
+    ActionKey, AttemptFailure, ContainerRun, ObservedImage as ImageSeen, ObservedSandbox, ProbeKind, RunResources,
+    RunSetup, RunState, VolumeSetup, next, observed::LifecycleHookState, spec, status::full_name,
 };
 use copepod_volumes::{PreparedVolumes, VolumeError};
-use k8s_openapi::api::core::v1::ResourceRequirements;
 
 use super::{
     PodWorker,
@@ -25,7 +24,7 @@ struct LaunchedRun {
     container: String,
     attempt: u32,
     id: String,
-    resources: Option<ResourceRequirements>,
+    resources: RunResources,
 }
 
 impl PodWorker {
@@ -271,14 +270,7 @@ impl PodWorker {
         seen.image = ImageSeen::Unknown;
     }
 
-    fn resized(
-        &mut self,
-        name: &str,
-        id: &str,
-        resources: Option<ResourceRequirements>,
-        done: Result<(), String>,
-        now: Timestamp,
-    ) {
+    fn resized(&mut self, name: &str, id: &str, resources: RunResources, done: Result<(), String>, now: Timestamp) {
         let seen = self.seen(name);
         let Some(run) = seen.run.as_mut().filter(|run| run.id == id) else { return };
         match done {

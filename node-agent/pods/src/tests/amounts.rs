@@ -50,3 +50,31 @@ fn a_container_that_wants_it_is_run_anew_with_other_amounts() {
     let told = life.tell("a cpu 500m\n until 9s\n status");
     assert_eq!(told, "1.0s stop a 30s\n1.0s start a 1\nRunning Ready a=Running<143(1)");
 }
+
+#[test]
+fn a_resize_of_the_pod_restarts_only_containers_that_use_its_limit() {
+    let policy = json!([{"resourceName": "cpu", "restartPolicy": "RestartContainer"}]);
+    let own = json!({"name": "a", "image": "a:1", "resizePolicy": policy, "resources": {"limits": {"cpu": "100m"}}});
+    let mut life = Life::of(json!({"containers": [own, {"name": "b", "image": "b:1", "resizePolicy": policy}]}));
+    life.tell("pod limit 500m\n until 1s\n room 2 1");
+    let shown = |life: &mut Life| {
+        let status = life.status();
+        [status.resources.unwrap().limits, status.allocated_resources].map(|amounts| amounts.unwrap()["cpu"].0.clone())
+    };
+    let told = life.tell("pod limit 1500m\n until 2s\n status");
+    assert_eq!(told, "Running Ready PodResizePending:Deferred a=Running(0) b=Running(0)");
+    assert_eq!(shown(&mut life), ["500m", "500m"]);
+    let told = life.tell("pod limit 800m\n until 9s\n status");
+    assert_eq!(told, "2.0s resize a\n2.0s stop b 30s\n2.0s start b 1\nRunning Ready a=Running(0) b=Running<143(1)");
+    assert_eq!(shown(&mut life), ["800m", "800m"]);
+}
+
+#[test]
+fn a_pod_is_allocated_the_most_that_its_containers_request_at_a_time() {
+    let asking = |name: &str, cpu: &str, memory: &str| json!({"name": name, "image": "a:1", "resources": {"requests": {"cpu": cpu, "memory": memory}}});
+    let mut sidecar = asking("side", "100m", "1Mi");
+    sidecar["restartPolicy"] = json!("Always");
+    let spec =
+        json!({"initContainers": [sidecar, asking("init", "1", "1Mi")], "containers": [asking("a", "200m", "8Mi")]});
+    assert_eq!(json!(Life::of(spec).status().allocated_resources), json!({"cpu": "1100m", "memory": "9Mi"}));
+}

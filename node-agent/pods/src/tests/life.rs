@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::{
     AttemptFailure, ContainerRun, ContainerTermination, DesiredPod, ObservedImage, ObservedPod, ObservedSandbox,
-    PodAction, PodFailure, ProbeKind, RunState, VolumeSetup, next,
+    PodAction, PodFailure, ProbeKind, RunResources, RunState, VolumeSetup, next,
     observed::{self, LifecycleHookState, StopRecord},
     spec, status,
 };
@@ -70,6 +70,10 @@ impl Life {
             }
             [name, "ignores", "signals"] => self.stubborn.push(name.into()),
             [name, "image", "missing", reason] => drop(self.no_image.insert(name.into(), reason.into())),
+            ["pod", "limit", amount] => {
+                let amounts = json!({"limits": {"cpu": amount}, "requests": {"cpu": amount}});
+                self.pod.spec.as_mut().unwrap().resources = Some(serde_json::from_value(amounts).unwrap());
+            }
             [name, "cpu", amount] => {
                 let amounts = json!({"requests": {"cpu": amount}});
                 let containers = &mut self.pod.spec.as_mut().unwrap().containers;
@@ -197,7 +201,7 @@ impl Life {
             }
             PodAction::Start { container, attempt } => {
                 let wanted = spec::container(&self.pod, container).unwrap();
-                let (image, resources) = (spec::image(&wanted).to_owned(), wanted.resources.clone());
+                let (image, resources) = (spec::image(&wanted).to_owned(), RunResources::wanted(&self.pod, &wanted));
                 drop(wanted);
                 let seen = self.observed.containers.entry(container.clone()).or_default();
                 seen.began(ContainerRun {
@@ -212,7 +216,7 @@ impl Life {
                 format!("start {container} {attempt}")
             }
             PodAction::Resize { container } => {
-                let wanted = spec::container(&self.pod, container).unwrap().resources.clone();
+                let wanted = RunResources::wanted(&self.pod, &spec::container(&self.pod, container).unwrap());
                 self.observed.containers.get_mut(container).unwrap().run.as_mut().unwrap().resources = wanted;
                 format!("resize {container}")
             }

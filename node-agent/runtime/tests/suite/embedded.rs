@@ -267,6 +267,6 @@ async fn amounts_change_while_a_container_runs() {
         assert!(said.contains(&quota.to_string()) && said.contains(&memory.to_string()), "{said}");
     }
     let too_small = world.runtime.runtime.resize("main", &amounts(20_000, 1)).await.unwrap_err();
-    assert!(too_small.0.contains("in use"), "{too_small}");
+    assert!(too_small.0.contains("below current usage"), "{too_small}");
     world.end().await;
 }

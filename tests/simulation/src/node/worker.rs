@@ -11,7 +11,7 @@ use copepod_api::{
 };
 use copepod_pods::{
     ActionKey, AttemptFailure, ContainerRun, ContainerTermination, DesiredPod, ObservedContainer, ObservedImage,
-    ObservedPod, ObservedSandbox, PodAction, RunState, VolumeSetup, next,
+    ObservedPod, ObservedSandbox, PodAction, RunResources, RunState, VolumeSetup, next,
     observed::{LifecycleHookState, StopRecord},
     spec,
     status::{self, ID_SCHEME},
@@ -276,7 +276,8 @@ fn is_final(status: &PodStatus) -> bool {
 
 fn run(id: String, attempt: u32, wanted: &Container, state: RunState) -> ContainerRun {
     let (image_id, post_start) = ("sha256:0".into(), LifecycleHookState::Done);
-    let (image, resources) = (spec::image(wanted).to_owned(), wanted.resources.clone());
+    let (image, resources) =
+        (spec::image(wanted).to_owned(), RunResources { own: wanted.resources.clone(), pod: None });
     ContainerRun { id, attempt, image, image_id, resources, state, post_start }
 }
 

@@ -1,4 +1,4 @@
-//! `pods/resize`: changes the CPU and memory of running containers, and their resize policies.
+//! `pods/resize`: changes the CPU and memory of a running pod and its containers, and their resize policies.
 
 use copepod_api::validation::field::{FieldErrors, FieldPath};
 use serde_json::Value;
@@ -49,6 +49,13 @@ fn validate_update(new: &Value, old: &Value, errors: &mut FieldErrors) {
     }
     if errors.len() > found {
         return;
+    }
+    let (before, after) = (at(old, "spec.resources"), at(new, "spec.resources"));
+    if before != after {
+        // The rules for a container's resources hold for the pod's too.
+        let [before, after] =
+            [before, after].map(|it| serde_json::json!({"resources": it.as_object().cloned().unwrap_or_default()}));
+        container(&after, &before, false, &path, errors);
     }
     for (list, full_path) in LISTS {
         let path = path.at(list);
