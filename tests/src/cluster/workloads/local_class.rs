@@ -38,7 +38,12 @@ fn clones_and_snapshots_are_a_volume_at_one_moment() {
     cluster.apply(include_str!("../../../../manifests/volume-snapshots.yaml"));
     // The first and the last file to be copied grow in step, with many files between them.
     let writer = "cd /data; seq 300 | sed s/^/m/ | xargs touch; while :; do echo >> a; echo >> z; usleep 1000; done";
-    cluster.apply(&with_pod(claim("data", "1Gi", Value::Null), writer));
+    let (data, file) = (claim("data", "1Gi", Value::Null), cluster.directory().join("data.json"));
+    cluster.apply(&data.to_string());
+    fs::write(&file, with_pod(data.clone(), writer)).unwrap();
+    let planned = cluster.ok(&["plan", "-f", &file.display().to_string()]);
+    assert!(planned.contains("persistentvolumeclaim/data would be bound"), "{planned}");
+    cluster.apply(&with_pod(data, writer));
     cluster.until_ready("data", 1);
     let node = string(&cluster.get(&["pod", "data"])["spec"]["nodeName"]);
     let storage = cluster.directory().join(&node).join("storage");
