@@ -340,7 +340,7 @@ impl RuntimeBackend for EmbeddedRuntime {
             attempt: spec.attempt,
             image: spec.image.clone(),
             image_id: spec.image_id.clone(),
-            cgroup: format!("{}/{}", spec.cgroup_parent.trim_start_matches('/'), spec.id),
+            cgroup: oci::cgroup_path(spec).trim_start_matches('/').to_owned(),
             stop_signal: spec.stop_signal.clone(),
             state: State::Running { pid: 0, since: Timestamp::now() },
         };

@@ -190,8 +190,11 @@ fn all_devices(spec: &ContainerSpec) -> Vec<Value> {
     devices::host_devices(Path::new(DEV_DIR)).into_iter().filter(is_free).collect()
 }
 
-fn cgroup_path(spec: &ContainerSpec) -> String {
-    format!("/{}/{}", spec.cgroup_parent.trim_start_matches('/'), spec.id)
+/// The pod's UID is left out of the last part: programs find a pod's cgroup by searching for the name that has it.
+pub(crate) fn cgroup_path(spec: &ContainerSpec) -> String {
+    let uid = spec.cgroup_parent.rsplit_once("/pod").map_or("", |(_, uid)| uid);
+    let name = spec.id.strip_prefix(uid).and_then(|rest| rest.strip_prefix('-')).unwrap_or(&spec.id);
+    format!("/{}/{name}", spec.cgroup_parent.trim_start_matches('/'))
 }
 
 /// The cgroup mounts, where programs look up their limits (for example, to size heaps and thread pools). With version
@@ -425,5 +428,15 @@ mod tests {
             let sys = mounts.find(|mount| mount["destination"] == "/sys").unwrap();
             assert!(sys["options"].as_array().unwrap().contains(&json!("rw")), "{sys}");
         }
+    }
+
+    #[test]
+    fn only_the_cgroup_of_the_pod_is_named_by_its_uid() {
+        let spec = ContainerSpec {
+            id: "u1-web-2".into(),
+            cgroup_parent: "/copepod/n1/podu1".into(),
+            ..ContainerSpec::default()
+        };
+        assert_eq!(cgroup_path(&spec), "/copepod/n1/podu1/web-2");
     }
 }
