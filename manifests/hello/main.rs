@@ -41,7 +41,9 @@ fn main() {
     });
 
     let port = env::var("PORT").ok().and_then(|port| port.parse().ok()).unwrap_or(8080);
-    let listener = TcpListener::bind(("0.0.0.0", port)).unwrap_or_else(|error| {
+    // Both families, unless the kernel has no IPv6.
+    let listener = TcpListener::bind(("::", port)).or_else(|_| TcpListener::bind(("0.0.0.0", port)));
+    let listener = listener.unwrap_or_else(|error| {
         eprintln!("cannot listen on port {port}: {error}");
         process::exit(1);
     });
