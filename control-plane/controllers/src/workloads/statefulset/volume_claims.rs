@@ -100,9 +100,12 @@ pub fn apply_retention_policy(
         if claim.meta.is_terminating() || has_other_owner(claim, work.set, pod) {
             return None;
         }
-        let has = |uid: &str| claim.meta.owner_references().iter().any(|owner| owner.uid == uid);
+        let is_right = |uid: &str, is_wanted: bool| {
+            let owner = claim.meta.owner_references().iter().find(|owner| owner.uid == uid);
+            owner.map_or(!is_wanted, |owner| is_wanted && owner.controller == Some(true))
+        };
         let (of_set, of_pod) = (policy.goes_with_set(is_surplus), policy.goes_with_pod(is_surplus));
-        if has(set_uid) == of_set && has(pod_uid) == of_pod {
+        if is_right(set_uid, of_set) && is_right(pod_uid, of_pod) {
             return None;
         }
         let mut owners = controller_refs::owner_references(claim);

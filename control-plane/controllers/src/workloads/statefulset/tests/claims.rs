@@ -154,3 +154,15 @@ fn a_policy_that_changes_changes_the_owners() {
         data-web-1 []
     ");
 }
+
+#[test]
+fn a_set_that_owns_a_claim_becomes_its_controller_again() {
+    const CLAIM: &str = "persistentvolumeclaims default/data-web-0";
+    let mut world = with_claims("Delete", "Retain");
+    story(&mut world);
+    let owners = |world: &ControllerFixture| world.value(&world.key(CLAIM))["metadata"]["ownerReferences"].clone();
+    let right = owners(&world);
+    world.edit(CLAIM, |claim| claim["metadata"]["ownerReferences"][0]["controller"] = json!(false));
+    story(&mut world);
+    assert_eq!((owners(&world), &right[0]["controller"]), (right.clone(), &json!(true)));
+}
