@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from qualification import crun
 from qualification.lab import Failure, cluster, compile_hello, wait_for
 from qualification.part import Context, NotRun, Result, number, table
 
@@ -104,12 +105,25 @@ def api(context: Context) -> Result:
 
 
 def pods(context: Context) -> Result:
-    return listed(figures(context, context.copepod, "bench", "--hello", compile_hello(context.work)))
+    if not shutil.which("crun"):
+        raise NotRun("it needs the package crun")
+    hello = compile_hello(context.work)
+    measured = figures(context, context.copepod, "bench", "--hello", hello)
+    peer = statistics.median(crun.seconds_to_start(hello, 60, context.work) for _ in range(ROUNDS))
+    measured["60 containers started by crun alone"] = (peer, "s")
+    return listed(measured)
 
 
 def nodes(context: Context) -> Result:
     cargo = ["cargo", "run", "--release", "--locked", "-p", "copepod-bench", "--", "nodes"]
     return listed(figures(context, *cargo, COPEPOD_BENCH_NODES="1000,10000"))
+
+
+def wireguard(context: Context) -> Result:
+    if not all(map(shutil.which, ["wg", "iperf3", "tcpdump", "busybox"])):
+        raise NotRun("it needs the packages wireguard-tools, wireguard-go, iperf3, tcpdump and busybox-static")
+    passed, output = context.run(["./tests/bench/wireguard", context.copepod])
+    return Result(passed, "".join(f"Pod to pod, the {line}." for line in output.splitlines() if "median ratio" in line))
 
 
 def gateway(context: Context) -> Result:

@@ -4,6 +4,7 @@ import json
 import os
 import re
 import signal
+import socket
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -84,8 +85,15 @@ def other_e2e(context: Context) -> Result:
 
 
 def dual_stack(context: Context) -> Result:
-    verdicts = e2e(context, "report.json", [r"--focus=\[Feature:(IPv6DualStack|NetworkPolicy)\]"], "--ipv6")
-    return counted(verdicts, len(verdicts))
+    selection, remark = [r"--focus=\[Feature:(IPv6DualStack|NetworkPolicy)\]"], ""
+    try:
+        socket.socket(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_SCTP).close()
+    except OSError:
+        selection.append(r"--skip=\[Feature:SCTPConnectivity\]")
+        remark = "The kernel had no SCTP, so those tests did not run. "
+    verdicts = e2e(context, "report.json", selection, "--ipv6")
+    result = counted(verdicts, len(verdicts))
+    return Result(result.passed, remark + result.text)
 
 
 def gateway_api(context: Context) -> Result:
