@@ -97,5 +97,5 @@ async fn send(apply: &Apply, input: ManifestInput<'_>, client: &Client, namespac
         return Ok(());
     }
     wait::until_ready(client, &manifests, apply.timeout).await?;
-    addresses::check(client, &manifests).await
+    addresses::check(client, &manifests, apply.timeout).await
 }

@@ -44,6 +44,12 @@ fn is_served(object: &Value) -> bool {
     address(object).is_some() && list(&object["spec"]["ports"]).iter().all(holds)
 }
 
+/// Whether it is a Service that the cluster's load balancer has not looked at yet. With many Services that takes a while.
+fn is_unseen(object: &Value) -> bool {
+    let is_ours = object["spec"]["type"] == "LoadBalancer" && object["spec"]["loadBalancerClass"].is_null();
+    is_ours && [PORTS_HELD, PORTS_REQUESTED].iter().all(|kind| workloads::condition(object, kind).is_none())
+}
+
 /// Why the gateway does not serve an Ingress as it is written. Events would not do: they come late, and outlast their cause.
 async fn obstacle(client: &Client, ingress: &ObjectManifest) -> Option<String> {
     let query =
@@ -55,7 +61,7 @@ async fn obstacle(client: &Client, ingress: &ObjectManifest) -> Option<String> {
     Some(format!("{} is not served: {}", ingress.label(), printable(message)))
 }
 
-pub async fn check(client: &Client, manifests: &[ObjectManifest]) -> CliResult {
+pub async fn check(client: &Client, manifests: &[ObjectManifest], timeout: Duration) -> CliResult {
     for ingress in manifests.iter().filter(|it| it.kind.group == "networking.k8s.io" && it.kind.name == "Ingress") {
         match obstacle(client, ingress).await {
             Some(why) if ingress.is_of_compose() => return Err(CliError::new(why).hint("the manifests are applied")),
@@ -71,7 +77,11 @@ pub async fn check(client: &Client, manifests: &[ObjectManifest]) -> CliResult {
     for manifest in manifests.iter().filter(is_public) {
         let object = loop {
             match manifest.api(client).get(&manifest.name).await?? {
-                object if is_served(&object) || began.elapsed() > WAIT_MAX => break object,
+                object if is_served(&object) || !is_unseen(&object) && began.elapsed() > WAIT_MAX => break object,
+                object if is_unseen(&object) && began.elapsed() > timeout.max(WAIT_MAX) => {
+                    let failure = CliError::new(format!("timed out waiting for an address of {}", manifest.label()));
+                    return Err(failure.hint("the manifests are applied; wait longer with --timeout"));
+                }
                 _ => tokio::time::sleep(POLL_INTERVAL).await,
             }
         };
@@ -85,8 +95,11 @@ pub async fn check(client: &Client, manifests: &[ObjectManifest]) -> CliResult {
             return Err(CliError::new(message).hint(format!("the manifests are applied; {why}")));
         }
         match address(&object) {
-            _ if !manifest.is_of_compose() => (),
-            None => eprintln!("warning: {label} has no address; {why}"),
+            None if manifest.is_of_compose() || spec["type"] == "LoadBalancer" => {
+                eprintln!("warning: {label} has no address; {why}")
+            }
+            None => (),
+            Some(_) if !manifest.is_of_compose() => (),
             Some(address) if manifest.kind.name == "Service" => {
                 println!("{} is at {address}:{}", text(&spec["selector"][SERVICE_LABEL]), spec["ports"][0]["port"]);
             }
@@ -98,4 +111,20 @@ pub async fn check(client: &Client, manifests: &[ObjectManifest]) -> CliResult {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_service_without_a_verdict_is_waited_for() {
+        let mut service = json!({"spec": {"type": "LoadBalancer"}});
+        assert!(is_unseen(&service) && !is_unseen(&json!({"spec": {"type": "ClusterIP"}})));
+        assert!(!is_unseen(&json!({"spec": {"type": "LoadBalancer", "loadBalancerClass": "example.org/other"}})));
+        service["status"]["conditions"] = json!([{"type": PORTS_REQUESTED, "status": "True"}]);
+        assert!(!is_unseen(&service));
+    }
 }
