@@ -1,5 +1,5 @@
-//! HTTP/1.1 with a client for as long as its requests are a head and at most a short body, which most are. That costs a tenth
-//! fewer instructions than hyper does, and an idle connection holds no buffer.
+//! HTTP/1.1 with a client for as long as its requests are a head and at most a short body, which most are. Without a body that
+//! costs a tenth fewer instructions than hyper does, and an idle connection holds no buffer.
 //!
 //! Nothing is refused here. At the first request that is in any way more (a long, slow or chunked body, an upgrade, another
 //! version, a head in pieces, a mistake) the connection goes to hyper, with that request unread.
