@@ -26,8 +26,8 @@ def upgrade(context: Context) -> Result:
 
 def seeds(context: Context) -> Result:
     first = secrets.randbelow(1 << 40)
-    cargo = ["cargo", "run", "--release", "--locked", "-p", "copepod-simulation", "--bin", "copepod-sim", "--"]
-    passed, _ = context.run([*cargo, f"--from={first}", f"--seeds={SEEDS}"])
+    simulator = context.built("copepod-simulation", "copepod-sim")
+    passed, _ = context.run([simulator, f"--from={first}", f"--seeds={SEEDS}"])
     return Result(passed, f"{SEEDS} seeds from {first}.")
 
 

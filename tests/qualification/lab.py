@@ -16,6 +16,12 @@ class Failure(Exception):
     """A part cannot go on, or its result is wrong."""
 
 
+def status_kib(pid: int, field: str) -> int:
+    """A size from `/proc/PID/status`, such as `VmRSS`."""
+    status = Path(f"/proc/{pid}/status").read_text()
+    return int(status.partition(f"\n{field}:")[2].partition("kB")[0] or 0)
+
+
 @dataclass(frozen=True)
 class Process:
     machine: str
@@ -23,9 +29,7 @@ class Process:
     pid: int
 
     def kib(self, field: str) -> int:
-        """A size from `/proc/PID/status`, such as `VmRSS`."""
-        status = Path(f"/proc/{self.pid}/status").read_text()
-        return int(status.partition(f"\n{field}:")[2].partition("kB")[0] or 0)
+        return status_kib(self.pid, field)
 
 
 @dataclass(frozen=True)

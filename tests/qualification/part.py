@@ -1,11 +1,14 @@
 """What a part is given, and what it returns."""
 
+import os
 import subprocess
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from qualification.lab import ROOT
+from qualification.lab import ROOT, Failure
+
+TARGET = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
 
 
 class NotRun(Exception):
@@ -45,6 +48,13 @@ class Context:
             )
             log.seek(start)
             return done.returncode == 0, log.read()
+
+    def built(self, package: str, program: str) -> Path:
+        """A program of the checkout. Beside the command line, it shares the crates that a release has compiled."""
+        cargo = ["cargo", "build", "--release", "--locked", "-p", "copepod-cli", "-p", package, "--bin", program]
+        if not self.run(cargo)[0]:
+            raise Failure(f"{program} does not compile")
+        return TARGET / "release" / program
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:

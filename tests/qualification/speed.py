@@ -8,18 +8,22 @@ import ssl
 import statistics
 import subprocess
 import tempfile
+import time
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from qualification import crun
-from qualification.lab import Failure, cluster, compile_hello, wait_for
+from qualification.lab import Failure, cluster, compile_hello, status_kib, wait_for
 from qualification.part import Context, NotRun, Result, number, table
 
 ROUNDS = 3
 PEER_PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler")
 PEER_ADDRESS = "127.0.65.1"
+# By then a server has compressed its idle objects and released the code that it ran at startup.
+REST_SECONDS = 15
+NODES = (1000, 10000)
 
 # By the name of the measurement, its value and unit.
 Figures = dict[str, tuple[float, str]]
@@ -39,8 +43,9 @@ def listed(measured: Figures) -> Result:
 
 
 @contextmanager
-def kubernetes(programs: Path, work: Path) -> Iterator[Path]:
-    """Starts Kubernetes' control plane on loopback, without client-side rate limits. Yields its kubeconfig."""
+def kubernetes(programs: Path, work: Path) -> Iterator[tuple[Path, list[int]]]:
+    """Starts Kubernetes' control plane on loopback, without client-side rate limits. Yields its kubeconfig and PIDs."""
+    pids = []
     with ExitStack() as stack:
         data = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=work)))
         token, key, kubeconfig = secrets.token_hex(), data / "key", data / "kubeconfig"
@@ -50,6 +55,7 @@ def kubernetes(programs: Path, work: Path) -> Iterator[Path]:
             log = stack.enter_context((work / f"{program}.log").open("w"))
             process = stack.enter_context(subprocess.Popen([programs / program, *flags], stdout=log, stderr=log))
             stack.callback(process.kill)
+            pids.append(process.pid)
 
         def is_ready() -> bool:
             try:
@@ -82,7 +88,13 @@ def kubernetes(programs: Path, work: Path) -> Iterator[Path]:
         client += ["--kube-api-qps=100000", "--kube-api-burst=100000"]
         start("kube-controller-manager", *client, "--controllers=deployment,replicaset,serviceaccount")
         start("kube-scheduler", *client)
-        yield kubeconfig
+        yield kubeconfig, pids
+
+
+def api_figures(context: Context, kubeconfig: Path, pids: Iterable[int]) -> Figures:
+    time.sleep(REST_SECONDS)
+    at_rest = sum(status_kib(pid, "VmRSS") for pid in pids) / 1024
+    return {**figures(context, context.copepod, "bench", "--against", kubeconfig), "RSS at rest": (at_rest, "MiB")}
 
 
 def api(context: Context) -> Result:
@@ -90,9 +102,9 @@ def api(context: Context) -> Result:
     rounds = []
     for _ in range(ROUNDS):
         with cluster(context.copepod, "qapi", "--servers=1", "--nodes=0") as lab:
-            ours = figures(context, context.copepod, "bench", "--against", lab.directory / "kubeconfig")
-        with kubernetes(programs, context.work) as kubeconfig:
-            theirs = figures(context, context.copepod, "bench", "--against", kubeconfig)
+            ours = api_figures(context, lab.directory / "kubeconfig", [server.pid for server in lab.processes()])
+        with kubernetes(programs, context.work) as (kubeconfig, pids):
+            theirs = api_figures(context, kubeconfig, pids)
         # The names differ where they have a measured size.
         rounds.append([(own, peer) for (own, _), (peer, _) in zip(ours.values(), theirs.values(), strict=True)])
     rows = []
@@ -101,7 +113,7 @@ def api(context: Context) -> Result:
         medians = (f"{number(statistics.median(side))} {unit}" for side in zip(*pairs, strict=True))
         rows.append([what, *medians, f"{ratio:.1f} ×"])
     peer_version = subprocess.check_output([programs / "kube-apiserver", "--version"], text=True).strip()
-    return Result(True, table(["Workload", "Copepod", peer_version, "Copepod is faster by"], rows))
+    return Result(True, table(["Workload", "Copepod", peer_version, "Copepod is better by"], rows))
 
 
 def pods(context: Context) -> Result:
@@ -109,14 +121,30 @@ def pods(context: Context) -> Result:
         raise NotRun("it needs the package crun")
     hello = compile_hello(context.work)
     measured = figures(context, context.copepod, "bench", "--hello", hello)
+    # The rows before the first cluster with nodes repeat the part `api`.
+    names = list(measured)
+    first = next(place for place, what in enumerate(names) if what.startswith("up: 3 servers"))
+    measured = {what: measured[what] for what in names[first:]}
     peer = statistics.median(crun.seconds_to_start(hello, 60, context.work) for _ in range(ROUNDS))
     measured["60 containers started by crun alone"] = (peer, "s")
     return listed(measured)
 
 
 def nodes(context: Context) -> Result:
-    cargo = ["cargo", "run", "--release", "--locked", "-p", "copepod-bench", "--", "nodes"]
-    return listed(figures(context, *cargo, COPEPOD_BENCH_NODES="1000,10000"))
+    bench = context.built("copepod-bench", "copepod-bench")
+    # The agents' directories are in memory: so many would keep one disk busy.
+    sizes = [figures(context, bench, "nodes", COPEPOD_BENCH_NODES=str(size), TMPDIR="/dev/shm") for size in NODES]
+    rows = (
+        [what.partition(": ")[2], *(f"{number(value)} {unit}".strip() for value, unit in values)]
+        for what, values in zip(sizes[0], zip(*(size.values() for size in sizes), strict=True), strict=True)
+    )
+    return Result(True, table(["Measurement", *(f"{size:,} nodes" for size in NODES)], rows))
+
+
+def scheduler(context: Context) -> Result:
+    measured = figures(context, context.built("copepod-bench", "copepod-bench"), "scheduler")
+    rates = {what.removeprefix("scheduler: "): figure for what, figure in measured.items() if figure[1] == "/s"}
+    return listed(rates)
 
 
 def wireguard(context: Context) -> Result:

@@ -1,4 +1,4 @@
-"""The parts that run public suites, each against a local cluster of its own."""
+"""The parts that run public suites, each against local clusters of its own."""
 
 import json
 import os
@@ -7,7 +7,7 @@ import signal
 import socket
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from qualification.lab import Failure, Lab, cluster
@@ -27,6 +27,11 @@ OTHER_SHARE_MIN = 0.99
 Verdicts = list[tuple[str, bool]]
 
 
+def stop_group(leader: subprocess.Popen[bytes]) -> None:
+    with suppress(ProcessLookupError):
+        os.killpg(leader.pid, signal.SIGTERM)
+
+
 @contextmanager
 def prepared(context: Context, suite: Path, name: str, *flags: str) -> Iterator[Lab]:
     """A cluster with the suite's images. What the suite's script leaves running, such as a registry, ends with it."""
@@ -39,8 +44,7 @@ def prepared(context: Context, suite: Path, name: str, *flags: str) -> Iterator[
                 raise Failure(f"{suite / 'images'} failed")
             yield lab
         finally:
-            with suppress(ProcessLookupError):
-                os.killpg(images.pid, signal.SIGTERM)
+            stop_group(images)
 
 
 def counted(verdicts: Verdicts, needed: float) -> Result:
@@ -51,7 +55,11 @@ def counted(verdicts: Verdicts, needed: float) -> Result:
 
 
 def ginkgo_verdicts(report: Path) -> Verdicts:
-    tests = (spec for spec in json.loads(report.read_text())[0]["SpecReports"] if spec["LeafNodeType"] == "It")
+    specs = json.loads(report.read_text())[0]["SpecReports"] or []
+    # If the set-up of the suite fails, its tests are skipped.
+    if broken := [spec for spec in specs if spec["LeafNodeType"] != "It" and spec["State"] != "passed"]:
+        raise Failure(f"{report}: {broken[0]['LeafNodeType']} did not pass")
+    tests = (spec for spec in specs if spec["LeafNodeType"] == "It")
     return [
         (" ".join([*(test["ContainerHierarchyTexts"] or []), test["LeafNodeText"]]), test["State"] == "passed")
         for test in tests
@@ -59,28 +67,41 @@ def ginkgo_verdicts(report: Path) -> Verdicts:
     ]
 
 
-def e2e(context: Context, report: str, selection: list[str], *flags: str) -> Verdicts:
+def e2e(context: Context, name: str, selection: list[str], *flags: str) -> Verdicts:
+    """The serial tests mostly wait, so they run beside the others, in a second cluster."""
     suite = context.suite("kubernetes", "e2e.test", "ginkgo", "kubectl", "images")
-    with prepared(context, suite, "qkube", "--nodes=3", *flags) as lab:
-        ginkgo = [suite / "ginkgo", "--no-color", "--procs=6", "--timeout=8h", f"--json-report={report}", *selection]
-        own = ["--provider=skeleton", f"--kubectl-path={suite}/kubectl", "--dump-logs-on-failure=false"]
-        # Without it, the tests that need two nodes skip themselves.
-        own.append("--num-nodes=3")
-        command = [*map(str, ginkgo), str(suite / "e2e.test"), "--", f"--kubeconfig={lab.directory}/kubeconfig", *own]
-        context.run(command, lab.environment, context.work)
-    return ginkgo_verdicts(context.work / report)
+    reports, runs = [], []
+    with ExitStack() as stack:
+        for half, labels, n_processes in [(f"{name}s", "Serial", 1), (f"{name}p", "!Serial", 6)]:
+            lab = stack.enter_context(prepared(context, suite, half, "--nodes=3", *flags))
+            reports.append(context.work / f"{half}.json")
+            ginkgo = [f"{suite}/ginkgo", "--no-color", f"--procs={n_processes}", "--timeout=8h", *selection]
+            ginkgo += [f"--label-filter={labels}", f"--json-report={half}.json", f"{suite}/e2e.test"]
+            own = ["--provider=skeleton", f"--kubectl-path={suite}/kubectl", "--dump-logs-on-failure=false"]
+            # Without the number, the tests that need two nodes skip themselves.
+            own += ["--num-nodes=3", f"--kubeconfig={lab.directory}/kubeconfig"]
+            log = stack.enter_context((context.work / f"{half}.log").open("w"))
+            command = [*ginkgo, "--", *own]
+            run = subprocess.Popen(
+                command, cwd=context.work, env=lab.environment, stdout=log, stderr=log, start_new_session=True
+            )
+            runs.append(stack.enter_context(run))
+            stack.callback(stop_group, run)
+        for run in runs:
+            run.wait()
+    return [verdict for report in reports for verdict in ginkgo_verdicts(report)]
 
 
 def conformance(context: Context) -> Result:
     for number in range(1, CONFORMANCE_ROUNDS + 1):
-        result = counted(e2e(context, f"report-{number}.json", [r"--focus=\[Conformance\]"]), CONFORMANCE_TESTS)
+        result = counted(e2e(context, f"qc{number}", [r"--focus=\[Conformance\]"]), CONFORMANCE_TESTS)
         if not result.passed:
             return Result(False, f"Run {number}: {result.text}")
     return Result(True, f"{CONFORMANCE_ROUNDS} runs in a row, each: {result.text}")
 
 
 def other_e2e(context: Context) -> Result:
-    verdicts = e2e(context, "report.json", [f"--focus={OTHER_AREAS}", f"--skip={OTHER_SKIPPED}"])
+    verdicts = e2e(context, "qoth", [f"--focus={OTHER_AREAS}", f"--skip={OTHER_SKIPPED}"])
     return counted(verdicts, OTHER_SHARE_MIN * len(verdicts))
 
 
@@ -91,7 +112,7 @@ def dual_stack(context: Context) -> Result:
     except OSError:
         selection.append(r"--skip=\[Feature:SCTPConnectivity\]")
         remark = "The kernel had no SCTP, so those tests did not run. "
-    verdicts = e2e(context, "report.json", selection, "--ipv6")
+    verdicts = e2e(context, "qdual", selection, "--ipv6")
     result = counted(verdicts, len(verdicts))
     return Result(result.passed, remark + result.text)
 
