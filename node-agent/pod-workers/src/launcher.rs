@@ -106,10 +106,8 @@ impl ContainerLauncher {
             }
         };
         // The pod may have been resized since its sandbox was created.
-        if attempt > 0
-            && let Err(error) = self.runtime.resize_pod(sandbox_id, &container::pod_resources(pod)).await
-        {
-            tracing::warn!(id, %error, "failed to resize the pod; its old limits remain");
+        if attempt > 0 {
+            self.limit_pod(pod, sandbox_id).await;
         }
         match self.runtime.start(&spec).await {
             Ok(started) => Ok((started, container::setup(wanted, &spec))),
@@ -138,6 +136,13 @@ impl ContainerLauncher {
         runtime.resize_pod(sandbox_id, &whole).await.map_err(|error| error.0)?;
         runtime.resize(id, &resources).await.map_err(|error| error.0)?;
         runtime.resize_pod(sandbox_id, &whole).await.map_err(|error| error.0)
+    }
+
+    /// Gives the pod as a whole the resources of its spec.
+    pub async fn limit_pod(&self, pod: &Pod, sandbox_id: &str) {
+        if let Err(error) = self.runtime.resize_pod(sandbox_id, &container::pod_resources(pod)).await {
+            tracing::warn!(sandbox_id, %error, "failed to resize the pod; its old limits remain");
+        }
     }
 
     /// Removes all runs of a container except the current and the previous one.

@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 pub fn resources(node: &NodeInfo, pod: &Pod, wanted: &Container) -> Resources {
     let own = wanted.resources.as_ref();
     let limit = |name: &str| amount(own, true, name).or_else(|| amount(spec::pod_resources(pod), true, name));
-    let memory_bytes = node.allocatable.get("memory").map_or(0, Quantity::value);
+    let memory_bytes = node.capacity.get("memory").map_or(0, Quantity::value);
     Resources {
         cpu_shares: Some(shares(requested(own, "cpu"))),
         cpu_quota: limit("cpu").map(quota),

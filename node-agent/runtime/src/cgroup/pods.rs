@@ -73,7 +73,12 @@ pub fn resize(path: &str, bounds: &Resources) -> io::Result<()> {
 
 fn resize_in(root: &Path, path: &Path, bounds: &Resources) -> io::Result<()> {
     let directories = directories_in(root, &path.to_string_lossy());
-    directories.iter().try_for_each(|directory| resize_directory(directory, &attainable(directory, bounds)))?;
+    for directory in &directories {
+        // Containers are resized concurrently. With the lock, the last one to write has seen all their quotas.
+        let alone = fs::File::open(directory)?;
+        alone.lock()?;
+        resize_directory(directory, &attainable(directory, bounds))?;
+    }
     update_qos_weight(&directories)
 }
 

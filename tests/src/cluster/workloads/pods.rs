@@ -1,8 +1,10 @@
 //! Features of the pod spec, checked from inside the containers.
 
+use std::fs;
+
 use serde_json::{Value, json};
 
-use crate::cluster::harness::{LabCluster, text};
+use crate::cluster::harness::{LAB, LabCluster, string, text};
 
 fn logs(cluster: &LabCluster, words: &[&str]) -> String {
     let mut arguments = vec!["logs"];
@@ -187,6 +189,30 @@ fn limits_are_kept() {
     let pod = cluster.get(&["pod", "greedy"]);
     assert_eq!(pod["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"], 137);
     assert_eq!(pod["status"]["phase"], "Failed");
+}
+
+#[test]
+fn the_cpu_limit_of_a_pod_follows_a_resize_also_when_containers_restart() {
+    let cluster = LabCluster::up(1, 1);
+    let cpu = |amount: &str| json!({"requests": {"cpu": "10m"}, "limits": {"cpu": amount}});
+    let mut restarting = shell("restarting", "sleep 3600");
+    restarting["resizePolicy"] = json!([{"resourceName": "cpu", "restartPolicy": "RestartContainer"}]);
+    let containers = [restarting, shell("staying", "sleep 3600")];
+    cluster.apply(&pod("resized", json!({"resources": cpu("500m"), "containers": containers})));
+    cluster.until_ready("resized", 1);
+    let uid = string(&cluster.get(&["pod", "resized"])["metadata"]["uid"]);
+    let read =
+        |root, file| fs::read_to_string(format!("/sys/fs/cgroup/{root}copepod/{LAB}-n1/burstable/pod{uid}/{file}"));
+    let quota = || read("", "cpu.max").or_else(|_| read("cpu/", "cpu.cfs_quota_us")).expect("the pod's cgroup");
+    for (n_restarts, amount, expected) in [(1, "800m", "80000"), (2, "300m", "30000")] {
+        let patch = json!({"spec": {"resources": cpu(amount)}});
+        cluster.kubectl(&format!("patch pod resized --subresource resize -p {patch}"));
+        cluster.until("one container has restarted, and the pod has its new limit", || {
+            let statuses = &cluster.get(&["pod", "resized"])["status"]["containerStatuses"];
+            (statuses[0]["restartCount"] == n_restarts && statuses[1]["restartCount"] == 0)
+                && quota().split_whitespace().next() == Some(expected)
+        });
+    }
 }
 
 #[test]
