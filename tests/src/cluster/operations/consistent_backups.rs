@@ -22,7 +22,6 @@ use super::crash;
 use crate::cluster::harness::{BUSYBOX, LAB, LabCluster, run, string, text};
 
 const NOBODY: u32 = 65534;
-const POSTGRES_PROGRAMS: &str = "/usr/lib/postgresql/15/bin";
 
 /// Its tables and its WAL are on two volumes, and it takes checkpoints all the time.
 const POSTGRES: &str = "initdb -D /data/pg -X /logs/wal -A trust -k -N --no-locale >/dev/null
@@ -44,6 +43,13 @@ const SQLITE: &str = "{ echo 'pragma journal_mode=wal; pragma wal_autocheckpoint
         update t set n = n - 7 where rowid = $((RANDOM % 5000 + 1)); commit;\"; usleep 3000; done
     } | sqlite3 /data/sqlite.db";
 
+/// The directory of PostgreSQL's programs, whose version depends on the distribution.
+fn postgres_programs() -> String {
+    let versions = fs::read_dir("/usr/lib/postgresql").expect("PostgreSQL is installed").flatten();
+    let servers = versions.map(|version| version.path().join("bin")).filter(|bin| bin.join("postgres").exists());
+    servers.max().expect("the PostgreSQL server is installed").display().to_string()
+}
+
 /// A pod with the claims `data` and `logs`, and with this machine's programs.
 fn pod(scripts: &[&str], change: impl FnOnce(&mut Value)) -> String {
     let claim = |name: &str| {
@@ -60,7 +66,7 @@ fn pod(scripts: &[&str], change: impl FnOnce(&mut Value)) -> String {
         volumes.push(json!({"name": format!("host{index}"), "hostPath": {"path": path}}));
         mounts.push(json!({"name": format!("host{index}"), "mountPath": path, "readOnly": true}));
     }
-    let path = format!("{POSTGRES_PROGRAMS}:/bin:/usr/bin");
+    let path = format!("{}:/bin:/usr/bin", postgres_programs());
     let env = [("PATH", &*path), ("PGHOST", "/logs"), ("PGDATABASE", "postgres")];
     let env = env.map(|(name, value)| json!({"name": name, "value": value}));
     let containers = scripts.iter().enumerate().map(|(index, script)| {
@@ -116,7 +122,7 @@ fn check_databases(volumes: &Path) {
     let data = volumes.join("data/pg");
     ["postmaster.pid", "pg_wal"].iter().for_each(|name| fs::remove_file(data.join(name)).expect("removed"));
     symlink(volumes.join("logs/wal"), data.join("pg_wal")).expect("linked");
-    let script = format!("echo \"$1\" | {POSTGRES_PROGRAMS}/postgres --single -F -D . postgres");
+    let script = format!("echo \"$1\" | {}/postgres --single -F -D . postgres", postgres_programs());
     let mut postgres = Command::new("sh");
     postgres.args(["-c", &script, "sh", POSTGRES_CHECK]).current_dir(&data).uid(NOBODY).gid(NOBODY);
     let said = text(&postgres.output().expect("it runs"));
