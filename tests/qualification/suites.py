@@ -101,8 +101,13 @@ def conformance(context: Context) -> Result:
 
 
 def other_e2e(context: Context) -> Result:
-    verdicts = e2e(context, "qoth", [f"--focus={OTHER_AREAS}", f"--skip={OTHER_SKIPPED}"])
-    return counted(verdicts, OTHER_SHARE_MIN * len(verdicts))
+    selection, remark = [f"--focus={OTHER_AREAS}", f"--skip={OTHER_SKIPPED}"], ""
+    if subprocess.run(["choom", "--adjust=-997", "true"], capture_output=True).returncode != 0:
+        selection.append(r"--skip=guaranteed qos - 1 container with resize policy (cpu|mem|cpu & mem) restart")
+        remark = "The machine allowed no negative OOM score, so resizes that restart Guaranteed pods did not run. "
+    verdicts = e2e(context, "qoth", selection)
+    result = counted(verdicts, OTHER_SHARE_MIN * len(verdicts))
+    return Result(result.passed, remark + result.text)
 
 
 def dual_stack(context: Context) -> Result:
