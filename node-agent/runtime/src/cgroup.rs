@@ -242,6 +242,8 @@ fn remove_directory(directory: &Path) -> io::Result<()> {
     for child in children(directory) {
         remove_directory(&child)?;
     }
+    // With version 1, a removed cgroup's quota is a lower bound of its parent's for a moment longer.
+    let _ = put(directory, "cpu.cfs_quota_us", "-1".to_owned());
     let deadline = Instant::now() + BUSY_MAX;
     loop {
         match fs::remove_dir(directory) {
