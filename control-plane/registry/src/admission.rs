@@ -16,6 +16,7 @@ pub(crate) mod image_pins;
 mod limit_ranger;
 mod mirror_pods;
 mod network_limits;
+mod pod_resize;
 mod pod_security;
 mod priority;
 mod resource_quota;
@@ -75,6 +76,7 @@ const PLUGINS: &[AdmissionPlugin] = &[
     claim_resize::PLUGIN,
     network_limits::PLUGIN,
     pod_security::PLUGIN,
+    pod_resize::PLUGIN,
     autoscaler_limits::PLUGIN,
     generated_objects::PLUGIN,
     cluster_level::PLUGIN,

@@ -1,8 +1,9 @@
 //! Admission plugins: what a namespace and a cluster add to new objects, and what they reject.
 
+use copepod_api::{Patch, Request, RequestAction, User};
 use serde_json::{Value, json};
 
-use super::fixture::{Fixture, pod, refusal, service};
+use super::fixture::{Fixture, body, pod, refusal, request, service};
 
 fn asking(name: &str, resources: Value) -> Value {
     let mut pod = pod(name);
@@ -292,5 +293,31 @@ fn what_makes_pods_and_a_stricter_level_warn() {
     let catalog = crate::Catalog::of(&world.view);
     for resource in crate::admission::watched_resources() {
         assert!(catalog.entry(&resource, "").is_some(), "{resource} is served");
+    }
+}
+
+#[test]
+fn an_extended_resource_in_the_capacity_of_a_node_is_allocatable() {
+    let mut world = Fixture::new();
+    let status = json!({"capacity": {"cpu": "2"}, "allocatable": {"cpu": "1"}});
+    world.create("nodes", json!({"metadata": {"name": "n1"}, "status": status})).unwrap();
+    let mut allocatable = |user: &User, status: Value| {
+        let patch = Patch::Merge(json!({"status": status}));
+        let request = Request { user: user.clone(), ..request("nodes/n1/status", RequestAction::Patch { patch }) };
+        body(&world.one(request).unwrap())["status"]["allocatable"].take()
+    };
+    let (agent, admin) = (User::system("node"), User { name: "admin".into(), ..User::default() });
+    for (user, status, expected) in [
+        (&admin, json!({"capacity": {"cpu": "3", "a.io/x": "4"}}), json!({"cpu": "1", "a.io/x": "4"})),
+        (
+            &admin,
+            json!({"capacity": {"a.io/x": "6"}, "allocatable": {"a.io/x": "5"}}),
+            json!({"cpu": "1", "a.io/x": "5"}),
+        ),
+        (&admin, json!({"phase": "Running"}), json!({"cpu": "1", "a.io/x": "5"})),
+        (&agent, json!({"capacity": {"a.io/x": "7"}}), json!({"cpu": "1", "a.io/x": "5"})),
+        (&admin, json!({"capacity": {"a.io/x": null}}), json!({"cpu": "1"})),
+    ] {
+        assert_eq!(allocatable(user, status.clone()), expected, "{status}");
     }
 }

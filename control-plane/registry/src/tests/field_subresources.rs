@@ -115,6 +115,25 @@ fn a_resize_that_is_refused() {
 }
 
 #[test]
+fn a_resize_must_fit_on_the_node() {
+    let mut world = Fixture::new();
+    let mut bound = sized("100m");
+    bound["spec"]["nodeName"] = "n1".into();
+    world.create("pods", bound).unwrap();
+    let resize =
+        |world: &mut Fixture, cpu: &str| strategic(world, RESIZE, resources(json!({"requests": {"cpu": cpu}})));
+    assert!(refusal(resize(&mut world, "200m")).contains("node \"n1\" not found"));
+    assert!(resize(&mut world, "100m").is_ok(), "nothing changes");
+
+    let status = json!({"allocatable": {"cpu": "500m", "memory": "64Mi"}});
+    world.create("nodes", json!({"metadata": {"name": "n1"}, "status": status})).unwrap();
+    assert!(resize(&mut world, "500m").is_ok());
+    let refused = resize(&mut world, "501m").unwrap_err();
+    assert!(refused.message().ends_with("allocatable resources: cpu, requested: 501, allocatable: 500"), "{refused:?}");
+    assert_eq!((refused.code(), &refused.to_value()["details"]["causes"][0]["reason"]), (403, &json!("NodeCapacity")));
+}
+
+#[test]
 fn who_applies_a_size_owns_the_size() {
     let mut world = world();
     let mut stated = resources(json!({"requests": {"cpu": "200m"}}));

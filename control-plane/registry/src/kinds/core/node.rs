@@ -1,7 +1,8 @@
 //! Nodes.
 
 use copepod_api::{
-    Object, Scope, Status, StatusResult, Subresource, Timestamp,
+    Object, Request, Scope, Status, StatusResult, Subresource, Timestamp,
+    resource::NODES,
     validation::{
         field::{FieldErrors, FieldPath},
         names,
@@ -15,7 +16,8 @@ use super::allocate;
 use crate::{
     KindEntry,
     entry::{self, AGE, NAME, STATUS, Strategy, TableColumn, column, kind, wide_column},
-    json::{self, at, find, find_text, list_at, text_at},
+    json::{self, at, find, find_text, list_at, map_at, text_at},
+    validation::resource_names::is_native,
     write_txn::WriteTxn,
 };
 
@@ -40,6 +42,7 @@ pub fn entry() -> KindEntry {
     KindEntry::new(
         kind::<Node>("nodes", &["no"], Scope::Cluster, &[PROXY, STATUS]),
         Strategy {
+            prepare: follow_extended_capacity,
             admit,
             validate_typed: |object, errors| {
                 validate(&Node::deserialize(object).map_err(|error| error.to_string())?, errors);
@@ -69,10 +72,33 @@ pub fn entry() -> KindEntry {
     )
 }
 
+/// Makes an extended resource allocatable when a client changes only its capacity, as a kubelet would. Agents report both
+/// amounts, which differ for unhealthy devices.
+fn follow_extended_capacity(txn: &WriteTxn<'_>, request: &Request, node: &mut Value) {
+    if request.user.is_part_of_cluster() {
+        return;
+    }
+    let Some(old) = txn.get(&NODES, "", &request.target.name).map(|old| old.value()) else { return };
+    let amount = |node: &Value, list: &str, name: &str| node["status"][list].get(name).cloned();
+    let has_changed = |list: &str, name: &str| amount(node, list, name) != amount(old, list, name);
+    let changes: Vec<(String, Option<Value>)> = (map_at(node, "status.capacity").chain(map_at(old, "status.capacity")))
+        .filter(|(name, _)| !is_native(name) && has_changed("capacity", name) && !has_changed("allocatable", name))
+        .map(|(name, _)| (name.to_owned(), amount(node, "capacity", name)))
+        .collect();
+    for (name, capacity) in changes {
+        let allocatable = json::object(node, "status").and_then(|status| json::object(status, "allocatable"));
+        match (allocatable, capacity) {
+            (Some(allocatable), Some(capacity)) => json::set(allocatable, &name, capacity),
+            (Some(allocatable), None) => json::remove(allocatable, &name),
+            (None, _) => {}
+        }
+    }
+}
+
 /// Allocates a range of pod addresses when a node registers.
 fn admit(txn: &mut WriteTxn<'_>, object: &mut Value) -> StatusResult<()> {
     let name = text_at(object, "metadata.name").to_owned();
-    let refused = |why: String| Status::forbidden(&copepod_api::resource::NODES, &name, why);
+    let refused = |why: String| Status::forbidden(&NODES, &name, why);
     match find_text(object, "spec.podCIDR").map(str::to_owned) {
         Some(cidr) => {
             if !allocate::is_free_node_range(txn, &cidr) {
