@@ -306,7 +306,7 @@ fn an_extended_resource_in_the_capacity_of_a_node_is_allocatable() {
         let request = Request { user: user.clone(), ..request("nodes/n1/status", RequestAction::Patch { patch }) };
         body(&world.one(request).unwrap())["status"]["allocatable"].take()
     };
-    let (agent, admin) = (User::system("node"), User { name: "admin".into(), ..User::default() });
+    let (agent, admin) = (User::system("system:node:n1"), User { name: "admin".into(), ..User::default() });
     for (user, status, expected) in [
         (&admin, json!({"capacity": {"cpu": "3", "a.io/x": "4"}}), json!({"cpu": "1", "a.io/x": "4"})),
         (
