@@ -101,7 +101,10 @@ impl ClusterBackups {
     ) -> StatusResult<(impl Stream<Item = io::Result<Bytes>> + use<>, impl Sink<Bytes, Error = io::Error> + use<>)>
     {
         let TunnelChannels { from_node, to_node } = self.tunnels.volume_content(node, &transfer).await?;
-        let broken = |status: Status| io::Error::other(status.message().to_owned());
+        let broken = |status: Status| {
+            let kind = if status.code() >= 503 { io::ErrorKind::ConnectionAborted } else { io::ErrorKind::Other };
+            io::Error::new(kind, status.message().to_owned())
+        };
         let to_node =
             to_node.sink_map_err(broken).with(|data| std::future::ready(Ok(ChannelFrame { channel: 0, data })));
         Ok((from_node.map(move |frame| frame.map(|frame| frame.data).map_err(broken)), to_node))

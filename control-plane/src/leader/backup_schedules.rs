@@ -20,7 +20,7 @@ use copepod_api::{
 use copepod_archive::{VolumeLink, VolumeOperation};
 use copepod_backup::{BackupReport, BackupSource, ClusterLineage, LINEAGE_NAMESPACE, SavedVolume, size_for_people};
 use copepod_store::ClusterStore;
-use futures::StreamExt;
+use futures::{StreamExt, TryStreamExt};
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
@@ -159,7 +159,7 @@ async fn back_up(backups: &Arc<ClusterBackups>, schedule: &Object, elected: Inst
     });
     backups.store.submit(vec![status_patch(schedule, status)]).await?;
     let (runtime, stop) = (Handle::current(), CancellationToken::new());
-    let source = LeaderSource { backups: backups.clone(), runtime, stop, elected, has_met_outage: false.into() };
+    let source = LeaderSource { backups: backups.clone(), runtime, stop, elected, has_met_outage: Arc::default() };
     let (_leads, spec) = (source.stop.clone().drop_guard(), spec_of(schedule.value()));
     let taken = tokio::task::spawn_blocking(move || source.take_backup(&name, &spec)).await;
     let (mut status, reason, mut message, may_pass) = match taken.unwrap_or_else(|error| Err(io::Error::other(error))) {
@@ -258,7 +258,7 @@ struct LeaderSource {
     /// Cancelled when this server stops leading.
     stop: CancellationToken,
     elected: Instant,
-    has_met_outage: AtomicBool,
+    has_met_outage: Arc<AtomicBool>,
 }
 
 impl LeaderSource {
@@ -321,6 +321,10 @@ impl BackupSource for LeaderSource {
                 tokio::time::sleep(RETRY).await;
             }
         })?;
+        let has_met_outage = self.has_met_outage.clone();
+        let from_node = from_node.inspect_err(move |error| {
+            has_met_outage.fetch_or(error.kind() == ErrorKind::ConnectionAborted, Ordering::Relaxed);
+        });
         Ok(VolumeLink::over_messages(
             self.runtime.clone(),
             from_node.take_until(self.stop.clone().cancelled_owned()),

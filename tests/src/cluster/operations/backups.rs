@@ -120,6 +120,21 @@ fn servers_and_volumes_are_lost_and_come_back_from_a_repository() {
     cluster.until("the retry succeeds", || condition()["reason"] == "Completed");
 }
 
+#[test]
+fn a_scheduled_backup_is_retried_if_the_node_disconnects_during_it() {
+    let cluster = LabCluster::up(1, 1);
+    cluster.apply(&database());
+    cluster.until_ready("db", 1);
+    let hook = json!(["sh", "-c", "test -e /data/hook || { touch /data/hook; sleep 20; }"]);
+    cluster.ok(&["annotate", "pod", "db-0", &format!("pre.hook.backup.velero.io/command={hook}")]);
+    let (repository, started) = (cluster.directory().join("backups/"), volume(&cluster, "n1").join("hook"));
+    cluster.ok(&["backup", "schedule", "rare", &repository.to_string_lossy(), "--volumes", "all", "--cron", "@yearly"]);
+    cluster.until("the hook runs", || started.exists());
+    crash(&cluster, "n1");
+    cluster.until("a retry is announced", || has_event(&cluster, "BackupIncomplete", "retrying by"));
+    assert!(has_event(&cluster, "BackupIncomplete", "lost the connection to the node"));
+}
+
 /// `cluster` was restored from the repository, which has one backup of its original that no schedule took.
 fn is_copied_and_pruned(cluster: &LabCluster, repository: &str) {
     let copy = ["restore", repository, "--volumes", "app=db", "--to-namespace", "new", "--to-claim", "copy"];
