@@ -197,7 +197,9 @@ impl DiagnosticsSource for ClusterAlerts {
         };
         // Nodes and servers concern every namespace.
         let is_asked = |it: &Alert| namespace.is_empty() || ["", namespace].contains(&it.object.namespace.as_str());
-        let alerts = self.firing(view).into_iter().filter(|it| is_asked(it) && is_visible(it, may_read));
+        let visible =
+            |it: Alert| if is_visible(&it, may_read) { Some(it) } else { it.for_reader_of_pods(view, may_read) };
+        let alerts = self.firing(view).into_iter().filter(is_asked).filter_map(visible);
         let alerts: Vec<Value> = alerts.map(shown).collect();
         let is_partial = !sees_servers || !may_read(&Key::new(PODS, namespace, ""));
         let mut answer = json!({"alerts": alerts, "partial": is_partial, "hasLeader": self.has_leader()});

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use copepod_api::{Timestamp, k8s_openapi::api::core::v1::ConfigMap};
+use copepod_api::{Key, Timestamp, k8s_openapi::api::core::v1::ConfigMap, resource::PODS};
 use copepod_diagnosis::{Cause, Finding, FindingSubject, diagnose};
 use copepod_store::View;
 use serde::{Deserialize, Serialize};
@@ -63,6 +63,19 @@ type AlertId = (String, FindingSubject);
 impl Alert {
     fn id(&self) -> AlertId {
         (self.name.clone(), self.object.clone())
+    }
+
+    /// The alert of a lost node stands for those of its pods. This is it for a user who may list some of those pods, but may
+    /// not read the node.
+    pub fn for_reader_of_pods(self, view: &View, may_read: &dyn Fn(&Key) -> bool) -> Option<Alert> {
+        let node = (self.name == AlertRule::NODE_NOT_READY.name).then_some(&self.object.name)?;
+        let pods = view.pods_on(node).filter(|pod| !pod.facts().has_ended());
+        let by_namespace: BTreeMap<&str, &str> = pods.map(|pod| (pod.key.namespace(), pod.key.name())).collect();
+        let (namespace, pod) = by_namespace.into_iter().find(|(it, _)| may_read(&Key::new(PODS, *it, "")))?;
+        let message = format!("not Ready, and it has pods of {namespace}, such as {pod}");
+        let cure =
+            format!("see whether they were replaced with `copepod get pods -n {namespace}`; tell an administrator");
+        Some(Alert { message, cure, ..self })
     }
 
     /// The alert as a finding, if a diagnosis cannot see its symptom.
@@ -261,7 +274,7 @@ fn explain(view: &View, symptom: &Symptom, now: Timestamp) -> Option<(String, St
 }
 
 /// Everybody who may read an object sees its alerts, so they quote nothing from outside its namespace.
-fn may_quote(key: &copepod_api::Key, symptom: &Symptom) -> bool {
+fn may_quote(key: &Key, symptom: &Symptom) -> bool {
     symptom.object.namespace.is_empty() && *key == symptom.source
         || !key.namespace().is_empty() && key.namespace() == symptom.object.namespace
 }

@@ -15,7 +15,7 @@ fn at(second: i64) -> Timestamp {
 fn object(kind: &str, name: &str, mut value: Value) -> Object {
     let (kind, group) = kind.split_once('.').unwrap_or((kind, ""));
     let namespace = match kind {
-        "Node" | "BackupSchedule" => "",
+        "Node" | "Namespace" | "BackupSchedule" => "",
         "ConfigMap" => ALERTS_NAMESPACE,
         _ => "shop",
     };
@@ -211,6 +211,22 @@ fn a_lost_node_with_a_hundred_pods_is_one_message() {
     let (lost, mut night) = (view(pods.chain([node("n2", "Unknown")]).collect()), Night::default());
     assert_eq!(night.pass(70, &lost), ["[FIRING:1] KubeNodeNotReady node/n2"]);
     assert_eq!(night.pass(900, &lost), NOTHING);
+
+    let seen_in = |namespace: &str| {
+        let alert = night.ledger.alerts[0].clone().for_reader_of_pods(&lost, &|key| key.namespace() == namespace);
+        alert.map(|alert| alert.message)
+    };
+    assert!(seen_in("shop").unwrap().starts_with("not Ready, and it has pods of shop, such as old-"));
+    assert_eq!(seen_in("bank"), None);
+}
+
+#[test]
+fn a_failed_backup_names_the_volumes_of_all_namespaces() {
+    let failed = with_condition("BackedUp", "False", "", "shop/data was not saved");
+    let objects = vec![object("Namespace", "shop", json!({})), object("BackupSchedule.copepod.io", "b", failed)];
+    let mut night = Night::default();
+    night.pass(70, &view(objects));
+    assert!(night.ledger.alerts[0].message.ends_with("shop/data was not saved"), "{:?}", night.ledger.alerts);
 }
 
 #[test]

@@ -53,7 +53,11 @@ pub fn explain(inquiry: &mut Inquiry<'_>, object: &Object, value: &Value) {
         if matches!((kind, type_), ("Deployment", "Available") | ("Job", "Suspended")) {
             continue;
         }
-        let message = inquiry.without_other_namespaces(message, object.key.namespace());
+        let message = match object.key.namespace() {
+            // No namespace is foreign to a BackupSchedule, say.
+            "" => message.to_owned(),
+            own => inquiry.without_other_namespaces(message, own),
+        };
         let state = match text(&condition["status"]) {
             "True" => type_.to_owned(),
             "False" => format!("not {type_}"),
