@@ -268,8 +268,8 @@ impl Client {
     }
 
     fn away(&self, error: &dyn std::fmt::Display) -> CliError {
-        let hint = "check that the server is running; for a local cluster, `copepod kubeconfig` selects a reachable \
-                    server";
+        let hint = "check that the server is running, or put another server's address into the kubeconfig; for a local \
+                    cluster, `copepod kubeconfig` selects a reachable one";
         with_ca_hint(format!("cannot connect to the server {}: {error}", self.access.address), Some(hint))
     }
 

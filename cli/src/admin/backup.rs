@@ -106,8 +106,12 @@ pub fn selector(text: Option<&str>, global: &Global) -> CliResult<Option<ClaimSe
 
 pub fn lineage(cluster: &RemoteCluster) -> CliResult<ClusterLineage> {
     let namespaces = cluster.client.api::<Namespace>(None);
-    let namespace = cluster.runtime.block_on(namespaces.get(LINEAGE_NAMESPACE))??;
-    Ok(ClusterLineage::of(&namespace))
+    match cluster.runtime.block_on(namespaces.get(LINEAGE_NAMESPACE))? {
+        Err(status) if status.code() == 403 => {
+            Err(CliError::from(status).hint("backups and restores need an admin.kubeconfig; no role is enough"))
+        }
+        namespace => Ok(ClusterLineage::of(&namespace?)),
+    }
 }
 
 fn back_up(cluster: &RemoteCluster, backup: &Backup, selector: Option<&ClaimSelector>) -> CliResult {

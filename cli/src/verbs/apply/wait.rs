@@ -63,11 +63,7 @@ pub async fn until_ready(client: &Client, manifests: &[ObjectManifest], timeout:
             match lists.delay_of(manifest).await? {
                 Some(delay) => delays.push((manifest, delay)),
                 None if !announced.insert((&manifest.namespace, manifest.label())) => (),
-                None => println!(
-                    "{} is {}",
-                    manifest.label(),
-                    if manifest.kind.name == "Job" { "complete" } else { "ready" }
-                ),
+                None => println!("{} is {}", manifest.label(), lists.final_state(manifest)),
             }
         }
         delays.sort_by_key(|(_, delay)| std::cmp::Reverse(delay.outlook));
@@ -168,6 +164,16 @@ impl Lists<'_> {
             }
         }
         Ok(Some(delay))
+    }
+
+    /// For a workload that has no delay. Without `replicas`, an apply does not start one that was scaled down.
+    fn final_state(&self, manifest: &ObjectManifest) -> &'static str {
+        let object = self.listed.get(manifest.api(self.client).collection()).and_then(|all| all.get(&manifest.name));
+        match object {
+            _ if manifest.kind.name == "Job" => "complete",
+            Some(object) if object["spec"]["replicas"] == 0 => "scaled to 0 and runs no pod; `copepod scale` starts it",
+            _ => "ready",
+        }
     }
 
     /// The pods of what was applied. Those of before may be broken: that is often why it was applied.

@@ -98,4 +98,7 @@ fn waiting_ends_with_readiness_or_with_the_reason() {
     let (is_ready, said) = apply(busybox, "1m");
     assert!(is_ready && said.contains("deployment.apps/web is ready"), "{said}");
     assert_eq!(cluster.ready_pods("web").len(), 1);
+    cluster.ok(&["scale", "deployment/web", "--replicas", "0"]);
+    let (_, said) = apply(busybox, "1m");
+    assert!(said.contains("deployment.apps/web is scaled to 0"), "{said}");
 }
