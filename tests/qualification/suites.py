@@ -22,6 +22,19 @@ OTHER_AREAS = r"\[sig-(node|network|apps|auth|cli|scheduling|api-machinery)\]"
 # These need a cloud, SSH to the nodes, or a feature gate that is off by default.
 OTHER_SKIPPED = r"\[(Conformance|Disruptive|Flaky|Alpha)\]|\[Feature:"
 OTHER_SHARE_MIN = 0.99
+# A command that must succeed on this machine, the tests that need it, and how to report their absence.
+OTHER_NEEDS = [
+    (
+        ["choom", "--adjust=-997", "true"],
+        r"guaranteed qos - 1 container with resize policy (cpu|mem|cpu & mem) restart",
+        "resizes that restart Guaranteed pods (the machine allowed no negative OOM score)",
+    ),
+    (
+        ["unshare", "--net", "ip", "link", "add", "probe", "type", "dummy"],
+        "should enable privileged commands",
+        "privileged commands (the kernel had no dummy interfaces)",
+    ),
+]
 
 # The name of each test that ran, and whether it passed.
 Verdicts = list[tuple[str, bool]]
@@ -101,13 +114,12 @@ def conformance(context: Context) -> Result:
 
 
 def other_e2e(context: Context) -> Result:
-    selection, remark = [f"--focus={OTHER_AREAS}", f"--skip={OTHER_SKIPPED}"], ""
-    if subprocess.run(["choom", "--adjust=-997", "true"], capture_output=True).returncode != 0:
-        selection.append(r"--skip=guaranteed qos - 1 container with resize policy (cpu|mem|cpu & mem) restart")
-        remark = "The machine allowed no negative OOM score, so resizes that restart Guaranteed pods did not run. "
+    unfit = [(tests, why) for probe, tests, why in OTHER_NEEDS if subprocess.run(probe, capture_output=True).returncode]
+    unfit.append(("Mount propagation", "mount propagation (it expects a node in the mount namespace of PID 1)"))
+    selection = [f"--focus={OTHER_AREAS}", f"--skip={OTHER_SKIPPED}", *(f"--skip={tests}" for tests, _ in unfit)]
     verdicts = e2e(context, "qoth", selection)
     result = counted(verdicts, OTHER_SHARE_MIN * len(verdicts))
-    return Result(result.passed, remark + result.text)
+    return Result(result.passed, result.text + "".join(f"\n- Not run: {why}" for _, why in unfit))
 
 
 def dual_stack(context: Context) -> Result:
