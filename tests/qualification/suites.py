@@ -115,7 +115,6 @@ def conformance(context: Context) -> Result:
 
 def other_e2e(context: Context) -> Result:
     unfit = [(tests, why) for probe, tests, why in OTHER_NEEDS if subprocess.run(probe, capture_output=True).returncode]
-    unfit.append(("Mount propagation", "mount propagation (it expects a node in the mount namespace of PID 1)"))
     selection = [f"--focus={OTHER_AREAS}", f"--skip={OTHER_SKIPPED}", *(f"--skip={tests}" for tests, _ in unfit)]
     verdicts = e2e(context, "qoth", selection)
     result = counted(verdicts, OTHER_SHARE_MIN * len(verdicts))

@@ -126,7 +126,8 @@ fn a_scheduled_backup_is_retried_if_the_node_disconnects_during_it() {
     cluster.apply(&database());
     cluster.until_ready("db", 1);
     let hook = json!(["sh", "-c", "test -e /data/hook || { touch /data/hook; sleep 20; }"]);
-    cluster.ok(&["annotate", "pod", "db-0", &format!("pre.hook.backup.velero.io/command={hook}")]);
+    let annotation = format!("pre.hook.backup.velero.io/command={hook}");
+    assert!(cluster.try_kubectl(&["annotate", "pod", "db-0", &annotation]).status.success());
     let (repository, started) = (cluster.directory().join("backups/"), volume(&cluster, "n1").join("hook"));
     cluster.ok(&["backup", "schedule", "rare", &repository.to_string_lossy(), "--volumes", "all", "--cron", "@yearly"]);
     cluster.until("the hook runs", || started.exists());
