@@ -82,6 +82,8 @@ def kubernetes(programs: Path, work: Path) -> Iterator[tuple[Path, list[int]]]:
             *("--endpoint-reconciler-type=none", "--authorization-mode=RBAC", f"--service-account-issuer={api}"),
             *(f"--service-account-key-file={key}", f"--service-account-signing-key-file={key}"),
             "--service-cluster-ip-range=10.96.0.0/16",
+            # Streaming lists need a newer etcd than Debian and conda-forge have.
+            "--feature-gates=WatchList=false",
         )
         wait_for("kube-apiserver", is_ready)
         client = [f"--kubeconfig={kubeconfig}", "--secure-port=0", "--leader-elect=false"]
