@@ -36,9 +36,12 @@ const STEADY: Duration = Duration::from_secs(20);
 /// The first Deployment.
 const FIRST: &str = "/apis/apps/v1/namespaces/default/deployments/web-0";
 
-/// Writes cause further writes: events, statuses, snapshots. The cluster is idle when nothing has been written for this
-/// long.
+/// Writes cause further writes: events, statuses, snapshots. The cluster is idle when nothing but Leases has been written
+/// for this long.
 const CALM: Duration = Duration::from_secs(10);
+
+/// No node's Lease is renewed twice within this time.
+const LEASE_STEP: Duration = Duration::from_secs(5);
 
 /// Time for all nodes to acknowledge a change and to store it.
 const ECHO: Duration = Duration::from_secs(4);
@@ -134,28 +137,43 @@ async fn steady(
 ) -> Result<f64, String> {
     calm(api).await?;
     let (cpu, revision, begin) = (server.cpu(), revision(api).await?, Instant::now());
-    tokio::time::sleep(STEADY).await;
+    let written = writes_during(api, STEADY).await?;
     let busy = (server.cpu() - cpu).as_secs_f64() / begin.elapsed().as_secs_f64();
     tell(Figure::new(format!("{what}: processor time of the server"), busy * 1e2, "% of a core").at_most(10.0));
-    let written = self::revision(api).await? - revision;
     if written > 0 {
         eprintln!("{what}: written for nobody: {}", written_after(api, revision).await?.join(" "));
     }
-    tell(Figure::new(format!("{what}: objects written in {} s", STEADY.as_secs()), written as f64, "").at_most(0.0));
+    tell(
+        Figure::new(format!("{what}: objects other than Leases written in {} s", STEADY.as_secs()), written as f64, "")
+            .at_most(0.0),
+    );
     Ok(busy)
 }
 
-/// Waits until nothing is written any more.
+/// Waits until nothing but Leases is written any more.
 async fn calm(api: &BenchApiClient) -> Result<(), String> {
-    let (begin, mut before) = (Instant::now(), revision(api).await?);
-    loop {
-        tokio::time::sleep(CALM).await;
-        match revision(api).await? {
-            now if now == before => return Ok(()),
-            _ if begin.elapsed() > PATIENCE => return Err("objects are written, and nobody asks for it".to_owned()),
-            now => before = now,
+    let begin = Instant::now();
+    while writes_during(api, CALM).await? > 0 {
+        if begin.elapsed() > PATIENCE {
+            return Err("objects are written, and nobody asks for it".to_owned());
         }
     }
+    Ok(())
+}
+
+/// Waits, and counts the writes meanwhile, except the renewals of the nodes' Leases.
+async fn writes_during(api: &BenchApiClient, duration: Duration) -> Result<u64, String> {
+    let (mut before, mut n_writes) = (revision(api).await?, 0);
+    for _ in 0..duration.as_secs() / LEASE_STEP.as_secs() {
+        tokio::time::sleep(LEASE_STEP).await;
+        let leases = api.get("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases").await?;
+        let items = leases["items"].as_array().into_iter().flatten();
+        let n_renewed = items.filter(|lease| revision_of(lease).is_ok_and(|own| own > before)).count();
+        let now = revision_of(&leases)?;
+        n_writes += now - before - n_renewed as u64;
+        before = now;
+    }
+    Ok(n_writes)
 }
 
 /// The revision of the state, which grows with each object that is written.
