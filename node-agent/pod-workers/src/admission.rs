@@ -1,6 +1,7 @@
 //! Admission of pods: whether the node has the resources, and whether the pod's constraints match the node.
 
 use std::{
+    cmp::Reverse,
     collections::BTreeMap,
     sync::{Arc, Mutex},
 };
@@ -13,7 +14,7 @@ use copepod_base::lock;
 use copepod_cluster_client::ApiClient;
 use copepod_host::{eviction, node_conditions::NodeConditions};
 use copepod_pods::{
-    PodFailure,
+    PodFailure, QosClass,
     admission::{self, NodeProperties},
     observed::NodeHeadroom,
 };
@@ -28,8 +29,17 @@ pub struct NodeAdmission {
     allocatable: ResourceAmounts,
     /// The resources reserved for each pod, by its uid.
     promised: Mutex<BTreeMap<String, ResourceAmounts>>,
+    /// In the order in which they get room. Locked before `promised`.
+    deferred: Mutex<Vec<DeferredResize>>,
     /// This node's properties, as the cluster last reported them.
     node: Mutex<NodeProperties>,
+}
+
+struct DeferredResize {
+    uid: String,
+    asked: ResourceAmounts,
+    /// The pod's priority and class.
+    rank: (Reverse<i32>, QosClass),
 }
 
 impl NodeAdmission {
@@ -46,6 +56,7 @@ impl NodeAdmission {
             sysctls,
             allocatable: ResourceAmounts::of_quantities(allocatable.iter().map(|(name, amount)| (name, *amount))),
             promised: Mutex::default(),
+            deferred: Mutex::default(),
             node: Mutex::new(NodeProperties { name: name.to_owned(), ..NodeProperties::default() }),
         }
     }
@@ -65,8 +76,24 @@ impl NodeAdmission {
         }
     }
 
+    /// Reserves room for this resize and the deferred ones, as far as they fit: by priority, then by QoS class, then the
+    /// oldest first.
+    pub fn request_resize(&self, uid: &str, pod: &Pod, asked: &ResourceAmounts) {
+        let mut deferred = lock(&self.deferred);
+        if let Some(own) = deferred.iter_mut().find(|resize| resize.uid == uid) {
+            own.asked = asked.clone();
+        } else {
+            let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or_default();
+            let rank = (Reverse(priority), QosClass::of(pod));
+            let place = deferred.partition_point(|resize| resize.rank <= rank);
+            deferred.insert(place, DeferredResize { uid: uid.to_owned(), asked: asked.clone(), rank });
+        }
+        deferred.retain(|resize| self.try_reserve(&resize.uid, &resize.asked).is_err());
+    }
+
     /// Reserves resources without a check, for a pod that has them already.
     pub fn reserve(&self, uid: &str, amounts: &ResourceAmounts) {
+        lock(&self.deferred).retain(|resize| resize.uid != uid);
         let mut promised = lock(&self.promised);
         if promised.get(uid) != Some(amounts) {
             promised.insert(uid.to_owned(), amounts.clone());
@@ -74,6 +101,7 @@ impl NodeAdmission {
     }
 
     pub fn release(&self, uid: &str) {
+        lock(&self.deferred).retain(|resize| resize.uid != uid);
         lock(&self.promised).remove(uid);
     }
 
@@ -120,16 +148,46 @@ fn beside(promised: &BTreeMap<String, ResourceAmounts>, uid: &str) -> ResourceAm
 #[cfg(test)]
 mod tests {
     use copepod_api::Timestamp;
+    use serde_json::{Value, json};
 
     use super::*;
 
-    #[test]
-    fn what_one_pod_has_is_no_other_pods() {
-        let cpu = |cpu: i64| ResourceAmounts { cpu, ..ResourceAmounts::default() };
+    fn cpu(cpu: i64) -> ResourceAmounts {
+        ResourceAmounts { cpu, ..ResourceAmounts::default() }
+    }
+
+    fn two_cores() -> NodeAdmission {
         let allocatable = [("cpu".to_owned(), Quantity::from_value(2))].into();
         let conditions = Arc::new(NodeConditions::new(Timestamp::now()));
-        let machine =
-            NodeAdmission::new("n1", &allocatable, SysctlAllowlist::default(), conditions, ApiClient::default());
+        NodeAdmission::new("n1", &allocatable, SysctlAllowlist::default(), conditions, ApiClient::default())
+    }
+
+    #[test]
+    fn deferred_resizes_get_room_by_priority_class_and_age() {
+        let pod = |priority: i32, resources: Value| -> Pod {
+            let spec = json!({"priority": priority, "containers": [{"name": "c", "resources": resources}]});
+            serde_json::from_value(json!({ "spec": spec })).unwrap()
+        };
+        let (burstable, guaranteed) = (json!({"limits": {"cpu": "1"}}), json!({"limits": {"cpu": "1", "memory": "1"}}));
+        let (machine, plain) = (two_cores(), pod(0, burstable.clone()));
+        let (guaranteed, urgent) = (pod(0, guaranteed), pod(9, burstable));
+        machine.reserve("first", &cpu(1500));
+        for (uid, pod) in
+            [("undone", &urgent), ("old", &plain), ("guaranteed", &guaranteed), ("urgent", &urgent), ("new", &plain)]
+        {
+            machine.request_resize(uid, pod, &cpu(1500));
+        }
+        machine.reserve("undone", &cpu(0));
+        for (gone, next) in [("first", "urgent"), ("urgent", "guaranteed"), ("guaranteed", "old"), ("old", "new")] {
+            machine.release(gone);
+            machine.request_resize("new", &plain, &cpu(1500));
+            assert_eq!([next, "other"].map(|uid| machine.headroom_for(uid).taken.cpu), [0, 1500], "{next}");
+        }
+    }
+
+    #[test]
+    fn what_one_pod_has_is_no_other_pods() {
+        let machine = two_cores();
         machine.try_reserve("a", &cpu(1500)).unwrap();
         let refused = machine.try_reserve("b", &cpu(1000)).unwrap_err();
         assert_eq!(refused.reason, "OutOfcpu");

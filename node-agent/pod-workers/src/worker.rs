@@ -231,7 +231,7 @@ impl PodWorker {
             self.observed.refused = self.node_rejection.clone().or_else(crowded);
         } else if resize::is_wanted(&self.pod, &self.observed) {
             // Whether that succeeded shows in the headroom.
-            let _ = admission.try_reserve(uid, &self.asked);
+            admission.request_resize(uid, &self.pod, &self.asked);
             self.observed.headroom = Some(admission.headroom_for(uid));
         } else {
             admission.reserve(uid, &self.asked);

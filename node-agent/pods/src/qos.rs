@@ -5,7 +5,7 @@ use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
 
 use crate::spec;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum QosClass {
     Guaranteed,
     Burstable,
