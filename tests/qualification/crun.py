@@ -23,7 +23,9 @@ def seconds_to_start(hello: Path, n_containers: int, work: Path) -> float:
     """The containers have namespaces and cgroups of their own, but no network, image layers, log or seccomp profile."""
     with tempfile.TemporaryDirectory(dir=work) as directory:
         bundle = Path(directory)
-        (bundle / "rootfs").mkdir()
+        # Containers that start together would race to create their mount points.
+        for mount_point in ("dev", "proc", "sys"):
+            (bundle / "rootfs" / mount_point).mkdir(parents=True)
         shutil.copy(hello, bundle / "rootfs/hello")
         subprocess.run(["crun", "spec"], cwd=bundle, check=True)
         config = json.loads((bundle / "config.json").read_text())
