@@ -98,7 +98,8 @@ pub async fn attach(
 /// Creates both ends in one step, the pod's end in its namespace, so there is never half a link.
 fn pair(name: &str, namespace: RawFd, mtu: Option<u32>) -> LinkMessage {
     let inner = LinkMessageBuilder::<LinkUnspec>::new().name("eth0").setns_by_fd(namespace);
-    let outer = LinkVeth::new(name, "eth0");
+    // udev replaces an address that the kernel has chosen, and may do so after ours was set.
+    let outer = LinkVeth::new(name, "eth0").address(HOST_MAC.to_vec());
     let (inner, outer) = match mtu {
         Some(mtu) => (inner.mtu(mtu), outer.mtu(mtu)),
         None => (inner, outer),
