@@ -27,7 +27,7 @@ def upgrade(context: Context) -> Result:
 def seeds(context: Context) -> Result:
     first = secrets.randbelow(1 << 40)
     simulator = context.built("copepod-simulation", "copepod-sim")
-    passed, _ = context.run([simulator, f"--from={first}", f"--seeds={SEEDS}"])
+    passed, _ = context.run([simulator, "--from", str(first), "--seeds", str(SEEDS)])
     return Result(passed, f"{SEEDS} seeds from {first}.")
 
 
