@@ -68,6 +68,10 @@ fn pod_status_request(pod: &Object, user: &User, report: &PodStatus) -> Option<R
         return None;
     }
     let current = self::status(pod);
+    // An agent that has removed a pod no longer knows how it ended.
+    if pod.meta.is_terminating() && pod.facts().has_ended() && current.get("phase") != status.get("phase") {
+        return None;
+    }
     keep_conditions(&current, &mut status, |kind| !CONDITIONS_OF_AGENT.contains(&kind));
     // The scheduler sets this condition, and the node keeps its generation up to date, as a kubelet does.
     if let Some(generation) = status.get("observedGeneration").cloned() {
@@ -402,6 +406,14 @@ mod tests {
         };
         assert_eq!(deletes(json!({"phase": "Succeeded"})), [false, true]);
         assert_eq!(deletes(json!({})), [true]);
+    }
+
+    #[test]
+    fn a_deleted_pod_that_has_ended_keeps_its_phase() {
+        let mut ended = pod(json!({"phase": "Succeeded"}));
+        ended["metadata"]["deletionTimestamp"] = json!("1970-01-01T00:00:30Z");
+        let is_written = |phase| patch(&view(ended.clone()), "u", json!({"phase": phase, "message": "m"})).is_some();
+        assert_eq!(["Pending", "Failed", "Succeeded"].map(is_written), [false, false, true]);
     }
 
     #[test]
