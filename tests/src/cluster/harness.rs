@@ -61,9 +61,7 @@ impl LabCluster {
 
     /// The same with members that run another binary.
     pub fn up_as(members: &Path, n_servers: u32, n_nodes: u32, flags: &[&str]) -> LabCluster {
-        let mut cluster = LabCluster { copepod: members.to_owned() };
-        // An earlier test may have been killed.
-        cluster.run(&["down"]);
+        let mut cluster = LabCluster::cleared(members);
         cluster.build_hello(HELLO);
         cluster.ok(&[
             "image",
@@ -77,6 +75,16 @@ impl LabCluster {
         let (n_servers, n_nodes) = (n_servers.to_string(), n_nodes.to_string());
         cluster.ok(&[&["up", "--servers", &n_servers, "--nodes", &n_nodes], flags].concat());
         cluster.copepod = program();
+        cluster
+    }
+
+    /// No cluster yet, and nothing left of a test that had the same lab and was killed.
+    fn cleared(program: &Path) -> LabCluster {
+        let cluster = LabCluster { copepod: program.to_owned() };
+        cluster.run(&["down"]);
+        // `down` does not know the hosts that a test has added to the network.
+        links().iter().for_each(|link| drop(Command::new("ip").args(["link", "del", link]).output()));
+        namespaces().iter().for_each(|namespace| run("ip", &["netns", "del", namespace]));
         cluster
     }
 
@@ -348,6 +356,19 @@ impl Drop for LabCluster {
     }
 }
 
+fn names_in(directory: &str, prefix: &str) -> Vec<String> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().into_string().ok()).filter(|name| name.starts_with(prefix)).collect()
+}
+
+fn namespaces() -> Vec<String> {
+    names_in("/run/netns", &format!("copepod-{LAB}-"))
+}
+
+fn links() -> Vec<String> {
+    names_in("/sys/class/net", &format!("cpd{LAB}"))
+}
+
 /// Everything on this machine that carries the lab's name.
 pub fn leftovers() -> Vec<String> {
     let mut left = Vec::new();
@@ -359,11 +380,7 @@ pub fn leftovers() -> Vec<String> {
             .filter(|line| marks.iter().any(|mark| line.contains(mark)))
             .map(str::to_owned),
     );
-    for (directory, mark) in [("/run/netns", format!("copepod-{LAB}-")), ("/sys/class/net", format!("cpd{LAB}"))] {
-        let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-        let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
-        left.extend(names.filter(|name| name.starts_with(&mark)));
-    }
+    left.extend(namespaces().into_iter().chain(links()));
     for directory in [format!("/var/lib/copepod/{LAB}"), format!("/run/copepod/{LAB}")] {
         if Path::new(&directory).exists() {
             left.push(directory);
