@@ -238,14 +238,21 @@ impl SimWorld {
         }
         let calm_from = world.plan.calm_from;
         world.after(calm_from, SimEvent::Calm);
-        let well_at = calm_from + WELL_AFTER + world.begin_cluster();
-        world.after(well_at, SimEvent::Judge);
-        let calm = world.plan.calm;
-        if calm > 0 {
-            world.after(well_at + calm, SimEvent::Judge);
+        match world.plan.n_nodes {
+            0 => world.end_after(calm_from + WELL_AFTER),
+            _ => world.begin_cluster(),
         }
-        world.after(well_at + calm + 1, SimEvent::End);
         world
+    }
+
+    /// Queues the last checks of the servers, and the end of the run.
+    fn end_after(&mut self, delay: u64) {
+        self.after(delay, SimEvent::Judge);
+        let calm = self.plan.calm;
+        if calm > 0 {
+            self.after(delay + calm, SimEvent::Judge);
+        }
+        self.after(delay + calm + 1, SimEvent::End);
     }
 
     fn add_host(&mut self, id: u64) {
@@ -382,7 +389,7 @@ impl SimWorld {
             SimEvent::Chore => self.chore(),
             SimEvent::Calm => self.calm(),
             SimEvent::Judge => self.judge(),
-            SimEvent::JudgeCluster => self.judge_cluster(),
+            SimEvent::JudgeCluster { n_retries, n_bound } => self.judge_cluster(n_retries, n_bound),
             SimEvent::End => (),
         }
     }

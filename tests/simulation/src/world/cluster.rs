@@ -33,12 +33,8 @@ pub struct SimLink {
 }
 
 impl SimWorld {
-    /// Creates the nodes, if the plan has any. Returns how much longer such a cluster needs to converge than a log
-    /// alone.
-    pub(super) fn begin_cluster(&mut self) -> u64 {
-        if self.plan.n_nodes == 0 {
-            return 0;
-        }
+    /// Creates the nodes, and queues the check that the cluster has converged.
+    pub(super) fn begin_cluster(&mut self) {
         for number in 1..=self.plan.n_nodes {
             let dice = SimRng::of(self.plan.seed, 1000 + number);
             self.nodes.push(SimNode::new(number, FIRST_NODE + number, dice, self.plan.mutation));
@@ -52,8 +48,7 @@ impl SimWorld {
             _ => 0,
         });
         let longer = CONVERGED_AFTER + clocks.sum::<u64>();
-        self.after(self.plan.calm_from + longer, SimEvent::JudgeCluster);
-        longer
+        self.after(self.plan.calm_from + longer, SimEvent::JudgeCluster { n_retries: 0, n_bound: 0 });
     }
 
     pub(super) fn start_node(&mut self, place: usize) {

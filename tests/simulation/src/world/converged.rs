@@ -16,15 +16,25 @@ const JOBS: Resource = Resource::known("batch", "jobs");
 const STATEFUL_SETS: Resource = Resource::known("apps", "statefulsets");
 const QUOTAS: Resource = Resource::known("", "resourcequotas");
 
+/// A rollout that replaces one pod at a time takes as long as it has replicas. So the check is repeated while pods
+/// are being bound, a limited number of times.
+const RETRY_AFTER: u64 = 15 * SECOND;
+const RETRIES_MAX: u32 = 24;
+
 impl SimWorld {
-    pub(super) fn judge_cluster(&mut self) {
+    pub(super) fn judge_cluster(&mut self, n_retries: u32, n_bound_before: u64) {
         let Some(leader) = self.leader() else { return self.facts.fail("nobody leads".to_owned()) };
         let Some(server) = self.running(leader) else { return };
         let view = server.replica.view();
         self.tell(format!("{} pods bound, {} evicted", self.laws.n_bound, self.laws.n_evicted));
         let wrong = self.nodes_wrong(&view).or_else(|| self.pods_wrong(&view)).or_else(|| wrong(&view));
-        if let Some(wrong) = wrong {
-            self.facts.fail(format!("long after the calm, {wrong}"));
+        let n_bound = self.laws.n_bound;
+        match wrong {
+            None => self.end_after(WELL_AFTER),
+            Some(_) if n_bound > n_bound_before && n_retries < RETRIES_MAX => {
+                self.after(RETRY_AFTER, SimEvent::JudgeCluster { n_retries: n_retries + 1, n_bound });
+            }
+            Some(wrong) => self.facts.fail(format!("long after the calm, {wrong}")),
         }
     }
 

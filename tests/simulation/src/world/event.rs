@@ -113,6 +113,10 @@ pub enum SimEvent {
     Calm,
     Judge,
     /// Checks that the cluster has converged.
-    JudgeCluster,
+    JudgeCluster {
+        n_retries: u32,
+        /// The number of pods that had been bound at the check before.
+        n_bound: u64,
+    },
     End,
 }
