@@ -5,14 +5,15 @@ use std::sync::Arc;
 use copepod_api::{
     DeleteOptions, Key, Object, Patch, Plan, Request, RequestAction, Timestamp, TypedObject, User,
     k8s_openapi::api::core::v1::{
-        Event as CoreEvent, Namespace, PersistentVolume, PersistentVolumeClaim, Pod, PodCondition,
+        Event as CoreEvent, Namespace, PersistentVolume, PersistentVolumeClaim, Pod, PodCondition, PodStatus,
     },
     persistent_volumes,
     request::Disruption,
     resource, time,
 };
 use copepod_store::View;
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde_json::json;
 
 use crate::{
     NAME,
@@ -143,9 +144,14 @@ impl SchedulingDecisions {
         self.status_updates.push(note);
     }
 
-    /// `None` if the status says so already.
+    /// `None` if the status says so already. It is a patch, because a cycle holds one for every waiting pod, and pods
+    /// can be large.
     fn condition_update(&self, pod: &Arc<Object>, reason: &str, message: &str, node: Option<&str>) -> Option<Request> {
-        let status = pod.decoded::<Pod>().ok()?.status.unwrap_or_default();
+        #[derive(Deserialize)]
+        struct OnlyStatus {
+            status: Option<PodStatus>,
+        }
+        let status = serde_json::from_slice::<OnlyStatus>(&pod.bytes()).ok()?.status.unwrap_or_default();
         let mut conditions = status.conditions.unwrap_or_default();
         let known = conditions.iter().find(|condition| condition.type_ == "PodScheduled");
         let is_said = known.is_some_and(|known| {
@@ -171,18 +177,16 @@ impl SchedulingDecisions {
         if condition["lastTransitionTime"].is_null() {
             condition["lastTransitionTime"] = json!(time::rfc3339(self.now));
         }
-        let mut object: Value = serde_json::from_slice(&pod.bytes()).unwrap_or_default();
         let mut conditions = json!(conditions);
         if let Some(list) = conditions.as_array_mut() {
             list.push(condition);
         }
-        object["status"]["conditions"] = conditions;
-        if let Some(status) = object["status"].as_object_mut() {
-            status.remove("nominatedNodeName");
-            status.extend(node.map(|node| ("nominatedNodeName".to_owned(), json!(node))));
-        }
-        let update = RequestAction::Update { object };
-        Some(Request::of::<Pod>(&self.user, pod.key.namespace(), pod.key.name(), "status", update))
+        let patch = json!({
+            "metadata": {"uid": pod.meta.uid, "resourceVersion": pod.revision.to_string()},
+            "status": {"conditions": conditions, "nominatedNodeName": node},
+        });
+        let patch = RequestAction::Patch { patch: Patch::Merge(patch) };
+        Some(Request::of::<Pod>(&self.user, pod.key.namespace(), pod.key.name(), "status", patch))
     }
 
     /// Deletes `victims` to make room for `pod` on `node`.

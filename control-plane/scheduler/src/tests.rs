@@ -194,10 +194,11 @@ impl World {
                     self.put(key.clone(), &pod);
                     nodes.entry(node).or_default().push(key.name().to_owned());
                 }
-                RequestAction::Update { object } => {
-                    pod["status"] = object["status"].clone();
-                    let condition = &object["status"]["conditions"][0];
-                    let nominated = object["status"]["nominatedNodeName"].as_str();
+                RequestAction::Patch { patch: Patch::Merge(patch) } if &*request.target.subresource == "status" => {
+                    assert!(patch["spec"].is_null(), "a cycle holds no copies of pods");
+                    pod["status"] = copepod_api::patch::merge(pod["status"].take(), &patch["status"]);
+                    let condition = &pod["status"]["conditions"][0];
+                    let nominated = pod["status"]["nominatedNodeName"].as_str();
                     let message = condition["message"].as_str().unwrap();
                     waiting.push(match nominated {
                         Some(node) => format!("{} is to get room on {node}", key.name()),

@@ -6,7 +6,7 @@ use std::{
 };
 
 use copepod_api::{
-    EncodedObject, Key, Op, Precondition, RequestAction, Timestamp, Txn,
+    EncodedObject, Key, Op, Patch, Precondition, RequestAction, Timestamp, Txn,
     resource::{NODES, PODS},
 };
 use copepod_scheduler::Scheduler;
@@ -158,7 +158,10 @@ impl World {
                     pod["spec"]["nodeName"] = object["target"]["name"].clone();
                     bound.push((key, pod));
                 }
-                RequestAction::Update { object } => bound.push((key, object)),
+                RequestAction::Patch { patch: Patch::Merge(patch) } => {
+                    let pod = self.view.object(&key).expect("a pod").value().clone();
+                    bound.push((key, copepod_api::patch::merge(pod, &patch)));
+                }
                 _ => {}
             }
         }
