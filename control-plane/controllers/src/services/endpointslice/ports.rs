@@ -4,7 +4,7 @@ use copepod_api::{
     Object,
     k8s_openapi::{
         api::{
-            core::v1::{Pod, ServicePort, ServiceSpec},
+            core::v1::{ContainerPort, Pod, ServicePort, ServiceSpec},
             discovery::v1::EndpointPort,
         },
         apimachinery::pkg::util::intstr::IntOrString,
@@ -33,17 +33,20 @@ fn number(port: &ServicePort, pod: &Object) -> Option<i32> {
         Some(IntOrString::Int(number)) => return Some(*number),
         Some(IntOrString::String(name)) => name,
     };
-    let spec = pod.typed::<Pod>().ok()?.spec.as_ref()?;
+    let named = pod.derived(named_ports)?;
+    let wanted = protocol(port.protocol.as_deref());
+    let is_meant =
+        |own: &&ContainerPort| own.name.as_ref() == Some(name) && protocol(own.protocol.as_deref()) == wanted;
+    named.iter().find(is_meant).map(|own| own.container_port)
+}
+
+/// This stays in memory with the pod. A whole decoded pod can be a hundred times as large as its JSON.
+fn named_ports(pod: &Object) -> Vec<ContainerPort> {
+    let spec = pod.decoded::<Pod>().ok().and_then(|pod| pod.spec).unwrap_or_default();
     // Sidecars serve too: they are init containers that are always restarted.
-    let sidecars = spec.init_containers.iter().flatten().filter(|c| c.restart_policy.as_deref() == Some("Always"));
-    let named = |port: &&copepod_api::k8s_openapi::api::core::v1::ContainerPort| port.name.as_ref() == Some(name);
-    spec.containers
-        .iter()
-        .chain(sidecars)
-        .flat_map(|container| container.ports.iter().flatten())
-        .filter(named)
-        .find(|own| protocol(own.protocol.as_deref()) == protocol(port.protocol.as_deref()))
-        .map(|own| own.container_port)
+    let sidecars = spec.init_containers.into_iter().flatten().filter(|c| c.restart_policy.as_deref() == Some("Always"));
+    let ports = spec.containers.into_iter().chain(sidecars).flat_map(|container| container.ports).flatten();
+    ports.filter(|port| port.name.is_some()).collect()
 }
 
 fn protocol(protocol: Option<&str>) -> &str {
