@@ -319,7 +319,8 @@ impl LabCluster {
         self.ok(&["image", "build", reference, "--file", &file, "--entrypoint", "/hello"]);
     }
 
-    fn logs(&self) -> String {
+    /// The last lines of every member's log.
+    pub fn logs(&self) -> String {
         let mut all = String::new();
         let mut files: Vec<PathBuf> = fs::read_dir(self.directory().join("log"))
             .into_iter()

@@ -26,7 +26,7 @@ use tokio::{net::UnixListener, runtime::Runtime, sync::oneshot};
 use tonic::{Request, Response, Status};
 
 use super::attacher;
-use crate::cluster::harness::LabCluster;
+use crate::cluster::harness::{LabCluster, PATIENCE, within};
 
 pub const DRIVER: &str = "disks.example.org";
 
@@ -134,12 +134,20 @@ impl TestDriver {
     /// Waits until all volumes are given back, and checks that this has always happened in order.
     #[track_caller]
     pub fn until_idle(&self, cluster: &LabCluster) {
-        cluster.until("nothing is attached or mounted", || {
-            let is_idle = |it: &Disks| it.attached.is_empty() && it.staged.is_empty() && it.published.is_empty();
-            assert_eq!(self.disks.lock().faults, [""; 0]);
-            let is_idle = is_idle(&self.disks.lock());
-            is_idle && cluster.left_of_volumes().is_empty() && cluster.items(&["volumeattachments"]).is_empty()
+        let mut left = Vec::new();
+        let is_idle = within(PATIENCE, || {
+            let disks = self.disks.lock();
+            assert_eq!(disks.faults, [""; 0]);
+            let steps = [("attached", &disks.attached), ("staged", &disks.staged)];
+            left = steps.iter().filter(|step| !step.1.is_empty()).map(|step| format!("{step:?}")).collect();
+            left.extend(disks.published.keys().map(|path| format!("published at {}", path.display())));
+            drop(disks);
+            left.extend(cluster.left_of_volumes());
+            left.extend(cluster.items(&["volumeattachments"]).iter().map(ToString::to_string));
+            left.is_empty()
         });
+        let in_use = || cluster.kubectl("get nodes -o jsonpath={.items[*].status.volumesInUse}");
+        assert!(is_idle, "still there: {left:#?}\nvolumesInUse: {}\n{}", in_use(), cluster.logs());
     }
 }
 

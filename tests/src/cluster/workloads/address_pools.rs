@@ -20,10 +20,14 @@ impl OutsideClient {
     fn connect(cluster: &LabCluster) -> OutsideClient {
         let network = cluster.node_address("n1").rsplit_once('.').expect("an address").0.to_owned();
         let (namespace, link) = (Self::namespace(Self::NAMESPACE), Self::link());
+        let mut ipv6_network = None;
+        cluster.until("the node has an IPv6 address", || {
+            let ipv6 = string(&cluster.get(&["node", "n1"])["status"]["addresses"][1]["address"]);
+            ipv6_network = ipv6.split_once("::").map(|(network, _)| network.to_owned());
+            ipv6_network.is_some()
+        });
+        let client = OutsideClient { network, ipv6_network: ipv6_network.expect("found") };
         run("ip", &["netns", "add", &namespace]);
-        let ipv6 = string(&cluster.get(&["node", "n1"])["status"]["addresses"][1]["address"]);
-        let ipv6_network = ipv6.split_once("::").expect("an IPv6 address").0.to_owned();
-        let client = OutsideClient { network, ipv6_network };
         run("ip", &["link", "add", &link, "type", "veth", "peer", "name", "eth0", "netns", &namespace]);
         run("ip", &["link", "set", &link, "master", &format!("cpd-{LAB}"), "up"]);
         cluster.in_namespace(Self::NAMESPACE, &["ip", "addr", "add", &client.address("99/24"), "dev", "eth0"]);
