@@ -76,6 +76,8 @@ struct Host {
     life: u64,
     contacts: Vec<RaftMember>,
     address: String,
+    /// The setting `--join`.
+    seed: Option<String>,
     /// In seconds.
     clock_ahead: i64,
     sync_takes: u64,
@@ -266,6 +268,7 @@ impl SimWorld {
                 life: 0,
                 contacts: Vec::new(),
                 address: format!("{}:1", name(id)),
+                seed: None,
                 clock_ahead: 0,
                 sync_takes: 0,
                 slow_until: 0,

@@ -129,9 +129,11 @@ impl SimWorld {
             }
         }
         // One change of address must heal by itself. After more, the operator names one server to all.
-        let running = || self.hosts.values().filter(|host| host.server.is_some());
-        if let Some(seed) = running().next().filter(|_| self.n_moves > 1) {
-            running().flat_map(|host| &host.server).for_each(|server| server.replica.add_seed(seed.address.clone()));
+        let running = self.hosts.values().find(|host| host.server.is_some());
+        let Some(seed) = running.filter(|_| self.n_moves > 1).map(|host| host.address.clone()) else { return };
+        for host in self.hosts.values_mut() {
+            host.server.iter().for_each(|server| server.replica.add_seed(seed.clone()));
+            host.seed = Some(seed.clone());
         }
     }
 }

@@ -135,6 +135,7 @@ impl SimWorld {
         match opened {
             Ok(mut server) => {
                 server.newest_level = host.newest_level;
+                host.seed.iter().for_each(|seed| server.replica.add_seed(seed.clone()));
                 let view = server.replica.view();
                 host.cursor = Some(server.replica.watch(None, view.revision()));
                 host.shown = view.revision();
@@ -194,8 +195,9 @@ impl SimWorld {
                 if member.id != id {
                     return self.facts.fail(format!("s{id} was given the id {}", member.id));
                 }
+                let seed = Some(self.hosts[&leader].address.clone());
                 if let Some(host) = self.hosts.get_mut(&id) {
-                    host.contacts = members;
+                    (host.contacts, host.seed) = (members, seed);
                 }
                 self.joining = None;
                 self.tell(format!("s{id} is a member"));
