@@ -232,9 +232,9 @@ impl SimInvariants {
             return;
         };
         if !is_evicted {
-            // The controller that counted its pods may not know of recent evictions.
-            let is_there =
-                |pod: &Seen| pod.counts() || (pod.is_evicted && pod.is_terminating && now <= pod.left_at + LAG);
+            // The controller that counted its pods may not know of recent evictions, by the API or from a lost node.
+            let has_just_left = |pod: &Seen| pod.is_terminating && now <= pod.left_at + LAG;
+            let is_there = |pod: &Seen| pod.counts() || ((pod.is_evicted || pod.is_lost) && has_just_left(pod));
             let left = self.pods.values().filter(|pod| pod.owner == set && is_there(pod)).count() as i64;
             if left < replicas && self.deployments.contains_key(&owner) {
                 self.fail(format!("{key} was deleted, and its set has {left} pods left of {replicas}"));
