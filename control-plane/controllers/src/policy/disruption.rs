@@ -1,14 +1,14 @@
 //! Keeps the status of PodDisruptionBudgets: how many pods may be disrupted now.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use copepod_api::{
-    Key, Plan, Resource, Timestamp, TypedObject, User,
+    Key, Object, Plan, Resource, Timestamp, TypedObject, User,
     k8s_openapi::{
-        api::{
-            core::v1::Pod,
-            policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus},
-        },
+        api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus},
         apimachinery::pkg::{
             apis::meta::v1::{Condition, Time},
             util::intstr::IntOrString,
@@ -71,11 +71,10 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         return plan;
     };
     let selector = selector(&budget).unwrap_or_else(LabelSelector::nothing);
-    let pods: Vec<TypedObject<Pod>> = view
+    // Not decoded: that would keep every selected pod in memory at many times its size.
+    let pods: Vec<&Arc<Object>> = view
         .objects(&resource::PODS, Some(key.namespace()))
-        .filter(|pod| selector.matches(&pod.meta.labels))
-        .filter_map(|pod| TypedObject::<Pod>::new(pod.clone()).ok())
-        .filter(|pod| !pods::has_ended(pod.object()))
+        .filter(|pod| selector.matches(&pod.meta.labels) && !pods::has_ended(pod))
         .collect();
     let granted = granted(&budget, &pods, now);
     plan.requeue_at(granted.values().map(|at| time::after(at.0, GRANTED_SECONDS)).min());
@@ -92,12 +91,12 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     // A share refers to the sizes of sets. A pod without a controller is no part of that: neither expected nor to
     // spare.
     let is_share = is_share(&budget);
-    let counted: Vec<&TypedObject<Pod>> =
-        pods.iter().filter(|pod| !is_share || pod.meta().controller().is_some()).collect();
+    let counted: Vec<&Arc<Object>> =
+        pods.iter().copied().filter(|pod| !is_share || pod.meta.controller().is_some()).collect();
     match needs(view, &budget, &counted) {
         Ok((expected, desired)) => {
             let healthy = counted.iter().filter(|pod| {
-                pods::is_ready(pod.object()) && !pod.meta().is_terminating() && !granted.contains_key(pod.key().name())
+                pods::is_ready(pod) && !pod.meta.is_terminating() && !granted.contains_key(pod.key.name())
             });
             let healthy = i32::try_from(healthy.count()).unwrap_or(i32::MAX);
             let allowed = if expected > 0 { (healthy - desired).max(0) } else { 0 };
@@ -128,10 +127,9 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
 }
 
 /// Evictions that were granted, and whose pods do not terminate yet.
-fn granted(budget: &PodDisruptionBudget, pods: &[TypedObject<Pod>], now: Timestamp) -> BTreeMap<String, Time> {
+fn granted(budget: &PodDisruptionBudget, pods: &[&Arc<Object>], now: Timestamp) -> BTreeMap<String, Time> {
     let known = budget.status.as_ref().and_then(|status| status.disrupted_pods.clone()).unwrap_or_default();
-    let seen: BTreeSet<&str> =
-        pods.iter().filter(|pod| !pod.meta().is_terminating()).map(|pod| pod.key().name()).collect();
+    let seen: BTreeSet<&str> = pods.iter().filter(|pod| !pod.meta.is_terminating()).map(|pod| pod.key.name()).collect();
     let counts = |name: &str, at: &Time| seen.contains(name) && time::after(at.0, GRANTED_SECONDS) > now;
     known.into_iter().filter(|(name, at)| counts(name, at)).collect()
 }
@@ -145,7 +143,7 @@ fn is_share(budget: &PodDisruptionBudget) -> bool {
 }
 
 /// How many pods there should be, and how many of them have to be healthy.
-fn needs(view: &View, budget: &PodDisruptionBudget, pods: &[&TypedObject<Pod>]) -> Result<(i32, i32), String> {
+fn needs(view: &View, budget: &PodDisruptionBudget, pods: &[&Arc<Object>]) -> Result<(i32, i32), String> {
     let spec = budget.spec.clone().unwrap_or_default();
     let n_pods = i32::try_from(pods.len()).unwrap_or(i32::MAX);
     match (spec.max_unavailable, spec.min_available) {
@@ -163,11 +161,11 @@ fn needs(view: &View, budget: &PodDisruptionBudget, pods: &[&TypedObject<Pod>]) 
 }
 
 /// The sizes of the sets that the pods belong to, each set once.
-fn expected(view: &View, pods: &[&TypedObject<Pod>]) -> Result<i32, String> {
+fn expected(view: &View, pods: &[&Arc<Object>]) -> Result<i32, String> {
     let mut sizes: BTreeMap<String, i64> = BTreeMap::new();
     for pod in pods {
-        let namespace = pod.key().namespace();
-        let Some(owner) = pod.meta().controller() else { continue };
+        let namespace = pod.key.namespace();
+        let Some(owner) = pod.meta.controller() else { continue };
         let mut set = find(view, namespace, owner);
         // The size of a set that a Deployment resizes keeps changing; the Deployment's size is the one that is meant.
         if let Some(deployment) = set.as_ref().and_then(|set| set.meta.controller()).cloned() {
@@ -175,14 +173,14 @@ fn expected(view: &View, pods: &[&TypedObject<Pod>]) -> Result<i32, String> {
         }
         let size = set.as_ref().and_then(|set| set.value()["spec"]["replicas"].as_i64());
         let (Some(set), Some(size)) = (set, size) else {
-            return Err(format!("{} {} of pod {} has no scale subresource", owner.kind, owner.name, pod.key().name()));
+            return Err(format!("{} {} of pod {} has no scale subresource", owner.kind, owner.name, pod.key.name()));
         };
         sizes.insert(set.meta.uid.clone(), size);
     }
     Ok(i32::try_from(sizes.values().sum::<i64>()).unwrap_or(i32::MAX))
 }
 
-fn find(view: &View, namespace: &str, owner: &OwnerReference) -> Option<std::sync::Arc<copepod_api::Object>> {
+fn find(view: &View, namespace: &str, owner: &OwnerReference) -> Option<Arc<Object>> {
     let group = owner.api_version.rsplit_once('/').map_or("", |(group, _)| group);
     let resources: Vec<&Resource> = view.resources_of(group).collect();
     let objects =
@@ -225,6 +223,14 @@ mod tests {
     #[test]
     fn healthy_pods_beyond_the_need_may_be_disturbed() {
         assert_snapshot!(plan("budget web minAvailable=1 | replicaset web 2 | pod a web ready | pod b web ready"), @"status poddisruptionbudget web {conditions:[DisruptionAllowed=True:SufficientPods],currentHealthy:2,desiredHealthy:1,disruptionsAllowed:1,expectedPods:2,observedGeneration:1}");
+    }
+
+    #[test]
+    fn the_selected_pods_are_not_kept_decoded() {
+        let world = ControllerFixture::read("budget web minAvailable=1 | replicaset web 1 | pod a web ready");
+        world.plan(&super::CONTROLLER, "poddisruptionbudgets.policy default/web");
+        let pods = world.view.objects(&copepod_api::resource::PODS, None);
+        assert_eq!(pods.map(|pod| pod.is_decoded()).collect::<Vec<_>>(), [false]);
     }
 
     #[test]
