@@ -363,11 +363,13 @@ fn faults_stop_an_upgrade(cluster: &LabCluster) {
     has(&refusal, "node n2 needs 1 MiB more disk space");
 
     let failure = cluster.fails(&["upgrade", &hangs, "--timeout", "10s"]);
-    has(&failure, "server s2: 6.6.6 (broken) did not become healthy within 10 s");
+    // Either follower may be the first.
+    let first = if failure.contains("server s2: 6.6.6") { "s2" } else { "s3" };
+    has(&failure, &format!("server {first}: 6.6.6 (broken) did not become healthy within 10 s"));
 
     let client = cluster.command(&["upgrade", &hangs]).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-    cluster.until("s2 hangs again", || cluster.log("s2").matches("last words\n").count() == 2);
-    cluster.ok(&["lab", "stop", "s2"]);
-    cluster.ok(&["lab", "heal", "s2"]);
+    cluster.until("it hangs again", || cluster.log(first).matches("last words\n").count() == 2);
+    cluster.ok(&["lab", "stop", first]);
+    cluster.ok(&["lab", "heal", first]);
     has(&text(&client.wait_with_output().unwrap()), "so the former binary runs again");
 }
