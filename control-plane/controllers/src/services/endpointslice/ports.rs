@@ -40,7 +40,7 @@ fn number(port: &ServicePort, pod: &Object) -> Option<i32> {
     named.iter().find(is_meant).map(|own| own.container_port)
 }
 
-/// This stays in memory with the pod. A whole decoded pod can be a hundred times as large as its JSON.
+/// This stays in memory with the pod. A whole decoded pod is many times as large as its JSON.
 fn named_ports(pod: &Object) -> Vec<ContainerPort> {
     let spec = pod.decoded::<Pod>().ok().and_then(|pod| pod.spec).unwrap_or_default();
     // Sidecars serve too: they are init containers that are always restarted.
