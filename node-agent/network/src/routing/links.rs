@@ -5,6 +5,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
     os::fd::{AsRawFd, RawFd},
     path::Path,
+    time::Duration,
 };
 
 use copepod_primitives::cidr::IpNet;
@@ -15,7 +16,7 @@ use rtnetlink::{
     packet_route::{
         AddressFamily,
         address::{AddressAttribute, AddressMessage, AddressScope},
-        link::{InfoData, InfoVeth, LinkAttribute, LinkMessage},
+        link::{InfoData, InfoVeth, LinkAttribute, LinkMessage, State},
         neighbour::{NeighbourFlags, NeighbourState},
         route::RouteScope,
     },
@@ -33,6 +34,10 @@ const ADDRESS_LABEL: &str = "lo:cpd";
 /// written in advance.
 const HOST_MAC: [u8; 6] = [0xee, 0xee, 0xee, 0xee, 0xee, 0xee];
 
+/// How long the kernel may take to activate a link, and how often that is checked.
+const ACTIVATION_MAX: Duration = Duration::from_secs(10);
+const ACTIVATION_POLL: Duration = Duration::from_millis(1);
+
 pub fn connect() -> Result<Handle, NetworkError> {
     let (connection, handle, _) = new_connection().map_err(|error| NetworkError::io("netlink", error))?;
     tokio::spawn(connection);
@@ -46,8 +51,8 @@ pub fn name_of(pod: &str) -> String {
     format!("cpd{:012x}", hash & 0xffff_ffff_ffff)
 }
 
-/// Attaches a network namespace: a veth pair with one end in it, called eth0, and a route to it. Repeating it changes
-/// nothing.
+/// Attaches a network namespace: a veth pair with one end in it, called eth0, and a route to it. When it returns, both
+/// ends carry packets. Repeating it changes nothing.
 pub async fn attach(
     handle: &Handle,
     pod: &str,
@@ -58,6 +63,7 @@ pub async fn attach(
     let name = name_of(pod);
     let failed = |what: &'static str| move |error: rtnetlink::Error| NetworkError::netlink(what, error);
     let namespace = File::open(netns).map_err(|error| NetworkError::io(netns.display(), error))?;
+    let enable_ipv6 = || ipv6_address.map_or(Ok(()), |_| ipv6::enable_at(&name));
     let mut is_whole = index_of(handle, &name).await?.is_some();
     if is_whole && !inside(&namespace, address, ipv6_address).await? {
         // The other end is in a former namespace, which may be about to be removed together with the link.
@@ -67,16 +73,17 @@ pub async fn attach(
     if !is_whole {
         let made = handle.link().add(pair(&name, namespace.as_raw_fd(), mtu)).execute().await;
         made.map_err(failed("creating the pod's veth pair"))?;
+        // Before the link has a carrier, which starts the detection of duplicate addresses.
+        enable_ipv6()?;
         if !inside(&namespace, address, ipv6_address).await? {
             return Err(NetworkError::Other(format!("the peer of veth {name} is missing")));
         }
     }
     let index = expect(handle, &name).await?;
-    if ipv6_address.is_some() {
-        ipv6::enable_at(&name)?;
-    }
+    enable_ipv6()?;
     let up = LinkUnspec::new_with_index(index).address(HOST_MAC.to_vec()).up().build();
     handle.link().set(up).execute().await.map_err(failed("bringing a link up"))?;
+    until_active(handle, &name).await?;
     // A pod has a single address that is routed to this link, so the loose check is as good as the strict one.
     sysctl(&format!("conf/{name}/rp_filter"), "2")?;
     sysctl(&format!("conf/{name}/forwarding"), "1")?;
@@ -95,11 +102,26 @@ pub async fn attach(
     Ok(())
 }
 
-/// Creates both ends in one step, the pod's end in its namespace, so there is never half a link.
+/// The end of a veth pair that was up first drops what it should send, until the kernel's link watch has noticed the
+/// carrier and made its state `UP`. Newer kernels do that when the link is queried.
+async fn until_active(handle: &Handle, name: &str) -> Result<(), NetworkError> {
+    let is_active = |link: LinkMessage| link.attributes.contains(&LinkAttribute::OperState(State::Up));
+    let waiting = async {
+        while !is_active(find(handle, name).await?.ok_or_else(|| not_found(name))?) {
+            tokio::time::sleep(ACTIVATION_POLL).await;
+        }
+        Ok(())
+    };
+    let timed_out = |_| NetworkError::Other(format!("network interface {name} has no carrier"));
+    tokio::time::timeout(ACTIVATION_MAX, waiting).await.map_err(timed_out)?
+}
+
+/// Creates both ends in one step, the pod's end in its namespace, so there is never half a link. The host's end is up
+/// first, so it is the one to wait for.
 fn pair(name: &str, namespace: RawFd, mtu: Option<u32>) -> LinkMessage {
     let inner = LinkMessageBuilder::<LinkUnspec>::new().name("eth0").setns_by_fd(namespace);
     // udev replaces an address that the kernel has chosen, and may do so after ours was set.
-    let outer = LinkVeth::new(name, "eth0").address(HOST_MAC.to_vec());
+    let outer = LinkVeth::new(name, "eth0").address(HOST_MAC.to_vec()).up();
     let (inner, outer) = match mtu {
         Some(mtu) => (inner.mtu(mtu), outer.mtu(mtu)),
         None => (inner, outer),
@@ -271,7 +293,11 @@ pub async fn mtu(handle: &Handle, uplink: u32) -> Option<u32> {
 }
 
 pub async fn expect(handle: &Handle, name: &str) -> Result<u32, NetworkError> {
-    index_of(handle, name).await?.ok_or_else(|| NetworkError::Other(format!("network interface {name} not found")))
+    index_of(handle, name).await?.ok_or_else(|| not_found(name))
+}
+
+fn not_found(name: &str) -> NetworkError {
+    NetworkError::Other(format!("network interface {name} not found"))
 }
 
 pub async fn index_of(handle: &Handle, name: &str) -> Result<Option<u32>, NetworkError> {

@@ -1,11 +1,11 @@
 //! Firewalls of other programs that drop all unknown traffic.
 
-use std::io::Write;
+use std::{io::Write, time::Duration};
 
 use copepod_network::{NodeNetwork, PodNetworkSettings, Protocol, Service};
 
 use crate::{
-    names::by_datagram,
+    names::by_datagram_within,
     traffic::{WEB, service},
     world::{NetnsLan, NetnsNode, NetnsPod, search},
 };
@@ -34,7 +34,7 @@ impl Scene {
         [
             tcp(&format!("{}:8080", self.web.address)),
             tcp(WEB),
-            by_datagram(&self.client, "web.d.svc.cluster.local.").is_some(),
+            by_datagram_within(&self.client, "web.d.svc.cluster.local.", Duration::from_secs(1)).is_some(),
             tcp("10.96.0.1:443"),
             tcp("192.0.2.1:6000"),
         ]

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use crate::world::{NetnsLan, NetnsPod, search};
+use crate::world::{NetnsLan, NetnsPod, PATIENCE, search};
 use copepod_network::{PodNetworkSettings, Service};
 use hickory_proto::{
     op::{Message, Query},
@@ -27,12 +27,16 @@ fn told(answer: &[u8]) -> String {
     format!("{:?} {}", answer.metadata.response_code, records.join(" "))
 }
 
-/// `None`: nobody answers.
-pub fn by_datagram(pod: &NetnsPod, name: &str) -> Option<String> {
+fn by_datagram(pod: &NetnsPod, name: &str) -> Option<String> {
+    by_datagram_within(pod, name, PATIENCE)
+}
+
+/// Asks once. `None`: nobody answers.
+pub fn by_datagram_within(pod: &NetnsPod, name: &str, timeout: Duration) -> Option<String> {
     let question = question(name);
     pod.space.run(move || {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
-        socket.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+        socket.set_read_timeout(Some(timeout)).unwrap();
         socket.connect(SERVER).unwrap();
         socket.send(&question).ok()?;
         let mut answer = [0; 512];
@@ -96,4 +100,25 @@ fn a_name_server_of_the_machine_and_ours_leave_each_other_alone() {
     assert_eq!(by_connection(&pod, ours), "NoError 10.96.0.10");
     assert_eq!(node.space.tcp("192.0.2.1:53"), "own to 192.0.2.1");
     assert_eq!(node.space.udp("127.0.0.1:53"), "own to 127.0.0.1");
+}
+
+/// A resolver repeats a lost query only after 5 s.
+#[test]
+fn the_first_packet_of_a_new_pod_is_not_lost() {
+    let mut wire = NetnsLan::new();
+    let node = wire.node();
+    node.peers(&[]);
+    node.services(&[]);
+    // The kernel activates links in the background, and that takes longer while others are created and removed.
+    std::thread::scope(|scope| {
+        for thread in 0..4 {
+            let node = &node;
+            scope.spawn(move || {
+                for round in 0..50 {
+                    let pod = node.pod(&format!("{thread}-{round}"));
+                    assert_eq!(by_datagram(&pod, "ns.dns.cluster.local.").as_deref(), Some("NoError 10.96.0.10"));
+                }
+            });
+        }
+    });
 }
