@@ -198,7 +198,11 @@ impl LowerLayers {
     ) -> Result<Arc<PodWorkers>, AgentError> {
         let LowerLayers { node, view, checkpoints, tokens, storage, csi, images, conditions, api, .. } = self;
         let (assignments, sysctls) = (self.assignments.clone(), config.allowed_sysctls.clone());
-        let settings = SandboxSettings { sysctls: sysctls.clone(), pids_limit: pod_pids_limit(config)? };
+        let settings = SandboxSettings {
+            sysctls: sysctls.clone(),
+            pids_limit: pod_pids_limit(config)?,
+            handler_aliases: config.handler_aliases.clone(),
+        };
         let volumes = PodVolumes::new(
             node.clone(),
             view.clone(),
@@ -216,6 +220,7 @@ impl LowerLayers {
                 RuntimeChoice::Embedded => StartLimiter::of_this_machine(),
                 RuntimeChoice::Cri(_) => StartLimiter::wide(),
             },
+            restart_wait_max: config.restart_wait_max,
             volumes: Arc::new(volumes),
             images: images.clone(),
             sandboxes: PodSandboxes::new(node.clone(), settings, view.clone(), checkpoints.clone(), backends),

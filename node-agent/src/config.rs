@@ -49,6 +49,10 @@ pub struct AgentConfig {
     /// The taints with which the node registers.
     pub taints: Vec<Taint>,
     pub runtime: RuntimeChoice,
+    /// RuntimeClass handlers that mean the embedded runtime.
+    pub handler_aliases: Vec<String>,
+    /// The upper limit of the restart back-off; `None` for the default.
+    pub restart_wait_max: Option<Duration>,
     /// Registries, and the mirrors to use instead.
     pub mirrors: Vec<(String, String)>,
     pub registries: Registries,

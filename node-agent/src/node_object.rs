@@ -67,7 +67,8 @@ pub fn node_object(config: &AgentConfig, node: &NodeInfo, runtime: &str) -> Valu
     if matches!(config.runtime, RuntimeChoice::Embedded) {
         let has_users = user_namespace::unsupported_reason().is_none();
         let features = json!({"recursiveReadOnlyMounts": true, "userNamespaces": has_users});
-        node["status"]["runtimeHandlers"] = json!([{"name": "", "features": features}]);
+        let names = [""].into_iter().chain(config.handler_aliases.iter().map(String::as_str));
+        node["status"]["runtimeHandlers"] = names.map(|name| json!({"name": name, "features": features})).collect();
         node["status"]["features"] = json!({"supplementalGroupsPolicy": true});
     }
     node

@@ -9,6 +9,7 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from unittest.mock import patch
 
 from qualification.lab import Failure, Lab, cluster
 from qualification.part import Context, Result
@@ -22,6 +23,8 @@ OTHER_AREAS = r"\[sig-(node|network|apps|auth|cli|scheduling|api-machinery)\]"
 # These need a cloud, SSH to the nodes, or a feature gate that is off by default.
 OTHER_SKIPPED = r"\[(Conformance|Disruptive|Flaky|Alpha)\]|\[Feature:"
 OTHER_SHARE_MIN = 0.99
+# The tests expect the kubelet's longest restart backoff, and the handler that Kubernetes' own CI configures.
+OTHER_SETTINGS = {"COPEPOD_MAX_CONTAINER_RESTART_PERIOD": "5m", "COPEPOD_RUNTIME_HANDLER_ALIASES": "test-handler"}
 # A command that must succeed on this machine, the tests that need it, and how to report their absence.
 OTHER_NEEDS = [
     (
@@ -116,7 +119,8 @@ def conformance(context: Context) -> Result:
 def other_e2e(context: Context) -> Result:
     unfit = [(tests, why) for probe, tests, why in OTHER_NEEDS if subprocess.run(probe, capture_output=True).returncode]
     selection = [f"--focus={OTHER_AREAS}", f"--skip={OTHER_SKIPPED}", *(f"--skip={tests}" for tests, _ in unfit)]
-    verdicts = e2e(context, "qoth", selection)
+    with patch.dict(os.environ, OTHER_SETTINGS):
+        verdicts = e2e(context, "qoth", selection)
     result = counted(verdicts, OTHER_SHARE_MIN * len(verdicts))
     return Result(result.passed, result.text + "".join(f"\n- Not run: {why}" for _, why in unfit))
 

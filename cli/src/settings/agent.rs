@@ -91,6 +91,8 @@ impl AgentRunArgs {
             address: self.address,
             runtime: node.runtime(),
             shutdown: node.shutdown(),
+            handler_aliases: node.runtime_handler_aliases,
+            restart_wait_max: node.max_container_restart_period,
             static_pods: node.static_pod_path,
             labels: node.labels.into_iter().collect(),
             taints: node.register_with_taints,

@@ -3,7 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::Args;
-use copepod_api::{node::mesh::PodEncryption, pod::sysctl::SysctlAllowlist};
+use copepod_api::{node::mesh::PodEncryption, pod::sysctl::SysctlAllowlist, validation::names::dns_label};
 use copepod_node_agent::{ResourceSettings, RuntimeChoice, ShutdownGracePeriod, Taint, TunnelMode};
 
 use super::{registries::RegistryArgs, resources::ResourceArgs};
@@ -32,6 +32,12 @@ pub struct NodeArgs {
     /// Socket of a CRI runtime to use instead of the embedded one, such as /run/containerd/containerd.sock
     #[arg(long, env = "COPEPOD_RUNTIME_SOCKET", value_name = "PATH", value_parser = socket)]
     runtime_socket: Option<PathBuf>,
+    /// RuntimeClass handlers that the embedded runtime serves besides runc, such as nvidia; they add no isolation
+    #[arg(long, env = "COPEPOD_RUNTIME_HANDLER_ALIASES", value_delimiter = ',', value_name = "NAMES", value_parser = handler)]
+    pub runtime_handler_aliases: Vec<String>,
+    /// Longest restart backoff of a container in CrashLoopBackOff, from 1s to 5m [default: 1m]
+    #[arg(long, env = "COPEPOD_MAX_CONTAINER_RESTART_PERIOD", value_name = "TIME", value_parser = restart_period)]
+    pub max_container_restart_period: Option<Duration>,
     /// Mirror of a registry: docker.io=http://10.0.0.5:5000; may be given several times
     #[arg(
         long = "mirror", env = "COPEPOD_MIRRORS", value_delimiter = ' ', value_name = "REGISTRY=URL", value_parser = mirror
@@ -62,6 +68,9 @@ impl NodeArgs {
         if self.shutdown_grace_period < self.shutdown_grace_period_critical_pods {
             return Err("shutdownGracePeriodCriticalPods must not be longer than shutdownGracePeriod".to_owned());
         }
+        if self.runtime_socket.is_some() && !self.runtime_handler_aliases.is_empty() {
+            return Err("runtimeHandlerAliases is for the embedded runtime; with containerRuntimeEndpoint, configure the handlers in that runtime".to_owned());
+        }
         self.resources.settings(ResourceSettings::default()).check()
     }
 
@@ -80,6 +89,16 @@ pub fn mirror(text: &str) -> Result<(String, String), String> {
         return Err("a mirror is REGISTRY=http://HOST:PORT or REGISTRY=https://HOST:PORT".to_owned());
     }
     Ok((registry, url))
+}
+
+fn handler(text: &str) -> Result<String, String> {
+    dns_label(text.trim()).map(|()| text.trim().to_owned())
+}
+
+fn restart_period(text: &str) -> Result<Duration, String> {
+    let period = duration(text)?;
+    let is_allowed = (Duration::from_secs(1)..=Duration::from_secs(300)).contains(&period);
+    is_allowed.then_some(period).ok_or_else(|| "must be from 1s to 5m".to_owned())
 }
 
 fn sysctls(text: &str) -> Result<SysctlAllowlist, String> {

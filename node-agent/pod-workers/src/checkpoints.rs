@@ -20,6 +20,9 @@ pub struct SandboxCheckpoint {
     /// When the agent accepted the pod. The status contains that as soon as there is more to report.
     #[serde(default)]
     pub accepted_at: Option<Timestamp>,
+    /// When the grace period of the pod's deletion began.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stopping_since: Option<Timestamp>,
 }
 
 #[derive(Clone)]
@@ -42,6 +45,11 @@ impl PodCheckpoints {
     pub fn save_sandbox(&self, pod: &PodRef, sandbox: &SandboxCheckpoint) -> io::Result<()> {
         let saved = serde_json::to_vec(sandbox).map_err(io::Error::other)?;
         self.0.write(&[(&key(SANDBOX, &pod.uid), Some(&saved))])
+    }
+
+    pub fn save_stopping_since(&self, pod: &PodRef, since: Timestamp) -> io::Result<()> {
+        let Some(sandbox) = self.saved_sandbox(pod) else { return Ok(()) };
+        self.save_sandbox(pod, &SandboxCheckpoint { stopping_since: Some(since), ..sandbox })
     }
 
     pub fn save_status(&self, pod: &PodRef, status: &PodStatus) -> io::Result<()> {

@@ -52,6 +52,8 @@ pub async fn observed(
     };
     let saved: Option<SandboxCheckpoint> = checkpoints.saved_sandbox(&reference);
     observed.accepted_at = observed.accepted_at.or(saved.as_ref().and_then(|saved| saved.accepted_at));
+    let stopping_since = pod.metadata.deletion_timestamp.as_ref().and_then(|_| saved.as_ref()?.stopping_since);
+    observed.grace_seconds_used = stopping_since.map(|since| Timestamp::now().duration_since(since).as_secs());
     observed.sandbox = match saved.filter(|saved| newest.ready && saved.attempt == newest.spec.attempt) {
         Some(saved) => {
             let addresses: Vec<_> = saved.ips.iter().filter_map(|ip| ip.parse().ok()).collect();

@@ -23,6 +23,8 @@ pub struct SandboxSettings {
     pub sysctls: SysctlAllowlist,
     /// The limit of processes and threads for each new pod.
     pub pids_limit: Option<u64>,
+    /// RuntimeClass handlers that mean the default runtime.
+    pub handler_aliases: Vec<String>,
 }
 
 /// Creates and removes the sandboxes of pods.
@@ -108,7 +110,7 @@ impl PodSandboxes {
             log_dir,
             resources: container::pod_resources(pod),
             pids_limit: self.settings.pids_limit,
-            handler: security_context::runtime_handler(&self.view.current(), pod)?,
+            handler: self.handler(pod)?,
             privileged: spec::all_containers(pod).any(container::is_privileged),
             host_ports: wanted.host_ports.clone(),
         };
@@ -124,9 +126,15 @@ impl PodSandboxes {
         etc_files::write(&self.node, pod, &ips, &wanted.resolv_conf)
             .map_err(|error| format!("failed to write the pod's files: {error}"))?;
         // Last, because the next agent takes a sandbox with a checkpoint for a whole one.
-        let saved = SandboxCheckpoint { attempt, ips, accepted_at };
+        let saved = SandboxCheckpoint { attempt, ips, accepted_at, stopping_since: None };
         self.checkpoints.save_sandbox(reference, &saved).map_err(|error| error.to_string())?;
         Ok(saved.ips)
+    }
+
+    /// Empty for the default runtime.
+    fn handler(&self, pod: &Pod) -> Result<String, String> {
+        let handler = security_context::runtime_handler(&self.view.current(), pod)?;
+        Ok(if self.settings.handler_aliases.contains(&handler) { String::new() } else { handler })
     }
 
     /// The pod in the form that the network backend needs.

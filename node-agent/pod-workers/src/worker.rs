@@ -57,6 +57,8 @@ pub struct WorkerParts {
     pub admission: NodeAdmission,
     pub host_ports: HostPortClaims,
     pub limiter: Arc<StartLimiter>,
+    /// The upper limit of the restart back-off; `None` for the default.
+    pub restart_wait_max: Option<std::time::Duration>,
     pub volumes: Arc<PodVolumes>,
     pub images: Arc<ImageManager>,
     pub sandboxes: PodSandboxes,
@@ -153,6 +155,7 @@ impl PodWorker {
         )
         .await;
         self.observed.accepted_at.get_or_insert_with(Timestamp::now);
+        self.observed.restart_wait_max = self.parts.restart_wait_max;
         let running: Vec<(String, String)> = self
             .observed
             .containers

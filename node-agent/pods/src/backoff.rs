@@ -1,8 +1,8 @@
 //! Back-off: how long to wait before the next attempt.
 //!
-//! A container that keeps exiting is restarted after 1 s, then 2 s, 4 s, … up to a minute, whatever its exit code is.
-//! Successful runs are treated better: after a first success the container restarts at once, and a run that worked for
-//! a minute and exited with zero does not count. A run of ten minutes resets the back-off.
+//! A container that keeps exiting is restarted after 1 s, then 2 s, 4 s, … whatever its exit code is, by default up to a
+//! minute. Successful runs are treated better: after a first success the container restarts at once, and a run that
+//! worked for a minute and exited with zero does not count. A run of ten minutes resets the back-off.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ const RESTART: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_sec
 const HEALTHY_RUN: SignedDuration = SignedDuration::from_mins(10);
 
 /// A run of this length that exited with zero did useful work, and there is more to do. Restarting it at once costs no
-/// more than the longest wait does.
+/// more than the default longest wait does.
 const USEFUL_RUN: SignedDuration = SignedDuration::from_secs(RESTART.max.as_secs() as i64);
 
 /// How long the answer of a registry stays valid for a container that keeps exiting. Kubelets, whose longest wait this
@@ -47,13 +47,14 @@ pub fn ends_after(before: u32, ended: &ContainerTermination) -> u32 {
 }
 
 /// When a container that exited may run again.
-pub fn restart_at(ends: u32, ended: &ContainerTermination) -> Timestamp {
-    later(ended.finished_at, restart_wait(ends, ended))
+pub fn restart_at(ends: u32, ended: &ContainerTermination, max: Option<Duration>) -> Timestamp {
+    later(ended.finished_at, restart_wait(ends, ended, max))
 }
 
 /// The whole wait between the exit and the next run.
-pub fn restart_wait(ends: u32, ended: &ContainerTermination) -> SignedDuration {
-    if ended.exit_code == 0 && ends < 2 { SignedDuration::ZERO } else { delay(RESTART, ends) }
+pub fn restart_wait(ends: u32, ended: &ContainerTermination, max: Option<Duration>) -> SignedDuration {
+    let backoff = Backoff::new(RESTART.first, max.unwrap_or(RESTART.max));
+    if ended.exit_code == 0 && ends < 2 { SignedDuration::ZERO } else { delay(backoff, ends) }
 }
 
 /// When to retry a pull.

@@ -234,7 +234,7 @@ fn image_ready(seen: &ObservedContainer) -> bool {
 fn ensure_image(pod: &Pod, container: &Container, init: bool, around: &PodContext, actions: &mut NextActions) {
     let nothing = ObservedContainer::default();
     let (now, seen) = (around.now, seen(around.observed, container).unwrap_or(&nothing));
-    let Some(due) = due(pod, container, init, seen, around.held) else { return };
+    let Some(due) = due(pod, container, init, seen, around) else { return };
     if image_ready(seen) || !wait_until(due, now, actions) {
         return;
     }
@@ -250,17 +250,23 @@ fn ensure_image(pod: &Pod, container: &Container, init: bool, around: &PodContex
 }
 
 /// When the container's next run may start. `None` if there is to be none after the newest.
-fn due(pod: &Pod, container: &Container, init: bool, seen: &ObservedContainer, held: bool) -> Option<Timestamp> {
+fn due(
+    pod: &Pod,
+    container: &Container,
+    init: bool,
+    seen: &ObservedContainer,
+    around: &PodContext,
+) -> Option<Timestamp> {
     let Some(run) = &seen.run else { return Some(Timestamp::MIN) };
     let ended = seen.ended()?;
-    let changed = run.image != spec::image(container) || (!held && resize::restarts(pod, container, run));
+    let changed = run.image != spec::image(container) || (!around.held && resize::restarts(pod, container, run));
     let after = spec::restart_decision(pod, container, init, ended.exit_code);
     // The container that caused a restart of all waits for its own back-off. The others did not fail, and start at
     // once.
     if changed || after != RestartDecision::RestartAll && (seen.restarts_with_all || is_undone(init, seen)) {
         return Some(Timestamp::MIN);
     }
-    (after != RestartDecision::Nothing).then(|| backoff::restart_at(seen.ends, ended))
+    (after != RestartDecision::Nothing).then(|| backoff::restart_at(seen.ends, ended, around.observed.restart_wait_max))
 }
 
 /// Runs the init containers in order. True once the regular containers may run.
@@ -302,7 +308,7 @@ fn run_container(pod: &Pod, container: &Container, init: bool, around: &PodConte
             }
             run_hooks_and_probes(container, seen, now, actions);
         }
-    } else if due(pod, container, init, seen, held).is_some_and(|due| wait_until(due, now, actions)) {
+    } else if due(pod, container, init, seen, around).is_some_and(|due| wait_until(due, now, actions)) {
         start(container, seen, now, ready, actions);
     }
 }

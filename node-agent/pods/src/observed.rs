@@ -5,6 +5,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
+    time::Duration,
 };
 
 use copepod_api::{
@@ -42,6 +43,10 @@ pub struct ObservedPod {
     pub is_disrupted: bool,
     /// An upper bound of the grace period: the machine shuts down, or is short of something.
     pub grace_seconds_max: Option<i64>,
+    /// How much of the deletion's grace period was used before this agent started. `None` until the period begins.
+    pub grace_seconds_used: Option<i64>,
+    /// The node's upper limit of the restart back-off, if it has one of its own.
+    pub restart_wait_max: Option<Duration>,
     /// Since when the machine has been shutting down. The pod stays assigned, and runs again after the reboot.
     pub shutdown_since: Option<Timestamp>,
     /// Since when the pod has been terminating.

@@ -304,7 +304,7 @@ fn state(
             }
             // After a single exit the status shows that exit. From the second on it shows a crash loop.
             if seen.ends > 1 {
-                let wait = backoff::restart_wait(seen.ends, ended).as_secs();
+                let wait = backoff::restart_wait(seen.ends, ended, observed.restart_wait_max).as_secs();
                 return waiting(
                     "CrashLoopBackOff",
                     Some(format!(

@@ -107,7 +107,9 @@ fn starting(observed: &ObservedPod) -> bool {
 
 /// Stops the regular containers, then the sidecars in reverse order. True when nothing runs any more.
 fn stop_all(pod: &Pod, observed: &ObservedPod, hooks: PreStopHooks, now: Timestamp, actions: &mut NextActions) -> bool {
-    let grace = spec::grace_seconds(pod).min(observed.grace_seconds_max.unwrap_or(i64::MAX));
+    let whole = spec::grace_seconds(pod);
+    let unused = (whole - observed.grace_seconds_used.unwrap_or(0)).clamp(LAST_GRACE_SECONDS.min(whole), whole);
+    let grace = unused.min(observed.grace_seconds_max.unwrap_or(i64::MAX));
     let began = stop_began(observed).unwrap_or(now);
     let mut running = false;
     let sidecars: Vec<&Container> = spec::init_containers(pod).iter().filter(|c| spec::is_sidecar(c)).collect();

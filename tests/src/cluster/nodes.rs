@@ -1,4 +1,4 @@
-//! Decisions of nodes: static pods, and pods that they refuse.
+//! Decisions of nodes: static pods, pods that they refuse, and how they restart and stop containers.
 
 pub(crate) mod fails_alone;
 pub(crate) mod image_registry;
@@ -8,8 +8,12 @@ pub(crate) mod pressure;
 pub(crate) mod protection;
 pub(crate) mod pushed_images;
 
-use std::fs;
+use std::{fs, thread, time::Duration};
 
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
 use serde_json::{Value, json};
 
 use super::harness::{BUSYBOX, LabCluster, beside_program, string};
@@ -67,4 +71,51 @@ fn nodes_run_pods_from_files_and_refuse_what_has_no_place() {
     cluster.kubectl("label node n1 disk=ssd");
     cluster.apply(&pod("pleased", &choosy));
     cluster.until_ready("pleased", 1);
+}
+
+fn script_pod(name: &str, script: &str) -> Value {
+    let containers = json!({"containers": [{"name": "c", "image": BUSYBOX, "args": ["-c", script]}]});
+    serde_json::from_str(&pod(name, &containers)).expect("a pod")
+}
+
+#[test]
+fn a_node_has_its_own_handlers_and_restart_backoff() {
+    let settings = beside_program("handlers.yaml");
+    fs::write(&settings, "agent: {runtimeHandlerAliases: [nvidia], maxContainerRestartPeriod: 3s}").expect("written");
+    let cluster = LabCluster::up_with(1, 1, &["--config", &settings.display().to_string()]);
+    cluster.apply(&script_pod("crashing", "exit 1").to_string());
+    for name in ["nvidia", "runsc"] {
+        let class = json!({"apiVersion": "node.k8s.io/v1", "kind": "RuntimeClass", "metadata": {"name": name}, "handler": name});
+        cluster.apply(&class.to_string());
+        cluster.apply(&pod(name, &json!({"runtimeClassName": name})));
+    }
+    cluster.until_ready("nvidia", 1);
+    cluster.until("the other is refused", || cluster.kubectl("get events").contains("no runtime for \"runsc\""));
+    assert_eq!(cluster.get(&["node", "n1"])["status"]["runtimeHandlers"][1]["name"], "nvidia");
+    // No power of two.
+    cluster.until("the backoff is at its limit", || {
+        cluster.get(&["pod", "crashing"])["status"].to_string().contains("back-off 3s")
+    });
+}
+
+#[test]
+fn a_restart_of_the_agent_does_not_extend_a_grace_period() {
+    let cluster = LabCluster::up(1, 1);
+    // It would exit with 0 if the signal of the second agent came with a whole grace period.
+    let script = "trap 'echo signal; trap \"sleep 10; exit 0\" TERM' TERM; echo begun; while :; do sleep 0.1; done";
+    let mut slow = script_pod("slow", script);
+    slow["metadata"]["finalizers"] = json!(["example.com/keep"]);
+    cluster.apply(&slow.to_string());
+    cluster.until_ready("slow", 1);
+    cluster.until("it handles the signal", || cluster.kubectl("logs slow").contains("begun"));
+    cluster.kubectl("delete pod slow --grace-period=12 --wait=false");
+    cluster.until("its grace period has begun", || cluster.kubectl("logs slow").contains("signal"));
+    thread::sleep(Duration::from_secs(7));
+    let agent = cluster.process("n1");
+    kill(Pid::from_raw(agent), Signal::SIGKILL).expect("it runs");
+    cluster.until_ended(agent);
+    cluster.ok(&["up", "--servers", "1", "--nodes", "1"]);
+    let ended = || cluster.get(&["pod", "slow"])["status"]["containerStatuses"][0]["state"]["terminated"].clone();
+    cluster.until("it has ended", || ended().is_object());
+    assert_eq!(ended()["exitCode"], 137);
 }

@@ -172,6 +172,7 @@ impl PodWorker {
     fn run_pre_stop_hook(&mut self, key: ActionKey, container: String, seconds: i64, now: Timestamp) {
         let Some((id, wanted)) = self.running(&container) else { return };
         self.record_stop_reason(&container);
+        self.begin_grace_period(now);
         let stop = StopRecord { since: now, pre_stop: LifecycleHookState::Pending, deadline: None };
         self.seen(&container).stop = Some(stop);
         let (parts, pod, ips) = (self.parts.clone(), self.pod_ref.clone(), self.ips());
@@ -188,6 +189,7 @@ impl PodWorker {
     fn stop_container(&mut self, key: ActionKey, container: String, grace_seconds: i64, now: Timestamp) {
         let Some((id, _)) = self.running(&container) else { return };
         self.record_stop_reason(&container);
+        self.begin_grace_period(now);
         let stop = self.seen(&container).stop.get_or_insert(StopRecord {
             since: now,
             pre_stop: LifecycleHookState::Pending,
@@ -200,6 +202,17 @@ impl PodWorker {
             let done = parts.runtime.stop(&id, grace).await.map_err(|error| error.0);
             PodActionOutcome::Stopped { container, done }
         });
+    }
+
+    /// Stores when a deleted pod began to stop, so that the next agent does not start the grace period again.
+    fn begin_grace_period(&mut self, now: Timestamp) {
+        if self.pod.metadata.deletion_timestamp.is_none() || self.observed.grace_seconds_used.is_some() {
+            return;
+        }
+        self.observed.grace_seconds_used = Some(0);
+        if let Err(error) = self.parts.checkpoints.save_stopping_since(&self.pod_ref, now) {
+            tracing::warn!(pod = self.pod_ref.name, %error, "failed to checkpoint the start of the grace period");
+        }
     }
 
     fn probe_container(&mut self, key: ActionKey, container: String, kind: ProbeKind) {

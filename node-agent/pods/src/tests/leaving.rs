@@ -54,6 +54,18 @@ fn a_second_deletion_with_less_patience_is_heard() {
 }
 
 #[test]
+fn a_new_agent_gives_what_is_left_of_the_grace_period() {
+    // The last case is of a clock that was set back.
+    for (grace, used, left) in [(30, 12, 18), (30, 29, 2), (30, 900, 2), (1, 5, 1), (0, 5, 0), (30, -60, 30)] {
+        let mut life = Life::of(one());
+        life.tell("until 0s\na ignores signals");
+        life.observed.grace_seconds_used = Some(used);
+        let told = life.tell(&format!("delete {grace}\nreleased\nuntil 0s"));
+        assert_eq!(told.lines().next(), Some(format!("0.0s stop a {left}s").as_str()));
+    }
+}
+
+#[test]
 fn a_pod_over_its_deadline_fails_for_good() {
     let mut life = Life::of(json!({"activeDeadlineSeconds": 5, "containers": [{"name": "a", "image": "x:1"}]}));
     life.tell("until 1s");

@@ -43,6 +43,17 @@ fn the_longest_wait_is_a_minute_and_a_long_run_clears_the_slate() {
 }
 
 #[test]
+fn a_node_can_have_another_longest_wait() {
+    for max in [5, 300] {
+        let mut life = Life::of(one());
+        life.observed.restart_wait_max = Some(std::time::Duration::from_secs(max));
+        life.tell("until 0s");
+        life.observed.containers.get_mut("a").unwrap().ends = 20;
+        story(&mut life, "a exits 1\nuntil 400s", &format!("{max}.0s start a 1"));
+    }
+}
+
+#[test]
 fn restart_policies_decide_who_runs_again() {
     let cases = [
         ("Never", 0, "0.0s stop sandbox\nSucceeded a=Completed:0(0)"),
