@@ -91,9 +91,6 @@ pub struct PodWorker {
     volumes: PreparedVolumes,
     /// The ids of all sandboxes of the pod that may exist.
     sandboxes: BTreeSet<String>,
-    /// The last status that an earlier agent reported. It is on disk, so that a pod that has ended is known to have
-    /// ended.
-    previous_status: Option<PodStatus>,
     messages: mpsc::UnboundedSender<WorkerMessage>,
     inbox: mpsc::UnboundedReceiver<WorkerMessage>,
     view: watch::Sender<PodView>,
@@ -122,7 +119,6 @@ pub fn spawn(parts: Arc<WorkerParts>, pod: Arc<Pod>, wanted: bool, found: Vec<Sa
         images: BTreeMap::new(),
         volumes: PreparedVolumes::new(),
         sandboxes: BTreeSet::new(),
-        previous_status: None,
         messages: messages.clone(),
         inbox,
         view,
@@ -140,7 +136,7 @@ pub fn spawn(parts: Arc<WorkerParts>, pod: Arc<Pod>, wanted: bool, found: Vec<Sa
 
 impl PodWorker {
     async fn begin(&mut self, found: Vec<SandboxState>) {
-        self.previous_status = self.parts.checkpoints.saved_status(&self.pod_ref);
+        let previous_status = self.parts.checkpoints.saved_status(&self.pod_ref);
         self.sandboxes = found.iter().map(|sandbox| sandbox.spec.id.clone()).collect();
         if !found.is_empty() {
             directories::adopt_logs(&self.parts.node, &self.pod_ref);
@@ -150,10 +146,11 @@ impl PodWorker {
             &self.parts.checkpoints,
             &self.parts.sandboxes,
             &self.pod,
-            self.previous_status.as_ref(),
+            previous_status.as_ref(),
             &found,
         )
         .await;
+        self.observed.previous_status = previous_status.map(Box::new);
         self.observed.accepted_at.get_or_insert_with(Timestamp::now);
         self.observed.restart_wait_max = self.parts.restart_wait_max;
         let running: Vec<(String, String)> = self
@@ -307,7 +304,7 @@ impl PodWorker {
     fn take_pod(&mut self, pod: Arc<Pod>) {
         let mut pod = pod;
         // The last status that this agent reported is newer than the one that the control plane has.
-        if let Some(status) = self.last_status().filter(|status| is_final(status)) {
+        if let Some(status) = self.observed.last_status().filter(|status| is_final(status)) {
             Arc::make_mut(&mut pod).status = Some(status.clone());
         }
         let changed = pod.metadata.labels != self.pod.metadata.labels
@@ -398,12 +395,7 @@ impl PodWorker {
             Arc::make_mut(&mut self.pod).status = Some(PodStatus::clone(&status));
         }
         self.observed.reported = Some(status);
-        self.previous_status = None;
-    }
-
-    /// The last reported status, of this agent or an earlier one.
-    fn last_status(&self) -> Option<&PodStatus> {
-        self.observed.reported.as_deref().or(self.previous_status.as_ref())
+        self.observed.previous_status = None;
     }
 
     fn seen(&mut self, name: &str) -> &mut copepod_pods::ObservedContainer {

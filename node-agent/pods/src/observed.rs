@@ -61,6 +61,8 @@ pub struct ObservedPod {
     pub headroom: Option<NodeHeadroom>,
     /// The status that was reported last: unchanged conditions keep their transition times.
     pub reported: Option<Arc<PodStatus>>,
+    /// The last status that an earlier agent reported, until this one has reported. The pod's own status may be older.
+    pub previous_status: Option<Box<PodStatus>>,
 }
 
 /// The state of the pod's volumes.
@@ -331,6 +333,11 @@ impl ObservedContainer {
 }
 
 impl ObservedPod {
+    /// The last reported status, of this agent or an earlier one.
+    pub fn last_status(&self) -> Option<&PodStatus> {
+        self.reported.as_deref().or(self.previous_status.as_deref())
+    }
+
     /// The sandbox ended, and with it all containers in it.
     pub fn lose_sandbox(&mut self, attempt: u32) {
         self.sandbox = ObservedSandbox::Broken { attempt };

@@ -503,7 +503,7 @@ fn no(reason: &str, message: &str) -> ConditionValue {
 /// The condition, with the time at which its status last changed.
 fn condition(type_: &str, said: ConditionValue, pod: &Pod, observed: &ObservedPod, now: Timestamp) -> PodCondition {
     let status = if said.yes { "True" } else { "False" };
-    let before = observed.reported.as_deref().or(pod.status.as_ref());
+    let before = observed.last_status().or(pod.status.as_ref());
     let since = before
         .and_then(|before| before.conditions.iter().flatten().find(|c| c.type_ == type_ && c.status == status))
         .and_then(|condition| condition.last_transition_time.clone());

@@ -111,3 +111,15 @@ fn a_pod_is_only_ready_while_its_sidecars_are() {
     story(&mut life, "s Readiness passes\nuntil 7s\nstatus", "Running Ready s=Running(0) a=Running(0)");
     story(&mut life, "s exits 1\nstatus", "Running s=Error:1(0) a=Running(0)");
 }
+
+/// Otherwise its Deployment would count it as unavailable for `minReadySeconds`.
+#[test]
+fn a_pod_is_ready_since_the_same_time_after_a_restart_of_the_agent() {
+    let mut life = Life::of(json!({"containers": [{"name": "a", "image": "x:1"}]}));
+    life.tell("until 0s");
+    let before = life.status();
+    life.tell("until 60s");
+    (life.observed.reported, life.pod.status) = (None, None);
+    life.observed.previous_status = Some(Box::new(before.clone()));
+    assert_eq!(life.status().conditions, before.conditions);
+}

@@ -71,6 +71,7 @@ impl SimPodWorker {
     ) -> SimPodWorker {
         let mut observed = ObservedPod { host_ips: vec![machine.address.clone()], ..ObservedPod::default() };
         observed.accepted_at = said.as_ref().and_then(|said| said.start_time.as_ref()).map(|time| time.0).or(Some(now));
+        observed.previous_status = said.clone().map(Box::new);
         let uid = uid(&pod).to_owned();
         if let Some((attempt, ip)) = machine.sandboxes.get(&uid) {
             observed.sandbox = ObservedSandbox::Ready { attempt: *attempt, ips: vec![ip.clone()] };

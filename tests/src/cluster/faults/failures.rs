@@ -1,6 +1,6 @@
 //! Failures of machines and networks, and killed processes.
 
-use std::{collections::BTreeSet, fs, process::Command, thread};
+use std::{collections::BTreeSet, fs, process::Command, thread, time::Duration};
 
 use nix::{
     sys::signal::{Signal, kill},
@@ -175,6 +175,14 @@ fn an_agent_restarts_under_its_pods() {
     let address = format!("{}:30080", cluster.node_address("n1"));
     cluster.until("it answers", || fetch(&address, "/").is_ok());
     let load = HttpLoad::on(vec![address], "/", 2);
+    let initialized = || -> Vec<String> {
+        let conditions = cluster.pods("hello").into_iter().map(|pod| pod["status"]["conditions"].clone());
+        let all = conditions.flat_map(|conditions| conditions.as_array().cloned().unwrap_or_default());
+        all.filter(|it| it["type"] == "Initialized").map(|it| string(&it["lastTransitionTime"])).collect()
+    };
+    let times = initialized();
+    // The times of conditions are whole seconds.
+    thread::sleep(Duration::from_secs(1));
     let agent = cluster.process("n1");
     kill(Pid::from_raw(agent), Signal::SIGKILL).expect("it runs");
     cluster.until_ended(agent);
@@ -189,6 +197,7 @@ fn an_agent_restarts_under_its_pods() {
         let now = cluster.running_pids("n1");
         now.len() == 3 && now != before && cluster.ready_pods("hello").len() == 3
     });
+    assert_eq!((times.len(), initialized()), (3, times), "conditions that did not change keep their times");
 }
 
 #[test]
