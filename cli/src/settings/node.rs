@@ -34,10 +34,11 @@ pub struct NodeArgs {
     runtime_socket: Option<PathBuf>,
     /// RuntimeClass handlers that the embedded runtime serves besides runc, such as nvidia; they add no isolation
     #[arg(long, env = "COPEPOD_RUNTIME_HANDLER_ALIASES", value_delimiter = ',', value_name = "NAMES", value_parser = handler)]
-    pub runtime_handler_aliases: Vec<String>,
-    /// Longest restart backoff of a container in CrashLoopBackOff, from 1s to 5m [default: 1m]
-    #[arg(long, env = "COPEPOD_MAX_CONTAINER_RESTART_PERIOD", value_name = "TIME", value_parser = restart_period)]
-    pub max_container_restart_period: Option<Duration>,
+    runtime_handler_aliases: Vec<String>,
+    /// Longest restart backoff of a container in CrashLoopBackOff, from 1s to 5m
+    #[arg(long, env = "COPEPOD_MAX_CONTAINER_RESTART_PERIOD", value_name = "TIME", default_value = "1m",
+        value_parser = restart_period)]
+    pub max_container_restart_period: Duration,
     /// Mirror of a registry: docker.io=http://10.0.0.5:5000; may be given several times
     #[arg(
         long = "mirror", env = "COPEPOD_MIRRORS", value_delimiter = ' ', value_name = "REGISTRY=URL", value_parser = mirror
@@ -68,7 +69,7 @@ impl NodeArgs {
         if self.shutdown_grace_period < self.shutdown_grace_period_critical_pods {
             return Err("shutdownGracePeriodCriticalPods must not be longer than shutdownGracePeriod".to_owned());
         }
-        if self.runtime_socket.is_some() && !self.runtime_handler_aliases.is_empty() {
+        if self.runtime_socket.is_some() && !self.handler_aliases().is_empty() {
             return Err("runtimeHandlerAliases is for the embedded runtime; with containerRuntimeEndpoint, configure the handlers in that runtime".to_owned());
         }
         self.resources.settings(ResourceSettings::default()).check()
@@ -76,6 +77,10 @@ impl NodeArgs {
 
     pub fn shutdown(&self) -> ShutdownGracePeriod {
         ShutdownGracePeriod { all: self.shutdown_grace_period, critical: self.shutdown_grace_period_critical_pods }
+    }
+
+    pub fn handler_aliases(&self) -> Vec<String> {
+        self.runtime_handler_aliases.iter().filter(|name| !name.is_empty()).cloned().collect()
     }
 
     pub fn runtime(&self) -> RuntimeChoice {
@@ -91,8 +96,10 @@ pub fn mirror(text: &str) -> Result<(String, String), String> {
     Ok((registry, url))
 }
 
+/// An empty value is no handler, so that a flag or variable can clear the list of the file.
 fn handler(text: &str) -> Result<String, String> {
-    dns_label(text.trim()).map(|()| text.trim().to_owned())
+    let name = text.trim();
+    if name.is_empty() { Ok(String::new()) } else { dns_label(name).map(|()| name.to_owned()) }
 }
 
 fn restart_period(text: &str) -> Result<Duration, String> {

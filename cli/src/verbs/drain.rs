@@ -165,6 +165,7 @@ async fn empty(drain: &Drain, client: &Client, node: &str, is_last: bool, began:
             checked = true;
         }
         let mut waits = Vec::new();
+        let mut hint = "run the command again to keep waiting, or `copepod why` for a workload that does not start";
         for pod in &pods {
             let name = named(pod);
             let why = match &pod["metadata"]["deletionTimestamp"] {
@@ -178,6 +179,7 @@ async fn empty(drain: &Drain, client: &Client, node: &str, is_last: bool, began:
                         ));
                     }
                     Err(budget) => {
+                        hint = "add replicas on other nodes, or change the PodDisruptionBudget";
                         format!("cannot be evicted yet: {budget} (drain --surge starts a replacement first)")
                     }
                 },
@@ -195,7 +197,7 @@ async fn empty(drain: &Drain, client: &Client, node: &str, is_last: bool, began:
                 drain.timeout.as_secs_f64(),
                 waits.join("\n")
             ))
-            .hint("add replicas on other nodes, or change the PodDisruptionBudget"));
+            .hint(hint));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -197,7 +197,9 @@ impl RuntimeBackend for EmbeddedRuntime {
     async fn create_sandbox(&self, spec: &SandboxSpec) -> Result<SandboxNetwork, RuntimeError> {
         // Clusters that have a RuntimeClass for runc mean what this runtime does.
         if !["", "runc"].contains(&&*spec.handler) {
-            return Err(format!("no runtime for {:?} is configured (spec.runtimeClassName)", spec.handler).into());
+            let way_out = "use a CRI runtime that has this handler, or see the agent's setting runtimeHandlerAliases";
+            let handler = &spec.handler;
+            return Err(format!("no runtime for {handler:?} is configured (spec.runtimeClassName): {way_out}").into());
         }
         let directory = self.directory.join(&spec.id);
         let netns = || match spec.host_network {
