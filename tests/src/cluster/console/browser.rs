@@ -40,6 +40,8 @@ impl Browser {
     /// Starts a browser with an empty profile in `directory`.
     pub fn start(directory: PathBuf) -> Browser {
         std::fs::create_dir_all(&directory).expect("made");
+        // The links of a new cluster get their IPv6 addresses a second or two later, and that aborts all requests.
+        within(Duration::from_secs(10), || !has_tentative_addresses());
         let mut command = Command::new("chromedriver");
         let mut driver = command.arg("--port=0").stdout(Stdio::piped()).spawn().expect("chromium-driver is installed");
         // "ChromeDriver was started successfully on port 40123."
@@ -51,7 +53,9 @@ impl Browser {
         let profile = format!("--user-data-dir={}", browser.profile.display());
         let flags: Vec<&str> = FLAGS.iter().copied().chain([&*profile]).collect();
         // The cluster's authority is not one of the web's.
-        let wanted = json!({"acceptInsecureCerts": true, "goog:chromeOptions": {"args": flags}});
+        let wanted = json!({
+            "acceptInsecureCerts": true, "goog:chromeOptions": {"args": flags}, "goog:loggingPrefs": {"browser": "SEVERE"},
+        });
         let begun = browser.send("POST", "/session", &json!({"capabilities": {"alwaysMatch": wanted}}));
         browser.session = format!("/session/{}", begun["sessionId"].as_str().expect("a session"));
         browser
@@ -81,14 +85,26 @@ impl Browser {
         if head.starts_with("http/1.1 200") { Ok(answer["value"].clone()) } else { Err(answer["value"].to_string()) }
     }
 
-    /// The browser breaks off when links of the machine change, as they do while a cluster starts.
+    /// The browser breaks off when links of the machine change, as they do while a cluster starts. If that hits a
+    /// script, the page stays empty and only the log says why.
     #[track_caller]
     pub fn open(&self, address: &str) {
+        let go = |to: &str| self.try_send("POST", &format!("{}/url", self.session), &json!({"url": to}));
         let is_open = within(PATIENCE, || {
-            let went = self.try_send("POST", &format!("{}/url", self.session), &json!({"url": address}));
-            went.is_ok() && !self.text().contains("ERR_NETWORK_CHANGED")
+            let is_whole = go(address).is_ok() && !(self.text() + &self.errors()).contains("ERR_NETWORK_CHANGED");
+            if !is_whole {
+                eprintln!("opening {address} again");
+                // An address that differs at most in its fragment would not be loaded again.
+                let _ = go("about:blank");
+            }
+            is_whole
         });
         assert!(is_open, "gave up opening {address}: {}", self.text());
+    }
+
+    /// What the browser has logged since the last call.
+    fn errors(&self) -> String {
+        self.send("POST", &format!("{}/se/log", self.session), &json!({"type": "browser"})).to_string()
     }
 
     /// Runs the body of an async function in the page. Returns its result.
@@ -107,7 +123,7 @@ impl Browser {
     #[track_caller]
     pub fn until_shown(&self, text: &str) {
         if !within(PATIENCE, || self.text().contains(text)) {
-            panic!("gave up waiting for {text:?} in\n{}", self.text());
+            panic!("gave up waiting for {text:?} in\n{}\n{}", self.text(), self.errors());
         }
     }
 
@@ -142,6 +158,11 @@ impl Browser {
         assert!(is_there, "gave up waiting for {what} in\n{}", self.text());
         found.unwrap_or_default()
     }
+}
+
+fn has_tentative_addresses() -> bool {
+    let listed = Command::new("ip").args(["-6", "address", "show", "tentative"]).output().expect("ip runs");
+    String::from_utf8_lossy(&listed.stdout).contains("inet6")
 }
 
 impl Drop for Browser {
