@@ -86,7 +86,8 @@ fn an_application_of_one_namespace_outlives_drain_upgrade_rotation_and_a_lost_no
     order("after-the-backup");
     cluster.ok(&["lab", "stop", &second]);
     inbox.until("firing KubeNodeNotReady");
-    assert!(as_ada(&["alerts"]).contains("KubeNodeNotReady"), "her volume is on that node");
+    let (hers, all) = (as_ada(&["alerts"]), cluster.ok(&["alerts"]));
+    assert!(hers.contains("KubeNodeNotReady"), "her volume is on {second}, and she sees\n{hers}\nof\n{all}");
     cluster.ok(&["restore", &backups, "--lost-node", &second, "--yes"]);
     until_it_works(&first, "first\nsecond\n");
     inbox.until("resolved KubeNodeNotReady");
