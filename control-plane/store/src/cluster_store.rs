@@ -7,7 +7,7 @@ use std::{future::Future, pin::Pin};
 
 use copepod_api::{Request, Resource, Revision, Status, WriteResponse};
 
-use crate::{CompactedError, View, WatchEvent};
+use crate::{CompactedError, LogProgress, View, WatchEvent};
 
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
@@ -31,6 +31,11 @@ pub trait ClusterStore: Send + Sync + 'static {
     fn watch(&self, resource: Option<Resource>, from: Revision) -> Box<dyn Cursor>;
 
     fn leader(&self) -> LeaderLocation;
+
+    /// How well this server follows the log. Never waits. A store that is not replicated is always current.
+    fn progress(&self) -> LogProgress {
+        LogProgress::CURRENT
+    }
 
     /// While this server's disk is full: a message for clients that says so. The server then knows no leader.
     fn full_disk(&self) -> Option<String> {
