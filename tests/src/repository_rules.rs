@@ -65,7 +65,7 @@ const CRATES: &[CrateRule] = &[
     impure("console", &[]),
     impure(
         "apiserver",
-        &["api", "audit", "store", "access", "cel", "registry", "protobuf", "history", "identity", "transport"],
+        &["api", "audit", "store", "access", "cel", "registry", "protobuf", "history", "identity", "transport", "base"],
     ),
     impure("nodes", &["api", "upgrades", "routes", "store", "gateways", "identity", "proto"]),
     impure(

@@ -7,3 +7,4 @@ pub(crate) mod cut_off;
 pub(crate) mod limited_stream;
 pub(crate) mod serve;
 pub(crate) mod unauthenticated;
+pub(crate) mod watched_socket;

@@ -35,6 +35,7 @@ use crate::{
         client_issuers::ClientIssuers,
         limited_stream::LimitedStream,
         unauthenticated::{UNAUTHENTICATED_MAX, UnauthenticatedClient, UnauthenticatedClients},
+        watched_socket::WatchedSocket,
     },
     requests::users,
 };
@@ -55,6 +56,10 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// to nothing even with thousands of nodes.
 const NODE_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const NODE_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The same while something is being sent to the node. The fourth retransmission of a heartbeat that was lost arrives
+/// just after four seconds, and is waited for.
+const NODE_SILENCE_MAX: Duration = Duration::from_millis(4300);
 
 /// The number of concurrent requests on one connection; a controller that watches every kind needs a few hundred.
 const STREAMS_MAX: u32 = 1_000;
@@ -192,7 +197,7 @@ async fn serve_connection(
     let _ = stream.set_nodelay(true);
     // HTTP/1.1 has no pings: without these probes a vanished client's watch would stay open for an hour.
     set_keepalive(&stream, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT);
-    let stream = match tokio::time::timeout(HANDSHAKE_MAX, acceptor.accept(stream)).await {
+    let mut stream = match tokio::time::timeout(HANDSHAKE_MAX, acceptor.accept(WatchedSocket::new(stream))).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => return tracing::debug!(%peer, %error, "no TLS connection came about"),
         Err(_) => return tracing::debug!(%peer, "the TLS handshake took too long"),
@@ -202,9 +207,6 @@ async fn serve_connection(
     let ends_at = certificate.and_then(end);
     let is_node = user.as_ref().is_some_and(|user| user.is_in(copepod_identity::NODES_GROUP));
     let node_key = certificate.filter(|_| is_node).and_then(copepod_identity::certified_key);
-    if is_node {
-        set_keepalive(stream.get_ref().0, NODE_KEEPALIVE_INTERVAL, NODE_KEEPALIVE_TIMEOUT);
-    }
     // An agent has had its next certificate for weeks and reconnects at once. While its old connection drains, the
     // server could not send it requests, so it gets no drain time.
     let drain_time = if is_node { Duration::ZERO } else { DRAIN_MAX };
@@ -213,6 +215,11 @@ async fn serve_connection(
     let user = user.unwrap_or_else(users::anonymous);
     let streams_max = if unauthenticated.is_some() { STREAMS_MAX_WITHOUT_CERTIFICATE } else { STREAMS_MAX };
     let certificate = certificate.cloned();
+    if is_node {
+        let watched = stream.get_mut().0;
+        set_keepalive(&watched.socket, NODE_KEEPALIVE_INTERVAL, NODE_KEEPALIVE_TIMEOUT);
+        watched.silence_max = Some(NODE_SILENCE_MAX);
+    }
     let limited_stream =
         LimitedStream::new(stream, ends_at.map(|end| end + drain_time), unauthenticated_client.clone()).await;
 
