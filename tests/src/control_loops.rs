@@ -331,7 +331,7 @@ fn the_pods_of_a_dead_node_run_elsewhere() {
     cluster.settle();
     cluster.node_says("n2", "Unknown");
     cluster.settle();
-    cluster.wait(2);
+    cluster.wait(1);
     insta::assert_snapshot!(cluster.tell(), @r#"
         {"n1": 3, "n2 leaving": 2, "n3": 3} web 6/6 MinimumReplicasAvailable NewReplicaSetAvailable
     "#);

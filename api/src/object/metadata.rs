@@ -10,6 +10,9 @@ use crate::{Timestamp, object::string_map::StringMap};
 /// With the value `true`, this annotation says that the pod has to be replaced before it is deleted.
 pub const REPLACE_ANNOTATION: &str = "copepod.io/replace";
 
+/// The value of that annotation while the pod's node has failed. Version 0.2.0 ignores it, and evicts the pod.
+pub const REPLACE_FOR_FAILED_NODE: &str = "node-failed";
+
 /// The annotation in which kubectl keeps a copy of the object. Only clients read it, and they read the full object.
 const LAST_APPLIED_ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
@@ -71,9 +74,20 @@ impl Meta {
         self.deletion_timestamp().is_some()
     }
 
+    /// The time of creation, to tell which of two objects is newer. One that a wrong clock has dated after `now` counts
+    /// as the oldest: otherwise it would be newer than all that follow it.
+    pub fn created_before(&self, now: Timestamp) -> Option<Timestamp> {
+        self.creation_timestamp.filter(|at| !crate::time::is_future(*at, now))
+    }
+
     /// Whether a replacement has to be running before this object is deleted.
     pub fn is_to_be_replaced(&self) -> bool {
-        self.annotations.get(REPLACE_ANNOTATION).is_some_and(|value| value == "true")
+        self.annotations.get(REPLACE_ANNOTATION).is_some_and(|value| ["true", REPLACE_FOR_FAILED_NODE].contains(&value))
+    }
+
+    /// Whether the failure of its node is the reason for that.
+    pub fn is_replaced_for_failed_node(&self) -> bool {
+        self.annotations.get(REPLACE_ANNOTATION) == Some(REPLACE_FOR_FAILED_NODE)
     }
 }
 

@@ -13,7 +13,13 @@ use copepod_api::{
 };
 use copepod_store::{View, WatchEvent};
 
-use crate::{Controller, nodes::tolerations, pods, requests, storage::detach::OUT_OF_SERVICE, time};
+use crate::{
+    Controller,
+    nodes::{node_lifecycle, tolerations},
+    pods, requests,
+    storage::detach::OUT_OF_SERVICE,
+    time,
+};
 
 pub const CONTROLLER: Controller =
     Controller { name: "pod-garbage-collector", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
@@ -122,6 +128,7 @@ fn of_node<'v>(plan: &mut Plan, view: &'v View, name: &str, now: Timestamp) -> V
         return leaving;
     }
     let health = node.node_facts().health;
+    let tainted = node_lifecycle::tainted(node);
     let Ok(node) = node.decoded::<Node>() else { return Vec::new() };
     let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_ref());
     if let Some(taint) = taints.into_iter().flatten().find(|taint| taint.key == OUT_OF_SERVICE) {
@@ -136,7 +143,9 @@ fn of_node<'v>(plan: &mut Plan, view: &'v View, name: &str, now: Timestamp) -> V
         return Vec::new();
     }
     leaving.retain(|pod| !is_promised_once(pod));
-    let given_up = time::after(silent_since(&node).unwrap_or(now), LOST_SECONDS);
+    // If a wrong clock has dated the condition in the future, the taint has the time of its correction.
+    let since = silent_since(&node).into_iter().chain(tainted).min();
+    let given_up = time::after(since.unwrap_or(now), LOST_SECONDS);
     if given_up <= now {
         return leaving;
     }

@@ -1,6 +1,6 @@
 //! DefaultTolerationSeconds: how long a pod tolerates the loss of its node if it does not say so itself.
 
-use copepod_api::{StatusResult, resource::PODS};
+use copepod_api::{StatusResult, pod::DEFAULT_TOLERATION_SECONDS, resource::PODS};
 use serde_json::{Value, json};
 
 use super::{AdmissionPlugin, NONE, ObjectWrite};
@@ -10,14 +10,6 @@ use crate::{
 };
 
 pub const PLUGIN: AdmissionPlugin = AdmissionPlugin { mutate, ..NONE };
-
-/// How many seconds a pod stays on a node that is unreachable or not ready, if it does not say so itself.
-///
-/// Kubernetes has 300: the control plane cannot know whether a silent node still runs its pods, so it waits long enough
-/// to be probably right, and users wait with it. Most silent nodes are dead, and two seconds absorb a flapping
-/// condition. The price is paid when a node is only cut off: it runs its pods until it is connected again, beside their
-/// replacements. A pod that must never run twice needs a longer toleration.
-const NODE_LOSS_SECONDS: i64 = 2;
 
 const LOSSES: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
 
@@ -39,7 +31,7 @@ fn mutate(_: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, pod: &mut Value) -> Sta
         default(spec, "tolerations", json!([]));
         if let Some(tolerations) = spec.get_mut("tolerations").and_then(Value::as_array_mut) {
             tolerations.push(json!({
-                "key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": NODE_LOSS_SECONDS,
+                "key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": DEFAULT_TOLERATION_SECONDS,
             }));
         }
     }

@@ -178,7 +178,7 @@ impl NodeTable {
         self.names[row] = None;
         for pod in std::mem::take(&mut self.pods_on[row]) {
             if let Some(placed) = self.pods.get(&pod) {
-                self.crowds.remove(&placed.shape, placed.pod.meta.is_terminating(), row);
+                self.crowds.remove(&placed.shape, is_leaving(&placed.pod), row);
             }
         }
         self.free.push(row);
@@ -192,7 +192,7 @@ impl NodeTable {
         if let Some(row) = self.row(node) {
             self.take(row, shape);
             self.pods_on[row].insert(name.clone());
-            self.crowds.add(shape, pod.meta.is_terminating(), row);
+            self.crowds.add(shape, is_leaving(pod), row);
         }
         self.pods.insert(name.clone(), PlacedPod { pod: pod.clone(), node: node.into(), shape: shape.clone() });
     }
@@ -237,7 +237,7 @@ impl NodeTable {
             && self.pods_on[row].remove(name)
         {
             self.release(row, &placed.shape);
-            self.crowds.remove(&placed.shape, placed.pod.meta.is_terminating(), row);
+            self.crowds.remove(&placed.shape, is_leaving(&placed.pod), row);
         }
         Some(placed)
     }
@@ -263,6 +263,11 @@ impl NodeTable {
             }
         }
     }
+}
+
+/// A pod that is being replaced for its failed node does not count for the spread of its replacement.
+fn is_leaving(pod: &Object) -> bool {
+    pod.meta.is_terminating() || pod.meta.is_replaced_for_failed_node()
 }
 
 /// A node's taints, with those that follow from its readiness and may not have been written yet.

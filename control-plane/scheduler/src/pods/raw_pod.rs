@@ -181,6 +181,7 @@ pub fn is_unchanged(previous: &Object, object: &Object) -> bool {
         && before.uid == now.uid
         && before.labels == now.labels
         && before.is_terminating() == now.is_terminating()
+        && before.is_replaced_for_failed_node() == now.is_replaced_for_failed_node()
         && previous.node == object.node
         && !object.facts().has_ended()
         && owner(previous) == owner(object)

@@ -75,7 +75,13 @@ impl Outage {
         self.zones.get(&zone_of(node)).is_some_and(Zone::is_dark) && !self.is_total()
     }
 
-    fn is_total(&self) -> bool {
+    /// Most nodes of this node's zone are silent, but not all.
+    pub fn is_zone_doubtful(&self, node: &Object) -> bool {
+        self.zones.get(&zone_of(node)).is_some_and(Zone::is_doubtful)
+    }
+
+    /// No node is heard.
+    pub fn is_total(&self) -> bool {
         self.zones.values().all(Zone::is_dark)
     }
 
@@ -92,8 +98,7 @@ impl Outage {
             let nodes = self.zones.values().map(|zone| zone.nodes).sum();
             return spared(nodes, nodes, String::new());
         }
-        let is_doubtful = zone.silent.len() > FEW && zone.silent.len() * 100 >= zone.nodes * UNHEALTHY_ZONE_PERCENT;
-        if zone.is_dark() || !is_doubtful {
+        if !zone.is_doubtful() {
             return OutageDecision::Evict;
         }
         if zone.nodes <= LARGE_ZONE_THRESHOLD {
@@ -106,6 +111,10 @@ impl Outage {
 }
 
 impl Zone {
+    fn is_doubtful(&self) -> bool {
+        !self.is_dark() && self.silent.len() > FEW && self.silent.len() * 100 >= self.nodes * UNHEALTHY_ZONE_PERCENT
+    }
+
     fn is_dark(&self) -> bool {
         self.silent.len() == self.nodes
     }

@@ -8,6 +8,8 @@ use copepod_api::{
     },
 };
 
+use crate::time;
+
 pub const NOT_READY: &str = "node.kubernetes.io/not-ready";
 pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
@@ -21,10 +23,9 @@ const PRESSURES: [(&str, &str); 5] = [
     ("AssignmentsNotApplied", NOT_READY),
 ];
 
-/// The taints that evict.
-pub fn no_execute_taints(node: &Node) -> impl Iterator<Item = &Taint> {
-    let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_ref());
-    taints.into_iter().flatten().filter(|taint| taint.effect == "NoExecute")
+/// Whether a taint evicts because the node is unreachable or not ready.
+pub fn is_for_failure(taint: &Taint) -> bool {
+    taint.effect == "NoExecute" && [NOT_READY, UNREACHABLE].contains(&taint.key.as_str())
 }
 
 /// The taints that the node should have; `None` if it has them.
@@ -46,6 +47,7 @@ pub fn updated_taints(node: &Node, health: NodeReadiness, now: Timestamp) -> Opt
     }
     // Tolerations with a time limit count from here, whoever set the taint.
     for taint in taints.iter_mut().filter(|taint| taint.effect == "NoExecute") {
+        taint.time_added.take_if(|added| time::is_future(added.0, now));
         taint.time_added.get_or_insert(Time(now));
     }
     (taints != present).then_some(taints)
