@@ -3,7 +3,10 @@
 
 use k8s_openapi::api::core::v1::{Container, PodTemplateSpec};
 
-use crate::{Timestamp, time::SignedDuration};
+use crate::{
+    Timestamp,
+    time::{self, SignedDuration},
+};
 
 /// The annotation of a pod template that replaces `MIN_UPTIME_SECONDS`, with or without probes.
 pub const MIN_UPTIME: &str = "copepod.io/min-uptime-seconds";
@@ -23,9 +26,6 @@ pub const WATCH_SECONDS: u32 = 300;
 /// In the message of the condition `Progressing` while a Deployment is rolled back, followed by the revision.
 pub const ROLLED_BACK: &str = "Rolled back to revision";
 
-/// A start time further in the future comes from a wrong clock, and must not hold up a rollout for as long.
-const CLOCK_SKEW_MAX: SignedDuration = SignedDuration::from_secs(10);
-
 /// How many seconds the containers of such a pod must have run before it is available. Without a probe, a container is
 /// ready as soon as it starts, even if it exits a millisecond later.
 pub fn min_uptime(template: &PodTemplateSpec) -> u32 {
@@ -37,7 +37,7 @@ pub fn min_uptime(template: &PodTemplateSpec) -> u32 {
 
 /// When containers that run since then reach an uptime; `None` if they have.
 pub fn uptime_due(running_since: Option<Timestamp>, seconds: u32, now: Timestamp) -> Option<Timestamp> {
-    let since = running_since.filter(|since| seconds > 0 && since.duration_since(now) <= CLOCK_SKEW_MAX)?;
+    let since = running_since.filter(|since| seconds > 0 && !time::is_future(*since, now))?;
     since.checked_add(SignedDuration::from_secs(seconds.into())).ok().filter(|due| *due > now)
 }
 

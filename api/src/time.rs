@@ -9,6 +9,21 @@ pub use jiff::{SignedDuration, Timestamp, tz::TimeZone};
 /// The default time zone.
 pub const UTC: TimeZone = TimeZone::UTC;
 
+/// How far the clocks of a healthy cluster may differ, generously.
+pub const CLOCK_SKEW_MAX: SignedDuration = SignedDuration::from_secs(10);
+
+/// Whether a stored time of something that has happened lies so far after `now` that one of the two clocks was wrong.
+/// Nothing may wait for such a time. Nor should it be overwritten for good, as the wrong clock may be the reader's.
+pub fn is_future(stored: Timestamp, now: Timestamp) -> bool {
+    stored.duration_since(now) > CLOCK_SKEW_MAX
+}
+
+/// The time of the transaction after one at `last`. Small differences between leaders do not make it go back, but the
+/// correction of a wrong clock does: revisions order the log.
+pub fn of_next_transaction(last: Timestamp, now: Timestamp) -> Timestamp {
+    if is_future(last, now) { now } else { now.max(last) }
+}
+
 /// `2026-11-23T10:53:17Z`, the precision of every `metav1.Time`.
 pub fn rfc3339(at: Timestamp) -> String {
     jiff::fmt::strtime::format("%Y-%m-%dT%H:%M:%SZ", at).unwrap_or_default()
@@ -33,4 +48,16 @@ pub fn rfc3339_micro(at: Timestamp) -> String {
     // Writing to a string cannot fail.
     let _ = jiff::fmt::temporal::DateTimePrinter::new().precision(Some(6)).print_timestamp(&at, &mut text);
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_time_of_transactions_goes_back_only_when_a_clock_was_wrong() {
+        let at = |second: i64| Timestamp::from_second(second).unwrap();
+        let next = |last: i64| of_next_transaction(at(last), at(100)).as_second();
+        assert_eq!([50, 103, 110, 111, 3_000_000].map(next), [100, 103, 110, 100, 100]);
+    }
 }

@@ -26,6 +26,7 @@ use copepod_api::{
 use copepod_apiserver::{DiagnosticsSource, HistorySource, Tunnels};
 use copepod_base::lock;
 use copepod_diagnosis::FindingSubject;
+use copepod_nodes::NodeHub;
 use copepod_replica::Replica;
 use copepod_store::{ClusterStore, View, cluster_store::BoxFuture};
 use futures::future::join_all;
@@ -34,6 +35,8 @@ use serde_json::{Value, json};
 pub use delivery::check_receiver;
 pub(crate) use metrics::SCHEDULING_SECONDS;
 use notifier::Notifier;
+
+use crate::clocks::ServerClocks;
 
 /// How often the rules are evaluated. In a large cluster less often, so that it takes a fiftieth of a core at most.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -46,6 +49,8 @@ pub struct ClusterAlerts {
     pub tunnels: Arc<dyn Tunnels>,
     pub history: Option<HistorySource>,
     pub audit: Option<Arc<copepod_audit::AuditLog>>,
+    pub hub: Arc<NodeHub>,
+    pub clocks: Arc<ServerClocks>,
     /// The alerts of this server about itself.
     pub own: Mutex<Vec<Alert>>,
 }
@@ -65,6 +70,7 @@ impl ClusterAlerts {
             let (view, began) = (self.store.view(), Instant::now());
             let (mut ledger, mut symptoms) = (std::mem::take(&mut notifier.ledger), self.silent_servers());
             symptoms.extend(measured.current());
+            symptoms.extend(self.wrong_clocks());
             let observe = move || {
                 symptoms.extend(copepod_alerts::symptoms(&view, Timestamp::now()));
                 ledger.observe(&view, &symptoms, Timestamp::now());
@@ -118,6 +124,13 @@ impl ClusterAlerts {
             Symptom::new(AlertRule::SERVER_DOWN, server(&member.name), message, &cure)
         });
         symptoms.collect()
+    }
+
+    fn wrong_clocks(&self) -> Vec<Symptom> {
+        let node = |name: &str| FindingSubject::new(&Key::new(NODES, "", name), "Node");
+        let servers = self.clocks.peers_ahead().into_iter().map(|(name, ahead)| (server(&name), ahead));
+        let nodes = self.hub.clocks_ahead().into_iter().map(|(name, ahead)| (node(&name), ahead));
+        copepod_alerts::clock_symptoms(server(&self.name), self.clocks.stepped(), servers.chain(nodes).collect())
     }
 
     /// A task of every server.

@@ -121,7 +121,7 @@ mod tests {
         let admission = Arc::new(JoinService::new(live.clone(), keys, store.clone(), replica.clone()));
         let router = router(
             NodeService::new(store, hub, admission.clone()),
-            PeerService { replica: replica.clone(), admission },
+            PeerService { replica: replica.clone(), admission, clocks: Arc::default() },
         );
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();

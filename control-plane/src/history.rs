@@ -3,6 +3,7 @@
 use std::{fs, io, path::Path, sync::Arc, time::Duration};
 
 use copepod_api::{Timestamp, request::txn::TxnOrigin};
+use copepod_base::ClockWatch;
 use copepod_encryption::DataKeys;
 use copepod_history::{ChangeHistory, HistoryLimits};
 use copepod_replica::TxnObserver;
@@ -31,8 +32,12 @@ pub fn open(
     let history = Arc::new(ChangeHistory::open_with_keys(directory, limits, keys).map_err(failed)?);
     let weak = Arc::downgrade(&history);
     let write = move || {
+        let mut clock = ClockWatch::default();
         while let Some(history) = weak.upgrade() {
-            history.flush(Timestamp::now());
+            match clock.may_expire(limits.keep) {
+                true => history.expire(Timestamp::now()),
+                false => history.flush(),
+            }
             drop(history);
             std::thread::sleep(FLUSH_INTERVAL);
         }
@@ -49,6 +54,6 @@ impl TxnObserver for HistoryRecorder {
     }
 
     fn before_snapshot(&self) {
-        self.0.sync(Timestamp::now());
+        self.0.sync();
     }
 }

@@ -10,6 +10,7 @@ pub(crate) mod backup_schedules;
 pub(crate) mod bootstrap;
 pub(crate) mod certificates;
 pub(crate) mod controller_manager;
+pub(crate) mod event_expiry;
 pub(crate) mod lease;
 pub(crate) mod local_copies;
 pub(crate) mod scheduling;
@@ -74,6 +75,10 @@ pub async fn while_leading(context: LeaderContext) {
             lost = role.wait_for(|role| !role.leading || role.term != leading.term) => Some(lost.is_err()),
             // Controllers publish the new CA, and nodes learn of it when they reconnect.
             () = context.authority.until_replaced(&authorities) => Some(false),
+            () = crate::clocks::until_set() => {
+                tracing::warn!("this server's clock has been set to another time; restarting the leader tasks");
+                Some(false)
+            }
             // No task ends by itself. If one fails, all start again.
             ended = loops.join_next() => {
                 tracing::error!(?ended, "a leader task failed; restarting the leader tasks");
@@ -97,9 +102,7 @@ pub async fn while_leading(context: LeaderContext) {
 fn spawn_leader_tasks(context: &LeaderContext) -> JoinSet<()> {
     let LeaderContext { replica, alerts, store, nodes, tunnels, authority, backups, moves, upgrades, acme, network } =
         context;
-    let controllers = copepod_controllers::ALL
-        .iter()
-        .map(|controller| Box::new(controller) as Box<dyn controller_manager::Reconciler>);
+    let controllers = copepod_controllers::ALL.iter().map(event_expiry::with_clock_watch);
     let autoscaling = Arc::new(Autoscaling::new(tunnels.clone(), nodes.demand()));
     let others: [Box<dyn controller_manager::Reconciler>; 3] = [
         Box::new(LocalApiServices),

@@ -6,6 +6,7 @@ mod audit;
 mod backups;
 mod caller_authorization;
 mod client_pace;
+mod clocks;
 mod config;
 mod encryption;
 mod error;

@@ -21,7 +21,7 @@ use std::{
     time::Duration,
 };
 
-use copepod_api::{Request, Resource, Revision, Status, Timestamp, WriteResponse};
+use copepod_api::{Request, Resource, Revision, Status, Timestamp, WriteResponse, time};
 use copepod_apiserver::Webhooks;
 use copepod_registry::{DeferredWork, LineOutcome, PreparedTxn, TransactError, TxnEnv, WebhookAnswers};
 use copepod_replica::{ProposeError, RaftRole, Replica};
@@ -325,8 +325,7 @@ impl Decider {
     /// Answers a submission, or returns what has to be proposed for it. Later decisions rest on that.
     fn decide(&mut self, Submission { mut requests, answers, answer }: Submission) -> Option<Proposal> {
         let (term, base) = self.speculative.clone()?;
-        // The clock of a new leader may be behind that of the last one; time in the store only moves forward.
-        let at = Timestamp::now().max(base.at());
+        let at = time::of_next_transaction(base.at(), Timestamp::now());
         let dice = &mut self.dice;
         let mut env = TxnEnv { now: at, dice: &mut || dice.next_u64() };
         match copepod_registry::transact_in_line(&base, &mut requests, &mut env, answers) {

@@ -17,6 +17,7 @@ use crate::{
     alerting::ClusterAlerts,
     audit::ServerAudit,
     backups::ClusterBackups,
+    clocks::ServerClocks,
     config::ServerConfig,
     encryption::{self, ServerEncryption},
     grpc::{
@@ -135,7 +136,8 @@ fn assemble(
     let admission = Arc::new(JoinService::new(authority.clone(), keys.clone(), store.clone(), replica.clone()));
 
     let nodes = NodeService::new(store.clone(), hub.clone(), admission.clone());
-    let peers = PeerService { replica: replica.clone(), admission };
+    let clocks = Arc::new(ServerClocks::default());
+    let peers = PeerService { replica: replica.clone(), admission, clocks: clocks.clone() };
     let grpc = grpc::router(nodes.clone(), peers);
     let forwarder = Forwarder::new(authority.credentials.client_config()?);
     let backups = Arc::new(ClusterBackups {
@@ -147,7 +149,7 @@ fn assemble(
     tasks.spawn(usage::run(store.clone(), hub.clone(), history.clone(), forwarder.clone()));
     let grpc = grpc.merge(usage::router(history.clone()));
     let upgrades =
-        ClusterUpgrades::new(&config.name, &config.data_dir, binaries, backups.clone(), hub, forwarder.clone());
+        ClusterUpgrades::new(&config.name, &config.data_dir, binaries, backups.clone(), hub.clone(), forwarder.clone());
     let oidc = config.authentication_config.as_deref().map(copepod_apiserver::OidcIssuers::open).transpose();
     let oidc = Arc::new(oidc.map_err(ServerError::Authentication)?.unwrap_or_default());
     let alerts = Arc::new(ClusterAlerts {
@@ -157,6 +159,8 @@ fn assemble(
         tunnels: tunnels.clone(),
         history: history.clone(),
         audit: audit.source.log.clone(),
+        hub,
+        clocks,
         own: Default::default(),
     });
     let encryption = Arc::new(ServerEncryption {

@@ -11,6 +11,7 @@ use copepod_api::{
     resource::{INGRESSES, NAMESPACES, NODES, PODS},
 };
 use copepod_apiserver::{Forwarder, HistorySource};
+use copepod_base::ClockWatch;
 use copepod_history::{UsagePoint, UsageRow, UsageSeries, workload_of};
 use copepod_nodes::NodeHub;
 use copepod_store::{ClusterStore, LeaderLocation, View};
@@ -30,6 +31,9 @@ const INTERVAL: Duration = Duration::from_secs(15);
 /// A sample looks at every pod. Beyond this many, one is taken for each row of the history, which is a minute long.
 const PODS_MANY: usize = 5000;
 const INTERVAL_WITH_MANY: Duration = Duration::from_secs(50);
+
+/// A sample takes the place of an older row, and with a clock that is ahead of one that is still to be kept.
+const PAUSE_AFTER_STEP: Duration = Duration::from_secs(10 * 60);
 
 const SEND_MAX: Duration = Duration::from_secs(2);
 
@@ -51,11 +55,12 @@ pub fn router(history: Option<HistorySource>) -> Router {
 pub async fn run(cluster: Arc<dyn ClusterStore>, hub: Arc<NodeHub>, history: Option<HistorySource>, peers: Forwarder) {
     let Some(history) = history else { return };
     let mut restarts = None;
+    let mut clock = ClockWatch::default();
     loop {
         let is_large = cluster.view().count(&PODS) > PODS_MANY;
         sleep(if is_large { INTERVAL_WITH_MANY } else { INTERVAL }).await;
         let before = restarts.take();
-        if !matches!(cluster.leader(), LeaderLocation::Here) {
+        if clock.has_stepped_ahead_within(PAUSE_AFTER_STEP) || !matches!(cluster.leader(), LeaderLocation::Here) {
             continue;
         }
         let (view, hub) = (cluster.view(), hub.clone());

@@ -131,6 +131,9 @@ pub struct Heartbeat {
     /// What each container takes, as encoded PodUsages: most are never read.
     #[prost(bytes = "bytes", tag = "5")]
     pub pods: ::prost::bytes::Bytes,
+    /// The sender's time of day. Zero from version 0.2.0 and earlier.
+    #[prost(int64, tag = "40")]
+    pub unix_milliseconds: i64,
 }
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -49,6 +49,9 @@ pub struct RaftMessage {
     /// One or more eraftpb.Message, encoded.
     #[prost(bytes = "bytes", repeated, tag = "1")]
     pub messages: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The sender's time of day. Zero from version 0.2.0 and earlier.
+    #[prost(int64, tag = "40")]
+    pub unix_milliseconds: i64,
 }
 #[allow(clippy::all)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

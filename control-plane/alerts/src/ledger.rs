@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use copepod_api::{Key, Timestamp, k8s_openapi::api::core::v1::ConfigMap, resource::PODS};
+use copepod_api::{Key, Timestamp, k8s_openapi::api::core::v1::ConfigMap, resource::PODS, time};
 use copepod_diagnosis::{Cause, Finding, FindingSubject, diagnose};
 use copepod_store::View;
 use serde::{Deserialize, Serialize};
@@ -136,6 +136,7 @@ impl AlertLedger {
 
     /// Starts the alerts whose symptoms have lasted long enough, and ends those whose symptoms are gone.
     pub fn observe(&mut self, view: &View, symptoms: &[Symptom], now: Timestamp) {
+        self.forget_future_times(now);
         let (before, second) = (std::mem::take(&mut self.pending), now.as_second());
         let mut places: BTreeMap<AlertId, usize> = self.alerts.iter().map(Alert::id).zip(0..).collect();
         let mut n_new = 0;
@@ -166,6 +167,17 @@ impl AlertLedger {
             alert.ended.get_or_insert(now);
         }
         self.alerts.retain(|it| it.ended.is_none_or(|at| !it.told.is_empty() && second - at.as_second() < ENDED_MAX));
+    }
+
+    /// After the clock was ahead, alerts must not wait to start or to end until it is there again.
+    fn forget_future_times(&mut self, now: Timestamp) {
+        let of_alerts = self.alerts.iter_mut().flat_map(|alert| alert.ended.iter_mut().chain([&mut alert.since]));
+        for at in of_alerts.chain(self.pending.values_mut()).filter(|at| time::is_future(**at, now)) {
+            *at = now;
+        }
+        for (id, until) in &mut self.fires_until {
+            *until = (*until).min(now.as_second() + grace_after_election(&id.0));
+        }
     }
 
     fn has_room(&self, symptom: &Symptom) -> bool {

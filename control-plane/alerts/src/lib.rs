@@ -8,6 +8,7 @@
 //! Receivers are Secrets and silences are a ConfigMap (`settings`), so RBAC, backups and `apply` work on them as on
 //! anything else. `control-plane/src/alerting.rs` has the clock and the network.
 
+mod clocks;
 mod ledger;
 mod messages;
 mod rules;
@@ -15,6 +16,7 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
+pub use clocks::clock_symptoms;
 pub use ledger::{Alert, AlertLedger};
 pub use messages::{AlertMessage, render};
 pub use rules::{AlertRule, AlertSeverity, Symptom, certificate_symptoms, symptoms};

@@ -72,6 +72,7 @@ rules! {
     CA_EXPIRING: "ClusterCAExpiring" Critical 0,
     BACKUP_FAILED: "BackupFailed" Warning 60,
     BACKUP_TOO_OLD: "BackupTooOld" Critical 60,
+    CLOCK_SKEW: "ClockSkew" Warning 30,
     SERVER_DOWN: "ServerDown" Critical 60,
     QUORUM_LOST: "QuorumLost" Critical 60,
     SERVER_DISK_FULL: "ServerDiskFull" Critical 0,
@@ -149,7 +150,7 @@ pub fn symptoms(view: &View, now: Timestamp) -> Vec<Symptom> {
     }
     found.extend(of_pods.into_values());
     for workload in [DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS, JOBS].iter().flat_map(living) {
-        let rules = workload_rules(view, workload).into_iter().flatten();
+        let rules = workload_rules(view, workload, now).into_iter().flatten();
         found.extend(
             rules.map(|rule| Symptom { source: workload.key.clone(), ..Symptom::of(rule, top_owner(view, workload)) }),
         );
@@ -182,7 +183,7 @@ fn top_owner<'a>(view: &'a View, mut object: &'a Object) -> &'a Object {
 /// and of the replacements that found no other node.
 fn pod_rules(view: &View, object: &Object, losses: &[Timestamp], now: Timestamp) -> [Option<AlertRule>; 2] {
     let facts = object.facts();
-    let is_recent = |at: Option<Timestamp>| at.is_some_and(|at| now.duration_since(at) < RECENT);
+    let is_recent = |at: Option<Timestamp>| at.is_some_and(|at| now.duration_since(at).abs() < RECENT);
     if facts.has_ended() || facts.is_ready && (facts.restarts == 0 || !is_recent(facts.running_since)) {
         return [None, None];
     }
@@ -215,7 +216,7 @@ fn is_crash_looping(status: &Value, now: Timestamp) -> bool {
     let last_run =
         time_of(&last["finishedAt"]).zip(time_of(&last["startedAt"])).map(|(end, start)| end.duration_since(start));
     let is_early = |last_run: SignedDuration| match time_of(&state["running"]["startedAt"]) {
-        Some(start) => now.duration_since(start).as_secs() < 2 * last_run.as_secs() + 10,
+        Some(start) => now.duration_since(start).as_secs().abs() < 2 * last_run.as_secs() + 10,
         // An init container that has succeeded at last stays terminated.
         None => !(state["terminated"]["exitCode"] == 0 && status["ready"] == true),
     };
@@ -223,7 +224,7 @@ fn is_crash_looping(status: &Value, now: Timestamp) -> bool {
         || status["restartCount"].as_i64() >= Some(2) && last_run.is_some_and(|run| run < RECENT && is_early(run))
 }
 
-fn workload_rules(view: &View, object: &Object) -> [Option<AlertRule>; 2] {
+fn workload_rules(view: &View, object: &Object, now: Timestamp) -> [Option<AlertRule>; 2] {
     let value = head(object);
     let count = |field: &str| value["status"][field].as_i64().unwrap_or(0);
     let holds = |type_: &str| condition(&value, type_)["status"] == "True";
@@ -246,7 +247,7 @@ fn workload_rules(view: &View, object: &Object) -> [Option<AlertRule>; 2] {
                 < count("desiredNumberScheduled") as usize,
             None,
         ),
-        _ if holds("Failed") => (false, (!is_superseded(view, object)).then_some(AlertRule::JOB_FAILED)),
+        _ if holds("Failed") => (false, (!is_superseded(view, object, now)).then_some(AlertRule::JOB_FAILED)),
         _ => (
             !holds("Complete")
                 && value["spec"]["suspend"] != true
@@ -258,10 +259,10 @@ fn workload_rules(view: &View, object: &Object) -> [Option<AlertRule>; 2] {
 }
 
 /// Whether a later Job of the same CronJob has finished.
-fn is_superseded(view: &View, job: &Object) -> bool {
+fn is_superseded(view: &View, job: &Object, now: Timestamp) -> bool {
     let siblings =
         job.meta.controller().filter(|it| it.kind == "CronJob").into_iter().flat_map(|it| view.dependents(&it.uid));
-    let mut later = siblings.filter(|other| other.meta.creation_timestamp > job.meta.creation_timestamp);
+    let mut later = siblings.filter(|other| other.meta.created_before(now) > job.meta.created_before(now));
     later.any(|other| {
         let other = head(other);
         ["Complete", "Failed"].iter().any(|type_| condition(&other, type_)["status"] == "True")
@@ -283,7 +284,10 @@ fn backup_symptoms(object: &Object, now: Timestamp) -> [Option<Symptom>; 2] {
         let grace = schedule.next(due, &zone)?.duration_since(due).clamp(RECENT, SignedDuration::from_hours(6));
         due.checked_add(grace).ok()
     };
-    let too_old = deadline().filter(|deadline| now > *deadline).map(|_| {
+    // A schedule that finds a time in the future takes a backup at once, which replaces that time if it succeeds.
+    let is_undated = last.or(object.meta.creation_timestamp).is_some_and(|at| time::is_future(at, now))
+        && value["status"]["active"] != true;
+    let too_old = (is_undated || deadline().is_some_and(|deadline| now > deadline)).then(|| {
         let message = last.map_or("it has never completed a backup".to_owned(), |last| {
             format!("its last complete backup started at {}", time::rfc3339(last))
         });

@@ -44,7 +44,7 @@ pub use auth::authentication::audit_token_users;
 pub use auth::browsers::{accept_websocket_token, check_origin};
 pub use auth::oidc::OidcIssuers;
 pub use auth::open_streams::deny_revoked_certificates;
-pub use auth::revocations::{REVOCATIONS, revocation_of};
+pub use auth::revocations::{REVOCATIONS, revocation_of, revocations_to_follow};
 pub use auth::tokens::{AccountKeysCache, user::USERS};
 pub use connections::client_issuers::ClientIssuers;
 pub use connections::serve::{ClientAddress, listen, serve};

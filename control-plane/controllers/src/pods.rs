@@ -27,14 +27,14 @@ pub fn is_ready(pod: &Object) -> bool {
 }
 
 /// When a ready pod counts as available: it has to stay ready for a while first.
-pub fn available_at(pod: &Object, min_ready_seconds: i32) -> Option<Timestamp> {
+pub fn available_at(pod: &Object, min_ready_seconds: i32, now: Timestamp) -> Option<Timestamp> {
     if !is_ready(pod) {
         return None;
     }
     if min_ready_seconds <= 0 {
         return Some(Timestamp::UNIX_EPOCH);
     }
-    pod.facts().ready_since.map(|since| time::after(since, min_ready_seconds.into()))
+    pod.facts().ready_since.map(|since| time::end_of_wait(since, min_ready_seconds.into(), now))
 }
 
 /// When the containers of a ready pod reach their `rollouts::min_uptime`; `None` if they have. Until then the pod is not
@@ -62,7 +62,7 @@ type Rule = fn(&Object, i32, Timestamp) -> bool;
 const REPLICA_STATES: &[(ReplicaState, Rule)] = &[
     (ReplicaState::Ended, |pod, _, _| has_ended(pod)),
     (ReplicaState::Terminating, |pod, _, _| pod.meta.is_terminating()),
-    (ReplicaState::Available, |pod, min_ready, now| available_at(pod, min_ready).is_some_and(|at| at <= now)),
+    (ReplicaState::Available, |pod, min_ready, now| available_at(pod, min_ready, now).is_some_and(|at| at <= now)),
     (ReplicaState::Ready, |pod, _, _| is_ready(pod)),
     (ReplicaState::Starting, |_, _, _| true),
 ];

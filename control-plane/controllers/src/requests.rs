@@ -148,7 +148,7 @@ pub fn record_repeated_event(
     // Decoded separately, so that the stored event does not keep the decoded form.
     let value: Value = serde_json::from_slice(&known.bytes()).unwrap_or_default();
     let last = value["lastTimestamp"].as_str().and_then(|at| at.parse().ok());
-    if last.is_none_or(|last| crate::time::after(last, COUNT_SECONDS) <= now) {
+    if last.is_none_or(|last| crate::time::end_of_wait(last, COUNT_SECONDS, now) <= now) {
         let count = value["count"].as_i64().unwrap_or(1) + 1;
         plan.push(patch(user, known, json!({"count": count, "lastTimestamp": time::rfc3339(now)})));
     }

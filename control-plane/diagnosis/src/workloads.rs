@@ -22,7 +22,7 @@ pub fn explain<'a>(inquiry: &mut Inquiry<'a>, object: &'a Object) {
     let mut dependents = owned(object);
     if kind == "CronJob" {
         dependents.retain(|job| job.key.resource.plural == "jobs" && (inquiry.may_read)(&job.key));
-        if let Some(job) = dependents.into_iter().max_by_key(|job| job.meta.creation_timestamp) {
+        if let Some(job) = dependents.into_iter().max_by_key(|job| job.meta.created_before(view.at())) {
             explain(inquiry, job);
         }
     } else if inquiry.needs(&PODS, object, object.key.namespace()) {

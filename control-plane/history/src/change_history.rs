@@ -167,20 +167,25 @@ impl ChangeHistory {
         queue.transactions.push(Queued { entry, is_report, events, incidents });
     }
 
-    /// Writes what is queued, and removes what is too old. Blocks.
-    pub fn flush(&self, now: Timestamp) {
-        drop(self.flushed(now, |_| Ok(())));
+    /// Writes what is queued. Blocks.
+    pub fn flush(&self) {
+        drop(self.flushed(|_| Ok(())));
     }
 
-    /// The same, durably.
-    pub fn sync(&self, now: Timestamp) {
-        drop(self.flushed(now, HistoryRing::sync));
+    /// The same, and removes what is too old.
+    pub fn expire(&self, now: Timestamp) {
+        drop(self.flushed(|ring| ring.expire(now, self.keep)));
+    }
+
+    /// Writes what is queued, durably.
+    pub fn sync(&self) {
+        drop(self.flushed(HistoryRing::sync));
     }
 
     /// The past of a view that this server has published. Blocks.
-    pub fn past(&self, view: View, now: Timestamp) -> PastReader {
+    pub fn past(&self, view: View) -> PastReader {
         locked(&self.queue).restart_if_behind(&view);
-        let rings = self.flushed(now, |_| Ok(()));
+        let rings = self.flushed(|_| Ok(()));
         // After an error the files are of no use until they have been begun again.
         let is_whole = locked(&self.queue).gap.is_none();
         let segments = rings.each_ref().map(|ring| ring.segments.iter().filter(|_| is_whole).cloned().collect());
@@ -197,11 +202,7 @@ impl ChangeHistory {
         horizon.revision.0 > 0 && now.duration_since(horizon.at) < self.keep
     }
 
-    fn flushed(
-        &self,
-        now: Timestamp,
-        then: fn(&mut HistoryRing) -> io::Result<()>,
-    ) -> MutexGuard<'_, [HistoryRing; 3]> {
+    fn flushed(&self, then: impl Fn(&mut HistoryRing) -> io::Result<()>) -> MutexGuard<'_, [HistoryRing; 3]> {
         let mut rings = locked(&self.rings);
         let queue = {
             let mut queue = locked(&self.queue);
@@ -209,7 +210,7 @@ impl ChangeHistory {
             std::mem::replace(&mut *queue, emptied)
         };
         let (applied, had_gap) = (queue.applied, queue.gap.is_some());
-        let written = write(&mut rings, queue, now, self.keep).and_then(|()| rings.iter_mut().try_for_each(then));
+        let written = write(&mut rings, queue, self.keep).and_then(|()| rings.iter_mut().try_for_each(then));
         if let Err(error) = written {
             if !had_gap {
                 tracing::warn!(%error, "failed to write the history; this server discards it and starts a new one");
@@ -220,7 +221,7 @@ impl ChangeHistory {
     }
 }
 
-fn write(rings: &mut [HistoryRing; 3], queue: Queue, now: Timestamp, keep: SignedDuration) -> io::Result<()> {
+fn write(rings: &mut [HistoryRing; 3], queue: Queue, keep: SignedDuration) -> io::Result<()> {
     if let Some(horizon) = queue.gap {
         rings.iter_mut().try_for_each(|ring| ring.restart(horizon))?;
     }
@@ -246,7 +247,7 @@ fn write(rings: &mut [HistoryRing; 3], queue: Queue, now: Timestamp, keep: Signe
     }
     for ring in rings {
         ring.reached = ring.reached.max(queue.applied);
-        ring.flush(now, keep)?;
+        ring.flush(keep)?;
     }
     Ok(())
 }

@@ -129,7 +129,12 @@ impl PastReader {
 
     fn horizons(&self) -> [HistoryHorizon; 3] {
         let now = HistoryHorizon { revision: self.view.revision(), at: self.view.at() };
-        self.rings.each_ref().map(|ring| ring.first().map_or(now, |oldest| oldest.after))
+        let horizon = |ring: &Vec<HistorySegment>| {
+            let mut starts = ring.iter().map(|segment| segment.after.at);
+            let at = starts.find(|at| !time::is_future(*at, now.at)).unwrap_or(now.at);
+            ring.first().map_or(now, |oldest| HistoryHorizon { at, ..oldest.after })
+        };
+        self.rings.each_ref().map(horizon)
     }
 
     /// Since when all changes of a resource are known; `None`: all but the churn of controllers.
@@ -158,6 +163,7 @@ impl PastReader {
             rings[2].segments = &[];
         }
         let (mut later, mut made_anew) = (BTreeMap::<Key, ObjectState>::new(), BTreeSet::<Arc<str>>::new());
+        let mut later_at = self.view.at();
         let mut next = move || -> io::Result<Option<PastTxn>> {
             let newest = self.view.revision();
             let revision = rings[0].peek(newest)?.max(rings[1].peek(newest)?).max(rings[2].peek(newest)?);
@@ -166,6 +172,9 @@ impl PastReader {
             // A controller's transaction may have a part in each ring.
             for (entry, objects) in rings.iter_mut().filter_map(|ring| ring.take(revision)) {
                 let IndexEntry { first, revision, at, user, by, is_system, changes } = entry;
+                // One that a wrong clock has dated in the future gets the time of the next one.
+                let at = if time::is_future(at, self.view.at()) { later_at } else { at };
+                later_at = at;
                 let txn = txn.get_or_insert(PastTxn { first, revision, at, user, by, is_system, changes: Vec::new() });
                 for change in changes.into_iter().rev() {
                     let is_namespace = change.key.resource == NAMESPACES;

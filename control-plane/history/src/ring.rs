@@ -15,7 +15,10 @@ use std::{
     sync::Arc,
 };
 
-use copepod_api::{Key, Object, Revision, Timestamp, time::SignedDuration};
+use copepod_api::{
+    Key, Object, Revision, Timestamp,
+    time::{self, SignedDuration},
+};
 use copepod_encryption::{DataKey, DataKeys};
 use serde::{Deserialize, Serialize};
 
@@ -371,20 +374,11 @@ impl HistoryRing {
         Ok(())
     }
 
-    /// Writes what was appended, and removes what is too much or too old.
-    pub fn flush(&mut self, now: Timestamp, keep: SignedDuration) -> io::Result<()> {
+    /// Writes what was appended, and removes what is too much. No clock counts here but that of the transactions.
+    pub fn flush(&mut self, keep: SignedDuration) -> io::Result<()> {
         self.write()?;
-        let bytes_max = self.bytes_max / u64::from(SEGMENTS);
-        let last = self.last()?;
-        let is_old = now.duration_since(last.after.at) > keep / SEGMENTS as i32;
-        if last.weight() > bytes_max || last.has_entries && is_old {
-            // Only the last segment is checked at a start.
-            last.sync()?;
-            self.begin_segment()?;
-        }
-        while let Some(second) = self.segments.get(1)
-            && (now.duration_since(second.after.at) > keep
-                || self.segments.iter().map(HistorySegment::weight).sum::<u64>() > self.bytes_max)
+        self.close_segment_if_full(self.reached.at, keep)?;
+        while self.segments.len() > 1 && self.segments.iter().map(HistorySegment::weight).sum::<u64>() > self.bytes_max
         {
             self.remove_oldest()?;
         }
@@ -394,6 +388,38 @@ impl HistoryRing {
             let segment = self.segments[place].rewritten(&self.directory, current)?;
             self.remove_except(segment.number, &["index", &objects_end(segment.key_id())])?;
             self.segments[place] = segment;
+        }
+        Ok(())
+    }
+
+    /// Removes what is too old.
+    pub fn expire(&mut self, now: Timestamp, keep: SignedDuration) -> io::Result<()> {
+        let is_old = |at: Timestamp| now.duration_since(at) > keep;
+        if is_old(self.reached.at) {
+            self.close_segment_if_full(now, keep)?;
+        }
+        loop {
+            // A segment ends where the next one starts, but either time may be from a wrong clock. Times in the future
+            // say nothing, and one that is far in the past counts only when the one before it is old too.
+            let starts = || self.segments.iter().map(|segment| segment.after.at);
+            let is_known = |at: &Timestamp| !time::is_future(*at, now);
+            let start = starts().next().filter(is_known);
+            let end = starts().skip(1).find(is_known);
+            if !(start.is_none_or(is_old) && end.is_some_and(is_old)) {
+                return Ok(());
+            }
+            self.remove_oldest()?;
+        }
+    }
+
+    fn close_segment_if_full(&mut self, at: Timestamp, keep: SignedDuration) -> io::Result<()> {
+        let bytes_max = self.bytes_max / u64::from(SEGMENTS);
+        let last = self.last()?;
+        let is_long = at.duration_since(last.after.at).abs() > keep / SEGMENTS as i32;
+        if last.weight() > bytes_max || last.has_entries && is_long {
+            // Only the last segment is checked at a start.
+            last.sync()?;
+            self.begin_segment()?;
         }
         Ok(())
     }

@@ -19,6 +19,8 @@ struct Recorded {
     directory: tempfile::TempDir,
     history: ChangeHistory,
     view: View,
+    /// The time of transaction zero.
+    start: u64,
     log: Vec<(View, Txn)>,
 }
 
@@ -30,7 +32,7 @@ impl Recorded {
     fn new() -> Recorded {
         let directory = tempfile::tempdir().unwrap();
         let history = ChangeHistory::open(directory.path(), LIMITS).unwrap();
-        Recorded { directory, history, view: View::default(), log: Vec::new() }
+        Recorded { directory, history, view: View::default(), start: 0, log: Vec::new() }
     }
 
     fn put(&mut self, author: TxnAuthor, resource: Resource, name: &str, data: &str) {
@@ -44,11 +46,11 @@ impl Recorded {
         txn.add_origin(TxnOrigin { author, user: "ada".into(), by: "test".into() });
         self.log.push((self.view.clone(), txn.clone()));
         self.apply(&txn);
-        self.history.flush(self.view.at());
+        self.history.flush();
     }
 
     fn apply(&mut self, txn: &Txn) {
-        let (view, events) = self.view.apply(txn, second(self.view.revision().0 + 1)).unwrap();
+        let (view, events) = self.view.apply(txn, second(self.start + self.view.revision().0 + 1)).unwrap();
         self.history.record(&self.view, &view, txn.origin(), &events);
         self.view = view;
     }
@@ -63,7 +65,7 @@ impl Recorded {
     }
 
     fn past(&self) -> PastReader {
-        self.history.past(self.view.clone(), self.view.at())
+        self.history.past(self.view.clone())
     }
 
     /// The changes of ConfigMaps, newest first.
@@ -116,7 +118,7 @@ fn a_history_follows_the_data_key_and_a_foreign_key_changes_nothing() {
     let is_plain = |recorded: &Recorded| contents(recorded).concat().windows(8).any(|part| part == b"metadata");
     assert!(is_plain(&recorded));
     // It is opened again without the log.
-    recorded.history.sync(recorded.view.at());
+    recorded.history.sync();
     for secret in [b"first", b"other"] {
         keys.add(secret);
         recorded.history = ChangeHistory::open_with_keys(recorded.directory.path(), LIMITS, &keys).unwrap();
@@ -133,7 +135,7 @@ fn a_history_follows_the_data_key_and_a_foreign_key_changes_nothing() {
 fn a_history_outlives_the_log_and_never_has_a_hole() {
     let mut recorded = three_changes();
     recorded.put(TxnAuthor::Reporter, CONFIG_MAPS, "a", "3");
-    recorded.history.sync(recorded.view.at());
+    recorded.history.sync();
     recorded.restart(4);
     assert_eq!(recorded.told(), THREE);
 
@@ -173,10 +175,29 @@ fn the_oldest_goes_by_bytes_and_by_time() {
     let n_bytes: u64 = recorded.files().iter().map(|file| file.metadata().unwrap().len()).sum();
     let told = recorded.told();
     assert!(n_bytes <= LIMITS.bytes && (40..100).contains(&told.len()), "{n_bytes} bytes, {} changes", told.len());
-    recorded.history.flush(second(23 * 3600));
+    recorded.history.expire(second(23 * 3600));
     assert!(recorded.told().len() >= 40);
-    recorded.history.flush(second(25 * 3600));
+    recorded.history.expire(second(25 * 3600));
     assert!(recorded.told().is_empty());
+}
+
+#[test]
+fn a_transaction_of_a_wrong_clock_neither_deletes_the_history_nor_keeps_it_for_ever() {
+    const DAY: u64 = 24 * 3600;
+    let right = 100 * DAY;
+    for wrong in [right - 30 * DAY, right + 30 * DAY] {
+        let mut recorded = Recorded::new();
+        for (start, name) in [(right, "a"), (right, "b"), (wrong, "c"), (right, "d"), (right, "e")] {
+            recorded.start = start;
+            recorded.put(TxnAuthor::Client, CONFIG_MAPS, name, "x");
+        }
+        recorded.history.expire(second(right + 60));
+        assert_eq!(recorded.told().len(), 5);
+        let past = recorded.past();
+        assert!(past.transactions(|_| true).all(|txn| txn.unwrap().at < second(right + 60)));
+        recorded.history.expire(second(right + 2 * DAY));
+        assert!(recorded.told().is_empty());
+    }
 }
 
 #[test]
@@ -232,7 +253,7 @@ fn a_past_status_is_known_or_said_not_to_be() {
     assert_eq!([then(&recorded, 4), then(&recorded, 5)], [Some("up".into()), Some("down".into())]);
 
     // As after an upgrade from a version that recorded no status.
-    recorded.history.sync(recorded.view.at());
+    recorded.history.sync();
     fs::remove_dir_all(recorded.directory.path().join("status")).unwrap();
     recorded.restart(6);
     recorded.put(TxnAuthor::Reporter, NODES, "n", "down");

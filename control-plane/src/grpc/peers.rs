@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use copepod_api::Backoff;
+use copepod_api::{Backoff, Timestamp, User};
 use copepod_binaries::from_this_build;
 use copepod_proto::peers::{
     PeerJoinReply, PeerJoinRequest, RaftClosed, RaftMessage, SnapshotChunk, SnapshotReply, peers_client::PeersClient,
@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status, Streaming, transport::Channel};
 
-use crate::{grpc::peer_connections::PeerConnections, membership::join_service::JoinService};
+use crate::{clocks::ServerClocks, grpc::peer_connections::PeerConnections, membership::join_service::JoinService};
 
 /// Batches of messages that may wait for a slow peer. Beyond it they are dropped and Raft sends them again.
 const PEER_QUEUE: usize = 1024;
@@ -127,7 +127,7 @@ async fn stream_to(links: PeerConnections, to: RaftMember, mut messages: mpsc::R
                     break;
                 }
                 permit = outbox.reserve(), if next.is_some() => match (permit, next.take()) {
-                    (Ok(permit), Some(messages)) => permit.send(RaftMessage { messages }),
+                    (Ok(permit), Some(messages)) => permit.send(RaftMessage { messages, unix_milliseconds: Timestamp::now().as_millisecond() }),
                     _ => break,
                 },
                 batch = messages.recv(), if next.is_none() => {
@@ -183,6 +183,7 @@ fn client(channel: Channel) -> PeersClient<Channel> {
 pub struct PeerService {
     pub replica: Replica,
     pub admission: Arc<JoinService>,
+    pub clocks: Arc<ServerClocks>,
 }
 
 impl PeerService {
@@ -201,8 +202,10 @@ impl Peers for PeerService {
     }
 
     async fn raft(&self, request: Request<Streaming<RaftMessage>>) -> Result<Response<RaftClosed>, Status> {
+        let sender = request.extensions().get::<User>().map(|user| user.name.clone()).unwrap_or_default();
         let mut messages = request.into_inner();
         while let Some(batch) = messages.message().await? {
+            self.clocks.note(sender.trim_start_matches("system:server:"), batch.unix_milliseconds);
             self.replica.receive(batch.messages);
         }
         Ok(Response::new(RaftClosed {}))

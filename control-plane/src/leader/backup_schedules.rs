@@ -39,6 +39,9 @@ const USER: &str = "system:controller:backup-schedules";
 /// The longest pause: clocks may be corrected.
 const PAUSE_MAX: Duration = Duration::from_secs(600);
 
+/// A backup that begins so long after its time is out of turn.
+const LATE: time::SignedDuration = time::SignedDuration::from_mins(10);
+
 const RETRY: Duration = Duration::from_secs(1);
 
 /// The backoff after a transient failure. Each attempt may pause pods, so there are few.
@@ -87,7 +90,7 @@ fn next_step(schedule: &Value, now: Timestamp) -> Step {
     }
     let retry = status["retryTime"].as_str().and_then(|retry| retry.parse::<Timestamp>().ok());
     match next_regular_time(schedule).map(|next| next.map(|next| next.min(retry.unwrap_or(next)))) {
-        Some(Ok(next)) if next > now => Step::Wait(Some(next)),
+        Some(Ok(next)) if next > now && !has_future_time(schedule, now) => Step::Wait(Some(next)),
         Some(Err(_)) => Step::Wait(None),
         _ => Step::BackUp,
     }
@@ -100,10 +103,29 @@ fn next_regular_time(schedule: &Value) -> Option<Result<Timestamp, String>> {
     (status["observedGeneration"] == schedule["metadata"]["generation"]).then(|| spec_of(schedule).next(last))
 }
 
+/// Whether a clock was ahead at the last backup. Then nobody knows how old that is.
+fn has_future_time(schedule: &Value, now: Timestamp) -> bool {
+    let last = schedule["status"]["lastScheduleTime"].as_str().and_then(|last| last.parse().ok());
+    last.is_some_and(|last| time::is_future(last, now))
+}
+
+/// How many complete backups stay after one that begins now; zero for all. A wrong clock causes two backups out of
+/// turn, one when it steps ahead and one when it is corrected. Neither takes the place of an earlier backup.
+fn n_kept(schedule: &Value, now: Timestamp) -> usize {
+    let keep = spec_of(schedule).keep as usize;
+    if keep == 0 || has_future_time(schedule, now) {
+        return 0;
+    }
+    let due = next_regular_time(schedule).and_then(Result::ok);
+    keep + usize::from(due.is_some_and(|due| now.duration_since(due) > LATE))
+}
+
 /// How many retries in a row there have been, counting a backup that begins now.
 fn retries(schedule: &Value, now: Timestamp) -> usize {
     match next_regular_time(schedule) {
-        Some(Ok(next)) if next > now => schedule["status"]["retries"].as_u64().unwrap_or_default() as usize + 1,
+        Some(Ok(next)) if next > now && !has_future_time(schedule, now) => {
+            schedule["status"]["retries"].as_u64().unwrap_or_default() as usize + 1
+        }
         _ => 0,
     }
 }
@@ -161,7 +183,8 @@ async fn back_up(backups: &Arc<ClusterBackups>, schedule: &Object, elected: Inst
     let (runtime, stop) = (Handle::current(), CancellationToken::new());
     let source = LeaderSource { backups: backups.clone(), runtime, stop, elected, has_met_outage: Arc::default() };
     let (_leads, spec) = (source.stop.clone().drop_guard(), spec_of(schedule.value()));
-    let taken = tokio::task::spawn_blocking(move || source.take_backup(&name, &spec)).await;
+    let n_kept = n_kept(schedule.value(), now);
+    let taken = tokio::task::spawn_blocking(move || source.take_backup(&name, &spec, n_kept)).await;
     let (mut status, reason, mut message, may_pass) = match taken.unwrap_or_else(|error| Err(io::Error::other(error))) {
         Ok(TakenBackup { id, summary, problems, .. }) if problems.is_empty() => {
             let status = json!({"lastBackup": id, "lastSuccessfulTime": began});
@@ -262,7 +285,7 @@ struct LeaderSource {
 }
 
 impl LeaderSource {
-    fn take_backup(&self, name: &str, spec: &BackupScheduleSpec) -> io::Result<TakenBackup> {
+    fn take_backup(&self, name: &str, spec: &BackupScheduleSpec, n_kept: usize) -> io::Result<TakenBackup> {
         let access = spec.unseal(name, &self.backups.keys)?;
         let selector = spec.selector().map_err(io::Error::other)?;
         let namespace = self.backups.store.view().object(&Key::new(NAMESPACES, "", LINEAGE_NAMESPACE)).cloned();
@@ -270,7 +293,7 @@ impl LeaderSource {
         let repository = access.open_or_create(&spec.destination, self.runtime.clone())?.with_lineage(lineage);
         let (id, report) = repository.save(self, selector.as_ref(), name, false)?;
         let (mut problems, mut summary) = (report.problems(), vec![summary_of(&report)]);
-        match (spec.keep > 0).then(|| repository.prune(&id, spec.keep as usize, Timestamp::now())) {
+        match (n_kept > 0).then(|| repository.prune(&id, n_kept, Timestamp::now())) {
             Some(Ok(pruned)) if pruned.is_skipped => problems.extend(pruned.lines()),
             Some(Ok(pruned)) => summary.extend(pruned.lines()),
             Some(Err(error)) => problems.push(format!("old backups could not be deleted: {error}")),
@@ -371,5 +394,20 @@ mod tests {
             let cut_off = |it: &mut Value| it["status"] = json!({"active": true, "conditions": [{"reason": before}]});
             assert_eq!(step("01:30", &cut_off), Step::Report { reason: INTERRUPTED, is_repeated });
         }
+    }
+
+    #[test]
+    fn a_wrong_clock_neither_stops_backups_nor_deletes_one_early() {
+        let at = |time: &str| format!("2026-{time}:00Z").parse::<Timestamp>().unwrap();
+        let look = |last: &str, now: &str| {
+            let schedule = json!({
+                "spec": {"schedule": "0 2 * * *", "timeZone": "UTC", "keep": 3},
+                "status": {"lastScheduleTime": at(last)},
+            });
+            (next_step(&schedule, at(now)), n_kept(&schedule, at(now)))
+        };
+        assert_eq!(look("03-01T02:00", "03-02T02:00"), (Step::BackUp, 3));
+        assert_eq!(look("03-01T02:00", "03-31T12:00"), (Step::BackUp, 4), "the clock has stepped ahead");
+        assert_eq!(look("03-31T12:00", "03-01T12:01"), (Step::BackUp, 0), "it is corrected");
     }
 }

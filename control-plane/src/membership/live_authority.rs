@@ -13,8 +13,8 @@ use copepod_api::{Timestamp, User};
 use copepod_apiserver::ClientIssuers;
 use copepod_base::lock;
 use copepod_identity::{
-    BACKDATED_BY, CERTIFICATE_NOT_BEFORE, CertificateAuthority, IdentityError, ReplaceableCredentials,
-    user_of_kubeconfig,
+    BACKDATED_BY, CERTIFICATE_ISSUED_AFTER, CERTIFICATE_NOT_BEFORE, CertificateAuthority, IdentityError,
+    ReplaceableCredentials, user_of_kubeconfig,
 };
 use tokio::sync::watch;
 use tokio_rustls::rustls;
@@ -95,12 +95,22 @@ impl LiveAuthority {
         user_of_kubeconfig(&std::fs::read_to_string(&self.server.kubeconfig).ok()?)
     }
 
-    /// Revocations go by the start of a certificate, so it is not backdated beyond that of the one that it replaces.
+    /// When the certificate of this server's `admin.kubeconfig` starts.
+    pub fn administrator_start(&self) -> Option<Timestamp> {
+        Timestamp::from_second(self.administrator()?.extra.get(CERTIFICATE_NOT_BEFORE)?.first()?.parse().ok()?).ok()
+    }
+
+    /// Writes a file that follows the same Revocations as the one that it replaces.
     pub fn write_kubeconfig(&self, now: Timestamp) -> Result<(), ServerError> {
-        let start =
-            |user: User| Timestamp::from_second(user.extra.get(CERTIFICATE_NOT_BEFORE)?.first()?.parse().ok()?).ok();
-        let former = self.administrator().and_then(start).map(|start| start.min(Timestamp::now()) + BACKDATED_BY);
-        let text = admin_kubeconfig(&self.server.address, &self.now().signer, former.map_or(now, |at| at.max(now)))?;
+        let after = self.administrator().and_then(|user| user.extra.get(CERTIFICATE_ISSUED_AFTER).cloned());
+        self.write_kubeconfig_after(&after.iter().flatten().map(ToString::to_string).collect::<Vec<_>>(), now)
+    }
+
+    /// Revocations go by the start of a certificate, so it is not backdated beyond that of the one that it replaces.
+    pub fn write_kubeconfig_after(&self, revocations: &[String], now: Timestamp) -> Result<(), ServerError> {
+        let former = self.administrator_start().map(|start| start.min(Timestamp::now()) + BACKDATED_BY);
+        let now = former.map_or(now, |at| at.max(now));
+        let text = admin_kubeconfig(&self.server.address, &self.now().signer, now, revocations)?;
         write_private_file(&self.server.kubeconfig, text.as_bytes())
     }
 

@@ -309,10 +309,12 @@ pub fn admin_kubeconfig(
     address: &str,
     authority: &CertificateAuthority,
     now: Timestamp,
+    after_revocations: &[String],
 ) -> Result<String, ServerError> {
     let identity = |error: &dyn std::fmt::Display| ServerError::Identity(error.to_string());
-    let issued =
-        authority.issue_client("admin", MASTERS_GROUP, now, ADMIN_VALIDITY).map_err(|error| identity(&error))?;
+    let issued = authority
+        .issue_client_after(after_revocations, "admin", MASTERS_GROUP, now, ADMIN_VALIDITY)
+        .map_err(|error| identity(&error))?;
     let url = format!("https://{address}");
     Ok(copepod_identity::kubeconfig(
         "copepod",

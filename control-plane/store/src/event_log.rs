@@ -12,7 +12,10 @@ use std::{
     sync::Arc,
 };
 
-use copepod_api::{Object, Resource, Revision, Timestamp, time::SignedDuration};
+use copepod_api::{
+    Object, Resource, Revision, Timestamp,
+    time::{self, SignedDuration},
+};
 
 use crate::{WatchEvent, WatchEventKind};
 
@@ -109,6 +112,8 @@ impl EventLog {
         let (aging, since) = *self.aging.get_or_insert((newest, now));
         if now.duration_since(since) >= AGE {
             (self.expired, self.aging) = (aging, Some((newest, now)));
+        } else if time::is_future(since, now) {
+            self.aging = Some((aging, now));
         }
         (0..self.start(self.expired).min(EXPIRED_A_ROUND)).for_each(|_| self.drop_oldest());
     }

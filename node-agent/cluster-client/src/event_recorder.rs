@@ -177,6 +177,8 @@ impl EventRecorder {
 }
 
 fn add(kept: &mut Vec<Event>, happening: EventKey, message: String, now: Timestamp) {
+    // Those from a clock that was ahead would hold back their repetitions, and date all later events.
+    kept.retain(|event| event.last.max(event.due).duration_since(now) < KEPT_FOR);
     kept.retain(|event| event.has_news || now.duration_since(event.last) < KEPT_FOR);
     let is_alike = |event: &Event| event.happening == happening;
     if let Some(event) = kept.iter_mut().find(|event| is_alike(event) && event.message == message) {

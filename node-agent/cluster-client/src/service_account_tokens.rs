@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use copepod_api::Timestamp;
+use copepod_api::{Timestamp, time};
 use copepod_base::lock;
 use copepod_host::pod_ref;
 use copepod_proto::nodes::{TokenRequest, nodes_client::NodesClient};
@@ -28,6 +28,9 @@ const LIFE_MIN: i64 = 600;
 
 /// A token is renewed after this time, however long it is valid.
 const AGE_MAX: Duration = Duration::from_secs(24 * 3600);
+
+/// The longest pause between two looks at the tokens: the clock may be set meanwhile.
+const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// The time limit of a request, and the pause before it is repeated.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
@@ -48,9 +51,20 @@ pub struct ServiceAccountTokens {
 struct CachedToken {
     /// With the time when it expires; `None` if no server has issued it yet.
     text: Option<(String, Timestamp)>,
+    asked_at: Timestamp,
     renew_at: Timestamp,
     /// When its renewal was last asked for.
     told_at: Option<Timestamp>,
+}
+
+impl CachedToken {
+    /// Makes it due if its times are from a clock that has gone back since.
+    fn follow_clock(&mut self, now: Timestamp) {
+        if time::is_future(self.asked_at, now) {
+            self.renew_at = self.renew_at.min(now);
+        }
+        self.told_at.take_if(|told| time::is_future(*told, now));
+    }
 }
 
 impl ServiceAccountTokens {
@@ -95,11 +109,12 @@ impl ServiceAccountTokens {
         let answer = self.ask(request).await;
         let mut all = lock(&self.kept);
         self.changed.notify_one();
-        let kept = all.entry(key).or_insert(CachedToken { text: None, renew_at: now, told_at: None });
+        let kept = all.entry(key).or_insert(CachedToken { text: None, asked_at: now, renew_at: now, told_at: None });
         match answer {
             Ok((text, expires_at)) => {
                 let text = Some((text, Timestamp::from_second(expires_at).unwrap_or(now)));
-                *kept = CachedToken { text, renew_at: renew_at(now, expires_at, seconds), told_at: None };
+                *kept =
+                    CachedToken { text, asked_at: now, renew_at: renew_at(now, expires_at, seconds), told_at: None };
             }
             Err(why) => {
                 tracing::debug!(pod = reference.name, why, "no token to be had");
@@ -130,8 +145,9 @@ impl ServiceAccountTokens {
                 lock(&self.kept).values_mut().for_each(|kept| (kept.renew_at, kept.told_at) = (now, None));
             }
             let mut due = BTreeSet::new();
-            let mut next = now + AGE_MAX;
+            let mut next = now + PAUSE_MAX;
             for ((uid, ..), kept) in lock(&self.kept).iter_mut() {
+                kept.follow_clock(now);
                 let at = kept.told_at.map_or(kept.renew_at, |told| kept.renew_at.max(told + ASK_AGAIN));
                 if at <= now {
                     due.insert(uid.clone());
@@ -180,5 +196,15 @@ mod tests {
             renew_at(now, 1_000_003_600, 3600).as_second() - now.as_second()
         };
         assert_eq!([0, -900_000_000, 900_000_000].map(after), [2880, 2880, 480]);
+    }
+
+    #[test]
+    fn a_token_is_due_when_the_clock_has_gone_back() {
+        let at = |second: i64| Timestamp::from_second(second).unwrap();
+        let mut token = CachedToken { text: None, asked_at: at(9000), renew_at: at(9480), told_at: Some(at(9000)) };
+        token.follow_clock(at(9100));
+        assert_eq!((token.renew_at, token.told_at), (at(9480), Some(at(9000))));
+        token.follow_clock(at(100));
+        assert_eq!((token.renew_at, token.told_at), (at(100), None));
     }
 }

@@ -177,6 +177,7 @@ impl PodWorker {
     async fn run(&mut self) {
         loop {
             let now = Timestamp::now();
+            self.observed.follow_clock(now);
             self.claim_ports();
             self.claim_room();
             let actions = next(DesiredPod { pod: &self.pod, wanted: self.wanted }, &self.observed, now);

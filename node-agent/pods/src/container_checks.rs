@@ -35,6 +35,8 @@ pub(crate) fn ask(
     actions: &mut NextActions,
 ) {
     let (Some(probe), Some((_, since))) = (kind.of(container), seen.running()) else { return };
+    // If the clock has gone back since the start, the initial delay is over.
+    let since = if copepod_api::time::is_future(since, now) { Timestamp::UNIX_EPOCH } else { since };
     let due = seen.probes.get(&kind).cloned().unwrap_or_default().due(kind, probe, since);
     if wait_until(due, now, actions) {
         actions.push(PodAction::Probe { container: container.name.clone(), kind });

@@ -8,6 +8,7 @@
 pub mod action;
 pub mod admission;
 pub mod backoff;
+mod clock_steps;
 mod container_checks;
 pub mod downward_api;
 pub mod env;

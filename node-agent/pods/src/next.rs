@@ -1,5 +1,6 @@
 //! The next steps of a pod's life.
 
+use copepod_api::time::is_future;
 use copepod_api::time::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod};
 
@@ -133,7 +134,7 @@ fn refused(observed: &ObservedPod, now: Timestamp, actions: &mut NextActions) ->
     let refused = observed.refused.clone().or_else(|| observed.port_conflict.as_ref().map(crowded_out));
     let verdict = refused.filter(|_| !is_there(observed))?;
     let until = later(observed.accepted_at?, REFUSAL_WAIT);
-    if now < until {
+    if now < until && !is_future(observed.accepted_at?, now) {
         actions.at(until.min(later(now, ROOM_AGAIN)));
         return None;
     }
@@ -298,6 +299,8 @@ fn run_container(pod: &Pod, container: &Container, init: bool, around: &PodConte
     let PodContext { observed, now, ready, held } = *around;
     let nothing = ObservedContainer::default();
     let seen = seen(observed, container).unwrap_or(&nothing);
+    // If the clock has gone back since the last run ended, its backoff is over.
+    let is_undated = seen.ended().is_some_and(|ended| is_future(ended.finished_at, now));
     if let Some((run, _)) = seen.running() {
         let is_due = seen.image_changed_at.is_none_or(|at| wait_until(later(at, IMAGE_CHANGE_WAIT), now, actions));
         if seen.stop.is_some() || (is_due && restart_reason(pod, container, seen, held).is_some()) {
@@ -308,7 +311,7 @@ fn run_container(pod: &Pod, container: &Container, init: bool, around: &PodConte
             }
             run_hooks_and_probes(container, seen, now, actions);
         }
-    } else if due(pod, container, init, seen, around).is_some_and(|due| wait_until(due, now, actions)) {
+    } else if due(pod, container, init, seen, around).is_some_and(|due| is_undated || wait_until(due, now, actions)) {
         start(container, seen, now, ready, actions);
     }
 }

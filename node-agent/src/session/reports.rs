@@ -78,6 +78,7 @@ impl NodeReports {
             node_memory_bytes: machine.memory_bytes,
             node_cpu_nanoseconds: machine.cpu_nanoseconds,
             clock_nanoseconds: u64::try_from(clock.as_nanos()).unwrap_or(u64::MAX),
+            unix_milliseconds: Timestamp::now().as_millisecond(),
         }
     }
 }

@@ -29,6 +29,9 @@ const SERVER_VALIDITY: Duration = Duration::from_secs(5 * 365 * 24 * 3600);
 /// The clocks of machines differ, so a certificate is valid from shortly before it was issued.
 pub(crate) const CLOCK_SKEW: Duration = Duration::from_secs(3600);
 
+/// The start of the organizational unit that lists Revocations.
+pub(crate) const ISSUED_AFTER_PREFIX: &str = "issued after ";
+
 /// Names and addresses by which clients reach a server besides [`SERVER_NAME`], in every cluster.
 const SERVER_NAMES: [&str; 6] =
     [SERVER_NAME, "localhost", "127.0.0.1", "kubernetes", "kubernetes.default", "kubernetes.default.svc"];
@@ -89,7 +92,7 @@ impl CertificateAuthority {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages =
             vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign, KeyUsagePurpose::DigitalSignature];
-        (params.not_before, params.not_after) = period(now, AUTHORITY_VALIDITY);
+        (params.not_before, params.not_after) = period_from_the_past(now, AUTHORITY_VALIDITY);
         params
     }
 
@@ -134,7 +137,7 @@ impl CertificateAuthority {
         let mut params = CertificateParams::new(names.into_iter().collect::<Vec<_>>())?;
         params.distinguished_name = subject(&format!("system:server:{name}"), Some(SERVERS_GROUP));
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        self.issue(params, now, SERVER_VALIDITY)
+        self.issue_for_period(params, period_from_the_past(now, SERVER_VALIDITY))
     }
 
     pub fn issue_client(
@@ -144,8 +147,24 @@ impl CertificateAuthority {
         now: Timestamp,
         validity: Duration,
     ) -> Result<IssuedCertificate, IdentityError> {
+        self.issue_client_after(&[], user, group, now, validity)
+    }
+
+    /// The same with the uids for [`crate::CERTIFICATE_ISSUED_AFTER`].
+    pub fn issue_client_after(
+        &self,
+        revocations: &[String],
+        user: &str,
+        group: &str,
+        now: Timestamp,
+        validity: Duration,
+    ) -> Result<IssuedCertificate, IdentityError> {
         let mut params = CertificateParams::default();
         params.distinguished_name = subject(user, Some(group));
+        if !revocations.is_empty() {
+            let unit = format!("{ISSUED_AFTER_PREFIX}{}", revocations.join(" "));
+            params.distinguished_name.push(DnType::OrganizationalUnitName, unit);
+        }
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         self.issue(params, now, validity)
     }
@@ -213,14 +232,22 @@ impl CertificateAuthority {
 
     pub(crate) fn issue(
         &self,
-        mut params: CertificateParams,
+        params: CertificateParams,
         now: Timestamp,
         validity: Duration,
+    ) -> Result<IssuedCertificate, IdentityError> {
+        self.issue_for_period(params, period(now, validity))
+    }
+
+    fn issue_for_period(
+        &self,
+        mut params: CertificateParams,
+        period: (OffsetDateTime, OffsetDateTime),
     ) -> Result<IssuedCertificate, IdentityError> {
         let key = KeyPair::generate()?;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.use_authority_key_identifier_extension = true;
-        (params.not_before, params.not_after) = period(now, validity);
+        (params.not_before, params.not_after) = period;
         let certificate = params.signed_by(&key, &self.issuer)?;
         Ok(IssuedCertificate { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
     }
@@ -254,6 +281,13 @@ fn period(now: Timestamp, validity: Duration) -> (OffsetDateTime, OffsetDateTime
     (now - CLOCK_SKEW.min(validity / 12), now + validity)
 }
 
+/// For the certificates of CAs and servers, whose start protects nothing. If the issuer's clock was ahead, they are
+/// valid all the same.
+fn period_from_the_past(now: Timestamp, validity: Duration) -> (OffsetDateTime, OffsetDateTime) {
+    let (start, end) = period(now, validity);
+    (start.min(rcgen::date_time_ymd(2026, 1, 1)), end)
+}
+
 /// Converts a time to the type that certificates use.
 pub(crate) fn to_offset_date_time(at: Timestamp) -> OffsetDateTime {
     OffsetDateTime::from_unix_timestamp(at.as_second()).unwrap_or(OffsetDateTime::UNIX_EPOCH)
@@ -271,5 +305,15 @@ mod tests {
             (until - from).whole_minutes()
         };
         assert_eq!([length(hour), length(24 * hour)], [65, 25 * 60]);
+    }
+
+    #[test]
+    fn a_ca_and_a_server_whose_clock_was_ahead_have_valid_certificates_after_its_correction() {
+        let ahead = Timestamp::now() + Duration::from_secs(30 * 24 * 3600);
+        let authority = CertificateAuthority::create(ahead).unwrap();
+        let server = authority.issue_server("s1", "127.0.0.1", ahead).unwrap();
+        for pem in [authority.certificate_pem(), &server.certificate_pem] {
+            assert!(crate::certified_key(&der(pem).unwrap()).unwrap().issued < Timestamp::now().as_second());
+        }
     }
 }

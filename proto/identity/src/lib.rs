@@ -57,6 +57,9 @@ pub const MASTERS_GROUP: &str = "system:masters";
 pub const CERTIFICATE_PUBLIC_KEY: &str = "copepod.io/public-key";
 pub const CERTIFICATE_NOT_BEFORE: &str = "copepod.io/not-before";
 
+/// The extra attribute with the uids of Revocations that were there before the certificate, whatever their times say.
+pub const CERTIFICATE_ISSUED_AFTER: &str = "copepod.io/issued-after";
+
 /// How long before it is issued a long-lived certificate becomes valid.
 pub const BACKDATED_BY: std::time::Duration = certificate_authority::CLOCK_SKEW;
 

@@ -23,7 +23,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::{
     IdentityError, IssuedCertificate,
-    certificate_authority::{der, fingerprint, hex},
+    certificate_authority::{ISSUED_AFTER_PREFIX, der, fingerprint, hex},
 };
 
 /// For servers. Clients may connect without a certificate (to join, or for health checks), but a certificate that they
@@ -169,7 +169,10 @@ pub fn user_of_certificate(certificate: &CertificateDer<'_>) -> Option<User> {
         (crate::CERTIFICATE_PUBLIC_KEY, crate::certificate_authority::hex(&public_key)),
         (crate::CERTIFICATE_NOT_BEFORE, parsed.validity().not_before.timestamp().to_string()),
     ];
-    let extra = extra.into_iter().map(|(key, value)| (key.into(), vec![value.into()])).collect();
+    let mut units = parsed.subject().iter_organizational_unit().filter_map(|unit| unit.as_str().ok());
+    let after = units.find_map(|unit| unit.strip_prefix(ISSUED_AFTER_PREFIX));
+    let after = after.map(|uids| (crate::CERTIFICATE_ISSUED_AFTER.into(), uids.split(' ').map(Into::into).collect()));
+    let extra = extra.into_iter().map(|(key, value)| (key.into(), vec![value.into()])).chain(after).collect();
     Some(User { name: name.into(), groups, uid: None, extra })
 }
 

@@ -1,10 +1,12 @@
 //! Failures of machines, networks and disks, and firewalls and cloud networks between nodes.
 
 pub(crate) mod chaos;
+pub(crate) mod clocks;
 pub(crate) mod failures;
 pub(crate) mod firewalls;
 pub(crate) mod ipv6;
 pub(crate) mod machines;
 pub(crate) mod mesh;
 pub(crate) mod networks;
+pub(crate) mod silences;
 pub(crate) mod writers;

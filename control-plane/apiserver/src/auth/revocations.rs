@@ -1,9 +1,12 @@
 //! Revocations: the users, public keys and `admin.kubeconfig` files that are denied.
+//!
+//! An `admin.kubeconfig` is denied if its certificate starts before the Revocation was created. A wrong clock may have
+//! dated that in the future, so a later certificate can also name the Revocations that it follows.
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use copepod_api::{Object, Resource, Status, StatusResult, User};
-use copepod_identity::{CERTIFICATE_NOT_BEFORE, CERTIFICATE_PUBLIC_KEY};
+use copepod_api::{Object, Resource, Status, StatusResult, Timestamp, User};
+use copepod_identity::{CERTIFICATE_ISSUED_AFTER, CERTIFICATE_NOT_BEFORE, CERTIFICATE_PUBLIC_KEY};
 use copepod_store::View;
 
 pub const REVOCATIONS: Resource = Resource::known("copepod.io", "revocations");
@@ -13,8 +16,15 @@ pub const REVOCATIONS: Resource = Resource::known("copepod.io", "revocations");
 struct Denied {
     users: BTreeMap<String, String>,
     public_keys: BTreeMap<String, String>,
-    /// With the second of the latest one.
-    admin_kubeconfigs: Option<(i64, String)>,
+    admin_kubeconfigs: Vec<Arc<Object>>,
+}
+
+impl Denied {
+    /// The Revocations of `admin.kubeconfig` files that are dated in this second or later.
+    fn not_before(&self, second: i64) -> impl Iterator<Item = &Arc<Object>> {
+        let all = self.admin_kubeconfigs.iter();
+        all.filter(move |revocation| revocation.meta.creation_timestamp.is_some_and(|at| second <= at.as_second()))
+    }
 }
 
 fn read(revocations: &mut dyn Iterator<Item = &Arc<Object>>) -> Denied {
@@ -24,8 +34,7 @@ fn read(revocations: &mut dyn Iterator<Item = &Arc<Object>>) -> Denied {
         denied.users.extend(spec["user"].as_str().map(|user| (user.to_owned(), name.to_owned())));
         denied.public_keys.extend(spec["publicKey"].as_str().map(|key| (key.to_owned(), name.to_owned())));
         if spec["adminKubeconfigs"] == true {
-            let own = revocation.meta.creation_timestamp.map(|at| (at.as_second(), name.to_owned()));
-            denied.admin_kubeconfigs = denied.admin_kubeconfigs.max(own);
+            denied.admin_kubeconfigs.push(revocation.clone());
         }
     }
     denied
@@ -37,13 +46,55 @@ pub fn revocation_of(view: &View, user: &User) -> Option<String> {
     let extra = |key: &str| user.extra.get(key).and_then(|values| values.first()).map(|value| &**value);
     let by_key = || denied.public_keys.get(extra(CERTIFICATE_PUBLIC_KEY)?);
     let by_age = || {
-        let (revoked_at, name) = denied.admin_kubeconfigs.as_ref().filter(|_| &*user.name == "admin")?;
-        (extra(CERTIFICATE_NOT_BEFORE)?.parse::<i64>().ok()? <= *revoked_at).then_some(name)
+        let start = extra(CERTIFICATE_NOT_BEFORE).filter(|_| &*user.name == "admin")?.parse().ok()?;
+        let follows =
+            |uid: &str| user.extra.get(CERTIFICATE_ISSUED_AFTER).is_some_and(|all| all.iter().any(|it| **it == *uid));
+        let revocation = denied.not_before(start).find(|revocation| !follows(&revocation.meta.uid))?;
+        Some(revocation.key.name().to_owned())
     };
-    denied.users.get(&*user.name).or_else(by_key).or_else(by_age).cloned()
+    denied.users.get(&*user.name).or_else(by_key).cloned().or_else(by_age)
+}
+
+/// The uids of the Revocations that an `admin.kubeconfig` has to name if it starts now.
+pub fn revocations_to_follow(view: &View, now: Timestamp) -> Vec<String> {
+    let denied = view.derived(&REVOCATIONS, read).unwrap_or_default();
+    denied.not_before(now.as_second()).map(|revocation| revocation.meta.uid.clone()).collect()
 }
 
 pub fn check(view: &View, user: &User) -> StatusResult<()> {
     let Some(name) = revocation_of(view, user) else { return Ok(()) };
     Err(Status::new(401, "Unauthorized", format!("this credential of {:?} is denied by revocation/{name}", user.name)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use copepod_api::{EncodedObject, Key, Revision, time::rfc3339};
+    use copepod_identity::{CertificateAuthority, MASTERS_GROUP, kubeconfig, user_of_kubeconfig};
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_revocation_from_the_future_denies_earlier_files_and_not_those_that_follow_it() {
+        let now = Timestamp::now();
+        let month = Duration::from_secs(30 * 24 * 3600);
+        let revocation = |name: &str, at: Timestamp| {
+            let metadata = json!({"name": name, "uid": format!("uid-{name}"), "creationTimestamp": rfc3339(at)});
+            let body = EncodedObject::encode(&json!({"metadata": metadata, "spec": {"adminKubeconfigs": true}}));
+            Object::store(Key::new(REVOCATIONS, "", name), &body, Revision(1)).unwrap()
+        };
+        let authority = CertificateAuthority::create(now).unwrap();
+        let admin = |after: &[String]| {
+            let own = authority.issue_client_after(after, "admin", MASTERS_GROUP, now, month).unwrap();
+            user_of_kubeconfig(&kubeconfig("c", "https://s", "", &own.certificate_pem, &own.key_pem)).unwrap()
+        };
+        let view = View::restore(Revision(1), now, [revocation("ahead", now + month)]);
+        assert_eq!(revocation_of(&view, &admin(&[])).as_deref(), Some("ahead"));
+        let successor = admin(&revocations_to_follow(&view, now));
+        assert_eq!(revocation_of(&view, &successor), None);
+        let view = View::restore(Revision(1), now, [revocation("ahead", now + month), revocation("next", now)]);
+        assert_eq!(revocation_of(&view, &successor).as_deref(), Some("next"));
+    }
 }

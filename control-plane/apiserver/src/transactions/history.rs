@@ -109,7 +109,7 @@ impl PastAccess {
         let turn = front.history_readers.take(user).await?;
         let view = read::view(&*front.store, None).await?;
         let authorizer = front.access.at(&view);
-        let past = blocking(move || Ok(changes.past(view, Timestamp::now()))).await?;
+        let past = blocking(move || Ok(changes.past(view))).await?;
         Ok(PastAccess { past, user: user.clone(), authorizer, _turn: turn })
     }
 

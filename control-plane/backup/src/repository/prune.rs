@@ -174,7 +174,7 @@ impl BackupRepository {
                 text => text?,
             };
             let renewed = String::from_utf8_lossy(&text).parse::<Timestamp>();
-            if renewed.is_ok_and(|renewed| now.duration_since(renewed) < ABANDONED) {
+            if renewed.is_ok_and(|renewed| now.duration_since(renewed).abs() < ABANDONED) {
                 return Ok(true);
             }
             self.store.delete(&name)?;

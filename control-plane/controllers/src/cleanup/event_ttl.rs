@@ -1,7 +1,5 @@
 //! Deletes old events.
 
-use std::sync::Arc;
-
 use copepod_api::{DeleteOptions, Key, Object, Plan, Timestamp, User, resource};
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::Value;
@@ -13,7 +11,7 @@ pub const CONTROLLER: Controller =
 
 /// A week: an incident of Friday evening can still be understood on Monday. Kubernetes keeps events for an hour,
 /// because there they share a small database.
-const TTL_SECONDS: i64 = 7 * 24 * 3600;
+pub const TTL_SECONDS: i64 = 7 * 24 * 3600;
 
 /// Events are about 1 kB each, and nobody reads more.
 const EVENTS_MAX: usize = 10_000;
@@ -44,9 +42,18 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
 
 fn reconcile(view: &View, _: &Key, now: Timestamp) -> Plan {
     let now = time::whole_seconds(now);
+    delete(view, &|event| is_old(event.meta.creation_timestamp, now) && is_old(last_seen(event), now), now)
+}
+
+/// Deletes no event for its age, for a leader that doubts its clock.
+pub fn delete_surplus(view: &View, now: Timestamp) -> Plan {
+    delete(view, &|_| false, time::whole_seconds(now))
+}
+
+fn delete(view: &View, is_expired: &dyn Fn(&Object) -> bool, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
-    let is_expired = |event: &&Arc<Object>| is_old(event.meta.creation_timestamp, now) && is_old(last_seen(event), now);
-    let (mut doomed, mut others): (Vec<_>, Vec<_>) = view.objects(&resource::EVENTS, None).partition(is_expired);
+    let (mut doomed, mut others): (Vec<_>, Vec<_>) =
+        view.objects(&resource::EVENTS, None).partition(|event| is_expired(event));
     if doomed.len() + others.len() > EVENTS_MAX {
         // An event is written each time it occurs. So the revisions have the order of the occurrences, and no event has
         // to be read.

@@ -71,7 +71,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
             create_pin(&mut plan, view, key.namespace(), reference);
         }
     } else if object.meta.annotations.contains_key(PIN_OF) {
-        let is_old = object.meta.creation_timestamp.is_some_and(|at| time::after(at, CHECK_SECONDS) <= now);
+        let is_old = object.meta.creation_timestamp.is_some_and(|at| time::end_of_wait(at, CHECK_SECONDS, now) <= now);
         match is_old && !is_used(view, object) {
             true => plan.push(requests::delete_unchanged(&user(), object)),
             false => plan.requeue_at(time::after(now, CHECK_SECONDS)),

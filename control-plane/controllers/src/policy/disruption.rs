@@ -130,7 +130,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
 fn granted(budget: &PodDisruptionBudget, pods: &[&Arc<Object>], now: Timestamp) -> BTreeMap<String, Time> {
     let known = budget.status.as_ref().and_then(|status| status.disrupted_pods.clone()).unwrap_or_default();
     let seen: BTreeSet<&str> = pods.iter().filter(|pod| !pod.meta.is_terminating()).map(|pod| pod.key.name()).collect();
-    let counts = |name: &str, at: &Time| seen.contains(name) && time::after(at.0, GRANTED_SECONDS) > now;
+    let counts = |name: &str, at: &Time| seen.contains(name) && time::end_of_wait(at.0, GRANTED_SECONDS, now) > now;
     known.into_iter().filter(|(name, at)| counts(name, at)).collect()
 }
 

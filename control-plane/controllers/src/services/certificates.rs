@@ -273,6 +273,8 @@ fn renew(
     let due = made.as_ref().map(|made| need.due(made, &issuer, directory));
     // What the cluster signs itself does not wait for anybody. A certificate that browsers trust stays until the next one is there.
     let due_here = made.as_ref().map(|made| match made.is_of_cluster() || need.directory(directory).is_none() {
+        // Clients refuse one that was signed while the clock was ahead.
+        true if made.is_of_cluster() && made.start().is_some_and(|start| crate::time::is_future(start, now)) => now,
         true => need.due(made, &issuer, None),
         false => made.last_moment(),
     });

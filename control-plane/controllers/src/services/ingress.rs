@@ -132,7 +132,7 @@ fn warn_of_class(view: &View, own: &TypedObject<Ingress>, now: Timestamp) -> Pla
         Some(controller) => format!("{controller}, the controller of its class {name}, has not assigned an address"),
     };
     let message = format!("no controller serves this Ingress: {why}; {}", adoption_hint(name));
-    let due = own.meta().creation_timestamp.map(|created| after(created, OTHERS_GRACE_SECONDS));
+    let due = own.meta().creation_timestamp.map(|created| crate::time::end_of_wait(created, OTHERS_GRACE_SECONDS, now));
     if let Some(due) = due.filter(|due| controller.is_some() && *due > now) {
         plan.because(message);
         plan.requeue_at(due);

@@ -122,7 +122,7 @@ fn of_service<'a>(view: &'a View, resource: &Resource, beside: &'a Object, servi
 
 fn newest_job<'a>(view: &'a View, beside: &'a Object, service: &str) -> Option<&'a Arc<Object>> {
     let jobs = of_service(view, &JOBS, beside, service).into_iter().filter(|job| !job.meta.is_terminating());
-    jobs.max_by_key(|job| (job.meta.creation_timestamp, job.revision))
+    jobs.max_by_key(|job| (job.meta.created_before(view.at()), job.revision))
 }
 
 /// What a pod still waits for because of one `SERVICE=CONDITION`.

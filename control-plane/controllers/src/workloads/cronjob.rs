@@ -32,6 +32,10 @@ pub const CONTROLLER: Controller = Controller {
 /// The annotation that says when a job was due (KEP-3850).
 const SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 
+/// Where the last time of a schedule is in the future, a time that has passed still counts for so many seconds. That is
+/// enough for an election, and too short to repeat a run from before the clock was wrong.
+const RESUME_SECONDS: i64 = 60;
+
 fn all(view: &View) -> Vec<Key> {
     view.objects(&CronJob::resource(), None).map(|cron| cron.key.clone()).collect()
 }
@@ -71,13 +75,13 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     let jobs: Vec<TypedObject<Job>> = jobs.collect();
     let (active, ended): (Vec<&TypedObject<Job>>, Vec<&TypedObject<Job>>) =
         jobs.iter().partition(|job| job_result(job).is_none());
-    clean_up_finished_jobs(&mut plan, &user, spec, &ended);
+    clean_up_finished_jobs(&mut plan, &user, spec, &ended, now);
 
     let mut status = cron.status.clone().unwrap_or_default();
-    let last_success = ended.iter().filter_map(|job| job_result(job).filter(|(well, _)| *well)?.1).max();
-    if let Some(at) =
-        last_success.filter(|at| time::timestamp(&status.last_successful_time).is_none_or(|known| known < *at))
-    {
+    let is_past = |at: &Timestamp| !time::is_future(*at, now);
+    let successes = ended.iter().filter_map(|job| job_result(job).filter(|(well, _)| *well)?.1);
+    let known = time::timestamp(&status.last_successful_time).filter(is_past);
+    if let Some(at) = successes.filter(is_past).max().filter(|at| known < Some(*at)) {
         status.last_successful_time = Some(Time(at));
     }
     let is_told =
@@ -162,6 +166,9 @@ fn start_due_job(
     plan.requeue_at(schedule.next(context.now, &zone));
     let born = context.cron.meta().creation_timestamp.unwrap_or(context.now);
     let mut since = time::timestamp(&status.last_schedule_time).unwrap_or(born);
+    if time::is_future(since, context.now) {
+        since = time::after(context.now, -RESUME_SECONDS);
+    }
     if let Some(seconds) = context.spec.starting_deadline_seconds {
         since = since.max(time::after(context.now, seconds.saturating_neg()));
     }
@@ -174,7 +181,7 @@ fn start_due_job(
             return;
         }
         Some("Replace") => {
-            for job in running.drain(..) {
+            for job in running.extract_if(.., |job| job.key().name() != name) {
                 let options =
                     DeleteOptions { propagation: Some(DeletionPropagation::Background), ..DeleteOptions::default() };
                 plan.push(requests::delete(context.user, job.object(), options));
@@ -219,7 +226,13 @@ fn reference(job: &TypedObject<Job>) -> ObjectReference {
 }
 
 /// Deletes the oldest of the finished jobs, beyond the limits for successful and failed ones.
-fn clean_up_finished_jobs(plan: &mut Plan, user: &User, spec: &CronJobSpec, ended: &[&TypedObject<Job>]) {
+fn clean_up_finished_jobs(
+    plan: &mut Plan,
+    user: &User,
+    spec: &CronJobSpec,
+    ended: &[&TypedObject<Job>],
+    now: Timestamp,
+) {
     let limits =
         [(true, spec.successful_jobs_history_limit.unwrap_or(3)), (false, spec.failed_jobs_history_limit.unwrap_or(1))];
     for (well, limit) in limits {
@@ -227,7 +240,7 @@ fn clean_up_finished_jobs(plan: &mut Plan, user: &User, spec: &CronJobSpec, ende
             ended.iter().filter(|job| job_result(job).is_some_and(|(ended, _)| ended == well)).collect();
         own.sort_by_key(|job| {
             let since = job.status.as_ref().and_then(|status| time::timestamp(&status.start_time));
-            (Reverse(since), job.key().name().to_owned())
+            (Reverse(since.filter(|since| !time::is_future(*since, now))), job.key().name().to_owned())
         });
         for job in own.iter().skip(usize::try_from(limit).unwrap_or(0)).filter(|job| !job.meta().is_terminating()) {
             let options =
@@ -357,5 +370,33 @@ mod tests {
         assert_snapshot!(look(&mut world), @"
             look again in 800s
         ");
+    }
+
+    #[test]
+    fn a_schedule_goes_on_after_the_clock_was_ahead() {
+        const MONTH: i64 = 30 * 24 * 3600;
+        let mut world = world(json!({"schedule": "0 * * * *"}));
+        world.wait(MONTH);
+        assert!(look(&mut world).starts_with("create job tick-16709820"));
+        finish(&mut world, "tick-16709820", "Complete");
+        look(&mut world);
+        world.wait(-MONTH);
+        assert_snapshot!(look(&mut world), @"look again in 800s");
+        world.wait(800);
+        assert!(look(&mut world).starts_with("create job tick-16666680"));
+        finish(&mut world, "tick-16666680", "Complete");
+        let told = look(&mut world);
+        assert!(told.contains("delete job tick-16709820"), "{told}");
+        assert!(
+            told.contains("lastScheduleTime:2001-09-09T02:00:00Z,lastSuccessfulTime:2001-09-09T02:00:00Z"),
+            "{told}"
+        );
+    }
+
+    #[test]
+    fn a_cronjob_that_is_dated_in_the_future_runs() {
+        let mut world = world(Value::Null);
+        world.wait(-30 * 24 * 3600);
+        assert!(look(&mut world).starts_with("create job"));
     }
 }

@@ -184,7 +184,7 @@ fn write_status(plan: &mut Plan, work: &DaemonSetContext<'_>, posts: &DaemonNode
     let ready = posts
         .wanted()
         .flat_map(|post| post.staying())
-        .filter_map(|pod| pods::available_at(pod, min_ready).max(work.uptime_due(pod)));
+        .filter_map(|pod| pods::available_at(pod, min_ready, work.now).max(work.uptime_due(pod)));
     plan.requeue_at(ready.filter(|at| *at > work.now).min());
 }
 

@@ -357,7 +357,7 @@ fn create(plan: &mut Plan, work: &JobContext<'_>, tally: &JobPodCounts<'_>, want
     // If failures are counted for each index, each index also has pauses of its own.
     let last_failure =
         tally.last_failure.filter(|_| tally.consecutive_failures > 0 && work.spec.backoff_limit_per_index.is_none());
-    if let Some(last) = last_failure {
+    if let Some(last) = last_failure.filter(|last| !time::is_future(*last, work.now)) {
         let due = backoff_end(tally.consecutive_failures, last);
         if due > work.now {
             plan.requeue_at(due);
@@ -403,7 +403,7 @@ fn due(
     let has_pauses = work.spec.backoff_limit_per_index.is_some();
     let mut n_waiting = 0;
     let is_due = |index: &u32| {
-        let ends = tally.index_ends.get(index).filter(|_| has_pauses);
+        let ends = tally.index_ends.get(index).filter(|(_, last)| has_pauses && !time::is_future(*last, work.now));
         let wait = ends.map(|(n, last)| backoff_end(*n, *last)).filter(|due| *due > work.now);
         plan.requeue_at(wait);
         n_waiting += usize::from(wait.is_some());

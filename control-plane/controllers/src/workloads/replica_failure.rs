@@ -54,7 +54,7 @@ pub fn refusal_message(why: &Status) -> String {
 pub fn with_failure(mut conditions: Vec<Value>, message: &str, now: Timestamp) -> Vec<Value> {
     let keeps = |condition: &Value| {
         let since = condition["lastTransitionTime"].as_str().and_then(|at| at.parse().ok());
-        let is_new = since.is_some_and(|since| time::after(since, WORDS_SECONDS) > now);
+        let is_new = since.is_some_and(|since| time::end_of_wait(since, WORDS_SECONDS, now) > now);
         condition["message"] == message || is_new
     };
     if !conditions.iter().any(|condition| is_failure(condition) && keeps(condition)) {

@@ -201,7 +201,7 @@ impl<'a> ClassifiedPods<'a> {
                 }
                 ReplicaState::Ready => {
                     pods.counts.ready += 1;
-                    let at = pods::available_at(pod, min_ready).max(uptime_due);
+                    let at = pods::available_at(pod, min_ready, now).max(uptime_due);
                     pods.next_change = [pods.next_change, at].into_iter().flatten().min();
                 }
                 ReplicaState::Starting => {}

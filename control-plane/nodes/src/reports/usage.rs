@@ -175,6 +175,7 @@ mod tests {
             cpu_nanoseconds: *cpu_nanoseconds,
         };
         Heartbeat {
+            unix_milliseconds: 0,
             pods: PodUsages { pods: cpu.iter().map(pod).collect() }.encode_to_vec().into(),
             node_memory_bytes: 9,
             node_cpu_nanoseconds: CORE * seconds * 2,

@@ -4,13 +4,13 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc, MutexGuard, OnceLock, PoisonError,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicI64, AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
 
 use copepod_api::{
-    Object, Revision, UsageSource,
+    Object, Revision, Timestamp, UsageSource,
     node::resource_usage::{CpuAndMemory, UsageByContainer, UsageSample},
 };
 use copepod_proto::nodes::to_node;
@@ -41,6 +41,8 @@ const ACKNOWLEDGEMENT_DELAY: Duration = Duration::from_millis(5);
 
 /// Evaluations take at most one part in this many of the time.
 const COUNTING_SHARE: u32 = 20;
+
+const CLOCK_UNKNOWN: i64 = i64::MAX;
 
 pub struct NodeHub {
     sessions: DashMap<Arc<str>, Arc<HubSession>>,
@@ -113,6 +115,8 @@ pub struct HubSession {
     acknowledged: AtomicU64,
     /// When the agent was last heard, in milliseconds since the hub was created.
     heard: AtomicU64,
+    /// How many milliseconds the node's clock was ahead at its last heartbeat; `CLOCK_UNKNOWN` if that did not say.
+    clock_ahead: AtomicI64,
     /// Held by the session that writes the node's reports to the store. Each session of a node waits for the one before
     /// it: a report is compared with the stored object, so earlier reports must be stored first.
     pub(crate) write_lock: Arc<Mutex<()>>,
@@ -162,6 +166,7 @@ impl NodeHub {
             sent: AtomicU64::new(u64::MAX),
             acknowledged: AtomicU64::new(0),
             heard: AtomicU64::new(self.now()),
+            clock_ahead: AtomicI64::new(CLOCK_UNKNOWN),
             write_lock: older.as_ref().map(|older| older.write_lock.clone()).unwrap_or_default(),
             usage: std::sync::Mutex::default(),
         });
@@ -395,6 +400,13 @@ impl HubSession {
         self.heard.load(Ordering::Relaxed)
     }
 
+    /// Takes the time in a heartbeat. Agents that do not send theirs leave it at zero.
+    pub(crate) fn note_clock(&self, unix_milliseconds: i64, now: Timestamp) {
+        if unix_milliseconds != 0 {
+            self.clock_ahead.store(unix_milliseconds.saturating_sub(now.as_millisecond()), Ordering::Relaxed);
+        }
+    }
+
     /// The resource usage of the node.
     pub(crate) fn usage(&self) -> MutexGuard<'_, HeartbeatWindow> {
         // Nothing that holds the lock can fail half-way.
@@ -445,6 +457,12 @@ impl NodeHub {
     /// What a node and each of its pods, by uid, have used since the last call.
     pub fn take_usage(&self, node: &str) -> Option<(CpuAndMemory, BTreeMap<String, CpuAndMemory>)> {
         self.session(node)?.usage().take()
+    }
+
+    /// How many seconds the clock of each connected node is ahead of this server's.
+    pub fn clocks_ahead(&self) -> Vec<(Arc<str>, f64)> {
+        let all = self.sessions.iter().map(|it| (it.node.clone(), it.clock_ahead.load(Ordering::Relaxed)));
+        all.filter(|(_, ahead)| *ahead != CLOCK_UNKNOWN).map(|(node, ahead)| (node, ahead as f64 / 1000.0)).collect()
     }
 
     /// The requests and the errors of each route since the last call.

@@ -56,7 +56,9 @@ pub async fn read_session(
             Some(from_node::Message::Event(event)) => hub.news.add(user.clone(), event),
             Some(from_node::Message::Demand(report)) => hub.demand.add(&session.node, &report, Timestamp::now()),
             Some(from_node::Message::Heartbeat(beat)) => {
-                session.usage().add(beat, Timestamp::now());
+                let now = Timestamp::now();
+                session.note_clock(beat.unix_milliseconds, now);
+                session.usage().add(beat, now);
                 if heartbeats::is_answered(n_beats, hub.heartbeat()) {
                     // An agent whose queue is full hears enough from this server.
                     let _ = session.try_send([to_node::Message::Heard(Heard {})]);

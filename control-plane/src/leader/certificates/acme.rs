@@ -17,6 +17,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use copepod_api::time::SignedDuration;
 use copepod_api::{Timestamp, resource::SECRETS};
 use copepod_controllers::services::certificates::{self, AcmeDirectory, CertificateOrder};
 use copepod_nodes::NodeService;
@@ -32,6 +33,9 @@ pub use self::{
     account::ExternalAccount,
     dns::{DnsProvider, DnsSolver},
 };
+
+/// Let's Encrypt's rate limits last up to a week. A later attempt was planned by a clock that was ahead.
+const BACKOFF_MAX: SignedDuration = SignedDuration::from_hours(8 * 24);
 
 /// The longest pause: clocks may be corrected.
 const PAUSE_MAX: Duration = Duration::from_secs(600);
@@ -84,8 +88,9 @@ async fn place_orders(client: &AcmeClient) {
     loop {
         let (view, now, mut pause) = (client.store.view(), Timestamp::now(), PAUSE_MAX);
         let mut due = Vec::new();
+        let is_backoff = |rest: &SignedDuration| rest.is_positive() && *rest <= BACKOFF_MAX;
         for (_, order) in CertificateOrder::all(&view) {
-            match order.next_try().map(|at| at.duration_since(now)).filter(|rest| rest.is_positive()) {
+            match order.next_try().map(|at| at.duration_since(now)).filter(is_backoff) {
                 Some(rest) => pause = pause.min(rest.unsigned_abs()),
                 None => due.push(DueOrder { is_renewal: certificates::replaced_chain(&view, &order).is_some(), order }),
             }

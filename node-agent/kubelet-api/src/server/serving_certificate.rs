@@ -6,7 +6,7 @@
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
-use copepod_api::Timestamp;
+use copepod_api::{Timestamp, certificates::ServerCertificate};
 use copepod_cluster_client::{ApiClient, is_renewal_due};
 use copepod_identity::IssuedCertificate;
 use copepod_proto::nodes::{RenewRequest, nodes_client::NodesClient};
@@ -44,7 +44,7 @@ impl ServingCertificate {
         let mut held = self.held.lock().await;
         held.take_if(|held| held.authority != authority);
         if let Some(held) = &*held
-            && (Instant::now() < held.ask_at || !is_renewal_due(&held.certificate_pem, Timestamp::now()))
+            && (Instant::now() < held.ask_at || !is_due(&held.certificate_pem, Timestamp::now()))
         {
             return Ok(held.tls.clone());
         }
@@ -67,7 +67,9 @@ impl ServingCertificate {
         // This API only uses HTTP/1.1.
         tls.alpn_protocols = vec![b"http/1.1".to_vec()];
         let tls = Arc::new(tls);
-        let ask_at = if is_given { Instant::now() } else { Instant::now() + AGAIN };
+        // By a wrong clock the new one is due as well, which must not cost a request for each connection.
+        let is_good = is_given && !is_due(&issued.certificate_pem, Timestamp::now());
+        let ask_at = if is_good { Instant::now() } else { Instant::now() + AGAIN };
         // A self-signed certificate is replaced as soon as servers may be asked again. The empty text makes it count as
         // due.
         let certificate_pem = if is_given { issued.certificate_pem } else { String::new() };
@@ -93,6 +95,11 @@ impl ServingCertificate {
         let certificate = params.and_then(|params| params.self_signed(key)).map_err(|error| error.to_string())?;
         Ok(IssuedCertificate { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
     }
+}
+
+/// One that is not valid yet is from a server whose clock was ahead.
+fn is_due(certificate_pem: &str, now: Timestamp) -> bool {
+    is_renewal_due(certificate_pem, now) || ServerCertificate::read(certificate_pem).is_ok_and(|it| it.not_before > now)
 }
 
 fn is_for_servers(certificate_pem: &str) -> bool {

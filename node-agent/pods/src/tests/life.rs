@@ -63,6 +63,9 @@ impl Life {
         let words: Vec<&str> = line.split(' ').collect();
         match words[..] {
             ["until", at] => self.until(at.trim_end_matches('s').parse().unwrap()),
+            ["clock", at] => {
+                self.now = Timestamp::from_second(BEGIN + at.trim_end_matches('s').parse::<i64>().unwrap()).unwrap()
+            }
             [name, "exits", code] => self.exit(name, code.parse().unwrap()),
             [name, kind @ ("Startup" | "Readiness" | "Liveness"), answer] => {
                 let kind = ProbeKind::ALL.into_iter().find(|k| k.name() == kind).unwrap();
@@ -135,6 +138,7 @@ impl Life {
     fn until(&mut self, second: i64) {
         let end = Timestamp::from_second(BEGIN + second).unwrap();
         loop {
+            self.observed.follow_clock(self.now);
             let actions = next(DesiredPod { pod: &self.pod, wanted: self.wanted }, &self.observed, self.now);
             for action in &actions.now {
                 self.act(action);

@@ -123,3 +123,19 @@ fn a_pod_is_ready_since_the_same_time_after_a_restart_of_the_agent() {
     life.observed.previous_status = Some(Box::new(before.clone()));
     assert_eq!(life.status().conditions, before.conditions);
 }
+
+#[test]
+fn probes_restarts_and_stops_go_on_when_the_clock_has_gone_back() {
+    let probe = json!({"periodSeconds": 10, "failureThreshold": 1, "httpGet": {"port": 80}});
+    let after_a_month_ahead = |ahead: &str, corrected: &str| {
+        let mut life = Life::of(json!({"containers": [{"name": "a", "image": "x:1", "livenessProbe": probe}]}));
+        life.tell(&format!("clock 2592000s\nuntil 2592001s\n{ahead}\nclock 5s"));
+        life.tell(&format!("{corrected}\nuntil 30s"))
+    };
+    let told = after_a_month_ahead("", "a Liveness fails");
+    assert!(told.starts_with("15.0s stop a"), "{told}");
+    let told = after_a_month_ahead("a exits 1\nuntil 2592003s\na exits 1", "");
+    assert!(told.starts_with("5.0s start a"), "{told}");
+    let told = after_a_month_ahead("delete 30\nuntil 2592002s", "");
+    assert!(told.contains("stop a"), "{told}");
+}

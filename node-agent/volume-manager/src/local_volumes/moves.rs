@@ -8,6 +8,7 @@ use std::{
     io,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use super::LocalVolumes;
@@ -18,6 +19,9 @@ const OLD_COPIES: &str = ".old";
 const OLD_COPY_SECONDS: i64 = 24 * 60 * 60;
 
 impl LocalVolumes {
+    /// How long an old copy stays.
+    pub const OLD_COPY_TIME: Duration = Duration::from_secs(OLD_COPY_SECONDS.unsigned_abs());
+
     /// Fails if this node has a directory for a volume that is about to come here.
     pub fn check_absent(&self, name: &str) -> io::Result<()> {
         let path = self.path(name)?;

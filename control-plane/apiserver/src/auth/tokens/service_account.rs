@@ -98,8 +98,10 @@ pub fn validate(
     if issuer == ours && claims["exp"].as_i64().is_none_or(|end| end <= seconds) {
         return Err(bad("token has expired"));
     }
-    // The clocks of servers differ a little.
-    if claims["nbf"].as_i64().is_some_and(|begin| begin > seconds + CLOCK_SKEW_SECONDS) {
+    // The clocks of servers differ a little. A pod's token must work even if its issuer's clock was far ahead: the pod
+    // cannot ask for another one, and the token ends with the pod.
+    if claim("/pod/uid").is_empty() && claims["nbf"].as_i64().is_some_and(|begin| begin > seconds + CLOCK_SKEW_SECONDS)
+    {
         return Err(bad("the token is not valid yet"));
     }
 

@@ -105,7 +105,7 @@ fn adjust_node<'a>(
     }
     let (ended, running): (Vec<_>, Vec<_>) = post.staying().partition(|pod| pods::has_ended(pod));
     for pod in ended {
-        let due = pod.meta.creation_timestamp.map_or(work.now, |made| time::after(made, FAILURE_PAUSE));
+        let due = pod.meta.creation_timestamp.map_or(work.now, |made| time::end_of_wait(made, FAILURE_PAUSE, work.now));
         if due > work.now {
             draft.requeue_at = [draft.requeue_at, Some(due)].into_iter().flatten().min();
         } else {

@@ -82,13 +82,13 @@ impl<'a> OrdinalPods<'a> {
     pub fn is_relied_on(&self, pod: &Object) -> bool {
         !pods::has_ended(pod)
             && !self.is_young(pod)
-            && pods::available_at(pod, self.min_ready).is_some_and(|at| at <= self.now)
+            && pods::available_at(pod, self.min_ready, self.now).is_some_and(|at| at <= self.now)
     }
 
     /// When the next ready pod will count as available.
     pub fn next_change(&self) -> Option<Timestamp> {
         let ready = self.all().filter(|pod| self.replica_state(pod) == ReplicaState::Ready);
         let uptimes = self.all().filter_map(|pod| pods::uptime_due(pod, self.min_uptime, self.now));
-        ready.filter_map(|pod| pods::available_at(pod, self.min_ready)).chain(uptimes).min()
+        ready.filter_map(|pod| pods::available_at(pod, self.min_ready, self.now)).chain(uptimes).min()
     }
 }

@@ -86,7 +86,7 @@ impl PodInspection<'_> {
                 let seconds = self.max_unready.filter(|_| !container.ready && !is_init)?;
                 Some((time::after(started.max(changed)?, seconds.into()), format!("was not ready for {seconds} s")))
             };
-            let stuck = || obstacle(container).map(|why| (time::after(created, MISSING_SECONDS), why));
+            let stuck = || obstacle(container).map(|why| (time::end_of_wait(created, MISSING_SECONDS, self.now), why));
             let (due, what) = crash(container, is_init).map(|how| (self.now, how)).or_else(stuck).or_else(unready)?;
             Some((due, format!("{} {what}", container.name)))
         };

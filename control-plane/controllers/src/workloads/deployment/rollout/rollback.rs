@@ -31,7 +31,7 @@ impl ReplicaSetDraft {
 
     fn is_watched(&self, now: Timestamp) -> bool {
         let completed = self.annotations.get(COMPLETED_AT).and_then(|at| at.parse().ok());
-        completed.is_none_or(|at| now < time::after(at, WATCH_SECONDS.into()))
+        completed.is_none_or(|at| now < time::end_of_wait(at, WATCH_SECONDS.into(), now))
     }
 
     fn uid(&self) -> &str {
