@@ -1,6 +1,8 @@
 //! The faults of a run. They are chosen from the seed beforehand, so that a failing run can be repeated with fewer of
 //! them.
 
+mod wrong_clock;
+
 use crate::{Mutation, disk::DiskCorruption, random::SimRng};
 
 /// A millisecond. Simulated time is counted in microseconds.
@@ -85,6 +87,12 @@ pub enum SimFault {
         server: u64,
         by: i64,
     },
+    /// The clock of a node steps ahead by a month; without a number, that of the leader.
+    MonthAhead {
+        node: Option<u64>,
+    },
+    /// The clocks that are ahead by a month are corrected.
+    MonthBack,
     /// A server restarts with another address; without a number, all do.
     Move {
         server: Option<u64>,
@@ -159,6 +167,10 @@ impl SimPlan {
         }
         if mutation.is_none() {
             faults.extend(of_addresses(&mut SimRng::of(seed, 9), n_nodes > 0, calm_from));
+            faults.sort_by_key(|(at, _)| *at);
+        }
+        if matches!(mutation, None | Some(Mutation::KeepFutureTime)) {
+            faults.extend(wrong_clock::faults(&mut SimRng::of(seed, 40), FAULTS_BEGIN..calm_from));
             faults.sort_by_key(|(at, _)| *at);
         }
         let think = dice.between(20, 2000) * MS;

@@ -8,8 +8,9 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use copepod_api::{
-    DeleteOptions, Request, Status, Timestamp, User,
+    DeleteOptions, Key, NodeReadiness, Request, Status, Timestamp, User,
     k8s_openapi::api::core::v1::Pod,
+    request::Disruption,
     resource::{NODES, REPLICA_SETS},
 };
 use copepod_controllers::{
@@ -26,6 +27,7 @@ use crate::{
     node_sessions::{self, NodeFrontend, drain},
     random::SimRng,
     server::SimRequestOutcome,
+    workload::TAINTED,
 };
 
 /// Call numbers from here on belong to the leader's own loops.
@@ -107,6 +109,12 @@ impl SimLeader {
         }
     }
 
+    pub fn reconcile_all(&mut self, view: &View) {
+        for (place, controller) in ALL.iter().enumerate() {
+            self.agenda.enqueue(place, (controller.all)(view));
+        }
+    }
+
     fn call(&mut self, about: About, requests: Vec<Request>, wishes: &mut SimLoopEffects) {
         self.n_calls += 1;
         let call = OWN_CALLS + (self.term << 32) + self.n_calls;
@@ -146,9 +154,7 @@ impl SimLeader {
                 self.agenda = ReconcileQueue::default();
                 self.cursor = replica.watch(None, view.revision());
                 self.calls.retain(|_, about| !matches!(about, About::Plan(_) | About::Told(..)));
-                for (place, controller) in ALL.iter().enumerate() {
-                    self.agenda.enqueue(place, (controller.all)(&view));
-                }
+                self.reconcile_all(&view);
             }
         }
         for work in self.agenda.take(now) {
@@ -165,6 +171,9 @@ impl SimLeader {
                 && work.1.resource == NODES
             {
                 plan.requests.extend(given_up(&view, work.1.name()));
+            }
+            if self.mutation == Some(Mutation::EvictAtOnce) && controller.name == "node-lifecycle-controller" {
+                plan.requests.extend(evicted_at_once(&view, &work.1));
             }
             if self.dice.chance(LONG_LOOKS) {
                 self.agenda.record_duration(&work, Duration::from_micros(self.dice.below(LONG_LOOK_MAX)), now);
@@ -281,13 +290,25 @@ impl SimLeader {
     }
 }
 
-/// Force-deletes the terminating pods of StatefulSets on a node that has not confirmed their end.
+fn is_silent(view: &View, node: &str) -> bool {
+    view.object(&Key::new(NODES, "", node)).is_some_and(|node| node.node_facts().health == NodeReadiness::Unknown)
+}
+
+/// Evicts all pods of a node if it is silent.
+fn evicted_at_once(view: &View, node: &Key) -> Vec<Request> {
+    let pods = view.pods_on(node.name()).filter(|pod| is_silent(view, node.name()) && !pod.meta.is_terminating());
+    let disruption = || Some(Disruption { reason: TAINTED.into(), ..Disruption::default() });
+    let options = || DeleteOptions { disruption: disruption(), ..DeleteOptions::default() };
+    let delete = |key: &Key| Request::delete::<Pod>(&User::system("admin"), key.namespace(), key.name(), options());
+    pods.map(|pod| delete(&pod.key)).collect()
+}
+
+/// Force-deletes the pods of StatefulSets that are terminating or on a silent node, which has not confirmed their end.
 fn given_up(view: &View, node: &str) -> Vec<Request> {
     let is_stateful = |owner: &copepod_api::object::metadata::OwnerReference| owner.kind == "StatefulSet";
-    let leaving =
-        view.pods_on(node).filter(|pod| pod.meta.is_terminating() && pod.meta.controller().is_some_and(is_stateful));
+    let leaving = view.pods_on(node).filter(|pod| pod.meta.is_terminating() || is_silent(view, node));
+    let leaving = leaving.filter(|pod| pod.meta.controller().is_some_and(is_stateful));
     let options = || DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
-    let delete =
-        |key: &copepod_api::Key| Request::delete::<Pod>(&User::system("admin"), key.namespace(), key.name(), options());
+    let delete = |key: &Key| Request::delete::<Pod>(&User::system("admin"), key.namespace(), key.name(), options());
     leaving.map(|pod| delete(&pod.key)).collect()
 }

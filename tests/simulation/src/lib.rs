@@ -71,10 +71,14 @@ pub enum Mutation {
     ForgetRunning,
     /// A node keeps reporting its first version.
     KeepVersion,
+    /// The time of transactions never goes back, even after a clock was ahead by a month.
+    KeepFutureTime,
+    /// All pods of a silent node are evicted at once, whether that helps or not.
+    EvictAtOnce,
 }
 
 impl Mutation {
-    pub const ALL: [Mutation; 22] = [
+    pub const ALL: [Mutation; 24] = [
         Mutation::SkipSync,
         Mutation::Amnesia,
         Mutation::IgnoreTerm,
@@ -97,6 +101,8 @@ impl Mutation {
         Mutation::BelieveClock,
         Mutation::ForgetRunning,
         Mutation::KeepVersion,
+        Mutation::KeepFutureTime,
+        Mutation::EvictAtOnce,
     ];
 
     /// Number of seeds within which the checks have to find the bug.

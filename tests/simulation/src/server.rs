@@ -249,7 +249,10 @@ impl SimServer {
 
     fn decide(&mut self, call: u64, term: u64, requests: &[Request], now: Timestamp) {
         let Some((_, view)) = self.ahead.clone() else { return };
-        let now = now.max(view.at());
+        let now = match self.mutation {
+            Some(Mutation::KeepFutureTime) => now.max(view.at()),
+            _ => copepod_api::time::of_next_transaction(view.at(), now),
+        };
         let dice = &mut self.dice;
         let mut env = TxnEnv { now, dice: &mut || dice.next() };
         let replica = self.replica.clone();

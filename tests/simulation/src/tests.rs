@@ -81,6 +81,8 @@ mistakes! {
     believe_clock_is_found: BelieveClock by 6,
     forget_running_is_found: ForgetRunning by 1,
     keep_version_is_found: KeepVersion by 5,
+    keep_future_time_is_found: KeepFutureTime by 0,
+    evict_at_once_is_found: EvictAtOnce by 0,
 }
 
 /// `likely` found the mistake last time, and is tried first. Changes of the code make other runs of the same seeds,
@@ -102,6 +104,7 @@ fn may_show_its_mutation(plan: &SimPlan) -> bool {
         Some(Mutation::KeepVersion | Mutation::IgnoreLevel) => {
             faults.any(|fault| matches!(fault, SimFault::Upgrade { .. }))
         }
+        Some(Mutation::KeepFutureTime) => faults.any(|fault| matches!(fault, SimFault::MonthAhead { node: None })),
         _ => true,
     }
 }

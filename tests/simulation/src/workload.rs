@@ -24,6 +24,9 @@ const JOBS: Resource = Resource::known("batch", "jobs");
 /// The reason that an eviction gives in the pod's `DisruptionTarget` condition.
 pub const EVICTED: &str = "EvictionByEvictionAPI";
 
+/// The reason that an eviction for a taint gives there.
+pub const TAINTED: &str = "DeletionByTaintManager";
+
 const DEPLOYMENTS_MAX: u64 = 3;
 
 /// Maximum number of Jobs, and of pods without an owner.

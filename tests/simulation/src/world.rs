@@ -11,6 +11,7 @@ mod hosts;
 mod judge;
 mod node_faults;
 mod upgrade;
+mod wrong_clock;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},

@@ -5,11 +5,13 @@
 //! older than the one it changes: a pod may have become ready or unready meanwhile, or a deployment smaller. The checks
 //! therefore accept what was true within `LAG`.
 
+mod needless_stops;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
     Key, Object, Revision,
-    resource::{DEPLOYMENTS, ENDPOINT_SLICES, PODS, REPLICA_SETS},
+    resource::{DEPLOYMENTS, ENDPOINT_SLICES, NODES, PODS, REPLICA_SETS},
 };
 use copepod_store::{WatchEvent, WatchEventKind};
 use serde_json::Value;
@@ -40,6 +42,8 @@ pub struct SimInvariants {
     withdrawn: BTreeMap<String, Revision>,
     /// The name of each pod of a StatefulSet, by uid. It stays when the pod is gone.
     identities: BTreeMap<String, Key>,
+    /// The last failure of each node.
+    failed_nodes: BTreeMap<String, needless_stops::NodeFailure>,
     pub failure: Option<String>,
     pub n_bound: u64,
     pub n_evicted: u64,
@@ -61,6 +65,9 @@ struct Seen {
     is_evicted: bool,
     /// Whether its node is considered dead.
     is_lost: bool,
+    /// Whether it is marked for replacement because its node has failed, and when it was last seen so.
+    is_marked: bool,
+    marked_at: Option<u64>,
 }
 
 impl Seen {
@@ -75,6 +82,10 @@ impl Seen {
     /// Whether the pod has been ready for so long that every decision must know it.
     fn is_known_ready(&self, now: u64) -> bool {
         self.is_ready && now > self.ready_since + LAG
+    }
+
+    fn was_marked(&self, now: u64) -> bool {
+        self.is_marked || self.marked_at.is_some_and(|at| now <= at + LAG)
     }
 
     fn was_ready(&self, now: u64) -> bool {
@@ -155,6 +166,8 @@ impl SimInvariants {
         let is_gone = event.kind == WatchEventKind::Deleted;
         if object.key.resource == PODS {
             self.pod(object, is_gone, now);
+        } else if object.key.resource == NODES {
+            self.note_readiness(object, now);
         } else if object.key.resource == DEPLOYMENTS {
             self.deployment(object, is_gone, now);
         } else if object.key.resource == REPLICA_SETS && !is_gone {
@@ -189,6 +202,7 @@ impl SimInvariants {
             }
             begins_to_leave = new.is_terminating && !old.is_terminating;
             new.left_at = if old.is_terminating { old.left_at } else { now };
+            new.marked_at = if old.is_marked { Some(now) } else { old.marked_at };
             if old.is_ready {
                 new.ready_since = old.ready_since;
             }
@@ -208,6 +222,7 @@ impl SimInvariants {
         }
         if begins_to_leave {
             self.n_evicted += u64::from(is_evicted);
+            self.check_stop_helps(object, now);
             if was_ready && !is_lost {
                 self.disruption(&object.key, &set, is_evicted, now);
             }
@@ -257,7 +272,8 @@ impl SimInvariants {
     /// Checks that a new pod does not exceed the replicas of its ReplicaSet.
     fn surplus(&mut self, key: &Key, set: &str, now: u64) {
         let Some(most) = self.sets.get(set).map(|set| set.replicas.most(now)) else { return };
-        let there = self.pods.values().filter(|pod| pod.owner == set && pod.counts()).count() as i64;
+        let there = self.pods.values().filter(|pod| pod.owner == set && pod.counts() && !pod.was_marked(now));
+        let there = there.count() as i64;
         if there > most {
             self.fail(format!("{key} is pod {there} of its set, which may have {most}"));
         }
@@ -301,8 +317,9 @@ impl SimInvariants {
             }
         } else if replicas < before {
             // The ReplicaSet's status may not show yet that pods were lost with their node or evicted.
-            let is_taken =
-                |pod: &Seen| pod.is_terminating && (pod.is_lost || pod.is_evicted) && now <= pod.left_at + LAG;
+            let is_taken = |pod: &Seen| {
+                pod.is_terminating && (pod.is_lost || pod.is_marked || pod.is_evicted) && now <= pod.left_at + LAG
+            };
             let own = |pod: &&Seen| (pod.counts() || is_taken(pod)) && self.is_of(pod, &owner);
             let pods = || self.pods.values().filter(own);
             let ready = pods().filter(|pod| pod.was_ready(now)).count() as i64;
@@ -370,6 +387,8 @@ fn seen(object: &Object, now: u64) -> Seen {
         left_at: now,
         is_evicted: condition("DisruptionTarget").is_some_and(|condition| condition["reason"] == EVICTED),
         is_lost: condition("DisruptionTarget").is_some_and(|condition| condition["reason"] != EVICTED),
+        is_marked: object.meta.is_replaced_for_failed_node(),
+        marked_at: None,
     }
 }
 

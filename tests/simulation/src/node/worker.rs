@@ -111,6 +111,7 @@ impl SimPodWorker {
         dice: &mut SimRng,
         now: Timestamp,
     ) -> (Vec<SimRunningAction>, Option<Timestamp>) {
+        self.observed.follow_clock(now);
         let actions = next(DesiredPod { pod: &self.pod, wanted: self.wanted }, &self.observed, now);
         let mut doing = Vec::new();
         for action in actions.now {

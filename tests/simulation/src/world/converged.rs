@@ -77,10 +77,12 @@ impl SimWorld {
             match pod.node.as_deref() {
                 // A dead node never confirms the end of its pods; they are force-deleted later.
                 Some(node) if self.is_dead(node) && pod.meta.is_terminating() => (),
+                Some(node) if self.is_dead(node) && waits_for_its_node(pod) => (),
                 Some(node) if self.is_dead(node) && !pod.facts().has_ended() => {
                     return Some(format!("pod {name} is on {node}, which is dead"));
                 }
                 _ if pod.meta.is_terminating() => return Some(format!("pod {name} is still leaving")),
+                _ if pod.meta.is_to_be_replaced() => return Some(format!("pod {name} is still to be replaced")),
                 Some(node) if !pod.facts().has_ended() => {
                     let machine = self.nodes.iter().find(|other| other.name == node).map(|node| &node.machine);
                     let runs = machine.is_some_and(|it| it.running().any(|process| process.uid == pod.meta.uid));
@@ -111,6 +113,11 @@ impl SimWorld {
     }
 }
 
+/// Whether a pod may stay on a dead node for minutes. A marked one that has its replacement shows in its Deployment.
+fn waits_for_its_node(pod: &Object) -> bool {
+    pod.meta.is_replaced_for_failed_node() || pod.meta.controller().is_none_or(|owner| owner.kind == "StatefulSet")
+}
+
 fn wrong(view: &View) -> Option<String> {
     let waiting = view.objects(&PODS, None).filter(|pod| pod.node.is_none()).count();
     for deployment in view.objects(&DEPLOYMENTS, None) {
@@ -130,7 +137,10 @@ fn wrong(view: &View) -> Option<String> {
     if let Some(job) = view.objects(&JOBS, None).find(|job| !is_over(job) && waiting + leaving == 0) {
         return Some(format!("{} is not over: {}", job.key, job.value()["status"]));
     }
-    for set in view.objects(&STATEFUL_SETS, None).filter(|_| waiting + leaving == 0) {
+    let dead = view.objects(&NODES, None).filter(|node| !is_true(node, "Ready"));
+    let stranded = dead.flat_map(|node| view.pods_on(node.key.name()));
+    let stranded = stranded.filter(|pod| pod.meta.controller().is_some_and(|it| it.kind == "StatefulSet")).count();
+    for set in view.objects(&STATEFUL_SETS, None).filter(|_| waiting + leaving + stranded == 0) {
         let at = |path: &str| set.value().pointer(path).cloned().unwrap_or_default();
         let number = |path: &str| at(path).as_u64().unwrap_or(0);
         let fields = ["replicas", "updatedReplicas", "readyReplicas", "availableReplicas", "currentReplicas"];

@@ -47,6 +47,8 @@ impl SimWorld {
                     host.clock_ahead += by;
                 }
             }
+            SimFault::MonthAhead { node } => self.month_ahead(node),
+            SimFault::MonthBack => self.month_back(),
             SimFault::Transfer => {
                 if let Some(leader) = self.leader()
                     && let Some(server) = self.running(leader)
@@ -113,6 +115,7 @@ impl SimWorld {
         self.tell("calm".to_owned());
         self.is_calmed = true;
         self.network.heal();
+        self.month_back();
         self.calm_nodes();
         let ids: Vec<u64> = self.hosts.keys().copied().collect();
         for id in ids {

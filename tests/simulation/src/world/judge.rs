@@ -19,6 +19,7 @@ impl SimWorld {
         self.postponed = 0;
         let Some(server) = self.running(leader) else { return };
         let (view, members) = (server.replica.view(), server.replica.members());
+        self.judge_time(&view);
         for member in members {
             if member.learner && self.joining != Some(member.id) {
                 self.facts.fail(format!("{} does not vote yet", member.name));
