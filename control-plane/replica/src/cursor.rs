@@ -1,8 +1,11 @@
 //! Watches: a cursor is a revision in an event log that all watches share.
 
-use std::sync::{
-    Arc, PoisonError, RwLock,
-    atomic::{AtomicBool, Ordering},
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, PoisonError, RwLock,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use arc_swap::ArcSwap;
@@ -26,6 +29,9 @@ pub struct PublishedState {
     /// The address of another running server with this one's identity.
     pub original: watch::Sender<Option<String>>,
     pub health: std::sync::Mutex<crate::interface::RaftHealth>,
+    pub pulse: crate::pulse::Pulse,
+    /// On the leader: which of the other members are ready, as far as it knows yet.
+    pub ready_peers: watch::Sender<BTreeMap<u64, bool>>,
 }
 
 impl PublishedState {
@@ -39,6 +45,8 @@ impl PublishedState {
             full_disk: watch::Sender::new(None),
             original: watch::Sender::new(None),
             health: Default::default(),
+            pulse: Default::default(),
+            ready_peers: watch::Sender::default(),
         })
     }
 

@@ -35,6 +35,10 @@ pub trait ReplicaDisk: Send + 'static {
     fn append(&mut self, name: &str, bytes: &[u8]) -> io::Result<()>;
     /// Makes what was appended durable (fdatasync).
     fn sync(&mut self, name: &str) -> io::Result<()>;
+    /// How long the last `sync` took, once. A disk without a clock does not know.
+    fn take_sync_time(&mut self) -> Option<Duration> {
+        None
+    }
     /// Overwrites a part of a file without waiting for the disk: the kernel makes it durable some time later.
     fn write_at(&mut self, name: &str, offset: u64, bytes: &[u8]) -> io::Result<()>;
     fn truncate(&mut self, name: &str, length: u64) -> io::Result<()>;
@@ -81,6 +85,7 @@ pub struct ReplicaDirectory {
     open: HashMap<String, fs::File>,
     snapshot_store: Arc<FileSnapshotStore>,
     janitor: Option<FileRemover>,
+    sync_time: Option<Duration>,
     keys: DataKeys,
 }
 
@@ -159,6 +164,7 @@ impl ReplicaDirectory {
             open: HashMap::new(),
             snapshot_store,
             janitor: Some(FileRemover::start()?),
+            sync_time: None,
             keys: DataKeys::default(),
         })
     }
@@ -236,8 +242,14 @@ impl ReplicaDisk for ReplicaDirectory {
     fn sync(&mut self, name: &str) -> io::Result<()> {
         let began = std::time::Instant::now();
         let synced = self.file(name)?.sync_data();
-        LOG_FSYNC_SECONDS.observe(began.elapsed().as_secs_f64(), 1);
+        let took = began.elapsed();
+        LOG_FSYNC_SECONDS.observe(took.as_secs_f64(), 1);
+        self.sync_time = Some(took);
         synced
+    }
+
+    fn take_sync_time(&mut self) -> Option<Duration> {
+        self.sync_time.take()
     }
 
     fn write_at(&mut self, name: &str, offset: u64, bytes: &[u8]) -> io::Result<()> {

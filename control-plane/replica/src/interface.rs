@@ -1,6 +1,6 @@
 //! What a replica is given when it opens, and what it reports.
 
-use std::{collections::BTreeMap, io::Read, path::PathBuf};
+use std::{collections::BTreeMap, io::Read, path::PathBuf, time::Duration};
 
 use bytes::Bytes;
 use copepod_api::request::txn::TxnOrigin;
@@ -86,13 +86,18 @@ pub struct RaftHealth {
     pub n_leaders: u64,
     /// The term of the last of them.
     pub(crate) leader_term: u64,
+    /// While the disk is slow: how long its syncs take.
+    pub slow_sync: Option<Duration>,
     /// The other members by id. Only the leader knows them.
     pub peers: BTreeMap<u64, RaftPeerHealth>,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub struct RaftPeerHealth {
+    /// It is not ready, by the measure of `LogProgress`.
+    pub is_down: bool,
     pub is_silent: bool,
     /// The index of the last entry that it is known to have.
     pub matched: u64,
+    pub slow_sync: Option<Duration>,
 }

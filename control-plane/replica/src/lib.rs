@@ -14,6 +14,7 @@ mod interface;
 mod local_replicas;
 mod log;
 mod membership;
+mod pulse;
 mod raft_node;
 mod raft_storage;
 mod raft_thread;

@@ -285,6 +285,14 @@ impl<D: ReplicaDisk> DiskLog<D> {
         Ok(())
     }
 
+    /// Writes the synced position again. That changes nothing and waits for no sync, but blocks on a file system that
+    /// hangs.
+    pub fn probe_disk(&mut self) {
+        if let Ok(synced) = SyncedPosition::read(&self.disk) {
+            self.position_writer.write(&mut self.disk, synced);
+        }
+    }
+
     /// Raises the commit index, which is written with the next batch.
     pub fn commit(&mut self, index: u64) {
         self.hard_state.commit = index;

@@ -5,9 +5,12 @@
 //! in one thread, from a seed.
 
 mod addresses;
+mod election_timing;
 mod membership_changes;
+mod progress;
 mod read_index;
 mod snapshots;
+mod sync_times;
 
 use std::{
     any::Any,
@@ -15,7 +18,7 @@ use std::{
     collections::{BTreeMap, VecDeque},
     io::Read,
     rc::Rc,
-    sync::Arc,
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -50,7 +53,8 @@ pub use snapshots::{SnapshotWork, newest_snapshot, write_snapshot};
 /// The interval of Raft's clock. When the leader is silent, followers start an election after a random time between
 /// `ELECTION_TICKS` and twice as many: 0.4 to 0.8 s. Heartbeats may wait behind an fdatasync. That takes a tenth of the
 /// lower bound even while a snapshot of a gigabyte is written. A follower that times out too early does no harm: it
-/// asks for pre-votes first, and the others answer that the leader is alive.
+/// asks for pre-votes first, and the others answer that the leader is alive. `election_timing` lengthens the
+/// timeouts where they are too short.
 pub const TICK: Duration = Duration::from_millis(50);
 const HEARTBEAT_TICKS: usize = 2;
 const ELECTION_TICKS: usize = 8;
@@ -161,6 +165,8 @@ type MemberAnswer = oneshot::Sender<Result<RaftMember, MembershipChangeError>>;
 pub struct RaftObservers {
     pub published: Arc<PublishedState>,
     pub role: watch::Receiver<RaftRole>,
+    /// For withdrawing the role while the node is blocked.
+    pub role_sender: Weak<watch::Sender<RaftRole>>,
     pub members: watch::Receiver<Arc<Vec<RaftMember>>>,
     pub cluster_id: watch::Receiver<String>,
     pub snapshot_store: Arc<dyn SnapshotStore>,
@@ -172,6 +178,7 @@ pub struct RaftObservers {
 /// let (mut node, observers) = RaftNode::open(config, disk, effects, rng)?;
 /// loop {
 ///     node.process_ready()?; // sends, writes once, applies, answers; `DiskFull`: wait a little, then go on
+///     node.begin_round(began.elapsed());
 ///     for input in queue.try_iter() {
 ///         node.take(input); // proposals, reads, messages: many of them share the next write
 ///     }
@@ -198,7 +205,7 @@ pub struct RaftNode<D: ReplicaDisk> {
     addresses: MemberAddresses,
     cluster: String,
     published: Arc<PublishedState>,
-    role: watch::Sender<RaftRole>,
+    role: Arc<watch::Sender<RaftRole>>,
     members: watch::Sender<Arc<Vec<RaftMember>>>,
     cluster_id: watch::Sender<String>,
 
@@ -232,6 +239,9 @@ pub struct RaftNode<D: ReplicaDisk> {
     n_ticks: u64,
     /// The tick at which each member was last heard.
     heard: BTreeMap<u64, u64>,
+    meter: progress::ProgressMeter,
+    syncs: sync_times::SyncTimes,
+    backoff: election_timing::ElectionBackoff,
     /// A membership change was applied, and the disk may not say yet that it is committed.
     has_new_members: bool,
 }
@@ -328,7 +338,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
             contacts: config.contacts,
             addresses: MemberAddresses::of(config.id, config.name, config.address),
             published: published.clone(),
-            role: watch::Sender::new(RaftRole::default()),
+            role: Arc::default(),
             members: watch::Sender::new(members),
             cluster_id: watch::Sender::new(cluster.clone()),
             cluster,
@@ -351,6 +361,9 @@ impl<D: ReplicaDisk> RaftNode<D> {
             deferred: Vec::new(),
             n_ticks: 0,
             heard: BTreeMap::new(),
+            meter: Default::default(),
+            syncs: Default::default(),
+            backoff: Default::default(),
             has_new_members: false,
         };
         // A single member need not wait for an election timeout.
@@ -360,6 +373,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
         let observers = RaftObservers {
             published,
             role: node.role.subscribe(),
+            role_sender: Arc::downgrade(&node.role),
             members: node.members.subscribe(),
             cluster_id: node.cluster_id.subscribe(),
             snapshot_store,
@@ -375,18 +389,12 @@ impl<D: ReplicaDisk> RaftNode<D> {
             self.reads.waiting.retain(|answer| !answer.is_closed());
             return;
         }
-        if self.raw.raft.election_elapsed == 0 {
-            // Raft may just have drawn a new election timeout from its own random numbers. Replace it by one from
-            // `rng`, so that a seed determines everything.
-            let random = (self.rng)() % ELECTION_TICKS as u64;
-            self.raw.raft.set_randomized_election_timeout(ELECTION_TICKS + random as usize);
-        }
-        self.raw.tick();
+        self.tick_raft();
         self.tick_addresses();
         self.promote_learner();
         self.snapshot_if_due();
         self.tick_reads();
-        self.publish_health();
+        self.tick_progress();
     }
 
     /// Takes one input. What follows from it happens in `process_ready`.
@@ -465,9 +473,12 @@ impl<D: ReplicaDisk> RaftNode<D> {
         }
         let (from, kind) = (message.from, message.get_msg_type());
         self.heard.insert(from, self.n_ticks);
+        self.give_way(&message);
+        let heard = progress::HeardMessage::of(&message);
         if let Err(error) = self.raw.step(message) {
             tracing::debug!(from, ?kind, %error, "a Raft message was not taken");
         }
+        self.note_progress(heard);
     }
 
     /// Hands the collected proposals to Raft together, so that one message per follower carries all of them.
@@ -527,6 +538,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
                 self.blocked_write = Some((step, error));
                 return Ok(ReadyOutcome::DiskFull);
             }
+            self.note_sync_time();
             self.complete_write(step.ready)?;
         }
         self.persist_membership()?;
@@ -570,6 +582,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
         let mut batches: Vec<(u64, Vec<Bytes>)> = Vec::new();
         for mut message in messages {
             self.attach_sender_address(&mut message);
+            self.attach_vitals(&mut message);
             let to = message.to;
             if message.get_msg_type() == MessageType::MsgSnapshot {
                 self.send_snapshot(message);
@@ -607,6 +620,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
             let _ = answer.send(outcome);
         }
         self.shared.borrow_mut().log.applied(self.applied.0);
+        self.publish_progress();
         Ok(())
     }
 

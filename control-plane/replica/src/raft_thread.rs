@@ -25,6 +25,7 @@ use crate::{
     disk::ReplicaDisk,
     interface::ReplicaConfig,
     log::LogError,
+    pulse::Pulse,
     raft_node::{RaftEffects, RaftInput, RaftNode, RaftObservers, ReadyOutcome, SnapshotWork, TICK},
 };
 
@@ -55,7 +56,7 @@ pub fn spawn<D: ReplicaDisk>(
             Ok((machine, shown)) => {
                 let sole_member_guard = SoleMemberGuard(shown.published.clone());
                 let _ = started.send(Ok(shown));
-                let stopped = run(machine, &queue);
+                let stopped = run(machine, &queue, &sole_member_guard.0.pulse);
                 drop(sole_member_guard);
                 drop(queue);
                 drop(lock);
@@ -84,7 +85,11 @@ impl Drop for SoleMemberGuard {
 }
 
 /// Runs the node until `RaftInput::Stop`. Returns the sender to be answered once the log and the lock are released.
-fn run<D: ReplicaDisk>(mut machine: RaftNode<D>, queue: &mpsc::Receiver<RaftInput>) -> Option<oneshot::Sender<()>> {
+fn run<D: ReplicaDisk>(
+    mut machine: RaftNode<D>,
+    queue: &mpsc::Receiver<RaftInput>,
+    pulse: &Pulse,
+) -> Option<oneshot::Sender<()>> {
     let mut ticked = Instant::now();
     let mut n_retries = 0_u32;
     loop {
@@ -101,7 +106,9 @@ fn run<D: ReplicaDisk>(mut machine: RaftNode<D>, queue: &mpsc::Receiver<RaftInpu
             }
             Err(error) => exit_on_log_error(&error),
         }
-        match queue.recv_timeout(TICK.saturating_sub(ticked.elapsed())) {
+        let first = queue.recv_timeout(TICK.saturating_sub(ticked.elapsed()));
+        machine.begin_round(pulse.now());
+        match first {
             Ok(RaftInput::Stop { answer }) => return Some(answer),
             Ok(input) => machine.take(input),
             Err(mpsc::RecvTimeoutError::Timeout) => (),

@@ -5,14 +5,14 @@ use std::{
     fs,
     io::{self, Read},
     path::Path,
-    sync::{Arc, mpsc},
+    sync::{Arc, Weak, mpsc},
     time::Duration,
 };
 
 use bytes::Bytes;
 use copepod_api::{Resource, Revision, Timestamp, Txn};
 use copepod_encryption::DataKeys;
-use copepod_store::{View, WatchEvent};
+use copepod_store::{LogProgress, LogStall, View, WatchEvent};
 use tokio::sync::{oneshot, watch};
 
 use crate::{
@@ -34,8 +34,9 @@ const TRANSFER_MAX: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub struct Replica {
     inputs: mpsc::Sender<RaftInput>,
-    published: Arc<PublishedState>,
+    pub(crate) published: Arc<PublishedState>,
     role: watch::Receiver<RaftRole>,
+    role_sender: Weak<watch::Sender<RaftRole>>,
     members: watch::Receiver<Arc<Vec<RaftMember>>>,
     cluster_id: watch::Receiver<String>,
     snapshot_store: Arc<dyn SnapshotStore>,
@@ -117,6 +118,7 @@ impl Replica {
             inputs,
             published: shown.published,
             role: shown.role,
+            role_sender: shown.role_sender,
             members: shown.members,
             cluster_id: shown.cluster_id,
             snapshot_store: shown.snapshot_store,
@@ -130,6 +132,36 @@ impl Replica {
 
     pub fn health(&self) -> crate::RaftHealth {
         copepod_base::lock(&self.published.health).clone()
+    }
+
+    /// How well this server follows the log. Never waits for the Raft thread.
+    pub fn progress(&self) -> LogProgress {
+        let moments = self.published.pulse.moments();
+        let now = self.published.pulse.now();
+        let has_leader = self.role.borrow().leader.is_some();
+        LogProgress {
+            age: moments.current_at.map(|at| now.saturating_sub(at)),
+            busy_for: now.saturating_sub(moments.round_at),
+            has_leader,
+            is_disk_full: self.published.full_disk.borrow().is_some(),
+        }
+    }
+
+    /// On the leader: whether each other member is ready, by id. A new leader lists a member once it knows.
+    pub fn ready_peers(&self) -> watch::Receiver<BTreeMap<u64, bool>> {
+        self.published.ready_peers.subscribe()
+    }
+
+    /// Whether the Raft thread has been blocked for so long that the other members have gone on without this one.
+    pub fn is_left_behind(&self) -> bool {
+        self.progress().stall() == Some(LogStall::Stuck) && !self.can_read_locally()
+    }
+
+    /// A blocked thread cannot say that it has lost its role. It publishes the true one when it goes on.
+    pub fn withdraw_role_if_left_behind(&self) {
+        if let Some(role) = self.role_sender.upgrade().filter(|_| self.is_left_behind()) {
+            role.send_if_modified(|role| std::mem::take(role) != RaftRole::default());
+        }
     }
 
     pub fn role(&self) -> watch::Receiver<RaftRole> {

@@ -1,7 +1,9 @@
 //! Three replicas in one process, on a network that can be cut and disks that can be torn.
 
 pub mod disk;
+mod progress;
 mod rot;
+mod timed_cluster;
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 

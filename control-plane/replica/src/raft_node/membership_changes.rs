@@ -173,20 +173,6 @@ impl<D: ReplicaDisk> RaftNode<D> {
         self.heard.get(&id).is_some_and(|at| self.n_ticks - at <= SILENT_TICKS)
     }
 
-    pub(super) fn publish_health(&self) {
-        let (raft, mut health) = (&self.raw.raft, copepod_base::lock(&self.published.health));
-        (health.committed, health.applied) = (raft.raft_log.committed, self.applied.0);
-        if raft.leader_id != 0 && raft.term != health.leader_term {
-            health.leader_term = raft.term;
-            health.n_leaders += 1;
-        }
-        let peers = raft.prs().iter().filter(|(id, _)| raft.leader_id == self.id && **id != self.id);
-        let peers = peers.map(|(id, progress)| {
-            (*id, crate::RaftPeerHealth { is_silent: !self.is_responding(*id), matched: progress.matched })
-        });
-        health.peers = peers.collect();
-    }
-
     pub(super) fn remove_member(&mut self, id: u64, answer: MemberAnswer) {
         if self.raw.raft.state != StateRole::Leader {
             return drop(answer.send(Err(MembershipChangeError::NotLeader)));

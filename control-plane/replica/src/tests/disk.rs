@@ -5,6 +5,7 @@ use std::{
     io::{self, Read},
     path::PathBuf,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
 
 use crate::{ReplicaDisk, SnapshotDraft, SnapshotStore};
@@ -24,6 +25,9 @@ pub struct Files {
     /// How often the log was written to, and synchronised.
     pub n_appends: usize,
     pub n_syncs: usize,
+    /// Called in each sync. Returns how long that is said to take.
+    pub on_sync: Option<Box<dyn FnMut() -> Duration + Send>>,
+    sync_time: Option<Duration>,
 }
 
 impl FakeDisk {
@@ -84,8 +88,13 @@ impl ReplicaDisk for FakeDisk {
             let length = disk.files.get(name).map_or(0, Vec::len);
             disk.durable.insert(name.to_owned(), length);
             disk.n_syncs += 1;
+            disk.sync_time = disk.on_sync.as_mut().map(|on_sync| on_sync());
             Ok(())
         })
+    }
+
+    fn take_sync_time(&mut self) -> Option<Duration> {
+        self.with(|disk| disk.sync_time.take())
     }
 
     fn write_at(&mut self, name: &str, offset: u64, bytes: &[u8]) -> io::Result<()> {

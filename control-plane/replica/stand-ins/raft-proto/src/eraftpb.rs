@@ -111,6 +111,22 @@ pub struct Message {
     pub deprecated_priority: u64,
     #[prost(int64, tag = "16")]
     pub priority: i64,
+    #[prost(message, optional, tag = "40")]
+    pub vitals: Option<Vitals>,
+}
+
+/// Copepod's addition to a message. Raft ignores it, and so do servers of version 0.2.0 and earlier.
+#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+pub struct Vitals {
+    /// How long the sender's next sync may take.
+    #[prost(uint64, tag = "1")]
+    pub sync_millis: u64,
+    /// While the sender's disk is slow: how long its syncs take.
+    #[prost(uint64, optional, tag = "2")]
+    pub slow_sync_millis: Option<u64>,
+    /// From a leader: how long ago the receiver was last known to have every committed entry.
+    #[prost(uint64, optional, tag = "3")]
+    pub age_millis: Option<u64>,
 }
 
 /// What a member must not forget.
