@@ -24,6 +24,7 @@ use http::{HeaderValue, Method, Request, header};
 use http_body_util::{BodyExt, Full};
 use kube_core::discovery::v2::{ACCEPT_AGGREGATED_DISCOVERY_V2, APIGroupDiscoveryList};
 use serde_json::Value;
+use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream, rustls::pki_types::ServerName};
 use tokio_tungstenite::{WebSocketStream, tungstenite};
@@ -41,6 +42,11 @@ use crate::{
 
 /// A server that does not accept a connection within this time counts as unreachable.
 const CONNECT_MAX: Duration = Duration::from_secs(5);
+
+/// A machine that loses power closes no connection. This ends a stream from it after twenty seconds of silence, which
+/// a laptop that changes its access point stays below.
+const KEEPALIVE: TcpKeepalive =
+    TcpKeepalive::new().with_time(Duration::from_secs(5)).with_interval(Duration::from_secs(3)).with_retries(5);
 
 /// Upper bound of a response's size; larger ones are not for a terminal.
 const ANSWER_BYTES_MAX: usize = 256 * 1024 * 1024;
@@ -234,6 +240,7 @@ impl Client {
             Err(_) => return Err(self.away(&format_args!("no response within {} s", CONNECT_MAX.as_secs()))),
         };
         tcp.set_nodelay(true).ok();
+        SockRef::from(&tcp).set_tcp_keepalive(&KEEPALIVE).ok();
         let name = ServerName::try_from(self.access.tls_server_name.clone()).context("tls-server-name")?;
         // The kernel accepts connections even for a stopped process: only the handshake shows that it runs.
         match tokio::time::timeout(CONNECT_MAX, self.tls.connect(name, tcp)).await {

@@ -1,5 +1,4 @@
-//! The caller of a request over time: whether this server can vouch for it, when its token was last used, and whether
-//! its stream may go on.
+//! The caller of a request over time: when its token was last used, and whether its stream may go on.
 
 use std::{
     pin::Pin,
@@ -11,8 +10,8 @@ use std::{
 use axum::{body::Body, extract::Request as HttpRequest, response::Response};
 use bytes::Bytes;
 use copepod_access::AccessRequest;
-use copepod_api::{Patch, Request, RequestAction, RequestTarget, Status, StatusResult, Timestamp, User, time::rfc3339};
-use copepod_identity::{MASTERS_GROUP, UserToken};
+use copepod_api::{Patch, Request, RequestAction, RequestTarget, StatusResult, Timestamp, User, time::rfc3339};
+use copepod_identity::UserToken;
 use copepod_store::View;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header::CONTENT_TYPE};
 use http_body::{Frame, SizeHint};
@@ -44,20 +43,11 @@ pub fn authenticate(
     let user = authentication::authenticate(&*front.store, front.token_keys(), authorizer, request);
     async move {
         let user = user.await?;
-        check_isolation(front, &user)?;
         if let Some(token) = token {
             record_use(front, &token);
         }
         Ok(user)
     }
-}
-
-/// Workloads go on without a quorum, and administrators have to repair it.
-fn check_isolation(front: &ApiFrontend, user: &User) -> StatusResult<()> {
-    if !front.open_streams.is_isolated() || user.name.starts_with("system:") || user.is_in(MASTERS_GROUP) {
-        return Ok(());
-    }
-    Err(Status::unavailable("this server has no leader, so it cannot tell whether your access was revoked"))
 }
 
 /// A write to a User by the servers themselves.
@@ -126,8 +116,7 @@ impl StreamAccess {
         let check = move |view: &View| -> StatusResult<()> {
             let Some(front) = weak.upgrade() else { return Ok(()) };
             let authorizer = front.access.at(view);
-            let user = kept.0.user(view, front.token_keys(), &authorizer)?;
-            check_isolation(&front, &user)?;
+            let user = kept.0.user(&*front.store, view, front.token_keys(), &authorizer)?;
             authorizer.check(&user, &access(&kept.1))
         };
         if let Some(connection) = self.connection.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS) {

@@ -25,7 +25,7 @@ pub async fn answer(
 ) -> StatusResult<Response> {
     // Only the leader has sessions with agents.
     let forwarder = front.config.forwarder.as_ref();
-    let request = match leader_forwarding::forward_streaming(&*front.store, forwarder, user, request).await? {
+    let request = match leader_forwarding::forward_streaming(&front.store, forwarder, user, request).await? {
         StreamForwardOutcome::Here(request) => request,
         StreamForwardOutcome::Done(response) => return Ok(response),
     };

@@ -27,6 +27,7 @@ use crate::{
         browsers, tokens,
     },
     callers::{self, StreamAccess},
+    connections::cut_off::CutOff,
     discovery, extension_proxy,
     extensions::aggregation,
     flow_control::{FlowClassification, Seat},
@@ -41,7 +42,7 @@ use crate::{
         negotiation::{self, ResponseFormat, SupportedFormats},
         query::Query,
         request_info::RequestInfo,
-        response, timeout, users,
+        response, stalls, timeout, users,
     },
     reviews,
     route::ApiRoute,
@@ -351,6 +352,13 @@ async fn answer_revocably(
     verb: &'static str,
     query: Query,
 ) -> StatusResult<Response> {
+    if verb == "watch"
+        && let Err(refusal) = stalls::admit_watch(&*front.store).await
+    {
+        // On this connection the client would come back to this server for ever.
+        request.extensions().get::<Arc<CutOff>>().inspect(|connection| connection.drain());
+        return Err(refusal);
+    }
     let is_long = verb == "watch" || info.subresource == "log" || proxy::is_proxy(&info) || streams::is_stream(&info);
     let stream = is_long.then(|| (StreamAccess::of(&request), Box::new((info.clone(), verb, query.clone()))));
     let response = answer_resource(front, request, user, info, verb, query).await?;
@@ -385,7 +393,7 @@ async fn answer_resource(
         // Only the leader has sessions with agents.
         true => {
             let forwarder = front.config.forwarder.as_ref();
-            match Box::pin(leader_forwarding::forward_streaming(&*front.store, forwarder, &user, request)).await? {
+            match Box::pin(leader_forwarding::forward_streaming(&front.store, forwarder, &user, request)).await? {
                 leader_forwarding::StreamForwardOutcome::Here(request) => request,
                 leader_forwarding::StreamForwardOutcome::Done(response) => return Ok(response),
             }

@@ -7,5 +7,6 @@ pub(crate) mod negotiation;
 pub(crate) mod query;
 pub(crate) mod request_info;
 pub(crate) mod response;
+pub(crate) mod stalls;
 pub(crate) mod timeout;
 pub(crate) mod users;

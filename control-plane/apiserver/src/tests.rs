@@ -18,6 +18,7 @@ mod permissions;
 mod probes;
 mod properties;
 mod resource_metrics;
+mod stalls;
 mod tokens;
 mod transactions;
 mod watch_event_cache;

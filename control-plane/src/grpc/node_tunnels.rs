@@ -13,7 +13,7 @@ use copepod_archive::VolumeTransfer;
 use copepod_nodes::NodeHub;
 use copepod_proto::nodes::{ExecRequest, LogRequest, PortForwardRequest, TunnelData, open_tunnel};
 use copepod_store::cluster_store::BoxFuture;
-use futures::{SinkExt, StreamExt};
+use futures::{SinkExt, StreamExt, TryStreamExt};
 use tokio_util::sync::PollSender;
 
 /// The channels of a tunnel, as Kubernetes' remote command protocol numbers them: logs come as plain data.
@@ -70,7 +70,7 @@ impl Tunnels for NodeTunnels {
             let mut tunnel = self.hub.open_tunnel(&query.node, id, open_tunnel::Request::Logs(request)).await?;
             // The first message decides between a response and an error, because a Status cannot follow the head of a
             // response. A container that has not written anything yet is waited for only this long.
-            let first = match tokio::time::timeout(FIRST_MAX, tunnel.from_node.message()).await {
+            let first = match tokio::time::timeout(FIRST_MAX, tunnel.from_node.try_next()).await {
                 Ok(first) => first.map_err(lost)?,
                 Err(_) => Some(TunnelData::default()),
             };
@@ -153,7 +153,7 @@ impl NodeTunnels {
     pub async fn upgrade(&self, node: &str, order: Vec<u8>) -> Result<Bytes, Status> {
         let id = format!("{:032x}", rand::random::<u128>());
         let mut tunnel = self.hub.open_tunnel(node, id, open_tunnel::Request::Upgrade(order.into())).await?;
-        match tunnel.from_node.message().await.map_err(lost)? {
+        match tunnel.from_node.try_next().await.map_err(lost)? {
             Some(answer) if answer.channel == ERROR_CHANNEL => Err(refused(&answer.data)),
             Some(answer) => Ok(answer.data),
             None => Err(Status::unavailable("the node closed the connection")),
@@ -164,7 +164,7 @@ impl NodeTunnels {
     async fn link(&self, node: &str, request: open_tunnel::Request) -> Result<TunnelChannels, Status> {
         let id = format!("{:032x}", rand::random::<u128>());
         let mut tunnel = self.hub.open_tunnel(node, id, request).await?;
-        let first = tokio::time::timeout(LINK_MAX, tunnel.from_node.message()).await;
+        let first = tokio::time::timeout(LINK_MAX, tunnel.from_node.try_next()).await;
         let first = first.map_err(|_| Status::timeout(format!("node {node} is not responding")))?.map_err(lost)?;
         match first {
             Some(first) if first.channel == ERROR_CHANNEL => return Err(refused(&first.data)),

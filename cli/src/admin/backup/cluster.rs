@@ -1,6 +1,9 @@
 //! A running cluster as backups and restores reach it, from a thread that may block.
 
-use std::io::{self, Read, Write};
+use std::{
+    io::{self, Read, Write},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use copepod_api::percent_encoding::encode;
@@ -17,6 +20,9 @@ use crate::{
     client::{Client, ResponseReader},
     error::{CliError, CliResult, refused},
 };
+
+/// A server sends its state from memory, without a pause.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 pub struct RemoteCluster {
     pub client: Client,
@@ -116,7 +122,9 @@ struct CopyingReader<'a> {
 impl Read for CopyingReader<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         while self.rest.is_empty() {
-            let Some(piece) = self.runtime.block_on(self.body.chunk()) else { return Ok(0) };
+            let piece = self.runtime.block_on(async { tokio::time::timeout(SILENCE_MAX, self.body.chunk()).await });
+            let piece = piece.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the server has stopped sending"))?;
+            let Some(piece) = piece else { return Ok(0) };
             self.out.write_all(&piece)?;
             self.rest = piece;
         }

@@ -12,7 +12,7 @@ use axum::{
     middleware::{self, Next},
 };
 use copepod_api::{Status, StatusResult, Timestamp, User};
-use copepod_identity::SERVERS_GROUP;
+use copepod_identity::{MASTERS_GROUP, SERVERS_GROUP};
 use copepod_store::{ClusterStore, View};
 use http::{HeaderMap, header::AUTHORIZATION};
 
@@ -62,6 +62,8 @@ async fn resolve_user(
     caller: ConnectionIdentity,
     headers: &HeaderMap,
 ) -> StatusResult<User> {
+    // Before any wait: the authorizer's view does not catch up with the server.
+    let is_isolated = store.progress().is_isolated();
     let ConnectionIdentity { user: mut caller, unauthenticated_request, origin } = caller;
     if &*caller.name != ANONYMOUS && !caller.is_in(SERVERS_GROUP) {
         origin?;
@@ -74,20 +76,33 @@ async fn resolve_user(
         }
     }
     crate::audit::note_user(&caller);
-    acting_user(authorizer, caller, headers)
+    acting_user(authorizer, is_isolated, caller, headers)
 }
 
 /// The user in whose name an authenticated caller acts. Neither may be revoked.
-fn acting_user(authorizer: &Authorizer, caller: User, headers: &HeaderMap) -> StatusResult<User> {
+fn acting_user(authorizer: &Authorizer, is_isolated: bool, caller: User, headers: &HeaderMap) -> StatusResult<User> {
     revocations::check(authorizer.view(), &caller)?;
     let user = if caller.is_in(SERVERS_GROUP)
         && let Some(user) = read_user_headers(headers)?
     {
+        check_isolation(is_isolated, &user)?;
         user
     } else {
+        check_isolation(is_isolated, &caller)?;
         impersonation::impersonated_user(authorizer, caller, headers)?
     };
     revocations::check(authorizer.view(), &user).map(|()| user)
+}
+
+/// An isolated server may have missed a revocation, so it refuses people, whomever they impersonate. Workloads go on
+/// without a quorum, and administrators have to repair it.
+fn check_isolation(is_isolated: bool, caller: &User) -> StatusResult<()> {
+    if !is_isolated || caller.name.starts_with("system:") || caller.is_in(MASTERS_GROUP) {
+        return Ok(());
+    }
+    Err(Status::unavailable(
+        "this server is not in contact with a leader, so it cannot tell whether your access was revoked",
+    ))
 }
 
 /// The credentials of a request that has been authenticated, kept to check them again.
@@ -108,7 +123,13 @@ impl PresentedCredentials {
     }
 
     /// The user that the request is handled as in this view.
-    pub fn user(&self, view: &View, keys: TokenKeys<'_>, authorizer: &Authorizer) -> StatusResult<User> {
+    pub fn user(
+        &self,
+        store: &dyn ClusterStore,
+        view: &View,
+        keys: TokenKeys<'_>,
+        authorizer: &Authorizer,
+    ) -> StatusResult<User> {
         let caller = match bearer(&self.headers).filter(|_| &*self.connection.name == ANONYMOUS) {
             Some(token) => {
                 let identity = tokens::authenticate_at(view, keys, token, &[], Some(self.verified_at));
@@ -116,7 +137,7 @@ impl PresentedCredentials {
             }
             None => self.connection.clone(),
         };
-        acting_user(authorizer, caller, &self.headers)
+        acting_user(authorizer, store.progress().is_isolated(), caller, &self.headers)
     }
 }
 

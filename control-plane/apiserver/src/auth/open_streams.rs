@@ -4,10 +4,7 @@
 //! snapshots on a timer costs the same however much is written, and bounds the work when roles change in bursts.
 
 use std::{
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak, atomic::Ordering},
     time::Duration,
 };
 
@@ -17,7 +14,7 @@ use axum::{
     middleware::{self, Next},
 };
 use copepod_api::{Resource, StatusResult, User};
-use copepod_store::{ClusterStore, LeaderLocation, View};
+use copepod_store::{ClusterStore, View};
 use tokio::time::Instant;
 
 use crate::{
@@ -32,27 +29,18 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 /// For what changes too often to be followed, or outside the store: pods that tokens are bound to, expiry, OIDC issuers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Much longer than an election.
-const LEADERLESS_MAX: Duration = Duration::from_secs(30);
-
 type Check = Box<dyn Fn(&View) -> StatusResult<()> + Send>;
 
 pub struct OpenStreams {
     store: Arc<dyn ClusterStore>,
     open: Mutex<Vec<(Weak<CutOff>, Check)>>,
-    is_isolated: AtomicBool,
 }
 
 impl OpenStreams {
     pub fn start(store: Arc<dyn ClusterStore>, resources: Vec<Resource>) -> Arc<OpenStreams> {
-        let streams = Arc::new(OpenStreams { store, open: Mutex::default(), is_isolated: AtomicBool::new(false) });
+        let streams = Arc::new(OpenStreams { store, open: Mutex::default() });
         tokio::spawn(follow(Arc::downgrade(&streams), resources));
         streams
-    }
-
-    /// Whether this server has had no leader for so long that it may have missed a revocation.
-    pub fn is_isolated(&self) -> bool {
-        self.is_isolated.load(Ordering::Relaxed)
     }
 
     /// Cuts the stream off as soon as `check` fails. Fails if it does so already.
@@ -92,14 +80,12 @@ impl OpenStreams {
 }
 
 async fn follow(streams: Weak<OpenStreams>, resources: Vec<Resource>) {
-    let (mut checked_at, mut led_at) = (Instant::now(), Instant::now());
+    let mut checked_at = Instant::now();
+    let mut was_isolated = false;
     let mut seen: Vec<_> = resources.iter().map(|resource| View::default().snapshot(resource)).collect();
     while let Some(streams) = streams.upgrade() {
-        if streams.store.leader() != LeaderLocation::Unknown {
-            led_at = Instant::now();
-        }
-        let is_isolated = led_at.elapsed() >= LEADERLESS_MAX;
-        let mut is_due = streams.is_isolated.swap(is_isolated, Ordering::Relaxed) != is_isolated;
+        let is_isolated = streams.store.progress().is_isolated();
+        let mut is_due = std::mem::replace(&mut was_isolated, is_isolated) != is_isolated;
         let view = streams.store.view();
         for (resource, seen) in resources.iter().zip(&mut seen) {
             let snapshot = view.snapshot(resource);

@@ -6,12 +6,14 @@ use std::{
 };
 
 use futures::task::AtomicWaker;
+use tokio::sync::Notify;
 
 /// That of a connection is in the extensions of its requests, in an `Arc`.
 #[derive(Default)]
 pub struct CutOff {
     is_cut: AtomicBool,
     reader: AtomicWaker,
+    draining: Notify,
     /// Whether the connection is already watched for the revocation of its certificate.
     pub is_watched: AtomicBool,
 }
@@ -20,6 +22,15 @@ impl CutOff {
     pub fn cut(&self) {
         self.is_cut.store(true, Ordering::Release);
         self.reader.wake();
+    }
+
+    /// Has the connection take no further requests, and close when those under way have ended.
+    pub fn drain(&self) {
+        self.draining.notify_one();
+    }
+
+    pub async fn until_draining(&self) {
+        self.draining.notified().await;
     }
 
     pub fn is_cut(&self) -> bool {

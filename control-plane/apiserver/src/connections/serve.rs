@@ -225,6 +225,7 @@ async fn serve_connection(
 
     let (client, cut_off) = (unauthenticated_client.clone(), limited_stream.cut_off.clone());
     let retired = certificate.map(|certificate| issuers.enter(&certificate, &cut_off)).unwrap_or_default();
+    let switch = cut_off.clone();
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(user.clone());
         request.extensions_mut().insert(ClientAddress(peer));
@@ -260,6 +261,10 @@ async fn serve_connection(
                 return;
             }
             _ = futures::future::select(Box::pin(stop.cancelled()), Box::pin(retired.cancelled())), if !is_stopping => {
+                is_stopping = true;
+                connection.as_mut().graceful_shutdown();
+            }
+            () = switch.until_draining(), if !is_stopping => {
                 is_stopping = true;
                 connection.as_mut().graceful_shutdown();
             }

@@ -1,11 +1,11 @@
 //! `componentstatuses`: the deprecated list of the control plane's components, which scripts still read.
 //!
-//! All components run in one process here, and they are healthy when the servers have a leader.
+//! All components run in one process here, and they are healthy while this server is ready.
 
 use axum::{extract::Request, response::Response};
 use copepod_access::{AccessRequest, RequestAttributes};
 use copepod_api::{FieldSelector, LabelSelector, Resource, Status, StatusResult};
-use copepod_store::{ClusterStore, LeaderLocation};
+use copepod_store::{ClusterStore, LogStall};
 use http::Method;
 use serde_json::{Value, json};
 
@@ -39,12 +39,12 @@ pub fn answer(store: &dyn ClusterStore, request: &Request, name: &str, query: &Q
         request.uri(),
         SupportedFormats { has_protobuf: false, has_shapes: true },
     )?;
-    let is_healthy = store.leader() != LeaderLocation::Unknown;
+    let stall = store.progress().stall();
     let document = if name.is_empty() {
         let chosen = chosen(query)?;
-        list(chosen.into_iter().map(|name| component(name, is_healthy)).collect(), wanted.shape)
+        list(chosen.into_iter().map(|name| component(name, stall)).collect(), wanted.shape)
     } else if NAMES.contains(&name) {
-        one(component(name, is_healthy), wanted.shape)
+        one(component(name, stall), wanted.shape)
     } else {
         return Err(Status::not_found(&Resource::new("", PLURAL), name));
     };
@@ -64,10 +64,12 @@ fn chosen(query: &Query) -> StatusResult<Vec<&'static str>> {
     Ok(NAMES.into_iter().filter(is_chosen).collect())
 }
 
-fn component(name: &str, is_healthy: bool) -> Value {
-    let condition = match is_healthy {
-        true => json!({"type": "Healthy", "status": "True", "message": "ok"}),
-        false => json!({"type": "Healthy", "status": "False", "error": "the cluster has no leader"}),
+fn component(name: &str, stall: Option<LogStall>) -> Value {
+    let condition = match stall {
+        None => json!({"type": "Healthy", "status": "True", "message": "ok"}),
+        Some(stall) => {
+            json!({"type": "Healthy", "status": "False", "error": format!("the server is not ready: {stall}")})
+        }
     };
     json!({"kind": KIND, "apiVersion": VERSION, "metadata": {"name": name}, "conditions": [condition]})
 }

@@ -12,7 +12,7 @@ use std::{
 use axum::response::Response;
 use copepod_api::MetricsPage;
 use copepod_api::StatusResult;
-use copepod_store::{ClusterStore, LeaderLocation};
+use copepod_store::{ClusterStore, LogStall};
 use http::{HeaderName, HeaderValue, Uri};
 use serde_json::json;
 
@@ -25,20 +25,18 @@ use crate::{
 struct Check {
     name: &'static str,
     /// Why the check fails; `None` if it passes.
-    fault: fn(&dyn ClusterStore) -> Option<&'static str>,
+    fault: fn(&dyn ClusterStore) -> Option<LogStall>,
 }
 
 /// Passes whenever the server can answer at all.
 const PING: Check = Check { name: "ping", fault: |_| None };
 
-/// Passes when the server knows the leader.
-const LEADER: Check = Check {
-    name: "etcd",
-    fault: |store| match store.full_disk() {
-        Some(_) => Some("the disk of this server is full"),
-        None => (store.leader() == LeaderLocation::Unknown).then_some("the cluster has no leader"),
-    },
-};
+/// Passes while the server follows the log.
+const LOG_IS_CURRENT: Check = Check { name: "etcd", fault: |store| store.progress().stall() };
+
+/// Passes unless the Raft thread has been blocked for long.
+const LOG_IS_ALIVE: Check =
+    Check { name: "etcd", fault: |store| (!store.progress().is_alive()).then_some(LogStall::Stuck) };
 
 impl HealthEndpoint {
     const ALL: [HealthEndpoint; 3] = [HealthEndpoint::Healthz, HealthEndpoint::Livez, HealthEndpoint::Readyz];
@@ -51,11 +49,10 @@ impl HealthEndpoint {
         }
     }
 
-    /// A server without a leader is alive: a restart would not help.
     fn checks(self) -> &'static [Check] {
         match self {
-            HealthEndpoint::Healthz | HealthEndpoint::Livez => &[PING],
-            HealthEndpoint::Readyz => &[PING, LEADER],
+            HealthEndpoint::Healthz | HealthEndpoint::Livez => &[PING, LOG_IS_ALIVE],
+            HealthEndpoint::Readyz => &[PING, LOG_IS_CURRENT],
         }
     }
 }
@@ -115,14 +112,13 @@ impl ServerHealth {
         uri: &Uri,
     ) -> StatusResult<Response> {
         if let Some(only) = only {
-            // Monitors ask `/healthz/etcd`, too, although it is no part of `/healthz` here.
-            let check = [PING, LEADER]
-                .into_iter()
-                .find(|check| check.name == only && (!matches!(probe, HealthEndpoint::Livez) || only == PING.name));
+            // Monitors ask `/healthz/etcd` whether the store works, not whether to restart the server.
+            let checks = if probe == HealthEndpoint::Livez { probe } else { HealthEndpoint::Readyz }.checks();
+            let check = checks.iter().find(|check| check.name == only);
             return Ok(match check.map(|check| (check.fault)(store)) {
                 None => text(404, "404 page not found\n".to_owned()),
                 Some(None) => text(200, "ok".to_owned()),
-                Some(Some(fault)) => text(500, format!("internal server error: {fault}\n")),
+                Some(Some(fault)) => text(500, format!("internal server error: the server is not ready: {fault}\n")),
             });
         }
         let query = Query::of(uri)?;

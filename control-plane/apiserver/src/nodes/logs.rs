@@ -55,7 +55,7 @@ pub async fn answer(
     // Only the leader has sessions with agents. A log gets a connection of its own to it: on a shared one, a client that
     // stops reading would hold up other requests.
     let forwarder = front.config.forwarder.as_ref();
-    let request = match leader_forwarding::forward_streaming(&*front.store, forwarder, user, request).await? {
+    let request = match leader_forwarding::forward_streaming(&front.store, forwarder, user, request).await? {
         StreamForwardOutcome::Here(request) => request,
         StreamForwardOutcome::Done(response) => return Ok(response),
     };

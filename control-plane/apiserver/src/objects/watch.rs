@@ -16,6 +16,7 @@ use bytes::Bytes;
 use copepod_api::{NamespacedName, Object, Revision, Status, StatusResult, Timestamp};
 use copepod_registry::KindEntry;
 use copepod_store::{ClusterStore, CompactedError, Cursor, View, WatchEvent, WatchEventKind};
+use futures::StreamExt;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -28,7 +29,7 @@ use crate::{
         negotiation::{IncludeObject, MetaVersion, ObjectShape, ResponseFormat},
         query::Query,
         request_info::RequestInfo,
-        response,
+        response, stalls,
     },
     watch_event_cache::{WatchEventCache, WatchEventFormat},
 };
@@ -101,6 +102,9 @@ pub async fn answer(
         let piece = watch.next().await?;
         Some((Ok::<_, Infallible>(piece), watch))
     });
+    let store = front.store.clone();
+    // A clean end, so that the client resumes from its last revision and need not list again.
+    let stream = stream.take_until(async move { stalls::until_stalled(&*store).await });
     Ok(response::typed(200, content_type, Body::from_stream(stream)))
 }
 
@@ -204,8 +208,11 @@ impl Watch {
                     self.has_ended = Instant::now() >= self.ends_at;
                     if let Some(at) = &mut self.bookmark_at {
                         *at = Instant::now() + BOOKMARK_INTERVAL;
-                        let seen = self.cursor.position().max(self.from);
-                        return Some(self.bookmark(seen, false));
+                        // A bookmark says that the client has missed nothing.
+                        if stalls::is_following(&self.store.progress()) {
+                            let seen = self.cursor.position().max(self.from);
+                            return Some(self.bookmark(seen, false));
+                        }
                     }
                 }
             }

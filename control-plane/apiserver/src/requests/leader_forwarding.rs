@@ -4,6 +4,8 @@
 //! request over a connection that it keeps to the leader. It authenticates with its server certificate and names the
 //! user in headers.
 
+mod far_end;
+
 use std::{
     future::Future,
     io,
@@ -17,7 +19,7 @@ use axum::{body::Body, response::Response};
 use bytes::Bytes;
 use copepod_api::{Status, StatusResult, User};
 use copepod_identity::SERVER_NAME;
-use copepod_store::{ClusterStore, LeaderLocation};
+use copepod_store::{ClusterStore, LeaderLocation, LogStall};
 use copepod_transport::http1;
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri, Version,
@@ -148,7 +150,7 @@ pub enum StreamForwardOutcome {
 
 /// Finds the leader and forwards the request with its connection, unless this server leads.
 pub async fn forward_streaming(
-    store: &dyn ClusterStore,
+    store: &Arc<dyn ClusterStore>,
     forwarder: Option<&Forwarder>,
     user: &User,
     mut request: Request<Body>,
@@ -165,7 +167,7 @@ pub async fn forward_streaming(
                 return Ok(StreamForwardOutcome::Done(response));
             }
             (LeaderLocation::At(leader), Some(forwarder)) => {
-                if let Some(response) = forwarder.try_forward_streaming(&leader, user, &mut request).await? {
+                if let Some(response) = forwarder.try_forward_streaming(store, &leader, user, &mut request).await? {
                     return Ok(StreamForwardOutcome::Done(response));
                 }
             }
@@ -174,7 +176,7 @@ pub async fn forward_streaming(
                     "nodes are connected to the leader {leader}, not to this server"
                 )));
             }
-            (LeaderLocation::Unknown, _) => check_disk(store)?,
+            (LeaderLocation::Unknown, _) => check_disk(&**store)?,
         }
         if Instant::now() >= give_up {
             return Err(Status::unavailable("the cluster has no leader, so nodes cannot be reached"));
@@ -219,8 +221,11 @@ pub async fn forward_buffered(
     }
 }
 
-/// Waiting for a leader does not help a server whose disk is full.
+/// Waiting for a leader does not help a server whose disk is full or hangs.
 fn check_disk(store: &dyn ClusterStore) -> StatusResult<()> {
+    if let Some(stall @ LogStall::Stuck) = store.progress().stall() {
+        return Err(Status::unavailable(format!("this server is not ready: {stall}; try another server")));
+    }
     store.full_disk().map_or(Ok(()), |why| Err(Status::disk_full(why)))
 }
 
@@ -281,21 +286,25 @@ impl Forwarder {
 /// Waits until another server leads, and then a moment for a last response of `leader`. A machine that loses power does
 /// not close its connections, and the others elect a new leader long before that shows on a connection.
 async fn wait_until_replaced(store: &dyn ClusterStore, leader: &str) {
-    let leads_no_more = || match store.leader() {
-        LeaderLocation::Here => true,
-        LeaderLocation::At(other) => other != leader,
-        LeaderLocation::Unknown => false,
-    };
-    while !leads_no_more() {
+    while !is_replaced(store, leader) {
         tokio::time::sleep(LEADER_LOOK_INTERVAL).await;
     }
     tokio::time::sleep(REPLACED_LEADER_MAX).await;
+}
+
+fn is_replaced(store: &dyn ClusterStore, leader: &str) -> bool {
+    match store.leader() {
+        LeaderLocation::Here => true,
+        LeaderLocation::At(other) => other != leader,
+        LeaderLocation::Unknown => false,
+    }
 }
 
 impl Forwarder {
     /// Sends the request to the leader and, if it is upgraded, copies bytes between the leader and the client.
     async fn try_forward_streaming(
         &self,
+        store: &Arc<dyn ClusterStore>,
         leader: &str,
         user: &User,
         request: &mut Request<Body>,
@@ -305,7 +314,8 @@ impl Forwarder {
             |error: &dyn std::fmt::Display| Status::unavailable(format!("lost the connection to the leader: {error}"));
         let address: Uri = format!("https://{leader}").parse().map_err(Status::internal)?;
         let Ok(stream) = tower::Service::call(&mut self.dial.clone(), address).await else { return Ok(None) };
-        let (mut sender, connection) = http1::handshake(stream.into_inner()).await.map_err(|error| lost(&error))?;
+        let stream = far_end::FarEnd::new(stream.into_inner(), leader.to_owned(), store.clone(), self.clone());
+        let (mut sender, connection) = http1::handshake(stream).await.map_err(|error| lost(&error))?;
         tokio::spawn(connection);
         let body = std::mem::take(request.body_mut());
         let had_body = !body.is_end_stream();

@@ -1,6 +1,6 @@
 //! Deprecated APIs that clients still use: `componentstatuses`, and kinds that have a successor.
 
-use copepod_store::LeaderLocation;
+use copepod_store::LogProgress;
 use serde_json::json;
 
 use super::{TABLE, cluster};
@@ -18,10 +18,13 @@ async fn the_parts_of_the_control_plane_are_well_where_there_is_a_leader() {
     assert_eq!(one["conditions"], json!([{"type": "Healthy", "status": "True", "message": "ok"}]));
     assert_eq!(http.get(&format!("{COMPONENTS}/none")).await.code, 404);
 
-    *server.memory.leader.lock().unwrap() = LeaderLocation::Unknown;
+    server.memory.lose_leader(LogProgress::READY_AGE_MAX);
     let table = http.get_as(COMPONENTS, TABLE).await.json();
     assert_eq!(table["columnDefinitions"][1]["name"], "Status");
-    assert_eq!(table["rows"][2]["cells"], json!(["scheduler", "Unhealthy", "", "the cluster has no leader"]));
+    assert_eq!(
+        table["rows"][2]["cells"],
+        json!(["scheduler", "Unhealthy", "", "the server is not ready: it has no leader"])
+    );
     assert_eq!(table["rows"][2]["object"]["kind"], "PartialObjectMetadata");
 }
 

@@ -17,7 +17,8 @@ use copepod_api::{
 use copepod_history::ChangeHistory;
 use copepod_registry::{TransactError, TxnEnv, WebhookAnswers, transact_with_answers};
 use copepod_store::{
-    ClusterStore, CompactedError, Cursor, EventLog, LeaderLocation, View, WatchEvent, cluster_store::BoxFuture,
+    ClusterStore, CompactedError, Cursor, EventLog, LeaderLocation, LogProgress, View, WatchEvent,
+    cluster_store::BoxFuture,
 };
 use futures::StreamExt;
 use serde_json::{Value, json};
@@ -30,6 +31,7 @@ pub struct MemoryCluster {
     state: Mutex<State>,
     revision: watch::Sender<Revision>,
     pub leader: Mutex<LeaderLocation>,
+    pub progress: Mutex<LogProgress>,
     pub n_submits: AtomicUsize,
     /// Requests are accepted and never answered.
     pub is_silent: AtomicBool,
@@ -59,6 +61,7 @@ impl MemoryCluster {
             }),
             revision: watch::Sender::new(Revision::ZERO),
             leader: Mutex::new(LeaderLocation::Here),
+            progress: Mutex::new(LogProgress::CURRENT),
             n_submits: AtomicUsize::new(0),
             is_silent: AtomicBool::new(false),
         };
@@ -114,6 +117,12 @@ impl MemoryCluster {
         self.revision.send_replace(state.view.revision());
     }
 
+    /// As if the server had been without a leader for this long.
+    pub fn lose_leader(&self, since: Duration) {
+        *self.leader.lock().unwrap() = LeaderLocation::Unknown;
+        *self.progress.lock().unwrap() = LogProgress { age: Some(since), has_leader: false, ..LogProgress::CURRENT };
+    }
+
     /// Drops the events so far, as compaction does.
     pub fn compact(&self) {
         let mut state = self.state.lock().unwrap();
@@ -166,6 +175,10 @@ impl ClusterStore for MemoryDoor {
 
     fn leader(&self) -> LeaderLocation {
         self.0.leader.lock().unwrap().clone()
+    }
+
+    fn progress(&self) -> LogProgress {
+        *self.0.progress.lock().unwrap()
     }
 }
 
@@ -228,7 +241,8 @@ impl Tunnels for Echo {
     fn logs(&self, query: LogQuery) -> BoxFuture<'_, Result<LogStream, Status>> {
         Box::pin(async move {
             let line = format!("{} on {} tail {:?}\n", query.container, query.node, query.tail_lines);
-            let stream: LogStream = Box::pin(futures::stream::iter([Ok(Bytes::from(line))]));
+            let rest = futures::stream::pending().take(query.follow.into());
+            let stream: LogStream = Box::pin(futures::stream::iter([Ok(Bytes::from(line))]).chain(rest));
             Ok(stream)
         })
     }

@@ -1,6 +1,6 @@
 //! What monitoring reads: health checks, the version and metrics.
 
-use copepod_store::LeaderLocation;
+use copepod_store::LogProgress;
 use http::Method;
 
 use super::{MAPS, client::As, cluster, map};
@@ -21,20 +21,24 @@ async fn health_is_told_by_check_and_as_a_whole() {
     assert_eq!(told("/readyz/etcd").await, "200 ok");
     assert!(told("/readyz/nothing").await.starts_with("404"));
 
-    *server.memory.leader.lock().unwrap() = LeaderLocation::Unknown;
+    server.memory.lose_leader(LogProgress::READY_AGE_MAX);
     assert_eq!(told("/livez").await, "200 ok");
     assert_eq!(told("/readyz").await, "500 [+]ping ok\n[-]etcd failed: reason withheld\nreadyz check failed\n");
-    assert_eq!(told("/readyz/etcd").await, "500 internal server error: the cluster has no leader\n");
+    assert_eq!(told("/readyz/etcd").await, "500 internal server error: the server is not ready: it has no leader\n");
     assert_eq!(told("/readyz?exclude=etcd").await, "200 ok");
     let some = told("/readyz?exclude=etcd&exclude=y&exclude=x&verbose").await;
     assert!(some.contains("\n[+]etcd excluded: ok\n") && some.contains("no matches for \"x\",\"y\"\n"), "{some}");
+
+    server.memory.progress.lock().unwrap().busy_for = LogProgress::ALIVE_BUSY_MAX;
+    assert_eq!(told("/livez").await, "500 [+]ping ok\n[-]etcd failed: reason withheld\nlivez check failed\n");
+    assert!(told("/livez/etcd").await.contains("its Raft thread is blocked"));
 }
 
 #[tokio::test]
 async fn how_checks_went_is_counted() {
     let (server, http) = cluster().await;
     assert_eq!(http.get("/readyz").await.code, 200);
-    *server.memory.leader.lock().unwrap() = LeaderLocation::Unknown;
+    server.memory.lose_leader(LogProgress::READY_AGE_MAX);
     let told = http.get("/metrics/slis").await.text;
     for line in [
         "kubernetes_healthcheck{name=\"etcd\",type=\"readyz\"} 0",

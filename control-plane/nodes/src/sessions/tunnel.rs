@@ -8,10 +8,11 @@ use std::{sync::Arc, time::Duration};
 use copepod_api::Status;
 use copepod_proto::nodes::{OpenTunnel, TunnelData, open_tunnel, to_node};
 use dashmap::DashMap;
+use futures::{Stream, StreamExt, stream::BoxStream};
 use tokio::sync::{mpsc, oneshot};
 use tonic::Streaming;
 
-use crate::NodeHub;
+use crate::{NodeHub, health::heartbeats::SILENCE_MAX};
 
 /// How long an agent may take to call back. It only has to open a stream on a connection that it holds.
 const OPEN_MAX: Duration = Duration::from_secs(10);
@@ -25,13 +26,19 @@ pub(crate) struct PendingTunnels(DashMap<String, oneshot::Sender<Tunnel>>);
 
 /// Both directions of a tunnel; it ends when either is dropped.
 pub struct Tunnel {
-    pub from_node: Streaming<TunnelData>,
+    /// Fails when the agent has fallen silent.
+    pub from_node: BoxStream<'static, Result<TunnelData, tonic::Status>>,
     pub to_node: mpsc::Sender<Result<TunnelData, tonic::Status>>,
 }
 
 impl NodeHub {
     /// Opens a tunnel to a node that has its session here. `id` is a number nobody can guess.
-    pub async fn open_tunnel(&self, node: &str, id: String, request: open_tunnel::Request) -> Result<Tunnel, Status> {
+    pub async fn open_tunnel(
+        self: &Arc<Self>,
+        node: &str,
+        id: String,
+        request: open_tunnel::Request,
+    ) -> Result<Tunnel, Status> {
         let session = self.session(node).ok_or_else(|| not_connected(node))?;
         let (sender, opened) = oneshot::channel();
         self.tunnels.0.insert(id.clone(), sender);
@@ -39,7 +46,9 @@ impl NodeHub {
         let message = to_node::Message::OpenTunnel(OpenTunnel { id, request: Some(request) });
         session.send(message).await.map_err(|_| not_connected(node))?;
         match tokio::time::timeout(OPEN_MAX, opened).await {
-            Ok(Ok(tunnel)) => Ok(tunnel),
+            Ok(Ok(Tunnel { from_node, to_node })) => {
+                Ok(Tunnel { from_node: while_heard(self.clone(), node.to_owned(), from_node).boxed(), to_node })
+            }
             _ => Err(Status::timeout(format!("node {node} did not respond within {} s", OPEN_MAX.as_secs()))),
         }
     }
@@ -60,10 +69,35 @@ impl NodeHub {
             .ok_or_else(|| tonic::Status::not_found("no request is waiting for this tunnel"))?;
         let (to_node, outbox) = mpsc::channel(TUNNEL_QUEUE);
         sender
-            .send(Tunnel { from_node, to_node })
+            .send(Tunnel { from_node: from_node.boxed(), to_node })
             .map_err(|_| tonic::Status::not_found("the request for this tunnel was cancelled"))?;
         Ok(outbox)
     }
+}
+
+/// The machine of an agent that hangs keeps its connections open, so only the missing heartbeats tell.
+fn while_heard(
+    hub: Arc<NodeHub>,
+    node: String,
+    from_node: BoxStream<'static, Result<TunnelData, tonic::Status>>,
+) -> impl Stream<Item = Result<TunnelData, tonic::Status>> {
+    let until_silent = Box::pin(async move {
+        // A former leader gets no heartbeats. There the pings of HTTP/2 end the connection.
+        loop {
+            match hub.remaining_grace(&node).unwrap_or(SILENCE_MAX) {
+                Duration::ZERO => return,
+                grace => tokio::time::sleep(grace).await,
+            }
+        }
+    });
+    futures::stream::unfold(Some((from_node, until_silent)), async |open| {
+        let (mut from_node, mut until_silent) = open?;
+        tokio::select! {
+            biased;
+            message = from_node.next() => Some((message?, Some((from_node, until_silent)))),
+            () = &mut until_silent => Some((Err(tonic::Status::unavailable("its agent does not respond")), None)),
+        }
+    })
 }
 
 /// Removes a pending tunnel when the caller does not wait for it any more.
@@ -82,4 +116,19 @@ fn not_connected(node: &str) -> Status {
     Status::unavailable(format!(
         "node {node} is not connected to the control plane; see `copepod describe node {node}`"
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_tunnel_delivers_what_has_arrived_and_then_fails_if_its_node_is_silent() {
+        let hub = NodeHub::new();
+        let session = hub.open("n1", mpsc::channel(1).0);
+        hub.close(&session, true);
+        let from_node = futures::stream::iter([Ok(TunnelData::default())]).chain(futures::stream::pending());
+        let messages = while_heard(hub, "n1".to_owned(), from_node.boxed());
+        assert_eq!(messages.map(|message| message.is_ok()).collect::<Vec<_>>().await, [true, false]);
+    }
 }
