@@ -8,6 +8,7 @@ mod delivery;
 mod measurements;
 mod metrics;
 mod notifier;
+mod servers;
 
 use std::{
     sync::{Arc, Mutex},
@@ -19,7 +20,7 @@ use copepod_alerts::{
     Symptom,
 };
 use copepod_api::{
-    Key, MetricsPage, Request, RequestAction, Resource, Timestamp, User,
+    Key, MetricsPage, Request, RequestAction, Timestamp, User,
     k8s_openapi::api::core::v1::ConfigMap,
     resource::{CONFIG_MAPS, NODES, PODS, SECRETS},
 };
@@ -35,6 +36,7 @@ use serde_json::{Value, json};
 pub use delivery::check_receiver;
 pub(crate) use metrics::SCHEDULING_SECONDS;
 use notifier::Notifier;
+use servers::server;
 
 use crate::clocks::ServerClocks;
 
@@ -68,7 +70,8 @@ impl ClusterAlerts {
         loop {
             notifier.wait(pause).await;
             let (view, began) = (self.store.view(), Instant::now());
-            let (mut ledger, mut symptoms) = (std::mem::take(&mut notifier.ledger), self.silent_servers());
+            let mut ledger = std::mem::take(&mut notifier.ledger);
+            let mut symptoms = servers::seen_by_leader(&self.name, &self.replica.members(), &self.replica.health());
             symptoms.extend(measured.current());
             symptoms.extend(self.wrong_clocks());
             let observe = move || {
@@ -105,27 +108,6 @@ impl ClusterAlerts {
         }
     }
 
-    fn silent_servers(&self) -> Vec<Symptom> {
-        let (members, peers) = (self.replica.members(), self.replica.health().peers);
-        let is_silent = |id: u64| peers.get(&id).is_some_and(|peer| peer.is_silent);
-        let voters = || members.iter().filter(|member| !member.learner);
-        let (n_voters, n_up) = (voters().count(), voters().filter(|member| !is_silent(member.id)).count());
-        let margin = match n_up.saturating_sub(n_voters / 2 + 1) {
-            0 => "the quorum is at risk: if one more fails, the cluster stops".to_owned(),
-            n => format!("{n} more may fail"),
-        };
-        let symptoms = members.iter().filter(|member| is_silent(member.id)).map(|member| {
-            let message =
-                format!("the leader does not hear from it; {n_up} of {n_voters} voting servers are up, and {margin}");
-            let cure = format!(
-                "start it again; if it is gone for good, run `copepod server remove {}` and add another",
-                member.name
-            );
-            Symptom::new(AlertRule::SERVER_DOWN, server(&member.name), message, &cure)
-        });
-        symptoms.collect()
-    }
-
     fn wrong_clocks(&self) -> Vec<Symptom> {
         let node = |name: &str| FindingSubject::new(&Key::new(NODES, "", name), "Node");
         let servers = self.clocks.peers_ahead().into_iter().map(|(name, ahead)| (server(&name), ahead));
@@ -147,16 +129,7 @@ impl ClusterAlerts {
 
     fn own_symptoms(&self) -> Vec<Symptom> {
         let symptom = |rule, message: String, cure| Symptom::new(rule, server(&self.name), message, cure);
-        let mut symptoms = Vec::new();
-        if let Some(why) = self.replica.full_disk() {
-            symptoms.push(symptom(AlertRule::SERVER_DISK_FULL, why, "free space on that disk; nothing is lost"));
-        } else if !self.has_leader() {
-            let message = "this server has no leader: most servers are down, or it is cut off from them. Without a quorum, \
-                           pods keep running, but nothing is changed or replaced";
-            let cure = "run `copepod server list`, and start the servers that are down; if most are gone for good, use \
-                        `copepod server recover`";
-            symptoms.push(symptom(AlertRule::QUORUM_LOST, message.to_owned(), cure));
-        }
+        let mut symptoms = Vec::from_iter(servers::seen_by_itself(&self.name, &self.replica));
         if let Some(why) = self.audit.as_ref().and_then(|log| log.problem()) {
             symptoms.push(symptom(AlertRule::AUDIT_FAILING, why, "check the server's disk and the audit webhook"));
         }
@@ -164,7 +137,7 @@ impl ClusterAlerts {
     }
 
     fn has_leader(&self) -> bool {
-        self.replica.role().borrow().leader.is_some()
+        self.replica.progress().has_leader
     }
 
     /// The stored alerts that fire, and those of this server.
@@ -174,10 +147,6 @@ impl ClusterAlerts {
         alerts.retain(|alert| alert.ended.is_none());
         alerts
     }
-}
-
-fn server(name: &str) -> FindingSubject {
-    FindingSubject::new(&Key::new(Resource::known("copepod.io", "servers"), "", name), "Server")
 }
 
 fn is_visible(alert: &Alert, may_read: &dyn Fn(&Key) -> bool) -> bool {
@@ -216,13 +185,12 @@ impl DiagnosticsSource for ClusterAlerts {
         let alerts: Vec<Value> = alerts.map(shown).collect();
         let is_partial = !sees_servers || !may_read(&Key::new(PODS, namespace, ""));
         let mut answer = json!({"alerts": alerts, "partial": is_partial, "hasLeader": self.has_leader()});
+        answer["notReady"] = json!(self.replica.progress().stall().map(|stall| stall.to_string()));
         if sees_servers {
             let (leader, peers) = (self.replica.role().borrow().leader.clone(), self.replica.health().peers);
             let servers = self.replica.members().into_iter().map(|member| {
-                let (is_leader, silent) = (
-                    leader.as_ref().is_some_and(|it| it.id == member.id),
-                    peers.get(&member.id).map(|it| it.is_silent),
-                );
+                let (is_leader, silent) =
+                    (leader.as_ref().is_some_and(|it| it.id == member.id), peers.get(&member.id).map(|it| it.is_down));
                 json!({"name": member.name, "leader": is_leader, "voter": !member.learner, "silent": silent})
             });
             answer["servers"] = servers.collect();

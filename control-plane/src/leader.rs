@@ -112,7 +112,7 @@ fn spawn_leader_tasks(context: &LeaderContext) -> JoinSet<()> {
     let reconcilers =
         controllers.chain(authority_controllers::reconcilers(&authority.now().signer)).chain(others).collect();
     // Before `bootstrap` corrects the endpoints.
-    let has_moved = bootstrap::is_unpublished(&store.view(), &authority.server.address);
+    let has_moved = bootstrap::api_endpoints::is_unpublished(&store.view(), &authority.server.address);
     let mut loops = JoinSet::new();
     loops.spawn(bootstrap::run(store.clone(), replica.clone(), network.clone()));
     loops.spawn(lease::run(store.clone(), replica.clone()));

@@ -20,6 +20,7 @@ mod leader;
 mod membership;
 mod packing;
 mod raft_cluster_store;
+mod readiness;
 mod server;
 mod upgrades;
 mod usage;

@@ -25,7 +25,7 @@ use copepod_api::{Request, Resource, Revision, Status, Timestamp, WriteResponse,
 use copepod_apiserver::Webhooks;
 use copepod_registry::{DeferredWork, LineOutcome, PreparedTxn, TransactError, TxnEnv, WebhookAnswers};
 use copepod_replica::{ProposeError, RaftRole, Replica};
-use copepod_store::{ClusterStore, Cursor, LeaderLocation, View, cluster_store::BoxFuture};
+use copepod_store::{ClusterStore, Cursor, LeaderLocation, LogProgress, LogStall, View, cluster_store::BoxFuture};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tokio::{
     sync::{Notify, Semaphore, mpsc, oneshot, watch},
@@ -49,6 +49,9 @@ const HELD_MAX: usize = 16;
 
 /// How long a consistent read may take before the caller is told that no majority answers.
 const READ_MAX: Duration = Duration::from_secs(5);
+
+/// How often a write that waits checks whether the Raft thread will ever get to it.
+const LEFT_BEHIND_LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often a write with expensive steps is tried, if its objects keep changing meanwhile.
 const ATTEMPTS_MAX: usize = 5;
@@ -154,10 +157,26 @@ impl RaftClusterStore {
         let stopping = || refused(Status::unavailable("this server is shutting down"));
         let (answer, decided) = oneshot::channel();
         let submission = Submission { requests, answers, answer };
-        self.submissions.send(submission).await.map_err(|_| stopping())?;
-        match decided.await {
-            Ok(decided) => decided,
-            Err(_) => Err(stopping()),
+        let decided = async {
+            self.submissions.send(submission).await.map_err(|_| stopping())?;
+            decided.await.map_err(|_| stopping())?
+        };
+        tokio::select! {
+            biased;
+            decided = decided => decided,
+            () = self.until_left_behind() => {
+                let why = format!("{}; the write may or may not have been applied", left_behind().message());
+                Err(refused(Status::timeout(why)))
+            }
+        }
+    }
+
+    async fn until_left_behind(&self) {
+        loop {
+            tokio::time::sleep(LEFT_BEHIND_LOOK_INTERVAL).await;
+            if self.replica.is_left_behind() {
+                return;
+            }
         }
     }
 }
@@ -176,6 +195,7 @@ impl ClusterStore for RaftClusterStore {
             match tokio::time::timeout(READ_MAX, self.replica.linearizable_view()).await {
                 Ok(Ok(view)) => Ok(view),
                 Ok(Err(error)) => Err(Status::unavailable(error.to_string())),
+                Err(_) if self.replica.is_left_behind() => Err(left_behind()),
                 Err(_) => Err(no_majority()),
             }
         })
@@ -218,6 +238,10 @@ impl ClusterStore for RaftClusterStore {
             RaftRole { leader: Some(member), .. } => LeaderLocation::At(member.address),
             RaftRole { leader: None, .. } => LeaderLocation::Unknown,
         }
+    }
+
+    fn progress(&self) -> LogProgress {
+        self.replica.progress()
     }
 
     fn full_disk(&self) -> Option<String> {
@@ -418,6 +442,10 @@ impl InFlight {
             self.changed.notified().await;
         }
     }
+}
+
+fn left_behind() -> Status {
+    Status::unavailable(format!("this server is not ready: {}", LogStall::Stuck))
 }
 
 fn no_majority() -> Status {

@@ -205,6 +205,7 @@ fn assemble(
 
     tasks.spawn(admin_renewal::run(store.clone(), authority.clone()));
     tasks.spawn(alerts.clone().watch_this_server());
+    tasks.spawn(crate::readiness::run(replica.clone()));
     tasks.spawn(encryption.run());
     tasks.spawn(packing::run(store.clone()));
     tasks.spawn(upgrades.clone().confirm_binary());

@@ -14,7 +14,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "The leader does not hear from server {{ $labels.server }}. Start it, or replace it."
+          summary: "Server {{ $labels.server }} is not ready. Run `copepod server list` for the cause."
       - alert: CopepodServerBehind
         expr: copepod_raft_peer_lag_entries > 1000 and copepod_raft_peer_up == 1
         for: 10m

@@ -40,8 +40,9 @@ pub async fn run(client: &Client) -> CliResult {
 /// `answers` has one entry for each of `members`, in the same order.
 fn table(members: &[Value], answers: &[Option<Value>]) -> String {
     let revision = |answer: &Value| answer["revision"].as_u64().unwrap_or_default();
-    let leads = |answer: &Value| answer["leading"] == true;
-    let newest = answers.iter().flatten().find(|answer| leads(answer)).map(revision);
+    let leader = leader(answers);
+    let leads = |answer: &Value| leader.is_some_and(|leader| std::ptr::eq(leader, answer));
+    let newest = leader.map(revision);
     let mut rows = vec![["NAME", "ID", "ROLE", "BEHIND", "VERSION", "ADDRESS"].map(str::to_owned)];
     for (member, answer) in members.iter().zip(answers) {
         let role = match answer {
@@ -51,7 +52,7 @@ fn table(members: &[Value], answers: &[Option<Value>]) -> String {
         };
         let behind = match (answer, newest) {
             (None, _) => "unreachable".to_owned(),
-            (Some(answer), _) if answer["diskFull"].is_string() => "disk-full".to_owned(),
+            (Some(answer), _) if stall(answer).is_some() => stall(answer).unwrap_or_default().to_owned(),
             (Some(answer), Some(newest)) => newest.saturating_sub(revision(answer)).to_string(),
             (Some(_), None) => "?".to_owned(),
         };
@@ -67,34 +68,46 @@ fn table(members: &[Value], answers: &[Option<Value>]) -> String {
         ]);
     }
     let mut text = output::table(&rows);
-    let votes = |member: &Value| member["learner"] != true;
-    let n_voters = members.iter().filter(|member| votes(member)).count();
-    let n_up = members.iter().zip(answers).filter(|(member, answer)| votes(member) && answer.is_some()).count();
-    let majority = n_voters / 2 + 1;
-    let mut n_full = 0;
     for (member, answer) in members.iter().zip(answers) {
-        if let Some(why) = answer.as_ref().and_then(|answer| answer["diskFull"].as_str()) {
+        let Some(answer) = answer else { continue };
+        if let Some(why) = answer["diskFull"].as_str() {
             text.push_str(&format!("{why}\n"));
-            n_full += usize::from(votes(member));
+        } else if let Some(why) = answer["stall"]["message"].as_str() {
+            text.push_str(&format!("{} is not ready: {why}\n", member["name"].as_str().unwrap_or_default()));
         }
     }
-    let n_writing = n_up - n_full;
-    text.push_str(&match n_writing.checked_sub(majority) {
-        None if n_full > 0 => format!(
-            "{n_writing} of {n_voters} voting servers can write; writes fail until a quorum of {majority} is reachable \
-             and has disk space\n"
-        ),
-        Some(n) if n_full > 0 => {
-            format!("{n_writing} of {n_voters} voting servers can write; {n} more can fail without losing quorum\n")
-        }
-        Some(0) => format!("{n_up} of {n_voters} voting servers are reachable; one more failure loses quorum\n"),
-        Some(n) => format!("{n_up} of {n_voters} voting servers are reachable; {n} can fail without losing quorum\n"),
-        None => format!(
-            "{n_up} of {n_voters} voting servers are reachable; quorum is lost, and writes fail until {majority} are \
-             reachable\n"
-        ),
-    });
-    text
+    text + &quorum_line(members, answers)
+}
+
+/// Why a server is not ready, in a word. Version 0.2.0 reports only a full disk.
+fn stall(answer: &Value) -> Option<&str> {
+    answer["stall"]["name"].as_str().or_else(|| answer["diskFull"].is_string().then_some("disk-full"))
+}
+
+/// A server that was replaced may not know it yet. Then the leader is the one that most servers follow.
+fn leader(answers: &[Option<Value>]) -> Option<&Value> {
+    let answers = || answers.iter().flatten();
+    let n_followers = |leader: &&Value| answers().filter(|answer| answer["leader"]["name"] == leader["name"]).count();
+    answers().filter(|answer| answer["leading"] == true).max_by_key(n_followers)
+}
+
+fn quorum_line(members: &[Value], answers: &[Option<Value>]) -> String {
+    let voters = || members.iter().zip(answers).filter(|(member, _)| member["learner"] != true);
+    let reachable = || voters().filter_map(|(_, answer)| answer.as_ref());
+    let n_voters = voters().count();
+    let n_up = reachable().count();
+    let n_ready = reachable().filter(|answer| stall(answer).is_none()).count();
+    let majority = n_voters / 2 + 1;
+    let reach = format!("{n_up} of {n_voters} voting servers are reachable");
+    let write = format!("{n_ready} of {n_voters} voting servers can write");
+    match n_ready.checked_sub(majority) {
+        None if n_up < majority => format!("{reach}; quorum is lost, and writes fail until {majority} are reachable\n"),
+        None => format!("{write}; writes fail until a quorum of {majority} is ready\n"),
+        Some(0) if n_ready < n_up => format!("{write}; one more failure loses quorum\n"),
+        Some(n) if n_ready < n_up => format!("{write}; {n} more can fail without losing quorum\n"),
+        Some(0) => format!("{reach}; one more failure loses quorum\n"),
+        Some(n) => format!("{reach}; {n} can fail without losing quorum\n"),
+    }
 }
 
 #[cfg(test)]
@@ -121,6 +134,21 @@ mod tests {
     fn a_full_disk_is_named_and_does_not_count_for_quorum() {
         let text = table(&[json!({"name": "s1", "id": 1})], &[Some(json!({"diskFull": "the disk of s1 is full"}))]);
         for part in [" disk-full ", "\nthe disk of s1 is full\n", "0 of 1 voting servers can write; writes fail"] {
+            assert!(text.contains(part), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_replaced_leader_is_not_shown_as_one_and_a_stalled_server_does_not_count() {
+        let members = ["s1", "s2", "s3"].map(|name| json!({"name": name, "id": 1}));
+        let mut answers = [("s1", "s2"), ("s2", "s2"), ("s3", "s3")]
+            .map(|(name, leader)| json!({"name": name, "leading": name == leader, "leader": {"name": leader}}));
+        answers[2]["stall"] = json!({"name": "stalled", "message": "it hangs"});
+        let text = table(&members, &answers.map(Some));
+        let leaders: Vec<&str> = text.lines().filter(|line| line.contains(" leader ")).collect();
+        assert!(matches!(leaders[..], [only] if only.starts_with("s2")), "{text}");
+        for part in [" stalled ", "\ns3 is not ready: it hangs\n", "2 of 3 voting servers can write; one more failure"]
+        {
             assert!(text.contains(part), "{text}");
         }
     }

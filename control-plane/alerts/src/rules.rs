@@ -76,6 +76,8 @@ rules! {
     SERVER_DOWN: "ServerDown" Critical 60,
     QUORUM_LOST: "QuorumLost" Critical 60,
     SERVER_DISK_FULL: "ServerDiskFull" Critical 0,
+    SERVER_DISK_SLOW: "ServerDiskSlow" Warning 10,
+    SERVER_STALLED: "ServerStalled" Critical 10,
     AUDIT_FAILING: "AuditLogFailing" Warning 0,
 }
 

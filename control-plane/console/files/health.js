@@ -23,8 +23,9 @@ let nFailures = 0;
 async function ask() {
   health.isReachable = true;
   try {
-    const { alerts, servers = null, receivers = null, partial, hasLeader } = await get("/copepod/v1/alerts", { signal: AbortSignal.timeout(ANSWER_MS) });
+    const { alerts, servers = null, receivers = null, partial, hasLeader, notReady } = await get("/copepod/v1/alerts", { signal: AbortSignal.timeout(ANSWER_MS) });
     Object.assign(health, { alerts, servers, receivers, isPartial: partial, isServed: true });
+    if (notReady) return `This server is not ready: ${notReady}. Running pods are not affected, but nothing can be changed through it.`;
     return hasLeader ? "" : "This server has no quorum: it cannot reach a majority of the servers. Running pods are not affected, but nothing can be changed.";
   } catch (error) {
     // An older server, or another Kubernetes.
@@ -64,7 +65,7 @@ export const alertsIn = (namespace) => health.alerts.filter(({ object }) => !nam
 export function serverState({ name, leader, voter, silent }) {
   if (health.isStale) return ["unknown", ""];
   if (leader) return ["leader", "good"];
-  if (silent || health.alerts.some((alert) => alert.name === "ServerDown" && alert.object.name === name)) return ["not responding", "bad"];
-  // Only the leader knows at once that a follower is silent.
+  if (silent || health.alerts.some((alert) => alert.name === "ServerDown" && alert.object.name === name)) return ["not ready", "bad"];
+  // Only the leader knows at once that a follower is not ready.
   return voter ? ["follower", silent === null ? "" : "good"] : ["catching up", "moving"];
 }

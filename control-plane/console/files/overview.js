@@ -49,12 +49,12 @@ export function overview({ namespace, onEnd, seesNodes }) {
     const nReady = [...nodes.rows.values()].filter((row) => isReady(row.object)).length;
     const nRunning = rows.filter((row) => cell(row, "Status") === "Running").length;
     const nBad = groups.reduce((sum, group) => sum + group.rows.length, 0);
-    const nSilent = (health.servers ?? []).filter((server) => serverState(server)[1] === "bad").length;
+    const nDown = (health.servers ?? []).filter((server) => serverState(server)[1] === "bad").length;
     const error = pods.error ?? nodes.error;
     if (error && !rows.length) setText(summary, explain(error, "pods"));
     else if (pods.isComplete || rows.length) {
       const size = nodes.rows.size && `${nReady === nodes.rows.size ? plural(nReady, "node") : `${nReady} of ${plural(nodes.rows.size, "node")}`} ready`;
-      const all = [nSilent && `${nSilent} of ${plural(health.servers.length, "server")} not responding`, size, `${plural(nRunning, "pod")} running${namespace && ` in ${namespace}`}`, nBad && `${digits(nBad)} unhealthy`];
+      const all = [nDown && `${nDown} of ${plural(health.servers.length, "server")} not ready`, size, `${plural(nRunning, "pod")} running${namespace && ` in ${namespace}`}`, nBad && `${digits(nBad)} unhealthy`];
       setText(summary, `${health.isStale || error ? "Last known state: " : ""}${all.filter(Boolean).join(" · ")}`);
       if (nodes.rows.size || !seesNodes) shownOnce();
     }

@@ -17,12 +17,14 @@ use super::{AdminApi, AdminApiState, answer, member_to_json, refusal};
 pub async fn server_status(State(context): AdminApiState) -> Response {
     let role = context.replica.role().borrow().clone();
     let members: Vec<Value> = context.replica.members().iter().map(member_to_json).collect();
+    let stall = context.replica.progress().stall();
     let itself = json!({
         "name": context.name,
         "address": context.authority.server.address,
         "version": copepod_binaries::running_build().version,
         "revision": context.replica.view().revision().0,
         "leading": role.leading,
+        "stall": stall.map(|stall| json!({"name": stall.name(), "message": stall.to_string()})),
         "diskFull": context.replica.full_disk(),
         "leader": role.leader.as_ref().map(member_to_json),
         "members": members,

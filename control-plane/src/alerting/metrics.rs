@@ -22,8 +22,8 @@ pub fn write(replica: &Replica, alerts: &[Alert], page: &mut MetricsPage) {
         page.single(name, kind, help, value);
     }
     let peers = || members.iter().filter_map(|member| Some((member.name.as_str(), health.peers.get(&member.id)?)));
-    page.family("copepod_raft_peer_up", "gauge", "On the leader: 1 if it hears from this server.");
-    peers().for_each(|(name, peer)| page.sample(&[("server", name)], u8::from(!peer.is_silent)));
+    page.family("copepod_raft_peer_up", "gauge", "On the leader: 1 if this server is ready.");
+    peers().for_each(|(name, peer)| page.sample(&[("server", name)], u8::from(!peer.is_down)));
     page.family("copepod_raft_peer_lag_entries", "gauge", "On the leader: committed entries that this server lacks.");
     peers().for_each(|(name, peer)| page.sample(&[("server", name)], health.committed.saturating_sub(peer.matched)));
     page.family("etcd_disk_wal_fsync_duration_seconds", "histogram", "Duration of fdatasync on the Raft log.");

@@ -2,6 +2,7 @@
 //! and the Service under which pods reach the API.
 
 pub(crate) mod address_pools;
+pub(crate) mod api_endpoints;
 pub(crate) mod backup_schedules;
 pub(crate) mod cluster_roles;
 pub(crate) mod crds;
@@ -28,15 +29,15 @@ use copepod_api::{
     persistent_volumes,
     resource::{NAMESPACES, SECRETS, SERVICES},
     service_cidrs::{DEFAULT_SERVICE_CIDR, IPV6_POD_CIDR},
-    validation::endpoint_ip,
 };
 use copepod_controllers::services::certificates::{AUTHORITY_NAMESPACE, AUTHORITY_SECRET};
 use copepod_identity::{AccountKeys, ApplicationAuthority, FrontProxyAuthority};
 use copepod_registry::SYSTEM_PRIORITIES;
-use copepod_replica::{RaftMember, Replica};
+use copepod_replica::Replica;
 use copepod_store::{ClusterStore, View, WatchEvent};
 use serde_json::{Value, json};
-use tokio::sync::watch;
+
+use self::api_endpoints::ServerStates;
 
 const INITIAL_NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", LEASES_NAMESPACE];
 
@@ -47,17 +48,17 @@ const RETRY: Duration = Duration::from_secs(1);
 const UPGRADE_RETRY: Backoff = Backoff::new(RETRY, Duration::from_secs(300));
 
 /// Creates what is missing, upgrades what is outdated, and keeps the endpoints of `kubernetes` at the servers'
-/// addresses, while this server leads. `network` has the settings for a new cluster.
+/// addresses and readiness, while this server leads. `network` has the settings for a new cluster.
 pub async fn run(store: Arc<dyn ClusterStore>, replica: Replica, network: ClusterNetwork) {
     let user = User::system("system:bootstrap");
-    let mut membership = replica.membership();
-    create_essentials(&*store, &user, &mut membership, &network).await;
+    let mut servers = ServerStates::of(&replica);
+    create_essentials(&*store, &user, &mut servers, &network).await;
     let follow_servers = async {
         loop {
             let from = store.view().revision();
-            create_essentials(&*store, &user, &mut membership, &network).await;
+            create_essentials(&*store, &user, &mut servers, &network).await;
             tokio::select! {
-                changed = membership.changed() => if changed.is_err() { return },
+                changed = servers.changed() => if changed.is_err() { return },
                 () = api_service_changes(&*store, from) => (),
             }
         }
@@ -87,17 +88,15 @@ async fn api_service_changes(store: &dyn ClusterStore, from: Revision) {
 async fn create_essentials(
     store: &dyn ClusterStore,
     user: &User,
-    membership: &mut watch::Receiver<Arc<Vec<RaftMember>>>,
+    servers: &mut ServerStates,
     network: &ClusterNetwork,
 ) {
     loop {
-        let servers: BTreeMap<(IpAddr, u16), bool> = membership
-            .borrow_and_update()
-            .iter()
-            .filter_map(|member| Some((split(&member.address)?, !member.learner)))
-            .collect();
+        let view = store.view();
+        let servers = servers.readiness(&view);
         // In one transaction, so that nobody sees a cluster with only a part of it.
-        let requests = missing(&store.view(), user, &servers, network, Timestamp::now());
+        let requests = missing(&view, user, &servers, network, Timestamp::now());
+        drop(view);
         if requests.is_empty() {
             return;
         }
@@ -127,22 +126,6 @@ fn is_managed_only_by(object: &Object, manager: &str) -> bool {
     let managers = object["metadata"]["managedFields"].as_array().map(Vec::as_slice).unwrap_or_default();
     let is_ours = |entry: &Value| entry["manager"] == manager || entry["subresource"] == "status";
     !managers.is_empty() && managers.iter().all(is_ours)
-}
-
-/// Whether the endpoints of `kubernetes`, which nodes learn together with the list of servers, lack this address.
-pub fn is_unpublished(view: &View, address: &str) -> bool {
-    let address = split(address).map(|(address, _)| address);
-    let family = IpFamily::of(view.network().api_address());
-    let address = address.filter(|it| family.has(*it) && endpoint_ip::validate_endpoint_ip(*it).is_ok());
-    let (Some(address), Some(slice)) = (address, view.get::<EndpointSlice>("default", "kubernetes")) else {
-        return false;
-    };
-    !String::from_utf8_lossy(&slice.object().bytes()).contains(&format!("\"{address}\""))
-}
-
-fn split(address: &str) -> Option<(IpAddr, u16)> {
-    let (host, port) = address.rsplit_once(':')?;
-    Some((host.trim_matches(['[', ']']).parse().ok()?, port.parse().ok()?))
 }
 
 fn missing(
@@ -192,7 +175,7 @@ fn missing(
     requests.extend(account_keys(view, user));
     requests.extend(front_proxy(view, user, now));
     requests.extend(application_authority(view, user, now));
-    requests.extend(endpoints(view, user, servers, port, IpFamily::of(network.api_address())));
+    requests.extend(api_endpoints::requests(view, user, servers, port, IpFamily::of(network.api_address())));
     requests
 }
 
@@ -308,68 +291,4 @@ fn application_authority(view: &View, user: &User, now: Timestamp) -> Option<Req
         .ok()?;
     let action = RequestAction::Create { object: secret };
     Some(Request::of::<Secret>(user, AUTHORITY_NAMESPACE, AUTHORITY_SECRET, "", action))
-}
-
-/// The endpoints of `kubernetes`. A server that does not vote yet is not ready: until it votes, one failure may stop
-/// the cluster. A server on a loopback address or in the other IP family is left out, because no pod reaches it.
-fn endpoints(
-    view: &View,
-    user: &User,
-    servers: &BTreeMap<(IpAddr, u16), bool>,
-    port: u16,
-    family: IpFamily,
-) -> Vec<Request> {
-    let mut servers = servers.clone();
-    servers.retain(|(address, _), _| family.has(*address) && endpoint_ip::validate_endpoint_ip(*address).is_ok());
-    let all: Vec<Value> = servers
-        .iter()
-        .map(|((address, _), votes)| json!({"addresses": [address.to_string()], "conditions": {"ready": votes}}))
-        .collect();
-    let ports = json!([{"name": "https", "port": port, "protocol": "TCP"}]);
-    let slice = json!({
-        "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
-        "metadata": {"namespace": "default", "name": "kubernetes",
-                     "labels": {"kubernetes.io/service-name": "kubernetes"}},
-        "addressType": family.name(), "ports": ports, "endpoints": all,
-    });
-    let voting: Vec<Value> = servers
-        .iter()
-        .filter(|(_, votes)| **votes)
-        .map(|((address, _), _)| json!({"ip": address.to_string()}))
-        .collect();
-    let subsets = if voting.is_empty() { json!([]) } else { json!([{"addresses": voting, "ports": ports}]) };
-    // The label keeps others from mirroring this object into a slice: there is one already.
-    let older = json!({
-        "apiVersion": "v1", "kind": "Endpoints",
-        "metadata": {"namespace": "default", "name": "kubernetes",
-                     "labels": {"endpointslice.kubernetes.io/skip-mirror": "true"}},
-        "subsets": subsets,
-    });
-    let kept = [
-        ensure_fields::<EndpointSlice>(view, user, slice, &["endpoints", "ports"]),
-        ensure_fields::<Endpoints>(view, user, older, &["subsets"]),
-    ];
-    kept.into_iter().flatten().collect()
-}
-
-/// The request that creates the object, or sets these fields to what they are in `wanted`; `None` if they are so
-/// already.
-fn ensure_fields<T: TypedResource>(view: &View, user: &User, wanted: Value, fields: &[&str]) -> Option<Request> {
-    let action = match view.object(&Key::new(T::resource(), "default", "kubernetes")) {
-        None => RequestAction::Create { object: wanted },
-        Some(stands) => {
-            let stands: Value = serde_json::from_slice(&stands.bytes()).unwrap_or_default();
-            let labels = &wanted["metadata"]["labels"];
-            let has_label = |(key, value): (&String, &Value)| stands["metadata"]["labels"][key] == *value;
-            if fields.iter().all(|field| stands[*field] == wanted[*field])
-                && labels.as_object().into_iter().flatten().all(has_label)
-            {
-                return None;
-            }
-            let own = fields.iter().map(|field| ((*field).to_owned(), wanted[*field].clone()));
-            let own = own.chain([("metadata".to_owned(), json!({"labels": labels}))]);
-            RequestAction::Patch { patch: Patch::Merge(Value::Object(own.collect())) }
-        }
-    };
-    Some(Request::of::<T>(user, "default", "kubernetes", "", action))
 }

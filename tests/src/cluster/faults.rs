@@ -4,6 +4,7 @@ pub(crate) mod chaos;
 pub(crate) mod clocks;
 pub(crate) mod failures;
 pub(crate) mod firewalls;
+pub(crate) mod frozen;
 pub(crate) mod ipv6;
 pub(crate) mod machines;
 pub(crate) mod mesh;
