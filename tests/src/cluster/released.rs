@@ -5,12 +5,16 @@
 //!
 //! `released/6a60fd7a/` has what a cluster of that commit left: the directories of its server and its node, a backup
 //! file, an encrypted repository, and its objects. The pod `db-0` had written three files to its volume.
+//!
+//! `released/3c364b4b/` has the same of version 0.2.0, and the output of `copepod history -A`. That cluster also ran the
+//! project in `compose.yaml` and had a pushed image, an alert receiver, a silence and a revocation. The kubeconfig of
+//! its user `deployer`, who may edit the namespace `shop`, is in the server's directory.
 
 use std::{
     fs,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::{Child, Command, Output, Stdio},
     time::Duration,
 };
 
@@ -39,6 +43,7 @@ fn empty_directory(name: &str) -> PathBuf {
 
 struct Server {
     data_dir: PathBuf,
+    address: String,
     process: Child,
 }
 
@@ -46,7 +51,11 @@ impl Server {
     fn start(data_dir: &Path, address: &str) -> Server {
         let log = fs::File::create(data_dir.with_file_name("log")).expect("made");
         let process = Server::command(data_dir, address).stdin(Stdio::null()).stderr(log).spawn();
-        Server { data_dir: data_dir.to_owned(), process: process.expect("the binary runs") }
+        Server {
+            data_dir: data_dir.to_owned(),
+            address: address.to_owned(),
+            process: process.expect("the binary runs"),
+        }
     }
 
     /// A released schedule writes to /var/backups, so the server gets one of its own.
@@ -55,15 +64,34 @@ impl Server {
         let script = r#"mkdir -p /var/backups && mount -t tmpfs none /var/backups && exec "$0" "$@""#;
         command.args(["--mount", "sh", "-c", script]).arg(program());
         command.args(["server", "--name", "s1", "--config", "/dev/null", "--listen", address, "--advertise", address]);
+        // The released history must not expire as the files age.
+        command.args(["--history-retention", "876000h"]);
         command.arg("--data-dir").arg(data_dir);
         command
     }
 
     fn copepod(&self, words: &str) -> Option<String> {
-        let mut command = Command::new(program());
-        command.args(words.split(' ')).arg("--kubeconfig").arg(self.data_dir.join("admin.kubeconfig"));
-        let output = command.stdin(Stdio::null()).output().expect("the binary runs");
+        let output = self.run_as("admin", words);
         output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+    }
+
+    #[track_caller]
+    fn ok(&self, words: &str) -> String {
+        let output = self.run_as("admin", words);
+        assert!(output.status.success(), "{words}: {}\n{}", text(&output), self.log());
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    }
+
+    fn run_as(&self, user: &str, words: &str) -> Output {
+        let mut command = Command::new(program());
+        command.args(words.split(' ')).arg("--kubeconfig").arg(self.data_dir.join(format!("{user}.kubeconfig")));
+        // A released kubeconfig names the address that the server had.
+        command.args(["--server", &format!("https://{}", self.address)]);
+        command.env("TZ", "UTC").stdin(Stdio::null()).output().expect("the binary runs")
+    }
+
+    fn log(&self) -> String {
+        fs::read_to_string(self.data_dir.with_file_name("log")).unwrap_or_default()
     }
 
     fn get(&self, words: &str) -> Value {
@@ -85,8 +113,7 @@ fn the_data_of_a_released_server_opens_and_keeps_its_network() {
     extract("server.tar.zst", &directory);
     let server = Server::start(&directory.join("s1"), ADDRESS);
     let network = || server.get("configmap copepod-network -n kube-system");
-    let log = || fs::read_to_string(server.data_dir.with_file_name("log")).unwrap_or_default();
-    assert!(within(Duration::from_secs(60), || network()["data"].is_object()), "{}", log());
+    assert!(within(Duration::from_secs(60), || network()["data"].is_object()), "{}", server.log());
     let data = json!({
         "clusterCIDR": "10.244.0.0/16,240.0.0.0/8", "nodeCIDRMaskSize": "24", "serviceCIDR": "10.96.0.0/16",
         "serviceNodePortRange": "30000-32767", "clusterDomain": "cluster.local",
@@ -126,35 +153,46 @@ fn assert_has_the_released_files(volume: &Path) {
     assert_eq!(fs::read_link(volume.join("link")).expect("a link"), Path::new("kept"));
 }
 
-/// Of the kinds that users wrote.
-fn assert_has_the_released_objects(server: &Server) {
-    let log = || fs::read_to_string(server.data_dir.with_file_name("log")).unwrap_or_default();
-    assert!(within(PATIENCE, || server.get("statefulset db").is_object()), "{}", log());
-    let objects: Vec<Value> = serde_json::from_slice(&decompressed("6a60fd7a/objects.json.zst")).expect("JSON");
-    let kinds = "AddressPool Deployment Gateway HTTPRoute Ingress NetworkPolicy PersistentVolumeClaim StatefulSet";
+/// The kinds that users wrote in every release.
+const KINDS: &str = "AddressPool ConfigMap Deployment Gateway HTTPRoute Ingress NetworkPolicy PersistentVolume \
+    PersistentVolumeClaim Secret Service StatefulSet";
+
+/// The further ones of 0.2.0.
+const KINDS_OF_3C364B4B: &str = "BackupSchedule HorizontalPodAutoscaler Job PushedImage Revocation RoleBinding User";
+
+/// Asserts that all objects of these kinds are there, except those that a server rewrites at its start.
+fn assert_has_the_released_objects(server: &Server, commit: &str, kinds: &str) {
+    assert!(within(PATIENCE, || server.get("statefulset db").is_object()), "{}", server.log());
+    let released = decompressed(&format!("{commit}/objects.json.zst"));
+    let released: Vec<Value> = serde_json::from_slice(&released).expect("JSON");
+    let is_the_servers = |object: &Value| {
+        let name = string(&object["metadata"]["name"]);
+        ["copepod-upgrade", "extension-apiserver-authentication", "gateway-api"].contains(&name.as_str())
+            || name.starts_with("join-token-")
+    };
     for kind in kinds.split(' ') {
-        let object = objects.iter().find(|object| object["kind"] == kind).expect("one of each kind");
-        let found = server.get(&format!("{} {}", kind.to_lowercase(), string(&object["metadata"]["name"])));
-        assert_eq!(
-            (&found["metadata"]["uid"], &found["spec"]),
-            (&object["metadata"]["uid"], &object["spec"]),
-            "{kind}"
-        );
+        let found = server.get(&format!("{} -A", kind.to_lowercase()));
+        let found = found["items"].as_array().expect("a list");
+        let objects: Vec<&Value> = released.iter().filter(|it| it["kind"] == kind && !is_the_servers(it)).collect();
+        assert!(!objects.is_empty(), "{commit} has no {kind}");
+        for object in objects {
+            let name = format!("{kind} {}", object["metadata"]["name"]);
+            let found = found.iter().find(|it| it["metadata"]["uid"] == object["metadata"]["uid"]).expect(&name);
+            // Certificates are renewed as the files age.
+            let fields = if object["type"] == "kubernetes.io/tls" { "type" } else { "spec data roleRef subjects" };
+            fields.split(' ').for_each(|field| assert_eq!(found[field], object[field], "{field} of {name}"));
+        }
     }
 }
 
-#[test]
-fn the_server_and_the_backups_of_6a60fd7a_open_whole() {
-    const ADDRESS: &str = "127.0.0.1:16444";
-    let directory = empty_directory("released-6a60fd7a");
-    extract("6a60fd7a/server.tar.zst", &directory);
-    extract("6a60fd7a/repository.tar.zst", &directory);
-    fs::write(directory.join("cluster.backup"), decompressed("6a60fd7a/cluster.backup.zst")).expect("written");
+/// Restores the backup file and the repository of a release, and hands each restored server to `check`.
+fn restore_the_backups(commit: &str, directory: &Path, address: &str, check: impl Fn(&Server)) {
+    extract(&format!("{commit}/repository.tar.zst"), directory);
+    let file = decompressed(&format!("{commit}/cluster.backup.zst"));
+    fs::write(directory.join("cluster.backup"), file).expect("written");
     fs::write(directory.join("password"), "released\n").expect("written");
-    assert_has_the_released_objects(&Server::start(&directory.join("s1"), ADDRESS));
-
     let copepod = |words: String| {
-        let output = Command::new(program()).args(words.split(' ')).current_dir(&directory).output().expect("it runs");
+        let output = Command::new(program()).args(words.split(' ')).current_dir(directory).output().expect("it runs");
         assert!(output.status.success(), "{words}: {}", text(&output));
         text(&output)
     };
@@ -163,14 +201,98 @@ fn the_server_and_the_backups_of_6a60fd7a_open_whole() {
         assert!(copepod(format!("restore {backup} --check")).contains("all well"));
         copepod(format!("restore {backup} --volumes all --to-directory files{n}"));
         assert_has_the_released_files(&directory.join(format!("files{n}/default/data-db-0")));
-        copepod(format!("restore {backup} --data-dir restored{n} --name s1 --advertise {ADDRESS}"));
-        assert_has_the_released_objects(&Server::start(&directory.join(format!("restored{n}")), ADDRESS));
+        copepod(format!("restore {backup} --data-dir restored{n} --name s1 --advertise {address}"));
+        check(&Server::start(&directory.join(format!("restored{n}")), address));
     }
 }
 
-/// As after a reboot during which the binary was upgraded, and before any server is reachable.
+#[test]
+fn the_server_and_the_backups_of_6a60fd7a_open_whole() {
+    const ADDRESS: &str = "127.0.0.1:16444";
+    let directory = empty_directory("released-6a60fd7a");
+    extract("6a60fd7a/server.tar.zst", &directory);
+    let check = |server: &Server| assert_has_the_released_objects(server, "6a60fd7a", KINDS);
+    check(&Server::start(&directory.join("s1"), ADDRESS));
+    restore_the_backups("6a60fd7a", &directory, ADDRESS, check);
+}
+
+#[test]
+fn the_server_and_the_backups_of_3c364b4b_open_whole() {
+    const ADDRESS: &str = "127.0.0.1:16445";
+    let directory = empty_directory("released-3c364b4b");
+    extract("3c364b4b/server.tar.zst", &directory);
+    let deployer = fs::read(directory.join("s1/deployer.kubeconfig")).expect("in the archive");
+    let check = |server: &Server| {
+        assert_has_the_released_objects(server, "3c364b4b", &format!("{KINDS} {KINDS_OF_3C364B4B}"));
+        fs::write(server.data_dir.join("deployer.kubeconfig"), &deployer).expect("written");
+        assert_the_released_user_edits_its_project(server);
+    };
+    let server = Server::start(&directory.join("s1"), ADDRESS);
+    check(&server);
+    assert_has_the_released_history(&server);
+    drop(server);
+    restore_the_backups("3c364b4b", &directory, ADDRESS, check);
+    for files in ["files0", "files1"] {
+        let page = fs::read_to_string(directory.join(files).join("shop/shop-uploads/index.html"));
+        assert_eq!(page.expect("the file of the Compose project"), "up\n");
+    }
+}
+
+/// The user's token is valid, its permissions are the same, and applying the Compose project again restarts nothing.
+fn assert_the_released_user_edits_its_project(server: &Server) {
+    let applied = server.run_as("deployer", &format!("apply -f {RELEASED}/3c364b4b/compose.yaml --dry-run"));
+    assert!(applied.status.success(), "{}", text(&applied));
+    let applied = String::from_utf8_lossy(&applied.stdout);
+    for object in ["shop-uploads", "service/migrate", "service/site", "migrate-d5be5e2e", "deployment.apps/site"] {
+        assert!(applied.lines().any(|line| line.contains(object) && line.contains(" unchanged")), "{applied}");
+    }
+    let refused = text(&server.run_as("deployer", "get secrets -n default"));
+    assert!(refused.contains("deployer") && refused.contains("forbidden"), "{refused}");
+}
+
+/// The history lists the same transactions, shows past states, and undoes a change.
+fn assert_has_the_released_history(server: &Server) {
+    let rows = |table: &str| -> Vec<String> {
+        table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect()
+    };
+    let released = rows(&String::from_utf8_lossy(&decompressed("3c364b4b/history.txt.zst")));
+    let listed = rows(&server.ok("history -A --limit 1000"));
+    assert!(listed.windows(released.len()).any(|part| part == released), "{listed:#?}");
+
+    let greeting = |words: &str| string(&server.get(words)["data"]["greeting"]);
+    let first = greeting("configmap web --at 269");
+    assert!(!first.is_empty() && first != greeting("configmap web"), "{first}");
+    server.ok("undo 270 --yes");
+    assert_eq!(greeting("configmap web"), first);
+}
+
 #[test]
 fn the_node_of_6a60fd7a_starts_its_pod_on_its_volume() {
+    start_the_released_node("6a60fd7a", "pvc-349c413d-d3ac-4688-97b3-c15337e445fd");
+}
+
+#[test]
+fn the_node_of_3c364b4b_starts_its_pods_on_their_volumes() {
+    let cluster = start_the_released_node("3c364b4b", "pvc-cf2983c1-d39f-4386-b529-24efcea00802");
+    let site = process_of_n1(&cluster, "busybox\0httpd\0-f\0-p\x008000\0");
+    let kept = cluster.directory().join("n1/storage/pvc-2fdbfb80-5fb4-4b59-84e4-60423d5322ce");
+    let inode = |volume: &Path| fs::metadata(volume.join("index.html")).expect("a file").ino();
+    assert_eq!(inode(&site.join("root/uploads")), inode(&kept));
+}
+
+/// Waits for a process in a pod whose command line begins so. Returns its directory in /proc.
+fn process_of_n1(cluster: &LabCluster, command: &str) -> PathBuf {
+    let is_meant = |process: &PathBuf| {
+        let read = |file: &str| fs::read_to_string(process.join(file)).unwrap_or_default();
+        read("cgroup").contains(&format!("/{LAB}-n1/")) && read("cmdline").starts_with(command)
+    };
+    let process = || fs::read_dir("/proc").expect("mounted").flatten().map(|it| it.path()).find(is_meant);
+    cluster.until(&format!("{command:?} runs"), || process().is_some());
+    process().expect("it runs")
+}
+
+/// As after a reboot during which the binary was upgraded, and before any server is reachable.
+fn start_the_released_node(commit: &str, volume_of_database: &str) -> LabCluster {
     let cluster = LabCluster::up(1, 1);
     let root = busybox_root().display().to_string();
     cluster.ok(&["image", "build", "example.org/bb:1", "--directory", &root, "--entrypoint", "/bin/sh"]);
@@ -179,18 +301,12 @@ fn the_node_of_6a60fd7a_starts_its_pod_on_its_volume() {
     cluster.in_namespace("n1", &["ip", "route", "flush", "exact", "0.0.0.0/0"]);
     let node = cluster.directory().join("n1");
     fs::rename(&node, node.with_file_name("n1-replaced")).expect("moved");
-    extract("6a60fd7a/agent.tar.zst", &cluster.directory());
-    let inode =
-        fs::metadata(node.join("storage/pvc-349c413d-d3ac-4688-97b3-c15337e445fd/numbers")).expect("a file").ino();
+    extract(&format!("{commit}/agent.tar.zst"), &cluster.directory());
+    let inode = fs::metadata(node.join("storage").join(volume_of_database).join("numbers")).expect("a file").ino();
     cluster.try_run(&["lab", "heal", "n1"]);
-    let is_database = |process: &Path| {
-        let read = |file: &str| fs::read_to_string(process.join(file)).unwrap_or_default();
-        read("cgroup").contains(&format!("/{LAB}-n1/")) && read("cmdline").starts_with("busybox\0sleep\0")
-    };
-    let database = || fs::read_dir("/proc").expect("mounted").flatten().map(|it| it.path()).find(|it| is_database(it));
-    cluster.until("the database runs", || database().is_some());
-    let volume = database().expect("it runs").join("root/data");
+    let volume = process_of_n1(&cluster, "busybox\0sleep\0").join("root/data");
     assert_has_the_released_files(&volume);
     // On an empty volume the pod would have written the same files again.
     assert_eq!(fs::metadata(volume.join("numbers")).expect("a file").ino(), inode);
+    cluster
 }
