@@ -99,7 +99,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
                 pods::is_ready(pod) && !pod.meta.is_terminating() && !granted.contains_key(pod.key.name())
             });
             let healthy = i32::try_from(healthy.count()).unwrap_or(i32::MAX);
-            let allowed = if expected > 0 { (healthy - desired).max(0) } else { 0 };
+            let allowed = if expected > 0 { healthy.saturating_sub(desired).max(0) } else { 0 };
             status.current_healthy = Some(healthy);
             status.desired_healthy = Some(desired);
             status.expected_pods = Some(expected);
@@ -149,7 +149,7 @@ fn needs(view: &View, budget: &PodDisruptionBudget, pods: &[&Arc<Object>]) -> Re
     match (spec.max_unavailable, spec.min_available) {
         (Some(max), _) => {
             let expected = expected(view, pods)?;
-            Ok((expected, (expected - int_or_percent::resolve(&max, expected, Round::Up)).max(0)))
+            Ok((expected, expected.saturating_sub(int_or_percent::resolve(&max, expected, Round::Up)).max(0)))
         }
         (None, Some(IntOrString::Int(min))) => Ok((n_pods, min)),
         (None, Some(min)) => {

@@ -7,7 +7,7 @@ mod policy;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use copepod_api::{
     Backoff, DeleteOptions, Key, Object, PartialObject, Plan, Request, RequestAction, Status, Timestamp, TypedObject,
@@ -304,10 +304,10 @@ fn report(status: &mut JobStatus, spec: &JobSpec, tally: &JobPodCounts<'_>, acti
     // Upstream lists pods here between counting them and removing their finalizers. Here both happen at once.
     status.uncounted_terminated_pods = Some(UncountedTerminatedPods::default());
     if is_indexed(spec) {
-        let told = indexes::format(&tally.completed_indexes);
+        let told = tally.completed_indexes.to_string();
         status.completed_indexes = (!told.is_empty()).then_some(told);
         let per_index = spec.backoff_limit_per_index.is_some();
-        status.failed_indexes = per_index.then(|| indexes::format(&tally.failed_indexes));
+        status.failed_indexes = per_index.then(|| tally.failed_indexes.to_string());
     }
 }
 
@@ -317,8 +317,8 @@ fn wanted(spec: &JobSpec, tally: &JobPodCounts<'_>) -> usize {
     let parallelism = number(spec.parallelism.unwrap_or(1));
     match spec.completions {
         Some(completions) => {
-            let failed = if is_indexed(spec) { tally.failed_indexes.len() } else { 0 };
-            parallelism.min(number(completions - tally.succeeded).saturating_sub(failed))
+            let failed = if is_indexed(spec) { tally.failed_indexes.count() } else { 0 };
+            parallelism.min(number(completions.saturating_sub(tally.succeeded)).saturating_sub(failed))
         }
         None if tally.succeeded > 0 => tally.active.len().min(parallelism),
         None => parallelism,
@@ -425,9 +425,9 @@ fn indexed_pods(
     missing: usize,
 ) -> Vec<(String, Value)> {
     let job = work.job.key().name();
-    let done: BTreeSet<u32> = tally.completed_indexes.union(&tally.failed_indexes).copied().collect();
-    let free =
-        (0..completions(work.spec)).filter(|index| !done.contains(index) && !tally.occupied_indexes.contains(index));
+    let done: indexes::CompletionIndexes =
+        tally.completed_indexes.ranges().chain(tally.failed_indexes.ranges()).collect();
+    let free = done.gaps(0..completions(work.spec)).flatten().filter(|index| !tally.occupied_indexes.contains(index));
     due(plan, work, tally, free, missing)
         .into_iter()
         .filter_map(|index| {

@@ -129,10 +129,10 @@ impl CertificateOrder {
     pub fn refused(&self, refusal: &OrderRefusal, deadline: Option<Timestamp>, now: Timestamp) -> CertificateOrder {
         let mut next = CertificateOrder { refusal: Some(refusal.message.clone()), is_delayed: false, ..self.clone() };
         let (least, own) = if refusal.is_final {
-            (next.url, next.refusals, next.faults) = (None, self.refusals + 1, 0);
-            (AFTER_REFUSAL.first, AFTER_REFUSAL.delay(2 * self.refusals + 1))
+            (next.url, next.refusals, next.faults) = (None, self.refusals.saturating_add(1), 0);
+            (AFTER_REFUSAL.first, AFTER_REFUSAL.delay(self.refusals.saturating_mul(2).saturating_add(1)))
         } else {
-            next.faults += 1;
+            next.faults = self.faults.saturating_add(1);
             // Orders that failed together differ in their names.
             let random = fnv1a(&[self.namespace.as_bytes(), self.secret.as_bytes()]) % 1000;
             (AFTER_FAULT.first, AFTER_FAULT.jittered(next.faults, random as f64 / 1000.0))

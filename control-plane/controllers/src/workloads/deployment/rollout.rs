@@ -53,7 +53,7 @@ impl ReplicaSetDraft {
         let spec = live.spec.as_ref();
         ReplicaSetDraft {
             name: live.key().name().to_owned(),
-            replicas: spec.and_then(|spec| spec.replicas).unwrap_or(1),
+            replicas: spec.and_then(|spec| spec.replicas).unwrap_or(1).max(0),
             annotations: live.meta().annotations.to_map(),
             min_ready_seconds: spec.and_then(|spec| spec.min_ready_seconds).unwrap_or(0),
             live: Some(live.clone()),
@@ -74,19 +74,19 @@ impl ReplicaSetDraft {
 
     /// How many pods it has, by its status.
     pub fn actual(&self) -> i32 {
-        self.status().map_or(0, |status| status.replicas)
+        self.status().map_or(0, |status| status.replicas).max(0)
     }
 
     pub fn ready(&self) -> i32 {
-        self.status().and_then(|status| status.ready_replicas).unwrap_or(0)
+        self.status().and_then(|status| status.ready_replicas).unwrap_or(0).max(0)
     }
 
     pub fn available(&self) -> i32 {
-        self.status().and_then(|status| status.available_replicas).unwrap_or(0)
+        self.status().and_then(|status| status.available_replicas).unwrap_or(0).max(0)
     }
 
     pub fn terminating(&self) -> i32 {
-        self.status().and_then(|status| status.terminating_replicas).unwrap_or(0)
+        self.status().and_then(|status| status.terminating_replicas).unwrap_or(0).max(0)
     }
 
     fn status(&self) -> Option<&copepod_api::k8s_openapi::api::apps::v1::ReplicaSetStatus> {
@@ -174,11 +174,9 @@ impl<'a> DeploymentRollout<'a> {
     /// The rollout is complete: every pod is new and available.
     pub fn is_complete(&self) -> bool {
         let observed = self.deployment.status.as_ref().and_then(|status| status.observed_generation).unwrap_or(0);
-        let all: i32 = self.sets.iter().map(ReplicaSetDraft::actual).sum();
-        let available: i32 = self.sets.iter().map(ReplicaSetDraft::available).sum();
         self.new_set().map_or(0, ReplicaSetDraft::actual) == self.sizes.replicas
-            && all == self.sizes.replicas
-            && available == self.sizes.replicas
+            && self.sum(ReplicaSetDraft::actual) == self.sizes.replicas
+            && self.sum(ReplicaSetDraft::available) == self.sizes.replicas
             && observed >= self.deployment.meta().generation
     }
 
@@ -187,15 +185,24 @@ impl<'a> DeploymentRollout<'a> {
         (0..self.sets.len()).filter(move |index| Some(*index) != new)
     }
 
+    /// The sum of a count of all sets. Each count may be as large as its type allows.
+    pub fn sum(&self, count: fn(&ReplicaSetDraft) -> i32) -> i32 {
+        self.sets.iter().map(count).fold(0, i32::saturating_add)
+    }
+
     fn total(&self) -> i32 {
-        self.sets.iter().map(|set| set.replicas).sum()
+        self.sum(|set| set.replicas)
     }
 
     /// Gives the set of the current template its number, if there is such a set.
     pub fn annotate_revision(&mut self) {
         let (Some(new), None) = (self.new, self.failed) else { return };
         let newest_old = self.old().map(|old| revision::number(&self.sets[old].annotations)).max().unwrap_or(0);
-        revision::annotate(&mut self.sets[new].annotations, &self.deployment.meta().annotations, newest_old + 1);
+        revision::annotate(
+            &mut self.sets[new].annotations,
+            &self.deployment.meta().annotations,
+            newest_old.saturating_add(1),
+        );
         self.sets[new].min_ready_seconds = self.spec.min_ready_seconds.unwrap_or(0);
         self.revision = self.sets[new].annotations.get(revision::REVISION).cloned();
     }
@@ -224,7 +231,7 @@ impl<'a> DeploymentRollout<'a> {
             if view.object(&Key::new(resource::REPLICA_SETS, namespace, name.as_str())).is_none() {
                 break (hash, name);
             }
-            self.collisions = Some(self.collisions.unwrap_or(0) + 1);
+            self.collisions = Some(self.collisions.unwrap_or(0).wrapping_add(1));
         };
         template["metadata"]["labels"][revision::TEMPLATE_HASH] = json!(hash);
         let mut selector = spec["selector"].clone();
@@ -289,7 +296,7 @@ impl<'a> DeploymentRollout<'a> {
         if spare <= 0 {
             return;
         }
-        let available: i32 = self.sets.iter().map(ReplicaSetDraft::lasting).sum();
+        let available = self.sum(ReplicaSetDraft::lasting);
         let mut spare = (available - self.sizes.min_available()).min(spare);
         for old in self.old() {
             let gone = self.sets[old].replicas.min(spare).max(0);
@@ -358,7 +365,7 @@ impl<'a> DeploymentRollout<'a> {
             drafted.push((set, self.sets[set].replicas + share));
         }
         if let Some((_, first)) = drafted.first_mut() {
-            *first = (*first + change - done).max(0);
+            *first = first.saturating_add(change - done).max(0);
         }
         for (set, replicas) in drafted {
             self.resize(set, replicas);

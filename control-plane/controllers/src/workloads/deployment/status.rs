@@ -75,18 +75,17 @@ pub fn write(plan: &mut Plan, user: &User, rollout: &DeploymentRollout<'_>, now:
 }
 
 fn count(rollout: &DeploymentRollout<'_>, known: &DeploymentStatus) -> DeploymentStatus {
-    let sum = |of: fn(&ReplicaSetDraft) -> i32| rollout.sets().iter().map(of).sum::<i32>();
-    let available = sum(ReplicaSetDraft::available);
+    let available = rollout.sum(ReplicaSetDraft::available);
     let some = |number: i32| (number > 0).then_some(number);
     DeploymentStatus {
         observed_generation: Some(rollout.deployment.meta().generation),
-        replicas: some(sum(ReplicaSetDraft::actual)),
+        replicas: some(rollout.sum(ReplicaSetDraft::actual)),
         updated_replicas: some(rollout.new_set().map_or(0, ReplicaSetDraft::actual)),
-        ready_replicas: some(sum(ReplicaSetDraft::ready)),
+        ready_replicas: some(rollout.sum(ReplicaSetDraft::ready)),
         available_replicas: some(available),
         // Counted by the drafted sizes, so that pods that are not created yet count as unavailable already.
-        unavailable_replicas: some(sum(|set| set.replicas) - available),
-        terminating_replicas: Some(sum(ReplicaSetDraft::terminating)),
+        unavailable_replicas: some(rollout.sum(|set| set.replicas) - available),
+        terminating_replicas: Some(rollout.sum(ReplicaSetDraft::terminating)),
         collision_count: rollout.collisions,
         conditions: known.conditions.clone(),
     }
@@ -158,7 +157,8 @@ fn is_complete(rollout: &DeploymentRollout<'_>, status: &DeploymentStatus) -> bo
 
 /// Whether any count has improved since the last status. A pod without probes becomes ready in each round of a crash loop.
 fn has_progressed(known: &DeploymentStatus, status: &DeploymentStatus, does_ready_count: bool) -> bool {
-    let old = |status: &DeploymentStatus| status.replicas.unwrap_or(0) - status.updated_replicas.unwrap_or(0);
+    let old =
+        |status: &DeploymentStatus| status.replicas.unwrap_or(0).saturating_sub(status.updated_replicas.unwrap_or(0));
     status.updated_replicas > known.updated_replicas
         || old(status) < old(known)
         || does_ready_count && status.ready_replicas > known.ready_replicas

@@ -184,3 +184,22 @@ fn old_sets_beyond_the_limit_are_forgotten() {
         pod of web:4
     "#);
 }
+
+#[test]
+fn the_largest_counts_and_revisions_do_not_wrap_around() {
+    let mut world = ControllerFixture::read("node n1 | deployment web 2");
+    world.run_until_stable();
+    world.edit(KEY, |object| object["spec"]["template"]["spec"]["containers"][0]["image"] = "web:2".into());
+    world.run_until_stable();
+    let sets: Vec<String> =
+        world.view.objects(&copepod_api::resource::REPLICA_SETS, None).map(|set| set.key.name().to_owned()).collect();
+    for name in sets {
+        world.edit(&format!("replicasets.apps default/{name}"), |set| {
+            set["metadata"]["annotations"][super::revision::REVISION] = json!(i64::MAX.to_string());
+            set["spec"]["replicas"] = json!(i32::MAX);
+            set["status"] = json!({"replicas": i32::MAX, "availableReplicas": i32::MAX});
+        });
+    }
+    let plan = world.print(&world.plan(&super::CONTROLLER, KEY));
+    assert!(plan.contains(",replicas:2147483647") && plan.contains("from 2147483647 to 2\n"), "{plan}");
+}

@@ -144,7 +144,7 @@ fn taken(usage: &UsageSample<UsageByContainer>, aim: &UsageTarget<'_>) -> Option
     };
     let mut own = usage.taken.iter().filter(|(name, _)| aim.is_about(name)).map(|(_, amount)| of(amount)).peekable();
     own.peek()?;
-    Some(own.sum())
+    Some(own.fold(0, u64::saturating_add))
 }
 
 /// The part of a pod that autoscalers read: a decoded pod is ten times as large.
@@ -213,10 +213,10 @@ impl Spec<'_> {
         // Init containers that are always restarted are sidecars, and run as long as the others.
         let sidecars =
             self.init_containers.iter().flatten().filter(|own| own.restart_policy.as_deref() == Some("Always"));
-        let mut request = 0;
+        let mut request: u64 = 0;
         for container in self.containers.iter().chain(sidecars).filter(|own| aim.is_about(&own.name)) {
             let missing = || format!("missing request for {} in container {}", aim.resource, container.name);
-            request += stated(&container.resources).ok_or_else(missing)?;
+            request = request.saturating_add(stated(&container.resources).ok_or_else(missing)?);
         }
         match (request, aim.container) {
             (0, Some(name)) => Err(format!("no request for {} in container {name}", aim.resource)),

@@ -65,14 +65,14 @@ fn decide(spec: &JobSpec, status: &JobStatus, tally: &JobPodCounts<'_>, now: Tim
         return Some(JobOutcome { is_success: true, reason: "SuccessPolicy".to_owned(), message });
     }
     if is_indexed(spec) {
-        let failed = tally.failed_indexes.len();
+        let failed = tally.failed_indexes.count();
         if let Some(most) = spec.max_failed_indexes
             && failed > usize::try_from(most).unwrap_or(0)
         {
             let message = "Job has exceeded the specified maximal number of failed indexes";
             return JobOutcome::failed("MaxFailedIndexesExceeded", message);
         }
-        let is_over = failed + tally.completed_indexes.len() >= completions(spec) as usize;
+        let is_over = failed + tally.completed_indexes.count() >= completions(spec) as usize;
         if failed > 0 && is_over {
             return JobOutcome::failed("FailedIndexes", "Job has failed indexes");
         }

@@ -15,7 +15,8 @@ use copepod_api::{
 };
 
 use super::{
-    COMPLETION_INDEX, TRACKING, indexes,
+    COMPLETION_INDEX, TRACKING,
+    indexes::CompletionIndexes,
     policy::{self, PodFailureAction},
 };
 use crate::{pods, time};
@@ -31,8 +32,8 @@ pub struct JobPodCounts<'a> {
     pub newly_finished: Vec<&'a TypedObject<Pod>>,
     pub succeeded: i32,
     pub failed: i32,
-    pub completed_indexes: BTreeSet<u32>,
-    pub failed_indexes: BTreeSet<u32>,
+    pub completed_indexes: CompletionIndexes,
+    pub failed_indexes: CompletionIndexes,
     /// Failures of each index so far.
     pub index_failures: BTreeMap<u32, i32>,
     /// How often each index ended in failure, whether that counts or not, and when it did last.
@@ -52,7 +53,7 @@ impl<'a> JobPodCounts<'a> {
     pub fn of(job: &TypedObject<Job>, spec: &JobSpec, own: &'a [TypedObject<Pod>]) -> JobPodCounts<'a> {
         let status = job.status.clone().unwrap_or_default();
         let below = completions(spec);
-        let set = |text: &Option<String>| indexes::parse(text.as_deref().unwrap_or_default(), below);
+        let set = |text: &Option<String>| CompletionIndexes::parse(text.as_deref().unwrap_or_default(), below);
         let mut tally = JobPodCounts {
             succeeded: status.succeeded.unwrap_or(0),
             failed: status.failed.unwrap_or(0),
@@ -106,14 +107,14 @@ impl<'a> JobPodCounts<'a> {
                 }
                 _ => {
                     tally.ready += usize::from(pods::is_ready(pod.object()));
-                    tally.restarts += total_restarts(pod);
+                    tally.restarts = tally.restarts.saturating_add(total_restarts(pod));
                     tally.occupied_indexes.extend(index);
                     tally.active.push(pod);
                 }
             }
         }
         if is_indexed(spec) {
-            tally.succeeded = i32::try_from(tally.completed_indexes.len()).unwrap_or(i32::MAX);
+            tally.succeeded = i32::try_from(tally.completed_indexes.count()).unwrap_or(i32::MAX);
         }
         ends.sort();
         let since = ends.iter().rposition(|(_, well)| *well).map_or(0, |place| place + 1);
@@ -126,8 +127,8 @@ impl<'a> JobPodCounts<'a> {
     fn success(&mut self, index: Option<u32>, pod: &'a TypedObject<Pod>) {
         self.newly_finished.push(pod);
         match index {
-            Some(index) => drop(self.completed_indexes.insert(index)),
-            None => self.succeeded += 1,
+            Some(index) => self.completed_indexes.insert(index),
+            None => self.succeeded = self.succeeded.saturating_add(1),
         }
     }
 
@@ -135,19 +136,19 @@ impl<'a> JobPodCounts<'a> {
         self.newly_finished.push(pod);
         match meaning {
             PodFailureAction::Ignore => return,
-            PodFailureAction::FailIndex => self.failed_indexes.extend(index),
+            PodFailureAction::FailIndex => index.into_iter().for_each(|index| self.failed_indexes.insert(index)),
             PodFailureAction::FailJob(why) => self.verdict = self.verdict.take().or(Some(why)),
             PodFailureAction::Count => {}
         }
-        self.failed += 1;
+        self.failed = self.failed.saturating_add(1);
     }
 
     fn give_up_indexes(&mut self, spec: &JobSpec) {
         if let Some(limit) = spec.backoff_limit_per_index {
             let done = self.index_failures.iter().filter(|(_, failures)| **failures > limit).map(|(index, _)| *index);
-            self.failed_indexes.extend(done);
+            done.for_each(|index| self.failed_indexes.insert(index));
         }
-        self.failed_indexes = self.failed_indexes.difference(&self.completed_indexes).copied().collect();
+        self.failed_indexes = self.failed_indexes.without(&self.completed_indexes);
     }
 }
 
@@ -169,7 +170,7 @@ fn total_restarts(pod: &Pod) -> i32 {
         status.and_then(|status| status.container_statuses.as_ref()),
         status.and_then(|status| status.init_container_statuses.as_ref()),
     ];
-    lists.into_iter().flatten().flatten().map(|container| container.restart_count).sum()
+    lists.into_iter().flatten().flatten().map(|container| container.restart_count).fold(0, i32::saturating_add)
 }
 
 /// When the last container ended. If that is unknown, when the pod was deleted or created.

@@ -1,13 +1,11 @@
 //! How a job judges the end of its pods: policies for failures (KEP-3329) and for success (KEP-3998).
 
-use std::collections::BTreeSet;
-
 use copepod_api::k8s_openapi::api::{
     batch::v1::{JobSpec, PodFailurePolicyRule},
     core::v1::{ContainerStatus, Pod},
 };
 
-use super::indexes;
+use super::indexes::CompletionIndexes;
 use crate::pods;
 
 /// What the failure of a pod means.
@@ -68,18 +66,18 @@ fn containers(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
 }
 
 /// Which rule of the success policy is met by the indexes that succeeded, if any is.
-pub fn success_message(spec: &JobSpec, succeeded: &BTreeSet<u32>) -> Option<String> {
+pub fn success_message(spec: &JobSpec, succeeded: &CompletionIndexes) -> Option<String> {
     let below = u32::try_from(spec.completions.unwrap_or(0)).unwrap_or(0);
     let rules = spec.success_policy.iter().flat_map(|policy| &policy.rules);
     rules.enumerate().find_map(|(place, rule)| {
-        let named = rule.succeeded_indexes.as_ref().map(|text| indexes::ranges(text, below).collect::<Vec<_>>());
+        let named = rule.succeeded_indexes.as_ref().map(|text| CompletionIndexes::parse(text, below));
         let counted = match &named {
-            Some(named) => named.iter().map(|range| succeeded.range(range.clone()).count()).sum(),
-            None => succeeded.len(),
+            Some(named) => named.count() - named.without(succeeded).count(),
+            None => succeeded.count(),
         };
         let wanted = match (rule.succeeded_count, &named) {
             (Some(count), _) => usize::try_from(count).unwrap_or(usize::MAX),
-            (None, Some(named)) => named.iter().map(ExactSizeIterator::len).sum(),
+            (None, Some(named)) => named.count(),
             (None, None) => return None,
         };
         (counted >= wanted).then(|| format!("Matched rules at index {place}"))

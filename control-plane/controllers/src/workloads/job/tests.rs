@@ -300,3 +300,22 @@ fn a_compose_service_that_is_stopped_has_not_completed() {
         assert_eq!(status(&world).contains(r#""succeeded":1"#), is_complete, "{label}");
     }
 }
+
+#[test]
+fn a_status_that_names_billions_of_indexes_costs_no_more_than_its_text() {
+    let mut world = world(json!({"completionMode": "Indexed", "completions": i32::MAX}));
+    world.edit(KEY, |job| job["status"] = json!({"completedIndexes": "0-2147483645"}));
+    let plan = look(&mut world);
+    assert_eq!(world.view.count(&PODS), 1, "{plan}");
+    assert!(world.view.objects(&PODS, None).all(|pod| pod.key.name().starts_with("j-2147483646-")), "{plan}");
+}
+
+#[test]
+fn the_largest_count_of_failures_does_not_wrap_around() {
+    let mut world = world(json!({"backoffLimit": i32::MAX}));
+    look(&mut world);
+    world.edit(KEY, |job| job["status"]["failed"] = json!(i32::MAX));
+    end(&mut world, "Failed", 1);
+    look(&mut world);
+    assert_eq!(world.value(&world.key(KEY))["status"]["failed"], i32::MAX);
+}
