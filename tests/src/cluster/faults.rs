@@ -6,6 +6,7 @@ pub(crate) mod failures;
 pub(crate) mod firewalls;
 pub(crate) mod frozen;
 pub(crate) mod ipv6;
+pub(crate) mod linearizability;
 pub(crate) mod machines;
 pub(crate) mod mesh;
 pub(crate) mod networks;

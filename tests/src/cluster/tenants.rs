@@ -3,7 +3,7 @@
 //! `COPEPOD_TENANT_SEED` chooses the objects, and `COPEPOD_TENANT_ROUNDS` how many there are. In each round team-a, which
 //! has the role `edit`, creates and edits a few large objects; team-b is checked while they exist.
 
-mod generator;
+pub(super) mod generator;
 mod kinds;
 mod neighbour;
 mod pods;

@@ -371,7 +371,7 @@ fn stopped(cluster: &LabCluster, server: &str) -> PathBuf {
 }
 
 /// Kills a server or an agent, and waits for its end: `lab heal` would take a dying process for a running one.
-fn killed(cluster: &LabCluster, member: &str) {
+pub fn killed(cluster: &LabCluster, member: &str) {
     let pid = cluster.process(member);
     kill(Pid::from_raw(pid), Signal::SIGKILL).expect("it runs");
     cluster.until_ended(pid);
@@ -382,7 +382,7 @@ fn newest_log(directory: &Path) -> PathBuf {
     files.filter(|path| path.extension().is_some_and(|end| end == "log")).max().expect("a log")
 }
 
-fn leader(cluster: &LabCluster) -> String {
+pub fn leader(cluster: &LabCluster) -> String {
     let mut leader = None;
     cluster.until("a server leads", || {
         leader = told_leader(cluster);
@@ -401,7 +401,7 @@ fn another_leads(cluster: &LabCluster, than: &str) {
     cluster.until("another server leads", || told_leader(cluster).is_some_and(|leader| leader != than));
 }
 
-fn all_vote(cluster: &LabCluster) {
+pub fn all_vote(cluster: &LabCluster) {
     cluster.until("all servers vote", || has_all_votes(cluster));
 }
 
@@ -410,6 +410,6 @@ fn has_all_votes(cluster: &LabCluster) -> bool {
     list.contains("3 of 3 voting servers are reachable") && list.contains(" leader ")
 }
 
-fn signal(cluster: &LabCluster, member: &str, signal: Signal) {
+pub fn signal(cluster: &LabCluster, member: &str, signal: Signal) {
     kill(Pid::from_raw(cluster.process(member)), signal).expect("it runs");
 }
