@@ -224,6 +224,24 @@ const CRATES: &[CrateRule] = &[
         ],
     ),
     impure("tests", &["api", "binaries", "store", "registry", "scheduler", "controllers", "csi"]),
+    impure(
+        "fuzzing",
+        &[
+            "api",
+            "store",
+            "access",
+            "cel",
+            "protobuf",
+            "gateways",
+            "registry",
+            "scheduler",
+            "controllers",
+            "diagnosis",
+            "alerts",
+            "pods",
+            "compose",
+        ],
+    ),
     impure("bench", &["api", "store", "replica", "scheduler", "identity", "control-plane", "node-agent"]),
     impure(
         "simulation",
@@ -342,7 +360,6 @@ const GENERATED_OR_FOREIGN: &[&str] = &[
     "csi/src/proto.rs",
     "csi/src/registration.rs",
     "stand-ins/",
-    "fuzz/",
 ];
 
 #[test]
@@ -957,7 +974,6 @@ fn is_root(file: &Path) -> bool {
         || in_directory("src/bin")
         || in_directory("/tests") && !file.contains("/src/")
         || in_directory("/benches")
-        || in_directory("fuzz_targets")
         || file.starts_with("manifests/")
 }
 

@@ -28,6 +28,7 @@ pub use check::Declarations;
 pub use compile_error::CompileError;
 pub use cost::AUTHORIZATION_COST;
 pub use eval::{Activation, Variables};
+pub use overloads::{Overload, overloads};
 pub use program::Program;
 pub use types::{ObjectType, Type};
 pub use value::{

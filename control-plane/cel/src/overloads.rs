@@ -273,8 +273,13 @@ pub struct Overload {
 
 /// All declarations with this name.
 pub fn lookup(name: &str) -> &'static [Overload] {
+    overloads().get(name).map_or(&[], Vec::as_slice)
+}
+
+/// The declarations of all functions and operators, by name.
+pub fn overloads() -> &'static BTreeMap<String, Vec<Overload>> {
     static ALL: LazyLock<BTreeMap<String, Vec<Overload>>> = LazyLock::new(all);
-    ALL.get(name).map_or(&[], Vec::as_slice)
+    &ALL
 }
 
 fn all() -> BTreeMap<String, Vec<Overload>> {
