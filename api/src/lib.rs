@@ -7,6 +7,7 @@ pub mod address_pools;
 pub mod apply;
 pub mod autoscaling;
 pub mod certificates;
+pub mod cluster_generation;
 pub mod cluster_level;
 pub mod cluster_network;
 pub mod compose;
@@ -36,6 +37,7 @@ pub mod service_cidrs;
 pub mod time;
 pub mod validation;
 
+pub use cluster_generation::{ClusterGeneration, GenerationRelation};
 pub use cluster_level::ClusterLevel;
 pub use cluster_network::ClusterNetwork;
 pub use copepod_primitives::{AtomicHistogram, Backoff, MetricsPage, SampleLabels, cidr, error_chain, with_causes};

@@ -18,7 +18,7 @@ use crate::{
     client::{Global, connect},
     error::{CliError, CliResult},
     os::{host, sd_notify},
-    settings::{ConfigFile, ServerIdentityArgs, ServerRunArgs},
+    settings::{ConfigFile, ServerRunArgs},
 };
 
 #[derive(Args)]
@@ -47,9 +47,9 @@ pub enum ServerCommand {
         /// Name of the server, as shown by `copepod server list`
         name: String,
     },
-    /// Recover from permanent quorum loss by making this server the only member
+    /// Recover from permanent quorum loss, or from a damaged log, by making this server the only member
     #[command(after_help = "Examples:\n  systemctl stop copepod-server\n  copepod server recover")]
-    Recover(ServerIdentityArgs),
+    Recover(recover::RecoverArgs),
 }
 
 impl ServerArgs {
@@ -57,7 +57,7 @@ impl ServerArgs {
     pub fn config(&self) -> Option<&ConfigFile> {
         match &self.verb {
             None => Some(self.run.itself.config()),
-            Some(ServerCommand::Recover(itself)) => Some(itself.config()),
+            Some(ServerCommand::Recover(recover)) => Some(recover.itself.config()),
             Some(_) => None,
         }
     }
@@ -68,7 +68,7 @@ pub async fn verb(verb: ServerCommand, global: &Global) -> CliResult {
         ServerCommand::List => list::run(&connect(global).await?).await,
         ServerCommand::Remove { name } => members::remove(&connect(global).await?, &name).await,
         ServerCommand::Transfer { name } => members::transfer(&connect(global).await?, &name).await,
-        ServerCommand::Recover(itself) => recover::run(itself),
+        ServerCommand::Recover(arguments) => recover::run(arguments),
     }
 }
 

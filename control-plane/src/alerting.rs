@@ -9,6 +9,7 @@ mod measurements;
 mod metrics;
 mod notifier;
 mod servers;
+mod state_comparison;
 
 use std::{
     sync::{Arc, Mutex},
@@ -37,6 +38,7 @@ pub use delivery::check_receiver;
 pub(crate) use metrics::SCHEDULING_SECONDS;
 use notifier::Notifier;
 use servers::server;
+pub use state_comparison::StateComparison;
 
 use crate::clocks::ServerClocks;
 
@@ -50,6 +52,7 @@ pub struct ClusterAlerts {
     pub store: Arc<dyn ClusterStore>,
     pub tunnels: Arc<dyn Tunnels>,
     pub history: Option<HistorySource>,
+    pub states: StateComparison,
     pub audit: Option<Arc<copepod_audit::AuditLog>>,
     pub hub: Arc<NodeHub>,
     pub clocks: Arc<ServerClocks>,
@@ -61,7 +64,11 @@ impl ClusterAlerts {
     /// A task of the leader.
     pub async fn lead(self: Arc<Self>) {
         let measured = measurements::MeasuredSymptoms::default();
-        tokio::join!(measured.run(&*self.store, &*self.tunnels, &self.history), self.evaluate(&measured));
+        tokio::join!(
+            measured.run(&*self.store, &*self.tunnels, &self.history),
+            self.states.run(&self.replica, &self.name),
+            self.evaluate(&measured)
+        );
     }
 
     async fn evaluate(&self, measured: &measurements::MeasuredSymptoms) {
@@ -74,6 +81,7 @@ impl ClusterAlerts {
             let mut symptoms = servers::seen_by_leader(&self.name, &self.replica.members(), &self.replica.health());
             symptoms.extend(measured.current());
             symptoms.extend(self.wrong_clocks());
+            symptoms.extend(self.states.current());
             let observe = move || {
                 symptoms.extend(copepod_alerts::symptoms(&view, Timestamp::now()));
                 ledger.observe(&view, &symptoms, Timestamp::now());

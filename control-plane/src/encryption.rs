@@ -12,21 +12,26 @@ use std::{
 
 use copepod_api::ClusterLevel;
 use copepod_backup::ENCRYPTED_BEGINNING;
-use copepod_encryption::{DataKey, DataKeys};
+use copepod_encryption::DataKey;
 use copepod_history::ChangeHistory;
 use copepod_replica::{Replica, ReplicaDirectory};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     ServerConfig, ServerError,
+    error::KEY_FILE_CURE,
     key_source::EncryptionKeySource,
-    membership::key_directory::{KeyDirectory, UPGRADE_BACKUP},
+    membership::{
+        key_directory::{KeyDirectory, UPGRADE_BACKUP},
+        rejoin::SET_ASIDE,
+    },
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY: Duration = Duration::from_secs(10);
 
-const BEFORE_RECOVERY: &str = "raft.before-recovery";
+/// Former Raft directories, which only the operator deletes. They keep their data keys.
+const FORMER_LOGS: [&str; 2] = ["raft.before-recovery", SET_ASIDE];
 
 /// Opens the keys of a server that starts. It changes no file unless the keys could be decrypted.
 pub fn unlock(config: &ServerConfig) -> Result<KeyDirectory, ServerError> {
@@ -36,7 +41,10 @@ pub fn unlock(config: &ServerConfig) -> Result<KeyDirectory, ServerError> {
     // One key is enough here: a damaged header is reported with its file when the log is read.
     let is_known = |id: &u64| keys.data_keys.get(*id).is_ok_and(|key| key.is_some());
     if in_use.iter().any(|id| *id != DataKey::NONE) && !in_use.iter().any(is_known) {
-        return Err(ServerError::Encryption(format!("cannot read {}: {}", raft.display(), DataKeys::MISSING)));
+        return Err(ServerError::Encryption(format!(
+            "cannot read {}: it is encrypted with a data key that is not in keys/data-keys.json. {KEY_FILE_CURE}",
+            raft.display()
+        )));
     }
     keys.wrap_with(config.encryption_keys.first())?;
     if config.join.is_none() && !config.data_dir.join("server.json").exists() && in_use.is_empty() {
@@ -111,7 +119,10 @@ impl ServerEncryption {
         for directory in rings.filter(|path| path.is_dir()).chain([self.data_dir.join("raft")]) {
             File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)?;
         }
-        let kept = keys_in_use(&self.data_dir.join(BEFORE_RECOVERY)).map_err(failed)?;
+        let mut kept = BTreeSet::new();
+        for log in FORMER_LOGS {
+            kept.extend(keys_in_use(&self.data_dir.join(log)).map_err(failed)?);
+        }
         let unused: Vec<u64> = former.into_iter().map(|(id, _)| id).filter(|id| !kept.contains(id)).collect();
         self.keys.remove_data_keys(&unused).map(|()| true)
     }
@@ -125,15 +136,20 @@ impl ServerEncryption {
 
     /// Blocks.
     pub fn status(&self) -> io::Result<EncryptionStatus> {
-        let (backup, recovery) = (self.data_dir.join(UPGRADE_BACKUP), self.data_dir.join(BEFORE_RECOVERY));
+        let backup = self.data_dir.join(UPGRADE_BACKUP);
         let mut beginning = [0; ENCRYPTED_BEGINNING.len()];
         let is_read = File::open(&backup).and_then(|mut file| file.read_exact(&mut beginning)).is_ok();
-        let is_plain = [is_read && beginning != *ENCRYPTED_BEGINNING, keys_in_use(&recovery)?.contains(&DataKey::NONE)];
+        let mut plain_copies = Vec::from_iter((is_read && beginning != *ENCRYPTED_BEGINNING).then_some(backup));
+        for log in FORMER_LOGS.map(|name| self.data_dir.join(name)) {
+            if keys_in_use(&log)?.contains(&DataKey::NONE) {
+                plain_copies.push(log);
+            }
+        }
         Ok(EncryptionStatus {
             data_key: self.keys.data_keys.current().map(|key| format!("{:016x}", key.id)),
             source: self.keys.source().to_string(),
             is_rewriting: self.is_rewriting()?,
-            plain_copies: [backup, recovery].into_iter().zip(is_plain).filter(|it| it.1).map(|it| it.0).collect(),
+            plain_copies,
         })
     }
 }

@@ -2,17 +2,37 @@
 
 use std::path::{Path, PathBuf};
 
+const REPLACE: &str =
+    "If other servers have quorum, move this server's data directory away and join it again with --join and --token";
+
+/// The cure for a key file that is damaged or missing.
+pub(crate) const KEY_FILE_CURE: &str = "Put a copy of that file back. Without one: if other servers have quorum, move this server's data \
+    directory away and join it again; if it is the only server, restore a backup into a new data directory with `copepod restore`";
+
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
     #[error("{path}: {cause}", path = path.display())]
     Disk { path: PathBuf, cause: String },
 
+    #[error("{path} {what}. {KEY_FILE_CURE}", path = path.display())]
+    Keys { path: PathBuf, what: String },
+
     #[error(
-        "{path} {what}; delete the data directory and join this server again, or, if it was the only server, restore \
-         the cluster from a backup (`copepod restore`)",
+        "{path} {what}, so this server does not know which member of its cluster it is. {REPLACE}. If it is the only \
+         server, run `copepod server recover`, which keeps its data",
         path = path.display()
     )]
-    Keys { path: PathBuf, what: String },
+    LostIdentity { path: PathBuf, what: String },
+
+    #[error("{damage}. {cure}")]
+    Damaged { damage: copepod_replica::OpenError, cure: String },
+
+    #[error(
+        "{halt}. Its data in {path} is obsolete. To make it a server again, move that directory away and start it with \
+         --join and --token. To go on from this data instead, and supersede the other servers, run `copepod server recover`",
+        path = path.display()
+    )]
+    Superseded { halt: copepod_replica::RaftHalt, path: PathBuf },
 
     #[error("cannot listen on {address}: {cause}")]
     Listen { address: std::net::SocketAddr, cause: String },
@@ -24,7 +44,7 @@ pub enum ServerError {
     Replica(#[from] copepod_replica::OpenError),
 
     #[error(
-        "this server was removed from the cluster; to rejoin, delete {path} and start it with --join",
+        "this server was removed from the cluster; to rejoin, move {path} away and start it with --join and --token",
         path = path.display()
     )]
     Removed { path: PathBuf },

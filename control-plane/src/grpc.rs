@@ -4,12 +4,13 @@
 //! nothing to show but the token in its one message, and may be anybody who can reach the port. So a call with a single
 //! message is limited in size and time, whoever makes it.
 
+mod generation_check;
 mod level_check;
 pub(crate) mod node_tunnels;
 pub(crate) mod peer_connections;
 pub(crate) mod peers;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use axum::{
     Router,
@@ -23,7 +24,7 @@ use copepod_nodes::{CallerAddress, NodeService};
 use copepod_proto::nodes::nodes_server::NodesServer;
 use tonic::{Status, service::Routes};
 
-use crate::{caller_authorization, grpc::peers::PeerService};
+use crate::{caller_authorization, grpc::peers::PeerService, membership::live_authority::LiveAuthority};
 
 /// The streaming calls of both services. Every other call has one short message.
 const STREAMS: [&str; 5] = ["Raft", "Snapshot", "Session", "Tunnel", "Relay"];
@@ -37,13 +38,16 @@ const HEADERS_MAX: usize = 64;
 /// How long the message may take to arrive.
 const ARRIVAL_MAX: Duration = Duration::from_secs(10);
 
-pub fn router(nodes: NodeService, peers: PeerService) -> Router {
+pub fn router(nodes: NodeService, peers: PeerService, authority: Arc<LiveAuthority>) -> Router {
+    let check_generation =
+        middleware::from_fn_with_state((peers.replica.clone(), authority), generation_check::check_session);
     let check_level = middleware::from_fn_with_state(peers.replica.clone(), level_check::check_caller);
     // gRPC's usual limit of 4 MiB is more than the longest status of an agent.
     let routes = Routes::new(NodesServer::new(nodes)).add_service(peers.service()).prepare();
     let calls = routes.into_axum_router().reset_fallback();
     // The last layer is the first that a call meets.
     calls
+        .route_layer(check_generation)
         .route_layer(check_level)
         .route_layer(middleware::from_fn(limit_request))
         .route_layer(middleware::from_fn(caller_authorization::authorize_caller))
@@ -82,8 +86,6 @@ async fn read_message(request: Request, max: Duration) -> Result<Request, Status
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use copepod_api::Timestamp;
     use copepod_apiserver::Webhooks;
     use copepod_identity::CertificateAuthority;
@@ -92,7 +94,7 @@ mod tests {
         nodes::{JoinRequest, RenewRequest, nodes_client::NodesClient},
         peers::{PeerJoinRequest, peers_client::PeersClient},
     };
-    use copepod_replica::{LocalReplicas, Replica, ReplicaConfig};
+    use copepod_replica::{LocalReplicas, Replica, ReplicaConfig, ReplicaStart};
     use tokio::net::TcpListener;
     use tokio_util::sync::CancellationToken;
     use tonic::Code;
@@ -110,18 +112,19 @@ mod tests {
         let authority = Arc::new(CertificateAuthority::create(Timestamp::now()).unwrap());
         let (name, address) = ("s1".to_owned(), "s1:1".to_owned());
         let data_dir = dir.path().to_owned();
-        let config = ReplicaConfig { id: 1, data_dir, name, address, bootstrap: true, contacts: Vec::new() };
+        let config = ReplicaConfig { id: 1, data_dir, name, address, start: ReplicaStart::Found, contacts: Vec::new() };
         let replica = Replica::open(config, Arc::new(LocalReplicas::default()).transport(1)).unwrap();
         replica.role().wait_for(|role| role.leading).await.unwrap();
         let hub = NodeHub::new();
         let store = RaftClusterStore::open(replica.clone(), Webhooks::new(Arc::new(NodeTunnels::new(hub.clone()))));
         let keys = KeyDirectory::in_directory(dir.path().join("keys")).unwrap();
         keys.keep_authority(&authority.to_pem().0, &authority.to_pem().1).unwrap();
-        let live = crate::membership::live_authority::LiveAuthority::open(&keys, Default::default()).unwrap();
+        let live = LiveAuthority::open(&keys, Default::default()).unwrap();
         let admission = Arc::new(JoinService::new(live.clone(), keys, store.clone(), replica.clone()));
         let router = router(
             NodeService::new(store, hub, admission.clone()),
-            PeerService { replica: replica.clone(), admission, clocks: Arc::default() },
+            PeerService { replica: replica.clone(), admission, clocks: Arc::default(), hashes: Arc::default() },
+            live.clone(),
         );
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();

@@ -6,7 +6,7 @@ use copepod_api::{Timestamp, request::txn::TxnOrigin};
 use copepod_base::ClockWatch;
 use copepod_encryption::DataKeys;
 use copepod_history::{ChangeHistory, HistoryLimits};
-use copepod_replica::TxnObserver;
+use copepod_replica::{ReplicaConfig, ReplicaStart, TxnObserver};
 use copepod_store::{View, WatchEvent};
 
 use crate::ServerError;
@@ -14,16 +14,17 @@ use crate::ServerError;
 /// How often what is queued is written. A question writes it at once.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Opens the history of a server whose log is in `raft`; `None` if it is to keep none.
+/// Opens the history of a server; `None` if it is to keep none.
 pub fn open(
     directory: &Path,
-    raft: &Path,
+    replica: &ReplicaConfig,
     limits: HistoryLimits,
     keys: &DataKeys,
 ) -> Result<Option<Arc<ChangeHistory>>, ServerError> {
     let failed = |error: io::Error| ServerError::Disk { path: directory.to_owned(), cause: error.to_string() };
-    // Without its log, a history may be of another cluster.
-    if directory.exists() && (limits.keep.is_zero() || !raft.exists()) {
+    // A history from before the log may be of another cluster, or have changes that the cluster has lost.
+    let is_before_log = replica.start != ReplicaStart::Resume && !replica.data_dir.exists();
+    if directory.exists() && (limits.keep.is_zero() || is_before_log) {
         fs::remove_dir_all(directory).map_err(failed)?;
     }
     if limits.keep.is_zero() {

@@ -7,4 +7,6 @@ pub(crate) mod key_directory;
 mod key_vault;
 pub(crate) mod live_authority;
 pub(crate) mod pinned_connection;
+pub(crate) mod recovery;
+pub(crate) mod rejoin;
 pub(crate) mod server_identity;

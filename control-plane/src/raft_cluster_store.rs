@@ -231,6 +231,10 @@ impl ClusterStore for RaftClusterStore {
         Box::new(self.replica.watch(resource, from))
     }
 
+    fn time_of(&self, revision: Revision) -> Option<Timestamp> {
+        self.replica.time_of(revision)
+    }
+
     fn leader(&self) -> LeaderLocation {
         let role = self.replica.role().borrow().clone();
         match role {
@@ -467,7 +471,8 @@ mod tests {
         let (name, address) = (format!("s{id}"), format!("s{id}:1"));
         let data_dir = dir.join(&name);
         std::fs::create_dir(&data_dir).unwrap();
-        let config = ReplicaConfig { id, data_dir, name, address, bootstrap: id == 1, contacts };
+        let start = if id == 1 { copepod_replica::ReplicaStart::Found } else { copepod_replica::ReplicaStart::Join };
+        let config = ReplicaConfig { id, data_dir, name, address, start, contacts };
         let replica = Replica::open(config, local.transport(id)).unwrap();
         local.add(id, replica.clone());
         replica

@@ -6,7 +6,7 @@ use copepod_api::{ClusterNetwork, Timestamp, cluster_network::NetworkSettings, r
 use copepod_apiserver::{Forwarder, HistorySource, Webhooks};
 use copepod_binaries::{BinaryStore, UpgradePolicy, running_build};
 use copepod_nodes::{NodeHub, NodeService};
-use copepod_replica::{RaftMember, Replica, ReplicaConfig, TxnObserver};
+use copepod_replica::{OpenError, RaftHalt, RaftMember, Replica, ReplicaConfig, TxnObserver};
 use copepod_store::ClusterStore;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     ServerError,
     admin_api::{self, AdminApi},
-    alerting::ClusterAlerts,
+    alerting::{ClusterAlerts, StateComparison},
     audit::ServerAudit,
     backups::ClusterBackups,
     clocks::ServerClocks,
@@ -34,10 +34,12 @@ use crate::{
         join_service::JoinService,
         key_directory::{KeyDirectory, create_private_directory},
         live_authority::{LiveAuthority, ServerNames},
+        rejoin::rejoin,
         server_identity::{self, ServerIdentity},
     },
     packing,
     raft_cluster_store::RaftClusterStore,
+    state_hashes::RecentHashes,
     upgrades::{self, ClusterUpgrades, UpgradeCommands},
     usage,
 };
@@ -73,7 +75,7 @@ pub async fn run_and_notify(
     let keys = encryption::unlock(&config)?;
     let mut identity = server_identity::load_or_create_identity(&config, &keys).await?;
     encryption::check_level(&keys, identity.level)?;
-    let network = keys.network()?;
+    let network = stored_network(&config, &keys)?;
     check_network(&network, &config.network)?;
     let names =
         [&[host(&config.advertise).to_owned()][..], &config.names[..], &cluster_internal_names(&network)[..]].concat();
@@ -88,13 +90,36 @@ pub async fn run_and_notify(
         written => written?,
     }
 
-    let listener = copepod_apiserver::listen(config.listen).map_err(|error| listening(&config, error))?;
     let links = PeerConnections::new(authority.credentials.client_config()?);
-    let (replica, history) = open_replica(&config, &identity, &keys, PeerTransport::new(links))?;
+    let (listener, replica, history) = loop {
+        // First, so that a server that cannot listen founds no cluster and casts no vote.
+        let listener = copepod_apiserver::listen(config.listen).map_err(|error| listening(&config, error))?;
+        let damage = match open_replica(&config, &identity, &keys, PeerTransport::new(links.clone())) {
+            Ok((replica, history)) => break (listener, replica, history),
+            Err(ServerError::Replica(error)) if error.is_damage() => error,
+            Err(ServerError::Replica(OpenError::Halted(halt))) => {
+                return Err(ServerError::Superseded { halt, path: config.data_dir });
+            }
+            Err(error) => return Err(error),
+        };
+        // Clients go to another server meanwhile.
+        drop(listener);
+        identity = tokio::select! {
+            rejoined = rejoin(&config, identity, &keys, &links, damage) => rejoined?,
+            () = stop.cancelled() => return Ok(()),
+        };
+    };
     identity.record_start(&config, &replica.members(), &authority.now().state.trusted())?;
     let audit = ServerAudit::open(&config, &replica)?;
-    let parts =
-        ServerParts { keys, network, authority: authority.clone(), replica: replica.clone(), history, binaries };
+    let parts = ServerParts {
+        keys,
+        network,
+        authority: authority.clone(),
+        replica: replica.clone(),
+        links,
+        history,
+        binaries: binaries.clone(),
+    };
     let mut tasks = JoinSet::new();
     let (router, store) = assemble(&config, parts, &audit, &mut tasks)?;
 
@@ -103,7 +128,7 @@ pub async fn run_and_notify(
     let (tls, issuers, closing) = (authority.server_tls.clone(), authority.issuers.clone(), CancellationToken::new());
     let serving = copepod_apiserver::serve(listener, tls, issuers, router, closing.clone());
     let ending = async {
-        let ended = until_stopped(&replica, &*store, &mut identity, &config.data_dir, &stop).await;
+        let ended = until_stopped(&replica, &*store, identity, &config.data_dir, &binaries, &stop).await;
         closing.cancel();
         ended
     };
@@ -119,6 +144,7 @@ struct ServerParts {
     network: ClusterNetwork,
     authority: Arc<LiveAuthority>,
     replica: Replica,
+    links: PeerConnections,
     history: Option<HistorySource>,
     binaries: Arc<BinaryStore>,
 }
@@ -126,7 +152,7 @@ struct ServerParts {
 /// Builds all routes, and starts the background tasks.
 fn assemble(
     config: &ServerConfig,
-    ServerParts { keys, network, authority, replica, history, binaries }: ServerParts,
+    ServerParts { keys, network, authority, replica, links, history, binaries }: ServerParts,
     audit: &ServerAudit,
     tasks: &mut JoinSet<()>,
 ) -> Result<(axum::Router, Arc<RaftClusterStore>), ServerError> {
@@ -136,9 +162,11 @@ fn assemble(
     let admission = Arc::new(JoinService::new(authority.clone(), keys.clone(), store.clone(), replica.clone()));
 
     let nodes = NodeService::new(store.clone(), hub.clone(), admission.clone());
+    let hashes = Arc::new(RecentHashes::default());
+    tasks.spawn(hashes.clone().run(replica.clone()));
     let clocks = Arc::new(ServerClocks::default());
-    let peers = PeerService { replica: replica.clone(), admission, clocks: clocks.clone() };
-    let grpc = grpc::router(nodes.clone(), peers);
+    let peers = PeerService { replica: replica.clone(), admission, clocks: clocks.clone(), hashes: hashes.clone() };
+    let grpc = grpc::router(nodes.clone(), peers, authority.clone());
     let forwarder = Forwarder::new(authority.credentials.client_config()?);
     let backups = Arc::new(ClusterBackups {
         replica: replica.clone(),
@@ -158,6 +186,7 @@ fn assemble(
         store: store.clone(),
         tunnels: tunnels.clone(),
         history: history.clone(),
+        states: StateComparison::new(hashes, links),
         audit: audit.source.log.clone(),
         hub,
         clocks,
@@ -220,16 +249,18 @@ fn assemble(
 async fn until_stopped(
     replica: &Replica,
     store: &dyn ClusterStore,
-    identity: &mut ServerIdentity,
+    identity: ServerIdentity,
     data_dir: &Path,
+    binaries: &BinaryStore,
     stop: &CancellationToken,
 ) -> Result<(), ServerError> {
     let id = identity.id;
     let ended = tokio::select! {
         () = stop.cancelled() => Ok(()),
+        halt = until_halted(replica) => return after_halt(halt, data_dir, binaries),
         () = until_removed(replica, id) => Err(ServerError::Removed { path: data_dir.to_owned() }),
         original = replica.until_found_duplicate() => Err(server_identity::stand_down(data_dir, original)),
-        why = follow_level(store, identity, data_dir) => Err(ServerError::Level(why)),
+        why = follow_cluster(replica, store, identity, data_dir) => Err(ServerError::Level(why)),
     };
     if replica.members().iter().any(|member| member.id != id && !member.learner) {
         replica.hand_over();
@@ -241,16 +272,47 @@ async fn until_stopped(
     ended
 }
 
-/// Records each cluster level on the disk. Returns when this binary does not support it, with the reason.
-async fn follow_level(store: &dyn ClusterStore, identity: &mut ServerIdentity, data_dir: &Path) -> String {
+async fn until_halted(replica: &Replica) -> RaftHalt {
+    let halt = replica.halted().wait_for(Option::is_some).await.ok().and_then(|halt| halt.clone());
+    match halt {
+        Some(halt) => halt,
+        // The replica has stopped for another reason.
+        None => std::future::pending().await,
+    }
+}
+
+fn after_halt(halt: RaftHalt, data_dir: &Path, binaries: &BinaryStore) -> Result<(), ServerError> {
+    if halt != RaftHalt::Outdated {
+        return Err(ServerError::Superseded { halt, path: data_dir.to_owned() });
+    }
+    tracing::error!("{halt}; restarting to rejoin the cluster");
+    binaries.restart();
+    Ok(())
+}
+
+/// Keeps `server.json` up to date. Returns when this binary does not support the cluster level, with the reason.
+async fn follow_cluster(
+    replica: &Replica,
+    store: &dyn ClusterStore,
+    mut identity: ServerIdentity,
+    data_dir: &Path,
+) -> String {
     // A server that is catching up sees the levels of the past, and a new cluster has none before its first write.
     let mut is_current = false;
+    let mut members = replica.membership();
     loop {
+        members.mark_unchanged();
         let view = store.view();
         let (level, revision, is_founded) = (view.level(), view.revision(), view.count(&CONFIG_MAPS) > 0);
         drop(view);
-        if let Err(error) = identity.record_level(data_dir, level) {
-            tracing::warn!(%error, "failed to record the cluster level");
+        let updated = identity.updated(replica);
+        if updated != identity {
+            let data_dir = data_dir.to_owned();
+            match tokio::task::spawn_blocking(move || updated.write(&data_dir).map(|()| updated)).await {
+                Ok(Ok(written)) => identity = written,
+                Ok(Err(error)) => tracing::warn!(%error, "failed to record the cluster's level and members"),
+                Err(_) => (),
+            }
         }
         match running_build().check_level(level) {
             Err(why) if level > running_build().newest_level => return why,
@@ -260,9 +322,31 @@ async fn follow_level(store: &dyn ClusterStore, identity: &mut ServerIdentity, d
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
             // Whether the events come or were compacted, the view is read again.
-            _ => drop(store.watch(Some(CONFIG_MAPS), revision).next().await),
+            _ => {
+                let mut events = store.watch(Some(CONFIG_MAPS), revision);
+                tokio::select! {
+                    _ = events.next() => (),
+                    Ok(()) = members.changed() => (),
+                }
+            }
         }
     }
+}
+
+/// The network settings that the cluster was created with. The state has them too, in case that their file is lost.
+fn stored_network(config: &ServerConfig, keys: &KeyDirectory) -> Result<ClusterNetwork, ServerError> {
+    if keys.has_network() {
+        return keys.network();
+    }
+    // A state that cannot be read is reported when the replica opens it.
+    let Ok((view, None)) = copepod_replica::inspect(&config.data_dir.join("raft"), &keys.data_keys) else {
+        return keys.network();
+    };
+    let network = view.network();
+    if let Err(error) = keys.keep_network(&network) {
+        tracing::warn!(%error, "failed to write the cluster's network settings");
+    }
+    Ok(network)
 }
 
 /// The network of an existing cluster does not change.
@@ -285,7 +369,7 @@ fn open_replica(
     transport: PeerTransport,
 ) -> Result<(Replica, Option<HistorySource>), ServerError> {
     let settings = replica_config(config, identity);
-    let history = history::open(&config.data_dir.join("history"), &settings.data_dir, config.history, &keys.data_keys)?;
+    let history = history::open(&config.data_dir.join("history"), &settings, config.history, &keys.data_keys)?;
     let observer = history.clone().map(|history| Arc::new(HistoryRecorder(history)) as Arc<dyn TxnObserver>);
     let replica = Replica::open_observed(settings, Arc::new(transport), observer, &keys.data_keys)?;
     if let Some(join) = &config.join {
@@ -303,7 +387,7 @@ fn replica_config(config: &ServerConfig, identity: &ServerIdentity) -> ReplicaCo
         data_dir: config.data_dir.join("raft"),
         name: config.name.clone(),
         address: config.advertise.clone(),
-        bootstrap: identity.founds,
+        start: identity.replica_start(),
         contacts: identity.contacts.iter().map(RaftMember::from).collect(),
     }
 }

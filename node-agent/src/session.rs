@@ -4,12 +4,13 @@
 //! between attempts grows, and has jitter so that it differs between nodes.
 
 mod connect_backoff;
+mod generation_check;
 mod reports;
 
 use std::{collections::VecDeque, error::Error, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use copepod_api::Timestamp;
+use copepod_api::{Revision, Timestamp};
 use copepod_assignments::NodeViewReader;
 use copepod_binaries::from_this_build;
 use copepod_cluster_client::{ApiClient, ServerDialer};
@@ -17,7 +18,8 @@ use copepod_host::stalls::AgentWork;
 use copepod_interfaces::AgentConnectionState;
 use copepod_kubelet_api::TunnelOpener;
 use copepod_proto::nodes::{
-    Acknowledged, Delta, FromNode, Hello, StatusBatch, ToNode, Welcome, from_node, nodes_client::NodesClient, to_node,
+    Acknowledged, Delta, FromNode, Hello, HistoryMark, StatusBatch, ToNode, Welcome, from_node,
+    nodes_client::NodesClient, to_node,
 };
 use prost::Message;
 use rand::RngExt;
@@ -28,7 +30,10 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
-use self::connect_backoff::{ConnectBackoff, SessionEnd};
+use self::{
+    connect_backoff::{ConnectBackoff, SessionEnd},
+    generation_check::ServerStanding,
+};
 use crate::dispatcher::Dispatcher;
 
 pub use self::reports::NodeReports;
@@ -108,6 +113,7 @@ pub async fn run_sessions(session: ControlPlaneSession) {
     let mut next: VecDeque<String> = VecDeque::new();
     let mut warn_at = Instant::now() + WARN_FIRST;
     let mut without_leader = None;
+    let mut mark = HistoryMark::default();
     loop {
         if next.is_empty() {
             next = session.dial.servers().into();
@@ -116,7 +122,7 @@ pub async fn run_sessions(session: ControlPlaneSession) {
             tokio::time::sleep(NOBODY).await;
             continue;
         };
-        let end = run_session(&session, &server, tries.answer_max()).await;
+        let end = run_session(&session, &server, tries.answer_max(), &mut mark).await;
         match &end {
             SessionEnd::Redirect(leader) => {
                 tracing::debug!(server, leader, "redirected to the leader");
@@ -171,6 +177,9 @@ async fn stand_down(session: &ControlPlaneSession, why: &str) {
 
 /// Why a server has not begun a session.
 async fn refusal(session: &ControlPlaneSession, server: &str, status: tonic::Status) -> SessionEnd {
+    if let Err(why) = generation_check::check_response(&*session.dial, status.metadata()) {
+        return SessionEnd::Refused(why);
+    }
     if status.code() == tonic::Code::AlreadyExists {
         return SessionEnd::Duplicate(status.message().to_owned());
     }
@@ -190,7 +199,13 @@ fn jittered(pause: Duration) -> Duration {
     pause.mul_f64(rand::rng().random_range(0.5..1.5))
 }
 
-async fn run_session(session: &ControlPlaneSession, server: &str, answer_max: Duration) -> SessionEnd {
+/// `mark` is that of the last delta that was applied.
+async fn run_session(
+    session: &ControlPlaneSession,
+    server: &str,
+    answer_max: Duration,
+    mark: &mut HistoryMark,
+) -> SessionEnd {
     let channel = match tokio::time::timeout(answer_max, session.dial.dial(server)).await {
         Ok(Ok(channel)) => channel,
         Ok(Err(error)) => return SessionEnd::Refused(error),
@@ -199,7 +214,7 @@ async fn run_session(session: &ControlPlaneSession, server: &str, answer_max: Du
     let mut client = NodesClient::new(channel.clone()).max_decoding_message_size(RECEIVED_BYTES_MAX);
     let (outbox, outbound) = mpsc::channel(OUTBOX);
     let revision = session.view.current().resume_revision();
-    let hello = Hello { node: session.reports.node_object().to_string().into(), revision };
+    let hello = Hello { node: session.reports.node_object().to_string().into(), revision, mark: Some(*mark) };
     if outbox.send(message(from_node::Message::Hello(hello))).await.is_err() {
         return SessionEnd::Refused("the connection closed".into());
     }
@@ -208,11 +223,16 @@ async fn run_session(session: &ControlPlaneSession, server: &str, answer_max: Du
         request.metadata_mut().insert(copepod_proto::AGENT_INSTANCE, instance);
     }
     session.dial.name_authority(request.metadata_mut());
+    generation_check::name_generation(&*session.dial, request.metadata_mut());
     let opened = tokio::time::timeout(answer_max, client.session(request)).await;
     let (metadata, inbound, _) = match opened {
         Ok(Ok(response)) => response.into_parts(),
         Ok(Err(status)) => return refusal(session, server, status).await,
         Err(_) => return SessionEnd::Unanswered,
+    };
+    let standing = match generation_check::check_response(&*session.dial, &metadata) {
+        Ok(standing) => standing,
+        Err(why) => return SessionEnd::Refused(why),
     };
     if session.dial.follow_authority(server, &metadata).await {
         tracing::info!(server, "the cluster's CA has changed; reconnecting with a new certificate");
@@ -220,7 +240,7 @@ async fn run_session(session: &ControlPlaneSession, server: &str, answer_max: Du
     }
     session.api.set_authority(session.dial.authority());
     session.api.connect(Some(channel.clone()));
-    let mut open = OpenSession::new(session, server, &channel, answer_max);
+    let mut open = OpenSession::new(session, server, &channel, answer_max, standing, mark);
     let end = exchange_messages(&mut open, outbox, inbound).await;
     session.api.connect(None);
     if let (SessionEnd::Broken(why), true, false) = (&end, open.is_welcome, open.has_assignments) {
@@ -245,6 +265,10 @@ struct OpenSession<'a> {
     /// Whether the first delta was applied, which says what is assigned to this node.
     has_assignments: bool,
     delta_parts: Delta,
+    mark: &'a mut HistoryMark,
+    standing: ServerStanding,
+    /// The servers that an unproven server has named. They would replace the right ones.
+    unproven_servers: Vec<String>,
 }
 
 impl<'a> OpenSession<'a> {
@@ -253,6 +277,8 @@ impl<'a> OpenSession<'a> {
         server: &'a str,
         channel: &'a Channel,
         answer_max: Duration,
+        standing: ServerStanding,
+        mark: &'a mut HistoryMark,
     ) -> OpenSession<'a> {
         OpenSession {
             session,
@@ -265,6 +291,9 @@ impl<'a> OpenSession<'a> {
             is_welcome: false,
             has_assignments: false,
             delta_parts: Delta::default(),
+            mark,
+            standing,
+            unproven_servers: Vec::new(),
         }
     }
 
@@ -312,7 +341,10 @@ impl<'a> OpenSession<'a> {
             self.silence_deadline = Instant::now() + silence_max(self.heartbeat_interval);
             self.session.reports.statuses.set_start_delay(pause(self.heartbeat_interval));
         }
-        self.session.dial.learn(&welcome.servers);
+        match self.standing {
+            ServerStanding::Current => self.session.dial.learn(&welcome.servers),
+            ServerStanding::Unproven => self.unproven_servers.clone_from(&welcome.servers),
+        }
         self.session.set_connection_state(AgentConnectionState::Connected { server: self.server.to_owned() });
         self.is_welcome = true;
     }
@@ -327,10 +359,20 @@ impl<'a> OpenSession<'a> {
             }
         };
         let session = self.session;
+        if self.standing == ServerStanding::Unproven {
+            let own = Revision(session.view.current().revision());
+            generation_check::check_revision(&*session.dial, Revision(delta.revision), own)
+                .map_err(SessionEnd::Refused)?;
+            session.dial.learn(&self.unproven_servers);
+            self.standing = ServerStanding::Current;
+        }
         let was_registered = session.is_registered();
+        let mark = delta.mark.unwrap_or_default();
         if let Err(error) = session.dispatcher.apply(delta) {
+            *self.mark = HistoryMark::default();
             return Err(SessionEnd::Broken(format!("failed to apply an update: {error}")));
         }
+        *self.mark = mark;
         match (was_registered, session.is_registered()) {
             (true, false) => {
                 tracing::warn!("{}", AgentConnectionState::Deleted.told(session.reports.name()));
@@ -470,6 +512,7 @@ fn merge_delta_part(parts: &mut Delta, part: Bytes) -> Result<Option<Delta>, pro
     }
     parts.revision = more.revision;
     parts.reset |= more.reset;
+    parts.mark = more.mark.or(parts.mark);
     parts.changes.extend(more.changes);
     parts.slices.extend(more.slices);
     parts.peers.extend(more.peers);

@@ -113,9 +113,23 @@ pub struct Hello {
     /// The Node object as the agent sees itself: labels, capacity, addresses, node info. JSON.
     #[prost(bytes = "bytes", tag = "1")]
     pub node: ::prost::bytes::Bytes,
-    /// The revision of the last delta applied, with the session's epoch; zero asks for everything.
+    /// The revision of the last delta applied; zero asks for everything.
     #[prost(uint64, tag = "2")]
     pub revision: u64,
+    /// That of the last delta applied, or an empty one if it is not known. Unless the server's history has this mark, the node gets
+    /// everything. Absent from agents of version 0.2.0 and before.
+    #[prost(message, optional, tag = "3")]
+    pub mark: ::core::option::Option<HistoryMark>,
+}
+/// A point in the history of a cluster. A server that is put back to an older copy uses its revisions again, but not their times.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HistoryMark {
+    #[prost(uint64, tag = "1")]
+    pub revision: u64,
+    /// The time of the transaction that led to the revision, in Unix nanoseconds.
+    #[prost(sfixed64, tag = "2")]
+    pub nanoseconds: i64,
 }
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -254,6 +268,9 @@ pub struct Delta {
     /// needs a buffer for all of it.
     #[prost(bool, tag = "6")]
     pub more: bool,
+    /// The state that the delta was computed from, which is not before `revision`. In one of its parts.
+    #[prost(message, optional, tag = "7")]
+    pub mark: ::core::option::Option<HistoryMark>,
 }
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -33,6 +33,50 @@ pub struct PeerJoinReply {
 }
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RejoinRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub address: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub former_id: u64,
+    /// CLUSTER_ID.GENERATION; empty if the server has no record of it.
+    #[prost(string, tag = "4")]
+    pub generation: ::prost::alloc::string::String,
+    /// An earlier reply has confirmed that the server is a member. Until then the call changes nothing.
+    #[prost(bool, tag = "5")]
+    pub is_confirmed: bool,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RejoinReply {
+    /// Zero if the request was not confirmed.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(message, repeated, tag = "2")]
+    pub members: ::prost::alloc::vec::Vec<Member>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StateHashesRequest {}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StateHashesReply {
+    #[prost(message, repeated, tag = "1")]
+    pub checkpoints: ::prost::alloc::vec::Vec<CheckpointHash>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CheckpointHash {
+    /// Of the log entry that led to the state.
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    /// CRC-32C of the objects of each resource.
+    #[prost(map = "string, fixed32", tag = "2")]
+    pub resources: ::std::collections::HashMap<::prost::alloc::string::String, u32>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Member {
     #[prost(uint64, tag = "1")]
     pub id: u64,
@@ -46,7 +90,7 @@ pub struct Member {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RaftMessage {
-    /// One or more eraftpb.Message, encoded.
+    /// One or more eraftpb.Message, encoded. Field 100 of each has the sender's CLUSTER_ID.GENERATION, from version 0.3.0 on.
     #[prost(bytes = "bytes", repeated, tag = "1")]
     pub messages: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     /// The sender's time of day. Zero from version 0.2.0 and earlier.
@@ -175,6 +219,53 @@ pub mod peers_client {
                 .insert(GrpcMethod::new("copepod.peers.v1.Peers", "Join"));
             self.inner.unary(req, path, codec).await
         }
+        /// A server whose log is damaged, lost or outdated gives up its Raft id, and becomes a learner with a new one.
+        pub async fn rejoin(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RejoinRequest>,
+        ) -> std::result::Result<tonic::Response<super::RejoinReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/copepod.peers.v1.Peers/Rejoin",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("copepod.peers.v1.Peers", "Rejoin"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// The hashes of the server's state at the last checkpoints.
+        pub async fn state_hashes(
+            &mut self,
+            request: impl tonic::IntoRequest<super::StateHashesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::StateHashesReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/copepod.peers.v1.Peers/StateHashes",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("copepod.peers.v1.Peers", "StateHashes"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Raft messages, in order, one stream a peer.
         pub async fn raft(
             &mut self,
@@ -239,6 +330,19 @@ pub mod peers_server {
             &self,
             request: tonic::Request<super::PeerJoinRequest>,
         ) -> std::result::Result<tonic::Response<super::PeerJoinReply>, tonic::Status>;
+        /// A server whose log is damaged, lost or outdated gives up its Raft id, and becomes a learner with a new one.
+        async fn rejoin(
+            &self,
+            request: tonic::Request<super::RejoinRequest>,
+        ) -> std::result::Result<tonic::Response<super::RejoinReply>, tonic::Status>;
+        /// The hashes of the server's state at the last checkpoints.
+        async fn state_hashes(
+            &self,
+            request: tonic::Request<super::StateHashesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::StateHashesReply>,
+            tonic::Status,
+        >;
         /// Raft messages, in order, one stream a peer.
         async fn raft(
             &self,
@@ -354,6 +458,92 @@ pub mod peers_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = JoinSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/copepod.peers.v1.Peers/Rejoin" => {
+                    #[allow(non_camel_case_types)]
+                    struct RejoinSvc<T: Peers>(pub Arc<T>);
+                    impl<T: Peers> tonic::server::UnaryService<super::RejoinRequest>
+                    for RejoinSvc<T> {
+                        type Response = super::RejoinReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RejoinRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peers>::rejoin(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RejoinSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/copepod.peers.v1.Peers/StateHashes" => {
+                    #[allow(non_camel_case_types)]
+                    struct StateHashesSvc<T: Peers>(pub Arc<T>);
+                    impl<T: Peers> tonic::server::UnaryService<super::StateHashesRequest>
+                    for StateHashesSvc<T> {
+                        type Response = super::StateHashesReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::StateHashesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peers>::state_hashes(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = StateHashesSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

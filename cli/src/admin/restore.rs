@@ -167,7 +167,7 @@ fn restore_state(Restore { check: is_check, itself, backup: choice, .. }: &Resto
     println!(
         "restored {} objects of cluster {} into {}",
         restored.n_objects,
-        restored.cluster_id,
+        restored.generation.cluster_id,
         itself.data_dir.display()
     );
     println!("  as of revision {}; the cluster continues at {}", restored.found.0, restored.revision.0);

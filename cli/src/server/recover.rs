@@ -1,19 +1,47 @@
 //! `copepod server recover`: starts a new cluster from the data of the last server of an old one.
 
+use clap::Args;
+use copepod_control_plane::{DamagePolicy, RecoveryError, ServerRecoveryError};
+
 use crate::{
-    error::{CliResult, ErrorContext},
+    error::{CliError, CliResult},
     settings::ServerIdentityArgs,
 };
 
-pub fn run(itself: ServerIdentityArgs) -> CliResult {
+#[derive(Args)]
+pub struct RecoverArgs {
+    #[command(flatten)]
+    pub itself: ServerIdentityArgs,
+    /// If the Raft log is damaged, go on from its last good record; without this, print what that loses and change nothing
+    #[arg(long)]
+    accept_data_loss: bool,
+}
+
+pub fn run(RecoverArgs { itself, accept_data_loss }: RecoverArgs) -> CliResult {
     let founder = itself.founder()?;
     let name = founder.name.clone();
+    let damage = if accept_data_loss { DamagePolicy::AcceptLoss } else { DamagePolicy::Refuse };
     let found =
-        copepod_control_plane::recover(&itself.data_dir, founder, &itself.encryption_key).context("recovery")?;
+        copepod_control_plane::recover(&itself.data_dir, founder, &itself.encryption_key, damage).map_err(failure)?;
     println!("recovered {} objects at revision {}", found.n_objects, found.found.0);
+    if let Some(loss) = found.loss {
+        println!("  damaged log:     the recovery {loss}");
+    }
     println!("  only server:     {name}, id {}; the cluster continues at revision {}", found.id, found.revision.0);
     println!("  start it:        {}", itself.command(&name));
-    println!("  other servers:   delete their data directories and join them again; their data is obsolete");
+    println!("  other servers:   their data is obsolete; move their data directories away and join them again");
     println!("  previous data:   {}", itself.data_dir.join("raft.before-recovery").display());
     Ok(())
+}
+
+fn failure(error: ServerRecoveryError) -> CliError {
+    let failure = CliError::new(format!("recovery: {error}"));
+    match error {
+        ServerRecoveryError::Recovery(RecoveryError::WouldLose(_)) => failure
+            .hint("nothing was changed. Prefer an intact server or a newer backup; otherwise add --accept-data-loss"),
+        ServerRecoveryError::Recovery(RecoveryError::Open(error)) if error.is_damage() => failure.hint(
+            "recover an intact server instead, or restore a backup into a new data directory with `copepod restore`",
+        ),
+        _ => failure,
+    }
 }

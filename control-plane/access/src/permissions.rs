@@ -73,6 +73,8 @@ const CALLS: &[(&str, RpcCaller)] = &[
     ("/copepod.nodes.v1.Nodes/Tunnel", RpcCaller::Node),
     ("/copepod.nodes.v1.Nodes/Relay", RpcCaller::Node),
     ("/copepod.peers.v1.Peers/Join", RpcCaller::Joining),
+    ("/copepod.peers.v1.Peers/Rejoin", RpcCaller::Server),
+    ("/copepod.peers.v1.Peers/StateHashes", RpcCaller::Server),
     ("/copepod.peers.v1.Peers/Raft", RpcCaller::Server),
     ("/copepod.peers.v1.Peers/Snapshot", RpcCaller::Server),
     ("/copepod/v1/key-order", RpcCaller::Server),

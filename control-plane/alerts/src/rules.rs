@@ -78,6 +78,7 @@ rules! {
     SERVER_DISK_FULL: "ServerDiskFull" Critical 0,
     SERVER_DISK_SLOW: "ServerDiskSlow" Warning 10,
     SERVER_STALLED: "ServerStalled" Critical 10,
+    SERVER_STATE_DIFFERS: "ServerStateDiffers" Critical 0,
     AUDIT_FAILING: "AuditLogFailing" Warning 0,
 }
 

@@ -5,6 +5,7 @@ pub(crate) mod dispatcher;
 pub(crate) mod echo;
 pub(crate) mod endpoint_slices;
 pub(crate) mod gateway_secrets;
+pub(crate) mod history_mark;
 pub(crate) mod neighbours;
 pub(crate) mod node_feed;
 pub(crate) mod peers;

@@ -33,6 +33,7 @@ pub mod rules {
     pub use crate::{
         certificates::node_key::{record as record_node_key, recorded as recorded_node_key},
         deltas::{
+            history_mark::resume_revision,
             planner::{DeltaPlanner, NodeDelta, SharedNodeName},
             shared_changes::EncodedDelta,
             termination::{PodRelease, TerminatingPods},

@@ -28,7 +28,7 @@ use crate::{
     },
     deltas::{
         dispatcher::{self, dispatch},
-        references,
+        history_mark, references,
     },
     health_monitor::{self, left_behind::LeftBehind},
     leases,
@@ -183,7 +183,8 @@ impl Nodes for NodeService {
         let session = self.hub.open(&node, outbox);
         session.set_instance(instance);
         tracing::info!(node, "session begins");
-        tokio::spawn(self.clone().run_session(session, Revision(hello.revision), inbound));
+        let from = history_mark::resume_revision(&hello, |revision| self.store.time_of(revision));
+        tokio::spawn(self.clone().run_session(session, from, inbound));
         let outbound = ReceiverStream::new(outbound).flat_map(|messages| futures::stream::iter(messages.into_vec()));
         let outbound = outbound.map(|message| Ok(ToNode { message: Some(message) }));
         let mut response: Response<Outbound<ToNode>> = Response::new(Box::pin(outbound));

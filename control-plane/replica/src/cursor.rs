@@ -9,9 +9,11 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use copepod_api::{Resource, Revision};
+use copepod_api::{Resource, Revision, Timestamp};
 use copepod_store::{CompactedError, Cursor, EventLog, View, WatchEvent, cluster_store::BoxFuture};
 use tokio::sync::watch;
+
+use crate::{RaftHalt, StateCheckpoint};
 
 /// Events returned at once; the next call returns more.
 const EVENTS_A_ROUND: usize = 512;
@@ -28,6 +30,10 @@ pub struct PublishedState {
     pub full_disk: watch::Sender<Option<String>>,
     /// The address of another running server with this one's identity.
     pub original: watch::Sender<Option<String>>,
+    /// Why this replica takes no more part in its cluster.
+    pub halt: watch::Sender<Option<RaftHalt>>,
+    /// The newest checkpoint, until somebody takes it.
+    pub checkpoint: watch::Sender<Option<StateCheckpoint>>,
     pub health: std::sync::Mutex<crate::interface::RaftHealth>,
     pub pulse: crate::pulse::Pulse,
     /// On the leader: which of the other members are ready, as far as it knows yet.
@@ -38,12 +44,14 @@ impl PublishedState {
     pub fn new(view: View) -> Arc<PublishedState> {
         let revision = view.revision();
         Arc::new(PublishedState {
+            history: RwLock::new((event_log_after(&view), revision)),
             view: ArcSwap::from_pointee(view),
-            history: RwLock::new((EventLog::beginning(revision), revision)),
             changed: watch::Sender::new(revision),
             is_sole: AtomicBool::new(false),
             full_disk: watch::Sender::new(None),
             original: watch::Sender::new(None),
+            halt: watch::Sender::new(None),
+            checkpoint: watch::Sender::new(None),
             health: Default::default(),
             pulse: Default::default(),
             ready_peers: watch::Sender::default(),
@@ -62,12 +70,16 @@ impl PublishedState {
         View::clone(&self.view.load())
     }
 
-    /// Updates the view first, so that a reader that gets an event finds it in the view.
-    pub fn publish(&self, view: View, events: Vec<WatchEvent>) {
+    /// Updates the view first, so that a reader that gets an event finds it in the view. `times` has the revision and the time
+    /// of each transaction.
+    pub fn publish(&self, view: View, events: Vec<WatchEvent>, times: impl Iterator<Item = (Revision, Timestamp)>) {
         let (revision, now) = (view.revision(), view.at());
         self.view.store(Arc::new(view));
         {
             let mut history = self.history.write().unwrap_or_else(PoisonError::into_inner);
+            for (revision, at) in times {
+                history.0.push_time(revision, at);
+            }
             for event in events {
                 history.0.push(event);
             }
@@ -81,11 +93,15 @@ impl PublishedState {
     /// Returns the old event log, which is large, for the caller to drop.
     pub fn restart(&self, view: View) -> EventLog {
         let revision = view.revision();
+        let beginning = (event_log_after(&view), revision);
         self.view.store(Arc::new(view));
-        let beginning = (EventLog::beginning(revision), revision);
         let ended = std::mem::replace(&mut *self.history.write().unwrap_or_else(PoisonError::into_inner), beginning);
         self.changed.send_replace(revision);
         ended.0
+    }
+
+    pub fn time_of(&self, revision: Revision) -> Option<Timestamp> {
+        self.history.read().unwrap_or_else(PoisonError::into_inner).0.time_of(revision)
     }
 
     pub fn changes(&self) -> watch::Receiver<Revision> {
@@ -95,6 +111,12 @@ impl PublishedState {
     pub fn watch(self: &Arc<Self>, resource: Option<Resource>, from: Revision) -> ReplicaCursor {
         ReplicaCursor { published: self.clone(), resource, position: from, changes: self.changes() }
     }
+}
+
+fn event_log_after(view: &View) -> EventLog {
+    let mut log = EventLog::beginning(view.revision());
+    log.push_time(view.revision(), view.at());
+    log
 }
 
 /// A position in the event log of one replica.

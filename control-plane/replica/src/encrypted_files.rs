@@ -13,6 +13,7 @@ use copepod_encryption::{DataKey, DataKeys, DecryptingReader, EncryptingWriter};
 
 use crate::{
     disk::{ReplicaDisk, SnapshotDraft, SnapshotStore},
+    log::is_log_file,
     snapshot::is_snapshot_file,
 };
 
@@ -33,7 +34,7 @@ pub fn key_named(beginning: &[u8]) -> u64 {
 /// The ids of the keys of all log segments and snapshots.
 pub fn keys_in_use(disk: &impl ReplicaDisk) -> io::Result<BTreeSet<u64>> {
     let mut ids = BTreeSet::new();
-    for name in disk.list()?.iter().filter(|name| name.ends_with(".log") || is_snapshot_file(name)) {
+    for name in disk.list()?.iter().filter(|name| is_log_file(name) || is_snapshot_file(name)) {
         match disk.read_at(name, 0, HEADER_BYTES) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => (),
             beginning => ids.extend([key_named(&beginning?)]),

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::{log::LogError, snapshot::SnapshotError};
+use crate::{RaftHalt, log::LogError, snapshot::SnapshotError};
 
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
@@ -12,10 +12,30 @@ pub enum OpenError {
     Locked { path: PathBuf },
     #[error("{0}")]
     Log(#[from] LogError),
-    #[error("{path}: {error}. While the other servers have quorum, delete this server's data directory and join it again", path = path.display())]
+    #[error("the snapshot {path} cannot be read: {error}", path = path.display())]
     Snapshot { path: PathBuf, error: SnapshotError },
+    #[error("{path} has no {what}, although this server has stored the cluster's state there", path = path.display())]
+    Missing { path: PathBuf, what: &'static str },
+    #[error("{path} is missing, although this server has stored the cluster's state there", path = path.display())]
+    NoDirectory { path: PathBuf },
+    /// An earlier run has found that this log must not be used.
+    #[error("{0}")]
+    Halted(RaftHalt),
     #[error("raft: {0}")]
     Raft(#[from] raft::Error),
+}
+
+impl OpenError {
+    /// Whether the files are damaged, lost or outdated, so that another attempt cannot succeed and another server's can help.
+    pub fn is_damage(&self) -> bool {
+        match self {
+            OpenError::Log(error) => matches!(error, LogError::Damaged { .. } | LogError::Key { .. }),
+            OpenError::Snapshot { error, .. } => !matches!(error, SnapshotError::Io(_)),
+            OpenError::Missing { .. } | OpenError::NoDirectory { .. } => true,
+            OpenError::Halted(halt) => *halt == RaftHalt::Outdated,
+            OpenError::Io { .. } | OpenError::Locked { .. } | OpenError::Raft(_) => false,
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]

@@ -15,10 +15,20 @@ pub struct ReplicaConfig {
     pub name: String,
     /// `host:port`. If the log has another one, the replica announces this one.
     pub address: String,
-    /// Create a cluster of one if the disk is empty.
-    pub bootstrap: bool,
+    pub start: ReplicaStart,
     /// The members that a joining server was told of. They are used until the log says who the members are.
     pub contacts: Vec<RaftMember>,
+}
+
+/// What it means if the disk is empty.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReplicaStart {
+    /// This server is to found a cluster of one.
+    Found,
+    /// This server was added to a cluster, and has not received its state yet.
+    Join,
+    /// This server has had a log, so that is lost.
+    Resume,
 }
 
 /// Sends messages to other members. The Raft thread calls both methods, so they must return at once. Messages may be

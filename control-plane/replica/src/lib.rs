@@ -10,6 +10,7 @@ mod cursor;
 mod disk;
 mod encrypted_files;
 mod errors;
+mod halt;
 mod interface;
 mod local_replicas;
 mod log;
@@ -21,6 +22,7 @@ mod raft_thread;
 mod recovery;
 mod replica;
 mod snapshot;
+mod state_hash;
 mod synced_position;
 #[cfg(test)]
 mod tests;
@@ -29,13 +31,19 @@ pub use cursor::ReplicaCursor;
 pub use disk::{LOG_FSYNC_SECONDS, ReplicaDirectory, ReplicaDisk, SnapshotDraft, SnapshotStore};
 pub use encrypted_files::keys_in_use;
 pub use errors::{MembershipChangeError, OpenError, ProposeError, ReadError};
-pub use interface::{RaftHealth, RaftPeerHealth, RaftRole, ReplicaConfig, SnapshotDelivery, Transport, TxnObserver};
+pub use halt::RaftHalt;
+pub use interface::{
+    RaftHealth, RaftPeerHealth, RaftRole, ReplicaConfig, ReplicaStart, SnapshotDelivery, Transport, TxnObserver,
+};
 pub use local_replicas::LocalReplicas;
 pub use membership::RaftMember;
 pub use raft_node::{RaftEffects, RaftInput, RaftNode, RaftRng, ReadyOutcome, SnapshotWork, TICK};
-pub use recovery::{Founder, RecoveredCluster, RecoveryError, recover, restore};
+pub use recovery::{
+    DamagePolicy, Founder, RecoveredCluster, RecoveryError, RecoveryLoss, inspect, recover, recover_on_disk, restore,
+};
 pub use replica::Replica;
 pub use snapshot::{SnapshotError, SnapshotSummary, verify_snapshot};
+pub use state_hash::{StateCheckpoint, StateHash};
 
 /// The checksum of everything this crate writes and sends (CRC-32C, RFC 3720 appendix B.4).
 pub fn crc32c(data: &[u8]) -> u32 {

@@ -10,6 +10,7 @@
 //! bytes, so a wrong key never looks like a torn frame.
 
 mod replay;
+pub mod salvage;
 
 use std::{collections::VecDeque, io, path::PathBuf, sync::Arc};
 
@@ -50,11 +51,7 @@ const HARD_STATE: u8 = 2;
 pub enum LogError {
     #[error("{path}: {error}", path = path.display())]
     Io { path: PathBuf, error: io::Error },
-    #[error(
-        "{path}, offset {offset}: {what}. The Raft log is damaged, and this server cannot start with it. While the other \
-         servers have quorum, remove this server's data directory and join it again",
-        path = path.display()
-    )]
+    #[error("the Raft log is damaged in {path}, offset {offset}: {what}", path = path.display())]
     Damaged { path: PathBuf, offset: usize, what: &'static str },
     #[error("cannot read {path}: {why}", path = path.display(), why = DataKeys::MISSING)]
     Key { path: PathBuf },
@@ -418,6 +415,10 @@ impl<D: ReplicaDisk> DiskLog<D> {
     pub fn disk(&mut self) -> &mut D {
         &mut self.disk
     }
+}
+
+pub fn is_log_file(name: &str) -> bool {
+    name.ends_with(".log")
 }
 
 fn segment_name(number: u32) -> String {

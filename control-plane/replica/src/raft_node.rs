@@ -6,6 +6,9 @@
 
 mod addresses;
 mod election_timing;
+mod fences;
+#[cfg(test)]
+mod machines;
 mod membership_changes;
 mod progress;
 mod read_index;
@@ -23,9 +26,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use copepod_api::{Revision, request::txn::TxnOrigin};
+use copepod_api::{Revision, Timestamp, request::txn::TxnOrigin};
 use copepod_store::{View, WatchEvent};
-use prost::Message as _;
 use raft::{
     RawNode, StateRole,
     prelude::{Entry, EntryType, HardState, Message, MessageType},
@@ -33,7 +35,7 @@ use raft::{
 use tokio::sync::{oneshot, watch};
 
 use crate::{
-    OpenError, ProposeError, RaftMember, RaftRole,
+    OpenError, ProposeError, RaftHalt, RaftMember, RaftRole, StateCheckpoint,
     committed_entry::{apply_txn, read_change},
     cursor::PublishedState,
     disk::{ReplicaDisk, SnapshotDraft, SnapshotStore},
@@ -46,9 +48,10 @@ use crate::{
 };
 
 use addresses::MemberAddresses;
+use fences::GenerationFence;
 use read_index::PendingReads;
-use snapshots::create_first_snapshot;
-pub use snapshots::{SnapshotWork, newest_snapshot, write_snapshot};
+use snapshots::snapshot_to_start_from;
+pub use snapshots::{SnapshotWork, require_log, required_snapshot, write_snapshot};
 
 /// The interval of Raft's clock. When the leader is silent, followers start an election after a random time between
 /// `ELECTION_TICKS` and twice as many: 0.4 to 0.8 s. Heartbeats may wait behind an fdatasync. That takes a tenth of the
@@ -128,6 +131,8 @@ pub enum RaftInput {
     },
     /// An address at which some member may be.
     Seed(String),
+    /// Somebody other than a member has shown that this replica must halt.
+    Halt(RaftHalt),
     /// Hands leadership to a member, or to the one that has most of the log.
     Transfer {
         to: Option<u64>,
@@ -203,7 +208,10 @@ pub struct RaftNode<D: ReplicaDisk> {
     membership: RaftMembership,
     contacts: Vec<RaftMember>,
     addresses: MemberAddresses,
+    /// The cluster's id and generation, as snapshots have them.
     cluster: String,
+    fence: GenerationFence,
+    is_halted: bool,
     published: Arc<PublishedState>,
     role: Arc<watch::Sender<RaftRole>>,
     members: watch::Sender<Arc<Vec<RaftMember>>>,
@@ -213,8 +221,9 @@ pub struct RaftNode<D: ReplicaDisk> {
     proposed: Vec<(Vec<u8>, Proposal)>,
     proposed_bytes: usize,
     proposals: VecDeque<Proposal>,
-    /// Applied and not published yet: events, and the answers to send once they are.
+    /// Applied and not published yet: events, the times of their transactions, and the answers to send once they are.
     events: Vec<WatchEvent>,
+    times: Vec<(Revision, Timestamp)>,
     answers: Vec<(ProposalAnswer, Result<Revision, ProposeError>)>,
     /// An index and its term. The log may hold proposals up to there whose callers got an error and that are committed
     /// in the end. Until they are applied, this server does not report that it leads, so nothing new is decided.
@@ -304,13 +313,10 @@ impl<D: ReplicaDisk> RaftNode<D> {
     ) -> Result<(RaftNode<D>, RaftObservers), OpenError> {
         let snapshot_store = crate::encrypted_files::snapshots_of(&disk);
         let keys = disk.keys();
-        let newest = match newest_snapshot(&disk)? {
-            Some(newest) => Some(newest),
-            None if config.bootstrap => Some(create_first_snapshot(&config, &mut disk, rng())?),
-            None => None,
-        };
+        let newest = snapshot_to_start_from(&config, &mut disk, &mut rng)?;
         let (state, snapshot_bytes) = newest.map_or((None, 0), |(state, n_bytes)| (Some(state), n_bytes));
         let applied = state.as_ref().map_or((0, 0), |state| (state.index, state.term));
+        let fence = state.as_ref().map(|state| GenerationFence::of(state.generation())).unwrap_or_default();
         let conf_state = state.as_ref().map(SnapshotState::conf_state).unwrap_or_default();
         let shared = Rc::new(RefCell::new(RaftStorageState {
             log: open_log(disk, applied)?,
@@ -342,10 +348,13 @@ impl<D: ReplicaDisk> RaftNode<D> {
             members: watch::Sender::new(members),
             cluster_id: watch::Sender::new(cluster.clone()),
             cluster,
+            fence,
+            is_halted: false,
             proposed: Vec::new(),
             proposed_bytes: 0,
             proposals: VecDeque::new(),
             events: Vec::new(),
+            times: Vec::new(),
             answers: Vec::new(),
             refused_to: (0, 0),
             reads,
@@ -384,7 +393,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
     /// Advances Raft's clock. Call this once per `TICK`.
     pub fn tick(&mut self) {
         self.n_ticks += 1;
-        if self.blocked_write.is_some() {
+        if self.blocked_write.is_some() || self.is_halted {
             // The clock stands still while the disk is full, and the other members elect a leader.
             self.reads.waiting.retain(|answer| !answer.is_closed());
             return;
@@ -399,10 +408,14 @@ impl<D: ReplicaDisk> RaftNode<D> {
 
     /// Takes one input. What follows from it happens in `process_ready`.
     pub fn take(&mut self, input: RaftInput) {
+        if self.is_halted {
+            return self.take_while_halted(input);
+        }
         let Some((_, error)) = &self.blocked_write else { return self.handle_input(input) };
         match input {
             RaftInput::Propose { answer, .. } => drop(answer.send(Err(self.refusal(error)))),
             RaftInput::Read { answer } => self.reads.waiting.push(answer),
+            RaftInput::Halt(halt) => self.halt(halt),
             RaftInput::AddMember { answer, .. } | RaftInput::RemoveMember { answer, .. } => {
                 drop(answer.send(Err(MembershipChangeError::Busy)));
             }
@@ -433,21 +446,21 @@ impl<D: ReplicaDisk> RaftNode<D> {
             RaftInput::Read { answer } => self.reads.waiting.push(answer),
             RaftInput::Messages(messages) => {
                 for bytes in messages {
-                    match Message::decode(bytes) {
-                        Ok(message) if message.get_msg_type() == MessageType::MsgSnapshot => (),
-                        Ok(message) => self.step(message),
-                        Err(error) => tracing::warn!(%error, "dropped a malformed Raft message"),
+                    let message = self.admit(bytes).filter(|it| it.get_msg_type() != MessageType::MsgSnapshot);
+                    if let Some(message) = message.filter(|_| !self.is_halted) {
+                        self.step(message);
                     }
                 }
             }
             RaftInput::Snapshot { message, incoming } => {
-                if let Ok(message) = Message::decode(message) {
+                if let Some(message) = self.admit(message) {
                     self.receive_snapshot(message, *incoming);
                 }
             }
             RaftInput::AddMember { name, address, answer } => self.add_member(name, address, answer),
             RaftInput::RemoveMember { id, answer } => self.remove_member(id, answer),
             RaftInput::Seed(address) => self.addresses.seed = Some(address),
+            RaftInput::Halt(halt) => self.halt(halt),
             RaftInput::Transfer { to } => self.transfer(to),
             RaftInput::Written { written } => self.written(written),
             RaftInput::SnapshotSent { to, sent } => self.snapshot_sent(to, sent),
@@ -462,14 +475,17 @@ impl<D: ReplicaDisk> RaftNode<D> {
         if message.to != self.id {
             // The message is for a server that had this address before, such as one that lost its disk. This server has
             // not cast that one's votes and must not answer for them.
-            return;
+            return self.reject_former_member(&message);
         }
         if self.handle_removal_notice(&message) {
             return;
         }
+        if self.was_removed(message.from) {
+            return self.reject_former_member(&message);
+        }
         self.learn_sender_address(&mut message);
-        if self.reject_removed_member(message.from) {
-            return;
+        if self.is_contradicted_by(&message) {
+            return self.halt(RaftHalt::Outdated);
         }
         let (from, kind) = (message.from, message.get_msg_type());
         self.heard.insert(from, self.n_ticks);
@@ -514,6 +530,9 @@ impl<D: ReplicaDisk> RaftNode<D> {
     /// Does everything that Raft asks for, until it asks for nothing more. After an error the content of the disk is
     /// unknown, except to a new node that reads it again.
     pub fn process_ready(&mut self) -> Result<ReadyOutcome, LogError> {
+        if self.is_halted {
+            return Ok(ReadyOutcome::Done);
+        }
         loop {
             let mut step = match self.blocked_write.take() {
                 Some((step, _)) => step,
@@ -583,12 +602,13 @@ impl<D: ReplicaDisk> RaftNode<D> {
         for mut message in messages {
             self.attach_sender_address(&mut message);
             self.attach_vitals(&mut message);
+            self.attach_commit_term(&mut message);
             let to = message.to;
             if message.get_msg_type() == MessageType::MsgSnapshot {
                 self.send_snapshot(message);
                 continue;
             }
-            let bytes = Bytes::from(message.encode_to_vec());
+            let bytes = self.fence.encode(&message);
             match batches.iter_mut().find(|(peer, _)| *peer == to) {
                 Some((_, batch)) => batch.push(bytes),
                 None => batches.push((to, vec![bytes])),
@@ -614,7 +634,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
             }
         }
         if !self.events.is_empty() || !self.answers.is_empty() {
-            self.published.publish(self.view.clone(), std::mem::take(&mut self.events));
+            self.published.publish(self.view.clone(), std::mem::take(&mut self.events), self.times.drain(..));
         }
         for (answer, outcome) in self.answers.drain(..) {
             let _ = answer.send(outcome);
@@ -647,6 +667,10 @@ impl<D: ReplicaDisk> RaftNode<D> {
 
     fn adopt(&mut self, view: View, origin: Option<TxnOrigin>, events: Vec<WatchEvent>) {
         self.effects.applied(&self.view, &view, origin, &events);
+        if self.membership.members.len() > 1 && StateCheckpoint::is_due(&self.view, &view) {
+            self.published.checkpoint.send_replace(Some(StateCheckpoint { index: self.applied.0, view: view.clone() }));
+        }
+        self.times.push((view.revision(), view.at()));
         self.view = view;
         self.events.extend(events);
     }

@@ -10,17 +10,17 @@ use std::{
 };
 
 use bytes::Bytes;
-use copepod_api::{Resource, Revision, Timestamp, Txn};
+use copepod_api::{ClusterGeneration, Resource, Revision, Timestamp, Txn};
 use copepod_encryption::DataKeys;
 use copepod_store::{LogProgress, LogStall, View, WatchEvent};
 use tokio::sync::{oneshot, watch};
 
 use crate::{
-    RaftMember, ReplicaCursor, codec,
+    RaftHalt, RaftMember, ReplicaCursor, StateCheckpoint, codec,
     cursor::PublishedState,
     disk::{ReplicaDirectory, ReplicaDisk, SnapshotDraft, SnapshotStore},
     errors::{MembershipChangeError, OpenError, ProposeError, ReadError},
-    interface::{RaftRole, ReplicaConfig, Transport, TxnObserver},
+    interface::{RaftRole, ReplicaConfig, ReplicaStart, Transport, TxnObserver},
     membership::RaftMembership,
     raft_node::{IncomingSnapshot, RaftEffects, RaftInput, RaftNode, RaftObservers, RaftRng},
     raft_thread,
@@ -82,6 +82,10 @@ impl Replica {
         keys: &DataKeys,
     ) -> Result<Replica, OpenError> {
         let failed = |error| OpenError::Io { path: config.data_dir.clone(), error };
+        if config.start == ReplicaStart::Resume && !config.data_dir.try_exists().map_err(failed)? {
+            // The directory is not created: it would be in the way of a copy that is put back.
+            return Err(OpenError::NoDirectory { path: config.data_dir });
+        }
         let directory = ReplicaDirectory::open(&config.data_dir).map_err(failed)?.with_keys(keys);
         let lock = lock(&config.data_dir)?;
         directory.clean().map_err(failed)?;
@@ -223,6 +227,33 @@ impl Replica {
         found.ok().and_then(|address| address.clone()).unwrap_or_default()
     }
 
+    /// Ends this replica's part in its cluster for good.
+    pub fn halt(&self, halt: RaftHalt) {
+        let _ = self.inputs.send(RaftInput::Halt(halt));
+    }
+
+    /// Why this replica has halted, once it has.
+    pub fn halted(&self) -> watch::Receiver<Option<RaftHalt>> {
+        self.published.halt.subscribe()
+    }
+
+    /// Waits for a checkpoint that nobody has taken yet. Of several, only the newest is kept.
+    pub async fn next_checkpoint(&self) -> StateCheckpoint {
+        let mut changes = self.published.checkpoint.subscribe();
+        loop {
+            // `self` holds the sender, so the wait does not fail.
+            let _ = changes.wait_for(Option::is_some).await;
+            if let Some(checkpoint) = self.published.checkpoint.send_replace(None) {
+                return checkpoint;
+            }
+        }
+    }
+
+    /// The time of the transaction that led to a revision, as far back as `watch` reaches.
+    pub fn time_of(&self, revision: Revision) -> Option<Timestamp> {
+        self.published.time_of(revision)
+    }
+
     pub async fn wait_for_revision(&self, revision: Revision) -> Result<View, ReadError> {
         let mut changes = self.published.changes();
         changes.wait_for(|newest| *newest >= revision).await.map_err(|_| ReadError::Stopping)?;
@@ -322,8 +353,14 @@ impl Replica {
         let _ = receiver.await;
     }
 
-    /// A random id from the creation of the cluster. Empty on a server that has not heard from its cluster yet.
+    /// The text by which snapshots and backups name the cluster. Empty on a server that has not heard from its cluster yet.
     pub fn cluster_id(&self) -> String {
         self.cluster_id.borrow().clone()
+    }
+
+    /// `None` on a server that has not heard from its cluster yet.
+    pub fn generation(&self) -> Option<ClusterGeneration> {
+        let cluster_id = self.cluster_id();
+        (!cluster_id.is_empty()).then(|| ClusterGeneration::of_state(&cluster_id, self.view().revision()))
     }
 }

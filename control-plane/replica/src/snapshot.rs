@@ -17,7 +17,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use copepod_api::{CompressionDictionary, Object, ObjectText, Revision, Timestamp};
+use copepod_api::{ClusterGeneration, CompressionDictionary, Object, ObjectText, Revision, Timestamp};
 use copepod_store::View;
 use raft::prelude::{ConfState, SnapshotMetadata};
 
@@ -51,6 +51,7 @@ pub struct SnapshotState {
     pub voters: Vec<u64>,
     pub learners: Vec<u64>,
     pub membership: RaftMembership,
+    /// After a recovery or restore, the generation follows the id. Earlier releases take both for the id.
     pub cluster_id: String,
 }
 
@@ -105,6 +106,10 @@ struct SnapshotHeader {
 }
 
 impl SnapshotState {
+    pub fn generation(&self) -> ClusterGeneration {
+        ClusterGeneration::of_state(&self.cluster_id, self.view.revision())
+    }
+
     pub fn conf_state(&self) -> ConfState {
         ConfState { voters: self.voters.clone(), learners: self.learners.clone(), ..ConfState::default() }
     }

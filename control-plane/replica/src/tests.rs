@@ -15,7 +15,9 @@ use raft::prelude::{Message, MessageType};
 use serde_json::json;
 
 use self::disk::FakeDisk;
-use crate::{LocalReplicas, MembershipChangeError, OpenError, RaftMember, Replica, ReplicaConfig, log::LogError};
+use crate::{
+    LocalReplicas, MembershipChangeError, OpenError, RaftMember, Replica, ReplicaConfig, ReplicaStart, log::LogError,
+};
 
 struct Cluster {
     local: Arc<LocalReplicas>,
@@ -39,7 +41,7 @@ impl Cluster {
             data_dir: PathBuf::from("/fake"),
             name: format!("s{id}"),
             address: format!("s{id}:1"),
-            bootstrap,
+            start: if bootstrap { ReplicaStart::Found } else { ReplicaStart::Join },
             contacts: self.contacts.clone(),
         };
         let replica = Replica::open_on_disk(config, disk.clone(), self.local.transport(id), None)?;
@@ -510,7 +512,7 @@ async fn two_processes_cannot_share_a_directory() {
             data_dir: directory.path().to_owned(),
             name: "s1".to_owned(),
             address: "s1:1".to_owned(),
-            bootstrap: true,
+            start: ReplicaStart::Found,
             contacts: Vec::new(),
         };
         Replica::open(config, Arc::<LocalReplicas>::default().transport(1))

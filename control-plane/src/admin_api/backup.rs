@@ -16,7 +16,7 @@ use std::{
 use axum::{body::Body, extract::State, response::Response};
 use bytes::Bytes;
 use copepod_api::{
-    EncodedObject, Key, Object, Op, Precondition, Status, Timestamp, Txn,
+    ClusterGeneration, EncodedObject, Key, Object, Op, Precondition, Status, Timestamp, Txn,
     persistent_volumes::{AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST},
     resource::{NAMESPACES, PERSISTENT_VOLUME_CLAIMS},
 };
@@ -131,7 +131,7 @@ pub fn check_backup(source: &mut dyn Read) -> Result<BackupSummary, BackupError>
         return Err(BackupError::Damaged { offset: start, what: "the state belongs to another cluster".to_owned() });
     }
     Ok(BackupSummary {
-        cluster: head.cluster,
+        cluster: ClusterGeneration::of_state(&head.cluster, contents.revision).cluster_id,
         taken: head.taken,
         revision: contents.revision.0,
         n_objects: contents.n_objects,
@@ -176,7 +176,7 @@ pub fn restore(
             }
         })?;
     kept?;
-    server_identity::write_identity(data_dir, recovered.id)?;
+    server_identity::write_identity(data_dir, &recovered)?;
     Ok((recovered, suspended))
 }
 

@@ -22,7 +22,7 @@ pub async fn check_caller(State(replica): State<Replica>, request: Request, next
 
 fn refusal(method: &str, caller: &BuildInfo, level: ClusterLevel) -> Option<String> {
     let is_checked = match method {
-        "Join" | "Session" => true,
+        "Join" | "Rejoin" | "Session" => true,
         // This server may be behind, and about to learn of a higher level from the caller.
         "Raft" | "Snapshot" => caller.newest_level < level,
         // A refused node keeps its certificate valid, so that a new binary is all that it needs.

@@ -14,15 +14,18 @@ use bytes::Bytes;
 use copepod_api::{Backoff, Timestamp, User};
 use copepod_binaries::from_this_build;
 use copepod_proto::peers::{
-    PeerJoinReply, PeerJoinRequest, RaftClosed, RaftMessage, SnapshotChunk, SnapshotReply, peers_client::PeersClient,
-    peers_server::Peers,
+    PeerJoinReply, PeerJoinRequest, RaftClosed, RaftMessage, RejoinReply, RejoinRequest, SnapshotChunk, SnapshotReply,
+    StateHashesReply, StateHashesRequest, peers_client::PeersClient, peers_server::Peers,
 };
 use copepod_replica::{RaftMember, Replica, SnapshotDelivery, SnapshotError, Transport};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status, Streaming, transport::Channel};
 
-use crate::{clocks::ServerClocks, grpc::peer_connections::PeerConnections, membership::join_service::JoinService};
+use crate::{
+    clocks::ServerClocks, grpc::peer_connections::PeerConnections, membership::join_service::JoinService,
+    state_hashes::RecentHashes,
+};
 
 /// Batches of messages that may wait for a slow peer. Beyond it they are dropped and Raft sends them again.
 const PEER_QUEUE: usize = 1024;
@@ -184,6 +187,7 @@ pub struct PeerService {
     pub replica: Replica,
     pub admission: Arc<JoinService>,
     pub clocks: Arc<ServerClocks>,
+    pub hashes: Arc<RecentHashes>,
 }
 
 impl PeerService {
@@ -199,6 +203,14 @@ impl Peers for PeerService {
     async fn join(&self, request: Request<PeerJoinRequest>) -> Result<Response<PeerJoinReply>, Status> {
         let request = request.into_inner();
         self.admission.server(request).await.map(Response::new)
+    }
+
+    async fn rejoin(&self, request: Request<RejoinRequest>) -> Result<Response<RejoinReply>, Status> {
+        self.admission.rejoin(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn state_hashes(&self, _: Request<StateHashesRequest>) -> Result<Response<StateHashesReply>, Status> {
+        Ok(Response::new(self.hashes.reply()))
     }
 
     async fn raft(&self, request: Request<Streaming<RaftMessage>>) -> Result<Response<RaftClosed>, Status> {

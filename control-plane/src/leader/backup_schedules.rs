@@ -330,7 +330,7 @@ impl BackupSource for LeaderSource {
         let view = self.wait(self.backups.store.linearizable_view())?;
         out.write_all(&admin_api::backup_beginning(&self.backups)?)?;
         self.backups.replica.save(&view, &mut |piece| out.write_all(piece))?;
-        Ok(self.backups.replica.cluster_id())
+        Ok(self.backups.replica.generation().map(|generation| generation.cluster_id).unwrap_or_default())
     }
 
     fn open(&self, volume: &SavedVolume, deduplicates: bool) -> io::Result<VolumeLink> {

@@ -1,13 +1,13 @@
-//! Admits nodes and servers that have a join token to the cluster.
+//! Admits nodes and servers that have a join token to the cluster, and servers that have lost their log.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
-use copepod_api::{Key, Object, Timestamp, resource::SECRETS};
+use copepod_api::{ClusterGeneration, GenerationRelation, Key, Object, Timestamp, resource::SECRETS};
 use copepod_apiserver::AccountKeysCache;
 use copepod_identity::{JoinTokens, JoiningRole};
 use copepod_nodes::CredentialIssuer;
-use copepod_proto::peers::{Member, PeerJoinReply, PeerJoinRequest};
-use copepod_replica::Replica;
+use copepod_proto::peers::{Member, PeerJoinReply, PeerJoinRequest, RejoinReply, RejoinRequest};
+use copepod_replica::{MembershipChangeError, RaftMember, Replica};
 use copepod_store::{ClusterStore, LeaderLocation, View};
 use tonic::Status;
 
@@ -18,6 +18,9 @@ use crate::{
 
 /// The metadata entry that tells a refused caller where the leader is.
 pub const LEADER_METADATA_KEY: &str = "copepod-leader";
+
+/// The metadata entry with the address at which a member runs, for a caller that claims to be that member.
+pub const ORIGINAL_METADATA_KEY: &str = "copepod-original";
 
 /// The validity of nodes' certificates, which are renewed after two thirds of it.
 const NODE_VALIDITY: Duration = Duration::from_secs(90 * 24 * 3600);
@@ -40,8 +43,8 @@ impl JoinService {
         JoinService { authority, keys, account_keys: AccountKeysCache::default(), store, replica }
     }
 
-    /// A machine with a server token becomes a learner, and a voter when it has caught up.
-    pub async fn server(&self, request: PeerJoinRequest) -> Result<PeerJoinReply, Status> {
+    /// The current state if this server leads and has quorum.
+    async fn view_of_leader(&self) -> Result<View, Status> {
         match self.store.leader() {
             LeaderLocation::Here => (),
             LeaderLocation::At(leader) => {
@@ -53,8 +56,56 @@ impl JoinService {
             }
             LeaderLocation::Unknown => return Err(Status::unavailable("the cluster has no leader")),
         }
-        let view =
-            self.store.linearizable_view().await.map_err(|status| Status::unavailable(status.message().to_owned()))?;
+        self.store.linearizable_view().await.map_err(|status| Status::unavailable(status.message().to_owned()))
+    }
+
+    fn members(&self) -> Vec<Member> {
+        let members = self.replica.members().into_iter();
+        members.map(|RaftMember { id, name, address, learner }| Member { id, name, address, learner }).collect()
+    }
+
+    /// Replaces a member that has lost its log by a learner. A server that was removed stays out.
+    pub async fn rejoin(&self, request: RejoinRequest) -> Result<RejoinReply, Status> {
+        self.view_of_leader().await?;
+        let relation = request.generation.parse::<ClusterGeneration>().ok().zip(self.replica.generation());
+        if let Some(GenerationRelation::Later | GenerationRelation::OtherCluster) =
+            relation.map(|(theirs, own)| theirs.relation_to(&own))
+        {
+            return Err(Status::failed_precondition("it is of another cluster, or from before a recovery or restore"));
+        }
+        let member = self.replica.members().into_iter().find(|member| member.name == request.name);
+        let is_member = match &member {
+            // With another id, an earlier attempt has got further than its caller knows.
+            Some(member) => member.id == request.former_id || member.address == request.address,
+            None => request.is_confirmed,
+        };
+        if !is_member {
+            return Err(Status::not_found(format!("server {} is not a member of the cluster", request.name)));
+        }
+        if !request.is_confirmed {
+            return Ok(RejoinReply::default());
+        }
+        let added = self.replica.add_member(&request.name, &request.address).await.map_err(|error| {
+            let original =
+                member.filter(|it| matches!(error, MembershipChangeError::Alive(_)) && it.address != request.address);
+            let Some(Ok(original)) = original.map(|it| it.address.parse()) else {
+                return Status::unavailable(error.to_string());
+            };
+            let mut status = Status::already_exists(error.to_string());
+            status.metadata_mut().insert(ORIGINAL_METADATA_KEY, original);
+            status
+        })?;
+        tracing::warn!(
+            server = request.name,
+            id = added.id,
+            "a server has lost its Raft log, and rejoins as a new member"
+        );
+        Ok(RejoinReply { id: added.id, members: self.members() })
+    }
+
+    /// A machine with a server token becomes a learner, and a voter when it has caught up.
+    pub async fn server(&self, request: PeerJoinRequest) -> Result<PeerJoinReply, Status> {
+        let view = self.view_of_leader().await?;
         self.verify(&view, &request.token, JoiningRole::Server)?;
         copepod_api::validation::names::dns_subdomain(&request.name)
             .map_err(|why| Status::invalid_argument(format!("server name {:?}: {why}", request.name)))?;
@@ -64,15 +115,9 @@ impl JoinService {
             .await
             .map_err(|error| Status::unavailable(error.to_string()))?;
         tracing::info!(server = request.name, address = request.address, "a server is joining the cluster");
-        let members = self.replica.members().into_iter().map(|member| Member {
-            id: member.id,
-            name: member.name,
-            address: member.address,
-            learner: member.learner,
-        });
         Ok(PeerJoinReply {
             id: member.id,
-            members: members.collect(),
+            members: self.members(),
             keys: self.keys.shared().map_err(|error| Status::internal(error.to_string()))?,
             cluster_id: self.replica.cluster_id(),
         })

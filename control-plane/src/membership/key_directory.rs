@@ -4,7 +4,7 @@
 //! issued from them at each start and kept in memory only. The files are readable by their owner only.
 //!
 //! Beside them is `network.json` with the network settings of the cluster, which a server needs before it can read the
-//! log. Clusters that were created before there were such settings have no such file.
+//! log. If it is missing, as in clusters from before there were such settings, it is made from the stored state.
 //!
 //! `data-keys.json` is this server's alone (`key_vault.rs`).
 
@@ -20,6 +20,7 @@ use bytes::Bytes;
 use copepod_api::{ClusterNetwork, cluster_network::NetworkSettings};
 use copepod_base::{Durability, create_directories, lock, replace_file};
 use copepod_encryption::{DataKey, DataKeys};
+use copepod_identity::{CertificateAuthority, DamagedCaPart};
 
 use super::authority_state::AuthorityState;
 use super::key_vault::{KeyVault, VaultContent};
@@ -177,6 +178,20 @@ impl KeyDirectory {
         }
     }
 
+    /// Fails if the CA that signs certificates is not as it was written, and names the file.
+    pub fn check_authority(
+        &self,
+        AuthorityState { current: (certificate, key), generation, .. }: &AuthorityState,
+    ) -> Result<(), ServerError> {
+        let (name, what) = match CertificateAuthority::find_damage(certificate, key) {
+            None => return Ok(()),
+            Some(_) if *generation > 0 => (AUTHORITIES, "is damaged"),
+            Some(DamagedCaPart::Certificate) => (AUTHORITY_CERTIFICATE, "is damaged"),
+            Some(DamagedCaPart::Key) => (AUTHORITY_KEY, "is damaged, or not the key of authority.crt"),
+        };
+        Err(ServerError::keys(self.directory.join(name), &format!("{what}; every server has the same file")))
+    }
+
     pub fn keep_authority_state(&self, state: &AuthorityState) -> Result<(), ServerError> {
         self.write(AUTHORITIES, serde_json::json!(state).to_string().as_bytes())
     }
@@ -208,6 +223,10 @@ impl KeyDirectory {
         [NETWORK, AUTHORITIES].iter().try_for_each(|name| files.get(*name).map_or(Ok(()), |it| self.write(name, it)))
     }
 
+    pub fn has_network(&self) -> bool {
+        self.directory.join(NETWORK).exists()
+    }
+
     pub fn network(&self) -> Result<ClusterNetwork, ServerError> {
         let Some(text) = self.read(NETWORK)? else { return Ok(ClusterNetwork::default()) };
         let settings = serde_json::from_str::<NetworkSettings>(&text).map_err(|error| error.to_string());
@@ -231,6 +250,7 @@ impl KeyDirectory {
         match fs::read_to_string(&path) {
             Ok(text) => Ok(Some(text)),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+            Err(error) if error.kind() == std::io::ErrorKind::InvalidData => Err(ServerError::keys(path, "is damaged")),
             Err(error) => Err(ServerError::disk(&path, error)),
         }
     }

@@ -9,7 +9,10 @@ use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 use copepod_encryption::PieceCipher;
 use serde::{Deserialize, Serialize};
 
-use crate::key_source::{EncryptionKeySource, WrappedKey};
+use crate::{
+    error::KEY_FILE_CURE,
+    key_source::{EncryptionKeySource, WrappedKey},
+};
 
 const VERSION: u32 = 1;
 const PLACE: &[u8] = b"data keys";
@@ -52,27 +55,30 @@ impl KeyVault {
     /// Tries each of `sources`; if there are none, the one that the file names. `None` if there is no file.
     pub fn read(path: &Path, sources: &[EncryptionKeySource]) -> Result<Option<KeyVault>, String> {
         let unreadable = |why: &dyn std::fmt::Display| format!("cannot read {}: {why}", path.display());
+        let damaged = |why: &dyn std::fmt::Display| format!("{} is damaged ({why}). {KEY_FILE_CURE}", path.display());
         let file: VaultFile = match fs::read(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            bytes => serde_json::from_slice(&bytes.map_err(|it| unreadable(&it))?).map_err(|it| unreadable(&it))?,
+            bytes => serde_json::from_slice(&bytes.map_err(|it| unreadable(&it))?).map_err(|it| damaged(&it))?,
         };
         if file.version != VERSION {
             return Err(unreadable(&"a newer version of Copepod wrote it"));
         }
-        let source: EncryptionKeySource = file.source.parse().map_err(|why: String| unreadable(&why))?;
+        let source: EncryptionKeySource = file.source.parse().map_err(|why: String| damaged(&why))?;
         let is_implied = sources.is_empty() || source == EncryptionKeySource::None;
         let (candidates, mut failures) = (if is_implied { vec![source.clone()] } else { sources.to_vec() }, Vec::new());
         for candidate in candidates {
             let master = match candidate.unwrap_key(&file.master_key) {
                 Ok(master) => PieceCipher::from_secret(&master),
+                // Without a key source, no other key can be the right one.
+                Err(why) if source == EncryptionKeySource::None => return Err(damaged(&why)),
                 Err(why) => {
                     failures.push(format!("{candidate}: {why}"));
                     continue;
                 }
             };
             let content = master.open(PLACE, &BASE64.decode(&file.content).unwrap_or_default());
-            let content = serde_json::from_slice(&content.map_err(|it| unreadable(&it))?);
-            let content = content.map_err(|it| unreadable(&it))?;
+            let content = serde_json::from_slice(&content.map_err(|it| damaged(&it))?);
+            let content = content.map_err(|it| damaged(&it))?;
             let has_moved = candidate != source;
             return Ok(Some(KeyVault { source, has_moved, wrapped: file.master_key, master, content }));
         }

@@ -66,6 +66,7 @@ fn issue(state: AuthorityState, server: &ServerNames) -> Result<Issued, Identity
 impl LiveAuthority {
     pub fn open(keys: &KeyDirectory, server: ServerNames) -> Result<Arc<LiveAuthority>, ServerError> {
         let state = keys.authority_state()?;
+        keys.check_authority(&state)?;
         if state.generation > 0 {
             keys.keep_current_authority(&state)?;
         }

@@ -7,18 +7,17 @@ use std::{
     time::Duration,
 };
 
-use copepod_api::{ClusterLevel, ClusterNetwork, Timestamp};
+use copepod_api::{ClusterGeneration, ClusterLevel, ClusterNetwork, Revision, Timestamp};
 use copepod_binaries::{from_this_build, running_build};
 use copepod_identity::{CertificateAuthority, JoinTokens, MASTERS_GROUP, OTHER_CLUSTER, fingerprints};
-use copepod_proto::peers::{PeerJoinReply, PeerJoinRequest, peers_client::PeersClient};
-use copepod_replica::{Founder, RaftMember, RecoveredCluster, RecoveryError};
+use copepod_proto::peers::{Member, PeerJoinReply, PeerJoinRequest, peers_client::PeersClient};
+use copepod_replica::{RaftMember, RecoveredCluster, Replica, ReplicaStart};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
     ServerConfig, ServerError,
     config::JoinTarget,
-    key_source::EncryptionKeySource,
     membership::{
         key_directory::{KeyDirectory, write_private_file},
         pinned_connection,
@@ -31,6 +30,8 @@ const JOIN_MAX: Duration = Duration::from_secs(60);
 /// How long a start waits to learn which cluster is at the address of `--join`.
 const CHECK_MAX: Duration = Duration::from_secs(1);
 
+pub const IDENTITY_FILE: &str = "server.json";
+
 /// Exists once the other servers have said that this one is a clone, and has the address of the original.
 const DUPLICATE: &str = "duplicate";
 
@@ -38,14 +39,23 @@ const DUPLICATE: &str = "duplicate";
 const ADMIN_VALIDITY: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// The identity of this server in its cluster, stored as `server.json`.
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerIdentity {
     pub id: u64,
-    /// Whether it founded its cluster, and so may begin with an empty log.
-    pub founds: bool,
-    /// The members that it was told of when it joined. It contacts these until the log says who the members are.
+    /// Whether it is to found its cluster. Up to version 0.2.0, this stayed set afterwards.
+    founds: bool,
+    /// Whether it has not stored the cluster's state yet, and so may begin with an empty log.
+    #[serde(default)]
+    is_new: bool,
+    /// The members as it last knew them. It contacts these until the log says who the members are, or if that is lost.
     #[serde(default)]
     pub contacts: Vec<Contact>,
+    #[serde(default)]
+    pub generation: Option<ClusterGeneration>,
+    /// Its log is unusable, and the leader has confirmed that it is a member. It may have been removed since, as a step of
+    /// rejoining.
+    #[serde(default)]
+    pub is_rejoining: bool,
     /// The highest cluster level that it has seen. An older binary learns it here, before it touches the log.
     #[serde(default)]
     pub level: ClusterLevel,
@@ -66,14 +76,26 @@ pub struct LastStart {
 }
 
 pub fn last_start(data_dir: &Path) -> LastStart {
-    read(&data_dir.join("server.json")).ok().flatten().map(|identity| identity.last).unwrap_or_default()
+    read(&data_dir.join(IDENTITY_FILE)).ok().flatten().map(|identity| identity.last).unwrap_or_default()
 }
 
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contact {
     id: u64,
     name: String,
     address: String,
+}
+
+impl From<Member> for Contact {
+    fn from(Member { id, name, address, .. }: Member) -> Contact {
+        Contact { id, name, address }
+    }
+}
+
+impl From<RaftMember> for Contact {
+    fn from(RaftMember { id, name, address, .. }: RaftMember) -> Contact {
+        Contact { id, name, address }
+    }
 }
 
 impl From<&Contact> for RaftMember {
@@ -90,13 +112,16 @@ pub async fn load_or_create_identity(
     if let Ok(original) = fs::read_to_string(config.data_dir.join(DUPLICATE)) {
         return Err(ServerError::Duplicate { original, path: config.data_dir.clone() });
     }
-    let file = config.data_dir.join("server.json");
+    let file = config.data_dir.join(IDENTITY_FILE);
     if let Some(place) = read(&file)? {
         if place.level > running_build().newest_level {
             running_build().check_level(place.level).map_err(ServerError::Level)?;
         }
         check_cluster(config, &place, keys).await?;
         return Ok(place);
+    }
+    if has_been_member(config) {
+        return Err(ServerError::LostIdentity { path: file, what: "is missing".to_owned() });
     }
     let place = match &config.join {
         None => {
@@ -111,21 +136,30 @@ pub async fn load_or_create_identity(
                 let (certificate, key) = authority.to_pem();
                 keys.keep_authority(&certificate, &key)?;
             }
-            ServerIdentity { id: 1, founds: true, ..ServerIdentity::default() }
+            ServerIdentity { id: 1, founds: true, is_new: true, ..ServerIdentity::default() }
         }
         Some(join) => {
             let reply = request_join(config, join).await?;
             keys.keep_shared(&reply.keys)?;
-            let contacts =
-                reply.members.into_iter().map(|peer| Contact { id: peer.id, name: peer.name, address: peer.address });
+            let contacts = reply.members.into_iter().map(Contact::from).collect();
             // The token may pin a former CA.
             let token = join.token.as_deref().and_then(|token| JoinTokens::parse(token).ok());
             let authorities = token.into_iter().map(|token| token.fingerprint).collect();
-            ServerIdentity { id: reply.id, contacts: contacts.collect(), authorities, ..ServerIdentity::default() }
+            ServerIdentity { id: reply.id, is_new: true, contacts, authorities, ..ServerIdentity::default() }
         }
     };
     keep(&file, &place)?;
     Ok(place)
+}
+
+/// Whether a directory without an identity has been that of a server. Without its log it may join, but not found a cluster:
+/// that would have the CA of the former one.
+fn has_been_member(config: &ServerConfig) -> bool {
+    let has_log = fs::read_dir(config.data_dir.join("raft")).is_ok_and(|mut files| files.next().is_some());
+    has_log
+        || config.join.is_none()
+            && config.data_dir.join("admin.kubeconfig").exists()
+            && config.data_dir.join("keys").exists()
 }
 
 /// Fails if `--join` or `--token` means another cluster than the one on the disk.
@@ -149,7 +183,7 @@ async fn check_cluster(
         Some(_) => identity.last.join.as_ref() == Some(&join.server),
         None => !identity.contacts.is_empty(),
     };
-    if let Some(fingerprint) = own.first().filter(|_| identity.founds || !is_as_before) {
+    if let Some(fingerprint) = own.first().filter(|_| identity.id == 1 || !is_as_before) {
         let answer =
             tokio::time::timeout(CHECK_MAX, pinned_connection::connect_pinned(&join.server, fingerprint)).await;
         if matches!(answer, Ok(Err(why)) if why.contains(OTHER_CLUSTER)) {
@@ -169,15 +203,54 @@ pub fn stand_down(data_dir: &Path, original: String) -> ServerError {
 }
 
 /// Writes the identity of a server that goes on from what another cluster left.
-pub fn write_identity(data_dir: &Path, id: u64) -> Result<(), ServerError> {
-    let file = data_dir.join("server.json");
-    let ServerIdentity { level, authorities, .. } = read(&file)?.unwrap_or_default();
+pub fn write_identity(data_dir: &Path, recovered: &RecoveredCluster) -> Result<(), ServerError> {
+    let file = data_dir.join(IDENTITY_FILE);
+    // A damaged identity is one reason for a recovery.
+    let ServerIdentity { level, authorities, .. } = read(&file).ok().flatten().unwrap_or_default();
     // With its new id, a clone is nobody's duplicate any more.
     let _ = fs::remove_file(data_dir.join(DUPLICATE));
-    keep(&file, &ServerIdentity { id, level, authorities, ..ServerIdentity::default() })
+    let generation = Some(recovered.generation.clone());
+    keep(&file, &ServerIdentity { id: recovered.id, generation, level, authorities, ..ServerIdentity::default() })
 }
 
 impl ServerIdentity {
+    pub fn replica_start(&self) -> ReplicaStart {
+        match (self.is_new, self.founds) {
+            (true, true) => ReplicaStart::Found,
+            (true, false) => ReplicaStart::Join,
+            (false, _) => ReplicaStart::Resume,
+        }
+    }
+
+    /// The identity of the same server as a new member.
+    pub fn rejoined(&self, id: u64, members: Vec<Member>) -> ServerIdentity {
+        let contacts = members.into_iter().map(Contact::from).collect();
+        ServerIdentity { id, founds: false, is_new: true, is_rejoining: false, contacts, ..self.clone() }
+    }
+
+    /// The same with what a running replica knows, and a later start needs to know without the log.
+    pub fn updated(&self, replica: &Replica) -> ServerIdentity {
+        let view = replica.view();
+        let members = replica.members();
+        if view.revision() == Revision::ZERO || members.is_empty() {
+            return self.clone();
+        }
+        ServerIdentity {
+            founds: false,
+            is_new: false,
+            is_rejoining: false,
+            contacts: members.into_iter().map(Contact::from).collect(),
+            generation: replica.generation(),
+            level: self.level.max(view.level()),
+            ..self.clone()
+        }
+    }
+
+    /// Blocks.
+    pub fn write(&self, data_dir: &Path) -> Result<(), ServerError> {
+        keep(&data_dir.join(IDENTITY_FILE), self)
+    }
+
     /// Records this start, and fails if the cluster knows this server by another name. `members` may be empty.
     pub fn record_start(
         &mut self,
@@ -194,7 +267,7 @@ impl ServerIdentity {
         if last != self.last || n_authorities != self.authorities.len() {
             self.last = last;
             // A full disk must not keep the server from starting.
-            if let Err(error) = keep(&config.data_dir.join("server.json"), self) {
+            if let Err(error) = keep(&config.data_dir.join(IDENTITY_FILE), self) {
                 tracing::warn!(%error, "failed to record the settings of this start");
             }
         }
@@ -202,15 +275,6 @@ impl ServerIdentity {
             true => Ok(()),
             false => Err(ServerError::Renamed { stored: name, given: config.name.clone() }),
         }
-    }
-
-    pub fn record_level(&mut self, data_dir: &Path, level: ClusterLevel) -> Result<(), ServerError> {
-        if level <= self.level {
-            return Ok(());
-        }
-        keep(&data_dir.join("server.json"), &ServerIdentity { level, ..self.clone() })?;
-        self.level = level;
-        Ok(())
     }
 }
 
@@ -233,36 +297,12 @@ fn parse(bytes: &[u8]) -> serde_json::Result<ServerIdentity> {
     serde_json::from_value(value)
 }
 
-/// Turns a server whose cluster has lost its majority into a cluster of one.
-pub fn recover(
-    data_dir: &Path,
-    founder: Founder,
-    sources: &[EncryptionKeySource],
-) -> Result<RecoveredCluster, ServerRecoveryError> {
-    if read(&data_dir.join("server.json"))?.is_none() {
-        return Err(ServerRecoveryError::NoServer { path: data_dir.to_owned() });
-    }
-    let keys = KeyDirectory::unlock(data_dir.join("keys"), sources)?;
-    let recovered = copepod_replica::recover(&data_dir.join("raft"), founder, &keys.data_keys)?;
-    write_identity(data_dir, recovered.id)?;
-    Ok(recovered)
-}
-
-#[derive(Debug, thiserror::Error)]
-pub enum ServerRecoveryError {
-    #[error("{path} is not a server data directory", path = path.display())]
-    NoServer { path: PathBuf },
-    #[error("{0}")]
-    Recovery(#[from] RecoveryError),
-    #[error("{0}")]
-    Server(#[from] ServerError),
-}
-
 fn read(file: &Path) -> Result<Option<ServerIdentity>, ServerError> {
     match fs::read(file) {
-        Ok(bytes) => parse(&bytes)
-            .map(Some)
-            .map_err(|error| ServerError::keys(file.to_owned(), &format!("cannot be read ({error})"))),
+        Ok(bytes) => parse(&bytes).map(Some).map_err(|error| ServerError::LostIdentity {
+            path: file.to_owned(),
+            what: format!("is damaged ({error})"),
+        }),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(ServerError::disk(file, error)),
     }

@@ -5,7 +5,7 @@
 
 use std::{future::Future, pin::Pin};
 
-use copepod_api::{Request, Resource, Revision, Status, WriteResponse};
+use copepod_api::{Request, Resource, Revision, Status, Timestamp, WriteResponse};
 
 use crate::{CompactedError, LogProgress, View, WatchEvent};
 
@@ -29,6 +29,11 @@ pub trait ClusterStore: Send + Sync + 'static {
 
     /// The events of a resource after `from`, as they happen. `None`: the events of all resources.
     fn watch(&self, resource: Option<Resource>, from: Revision) -> Box<dyn Cursor>;
+
+    /// The time of the transaction that led to a revision, as far back as `watch` reaches.
+    fn time_of(&self, _revision: Revision) -> Option<Timestamp> {
+        None
+    }
 
     fn leader(&self) -> LeaderLocation;
 

@@ -55,6 +55,8 @@ pub struct EventLog {
     expired: Revision,
     /// The revision that expires next, and when it was the newest.
     aging: Option<(Revision, Timestamp)>,
+    /// The revision that each transaction led to, and its time, from `compacted` on.
+    times: VecDeque<(Revision, Timestamp)>,
 }
 
 /// The requested events were dropped; the client has to list again.
@@ -88,6 +90,19 @@ impl EventLog {
         if let Some(index) = self.events.len().checked_sub(RECENT_EVENTS + 1) {
             self.drop_decoded_forms(index);
         }
+    }
+
+    /// Records the time of the transaction that led to a revision.
+    pub fn push_time(&mut self, revision: Revision, at: Timestamp) {
+        if self.times.back().is_none_or(|(last, _)| *last < revision) {
+            self.times.push_back((revision, at));
+        }
+    }
+
+    /// `None` if the log does not reach back to the revision, or if no transaction ended with it.
+    pub fn time_of(&self, revision: Revision) -> Option<Timestamp> {
+        let index = self.times.binary_search_by_key(&revision, |(revision, _)| *revision).ok()?;
+        Some(self.times[index].1)
     }
 
     /// Controllers decode the objects of an event when they read it. The limit on bytes does not count these forms,
@@ -126,6 +141,7 @@ impl EventLog {
             places.pop_front();
         }
         self.compacted = event.revision;
+        while self.times.pop_front_if(|(revision, _)| *revision < event.revision).is_some() {}
     }
 
     /// Up to `limit` events of a resource after `revision`.

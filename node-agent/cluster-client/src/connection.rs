@@ -2,7 +2,7 @@
 
 use std::{io, time::Duration};
 
-use copepod_identity::{BUNDLE_METADATA, bundle_label};
+use copepod_identity::{BUNDLE_METADATA, SealedGeneration, bundle_label};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
@@ -48,6 +48,12 @@ pub trait ServerDialer: Send + Sync + 'static {
     async fn follow_authority(&self, _leader: &str, _response: &MetadataMap) -> bool {
         false
     }
+    /// The latest generation of its cluster that this node has met.
+    fn generation(&self) -> Option<SealedGeneration> {
+        None
+    }
+    /// Replaces that, also for later starts.
+    fn keep_generation(&self, _generation: Option<SealedGeneration>) {}
     /// When the node's client certificate expires.
     fn certificate_expiry(&self) -> Option<copepod_api::Timestamp> {
         None

@@ -24,7 +24,7 @@ use copepod_api::{
 };
 use copepod_base::{Durability, addresses, create_directories, lock, replace_file};
 use copepod_host::machine::{BOOT_ID, MACHINE_ID, SYSTEM_ID, first_line};
-use copepod_identity::{BUNDLE_METADATA, JoinTokens, SERVER_NAME, bundle_label, fingerprints};
+use copepod_identity::{BUNDLE_METADATA, JoinTokens, SERVER_NAME, SealedGeneration, bundle_label, fingerprints};
 use copepod_interfaces::{AgentConnectionState, AgentError};
 use copepod_network::NetworkLayout;
 use copepod_proto::{
@@ -104,6 +104,9 @@ struct SavedIdentity {
     /// False for nodes that joined with version 0.1.0: they keep the address of their default route.
     #[serde(default)]
     has_address_towards_servers: bool,
+    /// The latest generation of the cluster that a server has named, as a `SealedGeneration`.
+    #[serde(default)]
+    generation: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -415,6 +418,22 @@ impl ServerDialer for NodeIdentity {
             && let Err(error) = save(&self.dir, &current.saved)
         {
             tracing::warn!(%error, "failed to save the list of servers");
+        }
+    }
+
+    fn generation(&self) -> Option<SealedGeneration> {
+        lock(&self.current).saved.generation.as_ref()?.parse().ok()
+    }
+
+    fn keep_generation(&self, generation: Option<SealedGeneration>) {
+        let generation = generation.map(|generation| generation.to_string());
+        let mut current = lock(&self.current);
+        if current.saved.generation == generation {
+            return;
+        }
+        current.saved.generation = generation;
+        if let Err(error) = save(&self.dir, &current.saved) {
+            tracing::warn!(%error, "failed to save the cluster's generation");
         }
     }
 

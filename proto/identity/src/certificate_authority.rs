@@ -51,6 +51,13 @@ pub struct CertificateAuthority {
     issuer_fields: IssuerFields,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DamagedCaPart {
+    Certificate,
+    /// It cannot be read, or it is not the certificate's.
+    Key,
+}
+
 impl CertificateAuthority {
     /// Creates the authority of a new cluster.
     pub fn create(now: Timestamp) -> Result<CertificateAuthority, IdentityError> {
@@ -102,6 +109,24 @@ impl CertificateAuthority {
         let issuer_fields =
             IssuerFields::read(&der).map_err(|why| IdentityError::Pem(format!("invalid CA certificate: {why}")))?;
         Ok(CertificateAuthority { certificate_pem: certificate.to_owned(), certificate: der, issuer, issuer_fields })
+    }
+
+    /// Finds out whether the certificate or the key of a CA is not as it was written.
+    pub fn find_damage(certificate: &str, key: &str) -> Option<DamagedCaPart> {
+        let Ok(certificate) = der(certificate) else { return Some(DamagedCaPart::Certificate) };
+        let Ok((_, certificate)) = x509_parser::parse_x509_certificate(&certificate) else {
+            return Some(DamagedCaPart::Certificate);
+        };
+        let signature = certificate.verify_signature(None);
+        // A certificate that another CA has signed cannot be verified here.
+        if certificate.subject() == certificate.issuer()
+            && signature == Err(x509_parser::error::X509Error::SignatureVerificationError)
+        {
+            return Some(DamagedCaPart::Certificate);
+        }
+        let public_key = &certificate.public_key().subject_public_key.data;
+        let fits = KeyPair::from_pem(key).is_ok_and(|key| key.public_key_raw() == &**public_key);
+        (!fits).then_some(DamagedCaPart::Key)
     }
 
     /// The certificate and the key.

@@ -13,6 +13,7 @@ mod jwt;
 mod key_rotation;
 mod kubeconfig;
 mod proof_of_possession;
+mod sealed_generation;
 mod service_account_tokens;
 mod signing_requests;
 mod tls;
@@ -21,7 +22,7 @@ mod x509;
 
 pub use application_authority::ApplicationAuthority;
 pub use application_keys::ApplicationKey;
-pub use certificate_authority::{CertificateAuthority, IssuedCertificate};
+pub use certificate_authority::{CertificateAuthority, DamagedCaPart, IssuedCertificate};
 pub use front_proxy::FrontProxyAuthority;
 pub use join_tokens::{
     JoinToken, JoinTokenError, JoinTokenTerms, JoinTokens, JoiningRole, MintedJoinToken, requested_key,
@@ -29,6 +30,7 @@ pub use join_tokens::{
 pub use jwt::Jwt;
 pub use key_rotation::{KeyRotation, SigningKeyState};
 pub use kubeconfig::{kubeconfig, user_of_kubeconfig};
+pub use sealed_generation::SealedGeneration;
 pub use service_account_tokens::{AccountKeys, LEGACY_ISSUER, legacy_claims, random_uuid};
 pub use signing_requests::VerifiedSigningRequest;
 pub use tls::{

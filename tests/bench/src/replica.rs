@@ -215,7 +215,7 @@ impl BenchCluster {
             data_dir: self.directory(id),
             name: format!("s{id}"),
             address: format!("s{id}:1"),
-            bootstrap: id == 1,
+            start: if id == 1 { copepod_replica::ReplicaStart::Found } else { copepod_replica::ReplicaStart::Join },
             contacts,
         };
         let replica = Replica::open(config, self.local.transport(id)).expect("the directory is empty");

@@ -2,9 +2,11 @@
 
 pub(crate) mod chaos;
 pub(crate) mod clocks;
+pub(crate) mod damage;
 pub(crate) mod failures;
 pub(crate) mod firewalls;
 pub(crate) mod frozen;
+pub(crate) mod generations;
 pub(crate) mod ipv6;
 pub(crate) mod linearizability;
 pub(crate) mod machines;

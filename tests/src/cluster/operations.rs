@@ -183,7 +183,7 @@ fn a_node_that_lost_its_disk_joins_again_and_gives_itself_no_role() {
     cluster.ok(&["up", "--servers", "1", "--nodes", "1"]);
 }
 
-fn until_listed(cluster: &LabCluster, line: &str) {
+pub(crate) fn until_listed(cluster: &LabCluster, line: &str) {
     cluster.until(line, || String::from_utf8_lossy(&cluster.try_run(&["server", "list"]).stdout).contains(line));
 }
 
@@ -205,17 +205,17 @@ fn leader(cluster: &LabCluster) -> String {
     leader.expect("found")
 }
 
-fn crash(cluster: &LabCluster, member: &str) {
+pub(crate) fn crash(cluster: &LabCluster, member: &str) {
     let pid = cluster.process(member);
     kill(Pid::from_raw(pid), Signal::SIGKILL).expect("it runs");
     cluster.until_ended(pid);
 }
 
-fn directory(cluster: &LabCluster, member: &str) -> String {
+pub(crate) fn directory(cluster: &LabCluster, member: &str) -> String {
     cluster.directory().join(member).display().to_string()
 }
 
-fn endpoint(cluster: &LabCluster, server: &str) -> String {
+pub(crate) fn endpoint(cluster: &LabCluster, server: &str) -> String {
     format!("{}:6443", cluster.node_address_of_file(server))
 }
 

@@ -26,6 +26,7 @@ use copepod_store::{View, WatchEvent, WatchEventKind};
 
 use crate::deltas::{
     echo::is_echo,
+    history_mark,
     node_feed::{NodeChanges, NodeFeed, holder, image_keepers, is_named_by_pods, volume_cleanup_node},
     peers::EncodedPeers,
     shared_changes::{EncodedDelta, SharedChanges, encode, parts},
@@ -90,7 +91,7 @@ impl DeltaPlanner {
     /// The first messages for nodes with new sessions, as of `view`. If `since` has the events that a node has missed,
     /// these are the changes; otherwise it is everything. Nodes that come together share the work.
     pub fn welcome(&mut self, nodes: &[SharedNodeName], view: &View, since: Option<&[WatchEvent]>) -> Vec<Vec<Bytes>> {
-        let mut common = Delta { revision: view.revision().0, ..Delta::default() };
+        let mut common = Delta { revision: view.revision().0, mark: history_mark::of(view), ..Delta::default() };
         let mut peers = Vec::new();
         // Also after the last policy is deleted, because the next one does not send all lists again.
         let with_neighbours = self.with_neighbours || has_policies(view);
@@ -177,7 +178,7 @@ impl DeltaPlanner {
             let revision = self.newcomers.get(&node).map_or(revision, |newcomer| newcomer.view.0);
             let changes = self.feeds.get(&node).into_iter().flat_map(|feed| feed.changes(&own));
             let changes = changes.chain(zones.get(&node).cloned()).collect();
-            let delta = Delta { revision, changes, ..Delta::default() };
+            let delta = Delta { revision, changes, mark: history_mark::of(view), ..Delta::default() };
             NodeDelta { delta: encode(delta), node, data_path: false }
         });
         told.collect()

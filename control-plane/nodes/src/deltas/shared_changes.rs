@@ -185,7 +185,7 @@ impl SharedChanges {
 
     /// These changes alone as an encoded delta.
     pub fn encode(self, view: &View, revision: Revision) -> EncodedDelta {
-        let mut delta = Delta { revision: revision.0, ..Delta::default() };
+        let mut delta = Delta { revision: revision.0, mark: super::history_mark::of(view), ..Delta::default() };
         self.flush(view, &mut delta);
         encode(delta)
     }
@@ -225,7 +225,8 @@ pub fn encode(delta: Delta) -> EncodedDelta {
 pub fn parts(delta: Delta, peers: &[Bytes], more: bool) -> Vec<Bytes> {
     let all_bytes = delta.encoded_len() + peers.iter().map(Bytes::len).sum::<usize>();
     let part_bytes = (all_bytes / PARTS_MAX).clamp(PART_BYTES, PART_BYTES_MAX);
-    let mut parts = vec![(Delta { revision: delta.revision, reset: delta.reset, ..Delta::default() }, Vec::new())];
+    let first = Delta { revision: delta.revision, reset: delta.reset, mark: delta.mark, ..Delta::default() };
+    let mut parts = vec![(first, Vec::new())];
     let mut n_bytes = 0;
     let mut room = |length: usize, put: &mut dyn FnMut(&mut Delta, &mut Vec<u8>)| {
         if n_bytes > 0 && n_bytes + length > part_bytes {

@@ -6,8 +6,8 @@ use prost::Message as _;
 use raft::prelude::{Entry, HardState};
 
 use super::{
-    DiskLog, ENTRY, EntryLocation, FRAME_HEADER_BYTES, FRAME_MAGIC, HARD_STATE, HEADER, LogError, Segment, place,
-    segment_name,
+    DiskLog, ENTRY, EntryLocation, FRAME_HEADER_BYTES, FRAME_MAGIC, HARD_STATE, HEADER, LogError, Segment, is_log_file,
+    place, segment_name,
 };
 use crate::{
     crc32c,
@@ -20,7 +20,7 @@ impl<D: ReplicaDisk> DiskLog<D> {
     /// Reads the log. `before` is the index and term of the snapshot; entries up to it are dropped.
     pub fn open(disk: D, before: (u64, u64)) -> Result<DiskLog<D>, LogError> {
         let names = disk.list().map_err(|error| LogError::Io { path: disk.place(""), error })?;
-        let names: Vec<String> = names.into_iter().filter(|name| name.ends_with(".log")).collect();
+        let names: Vec<String> = names.into_iter().filter(|name| is_log_file(name)).collect();
         let mut log = DiskLog {
             keys: disk.keys(),
             disk,
@@ -86,17 +86,10 @@ impl<D: ReplicaDisk> DiskLog<D> {
         is_last: bool,
         synced: SyncedPosition,
     ) -> Result<Segment, LogError> {
+        let mut segment = Segment::open(&self.disk, name, content)?;
+        let number = segment.number;
         let path = self.disk.place(name);
         let damaged = |offset: usize, what: &'static str| LogError::Damaged { path: path.clone(), offset, what };
-        let key = self.keys.get(encrypted_files::key_named(content));
-        let key = key.map_err(|_| LogError::Key { path: path.clone() })?;
-        if key.is_none() && !content.starts_with(HEADER) {
-            return Err(damaged(0, "unsupported log header"));
-        }
-        let number = name.trim_end_matches(".log").parse().ok();
-        let number = number.ok_or_else(|| damaged(0, "the file name is not a number"))?;
-        let header = if key.is_some() { encrypted_files::HEADER_BYTES } else { HEADER.len() };
-        let mut segment = Segment { name: name.to_owned(), number, bytes: header as u64, last: 0, key };
         while segment.bytes < content.len() as u64 {
             let offset = segment.bytes as usize;
             let Some(records) = frame_at(content, offset) else {
@@ -116,25 +109,17 @@ impl<D: ReplicaDisk> DiskLog<D> {
         Ok(segment)
     }
 
-    fn read_records(&mut self, records: &[u8], segment: &mut Segment) -> Result<(), &'static str> {
-        const BAD: &str = "unreadable record";
-        let mut rest = records;
-        while let [kind, a, b, c, d, after @ ..] = rest {
-            let length = u32::from_le_bytes([*a, *b, *c, *d]) as usize;
-            let (bytes, after) = after.split_at_checked(length).ok_or(BAD)?;
-            match *kind {
-                ENTRY => {
-                    let entry = segment.decode(bytes).ok_or(BAD)?;
+    fn read_records(&mut self, frame: &[u8], segment: &mut Segment) -> Result<(), &'static str> {
+        for record in segment.records(frame)? {
+            match record {
+                LogRecord::Entry(entry, place) => {
                     segment.last = segment.last.max(entry.index);
-                    let from = FRAME_HEADER_BYTES + records.len() - after.len() - length;
-                    self.read_entry(entry, place(segment.number, segment.bytes, from, bytes))?;
+                    self.read_entry(entry, place)?;
                 }
-                HARD_STATE => self.hard_state = HardState::decode(bytes).map_err(|_| BAD)?,
-                _ => return Err("unknown record type, possibly from a newer version"),
+                LogRecord::HardState(hard_state) => self.hard_state = hard_state,
             }
-            rest = after;
         }
-        if rest.is_empty() { Ok(()) } else { Err(BAD) }
+        Ok(())
     }
 
     fn read_entry(&mut self, entry: Entry, place: EntryLocation) -> Result<(), &'static str> {
@@ -152,8 +137,49 @@ impl<D: ReplicaDisk> DiskLog<D> {
     }
 }
 
+pub(super) enum LogRecord {
+    Entry(Entry, EntryLocation),
+    HardState(HardState),
+}
+
+impl Segment {
+    /// Reads the header of a file. `bytes` is then the offset of its first frame.
+    pub(super) fn open(disk: &impl ReplicaDisk, name: &str, content: &[u8]) -> Result<Segment, LogError> {
+        let damaged = |what: &'static str| LogError::Damaged { path: disk.place(name), offset: 0, what };
+        let key = disk.keys().get(encrypted_files::key_named(content));
+        let key = key.map_err(|_| LogError::Key { path: disk.place(name) })?;
+        if key.is_none() && !content.starts_with(HEADER) {
+            return Err(damaged("unsupported log header"));
+        }
+        let number = name.trim_end_matches(".log").parse().map_err(|_| damaged("the file name is not a number"))?;
+        let header = if key.is_some() { encrypted_files::HEADER_BYTES } else { HEADER.len() };
+        Ok(Segment { name: name.to_owned(), number, bytes: header as u64, last: 0, key })
+    }
+
+    /// Decodes the content of the frame at the offset `bytes`.
+    pub(super) fn records(&self, frame: &[u8]) -> Result<Vec<LogRecord>, &'static str> {
+        const BAD: &str = "unreadable record";
+        let mut records = Vec::new();
+        let mut rest = frame;
+        while let [kind, a, b, c, d, after @ ..] = rest {
+            let length = u32::from_le_bytes([*a, *b, *c, *d]) as usize;
+            let (bytes, after) = after.split_at_checked(length).ok_or(BAD)?;
+            records.push(match *kind {
+                ENTRY => {
+                    let from = FRAME_HEADER_BYTES + frame.len() - after.len() - length;
+                    LogRecord::Entry(self.decode(bytes).ok_or(BAD)?, place(self.number, self.bytes, from, bytes))
+                }
+                HARD_STATE => LogRecord::HardState(HardState::decode(bytes).map_err(|_| BAD)?),
+                _ => return Err("unknown record type, possibly from a newer version"),
+            });
+            rest = after;
+        }
+        if rest.is_empty() { Ok(records) } else { Err(BAD) }
+    }
+}
+
 /// The content of the frame at `offset`, if there is a good one.
-fn frame_at(content: &[u8], offset: usize) -> Option<&[u8]> {
+pub(super) fn frame_at(content: &[u8], offset: usize) -> Option<&[u8]> {
     let header = content.get(offset..offset + FRAME_HEADER_BYTES)?;
     let word = |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
     if header[..4] != FRAME_MAGIC {

@@ -10,7 +10,6 @@
 
 use std::collections::BTreeMap;
 
-use prost::Message as _;
 use raft::{
     StateRole,
     prelude::{ConfChangeType, Message},
@@ -68,13 +67,13 @@ struct Announcement {
 }
 
 impl Announcement {
-    fn encode(&self) -> Vec<u8> {
+    fn encode(&self) -> Message {
         let mut out = BinaryWriter::default();
         out.u8(self.kind);
         out.number(self.number);
         out.text(&self.cluster);
         out.bytes(&write_member(&self.member));
-        Message { to: ANYBODY, context: out.0, ..Message::default() }.encode_to_vec()
+        Message { to: ANYBODY, context: out.0, ..Message::default() }
     }
 
     fn decode(message: &Message) -> Result<Announcement, Malformed> {
@@ -131,7 +130,17 @@ impl<D: ReplicaDisk> RaftNode<D> {
 
     fn announce(&mut self, to: &RaftMember, kind: u8, number: u64, member: RaftMember) {
         let announcement = Announcement { kind, number, cluster: self.cluster.clone(), member };
-        self.effects.send(to, vec![announcement.encode().into()]);
+        self.effects.send(to, vec![self.fence.encode(&announcement.encode())]);
+    }
+
+    /// Sends a server this one's name and address, which asks for no answer.
+    pub(super) fn introduce_to(&mut self, server: &RaftMember) {
+        self.announce(server, ANSWER, 0, self.addresses.own.clone());
+    }
+
+    /// The member that an announcement is about.
+    pub(super) fn announced_member(message: &Message) -> Option<RaftMember> {
+        Announcement::decode(message).ok().map(|announcement| announcement.member)
     }
 
     pub(super) fn handle_announcement(&mut self, message: &Message) {
@@ -194,109 +203,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
 
 #[cfg(test)]
 mod tests {
-    use std::{any::Any, cell::RefCell, io::Read, rc::Rc, sync::atomic::AtomicBool};
-
-    use bytes::Bytes;
-
-    use super::*;
-    use crate::{
-        RaftEffects, RaftInput, ReplicaConfig, SnapshotWork, raft_node::IncomingSnapshot, snapshot::SnapshotState,
-        tests::disk::FakeDisk,
-    };
-
-    enum Sent {
-        Messages(Vec<Bytes>),
-        Snapshot(Bytes, Box<dyn Read + Send>),
-        Work(SnapshotWork),
-    }
-
-    /// Queues everything with the address that it is for.
-    struct Wire(String, Rc<RefCell<Vec<(String, Sent)>>>);
-
-    impl RaftEffects for Wire {
-        fn send(&mut self, to: &RaftMember, messages: Vec<Bytes>) {
-            self.1.borrow_mut().push((to.address.clone(), Sent::Messages(messages)));
-        }
-        fn send_snapshot(&mut self, to: &RaftMember, message: Bytes, data: Box<dyn Read + Send>) {
-            self.1.borrow_mut().push((to.address.clone(), Sent::Snapshot(message, data)));
-        }
-        fn write_snapshot(&mut self, work: SnapshotWork) {
-            self.1.borrow_mut().push((self.0.clone(), Sent::Work(work)));
-        }
-        fn drop_in_background(&mut self, _: Box<dyn Any + Send>) {}
-    }
-
-    /// Servers by their addresses.
-    #[derive(Default)]
-    struct Machines {
-        nodes: BTreeMap<String, RaftNode<FakeDisk>>,
-        sent: Rc<RefCell<Vec<(String, Sent)>>>,
-        disks: [FakeDisk; 3],
-    }
-
-    impl Machines {
-        fn of_three() -> Machines {
-            let mut machines = Machines::default();
-            machines.start(1, "a1");
-            for id in [2, 3] {
-                machines.run(40);
-                let (name, address, answer) = (format!("s{id}"), format!("a{id}"), tokio::sync::oneshot::channel().0);
-                machines.at("a1").take(RaftInput::AddMember { name, address, answer });
-                machines.start(id, &format!("a{id}"));
-            }
-            machines.run(40);
-            assert_eq!(machines.recorded("a3"), "a1 a2 a3");
-            machines
-        }
-
-        /// On a copy of the disk that this id was last started with.
-        fn start(&mut self, id: u64, address: &str) {
-            let disk = &mut self.disks[id as usize - 1];
-            *disk = disk.tear(1 << 20);
-            let (name, address, data_dir) = (format!("s{id}"), address.to_owned(), "/fake".into());
-            let wire = Box::new(Wire(address.clone(), self.sent.clone()));
-            let config = ReplicaConfig { id, data_dir, name, address, bootstrap: id == 1, contacts: Vec::new() };
-            let address = config.address.clone();
-            self.nodes.insert(address, RaftNode::open(config, disk.clone(), wire, Box::new(move || 2 * id)).unwrap().0);
-        }
-
-        fn at(&mut self, address: &str) -> &mut RaftNode<FakeDisk> {
-            self.nodes.get_mut(address).unwrap()
-        }
-
-        fn recorded(&mut self, address: &str) -> String {
-            self.at(address).membership.members.values().map(|it| &*it.address).collect::<Vec<_>>().join(" ")
-        }
-
-        fn run(&mut self, n_ticks: u32) {
-            for round in 0..5 * n_ticks {
-                for node in self.nodes.values_mut() {
-                    if round.is_multiple_of(5) {
-                        node.tick();
-                    }
-                    node.process_ready().unwrap();
-                }
-                for (address, sent) in self.sent.take() {
-                    let Some(node) = self.nodes.get_mut(&address) else { continue };
-                    let input = match sent {
-                        Sent::Messages(messages) => RaftInput::Messages(messages),
-                        Sent::Work(work) => work.carry_out(&AtomicBool::new(false)),
-                        Sent::Snapshot(message, mut data) => {
-                            let (mut bytes, mut draft) = (Vec::new(), node.snapshot_store.draft().unwrap());
-                            data.read_to_end(&mut bytes).unwrap();
-                            draft.write(&bytes).unwrap();
-                            let (state, n_bytes) = (SnapshotState::read(&mut &bytes[..]).unwrap(), bytes.len() as u64);
-                            RaftInput::Snapshot {
-                                message,
-                                incoming: Box::new(IncomingSnapshot { state, draft, n_bytes }),
-                            }
-                        }
-                    };
-                    node.take(input);
-                }
-            }
-        }
-    }
+    use crate::{RaftInput, raft_node::machines::Machines};
 
     #[test]
     fn one_member_or_all_are_followed_to_new_addresses() {

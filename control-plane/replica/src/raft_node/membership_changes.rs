@@ -2,15 +2,14 @@
 
 use std::sync::Arc;
 
-use prost::Message as _;
 use raft::{
     StateRole,
     prelude::{ConfChangeType, ConfChangeV2, Entry, Message, MessageType},
 };
 
-use super::{ELECTION_TICKS, MemberAnswer, RaftNode};
+use super::{ELECTION_TICKS, MemberAnswer, RaftNode, addresses::ANYBODY};
 use crate::{
-    RaftMember,
+    RaftHalt, RaftMember,
     disk::ReplicaDisk,
     errors::MembershipChangeError,
     log::LogError,
@@ -31,10 +30,21 @@ const SENDER_CONTEXT_PREFIX: &[u8] = b"from:";
 /// The context of a message that tells its receiver that it was removed from the cluster.
 const REMOVED_CONTEXT: &[u8] = b"removed";
 
+/// The same if the receiver has rejoined since with another id, and so is an older copy of that member.
+const REPLACED_CONTEXT: &[u8] = b"replaced";
+
 /// How many servers outside the membership are remembered; the oldest make room for new ones. More than a cluster has.
 const CONTACTS_MAX: usize = 32;
 
 impl<D: ReplicaDisk> RaftNode<D> {
+    /// The name and address that a message carries.
+    pub(super) fn sender_of(message: &Message) -> Option<RaftMember> {
+        if message.to == ANYBODY {
+            return Self::announced_member(message);
+        }
+        read_member(message.context.strip_prefix(SENDER_CONTEXT_PREFIX).filter(|_| may_carry_sender(message))?).ok()
+    }
+
     /// Remembers the sender's address if the log does not contain it yet. A server that was offline for long may get
     /// vote requests from servers that joined meanwhile, and must be able to answer them before it has the entries that
     /// name them.
@@ -68,24 +78,33 @@ impl<D: ReplicaDisk> RaftNode<D> {
     }
 
     /// Tells the sender if it was removed from the cluster while it was offline; otherwise it would request votes for
-    /// ever. Returns whether it was removed.
-    pub(super) fn reject_removed_member(&mut self, id: u64) -> bool {
-        if !self.was_removed(id) {
-            return false;
-        }
-        let known = self.contacts.iter().position(|contact| contact.id == id);
-        if let Some(member) = known.map(|place| self.contacts.remove(place)) {
-            let context = REMOVED_CONTEXT.to_vec();
-            let mut message = Message { from: self.id, to: id, reject: true, context, ..Message::default() };
-            message.set_msg_type(MessageType::MsgRequestPreVoteResponse);
-            self.effects.send(&member, vec![message.encode_to_vec().into()]);
-        }
-        true
+    /// ever. This also stops a server of an earlier release that a recovery has left behind.
+    pub(super) fn reject_former_member(&mut self, message: &Message) {
+        let Some(sender) = Self::sender_of(message).filter(|_| self.was_removed(message.from)) else { return };
+        let is_replaced = self.membership.named(&sender.name).is_some_and(|member| member.address == sender.address);
+        // An earlier release would not understand that it was replaced, so both are sent.
+        let contexts = is_replaced.then_some(REPLACED_CONTEXT).into_iter().chain([REMOVED_CONTEXT]);
+        let notices = contexts.map(|context| {
+            let mut notice = Message {
+                from: self.id,
+                to: message.from,
+                reject: true,
+                context: context.to_vec(),
+                ..Message::default()
+            };
+            notice.set_msg_type(MessageType::MsgRequestPreVoteResponse);
+            self.fence.encode(&notice)
+        });
+        self.effects.send(&sender, notices.collect());
     }
 
     /// Handles the message that this server was removed. Returns whether it is one. The log stays as it is; the
     /// published members are those without this server, and whoever runs the server then stops it.
-    pub(super) fn handle_removal_notice(&self, message: &Message) -> bool {
+    pub(super) fn handle_removal_notice(&mut self, message: &Message) -> bool {
+        if message.context == REPLACED_CONTEXT {
+            self.halt(RaftHalt::Outdated);
+            return true;
+        }
         if message.context != REMOVED_CONTEXT {
             return false;
         }

@@ -125,7 +125,7 @@ mod tests {
             data_dir: PathBuf::from("/fake"),
             name,
             address,
-            bootstrap: true,
+            start: crate::ReplicaStart::Found,
             contacts: Vec::new(),
         };
         let (mut machine, _shown) =

@@ -8,21 +8,21 @@ use std::{
     },
 };
 
+use copepod_api::{ClusterGeneration, Revision};
 use copepod_encryption::DataKey;
 use copepod_store::View;
-use prost::Message as _;
 use raft::{
     SnapshotStatus,
     prelude::{HardState, Message, Snapshot},
 };
 
-use super::{IncomingSnapshot, RaftInput, RaftNode};
+use super::{GenerationFence, IncomingSnapshot, RaftInput, RaftNode, RaftRng};
 use crate::{
-    OpenError, RaftMember,
+    OpenError, RaftHalt, RaftMember,
     disk::{ReplicaDisk, SnapshotStore},
     encrypted_files::{self, snapshots_of},
-    interface::{ReplicaConfig, SnapshotDelivery},
-    log::LogError,
+    interface::{ReplicaConfig, ReplicaStart, SnapshotDelivery},
+    log::{LogError, is_log_file},
     membership::RaftMembership,
     snapshot::{SnapshotFile, SnapshotState, is_snapshot_file},
 };
@@ -54,7 +54,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
             return self.snapshot_sent(to, SnapshotDelivery::Lost);
         };
         match self.snapshot_store.open(&ready.name) {
-            Ok(data) => self.effects.send_snapshot(&member, message.encode_to_vec().into(), data),
+            Ok(data) => self.effects.send_snapshot(&member, self.fence.encode(&message), data),
             Err(error) => {
                 tracing::warn!(file = ready.name, %error, "failed to read a snapshot");
                 self.snapshot_sent(to, SnapshotDelivery::Damaged);
@@ -112,10 +112,12 @@ impl<D: ReplicaDisk> RaftNode<D> {
         let replaced = std::mem::replace(&mut self.view, state.view.clone());
         self.effects.drop_in_background(Box::new(replaced));
         self.applied = (state.index, state.term);
+        self.fence = GenerationFence::of(state.generation());
         self.membership = state.membership;
         self.cluster = state.cluster_id.clone();
-        self.cluster_id.send_replace(state.cluster_id);
         let ended = self.published.restart(state.view);
+        // After the view, because the generation may follow from its revision.
+        self.cluster_id.send_replace(state.cluster_id);
         self.effects.drop_in_background(Box::new(ended));
         self.publish_members();
         Ok(())
@@ -222,8 +224,55 @@ impl<D: ReplicaDisk> RaftNode<D> {
     }
 }
 
+/// The snapshot that a replica starts from, and its size. `None` on a server that joins.
+pub fn snapshot_to_start_from(
+    config: &ReplicaConfig,
+    disk: &mut impl ReplicaDisk,
+    rng: &mut RaftRng,
+) -> Result<Option<(SnapshotState, u64)>, OpenError> {
+    if let Some(halt) = RaftHalt::read(disk).map_err(|error| OpenError::Io { path: disk.place(""), error })? {
+        return Err(OpenError::Halted(halt));
+    }
+    match config.start {
+        ReplicaStart::Found => {
+            newest_snapshot(disk)?.map_or_else(|| create_first_snapshot(config, disk, rng()), Ok).map(Some)
+        }
+        ReplicaStart::Join => newest_snapshot(disk),
+        ReplicaStart::Resume => {
+            let (state, n_bytes) = required_snapshot(disk)?;
+            require_log(disk, &state)?;
+            Ok(Some((state, n_bytes)))
+        }
+    }
+}
+
+/// The newest snapshot of a server that has had a log, and its size.
+pub fn required_snapshot(disk: &impl ReplicaDisk) -> Result<(SnapshotState, u64), OpenError> {
+    if let Some(newest) = newest_snapshot(disk)? {
+        return Ok(newest);
+    }
+    let what = if has_log(disk)? { "snapshot" } else { "Raft log and no snapshot" };
+    Err(OpenError::Missing { path: disk.place(""), what })
+}
+
+/// Fails if there is no log behind a snapshot.
+pub fn require_log(disk: &impl ReplicaDisk, snapshot: &SnapshotState) -> Result<(), OpenError> {
+    // Up to version 0.2.0, a recovery and a restore left the log to the first start.
+    let is_unnumbered = snapshot.cluster_id.parse::<ClusterGeneration>().is_err();
+    let is_just_recovered = is_unnumbered && snapshot.index == 1 && snapshot.view.revision() > Revision::ZERO;
+    if is_just_recovered || has_log(disk)? {
+        return Ok(());
+    }
+    Err(OpenError::Missing { path: disk.place(""), what: "Raft log" })
+}
+
+fn has_log(disk: &impl ReplicaDisk) -> Result<bool, OpenError> {
+    let names = disk.list().map_err(|error| OpenError::Io { path: disk.place(""), error })?;
+    Ok(names.iter().any(|name| is_log_file(name)))
+}
+
 /// The newest snapshot, and its size.
-pub fn newest_snapshot(disk: &impl ReplicaDisk) -> Result<Option<(SnapshotState, u64)>, OpenError> {
+fn newest_snapshot(disk: &impl ReplicaDisk) -> Result<Option<(SnapshotState, u64)>, OpenError> {
     let names = disk.list().map_err(|error| OpenError::Io { path: disk.place(""), error })?;
     let Some(name) = names.iter().rfind(|name| is_snapshot_file(name)) else { return Ok(None) };
     let file = snapshots_of(disk).open(name).map_err(|error| match error.kind() {
@@ -279,7 +328,7 @@ pub fn write_snapshot(
 
 /// The first state of a new cluster: empty, with one voter. Its index is 1, so every server that joins later lacks that
 /// entry, and gets a snapshot with the members.
-pub fn create_first_snapshot(
+fn create_first_snapshot(
     config: &ReplicaConfig,
     disk: &mut impl ReplicaDisk,
     random: u64,
