@@ -24,6 +24,7 @@ pub struct SimDiskState {
     /// Number of writes and syncs until one fails. All later ones fail as well, until the server is restarted.
     pub fails_after: Option<u64>,
     has_failed: bool,
+    is_lost: bool,
     /// Reports syncs as successful without doing them.
     pub lies: bool,
     pub n_syncs: u64,
@@ -60,6 +61,8 @@ pub enum DiskCorruption {
     LastFrame,
     Log,
     Snapshot,
+    /// Nothing flips: all files are gone.
+    Lost,
 }
 
 /// The magic number at the start of a log frame.
@@ -73,6 +76,7 @@ impl SimDisk {
             is_full: false,
             fails_after: None,
             has_failed: false,
+            is_lost: false,
             lies: false,
             n_syncs: 0,
             keys: DataKeys::default(),
@@ -139,6 +143,10 @@ impl SimDisk {
     /// become durable first, as corruption develops more slowly than write-back.
     pub fn rot(&self, what: DiskCorruption) -> Option<String> {
         self.write_back();
+        if what == DiskCorruption::Lost {
+            self.lose_all();
+            return Some("all files".to_owned());
+        }
         self.with(|platter| {
             let SimDiskState { files, dice, .. } = platter;
             let end = if what == DiskCorruption::Snapshot { ".snapshot" } else { ".log" };
@@ -164,11 +172,18 @@ impl SimDisk {
 
     /// Whether a corrupted file still exists: compaction may have removed it, or a new snapshot replaced it.
     pub fn is_rotten(&self) -> bool {
-        self.with(|platter| platter.files.values().any(|file| file.is_rotten))
+        self.with(|platter| platter.is_lost || platter.files.values().any(|file| file.is_rotten))
     }
 
     pub fn lose(&self, name: &str) {
         self.with(|platter| platter.files.remove(name));
+    }
+
+    pub fn lose_all(&self) {
+        self.with(|platter| {
+            platter.files.clear();
+            platter.is_lost = true;
+        });
     }
 
     /// A copy of the disk's content, for `put_back`.

@@ -27,6 +27,21 @@ pub struct SimPlan {
     /// How long the calm lasts before the final check.
     pub calm: u64,
     pub mutation: Option<Mutation>,
+    /// What happens after the final check.
+    pub disaster: Option<SimDisaster>,
+}
+
+/// A loss of state beyond what Raft tolerates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SimDisaster {
+    /// All servers lose power, and the one that starts first has lost its log.
+    LostLog,
+    /// A follower is put back to an older copy of its disk.
+    OlderServer,
+    /// All servers are.
+    OlderCluster,
+    /// One server is recovered. The others return later, while it is off.
+    Recovery,
 }
 
 /// A fault, the servers or nodes it affects (by number, from zero), and its duration.
@@ -167,6 +182,7 @@ impl SimPlan {
         }
         if mutation.is_none() {
             faults.extend(of_addresses(&mut SimRng::of(seed, 9), n_nodes > 0, calm_from));
+            faults.extend(lost_log(&mut SimRng::of(seed, 20), calm_from));
             faults.sort_by_key(|(at, _)| *at);
         }
         if matches!(mutation, None | Some(Mutation::KeepFutureTime)) {
@@ -175,7 +191,13 @@ impl SimPlan {
         }
         let think = dice.between(20, 2000) * MS;
         let n_clients = dice.between(2, 6) as usize;
-        SimPlan { seed, n_servers, n_clients, n_nodes, think, faults, calm_from, calm, mutation }
+        let disasters =
+            [SimDisaster::LostLog, SimDisaster::OlderServer, SimDisaster::OlderCluster, SimDisaster::Recovery];
+        let disaster = match mutation {
+            Some(mutation) => mutation.disaster(),
+            None => Some(disasters[SimRng::of(seed, 21).below(disasters.len() as u64) as usize]),
+        };
+        SimPlan { seed, n_servers, n_clients, n_nodes, think, faults, calm_from, calm, mutation, disaster }
     }
 
     /// Removes faults in ever smaller steps, for as long as the run still fails.
@@ -237,6 +259,12 @@ fn any(dice: &mut SimRng, n_servers: u64) -> SimFault {
         _ if dice.chance(500) => SimFault::Join,
         _ => SimFault::Leave { server },
     }
+}
+
+fn lost_log(dice: &mut SimRng, until: u64) -> Option<(u64, SimFault)> {
+    let fault =
+        SimFault::DiskCorruption { server: dice.below(60), what: DiskCorruption::Lost, is_down: true, for_: SECOND };
+    dice.chance(300).then(|| (dice.between(FAULTS_BEGIN, until - 1), fault))
 }
 
 fn of_addresses(dice: &mut SimRng, has_nodes: bool, until: u64) -> Vec<(u64, SimFault)> {

@@ -21,7 +21,7 @@ mod tests;
 mod workload;
 mod world;
 
-pub use fault_plan::{SECOND, SimFault, SimPlan};
+pub use fault_plan::{SECOND, SimDisaster, SimFault, SimPlan};
 pub use world::{SimReport, run};
 
 /// A bug introduced on purpose, to test that the checks find it.
@@ -47,6 +47,12 @@ pub enum Mutation {
     ForgetSynced,
     /// An upgraded server writes log entries in the newest format, whatever the cluster level is.
     IgnoreLevel,
+    /// The first server founds a cluster whenever its disk is empty.
+    FoundAgain,
+    /// Followers do not look at the commit index of a heartbeat.
+    IgnoreCommit,
+    /// Servers do not look at the generation of a Raft message.
+    IgnoreGeneration,
     /// The scheduler misses some new pods.
     ForgetPod,
     /// An agent reports more CPU than its machine has.
@@ -75,10 +81,14 @@ pub enum Mutation {
     KeepFutureTime,
     /// All pods of a silent node are evicted at once, whether that helps or not.
     EvictAtOnce,
+    /// An agent takes its assignments from a server of any generation.
+    ObeyAnyServer,
+    /// A server goes on from a node's revision, whichever history that is of.
+    TrustRevision,
 }
 
 impl Mutation {
-    pub const ALL: [Mutation; 24] = [
+    pub const ALL: [Mutation; 29] = [
         Mutation::SkipSync,
         Mutation::Amnesia,
         Mutation::IgnoreTerm,
@@ -89,6 +99,9 @@ impl Mutation {
         Mutation::LoseEvent,
         Mutation::ForgetSynced,
         Mutation::IgnoreLevel,
+        Mutation::FoundAgain,
+        Mutation::IgnoreCommit,
+        Mutation::IgnoreGeneration,
         Mutation::ForgetPod,
         Mutation::Boast,
         Mutation::IgnoreDeletion,
@@ -103,6 +116,8 @@ impl Mutation {
         Mutation::KeepVersion,
         Mutation::KeepFutureTime,
         Mutation::EvictAtOnce,
+        Mutation::ObeyAnyServer,
+        Mutation::TrustRevision,
     ];
 
     /// Number of seeds within which the checks have to find the bug.
@@ -112,6 +127,17 @@ impl Mutation {
 
     /// Whether the bug shows only in runs with nodes.
     pub fn is_about_nodes(self) -> bool {
-        Self::ALL.iter().position(|it| *it == self).is_some_and(|place| place >= 10)
+        Self::ALL.iter().position(|it| *it == self).is_some_and(|place| place >= 13)
+    }
+
+    /// The disaster without which the bug does not show.
+    pub fn disaster(self) -> Option<SimDisaster> {
+        match self {
+            Mutation::FoundAgain => Some(SimDisaster::LostLog),
+            Mutation::IgnoreCommit => Some(SimDisaster::OlderServer),
+            Mutation::IgnoreGeneration | Mutation::ObeyAnyServer => Some(SimDisaster::Recovery),
+            Mutation::TrustRevision => Some(SimDisaster::OlderCluster),
+            _ => None,
+        }
     }
 }

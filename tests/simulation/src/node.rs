@@ -14,7 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use copepod_api::{
-    Timestamp,
+    ClusterGeneration, Timestamp,
     k8s_openapi::api::core::v1::{Pod, PodStatus},
 };
 use copepod_pods::{
@@ -101,6 +101,8 @@ pub struct SimAgent {
     is_told: bool,
     wanted: u64,
     pub contained: u64,
+    /// That of the last delta.
+    pub mark: nodes::HistoryMark,
     latest: BTreeMap<String, nodes::PodStatus>,
     unsaid: BTreeSet<String>,
     /// By its own clock.
@@ -121,6 +123,8 @@ pub struct SimNode {
     pub clock_ahead: i64,
     /// Version of the agent that starts next.
     pub version: u64,
+    /// The latest that the agent has met.
+    pub generation: Option<ClusterGeneration>,
     /// A violated invariant.
     pub failure: Option<String>,
     written: Written,
@@ -144,6 +148,7 @@ impl SimNode {
             boot: 0,
             clock_ahead: 0,
             version: 0,
+            generation: None,
             failure: None,
             written: Written::default(),
             in_flight: Vec::new(),
@@ -300,11 +305,13 @@ impl SimNode {
             AgentInstruction::Delta(parts) => {
                 let delta = whole(&parts);
                 let revision = delta.revision;
+                let mark = delta.mark.unwrap_or_default();
                 let changed = self.write_down(delta);
                 self.sync(Some(&changed), now);
                 self.adopt_strangers(now);
                 let Some(agent) = &mut self.agent else { return };
                 agent.wanted = revision;
+                agent.mark = mark;
                 let is_lost = |place: &(String, String)| {
                     self.written.pods.get(place).filter(|pod| copepod_pods::is_marked_node_lost(pod))
                 };

@@ -18,8 +18,8 @@ use bytes::Bytes;
 use copepod_api::{ClusterLevel, Key, Op, Precondition, Request, Revision, Status, Timestamp, resource::CONFIG_MAPS};
 use copepod_registry::{TxnEnv, transact};
 use copepod_replica::{
-    OpenError, RaftEffects, RaftInput, RaftMember, RaftNode, ReadyOutcome, Replica, ReplicaConfig, SnapshotDelivery,
-    SnapshotWork,
+    OpenError, RaftEffects, RaftInput, RaftMember, RaftNode, ReadyOutcome, Replica, ReplicaConfig, ReplicaStart,
+    SnapshotDelivery, SnapshotWork,
 };
 use copepod_store::View;
 use prost::Message as _;
@@ -96,15 +96,14 @@ pub struct SimServer {
 
 impl SimServer {
     pub fn open(
-        id: u64,
-        address: String,
+        RaftMember { id, name, address, .. }: RaftMember,
         disk: SimDisk,
-        bootstrap: bool,
+        start: ReplicaStart,
         contacts: Vec<RaftMember>,
         mut dice: SimRng,
         mutation: Option<Mutation>,
     ) -> Result<SimServer, OpenError> {
-        let config = ReplicaConfig { id, data_dir: "/simulated".into(), name: name(id), address, bootstrap, contacts };
+        let config = ReplicaConfig { id, data_dir: "/simulated".into(), name, address, start, contacts };
         let outbox = Outbox::default();
         let mut lots = SimRng::of(dice.next(), 2);
         let (machine, queue, replica) =
@@ -137,6 +136,13 @@ impl SimServer {
         if self.mutation == Some(Mutation::IgnoreTerm) {
             let term = self.replica.role().borrow().term;
             messages.iter_mut().for_each(|message| bring_forward(message, term));
+        }
+        match self.mutation {
+            Some(Mutation::IgnoreCommit) => {
+                messages.iter_mut().filter(|it| is_heartbeat(it)).for_each(|it| append(it, NO_COMMIT))
+            }
+            Some(Mutation::IgnoreGeneration) => messages.iter_mut().for_each(|message| append(message, NO_GENERATION)),
+            _ => (),
         }
         self.replica.receive(messages);
     }
@@ -323,6 +329,19 @@ fn bring_forward(message: &mut Bytes, term: u64) {
     if Dated::decode(message.clone()).is_ok_and(|dated| (1..term).contains(&dated.term)) {
         *message = [&message[..], &Dated { term }.encode_to_vec()].concat().into();
     }
+}
+
+/// Encoded fields without a value, which replace those of a message: 8, the commit index, and 100, the sender's generation.
+const NO_COMMIT: &[u8] = &[0x40, 0];
+const NO_GENERATION: &[u8] = &[0xa2, 0x06, 0];
+
+fn append(message: &mut Bytes, field: &[u8]) {
+    *message = [&message[..], field].concat().into();
+}
+
+/// A message begins with its type.
+fn is_heartbeat(message: &[u8]) -> bool {
+    message.starts_with(&[0x08, 8])
 }
 
 pub fn name(id: u64) -> String {

@@ -69,6 +69,9 @@ mistakes! {
     lose_event_is_found: LoseEvent by 0,
     forget_synced_is_found: ForgetSynced by 4,
     ignore_level_is_found: IgnoreLevel by 2,
+    found_again_is_found: FoundAgain by 0,
+    ignore_commit_is_found: IgnoreCommit by 0,
+    ignore_generation_is_found: IgnoreGeneration by 0,
     forget_pod_is_found: ForgetPod by 0,
     boast_is_found: Boast by 0,
     ignore_deletion_is_found: IgnoreDeletion by 0,
@@ -83,6 +86,8 @@ mistakes! {
     keep_version_is_found: KeepVersion by 5,
     keep_future_time_is_found: KeepFutureTime by 0,
     evict_at_once_is_found: EvictAtOnce by 0,
+    obey_any_server_is_found: ObeyAnyServer by 0,
+    trust_revision_is_found: TrustRevision by 0,
 }
 
 /// `likely` found the mistake last time, and is tried first. Changes of the code make other runs of the same seeds,
@@ -91,7 +96,11 @@ fn is_found(mutation: Mutation, likely: u64) {
     let mut seeds: Vec<u64> = (0..mutation.budget()).collect();
     seeds.sort_by_key(|seed| *seed != likely);
     let plans = seeds.into_iter().map(|seed| SimPlan::of(seed, 0, Some(mutation)));
-    let found = plans.filter(may_show_its_mutation).find(|plan| run(plan).failure.is_some());
+    // A bug that needs a disaster must not count as found for a failure before that.
+    let is_harmless_before =
+        |plan: &SimPlan| plan.disaster.is_none() || run(&SimPlan { disaster: None, ..plan.clone() }).failure.is_none();
+    let found =
+        plans.filter(may_show_its_mutation).find(|plan| run(plan).failure.is_some() && is_harmless_before(plan));
     let found = found.unwrap_or_else(|| panic!("{mutation:?} is not found by {} seeds", mutation.budget()));
     println!("{mutation:?} by {}", found.seed);
 }

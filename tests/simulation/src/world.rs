@@ -4,6 +4,7 @@
 mod clients;
 mod cluster;
 mod converged;
+mod disaster;
 mod disk_corruption;
 mod event;
 mod faults;
@@ -24,7 +25,7 @@ use copepod_api::{
     ClusterLevel, Key, Request, RequestAction, Revision, Timestamp, User, k8s_openapi::api::core::v1::Namespace,
     resource::CONFIG_MAPS, time::SignedDuration,
 };
-use copepod_replica::{OpenError, RaftMember, ReadyOutcome, ReplicaCursor, SnapshotDelivery, TICK};
+use copepod_replica::{RaftMember, ReadyOutcome, ReplicaCursor, ReplicaStart, SnapshotDelivery, TICK};
 use copepod_store::{Cursor, View};
 use serde_json::json;
 
@@ -75,6 +76,10 @@ struct Host {
     server: Option<SimServer>,
     /// Counts starts and stops. Events for an earlier life are dropped.
     life: u64,
+    /// Whether it has had the cluster's state.
+    has_state: bool,
+    /// Its Raft id after a recovery. Until then, that is the number of the host.
+    recovered_id: Option<u64>,
     contacts: Vec<RaftMember>,
     address: String,
     /// The setting `--join`.
@@ -154,6 +159,7 @@ pub struct SimWorld {
     /// How many times in a row the final check was postponed.
     postponed: u32,
     joining: Option<u64>,
+    disaster: Option<disaster::Disaster>,
     /// How many times a server has changed its address.
     n_moves: u64,
     /// The seconds that have passed for all clocks outside of simulated time.
@@ -165,27 +171,29 @@ pub struct SimWorld {
 /// Runs a plan to its end, or to the first violation.
 pub fn run(plan: &SimPlan) -> SimReport {
     let mut world = SimWorld::new(plan.clone());
-    while world.facts.failure.is_none()
-        && world.laws.failure.is_none()
+    while world.failure().is_none()
         && let Some(((at, _), event)) = world.queue.pop_first()
     {
         world.now = at;
         if matches!(event, SimEvent::End) {
-            if world.postponed == 0 {
-                break;
+            match plan.disaster {
+                _ if world.postponed > 0 => world.after(2 * SECOND, SimEvent::End),
+                Some(disaster) if world.disaster.is_none() => world.begin_disaster(disaster),
+                _ => break,
             }
-            world.after(2 * SECOND, SimEvent::End);
             continue;
         }
         // A panic in the product is a failure of the run.
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| world.happens(event))) {
             let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
-            world.facts.fail(format!("a panic: {}", text.unwrap_or("without a word")));
+            let failure = format!("a panic: {}", text.unwrap_or("without a word"));
+            world.facts.fail(failure.clone());
+            world.fail_disaster(failure);
         }
     }
     SimReport {
         seed: plan.seed,
-        failure: world.facts.failure.or(world.laws.failure),
+        failure: world.failure().cloned(),
         hash: world.hash,
         simulated: world.now,
         n_calls: world.facts.n_calls,
@@ -222,6 +230,7 @@ impl SimWorld {
             is_calm: false,
             postponed: 0,
             joining: None,
+            disaster: None,
             n_moves: 0,
             skipped: 0,
             hash: 0,
@@ -248,6 +257,13 @@ impl SimWorld {
         world
     }
 
+    fn failure(&self) -> Option<&String> {
+        match &self.disaster {
+            Some(disaster) => disaster.failure.as_ref(),
+            None => self.facts.failure.as_ref().or(self.laws.failure.as_ref()),
+        }
+    }
+
     /// Queues the last checks of the servers, and the end of the run.
     fn end_after(&mut self, delay: u64) {
         self.after(delay, SimEvent::Judge);
@@ -267,6 +283,8 @@ impl SimWorld {
                 disk,
                 server: None,
                 life: 0,
+                has_state: false,
+                recovered_id: None,
                 contacts: Vec::new(),
                 address: format!("{}:1", name(id)),
                 seed: None,
@@ -394,6 +412,7 @@ impl SimWorld {
             SimEvent::Calm => self.calm(),
             SimEvent::Judge => self.judge(),
             SimEvent::JudgeCluster { n_retries, n_bound } => self.judge_cluster(n_retries, n_bound),
+            SimEvent::Disaster(step) => self.disaster_step(step),
             SimEvent::End => (),
         }
     }

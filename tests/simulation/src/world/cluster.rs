@@ -158,7 +158,7 @@ impl SimWorld {
     // Sessions.
 
     /// A server receives a message of an agent.
-    pub(super) fn heard(&mut self, id: u64, heard: SimAgentMessage) {
+    pub(super) fn heard(&mut self, id: u64, mut heard: SimAgentMessage) {
         let (node, link, is_hello) = match &heard {
             SimAgentMessage::Hello { node, link, .. } => (node.clone(), *link, true),
             SimAgentMessage::Over { node, link } => (node.clone(), *link, false),
@@ -168,6 +168,12 @@ impl SimWorld {
         };
         let (clock, now) = (self.time(id), self.now);
         let Some(place) = self.nodes.iter().position(|other| other.name == node) else { return };
+        if let SimAgentMessage::Hello { revision, .. } = &mut heard {
+            let Some(resumed) = self.check_session(id, place, *revision) else {
+                return self.sever(place, link, (MS, 5 * MS));
+            };
+            *revision = resumed;
+        }
         let Some(host) = self.hosts.get_mut(&id) else { return };
         let Some(server) = &host.server else {
             return self.sever(place, link, (MS, 5 * MS));
@@ -210,6 +216,9 @@ impl SimWorld {
         let Some(delay) = self.network.stream(id, self.nodes[place].id, self.now, &mut self.dice) else {
             return self.sever(place, link, NOTICED);
         };
+        if let AgentInstruction::Delta(_) = &what {
+            self.check_delta(id, place);
+        }
         if let AgentInstruction::Elsewhere(leader) = &what {
             self.hints.remove(&place);
             leader.map(|leader| self.hints.insert(place, leader));

@@ -65,12 +65,20 @@ impl SimWorld {
         None
     }
 
-    fn pods_wrong(&self, view: &View) -> Option<String> {
+    /// A process on a node that belongs to none of its pods.
+    pub(super) fn stray_process(&self, view: &View) -> Option<String> {
         for node in self.nodes.iter().filter(|node| !node.is_dead) {
             let here: BTreeSet<&str> = view.pods_on(&node.name).map(|pod| pod.meta.uid.as_str()).collect();
             if let Some(process) = node.machine.running().find(|process| !here.contains(process.uid.as_str())) {
                 return Some(format!("{} runs {}, which is no pod of it", node.name, process.id));
             }
+        }
+        None
+    }
+
+    fn pods_wrong(&self, view: &View) -> Option<String> {
+        if let Some(stray) = self.stray_process(view) {
+            return Some(stray);
         }
         for pod in view.objects(&PODS, None) {
             let name = pod.key.name();

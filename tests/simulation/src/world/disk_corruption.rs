@@ -1,6 +1,4 @@
-//! Corrupted disks, and what operators do about them according to `docs/operations/disaster-recovery.md`.
-
-use copepod_replica::SnapshotError;
+//! Corrupted and lost logs. A server that refuses its disk is replaced by a new member, as when it rejoins.
 
 use super::*;
 use crate::disk::DiskCorruption;
@@ -18,7 +16,7 @@ impl SimWorld {
         let is_busy = self.joining.is_some() || self.hosts.values().any(|host| host.disk.is_rotten() && !host.is_gone);
         let members = self.leader().and_then(|leader| self.running(leader)).map(|server| server.replica.members());
         let n_voters = members.map_or(0, |members| members.iter().filter(|member| !member.learner).count());
-        if is_busy || n_voters < 3 || self.hosts[&id].server.is_none() {
+        if is_busy || n_voters < 3 || self.hosts[&id].server.is_none() || !self.hosts[&id].has_state {
             return;
         }
         if is_down {
@@ -56,14 +54,5 @@ impl SimWorld {
             host.is_gone = true;
         }
         self.join();
-    }
-}
-
-/// Whether a server fails to start because of damaged data.
-pub(super) fn is_damage(error: &OpenError) -> bool {
-    match error {
-        OpenError::Log(error) => !format!("{error:?}").starts_with("Io"),
-        OpenError::Snapshot { error, .. } => !matches!(error, SnapshotError::Io(_)),
-        _ => false,
     }
 }

@@ -118,5 +118,6 @@ pub enum SimEvent {
         /// The number of pods that had been bound at the check before.
         n_bound: u64,
     },
+    Disaster(super::disaster::DisasterStep),
     End,
 }

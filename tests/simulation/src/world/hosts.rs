@@ -7,7 +7,7 @@ impl SimWorld {
     pub(super) fn act(&mut self, id: u64) {
         let Some(host) = self.hosts.get_mut(&id) else { return };
         let Some(server) = &mut host.server else { return };
-        if self.plan.seed % 2 == 1 && self.plan.mutation.is_none() {
+        if self.plan.seed % 2 == 1 && self.plan.mutation.is_none() && self.disaster.is_none() {
             host.disk.rotate_keys();
         }
         let n_syncs = host.disk.with(|platter| platter.n_syncs);
@@ -82,7 +82,11 @@ impl SimWorld {
         if role.borrow().leading {
             self.facts.leads(id, role.borrow().term);
         }
+        if let Some(halt) = server.replica.halted().borrow().as_ref() {
+            self.facts.fail(format!("s{id} has halted for nothing: {halt}"));
+        }
         let view = server.replica.view();
+        host.has_state |= view.revision() > Revision::ZERO;
         if view.revision() < host.shown {
             self.facts.fail(format!("s{id} went back from revision {} to {}", host.shown, view.revision()));
         }
@@ -96,7 +100,7 @@ impl SimWorld {
             match next {
                 Poll::Ready(Ok(events)) => {
                     events.iter().for_each(|event| self.facts.applied(id, event));
-                    if !self.nodes.is_empty() {
+                    if !self.nodes.is_empty() && self.disaster.is_none() {
                         events.iter().for_each(|event| self.laws.saw(event, self.now));
                     }
                 }
@@ -123,15 +127,20 @@ impl SimWorld {
         if mutation == Some(Mutation::ForgetSynced) {
             host.disk.lose("synced");
         }
-        let opened = SimServer::open(
-            id,
-            host.address.clone(),
-            host.disk.clone(),
-            id == 1,
-            host.contacts.clone(),
-            dice,
-            mutation,
-        );
+        // These two mistakes are made at the start of a server that cannot tell that it has lost something.
+        let has_state = host.has_state && !matches!(mutation, Some(Mutation::FoundAgain | Mutation::Amnesia));
+        let start = match (has_state, id) {
+            (true, _) => ReplicaStart::Resume,
+            (false, 1) => ReplicaStart::Found,
+            (false, _) => ReplicaStart::Join,
+        };
+        let member = RaftMember {
+            id: host.recovered_id.unwrap_or(id),
+            name: name(id),
+            address: host.address.clone(),
+            learner: false,
+        };
+        let opened = SimServer::open(member, host.disk.clone(), start, host.contacts.clone(), dice, mutation);
         match opened {
             Ok(mut server) => {
                 server.newest_level = host.newest_level;
@@ -142,19 +151,21 @@ impl SimWorld {
                 host.server = Some(server);
                 host.busy_until = 0;
                 self.tell(format!("s{id} starts at revision {}", view.revision()));
-                if self.hosts[&id].disk.is_rotten() {
+                self.check_cluster_id(id);
+                if self.hosts[&id].disk.is_rotten() && self.disaster.is_none() {
                     return self.facts.fail(format!("s{id} has started on a disk that had rotted"));
                 }
                 let first = self.dice.below(TICK.as_micros() as u64);
                 self.after(first, SimEvent::Tick { to: id, life });
                 self.act(id);
             }
-            Err(error) if disk_corruption::is_damage(&error) && host.disk.is_rotten() => {
+            Err(error) if self.disaster.is_some() => self.tell(format!("s{id} refuses to start: {error}")),
+            Err(error) if error.is_damage() && host.disk.is_rotten() => {
                 host.refuses = true;
                 self.tell(format!("s{id} refuses to start: {error}"));
                 self.after(SECOND, SimEvent::Replace { id });
             }
-            Err(error) if disk_corruption::is_damage(&error) => self.facts.fail(format!("s{id} cannot start: {error}")),
+            Err(error) if error.is_damage() => self.facts.fail(format!("s{id} cannot start: {error}")),
             Err(error) => {
                 host.disk.lose_power();
                 self.tell(format!("s{id} cannot start yet: {error}"));
