@@ -7,6 +7,7 @@ mod stop_pods;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use copepod_base::task;
 use copepod_node_agent::{AgentConfig, AgentConnectionState};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -70,8 +71,8 @@ pub async fn run(agent: AgentRunArgs, stop: CancellationToken) -> CliResult {
     let (standing, told) = watch::channel(AgentConnectionState::default());
     let (on_trial, state) = (binaries.clone(), told.clone());
     let is_connected = move || std::future::ready(matches!(*state.borrow(), AgentConnectionState::Connected { .. }));
-    tokio::spawn(async move { on_trial.confirm_when_healthy(is_connected).await });
-    tokio::spawn(AgentRecord::begin(&config)?.follow(config.run_dir.clone(), told));
+    task::essential_until_done("binary trial", async move { on_trial.confirm_when_healthy(is_connected).await });
+    task::essential_until_done("agent record", AgentRecord::begin(&config)?.follow(config.run_dir.clone(), told));
     // At shutdown the pods end before the agent does, and systemd has to wait for them.
     let patience = config.shutdown.all + STOP_MAX;
     sd_notify::notify_when_stopping(&stop, &format!("EXTEND_TIMEOUT_USEC={}", patience.as_micros()));

@@ -45,6 +45,7 @@ mod workloads;
 use std::{io::IsTerminal, process::ExitCode};
 
 use clap::{ArgMatches, CommandFactory};
+use copepod_base::task;
 use mimalloc::MiMalloc;
 
 use crate::{
@@ -134,7 +135,7 @@ async fn run(cli: Cli, matches: &ArgMatches) -> CliResult {
             log_to_stderr();
             os::fd_limit::raise_limit();
             os::code_pages::release_periodically();
-            server::run(run, stop_on_signal()).await
+            task::exit_on_panic("server", server::run(run, stop_on_signal())).await
         }
         Command::Backup(backup) => admin::backup::run(backup, &global).await,
         Command::Restore(restore) => admin::restore::run(restore, &global).await,
@@ -142,7 +143,7 @@ async fn run(cli: Cli, matches: &ArgMatches) -> CliResult {
         Command::Agent(agent::AgentArgs { verb: None, run }) => {
             log_to_stderr();
             os::code_pages::release_periodically();
-            agent::run(run, stop_on_signal()).await
+            task::exit_on_panic("agent", agent::run(run, stop_on_signal())).await
         }
         Command::Install(wanted) => install::install(wanted, matches).await,
         Command::Uninstall(asked) => install::uninstall(asked).await,

@@ -13,7 +13,7 @@ pub(crate) mod sigpipe;
 
 use std::path::Path;
 
-use copepod_base::{Durability, replace_file};
+use copepod_base::{Durability, replace_file, task};
 use tokio_util::sync::CancellationToken;
 
 use crate::error::{CliResult, ErrorContext};
@@ -31,7 +31,7 @@ pub fn stop_on_signal() -> CancellationToken {
     for kind in [SignalKind::terminate(), SignalKind::interrupt()] {
         let stop = stop.clone();
         if let Ok(mut signals) = signal(kind) {
-            tokio::spawn(async move {
+            task::essential_until_done("stop signal", async move {
                 signals.recv().await;
                 stop.cancel();
             });

@@ -10,7 +10,7 @@ mod recover;
 use std::net::SocketAddr;
 
 use clap::{Args, Subcommand};
-use copepod_base::addresses;
+use copepod_base::{addresses, task};
 use futures::future::OptionFuture;
 use tokio_util::sync::CancellationToken;
 
@@ -86,7 +86,7 @@ pub async fn run(server: ServerRunArgs, stop: CancellationToken) -> CliResult {
         );
     }
     let (detected, restarted) = (advertise.parse().ok().filter(|_| server.detects_address()), binaries.clone());
-    tokio::spawn(async move {
+    task::essential_until_done("address and clock watch", async move {
         tokio::select! {
             Some(()) = OptionFuture::from(detected.map(host::until_moved)) => (),
             () = host::until_clock_is_set() => (),

@@ -26,7 +26,7 @@ use copepod_api::{
     resource::{CONFIG_MAPS, NODES, PODS, SECRETS},
 };
 use copepod_apiserver::{DiagnosticsSource, HistorySource, Tunnels};
-use copepod_base::lock;
+use copepod_base::{lock, task};
 use copepod_diagnosis::FindingSubject;
 use copepod_nodes::NodeHub;
 use copepod_replica::Replica;
@@ -87,7 +87,7 @@ impl ClusterAlerts {
                 ledger.observe(&view, &symptoms, Timestamp::now());
                 ledger
             };
-            let observed = tokio::task::spawn_blocking(observe).await;
+            let observed = task::blocking("alert evaluation", observe).await;
             notifier.ledger = observed.unwrap_or_else(|_| AlertLedger::load(&self.store.view(), Timestamp::now()));
             pause = INTERVAL.max(began.elapsed() * REST_FACTOR).min(12 * INTERVAL);
             // Sending does not depend on the write: what keeps it from succeeding may be what has to be reported.

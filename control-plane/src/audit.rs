@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use copepod_apiserver::AuditSource;
 use copepod_audit::AuditLog;
+use copepod_base::task::{self, EssentialTask};
 use copepod_replica::Replica;
-use tokio::task::JoinHandle;
 
 use crate::{ServerConfig, ServerError};
 
 /// Dropping it closes the log.
 pub struct ServerAudit {
     pub source: AuditSource,
-    webhook: Option<JoinHandle<()>>,
+    webhook: Option<EssentialTask>,
 }
 
 impl ServerAudit {
@@ -23,7 +23,12 @@ impl ServerAudit {
         }
         let log = (config.audit.bytes > 0).then(|| AuditLog::open(&directory, &config.audit));
         let log = log.transpose().map_err(|error| ServerError::disk(&directory, error))?;
-        let webhook = config.audit.webhook.clone().zip(log.clone()).map(|(to, log)| tokio::spawn(to.deliver(log)));
+        let webhook = config
+            .audit
+            .webhook
+            .clone()
+            .zip(log.clone())
+            .map(|(to, log)| task::essential("audit webhook", to.deliver(log)));
         let (replica, own) = (replica.clone(), config.name.clone());
         let peers = Arc::new(move || {
             replica.members().into_iter().filter(|it| it.name != own).map(|it| (it.name, it.address)).collect()
@@ -34,7 +39,7 @@ impl ServerAudit {
 
 impl Drop for ServerAudit {
     fn drop(&mut self) {
-        self.webhook.iter().for_each(JoinHandle::abort);
+        self.webhook = None;
         self.source.log.iter().for_each(|log| log.close());
     }
 }

@@ -13,6 +13,7 @@ use std::{
 use copepod_api::ClusterLevel;
 use copepod_backup::ENCRYPTED_BEGINNING;
 use copepod_encryption::DataKey;
+use copepod_base::task;
 use copepod_history::ChangeHistory;
 use copepod_replica::{Replica, ReplicaDirectory};
 use serde::{Deserialize, Serialize};
@@ -93,7 +94,7 @@ impl ServerEncryption {
             let current = self.keys.data_keys.current_id();
             if current != settled || current == DataKey::NONE && self.replica.view().level() >= ClusterLevel::TWO {
                 let this = self.clone();
-                match tokio::task::spawn_blocking(move || this.settle()).await {
+                match task::blocking("data key update", move || this.settle()).await {
                     Ok(Ok(true)) => settled = current,
                     Ok(Err(error)) => {
                         tracing::warn!(%error, "failed to update the data keys; will retry");

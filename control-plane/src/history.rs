@@ -3,7 +3,7 @@
 use std::{fs, io, path::Path, sync::Arc, time::Duration};
 
 use copepod_api::{Timestamp, request::txn::TxnOrigin};
-use copepod_base::ClockWatch;
+use copepod_base::{ClockWatch, task};
 use copepod_encryption::DataKeys;
 use copepod_history::{ChangeHistory, HistoryLimits};
 use copepod_replica::{ReplicaConfig, ReplicaStart, TxnObserver};
@@ -43,7 +43,7 @@ pub fn open(
             std::thread::sleep(FLUSH_INTERVAL);
         }
     };
-    std::thread::Builder::new().name("history".to_owned()).spawn(write).map_err(failed)?;
+    task::essential_thread("history", write).map_err(failed)?;
     Ok(Some(history))
 }
 

@@ -13,6 +13,7 @@ use axum::{
 };
 use copepod_api::{ClusterLevel, NodeReadiness, Status, StatusResult, Timestamp, resource::NODES};
 use copepod_apiserver::Forwarder;
+use copepod_base::task;
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -122,7 +123,8 @@ async fn authority_status(State(keys): Context) -> Response {
 
 async fn rotate_authority(State(keys): Context, Json(goal): Json<RotationGoal>) -> Response {
     // It goes on when the client leaves.
-    let rotation = tokio::spawn(async move { keys.rotate_authority(goal).await.map(|status| json!(status)) });
+    let rotation =
+        task::isolated("CA rotation", async move { keys.rotate_authority(goal).await.map(|status| json!(status)) });
     respond(rotation.await.unwrap_or_else(|error| Err(Status::internal(error))))
 }
 
@@ -210,7 +212,7 @@ impl KeyManagement {
                 encryption: this.encryption.status().map_err(|error| error.to_string())?,
             })
         };
-        tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(error.to_string()))
+        task::blocking("key management", work).await.unwrap_or_else(|error| Err(error.to_string()))
     }
 
     async fn order_all(self: &Arc<Self>, order: KeyOrder) -> KeyReports {

@@ -9,6 +9,7 @@ use std::{
 };
 
 use copepod_api::error_chain;
+use copepod_base::task;
 use copepod_encryption::PieceCipher;
 use copepod_transport::grpc;
 use http::uri::PathAndQuery;
@@ -151,5 +152,6 @@ fn call<R: prost::Message + Default + 'static>(socket: &Path, method: &str, requ
         let answer = runtime.block_on(async { tokio::time::timeout(KMS_MAX, exchange).await });
         answer.unwrap_or_else(|_| Err(format!("the plugin did not answer within {} s", KMS_MAX.as_secs())))
     };
-    std::thread::spawn(wait).join().unwrap_or_else(|_| Err("internal error".to_owned()))
+    let asking = task::isolated_thread("KMS request", wait).map_err(|error| error.to_string())?;
+    asking.join().unwrap_or_else(|_| Err("internal error".to_owned()))
 }

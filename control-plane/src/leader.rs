@@ -15,29 +15,21 @@ pub(crate) mod lease;
 pub(crate) mod local_copies;
 pub(crate) mod scheduling;
 
-use std::{
-    sync::{Arc, LazyLock},
-    time::Duration,
-};
+use std::sync::{Arc, LazyLock};
 
 use copepod_api::ClusterNetwork;
 use copepod_apiserver::Tunnels;
+use copepod_base::task::{self, EssentialTask};
 use copepod_nodes::NodeService;
 use copepod_replica::Replica;
 use copepod_store::ClusterStore;
-use tokio::{
-    runtime::{Builder, Runtime},
-    task::JoinSet,
-};
+use tokio::runtime::{Builder, Runtime};
 
 use crate::leader::{
     api_services::LocalApiServices,
     autoscaling::Autoscaling,
     certificates::{ApplicationCertificates, acme::AcmeSettings},
 };
-
-/// The pause before failed tasks start again, so that one that fails at once does not keep the server busy.
-const RETRY: Duration = Duration::from_secs(1);
 
 /// A thread each for the controllers and the scheduler. They compute for seconds when thousands of pods change, and on the
 /// threads that serve connections that would delay requests and the nodes' heartbeats.
@@ -70,28 +62,21 @@ pub async fn while_leading(context: LeaderContext) {
         let Ok(leading) = role.wait_for(|role| role.leading).await.map(|role| role.clone()) else { return };
         tracing::info!(term = leading.term, "this server leads");
         let authorities = context.authority.now();
-        let mut loops = spawn_leader_tasks(&context);
-        let is_over = tokio::select! {
-            lost = role.wait_for(|role| !role.leading || role.term != leading.term) => Some(lost.is_err()),
+        let loops = spawn_leader_tasks(&context);
+        let has_stopped = tokio::select! {
+            lost = role.wait_for(|role| !role.leading || role.term != leading.term) => lost.is_err(),
             // Controllers publish the new CA, and nodes learn of it when they reconnect.
-            () = context.authority.until_replaced(&authorities) => Some(false),
+            () = context.authority.until_replaced(&authorities) => false,
             () = crate::clocks::until_set() => {
                 tracing::warn!("this server's clock has been set to another time; restarting the leader tasks");
-                Some(false)
-            }
-            // No task ends by itself. If one fails, all start again.
-            ended = loops.join_next() => {
-                tracing::error!(?ended, "a leader task failed; restarting the leader tasks");
-                None
+                false
             }
         };
         // The next leader, which may be this server, must not meet tasks of this term.
-        loops.shutdown().await;
+        EssentialTask::stop_all(loops).await;
         context.nodes.stop_leading();
-        match is_over {
-            Some(true) => return,
-            Some(false) => (),
-            None => tokio::time::sleep(RETRY).await,
+        if has_stopped {
+            return;
         }
         tracing::info!(term = leading.term, "this server leads no more");
     }
@@ -99,7 +84,7 @@ pub async fn while_leading(context: LeaderContext) {
 
 /// Each loop is a task of its own: the scheduler may compute for a second with thousands of pods, and the readers of
 /// the event log must not fall behind meanwhile.
-fn spawn_leader_tasks(context: &LeaderContext) -> JoinSet<()> {
+fn spawn_leader_tasks(context: &LeaderContext) -> Vec<EssentialTask> {
     let LeaderContext { replica, alerts, store, nodes, tunnels, authority, backups, moves, upgrades, acme, network } =
         context;
     let controllers = copepod_controllers::ALL.iter().map(event_expiry::with_clock_watch);
@@ -113,24 +98,26 @@ fn spawn_leader_tasks(context: &LeaderContext) -> JoinSet<()> {
         controllers.chain(authority_controllers::reconcilers(&authority.now().signer)).chain(others).collect();
     // Before `bootstrap` corrects the endpoints.
     let has_moved = bootstrap::api_endpoints::is_unpublished(&store.view(), &authority.server.address);
-    let mut loops = JoinSet::new();
-    loops.spawn(bootstrap::run(store.clone(), replica.clone(), network.clone()));
-    loops.spawn(lease::run(store.clone(), replica.clone()));
-    loops.spawn_on(controller_manager::run(store.clone(), reconcilers), COMPUTING.handle());
-    loops.spawn(autoscaling.scale_from_zero(store.clone()));
-    loops.spawn(alerts.clone().lead());
-    loops.spawn_on(scheduling::run(store.clone()), COMPUTING.handle());
-    loops.spawn(api_services::run(store.clone(), tunnels.clone()));
-    loops.spawn(backup_schedules::run(backups.clone()));
-    loops.spawn(local_copies::run(backups.clone()));
-    loops.spawn(crate::volume_moves::clean_up(moves.clone()));
-    loops.spawn(crate::upgrades::run(upgrades.clone()));
+    let mut loops = vec![
+        task::essential("bootstrap", bootstrap::run(store.clone(), replica.clone(), network.clone())),
+        task::essential("leader lease", lease::run(store.clone(), replica.clone())),
+        task::essential("scale from zero", autoscaling.scale_from_zero(store.clone())),
+        task::essential("cluster alerts", alerts.clone().lead()),
+        task::essential("API services", api_services::run(store.clone(), tunnels.clone())),
+        task::essential("backup schedules", backup_schedules::run(backups.clone())),
+        task::essential("volume copies", local_copies::run(backups.clone())),
+        task::essential("volume move cleanup", crate::volume_moves::clean_up(moves.clone())),
+        task::essential("upgrades", crate::upgrades::run(upgrades.clone())),
+        task::essential("nodes", {
+            let nodes = nodes.clone();
+            async move { nodes.lead(has_moved).await }
+        }),
+    ];
     if let Some(acme) = acme {
-        loops.spawn(certificates::acme::run(store.clone(), nodes.clone(), acme.clone()));
+        loops.push(task::essential("ACME", certificates::acme::run(store.clone(), nodes.clone(), acme.clone())));
     }
-    loops.spawn({
-        let nodes = nodes.clone();
-        async move { nodes.lead(has_moved).await }
-    });
+    let _entered = COMPUTING.enter();
+    loops.push(task::essential("controllers", controller_manager::run(store.clone(), reconcilers)));
+    loops.push(task::essential("scheduler", scheduling::run(store.clone())));
     loops
 }

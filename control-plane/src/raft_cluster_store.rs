@@ -23,6 +23,7 @@ use std::{
 
 use copepod_api::{Request, Resource, Revision, Status, Timestamp, WriteResponse, time};
 use copepod_apiserver::Webhooks;
+use copepod_base::task;
 use copepod_registry::{DeferredWork, LineOutcome, PreparedTxn, TransactError, TxnEnv, WebhookAnswers};
 use copepod_replica::{ProposeError, RaftRole, Replica};
 use copepod_store::{ClusterStore, Cursor, LeaderLocation, LogProgress, LogStall, View, cluster_store::BoxFuture};
@@ -118,7 +119,7 @@ impl RaftClusterStore {
     /// Creates the store, and starts the task that decides.
     pub fn open(replica: Replica, webhooks: Webhooks) -> Arc<RaftClusterStore> {
         let (submissions, queue) = mpsc::channel(SUBMISSIONS_MAX / 4);
-        tokio::spawn(Decider::new(replica.clone()).run(queue));
+        task::essential_until_done("write queue", Decider::new(replica.clone()).run(queue));
         let n_workers = std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2));
         Arc::new(RaftClusterStore { replica, submissions, webhooks, workers: Arc::new(Semaphore::new(n_workers)) })
     }
@@ -139,7 +140,7 @@ impl RaftClusterStore {
             };
             // The thread holds the permit, as it goes on when the client has left.
             let permit = self.workers.clone().acquire_owned().await;
-            let worked = tokio::task::spawn_blocking(move || {
+            let worked = task::blocking("deferred validation", move || {
                 let mut dice = rand::rng();
                 let answers =
                     work.run(&mut again, &mut TxnEnv { now: Timestamp::now(), dice: &mut || dice.next_u64() });
@@ -375,7 +376,7 @@ impl Decider {
         let committed = self.replica.propose(term, transaction.txn, at, &base, (transaction.view, transaction.events));
         self.in_flight.count.fetch_add(1, Ordering::AcqRel);
         let in_flight = self.in_flight.clone();
-        tokio::spawn(async move {
+        task::essential_until_done("write commit", async move {
             let outcome = match committed.await {
                 Ok(Ok(revision)) if revision == expected => Ok(transaction.replies),
                 // It was applied to another state than it was decided on, so the revisions in the replies are wrong.
@@ -404,7 +405,7 @@ impl Decider {
     /// state.
     fn confirm(&self, term: u64, decided: Result<Vec<WriteResponse>, Status>, answer: Answer) {
         let (replica, last) = (self.replica.clone(), self.last.clone());
-        tokio::spawn(async move {
+        task::isolated("write confirmation", async move {
             let checked = tokio::time::timeout(READ_MAX, check_still_current(&replica, term, last)).await;
             let outcome = checked.unwrap_or_else(|_| Err(no_majority())).and(decided);
             let _ = answer.send(outcome.map_err(refused));

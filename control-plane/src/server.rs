@@ -1,14 +1,15 @@
 //! Assembles a server and runs it.
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{future::pending, path::Path, sync::Arc, time::Duration};
 
 use copepod_api::{ClusterNetwork, Timestamp, cluster_network::NetworkSettings, resource::CONFIG_MAPS};
 use copepod_apiserver::{Forwarder, HistorySource, Webhooks};
+use copepod_base::task::{self, EssentialTask};
 use copepod_binaries::{BinaryStore, UpgradePolicy, running_build};
 use copepod_nodes::{NodeHub, NodeService};
 use copepod_replica::{OpenError, RaftHalt, RaftMember, Replica, ReplicaConfig, TxnObserver};
 use copepod_store::ClusterStore;
-use tokio::task::JoinSet;
+use futures::FutureExt;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -120,7 +121,7 @@ pub async fn run_and_notify(
         history,
         binaries: binaries.clone(),
     };
-    let mut tasks = JoinSet::new();
+    let mut tasks = Vec::new();
     let (router, store) = assemble(&config, parts, &audit, &mut tasks)?;
 
     tracing::info!(name = config.name, address = config.advertise, "server started");
@@ -133,7 +134,7 @@ pub async fn run_and_notify(
         ended
     };
     let ((), ended) = tokio::join!(serving, ending);
-    tasks.abort_all();
+    EssentialTask::stop_all(tasks).await;
     replica.shutdown().await;
     ended
 }
@@ -154,7 +155,7 @@ fn assemble(
     config: &ServerConfig,
     ServerParts { keys, network, authority, replica, links, history, binaries }: ServerParts,
     audit: &ServerAudit,
-    tasks: &mut JoinSet<()>,
+    tasks: &mut Vec<EssentialTask>,
 ) -> Result<(axum::Router, Arc<RaftClusterStore>), ServerError> {
     let hub = NodeHub::new();
     let tunnels = Arc::new(NodeTunnels::new(hub.clone()));
@@ -174,7 +175,10 @@ fn assemble(
         keys: keys.clone(),
         tunnels: tunnels.clone(),
     });
-    tasks.spawn(usage::run(store.clone(), hub.clone(), history.clone(), forwarder.clone()));
+    if let Some(history) = history.clone() {
+        tasks
+            .push(task::essential("usage history", usage::run(store.clone(), hub.clone(), history, forwarder.clone())));
+    }
     let grpc = grpc.merge(usage::router(history.clone()));
     let upgrades =
         ClusterUpgrades::new(&config.name, &config.data_dir, binaries, backups.clone(), hub.clone(), forwarder.clone());
@@ -232,16 +236,16 @@ fn assemble(
     let router = copepod_apiserver::deny_revoked_certificates(router, store.clone()).merge(rest);
     let router = copepod_apiserver::audited(router, audit.source.log.clone());
 
-    tasks.spawn(admin_renewal::run(store.clone(), authority.clone()));
-    tasks.spawn(alerts.clone().watch_this_server());
-    tasks.spawn(crate::readiness::run(replica.clone()));
-    tasks.spawn(encryption.run());
-    tasks.spawn(packing::run(store.clone()));
-    tasks.spawn(upgrades.clone().confirm_binary());
+    tasks.push(task::essential("admin renewal", admin_renewal::run(store.clone(), authority.clone())));
+    tasks.push(task::essential("server alerts", alerts.clone().watch_this_server()));
+    tasks.push(task::essential("data keys", encryption.run()));
+    tasks.push(task::essential("object packing", packing::run(store.clone())));
+    tasks.push(task::essential("binary trial", upgrades.clone().confirm_binary().then(|()| pending())));
+    tasks.push(task::essential("readiness", crate::readiness::run(replica.clone())));
     let (acme, cluster) = (config.acme.clone(), store.clone());
     let context =
         LeaderContext { alerts, replica, store, nodes, tunnels, authority, backups, moves, upgrades, acme, network };
-    tasks.spawn(leader::while_leading(context));
+    tasks.push(task::essential("leadership", leader::while_leading(context)));
     Ok((router, cluster))
 }
 
@@ -400,7 +404,7 @@ async fn until_removed(replica: &Replica, id: u64) {
     let was_removed = members.wait_for(is_out).await.is_ok();
     if !was_removed {
         // The replica has stopped for another reason.
-        std::future::pending::<()>().await;
+        pending::<()>().await;
     }
 }
 

@@ -11,15 +11,12 @@ use copepod_api::{
     resource::{INGRESSES, NAMESPACES, NODES, PODS},
 };
 use copepod_apiserver::{Forwarder, HistorySource};
-use copepod_base::ClockWatch;
+use copepod_base::{ClockWatch, task};
 use copepod_history::{UsagePoint, UsageRow, UsageSeries, workload_of};
 use copepod_nodes::NodeHub;
 use copepod_store::{ClusterStore, LeaderLocation, View};
 use http::StatusCode;
-use tokio::{
-    task::spawn_blocking,
-    time::{sleep, timeout},
-};
+use tokio::time::{sleep, timeout};
 
 use crate::caller_authorization;
 
@@ -52,8 +49,7 @@ pub fn router(history: Option<HistorySource>) -> Router {
     Router::new().route(PATH, post(take)).route_layer(authorize).with_state(history)
 }
 
-pub async fn run(cluster: Arc<dyn ClusterStore>, hub: Arc<NodeHub>, history: Option<HistorySource>, peers: Forwarder) {
-    let Some(history) = history else { return };
+pub async fn run(cluster: Arc<dyn ClusterStore>, hub: Arc<NodeHub>, history: HistorySource, peers: Forwarder) {
     let mut restarts = None;
     let mut clock = ClockWatch::default();
     loop {
@@ -64,7 +60,7 @@ pub async fn run(cluster: Arc<dyn ClusterStore>, hub: Arc<NodeHub>, history: Opt
             continue;
         }
         let (view, hub) = (cluster.view(), hub.clone());
-        let sampled = spawn_blocking(move || {
+        let sampled = task::blocking("usage sample", move || {
             let (row, restarts) = sample(&view, &hub, before.as_ref());
             (row.encode(), restarts)
         });
@@ -78,7 +74,7 @@ pub async fn run(cluster: Arc<dyn ClusterStore>, hub: Arc<NodeHub>, history: Opt
 
 async fn store(history: HistorySource, sample: Bytes) {
     let add = move || UsageRow::decode(&sample, &|_| true).map_or(Ok(()), |row| history.changes.usage.add(&row));
-    if let Ok(Err(error)) = spawn_blocking(add).await {
+    if let Ok(Err(error)) = task::blocking("usage write", add).await {
         tracing::warn!(%error, "failed to write the usage history; it will have a gap on this server");
     }
 }

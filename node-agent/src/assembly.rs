@@ -4,6 +4,7 @@ use std::{net::IpAddr, sync::Arc};
 
 use copepod_api::Timestamp;
 use copepod_assignments::{Assignments, Journal, NodeViewReader};
+use copepod_base::task;
 use copepod_cluster_client::{ApiClient, EventRecorder, ServerDialer, ServiceAccountTokens, StatusManager};
 use copepod_devices::DeviceManager;
 use copepod_host::{NodeInfo, machine, node_conditions::NodeConditions};
@@ -79,22 +80,34 @@ pub async fn run_agent(
     let (host, runtime, images) = (&*backends.host, &*backends.runtime, &*backends.images);
     let (settings, plugins) = (&config.resources, config.device_plugins.as_deref());
     let pod_resources = plugins.map(|plugins| plugins.with_file_name("pod-resources"));
-    // Unlike `select!`, this polls only the loop that was woken. The first that ends, ends all.
+    // Unlike `select!`, this polls only the loop that was woken. Only the last one returns, which ends all.
     let mut loops = FuturesUnordered::from_iter([
-        session::run_sessions(session).boxed(),
-        data_path.keep_applied().boxed(),
-        data_path.keep_checked(address).boxed(),
-        lower.tokens.keep_renewed(|uid| workers.refresh_volumes(uid)).boxed(),
-        assignments.keep_written().boxed(),
-        dispatcher.keep_left_out().boxed(),
-        EvictionManager { node, settings, workers: &workers, host, runtime, images, conditions, events }.run().boxed(),
-        static_pods.keep().boxed(),
-        report_images(images, conditions).boxed(),
-        lower.pushed.keep().boxed(),
-        csi.serve(|| workers.refresh_driver_volumes(), |uid| Some(workers.get(uid)?.view.borrow().pod.clone())).boxed(),
-        optional(listener.map(|listener| listener.serve(kubelet_api))).boxed(),
-        optional(plugins.map(|directory| devices.serve(directory))).boxed(),
-        optional(pod_resources.as_ref().map(|at| pod_resources::serve(at, devices.clone(), &workers))).boxed(),
+        task::exit_on_end("session", session::run_sessions(session)).boxed(),
+        task::exit_on_end("data path", data_path.keep_applied()).boxed(),
+        task::exit_on_end("network monitor", data_path.keep_checked(address)).boxed(),
+        task::exit_on_end("token renewal", lower.tokens.keep_renewed(|uid| workers.refresh_volumes(uid))).boxed(),
+        task::exit_on_end("journal", assignments.keep_written()).boxed(),
+        task::exit_on_end("left-out objects", dispatcher.keep_left_out()).boxed(),
+        task::exit_on_end(
+            "eviction",
+            EvictionManager { node, settings, workers: &workers, host, runtime, images, conditions, events }.run(),
+        )
+        .boxed(),
+        task::exit_on_end("static pods", static_pods.keep()).boxed(),
+        task::exit_on_end("image report", report_images(images, conditions)).boxed(),
+        task::exit_on_end("pushed images", lower.pushed.keep()).boxed(),
+        task::exit_on_end(
+            "CSI drivers",
+            csi.serve(|| workers.refresh_driver_volumes(), |uid| Some(workers.get(uid)?.view.borrow().pod.clone())),
+        )
+        .boxed(),
+        task::exit_on_end("kubelet API", optional(listener.map(|listener| listener.serve(kubelet_api)))).boxed(),
+        task::exit_on_end("device plugins", optional(plugins.map(|directory| devices.serve(directory)))).boxed(),
+        task::exit_on_end(
+            "pod resources",
+            optional(pod_resources.as_ref().map(|at| pod_resources::serve(at, devices.clone(), &workers))),
+        )
+        .boxed(),
         // The final statuses of pods that end with their machine must still reach the control plane.
         async {
             stop.cancelled().await;

@@ -15,6 +15,7 @@ use std::{
 };
 
 use copepod_api::{Quantity, Timestamp};
+use copepod_base::task;
 use copepod_cluster_client::EventRecorder;
 use copepod_host::{
     Host, NodeInfo, cgroup_parent,
@@ -260,7 +261,7 @@ impl EvictionManager<'_> {
 /// Removes the logs of deleted pods.
 async fn forget_logs(node: &NodeInfo) -> io::Result<()> {
     let data_dir = node.data_dir.clone();
-    tokio::task::spawn_blocking(move || retained::remove_all_logs(&data_dir)).await.map_err(io::Error::other)?
+    task::blocking("log removal", move || retained::remove_all_logs(&data_dir)).await.map_err(io::Error::other)?
 }
 
 /// Evicts a pod, and waits until its resources are free.

@@ -6,14 +6,14 @@ use copepod_backends::{
     cri,
     embedded::{added_ranges, images::EmbeddedImageBackend, network::EmbeddedNetworkBackend, runtime},
 };
-use copepod_base::addresses;
+use copepod_base::{addresses, task};
 use copepod_binaries::BinaryStore;
 use copepod_cluster_client::{NodeIdentity, ServerDialer};
 use copepod_host::LinuxHost;
 use copepod_interfaces::{AgentBackends, AgentConnectionState, AgentError};
 use copepod_runtime::host::{overcommit, tmpfs};
-use tokio::{sync::watch, task::JoinSet};
-use tokio_util::sync::CancellationToken;
+use tokio::sync::watch;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use crate::{
     assembly::run_agent,
@@ -121,10 +121,10 @@ async fn run_joined(
     if config.address.is_some() && !addresses::is_own(address) {
         tracing::warn!(%address, "--address is not an address of this machine; unless NAT forwards it here, remove it");
     }
-    // Aborts its task when it is dropped.
-    let mut following = JoinSet::new();
+    let mut tasks = Vec::new();
     if let Some(binaries) = config.binaries.clone().filter(|_| config.address.is_none()) {
-        following.spawn(follow_address(address, membership.clone(), binaries));
+        let following = follow_address(address, membership.clone(), binaries);
+        tasks.push(AbortOnDropHandle::new(task::essential_until_done("address watch", following)));
     }
     let mut addresses = vec![address];
     if config.layout.is_dual_stack() && address.is_ipv4() {
@@ -132,11 +132,12 @@ async fn run_joined(
         let detect = move || addresses::outbound_ipv6().filter(|found| !layout.has(*found));
         addresses.extend(detect());
         if let Some(binaries) = config.binaries.clone() {
-            following.spawn(follow_ipv6_address(addresses.get(1).copied(), detect, binaries));
+            let following = follow_ipv6_address(addresses.get(1).copied(), detect, binaries);
+            tasks.push(AbortOnDropHandle::new(task::essential_until_done("address watch", following)));
         }
     }
     let config = AgentConfig { address: Some(address), ..config };
-    let renewal = tokio::spawn({
+    let renewal = task::essential_until_done("certificate renewal", {
         let (membership, stop) = (membership.clone(), stop.clone());
         async move { membership.keep_renewed(stop).await }
     });

@@ -4,6 +4,7 @@
 //! files begin. A rule may be changed for a reason: say which in the commit.
 
 mod imports;
+pub(crate) mod tasks;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -44,7 +45,7 @@ const CRATES: &[CrateRule] = &[
     impure("proto", &[]),
     impure("archive", &[]),
     impure("identity", &["api"]),
-    impure("transport", &["primitives"]),
+    impure("transport", &["primitives", "base"]),
     // Control plane.
     impure("audit", &["api", "base", "transport"]),
     impure("encryption", &[]),
@@ -67,7 +68,7 @@ const CRATES: &[CrateRule] = &[
         "apiserver",
         &["api", "audit", "store", "access", "cel", "registry", "protobuf", "history", "identity", "transport", "base"],
     ),
-    impure("nodes", &["api", "upgrades", "routes", "store", "gateways", "identity", "proto"]),
+    impure("nodes", &["api", "base", "upgrades", "routes", "store", "gateways", "identity", "proto"]),
     impure(
         "control-plane",
         &[
@@ -105,7 +106,7 @@ const CRATES: &[CrateRule] = &[
     impure("volumes", &["api"]),
     impure("csi", &["api", "base", "volumes", "transport"]),
     impure("devices", &["base", "transport"]),
-    impure("gateway", &["primitives", "routes", "transport"]),
+    impure("gateway", &["primitives", "base", "routes", "transport"]),
     impure("host", &["api", "proto", "base", "pods", "runtime", "images", "network"]),
     impure("interfaces", &["api", "routes", "proto", "pods", "runtime", "images", "network", "host"]),
     impure("assignments", &["api", "routes", "proto", "base", "pods", "images", "volumes", "host", "interfaces"]),

@@ -6,6 +6,7 @@
 
 use std::{fs, ops::Range, time::Duration};
 
+use copepod_base::task;
 use nix::libc;
 
 /// After a release, an agent with one pod takes a hundred page faults, and an idle server eighty. None of them reads
@@ -16,12 +17,13 @@ pub const RELEASE_INTERVAL: Duration = Duration::from_secs(10);
 /// program and its shared libraries, which stay at their addresses.
 pub fn release_periodically() {
     let code = code(&fs::read_to_string("/proc/self/maps").unwrap_or_default());
-    tokio::spawn(async move {
+    task::essential("code page release", async move {
         loop {
             tokio::time::sleep(RELEASE_INTERVAL).await;
             code.iter().for_each(unmap);
         }
-    });
+    })
+    .detach();
 }
 
 fn unmap(code: &Range<usize>) {

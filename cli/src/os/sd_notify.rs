@@ -13,6 +13,7 @@ use std::{
     },
 };
 
+use copepod_base::task;
 use tokio_util::sync::CancellationToken;
 
 /// Sends lines such as `READY=1` and `STATUS=…`.
@@ -26,7 +27,7 @@ pub fn notify(lines: &str) {
 /// Notifies systemd as soon as the service begins to stop, with `more` lines.
 pub fn notify_when_stopping(stop: &CancellationToken, more: &str) {
     let (stop, lines) = (stop.clone(), format!("STOPPING=1\n{more}"));
-    tokio::spawn(async move {
+    task::essential_until_done("stop notification", async move {
         stop.cancelled().await;
         notify(&lines);
     });

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use axum::{body::to_bytes, extract::Request, response::Response};
 use copepod_api::{Status, StatusResult, User};
 use copepod_audit::{AuditLog, AuditQuery};
+use copepod_base::task;
 use serde_json::{Value, json};
 
 use crate::{
@@ -39,7 +40,7 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: &User) -> Statu
         serde_json::from_slice(&body.bytes).map_err(|error| Status::bad_request(format!("invalid query: {error}")))?;
     let turn = front.history_readers.take(user).await?;
     let log = source.log;
-    let own = tokio::task::spawn_blocking(move || {
+    let own = task::blocking("audit query", move || {
         let _turn = turn;
         match log.map(|log| log.search(&query)) {
             Some(Ok(answer)) => json!(answer),

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use copepod_access::AccessRequest;
 use copepod_api::{Patch, Request, RequestAction, RequestTarget, StatusResult, Timestamp, User, time::rfc3339};
 use copepod_identity::UserToken;
+use copepod_base::task;
 use copepod_store::View;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header::CONTENT_TYPE};
 use http_body::{Frame, SizeHint};
@@ -79,7 +80,7 @@ fn record_use(front: &Arc<ApiFrontend>, token: &UserToken) {
     let mut last_used: Value = removed.map(|(id, _)| (id.clone(), Value::Null)).collect();
     last_used[id] = json!(rfc3339(now));
     let (front, name, patch) = (front.clone(), token.user.clone(), json!({"status": {"lastUsed": last_used}}));
-    tokio::spawn(async move {
+    task::isolated("token use", async move {
         let (body, request) = (Bytes::from(patch.to_string()), patch_user(&name, "status", Patch::Merge(patch)));
         let uri: Uri = format!("/apis/copepod.io/v1/users/{name}/status").parse().ok()?;
         let headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static("application/merge-patch+json"))]);

@@ -2,6 +2,7 @@
 
 use axum::{body::Body, extract::Request, response::Response};
 use copepod_api::{Status, StatusResult, User};
+use copepod_base::task;
 use copepod_transport::http1;
 use http::StatusCode;
 
@@ -38,7 +39,7 @@ pub async fn answer(
     let connection = connect(&view, &*front.tunnels, remote);
     let handshake = http1::handshake(connection.await.map_err(failed)?).await;
     let (mut sender, connection) = handshake.map_err(|error| failed(error.to_string()))?;
-    tokio::spawn(async move {
+    task::isolated("extension connection", async move {
         let _ = connection.await;
         drop(place);
     });

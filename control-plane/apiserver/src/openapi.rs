@@ -23,6 +23,7 @@ use copepod_api::{
     Status, StatusResult,
     schema::openapi::{self, ServedKind},
 };
+use copepod_base::task;
 use copepod_registry::{Catalog, KindEntry};
 use http::{
     HeaderMap, HeaderValue, StatusCode, Uri,
@@ -114,7 +115,7 @@ async fn make<S: Send, T: Send + 'static>(
     make: impl FnOnce(&mut S) -> T + Send + 'static,
 ) -> StatusResult<T> {
     let mut state = state.lock().await;
-    tokio::task::spawn_blocking(move || make(&mut state)).await.map_err(Status::internal)
+    task::blocking("OpenAPI document", move || make(&mut state)).await.map_err(Status::internal)
 }
 
 /// Whether the client has the document with this tag.

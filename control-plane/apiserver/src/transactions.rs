@@ -18,6 +18,7 @@ use copepod_api::{
     Key, RequestTarget, Status, StatusResult, User, WriteResponse,
     decode::{self, BODY_BYTES_MAX, DecodeLimits},
 };
+use copepod_base::task;
 use copepod_history::{FieldChange, changed_fields};
 use copepod_registry::{Catalog, REQUESTS_MAX, TXN_TOO_LARGE};
 use copepod_store::View;
@@ -171,7 +172,7 @@ fn parse_at_most<T: DeserializeOwned>(bytes: &[u8], n_bytes_max: usize) -> Statu
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> StatusResult<T> + Send + 'static) -> StatusResult<T> {
-    tokio::task::spawn_blocking(work).await.map_err(Status::internal)?
+    task::blocking("transaction", work).await.map_err(Status::internal)?
 }
 
 /// What a write did, and to which fields. Revisions would not tell: a dry run makes none, and a status may have changed meanwhile.

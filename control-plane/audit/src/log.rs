@@ -9,7 +9,7 @@ use std::{
 };
 
 use copepod_api::{MetricsPage, Timestamp, time::rfc3339};
-use copepod_base::{Durability, create_directories, lock, replace_file};
+use copepod_base::{Durability, create_directories, lock, replace_file, task};
 
 use crate::{
     AuditEvent, AuditPolicy, AuditSettings,
@@ -103,7 +103,7 @@ impl AuditLog {
             state: Mutex::new(state),
         });
         let weak = Arc::downgrade(&log);
-        std::thread::Builder::new().name("audit".to_owned()).spawn(move || {
+        task::essential_thread("audit", move || {
             while let Some(log) = weak.upgrade() {
                 log.flush(false);
                 drop(log);

@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use copepod_api::error_chain;
-use copepod_base::{Durability, replace_file};
+use copepod_base::{Durability, replace_file, task};
 use copepod_transport::pool::PooledClient;
 use http::{Request, StatusCode, header};
 use http_body_util::Full;
@@ -43,7 +43,7 @@ impl AuditWebhook {
         let (mut batch_bytes, mut pause) = (BATCH_BYTES, POLL_INTERVAL);
         loop {
             let reader = log.clone();
-            let read = tokio::task::spawn_blocking(move || reader.read_batch(cursor, batch_bytes)).await;
+            let read = task::blocking("audit log read", move || reader.read_batch(cursor, batch_bytes)).await;
             let (events, next) = match read.unwrap_or_else(|error| Err(io::Error::other(error))) {
                 Ok(batch) => batch,
                 Err(error) => {

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use copepod_base::task;
 use copepod_proto::nodes::RelayedDatagram;
 use dashmap::DashMap;
 use futures::{Stream, StreamExt};
@@ -40,7 +41,7 @@ impl Relay {
             let _ = former.try_send(Err(Status::aborted("a newer connection of this node replaces this one")));
         }
         let relay = self.clone();
-        tokio::spawn(async move {
+        task::isolated("relay connection", async move {
             let mut n_datagrams = 0_usize;
             while let Some(Ok(RelayedDatagram { node: to, data })) = inbound.next().await {
                 if data.len() > DATAGRAM_BYTES_MAX || n_datagrams.is_multiple_of(QUEUE) && !is_member(&node) {

@@ -7,6 +7,7 @@ use copepod_api::{
     resource::{NODES, PODS},
     time::rfc3339,
 };
+use copepod_base::task;
 use copepod_identity::{CertifiedPublicKey, NODES_GROUP};
 use copepod_proto::nodes::{
     FromNode, JoinReply, JoinRequest, Network, Redirect, RelayedDatagram, RenewRequest, ToNode, TokenReply,
@@ -184,7 +185,7 @@ impl Nodes for NodeService {
         session.set_instance(instance);
         tracing::info!(node, "session begins");
         let from = history_mark::resume_revision(&hello, |revision| self.store.time_of(revision));
-        tokio::spawn(self.clone().run_session(session, from, inbound));
+        task::isolated("node session", self.clone().run_session(session, from, inbound));
         let outbound = ReceiverStream::new(outbound).flat_map(|messages| futures::stream::iter(messages.into_vec()));
         let outbound = outbound.map(|message| Ok(ToNode { message: Some(message) }));
         let mut response: Response<Outbound<ToNode>> = Response::new(Box::pin(outbound));

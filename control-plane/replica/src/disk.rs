@@ -18,6 +18,7 @@ use std::{
     time::Duration,
 };
 
+use copepod_base::task;
 use copepod_encryption::DataKeys;
 
 /// How long the log's fdatasync takes in this process. The bounds are etcd's.
@@ -111,7 +112,7 @@ impl FileRemover {
         let (queue, files) = mpsc::channel::<(PathBuf, Option<fs::File>)>();
         let is_stopping = Arc::new(AtomicBool::new(false));
         let stop = is_stopping.clone();
-        let thread = std::thread::Builder::new().name("janitor".to_owned()).spawn(move || {
+        let thread = task::essential_thread("janitor", move || {
             for (path, open) in files {
                 let large = fs::OpenOptions::new().write(true).open(&path).ok();
                 if let Err(error) = fs::remove_file(&path)

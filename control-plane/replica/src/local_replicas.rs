@@ -7,6 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use copepod_base::task;
 
 use crate::{RaftMember, Replica, SnapshotDelivery, Transport};
 
@@ -94,10 +95,11 @@ impl Transport for LocalTransport {
     ) {
         let replica = self.reach(to.id);
         // Receiving may take long, and the sender must not wait for it.
-        std::thread::spawn(move || {
+        let receiving = task::isolated_thread("snapshot receipt", move || {
             done(replica.map_or(SnapshotDelivery::Lost, |replica| {
                 SnapshotDelivery::of(&replica.receive_snapshot(message, &mut data))
             }));
         });
+        receiving.expect("the process can start a thread");
     }
 }

@@ -16,6 +16,7 @@ use std::{
 
 use bytes::Bytes;
 use copepod_api::request::txn::TxnOrigin;
+use copepod_base::task;
 use copepod_store::{View, WatchEvent};
 use tokio::sync::oneshot;
 
@@ -39,7 +40,7 @@ const DISK_RETRY: Duration = Duration::from_millis(500);
 const RETRIES_PER_LOG_LINE: u32 = 120;
 
 /// Opens a `RaftNode` on a thread of its own. Returns where to send its inputs, and what it publishes.
-pub fn spawn<D: ReplicaDisk>(
+pub fn start<D: ReplicaDisk>(
     config: ReplicaConfig,
     disk: D,
     transport: Arc<dyn Transport>,
@@ -50,9 +51,8 @@ pub fn spawn<D: ReplicaDisk>(
     let (inputs, queue) = mpsc::channel();
     let (started, opened) = mpsc::sync_channel(1);
     let effects = ThreadEffects { transport, observer, inputs: inputs.clone(), writing: None };
-    std::thread::Builder::new()
-        .name("raft".to_owned())
-        .spawn(move || match RaftNode::open(config, disk, Box::new(effects), Box::new(rand::random::<u64>)) {
+    task::essential_thread("raft", move || {
+        match RaftNode::open(config, disk, Box::new(effects), Box::new(rand::random::<u64>)) {
             Ok((machine, shown)) => {
                 let sole_member_guard = SoleMemberGuard(shown.published.clone());
                 let _ = started.send(Ok(shown));
@@ -68,8 +68,9 @@ pub fn spawn<D: ReplicaDisk>(
                 drop(lock);
                 let _ = started.send(Err(error));
             }
-        })
-        .map_err(failed)?;
+        }
+    })
+    .map_err(failed)?;
     let shown = opened.recv().map_err(|_| failed(std::io::Error::other("the Raft thread exited during startup")))??;
     Ok((inputs, shown))
 }
@@ -93,6 +94,7 @@ fn run<D: ReplicaDisk>(
     let mut ticked = Instant::now();
     let mut n_retries = 0_u32;
     loop {
+        task::injection_point("raft", "");
         match machine.process_ready() {
             Ok(ReadyOutcome::Done) => n_retries = 0,
             Ok(ReadyOutcome::DiskFull) => {
@@ -158,7 +160,7 @@ impl RaftEffects for ThreadEffects {
     fn write_snapshot(&mut self, work: SnapshotWork) {
         let is_stopping = Arc::new(AtomicBool::new(false));
         let (stop, inputs, observer) = (is_stopping.clone(), self.inputs.clone(), self.observer.clone());
-        let thread = std::thread::Builder::new().name("snapshot".to_owned()).spawn(move || {
+        let thread = task::essential_thread("snapshot", move || {
             observer.inspect(|observer| observer.before_snapshot());
             let _ = inputs.send(work.carry_out(&stop));
         });
@@ -175,7 +177,8 @@ impl RaftEffects for ThreadEffects {
     }
 
     fn drop_in_background(&mut self, what: Box<dyn Any + Send>) {
-        std::thread::spawn(move || drop(what));
+        // Without a thread it is dropped here.
+        let _ = task::isolated_thread("state release", move || drop(what));
     }
 }
 

@@ -89,7 +89,7 @@ impl Replica {
         let directory = ReplicaDirectory::open(&config.data_dir).map_err(failed)?.with_keys(keys);
         let lock = lock(&config.data_dir)?;
         directory.clean().map_err(failed)?;
-        let (inputs, shown) = raft_thread::spawn(config, directory, transport, observer, Some(lock))?;
+        let (inputs, shown) = raft_thread::start(config, directory, transport, observer, Some(lock))?;
         Ok(Replica::of(inputs, shown))
     }
 
@@ -100,7 +100,7 @@ impl Replica {
         transport: Arc<dyn Transport>,
         lock: Option<fs::File>,
     ) -> Result<Replica, OpenError> {
-        let (inputs, shown) = raft_thread::spawn(config, disk, transport, None, lock)?;
+        let (inputs, shown) = raft_thread::start(config, disk, transport, None, lock)?;
         Ok(Replica::of(inputs, shown))
     }
 

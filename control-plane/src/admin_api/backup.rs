@@ -21,6 +21,7 @@ use copepod_api::{
     resource::{NAMESPACES, PERSISTENT_VOLUME_CLAIMS},
 };
 use copepod_backup::{ClusterLineage, LINEAGE_NAMESPACE, SavedVolume};
+use copepod_base::task;
 use copepod_replica::{Founder, RecoveredCluster, RecoveryError, SnapshotError, crc32c};
 use copepod_store::{ClusterStore, View};
 use serde::{Deserialize, Serialize};
@@ -92,7 +93,7 @@ pub async fn stream(State(context): AdminApiState) -> Response {
         Err(error) => return refusal(&Status::internal(error)),
     };
     let (outbox, pieces) = mpsc::channel::<io::Result<Bytes>>(PIECES_AHEAD);
-    tokio::task::spawn_blocking(move || {
+    task::blocking("backup", move || {
         let gone = |_| io::Error::from(io::ErrorKind::BrokenPipe);
         let send = |piece: Bytes| outbox.blocking_send(Ok(piece)).map_err(gone);
         let sent = send(beginning.into())

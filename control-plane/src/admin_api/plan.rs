@@ -17,6 +17,7 @@ use copepod_api::{
     persistent_volumes::SELECTED_NODE_ANNOTATION,
     resource::{ENDPOINT_SLICES, EVENTS, PERSISTENT_VOLUMES, PODS},
 };
+use copepod_base::task;
 use copepod_controllers::ALL;
 use copepod_forecast::forecast;
 use copepod_history::changed_fields;
@@ -100,7 +101,7 @@ pub async fn why(State(context): AdminApiState, Query(query): Query<ExplainQuery
     if view.object(&key).is_none() {
         return refusal(&Status::not_found(&key.resource, key.name()));
     }
-    match tokio::task::spawn_blocking(move || reasons(&view, &key, Timestamp::now())).await {
+    match task::blocking("why", move || reasons(&view, &key, Timestamp::now())).await {
         Ok(reasons) => answer(200, &json!({ "reasons": reasons })),
         Err(error) => refusal(&Status::internal(error)),
     }

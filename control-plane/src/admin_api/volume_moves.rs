@@ -4,6 +4,7 @@ use std::{convert::Infallible, time::Duration};
 
 use axum::{Extension, Json, body::Body, extract::State, response::Response};
 use copepod_api::{Status, User};
+use copepod_base::task;
 use futures::{StreamExt, stream};
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -17,7 +18,7 @@ const REPORTS_AHEAD: usize = 64;
 const ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 
 pub async fn plan(State(context): AdminApiState, Json(request): Json<MoveRequest>) -> Response {
-    match tokio::task::spawn_blocking(move || context.moves.plan(&request)).await {
+    match task::blocking("volume move plan", move || context.moves.plan(&request)).await {
         Ok(Ok(moves)) => answer(200, &json!(moves)),
         Ok(Err(why)) => refusal(&Status::new(409, "Conflict", why)),
         Err(error) => refusal(&Status::internal(error)),
@@ -31,7 +32,7 @@ pub async fn run(
 ) -> Response {
     tracing::info!(user = &*user.name, ?request, "a client asks to move volumes");
     let (reports, received) = mpsc::channel::<MoveReport>(REPORTS_AHEAD);
-    tokio::task::spawn_blocking(move || {
+    task::blocking("volume move", move || {
         let _ = reports.blocking_send(context.moves.run(&request, &reports));
     });
     let reports = stream::unfold(received, |mut received| async move {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use base64::{Engine, prelude::BASE64_STANDARD};
 use copepod_alerts::{Alert, AlertMessage, AlertReceiver, ReceiverFormat, render};
 use copepod_api::{Timestamp, error_chain, percent_encoding};
+use copepod_base::task;
 use copepod_transport::{pool::PooledClient, proxy::is_loopback, tls::ServerTrust};
 use http::{Method, Request, header::AUTHORIZATION};
 use http_body_util::Full;
@@ -35,7 +36,7 @@ pub async fn send(name: &str, receiver: &AlertReceiver, alerts: &[Alert]) -> Res
     let message = render(name, receiver, alerts, Timestamp::now());
     if receiver.format == ReceiverFormat::Mail {
         let (transport, mail) = mail(receiver, message)?;
-        let sent = tokio::task::spawn_blocking(move || transport.send(&mail)).await.map_err(|it| it.to_string())?;
+        let sent = task::blocking("alert mail", move || transport.send(&mail)).await.map_err(|it| it.to_string())?;
         return sent.map(drop).map_err(|error| format!("SMTP: {error}"));
     }
     let response = PooledClient::external(trust(receiver)?.config(), None).request(http_request(receiver, message)?);

@@ -11,7 +11,7 @@ use copepod_api::{
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS},
 };
 use copepod_apiserver::{HistorySource, Tunnels, own_requests::get_from_node};
-use copepod_base::lock;
+use copepod_base::{lock, task};
 use copepod_diagnosis::FindingSubject;
 use copepod_history::{UsagePoint, UsageQuery, UsageSeries};
 use copepod_store::{ClusterStore, View};
@@ -53,7 +53,7 @@ impl MeasuredSymptoms {
                 let of_routes = history.map(|history| route_symptoms(&view, &history, now)).unwrap_or_default();
                 [certificate_symptoms(&view, now), of_routes].concat()
             };
-            if let Ok(symptoms) = tokio::task::spawn_blocking(look).await {
+            if let Ok(symptoms) = task::blocking("alert measurement", look).await {
                 lock(&self.0).insert(String::new(), symptoms);
             }
             for node in nodes {

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use copepod_alerts::{Alert, AlertLedger, AlertReceiver, AlertSilence, ReceiverFormat};
 use copepod_api::{Backoff, Timestamp};
+use copepod_base::task;
 use copepod_store::View;
 use tokio::{task::JoinSet, time::Instant};
 
@@ -93,7 +94,7 @@ impl Notifier {
             }
             if !groups.is_empty() {
                 state.is_busy = true;
-                self.tasks.spawn(deliver(name, settings, groups));
+                task::isolated_in(&mut self.tasks, "alert delivery", deliver(name, settings, groups));
             }
         }
     }

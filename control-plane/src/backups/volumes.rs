@@ -20,6 +20,7 @@ use copepod_archive::{
     VolumeTransfer,
 };
 use copepod_backup::SavedVolume;
+use copepod_base::task;
 use copepod_store::{ClusterStore, View};
 use futures::{Sink, SinkExt, Stream, StreamExt, stream};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -91,7 +92,7 @@ impl ClusterBackups {
         let _waits = stop.clone().drop_guard();
         let from_node = from_node.take_until(stop.cancelled_owned());
         let mut link = VolumeLink::over_messages(Handle::current(), from_node, to_node);
-        tokio::task::spawn_blocking(move || link.reader.read_document::<T>()).await?
+        task::blocking("backup read", move || link.reader.read_document::<T>()).await?
     }
 
     pub async fn open_tunnel(

@@ -12,6 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use copepod_api::{Backoff, Timestamp, User};
+use copepod_base::task;
 use copepod_binaries::from_this_build;
 use copepod_proto::peers::{
     PeerJoinReply, PeerJoinRequest, RaftClosed, RaftMessage, RejoinReply, RejoinRequest, SnapshotChunk, SnapshotReply,
@@ -71,7 +72,8 @@ impl PeerTransport {
             _ => {
                 // Dropping the old queue ends the task that served the old address.
                 let (queue, messages) = mpsc::channel(PEER_QUEUE);
-                self.runtime.spawn(stream_to(self.links.clone(), to.clone(), messages));
+                let _entered = self.runtime.enter();
+                task::essential_until_done("peer stream", stream_to(self.links.clone(), to.clone(), messages));
                 peers.insert(key, Peer { address: to.address.clone(), queue: queue.clone() });
                 queue
             }
@@ -94,7 +96,9 @@ impl Transport for PeerTransport {
         done: Box<dyn FnOnce(SnapshotDelivery) + Send>,
     ) {
         let (links, to) = (self.links.clone(), to.clone());
-        self.runtime.spawn(async move {
+        let _entered = self.runtime.enter();
+        // Raft sends the peer nothing until it hears how this ended.
+        task::essential_until_done("snapshot transfer", async move {
             let outcome = snapshot_to(&links, &to, message, data).await;
             if let Err(error) = &outcome {
                 tracing::warn!(peer = to.name, %error, "failed to send a Raft snapshot to a peer");
@@ -153,7 +157,7 @@ async fn snapshot_to(
 ) -> Result<(), Status> {
     // Read while it is sent: a state may be larger than the free memory.
     let (outbox, outbound) = mpsc::channel(CHUNKS_AHEAD);
-    let reading = tokio::task::spawn_blocking(move || read_chunks(message, data, &outbox));
+    let reading = task::blocking("snapshot read", move || read_chunks(message, data, &outbox));
     client(links.channel(&to.address)).snapshot(from_this_build(ReceiverStream::new(outbound))).await?;
     reading.await.map_err(|error| Status::internal(error.to_string()))
 }
@@ -230,7 +234,7 @@ impl Peers for PeerService {
         let (inbox, arriving) = mpsc::channel(CHUNKS_AHEAD);
         let replica = self.replica.clone();
         // Decoded and written to disk as it arrives, on a thread that may block.
-        let taking = tokio::task::spawn_blocking(move || {
+        let taking = task::blocking("snapshot receipt", move || {
             let mut data = ChunkReader { chunks: arriving, rest: Bytes::new(), has_ended: false };
             replica.receive_snapshot(message, &mut data).map_err(refusal)
         });

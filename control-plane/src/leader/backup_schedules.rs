@@ -19,6 +19,7 @@ use copepod_api::{
 };
 use copepod_archive::{VolumeLink, VolumeOperation};
 use copepod_backup::{BackupReport, BackupSource, ClusterLineage, LINEAGE_NAMESPACE, SavedVolume, size_for_people};
+use copepod_base::task;
 use copepod_store::ClusterStore;
 use futures::{StreamExt, TryStreamExt};
 use serde_json::{Value, json};
@@ -184,7 +185,7 @@ async fn back_up(backups: &Arc<ClusterBackups>, schedule: &Object, elected: Inst
     let source = LeaderSource { backups: backups.clone(), runtime, stop, elected, has_met_outage: Arc::default() };
     let (_leads, spec) = (source.stop.clone().drop_guard(), spec_of(schedule.value()));
     let n_kept = n_kept(schedule.value(), now);
-    let taken = tokio::task::spawn_blocking(move || source.take_backup(&name, &spec, n_kept)).await;
+    let taken = task::blocking("scheduled backup", move || source.take_backup(&name, &spec, n_kept)).await;
     let (mut status, reason, mut message, may_pass) = match taken.unwrap_or_else(|error| Err(io::Error::other(error))) {
         Ok(TakenBackup { id, summary, problems, .. }) if problems.is_empty() => {
             let status = json!({"lastBackup": id, "lastSuccessfulTime": began});

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use copepod_api::{ClusterLevel, Status, StatusResult, Timestamp};
 use copepod_apiserver::UpgradeEndpoint;
-use copepod_base::{AtomicFile, Durability};
+use copepod_base::{AtomicFile, Durability, task};
 use copepod_store::{ClusterStore, cluster_store::BoxFuture};
 use copepod_upgrades::{
     MachineId, MachineOrder, MachineRole, ReleaseBinary, RolloutRequest, UpgradeCommand, UpgradeMachine, UpgradePhase,
@@ -98,8 +98,10 @@ impl ClusterUpgrades {
         let mut starting = self.starting.lock().await;
         starting.take_if(|start| start.id != request.id && start.task.is_finished());
         let id = request.id;
-        let start =
-            starting.get_or_insert_with(|| RolloutStart { id, task: tokio::spawn(self.clone().start(request)) });
+        let start = starting.get_or_insert_with(|| RolloutStart {
+            id,
+            task: task::isolated("upgrade start", self.clone().start(request)),
+        });
         if start.id != id {
             return Err(refusal("the checks of another `copepod upgrade` are running; try again in a moment"));
         }
@@ -175,7 +177,7 @@ impl ClusterUpgrades {
     async fn back_up(&self) -> StatusResult<String> {
         let (path, cluster) = (self.data_dir.join(UPGRADE_BACKUP), self.cluster.clone());
         let (place, view) = (format!("{}:{}", self.name, path.display()), cluster.store.linearizable_view().await?);
-        let written = tokio::task::spawn_blocking(move || {
+        let written = task::blocking("binary upload", move || {
             let mut file = AtomicFile::create(&path, 0o600)?;
             copepod_backup::write_backup_file(&mut file, cluster.keys.upgrade_backup_password().as_deref(), |out| {
                 out.write_all(&backup_beginning(&cluster)?)?;

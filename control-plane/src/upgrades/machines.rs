@@ -12,6 +12,7 @@ use axum::{
 };
 use bytes::Bytes;
 use copepod_api::{NodeReadiness, Object, Status, StatusResult, k8s_openapi::api::core::v1::Node, resource::NODES};
+use copepod_base::task;
 use copepod_store::{ClusterStore, LeaderLocation};
 use copepod_upgrades::{
     BinaryChunk, BuildInfo, CHUNK_BYTES, MachineContact, MachineId, MachineOrder, MachineReport, MachineRole,
@@ -183,7 +184,7 @@ impl ClusterUpgrades {
         let mut file = std::fs::File::open(self.binaries.path(&binary.sha256)).map_err(missing)?;
         let keep: Vec<String> = all.iter().map(|binary| binary.sha256.clone()).collect();
         for offset in (0..binary.size).step_by(CHUNK_BYTES) {
-            let read = tokio::task::spawn_blocking(move || {
+            let read = task::blocking("binary read", move || {
                 let mut bytes = Vec::with_capacity(CHUNK_BYTES);
                 file.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut bytes).map(|_| (file, bytes))
             });

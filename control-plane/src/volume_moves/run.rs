@@ -19,6 +19,7 @@ use copepod_archive::{
     ArchiveRecord, CompanionVolume, MirrorProgress, VolumeLink, VolumeOperation, VolumePlace, VolumeTransfer,
     size_for_people,
 };
+use copepod_base::task;
 use copepod_controllers::{ControllerEvent, record_repeated_event};
 use copepod_forecast::{VolumeGroup, local_place};
 use copepod_store::{ClusterStore, View};
@@ -103,7 +104,7 @@ impl VolumeMoves {
         }
         // The client's report does not wait for a store that may have lost its quorum.
         if !plan.requests.is_empty() {
-            tokio::spawn(async move { drop(store.submit(plan.requests).await) });
+            task::isolated("volume move report", async move { drop(store.submit(plan.requests).await) });
         }
     }
 }

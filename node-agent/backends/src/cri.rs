@@ -8,6 +8,7 @@ mod images;
 
 use std::{path::Path, sync::Arc};
 
+use copepod_base::task;
 use copepod_host::Host;
 use copepod_images::Registries;
 use copepod_interfaces::{AgentBackends, AgentConnectionState, AgentError};
@@ -28,7 +29,7 @@ pub async fn backends(
     for complaint in cri.unmet_conditions().await.map_err(failed)? {
         tracing::warn!(runtime = cri.version(), complaint, "the container runtime is not ready to run pods");
     }
-    tokio::spawn(copepod_runtime::cri::run_log_rotation(Arc::downgrade(&cri)));
+    task::essential_until_done("CRI log rotation", copepod_runtime::cri::run_log_rotation(Arc::downgrade(&cri)));
     Ok(AgentBackends {
         runtime: cri.clone(),
         network: Arc::new(EmbeddedNetworkBackend::open(config, connection_state).await?),

@@ -7,6 +7,7 @@ mod session;
 use std::{collections::BTreeMap, fs, path::PathBuf, sync::Arc};
 
 use copepod_api::csi::{ISCSI_DRIVER, IscsiLun};
+use copepod_base::task;
 use copepod_transport::grpc;
 use tokio::sync::Mutex;
 use tonic::{Request, Response, Status, transport::Server};
@@ -37,7 +38,10 @@ pub(crate) fn driver(directory: KubeletDirectory) -> CsiDriverClient {
     let channel = grpc::connect_lazy(&grpc::local(), move || {
         let (near, far) = tokio::io::duplex(BUFFER_BYTES);
         let clients = tokio_stream::StreamExt::chain(tokio_stream::once(Ok(far)), tokio_stream::pending());
-        tokio::spawn(grpc::serve(Server::builder().add_service(NodeServer::new(driver.clone())), Box::pin(clients)));
+        task::isolated(
+            "iSCSI driver connection",
+            grpc::serve(Server::builder().add_service(NodeServer::new(driver.clone())), Box::pin(clients)),
+        );
         async { Ok(near) }
     });
     CsiDriverClient::built_in(ISCSI_DRIVER, channel, &[NodeRpcType::StageUnstageVolume, NodeRpcType::GetVolumeStats])
@@ -57,7 +61,7 @@ impl IscsiDriver {
         let lun = IscsiLun::of_handle(handle).map_err(Status::invalid_argument)?;
         let target = self.targets.lock().await.entry(lun.iqn.clone()).or_default().clone();
         let alone = target.lock_owned().await;
-        let done = tokio::task::spawn_blocking(move || (work(&lun), alone).0).await;
+        let done = task::blocking("iSCSI operation", move || (work(&lun), alone).0).await;
         done.map_err(|error| error.to_string()).flatten().map_err(Status::failed_precondition)?;
         Ok(Response::new(NoFields {}))
     }
@@ -147,7 +151,7 @@ impl Node for IscsiDriver {
         request: Request<NodeGetVolumeStatsRequest>,
     ) -> Result<Response<NodeGetVolumeStatsResponse>, Status> {
         let path = self.path(&request.get_ref().volume_path);
-        let usage = tokio::task::spawn_blocking(move || file_system::usage(&path)).await.unwrap_or_default();
+        let usage = task::blocking("iSCSI usage", move || file_system::usage(&path)).await.unwrap_or_default();
         Ok(Response::new(NodeGetVolumeStatsResponse { usage, volume_condition: None }))
     }
 }

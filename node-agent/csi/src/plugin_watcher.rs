@@ -13,6 +13,7 @@ use std::{
 };
 
 use copepod_api::{Backoff, csi::ISCSI_DRIVER, persistent_volumes::LOCAL_PROVISIONER, validation::names};
+use copepod_base::task;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use tokio::{
     io::{Interest, unix::AsyncFd},
@@ -92,7 +93,9 @@ impl CsiDrivers {
             known.extract_if(.., |socket, _| !found.contains(socket)).for_each(|(_, task)| task.abort());
             self.registered.send_if_modified(|all| all.extract_if(.., |socket, _| !found.contains(socket)).count() > 0);
             for socket in found {
-                known.entry(socket.clone()).or_insert_with(|| tasks.spawn(self.clone().register(socket)));
+                known.entry(socket.clone()).or_insert_with(|| {
+                    task::isolated_in(&mut tasks, "CSI registration", self.clone().register(socket))
+                });
             }
             while tasks.try_join_next().is_some() {}
             match inotify.as_ref().zip(news.as_ref()) {

@@ -9,7 +9,7 @@ use std::{
 };
 
 use copepod_api::csi::{CsiVolumeId, ISCSI_DRIVER};
-use copepod_base::lock;
+use copepod_base::{lock, task};
 use copepod_volumes::FsGroup;
 use tonic::Code;
 
@@ -341,7 +341,7 @@ fn undone<T>(answer: Result<T, CsiCallError>) -> Result<(), String> {
 }
 
 async fn blocking(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> Result<(), String> {
-    tokio::task::spawn_blocking(work).await.map_err(text)?.map_err(text)
+    task::blocking("CSI publication", work).await.map_err(text)?.map_err(text)
 }
 
 fn text(error: impl ToString) -> String {

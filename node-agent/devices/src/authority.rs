@@ -5,6 +5,7 @@
 
 use std::{io, ops::Range};
 
+use copepod_base::task;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream},
     net::UnixStream,
@@ -28,7 +29,7 @@ const HOST: [u8; 2] = [1, b'k'];
 /// The connection as a server can read it.
 pub(crate) fn replaced(client: UnixStream) -> DuplexStream {
     let (near, far) = tokio::io::duplex(BUFFER_BYTES);
-    tokio::spawn(async move {
+    task::isolated("device plugin connection", async move {
         let (from_client, mut to_client) = client.into_split();
         let (mut from_server, to_server) = tokio::io::split(near);
         tokio::select! {

@@ -22,7 +22,7 @@ use std::{
     time::Duration,
 };
 
-use copepod_base::lock;
+use copepod_base::{lock, task};
 use copepod_transport::grpc;
 use serde::{Deserialize, Serialize};
 use tokio::{net::UnixListener, sync::Notify};
@@ -389,7 +389,7 @@ impl Registration for RegistrationService {
         let registration = registered.map_err(|error| Status::internal(error.to_string()))?;
         tracing::info!(resource = name, "device plugin registered");
         let devices = self.devices.clone();
-        tokio::spawn(async move { devices.follow(&name, registration, told).await });
+        task::isolated("device plugin watch", async move { devices.follow(&name, registration, told).await });
         Ok(Response::new(Empty {}))
     }
 }

@@ -17,6 +17,7 @@ use std::{
     time::Duration,
 };
 
+use copepod_base::task;
 use serde::Serialize;
 
 use crate::metrics::GatewayMetrics;
@@ -102,7 +103,7 @@ impl LogFiles {
     /// Writes in a thread of its own, as disks may take long.
     pub fn start(self, metrics: Arc<GatewayMetrics>) -> io::Result<AccessLog> {
         let (lines, receiver) = sync_channel(LINES_MAX);
-        std::thread::Builder::new().name("access-log".to_owned()).spawn(move || self.write_all(&receiver))?;
+        task::essential_thread("access-log", move || self.write_all(&receiver))?;
         Ok(AccessLog { lines, metrics })
     }
 

@@ -7,6 +7,7 @@ use std::{
 };
 
 use base64::{Engine, prelude::BASE64_STANDARD};
+use copepod_base::task;
 use copepod_routes::{AuthFile, ClientValidation, Listener, ListenerProtocol};
 use crypt3_rs::crypt::{apr1, bcrypt, md5, sha256, sha512, unix};
 use ring::{digest, hmac};
@@ -102,7 +103,7 @@ impl PasswordFile {
         // The thread holds both, as it goes on when the client leaves.
         let held = (turn, HASHING.acquire().await);
         let (hash, own) = (hash.clone(), password.to_vec());
-        let hashed = tokio::task::spawn_blocking(move || (is_hash_of(&hash, &own), held)).await;
+        let hashed = task::blocking("password check", move || (is_hash_of(&hash, &own), held)).await;
         let Ok((true, _held)) = hashed else { return false };
         verified().insert(user.to_owned(), hmac::sign(&self.key, password));
         true

@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use copepod_base::task;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpStream,
@@ -88,7 +89,7 @@ fn add_to_batch(outbox: &Arc<Mutex<Outbox>>) {
     });
     if is_first {
         // A new task comes after all that are ready. The budget of one would end the batch after 128 writes.
-        tokio::spawn(tokio::task::unconstrained(async { BATCH.take().into_iter().for_each(send) }));
+        task::isolated("write batch", tokio::task::unconstrained(async { BATCH.take().into_iter().for_each(send) }));
     }
 }
 
@@ -102,7 +103,7 @@ fn send(shared: Arc<Mutex<Outbox>>) {
     }
     outbox.is_blocked = true;
     drop(outbox);
-    tokio::spawn(async move {
+    task::isolated("blocked write", async move {
         let sent = || std::future::poll_fn(|cx| lock(&shared).poll_send(cx));
         while tokio::time::timeout(LINGER, sent()).await.is_err() && Arc::strong_count(&shared) > 1 {}
         lock(&shared).release();

@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use copepod_base::task;
 use copepod_routes::{GatewayState, GatewayUpdate};
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
@@ -62,7 +63,7 @@ pub async fn obey(
             agent = control.accept() => {
                 let (proxy, orders) = (proxy.clone(), sender.clone());
                 let (agent, _) = agent?;
-                tokio::spawn(async move {
+                task::isolated("gateway control connection", async move {
                     if let Err(error) = hear(agent, &proxy, &orders).await {
                         tracing::warn!(%error, "failed to read an update from the agent; closing its connection");
                     }

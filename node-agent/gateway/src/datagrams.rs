@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use copepod_base::task;
 use nix::{
     libc,
     sys::socket::{
@@ -47,7 +48,7 @@ impl DatagramPorts {
         for address in table.datagram_ports().flat_map(succession::any_addresses) {
             self.0.entry(address).or_insert_with(|| {
                 let proxy = proxy.clone();
-                tokio::spawn(async move {
+                task::essential_until_done("gateway UDP listener", async move {
                     if let Err(error) = serve(address, proxy).await {
                         tracing::warn!(%error, %address, "failed to listen on a UDP port");
                     }
@@ -106,7 +107,7 @@ async fn open(
     let pod = Arc::new(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?);
     pod.connect(address).await?;
     conversations.lock().unwrap_or_else(PoisonError::into_inner).insert(ends, pod.clone());
-    tokio::spawn(answer(ends, pod.clone(), guard, socket.clone(), conversations.clone()));
+    task::isolated("UDP conversation", answer(ends, pod.clone(), guard, socket.clone(), conversations.clone()));
     Ok(pod)
 }
 

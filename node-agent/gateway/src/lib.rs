@@ -81,7 +81,7 @@ fn serve(socket: &Path, log: Option<&Path>) -> std::io::Result<()> {
     });
     privileges::drop_all_but_ports()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(run(control, log, former))
+    runtime.block_on(copepod_base::task::exit_on_panic("gateway", run(control, log, former)))
 }
 
 /// Serves until the control socket says that it is over. `former` leads to the gateway that this one replaces.

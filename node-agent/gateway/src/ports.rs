@@ -8,12 +8,13 @@ use std::{
     time::{Duration, Instant},
 };
 
+use copepod_base::task;
 use socket2::Type;
 use tokio::{
     net::TcpListener,
     sync::{mpsc, watch},
-    task::JoinSet,
 };
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
     client_limit::ClientLimit, connections, datagrams::DatagramPorts, proxy::Proxy, succession, workers::Workers,
@@ -39,12 +40,12 @@ pub struct Ports {
     /// By number, what tells a port to close.
     open: BTreeMap<u16, watch::Sender<bool>>,
     datagrams: DatagramPorts,
-    tasks: JoinSet<()>,
+    tasks: Vec<AbortOnDropHandle<()>>,
 }
 
 impl Ports {
     pub fn new(proxy: Arc<Proxy>, workers: Workers) -> Ports {
-        let (limit, open, tasks) = (ClientLimit::default(), BTreeMap::new(), JoinSet::new());
+        let (limit, open, tasks) = (ClientLimit::default(), BTreeMap::new(), Vec::new());
         Ports { proxy, workers: Arc::new(workers), limit, open, datagrams: DatagramPorts::default(), tasks }
     }
 
@@ -66,16 +67,17 @@ impl Ports {
             let close = watch::Sender::new(false);
             for address in succession::any_addresses(port) {
                 let (listener, serving) = (bind(address).ok(), (self.proxy.clone(), self.workers.clone()));
-                self.tasks.spawn(listen(address, listener, serving, self.limit.clone(), close.subscribe()));
+                let listening = listen(address, listener, serving, self.limit.clone(), close.subscribe());
+                self.tasks.push(AbortOnDropHandle::new(task::essential_until_done("gateway listener", listening)));
             }
             self.open.insert(port, close);
         }
-        while self.tasks.try_join_next().is_some() {}
+        self.tasks.retain(|task| !task.is_finished());
     }
 
     /// Runs a task that `drain` waits for.
-    pub fn before_exit(&mut self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tasks.spawn(task);
+    pub fn before_exit(&mut self, work: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.push(AbortOnDropHandle::new(task::isolated("gateway handover", work)));
     }
 
     /// Serves the connections that there are, and takes no others.
@@ -88,7 +90,11 @@ impl Ports {
         for close in self.open.values() {
             close.send_replace(true);
         }
-        let ended = async { while self.tasks.join_next().await.is_some() {} };
+        let ended = async {
+            for running in self.tasks {
+                let _ = running.await;
+            }
+        };
         let _ = tokio::time::timeout(if is_replaced { REPLACED_MAX } else { DRAIN_MAX }, ended).await;
     }
 }

@@ -24,6 +24,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use copepod_base::task;
 use copepod_routes::RouteAction;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header, uri::PathAndQuery};
 
@@ -293,7 +294,7 @@ impl Proxy {
                 continue;
             };
             let (request, body) = (request.clone(), body.copy());
-            tokio::spawn(async move {
+            task::isolated("request mirror", async move {
                 let copied = tokio::time::timeout(MIRROR_MAX, retries::send_copy(&pods, &request, body)).await;
                 if !matches!(copied, Ok(Ok(()))) {
                     tracing::debug!(service = pods.name, "failed to mirror a request");

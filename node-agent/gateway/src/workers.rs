@@ -15,6 +15,7 @@ use std::{
     thread,
 };
 
+use copepod_base::task;
 use tokio::{
     runtime::{Builder, Handle},
     sync::oneshot,
@@ -65,7 +66,8 @@ impl Workers {
         let n_connections = |worker: &&Worker| worker.n_connections.load(Ordering::Relaxed);
         let Some(worker) = self.0.iter().min_by_key(n_connections) else { return };
         let counted = Counted::new(&worker.n_connections);
-        worker.runtime.spawn(async move {
+        let _entered = worker.runtime.enter();
+        task::isolated("gateway connection", async move {
             connection.await;
             drop(counted);
         });
@@ -81,7 +83,7 @@ impl Worker {
             .build()?;
         let (stop, stopped) = oneshot::channel();
         let worker = Worker { runtime: runtime.handle().clone(), n_connections: Arc::default(), _stop: stop };
-        thread::Builder::new().name(format!("gateway-{place}")).spawn(move || {
+        task::essential_thread("gateway-worker", move || {
             PLACE.set(place);
             let _ = runtime.block_on(stopped);
         })?;

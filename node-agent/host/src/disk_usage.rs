@@ -7,6 +7,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use copepod_base::task;
+
 use crate::eviction::{DirectoryUsage, PodStorageUsage};
 
 /// A directory, and what it belongs to.
@@ -18,7 +20,7 @@ pub enum StorageDirectory {
 /// The usage of several pods.
 pub async fn count_pods(pods: Vec<Vec<StorageDirectory>>) -> Vec<PodStorageUsage> {
     let count = move || pods.iter().map(|places| count(places)).collect();
-    tokio::task::spawn_blocking(count).await.unwrap_or_default()
+    task::blocking("disk usage", count).await.unwrap_or_default()
 }
 
 pub fn count(places: &[StorageDirectory]) -> PodStorageUsage {

@@ -32,7 +32,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use copepod_base::{AtomicFile, Durability, sync_parent};
+use copepod_base::{AtomicFile, Durability, sync_parent, task};
 
 use crate::{
     Digest, ImageAccess, ImageAccessPolicy, ImageError, Platform, Reference, RegistryAuthConfig,
@@ -364,7 +364,7 @@ impl Store {
             return;
         }
         let store = self.clone();
-        let spawned = std::thread::Builder::new().name("images-sync".to_owned()).spawn(move || {
+        let spawned = task::isolated_thread("images-sync", move || {
             std::thread::sleep(SYNC_PAUSE);
             store.is_syncing.store(false, Ordering::Relaxed);
             if let Err(error) = store.sync() {

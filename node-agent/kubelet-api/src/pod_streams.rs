@@ -6,6 +6,7 @@ mod port_forward;
 use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
 use copepod_api::{Status, Timestamp};
+use copepod_base::task;
 use copepod_host::{
     NodeInfo,
     container_logs::{
@@ -136,7 +137,7 @@ async fn read_log(mut reader: LogReader) -> Result<(LogReader, Vec<u8>), Status>
 async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, Status> {
     static TURNS: Semaphore = Semaphore::const_new(2);
     let turn = TURNS.acquire().await;
-    let done = tokio::task::spawn_blocking(move || {
+    let done = task::blocking("log read", move || {
         let _turn = turn;
         work()
     });

@@ -20,6 +20,7 @@ use std::{io, sync::Arc};
 
 use bytes::Bytes;
 use copepod_api::Status;
+use copepod_base::task;
 use copepod_cluster_client::{ApiClient, ServerDialer};
 use copepod_host::NodeInfo;
 use copepod_pod_workers::PodWorkers;
@@ -85,7 +86,7 @@ pub async fn serve_tunnel(
         let api = api.clone();
         async move { answer(&api, request).await }
     });
-    tokio::spawn(async move {
+    task::isolated("kubelet API connection", async move {
         if let Err(error) = connection.await {
             tracing::debug!(%error, "a connection to the node's API broke");
         }

@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use copepod_api::Status;
+use copepod_base::task;
 use copepod_binaries::BinaryStore;
 use copepod_cluster_client::ServerDialer;
 use copepod_host::NodeInfo;
@@ -59,7 +60,7 @@ impl TunnelOpener {
 
     /// Opens a requested tunnel in a task of its own. `channel` is the session's connection to `server`.
     pub fn open(self: Arc<Self>, mut channel: Channel, server: String, request: OpenTunnel) {
-        tokio::spawn(async move {
+        task::isolated("tunnel", async move {
             // A volume behind a slow store, or a log behind a pager, would fill the window of the session's connection,
             // and hold up its heartbeats.
             if matches!(request.request, Some(open_tunnel::Request::VolumeContent(_) | open_tunnel::Request::Logs(_))) {

@@ -16,6 +16,7 @@ use copepod_archive::{
     ArchiveRecord, DiskSpace, NodeGreeting, ProgressCheck, RestoreOptions, TreeExtractor, VolumeLink, VolumeOperation,
     VolumePlace, VolumeTransfer,
 };
+use copepod_base::task;
 use copepod_cluster_client::EventRecorder;
 use copepod_host::{NodeInfo, cgroup_parent};
 use copepod_interfaces::RuntimeBackend;
@@ -56,7 +57,7 @@ impl VolumeTransfers {
     ) -> Arc<VolumeTransfers> {
         let transfers = Arc::new(VolumeTransfers { node, workers, storage, csi, runtime, events });
         backup::recover(&transfers);
-        tokio::spawn(moves::expire_old_copies(Arc::downgrade(&transfers.storage)));
+        task::essential_until_done("volume copy expiry", moves::expire_old_copies(Arc::downgrade(&transfers.storage)));
         transfers
     }
 }
@@ -76,7 +77,7 @@ pub async fn answer(
     let mut link = VolumeLink::over_messages(Handle::current(), ReceiverStream::new(from).map(Ok), to);
     let gone = CancellationToken::new();
     let connection = gone.clone().drop_guard();
-    let work = tokio::task::spawn_blocking(move || {
+    let work = task::blocking("volume transfer", move || {
         let check = || match gone.is_cancelled() {
             true => Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the connection to the server broke")),
             false => Ok(()),

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use copepod_base::task;
 use copepod_network::wireguard::WireguardInterface;
 use nix::{
     sys::signal::{Signal, kill},
@@ -89,7 +90,7 @@ pub type Reply = oneshot::Sender<Result<MeshReport, String>>;
 pub async fn serve(listener: UnixListener, requests: mpsc::Sender<(MeshRequest, Reply)>) {
     loop {
         match listener.accept().await {
-            Ok((stream, _)) => drop(tokio::spawn(answer(stream, requests.clone()))),
+            Ok((stream, _)) => drop(task::isolated("mesh control connection", answer(stream, requests.clone()))),
             Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
         }
     }

@@ -16,6 +16,7 @@ mod userspace;
 use std::{ffi::OsString, io, path::Path, time::Duration};
 
 use caps::{CapSet, Capability, CapsHashSet};
+use copepod_base::task;
 use tokio::{net::UnixListener, sync::mpsc, time::MissedTickBehavior};
 
 pub use self::{
@@ -37,7 +38,7 @@ pub fn main(arguments: &[OsString]) -> u8 {
         return 2;
     };
     let runtime = drop_privileges().and_then(|()| tokio::runtime::Builder::new_current_thread().enable_all().build());
-    match runtime.and_then(|runtime| runtime.block_on(run(Path::new(socket)))) {
+    match runtime.and_then(|runtime| runtime.block_on(task::exit_on_panic("mesh", run(Path::new(socket))))) {
         Ok(()) => 0,
         Err(error) => {
             tracing::error!(%error, "the WireGuard process failed");
@@ -56,7 +57,7 @@ fn drop_privileges() -> io::Result<()> {
 
 async fn run(socket: &Path) -> io::Result<()> {
     let (requests, mut asked) = mpsc::channel(1);
-    tokio::spawn(control::serve(UnixListener::bind(socket)?, requests));
+    task::essential("mesh control", control::serve(UnixListener::bind(socket)?, requests)).detach();
     let (outgoing, mut from_wireguard) = mpsc::channel(QUEUE);
     let (incoming, mut from_relay) = mpsc::channel(QUEUE);
     let relays = Relays::default();
@@ -68,7 +69,11 @@ async fn run(socket: &Path) -> io::Result<()> {
         };
         match Mesh::open(config.node.clone(), relays.clone(), outgoing.clone()) {
             Ok(mut mesh) => {
-                tokio::spawn(relays.keep(config.node.name.clone(), config.node.data_dir.clone(), incoming));
+                task::essential(
+                    "mesh relays",
+                    relays.keep(config.node.name.clone(), config.node.data_dir.clone(), incoming),
+                )
+                .detach();
                 mesh.answer(MeshRequest::Configure(config), reply);
                 break mesh;
             }

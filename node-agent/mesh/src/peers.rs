@@ -13,6 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use copepod_api::cidr::{self, Ipv4Net};
+use copepod_base::task;
 use copepod_network::wireguard::{self, PORT, WireguardInterface, WireguardKey};
 use copepod_proto::nodes::RelayedDatagram;
 use futures::future::join_all;
@@ -138,7 +139,10 @@ impl Mesh {
         socket.set_nonblocking(true)?;
         let socket = Arc::new(UdpSocket::from_std(socket)?);
         self.device.add_peer(&key, range)?;
-        let reader = tokio::spawn(read(socket.clone(), config.name.as_str().into(), self.outgoing.clone()));
+        let reader = task::essential_until_done(
+            "mesh peer reader",
+            read(socket.clone(), config.name.as_str().into(), self.outgoing.clone()),
+        );
         let (path, mtu) = (PeerPath::default(), Arc::new(AtomicU32::new(self.node.interface.mtu)));
         Ok(Peer { config, key, range, socket, reader, path, server: None, is_absent: false, mtu, measured: None })
     }
@@ -191,7 +195,10 @@ impl Mesh {
             let Some(direct) = peer.path.direct().filter(|_| peer.path.was_heard_within(1)) else { continue };
             let is_new = peer.measured.replace(direct) != Some(direct);
             if peer.path.take_mtu_doubt() || is_new {
-                tokio::spawn(measure(self.node.interface, self.range, peer.range, peer.mtu.clone(), is_new));
+                task::isolated(
+                    "MTU probe",
+                    measure(self.node.interface, self.range, peer.range, peer.mtu.clone(), is_new),
+                );
             }
         }
         for (ticks, reply) in std::mem::take(&mut self.probing) {
@@ -227,7 +234,7 @@ fn use_relay(device: &mut Device, peer: &Peer) -> io::Result<()> {
 
 /// The answer shows in WireGuard's counters.
 fn probe(own: Ipv4Net, peer: &Peer) {
-    tokio::spawn(wireguard::answers(own, peer.range, SMALL_PROBE));
+    task::isolated("peer probe", wireguard::answers(own, peer.range, SMALL_PROBE));
 }
 
 /// Finds the largest packets that get through: some paths drop fragments, and say nothing. Only a new path may

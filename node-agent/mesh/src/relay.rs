@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use copepod_base::lock;
+use copepod_base::{lock, task};
 use copepod_binaries::from_this_build;
 use copepod_cluster_client::{NodeIdentity, NodeJoinSettings, ServerDialer};
 use copepod_proto::nodes::{RelayedDatagram, nodes_client::NodesClient};
@@ -67,7 +67,7 @@ impl Relays {
                     Ok(identity) => identity.servers().into_iter().for_each(|server| {
                         let connection =
                             self.clone().connect(identity.clone(), server.as_str().into(), incoming.clone());
-                        tasks.entry(server).or_insert_with(|| tokio::spawn(connection));
+                        tasks.entry(server).or_insert_with(|| task::isolated("relay connection", connection));
                     }),
                     Err(error) => lock(&self.0).last_error = error.to_string(),
                 }

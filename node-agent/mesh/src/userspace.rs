@@ -16,7 +16,7 @@ use boringtun::{
     x25519::{PublicKey, StaticSecret},
 };
 use copepod_api::cidr::{Ipv4Net, Ipv6PodRange};
-use copepod_base::lock;
+use copepod_base::{lock, task};
 use copepod_network::wireguard::{PORT, WireguardKey, WireguardPeerStats, open_tun};
 use nix::{
     libc,
@@ -104,11 +104,9 @@ impl Userspace {
         let loops: [fn(&Userspace) -> io::Result<()>; 2] = [Userspace::encrypt_all, Userspace::decrypt_all];
         for run in loops {
             let device = device.clone();
-            std::thread::Builder::new().name("wireguard".into()).spawn(move || {
-                let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| run(&device)));
-                // The agent starts another process.
-                tracing::error!(error = ?ended.ok().and_then(Result::err), "WireGuard stopped handling packets");
-                std::process::exit(1)
+            task::essential_thread("wireguard", move || {
+                let cause = run(&device).map_or_else(|error| error.to_string(), |_| "it ended".to_owned());
+                task::exit("wireguard", &cause)
             })?;
         }
         Ok(device)

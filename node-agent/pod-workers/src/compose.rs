@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use copepod_api::compose::{GROUPS_ANNOTATION_PREFIX, POPULATE_ANNOTATION, USER_ANNOTATION_PREFIX};
+use copepod_base::task;
 use copepod_host::NodeInfo;
 use copepod_interfaces::ContainerImageConfig;
 use copepod_volumes::PreparedVolumes;
@@ -43,7 +44,8 @@ pub async fn prepare(
             volumes.get(&mount.name).filter(|it| !it.read_only && (source.empty_dir.is_some() || is_local(&it.path)));
         let Some(volume) = volume else { continue };
         let (volume, rootfs, path) = (volume.path.clone(), rootfs.to_owned(), mount.mount_path.clone());
-        let filled = tokio::task::spawn_blocking(move || copepod_volumes::populate(&volume, &rootfs, &path, has_group));
+        let filled =
+            task::blocking("volume population", move || copepod_volumes::populate(&volume, &rootfs, &path, has_group));
         let filled = filled.await.unwrap_or_else(|error| Err(error.into()));
         filled.map_err(|error| format!("failed to populate volume {} from the image: {error}", mount.name))?;
     }

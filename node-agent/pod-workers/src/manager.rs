@@ -151,7 +151,7 @@ impl PodWorkers {
                 None if wanted && self.parts.reports.is_gone(&uid) => self.parts.reports.resend(&uid, Instant::now()),
                 None => {
                     let found = self.claim(&uid);
-                    let handle = worker::spawn(self.parts.clone(), pod, wanted, found);
+                    let handle = worker::start(self.parts.clone(), pod, wanted, found);
                     if !wanted {
                         handle.send(WorkerMessage::Vanished);
                     }
@@ -175,7 +175,7 @@ impl PodWorkers {
             return false;
         }
         let found = self.claim(&own.uid);
-        workers.insert(own.uid, worker::spawn(self.parts.clone(), pod.clone(), true, found));
+        workers.insert(own.uid, worker::start(self.parts.clone(), pod.clone(), true, found));
         true
     }
 
@@ -212,7 +212,7 @@ impl PodWorkers {
         object.metadata.name = Some(pod.name);
         object.metadata.namespace = Some(pod.namespace);
         object.metadata.uid = Some(pod.uid.clone());
-        let handle = worker::spawn(self.parts.clone(), Arc::new(object), false, found);
+        let handle = worker::start(self.parts.clone(), Arc::new(object), false, found);
         handle.send(WorkerMessage::Vanished);
         lock(&self.workers).insert(pod.uid, handle);
     }

@@ -8,6 +8,7 @@ use std::{
 
 use copepod_api::{Timestamp, persistent_volumes};
 use copepod_assignments::{NodeView, NodeViewReader};
+use copepod_base::task;
 use copepod_cluster_client::ServiceAccountTokens;
 use copepod_host::{
     NodeInfo,
@@ -70,7 +71,7 @@ impl PodVolumes {
             let homes = PodDirectories { disk: &self.node.pod_dir(uid), memory: &self.node.pod_memory(uid) };
             copepod_volumes::prepare(homes, &pod, &sources, &version)
         };
-        tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| {
+        task::blocking("pod volumes", work).await.unwrap_or_else(|error| {
             Err(VolumeError::Invalid { volume: "(all)".into(), what: format!("failed to prepare volumes: {error}") })
         })
     }
@@ -102,7 +103,7 @@ impl PodVolumes {
                 Ok(())
             }
         };
-        let done = tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?;
+        let done = task::blocking("pod volumes", work).await.map_err(|error| error.to_string())?;
         done.map_err(|error| format!("directories: {error}"))
     }
 

@@ -17,6 +17,7 @@ use std::{
 };
 
 use copepod_api::{Timestamp, pod::resource_requests::ResourceAmounts};
+use copepod_base::task;
 use copepod_cluster_client::{EventRecorder, PodStatusReport, ReportDelay, StatusManager};
 use copepod_host::{NodeInfo, container_logs::directories, eviction, pod_ref};
 use copepod_image_manager::ImageManager;
@@ -103,7 +104,7 @@ pub struct PodWorker {
 }
 
 /// Starts the worker of a pod. `found` are sandboxes of the pod that exist already.
-pub fn spawn(parts: Arc<WorkerParts>, pod: Arc<Pod>, wanted: bool, found: Vec<SandboxState>) -> WorkerHandle {
+pub fn start(parts: Arc<WorkerParts>, pod: Arc<Pod>, wanted: bool, found: Vec<SandboxState>) -> WorkerHandle {
     let (messages, inbox) = mpsc::unbounded_channel();
     let pod_ref = pod_ref(&pod);
     let (view, seen) = watch::channel(PodView { pod: pod_ref.clone(), spec: pod.clone(), ..PodView::default() });
@@ -127,10 +128,13 @@ pub fn spawn(parts: Arc<WorkerParts>, pod: Arc<Pod>, wanted: bool, found: Vec<Sa
         starting_since: found.is_empty().then(std::time::Instant::now),
     };
     // Boxed, because a task is moved several times while it is spawned.
-    let task = tokio::spawn(Box::pin(async move {
-        worker.begin(found).await;
-        worker.run().await;
-    }));
+    let task = task::isolated(
+        "pod worker",
+        Box::pin(async move {
+            worker.begin(found).await;
+            worker.run().await;
+        }),
+    );
     WorkerHandle { messages, view: seen, task: task.abort_handle() }
 }
 
@@ -354,7 +358,7 @@ impl PodWorker {
         }
         let (volumes, pod, ips, lock) =
             (self.parts.volumes.clone(), self.pod.clone(), self.ips(), self.volumes_lock.clone());
-        tokio::spawn(async move {
+        task::isolated("volume refresh", async move {
             let are_there = lock.lock().await;
             if !*are_there {
                 return;

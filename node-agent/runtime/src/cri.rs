@@ -32,7 +32,7 @@ use std::{
 };
 
 use copepod_api::{Timestamp, with_causes};
-use copepod_base::lock;
+use copepod_base::{lock, task};
 use copepod_transport::grpc;
 use futures::future::{try_join, try_join_all};
 use proto::{image_service_client::ImageServiceClient, runtime_service_client::RuntimeServiceClient};
@@ -440,7 +440,7 @@ impl RuntimeBackend for CriClient {
         // The runtime removes the cgroups of containers. Their parent is the agent's.
         let parent = Some(spec.cgroup_parent).filter(|parent| !parent.is_empty());
         if let Some(path) = parent.map(|parent| self.driver.path(&parent)) {
-            let removed = tokio::task::spawn_blocking(move || cgroup::pods::remove(&path)).await;
+            let removed = task::blocking("cgroup removal", move || cgroup::pods::remove(&path)).await;
             if let Ok(Err(error)) = removed {
                 tracing::warn!(sandbox = id, %error, "failed to remove the pod's cgroup");
             }

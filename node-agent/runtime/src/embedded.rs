@@ -16,7 +16,7 @@ use std::{
 };
 
 use copepod_api::Timestamp;
-use copepod_base::lock;
+use copepod_base::{lock, task};
 use nix::{
     mount::{MntFlags, umount2},
     sys::signal::{Signal, kill},
@@ -234,7 +234,7 @@ impl RuntimeBackend for EmbeddedRuntime {
             return Err(format!("the shim did not start: {}", why.trim()).into());
         }
         // Reaps the shim when it exits, for as long as this agent runs. After that, init does it.
-        tokio::spawn(async move {
+        task::isolated("child reaper", async move {
             let _ = shim.wait().await;
         });
         netns()
@@ -285,7 +285,7 @@ impl RuntimeBackend for EmbeddedRuntime {
         }
         let spec = read_spec(&directory);
         let left = directory.clone();
-        tokio::task::spawn_blocking(move || remove_leftovers(&left, spec.as_ref()))
+        task::blocking("sandbox removal", move || remove_leftovers(&left, spec.as_ref()))
             .await
             .map_err(|error| error.to_string())?
             .map_err(|error| RuntimeError(format!("removing sandbox {}: {error}", directory.display())))?;

@@ -19,7 +19,7 @@ use copepod_api::persistent_volumes::{
     self, AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST, CREATED_ANNOTATION, LIMITED_ANNOTATION,
 };
 use copepod_archive::is_vacant;
-use copepod_base::lock;
+use copepod_base::{lock, task};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use tokio::sync::Notify;
 
@@ -236,7 +236,7 @@ impl LocalVolumes {
     /// volume.
     pub fn remove(self: &Arc<LocalVolumes>, volume: PersistentVolume) {
         let storage = self.clone();
-        tokio::task::spawn_blocking(move || {
+        task::blocking("local volume", move || {
             let name = volume.metadata.name.unwrap_or_default();
             let source = volume.spec.and_then(|spec| spec.csi).map(|source| source.volume_handle).unwrap_or_default();
             let Some(path) = copepod_volumes::own_volume(&storage.dir, &source) else { return };

@@ -15,7 +15,7 @@ use std::{
 };
 
 use copepod_api::{Status, StatusResult, Timestamp};
-use copepod_base::{AtomicFile, Durability, create_directories, sync_parent};
+use copepod_base::{AtomicFile, Durability, create_directories, sync_parent, task};
 use copepod_upgrades::{
     BINARY_BYTES_MAX, BinaryChunk, MachineOrder, MachineReport, ReleaseBinary, TrialFailure, decode_message,
 };
@@ -242,7 +242,7 @@ impl BinaryStore {
         work: impl FnOnce(&BinaryStore) -> StatusResult<T> + Send + 'static,
     ) -> StatusResult<T> {
         let store = self.clone();
-        tokio::task::spawn_blocking(move || work(&store)).await.map_err(Status::internal)?
+        task::blocking("binary store", move || work(&store)).await.map_err(Status::internal)?
     }
 
     fn failed(&self) -> impl Fn(io::Error) -> Status {

@@ -11,6 +11,7 @@ use std::{
 };
 
 use copepod_api::Timestamp;
+use copepod_base::task;
 use nix::{
     sys::{
         signal::{Signal, kill},
@@ -114,7 +115,7 @@ pub fn reap_inherited_children() {
     };
     let mut children: Vec<Pid> = fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(child).collect();
     let Ok(mut exits) = signal(SignalKind::child()) else { return };
-    tokio::spawn(async move {
+    task::isolated("child reaper", async move {
         loop {
             children.retain(|child| waitpid(*child, Some(WaitPidFlag::WNOHANG)) == Ok(WaitStatus::StillAlive));
             if children.is_empty() || exits.recv().await.is_none() {

@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 
+use copepod_base::task;
 use futures::{FutureExt, future::BoxFuture};
 use http::{Request, Response};
 use hyper::{body::Incoming, client::conn::http1::SendRequest, service::service_fn, upgrade::OnUpgrade};
@@ -63,7 +64,7 @@ fn serve_boxed(mut settings: Builder, stream: Box<dyn Stream>, answer: Box<Handl
 
 /// Copies bytes between two upgraded connections until both have ended.
 pub fn splice(near: OnUpgrade, far: OnUpgrade) {
-    tokio::spawn(async move {
+    task::isolated("upgraded connection", async move {
         let (Ok(near), Ok(far)) = tokio::join!(near, far) else { return };
         let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(near), &mut TokioIo::new(far)).await;
     });

@@ -15,6 +15,7 @@ use axum::{
 };
 use copepod_api::{Resource, StatusResult, User};
 use copepod_store::{ClusterStore, View};
+use copepod_base::task;
 use tokio::time::Instant;
 
 use crate::{
@@ -39,7 +40,7 @@ pub struct OpenStreams {
 impl OpenStreams {
     pub fn start(store: Arc<dyn ClusterStore>, resources: Vec<Resource>) -> Arc<OpenStreams> {
         let streams = Arc::new(OpenStreams { store, open: Mutex::default() });
-        tokio::spawn(follow(Arc::downgrade(&streams), resources));
+        task::essential_until_done("stream revocation", follow(Arc::downgrade(&streams), resources));
         streams
     }
 
@@ -95,7 +96,7 @@ async fn follow(streams: Weak<OpenStreams>, resources: Vec<Resource>) {
         drop(view);
         if (is_due || checked_at.elapsed() >= CHECK_INTERVAL) && !streams.lock().is_empty() {
             checked_at = Instant::now();
-            let _ = tokio::task::spawn_blocking(move || streams.check_all()).await;
+            let _ = task::blocking("stream revocation check", move || streams.check_all()).await;
         } else {
             drop(streams);
         }

@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use copepod_base::task;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use tokio_util::sync::CancellationToken;
 
@@ -51,7 +52,7 @@ impl ClientIssuers {
             connections.retired.cancel();
             std::mem::take(&mut connections.open)
         });
-        tokio::spawn(async move {
+        task::isolated("connection drain", async move {
             tokio::time::sleep(DRAIN_MAX).await;
             open.iter().filter_map(Weak::upgrade).for_each(|connection| connection.cut());
         });

@@ -10,6 +10,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use arc_swap::ArcSwap;
 use axum::{Router, body::Body};
 use copepod_api::{Status, Timestamp};
+use copepod_base::task;
 use futures::{FutureExt, future::OptionFuture};
 use http::Request;
 use hyper::{body::Incoming, service::service_fn};
@@ -151,7 +152,7 @@ pub async fn serve_with_limits(
         let address_slot = limits.crowd.enter(peer.ip());
         let router = if address_slot.is_over_limit { address_limit::too_many_connections() } else { router.clone() };
         let (stop, closing, limits) = (stop.clone(), closing.clone(), limits.clone());
-        connections.spawn(async move {
+        let connection = connections.track_future(async move {
             tokio::select! {
                 () = serve_connection(stream, peer, acceptor, router, limits, stop) => {}
                 () = tokio::time::sleep(address_limit::REFUSAL_MAX), if address_slot.is_over_limit => {}
@@ -159,6 +160,7 @@ pub async fn serve_with_limits(
             }
             drop((permit, address_slot));
         });
+        task::isolated("API connection", connection);
     }
     drop(listener);
     connections.close();

@@ -7,6 +7,7 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use copepod_api::{Status, resource::SERVICES};
+use copepod_base::task;
 use copepod_identity::IssuedCertificate;
 use copepod_store::View;
 use copepod_transport::{Stream, http1, read_body, tls::ServerTrust};
@@ -159,7 +160,7 @@ impl HttpsAddress {
         let handshake = http1::handshake(stream).await;
         let (mut sender, connection) = handshake.map_err(|error| error.to_string())?;
         // The connection ends with this exchange, also when the caller stops waiting for the answer.
-        let connection = AbortOnDrop(tokio::spawn(async move { drop(connection.await) }));
+        let connection = AbortOnDrop(task::isolated("extension connection", async move { drop(connection.await) }));
         let request = http::Request::post(&self.path)
             .header(HOST, format!("{}:{}", self.host(), self.port()))
             .header(CONTENT_TYPE, "application/json")

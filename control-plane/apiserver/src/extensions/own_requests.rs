@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use copepod_api::{Key, Object, Status};
+use copepod_base::task;
 use copepod_store::View;
 use copepod_transport::{Stream, http1};
 use http::{Request, StatusCode, header::HOST};
@@ -86,7 +87,7 @@ pub(crate) async fn exchange(
     let exchange = async {
         let handshake = http1::handshake(connection.await?).await;
         let (mut sender, connection) = handshake.map_err(|error| error.to_string())?;
-        let _connection = AbortOnDrop(tokio::spawn(async move { drop(connection.await) }));
+        let _connection = AbortOnDrop(task::isolated("extension connection", async move { drop(connection.await) }));
         let response = sender.send_request(request).await.map_err(|error| error.to_string())?;
         let code = response.status();
         let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;

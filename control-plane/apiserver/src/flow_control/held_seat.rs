@@ -12,6 +12,7 @@ use std::{
 
 use axum::{body::Body, response::Response};
 use bytes::Bytes;
+use copepod_base::task;
 use http_body::{Frame, SizeHint};
 
 use super::Seat;
@@ -29,7 +30,7 @@ struct BodyWithSeat {
 pub fn hold_until_sent(seat: Seat, response: Response) -> Response {
     let seat = Arc::new(Mutex::new(Some(seat)));
     let weak = Arc::downgrade(&seat);
-    tokio::spawn(async move {
+    task::isolated("seat release", async move {
         tokio::time::sleep(SEND_MAX).await;
         if let Some(seat) = weak.upgrade() {
             seat.lock().unwrap_or_else(PoisonError::into_inner).take();

@@ -11,6 +11,7 @@ use std::{io::Read, sync::Arc};
 use axum::{body::Body, extract::Request, response::Response};
 use bytes::Bytes;
 use copepod_api::{Status, StatusResult, User};
+use copepod_base::task;
 use copepod_transport::{Stream, http1, tls::ServerTrust};
 use flate2::read::GzDecoder;
 use futures::StreamExt;
@@ -91,7 +92,7 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: &User, info: &R
     let link = front.tunnels.forward(target.query.clone()).await.map_err(|status| failed(status.message()))?;
     let connection = connection(link, &target).await.map_err(|why| failed(&why))?;
     let (mut sender, connection) = http1::handshake(connection).await.map_err(|error| failed(&error.to_string()))?;
-    tokio::spawn(async move {
+    task::isolated("proxy connection", async move {
         let _ = connection.await;
         drop(place);
     });

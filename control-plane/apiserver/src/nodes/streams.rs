@@ -19,6 +19,7 @@ use axum::{
     response::Response,
 };
 use copepod_api::{Key, Status, StatusResult, User, resource::PODS};
+use copepod_base::task;
 use http::{
     HeaderMap, HeaderName, HeaderValue, StatusCode,
     header::{CONNECTION, UPGRADE},
@@ -198,7 +199,7 @@ fn spdy<F>(
 where
     F: Future<Output = ()> + Send,
 {
-    tokio::spawn(async move {
+    task::isolated("SPDY session", async move {
         match upgrade.await {
             Ok(connection) => match SpdySession::new(TokioIo::new(connection)) {
                 Ok(session) => serve(session).await,

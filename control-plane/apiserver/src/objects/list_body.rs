@@ -11,6 +11,7 @@ use std::{
 use axum::{body::Body, response::Response};
 use bytes::Bytes;
 use copepod_api::{Object, Status, StatusResult, Timestamp, decode};
+use copepod_base::task;
 use copepod_protobuf::ProtobufKind;
 use copepod_registry::KindEntry;
 use futures::{StreamExt, stream};
@@ -187,7 +188,7 @@ impl Items {
                 drop(permit);
                 piece.map(|piece| (piece, items))
             };
-            tokio::task::spawn_blocking(convert).await
+            task::blocking("list conversion", convert).await
         })
     }
 

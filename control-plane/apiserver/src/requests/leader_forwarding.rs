@@ -18,6 +18,7 @@ use std::{
 use axum::{body::Body, response::Response};
 use bytes::Bytes;
 use copepod_api::{Status, StatusResult, User};
+use copepod_base::task;
 use copepod_identity::SERVER_NAME;
 use copepod_store::{ClusterStore, LeaderLocation, LogStall};
 use copepod_transport::http1;
@@ -316,7 +317,7 @@ impl Forwarder {
         let Ok(stream) = tower::Service::call(&mut self.dial.clone(), address).await else { return Ok(None) };
         let stream = far_end::FarEnd::new(stream.into_inner(), leader.to_owned(), store.clone(), self.clone());
         let (mut sender, connection) = http1::handshake(stream).await.map_err(|error| lost(&error))?;
-        tokio::spawn(connection);
+        task::isolated("leader connection", connection);
         let body = std::mem::take(request.body_mut());
         let had_body = !body.is_end_stream();
         let mut passed_on =

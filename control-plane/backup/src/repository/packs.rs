@@ -7,6 +7,7 @@ use std::{
 };
 
 use copepod_archive::{PackId, PackRange, about, malformed};
+use copepod_base::task;
 
 use super::{BackupRepository, PACKS, StoredStream};
 use crate::{hex, restore::Concatenation};
@@ -65,7 +66,7 @@ impl PackWriter {
         self.wait()?;
         let name = name_of(&std::mem::replace(&mut self.pack, rand::random()));
         let (store, bytes) = (self.repository.store.clone(), std::mem::take(&mut self.bytes));
-        self.upload = Some(thread::Builder::new().spawn(move || store.put(&name, bytes))?);
+        self.upload = Some(task::isolated_thread("pack upload", move || store.put(&name, bytes))?);
         Ok(())
     }
 

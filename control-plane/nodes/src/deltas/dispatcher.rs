@@ -19,6 +19,7 @@ use copepod_api::{
         PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, RUNTIME_CLASSES, SECRETS, SERVICE_CIDRS, SERVICES,
     },
 };
+use copepod_base::task;
 use copepod_gateways::objects::{
     BACKEND_TLS_POLICIES, GATEWAY_CLASSES, GATEWAYS, GRPC_ROUTES, HTTP_ROUTES, LISTENER_SETS, REFERENCE_GRANTS,
     TCP_ROUTES, TLS_ROUTES, UDP_ROUTES,
@@ -279,7 +280,7 @@ impl Dispatcher {
         // The node has what it has acknowledged, and more may be on the way.
         let from = session.acknowledged();
         let (hub, session) = (self.hub.clone(), session.clone());
-        tokio::spawn(async move {
+        task::isolated("node catch-up", async move {
             if session.has_room().await.is_ok() {
                 hub.queue_sync(session, from);
             }

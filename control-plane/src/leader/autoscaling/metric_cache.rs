@@ -10,6 +10,7 @@ use std::{
 
 use copepod_api::{Key, Object, autoscaling::NAMESPACE_METRICS_MAX};
 use copepod_apiserver::Tunnels;
+use copepod_base::task;
 use copepod_controllers::workloads::horizontalpodautoscaler::{MetricQuery, MetricSamples};
 use copepod_store::View;
 use futures::FutureExt;
@@ -95,7 +96,7 @@ impl MetricCache {
             let (view, tunnels, pods) = (view.clone(), self.tunnels.clone(), pods.iter().copied().cloned().collect());
             let sources = MetricSources { view, tunnels, namespace, pods, seats: seats.clone() };
             let (query, known) = (query.clone(), source.last_readings());
-            let task = tokio::spawn(async move { sources.ask(query, known).await });
+            let task = task::isolated("metric query", async move { sources.ask(query, known).await });
             (source.task, source.asked) = (Some(AbortOnDropHandle::new(task)), Some(used));
         }
         answer

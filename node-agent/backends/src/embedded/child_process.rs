@@ -2,6 +2,7 @@
 
 use std::{io, path::Path, process::Stdio, time::Duration};
 
+use copepod_base::task;
 use copepod_runtime::cgroup;
 use tokio::process::Command;
 
@@ -26,7 +27,8 @@ pub async fn start<T, F: Future<Output = io::Result<T>>>(
     }
     command.stdin(Stdio::null()).process_group(0);
     // The agent's may have a token in it, which is not for a process that reads what anybody sends.
-    command.env_clear().envs(std::env::var_os(LOG_FILTER).map(|filter| (LOG_FILTER, filter)));
+    let passed_on = [LOG_FILTER, task::INJECTION_VARIABLE].into_iter();
+    command.env_clear().envs(passed_on.filter_map(|name| Some((name, std::env::var_os(name)?))));
     let mut child = command.spawn()?;
     if let Some(pid) = child.id()
         && let Err(error) = cgroup::leave_service(pid, cgroup)
@@ -47,6 +49,6 @@ pub async fn start<T, F: Future<Output = io::Result<T>>>(
         () = tokio::time::sleep(START_MAX) => Err(io::Error::other("the process does not respond")),
     };
     // Somebody has to hear how it ends.
-    tokio::spawn(async move { child.wait().await });
+    task::isolated("child reaper", async move { child.wait().await });
     started
 }

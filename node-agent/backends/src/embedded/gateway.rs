@@ -2,6 +2,7 @@
 
 use std::{io, path::PathBuf, time::Duration};
 
+use copepod_base::task;
 use copepod_gateway::GatewayLink;
 use copepod_routes::GatewayState;
 use tokio::{
@@ -59,9 +60,9 @@ impl GatewayManager {
             link: None,
         };
         let socket = process.socket.clone();
-        tokio::spawn(process.keep(receiver, serving));
+        task::essential_until_done("gateway supervisor", process.keep(receiver, serving));
         let (reports, demand) = mpsc::channel(2);
-        tokio::spawn(follow_demand(socket.clone(), served.clone(), reports));
+        task::essential_until_done("gateway demand", follow_demand(socket.clone(), served.clone(), reports));
         Ok(GatewayManager { wanted, served, socket, demand: Mutex::new(demand) })
     }
 

@@ -8,7 +8,7 @@ use std::{
     time::SystemTime,
 };
 
-use copepod_base::lock;
+use copepod_base::{lock, task};
 use copepod_images::{ImageError, Puller, Reference, Registries, Snapshotter, Store};
 use copepod_interfaces::{
     AgentError, BackendError, ContainerImageConfig, ContainerPullPolicy, ImageBackend, ImageFsSpace, ImageGcPolicy,
@@ -120,7 +120,7 @@ impl EmbeddedImageBackend {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ImageError> + Send + 'static,
 ) -> Result<T, BackendError> {
-    match tokio::task::spawn_blocking(work).await {
+    match task::blocking("image store", work).await {
         Ok(done) => done.map_err(failure),
         Err(error) => Err(BackendError(format!("work on images ended early: {error}"))),
     }

@@ -13,6 +13,7 @@ use copepod_api::{
     cidr::Ipv4Net,
     node::mesh::{NodeMeshInfo, PodEncryption, is_encrypted},
 };
+use copepod_base::task;
 use copepod_interfaces::{InvolvedObjectRef, MeshNode, ObjectWarning, PodCidrRoutes};
 use copepod_mesh::{MeshConfig, MeshLink, MeshNodeConfig, MeshPath, MeshPeer, MeshReport, MeshRequest};
 use copepod_network::wireguard::{PORT, WireguardInterface};
@@ -80,7 +81,7 @@ impl MeshManager {
         let (program, report) = (std::env::current_exe()?, MeshReport::default());
         let process = MeshProcess { program, socket: socket.clone(), cgroup, link: None, told: None, report };
         let ((wanted, receiver), (sender, status)) = (watch::channel(None), watch::channel(MeshStatus::default()));
-        tokio::spawn(process.keep(receiver, sender));
+        task::essential_until_done("mesh supervisor", process.keep(receiver, sender));
         let (node, data_dir, encryption) = (config.name.clone(), config.data_dir.clone(), config.encryption);
         Ok(MeshManager { node, data_dir, socket, public_key, encryption, wanted, status })
     }

@@ -12,7 +12,7 @@ use std::{
 };
 
 use copepod_api::{Timestamp, time::rfc3339};
-use copepod_base::lock;
+use copepod_base::{lock, task};
 use serde_json::json;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -114,7 +114,7 @@ impl ProxyHealthServer {
             address.set_ip(Ipv6Addr::UNSPECIFIED.into());
         }
         let listener = TcpListener::bind(address).await?;
-        Ok(tokio::spawn(serve(listener, self.state.clone())).abort_handle())
+        Ok(task::essential_until_done("proxy health listener", serve(listener, self.state.clone())).abort_handle())
     }
 
     pub fn begins_to_change(&self) {
@@ -150,7 +150,7 @@ async fn serve(listener: TcpListener, state: Arc<Mutex<State>>) {
             continue;
         };
         let state = state.clone();
-        tokio::spawn(async move {
+        task::isolated("proxy health check", async move {
             let _ = tokio::time::timeout(QUESTION_MAX, answer(stream, port, &state)).await;
             drop(place);
         });

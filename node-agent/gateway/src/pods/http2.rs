@@ -15,6 +15,7 @@ use std::{
 
 pub use body::Http2Body;
 use bytes::Bytes;
+use copepod_base::task;
 use h2::{
     Reason,
     client::{Builder, SendRequest},
@@ -117,7 +118,7 @@ async fn open(backend: &PodBackend, endpoint: &Endpoint, connect_seconds: u32) -
         .initial_connection_window_size(CONNECTION_WINDOW)
         .handshake(stream);
     let (sender, connection) = handshake.await.map_err(PodError::unreached)?;
-    tokio::spawn(async move {
+    task::isolated("pod connection", async move {
         if let Err(error) = connection.await {
             tracing::debug!(%error, "an HTTP/2 connection to a pod failed");
         }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use copepod_base::task;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header, response};
 use hyper::{ext::Protocol, upgrade::OnUpgrade};
 use hyper_util::rt::TokioIo;
@@ -60,7 +61,7 @@ pub fn connect(
         head.headers.insert(header::UPGRADE, upgrade.protocol);
     }
     metrics.begin();
-    tokio::spawn(async move {
+    task::isolated("upgraded connection", async move {
         let mut moved = (0, 0);
         match upgrade.client.await {
             Ok(client) => {

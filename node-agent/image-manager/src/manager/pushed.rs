@@ -15,7 +15,7 @@ use copepod_api::{
     pushed_images::{self, CHUNK_BYTES, CONTENT, PUSHED_IMAGES, PushedImage},
 };
 use copepod_assignments::{AssignedObjectKey, NodeView, NodeViewReader};
-use copepod_base::lock;
+use copepod_base::{lock, task};
 use copepod_cluster_client::{ApiClient, ApiError};
 use copepod_host::is_static;
 use copepod_images::{Digest, ImageError, PullProgress, PushLimits, PushedBlobs, SizedBlob, Store};
@@ -85,7 +85,7 @@ impl NodePushedImages {
                 self.blobs.get_or_init(|| opened.into()).clone()
             }
         };
-        let done = tokio::task::spawn_blocking(move || work(&blobs)).await;
+        let done = task::blocking("pushed image", move || work(&blobs)).await;
         done.unwrap_or_else(|error| Err(ImageError::Busy(format!("a pushed image task failed: {error}"))))
     }
 

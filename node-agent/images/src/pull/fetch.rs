@@ -10,6 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use copepod_base::task;
 use futures::future::try_join_all;
 use tokio::sync::{Semaphore, watch};
 
@@ -349,7 +350,7 @@ fn rate_limit_key(endpoint: &RegistryEndpoint, login: Login<'_>) -> (String, Str
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ImageError> + Send + 'static,
 ) -> Result<T, ImageError> {
-    match tokio::task::spawn_blocking(work).await {
+    match task::blocking("image pull", work).await {
         Ok(done) => done,
         Err(error) => Err(ImageError::Busy(format!("an image store task failed: {error}"))),
     }

@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use copepod_base::task;
 use copepod_host::{NodeInfo, disk_usage::used, eviction::DirectoryUsage};
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, watch};
@@ -54,7 +55,7 @@ impl EphemeralStorageScanner {
     pub async fn of(&self, node: &NodeInfo, scene: &NodeStatsSnapshot) -> Found {
         let places = scene.pods.iter().map(|pod| (pod.pod.uid.clone(), PodStorageDirectories::of(node, pod))).collect();
         let walks = self.clone();
-        let walk = tokio::spawn(async move { walks.walk(places).await });
+        let walk = task::isolated("ephemeral storage usage", async move { walks.walk(places).await });
         let found = tokio::time::timeout(WAIT_MAX, walk).await.ok().and_then(Result::ok);
         found.unwrap_or_else(|| self.found.borrow().clone())
     }
@@ -66,7 +67,7 @@ impl EphemeralStorageScanner {
         }
         let begin = Instant::now();
         let count = move || places.into_iter().map(|(uid, places)| (uid, places.count())).collect();
-        let found: Found = Arc::new(tokio::task::spawn_blocking(count).await.unwrap_or_default());
+        let found: Found = Arc::new(task::blocking("ephemeral storage usage", count).await.unwrap_or_default());
         self.found.send_replace(found.clone());
         *last = Some(LastScan { ended: Instant::now(), took: begin.elapsed(), found: found.clone() });
         found

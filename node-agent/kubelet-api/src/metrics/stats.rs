@@ -7,6 +7,7 @@ use std::{
 };
 
 use copepod_api::Timestamp;
+use copepod_base::task;
 use copepod_host::machine::MachineUsage;
 use copepod_interfaces::{Cgroup, PodRef, Usage};
 use copepod_pod_workers::PodView;
@@ -72,7 +73,7 @@ impl NodeStatsSnapshot {
             .filter(|pod| !pod.containers.is_empty())
             .collect();
         // On a thread that may block, because this reads hundreds of small files.
-        let measured = tokio::task::spawn_blocking(move || {
+        let measured = task::blocking("node statistics", move || {
             pods.iter_mut().for_each(PodStatsSnapshot::measure);
             (pods, measure(""), traffic(Path::new("/proc/self/ns/net")))
         });

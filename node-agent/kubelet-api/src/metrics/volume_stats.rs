@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, path::PathBuf, sync::Mutex, time::Duration};
 
 use copepod_api::{csi, persistent_volumes};
-use copepod_base::lock;
+use copepod_base::{lock, task};
 use copepod_csi::proto::{NodeGetVolumeStatsResponse, VolumeUsageUnit};
 use copepod_interfaces::PodRef;
 use copepod_volumes::volume_files;
@@ -141,7 +141,7 @@ impl PendingStatfs {
         if silent().contains_key(&name) {
             return None;
         }
-        let mut statfs_call = tokio::task::spawn_blocking(move || statvfs(&find()?).ok());
+        let mut statfs_call = task::blocking("volume statistics", move || statvfs(&find()?).ok());
         match tokio::time::timeout(FILES_MAX, &mut statfs_call).await {
             Ok(answered) => answered.ok()?,
             Err(_) => {

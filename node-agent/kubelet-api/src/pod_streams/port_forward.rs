@@ -13,6 +13,7 @@ use std::{
 };
 
 use copepod_api::Status;
+use copepod_base::task;
 use copepod_proto::nodes::{PortForwardRequest, TunnelData};
 use nix::sched::{CloneFlags, setns};
 use tokio::net::{TcpSocket, TcpStream};
@@ -97,7 +98,7 @@ async fn dial(place: ForwardTarget, port: u16) -> io::Result<TcpStream> {
 async fn socket_in(namespace: &Path, address: SocketAddr) -> io::Result<TcpSocket> {
     let namespace = File::open(namespace)?;
     let (sender, made) = tokio::sync::oneshot::channel();
-    std::thread::Builder::new().name("in-pod".into()).spawn(move || {
+    task::isolated_thread("in-pod", move || {
         let make = || -> io::Result<TcpSocket> {
             setns(&namespace, CloneFlags::CLONE_NEWNET)?;
             if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }

@@ -8,6 +8,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use copepod_api::{Status, percent_encoding::encode};
+use copepod_base::task;
 use copepod_cluster_client::{ServerTlsStream, collection};
 use copepod_identity::SERVER_NAME;
 use copepod_pod_workers::WorkerHandle;
@@ -128,7 +129,7 @@ async fn send(api: &KubeletApi, request: Request<Empty<Bytes>>) -> Result<Respon
         };
         let shaken = http1::handshake(line).await;
         let (mut sender, connection) = shaken.map_err(|error| failed(error.to_string()))?;
-        tokio::spawn(connection);
+        task::isolated("kubelet API connection", connection);
         return sender.send_request(request).await.map_err(|error| failed(error.to_string()));
     }
     Err(failed(last))

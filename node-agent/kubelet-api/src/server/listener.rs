@@ -15,7 +15,7 @@ use std::{
 };
 
 use copepod_api::{Status, Timestamp, User};
-use copepod_base::lock;
+use copepod_base::{lock, task};
 use copepod_transport::http1;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header::CONNECTION};
 use tokio::{
@@ -99,7 +99,7 @@ async fn accept_connections(listener: &TcpListener, address: IpAddr, api: &Arc<K
     loop {
         let (stream, guest) = guests.next(listener).await;
         let (api, serving) = (api.clone(), serving.clone());
-        tokio::spawn(async move {
+        task::isolated("kubelet API connection", async move {
             if let Err(why) = serve_client(stream, &api, &serving).await {
                 tracing::debug!(from = %guest.0.from, why, "a connection to the node's API ended");
             }
@@ -255,7 +255,7 @@ async fn serve_healthz(listener: &TcpListener) {
     let guests = ConnectionLimiter::new();
     loop {
         let (stream, guest) = guests.next(listener).await;
-        tokio::spawn(async move {
+        task::isolated("health connection", async move {
             let mut settings = settings();
             settings.keep_alive(false);
             let served = http1::serve(settings, stream, |request| async move {

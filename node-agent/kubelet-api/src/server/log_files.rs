@@ -11,6 +11,7 @@ use std::{
 };
 
 use copepod_api::{Status, percent_encoding::encode};
+use copepod_base::task;
 use futures::TryStreamExt;
 use http::{HeaderValue, Response, StatusCode, header::LOCATION};
 use http_body_util::{BodyExt, StreamBody};
@@ -23,7 +24,7 @@ use super::{KubeletResponseBody, request::KubeletRequest, typed};
 pub async fn answer(root: &Path, kubelet_request: &KubeletRequest) -> Result<Response<KubeletResponseBody>, Status> {
     let wanted: PathBuf = kubelet_request.path.iter().skip(1).collect();
     let root = root.to_owned();
-    let found = tokio::task::spawn_blocking(move || find(&root, &wanted)).await.map_err(Status::internal)?;
+    let found = task::blocking("log search", move || find(&root, &wanted)).await.map_err(Status::internal)?;
     let found = found.map_err(|error| match error.kind() {
         io::ErrorKind::PermissionDenied => Status::new(403, "Forbidden", "the path is outside the log directory"),
         _ => Status::new(404, "NotFound", "404 page not found"),

@@ -3,6 +3,7 @@
 use std::{io, sync::Arc, time::Duration};
 
 use copepod_api::Status;
+use copepod_base::task;
 use copepod_pod_workers::PodWorkers;
 use copepod_proto::nodes::{LogRequest, TunnelData};
 use futures::{StreamExt, stream};
@@ -82,7 +83,7 @@ pub async fn log(
     };
     let (up, mut pieces) = mpsc::channel(QUEUE);
 
-    tokio::spawn(async move {
+    task::isolated("log stream", async move {
         if let Err(status) = streams.logs(&request, &up, up.closed()).await {
             let data = status.to_value().to_string().into();
             let _ = up.send(TunnelData { channel: ERROR, data, ..TunnelData::default() }).await;

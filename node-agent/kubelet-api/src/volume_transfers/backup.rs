@@ -12,6 +12,7 @@ use copepod_archive::{
     ArchiveRecord, ConsistencyLevel, NodeGreeting, ProgressCheck, SaveGreeting, StagingDirectory, TreeSnapshot,
     VolumeConsistency, VolumeLink, VolumePlace, VolumeTransfer, about, malformed,
 };
+use copepod_base::task;
 use copepod_host::machine;
 use copepod_pod_workers::PodView;
 use copepod_volume_manager::{PodReservation, VolumeCapture, approach};
@@ -38,7 +39,7 @@ pub fn recover(transfers: &Arc<VolumeTransfers>) {
     let entries = [transfers.storage.dir(), &transfers.node.memory_dir].map(fs::read_dir);
     let entries = entries.into_iter().flatten().flatten().flatten();
     for path in entries.filter(|it| it.file_name().to_string_lossy().starts_with(STAGING)).map(|it| it.path()) {
-        tokio::task::spawn_blocking(move || {
+        task::blocking("volume backup", move || {
             if let Err(error) = copepod_archive::remove_tree(&path) {
                 tracing::warn!(path = %path.display(), %error, "cannot remove the copies of an interrupted backup");
             }

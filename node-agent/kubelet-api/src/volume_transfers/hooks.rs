@@ -12,7 +12,7 @@ use std::{
 };
 
 use copepod_api::{Timestamp, time::parse_duration};
-use copepod_base::{Durability, replace_file};
+use copepod_base::{Durability, replace_file, task};
 use copepod_interfaces::PodRef;
 use copepod_pod_workers::PodView;
 use k8s_openapi::api::core::v1::Pod;
@@ -210,7 +210,10 @@ impl BackupHooks {
 
     /// As a task, the work ends with the runtime, and leaves its record to the next agent.
     fn wait(&self, work: impl Future<Output = Result<(), String>> + Send + 'static) -> Result<(), String> {
-        self.runtime.block_on(self.runtime.spawn(work)).unwrap_or_else(|_| Err("the agent is stopping".into()))
+        let _entered = self.runtime.enter();
+        self.runtime
+            .block_on(task::isolated("backup hook", work))
+            .unwrap_or_else(|_| Err("the agent is stopping".into()))
     }
 }
 
@@ -229,7 +232,7 @@ pub fn run_leftovers(transfers: &Arc<VolumeTransfers>) {
             continue;
         };
         let transfers = transfers.clone();
-        tokio::spawn(async move {
+        task::isolated("backup hook", async move {
             let seconds = (due.not_before - Timestamp::now().as_second()).max(0).unsigned_abs();
             tokio::time::sleep(Duration::from_secs(seconds)).await;
             if let Some(mut worker) = transfers.workers.get(&due.pod.uid) {

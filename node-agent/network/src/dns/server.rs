@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use copepod_base::task;
 use hickory_proto::{
     op::{Edns, Message, MessageType, OpCode, Query, ResponseCode},
     rr::{DNSClass, Name, RData, Record, RecordType, rdata::CNAME},
@@ -73,8 +74,8 @@ impl DnsServer {
         let (datagrams, listener) = listen(layout.dns).await.map_err(failed)?;
         let port = listener.local_addr().map_err(failed)?.port();
         let server = Arc::new(DnsServer::new(layout, HostNameservers::new(resolv_conf, layout.dns)));
-        tokio::spawn(server.clone().datagrams(Arc::new(datagrams)));
-        tokio::spawn(server.clone().connections(listener));
+        task::essential("DNS over UDP", server.clone().datagrams(Arc::new(datagrams))).detach();
+        task::essential("DNS over TCP", server.clone().connections(listener)).detach();
         Ok((server, port))
     }
 
@@ -107,7 +108,7 @@ impl DnsServer {
             let Some((length, from)) = got(socket.recv_from(&mut buffer).await).await else { continue };
             let question = buffer[..length].to_vec();
             let (server, socket) = (self.clone(), socket.clone());
-            tokio::spawn(async move {
+            task::isolated("DNS query", async move {
                 if let Some(answer) = server.answer(&question, from.ip(), true).await {
                     let _ = socket.send_to(&answer, from).await;
                 }
@@ -120,7 +121,7 @@ impl DnsServer {
             let Ok(place) = self.connections.clone().acquire_owned().await else { return };
             let Some((mut stream, from)) = got(listener.accept().await).await else { continue };
             let server = self.clone();
-            tokio::spawn(async move {
+            task::isolated("DNS connection", async move {
                 let _place = place;
                 while let Ok(Some(question)) = tokio::time::timeout(IDLE_MAX, framed(&mut stream)).await {
                     let Some(answer) = server.answer(&question, from.ip(), false).await else { return };

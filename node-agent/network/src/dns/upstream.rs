@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_base::lock;
+use copepod_base::{lock, task};
 use hickory_proto::{
     op::{Message, MessageType, Query, ResponseCode},
     rr::{Name, RData, RecordType},
@@ -132,7 +132,7 @@ impl Upstream {
 
     fn try_aside(&self, server: SocketAddr, question: Vec<u8>) {
         let machine = self.machine.clone();
-        tokio::spawn(async move {
+        task::isolated("nameserver probe", async move {
             if exchange(server, &question, true).await.is_some() {
                 machine.answers(server);
             }

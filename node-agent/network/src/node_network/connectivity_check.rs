@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use copepod_base::task;
 use nix::sched::{CloneFlags, setns, unshare};
 use tokio::net::UdpSocket;
 
@@ -81,7 +82,8 @@ async fn in_thread<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, NetworkError> {
     let (done, outcome) = tokio::sync::oneshot::channel();
-    std::thread::spawn(move || drop(done.send(work())));
+    // Without a thread, `done` is dropped, which is an error below.
+    let _ = task::isolated_thread("network check", move || drop(done.send(work())));
     outcome.await.map_err(io::Error::other).and_then(|outcome| outcome).map_err(failed)
 }
 

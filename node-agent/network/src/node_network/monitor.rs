@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use copepod_base::task;
 use copepod_primitives::{Backoff, cidr::IpFamily};
 
 use crate::{
@@ -154,7 +155,7 @@ impl NodeNetwork {
             return;
         }
         let rule_sets: Vec<_> = self.layout.families().flat_map(|it| accept_rules(&it, self.names_port())).collect();
-        let opened = tokio::task::spawn_blocking(move || {
+        let opened = task::blocking("network check", move || {
             let closed =
                 rule_sets.iter().flat_map(|rule_set| rule_set.closed().into_iter().map(move |chain| (rule_set, chain)));
             let mut closed_chains = Vec::new();
@@ -244,7 +245,7 @@ fn accept_rules(layout: &FamilyLayout, names_port: u16) -> [AcceptRules; 2] {
 
 /// Removes our rules from the chains of others.
 pub async fn remove_accept_rules() {
-    let left = tokio::task::spawn_blocking(|| {
+    let left = task::blocking("network check", || {
         for hook in [FirewallHook::Forward, FirewallHook::Input] {
             for family in IpFamily::ALL {
                 AcceptRules { family, hook, comment: comment(family).to_owned(), rules: Vec::new() }.close_all();

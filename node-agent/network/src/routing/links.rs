@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use copepod_base::task;
 use copepod_primitives::cidr::IpNet;
 use futures::TryStreamExt;
 use nix::sched::{CloneFlags, setns};
@@ -40,7 +41,7 @@ const ACTIVATION_POLL: Duration = Duration::from_millis(1);
 
 pub fn connect() -> Result<Handle, NetworkError> {
     let (connection, handle, _) = new_connection().map_err(|error| NetworkError::io("netlink", error))?;
-    tokio::spawn(connection);
+    task::essential_until_done("netlink", connection);
     Ok(handle)
 }
 
@@ -180,7 +181,8 @@ async fn inside(namespace: &File, address: Ipv4Addr, ipv6_address: Option<Ipv6Ad
             Ok(true)
         })
     };
-    std::thread::spawn(move || {
+    // Without a thread, `done` is dropped, which is an error below.
+    let _ = task::isolated_thread("pod network", move || {
         let _ = done.send(work());
     });
     outcome.await.unwrap_or_else(|_| {

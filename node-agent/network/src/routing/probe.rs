@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use copepod_base::task;
 use copepod_primitives::cidr::Ipv4Net;
 use tokio::net::UdpSocket;
 
@@ -43,7 +44,7 @@ pub fn address(pods: Ipv4Net) -> Ipv4Addr {
 
 pub async fn answer(address: Ipv4Addr) -> io::Result<()> {
     let socket = UdpSocket::bind((address, PORT)).await?;
-    tokio::spawn(async move {
+    task::essential("probe responder", async move {
         let mut packet = vec![0; PACKET];
         loop {
             match socket.recv_from(&mut packet).await {
@@ -55,7 +56,8 @@ pub async fn answer(address: Ipv4Addr) -> io::Result<()> {
                 Err(_) => tokio::time::sleep(ERROR_PAUSE).await,
             }
         }
-    });
+    })
+    .detach();
     Ok(())
 }
 

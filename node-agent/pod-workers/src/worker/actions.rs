@@ -3,6 +3,7 @@
 use std::{borrow::Cow, time::Duration};
 
 use copepod_api::Timestamp;
+use copepod_base::task;
 use copepod_host::{cgroup_parent, container_id, eviction, pod_ref};
 use copepod_pods::{
     ActionKey, ObservedImage as ImageSeen, PodAction, PodFailure, ProbeKind, RunResources, next,
@@ -70,7 +71,7 @@ impl PodWorker {
             return self.note(WorkerMessage::Done(key, Box::new(nothing)));
         }
         let lock = self.volumes_lock.clone();
-        self.spawn(key, async move {
+        self.carry_out(key, async move {
             let mut are_there = lock.lock().await;
             *are_there = true;
             PodActionOutcome::Volumes(parts.volumes.clone().prepare(pod, ips).await)
@@ -81,7 +82,7 @@ impl PodWorker {
         self.sandboxes.insert(sandbox_id(&self.pod_ref, attempt));
         let (parts, pod) = (self.parts.clone(), self.pod.clone());
         let accepted_at = self.observed.accepted_at;
-        self.spawn(key, async move {
+        self.carry_out(key, async move {
             let created = parts.sandboxes.create(&pod, attempt, accepted_at);
             let ips = parts.limiter.during(StartPriority::New, created).await;
             PodActionOutcome::Sandbox { attempt, ips }
@@ -91,7 +92,7 @@ impl PodWorker {
     fn remove_sandbox(&mut self, key: ActionKey) {
         let (parts, pod_ref) = (self.parts.clone(), self.pod_ref.clone());
         let (ids, containers) = (self.sandboxes.clone(), self.container_ids());
-        self.spawn(key, async move {
+        self.carry_out(key, async move {
             let removed = parts.sandboxes.remove(&pod_ref, &ids, &containers).await;
             PodActionOutcome::SandboxRemoved(removed)
         });
@@ -110,13 +111,13 @@ impl PodWorker {
             parts.containers.free_devices(&pod_ref.uid);
             removed
         };
-        self.spawn(key, work.map(outcome));
+        self.carry_out(key, work.map(outcome));
     }
 
     fn ensure_image(&mut self, key: ActionKey, container: String, attempt: u32, ask: bool) {
         let Some(wanted) = spec::container(&self.pod, &container).map(Cow::into_owned) else { return };
         let (parts, pod) = (self.parts.clone(), self.pod.clone());
-        self.spawn(key, async move {
+        self.carry_out(key, async move {
             let image = parts.images.ensure_image(&pod, &wanted, ask).await;
             PodActionOutcome::Image { container, attempt, ask, image }
         });
@@ -133,7 +134,7 @@ impl PodWorker {
         let volumes = self.volumes.clone();
         let sandbox = self.current_sandbox();
         let target = spec::target(&pod, &container).and_then(|name| self.running(name)).map(|(id, _)| id);
-        self.spawn(key, async move {
+        self.carry_out(key, async move {
             let id = container_id(&pod_ref(&pod), &wanted.name, attempt);
             let started = parts.containers.start(&pod, &wanted, attempt, &id, &sandbox, target, image, &volumes, &ips);
             let started = parts.limiter.during(StartPriority::Begun, started).await;
@@ -150,7 +151,7 @@ impl PodWorker {
     fn resize_container(&mut self, key: ActionKey, container: String) {
         let Some((id, wanted)) = self.running(&container) else { return };
         let (parts, pod, sandbox) = (self.parts.clone(), self.pod.clone(), self.current_sandbox());
-        self.spawn(key, async move {
+        self.carry_out(key, async move {
             let done = parts.containers.resize(&pod, &wanted, &id, &sandbox).await;
             PodActionOutcome::Resized { container, id, resources: RunResources::wanted(&pod, &wanted), done }
         });
@@ -159,7 +160,7 @@ impl PodWorker {
     fn run_post_start_hook(&mut self, key: ActionKey, container: String) {
         let Some((id, wanted)) = self.running(&container) else { return };
         let (parts, pod, ips) = (self.parts.clone(), self.pod_ref.clone(), self.ips());
-        self.spawn(key, async move {
+        self.carry_out(key, async move {
             let (runtime, events) = (&*parts.runtime, &*parts.events);
             let running = RunningContainer { runtime, events, pod: &pod, wanted: &wanted, id: &id, ips: &ips };
             let handler = spec::post_start(&wanted).cloned().unwrap_or_default();
@@ -177,7 +178,7 @@ impl PodWorker {
         self.seen(&container).stop = Some(stop);
         let (parts, pod, ips) = (self.parts.clone(), self.pod_ref.clone(), self.ips());
         let limit = Duration::from_secs(seconds.unsigned_abs());
-        self.spawn(key, async move {
+        self.carry_out(key, async move {
             let (runtime, events) = (&*parts.runtime, &*parts.events);
             let running = RunningContainer { runtime, events, pod: &pod, wanted: &wanted, id: &id, ips: &ips };
             let handler = spec::pre_stop(&wanted).cloned().unwrap_or_default();
@@ -198,7 +199,7 @@ impl PodWorker {
         let grace = Duration::from_secs(grace_seconds.unsigned_abs());
         stop.deadline = Some(now.checked_add(grace).unwrap_or(Timestamp::MAX));
         let parts = self.parts.clone();
-        self.spawn(key, async move {
+        self.carry_out(key, async move {
             let done = parts.runtime.stop(&id, grace).await.map_err(|error| error.0);
             PodActionOutcome::Stopped { container, done }
         });
@@ -219,7 +220,7 @@ impl PodWorker {
         let Some((id, wanted)) = self.running(&container) else { return };
         let (parts, pod, ips) = (self.parts.clone(), self.pod_ref.clone(), self.ips());
         let cgroup = cgroup_parent(&parts.node.cgroup, &self.pod);
-        self.spawn(key, async move {
+        self.carry_out(key, async move {
             let (runtime, events) = (&*parts.runtime, &*parts.events);
             let running = RunningContainer { runtime, events, pod: &pod, wanted: &wanted, id: &id, ips: &ips };
             let answer = match kind.of(&wanted) {
@@ -253,12 +254,12 @@ impl PodWorker {
         self.parts.events.warning(&self.pod_ref, Some(&spec::field_path(&self.pod, container)), reason, message);
     }
 
-    fn spawn(&mut self, key: ActionKey, work: impl Future<Output = PodActionOutcome> + Send + 'static) {
+    fn carry_out(&mut self, key: ActionKey, work: impl Future<Output = PodActionOutcome> + Send + 'static) {
         self.observed.busy.insert(key.clone());
         let messages = self.messages.clone();
         // Boxed, because the future is large, and a task is moved several times while it is spawned.
         let work = Box::pin(work);
-        tokio::spawn(async move {
+        task::isolated("pod action", async move {
             let outcome = Box::new(work.await);
             let _ = messages.send(WorkerMessage::Done(key, outcome));
         });
@@ -268,7 +269,7 @@ impl PodWorker {
         if attempt > 0 {
             let (parts, pod, name) = (self.parts.clone(), self.pod_ref.clone(), name.to_owned());
             let (wanted, sandbox) = (self.pod.clone(), self.current_sandbox());
-            tokio::spawn(async move {
+            task::isolated("container cleanup", async move {
                 parts.containers.clear_older_runs(&pod, &name, attempt).await;
                 // With cgroup v1, the pod's CPU limit could not fall below that of the previous run until now.
                 parts.containers.limit_pod(&wanted, &sandbox).await;
@@ -284,7 +285,7 @@ impl PodWorker {
         let (name, id, sandbox) = (name.to_owned(), id.to_owned(), self.current_sandbox());
         let attempt =
             self.observed.containers.get(&name).and_then(|seen| seen.run.as_ref()).map_or(0, |run| run.attempt);
-        let task = tokio::spawn(async move {
+        let task = task::isolated("container wait", async move {
             let exit = parts.containers.wait(&id).await;
             let wanted = spec::container(&pod, &name);
             let message = launcher::exit_message(&parts.node, &pod_ref, wanted.as_deref(), &name, attempt, &exit);

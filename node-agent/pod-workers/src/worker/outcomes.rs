@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use copepod_api::Timestamp;
+use copepod_base::task;
 use copepod_interfaces::{ContainerImageConfig, PullError, StartError};
 use copepod_pods::{
     ActionKey, AttemptFailure, ContainerRun, ObservedImage as ImageSeen, ObservedSandbox, ProbeKind, RunResources,
@@ -36,7 +37,7 @@ impl PodWorker {
             Some(what) => {
                 tracing::warn!(pod = self.pod_ref.name, ?key, what, "a pod operation failed; retrying");
                 let messages = self.messages.clone();
-                tokio::spawn(async move {
+                task::isolated("pod retry", async move {
                     tokio::time::sleep(CLEAR_AGAIN).await;
                     let _ = messages.send(WorkerMessage::RetryDue(key));
                 });

@@ -14,6 +14,7 @@ use std::{
 };
 
 use copepod_api::Backoff;
+use copepod_base::task;
 use tokio::{
     sync::{Notify, watch},
     task::JoinHandle,
@@ -68,7 +69,14 @@ impl ExitWatcher {
         let events = Arc::new(AtomicBool::new(false));
         let follower = follow_events(runtime.clone(), wanted.clone(), events.clone());
         let looker = ContainerPoller { runtime, node: node.to_owned(), wanted: wanted.clone(), events, sender };
-        ExitWatcher { seen, wanted, tasks: [tokio::spawn(looker.look_forever()), tokio::spawn(follower)] }
+        ExitWatcher {
+            seen,
+            wanted,
+            tasks: [
+                task::essential_until_done("CRI container poll", looker.look_forever()),
+                task::essential_until_done("CRI events", follower),
+            ],
+        }
     }
 
     pub fn subscribe(&self) -> ExitSubscription<'_> {

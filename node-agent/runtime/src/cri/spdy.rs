@@ -4,6 +4,7 @@
 //! are stored uncompressed, which every reader understands. The protocol has no flow control on either side
 //! (`copepod-apiserver` is at its other end, for clients), so a reader that does not read blocks the whole connection.
 
+use copepod_base::task;
 use futures::future::BoxFuture;
 use serde::Deserialize;
 use tokio::{
@@ -124,7 +125,7 @@ fn spawn_streams(stream: BufReader<TcpStream>, wanted: StdioOptions) -> Attached
     // The runtime sent nothing before the streams were opened, and what came since is in the reader.
     let (from, mut to) = tokio::io::split(stream);
     let (frames, mut waiting) = mpsc::channel::<Vec<u8>>(FRAMES_MAX);
-    let sending = tokio::spawn(async move {
+    let sending = task::isolated("CRI stream writer", async move {
         while let Some(frame) = waiting.recv().await {
             if to.write_all(&frame).await.is_err() {
                 return;
@@ -137,7 +138,7 @@ fn spawn_streams(stream: BufReader<TcpStream>, wanted: StdioOptions) -> Attached
     let (stderr, stderr_to) = output(StreamType::Stderr.is_wanted(wanted));
     let stdin = wanted.stdin.then(|| {
         let (writer, reader) = duplex(STREAM_BUFFER_BYTES);
-        tasks.push(tokio::spawn(send_input(reader, frames.clone())));
+        tasks.push(task::isolated("CRI stream input", send_input(reader, frames.clone())));
         Box::new(writer) as BoxedWriter
     });
     let resize = wanted.tty.then(|| {
@@ -150,7 +151,7 @@ fn spawn_streams(stream: BufReader<TcpStream>, wanted: StdioOptions) -> Attached
         Box::new(resize) as Box<dyn Fn(TerminalSize) + Send + Sync>
     });
     let (tell, told) = oneshot::channel();
-    tasks.push(tokio::spawn(async move {
+    tasks.push(task::isolated("CRI stream reader", async move {
         let _ = tell.send(receive(from, frames, stdout_to, stderr_to).await);
     }));
     AttachedProcess {

@@ -12,6 +12,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use copepod_base::task;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     sync::mpsc,
@@ -89,12 +90,12 @@ impl SpdySession {
             opened: found,
             last,
         };
-        let writer = tokio::spawn(async move {
+        let writer = task::isolated("SPDY writer", async move {
             if let Err(error) = writer.run(write, to_send).await {
                 tracing::debug!(%error, "a SPDY connection cannot be written to");
             }
         });
-        let reader = tokio::spawn(async move {
+        let reader = task::isolated("SPDY reader", async move {
             if let Err(error) = reader.run(read).await {
                 tracing::debug!(%error, "a SPDY connection is broken off");
             }

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, io, sync::Arc};
 
 use axum::extract::ws::{Message, WebSocket};
 use bytes::Bytes;
+use copepod_base::task;
 use futures::{SinkExt, StreamExt, stream::SplitSink};
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
@@ -74,7 +75,7 @@ pub async fn over_spdy(mut session: SpdySession, target: PortForwardTarget) {
         match halves.remove(&request) {
             Some(other) => {
                 let (errors, data) = if is_error { (stream, other) } else { (other, stream) };
-                connections.spawn(connect(target.clone(), port, errors, data));
+                task::isolated_in(&mut connections, "forwarded port", connect(target.clone(), port, errors, data));
             }
             None if halves.len() < HALVES_MAX => drop(halves.insert(request, stream)),
             None => return,
@@ -138,7 +139,7 @@ pub async fn over_websocket(socket: WebSocket, target: PortForwardTarget, ports:
         let (sender, inbox) = mpsc::channel(PIECES_MAX);
         inboxes.push(sender);
         let side = PortChannel { dialect, to_client: to_client.clone(), channel: (2 * place) as u8 };
-        connections.spawn(serve(target.clone(), port, side, inbox));
+        task::isolated_in(&mut connections, "forwarded port", serve(target.clone(), port, side, inbox));
     }
     let heard = async {
         while let Some(Ok(message)) = from_client.next().await {

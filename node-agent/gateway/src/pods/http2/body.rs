@@ -6,6 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use copepod_base::task;
 use h2::{Reason, RecvStream, SendStream};
 use http::{HeaderMap, header};
 use http_body::{Body, Frame, SizeHint};
@@ -29,7 +30,7 @@ pub fn upload(mut body: RequestBody, mut stream: SendStream<Bytes>) -> Upload {
         return Upload(None);
     }
     let rest = std::future::poll_fn(move |cx| poll_upload(&mut body, &mut stream, cx));
-    Upload(Some(tokio::spawn(rest).abort_handle()))
+    Upload(Some(task::isolated("request upload", rest).abort_handle()))
 }
 
 /// Whoever waits for the answer hears of all that can go wrong here.
