@@ -303,12 +303,7 @@ impl ComprehensionResult {
             (ComprehensionKind::Exists | ComprehensionKind::ExistsOne, _) => Ok(CelValue::Bool(self.count == 1)),
             (ComprehensionKind::List, _) => Ok(self.items.into()),
             (ComprehensionKind::Sorted, _) => {
-                if self.keys.windows(2).any(|pair| pair[0].compare(&pair[1]).is_none()) {
-                    return Err(no_overload());
-                }
-                let mut pairs: Vec<(CelValue, CelValue)> = self.keys.into_iter().zip(self.items).collect();
-                pairs.sort_by(|(one, _), (other, _)| one.compare(other).unwrap_or(Ordering::Equal));
-                Ok(pairs.into_iter().map(|(_, item)| item).collect::<Vec<_>>().into())
+                crate::sorting::sorted_by_keys(&self.items, &self.keys).map(CelValue::from)
             }
             (ComprehensionKind::Values | ComprehensionKind::Entries, _) => Ok(CelValue::Map(Arc::new(self.fields))),
         }

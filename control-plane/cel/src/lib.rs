@@ -17,6 +17,7 @@ mod lexer;
 mod overloads;
 mod parse;
 mod program;
+mod sorting;
 #[cfg(test)]
 mod tests;
 mod types;

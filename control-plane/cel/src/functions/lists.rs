@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 use super::CallResult;
-use crate::{Budget, CelValue, EvalError, budget::no_overload};
+use crate::{Budget, CelValue, EvalError, budget::no_overload, sorting};
 
 pub fn call(name: &str, args: &[CelValue], budget: &mut Budget) -> CallResult {
     match args {
@@ -77,12 +77,7 @@ fn list(name: &str, items: &[CelValue], rest: &[CelValue]) -> CallResult {
             }
             Ok(kept.into())
         }
-        ("sort", []) => {
-            let is_ordered = items.windows(2).all(|pair| pair[0].compare(&pair[1]).is_some());
-            let mut sorted = items.to_vec();
-            sorted.sort_by(|one, other| one.compare(other).unwrap_or(Ordering::Equal));
-            if is_ordered { Ok(sorted.into()) } else { Err(no_overload()) }
-        }
+        ("sort", []) => sorting::sorted_by_keys(items, items).map(CelValue::from),
         ("reverse", []) => Ok(items.iter().rev().cloned().collect::<Vec<_>>().into()),
         ("flatten", []) => {
             let mut flat = Vec::new();
