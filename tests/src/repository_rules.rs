@@ -557,6 +557,31 @@ fn no_module_is_called_for_what_does_not_fit_elsewhere() {
 }
 
 #[test]
+fn controllers_do_not_assign_into_json_by_index() {
+    let mut faults = Vec::new();
+    for (file, text) in sources() {
+        let file = shown(&file);
+        let plans = ["controllers/", "forecast/", "src/leader/"]
+            .iter()
+            .any(|it| file.starts_with(&format!("control-plane/{it}")));
+        if !plans || file.contains("tests") || file.contains("fixture") {
+            continue;
+        }
+        let is_assignment = |line: &str| {
+            let target = line.split_once("] = ").map_or("", |(target, _)| target);
+            target.contains("[\"") && !target.contains("//") && !target.contains("let ")
+        };
+        let lines = (1..).zip(product(&text).lines()).filter(|(_, line)| is_assignment(line));
+        faults.extend(lines.map(|(number, _)| format!("{file}:{number}")));
+    }
+    hold(
+        "controllers do not assign into JSON by index, which panics if a stored parent is a list or a text",
+        "call `json_fields::set_field`",
+        faults,
+    );
+}
+
+#[test]
 fn functions_are_short() {
     let mut faults = Vec::new();
     for (file, text) in sources() {

@@ -13,6 +13,7 @@ mod fixture;
 pub mod gateways;
 mod hash;
 mod int_or_percent;
+pub mod json_fields;
 mod node_addresses;
 pub mod nodes;
 mod pods;

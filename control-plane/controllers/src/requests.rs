@@ -13,12 +13,12 @@ use copepod_store::View;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::hash;
+use crate::{hash, json_fields::set_field};
 
 /// Replaces the status of an object. Refused if the object has changed since it was read.
 pub fn update_status<T: TypedResource>(user: &User, object: &TypedObject<T>, status: &impl Serialize) -> Request {
     let mut value: Value = serde_json::from_slice(&object.object().bytes()).unwrap_or_default();
-    value["status"] = serde_json::to_value(status).unwrap_or_default();
+    set_field(&mut value, ["status"], serde_json::to_value(status).unwrap_or_default());
     let mut request = request_for(user, object.object(), RequestAction::Update { object: value });
     request.target.subresource = "status".into();
     request
@@ -31,7 +31,7 @@ pub fn set_status_fields(user: &User, object: &Object, fields: &impl Serialize) 
     let former = value["status"].clone();
     let Ok(Value::Object(fields)) = serde_json::to_value(fields) else { return None };
     for (name, field) in fields {
-        value["status"][name] = field;
+        set_field(&mut value, ["status", &name], field);
     }
     if value["status"] == former {
         return None;
@@ -43,8 +43,8 @@ pub fn set_status_fields(user: &User, object: &Object, fields: &impl Serialize) 
 
 /// A merge patch on the object itself. Refused if the object has changed since it was read.
 pub fn patch(user: &User, object: &Object, mut patch: Value) -> Request {
-    patch["metadata"]["resourceVersion"] = json!(object.revision.to_string());
-    patch["metadata"]["uid"] = json!(object.meta.uid);
+    set_field(&mut patch, ["metadata", "resourceVersion"], json!(object.revision.to_string()));
+    set_field(&mut patch, ["metadata", "uid"], json!(object.meta.uid));
     request_for(user, object, RequestAction::Patch { patch: Patch::Merge(patch) })
 }
 

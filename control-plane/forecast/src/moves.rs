@@ -8,7 +8,10 @@ use copepod_api::{
     persistent_volumes::{self, AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST, MOVE_ANNOTATION},
     resource::PERSISTENT_VOLUME_CLAIMS,
 };
-use copepod_controllers::storage::{claim_users, local::tasks::LocalTask};
+use copepod_controllers::{
+    json_fields::set_field,
+    storage::{claim_users, local::tasks::LocalTask},
+};
 use copepod_store::View;
 use serde_json::{Value, json};
 
@@ -151,7 +154,7 @@ impl VolumeGroup {
                 };
                 if let Some(key) = key {
                     let mut pod = pod.clone();
-                    pod["spec"]["nodeName"] = json!(node);
+                    set_field(&mut pod, ["spec", "nodeName"], json!(node));
                     apply(&mut fork, put(key, &pod))?;
                 }
                 target = Some(node);
@@ -182,7 +185,11 @@ impl VolumeGroup {
             let follows = self.volumes.contains_key(&claim) || is_ephemeral(fork, &self.namespace, &claim);
             if let Some(volume) = fork.bound_volume(&self.namespace, &claim).filter(|_| follows) {
                 let mut value = volume.object().value().clone();
-                value["spec"]["nodeAffinity"] = json!({"required": {"nodeSelectorTerms": [{"matchFields": rules}]}});
+                set_field(
+                    &mut value,
+                    ["spec", "nodeAffinity"],
+                    json!({"required": {"nodeSelectorTerms": [{"matchFields": rules}]}}),
+                );
                 apply(fork, put(volume.key(), &value))?;
             }
         }

@@ -14,7 +14,7 @@ use copepod_api::{
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::json;
 
-use crate::{Controller, requests, time};
+use crate::{Controller, json_fields::set_field, requests, time};
 
 pub const CONTROLLER: Controller =
     Controller { name: "namespace-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
@@ -74,7 +74,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         let left: Vec<String> =
             spec.finalizers.unwrap_or_default().into_iter().filter(|finalizer| finalizer != FINALIZER).collect();
         let mut object = namespace.object().value().clone();
-        object["spec"]["finalizers"] = json!(left);
+        set_field(&mut object, ["spec", "finalizers"], json!(left));
         let mut finalize = requests::request_for(&user, namespace.object(), RequestAction::Update { object });
         finalize.target.subresource = "finalize".into();
         plan.push(finalize);

@@ -15,7 +15,7 @@ use copepod_gateways::{
 use copepod_store::View;
 use serde_json::{Value, json};
 
-use crate::{node_addresses, requests};
+use crate::{json_fields::set_field, node_addresses, requests};
 
 /// Endpoints in a slice, as the API allows.
 const ENDPOINTS_MAX: usize = 1000;
@@ -76,10 +76,14 @@ fn of_gateway(gateway: &Object, spec: &GatewaySpec, key: &Key, ports: &BTreeSet<
         annotations.insert(ADDRESSES_ANNOTATION.to_owned(), addresses.join(","));
     }
     let mut service = service(key, labels, annotations, ports);
-    service["metadata"]["ownerReferences"] = json!([{
-        "apiVersion": "gateway.networking.k8s.io/v1", "kind": "Gateway", "name": gateway.key.name(),
-        "uid": gateway.meta.uid, "controller": true, "blockOwnerDeletion": true,
-    }]);
+    set_field(
+        &mut service,
+        ["metadata", "ownerReferences"],
+        json!([{
+            "apiVersion": "gateway.networking.k8s.io/v1", "kind": "Gateway", "name": gateway.key.name(),
+            "uid": gateway.meta.uid, "controller": true, "blockOwnerDeletion": true,
+        }]),
+    );
     service
 }
 
@@ -114,19 +118,19 @@ fn difference(held: &Value, wanted: &Value, ports: &BTreeSet<(&str, u16)>) -> Va
     for field in ["labels", "annotations"] {
         let fields = wanted["metadata"][field].as_object().into_iter().flatten();
         for (name, value) in fields.filter(|(name, value)| held["metadata"][field].get(*name) != Some(*value)) {
-            patch["metadata"][field][name] = value.clone();
+            set_field(&mut patch, ["metadata", field, name], value.clone());
         }
     }
     let is_asked = wanted["metadata"]["annotations"].get(ADDRESSES_ANNOTATION).is_some();
     if !is_asked && held["metadata"]["annotations"].get(ADDRESSES_ANNOTATION).is_some() {
-        patch["metadata"]["annotations"][ADDRESSES_ANNOTATION] = Value::Null;
+        set_field(&mut patch, ["metadata", "annotations", ADDRESSES_ANNOTATION], Value::Null);
     }
     let held_ports = held["spec"]["ports"].as_array().into_iter().flatten();
     let held_ports: BTreeSet<(&str, u16)> = held_ports
         .filter_map(|port| Some((port["protocol"].as_str()?, u16::try_from(port["port"].as_u64()?).ok()?)))
         .collect();
     if held_ports != *ports {
-        patch["spec"]["ports"] = wanted["spec"]["ports"].clone();
+        set_field(&mut patch, ["spec", "ports"], wanted["spec"]["ports"].clone());
     }
     patch
 }

@@ -42,6 +42,7 @@ pub use self::{
 use crate::{
     controller_refs::owner_references,
     hash::fnv1a,
+    json_fields::set_field,
     requests::{self, ControllerEvent},
     time::{after, whole_seconds},
 };
@@ -441,18 +442,18 @@ fn write(
             "tls.crt": bytes(&files.chain), "tls.key": bytes(&files.key), "ca.crt": files.authority.as_deref().map(bytes),
         },
     });
-    object["metadata"]["ownerReferences"] = references(consumers);
+    set_field(&mut object, ["metadata", "ownerReferences"], references(consumers));
     let user = user();
     let request = match secret {
         Some(secret) => requests::patch(&user, secret, object),
         None => {
-            object["apiVersion"] = json!("v1");
-            object["kind"] = json!("Secret");
-            object["type"] = json!("kubernetes.io/tls");
-            object["metadata"]["name"] = json!(key.name());
-            object["metadata"]["namespace"] = json!(key.namespace());
+            set_field(&mut object, ["apiVersion"], json!("v1"));
+            set_field(&mut object, ["kind"], json!("Secret"));
+            set_field(&mut object, ["type"], json!("kubernetes.io/tls"));
+            set_field(&mut object, ["metadata", "name"], json!(key.name()));
+            set_field(&mut object, ["metadata", "namespace"], json!(key.namespace()));
             if files.authority.is_none() {
-                object["data"].as_object_mut().map(|data| data.remove("ca.crt"));
+                object.get_mut("data").and_then(Value::as_object_mut).map(|data| data.remove("ca.crt"));
             }
             let action = RequestAction::Create { object };
             Request::of::<Secret>(&user, key.namespace(), key.name(), "", action)
@@ -490,15 +491,15 @@ fn change_owners(secret: &Object, consumers: &[CertificateConsumer]) -> Option<R
 fn give_away(view: &View, secret: &Object) -> Request {
     let mut change = json!({"metadata": {"annotations": {MADE_CERTIFICATE: null}}});
     if secret.meta.labels.get(MADE_BY.0) == Some(MADE_BY.1) {
-        change["metadata"]["labels"] = json!({MADE_BY.0: null});
+        set_field(&mut change, ["metadata", "labels"], json!({MADE_BY.0: null}));
     }
     let mut owners = owner_references(secret);
     owners.retain(|owner| !consumers::KINDS.iter().any(|kind| owner["kind"] == *kind));
-    change["metadata"]["ownerReferences"] = json!(owners);
+    set_field(&mut change, ["metadata", "ownerReferences"], json!(owners));
     let data = |secret: &Object, name: &str| secret.decoded::<Secret>().ok()?.data?.remove(name);
     let authority = view.object(&authority_key()).and_then(|authority| data(authority, "tls.crt"));
     if authority.is_some() && data(secret, "ca.crt") == authority {
-        change["data"] = json!({"ca.crt": null});
+        set_field(&mut change, ["data"], json!({"ca.crt": null}));
     }
     requests::patch(&user(), secret, change)
 }

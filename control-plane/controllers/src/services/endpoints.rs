@@ -17,7 +17,9 @@ use copepod_store::{View, WatchEvent};
 use serde_json::{Value, json};
 
 use crate::{
-    Controller, requests,
+    Controller,
+    json_fields::set_field,
+    requests,
     services::endpointslice::{self, HEADLESS},
 };
 
@@ -90,7 +92,7 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
                 "subsets": subsets,
             });
             if is_cut {
-                object["metadata"]["annotations"] = json!({OVER_CAPACITY: "truncated"});
+                set_field(&mut object, ["metadata", "annotations"], json!({OVER_CAPACITY: "truncated"}));
             }
             plan.push(Request::of::<Endpoints>(
                 &user,
@@ -118,17 +120,21 @@ fn patch(
 ) -> Option<Value> {
     let mut patch = json!({});
     if known.subsets.as_deref().unwrap_or_default() != subsets {
-        patch["subsets"] = json!(subsets);
+        set_field(&mut patch, ["subsets"], json!(subsets));
     }
     let meta = known.meta();
     for (name, value) in labels.iter().filter(|(name, value)| meta.labels.get(name) != Some(value.as_str())) {
-        patch["metadata"]["labels"][name] = json!(value);
+        set_field(&mut patch, ["metadata", "labels", name], json!(value));
     }
     for name in meta.labels.keys().filter(|name| !labels.contains_key(*name)) {
-        patch["metadata"]["labels"][name] = Value::Null;
+        set_field(&mut patch, ["metadata", "labels", name], Value::Null);
     }
     if meta.annotations.contains_key(OVER_CAPACITY) != is_cut {
-        patch["metadata"]["annotations"][OVER_CAPACITY] = if is_cut { json!("truncated") } else { Value::Null };
+        set_field(
+            &mut patch,
+            ["metadata", "annotations", OVER_CAPACITY],
+            if is_cut { json!("truncated") } else { Value::Null },
+        );
     }
     (patch != json!({})).then_some(patch)
 }

@@ -23,7 +23,7 @@ use copepod_store::{SERVICE_NAME, View, WatchEvent, WatchEventKind};
 use serde_json::{Value, json};
 
 use self::probation::EndpointProbation;
-use crate::{Controller, controller_refs, hash, pods, requests};
+use crate::{Controller, controller_refs, hash, json_fields::set_field, pods, requests};
 
 pub const CONTROLLER: Controller =
     Controller { name: "endpointslice-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
@@ -352,15 +352,15 @@ fn write_drafts(
             Some(live) => {
                 let mut patch = json!({});
                 if live.endpoints.as_deref().unwrap_or_default() != draft.endpoints {
-                    patch["endpoints"] = json!(draft.endpoints);
+                    set_field(&mut patch, ["endpoints"], json!(draft.endpoints));
                 }
                 for (key, value) in &labels {
                     if live.meta().labels.get(key) != Some(value) {
-                        patch["metadata"]["labels"][key] = json!(value);
+                        set_field(&mut patch, ["metadata", "labels", key], json!(value));
                     }
                 }
                 for key in live.meta().labels.keys().filter(|key| !labels.contains_key(*key)) {
-                    patch["metadata"]["labels"][key] = Value::Null;
+                    set_field(&mut patch, ["metadata", "labels", key], Value::Null);
                 }
                 if patch != json!({}) {
                     plan.push(requests::patch(user, live.object(), patch));

@@ -14,7 +14,7 @@ use copepod_api::{
 use copepod_store::{SERVICE_NAME, View, WatchEvent};
 use serde_json::{Value, json};
 
-use crate::{Controller, controller_refs, hash, requests};
+use crate::{Controller, controller_refs, hash, json_fields::set_field, requests};
 
 pub const CONTROLLER: Controller = Controller {
     name: "endpointslicemirroring-controller",
@@ -116,10 +116,10 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
                 if parts.iter().any(|part| stands.pointer(part) != object.pointer(part)) {
                     let mut patch = json!({"endpoints": object["endpoints"], "ports": object["ports"]});
                     for field in ["labels", "ownerReferences"] {
-                        patch["metadata"][field] = object["metadata"][field].clone();
+                        set_field(&mut patch, ["metadata", field], object["metadata"][field].clone());
                     }
                     for key in slice.meta().labels.keys().filter(|key| object["metadata"]["labels"][*key].is_null()) {
-                        patch["metadata"]["labels"][key] = Value::Null;
+                        set_field(&mut patch, ["metadata", "labels", key], Value::Null);
                     }
                     plan.push(requests::patch(&user, slice.object(), patch));
                 }
@@ -186,7 +186,7 @@ fn endpoint(address: &EndpointAddress, is_ready: bool) -> Value {
     ];
     for (field, value) in more {
         if let Some(value) = value {
-            endpoint[field] = value;
+            set_field(&mut endpoint, [field], value);
         }
     }
     endpoint
@@ -199,7 +199,7 @@ fn ports(subset: &EndpointSubset) -> Vec<Value> {
             "protocol": port.protocol.clone().unwrap_or("TCP".to_owned()), "port": port.port,
         });
         if let Some(protocol) = &port.app_protocol {
-            told["appProtocol"] = json!(protocol);
+            set_field(&mut told, ["appProtocol"], json!(protocol));
         }
         told
     };

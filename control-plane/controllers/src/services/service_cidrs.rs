@@ -86,7 +86,7 @@ fn add_pod_cidrs(plan: &mut Plan, view: &View, user: &User, now: Timestamp) {
     let Some(pods) = view.added_ranges().ipv6_pods else { return };
     let patches = view.objects(&NODES, None).filter_map(|node| {
         let ipv4 = cidr::parse_ipv4(node.node_facts().range.as_deref()?)?;
-        let spec = serde_json::from_slice::<serde_json::Value>(&node.bytes()).ok()?["spec"].take();
+        let spec = serde_json::from_slice::<serde_json::Value>(&node.bytes()).ok()?.get_mut("spec")?.take();
         let both = json!({"spec": {"podCIDRs": [spec["podCIDR"], pods.range(ipv4).to_string()]}});
         spec["podCIDRs"][1].is_null().then(|| requests::patch(user, node, both))
     });

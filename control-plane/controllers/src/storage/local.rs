@@ -27,6 +27,8 @@ use copepod_api::{
 use copepod_store::View;
 use serde_json::{Value, json};
 
+use crate::json_fields::set_field;
+
 fn user() -> User {
     User::system("system:controller:persistent-volume-binder")
 }
@@ -57,10 +59,10 @@ pub(super) fn new_volume(
     let is_created = source.is_some().to_string();
     let mut annotations = json!({PROVISIONED_BY_ANNOTATION: LOCAL_PROVISIONER, CREATED_ANNOTATION: is_created});
     if has_quotas(view, node) && class.object().value()["parameters"]["enforceSize"] != "false" {
-        annotations[LIMITED_ANNOTATION] = json!("true");
+        set_field(&mut annotations, [LIMITED_ANNOTATION], json!("true"));
     }
     if let Some(source) = source {
-        annotations[clones::SOURCE_ANNOTATION] = json!(source);
+        set_field(&mut annotations, [clones::SOURCE_ANNOTATION], json!(source));
     }
     let object = json!({
         "apiVersion": "v1", "kind": "PersistentVolume",

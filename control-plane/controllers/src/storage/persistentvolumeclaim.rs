@@ -26,7 +26,7 @@ use super::{
         clones::{self, CloneProgress},
     },
 };
-use crate::{Controller, pods, requests};
+use crate::{Controller, json_fields::set_field, pods, requests};
 
 pub const CONTROLLER: Controller =
     Controller { name: "persistentvolumeclaim-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
@@ -209,7 +209,7 @@ fn bound(user: &User, claim: &TypedObject<PersistentVolumeClaim>, volume: &str, 
     let named = requests::patch(user, claim.object(), patch);
     let mut status = json!({"phase": "Bound", "accessModes": spec["accessModes"], "capacity": spec["capacity"]});
     if let Some(class) = spec.get("volumeAttributesClassName") {
-        status["currentVolumeAttributesClassName"] = class.clone();
+        set_field(&mut status, ["currentVolumeAttributesClassName"], class.clone());
     }
     // The request before this one checks the revision that was read, and then changes it. So this one checks the uid
     // alone.

@@ -15,7 +15,7 @@ use copepod_api::{
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::{Value, json};
 
-use crate::{Controller, pods, requests, time};
+use crate::{Controller, json_fields::set_field, pods, requests, time};
 
 pub const CONTROLLER: Controller =
     Controller { name: "compose-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
@@ -35,7 +35,7 @@ pub(super) fn gate_writer(pod: &mut Value) {
     let can_be_gated = pod["spec"]["nodeName"].as_str().is_none_or(str::is_empty);
     if can_be_gated && compose::stops_before_replacement(pod) && !gates.iter().any(|gate| gate["name"] == DEPENDS_ON) {
         gates.push(json!({"name": DEPENDS_ON}));
-        pod["spec"]["schedulingGates"] = gates.into();
+        set_field(pod, ["spec", "schedulingGates"], gates.into());
     }
 }
 
@@ -99,7 +99,9 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     }
     let mut patch = json!({"spec": {"schedulingGates": others}});
     match host_paths::node_selector(view, object) {
-        Ok(selector) => selector.into_iter().for_each(|selector| patch["spec"]["nodeSelector"] = selector),
+        Ok(selector) => {
+            selector.into_iter().for_each(|selector| set_field(&mut patch, ["spec", "nodeSelector"], selector))
+        }
         Err(message) => {
             plan.because(message.clone());
             plan.requeue_at(Some(time::after(now, NODE_RECHECK_SECONDS)));

@@ -28,6 +28,7 @@ use serde_json::{Value, json};
 
 use crate::{
     Controller, hash,
+    json_fields::set_field,
     requests::{self, ControllerEvent},
     time,
 };
@@ -204,7 +205,8 @@ fn decode(object: &Object) -> Value {
 /// What a copy of this ConfigMap or Secret holds.
 fn content(object: &Object) -> Value {
     let mut object = decode(object);
-    let fields = ["data", "binaryData"].map(|field| (field.to_owned(), object[field].take()));
+    let fields = ["data", "binaryData"]
+        .map(|field| (field.to_owned(), object.get_mut(field).map(Value::take).unwrap_or_default()));
     Value::Object(fields.into_iter().filter(|(_, it)| it.as_object().is_some_and(|it| !it.is_empty())).collect())
 }
 
@@ -281,13 +283,17 @@ fn new_copy(view: &View, workload: &Object, original: &Object, mut object: Value
         "apiVersion": "apps/v1", "kind": workload.value()["kind"], "name": workload.key.name(), "uid": workload.meta.uid,
         "controller": true,
     });
-    object["apiVersion"] = json!("v1");
-    object["kind"] = json!(if *resource == SECRETS { "Secret" } else { "ConfigMap" });
-    object["immutable"] = json!(true);
-    object["metadata"] = json!({
-        "name": name, "namespace": namespace, "ownerReferences": [owner],
-        "annotations": {COPY_OF: original.key.name(), LAST_SEEN: "true"},
-    });
+    set_field(&mut object, ["apiVersion"], json!("v1"));
+    set_field(&mut object, ["kind"], json!(if *resource == SECRETS { "Secret" } else { "ConfigMap" }));
+    set_field(&mut object, ["immutable"], json!(true));
+    set_field(
+        &mut object,
+        ["metadata"],
+        json!({
+            "name": name, "namespace": namespace, "ownerReferences": [owner],
+            "annotations": {COPY_OF: original.key.name(), LAST_SEEN: "true"},
+        }),
+    );
     let of = if *resource == SECRETS { Request::of::<Secret> } else { Request::of::<ConfigMap> };
     (suffix, of(&user(), namespace, &name, "", RequestAction::Create { object }))
 }

@@ -13,7 +13,7 @@ use copepod_api::{
 use copepod_store::View;
 use serde_json::{Value, json};
 
-use crate::{controller_refs, hash, requests, workloads::pod_template};
+use crate::{controller_refs, hash, json_fields::set_field, requests, workloads::pod_template};
 
 /// How many unused revisions are kept if the set does not say.
 const LIMIT: i32 = 10;
@@ -152,15 +152,15 @@ fn new_revision<S: TypedResource>(
     number: i64,
 ) -> Value {
     let mut labels = template["metadata"]["labels"].clone();
-    labels[label] = json!(hash);
+    set_field(&mut labels, [label], json!(hash));
     let mut patch = template.clone();
-    patch["$patch"] = json!("replace");
+    set_field(&mut patch, ["$patch"], json!("replace"));
     let mut metadata = json!({
         "name": name, "namespace": set.key().namespace(), "labels": labels,
         "ownerReferences": [controller_refs::controller_ref(set)],
     });
     if !set.meta().annotations.is_empty() {
-        metadata["annotations"] = json!(set.meta().annotations.to_map());
+        set_field(&mut metadata, ["annotations"], json!(set.meta().annotations.to_map()));
     }
     json!({
         "apiVersion": "apps/v1", "kind": "ControllerRevision", "metadata": metadata,

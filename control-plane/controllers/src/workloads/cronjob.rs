@@ -17,7 +17,7 @@ use copepod_api::{
 use copepod_store::{View, WatchEvent};
 use serde_json::{Value, json};
 
-use crate::{Controller, controller_refs, requests, time};
+use crate::{Controller, controller_refs, json_fields::set_field, requests, time};
 
 pub const CONTROLLER: Controller = Controller {
     name: "cronjob-controller",
@@ -206,10 +206,10 @@ fn job(context: &CronJobContext<'_>, name: &str, at: Timestamp, zone: &api_time:
     });
     for field in ["labels", "annotations"] {
         if template["metadata"][field].is_object() {
-            metadata[field] = template["metadata"][field].clone();
+            set_field(&mut metadata, [field], template["metadata"][field].clone());
         }
     }
-    metadata["annotations"][SCHEDULED] = json!(api_time::rfc3339_at(at, zone));
+    set_field(&mut metadata, ["annotations", SCHEDULED], json!(api_time::rfc3339_at(at, zone)));
     json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": template["spec"]})
 }
 

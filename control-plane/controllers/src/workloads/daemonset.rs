@@ -28,6 +28,7 @@ use self::{daemon_nodes::DaemonNodes, pod_changes::DaemonPodChanges};
 use crate::{
     Controller,
     controller_refs::{self, ClaimedObjects},
+    json_fields::set_field,
     pods, requests, time,
     workloads::{
         controller_revisions::{TemplateRevision, TemplateRevisions},
@@ -139,7 +140,7 @@ fn create(plan: &mut Plan, work: &DaemonSetContext<'_>, revision: &TemplateRevis
         pod_creation::names(work.view, work.set, work.set.key().name()).take(draft.create.len()).collect();
     for (node, name) in draft.create.iter().zip(&names) {
         let mut object = pod::for_node(work.set, template, revision, node);
-        object["metadata"]["name"] = json!(name);
+        set_field(&mut object, ["metadata", "name"], json!(name));
         plan.push(Request::of::<Pod>(
             work.user,
             work.set.key().namespace(),

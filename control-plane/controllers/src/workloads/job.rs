@@ -30,6 +30,7 @@ use serde_json::{Value, json};
 use crate::{
     Controller,
     controller_refs::{self, ClaimedObjects},
+    json_fields::{field_mut, set_field},
     requests, time,
     workloads::{pod_creation, replica_failure, replicas},
 };
@@ -367,7 +368,7 @@ fn create(plan: &mut Plan, work: &JobContext<'_>, tally: &JobPodCounts<'_>, want
     }
     let template = &work.job.object().value()["spec"]["template"];
     let mut base = pod_creation::pod_from_template(work.job, template);
-    base["metadata"]["finalizers"] = json!([TRACKING]);
+    set_field(&mut base, ["metadata", "finalizers"], json!([TRACKING]));
     let pods: Vec<(String, Value)> = match is_indexed(work.spec) {
         true => indexed_pods(plan, work, tally, &base, missing),
         false => {
@@ -377,7 +378,7 @@ fn create(plan: &mut Plan, work: &JobContext<'_>, tally: &JobPodCounts<'_>, want
     };
     let names: Vec<String> = pods.iter().map(|(name, _)| name.clone()).collect();
     for (name, mut object) in pods {
-        object["metadata"]["name"] = json!(name);
+        set_field(&mut object, ["metadata", "name"], json!(name));
         let namespace = work.job.key().namespace();
         plan.push(Request::of::<Pod>(work.user, namespace, &name, "", RequestAction::Create { object }));
     }
@@ -433,17 +434,19 @@ fn indexed_pods(
         .filter_map(|index| {
             let mut object = base.clone();
             for field in ["annotations", "labels"] {
-                object["metadata"][field][COMPLETION_INDEX] = json!(index.to_string());
+                set_field(&mut object, ["metadata", field, COMPLETION_INDEX], json!(index.to_string()));
             }
             if work.spec.backoff_limit_per_index.is_some() {
                 let failures = tally.index_failures.get(&index).copied().unwrap_or(0);
-                object["metadata"]["annotations"][FAILURE_COUNT] = json!(failures.to_string());
+                set_field(&mut object, ["metadata", "annotations", FAILURE_COUNT], json!(failures.to_string()));
             }
             if object["spec"]["hostname"].is_null() {
-                object["spec"]["hostname"] = json!(format!("{job}-{index}"));
+                set_field(&mut object, ["spec", "hostname"], json!(format!("{job}-{index}")));
             }
             for list in ["initContainers", "containers"] {
-                for container in object["spec"][list].as_array_mut().into_iter().flatten() {
+                for container in
+                    field_mut(&mut object, ["spec", list]).and_then(Value::as_array_mut).into_iter().flatten()
+                {
                     add_index_variable(container);
                 }
             }
@@ -461,8 +464,8 @@ fn add_index_variable(container: &mut Value) {
     }
     let path = format!("metadata.annotations['{COMPLETION_INDEX}']");
     let variable = json!({"name": NAME, "valueFrom": {"fieldRef": {"apiVersion": "v1", "fieldPath": path}}});
-    match container["env"].as_array_mut() {
+    match container.get_mut("env").and_then(Value::as_array_mut) {
         Some(variables) => variables.push(variable),
-        None => container["env"] = json!([variable]),
+        None => set_field(container, ["env"], json!([variable])),
     }
 }

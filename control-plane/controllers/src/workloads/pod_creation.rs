@@ -6,7 +6,7 @@ use copepod_api::{Key, TypedObject, TypedResource, resource};
 use copepod_store::View;
 use serde_json::{Value, json};
 
-use crate::{controller_refs, hash, workloads::compose};
+use crate::{controller_refs, hash, json_fields::set_field, workloads::compose};
 
 /// How many pods one event names.
 pub const NAMES_IN_EVENT: usize = 5;
@@ -30,7 +30,7 @@ pub fn pod_from_template<O: TypedResource>(owner: &TypedObject<O>, template: &Va
     });
     for field in ["labels", "annotations", "finalizers"] {
         if !template["metadata"][field].is_null() {
-            metadata[field] = template["metadata"][field].clone();
+            set_field(&mut metadata, [field], template["metadata"][field].clone());
         }
     }
     let mut pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": template["spec"]});

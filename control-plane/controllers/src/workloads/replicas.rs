@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 
 use crate::{
     controller_refs::{self, ClaimedObjects},
+    json_fields::set_field,
     pods::{self, ReplicaState},
     requests, time,
     workloads::{pod_creation, replica_failure},
@@ -245,7 +246,7 @@ fn create_missing<S: ReplicaKind>(
     let names: Vec<String> = pod_creation::names(view, set, set.key().name()).take(missing.min(burst)).collect();
     for name in &names {
         let mut object = object.clone();
-        object["metadata"]["name"] = json!(name);
+        set_field(&mut object, ["metadata", "name"], json!(name));
         plan.push(Request::of::<Pod>(user, set.key().namespace(), name, "", RequestAction::Create { object }));
     }
     let news = requests::ControllerEvent {

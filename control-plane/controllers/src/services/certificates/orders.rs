@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{AUTHORITY_NAMESPACE, user};
-use crate::{hash::fnv1a, requests};
+use crate::{hash::fnv1a, json_fields::set_field, requests};
 
 /// The annotation with it, in JSON.
 const ORDER: &str = "copepod.io/acme-order";
@@ -160,17 +160,17 @@ impl CertificateOrder {
     pub fn write(&self, object: Option<&Object>, key_pem: Option<Value>) -> Request {
         let mut value = json!({"metadata": {"annotations": {ORDER: json!(self).to_string()}}});
         if let Some(key) = key_pem {
-            value["data"] = json!({"tls.key": key});
+            set_field(&mut value, ["data"], json!({"tls.key": key}));
         }
         if let Some(object) = object {
             return requests::patch(&user(), object, value);
         }
         let key = CertificateOrder::key(&self.target());
-        value["apiVersion"] = json!("v1");
-        value["kind"] = json!("Secret");
-        value["type"] = json!(SECRET_TYPE);
-        value["metadata"]["name"] = json!(key.name());
-        value["metadata"]["namespace"] = json!(key.namespace());
+        set_field(&mut value, ["apiVersion"], json!("v1"));
+        set_field(&mut value, ["kind"], json!("Secret"));
+        set_field(&mut value, ["type"], json!(SECRET_TYPE));
+        set_field(&mut value, ["metadata", "name"], json!(key.name()));
+        set_field(&mut value, ["metadata", "namespace"], json!(key.namespace()));
         Request::of::<Secret>(&user(), key.namespace(), key.name(), "", RequestAction::Create { object: value })
     }
 }

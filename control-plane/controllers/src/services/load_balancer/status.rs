@@ -9,7 +9,7 @@ use copepod_api::{
 use serde_json::json;
 
 use super::{USER, ingress};
-use crate::requests;
+use crate::{json_fields::set_field, requests};
 
 #[derive(Default)]
 pub struct BalancerStatus<'a> {
@@ -31,7 +31,11 @@ impl BalancerStatus<'_> {
         let entries = self.addresses.map(|addresses| addresses.into_iter().map(entry).collect::<Vec<_>>());
         let mut patch = json!({});
         if let Some(entries) = entries.filter(|entries| entries != ingress(service)) {
-            patch["status"]["loadBalancer"]["ingress"] = json!((!entries.is_empty()).then_some(entries));
+            set_field(
+                &mut patch,
+                ["status", "loadBalancer", "ingress"],
+                json!((!entries.is_empty()).then_some(entries)),
+            );
         }
         let claims = [(PORTS_HELD, self.held), (PORTS_REQUESTED, self.requested)];
         if claims.iter().any(|(type_, claim)| PortClaim::of(service, type_) != *claim) {
@@ -39,10 +43,10 @@ impl BalancerStatus<'_> {
             let others = all.filter(|condition| claims.iter().all(|(type_, _)| condition.type_ != *type_)).cloned();
             let own = claims.iter().filter_map(|(type_, claim)| Some(claim.as_ref()?.condition(type_)));
             let conditions: Vec<_> = others.chain(own).collect();
-            patch["status"]["conditions"] = json!((!conditions.is_empty()).then_some(conditions));
+            set_field(&mut patch, ["status", "conditions"], json!((!conditions.is_empty()).then_some(conditions)));
         }
         if service.meta().annotations.get(ANNOUNCED_BY) != self.announcer {
-            patch["metadata"]["annotations"][ANNOUNCED_BY] = json!(self.announcer);
+            set_field(&mut patch, ["metadata", "annotations", ANNOUNCED_BY], json!(self.announcer));
         }
         (patch != json!({})).then(|| {
             let mut request = requests::patch(&User::system(USER), service.object(), patch);

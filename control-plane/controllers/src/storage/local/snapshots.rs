@@ -17,7 +17,7 @@ use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::{Value, json};
 
 use super::{clones::CloneSource, text, user};
-use crate::{Controller, requests};
+use crate::{Controller, json_fields::set_field, requests};
 
 pub const CONTROLLER: Controller =
     Controller { name: "local-snapshot-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
@@ -176,7 +176,7 @@ fn create_content(plan: &mut Plan, view: &View, snapshot: &Arc<Object>) {
         },
     });
     if let Some(class) = class {
-        spec["volumeSnapshotClassName"] = json!(class.key.name());
+        set_field(&mut spec, ["volumeSnapshotClassName"], json!(class.key.name()));
     }
     let object = json!({"apiVersion": format!("{GROUP}/v1"), "kind": "VolumeSnapshotContent", "metadata": {"name": key.name()}, "spec": spec});
     let mut request = requests::request_for(&user(), snapshot, RequestAction::Create { object });

@@ -16,7 +16,7 @@ use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::{Value, json};
 
 use super::former_writer;
-use crate::{Controller, requests};
+use crate::{Controller, json_fields::set_field, requests};
 
 pub const CONTROLLER: Controller =
     Controller { name: "host-path-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
@@ -36,11 +36,11 @@ pub fn prefer_neighbours(pod: &mut Value) {
     if compose::data_paths(pod).is_empty() || !pod["spec"]["affinity"]["podAffinity"][preferred].is_null() {
         return;
     }
-    pod["metadata"]["labels"][LABEL] = json!("true");
+    set_field(pod, ["metadata", "labels", LABEL], json!("true"));
     let labels =
         json!({PROJECT_LABEL: pod["metadata"]["labels"][PROJECT_LABEL].as_str().unwrap_or_default(), LABEL: "true"});
     let term = json!({"topologyKey": HOSTNAME, "labelSelector": {"matchLabels": labels}});
-    pod["spec"]["affinity"]["podAffinity"][preferred] = json!([{"weight": 100, "podAffinityTerm": term}]);
+    set_field(pod, ["spec", "affinity", "podAffinity", preferred], json!([{"weight": 100, "podAffinityTerm": term}]));
 }
 
 fn is_placed(pod: &&Arc<Object>) -> bool {

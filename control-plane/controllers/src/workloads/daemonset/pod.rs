@@ -12,7 +12,10 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::node_eligibility;
-use crate::workloads::{controller_revisions::TemplateRevision, pod_creation};
+use crate::{
+    json_fields::{field_mut, set_field},
+    workloads::{controller_revisions::TemplateRevision, pod_creation},
+};
 
 /// The label that says which template revision a pod has.
 pub const HASH: &str = "controller-revision-hash";
@@ -21,12 +24,14 @@ pub const HASH: &str = "controller-revision-hash";
 /// pods.
 pub fn for_node(set: &TypedObject<DaemonSet>, template: &PodSpec, revision: &TemplateRevision, node: &str) -> Value {
     let mut pod = pod_creation::pod_from_template(set, &revision.template);
-    pod["metadata"]["labels"][HASH] = json!(revision.hash);
-    pod["spec"]["tolerations"] = json!(node_eligibility::tolerations(template));
-    let required = &mut pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]["nodeSelectorTerms"];
+    set_field(&mut pod, ["metadata", "labels", HASH], json!(revision.hash));
+    set_field(&mut pod, ["spec", "tolerations"], json!(node_eligibility::tolerations(template)));
+    let path =
+        ["spec", "affinity", "nodeAffinity", "requiredDuringSchedulingIgnoredDuringExecution", "nodeSelectorTerms"];
+    let Some(required) = field_mut(&mut pod, path) else { return pod };
     let fields = json!([node_affinity::node_name_requirement(node)]);
     match required.as_array_mut() {
-        Some(terms) => terms.iter_mut().for_each(|term| term["matchFields"] = fields.clone()),
+        Some(terms) => terms.iter_mut().for_each(|term| set_field(term, ["matchFields"], fields.clone())),
         None => *required = json!([{"matchFields": fields}]),
     }
     pod

@@ -17,7 +17,7 @@ use super::{
     revision,
     rolling_update::{self, RollingUpdateLimits},
 };
-use crate::{controller_refs, pods, requests, workloads::pod_template};
+use crate::{controller_refs, json_fields::set_field, pods, requests, workloads::pod_template};
 
 /// One set, as it is and as it should be.
 pub struct ReplicaSetDraft {
@@ -233,9 +233,9 @@ impl<'a> DeploymentRollout<'a> {
             }
             self.collisions = Some(self.collisions.unwrap_or(0).wrapping_add(1));
         };
-        template["metadata"]["labels"][revision::TEMPLATE_HASH] = json!(hash);
+        set_field(&mut template, ["metadata", "labels", revision::TEMPLATE_HASH], json!(hash));
         let mut selector = spec["selector"].clone();
-        selector["matchLabels"][revision::TEMPLATE_HASH] = json!(hash);
+        set_field(&mut selector, ["matchLabels", revision::TEMPLATE_HASH], json!(hash));
         let draft = json!({
             "apiVersion": "apps/v1", "kind": "ReplicaSet",
             "metadata": {
@@ -420,9 +420,9 @@ impl<'a> DeploymentRollout<'a> {
             match &set.live {
                 None => {
                     let mut object = set.draft.clone();
-                    object["metadata"]["annotations"] = json!(set.annotations);
-                    object["spec"]["replicas"] = json!(set.replicas);
-                    object["spec"]["minReadySeconds"] = json!(set.min_ready_seconds);
+                    set_field(&mut object, ["metadata", "annotations"], json!(set.annotations));
+                    set_field(&mut object, ["spec", "replicas"], json!(set.replicas));
+                    set_field(&mut object, ["spec", "minReadySeconds"], json!(set.min_ready_seconds));
                     let namespace = self.deployment.key().namespace();
                     let create = RequestAction::Create { object };
                     plan.push(Request::of::<ReplicaSet>(user, namespace, &set.name, "", create));
@@ -457,18 +457,18 @@ impl<'a> DeploymentRollout<'a> {
 fn replica_set_patch(is: &ReplicaSetDraft, should: &ReplicaSetDraft) -> Option<Value> {
     let mut patch = json!({});
     if is.replicas != should.replicas {
-        patch["spec"]["replicas"] = json!(should.replicas);
+        set_field(&mut patch, ["spec", "replicas"], json!(should.replicas));
     }
     if is.min_ready_seconds != should.min_ready_seconds {
-        patch["spec"]["minReadySeconds"] = json!(should.min_ready_seconds);
+        set_field(&mut patch, ["spec", "minReadySeconds"], json!(should.min_ready_seconds));
     }
     for (key, value) in &should.annotations {
         if is.annotations.get(key) != Some(value) {
-            patch["metadata"]["annotations"][key] = json!(value);
+            set_field(&mut patch, ["metadata", "annotations", key], json!(value));
         }
     }
     for key in is.annotations.keys().filter(|key| !should.annotations.contains_key(*key)) {
-        patch["metadata"]["annotations"][key] = Value::Null;
+        set_field(&mut patch, ["metadata", "annotations", key], Value::Null);
     }
     (patch != json!({})).then_some(patch)
 }

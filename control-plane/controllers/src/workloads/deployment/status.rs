@@ -67,7 +67,7 @@ pub fn write(plan: &mut Plan, user: &User, rollout: &DeploymentRollout<'_>, now:
     let Some(own) = own else { return plan.push(status) };
     // The status goes before the annotation, which would change the revision that the status update expects.
     if let RequestAction::Patch { patch: Patch::Merge(patch) } = &mut plan.requests[own].action
-        && let Some(metadata) = patch["metadata"].as_object_mut()
+        && let Some(metadata) = patch.get_mut("metadata").and_then(|it| it.as_object_mut())
     {
         metadata.remove("resourceVersion");
     }

@@ -4,7 +4,10 @@ use copepod_api::{Object, TypedObject, k8s_openapi::api::apps::v1::StatefulSet};
 use serde_json::{Value, json};
 
 use super::volume_claims;
-use crate::workloads::pod_creation;
+use crate::{
+    json_fields::{field_mut, set_field},
+    workloads::pod_creation,
+};
 
 /// The labels with the identity of a pod, and with its revision. Services select a single pod by the first.
 const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
@@ -37,19 +40,19 @@ pub fn pod(set: &TypedObject<StatefulSet>, ordinal: i64, template: &Value, revis
     let name = name(set.key().name(), ordinal);
     let mut pod = pod_creation::pod_from_template(set, template);
     for (label, value) in labels(&name, ordinal) {
-        pod["metadata"]["labels"][label] = json!(value);
+        set_field(&mut pod, ["metadata", "labels", label], json!(value));
     }
-    pod["metadata"]["labels"][REVISION] = json!(revision);
-    pod["metadata"]["name"] = json!(name);
-    pod["spec"]["hostname"] = json!(name);
+    set_field(&mut pod, ["metadata", "labels", REVISION], json!(revision));
+    set_field(&mut pod, ["metadata", "name"], json!(name));
+    set_field(&mut pod, ["spec", "hostname"], json!(name));
     if let Some(service) = set.spec.as_ref().and_then(|spec| spec.service_name.as_deref()) {
-        pod["spec"]["subdomain"] = json!(service);
+        set_field(&mut pod, ["spec", "subdomain"], json!(service));
     }
-    let volumes = pod["spec"]["volumes"].take();
+    let volumes = field_mut(&mut pod, ["spec", "volumes"]).map(Value::take).unwrap_or_default();
     let volumes = volume_claims::volumes(set, ordinal, volumes.as_array().map_or(&[], Vec::as_slice));
     if !volumes.is_empty() {
-        pod["spec"]["volumes"] = json!(volumes);
-    } else if let Some(spec) = pod["spec"].as_object_mut() {
+        set_field(&mut pod, ["spec", "volumes"], json!(volumes));
+    } else if let Some(spec) = pod.get_mut("spec").and_then(Value::as_object_mut) {
         spec.remove("volumes");
     }
     pod
@@ -60,7 +63,7 @@ pub fn label_patch(pod: &Object, ordinal: i64) -> Option<Value> {
     let mut patch = json!({});
     for (label, value) in labels(pod.key.name(), ordinal) {
         if pod.meta.labels.get(label) != Some(value.as_str()) {
-            patch["metadata"]["labels"][label] = json!(value);
+            set_field(&mut patch, ["metadata", "labels", label], json!(value));
         }
     }
     (patch != json!({})).then_some(patch)

@@ -333,3 +333,15 @@ fn a_huge_number_of_replicas_is_only_a_number() {
     let plan = world.plan(&super::CONTROLLER, KEY);
     assert!(plan.requests.len() < 1000, "{}", plan.requests.len());
 }
+
+#[test]
+fn a_template_of_any_shape_gives_a_pod_for_the_registry_to_judge() {
+    let world = ControllerFixture::read("node n1 | statefulset web 1");
+    let set = world.view.get("default", "web").unwrap();
+    for odd in [json!(["app=db"]), json!("text"), json!(1), json!(true)] {
+        let labels = json!({"metadata": {"labels": odd}, "spec": {}});
+        assert_eq!(super::identity::pod(&set, 0, &labels, "r")["metadata"]["labels"], odd);
+        let spec = json!({"spec": odd});
+        assert_eq!(super::identity::pod(&set, 0, &spec, "r")["spec"], odd);
+    }
+}

@@ -12,7 +12,7 @@ use copepod_api::{
 use serde_json::{Value, json};
 
 use super::{StatefulSetContext, identity};
-use crate::{controller_refs, requests};
+use crate::{controller_refs, json_fields::set_field, requests};
 
 fn templates(set: &TypedObject<StatefulSet>) -> impl Iterator<Item = (&str, &Value)> {
     let templates = set.object().value()["spec"]["volumeClaimTemplates"].as_array().into_iter().flatten();
@@ -68,14 +68,14 @@ pub fn missing_claims(work: &StatefulSetContext<'_>, ordinal: i64) -> Vec<Reques
         let mut metadata = json!({"name": name, "namespace": set.key().namespace()});
         for field in ["labels", "annotations"] {
             if !value["metadata"][field].is_null() {
-                metadata[field] = value["metadata"][field].clone();
+                set_field(&mut metadata, [field], value["metadata"][field].clone());
             }
         }
         for (label, value) in work.spec.selector.match_labels.iter().flatten() {
-            metadata["labels"][label] = json!(value);
+            set_field(&mut metadata, ["labels", label], json!(value));
         }
         if RetentionPolicy::of(work).goes_with_set(false) {
-            metadata["ownerReferences"] = json!([controller_refs::controller_ref(set)]);
+            set_field(&mut metadata, ["ownerReferences"], json!([controller_refs::controller_ref(set)]));
         }
         let object = json!({
             "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": value["spec"],
