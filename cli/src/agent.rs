@@ -71,7 +71,7 @@ pub async fn run(agent: AgentRunArgs, stop: CancellationToken) -> CliResult {
     let (standing, told) = watch::channel(AgentConnectionState::default());
     let (on_trial, state) = (binaries.clone(), told.clone());
     let is_connected = move || std::future::ready(matches!(*state.borrow(), AgentConnectionState::Connected { .. }));
-    task::essential_until_done("binary trial", async move { on_trial.confirm_when_healthy(is_connected).await });
+    task::essential_until_done("agent trial", async move { on_trial.confirm_when_healthy(is_connected).await });
     task::essential_until_done("agent record", AgentRecord::begin(&config)?.follow(config.run_dir.clone(), told));
     // At shutdown the pods end before the agent does, and systemd has to wait for them.
     let patience = config.shutdown.all + STOP_MAX;

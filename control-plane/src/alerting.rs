@@ -5,6 +5,7 @@
 //! receivers in its last view.
 
 mod delivery;
+mod internal_errors;
 mod measurements;
 mod metrics;
 mod notifier;
@@ -27,7 +28,7 @@ use copepod_api::{
 };
 use copepod_apiserver::{DiagnosticsSource, HistorySource, Tunnels};
 use copepod_base::{lock, task};
-use copepod_diagnosis::FindingSubject;
+use copepod_diagnosis::{FindingSubject, REPORT_BUG};
 use copepod_nodes::NodeHub;
 use copepod_replica::Replica;
 use copepod_store::{ClusterStore, View, cluster_store::BoxFuture};
@@ -35,6 +36,8 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 
 pub use delivery::check_receiver;
+use internal_errors::PanicReport;
+pub use internal_errors::ServerPanics;
 pub(crate) use metrics::SCHEDULING_SECONDS;
 use notifier::Notifier;
 use servers::server;
@@ -56,6 +59,7 @@ pub struct ClusterAlerts {
     pub audit: Option<Arc<copepod_audit::AuditLog>>,
     pub hub: Arc<NodeHub>,
     pub clocks: Arc<ServerClocks>,
+    pub panics: Arc<ServerPanics>,
     /// The alerts of this server about itself.
     pub own: Mutex<Vec<Alert>>,
 }
@@ -74,6 +78,7 @@ impl ClusterAlerts {
     async fn evaluate(&self, measured: &measurements::MeasuredSymptoms) {
         let mut notifier = Notifier::new(AlertLedger::load(&self.store.view(), Timestamp::now()), true);
         let mut pause = INTERVAL;
+        let last_found = Arc::new(Mutex::new(Vec::new()));
         loop {
             notifier.wait(pause).await;
             let (view, began) = (self.store.view(), Instant::now());
@@ -82,8 +87,16 @@ impl ClusterAlerts {
             symptoms.extend(measured.current());
             symptoms.extend(self.wrong_clocks());
             symptoms.extend(self.states.current());
+            symptoms.extend(self.panics.of_cluster().into_iter().map(panic_symptom));
+            let last_found = last_found.clone();
             let observe = move || {
-                symptoms.extend(copepod_alerts::symptoms(&view, Timestamp::now()));
+                // After a panic the last symptoms stay, or all their alerts would be reported as resolved.
+                if let Ok(found) =
+                    task::contain("alert rules", "", || copepod_alerts::symptoms(&view, Timestamp::now()))
+                {
+                    *lock(&last_found) = found;
+                }
+                symptoms.extend(lock(&last_found).iter().cloned());
                 ledger.observe(&view, &symptoms, Timestamp::now());
                 ledger
             };
@@ -128,8 +141,10 @@ impl ClusterAlerts {
         let mut notifier = Notifier::new(AlertLedger::default(), false);
         loop {
             notifier.wait(INTERVAL).await;
+            let mut symptoms = self.own_symptoms();
+            symptoms.extend(self.panics.report_to(self.store.leader()).await.map(panic_symptom));
             let view = self.store.view();
-            notifier.ledger.observe(&view, &self.own_symptoms(), Timestamp::now());
+            notifier.ledger.observe(&view, &symptoms, Timestamp::now());
             notifier.send(&view);
             lock(&self.own).clone_from(&notifier.ledger.alerts);
         }
@@ -155,6 +170,10 @@ impl ClusterAlerts {
         alerts.retain(|alert| alert.ended.is_none());
         alerts
     }
+}
+
+fn panic_symptom(report: PanicReport) -> Symptom {
+    Symptom::new(AlertRule::INTERNAL_ERROR, server(&report.server), report.summary, REPORT_BUG)
 }
 
 fn is_visible(alert: &Alert, may_read: &dyn Fn(&Key) -> bool) -> bool {

@@ -12,8 +12,8 @@ use std::{
 
 use copepod_api::ClusterLevel;
 use copepod_backup::ENCRYPTED_BEGINNING;
-use copepod_encryption::DataKey;
 use copepod_base::task;
+use copepod_encryption::DataKey;
 use copepod_history::ChangeHistory;
 use copepod_replica::{Replica, ReplicaDirectory};
 use serde::{Deserialize, Serialize};

@@ -19,6 +19,7 @@ mod key_source;
 mod leader;
 mod membership;
 mod packing;
+mod panics;
 mod raft_cluster_store;
 mod readiness;
 mod server;

@@ -33,7 +33,7 @@ use tokio::{
     time::Instant,
 };
 
-use crate::{client_pace::ClientPace, fair_queue::FairQueue};
+use crate::{client_pace::ClientPace, fair_queue::FairQueue, panics::contain_write};
 
 /// Submissions that take turns to be decided. Each holds a few kilobytes; beyond this, callers wait in the order of
 /// their arrival. It is four times what the controllers submit for one namespace.
@@ -142,12 +142,13 @@ impl RaftClusterStore {
             let permit = self.workers.clone().acquire_owned().await;
             let worked = task::blocking("deferred validation", move || {
                 let mut dice = rand::rng();
-                let answers =
-                    work.run(&mut again, &mut TxnEnv { now: Timestamp::now(), dice: &mut || dice.next_u64() });
+                let mut env = TxnEnv { now: Timestamp::now(), dice: &mut || dice.next_u64() };
+                let answers = contain_write(&mut again, |requests| work.run(requests, &mut env));
                 drop(permit);
-                (again, answers)
+                answers.map(|answers| (again, answers))
             });
-            (requests, answers) = worked.await.map_err(|error| failed(Status::internal(error.to_string())))?;
+            let worked = worked.await.unwrap_or_else(|error| Err(Status::internal(error)));
+            (requests, answers) = worked.map_err(failed)?;
         }
         let why =
             "the object was modified during every attempt to validate this large write; try again, or split the write";
@@ -357,7 +358,11 @@ impl Decider {
         let at = time::of_next_transaction(base.at(), Timestamp::now());
         let dice = &mut self.dice;
         let mut env = TxnEnv { now: at, dice: &mut || dice.next_u64() };
-        match copepod_registry::transact_in_line(&base, &mut requests, &mut env, answers) {
+        // A view never changes, so a panic leaves `speculative` as it was.
+        let outcome = contain_write(&mut requests, |requests| {
+            copepod_registry::transact_in_line(&base, requests, &mut env, answers)
+        });
+        match outcome.unwrap_or_else(|status| LineOutcome::Done(Err(TransactError::Refused(status)))) {
             LineOutcome::Done(Ok(transaction)) if !transaction.txn.ops.is_empty() => {
                 let (last, known) = watch::channel(None);
                 (self.speculative, self.last) = (Some((term, transaction.view.clone())), Some(known));

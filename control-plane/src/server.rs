@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     ServerError,
     admin_api::{self, AdminApi},
-    alerting::{ClusterAlerts, StateComparison},
+    alerting::{ClusterAlerts, ServerPanics, StateComparison},
     audit::ServerAudit,
     backups::ClusterBackups,
     clocks::ServerClocks,
@@ -194,8 +194,10 @@ fn assemble(
         audit: audit.source.log.clone(),
         hub,
         clocks,
+        panics: ServerPanics::new(&config.name, forwarder.clone()),
         own: Default::default(),
     });
+    let grpc = grpc.merge(alerts.panics.clone().router());
     let encryption = Arc::new(ServerEncryption {
         data_dir: config.data_dir.clone(),
         keys: keys.clone(),

@@ -108,6 +108,7 @@ pub async fn run_agent(
             optional(pod_resources.as_ref().map(|at| pod_resources::serve(at, devices.clone(), &workers))),
         )
         .boxed(),
+        task::exit_on_end("panic report", conditions.follow_panics()).boxed(),
         // The final statuses of pods that end with their machine must still reach the control plane.
         async {
             stop.cancelled().await;

@@ -146,6 +146,10 @@ impl AlertLedger {
             self.pending.insert(id.clone(), since);
             let may_start = second - since.as_second() >= symptom.rule.wait && n_new < NEW_ALERTS_MAX;
             match places.get(&id).copied() {
+                // One alert stands for all panics of a process, and names the current ones.
+                Some(place) if self.alerts[place].ended.is_none() && symptom.rule == AlertRule::INTERNAL_ERROR => {
+                    self.alerts[place].message = start(view, symptom, since, now).message;
+                }
                 Some(place) if self.alerts[place].ended.is_none() => (),
                 // Some receiver has not been told of its end yet.
                 Some(place) if may_start => {
@@ -232,7 +236,9 @@ fn grace_after_election(name: &str) -> i64 {
 }
 
 fn start(view: &View, symptom: &Symptom, since: Timestamp, now: Timestamp) -> Alert {
-    let (message, cure) = match (symptom.text.clone(), explain(view, symptom, now)) {
+    // An object that makes its diagnosis panic still gets its alert, and so do all others.
+    let cause = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| explain(view, symptom, now)));
+    let (message, cure) = match (symptom.text.clone(), cause.unwrap_or(None)) {
         (Some((count, _)), Some((cause, cure))) => (format!("{count}; {cause}"), cure),
         (Some(text), None) | (None, Some(text)) => text,
         (None, None) => ("the cause is not known".to_owned(), ASK_WHY.to_owned()),

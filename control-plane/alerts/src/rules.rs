@@ -14,7 +14,9 @@ use copepod_api::{
     time::{self, SignedDuration, cron::Schedule},
 };
 use copepod_controllers::services::certificates;
-use copepod_diagnosis::{FindingSubject, condition, is_unhealthy, items, json_of, text, time_of};
+use copepod_diagnosis::{
+    FindingSubject, INTERNAL_ERROR, REPORT_BUG, condition, is_unhealthy, items, json_of, text, time_of,
+};
 use copepod_store::View;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -80,6 +82,7 @@ rules! {
     SERVER_STALLED: "ServerStalled" Critical 10,
     SERVER_STATE_DIFFERS: "ServerStateDiffers" Critical 0,
     AUDIT_FAILING: "AuditLogFailing" Warning 0,
+    INTERNAL_ERROR: "InternalError" Warning 0,
 }
 
 /// Something that is wrong at this moment.
@@ -131,6 +134,11 @@ pub fn symptoms(view: &View, now: Timestamp) -> Vec<Symptom> {
         let value = head(node);
         if node.node_facts().health == NodeReadiness::Ready {
             for unhealthy in items(&value["status"]["conditions"]).iter().filter(|it| is_unhealthy("Node", it)) {
+                if unhealthy["type"] == INTERNAL_ERROR {
+                    let message = text(&unhealthy["message"]).to_owned();
+                    found.push(Symptom::new(AlertRule::INTERNAL_ERROR, FindingSubject::of(node), message, REPORT_BUG));
+                    continue;
+                }
                 let is_pressure = text(&unhealthy["type"]).ends_with("Pressure");
                 found.push(Symptom::of(
                     if is_pressure { AlertRule::NODE_PRESSURE } else { AlertRule::NODE_DEGRADED },

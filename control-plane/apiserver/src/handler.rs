@@ -1,7 +1,7 @@
 //! The entry point of every request: authenticates, classifies and authorizes it, and then calls the handler of its
 //! route.
 
-use std::{panic::AssertUnwindSafe, sync::Arc, time::Instant};
+use std::{sync::Arc, time::Instant};
 
 use axum::{
     Router,
@@ -15,9 +15,9 @@ use copepod_access::{
     permissions::{self, EndpointKind},
 };
 use copepod_api::{Status, StatusResult, User, resource::SERVICE_ACCOUNTS};
+use copepod_base::task;
 use copepod_registry::{Catalog, ConversionWebhook};
 use copepod_store::View;
-use futures::FutureExt;
 use http::{HeaderValue, Method, header::CACHE_CONTROL};
 
 use crate::{
@@ -37,6 +37,7 @@ use crate::{
     nodes::{logs, proxy, resource_metrics, streams},
     objects::{list, read, watch, write},
     openapi,
+    request_line::RequestLine,
     requests::{
         body, compression, leader_forwarding,
         negotiation::{self, ResponseFormat, SupportedFormats},
@@ -72,6 +73,7 @@ async fn handle(State(front): State<Arc<ApiFrontend>>, mut request: Request) -> 
     let takes_gzip = compression::accepts_gzip(request.headers());
     let since = Instant::now();
     let mut counted = RequestAccounting { labels: RequestLabels::of_path(), class: None };
+    let line = RequestLine::of(&request);
     let answered = async {
         let wanted = timeout::from_uri(request.uri())?;
         tokio::select! {
@@ -81,13 +83,10 @@ async fn handle(State(front): State<Arc<ApiFrontend>>, mut request: Request) -> 
         }
     };
     // A panic fails this request only, and not the others on its connection.
-    let mut response = match AssertUnwindSafe(answered).catch_unwind().await {
+    let mut response = match task::contain_async("API request", &line, answered).await {
         Ok(Ok(response)) => response,
         Ok(Err(status)) => response::from_status(&status, encoding),
-        Err(_) => response::from_status(
-            &Status::internal("internal error while handling the request; see the server log"),
-            encoding,
-        ),
+        Err(_) => response::from_status(&line.panicked(), encoding),
     };
     // Responses depend on the user and on the current state, so caches may neither share them nor reuse them unchecked.
     if !response.headers().contains_key(CACHE_CONTROL) {

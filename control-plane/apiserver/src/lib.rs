@@ -20,6 +20,7 @@ mod monitoring;
 mod nodes;
 mod objects;
 mod openapi;
+mod request_line;
 mod requests;
 mod reviews;
 mod route;

@@ -25,6 +25,9 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_sec
 /// cost a few hundred tries a second.
 const FINAL_RETRY: Backoff = Backoff::new(RETRY.first, Duration::from_secs(300));
 
+/// After a panic, which is a bug that only a changed object avoids. Such a change wakes the key anyway.
+pub const PANIC_RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
+
 /// How many keys are reconciled before the next events are read, so that a burst of keys does not hide what changes
 /// meanwhile.
 const KEYS_A_ROUND: usize = 128;
@@ -154,6 +157,13 @@ impl ReconcileQueue {
         }
         self.processing.insert(work.clone(), is_status.then_some(now));
         true
+    }
+
+    /// Records that the call of `reconcile` has panicked. The key is reconciled again with backoff.
+    pub fn record_panic(&mut self, work: &ReconcileItem, now: Duration) {
+        let refusals = self.refusals.entry(work.clone()).or_default();
+        *refusals = Refusals { n: refusals.n + 1, is_final: false };
+        self.timers.set(work, Some(now + PANIC_RETRY.delay(refusals.n)));
     }
 
     /// Records how long the call of `reconcile` took that has just ended.

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::{
     finding::{Cause, Finding},
-    inquiry::{Inquiry, items, refusal, text},
+    inquiry::{INTERNAL_ERROR, Inquiry, REPORT_BUG, items, refusal, text},
 };
 
 /// Conditions that should hold, of built-in kinds, of those that follow Kubernetes' conventions, and of gateways.
@@ -120,6 +120,7 @@ fn classify(object: &Value, (type_, reason): (&str, &str), message: &str) -> (Ca
         ("Node", "AddressConflict", _) | ("Node", _, PROBES_UNANSWERED) => {
             (Cause::NodeUnhealthy, "compare the nodes' addresses in `copepod get nodes -o wide`")
         }
+        ("Node", INTERNAL_ERROR, _) => (Cause::InternalError, REPORT_BUG),
         ("Node", "DiskPressure", _) => (Cause::NodeUnhealthy, "free disk space on the node; it evicts pods until then"),
         ("Node", "MemoryPressure" | "PIDPressure", _) => (
             Cause::NodeUnhealthy,

@@ -46,6 +46,8 @@ pub enum Cause {
     Warning,
     /// An alert that rests on measurements, such as errors of a route or a full disk.
     Alert,
+    /// A part of Copepod panics on the object.
+    InternalError,
     /// The reader may not read something that the diagnosis needs.
     Hidden,
     /// A cause that a later version has added.

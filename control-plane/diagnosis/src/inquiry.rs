@@ -1,5 +1,7 @@
 //! One diagnosis in progress: what its reader may see, and what has been found.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
 use copepod_api::{
     Key, Object, Resource, Timestamp,
     resource::{EVENTS, NAMESPACES},
@@ -9,6 +11,15 @@ use copepod_store::View;
 use serde_json::Value;
 
 use crate::finding::{Cause, Finding};
+
+/// The reason of an event about a panic, and the condition of a node whose agent had one.
+pub const INTERNAL_ERROR: &str = "InternalError";
+
+pub const REPORT_BUG: &str = "this is a bug in Copepod: report it with the panic from the log. Until it is fixed, \
+                              change or delete the object that triggers it";
+
+/// Work that keeps panicking renews its event more often than this.
+const PANIC_EVENT_SECONDS: i64 = 600;
 
 /// Cures for refusals of admission. A refusal is stored as text, in the wording that Kubernetes has made a convention.
 const REFUSALS: &[(&str, &str)] = &[
@@ -93,8 +104,16 @@ impl<'a> Inquiry<'a> {
             return;
         }
         let mut has_writes = false;
-        for controller in ALL.iter().filter(|it| !skipped.contains(&it.name) && (it.all)(view).contains(key)) {
-            let plan = (controller.reconcile)(view, key, self.now);
+        for controller in ALL.iter().filter(|it| !skipped.contains(&it.name)) {
+            // The leader reports these panics when it runs the controller. Here they must not hide other findings.
+            if !catch_unwind(AssertUnwindSafe(|| (controller.all)(view).contains(key))).unwrap_or(false) {
+                continue;
+            }
+            let Ok(plan) = catch_unwind(AssertUnwindSafe(|| (controller.reconcile)(view, key, self.now))) else {
+                let message = format!("the {} controller panics on it", controller.name);
+                self.findings.push(Finding::new(Cause::InternalError, object, message).cure(REPORT_BUG));
+                continue;
+            };
             has_writes |=
                 plan.requests.iter().any(|it| it.target.resource != EVENTS && &*it.target.subresource != "status");
             let reasons = plan.reasons.iter().map(|reason| self.without_other_namespaces(reason, namespace));
@@ -110,6 +129,20 @@ impl<'a> Inquiry<'a> {
             if let Some(event) = self.events(object).into_iter().rfind(is_refusal) {
                 self.findings.push(refusal(object, text(&event["message"])));
             }
+        }
+    }
+
+    /// A recent panic on the object, as its events tell.
+    pub fn explain_panic(&mut self, object: &Object) {
+        let is_recent = |at: Timestamp| self.now.duration_since(at).as_secs() < PANIC_EVENT_SECONDS;
+        let is_panic = |event: &Value| event["reason"] == INTERNAL_ERROR && event_time(event).is_some_and(is_recent);
+        let Some(event) = self.events(object).into_iter().rfind(is_panic) else { return };
+        let finding = Finding::new(Cause::InternalError, object, text(&event["message"])).cure(REPORT_BUG);
+        // It may have worked since.
+        let finding = Finding { past: event_time(&event), ..finding };
+        let is_told = |it: &Finding| it.object == finding.object && it.cause == Cause::InternalError;
+        if !self.findings.iter().any(is_told) {
+            self.findings.push(finding);
         }
     }
 

@@ -24,7 +24,7 @@ use serde_json::Value;
 pub use conditions::{condition, is_unhealthy};
 pub use finding::{Cause, ContainerLogChoice, Finding, FindingSubject};
 use inquiry::Inquiry;
-pub use inquiry::{items, json_of, text, time_of};
+pub use inquiry::{INTERNAL_ERROR, REPORT_BUG, items, json_of, text, time_of};
 
 /// How many objects that hold up the deletion of a namespace are named.
 const HOLDERS_MAX: usize = 10;
@@ -58,6 +58,7 @@ pub fn diagnose(view: &View, key: &Key, may_read: &dyn Fn(&Key) -> bool, now: Ti
         _ => explain_other(&mut inquiry, object, &value),
     }
     explain_deletion(&mut inquiry, object);
+    inquiry.explain_panic(object);
     inquiry.findings
 }
 
@@ -82,7 +83,8 @@ fn explain_other(inquiry: &mut Inquiry<'_>, object: &Object, value: &Value) {
     inquiry.ask_controllers(object, &[]);
     // Of a kind that another program controls, events may be all there is to know.
     if inquiry.findings.is_empty() && value["kind"] != "Node" {
-        let warnings = inquiry.events(object).into_iter().rev().filter(|event| event["type"] == "Warning");
+        let is_warning = |event: &Value| event["type"] == "Warning" && event["reason"] != INTERNAL_ERROR;
+        let warnings = inquiry.events(object).into_iter().rev().filter(is_warning);
         for event in warnings.take(EVENTS_MAX) {
             let message = format!("{}: {}", text(&event["reason"]), text(&event["message"]));
             let past = inquiry::event_time(&event).or(object.meta.creation_timestamp);

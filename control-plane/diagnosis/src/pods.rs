@@ -36,6 +36,7 @@ pub fn explain_all<'a>(inquiry: &mut Inquiry<'a>, mut pods: Vec<&'a Object>) {
     let first = inquiry.findings.len();
     for pod in scheduled.chain(unscheduled) {
         let known = inquiry.findings.len();
+        inquiry.explain_panic(pod);
         explain(inquiry, pod);
         for finding in inquiry.findings.split_off(known) {
             let is_same = |other: &Finding| other.cause == finding.cause && other.container == finding.container;

@@ -9,6 +9,7 @@
 use std::{
     borrow::Cow,
     collections::{BTreeMap, BTreeSet},
+    panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,
 };
 
@@ -64,6 +65,8 @@ pub struct RouteTable {
     has_ingresses: bool,
     /// Secrets and ConfigMaps that were looked into, whether or not they are there.
     of_gateways: BTreeSet<Key>,
+    /// Routes whose compilation has panicked since `take_panicked`.
+    panicked: BTreeSet<Key>,
 }
 
 #[derive(Debug)]
@@ -93,6 +96,11 @@ impl RouteTable {
         let mut table = RouteTable::default();
         table.rebuild(view);
         table
+    }
+
+    /// The routes that are not served because their compilation has panicked. Each is returned once.
+    pub fn take_panicked(&mut self) -> BTreeSet<Key> {
+        std::mem::take(&mut self.panicked)
     }
 
     pub fn entries(&self) -> &BTreeMap<RouteEntryKey, RouteEntry> {
@@ -235,8 +243,11 @@ impl RouteTable {
     fn compile(&mut self, known: &mut KnownListeners<'_>, mut keys: BTreeSet<Key>, changes: &mut EntryChanges) {
         let view = known.view;
         for key in &keys {
+            let cost = || view.object(key).and_then(|object| shared_limits::cost_of(known, object).ok());
+            // `route` computes it again, and reports the panic.
+            let cost = catch_unwind(AssertUnwindSafe(cost)).unwrap_or(None);
             let costs = &mut self.namespaces.entry(key.name.namespace.clone()).or_default().costs;
-            match view.object(key).and_then(|object| shared_limits::cost_of(known, object).ok()) {
+            match cost {
                 Some(cost) => costs.insert(key.clone(), cost.total),
                 None => costs.remove(key),
             };
@@ -254,7 +265,11 @@ impl RouteTable {
         }
         let mut hosts = BTreeSet::new();
         for key in keys {
-            let route = view.object(&key).map(|object| self.route(known, object));
+            let route = catch_unwind(AssertUnwindSafe(|| view.object(&key).map(|object| self.route(known, object))));
+            if route.is_err() {
+                self.panicked.insert(key.clone());
+            }
+            let route = route.unwrap_or(None);
             self.replace(key, route, &mut hosts, changes);
         }
         hosts.iter().for_each(|host| self.merge(host, changes));

@@ -295,7 +295,9 @@ impl NodeService {
         let mut is_lost = false;
         if session.send(to_node::Message::Welcome(welcome)).await.is_ok() {
             self.hub.queue_sync(session.clone(), from);
-            is_lost = reader::read_session(&*self.store, &self.hub, &session, inbound).await;
+            let reading = reader::read_session(&*self.store, &self.hub, &session, inbound);
+            // After a panic the session is closed like any other, and the agent reconnects with backoff.
+            is_lost = task::contain_async("node reports", &session.node, reading).await.unwrap_or(false);
         }
         self.hub.close(&session, is_lost);
         tracing::info!(node = &*session.node, is_lost, "session ends");

@@ -26,6 +26,8 @@ mod served_routes;
 mod service_account;
 mod storage_object_in_use_protection;
 
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+
 use copepod_api::{Request, Resource, Status, StatusResult};
 use serde_json::Value;
 
@@ -58,44 +60,60 @@ struct AdmissionPlugin {
 const NONE: AdmissionPlugin =
     AdmissionPlugin { mutate: |_, _, _| Ok(()), validate: |_, _, _| Ok(()), charge: |_, _, _| Ok(()) };
 
+macro_rules! named {
+    ($($module:ident,)*) => { &[$((stringify!($module), $module::PLUGIN)),*] };
+}
+
 /// In Kubernetes' order.
-const PLUGINS: &[AdmissionPlugin] = &[
-    disabled_fields::PLUGIN,
-    limit_ranger::PLUGIN,
-    service_account::PLUGIN,
-    mirror_pods::PLUGIN,
-    priority::PLUGIN,
-    runtime_class::PLUGIN,
-    default_toleration_seconds::PLUGIN,
-    default_class::PLUGIN,
-    image_pins::PLUGIN,
-    rollout_annotations::PLUGIN,
-    served_routes::PLUGIN,
-    gateway_settings::PLUGIN,
-    storage_object_in_use_protection::PLUGIN,
-    claim_resize::PLUGIN,
-    network_limits::PLUGIN,
-    pod_security::PLUGIN,
-    pod_resize::PLUGIN,
-    autoscaler_limits::PLUGIN,
-    generated_objects::PLUGIN,
-    cluster_level::PLUGIN,
-    resource_quota::PLUGIN,
+const PLUGINS: &[(&str, AdmissionPlugin)] = named![
+    disabled_fields,
+    limit_ranger,
+    service_account,
+    mirror_pods,
+    priority,
+    runtime_class,
+    default_toleration_seconds,
+    default_class,
+    image_pins,
+    rollout_annotations,
+    served_routes,
+    gateway_settings,
+    storage_object_in_use_protection,
+    claim_resize,
+    network_limits,
+    pod_security,
+    pod_resize,
+    autoscaler_limits,
+    generated_objects,
+    cluster_level,
+    resource_quota,
 ];
+
+/// The payload of a panic that came from an admission plugin, for the boundary that stops it.
+pub struct AdmissionPanic {
+    pub plugin: &'static str,
+}
 
 /// Runs all plugins' `mutate`.
 pub(crate) fn mutate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &mut Value) -> StatusResult<()> {
-    PLUGINS.iter().try_for_each(|plugin| (plugin.mutate)(txn, write, object))
+    each_plugin(|plugin| (plugin.mutate)(txn, write, object))
 }
 
 /// Runs all plugins' `validate`.
 pub(crate) fn validate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &Value) -> StatusResult<()> {
-    PLUGINS.iter().try_for_each(|plugin| (plugin.validate)(txn, write, object))
+    each_plugin(|plugin| (plugin.validate)(txn, write, object))
 }
 
 /// Runs all plugins' `charge`.
 pub(crate) fn charge(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &Value) -> StatusResult<()> {
-    PLUGINS.iter().try_for_each(|plugin| (plugin.charge)(txn, write, object))
+    each_plugin(|plugin| (plugin.charge)(txn, write, object))
+}
+
+fn each_plugin(mut step: impl FnMut(&AdmissionPlugin) -> StatusResult<()>) -> StatusResult<()> {
+    PLUGINS.iter().try_for_each(|(name, plugin)| {
+        let outcome = catch_unwind(AssertUnwindSafe(|| step(plugin)));
+        outcome.unwrap_or_else(|_| resume_unwind(Box::new(AdmissionPanic { plugin: name })))
+    })
 }
 
 impl ObjectWrite<'_> {
@@ -124,5 +142,16 @@ fn join_faults(faults: &[String]) -> String {
     match faults {
         [one] => one.clone(),
         many => format!("[{}]", many.join(", ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_panic_names_its_plugin() {
+        let payload = catch_unwind(|| each_plugin(|_| panic!("broken"))).unwrap_err();
+        assert_eq!(payload.downcast_ref::<AdmissionPanic>().unwrap().plugin, "disabled_fields");
     }
 }

@@ -32,6 +32,7 @@ use std::sync::{Arc, LazyLock};
 use copepod_api::{Resource, Timestamp, Txn, WriteResponse};
 use copepod_store::{View, WatchEvent};
 
+pub use admission::AdmissionPanic;
 pub use catalog::Catalog;
 pub use conversion_webhook::{ConversionCall, ConversionWebhook};
 pub use dynamic_admission::{ConnectRequest, admit_connect};

@@ -61,11 +61,37 @@ pub struct Scheduler {
     shapes: PodShapeCache,
     /// The revision of the view that `schedule` saw last; `None` before its first call.
     seen: Option<Revision>,
+    isolation: Option<Arc<dyn SchedulerIsolation>>,
+}
+
+/// Lets whoever runs a scheduler find the pods or the node that make it panic, and go on without them.
+pub trait SchedulerIsolation: Send + Sync {
+    /// The scheduler begins to work on these objects: a node, a pod, or pods that are equal to it. Empty when its work
+    /// concerns no object in particular.
+    fn works_on(&self, objects: &[Arc<Object>]);
+
+    /// Whether the scheduler is to act as if the object did not exist. The answer must not change while it lives.
+    fn is_set_aside(&self, object: &Object) -> bool;
 }
 
 impl Scheduler {
     pub fn new() -> Self {
         Scheduler::default()
+    }
+
+    pub fn with_isolation(isolation: Arc<dyn SchedulerIsolation>) -> Self {
+        Scheduler { isolation: Some(isolation), ..Scheduler::default() }
+    }
+
+    fn work_on(&self, objects: &[Arc<Object>]) {
+        self.isolation.iter().for_each(|isolation| isolation.works_on(objects));
+    }
+
+    /// Begins to work on a pod or a node, unless it is set aside.
+    fn takes_up(&self, object: &Arc<Object>) -> bool {
+        let is_set_aside = self.isolation.as_ref().is_some_and(|isolation| isolation.is_set_aside(object));
+        self.work_on(if is_set_aside { &[] } else { std::slice::from_ref(object) });
+        !is_set_aside
     }
 
     /// Updates the table and the queue with the events since the last call of `note` or `schedule`, and decides
@@ -88,12 +114,14 @@ impl Scheduler {
         self.catch_up(view);
 
         let mut output = SchedulingDecisions::new(now);
-        for pod in self.queue.take_gated() {
+        for pod in self.queue.take_gated().collect::<Vec<_>>() {
+            self.work_on(std::slice::from_ref(&pod));
             output.note(&pod, "SchedulingGated", "Scheduling is blocked due to non-empty scheduling gates", None);
         }
         let mut bound: Vec<Arc<Object>> = Vec::new();
         let mut settled: BTreeSet<Key> = BTreeSet::new();
         for class in self.queue.classes() {
+            self.work_on(&class.pods);
             let claims = VolumeBindingState::of(&self.table, view, &class.shape);
             if let (Some(node), Some(message)) = (&claims.awaited, &claims.obstacle) {
                 for pod in &class.pods {
@@ -142,6 +170,7 @@ impl Scheduler {
             self.preempt_lower_priority(view, &class.shape, left, &mut output);
             held.iter().for_each(|name| drop(self.table.remove(name)));
         }
+        self.work_on(&[]);
         // The table holds what the view says, and a binding is only a request until it comes back as an event. Until
         // then the pods stay in the queue, so a refused binding is tried again with the next call.
         for pod in &bound {
@@ -198,9 +227,11 @@ impl Scheduler {
     }
 
     fn rebuild(&mut self, view: &View) {
-        *self = Scheduler::default();
+        *self = Scheduler { isolation: self.isolation.take(), ..Scheduler::default() };
         for node in view.objects(&resource::NODES, None) {
-            self.table.put_node(node);
+            if self.takes_up(node) {
+                self.table.put_node(node);
+            }
         }
         for pod in view.objects(&resource::PODS, None) {
             self.add_pod(pod);
@@ -209,8 +240,10 @@ impl Scheduler {
 
     fn handle_event(&mut self, view: &View, event: &WatchEvent) {
         match &event.object.key.resource {
-            resource if *resource == resource::NODES => self.handle_node_event(view, event),
-            resource if *resource == resource::PODS => self.handle_pod_event(event),
+            resource if *resource == resource::NODES && self.takes_up(&event.object) => {
+                self.handle_node_event(view, event)
+            }
+            resource if *resource == resource::PODS && self.takes_up(&event.object) => self.handle_pod_event(event),
             resource if CLAIM_RESOURCES.contains(resource) => self.queue.wake_with_claims(),
             _ => {}
         }
@@ -303,6 +336,9 @@ impl Scheduler {
 
     /// Records on which node a pod is, or that it waits for one. True if it takes room on a node.
     fn add_pod(&mut self, object: &Arc<Object>) -> bool {
+        if !self.takes_up(object) {
+            return false;
+        }
         if object.facts().has_ended() {
             self.table.remove(&object.key.name);
             return false;

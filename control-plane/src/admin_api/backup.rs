@@ -22,6 +22,7 @@ use copepod_api::{
 };
 use copepod_backup::{ClusterLineage, LINEAGE_NAMESPACE, SavedVolume};
 use copepod_base::task;
+use copepod_controllers::json_fields::set_field;
 use copepod_replica::{Founder, RecoveredCluster, RecoveryError, SnapshotError, crc32c};
 use copepod_store::{ClusterStore, View};
 use serde::{Deserialize, Serialize};
@@ -194,14 +195,14 @@ fn hold_back(view: View, claims: &[SavedVolume], suspended: &mut Vec<String>) ->
     for claim in claims {
         let stored = view.object(&Key::new(PERSISTENT_VOLUME_CLAIMS, claim.namespace.as_str(), claim.name.as_str()));
         let hold = |claim: &mut Value| {
-            claim["metadata"]["annotations"][AWAITS_RESTORE_ANNOTATION] = AWAITS_RESTORE_IF_LOST.into()
+            set_field(claim, ["metadata", "annotations", AWAITS_RESTORE_ANNOTATION], AWAITS_RESTORE_IF_LOST.into())
         };
         let is_free = |stored: &&Arc<Object>| stored.meta.annotations.get(AWAITS_RESTORE_ANNOTATION).is_none();
         ops.extend(stored.filter(is_free).map(|stored| put(stored, &hold)));
     }
     for schedule in view.objects(&BACKUP_SCHEDULES, None).filter(|it| it.value()["spec"]["suspend"] != true) {
         suspended.push(schedule.key.name().to_owned());
-        ops.push(put(schedule, &|schedule| schedule["spec"]["suspend"] = true.into()));
+        ops.push(put(schedule, &|schedule| set_field(schedule, ["spec", "suspend"], true.into())));
     }
     match ops.is_empty() {
         true => view,

@@ -60,7 +60,9 @@ impl Autoscaling {
                 }
             };
             for key in risen.iter().flat_map(|service| followers(service)).collect::<Vec<_>>() {
-                let requests = self.reconcile(&store.view(), &key, Timestamp::now()).requests;
+                let plan = || self.reconcile(&store.view(), &key, Timestamp::now());
+                let requests =
+                    super::controller_manager::contain_key(&store, &self, &key, plan).unwrap_or_default().requests;
                 if !requests.is_empty()
                     && let Err(status) = store.submit(requests).await
                 {

@@ -20,6 +20,7 @@ use copepod_api::{
 use copepod_archive::{VolumeLink, VolumeOperation};
 use copepod_backup::{BackupReport, BackupSource, ClusterLineage, LINEAGE_NAMESPACE, SavedVolume, size_for_people};
 use copepod_base::task;
+use copepod_controllers::json_fields::set_field;
 use copepod_store::ClusterStore;
 use futures::{StreamExt, TryStreamExt};
 use serde_json::{Value, json};
@@ -149,7 +150,10 @@ pub async fn run(backups: Arc<ClusterBackups>) {
         for key in keys {
             let Some(schedule) = backups.store.view().object(&key).cloned() else { continue };
             let now = Timestamp::now();
-            let written = match next_step(schedule.value(), now) {
+            let Ok(step) = task::contain("backup schedule", &key, || next_step(schedule.value(), now)) else {
+                continue;
+            };
+            let written = match step {
                 Step::BackUp => back_up(&backups, &schedule, elected).await,
                 Step::Report { reason, is_repeated } => {
                     let message = match reason {
@@ -200,7 +204,7 @@ async fn back_up(backups: &Arc<ClusterBackups>, schedule: &Object, elected: Inst
     if let Some(backoff) = BACKOFF.get(n_retries).filter(|_| may_pass) {
         let at = time::rfc3339(Timestamp::now() + *backoff);
         message = format!("{message}; retrying by {at}");
-        status["retryTime"] = json!(at);
+        set_field(&mut status, ["retryTime"], json!(at));
     }
     report(backups, schedule, status, reason, &message).await
 }
@@ -237,11 +241,15 @@ async fn report(
     }
     let at = time::rfc3339(now);
     let since = before["lastTransitionTime"].as_str().filter(|_| before["status"] == holds).unwrap_or(&at);
-    status["active"] = json!(false);
-    status["conditions"] = json!([{
-        "type": "BackedUp", "status": holds, "reason": reason, "message": message, "lastTransitionTime": since,
-        "observedGeneration": schedule.value()["metadata"]["generation"],
-    }]);
+    set_field(&mut status, ["active"], json!(false));
+    set_field(
+        &mut status,
+        ["conditions"],
+        json!([{
+            "type": "BackedUp", "status": holds, "reason": reason, "message": message, "lastTransitionTime": since,
+            "observedGeneration": schedule.value()["metadata"]["generation"],
+        }]),
+    );
     backups.store.submit(vec![status_patch(schedule, status)]).await?;
     let event_name = format!("{name}.{:x}", now.as_nanosecond());
     let object = json!({

@@ -30,7 +30,10 @@ use copepod_api::{
     resource::{NAMESPACES, SECRETS, SERVICES},
     service_cidrs::{DEFAULT_SERVICE_CIDR, IPV6_POD_CIDR},
 };
-use copepod_controllers::services::certificates::{AUTHORITY_NAMESPACE, AUTHORITY_SECRET};
+use copepod_controllers::{
+    json_fields::set_field,
+    services::certificates::{AUTHORITY_NAMESPACE, AUTHORITY_SECRET},
+};
 use copepod_identity::{AccountKeys, ApplicationAuthority, FrontProxyAuthority};
 use copepod_registry::SYSTEM_PRIORITIES;
 use copepod_replica::Replica;
@@ -204,7 +207,7 @@ fn service_range(view: &View, user: &User, network: &ClusterNetwork, now: Timest
         "spec": {"cidrs": cidrs.collect::<Vec<_>>()},
     });
     if let Some(pods) = network.ipv6_pods {
-        range["metadata"]["annotations"][IPV6_POD_CIDR] = pods.whole().to_string().into();
+        set_field(&mut range, ["metadata", "annotations", IPV6_POD_CIDR], pods.whole().to_string().into());
     }
     let ready = json!({"status": {"conditions": [{
         "type": "Ready", "status": "True", "reason": "", "lastTransitionTime": now,

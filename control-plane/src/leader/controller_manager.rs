@@ -1,6 +1,9 @@
 //! Runs the controllers and submits their plans to the store, while this server leads.
 //!
 //! `copepod_controllers::work_queue` decides which key is reconciled when. Nothing here outlives the leadership.
+//!
+//! Each call of a controller has a boundary. After a panic in `reconcile`, that key is retried with backoff. After one in
+//! `wakes` or `all`, keys may have been missed, so all keys of that controller are listed again.
 
 use std::{
     collections::BTreeMap,
@@ -9,12 +12,15 @@ use std::{
 };
 
 use copepod_api::{Key, Plan, Status, Timestamp};
+use copepod_base::task;
 use copepod_controllers::{
     Controller,
     work_queue::{ReconcileItem, ReconcileQueue, is_lasting},
 };
 use copepod_store::{ClusterStore, View, WatchEvent};
 use futures::{StreamExt, stream::FuturesUnordered};
+
+use crate::panics::{self, PANIC_RETRY};
 
 /// How often in a row a plan may be refused before that is logged. The first refusals only mean that the view was old.
 const REFUSALS_NORMAL: u32 = 3;
@@ -86,13 +92,16 @@ async fn session(store: &Arc<dyn ClusterStore>, reconcilers: &[Box<dyn Reconcile
     let view = store.view();
     let mut cursor = store.watch(None, view.revision());
     let mut agenda = ReconcileQueue::default();
-    for (place, reconciler) in reconcilers.iter().enumerate() {
-        agenda.enqueue(place, reconciler.all(&view));
-    }
+    let mut resyncs = Resyncs((0..reconcilers.len()).map(|place| (place, Resync::default())).collect());
+    resyncs.run_due(&mut agenda, reconcilers, &view, Duration::ZERO);
+    drop(view);
     let mut plans = FuturesUnordered::new();
     let mut in_flight: BTreeMap<Arc<str>, PlansInFlight> = BTreeMap::new();
     let began = Instant::now();
     loop {
+        if resyncs.pause(began.elapsed()) == Some(Duration::ZERO) {
+            resyncs.run_due(&mut agenda, reconcilers, &store.view(), began.elapsed());
+        }
         for work in agenda.take(began.elapsed()) {
             let namespace = &work.1.name.namespace;
             if let Some(full) = in_flight.get_mut(namespace).filter(|own| own.n_requests >= NAMESPACE_REQUESTS_MAX) {
@@ -100,9 +109,14 @@ async fn session(store: &Arc<dyn ClusterStore>, reconcilers: &[Box<dyn Reconcile
                 continue;
             }
             let (clock, before) = (Timestamp::now(), began.elapsed());
-            let plan = reconcilers[work.0].reconcile(&store.view(), &work.1, clock);
+            let reconciler = &*reconcilers[work.0];
+            let plan = contain_key(store, reconciler, &work.1, || reconciler.reconcile(&store.view(), &work.1, clock));
             let now = began.elapsed();
             agenda.record_duration(&work, now - before, now);
+            let Some(plan) = plan else {
+                agenda.record_panic(&work, now);
+                continue;
+            };
             if !agenda.record_plan(&work, &plan, clock, now) {
                 continue;
             }
@@ -113,7 +127,8 @@ async fn session(store: &Arc<dyn ClusterStore>, reconcilers: &[Box<dyn Reconcile
                 if let Err(status) = &outcome
                     && is_lasting(status, n_refusals)
                 {
-                    let plan = reconcilers[work.0].refused(&store.view(), &work.1, status, Timestamp::now());
+                    let report = || reconciler.refused(&store.view(), &work.1, status, Timestamp::now());
+                    let plan = contain_key(&store, reconciler, &work.1, report).unwrap_or_default();
                     if !plan.requests.is_empty()
                         && let Err(status) = store.submit(plan.requests).await
                     {
@@ -123,7 +138,8 @@ async fn session(store: &Arc<dyn ClusterStore>, reconcilers: &[Box<dyn Reconcile
                 (work, n_requests, outcome)
             });
         }
-        let pause = agenda.pause(began.elapsed()).unwrap_or(Duration::from_secs(3600));
+        let pauses = [agenda.pause(began.elapsed()), resyncs.pause(began.elapsed())];
+        let pause = pauses.into_iter().flatten().min().unwrap_or(Duration::from_secs(3600));
         tokio::select! {
             biased;
             Some((work, n_requests, outcome)) = plans.next(), if !plans.is_empty() => {
@@ -137,7 +153,9 @@ async fn session(store: &Arc<dyn ClusterStore>, reconcilers: &[Box<dyn Reconcile
                 }
             }
             events = cursor.next() => match events {
-                Ok(events) => wake(&mut agenda, reconcilers, &store.view(), &events),
+                Ok(events) => for place in wake(&mut agenda, reconcilers, &store.view(), &events) {
+                    resyncs.0.entry(place).or_insert(Resync { n_panics: 0, due: began.elapsed() + PANIC_RETRY.first });
+                },
                 Err(compacted) => return Some(compacted.to_string()),
             },
             () = tokio::time::sleep(pause) => (),
@@ -162,11 +180,72 @@ fn release(
     }
 }
 
-fn wake(agenda: &mut ReconcileQueue, reconcilers: &[Box<dyn Reconciler>], view: &View, events: &[WatchEvent]) {
+/// Returns the controllers that have panicked on an event.
+fn wake(
+    agenda: &mut ReconcileQueue,
+    reconcilers: &[Box<dyn Reconciler>],
+    view: &View,
+    events: &[WatchEvent],
+) -> Vec<usize> {
+    let mut failed = Vec::new();
     for event in events {
         agenda.hear(event);
         for (place, reconciler) in reconcilers.iter().enumerate() {
-            agenda.enqueue(place, reconciler.wakes(view, event));
+            let subject = format_args!("{}: {}", reconciler.name(), event.object.key);
+            match task::contain("controller event", subject, || reconciler.wakes(view, event)) {
+                Ok(keys) => agenda.enqueue(place, keys),
+                Err(_) => failed.push(place),
+            }
         }
+    }
+    failed
+}
+
+/// Plans for one key. A panic becomes an event of the key's object.
+pub fn contain_key(
+    store: &Arc<dyn ClusterStore>,
+    reconciler: &dyn Reconciler,
+    key: &Key,
+    plan: impl FnOnce() -> Plan,
+) -> Option<Plan> {
+    let name = reconciler.name();
+    let planned = task::contain("controller", format_args!("{name}: {key}"), plan);
+    planned.inspect_err(|_| panics::record_event(store, &format!("the {name} controller"), key)).ok()
+}
+
+/// The controllers whose keys have to be listed, by their index.
+struct Resyncs(BTreeMap<usize, Resync>);
+
+#[derive(Default)]
+struct Resync {
+    n_panics: u32,
+    due: Duration,
+}
+
+impl Resyncs {
+    fn run_due(
+        &mut self,
+        agenda: &mut ReconcileQueue,
+        reconcilers: &[Box<dyn Reconciler>],
+        view: &View,
+        now: Duration,
+    ) {
+        self.0.retain(|place, resync| {
+            if resync.due > now {
+                return true;
+            }
+            let reconciler = &reconcilers[*place];
+            let Ok(keys) = task::contain("controller resync", reconciler.name(), || reconciler.all(view)) else {
+                resync.n_panics += 1;
+                resync.due = now + PANIC_RETRY.delay(resync.n_panics);
+                return true;
+            };
+            agenda.enqueue(*place, keys);
+            false
+        });
+    }
+
+    fn pause(&self, now: Duration) -> Option<Duration> {
+        self.0.values().map(|resync| resync.due.saturating_sub(now)).min()
     }
 }

@@ -92,7 +92,11 @@ fn namespace_of(task: &LocalTask) -> String {
 
 async fn carry_out(backups: Arc<ClusterBackups>, turn: impl Future, task: LocalTask, backoff: Duration) -> Key {
     let turn = turn.await;
-    let failure = ask_node(&backups, &task).await.err().map(|error| error.to_string());
+    let asked = copepod_base::task::contain_async("volume copy", &task.object.key, ask_node(&backups, &task)).await;
+    let failure = match asked {
+        Ok(answer) => answer.err().map(|error| error.to_string()),
+        Err(_) => Some("the leader panicked on this copy; its log has the details".to_owned()),
+    };
     drop(turn);
     let is_recorded = match task.finish(&backups.store.view(), failure.as_deref(), Timestamp::now()) {
         Some(request) => backups.store.submit(vec![request]).await.is_ok(),

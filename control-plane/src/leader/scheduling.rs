@@ -1,28 +1,62 @@
 //! Runs the scheduler while this server leads. Each round takes all new events, decides once, and submits the bindings.
 //! Events that arrive meanwhile are noted.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+mod quarantine;
+
+use std::{
+    pin::pin,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use copepod_api::{Backoff, Request, Status, Timestamp, resource::EVENTS};
 use copepod_scheduler::Scheduler;
 use copepod_store::ClusterStore;
 use futures::future::join_all;
 
-use crate::alerting::SCHEDULING_SECONDS;
+use self::quarantine::{Isolation, Quarantine};
+use crate::{alerting::SCHEDULING_SECONDS, panics};
 
 /// After a refused batch of bindings. The view that it was decided on is out of date after the first delay, but a policy
 /// may forbid what is decided again and again.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(1280));
 
+/// How many of the equal pods that the scheduler has panicked on get an event.
+const EVENTS_MAX: usize = 8;
+
 pub async fn run(store: Arc<dyn ClusterStore>) {
+    let mut quarantine = Quarantine::default();
+    let mut n_unexplained = 0;
     loop {
-        let compacted = session(&store).await;
-        tracing::warn!(%compacted, "the scheduler fell behind the event log; rebuilding its state");
+        let isolation = quarantine.isolation();
+        match session(&store, &isolation, quarantine.next_release()).await {
+            SchedulingEnd::Compacted(compacted) => {
+                tracing::warn!(%compacted, "the scheduler fell behind the event log; rebuilding its state");
+            }
+            SchedulingEnd::ReleaseDue => quarantine.release_due(Instant::now()),
+            SchedulingEnd::Panicked => {
+                let suspects = isolation.suspects();
+                for suspect in suspects.iter().take(EVENTS_MAX) {
+                    panics::record_event(&store, "the scheduler", &suspect.key);
+                }
+                quarantine.add(&suspects, Instant::now());
+                n_unexplained = if suspects.is_empty() { n_unexplained + 1 } else { 0 };
+                tokio::time::sleep(RETRY.delay(n_unexplained)).await;
+            }
+        }
     }
 }
 
-async fn session(store: &Arc<dyn ClusterStore>) -> String {
-    let mut scheduler = Scheduler::new();
+/// Why the scheduler's state has to be built again.
+enum SchedulingEnd {
+    Compacted(String),
+    Panicked,
+    /// Objects that were set aside are due for another attempt.
+    ReleaseDue,
+}
+
+async fn session(store: &Arc<dyn ClusterStore>, isolation: &Arc<Isolation>, release: Option<Instant>) -> SchedulingEnd {
+    let mut scheduler = Scheduler::with_isolation(isolation.clone());
     let view = store.view();
     let mut cursor = store.watch(None, view.revision());
     let mut events = Vec::new();
@@ -30,8 +64,10 @@ async fn session(store: &Arc<dyn ClusterStore>) -> String {
     // Whether the last round was rejected for a reason that a newer view does not remove.
     let mut isolates = false;
     loop {
-        let (now, began) = (Timestamp::now(), std::time::Instant::now());
-        let plans = scheduler.schedule(&store.view(), &events, now);
+        let (now, began) = (Timestamp::now(), Instant::now());
+        let Ok(plans) = isolation.contain(|| scheduler.schedule(&store.view(), &events, now)) else {
+            return SchedulingEnd::Panicked;
+        };
         // Pods are placed together, so each gets its share of the round.
         let n_bound =
             plans.iter().flat_map(|plan| &plan.requests).filter(|it| &*it.target.subresource == "binding").count();
@@ -47,8 +83,10 @@ async fn session(store: &Arc<dyn ClusterStore>) -> String {
             tokio::select! {
                 outcomes = &mut answers => break outcomes,
                 arrived = cursor.next() => match arrived {
-                    Ok(arrived) => scheduler.note(&store.view(), &arrived),
-                    Err(compacted) => return compacted.to_string(),
+                    Ok(arrived) => if isolation.contain(|| scheduler.note(&store.view(), &arrived)).is_err() {
+                        return SchedulingEnd::Panicked;
+                    },
+                    Err(compacted) => return SchedulingEnd::Compacted(compacted.to_string()),
                 },
             }
             is_news = true;
@@ -65,10 +103,16 @@ async fn session(store: &Arc<dyn ClusterStore>) -> String {
             (false, Some(at)) => Duration::try_from(at.duration_since(now)).unwrap_or(Duration::ZERO).max(RETRY.first),
             (false, None) => Duration::from_secs(3600),
         };
+        // Only after a whole round, so that the objects that fail cannot keep the others from being placed.
+        let until_release = release.map_or(Duration::MAX, |at| at.saturating_duration_since(Instant::now()));
+        if until_release.is_zero() {
+            return SchedulingEnd::ReleaseDue;
+        }
+        let pause = pause.min(until_release);
         tokio::select! {
             arrived = cursor.next() => match arrived {
                 Ok(arrived) => events = arrived,
-                Err(compacted) => return compacted.to_string(),
+                Err(compacted) => return SchedulingEnd::Compacted(compacted.to_string()),
             },
             () = tokio::time::sleep(pause) => (),
         }

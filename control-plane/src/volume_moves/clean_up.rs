@@ -47,7 +47,8 @@ pub async fn clean_up(moves: Arc<VolumeMoves>) {
 }
 
 async fn tend(moves: &VolumeMoves, name: String, is_marked: bool) -> (String, bool) {
-    if let Err(why) = tend_now(moves, &name).await {
+    let tended = copepod_base::task::contain_async("moved volume", &name, tend_now(moves, &name)).await;
+    if let Err(why) = tended.unwrap_or_else(|_| Err("a panic".to_owned())) {
         tracing::debug!(volume = name, error = why, "failed to clean up after a move; it is tried again");
         tokio::time::sleep(if is_marked { RELEASE_RETRY } else { RETIRE_RETRY }).await;
     }

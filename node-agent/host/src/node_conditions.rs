@@ -3,10 +3,11 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Mutex,
+    time::Duration,
 };
 
 use copepod_api::{Timestamp, time::rfc3339};
-use copepod_base::lock;
+use copepod_base::{lock, task};
 use copepod_network::NetworkCondition;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
@@ -17,6 +18,11 @@ use crate::{
 };
 
 const NETWORK: &str = "NetworkUnavailable";
+
+/// The condition of a node whose agent had a panic recently, and the reason of a pod's event about one.
+pub const INTERNAL_ERROR: &str = "InternalError";
+
+const PANICS_INTERVAL: Duration = Duration::from_secs(5);
 
 impl PressureCondition {
     /// The suffix of the reason, and the message, worded as by kubelets.
@@ -43,6 +49,8 @@ struct Inner {
     /// `None` if the backend does not check its network.
     network: Option<(NetworkCondition, Timestamp)>,
     stalls: Stalls,
+    /// The summary of recent panics, and since when there are some.
+    panics: Option<(String, Timestamp)>,
     /// The images on this node. The scheduler prefers nodes that have a pod's images.
     images: Value,
     is_unsaid: bool,
@@ -57,6 +65,7 @@ impl NodeConditions {
                 all,
                 network: None,
                 stalls: Stalls::default(),
+                panics: None,
                 images: Value::Null,
                 is_unsaid: false,
             }),
@@ -117,6 +126,21 @@ impl NodeConditions {
         self.changed.notify_one();
     }
 
+    /// Keeps `INTERNAL_ERROR` up to date with the panics of this process.
+    pub async fn follow_panics(&self) {
+        loop {
+            tokio::time::sleep(PANICS_INTERVAL).await;
+            let summary = task::panic_summary();
+            let mut inner = lock(&self.inner);
+            if inner.panics.as_ref().map(|(known, _)| known) != summary.as_ref() {
+                let since = inner.panics.as_ref().map_or_else(Timestamp::now, |(_, since)| *since);
+                inner.panics = summary.map(|summary| (summary, since));
+                inner.is_unsaid = true;
+                self.changed.notify_one();
+            }
+        }
+    }
+
     /// Records the images on this node.
     pub fn put_images(&self, images: Value) {
         let mut inner = lock(&self.inner);
@@ -160,7 +184,8 @@ impl NodeConditions {
             condition["status"] = network.status().into();
             Some(condition)
         });
-        inner.all.iter().map(one).chain(network).collect()
+        let panics = inner.panics.iter().map(|(summary, since)| said(INTERNAL_ERROR, true, "Panic", summary, *since));
+        inner.all.iter().map(one).chain(panics).chain(network).collect()
     }
 
     /// Returns when there is a change to report.

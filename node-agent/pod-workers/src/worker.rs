@@ -8,6 +8,7 @@ mod actions;
 mod handle;
 mod message;
 mod outcomes;
+mod supervision;
 
 use std::{
     borrow::Cow,
@@ -30,7 +31,7 @@ use copepod_volumes::PreparedVolumes;
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
 use tokio::{
     sync::{mpsc, watch},
-    task::AbortHandle,
+    task::{AbortHandle, JoinHandle},
 };
 
 use crate::{
@@ -47,6 +48,7 @@ use crate::{
 };
 
 pub(crate) use self::message::WorkerMessage;
+use self::supervision::PodSubject;
 pub use self::{
     handle::{PodView, WorkerHandle},
     message::PodEviction,
@@ -99,6 +101,10 @@ pub struct PodWorker {
     /// removal would leave files behind.
     volumes_lock: Arc<tokio::sync::Mutex<bool>>,
     waits: Vec<AbortHandle>,
+    /// The actions under way.
+    actions: Vec<JoinHandle<()>>,
+    /// Whether a task of this worker has panicked, so that its outcome will never come.
+    has_lost_task: bool,
     /// When a new pod was accepted, until its first container starts.
     starting_since: Option<std::time::Instant>,
 }
@@ -108,7 +114,7 @@ pub fn start(parts: Arc<WorkerParts>, pod: Arc<Pod>, wanted: bool, found: Vec<Sa
     let (messages, inbox) = mpsc::unbounded_channel();
     let pod_ref = pod_ref(&pod);
     let (view, seen) = watch::channel(PodView { pod: pod_ref.clone(), spec: pod.clone(), ..PodView::default() });
-    let mut worker = PodWorker {
+    let worker = PodWorker {
         parts,
         pod_ref,
         pod,
@@ -125,16 +131,11 @@ pub fn start(parts: Arc<WorkerParts>, pod: Arc<Pod>, wanted: bool, found: Vec<Sa
         view,
         volumes_lock: Arc::default(),
         waits: Vec::new(),
+        actions: Vec::new(),
+        has_lost_task: false,
         starting_since: found.is_empty().then(std::time::Instant::now),
     };
-    // Boxed, because a task is moved several times while it is spawned.
-    let task = task::isolated(
-        "pod worker",
-        Box::pin(async move {
-            worker.begin(found).await;
-            worker.run().await;
-        }),
-    );
+    let task = task::essential_until_done("pod supervisor", worker.supervise(found));
     WorkerHandle { messages, view: seen, task: task.abort_handle() }
 }
 
@@ -145,7 +146,7 @@ impl PodWorker {
         if !found.is_empty() {
             directories::adopt_logs(&self.parts.node, &self.pod_ref);
         }
-        self.observed = recovery::observed(
+        let recovered = recovery::observed(
             &self.parts.node,
             &self.parts.checkpoints,
             &self.parts.sandboxes,
@@ -154,6 +155,7 @@ impl PodWorker {
             &found,
         )
         .await;
+        self.observed = supervision::with_orders(recovered, &self.observed);
         self.observed.previous_status = previous_status.map(Box::new);
         self.observed.accepted_at.get_or_insert_with(Timestamp::now);
         self.observed.restart_wait_max = self.parts.restart_wait_max;
@@ -179,7 +181,8 @@ impl PodWorker {
     }
 
     async fn run(&mut self) {
-        loop {
+        while !self.has_lost_task {
+            task::injection_point("pod worker", PodSubject(&self.pod_ref));
             let now = Timestamp::now();
             self.observed.follow_clock(now);
             self.claim_ports();
@@ -302,6 +305,7 @@ impl PodWorker {
             WorkerMessage::Exited(exited) => self.exited(*exited),
             WorkerMessage::SandboxLost(id) if id == self.current_sandbox() => self.sandbox_is_lost(),
             WorkerMessage::SandboxLost(_) => (),
+            WorkerMessage::TaskPanicked => self.has_lost_task = true,
             WorkerMessage::RetryDue(key) => drop(self.observed.busy.remove(&key)),
         }
     }

@@ -4,8 +4,8 @@ pub mod addresses;
 mod atomic_file;
 mod clock_watch;
 mod mutex;
-pub mod tcp;
 pub mod task;
+pub mod tcp;
 
 pub use atomic_file::{AtomicFile, Durability, create_directories, replace_file, sync_parent};
 pub use clock_watch::ClockWatch;

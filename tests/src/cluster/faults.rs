@@ -12,5 +12,6 @@ pub(crate) mod linearizability;
 pub(crate) mod machines;
 pub(crate) mod mesh;
 pub(crate) mod networks;
+pub(crate) mod panics;
 pub(crate) mod silences;
 pub(crate) mod writers;

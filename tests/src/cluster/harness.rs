@@ -1,6 +1,7 @@
 //! The test harness: a local cluster for one test, and helpers around it.
 
 mod lab_name;
+mod panic_injection;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +20,7 @@ use std::{
 
 use serde_json::Value;
 
-pub use self::lab_name::LAB;
+pub use self::{lab_name::LAB, panic_injection::PanicInjection};
 
 /// How long a condition may take before a test fails: far longer than it should.
 pub const PATIENCE: Duration = Duration::from_secs(90);
@@ -45,6 +46,7 @@ impl CopiedProgram {
 fn command_of(program: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new(program);
     command.args(arguments).env("COPEPOD_LAB", LAB).env_remove("KUBECONFIG").env("NO_COLOR", "1");
+    command.envs(PanicInjection::variable());
     command
 }
 

@@ -1,5 +1,7 @@
 //! Tasks and threads of the daemons are started by `copepod_base::task` only, and have names that tests can find.
 
+use std::collections::BTreeMap;
+
 use super::{hold, product, shown, sources};
 
 /// The sources that run in a server, an agent, a gateway or the mesh. The other commands end with their work, and
@@ -29,6 +31,20 @@ fn daemon_sources() -> Vec<(String, String)> {
 
 fn without_tests(text: &str) -> &str {
     product(text).split("#[cfg(test)]\npub mod tests {").next().unwrap_or_default()
+}
+
+/// The names of all tasks and threads whose panic ends their process, each with the file that starts it.
+pub(crate) fn essential_tasks() -> BTreeMap<String, String> {
+    let mut tasks = BTreeMap::new();
+    for (file, text) in daemon_sources() {
+        for call in ["task::essential", "task::exit_on_"].iter().flat_map(|form| text.split(form).skip(1)) {
+            let arguments = call.split_once('(').map_or("", |(_, arguments)| arguments.trim_start());
+            let name = arguments.strip_prefix('"').and_then(|rest| rest.split('"').next());
+            let name = name.unwrap_or_else(|| panic!("{file}: the name of an essential task must be a literal"));
+            tasks.insert(name.to_owned(), file.clone());
+        }
+    }
+    tasks
 }
 
 fn starts_unsupervised(line: &str) -> bool {

@@ -14,8 +14,8 @@ use axum::{
     middleware::{self, Next},
 };
 use copepod_api::{Resource, StatusResult, User};
-use copepod_store::{ClusterStore, View};
 use copepod_base::task;
+use copepod_store::{ClusterStore, View};
 use tokio::time::Instant;
 
 use crate::{

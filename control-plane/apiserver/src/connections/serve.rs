@@ -188,6 +188,15 @@ async fn accept(
     }
 }
 
+/// The boundary of all routes, also of those outside the Kubernetes API: administration, and calls of nodes and peers.
+async fn answer(router: Router, request: Request<Body>) -> Result<axum::response::Response, std::convert::Infallible> {
+    let line = crate::request_line::RequestLine::of(&request);
+    match task::contain_async("request", &line, router.oneshot(request)).await {
+        Ok(response) => response,
+        Err(_) => address_limit::error_router(line.panicked()).oneshot(Request::new(Body::empty())).await,
+    }
+}
+
 async fn serve_connection(
     stream: TcpStream,
     peer: SocketAddr,
@@ -245,7 +254,7 @@ async fn serve_connection(
             Some(end) if Instant::now() >= end => address_limit::error_router(certificate_expired()),
             _ => router.clone(),
         };
-        router.oneshot(request.map(Body::new))
+        answer(router, request.map(Body::new))
     });
     let builder = http_settings(streams_max);
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(limited_stream), service);

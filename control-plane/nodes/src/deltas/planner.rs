@@ -57,6 +57,13 @@ pub struct DeltaPlanner {
     told: Revision,
 }
 
+/// The table is pure, so it can neither log its panics nor raise the alert.
+fn report_panics(routes: &mut RouteTable) {
+    for route in routes.take_panicked() {
+        let _ = copepod_base::task::contain("route", route, || std::panic::resume_unwind(Box::new(())));
+    }
+}
+
 /// What a new session was synced to.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Newcomer {
@@ -74,6 +81,8 @@ pub struct NodeDelta {
 
 impl DeltaPlanner {
     pub fn new(view: &View) -> DeltaPlanner {
+        let mut routes = RouteTable::of(view);
+        report_panics(&mut routes);
         DeltaPlanner {
             position: view.revision(),
             peers: EncodedPeers::default(),
@@ -81,7 +90,7 @@ impl DeltaPlanner {
             feeds: BTreeMap::new(),
             holders: BTreeMap::new(),
             newcomers: BTreeMap::new(),
-            routes: RouteTable::of(view),
+            routes,
             routes_version: 0,
             common: SharedChanges::default(),
             told: view.revision(),
@@ -216,6 +225,7 @@ impl DeltaPlanner {
     fn routes(&mut self, events: &[WatchEvent], view: &View, own: &mut BTreeMap<SharedNodeName, NodeChanges>) {
         let former = self.routes.secrets().clone();
         let changes = self.routes.update(view, events);
+        report_panics(&mut self.routes);
         if !changes.is_empty() {
             self.routes_version += 1;
             self.common.change_routes(changes);

@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use copepod_api::{Key, Timestamp, User};
 use copepod_apiserver::{API_SERVICES, Tunnels, availability};
+use copepod_base::task;
 use copepod_store::ClusterStore;
 use futures::future::join_all;
 use serde_json::Value;
@@ -23,15 +24,15 @@ pub async fn run(store: Arc<dyn ClusterStore>, tunnels: Arc<dyn Tunnels>) {
         let has_some = !remotes.is_empty();
         let looks = remotes.into_iter().map(|(group, version)| {
             let (view, tunnels) = (view.clone(), tunnels.clone());
-            async move {
+            task::contain_async("API service check", format!("{version}.{group}"), async move {
                 let finding = availability::check_availability(&view, &*tunnels, &group, &version).await?;
                 let name = format!("{version}.{group}");
                 let before = view.object(&Key::new(API_SERVICES, "", name.as_str()))?;
                 let before: Value = serde_json::from_slice(&before.bytes()).ok()?;
                 Some((name, before, finding))
-            }
+            })
         });
-        for (name, before, finding) in join_all(looks).await.into_iter().flatten() {
+        for (name, before, finding) in join_all(looks).await.into_iter().flatten().flatten() {
             let condition = (finding.is_available, finding.reason, finding.message.as_str());
             if let Some(request) = status(&user, &name, &before, condition, Timestamp::now())
                 && let Err(status) = store.submit(vec![request]).await

@@ -7,6 +7,7 @@ use copepod_api::{
     k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService,
 };
 use copepod_apiserver::API_SERVICES;
+use copepod_controllers::json_fields::set_field;
 use copepod_registry::Catalog;
 use copepod_store::{View, WatchEvent};
 use serde_json::{Value, json};
@@ -96,7 +97,7 @@ impl Reconciler for LocalApiServices {
                     value["spec"].as_object().into_iter().flatten().map(|(field, _)| (field.clone(), Value::Null));
                 let mut whole: Value = nulls.collect::<serde_json::Map<_, _>>().into();
                 for (field, value) in spec.as_object().into_iter().flatten() {
-                    whole[field] = value.clone();
+                    set_field(&mut whole, [field], value.clone());
                 }
                 let patch = Patch::Merge(json!({"spec": whole}));
                 plan.push(Request::of::<APIService>(&user, "", name, "", RequestAction::Patch { patch }));
@@ -138,7 +139,7 @@ fn wanted(view: &View) -> BTreeMap<String, Value> {
             let order = first + i64::try_from(place).unwrap_or(0);
             let mut spec = json!({"version": version, "groupPriorityMinimum": priority, "versionPriority": order});
             if !group.is_empty() {
-                spec["group"] = json!(group);
+                set_field(&mut spec, ["group"], json!(group));
             }
             wanted.insert(format!("{version}.{group}"), spec);
         }

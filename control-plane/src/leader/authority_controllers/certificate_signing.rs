@@ -10,6 +10,7 @@ use copepod_api::{
     k8s_openapi::api::certificates::v1::CertificateSigningRequest,
     time::{SignedDuration, rfc3339},
 };
+use copepod_controllers::json_fields::set_field;
 use copepod_identity::{CertificateAuthority, CertificateUsages, NODES_GROUP, VerifiedSigningRequest};
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::{Value, json};
@@ -75,16 +76,18 @@ fn reconcile(authority: &CertificateAuthority, view: &View, key: &Key, now: Time
     }
     match sign_request(authority, &request, now) {
         Ok(None) => return plan,
-        Ok(Some(certificate)) => request["status"]["certificate"] = json!(BASE64_STANDARD.encode(certificate)),
+        Ok(Some(certificate)) => {
+            set_field(&mut request, ["status", "certificate"], json!(BASE64_STANDARD.encode(certificate)))
+        }
         Err(why) => {
             let at = rfc3339(now);
             let condition = json!({
                 "type": "Failed", "status": "True", "reason": "SignerValidationFailure", "message": why,
                 "lastUpdateTime": at, "lastTransitionTime": at,
             });
-            match request["status"]["conditions"].as_array_mut() {
+            match request.pointer_mut("/status/conditions").and_then(Value::as_array_mut) {
                 Some(conditions) => conditions.push(condition),
-                None => request["status"]["conditions"] = json!([condition]),
+                None => set_field(&mut request, ["status", "conditions"], json!([condition])),
             }
         }
     }

@@ -5,6 +5,7 @@ use copepod_api::{
     k8s_openapi::api::core::v1::ConfigMap,
     resource::{CONFIG_MAPS, NAMESPACES},
 };
+use copepod_controllers::json_fields::set_field;
 use copepod_identity::CertificateAuthority;
 use copepod_store::{View, WatchEvent};
 use serde_json::{Value, json};
@@ -56,7 +57,7 @@ fn reconcile(authority: &CertificateAuthority, view: &View, key: &Key, _: Timest
             let mut whole = data;
             for name in existing["data"].as_object().into_iter().flatten().map(|(name, _)| name) {
                 if name != FIELD {
-                    whole[name] = Value::Null;
+                    set_field(&mut whole, [name], Value::Null);
                 }
             }
             RequestAction::Patch { patch: Patch::Merge(json!({ "data": whole })) }

@@ -7,6 +7,7 @@ use copepod_api::{
     k8s_openapi::api::core::v1::Secret,
     resource::{SECRETS, SERVICE_ACCOUNTS},
 };
+use copepod_controllers::json_fields::set_field;
 use copepod_identity::{AccountKeys, CertificateAuthority, legacy_claims};
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::{Value, json};
@@ -86,7 +87,7 @@ fn reconcile(authority: &CertificateAuthority, view: &View, key: &Key, _: Timest
     if !secret["data"]["token"].as_str().is_some_and(is_good) {
         let claims = legacy_claims(account.namespace(), account.name(), &service_account.meta.uid, key.name());
         match keys.sign(&claims) {
-            Ok(token) => data["token"] = json!(BASE64_STANDARD.encode(token)),
+            Ok(token) => set_field(&mut data, ["token"], json!(BASE64_STANDARD.encode(token))),
             Err(error) => {
                 tracing::warn!(%error, %account, "failed to issue a ServiceAccount token");
                 return plan;
@@ -96,7 +97,7 @@ fn reconcile(authority: &CertificateAuthority, view: &View, key: &Key, _: Timest
     for (field, wanted) in [("ca.crt", authority.certificate_pem()), ("namespace", key.namespace())] {
         let wanted = BASE64_STANDARD.encode(wanted);
         if secret["data"][field] != wanted {
-            data[field] = json!(wanted);
+            set_field(&mut data, [field], json!(wanted));
         }
     }
     if data != json!({}) || known_uid.is_none() {

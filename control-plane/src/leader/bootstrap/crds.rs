@@ -5,6 +5,7 @@ use copepod_api::{
     k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition as Crd,
     object::typed::resource_of, pushed_images::PUSHED_IMAGES,
 };
+use copepod_controllers::json_fields::set_field;
 use copepod_store::View;
 use serde_json::{Value, json};
 
@@ -21,7 +22,7 @@ fn all() -> impl Iterator<Item = (String, Value)> {
     let named = |resource: Resource, definition: fn(&str) -> Value| {
         let name = format!("{}.{}", resource.plural, resource.group);
         let mut crd = definition(&name);
-        crd["metadata"]["annotations"] = json!({REVISION_ANNOTATION: REVISION.to_string()});
+        set_field(&mut crd, ["metadata", "annotations"], json!({REVISION_ANNOTATION: REVISION.to_string()}));
         (name, crd)
     };
     [
@@ -52,7 +53,7 @@ pub fn outdated(view: &View, user: &User) -> Vec<Request> {
         let revision = revision.and_then(|text| text.parse().ok()).unwrap_or(0);
         let is_current = revision == REVISION && stored["spec"]["versions"] == wanted["spec"]["versions"];
         // The patch fails if a newer server has written the CRD since.
-        wanted["metadata"]["resourceVersion"] = stored["metadata"]["resourceVersion"].clone();
+        set_field(&mut wanted, ["metadata", "resourceVersion"], stored["metadata"]["resourceVersion"].clone());
         let action = RequestAction::Patch { patch: Patch::Merge(wanted) };
         (revision <= REVISION && !is_current).then(|| Request::of::<Crd>(user, "", &name, "", action))
     };

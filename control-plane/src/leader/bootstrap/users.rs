@@ -2,6 +2,7 @@
 
 use copepod_api::Resource;
 use copepod_apiserver::{REVOCATIONS, USERS};
+use copepod_controllers::json_fields::set_field;
 use serde_json::{Value, json};
 
 use super::crds::column;
@@ -56,12 +57,16 @@ pub(super) fn user_definition(name: &str) -> Value {
 
 pub(super) fn revocation_definition(name: &str) -> Value {
     let mut user = text("Denies every credential with this user name.");
-    user["minLength"] = json!(1);
-    user["x-kubernetes-validations"] = json!([
-        {"rule": "self != 'admin'", "message": "would lock out every administrator; use `copepod revoke --admin`"},
-        {"rule": "!self.startsWith('system:') || self.startsWith('system:node:') || self.startsWith('system:serviceaccount:') || self.startsWith('system:bootstrap:')",
-         "message": "the cluster needs this user; to remove a server, use `copepod server remove`"},
-    ]);
+    set_field(&mut user, ["minLength"], json!(1));
+    set_field(
+        &mut user,
+        ["x-kubernetes-validations"],
+        json!([
+            {"rule": "self != 'admin'", "message": "would lock out every administrator; use `copepod revoke --admin`"},
+            {"rule": "!self.startsWith('system:') || self.startsWith('system:node:') || self.startsWith('system:serviceaccount:') || self.startsWith('system:bootstrap:')",
+             "message": "the cluster needs this user; to remove a server, use `copepod server remove`"},
+        ]),
+    );
     let spec = json!({
         "type": "object", "minProperties": 1, "maxProperties": 1,
         "properties": {

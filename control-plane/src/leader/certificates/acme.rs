@@ -96,7 +96,15 @@ async fn place_orders(client: &AcmeClient) {
             }
         }
         for order in budget.start(&mut due, Instant::now()) {
-            under_way.push(async move { (order.target(), order::process(client, &order).await) });
+            under_way.push(async move {
+                let processing = order::process(client, &order);
+                let outcome = copepod_base::task::contain_async("ACME order", order.target(), processing).await.ok();
+                if outcome.is_none() {
+                    // No failure is recorded, so the order is still due.
+                    tokio::time::sleep(crate::panics::PANIC_RETRY.max).await;
+                }
+                (order.target(), outcome.unwrap_or(true))
+            });
         }
         // The write wakes this loop, which then reports the next ones.
         let delayed = due.iter().filter(|due| !due.order.is_delayed && !budget.has_room_for(due)).take(DELAYS_AT_ONCE);

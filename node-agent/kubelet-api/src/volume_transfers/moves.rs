@@ -98,7 +98,8 @@ pub async fn expire_old_copies(storage: Weak<LocalVolumes>) {
     let mut clock = ClockWatch::default();
     while let Some(storage) = storage.upgrade() {
         let now = clock.may_expire(LocalVolumes::OLD_COPY_TIME).then(|| Timestamp::now().as_second());
-        let removed = task::blocking("volume copy removal", move || now.map_or(Ok(()), |now| storage.remove_expired_copies(now)));
+        let removed =
+            task::blocking("volume copy removal", move || now.map_or(Ok(()), |now| storage.remove_expired_copies(now)));
         if let Ok(Err(error)) = removed.await {
             tracing::warn!(%error, "failed to remove the old copy of a moved volume; it is tried again");
         }

@@ -259,10 +259,12 @@ impl PodWorker {
         let messages = self.messages.clone();
         // Boxed, because the future is large, and a task is moved several times while it is spawned.
         let work = Box::pin(work);
-        task::isolated("pod action", async move {
+        let action = self.start_task(async move {
             let outcome = Box::new(work.await);
             let _ = messages.send(WorkerMessage::Done(key, outcome));
         });
+        self.actions.retain(|action| !action.is_finished());
+        self.actions.push(action);
     }
 
     pub(super) fn clear_older_runs(&self, name: &str, attempt: u32) {
@@ -285,7 +287,7 @@ impl PodWorker {
         let (name, id, sandbox) = (name.to_owned(), id.to_owned(), self.current_sandbox());
         let attempt =
             self.observed.containers.get(&name).and_then(|seen| seen.run.as_ref()).map_or(0, |run| run.attempt);
-        let task = task::isolated("container wait", async move {
+        let task = self.start_task(async move {
             let exit = parts.containers.wait(&id).await;
             let wanted = spec::container(&pod, &name);
             let message = launcher::exit_message(&parts.node, &pod_ref, wanted.as_deref(), &name, attempt, &exit);

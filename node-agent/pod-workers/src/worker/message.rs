@@ -31,6 +31,8 @@ pub(crate) enum WorkerMessage {
     SandboxLost(String),
     /// An action may be tried again.
     RetryDue(ActionKey),
+    /// An action, or the wait for a container, has panicked.
+    TaskPanicked,
 }
 
 /// The queue allocates room for 32 messages at once.

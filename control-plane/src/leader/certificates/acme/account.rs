@@ -7,6 +7,7 @@ use base64::{
     prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD},
 };
 use copepod_api::{Key, Request, RequestAction, User, k8s_openapi::api::core::v1::Secret, resource::SECRETS};
+use copepod_controllers::json_fields::set_field;
 use copepod_store::ClusterStore;
 use instant_acme::{Account, AccountCredentials, Error, ExternalAccountKey, NewAccount};
 use serde_json::json;
@@ -121,11 +122,11 @@ impl AcmeAccount {
         let request = if self.store.view().object(&Key::new(SECRETS, NAMESPACE, NAME)).is_some() {
             Request::merge::<Secret>(&user, NAMESPACE, NAME, object)
         } else {
-            object["apiVersion"] = json!("v1");
-            object["kind"] = json!("Secret");
-            object["type"] = json!("copepod.io/acme-account");
-            object["metadata"]["name"] = json!(NAME);
-            object["metadata"]["namespace"] = json!(NAMESPACE);
+            set_field(&mut object, ["apiVersion"], json!("v1"));
+            set_field(&mut object, ["kind"], json!("Secret"));
+            set_field(&mut object, ["type"], json!("copepod.io/acme-account"));
+            set_field(&mut object, ["metadata", "name"], json!(NAME));
+            set_field(&mut object, ["metadata", "namespace"], json!(NAMESPACE));
             Request::of::<Secret>(&user, NAMESPACE, NAME, "", RequestAction::Create { object })
         };
         let kept = self.store.submit(vec![request]).await;
