@@ -164,7 +164,7 @@ fn assemble(
 
     let nodes = NodeService::new(store.clone(), hub.clone(), admission.clone());
     let hashes = Arc::new(RecentHashes::default());
-    tasks.spawn(hashes.clone().run(replica.clone()));
+    tasks.push(task::essential("state hashes", hashes.clone().run(replica.clone())));
     let clocks = Arc::new(ServerClocks::default());
     let peers = PeerService { replica: replica.clone(), admission, clocks: clocks.clone(), hashes: hashes.clone() };
     let grpc = grpc::router(nodes.clone(), peers, authority.clone());
@@ -314,7 +314,7 @@ async fn follow_cluster(
         let updated = identity.updated(replica);
         if updated != identity {
             let data_dir = data_dir.to_owned();
-            match tokio::task::spawn_blocking(move || updated.write(&data_dir).map(|()| updated)).await {
+            match task::blocking("identity update", move || updated.write(&data_dir).map(|()| updated)).await {
                 Ok(Ok(written)) => identity = written,
                 Ok(Err(error)) => tracing::warn!(%error, "failed to record the cluster's level and members"),
                 Err(_) => (),

@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use copepod_base::lock;
+use copepod_base::{lock, task};
 use copepod_proto::peers::{CheckpointHash, StateHashesReply};
 use copepod_replica::{Replica, StateHash};
 
@@ -20,7 +20,7 @@ impl RecentHashes {
     pub async fn run(self: Arc<Self>, replica: Replica) {
         loop {
             let checkpoint = replica.next_checkpoint().await;
-            let Ok(hash) = tokio::task::spawn_blocking(move || checkpoint.hash()).await else { continue };
+            let Ok(hash) = task::blocking("state hash", move || checkpoint.hash()).await else { continue };
             let mut hashes = lock(&self.0);
             if hashes.len() == KEPT {
                 hashes.pop_front();
