@@ -16,3 +16,6 @@ pub mod peers;
 /// The metadata entry of a session that tells an agent apart from copies of it: its boot id and data directory, and
 /// ` moved` if this is not the machine that joined.
 pub const AGENT_INSTANCE: &str = "copepod-instance";
+
+/// The metadata entry of a refusal which says that the caller's key has ended with its Node. Only a new key helps.
+pub const NODE_KEY_ENDED: &str = "copepod-node-key-ended";

@@ -68,7 +68,7 @@ const CRATES: &[CrateRule] = &[
         "apiserver",
         &["api", "audit", "store", "access", "cel", "registry", "protobuf", "history", "identity", "transport", "base"],
     ),
-    impure("nodes", &["api", "base", "upgrades", "routes", "store", "gateways", "identity", "proto"]),
+    impure("nodes", &["access", "api", "base", "upgrades", "routes", "store", "gateways", "identity", "proto"]),
     impure(
         "control-plane",
         &[

@@ -92,10 +92,13 @@ pub async fn up(wanted: UpArgs) -> CliResult {
 
     say.step("nodes");
     let nodes = ledger.nodes(&lab);
-    let joining = nodes.iter().any(|node| !is_member(node));
+    let known = client.api::<Node>(None).all().await?;
+    // The key of a deleted Node has ended, so its machine joins again.
+    let needs_token = |node: &LabMember| !is_member(node) || known.iter().all(|it| it["metadata"]["name"] != node.name);
+    let joining = nodes.iter().any(needs_token);
     let node_ticket = if joining { Some(ticket(&client, JoiningRole::Node).await?) } else { None };
     for node in &nodes {
-        start(&lab, &mut ledger, node, node_ticket.as_ref().filter(|_| !is_member(node)))?;
+        start(&lab, &mut ledger, node, node_ticket.as_ref().filter(|_| needs_token(node)))?;
     }
     for server in &servers {
         until(&ledger, &servers, async || Ok((!is_ready(&server.kubeconfig()).await).then_some(server))).await?;

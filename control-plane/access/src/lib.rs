@@ -9,6 +9,7 @@ mod access_request;
 pub mod default_roles;
 pub mod escalation;
 pub mod node_authorizer;
+pub mod node_keys;
 pub mod permissions;
 mod policy_rule;
 mod rbac_index;

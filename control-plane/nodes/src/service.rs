@@ -2,13 +2,14 @@
 
 use std::{net::IpAddr, pin::Pin, sync::Arc};
 
+use copepod_access::node_keys::{NodeKeyStanding, SESSION_ATTRIBUTE};
 use copepod_api::{
     ClusterNetwork, Key, NodeReadiness, Object, Revision, Timestamp, User,
     resource::{NODES, PODS},
     time::rfc3339,
 };
 use copepod_base::task;
-use copepod_identity::{CertifiedPublicKey, NODES_GROUP};
+use copepod_identity::{CertifiedPublicKey, NODES_GROUP, certified_key_of_pem};
 use copepod_proto::nodes::{
     FromNode, JoinReply, JoinRequest, Network, Redirect, RelayedDatagram, RenewRequest, ToNode, TokenReply,
     TokenRequest, TunnelData, from_node, nodes_server::Nodes, to_node,
@@ -104,6 +105,10 @@ impl Nodes for NodeService {
         let node = request.node_name;
         let signed = self.issuer.sign_node(&request.certificate_request, &user_of(&node));
         let certificate = signed.map_err(Status::invalid_argument)?;
+        if node_key::is_replacement(&view, &node, &request.certificate_request) {
+            let record = certified_key_of_pem(&certificate).and_then(|key| node_key::record(&view, &node, &key));
+            self.store.submit(record.into_iter().collect()).await.map_err(refused)?;
+        }
         match request.token.is_empty() {
             true => tracing::info!(node, "issued a new certificate for the recorded key of a node"),
             false => tracing::info!(node, "a node has joined"),
@@ -196,7 +201,7 @@ impl Nodes for NodeService {
     }
 
     async fn tunnel(&self, request: Request<Streaming<TunnelData>>) -> Result<Response<Outbound<TunnelData>>, Status> {
-        node_of(&request)?;
+        self.current_node_of(&request)?;
         let outbox = self.hub.opened(request.into_inner()).await?;
         Ok(Response::new(Box::pin(ReceiverStream::new(outbox))))
     }
@@ -222,16 +227,16 @@ impl NodeService {
         JoinReply { certificate, authority, servers, network: Some(network) }
     }
 
-    /// The node that the caller's certificate names, unless another machine has replaced the caller.
+    /// The node that the caller's certificate names, if it has that node's key.
     fn current_node_of<T>(&self, request: &Request<T>) -> Result<String, Status> {
         let node = node_of(request)?;
         if let Some(key) = request.extensions().get::<CertifiedPublicKey>() {
-            node_key::check_not_replaced(&self.store.view(), &node, key)?;
+            node_key::check(node_key::standing(&self.store.view(), &node, key), &node)?;
         }
         Ok(node)
     }
 
-    /// Fails if another machine is this node, and then tells of it in an event.
+    /// Fails if the caller's key has ended, or if another machine is this node, which an event then tells.
     async fn admit_session(
         &self,
         node: &str,
@@ -239,11 +244,11 @@ impl NodeService {
         instance: &str,
         caller: Option<IpAddr>,
     ) -> Result<(), Status> {
-        let admitted = match (key, node_key::recorded(&self.store.view(), node)) {
-            (Some(key), Some(recorded)) if key.hash != recorded.hash => {
-                node_key::check_not_replaced(&self.store.view(), node, key)
-            }
-            _ => duplicates::admit(&self.hub, node, instance).await,
+        let admitted = match key.map(|key| node_key::standing(&self.store.view(), node, key)) {
+            None | Some(NodeKeyStanding::Current) => duplicates::admit(&self.hub, node, instance).await,
+            Some(NodeKeyStanding::Successor) => Ok(()),
+            Some(standing @ NodeKeyStanding::Replaced) => node_key::check(standing, node),
+            Some(standing @ NodeKeyStanding::Removed) => return node_key::check(standing, node),
         };
         admitted.inspect_err(|refusal| {
             if refusal.code() == tonic::Code::AlreadyExists {
@@ -268,7 +273,9 @@ impl NodeService {
         let view = self.store.linearizable_view().await.map_err(unavailable)?;
         mesh::complete(&view, node, caller, reported_node).map_err(Status::failed_precondition)?;
         let now = rfc3339(Timestamp::now());
-        let mut requests = status::node_registration(&view, &user_of(node), node, reported_node, &now);
+        let mut user = user_of(node);
+        user.extra.insert(SESSION_ATTRIBUTE.into(), vec!["true".into()]);
+        let mut requests = status::node_registration(&view, &user, node, reported_node, &now);
         requests.extend(key.and_then(|key| node_key::record(&view, node, key)));
         if !requests.is_empty() {
             // The health monitor sees the node become ready before its session is open, and would take it for a silent

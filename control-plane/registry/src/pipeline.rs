@@ -36,6 +36,7 @@
 
 mod create;
 mod delete;
+mod former_node_keys;
 pub(crate) mod in_line;
 mod managed_fields;
 mod new_defaults;

@@ -11,6 +11,7 @@ mod auth;
 mod commands;
 mod listener;
 mod log_files;
+mod node_connections;
 mod pods;
 mod request;
 mod request_attributes;

@@ -35,8 +35,8 @@ pub use service_account_tokens::{AccountKeys, LEGACY_ISSUER, legacy_claims, rand
 pub use signing_requests::VerifiedSigningRequest;
 pub use tls::{
     CREDENTIAL_ID, CertifiedPublicKey, OTHER_CLUSTER, ReplaceableCredentials, bundle_label, certificate_expiry,
-    certified_key, client_config, fingerprints, issuer_in, issuer_name, node_client_config, pinned_client_config,
-    server_config, user_of_certificate,
+    certified_key, certified_key_of_pem, client_config, fingerprints, issuer_in, issuer_name, node_client_config,
+    pinned_client_config, server_config, user_of_certificate, verify_client_certificate,
 };
 pub use user_tokens::{UserInvitation, UserToken};
 pub use x509::{CertificateUsages, IdentityError};

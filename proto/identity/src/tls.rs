@@ -197,6 +197,22 @@ pub fn certified_key(certificate: &CertificateDer<'_>) -> Option<CertifiedPublic
     Some(CertifiedPublicKey { hash, issued: parsed.validity().not_before.timestamp() })
 }
 
+pub fn certified_key_of_pem(certificate_pem: &str) -> Option<CertifiedPublicKey> {
+    certified_key(&der(certificate_pem).ok()?)
+}
+
+/// Fails unless one of these CAs has signed the client certificate. Whether it has expired does not matter.
+pub fn verify_client_certificate(authority_pem: &str, certificate_pem: &str) -> Result<(), IdentityError> {
+    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots(authority_pem)?), provider())
+        .build()
+        .map_err(|error| IdentityError::Pem(error.to_string()))?;
+    let chain = all(certificate_pem)?;
+    let issued = certified_key(&chain[0]).map_or(0, |key| key.issued.max(0).unsigned_abs());
+    let issued = UnixTime::since_unix_epoch(std::time::Duration::from_secs(issued));
+    verifier.verify_client_cert(&chain[0], &chain[1..], issued)?;
+    Ok(())
+}
+
 /// The fingerprints of all certificates in a PEM text, in the form that join tokens have.
 pub fn fingerprints(pem: &str) -> Vec<String> {
     CertificateDer::pem_slice_iter(pem.as_bytes()).flatten().map(|certificate| fingerprint(&certificate)).collect()

@@ -13,6 +13,7 @@ use axum::{
     extract::Request,
     middleware::{self, Next},
 };
+use copepod_access::node_keys::NodeKeyStanding;
 use copepod_api::{Resource, StatusResult, User};
 use copepod_base::task;
 use copepod_store::{ClusterStore, View};
@@ -104,17 +105,27 @@ async fn follow(streams: Weak<OpenStreams>, resources: Vec<Resource>) {
     }
 }
 
+/// The service for nodes refuses such a session itself, in a way that makes the agent stop its pods.
+fn is_session_of_former_node(view: &View, user: &User, request: &Request) -> bool {
+    request.uri().path() == "/copepod.nodes.v1.Nodes/Session"
+        && matches!(
+            revocations::node_key_standing(view, user),
+            Some((_, NodeKeyStanding::Removed | NodeKeyStanding::Replaced))
+        )
+}
+
 /// Refuses revoked certificates on routes that take the user from the connection (gRPC, the admin API), and closes a
 /// connection that has used them when its certificate is revoked.
 pub fn deny_revoked_certificates(routes: Router, store: Arc<dyn ClusterStore>) -> Router {
     let connections = OpenStreams::start(store, vec![REVOCATIONS]);
     routes.route_layer(middleware::from_fn(move |request: Request, next: Next| {
         let checked = match (request.extensions().get::<User>(), request.extensions().get::<Arc<CutOff>>()) {
+            (Some(user), _) if is_session_of_former_node(&connections.store.view(), user, &request) => Ok(()),
             (Some(user), Some(connection)) if !connection.is_watched.swap(true, Ordering::Relaxed) => {
                 let user = Arc::new(user.clone());
-                connections.add(connection, move |view: &View| revocations::check(view, &user))
+                connections.add(connection, move |view: &View| revocations::check_connection(view, &user))
             }
-            (Some(user), _) => revocations::check(&connections.store.view(), user),
+            (Some(user), _) => revocations::check_connection(&connections.store.view(), user),
             (None, _) => Ok(()),
         };
         async move {

@@ -1,15 +1,19 @@
-//! Revocations: the users, public keys and `admin.kubeconfig` files that are denied.
+//! Revocations: the users, public keys and `admin.kubeconfig` files that are denied, and the former keys of nodes.
 //!
 //! An `admin.kubeconfig` is denied if its certificate starts before the Revocation was created. A wrong clock may have
 //! dated that in the future, so a later certificate can also name the Revocations that it follows.
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use copepod_api::{Object, Resource, Status, StatusResult, Timestamp, User};
+use copepod_access::{
+    node_authorizer,
+    node_keys::{NodeKey, NodeKeyStanding},
+};
+use copepod_api::{Object, Status, StatusResult, Timestamp, User};
 use copepod_identity::{CERTIFICATE_ISSUED_AFTER, CERTIFICATE_NOT_BEFORE, CERTIFICATE_PUBLIC_KEY};
 use copepod_store::View;
 
-pub const REVOCATIONS: Resource = Resource::known("copepod.io", "revocations");
+pub use copepod_access::node_keys::REVOCATIONS;
 
 /// What is denied, each with the name of its Revocation.
 #[derive(Default)]
@@ -61,7 +65,31 @@ pub fn revocations_to_follow(view: &View, now: Timestamp) -> Vec<String> {
     denied.not_before(now.as_second()).map(|revocation| revocation.meta.uid.clone()).collect()
 }
 
+/// The node that a user is, and the standing of its key. `None` for others, and for users without a certificate.
+pub fn node_key_standing<'a>(view: &View, user: &'a User) -> Option<(&'a str, NodeKeyStanding)> {
+    let node = node_authorizer::name(user)?;
+    let extra = |key: &str| user.extra.get(key)?.first();
+    let key = NodeKey { hash: extra(CERTIFICATE_PUBLIC_KEY)?, issued: extra(CERTIFICATE_NOT_BEFORE)?.parse().ok()? };
+    Some((node, key.standing(view, node)))
+}
+
+/// Fails if the credential is revoked, or has the name of a node and not its key.
 pub fn check(view: &View, user: &User) -> StatusResult<()> {
+    match node_key_standing(view, user).and_then(|(node, standing)| standing.refusal(node)) {
+        Some(why) => Err(Status::new(401, "Unauthorized", why)),
+        None => check_revocations(view, user),
+    }
+}
+
+/// The same for a connection, on which the successor of a node may begin the session that records its key.
+pub fn check_connection(view: &View, user: &User) -> StatusResult<()> {
+    match node_key_standing(view, user) {
+        Some((_, NodeKeyStanding::Successor)) => check_revocations(view, user),
+        _ => check(view, user),
+    }
+}
+
+fn check_revocations(view: &View, user: &User) -> StatusResult<()> {
     let Some(name) = revocation_of(view, user) else { return Ok(()) };
     Err(Status::new(401, "Unauthorized", format!("this credential of {:?} is denied by revocation/{name}", user.name)))
 }

@@ -60,8 +60,9 @@ pub async fn admit(
     join_request: &JoinRequest,
 ) -> Result<(), Status> {
     let name = &join_request.node_name;
+    let certificate_request = &join_request.certificate_request;
     if join_request.token.is_empty() {
-        return match node_key::is_requested(view, name, &join_request.certificate_request) {
+        return match node_key::is_requested(view, name, certificate_request) {
             true => Ok(()),
             false => Err(Status::unauthenticated(format!(
                 "the cluster has no record of this machine's key: the Node {name:?} was deleted or replaced, or has not \
@@ -70,6 +71,7 @@ pub async fn admit(
         };
     }
     issuer.admit(view, &join_request.token)?;
+    node_key::check_not_ended(view, certificate_request)?;
     names::dns_subdomain(name).map_err(|why| Status::invalid_argument(format!("node name {name:?}: {why}")))?;
     let network = view.network();
     // Agents do not need the range of node ports.
@@ -102,6 +104,9 @@ pub async fn admit(
                  the Node; this machine then joins within seconds. If this is another machine, set --name"
             )));
         }
+        if node_key::is_replacement(view, name, certificate_request) {
+            require_leader(store, "replaces a node")?;
+        }
         tracing::info!(node = name, "a node is rejoining under an existing name");
     }
     if terms.is_single_use {
@@ -133,23 +138,28 @@ async fn redeem_token(
         }
         None => {}
     }
-    match store.leader() {
-        LeaderLocation::Here => {}
-        LeaderLocation::At(leader) => {
-            let mut status = Status::unavailable(format!("only the leader, {leader}, accepts single-use tokens"));
-            if let Ok(value) = leader.parse() {
-                status.metadata_mut().insert(LEADER, value);
-            }
-            return Err(status);
-        }
-        LeaderLocation::Unknown => return Err(Status::unavailable("the cluster has no leader at the moment")),
-    }
+    require_leader(store, "accepts single-use tokens")?;
     // If two machines come at once, the second finds another revision, and asks again.
     let metadata = json!({"uid": secret.meta.uid, "resourceVersion": secret.revision.to_string()});
     let patch = json!({"metadata": metadata, "data": JoinTokens::mark_used_by(&machine)});
     let user = User::system(NODE_SERVICE_USER);
     let request = Request::merge::<Secret>(&user, secret.key.namespace(), secret.key.name(), patch);
     store.submit(vec![request]).await.map(drop).map_err(|status| Status::unavailable(status.message().to_owned()))
+}
+
+/// Sends the caller to the leader, which alone does `what`.
+fn require_leader(store: &dyn ClusterStore, what: &str) -> Result<(), Status> {
+    match store.leader() {
+        LeaderLocation::Here => Ok(()),
+        LeaderLocation::At(leader) => {
+            let mut status = Status::unavailable(format!("only the leader, {leader}, {what}"));
+            if let Ok(value) = leader.parse() {
+                status.metadata_mut().insert(LEADER, value);
+            }
+            Err(status)
+        }
+        LeaderLocation::Unknown => Err(Status::unavailable("the cluster has no leader at the moment")),
+    }
 }
 
 #[cfg(test)]
@@ -321,9 +331,18 @@ mod tests {
         }
         let may_connect = |hash: &str, issued| {
             let key = copepod_identity::CertifiedPublicKey { hash: hash.into(), issued };
-            node_key::check_not_replaced(&cluster.view(), "n1", &key).is_ok()
+            node_key::check(node_key::standing(&cluster.view(), "n1", &key), "n1").map_err(|refusal| refusal.code())
         };
-        assert_eq!([may_connect(&hash, 1), may_connect("other", 99), may_connect("other", 101)], [true, false, true]);
+        assert_eq!(may_connect(&hash, 1), Ok(()));
+        assert_eq!(may_connect("other", 99), Err(Code::AlreadyExists));
+        assert_eq!(may_connect("other", 101), Err(Code::Unauthenticated), "until its session records it");
+
+        let name = copepod_access::node_keys::revocation_name(&hash);
+        let revocation = Key::new(copepod_access::node_keys::REVOCATIONS, "", name.as_str());
+        cluster.put(revocation, &json!({"metadata": {"name": name}}));
+        let token = cluster.token(&JoinTokenTerms::default());
+        assert_eq!(cluster.join(&token, "n2", &request(&key)).await.unwrap_err().0, Code::PermissionDenied);
+        assert_eq!(may_connect(&hash, 1), Err(Code::AlreadyExists));
     }
 
     #[tokio::test]

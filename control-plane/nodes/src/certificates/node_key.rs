@@ -1,25 +1,27 @@
-//! A node is its key. The leader records the key in the Node at the start of a session, and from then on its holder gets
-//! a new certificate without a token, however long ago the last one expired. Deleting the Node deletes the record.
+//! The record of a node's key (`copepod_access::node_keys`). Its holder gets a new certificate without a token, however
+//! long ago the last one expired.
 //!
-//! A machine that joins under the name of a silent node replaces it. Any server can admit it, but only the leader
-//! writes, so the record follows at the first session: of two keys, the one that was certified later counts.
+//! The leader records the key at the start of a node's first session, or when a machine joins in the place of another.
+//! Servers of version 0.2.0 leave the latter to the session too: then the key that was certified later counts.
 
+use copepod_access::node_keys::{self, NodeKey, NodeKeyStanding};
 use copepod_api::{
-    Key, Request, User,
+    Request, User,
     k8s_openapi::api::core::v1::Node,
     node::restriction::{NODE_KEY_ANNOTATION, NODE_SERVICE_USER},
-    resource::NODES,
 };
 use copepod_identity::{CertifiedPublicKey, requested_key};
+use copepod_proto::NODE_KEY_ENDED;
 use copepod_store::View;
 use serde_json::json;
-use tonic::Status;
+use tonic::{Status, metadata::MetadataValue};
 
-/// The record has the form `HASH/ISSUED`.
+/// For agents of version 0.2.0, which print it. Later ones make a new key by themselves.
+const NEW_KEY: &str = "to join again, delete the directory identity in the agent's data directory, and restart the agent \
+                       with --token (`copepod token create`); its volumes stay";
+
 pub fn recorded(view: &View, node: &str) -> Option<CertifiedPublicKey> {
-    let node = view.object(&Key::new(NODES, "", node))?;
-    let (hash, issued) = node.meta.annotations.get(NODE_KEY_ANNOTATION)?.split_once('/')?;
-    Some(CertifiedPublicKey { hash: hash.into(), issued: issued.parse().ok()? })
+    NodeKey::recorded(view, node).map(|key| CertifiedPublicKey { hash: key.hash.into(), issued: key.issued })
 }
 
 /// Whether a signing request is for the node's recorded key. Signing it checks that the sender holds that key.
@@ -27,14 +29,37 @@ pub fn is_requested(view: &View, node: &str, request: &str) -> bool {
     recorded(view, node).is_some_and(|recorded| requested_key(request).is_ok_and(|hash| *recorded.hash == hash))
 }
 
-/// Fails if another machine has taken the name since this key was certified.
-pub fn check_not_replaced(view: &View, node: &str, key: &CertifiedPublicKey) -> Result<(), Status> {
-    match recorded(view, node) {
-        Some(recorded) if recorded.hash != key.hash && recorded.issued > key.issued => {
-            Err(Status::already_exists(format!("another machine has joined as node {node} and replaced this one")))
-        }
-        _ => Ok(()),
+/// Whether a signing request is for another key than the one that the node has.
+pub fn is_replacement(view: &View, node: &str, request: &str) -> bool {
+    recorded(view, node).is_some() && !is_requested(view, node, request)
+}
+
+/// Fails if a signing request is for the key of a deleted or replaced node.
+pub fn check_not_ended(view: &View, request: &str) -> Result<(), Status> {
+    if !requested_key(request).is_ok_and(|hash| node_keys::has_ended(view, &hash)) {
+        return Ok(());
     }
+    let why = format!("this machine's key was revoked when its Node was deleted or replaced; {NEW_KEY}");
+    Err(marked_as_ended(Status::permission_denied(why)))
+}
+
+pub fn standing(view: &View, node: &str, key: &CertifiedPublicKey) -> NodeKeyStanding {
+    NodeKey { hash: &key.hash, issued: key.issued }.standing(view, node)
+}
+
+/// Fails unless the key speaks for the node. At `AlreadyExists`, agents of every version stop their pods.
+pub fn check(standing: NodeKeyStanding, node: &str) -> Result<(), Status> {
+    let Some(why) = standing.refusal(node) else { return Ok(()) };
+    Err(match standing {
+        NodeKeyStanding::Removed => marked_as_ended(Status::already_exists(format!("{why}; {NEW_KEY}"))),
+        NodeKeyStanding::Replaced => Status::already_exists(why),
+        NodeKeyStanding::Current | NodeKeyStanding::Successor => Status::unauthenticated(why),
+    })
+}
+
+fn marked_as_ended(mut refusal: Status) -> Status {
+    refusal.metadata_mut().insert(NODE_KEY_ENDED, MetadataValue::from_static("true"));
+    refusal
 }
 
 /// The request that records the key; `None` if it is recorded already.

@@ -27,7 +27,7 @@ use crate::{
 const FIELDS_OF_OTHERS: [&str; 2] = ["extendedResourceClaimStatus", "resourceClaimStatuses"];
 
 /// Conditions of a node that its agent decides. Others may write more, as programs that look for broken hardware do.
-const CONDITIONS_OF_NODE: [&str; 4] = ["MemoryPressure", "DiskPressure", "PIDPressure", "InternalError"];
+const CONDITIONS_OF_NODE: [&str; 5] = ["MemoryPressure", "DiskPressure", "PIDPressure", "InternalError", "SlowDisk"];
 
 /// The agent decides this condition if the network is its own. Elsewhere the network's programs do.
 const CONDITION_NETWORK: &str = "NetworkUnavailable";

@@ -60,6 +60,10 @@ pub(crate) struct HeartbeatWindow {
 impl HeartbeatWindow {
     pub fn add(&mut self, beat: Heartbeat, now: Timestamp) {
         let clock = beat.clock_nanoseconds;
+        // An agent that is held up repeats its last measurement.
+        if self.beats.back().is_some_and(|last| last.clock_nanoseconds == clock) {
+            return;
+        }
         self.beats.push_back(HeartbeatSample {
             clock_nanoseconds: clock,
             node_cpu_nanoseconds: beat.node_cpu_nanoseconds,

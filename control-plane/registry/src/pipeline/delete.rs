@@ -9,7 +9,7 @@ use copepod_api::{
 };
 use serde_json::{Value, json};
 
-use super::{node_restriction, success_status, update::is_ready_for_removal};
+use super::{former_node_keys, node_restriction, success_status, update::is_ready_for_removal};
 use crate::{
     KindEntry,
     dynamic_admission::{self, AdmissionAttributes},
@@ -84,9 +84,9 @@ pub(crate) fn delete_object(
         if options.disruption.is_some() && !terminating {
             (entry.strategy.terminating)(&mut object, options, txn.now);
             let marked = super::store_update(txn, entry, live, &object)?;
-            return txn.remove(&marked);
+            return remove(txn, &marked);
         }
-        return txn.remove(live);
+        return remove(txn, live);
     }
     let since = match (live.meta.deletion_timestamp(), live.meta.deletion_grace_period_seconds()) {
         // The time of the first deletion counts: a later one can shorten the grace period and never extends it.
@@ -104,9 +104,15 @@ pub(crate) fn delete_object(
     }
     set_deletion_timestamp(&mut object, since, grace, terminating);
     if is_ready_for_removal(entry, &object) {
-        return txn.remove(live);
+        return remove(txn, live);
     }
     super::store_update(txn, entry, live, &object)
+}
+
+/// Removes an object that nothing holds any more.
+pub(super) fn remove(txn: &mut WriteTxn<'_>, live: &Object) -> StatusResult<Arc<Object>> {
+    former_node_keys::revoke(txn, live, None)?;
+    txn.remove(live)
 }
 
 fn check_preconditions(live: &Object, options: &DeleteOptions) -> StatusResult<()> {

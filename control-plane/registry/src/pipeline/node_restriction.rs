@@ -2,11 +2,12 @@
 //!
 //! This applies to requests over HTTPS and to what an agent reports in its session.
 
-use copepod_access::node_authorizer;
+use copepod_access::{node_authorizer, node_keys::SESSION_ATTRIBUTE};
 use copepod_api::{
     Request, Status, StatusResult,
     node::{
         LEASES_NAMESPACE,
+        mesh::MESH_ANNOTATION,
         restriction::{
             MIRROR_POD_ANNOTATION, NODE_KEY_ANNOTATION, NODE_SERVICE_USER, REPORTING_NODE_ANNOTATION,
             may_node_set_label,
@@ -93,7 +94,7 @@ pub fn check(
     let Some(node) = node_authorizer::name(&request.user) else { return Ok(()) };
     let judged = match (&*entry.kind.group, &*entry.kind.plural) {
         ("", "pods") => pod(txn, node, &request.target.subresource, new, old),
-        ("", "nodes") => own_node(node, new, old),
+        ("", "nodes") => own_node(node, new, old).and_then(|()| mesh_annotation(request, node, new, old)),
         ("", "persistentvolumeclaims") => claim(node, new, old),
         ("coordination.k8s.io", "leases") if &*request.target.namespace != LEASES_NAMESPACE => {
             Err(format!("can only access leases in the {LEASES_NAMESPACE:?} system namespace"))
@@ -208,6 +209,16 @@ fn claim(node: &str, new: Option<&Value>, old: Option<&Value>) -> Result<(), Str
         true => Ok(()),
         false => Err(format!("node {node:?} may change only status.{}", CLAIM_FIELDS.join(", status."))),
     }
+}
+
+/// The leader checks and completes what a node publishes for WireGuard (`nodes/src/reports/mesh.rs`), so there is no
+/// other way to write it.
+fn mesh_annotation(request: &Request, node: &str, new: Option<&Value>, old: Option<&Value>) -> Result<(), String> {
+    let published = |node: Option<&Value>| node?["metadata"]["annotations"].get(MESH_ANNOTATION).cloned();
+    if new.is_none() || published(new) == published(old) || request.user.extra.contains_key(SESSION_ATTRIBUTE) {
+        return Ok(());
+    }
+    Err(format!("node {node:?} can change the annotation {MESH_ANNOTATION} only through its agent's session"))
 }
 
 fn own_node(node: &str, new: Option<&Value>, old: Option<&Value>) -> Result<(), String> {

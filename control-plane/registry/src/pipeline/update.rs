@@ -193,8 +193,9 @@ fn store_with_managed_fields(
     }
     if is_ready_for_removal(entry, new) {
         // Watchers see the object as it was before this request, whose other changes are dropped.
-        return txn.remove(live);
+        return super::delete::remove(txn, live);
     }
+    super::former_node_keys::revoke(txn, live, Some(new))?;
     txn.replace(entry, live, new, managed_fields)
 }
 

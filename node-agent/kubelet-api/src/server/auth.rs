@@ -93,7 +93,9 @@ impl DelegatedAuth {
                     let question = json!({"apiVersion": "authorization.k8s.io/v1", "kind": kind, "spec": spec});
                     let allowed =
                         self.ask(cluster, collection::<SubjectAccessReview>(None), question).await?["allowed"] == true;
-                    self.rights.put(&name, allowed, if allowed { ALLOWED } else { REFUSED });
+                    if !(allowed && is_node(user)) {
+                        self.rights.put(&name, allowed, if allowed { ALLOWED } else { REFUSED });
+                    }
                     allowed
                 }
             };
@@ -119,6 +121,11 @@ impl DelegatedAuth {
             Err(_) => Err(Status::unavailable("timed out authenticating and authorizing the request with a server")),
         }
     }
+}
+
+/// The key of a node ends at once with its Node, so a permission of one is never cached.
+pub fn is_node(user: &User) -> bool {
+    user.is_in(copepod_identity::NODES_GROUP)
 }
 
 fn unauthorized() -> Status {
@@ -248,6 +255,24 @@ mod tests {
         may(&["pods"]).await.unwrap_err();
         may(&["metrics"]).await.unwrap();
         assert_eq!(lock(&town.0).len(), 5, "what is allowed is believed for longer");
+    }
+
+    #[tokio::test]
+    async fn the_permission_of_a_node_is_reviewed_each_time() {
+        struct AllowsOnce(Mutex<bool>);
+
+        #[tonic::async_trait]
+        impl ReviewClient for AllowsOnce {
+            async fn ask(&self, _: Request, _: Value) -> Result<Value, String> {
+                Ok(json!({"status": {"allowed": std::mem::take(&mut *lock(&self.0))}}))
+            }
+        }
+
+        let node = User { name: "system:node:n2".into(), groups: vec!["system:nodes".into()], ..User::default() };
+        let callers = DelegatedAuth::default();
+        let cluster = AllowsOnce(Mutex::new(true));
+        callers.may(&cluster, &node, "n1", "get", &["metrics"]).await.unwrap();
+        assert_eq!(callers.may(&cluster, &node, "n1", "get", &["metrics"]).await.unwrap_err().code(), 403);
     }
 
     #[test]

@@ -23,10 +23,11 @@ use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
 };
 use tokio_rustls::TlsAcceptor;
+use tokio_util::io::InspectReader;
 
 use super::{
-    KubeletApi, KubeletResponseBody, answer, refused, request::KubeletRequest, request_attributes,
-    serving_certificate::ServingCertificate, text,
+    KubeletApi, KubeletResponseBody, answer, auth::is_node, node_connections, refused, request::KubeletRequest,
+    request_attributes, serving_certificate::ServingCertificate, text,
 };
 
 /// The health check for programs of the machine, which needs no authentication.
@@ -189,15 +190,27 @@ async fn serve_client(stream: TcpStream, api: &Arc<KubeletApi>, serving: &Servin
         let user = Arc::new(copepod_identity::user_of_certificate(certificate)?);
         Some(ClientCertificate { user, ends_at: copepod_identity::certificate_expiry(certificate) })
     });
+    let node = shown.as_ref().map(|shown| shown.user.clone()).filter(|user| is_node(user));
+    let allowed = node.map(|node| node_connections::watch(api.clone(), node, stream.get_ref().0));
+    let allowed = allowed.transpose().map_err(|error| error.to_string())?;
+    // The stream outlives this function when it is upgraded, and the watch must last as long.
+    let watched = allowed.clone();
+    let stream = InspectReader::new(stream, move |_| {
+        let _keep = &watched;
+    });
     let (shown, is_known) = (Arc::new(shown), Arc::new(AtomicBool::new(false)));
     let (host, knows) = (api.clone(), is_known.clone());
     let mut connection = http1::serve(settings(), stream, move |request| {
         let (api, shown, is_known) = (host.clone(), shown.clone(), knows.clone());
+        let allowed = allowed.clone();
         async move {
             let (kubelet_request, headers) = (KubeletRequest::of(&request), request.headers().clone());
             match authorize(&api, kubelet_request, &headers, (*shown).as_ref()).await {
                 Ok(()) => {
                     is_known.store(true, Ordering::Relaxed);
+                    if let Some(allowed) = allowed {
+                        allowed.send_replace(KubeletRequest::of(&request).ok());
+                    }
                     answer(&api, request).await
                 }
                 Err(refusal) => rejected(&refusal),

@@ -292,6 +292,11 @@ fn a_node_that_was_deleted_says_so_and_how_to_come_back() {
     cluster.ok(&["lab", "stop", "n1"]);
     cluster.until("it does not run", || status().contains("is not running"));
     cluster.ok(&["lab", "heal", "n1"]);
+    cluster.until("without a token it stays out", || status().contains("node n1 was deleted from the cluster"));
+    assert!(cluster.get(&["node", "n1"]).is_null());
+    cluster.ok(&["lab", "stop", "n1"]);
+    // This starts it with a token.
+    cluster.ok(&["up", "--servers", "1", "--nodes", "1"]);
     cluster.until("it is a node again", || !cluster.get(&["node", "n1"]).is_null());
     cluster.until("the node is led again", || status().contains("node n1 is connected to server"));
 }
