@@ -34,6 +34,11 @@ pub trait ServerDialer: Send + Sync + 'static {
     async fn renew_by_key(&self, _server: &str) -> Result<(), String> {
         Ok(())
     }
+    /// Joins with a new key, after the former one has ended with its Node. False unless the agent was started with a token
+    /// since then.
+    async fn rejoin(&self, _server: &str) -> Result<bool, String> {
+        Ok(false)
+    }
     /// The certificates of the CAs that this node trusts, PEM.
     fn authority(&self) -> String {
         String::new()

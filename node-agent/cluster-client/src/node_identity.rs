@@ -6,6 +6,10 @@
 //!
 //! The node's clock only decides when to renew early. Whether the certificate is valid is up to the servers: if one
 //! rejects it, the node asks for another with its key alone.
+//!
+//! Deleting the Node ends the key. An agent that is then started with a token makes a new one, and joins again.
+
+mod files;
 
 use std::{
     collections::BTreeSet,
@@ -13,7 +17,10 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -22,13 +29,13 @@ use copepod_api::{
     cidr::{self, Ipv4Net},
     error_chain,
 };
-use copepod_base::{Durability, addresses, create_directories, lock, replace_file};
+use copepod_base::{Durability, addresses, create_directories, lock, replace_file, task};
 use copepod_host::machine::{BOOT_ID, MACHINE_ID, SYSTEM_ID, first_line};
 use copepod_identity::{BUNDLE_METADATA, JoinTokens, SERVER_NAME, SealedGeneration, bundle_label, fingerprints};
 use copepod_interfaces::{AgentConnectionState, AgentError};
 use copepod_network::NetworkLayout;
 use copepod_proto::{
-    LEADER,
+    LEADER, NODE_KEY_ENDED,
     nodes::{JoinReply, JoinRequest, RenewRequest, nodes_client::NodesClient},
 };
 use copepod_transport::grpc;
@@ -43,6 +50,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, metadata::MetadataMap, transport::Channel};
 use x509_parser::{parse_x509_certificate, pem::parse_x509_pem};
 
+use self::files::{IdentityFiles, MEMBERSHIP};
 use crate::connection::{ServerDialer, ServerTlsStream, enable_keepalive, endpoint};
 
 /// The pause before a join or a renewal is tried again.
@@ -63,6 +71,9 @@ const WRONG_CLOCK_PAUSE: Duration = Duration::from_secs(24 * 3600);
 /// A connection that breaks this soon after a renewal by key has another cause.
 const RENEWED_MIN: Duration = Duration::from_secs(10);
 
+/// How long a session waits for a new certificate to reach the disk, before it tells the cluster that it has it.
+const SAVE_MAX: Duration = Duration::from_secs(2);
+
 const JOIN_ANEW: &str = "run `copepod uninstall`, which deletes this machine's local volumes, and join it again";
 
 /// A node that was away while a leaked CA was replaced finds its own cluster just as foreign.
@@ -74,8 +85,6 @@ const FOREIGN: &str = "UnknownIssuer";
 
 /// Exists once a server has said that another machine is this node, and has the reason.
 const DUPLICATE: &str = "duplicate";
-const KEY: &str = "node.key";
-const MEMBERSHIP: &str = "membership.json";
 
 /// The index of the DNS service's address in the service range: the one that people know from other clusters.
 const DNS_PLACE: u32 = 10;
@@ -117,8 +126,27 @@ struct SavedNetwork {
 }
 
 impl SavedIdentity {
-    fn read(dir: &Path) -> Option<SavedIdentity> {
-        serde_json::from_slice(&fs::read(dir.join(MEMBERSHIP)).ok()?).ok()
+    /// `None` if the node has not joined. The error says how the file is damaged.
+    fn read(dir: &Path) -> Result<Option<SavedIdentity>, String> {
+        let content = match fs::read(dir.join(MEMBERSHIP)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            read => read.map_err(|error| error.to_string())?,
+        };
+        let saved: SavedIdentity = serde_json::from_slice(&content).map_err(|error| error.to_string())?;
+        saved.name().ok_or("its certificate cannot be parsed")?;
+        copepod_identity::node_client_config(&saved.authority, None).map_err(|error| format!("its CA: {error}"))?;
+        Ok(Some(saved))
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        // Texts, lists and options always serialize.
+        serde_json::to_vec(self).unwrap_or_default()
+    }
+
+    /// What cannot be seen by parsing the file. A server replaces a damaged certificate, so this is no reason to stop.
+    fn signature_damage(&self) -> Option<String> {
+        let error = copepod_identity::verify_client_certificate(&self.authority, &self.certificate).err()?;
+        Some(format!("its CA has not signed its certificate: {error}"))
     }
 
     /// The node's name in its certificate.
@@ -198,7 +226,7 @@ pub fn has_joined(data_dir: &Path) -> bool {
 
 /// The name under which it joined, which it keeps when its host is renamed.
 pub fn joined_name(data_dir: &Path) -> Option<String> {
-    SavedIdentity::read(&data_dir.join("identity"))?.name()
+    SavedIdentity::read(&data_dir.join("identity")).ok()??.name()
 }
 
 /// What a clone of a machine usually does not share with it.
@@ -209,7 +237,7 @@ fn this_machine() -> String {
 fn duplicate_message(dir: &Path, why: &str) -> String {
     format!(
         "{why}. To make this machine a node of its own, {JOIN_ANEW} under another name. If it is the right one, stop \
-         the other, delete the Node, remove {} and restart the agent",
+         the other, delete the Node, remove {} and restart the agent with --token",
         dir.join(DUPLICATE).display()
     )
 }
@@ -224,22 +252,24 @@ pub struct NodeJoinSettings {
 }
 
 pub struct NodeIdentity {
-    dir: PathBuf,
+    files: Arc<IdentityFiles>,
     name: String,
-    key_pem: String,
     /// The server from the command line. It is tried last, in case that all others have moved.
     configured: Option<String>,
     /// The source address of connections, if one is configured.
     from: Option<IpAddr>,
-    /// Used again if the cluster has no record of the key.
+    /// Used again if the cluster has no record of the key, or the key has ended.
     token: Option<String>,
     instance: String,
+    /// Whether a server has welcomed this process.
+    was_welcomed: AtomicBool,
     renewed_by_key: Mutex<Option<Instant>>,
     current: Mutex<CurrentIdentity>,
 }
 
 struct CurrentIdentity {
     saved: SavedIdentity,
+    key_pem: String,
     tls: Arc<ClientConfig>,
 }
 
@@ -258,16 +288,24 @@ impl NodeIdentity {
         let dir = config.data_dir.join("identity");
         let io = |error| AgentError::io(format!("the node's identity in {}", dir.display()))(error);
         create_directories(&dir, 0o700).map_err(io)?;
-        let key_pem = key(&dir).map_err(io)?;
+        let files = IdentityFiles::new(dir.clone());
         if let Ok(why) = fs::read_to_string(dir.join(DUPLICATE)) {
             return Err(AgentError::Join(duplicate_message(&dir, &why)));
         }
-        let stored = SavedIdentity::read(&dir);
+        let stored = SavedIdentity::read(&dir).map_err(|why| AgentError::Join(files.damaged_membership(&why)))?;
         let mut saved = stored.clone().unwrap_or_default();
+        let key_pem;
         if stored.is_some() {
-            saved.check(config).map_err(AgentError::Join)?;
+            key_pem = files.certified_key(|key| tls(&saved, key).is_ok())?;
+            let with_damage = |why: String| match saved.signature_damage() {
+                Some(damage) => AgentError::Join(files.damaged_membership(&damage)),
+                None => AgentError::Join(why),
+            };
+            saved.check(config).map_err(with_damage)?;
         } else {
-            saved.take_reply(join(config, &key_pem, state).await?);
+            let reply;
+            (key_pem, reply) = join(config, &files, state).await?;
+            saved.take_reply(reply);
             // The token may pin a former CA.
             let token = config.token.as_deref().and_then(|token| JoinTokens::parse(token).ok());
             saved.former_authorities.extend(token.map(|token| token.fingerprint));
@@ -285,22 +323,22 @@ impl NodeIdentity {
         }
         let has_moved = *saved.machine.get_or_insert_with(this_machine) != this_machine();
         match &stored {
-            None => save(&dir, &saved).map_err(io)?,
+            None => files.save_membership(&saved.encode()).map_err(io)?,
             // A node with a full disk must still start.
-            Some(stored) if *stored != saved => drop(save(&dir, &saved)),
+            Some(stored) if *stored != saved => drop(files.save_membership(&saved.encode())),
             Some(_) => (),
         }
         let (place, moved) = (fs::metadata(&dir).map_err(io)?, if has_moved { " moved" } else { "" });
         Ok(NodeIdentity {
             instance: format!("{} {} {}{moved}", first_line(BOOT_ID), place.dev(), place.ino()),
-            dir,
+            files,
             name: config.name.clone(),
-            key_pem,
             configured: config.server.clone(),
             from: source(config),
             token: config.token.clone(),
+            was_welcomed: AtomicBool::new(false),
             renewed_by_key: Mutex::default(),
-            current: Mutex::new(CurrentIdentity { saved, tls }),
+            current: Mutex::new(CurrentIdentity { saved, key_pem, tls }),
         })
     }
 
@@ -309,35 +347,58 @@ impl NodeIdentity {
         lock(&self.current).saved.has_address_towards_servers
     }
 
+    fn key_pem(&self) -> String {
+        lock(&self.current).key_pem.clone()
+    }
+
+    fn damage(&self) -> Option<String> {
+        let saved = lock(&self.current).saved.clone();
+        saved.signature_damage().map(|why| self.files.damaged_membership(&why))
+    }
+
     /// Uses and stores a new certificate. If the disk is full, the node renews it again after a restart.
-    fn adopt(&self, reply: JoinReply) -> Result<(), String> {
-        let mut current = lock(&self.current);
-        let mut saved = current.saved.clone();
-        saved.take_reply(reply);
-        let tls = tls(&saved, &self.key_pem)?;
-        if let Err(error) = save(&self.dir, &saved) {
-            tracing::warn!(%error, "failed to save the node's new certificate");
-        }
-        *current = CurrentIdentity { saved, tls };
+    async fn adopt(&self, reply: JoinReply, key_pem: String) -> Result<(), String> {
+        let saving = {
+            let mut current = lock(&self.current);
+            let mut saved = current.saved.clone();
+            saved.take_reply(reply);
+            let tls = tls(&saved, &key_pem)?;
+            *current = CurrentIdentity { saved, key_pem, tls };
+            self.files.save_membership_soon(current.saved.encode(), current.key_pem.clone())
+        };
+        let _ = tokio::time::timeout(SAVE_MAX, saving).await;
         Ok(())
     }
 
-    /// Asks for a certificate without showing one: by the key alone, or else with the token.
-    async fn request_by_key(&self, server: &str) -> Result<JoinReply, String> {
-        let tls = copepod_identity::node_client_config(&self.authority(), None).map_err(|error| error.to_string())?;
-        let mut client = NodesClient::new(connect(server, self.from, Arc::new(tls)).await?);
-        let (node_name, certificate_request) = (self.name.clone(), request(&self.key_pem, &self.name)?);
-        let by_key = JoinRequest { token: String::new(), node_name, certificate_request, knows_networks: true };
-        let refusal = match client.join(copepod_binaries::from_this_build(by_key.clone())).await {
-            Ok(reply) => return Ok(reply.into_inner()),
+    /// Asks for a certificate without showing one: by the key alone, or else with the token. `None` if the token is
+    /// good and the key has ended.
+    async fn request_by_key(&self, server: &str) -> Result<Option<JoinReply>, String> {
+        let key_pem = self.key_pem();
+        let refusal = match self.request_certificate(server, &key_pem, String::new()).await {
+            Ok(reply) => return Ok(Some(reply)),
             Err(refusal) => refusal,
         };
         let token = self.token.clone().filter(|_| refusal.code() == Code::Unauthenticated);
         let token = token.ok_or_else(|| refusal.message().to_owned())?;
-        let joined = client.join(copepod_binaries::from_this_build(JoinRequest { token, ..by_key })).await;
-        let failed =
-            |status: tonic::Status| format!("{}; its present token failed: {}", refusal.message(), status.message());
-        joined.map(tonic::Response::into_inner).map_err(failed)
+        match self.request_certificate(server, &key_pem, token).await {
+            Ok(reply) => Ok(Some(reply)),
+            Err(status) if status.metadata().contains_key(NODE_KEY_ENDED) => Ok(None),
+            Err(status) => Err(format!("{}; its present token failed: {}", refusal.message(), status.message())),
+        }
+    }
+
+    async fn request_certificate(
+        &self,
+        server: &str,
+        key_pem: &str,
+        token: String,
+    ) -> Result<JoinReply, tonic::Status> {
+        let tls = copepod_identity::node_client_config(&self.authority(), None);
+        let tls = Arc::new(tls.map_err(|error| tonic::Status::internal(error.to_string()))?);
+        let mut client = NodesClient::new(connect(server, self.from, tls).await.map_err(tonic::Status::unavailable)?);
+        let certificate_request = request(key_pem, &self.name).map_err(tonic::Status::internal)?;
+        let request = JoinRequest { token, node_name: self.name.clone(), certificate_request, knows_networks: true };
+        Ok(client.join(copepod_binaries::from_this_build(request)).await?.into_inner())
     }
 
     pub fn authority(&self) -> String {
@@ -350,6 +411,9 @@ impl NodeIdentity {
 
     /// Renews the certificate at two thirds of its lifetime. Runs for as long as the agent does.
     pub async fn keep_renewed(&self, stop: CancellationToken) {
+        if let Some(damage) = self.damage() {
+            tracing::warn!("the node may be unable to connect: {damage}");
+        }
         let work = async {
             loop {
                 let is_due = || is_renewal_due(&lock(&self.current).saved.certificate, Timestamp::now());
@@ -374,7 +438,8 @@ impl NodeIdentity {
     }
 
     async fn renew(&self, servers: Vec<String>) -> Result<(), String> {
-        let certificate_request = request(&self.key_pem, &self.name)?;
+        let key_pem = self.key_pem();
+        let certificate_request = request(&key_pem, &self.name)?;
         let mut last = "no server is known".to_owned();
         for server in servers {
             let renewal = async {
@@ -384,7 +449,7 @@ impl NodeIdentity {
                 client.renew(request).await.map_err(|status| status.message().to_owned())
             };
             match tokio::time::timeout(ANSWER_MAX, renewal).await {
-                Ok(Ok(reply)) => return self.adopt(reply.into_inner()),
+                Ok(Ok(reply)) => return self.adopt(reply.into_inner(), key_pem).await,
                 Ok(Err(error)) => last = format!("{server}: {error}"),
                 Err(_) => last = format!("{server}: no response"),
             }
@@ -409,15 +474,14 @@ impl ServerDialer for NodeIdentity {
     }
 
     fn learn(&self, servers: &[String]) {
+        self.was_welcomed.store(true, Ordering::Relaxed);
         let mut current = lock(&self.current);
         let before = current.saved.clone();
         if !servers.is_empty() {
             current.saved.set_servers(servers.to_vec());
         }
-        if current.saved != before
-            && let Err(error) = save(&self.dir, &current.saved)
-        {
-            tracing::warn!(%error, "failed to save the list of servers");
+        if current.saved != before {
+            self.files.save_membership_soon(current.saved.encode(), current.key_pem.clone());
         }
     }
 
@@ -439,11 +503,12 @@ impl ServerDialer for NodeIdentity {
 
     async fn dial(&self, server: &str) -> Result<Channel, String> {
         let tls = lock(&self.current).tls.clone();
-        connect(server, self.from, tls).await.map_err(|why| match why.contains(FOREIGN) {
-            true => format!(
+        connect(server, self.from, tls).await.map_err(|why| match self.damage() {
+            Some(damage) => format!("{why}; {damage}"),
+            None if why.contains(FOREIGN) => format!(
                 "the server belongs to another cluster ({why}); to move this node there, {JOIN_ANEW}. {REPLACED_CA}"
             ),
-            false => why,
+            None => why,
         })
     }
 
@@ -469,10 +534,27 @@ impl ServerDialer for NodeIdentity {
             return Ok(());
         }
         let reply = tokio::time::timeout(ANSWER_MAX, self.request_by_key(server)).await;
-        self.adopt(reply.map_err(|_| "no response")??)?;
+        match reply.map_err(|_| "no response")?? {
+            Some(reply) => self.adopt(reply, self.key_pem()).await?,
+            None => return self.rejoin(server).await.map(drop),
+        }
         *lock(&self.renewed_by_key) = Some(Instant::now());
         tracing::info!(server, "renewed the node certificate with the node's key");
         Ok(())
+    }
+
+    async fn rejoin(&self, server: &str) -> Result<bool, String> {
+        // A running agent whose token is still valid would undo the deletion at once.
+        let is_new_process = !self.was_welcomed.load(Ordering::Relaxed);
+        let Some(token) = self.token.clone().filter(|_| is_new_process) else { return Ok(false) };
+        let files = self.files.clone();
+        let key_pem = task::blocking("key creation", move || files.next_key()).await.map_err(io::Error::from).flatten();
+        let key_pem = key_pem.map_err(|error| format!("failed to create a new key: {error}"))?;
+        let reply = tokio::time::timeout(ANSWER_MAX, self.request_certificate(server, &key_pem, token)).await;
+        let reply = reply.map_err(|_| "no response")?.map_err(|status| status.message().to_owned())?;
+        self.adopt(reply, key_pem).await?;
+        tracing::info!(server, "the Node was deleted; joined the cluster again with a new key");
+        Ok(true)
     }
 
     fn instance(&self) -> String {
@@ -481,10 +563,10 @@ impl ServerDialer for NodeIdentity {
 
     fn stand_down(&self, why: &str) -> String {
         // Otherwise it would take the node whenever both agents restart and this one is faster.
-        if let Err(error) = replace_file(&self.dir.join(DUPLICATE), why.as_bytes(), Durability::PowerCuts) {
+        if let Err(error) = replace_file(&self.files.dir.join(DUPLICATE), why.as_bytes(), Durability::PowerCuts) {
             tracing::warn!(%error, "failed to record that this machine is a duplicate");
         }
-        duplicate_message(&self.dir, why)
+        duplicate_message(&self.files.dir, why)
     }
 
     async fn open(&self, server: &str) -> Result<ServerTlsStream, String> {
@@ -542,11 +624,12 @@ async fn open(server: &str, from: Option<IpAddr>) -> io::Result<TcpStream> {
     socket.connect(address).await
 }
 
+/// Returns the node's key, and the certificate for it.
 async fn join(
     config: &NodeJoinSettings,
-    key_pem: &str,
+    files: &IdentityFiles,
     state: &watch::Sender<AgentConnectionState>,
-) -> Result<JoinReply, AgentError> {
+) -> Result<(String, JoinReply), AgentError> {
     let hint = "set --server and --token (create a token with `copepod token create`)";
     let configured = config
         .server
@@ -557,25 +640,30 @@ async fn join(
     let tls = copepod_identity::pinned_client_config(&token.fingerprint)
         .map_err(|error| AgentError::Join(error.to_string()))?;
     let tls = Arc::new(tls);
-    let certificate_request = request(key_pem, &config.name).map_err(AgentError::Join)?;
+    let mut key_pem = files.key_for_joining()?;
     let mut server = configured.to_owned();
     loop {
+        let certificate_request = request(&key_pem, &config.name).map_err(AgentError::Join)?;
         let asked = async {
             let channel = connect(&server, source(config), tls.clone()).await.map_err(tonic::Status::unavailable)?;
             let request = JoinRequest {
                 token: text.to_owned(),
                 node_name: config.name.clone(),
-                certificate_request: certificate_request.clone(),
+                certificate_request,
                 knows_networks: true,
             };
             NodesClient::new(channel).join(copepod_binaries::from_this_build(request)).await
         };
         let asked = tokio::time::timeout(ANSWER_MAX, asked).await;
         let status = match asked {
-            Ok(Ok(reply)) => return Ok(reply.into_inner()),
+            Ok(Ok(reply)) => return Ok((key_pem, reply.into_inner())),
             Ok(Err(status)) => status,
             Err(_) => tonic::Status::unavailable("no response"),
         };
+        if status.metadata().contains_key(NODE_KEY_ENDED) {
+            key_pem = files.replace_key()?;
+            continue;
+        }
         if matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied | Code::InvalidArgument) {
             return Err(AgentError::Join(format!("server {server} refused the node: {}", status.message())));
         }
@@ -592,26 +680,6 @@ async fn join(
         }
         server = configured.to_owned();
         tokio::time::sleep(AGAIN).await;
-    }
-}
-
-fn save(dir: &Path, saved: &SavedIdentity) -> io::Result<()> {
-    replace_file(&dir.join(MEMBERSHIP), &serde_json::to_vec(saved).map_err(io::Error::other)?, Durability::PowerCuts)
-}
-
-fn key(dir: &Path) -> io::Result<String> {
-    match fs::read_to_string(dir.join(KEY)) {
-        Ok(pem) if rcgen::KeyPair::from_pem(&pem).is_ok() => Ok(pem),
-        Ok(_) => Err(io::Error::other(format!(
-            "{} is not a PEM private key. Remove the directory, delete the Node object, and join again with a new token",
-            dir.join(KEY).display()
-        ))),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let pem = rcgen::KeyPair::generate().map_err(io::Error::other)?.serialize_pem();
-            replace_file(&dir.join(KEY), pem.as_bytes(), Durability::PowerCuts)?;
-            Ok(pem)
-        }
-        Err(error) => Err(error),
     }
 }
 

@@ -164,3 +164,57 @@ async fn a_token_of_another_cluster_never_reaches_this_one() {
     assert!(joined.is_err());
     assert!(!dir.path().join("identity/membership.json").exists());
 }
+
+#[tokio::test]
+async fn a_damaged_or_missing_file_of_the_identity_is_named_and_never_replaced() {
+    let authority = Arc::new(CertificateAuthority::create(Timestamp::now()).unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let settings = config(dir.path(), Some(serve(authority.clone()).await), Some(token(&authority, JoiningRole::Node)));
+    NodeIdentity::establish(&settings).await.unwrap();
+    let key = dir.path().join("identity/node.key");
+    let membership = dir.path().join("identity/membership.json");
+    let saved = std::fs::read_to_string(&membership).unwrap();
+    let other_key = authority.issue_client("a", "b", Timestamp::now(), HOUR).unwrap().key_pem;
+    for (file, content) in [
+        (&key, None),
+        (&key, Some(String::new())),
+        (&key, Some(other_key)),
+        (&membership, Some(saved[..saved.len() / 2].to_owned())),
+        (&membership, Some(saved.replacen("MII", "NII", 1))),
+        (&membership, Some(saved.replace(r#""authority":"-----BEGIN"#, r#""authority":"-----BEGIM"#))),
+    ] {
+        let whole = std::fs::read(file).unwrap();
+        content.as_ref().map_or_else(|| std::fs::remove_file(file), |content| std::fs::write(file, content)).unwrap();
+        let error = NodeIdentity::establish(&settings).await.err().expect("refused").to_string();
+        assert!(error.contains(&file.display().to_string()) && error.contains("--token"), "{error}");
+        assert_eq!(std::fs::read_to_string(file).ok(), content);
+        std::fs::write(file, whole).unwrap();
+    }
+    NodeIdentity::establish(&settings).await.unwrap();
+}
+
+#[tokio::test]
+async fn only_an_agent_that_no_server_has_welcomed_joins_again_with_a_new_key() {
+    let authority = Arc::new(CertificateAuthority::create(Timestamp::now()).unwrap());
+    let server = serve(authority.clone()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let settings = config(dir.path(), Some(server.clone()), Some(token(&authority, JoiningRole::Node)));
+    let running = NodeIdentity::establish(&settings).await.unwrap();
+    let certificate = || std::fs::read(dir.path().join("identity/membership.json")).unwrap();
+    let first = certificate();
+    running.learn(&[]);
+    assert_eq!((running.rejoin(&server).await, certificate()), (Ok(false), first));
+
+    let restarted = NodeIdentity::establish(&settings).await.unwrap();
+    let key = || std::fs::read(dir.path().join("identity/node.key")).unwrap();
+    let former = key();
+    assert_eq!(restarted.rejoin(&server).await, Ok(true));
+    // The files are written in the background, which this waits for.
+    let replaced = async {
+        while key() == former {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), replaced).await.unwrap();
+    NodeIdentity::establish(&settings).await.unwrap();
+}
