@@ -10,8 +10,8 @@ use copepod_assignments::NodeViewReader;
 use copepod_cluster_client::EventRecorder;
 use copepod_host::pod_ref;
 use copepod_interfaces::{
-    ContainerImageConfig, ContainerPullPolicy, ImageBackend, PullError, PullProgress, PullProgressCallback,
-    pull_credentials,
+    ContainerImageConfig, ContainerPullPolicy, ImageBackend, LayerDamage, PullError, PullProgress,
+    PullProgressCallback, pull_credentials,
 };
 use copepod_pods::spec;
 use k8s_openapi::api::core::v1::{Container, Pod};
@@ -59,6 +59,16 @@ impl ImageManager {
             self.events.normal(&pod_ref, Some(&place), reason, text);
         };
         self.ensure(pod, reference, policy, &tell).await
+    }
+
+    /// Checks whether a container has failed because its image is damaged on disk. Returns whether that was repaired.
+    pub async fn repair(&self, pod: &Pod, container: &str, image: &ContainerImageConfig) -> bool {
+        let found = self.backend.verify(image).await.unwrap_or_default();
+        let place = spec::field_path(pod, container);
+        for damage in &found {
+            self.events.warning(&pod_ref(pod), Some(&place), "ImageDamaged", format!("Image {}: {damage}", image.id));
+        }
+        found.iter().any(|damage| matches!(damage, LayerDamage::Repaired { .. }))
     }
 
     /// The image that a name means to a pod: what was pushed to its namespace, or else what the node or a registry has.

@@ -1,5 +1,6 @@
 //! Layers as archives: decompresses them, and unpacks them into a directory.
 
+pub(crate) mod compare;
 pub(crate) mod implied_directories;
 pub(crate) mod tar_reader;
 pub(crate) mod unpack;

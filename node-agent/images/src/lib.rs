@@ -42,4 +42,5 @@ pub use store::build::{BuildContent, BuildSpec};
 pub use store::garbage_collection::ImageGcResult;
 pub use store::gc_policy::{ImageFsSpace, ImageGcPolicy};
 pub use store::pushed::{PushLimits, PushedBlobs, SizedBlob};
+pub use store::verification::{LayerDamage, LayerVerifier};
 pub use store::{ImageRunConfig, ImageSummary, Layer, Store, StoredImage};

@@ -8,6 +8,7 @@
 //! Mounts outlive the agent, so nothing is kept in memory: the kernel is asked whether a container's root is mounted.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File, OpenOptions, Permissions},
     io,
     os::{
@@ -158,17 +159,20 @@ impl Snapshotter {
 
     /// Releases the roots that were mounted before the machine last booted: no container can use them. Whether
     /// something is mounted is no criterion, since an agent may come back in a mount namespace that does not show its
-    /// containers' mounts.
-    pub fn clean(&self) -> Result<(), ImageError> {
+    /// containers' mounts. Returns the manifests of their images.
+    pub fn clean(&self) -> Result<BTreeSet<Digest>, ImageError> {
+        let mut manifests = BTreeSet::new();
         let boot = this_boot()?;
         for container in self.list()? {
             // Anything that is no container id was not created here.
             let Ok(dir) = self.container_dir(&container) else { continue };
-            if Lease::of(&self.store, &dir)?.is_none_or(|lease| lease.boot != boot) {
+            let lease = Lease::of(&self.store, &dir)?;
+            if lease.as_ref().is_none_or(|lease| lease.boot != boot) {
+                manifests.extend(lease.and_then(|lease| lease.manifest));
                 self.release(&container)?;
             }
         }
-        Ok(())
+        Ok(manifests)
     }
 
     /// The containers that have something here, mounted or not.

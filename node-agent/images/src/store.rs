@@ -18,6 +18,7 @@ pub(crate) mod gc_policy;
 pub(crate) mod import;
 pub(crate) mod layers;
 pub(crate) mod pushed;
+pub(crate) mod verification;
 
 use std::{
     fs::{self, File},

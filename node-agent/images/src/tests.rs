@@ -11,6 +11,7 @@ mod sources;
 mod tls;
 mod together;
 mod unpack;
+mod verify;
 
 use std::{
     fs,

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use crate::network_state::ClusterNetworkState;
 
 pub use copepod_images::{
-    EnsureError as PullError, ImageFsSpace, ImageGcPolicy, ImageGcResult, ImageSummary, PullProgress,
+    EnsureError as PullError, ImageFsSpace, ImageGcPolicy, ImageGcResult, ImageSummary, LayerDamage, PullProgress,
     RegistryAuthConfig, RegistryPullPolicy as ContainerPullPolicy,
 };
 pub use copepod_network::NetworkCondition;
@@ -93,6 +93,10 @@ pub trait NetworkBackend: Send + Sync + 'static {
     async fn detach(&self, pod: &PodRef) -> Result<(), BackendError>;
     /// Keeps the addresses and host ports of a pod that was attached by an earlier agent.
     async fn adopt(&self, pod: &PodNetworkRequest, addresses: &[IpAddr]) -> Result<(), BackendError>;
+    /// The addresses that `attach` has returned for a pod, also to an earlier agent. Empty if they are not known.
+    fn addresses(&self, _pod: &PodRef) -> Vec<IpAddr> {
+        Vec::new()
+    }
     /// Configures the data path. When this returns, every new connection on this node follows `cluster`: the agent then
     /// acknowledges the revision, and pods elsewhere stop because of that. After an error, the agent calls it again.
     async fn apply(&self, cluster: &ClusterNetworkState) -> Result<(), BackendError>;
@@ -188,6 +192,13 @@ pub trait ImageBackend: Send + Sync + 'static {
         self.rootfs(image, id, None).await
     }
     async fn release(&self, container_id: &str) -> Result<(), BackendError>;
+    /// Compares the files of an image with its archives, and unpacks damaged layers again. This reads the whole image,
+    /// so layers that were compared a short while ago are skipped.
+    async fn verify(&self, _image: &ContainerImageConfig) -> Result<Vec<LayerDamage>, BackendError> {
+        Ok(Vec::new())
+    }
+    /// Does the same for the images that were in use when the machine last went down.
+    async fn verify_after_reboot(&self) {}
     /// Removes images that no container uses, as far as `retention` requires it. `disk` is the state of the file system
     /// with the images.
     async fn collect(&self, _retention: ImageGcPolicy, _disk: ImageFsSpace) -> Result<ImageGcResult, BackendError> {

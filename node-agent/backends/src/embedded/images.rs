@@ -1,21 +1,27 @@
 //! Images from the store of this machine, which other agents and the command line may share.
 
 use std::{
+    collections::BTreeSet,
     fs, io,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
-    time::SystemTime,
+    time::{Duration, SystemTime},
 };
 
 use copepod_base::{lock, task};
-use copepod_images::{ImageError, Puller, Reference, Registries, Snapshotter, Store};
+use copepod_images::{
+    Digest, ImageError, LayerDamage, LayerVerifier, Puller, Reference, Registries, Snapshotter, Store,
+};
 use copepod_interfaces::{
     AgentError, BackendError, ContainerImageConfig, ContainerPullPolicy, ImageBackend, ImageFsSpace, ImageGcPolicy,
     ImageGcResult, ImageSummary, PodUserNamespace, PullError, PullProgressCallback, RegistryAuthConfig,
 };
 
 use crate::node_credentials::NodeRegistryLogins;
+
+/// After a reboot, pods have the disk to themselves for this long.
+const VERIFY_AFTER_REBOOT: Duration = Duration::from_secs(60);
 
 pub struct EmbeddedImageBackend {
     store: Store,
@@ -25,6 +31,10 @@ pub struct EmbeddedImageBackend {
     containers: Arc<Snapshotter>,
     /// The directory with the mount points that every container needs, as the lowest layer.
     below: PathBuf,
+    /// Verifies one image at a time.
+    verifier: Arc<tokio::sync::Mutex<LayerVerifier>>,
+    /// The manifests of the images that were mounted when the machine went down.
+    used_before_reboot: BTreeSet<Digest>,
 }
 
 impl EmbeddedImageBackend {
@@ -42,9 +52,17 @@ impl EmbeddedImageBackend {
         let open = || {
             let store = Store::open(images_dir)?;
             let containers = Snapshotter::new(store.clone(), data_dir.join("containers"))?;
-            containers.clean()?;
+            let used_before_reboot = containers.clean()?;
             let puller = Puller::new(store.clone(), mirrors, registries, logins.to_ask())?;
-            Ok(EmbeddedImageBackend { store, listed: Mutex::default(), puller, containers: containers.into(), below })
+            Ok(EmbeddedImageBackend {
+                verifier: Arc::new(LayerVerifier::new(store.clone()).into()),
+                store,
+                listed: Mutex::default(),
+                puller,
+                containers: containers.into(),
+                below,
+                used_before_reboot,
+            })
         };
         open().map_err(|error: ImageError| room(error.to_string()))
     }
@@ -85,6 +103,25 @@ impl ImageBackend for EmbeddedImageBackend {
         blocking(move || containers.release(&container_id)).await
     }
 
+    async fn verify(&self, image: &ContainerImageConfig) -> Result<Vec<LayerDamage>, BackendError> {
+        self.verify_manifest(image.manifest.parse().map_err(failure)?).await
+    }
+
+    async fn verify_after_reboot(&self) {
+        if self.used_before_reboot.is_empty() {
+            return;
+        }
+        tokio::time::sleep(VERIFY_AFTER_REBOOT).await;
+        let verifier = self.verifier.clone().lock_owned().await;
+        if let Err(error) = blocking(move || verifier.remove_replaced()).await {
+            tracing::warn!(%error, "failed to remove a damaged image layer that was replaced");
+        }
+        for manifest in &self.used_before_reboot {
+            // The outcome is in the log.
+            let _ = self.verify_manifest(manifest.clone()).await;
+        }
+    }
+
     async fn collect(&self, retention: ImageGcPolicy, disk: ImageFsSpace) -> Result<ImageGcResult, BackendError> {
         let store = self.store.clone();
         blocking(move || store.collect_unused(&retention, disk)).await
@@ -104,6 +141,17 @@ impl ImageBackend for EmbeddedImageBackend {
 }
 
 impl EmbeddedImageBackend {
+    async fn verify_manifest(&self, manifest: Digest) -> Result<Vec<LayerDamage>, BackendError> {
+        let mut verifier = self.verifier.clone().lock_owned().await;
+        let image = manifest.to_string();
+        let verified = blocking(move || verifier.verify(&manifest)).await;
+        match &verified {
+            Ok(found) => found.iter().for_each(|damage| tracing::warn!(image, "{damage}")),
+            Err(error) => tracing::warn!(image, %error, "failed to verify the layers of an image"),
+        }
+        verified
+    }
+
     async fn mount(
         &self,
         image: &ContainerImageConfig,

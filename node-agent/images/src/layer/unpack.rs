@@ -47,9 +47,9 @@ const ENTRIES_MAX: usize = 10_000_000;
 const LAYER_BYTES_MAX: u64 = 256 << 30;
 
 pub(crate) const OPAQUE: &str = "trusted.overlay.opaque";
-const WHITEOUT: &[u8] = b".wh.";
-const OPAQUE_WHITEOUT: &[u8] = b".wh..wh..opq";
-const AUFS_WHITEOUT: &[u8] = b".wh..wh.";
+pub(super) const WHITEOUT: &[u8] = b".wh.";
+pub(super) const OPAQUE_WHITEOUT: &[u8] = b".wh..wh..opq";
+pub(super) const AUFS_WHITEOUT: &[u8] = b".wh..wh.";
 
 /// Unpacks `archive` into the empty directory `root`. Returns the directories that the archive implies by files in
 /// them, without an entry of their own: their owner and mode are unknown here.
@@ -72,12 +72,12 @@ pub(crate) fn unpack(archive: &mut dyn Read, root: &Path) -> Result<BTreeSet<Pat
     Ok(layer.implied)
 }
 
-fn damaged(error: io::Error) -> ImageError {
+pub(super) fn damaged(error: io::Error) -> ImageError {
     ImageError::Malformed(format!("the archive is corrupt: {error}"))
 }
 
 /// Why one entry cannot be unpacked.
-enum EntryError {
+pub(super) enum EntryError {
     Refused(String),
     System(&'static str, io::Error),
 }
@@ -185,11 +185,7 @@ impl LayerUnpacker {
     }
 
     fn open_directory(&self, path: &Path) -> nix::Result<OwnedFd> {
-        let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
-        let how = OpenHow::new()
-            .flags(OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC)
-            .resolve(ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS);
-        openat2(&self.root, path, how)
+        open_directory_in(&self.root, path)
     }
 
     fn make_missing(&mut self, path: &Path) -> Result<OwnedFd, EntryError> {
@@ -296,6 +292,14 @@ impl LayerUnpacker {
     }
 }
 
+pub(super) fn open_directory_in(root: &OwnedFd, path: &Path) -> nix::Result<OwnedFd> {
+    let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
+    let how = OpenHow::new()
+        .flags(OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC)
+        .resolve(ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS);
+    openat2(root, path, how)
+}
+
 /// Writes the content of a file. The gaps between its segments stay holes.
 fn write(archive: &mut TarReader<'_>, entry: &TarEntry, mut file: File) -> io::Result<()> {
     let mut end = 0;
@@ -379,7 +383,7 @@ fn link_name(entry: &TarEntry) -> Result<&[u8], EntryError> {
 }
 
 /// Splits an entry's path into parent directory and name; `None` for the root itself.
-fn split(path: &[u8]) -> Result<Option<(PathBuf, OsString)>, EntryError> {
+pub(super) fn split(path: &[u8]) -> Result<Option<(PathBuf, OsString)>, EntryError> {
     let mut parts: Vec<&[u8]> = Vec::new();
     for part in path.split(|byte| *byte == b'/') {
         match part {
@@ -412,6 +416,6 @@ fn make_opaque(parent: &OwnedFd, name: &OsStr) -> Result<(), EntryError> {
 }
 
 /// A path to an entry of an open directory, for system calls that take no directory descriptor.
-fn fd_path(parent: &impl AsFd, name: &OsStr) -> PathBuf {
+pub(super) fn fd_path(parent: &impl AsFd, name: &OsStr) -> PathBuf {
     Path::new("/proc/self/fd").join(parent.as_fd().as_raw_fd().to_string()).join(name)
 }

@@ -10,6 +10,7 @@
 use std::{
     fs::{self, File},
     io::{self, BufReader},
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 
@@ -24,6 +25,9 @@ use crate::{
 
 /// A file beside a layer that may not be on the disk yet. It holds the boot id under which the layer was unpacked.
 const UNSYNCED: &str = "unsynced";
+
+/// In that file in place of a boot id: the layer differs from its archive.
+const DAMAGED: &str = "damaged";
 
 pub(crate) fn unpack_once(store: &Store, layer: &Layer) -> Result<(), ImageError> {
     unpack_if_missing(store, layer).map(drop)
@@ -55,8 +59,7 @@ fn unpack_if_missing(store: &Store, layer: &Layer) -> Result<bool, ImageError> {
         let what = || dir.display().to_string();
         implied_directories::write_implied(&unfinished, &implied).map_err(ImageError::io(what()))?;
         fs::write(unfinished.join(UNSYNCED), this_boot()?).map_err(ImageError::io(what()))?;
-        // A layer that was not synced before a power cut.
-        remove_tree(&dir)?;
+        make_way(&dir)?;
         fs::rename(&unfinished, &dir).map_err(ImageError::io(what()))
     });
     let unpacked = unpacked.map_err(|error| match error {
@@ -76,7 +79,34 @@ fn unpack_if_missing(store: &Store, layer: &Layer) -> Result<bool, ImageError> {
     unpacked.map(|()| true)
 }
 
-fn is_whole(dir: &Path) -> Result<bool, ImageError> {
+/// Has the layer unpacked again before its next use.
+pub(super) fn mark_damaged(store: &Store, layer: &Layer) -> Result<(), ImageError> {
+    let path = store.layer_dir(&layer.diff_id).join(UNSYNCED);
+    fs::write(&path, DAMAGED).map_err(ImageError::io(path.display().to_string()))
+}
+
+/// Removes a layer that was not synced before a power cut. A damaged one is only renamed, because containers may be
+/// mounted on it. It goes with its image, or after the next reboot.
+fn make_way(dir: &Path) -> Result<(), ImageError> {
+    if !fs::read(dir.join(UNSYNCED)).is_ok_and(|mark| mark == DAMAGED.as_bytes()) {
+        return remove_tree(dir);
+    }
+    let failed = || ImageError::io(dir.display().to_string());
+    let inode = fs::metadata(dir).map_err(failed())?.ino();
+    fs::rename(dir, dir.with_extension(format!("{DAMAGED}-{inode}-{}", this_boot()?))).map_err(failed())
+}
+
+/// Removes the damaged layers that were replaced before the machine last booted.
+pub(super) fn remove_replaced(store: &Store) -> Result<(), ImageError> {
+    let boot = this_boot()?;
+    let is_unused = |dir: &&PathBuf| {
+        let extension = dir.extension().and_then(|extension| extension.to_str());
+        extension.is_some_and(|extension| extension.starts_with(DAMAGED) && !extension.ends_with(&boot))
+    };
+    store.entries("layers")?.iter().filter(is_unused).try_for_each(|dir| remove_tree(dir))
+}
+
+pub(super) fn is_whole(dir: &Path) -> Result<bool, ImageError> {
     match fs::read(dir.join(UNSYNCED)) {
         Ok(boot) => Ok(boot == this_boot()?.as_bytes()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(dir.exists()),
@@ -105,7 +135,7 @@ impl Store {
 }
 
 /// Has `read` read the layer's archive, and checks its digest.
-fn read_verified<T>(
+pub(super) fn read_verified<T>(
     store: &Store,
     layer: &Layer,
     read: impl FnOnce(&mut dyn io::Read) -> Result<T, ImageError>,

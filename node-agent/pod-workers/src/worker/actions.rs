@@ -267,6 +267,20 @@ impl PodWorker {
         self.actions.push(action);
     }
 
+    /// Has the image of a failed container verified, beside its restart. After a repair the back-off ends.
+    pub(super) fn verify_image(&self, container: &str) {
+        let Some(image) = self.images.get(container).cloned() else { return };
+        let images = self.parts.images.clone();
+        let pod = self.pod.clone();
+        let container = container.to_owned();
+        let messages = self.messages.clone();
+        task::isolated("image verification", async move {
+            if images.repair(&pod, &container, &image).await {
+                let _ = messages.send(WorkerMessage::Configuration);
+            }
+        });
+    }
+
     pub(super) fn clear_older_runs(&self, name: &str, attempt: u32) {
         if attempt > 0 {
             let (parts, pod, name) = (self.parts.clone(), self.pod_ref.clone(), name.to_owned());

@@ -219,6 +219,9 @@ impl PodWorker {
         let image_id = self.images.get(&name).map(|image| image.id.clone()).unwrap_or_default();
         let (state, post_start) = (RunState::Running { since: now }, LifecycleHookState::Pending);
         let mut run = ContainerRun { id, attempt, image, image_id, resources, state, post_start };
+        if started.is_err() {
+            self.verify_image(&name);
+        }
         match started {
             Ok((since, setup)) => {
                 run.state = RunState::Running { since };
@@ -334,8 +337,15 @@ impl PodWorker {
         seen.ended_with(ended);
         let is_one_of_many = seen.ends > 1 && self.observed.terminating_since.is_none();
         let init = spec::init_containers(&self.pod).iter().any(|container| container.name == name);
-        let wanted = spec::container(&self.pod, name).filter(|_| is_one_of_many);
-        if wanted.is_some_and(|wanted| next::runs_again(&self.pod, &wanted, init, code)) {
+        let wanted = spec::container(&self.pod, name);
+        let runs_again = wanted.is_some_and(|wanted| next::runs_again(&self.pod, &wanted, init, code));
+        let is_ended_with_pod =
+            self.observed.terminating_since.or(self.observed.shutdown_since).is_some() || self.is_over();
+        // An emptied script exits with 0.
+        if (code != 0 || runs_again) && !exit.oom_killed && !is_ended_with_pod {
+            self.verify_image(name);
+        }
+        if is_one_of_many && runs_again {
             let pod = full_name(&self.pod);
             self.warn(name, "BackOff", format!("Back-off restarting failed container {name} in pod {pod}"));
         }
