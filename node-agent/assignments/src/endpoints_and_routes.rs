@@ -132,6 +132,10 @@ impl EndpointsAndRoutes {
         Ok((paths, slices, peers, is_whole))
     }
 
+    pub fn journals(&self) -> [&Journal; 2] {
+        [&self.slices, self.mesh.journal()]
+    }
+
     fn counts(&self, slices: &EndpointSlices, peers: &PodCidrRoutes) -> Counts {
         Counts {
             slices: slices.len(),

@@ -4,85 +4,109 @@
 //! the work for a pod; here it is one write at the end of a file. Replaced values stay in the file until they take more
 //! room than the current ones, and then the file is rewritten.
 //!
-//! ```text
-//! record = length of the body, its CRC-32C, body      numbers have four bytes, the lowest first
-//! body   = one or more of: length of the key, length of the value (or GONE), key, value
-//! ```
-//! A record is valid as a whole or not at all, and everything after a damaged one is ignored. So the file always has
-//! the state of some moment, and its revision is never newer than its objects.
+//! A record is valid as a whole or not at all. One that is cut off at the end is dropped, and the rest is the state of
+//! some earlier moment. A damaged record is skipped, and those after it still count: they describe running pods. The
+//! journal then says that it `is_damaged`, because its revision may be newer than its objects.
+//!
+//! A write does not wait for the disk. `sync` does, and so does the compaction, on a thread of its own; neither holds the
+//! lock that reads and writes need meanwhile.
+
+mod format;
+mod index;
 
 use std::{
-    collections::BTreeMap,
     fs::{self, File},
-    io::{self, Read},
+    io::{self, Read, Write},
     os::unix::fs::{FileExt, OpenOptionsExt},
     path::{Path, PathBuf},
-    sync::Mutex,
+    sync::{Arc, Mutex},
+    thread::JoinHandle,
+    time::Instant,
 };
 
-use copepod_base::{Durability, lock, replace_file};
+use copepod_base::{AtomicFile, Durability, lock, sync_parent, task};
+use copepod_host::slow_disk::DiskTimer;
 
-const HEAD_BYTES: usize = 8;
-
-/// In place of a value's length: the key was deleted.
-const GONE: u32 = u32::MAX;
+use self::{
+    format::{HEAD_BYTES, JournalChange, record},
+    index::{DAMAGED, JournalIndex},
+};
 
 /// The size that the file may have beyond twice the current values. Dozens of pods can come and go before it is
-/// rewritten, for which the agent has to wait for the disk.
+/// rewritten.
 const SLACK_BYTES: u64 = 256 << 10;
 
-pub struct Journal(Mutex<Inner>);
+pub struct Journal {
+    file: Arc<JournalFile>,
+    compaction: Mutex<Option<JoinHandle<()>>>,
+}
 
 /// The file is only open during an access: benchmarks run thousands of agents in one process, which has too few
 /// descriptors for all.
-struct Inner {
+struct JournalFile {
     path: PathBuf,
-    /// The offset of the next record.
-    end: u64,
-    /// The positions of the current values.
-    values: BTreeMap<String, Value>,
-    /// The size that the file would have after a rewrite.
-    needed: u64,
+    /// Up to which offset the file survives a power cut; `None` until its name does too. Locked before `index`, for the
+    /// whole of a sync or a compaction.
+    durable: Mutex<Option<u64>>,
+    index: Mutex<JournalIndex>,
+    timer: DiskTimer,
 }
-
-#[derive(Clone, Copy)]
-struct Value {
-    at: u64,
-    length: u32,
-}
-
-/// A key with its new value; `None` deletes it.
-pub type JournalChange<'a> = (&'a str, Option<&'a [u8]>);
 
 impl Journal {
     pub fn open(path: &Path) -> io::Result<Journal> {
-        let mut inner = Inner { path: path.to_owned(), end: 0, values: BTreeMap::new(), needed: 0 };
         let mut file = options().create(true).open(path)?;
         let mut content = Vec::new();
         file.read_to_end(&mut content)?;
-        while let Some(body) = body_at(&content, inner.end as usize) {
-            inner.take(body);
+        let index = JournalIndex::of(&content);
+        let n_cut = content.len() as u64 - index.end;
+        if index.is_damaged {
+            tracing::error!(
+                path = %path.display(),
+                unreadable_bytes = index.n_unreadable,
+                "the journal is damaged; its other records are kept, containers keep running, and the agent gets its \
+                 assignments from a server again. Check this machine's disk"
+            );
+        } else if n_cut > 0 {
+            tracing::warn!(path = %path.display(), lost = n_cut, "discarding an incomplete record at the end of the journal");
         }
-        if inner.end < content.len() as u64 {
-            let lost = content.len() as u64 - inner.end;
-            tracing::warn!(path = %path.display(), lost, "discarding an incomplete record at the end of the journal");
-            // Cuts off what follows the last valid record. Otherwise the next write could make a part of it valid
-            // again.
-            file.set_len(inner.end)?;
+        if n_cut > 0 {
+            // Otherwise the next write could make a part of it valid again.
+            file.set_len(index.end)?;
         }
-        Ok(Journal(Mutex::new(inner)))
+        let file = JournalFile {
+            path: path.to_owned(),
+            durable: Mutex::default(),
+            index: Mutex::new(index),
+            timer: DiskTimer::default(),
+        };
+        Ok(Journal { file: Arc::new(file), compaction: Mutex::default() })
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.file.path
+    }
+
+    /// Whether records were lost, so that any value may be missing or outdated.
+    pub fn is_damaged(&self) -> bool {
+        lock(&self.file.index).is_damaged
+    }
+
+    /// Whether the disk has lately been slow. This never waits for it.
+    pub fn is_slow(&self) -> bool {
+        self.file.timer.is_slow(Instant::now())
     }
 
     pub fn get(&self, key: &str) -> io::Result<Option<Vec<u8>>> {
-        let inner = lock(&self.0);
-        let Some(value) = inner.values.get(key) else { return Ok(None) };
-        read(&options().open(&inner.path)?, *value).map(Some)
+        let index = lock(&self.file.index);
+        let Some(value) = index.values.get(key) else { return Ok(None) };
+        let damaged = || io::Error::new(io::ErrorKind::InvalidData, format!("{} is damaged", self.path().display()));
+        value.read(&options().open(self.path())?)?.ok_or_else(damaged).map(Some)
     }
 
     /// The keys with a prefix, without that prefix.
     pub fn keys(&self, beginning: &str) -> Vec<String> {
-        let inner = lock(&self.0);
-        let from = inner.values.range(beginning.to_owned()..);
+        let index = lock(&self.file.index);
+        let from = index.values.range(beginning.to_owned()..);
         from.map_while(|(key, _)| key.strip_prefix(beginning)).map(str::to_owned).collect()
     }
 
@@ -91,61 +115,118 @@ impl Journal {
         if changes.is_empty() {
             return Ok(());
         }
-        let (record, mut inner) = (record(changes)?, lock(&self.0));
+        let record = record(changes)?;
+        let mut index = lock(&self.file.index);
         // After a write that failed half-way, the next one starts at the same offset.
-        options().open(&inner.path)?.write_all_at(&record, inner.end)?;
-        inner.take(&record[HEAD_BYTES..]);
-        if inner.end > 2 * inner.needed + SLACK_BYTES
-            && let Err(error) = inner.write_anew()
-        {
-            tracing::warn!(path = %inner.path.display(), %error, "failed to compact the journal; it keeps growing");
+        self.file.timer.time("write", self.path(), || options().open(self.path())?.write_all_at(&record, index.end))?;
+        index.take(&record[HEAD_BYTES..]);
+        let is_due = index.end > 2 * index.needed + SLACK_BYTES;
+        drop(index);
+        if is_due {
+            self.compact_in_background();
         }
         Ok(())
+    }
+
+    /// Blocks until everything that was written survives a power cut. Callers that come together share one sync.
+    pub fn sync(&self) -> io::Result<()> {
+        let mut durable = lock(&self.file.durable);
+        let end = lock(&self.file.index).end;
+        if *durable != Some(end) {
+            self.file.timer.time("sync", self.path(), || {
+                options().open(self.path())?.sync_data()?;
+                if durable.is_none() { sync_parent(self.path()) } else { Ok(()) }
+            })?;
+            *durable = Some(end);
+        }
+        Ok(())
+    }
+
+    /// Rewrites the file without its damaged parts. Call it once nothing relies on the journal being complete.
+    pub fn forget_damage(&self) -> io::Result<()> {
+        let was_damaged = std::mem::take(&mut lock(&self.file.index).is_damaged);
+        if was_damaged { self.file.compact() } else { Ok(()) }
     }
 
     /// Erases replaced values: rewrites the file, and overwrites the old one, as far as the disk writes to the same
     /// place.
     pub fn forget_former(&self) -> io::Result<()> {
-        let mut inner = lock(&self.0);
-        let former = options().open(&inner.path)?;
-        inner.write_anew()?;
+        self.finish_compaction();
+        let former = options().open(self.path())?;
+        self.file.compact()?;
+        self.sync()?;
         former.write_all_at(&vec![0; former.metadata()?.len() as usize], 0)?;
         former.sync_data()
     }
-}
 
-impl Inner {
-    /// Adds a record at the end of the file to the index.
-    fn take(&mut self, body: &[u8]) {
-        let begin = self.end + HEAD_BYTES as u64;
-        let mut rest = body;
-        while let Some((key, length, after)) = entry(rest) {
-            let at = begin + (body.len() - after.len()) as u64;
-            let former = match length {
-                GONE => self.values.remove(key),
-                _ => self.values.insert(key.to_owned(), Value { at, length }),
-            };
-            self.needed -= former.map_or(0, |former| needed(key, former.length));
-            self.needed += if length == GONE { 0 } else { needed(key, length) };
-            rest = &after[if length == GONE { 0 } else { length as usize }..];
+    fn compact_in_background(&self) {
+        let mut compaction = lock(&self.compaction);
+        if compaction.as_ref().is_some_and(|running| !running.is_finished()) {
+            return;
         }
-        self.end = begin + body.len() as u64;
+        let failed = |path: &Path, error: io::Error| {
+            tracing::warn!(path = %path.display(), %error, "failed to compact the journal; it keeps growing");
+        };
+        let file = self.file.clone();
+        let compact = move || file.compact().unwrap_or_else(|error| failed(&file.path, error));
+        *compaction =
+            task::isolated_thread("journal compaction", compact).map_err(|error| failed(self.path(), error)).ok();
     }
 
-    fn write_anew(&mut self) -> io::Result<()> {
-        let file = options().open(&self.path)?;
-        let mut content = Vec::with_capacity(self.needed as usize);
-        for (key, value) in &self.values {
-            content.extend(record(&[(key, Some(&read(&file, *value)?))])?);
+    fn finish_compaction(&self) {
+        let running = lock(&self.compaction).take();
+        if let Some(running) = running {
+            let _ = running.join();
         }
-        // The file contains everything, so a power failure must leave either the old or the new one.
-        replace_file(&self.path, &content, Durability::PowerCuts)?;
-        (self.end, self.needed) = (0, 0);
-        self.values.clear();
-        while let Some(body) = body_at(&content, self.end as usize) {
-            self.take(body);
-        }
+    }
+}
+
+/// Whoever opens the file next must find it at rest.
+impl Drop for Journal {
+    fn drop(&mut self) {
+        self.finish_compaction();
+    }
+}
+
+impl JournalFile {
+    /// Writes the current values to a new file, adds the records that came meanwhile, and puts it in the old one's place.
+    fn compact(&self) -> io::Result<()> {
+        let mut durable = lock(&self.durable);
+        let old = options().open(&self.path)?;
+        let before = lock(&self.index).clone();
+        let mut content = self.current_records(&old, &before)?;
+        let mut new = AtomicFile::create(&self.path, 0o600)?;
+        // The file contains everything, so a power cut must leave either the old or the new one.
+        self.timer.time("sync", &self.path, || new.write_all(&content).and_then(|()| new.sync()))?;
+
+        let mut index = lock(&self.index);
+        let mut later = vec![0; (index.end - before.end) as usize];
+        old.read_exact_at(&mut later, before.end)?;
+        new.write_all(&later)?;
+        new.commit(Durability::Processes)?;
+        *durable = None;
+        content.extend(later);
+        *index = JournalIndex::of(&content);
         Ok(())
+    }
+
+    /// A value that was damaged since it was written is left out. A mark tells the next agent so.
+    fn current_records(&self, file: &File, index: &JournalIndex) -> io::Result<Vec<u8>> {
+        let mut content = Vec::with_capacity(index.needed as usize);
+        let mut is_damaged = index.is_damaged;
+        for (key, value) in &index.values {
+            match value.read(file)? {
+                Some(value) => content.extend(record(&[(key, Some(&value))])?),
+                None => {
+                    tracing::error!(path = %self.path.display(), key, "the journal is damaged, and has lost this value. Check this machine's disk");
+                    is_damaged = true;
+                }
+            }
+        }
+        if is_damaged {
+            content.extend(record(&[(DAMAGED, None)])?);
+        }
+        Ok(content)
     }
 }
 
@@ -154,54 +235,6 @@ fn options() -> fs::OpenOptions {
     // Specs of pods may contain secrets.
     options.read(true).write(true).mode(0o600);
     options
-}
-
-fn read(file: &File, value: Value) -> io::Result<Vec<u8>> {
-    let mut bytes = vec![0; value.length as usize];
-    file.read_exact_at(&mut bytes, value.at)?;
-    Ok(bytes)
-}
-
-fn needed(key: &str, length: u32) -> u64 {
-    (2 * HEAD_BYTES + key.len()) as u64 + u64::from(length)
-}
-
-fn record(changes: &[JournalChange]) -> io::Result<Vec<u8>> {
-    let length_of = |bytes: &[u8]| u32::try_from(bytes.len()).ok().filter(|length| *length < GONE);
-    let too_long = || io::Error::new(io::ErrorKind::InvalidInput, "the journal record is too large");
-    let mut record = vec![0; HEAD_BYTES];
-    for (key, value) in changes {
-        record.extend(length_of(key.as_bytes()).ok_or_else(too_long)?.to_le_bytes());
-        record.extend(value.map_or(Some(GONE), length_of).ok_or_else(too_long)?.to_le_bytes());
-        record.extend(key.as_bytes());
-        record.extend(value.unwrap_or_default());
-    }
-    let (head, body) = record.split_at_mut(HEAD_BYTES);
-    head[..4].copy_from_slice(&length_of(body).ok_or_else(too_long)?.to_le_bytes());
-    head[4..].copy_from_slice(&crc32c::crc32c(body).to_le_bytes());
-    Ok(record)
-}
-
-/// The body of the record at an offset, if it is valid.
-fn body_at(content: &[u8], at: usize) -> Option<&[u8]> {
-    let (length, rest) = number(content.get(at..)?)?;
-    let (checksum, rest) = number(rest)?;
-    // Zeros, which a power failure may leave, are not a record.
-    let body = rest.get(..length as usize).filter(|body| !body.is_empty())?;
-    (crc32c::crc32c(body) == checksum).then_some(body)
-}
-
-/// The first entry: its key, the length of its value, and what follows the key.
-fn entry(body: &[u8]) -> Option<(&str, u32, &[u8])> {
-    let (key, rest) = number(body)?;
-    let (length, rest) = number(rest)?;
-    let (key, rest) = rest.split_at_checked(key as usize)?;
-    (length == GONE || rest.len() >= length as usize).then_some((str::from_utf8(key).ok()?, length, rest))
-}
-
-fn number(bytes: &[u8]) -> Option<(u32, &[u8])> {
-    let (number, rest) = bytes.split_first_chunk()?;
-    Some((u32::from_le_bytes(*number), rest))
 }
 
 #[cfg(test)]
@@ -238,13 +271,67 @@ mod tests {
             fs::write(&path, &whole[..cut]).unwrap();
             let journal = Journal::open(&path).unwrap();
             assert_eq!(told(&journal), "a=1 b=1", "cut at {cut}");
+            assert!(!journal.is_damaged(), "cut at {cut}");
             journal.write(&[("c", Some(b"3"))]).unwrap();
             assert_eq!(told(&Journal::open(&path).unwrap()), "a=1 b=1 c=3", "cut at {cut}");
         }
-        let mut damaged = whole.clone();
-        damaged[before - 1] ^= 1;
-        fs::write(&path, damaged).unwrap();
-        assert_eq!(told(&Journal::open(&path).unwrap()), "", "what comes after a damaged record is of another time");
+    }
+
+    #[test]
+    fn a_flipped_bit_costs_one_record_and_is_known_as_damage() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("journal");
+        let journal = Journal::open(&path).unwrap();
+        for key in ["a", "b", "c"] {
+            journal.write(&[(key, Some(b"1"))]).unwrap();
+        }
+        let whole = fs::read(&path).unwrap();
+        for bit in 0..whole.len() * 8 {
+            let mut damaged = whole.clone();
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            fs::write(&path, damaged).unwrap();
+            let journal = Journal::open(&path).unwrap();
+            let left = ["b=1 c=1", "a=1 c=1", "a=1 b=1"][bit / 8 / (whole.len() / 3)];
+            assert_eq!((told(&journal).as_str(), journal.is_damaged()), (left, true), "bit {bit}");
+            journal.write(&[("d", Some(b"2"))]).unwrap();
+            assert_eq!(told(&Journal::open(&path).unwrap()), format!("{left} d=2"), "bit {bit}");
+        }
+    }
+
+    #[test]
+    fn a_compaction_does_not_make_damage_look_valid() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("journal");
+        let journal = Journal::open(&path).unwrap();
+        journal.write(&[("a", Some(b"1")), ("b", Some(b"1"))]).unwrap();
+        options().open(&path).unwrap().write_all_at(b"7", fs::metadata(&path).unwrap().len() - 1).unwrap();
+        assert!(journal.get("b").unwrap_err().to_string().contains("journal is damaged"));
+        journal.file.compact().unwrap();
+        let again = Journal::open(&path).unwrap();
+        assert_eq!((told(&again).as_str(), again.is_damaged()), ("a=1", true));
+        again.forget_damage().unwrap();
+        assert!(!Journal::open(&path).unwrap().is_damaged());
+    }
+
+    #[test]
+    fn writes_and_reads_do_not_wait_for_a_sync_or_a_compaction() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("journal");
+        let journal = Journal::open(&path).unwrap();
+        let large = vec![b'x'; SLACK_BYTES as usize / 8];
+        let write_all = |prefix: &str| {
+            for number in 0..100 {
+                journal.write(&[("changes", Some(&large)), (&format!("{prefix}{number}"), Some(b"1"))]).unwrap();
+                assert_eq!(journal.get("changes").unwrap().as_ref(), Some(&large));
+            }
+        };
+        let slow_sync = lock(&journal.file.durable);
+        write_all("during a sync/");
+        drop(slow_sync);
+        write_all("during compactions/");
+        drop(journal);
+        let again = Journal::open(&path).unwrap();
+        assert_eq!((again.keys("during").len(), again.is_damaged()), (200, false));
     }
 
     #[test]
@@ -256,9 +343,11 @@ mod tests {
         journal.write(&[("stays", Some(b"1"))]).unwrap();
         for _ in 0..100 {
             journal.write(&[("changes", Some(&large))]).unwrap();
+            journal.finish_compaction();
             assert!(fs::metadata(&path).unwrap().len() <= 2 * large.len() as u64 + 2 * SLACK_BYTES);
         }
         journal.write(&[("changes", None)]).unwrap();
+        journal.finish_compaction();
         assert_eq!(told(&journal), "stays=1");
         assert_eq!(told(&Journal::open(&path).unwrap()), "stays=1");
     }

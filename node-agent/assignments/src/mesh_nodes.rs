@@ -31,6 +31,10 @@ impl MeshNodes {
         Ok(MeshNodes { journal: Journal::open(&dir.join("mesh.journal"))?, changed: BTreeSet::new() })
     }
 
+    pub fn journal(&self) -> &Journal {
+        &self.journal
+    }
+
     pub fn load(&self) -> io::Result<Nodes> {
         let mut nodes = Nodes::new();
         for key in self.journal.keys("") {

@@ -20,7 +20,7 @@ use std::{
 
 use bytes::Bytes;
 use copepod_api::FromJson;
-use copepod_interfaces::{ClusterNetworkState, ObjectWarning};
+use copepod_interfaces::{ClusterNetworkState, InvolvedObjectRef, ObjectWarning};
 use copepod_proto::nodes::{Change, Delta};
 use copepod_routes::{ALL_ENTRIES, RouteEntry};
 use k8s_openapi::api::{
@@ -87,6 +87,7 @@ impl AssignmentStore {
             }
         }
         let (paths, slices, peers, is_whole) = EndpointsAndRoutes::open(dir, node)?;
+        let damage = recover_from_damage(node, &journal, paths.journals());
         let read = |beginning: &str| {
             let keys = journal.keys(beginning).into_iter();
             keys.filter_map(|key| {
@@ -100,7 +101,7 @@ impl AssignmentStore {
         let mut objects: BTreeMap<AssignedObjectKey, Bytes> = objects.collect();
         let has_secrets = open_secrets(&mut objects, &journal, &mut secrets)?;
         let revision = journal.get(REVISION)?.and_then(|bytes| Some(u64::from_le_bytes(bytes.try_into().ok()?)));
-        let revision = revision.filter(|_| is_whole && has_secrets).unwrap_or(0);
+        let revision = revision.filter(|_| is_whole && has_secrets && damage.is_empty()).unwrap_or(0);
 
         let network = ClusterNetworkState { slices, peers, ..ClusterNetworkState::default() };
         let mut view = NodeView { revision, network, ..NodeView::default() };
@@ -118,7 +119,8 @@ impl AssignmentStore {
         let (node, unwritten) = (node.to_owned(), BTreeMap::new());
         let store =
             AssignmentStore { node, journal, secrets, written: revision, paths, unwritten, has_new_paths: false };
-        let changes = store.changes(&mut view, places, false);
+        let mut changes = store.changes(&mut view, places, false);
+        changes.warnings.extend(damage);
         Ok((store, view, changes))
     }
 
@@ -304,6 +306,20 @@ fn fresh(view: &mut NodeView, changes: Vec<Change>, reset: bool) -> ChangedObjec
     changed
 }
 
+/// Has this agent and later ones request everything if a journal is damaged. Returns an event for each such file.
+fn recover_from_damage(node: &str, journal: &Journal, others: [&Journal; 2]) -> Vec<ObjectWarning> {
+    let recover = |damaged: &Journal| {
+        let path = damaged.path().display();
+        let forgotten = journal.write(&[(REVISION, None)]).and_then(|()| journal.sync());
+        if let Err(error) = forgotten.and_then(|()| damaged.forget_damage()) {
+            tracing::warn!(%path, %error, "failed to rewrite a damaged journal");
+        }
+        let message = format!("{path} was damaged, and the agent requested its content again; check the node's disk");
+        ObjectWarning { object: InvolvedObjectRef::of_node(node), reason: "JournalDamaged", message }
+    };
+    others.into_iter().chain([journal]).filter(|journal| journal.is_damaged()).map(recover).collect()
+}
+
 /// Loads the Secrets, of which the journal only has the names. False if one is missing and must be requested again.
 /// Former versions had their content in the journal.
 fn open_secrets(
@@ -403,6 +419,21 @@ mod tests {
         let written = fs::read(&journal).unwrap();
         fs::write(&journal, &written[..written.len() - 1]).unwrap();
         assert_eq!(told(&opened(dir.path())), "5: pods/a=1");
+    }
+
+    #[test]
+    fn after_damage_the_rest_is_kept_and_everything_is_asked_for_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut assignments = opened(dir.path());
+        apply(&mut assignments, delta(5, true, &[("pods/d/a", Some("1"))])).unwrap();
+        apply(&mut assignments, delta(6, false, &[("pods/d/b", Some("2"))])).unwrap();
+        let journal = dir.path().join("journal");
+        let mut written = fs::read(&journal).unwrap();
+        written[20] ^= 1;
+        fs::write(&journal, written).unwrap();
+        assert_eq!(told(&opened(dir.path())), "0: pods/b=2");
+        assert!(!Journal::open(&journal).unwrap().is_damaged());
+        assert_eq!(told(&opened(dir.path())), "0: pods/b=2", "also if no server has answered in between");
     }
 
     #[test]

@@ -10,6 +10,7 @@ pub mod node_allocatable;
 pub mod node_conditions;
 mod pod_names;
 pub mod signals;
+pub mod slow_disk;
 pub mod stalls;
 pub mod taint;
 pub mod thresholds;

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use tokio::sync::Notify;
 
 use crate::{
+    slow_disk::SLOW_MIN,
     stalls::{AgentWork, Stalls},
     thresholds::PressureCondition,
 };
@@ -51,6 +52,8 @@ struct Inner {
     stalls: Stalls,
     /// The summary of recent panics, and since when there are some.
     panics: Option<(String, Timestamp)>,
+    /// `None` as long as the disk has never been slow.
+    slow_disk: Option<(bool, Timestamp)>,
     /// The images on this node. The scheduler prefers nodes that have a pod's images.
     images: Value,
     is_unsaid: bool,
@@ -66,6 +69,7 @@ impl NodeConditions {
                 network: None,
                 stalls: Stalls::default(),
                 panics: None,
+                slow_disk: None,
                 images: Value::Null,
                 is_unsaid: false,
             }),
@@ -101,6 +105,15 @@ impl NodeConditions {
             self.changed.notify_one();
         }
         inner.network = Some((condition, since));
+    }
+
+    pub fn put_slow_disk(&self, is_slow: bool, now: Timestamp) {
+        let mut inner = lock(&self.inner);
+        if inner.slow_disk.is_some_and(|(was_slow, _)| was_slow) != is_slow {
+            inner.slow_disk = Some((is_slow, now));
+            inner.is_unsaid = true;
+            self.changed.notify_one();
+        }
     }
 
     /// Records a failed attempt. Call it for each one: that is when the time is checked.
@@ -185,7 +198,17 @@ impl NodeConditions {
             Some(condition)
         });
         let panics = inner.panics.iter().map(|(summary, since)| said(INTERNAL_ERROR, true, "Panic", summary, *since));
-        inner.all.iter().map(one).chain(panics).chain(network).collect()
+        let slow_disk = inner.slow_disk.map(|(is_slow, since)| match is_slow {
+            true => {
+                let message = format!(
+                    "a write or sync in the agent's data directory took more than {} s; check the node's disk and its load",
+                    SLOW_MIN.as_secs()
+                );
+                said("SlowDisk", true, "SlowSyncs", &message, since)
+            }
+            false => said("SlowDisk", false, "NoSlowSyncs", "no write or sync has been slow lately", since),
+        });
+        inner.all.iter().map(one).chain(panics).chain(network).chain(slow_disk).collect()
     }
 
     /// Returns when there is a change to report.

@@ -54,15 +54,17 @@ pub async fn observed(
     observed.accepted_at = observed.accepted_at.or(saved.as_ref().and_then(|saved| saved.accepted_at));
     let stopping_since = pod.metadata.deletion_timestamp.as_ref().and_then(|_| saved.as_ref()?.stopping_since);
     observed.grace_seconds_used = stopping_since.map(|since| Timestamp::now().duration_since(since).as_secs());
-    observed.sandbox = match saved.filter(|saved| newest.ready && saved.attempt == newest.spec.attempt) {
-        Some(saved) => {
-            let addresses: Vec<_> = saved.ips.iter().filter_map(|ip| ip.parse().ok()).collect();
+    let ips = saved.filter(|saved| saved.attempt == newest.spec.attempt).map(|saved| saved.ips);
+    let ips = ips.or_else(|| restore_checkpoint(checkpoints, sandboxes, pod, newest, reported));
+    observed.sandbox = match ips.filter(|_| newest.ready) {
+        Some(ips) => {
+            let addresses: Vec<_> = ips.iter().filter_map(|ip| ip.parse().ok()).collect();
             if !spec::is_host_network(pod)
                 && let Err(error) = sandboxes.adopt(pod, &addresses).await
             {
                 tracing::warn!(pod = reference.name, %error, "failed to restore the IP addresses of a running pod");
             }
-            ObservedSandbox::Ready { attempt: newest.spec.attempt, ips: saved.ips }
+            ObservedSandbox::Ready { attempt: newest.spec.attempt, ips }
         }
         None => ObservedSandbox::Broken { attempt: newest.spec.attempt },
     };
@@ -78,6 +80,34 @@ pub async fn observed(
         observed.lose_sandbox(attempt);
     }
     observed
+}
+
+/// The addresses of a sandbox whose checkpoint the journal has lost. A sandbox is whole if it has containers, because
+/// none is started before that.
+fn restore_checkpoint(
+    checkpoints: &PodCheckpoints,
+    sandboxes: &PodSandboxes,
+    pod: &Pod,
+    sandbox: &SandboxState,
+    reported: Option<&PodStatus>,
+) -> Option<Vec<String>> {
+    if !sandbox.ready || sandbox.containers.is_empty() {
+        return None;
+    }
+    let attached = sandboxes.addresses(pod);
+    let told = reported.iter().flat_map(|status| status.pod_ips.iter().flatten());
+    let told: Vec<String> = told.map(|it| it.ip.clone()).collect();
+    // Only the status knows whether the pod is older than the node's IPv6 range.
+    let ips = if attached.is_empty() || attached.first() == told.first() { told } else { attached };
+    let accepted_at = reported.and_then(|status| status.start_time.as_ref()).map(|time| time.0);
+    let restored = SandboxCheckpoint { attempt: sandbox.spec.attempt, ips, accepted_at, stopping_since: None };
+    if restored.ips.is_empty() {
+        return None;
+    }
+    if let Err(error) = checkpoints.save_sandbox(&sandbox.spec.pod, &restored) {
+        tracing::warn!(pod = sandbox.spec.pod.name, %error, "failed to checkpoint a running pod again");
+    }
+    Some(restored.ips)
 }
 
 fn seen(

@@ -62,6 +62,14 @@ impl PodSandboxes {
         self.network.adopt(&self.pod_network(pod), addresses).await
     }
 
+    /// The addresses of a running pod, as far as the network knows them.
+    pub fn addresses(&self, pod: &Pod) -> Vec<String> {
+        match spec::is_host_network(pod) {
+            true => self.node.host_ips.clone(),
+            false => self.network.addresses(&pod_ref(pod)).iter().map(ToString::to_string).collect(),
+        }
+    }
+
     /// `accepted_at` is when the agent accepted the pod.
     pub async fn create(
         &self,

@@ -49,6 +49,11 @@ impl AtomicFile {
         Ok(AtomicFile { file, path: path.to_owned(), temporary: Some(temporary.to_owned()) })
     }
 
+    /// Waits until what was written so far is on the disk, so that a `commit` under a lock need not.
+    pub fn sync(&self) -> io::Result<()> {
+        self.file.sync_all()
+    }
+
     /// Gives the file its name, replacing any file of that name.
     pub fn commit(self, durability: Durability) -> io::Result<()> {
         self.finish(durability, |from, to| fs::rename(from, to))

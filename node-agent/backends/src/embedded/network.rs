@@ -252,6 +252,10 @@ impl NetworkBackend for EmbeddedNetworkBackend {
         }
     }
 
+    fn addresses(&self, pod: &PodRef) -> Vec<IpAddr> {
+        self.node.address_of(&pod.uid).map(|address| self.layout.pod_addresses(address)).unwrap_or_default()
+    }
+
     async fn apply(&self, cluster: &ClusterNetworkState) -> Result<(), BackendError> {
         self.health.begins_to_change();
         let mut known = self.known.lock().await;

@@ -61,6 +61,10 @@ impl NetworkBackend for HollowNetwork {
         Ok(())
     }
 
+    fn addresses(&self, pod: &PodRef) -> Vec<IpAddr> {
+        lock(&self.given).addresses.get(&pod.uid).map(|address| IpAddr::V4(*address)).into_iter().collect()
+    }
+
     async fn apply(&self, cluster: &ClusterNetworkState) -> Result<(), BackendError> {
         let _open = self.gate.lock().await;
         if let Some(told) = &self.told {
