@@ -12,14 +12,27 @@ pub enum AgentConnectionState {
     Duplicate(String),
     /// No server answers, with the reason of the last one. Pods run on as they were assigned.
     Disconnected(String),
+    /// The same, and these pods do not start until a server says that they are still this node's.
+    AwaitingServer { why: String, pods: Vec<String> },
     /// A session with this server is established.
     Connected { server: String },
-    /// The Node object was deleted during a session. The node gets no pods until the next session, which creates it
-    /// again.
+    /// The Node object was deleted, and with it the node's key has ended.
     Deleted,
 }
 
+/// How many waiting pods a line names.
+const NAMED_PODS_MAX: usize = 10;
+
 impl AgentConnectionState {
+    pub fn with_unconfirmed_pods(self, pods: &[String]) -> AgentConnectionState {
+        match self {
+            AgentConnectionState::Disconnected(why) if !pods.is_empty() => {
+                AgentConnectionState::AwaitingServer { why, pods: pods.to_vec() }
+            }
+            other => other,
+        }
+    }
+
     /// One line that also says what to do.
     pub fn told(&self, node: &str) -> String {
         match self {
@@ -30,10 +43,21 @@ impl AgentConnectionState {
                 "node {node} is not connected to a server ({why}); its pods keep running. If all servers have new \
                  addresses, restart the agent with --server"
             ),
+            AgentConnectionState::AwaitingServer { why, pods } => {
+                let mut named = pods[..pods.len().min(NAMED_PODS_MAX)].join(", ");
+                if pods.len() > NAMED_PODS_MAX {
+                    named += &format!(" and {} more", pods.len() - NAMED_PODS_MAX);
+                }
+                format!(
+                    "node {node} is not connected to a server ({why}). These pods wait for a server, because they may \
+                     be running on another node by now: {named}. Its other pods run. If all servers have new \
+                     addresses, restart the agent with --server"
+                )
+            }
             AgentConnectionState::Connected { server } => format!("node {node} is connected to server {server}"),
             AgentConnectionState::Deleted => format!(
-                "node {node} was deleted from the cluster: its pods are stopped and it gets no new ones; restart this \
-                 agent to register it again, or remove it with `copepod uninstall`"
+                "node {node} was deleted from the cluster: its pods are stopped and it its key is revoked. To join again, \
+                 restart this agent with --token (`copepod token create`); or remove it with `copepod uninstall`"
             ),
         }
     }

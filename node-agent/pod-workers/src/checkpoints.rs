@@ -4,6 +4,7 @@ use std::{fs, io, path::Path, sync::Arc};
 
 use copepod_api::Timestamp;
 use copepod_assignments::Journal;
+use copepod_base::task;
 use copepod_host::NodeInfo;
 use copepod_interfaces::{PodRef, SandboxState};
 use k8s_openapi::api::core::v1::PodStatus;
@@ -26,11 +27,16 @@ pub struct SandboxCheckpoint {
 }
 
 #[derive(Clone)]
-pub struct PodCheckpoints(Arc<Journal>);
+pub struct PodCheckpoints {
+    journal: Arc<Journal>,
+    /// The journal was damaged when the agent started, so a pod may have ended although its status does not say so.
+    pub(crate) may_be_outdated: bool,
+}
 
 impl PodCheckpoints {
     pub fn open(journal: Arc<Journal>, node: &NodeInfo) -> io::Result<PodCheckpoints> {
-        migrate_legacy_files(&node.data_dir.join("pods"), &journal).map(|()| PodCheckpoints(journal))
+        migrate_legacy_files(&node.data_dir.join("pods"), &journal)?;
+        Ok(PodCheckpoints { may_be_outdated: journal.is_damaged(), journal })
     }
 
     pub fn saved_sandbox(&self, pod: &PodRef) -> Option<SandboxCheckpoint> {
@@ -44,7 +50,7 @@ impl PodCheckpoints {
 
     pub fn save_sandbox(&self, pod: &PodRef, sandbox: &SandboxCheckpoint) -> io::Result<()> {
         let saved = serde_json::to_vec(sandbox).map_err(io::Error::other)?;
-        self.0.write(&[(&key(SANDBOX, &pod.uid), Some(&saved))])
+        self.journal.write(&[(&key(SANDBOX, &pod.uid), Some(&saved))])
     }
 
     pub fn save_stopping_since(&self, pod: &PodRef, since: Timestamp) -> io::Result<()> {
@@ -54,7 +60,13 @@ impl PodCheckpoints {
 
     pub fn save_status(&self, pod: &PodRef, status: &PodStatus) -> io::Result<()> {
         let saved = serde_json::to_vec(status).map_err(io::Error::other)?;
-        self.0.write(&[(&key(STATUS, &pod.uid), Some(&saved))])
+        self.journal.write(&[(&key(STATUS, &pod.uid), Some(&saved))])
+    }
+
+    /// Returns when all checkpoints survive a power cut.
+    pub async fn sync(&self) -> io::Result<()> {
+        let journal = self.journal.clone();
+        task::blocking("journal sync", move || journal.sync()).await?
     }
 
     pub fn saved_status(&self, pod: &PodRef) -> Option<PodStatus> {
@@ -63,11 +75,11 @@ impl PodCheckpoints {
 
     /// Removes the state of a pod of which nothing is left.
     pub fn forget(&self, pod: &PodRef) -> io::Result<()> {
-        self.0.write(&[(&key(SANDBOX, &pod.uid), None), (&key(STATUS, &pod.uid), None)])
+        self.journal.write(&[(&key(SANDBOX, &pod.uid), None), (&key(STATUS, &pod.uid), None)])
     }
 
     fn load<T: serde::de::DeserializeOwned>(&self, pod: &PodRef, what: &str) -> Option<T> {
-        let kept = self.0.get(&key(what, &pod.uid)).inspect_err(|error| {
+        let kept = self.journal.get(&key(what, &pod.uid)).inspect_err(|error| {
             tracing::warn!(pod = pod.name, what, %error, "failed to read the checkpoint of a pod");
         });
         serde_json::from_slice(&kept.ok()??).ok()

@@ -19,6 +19,7 @@ mod sandboxes;
 mod security_context;
 mod start_limiter;
 mod static_pods;
+mod unconfirmed;
 mod volumes;
 mod worker;
 

@@ -10,12 +10,15 @@ use copepod_assignments::{AssignedObjectKey, NodeView, NodeViewReader, reference
 use copepod_base::lock;
 use copepod_host::{is_mirror, pod_ref};
 use copepod_interfaces::{PodRef, RuntimeError, SandboxState};
+use copepod_pods::spec::{self, RestartPolicy};
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
+use tokio::sync::watch;
 
 use crate::{
     checkpoints,
     container_metrics::ContainerRunMetrics,
     probe_metrics::ProbeMetrics,
+    unconfirmed,
     worker::{self, PodView, WorkerHandle, WorkerMessage, WorkerParts},
 };
 
@@ -26,6 +29,8 @@ pub struct PodWorkers {
     /// Sandboxes that the agent found at its start and whose pods it does not know. They stay until the control plane
     /// has sent its assignments, because the journal may have been lost.
     orphaned_sandboxes: Mutex<Vec<SandboxState>>,
+    /// The pods that wait for a server (`unconfirmed.rs`), as `NAMESPACE/NAME`.
+    unconfirmed: watch::Sender<Vec<String>>,
 }
 
 impl PodWorkers {
@@ -38,10 +43,45 @@ impl PodWorkers {
             view,
             workers: Mutex::default(),
             orphaned_sandboxes: Mutex::new(found),
+            unconfirmed: watch::Sender::default(),
         };
         let view = workers.view.current();
+        let waiting = view.all::<Pod>().filter(|(_, pod)| workers.needs_confirmation(&view, pod));
+        let waiting: Vec<String> = waiting.map(|(_, pod)| full_name(&pod)).collect();
+        if !waiting.is_empty() {
+            tracing::info!(pods = ?waiting, "these pods may be running on another node, and wait for a server");
+        }
+        workers.unconfirmed.send_replace(waiting);
         workers.sync_pods(&view, view.all().map(|(_, pod)| pod));
         Ok(Arc::new(workers))
+    }
+
+    /// Whether a pod of the journal is to start, and must not before a server has been heard.
+    fn needs_confirmation(&self, view: &NodeView, pod: &Pod) -> bool {
+        let reference = pod_ref(pod);
+        let is_running =
+            lock(&self.orphaned_sandboxes).iter().any(|found| found.ready && found.spec.pod.uid == reference.uid);
+        let checkpoints = &self.parts.checkpoints;
+        let has_ended = || {
+            spec::final_phase(pod).is_some()
+                || checkpoints.saved_status(&reference).is_some_and(|it| worker::is_final(&it))
+        };
+        if is_running || is_mirror(pod) || pod.metadata.deletion_timestamp.is_some() || has_ended() {
+            return false;
+        }
+        let may_have_ended = checkpoints.may_be_outdated && spec::restart_policy(pod) != RestartPolicy::Always;
+        may_have_ended || unconfirmed::could_have_a_twin(view, pod)
+    }
+
+    pub fn unconfirmed_pods(&self) -> watch::Receiver<Vec<String>> {
+        self.unconfirmed.subscribe()
+    }
+
+    /// Lets the pods start that waited for a server. Those that it has taken away have been told so before.
+    pub fn confirm_assignments(&self) {
+        if !self.unconfirmed.send_replace(Vec::new()).is_empty() {
+            self.send_to(|_| true, || WorkerMessage::Confirmed);
+        }
     }
 
     /// Acts on objects of the view that have changed. Each pod has its worker when this returns.
@@ -151,7 +191,8 @@ impl PodWorkers {
                 None if wanted && self.parts.reports.is_gone(&uid) => self.parts.reports.resend(&uid, Instant::now()),
                 None => {
                     let found = self.claim(&uid);
-                    let handle = worker::start(self.parts.clone(), pod, wanted, found);
+                    let is_unconfirmed = self.unconfirmed.borrow().contains(&full_name(&pod));
+                    let handle = worker::start(self.parts.clone(), pod, wanted, is_unconfirmed, found);
                     if !wanted {
                         handle.send(WorkerMessage::Vanished);
                     }
@@ -175,7 +216,7 @@ impl PodWorkers {
             return false;
         }
         let found = self.claim(&own.uid);
-        workers.insert(own.uid, worker::start(self.parts.clone(), pod.clone(), true, found));
+        workers.insert(own.uid, worker::start(self.parts.clone(), pod.clone(), true, false, found));
         true
     }
 
@@ -212,8 +253,13 @@ impl PodWorkers {
         object.metadata.name = Some(pod.name);
         object.metadata.namespace = Some(pod.namespace);
         object.metadata.uid = Some(pod.uid.clone());
-        let handle = worker::start(self.parts.clone(), Arc::new(object), false, found);
+        let handle = worker::start(self.parts.clone(), Arc::new(object), false, false, found);
         handle.send(WorkerMessage::Vanished);
         lock(&self.workers).insert(pod.uid, handle);
     }
+}
+
+fn full_name(pod: &Pod) -> String {
+    let PodRef { namespace, name, .. } = pod_ref(pod);
+    format!("{namespace}/{name}")
 }

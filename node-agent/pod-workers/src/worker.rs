@@ -28,7 +28,7 @@ use copepod_pods::{
     resize, spec, status,
 };
 use copepod_volumes::PreparedVolumes;
-use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
+use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodStatus};
 use tokio::{
     sync::{mpsc, watch},
     task::{AbortHandle, JoinHandle},
@@ -110,7 +110,13 @@ pub struct PodWorker {
 }
 
 /// Starts the worker of a pod. `found` are sandboxes of the pod that exist already.
-pub fn start(parts: Arc<WorkerParts>, pod: Arc<Pod>, wanted: bool, found: Vec<SandboxState>) -> WorkerHandle {
+pub fn start(
+    parts: Arc<WorkerParts>,
+    pod: Arc<Pod>,
+    wanted: bool,
+    is_unconfirmed: bool,
+    found: Vec<SandboxState>,
+) -> WorkerHandle {
     let (messages, inbox) = mpsc::unbounded_channel();
     let pod_ref = pod_ref(&pod);
     let (view, seen) = watch::channel(PodView { pod: pod_ref.clone(), spec: pod.clone(), ..PodView::default() });
@@ -119,7 +125,7 @@ pub fn start(parts: Arc<WorkerParts>, pod: Arc<Pod>, wanted: bool, found: Vec<Sa
         pod_ref,
         pod,
         wanted,
-        observed: ObservedPod::default(),
+        observed: ObservedPod { is_unconfirmed, ..ObservedPod::default() },
         asked: ResourceAmounts::default(),
         misplaced: None,
         node_rejection: None,
@@ -141,7 +147,9 @@ pub fn start(parts: Arc<WorkerParts>, pod: Arc<Pod>, wanted: bool, found: Vec<Sa
 
 impl PodWorker {
     async fn begin(&mut self, found: Vec<SandboxState>) {
-        let previous_status = self.parts.checkpoints.saved_status(&self.pod_ref);
+        // If the journal has lost the status of a pod that runs, the server's copy is the next best.
+        let of_server = || self.pod.status.clone().filter(|_| !found.is_empty());
+        let previous_status = self.parts.checkpoints.saved_status(&self.pod_ref).or_else(of_server);
         self.sandboxes = found.iter().map(|sandbox| sandbox.spec.id.clone()).collect();
         if !found.is_empty() {
             directories::adopt_logs(&self.parts.node, &self.pod_ref);
@@ -191,7 +199,7 @@ impl PodWorker {
             for action in actions.now {
                 self.start(action, now);
             }
-            self.report(now);
+            self.report(now).await;
             if self.observed.gone {
                 return self.end();
             }
@@ -283,6 +291,7 @@ impl PodWorker {
                 self.wanted = false;
                 self.observed.terminating_since.get_or_insert_with(Timestamp::now);
             }
+            WorkerMessage::Confirmed => self.observed.is_unconfirmed = false,
             WorkerMessage::Released => self.observed.released = true,
             WorkerMessage::Configuration => {
                 self.observed.reset_backoff();
@@ -374,7 +383,7 @@ impl PodWorker {
     }
 
     /// Reports a changed status to the control plane, and writes it to disk.
-    fn report(&mut self, now: Timestamp) {
+    async fn report(&mut self, now: Timestamp) {
         self.show();
         let status = status(&self.pod, &self.observed, now);
         if self.observed.reported.as_deref() == Some(&status) && !self.observed.gone {
@@ -389,6 +398,11 @@ impl PodWorker {
             && let Err(error) = self.parts.checkpoints.save_status(&self.pod_ref, &status)
         {
             tracing::warn!(pod = self.pod_ref.name, %error, "failed to checkpoint the pod's status");
+        }
+        if self.has_finished_work(&status)
+            && let Err(error) = self.parts.checkpoints.sync().await
+        {
+            tracing::warn!(pod = self.pod_ref.name, %error, "failed to sync the pod's status; it may run again after a power cut");
         }
         if is_final(&status) {
             // Releases the resources first: when others learn of the end, they may send the next pod.
@@ -405,6 +419,23 @@ impl PodWorker {
         }
         self.observed.reported = Some(status);
         self.observed.previous_status = None;
+    }
+
+    /// Whether the status is the first to say that the pod, or one of its containers, has run for the last time. That
+    /// must be on the disk before anybody hears of it, or a power cut would make it run again.
+    fn has_finished_work(&self, status: &PodStatus) -> bool {
+        if !self.wanted || self.pod.metadata.deletion_timestamp.is_some() {
+            return false;
+        }
+        let is_finished = |container: &&ContainerStatus| {
+            let ended = container.state.as_ref().and_then(|state| state.terminated.as_ref());
+            let wanted = ended.zip(spec::container(&self.pod, &container.name));
+            wanted.is_some_and(|(ended, wanted)| !next::runs_again(&self.pod, &wanted, false, ended.exit_code))
+        };
+        let finished = |status: &PodStatus| {
+            (is_final(status), status.container_statuses.iter().flatten().filter(is_finished).count())
+        };
+        finished(status) > self.observed.reported.as_deref().map(finished).unwrap_or_default()
     }
 
     fn seen(&mut self, name: &str) -> &mut copepod_pods::ObservedContainer {
@@ -440,7 +471,7 @@ impl PodWorker {
     }
 }
 
-fn is_final(status: &PodStatus) -> bool {
+pub(crate) fn is_final(status: &PodStatus) -> bool {
     matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"))
 }
 

@@ -148,7 +148,7 @@ fn is_there(observed: &ObservedPod) -> bool {
 /// Starts the pod's containers, and keeps them running.
 fn run(pod: &Pod, observed: &ObservedPod, now: Timestamp, actions: &mut NextActions) {
     let is_there = is_there(observed);
-    if observed.refused.is_some() && !is_there {
+    if observed.is_unconfirmed || observed.refused.is_some() && !is_there {
         return;
     }
     // Volumes, sandbox and images are prepared at the same time, not one after the other.

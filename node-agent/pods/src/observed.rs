@@ -53,6 +53,8 @@ pub struct ObservedPod {
     pub terminating_since: Option<Timestamp>,
     /// The control plane confirmed that no node sends traffic to the pod any more.
     pub released: bool,
+    /// The pod is from the journal, and does not start until a server says that it is still this node's.
+    pub is_unconfirmed: bool,
     /// Running actions.
     pub busy: BTreeSet<ActionKey>,
     /// Nothing of the pod is left on this machine.

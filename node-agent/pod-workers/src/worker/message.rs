@@ -16,9 +16,11 @@ pub(crate) enum WorkerMessage {
     Pod(Arc<Pod>),
     /// The control plane no longer knows the pod, or has assigned it to another node.
     Vanished,
+    /// A server has sent this node's assignments, so a pod that is still wanted may start.
+    Confirmed,
     /// No node sends traffic to the pod any more.
     Released,
-    /// A config map or secret has changed that the pod may use.
+    /// A config map or secret has changed that the pod may use, or its image was repaired.
     Configuration,
     /// A token in a volume of the pod is due for renewal, or a CSI driver may have something to do.
     RefreshVolumes,

@@ -92,7 +92,7 @@ impl PodWorker {
             match message {
                 // At once, because the change may be what ends the panics.
                 WorkerMessage::Pod(pod) => self.pod = pod,
-                WorkerMessage::Vanished => self.take(message),
+                WorkerMessage::Vanished | WorkerMessage::Confirmed => self.take(message),
                 WorkerMessage::Released | WorkerMessage::Evict(_) | WorkerMessage::NodeShutdown(_) => {
                     self.note(message)
                 }
@@ -112,6 +112,7 @@ impl PodWorker {
 pub fn with_orders(recovered: ObservedPod, before: &ObservedPod) -> ObservedPod {
     ObservedPod {
         released: before.released,
+        is_unconfirmed: before.is_unconfirmed,
         terminating_since: before.terminating_since,
         shutdown_since: before.shutdown_since,
         grace_seconds_max: before.grace_seconds_max,
