@@ -186,6 +186,6 @@ fn log_to_stderr() {
     let filter = tracing_subscriber::EnvFilter::try_from_env("COPEPOD_LOG").unwrap_or_else(|_| {
         tracing_subscriber::EnvFilter::new("info,raft=warn,libcontainer=warn,libcgroups=warn,boringtun=off")
     });
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
+    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| os::stderr_log::StderrLog);
     builder.with_ansi(std::io::stderr().is_terminal()).init();
 }

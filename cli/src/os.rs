@@ -10,6 +10,7 @@ pub(crate) mod node_cleanup;
 pub(crate) mod process;
 pub(crate) mod sd_notify;
 pub(crate) mod sigpipe;
+pub(crate) mod stderr_log;
 
 use std::path::Path;
 

@@ -20,7 +20,7 @@ use copepod_pod_workers::{
 use copepod_volume_manager::{LocalVolumes, NodeCsi};
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 use serde_json::{Value, json};
-use tokio::sync::watch;
+use tokio::{runtime::Handle, sync::watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -30,16 +30,24 @@ use crate::{
     eviction_manager::EvictionManager,
     handover,
     node_object::node_object,
-    session::{self, ControlPlaneSession, NodeReports},
+    session::{self, ControlPlaneSession, NodeReports, UpdateApplier, UsageSampler},
     shutdown,
 };
+
+/// How an agent reaches its servers.
+pub struct ServerAccess {
+    pub dial: Arc<dyn ServerDialer>,
+    /// The CAs at the agent's start, PEM.
+    pub authority: String,
+    /// Where sessions run.
+    pub runtime: Handle,
+}
 
 /// Runs the agent, independent of how servers are reached. The first of `addresses` is the node's main one.
 pub async fn run_agent(
     config: &AgentConfig,
     backends: AgentBackends,
-    dial: Arc<dyn ServerDialer>,
-    authority: String,
+    ServerAccess { dial, authority, runtime: session_runtime }: ServerAccess,
     addresses: &[IpAddr],
     connection_state: watch::Sender<AgentConnectionState>,
     stop: CancellationToken,
@@ -66,23 +74,23 @@ pub async fn run_agent(
     let data_path =
         Arc::new(DataPathLoop::new(view.clone(), backends.network.clone(), conditions.clone(), events.clone()));
     let dispatcher = Arc::new(lower.dispatcher(workers.clone(), data_path.clone()));
-    connection_state.send_replace(AgentConnectionState::Disconnected("no connection attempted yet".to_owned()));
+    let (updates, apply_updates) = lower.update_applier(dispatcher.clone(), tunnels).connect();
     let reports = lower.reports(object, &backends, &data_path);
-    let session = ControlPlaneSession {
-        dial,
-        api: api.clone(),
-        connection_state,
-        view: view.clone(),
-        dispatcher: dispatcher.clone(),
-        tunnels,
-        reports,
+    let usage = reports.usage.clone();
+    let unconfirmed_pods = workers.unconfirmed_pods();
+    let session = ControlPlaneSession { dial, api: api.clone(), connection_state, updates, unconfirmed_pods, reports };
+    let sessions = {
+        let _entered = session_runtime.enter();
+        task::essential("session", session::run_sessions(session))
     };
     let (host, runtime, images) = (&*backends.host, &*backends.runtime, &*backends.images);
     let (settings, plugins) = (&config.resources, config.device_plugins.as_deref());
     let pod_resources = plugins.map(|plugins| plugins.with_file_name("pod-resources"));
     // Unlike `select!`, this polls only the loop that was woken. Only the last one returns, which ends all.
     let mut loops = FuturesUnordered::from_iter([
-        task::exit_on_end("session", session::run_sessions(session)).boxed(),
+        task::exit_on_end("updates", apply_updates).boxed(),
+        task::exit_on_end("usage", usage.keep_sampling()).boxed(),
+        task::exit_on_end("images after a reboot", optional(Some(images.verify_after_reboot()))).boxed(),
         task::exit_on_end("data path", data_path.keep_applied()).boxed(),
         task::exit_on_end("network monitor", data_path.keep_checked(address)).boxed(),
         task::exit_on_end("token renewal", lower.tokens.keep_renewed(|uid| workers.refresh_volumes(uid))).boxed(),
@@ -120,6 +128,7 @@ pub async fn run_agent(
         .boxed(),
     ]);
     loops.next().await;
+    drop(sessions);
     drop(loops);
     assignments.write();
     // Workers are aborted here, and continue when the agent runs again.
@@ -160,6 +169,7 @@ struct LowerLayers {
     events: Arc<EventRecorder>,
     tokens: Arc<ServiceAccountTokens>,
     conditions: Arc<NodeConditions>,
+    journal: Arc<Journal>,
     assignments: Arc<Assignments>,
     view: NodeViewReader,
     checkpoints: PodCheckpoints,
@@ -189,12 +199,13 @@ impl LowerLayers {
         let pushed = Arc::new(NodePushedImages::new(&node.name, store, can_run, view.clone(), api.clone()));
         Ok(LowerLayers {
             images: Arc::new(ImageManager::new(backends.images.clone(), pushed.clone(), view.clone(), events.clone())),
-            devices: Arc::new(DeviceManager::new(Box::new(DeviceCheckpoint(journal)))),
+            devices: Arc::new(DeviceManager::new(Box::new(DeviceCheckpoint(journal.clone())))),
             storage: Arc::new(LocalVolumes::new(&node.data_dir)),
             csi: Arc::new(csi),
             node: Arc::new(node),
             statuses: Arc::default(),
             assignments: Arc::new(assignments),
+            journal,
             api,
             events,
             tokens,
@@ -284,6 +295,16 @@ impl LowerLayers {
         Dispatcher::new(node, assignments, workers, data_path, self.storage.clone(), self.csi.clone(), events)
     }
 
+    fn update_applier(&self, dispatcher: Arc<Dispatcher>, tunnels: Arc<TunnelOpener>) -> UpdateApplier {
+        UpdateApplier {
+            view: self.view.clone(),
+            dispatcher,
+            tunnels,
+            statuses: self.statuses.clone(),
+            conditions: self.conditions.clone(),
+        }
+    }
+
     fn reports(&self, node: Value, backends: &AgentBackends, data_path: &DataPathLoop) -> NodeReports {
         NodeReports {
             node,
@@ -294,8 +315,8 @@ impl LowerLayers {
             storage: self.storage.clone(),
             applied_revision: data_path.applied_revision(),
             network: backends.network.clone(),
-            runtime: backends.runtime.clone(),
-            host: backends.host.clone(),
+            usage: Arc::new(UsageSampler::new(backends.runtime.clone(), backends.host.clone(), self.statuses.clone())),
+            journal: self.journal.clone(),
         }
     }
 }

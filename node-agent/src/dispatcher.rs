@@ -61,9 +61,10 @@ impl Dispatcher {
         self.data_path.update(paths);
     }
 
-    /// Removes released volumes, and unmounts those of drivers that no pod has, as when the journal was lost. Called once
-    /// the control plane has sent its assignments.
-    pub fn remove_leftovers(&self) {
+    /// Called once the control plane has sent its assignments. Starts the pods that waited for that, removes released
+    /// volumes, and unmounts those of drivers that no pod has, as when the journal was lost.
+    pub fn confirm_assignments(&self) {
+        self.workers.confirm_assignments();
         self.remove_volumes(self.view.current().all().map(|(_, volume)| volume));
         for uid in self.csi.pods().into_iter().filter(|uid| self.workers.get(uid).is_none()) {
             self.workers.remove_pod(PodRef { namespace: String::new(), name: uid.clone(), uid });

@@ -5,7 +5,8 @@
 //!    ▲                                                     │
 //!    └───────────────────── reports ◀──────────────────────┘
 //! ```
-//! The parts are crates beside this one, and `assembly` connects them.
+//! The parts are crates beside this one, and `assembly` connects them. They share one thread, which may wait for a disk.
+//! The session and the DNS server each have a thread that never does.
 //!
 //! The agent keeps nothing in memory that it could not restore after a restart, from disk or from the runtime. Stopping
 //! it stops no container. And no part of the cluster connects to it: the agent opens all connections to servers, and only

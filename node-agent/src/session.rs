@@ -2,24 +2,26 @@
 //!
 //! None of this affects running containers. Servers are tried in turn, the leader first once it is known. The pause
 //! between attempts grows, and has jitter so that it differs between nodes.
+//!
+//! Sessions run on a `DiskFreeThread`, so that a node whose disk hangs still sends heartbeats and follows a new leader.
+//! They leave all work with files to the main thread (`updates`, `usage`).
 
 mod connect_backoff;
 mod generation_check;
 mod reports;
+mod updates;
+mod usage;
 
 use std::{collections::VecDeque, error::Error, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use copepod_api::{Revision, Timestamp};
-use copepod_assignments::NodeViewReader;
 use copepod_binaries::from_this_build;
 use copepod_cluster_client::{ApiClient, ServerDialer};
 use copepod_host::stalls::AgentWork;
 use copepod_interfaces::AgentConnectionState;
-use copepod_kubelet_api::TunnelOpener;
 use copepod_proto::nodes::{
-    Acknowledged, Delta, FromNode, Hello, HistoryMark, StatusBatch, ToNode, Welcome, from_node,
-    nodes_client::NodesClient, to_node,
+    Acknowledged, Delta, FromNode, Hello, StatusBatch, ToNode, Welcome, from_node, nodes_client::NodesClient, to_node,
 };
 use prost::Message;
 use rand::RngExt;
@@ -33,10 +35,10 @@ use tonic::transport::Channel;
 use self::{
     connect_backoff::{ConnectBackoff, SessionEnd},
     generation_check::ServerStanding,
+    updates::{ResumePoint, SessionUpdate, UpdateProgress, UpdateQueues},
 };
-use crate::dispatcher::Dispatcher;
 
-pub use self::reports::NodeReports;
+pub use self::{reports::NodeReports, updates::UpdateApplier, usage::UsageSampler};
 
 /// The pause while the agent knows no server.
 const NOBODY: Duration = Duration::from_secs(2);
@@ -86,19 +88,22 @@ pub struct ControlPlaneSession {
     pub dial: Arc<dyn ServerDialer>,
     pub api: ApiClient,
     pub connection_state: watch::Sender<AgentConnectionState>,
-    pub view: NodeViewReader,
-    pub dispatcher: Arc<Dispatcher>,
-    pub tunnels: Arc<TunnelOpener>,
+    pub updates: UpdateQueues,
+    /// The pods that do not start before a server has confirmed them.
+    pub unconfirmed_pods: watch::Receiver<Vec<String>>,
     pub reports: NodeReports,
 }
 
 impl ControlPlaneSession {
-    /// Every node knows the routes of all nodes, its own included. If its own is removed, the node was deleted.
-    fn is_registered(&self) -> bool {
-        self.view.current().network().peers.own.is_some()
+    fn report_deleted(&self) {
+        if *self.connection_state.borrow() != AgentConnectionState::Deleted {
+            tracing::warn!("{}", AgentConnectionState::Deleted.told(self.reports.name()));
+            self.set_connection_state(AgentConnectionState::Deleted);
+        }
     }
 
     fn set_connection_state(&self, state: AgentConnectionState) {
+        let state = state.with_unconfirmed_pods(&self.unconfirmed_pods.borrow());
         self.connection_state.send_if_modified(|before| {
             let is_new = *before != state;
             *before = state;
@@ -113,7 +118,7 @@ pub async fn run_sessions(session: ControlPlaneSession) {
     let mut next: VecDeque<String> = VecDeque::new();
     let mut warn_at = Instant::now() + WARN_FIRST;
     let mut without_leader = None;
-    let mut mark = HistoryMark::default();
+    session.set_connection_state(AgentConnectionState::Disconnected("no connection attempted yet".to_owned()));
     loop {
         if next.is_empty() {
             next = session.dial.servers().into();
@@ -122,8 +127,9 @@ pub async fn run_sessions(session: ControlPlaneSession) {
             tokio::time::sleep(NOBODY).await;
             continue;
         };
-        let end = run_session(&session, &server, tries.answer_max(), &mut mark).await;
+        let end = run_session(&session, &server, tries.answer_max()).await;
         match &end {
+            SessionEnd::Removed => leave_or_rejoin(&session, &server).await,
             SessionEnd::Redirect(leader) => {
                 tracing::debug!(server, leader, "redirected to the leader");
                 if *leader != server {
@@ -169,16 +175,31 @@ async fn stand_down(session: &ControlPlaneSession, why: &str) {
     let state = AgentConnectionState::Duplicate(session.dial.stand_down(why));
     tracing::error!("{}", state.told(session.reports.name()));
     session.set_connection_state(state);
-    if let Err(error) = session.dispatcher.apply(Delta { reset: true, ..Delta::default() }) {
-        tracing::warn!(%error, "failed to stop the pods of the other machine");
-    }
+    session.updates.stop_pods().await;
     std::future::pending().await
+}
+
+/// Stops the pods of a deleted node, and joins again if the agent may.
+async fn leave_or_rejoin(session: &ControlPlaneSession, server: &str) {
+    session.updates.stop_pods().await;
+    match session.dial.rejoin(server).await {
+        Ok(true) => {
+            session.set_connection_state(AgentConnectionState::Disconnected("joined with a new key".to_owned()))
+        }
+        Ok(false) => session.report_deleted(),
+        Err(why) => session.set_connection_state(AgentConnectionState::Joining(format!(
+            "its Node was deleted, and {server} refused to admit it again: {why}"
+        ))),
+    }
 }
 
 /// Why a server has not begun a session.
 async fn refusal(session: &ControlPlaneSession, server: &str, status: tonic::Status) -> SessionEnd {
     if let Err(why) = generation_check::check_response(&*session.dial, status.metadata()) {
         return SessionEnd::Refused(why);
+    }
+    if status.metadata().contains_key(copepod_proto::NODE_KEY_ENDED) {
+        return SessionEnd::Removed;
     }
     if status.code() == tonic::Code::AlreadyExists {
         return SessionEnd::Duplicate(status.message().to_owned());
@@ -199,13 +220,7 @@ fn jittered(pause: Duration) -> Duration {
     pause.mul_f64(rand::rng().random_range(0.5..1.5))
 }
 
-/// `mark` is that of the last delta that was applied.
-async fn run_session(
-    session: &ControlPlaneSession,
-    server: &str,
-    answer_max: Duration,
-    mark: &mut HistoryMark,
-) -> SessionEnd {
+async fn run_session(session: &ControlPlaneSession, server: &str, answer_max: Duration) -> SessionEnd {
     let channel = match tokio::time::timeout(answer_max, session.dial.dial(server)).await {
         Ok(Ok(channel)) => channel,
         Ok(Err(error)) => return SessionEnd::Refused(error),
@@ -213,8 +228,8 @@ async fn run_session(
     };
     let mut client = NodesClient::new(channel.clone()).max_decoding_message_size(RECEIVED_BYTES_MAX);
     let (outbox, outbound) = mpsc::channel(OUTBOX);
-    let revision = session.view.current().resume_revision();
-    let hello = Hello { node: session.reports.node_object().to_string().into(), revision, mark: Some(*mark) };
+    let ResumePoint { revision, mark, .. } = session.updates.resume_point();
+    let hello = Hello { node: session.reports.node_object().to_string().into(), revision, mark: Some(mark) };
     if outbox.send(message(from_node::Message::Hello(hello))).await.is_err() {
         return SessionEnd::Refused("the connection closed".into());
     }
@@ -240,7 +255,7 @@ async fn run_session(
     }
     session.api.set_authority(session.dial.authority());
     session.api.connect(Some(channel.clone()));
-    let mut open = OpenSession::new(session, server, &channel, answer_max, standing, mark);
+    let mut open = OpenSession::new(session, server, &channel, answer_max, standing);
     let end = exchange_messages(&mut open, outbox, inbound).await;
     session.api.connect(None);
     if let (SessionEnd::Broken(why), true, false) = (&end, open.is_welcome, open.has_assignments) {
@@ -265,10 +280,11 @@ struct OpenSession<'a> {
     /// Whether the first delta was applied, which says what is assigned to this node.
     has_assignments: bool,
     delta_parts: Delta,
-    mark: &'a mut HistoryMark,
     standing: ServerStanding,
     /// The servers that an unproven server has named. They would replace the right ones.
     unproven_servers: Vec<String>,
+    updates: mpsc::Sender<SessionUpdate>,
+    progress: watch::Receiver<UpdateProgress>,
 }
 
 impl<'a> OpenSession<'a> {
@@ -278,8 +294,8 @@ impl<'a> OpenSession<'a> {
         channel: &'a Channel,
         answer_max: Duration,
         standing: ServerStanding,
-        mark: &'a mut HistoryMark,
     ) -> OpenSession<'a> {
+        let (updates, progress) = session.updates.open();
         OpenSession {
             session,
             server,
@@ -291,9 +307,10 @@ impl<'a> OpenSession<'a> {
             is_welcome: false,
             has_assignments: false,
             delta_parts: Delta::default(),
-            mark,
             standing,
             unproven_servers: Vec::new(),
+            updates,
+            progress,
         }
     }
 
@@ -321,9 +338,9 @@ impl<'a> OpenSession<'a> {
         match message {
             Some(to_node::Message::Welcome(welcome)) => self.handle_welcome(&welcome),
             Some(to_node::Message::Delta(part)) => return self.handle_delta_part(part),
-            Some(to_node::Message::Released(released)) => self.session.dispatcher.release(&released.uid),
+            Some(to_node::Message::Released(released)) => self.pass_on(SessionUpdate::Released(released.uid)),
             Some(to_node::Message::OpenTunnel(open)) => {
-                self.session.tunnels.clone().open(self.channel.clone(), self.server.to_owned(), open);
+                self.pass_on(SessionUpdate::OpenTunnel(Box::new((self.channel.clone(), self.server.to_owned(), open))));
             }
             Some(to_node::Message::Redirect(redirect)) => return Err(SessionEnd::Redirect(redirect.leader)),
             Some(to_node::Message::Heard(_)) | None => (),
@@ -349,7 +366,7 @@ impl<'a> OpenSession<'a> {
         self.is_welcome = true;
     }
 
-    /// Applies the delta once it is complete.
+    /// Passes the delta on once it is complete.
     fn handle_delta_part(&mut self, part: Bytes) -> Result<(), SessionEnd> {
         let delta = match merge_delta_part(&mut self.delta_parts, part) {
             Ok(Some(delta)) => delta,
@@ -358,37 +375,33 @@ impl<'a> OpenSession<'a> {
                 return Err(SessionEnd::Broken(format!("invalid update from the server: {error}")));
             }
         };
-        let session = self.session;
         if self.standing == ServerStanding::Unproven {
-            let own = Revision(session.view.current().revision());
-            generation_check::check_revision(&*session.dial, Revision(delta.revision), own)
-                .map_err(SessionEnd::Refused)?;
-            session.dial.learn(&self.unproven_servers);
+            let dial = &*self.session.dial;
+            let own = Revision(self.session.updates.resume_point().last_applied);
+            generation_check::check_revision(dial, Revision(delta.revision), own).map_err(SessionEnd::Refused)?;
+            dial.learn(&self.unproven_servers);
             self.standing = ServerStanding::Current;
         }
-        let was_registered = session.is_registered();
-        let mark = delta.mark.unwrap_or_default();
-        if let Err(error) = session.dispatcher.apply(delta) {
-            *self.mark = HistoryMark::default();
-            return Err(SessionEnd::Broken(format!("failed to apply an update: {error}")));
+        self.pass_on(SessionUpdate::Delta(delta));
+        Ok(())
+    }
+
+    /// A message is read only when the queue has room. If it is closed, `handle_progress` ends the session.
+    fn pass_on(&self, update: SessionUpdate) {
+        let _ = self.updates.try_send(update);
+    }
+
+    fn handle_progress(&mut self, is_applying: bool) -> Result<(), SessionEnd> {
+        let UpdateProgress { has_assignments, is_node_deleted, failure } = self.progress.borrow_and_update().clone();
+        if let Some(why) = failure.or_else(|| (!is_applying).then(|| "the agent is shutting down".to_owned())) {
+            return Err(SessionEnd::Broken(why));
         }
-        *self.mark = mark;
-        match (was_registered, session.is_registered()) {
-            (true, false) => {
-                tracing::warn!("{}", AgentConnectionState::Deleted.told(session.reports.name()));
-                session.set_connection_state(AgentConnectionState::Deleted);
+        self.has_assignments = has_assignments;
+        match is_node_deleted {
+            true => self.session.report_deleted(),
+            false => {
+                self.session.set_connection_state(AgentConnectionState::Connected { server: self.server.to_owned() })
             }
-            (false, true) => {
-                session.set_connection_state(AgentConnectionState::Connected { server: self.server.to_owned() })
-            }
-            _ => (),
-        }
-        if !self.has_assignments {
-            // Only now the agent knows which pods are still assigned to this node, and so may be reported.
-            session.reports.statuses.resend_all(Instant::now().into_std());
-            session.dispatcher.remove_leftovers();
-            session.reports.conditions.succeeded(AgentWork::ApplyAssignments, Timestamp::now());
-            self.has_assignments = true;
         }
         Ok(())
     }
@@ -406,10 +419,19 @@ async fn exchange_messages(
     let reports = &open.session.reports;
     let mut applied_revision = reports.applied_revision.clone();
     applied_revision.mark_unchanged();
-    let began = Instant::now();
     loop {
         let next = tokio::select! {
-            received = tokio::time::timeout_at(open.silence_deadline, inbound.message()) => {
+            changed = open.progress.changed() => {
+                if let Err(end) = open.handle_progress(changed.is_ok()) {
+                    return end;
+                }
+                None
+            }
+            received = async {
+                // Only this task fills the queue, so the room stays.
+                drop(open.updates.reserve().await);
+                tokio::time::timeout_at(open.silence_deadline, inbound.message()).await
+            } => {
                 let handled = match received {
                     Ok(received) => open.handle_message(received),
                     Err(_) => open.handle_silence(),
@@ -451,7 +473,7 @@ async fn exchange_messages(
                 None
             }
             () = tokio::time::sleep_until(open.flush_at.unwrap_or(open.silence_deadline)), if open.flush_at.is_some() => None,
-            _ = open.heartbeat.tick(), if open.is_welcome => Some(from_node::Message::Heartbeat(reports.heartbeat(began).await)),
+            _ = open.heartbeat.tick(), if open.is_welcome => Some(from_node::Message::Heartbeat(reports.heartbeat().await)),
         };
         if next.is_none() && open.flush_at.is_none_or(|flush_at| flush_at > Instant::now()) {
             continue;

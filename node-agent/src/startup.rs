@@ -6,17 +6,17 @@ use copepod_backends::{
     cri,
     embedded::{added_ranges, images::EmbeddedImageBackend, network::EmbeddedNetworkBackend, runtime},
 };
-use copepod_base::{addresses, task};
+use copepod_base::{DiskFreeThread, addresses, task};
 use copepod_binaries::BinaryStore;
 use copepod_cluster_client::{NodeIdentity, ServerDialer};
 use copepod_host::LinuxHost;
 use copepod_interfaces::{AgentBackends, AgentConnectionState, AgentError};
 use copepod_runtime::host::{overcommit, tmpfs};
-use tokio::sync::watch;
+use tokio::{runtime::Handle, sync::watch};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use crate::{
-    assembly::run_agent,
+    assembly::{ServerAccess, run_agent},
     config::{AgentConfig, RuntimeChoice},
 };
 
@@ -69,7 +69,8 @@ pub async fn run(
         let directory = config.memory_dir();
         tracing::warn!(directory = %directory.display(), %error, "failed to mount a tmpfs for Secrets; they are stored on this directory's file system instead");
     }
-    run_joined(config, backends, membership, connection_state, stop).await
+    let sessions = DiskFreeThread::start("sessions").map_err(AgentError::io("the thread for sessions"))?;
+    run_joined(config, backends, membership, sessions.runtime().clone(), connection_state, stop).await
 }
 
 /// Removes everything that nodes have configured in this machine's network. Call it when their pods have ended.
@@ -78,13 +79,14 @@ pub async fn tear_down_network() -> Result<(), AgentError> {
     torn.map_err(|error| AgentError::Room { room: "network", reason: error.to_string() })
 }
 
-/// Runs a node with the given backends until `stop`. Its containers run on after that.
+/// Runs a node with the given backends until `stop`. Its containers run on after that. Its sessions share the
+/// caller's runtime, so that one process can have thousands of nodes.
 pub async fn run_with(config: AgentConfig, backends: AgentBackends, stop: CancellationToken) -> Result<(), AgentError> {
     let connection_state = watch::Sender::default();
     match join(&config, &connection_state, &stop).await? {
         Some(membership) => {
             let config = AgentConfig { layout: membership.layout(), ..config };
-            run_joined(config, backends, membership, connection_state, stop).await
+            run_joined(config, backends, membership, Handle::current(), connection_state, stop).await
         }
         None => Ok(()),
     }
@@ -108,6 +110,7 @@ async fn run_joined(
     config: AgentConfig,
     backends: AgentBackends,
     membership: Arc<NodeIdentity>,
+    session_runtime: Handle,
     connection_state: watch::Sender<AgentConnectionState>,
     stop: CancellationToken,
 ) -> Result<(), AgentError> {
@@ -141,8 +144,8 @@ async fn run_joined(
         let (membership, stop) = (membership.clone(), stop.clone());
         async move { membership.keep_renewed(stop).await }
     });
-    let authority = membership.authority();
-    let done = run_agent(&config, backends, membership, authority, &addresses, connection_state, stop).await;
+    let servers = ServerAccess { authority: membership.authority(), dial: membership, runtime: session_runtime };
+    let done = run_agent(&config, backends, servers, &addresses, connection_state, stop).await;
     renewal.abort();
     done
 }

@@ -1,11 +1,13 @@
 //! Tests of a whole agent, with a control plane and backends in memory.
 
 mod devices;
+mod disks;
 mod joining;
 mod left_out;
 mod orderings;
 mod own_pods;
 mod pressure;
+mod reboots;
 mod world;
 
 use copepod_assignments::Journal;

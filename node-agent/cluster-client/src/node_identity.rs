@@ -496,9 +496,7 @@ impl ServerDialer for NodeIdentity {
             return;
         }
         current.saved.generation = generation;
-        if let Err(error) = save(&self.dir, &current.saved) {
-            tracing::warn!(%error, "failed to save the cluster's generation");
-        }
+        self.files.save_membership_soon(current.saved.encode(), current.key_pem.clone());
     }
 
     async fn dial(&self, server: &str) -> Result<Channel, String> {

@@ -275,11 +275,13 @@ impl DeviceManager {
 
     /// Records a plugin, and returns the number of its registration.
     fn register(&self, name: &str, plugin: PluginConnection) -> io::Result<u64> {
-        let mut resources = self.resources();
-        if !resources.contains_key(name) {
-            let known: Vec<&str> = resources.keys().map(String::as_str).chain([name]).collect();
+        // The session reads the resources, so they are not locked while the disk is written.
+        let mut known: Vec<String> = self.resources().keys().cloned().collect();
+        if !known.iter().any(|known| known == name) {
+            known.push(name.to_owned());
             self.memory.put(RESOURCES, Some(&serde_json::to_vec(&known)?))?;
         }
+        let mut resources = self.resources();
         let resource = resources.entry(name.to_owned()).or_default();
         resource.plugin = Some(plugin);
         resource.registration += 1;

@@ -15,7 +15,7 @@ mod upstream;
 
 pub use cluster_zone::ClusterZone;
 pub use search_path::DnsSearchPath;
-pub use server::DnsServer;
+pub use server::{DnsServer, RunningDnsServer};
 
 use hickory_proto::{
     op::{Message, Query, ResponseCode},

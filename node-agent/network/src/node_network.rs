@@ -7,7 +7,7 @@ pub(crate) mod reachability;
 use std::{
     net::Ipv4Addr,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex},
+    sync::Mutex,
 };
 
 use copepod_base::lock;
@@ -20,7 +20,7 @@ use tokio::sync::{Notify, watch};
 use crate::{
     DataPathPart, NetworkLayout, TunnelMode,
     data_path::{DataPath, DataPathChanges},
-    dns::{ClusterZone, DnsServer},
+    dns::{ClusterZone, DnsServer, RunningDnsServer},
     error::NetworkError,
     netfilter::{base_chains::BaseChainParams, table::NftTable},
     pod_state::{
@@ -54,7 +54,7 @@ pub struct NodeNetwork {
     pub(crate) layout: NetworkLayout,
     pub(crate) tunnel: TunnelMode,
     pub(crate) connects_pods: bool,
-    dns: Arc<DnsServer>,
+    dns: RunningDnsServer,
     names_port: u16,
     addresses: Mutex<Ipam>,
     pub(crate) range: Mutex<Option<Ipv4Net>>,
@@ -86,7 +86,8 @@ impl NodeNetwork {
         }
         let handle = links::connect()?;
         links::add_loopback_address(&handle, layout.dns).await?;
-        let (dns, names_port) = DnsServer::start(&layout, resolv_conf).await?;
+        let dns = DnsServer::start(&layout, resolv_conf).await?;
+        let names_port = dns.port;
         let directory = state_dir.join("addresses");
         let addresses = Ipam::open(&directory).map_err(|error| NetworkError::io(directory.display(), error))?;
         let directory = state_dir.join("pods");
@@ -103,7 +104,7 @@ impl NodeNetwork {
         let mut families: Vec<(DataPath, NftTable)> = families.collect();
         for (pod, settings) in pods.all() {
             let Some(address) = addresses.of(pod) else { continue };
-            dns.set_search(address, Some(settings.search.clone()));
+            dns.server.set_search(address, Some(settings.search.clone()));
             set_host_ports(&mut families, &layout, pod, Some((address, settings)));
         }
         let desired = DesiredNetwork { families, has_services: false, pods, reach, has_wireguard };
@@ -142,7 +143,7 @@ impl NodeNetwork {
     }
 
     async fn remember_pod(&self, pod: &PodLink, address: Ipv4Addr) -> Result<(), NetworkError> {
-        self.dns.set_search(address, Some(pod.settings.search.clone()));
+        self.dns.server.set_search(address, Some(pod.settings.search.clone()));
         let mut desired = self.desired.lock().await;
         let kept = desired.pods.keep(&pod.uid, &pod.settings);
         kept.map_err(|error| NetworkError::io("storing the pod's network settings", error))?;
@@ -163,7 +164,7 @@ impl NodeNetwork {
         }
         let released = lock(&self.addresses).release(uid);
         if let Some(address) = released.map_err(|error| NetworkError::io("releasing the pod's IP address", error))? {
-            self.dns.set_search(address, None);
+            self.dns.server.set_search(address, None);
         }
         Ok(())
     }
@@ -178,6 +179,11 @@ impl NodeNetwork {
             }
         }
         self.remember_pod(pod, address).await
+    }
+
+    /// The address that an attached pod has got.
+    pub fn address_of(&self, uid: &str) -> Option<Ipv4Addr> {
+        lock(&self.addresses).of(uid)
     }
 
     pub(crate) fn range(&self) -> Option<Ipv4Net> {
@@ -229,7 +235,7 @@ impl NodeNetwork {
     pub async fn change(&self, changes: DataPathChanges) -> Result<(), NetworkError> {
         let mut desired = self.desired.lock().await;
         if !changes.is_empty() || desired.families.iter().any(|(_, table)| !table.is_known()) {
-            desired.ipv4().change_names(&changes, &mut self.dns.zone());
+            desired.ipv4().change_names(&changes, &mut self.dns.server.zone());
             desired.families.iter_mut().for_each(|(path, _)| path.change(&changes));
             desired.has_services = true;
             desired.apply_to_kernel()?;
@@ -248,8 +254,8 @@ impl NodeNetwork {
         let mut desired = self.desired.lock().await;
         let mut zone = ClusterZone::new(&self.layout);
         desired.ipv4().without_objects().change_names(&whole, &mut zone);
-        let mut agrees = zone == *self.dns.zone();
-        *self.dns.zone() = zone;
+        let mut agrees = zone == *self.dns.server.zone();
+        *self.dns.server.zone() = zone;
         for (path, table) in &mut desired.families {
             let mut fresh = path.without_objects();
             fresh.change(&whole);

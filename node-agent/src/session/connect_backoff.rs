@@ -26,6 +26,8 @@ pub enum SessionEnd {
     Unavailable(String),
     /// Another machine is this node.
     Duplicate(String),
+    /// The Node was deleted, which ended this machine's key.
+    Removed,
     /// The server did not answer in time.
     Unanswered,
 }
@@ -61,7 +63,7 @@ impl ConnectBackoff {
             }
             // A server that refuses is not overloaded. So one that does not answer hangs, and the time limit returns to
             // its initial value.
-            SessionEnd::Refused(_) | SessionEnd::Unavailable(_) | SessionEnd::Duplicate(_) => {
+            SessionEnd::Refused(_) | SessionEnd::Unavailable(_) | SessionEnd::Duplicate(_) | SessionEnd::Removed => {
                 *self = ConnectBackoff { pause: longer, ..ConnectBackoff::default() }
             }
             SessionEnd::Unanswered => {

@@ -3,16 +3,19 @@
 use std::sync::Arc;
 
 use copepod_api::{Timestamp, node::mesh::MESH_ANNOTATION};
+use copepod_assignments::Journal;
 use copepod_cluster_client::{EventRecorder, StatusManager};
 use copepod_devices::DeviceManager;
-use copepod_host::{Host, node_conditions::NodeConditions};
-use copepod_interfaces::{NetworkBackend, RuntimeBackend};
-use copepod_proto::nodes::{Heartbeat, PodUsage, PodUsages, StatusBatch, from_node};
+use copepod_host::node_conditions::NodeConditions;
+use copepod_interfaces::NetworkBackend;
+use copepod_proto::nodes::{Heartbeat, StatusBatch, from_node};
 use copepod_volume_manager::LocalVolumes;
-use prost::Message;
 use serde_json::{Value, json};
-use tokio::{sync::watch, time::Instant};
+use tokio::sync::watch;
 
+use super::usage::UsageSampler;
+
+/// The session reads these, so none of them may be locked while a disk is used.
 pub struct NodeReports {
     /// The Node object without its conditions and images.
     pub node: Value,
@@ -24,8 +27,8 @@ pub struct NodeReports {
     /// The revision that the data path has reached.
     pub applied_revision: watch::Receiver<u64>,
     pub network: Arc<dyn NetworkBackend>,
-    pub runtime: Arc<dyn RuntimeBackend>,
-    pub host: Arc<dyn Host>,
+    pub usage: Arc<UsageSampler>,
+    pub journal: Arc<Journal>,
 }
 
 impl NodeReports {
@@ -64,21 +67,9 @@ impl NodeReports {
         from_node::Message::Statuses(StatusBatch { node_status, ..StatusBatch::default() })
     }
 
-    pub async fn heartbeat(&self, session_began: Instant) -> Heartbeat {
-        let clock = session_began.elapsed();
-        let (pods, machine) = (self.runtime.usage().await, self.host.usage());
-        let pods = pods.into_iter().map(|usage| PodUsage {
-            uid: self.statuses.reported_uid(usage.pod_uid),
-            container: usage.container,
-            memory_bytes: usage.memory_bytes,
-            cpu_nanoseconds: usage.cpu_nanoseconds,
-        });
-        Heartbeat {
-            pods: PodUsages { pods: pods.collect() }.encode_to_vec().into(),
-            node_memory_bytes: machine.memory_bytes,
-            node_cpu_nanoseconds: machine.cpu_nanoseconds,
-            clock_nanoseconds: u64::try_from(clock.as_nanos()).unwrap_or(u64::MAX),
-            unix_milliseconds: Timestamp::now().as_millisecond(),
-        }
+    pub async fn heartbeat(&self) -> Heartbeat {
+        self.conditions.put_slow_disk(self.journal.is_slow(), Timestamp::now());
+        let usage = self.usage.heartbeat().await;
+        Heartbeat { unix_milliseconds: Timestamp::now().as_millisecond(), ..usage }
     }
 }

@@ -33,6 +33,7 @@ use prost::Message;
 use serde_json::{Value, json};
 use tokio::{
     net::TcpListener,
+    runtime::Handle,
     sync::{mpsc, watch},
     task::JoinHandle,
 };
@@ -42,7 +43,10 @@ use tonic::{
     Request, Response, Status, Streaming, body::Body, codegen::Service, server::NamedService, transport::Channel,
 };
 
-use crate::{assembly::run_agent, config::AgentConfig};
+use crate::{
+    assembly::{ServerAccess, run_agent},
+    config::AgentConfig,
+};
 
 /// Everything in these tests is fast. One that waits longer has found a fault.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -114,6 +118,11 @@ impl AgentTestWorld {
     }
 
     pub async fn start_agent(&mut self) {
+        self.start_agent_on(&Handle::current());
+    }
+
+    /// Its sessions run on the test's runtime, and all its other work on this one.
+    pub fn start_agent_on(&mut self, main: &Handle) {
         let config = AgentConfig {
             static_pods: Some(self.dir.path().join("manifests")),
             ..AgentConfig::in_directory("n1", self.dir.path().into())
@@ -126,9 +135,10 @@ impl AgentTestWorld {
         };
         let stop = CancellationToken::new();
         let (dial, connection_state, stopped) = (self.dial.clone(), self.connection_state.clone(), stop.clone());
-        let task = tokio::spawn(async move {
+        let servers = ServerAccess { dial, authority: "PEM".into(), runtime: Handle::current() };
+        let task = main.spawn(async move {
             let address = IpAddr::from([127, 0, 0, 1]);
-            run_agent(&config, backends, dial, "PEM".into(), &[address], connection_state, stopped).await.unwrap();
+            run_agent(&config, backends, servers, &[address], connection_state, stopped).await.unwrap();
         });
         self.agent = Some((stop, task));
     }
@@ -313,6 +323,7 @@ pub struct TestServerSession {
     node_status: Value,
     /// The last revision that the agent has acknowledged.
     pub contained: u64,
+    n_heartbeats: usize,
     /// The reasons of the events that were sent.
     pub events: Vec<String>,
     /// The object of each, as `KIND/NAME`.
@@ -373,6 +384,7 @@ impl Nodes for Front {
             statuses: BTreeMap::new(),
             node_status: Value::Null,
             contained: 0,
+            n_heartbeats: 0,
             events: Vec::new(),
             involved: Vec::new(),
             tunnels: self.tunnels.clone(),
@@ -453,6 +465,7 @@ impl TestServerSession {
                 }
             }
             from_node::Message::Acknowledged(acknowledged) => self.contained = acknowledged.revision,
+            from_node::Message::Heartbeat(_) => self.n_heartbeats += 1,
             from_node::Message::Event(event) => {
                 let event: Value = serde_json::from_slice(&event).unwrap();
                 self.events.push(event["reason"].as_str().unwrap().into());
@@ -481,6 +494,14 @@ impl TestServerSession {
 
     pub async fn until_event(&mut self, reason: &str, object: &str) {
         while !self.events.iter().zip(&self.involved).any(|(sent, involved)| sent == reason && involved == object) {
+            self.hear().await;
+        }
+    }
+
+    /// Waits for this many further heartbeats.
+    pub async fn heartbeats(&mut self, count: usize) {
+        let wanted = self.n_heartbeats + count;
+        while self.n_heartbeats < wanted {
             self.hear().await;
         }
     }

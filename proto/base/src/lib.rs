@@ -3,10 +3,12 @@
 pub mod addresses;
 mod atomic_file;
 mod clock_watch;
+mod disk_free_thread;
 mod mutex;
 pub mod task;
 pub mod tcp;
 
 pub use atomic_file::{AtomicFile, Durability, create_directories, replace_file, sync_parent};
 pub use clock_watch::ClockWatch;
+pub use disk_free_thread::DiskFreeThread;
 pub use mutex::lock;

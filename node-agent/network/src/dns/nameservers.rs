@@ -13,7 +13,7 @@ use std::{
 use copepod_base::lock;
 
 /// The interval at which the file is checked for changes.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+pub const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a server that did not answer is used only if no other is left. After that it gets a test query for which no
 /// client waits.
@@ -30,7 +30,6 @@ pub struct HostNameservers {
 
 #[derive(Default)]
 struct NameserverList {
-    looked: Option<Instant>,
     /// Inode, modification time and size, by which a change of the file is detected.
     stamp: Option<(u64, i64, i64, u64)>,
     servers: Vec<SocketAddr>,
@@ -50,19 +49,19 @@ impl HostNameservers {
         HostNameservers { file: PathBuf::new(), own: Ipv4Addr::UNSPECIFIED, read: Mutex::new(read) }
     }
 
-    /// The servers, in the order in which they are tried.
-    pub fn servers(&self, now: Instant) -> Vec<SocketAddr> {
-        let mut read = lock(&self.read);
-        if read.looked.is_none_or(|looked| now.saturating_duration_since(looked) >= RELOAD_INTERVAL) {
-            read.looked = Some(now);
-            let stamp = fs::metadata(&self.file).ok();
-            let stamp = stamp.map(|file| (file.ino(), file.mtime(), file.mtime_nsec(), file.size()));
-            if read.stamp != stamp {
-                read.stamp = stamp;
-                read.servers = name_servers(&fs::read_to_string(&self.file).unwrap_or_default(), self.own);
-                read.silent.clear();
-            }
+    /// Reads the file if it has changed. Only this uses the disk, and it holds no lock meanwhile.
+    pub fn reload(&self) {
+        let stamp = fs::metadata(&self.file).ok();
+        let stamp = stamp.map(|file| (file.ino(), file.mtime(), file.mtime_nsec(), file.size()));
+        if lock(&self.read).stamp != stamp {
+            let servers = name_servers(&fs::read_to_string(&self.file).unwrap_or_default(), self.own);
+            *lock(&self.read) = NameserverList { stamp, servers, silent: BTreeMap::new() };
         }
+    }
+
+    /// The servers, in the order in which they are tried.
+    pub fn servers(&self) -> Vec<SocketAddr> {
+        let read = lock(&self.read);
         let is_silent = |server: &SocketAddr| read.silent.contains_key(server);
         let (silent, well): (Vec<SocketAddr>, Vec<SocketAddr>) = read.servers.iter().copied().partition(is_silent);
         well.into_iter().chain(silent).collect()
@@ -102,15 +101,16 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("resolv.conf");
         let machine = HostNameservers::new(file.clone(), Ipv4Addr::new(10, 96, 0, 10));
-        let start = Instant::now();
-        let shown = |after: Duration| {
-            machine.servers(start + after).iter().map(|server| server.ip().to_string()).collect::<Vec<_>>().join(" ")
+        let reloaded = || {
+            machine.reload();
+            machine.servers().iter().map(|server| server.ip().to_string()).collect::<Vec<_>>().join(" ")
         };
-        assert_eq!(shown(Duration::ZERO), "", "started before the network");
+        assert_eq!(reloaded(), "", "started before the network");
         fs::write(&file, "nameserver 10.96.0.10\nnameserver 192.0.2.1\nsearch example.org\nnameserver ::1\n").unwrap();
-        assert_eq!([shown(RELOAD_INTERVAL / 2), shown(RELOAD_INTERVAL)], ["", "192.0.2.1 ::1"]);
+        assert_eq!(machine.servers(), [], "a query does not read the file");
+        assert_eq!(reloaded(), "192.0.2.1 ::1");
         fs::write(&file, "nameserver 192.0.2.33\n").unwrap();
-        assert_eq!(shown(RELOAD_INTERVAL * 2), "192.0.2.33");
+        assert_eq!(reloaded(), "192.0.2.33");
     }
 
     #[test]
@@ -119,13 +119,14 @@ mod tests {
         let file = directory.path().join("resolv.conf");
         fs::write(&file, "nameserver 192.0.2.1\nnameserver 192.0.2.2\n").unwrap();
         let (machine, start) = (HostNameservers::new(file, Ipv4Addr::LOCALHOST), Instant::now());
-        let [one, two] = machine.servers(start)[..] else { panic!("two are named") };
+        machine.reload();
+        let [one, two] = machine.servers()[..] else { panic!("two are named") };
         machine.does_not_answer(one, start);
-        assert_eq!(machine.servers(start), [two, one]);
+        assert_eq!(machine.servers(), [two, one]);
         assert_eq!([machine.to_try(start).len(), machine.to_try(start + RETRY_INTERVAL).len()], [0, 1]);
         assert_eq!(machine.to_try(start + RETRY_INTERVAL).len(), 0, "one question is enough");
-        assert_eq!(machine.servers(start + RETRY_INTERVAL), [two, one]);
+        assert_eq!(machine.servers(), [two, one]);
         machine.answers(one);
-        assert_eq!(machine.servers(start), [one, two]);
+        assert_eq!(machine.servers(), [one, two]);
     }
 }

@@ -1,4 +1,4 @@
-//! The DNS server: its sockets, and how it answers a query.
+//! The DNS server: its sockets, and how it answers a query. It has a thread of its own, so no disk delays an answer.
 
 use std::{
     collections::BTreeMap,
@@ -9,7 +9,10 @@ use std::{
     time::Duration,
 };
 
-use copepod_base::task;
+use copepod_base::{
+    DiskFreeThread,
+    task::{self, EssentialTask},
+};
 use hickory_proto::{
     op::{Edns, Message, MessageType, OpCode, Query, ResponseCode},
     rr::{DNSClass, Name, RData, Record, RecordType, rdata::CNAME},
@@ -23,7 +26,7 @@ use super::{
     ClusterZone, DnsSearchPath, Reply, TTL_SECONDS,
     cluster_zone::ZoneLookup,
     fqdn,
-    nameservers::HostNameservers,
+    nameservers::{HostNameservers, RELOAD_INTERVAL},
     upstream::{Upstream, framed, send},
 };
 use crate::{NetworkLayout, error::NetworkError};
@@ -67,16 +70,39 @@ pub struct DnsServer {
     connections: Arc<Semaphore>,
 }
 
+/// The server answers until this is dropped.
+pub struct RunningDnsServer {
+    pub server: Arc<DnsServer>,
+    pub port: u16,
+    _tasks: [EssentialTask; 3],
+    _thread: DiskFreeThread,
+}
+
 impl DnsServer {
-    /// Starts the server, and returns it with its port. `resolv_conf` names the machine's own name servers.
-    pub async fn start(layout: &NetworkLayout, resolv_conf: PathBuf) -> Result<(Arc<DnsServer>, u16), NetworkError> {
+    /// `resolv_conf` names the machine's own name servers.
+    pub async fn start(layout: &NetworkLayout, resolv_conf: PathBuf) -> Result<RunningDnsServer, NetworkError> {
         let failed = |error| NetworkError::io(format!("starting the DNS server at {}", layout.dns), error);
         let (datagrams, listener) = listen(layout.dns).await.map_err(failed)?;
         let port = listener.local_addr().map_err(failed)?.port();
         let server = Arc::new(DnsServer::new(layout, HostNameservers::new(resolv_conf, layout.dns)));
-        task::essential("DNS over UDP", server.clone().datagrams(Arc::new(datagrams))).detach();
-        task::essential("DNS over TCP", server.clone().connections(listener)).detach();
-        Ok((server, port))
+        server.upstream.reload_servers();
+        let reloads = task::essential("resolv.conf reloads", server.clone().reload_servers());
+
+        let thread = DiskFreeThread::start("dns").map_err(failed)?;
+        let entered = thread.runtime().enter();
+        let datagrams = datagrams.into_std().and_then(UdpSocket::from_std).map_err(failed)?;
+        let listener = listener.into_std().and_then(TcpListener::from_std).map_err(failed)?;
+        let datagrams = task::essential("DNS over UDP", server.clone().datagrams(Arc::new(datagrams)));
+        let connections = task::essential("DNS over TCP", server.clone().connections(listener));
+        drop(entered);
+        Ok(RunningDnsServer { server, port, _tasks: [reloads, datagrams, connections], _thread: thread })
+    }
+
+    async fn reload_servers(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(RELOAD_INTERVAL).await;
+            self.upstream.reload_servers();
+        }
     }
 
     fn new(layout: &NetworkLayout, machine: HostNameservers) -> DnsServer {

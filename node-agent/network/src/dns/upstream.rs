@@ -53,10 +53,14 @@ impl Upstream {
         Upstream { machine: Arc::new(machine), passing: Semaphore::new(QUESTIONS_MAX), kept: Mutex::default() }
     }
 
+    pub fn reload_servers(&self) {
+        self.machine.reload();
+    }
+
     /// The servers, in the order in which they are tried.
     #[cfg(test)]
     pub fn servers(&self) -> Vec<SocketAddr> {
-        self.machine.servers(Instant::now())
+        self.machine.servers()
     }
 
     pub async fn ask(&self, name: &Name, kind: RecordType) -> Reply {
@@ -78,7 +82,7 @@ impl Upstream {
         let bytes = question.to_vec().ok()?;
         let mut refused = None;
         self.try_again(&bytes);
-        for server in self.machine.servers(Instant::now()) {
+        for server in self.machine.servers() {
             let Some(answer) = self.exchange(server, &bytes, true).await.and_then(|answer| read(question, &answer))
             else {
                 continue;
@@ -99,7 +103,7 @@ impl Upstream {
     /// Forwards a query unchanged, for what only the other name server can answer (DNSSEC). The response is not cached.
     pub async fn pass_on(&self, question: &[u8], datagram: bool) -> Option<Vec<u8>> {
         let _place = self.passing.try_acquire().ok()?;
-        for server in self.machine.servers(Instant::now()) {
+        for server in self.machine.servers() {
             if let Some(answer) = self.exchange(server, question, datagram).await {
                 return Some(answer);
             }

@@ -1,0 +1,73 @@
+//! Measures the resource usage for heartbeats, on the agent's main thread: the runtime reads files for that, or asks a
+//! program that does. A heartbeat waits only briefly, and otherwise repeats the last measurement.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use copepod_cluster_client::StatusManager;
+use copepod_host::Host;
+use copepod_interfaces::{RuntimeBackend, Usage};
+use copepod_proto::nodes::{Heartbeat, PodUsage, PodUsages};
+use prost::Message;
+use tokio::sync::{Notify, watch};
+
+/// Small beside the interval of heartbeats. A measurement that takes longer goes with the next one.
+const WAIT_MAX: Duration = Duration::from_millis(200);
+
+pub struct UsageSampler {
+    runtime: Arc<dyn RuntimeBackend>,
+    host: Arc<dyn Host>,
+    statuses: Arc<StatusManager>,
+    began: Instant,
+    wanted: Notify,
+    latest: watch::Sender<Heartbeat>,
+}
+
+impl UsageSampler {
+    pub fn new(runtime: Arc<dyn RuntimeBackend>, host: Arc<dyn Host>, statuses: Arc<StatusManager>) -> UsageSampler {
+        let sampler = UsageSampler {
+            runtime,
+            host,
+            statuses,
+            began: Instant::now(),
+            wanted: Notify::new(),
+            latest: watch::Sender::default(),
+        };
+        sampler.publish(Vec::new());
+        sampler
+    }
+
+    pub async fn heartbeat(&self) -> Heartbeat {
+        let mut latest = self.latest.subscribe();
+        self.wanted.notify_one();
+        let _ = tokio::time::timeout(WAIT_MAX, latest.changed()).await;
+        latest.borrow().clone()
+    }
+
+    /// Measures whenever a heartbeat is due. Runs for as long as the agent does.
+    pub async fn keep_sampling(&self) {
+        loop {
+            self.wanted.notified().await;
+            self.publish(self.runtime.usage().await);
+        }
+    }
+
+    fn publish(&self, containers: Vec<Usage>) {
+        let machine = self.host.usage();
+        let pods = containers.into_iter().map(|usage| PodUsage {
+            uid: self.statuses.reported_uid(usage.pod_uid),
+            container: usage.container,
+            memory_bytes: usage.memory_bytes,
+            cpu_nanoseconds: usage.cpu_nanoseconds,
+        });
+        self.latest.send_replace(Heartbeat {
+            pods: PodUsages { pods: pods.collect() }.encode_to_vec().into(),
+            node_memory_bytes: machine.memory_bytes,
+            node_cpu_nanoseconds: machine.cpu_nanoseconds,
+            clock_nanoseconds: u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX),
+            ..Heartbeat::default()
+        });
+    }
+}
