@@ -176,14 +176,12 @@ fn assemble(
         tunnels: tunnels.clone(),
     });
     if let Some(history) = history.clone() {
-        tasks
-            .push(task::essential("usage history", usage::run(store.clone(), hub.clone(), history, forwarder.clone())));
+        let sampling = usage::run(store.clone(), hub.clone(), history, forwarder.clone());
+        tasks.push(task::essential("usage history", sampling));
     }
-    let grpc = grpc.merge(usage::router(history.clone()));
     let upgrades =
         ClusterUpgrades::new(&config.name, &config.data_dir, binaries, backups.clone(), hub.clone(), forwarder.clone());
-    let oidc = config.authentication_config.as_deref().map(copepod_apiserver::OidcIssuers::open).transpose();
-    let oidc = Arc::new(oidc.map_err(ServerError::Authentication)?.unwrap_or_default());
+    let oidc = open_oidc_issuers(config)?;
     let alerts = Arc::new(ClusterAlerts {
         name: config.name.clone(),
         replica: replica.clone(),
@@ -197,19 +195,19 @@ fn assemble(
         panics: ServerPanics::new(&config.name, forwarder.clone()),
         own: Default::default(),
     });
-    let grpc = grpc.merge(alerts.panics.clone().router());
+    let grpc = grpc.merge(usage::router(history.clone())).merge(alerts.panics.clone().router());
     let encryption = Arc::new(ServerEncryption {
         data_dir: config.data_dir.clone(),
         keys: keys.clone(),
         replica: replica.clone(),
         history: history.as_ref().map(|history| history.changes.clone()),
     });
-    let key_management = KeyManagement {
+    let key_management = key_management::router(KeyManagement {
         name: config.name.clone(),
         encryption: encryption.clone(),
         authority: authority.clone(),
         servers: forwarder.clone(),
-    };
+    });
     let front = copepod_apiserver::ApiServerConfig {
         oidc: oidc.clone(),
         plan: Some(admin_api::plan::plan),
@@ -232,23 +230,35 @@ fn assemble(
         backups: backups.clone(),
         moves: moves.clone(),
     };
-    let admin = admin_api::router(admin_api).merge(key_management::router(key_management));
+    let admin = admin_api::router(admin_api).merge(key_management);
     let admin = copepod_apiserver::audit_token_users(admin, store.clone(), oidc);
     let router = grpc.merge(admin).merge(upgrades::router(upgrades.clone()));
     let router = copepod_apiserver::deny_revoked_certificates(router, store.clone()).merge(rest);
-    let router = copepod_apiserver::audited(router, audit.source.log.clone());
 
-    tasks.push(task::essential("admin renewal", admin_renewal::run(store.clone(), authority.clone())));
-    tasks.push(task::essential("server alerts", alerts.clone().watch_this_server()));
-    tasks.push(task::essential("data keys", encryption.run()));
-    tasks.push(task::essential("object packing", packing::run(store.clone())));
-    tasks.push(task::essential("binary trial", upgrades.clone().confirm_binary().then(|()| pending())));
-    tasks.push(task::essential("readiness", crate::readiness::run(replica.clone())));
     let (acme, cluster) = (config.acme.clone(), store.clone());
     let context =
         LeaderContext { alerts, replica, store, nodes, tunnels, authority, backups, moves, upgrades, acme, network };
-    tasks.push(task::essential("leadership", leader::while_leading(context)));
-    Ok((router, cluster))
+    tasks.extend(start_tasks(context, encryption));
+    Ok((copepod_apiserver::audited(router, audit.source.log.clone()), cluster))
+}
+
+fn open_oidc_issuers(config: &ServerConfig) -> Result<Arc<copepod_apiserver::OidcIssuers>, ServerError> {
+    let issuers = config.authentication_config.as_deref().map(copepod_apiserver::OidcIssuers::open).transpose();
+    Ok(Arc::new(issuers.map_err(ServerError::Authentication)?.unwrap_or_default()))
+}
+
+/// The tasks of every server, one of which starts those of the leader.
+fn start_tasks(context: LeaderContext, encryption: Arc<ServerEncryption>) -> Vec<EssentialTask> {
+    let LeaderContext { alerts, replica, store, authority, upgrades, .. } = &context;
+    vec![
+        task::essential("admin renewal", admin_renewal::run(store.clone(), authority.clone())),
+        task::essential("server alerts", alerts.clone().watch_this_server()),
+        task::essential("data keys", encryption.run()),
+        task::essential("object packing", packing::run(store.clone())),
+        task::essential("binary trial", upgrades.clone().confirm_binary().then(|()| pending())),
+        task::essential("readiness", crate::readiness::run(replica.clone())),
+        task::essential("leadership", leader::while_leading(context)),
+    ]
 }
 
 /// Returns when the server is to close its port. By then it has handed over leadership, so writes do not pause.

@@ -86,6 +86,9 @@ pub async fn run_agent(
     let (host, runtime, images) = (&*backends.host, &*backends.runtime, &*backends.images);
     let (settings, plugins) = (&config.resources, config.device_plugins.as_deref());
     let pod_resources = plugins.map(|plugins| plugins.with_file_name("pod-resources"));
+    let pod_resources = pod_resources.as_ref().map(|at| pod_resources::serve(at, devices.clone(), &workers));
+    let eviction = EvictionManager { node, settings, workers: &workers, host, runtime, images, conditions, events };
+    let pod_of = |uid: &str| Some(workers.get(uid)?.view.borrow().pod.clone());
     // Unlike `select!`, this polls only the loop that was woken. Only the last one returns, which ends all.
     let mut loops = FuturesUnordered::from_iter([
         task::exit_on_end("updates", apply_updates).boxed(),
@@ -96,26 +99,14 @@ pub async fn run_agent(
         task::exit_on_end("token renewal", lower.tokens.keep_renewed(|uid| workers.refresh_volumes(uid))).boxed(),
         task::exit_on_end("journal", assignments.keep_written()).boxed(),
         task::exit_on_end("left-out objects", dispatcher.keep_left_out()).boxed(),
-        task::exit_on_end(
-            "eviction",
-            EvictionManager { node, settings, workers: &workers, host, runtime, images, conditions, events }.run(),
-        )
-        .boxed(),
+        task::exit_on_end("eviction", eviction.run()).boxed(),
         task::exit_on_end("static pods", static_pods.keep()).boxed(),
         task::exit_on_end("image report", report_images(images, conditions)).boxed(),
         task::exit_on_end("pushed images", lower.pushed.keep()).boxed(),
-        task::exit_on_end(
-            "CSI drivers",
-            csi.serve(|| workers.refresh_driver_volumes(), |uid| Some(workers.get(uid)?.view.borrow().pod.clone())),
-        )
-        .boxed(),
+        task::exit_on_end("CSI drivers", csi.serve(|| workers.refresh_driver_volumes(), pod_of)).boxed(),
         task::exit_on_end("kubelet API", optional(listener.map(|listener| listener.serve(kubelet_api)))).boxed(),
         task::exit_on_end("device plugins", optional(plugins.map(|directory| devices.serve(directory)))).boxed(),
-        task::exit_on_end(
-            "pod resources",
-            optional(pod_resources.as_ref().map(|at| pod_resources::serve(at, devices.clone(), &workers))),
-        )
-        .boxed(),
+        task::exit_on_end("pod resources", optional(pod_resources)).boxed(),
         task::exit_on_end("panic report", conditions.follow_panics()).boxed(),
         // The final statuses of pods that end with their machine must still reach the control plane.
         async {

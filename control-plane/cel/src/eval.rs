@@ -1,6 +1,6 @@
 //! Evaluates expressions. Every step is charged to the budget.
 
-use std::{cmp::Ordering, collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc};
 
 use crate::{
     Budget, CelValue, EvalError, Structure,

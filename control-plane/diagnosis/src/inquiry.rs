@@ -110,7 +110,7 @@ impl<'a> Inquiry<'a> {
                 continue;
             }
             let Ok(plan) = catch_unwind(AssertUnwindSafe(|| (controller.reconcile)(view, key, self.now))) else {
-                let message = format!("the {} controller panics on it", controller.name);
+                let message = format!("the {} panics on it", controller.name);
                 self.findings.push(Finding::new(Cause::InternalError, object, message).cure(REPORT_BUG));
                 continue;
             };

@@ -210,7 +210,7 @@ pub fn contain_key(
 ) -> Option<Plan> {
     let name = reconciler.name();
     let planned = task::contain("controller", format_args!("{name}: {key}"), plan);
-    planned.inspect_err(|_| panics::record_event(store, &format!("the {name} controller"), key)).ok()
+    planned.inspect_err(|_| panics::record_event(store, &format!("the {name}"), key)).ok()
 }
 
 /// The controllers whose keys have to be listed, by their index.

@@ -81,7 +81,7 @@ impl Ports {
     }
 
     /// Serves the connections that there are, and takes no others.
-    pub async fn drain(mut self) {
+    pub async fn drain(self) {
         let is_replaced = !self.proxy.table().is_empty();
         if is_replaced {
             tokio::time::sleep(succession::SETTLE_TIME).await;

@@ -36,8 +36,11 @@ fn without_tests(text: &str) -> &str {
 /// The names of all tasks and threads whose panic ends their process, each with the file that starts it.
 pub(crate) fn essential_tasks() -> BTreeMap<String, String> {
     let mut tasks = BTreeMap::new();
-    for (file, text) in daemon_sources() {
-        for call in ["task::essential", "task::exit_on_"].iter().flat_map(|form| text.split(form).skip(1)) {
+    for (file, text) in daemon_sources().into_iter().filter(|(file, _)| !file.starts_with("proto/base/")) {
+        for call in ["task::essential", "task::exit_on_", "DiskFreeThread::start"]
+            .iter()
+            .flat_map(|form| text.split(form).skip(1))
+        {
             let arguments = call.split_once('(').map_or("", |(_, arguments)| arguments.trim_start());
             let name = arguments.strip_prefix('"').and_then(|rest| rest.split('"').next());
             let name = name.unwrap_or_else(|| panic!("{file}: the name of an essential task must be a literal"));

@@ -35,7 +35,7 @@ use self::{
     outage::{Outage, OutageDecision},
     treatment::SpecExcerpt,
 };
-use crate::{Controller, pods, requests, time, workloads::pod_creation};
+use crate::{Controller, json_fields::set_field, pods, requests, time, workloads::pod_creation};
 
 pub const CONTROLLER: Controller =
     Controller { name: "node-lifecycle-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
@@ -178,10 +178,10 @@ fn node_patch(node: &Object, outage: Option<&Outage>, now: Timestamp) -> Option<
     let typed = TypedObject::<Node>::uncached(node).ok()?;
     let mut patch = Value::Null;
     if let Some(taints) = taints::updated_taints(&typed, node.node_facts().health, now) {
-        patch["spec"]["taints"] = json!(taints);
+        set_field(&mut patch, ["spec", "taints"], json!(taints));
     }
     if let Some(annotations) = timer::update(node, outage, now) {
-        patch["metadata"]["annotations"] = annotations;
+        set_field(&mut patch, ["metadata", "annotations"], annotations);
     }
     (!patch.is_null()).then_some(patch)
 }
@@ -237,13 +237,13 @@ impl<'a> NodePods<'a> {
                 && conditions.iter().any(|condition| condition.reason.as_deref() == Some(NODE_LOST))
         };
         if is_to_be_marked && !pod.meta.is_to_be_replaced() {
-            patch["metadata"]["annotations"][REPLACE_ANNOTATION] = json!(REPLACE_FOR_FAILED_NODE);
+            set_field(&mut patch, ["metadata", "annotations", REPLACE_ANNOTATION], json!(REPLACE_FOR_FAILED_NODE));
         } else if !is_to_be_marked && is_marked(pod) && !awaits_report() {
-            patch["metadata"]["annotations"][REPLACE_ANNOTATION] = Value::Null;
+            set_field(&mut patch, ["metadata", "annotations", REPLACE_ANNOTATION], Value::Null);
         }
         let is_written_soon = patch.is_null() && next.is_some_and(|at| at <= time::after(now, SOON_SECONDS));
         if is_lost && !is_written_soon {
-            patch["status"]["conditions"] = json!(self.with_lost(conditions));
+            set_field(&mut patch, ["status", "conditions"], json!(self.with_lost(conditions)));
         }
         if !patch.is_null() {
             // Also for the mark alone: webhooks for pods, which may have failed with this node, do not see a status.

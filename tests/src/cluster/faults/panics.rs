@@ -249,7 +249,7 @@ fn a_panic_in_a_write_a_controller_or_the_scheduler_fails_one_object() {
     injection.start("scheduling", "default/unplaced");
     cluster.apply(&hello_manifest(1, "hello"));
     cluster.apply(&pod("unplaced"));
-    until_why(&cluster, "deployment/hello", "the deployment controller panicked");
+    until_why(&cluster, "deployment/hello", "the deployment-controller panicked");
     until_why(&cluster, "pod/unplaced", "the scheduler panicked");
     until_alert(&cluster, "server/s1", "default/unplaced");
     cluster.apply(&pod("other"));
@@ -264,7 +264,7 @@ fn a_panic_in_a_write_a_controller_or_the_scheduler_fails_one_object() {
     until_pod_is_ready(&cluster, "unplaced");
 
     // The controller misses the event, and finds the change when it lists its keys.
-    injection.start("controller event", "deployment: ");
+    injection.start("controller event", "deployment-controller: ");
     cluster.apply(&hello_manifest(2, "hello"));
     cluster.until_ready("hello", 2);
     assert_eq!(cluster.log("s1").matches("session begins").count(), 1, "{}", cluster.logs());
