@@ -10,7 +10,7 @@ use super::{ImageFixture, tree};
 use crate::{LayerDamage, LayerVerifier};
 
 const LAYER: &str = "dir etc | file etc/motd first | file etc/motd hello | link bin usr/bin | hard copy etc/motd \
-                     | gone etc/old | opaque etc | file was/a/directory x | file was y | node null 1:3";
+                     | gone etc/old | opaque var | file was/a/directory x | file was y | node null 1:3";
 
 #[test]
 fn each_kind_of_damage_is_found_and_repaired() {
@@ -26,8 +26,8 @@ fn each_kind_of_damage_is_found_and_repaired() {
         ("/", |diff| fs::remove_dir_all(diff).unwrap()),
     ];
     let fixture = ImageFixture::new();
-    let image = fixture.image("app:1", &[LAYER]);
-    let layer = &image.layers[0].diff_id;
+    let image = fixture.image("app:1", &["file etc/old 1 | file var/old 2", LAYER]);
+    let layer = &image.layers[1].diff_id;
     let whole = fixture.seen(&image, "first");
     fixture.containers.release("first").unwrap();
     let verify = || LayerVerifier::new(fixture.store.clone()).verify(&image.manifest).unwrap();
