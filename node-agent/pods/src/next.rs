@@ -267,7 +267,12 @@ fn due(
     if changed || after != RestartDecision::RestartAll && (seen.restarts_with_all || is_undone(init, seen)) {
         return Some(Timestamp::MIN);
     }
-    (after != RestartDecision::Nothing).then(|| backoff::restart_at(seen.ends, ended, around.observed.restart_wait_max))
+    let restart_at = match is_future(ended.finished_at, around.now) {
+        // The clock has gone back since, and the back-off must not last until it is there again.
+        true => Timestamp::MIN,
+        false => backoff::restart_at(seen.ends, ended, around.observed.restart_wait_max),
+    };
+    (after != RestartDecision::Nothing).then_some(restart_at)
 }
 
 /// Runs the init containers in order. True once the regular containers may run.
@@ -299,8 +304,6 @@ fn run_container(pod: &Pod, container: &Container, init: bool, around: &PodConte
     let PodContext { observed, now, ready, held } = *around;
     let nothing = ObservedContainer::default();
     let seen = seen(observed, container).unwrap_or(&nothing);
-    // If the clock has gone back since the last run ended, its backoff is over.
-    let is_undated = seen.ended().is_some_and(|ended| is_future(ended.finished_at, now));
     if let Some((run, _)) = seen.running() {
         let is_due = seen.image_changed_at.is_none_or(|at| wait_until(later(at, IMAGE_CHANGE_WAIT), now, actions));
         if seen.stop.is_some() || (is_due && restart_reason(pod, container, seen, held).is_some()) {
@@ -311,7 +314,7 @@ fn run_container(pod: &Pod, container: &Container, init: bool, around: &PodConte
             }
             run_hooks_and_probes(container, seen, now, actions);
         }
-    } else if due(pod, container, init, seen, around).is_some_and(|due| is_undated || wait_until(due, now, actions)) {
+    } else if due(pod, container, init, seen, around).is_some_and(|due| wait_until(due, now, actions)) {
         start(container, seen, now, ready, actions);
     }
 }

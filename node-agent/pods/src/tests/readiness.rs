@@ -135,7 +135,7 @@ fn probes_restarts_and_stops_go_on_when_the_clock_has_gone_back() {
     let told = after_a_month_ahead("", "a Liveness fails");
     assert!(told.starts_with("15.0s stop a"), "{told}");
     let told = after_a_month_ahead("a exits 1\nuntil 2592003s\na exits 1", "");
-    assert!(told.starts_with("5.0s start a"), "{told}");
+    assert!(told.contains("5.0s start a 2"), "{told}");
     let told = after_a_month_ahead("delete 30\nuntil 2592002s", "");
     assert!(told.contains("stop a"), "{told}");
 }

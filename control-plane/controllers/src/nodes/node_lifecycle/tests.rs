@@ -132,13 +132,15 @@ fn set_ready(world: &mut ControllerFixture, key: &str, status: &str) {
 
 /// Gives a pod a volume that these nodes can use.
 fn mount(world: &mut ControllerFixture, pod: &str, nodes: &[&str]) {
-    let term = json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": nodes}]});
-    let volume = json!({"spec": {
-        "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}, "claimRef": {"namespace": "default", "name": pod},
-    }});
-    world.create("", "persistentvolumes", "PersistentVolume", "", pod, volume);
     let claim = json!({"spec": {"volumeName": pod}, "status": {"phase": "Bound"}});
     world.create("", "persistentvolumeclaims", "PersistentVolumeClaim", "default", pod, claim);
+    let uid = world.value(&world.key(&format!("persistentvolumeclaims default/{pod}")))["metadata"]["uid"].take();
+    let term = json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": nodes}]});
+    let volume = json!({"spec": {
+        "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
+        "claimRef": {"namespace": "default", "name": pod, "uid": uid},
+    }});
+    world.create("", "persistentvolumes", "PersistentVolume", "", pod, volume);
     let volumes = json!([{"name": "data", "persistentVolumeClaim": {"claimName": pod}}]);
     world.edit(&format!("pods default/{pod}"), |pod| pod["spec"]["volumes"] = volumes);
 }
