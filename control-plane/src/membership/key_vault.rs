@@ -77,7 +77,7 @@ impl KeyVault {
                 }
             };
             let content = master.open(PLACE, &BASE64.decode(&file.content).unwrap_or_default());
-            let content = serde_json::from_slice(&content.map_err(|it| damaged(&it))?);
+            let content = serde_json::from_slice(&content.map_err(|_| damaged(&"its integrity check failed"))?);
             let content = content.map_err(|it| damaged(&it))?;
             let has_moved = candidate != source;
             return Ok(Some(KeyVault { source, has_moved, wrapped: file.master_key, master, content }));

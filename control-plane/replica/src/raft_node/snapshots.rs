@@ -25,6 +25,7 @@ use crate::{
     log::{LogError, is_log_file},
     membership::RaftMembership,
     snapshot::{SnapshotFile, SnapshotState, is_snapshot_file},
+    synced_position::SyncedPosition,
 };
 
 /// A snapshot is written when the log has become half as large as the last one. Then all snapshots together cost twice
@@ -255,12 +256,13 @@ pub fn required_snapshot(disk: &impl ReplicaDisk) -> Result<(SnapshotState, u64)
     Err(OpenError::Missing { path: disk.place(""), what })
 }
 
-/// Fails if there is no log behind a snapshot.
+/// Fails if nothing is left of the log behind a snapshot. If the synced position is, the log names the file that it lacks.
 pub fn require_log(disk: &impl ReplicaDisk, snapshot: &SnapshotState) -> Result<(), OpenError> {
     // Up to version 0.2.0, a recovery and a restore left the log to the first start.
     let is_unnumbered = snapshot.cluster_id.parse::<ClusterGeneration>().is_err();
     let is_just_recovered = is_unnumbered && snapshot.index == 1 && snapshot.view.revision() > Revision::ZERO;
-    if is_just_recovered || has_log(disk)? {
+    let has_position = SyncedPosition::read(disk).is_ok_and(|synced| synced.segment > 0);
+    if is_just_recovered || has_position || has_log(disk)? {
         return Ok(());
     }
     Err(OpenError::Missing { path: disk.place(""), what: "Raft log" })
