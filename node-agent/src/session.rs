@@ -35,7 +35,7 @@ use tonic::transport::Channel;
 use self::{
     connect_backoff::{ConnectBackoff, SessionEnd},
     generation_check::ServerStanding,
-    updates::{ResumePoint, SessionUpdate, UpdateProgress, UpdateQueues},
+    updates::{AppliedPoint, SessionUpdate, UpdateProgress, UpdateQueues},
 };
 
 pub use self::{reports::NodeReports, updates::UpdateApplier, usage::UsageSampler};
@@ -228,7 +228,7 @@ async fn run_session(session: &ControlPlaneSession, server: &str, answer_max: Du
     };
     let mut client = NodesClient::new(channel.clone()).max_decoding_message_size(RECEIVED_BYTES_MAX);
     let (outbox, outbound) = mpsc::channel(OUTBOX);
-    let ResumePoint { revision, mark, .. } = session.updates.resume_point();
+    let AppliedPoint { revision, mark, .. } = session.updates.applied_point();
     let hello = Hello { node: session.reports.node_object().to_string().into(), revision, mark: Some(mark) };
     if outbox.send(message(from_node::Message::Hello(hello))).await.is_err() {
         return SessionEnd::Refused("the connection closed".into());
@@ -377,7 +377,7 @@ impl<'a> OpenSession<'a> {
         };
         if self.standing == ServerStanding::Unproven {
             let dial = &*self.session.dial;
-            let own = Revision(self.session.updates.resume_point().last_applied);
+            let own = Revision(self.session.updates.applied_point().last_applied);
             generation_check::check_revision(dial, Revision(delta.revision), own).map_err(SessionEnd::Refused)?;
             dial.learn(&self.unproven_servers);
             self.standing = ServerStanding::Current;

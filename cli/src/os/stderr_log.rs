@@ -61,7 +61,8 @@ mod tests {
         let thread = DiskFreeThread::start("test").unwrap();
         let _blocked = io::stderr().lock();
         let _entered = thread.runtime().enter();
-        let logged = task::isolated("test", async { StderrLog.write_all(b"\n") });
-        futures::executor::block_on(logged).unwrap().unwrap();
+        let (logged, has_logged) = sync_channel(1);
+        task::isolated("test", async move { logged.send(StderrLog.write_all(b"\n")) });
+        has_logged.recv_timeout(Duration::from_secs(60)).unwrap().unwrap();
     }
 }

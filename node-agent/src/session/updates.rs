@@ -42,7 +42,7 @@ pub struct UpdateProgress {
 
 /// How far the node has come. It is a copy, because the view is locked while the journal is written.
 #[derive(Clone, Copy, Default)]
-pub struct ResumePoint {
+pub struct AppliedPoint {
     /// The revision after which a new session continues; zero for everything.
     pub revision: u64,
     /// That of the last delta that was applied.
@@ -55,7 +55,7 @@ type OpenedQueue = (mpsc::Receiver<SessionUpdate>, watch::Sender<UpdateProgress>
 /// The sessions' end.
 pub struct UpdateQueues {
     opened: mpsc::UnboundedSender<OpenedQueue>,
-    resume_point: Arc<Mutex<ResumePoint>>,
+    applied_point: Arc<Mutex<AppliedPoint>>,
 }
 
 impl UpdateQueues {
@@ -67,8 +67,8 @@ impl UpdateQueues {
         (queue, watcher)
     }
 
-    pub fn resume_point(&self) -> ResumePoint {
-        *lock(&self.resume_point)
+    pub fn applied_point(&self) -> AppliedPoint {
+        *lock(&self.applied_point)
     }
 
     /// Returns when all assigned pods have been told to stop.
@@ -92,35 +92,35 @@ impl UpdateApplier {
     /// Returns the sessions' end, and the loop that applies their updates for as long as the agent runs.
     pub fn connect(self) -> (UpdateQueues, impl Future<Output = ()>) {
         let (opened, mut queues) = mpsc::unbounded_channel::<OpenedQueue>();
-        let resume_point = Arc::new(Mutex::new(self.resume_point(HistoryMark::default())));
-        let published = resume_point.clone();
+        let applied_point = Arc::new(Mutex::new(self.applied_point(HistoryMark::default())));
+        let published = applied_point.clone();
         let work = async move {
             while let Some((updates, progress)) = queues.recv().await {
                 self.apply_all(updates, &progress, &published).await;
             }
             std::future::pending().await
         };
-        (UpdateQueues { opened, resume_point }, work)
+        (UpdateQueues { opened, applied_point }, work)
     }
 
     async fn apply_all(
         &self,
         mut updates: mpsc::Receiver<SessionUpdate>,
         progress: &watch::Sender<UpdateProgress>,
-        resume_point: &Mutex<ResumePoint>,
+        applied_point: &Mutex<AppliedPoint>,
     ) {
         let mut now = UpdateProgress::default();
         while let Some(update) = updates.recv().await.filter(|_| !updates.is_closed()) {
             let is_last = matches!(update, SessionUpdate::StopPods);
             match update {
-                SessionUpdate::Delta(delta) => self.apply_delta(delta, &mut now, resume_point),
+                SessionUpdate::Delta(delta) => self.apply_delta(delta, &mut now, applied_point),
                 SessionUpdate::Released(uid) => self.dispatcher.release(&uid),
                 SessionUpdate::OpenTunnel(tunnel) => {
                     let (channel, server, open) = *tunnel;
                     self.tunnels.clone().open(channel, server, open);
                 }
                 SessionUpdate::StopPods => {
-                    if let Err(error) = self.dispatch(Delta { reset: true, ..Delta::default() }, resume_point) {
+                    if let Err(error) = self.dispatch(Delta { reset: true, ..Delta::default() }, applied_point) {
                         tracing::warn!(%error, "failed to stop the pods that are no longer this machine's");
                     }
                 }
@@ -132,9 +132,9 @@ impl UpdateApplier {
         }
     }
 
-    fn apply_delta(&self, delta: Delta, progress: &mut UpdateProgress, resume_point: &Mutex<ResumePoint>) {
+    fn apply_delta(&self, delta: Delta, progress: &mut UpdateProgress, applied_point: &Mutex<AppliedPoint>) {
         let was_registered = self.is_registered();
-        if let Err(error) = self.dispatch(delta, resume_point) {
+        if let Err(error) = self.dispatch(delta, applied_point) {
             progress.failure = Some(format!("failed to apply an update: {error}"));
             return;
         }
@@ -150,19 +150,19 @@ impl UpdateApplier {
         }
     }
 
-    fn dispatch(&self, delta: Delta, resume_point: &Mutex<ResumePoint>) -> std::io::Result<()> {
+    fn dispatch(&self, delta: Delta, applied_point: &Mutex<AppliedPoint>) -> std::io::Result<()> {
         // A session that begins meanwhile cannot know what the node will have.
-        lock(resume_point).revision = 0;
+        lock(applied_point).revision = 0;
         let mark = delta.mark.unwrap_or_default();
         let applied = self.dispatcher.apply(delta);
-        let reached = self.resume_point(if applied.is_ok() { mark } else { HistoryMark::default() });
-        *lock(resume_point) = reached;
+        let reached = self.applied_point(if applied.is_ok() { mark } else { HistoryMark::default() });
+        *lock(applied_point) = reached;
         applied
     }
 
-    fn resume_point(&self, mark: HistoryMark) -> ResumePoint {
+    fn applied_point(&self, mark: HistoryMark) -> AppliedPoint {
         let view = self.view.current();
-        ResumePoint { revision: view.resume_revision(), mark, last_applied: view.revision() }
+        AppliedPoint { revision: view.resume_revision(), mark, last_applied: view.revision() }
     }
 
     /// Every node knows the routes of all nodes, its own included. If its own is removed, the node was deleted.
