@@ -195,7 +195,7 @@ async fn a_name_server_that_is_away_holds_up_one_question() {
     // Nobody is there, and the kernel says so.
     let away = UdpSocket::bind(("127.0.0.1", 0)).await.unwrap().local_addr().unwrap();
     let machine = HostNameservers::with(vec![away, address]);
-    assert_eq!(machine.servers(std::time::Instant::now()), [away, address]);
+    assert_eq!(machine.servers(), [away, address]);
     let server = DnsServer::new(&NetworkLayout::default(), machine);
     assert_eq!(ask(&server, "example.org.", RecordType::A).await, "NoError: example.org.=192.0.2.1");
     assert_eq!(server.upstream.servers(), [address, away]);
