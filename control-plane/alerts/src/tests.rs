@@ -336,3 +336,26 @@ fn the_text_of_users_stays_text_and_what_a_container_said_stays_out() {
     assert!(slack["text"].as_str().unwrap().contains(escaped) && slack["mrkdwn"] == false, "{slack}");
     assert_eq!(message(ReceiverFormat::Mail).title, "[FIRING:1] KubeJobFailed job/j in shop (ä??Bcc: b)");
 }
+
+#[test]
+fn alerts_start_and_end_after_the_clock_was_ahead() {
+    let mut ledger = AlertLedger::default();
+    let mut firing = |second: i64, nodes: Vec<Object>| {
+        let view = view(nodes);
+        ledger.observe(&view, &symptoms(&view, at(second)), at(second));
+        ledger.alerts.iter().map(|alert| alert.object.name.clone()).collect::<Vec<_>>()
+    };
+    let month = 30 * 24 * 3600;
+    firing(month, vec![node("n1", "Unknown")]);
+    assert_eq!(firing(month + 60, vec![node("n1", "Unknown"), node("n2", "Unknown")]), ["n1"]);
+    firing(100, vec![node("n2", "Unknown")]);
+    assert_eq!(firing(160, vec![node("n2", "Unknown")]), ["n2"]);
+}
+
+#[test]
+fn a_backup_that_is_dated_in_the_future_does_not_count_as_recent() {
+    let status = json!({"lastSuccessfulTime": at(30 * 24 * 3600)});
+    let schedule = json!({"spec": {"schedule": "0 3 * * *", "timeZone": "UTC"}, "status": status});
+    let found = symptoms(&view(vec![object("BackupSchedule.copepod.io", "b", schedule)]), at(0));
+    assert_eq!(found.iter().map(|symptom| symptom.rule).collect::<Vec<_>>(), [AlertRule::BACKUP_TOO_OLD]);
+}

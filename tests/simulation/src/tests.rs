@@ -84,7 +84,7 @@ mistakes! {
     believe_clock_is_found: BelieveClock by 6,
     forget_running_is_found: ForgetRunning by 1,
     keep_version_is_found: KeepVersion by 5,
-    keep_future_time_is_found: KeepFutureTime by 0,
+    keep_future_time_is_found: KeepFutureTime by 1,
     evict_at_once_is_found: EvictAtOnce by 0,
     obey_any_server_is_found: ObeyAnyServer by 0,
     trust_revision_is_found: TrustRevision by 0,

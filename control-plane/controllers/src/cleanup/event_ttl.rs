@@ -143,4 +143,12 @@ mod tests {
         world.wait(super::TTL_SECONDS);
         assert_snapshot!(world.print(&world.plan(&super::CONTROLLER, "events /")).lines().count(), @"3");
     }
+
+    #[test]
+    fn a_leader_that_doubts_its_clock_deletes_none_for_its_age() {
+        let view = put(&View::default(), [event(0, 5)].into_iter());
+        let ahead = Timestamp::from_second(2 * TTL_SECONDS).unwrap();
+        assert_eq!(deleted(&reconcile(&view, &key(), ahead)), ["e-00000"]);
+        assert!(deleted(&delete_surplus(&view, ahead)).is_empty());
+    }
 }

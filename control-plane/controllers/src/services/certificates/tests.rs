@@ -487,3 +487,15 @@ fn an_annotation_for_a_missing_cert_manager_is_reported() {
     world.create("apiextensions.k8s.io", "customresourcedefinitions", kind, "", name, json!({}));
     assert_eq!(watched(&world, INGRESS), "");
 }
+
+#[test]
+fn a_certificate_from_a_clock_that_was_ahead_is_replaced() {
+    let mut world = world();
+    ingress(&mut world, "default", json!([{"hosts": ["web.test"], "secretName": "web-tls"}]));
+    world.wait(30 * DAY);
+    look(&mut world, "default/web-tls");
+    world.wait(-30 * DAY);
+    look(&mut world, "default/web-tls");
+    let secret = world.view.object(&world.key("secrets default/web-tls")).unwrap();
+    assert_eq!(MadeCertificate::read(secret).unwrap().start(), Some(world.now));
+}
