@@ -9,6 +9,7 @@ mod exec_plugin;
 pub mod join_token;
 mod kubeconfig;
 mod kubeconfig_update;
+pub mod liveness;
 pub mod rest_mapper;
 
 use std::{

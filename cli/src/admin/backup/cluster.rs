@@ -1,28 +1,22 @@
 //! A running cluster as backups and restores reach it, from a thread that may block.
 
-use std::{
-    io::{self, Read, Write},
-    time::Duration,
-};
+use std::io::{self, Read, Write};
 
 use bytes::Bytes;
 use copepod_api::percent_encoding::encode;
 use copepod_archive::{TreeTotals, VolumeLink, VolumeOperation};
 use copepod_backup::{BackupSource, SavedVolume, size_for_people};
 use copepod_control_plane::{BackupError, BackupSummary, VOLUME_PROTOCOL, VolumeRequest};
-use futures::{SinkExt, StreamExt};
+use futures::{SinkExt, StreamExt, TryStreamExt, sink, stream};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use serde_json::Value;
 use tokio::runtime::Handle;
 use tokio_tungstenite::tungstenite::Message;
 
 use crate::{
-    client::{Client, ResponseReader},
+    client::{Client, ResponseReader, liveness::while_running},
     error::{CliError, CliResult, refused},
 };
-
-/// A server sends its state from memory, without a pause.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 pub struct RemoteCluster {
     pub client: Client,
@@ -42,7 +36,8 @@ impl RemoteCluster {
                 .await?
                 .map_err(|status| refused(&status))
         })?;
-        let mut arriving = CopyingReader { runtime: &self.runtime, body, rest: Bytes::new(), out };
+        let mut arriving =
+            CopyingReader { runtime: &self.runtime, client: &self.client, body, rest: Bytes::new(), out };
         copepod_control_plane::check_backup(&mut arriving).map_err(|error| match error {
             BackupError::Io(error) => error,
             error => io::Error::other(format!("the state was received incomplete or damaged: {error}")),
@@ -52,9 +47,9 @@ impl RemoteCluster {
     /// A link to the node of a volume, through the server that leads.
     pub fn open_volume(&self, request: &VolumeRequest) -> io::Result<VolumeLink> {
         let path = format!("/copepod/v1/volume?request={}", encode(&serde_json::to_string(request)?));
+        let leader = self.wait(self.client.leader())?;
         let socket = self.wait(async {
-            let client = self.client.leader().await?;
-            client.websocket(&path, VOLUME_PROTOCOL).await?.map_err(|status| match status.code() {
+            leader.websocket(&path, VOLUME_PROTOCOL).await?.map_err(|status| match status.code() {
                 404 => CliError::new("the leader does not support volume backups; upgrade it"),
                 _ => CliError::new(status.message()),
             })
@@ -67,8 +62,15 @@ impl RemoteCluster {
                 Err(error) => Some(Err(io::Error::other(format!("connection lost: {error}")))),
             }
         });
+        let from_server = stream::try_unfold((Box::pin(from_server), leader.clone()), |(mut from, leader)| async {
+            let next = while_running(|| leader.is_reachable(), from.try_next()).await??;
+            Ok(next.map(|data| (data, (from, leader))))
+        });
         let to_server = to_server.sink_map_err(|error| io::Error::other(format!("connection lost: {error}")));
-        let to_server = to_server.with(|data| std::future::ready(Ok(Message::Binary(data))));
+        let to_server = sink::unfold((to_server, leader), |(mut to, leader), data| async {
+            while_running(|| leader.is_reachable(), to.send(Message::Binary(data))).await??;
+            Ok((to, leader))
+        });
         Ok(VolumeLink::over_messages(self.runtime.clone(), from_server, to_server))
     }
 }
@@ -114,6 +116,7 @@ pub fn print_notes(totals: &TreeTotals) {
 /// Reads a response, and writes all that arrives.
 struct CopyingReader<'a> {
     runtime: &'a Handle,
+    client: &'a Client,
     body: ResponseReader,
     rest: Bytes,
     out: &'a mut dyn Write,
@@ -122,9 +125,8 @@ struct CopyingReader<'a> {
 impl Read for CopyingReader<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         while self.rest.is_empty() {
-            let piece = self.runtime.block_on(async { tokio::time::timeout(SILENCE_MAX, self.body.chunk()).await });
-            let piece = piece.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the server has stopped sending"))?;
-            let Some(piece) = piece else { return Ok(0) };
+            let next = while_running(|| self.client.is_reachable(), self.body.chunk());
+            let Some(piece) = self.runtime.block_on(next)? else { return Ok(0) };
             self.out.write_all(&piece)?;
             self.rest = piece;
         }
