@@ -57,7 +57,6 @@ async fn forwarded_log() -> (TestApiServer, TestApiServer, Incoming) {
     *follower.memory.leader.lock().unwrap() = LeaderLocation::At(leader.address.to_string());
     follower.memory.progress.lock().unwrap().age = Some(ALMOST_STALLED);
     for server in [&leader, &follower] {
-        server.memory.write("serviceaccounts", json!({"metadata": {"name": "default"}}));
         server.memory.write("pods", pod("a"));
     }
     let response = follower.client(As::Admin).open(Method::GET, &format!("{PODS}/a/log?follow=true"), &[], "").await;

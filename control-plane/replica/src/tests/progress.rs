@@ -27,10 +27,7 @@ fn slowest_failover(prepare: impl Fn(&mut TimedCluster)) -> Duration {
         assert_eq!((cluster.leader(), cluster.term(leader)), (Some(leader), term), "seed {seed}");
         took
     };
-    let mut all: Vec<Duration> = (0..12).map(failover).collect();
-    all.sort();
-    println!("{all:?}");
-    all[11]
+    (0..12).map(failover).max().unwrap()
 }
 
 #[test]
@@ -96,7 +93,6 @@ fn slow_disks_are_known_to_the_leader_and_leave_every_server_ready() {
         cluster.is_writing = true;
         cluster.run(60 * SECOND);
         let ages = cluster.take_worst_ages();
-        println!("{ages:?}");
         assert!(ages.iter().all(|age| *age < LogProgress::READY_AGE_MAX), "{slow:?}: {ages:?}");
 
         let reported = |cluster: &TimedCluster| -> Vec<u64> {

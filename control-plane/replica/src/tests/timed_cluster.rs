@@ -21,8 +21,8 @@ use tokio::sync::oneshot;
 
 use super::{disk::FakeDisk, put};
 use crate::{
-    ProposeError, RaftEffects, RaftInput, RaftMember, RaftNode, Replica, ReplicaConfig, SnapshotDelivery, SnapshotWork,
-    TICK, cursor::PublishedState,
+    ProposeError, RaftEffects, RaftInput, RaftMember, RaftNode, Replica, ReplicaConfig, ReplicaStart, SnapshotDelivery,
+    SnapshotWork, TICK, cursor::PublishedState,
 };
 
 const STEP: Duration = Duration::from_millis(10);
@@ -137,7 +137,7 @@ impl TimedCluster {
             data_dir: "/fake".into(),
             name: format!("s{id}"),
             address: format!("s{id}:1"),
-            bootstrap: id == 1,
+            start: if id == 1 { ReplicaStart::Found } else { ReplicaStart::Join },
             contacts: Vec::new(),
         };
         let clock = Arc::<Mutex<NodeClock>>::default();
