@@ -105,7 +105,9 @@ impl SimWorld {
         match step {
             DisasterStep::CreatePods => {
                 for node in self.nodes.iter().map(|node| node.name.clone()).collect::<Vec<_>>() {
-                    let spec = json!({"nodeName": node, "containers": [{"name": "a", "image": "a"}]});
+                    // The namespace has a quota, which needs a request.
+                    let container = json!({"name": "c", "image": "app:1", "resources": {"requests": {"cpu": "1m"}}});
+                    let spec = json!({"nodeName": node, "containers": [container]});
                     let object =
                         json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"generateName": "late-"}, "spec": spec});
                     self.submit_to_leader(Request::of::<Pod>(
