@@ -18,7 +18,7 @@ const DEPTH_MAX: usize = 4;
 const COST_MAX: u64 = 20_000;
 
 /// Rust sorts up to 20 elements by insertion, which tolerates an order that is not total.
-const LONG_LIST: usize = 21;
+pub const LONG_LIST: usize = 21;
 
 const DOUBLES: &[&str] = &[
     "0.5",

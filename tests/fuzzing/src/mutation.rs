@@ -151,6 +151,11 @@ impl<'a, 'b> Mutator<'a, 'b> {
             }
             (Value::Array(items), 5) => items.truncate(self.input.below(items.len())),
             (Value::Array(items), 6) => items.reverse(),
+            (Value::Array(items), _) if items.first().is_some_and(Value::is_number) => {
+                let numbers = (0..cel::LONG_LIST)
+                    .map(|_| if self.input.one_in(8) { json!("http") } else { json!(self.input.byte()) });
+                items.extend(numbers);
+            }
             (Value::String(text), 0 | 1) if resolved["format"].is_null() => *text = scalars::damaged(text, self.input),
             (value @ Value::Number(_), _) if resolved.is_null() => *value = scalars::integer(self.input).into(),
             (value @ Value::String(_), _) if resolved.is_null() => *value = self.text(resolved).into(),

@@ -158,7 +158,7 @@ const KINDS: &str = "AddressPool ConfigMap Deployment Gateway HTTPRoute Ingress 
     PersistentVolumeClaim Secret Service StatefulSet";
 
 /// The further ones of 0.2.0.
-const KINDS_OF_3C364B4B: &str = "BackupSchedule HorizontalPodAutoscaler Job PushedImage Revocation RoleBinding User";
+const KINDS_OF_3C364B4B: &str = "HorizontalPodAutoscaler Job PushedImage Revocation RoleBinding User";
 
 /// Asserts that all objects of these kinds are there, except those that a server rewrites at its start.
 fn assert_has_the_released_objects(server: &Server, commit: &str, kinds: &str) {
@@ -229,6 +229,8 @@ fn the_server_and_the_backups_of_3c364b4b_open_whole() {
     };
     let server = Server::start(&directory.join("s1"), ADDRESS);
     check(&server);
+    // It is younger than the backups.
+    assert_has_the_released_objects(&server, "3c364b4b", "BackupSchedule");
     assert_has_the_released_history(&server);
     drop(server);
     restore_the_backups("3c364b4b", &directory, ADDRESS, check);
@@ -240,7 +242,7 @@ fn the_server_and_the_backups_of_3c364b4b_open_whole() {
 
 /// The user's token is valid, its permissions are the same, and applying the Compose project again restarts nothing.
 fn assert_the_released_user_edits_its_project(server: &Server) {
-    let applied = server.run_as("deployer", &format!("apply -f {RELEASED}/3c364b4b/compose.yaml --dry-run"));
+    let applied = server.run_as("deployer", &format!("apply -f {RELEASED}/3c364b4b/compose.yaml"));
     assert!(applied.status.success(), "{}", text(&applied));
     let applied = String::from_utf8_lossy(&applied.stdout);
     for object in ["shop-uploads", "service/migrate", "service/site", "migrate-d5be5e2e", "deployment.apps/site"] {
