@@ -1,6 +1,6 @@
 //! Builds the parts of an agent from the bottom up, gives each what it needs, and runs their loops.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{future::pending, net::IpAddr, sync::Arc};
 
 use copepod_api::Timestamp;
 use copepod_assignments::{Assignments, Journal, NodeViewReader};
@@ -93,7 +93,7 @@ pub async fn run_agent(
     let mut loops = FuturesUnordered::from_iter([
         task::exit_on_end("updates", apply_updates).boxed(),
         task::exit_on_end("usage", usage.keep_sampling()).boxed(),
-        task::exit_on_end("images after a reboot", optional(Some(images.verify_after_reboot()))).boxed(),
+        task::exit_on_end("images after a reboot", images.verify_after_reboot().then(|()| pending())).boxed(),
         task::exit_on_end("data path", data_path.keep_applied()).boxed(),
         task::exit_on_end("network monitor", data_path.keep_checked(address)).boxed(),
         task::exit_on_end("token renewal", lower.tokens.keep_renewed(|uid| workers.refresh_volumes(uid))).boxed(),
@@ -127,12 +127,12 @@ pub async fn run_agent(
     Ok(())
 }
 
-/// A loop that not every node has. The agent runs on without it.
+/// A loop that not every node has.
 async fn optional(work: Option<impl Future<Output = ()>>) {
-    if let Some(work) = work {
-        work.await;
+    match work {
+        Some(work) => work.await,
+        None => pending().await,
     }
-    std::future::pending().await
 }
 
 fn node_info(config: &AgentConfig, addresses: &[IpAddr], authority: String) -> Result<NodeInfo, AgentError> {

@@ -197,6 +197,22 @@ async fn answer(router: Router, request: Request<Body>) -> Result<axum::response
     }
 }
 
+async fn handshake(
+    stream: TcpStream,
+    peer: SocketAddr,
+    acceptor: &TlsAcceptor,
+) -> Option<tokio_rustls::server::TlsStream<WatchedSocket>> {
+    let _ = stream.set_nodelay(true);
+    // HTTP/1.1 has no pings: without these probes a vanished client's watch would stay open for an hour.
+    set_keepalive(&stream, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT);
+    match tokio::time::timeout(HANDSHAKE_MAX, acceptor.accept(WatchedSocket::new(stream))).await {
+        Ok(Ok(stream)) => return Some(stream),
+        Ok(Err(error)) => tracing::debug!(%peer, %error, "no TLS connection came about"),
+        Err(_) => tracing::debug!(%peer, "the TLS handshake took too long"),
+    }
+    None
+}
+
 async fn serve_connection(
     stream: TcpStream,
     peer: SocketAddr,
@@ -205,14 +221,7 @@ async fn serve_connection(
     ConnectionLimits { strangers, issuers, .. }: ConnectionLimits,
     stop: CancellationToken,
 ) {
-    let _ = stream.set_nodelay(true);
-    // HTTP/1.1 has no pings: without these probes a vanished client's watch would stay open for an hour.
-    set_keepalive(&stream, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT);
-    let mut stream = match tokio::time::timeout(HANDSHAKE_MAX, acceptor.accept(WatchedSocket::new(stream))).await {
-        Ok(Ok(stream)) => stream,
-        Ok(Err(error)) => return tracing::debug!(%peer, %error, "no TLS connection came about"),
-        Err(_) => return tracing::debug!(%peer, "the TLS handshake took too long"),
-    };
+    let Some(mut stream) = handshake(stream, peer, &acceptor).await else { return };
     let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
     let user = certificate.and_then(copepod_identity::user_of_certificate);
     let ends_at = certificate.and_then(end);

@@ -185,8 +185,11 @@ fn a_panic_in_any_essential_task_ends_the_agent() {
         until_exited(&cluster, "n1", &task);
         injection.end(&task);
         let before = n_sessions();
-        cluster.ok(&["lab", "heal"]);
-        cluster.until("the agent is back", || n_sessions() > before);
+        // The server has some of these tasks too, and may exit a moment later.
+        cluster.until("the agent is back", || {
+            cluster.ok(&["lab", "heal"]);
+            n_sessions() > before
+        });
     }
     assert_eq!(cluster.running_programs("n1"), containers);
 }
