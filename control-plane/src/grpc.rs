@@ -7,7 +7,6 @@
 mod generation_check;
 mod level_check;
 pub(crate) mod node_tunnels;
-pub(crate) mod peer_connections;
 pub(crate) mod peers;
 
 use std::{sync::Arc, time::Duration};

@@ -20,6 +20,7 @@ mod leader;
 mod membership;
 mod packing;
 mod panics;
+mod peer_connections;
 mod raft_cluster_store;
 mod readiness;
 mod server;

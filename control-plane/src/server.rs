@@ -24,7 +24,6 @@ use crate::{
     grpc::{
         self,
         node_tunnels::NodeTunnels,
-        peer_connections::PeerConnections,
         peers::{PeerService, PeerTransport},
     },
     history::{self, HistoryRecorder},
@@ -39,6 +38,7 @@ use crate::{
         server_identity::{self, ServerIdentity},
     },
     packing,
+    peer_connections::PeerConnections,
     raft_cluster_store::RaftClusterStore,
     state_hashes::RecentHashes,
     upgrades::{self, ClusterUpgrades, UpgradeCommands},

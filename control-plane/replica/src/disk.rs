@@ -72,6 +72,10 @@ pub trait SnapshotDraft: Send {
     fn persist(self: Box<Self>, name: &str) -> io::Result<()>;
 }
 
+pub fn is_log_file(name: &str) -> bool {
+    name.ends_with(".log")
+}
+
 /// The suffix of the names of drafts.
 const DRAFT_SUFFIX: &str = ".new";
 

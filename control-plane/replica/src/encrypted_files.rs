@@ -12,8 +12,7 @@ use std::{
 use copepod_encryption::{DataKey, DataKeys, DecryptingReader, EncryptingWriter};
 
 use crate::{
-    disk::{ReplicaDisk, SnapshotDraft, SnapshotStore},
-    log::is_log_file,
+    disk::{ReplicaDisk, SnapshotDraft, SnapshotStore, is_log_file},
     snapshot::is_snapshot_file,
 };
 

@@ -417,10 +417,6 @@ impl<D: ReplicaDisk> DiskLog<D> {
     }
 }
 
-pub fn is_log_file(name: &str) -> bool {
-    name.ends_with(".log")
-}
-
 fn segment_name(number: u32) -> String {
     format!("{number:020}.log")
 }

@@ -7,13 +7,13 @@
 mod addresses;
 mod election_timing;
 mod fences;
-#[cfg(test)]
-mod machines;
 mod membership_changes;
 mod progress;
 mod read_index;
 mod snapshots;
 mod sync_times;
+#[cfg(test)]
+mod wired_nodes;
 
 use std::{
     any::Any,

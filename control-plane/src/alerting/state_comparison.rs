@@ -14,7 +14,7 @@ use copepod_replica::{RaftMember, Replica};
 use futures::future::join_all;
 
 use super::server;
-use crate::{grpc::peer_connections::PeerConnections, state_hashes::RecentHashes};
+use crate::{peer_connections::PeerConnections, state_hashes::RecentHashes};
 
 const INTERVAL: Duration = Duration::from_secs(10);
 const ANSWER_MAX: Duration = Duration::from_secs(2);

@@ -24,7 +24,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status, Streaming, transport::Channel};
 
 use crate::{
-    clocks::ServerClocks, grpc::peer_connections::PeerConnections, membership::join_service::JoinService,
+    clocks::ServerClocks, membership::join_service::JoinService, peer_connections::PeerConnections,
     state_hashes::RecentHashes,
 };
 

@@ -17,7 +17,7 @@ use super::{
     key_directory::KeyDirectory,
     server_identity::{self, ServerIdentity},
 };
-use crate::{ServerConfig, ServerError, grpc::peer_connections::PeerConnections};
+use crate::{ServerConfig, ServerError, peer_connections::PeerConnections};
 
 /// The former Raft directory. Only the last one is kept.
 pub const SET_ASIDE: &str = "raft.set-aside";
@@ -87,7 +87,10 @@ pub async fn rejoin(
     set_aside(&config.data_dir).map_err(|error| ServerError::disk(&config.data_dir.join("raft"), error))?;
     let identity = identity.rejoined(reply.id, reply.members);
     identity.write(&config.data_dir)?;
-    tracing::warn!(id = identity.id, former_log = %config.data_dir.join(SET_ASIDE).display(), "rejoined the cluster as a new member");
+    tracing::warn!(
+        id = identity.id,
+        "rejoined the cluster as a new member; what was left of the log is in {SET_ASIDE}"
+    );
     Ok(identity)
 }
 

@@ -6,12 +6,12 @@ use prost::Message as _;
 use raft::prelude::{Entry, HardState};
 
 use super::{
-    DiskLog, ENTRY, EntryLocation, FRAME_HEADER_BYTES, FRAME_MAGIC, HARD_STATE, HEADER, LogError, Segment, is_log_file,
-    place, segment_name,
+    DiskLog, ENTRY, EntryLocation, FRAME_HEADER_BYTES, FRAME_MAGIC, HARD_STATE, HEADER, LogError, Segment, place,
+    segment_name,
 };
 use crate::{
     crc32c,
-    disk::ReplicaDisk,
+    disk::{ReplicaDisk, is_log_file},
     encrypted_files,
     synced_position::{self, SyncedPosition, SyncedPositionWriter},
 };

@@ -3,10 +3,13 @@
 use raft::prelude::Entry;
 
 use super::{
-    FRAME_HEADER_BYTES, LogError, Segment, is_log_file,
+    FRAME_HEADER_BYTES, LogError, Segment,
     replay::{LogRecord, frame_at},
 };
-use crate::{disk::ReplicaDisk, synced_position::SyncedPosition};
+use crate::{
+    disk::{ReplicaDisk, is_log_file},
+    synced_position::SyncedPosition,
+};
 
 #[derive(Default)]
 pub struct SalvagedLog {

@@ -203,11 +203,11 @@ impl<D: ReplicaDisk> RaftNode<D> {
 
 #[cfg(test)]
 mod tests {
-    use crate::{RaftInput, raft_node::machines::Machines};
+    use crate::{RaftInput, raft_node::wired_nodes::WiredNodes};
 
     #[test]
     fn one_member_or_all_are_followed_to_new_addresses() {
-        let mut machines = Machines::of_three();
+        let mut machines = WiredNodes::of_three();
         machines.nodes.remove("a3");
         machines.start(3, "b3");
         machines.run(60);
@@ -223,7 +223,7 @@ mod tests {
 
     #[test]
     fn a_copy_of_a_running_member_is_told_and_not_followed() {
-        let mut machines = Machines::of_three();
+        let mut machines = WiredNodes::of_three();
         machines.start(2, "copy");
         machines.run(100);
         assert_eq!(machines.recorded("a1"), "a1 a2 a3");

@@ -146,22 +146,22 @@ mod tests {
 
     use super::*;
     use crate::{
-        DamagePolicy, Founder, OpenError, raft_node::machines::Machines, recover_on_disk, tests::disk::FakeDisk,
+        DamagePolicy, Founder, OpenError, raft_node::wired_nodes::WiredNodes, recover_on_disk, tests::disk::FakeDisk,
     };
 
-    fn halt_of(machines: &mut Machines, address: &str) -> Option<RaftHalt> {
+    fn halt_of(machines: &mut WiredNodes, address: &str) -> Option<RaftHalt> {
         machines.at(address).published.halt.borrow().clone()
     }
 
     /// Commits an empty entry.
-    fn write(machines: &mut Machines, leader: &str) {
+    fn write(machines: &mut WiredNodes, leader: &str) {
         machines.at(leader).raw.propose(Vec::new(), Vec::new()).unwrap();
         machines.run(5);
     }
 
     #[test]
     fn a_member_that_returns_from_an_older_copy_halts_for_good() {
-        let mut machines = Machines::of_three();
+        let mut machines = WiredNodes::of_three();
         let older = machines.disks[1].tear(1 << 20);
         write(&mut machines, "a1");
         machines.start_on(older.clone(), 2, "s2", "a2").unwrap();
@@ -173,7 +173,7 @@ mod tests {
 
     #[test]
     fn an_older_copy_of_a_member_that_has_rejoined_is_outdated_and_not_removed() {
-        let mut machines = Machines::of_three();
+        let mut machines = WiredNodes::of_three();
         machines.nodes.remove("a2");
         machines.at("a1").take(RaftInput::RemoveMember { id: 2, answer: oneshot::channel().0 });
         machines.run(10);
@@ -190,7 +190,7 @@ mod tests {
 
     #[test]
     fn a_member_halts_if_the_majority_has_gone_back_behind_what_it_has_committed() {
-        let mut machines = Machines::of_three();
+        let mut machines = WiredNodes::of_three();
         let older = [1, 2].map(|index| machines.disks[index].tear(1 << 20));
         (0..3).for_each(|_| write(&mut machines, "a1"));
         let first = machines.nodes.remove("a1").unwrap();
@@ -206,7 +206,7 @@ mod tests {
 
     #[test]
     fn former_servers_halt_when_they_meet_the_recovered_one() {
-        let mut machines = Machines::of_three();
+        let mut machines = WiredNodes::of_three();
         machines.nodes.clear();
         let disk = FakeDisk::default();
         let founder = Founder { name: "s1".to_owned(), address: "a1".to_owned() };
@@ -227,7 +227,7 @@ mod tests {
 
     #[test]
     fn a_message_of_another_cluster_changes_nothing() {
-        let mut machines = Machines::of_three();
+        let mut machines = WiredNodes::of_three();
         let mut heartbeat = Message { from: 1, to: 2, term: 99, ..Message::default() };
         heartbeat.set_msg_type(MessageType::MsgHeartbeat);
         let foreign = GenerationFence::of("other.0".parse().unwrap()).encode(&heartbeat);

@@ -19,10 +19,10 @@ use raft::{
 use super::{GenerationFence, IncomingSnapshot, RaftInput, RaftNode, RaftRng};
 use crate::{
     OpenError, RaftHalt, RaftMember,
-    disk::{ReplicaDisk, SnapshotStore},
+    disk::{ReplicaDisk, SnapshotStore, is_log_file},
     encrypted_files::{self, snapshots_of},
     interface::{ReplicaConfig, ReplicaStart, SnapshotDelivery},
-    log::{LogError, is_log_file},
+    log::LogError,
     membership::RaftMembership,
     snapshot::{SnapshotFile, SnapshotState, is_snapshot_file},
     synced_position::SyncedPosition,

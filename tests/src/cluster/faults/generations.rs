@@ -4,13 +4,18 @@ use std::fs;
 
 use super::damage::{copy_of, put_back, write};
 use crate::cluster::{
-    harness::{LabCluster, hello_manifest},
+    harness::{LabCluster, hello_manifest, string},
     operations::{crash, directory, endpoint},
 };
 
 fn is_superseded(cluster: &LabCluster, server: &str, witness: &str) -> bool {
     let said = cluster.last_words(server);
     said.contains("was recovered or restored without this server") && said.contains(witness)
+}
+
+fn revision_of_write(cluster: &LabCluster, name: &str) -> u64 {
+    write(cluster, name);
+    string(&cluster.get(&["configmap", name])["metadata"]["resourceVersion"]).parse().expect("a number")
 }
 
 #[test]
@@ -64,20 +69,14 @@ fn a_node_takes_the_whole_state_when_its_revision_was_used_again() {
     write(&cluster, "lost");
     cluster.apply(&hello_manifest(1, "hello"));
     cluster.until_ready("hello", 1);
-    let revision =
-        || cluster.get(&["configmaps"])["metadata"]["resourceVersion"].as_str().and_then(|it| it.parse::<u64>().ok());
-    let reached = revision().expect("the list has a revision");
+    let reached = revision_of_write(&cluster, "last");
 
     cluster.ok(&["lab", "partition", "n1"]);
     cluster.ok(&["lab", "stop", "s1"]);
     put_back(&cluster, "s1", &older);
     cluster.ok(&["lab", "heal", "s1"]);
-    for number in 0.. {
-        write(&cluster, &format!("other-{number}"));
-        if revision().is_some_and(|revision| revision > reached + 10) {
-            break;
-        }
-    }
+    let mut revisions = (0..).map(|number| revision_of_write(&cluster, &format!("other-{number}")));
+    revisions.find(|revision| *revision > reached + 10);
     cluster.ok(&["lab", "heal", "n1"]);
     cluster.until("the node stops the pod that the server does not know", || cluster.running_pids("n1").is_empty());
 }

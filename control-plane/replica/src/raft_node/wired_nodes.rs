@@ -34,15 +34,15 @@ impl RaftEffects for Wire {
 
 /// Servers by their addresses.
 #[derive(Default)]
-pub struct Machines {
+pub struct WiredNodes {
     pub nodes: BTreeMap<String, RaftNode<FakeDisk>>,
     sent: Rc<RefCell<Vec<(String, Sent)>>>,
     pub disks: [FakeDisk; 3],
 }
 
-impl Machines {
-    pub fn of_three() -> Machines {
-        let mut machines = Machines::default();
+impl WiredNodes {
+    pub fn of_three() -> WiredNodes {
+        let mut machines = WiredNodes::default();
         machines.start(1, "a1");
         for id in [2, 3] {
             machines.run(40);
