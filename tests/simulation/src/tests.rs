@@ -79,7 +79,7 @@ mistakes! {
     ignore_budget_is_found: IgnoreBudget by 0,
     skip_collection_is_found: SkipCollection by 1,
     early_release_is_found: EarlyRelease by 0,
-    give_up_early_is_found: GiveUpEarly by 6,
+    give_up_early_is_found: GiveUpEarly by 1,
     count_untold_is_found: CountUntold by 1,
     believe_clock_is_found: BelieveClock by 6,
     forget_running_is_found: ForgetRunning by 1,
