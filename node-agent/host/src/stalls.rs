@@ -12,6 +12,8 @@ const STALL_MAX: SignedDuration = SignedDuration::from_secs(30);
 /// If several are shown in the same condition, the first wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AgentWork {
+    /// Heartbeats have a thread of their own, so they go on when everything else hangs.
+    Respond,
     /// Network rules come with the assignments, so they are outdated too.
     ApplyAssignments,
     ApplyNetworkRules,
@@ -22,6 +24,7 @@ impl AgentWork {
     /// The type of the condition, its reason, and the start of its message.
     fn condition(self) -> (&'static str, &'static str, &'static str) {
         match self {
+            AgentWork::Respond => ("NetworkUnavailable", "AgentNotResponding", "the agent starts and stops no pods"),
             AgentWork::ApplyAssignments => {
                 ("NetworkUnavailable", "AssignmentsNotApplied", "the agent cannot apply updates from the server")
             }

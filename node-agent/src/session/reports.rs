@@ -6,7 +6,7 @@ use copepod_api::{Timestamp, node::mesh::MESH_ANNOTATION};
 use copepod_assignments::Journal;
 use copepod_cluster_client::{EventRecorder, StatusManager};
 use copepod_devices::DeviceManager;
-use copepod_host::node_conditions::NodeConditions;
+use copepod_host::{node_conditions::NodeConditions, stalls::AgentWork};
 use copepod_interfaces::NetworkBackend;
 use copepod_proto::nodes::{Heartbeat, StatusBatch, from_node};
 use copepod_volume_manager::LocalVolumes;
@@ -14,6 +14,9 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use super::usage::UsageSampler;
+
+const NOT_RESPONDING: &str =
+    "its main thread or the container runtime hangs; check the node's disks, and restart the agent";
 
 /// The session reads these, so none of them may be locked while a disk is used.
 pub struct NodeReports {
@@ -69,7 +72,11 @@ impl NodeReports {
 
     pub async fn heartbeat(&self) -> Heartbeat {
         self.conditions.put_slow_disk(self.journal.is_slow(), Timestamp::now());
-        let usage = self.usage.heartbeat().await;
+        let (usage, is_new) = self.usage.heartbeat().await;
+        match is_new {
+            true => self.conditions.succeeded(AgentWork::Respond, Timestamp::now()),
+            false => self.conditions.failed(AgentWork::Respond, NOT_RESPONDING, Timestamp::now()),
+        }
         Heartbeat { unix_milliseconds: Timestamp::now().as_millisecond(), ..usage }
     }
 }

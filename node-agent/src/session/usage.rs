@@ -2,7 +2,10 @@
 //! program that does. A heartbeat waits only briefly, and otherwise repeats the last measurement.
 
 use std::{
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -23,6 +26,8 @@ pub struct UsageSampler {
     began: Instant,
     wanted: Notify,
     latest: watch::Sender<Heartbeat>,
+    /// When the measurement of the last heartbeat was taken.
+    last_sent: AtomicU64,
 }
 
 impl UsageSampler {
@@ -34,16 +39,20 @@ impl UsageSampler {
             began: Instant::now(),
             wanted: Notify::new(),
             latest: watch::Sender::default(),
+            last_sent: AtomicU64::new(0),
         };
         sampler.publish(Vec::new());
         sampler
     }
 
-    pub async fn heartbeat(&self) -> Heartbeat {
+    /// Also returns whether the main thread has measured anything since the last heartbeat.
+    pub async fn heartbeat(&self) -> (Heartbeat, bool) {
         let mut latest = self.latest.subscribe();
         self.wanted.notify_one();
         let _ = tokio::time::timeout(WAIT_MAX, latest.changed()).await;
-        latest.borrow().clone()
+        let heartbeat = latest.borrow().clone();
+        let is_new = self.last_sent.swap(heartbeat.clock_nanoseconds, Ordering::Relaxed) != heartbeat.clock_nanoseconds;
+        (heartbeat, is_new)
     }
 
     /// Measures whenever a heartbeat is due. Runs for as long as the agent does.

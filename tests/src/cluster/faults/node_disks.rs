@@ -63,9 +63,12 @@ fn a_node_with_a_frozen_disk_stays_ready_answers_dns_and_says_so() {
     lookup.args(["netns", "exec", &format!("copepod-{LAB}-n1"), "busybox", "nslookup"]);
     let answer = text(&lookup.args(["hello.default.svc.cluster.local", "10.96.0.10"]).output().unwrap());
     assert!(answer.contains(cluster.get(&["service", "hello"])["spec"]["clusterIP"].as_str().unwrap()), "{answer}");
+    cluster.until("the node says that it hangs", || condition("NetworkUnavailable")["reason"] == "AgentNotResponding");
+    assert_eq!(condition("Ready"), ready);
 
     run("fsfreeze", &["--unfreeze", &disk.mounted]);
     cluster.until_ready("hello", 2);
+    cluster.until("the condition ends", || condition("NetworkUnavailable")["status"] == "False");
     assert!(cluster.log("n1").contains("slow write"), "{}", cluster.log("n1"));
 }
 
