@@ -160,7 +160,7 @@ fn set_deletion_timestamp(object: &mut Value, since: Timestamp, grace: i64, term
     json::set(metadata, "deletionTimestamp", time::rfc3339(end));
     json::set(metadata, "deletionGracePeriodSeconds", grace);
     if let (false, Some(generation)) = (terminating, find_number(metadata, "generation")) {
-        json::set(metadata, "generation", generation + 1);
+        json::set(metadata, "generation", generation.saturating_add(1));
     }
     debug_assert!(find_text(metadata, "deletionTimestamp").is_some());
 }

@@ -287,7 +287,7 @@ fn bump_generation(entry: &KindEntry, new: &mut Value, old: &Value) {
         None => entry.strategy.generation && request_object::desired_state_differs(new, old),
     };
     if is_raised {
-        let generation = find_number(old, "metadata.generation").unwrap_or(0) + 1;
+        let generation = find_number(old, "metadata.generation").unwrap_or(0).saturating_add(1);
         if let Some(metadata) = json::object(new, "metadata") {
             json::set(metadata, "generation", generation);
         }

@@ -161,3 +161,12 @@ fn texts_are_measured_without_their_escapes() {
     let refused = refusal(fixture.create("configmaps", controls));
     assert!(refused.starts_with("413") && refused.ends_with("its largest part is data.text"), "{refused}");
 }
+
+#[test]
+fn the_largest_generation_does_not_wrap_around() {
+    let mut fixture = Fixture::new();
+    let metadata = json!({"name": "old", "generation": i64::MAX, "finalizers": ["a.b/c"]});
+    fixture.create("configmaps", json!({"metadata": metadata})).unwrap();
+    fixture.one(request("configmaps/old", RequestAction::Delete { options: DeleteOptions::default() })).unwrap();
+    assert_eq!(fixture.get("configmaps/old").unwrap()["metadata"]["generation"], i64::MAX);
+}
