@@ -261,7 +261,8 @@ mod tests {
                 (CertificateAuthority::create(issued).unwrap(), CertificateAuthority::create(issued).unwrap());
             let server = |authority: &CertificateAuthority| authority.issue_server("s1", "192.0.2.7", issued).unwrap();
             let node = || node_client_config(ours.certificate_pem(), None).unwrap();
-            assert!(handshake(client_config(ours.certificate_pem(), None).unwrap(), &ours, &server(&ours)).is_err());
+            let of_others = handshake(client_config(ours.certificate_pem(), None).unwrap(), &ours, &server(&ours));
+            assert_eq!(of_others.is_err(), issued < now(), "other clients refuse one that has expired");
             assert_eq!(handshake(node(), &ours, &server(&ours)), Ok(None));
             assert_eq!(handshake(pinned_client_config(&ours.fingerprint()).unwrap(), &ours, &server(&ours)), Ok(None));
             assert!(handshake(node(), &theirs, &server(&theirs)).is_err());
