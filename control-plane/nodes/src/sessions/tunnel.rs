@@ -98,6 +98,8 @@ fn while_heard(
             () = &mut until_silent => Some((Err(tonic::Status::unavailable("its agent does not respond")), None)),
         }
     })
+    // Readers may ask again after the end.
+    .fuse()
 }
 
 /// Removes a pending tunnel when the caller does not wait for it any more.

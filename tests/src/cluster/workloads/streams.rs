@@ -68,6 +68,9 @@ fn commands_ports_and_proxies_work_over_every_protocol() {
         let heard = format!("heard sockets {sockets}");
         cluster.until("the container has read it", || cluster.ok(&["logs", "box"]).contains(&heard));
 
+        let output = k(&["logs", "box", "--tail=0"], b"");
+        assert!(output.status.success() && output.stdout.is_empty(), "an empty log: {}", text(&output));
+
         let output = k(&["exec", "box", "--", "/no-such-program"], b"");
         assert!(text(&output).contains("/no-such-program"), "{}", text(&output));
         let output = k(&["exec", "box", "-c", "other", "--", "true"], b"");
