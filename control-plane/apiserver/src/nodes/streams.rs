@@ -77,7 +77,8 @@ pub async fn answer(
     let mut response = match stream {
         StreamRequest::Exec(query) => exec(front, request, query, place).await?,
         StreamRequest::Forward(query, ports) => {
-            let target = port_forward::PortForwardTarget { tunnels: front.tunnels.clone(), query };
+            let target =
+                port_forward::PortForwardTarget { store: front.store.clone(), tunnels: front.tunnels.clone(), query };
             forward(request, target, ports, place).await?
         }
     };

@@ -71,7 +71,9 @@ fn frozen_servers_leave_the_service_and_no_stream_waits_for_them_or_for_a_frozen
     let log = format!("logs {}", string(&cluster.ready_pods("hello")[0]["metadata"]["name"]));
     cluster.until("the node is connected", || cluster.try_kubectl(&Vec::from_iter(log.split(' '))).status.success());
     let of_node = stream(&cluster, others[0], &format!("{log} -f"));
+    let idle = stream(&cluster, others[0], &format!("{} :8080", log.replace("logs", "port-forward")));
     signal("-STOP", "n1");
     until_ended(&cluster, "the log of the frozen node ends", of_node);
+    until_ended(&cluster, "a port-forward without connections ends too", idle);
     signal("-CONT", "n1");
 }

@@ -4,7 +4,9 @@ use std::{collections::BTreeMap, io, sync::Arc};
 
 use axum::extract::ws::{Message, WebSocket};
 use bytes::Bytes;
+use copepod_api::{Key, NodeReadiness, resource::NODES};
 use copepod_base::task;
+use copepod_store::ClusterStore;
 use futures::{SinkExt, StreamExt, stream::SplitSink};
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
@@ -37,6 +39,7 @@ const REASON_BYTES_MAX: usize = 4096;
 /// The pod whose ports are forwarded.
 #[derive(Clone)]
 pub struct PortForwardTarget {
+    pub store: Arc<dyn ClusterStore>,
     pub tunnels: Arc<dyn Tunnels>,
     pub query: PortForwardQuery,
 }
@@ -44,6 +47,21 @@ pub struct PortForwardTarget {
 impl PortForwardTarget {
     fn at(&self, port: u16) -> PortForwardQuery {
         PortForwardQuery { port, ..self.query.clone() }
+    }
+
+    /// A session without connections has no tunnel that would break.
+    async fn until_node_is_lost(&self) {
+        let node = Key::new(NODES, "", self.query.node.as_str());
+        loop {
+            let view = self.store.view();
+            if view.object(&node).is_some_and(|node| node.node_facts().health == NodeReadiness::Unknown) {
+                return;
+            }
+            let mut events = self.store.watch(Some(NODES), view.revision());
+            drop(view);
+            // Whether the events come or were compacted, the view is read again.
+            let _ = events.next().await;
+        }
     }
 
     fn failed(&self, port: u16, why: &str) -> String {
@@ -57,7 +75,13 @@ impl PortForwardTarget {
 pub async fn over_spdy(mut session: SpdySession, target: PortForwardTarget) {
     let mut halves: BTreeMap<String, SpdyStream> = BTreeMap::new();
     let mut connections = JoinSet::new();
-    while let Some(stream) = session.accept().await {
+    let mut node_lost = std::pin::pin!(target.until_node_is_lost());
+    loop {
+        let accepted = tokio::select! {
+            accepted = session.accept() => accepted,
+            () = &mut node_lost => None,
+        };
+        let Some(stream) = accepted else { return };
         while connections.try_join_next().is_some() {}
         let is_error = match stream.header("streamtype") {
             "error" => true,
