@@ -9,7 +9,7 @@ use std::{cmp::Ordering, collections::BTreeMap, sync::Arc};
 use copepod_api::{
     DeleteOptions, Key, Object, Plan, Request, RequestAction, Status, StringMap, Timestamp, TypedObject, TypedResource,
     User,
-    k8s_openapi::api::core::v1::{Pod, PodTemplateSpec},
+    k8s_openapi::api::core::v1::{Pod, PodTemplateSpec, ResourceQuota},
     resource, rollouts,
     selector::LabelSelector,
 };
@@ -105,10 +105,16 @@ pub fn reconcile<S: ReplicaKind>(view: &View, key: &Key, now: Timestamp) -> Plan
 
     if !set.meta().is_terminating() && requests::is_namespace_active(view, key.namespace()) {
         plan.requests.extend(claims.adopt_and_release(&user, &set));
+        let is_refused = replica_failure::is_refused(set.object());
+        if is_refused && view.count_in(&ResourceQuota::resource(), Some(key.namespace())) > 0 {
+            // A pod on a failed node counts towards the quota that its replacement needs.
+            let lost = pods.replaced.extract_if(.., |pod| pod.meta.is_replaced_for_failed_node());
+            plan.requests.extend(lost.map(|pod| requests::delete(&user, pod, DeleteOptions::default())));
+        }
         match pods.n_kept.cmp(&wanted) {
             // A pod that is refused must not keep the set from adopting others: a plan is committed whole or not at
             // all.
-            Ordering::Less if replica_failure::is_refused(set.object()) && !plan.requests.is_empty() => {}
+            Ordering::Less if is_refused && !plan.requests.is_empty() => {}
             Ordering::Less => {
                 let n_created = create_missing(&mut plan, view, &user, &set, wanted - pods.n_kept, now);
                 // They exist as soon as anybody can read this status: a plan is committed whole or not at all.

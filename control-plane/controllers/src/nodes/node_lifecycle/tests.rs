@@ -170,6 +170,32 @@ fn a_replica_that_returns_before_its_replacement_is_ready_stays() {
 }
 
 #[test]
+fn a_replica_makes_room_in_a_quota_that_refuses_its_replacement() {
+    let plan_when_refused = |has_quota: bool| {
+        let mut world = admitted(WEB);
+        after(&mut world, 1);
+        let new = world.view.objects(&PODS, None).find(|pod| pod.node.is_none()).unwrap().key.to_string();
+        world.delete(&new);
+        let failure = json!({"type": "ReplicaFailure", "status": "True", "reason": "FailedCreate"});
+        world.edit("replicasets.apps default/web", |set| set["status"]["conditions"] = json!([failure]));
+        if has_quota {
+            world.create(
+                "",
+                "resourcequotas",
+                "ResourceQuota",
+                "default",
+                "q",
+                json!({"spec": {"hard": {"pods": "1"}}}),
+            );
+        }
+        world.print(&world.plan(&crate::workloads::replicaset::CONTROLLER, "replicasets.apps default/web"))
+    };
+    let with_quota = plan_when_refused(true);
+    assert!(with_quota.contains("delete pod a") && !with_quota.contains("create pod"), "{with_quota}");
+    assert!(!plan_when_refused(false).contains("delete"), "nothing else that refuses pods is helped by that");
+}
+
+#[test]
 fn a_replica_whose_replacement_never_starts_is_evicted_at_last() {
     assert_eq!(after(&mut admitted(WEB), 300), "a evicted, new");
 }
