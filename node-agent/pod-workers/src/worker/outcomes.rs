@@ -28,6 +28,9 @@ struct LaunchedRun {
     resources: RunResources,
 }
 
+/// A container with a damaged file may run, and only fail its probe. Fewer failures in a row are those of a normal start.
+const FAILURES_BEFORE_VERIFICATION: u32 = 3;
+
 impl PodWorker {
     pub(super) fn done(&mut self, key: ActionKey, outcome: PodActionOutcome) {
         let now = Timestamp::now();
@@ -312,8 +315,13 @@ impl PodWorker {
                 record.record(&probe, false, message.clone(), now);
                 // A starting server is probed early and often. That it does not respond yet is no reason for an event.
                 let is_known = kind == ProbeKind::Liveness || record.failures > 1 || record.verdict.is_some();
-                if is_known && record.counted_at == Some(now) {
+                let is_counted = record.counted_at == Some(now);
+                let has_just_failed = is_counted && record.failures == FAILURES_BEFORE_VERIFICATION;
+                if is_known && is_counted {
                     self.warn(name, "Unhealthy", format!("{} probe failed: {message}", kind.name()));
+                }
+                if has_just_failed {
+                    self.verify_image(name);
                 }
             }
         }
