@@ -349,9 +349,6 @@ impl<'a> OpenSession<'a> {
     }
 
     fn handle_welcome(&mut self, welcome: &Welcome) {
-        if !self.is_welcome {
-            tracing::info!(server = self.server, "session begins");
-        }
         if welcome.heartbeat_milliseconds > 0 {
             self.heartbeat_interval = Duration::from_millis(welcome.heartbeat_milliseconds.into());
             self.heartbeat = pulse(self.heartbeat_interval);
@@ -359,11 +356,19 @@ impl<'a> OpenSession<'a> {
             self.session.reports.statuses.set_start_delay(pause(self.heartbeat_interval));
         }
         match self.standing {
-            ServerStanding::Current => self.session.dial.learn(&welcome.servers),
+            ServerStanding::Current => self.follow(&welcome.servers, !self.is_welcome),
             ServerStanding::Unproven => self.unproven_servers.clone_from(&welcome.servers),
         }
-        self.session.set_connection_state(AgentConnectionState::Connected { server: self.server.to_owned() });
         self.is_welcome = true;
+    }
+
+    /// Takes this server, and those that it names, for the cluster's.
+    fn follow(&self, servers: &[String], is_first: bool) {
+        if is_first {
+            tracing::info!(server = self.server, "session begins");
+        }
+        self.session.dial.learn(servers);
+        self.session.set_connection_state(AgentConnectionState::Connected { server: self.server.to_owned() });
     }
 
     /// Passes the delta on once it is complete.
@@ -379,7 +384,7 @@ impl<'a> OpenSession<'a> {
             let dial = &*self.session.dial;
             let own = Revision(self.session.updates.applied_point().last_applied);
             generation_check::check_revision(dial, Revision(delta.revision), own).map_err(SessionEnd::Refused)?;
-            dial.learn(&self.unproven_servers);
+            self.follow(&self.unproven_servers, true);
             self.standing = ServerStanding::Current;
         }
         self.pass_on(SessionUpdate::Delta(delta));

@@ -719,10 +719,11 @@ mod tests {
     fn a_certificate_is_renewed_at_two_thirds_of_its_life() {
         let authority = CertificateAuthority::create(Timestamp::now()).unwrap();
         let dir = tempfile::tempdir().unwrap();
-        let key_pem = key(dir.path()).unwrap();
-        assert_eq!(key(dir.path()).unwrap(), key_pem, "the key is kept");
+        let files = IdentityFiles::new(dir.path().to_owned());
+        let key_pem = files.key_for_joining().unwrap();
+        assert_eq!(files.key_for_joining().unwrap(), key_pem, "the key is kept");
         use std::os::unix::fs::PermissionsExt;
-        assert_eq!(fs::metadata(dir.path().join(KEY)).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(std::fs::metadata(dir.path().join("node.key")).unwrap().permissions().mode() & 0o777, 0o600);
 
         let request = request(&key_pem, "n").unwrap();
         let now = Timestamp::now();

@@ -56,7 +56,7 @@ impl AgentConnectionState {
             }
             AgentConnectionState::Connected { server } => format!("node {node} is connected to server {server}"),
             AgentConnectionState::Deleted => format!(
-                "node {node} was deleted from the cluster: its pods are stopped and it its key is revoked. To join again, \
+                "node {node} was deleted from the cluster: its pods are stopped and its key is revoked. To join again, \
                  restart this agent with --token (`copepod token create`); or remove it with `copepod uninstall`"
             ),
         }
