@@ -349,10 +349,10 @@ async fn follow_cluster(
     }
 }
 
-/// The network settings that the cluster was created with. The state has them too, in case that their file is lost.
+/// The network settings that the cluster was created with. The state has them too, in case their file is damaged or lost.
 fn stored_network(config: &ServerConfig, keys: &KeyDirectory) -> Result<ClusterNetwork, ServerError> {
-    if keys.has_network() {
-        return keys.network();
+    if let (true, Ok(network)) = (keys.has_network(), keys.network()) {
+        return Ok(network);
     }
     // A state that cannot be read is reported when the replica opens it.
     let Ok((view, None)) = copepod_replica::inspect(&config.data_dir.join("raft"), &keys.data_keys) else {

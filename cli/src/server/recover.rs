@@ -30,6 +30,8 @@ pub fn run(RecoverArgs { itself, accept_data_loss }: RecoverArgs) -> CliResult {
     println!("  only server:     {name}, id {}; the cluster continues at revision {}", found.id, found.revision.0);
     println!("  start it:        {}", itself.command(&name));
     println!("  other servers:   their data is obsolete; move their data directories away and join them again");
+    println!("  access:          a lost write may have withdrawn a credential; repeat each recent");
+    println!("                   `copepod revoke`, `user remove` and `keys drop`");
     println!("  previous data:   {}", itself.data_dir.join("raft.before-recovery").display());
     Ok(())
 }

@@ -39,6 +39,13 @@ use last_state::{LastState, last_state};
 /// How far ids jump: beyond that of every server that may have joined since.
 const ID_JUMP: u64 = 1000;
 
+/// Revisions also follow the clock, at a million a second since 2026. Two restores of one backup then use different ones.
+const REVISION_EPOCH_SECONDS: i64 = 1_767_225_600;
+const REVISIONS_A_SECOND: u64 = 1_000_000;
+
+/// A clock that is centuries ahead must leave room below 2^53, the largest integer that JSON holds exactly.
+const REVISION_OF_CLOCK_MAX: u64 = 1 << 51;
+
 /// The only member of the new cluster.
 pub struct Founder {
     pub name: String,
@@ -103,9 +110,10 @@ pub fn restore(
 ) -> Result<RecoveredCluster, RecoveryError> {
     let state = SnapshotState::read(source)?;
     let found = state.view.revision();
-    let generation = state.generation().next(Timestamp::now());
+    let now = Timestamp::now();
+    let generation = state.generation().next(now);
     let state = SnapshotState { view: amend(state.view), ..state };
-    let recovered = create_cluster(open_directory(directory, keys)?, state, founder, generation)?;
+    let recovered = create_cluster(open_directory(directory, keys)?, state, founder, generation, now)?;
     Ok(RecoveredCluster { found, ..recovered })
 }
 
@@ -174,8 +182,14 @@ pub fn recover_on_disk<D: ReplicaDisk>(
         Some(RaftHalt::Superseded { by, .. }) => by,
         _ => state.generation(),
     };
-    let recovered = create_cluster(to()?, state, founder, latest.next(now))?;
+    let recovered = create_cluster(to()?, state, founder, latest.next(now), now)?;
     Ok(RecoveredCluster { loss, ..recovered })
+}
+
+fn first_revision(found: Revision, now: Timestamp) -> Revision {
+    let seconds = u64::try_from(now.as_second() - REVISION_EPOCH_SECONDS).unwrap_or(0);
+    let of_clock = (seconds * REVISIONS_A_SECOND).min(REVISION_OF_CLOCK_MAX);
+    Revision(of_clock.max(found.0 + ClusterGeneration::REVISION_JUMP))
 }
 
 fn create_cluster(
@@ -183,11 +197,12 @@ fn create_cluster(
     state: SnapshotState,
     founder: Founder,
     generation: ClusterGeneration,
+    now: Timestamp,
 ) -> Result<RecoveredCluster, RecoveryError> {
     let id = state.membership.last_id + ID_JUMP;
     let member = RaftMember { id, name: founder.name, address: founder.address, learner: false };
     let found = state.view.revision();
-    let revision = Revision(found.0 + ClusterGeneration::REVISION_JUMP);
+    let revision = first_revision(found, now);
     let state = SnapshotState {
         view: state.view.skip_to(revision),
         index: 1,

@@ -39,7 +39,8 @@ pub fn seen_by_leader(leader: &str, members: &[RaftMember], health: &RaftHealth)
 
 fn silent(name: &str, margin: &str) -> Symptom {
     let cure = format!(
-        "check its disk and start it again; if it is gone for good, run `copepod server remove {name}` and add another"
+        "check its disk and start it again. If it runs and stays out, as with a copy from before a CA rotation, move its data \
+         directory away and join it again. If it is gone for good, run `copepod server remove {name}` and add another"
     );
     Symptom::new(AlertRule::SERVER_DOWN, server(name), format!("the leader does not hear from it; {margin}"), &cure)
 }

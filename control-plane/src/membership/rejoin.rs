@@ -76,7 +76,8 @@ pub async fn rejoin(
         if Instant::now() >= warn_at {
             warn_at = Instant::now() + WARNING_INTERVAL;
             tracing::warn!(
-                "{damage}. This server rejoins as soon as {} have quorum ({}). If they never will, stop it and run `copepod \
+                "{damage}. This server rejoins as soon as {} have quorum ({}). If they have it and still refuse, as after a CA rotation \
+                 that this server has missed, move its data directory away and join it with a token. If they never will, stop it and run `copepod \
                  server recover` on an intact server. If there is none: {last_resort}",
                 servers.join(", "),
                 refusal.message(),

@@ -1,11 +1,6 @@
 //! How a server gets its identity: it founds a cluster, joins one, or comes back to its own.
 
-use std::{
-    collections::BTreeSet,
-    fs,
-    path::Path,
-    time::Duration,
-};
+use std::{collections::BTreeSet, fs, path::Path, time::Duration};
 
 use copepod_api::{ClusterGeneration, ClusterLevel, ClusterNetwork, Revision, Timestamp};
 use copepod_binaries::{from_this_build, running_build};

@@ -88,7 +88,10 @@ impl fmt::Display for RecoveryLoss {
             _ => write!(f, "keeps the state of {} (revision {revision}), and loses", rfc3339(at))?,
         }
         let Some(until) = self.until else { return f.write_str(" the writes after that, none of which can be read") };
-        let named: Vec<String> = self.objects.iter().take(NAMED_MAX).map(Key::to_string).collect();
+        let mut objects = Vec::from_iter(&self.objects);
+        // These change all the time, and would crowd out what people have written.
+        objects.sort_by_key(|key| matches!(&*key.resource.plural, "events" | "leases"));
+        let named: Vec<String> = objects.into_iter().take(NAMED_MAX).map(Key::to_string).collect();
         write!(
             f,
             " the damaged writes and {} later ones, up to {}, which changed {}",

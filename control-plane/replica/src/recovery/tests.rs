@@ -316,3 +316,11 @@ async fn a_recovery_that_was_interrupted_can_be_repeated() {
     );
     assert_eq!(recover(&path, founder(), &DataKeys::default(), DamagePolicy::Refuse).unwrap().n_objects, 1);
 }
+
+#[test]
+fn two_restores_of_one_backup_share_no_revision() {
+    let at = |seconds: i64| first_revision(Revision(7), Timestamp::from_second(seconds).unwrap()).0;
+    assert!(at(1_800_000_060) - at(1_800_000_000) > 60 * 50_000, "beyond what the first can write in that minute");
+    assert_eq!(at(0), ClusterGeneration::REVISION_JUMP + 7);
+    assert!(at(Timestamp::MAX.as_second()) < 1 << 52);
+}
