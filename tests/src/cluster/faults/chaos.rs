@@ -247,14 +247,10 @@ fn the_middle_of_a_log_has_rotted(cluster: &LabCluster) {
     let mut content = fs::read(&log).expect("the log");
     content[40] ^= 0xff;
     fs::write(&log, content).expect("written");
+    let n_rejoins = || cluster.log("s2").matches("rejoined the cluster").count();
+    let before = n_rejoins();
     cluster.ok(&["lab", "heal", "s2"]);
-    cluster.until("it says where", || cluster.last_words("s2").contains("offset"));
-    // Do what the error message says: without its data the server joins again.
-    for entry in fs::read_dir(&directory).expect("the server's directory").flatten() {
-        let path = entry.path();
-        if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) }.expect("removed");
-    }
-    cluster.ok(&["up", "--servers", "3", "--nodes", "2"]);
+    cluster.until("it rejoins by itself", || n_rejoins() > before);
 }
 
 fn a_server_runs_out_of_file_descriptors(cluster: &LabCluster) {
