@@ -332,16 +332,13 @@ fn the_clock_of_the_leader_steps(cluster: &LabCluster) {
         all_vote(cluster);
     }
     let leader = leader(cluster);
-    for (step, expected) in [(-45, 0.0), (20, 20.0), (0, 20.0)] {
+    for step in [-45, 20, 0] {
         set_clock(&clocks(&leader), step);
         cluster.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: stepped}}");
         let made: Timestamp =
             string(&cluster.get(&["configmap", "stepped"])["metadata"]["creationTimestamp"]).parse().expect("a time");
         let minutes = (made.duration_since(Timestamp::now()).as_secs_f64() / 60.0).round();
-        assert_eq!(
-            minutes, expected,
-            "{step}: what is written never says an earlier time than what was written before"
-        );
+        assert_eq!(minutes, step as f64, "a new object has the present time of the leader");
         thread::sleep(BROKEN);
         assert_eq!(told_leader(cluster).as_ref(), Some(&leader), "who leads is no matter of clocks");
         cluster.ok(&["delete", "configmap", "stepped"]);
