@@ -3,6 +3,7 @@
 //! Everything here is a plain value. The crate uses no clock, random numbers, files, sockets or threads, so servers,
 //! agents, the command line, simulations and tests can all use it.
 
+pub mod account_keys;
 pub mod address_pools;
 pub mod apply;
 pub mod audit;
@@ -35,6 +36,7 @@ pub mod pod;
 pub mod port_claims;
 pub mod pushed_images;
 pub mod quantity;
+pub mod releases;
 pub mod request;
 pub mod reserved_ports;
 pub mod resource;
@@ -44,16 +46,18 @@ pub mod schema;
 pub mod selector;
 pub mod service_cidrs;
 pub mod sign_in;
+pub mod standby;
 pub mod time;
 pub mod validation;
 pub mod volume_copies;
+pub mod volume_moves;
 
 pub use cluster_generation::{ClusterGeneration, GenerationRelation};
 pub use cluster_level::ClusterLevel;
 pub use cluster_network::ClusterNetwork;
 pub use copepod_primitives::hex;
 pub use copepod_primitives::{
-    AtomicHistogram, Backoff, MetricsPage, SampleLabels, cidr, error_chain, oldest_over_fair_shares,
+    AtomicHistogram, Backoff, MetricsPage, RequestCounts, SampleLabels, cidr, error_chain, oldest_over_fair_shares,
     surplus_over_fair_shares, with_causes,
 };
 pub use k8s_openapi;

@@ -1,26 +1,22 @@
-//! All commands. The command line is parsed with the settings of the files as its defaults.
+//! All commands, on Linux. The command line is parsed with the settings of the files as its defaults.
 
 use std::ffi::OsString;
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use copepod_client::{
-    admin::{audit, ca, encryption, keys, log_level, revoke, token, user},
     client::Global,
     error::{CliError, CliResult},
-    login, upgrade, verbs,
 };
 
 use crate::{
-    admin, agent, bench, completion, config, help, image, install, lab, pages, server,
+    admin, agent, bench,
+    client_commands::ClientCommand,
+    config, help, image, install, lab, pages, server,
     settings::{ConfigFile, DaemonRole, Setting, files, with_defaults},
 };
 
 #[derive(Parser)]
-#[command(
-    name = "copepod",
-    version,
-    about = "A container orchestrator in a single binary, compatible with the Kubernetes API"
-)]
+#[command(name = "copepod", version, about = help::ABOUT)]
 #[command(after_help = "Examples:
   copepod up
   copepod apply -f compose.yaml --wait
@@ -67,9 +63,12 @@ pub enum Command {
     Agent(agent::AgentArgs),
     /// Install a server, an agent or both as systemd services
     ///
-    /// Runs the checks of `copepod check` first, and changes nothing if one fails.
+    /// Runs the checks of `copepod check` first, and changes nothing if one fails. With --ssh, it sets up another machine,
+    /// also from macOS and Windows.
     #[command(after_help = "Examples:
   copepod install both
+  copepod install both --ssh ada@203.0.113.10
+  copepod install agent --ssh ada@203.0.113.11
   copepod install agent --server s1.example.org:6443 --token TOKEN")]
     Install(install::InstallArgs),
     /// Check that this machine can run a server and pods
@@ -86,18 +85,6 @@ pub enum Command {
     /// Remove Copepod's services and data from this machine
     #[command(after_help = "Examples:\n  copepod uninstall\n  copepod uninstall --keep-data")]
     Uninstall(install::Uninstall),
-    /// Upgrade all servers and nodes while pods keep running
-    ///
-    /// Checks the binary on the machines, backs up the cluster state, and restarts the servers and then the agents with
-    /// it. A machine whose new binary does not become healthy goes back by itself, and the upgrade stops.
-    Upgrade(upgrade::UpgradeArgs),
-    /// Show the versions of the client, the servers and the nodes
-    #[command(after_help = "Examples:\n  copepod version\n  copepod version --client")]
-    Version {
-        /// Show only the client's version, without contacting a cluster
-        #[arg(long)]
-        client: bool,
-    },
     /// Validate or show this machine's configuration
     #[command(subcommand, after_help = "Examples:\n  copepod config check\n  copepod config show agent")]
     Config(config::ConfigCommand),
@@ -109,49 +96,14 @@ pub enum Command {
   copepod bench --hello ./hello
   copepod bench --against test-cluster.yaml --json")]
     Bench(bench::Bench),
-    /// Manage ServiceAccount token signing keys
-    #[command(subcommand, after_help = "Examples:\n  copepod keys list\n  copepod keys rotate")]
-    Keys(keys::KeysCommand),
-    /// Show who read or changed what, from the audit log
-    Audit(audit::AuditArgs),
-    /// Show or rotate the keys of encryption at rest
-    #[command(subcommand, after_help = "Examples:\n  copepod encryption status\n  copepod encryption rotate")]
-    Encryption(encryption::EncryptionCommand),
-    /// Show or replace the cluster's CA
-    #[command(subcommand, after_help = "Examples:\n  copepod ca status\n  copepod ca rotate")]
-    Ca(ca::CaCommand),
-    /// Create join tokens for nodes and servers
-    #[command(subcommand, after_help = "Examples:\n  copepod token create")]
-    Token(token::TokenCommand),
-    /// Log in with an invitation, and write your kubeconfig
-    Login(login::LoginArgs),
-    /// Add, list and remove users
-    #[command(subcommand, after_help = "Examples:\n  copepod user add ada --role edit -n shop\n  copepod user list")]
-    User(user::UserCommand),
-    /// Deny a certificate, a user or every admin.kubeconfig at once
-    Revoke(revoke::RevokeArgs),
-    /// Raise the log level of a running server or agent for a while
-    LogLevel(log_level::LogLevelArgs),
-    /// Print a shell completion script
-    #[command(after_help = "Examples:
-  source <(copepod completion bash)
-  copepod completion fish > ~/.config/fish/completions/copepod.fish")]
-    Completion(completion::Completion),
-    #[command(hide = true)]
-    Complete(completion::Complete),
     /// Write the man pages
     #[command(hide = true)]
     Pages(pages::Pages),
     /// Print the reference of all commands as Markdown
     #[command(hide = true)]
     Reference,
-    /// Convert Compose files to manifests, or Ingresses to Gateway API
-    #[command(after_help = "Examples:
-  copepod convert -f compose.yaml
-  copepod convert --gateway-api -f ingress.yaml")]
-    Convert(verbs::convert::ConvertArgs),
     #[command(flatten)]
-    Verb(verbs::OperatorCommand),
+    Client(ClientCommand),
 }
 
 pub struct CommandLine {
@@ -247,7 +199,7 @@ mod tests {
         ));
         assert!(matches!(
             parsed(&["copepod", "server", "list"]),
-            Ok(Command::Server(server::ServerArgs { verb: Some(server::ServerCommand::List), .. }))
+            Ok(Command::Server(server::ServerArgs { verb: Some(server::ServerCommand::Member(_)), .. }))
         ));
         assert!(matches!(parsed(&["copepod", "backup", "verify", "f"]), Ok(Command::Backup(it)) if it.verb.is_some()));
         assert!(matches!(parsed(&["copepod", "backup", "f"]), Ok(Command::Backup(it)) if it.verb.is_none()));

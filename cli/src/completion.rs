@@ -3,7 +3,7 @@
 //! The scripts are a few lines that call `copepod complete` each time. So they know the verbs and flags of the
 //! installed program, and the names of objects in the cluster, if it answers before somebody at a shell loses patience.
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 use clap::{Arg, ArgAction, Args, Command, ValueEnum};
 use copepod_client::client::{
@@ -11,8 +11,6 @@ use copepod_client::client::{
     rest_mapper::{RestMapper, built_in},
 };
 use kube_core::{DynamicObject, ObjectList, params::ListParams};
-
-use crate::settings::EnvironmentFile;
 
 /// How long a request to the cluster may take.
 const ANSWER_MAX: Duration = Duration::from_millis(300);
@@ -82,10 +80,11 @@ pub fn run(asked: &Completion) {
 
 /// Prints the completions of the last word, one a line, with a description behind a tab. With no output, the shell
 /// offers files.
-pub async fn complete(asked: Complete, mut root: Command) {
+pub async fn complete(asked: Complete, mut root: Command, server_directory: Option<fn() -> PathBuf>) {
     let words: Vec<&str> = asked.words.iter().map(String::as_str).collect();
     root.build();
-    let typed = PartialCommandLine::read(&root, &words);
+    let mut typed = PartialCommandLine::read(&root, &words);
+    typed.global.server_directory = server_directory;
     let mut offers = typed.offers();
     if typed.wants_kind() && !typed.last.contains('/') {
         offers.extend(custom_kinds(&typed.global).await.unwrap_or_default());
@@ -116,7 +115,7 @@ struct PartialCommandLine<'a> {
 impl<'a> PartialCommandLine<'a> {
     fn read(root: &'a Command, words: &[&'a str]) -> PartialCommandLine<'a> {
         let (last, before) = words.split_last().map_or(("", &[][..]), |(last, before)| (*last, before));
-        let global = Global { server_directory: Some(EnvironmentFile::data_dir_of_server), ..Global::default() };
+        let global = Global::default();
         let mut typed =
             PartialCommandLine { command: root, verb: "", positionals: Vec::new(), flag: None, last, global };
         for &word in before {
@@ -241,12 +240,13 @@ async fn names(global: &Global, of: &ObjectCompletion) -> Option<Vec<String>> {
     tokio::time::timeout(ANSWER_MAX, asked).await.ok()?
 }
 
+#[cfg(target_os = "linux")]
 #[cfg(test)]
 mod tests {
     use clap::CommandFactory;
 
     use super::*;
-    use crate::Cli;
+    use crate::command_line::Cli;
 
     /// The completions of a command line whose last word ends where the text does.
     fn offered(line: &str) -> String {

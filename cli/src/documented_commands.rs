@@ -7,7 +7,7 @@ use std::{
 
 use clap::{Command, CommandFactory};
 
-use crate::Cli;
+use crate::command_line::Cli;
 
 /// Everything that a page shows as a command: lines of blocks, and pieces between backticks.
 fn commands(page: &str) -> Vec<String> {

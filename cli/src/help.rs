@@ -2,7 +2,9 @@
 
 use std::fmt::Write;
 
-use clap::{Arg, Command};
+use clap::Command;
+
+pub const ABOUT: &str = "A container orchestrator in a single binary, compatible with the Kubernetes API";
 
 /// The headings of the help and of the command reference, each with its commands.
 pub const GROUPS: [(&str, &[&str]); 9] = [
@@ -11,7 +13,7 @@ pub const GROUPS: [(&str, &[&str]); 9] = [
         "Inspect and troubleshoot",
         &["get", "describe", "why", "alerts", "logs", "events", "top", "console", "report", "log-level"],
     ),
-    ("Access containers", &["exec", "attach", "port-forward", "cp"]),
+    ("Access containers", &["run", "exec", "attach", "port-forward", "cp"]),
     ("History and backup", &["history", "diff", "undo", "audit", "backup", "restore"]),
     ("Set up a cluster", &["check", "install", "uninstall", "server", "agent", "token", "config"]),
     (
@@ -28,6 +30,9 @@ pub fn grouped(root: Command) -> Command {
     let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
     let mut template = "{about}\n\n{usage-heading} {usage}\n\n".to_owned();
     for (heading, names) in GROUPS {
+        if !names.iter().any(|name| root.find_subcommand(name).is_some()) {
+            continue;
+        }
         let _ = writeln!(template, "{header}{heading}:{header:#}");
         for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
             let _ = writeln!(template, "  {literal}{:<14}{literal:#}{}", command.get_name(), about(command));
@@ -44,11 +49,13 @@ pub fn about(command: &Command) -> String {
 }
 
 /// The subcommands that users see.
+#[cfg(target_os = "linux")]
 pub fn subcommands(command: &Command) -> impl Iterator<Item = &Command> {
     command.get_subcommands().filter(|command| !command.is_hide_set() && command.get_name() != "help")
 }
 
 /// The lines under `Examples:` in a command's help, without their indentation.
+#[cfg(target_os = "linux")]
 pub fn examples(command: &Command) -> Vec<String> {
     let text = command.get_after_help().map(ToString::to_string).unwrap_or_default();
     let lines = text.lines().skip_while(|line| *line != "Examples:").skip(1);
@@ -56,7 +63,8 @@ pub fn examples(command: &Command) -> Vec<String> {
 }
 
 /// The help of an argument with its possible values and its default, escaped for a table cell.
-pub fn description(arg: &Arg) -> String {
+#[cfg(target_os = "linux")]
+pub fn description(arg: &clap::Arg) -> String {
     let mut text = arg.get_long_help().or(arg.get_help()).map(ToString::to_string).unwrap_or_default();
     if arg.get_action().takes_values() {
         let values = arg.get_possible_values();
@@ -73,12 +81,13 @@ pub fn description(arg: &Arg) -> String {
     text.trim().replace('\n', " ").replace('|', "\\|").replace('<', "&lt;")
 }
 
+#[cfg(target_os = "linux")]
 #[cfg(test)]
 mod tests {
     use clap::CommandFactory;
 
     use super::*;
-    use crate::Cli;
+    use crate::command_line::Cli;
 
     #[test]
     fn every_command_is_in_one_group_with_a_short_line() {

@@ -18,6 +18,7 @@ use copepod_client::{
     client::{Client, is_ready, join_token},
     error::{CliError, CliResult},
     paths::{AGENT_DIR, ETC, RUN_DIR, SERVER_DIR},
+    remote_install::SshArgs,
 };
 use installed_files::InstalledFiles;
 use units::Unit;
@@ -56,6 +57,9 @@ pub struct InstallArgs {
     /// Install without running the checks of `copepod check`
     #[arg(long, global = true)]
     skip_checks: bool,
+    // For the help. With --ssh, `RemoteInstall` reads the command line instead.
+    #[command(flatten)]
+    _remote: SshArgs,
 }
 
 /// `matches` is the whole command line, which shows what was set explicitly.

@@ -106,7 +106,7 @@ mod tests {
     use clap::CommandFactory;
 
     use super::*;
-    use crate::Cli;
+    use crate::command_line::Cli;
 
     #[test]
     fn each_verb_has_a_page_with_all_that_it_takes() {

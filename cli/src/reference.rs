@@ -60,9 +60,10 @@ mod tests {
 
     #[test]
     fn the_reference_pages_are_current() {
-        for (name, generated) in
-            [("commands.md", super::commands(crate::Cli::command())), ("settings.md", crate::settings::reference())]
-        {
+        for (name, generated) in [
+            ("commands.md", super::commands(crate::command_line::Cli::command())),
+            ("settings.md", crate::settings::reference()),
+        ] {
             let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference").join(name);
             let page = fs::read_to_string(&path).unwrap();
             let (introduction, stored) = page.split_once(MARKER).expect("the page has the marker");

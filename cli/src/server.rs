@@ -11,7 +11,7 @@ use clap::{Args, Subcommand};
 use copepod_base::{addresses, task};
 use copepod_checks::MachineRoles;
 use copepod_client::{
-    admin::servers::{list, members},
+    admin::servers::{self, MemberCommand},
     client::{Global, connect},
     error::{CliError, CliResult},
 };
@@ -35,21 +35,8 @@ pub struct ServerArgs {
 
 #[derive(Subcommand)]
 pub enum ServerCommand {
-    /// List the servers with their role and replication lag, and show quorum status
-    #[command(after_help = "Examples:\n  copepod server list")]
-    List,
-    /// Remove a server from the cluster
-    #[command(after_help = "Examples:\n  copepod server remove s3")]
-    Remove {
-        /// Name of the server, as shown by `copepod server list`
-        name: String,
-    },
-    /// Transfer leadership to a server
-    #[command(after_help = "Examples:\n  copepod server transfer s2")]
-    Transfer {
-        /// Name of the server, as shown by `copepod server list`
-        name: String,
-    },
+    #[command(flatten)]
+    Member(MemberCommand),
     /// Recover from permanent quorum loss, or from a damaged log, by making this server the only member
     #[command(after_help = "Examples:\n  systemctl stop copepod-server\n  copepod server recover")]
     Recover(recover::RecoverArgs),
@@ -68,9 +55,7 @@ impl ServerArgs {
 
 pub async fn verb(verb: ServerCommand, global: &Global) -> CliResult {
     match verb {
-        ServerCommand::List => list::run(&connect(global).await?).await,
-        ServerCommand::Remove { name } => members::remove(&connect(global).await?, &name).await,
-        ServerCommand::Transfer { name } => members::transfer(&connect(global).await?, &name).await,
+        ServerCommand::Member(command) => servers::run(&connect(global).await?, command).await,
         ServerCommand::Recover(arguments) => recover::run(arguments),
     }
 }

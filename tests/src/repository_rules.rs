@@ -45,7 +45,7 @@ const CRATES: &[CrateRule] = &[
     impure("base", &[]),
     impure("binaries", &["api", "upgrades", "base"]),
     impure("proto", &[]),
-    impure("archive", &[]),
+    impure("archive", &["api"]),
     impure("identity", &["api"]),
     impure("transport", &["primitives", "base"]),
     impure("notifications", &["api", "problems", "base", "transport"]),
@@ -61,16 +61,30 @@ const CRATES: &[CrateRule] = &[
     pure("gateways", &["api", "routes", "store"]),
     pure("registry", &["api", "store", "access", "cel", "gateways"]),
     pure("scheduler", &["api", "store"]),
-    pure("controllers", &["api", "store", "gateways"]),
+    pure("releases", &["api", "store", "access"]),
+    pure("controllers", &["api", "store", "gateways", "releases"]),
     pure("forecast", &["api", "store", "registry", "scheduler", "controllers"]),
-    pure("diagnosis", &["api", "problems", "store", "scheduler", "controllers"]),
-    pure("alerts", &["api", "problems", "store", "controllers", "diagnosis"]),
-    impure("history", &["api", "encryption", "store"]),
+    pure("diagnosis", &["api", "problems", "store", "releases", "scheduler", "controllers"]),
+    pure("alerts", &["api", "problems", "store", "controllers", "gateways", "diagnosis"]),
+    impure("history", &["api", "problems", "encryption", "store"]),
     impure("replica", &["api", "encryption", "base", "store"]),
     impure("console", &[]),
     impure(
         "apiserver",
-        &["api", "audit", "store", "access", "cel", "registry", "protobuf", "history", "identity", "transport", "base"],
+        &[
+            "api",
+            "audit",
+            "store",
+            "access",
+            "cel",
+            "registry",
+            "releases",
+            "protobuf",
+            "history",
+            "identity",
+            "transport",
+            "base",
+        ],
     ),
     impure("nodes", &["access", "api", "base", "upgrades", "routes", "store", "gateways", "identity", "proto"]),
     impure(
@@ -190,7 +204,7 @@ const CRATES: &[CrateRule] = &[
     impure("settings", &["api", "interfaces"]),
     impure("linux", &["interfaces"]),
     impure("images", &["api", "base", "transport", "interfaces", "settings", "oci"]),
-    impure("network", &["base", "primitives", "interfaces"]),
+    impure("network", &["base", "daemons", "primitives", "interfaces"]),
     impure("runtime", &["api", "transport", "base", "interfaces", "linux"]),
     impure(
         "checks",
@@ -199,14 +213,15 @@ const CRATES: &[CrateRule] = &[
     impure("volumes", &["api"]),
     impure("csi", &["api", "base", "volumes", "transport"]),
     impure("devices", &["base", "transport"]),
-    impure("gateway", &["primitives", "base", "routes", "transport"]),
+    impure("daemons", &["base", "linux"]),
+    impure("gateway", &["primitives", "base", "daemons", "routes", "transport"]),
     impure("host", &["api", "proto", "base", "pods", "interfaces", "settings"]),
     impure("assignments", &["api", "routes", "proto", "base", "pods", "volumes", "host", "interfaces", "oci"]),
     impure(
         "cluster-client",
-        &["api", "proto", "base", "binaries", "identity", "transport", "volumes", "host", "interfaces"],
+        &["api", "proto", "base", "binaries", "identity", "transport", "volumes", "host", "interfaces", "linux"],
     ),
-    impure("mesh", &["api", "base", "proto", "binaries", "network", "cluster-client"]),
+    impure("mesh", &["api", "base", "daemons", "proto", "binaries", "network", "cluster-client"]),
     impure(
         "backends",
         &[
@@ -216,6 +231,7 @@ const CRATES: &[CrateRule] = &[
             "runtime",
             "images",
             "network",
+            "daemons",
             "gateway",
             "mesh",
             "host",
@@ -312,7 +328,6 @@ const CRATES: &[CrateRule] = &[
             "upgrades",
             "base",
             "binaries",
-            "archive",
             "identity",
             "transport",
             "notifications",
@@ -363,6 +378,23 @@ const CRATES: &[CrateRule] = &[
             "alerts",
             "pods",
             "compose",
+        ],
+    ),
+    impure(
+        "envtest",
+        &[
+            "api",
+            "identity",
+            "store",
+            "registry",
+            "controllers",
+            "replica",
+            "apiserver",
+            "nodes",
+            "rpc",
+            "writes",
+            "loops",
+            "bootstrap",
         ],
     ),
     impure("bench", &["api", "store", "replica", "scheduler", "identity", "control-plane", "node-agent"]),
@@ -532,6 +564,29 @@ fn the_client_uses_nothing_that_runs_a_server_or_a_node() {
         "the client uses only crates in api/, proto/ and cli/, also through others",
         "move the wire types into api/ or proto/; a command that serves the machine itself belongs in cli/src",
         faults.into_iter().collect(),
+    );
+}
+
+#[test]
+fn the_client_calls_the_operating_system_in_one_module() {
+    let marks =
+        ["nix::", "libc::", "os::unix", "os::fd", "signal::unix", "os::windows", "windows_sys", "signal::windows"];
+    // These compile everywhere, and go wrong on Windows.
+    let habits = [".canonicalize()", "fs::canonicalize", "var(\"HOME\")", "var_os(\"HOME\")"];
+    let mut faults = Vec::new();
+    for (file, text) in sources() {
+        let file = shown(&file);
+        let is_client = file.starts_with("cli/client/") || file.starts_with("cli/compose/");
+        if !is_client || file.starts_with("cli/client/src/os") {
+            continue;
+        }
+        let found = marks.iter().chain(&habits).filter(|mark| product(&text).contains(*mark));
+        faults.extend(found.map(|mark| format!("{file} has `{mark}`")));
+    }
+    hold(
+        "the client is the same on Linux, macOS and Windows, except for its module `os`",
+        "use or add a function of cli/client/src/os.rs, for Unix and for Windows; `.ci/cross windows_amd64 check` compiles it",
+        faults,
     );
 }
 
@@ -868,7 +923,8 @@ fn public_types_have_names_of_their_own() {
     let mut places: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (file, text) in sources() {
         let file = shown(&file);
-        if GENERATED_OR_FOREIGN.iter().any(|place| file.contains(place)) {
+        // The types for Windows have the names of those that they replace.
+        if GENERATED_OR_FOREIGN.iter().any(|place| file.contains(place)) || file.ends_with("/os/windows.rs") {
             continue;
         }
         // Fixtures of a crate's own tests are seen by nobody else.

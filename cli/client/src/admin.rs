@@ -1,6 +1,7 @@
 //! Commands of administrators about a whole cluster: its servers, users, keys and join tokens.
 
 pub mod audit;
+pub mod backups;
 pub mod ca;
 pub mod encryption;
 pub mod keys;

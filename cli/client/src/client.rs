@@ -44,7 +44,7 @@ pub use self::{
     api::Api,
     connect::{Global, choose_lab_server, connect, find_kubeconfig, is_ready},
     kubeconfig::certificate_of_kubeconfig,
-    kubeconfig_update::KubeconfigUpdate,
+    kubeconfig_update::{KubeconfigUpdate, warn_if_not_preferred},
 };
 use crate::{
     client::kubeconfig::RestConfig,
@@ -88,6 +88,11 @@ impl Client {
     /// A client for the current context of a kubeconfig.
     pub fn of(kubeconfig: &Path) -> CliResult<Client> {
         Client::new(kubeconfig::read(&[kubeconfig.to_owned()], None)?)
+    }
+
+    /// A client for the text of a server's `admin.kubeconfig`. `name` is for messages.
+    pub fn of_admin_kubeconfig(name: &str, text: &str) -> CliResult<Client> {
+        Client::new(kubeconfig::of_text(name, text)?)
     }
 
     /// An anonymous client for the cluster that a credential plugin is told of.

@@ -2,12 +2,14 @@
 //!
 //! Each module imports only from the layers before its own:
 //!
-//! 1. `output`, `error`, `flags`, `paths`, `os`, `formats`
+//! 1. `output`, `error`, `flags`, `os`, `paths`, `checkout`, `formats`
 //! 2. the API `client`
-//! 3. what commands share: `streams`, `workloads`, `targets`, `manifests`, `transactions`, `volume_moves`, `volume_copies`, `image`
-//! 4. the commands: `verbs`, `admin`, `login`, `upgrade`
+//! 3. what commands share: `streams`, `workloads`, `targets`, `manifests`, `transactions`, `volume_moves`, `volume_copies`, `image`,
+//!    `release_files`
+//! 4. the commands: `verbs`, `admin`, `login`, `upgrade`, `remote_install`
 
 pub mod admin;
+mod checkout;
 pub mod client;
 pub mod error;
 pub mod flags;
@@ -21,6 +23,9 @@ pub mod moments;
 pub mod os;
 pub mod output;
 pub mod paths;
+pub mod promotions;
+mod release_files;
+pub mod remote_install;
 pub mod report;
 pub mod streams;
 pub mod targets;

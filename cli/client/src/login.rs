@@ -9,7 +9,7 @@ use copepod_identity::UserInvitation;
 use serde_json::{Value, json};
 
 use crate::{
-    client::{Client, Global, KubeconfigUpdate, LOGIN_PATH, find_kubeconfig},
+    client::{Client, Global, KubeconfigUpdate, LOGIN_PATH, warn_if_not_preferred},
     error::{CliError, CliResult, ErrorContext},
     os::host_name,
     output::{printable, text},
@@ -45,8 +45,8 @@ pub async fn run(args: LoginArgs, global: &Global) -> CliResult {
     let invitation = UserInvitation::parse(&invitation).ok_or_else(|| {
         CliError::new("invalid invitation").hint("copy all of it: from `copepod.` to the 64 characters after the slash")
     })?;
-    let path = kubeconfig_path(global)?;
-    let kubeconfig = KubeconfigUpdate::open(&path)?;
+    let kubeconfig = KubeconfigUpdate::of_user(global)?;
+    let path = kubeconfig.path.clone();
     let server = global.server.as_deref().unwrap_or(&invitation.address);
     let offer = Client::pinned(server, &invitation.fingerprint)?.get(LOGIN_PATH).await??;
     let client = Client::with_token(server, text(&offer["ca"]), None)?;
@@ -65,20 +65,6 @@ pub async fn run(args: LoginArgs, global: &Global) -> CliResult {
     let context = kubeconfig.add(&client, &name, user, namespace)?;
     println!("logged in as {}, in the namespace {}", printable(&json!(name)), namespace.unwrap_or("default"));
     println!("{} is now the current context of {}", printable(&json!(context)), path.display());
-    if let Some(other) = find_kubeconfig(global).ok().filter(|other| *other != path && global.kubeconfig.is_none()) {
-        eprintln!("warning: copepod prefers {} on this machine; set KUBECONFIG={}", other.display(), path.display());
-    }
+    warn_if_not_preferred(global, &path);
     Ok(())
-}
-
-/// The file that kubectl and Helm read first.
-fn kubeconfig_path(global: &Global) -> CliResult<PathBuf> {
-    let listed = std::env::var_os("KUBECONFIG").unwrap_or_default();
-    let listed = std::env::split_paths(&listed).find(|path| !path.as_os_str().is_empty());
-    global.kubeconfig.clone().or(listed).map_or_else(|| Ok(kube_directory()?.join("config")), Ok)
-}
-
-fn kube_directory() -> CliResult<PathBuf> {
-    let home = std::env::var_os("HOME").filter(|home| !home.is_empty());
-    home.map(|home| PathBuf::from(home).join(".kube")).ok_or_else(|| CliError::new("HOME is not set"))
 }

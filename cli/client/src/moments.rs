@@ -45,7 +45,7 @@ fn local_zone() -> TimeZone {
             let name = name.trim_start_matches(':');
             time::zone(name).or_else(|_| TimeZone::posix(name)).ok().or_else(|| of_file(name))
         }
-        Err(_) => of_file("/etc/localtime"),
+        Err(_) => crate::os::system_zone(),
     };
     zone.unwrap_or(time::UTC)
 }

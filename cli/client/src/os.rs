@@ -1,37 +1,34 @@
-//! What the client needs of the operating system: private files, signals, limits, a browser and the host's name.
+//! What the client needs of the operating system. Only this module may differ between Linux, macOS and Windows.
+//!
+//! `unix.rs` and `windows.rs` have the same functions. macOS shares the Unix ones, so that little is its own.
 
 pub mod browser;
+#[cfg(unix)]
 pub mod fd_limit;
-pub mod sigpipe;
+#[cfg(unix)]
+mod sigpipe;
+#[cfg(unix)]
+mod unix;
+#[cfg(windows)]
+mod windows;
 
 use std::path::Path;
 
-use copepod_base::{Durability, replace_file, task};
-use tokio_util::sync::CancellationToken;
+use copepod_base::{Durability, replace_file};
 
+pub use self::system::{
+    RawMode, allow_many_connections, canonical, file_mode, home_directory, host_name, prepare_process, read_input,
+    stop_on_signal, stream_output, system_zone, terminal_size, window_changes,
+};
+#[cfg(unix)]
+use self::unix as system;
+#[cfg(windows)]
+use self::windows as system;
 use crate::error::{CliResult, ErrorContext};
+
+/// Whether this system can have a server, a node or a local cluster.
+pub const RUNS_CLUSTERS: bool = cfg!(target_os = "linux");
 
 pub fn write_private(path: &Path, content: &[u8]) -> CliResult {
     replace_file(path, content, Durability::PowerCuts).context(path.display())
-}
-
-/// A token that is cancelled on SIGTERM or SIGINT.
-pub fn stop_on_signal() -> CancellationToken {
-    use tokio::signal::unix::{SignalKind, signal};
-    let stop = CancellationToken::new();
-    for kind in [SignalKind::terminate(), SignalKind::interrupt()] {
-        let stop = stop.clone();
-        if let Ok(mut signals) = signal(kind) {
-            task::essential_until_done("stop signal", async move {
-                signals.recv().await;
-                stop.cancel();
-            });
-        }
-    }
-    stop
-}
-
-pub fn host_name() -> CliResult<String> {
-    let name = nix::unistd::gethostname().context("failed to read the hostname")?;
-    Ok(name.to_string_lossy().to_lowercase())
 }

@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use crate::error::{CliError, CliResult};
+
 pub const ETC: &str = "/etc/copepod";
 pub const SERVER_DIR: &str = "/var/lib/copepod/server";
 pub const AGENT_DIR: &str = "/var/lib/copepod/agent";
@@ -29,4 +31,9 @@ pub fn lab_dir() -> PathBuf {
 
 pub fn lab_kubeconfig() -> PathBuf {
     lab_dir().join("kubeconfig")
+}
+
+/// Where kubectl keeps the user's files.
+pub fn kube_directory() -> CliResult<PathBuf> {
+    crate::os::home_directory().map(|home| home.join(".kube")).ok_or_else(|| CliError::new("HOME is not set"))
 }

@@ -8,9 +8,7 @@ mod redactor;
 
 use std::{
     collections::BTreeMap,
-    fs::OpenOptions,
     io,
-    os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -217,7 +215,7 @@ fn pod_table(pods: &[Value]) -> String {
 }
 
 fn write_archive(path: &Path, root: &str, files: &BTreeMap<String, String>, redactor: &Redactor) -> io::Result<()> {
-    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    let file = copepod_base::os::create_new(path, 0o600)?;
     let write = || {
         let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::fast()));
         for (name, text) in files {

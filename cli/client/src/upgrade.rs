@@ -1,6 +1,5 @@
 //! `copepod upgrade` and `copepod version`. The leader carries out an upgrade; this starts it and shows its progress.
 
-mod release_files;
 mod status;
 
 use std::time::{Duration, Instant};
@@ -20,8 +19,8 @@ use crate::{
     error::{CliError, CliResult},
     flags,
     output::with_progress,
+    release_files::{self, ReleaseFile},
 };
-use release_files::ReleaseFile;
 use status::RequestFailure;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -3,8 +3,6 @@
 mod catalog;
 pub(crate) mod cluster;
 pub(crate) mod location;
-mod options;
-mod schedule;
 
 use std::{
     fs,
@@ -14,14 +12,11 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use copepod_api::{
-    Timestamp,
-    backups::{BackupScheduleOptions, ClaimSelector},
-    compose,
-};
+use copepod_api::{Timestamp, backups::BackupScheduleOptions, compose};
 use copepod_backup::{BackupReport, BackupRetention, BackupScope, ClusterLineage, LINEAGE_NAMESPACE};
 use copepod_base::{AtomicFile, Durability};
 use copepod_client::{
+    admin::backups::{self, BackupOptionArgs, RepositoryArgs, ScheduleCommand, cluster_level, selector},
     client::{Global, connect},
     error::{CliError, CliResult, ErrorContext},
 };
@@ -30,11 +25,7 @@ use k8s_openapi::api::core::v1::{Namespace, Pod};
 use kube_core::params::ListParams;
 use tokio::runtime::Handle;
 
-use self::{
-    cluster::RemoteCluster,
-    location::{RepositoryArgs, is_repository},
-    options::{BackupOptionArgs, cluster_level},
-};
+use self::{cluster::RemoteCluster, location::is_repository};
 use super::restore;
 
 const EXAMPLES: &str = "Examples:
@@ -77,15 +68,8 @@ pub enum BackupCommand {
     /// Delete backups from a repository
     #[command(after_help = "Examples:\n  copepod backup delete /backups/ 20261127T001437.120Z-9f3c")]
     Delete(catalog::BackupDeleteArgs),
-    /// Create or update a schedule, which by default saves all volumes and the pushed images in use
-    #[command(after_help = "Examples:\n  copepod backup schedule nightly /backups/ --cron '0 3 * * *'")]
-    Schedule(schedule::ScheduleArgs),
-    /// Resume a schedule that is suspended, as all are after a restore
-    #[command(after_help = "Examples:\n  copepod backup resume nightly")]
-    Resume {
-        /// The name of the BackupSchedule
-        name: String,
-    },
+    #[command(flatten)]
+    Schedule(ScheduleCommand),
 }
 
 pub async fn run(mut backup: Backup, global: &Global) -> CliResult {
@@ -93,8 +77,7 @@ pub async fn run(mut backup: Backup, global: &Global) -> CliResult {
         Some(BackupCommand::Verify(choice)) => blocking(move |runtime| restore::verify(&choice, runtime)).await,
         Some(BackupCommand::List(wanted)) => blocking(move |runtime| catalog::list(&wanted, runtime)).await,
         Some(BackupCommand::Delete(wanted)) => blocking(move |runtime| catalog::delete(wanted, runtime)).await,
-        Some(BackupCommand::Schedule(wanted)) => schedule::run(wanted, global).await,
-        Some(BackupCommand::Resume { name }) => schedule::resume(&name, global).await,
+        Some(BackupCommand::Schedule(command)) => backups::run(command, global).await,
         None => {
             let selector = selector(backup.volumes.as_deref(), global)?;
             let client = connect(global).await?;
@@ -120,16 +103,10 @@ pub async fn blocking(work: impl FnOnce(Handle) -> CliResult + Send + 'static) -
     tokio::task::spawn_blocking(move || work(runtime)).await.context("internal error")?
 }
 
-pub fn selector(text: Option<&str>, global: &Global) -> CliResult<Option<ClaimSelector>> {
-    text.filter(|text| *text != "none")
-        .map(|text| ClaimSelector::parse(text, global.namespace.as_deref()).context("--volumes"))
-        .transpose()
-}
-
 pub fn lineage(cluster: &RemoteCluster) -> CliResult<ClusterLineage> {
     let namespaces = cluster.client.api::<Namespace>(None);
     match cluster.runtime.block_on(namespaces.get(LINEAGE_NAMESPACE))? {
-        Err(status) if status.code() == 403 => Err(location::for_administrators(status)),
+        Err(status) if status.code() == 403 => Err(backups::for_administrators(status)),
         namespace => Ok(ClusterLineage::of(&namespace?)),
     }
 }
@@ -188,7 +165,8 @@ fn to_file<T>(
 }
 
 fn to_repository(cluster: &RemoteCluster, backup: &Backup, path: &Path, scope: &BackupScope) -> CliResult {
-    let repository = backup.repository.open_or_create(path, cluster.runtime.clone())?.with_lineage(lineage(cluster)?);
+    let repository =
+        location::open_or_create(&backup.repository, path, cluster.runtime.clone())?.with_lineage(lineage(cluster)?);
     let (id, report) = repository.save(cluster, scope, "", backup.full).map_err(|error| not_written(path, &error))?;
     let concluded = conclude(&format!("{} backup {id}", path.display()), &report);
     let Some(last) = backup.keep.or(backup.options.has_tiers().then_some(1)) else { return concluded };

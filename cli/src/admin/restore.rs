@@ -21,6 +21,7 @@ use copepod_api::backups::ClaimSelector;
 use copepod_archive::RestoreOptions;
 use copepod_backup::{BackupReader, SavedVolume};
 use copepod_client::{
+    admin::backups::selector,
     client::{Global, connect},
     error::{CliError, CliResult},
 };
@@ -33,7 +34,7 @@ use self::{
     outcomes::{VolumeOutcome, each_volume},
     volumes::VolumeRestore,
 };
-use super::backup::{blocking, cluster::RemoteCluster, selector};
+use super::backup::{blocking, cluster::RemoteCluster};
 use crate::settings::ServerIdentityArgs;
 
 const EXAMPLES: &str = "Examples:
@@ -52,7 +53,7 @@ pub struct Restore {
     /// Restore data into the running cluster, instead of the state: all for the volumes and pushed images that it lacks, or a label selector of PVCs
     #[arg(long, value_name = "SELECTOR")]
     volumes: Option<String>,
-    /// Delete this node, which is gone for good, and restore its volumes and images on other nodes; may be repeated
+    /// Delete this node, which is gone for good, and restore its volumes and images on other nodes, or promote newer standbys; may be repeated
     #[arg(long, value_name = "NODE", conflicts_with_all = ["in_use", "to_namespace", "to_claim", "to_directory"])]
     lost_node: Vec<String>,
     /// Do not ask before giving up nodes: those of --lost-node, or with --volumes all those that have not connected since the state was restored

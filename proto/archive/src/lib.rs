@@ -12,7 +12,6 @@ mod extract;
 mod framing;
 mod link;
 mod mirror;
-mod move_messages;
 mod record;
 mod removal;
 mod snapshot;
@@ -20,18 +19,21 @@ mod staging;
 #[cfg(test)]
 mod tests;
 mod transfer;
+mod version;
 mod walk;
 
 use std::io;
 
 pub use checker::{CHUNKS_MAX, ENTRIES_MAX, TreeChecker, TreeTotals};
 pub use consistency::{ConsistencyLevel, VolumeConsistency};
+pub use copepod_api::volume_moves::{DiskSpace, MoveReport, MoveRequest, PlannedMove, size_for_people};
 pub use copy::ProgressCheck;
 pub use extract::{TreeExtractor, is_vacant};
 pub use framing::{RecordReader, RecordWriter};
 pub use link::VolumeLink;
-pub use mirror::{DiskSpace, MirrorProgress, TreeMirror, receive_pass};
-pub use move_messages::{MoveReport, MoveRequest, PlannedMove};
+pub use mirror::{
+    MirrorKey, MirrorProgress, SpoolError, TreeMirror, apply_spool, receive_pass, room_at, space_of_tree, spool_pass,
+};
 pub use record::{
     ArchiveRecord, ChunkContent, ContentId, FileChunk, FileTime, InodeAttributes, PackId, PackRange, TreeEntry,
     TreeEntryKind,
@@ -43,6 +45,7 @@ pub use transfer::{
     CompanionVolume, HookTime, NodeGreeting, RestoreOptions, SaveGreeting, VolumeOperation, VolumePlace,
     VolumeTransfer, check_restore, read_known, receive_tree, send_tree,
 };
+pub use version::{has_files, tree_version};
 
 /// The error for data that breaks the format.
 pub fn malformed(what: impl Into<String>) -> io::Error {
@@ -52,13 +55,4 @@ pub fn malformed(what: impl Into<String>) -> io::Error {
 /// Adds to an error what it is about.
 pub fn about(what: impl std::fmt::Display) -> impl FnOnce(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{what}: {error}"))
-}
-
-/// A size for people: `12.3 MiB`.
-pub fn size_for_people(n_bytes: u64) -> String {
-    let units = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
-    match units.into_iter().find(|(_, bits)| n_bytes >> bits > 0) {
-        Some((unit, bits)) => format!("{:.1} {unit}", n_bytes as f64 / (1_u64 << bits) as f64),
-        None => format!("{n_bytes} bytes"),
-    }
 }

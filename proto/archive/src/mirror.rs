@@ -1,4 +1,5 @@
-//! Keeps a copy of a tree on another node up to date, pass by pass: how a volume is moved while its pods run.
+//! Keeps a copy of a tree on another node up to date, pass by pass: how a volume is moved while its pods run, and
+//! how its standby follows it (`spool`).
 //!
 //! The stream goes one way. The sender keeps a *manifest* of what it has sent, in a file and in the order of its walk:
 //! each entry, and a digest for each block of a file. A pass merges the walk with the last manifest, so its memory
@@ -10,6 +11,7 @@
 
 mod receiver;
 mod sender;
+mod spool;
 #[cfg(test)]
 mod tests;
 
@@ -17,47 +19,38 @@ use std::{io, ops::Range, path::Path};
 
 use nix::sys::statvfs::statvfs;
 pub use receiver::receive_pass;
-pub use sender::TreeMirror;
+pub use sender::{MirrorKey, TreeMirror};
 use serde::{Deserialize, Serialize};
+pub use spool::{SpoolError, apply_spool, spool_pass};
 
 use crate::{
-    ArchiveRecord, ProgressCheck,
+    ArchiveRecord, DiskSpace, ProgressCheck,
     consistency::VolumeConsistency,
     malformed,
     staging::{room_and_free, space_of},
     walk::walk,
 };
 
-/// What a tree takes of a disk, or what a disk has room for.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct DiskSpace {
-    pub n_bytes: u64,
-    pub n_files: u64,
+/// Fails for a tree that a mirror would not copy whole.
+pub fn space_of_tree(root: &Path, check: ProgressCheck<'_>) -> io::Result<DiskSpace> {
+    let mut size = DiskSpace::default();
+    walk(root, i64::MIN, &mut |record, file| {
+        check()?;
+        size.n_files += u64::from(matches!(record, ArchiveRecord::Entry(_)));
+        size.n_bytes += file.map(|file| file.metadata()).transpose()?.as_ref().map_or(0, space_of);
+        refuse_note(&record, false)
+    })?;
+    // Without the root, as in backups.
+    Ok(DiskSpace { n_files: size.n_files.saturating_sub(1), ..size })
 }
 
-impl DiskSpace {
-    /// Fails for a tree that a mirror would not copy whole.
-    pub fn of_tree(root: &Path, check: ProgressCheck<'_>) -> io::Result<DiskSpace> {
-        let mut size = DiskSpace::default();
-        walk(root, i64::MIN, &mut |record, file| {
-            check()?;
-            size.n_files += u64::from(matches!(record, ArchiveRecord::Entry(_)));
-            size.n_bytes += file.map(|file| file.metadata()).transpose()?.as_ref().map_or(0, space_of);
-            refuse_note(&record, false)
-        })?;
-        // Without the root, as in backups.
-        Ok(DiskSpace { n_files: size.n_files.saturating_sub(1), ..size })
-    }
-
-    /// What may be written to the file system that has `path`, or will have it, before its node evicts pods.
-    pub fn room_at(path: &Path) -> io::Result<DiskSpace> {
-        let path = path.ancestors().find(|path| path.exists()).unwrap_or(path);
-        let disk = statvfs(path)?;
-        // btrfs has no fixed number of inodes.
-        let n_files = if disk.files() == 0 { u64::MAX } else { disk.files_free().saturating_sub(disk.files() / 20) };
-        Ok(DiskSpace { n_bytes: room_and_free(path)?.0, n_files })
-    }
+/// What may be written to the file system that has `path`, or will have it, before its node evicts pods.
+pub fn room_at(path: &Path) -> io::Result<DiskSpace> {
+    let path = path.ancestors().find(|path| path.exists()).unwrap_or(path);
+    let disk = statvfs(path)?;
+    // btrfs has no fixed number of inodes.
+    let n_files = if disk.files() == 0 { u64::MAX } else { disk.files_free().saturating_sub(disk.files() / 20) };
+    Ok(DiskSpace { n_bytes: room_and_free(path)?.0, n_files })
 }
 
 /// The bytes of data that a pass has gone through so far, and how many of them it had to send.

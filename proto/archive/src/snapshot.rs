@@ -29,6 +29,7 @@ use crate::{
     copy::{checksum, write_back},
     size_for_people,
     staging::space_of,
+    version::VersionDigest,
     walk::{InodeIdentity, RememberedFiles, fingerprint, identity, walk, walk_again},
 };
 
@@ -201,6 +202,23 @@ impl TreeSnapshot {
             Err(change) if has_changed => Ok(Some(change.to_string().replace("\": changed", "\" changed"))),
             walked => walked.map(|()| None),
         }
+    }
+
+    /// Whether the last pass has found all files settled, so that any write since then shows in the tree's version.
+    pub fn is_settled(&self) -> bool {
+        self.files.values().all(|kept| kept.pass != self.n_passes || kept.is_settled)
+    }
+
+    /// The `tree_version` of what was captured, if all of that was settled.
+    pub fn version(&self) -> Option<ContentId> {
+        let mut digest = self.is_settled().then(VersionDigest::new)?;
+        self.records.iter().for_each(|(record, _)| digest.add(record.clone()));
+        Some(digest.finish())
+    }
+
+    /// Whether a regular file was captured.
+    pub fn has_files(&self) -> bool {
+        self.records.iter().any(|(_, kept)| kept.is_some())
     }
 
     fn checksum_of(&self, kept: &KeptFile, check: ProgressCheck<'_>) -> io::Result<Option<u32>> {

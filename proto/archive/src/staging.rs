@@ -47,6 +47,10 @@ impl StagingDirectory {
         room_and_free(&self.path).map_or(0, |(_, free)| free.saturating_sub(self.reserve))
     }
 
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
     pub(crate) fn path_of(&self, number: u64) -> PathBuf {
         self.path.join(number.to_string())
     }

@@ -115,6 +115,10 @@ pub enum VolumeOperation {
     MoveOut,
     /// Takes those passes, and answers each end with the same record. By `End` it has created the directories.
     MoveIn,
+    /// Reads a `StandbyRound`, captures the volume and its companions, and sends `StandbyMessage`s, the trees and `End`.
+    StandbyOut,
+    /// Takes that, and answers with `End` once the standbys have it.
+    StandbyIn,
     /// The node greets if it has the directory of a local volume.
     Confirm,
     /// The node greets if it does not have that directory.

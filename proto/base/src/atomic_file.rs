@@ -4,16 +4,12 @@
 //! before the rename, its directory after it, and so does the parent of every directory that was created for it.
 
 use std::{
-    fs::{self, DirBuilder, File},
+    fs::{self, File},
     io::{self, Write},
-    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
 
-use nix::{
-    errno::Errno,
-    libc::{self, AT_FDCWD},
-};
+use crate::os;
 
 /// What a file must survive. `PowerCuts` needs two calls of fsync, which take milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +41,7 @@ impl AtomicFile {
 
     /// Starts writing `temporary`, which must be new and on the same file system as `path`.
     pub fn create_via(path: &Path, temporary: &Path, mode: u32) -> io::Result<AtomicFile> {
-        let file = File::options().write(true).create_new(true).mode(mode).open(temporary)?;
+        let file = os::create_new(temporary, mode)?;
         Ok(AtomicFile { file, path: path.to_owned(), temporary: Some(temporary.to_owned()) })
     }
 
@@ -67,7 +63,7 @@ impl AtomicFile {
 
     /// Gives the file its name, or fails with `AlreadyExists`. Of several concurrent writers exactly one succeeds.
     pub fn commit_new(self, durability: Durability) -> io::Result<()> {
-        self.finish(durability, rename_without_replacing)
+        self.finish(durability, os::rename_without_replacing)
     }
 
     fn finish(mut self, durability: Durability, rename: fn(&Path, &Path) -> io::Result<()>) -> io::Result<()> {
@@ -109,36 +105,17 @@ pub fn replace_file(path: &Path, content: &[u8], durability: Durability) -> io::
 pub fn create_directories(path: &Path, mode: u32) -> io::Result<()> {
     let is_missing = |directory: &&Path| !directory.as_os_str().is_empty() && !directory.is_dir();
     let missing: Vec<&Path> = path.ancestors().take_while(is_missing).collect();
-    DirBuilder::new().recursive(true).mode(mode).create(path)?;
+    os::create_dir_all(path, mode)?;
     missing.into_iter().try_for_each(sync_parent)
 }
 
 /// Makes the creation, renaming or removal of `path` survive a power cut.
 pub fn sync_parent(path: &Path) -> io::Result<()> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    match File::open(parent)?.sync_all() {
-        // SMB shares and some FUSE file systems cannot sync a directory.
-        Err(error) if matches!(error.raw_os_error(), Some(libc::EINVAL | libc::ENOTSUP)) => Ok(()),
-        synced => synced,
-    }
+    os::sync_directory(parent)
 }
 
-/// NFS has hard links and no `RENAME_NOREPLACE`; exFAT and many SMB shares have the reverse.
-fn rename_without_replacing(from: &Path, to: &Path) -> io::Result<()> {
-    let [source, target] = [from, to].map(|path| std::ffi::CString::new(path.as_os_str().as_encoded_bytes()));
-    let (source, target) = (source?, target?);
-    // SAFETY: both strings end with a zero byte and outlive the call. musl has no wrapper for this system call.
-    let result = unsafe {
-        libc::syscall(libc::SYS_renameat2, AT_FDCWD, source.as_ptr(), AT_FDCWD, target.as_ptr(), libc::RENAME_NOREPLACE)
-    };
-    match Errno::result(result) {
-        Err(Errno::EINVAL | Errno::ENOSYS | Errno::ENOTSUP) => {
-            fs::hard_link(from, to).and_then(|()| fs::remove_file(from))
-        }
-        result => result.map(drop).map_err(io::Error::from),
-    }
-}
-
+#[cfg(unix)]
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;

@@ -7,7 +7,9 @@ mod disk_free_thread;
 pub mod log_level;
 pub mod machine_report;
 mod mutex;
+pub mod os;
 pub mod task;
+#[cfg(target_os = "linux")]
 pub mod tcp;
 
 pub use atomic_file::{AtomicFile, Durability, create_directories, replace_file, sync_parent};

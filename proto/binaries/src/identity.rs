@@ -39,11 +39,15 @@ pub const fn stamp(commit: &str) -> [u8; STAMP_BYTES] {
     stamp
 }
 
+pub fn build_of(stamp: &[u8; STAMP_BYTES]) -> BuildInfo {
+    BuildInfo::named(Some(text(stamp)))
+}
+
 /// The build of this process. Tests and benchmarks have no stamp, and so no commit.
 pub fn running_build() -> &'static BuildInfo {
     static BUILD: LazyLock<BuildInfo> = LazyLock::new(|| {
         let stamped = File::open(OWN_BINARY).ok().and_then(|mut file| read_build(&mut file).ok());
-        stamped.unwrap_or_else(|| BuildInfo::named(Some(text(&stamp("unknown")))))
+        stamped.unwrap_or_else(|| build_of(&stamp("unknown")))
     });
     &BUILD
 }

@@ -11,15 +11,26 @@
 //! 3. **Trial.** The daemon stops and executes it in the same process. The old binary remains the selected one, so
 //!    after a crash or a power cut the old one starts. A watchdog ends a trial that hangs (`watchdog.rs`).
 //! 4. **Confirm.** Once it has been healthy for a few seconds, the new binary selects itself.
+//!
+//! The client, on any system, uses only `identity.rs` and `signature.rs`.
 
 mod identity;
+mod signature;
+#[cfg(target_os = "linux")]
 mod state;
+#[cfg(target_os = "linux")]
 mod store;
+#[cfg(target_os = "linux")]
 #[cfg(test)]
 mod tests;
+#[cfg(target_os = "linux")]
 mod watchdog;
 
-pub use identity::{STAMP_BYTES, from_this_build, read_build, running_build, sha256, stamp, stamp_range};
+pub use identity::{STAMP_BYTES, build_of, from_this_build, read_build, running_build, sha256, stamp, stamp_range};
+pub use signature::{parse_key, verify_signature};
+#[cfg(target_os = "linux")]
 pub use state::launch;
-pub use store::{BinaryStore, CHECK_FLAG, CHECK_PASSED, UpgradePolicy, parse_key};
+#[cfg(target_os = "linux")]
+pub use store::{BinaryStore, CHECK_FLAG, CHECK_PASSED, UpgradePolicy};
+#[cfg(target_os = "linux")]
 pub use watchdog::{WATCHDOG_COMMAND, watch};

@@ -19,12 +19,12 @@ use copepod_base::{AtomicFile, Durability, create_directories, sync_parent, task
 use copepod_upgrades::{
     BINARY_BYTES_MAX, BinaryChunk, MachineOrder, MachineReport, ReleaseBinary, TrialFailure, decode_message,
 };
-use minisign_verify::{PublicKey, Signature};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    identity::{OWN_BINARY, for_each_block, read_build, running_build, sha256},
+    identity::{OWN_BINARY, read_build, running_build, sha256},
+    signature::verify_signature,
     state::{BinaryDirectory, BinarySelection, BinaryTrial, fingerprint},
     watchdog::{self, WATCHDOG_COMMAND},
 };
@@ -52,12 +52,6 @@ pub struct UpgradePolicy {
     pub allows_remote_upgrades: bool,
     /// If there are any, a binary must be signed with one of these minisign keys.
     pub keys: Vec<String>,
-}
-
-/// Validates a minisign public key.
-pub fn parse_key(text: &str) -> Result<String, String> {
-    let why = "expected a minisign public key: the second line of minisign.pub, which begins with RW";
-    PublicKey::from_base64(text.trim()).map(|_| text.trim().to_owned()).map_err(|_| why.to_owned())
 }
 
 /// The binaries of one running server or agent.
@@ -428,16 +422,6 @@ impl BinaryStore {
         self.restart.cancel();
         Ok(())
     }
-}
-
-pub(crate) fn verify_signature(keys: &[String], signature: &str, content: impl io::Read) -> Result<(), String> {
-    let signature = Signature::decode(signature).map_err(|_| "the signature is not a minisign signature")?;
-    let keys: Vec<PublicKey> = keys.iter().filter_map(|key| PublicKey::from_base64(key).ok()).collect();
-    let verifier = keys.iter().find_map(|key| key.verify_stream(&signature).ok());
-    let mut verifier =
-        verifier.ok_or("the signature is not from a key in upgradeKey, or is in minisign's legacy format")?;
-    for_each_block(content, |block| verifier.update(block)).map_err(|error| error.to_string())?;
-    verifier.finalize().map_err(|_| "the signature does not match the binary".to_owned())
 }
 
 /// Checksums become file names.

@@ -7,7 +7,6 @@ use copepod_upgrades::{BinaryChunk, MachineOrder, MachineReport, ReleaseBinary, 
 
 use crate::{
     state::{BinaryDirectory, BinarySelection, BinaryTrial},
-    store::verify_signature,
     *,
 };
 

@@ -2,15 +2,18 @@
 //!
 //! Servers send alerts with it, and the client checks the settings of a new receiver.
 
+mod mail_server;
+#[cfg(target_os = "linux")]
+mod sending;
+#[cfg(target_os = "linux")]
 mod smtp;
 
 use std::time::Duration;
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use copepod_api::{Timestamp, error_chain, percent_encoding};
-use copepod_base::task;
-use copepod_problems::{Alert, AlertMessage, AlertReceiver, ReceiverFormat, render};
-use copepod_transport::{pool::PooledClient, proxy::is_loopback, tls::ServerTrust};
+use copepod_api::{Timestamp, percent_encoding};
+use copepod_problems::{AlertMessage, AlertReceiver, ReceiverFormat, render};
+use copepod_transport::{proxy::is_loopback, tls::ServerTrust};
 use http::{Method, Request, header::AUTHORIZATION};
 use http_body_util::Full;
 use lettre::{
@@ -20,7 +23,9 @@ use lettre::{
 };
 use url::Url;
 
-use crate::smtp::{MailServer, SmtpEncryption};
+use crate::mail_server::{MailServer, SmtpEncryption};
+#[cfg(target_os = "linux")]
+pub use crate::sending::send;
 
 /// For a whole HTTP request, and for each step of SMTP.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,20 +40,15 @@ pub fn check_receiver(receiver: &AlertReceiver) -> Result<(), String> {
     }
 }
 
-pub async fn send(name: &str, receiver: &AlertReceiver, alerts: &[Alert]) -> Result<(), String> {
-    let message = render(name, receiver, alerts, Timestamp::now());
+/// The host that a receiver is sent to, without the brackets of an IPv6 address, and its port.
+pub fn destination(receiver: &AlertReceiver) -> Result<(String, u16), String> {
     if receiver.format == ReceiverFormat::Mail {
-        let (server, mail) = mail(receiver, message)?;
-        let sent = task::blocking("alert mail", move || server.send(&mail)).await.map_err(|it| it.to_string())?;
-        return sent.map_err(|error| format!("SMTP: {error}"));
+        let (server, _) = mail(receiver, render("", receiver, &[], Timestamp::now()))?;
+        return Ok((server.host, server.port));
     }
-    let response = PooledClient::external(trust(receiver)?.config(), None).request(http_request(receiver, message)?);
-    match tokio::time::timeout(TIMEOUT, response).await {
-        Ok(Ok(response)) if response.status().is_success() => Ok(()),
-        Ok(Ok(response)) => Err(format!("it responded with {}", response.status())),
-        Ok(Err(error)) => Err(error_chain(&error)),
-        Err(_) => Err(format!("it did not respond within {} s", TIMEOUT.as_secs())),
-    }
+    let (url, _) = parse_url(receiver, ["https", "http"])?;
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+    Ok((host.to_owned(), url.port_or_known_default().unwrap_or_default()))
 }
 
 fn trust(receiver: &AlertReceiver) -> Result<ServerTrust, String> {
@@ -104,6 +104,7 @@ fn mail(receiver: &AlertReceiver, message: AlertMessage) -> Result<(MailServer, 
     let server = MailServer {
         host: host.to_owned(),
         port: url.port().unwrap_or(port),
+        addresses: None,
         encryption,
         trust: trust(receiver)?,
         login: login.map(|(user, password)| Credentials::new(user, password)),

@@ -3,35 +3,18 @@
 //! lettre takes no verifier of certificates. So it checks only that the server holds the certificate's key, and
 //! `ServerTrust` checks the certificate before the password or the mail is sent.
 
-use std::time::Duration;
-
-use copepod_transport::tls::{self, ServerTrust, TlsFailure};
+use copepod_transport::tls::{self, TlsFailure};
 use lettre::{
     Message,
     transport::smtp::{
         Error,
-        authentication::{Credentials, DEFAULT_MECHANISMS},
+        authentication::DEFAULT_MECHANISMS,
         client::{CertificateStore, SmtpConnection, TlsParameters},
         extension::ClientId,
     },
 };
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum SmtpEncryption {
-    None,
-    StartTls,
-    Tls,
-}
-
-pub struct MailServer {
-    pub host: String,
-    pub port: u16,
-    pub encryption: SmtpEncryption,
-    pub trust: ServerTrust,
-    pub login: Option<Credentials>,
-    /// For each step.
-    pub timeout: Duration,
-}
+use crate::mail_server::{MailServer, SmtpEncryption};
 
 impl MailServer {
     /// Blocks.
@@ -58,8 +41,11 @@ impl MailServer {
             .build_rustls()?;
         let own_name = ClientId::default();
         let from_start = (self.encryption == SmtpEncryption::Tls).then_some(&unverified);
-        let address = (self.host.as_str(), self.port);
-        let mut connection = SmtpConnection::connect(address, Some(self.timeout), &own_name, from_start, None)?;
+        let timeout = Some(self.timeout);
+        let mut connection = match &self.addresses {
+            Some(addresses) => SmtpConnection::connect(&addresses[..], timeout, &own_name, from_start, None)?,
+            None => SmtpConnection::connect((self.host.as_str(), self.port), timeout, &own_name, from_start, None)?,
+        };
         if self.encryption == SmtpEncryption::StartTls {
             connection.starttls(&unverified, &own_name)?;
         }

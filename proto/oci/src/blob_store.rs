@@ -5,7 +5,6 @@ use std::{
     fs::{self, File},
     hash::{BuildHasher, Hasher as _, RandomState},
     io::{self, Read, Write},
-    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
     path::{Path, PathBuf},
     sync::{
         Arc, LazyLock,
@@ -13,7 +12,7 @@ use std::{
     },
 };
 
-use copepod_base::sync_parent;
+use copepod_base::{os, sync_parent};
 
 use crate::{
     Digest, ImageError, Platform, StoredImage,
@@ -45,7 +44,7 @@ impl BlobStore {
     /// Only the owner may reach them, as unpacked layers hold foreign set-user-id programs.
     pub fn create_directories(&self, names: &[&str]) -> Result<(), ImageError> {
         names.iter().map(|name| self.dir.join(name)).try_for_each(|path| {
-            let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(&path);
+            let created = os::create_dir_all(&path, 0o700);
             created.map_err(ImageError::io(format!("the image store {}", path.display())))
         })
     }
@@ -134,12 +133,7 @@ impl BlobStore {
 
     pub fn ingest(&self) -> Result<Ingest, ImageError> {
         let path = self.temporary_path("blob");
-        let file = File::options()
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(&path)
-            .map_err(ImageError::io(path.display().to_string()))?;
+        let file = os::create_new(&path, 0o600).map_err(ImageError::io(path.display().to_string()))?;
         Ok(Ingest { store: self.clone(), file: Some(file), hasher: Hasher::default(), path, finished: false })
     }
 

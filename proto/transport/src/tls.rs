@@ -166,10 +166,22 @@ fn system_certificates() -> Arc<TrustedCertificates> {
         return trusted.clone();
     }
     let mut trusted = TrustedCertificates::none();
-    trusted.add(rustls_native_certs::load_native_certs().certs);
+    trusted.add(read_system_certificates());
     // Long-lived configurations share one copy while nothing changes.
     let unchanged = kept.take().map(|(_, before)| before).filter(|before| before.fingerprints == trusted.fingerprints);
     kept.insert((Instant::now(), unchanged.unwrap_or_else(|| Arc::new(trusted)))).1.clone()
+}
+
+#[cfg(not(target_os = "macos"))]
+fn read_system_certificates() -> Vec<CertificateDer<'static>> {
+    rustls_native_certs::load_native_certs().certs
+}
+
+/// The bundle that macOS ships. To read the keychain, the program would have to be linked with Apple's SDK.
+#[cfg(target_os = "macos")]
+fn read_system_certificates() -> Vec<CertificateDer<'static>> {
+    let file = std::env::var_os("SSL_CERT_FILE").unwrap_or_else(|| "/etc/ssl/cert.pem".into());
+    CertificateDer::pem_file_iter(file).into_iter().flatten().flatten().collect()
 }
 
 /// The certificates of a PEM file, at least one. An error continues a sentence about the file.

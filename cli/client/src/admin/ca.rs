@@ -136,7 +136,7 @@ async fn rotate(mut client: Client, args: CaRotateArgs, global: &Global) -> CliR
     }
 
     // Nodes fetch new tokens for their pods when the old CA is retired, so the new signing key has to be there by then.
-    change_token_keys(&client, |keys| keys.rotate(Timestamp::now()).map(drop).map_err(|it| it.to_string())).await?;
+    change_token_keys(&client, replace_signing_key).await?;
     advance(&client, RotationGoal::FinishCompromised).await?;
     let finished = until_nodes_follow(&client).await;
     change_token_keys(&client, |keys| {
@@ -172,6 +172,16 @@ async fn rotate(mut client: Client, args: CaRotateArgs, global: &Global) -> CliR
 async fn update_lab_kubeconfig(client: &Client) -> CliResult {
     let is_lab = Client::of(&paths::lab_kubeconfig()).is_ok_and(|lab| lab.authority_pem() == client.authority_pem());
     if is_lab { choose_lab_server().await } else { Ok(()) }
+}
+
+/// A key that was only published so far has leaked too.
+fn replace_signing_key(keys: &mut KeyRotation) -> Result<(), String> {
+    if keys.signs_with_rsa() {
+        println!("an ES256 key replaces the RSA key of tokens; afterwards, run `copepod keys rotate --key-file FILE`");
+    }
+    let name = keys.publish().map_err(|error| error.to_string())?;
+    keys.activate(&name, Timestamp::now());
+    Ok(())
 }
 
 async fn change_token_keys(client: &Client, change: impl FnOnce(&mut KeyRotation) -> Result<(), String>) -> CliResult {

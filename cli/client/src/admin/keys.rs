@@ -1,4 +1,6 @@
-//! `copepod keys`: the keys that sign service account tokens.
+//! `copepod keys`: the keys that sign service account tokens, and their issuer.
+
+use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use copepod_api::Timestamp;
@@ -10,17 +12,43 @@ use crate::{
     error::{CliError, CliResult, ErrorContext},
 };
 
+const DEFAULT_ISSUER: &str = "the API's name in the cluster (the default)";
+
 #[derive(Subcommand)]
 pub enum KeysCommand {
     /// List the signing keys and show which one is active
     #[command(after_help = "Examples:\n  copepod keys list")]
     List,
     /// Switch to a new signing key; existing tokens stay valid
-    #[command(after_help = "Examples:\n  copepod keys rotate\n  copepod keys rotate --publish")]
+    #[command(
+        after_help = "Examples:\n  copepod keys rotate\n  copepod keys rotate --publish\n  copepod keys rotate --key-file rsa.pem"
+    )]
     Rotate(Rotate),
     /// Delete a key, which invalidates all tokens that it signed
     #[command(after_help = "Examples:\n  copepod keys drop KEY")]
     Drop(Drop),
+    /// Show or set the issuer of new tokens; existing tokens stay valid
+    #[command(after_help = "Examples:\n  copepod keys issuer\n  copepod keys issuer https://oidc.example.com/cluster")]
+    Issuer(Issuer),
+}
+
+#[derive(Args)]
+pub struct Issuer {
+    /// HTTPS URL under which external verifiers find the discovery document and the public keys
+    #[arg(value_parser = parse_issuer)]
+    url: Option<String>,
+    /// Go back to the default issuer, the API's name in the cluster
+    #[arg(long, conflicts_with = "url")]
+    reset: bool,
+}
+
+/// As OpenID Connect Discovery requires it.
+fn parse_issuer(url: &str) -> Result<String, &'static str> {
+    let has_host = url.strip_prefix("https://").is_some_and(|rest| !rest.is_empty() && !rest.starts_with(['/', ':']));
+    match has_host && url.bytes().all(|byte| byte.is_ascii_graphic() && !b"?#@".contains(&byte)) {
+        true => Ok(url.to_owned()),
+        false => Err("must be an https:// URL without a user, query or fragment"),
+    }
 }
 
 #[derive(Args)]
@@ -28,6 +56,12 @@ pub struct Rotate {
     /// Only publish a new key, so that external token verifiers can fetch it; the next rotation activates it
     #[arg(long)]
     publish: bool,
+    /// Use this private key (PEM) instead of a generated one; with an RSA key, tokens are signed with RS256
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    /// Generate an ES256 key although the active key is an RSA key
+    #[arg(long, conflicts_with = "key_file")]
+    es256: bool,
 }
 
 #[derive(Args)]
@@ -45,13 +79,15 @@ pub async fn run(client: &Client, keys: KeysCommand) -> CliResult {
             list(&rotation);
             return Ok(());
         }
-        KeysCommand::Rotate(Rotate { publish: true }) => {
-            let name = rotation.publish().context("failed to read the key")?;
-            format!("{name} published; run `copepod keys rotate` to activate it")
+        KeysCommand::Rotate(options) => rotate(&mut rotation, options)?,
+        KeysCommand::Issuer(Issuer { url: None, reset: false }) => {
+            println!("{}", rotation.issuer().unwrap_or(DEFAULT_ISSUER));
+            return Ok(());
         }
-        KeysCommand::Rotate(Rotate { publish: false }) => {
-            let name = rotation.rotate(Timestamp::now()).context("failed to read the key")?;
-            format!("{name} is now the active signing key")
+        KeysCommand::Issuer(Issuer { url, .. }) => {
+            rotation.set_issuer(url.as_deref());
+            let issuer = url.as_deref().unwrap_or(DEFAULT_ISSUER);
+            format!("new tokens are issued by {issuer}; running pods get one at their next renewal")
         }
         KeysCommand::Drop(Drop { key }) => {
             rotation.remove(&key).map_err(CliError::new)?;
@@ -64,14 +100,44 @@ pub async fn run(client: &Client, keys: KeysCommand) -> CliResult {
     Ok(())
 }
 
+fn rotate(rotation: &mut KeyRotation, options: Rotate) -> CliResult<String> {
+    let published = rotation.published().filter(|_| !options.publish && !options.es256);
+    let name = match (options.key_file, published) {
+        (Some(file), _) => {
+            let pem = std::fs::read(&file).context(format!("failed to read {}", file.display()))?;
+            let name = rotation.import(&pem).context(format!("failed to use the key in {}", file.display()))?;
+            if rotation.keys().get(&name) != Some(&SigningKeyState::Published) {
+                return Err(CliError::new(format!(
+                    "the key in {} has signed tokens before; use a new one",
+                    file.display()
+                )));
+            }
+            name
+        }
+        (None, Some(published)) => published,
+        (None, None) if rotation.signs_with_rsa() && !options.es256 => {
+            return Err(CliError::new(
+                "the active key is an RSA key, and external verifiers may accept no other kind; pass the next one with \
+                 --key-file, or run `copepod keys rotate --es256`",
+            ));
+        }
+        (None, None) => rotation.publish().context("failed to generate a key")?,
+    };
+    if options.publish {
+        return Ok(format!("{name} published; run `copepod keys rotate` to activate it"));
+    }
+    rotation.activate(&name, Timestamp::now());
+    Ok(format!("{name} is now the active signing key"))
+}
+
 fn list(rotation: &KeyRotation) {
-    println!("{:<45}STANDING", "KEY");
+    println!("{:<49}STANDING", "KEY");
     for (name, standing) in rotation.keys() {
         let words = match standing {
             SigningKeyState::Published => "published, not yet active".to_owned(),
             SigningKeyState::Signs => "signs".to_owned(),
             SigningKeyState::Retired(since) => format!("retired {since}"),
         };
-        println!("{name:<45}{words}");
+        println!("{name:<49}{words}");
     }
 }

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     error::{CliError, CliResult, ErrorContext},
-    os::write_private,
+    os::{RUNS_CLUSTERS, write_private},
     paths,
 };
 
@@ -113,14 +113,17 @@ pub fn find_kubeconfig(global: &Global) -> CliResult<PathBuf> {
     }
     // Evaluated lazily: finding the server's directory means reading its settings.
     let places: [&dyn Fn() -> Option<PathBuf>; 3] = [
-        &|| Some(paths::lab_kubeconfig()),
+        &|| RUNS_CLUSTERS.then(paths::lab_kubeconfig),
         &|| global.server_directory.map(|directory| directory().join("admin.kubeconfig")),
-        &|| std::env::var_os("HOME").map(|home| Path::new(&home).join(".kube/config")),
+        &|| paths::kube_directory().ok().map(|directory| directory.join("config")),
     ];
     places.into_iter().filter_map(|place| place()).find(|path| path.exists()).ok_or_else(|| {
-        CliError::new("no kubeconfig found").hint(
-            "log in with `copepod login`, start a local cluster with `copepod up`, or set --kubeconfig or KUBECONFIG",
-        )
+        let create = match RUNS_CLUSTERS {
+            true => "start a local cluster with `copepod up`",
+            false => "create a cluster with `copepod install both --ssh USER@HOST`",
+        };
+        CliError::new("no kubeconfig found")
+            .hint(format!("log in with `copepod login`, {create}, or set --kubeconfig or KUBECONFIG"))
     })
 }
 

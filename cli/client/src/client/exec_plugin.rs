@@ -112,6 +112,7 @@ impl ExecPlugin {
     }
 }
 
+#[cfg(unix)]
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -67,6 +67,26 @@ pub fn read(paths: &[PathBuf], context: Option<&str>) -> CliResult<RestConfig> {
     Ok(RestConfig { namespace: if_set(&context.namespace), ..access })
 }
 
+/// The `admin.kubeconfig` of another machine. Only address, CA and certificate are taken from it, so
+/// it cannot name files or programs of this one.
+pub fn of_text(name: &str, text: &str) -> CliResult<RestConfig> {
+    let config: Value = serde_yaml::from_str(text).context(name)?;
+    let field = |entry: &Value, field: &str| entry[field].as_str().unwrap_or_default().to_owned();
+    let cluster = &config["clusters"][0]["cluster"];
+    let mut access = of_plugin_cluster(&json!({
+        "server": cluster["server"],
+        "tls-server-name": cluster["tls-server-name"],
+        "certificate-authority-data": cluster["certificate-authority-data"],
+    }))?;
+    let user = &config["users"][0]["user"];
+    let credential = |name: &str| pem(name, "", &field(user, &format!("{name}-data")), Path::new("/"));
+    access.client = credential("client-certificate")?.zip(credential("client-key")?);
+    match access.client.is_some() && !access.authority_pem.is_empty() {
+        true => Ok(access),
+        false => Err(CliError::new(format!("{name} lacks its CA, its certificate or its key"))),
+    }
+}
+
 /// The cluster as a credential plugin is told of it.
 pub fn of_plugin_cluster(cluster: &Value) -> CliResult<RestConfig> {
     let text = |field: &str| cluster[field].as_str().unwrap_or_default().to_owned();

@@ -11,8 +11,12 @@ use copepod_api::json::set_field;
 use copepod_base::{AtomicFile, create_directories};
 use serde_json::{Value, json};
 
-use super::Client;
-use crate::error::{CliError, CliResult, ErrorContext};
+use super::{Client, Global, find_kubeconfig};
+use crate::{
+    error::{CliError, CliResult, ErrorContext},
+    os,
+    paths::kube_directory,
+};
 
 const LISTS: [&str; 3] = ["clusters", "users", "contexts"];
 
@@ -21,10 +25,39 @@ pub struct KubeconfigUpdate {
     config: Value,
 }
 
+/// Call this after a context was added to the file at `path`.
+pub fn warn_if_not_preferred(global: &Global, path: &Path) {
+    let is_other = |other: &PathBuf| global.kubeconfig.is_none() && !os::canonical(other).is_ok_and(|it| it == path);
+    if let Some(other) = find_kubeconfig(global).ok().filter(is_other) {
+        eprintln!("warning: copepod prefers {} on this machine; set KUBECONFIG={}", other.display(), path.display());
+    }
+}
+
 impl KubeconfigUpdate {
+    /// Opens the file that kubectl and Helm read first.
+    pub fn of_user(global: &Global) -> CliResult<KubeconfigUpdate> {
+        let listed = std::env::var_os("KUBECONFIG").unwrap_or_default();
+        let listed = std::env::split_paths(&listed).find(|path| !path.as_os_str().is_empty());
+        match global.kubeconfig.clone().or(listed) {
+            Some(path) => KubeconfigUpdate::open(&path),
+            None => KubeconfigUpdate::open(&kube_directory()?.join("config")),
+        }
+    }
+
+    pub fn current_context(&self) -> Option<&str> {
+        self.config["current-context"].as_str().filter(|name| !name.is_empty())
+    }
+
+    /// The namespace of the context that `add` would replace.
+    pub fn namespace_of(&self, client: &Client, name: &str) -> Option<&str> {
+        let name = format!("{name}@{}", client.address());
+        let mut contexts = crate::output::list(&self.config["contexts"]).iter();
+        contexts.find(|context| context["name"] == name)?["context"]["namespace"].as_str()
+    }
+
     /// Fails if the file cannot be updated, so that no credential is issued and then lost.
     pub fn open(path: &Path) -> CliResult<KubeconfigUpdate> {
-        let path = fs::canonicalize(path).or_else(|_| std::path::absolute(path)).context(path.display())?;
+        let path = os::canonical(path).or_else(|_| std::path::absolute(path)).context(path.display())?;
         let invalid = || CliError::new(format!("{} is not a kubeconfig", path.display())).hint("choose another file");
         if path.exists() && !path.is_file() {
             return Err(invalid());
@@ -47,6 +80,16 @@ impl KubeconfigUpdate {
         Ok(KubeconfigUpdate { path, config })
     }
 
+    /// As `add`, with the certificate that `client` has.
+    pub fn add_with_certificate(self, client: &Client, name: &str, namespace: Option<&str>) -> CliResult<String> {
+        let (certificate, key) = client.access.client.as_ref().ok_or_else(|| CliError::new("no client certificate"))?;
+        let user = json!({
+            "client-certificate-data": BASE64_STANDARD.encode(certificate),
+            "client-key-data": BASE64_STANDARD.encode(key),
+        });
+        self.add(client, name, user, namespace)
+    }
+
     /// Writes a current context for the server of `client`, and returns its name. `user` is as in a kubeconfig.
     pub fn add(mut self, client: &Client, name: &str, user: Value, namespace: Option<&str>) -> CliResult<String> {
         let name = format!("{name}@{}", client.address());
@@ -65,6 +108,6 @@ impl KubeconfigUpdate {
             self.config[list] = entries;
         }
         set_field(&mut self.config, ["current-context"], json!(name));
-        crate::os::write_private(&self.path, copepod_api::decode::to_yaml(&self.config).as_bytes()).map(|()| name)
+        os::write_private(&self.path, copepod_api::decode::to_yaml(&self.config).as_bytes()).map(|()| name)
     }
 }

@@ -2,6 +2,7 @@
 
 use std::{
     io::{self, Write},
+    path::Path,
     process::{Command, Stdio},
 };
 
@@ -13,6 +14,7 @@ use super::{
     source::ImageSource,
 };
 use crate::{
+    checkout::Checkout,
     client::Client,
     error::{CliError, CliResult, ErrorContext},
 };
@@ -55,6 +57,9 @@ impl ImageBuilder {
     async fn build(self, build: &ComposeBuild, architecture: &str) -> CliResult {
         let (program, _) = self.program();
         eprintln!("building {} with {program}", build.image);
+        if cfg!(windows) {
+            warn_of_line_ends(build);
+        }
         let mut command = Command::new(program);
         command.args(["build", &format!("--tag={}", build.image), &format!("--platform=linux/{architecture}")]);
         // With its cache, the same sources give the same digest, and so no rollout. The others have it on by default.
@@ -76,6 +81,18 @@ impl ImageBuilder {
                 build.image
             ))),
         }
+    }
+}
+
+/// The builder reads its context itself, so what Git has written there goes into the image.
+fn warn_of_line_ends(build: &ComposeBuild) {
+    let Some(context) = build.arguments.last() else { return };
+    for script in Checkout::default().scripts_with_crlf(Path::new(context)) {
+        eprintln!(
+            "warning: {} has CRLF line ends, so it cannot run in the image; add `* text=auto eol=lf` to .gitattributes, \
+             and check the file out again",
+            script.display()
+        );
     }
 }
 

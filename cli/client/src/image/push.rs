@@ -2,7 +2,7 @@
 
 use std::{
     fs::File,
-    os::unix::fs::FileExt,
+    io::{Read, Seek, SeekFrom},
     path::Path,
     time::{Duration, Instant},
 };
@@ -82,7 +82,8 @@ pub async fn run(
             Some(architecture) => architecture,
             None => node_architecture(client, namespace, guess).await?,
         };
-        let staging = BlobStore::open(&directory.0).context(directory.0.display())?.for_architecture(&architecture);
+        let staging =
+            BlobStore::open(&directory.store()).context(directory.0.display())?.for_architecture(&architecture);
         let lookup = ImageLookup { image: wanted.image, from: wanted.from, name: wanted.name, local_store, staging };
         // On a thread that nobody waits for, so that an interruption ends the command even while it reads a pipe.
         let (found, wait) = tokio::sync::oneshot::channel();
@@ -187,11 +188,11 @@ impl<'a> ImageUpload<'a> {
 
     /// Returns how many bytes were sent.
     async fn send_blob(&self, blob: &PushedBlob, path: &Path, offset: u64) -> CliResult<u64> {
-        let file = File::open(path).context(path.display())?;
+        let mut file = File::open(path).context(path.display())?;
         let (mut next, mut n_bytes) = (Some(offset), 0);
         while let Some(offset) = next {
             let mut chunk = vec![0; blob.size.saturating_sub(offset).min(CHUNK_BYTES as u64) as usize];
-            file.read_exact_at(&mut chunk, offset).context(path.display())?;
+            file.seek(SeekFrom::Start(offset)).and_then(|_| file.read_exact(&mut chunk)).context(path.display())?;
             n_bytes += chunk.len() as u64;
             next = self.send_chunk(blob, offset, chunk.into()).await?;
         }

@@ -3,7 +3,6 @@
 use std::{
     fs,
     io::{self, BufReader, Read},
-    os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
@@ -27,10 +26,15 @@ pub struct ImageStagingDirectory(pub PathBuf);
 
 impl ImageStagingDirectory {
     pub fn create() -> CliResult<ImageStagingDirectory> {
-        let now = jiff::Timestamp::now().as_nanosecond();
-        let path = std::env::temp_dir().join(format!("copepod-push-{}-{now}", std::process::id()));
-        fs::DirBuilder::new().mode(0o700).create(&path).context(path.display())?;
-        Ok(ImageStagingDirectory(path))
+        let path = tempfile::Builder::new().prefix("copepod-push-").tempdir().context("a temporary directory")?.keep();
+        let directory = ImageStagingDirectory(path);
+        copepod_base::os::create_dir_all(&directory.store(), 0o700).context(directory.0.display())?;
+        Ok(directory)
+    }
+
+    /// Only the user may enter it.
+    pub fn store(&self) -> PathBuf {
+        self.0.join("store")
     }
 }
 
@@ -61,6 +65,7 @@ impl ImageLookup {
         let path = Path::new(image);
         image == "-"
             || image.starts_with(['/', '.'])
+            || path.is_absolute()
             || path.is_file() && image.contains('.')
             || path.join("index.json").exists()
     }

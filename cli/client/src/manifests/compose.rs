@@ -1,10 +1,11 @@
 //! Compose files among the manifests: which belong together, and what they may read of this machine.
 
 use std::{
+    collections::BTreeSet,
     fs,
     io::{ErrorKind, Read},
-    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
+    sync::Mutex,
 };
 
 use clap::Args;
@@ -21,8 +22,10 @@ use super::{
     sources::{self, ManifestText},
 };
 use crate::{
+    checkout::Checkout,
     client::Client,
     error::{CliError, CliResult, ErrorContext},
+    os,
 };
 
 /// The names that Compose looks for in a directory, in its order.
@@ -115,7 +118,7 @@ impl ComposeOptions {
         image_volumes: &DeclaredVolumePaths,
     ) -> Result<ConvertedProject, Vec<CliError>> {
         let absolute =
-            |path: &Path| Path::new(".").join(path).canonicalize().context(path.display()).map_err(|it| vec![it]);
+            |path: &Path| os::canonical(&Path::new(".").join(path)).context(path.display()).map_err(|it| vec![it]);
         let first = Path::new(&texts[0].name);
         let project = ComposeProject {
             files: texts.iter().map(|text| (text.name.as_str(), text.text.as_str())).collect(),
@@ -144,7 +147,13 @@ struct Machine<'a> {
 
 impl ComposeHost for Machine<'_> {
     fn variable(&self, name: &str) -> Option<String> {
-        std::env::var(name).ok().filter(|_| self.only.is_none())
+        // Unix shells set these two, and those of Windows do not.
+        let of_shell = || match name {
+            "HOME" if cfg!(windows) => os::home_directory()?.to_str().map(str::to_owned),
+            "PWD" if cfg!(windows) => os::canonical(Path::new(".")).ok()?.to_str().map(str::to_owned),
+            _ => None,
+        };
+        std::env::var(name).ok().or_else(of_shell).filter(|_| self.only.is_none())
     }
 
     fn text(&self, path: &Path) -> Result<Option<String>, String> {
@@ -164,7 +173,8 @@ impl ComposeHost for Machine<'_> {
         if self.only.is_some() || top.metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
             return Ok(None);
         }
-        let top = top.canonicalize().map_err(|error| format!("{}: {error}", top.display()))?;
+        let checkout = Checkout::default();
+        let top = os::canonical(top).map_err(|error| format!("{}: {error}", top.display()))?;
         let (mut files, mut pending, mut room) = (Vec::new(), vec![top.clone()], MOUNT_BYTES_MAX);
         for _ in 0..=MOUNT_FILES_MAX {
             let Some(path) = pending.pop() else {
@@ -172,7 +182,8 @@ impl ComposeHost for Machine<'_> {
                 return Ok(Some(files));
             };
             let failed = |error: std::io::Error| format!("{}: {error}", path.display());
-            if !path.canonicalize().map_err(failed)?.starts_with(&top) {
+            let target = os::canonical(&path).map_err(failed)?;
+            if !target.starts_with(&top) {
                 return Err(format!("the symlink {} points outside the directory", path.display()));
             }
             let metadata = path.metadata().map_err(failed)?;
@@ -185,9 +196,21 @@ impl ComposeHost for Machine<'_> {
             let below = below.ok_or_else(|| format!("{} is not a regular file with a UTF-8 name", path.display()))?;
             let content = read(&path, room)?;
             room -= content.len();
-            files.push(ProjectFile { path: below.to_owned(), content, mode: metadata.mode() });
+            if cfg!(windows) && checkout.is_idle_script(&target, &content) {
+                warn_of_idle_script(&target);
+            }
+            let (mode, content) = checkout.file(&target, &metadata, content).map_err(failed)?;
+            files.push(ProjectFile { path: copepod_compose::with_slashes(Path::new(below)), content, mode });
         }
         Err(format!("{} has more than {MOUNT_FILES_MAX} files and directories", top.display()))
+    }
+}
+
+/// Once for each file, although a conversion reads it several times.
+fn warn_of_idle_script(path: &Path) {
+    static WARNED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+    if copepod_base::lock(&WARNED).insert(path.to_owned()) {
+        eprintln!("warning: a script is not executable in Git; to run it: git add --chmod=+x \"{}\"", path.display());
     }
 }
 
@@ -219,7 +242,10 @@ mod tests {
         };
         assert_eq!(names(None).unwrap(), ["css/a", "index"]);
         assert!(names(Some(&[])).unwrap().is_empty(), "a file from the web");
-        std::os::unix::fs::symlink("../key", at("site/link")).unwrap();
-        assert!(names(None).unwrap_err().contains("points outside"));
+        #[cfg(unix)]
+        {
+            std::os::unix::fs::symlink("../key", at("site/link")).unwrap();
+            assert!(names(None).unwrap_err().contains("points outside"));
+        }
     }
 }

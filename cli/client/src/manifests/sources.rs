@@ -128,10 +128,10 @@ fn read_file(path: &Path, texts: &mut Vec<ManifestText>) -> CliResult {
 
 /// A path that is the same in each checkout of a Git repository: from the repository's own directory on.
 fn lasting_name(path: &Path) -> Option<String> {
-    let path = path.canonicalize().ok()?;
+    let path = crate::os::canonical(path).ok()?;
     let repository = path.ancestors().find(|directory| directory.join(".git").exists());
     let within = repository.and_then(Path::parent).and_then(|above| path.strip_prefix(above).ok());
-    Some(within.unwrap_or(&path).display().to_string())
+    Some(copepod_compose::with_slashes(within.unwrap_or(&path)))
 }
 
 /// Splits `a.yaml,b.yaml` into two files, unless there is a file of that name.
@@ -195,6 +195,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let at = |name: &str| directory.path().join(name);
         fs::create_dir_all(at("sub/deep.yaml")).unwrap();
+        #[cfg(unix)]
         std::os::unix::fs::symlink("..", at("sub/up")).unwrap();
         for name in ["b.yaml", "a.json", "readme.md", "sub/c.yml", "sub/deep.yaml/d.yaml"] {
             fs::write(at(name), name).unwrap();

@@ -31,7 +31,8 @@ extern "C" fn on_sigpipe(_: libc::c_int) {
 fn is_unread(output: libc::c_int) -> bool {
     // SAFETY: both descriptors are open as long as the program runs; if not, the kernel reports that.
     let output = unsafe { BorrowedFd::borrow_raw(output) };
-    let mut asked = [PollFd::new(output, PollFlags::empty())];
+    let mut asked = [PollFd::new(output, PollFlags::POLLOUT)];
     let is_told = poll(&mut asked, PollTimeout::ZERO).is_ok();
-    is_told && asked[0].revents().is_some_and(|events| events.contains(PollFlags::POLLERR))
+    // Linux reports an error, and macOS a hangup.
+    is_told && asked[0].revents().is_some_and(|events| events.intersects(PollFlags::POLLERR | PollFlags::POLLHUP))
 }

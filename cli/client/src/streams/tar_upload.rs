@@ -1,6 +1,7 @@
 //! Sends files of this machine to a `tar` that runs in a container.
 
 use std::{
+    fs::{self, File},
     io::{self, BufWriter, Write},
     path::Path,
 };
@@ -10,8 +11,10 @@ use tokio::sync::mpsc;
 
 use super::remote_command::{QUEUE, RemoteCommand, StreamInput};
 use crate::{
+    checkout::{self, Checkout},
     client::Client,
     error::{CliError, CliResult, ErrorContext, FailureCause},
+    os,
 };
 
 /// Size of the pieces that are sent.
@@ -40,6 +43,56 @@ pub async fn upload(
     let code = remote.forward(to_say, io::sink(), &mut errors).await?;
     ended(code, &errors)?;
     packing.join().map_err(|_| CliError::new("failed to create the archive"))?.context(from.display())
+}
+
+/// What becomes of a script with CRLF from Windows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ScriptLineEnds {
+    Kept,
+    LineFeeds,
+}
+
+/// Adds a file, a symlink, or a directory with all that is in it.
+pub fn append(
+    archive: &mut tar::Builder<impl Write>,
+    from: &Path,
+    name: &Path,
+    ends: ScriptLineEnds,
+) -> io::Result<()> {
+    let metadata = from.symlink_metadata()?;
+    match os::file_mode(&metadata) {
+        Some(_) if metadata.is_dir() => archive.append_dir_all(name, from),
+        Some(_) => archive.append_path_with_name(from, name),
+        None => append_with_modes(archive, &Checkout::default(), from, name, ends),
+    }
+}
+
+/// On Windows, tar would make no file executable.
+fn append_with_modes(
+    archive: &mut tar::Builder<impl Write>,
+    checkout: &Checkout,
+    from: &Path,
+    name: &Path,
+    ends: ScriptLineEnds,
+) -> io::Result<()> {
+    let metadata = from.symlink_metadata()?;
+    if !metadata.is_file() {
+        archive.append_path_with_name(from, name)?;
+        for entry in metadata.is_dir().then(|| fs::read_dir(from)).transpose()?.into_iter().flatten() {
+            let entry = entry?;
+            append_with_modes(archive, checkout, &entry.path(), &name.join(entry.file_name()), ends)?;
+        }
+        return Ok(());
+    }
+    let mut header = tar::Header::new_gnu();
+    header.set_metadata(&metadata);
+    header.set_mode(checkout.mode(&os::canonical(from)?)?);
+    if ends == ScriptLineEnds::LineFeeds && checkout::is_script_with_crlf(&checkout::head(from)?) {
+        let script = checkout::with_line_feeds(&fs::read(from)?);
+        header.set_size(script.len() as u64);
+        return archive.append_data(&mut header, name, script.as_slice());
+    }
+    archive.append_data(&mut header, name, File::open(from)?)
 }
 
 pub fn ended(code: i32, errors: &[u8]) -> CliResult {

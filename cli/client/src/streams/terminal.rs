@@ -1,54 +1,25 @@
 //! The operator's terminal, while a remote command uses it.
 
-use std::{
-    io::{IsTerminal, Read},
-    os::fd::AsFd,
-};
+use std::pin::pin;
 
-use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
-use tokio::{
-    signal::unix::{SignalKind, signal},
-    sync::mpsc,
-};
+use futures::StreamExt;
+use tokio::sync::mpsc;
 
+pub use crate::os::RawMode;
 use crate::{
-    error::{CliResult, ErrorContext},
+    error::{CliError, CliResult, ErrorContext},
+    os,
     streams::remote_command::StreamInput,
 };
 
 /// Maximum number of bytes in one read.
 const PART_BYTES: usize = 16 << 10;
 
-/// Raw mode of the terminal, which passes on every key. Dropping it restores the terminal.
-pub struct RawMode(Termios);
-
-impl RawMode {
-    /// `None` if standard input is no terminal.
-    pub fn begin() -> Option<RawMode> {
-        let stdin = std::io::stdin();
-        if !stdin.is_terminal() {
-            return None;
-        }
-        let before = tcgetattr(stdin.as_fd()).ok()?;
-        let mut raw = before.clone();
-        cfmakeraw(&mut raw);
-        tcsetattr(stdin.as_fd(), SetArg::TCSANOW, &raw).ok()?;
-        Some(RawMode(before))
-    }
-}
-
-impl Drop for RawMode {
-    fn drop(&mut self) {
-        let _ = tcsetattr(std::io::stdin().as_fd(), SetArg::TCSANOW, &self.0);
-    }
-}
-
 /// Sends standard input, from a thread of its own, as a blocking read cannot be cancelled.
 pub fn pass_stdin(said: mpsc::Sender<StreamInput>) {
     std::thread::spawn(move || {
         let mut part = vec![0; PART_BYTES];
-        let mut stdin = std::io::stdin().lock();
-        while let Ok(n_bytes @ 1..) = stdin.read(&mut part) {
+        while let Ok(n_bytes @ 1..) = os::read_input(&mut part) {
             if said.blocking_send(StreamInput::Stdin(part[..n_bytes].to_vec().into())).is_err() {
                 return;
             }
@@ -60,28 +31,46 @@ pub fn pass_stdin(said: mpsc::Sender<StreamInput>) {
 /// Sends the size of the terminal, now and whenever it changes.
 pub fn pass_size(said: mpsc::Sender<StreamInput>) {
     tokio::spawn(async move {
-        let Ok(mut changed) = signal(SignalKind::window_change()) else { return };
+        let mut changes = pin!(os::window_changes());
+        let mut sent = None;
         loop {
-            if let Some((columns, rows)) = size()
+            let size = os::terminal_size();
+            if let Some((columns, rows)) = size.filter(|_| size != sent)
                 && said.send(StreamInput::Resize { columns, rows }).await.is_err()
             {
                 return;
             }
-            if changed.recv().await.is_none() {
+            sent = size;
+            if changes.next().await.is_none() {
                 return;
             }
         }
     });
 }
 
-fn size() -> Option<(u16, u16)> {
-    // SAFETY: winsize is plain data, for which zeros are valid; the call writes only to it.
-    let (size, done) = unsafe {
-        let mut size: nix::libc::winsize = std::mem::zeroed();
-        let done = nix::libc::ioctl(nix::libc::STDIN_FILENO, nix::libc::TIOCGWINSZ, &mut size);
-        (size, done)
+/// Asks on standard error, and does not show what is typed. `None` if standard input is no terminal.
+pub fn ask_password(question: &str) -> CliResult<Option<String>> {
+    let Some(raw) = RawMode::begin() else { return Ok(None) };
+    eprint!("{question}");
+    let mut typed = Vec::new();
+    let mut key = [0];
+    let is_entered = loop {
+        match (os::read_input(&mut key), key[0]) {
+            (Ok(1), b'\r' | b'\n') => break true,
+            // Backspace removes all bytes of a character.
+            (Ok(1), 0x08 | 0x7f) => while typed.pop().is_some_and(|byte: u8| byte & 0xc0 == 0x80) {},
+            // Ctrl-U.
+            (Ok(1), 0x15) => typed.clear(),
+            (Ok(1), byte @ (b'\t' | b' '..)) => typed.push(byte),
+            _ => break false,
+        }
     };
-    (done == 0 && size.ws_col > 0).then_some((size.ws_col, size.ws_row))
+    drop(raw);
+    eprintln!();
+    match is_entered {
+        true => String::from_utf8(typed).map(Some).context("the password"),
+        false => Err(CliError::new("interrupted")),
+    }
 }
 
 /// Asks a question on standard error. Only `y` and `yes` agree.

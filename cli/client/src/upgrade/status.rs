@@ -3,7 +3,6 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use copepod_api::{ClusterLevel, Status, time::rfc3339};
-use copepod_binaries::running_build;
 use copepod_upgrades::{
     BuildInfo, MachineContact, UpgradeMachine, UpgradePhase, UpgradeRollout, UpgradeStatus, first_few, locked_out,
     next_level,
@@ -61,8 +60,7 @@ pub fn printable(text: &str) -> String {
     text.replace(|letter: char| letter.is_control() && letter != '\n', " ")
 }
 
-pub async fn version(client_only: bool, global: &Global) -> CliResult {
-    let own = running_build();
+pub async fn version(own: &BuildInfo, client_only: bool, global: &Global) -> CliResult {
     println!("client: {}, commit {}, {}, cluster levels {}", own.version, own.commit, own.architecture, own.levels());
     if client_only {
         return Ok(());

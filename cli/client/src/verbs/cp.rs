@@ -14,9 +14,10 @@ use tokio::sync::mpsc;
 use crate::{
     client::Client,
     error::{CliError, CliResult, ErrorContext, FailureCause},
+    os,
     streams::{
         remote_command::RemoteCommand,
-        tar_upload::{self, ended},
+        tar_upload::{self, ScriptLineEnds, ended},
     },
 };
 
@@ -42,14 +43,14 @@ struct PodPath {
     path: String,
 }
 
-/// Parses `pod:path`. `None` for a local path, in which a colon may only follow a slash.
+/// Parses `pod:path`. `None` for a local path, in which a colon may only follow a slash or a drive.
 fn pod_path(text: &str) -> Option<PodPath> {
-    let (pod, path) = text.split_once(':')?;
+    let (pod, path) = text.split_once(':').filter(|_| !Path::new(text).is_absolute())?;
     let (namespace, pod) = match pod.split_once('/') {
         Some((namespace, pod)) => (Some(namespace.to_owned()), pod),
         None => (None, pod),
     };
-    let is_name = |name: &str| !name.is_empty() && !name.contains(['/', '.']);
+    let is_name = |name: &str| !name.is_empty() && !name.contains(['/', '\\', '.']);
     let is_place = is_name(pod) && namespace.as_deref().is_none_or(is_name);
     is_place.then(|| PodPath { namespace, pod: pod.to_owned(), path: path.to_owned() })
 }
@@ -111,9 +112,10 @@ async fn remote_is_directory(client: &Client, path: &str) -> CliResult<bool> {
 
 async fn upload(client: &Client, path: &str, from: PathBuf, name: String) -> CliResult {
     let is_directory = std::fs::metadata(&from).context(from.display())?.is_dir();
-    tar_upload::upload(client, path, &from.clone(), move |archive| match is_directory {
-        true => archive.append_dir_all(&name, &from),
-        false => archive.append_path_with_name(&from, &name),
+    // A link to a directory stands for the directory.
+    let source = if is_directory { os::canonical(&from).context(from.display())? } else { from.clone() };
+    tar_upload::upload(client, path, &from, move |archive| {
+        tar_upload::append(archive, &source, name.as_ref(), ScriptLineEnds::Kept)
     })
     .await
 }
@@ -204,6 +206,9 @@ mod tests {
         assert_eq!(pod_path("n/web-1:/tmp/a:b"), Some(PodPath { namespace: Some("n".to_owned()), pod, path }));
         for here in ["file", "./a:b", "/a:b", "../x/y:z", ":x"] {
             assert_eq!(pod_path(here), None, "{here}");
+        }
+        for on_drive in [r"C:\data", "c:/data"] {
+            assert_eq!(pod_path(on_drive).is_none(), cfg!(windows), "{on_drive}");
         }
     }
 

@@ -10,6 +10,7 @@ use tokio::sync::mpsc;
 use crate::{
     client::Client,
     error::CliResult,
+    os::stream_output,
     streams::{
         remote_command::{QUEUE, RemoteCommand},
         terminal::{self, RawMode},
@@ -37,7 +38,7 @@ pub struct AttachArgs {
 }
 
 #[derive(Args)]
-struct StreamArgs {
+pub struct StreamArgs {
     /// Container name, if the pod has several
     #[arg(long, short)]
     container: Option<String>,
@@ -50,6 +51,12 @@ struct StreamArgs {
     /// Print only the container's output
     #[arg(long, short)]
     quiet: bool,
+}
+
+impl StreamArgs {
+    pub(super) fn interactive(container: &str, tty: bool) -> StreamArgs {
+        StreamArgs { container: Some(container.to_owned()), stdin: true, tty, quiet: true }
+    }
 }
 
 pub async fn exec(exec: ExecArgs, client: &Client, namespace: &str) -> CliResult {
@@ -73,7 +80,7 @@ pub async fn attach(attach: AttachArgs, client: &Client, namespace: &str) -> Cli
 }
 
 /// Forwards the operator's streams. Returns the exit code of the remote command.
-async fn connect(client: &Client, path: &str, streams: &StreamArgs, command: &str) -> CliResult<i32> {
+pub(super) async fn connect(client: &Client, path: &str, streams: &StreamArgs, command: &str) -> CliResult<i32> {
     let tty = streams.tty && std::io::stdin().is_terminal();
     if streams.tty && !tty && !streams.quiet {
         eprintln!("standard input is not a terminal; no TTY is allocated");
@@ -91,7 +98,7 @@ async fn connect(client: &Client, path: &str, streams: &StreamArgs, command: &st
     if streams.stdin {
         terminal::pass_stdin(said.clone());
     }
-    let code = remote.forward(to_say, std::io::stdout(), std::io::stderr()).await;
+    let code = remote.forward(to_say, stream_output(std::io::stdout()), stream_output(std::io::stderr())).await;
     // Restore the terminal before anything else is printed.
     drop(raw);
     code

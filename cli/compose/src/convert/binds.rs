@@ -10,7 +10,7 @@ use super::{
     Pod, Project, claims, files,
     mounts::{self, ServiceMount},
 };
-use crate::{Checked, ProjectFile, tree::YamlNode};
+use crate::{Checked, ProjectFile, tree::YamlNode, with_slashes};
 
 /// Files that keep an empty directory in a repository, or that file managers leave behind.
 const PLACEHOLDERS: &[&str] = &[".gitkeep", ".gitignore", ".keep", ".DS_Store", "Thumbs.db", "desktop.ini"];
@@ -47,11 +47,12 @@ fn of_project<'a>(project: &Project, mount: &ServiceMount<'a>) -> Checked<Option
         return Ok(None);
     }
     let below = path.strip_prefix(&project.model.directory).ok().and_then(Path::to_str);
-    let name = mounts::name_for_path(project, below.unwrap_or(mount.source));
+    let name = mounts::name_for_path(project, &with_slashes(Path::new(below.unwrap_or(mount.source))));
     let target = mount.fields["mountPath"].as_str().unwrap_or_default();
-    let has_data_name = [target, mount.source.trim_end_matches('/')].iter().any(|path| path.ends_with("data"))
-        || target.starts_with("/var/lib/")
-        || DATA_DIRECTORIES.contains(&target.rsplit('/').next().unwrap_or_default());
+    let has_data_name =
+        [target, mount.source.trim_end_matches(std::path::is_separator)].iter().any(|path| path.ends_with("data"))
+            || target.starts_with("/var/lib/")
+            || DATA_DIRECTORIES.contains(&target.rsplit('/').next().unwrap_or_default());
     let is_writable = mount.is_writable();
     Ok(Some(ProjectBind {
         path,
@@ -79,7 +80,7 @@ fn is_content(file: &ProjectFile, is_writable: bool) -> bool {
 
 /// Whether services of the cluster have a read-only copy of the path.
 fn is_copied(project: &Project, name: &str) -> bool {
-    let mut volumes = project.live_workloads().flat_map(|it| super::list(&it["spec"]["template"]["spec"]["volumes"]));
+    let mut volumes = project.live_workloads().flat_map(|it| super::list(&super::pod_template(it)["spec"]["volumes"]));
     ["ConfigMap", "Secret"].iter().any(|kind| project.live(kind, name).is_some())
         && !volumes.any(|volume| volume["persistentVolumeClaim"]["claimName"] == name)
 }
@@ -144,7 +145,7 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, mut mount: ServiceMount)
         return files::add_copy(project, pod, at, &bind.name, found, mount.fields);
     }
     if let Some(outer) = outer {
-        mount.fields["subPath"] = json!(bind.path.strip_prefix(&outer.path).unwrap_or(&bind.path).to_string_lossy());
+        mount.fields["subPath"] = json!(with_slashes(bind.path.strip_prefix(&outer.path).unwrap_or(&bind.path)));
         bind = outer;
     }
     let has_files =
@@ -162,10 +163,10 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, mut mount: ServiceMount)
 }
 
 pub(super) fn of_node(project: &mut Project, at: &YamlNode, path: &Path) -> Value {
-    let shown = path.display();
+    let shown = with_slashes(path);
     match path.ends_with("docker.sock") {
         true => project.warn(at, format!("pods do not run under Docker, so {shown} does not show them")),
         false => project.warn(at, format!("{shown} is a path of the pod's node (hostPath), and is not in backups")),
     }
-    json!({"hostPath": {"path": shown.to_string()}})
+    json!({"hostPath": {"path": shown}})
 }

@@ -1,5 +1,7 @@
 //! `build`: the arguments that Docker, Podman and Buildah all take.
 
+use std::path::Path;
+
 use super::{Project, placement};
 use crate::{Checked, ComposeBuild, tree::YamlNode};
 
@@ -20,7 +22,7 @@ pub(super) fn add(project: &mut Project, service: &YamlNode, image: &str) -> Che
     let input = build.text_at("dockerfile_inline")?.map(str::to_owned);
     match (build.text_at("dockerfile")?, &input) {
         (Some(_), Some(_)) => return Err(build.message("dockerfile and dockerfile_inline exclude each other")),
-        (Some(file), None) if context.starts_with('/') && !file.starts_with('/') => {
+        (Some(file), None) if Path::new(&context).has_root() && !Path::new(file).has_root() => {
             arguments.push(format!("--file={context}/{file}"));
         }
         (Some(file), None) => arguments.push(format!("--file={file}")),

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use sha2::Digest;
 
 use super::{Pod, Project, dns_label, is_external, list, mounts, push, short_hash};
-use crate::{Checked, ProjectFile, tree::YamlNode};
+use crate::{Checked, ProjectFile, tree::YamlNode, with_slashes};
 
 /// What one object takes: a little less than the API's limit, which counts the keys too.
 const OBJECT_BYTES_MAX: usize = 960 << 10;
@@ -26,7 +26,7 @@ pub(super) fn add_configs_and_secrets(project: &mut Project, pod: &mut Pod, serv
             let definition = project.definition(section, source, item)?;
             let name = project.name_of(definition)?;
             let target = Path::new(directory).join(item.text_at("target")?.unwrap_or(source));
-            let mut fields = json!({"mountPath": target.to_string_lossy()});
+            let mut fields = json!({"mountPath": with_slashes(&target)});
             // Without its owner, a narrow mode would lock the container out. Both are reported as left out.
             let mode = if item.peek("uid").or(item.peek("gid")).is_none() { mode(item)? } else { None };
             if is_external(definition)? {
@@ -84,7 +84,10 @@ pub(super) fn add_copy(
     let is_private = |file: &ProjectFile| {
         file.mode & 0o004 == 0 || String::from_utf8_lossy(&file.content).contains("PRIVATE KEY-----")
     };
-    let kind = if files.iter().any(is_private) { "Secret" } else { "ConfigMap" };
+    // Windows cannot tell who may read a file, and must not turn a teammate's Secret into a ConfigMap.
+    let stays_private =
+        cfg!(windows) && project.live("Secret", name).is_some() && project.live("ConfigMap", name).is_none();
+    let kind = if stays_private || files.iter().any(is_private) { "Secret" } else { "ConfigMap" };
     files.iter_mut().for_each(|file| file.mode = shared_mode(file));
     Carrier { at, kind, name }.mount(project, pod, files, fields)
 }

@@ -6,7 +6,7 @@ use copepod_api::compose::POPULATE_ANNOTATION;
 use serde_json::{Value, json};
 
 use super::{Pod, Project, binds, claims, dns_label, files, is_external, list, push, resources, short_hash};
-use crate::{Checked, tree::YamlNode};
+use crate::{Checked, tree::YamlNode, windows_paths};
 
 /// Options of the short syntax that only matter on desktops, or say what holds anyway.
 const NEUTRAL_OPTIONS: &[&str] = &["rw", "z", "Z", "cached", "delegated", "consistent", "private", "rprivate"];
@@ -73,13 +73,13 @@ fn parse(at: &YamlNode) -> Checked<ServiceMount<'_>> {
         }
         return Ok(mount);
     }
-    let (source, path, options) = match at.text()?.split(':').collect::<Vec<_>>()[..] {
+    let (source, path, options) = match windows_paths::split_mount(at.text()?, cfg!(windows))[..] {
         [path] => ("", path, "rw"),
         [source, path] if !source.is_empty() => (source, path, "rw"),
         [source, path, options] if !source.is_empty() => (source, path, options),
         _ => return Err(at.expected("SOURCE:TARGET or SOURCE:TARGET:OPTIONS")),
     };
-    let kind = if source.starts_with(['.', '/', '~']) { "bind" } else { "volume" };
+    let kind = if windows_paths::is_path(source) { "bind" } else { "volume" };
     let mut mount = ServiceMount { at, kind, source, extension: None, fields: target(at, path)?, is_populated: true };
     options.split(',').try_for_each(|option| mount.option(option))?;
     Ok(mount)

@@ -10,10 +10,13 @@ use clap::Args;
 use copepod_api::{Timestamp, time::rfc3339};
 use copepod_archive::size_for_people;
 use copepod_backup::{BackupCatalog, BackupManifest};
-use copepod_client::error::{CliError, CliResult, ErrorContext};
+use copepod_client::{
+    admin::backups::RepositoryArgs,
+    error::{CliError, CliResult, ErrorContext},
+};
 use tokio::runtime::Handle;
 
-use super::location::RepositoryArgs;
+use super::location;
 
 /// So many names of one mark fit a row at a terminal. Pipes get all.
 const NAMES_MAX: usize = 4;
@@ -47,7 +50,8 @@ pub struct BackupDeleteArgs {
 
 /// Fails if a claim has copies and none of them is consistent, as only a restore would show that otherwise.
 pub fn list(wanted: &BackupListArgs, runtime: Handle) -> CliResult {
-    let catalog = wanted.repository.open(&wanted.place, runtime)?.catalog().context(wanted.place.display())?;
+    let catalog =
+        location::open(&wanted.repository, &wanted.place, runtime)?.catalog().context(wanted.place.display())?;
     if wanted.claims {
         print_claims(&catalog)
     } else {
@@ -113,7 +117,7 @@ fn print_claims(catalog: &BackupCatalog) {
 
 pub fn delete(wanted: BackupDeleteArgs, runtime: Handle) -> CliResult {
     let BackupDeleteArgs { place, mut ids, force, repository } = wanted;
-    let repository = repository.open(&place, runtime)?;
+    let repository = location::open(&repository, &place, runtime)?;
     let catalog = repository.catalog().context(place.display())?;
     ids.sort();
     ids.dedup();

@@ -14,11 +14,12 @@ use copepod_backup::{
     BackupCatalog, BackupManifest, BackupReader, BackupStreamReader, ClaimCopy, ClusterLineage, ENCRYPTED_BEGINNING,
     STREAM_BEGINNING, SavedImage, SavedVolume,
 };
+use copepod_client::admin::backups::RepositoryArgs;
 use copepod_client::error::{CliError, CliResult, ErrorContext};
 use copepod_control_plane::{BackupError, SavedState};
 use tokio::runtime::Handle;
 
-use crate::admin::backup::location::{RepositoryArgs, is_repository};
+use crate::admin::backup::location::{self, is_repository};
 
 #[derive(Args)]
 pub struct BackupChoice {
@@ -126,7 +127,7 @@ impl BackupChoice {
         if !is_repository(&self.file) {
             return self.open_file();
         }
-        let repository = self.repository.open(&self.file, runtime)?;
+        let repository = location::open(&self.repository, &self.file, runtime)?;
         let catalog = repository.catalog().context(self.file.display())?;
         let backup = self.backup_in(&catalog)?;
         let (selector, cluster) = match scope {

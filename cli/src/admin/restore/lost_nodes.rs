@@ -14,6 +14,7 @@ use copepod_api::{
     backups::NOT_CONNECTED_SINCE_RESTORE,
     json::set_field,
     persistent_volumes::{self, AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_UNTIL_DONE},
+    standby::{PlannedPromotion, PromotionRequest},
     time::format_age,
     volume_copies::{CopyQuery, CopyReport, CopyState, VolumeStanding},
 };
@@ -22,6 +23,7 @@ use copepod_backup::{BackupReader, SavedVolume};
 use copepod_client::{
     error::{CliError, CliResult},
     output::plain,
+    promotions,
     streams::terminal,
     volume_copies, volume_moves,
 };
@@ -51,6 +53,8 @@ pub struct LostNodes {
     existing: Vec<String>,
     /// By `NAMESPACE/CLAIM`.
     volumes: BTreeMap<String, LostVolume>,
+    /// For those whose standby is newer than the backup.
+    promotions: Vec<PlannedPromotion>,
     /// The PVCs on them that `plan` has dealt with, and that are not restored.
     settled: BTreeSet<String>,
     /// How many have no backup or no node to go to.
@@ -93,6 +97,7 @@ impl LostNodes {
             names: Vec::new(),
             existing: Vec::new(),
             volumes: BTreeMap::new(),
+            promotions: Vec::new(),
             settled: BTreeSet::new(),
             n_left: 0,
         }
@@ -127,6 +132,8 @@ impl LostNodes {
         self.settled.extend(self.volumes.keys().filter(|label| is_unwanted(label)).cloned());
         self.volumes.retain(|label, _| !is_unwanted(label));
         self.n_left += n_volumes - self.volumes.len();
+        let dropped = self.promotions.extract_if(.., |planned| labels(planned).any(|label| is_unwanted(&label)));
+        self.n_left += dropped.map(|planned| planned.claims.len()).sum::<usize>();
     }
 
     /// Prints what each volume would be restored from, and where. Keeps the volumes that can be.
@@ -142,6 +149,10 @@ impl LostNodes {
         let request =
             MoveRequest { nodes: self.names.clone(), to: restore.node.clone(), lost, ..MoveRequest::default() };
         let moves = runtime.block_on(volume_moves::plan(client, &request))?;
+        let taken_of = |label: &str| {
+            backup.sources.get(label).map(|source| source.taken).or(taken).filter(|_| saved.contains_key(label))
+        };
+        self.plan_promotions(restore, &copies, &taken_of)?;
         for (label, mut volume) in std::mem::take(&mut self.volumes) {
             if let Some(VolumeStanding::Elsewhere { node, .. }) = copies.volumes.get(&volume.name) {
                 println!("{label} needs no backup: node {node} has a newer copy");
@@ -149,7 +160,7 @@ impl LostNodes {
                 continue;
             }
             let source = backup.sources.get(&label);
-            let taken = source.map(|source| source.taken).or(taken).filter(|_| saved.contains_key(&label));
+            let taken = taken_of(&label);
             warn_of_newer_copies(&label, &volume, taken, &copies);
             let planned = moves.iter().find(|planned| planned.volumes.contains(&volume.name));
             volume.node = planned.map_or(&volume.node, |planned| &planned.to).clone();
@@ -181,11 +192,42 @@ impl LostNodes {
         Ok(())
     }
 
-    /// Asks, unless `is_confirmed`. Returns whether the nodes were given up.
+    /// Takes the volumes out of the restore whose standbys are newer than their backups, which `taken_of` dates.
+    fn plan_promotions(
+        &mut self,
+        restore: &VolumeRestore,
+        copies: &CopyReport,
+        taken_of: &dyn Fn(&str) -> Option<Timestamp>,
+    ) -> CliResult {
+        if copies.copies.iter().all(|copy| copy.state != CopyState::Standby) {
+            return Ok(());
+        }
+        let is_awaited = |volume: &String| {
+            matches!(copies.volumes.get(volume), Some(VolumeStanding::Awaited { .. })) && !restore.options.overwrite
+        };
+        let nodes: BTreeSet<&String> = self.volumes.values().map(|volume| &volume.node).collect();
+        for node in self.names.iter().filter(|name| nodes.contains(name)) {
+            let request =
+                PromotionRequest { node: Some(node.clone()), standbys_only: true, ..PromotionRequest::default() };
+            let plans = restore.cluster.runtime.block_on(promotions::plan(&restore.cluster.client, &request))?;
+            self.promotions.extend(plans.into_iter().filter(|planned| {
+                let standby = planned.source.as_ref().filter(|it| !self.names.contains(&it.node)).map(|it| it.taken);
+                standby.is_some()
+                    && standby >= labels(planned).map(|label| taken_of(&label)).min().flatten()
+                    && labels(planned).all(|label| self.volumes.contains_key(&label))
+                    && !planned.volumes.iter().any(is_awaited)
+            }));
+        }
+        self.promotions.iter().for_each(promotions::print);
+        self.settled.extend(self.promotions.iter().flat_map(labels));
+        self.volumes.retain(|label, _| !self.settled.contains(label));
+        Ok(())
+    }
+
+    /// Asks, unless `is_confirmed`, and promotes the standbys. Returns whether the nodes were given up.
     pub fn give_up(&self, restore: &VolumeRestore, is_confirmed: bool) -> CliResult<bool> {
         let verb = if self.names.len() == 1 { "Is" } else { "Are" };
-        let question =
-            format!("Changes since these backups are lost. {verb} {} switched off for good?", self.names.join(", "));
+        let question = format!("Changes since then are lost. {verb} {} switched off for good?", self.names.join(", "));
         if !(is_confirmed || io::stdin().is_terminal() && terminal::confirm(&question)?) {
             return Ok(false);
         }
@@ -195,6 +237,9 @@ impl LostNodes {
             let nodes = restore.cluster.client.api::<Node>(None);
             restore.cluster.runtime.block_on(nodes.delete(name, &DeleteParams::default()))??;
             println!("node/{name} deleted");
+        }
+        for planned in &self.promotions {
+            restore.cluster.runtime.block_on(promotions::carry_out(&restore.cluster.client, planned))?;
         }
         Ok(true)
     }
@@ -241,6 +286,10 @@ impl LostNodes {
             ))),
         }
     }
+}
+
+fn labels(planned: &PlannedPromotion) -> impl Iterator<Item = String> {
+    planned.claims.iter().map(|claim| format!("{}/{claim}", planned.namespace))
 }
 
 /// The bound local volumes, by `NAMESPACE/CLAIM`.

@@ -36,24 +36,15 @@ const RECORDS_PER_LOOK: u64 = 256;
 /// tell the progress, are sent back.
 pub fn receive_pass(link: &mut VolumeLink, first: ArchiveRecord, root: &Path) -> io::Result<()> {
     let staging = StagingDirectory::create(root.join(STAGING), u64::MAX)?;
-    let mut copy = MirrorCopy {
-        root: open_root(root)?,
-        links: open_root(&root.join(STAGING))?,
-        directories: Vec::new(),
-        file: None,
-        precedes: None,
-        checker: TreeChecker::default(),
-        decompressor: zstd::bulk::Decompressor::new()?,
-        buffer: Vec::new(),
-    };
+    let mut copy = MirrorCopy::open(root)?;
     let (mut record, mut n_records) = (first, 0_u64);
     loop {
         match &record {
             ArchiveRecord::Document(_) => link.send(&record)?,
             ArchiveRecord::Failed(why) => return Err(io::Error::other(why.clone())),
             _ => {
-                if !copy.write(&record).map_err(|error| about(copy.checker.path())(error))? {
-                    return Ok(syncfs(&copy.root)?);
+                if !copy.take(&record)? {
+                    return Ok(());
                 }
             }
         }
@@ -73,12 +64,12 @@ struct MirroredDirectory {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum EntryPrefix {
+pub(super) enum EntryPrefix {
     Unchanged,
     Patch,
 }
 
-struct MirrorCopy {
+pub(super) struct MirrorCopy {
     root: OwnedFd,
     /// Has a name for each inode with several, which is its number.
     links: OwnedFd,
@@ -92,7 +83,29 @@ struct MirrorCopy {
 }
 
 impl MirrorCopy {
-    /// Returns whether the tree goes on after this record.
+    /// The root must have an empty staging directory.
+    pub fn open(root: &Path) -> io::Result<MirrorCopy> {
+        Ok(MirrorCopy {
+            root: open_root(root)?,
+            links: open_root(&root.join(STAGING))?,
+            directories: Vec::new(),
+            file: None,
+            precedes: None,
+            checker: TreeChecker::default(),
+            decompressor: zstd::bulk::Decompressor::new()?,
+            buffer: Vec::new(),
+        })
+    }
+
+    /// Returns whether the tree goes on after this record. After its last one, the copy is durable.
+    pub fn take(&mut self, record: &ArchiveRecord) -> io::Result<bool> {
+        let goes_on = self.write(record).map_err(|error| about(self.checker.path())(error))?;
+        if !goes_on {
+            syncfs(&self.root)?;
+        }
+        Ok(goes_on)
+    }
+
     fn write(&mut self, record: &ArchiveRecord) -> io::Result<bool> {
         match record {
             ArchiveRecord::Unchanged => self.precedes = Some(EntryPrefix::Unchanged),
@@ -208,7 +221,7 @@ impl MirrorCopy {
 }
 
 /// Unlike a restore, a move fails for an attribute that the file system refuses: the original is still there.
-fn replace_attributes(inode: impl AsFd, attributes: &InodeAttributes) -> io::Result<()> {
+pub(super) fn replace_attributes(inode: impl AsFd, attributes: &InodeAttributes) -> io::Result<()> {
     let path = path_of(&inode);
     // Of an earlier pass, or inherited from the directory. A node with SELinux labels all files.
     for name in xattr::list_deref(&path).into_iter().flatten().filter(|name| name != "security.selinux") {

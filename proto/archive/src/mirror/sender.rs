@@ -1,7 +1,7 @@
 //! The side of a mirror that has the tree.
 
 use std::{
-    collections::VecDeque,
+    collections::{HashSet, VecDeque},
     fs::{File, OpenOptions},
     io::{self, BufReader, BufWriter, Seek, Write},
     ops::Range,
@@ -18,7 +18,8 @@ use ring::{
 
 use super::{FileStep, MirrorProgress, refuse_note};
 use crate::{
-    ArchiveRecord, ContentId, FileTime, RecordReader, RecordWriter, TreeEntry, TreeEntryKind, VolumeLink, about,
+    ArchiveRecord, ContentId, FileTime, RecordReader, RecordWriter, TreeEntry, TreeEntryKind, TreeSnapshot, VolumeLink,
+    about,
     copy::{read_blocks, write_back},
     snapshot::settling_seconds,
     staging::space_of,
@@ -33,50 +34,170 @@ const COMPRESSION_LEVEL: i32 = 1;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Of the digests in a manifest.
+pub type MirrorKey = [u8; 16];
+
 pub struct TreeMirror {
     root: PathBuf,
     /// The directory for manifests, which have no names.
     scratch: PathBuf,
-    key: LessSafeKey,
+    key: MirrorKey,
     /// Of the last pass.
     manifest: Option<File>,
 }
 
 impl TreeMirror {
     pub fn new(root: &Path, scratch: &Path) -> io::Result<TreeMirror> {
-        let key = generate::<[u8; 16]>(&SystemRandom::new());
-        let key = key.and_then(|key| UnboundKey::new(&AES_128_GCM, &key.expose()));
-        let key = LessSafeKey::new(key.map_err(|_| io::Error::other("failed to generate a key"))?);
-        Ok(TreeMirror { root: root.to_owned(), scratch: scratch.to_owned(), key, manifest: None })
+        let key = generate(&SystemRandom::new()).map_err(|_| io::Error::other("failed to generate a key"))?;
+        Ok(TreeMirror { root: root.to_owned(), scratch: scratch.to_owned(), key: key.expose(), manifest: None })
+    }
+
+    /// Goes on after the pass whose manifest was saved. Fails if that is damaged.
+    pub fn resume(root: &Path, scratch: &Path, key: MirrorKey, manifest: File) -> io::Result<TreeMirror> {
+        let mirror = TreeMirror { root: root.to_owned(), scratch: scratch.to_owned(), key, manifest: Some(manifest) };
+        let mut records = mirror.last_pass()?;
+        while records.take_if(|_| true)?.is_some() {}
+        Ok(mirror)
+    }
+
+    /// Writes the manifest of the last pass, and returns its key.
+    pub fn save(&self, to: &mut impl Write) -> io::Result<MirrorKey> {
+        let mut manifest = self.manifest.as_ref().ok_or_else(|| io::Error::other("no pass was completed"))?;
+        manifest.rewind()?;
+        io::copy(&mut manifest, to).map(|_| self.key)
+    }
+
+    fn last_pass(&self) -> io::Result<ManifestReader> {
+        let mut manifest = self.manifest.as_ref().map(File::try_clone).transpose()?;
+        manifest.as_mut().map_or(Ok(()), Seek::rewind)?;
+        ManifestReader::new(manifest)
+    }
+
+    /// The fingerprints of the settled files that the receiver has.
+    pub fn known_files(&self) -> io::Result<HashSet<ContentId>> {
+        let (mut records, mut known) = (self.last_pass()?, HashSet::new());
+        while let Some(record) = records.take_if(|_| true)? {
+            if let ArchiveRecord::Entry(TreeEntry { kind: TreeEntryKind::File { fingerprint, .. }, .. }) = record {
+                known.extend(fingerprint);
+            }
+        }
+        Ok(known)
+    }
+
+    /// Whether the tree has a file with the path, the size and the time that one had in the last pass.
+    pub fn shares_a_file(&self) -> io::Result<bool> {
+        let (mut old, mut paths, mut is_shared) = (self.last_pass()?, WalkPaths::default(), false);
+        let size_and_time = |entry: &TreeEntry| match entry.kind {
+            TreeEntryKind::File { size, .. } => Some((size, entry.attributes.modified)),
+            _ => None,
+        };
+        walk(&self.root, i64::MIN, &mut |record, _| {
+            if let Some(listed) = paths.file_of(&record).filter(|_| !is_shared) {
+                is_shared = old.find(&listed.name)?.is_some_and(|old| size_and_time(&old) == size_and_time(&listed));
+            }
+            Ok(())
+        })?;
+        Ok(is_shared)
     }
 
     /// Sends what has changed since the last pass, all but its end. During the last one, nothing may change.
     pub fn send_pass(&mut self, link: &mut VolumeLink, progress: &mut MirrorProgress, is_last: bool) -> io::Result<()> {
         let now = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs() as i64);
         let settled = settling_seconds(&self.root)?.map_or(i64::MIN, |seconds| now - seconds);
+        let root = self.root.clone();
+        self.pass(link, progress, is_last, |pass| {
+            walk(&root, settled, &mut |record, file| match (pass.list(&record)?, file) {
+                (Some(wanted), Some(file)) => {
+                    if wanted.is_settled && !is_last {
+                        write_back(file)?;
+                    }
+                    pass.send_file(file, wanted)
+                }
+                (None, Some(file)) => file.metadata().map(|found| pass.progress.n_seen += space_of(&found)),
+                (_, None) => Ok(()),
+            })
+        })
+    }
+
+    /// The same for the tree as it was captured.
+    pub fn send_snapshot(
+        &mut self,
+        snapshot: TreeSnapshot,
+        link: &mut VolumeLink,
+        progress: &mut MirrorProgress,
+    ) -> io::Result<()> {
+        self.pass(link, progress, true, |pass| {
+            snapshot.replay(&mut |record, file| match (pass.list(&record)?, file) {
+                (Some(wanted), Some(file)) => file.read(&mut |file| pass.send_file(file, wanted)),
+                _ => Ok(()),
+            })
+        })
+    }
+
+    fn pass(
+        &mut self,
+        link: &mut VolumeLink,
+        progress: &mut MirrorProgress,
+        is_last: bool,
+        send: impl FnOnce(&mut MirrorPass<'_>) -> io::Result<()>,
+    ) -> io::Result<()> {
         let file =
             OpenOptions::new().read(true).write(true).mode(0o600).custom_flags(libc::O_TMPFILE).open(&self.scratch);
-        let mut file = file.map_err(about(self.scratch.display()))?;
+        let file = file.map_err(about(self.scratch.display()))?;
+        let key = UnboundKey::new(&AES_128_GCM, &self.key).map_err(|_| io::Error::other("the key is invalid"))?;
         let mut pass = MirrorPass {
             link,
             progress,
             is_last,
-            key: &self.key,
-            old: ManifestReader::new(self.manifest.take())?,
+            key: LessSafeKey::new(key),
+            old: self.last_pass()?,
             new: RecordWriter::new(BufWriter::new(file.try_clone()?)),
-            directories: Vec::new(),
+            paths: WalkPaths::default(),
             compressor: zstd::bulk::Compressor::new(COMPRESSION_LEVEL)?,
             sealed: Vec::new(),
             reported: Instant::now(),
         };
-        walk(&self.root, settled, &mut |record, file| pass.visit(record, file))?;
+        // After a failure, nobody knows what the receiver has.
+        self.manifest = None;
+        send(&mut pass)?;
         pass.new.write(&ArchiveRecord::End)?;
         pass.new.get_mut().flush()?;
         pass.link.send_document(&*pass.progress)?;
-        file.rewind()?;
         self.manifest = Some(file);
         Ok(())
     }
+}
+
+/// The paths of the open directories. A zero ends each name, so that paths sort in the order of the walk.
+#[derive(Default)]
+struct WalkPaths(Vec<Vec<u8>>);
+
+impl WalkPaths {
+    /// Takes each record of a walk. Returns the entry of a file as a manifest has it.
+    fn file_of(&mut self, record: &ArchiveRecord) -> Option<TreeEntry> {
+        if *record == ArchiveRecord::Up {
+            self.0.pop();
+        }
+        let ArchiveRecord::Entry(entry) = record else { return None };
+        let parent = self.0.last().map_or(&[][..], Vec::as_slice);
+        let mut listed = TreeEntry { name: [parent, &entry.name[..], &[0][..]].concat(), ..entry.clone() };
+        listed.attributes.accessed = FileTime::default();
+        match entry.kind {
+            TreeEntryKind::File { .. } => return Some(listed),
+            TreeEntryKind::Directory => self.0.push(listed.name),
+            _ => (),
+        }
+        None
+    }
+}
+
+/// A file whose data has to follow its entry.
+#[derive(Clone, Copy)]
+struct WantedFile {
+    size: u64,
+    /// The receiver has an earlier version.
+    is_patch: bool,
+    is_settled: bool,
 }
 
 /// An `Entry` of a manifest has its whole path as its name, and is followed by `Known` records with its blocks.
@@ -140,35 +261,25 @@ struct MirrorPass<'a> {
     link: &'a mut VolumeLink,
     progress: &'a mut MirrorProgress,
     is_last: bool,
-    key: &'a LessSafeKey,
+    key: LessSafeKey,
     old: ManifestReader,
     new: RecordWriter<BufWriter<File>>,
-    /// The paths of the open directories. A zero ends each name, so that paths sort in the order of the walk.
-    directories: Vec<Vec<u8>>,
+    paths: WalkPaths,
     compressor: zstd::bulk::Compressor<'static>,
     sealed: Vec<u8>,
     reported: Instant,
 }
 
 impl MirrorPass<'_> {
-    fn visit(&mut self, record: ArchiveRecord, file: Option<&File>) -> io::Result<()> {
-        let entry = match &record {
-            ArchiveRecord::Entry(entry) => entry,
-            ArchiveRecord::Up => {
-                self.directories.pop();
-                return self.queue(&record);
-            }
-            _ => return refuse_note(&record, self.is_last),
-        };
-        let parent = self.directories.last().map_or(&[][..], Vec::as_slice);
-        let mut listed = TreeEntry { name: [parent, &entry.name[..], &[0][..]].concat(), ..entry.clone() };
-        listed.attributes.accessed = FileTime::default();
-        if entry.kind == TreeEntryKind::Directory {
-            self.directories.push(listed.name);
-            return self.queue(&record);
+    /// Sends a record of the tree, and says if its data is needed.
+    fn list(&mut self, record: &ArchiveRecord) -> io::Result<Option<WantedFile>> {
+        if !matches!(record, ArchiveRecord::Entry(_) | ArchiveRecord::Up) {
+            return refuse_note(record, self.is_last).map(|()| None);
         }
-        let (TreeEntryKind::File { size, fingerprint }, Some(file)) = (&entry.kind, file) else {
-            return self.queue(&record);
+        let Some(listed @ TreeEntry { kind: TreeEntryKind::File { size, fingerprint }, .. }) =
+            self.paths.file_of(record)
+        else {
+            return self.queue(record).map(|()| None);
         };
         let old = self.old.find(&listed.name)?;
         let is_unchanged = fingerprint.is_some() && old.as_ref() == Some(&listed);
@@ -177,21 +288,15 @@ impl MirrorPass<'_> {
             while let Some(blocks) = self.old.next_blocks()? {
                 self.new.write(&blocks)?;
             }
-            self.progress.n_seen += space_of(&file.metadata()?);
             self.queue(&ArchiveRecord::Unchanged)?;
-            return self.queue(&record);
-        }
-        if fingerprint.is_some() && !self.is_last {
-            write_back(file)?;
-        }
-        if old.is_some() {
+        } else if old.is_some() {
             self.queue(&FileStep::Patch.record(0..0, &[]))?;
         }
-        self.queue(&record)?;
-        self.send_file(file, *size, old.is_some())
+        self.queue(record)?;
+        Ok((!is_unchanged).then_some(WantedFile { size, is_patch: old.is_some(), is_settled: fingerprint.is_some() }))
     }
 
-    fn send_file(&mut self, file: &File, size: u64, is_patch: bool) -> io::Result<()> {
+    fn send_file(&mut self, file: &File, WantedFile { size, is_patch, .. }: WantedFile) -> io::Result<()> {
         let mut position = 0;
         read_blocks(file, 0..size, &|| Ok(()), &mut |offset, bytes| {
             self.send_hole(position..offset, is_patch)?;

@@ -135,8 +135,8 @@ fn a_damaged_copy_and_a_device_are_refused() {
     fs::write(scene.to.join("file"), "wrong").unwrap();
     fs::write(scene.from.join("file"), "right").unwrap();
     assert!(scene.try_pass().unwrap_err().to_string().contains("the copy differs from the file"));
-    assert_eq!(DiskSpace::of_tree(&scene.from, &|| Ok(())).unwrap(), DiskSpace { n_bytes: 4096, n_files: 1 });
+    assert_eq!(space_of_tree(&scene.from, &|| Ok(())).unwrap(), DiskSpace { n_bytes: 4096, n_files: 1 });
     mknod(&scene.from.join("null"), SFlag::S_IFCHR, Mode::S_IRUSR, makedev(1, 3)).unwrap();
-    let refusal = DiskSpace::of_tree(&scene.from, &|| Ok(())).unwrap_err().to_string();
+    let refusal = space_of_tree(&scene.from, &|| Ok(())).unwrap_err().to_string();
     assert!(refusal.contains("\"/null\" is left out: it is a device"), "{refusal}");
 }

@@ -1,10 +1,10 @@
-//! Turns a captured snapshot into the records of a backup, or into a clone.
+//! Turns a captured snapshot into the records of a backup or of a mirror, or into a clone.
 
 use std::{fs::File, io, path::Path};
 
 use super::{KeptContent, KeptFile, TreeSnapshot};
 use crate::{
-    ArchiveRecord, TreeEntry, TreeEntryKind, TreeExtractor, VolumeLink,
+    ArchiveRecord, TreeEntry, TreeEntryKind, TreeExtractor, VolumeLink, about,
     checker::shown,
     copy::checksum,
     descriptors::{open_directory, open_root, pin},
@@ -12,7 +12,63 @@ use crate::{
     walk::{fingerprint, open_pinned},
 };
 
+/// A file as it was captured.
+pub(crate) struct CapturedFile<'a> {
+    snapshot: &'a TreeSnapshot,
+    kept: KeptFile,
+    path: &'a [Vec<u8>],
+}
+
+impl CapturedFile<'_> {
+    /// Fails if the file has no copy, and has changed since the capture.
+    pub fn read(&self, read: &mut dyn FnMut(&File) -> io::Result<()>) -> io::Result<()> {
+        if let Some(copy) = self.kept.copy() {
+            return read(&File::open(self.snapshot.path_of(copy))?);
+        }
+        let changed = || {
+            let shortage = self.snapshot.shortage().map(|why| format!(", and {why}")).unwrap_or_default();
+            io::Error::other(format!("it changed before it was read{shortage}"))
+        };
+        let file = open_below(&self.snapshot.root, self.path).map_err(|_| changed())?;
+        read(&file)?;
+        let has_sum = match self.kept.content {
+            KeptContent::Live(Some(sum)) => sum == checksum(&file, &|| Ok(()))?,
+            _ => true,
+        };
+        if has_sum && fingerprint(&file.metadata()?) == self.kept.version { Ok(()) } else { Err(changed()) }
+    }
+}
+
+type CaptureVisitor<'a> = &'a mut dyn FnMut(ArchiveRecord, Option<CapturedFile<'_>>) -> io::Result<()>;
+
 impl TreeSnapshot {
+    /// Passes on the records of the tree. Only files that were settled have a fingerprint.
+    pub(crate) fn replay(mut self, visit: CaptureVisitor<'_>) -> io::Result<()> {
+        let mut path = Vec::new();
+        for (mut record, kept) in std::mem::take(&mut self.records) {
+            match (&mut record, kept) {
+                (
+                    ArchiveRecord::Entry(TreeEntry { name, kind: TreeEntryKind::File { fingerprint, .. }, .. }),
+                    Some(kept),
+                ) => {
+                    *fingerprint = kept.is_settled.then_some(kept.version);
+                    path.push(name.clone());
+                    let file = CapturedFile { snapshot: &self, kept, path: &path[1..] };
+                    visit(record, Some(file)).map_err(|error| about(shown(&path[1..]))(error))?;
+                    path.pop();
+                    continue;
+                }
+                (ArchiveRecord::Entry(TreeEntry { kind: TreeEntryKind::Directory, name, .. }), _) => {
+                    path.push(name.clone());
+                }
+                (ArchiveRecord::Up, _) => _ = path.pop(),
+                _ => (),
+            }
+            visit(record, None)?;
+        }
+        Ok(())
+    }
+
     /// Sends the tree, all but its end. Returns the first file that had no copy and has changed since the capture.
     pub fn send(mut self, link: &mut VolumeLink, deduplicates: bool) -> io::Result<Option<String>> {
         let mut sender = TreeSender::new(link, std::mem::take(&mut self.known), deduplicates)?;

@@ -13,8 +13,8 @@ use super::exchange::{IssuedTokens, ProviderRelay, digest};
 use crate::{
     client::Client,
     error::{CliError, CliResult, ErrorContext},
-    login::kube_directory,
     os::write_private,
+    paths::kube_directory,
 };
 
 const EXEC_VERSION: &str = "client.authentication.k8s.io/v1";

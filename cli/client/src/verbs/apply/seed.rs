@@ -18,7 +18,7 @@ use crate::{
     error::{CliError, CliResult, ErrorContext},
     manifests::ObjectManifest,
     output::{list, text, with_progress},
-    streams::tar_upload,
+    streams::tar_upload::{self, ScriptLineEnds},
     transactions::MANAGER,
     workloads,
 };
@@ -89,9 +89,9 @@ async fn copy(client: &Client, pods: &Api<'_>, seed: &ComposeSeed, timeout: Dura
     let directory = seed.directory.clone();
     // Not the directory itself: only root could give the volume its owner and mode.
     tar_upload::upload(client, &path, &seed.directory, move |archive| {
-        fs::read_dir(directory)?.try_for_each(|entry| match entry? {
-            entry if entry.file_type()?.is_dir() => archive.append_dir_all(entry.file_name(), entry.path()),
-            entry => archive.append_path_with_name(entry.path(), entry.file_name()),
+        fs::read_dir(directory)?.try_for_each(|entry| {
+            let entry = entry?;
+            tar_upload::append(archive, &entry.path(), entry.file_name().as_ref(), ScriptLineEnds::LineFeeds)
         })
     })
     .await

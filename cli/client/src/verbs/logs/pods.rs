@@ -3,14 +3,14 @@
 use std::{
     cell::RefCell,
     collections::BTreeMap,
-    io::IsTerminal,
+    io::{IsTerminal, Write},
     rc::Rc,
     time::{Duration, Instant},
 };
 
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::Value;
-use tokio::{io::AsyncWriteExt, sync::watch, task::LocalSet};
+use tokio::{sync::watch, task::LocalSet};
 
 use super::{
     Logs,
@@ -31,7 +31,7 @@ const CONTAINERS_MAX: usize = 1_000;
 const TRIES_MAX: usize = 60;
 
 pub async fn print_merged(logs: Logs, client: &Client, namespace: &str) -> CliResult {
-    crate::os::fd_limit::raise_limit();
+    crate::os::allow_many_connections();
     let selection = match (&logs.labels, logs.what.as_deref().unwrap_or_default()) {
         (Some(labels), _) => PodSelection::labelled(labels),
         (None, what) if logs.is_of_all_pods() => PodSelection::of(what, client, namespace).await?,
@@ -71,8 +71,6 @@ pub async fn print_merged(logs: Logs, client: &Client, namespace: &str) -> CliRe
 
 /// Writes from another thread, so that a slow consumer does not keep the streams from being read.
 async fn print(session: &LogSession, merge: &RefCell<LogMerge>, follows: bool) -> CliResult {
-    let stdout = std::os::fd::AsFd::as_fd(&std::io::stdout()).try_clone_to_owned().context("standard output")?;
-    let mut out = tokio::fs::File::from_std(stdout.into());
     loop {
         let batch = merge.borrow_mut().batch().context("failed to read a temporary file")?;
         if batch.is_empty() {
@@ -82,7 +80,11 @@ async fn print(session: &LogSession, merge: &RefCell<LogMerge>, follows: bool) -
             session.has_news.notified().await;
             continue;
         }
-        match out.write_all(&batch).await.and(out.flush().await) {
+        let write = move || {
+            let mut out = crate::os::stream_output(std::io::stdout());
+            out.write_all(&batch).and_then(|()| out.flush())
+        };
+        match tokio::task::spawn_blocking(write).await.context("failed to write the logs")? {
             Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => return Ok(()),
             written => written.context("failed to write the logs")?,
         }

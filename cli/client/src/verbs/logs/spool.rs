@@ -4,7 +4,10 @@
 //! streams, and its heartbeats, over one HTTP/2 connection with one window. So what does not fit a small buffer goes to
 //! a temporary file.
 
-use std::{fs::File, io, os::unix::fs::FileExt};
+use std::{
+    fs::File,
+    io::{self, Read, Seek, SeekFrom, Write},
+};
 
 use bytes::{Bytes, BytesMut};
 
@@ -26,11 +29,12 @@ impl LineSpool {
             self.memory.extend_from_slice(lines);
             return Ok(());
         }
-        let file = match &self.file {
+        let file = match &mut self.file {
             Some(file) => file,
             None => self.file.insert(tempfile::tempfile()?),
         };
-        file.write_all_at(lines, self.written)?;
+        file.seek(SeekFrom::Start(self.written))?;
+        file.write_all(lines)?;
         self.written += lines.len() as u64;
         Ok(())
     }
@@ -42,11 +46,12 @@ impl LineSpool {
             if let Some(end) = self.memory[searched..].iter().position(|byte| *byte == b'\n') {
                 return Ok(Some(self.memory.split_to(searched + end + 1).freeze()));
             }
-            let Some(file) = self.file.as_ref().filter(|_| self.written > 0) else { return Ok(None) };
+            let Some(file) = self.file.as_mut().filter(|_| self.written > 0) else { return Ok(None) };
             searched = self.memory.len();
             let n_bytes = (self.written - self.read).min(MEMORY_BYTES as u64);
             self.memory.resize(searched + n_bytes as usize, 0);
-            file.read_exact_at(&mut self.memory[searched..], self.read)?;
+            file.seek(SeekFrom::Start(self.read))?;
+            file.read_exact(&mut self.memory[searched..])?;
             self.read += n_bytes;
             if self.read == self.written {
                 file.set_len(0)?;

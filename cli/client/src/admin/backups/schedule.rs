@@ -5,16 +5,16 @@ use copepod_api::{
     ClusterLevel,
     backups::{BackupScheduleOptions, BackupScheduleSpec},
 };
-use copepod_client::{
-    client::{Api, Client, Global, connect},
-    error::{CliError, CliResult, refused},
-};
 use kube_core::params::{Patch, PatchParams};
 use serde_json::json;
 
 use super::{
-    location::RepositoryArgs,
     options::{BackupOptionArgs, cluster_level},
+    repository::RepositoryArgs,
+};
+use crate::{
+    client::{Api, Client, Global, connect},
+    error::{CliError, CliResult, refused},
 };
 
 const KEEP_DEFAULT: u32 = 14;

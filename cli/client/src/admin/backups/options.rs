@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use clap::{Args, value_parser};
 use copepod_api::{ClusterLevel, time::parse_duration_flag};
-use copepod_client::{
+use k8s_openapi::api::core::v1::ConfigMap;
+
+use crate::{
     client::Client,
     error::{CliResult, ErrorContext},
 };
-use k8s_openapi::api::core::v1::ConfigMap;
 
 /// Each of a namespace's hooks may take an hour, and nobody waits a day for a backup.
 const HOOK_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -53,7 +54,7 @@ fn hook_timeout(text: &str) -> Result<Duration, String> {
 pub async fn cluster_level(client: &Client) -> CliResult<ClusterLevel> {
     let stored = match client.api::<ConfigMap>(ClusterLevel::NAMESPACE).get(ClusterLevel::CONFIG_MAP).await? {
         Err(status) if status.code() == 404 => return Ok(ClusterLevel::ONE),
-        Err(status) if status.code() == 403 => return Err(super::location::for_administrators(status)),
+        Err(status) if status.code() == 403 => return Err(super::for_administrators(status)),
         stored => stored?,
     };
     let level = stored["data"][ClusterLevel::KEY].as_str().unwrap_or_default();

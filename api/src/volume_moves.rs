@@ -4,7 +4,13 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::DiskSpace;
+/// What a tree takes of a disk, or what a disk has room for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct DiskSpace {
+    pub n_bytes: u64,
+    pub n_files: u64,
+}
 
 /// Names either claims or nodes.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -49,4 +55,13 @@ pub enum MoveReport {
     Alive,
     Done(String),
     Failed(String),
+}
+
+/// A size for people: `12.3 MiB`.
+pub fn size_for_people(n_bytes: u64) -> String {
+    let units = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
+    match units.into_iter().find(|(_, bits)| n_bytes >> bits > 0) {
+        Some((unit, bits)) => format!("{:.1} {unit}", n_bytes as f64 / (1_u64 << bits) as f64),
+        None => format!("{n_bytes} bytes"),
+    }
 }

@@ -1,0 +1,47 @@
+//! The verbs of `copepod backup` about schedules, which servers carry out, and the flags that other backups share with them.
+
+mod options;
+mod repository;
+mod schedule;
+
+use clap::Subcommand;
+use copepod_api::{Status, backups::ClaimSelector};
+
+pub use self::{
+    options::{BackupOptionArgs, cluster_level},
+    repository::RepositoryArgs,
+};
+use crate::{
+    client::Global,
+    error::{CliError, CliResult, ErrorContext},
+};
+
+#[derive(Subcommand)]
+pub enum ScheduleCommand {
+    /// Create or update a schedule, which by default saves all volumes and the pushed images in use
+    #[command(after_help = "Examples:\n  copepod backup schedule nightly /backups/ --cron '0 3 * * *'")]
+    Schedule(Box<schedule::ScheduleArgs>),
+    /// Resume a schedule that is suspended, as all are after a restore
+    #[command(after_help = "Examples:\n  copepod backup resume nightly")]
+    Resume {
+        /// The name of the BackupSchedule
+        name: String,
+    },
+}
+
+pub async fn run(command: ScheduleCommand, global: &Global) -> CliResult {
+    match command {
+        ScheduleCommand::Schedule(wanted) => schedule::run(*wanted, global).await,
+        ScheduleCommand::Resume { name } => schedule::resume(&name, global).await,
+    }
+}
+
+pub fn selector(text: Option<&str>, global: &Global) -> CliResult<Option<ClaimSelector>> {
+    text.filter(|text| *text != "none")
+        .map(|text| ClaimSelector::parse(text, global.namespace.as_deref()).context("--volumes"))
+        .transpose()
+}
+
+pub fn for_administrators(refusal: Status) -> CliError {
+    CliError::from(refusal).hint("backups and restores need an admin.kubeconfig; no role is enough")
+}

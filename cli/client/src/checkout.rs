@@ -1,0 +1,170 @@
+//! The files of a Windows checkout, as a Linux checkout of the same commit has them.
+//!
+//! Windows has no modes, and Git writes CRLF there. Copied as they are, scripts would not run, and a project would
+//! differ from the one that a teammate has applied. Git's index has each file's mode and the hash of what was committed.
+//! For other files, the content decides. On Linux and macOS, files are taken as they are.
+
+mod git_index;
+
+use std::{
+    cell::RefCell,
+    collections::BTreeMap,
+    fs::{File, Metadata},
+    io::{self, Read},
+    path::{Path, PathBuf},
+    rc::Rc,
+};
+
+use git_index::{GitIndex, IndexEntry};
+
+use crate::os;
+
+const PLAIN: u32 = 0o644;
+const EXECUTABLE: u32 = 0o755;
+
+/// Enough for the first line of a script.
+const HEAD_BYTES: u64 = 256;
+
+/// Remembers the indexes that it has read.
+#[derive(Default)]
+pub struct Checkout(RefCell<BTreeMap<PathBuf, Rc<GitIndex>>>);
+
+impl Checkout {
+    /// The mode and the content that a container is to see. `path` is canonical.
+    pub fn file(&self, path: &Path, metadata: &Metadata, content: Vec<u8>) -> io::Result<(u32, Vec<u8>)> {
+        match os::file_mode(metadata) {
+            Some(mode) => Ok((mode, content)),
+            None => as_on_linux(self.entry(path).as_ref(), content),
+        }
+    }
+
+    /// The mode of a file on a system that has none.
+    pub fn mode(&self, path: &Path) -> io::Result<u32> {
+        Ok(mode(self.entry(path).as_ref(), &head(path)?))
+    }
+
+    /// The tracked scripts below a directory that cannot start on Linux, as their first line ends with CRLF.
+    pub fn scripts_with_crlf(&self, directory: &Path) -> Vec<PathBuf> {
+        let Some((top, index)) = self.index_for(directory) else { return Vec::new() };
+        let paths = index.paths().map(|path| top.join(path)).filter(|path| path.starts_with(directory));
+        paths.filter(|path| head(path).is_ok_and(|head| is_script_with_crlf(&head))).collect()
+    }
+
+    /// Whether Git has the file as a script that is not executable, as it records every new file on Windows.
+    pub fn is_idle_script(&self, path: &Path, content: &[u8]) -> bool {
+        content.starts_with(b"#!") && self.entry(path).is_some_and(|entry| !entry.is_executable())
+    }
+
+    fn entry(&self, path: &Path) -> Option<IndexEntry> {
+        let (top, index) = self.index_for(path)?;
+        index.get(&copepod_compose::with_slashes(path.strip_prefix(top).ok()?)).cloned()
+    }
+
+    fn index_for<'a>(&self, path: &'a Path) -> Option<(&'a Path, Rc<GitIndex>)> {
+        let top = path.ancestors().find(|directory| directory.join(".git").exists())?;
+        let mut indexes = self.0.borrow_mut();
+        let index = indexes.entry(top.to_owned()).or_insert_with(|| {
+            Rc::new(GitIndex::of_checkout(top).unwrap_or_else(|error| {
+                eprintln!("warning: cannot read Git's index in {}: {error}; file modes are guessed", top.display());
+                GitIndex::default()
+            }))
+        });
+        Some((top, index.clone()))
+    }
+}
+
+pub fn head(path: &Path) -> io::Result<Vec<u8>> {
+    let mut head = Vec::new();
+    File::open(path)?.take(HEAD_BYTES).read_to_end(&mut head).map(|_| head)
+}
+
+pub fn is_script_with_crlf(head: &[u8]) -> bool {
+    head.starts_with(b"#!") && head.split(|byte| *byte == b'\n').next().is_some_and(|line| line.ends_with(b"\r"))
+}
+
+fn as_on_linux(entry: Option<&IndexEntry>, content: Vec<u8>) -> io::Result<(u32, Vec<u8>)> {
+    if entry.is_some_and(|entry| entry.is_link() && entry.has_content(&content)) {
+        return Err(io::Error::other(
+            "it is a symlink in Git, and a plain file here; check it out with `git config core.symlinks true`",
+        ));
+    }
+    let mode = mode(entry, &content);
+    let is_as_committed = entry.is_some_and(|entry| entry.has_content(&content));
+    Ok((mode, if is_as_committed || !is_text(&content) { content } else { with_line_feeds(&content) }))
+}
+
+fn mode(entry: Option<&IndexEntry>, head: &[u8]) -> u32 {
+    let is_program = || head.starts_with(b"#!") || head.starts_with(b"\x7fELF");
+    let entry = entry.filter(|entry| !entry.is_link());
+    if entry.map_or_else(is_program, IndexEntry::is_executable) { EXECUTABLE } else { PLAIN }
+}
+
+/// As Git decides it: no zero byte, no CR without LF, and hardly any other control characters.
+fn is_text(content: &[u8]) -> bool {
+    let has_lone_cr = content.split(|byte| *byte == b'\r').skip(1).any(|after| !after.starts_with(b"\n"));
+    let is_odd = |byte: &&u8| byte.is_ascii_control() && !b"\x08\t\n\x0c\r\x1b".contains(byte);
+    !has_lone_cr && !content.contains(&0) && content.iter().filter(is_odd).count() <= content.len() / 128
+}
+
+pub fn with_line_feeds(text: &[u8]) -> Vec<u8> {
+    let is_kept = |(index, byte): &(usize, &u8)| **byte != b'\r' || text.get(index + 1) != Some(&b'\n');
+    text.iter().enumerate().filter(is_kept).map(|(_, byte)| *byte).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, process::Command};
+
+    use super::*;
+
+    #[test]
+    fn without_git_the_content_decides() {
+        let seen = |content: &[u8]| as_on_linux(None, content.to_vec()).unwrap();
+        assert_eq!(seen(b"#!/bin/sh\r\nexit\r\n"), (EXECUTABLE, b"#!/bin/sh\nexit\n".to_vec()));
+        assert_eq!(seen(b"a = 1\r\n"), (PLAIN, b"a = 1\n".to_vec()));
+        assert_eq!(seen(b"\x7fELF\0\r\n"), (EXECUTABLE, b"\x7fELF\0\r\n".to_vec()));
+        for binary in [&b"\x89PNG\r\n\x1a\n"[..], b"a\rb\r\n", b"a\0\r\n\0"] {
+            assert_eq!(seen(binary), (PLAIN, binary.to_vec()));
+        }
+    }
+
+    #[test]
+    fn a_checkout_with_crlf_gives_what_was_committed() {
+        let committed = [
+            ("bin/start", "#!/bin/sh\nexit\n", EXECUTABLE),
+            ("bin/start-without-first-line", "exit\n", EXECUTABLE),
+            ("init/sourced.sh", "#!/bin/sh\nexit\n", PLAIN),
+            ("mail.txt", "meant\r\nto have CRLF\r\n", PLAIN),
+        ];
+        let directory = tempfile::tempdir().unwrap();
+        let top = os::canonical(directory.path()).unwrap();
+        let git = |arguments: &str| {
+            let output = Command::new("git").args(arguments.split(' ')).current_dir(&top).output().unwrap();
+            assert!(output.status.success(), "git {arguments}: {output:?}");
+        };
+        git("init");
+        for (name, text, mode) in committed {
+            fs::create_dir_all(top.join(name).parent().unwrap()).unwrap();
+            fs::write(top.join(name), text).unwrap();
+            git(&format!("-c core.autocrlf=false add --chmod={}x {name}", if mode == PLAIN { '-' } else { '+' }));
+            fs::remove_file(top.join(name)).unwrap();
+        }
+        git("-c core.autocrlf=true checkout-index --all");
+        // An entry with extended flags.
+        fs::write(top.join("added"), "").unwrap();
+        for change in ["update-index --index-version 2", "add --intent-to-add added", "update-index --index-version 4"]
+        {
+            git(change);
+            let checkout = Checkout::default();
+            for (name, text, mode) in committed {
+                let path = top.join(name);
+                let here = fs::read(&path).unwrap();
+                assert!(here.ends_with(b"\r\n"));
+                assert_eq!(checkout.is_idle_script(&path, &here), name == "init/sourced.sh");
+                let seen = as_on_linux(checkout.entry(&path).as_ref(), here).unwrap();
+                assert_eq!(seen, (mode, text.as_bytes().to_vec()), "{name} after {change}");
+            }
+            assert_eq!(checkout.scripts_with_crlf(&top.join("bin")), [top.join("bin/start")]);
+        }
+    }
+}

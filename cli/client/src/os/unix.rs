@@ -1,0 +1,115 @@
+//! The client on Linux and macOS.
+
+use std::{
+    fs::Metadata,
+    io::{self, IsTerminal, Read, Write},
+    os::{fd::AsFd, unix::fs::MetadataExt},
+    path::{Path, PathBuf},
+};
+
+use copepod_base::task;
+use futures::{Stream, stream};
+use jiff::tz::TimeZone;
+use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio_util::sync::CancellationToken;
+
+use crate::error::{CliResult, ErrorContext};
+
+/// For every command but a daemon: it ends in silence when nobody reads its output.
+pub fn prepare_process() {
+    super::sigpipe::install_handler();
+}
+
+pub fn allow_many_connections() {
+    super::fd_limit::raise_limit();
+}
+
+/// A token that is cancelled on SIGTERM or SIGINT.
+pub fn stop_on_signal() -> CancellationToken {
+    let stop = CancellationToken::new();
+    for kind in [SignalKind::terminate(), SignalKind::interrupt()] {
+        let stop = stop.clone();
+        if let Ok(mut signals) = signal(kind) {
+            task::essential_until_done("stop signal", async move {
+                signals.recv().await;
+                stop.cancel();
+            });
+        }
+    }
+    stop
+}
+
+pub fn host_name() -> CliResult<String> {
+    let name = nix::unistd::gethostname().context("failed to read the hostname")?;
+    Ok(name.to_string_lossy().to_lowercase())
+}
+
+pub fn home_directory() -> Option<PathBuf> {
+    std::env::var_os("HOME").filter(|home| !home.is_empty()).map(PathBuf::from)
+}
+
+pub fn system_zone() -> Option<TimeZone> {
+    TimeZone::tzif("Local", &std::fs::read("/etc/localtime").ok()?).ok()
+}
+
+/// The absolute path without links, in a form that people and other programs read.
+pub fn canonical(path: &Path) -> io::Result<PathBuf> {
+    path.canonicalize()
+}
+
+/// `None` on a system whose files have no mode.
+pub fn file_mode(metadata: &Metadata) -> Option<u32> {
+    Some(metadata.mode())
+}
+
+/// Raw mode of the terminal, which passes on every key. Dropping it restores the terminal.
+pub struct RawMode(Termios);
+
+impl RawMode {
+    /// `None` if standard input is no terminal.
+    pub fn begin() -> Option<RawMode> {
+        let stdin = io::stdin();
+        if !stdin.is_terminal() {
+            return None;
+        }
+        let before = tcgetattr(stdin.as_fd()).ok()?;
+        let mut raw = before.clone();
+        cfmakeraw(&mut raw);
+        tcsetattr(stdin.as_fd(), SetArg::TCSANOW, &raw).ok()?;
+        Some(RawMode(before))
+    }
+}
+
+impl Drop for RawMode {
+    fn drop(&mut self) {
+        let _ = tcsetattr(io::stdin().as_fd(), SetArg::TCSANOW, &self.0);
+    }
+}
+
+/// Reads standard input, also in raw mode.
+pub fn read_input(buffer: &mut [u8]) -> io::Result<usize> {
+    io::stdin().read(buffer)
+}
+
+/// Standard output or standard error, for bytes that need not be text.
+pub fn stream_output(output: impl Write + IsTerminal) -> impl Write {
+    output
+}
+
+/// Columns and rows.
+pub fn terminal_size() -> Option<(u16, u16)> {
+    // SAFETY: winsize is plain data, for which zeros are valid; the call writes only to it.
+    let (size, done) = unsafe {
+        let mut size: nix::libc::winsize = std::mem::zeroed();
+        let done = nix::libc::ioctl(nix::libc::STDIN_FILENO, nix::libc::TIOCGWINSZ, &mut size);
+        (size, done)
+    };
+    (done == 0 && size.ws_col > 0).then_some((size.ws_col, size.ws_row))
+}
+
+/// Yields whenever the terminal's size may have changed.
+pub fn window_changes() -> impl Stream<Item = ()> {
+    let mut changes = signal(SignalKind::window_change()).ok();
+    stream::poll_fn(move |context| changes.as_mut().map_or(None.into(), |changes| changes.poll_recv(context)))
+}

@@ -1,0 +1,259 @@
+//! `copepod install --ssh`: sets up a machine from another one, on any system.
+//!
+//! It opens one root shell there (`shell.rs`), looks at what the machine has (`machine.rs`), brings a binary if it has
+//! none (`binary.rs`), and runs the machine's own `copepod install` with the flags that are not about SSH
+//! (`command_line.rs`). Tokens, passwords and keys travel only in the shell's input and output.
+
+mod binary;
+mod command_line;
+mod machine;
+mod shell;
+
+use copepod_identity::{JoinTokens, JoiningRole, fingerprints};
+use serde_json::Value;
+
+pub use self::command_line::{InstalledRole, RemoteInstall, SshArgs};
+use self::{
+    machine::RemoteMachine,
+    shell::{RootShell, quoted},
+};
+use crate::{
+    client::{Client, Global, KubeconfigUpdate, connect, join_token, warn_if_not_preferred},
+    error::{CliError, CliResult, ErrorContext},
+    flags::{SERVER_PORT, host_and_port},
+    os::stop_on_signal,
+    output::{list, plain},
+};
+
+/// The user of an `admin.kubeconfig`, after whom its context is named.
+const ADMIN: &str = "admin";
+
+/// The cluster that the machine is to join.
+struct JoinedCluster {
+    /// As the machine reaches it.
+    server: String,
+    fingerprints: Vec<String>,
+    admission: JoinAdmission,
+}
+
+enum JoinAdmission {
+    Given(String),
+    CreatedBy(Client),
+}
+
+/// What has been done so far, for the message of a failure.
+struct InstallProgress {
+    destination: String,
+    steps: Vec<String>,
+}
+
+impl InstallProgress {
+    fn done(&mut self, step: String) {
+        println!("{}: {}", self.destination, plain(&step));
+        self.steps.push(step);
+    }
+
+    fn explain(&self, mut failure: CliError) -> CliError {
+        failure.message += &match self.steps.is_empty() {
+            true => format!("\nnothing was changed on {}", self.destination),
+            false => format!("\ndone on {} before that:\n  {}", self.destination, self.steps.join("\n  ")),
+        };
+        failure.hint.get_or_insert_with(|| "remove the cause, and run the same command again".to_owned());
+        failure
+    }
+}
+
+pub async fn run(wanted: RemoteInstall, global: Global) -> CliResult {
+    let global = Global { kubeconfig: wanted.kubeconfig.clone(), context: wanted.context.clone(), ..global };
+    let mut progress = InstallProgress { destination: wanted.destination().to_owned(), steps: Vec::new() };
+    let stop = stop_on_signal();
+    let installed = stop.run_until_cancelled(install(&wanted, &global, &mut progress)).await;
+    installed.unwrap_or_else(|| Err(CliError::new("interrupted"))).map_err(|failure| progress.explain(failure))
+}
+
+async fn install(wanted: &RemoteInstall, global: &Global, progress: &mut InstallProgress) -> CliResult {
+    // What can fail on this side fails before the machine is touched.
+    let cluster = cluster_to_join(wanted, global).await?;
+    if cluster.is_none() {
+        KubeconfigUpdate::of_user(global)?;
+    }
+    let mut shell = RootShell::open(wanted.destination(), &wanted.ssh.ssh_options).await?;
+    let machine = RemoteMachine::examine(&mut shell).await?;
+    check_membership(wanted, &machine, cluster.as_ref())?;
+    let program = match &machine.program {
+        Some(program) => {
+            let version = shell.output(&format!("{} --version", quoted(program))).await?;
+            println!(
+                "{}: keeping {program} ({}); `copepod upgrade` changes the version",
+                shell.destination,
+                plain(&version)
+            );
+            program.clone()
+        }
+        None => binary::bring(&mut shell, machine.architecture, wanted.ssh.release.as_deref()).await?,
+    };
+
+    let mut command = vec![program.clone(), "install".to_owned(), wanted.role.name().to_owned()];
+    command.extend(wanted.passed.iter().cloned());
+    let mut token = None;
+    match &cluster {
+        Some(cluster) => {
+            let flag = if wanted.role == InstalledRole::Agent { "--server" } else { "--join" };
+            command.extend([flag.to_owned(), cluster.server.clone()]);
+            // A node that was deleted needs one to return.
+            if wanted.role == InstalledRole::Agent || machine.admin.is_none() {
+                token = Some(cluster.token(wanted.role).await?);
+            }
+        }
+        None if machine.admin.is_some() => (),
+        None => println!("{}: creating a new cluster; with --join, it would join an existing one", shell.destination),
+    }
+    run_installer(&mut shell, &command, token.as_deref(), progress).await?;
+
+    let what = wanted.role.running();
+    match cluster {
+        Some(cluster) => {
+            progress.done(format!("{what} at boot, in the cluster at {}", cluster.server));
+            if wanted.role != InstalledRole::Server {
+                println!("open UDP 8471 to 8473 between the nodes for pod traffic (8473 is WireGuard)");
+            }
+            Ok(())
+        }
+        None => {
+            progress.done(format!("{what} at boot"));
+            add_context(&mut shell, &program, wanted, global, progress).await
+        }
+    }
+}
+
+/// `None` if the machine gets a cluster of its own, or stays in the one that it has.
+async fn cluster_to_join(wanted: &RemoteInstall, global: &Global) -> CliResult<Option<JoinedCluster>> {
+    let Some(server) = wanted.server_to_join()? else { return Ok(None) };
+    if let Some(token) = &wanted.token {
+        let missing = || CliError::new("--token needs the address of a server").hint("pass it with --server or --join");
+        let fingerprints = vec![JoinTokens::parse(token).context("--token")?.fingerprint];
+        let server = server.ok_or_else(missing)?;
+        return Ok(Some(JoinedCluster { server, fingerprints, admission: JoinAdmission::Given(token.clone()) }));
+    }
+    let client = connect(global).await?;
+    let status = client.get("/copepod/v1/server").await?.map_err(|refusal| {
+        CliError::from(refusal).hint(format!(
+            "the context for {} must be that of a Copepod administrator; choose another with --context, or pass --token",
+            client.address()
+        ))
+    })?;
+    // The kubeconfig's address may be a tunnel, or a name that only this machine knows.
+    let server = server.or_else(|| advertised(&status)).unwrap_or_else(|| client.address().to_owned());
+    let fingerprints = fingerprints(client.authority_pem());
+    Ok(Some(JoinedCluster { server, fingerprints, admission: JoinAdmission::CreatedBy(client) }))
+}
+
+/// The address that the server which answers has for other machines.
+fn advertised(status: &Value) -> Option<String> {
+    let own = list(&status["members"]).iter().find(|member| member["name"] == status["name"]);
+    status["address"].as_str().or_else(|| own?["address"].as_str()).map(str::to_owned)
+}
+
+impl JoinedCluster {
+    async fn token(&self, role: InstalledRole) -> CliResult<String> {
+        let role = if role == InstalledRole::Agent { JoiningRole::Node } else { JoiningRole::Server };
+        match &self.admission {
+            JoinAdmission::Given(token) => Ok(token.clone()),
+            JoinAdmission::CreatedBy(client) => join_token::for_now(client, role).await,
+        }
+    }
+}
+
+/// A machine stays in its cluster. Its services would otherwise get the settings of another, or seem to have joined it.
+fn check_membership(wanted: &RemoteInstall, machine: &RemoteMachine, cluster: Option<&JoinedCluster>) -> CliResult {
+    let destination = wanted.destination();
+    let leave = "remove it from its cluster, and run `copepod uninstall` on it";
+    let Some(cluster) = cluster else {
+        return match machine.node_ca.is_some() && machine.admin.is_none() {
+            true => Err(CliError::new(format!("{destination} is a node of a cluster, and cannot create another"))
+                .hint(format!("to make it a server of that cluster, pass --join; otherwise {leave}"))),
+            false => Ok(()),
+        };
+    };
+    let mut authorities =
+        machine.node_ca.as_deref().into_iter().chain(machine.admin.as_ref().map(Client::authority_pem));
+    match authorities.all(|pem| fingerprints(pem).iter().any(|own| cluster.fingerprints.contains(own))) {
+        true => Ok(()),
+        false => Err(CliError::new(format!("{destination} belongs to another cluster than {}", cluster.server))
+            .hint(format!("choose its cluster with --context; or {leave}"))),
+    }
+}
+
+/// The machine's warnings and errors are shown as they come. Its advice is for somebody who sits at it.
+async fn run_installer(
+    shell: &mut RootShell,
+    command: &[String],
+    token: Option<&str>,
+    progress: &mut InstallProgress,
+) -> CliResult {
+    println!("{}: checking the machine and starting its services", shell.destination);
+    let before = machine::installed_files(shell).await?;
+    let variable = token.map(|token| format!("COPEPOD_TOKEN={} ", quoted(token))).unwrap_or_default();
+    let command = command.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" ");
+    progress.steps.push("started `copepod install`, whose result is unknown".to_owned());
+    let has_succeeded = shell.run(&format!("{variable}{command}")).await?.is_some();
+    let after = machine::installed_files(shell).await?;
+    progress.steps.pop();
+    if has_succeeded {
+        return Ok(());
+    }
+    progress.steps.extend(after.difference(&before).map(|(path, _)| format!("wrote {path}")));
+    let failure = CliError::new(format!("`copepod install` failed on {}", shell.destination));
+    Err(match after == before {
+        true => failure,
+        false => failure.hint(format!(
+            "remove the cause, and run the same command again; to remove Copepod and its data instead: ssh -t {} sudo {}",
+            shell.destination, "copepod uninstall"
+        )),
+    })
+}
+
+async fn add_context(
+    shell: &mut RootShell,
+    program: &str,
+    wanted: &RemoteInstall,
+    global: &Global,
+    progress: &mut InstallProgress,
+) -> CliResult {
+    let advertised = machine::admin(shell, Some(program)).await?;
+    let advertised = advertised.ok_or_else(|| CliError::new("the server has written no admin.kubeconfig"))?;
+    // A cloud machine often knows only its private address, so the way of SSH comes first.
+    let port = advertised.address().rsplit(':').next().and_then(|port| port.parse().ok()).unwrap_or(SERVER_PORT);
+    let host = shell::host_name(wanted.destination(), &wanted.ssh.ssh_options).await;
+    let as_by_ssh = host.and_then(|host| host_and_port(&host, port).ok()).map(|it| advertised.at(&it)).transpose()?;
+    let candidates: Vec<Client> = as_by_ssh.into_iter().chain([advertised]).collect();
+    let mut reachable = None;
+    for candidate in &candidates {
+        if candidate.is_reachable().await {
+            reachable = Some(candidate);
+            break;
+        }
+    }
+    let client = reachable.ok_or_else(|| {
+        let addresses: Vec<&str> = candidates.iter().map(Client::address).collect();
+        CliError::new(format!("the API cannot be reached at {}, so no context was added", addresses.join(" or at ")))
+            .hint(format!("open TCP port {port} for this machine, and run the same command again"))
+    })?;
+    client.get("/copepod/v1/server").await??;
+
+    // Read only now: another command may have changed the file meanwhile.
+    let kubeconfig = KubeconfigUpdate::of_user(global)?;
+    let path = kubeconfig.path.clone();
+    let former = kubeconfig.current_context().map(str::to_owned);
+    let namespace = kubeconfig.namespace_of(client, ADMIN).map(str::to_owned);
+    let context = kubeconfig.add_with_certificate(client, ADMIN, namespace.as_deref())?;
+    progress.done(format!("{context} is now the current context of {}", path.display()));
+    if let Some(former) = former.filter(|former| *former != context) {
+        println!("the context before it is still there: --context {}", plain(&former));
+    }
+    warn_if_not_preferred(global, &path);
+    println!("  copepod get nodes");
+    println!("  copepod install agent --ssh USER@HOST            # to add a node");
+    println!("  copepod install both --ssh USER@HOST --join      # to add a server that also runs pods");
+    Ok(())
+}

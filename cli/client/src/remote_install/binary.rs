@@ -1,0 +1,66 @@
+//! Chooses the Linux binary for a machine, and copies it there.
+
+use std::io::Cursor;
+
+use copepod_binaries::{read_build, sha256};
+
+use super::shell::{RootShell, quoted};
+use crate::{
+    error::{CliError, CliResult, ErrorContext},
+    output::plain,
+    release_files,
+};
+
+/// Where the files of this build's release are published, and the minisign key that signs them. `.ci/release` sets both.
+const BUILT_IN_URL: Option<&str> = option_env!("COPEPOD_RELEASE_URL");
+const BUILT_IN_KEY: Option<&str> = option_env!("COPEPOD_RELEASE_KEY");
+
+/// The directory goes when the shell ends, also by a broken connection. `/tmp` often forbids programs.
+const CREATE_DIRECTORY: &str = "staging=$(mktemp -d /var/lib/copepod-install.XXXXXX) \
+    && trap 'rm -rf \"$staging\"' EXIT && trap exit HUP INT PIPE TERM && echo \"$staging\"";
+
+/// Returns the path of a temporary copy that runs on the machine. `copepod install` gives it its place.
+pub async fn bring(shell: &mut RootShell, architecture: &str, release: Option<&str>) -> CliResult<String> {
+    let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+    let built_in = |value: Option<&str>| value.filter(|value| !value.is_empty()).map(str::to_owned);
+    let named = release.map(str::to_owned).or_else(|| variable("COPEPOD_RELEASE_URL"));
+    let key = variable("COPEPOD_RELEASE_KEY").or_else(|| built_in(BUILT_IN_KEY));
+    let path = shell.output(CREATE_DIRECTORY).await? + "/copepod";
+    let mut lack = format!("this build has no binary for Linux on {architecture}, and knows no release");
+    if named.is_none()
+        && let Some(own) = own_binary(architecture).await?
+    {
+        if copy(shell, "this binary", &own, &path).await? {
+            return Ok(path);
+        }
+        lack = format!("this binary does not run on {}, which may lack its libraries", shell.destination);
+    }
+    let hint = format!("pass a release's directory, URL or copepod_VERSION_{architecture}.tar.gz with --release");
+    let place = named.or_else(|| built_in(BUILT_IN_URL)).ok_or_else(|| CliError::new(lack).hint(&hint))?;
+    let file = release_files::read_verified(&place, architecture, key.as_deref()).await?;
+    match copy(shell, &file.name, &file.bytes, &path).await? {
+        true => Ok(path),
+        false => Err(CliError::new(format!("{} does not run on {}", file.name, shell.destination)).hint(hint)),
+    }
+}
+
+/// `None` if this program is for another system or architecture.
+async fn own_binary(architecture: &str) -> CliResult<Option<Vec<u8>>> {
+    let path = std::env::current_exe().context("failed to find the copepod binary")?;
+    let bytes = tokio::fs::read(&path).await.context(path.display())?;
+    let fits = read_build(&mut Cursor::new(&bytes)).is_ok_and(|build| build.architecture == architecture);
+    Ok(fits.then_some(bytes))
+}
+
+/// Whether the copy runs.
+async fn copy(shell: &mut RootShell, name: &str, bytes: &[u8], path: &str) -> CliResult<bool> {
+    let expected = sha256(bytes).context(name)?;
+    shell.upload(bytes, path).await?;
+    let path = quoted(path);
+    if !shell.output(&format!("sha256sum {path}")).await?.starts_with(&expected) {
+        return Err(CliError::new(format!("the binary was damaged on its way to {}", shell.destination)));
+    }
+    let Some(version) = shell.run(&format!("chmod 755 {path} && {path} --version")).await? else { return Ok(false) };
+    println!("{}: copied {name} ({}), SHA-256 {expected}", shell.destination, plain(&version));
+    Ok(true)
+}

@@ -1,0 +1,91 @@
+//! What a machine already has of Copepod, as a root shell on it finds out. Its version may be an earlier one.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use super::shell::{RootShell, quoted};
+use crate::{
+    client::Client,
+    error::{CliError, CliResult, ErrorContext},
+    paths::{AGENT_DIR, ETC, SERVER_DIR},
+};
+
+/// The program of its services, or else one that a package or `install.sh` has put there.
+const FIND_PROGRAM: &str = "for program in \
+    $(systemctl cat copepod-server copepod-agent 2>/dev/null | sed -n 's/^ExecStart=\\(\\/[^ ]*copepod\\) .*/\\1/p') \
+    /usr/bin/copepod /usr/local/bin/copepod; do if [ -x \"$program\" ]; then echo \"$program\"; break; fi; done";
+
+pub struct RemoteMachine {
+    pub architecture: &'static str,
+    pub program: Option<String>,
+    /// Of its server, if that has a cluster.
+    pub admin: Option<Client>,
+    /// The CAs that its agent trusts, if that has joined a cluster.
+    pub node_ca: Option<String>,
+}
+
+impl RemoteMachine {
+    pub async fn examine(shell: &mut RootShell) -> CliResult<RemoteMachine> {
+        let destination = shell.destination.clone();
+        let architecture = match shell.output("uname -sm").await?.as_str() {
+            "Linux x86_64" => "amd64",
+            "Linux aarch64" => "arm64",
+            other => {
+                return Err(CliError::new(format!("{destination} runs {other}"))
+                    .hint("servers and nodes need Linux on x86-64 or arm64"));
+            }
+        };
+        if shell.run("test -d /run/systemd/system").await?.is_none() {
+            return Err(CliError::new(format!("{destination} does not run systemd"))
+                .hint("start `copepod server` or `copepod agent` there with its own process supervisor"));
+        }
+        let program = Some(shell.output(FIND_PROGRAM).await?).filter(|program| !program.is_empty());
+        let admin = admin(shell, program.as_deref()).await?;
+        let path = data_directory(shell, program.as_deref(), "agent", AGENT_DIR).await? + "/identity/membership.json";
+        let node_ca = read(shell, &path).await?.map(|text| authority(&text).context(&path)).transpose()?;
+        Ok(RemoteMachine { architecture, program, admin, node_ca })
+    }
+}
+
+/// A client with the credentials of the machine's server, for the address that it advertises.
+pub async fn admin(shell: &mut RootShell, program: Option<&str>) -> CliResult<Option<Client>> {
+    let path = data_directory(shell, program, "server", SERVER_DIR).await? + "/admin.kubeconfig";
+    read(shell, &path).await?.map(|text| Client::of_admin_kubeconfig(&path, &text)).transpose()
+}
+
+/// The files that `copepod install` writes, with their checksums.
+pub async fn installed_files(shell: &mut RootShell) -> CliResult<BTreeSet<(String, String)>> {
+    let sums = shell.output(&format!("cat {ETC}/installed 2>/dev/null | xargs -r sha256sum 2>/dev/null; :")).await?;
+    Ok(sums.lines().filter_map(|line| line.split_once("  ")).map(|(sum, path)| (path.into(), sum.into())).collect())
+}
+
+fn authority(membership: &str) -> Result<String, String> {
+    let membership: Value = serde_json::from_str(membership).map_err(|error| error.to_string())?;
+    membership["authority"].as_str().map(str::to_owned).ok_or_else(|| "it has no CA".to_owned())
+}
+
+async fn read(shell: &mut RootShell, path: &str) -> CliResult<Option<String>> {
+    match shell.run(&format!("test -e {}", quoted(path))).await? {
+        Some(_) => shell.output(&format!("cat {}", quoted(path))).await.map(Some),
+        None => Ok(None),
+    }
+}
+
+/// As the service has it: from its environment file, or else from its configuration file.
+async fn data_directory(shell: &mut RootShell, program: Option<&str>, role: &str, usual: &str) -> CliResult<String> {
+    let environment = read(shell, &format!("{ETC}/{role}.env")).await?.unwrap_or_default();
+    let variable = |name: &str| {
+        let value = environment.lines().rev().find_map(|line| line.trim().strip_prefix(name)?.strip_prefix('='));
+        value.map(|value| value.trim_matches('"')).filter(|value| !value.is_empty())
+    };
+    let program = match (variable("COPEPOD_DATA_DIR"), program) {
+        (None, Some(program)) => program,
+        (directory, _) => return Ok(directory.unwrap_or(usual).to_owned()),
+    };
+    let file = variable("COPEPOD_CONFIG").map(|file| format!(" --config {}", quoted(file))).unwrap_or_default();
+    let settings = shell.output(&format!("{} config show {role}{file}", quoted(program))).await?;
+    let row = settings.lines().find_map(|line| line.strip_prefix(&format!("{role}.dataDir ")));
+    let directory = row.and_then(|row| row.trim_start().split("  ").next());
+    directory.map(str::to_owned).ok_or_else(|| CliError::new(format!("{program} does not show its data directory")))
+}

@@ -1,0 +1,99 @@
+//! The commands that are the same on Linux, macOS and Windows.
+
+use clap::Subcommand;
+use copepod_client::{
+    admin::{audit, ca, encryption, keys, log_level, revoke, token, user},
+    client::{Global, connect},
+    error::CliResult,
+    login, upgrade, verbs,
+};
+
+use crate::completion;
+
+/// Says which build this file is, also to those who cannot run it.
+#[used]
+#[cfg_attr(target_os = "linux", unsafe(link_section = ".copepod_build"))]
+pub static STAMP: [u8; copepod_binaries::STAMP_BYTES] = copepod_binaries::stamp(env!("BUILD_COMMIT"));
+
+#[derive(Subcommand)]
+#[allow(clippy::large_enum_variant, reason = "a process has one")]
+pub enum ClientCommand {
+    /// Upgrade all servers and nodes while pods keep running
+    ///
+    /// Checks the binary on the machines, backs up the cluster state, and restarts the servers and then the agents with
+    /// it. A machine whose new binary does not become healthy goes back by itself, and the upgrade stops.
+    Upgrade(upgrade::UpgradeArgs),
+    /// Show the versions of the client, the servers and the nodes
+    #[command(after_help = "Examples:\n  copepod version\n  copepod version --client")]
+    Version {
+        /// Show only the client's version, without contacting a cluster
+        #[arg(long)]
+        client: bool,
+    },
+    /// Manage ServiceAccount token signing keys
+    #[command(subcommand, after_help = "Examples:\n  copepod keys list\n  copepod keys rotate")]
+    Keys(keys::KeysCommand),
+    /// Show who read or changed what, from the audit log
+    Audit(audit::AuditArgs),
+    /// Show or rotate the keys of encryption at rest
+    #[command(subcommand, after_help = "Examples:\n  copepod encryption status\n  copepod encryption rotate")]
+    Encryption(encryption::EncryptionCommand),
+    /// Show or replace the cluster's CA
+    #[command(subcommand, after_help = "Examples:\n  copepod ca status\n  copepod ca rotate")]
+    Ca(ca::CaCommand),
+    /// Create join tokens for nodes and servers
+    #[command(subcommand, after_help = "Examples:\n  copepod token create")]
+    Token(token::TokenCommand),
+    /// Log in with an invitation, and write your kubeconfig
+    Login(login::LoginArgs),
+    /// Add, list and remove users
+    #[command(subcommand, after_help = "Examples:\n  copepod user add ada --role edit -n shop\n  copepod user list")]
+    User(user::UserCommand),
+    /// Deny a certificate, a user or every admin.kubeconfig at once
+    Revoke(revoke::RevokeArgs),
+    /// Raise the log level of a running server or agent for a while
+    LogLevel(log_level::LogLevelArgs),
+    /// Print a shell completion script
+    #[command(after_help = "Examples:
+  source <(copepod completion bash)
+  copepod completion fish > ~/.config/fish/completions/copepod.fish")]
+    Completion(completion::Completion),
+    #[command(hide = true)]
+    Complete(completion::Complete),
+    /// Convert Compose files to manifests, or Ingresses to Gateway API
+    #[command(after_help = "Examples:
+  copepod convert -f compose.yaml
+  copepod convert --gateway-api -f ingress.yaml")]
+    Convert(verbs::convert::ConvertArgs),
+    #[command(flatten)]
+    Verb(verbs::OperatorCommand),
+}
+
+/// `root` gives all commands of this system.
+pub async fn run(command: ClientCommand, global: &Global, root: fn() -> clap::Command) -> CliResult {
+    match command {
+        ClientCommand::Upgrade(args) => upgrade::run(args, global).await,
+        ClientCommand::Version { client } => {
+            upgrade::version(&copepod_binaries::build_of(&STAMP), client, global).await
+        }
+        ClientCommand::Keys(keys) => keys::run(&connect(global).await?, keys).await,
+        ClientCommand::Audit(args) => audit::run(&connect(global).await?, args, global.namespace.as_deref()).await,
+        ClientCommand::Encryption(command) => encryption::run(&connect(global).await?, command).await,
+        ClientCommand::Ca(command) => ca::run(command, global).await,
+        ClientCommand::Token(token) => token::run(&connect(global).await?, token).await,
+        ClientCommand::Login(args) => login::run(args, global).await,
+        ClientCommand::User(user) => user::run(&connect(global).await?, user, global.namespace.as_deref()).await,
+        ClientCommand::Revoke(args) => revoke::run(&connect(global).await?, args).await,
+        ClientCommand::LogLevel(args) => log_level::run(&connect(global).await?, args).await,
+        ClientCommand::Completion(asked) => {
+            completion::run(&asked);
+            Ok(())
+        }
+        ClientCommand::Complete(asked) => {
+            completion::complete(asked, root(), global.server_directory).await;
+            Ok(())
+        }
+        ClientCommand::Convert(asked) => verbs::convert::run(asked).await,
+        ClientCommand::Verb(verb) => verbs::run(verb, &connect(global).await?, global.namespace.as_deref()).await,
+    }
+}
