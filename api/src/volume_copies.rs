@@ -71,6 +71,25 @@ pub struct CopyMarker {
     pub claim: Option<CopyClaim>,
     /// The copy that has taken this one's place. No pod gets a copy that has one.
     pub successor: Option<CopySuccessor>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub standby: Option<StandbyMarker>,
+}
+
+/// What a standby holds, as its node records it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct StandbyMarker {
+    /// The node of the volume.
+    pub source: String,
+    /// That of the volume's copy there.
+    pub generation: u64,
+    /// The random id of the last pass that changed it.
+    pub pass: String,
+    /// It has every write from before this time, by the leader's clock.
+    pub taken: Timestamp,
+    pub has_files: bool,
+    /// Its files are not what the passes have written. The next pass sends everything.
+    pub is_damaged: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,6 +107,8 @@ pub enum CopyRole {
     Replaced,
     /// Set aside to make way, with writes that its successor may lack. Only a person deletes it.
     Abandoned,
+    /// Kept aside, and brought up to date from the volume's node.
+    Standby,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -226,6 +247,21 @@ pub enum CopyOrder {
     Delete {
         id: String,
     },
+    /// The node finishes the passes that it has committed, and answers with an `Option<StoredCopy>` for each volume.
+    Standbys {
+        handles: Vec<String>,
+    },
+    /// Makes the standby the directory of its volume, unless that has this generation already. The node answers with
+    /// the generation.
+    Promote {
+        handle: String,
+        generation: u64,
+    },
+    /// Sets a standby aside for a day, unless it has got a later time.
+    DropStandby {
+        handle: String,
+        taken: Option<Timestamp>,
+    },
 }
 
 /// The images that a node is to have before the pods of a move come to it.
@@ -289,6 +325,8 @@ pub enum CopyState {
     InUse,
     /// A VolumeSnapshotContent names it.
     Snapshot,
+    /// Its `since` is the time of its data.
+    Standby,
     /// Nothing names it, and it does not expire.
     Unused,
     Arriving,

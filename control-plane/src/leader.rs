@@ -95,15 +95,18 @@ fn spawn_leader_tasks(context: &LeaderContext) -> Vec<EssentialTask> {
         controllers.chain(authority_controllers::reconcilers(&authority.now().signer)).chain(others).collect();
     // Before `bootstrap` corrects the endpoints.
     let has_moved = copepod_bootstrap::api_endpoints::is_unpublished(&store.view(), &authority.server.address);
+    // Before this leader renews it.
+    let renewed = lease::last_renewal(&store.view());
     let mut loops = vec![
         task::essential("bootstrap", copepod_bootstrap::run(store.clone(), replica.clone(), network.clone())),
         task::essential("leader lease", lease::run(store.clone(), replica.clone())),
         task::essential("scale from zero", autoscaling.scale_from_zero(store.clone())),
-        task::essential("cluster alerts", alerts.clone().lead()),
+        task::essential("cluster alerts", alerts.clone().lead(renewed)),
         task::essential("API services", api_services::run(store.clone(), tunnels.clone())),
         task::essential("backup schedules", backup_schedules::run(backups.clone())),
         task::essential("volume copies", local_copies::run(backups.clone())),
         task::essential("volume surveys", copepod_storage::volume_copies::run(moves.clone())),
+        task::essential("volume standbys", copepod_storage::standbys::run(moves.clone())),
         task::essential("volume move cleanup", copepod_storage::volume_moves::clean_up(moves.clone())),
         task::essential("upgrades", copepod_upgrader::run(upgrades.clone())),
         task::essential("nodes", {

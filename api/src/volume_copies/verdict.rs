@@ -67,7 +67,7 @@ impl<'a> VolumeRecord<'a> {
             _ if copy.marker.successor.is_some() => None,
             _ if self.names(copy) => Some(copy.marker.generation.unwrap_or(self.generation)),
             CopyRole::Live | CopyRole::Deleted => Some(copy.marker.generation.unwrap_or(0)),
-            CopyRole::Arriving | CopyRole::Moved | CopyRole::Replaced | CopyRole::Abandoned => None,
+            CopyRole::Arriving | CopyRole::Moved | CopyRole::Replaced | CopyRole::Abandoned | CopyRole::Standby => None,
         }
     }
 }

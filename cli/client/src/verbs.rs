@@ -10,6 +10,7 @@ mod create;
 mod delete;
 mod describe;
 mod drain;
+mod env;
 mod exec;
 mod get;
 mod history;
@@ -17,7 +18,10 @@ mod logs;
 mod node_peers;
 mod plan;
 mod port_forward;
+mod releases;
+mod rollback;
 mod rollout;
+mod run;
 mod scale;
 mod top;
 mod undo;
@@ -34,6 +38,13 @@ pub enum OperatorCommand {
     Apply(apply::Apply),
     /// Preview the effects of an apply or a drain
     Plan(plan::PlanArgs),
+    /// List the releases of Compose projects and apply sets
+    Releases(releases::ReleasesArgs),
+    /// Return a project to an earlier release
+    Rollback(rollback::RollbackArgs),
+    /// Keep the variables of a Compose project in the cluster
+    #[command(subcommand, after_help = "Examples:\n  copepod env set --from-file .env\n  copepod env list")]
+    Env(env::EnvCommand),
     /// Create a namespace, Secret, ConfigMap, account or token
     #[command(after_help = "Examples:
   copepod create namespace shop
@@ -97,6 +108,8 @@ pub enum OperatorCommand {
   copepod logs -l app=web --since 12h --grep 'status=5'
   copepod logs web-0 --previous --tail 50")]
     Logs(logs::Logs),
+    /// Run a one-off command in a new pod of a service, or a cron job now
+    Run(run::RunArgs),
     /// Run a command in a container
     #[command(after_help = "Examples:\n  copepod exec web-0 -- ls /data\n  copepod exec -it deployment/web -- sh")]
     Exec(exec::ExecArgs),
@@ -124,7 +137,7 @@ pub enum OperatorCommand {
         after_help = "Examples:\n  copepod drain n1\n  copepod drain n1 --surge --timeout 5m\n  copepod drain n1 --move-volumes"
     )]
     Drain(drain::Drain),
-    /// List, move and recover local volumes
+    /// List, move, promote and recover local volumes
     #[command(subcommand, after_help = "Examples:\n  copepod volume list\n  copepod volume move data-db-0 --to n2")]
     Volume(volume::VolumeCommand),
 }
@@ -134,6 +147,9 @@ pub async fn run(verb: OperatorCommand, client: &Client, namespace: Option<&str>
     match verb {
         OperatorCommand::Apply(apply) => apply::run(apply, client, namespace).await,
         OperatorCommand::Plan(plan) => plan::run(plan, client, namespace).await,
+        OperatorCommand::Releases(args) => releases::run(args, client, scope).await,
+        OperatorCommand::Rollback(args) => rollback::run(args, client, scope).await,
+        OperatorCommand::Env(command) => env::run(command, client, scope).await,
         OperatorCommand::History(history) => history::history(history, client, namespace).await,
         OperatorCommand::Diff(diff) => history::diff(diff, client, namespace).await,
         OperatorCommand::Undo(undo) => undo::run(undo, client, scope).await,
@@ -149,6 +165,7 @@ pub async fn run(verb: OperatorCommand, client: &Client, namespace: Option<&str>
         OperatorCommand::Top(top) => top::run(top, client, scope).await,
         OperatorCommand::Rollout(rollout) => rollout::run(rollout, client, scope).await,
         OperatorCommand::Logs(logs) => logs::run(logs, client, scope).await,
+        OperatorCommand::Run(args) => run::run(args, client, scope).await,
         OperatorCommand::Exec(exec) => exec::exec(exec, client, scope).await,
         OperatorCommand::Attach(attach) => exec::attach(attach, client, scope).await,
         OperatorCommand::PortForward(forward) => port_forward::run(forward, client, scope).await,

@@ -265,6 +265,7 @@ fn mistakes_are_named_with_their_lines() {
         ("x-copepod: {hots: a}", "", ":2: hots: unknown Compose key; did you mean host?"),
         ("x-copepod: {host: 'https://a.test'}", "", ":2: host: expected a host name"),
         ("x-copepod: {host: a.test}, expose: [1, 2]", "", ":2: x-copepod: port is missing"),
+        ("volumes: ['a:/a']", "volumes: {a: {x-copepod: {standby: 5}}}", ":3: standby: \"5\" is not a valid standby"),
         ("volumes: ['a:/a']", "volumes: {a: {x-copepod: {seed: ./none}}}", ":3: seed: directory /shop/none not found"),
         ("deploy: 3", "", ":2: deploy: expected a mapping"),
         ("mem_limit: '1,5g'", "", ":2: mem_limit: expected a size"),

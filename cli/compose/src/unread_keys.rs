@@ -17,9 +17,9 @@ const KEYS: &[(&str, &str)] = &[
          restart runtime scale secrets security_opt shm_size stdin_open stop_grace_period stop_signal storage_opt \
          sysctls tmpfs tty ulimits use_api_socket user userns_mode uts volumes volumes_from working_dir",
     ),
-    ("services.*.x-copepod", "host port"),
-    ("services.*.volumes.[].x-copepod", "seed_image size"),
-    ("volumes.*.x-copepod", "seed seed_image size"),
+    ("services.*.x-copepod", "host port request_buffering schedule timezone"),
+    ("services.*.volumes.[].x-copepod", "seed_image size standby"),
+    ("volumes.*.x-copepod", "seed seed_image size standby"),
     ("services.*.healthcheck", "disable interval retries start_interval start_period test timeout"),
     (
         "services.*.deploy",

@@ -10,19 +10,29 @@ use copepod_api::{
     time,
 };
 use copepod_diagnosis::{Cause, Finding, FindingSubject, diagnose};
-use copepod_problems::{ALERTS_NAMESPACE, Alert, AlertRule, AlertSilence};
+use copepod_problems::{ALERTS_NAMESPACE, Alert, AlertRule, AlertSeverity, AlertSilence};
 use copepod_store::View;
 use serde::{Deserialize, Serialize};
 
-use crate::{rules::Symptom, settings::LEDGER_CONFIG_MAP};
+use crate::{
+    rules::Symptom,
+    settings::{LEDGER_CONFIG_MAP, namespace_of},
+};
 
 /// The ledger has to fit into one ConfigMap of 1 MiB, with two texts of `TEXT_BYTES_MAX` and names for each alert.
 const ALERTS_MAX: usize = 400;
 const TEXT_BYTES_MAX: usize = 600;
 
+/// So do the errors of receivers. Beyond these, `copepod alerts test` still shows them.
+const ERRORS_MAX: usize = 100;
+const ERROR_BYTES_MAX: usize = 400;
+
 /// One namespace cannot use up the room of the others, nor all namespaces that of nodes and servers.
 const NAMESPACE_ALERTS_MAX: usize = 50;
 const NAMESPACED_ALERTS_MAX: usize = 300;
+
+/// Critical alerts have a fifth more room, so that no flood of warnings hides a site that is down.
+const CRITICAL_ROOM_PERCENT: usize = 120;
 
 /// Each takes a diagnosis.
 const NEW_ALERTS_MAX: usize = 50;
@@ -38,8 +48,9 @@ const ENDED_MAX: i64 = 24 * 3600;
 
 const ASK_WHY: &str = "run `copepod why` on it";
 
-/// Alerts whose symptoms the leader measures once a minute, and not by each look at the view.
-const MEASURED: [AlertRule; 5] = [
+/// Alerts whose symptoms the leader measures over time, and not by each look at the view.
+const MEASURED: [AlertRule; 6] = [
+    AlertRule::SITE_FAILING,
     AlertRule::NODE_DISK_FILLING,
     AlertRule::VOLUME_FILLING,
     AlertRule::GATEWAY_ERRORS,
@@ -48,11 +59,13 @@ const MEASURED: [AlertRule; 5] = [
 ];
 
 /// Alerts that go on while one cause takes the place of another. Their text follows the present cause.
-const OF_SEVERAL_CAUSES: [AlertRule; 6] = [
+const OF_SEVERAL_CAUSES: [AlertRule; 8] = [
+    AlertRule::CONTROL_PLANE_WAS_DOWN,
     AlertRule::INTERNAL_ERROR,
     AlertRule::PORT_CONFLICT,
     AlertRule::VOLUME_HELD,
     AlertRule::VOLUME_COPY_UNUSED,
+    AlertRule::VOLUME_STANDBY_BEHIND,
     AlertRule::ENCRYPTION_KEY_FAILING,
     AlertRule::SERVER_FILE_INVALID,
 ];
@@ -176,18 +189,24 @@ impl AlertLedger {
         let namespace = &symptom.object.namespace;
         let n_own = || self.alerts.iter().filter(|alert| alert.object.namespace == *namespace).count();
         // A cluster without a schedule has one of these for every PVC, for weeks. Outages still need room then.
-        let share = if symptom.rule == AlertRule::VOLUME_NOT_BACKED_UP { 2 } else { 1 };
+        let percent = match symptom.rule {
+            AlertRule::VOLUME_NOT_BACKED_UP => 50,
+            rule if rule.severity == AlertSeverity::Critical => CRITICAL_ROOM_PERCENT,
+            _ => 100,
+        };
+        let room = |most: usize| most * percent / 100;
         match namespace.is_empty() {
             true => self.alerts.len() < ALERTS_MAX,
-            false => self.alerts.len() < NAMESPACED_ALERTS_MAX / share && n_own() < NAMESPACE_ALERTS_MAX / share,
+            false => self.alerts.len() < room(NAMESPACED_ALERTS_MAX) && n_own() < room(NAMESPACE_ALERTS_MAX),
         }
     }
 
     /// The messages that a receiver is owed, one for each name with news: all that fires under that name, and what has
-    /// ended. With `repeats`, firing is news enough.
+    /// ended. With `repeats`, firing is news enough. The receiver of a namespace gets the alerts of that namespace.
     pub fn due(&self, receiver: &str, silences: &[AlertSilence], repeats: bool) -> Vec<Vec<Alert>> {
         let mut groups: BTreeMap<&str, Vec<Alert>> = BTreeMap::new();
-        for alert in &self.alerts {
+        let namespace = namespace_of(receiver);
+        for alert in self.alerts.iter().filter(|alert| namespace.is_none_or(|own| own == alert.object.namespace)) {
             let is_included = match alert.ended {
                 Some(_) => alert.told.contains(receiver),
                 None => !silences.iter().any(|silence| alert.is_silenced_by(silence)),
@@ -211,6 +230,15 @@ impl AlertLedger {
                 (None, None) => self.alerts.push(Alert { ended: Some(now), told: told(), ..sent.clone() }),
                 (None, Some(_)) => (),
             }
+        }
+    }
+
+    /// Keeps the first reason: a proxy may word it differently each time, and each change of the ledger is a write.
+    pub fn note_failure(&mut self, receiver: String, error: &str) {
+        if namespace_of(&receiver).is_none() || self.errors.len() < ERRORS_MAX {
+            self.errors
+                .entry(receiver)
+                .or_insert_with(|| error[..error.floor_char_boundary(ERROR_BYTES_MAX)].to_owned());
         }
     }
 
@@ -246,13 +274,15 @@ fn start(view: &View, symptom: &Symptom, since: Timestamp, now: Timestamp) -> Al
 /// The message and the cure of an alert, from the diagnosis.
 fn explain(view: &View, symptom: &Symptom, now: Timestamp) -> Option<(String, String)> {
     // Other symptoms with a text of their own name their cause.
-    if symptom.text.is_some() && symptom.rule != AlertRule::GATEWAY_ERRORS {
+    let of_sites = [AlertRule::SITE_DOWN, AlertRule::SITE_FAILING, AlertRule::GATEWAY_ERRORS];
+    if symptom.text.is_some() && !of_sites.contains(&symptom.rule) {
         return None;
     }
     let mut findings = diagnose(view, &symptom.source, &|key| may_quote(key, symptom), now);
     // Only an OOM kill is an alert when it is over.
     let is_oom = symptom.rule == AlertRule::OOM_KILLED;
-    findings.retain(|it| if is_oom { it.cause == Cause::OutOfMemory } else { it.cause != Cause::Hidden });
+    let is_cause = |cause: Cause| ![Cause::Hidden, Cause::Remark].contains(&cause);
+    findings.retain(|it| if is_oom { it.cause == Cause::OutOfMemory } else { is_cause(it.cause) });
     let is_note = |it: &Finding| it.cause == Cause::Waiting && it.cures.is_empty();
     findings.sort_by_key(|it| (it.past.is_some(), is_note(it), it.cause == Cause::RolloutStuck));
     let sentence = |finding: &Finding| {
@@ -273,6 +303,8 @@ fn explain(view: &View, symptom: &Symptom, now: Timestamp) -> Option<(String, St
         let container = finding.container.as_ref().map(|name| format!("container {name}: "));
         [object, container, Some(message)].into_iter().flatten().collect::<String>()
     };
+    // The text of a site says already that it has no ready pod.
+    findings.retain(|it| symptom.rule != AlertRule::SITE_DOWN || !is_note(it));
     let shown = &findings[..findings.len().min(2)];
     let messages: Vec<String> = shown.iter().map(sentence).collect();
     let cures: Vec<&str> = shown.iter().flat_map(|it| &it.cures).map(String::as_str).collect();

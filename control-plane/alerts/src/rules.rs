@@ -3,6 +3,7 @@
 //! This runs every few seconds over the whole cluster, so it reads little of each object and decodes no healthy pod.
 
 mod backups;
+mod releases;
 mod volumes;
 
 use std::collections::BTreeMap;
@@ -25,14 +26,14 @@ use copepod_api::{
     time::{self, SignedDuration},
 };
 use copepod_controllers::services::certificates;
-use copepod_diagnosis::{INTERNAL_ERROR, REPORT_BUG, ROUTES_BROKEN, is_unhealthy};
-use copepod_problems::{AlertRule, FindingSubject};
+use copepod_diagnosis::{INTERNAL_ERROR, PODS_UNREACHABLE, REPORT_BUG, cron_job_lateness, is_unhealthy};
+use copepod_problems::{AlertRule, Cause, ControlPlaneOutage, FindingSubject};
 use copepod_store::View;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-/// For how long an OOM kill is an alert; how long a run may be that counts towards a crash loop; and for how long after
-/// the loss of a node new pods count as replacements of its pods.
+/// For how long an OOM kill or an outage of the control plane is an alert; how long a run may be that counts towards a
+/// crash loop; and for how long after the loss of a node new pods count as replacements of its pods.
 const RECENT: SignedDuration = SignedDuration::from_mins(10);
 
 /// Something that is wrong at this moment.
@@ -85,9 +86,10 @@ pub fn symptoms(view: &View, now: Timestamp) -> Vec<Symptom> {
         let mut conditions = status.and_then(|status| status.conditions).into_iter().flatten();
         if node.node_facts().health == NodeReadiness::Ready {
             found.extend(port_conflict(node));
-            for unhealthy in conditions
-                .filter(|it| is_unhealthy("Node", &it.type_, &it.status) || it.reason.as_deref() == Some(ROUTES_BROKEN))
-            {
+            for unhealthy in conditions.filter(|it| {
+                is_unhealthy("Node", &it.type_, &it.status)
+                    || it.reason.as_deref().is_some_and(|reason| PODS_UNREACHABLE.contains(&reason))
+            }) {
                 found.push(match unhealthy.type_.as_str() {
                     INTERNAL_ERROR => {
                         let message = unhealthy.message.unwrap_or_default();
@@ -118,9 +120,28 @@ pub fn symptoms(view: &View, now: Timestamp) -> Vec<Symptom> {
             rules.map(|rule| Symptom { source: workload.key.clone(), ..Symptom::of(rule, top_owner(view, workload)) }),
         );
     }
-    found.extend(volumes::symptoms(view));
+    found.extend(living(&CRON_JOBS).filter_map(|cron_job| late_cron_job(view, cron_job, now)));
+    found.extend(recent_outage(view, now));
+    found.extend(releases::symptoms(view, now));
+    found.extend(volumes::symptoms(view, now));
     found.extend(backups::symptoms(view, now));
     found
+}
+
+fn late_cron_job(view: &View, cron_job: &Object, now: Timestamp) -> Option<Symptom> {
+    let finding = cron_job_lateness(view, cron_job, now)?;
+    let rule = if finding.cause == Cause::JobStuck { AlertRule::CRON_JOB_STUCK } else { AlertRule::CRON_JOB_MISSED };
+    Some(Symptom::new(rule, finding.object, finding.message, &finding.cures.join("; ")))
+}
+
+fn recent_outage(view: &View, now: Timestamp) -> Option<Symptom> {
+    let last = ControlPlaneOutage::all_in(view.object(&ControlPlaneOutage::key())?)?.pop()?;
+    let server = Key::new(Resource::known("copepod.io", "servers"), "", last.server.as_str());
+    let message = format!("{}. Pods kept running, but nothing was changed, replaced or watched", last.describe());
+    let cure = "it works again; `copepod server list` shows the servers, and their logs the cause";
+    let symptom =
+        Symptom::new(AlertRule::CONTROL_PLANE_WAS_DOWN, FindingSubject::new(&server, "Server"), message, cure);
+    (now.duration_since(last.until).abs() < RECENT).then_some(symptom)
 }
 
 /// One for a node, about the first of its conflicts.
@@ -238,7 +259,10 @@ fn workload_rules(
         _ => {
             let job: Job = head(object, found)?;
             if holds(&job, "Failed") {
-                (false, (!is_superseded(view, object, now)).then_some(AlertRule::JOB_FAILED))
+                // That of a migration is the alert of its release, and whoever runs a one-off command sees it end.
+                let is_own = !object.meta.annotations.contains_key(copepod_api::releases::MIGRATION)
+                    && !object.meta.labels.contains_key(copepod_api::compose::ONE_OFF_LABEL);
+                (false, (is_own && !is_superseded(view, object, now)).then_some(AlertRule::JOB_FAILED))
             } else {
                 let is_active = !holds(&job, "Complete") && job.spec.is_none_or(|spec| spec.suspend != Some(true));
                 (is_active && view.dependents(&object.meta.uid).next().is_none(), None)

@@ -1,20 +1,24 @@
-// Applications: the workloads that were deployed together, with their addresses, variables, volumes and backups.
+// Applications: the workloads that were deployed together, with their addresses, releases, variables, volumes and backups.
 
 import { usageCharts } from "./charts.js";
 import { eachFrame, h, setText } from "./dom.js";
 import { table } from "./facts.js";
 import { age, plural, tone } from "./format.js";
+import { health, subscribe } from "./health.js";
 import { historyPanel } from "./history.js";
 import { collection } from "./informer.js";
 import { List } from "./list.js";
 import { explain, NAME, NAMESPACE } from "./lists.js";
 import { logs } from "./logs.js";
+import { isStopped, mayStart, restartApplication, runCronJob, startApplication, stopApplication } from "./operations.js";
 import { can, linkTo } from "./place.js";
+import { RELEASES, releasesOf, releaseTable, rollBack, targetsOf } from "./releases.js";
+import { COMPOSE_PROJECT, followVariables, isProject, variableTables } from "./variables.js";
 import { why } from "./why.js";
 import { images, isPodOf, KINDS, podTemplate, rollout } from "./workloads.js";
 
 // What tells that workloads belong together, before the files that they were applied from: Compose, convention, Helm.
-const LABELS = ["compose.copepod.io/project", "app.kubernetes.io/part-of", "app.kubernetes.io/instance"];
+const LABELS = [COMPOSE_PROJECT, "app.kubernetes.io/part-of", "app.kubernetes.io/instance"];
 
 const GATEWAY = "gateway.networking.k8s.io";
 const SOURCES = [...KINDS.map(({ resource }) => resource), { plural: "services" }, { group: "networking.k8s.io", plural: "ingresses" }, { group: GATEWAY, plural: "httproutes" }, { group: GATEWAY, plural: "gateways" }, { plural: "persistentvolumeclaims" }];
@@ -74,6 +78,17 @@ export function membersOf(workloads, of) {
   return { workloads, services, routes, claims, addresses };
 }
 
+// Pods can be ready while visitors get nothing, so a critical alert comes first.
+function stateOf({ workloads, routes, claims }) {
+  const isAbout = (object) => [...workloads, ...routes, ...claims].some((own) => ["plural", "namespace", "name"].every((field) => own[field] === object[field]));
+  const alert = health.alerts.find(({ severity, object }) => severity === "critical" && isAbout(object));
+  if (alert) return { text: alert.name, tone: "bad" };
+  if (isStopped(workloads)) return { text: "stopped", tone: "moving" };
+  const states = workloads.map(({ object, kind }) => rollout(object, kind));
+  const worst = ["bad", "moving"].map((mood) => states.findIndex((state) => state.tone === mood)).find((i) => i >= 0);
+  return worst === undefined ? { text: "ready", tone: "good" } : { ...states[worst], text: `${workloads.length > 1 ? `${workloads[worst].name}: ` : ""}${states[worst].text}` };
+}
+
 // Calls `draw` with the applications of a namespace, or of all, at each change.
 function watch(namespace, onEnd, draw) {
   const informers = SOURCES.map((resource) => collection({ ...resource, namespace }, { whole: true }));
@@ -89,15 +104,19 @@ function watch(namespace, onEnd, draw) {
     });
     const found = [...groups].map(([key, workloads]) => {
       const [own, ...name] = key.split("/");
-      const states = workloads.map(({ object, kind }) => rollout(object, kind));
-      const worst = ["bad", "moving"].map((mood) => states.findIndex((state) => state.tone === mood)).find((i) => i >= 0);
-      const state = worst === undefined ? { text: "ready", tone: "good" } : { ...states[worst], text: `${workloads.length > 1 ? `${workloads[worst].name}: ` : ""}${states[worst].text}` };
-      return { namespace: own, name: name.join("/"), state, ...membersOf(workloads, (kind) => all.get(`${own}/${kind}`) ?? []) };
+      const members = membersOf(workloads, (kind) => all.get(`${own}/${kind}`) ?? []);
+      return { namespace: own, name: name.join("/"), state: stateOf(members), ...members };
     });
     // Routes and volumes are left out for users who may not list them.
     draw(found, informers.every((own) => own.isComplete || own.error), informers[0].error);
   });
   for (const informer of informers) onEnd(informer.subscribe(gather));
+  let known = JSON.stringify(health.alerts);
+  const onAlerts = () => {
+    if (known !== JSON.stringify(health.alerts)) gather();
+    known = JSON.stringify(health.alerts);
+  };
+  onEnd(subscribe(onAlerts));
 }
 
 const COLUMNS = [
@@ -123,6 +142,14 @@ export function applications({ namespace, onEnd }) {
   return { title: "Applications", element: h("div", h("h1", "Applications"), h("div.filter", search), list.element) };
 }
 
+function standbyOf({ metadata, status }) {
+  const standby = status?.conditions?.find(({ type }) => type === "Standby");
+  if (!standby) return h("span.dim", "none");
+  const state = standby.lastProbeTime ? `on ${metadata.annotations?.["local.copepod.io/standby-node"]}, ${age(standby.lastProbeTime)} old` : "none yet";
+  const mood = standby.status === "True" ? "good" : ["FirstCopy", "Waiting"].includes(standby.reason) ? "moving" : "bad";
+  return h("span.tone", { class: mood, title: standby.message }, standby.reason === "UpToDate" ? state : `${state} (${standby.reason})`);
+}
+
 // `schedules` is null for users who may not list them.
 function backupOf({ metadata }, schedules) {
   if (!schedules) return h("span.dim", "visible to administrators only");
@@ -136,37 +163,31 @@ function backupOf({ metadata }, schedules) {
   });
 }
 
-function variablesOf(workload) {
-  const from = (kind, name) => linkTo({ plural: kind, namespace: workload.namespace, name }, workload.namespace);
-  return podTemplate(workload.object).spec.containers.flatMap(({ env = [], envFrom = [] }) => [
-    ...envFrom.map(({ secretRef, configMapRef }) => [workload.name, "all keys of", secretRef ? from("secrets", secretRef.name) : from("configmaps", configMapRef?.name)]),
-    ...env.map(({ name, value = "", valueFrom: { secretKeyRef, configMapKeyRef, fieldRef, resourceFieldRef } = Object() }) => {
-      const key = secretKeyRef ?? configMapKeyRef;
-      return [workload.name, h("code", name), key ? [`${key.key} of `, from(secretKeyRef ? "secrets" : "configmaps", key.name)] : h("code", fieldRef?.fieldPath ?? resourceFieldRef?.resource ?? value)];
-    }),
-  ]);
-}
-
 function overviewOf(first, onEnd) {
   const { namespace } = first;
   const [top, bottom] = [h("div"), h("div")];
-  let [now, schedules] = [first, null];
+  let [now, schedules, variables] = [first, null, null];
   const update = (application) => {
     now = application;
     const link = (member) => linkTo(member, namespace);
     const addresses = now.addresses.map(({ url, text, route }) => [url && !url.includes("*") ? h("a", { href: url, target: "_blank", rel: "noreferrer" }, url) : (url ?? text), link(route)]);
     const workloads = now.workloads.map((own) => {
       const { text, tone: mood, ready, wanted } = rollout(own.object, own.kind);
-      return [link(own), h("span.tone", { class: mood }, text), `${ready}/${wanted}`, images(own.object)];
+      return [link(own), h("span.tone", { class: mood }, text), `${ready}/${wanted}`, images(own.object), now.mayChange && own.kind === "CronJob" && h("button", { onclick: () => runCronJob(own) }, "Run now")];
     });
     const services = now.services.map((own) => [link(own), h("code", `${own.name}.${namespace}`), (own.object.spec.ports ?? []).map(({ port }) => port).join(", ")]);
     const volumes = now.claims.map((own) => {
       const { status = {}, spec } = own.object;
-      return [link(own), h("span.tone", { class: tone(status.phase) }, status.phase), status.capacity?.storage ?? spec.resources?.requests?.storage, backupOf(own.object, schedules)];
+      return [link(own), h("span.tone", { class: tone(status.phase) }, status.phase), status.capacity?.storage ?? spec.resources?.requests?.storage, standbyOf(own.object), backupOf(own.object, schedules)];
     });
-    top.replaceChildren(table("Addresses", ["Address", "From"], addresses), table("Workloads", ["Name", "State", "Ready", "Images"], workloads));
-    bottom.replaceChildren(table("Volumes", ["Name", "State", "Size", "Backup"], volumes), table("Services", ["Name", "Address in the cluster", "Ports"], services), table("Variables", ["Workload", "Name", "Value"], now.workloads.flatMap(variablesOf)));
+    top.replaceChildren(table("Addresses", ["Address", "From"], addresses), table("Workloads", ["Name", "State", "Ready", "Images", ""], workloads), releaseTable(now.releases, now.mayChange));
+    bottom.replaceChildren(table("Volumes", ["Name", "State", "Size", "Standby", "Backup"], volumes), table("Services", ["Name", "Address in the cluster", "Ports"], services), ...variableTables(now, now.releases.length ? variables : null, now.mayChange));
   };
+  const showVariables = (names) => {
+    variables = names;
+    update(now);
+  };
+  if (isProject(first)) onEnd(followVariables(first, showVariables));
   let end = () => {};
   onEnd(() => {
     end();
@@ -201,6 +222,19 @@ const TABS = {
   History: (own, onEnd) => ({ element: historyPanel({ objects: [...membersIn(own), ...configurationOf(own)] }, { namespace: own.namespace, onEnd }) }),
 };
 
+// `current()` is the application at the time of a click.
+function buttonsOf(current) {
+  const { workloads, releases, mayChange } = current();
+  const isRunning = !isStopped(workloads) && workloads.some(({ kind }) => kind !== "Job");
+  const offered = [
+    { text: "Roll back", isOffered: targetsOf(releases).length > 0, run: () => rollBack(current().releases) },
+    { text: "Restart", isOffered: isRunning && workloads.some(({ kind }) => !kind.endsWith("Job")), run: () => restartApplication(current()) },
+    { text: "Start", isOffered: mayStart(workloads), run: () => startApplication(current()) },
+    { text: "Stop", isOffered: isRunning, run: () => stopApplication(current()) },
+  ];
+  return offered.filter(({ isOffered }) => isOffered && mayChange).map(({ text, run }) => h("button", { onclick: run }, text));
+}
+
 export function application({ path, query, onEnd }) {
   const [namespace, name] = path.split("/").slice(2).map(decodeURIComponent);
   const tab = Object.keys(TABS).find((own) => own === query.get("tab")) ?? "Overview";
@@ -210,10 +244,16 @@ export function application({ path, query, onEnd }) {
   const leave = () => {
     for (const end of ends.splice(0)) end();
   };
-  let shown = null;
-  watch(namespace, onEnd, (found, isComplete, error) => {
-    if (!isComplete) return;
-    const own = found.find((it) => it.name === name);
+  const buttons = h("div.buttons");
+  // Other clusters have no releases, and this informer then has an error and no rows.
+  const releases = collection({ ...RELEASES, namespace }, { whole: true });
+  let [shown, watched, own, mayChange, isOpen] = [null, null, null, false, true];
+  const draw = () => {
+    if (!watched || !isOpen) return;
+    const { found, error } = watched;
+    own = found && { ...found, mayChange, releases: releasesOf(found, [...releases.rows.values()].map((row) => row.object)) };
+    const offered = own ? buttonsOf(() => own) : [];
+    if (offered.map((button) => button.textContent).join("") !== buttons.textContent) buttons.replaceChildren(...offered);
     const key = own && JSON.stringify(membersIn(own));
     if (!shown || key !== shown.key) {
       leave();
@@ -224,7 +264,19 @@ export function application({ path, query, onEnd }) {
     setText(state, own?.state.text ?? "");
     setText(count, own ? plural(own.workloads.length, "workload") : "");
     state.className = `state tone ${own?.state.tone}`;
+  };
+  watch(namespace, onEnd, (all, isComplete, error) => {
+    if (isComplete) watched = { found: all.find((it) => it.name === name), error };
+    draw();
   });
-  onEnd(leave);
-  return { title: name, element: h("article", h("p.crumbs", h("a", { href: "#/applications" }, "applications"), ` in ${namespace}`), h("div.title", h("h1", name), state, count), h("div.tabs", ...tabs), panel) };
+  onEnd(releases.subscribe(draw));
+  can("patch", { group: "apps", plural: "deployments", namespace }).then((may) => {
+    mayChange = may;
+    draw();
+  });
+  onEnd(() => {
+    isOpen = false;
+    leave();
+  });
+  return { title: name, element: h("article", h("p.crumbs", h("a", { href: "#/applications" }, "applications"), ` in ${namespace}`), h("div.title", h("h1", name), state, count, buttons), h("div.tabs", ...tabs), panel) };
 }

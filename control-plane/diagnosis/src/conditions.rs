@@ -3,14 +3,20 @@
 use copepod_api::{
     ClusterLevel, Object,
     json::{list_at, text_at},
-    k8s_openapi::api::{apps::v1::Deployment, core::v1::Node},
+    k8s_openapi::api::{
+        apps::v1::Deployment,
+        core::v1::{Node, PersistentVolume},
+    },
     node::machine_checks::{CIDR_OVERLAP, PODS_CANNOT_START, TRIAL_FAILED},
     rollouts::{
         REVISION,
         verdict::{DEADLINE_EXCEEDED, RolloutFailure},
     },
+    standby::STANDBY_LEVEL,
+    volume_copies::VolumeRecord,
 };
 use copepod_problems::{Cause, Finding};
+use copepod_store::View;
 
 use crate::inquiry::{INTERNAL_ERROR, Inquiry, REPORT_BUG};
 
@@ -35,10 +41,14 @@ const WANTED: &[&str] = &[
 const UNWANTED: &[&str] =
     &["Degraded", "Denied", "Failed", "NonStructuralSchema", "ReplicaFailure", "Stalled", "Suspended"];
 
+/// Only agents up to version 0.2.0 report this.
 const PROBES_UNANSWERED: &str = "ProbesUnanswered";
 
-/// The reason of a node's `NetworkUnavailable` while it cannot reach some pods. The status is `Unknown`, which taints nothing.
-pub const ROUTES_BROKEN: &str = "RoutesBroken";
+const ROUTES_BROKEN: &str = "RoutesBroken";
+const PEERS_UNREACHABLE: &str = "PeersUnreachable";
+
+/// The reasons of a node's `NetworkUnavailable` while it cannot reach some pods. The status is `Unknown`, which taints nothing.
+pub const PODS_UNREACHABLE: [&str; 2] = [ROUTES_BROKEN, PEERS_UNREACHABLE];
 
 /// Whether a condition of an object of this kind is not as it should be.
 pub fn is_unhealthy(kind: &str, type_: &str, status: &str) -> bool {
@@ -56,7 +66,10 @@ pub fn explain(inquiry: &mut Inquiry<'_>, object: &Object) {
         let [type_, status, reason, message] = ["type", "status", "reason", "message"].map(|it| text_at(condition, it));
         // No alert, because the neighbours may be off; but whoever asks about the node is told.
         let is_unanswered = kind == "Node" && reason == PROBES_UNANSWERED;
-        if !is_unhealthy(kind, type_, status) && !is_unanswered && (kind, reason) != ("Node", ROUTES_BROKEN) {
+        if !is_unhealthy(kind, type_, status)
+            && !is_unanswered
+            && !(kind == "Node" && PODS_UNREACHABLE.contains(&reason))
+        {
             continue;
         }
         // The first follows from the state of its pods, and the other from spec.suspend.
@@ -75,7 +88,7 @@ pub fn explain(inquiry: &mut Inquiry<'_>, object: &Object) {
         };
         let sentence = match (reason, message.as_str()) {
             ("", "") => state,
-            (PROBES_UNANSWERED | ROUTES_BROKEN, message) => message.to_owned(),
+            (PROBES_UNANSWERED | ROUTES_BROKEN | PEERS_UNREACHABLE, message) => message.to_owned(),
             (why, "") | ("", why) => format!("{state}: {why}"),
             (reason, message) => format!("{state} ({reason}): {message}"),
         };
@@ -92,9 +105,23 @@ pub fn explain(inquiry: &mut Inquiry<'_>, object: &Object) {
             "" => object.key.name().to_owned(),
             namespace => format!("{} -n {namespace}", object.key.name()),
         };
+        if (kind, type_, status) == ("Node", "Ready", "Unknown") {
+            finding.cures.extend(promotion_cure(inquiry.view, &name));
+        }
         finding.cures.extend((!cure.is_empty()).then(|| cure.replace("NAME", &name)));
         inquiry.findings.push(finding);
     }
+}
+
+/// For a node that is down, if it has local volumes.
+fn promotion_cure(view: &View, node: &str) -> Option<String> {
+    let is_on_node = |volume: &PersistentVolume| VolumeRecord::of(volume).is_some_and(|record| record.node == node);
+    let has_volumes = view.level() >= STANDBY_LEVEL && view.list::<PersistentVolume>(None).any(|it| is_on_node(&it));
+    has_volumes.then(|| {
+        format!(
+            "to go on with the standbys or scheduled backups of its volumes, run `copepod volume promote --node {node}`"
+        )
+    })
 }
 
 fn runs_first_version(node: &Object) -> bool {
@@ -142,6 +169,9 @@ fn classify(object: &Object, (kind, type_, reason): (&str, &str, &str)) -> (Caus
         ("Node", "AddressConflict", _) | ("Node", _, PROBES_UNANSWERED) => {
             (Cause::NodeUnhealthy, "compare the nodes' addresses in `copepod get nodes -o wide`")
         }
+        ("Node", _, PEERS_UNREACHABLE) => {
+            (Cause::NodeUnhealthy, "do what the message says, then measure again with `copepod why node/NAME`")
+        }
         ("Node", INTERNAL_ERROR, _) => (Cause::InternalError, REPORT_BUG),
         ("Node", "DiskPressure", _) => (Cause::NodeUnhealthy, "free disk space on the node; it evicts pods until then"),
         ("Node", "MemoryPressure" | "PIDPressure", _) => (
@@ -152,6 +182,7 @@ fn classify(object: &Object, (kind, type_, reason): (&str, &str, &str)) -> (Caus
         ("HorizontalPodAutoscaler", _, "FailedGetResourceMetric") => {
             (Cause::Condition, "utilization is a percentage of the request, so every container needs a request")
         }
+        ("BackupSchedule", _, "Suspended") => (Cause::Suspended, "run `copepod backup resume NAME`"),
         ("BackupSchedule", ..) => {
             (Cause::Condition, "fix what the message names; the next scheduled backup tries again")
         }

@@ -105,7 +105,7 @@ pub fn explain<'a>(inquiry: &mut Inquiry<'a>, object: &'a Object) {
 pub fn silent_node_cure(node: &str) -> String {
     format!(
         "an administrator can run `copepod why node/{node}`. If the node is gone for good: `copepod delete node {node}`, \
-         or with its local volumes `copepod restore BACKUP --lost-node {node}`"
+         or with its local volumes `copepod volume promote --node {node}` or `copepod restore BACKUP --lost-node {node}`"
     )
 }
 

@@ -5,6 +5,7 @@
 //! final state if nothing fails.
 
 mod moves;
+mod standbys;
 mod volumes;
 
 use std::{
@@ -15,6 +16,7 @@ use std::{
 use copepod_api::{
     DeleteOptions, Key, Object, Patch, Request, RequestAction, Status, StatusResult, Timestamp, User,
     k8s_openapi::api::core::v1::Pod,
+    releases,
     resource::PODS,
     time::{self, SignedDuration},
 };
@@ -25,6 +27,7 @@ use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::json;
 
 pub use moves::{VolumeGroup, fits_but_for_cordon, local_place};
+pub use standbys::{StandbyDuty, StandbyNodeState, StandbyTask, StandbyWork, standby_node};
 pub use volumes::{DeletedVolume, VolumeFate, VolumeForecast, deleted_volumes};
 
 /// The number of rounds. What is not stable by then never will be, or is too large to be simulated.
@@ -56,7 +59,8 @@ pub fn forecast(
     fork.commit(requests)?;
     let is_settled = fork.run_until_stable(goes_on);
     let after = |key: &Key| fork.view.object(key).cloned();
-    let changes = fork.before.iter().map(|(key, before)| (key.clone(), (before.clone(), after(key)))).collect();
+    let touched = fork.before.iter().filter(|(key, _)| !releases::is_record(key));
+    let changes = touched.map(|(key, before)| (key.clone(), (before.clone(), after(key)))).collect();
     Ok(Forecast { changes, is_settled })
 }
 

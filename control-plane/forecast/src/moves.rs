@@ -15,6 +15,7 @@ use copepod_store::View;
 use serde_json::{Value, json};
 
 /// Local volumes of one node and namespace, with all others that share a pod with them.
+#[derive(Clone)]
 pub struct VolumeGroup {
     pub namespace: String,
     pub node: String,
@@ -30,7 +31,7 @@ pub fn local_place(volume: &PersistentVolume) -> Option<(&str, &str)> {
 }
 
 /// The claim of a generic ephemeral volume ends with its pod, so it is never moved.
-fn is_ephemeral(view: &View, namespace: &str, claim: &str) -> bool {
+pub(crate) fn is_ephemeral(view: &View, namespace: &str, claim: &str) -> bool {
     let claim = view.object(&Key::new(PERSISTENT_VOLUME_CLAIMS, namespace, claim));
     claim.and_then(|claim| claim.meta.controller()).is_some_and(|owner| owner.kind == "Pod")
 }
@@ -101,32 +102,40 @@ impl VolumeGroup {
     /// Why the files cannot be moved now.
     pub fn obstacle(&self, view: &View) -> Option<String> {
         let copies = LocalTask::all(view);
-        self.volumes.iter().find_map(|(claim, volume)| {
+        let obstacle = self.volumes.iter().find_map(|(claim, volume)| {
             let found = view.object(&Key::new(PERSISTENT_VOLUME_CLAIMS, self.namespace.as_str(), claim.as_str()))?;
             let (_, handle) = local_place(volume)?;
-            let why = if volume.meta().annotations.contains_key(MOVE_ANNOTATION) {
-                "is being moved already"
-            } else if volume.meta().annotations.contains_key(HELD_ANNOTATION) {
+            let why = if volume.meta().annotations.contains_key(HELD_ANNOTATION) {
                 "is held until its newest copy is known; `copepod volume list` has the details"
-            } else if found.meta.annotations.contains_key(ADOPT_ANNOTATION) {
-                "is adopting a copy"
             } else if found.meta.is_terminating() {
                 return Some(format!(
                     "PVC {claim} was deleted, and its files go when its pods end; `copepod volume adopt {handle}` keeps it"
                 ));
-            } else if found
-                .meta
-                .annotations
-                .get(AWAITS_RESTORE_ANNOTATION)
-                .is_some_and(|it| it != AWAITS_RESTORE_IF_LOST)
-            {
-                "is waiting for a restore"
             } else if copies.iter().any(|copy| copy.source.as_deref() == Some(handle)) {
                 "is the source of an unfinished clone or snapshot"
             } else {
                 return None;
             };
             Some(format!("PVC {claim} {why}"))
+        });
+        self.busy_with(view).or(obstacle)
+    }
+
+    /// The move, adoption or restore that is replacing the files of one of the volumes.
+    pub fn busy_with(&self, view: &View) -> Option<String> {
+        self.volumes.iter().find_map(|(claim, volume)| {
+            let found = view.object(&Key::new(PERSISTENT_VOLUME_CLAIMS, self.namespace.as_str(), claim.as_str()))?;
+            let annotations = &found.meta.annotations;
+            let what = if volume.meta().annotations.contains_key(MOVE_ANNOTATION) {
+                "is being moved already"
+            } else if annotations.contains_key(ADOPT_ANNOTATION) {
+                "is adopting a copy"
+            } else if annotations.get(AWAITS_RESTORE_ANNOTATION).is_some_and(|it| it != AWAITS_RESTORE_IF_LOST) {
+                "is waiting for a restore"
+            } else {
+                return None;
+            };
+            Some(format!("PVC {claim} {what}"))
         })
     }
 

@@ -19,14 +19,19 @@ mod network_limits;
 mod pod_resize;
 mod pod_security;
 mod priority;
+mod release_records;
 mod resource_quota;
 mod rollout_annotations;
 mod runtime_class;
 mod served_routes;
 mod service_account;
+mod standby_intervals;
 mod storage_object_in_use_protection;
 
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::{
+    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
+    sync::OnceLock,
+};
 
 use copepod_api::{Request, Resource, Status, StatusResult};
 use serde_json::Value;
@@ -82,14 +87,24 @@ const PLUGINS: &[(&str, AdmissionPlugin)] = named![
     gateway_settings,
     storage_object_in_use_protection,
     claim_resize,
+    standby_intervals,
     network_limits,
     pod_security,
     pod_resize,
     autoscaler_limits,
     generated_objects,
     cluster_level,
+    release_records,
     resource_quota,
 ];
+
+static DISABLED: OnceLock<Vec<&str>> = OnceLock::new();
+
+/// Turns plugins off in this process, by the names of their files. Only the test server for envtest calls it, once,
+/// before its first write.
+pub fn disable_admission_plugins(names: Vec<&'static str>) {
+    DISABLED.get_or_init(|| names);
+}
 
 /// The payload of a panic that came from an admission plugin, for the boundary that stops it.
 pub struct AdmissionPanic {
@@ -112,7 +127,8 @@ pub(crate) fn charge(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &V
 }
 
 fn each_plugin(mut step: impl FnMut(&AdmissionPlugin) -> StatusResult<()>) -> StatusResult<()> {
-    PLUGINS.iter().try_for_each(|(name, plugin)| {
+    let disabled = DISABLED.get().map_or(&[][..], Vec::as_slice);
+    PLUGINS.iter().filter(|(name, _)| !disabled.contains(name)).try_for_each(|(name, plugin)| {
         let outcome = catch_unwind(AssertUnwindSafe(|| step(plugin)));
         outcome.unwrap_or_else(|_| resume_unwind(Box::new(AdmissionPanic { plugin: name })))
     })

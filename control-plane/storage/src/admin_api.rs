@@ -4,6 +4,7 @@
 
 mod backup;
 mod backup_schedules;
+mod promotions;
 mod volume_copies;
 mod volume_moves;
 mod volumes;
@@ -39,6 +40,8 @@ pub fn router(backups: Arc<ClusterBackups>, moves: Arc<VolumeMoves>) -> Router {
         .route("/copepod/v1/volume-copies/delete", post(volume_copies::delete))
         .route("/copepod/v1/volume-moves", post(volume_moves::run))
         .route("/copepod/v1/volume-moves/plan", post(volume_moves::plan))
+        .route("/copepod/v1/volume-promotions", post(promotions::run))
+        .route("/copepod/v1/volume-promotions/plan", post(promotions::plan))
         .route_layer(middleware::from_fn(authorize_caller))
         .with_state(Arc::new(AdminApi { backups, moves }))
 }

@@ -29,18 +29,20 @@ const COPIES_PER_NAMESPACE: usize = 4;
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(120));
 
 /// Gives tasks their turns.
-struct CopyQueue {
+pub(crate) struct CopyQueue {
     all: Arc<Semaphore>,
     namespaces: BTreeMap<String, Weak<Semaphore>>,
 }
 
-impl CopyQueue {
-    fn new() -> CopyQueue {
+impl Default for CopyQueue {
+    fn default() -> CopyQueue {
         CopyQueue { all: Arc::new(Semaphore::new(COPIES_AT_ONCE)), namespaces: BTreeMap::new() }
     }
+}
 
+impl CopyQueue {
     /// The turn lasts until what the future returns is dropped.
-    fn turn(&mut self, namespace: &str) -> impl Future<Output = impl Send + use<>> + use<> {
+    pub fn turn(&mut self, namespace: &str) -> impl Future<Output = impl Send + use<>> + use<> {
         let share = self.namespaces.get(namespace).and_then(Weak::upgrade).unwrap_or_else(|| {
             let share = Arc::new(Semaphore::new(COPIES_PER_NAMESPACE));
             self.namespaces.retain(|_, share| share.strong_count() > 0);
@@ -55,7 +57,7 @@ impl CopyQueue {
 /// Runs until dropped.
 pub async fn run(backups: Arc<ClusterBackups>) {
     let (mut under_way, mut busy) = (FuturesUnordered::new(), BTreeSet::<Key>::new());
-    let (mut queue, mut backoffs) = (CopyQueue::new(), BTreeMap::<String, Duration>::new());
+    let (mut queue, mut backoffs) = (CopyQueue::default(), BTreeMap::<String, Duration>::new());
     loop {
         let view = backups.store.view();
         let [mut volumes, mut contents, mut snapshots] = [PERSISTENT_VOLUMES, SNAPSHOT_CONTENTS, SNAPSHOTS]
@@ -134,7 +136,7 @@ mod tests {
 
     #[test]
     fn a_namespace_with_many_copies_keeps_no_other_waiting() {
-        let mut queue = CopyQueue::new();
+        let mut queue = CopyQueue::default();
         let mut waiting: Vec<_> = (0..100).map(|_| Box::pin(queue.turn("busy"))).collect();
         let mut turns: Vec<_> = waiting.iter_mut().filter_map(|turn| turn.now_or_never()).collect();
         assert_eq!(turns.len(), COPIES_PER_NAMESPACE);

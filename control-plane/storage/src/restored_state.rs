@@ -6,6 +6,7 @@ use copepod_api::{
     k8s_openapi::api::core::v1::PersistentVolume,
     persistent_volumes::{HELD_ANNOTATION, LEFTOVERS_ANNOTATION, MOVE_ANNOTATION, MOVING_TO_ANNOTATION},
     resource::CONFIG_MAPS,
+    standby::PROMOTING_ANNOTATION,
     volume_copies::{UNVERIFIED_ANNOTATION, VolumeRecord},
 };
 use copepod_store::View;
@@ -22,7 +23,7 @@ pub(crate) fn hold_volumes(view: &View, now: Timestamp) -> Vec<Op> {
         set_field(&mut value, ["metadata", "annotations", UNVERIFIED_ANNOTATION], json!(since.to_string()));
         set_field(&mut value, ["metadata", "annotations", HELD_ANNOTATION], json!(NOT_VERIFIED));
         // What was a leftover then may be the newest copy now.
-        let of_moves = [MOVE_ANNOTATION, MOVING_TO_ANNOTATION, LEFTOVERS_ANNOTATION];
+        let of_moves = [MOVE_ANNOTATION, MOVING_TO_ANNOTATION, LEFTOVERS_ANNOTATION, PROMOTING_ANNOTATION];
         value.pointer_mut("/metadata/annotations")?.as_object_mut()?.retain(|name, _| !of_moves.contains(&&**name));
         Some(put(volume.object(), &value))
     };

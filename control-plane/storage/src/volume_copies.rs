@@ -1,10 +1,11 @@
-//! Keeps each local PV on the newest copy of its volume, and lists, adopts and deletes the other copies.
+//! Keeps each local PV on the newest copy of its volume, and lists, adopts, promotes and deletes the other copies.
 //!
 //! The leader asks nodes what they have (`inventory`), judges each volume (`copepod_api::volume_copies`), and acts on
 //! that (`treatment`, `survey`). It remembers nothing that it could not ask for again.
 
 mod adoption;
 mod inventory;
+mod promotion;
 mod survey;
 mod treatment;
 
@@ -12,14 +13,17 @@ use std::sync::Arc;
 
 pub use adoption::adopt_for_admin;
 use copepod_api::{
-    StatusResult,
+    Request, StatusResult,
     k8s_openapi::api::core::v1::PersistentVolume,
     persistent_volumes::MOVE_ANNOTATION,
+    standby::{PROMOTING_ANNOTATION, STANDBY_NODE_ANNOTATION},
     volume_copies::{CopyOrder, CopyQuery, CopyReport, CopyState, UNVERIFIED_ANNOTATION},
 };
+pub use promotion::{plan_promotions, promote};
+use serde_json::json;
 
 use self::inventory::{CopyInventory, CopyUsers, conflict};
-use crate::volume_moves::VolumeMoves;
+use crate::volume_moves::{VolumeMoves, mover};
 
 /// Runs on the leader until dropped.
 pub async fn run(moves: Arc<VolumeMoves>) {
@@ -50,8 +54,15 @@ pub async fn delete(moves: &VolumeMoves, id: &str) -> StatusResult<()> {
     let is_undecided = |name: &&str| {
         view.get::<PersistentVolume>("", &copy.handle).is_some_and(|it| it.meta().annotations.contains_key(name))
     };
-    if [MOVE_ANNOTATION, UNVERIFIED_ANNOTATION].iter().any(is_undecided) {
+    if [MOVE_ANNOTATION, UNVERIFIED_ANNOTATION, PROMOTING_ANNOTATION].iter().any(is_undecided) {
         return Err(busy());
     }
-    Ok(moves.order::<()>(&copy.node, CopyOrder::Delete { id: id.to_owned() }).await?)
+    moves.order::<()>(&copy.node, CopyOrder::Delete { id: id.to_owned() }).await?;
+    // So that the status says at once that there is no standby, and another is placed.
+    let volume = view.get::<PersistentVolume>("", &copy.handle).filter(|_| copy.marker.standby.is_some());
+    if volume.is_some_and(|volume| volume.meta().annotations.get(STANDBY_NODE_ANNOTATION) == Some(&copy.node)) {
+        let patch = json!({"metadata": {"annotations": {STANDBY_NODE_ANNOTATION: null}}});
+        moves.store().submit(vec![Request::merge::<PersistentVolume>(&mover(), "", &copy.handle, patch)]).await?;
+    }
+    Ok(())
 }

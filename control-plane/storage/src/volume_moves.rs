@@ -12,13 +12,18 @@
 //! Every transaction of a move requires its id on the PVs, and `clean_up` removes the id of a move that does not run on
 //! this leader. So after any failure, either the switch was committed or it never will be. Only then are the copies on
 //! other nodes set aside, once the PV's own node has recorded the generation. No move is resumed.
+//!
+//! A move to the node of the standbys sends rounds in place of passes (`run/to_standby.rs`).
 
 mod arrival;
 mod clean_up;
-mod images;
+pub(crate) mod images;
 mod orders;
 mod plan;
+mod promoting;
+mod relay;
 mod returns;
+mod rounds;
 mod run;
 
 use std::{
@@ -38,6 +43,9 @@ use copepod_archive::{VolumeOperation, VolumePlace, VolumeTransfer};
 use copepod_base::lock;
 use copepod_store::ClusterStore;
 pub(crate) use orders::OrderError;
+pub(crate) use plan::take_room;
+pub(crate) use promoting::{finish_promotion, hold_for_promotion};
+pub(crate) use rounds::{GroupStandbys, RoundMeter};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
@@ -45,7 +53,7 @@ use tokio::sync::Notify;
 use crate::backups::ClusterBackups;
 
 pub struct VolumeMoves {
-    backups: Arc<ClusterBackups>,
+    pub(crate) backups: Arc<ClusterBackups>,
     /// The PVs and PVCs that a move, a clean-up, a survey or an adoption is working on.
     busy: Mutex<BTreeSet<String>>,
     freed: Notify,

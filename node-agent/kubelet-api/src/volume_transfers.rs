@@ -4,6 +4,7 @@ mod backup;
 mod hooks;
 mod moves;
 mod orders;
+mod standbys;
 
 use std::{
     io,
@@ -14,7 +15,7 @@ use std::{
 use bytes::Bytes;
 use copepod_api::{Status, persistent_volumes};
 use copepod_archive::{
-    ArchiveRecord, DiskSpace, NodeGreeting, ProgressCheck, RestoreOptions, TreeExtractor, VolumeLink, VolumeOperation,
+    ArchiveRecord, NodeGreeting, ProgressCheck, RestoreOptions, TreeExtractor, VolumeLink, VolumeOperation,
     VolumePlace, VolumeTransfer,
 };
 use copepod_base::task;
@@ -61,6 +62,7 @@ impl VolumeTransfers {
     ) -> Arc<VolumeTransfers> {
         let transfers = Arc::new(VolumeTransfers { node, workers, storage, csi, runtime, events, images });
         backup::recover(&transfers);
+        standbys::recover(&transfers.storage);
         task::essential_until_done("volume copy expiry", moves::expire_old_copies(Arc::downgrade(&transfers.storage)));
         transfers
     }
@@ -138,11 +140,16 @@ fn carry_out(
         VolumeOperation::RunHooks => return backup.run_hooks(link, None),
         VolumeOperation::RunHooksWithin { millis } => return backup.run_hooks(link, Some(*millis)),
         VolumeOperation::Measure => {
-            return link.send_document(&DiskSpace::of_tree(&storage.existing(handle.unwrap_or_default())?, check)?);
+            return link.send_document(&copepod_archive::space_of_tree(
+                &storage.existing(handle.unwrap_or_default())?,
+                check,
+            )?);
         }
-        VolumeOperation::Room => return link.send_document(&DiskSpace::room_at(storage.dir())?),
+        VolumeOperation::Room => return link.send_document(&copepod_archive::room_at(storage.dir())?),
         VolumeOperation::MoveOut => return moves::send(transfers, request, link, check),
         VolumeOperation::MoveIn => return moves::receive(transfers, request, link),
+        VolumeOperation::StandbyOut => return standbys::send(transfers, &request.namespace, link, check),
+        VolumeOperation::StandbyIn => return standbys::receive(transfers, request, link, check),
         VolumeOperation::Confirm => {
             return storage.existing(handle.unwrap_or_default()).and_then(|_| link.send_document(&greeting));
         }

@@ -25,6 +25,8 @@ use crate::{
 pub struct PodWorkers {
     parts: Arc<WorkerParts>,
     view: NodeViewReader,
+    /// The view before the change that is being applied. It still has the volumes of the pods that have vanished.
+    applied: Mutex<NodeView>,
     workers: Mutex<BTreeMap<String, WorkerHandle>>,
     /// Sandboxes that the agent found at its start and whose pods it does not know. They stay until the control plane
     /// has sent its assignments, because the journal may have been lost.
@@ -38,8 +40,10 @@ impl PodWorkers {
     pub async fn start(parts: WorkerParts, view: NodeViewReader) -> Result<Arc<PodWorkers>, RuntimeError> {
         let found = parts.runtime.list().await?;
         checkpoints::remove_legacy_volumes(&parts.node.data_dir.join("pods"), &found);
+        parts.volumes.hide_removed_pods();
         let workers = PodWorkers {
             parts: Arc::new(parts),
+            applied: Mutex::new(view.current()),
             view,
             workers: Mutex::default(),
             orphaned_sandboxes: Mutex::new(found),
@@ -87,6 +91,11 @@ impl PodWorkers {
     /// Acts on objects of the view that have changed. Each pod has its worker when this returns.
     pub fn apply(&self, changed: &BTreeSet<AssignedObjectKey>) {
         let view = self.view.current();
+        let before = std::mem::replace(&mut *lock(&self.applied), view.clone());
+        let superseded = view.leaving().filter(|pod| unconfirmed::has_standby(&before, pod));
+        for worker in superseded.filter_map(|pod| self.get(pod.metadata.uid.as_deref()?)) {
+            worker.send(WorkerMessage::Superseded);
+        }
         self.sync_pods(&view, changed.iter().filter_map(|place| view.at(place)));
         let named = references::changed_for_pods(&view, changed);
         if !named.is_empty() {

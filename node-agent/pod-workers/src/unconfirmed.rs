@@ -3,7 +3,7 @@
 //! While a machine is off, its pods may be given up and run elsewhere. A surplus replica of a Deployment does no harm for
 //! a while, and starting it without a server keeps a site working. A twin of a pod with an identity does.
 
-use copepod_api::{compose, pod::node_affinity};
+use copepod_api::{compose, persistent_volumes, pod::node_affinity, standby::STANDBY_NODE_ANNOTATION};
 use copepod_assignments::NodeView;
 use k8s_openapi::api::core::v1::{NodeSelector, NodeSelectorTerm, PersistentVolume, Pod};
 use serde_json::json;
@@ -20,7 +20,19 @@ pub fn could_have_a_twin(view: &NodeView, pod: &Pod) -> bool {
     let claims = volumes.filter_map(|volume| volume.persistent_volume_claim.as_ref());
     let volumes: Vec<_> = claims.filter_map(|claim| view.bound_volume(namespace, &claim.claim_name)).collect();
     let volumes: Vec<&PersistentVolume> = volumes.iter().map(|volume| &**volume).collect();
-    must_be_unique(pod, &volumes) && !is_tied_to_node(pod, &volumes)
+    has_standby(view, pod) || must_be_unique(pod, &volumes) && !is_tied_to_node(pod, &volumes)
+}
+
+/// Whether a volume of the pod may be promoted on another node, or has been.
+pub fn has_standby(view: &NodeView, pod: &Pod) -> bool {
+    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let node = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref());
+    let mut volumes = persistent_volumes::claims(pod).filter_map(|(_, claim, _)| view.bound_volume(namespace, &claim));
+    volumes.any(|volume| {
+        let place = volume.spec.as_ref().and_then(persistent_volumes::local);
+        volume.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(STANDBY_NODE_ANNOTATION))
+            || place.is_some_and(|(own, _)| Some(own) != node)
+    })
 }
 
 fn must_be_unique(pod: &Pod, volumes: &[&PersistentVolume]) -> bool {

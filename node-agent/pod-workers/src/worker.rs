@@ -300,6 +300,7 @@ impl PodWorker {
                 self.wanted = false;
                 self.observed.terminating_since.get_or_insert_with(Timestamp::now);
             }
+            WorkerMessage::Superseded => self.observed.grace_seconds_max = Some(0),
             WorkerMessage::Confirmed => self.observed.is_unconfirmed = false,
             WorkerMessage::Released => self.observed.released = true,
             WorkerMessage::Configuration => {

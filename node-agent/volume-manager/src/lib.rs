@@ -9,4 +9,5 @@ pub use local_volumes::{
     capture::{PodReservation, VolumeCapture, approach},
     freezer::PodPauses,
     quota,
+    rounds::OutgoingRound,
 };

@@ -9,6 +9,9 @@ mod moves;
 mod old_copies;
 pub mod quota;
 mod restores;
+pub mod rounds;
+mod sent_passes;
+mod standbys;
 
 use std::{
     collections::BTreeSet,
@@ -174,6 +177,7 @@ impl LocalVolumes {
     fn remove_files(&self, name: &str) -> io::Result<()> {
         [self.path(name)?, self.staging(name)].iter().try_for_each(|path| copepod_archive::remove_tree(path))?;
         CopyPlace::Live(name.to_owned()).forget(&self.dir)?;
+        self.forget_sent(name)?;
         quota::release(&self.dir, name)
     }
 
@@ -248,6 +252,9 @@ impl LocalVolumes {
     pub fn record_use(&self, claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> io::Result<()> {
         let Some(record) = VolumeRecord::of(volume) else { return Ok(()) };
         self.is_used.store(true, Ordering::Relaxed);
+        if let Err(error) = self.note_if_emptied(record.handle) {
+            tracing::warn!(volume = record.handle, %error, "failed to check whether a volume with a standby was emptied");
+        }
         match self.stamp(record.handle, record.generation, Some(CopyClaim::of(claim))) {
             // No container mounts it.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -326,3 +333,5 @@ impl LocalVolumes {
 mod copy_tests;
 #[cfg(test)]
 mod lost_tests;
+#[cfg(test)]
+mod standby_tests;

@@ -10,7 +10,7 @@ mod keys;
 mod log_level;
 mod report;
 pub(crate) mod settings;
-mod story;
+mod standby_kills;
 mod total_loss;
 mod upgrades;
 

@@ -5,6 +5,7 @@ mod copies;
 mod crashes;
 mod driver;
 mod moves;
+mod standbys;
 mod volumes;
 
 use serde_json::{Value, json};
@@ -65,7 +66,7 @@ impl LabCluster {
     /// Mounts and files that nodes still have for volumes of drivers.
     fn left_of_volumes(&self) -> Vec<String> {
         let mut find = std::process::Command::new("find");
-        find.arg(self.directory()).args(["-path", "*/kubelet/pods/*", "-o", "-name", "globalmount"]);
+        find.arg(self.directory()).args(["-path", "*/kubelet/pods/*/kubernetes.io~csi*", "-o", "-name", "globalmount"]);
         String::from_utf8_lossy(&find.output().expect("find runs").stdout).lines().map(str::to_owned).collect()
     }
 }

@@ -1,9 +1,10 @@
 //! `copepod volume`: takes local volumes to another node, and deals with their copies.
 
 mod copies;
+mod promote;
 
 use clap::{Args, Subcommand};
-use copepod_archive::MoveRequest;
+use copepod_api::volume_moves::MoveRequest;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::drain::AcceptedLosses;
@@ -37,6 +38,15 @@ pub enum VolumeCommand {
   copepod volume move data-db-0 --to n2
   copepod volume move data-db-0 -n shop --dry-run")]
     Move(VolumeMoveArgs),
+    /// Start pods on the standbys of their volumes, and give up the writes that those lack
+    ///
+    /// For a node that is down. It prints the time from which writes are lost, and asks. A backup of a schedule is used
+    /// if it is newer than the standby, or if there is no standby. The former node keeps its copy until you delete it.
+    /// Do not promote one member of a replicated database.
+    #[command(after_help = "Examples:
+  copepod volume promote data-db-0 -n shop
+  copepod volume promote --node n2 --dry-run")]
+    Promote(promote::VolumePromoteArgs),
 }
 
 #[derive(Args)]
@@ -61,15 +71,19 @@ pub async fn run(command: VolumeCommand, client: &Client, namespace: Option<&str
         VolumeCommand::Adopt(args) => copies::adopt(args, client, namespace, scope).await,
         VolumeCommand::Delete(args) => copies::delete(args, client).await,
         VolumeCommand::Move(args) => move_volumes(args, client, scope).await,
+        VolumeCommand::Promote(args) => promote::run(args, client, namespace, scope).await,
+    }
+}
+
+fn claim_name(word: &str) -> String {
+    match word.split_once('/') {
+        Some(("pvc" | "persistentvolumeclaim", name)) => name.to_owned(),
+        _ => word.to_owned(),
     }
 }
 
 async fn move_volumes(args: VolumeMoveArgs, client: &Client, namespace: &str) -> CliResult {
-    let name = |claim: &String| match claim.split_once('/') {
-        Some(("pvc" | "persistentvolumeclaim", name)) => name.to_owned(),
-        _ => claim.clone(),
-    };
-    let claims = args.claims.iter().map(name).collect();
+    let claims = args.claims.iter().map(|claim| claim_name(claim)).collect();
     let to = args.to.map(|node| node.trim_start_matches("node/").to_owned());
     let request = MoveRequest { namespace: namespace.to_owned(), claims, to, ..MoveRequest::default() };
     let moves = volume_moves::plan(client, &request).await?;

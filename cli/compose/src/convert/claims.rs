@@ -1,8 +1,12 @@
-//! PVCs: their sizes, and the directories that they begin with.
+//! PVCs: their sizes and standbys, and the directories that they begin with.
 
 use std::path::PathBuf;
 
-use copepod_api::{Quantity, compose::USER_ANNOTATION_PREFIX};
+use copepod_api::{
+    Quantity,
+    compose::USER_ANNOTATION_PREFIX,
+    standby::{self, STANDBY_ANNOTATION},
+};
 use serde_json::{Value, json};
 
 use super::{Project, dns_label, list, placement::VOLUMES_LABEL, push, resources};
@@ -51,8 +55,14 @@ pub(super) fn add(
         }
     }
     let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": size}}});
-    project.add(at, KIND, name, json!({"spec": spec}))?;
+    let mut claim = json!({"spec": spec});
+    if let Some(interval) = extension.and_then(|it| it.get("standby")) {
+        standby::parse_interval(interval.text()?).map_err(|error| interval.message(error.to_string()))?;
+        claim["metadata"] = json!({"annotations": {STANDBY_ANNOTATION: interval.text()?}});
+    }
+    project.add(at, KIND, name, claim)?;
     let image = extension.map(|it| it.text_at("seed_image")).transpose()?.flatten();
+    seed.iter().for_each(|directory| project.host.note_data(directory));
     let is_new = !exists(project, name) && project.steps.seeds.iter().all(|other| other.claim != name);
     if let Some(directory) = seed.filter(|_| is_new) {
         let pod = json!({"spec": {"containers": [{"image": image}]}});
@@ -68,7 +78,7 @@ fn claims_of(template: &Value) -> impl Iterator<Item = &str> {
 /// Makes the pod of each seed like the first service that uses the PVC: its image, its user and its nodes. It has all PVCs
 /// that have to be on the same node, as each stays where its first pod runs.
 pub(super) fn complete_seeds(project: &mut Project) {
-    let templates: Vec<&Value> = project.objects.values().map(|made| &made.object["spec"]["template"]).collect();
+    let templates: Vec<&Value> = project.objects.values().map(|made| super::pod_template(&made.object)).collect();
     for seed in &mut project.steps.seeds {
         let uses = |template: &&&Value| claims_of(template).any(|claim| claim == seed.claim);
         let Some(first) = templates.iter().find(uses) else { continue };

@@ -1,9 +1,11 @@
 //! The symptoms of volumes whose data is at stake.
 
 use copepod_api::{
-    Object,
+    Object, Timestamp,
     persistent_volumes::{self, HELD_ANNOTATION, PVC_PROTECTION_FINALIZER},
     resource::{NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS},
+    standby::{StandbyReason, StandbyStatus},
+    time,
     volume_copies::UNUSED_COPIES_ANNOTATION,
 };
 use copepod_controllers::storage::claim_users;
@@ -12,9 +14,10 @@ use copepod_store::View;
 
 use super::{AlertRule, Symptom};
 
-pub fn symptoms(view: &View) -> Vec<Symptom> {
+pub fn symptoms(view: &View, now: Timestamp) -> Vec<Symptom> {
     let claims = view.objects(&PERSISTENT_VOLUME_CLAIMS, None);
-    let of_claims = claims.flat_map(|claim| [deleted_in_use(view, claim), held(view, claim)]).flatten();
+    let of_claims =
+        claims.flat_map(|claim| [deleted_in_use(view, claim), held(view, claim), standby_behind(claim, now)]).flatten();
     of_claims.chain(view.objects(&NODES, None).filter_map(|node| unused_copies(node))).collect()
 }
 
@@ -39,10 +42,30 @@ fn held(view: &View, claim: &Object) -> Option<Symptom> {
     Some(Symptom::new(AlertRule::VOLUME_HELD, FindingSubject::of(claim), message, cure))
 }
 
+fn standby_behind(claim: &Object, now: Timestamp) -> Option<Symptom> {
+    let standby = StandbyStatus::of(claim).filter(|standby| standby.is_behind(now) && !claim.meta.is_terminating())?;
+    let state = match standby.node.as_ref().zip(standby.taken) {
+        Some((node, taken)) => format!("its standby on {node} lacks the writes since {}", time::rfc3339(taken)),
+        None => "it has no standby".to_owned(),
+    };
+    let cure = match standby.reason {
+        StandbyReason::NoNode => "add or uncordon a node on which its pods could run",
+        StandbyReason::NoRoom => "free disk space on another node; `copepod volume list` shows old copies",
+        StandbyReason::InvalidRequest => "correct the request; the volume works meanwhile",
+        StandbyReason::StandbyUnreachable => "start that node; after ten minutes another gets the standby, if one can",
+        _ => "until it has caught up, the loss of the volume's node loses more writes than planned",
+    };
+    let message = if standby.reason.is_up_to_date() { state } else { format!("{state}: {}", standby.message) };
+    Some(Symptom::new(AlertRule::VOLUME_STANDBY_BEHIND, FindingSubject::of(claim), message, cure))
+}
+
 fn unused_copies(node: &Object) -> Option<Symptom> {
-    let message =
-        format!("it has copies of volumes that no PV uses: {}", node.meta.annotations.get(UNUSED_COPIES_ANNOTATION)?);
-    let cure = "run `copepod volume list`; `copepod volume adopt ID` gives a copy to a PVC, and `copepod volume delete \
-                ID` removes it";
-    Some(Symptom::new(AlertRule::VOLUME_COPY_UNUSED, FindingSubject::of(node), message, cure))
+    let copies = node.meta.annotations.get(UNUSED_COPIES_ANNOTATION)?;
+    let message = format!("it has copies of volumes that no PV uses: {copies}");
+    let id = copies.split(' ').next()?;
+    let cure = format!(
+        "such a copy may have data that exists nowhere else. To look at it, give it to a new PVC with `copepod volume \
+         adopt {id} --claim copy-{id}`; `copepod volume delete {id}` removes it"
+    );
+    Some(Symptom::new(AlertRule::VOLUME_COPY_UNUSED, FindingSubject::of(node), message, &cure))
 }

@@ -13,7 +13,8 @@ use super::{UndoAction, UndoStep, managed_fields, patch};
 use crate::{PastChange, PastChangeKind, PastReader, changed_fields};
 
 /// The annotations of a local PV that say where its files are, or were.
-const ANNOTATIONS_OF_COPIES: [&str; 5] = ["generation", "held", "unverified", "lost-node", "move"];
+const ANNOTATIONS_OF_COPIES: [&str; 7] =
+    ["generation", "held", "unverified", "lost-node", "move", "promoting", "standby-node"];
 
 /// Why a change must not be taken back, if it only recorded what has happened to files.
 pub(super) fn refusal(before: &Value, after: &Value) -> Option<String> {

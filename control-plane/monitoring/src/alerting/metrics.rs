@@ -1,8 +1,9 @@
-//! The metrics of Raft, the scheduler and alerts. Raft's have the names of etcd where the meaning is the same.
+//! The metrics of Raft, the scheduler, alerts and standbys. Raft's have the names of etcd where the meaning is the same.
 
 use copepod_alerts::Alert;
-use copepod_api::{AtomicHistogram, MetricsPage};
+use copepod_api::{AtomicHistogram, MetricsPage, resource::PERSISTENT_VOLUME_CLAIMS, standby::StandbyStatus};
 use copepod_replica::{LOG_FSYNC_SECONDS, Replica};
+use copepod_store::View;
 
 pub fn write(replica: &Replica, scheduling_seconds: &AtomicHistogram<8>, alerts: &[Alert], page: &mut MetricsPage) {
     let (role, health, members) = (replica.role().borrow().clone(), replica.health(), replica.members());
@@ -30,4 +31,27 @@ pub fn write(replica: &Replica, scheduling_seconds: &AtomicHistogram<8>, alerts:
     for rule in copepod_alerts::AlertRule::ALL {
         page.sample(&[("alert", rule.name)], alerts.iter().filter(|alert| alert.name == rule.name).count());
     }
+}
+
+pub fn write_standbys(view: &View, page: &mut MetricsPage) {
+    let claims = view.objects(&PERSISTENT_VOLUME_CLAIMS, None);
+    let standbys: Vec<_> = claims.filter_map(|claim| Some((&claim.key, StandbyStatus::of(claim)?))).collect();
+    let mut write = |name: &str, help: &str, value: fn(&StandbyStatus) -> u64| {
+        page.family(name, "gauge", help);
+        for (claim, standby) in &standbys {
+            let node = standby.node.as_deref().unwrap_or_default();
+            let labels = [("namespace", claim.namespace()), ("persistentvolumeclaim", claim.name()), ("node", node)];
+            page.sample(&labels, value(standby));
+        }
+    };
+    write(
+        "copepod_volume_standby_timestamp_seconds",
+        "The standby of a PVC has all writes from before this time; 0 without a whole standby.",
+        |standby| standby.taken.map_or(0, |taken| taken.as_second().unsigned_abs()),
+    );
+    write(
+        "copepod_volume_standby_interval_seconds",
+        "The interval at which the standby of a PVC is updated.",
+        |standby| standby.interval.map_or(0, |interval| interval.as_secs()),
+    );
 }

@@ -19,8 +19,8 @@ use copepod_api::{
     },
     resource::{NAMESPACES, PERSISTENT_VOLUME_CLAIMS},
     volume_copies::{
-        ADOPT_ANNOTATION, CopyAdoption, CopyClaim, CopyOrder, CopyQuery, CopyState, StoredCopy, UNVERIFIED_ANNOTATION,
-        VolumeRecord,
+        ADOPT_ANNOTATION, CopyAdoption, CopyClaim, CopyOrder, CopyQuery, CopyRole, CopyState, StoredCopy,
+        UNVERIFIED_ANNOTATION, VolumeRecord,
     },
 };
 use copepod_base::task;
@@ -131,6 +131,8 @@ async fn serve_now(moves: &VolumeMoves, claim: &Key) -> StatusResult<()> {
     let inventory = CopyInventory::of_all(moves, &view, &CopyQuery::default()).await;
     let is_wanted = |copy: &&StoredCopy| {
         let is_own = copy.marker.claim.as_ref().is_some_and(|former| former.namespace == claim.namespace());
+        // To go on with a standby is to give up writes, which takes an administrator.
+        let is_own = is_own && copy.marker.role != CopyRole::Standby;
         is_own && (copy.id == wanted || copy.handle == wanted && copy.marker.successor.is_none())
     };
     let newest = inventory.copies().filter(is_wanted).max_by_key(|copy| copy.marker.generation);

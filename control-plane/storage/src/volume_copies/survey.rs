@@ -17,6 +17,7 @@ use copepod_api::{
     volume_copies::{CopyOrder, CopyState, HAS_VOLUMES_ANNOTATION, UNUSED_COPIES_ANNOTATION, VolumeRecord},
 };
 use copepod_base::task;
+use copepod_forecast::standby_node;
 use copepod_store::View;
 use futures::{StreamExt, stream};
 use serde_json::json;
@@ -24,7 +25,7 @@ use tokio::time::Instant;
 
 use super::{
     inventory::{CopyInventory, CopyUsers},
-    treatment::{VolumeTreatment, node_key, switch_patch},
+    treatment::{VolumeTreatment, drop_standby, is_of_deleted_volume, node_key, switch_patch},
 };
 use crate::volume_moves::{VolumeMoves, delete_pod, mover, patch_volume};
 
@@ -98,6 +99,7 @@ impl CopySurvey {
         if let Err(status) = self.treat(moves, due, nodes).await {
             tracing::debug!(error = status.message(), "failed to check the copies of volumes; it is tried again");
         }
+        self.drop_standbys_of_deleted(moves).await;
         let has_told_all = self.tell_of_unused(moves).await;
         match () {
             () if !self.treated.is_empty() || !has_told_all => Duration::ZERO,
@@ -141,7 +143,7 @@ impl CopySurvey {
             asks_all |= record.unverified_since.is_some();
             let claim = persistent_volumes::claim_of_volume(volume).and_then(|key| view.object(&key));
             let holders = by_volume.of(record.handle).iter().map(|copy| copy.node.as_str());
-            for name in holders.chain([record.node]).collect::<BTreeSet<_>>() {
+            for name in holders.chain([record.node]).chain(standby_node(volume)).collect::<BTreeSet<_>>() {
                 let node = nodes.entry(name.to_owned()).or_default();
                 (volume.object().revision.0, claim.map(|claim| claim.revision.0)).hash(&mut node.objects);
                 node.is_troubled |= volume.meta().annotations.contains_key(HELD_ANNOTATION);
@@ -181,6 +183,19 @@ impl CopySurvey {
         let outcomes: Vec<_> = stream::iter(treatments).buffer_unordered(VOLUMES_AT_ONCE).collect().await;
         self.asked.retain(|node, _| !nodes.contains(node));
         outcomes.into_iter().collect()
+    }
+
+    async fn drop_standbys_of_deleted(&mut self, moves: &VolumeMoves) {
+        let users = CopyUsers::of(&moves.store().view());
+        let by_volume = self.inventory.by_volume();
+        let orphans = self.inventory.copies().filter(|copy| !users.volumes.contains_key(&copy.handle));
+        let left = orphans.filter(|copy| is_of_deleted_volume(copy, by_volume.of(&copy.handle)));
+        for (node, order) in left.take(VOLUMES_AT_ONCE).map(drop_standby).collect::<Vec<_>>() {
+            if let Err(error) = moves.order::<()>(&node, order).await {
+                tracing::debug!(node, %error, "failed to set the standby of a deleted volume aside; it is tried again");
+            }
+            self.asked.remove(&node);
+        }
     }
 
     /// Names on each node the copies that only a person can decide on. Returns whether that was up to date.

@@ -9,6 +9,7 @@ use copepod_api::{
         self, AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST, CREATED_ANNOTATION, HELD_ANNOTATION, MOVE_ANNOTATION,
     },
     resource::NODES,
+    standby::{PROMOTING_ANNOTATION, STANDBY_NODE_ANNOTATION},
     volume_copies::{
         ADOPT_ANNOTATION, CopyClaim, CopyOrder, CopyRole, CopySuccessor, CopyVerdict, GENERATION_ANNOTATION, NodeRoll,
         StoredCopy, UNVERIFIED_ANNOTATION, VolumeRecord, judge,
@@ -53,7 +54,7 @@ impl VolumeTreatment {
         });
         let is_busy = is_being_written
             || volume.meta().is_terminating()
-            || volume.meta().annotations.contains_key(MOVE_ANNOTATION);
+            || [MOVE_ANNOTATION, PROMOTING_ANNOTATION].iter().any(|it| volume.meta().annotations.contains_key(it));
         let Some(record) = VolumeRecord::of(volume).filter(|_| !is_busy) else { return VolumeTreatment::default() };
         let case = VolumeCase { view, volume, claim, record, copies: all.of(record.handle) };
         let mut treatment = case.treat(all.verdict(view, &record, &[]));
@@ -135,6 +136,8 @@ impl VolumeCase<'_> {
             };
             treatment.orders.extend(order.map(|order| (copy.node.clone(), order)));
         }
+        let named = self.volume.meta().annotations.get(STANDBY_NODE_ANNOTATION);
+        treatment.orders.extend(surplus_standbys(self.copies, generation, named).into_iter().map(drop_standby));
         treatment
     }
 
@@ -182,6 +185,37 @@ impl VolumeCase<'_> {
     }
 }
 
+/// The standbys that nobody needs of a volume whose node has it with this generation. `named` is the node that the PV
+/// names for its standby. Another node's stays until that one is at least as new.
+fn surplus_standbys<'a>(copies: &[&'a StoredCopy], generation: u64, named: Option<&str>) -> Vec<&'a StoredCopy> {
+    let standbys = || copies.iter().copied().filter(|copy| copy.marker.role == CopyRole::Standby);
+    let wanted =
+        standbys().find(|copy| Some(copy.node.as_str()) == named).and_then(|copy| copy.marker.standby.as_ref());
+    let covered = wanted.filter(|wanted| !wanted.is_damaged && wanted.generation == generation).map(|it| it.taken);
+    let is_surplus = |copy: &&StoredCopy| match &copy.marker.standby {
+        Some(standby) if standby.generation != generation => standby.generation < generation,
+        Some(standby) => named.is_none_or(|named| named != copy.node && covered >= Some(standby.taken)),
+        None => true,
+    };
+    standbys().filter(is_surplus).collect()
+}
+
+/// Whether the standby of a volume that has no PV was left by its deletion. Otherwise the state may have been restored from
+/// before the PV, and the standby be all that there is.
+pub(super) fn is_of_deleted_volume(copy: &StoredCopy, others: &[&StoredCopy]) -> bool {
+    let is_deleted = |other: &&StoredCopy| {
+        other.marker.role == CopyRole::Deleted
+            && other.marker.generation.unwrap_or(0) >= copy.marker.generation.unwrap_or(0)
+    };
+    copy.marker.role == CopyRole::Standby && (copy.is_empty || others.iter().any(is_deleted))
+}
+
+/// The order, and the node that it is for.
+pub(super) fn drop_standby(copy: &StoredCopy) -> (String, CopyOrder) {
+    let taken = copy.marker.standby.as_ref().map(|standby| standby.taken);
+    (copy.node.clone(), CopyOrder::DropStandby { handle: copy.handle.clone(), taken })
+}
+
 /// The newest copy is gone, and `own` is older. Names the newest of those that are left, and keeps it from expiring.
 fn hold_outdated(own: &StoredCopy, copies: &[&StoredCopy], now: Timestamp) -> VolumeTreatment {
     let later = copies.iter().copied().filter(|copy| copy.marker.generation > own.marker.generation);
@@ -215,14 +249,14 @@ pub(super) fn bound_claim(view: &View, volume: &PersistentVolume) -> Option<Type
 pub(super) fn switch_patch(node: &str, generation: u64) -> Value {
     let annotations = json!({
         GENERATION_ANNOTATION: generation.to_string(), CREATED_ANNOTATION: "true", HELD_ANNOTATION: null,
-        UNVERIFIED_ANNOTATION: null,
+        UNVERIFIED_ANNOTATION: null, PROMOTING_ANNOTATION: null,
     });
     json!({"metadata": {"annotations": annotations}, "spec": {"nodeAffinity": persistent_volumes::affinity_to(node)}})
 }
 
 #[cfg(test)]
 mod tests {
-    use copepod_api::volume_copies::CopyMarker;
+    use copepod_api::volume_copies::{CopyMarker, StandbyMarker};
 
     use super::*;
 
@@ -231,10 +265,43 @@ mod tests {
         StoredCopy {
             id: format!("id-{node}"),
             node: node.to_owned(),
-            marker: CopyMarker { role, generation: Some(generation), successor, claim: None },
+            marker: CopyMarker { role, generation: Some(generation), successor, ..CopyMarker::default() },
             expires: role.expires().then(|| Timestamp::from_second(24 * 3600).unwrap()),
             ..StoredCopy::default()
         }
+    }
+
+    fn standby_on(node: &str, generation: u64, second: i64) -> StoredCopy {
+        let mut copy = copy_on(node, CopyRole::Standby, generation);
+        let taken = Timestamp::from_second(second).unwrap();
+        copy.marker.standby = Some(StandbyMarker { generation, taken, ..StandbyMarker::default() });
+        copy
+    }
+
+    #[test]
+    fn a_standby_is_dropped_only_for_something_at_least_as_new() {
+        let copies =
+            [standby_on("n2", 5, 100), standby_on("n3", 5, 200), standby_on("n4", 4, 300), standby_on("n5", 6, 50)];
+        let surplus = |named: Option<&str>| -> Vec<String> {
+            let found = surplus_standbys(&Vec::from_iter(&copies), 5, named);
+            found.into_iter().map(|copy| copy.node.clone()).collect()
+        };
+        assert_eq!(surplus(Some("n2")), ["n4"]);
+        assert_eq!(surplus(Some("n3")), ["n2", "n4"]);
+        assert_eq!(surplus(Some("n9")), ["n4"]);
+        assert_eq!(surplus(None), ["n2", "n3", "n4"]);
+    }
+
+    #[test]
+    fn a_standby_without_a_pv_stays_unless_the_volume_is_known_to_be_deleted() {
+        let standby = standby_on("n2", 5, 100);
+        let beside = |role: CopyRole, generation: u64| {
+            is_of_deleted_volume(&standby, &[&standby, &copy_on("n1", role, generation)])
+        };
+        assert!(beside(CopyRole::Deleted, 5));
+        assert!(
+            !beside(CopyRole::Deleted, 4) && !beside(CopyRole::Live, 5) && !is_of_deleted_volume(&standby, &[&standby])
+        );
     }
 
     #[test]

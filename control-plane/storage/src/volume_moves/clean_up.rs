@@ -1,4 +1,5 @@
-//! Releases the volumes of moves that have ended early, and has nodes set aside the copies that are not in use.
+//! Releases the volumes of moves that have ended early, finishes promotions, and has nodes set aside the copies that are
+//! not in use.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -7,6 +8,7 @@ use copepod_api::{
     k8s_openapi::api::core::v1::PersistentVolume,
     persistent_volumes::{HELD_ANNOTATION, LEFTOVERS_ANNOTATION, MOVE_ANNOTATION, MOVING_TO_ANNOTATION},
     resource::{NODES, PERSISTENT_VOLUMES},
+    standby::PROMOTING_ANNOTATION,
     volume_copies::{CopyOrder, CopySuccessor, VolumeRecord},
 };
 use copepod_archive::{NodeGreeting, VolumeOperation};
@@ -14,7 +16,7 @@ use copepod_base::lock;
 use futures::{StreamExt, stream::FuturesUnordered};
 use serde_json::json;
 
-use super::{OrderError, VolumeMoves, leftovers, leftovers_with, patch_volume, returns};
+use super::{OrderError, VolumeMoves, finish_promotion, leftovers, leftovers_with, patch_volume, returns};
 
 /// After a write was refused. Pods may be waiting for it.
 const RELEASE_RETRY: Duration = Duration::from_millis(500);
@@ -35,7 +37,8 @@ async fn tend_all(moves: &VolumeMoves) {
         for volume in view.objects(&PERSISTENT_VOLUMES, None) {
             let (name, annotations) = (volume.key.name(), &volume.meta.annotations);
             let is_marked = annotations.contains_key(MOVE_ANNOTATION) || annotations.contains_key(MOVING_TO_ANNOTATION);
-            let is_due = is_marked || annotations.contains_key(LEFTOVERS_ANNOTATION);
+            let is_due =
+                is_marked || [LEFTOVERS_ANNOTATION, PROMOTING_ANNOTATION].iter().any(|it| annotations.contains_key(it));
             if is_due && !lock(&moves.busy).contains(name) && tended.insert((name.to_owned(), is_marked)) {
                 under_way.push(tend(moves, name.to_owned(), is_marked));
             }
@@ -64,6 +67,9 @@ async fn tend_now(moves: &VolumeMoves, name: &str) -> Result<(), String> {
     let view = store.linearizable_view().await.map_err(|status| status.message().to_owned())?;
     let volume = view.get::<PersistentVolume>("", name).ok_or("the PV is gone")?;
     let record = VolumeRecord::of(&volume).ok_or("the PV is not a local one")?;
+    if volume.meta().annotations.contains_key(PROMOTING_ANNOTATION) {
+        return finish_promotion(moves, name, &|_| ()).await.map_err(|status| status.message().to_owned());
+    }
     let (object, own) = (volume.object(), record.node);
     let annotations =
         if [MOVE_ANNOTATION, MOVING_TO_ANNOTATION].iter().any(|it| object.meta.annotations.contains_key(it)) {

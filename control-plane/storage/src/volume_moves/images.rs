@@ -11,7 +11,7 @@ use copepod_forecast::VolumeGroup;
 use copepod_store::View;
 
 /// The images of the pods that will be replaced. A pod that is not ready may lack its image where it is, too.
-pub(super) fn of(view: &View, group: &VolumeGroup) -> ImagePrefetch {
+pub(crate) fn of(view: &View, group: &VolumeGroup) -> ImagePrefetch {
     let (namespace, mut images) = (group.namespace.as_str(), Vec::<PrefetchedImage>::new());
     let replaced = group.pods.values().filter(|pod| pod.meta.controller().is_some() && !pod.meta.is_terminating());
     let started = replaced.filter(|pod| pod.facts().is_ready || pod.facts().running_since.is_some());

@@ -37,7 +37,7 @@ impl VolumeMoves {
         serde_json::from_value(answer).map_err(|error| OrderError::Failed(format!("node {node}: {error}")))
     }
 
-    pub(super) async fn exchange(&self, node: &str, kind: VolumeOperation, order: Value) -> Result<Value, OrderError> {
+    pub(crate) async fn exchange(&self, node: &str, kind: VolumeOperation, order: Value) -> Result<Value, OrderError> {
         let transfer = VolumeTransfer {
             namespace: String::new(),
             claim: String::new(),

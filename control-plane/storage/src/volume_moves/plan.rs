@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, btree_map::Entry};
 use copepod_api::{ClusterLevel, Key, NodeReadiness, resource::NODES};
 use copepod_archive::{DiskSpace, MoveRequest, NodeGreeting, PlannedMove, VolumeOperation, size_for_people};
 use copepod_controllers::workloads::compose;
-use copepod_forecast::{VolumeGroup, local_place};
+use copepod_forecast::{StandbyNodeState, VolumeGroup, local_place};
 use copepod_store::View;
 use tokio::runtime::Handle;
 
@@ -88,6 +88,9 @@ impl MovePlanner<'_> {
             size.n_bytes += own.n_bytes;
             size.n_files += own.n_files;
         }
+        if let Some(node) = self.choose_standby(view, group) {
+            return Ok(node);
+        }
         let (mut excluded, mut refusals) = (request.nodes.clone(), Vec::<String>::new());
         while refusals.len() < if request.to.is_some() { 1 } else { TARGETS_MAX } {
             let (node, fork) = match group.place(&self.fork, request.to.as_deref(), &excluded) {
@@ -111,6 +114,20 @@ impl MovePlanner<'_> {
             excluded.push(node);
         }
         Err(refusals.join("; "))
+    }
+
+    /// The node of the standbys has most of the files, and so needs no room.
+    fn choose_standby(&mut self, view: &View, group: &VolumeGroup) -> Option<String> {
+        let MoveRequest { to, nodes, lost, .. } = self.request;
+        let node = group.standby_node().filter(|node| lost.is_none() && to.as_ref().is_none_or(|to| to == node))?;
+        if nodes.iter().any(|drained| drained == node)
+            || StandbyNodeState::of(view, node) != Some(StandbyNodeState::Fit)
+        {
+            return None;
+        }
+        self.check_vacant(group, node).ok()?;
+        (_, self.fork) = group.place(&self.fork, Some(node), &[]).ok()?;
+        Some(node.to_owned())
     }
 
     /// A directory that no move has left on the target may have data that exists nowhere else: that of a lost node
@@ -144,13 +161,15 @@ pub(super) fn gated_replacement(view: &View, group: &VolumeGroup) -> Option<Stri
 fn with_lost_node_hint(view: &View, node: &str, why: String) -> String {
     match view.object(&Key::new(NODES, "", node)).map(|node| node.node_facts().health) {
         None | Some(NodeReadiness::Unknown) => {
-            format!("{why}. If it is gone for good, run `copepod restore BACKUP --lost-node {node}`")
+            format!(
+                "{why}. If it stays down, run `copepod volume promote --node {node}`, or `copepod restore BACKUP --lost-node {node}`"
+            )
         }
         _ => why,
     }
 }
 
-fn take_room(node: &str, room: &mut DiskSpace, size: DiskSpace) -> Result<(), String> {
+pub(crate) fn take_room(node: &str, room: &mut DiskSpace, size: DiskSpace) -> Result<(), String> {
     if room.n_bytes < size.n_bytes {
         let [room, size] = [room.n_bytes, size.n_bytes].map(size_for_people);
         return Err(format!(

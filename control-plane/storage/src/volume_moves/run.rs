@@ -1,5 +1,7 @@
 //! The steps of one move, on a thread that may block.
 
+mod to_standby;
+
 use std::{
     cell::Cell,
     io,
@@ -7,7 +9,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
 use copepod_api::{
     Key, Object, Plan, Request, RequestAction, Status, Timestamp,
     json::set_field,
@@ -21,14 +22,12 @@ use copepod_api::{
     volume_copies::{CopyOrder, GENERATION_ANNOTATION, VolumeRecord, next_generation},
 };
 use copepod_archive::{
-    ArchiveRecord, CompanionVolume, MirrorProgress, MoveReport, MoveRequest, PlannedMove, VolumeLink, VolumeOperation,
-    VolumePlace, VolumeTransfer, size_for_people,
+    ArchiveRecord, MirrorProgress, MoveReport, MoveRequest, PlannedMove, VolumeLink, VolumeOperation, size_for_people,
 };
 use copepod_base::task;
 use copepod_controllers::{ControllerEvent, record_repeated_event};
-use copepod_forecast::{VolumeGroup, local_place};
+use copepod_forecast::VolumeGroup;
 use copepod_store::View;
-use futures::{SinkExt, StreamExt, stream};
 use serde_json::{Value, json};
 use tokio::{runtime::Handle, sync::mpsc};
 
@@ -36,8 +35,9 @@ use super::{
     OrderError, VolumeMoves,
     arrival::{ArrivalFailure, ArrivalWatch},
     clean_up::retire,
-    delete_pod, images, leftovers_with, mover, patch_volume,
+    delete_pod, hold_for_promotion, images, leftovers_with, mover, patch_volume,
     plan::gated_replacement,
+    relay::{VolumeRelay, first_words},
 };
 
 /// After a pass this short, another one would not shorten the pods' absence by much.
@@ -54,9 +54,6 @@ const DEPENDENCY_MAX: Duration = Duration::from_secs(45);
 
 /// For two nodes to write a marker each.
 const RETIRE_MAX: Duration = Duration::from_secs(10);
-
-/// When a tunnel ends, the target may still say why.
-const LAST_WORDS_MAX: Duration = Duration::from_secs(1);
 
 /// How often a transaction is computed again because its objects have changed.
 const CONFLICTS_MAX: usize = 20;
@@ -175,6 +172,11 @@ impl<'a> RunningMove<'a> {
         if !self.is_return {
             self.pull_images(&group)?;
         }
+        if group.standby_node() == Some(to)
+            && let Some(outcome) = self.run_to_standby(&group, generation)?
+        {
+            return Ok(outcome);
+        }
         let mut link = self.connect(&group)?;
         let amount = format!("{} in {} files", size_for_people(size.n_bytes), size.n_files);
         self.report(MoveReport::Step(format!("copying {amount} from {from} to {to}")))?;
@@ -186,11 +188,11 @@ impl<'a> RunningMove<'a> {
             }
             before = took;
         }
-        let evicted = self.stop_pods(&mut link, &group)?;
+        let evicted = self.stop_pods(&mut || self.pass(&mut link, false).map(drop), &group)?;
         self.report(MoveReport::Step("sending the rest, and verifying it".to_owned()))?;
         self.pass(&mut link, true)?;
         let generation = next_generation(generation, Timestamp::now());
-        match self.commit(true, &|_, group| Ok(self.switch(group, generation)))? {
+        match self.commit(true, &|_, group| Ok(self.switch(group, generation, false)))? {
             Ok(group) => {
                 self.retire_source(&group, generation);
                 Ok(SwitchOutcome::Switched(evicted))
@@ -340,45 +342,18 @@ impl<'a> RunningMove<'a> {
         Err(io::Error::other("the volumes or their pods keep changing"))
     }
 
-    /// A link that writes to the source and reads from the target. While it is read, the source's data flows.
     fn connect(&self, group: &VolumeGroup) -> io::Result<VolumeLink> {
-        let volumes = group.volumes.iter().map(|(claim, volume)| {
-            let place = VolumePlace::Local { handle: local_place(volume).unwrap_or_default().1.to_owned() };
-            CompanionVolume { claim: claim.clone(), uid: String::new(), place }
-        });
-        let mut companions: Vec<CompanionVolume> = volumes.collect();
-        let CompanionVolume { claim, place, .. } = companions.remove(0);
-        let (namespace, operation) = (group.namespace.clone(), VolumeOperation::MoveOut);
-        let out = VolumeTransfer { namespace, claim, place, operation, companions };
-        let into = VolumeTransfer { operation: VolumeOperation::MoveIn, ..out.clone() };
-        let (runtime, backups) = (Handle::current(), &self.moves.backups);
-        let (from_source, to_source) =
-            runtime.block_on(backups.open_tunnel(&self.planned.from, out)).map_err(refused)?;
-        let (from_target, to_target) =
-            runtime.block_on(backups.open_tunnel(&self.planned.to, into)).map_err(refused)?;
-        let [source_lost, target_lost] = [&self.planned.from, &self.planned.to].map(|node| {
-            io::Error::new(io::ErrorKind::ConnectionAborted, format!("lost the connection to node {node}"))
-        });
-        let relay = async move {
-            let (mut from_source, mut to_target) = (Box::pin(from_source), Box::pin(to_target));
-            while let Some(Ok(data)) = from_source.next().await
-                && to_target.send(data).await.is_ok()
-            {}
-            tokio::time::sleep(LAST_WORDS_MAX).await;
-            Err::<Bytes, _>(source_lost)
-        };
         let reports = (!self.is_return).then(|| self.reports.clone());
         let client_left = async move {
             match reports {
                 Some(reports) => reports.closed().await,
                 None => std::future::pending().await,
             }
-            Err::<Bytes, _>(cancelled())
+            cancelled()
         };
-        let from_target = from_target.take_while(|data| std::future::ready(data.is_ok()));
-        let failures = stream::select(stream::once(relay), stream::once(client_left));
-        let answers = stream::select(from_target.chain(stream::iter([Err(target_lost)])), failures);
-        Ok(VolumeLink::over_messages(runtime, answers, to_source))
+        let operations = [VolumeOperation::MoveOut, VolumeOperation::MoveIn];
+        let relay = VolumeRelay { group, to: &self.planned.to, operations, n_bytes: Arc::default() };
+        Handle::current().block_on(relay.connect(self.moves, client_left))
     }
 
     /// Returns how long it took until the target had the pass on its disk.
@@ -397,24 +372,24 @@ impl<'a> RunningMove<'a> {
                 }
                 ArchiveRecord::Checkpoint if !is_last => return Ok(began.elapsed()),
                 ArchiveRecord::End if is_last => return Ok(began.elapsed()),
-                ArchiveRecord::Failed(why) => {
-                    // The target puts its name before what the source has said.
-                    let of_source = why.find(&format!("node {}: ", self.planned.from)).unwrap_or(0);
-                    return Err(io::Error::other(why[of_source..].to_owned()));
-                }
+                ArchiveRecord::Failed(why) => return Err(first_words(&why, &self.planned.from)),
                 _ => return Err(copepod_archive::malformed("a record is out of place")),
             }
         }
     }
 
     /// Holds the volumes and evicts their pods as soon as the budgets allow that, and waits until the pods have ended.
-    /// Returns the group as it was then.
-    fn stop_pods(&self, link: &mut VolumeLink, at_start: &VolumeGroup) -> io::Result<VolumeGroup> {
+    /// Returns the group as it was then. `keep_up` is called now and then meanwhile.
+    fn stop_pods(
+        &self,
+        keep_up: &mut dyn FnMut() -> io::Result<()>,
+        at_start: &VolumeGroup,
+    ) -> io::Result<VolumeGroup> {
         let (mut passed, mut told) = (Instant::now(), String::new());
         let mut wait = |pause: Duration| {
             std::thread::sleep(pause);
             if passed.elapsed() > WAITING_PASS_INTERVAL {
-                self.pass(link, false)?;
+                keep_up()?;
                 passed = Instant::now();
             }
             if self.is_cancelled() { Err(cancelled()) } else { Ok(()) }
@@ -473,7 +448,7 @@ impl<'a> RunningMove<'a> {
         Ok(requests)
     }
 
-    fn switch(&self, group: &VolumeGroup, generation: u64) -> Vec<Request> {
+    fn switch(&self, group: &VolumeGroup, generation: u64, is_to_standby: bool) -> Vec<Request> {
         let PlannedMove { from, to, .. } = self.planned;
         let mut requests = patches(group, |volume| {
             let leftovers = leftovers_with(volume, to, Some(from.as_str()));
@@ -483,6 +458,9 @@ impl<'a> RunningMove<'a> {
                 GENERATION_ANNOTATION: generation.to_string(), RETURNS_TO_ANNOTATION: self.is_return.then_some(to),
             }));
             set_field(&mut patch, ["spec", "nodeAffinity"], persistent_volumes::affinity_to(to));
+            if is_to_standby {
+                hold_for_promotion(&mut patch, to);
+            }
             patch
         });
         // The scheduler may have bound a pod just as the hold began. It has not started, and never could.

@@ -5,8 +5,8 @@ use std::{io, sync::Weak, time::Duration};
 
 use copepod_api::Timestamp;
 use copepod_archive::{
-    ArchiveRecord, DiskSpace, MirrorProgress, ProgressCheck, TreeMirror, VolumeLink, VolumePlace, VolumeTransfer,
-    malformed, receive_pass,
+    ArchiveRecord, MirrorProgress, ProgressCheck, TreeMirror, VolumeLink, VolumePlace, VolumeTransfer, malformed,
+    receive_pass,
 };
 use copepod_base::{ClockWatch, task};
 use copepod_volume_manager::LocalVolumes;
@@ -24,7 +24,7 @@ const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The claims that move together, and the names of their directories.
-fn volumes_of(request: &VolumeTransfer) -> io::Result<(Vec<&str>, Vec<&str>)> {
+pub fn volumes_of(request: &VolumeTransfer) -> io::Result<(Vec<&str>, Vec<&str>)> {
     let (mut claims, mut handles) = (Vec::new(), Vec::new());
     let companions = request.companions.iter().map(|companion| (&companion.claim, &companion.place));
     for (claim, place) in [(&request.claim, &request.place)].into_iter().chain(companions) {
@@ -42,7 +42,7 @@ pub fn send(
     check: ProgressCheck<'_>,
 ) -> io::Result<()> {
     let ((claims, handles), storage) = (volumes_of(request)?, &transfers.storage);
-    let has_room = DiskSpace::room_at(storage.dir())?.n_bytes >= SCRATCH_BYTES_MIN;
+    let has_room = copepod_archive::room_at(storage.dir())?.n_bytes >= SCRATCH_BYTES_MIN;
     let scratch = if has_room { storage.dir() } else { transfers.node.memory_dir.as_path() };
     std::fs::create_dir_all(scratch)?;
     let mirrors = handles.iter().map(|handle| TreeMirror::new(&storage.existing(handle)?, scratch));

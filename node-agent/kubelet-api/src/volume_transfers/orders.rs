@@ -34,6 +34,15 @@ fn carry_out(transfers: &VolumeTransfers, order: CopyOrder, check: ProgressCheck
             tracing::info!(copy = id, volume = handle, generation, "a volume has adopted a copy");
             json!(generation)
         }
+        CopyOrder::Standbys { handles } => {
+            json!(storage.standbys(node, &handles.iter().map(String::as_str).collect::<Vec<_>>())?)
+        }
+        CopyOrder::Promote { handle, generation } => {
+            let generation = storage.promote(&handle, generation)?;
+            tracing::info!(volume = handle, generation, "a standby has become the volume");
+            json!(generation)
+        }
+        CopyOrder::DropStandby { handle, taken } => storage.drop_standby(&handle, taken).map(|()| Value::Null)?,
         CopyOrder::Delete { id } => {
             tracing::info!(copy = id, volume = storage.find(node, &id)?.handle, "deleting a copy of a volume");
             storage.delete_copy(node, &id).map(|()| Value::Null)?

@@ -16,6 +16,8 @@ pub(crate) enum WorkerMessage {
     Pod(Arc<Pod>),
     /// The control plane no longer knows the pod, or has assigned it to another node.
     Vanished,
+    /// Another copy of its volume may be in use, so it gets no time to acknowledge more writes.
+    Superseded,
     /// A server has sent this node's assignments, so a pod that is still wanted may start.
     Confirmed,
     /// No node sends traffic to the pod any more.

@@ -95,7 +95,7 @@ impl PodWorker {
             match message {
                 // At once, because the change may be what ends the panics.
                 WorkerMessage::Pod(pod) => self.pod = pod,
-                WorkerMessage::Vanished | WorkerMessage::Confirmed => self.take(message),
+                WorkerMessage::Vanished | WorkerMessage::Superseded | WorkerMessage::Confirmed => self.take(message),
                 WorkerMessage::Released | WorkerMessage::Evict(_) | WorkerMessage::NodeShutdown(_) => {
                     self.note(message)
                 }

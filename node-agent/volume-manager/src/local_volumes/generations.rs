@@ -6,7 +6,7 @@ use copepod_api::{
     Timestamp,
     volume_copies::{COPIES_PER_PAGE, CopyClaim, CopyMarker, CopyRole, CopySuccessor, StoredCopy},
 };
-use copepod_archive::{DiskSpace, ProgressCheck, is_vacant};
+use copepod_archive::{ProgressCheck, is_vacant};
 use copepod_base::lock;
 
 use super::{
@@ -42,7 +42,8 @@ impl LocalVolumes {
         if let Some(check) = sizes {
             for (place, copy) in &mut found {
                 check()?;
-                copy.n_bytes = DiskSpace::of_tree(&place.directory(&self.dir), check).ok().map(|size| size.n_bytes);
+                copy.n_bytes =
+                    copepod_archive::space_of_tree(&place.directory(&self.dir), check).ok().map(|size| size.n_bytes);
             }
         }
         Ok(found.into_iter().map(|(_, copy)| copy).collect())
@@ -52,28 +53,31 @@ impl LocalVolumes {
         let _renames = lock(&self.renames);
         let mut found = Vec::new();
         for place in CopyPlace::all(&self.dir)? {
-            let path = place.directory(&self.dir);
-            let (Some(record), Ok(inode), Ok(attributes)) =
-                (place.read(&self.dir)?, DirectoryIdentity::of(&path), fs::symlink_metadata(&path))
-            else {
-                continue;
-            };
-            let born = Some(inode.born).filter(|born| *born > 0 && !record.marker.role.is_set_aside());
-            let since = record.left_at.or(born.map(|born| (born / 1_000_000_000) as i64));
-            let expires = record.marker.role.expires().then(|| attributes.ctime() + OLD_COPY_SECONDS);
-            let copy = StoredCopy {
-                id: copy_id(node, inode),
-                node: node.to_owned(),
-                handle: record.handle,
-                marker: record.marker,
-                since: Timestamp::from_second(since.unwrap_or(attributes.ctime())).ok(),
-                expires: expires.and_then(|second| Timestamp::from_second(second).ok()),
-                n_bytes: None,
-                is_empty: is_vacant(&path).unwrap_or(false),
-            };
-            found.push((place, copy));
+            found.extend(self.describe(node, &place)?.map(|copy| (place, copy)));
         }
         Ok(found)
+    }
+
+    pub(super) fn describe(&self, node: &str, place: &CopyPlace) -> io::Result<Option<StoredCopy>> {
+        let path = place.directory(&self.dir);
+        let (Some(record), Ok(inode), Ok(attributes)) =
+            (place.read(&self.dir)?, DirectoryIdentity::of(&path), fs::symlink_metadata(&path))
+        else {
+            return Ok(None);
+        };
+        let born = Some(inode.born).filter(|born| *born > 0 && !record.marker.role.is_set_aside());
+        let since = record.left_at.or(born.map(|born| (born / 1_000_000_000) as i64));
+        let expires = record.marker.role.expires().then(|| attributes.ctime() + OLD_COPY_SECONDS);
+        Ok(Some(StoredCopy {
+            id: copy_id(node, inode),
+            node: node.to_owned(),
+            handle: record.handle,
+            marker: record.marker,
+            since: Timestamp::from_second(since.unwrap_or(attributes.ctime())).ok(),
+            expires: expires.and_then(|second| Timestamp::from_second(second).ok()),
+            n_bytes: None,
+            is_empty: is_vacant(&path).unwrap_or(false),
+        }))
     }
 
     pub fn find(&self, node: &str, id: &str) -> io::Result<StoredCopy> {
@@ -123,9 +127,14 @@ impl LocalVolumes {
 
     /// Makes a copy the directory of the volume `name`, which no pod may be using. Returns its new generation.
     pub fn adopt(&self, (node, id): (&str, &str), name: &str, at_least: u64, claim: CopyClaim) -> io::Result<u64> {
-        let _busy = self.occupy(&[name, &self.find(node, id)?.handle]);
+        let handle = self.find(node, id)?.handle;
+        let _busy = self.occupy(&[name, &handle]);
+        let _standby = self.settled(&[&handle])?;
         let (place, copy) = self.locate(node, id)?;
         let generation = at_least.max(self.generation_after(name)?).max(after(&copy.marker));
+        if place == CopyPlace::Standby(name.to_owned()) {
+            self.make_way(name)?;
+        }
         let marker = CopyMarker { generation: Some(generation), claim: Some(claim), ..CopyMarker::default() };
         self.install(DirectoryIdentity::of(&place.directory(&self.dir))?, name, marker).map(|()| generation)
     }
@@ -139,8 +148,10 @@ impl LocalVolumes {
     pub fn delete_copy(&self, node: &str, id: &str) -> io::Result<()> {
         let _busy = self.occupy(&[&self.find(node, id)?.handle]);
         let (place, copy) = self.locate(node, id)?;
-        if matches!(place, CopyPlace::Live(_)) {
-            return self.remove_files(&copy.handle);
+        match place {
+            CopyPlace::Live(_) => return self.remove_files(&copy.handle),
+            CopyPlace::Standby(_) => return self.delete_standby(&copy.handle),
+            CopyPlace::Old(_) => (),
         }
         let renames = lock(&self.renames);
         self.doom(&place)?;

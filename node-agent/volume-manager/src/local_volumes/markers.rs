@@ -11,7 +11,7 @@ use std::{
 };
 
 use copepod_api::volume_copies::{CopyMarker, CopyRole};
-use copepod_archive::about;
+use copepod_archive::{ContentId, about};
 use copepod_base::{Durability, create_directories, replace_file};
 use serde::{Deserialize, Serialize};
 
@@ -21,11 +21,15 @@ const VERSION: u32 = 1;
 /// The directory of the copies that are set aside.
 pub(super) const OLD_COPIES: &str = ".old";
 
+/// The directory of the standbys of other nodes' volumes.
+pub(super) const STANDBYS: &str = ".standby";
+
 /// Where a copy is, by the name of its directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum CopyPlace {
     Live(String),
     Old(String),
+    Standby(String),
 }
 
 /// Tells a directory from a later one that has got its name, and perhaps its inode number.
@@ -45,6 +49,9 @@ pub(super) struct CopyRecord {
     pub project: Option<u32>,
     /// When it ceased to be the current copy, in seconds since 1970.
     pub left_at: Option<i64>,
+    /// Of a standby: the version of its tree after its last pass.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tree: Option<ContentId>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -69,6 +76,7 @@ impl CopyPlace {
         match self {
             CopyPlace::Live(name) => storage.join(name),
             CopyPlace::Old(name) => storage.join(OLD_COPIES).join(name),
+            CopyPlace::Standby(name) => storage.join(STANDBYS).join(name),
         }
     }
 
@@ -76,6 +84,7 @@ impl CopyPlace {
         storage.join(MARKERS).join(match self {
             CopyPlace::Live(name) => format!("{name}.json"),
             CopyPlace::Old(name) => format!(".old-{name}.json"),
+            CopyPlace::Standby(name) => format!(".standby-{name}.json"),
         })
     }
 
@@ -105,6 +114,7 @@ impl CopyPlace {
         let (handle, role) = match self {
             CopyPlace::Live(name) => (name, CopyRole::Live),
             CopyPlace::Old(name) => (name, CopyRole::Moved),
+            CopyPlace::Standby(name) => (name, CopyRole::Standby),
         };
         CopyRecord {
             handle: handle.clone(),
@@ -135,7 +145,8 @@ impl CopyPlace {
     /// The directories of a storage that are copies or snapshots.
     pub fn all(storage: &Path) -> io::Result<Vec<CopyPlace>> {
         let live = directory_names(storage)?.into_iter().map(CopyPlace::Live);
-        Ok(live.chain(CopyPlace::all_old(storage)?).collect())
+        let standbys = directory_names(&storage.join(STANDBYS))?.into_iter().map(CopyPlace::Standby);
+        Ok(live.chain(CopyPlace::all_old(storage)?).chain(standbys).collect())
     }
 
     pub fn all_old(storage: &Path) -> io::Result<Vec<CopyPlace>> {

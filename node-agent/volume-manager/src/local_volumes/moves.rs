@@ -61,7 +61,9 @@ impl LocalVolumes {
             self.check_not_newer(name, successor)?;
         }
         self.set_aside(name, |CopyRecord { marker, .. }| {
-            marker.role = CopyRole::Moved;
+            // One that was superseded before is not what a move has left, and may have writes that its successor lacks.
+            let has_own_writes = marker.role == CopyRole::Live && marker.successor.is_some();
+            marker.role = if has_own_writes { CopyRole::Abandoned } else { CopyRole::Moved };
             marker.successor = successor;
         })
         .or_else(unless_full)?;

@@ -43,13 +43,18 @@ impl LocalVolumes {
         let Some(mut record) = live.read(&self.dir)? else { return Ok(()) };
         change(&mut record);
         record.project = quota::project(&self.dir, name)?;
+        self.move_to_old(&live, record)?;
+        quota::release(&self.dir, name)
+    }
+
+    /// The caller holds `renames`.
+    pub(super) fn move_to_old(&self, from: &CopyPlace, mut record: CopyRecord) -> io::Result<()> {
         record.left_at.get_or_insert_with(|| Timestamp::now().as_second());
         create_directories(&self.dir.join(OLD_COPIES), 0o700)?;
         let old = CopyPlace::Old(record.handle.clone());
         self.vacate(&old, record.marker.role)?;
         tracing::info!(path = %old.directory(&self.dir).display(), role = ?record.marker.role, "set aside a copy of a volume");
-        self.rename(&live, &old, record)?;
-        quota::release(&self.dir, name)
+        self.rename(from, &old, record)
     }
 
     /// Makes way for a copy with the role `next`. Of a volume that moves to and fro, one old copy is enough.
@@ -106,14 +111,14 @@ impl LocalVolumes {
         }
         let project = match &from {
             CopyPlace::Live(other) => quota::project(&self.dir, other)?,
-            CopyPlace::Old(_) => from.read(&self.dir)?.and_then(|record| record.project),
+            CopyPlace::Old(_) | CopyPlace::Standby(_) => from.read(&self.dir)?.and_then(|record| record.project),
         };
         quota::release(&self.dir, name)?;
         project.map_or(Ok(()), |project| quota::record_project(&self.dir, name, project))?;
         self.rename(&from, &live, record)?;
         match &from {
             CopyPlace::Live(other) => quota::release(&self.dir, other),
-            CopyPlace::Old(_) => Ok(()),
+            CopyPlace::Old(_) | CopyPlace::Standby(_) => Ok(()),
         }
     }
 

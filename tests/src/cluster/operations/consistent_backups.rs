@@ -31,7 +31,7 @@ const POSTGRES: &str = "initdb -D /data/pg -X /logs/wal -A trust -k -N --no-loca
     pgbench -n -t 10; touch /logs/postgres; pgbench -n -c 2 -R 200 -T 100000";
 
 /// Each transaction of pgbench adds the same amount to four tables.
-const POSTGRES_CHECK: &str = "select (select sum(abalance) from pgbench_accounts) = all(array[\
+pub(super) const POSTGRES_CHECK: &str = "select (select sum(abalance) from pgbench_accounts) = all(array[\
     (select sum(tbalance) from pgbench_tellers), (select sum(bbalance) from pgbench_branches), \
     (select sum(delta) from pgbench_history)]) as sound";
 
@@ -51,7 +51,7 @@ pub(super) fn postgres_programs() -> String {
 }
 
 /// A pod with the claims `data` and `logs`, and with this machine's programs.
-fn pod(scripts: &[&str], change: impl FnOnce(&mut Value)) -> String {
+pub(super) fn pod(scripts: &[&str], change: impl FnOnce(&mut Value)) -> String {
     let claim = |name: &str| {
         let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
         json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name}, "spec": spec})
@@ -99,13 +99,15 @@ fn has_staging(cluster: &LabCluster) -> bool {
     names_in(&storage(cluster)).iter().any(|name| name.starts_with(".backup-") || name.starts_with(".frozen-"))
 }
 
-/// Puts the node's volumes on a new file system.
-fn mount_disk(cluster: &LabCluster, kind: &str, size: &str) {
-    let [disk, storage] = [cluster.directory().join(kind), storage(cluster)].map(|path| path.display().to_string());
+/// Puts the volumes of a node on a new file system. Returns where that is mounted.
+pub(super) fn mount_disk_on(cluster: &LabCluster, node: &str, kind: &str, size: &str) -> PathBuf {
+    let paths = [format!("{node}-{kind}"), format!("{node}/storage")].map(|name| cluster.directory().join(name));
+    let [disk, storage] = paths.map(|path| path.display().to_string());
     fs::create_dir_all(&storage).expect("made");
     run("truncate", &["-s", size, &disk]);
     run(&format!("mkfs.{kind}"), &["-q", &disk]);
     run("mount", &["-o", "loop", &disk, &storage]);
+    storage.into()
 }
 
 /// Writes the volumes of a backup to this machine, where every user can reach them. Returns their parent.
@@ -146,7 +148,7 @@ fn databases_under_load_come_back_sound_from_every_file_system() {
             println!("{kind} is skipped: the kernel does not have it");
             continue;
         }
-        mount_disk(&cluster, kind, "1G");
+        mount_disk_on(&cluster, "n1", kind, "1G");
         cluster.apply(&pod(&[POSTGRES, SQLITE], |_| ()));
         cluster.until_ready("app", 1);
         let logs = volume(&cluster, "logs");
@@ -276,7 +278,7 @@ impl HookedPod<'_> {
 #[test]
 fn hooks_run_in_pairs_and_no_pod_stays_frozen_whoever_is_killed() {
     let cluster = LabCluster::up(1, 1);
-    mount_disk(&cluster, "ext4", "200M");
+    mount_disk_on(&cluster, "n1", "ext4", "200M");
     let pod = HookedPod::start(&cluster);
     let said = text(&cluster.try_run(&pod.arguments()));
     assert_eq!(said.matches("application-consistent: pre hooks ran, and pods were paused").count(), 2, "{said}");

@@ -33,8 +33,8 @@ fn stateful_set(name: &str, command: &str) -> Value {
 }
 
 /// Two nodes, and databases that are a file with a row a line.
-struct RowLab {
-    cluster: LabCluster,
+pub(super) struct RowLab {
+    pub cluster: LabCluster,
 }
 
 impl RowLab {
@@ -44,7 +44,7 @@ impl RowLab {
         lab
     }
 
-    fn start(&self, name: &str) {
+    pub fn start(&self, name: &str) {
         let set = stateful_set(name, "test ! -e /data/broken-on-$NODE && mkdir -p /tmp/started && exec sleep 3600");
         self.cluster.apply(&set.to_string());
         self.cluster.until_ready(name, 1);
@@ -57,12 +57,12 @@ impl RowLab {
         output.status.success() && output.stdout.starts_with(b"written")
     }
 
-    fn write(&self, name: &str, row: &str) {
+    pub fn write(&self, name: &str, row: &str) {
         self.cluster.until("a row is written", || self.try_write(name, row));
     }
 
     /// Waits for a pod, and returns what the first one that answers has.
-    fn rows(&self, name: &str) -> Vec<String> {
+    pub fn rows(&self, name: &str) -> Vec<String> {
         let mut rows = String::new();
         self.cluster.until("a pod answers", || {
             let command = "cat /data/rows 2> /dev/null; echo end";
@@ -73,17 +73,17 @@ impl RowLab {
         rows.lines().filter(|row| *row != "end").map(str::to_owned).collect()
     }
 
-    fn volume(&self, name: &str) -> String {
+    pub fn volume(&self, name: &str) -> String {
         string(&self.cluster.get(&["pvc", &format!("data-{name}-0")])["spec"]["volumeName"])
     }
 
     /// The node of the volume, and the other one.
-    fn nodes(&self) -> [&'static str; 2] {
+    pub fn nodes(&self) -> [&'static str; 2] {
         let affinity = self.cluster.get(&["pv", &self.volume("db")])["spec"]["nodeAffinity"].to_string();
         if affinity.contains("\"n1\"") { ["n1", "n2"] } else { ["n2", "n1"] }
     }
 
-    fn copies(&self, state: &str) -> Vec<Value> {
+    pub fn copies(&self, state: &str) -> Vec<Value> {
         let report: Value = serde_json::from_str(&self.cluster.ok(&["volume", "list", "-o", "json"])).expect("JSON");
         report["copies"].as_array().into_iter().flatten().filter(|copy| copy["state"] == state).cloned().collect()
     }

@@ -1,11 +1,12 @@
 //! Finds the volumes that a drain deletes, and those that no pod can reach afterwards.
 
+use copepod_api::volume_moves::PlannedMove;
 use copepod_api::{
     FromJson,
     k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod},
     persistent_volumes,
+    standby::STANDBY_NODE_ANNOTATION,
 };
-use copepod_archive::PlannedMove;
 use serde_json::Value;
 
 use super::{is_open, named, text};
@@ -29,8 +30,19 @@ pub async fn warnings(
             warnings.extend(of_deleted_claim(&claim, &volumes.remove(index), pods));
         }
     }
+    warnings.extend(volumes.iter().filter_map(|volume| of_standby(volume, drained)));
     warnings.extend(find(&nodes, volumes, drained, pods));
     Ok(warnings)
+}
+
+/// The leader begins to replace a standby when its node is cordoned, and the drain does not wait for that.
+fn of_standby(volume: &Value, drained: &[String]) -> Option<String> {
+    let node = drained.iter().find(|node| volume["metadata"]["annotations"][STANDBY_NODE_ANNOTATION] == **node)?;
+    let [namespace, name] = ["namespace", "name"].map(|field| text(&volume["spec"]["claimRef"][field]));
+    Some(format!(
+        "PVC {namespace}/{name} has its standby on {node}; keep that node running until `copepod get pvc -n {namespace}` \
+         shows another"
+    ))
 }
 
 /// Only its pods keep a claim that was deleted.

@@ -3,13 +3,13 @@
 use std::io::IsTerminal;
 
 use clap::{Args, ValueEnum};
+use copepod_api::volume_moves::size_for_people;
 use copepod_api::{
     Timestamp,
     json::set_field,
     time::format_age,
     volume_copies::{CopyAdoption, CopyDeletion, CopyQuery, CopyReport, CopyState, ListedCopy, VolumeStanding},
 };
-use copepod_archive::size_for_people;
 use serde_json::json;
 
 use crate::{
@@ -31,7 +31,7 @@ pub struct VolumeListArgs {
 }
 
 #[derive(Clone, Copy, ValueEnum)]
-enum CopyListFormat {
+pub(super) enum CopyListFormat {
     Json,
 }
 
@@ -147,6 +147,8 @@ fn unknown(name: &str) -> CliError {
 pub async fn adopt(args: VolumeAdoptArgs, client: &Client, namespace: Option<&str>, scope: &str) -> CliResult {
     let report = report(client, false).await?;
     let named = report.copies.iter().filter(|it| !it.id.is_empty() && [&it.id, &it.handle].contains(&&args.copy));
+    // A standby lacks the latest writes, so it is taken only by its id.
+    let named = named.filter(|it| it.state != CopyState::Standby || it.id == args.copy);
     let copy = named.max_by_key(|it| (it.generation, it.state != CopyState::Arriving, it.since));
     let copy = copy.ok_or_else(|| unknown(&args.copy))?;
     // The PV's own node may have a newer one.

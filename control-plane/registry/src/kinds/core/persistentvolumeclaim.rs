@@ -1,8 +1,11 @@
 //! PersistentVolumeClaims.
 
-use copepod_api::validation::{
-    field::{FieldErrors, FieldPath},
-    names,
+use copepod_api::{
+    standby::StandbyStatus,
+    validation::{
+        field::{FieldErrors, FieldPath},
+        names,
+    },
 };
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use serde_json::{Value, json};
@@ -27,6 +30,7 @@ const COLUMNS: &[TableColumn] = &[
     column("VolumeAttributesClass", "string", "The requested VolumeAttributesClass."),
     AGE,
     wide_column("VolumeMode", "The volume mode: Filesystem or Block."),
+    wide_column("Standby", "The node of the standby of a local volume, and the age of its data."),
 ];
 
 /// The annotation that named the class before there was a field for it.
@@ -78,6 +82,7 @@ pub fn entry() -> KindEntry {
                     json!(unset("spec.volumeAttributesClassName")),
                     entry::age(object, now),
                     json!(unset("spec.volumeMode")),
+                    json!(StandbyStatus::of(object).map_or("<none>".to_owned(), |standby| standby.summary(now))),
                 ]
             },
             ..Strategy::DEFAULT

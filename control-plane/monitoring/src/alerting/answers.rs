@@ -1,0 +1,190 @@
+//! Answers the API server's questions about what is wrong, with only what the user may read.
+
+use std::collections::BTreeMap;
+
+use copepod_alerts::{ALERTS_NAMESPACE, Alert, AlertLedger, AlertReceiver, AlertSeverity, AlertSilence, namespace_of};
+use copepod_api::{
+    Key, MetricsPage, Status, StatusResult, Timestamp,
+    json::set_field,
+    k8s_openapi::api::core::v1::ConfigMap,
+    resource::{CONFIG_MAPS, NAMESPACES, NODES, PODS, SECRETS},
+};
+use copepod_apiserver::{DiagnosticsSource, ReceiverTrial};
+use copepod_base::{lock, task};
+use copepod_diagnosis::FindingSubject;
+use copepod_store::{View, cluster_store::BoxFuture};
+use futures::future::join_all;
+use serde_json::{Value, json};
+
+use super::{ClusterAlerts, delivery::Courier, metrics, servers::server};
+
+impl ClusterAlerts {
+    fn has_leader(&self) -> bool {
+        self.replica.progress().has_leader
+    }
+
+    /// The stored alerts that fire, and those of this server.
+    fn firing(&self, view: &View) -> Vec<Alert> {
+        let mut alerts = lock(&self.own).clone();
+        alerts.extend(AlertLedger::load(view, Timestamp::now()).alerts);
+        alerts.retain(|alert| alert.ended.is_none());
+        alerts
+    }
+
+    fn servers(&self) -> Value {
+        let (leader, peers) = (self.replica.role().borrow().leader.clone(), self.replica.health().peers);
+        let servers = self.replica.members().into_iter().map(|member| {
+            let is_leader = leader.as_ref().is_some_and(|leader| leader.id == member.id);
+            let silent = peers.get(&member.id).map(|peer| peer.is_down);
+            json!({"name": member.name, "leader": is_leader, "voter": !member.learner, "silent": silent})
+        });
+        servers.collect()
+    }
+
+    async fn try_in_namespace(&self, view: &View, trial: ReceiverTrial) -> StatusResult<Value> {
+        copepod_alerts::require_namespace_settings(view).map_err(Status::bad_request)?;
+        let namespace = trial.namespace.clone();
+        if !lock(&self.trials).insert(namespace.clone()) {
+            let why = format!("another test of the receivers of {namespace} is under way; try again when it is over");
+            return Err(Status::new(429, "TooManyRequests", why));
+        }
+        let subject = FindingSubject::new(&Key::new(NAMESPACES, "", namespace.as_str()), "Namespace");
+        let (courier, view, trials) = (Courier::new(view, &self.replica), view.clone(), self.trials.clone());
+        // It keeps its turn when its client leaves, as a slow mail server keeps its thread.
+        let work = task::isolated("receiver test", async move {
+            let answer = match trial.host.clone() {
+                Some(host) => json!({"refusal": courier.permitted(&trial.namespace, (host, 0)).await.err()}),
+                None => send_tests(&courier, &view, &trial, subject).await,
+            };
+            lock(&trials).remove(&trial.namespace);
+            answer
+        });
+        work.await.map_err(|error| {
+            lock(&self.trials).remove(&namespace);
+            Status::internal(error.to_string())
+        })
+    }
+}
+
+fn is_visible(alert: &Alert, may_read: &dyn Fn(&Key) -> bool) -> bool {
+    match alert.object.namespace.as_str() {
+        _ if alert.object.kind == "Server" => may_read(&Key::new(NODES, "", "")),
+        "" => may_read(&alert.object.key()),
+        // The message may be about the pods of the object.
+        own => may_read(&alert.object.key()) && may_read(&Key::new(PODS, own, "")),
+    }
+}
+
+/// Adds the receivers and silences of the cluster and of the namespaces that are asked for, as far as they may be read.
+fn add_settings(answer: &mut Value, view: &View, namespace: &str, may_read: &dyn Fn(&Key) -> bool) {
+    let now = Timestamp::now();
+    let sees_all = may_read(&Key::new(SECRETS, ALERTS_NAMESPACE, ""));
+    let is_shown = |id: &str, key_in: fn(&str) -> Key| match namespace_of(id) {
+        None => sees_all,
+        Some(own) => (namespace.is_empty() || namespace == own) && may_read(&key_in(own)),
+    };
+    let errors = AlertLedger::load(view, now).errors;
+    let receivers = copepod_alerts::receivers(view).into_iter();
+    let receivers = receivers.filter(|(id, _)| is_shown(id, |own| Key::new(SECRETS, own, ""))).map(|(id, receiver)| {
+        let (format, invalid) = (receiver.as_ref().ok().map(|it| it.format), receiver.as_ref().err());
+        json!({"name": id, "format": format, "error": invalid.or(errors.get(&id))})
+    });
+    let receivers: Vec<Value> = receivers.collect();
+    // An empty list says that nobody is notified.
+    if sees_all || !receivers.is_empty() {
+        set_field(answer, ["receivers"], receivers.into());
+    }
+    let mut silences: BTreeMap<String, AlertSilence> = copepod_alerts::silences(view, now);
+    silences.retain(|id, _| is_shown(id, |own| Key::new(CONFIG_MAPS, own, AlertSilence::CONFIG_MAP)));
+    set_field(answer, ["silences"], json!(silences));
+    let networks = view.get::<ConfigMap>(ALERTS_NAMESPACE, AlertReceiver::NETWORKS_CONFIG_MAP).filter(|_| sees_all);
+    set_field(answer, ["allowedNetworks"], json!(networks.and_then(|map| map.data.clone())));
+    let refusal = copepod_alerts::require_namespace_settings(view).err();
+    set_field(answer, ["namespaceSettings"], json!({"refusal": refusal}));
+}
+
+async fn send_tests(courier: &Courier, view: &View, trial: &ReceiverTrial, object: FindingSubject) -> Value {
+    let alert = [Alert {
+        name: "Test".to_owned(),
+        severity: AlertSeverity::Warning,
+        object,
+        message: "this is a test from `copepod alerts test`".to_owned(),
+        cure: "nothing".to_owned(),
+        since: Timestamp::now(),
+        ended: None,
+        told: Default::default(),
+    }];
+    let is_asked = |id: &str| {
+        let (home, name) = id.split_once('/').unwrap_or((ALERTS_NAMESPACE, id));
+        home == trial.namespace && (trial.name.is_empty() || trial.name == name)
+    };
+    let alert = &alert;
+    let receivers = copepod_alerts::receivers(view).into_iter().filter(|(id, _)| is_asked(id));
+    let tests = receivers.map(|(id, receiver)| async move {
+        let outcome = match receiver {
+            Ok(receiver) => courier.send(&id, &receiver, alert).await,
+            Err(error) => Err(error),
+        };
+        json!({"name": id, "error": outcome.err()})
+    });
+    let tests: Vec<_> = tests.collect();
+    json!({"results": join_all(tests).await})
+}
+
+impl DiagnosticsSource for ClusterAlerts {
+    fn diagnose(&self, view: &View, key: &Key, may_read: &dyn Fn(&Key) -> bool) -> Value {
+        let mut findings = copepod_diagnosis::diagnose(view, key, may_read, Timestamp::now());
+        let own = self.firing(view).into_iter().filter(|it| it.object.key() == *key && is_visible(it, may_read));
+        findings.extend(own.filter_map(|alert| copepod_alerts::alert_as_finding(&alert)));
+        json!({"findings": findings, "hasLeader": self.has_leader()})
+    }
+
+    fn alerts(&self, view: &View, namespace: &str, may_read: &dyn Fn(&Key) -> bool) -> Value {
+        let sees_servers = may_read(&Key::new(NODES, "", ""));
+        let silences = copepod_alerts::silences(view, Timestamp::now());
+        let shown = |alert: Alert| {
+            let until = silences.values().filter(|it| alert.is_silenced_by(it)).map(|it| it.until).max();
+            let mut shown = json!(Alert { told: Default::default(), ..alert });
+            if let Some(until) = until {
+                set_field(&mut shown, ["silencedUntil"], json!(until));
+            }
+            shown
+        };
+        // Nodes and servers concern every namespace.
+        let is_asked = |it: &Alert| namespace.is_empty() || ["", namespace].contains(&it.object.namespace.as_str());
+        let visible = |it: Alert| {
+            if is_visible(&it, may_read) {
+                Some(it)
+            } else {
+                copepod_alerts::alert_for_reader_of_pods(it, view, may_read)
+            }
+        };
+        let alerts = self.firing(view).into_iter().filter(is_asked).filter_map(visible);
+        let alerts: Vec<Value> = alerts.map(shown).collect();
+        let is_partial = !sees_servers || !may_read(&Key::new(PODS, namespace, ""));
+        let mut answer = json!({"alerts": alerts, "partial": is_partial, "hasLeader": self.has_leader()});
+        answer["notReady"] = json!(self.replica.progress().stall().map(|stall| stall.to_string()));
+        if sees_servers {
+            answer["servers"] = self.servers();
+        }
+        add_settings(&mut answer, view, namespace, may_read);
+        answer
+    }
+
+    fn test_receivers<'a>(&'a self, view: &'a View, trial: ReceiverTrial) -> BoxFuture<'a, StatusResult<Value>> {
+        Box::pin(async move {
+            if trial.namespace != ALERTS_NAMESPACE {
+                return self.try_in_namespace(view, trial).await;
+            }
+            if trial.host.is_some() {
+                return Ok(json!({"refusal": null}));
+            }
+            Ok(send_tests(&Courier::new(view, &self.replica), view, &trial, server(&self.name)).await)
+        })
+    }
+
+    fn write_metrics(&self, view: &View, page: &mut MetricsPage) {
+        metrics::write(&self.replica, self.scheduling_seconds, &self.firing(view), page);
+        metrics::write_standbys(view, page);
+    }
+}

@@ -1,0 +1,268 @@
+//! The source's side of a round: captures volumes at one moment, and sends what their standbys lack.
+//!
+//! Volumes in which nothing has changed are not read, and pods are paused only if they are writing.
+
+use std::{
+    io,
+    path::PathBuf,
+    time::{Duration, Instant},
+};
+
+use copepod_api::{
+    Timestamp,
+    standby::{SourceFacts, StandbyFailure, StandbyMember, StandbyMessage, StandbyReason, StandbyRound},
+    volume_copies::StandbyMarker,
+};
+use copepod_archive::{
+    ArchiveRecord, ContentId, MirrorProgress, ProgressCheck, TreeMirror, TreeSnapshot, VolumeLink, has_files,
+    tree_version,
+};
+
+use super::{
+    LocalVolumes,
+    capture::approach,
+    freezer::PAUSE_MAX,
+    markers::DirectoryIdentity,
+    sent_passes::{SentPass, SentVolume},
+};
+
+/// A round that the leader has asked for.
+pub struct OutgoingRound<'a> {
+    pub storage: &'a LocalVolumes,
+    pub node: &'a str,
+    pub round: &'a StandbyRound,
+    /// When the request arrived.
+    pub began: Instant,
+    /// Gives the cgroups of the pods that use the volumes.
+    pub users: &'a (dyn Fn() -> Vec<String> + Sync),
+    pub check: ProgressCheck<'a>,
+}
+
+struct RoundVolume<'a> {
+    member: &'a StandbyMember,
+    root: PathBuf,
+    facts: SourceFacts,
+    /// The standby's last pass, if the mirror goes on after it.
+    base: Option<SentPass>,
+    mirror: TreeMirror,
+    /// It was emptied before the round, whether or not it has files again.
+    is_noted: bool,
+}
+
+/// What is sent of a volume.
+enum RoundContent {
+    Nothing,
+    Snapshot(Box<TreeSnapshot>),
+    /// The tree itself, which no pod uses.
+    Tree,
+}
+
+impl OutgoingRound<'_> {
+    pub fn send(&self, link: &mut VolumeLink) -> io::Result<()> {
+        let mut pause = Duration::ZERO;
+        let prepared = link.keep_alive_during(|| self.prepare(&mut pause));
+        link.send_document(&StandbyMessage::Paused { millis: pause.as_micros().div_ceil(1000) as u64 })?;
+        let prepared = match prepared {
+            Ok(prepared) => prepared,
+            Err(failure) => return link.send_document(&StandbyMessage::Failed(failure)),
+        };
+        let announced = prepared.iter().map(|(volume, _, marker)| {
+            let standby = volume.member.standby.clone().filter(|_| volume.base.is_some());
+            (StandbyMember { standby, ..volume.member.clone() }, marker.clone())
+        });
+        link.send_document(&StandbyMessage::Captured(announced.collect()))?;
+        let mut progress = MirrorProgress::default();
+        for (mut volume, content, marker) in prepared {
+            let mut tree = None;
+            match content {
+                RoundContent::Nothing => (),
+                RoundContent::Snapshot(snapshot) => {
+                    tree = snapshot.version();
+                    volume.mirror.send_snapshot(*snapshot, link, &mut progress)?;
+                }
+                RoundContent::Tree => volume.mirror.send_pass(link, &mut progress, true)?,
+            }
+            self.check_current(&volume)?;
+            self.storage.record_sent(&SentVolume {
+                handle: &volume.member.handle,
+                marker: &marker,
+                base: volume.base.as_ref(),
+                mirror: &volume.mirror,
+                tree,
+                forgives: volume.is_noted,
+            })?;
+        }
+        if self.round.is_last && !(self.users)().is_empty() {
+            return Err(io::Error::other("a pod is using the volume again"));
+        }
+        link.send(&ArchiveRecord::End)
+    }
+
+    /// The leader's time, rounded down to what a status can show.
+    fn now(&self) -> io::Result<Timestamp> {
+        let now = self.round.now.checked_add(self.began.elapsed());
+        now.and_then(|now| Timestamp::from_second(now.as_second())).map_err(io::Error::other)
+    }
+
+    /// `pause` gets the time for which pods were paused, also if that was in vain.
+    fn prepare(
+        &self,
+        pause: &mut Duration,
+    ) -> Result<Vec<(RoundVolume<'_>, RoundContent, StandbyMarker)>, StandbyFailure> {
+        let volumes = self.round.members.iter().map(|member| self.open(member)).collect::<Result<Vec<_>, _>>()?;
+        let mut taken = self.now()?;
+        let contents: Vec<RoundContent> = if self.round.is_last {
+            volumes.iter().map(|_| RoundContent::Tree).collect()
+        } else if self.are_unchanged(&volumes)? {
+            volumes.iter().map(|_| RoundContent::Nothing).collect()
+        } else {
+            let snapshots;
+            (snapshots, taken) = self.capture(&volumes, pause)?;
+            let content = |(volume, snapshot): (&RoundVolume<'_>, TreeSnapshot)| match volume.base_tree() {
+                Some(tree) if Some(tree) == snapshot.version() => RoundContent::Nothing,
+                _ => RoundContent::Snapshot(Box::new(snapshot)),
+            };
+            volumes.iter().zip(snapshots).map(content).collect()
+        };
+        let mut prepared = Vec::new();
+        for (volume, content) in volumes.into_iter().zip(contents) {
+            let marker = self.next_marker(&volume, &content, taken)?;
+            prepared.push((volume, content, marker));
+        }
+        Ok(prepared)
+    }
+
+    fn open<'m>(&self, member: &'m StandbyMember) -> Result<RoundVolume<'m>, StandbyFailure> {
+        let (storage, handle) = (self.storage, member.handle.as_str());
+        match storage.marker(handle)? {
+            None => return Err(self.refusal(member, StandbyReason::SourceLost)),
+            Some(marker) if marker.is_outdated(member.generation) => {
+                return Err(self.refusal(member, StandbyReason::SourceOlder));
+            }
+            Some(_) => (),
+        }
+        let generation = storage.stamp(handle, member.generation, None)?;
+        let root = storage.existing(handle)?;
+        storage.note_if_emptied(handle)?;
+        let sent = storage.sent_passes(handle, generation)?;
+        let base = sent.as_ref().zip(member.standby.as_ref()).and_then(|(sent, standby)| sent.find(&standby.pass));
+        let resumed = base.and_then(|base| storage.mirror_after(handle, base));
+        let directory = DirectoryIdentity::of(&root)?;
+        let is_noted = sent.as_ref().is_some_and(|sent| sent.was_emptied || sent.directory != directory);
+        let was_emptied = is_noted && !resumed.as_ref().map_or(Ok(false), TreeMirror::shares_a_file)?;
+        let facts = SourceFacts { generation, newest: sent.as_ref().map(|sent| sent.newest), was_emptied };
+        self.check_facts(member, facts)?;
+        let resumed = resumed.filter(|_| member.standby.as_ref().is_some_and(|standby| !standby.is_damaged));
+        let base = base.filter(|_| resumed.is_some()).cloned();
+        let mirror = resumed.map_or_else(|| TreeMirror::new(&root, storage.dir()), Ok)?;
+        let volume = RoundVolume { member, root, facts, base, mirror, is_noted };
+        self.check_current(&volume)?;
+        Ok(volume)
+    }
+
+    fn check_facts(&self, member: &StandbyMember, facts: SourceFacts) -> Result<(), StandbyFailure> {
+        let doubt = member.standby.as_ref().and_then(|standby| facts.doubt(standby));
+        doubt.map_or(Ok(()), |reason| Err(self.refusal(member, reason)))
+    }
+
+    fn refusal(&self, member: &StandbyMember, reason: StandbyReason) -> StandbyFailure {
+        let what = match reason {
+            StandbyReason::SourceOlder => "is older than its standby",
+            _ => "is missing, or has lost all its files",
+        };
+        StandbyFailure { reason, message: format!("the volume of PVC {} on {} {what}", member.claim.name, self.node) }
+    }
+
+    /// A restore may write to the directory, and an adoption may put another in its place.
+    fn check_current(&self, RoundVolume { member, facts, .. }: &RoundVolume<'_>) -> io::Result<()> {
+        let marker = self.storage.marker(&member.handle)?.filter(|marker| marker.successor.is_none());
+        let is_same = marker.is_some_and(|marker| marker.generation.unwrap_or(0) == facts.generation);
+        match is_same && !self.storage.is_restoring(&member.claim.namespace, &member.claim.name) {
+            true => Ok(()),
+            false => Err(io::Error::other("a restore or an adoption is replacing the volume")),
+        }
+    }
+
+    fn are_unchanged(&self, volumes: &[RoundVolume<'_>]) -> io::Result<bool> {
+        self.have_versions(volumes, volumes.iter().map(RoundVolume::base_tree).collect())
+    }
+
+    fn have_versions(&self, volumes: &[RoundVolume<'_>], versions: Option<Vec<ContentId>>) -> io::Result<bool> {
+        let Some(versions) = versions else { return Ok(false) };
+        for (volume, version) in volumes.iter().zip(versions) {
+            if tree_version(&volume.root, self.check)? != version {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns a time before the moment of the snapshots, too.
+    fn capture(&self, volumes: &[RoundVolume<'_>], pause: &mut Duration) -> io::Result<(Vec<TreeSnapshot>, Timestamp)> {
+        let mut snapshots = Vec::new();
+        for RoundVolume { root, mirror, .. } in volumes {
+            let mut snapshot = TreeSnapshot::new(root, vec![self.storage.work_directory()?], mirror.known_files()?)?;
+            snapshot.plan(self.check)?;
+            snapshots.push(snapshot);
+        }
+        let estimate = approach(&mut snapshots, self.check)?;
+        if snapshots.iter().all(TreeSnapshot::is_settled) {
+            let taken = self.now()?;
+            snapshots.iter_mut().try_for_each(|snapshot| snapshot.capture(false, self.check).map(drop))?;
+            if self.have_versions(volumes, snapshots.iter().map(TreeSnapshot::version).collect())? {
+                return Ok((snapshots, taken));
+            }
+        }
+        let users = (self.users)();
+        let _reserved = self.storage.reserve_pods(&users);
+        let taken = self.now()?;
+        let began = Instant::now();
+        let capture = self.storage.capture(&mut snapshots, self.users, estimate, self.check)?;
+        *pause = match &capture.obstacle {
+            Some(_) => began.elapsed().min(PAUSE_MAX),
+            None => capture.pause.unwrap_or_default(),
+        };
+        // Without a pause, each volume is of one moment, but not of the same.
+        let is_staggered = volumes.len() > 1 && (capture.obstacle.is_some() || (self.users)() != users);
+        match capture.changes.into_iter().flatten().next() {
+            None if !is_staggered => Ok((snapshots, taken)),
+            change => {
+                let why = capture.obstacle.or(change);
+                Err(io::Error::other(why.unwrap_or_else(|| "a pod started during the capture".to_owned())))
+            }
+        }
+    }
+
+    fn next_marker(
+        &self,
+        volume: &RoundVolume<'_>,
+        content: &RoundContent,
+        taken: Timestamp,
+    ) -> Result<StandbyMarker, StandbyFailure> {
+        let has_files = match (content, &volume.member.standby) {
+            (RoundContent::Nothing, Some(standby)) => return Ok(StandbyMarker { taken, ..standby.clone() }),
+            (RoundContent::Snapshot(snapshot), _) => snapshot.has_files(),
+            _ => has_files(&volume.root)?,
+        };
+        if !has_files
+            && let Err(refusal) = self.check_facts(volume.member, SourceFacts { was_emptied: true, ..volume.facts })
+        {
+            self.storage.note_emptied(&volume.member.handle)?;
+            return Err(refusal);
+        }
+        Ok(StandbyMarker {
+            source: self.node.to_owned(),
+            generation: volume.facts.generation,
+            pass: format!("{:032x}", rand::random::<u128>()),
+            taken,
+            has_files,
+            is_damaged: false,
+        })
+    }
+}
+
+impl RoundVolume<'_> {
+    fn base_tree(&self) -> Option<ContentId> {
+        self.base.as_ref()?.tree
+    }
+}

@@ -1,0 +1,237 @@
+//! Rounds between two disks: whatever is cut off, restarted, emptied or put back, the standbys are whole and of one moment.
+
+use std::{
+    io::Cursor,
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use copepod_api::{
+    Timestamp,
+    standby::{StandbyMember, StandbyMessage, StandbyReason, StandbyRound},
+    volume_copies::StandbyMarker,
+};
+use copepod_archive::{ArchiveRecord, RecordReader, VolumeLink};
+
+use super::{rounds::OutgoingRound, *};
+
+const VOLUMES: [&str; 2] = ["data", "wal"];
+
+/// Each use starts the two agents anew, so nothing is remembered but what is on their disks.
+struct TwoDisks {
+    directory: tempfile::TempDir,
+    /// The leader's clock.
+    second: i64,
+}
+
+impl TwoDisks {
+    fn new() -> TwoDisks {
+        let mut disks = TwoDisks { directory: tempfile::tempdir().unwrap(), second: 0 };
+        VOLUMES.iter().for_each(|name| disks.node("n1").provide(name, 0).unwrap());
+        fs::write(disks.path("n1/storage/data/cold"), (0..300_000).map(|_| rand::random()).collect::<Vec<u8>>())
+            .unwrap();
+        disks.write("first");
+        disks.round().unwrap();
+        disks
+    }
+
+    fn path(&self, path: &str) -> PathBuf {
+        self.directory.path().join(path)
+    }
+
+    fn node(&self, name: &str) -> LocalVolumes {
+        LocalVolumes::new(&self.path(name))
+    }
+
+    fn write(&self, row: &str) {
+        VOLUMES.iter().for_each(|name| fs::write(self.path(&format!("n1/storage/{name}/rows")), row).unwrap());
+    }
+
+    fn markers(&self) -> Vec<Option<StandbyMarker>> {
+        self.node("n2").standbys("n2", &VOLUMES).unwrap().into_iter().map(|copy| copy?.marker.standby).collect()
+    }
+
+    /// What both standbys hold.
+    fn rows(&self) -> String {
+        let markers = self.markers();
+        assert_eq!(markers[0].as_ref().unwrap().taken, markers[1].as_ref().unwrap().taken);
+        let [data, wal] =
+            VOLUMES.map(|name| fs::read_to_string(self.path(&format!("n2/storage/.standby/{name}/rows"))).unwrap());
+        assert_eq!(data, wal);
+        data
+    }
+
+    fn send(&mut self) -> Vec<u8> {
+        self.second += 1000;
+        let members = VOLUMES.iter().zip(self.markers()).map(|(name, standby)| StandbyMember {
+            handle: (*name).to_owned(),
+            generation: 5,
+            claim: CopyClaim::default(),
+            standby,
+        });
+        let round = StandbyRound {
+            now: Timestamp::from_second(self.second).unwrap(),
+            members: members.collect(),
+            is_last: false,
+        };
+        let mut link = VolumeLink::new(io::empty(), File::create(self.path("wire")).unwrap());
+        let storage = &self.node("n1");
+        let outgoing = OutgoingRound {
+            storage,
+            node: "n1",
+            round: &round,
+            began: Instant::now(),
+            users: &Vec::new,
+            check: &|| Ok(()),
+        };
+        outgoing.send(&mut link).unwrap();
+        fs::read(self.path("wire")).unwrap()
+    }
+
+    fn receive(&self, bytes: &[u8]) -> io::Result<bool> {
+        self.node("n2")
+            .receive_round(&VOLUMES, &mut VolumeLink::new(Cursor::new(bytes.to_vec()), io::sink()), &|| Ok(()))
+    }
+
+    /// Returns the number of bytes that were sent, or why the source has refused.
+    fn round(&mut self) -> Result<usize, StandbyReason> {
+        let bytes = self.send();
+        if self.receive(&bytes).unwrap() {
+            return Ok(bytes.len());
+        }
+        let mut records = RecordReader::new(&bytes[..], 0);
+        loop {
+            if let StandbyMessage::Failed(failure) = records.read_document().unwrap() {
+                return Err(failure.reason);
+            }
+        }
+    }
+
+    fn copy(&self, from: &str, to: &str) {
+        copepod_archive::remove_tree(&self.path(to)).unwrap();
+        assert!(Command::new("cp").arg("-a").args([from, to].map(|it| self.path(it))).status().unwrap().success());
+    }
+}
+
+#[test]
+fn a_round_that_is_cut_off_at_any_record_changes_no_standby_and_costs_no_full_copy() {
+    let mut disks = TwoDisks::new();
+    disks.write("second");
+    let bytes = disks.send();
+    let mut records = RecordReader::new(Cursor::new(&bytes), 0);
+    while records.read().unwrap() != ArchiveRecord::End {
+        assert!(disks.receive(&bytes[..records.get_mut().position() as usize]).is_err());
+        assert_eq!(disks.rows(), "first");
+    }
+    for _ in 0..4 {
+        disks.send();
+    }
+    assert!(disks.round().unwrap() < 10_000);
+    assert_eq!(disks.rows(), "second");
+    assert!(disks.receive(&bytes).is_err(), "a round that comes late is refused");
+    assert_eq!(disks.node("n2").abandoned_rounds().unwrap(), Vec::<PathBuf>::new());
+}
+
+#[test]
+fn a_round_that_was_committed_is_completed_before_a_promotion() {
+    let mut disks = TwoDisks::new();
+    disks.write("second");
+    // The marker of the second volume cannot be replaced, so the round stops after the commit, as in a crash.
+    let (bytes, markers) = (disks.send(), disks.path("n2/storage/.copies/.standby-wal.json"));
+    let chattr = |flag: &str| assert!(Command::new("chattr").arg(flag).arg(&markers).status().unwrap().success());
+    chattr("+i");
+    let outcome = disks.receive(&bytes);
+    chattr("-i");
+    assert!(outcome.is_err());
+    for name in VOLUMES {
+        assert_eq!([9, 9].map(|generation| disks.node("n2").promote(name, generation).unwrap()), [9, 9]);
+        assert_eq!(fs::read_to_string(disks.path(&format!("n2/storage/{name}/rows"))).unwrap(), "second");
+    }
+    assert_eq!(fs::read_dir(disks.path("n2/storage/.standby")).unwrap().count(), 0);
+}
+
+#[test]
+fn an_idle_round_sends_no_tree() {
+    let mut disks = TwoDisks::new();
+    (0..300).for_each(|number| fs::write(disks.path(&format!("n1/storage/data/{number}")), "x").unwrap());
+    std::thread::sleep(Duration::from_millis(3100));
+    disks.round().unwrap();
+    let before = disks.markers().remove(0).unwrap();
+    assert!(disks.round().unwrap() < 2000);
+    let after = disks.markers().remove(0).unwrap();
+    assert!(after.pass == before.pass && after.taken > before.taken);
+    disks.write("again");
+    disks.round().unwrap();
+    assert_eq!(disks.rows(), "again");
+}
+
+#[test]
+fn a_source_that_is_lost_or_emptied_leaves_the_standby_alone_until_its_files_are_back() {
+    let mut disks = TwoDisks::new();
+    let [data, away] = ["n1/storage/data", "away"].map(|path| disks.path(path));
+    fs::rename(&data, &away).unwrap();
+    assert_eq!(disks.round(), Err(StandbyReason::SourceLost));
+    fs::create_dir_all(data.join("subdirectory")).unwrap();
+    assert_eq!(disks.round(), Err(StandbyReason::SourceLost));
+    disks.write("initialized anew");
+    assert_eq!(disks.round(), Err(StandbyReason::SourceLost));
+    assert_eq!(disks.rows(), "first");
+    fs::rename(away.join("cold"), data.join("cold")).unwrap();
+    disks.round().unwrap();
+
+    // No round sees it empty, but the start of a pod does.
+    ["cold", "rows"].iter().for_each(|name| fs::remove_file(data.join(name)).unwrap());
+    disks.node("n1").note_if_emptied("data").unwrap();
+    disks.write("initialized once more");
+    assert_eq!(disks.round(), Err(StandbyReason::SourceLost));
+    assert_eq!(disks.rows(), "initialized anew");
+    VOLUMES.iter().for_each(|name| disks.node("n2").delete_standby(name).unwrap());
+    disks.round().unwrap();
+    disks.round().unwrap();
+    assert_eq!(disks.rows(), "initialized once more");
+}
+
+#[test]
+fn yesterdays_disk_is_brought_up_to_date_as_a_standby_and_refused_as_a_source() {
+    let mut disks = TwoDisks::new();
+    disks.copy("n1", "n1-yesterday");
+    disks.copy("n2", "n2-yesterday");
+    for row in ["second", "third", "fourth", "fifth"] {
+        disks.write(row);
+        disks.round().unwrap();
+    }
+    disks.copy("n2-yesterday", "n2");
+    disks.round().unwrap();
+    assert_eq!(disks.rows(), "fifth");
+    disks.copy("n1-yesterday", "n1");
+    assert_eq!(disks.round(), Err(StandbyReason::SourceOlder));
+    assert_eq!(disks.rows(), "fifth");
+}
+
+#[test]
+fn a_standby_that_something_else_has_changed_is_sent_again() {
+    let mut disks = TwoDisks::new();
+    fs::remove_file(disks.path("n2/storage/.standby/data/cold")).unwrap();
+    let bytes = disks.send();
+    assert!(disks.receive(&bytes).unwrap_err().to_string().contains("damaged"));
+    assert!(disks.markers()[0].as_ref().unwrap().is_damaged);
+    assert!(disks.round().unwrap() > 300_000);
+    assert!(disks.path("n2/storage/.standby/data/cold").exists() && !disks.markers()[0].as_ref().unwrap().is_damaged);
+}
+
+#[test]
+fn a_promotion_back_keeps_the_copy_with_the_lost_writes_for_good() {
+    let disks = TwoDisks::new();
+    let node = disks.node("n2");
+    node.provide("data", 0).unwrap();
+    fs::write(disks.path("n2/storage/data/rows"), "lost").unwrap();
+    node.promote("data", 9).unwrap();
+    node.drop_standby("wal", None).unwrap();
+    assert!(disks.markers()[1].is_some(), "it is newer than the leader knows");
+    node.drop_standby("wal", Some(Timestamp::MAX)).unwrap();
+    node.remove_old_copies(Some(i64::MAX), &|| true).unwrap();
+    let roles: BTreeSet<String> =
+        node.list("n2", "", None).unwrap().iter().map(|it| format!("{:?}", it.marker.role)).collect();
+    assert_eq!(Vec::from_iter(roles), ["Abandoned", "Live"]);
+    assert_eq!(fs::read_to_string(disks.path("n2/storage/.old/data/rows")).unwrap(), "lost");
+}
