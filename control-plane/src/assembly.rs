@@ -140,7 +140,7 @@ impl<'a> Assembly<'a> {
             replica: self.opened.replica.clone(),
             store: self.store.clone(),
             tunnels: self.tunnels.clone(),
-            history: self.opened.history.clone(),
+            outages: copepod_monitoring::alerting::OutageWatch::new(&self.config.member.data_dir),
             states: StateComparison::new(self.hashes.clone(), self.opened.links.clone()),
             audit: self.opened.audit.log.clone(),
             hub: self.hub.clone(),
@@ -149,6 +149,7 @@ impl<'a> Assembly<'a> {
             panics: ServerPanics::new(name, self.forwarder.clone()),
             scheduling_seconds: &SCHEDULING_SECONDS,
             own: Default::default(),
+            trials: Default::default(),
         })
     }
 

@@ -10,6 +10,7 @@ mod fair_share;
 mod hex;
 mod histogram;
 mod metrics_page;
+mod request_counts;
 
 pub use backoff::Backoff;
 pub use error_chain::{error_chain, with_causes};
@@ -17,3 +18,4 @@ pub use fair_share::{oldest_over_fair_shares, surplus_over_fair_shares};
 pub use hex::hex;
 pub use histogram::AtomicHistogram;
 pub use metrics_page::{MetricsPage, SampleLabels};
+pub use request_counts::{RESPONSE_SECONDS, RequestCounts, ResponseBuckets};

@@ -80,6 +80,14 @@ pub struct AlertReceiver {
 impl AlertReceiver {
     /// Followed by the name of the receiver, it is the name of its Secret.
     pub const SECRET_PREFIX: &str = "copepod-alert-receiver-";
+
+    /// The receivers of a namespace other than `kube-system`. The ledger of alerts names each of them with every alert.
+    pub const OF_NAMESPACE_MAX: usize = 5;
+
+    /// A ConfigMap in `kube-system` with the CIDRs, separated by white space, that the receivers of a namespace may reach
+    /// although they are not public. Its keys are the names of namespaces, and `ALL_NAMESPACES`.
+    pub const NETWORKS_CONFIG_MAP: &str = "copepod-alert-networks";
+    pub const ALL_NAMESPACES: &str = "_all";
 }
 
 /// An empty field matches everything.
@@ -99,6 +107,10 @@ pub struct AlertSilence {
 }
 
 impl AlertSilence {
-    /// Each key is the id of a silence, and its value is the silence in JSON.
+    /// Each key is the id of a silence, and its value is the silence in JSON. Outside `kube-system`, a silence holds only
+    /// for the namespace of its ConfigMap.
     pub const CONFIG_MAP: &str = "copepod-alert-silences";
+
+    /// The silences of a namespace other than `kube-system`. Each is compared with each alert.
+    pub const OF_NAMESPACE_MAX: usize = 100;
 }

@@ -31,6 +31,10 @@ pub enum Cause {
     RolloutStuck,
     RolledBack,
     JobFailed,
+    /// A Job of a CronJob runs for much longer than it should.
+    JobStuck,
+    /// A CronJob did not start a Job that was due.
+    RunMissed,
     Suspended,
     NoEligibleNode,
     NoDisruptionsAllowed,
@@ -46,6 +50,8 @@ pub enum Cause {
     Condition,
     /// What a controller says about the object.
     Waiting,
+    /// Something worth knowing that keeps nothing from working, such as a certificate of the cluster's own CA.
+    Remark,
     /// A Warning event.
     Warning,
     /// An alert that rests on measurements, such as errors of a route or a full disk.

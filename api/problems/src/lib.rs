@@ -6,8 +6,10 @@ mod alert_rules;
 mod alerts;
 mod finding;
 mod messages;
+mod outages;
 
 pub use alert_rules::{AlertRule, AlertSeverity};
 pub use alerts::{ALERTS_NAMESPACE, Alert, AlertReceiver, AlertSilence, ReceiverFormat};
 pub use finding::{Cause, ContainerLogChoice, Finding, FindingSubject};
 pub use messages::{AlertMessage, render};
+pub use outages::ControlPlaneOutage;

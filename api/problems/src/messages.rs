@@ -10,6 +10,9 @@ use crate::{Alert, AlertReceiver, AlertSeverity, ReceiverFormat};
 /// ntfy turns more than 4096 bytes into an attachment, and Slack recommends at most 4000 characters.
 const TEXT_BYTES_MAX: usize = 3500;
 
+/// The title is the subject of a mail, and the first line on a phone.
+const TITLE_OBJECTS_MAX: usize = 3;
+
 pub struct AlertMessage {
     /// One line.
     pub title: String,
@@ -62,14 +65,31 @@ fn place(alert: &Alert) -> String {
     }
 }
 
-/// `[FIRING:2] KubeNodeNotReady (prod)`, with the object if there is only one.
+/// `deployment/web, job/seed in shop; job/sum in bank and 2 more`: those that fire, or else those that have ended.
+fn places(alerts: &[Alert]) -> String {
+    let is_firing = alerts.iter().any(|alert| alert.ended.is_none());
+    let mut named: Vec<&Alert> = alerts.iter().filter(|alert| alert.ended.is_none() == is_firing).collect();
+    named.sort_by_key(|alert| std::cmp::Reverse(alert.ended.unwrap_or(alert.since)));
+    let n_more = named.len().saturating_sub(TITLE_OBJECTS_MAX);
+    let mut by_namespace = BTreeMap::<&str, Vec<String>>::new();
+    for alert in named.into_iter().take(TITLE_OBJECTS_MAX) {
+        by_namespace.entry(&alert.object.namespace).or_default().push(alert.object.to_string());
+    }
+    let groups = by_namespace.into_iter().map(|(namespace, objects)| match namespace {
+        "" => objects.join(", "),
+        _ => format!("{} in {namespace}", objects.join(", ")),
+    });
+    let places = groups.collect::<Vec<_>>().join("; ");
+    if n_more == 0 { places } else { format!("{places} and {n_more} more") }
+}
+
+/// `[FIRING:2] KubeNodeNotReady node/n1, node/n2 (prod)`.
 fn title(cluster: &str, alerts: &[Alert]) -> String {
     let mut title = match alerts.iter().filter(|alert| alert.ended.is_none()).count() {
         0 => "[RESOLVED]".to_owned(),
         n => format!("[FIRING:{n}]"),
     };
-    title.extend(alerts.first().map(|alert| format!(" {}", alert.name)));
-    title.extend(alerts.first().filter(|_| alerts.len() == 1).map(|alert| format!(" {}", place(alert))));
+    title.extend(alerts.first().map(|alert| format!(" {} {}", alert.name, places(alerts))));
     title.extend((!cluster.is_empty()).then(|| format!(" ({cluster})")));
     title.replace(char::is_control, "?")
 }

@@ -11,7 +11,7 @@ pub const ROUTE_PREFIX: &str = "route:";
 pub type DemandReport = BTreeMap<String, ServiceDemand>;
 
 /// Connections that are led on as they are count as requests.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServiceDemand {
     /// Requests that have begun since the last report; of a route, those that have ended.
@@ -19,4 +19,9 @@ pub struct ServiceDemand {
     pub n_active: u32,
     /// Of a route: responses with a status of 500 or more.
     pub n_failed: u32,
+    /// Of a route: requests whose client gave up waiting.
+    pub n_abandoned: u32,
+    /// Of a route: its requests by the buckets of `RESPONSE_SECONDS`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub by_duration: Vec<u32>,
 }

@@ -17,6 +17,8 @@ pub struct Plan {
     pub cures: Vec<String>,
     /// One of the reasons, if it means that requests do not reach the object's backends. `apply --wait` reports it.
     pub not_served: Option<String>,
+    /// Those of the reasons that are worth knowing, but keep nothing from working.
+    pub remarks: Vec<String>,
 }
 
 impl Plan {

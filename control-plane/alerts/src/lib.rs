@@ -1,6 +1,7 @@
 //! Decides which alerts fire, and who is told what.
 //!
-//! `rules` finds the symptoms that a view shows now. The `AlertLedger` turns those that last into alerts, takes their
+//! `rules` finds the symptoms that a view shows now, and `sites` those that visitors see.
+//! The `AlertLedger` turns those that last into alerts, takes their
 //! text from the diagnosis once, and records which receivers know of each. What a receiver is owed is the difference
 //! between that record and what fires, so there is no queue, and a new leader that reads the ledger goes on where the
 //! last one stopped. A message may arrive twice, and is never lost while its alert fires.
@@ -10,15 +11,19 @@
 
 mod clocks;
 mod ledger;
+mod receiver_networks;
 mod rules;
 mod settings;
+mod sites;
 #[cfg(test)]
 mod tests;
 
 pub use clocks::clock_symptoms;
 pub use copepod_problems::{
-    ALERTS_NAMESPACE, Alert, AlertReceiver, AlertRule, AlertSeverity, AlertSilence, ReceiverFormat,
+    ALERTS_NAMESPACE, Alert, AlertReceiver, AlertRule, AlertSeverity, AlertSilence, ControlPlaneOutage, ReceiverFormat,
 };
 pub use ledger::{AlertLedger, alert_as_finding, alert_for_reader_of_pods};
+pub use receiver_networks::{ReceiverNetworks, as_routed};
 pub use rules::{Symptom, certificate_symptoms, symptoms};
-pub use settings::{LEDGER_CONFIG_MAP, receivers, silences};
+pub use settings::{LEDGER_CONFIG_MAP, namespace_of, receivers, require_namespace_settings, silences};
+pub use sites::SiteWatch;

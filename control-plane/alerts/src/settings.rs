@@ -1,11 +1,13 @@
-//! Reads receivers and silences from `kube-system`.
+//! Reads receivers and silences. Those in `kube-system` are the cluster's, and those elsewhere are their namespace's.
+//!
+//! The id of one of a namespace is `NAMESPACE/NAME`.
 
 use std::collections::BTreeMap;
 
 use copepod_api::{
-    Timestamp,
+    ClusterLevel, NamespacedName, Object, Timestamp,
     k8s_openapi::api::core::v1::{ConfigMap, Secret},
-    resource::SECRETS,
+    resource::{NAMESPACES, SECRETS},
 };
 use copepod_problems::{ALERTS_NAMESPACE, AlertReceiver, AlertSilence};
 use copepod_store::View;
@@ -14,25 +16,73 @@ use serde_json::json;
 /// Where the leader keeps the `AlertLedger`.
 pub const LEDGER_CONFIG_MAP: &str = "copepod-alerts";
 
-/// By name. A Secret that is no valid receiver is an error.
+/// The name of a receiver is stored with each alert that it knows of.
+const NAME_BYTES_MAX: usize = 63;
+
+/// The namespace of a receiver or a silence; `None` for one of the whole cluster.
+pub fn namespace_of(id: &str) -> Option<&str> {
+    id.split_once('/').map(|(namespace, _)| namespace)
+}
+
+fn id_of(namespace: &str, name: &str) -> String {
+    if namespace == ALERTS_NAMESPACE { name.to_owned() } else { format!("{namespace}/{name}") }
+}
+
+/// Fails while a server of version 0.2.0, which would ignore them, may become the leader.
+pub fn require_namespace_settings(view: &View) -> Result<(), String> {
+    view.level().require(ClusterLevel::THREE, "a receiver or a silence outside kube-system")
+}
+
+/// The namespaces whose receivers and silences count.
+fn homes(view: &View) -> impl Iterator<Item = &str> {
+    let is_supported = require_namespace_settings(view).is_ok();
+    let others = view.objects(&NAMESPACES, None).map(|namespace| namespace.key.name());
+    [ALERTS_NAMESPACE].into_iter().chain(others.filter(move |name| is_supported && *name != ALERTS_NAMESPACE))
+}
+
+/// By id. A Secret that is no valid receiver is an error.
 pub fn receivers(view: &View) -> BTreeMap<String, Result<AlertReceiver, String>> {
-    let receivers = view.objects(&SECRETS, Some(ALERTS_NAMESPACE)).filter_map(|secret| {
-        let name = secret.key.name().strip_prefix(AlertReceiver::SECRET_PREFIX)?;
-        let data = secret.decoded::<Secret>().ok()?.data.unwrap_or_default();
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_start_matches('\u{feff}').trim().to_owned();
-        let fields: BTreeMap<&String, String> = data.iter().map(|(key, value)| (key, text(&value.0))).collect();
-        let receiver = serde_json::from_value(json!(fields)).map_err(|error| format!("invalid Secret: {error}"));
-        Some((name.to_owned(), receiver))
-    });
-    receivers.collect()
+    let mut found = BTreeMap::new();
+    for namespace in homes(view) {
+        let n_max = if namespace == ALERTS_NAMESPACE { usize::MAX } else { AlertReceiver::OF_NAMESPACE_MAX };
+        let start = NamespacedName::new(namespace, AlertReceiver::SECRET_PREFIX);
+        let secrets = view.objects_after(&SECRETS, Some(namespace), &start);
+        let named = secrets.map_while(|it| Some((it.key.name().strip_prefix(AlertReceiver::SECRET_PREFIX)?, it)));
+        for (n_before, (name, secret)) in named.enumerate() {
+            let receiver = if n_before >= n_max {
+                Err(format!("not used: a namespace has at most {n_max} receivers"))
+            } else if name.len() > NAME_BYTES_MAX && namespace != ALERTS_NAMESPACE {
+                Err(format!("not used: a name has at most {NAME_BYTES_MAX} characters"))
+            } else {
+                receiver(secret)
+            };
+            found.insert(id_of(namespace, name), receiver);
+        }
+    }
+    found
+}
+
+fn receiver(secret: &Object) -> Result<AlertReceiver, String> {
+    let data = secret.decoded::<Secret>().map_err(|error| format!("invalid Secret: {error}"))?.data.unwrap_or_default();
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_start_matches('\u{feff}').trim().to_owned();
+    let fields: BTreeMap<&String, String> = data.iter().map(|(key, value)| (key, text(&value.0))).collect();
+    serde_json::from_value(json!(fields)).map_err(|error| format!("invalid Secret: {error}"))
 }
 
 /// The silences in force, by id.
 pub fn silences(view: &View, now: Timestamp) -> BTreeMap<String, AlertSilence> {
-    let data = view.get::<ConfigMap>(ALERTS_NAMESPACE, AlertSilence::CONFIG_MAP).and_then(|map| map.data.clone());
-    let all = data
-        .into_iter()
-        .flatten()
-        .filter_map(|(id, json)| Some((id, serde_json::from_str::<AlertSilence>(&json).ok()?)));
-    all.filter(|(_, silence)| silence.until > now).collect()
+    let mut found = BTreeMap::new();
+    for namespace in homes(view) {
+        let Some(map) = view.get::<ConfigMap>(namespace, AlertSilence::CONFIG_MAP) else { continue };
+        let entries = map.data.iter().flatten();
+        let all = entries.filter_map(|(id, json)| Some((id_of(namespace, id), serde_json::from_str(json).ok()?)));
+        let in_force = all.filter(|(_, silence): &(String, AlertSilence)| silence.until > now);
+        if namespace == ALERTS_NAMESPACE {
+            found.extend(in_force);
+        } else {
+            let confined = in_force.map(|(id, it)| (id, AlertSilence { namespace: namespace.to_owned(), ..it }));
+            found.extend(confined.take(AlertSilence::OF_NAMESPACE_MAX));
+        }
+    }
+    found
 }

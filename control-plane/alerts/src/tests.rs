@@ -1,21 +1,23 @@
 //! Times are seconds since the Unix epoch. A `Night` evaluates the rules every five seconds as the leader does, and
 //! less often over long stretches.
 
-use copepod_api::{EncodedObject, Key, Object, Resource, Revision, Timestamp};
+use copepod_api::{ClusterLevel, EncodedObject, Key, Object, RequestAction, Resource, Revision, Timestamp};
 use copepod_problems::render;
 use copepod_store::View;
 use serde_json::{Value, json};
 
 use super::*;
 
-fn at(second: i64) -> Timestamp {
+pub(crate) fn at(second: i64) -> Timestamp {
     Timestamp::from_second(second).unwrap()
 }
 
 /// `kind` is `Deployment.apps`.
-fn object(kind: &str, name: &str, mut value: Value) -> Object {
+pub(crate) fn object(kind: &str, name: &str, mut value: Value) -> Object {
     let (kind, group) = kind.split_once('.').unwrap_or((kind, ""));
+    let named = value["metadata"]["namespace"].as_str().map(str::to_owned);
     let namespace = match kind {
+        _ if named.is_some() => named.as_deref().unwrap(),
         "Node" | "Namespace" | "BackupSchedule" => "",
         "ConfigMap" => ALERTS_NAMESPACE,
         _ => "shop",
@@ -25,7 +27,8 @@ fn object(kind: &str, name: &str, mut value: Value) -> Object {
     for (field, text) in [("name", name), ("namespace", namespace), ("uid", name)] {
         value["metadata"][field] = json!(text);
     }
-    let key = Key::new(Resource::new(group, format!("{}s", kind.to_lowercase())), namespace, name);
+    let plural = kind.to_lowercase() + if kind.ends_with('s') { "es" } else { "s" };
+    let key = Key::new(Resource::new(group, plural), namespace, name);
     Object::store(key, &EncodedObject::encode(&value), Revision(1)).unwrap()
 }
 
@@ -61,7 +64,7 @@ fn crashing(name: &str) -> Object {
     )
 }
 
-fn view(objects: Vec<Object>) -> View {
+pub(crate) fn view(objects: Vec<Object>) -> View {
     let set = object("ReplicaSet.apps", "web-1", json!({"metadata": owned_by("Deployment", "web", 0)}));
     let all = [node("n1", "True"), set, object("Deployment.apps", "web", json!({}))];
     View::restore(Revision(1), at(0), all.into_iter().chain(objects))
@@ -187,8 +190,8 @@ fn what_is_measured_fires_after_its_wait_shows_in_a_diagnosis_and_ends() {
     }
     let found: Vec<String> = ledger.alerts.iter().filter_map(alert_as_finding).map(|it| it.message).collect();
     let errors = "the alert GatewayErrors fires: measured; its selector app=none matches no pod";
-    assert!(found.len() == 6 && found[0].starts_with(errors), "{found:?}");
-    assert_eq!(found[1], "the alert ClusterCAExpiring fires: measured");
+    assert!(found.len() == 7 && found[1].starts_with(errors), "{found:?}");
+    assert_eq!(found[2], "the alert ClusterCAExpiring fires: measured");
     ledger.observe(&view, &[], at(630));
     assert!(ledger.alerts.is_empty());
 }
@@ -325,7 +328,13 @@ fn a_cron_job_fails_until_a_later_run_succeeds() {
 fn one_namespace_leaves_room_for_the_alerts_of_nodes() {
     let jobs = (0..500).map(|n| object("Job.batch", &format!("j{n}"), with_condition("Failed", "True", "", "")));
     let titles = Night::default().pass(70, &view(jobs.chain([node("n2", "False")]).collect()));
-    assert_eq!(titles, ["[FIRING:50] KubeJobFailed", "[FIRING:1] KubeNodeNotReady node/n2"]);
+    assert_eq!(
+        titles,
+        [
+            "[FIRING:50] KubeJobFailed job/j0, job/j1, job/j10 in shop and 47 more",
+            "[FIRING:1] KubeNodeNotReady node/n2"
+        ]
+    );
 }
 
 #[test]
@@ -413,4 +422,136 @@ fn an_alert_about_a_nodes_ports_names_the_present_conflict() {
     }
     let [alert] = &ledger.alerts[..] else { panic!("one alert stands for both") };
     assert_eq!((alert.message.as_str(), alert.since), ("port 8080", at(0)));
+}
+
+/// With the namespaces `shop` and `bank`, and at this level.
+fn view_of_teams(level: ClusterLevel, mut objects: Vec<Object>) -> View {
+    let RequestAction::Create { object: map } = level.create().action else { panic!("it is created") };
+    objects.push(object("ConfigMap", map["metadata"]["name"].as_str().unwrap(), map.clone()));
+    objects.extend(["shop", "bank", ALERTS_NAMESPACE].map(|name| object("Namespace", name, json!({}))));
+    view(objects)
+}
+
+#[test]
+fn a_namespace_has_a_few_receivers_which_hear_only_of_its_own_alerts() {
+    let secret = |namespace: &str, name: &str| {
+        object(
+            "Secret",
+            &format!("{}{name}", AlertReceiver::SECRET_PREFIX),
+            json!({"metadata": {"namespace": namespace}}),
+        )
+    };
+    let secrets = || {
+        let many = (0..6).map(|n| secret("bank", &n.to_string()));
+        many.chain([secret("shop", "r"), secret(ALERTS_NAMESPACE, "r"), object("Secret", "db", json!({}))]).collect()
+    };
+    let found = receivers(&view_of_teams(ClusterLevel::THREE, secrets()));
+    let used: Vec<&String> = found.iter().filter(|(_, receiver)| receiver.is_ok()).map(|(id, _)| id).collect();
+    assert_eq!(used, ["bank/0", "bank/1", "bank/2", "bank/3", "bank/4", "r", "shop/r"]);
+    assert!(found["bank/5"].as_ref().is_err_and(|why| why.contains("at most 5")));
+    assert_eq!(receivers(&view_of_teams(ClusterLevel::TWO, secrets())).len(), 1);
+
+    let mut night = Night::default();
+    night.pass(70, &view(vec![crashing("a"), node("n2", "False")]));
+    let names =
+        |receiver| night.ledger.due(receiver, &[], true).concat().into_iter().map(|it| it.name).collect::<Vec<_>>();
+    assert_eq!([names("r").len(), names("bank/0").len()], [2, 0]);
+    assert_eq!(names("shop/r"), ["KubePodCrashLooping"]);
+}
+
+#[test]
+fn a_silence_in_a_namespace_holds_only_there_whatever_it_says() {
+    let mut night = Night::default();
+    night.pass(70, &view(vec![crashing("a"), node("n2", "False")]));
+    for (home, named, expected) in [("bank", "", 0), ("bank", "shop", 0), ("shop", "", 1), (ALERTS_NAMESPACE, "", 2)] {
+        let silence = json!({"namespace": named, "until": at(999)}).to_string();
+        let map = json!({"metadata": {"namespace": home}, "data": {"a": silence}});
+        let all = silences(
+            &view_of_teams(ClusterLevel::THREE, vec![object("ConfigMap", AlertSilence::CONFIG_MAP, map)]),
+            at(0),
+        );
+        let silenced = night.ledger.alerts.iter().filter(|alert| all.values().any(|it| alert.is_silenced_by(it)));
+        assert_eq!(silenced.count(), expected, "in {home}, for {named:?}");
+    }
+}
+
+#[test]
+fn an_outage_of_the_control_plane_is_told_once_it_is_over() {
+    let outage = ControlPlaneOutage { since: at(20), until: at(100), server: "s1".to_owned() };
+    let map = object("ConfigMap", ControlPlaneOutage::key().name(), json!({"data": outage.appended_to(&[])}));
+    let (view, mut night) = (view(vec![map]), Night { now: 100, ..Night::default() });
+    assert_eq!(night.pass(5, &view), ["[FIRING:1] ControlPlaneWasDown server/s1"]);
+    assert!(
+        night.ledger.alerts[0].message.starts_with("the control plane was down for 80 s, from 1970-01-01T00:00:20Z")
+    );
+    assert_eq!(night.pass(700, &view), ["[RESOLVED] ControlPlaneWasDown server/s1"]);
+}
+
+/// The alert that a CronJob, created at 0, gets within `seconds`, and when. A Job is its start and its end.
+fn lateness(mut spec: Value, status: Value, jobs: &[(i64, Option<i64>)], seconds: i64) -> Option<(String, i64)> {
+    spec["jobTemplate"] = json!({});
+    let cron_job = json!({"metadata": {"creationTimestamp": at(0)}, "spec": spec, "status": status});
+    let job = |&(start, end): &(i64, Option<i64>)| {
+        let mut job = end.map_or(json!({"status": {}}), |_| with_condition("Complete", "True", "", ""));
+        job["status"]["startTime"] = json!(at(start));
+        job["status"]["completionTime"] = json!(end.map(at));
+        job["metadata"] = owned_by("CronJob", "sum", start);
+        object("Job.batch", &format!("sum-{start}"), job)
+    };
+    let view = view(jobs.iter().map(job).chain([object("CronJob.batch", "sum", cron_job)]).collect());
+    let found = |second| symptoms(&view, at(second)).into_iter().find(|it| it.rule.name.starts_with("CronJob"));
+    let start = jobs.last().map_or(0, |(start, _)| *start);
+    (start..=seconds).step_by(60).find_map(|second| Some((found(second)?.rule.name.to_owned(), second)))
+}
+
+#[test]
+fn a_cron_job_is_stuck_when_it_outlasts_its_schedule_or_its_earlier_runs() {
+    const DAY: i64 = 86_400;
+    let stuck = |second| Some(("CronJobStuck".to_owned(), second));
+    let spec = |schedule: &str, policy: &str| json!({"schedule": schedule, "concurrencyPolicy": policy});
+    let last = |second| json!({"lastScheduleTime": at(second)});
+    assert_eq!(lateness(spec("* * * * *", "Forbid"), last(60), &[(60, None)], DAY), stuck(180));
+    let slow = [(60, Some(360)), (360, None)];
+    assert_eq!(lateness(spec("* * * * *", "Forbid"), last(360), &slow, DAY), stuck(960), "it always takes 5 minutes");
+    let nightly = || spec("0 0 * * *", "Forbid");
+    assert_eq!(lateness(nightly(), last(DAY), &[(DAY, None)], 3 * DAY), stuck(2 * DAY + 600));
+    assert_eq!(lateness(nightly(), last(DAY), &[(0, Some(30)), (DAY, None)], 3 * DAY), stuck(DAY + 3600));
+    assert_eq!(lateness(spec("* * * * *", "Replace"), last(240), &[(240, None)], 240), stuck(240));
+    assert_eq!(lateness(spec("* * * * *", "Replace"), last(120), &[(120, None)], 120), None);
+}
+
+#[test]
+fn a_run_is_missed_unless_the_cron_job_was_suspended_then() {
+    let hourly = json!({"schedule": "0 * * * *"});
+    assert_eq!(lateness(hourly.clone(), json!({}), &[], 9000), Some(("CronJobMissedRun".to_owned(), 3720)));
+    assert_eq!(lateness(hourly, json!({"lastScheduleTime": at(3600)}), &[], 7200), None);
+    assert_eq!(lateness(json!({"schedule": "0 * * * *", "suspend": true}), json!({}), &[], 9000), None);
+    let resumed = json!({"creationTimestamp": at(0), "managedFields": [{"manager": "a", "time": at(8000)}]});
+    let cron_job = json!({"metadata": resumed, "spec": {"schedule": "0 * * * *", "jobTemplate": {}}});
+    assert_eq!(symptoms(&view(vec![object("CronJob.batch", "sum", cron_job)]), at(9000)), []);
+}
+
+#[test]
+fn a_failed_release_is_an_alert_until_the_next_one_and_so_is_a_migration_that_hangs() {
+    let releases = |phases: &[&str]| {
+        let release = |(phase, number): (&&str, u64)| {
+            let rolled_out = (*phase == "Succeeded").then(|| at(0));
+            let status =
+                json!({"phase": phase, "message": "job/migrate failed", "since": at(0), "rolledOutAt": rolled_out});
+            let release = json!({"spec": {"project": "web", "number": number}, "status": status});
+            object("Release.copepod.io", &format!("web-{number}"), release)
+        };
+        view(phases.iter().zip(1..).map(release).collect())
+    };
+    let mut night = Night::default();
+    assert_eq!(night.pass(900, &releases(&["Succeeded", "Migrating"])), NOTHING);
+    assert_eq!(
+        night.pass(900, &releases(&["Succeeded", "Migrating"])),
+        ["[FIRING:1] ReleaseStuck release/web-2 in shop"]
+    );
+    night.pass(5, &releases(&["Succeeded", "Failed"]));
+    let failed = night.ledger.alerts.iter().find(|alert| alert.name == "ReleaseFailed").unwrap();
+    assert_eq!(failed.message, "release 2 of web has failed: job/migrate failed; release 1 still runs");
+    let fixed = releases(&["Succeeded", "Failed", "Succeeded"]);
+    assert_eq!(night.pass(5, &fixed), ["[RESOLVED] ReleaseFailed release/web-2 in shop"]);
 }

@@ -56,7 +56,10 @@ pub use flow_control::defaults::all as flow_defaults;
 pub use nodes::image_chunks::PushedImageReader;
 pub use requests::leader_forwarding::Forwarder;
 pub use token_request::pod_token;
-pub use transactions::{diagnostics::DiagnosticsSource, history::HistorySource};
+pub use transactions::{
+    diagnostics::{DiagnosticsSource, ReceiverTrial},
+    history::HistorySource,
+};
 pub use tunnels::{ChannelFrame, ExecQuery, LogQuery, LogStream, PortForwardQuery, TunnelChannels, Tunnels};
 
 /// What the API server needs besides the cluster store.

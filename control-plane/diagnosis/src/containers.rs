@@ -86,10 +86,13 @@ impl PodEvidence<'_> {
             }
             Some(StartObstacle::Config) => Finding::new(Cause::ContainerConfig, self.object, message)
                 .cure("create the missing object or key, or mark the reference as `optional: true`"),
-            Some(StartObstacle::Volume {
-                volume,
-                kind: VolumeFailureKind::Lost | VolumeFailureKind::AwaitsRestore,
-            }) => waits(self.lost_volume_cure(&volume)),
+            Some(StartObstacle::Volume { volume, kind: VolumeFailureKind::Lost }) => {
+                waits(self.lost_volume_cure(&volume, ""))
+            }
+            // A restore that was cut off has left the former files.
+            Some(StartObstacle::Volume { volume, kind: VolumeFailureKind::AwaitsRestore }) => {
+                waits(self.lost_volume_cure(&volume, " --overwrite"))
+            }
             Some(StartObstacle::Volume { .. } | StartObstacle::Runtime) => waits(None),
             None => self.pulling(container).or_else(|| (!message.is_empty()).then(|| waits(None)))?,
         })
@@ -147,14 +150,14 @@ impl PodEvidence<'_> {
     }
 
     /// The ways out, if a volume of the pod is lost or waits for a restore.
-    fn lost_volume_cure(&self, volume: &str) -> Option<String> {
+    fn lost_volume_cure(&self, volume: &str, flags: &str) -> Option<String> {
         let (_, claim, _) = persistent_volumes::claims(self.pod).find(|(own, ..)| *own == volume)?;
         let namespace = self.object.key.namespace();
         Some(format!(
             "the pod does not start on an empty volume. Do one of these:\n    \
              - bring the directory back on node {node}, for example by mounting its disk\n    \
-             - restore it from a backup: copepod restore BACKUP -n {namespace} --volumes metadata.name={claim}\n    \
-             - give up the data: copepod delete -n {namespace} pvc/{claim} pod/{name}\n      \
+             - restore it from a backup: `copepod restore BACKUP -n {namespace} --volumes metadata.name={claim}{flags}`\n    \
+             - give up the data: `copepod delete -n {namespace} pvc/{claim} pod/{name}`\n      \
              A StatefulSet then creates a new PVC; for other workloads, apply the manifests again",
             node = self.node(),
             name = self.object.key.name(),

@@ -100,12 +100,17 @@ impl<'a> Inquiry<'a> {
                 plan.requests.iter().any(|it| it.target.resource != EVENTS && &*it.target.subresource != "status");
             let cause = if plan.not_served.is_some() { Cause::NotServed } else { Cause::Waiting };
             let others = plan.reasons.iter().filter(|reason| Some(*reason) != plan.not_served.as_ref());
+            let (remarks, others): (Vec<&String>, Vec<&String>) = others.partition(|it| plan.remarks.contains(it));
+            let remark =
+                |text: &str| Finding::new(Cause::Remark, object, self.without_other_namespaces(text, namespace));
+            let remarks: Vec<Finding> = remarks.into_iter().map(|text| remark(text)).collect();
             let reasons = plan.not_served.iter().chain(others).map(|it| self.without_other_namespaces(it, namespace));
             let reasons: Vec<String> = reasons.filter(|reason| !self.has_told(reason)).collect();
             if let Some((first, rest)) = reasons.split_first() {
                 let finding = Finding::new(cause, object, first.as_str());
                 self.findings.push(Finding { details: rest.to_vec(), cures: plan.cures, ..finding });
             }
+            self.findings.extend(remarks);
         }
         // A refusal lasts for as long as the controller has something left to write.
         if has_writes

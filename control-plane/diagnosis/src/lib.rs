@@ -9,10 +9,15 @@
 
 mod conditions;
 mod containers;
+mod cron_jobs;
 mod deleted_claims;
+mod hidden_hosts;
 mod inquiry;
 mod pods;
 mod port_conflicts;
+mod releases;
+mod restores;
+mod scalable_workloads;
 mod services;
 #[cfg(test)]
 mod tests;
@@ -26,11 +31,13 @@ use copepod_api::{
 };
 use copepod_store::View;
 
-pub use conditions::{ROUTES_BROKEN, is_unhealthy};
+pub use conditions::{PODS_UNREACHABLE, is_unhealthy};
 pub use copepod_problems::{Cause, ContainerLogChoice, Finding, FindingSubject};
+pub use cron_jobs::cron_job_lateness;
 pub use deleted_claims::deleted_claim_cure;
 use inquiry::Inquiry;
 pub use inquiry::{INTERNAL_ERROR, REPORT_BUG};
+pub use scalable_workloads::ScalableWorkload;
 
 /// How many objects that hold up the deletion of a namespace are named.
 const HOLDERS_MAX: usize = 10;
@@ -56,7 +63,9 @@ pub fn diagnose(view: &View, key: &Key, may_read: &dyn Fn(&Key) -> bool, now: Ti
         | ("", "replicationcontrollers") => {
             let pod_labels = workloads::explain(&mut inquiry, object);
             services::explain_unpublished(&mut inquiry, key.namespace(), &pod_labels);
+            releases::explain_for_workload(&mut inquiry, object);
         }
+        ("copepod.io", "releases") => releases::explain(&mut inquiry, object),
         _ => explain_other(&mut inquiry, object),
     }
     if key.resource == copepod_api::resource::PODS {
@@ -64,6 +73,7 @@ pub fn diagnose(view: &View, key: &Key, may_read: &dyn Fn(&Key) -> bool, now: Ti
     }
     explain_deletion(&mut inquiry, object);
     inquiry.explain_panic(object);
+    restores::name_repository(&mut inquiry);
     inquiry.findings
 }
 

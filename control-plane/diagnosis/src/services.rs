@@ -16,9 +16,9 @@ use copepod_api::{
     resource::{INGRESSES, NETWORK_POLICIES, PODS, SERVICES},
 };
 use copepod_controllers::services::endpointslice;
-use copepod_problems::{Cause, Finding};
+use copepod_problems::{Cause, Finding, FindingSubject};
 
-use crate::{inquiry::Inquiry, pods, port_conflicts};
+use crate::{hidden_hosts, inquiry::Inquiry, pods, port_conflicts, scalable_workloads::ScalableWorkload};
 
 /// How many backends of one route, and how many pods of one Service, are examined.
 const EXAMINED_MAX: usize = 20;
@@ -82,7 +82,8 @@ pub fn explain<'a>(inquiry: &mut Inquiry<'a>, object: &'a Object) {
         inquiry.list(&PODS, namespace).into_iter().filter(|it| !it.facts().has_ended() && !it.meta.is_terminating());
     let (selected, others): (Vec<&Object>, Vec<&Object>) = living.partition(|pod| selector.matches(&pod.meta.labels));
     if selected.is_empty() {
-        inquiry.findings.push(nothing_selected(object, &labels, &others));
+        let finding = stopped(inquiry, object, &labels).unwrap_or_else(|| nothing_selected(object, &labels, &others));
+        inquiry.findings.push(finding);
         return inquiry.ask_controllers(object, &[endpointslice::CONTROLLER.name]);
     }
     let examined = selected.iter().take(EXAMINED_MAX);
@@ -93,8 +94,22 @@ pub fn explain<'a>(inquiry: &mut Inquiry<'a>, object: &'a Object) {
         let finding = wrong_target(object, port, &pods).or_else(|| blocked(object, port, &pods, &policies));
         inquiry.findings.extend(finding);
     }
+    inquiry.findings.extend(hidden_hosts::explain(inquiry.view, object, &pods));
     pods::explain_all(inquiry, selected);
     inquiry.ask_controllers(object, &[]);
+}
+
+/// The finding for a Service whose workloads are all scaled to zero.
+fn stopped(inquiry: &Inquiry<'_>, service: &Object, selector: &BTreeMap<String, String>) -> Option<Finding> {
+    let namespace = service.key.namespace();
+    let mut workloads = ScalableWorkload::all_in(inquiry.view, namespace);
+    workloads.retain(|workload| workload.is_selected_by(selector));
+    let first = workloads.first().filter(|first| (inquiry.may_read)(&first.object.key))?;
+    let workload = FindingSubject::of(first.object);
+    let finding =
+        Finding::new(Cause::Suspended, service, format!("it has no pods, because {workload} is scaled to zero"));
+    let cure = format!("start it with `copepod scale {workload} --replicas 1 -n {namespace}`");
+    workloads.iter().all(|workload| workload.is_stopped).then(|| finding.cure(cure))
 }
 
 fn nothing_selected(service: &Object, selector: &BTreeMap<String, String>, pods: &[&Object]) -> Finding {

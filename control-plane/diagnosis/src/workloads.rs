@@ -84,6 +84,7 @@ fn explain_dependents<'a>(inquiry: &mut Inquiry<'a>, object: &'a Object) {
     let owned = |owner: &Object| view.dependents(&owner.meta.uid).map(|it| &**it).collect::<Vec<&'a Object>>();
     let mut dependents = owned(object);
     if object.key.resource == CRON_JOBS {
+        inquiry.findings.extend(crate::cron_job_lateness(view, object, inquiry.now));
         dependents.retain(|job| job.key.resource == JOBS && (inquiry.may_read)(&job.key));
         if let Some(job) = dependents.into_iter().max_by_key(|job| job.meta.created_before(view.at())) {
             explain(inquiry, job);

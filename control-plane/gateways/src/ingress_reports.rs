@@ -125,6 +125,11 @@ pub fn not_served(view: &View, object: &Object, warnings: &[IngressWarning]) -> 
         .map(|(_, message)| message.clone())
 }
 
+/// Those of the `warnings` of an Ingress that is not closed which only say that an annotation has no effect.
+pub fn ignored_annotations(warnings: &[IngressWarning]) -> impl Iterator<Item = String> {
+    warnings.iter().filter(|(reason, _)| *reason == ANNOTATION).map(|(_, message)| message.clone())
+}
+
 fn is_closed(view: &View, object: &Object) -> bool {
     may_be_closed(object) && ResolvedIngress::new(view, object).options.closure.is_some()
 }

@@ -1,5 +1,5 @@
 //! What happens to pods and nodes without anybody asking for it: containers that end, pods that fail, nodes that come
-//! and go. Events tell of these too, but only for an hour, and repeated ones lose their times.
+//! and go, and outages of the control plane. Events tell of these too, but only for an hour, and repeated ones lose their times.
 
 use std::sync::Arc;
 
@@ -7,6 +7,7 @@ use copepod_api::{
     Key, NodeReadiness, Object, PodPhase, Resource,
     resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, NODES, PODS, REPLICA_SETS, STATEFUL_SETS},
 };
+use copepod_problems::ControlPlaneOutage;
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -49,10 +50,23 @@ pub fn incident(view: &View, event: &WatchEvent) -> Option<PastIncident> {
         (WatchEventKind::Added, resource) if *resource == NODES => "joined the cluster".to_owned(),
         (WatchEventKind::Modified, resource) if *resource == NODES => of_node(before?, after)?,
         (WatchEventKind::Modified, resource) if *resource == PODS => of_pod(before?, after)?,
+        (WatchEventKind::Added | WatchEventKind::Modified, _) if is_of_outages(&after.key) => {
+            of_outages(before, after)?
+        }
         _ => return None,
     };
     let message = message.chars().take(MESSAGE_CHARS_MAX).collect();
     Some(PastIncident { message, workload: workload_of(view, after).clone() })
+}
+
+/// Whether the incidents of this object are the outages of the control plane, which concern every user.
+pub fn is_of_outages(key: &Key) -> bool {
+    ControlPlaneOutage::is_key(key)
+}
+
+fn of_outages(before: Option<&Arc<Object>>, after: &Object) -> Option<String> {
+    let last = |map: &Object| ControlPlaneOutage::all_in(map)?.pop();
+    last(after).filter(|new| before.and_then(|map| last(map)).as_ref() != Some(new)).map(|new| new.describe())
 }
 
 fn of_node(before: &Arc<Object>, after: &Arc<Object>) -> Option<String> {

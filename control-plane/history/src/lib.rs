@@ -18,7 +18,7 @@ mod usage;
 pub use change_history::{ChangeHistory, HistoryLimits, is_recorded};
 pub use churn::is_churn;
 pub use fields::{APPLY_SET, FieldChange, changed_fields};
-pub use incidents::{PastIncident, workload_of};
+pub use incidents::{PastIncident, is_of_outages, workload_of};
 pub use past::{ObjectState, PastChange, PastPoint, PastReader, PastTxn};
 pub use ring::{HistoryHorizon, PastChangeKind, share_of};
 pub use undo::{UndoAction, UndoStep, undo};

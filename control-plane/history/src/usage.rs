@@ -16,8 +16,8 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-use copepod_api::{Key, Resource, Status, StatusResult, Timestamp};
-use serde::Serialize;
+use copepod_api::{Key, RequestCounts, Resource, Status, StatusResult, Timestamp};
+use serde::{Serialize, ser::SerializeMap};
 
 const VERSION: &str = "1";
 
@@ -57,17 +57,32 @@ pub struct UsagePoint {
     pub memory_bytes: u64,
     pub memory_bytes_max: u64,
     pub restarts: u64,
-    pub requests: u64,
-    /// Responses with a status of 500 or more.
-    pub errors: u64,
+    #[serde(flatten, serialize_with = "serialize_traffic")]
+    pub traffic: RequestCounts,
+}
+
+/// Clients get quantiles instead of buckets.
+fn serialize_traffic<S: serde::Serializer>(traffic: &RequestCounts, serializer: S) -> Result<S::Ok, S::Error> {
+    let mut map = serializer.serialize_map(None)?;
+    map.serialize_entry("requests", &traffic.requests)?;
+    map.serialize_entry("errors", &traffic.errors)?;
+    map.serialize_entry("abandoned", &traffic.abandoned)?;
+    for (name, share) in [("secondsP50", 0.5), ("secondsP95", 0.95), ("secondsP99", 0.99)] {
+        if let Some(seconds) = traffic.quantile(share) {
+            map.serialize_entry(name, &seconds)?;
+        }
+    }
+    map.end()
 }
 
 impl UsagePoint {
     /// Adds what something else has used at the same time.
     pub fn add(&mut self, other: &UsagePoint) {
-        let (mut sums, samples) = (self.numbers(), self.samples.max(other.samples));
+        let mut sums = self.numbers();
         sums.iter_mut().zip(other.numbers()).for_each(|(sum, number)| *sum = sum.saturating_add(number));
-        *self = UsagePoint { samples, ..UsagePoint::of(sums) };
+        let mut traffic = self.traffic;
+        traffic.add(&other.traffic);
+        *self = UsagePoint { samples: self.samples.max(other.samples), ..UsagePoint::of(sums, traffic) };
     }
 
     /// Extends the interval by another one.
@@ -83,27 +98,32 @@ impl UsagePoint {
         self.memory_bytes_max = earlier.memory_bytes_max.max(later.memory_bytes_max);
     }
 
-    /// As they are stored, with memory in KiB.
-    fn numbers(&self) -> [u64; 8] {
+    /// Those of resources as they are stored, with memory in KiB.
+    fn numbers(&self) -> [u64; 6] {
         let kib = |bytes: u64| bytes.saturating_add(512) >> 10;
-        let (memory, memory_max) = (kib(self.memory_bytes), kib(self.memory_bytes_max));
-        let UsagePoint { samples, cpu_microcores, cpu_microcores_max, restarts, requests, errors, .. } = *self;
-        [samples, cpu_microcores, cpu_microcores_max, memory, memory_max, restarts, requests, errors]
+        let UsagePoint { samples, cpu_microcores, cpu_microcores_max, restarts, .. } = *self;
+        [samples, cpu_microcores, cpu_microcores_max, kib(self.memory_bytes), kib(self.memory_bytes_max), restarts]
     }
 
-    fn of(numbers: [u64; 8]) -> UsagePoint {
-        let [samples, cpu_microcores, cpu_microcores_max, memory, memory_max, restarts, requests, errors] = numbers;
+    fn of(numbers: [u64; 6], traffic: RequestCounts) -> UsagePoint {
+        let [samples, cpu_microcores, cpu_microcores_max, memory, memory_max, restarts] = numbers;
         let [memory_bytes, memory_bytes_max] = [memory, memory_max].map(|kib| kib.saturating_mul(1024));
-        UsagePoint {
-            samples,
-            cpu_microcores,
-            cpu_microcores_max,
-            memory_bytes,
-            memory_bytes_max,
-            restarts,
-            requests,
-            errors,
-        }
+        UsagePoint { samples, cpu_microcores, cpu_microcores_max, memory_bytes, memory_bytes_max, restarts, traffic }
+    }
+
+    /// Zeros at the end are left out. Version 0.2.0 reads the numbers up to the errors, and skips the rest.
+    fn write(&self, line: &mut String) {
+        let RequestCounts { requests, errors, abandoned, by_duration } = self.traffic;
+        let all = [&self.numbers()[..], &[requests, errors, abandoned], &by_duration].concat();
+        let length = all.iter().rposition(|number| *number > 0).map_or(0, |last| last + 1);
+        all[..length].iter().for_each(|number| _ = write!(line, " {number}"));
+    }
+
+    fn read<'a>(mut words: impl Iterator<Item = &'a str>) -> UsagePoint {
+        let mut next = |_| words.next().and_then(|word| word.parse().ok()).unwrap_or(0);
+        let numbers = std::array::from_fn(&mut next);
+        let [requests, errors, abandoned] = std::array::from_fn(&mut next);
+        UsagePoint::of(numbers, RequestCounts { requests, errors, abandoned, by_duration: std::array::from_fn(next) })
     }
 }
 
@@ -122,7 +142,7 @@ impl UsageRow {
     /// equally many of them.
     pub fn encode(&self) -> io::Result<Vec<u8>> {
         let mut ranked: Vec<_> = self.points.iter().collect();
-        ranked.sort_by_key(|(_, point)| Reverse(point.memory_bytes_max.max(point.requests.saturating_mul(1 << 20))));
+        ranked.sort_by_key(|(_, it)| Reverse(it.memory_bytes_max.max(it.traffic.requests.saturating_mul(1 << 20))));
         let mut counts = BTreeMap::<&str, usize>::new();
         let mut ranked: Vec<_> = (ranked.into_iter())
             .map(|entry| (*counts.entry(entry.0.key.namespace()).and_modify(|n| *n += 1).or_default(), entry))
@@ -137,7 +157,7 @@ impl UsageRow {
             for (UsageSeries { key, namespace_uid }, point) in kept {
                 let Resource { group, plural } = &key.resource;
                 let _ = write!(text, "\n{} {plural} {} {group} {namespace_uid}", key.namespace(), key.name());
-                point.numbers().iter().for_each(|number| _ = write!(text, " {number}"));
+                point.write(&mut text);
             }
             let packed = zstd::bulk::compress(text.as_bytes(), 3)?;
             let room = SLOT_BYTES - HEADER_BYTES;
@@ -168,8 +188,7 @@ impl UsageRow {
             if selects([namespace, plural, name]) {
                 let key = Key::new(Resource::new(words.next()?, plural), namespace, name);
                 let series = UsageSeries { key, namespace_uid: words.next()?.to_owned() };
-                let numbers = std::array::from_fn(|_| words.next().and_then(|word| word.parse().ok()).unwrap_or(0));
-                points.push((series, UsagePoint::of(numbers)));
+                points.push((series, UsagePoint::read(words)));
             }
         }
         Some(UsageRow { at, is_partial, points })
@@ -295,7 +314,7 @@ mod tests {
 
     fn series(namespace: &str, name: &str, cpu: u64, mib: u64) -> (UsageSeries, UsagePoint) {
         let series = UsageSeries { key: Key::new(DEPLOYMENTS, namespace, name), namespace_uid: "u".into() };
-        (series, UsagePoint::of([1, cpu, cpu, mib << 10, mib << 10, 1, 0, 0]))
+        (series, UsagePoint::of([1, cpu, cpu, mib << 10, mib << 10, 1], RequestCounts::default()))
     }
 
     fn read(history: &UsageHistory, [since, until, now]: [i64; 3], n_points: i64) -> UsageAnswer {
@@ -338,6 +357,24 @@ mod tests {
     }
 
     #[test]
+    fn response_times_add_up_over_samples_and_a_line_without_them_has_none() {
+        let directory = tempfile::tempdir().unwrap();
+        let history = UsageHistory::open(directory.path()).unwrap();
+        for (at, bucket, requests) in [(0, 0, 90), (15, 9, 6), (600, 14, 4)] {
+            let (series, mut point) = series("d", "web", 0, 0);
+            point.traffic = RequestCounts { requests, abandoned: 1, ..RequestCounts::default() };
+            point.traffic.by_duration[bucket] = requests;
+            history.add(&UsageRow { at, is_partial: false, points: vec![(series, point)] }).unwrap();
+        }
+        let answer = read(&history, [0, 900, 9 * DAY], 1);
+        let sum = serde_json::json!(answer.series.values().flatten().next().unwrap().1);
+        assert_eq!([&sum["requests"], &sum["abandoned"]], [100, 3]);
+        assert!(sum["secondsP50"].as_f64() < Some(0.001) && sum["secondsP99"] == 30.0, "{sum}");
+        let older = serde_json::json!(UsagePoint::read("1 0 0 0 0 0 7 2".split(' ')));
+        assert!(older["requests"] == 7 && older["errors"] == 2 && older.get("secondsP50").is_none(), "{older}");
+    }
+
+    #[test]
     fn a_damaged_row_is_lost_alone() {
         let directory = tempfile::tempdir().unwrap();
         let history = UsageHistory::open(directory.path()).unwrap();
@@ -357,7 +394,10 @@ mod tests {
             (0..count).map(move |n| {
                 let (series, _) = series(namespace, &format!("service-{:x}", noise(n)), 0, 0);
                 let [cpu, cpu_max, memory, memory_max] = [2, 3, 5, 7].map(|factor| noise(n.pow(2) * factor + factor));
-                (series, UsagePoint::of([120, cpu, cpu_max, memory, (mib << 10) + memory_max, 0, 0, 0]))
+                (
+                    series,
+                    UsagePoint::of([120, cpu, cpu_max, memory, (mib << 10) + memory_max, 0], RequestCounts::default()),
+                )
             })
         };
         let stored = |points: Vec<_>| {

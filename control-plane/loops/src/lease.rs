@@ -1,6 +1,6 @@
 //! A Lease that names the leader, for people: `kubectl get lease -n kube-system`.
 //!
-//! Nothing depends on it; Raft elects the leader. It is renewed often enough that revisions go on where nothing else
+//! It decides nothing; Raft elects the leader. It is renewed often enough that revisions go on where nothing else
 //! happens, as without nodes: clients take a list whose revision stands still for a stale one.
 
 use std::{sync::Arc, time::Duration};
@@ -9,7 +9,7 @@ use copepod_api::{
     Patch, Request, RequestAction, Timestamp, User, k8s_openapi::api::coordination::v1::Lease, time::rfc3339_micro,
 };
 use copepod_replica::Replica;
-use copepod_store::ClusterStore;
+use copepod_store::{ClusterStore, View};
 use serde_json::json;
 
 const NAMESPACE: &str = "kube-system";
@@ -19,6 +19,11 @@ const RENEWAL: Duration = Duration::from_secs(5 * 60);
 
 /// The pause after a refusal: the namespace may not exist yet, or something else may be in the way.
 const RETRY: Duration = Duration::from_secs(1);
+
+/// A time at which the cluster is known to have worked.
+pub fn last_renewal(view: &View) -> Option<Timestamp> {
+    Some(view.get::<Lease>(NAMESPACE, NAME)?.spec.as_ref()?.renew_time.as_ref()?.0)
+}
 
 /// Renews the lease while this server leads.
 pub async fn run(store: Arc<dyn ClusterStore>, replica: Replica) {

@@ -1,42 +1,43 @@
-//! Runs alerts, and answers the API server's questions about what is wrong.
+//! Runs alerts.
 //!
 //! The leader evaluates the rules of `copepod_alerts` and keeps the ledger in a ConfigMap. Besides, every server watches
 //! itself with a ledger in memory: a server without a leader or with a full disk can write nothing, but it still has the
 //! receivers in its last view.
 
+mod answers;
+mod delivery;
 mod internal_errors;
 mod measurements;
 mod metrics;
 mod notifier;
+mod outages;
 mod servers;
 mod state_comparison;
 
 use std::{
+    collections::BTreeSet,
     sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
-use copepod_alerts::{
-    ALERTS_NAMESPACE, Alert, AlertLedger, AlertReceiver, AlertRule, AlertSeverity, LEDGER_CONFIG_MAP, Symptom,
-};
+use copepod_alerts::{ALERTS_NAMESPACE, Alert, AlertLedger, AlertRule, LEDGER_CONFIG_MAP, SiteWatch, Symptom};
 use copepod_api::{
-    AtomicHistogram, Key, MetricsPage, Request, RequestAction, Timestamp, User,
-    json::set_field,
+    AtomicHistogram, Key, Request, RequestAction, Timestamp, User,
     k8s_openapi::api::core::v1::ConfigMap,
-    resource::{CONFIG_MAPS, NODES, PODS, SECRETS},
+    resource::{CONFIG_MAPS, NODES},
 };
-use copepod_apiserver::{DiagnosticsSource, HistorySource, Tunnels};
+use copepod_apiserver::Tunnels;
 use copepod_base::{lock, task};
 use copepod_diagnosis::{FindingSubject, REPORT_BUG};
-use copepod_nodes::NodeHub;
+use copepod_nodes::{NodeHub, TrafficReader};
 use copepod_replica::Replica;
-use copepod_store::{ClusterStore, View, cluster_store::BoxFuture};
-use futures::future::join_all;
-use serde_json::{Value, json};
+use copepod_store::ClusterStore;
+use serde_json::json;
 
 use internal_errors::PanicReport;
 pub use internal_errors::ServerPanics;
 use notifier::Notifier;
+pub use outages::OutageWatch;
 use servers::server;
 pub use state_comparison::StateComparison;
 
@@ -51,7 +52,7 @@ pub struct ClusterAlerts {
     pub replica: Replica,
     pub store: Arc<dyn ClusterStore>,
     pub tunnels: Arc<dyn Tunnels>,
-    pub history: Option<HistorySource>,
+    pub outages: OutageWatch,
     pub states: StateComparison,
     pub audit: Option<Arc<copepod_audit::AuditLog>>,
     pub hub: Arc<NodeHub>,
@@ -61,25 +62,31 @@ pub struct ClusterAlerts {
     pub scheduling_seconds: &'static AtomicHistogram<8>,
     /// The alerts of this server about itself.
     pub own: Mutex<Vec<Alert>>,
+    /// The namespaces whose receivers are being tested.
+    pub trials: Arc<Mutex<BTreeSet<String>>>,
 }
 
 impl ClusterAlerts {
-    /// A task of the leader.
-    pub async fn lead(self: Arc<Self>) {
+    /// A task of the leader. `renewed` is when the previous leader last renewed its Lease.
+    pub async fn lead(self: Arc<Self>, renewed: Option<Timestamp>) {
         let measured = measurements::MeasuredSymptoms::default();
         tokio::join!(
-            measured.run(&*self.store, &*self.tunnels, &self.history),
+            measured.run(&*self.store, &*self.tunnels),
             self.states.run(&self.replica, &self.name),
-            self.evaluate(&measured)
+            self.evaluate(&measured, renewed)
         );
     }
 
-    async fn evaluate(&self, measured: &measurements::MeasuredSymptoms) {
+    async fn evaluate(&self, measured: &measurements::MeasuredSymptoms, renewed: Option<Timestamp>) {
         let mut notifier = Notifier::new(AlertLedger::load(&self.store.view(), Timestamp::now()), true);
         let mut pause = INTERVAL;
         let last_found = Arc::new(Mutex::new(Vec::new()));
+        let sites = Arc::new(Mutex::new(SiteWatch::default()));
+        // These are of an earlier term.
+        self.hub.take_route_traffic(TrafficReader::Alerts);
         loop {
             notifier.wait(pause).await;
+            let _ = tokio::time::timeout(INTERVAL, self.outages.record(&*self.store, renewed)).await;
             let (view, began) = (self.store.view(), Instant::now());
             let mut ledger = std::mem::take(&mut notifier.ledger);
             let mut symptoms = servers::seen_by_leader(&self.name, &self.replica.members(), &self.replica.health());
@@ -87,12 +94,15 @@ impl ClusterAlerts {
             symptoms.extend(self.wrong_clocks());
             symptoms.extend(self.states.current());
             symptoms.extend(self.panics.of_cluster().into_iter().map(panic_symptom));
-            let last_found = last_found.clone();
+            let (last_found, sites) = (last_found.clone(), sites.clone());
+            let traffic = crate::usage::route_traffic(&self.hub, TrafficReader::Alerts);
             let observe = move || {
+                let find = || {
+                    let of_sites = lock(&sites).symptoms(&view, &traffic, Timestamp::now());
+                    [of_sites, copepod_alerts::symptoms(&view, Timestamp::now())].concat()
+                };
                 // After a panic the last symptoms stay, or all their alerts would be reported as resolved.
-                if let Ok(found) =
-                    task::contain("alert rules", "", || copepod_alerts::symptoms(&view, Timestamp::now()))
-                {
+                if let Ok(found) = task::contain("alert rules", "", find) {
                     *lock(&last_found) = found;
                 }
                 symptoms.extend(lock(&last_found).iter().cloned());
@@ -103,7 +113,7 @@ impl ClusterAlerts {
             notifier.ledger = observed.unwrap_or_else(|_| AlertLedger::load(&self.store.view(), Timestamp::now()));
             pause = INTERVAL.max(began.elapsed() * REST_FACTOR).min(12 * INTERVAL);
             // Sending does not depend on the write: what keeps it from succeeding may be what has to be reported.
-            notifier.send(&self.store.view());
+            notifier.send(&self.store.view(), &self.replica);
             let _ = tokio::time::timeout(INTERVAL, self.save(&notifier.ledger)).await;
         }
     }
@@ -137,6 +147,10 @@ impl ClusterAlerts {
 
     /// A task of every server.
     pub async fn watch_this_server(self: Arc<Self>) {
+        tokio::join!(self.outages.run(&self.name, &self.replica), self.report_own_alerts());
+    }
+
+    async fn report_own_alerts(&self) {
         let mut notifier = Notifier::new(AlertLedger::default(), false);
         loop {
             notifier.wait(INTERVAL).await;
@@ -144,7 +158,7 @@ impl ClusterAlerts {
             symptoms.extend(self.panics.report_to(self.store.leader()).await.map(panic_symptom));
             let view = self.store.view();
             notifier.ledger.observe(&view, &symptoms, Timestamp::now());
-            notifier.send(&view);
+            notifier.send(&view, &self.replica);
             lock(&self.own).clone_from(&notifier.ledger.alerts);
         }
     }
@@ -158,112 +172,8 @@ impl ClusterAlerts {
         }
         symptoms
     }
-
-    fn has_leader(&self) -> bool {
-        self.replica.progress().has_leader
-    }
-
-    /// The stored alerts that fire, and those of this server.
-    fn firing(&self, view: &View) -> Vec<Alert> {
-        let mut alerts = lock(&self.own).clone();
-        alerts.extend(AlertLedger::load(view, Timestamp::now()).alerts);
-        alerts.retain(|alert| alert.ended.is_none());
-        alerts
-    }
 }
 
 fn panic_symptom(report: PanicReport) -> Symptom {
     Symptom::new(AlertRule::INTERNAL_ERROR, server(&report.server), report.summary, REPORT_BUG)
-}
-
-fn is_visible(alert: &Alert, may_read: &dyn Fn(&Key) -> bool) -> bool {
-    match alert.object.namespace.as_str() {
-        _ if alert.object.kind == "Server" => may_read(&Key::new(NODES, "", "")),
-        "" => may_read(&alert.object.key()),
-        // The message may be about the pods of the object.
-        own => may_read(&alert.object.key()) && may_read(&Key::new(PODS, own, "")),
-    }
-}
-
-impl DiagnosticsSource for ClusterAlerts {
-    fn diagnose(&self, view: &View, key: &Key, may_read: &dyn Fn(&Key) -> bool) -> Value {
-        let mut findings = copepod_diagnosis::diagnose(view, key, may_read, Timestamp::now());
-        let own = self.firing(view).into_iter().filter(|it| it.object.key() == *key && is_visible(it, may_read));
-        findings.extend(own.filter_map(|alert| copepod_alerts::alert_as_finding(&alert)));
-        json!({"findings": findings, "hasLeader": self.has_leader()})
-    }
-
-    fn alerts(&self, view: &View, namespace: &str, may_read: &dyn Fn(&Key) -> bool) -> Value {
-        let (now, sees_servers) = (Timestamp::now(), may_read(&Key::new(NODES, "", "")));
-        let silences = copepod_alerts::silences(view, now);
-        let shown = |alert: Alert| {
-            let until = silences.values().filter(|it| alert.is_silenced_by(it)).map(|it| it.until).max();
-            let mut shown = json!(Alert { told: Default::default(), ..alert });
-            if let Some(until) = until {
-                set_field(&mut shown, ["silencedUntil"], json!(until));
-            }
-            shown
-        };
-        // Nodes and servers concern every namespace.
-        let is_asked = |it: &Alert| namespace.is_empty() || ["", namespace].contains(&it.object.namespace.as_str());
-        let visible = |it: Alert| {
-            if is_visible(&it, may_read) {
-                Some(it)
-            } else {
-                copepod_alerts::alert_for_reader_of_pods(it, view, may_read)
-            }
-        };
-        let alerts = self.firing(view).into_iter().filter(is_asked).filter_map(visible);
-        let alerts: Vec<Value> = alerts.map(shown).collect();
-        let is_partial = !sees_servers || !may_read(&Key::new(PODS, namespace, ""));
-        let mut answer = json!({"alerts": alerts, "partial": is_partial, "hasLeader": self.has_leader()});
-        answer["notReady"] = json!(self.replica.progress().stall().map(|stall| stall.to_string()));
-        if sees_servers {
-            let (leader, peers) = (self.replica.role().borrow().leader.clone(), self.replica.health().peers);
-            let servers = self.replica.members().into_iter().map(|member| {
-                let (is_leader, silent) =
-                    (leader.as_ref().is_some_and(|it| it.id == member.id), peers.get(&member.id).map(|it| it.is_down));
-                json!({"name": member.name, "leader": is_leader, "voter": !member.learner, "silent": silent})
-            });
-            answer["servers"] = servers.collect();
-        }
-        if may_read(&Key::new(SECRETS, ALERTS_NAMESPACE, "")) {
-            let errors = AlertLedger::load(view, now).errors;
-            let receivers = copepod_alerts::receivers(view).into_iter().map(|(name, receiver)| {
-                let (format, invalid) = (receiver.as_ref().ok().map(|it| it.format), receiver.as_ref().err());
-                json!({"name": name, "format": format, "error": invalid.or(errors.get(&name))})
-            });
-            answer["receivers"] = receivers.collect();
-            answer["silences"] = json!(silences);
-        }
-        answer
-    }
-
-    fn test_receivers<'a>(&'a self, view: &'a View, name: &'a str) -> BoxFuture<'a, Value> {
-        let alert = Alert {
-            name: "Test".to_owned(),
-            severity: AlertSeverity::Warning,
-            object: server(&self.name),
-            message: "this is a test from `copepod alerts test`".to_owned(),
-            cure: "nothing".to_owned(),
-            since: Timestamp::now(),
-            ended: None,
-            told: Default::default(),
-        };
-        let receivers = copepod_alerts::receivers(view).into_iter().filter(|(own, _)| name.is_empty() || own == name);
-        let tests: Vec<_> = receivers.map(|(name, receiver)| test(name, receiver, alert.clone())).collect();
-        Box::pin(async move { json!({"results": join_all(tests).await}) })
-    }
-
-    fn write_metrics(&self, view: &View, page: &mut MetricsPage) {
-        metrics::write(&self.replica, self.scheduling_seconds, &self.firing(view), page);
-    }
-}
-
-async fn test(name: String, receiver: Result<AlertReceiver, String>, alert: Alert) -> Value {
-    let outcome = match receiver {
-        Ok(receiver) => copepod_notifications::send(&name, &receiver, &[alert]).await,
-        Err(error) => Err(error),
-    };
-    json!({"name": name, "error": outcome.err()})
 }

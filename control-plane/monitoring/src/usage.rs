@@ -6,14 +6,14 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use axum::{Router, extract::State, middleware, routing::post};
 use bytes::Bytes;
 use copepod_api::{
-    Key, Resource, Timestamp,
+    Key, RequestCounts, Resource, Timestamp,
     node::resource_usage::CpuAndMemory,
     resource::{INGRESSES, NAMESPACES, NODES, PODS},
 };
 use copepod_apiserver::{Forwarder, HistorySource};
 use copepod_base::{ClockWatch, task};
 use copepod_history::{UsagePoint, UsageRow, UsageSeries, workload_of};
-use copepod_nodes::NodeHub;
+use copepod_nodes::{NodeHub, TrafficReader};
 use copepod_rpc::caller_authorization;
 use copepod_store::{ClusterStore, LeaderLocation, View};
 use http::StatusCode;
@@ -99,9 +99,9 @@ fn sample(view: &View, hub: &NodeHub, before: Option<&RestartCounts>) -> (UsageR
         }
         points.extend(of_node.map(|used| (&node.key, point(used, node_restarts))));
     }
-    for (route, (requests, errors)) in hub.take_route_traffic() {
-        let route = route_key(&route).and_then(|key| view.object(&key));
-        points.extend(route.map(|it| (&it.key, UsagePoint { samples: 1, requests, errors, ..UsagePoint::default() })));
+    for (route, traffic) in route_traffic(hub, TrafficReader::UsageHistory) {
+        let point = UsagePoint { samples: 1, traffic, ..UsagePoint::default() };
+        points.extend(view.object(&route).map(|route| (&route.key, point)));
     }
     let series = |(key, point): (&Key, UsagePoint)| {
         let namespace = view.object(&Key::new(NAMESPACES, "", key.namespace()));
@@ -123,6 +123,12 @@ fn point(used: CpuAndMemory, restarts: u64) -> UsagePoint {
         restarts,
         ..UsagePoint::default()
     }
+}
+
+/// The requests of each route since this reader's last call.
+pub(crate) fn route_traffic(hub: &NodeHub, reader: TrafficReader) -> BTreeMap<Key, RequestCounts> {
+    let taken = hub.take_route_traffic(reader).into_iter();
+    taken.filter_map(|(route, counts)| Some((route_key(&route)?, counts))).collect()
 }
 
 /// Gateways call a route `httproute/NAMESPACE/NAME`.

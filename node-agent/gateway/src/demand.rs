@@ -1,20 +1,20 @@
-//! Services that autoscalers follow: their requests are reported, and held while they have no pod. The same reports
+//! Services that autoscalers follow: their requests are reported, also those that wait for a pod. The same reports
 //! carry the requests and errors of routes, for the usage history.
 
 use std::{
     collections::BTreeMap,
     io,
-    sync::Arc,
     time::{Duration, Instant},
 };
 
+use copepod_primitives::RequestCounts;
 use copepod_routes::{DemandReport, ROUTE_PREFIX, ServiceDemand};
 use tokio::{
     io::{AsyncWrite, AsyncWriteExt},
     time::{sleep, timeout, timeout_at},
 };
 
-use crate::{metrics::RouteMetrics, pods::PodBackend, proxy::Proxy};
+use crate::{pods::PodBackend, proxy::Proxy};
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -22,12 +22,6 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 const TRAFFIC_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Enough to pull a usual image. Few clients wait longer.
-const HOLD_MAX: Duration = Duration::from_secs(60);
-
-/// For each route, so that a service that does not start takes no room from others.
-const HELD_MAX: u64 = 1024;
 
 impl PodBackend {
     /// Whether it has no pod, and a request gets it one.
@@ -37,29 +31,6 @@ impl PodBackend {
 }
 
 impl Proxy {
-    /// Waits until a backend has a pod. The request has to be counted in `counted` already. `None` if it is not to wait any more.
-    pub async fn hold(
-        &self,
-        backend: &str,
-        counted: &RouteMetrics,
-        deadline: Option<Instant>,
-    ) -> Option<Arc<PodBackend>> {
-        if counted.n_active() > HELD_MAX {
-            return None;
-        }
-        self.pod_wanted.notify_one();
-        let last = Instant::now() + HOLD_MAX;
-        let last = deadline.map_or(last, |deadline| deadline.min(last));
-        loop {
-            let changed = self.table_changed.notified();
-            let pods = self.table().backend(backend)?.clone();
-            if !pods.is_scaled_to_zero() {
-                return Some(pods);
-            }
-            timeout_at(last.into(), changed).await.ok()?;
-        }
-    }
-
     /// Writes a line of JSON each second in which there is demand, until that fails.
     pub async fn report_demand(&self, agent: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
         let mut before = BTreeMap::new();
@@ -86,12 +57,18 @@ impl Proxy {
     }
 
     /// `before` has the totals of the last call.
-    fn traffic_since(&self, before: &mut BTreeMap<String, (u64, u64)>) -> DemandReport {
+    fn traffic_since(&self, before: &mut BTreeMap<String, RequestCounts>) -> DemandReport {
         let known = std::mem::replace(before, self.metrics().totals());
-        let new = |(route, (n_ended, n_failed)): (&String, &(u64, u64))| {
-            let known = known.get(route).copied().unwrap_or_default();
-            let (n_begun, n_failed) = (small(n_ended.saturating_sub(known.0)), small(n_failed.saturating_sub(known.1)));
-            (n_begun > 0).then(|| (format!("{ROUTE_PREFIX}{route}"), ServiceDemand { n_begun, n_active: 0, n_failed }))
+        let new = |(route, totals): (&String, &RequestCounts)| {
+            let new = totals.since(&known.get(route).copied().unwrap_or_default());
+            let demand = || ServiceDemand {
+                n_begun: small(new.requests),
+                n_active: 0,
+                n_failed: small(new.errors),
+                n_abandoned: small(new.abandoned),
+                by_duration: new.by_duration.map(small).to_vec(),
+            };
+            (new.requests > 0).then(|| (format!("{ROUTE_PREFIX}{route}"), demand()))
         };
         before.iter().filter_map(new).collect()
     }
@@ -110,7 +87,10 @@ impl Proxy {
         });
         let demands = totals.iter().map(|(service, (n_begun, n_active))| {
             let n_begun = before.get(service).map_or(*n_active, |before| n_begun.saturating_sub(*before));
-            (service.clone(), ServiceDemand { n_begun: small(n_begun), n_active: small(*n_active), n_failed: 0 })
+            (
+                service.clone(),
+                ServiceDemand { n_begun: small(n_begun), n_active: small(*n_active), ..Default::default() },
+            )
         });
         let report = demands.filter(|(_, demand)| *demand != ServiceDemand::default()).collect();
         *before = totals.into_iter().map(|(service, (n_begun, _))| (service, n_begun)).collect();

@@ -9,16 +9,20 @@ use std::{
     time::Duration,
 };
 
-use copepod_primitives::MetricsPage;
+use copepod_primitives::{MetricsPage, RESPONSE_SECONDS as BUCKETS, RequestCounts};
 
-/// Seconds. Most requests within a cluster take milliseconds, and what takes minutes is a stream.
-const BUCKETS: [f64; 12] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0, 30.0];
+/// What nginx says of clients that have left before the answer.
+pub const CLIENT_HAS_LEFT: u16 = 499;
+
+/// A client that leaves sooner has changed its mind, as a search box does with each key.
+const ABANDONED_MIN: Duration = Duration::from_secs(1);
 
 /// Those of one route and backend. Both are empty for requests that no route is for.
 #[derive(Debug, Default)]
 pub struct RouteMetrics {
     /// 1xx to 5xx.
     by_class: [AtomicU64; 5],
+    abandoned: AtomicU64,
     by_duration: [AtomicU64; BUCKETS.len() + 1],
     microseconds: AtomicU64,
     received_bytes: AtomicU64,
@@ -50,10 +54,16 @@ impl RouteMetrics {
     pub fn end(&self, status: u16, took: Duration, received_bytes: u64, sent_bytes: u64) {
         let class = usize::from(status / 100).clamp(1, 5) - 1;
         self.by_class[class].fetch_add(1, Ordering::Relaxed);
-        let seconds = took.as_secs_f64();
-        let bucket = BUCKETS.iter().position(|bound| seconds <= *bound).unwrap_or(BUCKETS.len());
-        self.by_duration[bucket].fetch_add(1, Ordering::Relaxed);
-        self.microseconds.fetch_add(took.as_micros() as u64, Ordering::Relaxed);
+        if status == CLIENT_HAS_LEFT && took >= ABANDONED_MIN {
+            self.abandoned.fetch_add(1, Ordering::Relaxed);
+        }
+        // How long a WebSocket stayed open is no response time.
+        if status != 101 {
+            let seconds = took.as_secs_f64();
+            let bucket = BUCKETS.iter().position(|bound| seconds <= *bound).unwrap_or(BUCKETS.len());
+            self.by_duration[bucket].fetch_add(1, Ordering::Relaxed);
+            self.microseconds.fetch_add(took.as_micros() as u64, Ordering::Relaxed);
+        }
         self.has_moved(received_bytes, sent_bytes);
         self.n_active.fetch_sub(1, Ordering::Relaxed);
     }
@@ -94,14 +104,19 @@ impl GatewayMetrics {
         routes.iter().for_each(|((_, backend), metrics)| visit(backend, metrics));
     }
 
-    /// By route, the requests and connections that have ended, and the responses with a status of 500 or more.
-    pub fn totals(&self) -> BTreeMap<String, (u64, u64)> {
-        let (mut totals, routes) = (BTreeMap::new(), self.routes.lock().unwrap_or_else(PoisonError::into_inner));
+    /// By route, the requests and connections that have ended.
+    pub fn totals(&self) -> BTreeMap<String, RequestCounts> {
+        let mut totals = BTreeMap::<String, RequestCounts>::new();
+        let routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner);
+        let get = |count: &AtomicU64| count.load(Ordering::Relaxed);
         for ((route, _), metrics) in routes.iter().filter(|((route, _), _)| !route.is_empty()) {
-            let by_class = metrics.by_class.each_ref().map(|count| count.load(Ordering::Relaxed));
-            let (n_ended, n_failed) = totals.entry(route.clone()).or_insert((0, 0));
-            *n_ended += by_class.iter().sum::<u64>() + metrics.connections.load(Ordering::Relaxed);
-            *n_failed += by_class[4];
+            let by_class = metrics.by_class.each_ref().map(get);
+            totals.entry(route.clone()).or_default().add(&RequestCounts {
+                requests: by_class.iter().sum::<u64>() + get(&metrics.connections),
+                errors: by_class[4],
+                abandoned: get(&metrics.abandoned),
+                by_duration: metrics.by_duration.each_ref().map(get),
+            });
         }
         totals
     }
@@ -139,6 +154,7 @@ impl GatewayMetrics {
         by_route("received_bytes_total", "counter", "Request body bytes received.", |metrics| &metrics.received_bytes);
         by_route("sent_bytes_total", "counter", "Response body bytes sent.", |metrics| &metrics.sent_bytes);
         by_route("active", "gauge", "Requests and proxied connections in progress.", |metrics| &metrics.n_active);
+        by_route("abandoned_total", "counter", "Requests whose client gave up waiting.", |metrics| &metrics.abandoned);
         by_route("streams_total", "counter", "Proxied TCP and TLS connections.", |metrics| &metrics.connections);
         page.single("copepod_gateway_connections", "gauge", "Open client connections.", get(&self.n_connections));
         let n_lost = get(&self.n_lost_log_lines);
@@ -160,7 +176,8 @@ mod tests {
             shop.end(status, Duration::from_millis(milliseconds), 10, 100);
         }
         shop.begin();
-        assert_eq!(metrics.totals()["httproute/d/shop"], (3, 1));
+        let totals = metrics.totals()["httproute/d/shop"];
+        assert_eq!((totals.requests, totals.errors), (3, 1));
         let text = metrics.text();
         let labels = "route=\"httproute/d/shop\",backend=\"d/shop:80\"";
         for line in [
@@ -176,6 +193,18 @@ mod tests {
             assert!(text.contains(&format!("\ncopepod_gateway_{line}\n")), "{line} in\n{text}");
         }
         assert!(!text.contains("\n\n"), "an empty line ends an answer");
+    }
+
+    #[test]
+    fn a_request_is_abandoned_only_if_its_client_waited_and_a_websocket_is_not_timed() {
+        let metrics = GatewayMetrics::default();
+        let shop = metrics.of("ingress/d/shop", "d/shop:80");
+        for (status, milliseconds) in [(CLIENT_HAS_LEFT, 200), (CLIENT_HAS_LEFT, 20_000), (101, 600_000)] {
+            shop.begin();
+            shop.end(status, Duration::from_millis(milliseconds), 0, 0);
+        }
+        let totals = metrics.totals()["ingress/d/shop"];
+        assert_eq!((totals.requests, totals.abandoned, totals.by_duration.iter().sum::<u64>()), (3, 1, 2));
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! A client for URLs, which opens connections and keeps them for further requests.
 
-use std::time::Duration;
+use std::{net::SocketAddr, time::Duration};
 
-use http::Request;
+use http::{Request, Uri};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 pub use hyper_util::client::legacy::{Error, ResponseFuture};
 use hyper_util::{
@@ -10,10 +10,11 @@ use hyper_util::{
         legacy::{Client, connect::HttpConnector},
         proxy::matcher::Matcher,
     },
-    rt::TokioExecutor,
+    rt::{TokioExecutor, TokioIo},
 };
 use rustls::ClientConfig;
-use tower::{BoxError, ServiceExt, util::MapErr};
+use tokio::net::TcpStream;
+use tower::{BoxError, ServiceExt, service_fn, util::MapErr};
 
 pub use crate::proxy::TcpConnector;
 use crate::{Body, BoxBody, box_body, proxy, tls::TlsFailure};
@@ -45,6 +46,16 @@ impl PooledClient {
     /// default of ten seconds.
     pub fn external(tls: ClientConfig, connect_timeout: Option<Duration>) -> PooledClient {
         let tcp = proxy::connector(direct(connect_timeout.or(Some(CONNECT_TIMEOUT))), Matcher::from_env());
+        let https = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1();
+        PooledClient::new(https.wrap_connector(tcp))
+    }
+
+    /// A client that connects only to these addresses, whatever the host of a URL resolves to, and through no proxy.
+    pub fn pinned(tls: ClientConfig, addresses: Vec<SocketAddr>) -> PooledClient {
+        let tcp = TcpConnector::new(service_fn(move |_: Uri| {
+            let addresses = addresses.clone();
+            async move { Ok::<_, BoxError>(TokioIo::new(TcpStream::connect(&addresses[..]).await?)) }
+        }));
         let https = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1();
         PooledClient::new(https.wrap_connector(tcp))
     }

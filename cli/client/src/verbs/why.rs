@@ -2,7 +2,7 @@
 
 use clap::Args;
 use copepod_api::{json, percent_encoding::encode, time::rfc3339};
-use copepod_problems::{ContainerLogChoice, Finding};
+use copepod_problems::{Cause, ContainerLogChoice, Finding};
 
 use super::node_peers;
 use crate::{
@@ -18,6 +18,9 @@ pub struct Why {
     /// TYPE/NAME, or TYPE followed by a name
     #[arg(required = true)]
     what: Vec<String>,
+    /// Print the findings and their cures as JSON
+    #[arg(short, long, value_parser = ["json"], value_name = "FORMAT")]
+    output: Option<String>,
 }
 
 pub async fn run(why: Why, client: &Client, namespace: &str) -> CliResult {
@@ -32,6 +35,10 @@ pub async fn run(why: Why, client: &Client, namespace: &str) -> CliResult {
         }
         answer => answer?,
     };
+    if why.output.is_some() {
+        say!("{answer:#}");
+        return Ok(());
+    }
     let findings: Vec<Finding> =
         serde_json::from_value(json::take(&mut answer, "findings")).context("invalid diagnosis")?;
     if answer["hasLeader"] == false {
@@ -41,7 +48,7 @@ pub async fn run(why: Why, client: &Client, namespace: &str) -> CliResult {
     let is_node = kind.group.is_empty() && &*kind.plural == "nodes";
     let peers =
         if is_node { node_peers::fetch(client, &name).await.unwrap_or_default() } else { serde_json::Value::Null };
-    if present.is_empty() && peers["problem"].is_null() {
+    if present.iter().all(|finding| finding.cause == Cause::Remark) && peers["problem"].is_null() {
         say!("{} has no known problem now", label(kind, &name));
     }
     let mut heading = String::new();
@@ -53,7 +60,7 @@ pub async fn run(why: Why, client: &Client, namespace: &str) -> CliResult {
             say!("{own}:");
             heading = own;
         }
-        say!("  {}", finding.message);
+        say!("  {}{}", if finding.cause == Cause::Remark { "note: " } else { "" }, finding.message);
         finding.details.iter().for_each(|detail| say!("  {detail}"));
         print_log(client, finding).await;
         finding.cures.iter().for_each(|cure| say!("  hint: {cure}"));

@@ -83,8 +83,8 @@ fn of_schedule(object: &Object, now: Timestamp) -> [Option<Symptom>; 2] {
         let message = last.map_or("it has never completed a backup".to_owned(), |last| {
             format!("its last complete backup started at {}", time::rfc3339(last))
         });
-        let cure = "take a backup with `copepod backup`, and look for the cause in the status of the BackupSchedule";
-        Symptom::new(AlertRule::BACKUP_TOO_OLD, FindingSubject::of(object), message, cure)
+        let cure = format!("`copepod why backupschedule/{}` shows the cause", object.key.name());
+        Symptom::new(AlertRule::BACKUP_TOO_OLD, FindingSubject::of(object), message, &cure)
     });
     let has_failed =
         list_at(&value, "status.conditions").iter().any(|it| it["type"] == "BackedUp" && it["status"] == "False");

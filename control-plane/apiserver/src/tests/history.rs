@@ -225,7 +225,14 @@ async fn usage_is_shown_to_those_who_may_read_the_object_in_this_namespace() {
     let uid = shop["metadata"]["uid"].as_str().unwrap();
     let series = |(namespace, uid, requests): (&str, &str, u64)| {
         let series = UsageSeries { key: Key::new(CONFIG_MAPS, namespace, "a"), namespace_uid: uid.to_owned() };
-        (series, UsagePoint { samples: 1, requests, ..UsagePoint::default() })
+        (
+            series,
+            UsagePoint {
+                samples: 1,
+                traffic: copepod_api::RequestCounts { requests, ..Default::default() },
+                ..UsagePoint::default()
+            },
+        )
     };
     let points = [("shop", uid, 1), ("shop", "former", 10), ("default", "other", 100)].map(series).to_vec();
     let sample = UsageRow { at: Timestamp::now().as_second(), is_partial: false, points };

@@ -34,10 +34,19 @@ pub trait DiagnosticsSource: Send + Sync {
     fn diagnose(&self, view: &View, key: &Key, may_read: &dyn Fn(&Key) -> bool) -> Value;
     /// Of one namespace and of the cluster itself, or of all namespaces if `namespace` is empty.
     fn alerts(&self, view: &View, namespace: &str, may_read: &dyn Fn(&Key) -> bool) -> Value;
-    /// Sends a test alert to a receiver, or to all if `name` is empty.
-    fn test_receivers<'a>(&'a self, view: &'a View, name: &'a str) -> BoxFuture<'a, Value>;
+    fn test_receivers<'a>(&'a self, view: &'a View, trial: ReceiverTrial) -> BoxFuture<'a, StatusResult<Value>>;
     /// Adds what the rest of the server measures to `/metrics`.
     fn write_metrics(&self, view: &View, page: &mut MetricsPage);
+}
+
+/// Asks for a test alert to be sent.
+pub struct ReceiverTrial {
+    /// That of the receivers' Secrets.
+    pub namespace: String,
+    /// Empty for all receivers.
+    pub name: String,
+    /// With this, nothing is sent. The answer says whether a receiver of the namespace may reach the host.
+    pub host: Option<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -54,6 +63,7 @@ struct Subject {
     plural: String,
     namespace: String,
     name: String,
+    host: Option<String>,
 }
 
 pub async fn answer(
@@ -68,7 +78,8 @@ pub async fn answer(
         return Err(Status::method_not_allowed(format!("only {method} is supported here")));
     }
     let subject = Query::<Subject>::try_from_uri(request.uri());
-    let Subject { group, plural, namespace, name } = subject.map_err(|error| Status::bad_request(error.body_text()))?.0;
+    let Subject { group, plural, namespace, name, host } =
+        subject.map_err(|error| Status::bad_request(error.body_text()))?.0;
     let fresh = tokio::time::timeout(FRESH_WAIT_MAX, front.store.linearizable_view()).await;
     let view = fresh.ok().and_then(Result::ok).unwrap_or_else(|| front.store.view());
     let authorizer = front.access.at(&view);
@@ -82,9 +93,10 @@ pub async fn answer(
     let answer = match endpoint {
         DiagnosticsEndpoint::Alerts => source.alerts(&view, &namespace, &may),
         DiagnosticsEndpoint::AlertsTest => {
-            let receivers = Key::new(SECRETS, "kube-system", "");
+            let namespace = if namespace.is_empty() { "kube-system".to_owned() } else { namespace };
+            let receivers = Key::new(SECRETS, namespace.as_str(), "");
             authorizer.check(&user, &AccessRequest::Object(access_to(&receivers, "create")))?;
-            source.test_receivers(&view, &name).await
+            source.test_receivers(&view, ReceiverTrial { namespace, name, host }).await?
         }
         DiagnosticsEndpoint::Diagnosis if plural.is_empty() || name.is_empty() => {
             return Err(Status::bad_request("the parameters plural and name are required"));

@@ -10,11 +10,12 @@ use copepod_access::{AccessRequest, RequestAttributes};
 use copepod_api::{
     Key, Revision, Status, StatusResult, Timestamp, User,
     json::set_field,
+    releases::is_record,
     resource::{NAMESPACES, NODES, PODS, SECRETS},
 };
 use copepod_history::{
     APPLY_SET, ChangeHistory, FieldChange, HistoryHorizon, ObjectState, PastChange, PastChangeKind, PastIncident,
-    PastPoint, PastReader, PastTxn, changed_fields, share_of,
+    PastPoint, PastReader, PastTxn, changed_fields, is_of_outages, share_of,
 };
 use copepod_store::View;
 use http::{HeaderMap, Method, Uri, request::Parts};
@@ -258,7 +259,8 @@ fn transactions(access: &PastAccess, selected: &Selected, question: &Question) -
     let point =
         |text: &Option<String>| text.as_deref().map(|text| PastPoint::parse(text, Timestamp::now())).transpose();
     let (since, until) = (point(&question.since)?, point(&question.until)?);
-    let may_have_incidents = |key: &Key| question.incidents && [PODS, NODES].contains(&key.resource);
+    let may_have_incidents =
+        |key: &Key| question.incidents && [PODS, NODES].contains(&key.resource) || is_of_outages(key);
     for txn in access.past.transactions(|key| selected.may_have(key) || may_have_incidents(key)) {
         let txn = txn?;
         if since.is_some_and(|since| !since.is_before(&txn)) {
@@ -267,8 +269,12 @@ fn transactions(access: &PastAccess, selected: &Selected, question: &Question) -
         if until.is_some_and(|until| until.is_before(&txn)) {
             continue;
         }
-        let is_shown =
-            |change: &&PastChange| (question.all || !txn.is_system) && selected.has(change) && access.may_read(change);
+        // The record of a release says nothing beside its objects.
+        let has_objects = txn.changes.iter().any(|change| !is_record(&change.key));
+        let is_aside = |change: &PastChange| txn.is_system || has_objects && is_record(&change.key);
+        let is_shown = |change: &&PastChange| {
+            (question.all || !is_aside(change)) && selected.has(change) && access.may_read(change)
+        };
         let mut changes = Vec::new();
         for change in txn.changes.iter().filter(is_shown) {
             let is_changed = change.kind == PastChangeKind::Changed;
@@ -290,8 +296,11 @@ fn transactions(access: &PastAccess, selected: &Selected, question: &Question) -
             }
             changes.push(told);
         }
-        for change in txn.changes.iter().filter(|_| question.incidents) {
-            if selected.has_incident(change, &access.past.view) && access.may_read(change) {
+        for change in txn.changes.iter().filter(|change| change.incident.is_some()) {
+            let is_asked = || question.incidents && selected.has_incident(change, &access.past.view);
+            // An outage is a hole in the history of every object.
+            let is_outage = is_of_outages(&change.key) && (question.incidents || selected.keys.is_empty());
+            if is_outage || is_asked() && access.may_read(change) {
                 let message = change.incident.as_ref().map(|incident| &incident.message);
                 changes.push(with_key(&change.key, json!({"change": "incident", "fields": [], "message": message})));
             }
@@ -323,7 +332,7 @@ fn diff(access: &PastAccess, selected: &Selected, at: &str) -> StatusResult<Valu
         let is_derived =
             before.iter().chain(&now).any(|object| object["metadata"]["ownerReferences"][0]["controller"] == true);
         let (kind, fields) = match (before, now) {
-            _ if is_derived && selected.keys.is_empty() => continue,
+            _ if (is_derived || is_record(key)) && selected.keys.is_empty() => continue,
             (None, None) => continue,
             (None, Some(_)) => (PastChangeKind::Created, Vec::new()),
             (Some(_), None) => (PastChangeKind::Deleted, Vec::new()),

@@ -387,6 +387,11 @@ pub fn refused(view: &View, key: &Key, why: &Status, now: Timestamp) -> Plan {
     plan
 }
 
+/// The one of the `reasons` that is no fault: clusters without ACME are meant to work like this.
+pub fn own_authority_remark(secret: &str) -> String {
+    format!("the certificate in the Secret {secret} is from the cluster's own CA, which browsers do not trust")
+}
+
 /// Why browsers do not trust what an Ingress shows them.
 pub fn reasons(view: &View, ingress: &TypedObject<Ingress>) -> Vec<String> {
     let namespace = ingress.key().namespace();
@@ -404,7 +409,7 @@ pub fn reasons(view: &View, ingress: &TypedObject<Ingress>) -> Vec<String> {
             return Some(format!("there is no Secret {name}{why}, so no browser trusts the certificate that is shown"));
         };
         MadeCertificate::read(secret).filter(MadeCertificate::is_of_cluster)?;
-        Some(format!("the certificate in the Secret {name} is from the cluster's own CA, which browsers do not trust"))
+        Some(own_authority_remark(&name))
     };
     let of_others = |name: &str, hosts: &BTreeSet<String>| {
         let secret = view.object(&Key::new(SECRETS, namespace, name));

@@ -180,6 +180,9 @@ fn warn(view: &View, key: &Key, now: Timestamp) -> Plan {
     let object = ingress.object();
     let (warnings, depends_on_others) = ingress_reports::warnings(view, object);
     plan.not_served = ingress_reports::not_served(view, object, &warnings);
+    if plan.not_served.is_none() {
+        plan.remarks.extend(ingress_reports::ignored_annotations(&warnings));
+    }
     gateways::report(&mut plan, view, USER, object, warnings.into_iter(), now);
     if depends_on_others {
         plan.requeue_at(after(now, gateways::RECHECK));
@@ -301,6 +304,8 @@ fn explain_missing(plan: &mut Plan, view: &View, ingress: &TypedObject<Ingress>)
     let backends = paths.map(|path| &path.backend).chain(default).filter_map(|backend| backend.service.as_ref());
     let services = backends.filter_map(|backend| missing_of_service(plan, view, namespace, backend));
     let reasons: BTreeSet<String> = services.chain(certificates::reasons(view, ingress)).collect();
+    let remarks = ingress::tls_secrets(ingress).map(|secret| certificates::own_authority_remark(&secret));
+    plan.remarks.extend(remarks.filter(|remark| reasons.contains(remark)));
     plan.reasons.extend(reasons);
 }
 

@@ -1,4 +1,4 @@
-//! Symptoms that are too costly to look for every few seconds: full disks and volumes, certificates, and errors of routes.
+//! Symptoms that are too costly to look for every few seconds: full disks and volumes, and certificates.
 //!
 //! The leader reads the metrics of one node after the other, so the load is the same in a cluster of any size, and a
 //! round takes longer in a large one.
@@ -11,11 +11,10 @@ use copepod_api::{
     exposition::samples,
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS},
 };
-use copepod_apiserver::{HistorySource, Tunnels, own_requests::get_from_node};
+use copepod_apiserver::{Tunnels, own_requests::get_from_node};
 use copepod_base::{lock, task};
 use copepod_diagnosis::FindingSubject;
-use copepod_history::{UsagePoint, UsageQuery, UsageSeries};
-use copepod_store::{ClusterStore, View};
+use copepod_store::ClusterStore;
 
 const INTERVAL: Duration = Duration::from_secs(60);
 const PAUSE_BETWEEN_NODES: Duration = Duration::from_millis(100);
@@ -24,11 +23,7 @@ const PAUSE_BETWEEN_NODES: Duration = Duration::from_millis(100);
 const DISK_FREE_MIN: f64 = 0.15;
 const VOLUME_FREE_MIN: f64 = 0.1;
 
-/// The 5xx responses of a route in a minute that are worth an alert.
-const ERRORS_MIN: u64 = 5;
-const ERRORS_PERCENT_MIN: u64 = 5;
-
-/// By node; those of certificates and routes have the empty name.
+/// By node; those of certificates have the empty name.
 #[derive(Default)]
 pub struct MeasuredSymptoms(Mutex<BTreeMap<String, Vec<Symptom>>>);
 
@@ -37,7 +32,7 @@ impl MeasuredSymptoms {
         lock(&self.0).values().flatten().cloned().collect()
     }
 
-    pub async fn run(&self, store: &dyn ClusterStore, tunnels: &dyn Tunnels, history: &Option<HistorySource>) {
+    pub async fn run(&self, store: &dyn ClusterStore, tunnels: &dyn Tunnels) {
         let mut rounds = tokio::time::interval_at(tokio::time::Instant::now() + INTERVAL / 4, INTERVAL);
         rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -47,11 +42,7 @@ impl MeasuredSymptoms {
                 .retain(|name, _| name.is_empty() || view.object(&Key::new(NODES, "", name.as_str())).is_some());
             let ready = view.objects(&NODES, None).filter(|node| node.node_facts().health == NodeReadiness::Ready);
             let nodes: Vec<String> = ready.map(|node| node.key.name().to_owned()).collect();
-            let (history, now) = (history.clone(), Timestamp::now());
-            let look = move || {
-                let of_routes = history.map(|history| route_symptoms(&view, &history, now)).unwrap_or_default();
-                [certificate_symptoms(&view, now), of_routes].concat()
-            };
+            let look = move || certificate_symptoms(&view, Timestamp::now());
             if let Ok(symptoms) = task::blocking("alert measurement", look).await {
                 lock(&self.0).insert(String::new(), symptoms);
             }
@@ -67,31 +58,6 @@ impl MeasuredSymptoms {
             }
         }
     }
-}
-
-fn route_symptoms(view: &View, history: &HistorySource, now: Timestamp) -> Vec<Symptom> {
-    let query = UsageQuery {
-        since: now - 3 * INTERVAL,
-        until: now,
-        n_points: 4,
-        selects: &|[_, plural, _]: [&str; 3]| plural == "ingresses" || plural.ends_with("routes"),
-        reported_as: &mut |series: &UsageSeries| Some(series.key.clone()),
-    };
-    let routes = history.changes.usage.read(query, now).unwrap_or_default().series;
-    let symptoms = routes.iter().filter_map(|(key, minutes)| {
-        let last = last_if_failing(minutes)?;
-        let object = FindingSubject::of(view.object(key)?);
-        let message = format!("{} of {} requests in a minute got a 5xx response", last.errors, last.requests);
-        let cure = "read the logs of its pods, and check that they listen on the targetPort of their Service";
-        Some(Symptom::new(AlertRule::GATEWAY_ERRORS, object, message, cure))
-    });
-    symptoms.collect()
-}
-
-/// The last minute with requests, if it had too many errors, and another one had too.
-fn last_if_failing(minutes: &BTreeMap<i64, UsagePoint>) -> Option<&UsagePoint> {
-    let is_bad = |it: &&UsagePoint| it.errors >= ERRORS_MIN && it.errors * 100 >= it.requests * ERRORS_PERCENT_MIN;
-    minutes.values().next_back().filter(|last| is_bad(last) && minutes.values().filter(is_bad).count() > 1)
 }
 
 fn storage_symptoms(node: &str, page: &str) -> Vec<Symptom> {
@@ -135,17 +101,6 @@ fn storage_symptoms(node: &str, page: &str) -> Vec<Symptom> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_route_fails_after_two_bad_minutes_and_until_a_good_one() {
-        let fails = |minutes: &[(u64, u64)]| {
-            let point = |&(errors, requests): &(u64, u64)| UsagePoint { errors, requests, ..UsagePoint::default() };
-            last_if_failing(&(0..).zip(minutes.iter().map(point)).collect()).is_some()
-        };
-        assert!(fails(&[(5, 100), (0, 100), (5, 5)]));
-        assert!(!fails(&[(0, 100), (100, 100)]) && !fails(&[(50, 100), (50, 100), (0, 100)]));
-        assert!(!fails(&[(4, 4), (4, 4)]) && !fails(&[(49, 1000), (49, 1000)]));
-    }
 
     #[test]
     fn a_full_disk_is_reported_once_and_not_for_each_volume_on_it() {

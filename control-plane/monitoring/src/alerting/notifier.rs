@@ -5,8 +5,11 @@ use std::{collections::BTreeMap, time::Duration};
 use copepod_alerts::{Alert, AlertLedger, AlertReceiver, AlertSilence, ReceiverFormat};
 use copepod_api::{Backoff, Timestamp};
 use copepod_base::task;
+use copepod_replica::Replica;
 use copepod_store::View;
 use tokio::{task::JoinSet, time::Instant};
+
+use super::delivery::Courier;
 
 const RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(120));
 
@@ -53,8 +56,7 @@ impl Notifier {
             match error {
                 Some(error) => {
                     tracing::warn!(receiver, error, "failed to notify an alert receiver; retrying");
-                    // A proxy may word it differently each time, and each change of the ledger is a write.
-                    self.ledger.errors.entry(receiver).or_insert(error);
+                    self.ledger.note_failure(receiver, &error);
                 }
                 None => drop(self.ledger.errors.remove(&receiver)),
             }
@@ -62,7 +64,7 @@ impl Notifier {
     }
 
     /// Starts the deliveries that are due.
-    pub fn send(&mut self, view: &View) {
+    pub fn send(&mut self, view: &View, replica: &Replica) {
         let (receivers, now) = (copepod_alerts::receivers(view), Instant::now());
         let silences: Vec<AlertSilence> = copepod_alerts::silences(view, Timestamp::now()).into_values().collect();
         self.ledger.retain_receivers(|name| receivers.contains_key(name));
@@ -92,17 +94,23 @@ impl Notifier {
             }
             if !groups.is_empty() {
                 state.is_busy = true;
-                task::isolated_in(&mut self.tasks, "alert delivery", deliver(name, settings, groups));
+                let delivery = deliver(Courier::new(view, replica), name, settings, groups);
+                task::isolated_in(&mut self.tasks, "alert delivery", delivery);
             }
         }
     }
 }
 
-async fn deliver(receiver: String, settings: AlertReceiver, groups: Vec<Vec<Alert>>) -> DeliveryReport {
+async fn deliver(
+    courier: Courier,
+    receiver: String,
+    settings: AlertReceiver,
+    groups: Vec<Vec<Alert>>,
+) -> DeliveryReport {
     let (mut accepted, mut error) = (Vec::new(), None);
     // A receiver may refuse one message and take the next.
     for group in groups {
-        match copepod_notifications::send(&receiver, &settings, &group).await {
+        match courier.send(&receiver, &settings, &group).await {
             Ok(()) => accepted.extend(group),
             Err(why) => error = Some(why),
         }

@@ -5,9 +5,9 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use copepod_api::Timestamp;
+use copepod_api::{RequestCounts, Timestamp};
 use copepod_gateways::autoscaled::GatewayMetric;
-use copepod_routes::{DemandReport, ROUTE_PREFIX};
+use copepod_routes::{DemandReport, ROUTE_PREFIX, ServiceDemand};
 use tokio::sync::Notify;
 
 /// Over how many seconds requests are averaged.
@@ -19,6 +19,13 @@ const REPORT_LIFETIME: i64 = 3;
 /// The routes that are counted between two samples, and the length of their names: a node cannot fill the leader's memory.
 const ROUTES_MAX: usize = 10_000;
 const ROUTE_BYTES_MAX: usize = 400;
+
+/// Who takes the requests of routes. Each gets all of them.
+#[derive(Clone, Copy)]
+pub enum TrafficReader {
+    UsageHistory,
+    Alerts,
+}
 
 #[derive(Default)]
 pub struct GatewayDemand {
@@ -32,8 +39,8 @@ struct FollowedServices {
     services: BTreeMap<String, ServiceRequests>,
     /// Those that had no requests and have some now.
     risen: BTreeSet<String>,
-    /// Requests and errors by route, until the usage history takes them.
-    traffic: BTreeMap<String, (u64, u64)>,
+    /// For each `TrafficReader`, the requests by route that it has not taken yet.
+    traffic: [BTreeMap<String, RequestCounts>; 2],
 }
 
 #[derive(Default)]
@@ -63,12 +70,10 @@ impl GatewayDemand {
         };
         let (state, now) = (&mut *self.state(), now.as_second());
         for (service, demand) in report {
-            if let Some(route) = service.strip_prefix(ROUTE_PREFIX).filter(|route| route.len() <= ROUTE_BYTES_MAX)
-                && (state.traffic.len() < ROUTES_MAX || state.traffic.contains_key(route))
-            {
-                let (requests, errors) = state.traffic.entry(route.to_owned()).or_default();
-                *requests = requests.saturating_add(demand.n_begun.into());
-                *errors = errors.saturating_add(demand.n_failed.into());
+            if let Some(route) = service.strip_prefix(ROUTE_PREFIX).filter(|route| route.len() <= ROUTE_BYTES_MAX) {
+                for traffic in state.traffic.iter_mut().filter(|it| it.len() < ROUTES_MAX || it.contains_key(route)) {
+                    traffic.entry(route.to_owned()).or_default().add(&counts_of(&demand));
+                }
             }
             let Some(requests) = state.services.get_mut(&service) else { continue };
             requests.begun.retain(|second, _| now - second < WINDOW);
@@ -96,8 +101,8 @@ impl GatewayDemand {
         thousandths.max(u64::from(!requests.begun.is_empty()))
     }
 
-    pub(crate) fn take_traffic(&self) -> BTreeMap<String, (u64, u64)> {
-        std::mem::take(&mut self.state().traffic)
+    pub(crate) fn take_traffic(&self, reader: TrafficReader) -> BTreeMap<String, RequestCounts> {
+        std::mem::take(&mut self.state().traffic[reader as usize])
     }
 
     /// Follows only these services any more.
@@ -109,6 +114,15 @@ impl GatewayDemand {
     pub async fn risen(&self) -> BTreeSet<String> {
         self.has_risen.notified().await;
         std::mem::take(&mut self.state().risen)
+    }
+}
+
+fn counts_of(route: &ServiceDemand) -> RequestCounts {
+    RequestCounts {
+        requests: route.n_begun.into(),
+        errors: route.n_failed.into(),
+        abandoned: route.n_abandoned.into(),
+        by_duration: std::array::from_fn(|bucket| route.by_duration.get(bucket).copied().unwrap_or(0).into()),
     }
 }
 
@@ -132,10 +146,14 @@ mod tests {
         assert_eq!([read(2), read(5), read(11)], [[3000, 4000], [3000, 1], [0, 0]]);
         demand.add("n1", br#"{"d/web": {"n_active": 1}}"#, at(12));
         assert_eq!(read(12), [1, 1000], "a WebSocket keeps its pod");
-        for node in ["n1", "n2"] {
-            demand.add(node, br#"{"route:ingress/d/web": {"n_begun": 10, "n_failed": 1}}"#, at(12));
+        demand.add("of-0.2.0", br#"{"route:ingress/d/web": {"n_begun": 10, "n_failed": 1}}"#, at(12));
+        let newer =
+            br#"{"route:ingress/d/web": {"n_begun": 10, "n_failed": 1, "n_abandoned": 3, "by_duration": [4, 6]}}"#;
+        demand.add("n2", newer, at(12));
+        for reader in [TrafficReader::UsageHistory, TrafficReader::Alerts] {
+            let counts = demand.take_traffic(reader)["ingress/d/web"];
+            assert_eq!([counts.requests, counts.errors, counts.abandoned, counts.by_duration[1]], [20, 2, 3, 6]);
+            assert!(demand.take_traffic(reader).is_empty());
         }
-        assert_eq!(demand.take_traffic(), [("ingress/d/web".to_owned(), (20, 2))].into());
-        assert!(demand.take_traffic().is_empty());
     }
 }

@@ -465,9 +465,9 @@ impl NodeHub {
         all.filter(|(_, ahead)| *ahead != CLOCK_UNKNOWN).map(|(node, ahead)| (node, ahead as f64 / 1000.0)).collect()
     }
 
-    /// The requests and the errors of each route since the last call.
-    pub fn take_route_traffic(&self) -> BTreeMap<String, (u64, u64)> {
-        self.demand.take_traffic()
+    /// The requests of each route since this reader's last call.
+    pub fn take_route_traffic(&self, reader: crate::TrafficReader) -> BTreeMap<String, copepod_api::RequestCounts> {
+        self.demand.take_traffic(reader)
     }
 
     /// What a node has used in each minute of the last hour, as far as its session goes back. The oldest is first.

@@ -36,7 +36,14 @@ pub(super) struct Inbox {
 
 impl Inbox {
     pub(super) fn open(cluster: &LabCluster) -> Inbox {
-        let (inbox, (listener, address)) = (Inbox::default(), listen(cluster));
+        let (listener, address) = listen(cluster);
+        let inbox = Inbox::at(listener);
+        cluster.ok(&["alerts", "add-receiver", "hook", &format!("http://{address}/secret-path")]);
+        inbox
+    }
+
+    fn at(listener: TcpListener) -> Inbox {
+        let inbox = Inbox::default();
         let own = inbox.clone();
         std::thread::spawn(move || {
             for mut stream in listener.incoming().flatten().map(BufReader::new) {
@@ -53,7 +60,6 @@ impl Inbox {
                 );
             }
         });
-        cluster.ok(&["alerts", "add-receiver", "hook", &format!("http://{address}/secret-path")]);
         inbox
     }
 
@@ -145,6 +151,68 @@ fn an_alert_reaches_its_receivers_and_only_those_who_may_read_its_object() {
     cluster.kubectl("delete jobs --all --all-namespaces");
     inbox.until("resolved KubeJobFailed");
     cluster.until("Alertmanager has none", || managed() == Some(0));
+}
+
+/// On the loopback interface of the first server.
+fn listen_beside_server(cluster: &LabCluster) -> TcpListener {
+    let network = fs::File::open(format!("/proc/{}/ns/net", cluster.process("s1"))).expect("it runs");
+    let bind = move || {
+        nix::sched::setns(network, nix::sched::CloneFlags::CLONE_NEWNET).expect("entered");
+        TcpListener::bind("127.0.0.1:0").expect("a port")
+    };
+    std::thread::spawn(bind).join().expect("no panic")
+}
+
+#[test]
+fn a_team_has_its_own_receivers_and_silences_and_reaches_only_what_is_allowed() {
+    let cluster = LabCluster::up(1, 1);
+    ["shop", "bank"].iter().for_each(|name| drop(cluster.ok(&["create", "namespace", name])));
+    let kubeconfig = cluster.directory().join("ada").display().to_string();
+    let ada =
+        |line: &str| text(&cluster.try_run(&[vec!["--kubeconfig", &kubeconfig], line.split(' ').collect()].concat()));
+    ada(&format!("login {}", cluster.ok(&["user", "add", "ada", "--role", "edit", "-n", "shop"]).trim()));
+    let listener = listen_beside_server(&cluster);
+    let add = format!("alerts add-receiver hook http://{}/", listener.local_addr().expect("bound"));
+    let inbox = Inbox::at(listener);
+
+    assert!(ada(&add).contains("`copepod alerts allow 127.0.0.1 -n shop`"), "{}", ada(&add));
+    assert!(ada("alerts allow 127.0.0.1 -n shop").contains("cannot"));
+    cluster.ok(&["alerts", "allow", "127.0.0.1", "-n", "shop"]);
+    assert!(ada(&add).contains("for the alerts of shop"));
+    assert_eq!(ada("alerts test"), "shop/hook: accepted\n");
+
+    assert!(ada("alerts silence --all").contains("silence shop/"));
+    cluster.apply(&[failing_job("shop"), failing_job("bank")].join("\n---\n"));
+    cluster.until("both fire", || cluster.ok(&["alerts"]).matches("KubeJobFailed").count() == 2);
+    assert_eq!(cluster.ok(&["alerts"]).matches("silenced until").count(), 1);
+    let listed = ada("alerts");
+    assert!(listed.contains("job/report in shop") && !listed.contains("bank"), "{listed}");
+    assert!(ada("alerts silence -n bank").contains("cannot"));
+    assert_eq!(inbox.titles(), ["firing Test"]);
+    let silence = listed.split_whitespace().find(|word| word.starts_with("shop/")).expect("it is listed");
+    ada(&format!("alerts unsilence {silence}"));
+    inbox.until("firing KubeJobFailed");
+    assert!(!json!(*inbox.messages.lock().unwrap()).to_string().contains("bank"));
+
+    // The servers keep the rule, whatever the Secret says.
+    cluster.ok(&["alerts", "allow", "127.0.0.1", "-n", "shop", "--remove"]);
+    let n_messages = inbox.titles().len();
+    assert!(ada("alerts test").contains("127.0.0.1 is not a public address"));
+    cluster.kubectl("delete jobs --all --all-namespaces");
+    cluster.until("the refusal is listed", || ada("alerts").contains("is not a public address"));
+    assert_eq!(inbox.titles().len(), n_messages);
+}
+
+#[test]
+#[ignore = "long: an outage counts from 30 s"]
+fn an_outage_of_the_only_server_is_told_and_recorded_afterwards() {
+    let cluster = LabCluster::up(1, 1);
+    let inbox = Inbox::open(&cluster);
+    crash(&cluster, "s1");
+    std::thread::sleep(Duration::from_secs(35));
+    cluster.ok(&["up", "--servers", "1", "--nodes", "1"]);
+    inbox.until("firing ControlPlaneWasDown");
+    assert_eq!(cluster.ok(&["history"]).matches("the control plane was down for").count(), 1);
 }
 
 #[test]

@@ -35,7 +35,14 @@ pub async fn run(client: &Client, plurals: &[&str], namespace: &str, interval: O
     }
     all.sort_by_key(|series| Reverse(["requests", "cpuMicrocores"].map(|field| number(series, field))));
     let columns: &[(&str, &str)] = match is_routes {
-        true => &[("REQUESTS", "requests"), ("5XX", "errors")],
+        true => &[
+            ("REQUESTS", "requests"),
+            ("5XX", "errors"),
+            ("ABANDONED", "abandoned"),
+            ("P50", "secondsP50"),
+            ("P95", "secondsP95"),
+            ("P99", "secondsP99"),
+        ],
         false => &[
             ("CPU", "cpuMicrocores"),
             ("CPU-MAX", "cpuMicrocoresMax"),
@@ -50,6 +57,9 @@ pub async fn run(client: &Client, plurals: &[&str], namespace: &str, interval: O
     for series in all {
         let name = if plurals == NODES { printable(&series["name"]) } else { label_of(series, &kinds) };
         let cells = columns.iter().map(|(_, field)| match number(series, field) {
+            // Version 0.2.0 recorded no response times and no abandoned requests.
+            _ if series["points"][0][field].is_null() => "-".to_owned(),
+            _ if field.starts_with("seconds") => response_time(series["points"][0][field].as_f64().unwrap_or(0.0)),
             microcores if field.starts_with("cpu") => format!("{}m", microcores.div_ceil(1000)),
             bytes if field.starts_with("memory") => format!("{}Mi", bytes.div_ceil(1 << 20)),
             count => count.to_string(),
@@ -64,4 +74,13 @@ pub async fn run(client: &Client, plurals: &[&str], namespace: &str, interval: O
     }
     print!("{}", output::table(&lines));
     Ok(())
+}
+
+fn response_time(seconds: f64) -> String {
+    match seconds {
+        // The last bucket has no upper bound.
+        30.0.. => ">30s".to_owned(),
+        1.0.. => format!("{seconds:.1}s"),
+        _ => format!("{}ms", (seconds * 1000.0).ceil()),
+    }
 }

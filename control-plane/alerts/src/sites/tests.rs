@@ -1,0 +1,205 @@
+//! A `Shop` has one Ingress, whose pods and visitors a test changes. The leader looks at it every five seconds.
+
+use serde_json::{Value, json};
+
+use super::*;
+use crate::{
+    AlertLedger,
+    tests::{at, object},
+};
+
+#[derive(Clone, Copy, PartialEq)]
+enum Pods {
+    Ready,
+    NotReady,
+    Pending,
+    JustRestarted,
+    ScaledToZero,
+    NoService,
+}
+
+#[derive(Clone, Copy)]
+enum Answers {
+    Good,
+    Errors,
+    Abandoned,
+    /// One in so many is an error.
+    Some(u64),
+}
+
+#[derive(Default)]
+struct Shop {
+    watch: SiteWatch,
+    ledger: AlertLedger,
+    now: i64,
+    /// Every alert that has started, with its second.
+    started: Vec<(String, i64)>,
+}
+
+fn view(pods: Pods, now: i64) -> View {
+    let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+    let rule = json!({"host": "shop.test", "http": {"paths": [{"pathType": "Prefix", "backend": backend}]}});
+    let ingress = json!({"metadata": {"creationTimestamp": at(0)}, "spec": {"rules": [rule]}});
+    let labels = json!({"app": "web"});
+    let replicas = i32::from(pods != Pods::ScaledToZero);
+    let spec = json!({"replicas": replicas, "selector": {}, "template": {"metadata": {"labels": labels}}});
+    let mut objects = vec![
+        object("Ingress.networking.k8s.io", "web", ingress),
+        object("Deployment.apps", "web", json!({"spec": spec})),
+    ];
+    if pods != Pods::NoService {
+        objects.push(object("Service", "web", json!({"spec": {"selector": labels}})));
+    }
+    let running = |restarts: i32, since: i64| json!([{"name": "main", "restartCount": restarts, "state": {"running": {"startedAt": at(since)}}}]);
+    let containers = match pods {
+        Pods::Ready | Pods::NotReady => running(0, 0),
+        Pods::JustRestarted => running(3, now - 1),
+        _ => Value::Null,
+    };
+    let pod = json!({"metadata": {"labels": labels}, "status": {"containerStatuses": containers}});
+    objects.extend((replicas > 0).then(|| object("Pod", "web-a", pod)));
+    let is_ready = matches!(pods, Pods::Ready | Pods::JustRestarted);
+    let endpoint =
+        json!({"addresses": ["10.0.0.2"], "conditions": {"ready": is_ready}, "targetRef": {"name": "web-a"}});
+    let metadata = json!({"labels": {"kubernetes.io/service-name": "web"}});
+    let slice = json!({"metadata": metadata, "addressType": "IPv4", "endpoints": [endpoint]});
+    objects.push(object("EndpointSlice.discovery.k8s.io", "web-1", slice));
+    View::restore(copepod_api::Revision(1), at(0), objects)
+}
+
+impl Shop {
+    /// After five good minutes.
+    fn open(per_minute: i64) -> Shop {
+        let mut shop = Shop::default();
+        shop.pass(300, Pods::Ready, per_minute, Answers::Good);
+        shop
+    }
+
+    fn pass(&mut self, seconds: i64, pods: Pods, per_minute: i64, answers: Answers) {
+        for _ in 0..seconds / 5 {
+            let [before, after] = [self.now, self.now + 5].map(|second| (second * per_minute / 60).unsigned_abs());
+            self.now += 5;
+            let requests = after - before;
+            let (errors, abandoned) = match answers {
+                Answers::Good => (0, 0),
+                Answers::Errors => (requests, 0),
+                Answers::Abandoned => (0, requests),
+                Answers::Some(n) => (after / n - before / n, 0),
+            };
+            let counts = RequestCounts { requests, errors, abandoned, ..RequestCounts::default() };
+            let (view, known) = (view(pods, self.now), self.firing());
+            let traffic = BTreeMap::from([(Key::new(INGRESSES, "shop", "web"), counts)]);
+            self.ledger.observe(&view, &self.watch.symptoms(&view, &traffic, at(self.now)), at(self.now));
+            let new = self.firing().into_iter().filter(|name| !known.contains(name));
+            self.started.extend(new.map(|name| (name, self.now)).collect::<Vec<_>>());
+        }
+    }
+
+    fn firing(&self) -> Vec<String> {
+        self.ledger.alerts.iter().map(|alert| alert.name.clone()).collect()
+    }
+
+    fn names(&self) -> Vec<&str> {
+        self.started.iter().map(|(name, _)| name.as_str()).collect()
+    }
+}
+
+#[test]
+fn failing_requests_are_critical_within_two_minutes_at_any_rate_and_at_any_second() {
+    for per_minute in [7, 10, 60, 6000] {
+        for (offset, answers) in [(0, Answers::Errors), (25, Answers::Abandoned), (50, Answers::Errors)] {
+            let mut shop = Shop::open(per_minute);
+            shop.pass(offset, Pods::Ready, per_minute, Answers::Good);
+            shop.pass(125, Pods::Ready, per_minute, answers);
+            assert_eq!(shop.firing(), ["SiteFailing"], "{per_minute} a minute: {:?}", shop.started);
+            assert!(shop.ledger.alerts[0].message.starts_with("shop.test: of the last"));
+            shop.pass(300, Pods::Ready, 0, Answers::Good);
+            assert_eq!(shop.firing(), ["SiteFailing"], "it is not over because the visitors have left");
+            let n_started = shop.started.len();
+            shop.pass(60, Pods::Ready, per_minute, Answers::Good);
+            assert!(shop.firing().is_empty() && shop.started.len() == n_started, "{:?}", shop.started);
+        }
+    }
+}
+
+#[test]
+fn one_request_a_minute_is_enough_in_the_end() {
+    let mut shop = Shop::open(1);
+    shop.pass(480, Pods::Ready, 1, Answers::Errors);
+    assert_eq!(shop.names(), ["SiteFailing"]);
+}
+
+#[test]
+fn some_errors_are_a_warning_and_a_few_are_nothing() {
+    for (one_in, expected) in [(2, &["SiteFailing"][..]), (10, &["GatewayErrors"]), (50, &[])] {
+        let mut shop = Shop::default();
+        shop.pass(900, Pods::Ready, 600, Answers::Some(one_in));
+        assert_eq!(shop.names(), expected);
+    }
+}
+
+#[test]
+fn a_host_without_a_ready_pod_is_one_critical_alert_with_or_without_visitors() {
+    for pods in [Pods::NotReady, Pods::Pending, Pods::JustRestarted] {
+        for per_minute in [0, 10, 600] {
+            let mut shop = Shop::open(per_minute);
+            shop.pass(600, pods, per_minute, Answers::Errors);
+            assert!(shop.ledger.alerts[0].message.starts_with("shop.test is down: the Service web has no ready pod"));
+            shop.pass(300, Pods::Ready, 0, Answers::Good);
+            assert_eq!(shop.started, [("SiteDown".to_owned(), 425)]);
+            assert!(shop.firing().is_empty());
+        }
+    }
+}
+
+#[test]
+fn twenty_releases_that_stop_the_old_pod_first_raise_nothing() {
+    for (per_minute, gap) in [(10, 10), (600, 30), (10, 110), (600, 110)] {
+        let mut shop = Shop::open(per_minute);
+        for _ in 0..20 {
+            shop.pass(gap, Pods::Pending, per_minute, Answers::Errors);
+            shop.pass(5, Pods::Ready, per_minute, Answers::Errors);
+            shop.pass(40, Pods::Ready, per_minute, Answers::Good);
+        }
+        assert_eq!(shop.started, []);
+    }
+}
+
+#[test]
+fn pods_that_are_ready_only_now_and_then_are_judged_by_their_requests() {
+    let mut shop = Shop::open(10);
+    for _ in 0..3 {
+        shop.pass(55, Pods::NotReady, 10, Answers::Errors);
+        shop.pass(5, Pods::Ready, 10, Answers::Good);
+    }
+    assert_eq!(shop.names(), ["SiteFailing"]);
+}
+
+#[test]
+fn a_stopped_site_and_its_start_raise_nothing() {
+    let mut shop = Shop::open(60);
+    shop.pass(900, Pods::ScaledToZero, 60, Answers::Errors);
+    shop.pass(30, Pods::Pending, 60, Answers::Errors);
+    shop.pass(300, Pods::Ready, 0, Answers::Good);
+    assert_eq!(shop.started, []);
+}
+
+#[test]
+fn a_new_site_has_ten_minutes_for_its_first_container() {
+    let mut shop = Shop::default();
+    shop.pass(900, Pods::Pending, 10, Answers::Errors);
+    assert_eq!(shop.started, [("SiteDown".to_owned(), 720)]);
+    let mut never_ready = Shop::default();
+    never_ready.pass(125, Pods::NotReady, 0, Answers::Good);
+    assert_eq!(never_ready.names(), ["SiteDown"]);
+}
+
+#[test]
+fn a_missing_service_counts_only_if_it_has_served() {
+    let mut redirect = Shop::default();
+    redirect.pass(900, Pods::NoService, 10, Answers::Good);
+    assert_eq!(redirect.started, []);
+    let mut shop = Shop::open(0);
+    shop.pass(125, Pods::NoService, 0, Answers::Good);
+    assert_eq!(shop.names(), ["SiteDown"]);
+}
