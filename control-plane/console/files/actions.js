@@ -5,7 +5,7 @@
 
 import { ApiError, get, jsonPatch, mergePatch, parsePath, pathOf, pause, post, remove } from "./api.js";
 import { h } from "./dom.js";
-import { plural, singular, yaml } from "./format.js";
+import { plural, shortDigests, singular, yaml } from "./format.js";
 import { labelOf } from "./place.js";
 
 const REVISION = "deployment.kubernetes.io/revision";
@@ -58,7 +58,7 @@ const HOLDERS = ["namespaces", "persistentvolumeclaims", "persistentvolumes", "c
 export function fieldLines(fields = []) {
   return fields.map(({ path, before, after }) => {
     const isTexts = typeof before === "string" && typeof after === "string" && `${before}${after}`.includes("\n");
-    const [old, now] = [before, after].map((value) => (value === null || value === undefined ? [] : (isTexts ? value : yaml(value).trim()).split("\n")));
+    const [old, now] = [before, after].map((value) => (value === null || value === undefined ? [] : shortDigests(isTexts ? value : yaml(value).trim()).split("\n")));
     while (old.length > 1 && now.length > 1 && old[0] === now[0]) [old, now].forEach((lines) => lines.shift());
     while (old.length && now.length && old.at(-1) === now.at(-1) && old.length + now.length > 2) [old, now].forEach((lines) => lines.pop());
     return h("div.field", h("code", path), old.map((line) => h("pre.removed", `- ${line}`)), now.map((line) => h("pre.added", `+ ${line}`)));
@@ -73,40 +73,58 @@ async function lostVolumes(objects) {
   return [...lines, hidden && `the files of ${plural(hidden, "other volume")} would be deleted for good`].filter(Boolean).map((line) => h("span.bad", line));
 }
 
-// Changes several objects at once, as `copepod apply` and `copepod undo` do. `prepare()` gives {objects, purpose}.
-export function transact({ title, text = "", verb, prepare, then = null, isEdit = false }) {
+const APPLY = "/copepod/v1/apply";
+
+// What servers keep about a release follows from it, and is no news in a plan.
+const isRecord = ({ plural, name }) => plural === "releases" || (plural === "secrets" && name.startsWith("copepod."));
+
+// The lines for the answer to a dry run.
+function resultLines({ results = [], release, warnings = [] }) {
+  const shown = results.filter((result) => !release || (result.change !== "unchanged" && !isRecord(result)));
+  const changes = shown.flatMap((result) => {
+    const name = `${labelOf(result)}${result.namespace ? ` in ${result.namespace}` : ""}`;
+    const line = result.change === "unchanged" ? `${name} is unchanged` : `${name} would be ${result.change.replace("configured", "changed")}`;
+    return [h("b", line), ...fieldLines(result.fields), ...(result.warnings ?? []).map(warningLine)];
+  });
+  const summary = release && (release.isNew ? `this would be release ${release.number}` : `release ${release.number} would stay as it is`);
+  return [summary, ...warnings.map(warningLine), ...changes].filter(Boolean);
+}
+
+const warningLine = (warning) => h("span.warning", `warning: ${warning}`);
+
+// Changes several objects at once, as `copepod apply` and `copepod undo` do. `prepare()` gives the request for `endpoint`, such as
+// {objects, purpose}, or null while `fields` are not filled in.
+export function transact({ title, text = "", verb, fields = [], prepare, then = null, isEdit = false, isDangerous = false, endpoint = APPLY }) {
   let txn;
-  const send = (dryRun) => post("/copepod/v1/apply", { ...txn, dryRun }).catch((error) => {
+  const send = (request, dryRun) => post(endpoint, { ...request, dryRun }).catch((error) => {
     const refusals = (error.status?.details?.causes ?? []).filter(({ field }) => /^requests\[\d+\]$/.test(field));
-    const lines = refusals.map(({ field, message }) => `${labelOf(txn.objects[field.slice(9, -1)])}: ${JSON.parse(message).message}`);
+    const lines = refusals.map(({ field, message }) => [request.objects?.[field.slice(9, -1)]].filter(Boolean).map(labelOf).concat(JSON.parse(message).message).join(": "));
     // Kubernetes' sentence for a patch that does not fit. The API has no reason for that.
     const isOvertaken = isEdit && error.code === 422 && error.message.includes("the server rejected our request due to an error in our request");
     throw new Error(isOvertaken ? "Somebody else has changed the same fields since you began. Copy your text, discard it, and edit again." : lines.join("\n") || error.message);
   });
   const preview = async (confirm) => {
-    txn = { manager: "copepod-console", purpose: { apply: "in the console" }, ...(await prepare()) };
-    if (!txn.objects.length) throw new Error("nothing would change");
-    const { results } = await send(true);
-    const changes = results.flatMap((result) => {
-      const name = `${labelOf(result)}${result.namespace ? ` in ${result.namespace}` : ""}`;
-      const line = result.change === "unchanged" ? `${name} is unchanged` : `${name} would be ${result.change.replace("configured", "changed")}`;
-      return [h("b", line), ...fieldLines(result.fields), ...(result.warnings ?? []).map((warning) => h("span.warning", `warning: ${warning}`))];
-    });
-    const forecast = await post("/copepod/v1/plan", txn).catch(() => null);
-    const isNamed = (change) => results.some((result) => ["plural", "namespace", "name"].every((field) => result[field] === change[field])) && change.plural !== "pods";
-    const effects = forecast?.changes.filter((change) => !isNamed(change)) ?? [];
-    confirm(txn.objects.find((object) => object.delete && HOLDERS.includes(object.plural))?.name);
-    return [...changes, ...(effects.length ? planLines({ ...forecast, changes: effects }) : []), ...(await lostVolumes(txn.objects))];
+    const prepared = await prepare();
+    if (!prepared) return null;
+    const request = (txn = endpoint === APPLY ? { manager: "copepod-console", purpose: { apply: "in the console" }, ...prepared } : prepared);
+    if (endpoint !== APPLY) return resultLines(await send(request, true));
+    if (!request.objects.length && !request.release) throw new Error("nothing would change");
+    const answer = await send(request, true);
+    const forecast = await post("/copepod/v1/plan", request).catch(() => null);
+    const isNamed = (change) => answer.results.some((result) => ["plural", "namespace", "name"].every((field) => result[field] === change[field])) && change.plural !== "pods";
+    const effects = forecast?.changes.filter((change) => !isNamed(change) && !(request.release && isRecord(change))) ?? [];
+    confirm(request.objects.find((object) => object.delete && HOLDERS.includes(object.plural))?.name);
+    return [...resultLines(answer), ...(effects.length ? planLines({ ...forecast, changes: effects }) : []), ...(await lostVolumes(request.objects))];
   };
   const run = async () => {
-    await send(false);
-    then?.(txn);
+    const answer = await send(txn, false);
+    then?.(txn, answer);
   };
-  dialog({ title, text, preview, run, verb: () => verb });
+  dialog({ title, text, fields, preview, run, verb: () => verb, isDangerous });
 }
 
 // Opens a dialog. `plans()` are the requests to forecast, and `run(say)` carries them out. Instead of `plans`, `preview(confirm)`
-// may give the lines of the plan; it calls `confirm(name)` if a name has to be typed.
+// may give the lines of the plan, or null if there is nothing to plan yet; it calls `confirm(name)` if a name has to be typed.
 export function dialog({ title, text = "", fields = [], plans = null, preview = async (_confirm) => plan(await plans()), run, verb, isDangerous = false }) {
   const [wanted, typed] = [h("b"), h("input", { name: "confirmation", autocomplete: "off" })];
   const confirmation = h("label.confirmation", { hidden: true }, "Type ", wanted, " to confirm ", typed);
@@ -134,8 +152,8 @@ export function dialog({ title, text = "", fields = [], plans = null, preview = 
     try {
       const lines = await preview(confirm);
       if (own !== turn) return;
-      say(lines);
-      isPlanned = true;
+      say(lines ?? [h("span.dim", "The plan appears as you type.")]);
+      isPlanned = Boolean(lines);
       enable();
     } catch (error) {
       if (own === turn) say([error.message], true);
@@ -145,7 +163,10 @@ export function dialog({ title, text = "", fields = [], plans = null, preview = 
   let typing;
   form.addEventListener("input", ({ target }) => {
     if (target === typed) return enable();
-    go.disabled = true;
+    // A plan that is under way is for what was typed before.
+    turn++;
+    isPlanned = false;
+    enable();
     clearTimeout(typing);
     typing = setTimeout(refresh, TYPING_MS);
   });
@@ -219,7 +240,7 @@ export function undo(path, object, { revision, set }) {
   ];
   dialog({
     title: `Roll back ${object.metadata.name} to revision ${revision}`,
-    text: template.spec.containers.map((container) => container.image).join(", "),
+    text: shortDigests(template.spec.containers.map((container) => container.image).join(", ")),
     plans: () => [{ path, jsonPatch: patch }],
     run: () => jsonPatch(path, patch, "copepod-rollback"),
     verb: () => `Roll back to ${revision}`,

@@ -4,19 +4,20 @@ import { dialog } from "./actions.js";
 import { mergePatch, post } from "./api.js";
 import { h } from "./dom.js";
 import { table } from "./facts.js";
-import { age, moment } from "./format.js";
+import { age, moment, shortDigests } from "./format.js";
 import { alertsIn, check, health, subscribe } from "./health.js";
 import { can, linkTo } from "./place.js";
 
 const SILENCES = { plural: "configmaps", namespace: "kube-system", name: "copepod-alert-silences" };
 
-function silence({ name, object }) {
+// `home` is the namespace of the ConfigMap that gets the silence.
+function silence({ name, object }, home) {
   const hours = h("select", ...[1, 4, 24, 168].map((n) => h("option", { value: n }, n === 168 ? "1 week" : `${n} h`)));
   const until = () => new Date(Date.now() + hours.value * 3_600_000).toISOString().replace(/\.\d+/, "");
   const target = `${object.kind.toLowerCase()}/${object.name}`;
   const run = async () => {
     const data = { [`console-${Date.now()}`]: JSON.stringify({ alert: name, namespace: object.namespace ?? "", object: target, until: until(), comment: "" }) };
-    const maps = `/api/v1/namespaces/${SILENCES.namespace}/configmaps`;
+    const maps = `/api/v1/namespaces/${home}/configmaps`;
     await mergePatch(`${maps}/${SILENCES.name}`, { data }).catch((error) => {
       if (error.code !== 404) throw error;
       return post(`${maps}?fieldManager=copepod-console`, { apiVersion: "v1", kind: "ConfigMap", metadata: { name: SILENCES.name }, data });
@@ -28,16 +29,26 @@ function silence({ name, object }) {
 
 export function alerts({ namespace, onEnd }) {
   const element = h("div");
-  let [maySilence, shown] = [false, ""];
+  let shown = "";
+  // By namespace, whether the user may write silences there.
+  const rights = new Map();
+  const mayWrite = (home) => {
+    if (!rights.has(home)) {
+      rights.set(home, false);
+      can("patch", { ...SILENCES, namespace: home }).then((may) => rights.set(home, may) && draw());
+    }
+    return rights.get(home);
+  };
+  const homeOf = ({ object }) => [SILENCES.namespace, health.hasNamespaceSilences && object.namespace].filter(Boolean).find(mayWrite);
   const item = (alert) => {
     const { name, severity, object, message, cure, since, silencedUntil } = alert;
-    const state = silencedUntil ? h("span.dim", `silenced until ${moment(silencedUntil)}`) : maySilence && h("button", { onclick: () => silence(alert) }, "Silence");
+    const state = silencedUntil ? h("span.dim", `silenced until ${moment(silencedUntil)}`) : homeOf(alert) && h("button", { onclick: () => silence(alert, homeOf(alert)) }, "Silence");
     const title = h("div.title", h("b.tone", { class: severity === "critical" ? "bad" : "moving" }, name), linkTo(object, namespace), h("span.dim", `${severity}, since ${moment(since)} (${age(since).replace(/^\d+s$|(?<=m)\d+s$/, "") || "just now"})`), h("div.buttons", state));
-    return h("li", title, h("p", message), cure && h("p.dim", cure));
+    return h("li", title, h("p", shortDigests(message)), cure && h("p.dim", cure));
   };
   const draw = () => {
     const [firing, { receivers, isPartial, isServed, currentAt }] = [alertsIn(namespace), health];
-    const key = JSON.stringify([firing, receivers, isServed, maySilence, !currentAt, Math.floor(Date.now() / 60_000)]);
+    const key = JSON.stringify([firing, receivers, isServed, firing.map(homeOf), !currentAt, Math.floor(Date.now() / 60_000)]);
     if (key === shown) return;
     shown = key;
     const none = !isServed ? "This server does not have alerts." : currentAt ? `No alert is firing${isPartial ? " on objects that you may read" : ""}.` : "Loading…";
@@ -46,9 +57,5 @@ export function alerts({ namespace, onEnd }) {
     element.replaceChildren(firing.length ? h("ul.cards", ...firing.map(item)) : h("p.note", none), table("Receivers", ["Name", "Format", "Last delivery"], rows), hint);
   };
   onEnd(subscribe(draw));
-  can("patch", SILENCES).then((may) => {
-    maySilence = may;
-    draw();
-  });
   return { title: "Alerts", element: h("div", h("h1", "Alerts"), element) };
 }

@@ -2,7 +2,7 @@
 
 import { get } from "./api.js";
 import { h, setText, svg } from "./dom.js";
-import { bytes, cores, digits, moment, plural } from "./format.js";
+import { bytes, cores, digits, duration, moment, plural } from "./format.js";
 
 const [WIDTH, HEIGHT] = [600, 100];
 const POINTS = 120;
@@ -22,15 +22,16 @@ export function scaleTop(most, base = 10) {
 const MEASURES = [
   { title: "CPU", least: 0.002, format: cores, names: ["mean", "peak"], main: (point) => point.cpuMicrocores / 1e6, second: (point) => point.cpuMicrocoresMax / 1e6 },
   { title: "Memory", least: 2 ** 20, base: 1024, format: bytes, names: ["mean", "peak"], main: (point) => point.memoryBytes, second: (point) => point.memoryBytesMax },
-  { title: "Requests per minute", isTraffic: true, least: 2, format: (n) => digits(n < 10 ? Number(n.toPrecision(2)) : Math.round(n)), names: ["all", "5xx"], main: (point, minutes) => point.requests / minutes, second: (point, minutes) => point.errors / minutes },
+  { title: "Requests per minute", isTraffic: true, least: 2, format: (n) => digits(n < 10 ? Number(n.toPrecision(2)) : Math.round(n)), names: ["all", "failed"], main: (point, minutes) => point.requests / minutes, second: (point, minutes) => (point.errors + (point.abandoned ?? 0)) / minutes },
+  { title: "Response time", isTraffic: true, isTime: true, least: 0.002, format: duration, names: ["median", "95 %"], main: (point) => point.secondsP50, second: (point) => point.secondsP95 },
 ];
 
 function chart(measure, answer, capacity) {
-  const { title, format, names, isTraffic } = measure;
+  const { title, format, names, isTraffic, isTime } = measure;
   const [start, first, until, step] = [Date.parse(answer.since), Date.parse(answer.first), Date.parse(answer.until), answer.stepSeconds * 1000];
   // The axis grows with the history, so that a new cluster's first minutes are no dot in a corner.
   const since = start + step * Math.max(0, Math.floor((Math.min(first, until - 10 * step) - start) / step));
-  const points = answer.series[0].points.filter((point) => isTraffic || point.memoryBytesMax || point.restarts).map((point) => {
+  const points = answer.series[0].points.filter((point) => (isTime ? point.secondsP50 : isTraffic || point.memoryBytesMax || point.restarts)).map((point) => {
     const at = Date.parse(point.at);
     return { at, values: [measure.main(point, step / 60_000), measure.second(point, step / 60_000)], restarts: isTraffic ? 0 : point.restarts };
   });
@@ -42,13 +43,13 @@ function chart(measure, answer, capacity) {
   const steps = (i) => points.map(({ at, values }, n) => `${points[n - 1]?.at === at - step ? "L" : "M"}${x(at)},${y(values[i])}H${x(at + step)}`).join("");
   const area = points.map(({ at, values }) => `M${x(at)},${HEIGHT}V${y(values[0])}H${x(at + step)}V${HEIGHT}Z`).join("");
   const marks = points.filter((point) => point.restarts).map(({ at }) => `M${x(at + step / 2)},${HEIGHT}v-10`).join("");
-  const paths = { grid: `M0,0H${WIDTH}M0,${HEIGHT / 2}H${WIDTH}M0,${HEIGHT}H${WIDTH}`, area, [isTraffic ? "errors" : "peak"]: steps(1), line: steps(0), restarts: marks };
+  const paths = { grid: `M0,0H${WIDTH}M0,${HEIGHT / 2}H${WIDTH}M0,${HEIGHT}H${WIDTH}`, area, [isTraffic && !isTime ? "errors" : "peak"]: steps(1), line: steps(0), restarts: marks };
   const drawing = svg("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", role: "img", "aria-label": `${title}, from 0 to ${format(top)}` }, ...Object.entries(paths).map(([name, d]) => svg("path", { class: name, d })));
 
   const reading = h("span.dim");
   const nRestarts = points.reduce((sum, point) => sum + point.restarts, 0);
   const most = (i) => format(Math.max(...points.map(({ values }) => values[i])));
-  const usual = [isTraffic ? `up to ${most(0)}, 5xx up to ${most(1)}` : `peak ${most(1)}${capacity ? ` of ${format(capacity)}` : ""}`, nRestarts && plural(nRestarts, "restart")];
+  const usual = [isTraffic ? `${isTime ? "median " : ""}up to ${most(0)}, ${names[1]} up to ${most(1)}` : `peak ${most(1)}${capacity ? ` of ${format(capacity)}` : ""}`, nRestarts && plural(nRestarts, "restart")];
   const timeAt = (event) => since + Math.floor((event.offsetX / drawing.clientWidth) * ((until - since) / step)) * step;
   const read = (event) => {
     const point = event && points.find(({ at }) => at === timeAt(event));

@@ -5,9 +5,10 @@ import { parsePath, postText } from "./api.js";
 import { h } from "./dom.js";
 import { yaml } from "./format.js";
 import { discover } from "./kinds.js";
+import { applyCompose, isCompose } from "./operations.js";
 import { hrefOf } from "./place.js";
 
-const EXAMPLE = "# One or more manifests, separated by ---\napiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: settings\ndata:\n  greeting: hello";
+const EXAMPLE = "# A Compose file, or manifests separated by ---\napiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: settings\ndata:\n  greeting: hello";
 
 // What was typed and not applied, by page, so that a look at another page loses nothing.
 export const drafts = new Map();
@@ -78,7 +79,7 @@ export function create({ namespace }) {
     // The kinds that these manifests define are not served yet.
     const defined = manifests.filter((own) => own?.kind === "CustomResourceDefinition").map(({ spec }) => ({ name: spec?.names?.kind, group: spec?.group, plural: spec?.names?.plural, isNamespaced: spec?.scope === "Namespaced" }));
     const objects = manifests.map((manifest, i) => {
-      if (!manifest?.apiVersion || !manifest.kind || !manifest.metadata?.name) throw new Error(`manifest ${i + 1} needs apiVersion, kind and metadata.name${manifest?.services ? "; apply a Compose file with copepod apply" : ""}`);
+      if (!manifest?.apiVersion || !manifest.kind || !manifest.metadata?.name) throw new Error(`manifest ${i + 1} needs apiVersion, kind and metadata.name`);
       const [version, group = ""] = String(manifest.apiVersion).split("/").reverse();
       const kind = [...kinds, ...defined].find((own) => own.name === manifest.kind && own.group === group);
       if (!kind) throw new Error(`manifest ${i + 1}: this cluster has no kind ${manifest.kind} in ${manifest.apiVersion}`);
@@ -89,6 +90,7 @@ export function create({ namespace }) {
     return { objects: objects.sort((a, b) => rank(a) - rank(b)) };
   };
   const review = (text, done) => {
+    if (isCompose(text)) return applyCompose(namespace || "default", text, done);
     const then = ({ objects }) => {
       done();
       const shown = objects.find(({ object }) => object.spec?.template) ?? objects.at(-1);
@@ -96,6 +98,6 @@ export function create({ namespace }) {
     };
     transact({ title: "Apply manifests", verb: "Apply", prepare: () => prepare(text), then });
   };
-  const note = h("p.dim", `The objects are applied as one transaction, which History can undo. Those without a namespace go to ${namespace || "default"}.`);
+  const note = h("p.dim", `Paste a Compose file or manifests. They are applied as one transaction, which History can undo. Objects without a namespace go to ${namespace || "default"}.`);
   return { title: "Create", element: h("div", h("h1", "Create"), note, editor("create", { text: "", review })) };
 }

@@ -2,7 +2,7 @@
 
 import { bar } from "./charts.js";
 import { h, setText } from "./dom.js";
-import { age, bytes, cores, tone } from "./format.js";
+import { age, bytes, cores, shortDigests, tone } from "./format.js";
 import { hrefOf, ownerHref } from "./place.js";
 import * as usage from "./usage.js";
 import { podTemplate, rollout } from "./workloads.js";
@@ -88,7 +88,7 @@ function describePod({ spec, status, metadata }) {
     const { requests = {}, limits = {} } = own.resources ?? {};
     const room = ["cpu", "memory"].map((resource) => `${resource} ${requests[resource] ?? "–"} / ${limits[resource] ?? "–"}`).join(", ");
     const ports = (own.ports ?? []).map((port) => `${port.name ? `${port.name} ` : ""}${port.containerPort}`).join(", ");
-    return [own.name, containerState(now), String(now.restartCount ?? 0), own.image, ports, room];
+    return [own.name, containerState(now), String(now.restartCount ?? 0), h("span", { title: own.image }, shortDigests(own.image)), ports, room];
   });
   const volumes = (spec.volumes ?? []).filter((own) => !own.name.startsWith("kube-api-access")).map((own) => {
     const [kind, source] = Object.entries(own).find(([field]) => field !== "name") ?? ["", {}];
@@ -108,7 +108,7 @@ function describeWorkload(object, kind) {
   progress.element.classList.add("wide");
   const pairs = [
     ["Rollout", text],
-    ["Images", podTemplate(object).spec.containers.map((own) => h("div", own.image))],
+    ["Images", podTemplate(object).spec.containers.map((own) => h("div", { title: own.image }, shortDigests(own.image)))],
     ["Strategy", spec.strategy?.type ?? spec.updateStrategy?.type],
     ["Schedule", spec.schedule],
   ];

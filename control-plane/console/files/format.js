@@ -49,6 +49,11 @@ export function moment(time, hasSeconds = true) {
 // A line without colours and cursor movement, which are for terminals.
 export const plainText = (line) => line.replace(/\x1b\[[0-9;:?]*[ -/]*[@-~]|\x1b\][^\x07\x1b]*(?:\x07|\x1b\\)|[\x00-\x08\x0b-\x1f]/g, "");
 
+// Twelve digits of a digest tell images apart, as in Docker's lists.
+export const shortDigests = (text) => text.replace(/(sha256:[0-9a-f]{12})[0-9a-f]{52}/g, "$1");
+
+export const duration = (seconds) => (seconds < 1 ? `${Number((seconds * 1000).toPrecision(2))} ms` : `${Number(seconds.toPrecision(2))} s`);
+
 const GOOD = new Set(["Running", "Completed", "Succeeded", "Ready", "Active", "Bound", "Available", "Complete", "True"]);
 const MOVING =
   /^(Pending|ContainerCreating|PodInitializing|Terminating|Init:\d+\/\d+|SchedulingGated|NotReady|Released|Suspended|Unknown)?$/;

@@ -15,11 +15,11 @@ import * as usage from "./usage.js";
 const SECTIONS = [
   { name: "Overview", href: "#/", key: "o", isOf: (path) => path === "/" },
   { name: "Applications", href: "#/applications", key: "a", isOf: (path) => path.startsWith("/applications") },
+  { name: "Alerts", href: "#/alerts", key: "l", isOf: (path) => path === "/alerts" },
   { name: "Workloads", href: "#/workloads", key: "w", isOf: (path) => /^\/workloads|^\/apis\/(apps|batch)\//.test(path) },
   { name: "Pods", href: "#/api/v1/pods", key: "p", isOf: (path) => /^\/api\/v1\/(namespaces\/[^/]+\/)?pods/.test(path) },
   { name: "Nodes", href: "#/api/v1/nodes", key: "n", isOf: (path) => path.startsWith("/api/v1/nodes") },
   { name: "Network", href: "#/network", key: "s", isOf: (path) => /^\/network|networking\.k8s\.io|\/services/.test(path) },
-  { name: "Alerts", href: "#/alerts", key: "l", isOf: (path) => path === "/alerts" },
   { name: "History", href: "#/history", key: "h", isOf: (path) => path === "/history" },
   { name: "Events", href: "#/api/v1/events", key: "e", isOf: (path) => /^\/api\/v1\/(namespaces\/[^/]+\/)?events/.test(path) },
   { name: "All kinds", href: "#/kinds", key: "k", isOf: (path) => path !== "/create" },

@@ -11,11 +11,12 @@ import { historyPanel } from "./history.js";
 import { collection, owner } from "./informer.js";
 import { eventsPanel, explain, listPanel, podsPanel } from "./lists.js";
 import { logs } from "./logs.js";
+import { runCronJob, suspendCronJob } from "./operations.js";
 import { can, hrefOf } from "./place.js";
 import { shell } from "./shell.js";
 import * as usage from "./usage.js";
 import { why } from "./why.js";
-import { isPodOf, KINDS } from "./workloads.js";
+import { images as imagesOf, isPodOf, KINDS } from "./workloads.js";
 
 const TABS = { "": "Overview", logs: "Logs", shell: "Shell", events: "Events", history: "History", yaml: "YAML" };
 
@@ -58,7 +59,7 @@ export function object({ path, query, onEnd }) {
     const [text, mood] = informer.error ? [`out of date: ${informer.error.message}`, "moving"] : stateOf(context, row);
     setText(state, text);
     state.className = `state tone ${mood}`;
-    const key = JSON.stringify([row.object.spec?.paused, row.object.spec?.unschedulable]);
+    const key = JSON.stringify([row.object.spec?.paused, row.object.spec?.suspend, row.object.spec?.unschedulable]);
     if (buttons.key !== key) {
       buttons.key = key;
       buttons.replaceChildren(...actionsOf(context));
@@ -125,6 +126,7 @@ function actionsOf({ path, kind, resource, name, object }) {
   if (kind === "Deployment" || kind === "StatefulSet") found.push(button("Scale", fresh(actions.scale)));
   if (["Deployment", "StatefulSet", "DaemonSet"].includes(kind)) found.push(button("Restart", fresh(actions.restart)));
   if (kind === "Deployment") found.push(button(object.spec.paused ? "Resume" : "Pause", simply(() => actions.pauseRollout(path, object))));
+  if (kind === "CronJob") found.push(button("Run now", () => runCronJob(resource)), button(object.spec.suspend ? "Resume" : "Suspend", () => suspendCronJob(resource, !object.spec.suspend)));
   if (resource.plural === "nodes") {
     const isClosed = object.spec.unschedulable;
     found.push(button(isClosed ? "Uncordon" : "Cordon", simply(() => actions.cordon(path, !isClosed))), button("Drain", () => actions.drain(path, name)));
@@ -173,7 +175,7 @@ function revisions({ path, resource, informer, onEnd }) {
     known = current;
     const found = await actions.revisions(object);
     const rows = found.map((own) => {
-      const images = own.set.spec.template.spec.containers.map((container) => container.image).join(", ");
+      const images = imagesOf(own.set);
       const back = permitted("patch", resource, h("button", { onclick: async () => actions.undo(path, await get(path), own) }, "Roll back"));
       const cause = own.set.metadata.annotations?.["kubernetes.io/change-cause"] ?? "";
       return [String(own.revision), images, cause, age(own.set.metadata.creationTimestamp), own.revision === current ? "current" : back];

@@ -2,13 +2,13 @@
 
 import { bar, usageCharts } from "./charts.js";
 import { eachFrame, h, setText, shownOnce } from "./dom.js";
-import { digits, plural, singular, tone } from "./format.js";
+import { digits, plural, shortDigests, singular, tone } from "./format.js";
 import { alertsIn, health, serverState, subscribe } from "./health.js";
 import { cell, collection, owner } from "./informer.js";
 import { explain } from "./lists.js";
 import { hrefOf } from "./place.js";
 import * as usage from "./usage.js";
-import { findingsOf } from "./why.js";
+import { faultAmong, findingsOf } from "./why.js";
 
 // Starting takes a moment, and is no trouble yet.
 const PATIENCE_MS = 20_000;
@@ -64,7 +64,7 @@ export function overview({ namespace, onEnd, seesNodes }) {
     drawNodes(grid, more, nodes, rows);
   });
 
-  // The first present finding of an object. It is asked for again when the object changes, and now and then.
+  // The first present fault of an object. It is asked for again when the object changes, and now and then.
   const reasonOf = (resource, row) => {
     const key = `${row.meta.resourceVersion} ${Math.floor(Date.now() / DIAGNOSIS_MS)}`;
     const known = reasons.get(row.meta.uid) ?? {};
@@ -72,7 +72,7 @@ export function overview({ namespace, onEnd, seesNodes }) {
     if (known.key !== key) {
       known.key = key;
       findingsOf({ ...resource, ...row }).then((found) => {
-        known.finding = found.find((finding) => !finding.past);
+        known.finding = faultAmong(found);
         draw();
       }, () => {});
     }
@@ -80,10 +80,12 @@ export function overview({ namespace, onEnd, seesNodes }) {
   };
 
   const drawTroubles = (groups) => {
-    const items = [];
-    const listed = new Set(ailing.keys());
-    for (const row of [...nodes.rows.values()].filter(({ object }) => nodeProblem(object))) {
-      listed.add(`/${row.name}`);
+    const alerts = alertsIn(namespace).filter((alert) => !alert.silencedUntil).toSorted((a, b) => a.severity.localeCompare(b.severity));
+    const shown = alerts.slice(0, PROBLEMS_MAX);
+    const items = shown.map(alertItem);
+    if (alerts.length > shown.length) items.push(h("li", h("a", { href: "#/alerts" }, `${plural(alerts.length - shown.length, "alert")} more`)));
+    const hasAlert = (kind, row) => shown.some(({ object }) => object.plural === kind && object.name === row.name && (object.namespace ?? "") === row.namespace);
+    for (const row of [...nodes.rows.values()].filter((own) => nodeProblem(own.object) && !hasAlert("nodes", own))) {
       items.push(trouble(hrefOf({ plural: "nodes" }, row), row.name, "node", ...nodeProblem(row.object)));
     }
     for (const { rows } of groups.slice(0, PROBLEMS_MAX)) {
@@ -93,13 +95,10 @@ export function overview({ namespace, onEnd, seesNodes }) {
     for (const { resource, informer, isSuspect } of suspects) {
       for (const row of [...informer.rows.values()].filter(isSuspect).slice(0, SUSPECTS_MAX)) {
         const reason = reasonOf(resource, row);
-        if (!reason) continue;
-        listed.add(`${row.namespace}/${row.name}`);
+        if (!reason || hasAlert(resource.plural, row)) continue;
         items.push(trouble(hrefOf(resource, row), row.name, `${singular(resource.plural)} in ${row.namespace}`, reasons.get(row.meta.uid).finding.cause, reason));
       }
     }
-    const others = alertsIn(namespace).filter(({ object, silencedUntil }) => !silencedUntil && !listed.has(`${object.namespace ?? ""}/${object.name}`));
-    items.unshift(...others.slice(0, PROBLEMS_MAX).map(({ name, object, message }) => trouble("#/alerts", object.name, `${singular(object.plural)}${object.namespace ? ` in ${object.namespace}` : ""}`, name, message)));
     const rest = groups.length - PROBLEMS_MAX;
     if (rest > 0) items.push(h("li", h("a", { href: "#/api/v1/pods?q=!running+!completed" }, `${plural(rest, "workload")} more`)));
     troubles.hidden = !items.length;
@@ -140,8 +139,14 @@ function nodeProblem(node) {
   return pressed && [pressed.type, pressed.message];
 }
 
-const trouble = (href, name, where, status, why) =>
-  h("li", h("a", { href }, name), h("span.dim", where), h("span.tone.bad", status), h("p", why));
+const trouble = (href, name, where, status, why, mood = "bad") =>
+  h("li", h("a", { href }, name), h("span.dim", where), h("span.tone", { class: mood }, status), h("p", shortDigests(why ?? "")));
+
+const alertItem = ({ name, severity, object, message }) =>
+  trouble("#/alerts", object.name, `${singular(object.plural)}${object.namespace ? ` in ${object.namespace}` : ""}`, name, message, severity === "critical" ? "bad" : "moving");
+
+// The pods of a failed Job stay, also after a later run has succeeded. While the failure matters, it is an alert.
+const isOver = (row) => health.isServed && (owner(row.meta)?.kind === "Job" ? /^(Error|OOMKilled)$/ : /^Evicted$/).test(cell(row, "Status")) && owner(row.meta);
 
 // Pods that do not get on, with those of the same owner together.
 function unwell(rows) {
@@ -151,7 +156,7 @@ function unwell(rows) {
     const mood = tone(cell(row, "Status"));
     const isYoung = Date.now() - Date.parse(row.meta.creationTimestamp) < PATIENCE_MS;
     const isUnready = cell(row, "Status") === "Running" && ready !== all;
-    if (row.meta.deletionTimestamp || (mood === "good" && !isUnready) || (mood !== "bad" && isYoung)) continue;
+    if (row.meta.deletionTimestamp || isOver(row) || (mood === "good" && !isUnready) || (mood !== "bad" && isYoung)) continue;
     const key = owner(row.meta)?.uid ?? row.meta.uid;
     if (!groups.has(key)) groups.set(key, { rows: [] });
     groups.get(key).rows.push(row);

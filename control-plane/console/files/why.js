@@ -2,7 +2,7 @@
 
 import { get, getText, pathOf } from "./api.js";
 import { h } from "./dom.js";
-import { moment, plainText } from "./format.js";
+import { moment, plainText, shortDigests } from "./format.js";
 import { linkTo } from "./place.js";
 
 const LAST_LINES = 8;
@@ -26,11 +26,18 @@ export async function findingsOf({ group = "", plural, namespace = "", name }) {
   }
 }
 
+// The first finding that says that something is wrong now. What is stopped on purpose waits for nothing.
+export function faultAmong(findings) {
+  const isStopped = findings.some(({ cause }) => cause === "Suspended");
+  const harmless = ["Remark", "Hidden", "Suspended", ...(isStopped ? ["Waiting"] : [])];
+  return findings.find(({ cause, past }) => !past && !harmless.includes(cause));
+}
+
 async function explain({ object, container, message, details = [], cures = [], log, past }, about, isOneOfMany) {
   const isOther = isOneOfMany || object.name !== about.name || object.plural !== about.plural;
   const query = new URLSearchParams({ container, tailLines: String(LAST_LINES), previous: String(log === "previous") });
   const lines = log ? await getText(`${pathOf(object)}/log?${query}`).catch(() => "") : "";
-  const first = h("p", past && h("span.dim", `${moment(past)}: `), isOther && [linkTo(object, about.namespace), " "], container && h("b", `${container}: `), message);
+  const first = h("p", past && h("span.dim", `${moment(past)}: `), isOther && [linkTo(object, about.namespace), " "], container && h("b", `${container}: `), shortDigests(message));
   return h("div", first, details.map((line) => h("p", line)), lines.trim() && h("pre", lines.trimEnd().split("\n").map(plainText).join("\n")), cures.map((cure) => h("p.dim", cure)));
 }
 
@@ -45,8 +52,10 @@ export function why(objects, onEnd) {
     if (JSON.stringify(found) !== shown) {
       shown = JSON.stringify(found);
       const isOver = found.every(([finding]) => finding.past);
-      element.replaceChildren(h("h2", isOver ? "Earlier" : "Why"), ...(await Promise.all(found.map(([finding, about]) => explain(finding, about, objects.length > 1)))));
+      const isWrong = faultAmong(found.map(([finding]) => finding));
+      element.replaceChildren(h("h2", isWrong ? "Why" : isOver ? "Earlier" : "Notes"), ...(await Promise.all(found.map(([finding, about]) => explain(finding, about, objects.length > 1)))));
       element.classList.toggle("past", isOver);
+      element.classList.toggle("notes", !isWrong && !isOver);
       element.hidden = !found.length;
     }
     if (timer !== null) timer = setTimeout(ask, INTERVAL_MS + 500 * objects.length);

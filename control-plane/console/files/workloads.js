@@ -1,7 +1,7 @@
 // All workloads in one list, with their rollouts.
 
 import { eachFrame, h, setText } from "./dom.js";
-import { plural } from "./format.js";
+import { plural, shortDigests } from "./format.js";
 import { collection, owner } from "./informer.js";
 import { List } from "./list.js";
 import { AGE, explain, NAME, NAMESPACE } from "./lists.js";
@@ -49,7 +49,7 @@ export function rollout({ spec = {}, status = {}, metadata }, kind) {
 
 export const podTemplate = ({ spec }) => spec.template ?? spec.jobTemplate.spec.template;
 
-export const images = (workload) => podTemplate(workload).spec.containers.map((container) => container.image).join(", ");
+export const images = (workload) => podTemplate(workload).spec.containers.map((container) => shortDigests(container.image)).join(", ");
 
 // A ReplicaSet is named for its Deployment and a hash, and a Job for its CronJob and a time.
 export function isPodOf({ kind, metadata }, pod) {

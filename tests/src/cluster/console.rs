@@ -1,5 +1,6 @@
 //! The console in a real browser, against a real cluster.
 
+mod application;
 mod browser;
 
 use std::{
@@ -32,7 +33,11 @@ struct ConsoleProcess {
 
 impl ConsoleProcess {
     fn start(cluster: &LabCluster) -> ConsoleProcess {
-        let mut command = cluster.command(&["console", "--no-browser"]);
+        ConsoleProcess::start_with(cluster, &[])
+    }
+
+    fn start_with(cluster: &LabCluster, flags: &[&str]) -> ConsoleProcess {
+        let mut command = cluster.command(&[flags, &["console", "--no-browser"]].concat());
         let mut process = command.stdout(Stdio::piped()).spawn().expect("the binary runs");
         let mut lines = BufReader::new(process.stdout.take().expect("piped")).lines().map_while(Result::ok);
         let link = lines.find(|line| line.contains("http://")).expect("it prints a link").trim().to_owned();

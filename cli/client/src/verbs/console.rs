@@ -15,6 +15,7 @@
 //!   refused.
 
 mod forwarding;
+mod projects;
 mod session;
 
 use std::{net::Ipv4Addr, path::PathBuf, sync::Arc};
@@ -26,6 +27,7 @@ use forwarding::ApiForwarder;
 use http::{Method, Request, Response, StatusCode, header::CONTENT_TYPE};
 use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper::body::Incoming;
+use projects::ProjectChanges;
 use session::Session;
 use tokio::net::TcpListener;
 
@@ -58,6 +60,7 @@ type ConsoleResponse = Response<Either<Full<Bytes>, Incoming>>;
 struct Console {
     session: Session,
     forwarder: ApiForwarder,
+    projects: ProjectChanges,
     files: Option<PathBuf>,
     port: u16,
     /// The query of the first page, which names its namespace.
@@ -72,7 +75,9 @@ pub async fn run(console: ConsoleArgs, client: &Client, namespace: Option<&str>)
     // Most kubeconfigs say `default` without meaning it.
     let namespace = namespace.or(Some(client.namespace()).filter(|name| *name != "default"));
     let query = namespace.map(|name| format!("?namespace={name}")).unwrap_or_default();
-    let served = Arc::new(Console { session: Session::new(), forwarder, files: console.files, port, query });
+    let (projects, changes) = ProjectChanges::new(client);
+    let mut changes = std::pin::pin!(changes);
+    let served = Arc::new(Console { session: Session::new(), forwarder, projects, files: console.files, port, query });
     println!("The console for {} is at\n  {}", client.address(), served.link());
     if !console.no_browser {
         crate::os::browser::open(&served.link());
@@ -81,6 +86,7 @@ pub async fn run(console: ConsoleArgs, client: &Client, namespace: Option<&str>)
     loop {
         tokio::select! {
             _ = tokio::signal::ctrl_c() => return Ok(()),
+            () = &mut changes => return Ok(()),
             accepted = listener.accept() => {
                 let (stream, _) = accepted.context("listening")?;
                 stream.set_nodelay(true).ok();
@@ -108,7 +114,7 @@ impl Console {
         if path == LOGIN {
             return self.login(request).await;
         }
-        if path != forwarding::STREAM && copepod_console::is_console(&path) {
+        if ![forwarding::STREAM, projects::PATH].contains(&path.as_str()) && copepod_console::is_console(&path) {
             let response = match &self.files {
                 Some(files) => copepod_console::answer_from(files, request.method(), &path),
                 None => copepod_console::answer(request.method(), &path, request.headers()),
@@ -118,6 +124,9 @@ impl Console {
         copepod_transport::websocket_token::accept_websocket_token(request.headers_mut());
         if !self.session.is_of(request.headers()) {
             return refusal(StatusCode::UNAUTHORIZED, "open the link that `copepod console` prints");
+        }
+        if path == projects::PATH {
+            return self.projects.answer(request).await;
         }
         self.forwarder.answer(request).await
     }
@@ -144,7 +153,11 @@ impl Console {
 fn refusal(code: StatusCode, message: &str) -> ConsoleResponse {
     let reason = code.canonical_reason().unwrap_or_default().replace(' ', "");
     let status = copepod_api::Status::new(code.as_u16(), &reason, message);
-    let mut response = Response::new(Either::Left(Full::new(status.to_value().to_string().into())));
+    json_response(code, &status.to_value())
+}
+
+fn json_response(code: StatusCode, body: &serde_json::Value) -> ConsoleResponse {
+    let mut response = Response::new(Either::Left(Full::new(body.to_string().into())));
     *response.status_mut() = code;
     response.headers_mut().insert(CONTENT_TYPE, http::HeaderValue::from_static("application/json"));
     response

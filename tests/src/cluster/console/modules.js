@@ -72,5 +72,10 @@ is("plans", planLines({ changes, settled: true }), ["deployment/web would be cha
 const deployment = { metadata: { generation: 2 }, spec: { replicas: 3 }, status: { observedGeneration: 2, replicas: 4, updatedReplicas: 3, readyReplicas: 3 } };
 is("rollouts", rollout(deployment, "Deployment").text, "1 old replica pending termination");
 is("a CronJob that fails", rollout({ metadata: {}, status: { lastScheduleTime: "2030-01-31T14:00:00Z" } }, "CronJob").tone, "bad");
+const [{ faultAmong }, { isCompose }] = await Promise.all(["why.js", "operations.js"].map(load));
+const fault = (...causes) => faultAmong(causes.map((cause) => ({ cause })))?.cause ?? "none";
+is("faults", [fault("Remark"), fault("Remark", "Waiting"), fault("Waiting", "Suspended"), fault("Suspended", "NotServed")], ["none", "Waiting", "none", "NotServed"]);
+is("Compose files", ["name: a\nservices:\n  web: {}", "kind: ConfigMap\ndata:\n  a: |\n    services: 1"].map(isCompose), [true, false]);
+is("digests", format.shortDigests(`web@sha256:${"0123456789abcdef".repeat(4)}, db:1`), "web@sha256:0123456789ab, db:1");
 is("no certificate", [certificateOf(btoa("text")), expiry(null).text], [null, "no certificate"]);
 return faults;

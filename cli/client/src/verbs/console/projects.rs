@@ -1,0 +1,86 @@
+//! Changes of a Compose project that the page asks for: a variable, or a pasted file. They need the converter, which
+//! only clients have.
+
+use std::collections::BTreeMap;
+
+use futures::{StreamExt, channel::mpsc};
+use http::{Method, Request, StatusCode};
+use http_body_util::{BodyExt, Limited};
+use hyper::body::Incoming;
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::sync::oneshot;
+
+use super::{ConsoleResponse, json_response, refusal};
+use crate::{
+    client::Client,
+    error::{CliError, CliResult},
+    projects,
+};
+
+pub const PATH: &str = "/console/projects";
+
+/// The cluster keeps the file with its release, in objects of about this size.
+const BODY_BYTES_MAX: usize = 1 << 20;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct ProjectChange {
+    namespace: String,
+    project: String,
+    dry_run: bool,
+    compose: Option<String>,
+    /// Null removes one.
+    variables: Option<BTreeMap<String, Option<String>>>,
+}
+
+type Order = (ProjectChange, oneshot::Sender<CliResult<Value>>);
+
+/// Hands changes to the task of the command, because a conversion cannot move between threads.
+pub struct ProjectChanges(mpsc::UnboundedSender<Order>);
+
+impl ProjectChanges {
+    /// The future carries the changes out, one after the other.
+    pub fn new(client: &Client) -> (ProjectChanges, impl Future<Output = ()>) {
+        let (sender, mut orders) = mpsc::unbounded::<Order>();
+        let work = async move {
+            while let Some((change, outcome)) = orders.next().await {
+                // The page may have been closed.
+                let _ = outcome.send(carry_out(change, client).await);
+            }
+        };
+        (ProjectChanges(sender), work)
+    }
+
+    pub async fn answer(&self, request: Request<Incoming>) -> ConsoleResponse {
+        if request.method() != Method::POST {
+            return refusal(StatusCode::METHOD_NOT_ALLOWED, "expected a POST request");
+        }
+        let Ok(body) = Limited::new(request.into_body(), BODY_BYTES_MAX).collect().await else {
+            return refusal(StatusCode::PAYLOAD_TOO_LARGE, "the text is larger than 1 MiB; use `copepod apply -f`");
+        };
+        let change = match serde_json::from_slice(&body.to_bytes()) {
+            Ok(change) => change,
+            Err(error) => return refusal(StatusCode::BAD_REQUEST, &format!("invalid request: {error}")),
+        };
+        let (sender, outcome) = oneshot::channel();
+        let _ = self.0.unbounded_send((change, sender));
+        match outcome.await {
+            Ok(Ok(answer)) => json_response(StatusCode::OK, &answer),
+            Ok(Err(error)) => {
+                let lines: Vec<String> = [error.message].into_iter().chain(error.hint).collect();
+                refusal(StatusCode::UNPROCESSABLE_ENTITY, &lines.join("\n"))
+            }
+            Err(_) => refusal(StatusCode::SERVICE_UNAVAILABLE, "`copepod console` is stopping"),
+        }
+    }
+}
+
+async fn carry_out(change: ProjectChange, client: &Client) -> CliResult<Value> {
+    let ProjectChange { namespace, project, dry_run, compose, variables } = change;
+    match (compose, variables) {
+        (Some(text), None) => projects::apply_text(client, &namespace, &project, &text, dry_run).await,
+        (None, Some(changes)) => projects::change_variables(client, &namespace, &project, &changes, dry_run).await,
+        _ => Err(CliError::new("expected either compose or variables")),
+    }
+}

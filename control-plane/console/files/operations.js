@@ -1,0 +1,139 @@
+// What people do with an application: restart, stop and start it, run a cron job, change a variable, paste a Compose file.
+//
+// Each shows its plan first, and is one transaction that History can undo.
+
+import { transact } from "./actions.js";
+import { get, pathOf } from "./api.js";
+import { h } from "./dom.js";
+
+// What a stopped workload had before: its replicas, or "active" for a CronJob. Starting leaves all others as they are.
+const STOPPED = "copepod.io/stopped-from";
+
+// `copepod console` has the Compose converter, and servers do not.
+const PROJECTS = "/console/projects";
+const hasConverter = location.protocol === "http:";
+
+const placeOf = ({ group = "", plural, namespace, name }) => ({ group, version: "v1", plural, namespace, name });
+const isScalable = ({ kind }) => kind === "Deployment" || kind === "StatefulSet";
+const isIdle = ({ kind, object }) => (kind === "CronJob" ? object.spec.suspend === true : object.spec.replicas === 0);
+const stoppedFrom = (workload) => (isIdle(workload) ? workload.object.metadata.annotations?.[STOPPED] : undefined);
+
+// Whether it was stopped here, or has no pods for another reason.
+export function isStopped(workloads) {
+  const scalable = workloads.filter(isScalable);
+  return scalable.length ? scalable.every(isIdle) : workloads.some(stoppedFrom);
+}
+
+export const mayStart = (workloads) => isStopped(workloads) || workloads.some(stoppedFrom);
+
+// `patchOf(workload)` is a merge patch, or nothing for a workload that stays as it is.
+function patchAll(workloads, patchOf, options) {
+  const objects = workloads.map((own) => ({ ...placeOf(own), mergePatch: patchOf(own) })).filter(({ mergePatch }) => mergePatch);
+  transact({ ...options, prepare: async () => ({ objects }) });
+}
+
+export function restartApplication({ name, workloads }) {
+  const annotations = { "kubectl.kubernetes.io/restartedAt": new Date().toISOString().replace(/\.\d+/, "") };
+  const patchOf = (own) => (isScalable(own) || own.kind === "DaemonSet") && { spec: { template: { metadata: { annotations } } } };
+  patchAll(workloads, patchOf, { title: `Restart ${name}`, text: "All pods are replaced, also those of databases. The code stays the same.", verb: "Restart" });
+}
+
+export function stopApplication({ name, workloads }) {
+  const marked = (before, spec) => ({ metadata: { annotations: { [STOPPED]: before } }, spec });
+  const patchOf = (own) => {
+    if (isIdle(own)) return null;
+    if (own.kind === "CronJob") return marked("active", { suspend: true });
+    return isScalable(own) && marked(String(own.object.spec.replicas ?? 1), { replicas: 0 });
+  };
+  const left = workloads.filter(({ kind }) => kind === "DaemonSet").map((own) => ` The DaemonSet ${own.name} cannot be stopped, and keeps running.`);
+  const text = `Its pods end and its cron jobs are suspended; Jobs that run are finished. Volumes and addresses stay, and visitors get an error.${left.join("")}`;
+  patchAll(workloads, patchOf, { title: `Stop ${name}`, text, verb: "Stop", isDangerous: true });
+}
+
+export function startApplication({ name, workloads }) {
+  const wasStoppedHere = workloads.some(stoppedFrom);
+  const patchOf = (own) => {
+    const before = wasStoppedHere ? stoppedFrom(own) : isScalable(own) && "1";
+    const spec = own.kind === "CronJob" ? { suspend: false } : { replicas: Number(before) || 1 };
+    return before && { metadata: { annotations: { [STOPPED]: null } }, spec };
+  };
+  patchAll(workloads, patchOf, { title: `Start ${name}`, verb: "Start" });
+}
+
+// The Job is the one that `kubectl create job --from` makes.
+export function runCronJob({ namespace, name }) {
+  const prepare = async () => {
+    const { metadata, spec, status } = await get(pathOf({ group: "batch", plural: "cronjobs", namespace, name }));
+    const [active] = status?.active ?? [];
+    if (active && spec.concurrencyPolicy !== "Allow") throw new Error(`job/${active.name} is still running, and runs of this cron job must not overlap`);
+    const place = placeOf({ group: "batch", plural: "jobs", namespace, name: `${name.slice(0, 50)}-${Date.now().toString(36)}` });
+    const own = {
+      name: place.name,
+      labels: spec.jobTemplate.metadata?.labels,
+      annotations: { ...spec.jobTemplate.metadata?.annotations, "cronjob.kubernetes.io/instantiate": "manual" },
+      ownerReferences: [{ apiVersion: "batch/v1", kind: "CronJob", name, uid: metadata.uid, controller: true }],
+    };
+    return { objects: [{ ...place, create: { apiVersion: "batch/v1", kind: "Job", metadata: own, spec: spec.jobTemplate.spec } }] };
+  };
+  const then = ({ objects: [job] }) => {
+    location.hash = `#${pathOf(job)}?tab=logs`;
+  };
+  transact({ title: `Run ${name} now`, verb: "Run", prepare, then });
+}
+
+export function suspendCronJob(cronJob, suspend) {
+  const verb = suspend ? "Suspend" : "Resume";
+  transact({ title: `${verb} ${cronJob.name}`, verb, prepare: async () => ({ objects: [{ ...placeOf(cronJob), mergePatch: { spec: { suspend } } }] }) });
+}
+
+function requireConverter(command) {
+  if (!hasConverter) throw new Error(`Servers do not read Compose files. Open this page with \`copepod console\`, or run \`${command}\`.`);
+}
+
+const field = (label, input) => h("label.entry", h("span", label), input);
+
+// A variable of a Compose project, as `copepod env` changes it. Without a `name`, it asks for one.
+export function changeProjectVariable({ namespace, project, name = "" }) {
+  const key = h("input", { name: "variable", value: name, readonly: Boolean(name), autofocus: !name, autocomplete: "off", spellcheck: "false" });
+  const value = h("input", { name: "value", type: "password", autofocus: Boolean(name), autocomplete: "new-password" });
+  const removes = h("input", { name: "removes", type: "checkbox" });
+  const prepare = async () => {
+    const variable = key.value.trim();
+    requireConverter(`copepod env ${removes.checked ? `unset ${variable}` : `set ${variable || "NAME"}=VALUE`} --project-name ${project} -n ${namespace}`);
+    value.disabled = removes.checked;
+    if (!variable || !(value.value || removes.checked)) return null;
+    return { namespace, project, variables: { [variable]: removes.checked ? null : value.value } };
+  };
+  const fields = [field("Name", key), field("New value", value), name ? h("label", removes, " Remove it") : ""];
+  const text = "The change is a release: pods that use the variable are replaced. Values are never shown.";
+  transact({ title: name ? `Change ${name}` : "Set a variable", text, verb: "Apply", fields, prepare, endpoint: PROJECTS });
+}
+
+// A variable that a manifest gives a container. `path` is that of the variable in the workload, for a JSON Patch.
+export function changeContainerVariable(workload, path, { name, value = "" }) {
+  const input = h("input", { name: "value", value, autofocus: true, autocomplete: "off", spellcheck: "false" });
+  const patch = () => [
+    { op: "test", path: `${path}/name`, value: name },
+    { op: "add", path: `${path}/value`, value: input.value },
+  ];
+  const prepare = async () => (input.value === value ? null : { objects: [{ ...placeOf(workload), jsonPatch: patch() }] });
+  const text = "The next apply of its manifest sets the value of the manifest again.";
+  transact({ title: `Change ${name} of ${workload.name}`, text, verb: "Apply", fields: [field("Value", input)], prepare, isEdit: true });
+}
+
+export const isCompose = (text) => /^["']?services["']?\s*:/m.test(text) && !/^kind\s*:/m.test(text);
+
+export function applyCompose(namespace, compose, done) {
+  const name = h("input", { name: "project", value: /^name:\s*["']?([\w-]+)/m.exec(compose)?.[1] ?? "", autofocus: true, autocomplete: "off", spellcheck: "false" });
+  const prepare = async () => {
+    requireConverter(`copepod apply -f compose.yaml -n ${namespace}`);
+    return name.value.trim() ? { namespace, project: name.value.trim(), compose } : null;
+  };
+  const then = ({ project }, { release }) => {
+    done();
+    // The project's name is not always spelled as it was typed.
+    location.hash = `#/applications/${namespace}/${encodeURIComponent(release?.name.replace(/-\d+$/, "") ?? project)}`;
+  };
+  const text = `It goes to the namespace ${namespace}, with the variables that the project has there. A pasted file cannot build images or mount files of your machine.`;
+  transact({ title: "Apply a Compose file", text, verb: "Apply", fields: [field("Project", name)], prepare, then, endpoint: PROJECTS });
+}

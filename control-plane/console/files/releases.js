@@ -1,0 +1,73 @@
+// The releases of an application, and the way back to one. The server decides what a rollback changes.
+
+import { transact } from "./actions.js";
+import { h } from "./dom.js";
+import { table } from "./facts.js";
+import { moment, shortDigests } from "./format.js";
+import { hrefOf } from "./place.js";
+
+export const RELEASES = { group: "copepod.io", plural: "releases" };
+
+const TONES = { Succeeded: "good", Migrating: "moving", Progressing: "moving", Failed: "bad", RolledBack: "bad" };
+
+const isUndone = ({ metadata }) => Object.keys(metadata.annotations ?? {}).some((key) => key.startsWith("undone.copepod.io/"));
+const origin = ({ spec }) => spec.restores ?? spec.number;
+
+// Of all releases of a namespace, those of the project that has these workloads. The newest is first.
+export function releasesOf({ name, workloads }, all) {
+  const isOwn = (member) => workloads.some((own) => own.plural === member.plural && own.name === member.name);
+  const newestFirst = all.toSorted((a, b) => b.spec.number - a.spec.number);
+  const project = (newestFirst.find(({ spec }) => spec.project === name) ?? newestFirst.find(({ spec }) => spec.objects?.some(isOwn)))?.spec.project;
+  return newestFirst.filter(({ spec }) => spec.project === project);
+}
+
+const liveOf = (releases) => releases.find((release) => release.status?.rolledOutAt && !isUndone(release));
+
+// Those that are offered as a way back.
+export const targetsOf = (releases) => releases.filter((own) => own !== liveOf(releases) && own.status?.phase === "Succeeded");
+
+function describe({ spec }) {
+  const back = `to ${spec.restores}`;
+  const cause = { Apply: "apply", Variables: "variables", Rollback: `rollback ${back}`, AutomaticRollback: `automatic rollback ${back}`, Adopted: "what ran before" }[spec.cause];
+  return [cause ?? spec.cause, spec.note].filter(Boolean).join(": ");
+}
+
+const shortCommit = (commit = "") => commit.replace(/^([0-9a-f]{7})[0-9a-f]+/, "$1");
+
+// Without `chosen`, it begins with the last good release before the live one.
+export function rollBack(releases, chosen = null) {
+  const [targets, live] = [targetsOf(releases), liveOf(releases)];
+  const first = chosen ?? targets.find((own) => live && origin(own) < origin(live)) ?? targets[0];
+  const label = (own) => [own.spec.number, moment(own.metadata.creationTimestamp, false), shortCommit(own.spec.commit), describe(own)].filter(Boolean).join(" · ");
+  const choice = h("select", { name: "release" }, ...targets.map((own) => h("option", { value: own.spec.number, selected: own.spec.number === first.spec.number }, label(own))));
+  const { project } = first.spec;
+  const prepare = async () => ({ manager: "copepod", objects: [], release: { namespace: first.metadata.namespace, project, rollbackTo: Number(choice.value) } });
+  const text = "Workloads, cron jobs and variables go back together. Data does not, and no migration runs.";
+  transact({ title: `Roll back ${project}`, text, verb: "Roll back", fields: [h("label.entry", h("span", "To release"), choice)], prepare });
+}
+
+function stateOf(release, isLive) {
+  const { phase, message, failure, changed = [] } = release.status ?? {};
+  const word = isUndone(release) ? "undone" : (phase?.replace(/(?<=.)[A-Z]/g, " $&").toLowerCase() ?? "");
+  const pod = failure?.pod && { namespace: release.metadata.namespace, name: failure.pod };
+  const log = pod && [" ", h("a", { href: `${hrefOf({ plural: "pods" }, pod)}?tab=logs` }, "log")];
+  return [
+    h("span.tone", { class: TONES[phase] ?? "" }, isLive && phase === "Succeeded" ? "live" : `${word}${isLive ? ", live" : ""}`),
+    message && phase !== "Succeeded" && h("p.dim", shortDigests(message), log),
+    isLive && changed.length > 0 && h("p.dim", `changed since: ${changed.join(", ")}`),
+  ];
+}
+
+export function releaseTable(releases, mayChange) {
+  const [live, targets] = [liveOf(releases), targetsOf(releases)];
+  const rows = releases.map((own) => [
+    h("a", { href: hrefOf(RELEASES, own.metadata) }, String(own.spec.number)),
+    stateOf(own, own === live),
+    describe(own),
+    h("code", shortCommit(own.spec.commit)),
+    own.spec.user,
+    moment(own.metadata.creationTimestamp, false),
+    mayChange && targets.includes(own) && h("button", { onclick: () => rollBack(releases, own), "aria-label": `Roll back to release ${own.spec.number}` }, "Roll back"),
+  ]);
+  return table("Releases", ["Release", "State", "Change", "Commit", "By", "When", ""], rows);
+}
